@@ -74,7 +74,7 @@ const MODULES: &[(&str, &str)] = &[
     ("crates/pager", "error | userfault | message | part programs | mapping pager | view"),
     (
         "server",
-        "buffers counters error options peer_connect reply_cache threads | memory preflight | connections deferred_reply \
+        "buffers counters error options peer_connect reply_cache threads waiters | memory preflight | connections deferred_reply \
          handover oplog replica | metadata restore | cut_participant | context | health memory_report | connection metrics \
          | accept http | server",
     ),
@@ -82,7 +82,7 @@ const MODULES: &[(&str, &str)] = &[
         "client",
         "error health lock reconnect_epoch retry_ids staging | options request segment | connection credentials | \
          metadata_pool pool | added_servers pipeline | servers transfer | cluster | atomics copy dedicated \
-         metadata place range_io read replicated status stream vectored | batch map",
+         metadata place range_io read replicated status stream vectored wait | barrier batch map",
     ),
     (
         "snapshot",

@@ -30,6 +30,9 @@ mod model;
 /// Concurrent writes never tear a block, and no add is lost.
 mod torn_blocks;
 
+/// Waiting for a word, barriers in memory, and `mcomp watch`.
+mod wait;
+
 /// Large reads are sent without a copy. They contain no torn block, and wait for cuts.
 mod large_reads;
 

@@ -54,6 +54,8 @@ const OPERATIONS: &[Operation] = &[
     ("semaphore", |c| c.session.acquire("pool", 3, TIMEOUT)?.unlock()),
     ("compare_exchange", |c| c.cluster.compare_exchange(c.addr(), 0, 1).map(drop)),
     ("compare_exchange_16", |c| c.cluster.compare_exchange_16(c.addr(), 0, 1).map(drop)),
+    ("wait", |c| c.cluster.wait(c.addr(), 0, Duration::from_millis(1)).map(drop)),
+    ("notify", |c| c.cluster.notify(c.addr()).map(drop)),
     ("fenced", fenced),
     ("batch", batch),
     ("vectored", vectored),

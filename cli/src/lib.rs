@@ -95,6 +95,7 @@ fn execute(globals: &Globals, command: Command) -> anyhow::Result<Exit> {
         Command::Cas(args) => commands::modify::cas(globals, &args),
         Command::Add(args) => commands::modify::add(globals, &args),
         Command::Swap(args) => commands::modify::swap(globals, &args),
+        Command::Watch(args) => commands::watch::run(globals, &args),
         Command::Alloc(args) => commands::allocations::alloc(globals, args),
         Command::Free(args) => commands::allocations::free(globals, &args),
         Command::Realloc(args) => commands::allocations::realloc(globals, &args),

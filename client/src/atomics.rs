@@ -92,7 +92,7 @@ impl Cluster {
     }
 
     /// Home server of an aligned integer. Servers hold whole blocks, so no integer spans two.
-    fn server_of_atomic(&self, addr: u64, align: u64) -> Result<u32, Error> {
+    pub(crate) fn server_of_atomic(&self, addr: u64, align: u64) -> Result<u32, Error> {
         let range = self.check_range(addr, align)?;
         if !addr.is_multiple_of(align) {
             return Err(Error::Unaligned { addr, align });

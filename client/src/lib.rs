@@ -68,6 +68,7 @@
 //! | counters, flags, compare-exchange | [`Cluster::fetch_add`], [`Cluster::compare_exchange`] |
 //! | plain pointers to the memory, on a server's machine | [`Cluster::map`] |
 //! | many small requests at once | [`Cluster::batch`] |
+//! | sleep until another program has changed a word | [`Cluster::wait`], [`Cluster::notify`], [`Cluster::barrier`] |
 //! | more data than fits into memory | [`Cluster::chunks`], [`Cluster::copy_from`], [`Cluster::range`] |
 //! | memory by name, leases, locks, barriers | [`Cluster::session`], [`Session::allocate`], [`Session::lock`] |
 //!
@@ -121,6 +122,7 @@ mod transfer;
 
 // Methods of `Cluster`.
 mod atomics;
+mod barrier;
 mod batch;
 mod copy;
 mod dedicated;
@@ -132,8 +134,10 @@ mod replicated;
 mod status;
 mod stream;
 mod vectored;
+mod wait;
 
 pub use atomics::{Exchanged, Exchanged16};
+pub use barrier::Barrier;
 pub use batch::{Batch, BatchOutcome};
 pub use cluster::Cluster;
 pub use dedicated::DedicatedConnection;

@@ -15,7 +15,7 @@ const MAX_WAIT: Duration = Duration::from_secs(1);
 /// Maximum number of idle connections.
 const MAX_IDLE: usize = 256;
 
-/// Connections for commands and queries, apart from those for memory.
+/// Connections for commands, queries and waits, apart from those for memory.
 #[derive(Debug, Default)]
 pub(crate) struct MetadataPool {
     /// Guards the idle connections, each with its server. A leaf lock, not held during IO.

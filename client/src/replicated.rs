@@ -68,7 +68,7 @@ impl Cluster {
     }
 
     /// Replicas of the blocks of `home`. Those that seem to reply come first.
-    fn replicas_to_try(&self, home: u32) -> Vec<u32> {
+    pub(crate) fn replicas_to_try(&self, home: u32) -> Vec<u32> {
         let (mut servers, avoided): (Vec<u32>, Vec<u32>) =
             self.added_servers().replicas_of(home).partition(|server| self.seems_to_reply(*server));
         if !avoided.is_empty() {

@@ -1,7 +1,7 @@
 //! One connection. Its thread receives a burst of requests, executes them, and sends the replies in one write.
 //!
 //! - `handshake` authenticates the peer and agrees on features.
-//! - `data` executes data requests on the memory, `control` all other requests.
+//! - `data` executes data requests on the memory, `wait` sleeps until a notification, `control` executes all other requests.
 //! - `deferred_write` and `pipelined_write` are for replicated memory, `zero_copy` for large transfers on one machine.
 //!
 //! Replies leave in the order of the requests. Some are sent by another thread ([`crate::deferred_reply`]). After an
@@ -35,6 +35,7 @@ mod data;
 mod deferred_write;
 mod handshake;
 mod pipelined_write;
+mod wait;
 mod zero_copy;
 
 /// Maximum number of reads with which a stopping server discards what a peer still sends.
@@ -308,6 +309,7 @@ impl ServedConnection {
             }
             Kind::Handover => self.hand_over(frame)?,
             Kind::Stage => self.stage(frame)?,
+            Kind::Wait => self.wait(frame)?,
             Kind::Peer | Kind::Replicas | Kind::Identify if self.role != Role::Node => {
                 let message = format!("{kind} is for the role node, and this is a {}", self.role);
                 self.refuse(frame.header, Status::Denied, &message);

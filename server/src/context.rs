@@ -30,6 +30,7 @@ use crate::replica::Replicas;
 use crate::reply_cache::ReplyCaches;
 use crate::restore::Restores;
 use crate::threads::SpawnThread;
+use crate::waiters::Waiters;
 
 /// Shared state of a server.
 #[derive(Debug)]
@@ -40,6 +41,7 @@ pub(crate) struct ServerContext {
     pub(crate) cuts: Arc<CutParticipant>,
     pub(crate) restores: Restores,
     pub(crate) sessions: ReplyCaches,
+    pub(crate) waiters: Waiters,
     pub(crate) connections: Arc<Connections>,
     pub(crate) metadata: Metadata,
     pub(crate) connector: PeerConnector,
@@ -162,6 +164,7 @@ impl ServerContext {
             replicas,
             restores: Restores::new(Arc::clone(&segment), Arc::clone(&connections)),
             sessions: ReplyCaches::new(limits.retry_window),
+            waiters: Waiters::default(),
             connections,
             counters,
             budget: Budget::new(usize::try_from(limits.buffer_budget_bytes).unwrap_or(usize::MAX)),

@@ -39,6 +39,7 @@
 //! | `Replicas::membership` and others | replicated blocks: see the table in `replica` | see there | nothing |
 //! | `LentEncoder::state` | the frame encoder that a connection has lent | nothing | nothing |
 //! | `Connections::open` | the set of open connections | nothing | nothing |
+//! | `Waiters` | connections that wait for a notification | nothing | nothing |
 //! | `ThreadPool::state` | idle threads and their jobs | nothing | nothing |
 //! | `ConnectionLimiter` (crate `net`) | the number of connections by origin | nothing | nothing |
 //! | a block's semaphore (in the segment) | that block | nothing | a copy of at most 4 KiB; the protection of a mapped page |
@@ -72,6 +73,7 @@ mod server;
 #[cfg(test)]
 mod test_support;
 mod threads;
+mod waiters;
 
 pub use error::{MetadataError, StartError};
 pub use health::ReadyWait;

@@ -185,6 +185,7 @@ impl Server {
         }
         self.listeners.iter().for_each(|listener| listener.close());
         self.context.resume.notify_all();
+        self.context.waiters.notify_all();
         self.context.cuts.stop();
         self.context.replicas.iter().for_each(|replicas| replicas.stop());
         // Requests that wait for the metadata get an error.

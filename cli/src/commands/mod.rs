@@ -24,4 +24,5 @@ pub(crate) mod session;
 pub(crate) mod snapshot;
 pub(crate) mod snapshotter;
 pub(crate) mod status;
+pub(crate) mod watch;
 pub(crate) mod write;

@@ -2,6 +2,7 @@
 
 use std::ffi::OsString;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use clap::{Args, ValueEnum};
 
@@ -31,6 +32,30 @@ pub(crate) struct ReadArgs {
     /// Output format
     #[arg(long, value_enum)]
     pub(crate) format: Option<Format>,
+}
+
+/// `mcomp watch`.
+#[derive(Args, Debug)]
+#[command(after_help = "\
+Prints `ADDRESS: BEFORE -> NOW` for each change, until Ctrl-C. Several changes between two reads appear as one.
+
+Examples:
+  mcomp watch 4096
+  mcomp watch results[0:64] --json
+  mcomp watch done --count 1 && echo changed")]
+pub(crate) struct WatchArgs {
+    /// First address, a multiple of 8
+    #[arg(value_name = "ADDR", value_parser = value::place)]
+    pub(crate) addr: value::AddressArg,
+    /// Number of bytes [default: 8, or all bytes of a name]
+    #[arg(value_name = "LEN", value_parser = value::size)]
+    pub(crate) len: Option<u64>,
+    /// Read the range this often, and when a program notifies a change of its first number
+    #[arg(long, value_name = "DURATION", default_value = "100ms", value_parser = value::timeout)]
+    pub(crate) interval: Duration,
+    /// End after this number of changes
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
+    pub(crate) count: Option<u64>,
 }
 
 /// Output format of bytes.

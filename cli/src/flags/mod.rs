@@ -29,7 +29,8 @@ pub(crate) use allocations::{AllocArgs, FreeArgs, GcArgs, LeaseArgs, LeaseComman
 pub(crate) use bench::BenchArgs;
 pub(crate) use command_groups::COMMAND_GROUPS;
 pub(crate) use data::{
-    AddArgs, CasArgs, CompareArgs, CopyArgs, FillArgs, Format, InputSource, ReadArgs, SourceFlags, SwapArgs, WriteArgs,
+    AddArgs, CasArgs, CompareArgs, CopyArgs, FillArgs, Format, InputSource, ReadArgs, SourceFlags, SwapArgs, WatchArgs,
+    WriteArgs,
 };
 pub(crate) use gateway::GatewayArgs;
 pub(crate) use member::{MemberArgs, MemberCommand};
@@ -146,6 +147,8 @@ pub(crate) enum Command {
     Add(AddArgs),
     /// Replace an 8-byte number
     Swap(SwapArgs),
+    /// Print the 8-byte numbers of a range when they change
+    Watch(WatchArgs),
     /// Allocate memory and print its address
     Alloc(AllocArgs),
     /// Free an allocation

@@ -24,7 +24,7 @@ Commands with the same flags as outside of the REPL:
 ";
 
 /// Commands that cannot run in the REPL.
-const EXCLUDED: [&str; 7] = ["repl", "shell", "up", "server", "snapshotter", "gateway", "demo"];
+const EXCLUDED: &[&str] = &["repl", "shell", "up", "server", "snapshotter", "gateway", "demo", "watch"];
 
 /// The output of `h`.
 pub(super) fn text() -> String {
@@ -50,6 +50,7 @@ pub(super) fn rejection(command: &Command) -> Option<&'static str> {
         Command::Shell => "`shell` reads its own lines: run `mcomp shell` outside of the REPL",
         // `up --restart` only sends a request.
         Command::Up(args) if args.restart.is_empty() => "`up` does not end: run `mcomp up` in another terminal",
+        Command::Watch(_) => "`watch` does not end: run `mcomp watch` in another terminal",
         Command::Server(_) => "`server` does not end: run `mcomp server` in another terminal",
         Command::Snapshotter(_) => "`snapshotter` does not end: run `mcomp snapshotter` in another terminal",
         Command::Gateway(_) => "`gateway` does not end: run `mcomp gateway` in another terminal",

@@ -6,7 +6,7 @@ use mcomp_wire::control::AwaitApplied;
 use mcomp_wire::meta::{Allocation, AllocationSpec, Command, Fence};
 use mcomp_wire::{Kind, Status, control};
 
-use super::{MetadataCallError, Session, TIMEOUT};
+use super::{Session, TIMEOUT};
 use crate::{Cluster, Error, Outcome};
 
 /// Time in which a server must make allocated memory ready before the allocation avoids the server. Zeroing has its own time.
@@ -186,21 +186,11 @@ impl Cluster {
         let deadline = Instant::now() + timeout;
         loop {
             let timeout = TIMEOUT.min(deadline.saturating_duration_since(Instant::now()));
-            match self.ask_server::<()>(server, Kind::Await, &body, timeout) {
-                Ok(()) => return Ok(()),
-                Err(
-                    MetadataCallError::Unreachable(Error::Unavailable(_))
-                    | MetadataCallError::NoReply(Error::Unavailable(_)),
-                ) if Instant::now() < deadline => {
+            match self.call_outside_pool(server, Kind::Await, &body, timeout) {
+                Err(Error::Unavailable(_)) if Instant::now() < deadline => {
                     self.cancellation().sleep(Duration::from_millis(20))?;
                 }
-                Err(MetadataCallError::Cancelled(_)) => return Err(Error::Cancelled(Outcome::Fail)),
-                Err(MetadataCallError::Unreachable(error) | MetadataCallError::NoReply(error)) => return Err(error),
-                Err(
-                    MetadataCallError::Rejected(status, message) | MetadataCallError::RejectedLate(status, message),
-                ) => {
-                    return Err(Error::Metadata { status, message });
-                }
+                result => return result,
             }
         }
     }

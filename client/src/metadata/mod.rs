@@ -253,6 +253,23 @@ impl Cluster {
         }
     }
 
+    /// Sends a request that changes nothing and has an empty reply. It uses no connection that calls for memory need.
+    pub(crate) fn call_outside_pool(
+        &self,
+        server: u32,
+        kind: Kind,
+        body: &[u8],
+        timeout: Duration,
+    ) -> Result<(), Error> {
+        self.ask_server(server, kind, body, timeout).map_err(|error| match error {
+            MetadataCallError::Cancelled(_) => Error::Cancelled(Outcome::Fail),
+            MetadataCallError::Unreachable(error) | MetadataCallError::NoReply(error) => error,
+            MetadataCallError::Rejected(status, message) | MetadataCallError::RejectedLate(status, message) => {
+                Error::Metadata { status, message }
+            }
+        })
+    }
+
     /// Sends a request to one server.
     fn ask_server<A: DeserializeOwned>(
         &self,

@@ -360,6 +360,17 @@ pub struct SnapshotterStatus {
     pub rejected: BTreeMap<String, u64>,
 }
 
+/// WAIT: the server replies at once if the word differs from `seen`, and otherwise after a NOTIFY or the timeout.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Wait {
+    /// Address of the word, a multiple of 8.
+    pub addr: u64,
+    /// Value that the client has read.
+    pub seen: u64,
+    /// Timeout in milliseconds. The server lowers it to [`crate::limits::MAX_SLEEP_MS`].
+    pub timeout_ms: u64,
+}
+
 /// AWAIT: the server replies when it has applied a log entry to its memory.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AwaitApplied {

@@ -81,6 +81,10 @@ numbered! {
         Handover = 0x21 "handover",
         /// Creates a staging buffer for the connection.
         Stage = 0x22 "stage",
+        /// Sleeps while a word has a given value: a [`crate::control::Wait`].
+        Wait = 0x24 "wait",
+        /// Ends each WAIT for an address.
+        Notify = 0x25 "notify",
         /// Snapshot: joins a cut.
         CutPrepare = 0x30 "cut_prepare",
         /// Snapshot: switches to the new epoch and withholds replies.

@@ -45,6 +45,9 @@ pub const MAX_MESSAGE: usize = 512;
 /// repeated request gets its first reply.
 pub const MAX_UNANSWERED: usize = 128;
 
+/// Maximum time of one WAIT in milliseconds. A waiting client reads its word at least this often.
+pub const MAX_SLEEP_MS: u64 = 1000;
+
 /// Maximum number of commands of a session that wait for locks and barriers. The results of as many are stored.
 pub const MAX_WAITING: usize = 1024;
 

@@ -34,6 +34,7 @@ impl ServedConnection {
                 decode::<()>(self.input.body(frame))?;
                 encode(&self.context.status())
             }
+            Kind::Notify => encode(&self.context.waiters.notify(decode(self.input.body(frame))?)),
             Kind::CutPrepare => {
                 let request = self.read_control(frame, Role::Node)?;
                 self.check_servers()?;

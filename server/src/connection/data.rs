@@ -118,7 +118,8 @@ impl ServedConnection {
 
 /// Executes a request, counts it and appends the body of its reply. Returns the status, and whether the request was
 /// executed.
-fn execute(
+#[inline]
+pub(super) fn execute(
     context: &ServerContext,
     guard: &ConnectionGuard,
     (header, request, access, retry_id): (&Header, &Request<'_>, WriteAccess, Option<RetryId>),

@@ -1,0 +1,51 @@
+//! `mcomp watch`: prints the words of a range that change.
+
+use std::time::Duration;
+
+use mcomp_client::{Cluster, Error};
+use serde_json::json;
+
+use crate::exit::{CliError, Exit};
+use crate::flags::WatchArgs;
+use crate::flags::value::AddressArg;
+use crate::globals::Globals;
+use crate::output;
+
+/// Maximum length of the range, which is read again and again.
+const MAX_LEN: u64 = 16 << 20;
+
+pub(crate) fn run(globals: &Globals, args: &WatchArgs) -> anyhow::Result<Exit> {
+    let cluster = globals.cluster()?;
+    let one_word = matches!(args.addr, AddressArg::Addr(_)).then_some(8);
+    let (first, len) = args.addr.range(&cluster, args.len.or(one_word))?;
+    if !(1..=MAX_LEN).contains(&len) {
+        let text = format!("cannot watch {len} bytes: give a LEN of 1 to {MAX_LEN}");
+        return Err(CliError::usage(text).into());
+    }
+    // Rejects an unaligned address before the first message.
+    cluster.wait(first, 0, Duration::ZERO)?;
+    let mut before = read_words(&cluster, first, len)?;
+    globals.note(format_args!("watching {} bytes at {first}", 8 * before.len()));
+    let mut printed = 0;
+    loop {
+        cluster.wait(first, before[0], args.interval)?;
+        let now = read_words(&cluster, first, len)?;
+        let words = (first..).step_by(8).zip(before.iter().zip(&now));
+        for (addr, (previous, value)) in words.filter(|(_, (previous, value))| previous != value) {
+            match globals.json {
+                true => output::json(&json!({"outcome": "ok", "addr": addr, "previous": previous, "value": value}))?,
+                false => output::line(format_args!("{addr}: {previous} -> {value}"))?,
+            }
+            printed += 1;
+            if args.count == Some(printed) {
+                return Ok(Exit::DONE);
+            }
+        }
+        before = now;
+    }
+}
+
+fn read_words(cluster: &Cluster, addr: u64, len: u64) -> Result<Vec<u64>, Error> {
+    let bytes = cluster.read_vec(addr, len.next_multiple_of(8))?;
+    Ok(bytes.as_chunks().0.iter().copied().map(u64::from_le_bytes).collect())
+}

@@ -383,8 +383,8 @@ impl Write for Stream {
     #[inline]
     fn write_vectored(&mut self, parts: &[IoSlice<'_>]) -> io::Result<usize> {
         match self {
-            Stream::Tcp(socket) => (&**socket).write_vectored(parts),
-            Stream::Unix(socket) => (&**socket).write_vectored(parts),
+            Stream::Tcp(socket) => send_parts(socket, parts),
+            Stream::Unix(socket) => send_parts(socket, parts),
             Stream::Tls(tls) => tls.write_vectored(parts),
         }
     }
@@ -393,6 +393,12 @@ impl Write for Stream {
     fn flush(&mut self) -> io::Result<()> {
         if let Stream::Tls(tls) = self { tls.flush() } else { Ok(()) }
     }
+}
+
+/// Like writev(2), but a closed socket is an error and no SIGPIPE, which would end a program in C.
+fn send_parts(socket: impl AsFd, parts: &[IoSlice<'_>]) -> io::Result<usize> {
+    let parts = &parts[..parts.len().min(MAX_PARTS)];
+    Ok(sendmsg(socket, parts, &mut SendAncillaryBuffer::default(), SendFlags::NOSIGNAL)?)
 }
 
 #[cfg(test)]

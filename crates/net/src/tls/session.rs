@@ -22,7 +22,7 @@ use super::certificates::server_name;
 use crate::cancel::is_timeout;
 use crate::connection::{closed, denied};
 use crate::frame::{ReceiveBuffer, error_frame};
-use crate::{CallError, Cancellation, Listener};
+use crate::{CallError, Cancellation, Listener, Stream};
 
 /// A connected socket with its TLS session.
 #[derive(Debug)]
@@ -241,7 +241,7 @@ impl TlsStream {
     /// Sends the pending bytes of the session.
     pub(crate) fn flush(&mut self) -> io::Result<()> {
         while self.session.wants_write() {
-            match self.session.write_tls(&mut &*self.socket) {
+            match self.session.write_tls(&mut Stream::Tcp(Arc::clone(&self.socket))) {
                 Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
                 Err(error) if error.kind() != io::ErrorKind::Interrupted => return Err(error),
                 _ => {}

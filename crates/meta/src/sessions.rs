@@ -6,7 +6,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use mcomp_wire::meta::{Command, CommandReply, CommandRequest, CommandResult, FIRST_WAIT, Owner, SessionOrigin};
+use mcomp_wire::meta::{
+    Command, CommandReply, CommandRequest, CommandResult, FIRST_WAIT, Owner, SessionOrigin, is_ephemeral,
+};
 use mcomp_wire::{Status, limits};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
@@ -192,13 +194,18 @@ impl MetadataState {
         }
         self.drop_incoming(id);
         self.expiries.remove(&(session.deadline_ms, Expiry::Session(id)));
-        self.orphan_allocations(&session, owner);
+        self.leave_allocations(&session, owner, context);
         self.leave_all(id, &session.locks, context);
     }
 
-    fn orphan_allocations(&mut self, session: &SessionEntry, owner: Owner) {
+    /// Gives the allocations of an ended session to `owner`, and frees the ephemeral ones.
+    fn leave_allocations(&mut self, session: &SessionEntry, owner: Owner, context: &mut ApplyContext) {
         for addr in &session.owned {
-            self.allocations.get_mut(addr).expect("an owned allocation exists").owner = owner;
+            let allocation = self.allocations.get_mut(addr).expect("an owned allocation exists");
+            allocation.owner = owner;
+            if is_ephemeral(&allocation.labels) {
+                self.remove(*addr, Some(context.stamp.quarantine_ms), context);
+            }
         }
     }
 }

@@ -44,7 +44,7 @@ pub enum Command {
     },
     /// Heartbeat of the session.
     KeepAlive,
-    /// Closes the session. Its allocations remain unless they are leased; its locks are released.
+    /// Closes the session. Its allocations remain unless they are [`EPHEMERAL`]; its locks are released.
     CloseSession,
     /// Allocates memory.
     Allocate(AllocationSpec),
@@ -261,6 +261,14 @@ pub struct AllocationSpec {
     pub avoid: Vec<u32>,
 }
 
+/// Key and value of the label of an ephemeral allocation, which is freed at the end of the session that owns it.
+pub const EPHEMERAL: (&str, &str) = ("lifetime", "session");
+
+/// Whether the labels of an allocation contain [`EPHEMERAL`].
+pub fn is_ephemeral(labels: &[(String, String)]) -> bool {
+    labels.iter().any(|(key, value)| (key.as_str(), value.as_str()) == EPHEMERAL)
+}
+
 /// One allocation.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Allocation {
@@ -285,10 +293,11 @@ pub struct Allocation {
 }
 
 impl Allocation {
-    /// Returns the owner after a restore, which ends all sessions and leases. Leased allocations and orphans become
-    /// orphans. All others remain.
+    /// Returns the owner after a restore, which ends all sessions and leases. Orphans, and leased and ephemeral
+    /// allocations, become orphans. All others remain.
     pub fn owner_after_restore(&self) -> Owner {
         match self.owner {
+            Owner::Session(_) if is_ephemeral(&self.labels) => Owner::Orphaned,
             Owner::Session(_) | Owner::Cluster if self.lease.is_none() => Owner::Cluster,
             _ => Owner::Orphaned,
         }

@@ -69,6 +69,7 @@
 //! | plain pointers to the memory, on a server's machine | [`Cluster::map`] |
 //! | many small requests at once | [`Cluster::batch`] |
 //! | sleep until another program has changed a word | [`Cluster::wait`], [`Cluster::notify`], [`Cluster::barrier`] |
+//! | items from producers to consumers | [`Session::create_queue`], [`Cluster::queue`] |
 //! | more data than fits into memory | [`Cluster::chunks`], [`Cluster::copy_from`], [`Cluster::range`] |
 //! | memory by name, leases, locks, barriers | [`Cluster::session`], [`Session::allocate`], [`Session::lock`] |
 //!
@@ -128,6 +129,7 @@ mod copy;
 mod dedicated;
 mod map;
 mod metadata;
+mod queue;
 mod range_io;
 mod read;
 mod replicated;
@@ -150,5 +152,6 @@ pub use mcomp_wire::{ClusterSize, Status, meta};
 pub use metadata::{AllocationRestore, Lock, Session};
 pub use options::{Checksum, Options, TlsFiles};
 pub use place::Place;
+pub use queue::Queue;
 pub use range_io::RangeIo;
 pub use stream::Chunks;

@@ -300,7 +300,7 @@ impl Session {
     /// Waits until `parties` threads have called this for the barrier `name`, at most for the time `wait`. They may use one
     /// session or several.
     ///
-    /// Returns the number of times that the barrier has opened.
+    /// Returns the id of the round, which grows each time that the barrier opens.
     pub fn barrier(&self, name: &str, parties: u32, wait: Duration) -> Result<u64, Error> {
         let wait = wait.min(MAX_WAIT);
         let wait_ms = wait.as_millis() as u64;

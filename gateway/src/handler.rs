@@ -24,7 +24,7 @@ use crate::route::{self, Route, RouteError};
 use crate::{memory, register};
 
 /// The OpenAPI description of all routes.
-const OPENAPI: &str = include_str!("../../docs/openapi.json");
+const OPENAPI: &str = include_str!("../openapi.json"); // a link, which source packages follow
 
 /// Returns the status of a cluster as JSON.
 pub type StatusFn = fn(&Config, &Cluster) -> Box<RawValue>;

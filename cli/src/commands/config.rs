@@ -19,7 +19,7 @@ use crate::globals::Globals;
 use crate::output;
 
 /// Configuration with an explanation of every key.
-const SAMPLE: &str = include_str!("../../../mcomp.cfg");
+const SAMPLE: &str = include_str!("../../sample.cfg"); // a link, which source packages follow
 
 /// Line of the sample that gets another name.
 const SAMPLE_NAME: &str = "name = \"demo\"";

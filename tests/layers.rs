@@ -25,6 +25,7 @@ const MAY_IMPORT: &[(&str, &[&str])] = &[
     ("gateway", &["wire", "config", "net", "client"]),
     ("cli", &["wire", "config", "shm", "net", "server", "client", "snapshot", "gateway"]),
     ("python", &["config", "shm", "client", "cli"]),
+    ("capi", &["config", "client"]),
     ("crates/sim", &["wire", "meta", "quorum", "consensus"]),
     ("crates/bench", &["wire", "config", "shm", "pager", "net", "client"]),
     ("crates/fuzz", &["wire", "config", "meta", "consensus", "shm", "net", "client", "snapshot", "gateway"]),
@@ -55,7 +56,8 @@ fn every_member_is_listed_here() {
 
 #[test]
 fn only_shared_memory_needs_unsafe_code() {
-    for (folder, _) in MAY_IMPORT.iter().filter(|(folder, _)| !["crates/shm", "crates/pager"].contains(folder)) {
+    for (folder, _) in MAY_IMPORT.iter().filter(|(folder, _)| !["crates/shm", "crates/pager", "capi"].contains(folder))
+    {
         for source in sources(&root().join(folder).join("src")) {
             // The memory of Python's buffers belongs to the interpreter.
             if source.ends_with("python/src/buffer.rs") {
@@ -82,7 +84,7 @@ const MODULES: &[(&str, &str)] = &[
         "client",
         "error health lock reconnect_epoch retry_ids staging | options request segment | connection credentials | \
          metadata_pool pool | added_servers pipeline | servers transfer | cluster | atomics copy dedicated \
-         metadata place range_io read replicated status stream vectored wait | barrier batch map",
+         metadata place range_io read replicated status stream vectored wait | barrier batch map | queue",
     ),
     (
         "snapshot",

@@ -1,0 +1,51 @@
+/* Four processes fill one array through plain pointers. Their parent prints the sum. */
+#include <inttypes.h>
+#include <mcomp.h>
+#include <stdio.h>
+#include <stdlib.h>
+#include <sys/wait.h>
+#include <unistd.h>
+
+enum { WORKERS = 4, EACH = 1000 };
+
+struct shared {
+    uint64_t barrier;
+    uint64_t squares[WORKERS * EACH];
+};
+
+static void check(int code) {
+    if (code != MCOMP_OK) {
+        fprintf(stderr, "squares: %s\n", mcomp_error());
+        exit(code);
+    }
+}
+
+int main(void) {
+    mcomp *cluster;
+    uint64_t addr;
+    check(mcomp_connect(NULL, &cluster));
+    check(mcomp_alloc(cluster, "squares", sizeof(struct shared), &addr));
+
+    /* The children get the numbers from 3 down to 1, the parent gets 0. */
+    uint64_t worker = WORKERS - 1;
+    while (worker > 0 && fork() != 0) worker--;
+
+    mcomp_mapping *mapping;
+    void *data;
+    check(mcomp_map(cluster, "squares", &mapping, &data, NULL));
+    struct shared *shared = data;
+    for (uint64_t i = worker * EACH; i < (worker + 1) * EACH; i++) shared->squares[i] = i * i;
+    check(mcomp_barrier(cluster, addr + offsetof(struct shared, barrier), WORKERS, 60000));
+
+    uint64_t sum = 0;
+    for (int i = 0; i < WORKERS * EACH; i++) sum += shared->squares[i];
+    mcomp_unmap(mapping);
+
+    if (worker == 0) {
+        while (wait(NULL) > 0) {}
+        printf("%" PRIu64 "\n", sum);
+        check(mcomp_free(cluster, "squares"));
+    }
+    mcomp_close(cluster);
+    return 0;
+}

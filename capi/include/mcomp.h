@@ -1,0 +1,88 @@
+/* mcomp: shared memory for processes on many machines. Compile with `pkg-config --cflags --libs mcomp`.
+ *
+ * A function that returns int returns 0, or the exit code that the command `mcomp` has for the failure. After
+ * MCOMP_UNKNOWN the call may have had an effect. Pointers for results may be NULL, except those for handles.
+ *
+ * One `mcomp` serves all threads, and both processes after a fork. Addresses and lengths are in bytes. Times are in
+ * milliseconds. A call inside one block of 4 KiB is atomic.
+ */
+#ifndef MCOMP_H
+#define MCOMP_H
+
+#include <stddef.h>
+#include <stdint.h>
+
+#ifdef __cplusplus
+extern "C" {
+#endif
+
+#define MCOMP_ABI_VERSION 1
+#define MCOMP_FOREVER UINT64_MAX
+
+enum {
+    MCOMP_OK = 0,
+    MCOMP_NO = 1, /* the name is missing or taken */
+    MCOMP_UNKNOWN = 2,
+    MCOMP_USAGE = 64,
+    MCOMP_BAD_DATA = 65,
+    MCOMP_UNAVAILABLE = 69,
+    MCOMP_BUG = 70,
+    MCOMP_FULL = 73,
+    MCOMP_LOCAL_IO = 74,
+    MCOMP_TRY_AGAIN = 75,
+    MCOMP_PROTOCOL = 76,
+    MCOMP_NOT_PERMITTED = 77,
+    MCOMP_CONFIGURATION = 78,
+    MCOMP_TIMED_OUT = 124
+};
+
+typedef struct mcomp mcomp;
+typedef struct mcomp_mapping mcomp_mapping;
+
+/* MCOMP_ABI_VERSION of the library. It changes when existing programs would break. */
+uint32_t mcomp_abi_version(void);
+
+/* The last failure of this thread as a sentence, and as a stable word such as "not_found". Both are empty before the
+ * first failure, and stay valid until the next one. */
+const char *mcomp_error(void);
+const char *mcomp_error_kind(void);
+
+/* Reads the file `config`; with NULL, $MCOMP_CONFIG, ./mcomp.cfg or /etc/mcomp/mcomp.cfg. Later calls connect. */
+int mcomp_connect(const char *config, mcomp **cluster);
+/* Frees the handle, which may be NULL. Allocations and mappings stay. */
+void mcomp_close(mcomp *cluster);
+/* Accepts the present memory after the failure "stale_epoch", which follows a restore. */
+int mcomp_reconnect(const mcomp *cluster);
+
+/* Allocates zeros, which stay until mcomp_free. */
+int mcomp_alloc(const mcomp *cluster, const char *name, uint64_t size, uint64_t *addr);
+int mcomp_find(const mcomp *cluster, const char *name, uint64_t *addr, uint64_t *size);
+int mcomp_free(const mcomp *cluster, const char *name);
+
+int mcomp_read(const mcomp *cluster, uint64_t addr, void *into, size_t len);
+int mcomp_write(const mcomp *cluster, uint64_t addr, const void *data, size_t len);
+int mcomp_fill(const mcomp *cluster, uint64_t addr, uint64_t len, uint8_t byte);
+
+/* Atomic operations on a word of 8 aligned bytes. The exchange has happened if *previous == expected. */
+int mcomp_fetch_add(const mcomp *cluster, uint64_t addr, uint64_t delta, uint64_t *previous);
+int mcomp_compare_exchange(const mcomp *cluster, uint64_t addr, uint64_t expected, uint64_t desired, uint64_t *previous);
+
+/* Sleeps until the word differs from `seen`, or returns MCOMP_TIMED_OUT. The writer calls mcomp_notify after its change.
+ * Otherwise the change is found within a second. */
+int mcomp_wait(const mcomp *cluster, uint64_t addr, uint64_t seen, uint64_t timeout_ms, uint64_t *value);
+int mcomp_notify(const mcomp *cluster, uint64_t addr);
+/* Waits until `parties` callers have arrived at the word, which is zero before its first use. */
+int mcomp_barrier(const mcomp *cluster, uint64_t addr, uint32_t parties, uint64_t timeout_ms);
+
+/* Maps `place`, which is NAME or NAME[FROM:TO], as *len bytes at *data. The child of a fork maps it again. */
+int mcomp_map(const mcomp *cluster, const char *place, mcomp_mapping **mapping, void **data, size_t *len);
+/* Waits until the servers have all earlier stores. */
+int mcomp_sync(const mcomp_mapping *mapping);
+/* Ends the mapping, which may be NULL. */
+void mcomp_unmap(mcomp_mapping *mapping);
+
+#ifdef __cplusplus
+}
+#endif
+
+#endif

@@ -1,0 +1,49 @@
+//! Pointers of C as types. Only callers in C make values of them, and mcomp.h obliges those to pass valid memory or NULL.
+
+use std::ffi::{CStr, c_char};
+use std::mem::MaybeUninit;
+use std::ptr::NonNull;
+
+use mcomp_client::Error;
+
+/// Rejects NULL.
+pub(crate) fn required<T>(pointer: Option<T>, name: &str) -> Result<T, Error> {
+    pointer.ok_or_else(|| Error::Usage(format!("the argument `{name}` is NULL: pass a valid pointer")))
+}
+
+/// A string that ends with a zero byte, or NULL.
+#[repr(transparent)]
+pub(crate) struct Text(Option<NonNull<c_char>>);
+
+impl Text {
+    pub(crate) fn bytes(&self) -> Option<&[u8]> {
+        // SAFETY: the caller in C keeps the string during the call, and this value ends with the call.
+        self.0.map(|text| unsafe { CStr::from_ptr(text.as_ptr()) }.to_bytes())
+    }
+
+    pub(crate) fn required(&self, name: &str) -> Result<&str, Error> {
+        str::from_utf8(required(self.bytes(), name)?)
+            .map_err(|error| Error::Usage(format!("the argument `{name}` has an {error}")))
+    }
+}
+
+/// Place for a result, or NULL if the caller needs none.
+#[repr(transparent)]
+pub(crate) struct Out<'a, T>(pub(crate) Option<&'a mut MaybeUninit<T>>);
+
+impl<T> Out<'_, T> {
+    pub(crate) fn set(self, value: T) {
+        if let Some(place) = self.0 {
+            place.write(value);
+        }
+    }
+}
+
+/// The `len` bytes at `first`, which may be NULL for no bytes.
+pub(crate) fn buffer(first: Option<NonNull<u8>>, len: usize, name: &str) -> Result<NonNull<[u8]>, Error> {
+    if isize::try_from(len).is_err() {
+        return Err(Error::TooLarge { len: len as u64, max: isize::MAX as u64 });
+    }
+    let first = if len == 0 { NonNull::dangling() } else { required(first, name)? };
+    Ok(NonNull::slice_from_raw_parts(first, len))
+}

@@ -1,0 +1,56 @@
+//! Errors and panics as codes, and the last failure of each thread.
+
+use std::cell::RefCell;
+use std::ffi::{CString, c_char, c_int};
+use std::panic::{AssertUnwindSafe, catch_unwind};
+
+use mcomp_client::Error;
+
+/// A failed call. The code is the exit code of the command `mcomp`.
+#[derive(Default)]
+pub(crate) struct Failure {
+    code: u8,
+    kind: CString,
+    message: CString,
+}
+
+thread_local! {
+    static LAST: RefCell<Failure> = RefCell::default();
+}
+
+impl Failure {
+    fn new(code: u8, kind: &str, message: &str) -> Failure {
+        let text = |text: &str| CString::new(text.replace('\0', "\\0")).unwrap_or_default();
+        Failure { code, kind: text(kind), message: text(message) }
+    }
+
+    pub(crate) fn timeout(message: &str) -> Failure {
+        Failure::new(124, "timeout", message)
+    }
+}
+
+impl From<Error> for Failure {
+    fn from(error: Error) -> Failure {
+        Failure::new(error.exit_code(), error.kind(), &error.to_string())
+    }
+}
+
+/// Runs the body of an exported function, and returns its code.
+pub(crate) fn code_of(call: impl FnOnce() -> Result<(), Failure>) -> c_int {
+    let bug = |_| Err(Failure::new(70, "bug", "a bug in mcomp: please report it, with the message on stderr"));
+    let Err(failure) = catch_unwind(AssertUnwindSafe(call)).unwrap_or_else(bug) else { return 0 };
+    let code = failure.code.into();
+    // A handler of `atexit` runs after the variables of its thread have ended.
+    let _ = LAST.try_with(|last| last.replace(failure));
+    code
+}
+
+#[unsafe(no_mangle)]
+extern "C" fn mcomp_error() -> *const c_char {
+    LAST.try_with(|last| last.borrow().message.as_ptr()).unwrap_or(c"".as_ptr())
+}
+
+#[unsafe(no_mangle)]
+extern "C" fn mcomp_error_kind() -> *const c_char {
+    LAST.try_with(|last| last.borrow().kind.as_ptr()).unwrap_or(c"".as_ptr())
+}

@@ -1,0 +1,174 @@
+//! The client library for C, and for each language that calls C. `include/mcomp.h` describes the functions.
+//!
+//! This crate only converts arguments and errors. It needs `unsafe` code to export names, and to use strings and buffers of
+//! the caller. Handles are `Option<&T>` and `Option<Box<T>>`, which have the layout of a pointer that may be NULL.
+#![expect(unsafe_code, reason = "exported names, and memory of the caller")]
+
+mod arguments;
+mod failure;
+
+use std::ffi::{OsStr, c_int};
+use std::os::unix::ffi::OsStrExt;
+use std::ptr::NonNull;
+use std::time::Duration;
+
+use mcomp_client::meta::{Allocation, AllocationSpec};
+use mcomp_client::{Cluster, Error, Mapping, Place};
+use mcomp_config::{Config, Search};
+
+use crate::arguments::{Out, Text, buffer, required};
+use crate::failure::{Failure, code_of};
+
+fn with(cluster: Option<&Cluster>, call: impl FnOnce(&Cluster) -> Result<(), Error>) -> c_int {
+    code_of(|| Ok(call(required(cluster, "cluster")?)?))
+}
+
+fn find(cluster: &Cluster, name: &Text) -> Result<Allocation, Error> {
+    Place::Named { name: name.required("name")?.to_owned(), from: 0, to: None }.allocation(cluster)
+}
+
+fn release<T>(handle: T) {
+    code_of(|| {
+        drop(handle);
+        Ok(())
+    });
+}
+
+#[unsafe(no_mangle)]
+extern "C" fn mcomp_abi_version() -> u32 {
+    1
+}
+
+#[unsafe(no_mangle)]
+extern "C" fn mcomp_connect(config: Text, cluster: Out<'_, Option<Box<Cluster>>>) -> c_int {
+    code_of(|| {
+        let handle = required(cluster.0, "cluster")?.write(None);
+        let search = Search::of_process(config.bytes().map(|path| OsStr::from_bytes(path).into()));
+        let config = Config::load(&search).map_err(|error| Error::Options(error.to_string()))?;
+        *handle = Some(Box::new(Cluster::connect(&config)?));
+        Ok(())
+    })
+}
+
+#[unsafe(no_mangle)]
+extern "C" fn mcomp_close(cluster: Option<Box<Cluster>>) {
+    release(cluster);
+}
+
+#[unsafe(no_mangle)]
+extern "C" fn mcomp_reconnect(cluster: Option<&Cluster>) -> c_int {
+    code_of(|| Ok(required(cluster, "cluster").map(Cluster::reconnect)?))
+}
+
+#[unsafe(no_mangle)]
+extern "C" fn mcomp_alloc(cluster: Option<&Cluster>, name: Text, size: u64, addr: Out<'_, u64>) -> c_int {
+    with(cluster, |cluster| {
+        let spec = AllocationSpec { size, name: Some(name.required("name")?.to_owned()), ..AllocationSpec::default() };
+        // The end of the session leaves the allocation to the cluster.
+        cluster.session()?.allocate(spec).map(|allocation| addr.set(allocation.addr))
+    })
+}
+
+#[unsafe(no_mangle)]
+extern "C" fn mcomp_find(cluster: Option<&Cluster>, name: Text, addr: Out<'_, u64>, size: Out<'_, u64>) -> c_int {
+    with(cluster, |cluster| {
+        let allocation = find(cluster, &name)?;
+        addr.set(allocation.addr);
+        size.set(allocation.size);
+        Ok(())
+    })
+}
+
+#[unsafe(no_mangle)]
+extern "C" fn mcomp_free(cluster: Option<&Cluster>, name: Text) -> c_int {
+    with(cluster, |cluster| {
+        let allocation = find(cluster, &name)?;
+        cluster.session()?.free(allocation.addr, Some(allocation.generation)).map(drop)
+    })
+}
+
+#[unsafe(no_mangle)]
+unsafe extern "C" fn mcomp_read(cluster: Option<&Cluster>, addr: u64, into: Option<NonNull<u8>>, len: usize) -> c_int {
+    // SAFETY: the caller leaves `len` bytes at `into` to this call.
+    with(cluster, |cluster| cluster.read_at(addr, unsafe { buffer(into, len, "into")?.as_mut() }))
+}
+
+#[unsafe(no_mangle)]
+unsafe extern "C" fn mcomp_write(cluster: Option<&Cluster>, addr: u64, data: Option<NonNull<u8>>, len: usize) -> c_int {
+    // SAFETY: the caller keeps `len` bytes at `data` unchanged during this call.
+    with(cluster, |cluster| cluster.write_at(addr, unsafe { buffer(data, len, "data")?.as_ref() }))
+}
+
+#[unsafe(no_mangle)]
+extern "C" fn mcomp_fill(cluster: Option<&Cluster>, addr: u64, len: u64, byte: u8) -> c_int {
+    with(cluster, |cluster| cluster.fill(addr, len, byte))
+}
+
+#[unsafe(no_mangle)]
+extern "C" fn mcomp_fetch_add(cluster: Option<&Cluster>, addr: u64, delta: u64, previous: Out<'_, u64>) -> c_int {
+    with(cluster, |cluster| cluster.fetch_add(addr, delta).map(|value| previous.set(value)))
+}
+
+#[unsafe(no_mangle)]
+extern "C" fn mcomp_compare_exchange(
+    cluster: Option<&Cluster>,
+    addr: u64,
+    expected: u64,
+    desired: u64,
+    previous: Out<'_, u64>,
+) -> c_int {
+    with(cluster, |cluster| cluster.compare_exchange(addr, expected, desired).map(|done| previous.set(done.previous)))
+}
+
+#[unsafe(no_mangle)]
+extern "C" fn mcomp_wait(
+    cluster: Option<&Cluster>,
+    addr: u64,
+    seen: u64,
+    timeout_ms: u64,
+    value: Out<'_, u64>,
+) -> c_int {
+    code_of(|| {
+        let changed = required(cluster, "cluster")?.wait(addr, seen, Duration::from_millis(timeout_ms))?;
+        let timeout = || Failure::timeout(&format!("the word at {addr} is still {seen} after {timeout_ms} ms"));
+        value.set(changed.ok_or_else(timeout)?);
+        Ok(())
+    })
+}
+
+#[unsafe(no_mangle)]
+extern "C" fn mcomp_notify(cluster: Option<&Cluster>, addr: u64) -> c_int {
+    with(cluster, |cluster| cluster.notify(addr).map(drop))
+}
+
+#[unsafe(no_mangle)]
+extern "C" fn mcomp_barrier(cluster: Option<&Cluster>, addr: u64, parties: u32, timeout_ms: u64) -> c_int {
+    with(cluster, |cluster| cluster.barrier(addr, parties)?.wait(Duration::from_millis(timeout_ms)).map(drop))
+}
+
+#[unsafe(no_mangle)]
+extern "C" fn mcomp_map(
+    cluster: Option<&Cluster>,
+    place: Text,
+    mapping: Out<'_, Option<Box<Mapping>>>,
+    data: Out<'_, *mut u8>,
+    len: Out<'_, usize>,
+) -> c_int {
+    with(cluster, |cluster| {
+        let handle = required(mapping.0, "mapping")?.write(None);
+        let mapping = handle.insert(Box::new(cluster.map(place.required("place")?)?));
+        data.set(mapping.as_ptr());
+        len.set(mapping.len());
+        Ok(())
+    })
+}
+
+#[unsafe(no_mangle)]
+extern "C" fn mcomp_sync(mapping: Option<&Mapping>) -> c_int {
+    code_of(|| Ok(required(mapping, "mapping")?.sync().map_err(Error::from)?))
+}
+
+#[unsafe(no_mangle)]
+extern "C" fn mcomp_unmap(mapping: Option<Box<Mapping>>) {
+    release(mapping);
+}

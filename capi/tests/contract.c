@@ -1,0 +1,76 @@
+/* Results and failures of the functions of mcomp.h. The argument is the process id of the only server, which this kills. */
+#include <assert.h>
+#include <mcomp.h>
+#include <pthread.h>
+#include <signal.h>
+#include <stdlib.h>
+#include <string.h>
+
+enum { THREADS = 16, ADDS = 50 };
+
+static mcomp *cluster;
+static uint64_t addr;
+static char large[64 << 10];
+
+#define FAILS(call, code, kind) assert((call) == (code) && !strcmp(mcomp_error_kind(), kind) && *mcomp_error())
+
+static void *add(void *unused) {
+    assert(!*mcomp_error());
+    for (int i = 0; i < ADDS; i++) assert(!mcomp_fetch_add(cluster, addr, 1, NULL) && !mcomp_notify(cluster, addr));
+    return unused;
+}
+
+static void wrong_arguments(void) {
+    mcomp *other = cluster;
+    FAILS(mcomp_connect("/no/such/file", &other), MCOMP_CONFIGURATION, "config");
+    assert(!other);
+    FAILS(mcomp_read(NULL, 0, large, 1), MCOMP_USAGE, "usage");
+    FAILS(mcomp_read(cluster, 0, NULL, 1), MCOMP_USAGE, "usage");
+    FAILS(mcomp_read(cluster, 0, large, SIZE_MAX), MCOMP_USAGE, "too_large");
+    FAILS(mcomp_write(cluster, UINT64_MAX, large, 1), MCOMP_USAGE, "out_of_range");
+    FAILS(mcomp_notify(cluster, 3), MCOMP_USAGE, "unaligned");
+    FAILS(mcomp_find(cluster, "\xff", NULL, NULL), MCOMP_USAGE, "usage");
+    FAILS(mcomp_map(cluster, "words", NULL, NULL, NULL), MCOMP_USAGE, "usage");
+    FAILS(mcomp_sync(NULL), MCOMP_USAGE, "usage");
+    FAILS(mcomp_alloc(cluster, "words", 8, NULL), MCOMP_NO, "exists");
+    FAILS(mcomp_alloc(cluster, "huge", 1ull << 40, NULL), MCOMP_FULL, "full");
+    FAILS(mcomp_wait(cluster, addr, 0, 1, NULL), MCOMP_TIMED_OUT, "timeout");
+    FAILS(mcomp_barrier(cluster, addr, 2, 1), MCOMP_TIMED_OUT, "timeout");
+    FAILS(mcomp_free(cluster, "missing"), MCOMP_NO, "not_found");
+    const char *message = mcomp_error();
+    assert(!mcomp_read(cluster, 0, NULL, 0) && strstr(message, "missing"));
+    mcomp_close(NULL);
+    mcomp_unmap(NULL);
+}
+
+static void threads_share_the_handle(void) {
+    pthread_t threads[THREADS];
+    uint64_t value = 0;
+    for (int i = 0; i < THREADS; i++) assert(!pthread_create(&threads[i], NULL, add, NULL));
+    while (value < THREADS * ADDS) assert(!mcomp_wait(cluster, addr, value, MCOMP_FOREVER, &value));
+    for (int i = 0; i < THREADS; i++) assert(!pthread_join(threads[i], NULL));
+    assert(!mcomp_compare_exchange(cluster, addr, THREADS * ADDS, 7, &value) && value == THREADS * ADDS);
+    assert(!mcomp_read(cluster, addr, &value, 8) && value == 7);
+}
+
+static void a_dead_server_raises_no_sigpipe(pid_t server) {
+    assert(!mcomp_write(cluster, addr, large, sizeof large) && !kill(server, SIGKILL));
+    while (!kill(server, 0)) sched_yield();
+    int code = mcomp_write(cluster, addr, large, sizeof large);
+    assert(code == MCOMP_UNAVAILABLE || code == MCOMP_UNKNOWN);
+}
+
+int main(int argc, char **argv) {
+    uint64_t found, size;
+    assert(argc == 2 && mcomp_abi_version() == MCOMP_ABI_VERSION);
+    assert(!mcomp_connect(NULL, &cluster) && !mcomp_reconnect(cluster));
+    assert(!mcomp_alloc(cluster, "words", sizeof large, &addr));
+    assert(!mcomp_find(cluster, "words", &found, &size) && found == addr && size == sizeof large);
+    wrong_arguments();
+    threads_share_the_handle();
+    assert(!mcomp_write(cluster, addr, "hello", 6) && !mcomp_fill(cluster, addr + 2, 2, 'x'));
+    assert(!mcomp_read(cluster, addr, large, 6) && !strcmp(large, "hexxo"));
+    a_dead_server_raises_no_sigpipe(atoi(argv[1]));
+    mcomp_close(cluster);
+    return 0;
+}

@@ -5,7 +5,8 @@
 
 use std::ffi::c_int;
 use std::ptr;
-use std::sync::{Mutex, PoisonError};
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::sync::{Arc, Mutex, PoisonError};
 
 use mcomp_client::Cluster;
 use pyo3::exceptions::PyBufferError;
@@ -72,10 +73,12 @@ pub(crate) struct Mapping {
     pub(crate) mapping: mcomp_client::Mapping,
     pub(crate) is_writable: bool,
     /// The same memory at the same address, in a child of a fork. A later fork adds to it.
-    pub(crate) of_children: Mutex<Vec<mcomp_client::Mapping>>,
+    pub(crate) of_children: Mutex<Vec<Arc<mcomp_client::Mapping>>>,
     /// Maps the memory again.
     pub(crate) client: Cluster,
     pub(crate) place: String,
+    /// Number of buffers that are in use. Relaxed: it guards nothing.
+    pub(crate) views: AtomicUsize,
 }
 
 #[pymethods]
@@ -83,8 +86,25 @@ impl Mapping {
     /// Makes the memory accessible in the child of a fork. Call this in the child.
     fn after_fork(&self, py: Python<'_>) -> PyResult<()> {
         let mapping = call(py, || self.client.map_after_fork(&self.place, &self.mapping))?;
-        self.of_children.lock().unwrap_or_else(PoisonError::into_inner).push(mapping);
+        self.of_children.lock().unwrap_or_else(PoisonError::into_inner).push(Arc::new(mapping));
         Ok(())
+    }
+
+    #[getter]
+    fn views(&self) -> usize {
+        self.views.load(Relaxed)
+    }
+
+    /// Waits until the servers have all stores of this process.
+    fn sync(&self, py: Python<'_>) -> PyResult<()> {
+        let renewed = self.of_children.lock().unwrap_or_else(PoisonError::into_inner).last().cloned();
+        call(py, || Ok(renewed.as_deref().unwrap_or(&self.mapping).sync()?))
+    }
+
+    /// # Safety
+    /// The interpreter calls this once for each view of `__getbuffer__`.
+    unsafe fn __releasebuffer__(&self, _view: *mut ffi::Py_buffer) {
+        self.views.fetch_sub(1, Relaxed);
     }
 
     /// The buffer protocol.
@@ -92,12 +112,15 @@ impl Mapping {
     /// # Safety
     /// The interpreter gives a valid `view`.
     unsafe fn __getbuffer__(slf: &Bound<'_, Self>, view: *mut ffi::Py_buffer, flags: c_int) -> PyResult<()> {
-        let Mapping { mapping, is_writable, .. } = slf.get();
+        let Mapping { mapping, is_writable, views, .. } = slf.get();
         let length = isize::try_from(mapping.len()).expect("mapped memory is in the address space");
         let (pointer, is_read_only) = (mapping.as_ptr().cast(), c_int::from(!is_writable));
         // SAFETY: the view gets a reference to this object, which keeps the memory.
         match unsafe { ffi::PyBuffer_FillInfo(view, slf.as_ptr(), pointer, length, is_read_only, flags) } {
-            0 => Ok(()),
+            0 => {
+                views.fetch_add(1, Relaxed);
+                Ok(())
+            }
             _ => Err(PyErr::fetch(slf.py())),
         }
     }

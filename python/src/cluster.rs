@@ -4,16 +4,18 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use mcomp_client::meta::{self, AllocationSpec, Fence};
-use mcomp_client::{Cluster as Client, Error, Options, Outcome, Session};
+use mcomp_client::{AtomicOp, BatchOutcome, Cluster as Client, Error, Options, Outcome, Session, Status};
 use mcomp_config::{Config, Search};
 use mcomp_shm::PerProcess;
+use pyo3::IntoPyObjectExt;
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
 use pyo3::types::PyBytes;
 
 use crate::buffer::{Buffer, Mapping};
-use crate::error::{call, cancellation, duration, exception};
+use crate::error::{call, cancellation, duration, exception, exception_of, time_limit};
 use crate::lock::Lock;
+use crate::queue::Queue;
 
 /// Session of one process. It begins with the first call that needs it.
 type OwnSession = Mutex<Option<Arc<Session>>>;
@@ -43,6 +45,13 @@ pub(crate) struct Allocation {
     labels: Vec<(String, String)>,
 }
 
+#[pymethods]
+impl Allocation {
+    fn __repr__(&self) -> String {
+        format!("<mcomp.Allocation of {} bytes at {}>", self.size, self.addr)
+    }
+}
+
 impl From<meta::Allocation> for Allocation {
     fn from(allocation: meta::Allocation) -> Allocation {
         let meta::Allocation { addr, size, generation, name, labels, .. } = allocation;
@@ -55,6 +64,14 @@ impl Cluster {
     pub(crate) fn fenced(&self, fence: Fence) -> Cluster {
         let (name, config, session) = (self.name.clone(), self.config.clone(), Arc::clone(&self.session));
         Cluster { client: self.client.fenced(fence), name, config, session }
+    }
+
+    /// Runs a command. If the session turns out to have ended, for example with a restore, a new one runs it.
+    fn command<T: Send>(&self, py: Python<'_>, run: impl Fn(&Session) -> Result<T, Error> + Sync) -> PyResult<T> {
+        call(py, || match run(&*self.session()?) {
+            Err(Error::Metadata { status: Status::NoSession, .. }) => run(&*self.session()?),
+            result => result,
+        })
     }
 
     /// The session of this process. Begins a new one if the servers have ended the last.
@@ -152,7 +169,14 @@ impl Cluster {
         // The quotes allow names with any character.
         let place = format!("\"{name}\"");
         let mapping = call(py, || self.client.map(&place))?;
-        Ok(Mapping { mapping, is_writable, of_children: Mutex::default(), client: self.client.clone(), place })
+        Ok(Mapping {
+            mapping,
+            is_writable,
+            of_children: Mutex::default(),
+            client: self.client.clone(),
+            place,
+            views: 0.into(),
+        })
     }
 
     fn fill(&self, py: Python<'_>, addr: u64, length: u64, byte: u8) -> PyResult<()> {
@@ -169,10 +193,56 @@ impl Cluster {
         call(py, || self.client.compare_exchange(addr, expected, new)).map(|done| (done.swapped, done.previous))
     }
 
-    #[pyo3(signature = (size, name=None))]
-    fn allocate(&self, py: Python<'_>, size: u64, name: Option<String>) -> PyResult<Allocation> {
-        let spec = AllocationSpec { size, name, ..AllocationSpec::default() };
-        call(py, || self.session()?.allocate(spec)).map(Allocation::from)
+    /// Waits until 8 bytes differ from `seen`, and returns them; `None` after `timeout` seconds.
+    fn wait(&self, py: Python<'_>, addr: u64, seen: u64, timeout: Option<f64>) -> PyResult<Option<u64>> {
+        let timeout = time_limit(timeout)?;
+        call(py, || self.client.wait(addr, seen, timeout))
+    }
+
+    fn notify(&self, py: Python<'_>, addr: u64) -> PyResult<bool> {
+        call(py, || self.client.notify(addr))
+    }
+
+    /// Sends items of an operation, an address and an operand together. Returns the value or the exception of each.
+    fn batch(&self, py: Python<'_>, items: Vec<(String, u64, Bound<'_, PyAny>)>) -> PyResult<Vec<Py<PyAny>>> {
+        let mut batch = self.client.batch();
+        for (operation, addr, operand) in &items {
+            match operation.as_str() {
+                "read" => batch.read(*addr, operand.extract()?),
+                "write" => batch.write(*addr, operand.extract::<&[u8]>()?),
+                "add" => batch.atomic(*addr, AtomicOp::Add, operand.extract()?),
+                _ => return Err(PyValueError::new_err(format!("a batch has no operation {operation:?}"))),
+            };
+        }
+        let to_python = |result| match result {
+            Ok(BatchOutcome::Bytes(bytes)) => bytes.into_py_any(py),
+            Ok(BatchOutcome::Previous(value)) => value.into_py_any(py),
+            Ok(_) => Ok(py.None()),
+            Err(error) => exception_of(py, &error).into_py_any(py),
+        };
+        call(py, || Ok(batch.run()))?.into_iter().map(to_python).collect()
+    }
+
+    fn create_queue(&self, py: Python<'_>, name: &str, capacity: u32, max_item_len: u32) -> PyResult<()> {
+        self.command(py, |session| session.create_queue(name, capacity, max_item_len))
+    }
+
+    fn queue(&self, py: Python<'_>, name: &str) -> PyResult<Queue> {
+        call(py, || self.client.queue(name)).map(Queue)
+    }
+
+    /// Allocates zeros. An ephemeral allocation ends with the session of this process, unless it is published.
+    fn allocate(
+        &self,
+        py: Python<'_>,
+        size: u64,
+        name: Option<String>,
+        mut labels: Vec<(String, String)>,
+        is_ephemeral: bool,
+    ) -> PyResult<Allocation> {
+        labels.extend(is_ephemeral.then(|| (meta::EPHEMERAL.0.to_owned(), meta::EPHEMERAL.1.to_owned())));
+        let spec = AllocationSpec { size, name, labels, ..AllocationSpec::default() };
+        self.command(py, |session| session.allocate(spec.clone())).map(Allocation::from)
     }
 
     /// Gives a name and labels to an allocation. With `replace`, an older allocation with the name is freed at the same
@@ -190,7 +260,7 @@ impl Cluster {
 
     /// Frees an allocation if it still has this generation.
     fn free(&self, py: Python<'_>, addr: u64, generation: u64) -> PyResult<()> {
-        call(py, || self.session()?.free(addr, Some(generation))).map(drop)
+        self.command(py, |session| session.free(addr, Some(generation))).map(drop)
     }
 
     /// The allocation that has the name, if any.
@@ -212,14 +282,14 @@ impl Cluster {
     /// Takes a lock, and waits for it at most for `wait` seconds.
     fn lock(slf: &Bound<'_, Self>, name: &str, wait: f64) -> PyResult<Lock> {
         let (cluster, wait) = (slf.get(), duration(wait)?);
-        let lock = call(slf.py(), || cluster.session()?.lock(name, wait))?;
+        let lock = cluster.command(slf.py(), |session| session.lock(name, wait))?;
         Ok(Lock::new(lock, slf.clone().unbind()))
     }
 
-    /// Waits until `parties` callers have arrived, at most for `wait` seconds. Returns how often the barrier has opened.
+    /// Waits until `parties` callers have arrived, at most for `wait` seconds. Returns the id of the round.
     fn barrier(&self, py: Python<'_>, name: &str, parties: u32, wait: f64) -> PyResult<u64> {
         let wait = duration(wait)?;
-        call(py, || self.session()?.barrier(name, parties, wait))
+        self.command(py, |session| session.barrier(name, parties, wait))
     }
 
     /// Accepts the present memory after a restore.

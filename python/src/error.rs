@@ -27,7 +27,7 @@ pub(crate) fn cancellation() -> Cancellation {
     Cancellation::when(|| {
         // The handler may make calls itself. So the state is not borrowed while it runs.
         let state = match CALL.take() {
-            CallState::Running => match Python::attach(|py| py.check_signals()) {
+            CallState::Running => match Python::try_attach(|py| py.check_signals()).unwrap_or(Ok(())) {
                 Ok(()) => CallState::Running,
                 Err(exception) => CallState::Interrupted(exception),
             },
@@ -43,17 +43,23 @@ pub(crate) fn cancellation() -> Cancellation {
 pub(crate) fn call<T: Send>(py: Python<'_>, run: impl FnOnce() -> Result<T, Error> + Send) -> PyResult<T> {
     let outer = CALL.replace(CallState::Running);
     let result = py.detach(run);
-    let state = CALL.replace(outer);
-    result.map_err(|error| match (&error, state) {
-        (Error::Cancelled(_), CallState::Interrupted(exception)) => exception,
-        _ => exception(py, error.kind(), error.outcome(), &error.to_string()),
-    })
+    match CALL.replace(outer) {
+        // The handler has run, so its exception is raised even if the call has ended in another way.
+        CallState::Interrupted(exception) => Err(exception),
+        _ => result.map_err(|error| exception_of(py, &error)),
+    }
+}
+
+/// The exception for an error of the client library.
+pub(crate) fn exception_of(py: Python<'_>, error: &Error) -> PyErr {
+    exception(py, error.kind(), error.outcome(), &error.to_string())
 }
 
 /// The exception for an error of this kind. `mcomp._errors` has the classes.
 pub(crate) fn exception(py: Python<'_>, kind: &str, outcome: Outcome, message: &str) -> PyErr {
     let is_unknown = outcome == Outcome::Unknown;
-    let made = py.import("mcomp._errors").and_then(|errors| errors.call_method1("make", (kind, is_unknown, message)));
+    let made =
+        py.import("mcomp._errors").and_then(|errors| errors.call_method1("of_library", (kind, message, is_unknown)));
     made.map_or_else(|error| error, PyErr::from_value)
 }
 
@@ -61,6 +67,11 @@ pub(crate) fn exception(py: Python<'_>, kind: &str, outcome: Outcome, message: &
 pub(crate) fn duration(seconds: f64) -> PyResult<Duration> {
     // Infinity is a valid time to wait.
     let longest = Duration::from_secs(u64::from(u32::MAX));
-    Duration::try_from_secs_f64(seconds.min(longest.as_secs_f64()))
+    Duration::try_from_secs_f64(seconds.clamp(f64::MIN, longest.as_secs_f64()))
         .map_err(|_| PyValueError::new_err(format!("{seconds} is not a time: give seconds, at least 0")))
+}
+
+/// Like [`duration`]. `None` is no limit.
+pub(crate) fn time_limit(seconds: Option<f64>) -> PyResult<Duration> {
+    seconds.map_or(Ok(Duration::MAX), duration)
 }

@@ -15,8 +15,11 @@ The functions of this module use the cluster of `$MCOMP_CONFIG`, `./mcomp.cfg` o
 from __future__ import annotations
 
 import atexit
+import importlib
+import os
+from typing import TYPE_CHECKING, Any
 
-from mcomp._array import Array
+from mcomp._batch import Batch
 from mcomp._cluster import Cluster, Held
 from mcomp._core import Allocation
 from mcomp._errors import (
@@ -25,6 +28,9 @@ from mcomp._errors import (
     Error,
     ExistsError,
     FullError,
+    LockLostError,
+    MapError,
+    MemoryLostError,
     NotFoundError,
     RangeError,
     RestoredError,
@@ -33,18 +39,40 @@ from mcomp._errors import (
     UsageError,
     WaitError,
 )
-from mcomp._scratch import scratch
+
+if TYPE_CHECKING:
+    from mcomp._array import Array
 
 _default = Cluster.default()
 atexit.register(_default.close)
 
 
-def connect(config: str | None = None, *, timeout: float | None = None) -> Cluster:
+def connect(config: str | os.PathLike[str] | None = None, *, timeout: float | None = None) -> Cluster:
     """Returns a client of the cluster that the file `config` describes. The first call connects it.
 
     A server that takes longer than `timeout` seconds for one step raises `WaitError`.
     """
     return Cluster(config, timeout=timeout)
+
+
+def scratch(servers: int = 3, size: str | int = "64MiB", *, replicas: int = 1) -> Cluster:
+    """Starts a temporary cluster on this machine. `size` is the memory of each server.
+
+    The functions of this module then use that cluster, also in processes that the program starts. The cluster and its memory
+    end with the `with` block, with `close()`, or with this process, even if it is killed.
+    """
+    from mcomp._scratch import Scratch
+
+    return Scratch(servers, size, replicas)
+
+
+def __getattr__(name: str) -> Any:
+    """Imports the parts that need NumPy or other packages at their first use."""
+    if name == "Array":
+        return importlib.import_module("mcomp._array").Array
+    if name in ("fsspec", "queue", "shared_memory", "zarr"):
+        return importlib.import_module(f"mcomp.{name}")
+    raise AttributeError(f"module 'mcomp' has no attribute {name!r}")
 
 
 create = _default.create
@@ -59,6 +87,9 @@ write = _default.write
 fill = _default.fill
 add = _default.add
 compare_exchange = _default.compare_exchange
+wait = _default.wait
+notify = _default.notify
+batch = _default.batch
 alloc = _default.alloc
 free = _default.free
 
@@ -68,8 +99,9 @@ status = _default.status
 reconnect = _default.reconnect
 
 __all__ = [
-    "Allocation", "Array", "BusyError", "Cluster", "DeniedError", "Error", "ExistsError", "FullError", "Held",
-    "NotFoundError", "RangeError", "RestoredError", "UnavailableError", "UnknownOutcomeError", "UsageError", "WaitError",
-    "add", "alloc", "attach", "barrier", "compare_exchange", "connect", "create", "fill", "free", "lock", "ls", "put",
-    "read", "read_into", "reconnect", "remove", "scratch", "status", "write",
+    "Allocation", "Array", "Batch", "BusyError", "Cluster", "DeniedError", "Error", "ExistsError", "FullError", "Held",
+    "LockLostError", "MapError", "MemoryLostError", "NotFoundError", "RangeError", "RestoredError", "UnavailableError",
+    "UnknownOutcomeError", "UsageError", "WaitError", "add", "alloc", "attach", "barrier", "batch", "compare_exchange",
+    "connect", "create", "fill", "free", "lock", "ls", "notify", "put", "read", "read_into", "reconnect", "remove",
+    "scratch", "status", "wait", "write",
 ]  # fmt: skip

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import json
 import operator
+import time
+import zlib
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
@@ -11,13 +13,14 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 from numpy.lib.stride_tricks import as_strided
 
-from mcomp import _values
-from mcomp._errors import UsageError, make
+from mcomp import _display, _values
+from mcomp._cluster import Cluster, _default_cluster
+from mcomp._core import Mapping
+from mcomp._errors import MapError, UsageError, make
 
 if TYPE_CHECKING:
     from numpy.typing import ArrayLike, DTypeLike
 
-    from mcomp._cluster import Cluster
     from mcomp._core import Allocation
 
 _LABEL = "array"
@@ -29,32 +32,49 @@ _MANY_PARTS = 1 << 16
 _CLOSE = 4
 """Elements between which there are fewer bytes than their own size times this are read with what is between them."""
 
+_TRUST_SECONDS = 0.05
+"""Time after which a handle looks up its name again. By default, replaced memory stays unused for twice as long."""
+
 
 class Array:
     """An array in the memory of a cluster. Every process with the same name uses the same memory.
 
     `a[i]` returns a NumPy array of your own, and `a[i] = v` writes. Both take the basic indices of NumPy: integers, slices,
     `...`, `None` and names of fields. `a[i] += 1` is a read and a write, not an atomic operation: see `add`. A write is
-    atomic inside one block of 4 KiB, and not over a whole line.
+    atomic inside one block of 4 KiB, and not over a whole line. `a + 1` is a `TypeError`: compute with `a[...]` or `map`.
     """
 
-    __slots__ = ("_addr", "_cluster", "_generation", "_mode", "_shadow", "name", "order")
+    __slots__ = (
+        "_addr",
+        "_cluster",
+        "_core",
+        "_generation",
+        "_label",
+        "_mode",
+        "_origin",
+        "_shadow",
+        "_trusted",
+        "name",
+        "order",
+    )
 
     def __init__(self, cluster: Cluster, allocation: Allocation, mode: str) -> None:
         label = dict(allocation.labels).get(_LABEL)
         if label is None:
-            raise make("usage", False, f"{allocation.name!r} is no array: read() returns its bytes")
+            raise make("usage", f"{allocation.name!r} is no array: read() returns its bytes")
         description = json.loads(label)
         dtype = _dtype_of(description["dtype"])
         shape = tuple(description["shape"])
         self.name = allocation.name or ""
         self.order = description["order"]
-        self._cluster = cluster
+        self._cluster, self._core, self._label = cluster, cluster._core, label
+        self._trusted = time.monotonic() + _TRUST_SECONDS, _values.removals
         self._addr, self._generation = allocation.addr, allocation.generation
         self._mode = mode
         self._shadow: np.ndarray[Any, Any] = _shadow(dtype, shape, self.order)
+        self._origin = self._shadow.ctypes.data
         if self._shadow.nbytes > allocation.size:
-            raise make("usage", False, f"{allocation.name!r} has {allocation.size} bytes, too few for its shape {shape}")
+            raise make("usage", f"{allocation.name!r} has {allocation.size} bytes, too few for its shape {shape}")
 
     @property
     def dtype(self) -> np.dtype[Any]:
@@ -86,27 +106,38 @@ class Array:
         """First address of the array in the cluster."""
         return self._addr
 
+    @property
+    def servers(self) -> range:
+        """Ids of the servers that hold the array."""
+        each = self._core.server_size
+        return range(self._addr // each, (self._addr + max(self.nbytes, 1) - 1) // each + 1)
+
     def __len__(self) -> int:
         return len(self._shadow)
 
+    def _facts(self) -> dict[str, object]:
+        servers = ",".join(map(str, self.servers))
+        return {"shape": self.shape, "dtype": self.dtype, "server": servers, "size": _display.size(self.nbytes)}
+
     def __repr__(self) -> str:
-        return f"<mcomp.Array {self.name!r} shape={self.shape} dtype={self.dtype} {_readable(self.nbytes)}>"
+        return f"<mcomp.Array {self.name!r} {' '.join(f'{key}={value}' for key, value in self._facts().items())}>"
 
     def _repr_html_(self) -> str:
-        from html import escape
-
-        server = self._addr // self._cluster._core.server_size
-        rows = {"shape": self.shape, "dtype": self.dtype, "size": _readable(self.nbytes), "server": server}
-        cells = "".join(f"<tr><th>{name}</th><td>{escape(str(value))}</td></tr>" for name, value in rows.items())
-        return f"<table><caption>{escape(self.name)}</caption>{cells}</table>"
+        return _display.table(("mcomp.Array", self.name), *self._facts().items())
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return _attach_again, (self._cluster, self.name, self._mode, self.dtype, self.shape)
+        cluster = None if self._cluster._is_default else self._cluster
+        return _load, (self.name, self._mode, zlib.crc32(self._label.encode()), cluster)
 
     def __array__(self, dtype: DTypeLike | None = None, copy: bool | None = None) -> np.ndarray[Any, Any]:
-        if copy is False:
-            return self._map().astype(dtype or self.dtype, copy=False)
-        return self.read().astype(dtype or self.dtype, copy=False)
+        if copy is not False:
+            return np.asarray(self.read(), dtype)
+        if dtype is not None and np.dtype(dtype) != self.dtype:
+            raise make("usage", f"{self.name!r} has dtype {self.dtype}, so {dtype} needs a copy: leave out copy=False")
+        try:
+            return self._map()
+        except MapError as error:
+            raise make("usage", f"{self.name!r} cannot be used without a copy: {error}") from error
 
     def __iter__(self) -> Iterator[Any]:
         return (self[i] for i in range(len(self)))
@@ -114,62 +145,109 @@ class Array:
     def __getitem__(self, index: Any) -> Any:
         view = self._view(index)
         found = self._read(view, None)
+        self._check_name()
         # Like NumPy, an index for one element returns a scalar.
         return found[()] if view.ndim == 0 and not _has_ellipsis(index) else found
 
     def __setitem__(self, index: Any, value: ArrayLike) -> None:
-        if self._mode == "r":
-            raise make("usage", False, f"{self.name!r} was attached with mode='r': attach it with mode='r+' to write")
+        self._write(*self._assignment(index, value))
+
+    def _assignment(self, index: Any, value: ArrayLike) -> tuple[np.ndarray[Any, Any], np.ndarray[Any, Any]]:
+        """The view of an index, and its new elements."""
         view = self._view(index)
-        data = np.asarray(value)
-        if data.dtype != view.dtype or data.shape != view.shape:
+        if isinstance(value, np.ndarray) and (value.dtype, value.shape) == (view.dtype, view.shape):
+            data = np.asarray(value)
+        else:
             data = np.empty_like(view, subok=False)
             data[...] = value
-        self._write(view, data)
+        self._check_writable()
+        self._check_name()
+        return view, data
+
+    def _as_write(self, index: Any, value: ArrayLike) -> tuple[int, bytes]:
+        """The address and the bytes of an assignment to contiguous elements."""
+        view, data = self._assignment(index, value)
+        if not _is_contiguous(view):
+            raise make("usage", f"the elements {index!r} of {self.name!r} are not contiguous: assign them directly")
+        return self._addr + self._offset(view), data.tobytes("C" if view.flags.c_contiguous else "F")
+
+    def _check_writable(self) -> None:
+        if self._mode == "r":
+            raise make("usage", f"{self.name!r} was attached with mode='r': attach it with mode='r+' to write")
+
+    def _check_name(self, *, always: bool = False) -> None:
+        """Raises if the name has other memory now. This precedes a write, and follows a read."""
+        now, removals = time.monotonic(), _values.removals
+        if not always and now < self._trusted[0] and removals == self._trusted[1]:
+            return
+        present = self._core.find(self.name)
+        if present is None or present.generation != self._generation:
+            self._core.read(self._addr, 1)  # After a restore, this has the better error.
+            raise make("not_found", f"{self.name!r} was removed or replaced after it was attached: attach it again")
+        self._trusted = now + _TRUST_SECONDS, removals
 
     def read(self, index: Any = ..., out: np.ndarray[Any, Any] | None = None) -> np.ndarray[Any, Any]:
         """Returns the elements of an index. `out` is filled and returned if it is given."""
         view = self._view(index)
         if out is not None and (out.shape != view.shape or out.dtype != view.dtype):
             text = f"out has shape {out.shape} and dtype {out.dtype}: it needs {view.shape} and {view.dtype}"
-            raise make("usage", False, text)
-        return self._read(view, out)
+            raise make("usage", text)
+        found = self._read(view, out)
+        self._check_name()
+        return found
 
     @contextmanager
     def map(self, mode: str = "r+") -> Iterator[np.ndarray[Any, Any]]:
-        """The shared memory itself as a NumPy array, for a `with` block. Writes to it need no call.
+        """The shared memory itself as a NumPy array, for a `with` block. At its end, the servers have all stores.
 
-        The server of the array must run on this machine, and mode "r" gives an array for reading only. The memory stays
-        mapped while a part of the array is in use. After a restore or `remove`, an access ends the process.
+        Mode "r" gives an array for reading only. The memory stays mapped while a part of the array is in use. After a
+        restore or `remove`, an access ends the process, as with a mapped file that was truncated.
         """
-        yield self._map(mode)
+        array = self._map(mode)
+        yield array
+        if isinstance(array.base, Mapping):
+            array.base.sync()
 
     def _map(self, mode: str = "r+") -> np.ndarray[Any, Any]:
+        _check_mode(mode)
         if self.size == 0:
             return np.empty_like(self._shadow, subok=False)
         is_writable = "+" in mode and "+" in self._mode
         memory = self._cluster._map(self.name, is_writable)
+        self._check_name(always=True)
         return np.ndarray(self.shape, self.dtype, memory, 0, self._shadow.strides)
 
     def add(self, index: Any, value: int) -> int:
         """Adds to one integer of 8 bytes, wraps around, and returns the value before. Atomic, and done exactly once."""
-        addr = self._integer(index)
-        return self._from_bits(self._cluster._core.add(addr, int(value) % 2**64))
+        self._check_writable()
+        return self._from_bits(index, self._core.add(self._integer(index), int(value) % 2**64))
 
     def compare_exchange(self, index: Any, expected: int, new: int) -> bool:
         """Stores `new` in one integer of 8 bytes if it is `expected`, and returns whether it was. Atomic, and done once."""
+        self._check_writable()
         addr = self._integer(index)
-        return self._cluster._core.compare_exchange(addr, int(expected) % 2**64, int(new) % 2**64)[0]
+        return self._core.compare_exchange(addr, int(expected) % 2**64, int(new) % 2**64)[0]
+
+    def wait(self, index: Any, seen: int, timeout: float | None = None) -> int:
+        """Sleeps until one integer of 8 bytes differs from `seen`, and returns it. See `Cluster.wait`."""
+        value = self._cluster.wait(self._integer(index), seen, timeout)
+        self._check_name()
+        return self._from_bits(index, value)
+
+    def notify(self, index: Any) -> bool:
+        """Lets all callers of `wait` for this integer read it again. Returns whether any of them was asleep."""
+        return self._core.notify(self._integer(index))
 
     def _integer(self, index: Any) -> int:
         view = self._view(index)
-        if view.size != 1 or view.dtype.kind not in "iu" or view.dtype.itemsize != 8:
+        if view.size != 1 or view.dtype.str not in ("<i8", "<u8"):
             text = f"{index!r} selects {view.size} elements of {view.dtype}: atomic operations need one int64 or uint64"
-            raise make("usage", False, text)
+            raise make("usage", text)
+        self._check_name()
         return self._addr + self._offset(view)
 
-    def _from_bits(self, value: int) -> int:
-        return value - 2**64 if self.dtype.kind == "i" and value >= 2**63 else value
+    def _from_bits(self, index: Any, value: int) -> int:
+        return value - 2**64 if value >= 2**63 and self._view(index).dtype.kind == "i" else value
 
     # NumPy itself says which bytes an index means: `_shadow` has the shape and the strides of the array, but no memory.
     # Nothing may read its elements.
@@ -187,16 +265,16 @@ class Array:
         return self._shadow[(*parts, ...)]
 
     def _offset(self, view: np.ndarray[Any, Any]) -> int:
-        return int(view.__array_interface__["data"][0] - self._shadow.__array_interface__["data"][0])
+        return view.ctypes.data - self._origin
 
     def _read(self, view: np.ndarray[Any, Any], out: np.ndarray[Any, Any] | None) -> np.ndarray[Any, Any]:
-        core, addr = self._cluster._core, self._addr + self._offset(view)
+        core, addr = self._core, self._addr + self._offset(view)
         if out is None:
             out = np.empty_like(view, subok=False)
         if out.size == 0:
             return out
         if view.strides == out.strides and _is_contiguous(out):
-            core.read_into(addr, _bytes_of(out))
+            _display.transfer(core.read_into, addr, _bytes_of(out), self.name)
             return out
         first, end = _bounds(view)
         if end - first <= _CLOSE * view.nbytes:
@@ -213,7 +291,7 @@ class Array:
         return out
 
     def _write(self, view: np.ndarray[Any, Any], data: np.ndarray[Any, Any]) -> None:
-        core = self._cluster._core
+        core = self._core
         if view.size == 0:
             return
         if _is_contiguous(view):
@@ -221,7 +299,7 @@ class Array:
             if data.strides != ordered.strides or not _is_contiguous(data):
                 ordered[...] = data
                 data = ordered
-            core.write(self._addr + self._offset(view), _bytes_of(data))
+            _display.transfer(core.write, self._addr + self._offset(view), _bytes_of(data), self.name, writes=True)
             return
         for part, of_data in _parts(view, data):
             starts, length = _runs(part)
@@ -229,12 +307,17 @@ class Array:
             core.scatter([base + start for start in starts], length, _bytes_of(np.ascontiguousarray(of_data)))
 
 
-def create(cluster: Cluster, name: str, shape: int | tuple[int, ...], dtype: DTypeLike, order: str) -> Array:
+def create(cluster: Cluster, name: str, shape: int | tuple[int, ...], dtype: DTypeLike, order: str, lifetime: str) -> Array:
     """See `Cluster.create`."""
     dimensions = tuple(operator.index(length) for length in np.atleast_1d(shape))
     if any(length < 0 for length in dimensions):
-        raise make("usage", False, f"{shape} is not a shape: lengths are at least 0")
-    return _publish(cluster, name, _shadow(np.dtype(dtype), dimensions, order), order, None, False)
+        raise make("usage", f"{shape} is not a shape: lengths are at least 0")
+    shadow = _shadow(np.dtype(dtype), dimensions, order)
+    if lifetime == "process":
+        return Array(cluster, cluster._core.allocate(max(shadow.nbytes, 1), name, [_label(shadow, order)], True), "r+")
+    if lifetime != "forever":
+        raise make("usage", f"{lifetime!r} is not a lifetime: use 'forever' or 'process'")
+    return _publish(cluster, name, shadow, order, None, False)
 
 
 def put(cluster: Cluster, name: str, array: ArrayLike, replace: bool) -> Array:
@@ -246,27 +329,42 @@ def put(cluster: Cluster, name: str, array: ArrayLike, replace: bool) -> Array:
 
 def attach(cluster: Cluster, name: str, mode: str) -> Array:
     """See `Cluster.attach`."""
-    if mode not in ("r", "r+"):
-        raise make("usage", False, f"{mode!r} is not a mode: use 'r' or 'r+'")
+    _check_mode(mode)
     return Array(cluster, cluster._find(name), mode)
+
+
+def _check_mode(mode: str) -> None:
+    if mode not in ("r", "r+"):
+        raise make("usage", f"{mode!r} is not a mode: use 'r' or 'r+'")
+
+
+def _label(shadow: np.ndarray[Any, Any], order: str) -> tuple[str, str]:
+    return _LABEL, json.dumps({"dtype": _dtype_to_json(shadow.dtype), "shape": shadow.shape, "order": order})
 
 
 def _publish(
     cluster: Cluster, name: str, shadow: np.ndarray[Any, Any], order: str, data: np.ndarray[Any, Any] | None, replace: bool
 ) -> Array:
-    label = json.dumps({"dtype": _dtype_to_json(shadow.dtype), "shape": shadow.shape, "order": order})
     memory = None if data is None else _bytes_of(np.asarray(data, order=order))  # type: ignore[call-overload]
-    allocation = _values.store(cluster._core, name, memory, shadow.nbytes, ((_LABEL, label),), replace)
+    allocation = _values.store(cluster._core, name, memory, shadow.nbytes, (_label(shadow, order),), replace)
     return Array(cluster, allocation, "r+")
 
 
-def _attach_again(cluster: Cluster, name: str, mode: str, dtype: np.dtype[Any], shape: tuple[int, ...]) -> Array:
-    """The array of a pickle. It was made for an array with this type and shape."""
-    array = cluster.attach(name, mode=mode)
-    if (array.dtype, array.shape) != (dtype, shape):
-        text = f"{name!r} has dtype {array.dtype} and shape {array.shape} now; it was sent with {dtype} and {shape}"
-        raise make("usage", False, text)
+def _load(name: str, mode: str, checksum: int, cluster: Cluster | None) -> Array:
+    """The array of a pickle. The checksum is that of its type and shape."""
+    array = (cluster or _default_cluster()).attach(name, mode=mode)
+    if zlib.crc32(array._label.encode()) != checksum:
+        raise make("usage", f"{array!r} had another dtype or shape when it was pickled: send it again")
     return array
+
+
+class _Shadow(np.ndarray[Any, Any]):
+    """An array without memory. Debuggers and tracebacks print variables, so its text must not need the elements."""
+
+    def __repr__(self) -> str:
+        return f"<shadow shape={self.shape} dtype={self.dtype}>"
+
+    __str__ = __repr__
 
 
 def _shadow(dtype: np.dtype[Any], shape: tuple[int, ...], order: str) -> np.ndarray[Any, Any]:
@@ -274,14 +372,14 @@ def _shadow(dtype: np.dtype[Any], shape: tuple[int, ...], order: str) -> np.ndar
     if dtype.hasobject:
         raise TypeError(f"dtype {dtype} contains Python objects, which exist in one process only: use a type of fixed size")
     if dtype.itemsize == 0:
-        raise make("usage", False, f"elements of dtype {dtype} have no bytes: give the length, as in 'S16'")
+        raise make("usage", f"elements of dtype {dtype} have no bytes: give the length, as in 'S16'")
     if order not in ("C", "F"):
-        raise make("usage", False, f"{order!r} is not an order: use 'C' or 'F'")
+        raise make("usage", f"{order!r} is not an order: use 'C' or 'F'")
     strides, step = [], dtype.itemsize
     for length in reversed(shape) if order == "C" else shape:
         strides.append(step)
         step *= max(length, 1)
-    return as_strided(np.empty(1, dtype), shape, strides[::-1] if order == "C" else strides, writeable=False)
+    return as_strided(np.empty(1, dtype), shape, strides[::-1] if order == "C" else strides, writeable=False).view(_Shadow)
 
 
 def _is_integer(value: Any) -> bool:
@@ -363,12 +461,3 @@ def _field(field: list[Any]) -> Iterator[Any]:
     yield tuple(name) if isinstance(name, list) else name
     yield _with_tuples(kind)
     yield from (tuple(part) for part in shape)
-
-
-def _readable(size: int) -> str:
-    value, unit = float(size), "B"
-    for larger in ("KiB", "MiB", "GiB", "TiB"):
-        if value < 1024:
-            break
-        value, unit = value / 1024, larger
-    return f"{value:.4g} {unit}"

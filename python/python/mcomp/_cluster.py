@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import json
+import functools
 import os
 import sys
 import time
@@ -11,17 +11,17 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
-from mcomp import _core
+from mcomp import _command, _core, _values
+from mcomp._batch import Batch
 from mcomp._core import Allocation, Mapping
+from mcomp._display import Status
 from mcomp._errors import Error, NotFoundError, WaitError, make
+from mcomp._places import Place, locate
 
 if TYPE_CHECKING:
     from numpy.typing import ArrayLike, DTypeLike
 
     from mcomp._array import Array
-
-Place = int | str | tuple[str, int]
-"""An address, the name of an allocation, or a name and an offset in bytes."""
 
 _POLL = 0.05
 
@@ -62,7 +62,7 @@ class Cluster:
     def __reduce__(self) -> tuple[Any, ...]:
         if self._is_default:
             return _default_cluster, ()
-        return Cluster, (self.config,)
+        return _shared_client, (self.config,)
 
     @property
     def name(self) -> str:
@@ -80,17 +80,20 @@ class Cluster:
         return self._core.size
 
     def close(self) -> None:
-        """Releases the locks of this process. Memory and arrays stay. The next call connects again."""
+        """Releases the locks of this client, and its arrays with lifetime "process". The next call connects again."""
         if self._opened is not None:
             self._opened.close()
 
     def reconnect(self) -> None:
         """Accepts the present memory after a `RestoredError`."""
         self._core.reconnect()
+        _values.note_removal()
 
-    def status(self) -> list[dict[str, Any]]:
+    def status(self) -> Status:
         """The status of each server; {"error": ...} for a server that does not reply."""
-        return [json.loads(text) if is_ok else {"error": text} for is_ok, text in self._core.status()]
+        import json
+
+        return Status(json.loads(text) if is_ok else {"error": text} for is_ok, text in self._core.status())
 
     # Bytes
 
@@ -101,7 +104,8 @@ class Cluster:
 
     def read_into(self, place: Place, into: Any) -> None:
         """Fills a contiguous buffer, such as a `bytearray` or a NumPy array."""
-        self._core.read_into(self._range(place, memoryview(into).nbytes)[0], into)
+        addr = place if type(place) is int else self._range(place, memoryview(into).nbytes)[0]
+        (self._opened or self._core).read_into(addr, into)
 
     def write(self, place: Place, data: Any) -> None:
         """Writes the bytes of a contiguous buffer."""
@@ -120,54 +124,76 @@ class Cluster:
         """Stores `new` in 8 bytes if they contain `expected`, and returns whether they did. Atomic, and done once."""
         return self._core.compare_exchange(self._range(place, 8)[0], expected, new)[0]
 
+    def wait(self, place: Place, seen: int, timeout: float | None = None) -> int:
+        """Sleeps until an unsigned integer of 8 bytes differs from `seen`, and returns it.
+
+        The writer calls `notify` after its change. Otherwise the change is found within a second. Raises `TimeoutError`
+        after `timeout` seconds.
+        """
+        value = self._core.wait(self._range(place, 8)[0], int(seen) % 2**64, timeout)
+        if value is None:
+            raise make("timeout", f"the integer at {place!r} is still {seen} after {timeout} s")
+        return value
+
+    def notify(self, place: Place) -> bool:
+        """Lets all callers of `wait` for this place read it again. Returns whether any of them was asleep."""
+        return self._core.notify(self._range(place, 8)[0])
+
+    def batch(self) -> Batch:
+        """Collects small operations during a `with` block, and sends them together at its end."""
+        return Batch(self)
+
     def alloc(self, size: int, name: str | None = None) -> Allocation:
         """Allocates memory, which contains zeros. It stays until `free`."""
-        return self._core.allocate(size, name)
+        return self._core.allocate(size, name, [], False)
 
     def free(self, allocation: Allocation | str) -> None:
         """Frees an allocation or a name."""
         if isinstance(allocation, str):
             allocation = self._find(allocation)
         self._core.free(allocation.addr, allocation.generation)
+        _values.note_removal()
 
     def _find(self, name: str) -> Allocation:
         found = self._core.find(name)
         if found is None:
-            raise make("not_found", False, f"nothing is named {name!r}: ls() lists the names")
+            raise make("not_found", f"nothing is named {name!r}: ls() lists the names")
         return found
 
     def _range(self, place: Place, length: int | None) -> tuple[int, int]:
-        if isinstance(place, int):
-            if length is None:
-                raise make("usage", False, f"an address has no end: give the number of bytes to use at {place}")
-            return place, length
-        name, offset = (place, 0) if isinstance(place, str) else place
-        allocation = self._find(name)
-        length = allocation.size - offset if length is None else length
-        if min(offset, length) < 0 or offset + length > allocation.size:
-            text = f"bytes {offset} to {offset + length} are outside {name!r}, which has {allocation.size} bytes"
-            raise make("out_of_range", False, text)
-        return allocation.addr + offset, length
+        return locate(self._find, place, length)
 
     def _map(self, name: str, is_writable: bool) -> Mapping:
         """The memory of an allocation. It stays mapped while the result exists, also after a fork."""
+        _command.offer_as_pager()
         mapping = self._core.map(name, is_writable)
         _MAPPINGS.add(mapping)
         return mapping
 
     # Arrays
 
-    def create(self, name: str, shape: int | tuple[int, ...], dtype: DTypeLike = float, *, order: str = "C") -> Array:
-        """Creates an array of zeros. Raises `FileExistsError` if the name is taken."""
+    def create(
+        self,
+        name: str,
+        shape: int | tuple[int, ...],
+        dtype: DTypeLike = float,
+        *,
+        order: str = "C",
+        lifetime: str = "forever",
+    ) -> Array:
+        """Creates an array of zeros. Raises `FileExistsError` if the name is taken.
+
+        With lifetime "process", the array is freed at `close`, or 10 seconds after this process was killed or stopped.
+        """
         from mcomp import _array
 
-        return _array.create(self, name, shape, dtype, order)
+        return _array.create(self, name, shape, dtype, order, lifetime)
 
     def put(self, name: str, array: ArrayLike, *, replace: bool = False) -> Array:
         """Stores a copy of an array. Other programs find all of it or nothing.
 
-        With `replace`, an array that has the name is freed at the same instant. Attach again before you use a handle of the
-        old array: its memory may belong to other arrays now.
+        With `replace`, an array that has the name is freed at the same instant. Handles of the old array then raise
+        `FileNotFoundError`: attach again.
         """
         from mcomp import _array
 
@@ -187,7 +213,7 @@ class Cluster:
                 time.sleep(_POLL)
 
     def remove(self, name: str, *, missing_ok: bool = False) -> None:
-        """Frees what has this name. Nothing else removes an array: neither closing a handle nor the end of a process."""
+        """Frees what has this name. Its handles then raise `FileNotFoundError`."""
         try:
             self.free(name)
         except NotFoundError:
@@ -224,7 +250,7 @@ class Cluster:
             lock.release()
 
     def barrier(self, name: str, parties: int, *, wait: float = 3600) -> int:
-        """Waits until `parties` threads or processes have called this. Returns how often the barrier has opened."""
+        """Waits until `parties` threads or processes have called this. Returns the id of the round."""
         return self._core.barrier(name, parties, wait)
 
 
@@ -258,3 +284,9 @@ def _default_cluster() -> Cluster:
     import mcomp
 
     return mcomp._default
+
+
+@functools.lru_cache(16)
+def _shared_client(config: str) -> Cluster:
+    """The cluster of a pickle. All pickles of one cluster use the same connections."""
+    return Cluster(config)

@@ -47,7 +47,19 @@ class BusyError(Error, BlockingIOError):
 
 
 class DeniedError(Error, PermissionError):
-    """The server has rejected the secret, the role or the lock of this client."""
+    """The server has rejected the secret or the role of this client."""
+
+
+class LockLostError(DeniedError):
+    """The lock or the lease of a write has ended, so the servers have rejected the write."""
+
+
+class MapError(Error, OSError):
+    """The system does not allow a mapping, or mapped memory has ended."""
+
+
+class MemoryLostError(Error, OSError):
+    """A server has lost the bytes. Restore a snapshot."""
 
 
 class RestoredError(Error, ConnectionResetError):
@@ -68,6 +80,7 @@ _CLASSES = {
     "out_of_range": RangeError,
     "unaligned": UsageError,
     "too_large": UsageError,
+    "invalid": UsageError,
     "usage": UsageError,
     "config": UsageError,
     "unavailable": UnavailableError,
@@ -76,15 +89,31 @@ _CLASSES = {
     "busy": BusyError,
     "restoring": BusyError,
     "denied": DeniedError,
-    "fenced": DeniedError,
+    "fenced": LockLostError,
+    "no_session": LockLostError,
+    "map": MapError,
+    "memory_lost": MemoryLostError,
+    "torn": MemoryLostError,
     "wrong_cluster": DeniedError,
     "stale_epoch": RestoredError,
 }
 
+_CURES = {
+    "full": "remove() frees memory, and ls() lists the names",
+    "unavailable": "status() shows the servers, and the command `mcomp up` starts them",
+    "stale_epoch": "Call reconnect(), and attach arrays again",
+    "config": "mcomp.scratch() starts a temporary cluster without a file",
+}
 
-def make(kind: str, is_unknown: bool, message: str) -> Error:
-    """The exception for an error of the client library."""
+
+def make(kind: str, message: str, is_unknown: bool = False) -> Error:
+    """The exception for an error of this kind."""
     error = (UnknownOutcomeError if is_unknown else _CLASSES.get(kind, Error))(message)
     error.kind = kind
     error.outcome = "unknown" if is_unknown else "fail"
     return error
+
+
+def of_library(kind: str, message: str, is_unknown: bool) -> Error:
+    """The exception for an error of the client library. Its message also says what to do in Python."""
+    return make(kind, f"{message}. {_CURES[kind]}" if kind in _CURES else message, is_unknown)

@@ -1,91 +1,84 @@
-"""`scratch`: a cluster that exists during a `with` block."""
+"""`Scratch`: a temporary cluster on this machine."""
 
 from __future__ import annotations
 
+import atexit
 import os
-import shutil
-import signal
 import socket
 import subprocess
 import sys
 import tempfile
-import uuid
-from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path
 
+from mcomp import _command
 from mcomp._cluster import Cluster, _default_cluster
 from mcomp._errors import make
 
 
-@contextmanager
-def scratch(servers: int = 3, size: str = "64MiB") -> Iterator[Cluster]:
-    """Starts a cluster on this machine, and removes it with its memory at the end of the `with` block.
+class Scratch(Cluster):
+    """A client that owns its cluster. See `mcomp.scratch`."""
 
-    `size` is the memory of each server. During the block, the functions of this module use the cluster, also in processes
-    that the program starts.
-    """
-    command = _command()
-    with tempfile.TemporaryDirectory(prefix="mcomp-") as folder:
-        config = Path(folder) / "mcomp.cfg"
-        config.write_text(_configuration(servers, size))
-        flags = [command, "--config", str(config)]
-        hidden = {name: value for name, value in os.environ.items() if not name.startswith("MCOMP_")}
-        messages = Path(folder) / "messages"
-        with messages.open("wb") as stderr:
-            process = subprocess.Popen(
-                [*flags, "up"], env=hidden, stdout=subprocess.PIPE, stderr=stderr, start_new_session=True
-            )
-        try:
-            assert process.stdout is not None
-            # It prints one line when all servers are ready, and ends without one if they cannot start.
-            if not process.stdout.readline():
-                raise make(
-                    "unavailable", False, f"the servers did not start: {messages.read_text(errors='replace').strip()}"
-                )
-            with Cluster(config) as cluster, _as_default(cluster, str(config)):
-                yield cluster
-        finally:
-            process.send_signal(signal.SIGTERM)
-            process.wait()
-            subprocess.run([*flags, "purge"], env=hidden, capture_output=True, check=False)
+    def __init__(self, servers: int, size: str | int, replicas: int) -> None:
+        text = _configuration(servers, size, replicas)
+        config = Path(tempfile.mkdtemp(prefix="mcomp-"), "mcomp.cfg")
+        config.write_text(text)
+        self._owner = os.getpid()
+        self._guard = _start(config)
+        self._replaced = _default_cluster()._opened, os.environ.get("MCOMP_CONFIG")
+        super().__init__(config)
+        _default_cluster()._opened, os.environ["MCOMP_CONFIG"] = self._opened, self.config
+        atexit.register(self.close)
+
+    def close(self) -> None:
+        """Stops the servers, and removes their memory. In a forked process, only its own locks end."""
+        super().close()
+        if os.getpid() != self._owner:
+            return
+        atexit.unregister(self.close)
+        if _default_cluster()._opened is self._opened:
+            _default_cluster()._opened, variable = self._replaced
+            os.environ.pop("MCOMP_CONFIG", None)
+            if variable is not None:
+                os.environ["MCOMP_CONFIG"] = variable
+        self._guard.terminate()
+        self._guard.wait()
 
 
-@contextmanager
-def _as_default(cluster: Cluster, config: str) -> Iterator[None]:
-    """Lets the functions of the module use a cluster, also in new processes."""
-    default = _default_cluster()
-    before, variable = default._opened, os.environ.get("MCOMP_CONFIG")
-    default._opened = cluster._opened
-    os.environ["MCOMP_CONFIG"] = config
-    try:
-        yield
-    finally:
-        default._opened = before
-        if variable is None:
-            del os.environ["MCOMP_CONFIG"]
-        else:
-            os.environ["MCOMP_CONFIG"] = variable
-
-
-def _command() -> str:
-    """The command `mcomp` that was installed with this package, or else that of $PATH."""
-    beside = Path(sys.executable).with_name("mcomp")
-    found = str(beside) if beside.is_file() else shutil.which("mcomp")
-    if found is None:
-        raise make(
-            "usage", False, f"there is no command mcomp beside {sys.executable} or in $PATH: install the package again"
+def _start(config: Path) -> subprocess.Popen[bytes]:
+    """Starts the guard, and waits until the servers are ready."""
+    script = Path(__file__).with_name("_scratch_guard.py")
+    with tempfile.TemporaryFile() as messages:
+        guard = subprocess.Popen(
+            [sys.executable, "-I", script, _command.path(), config, str(os.getpid())],
+            env={name: value for name, value in os.environ.items() if not name.startswith("MCOMP_")},
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            stderr=messages,
+            start_new_session=True,
         )
-    return found
+        assert guard.stdout is not None
+        try:
+            # `mcomp up` prints one line when all servers are ready, and ends without one if they cannot start.
+            with guard.stdout:
+                if guard.stdout.readline():
+                    return guard
+            messages.seek(0)
+            raise make("unavailable", f"the servers did not start: {messages.read().decode(errors='replace').strip()}")
+        except BaseException:
+            guard.terminate()
+            guard.wait()
+            raise
 
 
-def _configuration(servers: int, size: str) -> str:
-    # The ports are free now. Another program may take one before the servers start, which is an error then.
-    sockets = [socket.create_server(("127.0.0.1", 0)) for _ in range(2 * servers)]
+def _configuration(servers: int, size: str | int, replicas: int) -> str:
+    # With a loopback address of its own, the ports of the cluster stay free until its servers start.
+    host = "127." + ".".join(str(1 + byte % 254) for byte in os.urandom(3))
+    sockets = [socket.create_server((host, 0)) for _ in range(2 * servers)]
     ports = [each.getsockname()[1] for each in sockets]
     for each in sockets:
         each.close()
-    lines = ["[cluster]", f'name = "scratch-{uuid.uuid4().hex[:12]}"', f'k = "{size}"', f"n = {servers}"]
+    name = f"scratch-{os.urandom(6).hex()}"
+    lines = ["[cluster]", f'name = "{name}"', f'k = "{size}"', f"n = {servers}", f"replicas = {replicas}"]
     for server, snapshot in zip(ports[::2], ports[1::2], strict=True):
-        lines += ["[[server]]", f'address = "127.0.0.1:{server}"', f'snapshot = "127.0.0.1:{snapshot}"']
+        lines += ["[[server]]", f'address = "{host}:{server}"', f'snapshot = "{host}:{snapshot}"']
     return "\n".join([*lines, "[snapshot]", 'every = "off"', ""])

@@ -2,13 +2,23 @@
 
 from __future__ import annotations
 
+import contextlib
 from typing import Any
 
-from mcomp import _core
+from mcomp import _core, _display
 from mcomp._errors import Error, make
 
 _EMPTY = ("length", "0")
 """Label of a value without bytes, because an allocation has at least one."""
+
+removals = 0
+"""Number of names that this process has removed or replaced. Its arrays look up their names again after each."""
+
+
+def note_removal() -> None:
+    """Counts a removed or replaced name."""
+    global removals
+    removals += 1
 
 
 def store(
@@ -17,19 +27,24 @@ def store(
     """Gives a name to `size` bytes with the contents `data`; None for zeros. Others find all of them or none."""
     if not replace and core.find(name) is not None:
         text = f"{name!r} exists: attach() uses it, remove() frees it, and put(replace=True) replaces it"
-        raise make("exists", False, text)
-    allocation = core.allocate(max(size, 1))
+        raise make("exists", text)
+    # Until it has the name, the memory ends with this process.
+    allocation = core.allocate(max(size, 1), None, [], True)
     is_published = False
     try:
         if data is not None and size > 0:
-            core.write(allocation.addr, data)
+            _display.transfer(core.write, allocation.addr, data, name)
         is_published = True
         return core.publish(allocation.addr, name, [*labels, *([_EMPTY] if size == 0 else [])], replace)
     except BaseException as error:
         # If it may have the name already, then it stays.
         if not is_published or (isinstance(error, Error) and error.outcome == "fail"):
-            core.free(allocation.addr, allocation.generation)
+            with contextlib.suppress(Error):
+                core.free(allocation.addr, allocation.generation)
         raise
+    finally:
+        if replace:
+            note_removal()
 
 
 def size_of(allocation: _core.Allocation) -> int:

@@ -1,18 +1,19 @@
 """`SharedMemory` and `ShareableList` with the interface of `multiprocessing.shared_memory`.
 
-Only `unlink` removes memory, never the end of a process. The memory is in snapshots, and clients on other machines can read
-and write it.
+Only `unlink` removes memory, never the end of a process. The memory is in snapshots, and processes on other machines can
+attach to it.
 """
 
 from __future__ import annotations
 
+import functools
+import struct
 import uuid
 import weakref
-from multiprocessing import shared_memory as _standard
-from types import FunctionType
+from collections.abc import Iterable, Sequence
 from typing import Any
 
-from mcomp import _values
+from mcomp import _core, _values
 from mcomp._cluster import _default_cluster
 from mcomp._errors import ExistsError
 
@@ -22,7 +23,7 @@ def _make_filename() -> str:
 
 
 class SharedMemory:
-    """Named memory, as a writable `memoryview` in `buf`. The server of the memory must run on this machine."""
+    """Named memory, as a writable `memoryview` in `buf`."""
 
     def __init__(self, name: str | None = None, create: bool = False, size: int = 0, *, track: bool = True) -> None:
         """Creates memory, or attaches to that with this name. `track` has no effect."""
@@ -41,6 +42,7 @@ class SharedMemory:
                     raise
         self._size = allocation.size
         mapping = _default_cluster()._map(self._name, True)
+        self._mapping: _core.Mapping | None = mapping
         self._buf: memoryview | None = memoryview(mapping)
         # An array on `buf` keeps only that object, and uses the memory even after its release.
         weakref.finalize(self._buf, lambda _: None, mapping).atexit = False
@@ -67,24 +69,108 @@ class SharedMemory:
         return self._size
 
     def close(self) -> None:
-        """Ends the access through `buf`. The memory stays mapped while an array or another view uses it."""
+        """Ends the access through `buf`. Raises `BufferError` while a slice of it or another view exists.
+
+        `np.ndarray(buffer=...)` holds no view. The memory stays mapped for such an array.
+        """
         if self._buf is not None:
             self._buf.release()
             self._buf = None
+        if self._mapping is not None and self._mapping.views > 0:
+            raise BufferError(f"a view or an array still uses {self._name!r}: delete it, and call close() again")
+        self._mapping = None
 
     def unlink(self) -> None:
         """Frees the memory."""
         _default_cluster().remove(self._name)
 
 
-class ShareableList(_standard.ShareableList[Any]):
-    """A list of numbers, strings, bytes and None, in memory that other processes can attach to."""
+_COUNT = struct.Struct("<Q")
+_ENTRY = struct.Struct("<QQQQ")
+"""Entry of an item: its offset, its room and its length in bytes, and the position of its type in `_TYPES`."""
 
-    # The same code, with the class above in the place of the standard one.
-    __init__ = FunctionType(
-        _standard.ShareableList.__init__.__code__,
-        {**vars(_standard), "SharedMemory": SharedMemory},
-        "__init__",
-        _standard.ShareableList.__init__.__defaults__,
-    )
-    __init__.__kwdefaults__ = _standard.ShareableList.__init__.__kwdefaults__
+_TYPES = (int, float, bool, type(None), str, bytes)
+_FORMATS: dict[type, str] = {int: "q", float: "d", bool: "xxxxxxx?", type(None): "xxxxxx?x"}
+
+
+class ShareableList(Sequence[Any]):
+    """A list of numbers, strings, bytes and None with a fixed length, in memory that other processes can attach to.
+
+    Unlike in the standard library, strings and bytes keep zeros at their end.
+    """
+
+    # The memory has the number of items, their entries, and their bytes.
+
+    def __init__(self, sequence: Iterable[Any] | None = None, *, name: str | None = None) -> None:
+        """Creates a list. With a name alone, attaches to one."""
+        if sequence is None and name is not None:
+            self.shm = SharedMemory(name)
+            return
+        items = [] if sequence is None else list(sequence)
+        memory = bytearray(_COUNT.pack(len(items)) + bytes(len(items) * _ENTRY.size))
+        for position, item in enumerate(items):
+            kind, data = _encode(item)
+            room = 8 if _TYPES[kind] in _FORMATS else max(len(item), len(data) - 1) // 8 * 8 + 8
+            _ENTRY.pack_into(memory, _COUNT.size + position * _ENTRY.size, len(memory), room, len(data), kind)
+            memory += data.ljust(room, b"\0")
+        self.shm = SharedMemory(name, create=True, size=len(memory))
+        self._buf[:] = memory
+
+    @property
+    def _buf(self) -> memoryview:
+        if self.shm.buf is None:
+            raise ValueError(f"list {self.shm.name!r} is closed: attach to it again")
+        return self.shm.buf
+
+    def _entry_at(self, position: int) -> int:
+        if not -len(self) <= position < len(self):
+            raise IndexError(f"index {position} is out of range for {len(self)} items")
+        return _COUNT.size + position % len(self) * _ENTRY.size
+
+    def __len__(self) -> int:
+        return _COUNT.unpack_from(self._buf)[0]
+
+    def __getitem__(self, position: int | slice) -> Any:
+        if isinstance(position, slice):
+            return list(self)[position]
+        offset, _, length, kind = _ENTRY.unpack_from(self._buf, self._entry_at(position))
+        return _decode(_TYPES[kind], bytes(self._buf[offset : offset + length]))
+
+    def __setitem__(self, position: int, value: Any) -> None:
+        entry, (kind, data) = self._entry_at(position), _encode(value)
+        offset, room, _, _ = _ENTRY.unpack_from(self._buf, entry)
+        if len(data) > room:
+            raise ValueError(f"an item of {len(data)} bytes exceeds available storage: item {position} has {room} bytes")
+        self._buf[offset : offset + len(data)] = data
+        # `pack_into` would first clear the entry, which other processes read.
+        self._buf[entry : entry + _ENTRY.size] = _ENTRY.pack(offset, room, len(data), kind)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return functools.partial(self.__class__, name=self.shm.name), ()
+
+    def __repr__(self) -> str:
+        return f"{self.__class__.__name__}({list(self)}, name={self.shm.name!r})"
+
+    def _get_packing_format(self, position: int) -> str:
+        _, room, _, kind = _ENTRY.unpack_from(self._buf, self._entry_at(position))
+        return _FORMATS.get(_TYPES[kind], f"{room}s")
+
+    @property
+    def format(self) -> str:
+        """The formats of all items, as for the module `struct`."""
+        return "".join(map(self._get_packing_format, range(len(self))))
+
+
+def _encode(item: Any) -> tuple[int, bytes]:
+    kind = type(item)
+    if kind not in _TYPES:
+        raise TypeError(f"a {kind.__name__} cannot be shared: use int, float, bool, str, bytes or None")
+    if kind in _FORMATS:
+        return _TYPES.index(kind), struct.pack("<" + _FORMATS[kind], item)
+    return _TYPES.index(kind), item.encode() if kind is str else item
+
+
+def _decode(kind: type, data: bytes) -> Any:
+    if kind in _FORMATS:
+        return None if kind is type(None) else struct.unpack("<" + _FORMATS[kind], data)[0]
+    return data.decode() if kind is str else data

@@ -60,8 +60,13 @@ class Store(_Store):
     ) -> Buffer | None:
         """See `zarr.abc.store.Store`."""
         await self._ensure_open()
-        start, end = _slice_of(byte_range)
-        data = await asyncio.to_thread(_values.load, self._cluster._core, self._name(key), start, end)
+        return await asyncio.to_thread(self.get_sync, key, prototype=prototype, byte_range=byte_range)
+
+    def get_sync(
+        self, key: str, *, prototype: BufferPrototype | None = None, byte_range: ByteRequest | None = None
+    ) -> Buffer | None:
+        """Like `get`, in the calling thread."""
+        data = _values.load(self._cluster._core, self._name(key), *_slice_of(byte_range))
         return None if data is None else (prototype or default_buffer_prototype()).buffer.from_bytes(data)
 
     async def get_partial_values(
@@ -76,25 +81,33 @@ class Store(_Store):
 
     async def set(self, key: str, value: Buffer) -> None:
         """See `zarr.abc.store.Store`."""
-        await self._store(key, value, True)
+        await self._ensure_open()
+        await asyncio.to_thread(self.set_sync, key, value)
+
+    def set_sync(self, key: str, value: Buffer) -> None:
+        """Like `set`, in the calling thread."""
+        self._store(key, value, True)
 
     async def set_if_not_exists(self, key: str, value: Buffer) -> None:
         """See `zarr.abc.store.Store`."""
         with contextlib.suppress(ExistsError):
-            await self._store(key, value, False)
+            await asyncio.to_thread(self._store, key, value, False)
 
-    async def _store(self, key: str, value: Buffer, replace: bool) -> None:
+    def _store(self, key: str, value: Buffer, replace: bool) -> None:
         self._check_writable()
-        await self._ensure_open()
         if not isinstance(value, Buffer):
             raise TypeError(f"the value of {key!r} is a {type(value).__name__}: zarr stores a Buffer")
         data = value.as_numpy_array().view("u1")
-        await asyncio.to_thread(_values.store, self._cluster._core, self._name(key), data, data.nbytes, (), replace)
+        _values.store(self._cluster._core, self._name(key), data, data.nbytes, (), replace)
 
     async def delete(self, key: str) -> None:
         """See `zarr.abc.store.Store`."""
+        await asyncio.to_thread(self.delete_sync, key)
+
+    def delete_sync(self, key: str) -> None:
+        """Like `delete`, in the calling thread."""
         self._check_writable()
-        await asyncio.to_thread(self._cluster.remove, self._name(key), missing_ok=True)
+        self._cluster.remove(self._name(key), missing_ok=True)
 
     async def getsize(self, key: str) -> int:
         """See `zarr.abc.store.Store`."""

@@ -1,0 +1,61 @@
+"""`Batch`: many small operations in one request for each server."""
+
+from __future__ import annotations
+
+import functools
+from typing import TYPE_CHECKING, Any
+
+from mcomp._errors import Error, make
+from mcomp._places import Place, locate
+
+if TYPE_CHECKING:
+    from mcomp import _core
+    from mcomp._array import Array
+    from mcomp._cluster import Cluster
+
+
+class Batch:
+    """Operations that are sent together at the end of a `with` block. They are independent of each other.
+
+    `results` then has one entry for each operation: its value, or its exception. The block raises if any has failed.
+    """
+
+    def __init__(self, cluster: Cluster) -> None:
+        self.results: list[bytes | int | Error | None] = []
+        self._core = cluster._core
+        self._find = functools.cache(cluster._find)
+        self._items: list[_core._BatchItem] = []
+
+    def __enter__(self) -> Batch:
+        return self
+
+    def __exit__(self, exception: type[BaseException] | None, *_: object) -> None:
+        items, self._items = self._items, []
+        if exception is not None:
+            return
+        self.results = self._core.batch(items)
+        errors = [result for result in self.results if isinstance(result, Error)]
+        if len(errors) == len(items) > 0 and all(error.outcome == "fail" for error in errors):
+            raise errors[0]
+        if errors:
+            text = f"{len(errors)} of {len(items)} operations failed, the first with: {errors[0]}; `results` has all"
+            raise make("unknown", text, is_unknown=True) from errors[0]
+
+    def read(self, place: Place, length: int | None = None) -> None:
+        """Reads bytes, like `Cluster.read`."""
+        self._items.append(("read", *locate(self._find, place, length)))
+
+    def write(self, place: Place, data: Any) -> None:
+        """Writes a copy of the bytes of a buffer."""
+        data = memoryview(data).tobytes()
+        self._items.append(("write", locate(self._find, place, len(data))[0], data))
+
+    def add(self, place: Place, delta: int) -> None:
+        """Adds atomically, like `Cluster.add`. The result is the value before."""
+        self._items.append(("add", locate(self._find, place, 8)[0], delta % 2**64))
+
+    def set(self, array: Array, index: Any, value: Any) -> None:
+        """Does `array[index] = value` for one element or for contiguous ones."""
+        if array._core.name != self._core.name:
+            raise make("usage", f"{array.name!r} belongs to cluster {array._core.name!r}: use a batch of that cluster")
+        self.write(*array._as_write(index, value))

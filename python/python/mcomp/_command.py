@@ -1,0 +1,22 @@
+"""The command `mcomp`, with which this package starts servers and pagers."""
+
+from __future__ import annotations
+
+import functools
+import os
+import sys
+
+
+@functools.cache
+def path() -> str:
+    """The script that was installed with this package. Without one, the name for a search in $PATH."""
+    packages = os.path.dirname(os.path.dirname(__file__))
+    # pip installs into PREFIX/lib/pythonX.Y/site-packages, or into the folder of --target. An editable package is elsewhere.
+    folders = f"{packages}/../../../bin", f"{packages}/bin", os.path.dirname(sys.executable)
+    scripts = (os.path.abspath(f"{folder}/mcomp") for folder in folders)
+    return next(filter(os.path.isfile, scripts), "mcomp")
+
+
+def offer_as_pager() -> None:
+    """Lets the client library find the command when it maps the memory of another machine."""
+    os.environ.setdefault("MCOMP_PROGRAM", path())

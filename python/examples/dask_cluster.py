@@ -1,0 +1,17 @@
+"""Dask reads one shared array and writes another. Its workers get the names, and each reads only its chunks."""
+
+import dask.array as da
+import mcomp
+import numpy as np
+from dask.distributed import Client, LocalCluster
+
+if __name__ == "__main__":
+    with mcomp.scratch(), LocalCluster(n_workers=2, processes=True, dashboard_address=None) as workers, Client(workers):
+        temps = mcomp.put("temps", np.arange(1e6).reshape(1000, 1000))
+        anomalies = mcomp.create("anomalies", temps.shape)
+
+        # A shared array can change, so `name=False` keeps Dask from reusing older results.
+        chunks = da.from_array(temps, chunks=(250, 1000), name=False)
+        da.store(chunks - chunks.mean(axis=0), anomalies, lock=False)
+
+        print(anomalies[::333, 0].tolist())

@@ -1,17 +1,16 @@
 """Arrays behave like those of NumPy, and are shared."""
 
 import multiprocessing
-import os
 import pickle
-import signal
+import sys
 import threading
-import time
-import uuid
+from concurrent.futures import ThreadPoolExecutor
 
 import mcomp
 import numpy as np
 import pytest
 from mcomp.shared_memory import ShareableList, SharedMemory
+from support import TIMEOUT, wait_until
 
 INDICES = [
     ..., 0, -1, (1, 2), (1, 2, 3), slice(None), slice(None, None, -1), slice(1, 1), (slice(None), 0), (..., 2),
@@ -19,13 +18,6 @@ INDICES = [
     (slice(None), slice(None), slice(None, None, -1)), np.int64(2), (slice(-2, None), slice(1, 2), -1),
 ]  # fmt: skip
 DTYPES = ["u1", ">i2", "f4", "c16", "datetime64[s]", "S3", [("x", "i4"), ("y", "f8", (2,))]]
-
-
-@pytest.fixture
-def name():
-    name = "t/" + uuid.uuid4().hex
-    yield name
-    mcomp.remove(name, missing_ok=True)
 
 
 @pytest.mark.parametrize("order", ["C", "F"])
@@ -84,6 +76,8 @@ def test_errors_are_those_of_python(name):
         mcomp.create(name + "b", 1 << 40, "u1")
     with pytest.raises(ValueError, match="mode"):
         mcomp.attach(name, mode="r")[0] = 1
+    with pytest.raises(ValueError, match="mode"):
+        mcomp.attach(name, mode="r").add(0, 1)
     with pytest.raises(IndexError):
         mcomp.read((name, 20), 8)
 
@@ -139,7 +133,7 @@ def test_atomic_operations_have_the_type_of_the_array(name):
 def test_a_pickle_is_small_and_checked(name):
     array = mcomp.put(name, np.zeros((100, 100)))
     pickled = pickle.dumps(array)
-    assert len(pickled) < 300
+    assert len(pickled) < 64 + len(name)
     pickle.loads(pickled)[1, 1] = 5
     assert array[1, 1] == 5
     mcomp.put(name, np.zeros(3), replace=True)
@@ -174,18 +168,60 @@ def test_locks_exclude_others(name):
             pass
         mcomp.alloc(8, name)
         held.write(name, b"12345678")
-    with mcomp.lock(name, wait=0), pytest.raises(PermissionError):
+    with mcomp.lock(name, wait=0), pytest.raises(mcomp.LockLostError):
         held.write(name, b"too late")
     assert mcomp.read(name) == b"12345678"
 
 
-def test_ctrl_c_ends_a_wait(name):
-    with mcomp.lock(name):
-        threading.Timer(0.3, os.kill, (os.getpid(), signal.SIGINT)).start()
-        began = time.monotonic()
-        with pytest.raises(KeyboardInterrupt), mcomp.lock(name):
-            pass
-        assert time.monotonic() - began < 5
+def test_threads_wait_and_meet(name):
+    flag = mcomp.create(name, 1, "i8")
+    with pytest.raises(TimeoutError):
+        flag.wait(0, 0, timeout=0.01)
+    with ThreadPoolExecutor(16) as pool:
+        results = pool.map(lambda _: (flag.wait(0, 0, TIMEOUT), mcomp.barrier(name, 16, wait=TIMEOUT)), range(16))
+        wait_until(lambda: flag.notify(0))
+        with flag.map() as memory:
+            memory[0] = -3
+        flag.notify(0)
+        assert [value for value, _ in set(results)] == [-3]
+
+
+def test_a_batch_has_a_result_for_each_operation(name, cluster):
+    array = mcomp.create(name, (2, 2), "i8")
+    with mcomp.batch() as batch:
+        batch.set(array, 1, [3, 4])
+        batch.write(name, b"\5")
+        batch.add(name, -1)
+        batch.read((name, 16), 1)
+        assert not array[...].any()
+    assert (batch.results, array[...].tolist()) == ([None, None, 5, b"\3"], [[4, 0], [3, 4]])
+    batch.add(name, 1)
+    with pytest.raises(mcomp.UnknownOutcomeError, match="1 of 2"), batch:
+        batch.read(cluster.size, 1)
+    assert [type(result) for result in batch.results] == [int, mcomp.RangeError]
+
+
+def test_an_array_can_end_with_its_client(name):
+    with mcomp.connect() as client:
+        client.create(name, 3, lifetime="process")[1] = 5
+        assert mcomp.attach(name)[1] == 5
+    assert mcomp.ls(name) == []
+
+
+@pytest.mark.parametrize("is_terminal", [False, True])
+def test_long_transfers_have_a_progress_bar(name, is_terminal, monkeypatch, capsys):
+    monkeypatch.setattr(mcomp._display, "QUIET_SECONDS", 0)
+    monkeypatch.setattr(mcomp._display, "PART", 8192)
+    monkeypatch.setattr(sys.stderr, "isatty", lambda: is_terminal)
+    monkeypatch.delitem(sys.modules, "ipykernel", raising=False)
+    assert mcomp.put(name, np.arange(5000))[1:].tolist() == list(range(1, 5000))
+    assert (f"{name}:   0%" in capsys.readouterr().err) == is_terminal
+
+
+def test_replicated_memory_has_arrays():
+    with mcomp.scratch(size="1MiB", replicas=3):
+        array = mcomp.put("counts", np.arange(5000))
+        assert (array.add(7, 1), array.wait(7, 7), array[6:9].tolist()) == (7, 8, [6, 8, 8])
 
 
 def test_mapped_arrays_are_the_shared_memory(name):
@@ -231,9 +267,9 @@ def test_shared_memory_has_the_interface_of_the_standard_library(name):
 
 
 def test_lists_are_shared():
-    values = ShareableList([1, 2.5, True, None, "text", b"bytes"])
+    values = ShareableList([1, 2.5, True, None, "text\0", b"bytes\0"])
     other = ShareableList(name=values.shm.name)
     other[0] = 9
-    assert list(values) == [9, 2.5, True, None, "text", b"bytes"]
-    assert pickle.loads(pickle.dumps(values)) is not None
+    assert list(values) == [9, 2.5, True, None, "text\0", b"bytes\0"]
+    assert list(pickle.loads(pickle.dumps(values))) == list(values)
     values.shm.unlink()

@@ -1,0 +1,51 @@
+"""The examples of the documents and of python/examples work as they are."""
+
+import os
+import re
+import sys
+
+import nbclient
+import nbformat
+import pytest
+from support import ROOT, run
+
+EXAMPLES = ROOT / "python/examples"
+
+
+def blocks(document):
+    return re.findall(r"```python\n(.*?)```", (ROOT / document).read_text(), re.DOTALL)
+
+
+def test_the_readme_works_without_a_cluster_and_a_path(tmp_path):
+    assert run(sys.executable, "-c", blocks("README.md")[0], cwd=tmp_path, env={}) == "[  0. 250. 500. 750.]"
+
+
+@pytest.mark.parametrize("document", ["docs/python.md", "docs/python-migration.md"])
+def test_documents(document):
+    assert len(blocks(document)) > 2
+    run(sys.executable, "-c", "\n".join(blocks(document)))
+
+
+@pytest.mark.parametrize(
+    ("file", "output"), [("process_pool.py", "area: 1.6"), ("dask_cluster.py", "[-499500.0, -166500.0, 166500.0, 499500.0]")]
+)
+def test_programs(file, output, tmp_path):
+    assert run(sys.executable, EXAMPLES / file, env={**os.environ, "DASK_TEMPORARY_DIRECTORY": str(tmp_path)}) == output
+
+
+def test_the_notebook(tmp_path, monkeypatch):
+    monkeypatch.setenv("IPYTHONDIR", str(tmp_path))
+    notebook = nbclient.execute(nbformat.read(EXAMPLES / "tour.ipynb", 4))
+    outputs = [output for cell in notebook.cells for output in cell.get("outputs", [])]
+    status, array, doubled, of_worker = (output.data for output in outputs if "data" in output)
+    assert status["text/html"].count("<td>serving</td>") == status["text/plain"].count("serving") == 3
+    assert "<td>(1000, 1000)</td>" in array["text/html"]
+    assert re.fullmatch(
+        r"<mcomp.Array 'temps' shape=\(1000, 1000\) dtype=float32 server=\d size=3.815 MiB>", array["text/plain"]
+    )
+    assert (doubled["text/plain"], of_worker["text/plain"]) == ("[0.0, 500.0, 1000.0, 1500.0]", "[21.5, 21.5, 21.5]")
+
+
+def test_bytes_need_no_other_package():
+    code = "import mcomp.queue, mcomp.shared_memory, sys; mcomp.read(0, 8); print({'numpy', 'tqdm'} & set(sys.modules))"
+    assert run(sys.executable, "-c", code) == "set()"

@@ -77,7 +77,7 @@ const MODULES: &[(&str, &str)] = &[
     (
         "server",
         "buffers counters error options peer_connect reply_cache threads waiters | memory preflight | connections deferred_reply \
-         handover oplog replica | metadata restore | cut_participant | context | health memory_report | connection metrics \
+         handover oplog replica | metadata restore | cut_participant | context | health memory_report | activity connection metrics \
          | accept http | server",
     ),
     (
@@ -89,7 +89,7 @@ const MODULES: &[(&str, &str)] = &[
     (
         "snapshot",
         "file stats | allocation_table collect error | connect deadline | cut_coordinator members | gather \
-         requests restore | master | service | snapshotter",
+         requests restore | master | service | metrics | snapshotter",
     ),
     ("gateway", "error layout range request_head response route | problem | memory register | handler | connection"),
     (

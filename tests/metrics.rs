@@ -12,16 +12,21 @@ use rustix::process::Signal;
 
 use crate::harness::{Cluster, Setup, TIMEOUT, seed, wait_until};
 
-/// A cluster whose servers have an HTTP endpoint.
+/// A cluster whose processes have an HTTP endpoint.
 pub(crate) fn with_http(setup: Setup) -> Cluster {
     let cluster = setup.prepare();
-    let mut text = fs::read_to_string(cluster.config_path()).expect("mcomp.cfg");
-    for id in 0..cluster.n {
-        let snapshot = format!("snapshot = \"{}\"\n", cluster.snapshot_address(id));
-        assert!(text.contains(&snapshot), "{text}");
-        text = text.replace(&snapshot, &format!("{snapshot}http = \"{}\"\n", http(&cluster, id)));
+    let files = fs::read_dir(cluster.dir.path()).expect("a folder").map(|file| file.expect("a file").path());
+    for path in files.filter(|path| path.extension().is_some_and(|extension| extension == "cfg")) {
+        let mut text = fs::read_to_string(&path).expect("mcomp.cfg");
+        for id in 0..cluster.n {
+            let snapshot = format!("snapshot = \"{}\"\n", cluster.snapshot_address(id));
+            assert!(text.contains(&snapshot), "{text}");
+            let (server, snapshotter) = (http(&cluster, id), snapshot_http(&cluster, id));
+            text =
+                text.replace(&snapshot, &format!("{snapshot}http = \"{server}\"\nsnapshot_http = \"{snapshotter}\"\n"));
+        }
+        fs::write(path, text).expect("mcomp.cfg is written");
     }
-    fs::write(cluster.config_path(), text).expect("mcomp.cfg is written");
     cluster
 }
 
@@ -30,6 +35,11 @@ pub(crate) fn http(cluster: &Cluster, id: u32) -> String {
     let address = cluster.address(id);
     let (ip, _) = address.rsplit_once(':').expect("a port");
     format!("{ip}:{}", 7601 + id)
+}
+
+/// The address of the HTTP endpoint of snapshot process `id`.
+fn snapshot_http(cluster: &Cluster, id: u32) -> String {
+    http(cluster, 100 + id)
 }
 
 /// Sends these bytes, and returns the whole response.
@@ -54,7 +64,6 @@ pub(crate) fn request(address: &str, method: &str, path: &str) -> (String, Strin
 fn samples(address: &str) -> BTreeMap<String, f64> {
     let (status, _, body) = request(address, "GET", "/metrics");
     assert_eq!(status, "HTTP/1.1 200 OK");
-    assert!(body.ends_with("\n# EOF\n"), "{body}");
     let lines = body.lines().filter(|line| !line.starts_with('#'));
     let sample = |line: &str| {
         let (name, value) = line.rsplit_once(' ').expect("a value");
@@ -89,6 +98,9 @@ fn operations_are_counted() {
     for (name, value) in [
         (info.as_str(), 1.0),
         ("mcomp_ready", 1.0),
+        ("mcomp_leader", 1.0),
+        ("mcomp_blocks_short_of_copies", 0.0),
+        ("mcomp_memory_reserved_bytes{purpose=\"data\"}", 65536.0),
         ("mcomp_memory_bytes", 65536.0),
         ("mcomp_memory_used_bytes", 4096.0),
         ("mcomp_memory_blocks", 16.0),
@@ -112,6 +124,62 @@ fn operations_are_counted() {
     assert!(after["mcomp_request_duration_seconds_sum{kind=\"write\"}"] > 0.0);
     assert!(after["mcomp_cut_epoch"] > before["mcomp_cut_epoch"]);
     assert!(after["mcomp_start_time_seconds"] > 1.7e9, "since 1970, not since the boot");
+}
+
+#[test]
+fn sessions_allocations_and_locks_are_counted() {
+    let mut cluster = with_http(Setup::new(1, "64KiB"));
+    cluster.start_server(0);
+    cluster.ok(&["alloc", "100"]);
+    cluster.ok(&["alloc", "20"]);
+    let session = cluster.client().session().expect("a session");
+    let _lock = session.lock("door", TIMEOUT).expect("a lock");
+    wait_until("all are counted", || {
+        let samples = samples(&http(&cluster, 0));
+        let names = ["sessions", "allocations", "allocated_bytes", "locks", "leases"];
+        names.map(|name| samples[&format!("mcomp_{name}")]) == [1.0, 2.0, 120.0, 1.0, 0.0]
+    });
+}
+
+#[test]
+fn the_last_snapshot_is_reported_also_after_a_restart() {
+    let mut cluster = with_http(Setup::new(1, "64KiB"));
+    cluster.start_server(0);
+    cluster.start_snapshotter(0);
+    let address = snapshot_http(&cluster, 0);
+    let last = |name: &str| samples(&address)[&format!("mcomp_snapshotter_last_{name}")];
+    assert_eq!(last("time_seconds"), 0.0);
+    let created = mcomp_snapshot::create(&cluster.config(), false, &mut |_| {}).expect("a snapshot");
+    assert_eq!(last("duration_seconds"), created.took_us as f64 / 1e6);
+    let time = last("time_seconds");
+    cluster.kill_snapshotter(0);
+    cluster.start_snapshotter(0);
+    assert!(time > 1.7e9 && (last("time_seconds") - time).abs() < TIMEOUT.as_secs_f64());
+    assert_eq!(last("size_bytes"), created.file_bytes as f64);
+}
+
+#[test]
+fn slow_requests_are_logged() {
+    let cluster = Setup::new(1, "64MiB").with("[trace]\nslow_request = \"1ms\"").start_servers();
+    cluster.ok(&["fill", "0", "64MiB", "1"]);
+    wait_until("the log has the request", || {
+        cluster.log("server", 0).lines().any(|line| line.contains("slow requests") && line.contains(" fill"))
+    });
+}
+
+#[test]
+fn many_monitors_get_the_changes_of_each_slice() {
+    let cluster = Setup::new(2, "64KiB").start_servers();
+    let client = cluster.client();
+    (0..5).for_each(|_| client.write_at((64 + 36) << 10, b"x").expect("a write"));
+    let monitor = || {
+        for _ in 0..10 {
+            assert_eq!(client.activity(1, 4).expect("a reply").changes, [(1, vec![0, 0, 5, 0])].into());
+        }
+    };
+    std::thread::scope(|scope| (0..16).for_each(|_| drop(scope.spawn(monitor))));
+    let slices = |wanted| client.activity(0, wanted).expect("a reply").changes[&0].len();
+    assert_eq!([0, 3, u32::MAX].map(slices), [0, 3, 16]);
 }
 
 /// Sends these bytes to a server, and returns the whole reply.

@@ -146,7 +146,7 @@ pub use dedicated::DedicatedConnection;
 pub use error::{Error, Outcome, ServerError};
 pub use mcomp_net::Cancellation;
 pub use mcomp_pager::{Element, Grade, MapError, Mapping, View};
-pub use mcomp_wire::control::{ServerStatus, Welcome};
+pub use mcomp_wire::control::{Activity, ServerStatus, Welcome};
 pub use mcomp_wire::{AtomicOp, Kind, Role, Space};
 pub use mcomp_wire::{ClusterSize, Status, meta};
 pub use metadata::{AllocationRestore, Lock, Session};

@@ -5,9 +5,10 @@ use std::sync::mpsc::channel;
 use std::time::{Duration, Instant};
 
 use mcomp_net::HelperThreads;
-use mcomp_wire::control::ServerStatus;
+use mcomp_wire::control::{Activity, GetActivity, ServerStatus};
 use mcomp_wire::meta::{MembersReport, Query, QueryResult};
 use mcomp_wire::{Kind, control};
+use serde::de::DeserializeOwned;
 
 use crate::health::now_ms;
 use crate::pool::Pool;
@@ -19,7 +20,12 @@ const ADDRESS_TIMEOUT: Duration = Duration::from_millis(250);
 impl Cluster {
     /// Returns the status and the counters of one server. Also works during and after a restore.
     pub fn status(&self, server: u32) -> Result<ServerStatus, Error> {
-        request_status(self.listed_pool(server)?)
+        request_report(self.listed_pool(server)?, Kind::Status, Vec::new())
+    }
+
+    /// Returns the status of one server, and counts of the changes in `slices` equal slices of each of its replicas.
+    pub fn activity(&self, server: u32, slices: u32) -> Result<Activity, Error> {
+        request_report(self.listed_pool(server)?, Kind::Activity, control::encode(&GetActivity { slices }))
     }
 
     /// Returns the status of every server, by id. All are asked at once, so several dead servers cost no more time than one.
@@ -91,9 +97,9 @@ impl Cluster {
 }
 
 /// Uses a connection outside the pool, so that calls that use all pooled connections do not delay the status.
-fn request_status(pool: &Pool) -> Result<ServerStatus, Error> {
+fn request_report<R: DeserializeOwned>(pool: &Pool, kind: Kind, body: Vec<u8>) -> Result<R, Error> {
     let mut connection = pool.dedicated()?;
-    let status = connection.control(Kind::Status, Vec::new(), Instant::now() + pool.timeout());
+    let status = connection.control(kind, body, Instant::now() + pool.timeout());
     connection.close();
     status.map_err(|error| pool.label().no_reply(error, false, pool.timeout()))
 }

@@ -134,7 +134,7 @@ impl Budget {
         self.left.load(Ordering::Relaxed) - bytes as isize >= self.total / 2
     }
 
-    #[cfg(test)]
+    /// Reserved bytes.
     pub(crate) fn taken(&self) -> usize {
         (self.total - self.left.load(Ordering::Relaxed)) as usize
     }

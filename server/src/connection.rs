@@ -264,7 +264,7 @@ impl ServedConnection {
         let sent = send(self)?;
         self.watch.enter(Phase::Idle);
         if let Some((received_at, burst)) = timed {
-            self.context.counters.add_burst(&burst, received_at.elapsed());
+            self.context.counters.add_burst(&burst, received_at.elapsed(), self.guard.origin);
         }
         Ok(sent)
     }

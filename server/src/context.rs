@@ -12,7 +12,7 @@ use mcomp_net::{AcceptError, Watchdog, WatchdogLimits};
 use mcomp_shm::{MemoryState, ReplicaState, Segment};
 use mcomp_wire::control::{Hello, features};
 use mcomp_wire::meta::Fence;
-use mcomp_wire::{Header, Request, Role, Space, Status, flags};
+use mcomp_wire::{ClusterSize, Header, ReplicaPlacement, Request, Role, Space, Status, flags};
 use parking_lot::{Condvar, Mutex};
 
 use crate::buffers::Budget;
@@ -118,7 +118,7 @@ impl ServerContext {
         let connections =
             Connections::new(limits.max_connections, limits.max_connections_per_address, node_connections(config));
         let exports_metrics = config.servers()[id as usize].http.is_some();
-        let counters = Arc::new(LiveCounters::new(exports_metrics));
+        let counters = Arc::new(LiveCounters::new(exports_metrics, config.slow_request()));
         let snapshot = config.snapshot();
         let watchdog_limits = WatchdogLimits {
             handshake: limits.handshake_timeout,
@@ -312,6 +312,12 @@ impl ServerContext {
     /// Number of replicas of each block.
     pub(crate) fn copies(&self) -> u32 {
         self.replicas.as_ref().map_or(1, |replicas| replicas.copies())
+    }
+
+    /// Placement of the blocks on the servers, also without replicas.
+    pub(crate) fn placement(&self) -> ReplicaPlacement {
+        let single = || ReplicaPlacement::new(ClusterSize { n: self.space.n(), step: 0 }, 1).expect("a valid size");
+        self.replicas.as_ref().map_or_else(single, |replicas| replicas.placement())
     }
 
     /// Number of servers.

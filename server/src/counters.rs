@@ -1,19 +1,22 @@
 //! Counters of a server, and histograms of durations.
 //!
 //! Each connection has counters of its own and adds them to the totals once per burst. So a small request touches each
-//! shared cache line at most once. Durations are measured only if the server exports metrics; otherwise no clock is
-//! read for them. Names and text of the metrics are in `metrics`.
+//! shared cache line at most once. Durations are measured only for metrics, the slow log or a monitor; otherwise no
+//! clock is read for them. Names and text of the metrics are in `metrics`.
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use mcomp_net::{RejectionCause, RejectionCounters};
+use mcomp_net::{PeerOrigin, RejectionCause, RejectionCounters};
 use mcomp_wire::control::{ByteCounters, Counters as Report, SnapshotCounters};
 use mcomp_wire::{Kind, Status, limits};
 use parking_lot::Mutex;
 
 /// Data requests have numbers below this: see [`Kind::is_data`].
 const KINDS: usize = 32;
+
+/// Minimum time between two lines of the slow log.
+const SLOW_LOG_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Totals since the start of the server. Relaxed everywhere: counts order nothing.
 #[derive(Debug)]
@@ -27,7 +30,13 @@ pub(crate) struct LiveCounters {
     /// Durations for which cuts withheld replies.
     holds: Histogram,
     /// Durations of requests by kind, if they are measured.
-    durations: Option<Box<[Histogram; KINDS]>>,
+    durations: Box<[Histogram; KINDS]>,
+    wants_durations: AtomicBool,
+    /// Duration from which a request is slow.
+    slow_from: Duration,
+    slow: AtomicU64,
+    /// Time of the last line about a slow request. Taken alone.
+    slow_logged: Mutex<Option<Instant>>,
     /// Taken alone, for the copy of a string.
     last_snapshot: Mutex<LastSnapshot>,
 }
@@ -72,7 +81,11 @@ impl Default for LiveCounters {
             snapshots_ok: AtomicU64::new(0),
             snapshots_aborted: AtomicU64::new(0),
             holds: Histogram::default(),
-            durations: None,
+            durations: Box::default(),
+            wants_durations: AtomicBool::new(false),
+            slow_from: Duration::MAX,
+            slow: AtomicU64::new(0),
+            slow_logged: Mutex::default(),
             last_snapshot: Mutex::default(),
         }
     }
@@ -100,8 +113,12 @@ impl ConnectionCounters {
 }
 
 impl LiveCounters {
-    pub(crate) fn new(with_durations: bool) -> LiveCounters {
-        LiveCounters { durations: with_durations.then(Box::default), ..LiveCounters::default() }
+    pub(crate) fn new(with_durations: bool, slow_from: Option<Duration>) -> LiveCounters {
+        LiveCounters {
+            wants_durations: AtomicBool::new(with_durations || slow_from.is_some()),
+            slow_from: slow_from.unwrap_or(Duration::MAX),
+            ..LiveCounters::default()
+        }
     }
 
     /// Adds the counts of a connection to the totals and resets them.
@@ -120,13 +137,42 @@ impl LiveCounters {
     /// Whether durations of requests are measured.
     #[inline]
     pub(crate) fn wants_durations(&self) -> bool {
-        self.durations.is_some()
+        self.wants_durations.load(Ordering::Relaxed)
+    }
+
+    /// Measures durations from now on, and returns the number of requests in each bucket.
+    pub(crate) fn watch_durations(&self) -> Vec<u64> {
+        self.wants_durations.store(true, Ordering::Relaxed);
+        (0..=BOUNDED).map(|bucket| self.durations.iter().map(|kind| load(&kind.buckets[bucket])).sum()).collect()
     }
 
     /// Counts each request of a burst with the duration of the whole burst.
-    pub(crate) fn add_burst(&self, burst: &Burst, duration: Duration) {
-        let Some(durations) = &self.durations else { return };
-        bits(burst.kinds).for_each(|kind| durations[kind].observe(duration, burst.ops[kind].into()));
+    pub(crate) fn add_burst(&self, burst: &Burst, duration: Duration, origin: PeerOrigin) {
+        bits(burst.kinds).for_each(|kind| self.durations[kind].observe(duration, burst.ops[kind].into()));
+        if duration >= self.slow_from && burst.kinds != 0 {
+            self.add_slow(burst, duration, origin);
+        }
+    }
+
+    #[cold]
+    fn add_slow(&self, burst: &Burst, duration: Duration, origin: PeerOrigin) {
+        let count: u64 = burst.ops.iter().copied().map(u64::from).sum();
+        let total = self.slow.fetch_add(count, Ordering::Relaxed) + count;
+        let mut logged = self.slow_logged.lock();
+        if logged.is_some_and(|at| at.elapsed() < SLOW_LOG_INTERVAL) {
+            return;
+        }
+        *logged = Some(Instant::now());
+        drop(logged);
+        let kinds = data_kinds().filter(|kind| burst.ops[*kind as usize] > 0);
+        let requests: Vec<String> = kinds.map(|kind| format!("{} {kind}", burst.ops[kind as usize])).collect();
+        let (requests, took_us) = (requests.join(", "), duration.as_micros() as u64);
+        tracing::warn!(requests, took_us, client = origin.to_string(), total, "slow requests");
+    }
+
+    /// Number of slow requests.
+    pub(crate) fn slow(&self) -> u64 {
+        load(&self.slow)
     }
 
     /// Counts the end of a hold.
@@ -203,10 +249,9 @@ impl LiveCounters {
         &self.holds
     }
 
-    /// Durations of data requests by kind. Empty if they are not measured.
+    /// Durations of data requests by kind.
     pub(crate) fn durations(&self) -> impl Iterator<Item = (&'static str, &Histogram)> {
-        let durations = self.durations.as_deref().into_iter();
-        durations.flat_map(|durations| data_kinds().map(|kind| (kind.word(), &durations[kind as usize])))
+        data_kinds().map(|kind| (kind.word(), &self.durations[kind as usize]))
     }
 }
 
@@ -239,12 +284,10 @@ pub(crate) struct Histogram {
     sum_ns: AtomicU64,
 }
 
-/// Values of a histogram. The buckets are read one after the other, while other threads may count. `count` is their
-/// sum, so the two never contradict each other.
+/// Values of a histogram. The buckets are read one after the other, while other threads may count.
 #[derive(Debug, PartialEq)]
 pub(crate) struct HistogramValues {
     pub(crate) sum_s: f64,
-    pub(crate) count: u64,
     /// Upper bound in seconds and count of each bucket. Counts of lower buckets are not included.
     pub(crate) buckets: Vec<(f64, u64)>,
 }
@@ -260,11 +303,7 @@ impl Histogram {
     pub(crate) fn read(&self) -> HistogramValues {
         let counts = self.buckets.iter().map(|bucket| bucket.load(Ordering::Relaxed));
         let buckets: Vec<(f64, u64)> = (0..).map(bound_s).zip(counts).collect();
-        HistogramValues {
-            sum_s: Duration::from_nanos(self.sum_ns.load(Ordering::Relaxed)).as_secs_f64(),
-            count: buckets.iter().map(|(_, count)| count).sum(),
-            buckets,
-        }
+        HistogramValues { sum_s: Duration::from_nanos(self.sum_ns.load(Ordering::Relaxed)).as_secs_f64(), buckets }
     }
 }
 
@@ -285,6 +324,10 @@ fn bound_s(bucket: usize) -> f64 {
 mod tests {
     use super::*;
 
+    fn count(histogram: &Histogram) -> u64 {
+        histogram.read().buckets.iter().map(|(_, count)| count).sum()
+    }
+
     #[test]
     fn a_long_reason_is_shortened() {
         let counters = LiveCounters::default();
@@ -296,7 +339,7 @@ mod tests {
 
     #[test]
     fn a_burst_is_added_once_with_its_duration() {
-        let counters = LiveCounters::new(true);
+        let counters = LiveCounters::new(true, Some(Duration::from_micros(3)));
         let mut own = ConnectionCounters::default();
         own.count(Kind::Batch, 0, 0);
         own.count(Kind::Read, 7, 0);
@@ -304,13 +347,14 @@ mod tests {
         let burst = own.burst();
         counters.add(&mut own);
         counters.add(&mut own);
-        counters.add_burst(&burst, Duration::from_micros(3));
+        counters.add_burst(&burst, Duration::from_micros(3), PeerOrigin::User(0));
+        assert_eq!(counters.slow(), 3);
         let counted: Vec<_> = counters.ops().filter(|(_, count)| *count > 0).collect();
         assert_eq!(counted, [("read", 2), ("batch", 1)]);
         assert_eq!(counters.bytes(), [("read", 8), ("written", 0)]);
-        let durations = counters.durations().map(|(kind, histogram)| (kind, histogram.read().count));
+        let durations = counters.durations().map(|(kind, histogram)| (kind, count(histogram)));
         assert_eq!(durations.filter(|(_, count)| *count > 0).collect::<Vec<_>>(), counted);
-        assert_eq!(LiveCounters::default().durations().count(), 0, "no durations without metrics");
+        assert!(!LiveCounters::default().wants_durations(), "no durations without metrics");
     }
 
     #[test]
@@ -328,11 +372,11 @@ mod tests {
         histogram.observe(Duration::from_nanos(1), 3);
         histogram.observe(Duration::from_nanos(1001), 1);
         histogram.observe(Duration::from_secs(10), 2);
-        let HistogramValues { sum_s, count, buckets } = histogram.read();
-        assert_eq!((count, buckets.len()), (6, BOUNDED + 1));
+        let HistogramValues { sum_s, buckets } = histogram.read();
+        assert_eq!((count(&histogram), buckets.len()), (6, BOUNDED + 1));
         assert_eq!((buckets[0], buckets[1], buckets[BOUNDED]), ((1e-6, 3), (2e-6, 1), (f64::INFINITY, 2)));
         assert!((sum_s - 20.000001004).abs() < 1e-9, "{sum_s}");
         histogram.observe(Duration::MAX, 2);
-        assert_eq!(histogram.read().count, 8, "no duration is too long");
+        assert_eq!(count(&histogram), 8, "no duration is too long");
     }
 }

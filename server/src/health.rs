@@ -176,6 +176,11 @@ impl ServerContext {
     }
 
     pub(crate) fn status(&self) -> ServerStatus {
+        ServerStatus { bytes_used: self.segment.bytes_used(), ..self.quick_status() }
+    }
+
+    /// The status without `bytes_used`, which takes a pass over all blocks.
+    pub(crate) fn quick_status(&self) -> ServerStatus {
         let mut counters = self.counters.report();
         counters.torn_blocks = self.segment.torn_blocks();
         counters.repaired_blocks = self.segment.repaired_blocks();
@@ -189,7 +194,7 @@ impl ServerContext {
             cut_epoch: self.segment.epoch(),
             uptime_ms: self.started.elapsed().as_millis() as u64,
             k: self.space.k(),
-            bytes_used: self.segment.bytes_used(),
+            bytes_used: 0,
             connections: self.connections.count() as u64,
             max_connections: self.connections.max() as u64,
             counters,

@@ -1,314 +1,70 @@
-//! HTTP endpoint for monitors: `/metrics`, `/healthz` and `/readyz`.
+//! Responses to monitors: `/metrics`, `/healthz` and `/readyz`.
 //!
-//! - One thread serves all connections, and no client can make it wait. If too many are open, the oldest is closed. So
-//!   silent clients do not keep others from a response.
 //! - The endpoint opens before the memory is allocated, which can take minutes.
-//! - The head of a request has a maximum length, and its body is ignored. Both directions have the deadlines of
-//!   `[limits]`.
 //! - Requests change nothing and share no lock with data requests.
-//! - There is no authentication: every client that reaches the endpoint gets a response. There are no persistent
-//!   connections, because a monitor sends a request every few seconds.
 
-use std::collections::VecDeque;
-use std::io::{self, ErrorKind, Read, Write};
-use std::net::{Shutdown, TcpListener, TcpStream};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::io;
+use std::net::TcpListener;
 use std::sync::{Arc, OnceLock};
-use std::thread::JoinHandle;
-use std::time::{Duration, Instant};
 
 use mcomp_config::LimitsConfig;
-use mcomp_net::http::{HttpHead, HttpHeadError, MAX_HEAD_BYTES};
+use mcomp_net::http::{HttpResponse, MonitorEndpoint};
 use mcomp_wire::{Problem, is_ready};
-use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use rustix::net::{Shutdown as Direction, shutdown};
 
 use crate::context::ServerContext;
 use crate::metrics;
 use crate::threads::SpawnThread;
 
-/// Maximum number of open connections.
-const MAX_CONNECTIONS: usize = 16;
-
-/// Pause after a failed accept, for example when all file descriptors are in use.
-const RETRY_DELAY: Duration = Duration::from_millis(50);
-
-/// Time for which the bytes of a client are discarded after the response. Closing a socket with unread bytes would
-/// discard the response.
-const LINGER: Duration = Duration::from_secs(1);
-
-const TEXT: &str = "text/plain; charset=utf-8";
-
 /// The endpoint. It outlives the stop of the server, so that `/readyz` can report the stop.
 #[derive(Debug)]
 pub(crate) struct Http {
-    shared: Arc<HttpState>,
-    thread: Option<JoinHandle<()>>,
-}
-
-#[derive(Debug)]
-struct HttpState {
-    listener: TcpListener,
-    is_closed: AtomicBool,
+    _endpoint: MonitorEndpoint,
     /// The server, once it has its memory.
-    server: OnceLock<Arc<ServerContext>>,
-    /// Time for a request head to arrive, and for the client to take the response.
-    timeouts: [Duration; 2],
+    server: Arc<OnceLock<Arc<ServerContext>>>,
 }
 
 impl Http {
     /// Starts the thread. Until [`Http::attach`] it reports that the server is starting.
     pub(crate) fn start(listener: TcpListener, limits: &LimitsConfig, spawn: SpawnThread) -> io::Result<Http> {
-        listener.set_nonblocking(true)?;
+        let server = Arc::new(OnceLock::new());
+        let attached = Arc::clone(&server);
         let timeouts = [limits.handshake_timeout, limits.write_timeout];
-        let shared =
-            Arc::new(HttpState { listener, is_closed: AtomicBool::new(false), server: OnceLock::new(), timeouts });
-        let state = Arc::clone(&shared);
-        let thread = spawn("http", Box::new(move || state.run()))?;
-        Ok(Http { shared, thread: Some(thread) })
+        let endpoint = MonitorEndpoint::start(listener, timeouts, spawn, move |path| respond(attached.get(), path))?;
+        Ok(Http { _endpoint: endpoint, server })
     }
 
     /// Reports the state of this server from now on.
     pub(crate) fn attach(&self, server: &Arc<ServerContext>) {
         // Only one server is attached.
-        let _ = self.shared.server.set(Arc::clone(server));
+        let _ = self.server.set(Arc::clone(server));
     }
 }
 
-impl Drop for Http {
-    fn drop(&mut self) {
-        self.shared.is_closed.store(true, Ordering::SeqCst);
-        // This wakes the thread. An error means that the socket no longer listens.
-        let _ = shutdown(&self.shared.listener, Direction::Both);
-        if let Some(thread) = self.thread.take() {
-            // A thread that panicked has printed the reason.
-            let _ = thread.join();
-        }
+fn respond(server: Option<&Arc<ServerContext>>, path: &str) -> HttpResponse {
+    let starting = || HttpResponse::text("503 Service Unavailable", "this server is starting: it allocates its memory");
+    match path {
+        "/metrics" => server.map_or_else(starting, |server| metrics::page(server).into()),
+        "/healthz" => HttpResponse::text("200 OK", "this server is alive"),
+        "/readyz" => server.map_or_else(starting, |server| readiness(&server.problems())),
+        _ => HttpResponse::text("404 Not Found", "no such endpoint: use /metrics, /healthz or /readyz"),
     }
 }
 
-impl HttpState {
-    fn run(&self) {
-        let mut exchanges = VecDeque::new();
-        while !self.is_closed.load(Ordering::SeqCst) {
-            let ready = self.wait(&exchanges);
-            let (now, mut ready) = (Instant::now(), ready.into_iter());
-            let has_new = ready.next().unwrap_or(false);
-            exchanges.retain_mut(|exchange: &mut Exchange| {
-                let is_ready = ready.next().unwrap_or(false);
-                now < exchange.deadline && (!is_ready || exchange.advance(self))
-            });
-            if has_new {
-                self.accept(&mut exchanges);
-            }
-        }
-    }
-
-    /// Waits for an event or a deadline. Returns whether the listener is ready, and then each connection.
-    fn wait(&self, exchanges: &VecDeque<Exchange>) -> Vec<bool> {
-        let mut events = vec![PollFd::new(&self.listener, PollFlags::IN)];
-        events.extend(exchanges.iter().map(|exchange| PollFd::new(&exchange.stream, exchange.awaited())));
-        let deadline = exchanges.iter().map(|exchange| exchange.deadline).min();
-        let timeout = deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
-        // One millisecond more, because the kernel may round down.
-        let timeout = timeout.and_then(|timeout| Timespec::try_from(timeout + Duration::from_millis(1)).ok());
-        match poll(&mut events, timeout.as_ref()) {
-            Ok(_) => events.iter().map(|event| !event.revents().is_empty()).collect(),
-            // A signal arrived, or the system has no memory for the call.
-            Err(_) => Vec::new(),
-        }
-    }
-
-    /// Accepts as many connections as may be open. Those with a request get their response at once.
-    fn accept(&self, exchanges: &mut VecDeque<Exchange>) {
-        for _ in 0..MAX_CONNECTIONS {
-            match self.listener.accept() {
-                Ok((stream, _)) => {
-                    if exchanges.len() == MAX_CONNECTIONS {
-                        exchanges.pop_front();
-                    }
-                    let mut exchange = Exchange::new(stream, self.timeouts[0]);
-                    if exchange.stream.set_nonblocking(true).is_ok() && exchange.advance(self) {
-                        exchanges.push_back(exchange);
-                    }
-                }
-                Err(error) if error.kind() == ErrorKind::WouldBlock => return,
-                Err(error) if error.kind() == ErrorKind::ConnectionAborted => {}
-                Err(_) if self.is_closed.load(Ordering::SeqCst) => return,
-                // The process may have no free file descriptor.
-                Err(_) if exchanges.pop_front().is_some() => {}
-                Err(_) => return std::thread::sleep(RETRY_DELAY),
-            }
-        }
-    }
-
-    fn respond(&self, path: &str) -> HttpResponse {
-        let starting =
-            || HttpResponse::text("503 Service Unavailable", "this server is starting: it allocates its memory");
-        let server = self.server.get();
-        match path {
-            "/metrics" => server.map_or_else(starting, |server| HttpResponse {
-                status: "200 OK",
-                content_type: metrics::CONTENT_TYPE,
-                body: metrics::page(server),
-            }),
-            "/healthz" => HttpResponse::text("200 OK", "this server is alive"),
-            "/readyz" => server.map_or_else(starting, |server| HttpResponse::readiness(&server.problems())),
-            _ => HttpResponse::text("404 Not Found", "no such endpoint: use /metrics, /healthz or /readyz"),
-        }
-    }
-}
-
-/// A connection with its only request.
-#[derive(Debug)]
-struct Exchange {
-    stream: TcpStream,
-    deadline: Instant,
-    step: Step,
-}
-
-#[derive(Debug)]
-enum Step {
-    /// Receives the request head, of which these bytes have arrived.
-    Receive(Vec<u8>),
-    /// Sends the response from this position on.
-    Send(Vec<u8>, usize),
-    /// Discards a body or further requests.
-    Linger,
-}
-
-impl Exchange {
-    fn new(stream: TcpStream, timeout: Duration) -> Exchange {
-        Exchange { stream, deadline: Instant::now() + timeout, step: Step::Receive(Vec::new()) }
-    }
-
-    fn awaited(&self) -> PollFlags {
-        if matches!(self.step, Step::Send(..)) { PollFlags::OUT } else { PollFlags::IN }
-    }
-
-    /// Does what is possible without waiting. Returns false at the end of the connection.
-    fn advance(&mut self, state: &HttpState) -> bool {
-        loop {
-            match self.advance_once(state) {
-                Ok(true) => {}
-                Ok(false) => return false,
-                Err(error) if error.kind() == ErrorKind::Interrupted => {}
-                Err(error) => return error.kind() == ErrorKind::WouldBlock,
-            }
-        }
-    }
-
-    fn advance_once(&mut self, state: &HttpState) -> io::Result<bool> {
-        let mut bytes = [0; 1024];
-        match &mut self.step {
-            Step::Receive(head) => {
-                let room = bytes.len().min(MAX_HEAD_BYTES - head.len());
-                let count = self.stream.read(&mut bytes[..room])?;
-                head.extend_from_slice(&bytes[..count]);
-                let response = match parse(head) {
-                    Ok(Some(request)) => state.respond(request.path).bytes(request.head_only),
-                    Ok(None) => return Ok(count > 0),
-                    Err(error) => HttpResponse::of_error(error).bytes(false),
-                };
-                self.deadline = Instant::now() + state.timeouts[1];
-                self.step = Step::Send(response, 0);
-            }
-            Step::Send(response, sent) => {
-                *sent += self.stream.write(&response[*sent..])?;
-                if *sent == response.len() {
-                    self.stream.shutdown(Shutdown::Write)?;
-                    self.deadline = Instant::now() + LINGER;
-                    self.step = Step::Linger;
-                }
-            }
-            Step::Linger => return Ok(self.stream.read(&mut bytes)? > 0),
-        }
-        Ok(true)
-    }
-}
-
-struct HttpResponse {
-    status: &'static str,
-    content_type: &'static str,
-    body: String,
-}
-
-impl HttpResponse {
-    fn text(status: &'static str, sentence: &str) -> HttpResponse {
-        HttpResponse { status, content_type: TEXT, body: format!("{sentence}\n") }
-    }
-
-    /// Response to `/readyz`: the reasons why the server is not ready, or its warnings.
-    fn readiness(problems: &[Problem]) -> HttpResponse {
-        let (status, first) = match is_ready(problems) {
-            true => ("200 OK", "ready: this server and all others have their memory and metadata"),
-            false => ("503 Service Unavailable", "not ready"),
-        };
-        let lines = problems.iter().map(|problem| format!("\n{}: {problem}", problem.kind.word()));
-        HttpResponse::text(status, &(first.to_owned() + &lines.collect::<String>()))
-    }
-
-    fn of_error(error: BadRequest) -> HttpResponse {
-        match error {
-            BadRequest::Malformed => HttpResponse::text("400 Bad Request", "this is not an HTTP/1 request"),
-            BadRequest::Method => HttpResponse::text("405 Method Not Allowed", "use GET or HEAD"),
-            BadRequest::TooLong => {
-                let message = format!("a request head may have at most {MAX_HEAD_BYTES} bytes");
-                HttpResponse::text("431 Request Header Fields Too Large", &message)
-            }
-        }
-    }
-
-    fn bytes(self, head_only: bool) -> Vec<u8> {
-        let HttpResponse { status, content_type, body } = self;
-        let allow = if status.starts_with("405") { "allow: GET, HEAD\r\n" } else { "" };
-        let length = body.len();
-        let mut bytes = format!(
-            "HTTP/1.1 {status}\r\ncontent-type: {content_type}\r\ncontent-length: {length}\r\n{allow}\
-             cache-control: no-store\r\nconnection: close\r\n\r\n"
-        )
-        .into_bytes();
-        if !head_only {
-            bytes.extend_from_slice(body.as_bytes());
-        }
-        bytes
-    }
-}
-
-/// The parts of a request head that matter here.
-#[derive(Debug, PartialEq, Eq)]
-struct HttpRequest<'a> {
-    /// Path without the query.
-    path: &'a str,
-    /// Whether the response is without its body.
-    head_only: bool,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum BadRequest {
-    /// It is not an HTTP/1 request.
-    Malformed,
-    /// Its head is too long.
-    TooLong,
-    /// Its method is neither GET nor HEAD.
-    Method,
-}
-
-/// Parses a request head, or returns none while it is incomplete.
-fn parse(bytes: &[u8]) -> Result<Option<HttpRequest<'_>>, BadRequest> {
-    let head = HttpHead::parse(bytes).map_err(|error| match error {
-        HttpHeadError::Malformed => BadRequest::Malformed,
-        HttpHeadError::TooLong => BadRequest::TooLong,
-    })?;
-    let Some(HttpHead { method, path, .. }) = head else { return Ok(None) };
-    match method {
-        "GET" | "HEAD" => Ok(Some(HttpRequest { path, head_only: method == "HEAD" })),
-        _ => Err(BadRequest::Method),
-    }
+/// Response to `/readyz`: the reasons why the server is not ready, or its warnings.
+fn readiness(problems: &[Problem]) -> HttpResponse {
+    let (status, first) = match is_ready(problems) {
+        true => ("200 OK", "ready: this server and all others have their memory and metadata"),
+        false => ("503 Service Unavailable", "not ready"),
+    };
+    let lines = problems.iter().map(|problem| format!("\n{}: {problem}", problem.kind.word()));
+    HttpResponse::text(status, &(first.to_owned() + &lines.collect::<String>()))
 }
 
 #[cfg(test)]
 mod tests {
+    use std::io::{Read, Write};
+    use std::net::TcpStream;
+
     use super::*;
     use crate::test_support::{Running, config};
     use crate::threads::spawn;
@@ -359,40 +115,5 @@ mod tests {
             TcpStream::connect(&address).expect_err("the port is closed");
             drop(silent);
         }
-    }
-
-    fn parsed(text: &str) -> Result<Option<(&str, bool)>, BadRequest> {
-        parse(text.as_bytes()).map(|request| request.map(|HttpRequest { path, head_only }| (path, head_only)))
-    }
-
-    #[test]
-    fn requests_are_parsed_in_any_number_of_parts() {
-        let text = "GET /metrics?name[]=up HTTP/1.1\r\nHost: a:1\r\nAccept: */*\r\n\r\n";
-        for end in 0..text.len() {
-            assert_eq!(parsed(&text[..end]), Ok(None), "{end} bytes");
-        }
-        assert_eq!(parsed(text), Ok(Some(("/metrics", false))));
-        assert_eq!(parsed("HEAD / HTTP/1.0\r\n\r\n"), Ok(Some(("/", true))));
-        assert_eq!(parsed("GET http://a:1/readyz HTTP/1.1\r\nhost: a:1\r\n\r\n"), Ok(Some(("/readyz", false))));
-        assert_eq!(parsed("GET http://a:1 HTTP/1.0\r\n\r\n"), Ok(Some(("/", false))));
-    }
-
-    #[test]
-    fn bad_requests_are_rejected() {
-        for (text, error) in [
-            ("POST /metrics HTTP/1.1\r\nHost: a\r\n\r\n", BadRequest::Method),
-            ("GET /metrics HTTP/1.1\r\n\r\n", BadRequest::Malformed),
-            ("MCMP\x01\x00\x00\x00", BadRequest::Malformed),
-            ("GET /metrics HTTP/2.0\r\n\r\n", BadRequest::Malformed),
-            ("GET  HTTP/1.1\r\nHost: a\r\n\r\n", BadRequest::Malformed),
-            ("\r\n\r\n\0", BadRequest::Malformed),
-        ] {
-            assert_eq!(parsed(text), Err(error), "{text:?}");
-        }
-        let many = format!("GET / HTTP/1.1\r\nHost: a\r\n{}\r\n", "a: b\r\n".repeat(64));
-        assert_eq!(parsed(&many), Err(BadRequest::TooLong));
-        let long = format!("GET /{} HTTP/1.1\r\n", "x".repeat(MAX_HEAD_BYTES));
-        assert_eq!(parsed(&long[..MAX_HEAD_BYTES - 1]), Ok(None));
-        assert_eq!(parsed(&long[..MAX_HEAD_BYTES]), Err(BadRequest::TooLong));
     }
 }

@@ -33,6 +33,7 @@
 //! | `AppliedTracker::state` | the last applied entry of each server, and replies that wait for one | nothing | nothing |
 //! | `Metadata::newest` | the newest connection of each other server | nothing | nothing |
 //! | `PeerStates::servers` | last messages of the other servers | nothing | nothing |
+//! | `DriverStatus::summary` | the leader, and counts of the metadata | nothing | nothing |
 //! | `Metadata::threads` | the threads of the metadata | nothing | their start and end |
 //! | `RaftTransport::state` | senders of Raft messages | `PeerSender::queue` | the start of a thread |
 //! | `PeerSender::queue` | messages to another server | nothing | nothing |
@@ -47,6 +48,7 @@
 //! No lock is held across socket or file IO that may wait.
 
 mod accept;
+mod activity;
 mod buffers;
 mod connection;
 mod connections;

@@ -1,183 +1,115 @@
-//! Metrics of a server as OpenMetrics text.
+//! Metrics of a server.
 //!
 //! They are read from the atomics in which the server counts, when a monitor sends a request. So no value is stored
 //! twice, and data requests share no lock with a monitor. All series exist from the start, with the value 0.
 //! docs/metrics.md lists them, and a test compares it with the texts here.
 
-use std::fmt;
-use std::sync::Arc;
-
-use mcomp_wire::{ProblemKind, is_ready};
-use prometheus_client::collector::Collector;
-use prometheus_client::encoding::{DescriptorEncoder, MetricEncoder, NoLabelSet, text};
-use prometheus_client::metrics::MetricType;
-use prometheus_client::registry::{Registry, Unit};
+use mcomp_net::http::MetricsPage;
+use mcomp_wire::{BLOCK_SIZE, ProblemKind, is_ready};
 
 use crate::context::ServerContext;
-use crate::counters::Histogram;
-
-/// Value of the `content-type` header.
-pub(crate) const CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
 /// Returns all metrics of a server.
-pub(crate) fn page(context: &Arc<ServerContext>) -> String {
-    let mut registry = Registry::with_prefix("mcomp");
-    registry.register_collector(Box::new(Metrics(Arc::clone(context))));
-    let mut page = String::new();
-    text::encode(&mut page, &registry).expect("writing to a string never fails");
+pub(crate) fn page(context: &ServerContext) -> MetricsPage {
+    let mut page = MetricsPage::default();
+    for section in [state, peers, metadata, memory, requests, snapshots] {
+        section(context, &mut page);
+    }
     page
 }
 
-#[derive(Debug)]
-struct Metrics(Arc<ServerContext>);
+fn state(context: &ServerContext, page: &mut MetricsPage) {
+    let ServerContext { segment, cluster, id, .. } = context;
+    let build = [("version", env!("CARGO_PKG_VERSION")), ("cluster", cluster), ("server", &id.to_string())];
+    page.gauge("build_info", "Version and id of the server").info(&build);
+    page.gauge("start_time_seconds", "Start time").value(context.started_unix.as_secs_f64());
+    let problems = context.problems();
+    let has = |kind: ProblemKind| (kind.word(), problems.iter().any(|problem| problem.kind == kind).into());
+    page.gauge("ready", "Whether the server is ready, as /readyz says").value(u8::from(is_ready(&problems)));
+    page.gauge("problem", "Whether the server has a problem of this kind").by("kind", ProblemKind::ALL.map(has));
+    page.gauge("incarnation", "Number of starts of a server on this segment").value(segment.incarnation());
+    page.gauge("restore_epoch", "Number that grows with each restore").value(segment.restore_epoch());
+    page.gauge("cut_epoch", "Number that grows with each snapshot").value(segment.epoch());
+    let expiry = context.certificate.as_ref().and_then(|(tls, _)| tls.expiry());
+    page.gauge("certificate_expiry_time_seconds", "Time at which the certificate expires").value(expiry.unwrap_or(0));
+}
 
-impl Collector for Metrics {
-    fn encode(&self, encoder: DescriptorEncoder<'_>) -> fmt::Result {
-        let mut page = Page(encoder);
-        self.state(&mut page)?;
-        self.memory(&mut page)?;
-        self.requests(&mut page)?;
-        self.snapshots(&mut page)
+fn peers(context: &ServerContext, page: &mut MetricsPage) {
+    let (states, placement) = (context.metadata.peers.all(), context.placement());
+    let replicas = placement.replicas();
+    let reachable = (0..).zip(&states).filter(|(server, state)| *server != context.id && state.is_some()).count();
+    let denied = context.metadata.peers.denied();
+    page.gauge("servers", "Servers of the cluster").value(context.servers());
+    page.gauge("replicas", "Copies that each block should have").value(replicas);
+    page.gauge("peers_reachable", "Other servers whose messages arrive").value(reachable);
+    page.gauge("peers_denied", "Other servers with which the secret or a certificate fails").value(denied);
+
+    let has_memory = |server: u32| match &context.replicas {
+        Some(replicas) if server == context.id => replicas.has_memory(),
+        None if server == context.id => !context.segment.is_closed(),
+        _ => matches!(states.get(server as usize), Some(Some(state)) if state.has_memory),
+    };
+    let copies = |home| (0..replicas).filter(|replica| has_memory(placement.server(home, *replica))).count() as u32;
+    let blocks_below = |minimum: u32| {
+        let homes = (0..placement.shape().n).filter(|home| copies(*home) < minimum);
+        homes.count() as u64 * (context.space.k() / BLOCK_SIZE)
+    };
+    let (short, unusable) = (blocks_below(replicas), blocks_below(replicas / 2 + 1));
+    page.gauge("blocks_short_of_copies", "Blocks of the cluster that lack a copy").value(short);
+    page.gauge("blocks_without_majority", "Blocks of the cluster that lack most of their copies").value(unusable);
+}
+
+fn metadata(context: &ServerContext, page: &mut MetricsPage) {
+    let driver = &context.metadata.status;
+    let summary = driver.summary();
+    page.gauge("leader", "Whether the server is the Raft leader").value(u8::from(driver.is_leader(context.id)));
+    page.gauge("raft_term", "Number that grows with each election").value(summary.term);
+    page.gauge("raft_applied_index", "Last entry that the server has applied").value(summary.applied);
+    page.gauge("sessions", "Sessions of the cluster").value(summary.counts.sessions);
+    page.gauge("allocations", "Allocations of the cluster").value(summary.counts.allocations);
+    page.gauge("allocated_bytes", "Size of all allocations of the cluster").value(summary.counts.requested_bytes);
+    page.gauge("leases", "Leases of the cluster").value(summary.counts.leases);
+    page.gauge("locks", "Locks and semaphores of the cluster").value(summary.counts.locks);
+}
+
+fn memory(context: &ServerContext, page: &mut MetricsPage) {
+    let segment = &context.segment;
+    page.gauge("memory_bytes", "Memory that the server contributes").value(segment.k_bytes());
+    page.gauge("memory_used_bytes", "Memory in blocks that were ever written").value(segment.bytes_used());
+    page.gauge("memory_blocks", "Blocks of 4 KiB that the server contributes").value(segment.blocks());
+    let purposes = [
+        ("data", context.space.k()),
+        ("replicas", segment.k_bytes() - context.space.k()),
+        ("tables", segment.table_bytes()),
+        ("shadow_pages", segment.shadow_bytes()),
+        ("buffers", context.budget.taken() as u64),
+    ];
+    page.gauge("memory_reserved_bytes", "Memory of the machine that the server takes").by("purpose", purposes);
+    page.gauge("torn_blocks", "Half-written blocks, which cannot be read").value(segment.torn_blocks());
+    let repaired = segment.repaired_blocks();
+    page.counter("repaired_blocks_total", "Half-written blocks that recovery has repaired").value(repaired);
+}
+
+fn requests(context: &ServerContext, page: &mut MetricsPage) {
+    let ServerContext { connections, counters, .. } = context;
+    page.gauge("connections", "Open connections").value(connections.count());
+    page.gauge("connections_limit", "Maximum number of open connections").value(connections.max());
+    page.counter("ops_total", "Executed data requests").by("kind", counters.ops());
+    let bytes = counters.bytes();
+    page.counter("data_bytes_total", "Payload bytes that clients have read and written").by("direction", bytes);
+    page.counter("rejected_total", "Rejected requests and connections").by("cause", counters.rejected());
+    page.counter("slow_requests_total", "Slow data requests").value(counters.slow());
+    let mut durations = page.histogram("request_duration_seconds", "Time from the request to the end of its reply");
+    for (kind, histogram) in counters.durations() {
+        let values = histogram.read();
+        durations.buckets(&[("kind", kind)], &values.buckets, values.sum_s);
     }
 }
 
-impl Metrics {
-    fn state(&self, page: &mut Page<'_>) -> fmt::Result {
-        let context = &*self.0;
-        page.info(
-            "build",
-            "Version and id of the server",
-            &[
-                ("version", env!("CARGO_PKG_VERSION")),
-                ("cluster", &context.cluster),
-                ("server", &context.id.to_string()),
-            ],
-        )?;
-        let since = context.started_unix.as_secs_f64();
-        let start = page.0.encode_descriptor("start_time", "Start time", Some(&Unit::Seconds), MetricType::Gauge);
-        start?.encode_gauge(&since)?;
-        let problems = context.problems();
-        let has = |kind| u64::from(problems.iter().any(|problem| problem.kind == kind));
-        let kinds = ProblemKind::ALL.into_iter().map(|kind| ([("kind", kind.word())], has(kind)));
-        page.gauge("ready", "Whether the server is ready, as /readyz says", None, u64::from(is_ready(&problems)))?;
-        page.gauges("problem", "Whether the server has a problem of this kind", kinds)?;
-        page.gauge("incarnation", "Number of starts of a server on this segment", None, context.segment.incarnation())?;
-        page.gauge("restore_epoch", "Number that grows with each restore", None, context.segment.restore_epoch())?;
-        page.gauge("cut_epoch", "Number that grows with each snapshot", None, context.segment.epoch())
-    }
-
-    fn memory(&self, page: &mut Page<'_>) -> fmt::Result {
-        let ServerContext { segment, .. } = &*self.0;
-        let bytes = Some(&Unit::Bytes);
-        page.gauge("memory", "Memory that the server contributes", bytes, segment.k_bytes())?;
-        page.gauge("memory_used", "Memory in blocks that were ever written", bytes, segment.bytes_used())?;
-        page.gauge("memory_blocks", "Blocks of 4 KiB that the server contributes", None, segment.blocks())?;
-        page.gauge(
-            "torn_blocks",
-            "Half-written blocks, which cannot be read until they are written as a whole",
-            None,
-            segment.torn_blocks(),
-        )?;
-        page.counter(
-            "repaired_blocks",
-            "Half-written blocks that recovery has repaired",
-            None,
-            [([], segment.repaired_blocks())],
-        )
-    }
-
-    fn requests(&self, page: &mut Page<'_>) -> fmt::Result {
-        let ServerContext { connections, counters, .. } = &*self.0;
-        page.gauge("connections", "Open connections", None, connections.count() as u64)?;
-        page.gauge("connections_limit", "Maximum number of open connections", None, connections.max() as u64)?;
-        let ops = counters.ops().map(|(kind, count)| ([("kind", kind)], count));
-        page.counter("ops", "Executed data requests", None, ops)?;
-        let bytes = counters.bytes().map(|(direction, count)| ([("direction", direction)], count));
-        page.counter("data", "Payload bytes that clients have read and written", Some(&Unit::Bytes), bytes)?;
-        let rejected = counters.rejected().map(|(cause, count)| ([("cause", cause)], count));
-        page.counter("rejected", "Rejected requests and connections", None, rejected)?;
-        let durations = counters.durations();
-        let durations = durations.map(|(kind, histogram)| ([("kind", kind)], histogram));
-        page.histogram("request_duration", "Time from the request to the end of its reply", durations)
-    }
-
-    fn snapshots(&self, page: &mut Page<'_>) -> fmt::Result {
-        let counters = &self.0.counters;
-        let cuts = counters.cuts().map(|(outcome, count)| ([("outcome", outcome)], count));
-        page.counter("snapshots", "Snapshots in which the server took part", None, cuts)?;
-        let holds = std::iter::once(([], counters.holds()));
-        page.histogram("cut_hold", "Time for which a cut has withheld replies", holds)
-    }
-}
-
-/// Writes metrics, one after the other.
-struct Page<'a>(DescriptorEncoder<'a>);
-
-/// Pairs of a name and a value.
-type Labels<'a, const N: usize> = [(&'a str, &'a str); N];
-
-impl Page<'_> {
-    fn info<const N: usize>(&mut self, name: &str, help: &str, labels: &Labels<'_, N>) -> fmt::Result {
-        self.0.encode_descriptor(name, help, None, MetricType::Info)?.encode_info(labels)
-    }
-
-    fn gauge(&mut self, name: &str, help: &str, unit: Option<&Unit>, value: u64) -> fmt::Result {
-        let mut gauge = self.0.encode_descriptor(name, help, unit, MetricType::Gauge)?;
-        gauge.encode_gauge(&value)
-    }
-
-    fn gauges<'l, const N: usize>(
-        &mut self,
-        name: &str,
-        help: &str,
-        series: impl IntoIterator<Item = (Labels<'l, N>, u64)>,
-    ) -> fmt::Result {
-        let mut family = self.0.encode_descriptor(name, help, None, MetricType::Gauge)?;
-        for (labels, value) in series {
-            with_labels(&mut family, &labels, |gauge| gauge.encode_gauge(&value))?;
-        }
-        Ok(())
-    }
-
-    fn counter<'l, const N: usize>(
-        &mut self,
-        name: &str,
-        help: &str,
-        unit: Option<&Unit>,
-        series: impl IntoIterator<Item = (Labels<'l, N>, u64)>,
-    ) -> fmt::Result {
-        let mut family = self.0.encode_descriptor(name, help, unit, MetricType::Counter)?;
-        for (labels, total) in series {
-            with_labels(&mut family, &labels, |counter| counter.encode_counter::<NoLabelSet, _, u64>(&total, None))?;
-        }
-        Ok(())
-    }
-
-    /// Writes a histogram in seconds.
-    fn histogram<'l, 'h, const N: usize>(
-        &mut self,
-        name: &str,
-        help: &str,
-        series: impl Iterator<Item = (Labels<'l, N>, &'h Histogram)>,
-    ) -> fmt::Result {
-        let mut family = self.0.encode_descriptor(name, help, Some(&Unit::Seconds), MetricType::Histogram)?;
-        for (labels, histogram) in series {
-            let values = histogram.read();
-            with_labels(&mut family, &labels, |encoder| {
-                encoder.encode_histogram::<NoLabelSet>(values.sum_s, values.count, &values.buckets, None)
-            })?;
-        }
-        Ok(())
-    }
-}
-
-fn with_labels<const N: usize>(
-    family: &mut MetricEncoder<'_>,
-    labels: &Labels<'_, N>,
-    encode: impl FnOnce(&mut MetricEncoder<'_>) -> fmt::Result,
-) -> fmt::Result {
-    match N {
-        0 => encode(family),
-        _ => encode(&mut family.encode_family(labels)?),
-    }
+fn snapshots(context: &ServerContext, page: &mut MetricsPage) {
+    let counters = &context.counters;
+    page.counter("snapshots_total", "Snapshots in which the server took part").by("outcome", counters.cuts());
+    let values = counters.holds().read();
+    let mut holds = page.histogram("cut_hold_seconds", "Time for which a cut has withheld replies");
+    holds.buckets(&[], &values.buckets, values.sum_s);
 }

@@ -32,6 +32,13 @@ pub(crate) enum PeerError {
     Identify(#[from] CallError),
 }
 
+impl PeerError {
+    /// Whether one side has rejected the secret or the certificate of the other.
+    pub(crate) fn is_denied(&self) -> bool {
+        matches!(self, PeerError::Connect(ConnectError::Refused { status: Status::Denied, .. }))
+    }
+}
+
 /// Opens connections to other servers, in the role of a node.
 #[derive(Clone, Debug)]
 pub(crate) struct PeerConnector {

@@ -46,6 +46,7 @@ mod fixture;
 mod gather;
 mod master;
 mod members;
+mod metrics;
 mod requests;
 mod restore;
 mod service;
@@ -54,6 +55,6 @@ mod stats;
 
 pub use connect::file_keys;
 pub use error::SnapshotError;
-pub use requests::{create, snapshotter_status};
+pub use requests::{create, list, snapshotter_status};
 pub use restore::{Restore, RestorePlan, Restored};
 pub use snapshotter::{MAX_CONNECTIONS, Snapshotter};

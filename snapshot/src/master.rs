@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use jiff::Timestamp;
 use mcomp_client::Error;
 use mcomp_config::Config;
-use mcomp_wire::control::{SnapshotCollect, SnapshotCreated, SnapshotProgress};
+use mcomp_wire::control::{ListedSnapshot, SnapshotCollect, SnapshotCreated, SnapshotProgress};
 use uuid::Uuid;
 
 use crate::SnapshotError;
@@ -19,8 +19,8 @@ use crate::connect::file_keys;
 use crate::cut_coordinator::{CopySource, CutCoordinator, is_worth_retrying};
 use crate::deadline::Deadline;
 use crate::file::{
-    Chain, FileKeys, FinishedSnapshot, Folder, MAX_CHAIN_FILES, MAX_NUMBER, Mac, Meta, Parent, SavedAllocation,
-    ServerRecord, SnapshotEntry, SnapshotFile, SnapshotState, SnapshotWriter, newest_lost,
+    Chain, FileError, FileKeys, FinishedSnapshot, Folder, MAX_CHAIN_FILES, MAX_NUMBER, Mac, Meta, Parent,
+    SavedAllocation, ServerRecord, SnapshotEntry, SnapshotFile, SnapshotState, SnapshotWriter, newest_lost,
 };
 use crate::gather::{CopyStream, write_snapshot};
 use crate::members::present;
@@ -31,6 +31,9 @@ const MAX_CUTS: u32 = 4;
 
 /// Size of the incremental files of a chain that never needs a new full file.
 const MIN_CHAIN_BYTES: u64 = 16 << 20;
+
+/// Maximum number of snapshots in a list for a peer.
+const MAX_LISTED: usize = 100;
 
 /// Requested content of a snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -74,16 +77,34 @@ impl Master {
         let created = attempt.run(progress);
         match &created {
             Ok(created) => {
-                stats.published(&created.name);
+                stats.published(created);
                 tracing::info!(name = created.name, hold_us = created.hold_us, took_us = created.took_us, "snapshot");
             }
             Err(error) => {
-                stats.aborted_because(&error.to_string());
+                stats.aborted_because(&error.to_string(), matches!(error, SnapshotError::File(FileError::Io { .. })));
                 tracing::warn!(%error, "snapshot aborted");
             }
         }
         created
     }
+}
+
+/// The newest snapshots of the cluster in the folder of this machine, the newest first.
+pub(crate) fn newest_snapshots(config: &Config) -> Result<Vec<ListedSnapshot>, SnapshotError> {
+    let dir = &config.snapshot().dir;
+    // The first snapshot creates the folder.
+    let entries = if dir.exists() { Folder::open(dir)?.list()? } else { Vec::new() };
+    let listed = |entry: SnapshotEntry| {
+        let meta = entry.meta.filter(|meta| meta.cluster == config.name())?;
+        Some(ListedSnapshot {
+            name: entry.name,
+            created_us: meta.created_us,
+            file_bytes: entry.size_bytes,
+            full: meta.parent.is_none(),
+            complete: entry.state == SnapshotState::Complete,
+        })
+    };
+    Ok(entries.into_iter().rev().filter_map(listed).take(MAX_LISTED).collect())
 }
 
 /// One snapshot of the servers that the cluster has now.

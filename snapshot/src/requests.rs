@@ -1,8 +1,8 @@
-//! Requests to snapshot processes: make a snapshot, and get the status.
+//! Requests to snapshot processes: make a snapshot, list them, and get the status.
 
 use mcomp_config::Config;
 use mcomp_net::Connection;
-use mcomp_wire::control::{self, SnapshotCreate, SnapshotCreated, SnapshotProgress, SnapshotterStatus};
+use mcomp_wire::control::{self, ListedSnapshot, SnapshotCreate, SnapshotCreated, SnapshotProgress, SnapshotterStatus};
 use mcomp_wire::{Kind, Role};
 
 use crate::SnapshotError;
@@ -50,6 +50,16 @@ fn connect_master(config: &Config) -> Result<(String, Connection), SnapshotError
         }
     }
     Err(failed.expect("a cluster has a master"))
+}
+
+/// The newest snapshots in the folder of the snapshot process of server `id`, the newest first.
+///
+/// # Errors
+///
+/// [`SnapshotError::Unavailable`] when it does not respond in time.
+pub fn list(config: &Config, id: u32) -> Result<Vec<ListedSnapshot>, SnapshotError> {
+    let (name, mut connection) = connect_snapshot_process(config, id, Role::Admin)?;
+    connection.call(Kind::SnapshotList, &()).map_err(|error| SnapshotError::call(name, error))
 }
 
 /// Status and counters of the snapshot process of server `id`.

@@ -26,7 +26,7 @@ use serde::de::DeserializeOwned;
 use crate::SnapshotError;
 use crate::collect::{CollectedItem, Collection};
 use crate::file::EncodedChunk;
-use crate::master::{Master, SnapshotRequest};
+use crate::master::{Master, SnapshotRequest, newest_snapshots};
 use crate::stats::{CopyLimiter, SnapshotStats};
 
 /// Maximum number of parallel copies of the segment. There is one for each server whose blocks can be copied here, and
@@ -188,6 +188,11 @@ impl PeerConnection {
             Some(Kind::SnapshotStatus) => {
                 let status = self.service.status();
                 Ok(self.answer(frame.header, Kind::SnapshotStatus, 0, &status)?)
+            }
+            Some(Kind::SnapshotList) => {
+                let () = self.decode_for(frame, Role::Admin)?;
+                let listed = newest_snapshots(&self.service.config).map_err(|error| error_for_peer(&error))?;
+                Ok(self.answer(frame.header, Kind::SnapshotList, 0, &listed)?)
             }
             Some(Kind::SnapshotCollect) => {
                 let request = self.decode_for(frame, Role::Node)?;

@@ -7,6 +7,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use mcomp_config::Config;
+use mcomp_net::http::MonitorEndpoint;
 use mcomp_net::tls::Tls;
 use mcomp_net::{
     AcceptError, ConnectionHandler, ConnectionLimiter, Endpoint, Listener, PeerOrigin, Phase, RejectionCounters,
@@ -18,6 +19,7 @@ use crate::SnapshotError;
 use crate::connect::{keyring, snapshot_address};
 use crate::master::{Master, SnapshotRequest};
 use crate::members::is_in_charge;
+use crate::metrics;
 use crate::service::{PeerConnection, Service, max_copies};
 use crate::stats::{CopyLimiter, SnapshotStats};
 
@@ -38,6 +40,7 @@ pub struct Snapshotter {
     shared: Arc<SnapshotterContext>,
     listener: Arc<Listener>,
     threads: Vec<JoinHandle<()>>,
+    http: Option<MonitorEndpoint>,
 }
 
 #[derive(Debug)]
@@ -94,7 +97,8 @@ impl Snapshotter {
             pause: Mutex::default(),
             resume: Condvar::new(),
         });
-        let mut snapshotter = Snapshotter { shared, listener, threads: Vec::new() };
+        let http = metrics::serve(&shared.service, spawn)?;
+        let mut snapshotter = Snapshotter { shared, listener, threads: Vec::new(), http };
         snapshotter.spawn_threads(config).map_err(SnapshotError::Thread)?;
         Ok(snapshotter)
     }
@@ -112,6 +116,7 @@ impl Snapshotter {
         }
         self.shared.service.master.stop();
         self.listener.close();
+        self.http = None;
         self.shared.wake();
         self.shared.watchdog.shutdown_all();
         let drained = self.shared.connections.wait_until_none(STOP_TIMEOUT);

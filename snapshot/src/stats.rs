@@ -2,6 +2,8 @@
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use jiff::Timestamp;
+use mcomp_wire::control::{ListedSnapshot, SnapshotCreated};
 use mcomp_wire::limits;
 use parking_lot::{Condvar, Mutex};
 
@@ -23,20 +25,35 @@ pub(crate) struct SnapshotCounts {
     pub(crate) aborted: u64,
     /// Reason why the newest snapshot failed. Empty if it was published.
     pub(crate) last_error: String,
+    /// Whether that reason is an error of the disk.
+    pub(crate) is_disk_error: bool,
     pub(crate) last: String,
+    /// Time since 1970, duration and size of the last published snapshot.
+    pub(crate) last_time_us: i64,
+    pub(crate) last_took_us: u64,
+    pub(crate) last_file_bytes: u64,
 }
 
 impl SnapshotStats {
-    pub(crate) fn published(&self, name: &str) {
+    /// Records a snapshot of an earlier process, so that a restart does not reset the age.
+    pub(crate) fn found(&self, snapshot: &ListedSnapshot) {
+        let mut counts = self.counts.lock();
+        (counts.last_time_us, counts.last_file_bytes) = (snapshot.created_us, snapshot.file_bytes);
+    }
+
+    pub(crate) fn published(&self, created: &SnapshotCreated) {
         let mut counts = self.counts.lock();
         counts.ok += 1;
-        name.clone_into(&mut counts.last);
+        created.name.clone_into(&mut counts.last);
+        counts.last_time_us = Timestamp::now().as_microsecond() - created.took_us.cast_signed();
+        (counts.last_took_us, counts.last_file_bytes) = (created.took_us, created.file_bytes);
         counts.last_error.clear();
     }
 
-    pub(crate) fn aborted_because(&self, reason: &str) {
+    pub(crate) fn aborted_because(&self, reason: &str, is_disk_error: bool) {
         let mut counts = self.counts.lock();
         counts.aborted += 1;
+        counts.is_disk_error = is_disk_error;
         limits::cut_message(reason).clone_into(&mut counts.last_error);
     }
 
@@ -169,7 +186,7 @@ mod tests {
     #[test]
     fn a_long_reason_is_truncated() {
         let stats = SnapshotStats::default();
-        stats.aborted_because(&"x".repeat(limits::MAX_CONTROL));
+        stats.aborted_because(&"x".repeat(limits::MAX_CONTROL), false);
         assert_eq!(stats.counts().last_error.len(), limits::MAX_MESSAGE);
     }
 }

@@ -1,10 +1,10 @@
-//! Checks that docs/metrics.md lists exactly the metrics that a server exports.
+//! Checks that docs/metrics.md lists exactly the metrics that servers and snapshot processes export.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::Path;
 
-use super::{http, request, with_http};
+use super::{http, request, snapshot_http, with_http};
 use crate::harness::Setup;
 
 /// Type, unit and label names of a metric.
@@ -32,11 +32,8 @@ fn exported(page: &str) -> BTreeMap<String, (Shape, String)> {
     let families = page.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.split(' ').next());
     let metric = |family: &str| {
         let kind = comment("TYPE", family);
-        let name = match kind.as_str() {
-            "counter" => format!("{family}_total"),
-            "info" => format!("{family}_info"),
-            _ => family.to_owned(),
-        };
+        let name = family.to_owned();
+        let unit = ["bytes", "seconds"].into_iter().find(|unit| family.contains(unit)).unwrap_or_default();
         let is_sample = |line: &&str| {
             let rest = line.strip_prefix(&name);
             rest.is_some_and(|rest| rest.starts_with([' ', '{']) || rest.starts_with("_bucket"))
@@ -45,7 +42,7 @@ fn exported(page: &str) -> BTreeMap<String, (Shape, String)> {
         let labels = sample.split_once('{').map_or("", |(_, labels)| labels);
         let labels = labels.split(',').filter_map(|label| Some(label.split_once('=')?.0.to_owned()));
         let labels = labels.filter(|label| label != "le").collect();
-        (name, ((kind, comment("UNIT", family), labels), comment("HELP", family)))
+        (name, ((kind, unit.to_owned(), labels), comment("HELP", family)))
     };
     families.map(metric).collect()
 }
@@ -56,7 +53,9 @@ fn the_documentation_lists_all_exported_metrics() {
     cluster.start_server(0);
     let (status, head, page) = request(&http(&cluster, 0), "GET", "/metrics");
     assert_eq!(status, "HTTP/1.1 200 OK");
-    assert!(head.contains("content-type: application/openmetrics-text; version=1.0.0; charset=utf-8"), "{head}");
+    assert!(head.contains("content-type: text/plain; version=0.0.4; charset=utf-8"), "{head}");
+    cluster.start_snapshotter(0);
+    let page = page + &request(&snapshot_http(&cluster, 0), "GET", "/metrics").2;
     let (documented, exported) = (documented(), exported(&page));
     let names = |metrics: &BTreeMap<String, (Shape, String)>| metrics.keys().cloned().collect::<Vec<_>>();
     assert_eq!(names(&documented), names(&exported));

@@ -66,6 +66,7 @@ impl Checker {
         let tls = self.tls();
         let server_user = self.server_user();
         let op_log = self.optional_path("trace.op_log");
+        let slow_request = self.duration_or_off("trace.slow_request", TIMEOUT);
         check_consistency(&mut self.written, k, n, replicas, snapshot.as_ref());
         Some(Config {
             path: self.written.path.clone(),
@@ -83,6 +84,7 @@ impl Checker {
             tls,
             server_user,
             op_log,
+            slow_request: slow_request?,
             shown: std::mem::take(&mut self.shown),
         })
     }
@@ -125,11 +127,14 @@ impl Checker {
             let address = self.server_address(id);
             let written = &self.written.servers[id];
             let (snapshot, http) = (written.snapshot.clone(), written.http.clone());
+            let snapshot_http = written.snapshot_http.clone();
             let snapshot = self.optional_endpoint(format!("server.{id}.snapshot"), snapshot);
             let http = self.optional_endpoint(format!("server.{id}.http"), http);
-            servers.push(address.zip(snapshot).zip(http));
+            let snapshot_http = self.optional_endpoint(format!("server.{id}.snapshot_http"), snapshot_http);
+            servers.push(address.zip(snapshot).zip(http.zip(snapshot_http)));
         }
-        let checked = |((address, snapshot), http)| ServerEntry { address, snapshot, http };
+        let checked =
+            |((address, snapshot), (http, snapshot_http))| ServerEntry { address, snapshot, http, snapshot_http };
         servers.into_iter().map(|s| s.map(checked)).collect()
     }
 

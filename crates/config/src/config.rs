@@ -37,6 +37,7 @@ pub struct Config {
     pub(crate) tls: Option<TlsFiles>,
     pub(crate) server_user: Option<u32>,
     pub(crate) op_log: Option<PathBuf>,
+    pub(crate) slow_request: Option<Duration>,
     pub(crate) shown: Vec<EffectiveValue>,
 }
 
@@ -49,6 +50,8 @@ pub struct ServerEntry {
     pub snapshot: Option<HostPort>,
     /// Address of the HTTP endpoint for monitors, if any.
     pub http: Option<HostPort>,
+    /// Address of the HTTP endpoint of the snapshot process, if any.
+    pub snapshot_http: Option<HostPort>,
 }
 
 /// Settings of snapshots.
@@ -238,7 +241,7 @@ impl Config {
             Some(entry) => entry.clone(),
             None => {
                 let address = addresses.get(&id).unwrap_or_else(|| panic!("server {id} has no address"));
-                ServerEntry { address: address.clone(), snapshot: None, http: None }
+                ServerEntry { address: address.clone(), snapshot: None, http: None, snapshot_http: None }
             }
         };
         Config { servers: (0..n).map(entry).collect(), ..self.clone() }
@@ -293,6 +296,11 @@ impl Config {
     /// User id of the servers, if mcomp.cfg names it.
     pub fn server_user(&self) -> Option<u32> {
         self.server_user
+    }
+
+    /// Duration from which a server logs a data request as slow, if any.
+    pub fn slow_request(&self) -> Option<Duration> {
+        self.slow_request
     }
 
     /// Absolute path of the operation log of server `id`, if any. The id is appended to the configured path, because

@@ -81,6 +81,7 @@ impl RawConfig {
                 "address" => typed.address = Some(entry),
                 "snapshot" => typed.snapshot = Some(entry),
                 "http" => typed.http = Some(entry),
+                "snapshot_http" => typed.snapshot_http = Some(entry),
                 other => {
                     let line = Some(lines.line(name.span().start));
                     self.refuse_in_file(line, &format!("server.{id}.{other}"), unknown_of_server(other));

@@ -25,7 +25,7 @@ pub(crate) enum Fallback {
 use Fallback::{Absent, Required, Text};
 
 /// All keys, in the order of `mcomp config show`.
-pub(crate) const KEYS: [ConfigKey; 36] = [
+pub(crate) const KEYS: [ConfigKey; 37] = [
     key("cluster.name", Required),
     key("cluster.k", Required),
     key("cluster.n", Required),
@@ -62,6 +62,7 @@ pub(crate) const KEYS: [ConfigKey; 36] = [
     key("security.tls_key", Absent),
     key("security.server_user", Absent),
     key("trace.op_log", Absent),
+    key("trace.slow_request", Text("off")),
 ];
 
 const fn key(dotted: &'static str, default: Fallback) -> ConfigKey {
@@ -88,7 +89,7 @@ impl ConfigKey {
 }
 
 /// Keys of a `[[server]]` entry.
-pub(crate) const SERVER_KEYS: [&str; 3] = ["address", "snapshot", "http"];
+pub(crate) const SERVER_KEYS: [&str; 4] = ["address", "snapshot", "http", "snapshot_http"];
 
 /// Names of the sections, in order.
 pub(crate) fn sections() -> Vec<&'static str> {

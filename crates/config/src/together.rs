@@ -147,11 +147,16 @@ impl EndpointUse {
 fn claims(written: &RawConfig) -> Vec<EndpointUse> {
     let mut claims = Vec::new();
     for (id, server) in written.servers.iter().enumerate() {
-        for (name, entry) in [("address", &server.address), ("snapshot", &server.snapshot), ("http", &server.http)] {
+        for (name, entry) in [
+            ("address", &server.address),
+            ("snapshot", &server.snapshot),
+            ("http", &server.http),
+            ("snapshot_http", &server.snapshot_http),
+        ] {
             let Some(entry) = entry else { continue };
             if let Ok(endpoint) = entry.value.endpoint() {
                 let key = format!("server.{id}.{name}");
-                claims.push(EndpointUse { id, key, endpoint, entry: entry.clone(), is_http: name == "http" });
+                claims.push(EndpointUse { id, key, endpoint, entry: entry.clone(), is_http: name.ends_with("http") });
             }
         }
     }

@@ -38,6 +38,7 @@ pub(crate) struct RawServer {
     pub(crate) address: Option<RawEntry>,
     pub(crate) snapshot: Option<RawEntry>,
     pub(crate) http: Option<RawEntry>,
+    pub(crate) snapshot_http: Option<RawEntry>,
 }
 
 impl RawConfig {

@@ -4,10 +4,10 @@
 use std::fmt::Debug;
 
 use mcomp_wire::control::{
-    ByteCounters, Challenge, Counters, CutEnd, CutPrepare, CutPrepared, CutRelease, CutReleased, CutSwitch, CutSync,
-    Hello, Prove, RestoreAbort, RestoreBegin, RestoreEnd, ServerStatus, SnapshotCollect, SnapshotCollected,
-    SnapshotCounters, SnapshotCreate, SnapshotCreated, SnapshotProgress, SnapshotterStatus, Welcome, decode, encode,
-    features,
+    Activity, ByteCounters, Challenge, Counters, CutEnd, CutPrepare, CutPrepared, CutRelease, CutReleased, CutSwitch,
+    CutSync, GetActivity, Hello, ListedSnapshot, Prove, RestoreAbort, RestoreBegin, RestoreEnd, ServerStatus,
+    SnapshotCollect, SnapshotCollected, SnapshotCounters, SnapshotCreate, SnapshotCreated, SnapshotProgress,
+    SnapshotterStatus, Welcome, decode, encode, features,
 };
 use mcomp_wire::{BLOCK_SIZE, Role, limits};
 use serde::Serialize;
@@ -79,6 +79,9 @@ messages! {
     "snapshot_collect" SnapshotCollect = SnapshotCollect { cut: ID, epoch: 5, segment: ID, since: 3, level: -7, home: 1 },
     "snapshot_collected" SnapshotCollected = SnapshotCollected { chunks: 1000 },
     "snapshotter_status" SnapshotterStatus = a_snapshotter(),
+    "get_activity" GetActivity = GetActivity { slices: 300 },
+    "activity" Activity = Activity { durations: vec![0, 300], changes: [(1, vec![7, 0])].into(), ..Default::default() },
+    "snapshot_list" Vec<ListedSnapshot> = vec![ListedSnapshot { name: a_snapshot().name, ..Default::default() }],
 }
 
 const ID: Uuid = Uuid::from_u128(0x0102_0304_0506_0708_090a_0b0c_0d0e_0f10);

@@ -33,4 +33,5 @@ mod tests;
 
 pub use entry::{ApplyResult, CommandError, CommandKey, Entry, MemoryEffect, Stamp};
 pub use image::CorruptState;
+pub use query::MetadataCounts;
 pub use state::MetadataState;

@@ -18,7 +18,33 @@ const SESSION_BYTES: usize = 80;
 /// Maximum size of a lock holder in a list.
 const HOLDER_BYTES: usize = 28;
 
+/// Numbers of things in the metadata.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct MetadataCounts {
+    /// Live sessions.
+    pub sessions: usize,
+    /// Allocations.
+    pub allocations: usize,
+    /// Bytes that they have requested.
+    pub requested_bytes: u64,
+    /// Leases.
+    pub leases: usize,
+    /// Locks and semaphores.
+    pub locks: usize,
+}
+
 impl MetadataState {
+    /// Numbers of things, in constant time.
+    pub fn counts(&self) -> MetadataCounts {
+        MetadataCounts {
+            sessions: self.sessions.len(),
+            allocations: self.allocations.len(),
+            requested_bytes: self.requested_bytes,
+            leases: self.leases.len(),
+            locks: self.locks.len(),
+        }
+    }
+
     /// Executes a query. The consensus report contains only what this state knows; the caller adds the rest.
     pub fn query(&self, query: &Query) -> QueryResult {
         let found = |addr: u64| (Box::new(self.allocation(addr)), self.owned_since(addr));

@@ -1,8 +1,14 @@
-//! Parser of HTTP/1 request heads, for the gateway and for the metrics endpoint of servers.
+//! Parser of HTTP/1 request heads, for the gateway and for the endpoint that serves monitors.
 //!
 //! Leaves out the meaning of header fields, and request bodies.
 
+mod endpoint;
+mod metrics;
+
 use httparse::{EMPTY_HEADER, Error, Request, Status};
+
+pub use endpoint::{HttpResponse, MonitorEndpoint};
+pub use metrics::{Metric, MetricsPage};
 
 /// Maximum length of a head in bytes.
 pub const MAX_HEAD_BYTES: usize = 8 << 10;

@@ -148,6 +148,16 @@ impl Segment {
         self.map.bytes_used()
     }
 
+    /// Number of changes of a block, for statistics. All stores to an exported block count as one.
+    pub fn changes(&self, block: u64) -> u64 {
+        self.map.entry(block).seq.load(Relaxed).div_ceil(2)
+    }
+
+    /// Memory for the header, the block table, redo slots and registers, in bytes.
+    pub fn table_bytes(&self) -> u64 {
+        self.map.regions().shadow_offset - self.k_bytes()
+    }
+
     /// Marks the segment as cleanly closed. No operation may follow. The data stay for the next server.
     pub fn mark_clean(&self) {
         self.header().pid.store(0, Relaxed);

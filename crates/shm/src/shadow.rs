@@ -83,8 +83,13 @@ impl Segment {
 
     /// Error for a cut that was given up, with the numbers from before its pages are freed.
     pub(crate) fn shadow_full(&self) -> ShmError {
+        preflight::cut_full(self.shadow_bytes())
+    }
+
+    /// Memory in shadow pages, in bytes.
+    pub fn shadow_bytes(&self) -> u64 {
         let allocated = fs::metadata(self.path()).map_or(0, |file| std::os::unix::fs::MetadataExt::blocks(&file) * 512);
-        preflight::cut_full(allocated.saturating_sub(self.map.regions().shadow_offset))
+        allocated.saturating_sub(self.map.regions().shadow_offset)
     }
 
     /// Ignores poison: a panic leaves at most pages that the next `end_cut` frees.

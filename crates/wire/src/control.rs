@@ -193,6 +193,34 @@ pub struct SnapshotCounters {
     pub last_error: String,
 }
 
+/// ACTIVITY: the request of a monitor that polls a server several times a second.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct GetActivity {
+    /// Number of equal slices in which to count the changes of each replica. The reply has at most
+    /// [`GetActivity::MAX_SLICES`], and at most one for each block.
+    pub slices: u32,
+}
+
+impl GetActivity {
+    /// Maximum number of slices. Those of five replicas fit into a control body.
+    pub const MAX_SLICES: u32 = 2048;
+}
+
+/// Reply to [`GetActivity`]. Its counts only have a meaning as the difference between two replies of one incarnation.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Activity {
+    /// The status, with 0 in `bytes_used`, because that takes a pass over all blocks.
+    pub status: ServerStatus,
+    /// Whether the server is the Raft leader.
+    pub is_leader: bool,
+    /// Index of the last entry that was applied to the metadata.
+    pub applied: u64,
+    /// Data requests by duration: element i counts those of at most 2^i µs that no earlier element counts.
+    pub durations: Vec<u64>,
+    /// Changes of blocks in each slice, by the home server of the replica. The counts wrap around.
+    pub changes: BTreeMap<u32, Vec<u32>>,
+}
+
 /// CUT_PREPARE: joins a cut.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CutPrepare {
@@ -369,6 +397,21 @@ pub struct Wait {
     pub seen: u64,
     /// Timeout in milliseconds. The server lowers it to [`crate::limits::MAX_SLEEP_MS`].
     pub timeout_ms: u64,
+}
+
+/// A snapshot in the reply to SNAPSHOT_LIST.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ListedSnapshot {
+    /// Name of the file.
+    pub name: String,
+    /// Time of the cut, in microseconds since 1970.
+    pub created_us: i64,
+    /// Size of the file in bytes.
+    pub file_bytes: u64,
+    /// Whether the snapshot is full.
+    pub full: bool,
+    /// Whether the snapshot can be restored, as far as known without reading its chunks.
+    pub complete: bool,
 }
 
 /// AWAIT: the server replies when it has applied a log entry to its memory.

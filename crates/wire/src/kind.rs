@@ -85,6 +85,10 @@ numbered! {
         Wait = 0x24 "wait",
         /// Ends each WAIT for an address.
         Notify = 0x25 "notify",
+        /// Returns the status of a server, and the places and durations of its requests.
+        Activity = 0x2c "activity",
+        /// To a snapshot process: lists the newest snapshots in its folder.
+        SnapshotList = 0x2d "snapshot_list",
         /// Snapshot: joins a cut.
         CutPrepare = 0x30 "cut_prepare",
         /// Snapshot: switches to the new epoch and withholds replies.

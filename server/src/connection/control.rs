@@ -35,6 +35,7 @@ impl ServedConnection {
                 encode(&self.context.status())
             }
             Kind::Notify => encode(&self.context.waiters.notify(decode(self.input.body(frame))?)),
+            Kind::Activity => encode(&self.context.activity(&decode(self.input.body(frame))?)),
             Kind::CutPrepare => {
                 let request = self.read_control(frame, Role::Node)?;
                 self.check_servers()?;

@@ -70,6 +70,7 @@ impl ServedConnection {
     pub(super) fn begin_deferred(&mut self, request: Header, write: Box<DeferredWrite>) {
         let DeferredWrite { prepared, mut counters } = *write;
         let (activity, totals) = (Arc::clone(&self.guard.activity), Arc::clone(&self.context.counters));
+        let origin = self.guard.origin;
         let timed = self.received_at.map(|received_at| (received_at, counters.burst()));
         let reply = self.defer_reply(request, WRITE_UNKNOWN);
         let replicas = self.context.replicas.as_ref().expect("they have prepared the write");
@@ -83,7 +84,7 @@ impl ServedConnection {
                 Ok(())
             });
             if let Some((received_at, burst)) = timed.filter(|_| is_done) {
-                totals.add_burst(&burst, received_at.elapsed());
+                totals.add_burst(&burst, received_at.elapsed(), origin);
             }
         });
         // Usually `flush` does this, but nothing is sent here.

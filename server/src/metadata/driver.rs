@@ -9,9 +9,10 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender};
 use std::time::{Duration, Instant};
 
 use mcomp_consensus::{CommittedBatch, Node, PersistBatch, RaftPeer, ReceiveError, TICK_MS};
-use mcomp_meta::{CommandError, CommandKey, CorruptState, MemoryEffect};
+use mcomp_meta::{CommandError, CommandKey, CorruptState, MemoryEffect, MetadataCounts};
 use mcomp_wire::meta::{CommandReply, CommandRequest, CommandResult, MembersReport, Query, QueryResult};
 use mcomp_wire::{ClusterSize, Status};
+use parking_lot::Mutex;
 use rustix::time::{ClockId, clock_gettime};
 
 use super::apply::ApplyBatch;
@@ -57,13 +58,31 @@ pub(super) struct Driver {
 pub(crate) struct DriverStatus {
     /// A [`LogStatus`].
     log: AtomicU8,
-    /// See [`DriverStatus::has_leader`].
-    has_leader: AtomicBool,
+    /// Taken alone, for a copy.
+    summary: Mutex<MetadataSummary>,
     /// See [`DriverStatus::stop`].
     is_stopping: AtomicBool,
 }
 
+/// The metadata as of the last tick, for readers that must not wait for the thread.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct MetadataSummary {
+    pub(crate) leader: Option<u32>,
+    pub(crate) term: u64,
+    pub(crate) applied: u64,
+    pub(crate) counts: MetadataCounts,
+}
+
 impl DriverStatus {
+    pub(crate) fn summary(&self) -> MetadataSummary {
+        *self.summary.lock()
+    }
+
+    /// Whether this server, which is `id`, is the leader. One whose log is stuck does not learn of its successor.
+    pub(crate) fn is_leader(&self, id: u32) -> bool {
+        self.summary().leader == Some(id) && self.log() != LogStatus::Stuck
+    }
+
     /// Whether this server has the log of the metadata.
     pub(crate) fn log(&self) -> LogStatus {
         let log = self.log.load(Ordering::Relaxed);
@@ -78,7 +97,7 @@ impl DriverStatus {
 
     /// Whether this server knows the Raft leader.
     pub(crate) fn has_leader(&self) -> bool {
-        self.has_leader.load(Ordering::Relaxed)
+        self.summary().leader.is_some()
     }
 }
 
@@ -108,7 +127,7 @@ impl Driver {
             batched_index: 0,
             status: Arc::new(DriverStatus {
                 log: AtomicU8::new(LogStatus::Waiting as u8),
-                has_leader: AtomicBool::new(false),
+                summary: Mutex::default(),
                 is_stopping: AtomicBool::new(false),
             }),
             node,
@@ -302,7 +321,9 @@ impl Driver {
             tracing::info!(leader = report.leader, term = report.term, "the metadata has a leader");
         }
         self.leader = leader;
-        self.status.has_leader.store(report.leader.is_some(), Ordering::Relaxed);
+        let counts = self.node.state().counts();
+        *self.status.summary.lock() =
+            MetadataSummary { leader: report.leader, term: report.term, applied: report.applied, counts };
         let (commands, reads) = self.pending.due_for_resend(now_ms, has_new_leader);
         commands.into_iter().for_each(|command| self.submit(command));
         reads.into_iter().for_each(|read| self.node.read(read));

@@ -28,6 +28,8 @@ pub(crate) struct PeerStates {
 struct Heard {
     at: Option<Instant>,
     state: Option<PeerState>,
+    /// Whether the last attempt to connect to it failed because of a secret or a certificate.
+    is_denied: bool,
 }
 
 impl PeerStates {
@@ -45,8 +47,20 @@ impl PeerStates {
     /// this server sends.
     pub(crate) fn heard_from(&self, server: u32, state: Option<PeerState>) {
         if let Some(known) = self.servers.lock().get_mut(server as usize) {
-            *known = Heard { at: Some(Instant::now()), state: state.or(known.state) };
+            *known = Heard { at: Some(Instant::now()), state: state.or(known.state), ..*known };
         }
+    }
+
+    /// Records whether an attempt to connect to a server failed because of a secret or a certificate.
+    pub(super) fn set_denied(&self, server: u32, is_denied: bool) {
+        if let Some(known) = self.servers.lock().get_mut(server as usize) {
+            known.is_denied = is_denied;
+        }
+    }
+
+    /// Number of servers for which the last attempt failed in that way.
+    pub(crate) fn denied(&self) -> usize {
+        self.servers.lock().iter().filter(|known| known.is_denied).count()
     }
 
     /// The last state of a server, also of one that is gone.

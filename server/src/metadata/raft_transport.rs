@@ -20,7 +20,7 @@ use parking_lot::{Condvar, Mutex};
 
 use super::DriverEvent;
 use super::peers::PeerStates;
-use crate::peer_connect::PeerConnector;
+use crate::peer_connect::{PeerConnector, PeerError};
 use crate::threads::SpawnThread;
 
 /// Maximum number of messages that wait for one server.
@@ -211,7 +211,9 @@ impl PeerSender {
     fn run(&self) {
         let [mut delay, longest] = RETRY_DELAYS;
         while !self.queue.lock().is_stopped {
-            match self.context.connector.open_for_messages(&self.address, self.peer.server, TIMEOUT) {
+            let opened = self.context.connector.open_for_messages(&self.address, self.peer.server, TIMEOUT);
+            self.context.states.set_denied(self.peer.server, opened.as_ref().is_err_and(PeerError::is_denied));
+            match opened {
                 Ok(connection) => {
                     self.serve(connection);
                     delay = longest;

@@ -194,6 +194,10 @@ impl Replicas {
         })
     }
 
+    pub(crate) fn placement(&self) -> mcomp_wire::ReplicaPlacement {
+        self.placement
+    }
+
     /// Progress of a rebuild in percent. `None` if there is none.
     pub(crate) fn rebuilding_percent(&self) -> Option<u64> {
         let is_rebuilding = self.segment.life() == ReplicaState::Rebuilding;

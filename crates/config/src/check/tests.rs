@@ -56,7 +56,7 @@ fn the_sample_shows_every_key_with_its_default() {
     let defaults = parse(SAMPLE).unwrap();
     for (shown, default) in config.shown().iter().zip(defaults.shown()) {
         assert_eq!(shown.origin, Origin::File, "{} is not in the sample", shown.key);
-        if default.value != Value::Null && !shown.key.ends_with(".http") {
+        if default.value != Value::Null && !shown.key.ends_with("http") {
             assert_eq!(shown.value, default.value, "{}", shown.key);
         }
     }

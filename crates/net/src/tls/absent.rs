@@ -31,6 +31,11 @@ impl Tls {
     }
 
     /// Never called.
+    pub fn expiry(&self) -> Option<u64> {
+        match *self {}
+    }
+
+    /// Never called.
     pub fn doubt(&self, _: Option<&str>, _: SystemTime) -> Option<CertificateProblem> {
         match *self {}
     }

@@ -4,7 +4,7 @@ use std::fs::File;
 use std::io::{self, Read};
 use std::path::Path;
 use std::sync::Arc;
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use rustls::client::danger::ServerCertVerifier;
 use rustls::client::{Resumption, WebPkiServerVerifier};
@@ -13,7 +13,7 @@ use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::server::danger::ClientCertVerifier;
 use rustls::server::{NoServerSessionStorage, VerifierBuilderError, WebPkiClientVerifier};
-use rustls::{ClientConfig, Error, RootCertStore, ServerConfig};
+use rustls::{CertificateError, ClientConfig, Error, RootCertStore, ServerConfig};
 
 use super::objection::doubt;
 use super::{CertificateProblem, TlsError};
@@ -83,6 +83,18 @@ impl Tls {
             Ok(()) => None,
             Err(Error::InvalidCertificate(reason)) => Some(doubt(&reason)),
             Err(error) => Some(CertificateProblem::Unfit(format!("cannot be checked: {error}"))),
+        }
+    }
+
+    /// Time at which the certificate of this side expires, in seconds since 1970. None if it cannot be parsed.
+    pub fn expiry(&self) -> Option<u64> {
+        // rustls only tells the time in an error. Certificates have years of four digits, so this is after all of them.
+        let end_of_time = UnixTime::since_unix_epoch(Duration::from_secs(1 << 40));
+        match self.verify(None, end_of_time) {
+            Err(Error::InvalidCertificate(CertificateError::ExpiredContext { not_after, .. })) => {
+                Some(not_after.as_secs())
+            }
+            _ => None,
         }
     }
 

@@ -1,0 +1,80 @@
+//! The text format 0.0.4 of Prometheus. Every monitor reads it, and `promtool check metrics` reads no other.
+
+use std::fmt::Display;
+
+use super::HttpResponse;
+
+/// A response to `/metrics` that is being written. Each name gets the prefix `mcomp_`.
+#[derive(Debug, Default)]
+pub struct MetricsPage(String);
+
+/// A metric whose samples are being written.
+#[derive(Debug)]
+pub struct Metric<'a> {
+    text: &'a mut String,
+    name: &'a str,
+}
+
+impl MetricsPage {
+    /// Begins a gauge.
+    pub fn gauge<'a>(&'a mut self, name: &'a str, help: &str) -> Metric<'a> {
+        self.begin(name, "gauge", help)
+    }
+
+    /// Begins a counter. Its name ends with `_total`.
+    pub fn counter<'a>(&'a mut self, name: &'a str, help: &str) -> Metric<'a> {
+        self.begin(name, "counter", help)
+    }
+
+    /// Begins a histogram.
+    pub fn histogram<'a>(&'a mut self, name: &'a str, help: &str) -> Metric<'a> {
+        self.begin(name, "histogram", help)
+    }
+
+    fn begin<'a>(&'a mut self, name: &'a str, kind: &str, help: &str) -> Metric<'a> {
+        self.0 += &format!("# HELP mcomp_{name} {help}\n# TYPE mcomp_{name} {kind}\n");
+        Metric { text: &mut self.0, name }
+    }
+}
+
+impl Metric<'_> {
+    /// Writes the only sample.
+    pub fn value(mut self, value: impl Display) {
+        self.sample("", &[], value);
+    }
+
+    /// Writes a sample for each value of one label.
+    pub fn by<'l>(mut self, label: &str, samples: impl IntoIterator<Item = (&'l str, u64)>) {
+        samples.into_iter().for_each(|(word, value)| self.sample("", &[(label, word)], value));
+    }
+
+    /// Writes the only sample, whose information is in its labels.
+    pub fn info(mut self, labels: &[(&str, &str)]) {
+        self.sample("", labels, 1);
+    }
+
+    /// Writes one histogram. A bucket has an upper bound, and a count that excludes lower buckets.
+    pub fn buckets(&mut self, labels: &[(&str, &str)], buckets: &[(f64, u64)], sum: f64) {
+        let mut total = 0;
+        for (bound, count) in buckets {
+            total += count;
+            let bound = if bound.is_finite() { bound.to_string() } else { "+Inf".to_owned() };
+            self.sample("_bucket", &[&[("le", bound.as_str())], labels].concat(), total);
+        }
+        self.sample("_sum", labels, sum);
+        self.sample("_count", labels, total);
+    }
+
+    fn sample(&mut self, suffix: &str, labels: &[(&str, &str)], value: impl Display) {
+        let escaped = |text: &str| text.replace('\\', r"\\").replace('"', "\\\"").replace('\n', r"\n");
+        let labels: Vec<String> = labels.iter().map(|(name, text)| format!("{name}=\"{}\"", escaped(text))).collect();
+        let labels = if labels.is_empty() { String::new() } else { format!("{{{}}}", labels.join(",")) };
+        *self.text += &format!("mcomp_{}{suffix}{labels} {value}\n", self.name);
+    }
+}
+
+impl From<MetricsPage> for HttpResponse {
+    fn from(page: MetricsPage) -> HttpResponse {
+        HttpResponse { status: "200 OK", content_type: "text/plain; version=0.0.4; charset=utf-8", body: page.0 }
+    }
+}

@@ -1,0 +1,38 @@
+//! Reply to ACTIVITY, from which monitors draw the map of the memory.
+//!
+//! Changes are read from the sequence numbers of the blocks, so writers do nothing for them.
+
+use mcomp_wire::BLOCK_SIZE;
+use mcomp_wire::control::{Activity, GetActivity};
+
+use crate::context::ServerContext;
+
+/// Number of blocks of a replica above which only a sample is read. So a replica takes about 2 ms at any size.
+const MAX_SAMPLES: u64 = 1 << 18;
+
+impl ServerContext {
+    pub(crate) fn activity(&self, request: &GetActivity) -> Activity {
+        let placement = self.placement();
+        let changes = |replica| Some((placement.home(self.id, replica)?, self.changes(replica, request.slices)));
+        Activity {
+            status: self.quick_status(),
+            is_leader: self.metadata.status.is_leader(self.id),
+            applied: self.metadata.status.summary().applied,
+            durations: self.counters.watch_durations(),
+            changes: (0..placement.replicas()).filter_map(changes).collect(),
+        }
+    }
+
+    /// Changes in equal slices of one replica.
+    fn changes(&self, replica: u32, slices: u32) -> Vec<u32> {
+        let blocks = self.space.k() / BLOCK_SIZE;
+        let slices = blocks.min(slices.min(GetActivity::MAX_SLICES).into());
+        let step = blocks.div_ceil(MAX_SAMPLES);
+        let start = |slice: u64| u64::from(replica) * blocks + slice * blocks / slices;
+        let count = |slice: u64| {
+            let sample = (start(slice)..start(slice + 1)).step_by(step as usize);
+            sample.map(|block| self.segment.changes(block)).fold(0, u64::wrapping_add).wrapping_mul(step) as u32
+        };
+        (0..slices).map(count).collect()
+    }
+}

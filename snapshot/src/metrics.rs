@@ -1,0 +1,70 @@
+//! HTTP endpoint of a snapshot process: `/metrics` and `/healthz`. docs/metrics.md lists the metrics.
+
+use std::io;
+use std::sync::Arc;
+use std::thread::JoinHandle;
+
+use mcomp_net::http::{HttpResponse, MetricsPage, MonitorEndpoint};
+use mcomp_net::{Endpoint, Listener, is_open_to_others};
+
+use crate::SnapshotError;
+use crate::master::newest_snapshots;
+use crate::service::Service;
+
+/// Starts the endpoint, if mcomp.cfg has an address for it.
+pub(crate) fn serve(
+    service: &Arc<Service>,
+    spawn: impl FnOnce(&'static str, Box<dyn FnOnce() + Send>) -> io::Result<JoinHandle<()>>,
+) -> Result<Option<MonitorEndpoint>, SnapshotError> {
+    let (config, id) = (&service.config, service.id);
+    let Some(address) = &config.servers()[id as usize].snapshot_http else { return Ok(None) };
+    let check = |is_open_to_others: bool| match is_open_to_others && config.secret_file().is_none() {
+        true => Err(SnapshotError::Config(format!(
+            "snapshot_http of server {id} is {address}, which is not a loopback address, and there is no secret: \
+             write \"127.0.0.1:PORT\", or make a secret with `mcomp secret create`"
+        ))),
+        false => Ok(()),
+    };
+    check(is_open_to_others(address.as_str()))?;
+    let listener = Listener::bind(&Endpoint::Tcp(address.to_string()));
+    let listener = listener.map_err(|source| SnapshotError::Listen { id, address: address.to_string(), source })?;
+    // The host name may resolve to another address than a moment ago.
+    check(listener.is_open_to_others())?;
+    let Listener::Tcp(listener) = listener else { unreachable!("a TCP endpoint without certificates") };
+
+    // The next snapshot reports a folder that cannot be read.
+    if let Some(newest) = newest_snapshots(config).iter().flatten().find(|snapshot| snapshot.complete) {
+        service.stats.found(newest);
+    }
+    let timeouts = [config.limits().handshake_timeout, config.limits().write_timeout];
+    let service = Arc::clone(service);
+    let respond = move |path: &str| match path {
+        "/metrics" => page(&service).into(),
+        "/healthz" => HttpResponse::text("200 OK", "this snapshot process is alive"),
+        _ => HttpResponse::text("404 Not Found", "no such endpoint: use /metrics or /healthz"),
+    };
+    MonitorEndpoint::start(listener, timeouts, spawn, respond).map(Some).map_err(SnapshotError::Thread)
+}
+
+fn page(service: &Service) -> MetricsPage {
+    let (mut page, config, counts) = (MetricsPage::default(), &service.config, service.stats.counts());
+    let id = service.id.to_string();
+    let build = [("version", env!("CARGO_PKG_VERSION")), ("cluster", config.name()), ("server", &id)];
+    page.gauge("snapshotter_build_info", "Version and id of the snapshot process").info(&build);
+    let is_master = config.snapshot().master == service.id;
+    page.gauge("snapshotter_master", "Whether the process is the master").value(u8::from(is_master));
+    let interval = config.snapshot().every.unwrap_or_default();
+    page.gauge("snapshotter_interval_seconds", "Time between scheduled snapshots").value(interval.as_secs_f64());
+    let outcomes = [("ok", counts.ok), ("aborted", counts.aborted)];
+    page.counter("snapshotter_snapshots_total", "Snapshots that the process has made").by("outcome", outcomes);
+    let has_failed = |is_disk_error| u64::from(!counts.last_error.is_empty() && counts.is_disk_error == is_disk_error);
+    let causes = [("disk", has_failed(true)), ("other", has_failed(false))];
+    page.gauge("snapshotter_failing", "Whether the last attempt failed").by("cause", causes);
+    let (time, took) = (counts.last_time_us as f64 / 1e6, counts.last_took_us as f64 / 1e6);
+    page.gauge("snapshotter_last_time_seconds", "Time of the last snapshot").value(time);
+    page.gauge("snapshotter_last_duration_seconds", "Duration of the last snapshot").value(took);
+    page.gauge("snapshotter_last_size_bytes", "File size of the last snapshot").value(counts.last_file_bytes);
+    let rejected = service.refusals.counts();
+    page.counter("snapshotter_rejected_total", "Rejected requests and connections").by("cause", rejected);
+    page
+}

@@ -91,10 +91,13 @@ const MODULES: &[(&str, &str)] = &[
         "file stats | allocation_table collect error | connect deadline | cut_coordinator members | gather \
          requests restore | master | service | metrics | snapshotter",
     ),
-    ("gateway", "error layout range request_head response route | problem | memory register | handler | connection"),
+    (
+        "gateway",
+        "error layout range request_head response route | problem | memory page register | handler | connection",
+    ),
     (
         "cli",
-        "arguments cluster_status flags hint repl_session | globals | output | exit | report | up | commands demo | \
+        "arguments cluster_status flags hint repl_session | globals monitor | output | exit | report | up | commands demo | \
          shell | repl",
     ),
 ];

@@ -11,7 +11,7 @@ use mcomp_wire::control::SnapshotterStatus;
 use serde::Serialize;
 use serde_json::{Map, Value};
 
-pub(crate) use health::{ClusterHealth, Level, unavailable};
+pub(crate) use health::{ClusterHealth, Level, has_memory, replica_servers, unavailable};
 
 /// State of a process that sent no status.
 pub(crate) const UNREACHABLE: &str = "unreachable";

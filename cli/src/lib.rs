@@ -14,6 +14,7 @@ mod exit;
 mod flags;
 mod globals;
 mod hint;
+mod monitor;
 mod output;
 mod repl;
 mod repl_session;

@@ -9,18 +9,21 @@
 //!   the gateway rejects.
 
 use std::net::IpAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use mcomp_client::Cluster;
 use mcomp_config::{Config, parse_address};
 use serde::Deserialize;
+use serde::de::DeserializeOwned;
 use serde_json::json;
 use serde_json::value::RawValue;
 
+use crate::page::{self, Dashboard};
 use crate::problem::Problem;
 use crate::request_head::RequestHead;
 use crate::response::{HttpResponse, JSON};
-use crate::route::{self, Route, RouteError};
+use crate::route::{self, DashboardRoute, Route, RouteError};
 use crate::{memory, register};
 
 /// The OpenAPI description of all routes.
@@ -41,6 +44,7 @@ pub(crate) struct RequestHandler {
     /// Hash of the token that every request must send.
     pub(crate) token: Option<blake3::Hash>,
     pub(crate) status: StatusFn,
+    pub(crate) dashboard: Option<Arc<dyn Dashboard>>,
 }
 
 /// Body of `POST /write`.
@@ -54,8 +58,12 @@ struct RegisterWrite {
 impl RequestHandler {
     /// Checks a request before its body is read, and returns its route.
     pub(crate) fn admit(&self, head: &RequestHead) -> Result<Route, Problem> {
-        self.check_access(head)?;
-        let route = route::find(&head.method, &head.path).map_err(|error| match error {
+        let route = route::find(&head.method, &head.path);
+        // A browser sends no token for the page itself, and links of other sites may lead to it.
+        if !matches!(route, Ok(Route::PageFile(_))) || head.body_len.is_some_and(|len| len > 0) {
+            self.check_access(head)?;
+        }
+        let route = route.map_err(|error| match error {
             RouteError::NotFound => {
                 Problem::new(404, "not_found", format!("no such endpoint: {} (see /openapi.json)", head.path))
             }
@@ -101,17 +109,17 @@ impl RequestHandler {
                 _ => memory::get(cluster, place, head, self.max_body),
             },
             Route::OpenApi => Ok(HttpResponse::new(200, JSON, OPENAPI.into())),
+            Route::PageFile(name) => self.dashboard().and_then(|_| page::file(name)),
+            Route::Dashboard(route) => ask_dashboard(self.dashboard()?, route, head, body),
         }
     }
 
+    fn dashboard(&self) -> Result<&dyn Dashboard, Problem> {
+        self.dashboard.as_deref().ok_or_else(|| Problem::new(404, "not_found", "this gateway runs without its page"))
+    }
+
     fn write_register(&self, head: &RequestHead, body: &[u8]) -> Result<HttpResponse, Problem> {
-        let content_type = head.field("content-type").unwrap_or_default().split(';').next().unwrap_or_default();
-        if !content_type.trim().eq_ignore_ascii_case(JSON) {
-            return Err(Problem::new(415, "usage", format!("the body must be JSON: send `Content-Type: {JSON}`")));
-        }
-        let write: RegisterWrite = serde_json::from_slice(body).map_err(|error| {
-            Problem::usage(format!("the body is not {{\"addr\": NUMBER, \"value\": TEXT}}: {error}"))
-        })?;
+        let write: RegisterWrite = json_body(head, body, r#"{"addr": NUMBER, "value": TEXT}"#)?;
         let tag = register::write(&self.cluster, write.addr, &write.value, self.timeout)?;
         Ok(HttpResponse::json(&json!({"tag": tag})))
     }
@@ -128,6 +136,38 @@ impl RequestHandler {
         let problem = Problem::new(401, "denied", "the token is missing or wrong: send `Authorization: Bearer TOKEN`");
         Err(problem.with("www-authenticate", "Bearer"))
     }
+}
+
+fn ask_dashboard(
+    dashboard: &dyn Dashboard,
+    route: &DashboardRoute,
+    head: &RequestHead,
+    body: &[u8],
+) -> Result<HttpResponse, Problem> {
+    let number = |text: &str| parse_address(text).map_err(|_| Problem::usage(format!("{text:?} is not a number")));
+    let json = match route {
+        DashboardRoute::Live(seen) => dashboard.live(number(seen)?),
+        DashboardRoute::History => dashboard.history(),
+        DashboardRoute::Allocations => dashboard.allocations(),
+        DashboardRoute::Allocation(addr) => {
+            let missing = || Problem::new(404, "not_found", format!("no known allocation begins at {addr}"));
+            dashboard.allocation(number(addr)?).ok_or_else(missing)?
+        }
+        DashboardRoute::Action => {
+            let action = json_body(head, body, r#"{"action": WORD, "server": NUMBER}"#)?;
+            json!({"result": dashboard.act(action)?}).to_string()
+        }
+    };
+    Ok(HttpResponse::new(200, JSON, json.into()))
+}
+
+/// Parses the body of a POST, which has this form. A form of another site cannot send the content type of JSON.
+fn json_body<T: DeserializeOwned>(head: &RequestHead, body: &[u8], form: &str) -> Result<T, Problem> {
+    let content_type = head.field("content-type").unwrap_or_default().split(';').next().unwrap_or_default();
+    if !content_type.trim().eq_ignore_ascii_case(JSON) {
+        return Err(Problem::new(415, "usage", format!("the body must be JSON: send `Content-Type: {JSON}`")));
+    }
+    serde_json::from_slice(body).map_err(|error| Problem::usage(format!("the body is not {form}: {error}")))
 }
 
 /// Rejects DNS names in `Host`.
@@ -172,6 +212,7 @@ mod tests {
             timeout: Duration::from_secs(1),
             token: token.map(|token| blake3::hash(token.as_bytes())),
             status: |_, _| RawValue::NULL.to_owned(),
+            dashboard: None,
         }
     }
 

@@ -3,7 +3,8 @@
 //! docs/gateway.md describes the interface, and docs/openapi.json lists all routes.
 //!
 //! Promises
-//! - A gateway is stateless. Any number of gateways serve one cluster, and a crash of one loses nothing.
+//! - A gateway is stateless. Any number of gateways serve one cluster, and a crash of one loses only the
+//!   charts of its web page.
 //! - Each connection has a thread of its own, and the number of connections is limited. Further ones get status 503.
 //! - A gateway listens on loopback addresses. Any other address requires a secret of the cluster and a token, because
 //!   every HTTP client acts with the gateway's key.
@@ -18,6 +19,7 @@ mod error;
 mod handler;
 pub mod layout;
 mod memory;
+mod page;
 mod problem;
 pub mod range;
 mod register;
@@ -42,6 +44,7 @@ pub use error::GatewayError;
 use error::TOKEN_LEN_MIN;
 use handler::RequestHandler;
 pub use handler::StatusFn;
+pub use page::{Action, ActionError, Dashboard};
 use problem::Problem;
 
 /// Delay after a failed accept, for example without free file descriptors.
@@ -68,6 +71,8 @@ pub struct GatewayOptions {
     pub token_file: Option<PathBuf>,
     /// Function that returns the response to `GET /status`.
     pub status: StatusFn,
+    /// Source of the data of the web page. Without it, there is no page.
+    pub dashboard: Option<Arc<dyn Dashboard>>,
 }
 
 /// A running gateway.
@@ -101,6 +106,7 @@ impl Gateway {
                 timeout,
                 token,
                 status: options.status,
+                dashboard: options.dashboard,
             },
         });
         let accept = {

@@ -44,6 +44,14 @@ impl Problem {
         Problem { status, kind, detail: detail.into(), outcome: Outcome::Fail, was_restored: false, fields }
     }
 
+    /// An error of the cluster. `is_unknown` tells whether the request may have had an effect.
+    pub(crate) fn of_kind(kind: &'static str, is_unknown: bool, detail: String) -> Problem {
+        match is_unknown {
+            true => Problem { outcome: Outcome::Unknown, ..Problem::new(504, kind, detail) },
+            false => Problem::new(status_of(kind), kind, detail),
+        }
+    }
+
     /// An invalid request.
     pub(crate) fn usage(detail: impl Into<String>) -> Problem {
         Problem::new(400, "usage", detail)
@@ -102,12 +110,11 @@ impl From<BadRequest> for Problem {
 
 impl From<Error> for Problem {
     fn from(error: Error) -> Problem {
-        let status = match error.outcome() {
-            Outcome::Unknown => 504,
-            Outcome::Fail => status_of(error.kind()),
-        };
         let was_restored = matches!(error, Error::StaleEpoch { .. });
-        Problem { outcome: error.outcome(), was_restored, ..Problem::new(status, error.kind(), error.to_string()) }
+        Problem {
+            was_restored,
+            ..Problem::of_kind(error.kind(), error.outcome() == Outcome::Unknown, error.to_string())
+        }
     }
 }
 

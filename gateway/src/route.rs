@@ -9,6 +9,13 @@ const ROUTES: &[(&str, &[&str], Make)] = &[
     ("/status", &["GET"], |_| Route::Status),
     ("/v1/memory/{place}", &["GET", "PUT", "PATCH"], Route::Memory),
     ("/openapi.json", &["GET"], |_| Route::OpenApi),
+    ("/", &["GET"], Route::PageFile),
+    ("/page/{file}", &["GET"], Route::PageFile),
+    ("/v1/live/{seen}", &["GET"], |seen| Route::Dashboard(DashboardRoute::Live(seen))),
+    ("/v1/history", &["GET"], |_| Route::Dashboard(DashboardRoute::History)),
+    ("/v1/allocations", &["GET"], |_| Route::Dashboard(DashboardRoute::Allocations)),
+    ("/v1/allocations/{addr}", &["GET"], |addr| Route::Dashboard(DashboardRoute::Allocation(addr))),
+    ("/v1/actions", &["POST"], |_| Route::Dashboard(DashboardRoute::Action)),
 ];
 
 type Make = fn(String) -> Route;
@@ -26,6 +33,25 @@ pub enum Route {
     Memory(String),
     /// The OpenAPI description.
     OpenApi,
+    /// The file of the web page with this name. The name of the page itself is empty.
+    PageFile(String),
+    /// Data and buttons of the web page.
+    Dashboard(DashboardRoute),
+}
+
+/// A route to a method of [`Dashboard`](crate::Dashboard).
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum DashboardRoute {
+    /// The state after this version.
+    Live(String),
+    /// The last hour.
+    History,
+    /// All allocations.
+    Allocations,
+    /// The allocation at this address.
+    Allocation(String),
+    /// Execute an action.
+    Action,
 }
 
 /// Reason why a request has no route.
@@ -98,7 +124,7 @@ mod tests {
             ("POST", "/v1/memory/7", Err(wrong_method("GET, PUT, PATCH, HEAD"))),
             ("HEAD", "/write", Err(wrong_method("POST"))),
             ("get", "/status", Err(wrong_method("GET, HEAD"))),
-            ("GET", "/", Err(RouteError::NotFound)),
+            ("GET", "/", Ok(Route::PageFile(String::new()))),
             ("GET", "", Err(RouteError::NotFound)),
             ("GET", "/read/", Err(RouteError::NotFound)),
             ("GET", "/read/7/8", Err(RouteError::NotFound)),

@@ -156,26 +156,35 @@ fn leave_out_effects(problems: &mut Vec<ClusterProblem>) {
     });
 }
 
+/// Servers with the copies of the memory of server `home`.
+pub(crate) fn replica_servers(n: u32, replicas: u32, home: u32) -> impl Iterator<Item = u32> {
+    let placement = ReplicaPlacement::new(ClusterSize { n, step: 0 }, replicas);
+    (0..replicas).map(move |replica| placement.map_or(home, |placement| placement.server(home, replica)))
+}
+
+/// Whether a server counts as a copy of its blocks.
+pub(crate) fn has_memory(server: &ProcessStatus<ServerStatus>) -> bool {
+    use ProblemKind::{Joining, MemoryLost, Rebuilding, Restoring, Stopping};
+    replies_without(server, &[Stopping, Restoring, MemoryLost, Joining, Rebuilding])
+}
+
+fn votes(server: &ProcessStatus<ServerStatus>) -> bool {
+    use ProblemKind::{LogBehind, LogFailed, NoLeader, Stopping};
+    replies_without(server, &[Stopping, LogFailed, LogBehind, NoLeader])
+}
+
+fn replies_without(server: &ProcessStatus<ServerStatus>, kinds: &[ProblemKind]) -> bool {
+    server.status.as_ref().is_ok_and(|status| !status.problems.iter().any(|problem| kinds.contains(&problem.kind)))
+}
+
 /// Parts of the cluster that cannot be used, or that could not if server `stopped` did not run.
 pub(crate) fn unavailable(replicas: u32, servers: &[ProcessStatus<ServerStatus>], stopped: Option<u32>) -> Vec<String> {
-    let lacks = |server: u32, kinds: &[ProblemKind]| match &servers[server as usize].status {
-        Ok(status) => stopped == Some(server) || status.problems.iter().any(|problem| kinds.contains(&problem.kind)),
-        Err(_) => true,
-    };
-    let has_memory = |server: &u32| {
-        use ProblemKind::{Joining, MemoryLost, Rebuilding, Restoring, Stopping};
-        !lacks(*server, &[Stopping, Restoring, MemoryLost, Joining, Rebuilding])
-    };
-    let votes = |server: &u32| {
-        use ProblemKind::{LogBehind, LogFailed, NoLeader, Stopping};
-        !lacks(*server, &[Stopping, LogFailed, LogBehind, NoLeader])
-    };
+    let runs = |server: &u32| stopped != Some(*server);
     let n = servers.len() as u32;
     let mut reasons = Vec::new();
-    let placement = ReplicaPlacement::new(ClusterSize { n, step: 0 }, replicas);
     for home in 0..n {
-        let copies = (0..replicas).map(|replica| placement.map_or(home, |placement| placement.server(home, replica)));
-        let whole = copies.filter(has_memory).count() as u32;
+        let copies = replica_servers(n, replicas, home).filter(runs);
+        let whole = copies.filter(|server| has_memory(&servers[*server as usize])).count() as u32;
         if whole <= replicas / 2 {
             reasons.push(match replicas {
                 1 => format!("the memory of server {home} has no other copy"),
@@ -183,7 +192,7 @@ pub(crate) fn unavailable(replicas: u32, servers: &[ProcessStatus<ServerStatus>]
             });
         }
     }
-    let voters = (0..n).filter(votes).count() as u32;
+    let voters = (0..n).filter(runs).filter(|server| votes(&servers[*server as usize])).count() as u32;
     if voters <= n / 2 {
         reasons.push(format!("the metadata have {voters} of {n} servers, which is no majority"));
     }

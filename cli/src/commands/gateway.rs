@@ -1,5 +1,9 @@
 //! `mcomp gateway`: serves the memory over HTTP until a signal arrives.
 
+mod dashboard;
+
+use std::sync::Arc;
+
 use mcomp_client::Cluster;
 use mcomp_config::Config;
 use mcomp_gateway::{Gateway, GatewayOptions};
@@ -12,9 +16,11 @@ use crate::exit::Exit;
 use crate::flags::GatewayArgs;
 use crate::globals::Globals;
 use crate::output::OkReply;
+use dashboard::ClusterDashboard;
 
 pub(crate) fn run(globals: &Globals, args: &GatewayArgs) -> anyhow::Result<Exit> {
     let mut signals = StopSignals::catch(args.parent)?;
+    let dashboard = (!args.no_page).then(|| ClusterDashboard::start(globals, &args.allow)).transpose()?;
     let options = GatewayOptions {
         listen: args.listen.clone(),
         max_body: args.max_body,
@@ -22,6 +28,7 @@ pub(crate) fn run(globals: &Globals, args: &GatewayArgs) -> anyhow::Result<Exit>
         idle_timeout: args.idle_timeout,
         token_file: args.token_file.clone(),
         status,
+        dashboard: dashboard.map(|dashboard| Arc::new(dashboard) as _),
     };
     let gateway = Gateway::start(globals.config()?, globals.cluster()?, options)?;
     let address = gateway.address();

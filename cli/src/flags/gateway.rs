@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use clap::Args;
+use clap::{Args, ValueEnum};
 
 use super::{ParentFlag, value};
 
@@ -11,7 +11,8 @@ use super::{ParentFlag, value};
 #[derive(Args, Clone, Debug)]
 #[command(after_help = "\
 Serves HTTP/1.1 until SIGTERM or Ctrl-C, and prints one line on stdout when it is ready. A gateway is stateless: start \
-any number of them. GET /openapi.json returns a description of all routes.
+any number of them. GET /openapi.json returns a description of all routes. GET / is a web page with a live map of \
+the cluster.
 
 Register N is text in the block of 4096 bytes at address N x 4096: write it with POST /write, and read it with GET \
 /read/N. /v1/memory/PLACE is memory at an address, a name, or NAME+64: read it with GET and a Range, and write it with \
@@ -22,6 +23,7 @@ a secret in mcomp.cfg and a token. Every request must then send the token: Autho
 
 Examples:
   mcomp gateway
+  mcomp gateway --allow snapshots,faults
   mcomp gateway --listen 127.0.0.1:9000 --max-body 16MiB
   curl -H 'Content-Type: application/json' -d '{\"addr\":7,\"value\":\"hello\"}' \\
     http://127.0.0.1:8080/write
@@ -44,8 +46,24 @@ pub(crate) struct GatewayArgs {
     /// File with the token that every request must send
     #[arg(long, value_name = "FILE")]
     pub(crate) token_file: Option<PathBuf>,
+    /// Add buttons to the web page, for every client of the gateway
+    #[arg(long, value_name = "BUTTONS", value_delimiter = ',')]
+    pub(crate) allow: Vec<Buttons>,
+    /// Leave out the web page, and the polling of servers for it
+    #[arg(long, conflicts_with = "allow")]
+    pub(crate) no_page: bool,
     #[command(flatten)]
     pub(crate) parent: ParentFlag,
+}
+
+/// A group of buttons on the web page.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, serde::Serialize)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum Buttons {
+    /// Create snapshots
+    Snapshots,
+    /// Kill, freeze, thaw and start the servers of `mcomp up` on this machine
+    Faults,
 }
 
 /// Checks that a text is `HOST:PORT`. The host name is resolved later.

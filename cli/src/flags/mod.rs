@@ -32,7 +32,7 @@ pub(crate) use data::{
     AddArgs, CasArgs, CompareArgs, CopyArgs, FillArgs, Format, InputSource, ReadArgs, SourceFlags, SwapArgs, WatchArgs,
     WriteArgs,
 };
-pub(crate) use gateway::GatewayArgs;
+pub(crate) use gateway::{Buttons, GatewayArgs};
 pub(crate) use member::{MemberArgs, MemberCommand};
 pub(crate) use process::{DemoArgs, ParentFlag, ProcessArgs, ServerArgs, SnapshotterArgs, UpArgs};
 pub(crate) use secret::{SecretArgs, SecretCommand, SecretRole};
@@ -129,7 +129,7 @@ pub(crate) enum Command {
     Server(ServerArgs),
     /// Run one snapshot process
     Snapshotter(SnapshotterArgs),
-    /// Serve the memory over HTTP
+    /// Serve the memory over HTTP, and a web page of the cluster
     Gateway(GatewayArgs),
     /// Read bytes
     Read(ReadArgs),

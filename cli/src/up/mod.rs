@@ -110,13 +110,25 @@ pub(crate) fn control_process(
     send(globals, |_| vec![ControlCommand { request: request(role), is_named: true }])
 }
 
+/// Sends a request to the running `mcomp up`, and returns its result as a sentence.
+pub(crate) fn request(globals: &Globals, request: ControlRequest) -> anyhow::Result<String> {
+    with_client(globals, |client, _| Ok(client.request(request)?.to_string()))
+}
+
 fn send(globals: &Globals, commands: impl Fn(&LocalProcesses<'_>) -> Vec<ControlCommand>) -> anyhow::Result<Exit> {
+    with_client(globals, |client, processes| client.send(&commands(processes)))
+}
+
+fn with_client<T>(
+    globals: &Globals,
+    call: impl FnOnce(ControlClient<'_>, &LocalProcesses<'_>) -> anyhow::Result<T>,
+) -> anyhow::Result<T> {
     let config = globals.config()?;
     let processes = LocalProcesses::find(&config, is_local_ip)?;
     // Twice the time for one request, because an earlier request may be in progress.
     let timeout = globals.timeout.unwrap_or(2 * (STOP_TIMEOUT + ready_timeout(&processes)));
     let start = command("up", globals, &config);
-    ControlClient { globals, config: &config, timeout, start: &start }.send(&commands(&processes))
+    call(ControlClient { globals, config: &config, timeout, start: &start }, &processes)
 }
 
 /// Opens the control socket. The cluster runs also without it, for example if another program uses its name.

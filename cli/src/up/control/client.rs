@@ -60,6 +60,16 @@ impl ControlClient<'_> {
         Ok(Exit::DONE)
     }
 
+    /// Sends one request, and returns its result.
+    pub(in crate::up) fn request(&self, request: ControlRequest) -> Result<ControlResult, CliError> {
+        match send_one(&mut connect(self.config, self.start)?, &request, self.timeout)? {
+            ControlReply::Ok(result) => Ok(result),
+            ControlReply::Fail { kind, error, exit } => {
+                Err(CliError::new(Exit::from_code(exit), known_kind(&kind), error))
+            }
+        }
+    }
+
     /// The next server may be stopped only when this one is ready.
     fn wait_until_ready(&self, id: u32) -> Result<(), CliError> {
         wait_for_server(self.config, id).map_err(|problem| {

@@ -1,0 +1,125 @@
+//! Data and buttons of the gateway's web page.
+
+use std::collections::HashMap;
+
+use mcomp_gateway::{Action, ActionError, Dashboard};
+use serde::Serialize;
+use serde_json::json;
+
+use crate::exit::ErrorReport;
+use crate::flags::Buttons;
+use crate::globals::Globals;
+use crate::monitor::{Live, Monitor};
+use crate::up::{self, ControlRequest, Role};
+
+/// Number of bytes that the page shows of an allocation.
+const SHOWN_BYTES: u64 = 128;
+
+#[derive(Debug)]
+pub(super) struct ClusterDashboard {
+    monitor: Monitor,
+    globals: Globals,
+    allowed: Vec<Buttons>,
+}
+
+#[derive(Serialize)]
+struct LiveWithButtons<'a> {
+    #[serde(flatten)]
+    live: Live,
+    allowed: &'a [Buttons],
+}
+
+/// Allocations as columns, which take a fraction of the bytes of objects.
+#[derive(Default, Serialize)]
+struct Columns<'a> {
+    revision: u64,
+    addr: Vec<u64>,
+    size: Vec<u64>,
+    name: Vec<&'a str>,
+    /// Indices into `owners`.
+    owner: Vec<usize>,
+    owners: Vec<String>,
+    /// Indices of the allocations with a lease.
+    leased: Vec<usize>,
+}
+
+impl ClusterDashboard {
+    pub(super) fn start(globals: &Globals, allowed: &[Buttons]) -> anyhow::Result<ClusterDashboard> {
+        let monitor = Monitor::start(globals.config()?)?;
+        Ok(ClusterDashboard { monitor, globals: globals.clone(), allowed: allowed.to_vec() })
+    }
+
+    fn execute(&self, action: Action) -> anyhow::Result<String> {
+        let request = match action {
+            Action::Snapshot => {
+                let created = mcomp_snapshot::create(&self.globals.config()?, false, &mut |_| {})?;
+                return Ok(format!("created {}", created.name));
+            }
+            Action::Kill(id) => ControlRequest::Kill(Role::Server(id)),
+            Action::Freeze(id) => ControlRequest::Freeze(Role::Server(id)),
+            Action::Thaw(id) => ControlRequest::Thaw(Role::Server(id)),
+            Action::Start(id) => ControlRequest::Start(Role::Server(id)),
+        };
+        up::request(&self.globals, request)
+    }
+}
+
+impl Dashboard for ClusterDashboard {
+    fn live(&self, seen: u64) -> String {
+        to_json(&LiveWithButtons { live: self.monitor.live(seen), allowed: &self.allowed })
+    }
+
+    fn history(&self) -> String {
+        to_json(&self.monitor.history())
+    }
+
+    fn allocations(&self) -> String {
+        let catalog = self.monitor.catalog();
+        let (mut columns, mut owners) = (Columns { revision: catalog.revision, ..Columns::default() }, HashMap::new());
+        for (index, allocation) in catalog.allocations.iter().enumerate() {
+            columns.addr.push(allocation.addr);
+            columns.size.push(allocation.size);
+            columns.name.push(allocation.name.as_deref().unwrap_or_default());
+            columns.owner.push(*owners.entry(catalog.owner(allocation.owner)).or_insert_with_key(|owner| {
+                columns.owners.push((*owner).to_owned());
+                columns.owners.len() - 1
+            }));
+            columns.leased.extend(allocation.lease.is_some().then_some(index));
+        }
+        to_json(&columns)
+    }
+
+    fn allocation(&self, addr: u64) -> Option<String> {
+        let catalog = self.monitor.catalog();
+        let allocation =
+            catalog.overlapping(addr..addr.saturating_add(1)).first().filter(|found| found.addr == addr)?;
+        let bytes = self.monitor.read(addr, allocation.size.min(SHOWN_BYTES));
+        Some(to_json(&json!({
+            "addr": addr,
+            "labels": allocation.labels,
+            "lease_s": catalog.lease_left_s(allocation),
+            "bytes": bytes.as_ref().ok(),
+            "error": bytes.as_ref().err().map(ToString::to_string),
+        })))
+    }
+
+    fn act(&self, action: Action) -> Result<String, ActionError> {
+        let (needed, word) = match action {
+            Action::Snapshot => (Buttons::Snapshots, "snapshots"),
+            _ => (Buttons::Faults, "faults"),
+        };
+        if !self.allowed.contains(&needed) {
+            let text = format!("this gateway does not allow {word}: start it with `--allow {word}`");
+            return Err(ActionError { kind: "denied", is_unknown: false, text });
+        }
+        tracing::warn!(?action, "a client of the gateway has requested an action");
+        self.execute(action).map_err(|error| {
+            let ErrorReport { kind, unknown, sentence, .. } = ErrorReport::of(&error);
+            ActionError { kind, is_unknown: unknown, text: sentence }
+        })
+    }
+}
+
+fn to_json(value: &impl Serialize) -> String {
+    serde_json::to_string(value).expect("a value with text keys has a JSON form")
+}

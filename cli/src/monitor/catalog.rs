@@ -1,0 +1,75 @@
+//! Allocations, leases and locks, as of the last time that they were listed.
+//!
+//! The id of a session or lease gives the right to use it. So viewers get only the first digits of session ids.
+
+use std::collections::HashMap;
+use std::hash::{DefaultHasher, Hash, Hasher};
+use std::ops::Range;
+use std::time::Instant;
+
+use mcomp_client::meta::{Allocation, LockReport, Owner, SessionReport};
+use mcomp_client::{Cluster, Error};
+use uuid::Uuid;
+
+#[derive(Debug, Default)]
+pub(crate) struct Catalog {
+    /// Hash of the places, names and owners of the allocations; 0 until the first list has arrived.
+    pub(crate) revision: u64,
+    /// By address.
+    pub(crate) allocations: Vec<Allocation>,
+    pub(super) allocated_bytes: u64,
+    /// Indices of the allocations with a lease, the next to end first.
+    pub(super) leased: Vec<usize>,
+    pub(super) locks: Vec<LockReport>,
+    /// Description of each session.
+    sessions: HashMap<Uuid, String>,
+    fetched: Option<Instant>,
+}
+
+impl Catalog {
+    pub(super) fn fetch(cluster: &Cluster) -> Result<Catalog, Error> {
+        let (allocations, fetched) = (cluster.allocations()?, Some(Instant::now()));
+        let mut leased: Vec<usize> = (0..allocations.len()).filter(|at| allocations[*at].lease.is_some()).collect();
+        leased.sort_by_key(|at| allocations[*at].lease.as_ref().map(|lease| lease.deadline_ms));
+        let allocated_bytes = allocations.iter().map(|allocation| allocation.size).fold(0, u64::saturating_add);
+        let locks = cluster.locks()?;
+        let sessions = cluster.sessions()?.iter().map(|session| (session.id, describe(session))).collect();
+        let catalog = Catalog { revision: 0, allocations, allocated_bytes, leased, locks, sessions, fetched };
+        Ok(Catalog { revision: catalog.hash(), ..catalog })
+    }
+
+    fn hash(&self) -> u64 {
+        let mut hasher = DefaultHasher::new();
+        for Allocation { addr, size, name, owner, lease, .. } in &self.allocations {
+            (addr, size, name, self.owner(*owner), lease.is_some()).hash(&mut hasher);
+        }
+        // Numbers of JavaScript have 53 bits.
+        hasher.finish() >> 11 | 1
+    }
+
+    /// The allocations that have bytes in a range.
+    pub(crate) fn overlapping(&self, range: Range<u64>) -> &[Allocation] {
+        let first = self.allocations.partition_point(|one| one.addr.saturating_add(one.size) <= range.start);
+        let rest = &self.allocations[first..];
+        &rest[..rest.partition_point(|one| one.addr < range.end)]
+    }
+
+    pub(crate) fn owner(&self, owner: Owner) -> &str {
+        match owner {
+            Owner::Session(id) => self.sessions.get(&id).map_or("a session that has ended", String::as_str),
+            Owner::Cluster => "the cluster",
+            Owner::Orphaned => "none (orphan)",
+        }
+    }
+
+    /// Seconds until the lease of an allocation ends, if it has one.
+    pub(crate) fn lease_left_s(&self, allocation: &Allocation) -> Option<u64> {
+        let passed_ms = self.fetched?.elapsed().as_millis() as u64;
+        Some(allocation.lease.as_ref()?.remaining_ms.saturating_sub(passed_ms) / 1000)
+    }
+}
+
+fn describe(session: &SessionReport) -> String {
+    let origin = session.origin.map(|origin| format!(", {origin}")).unwrap_or_default();
+    format!("session {:08x}{origin}", session.id.as_fields().0)
+}

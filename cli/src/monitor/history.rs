@@ -1,0 +1,90 @@
+//! Rates and events of the last hour.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use jiff::Timestamp;
+use serde::Serialize;
+
+const MAX_POINTS: usize = 360;
+const MAX_EVENTS: usize = 100;
+const SAMPLES_PER_POINT: u64 = 10;
+
+/// Data requests in a second.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
+pub(crate) struct Rates {
+    /// Bytes.
+    pub(crate) written: u64,
+    /// Bytes.
+    pub(crate) read: u64,
+    pub(crate) requests: u64,
+    /// Time within which 99 % of the requests ended, as a power of two; 0 without requests. A sum has the longest one.
+    pub(crate) p99_us: u64,
+}
+
+impl std::iter::Sum for Rates {
+    fn sum<I: Iterator<Item = Rates>>(all: I) -> Rates {
+        all.fold(Rates::default(), |sum, one| Rates {
+            written: sum.written.saturating_add(one.written),
+            read: sum.read.saturating_add(one.read),
+            requests: sum.requests.saturating_add(one.requests),
+            p99_us: sum.p99_us.max(one.p99_us),
+        })
+    }
+}
+
+/// The last hour, the oldest first.
+#[derive(Clone, Debug, Default, Serialize)]
+pub(crate) struct History {
+    /// Averages of [`History::STEP`] each.
+    pub(crate) points: VecDeque<Rates>,
+    events: VecDeque<StateChange>,
+    /// Samples for the next point.
+    #[serde(skip)]
+    samples: Vec<Rates>,
+}
+
+#[derive(Clone, Debug, Serialize)]
+struct StateChange {
+    /// Time since 1970.
+    at_ms: i64,
+    text: String,
+}
+
+impl History {
+    pub(super) const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
+    pub(super) const STEP: Duration = Duration::from_secs(SAMPLES_PER_POINT);
+
+    pub(super) fn add_sample(&mut self, rates: Rates) {
+        self.samples.push(rates);
+        if self.samples.len() as u64 == SAMPLES_PER_POINT {
+            let sum: Rates = self.samples.drain(..).sum();
+            let [written, read, requests] = [sum.written, sum.read, sum.requests].map(|sum| sum / SAMPLES_PER_POINT);
+            push(&mut self.points, Rates { written, read, requests, ..sum }, MAX_POINTS);
+        }
+    }
+
+    pub(super) fn add_event(&mut self, text: String) {
+        push(&mut self.events, StateChange { at_ms: Timestamp::now().as_millisecond(), text }, MAX_EVENTS);
+    }
+}
+
+fn push<T>(ring: &mut VecDeque<T>, item: T, max: usize) {
+    if ring.len() == max {
+        ring.pop_front();
+    }
+    ring.push_back(item);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_hour_of_averages_and_longest_times_is_kept() {
+        let mut history = History::default();
+        (0..7200).for_each(|second| history.add_sample(Rates { read: 2 * second, p99_us: second, ..Rates::default() }));
+        assert_eq!(history.points.len(), 360);
+        assert_eq!(history.points[0], Rates { read: 7209, p99_us: 3609, ..Rates::default() });
+    }
+}

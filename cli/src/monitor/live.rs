@@ -1,0 +1,174 @@
+//! One frame of the picture. Its JSON form is the response to `GET /v1/live/{seen}`.
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use jiff::Timestamp;
+use mcomp_client::meta::{LockReport, Owner};
+use mcomp_config::{Config, format_size};
+use mcomp_wire::control::ListedSnapshot;
+use serde::{Serialize, Serializer};
+
+use super::history::Rates;
+use super::server::WatchedServer;
+use super::{Catalog, PollResults};
+use crate::cluster_status::{ClusterHealth, Level, has_memory, replica_servers};
+
+/// Maximum number of locks, of leases and of snapshots in a frame.
+const MAX_ROWS: usize = 60;
+
+#[derive(Debug, Serialize)]
+pub(crate) struct Live {
+    pub(crate) version: u64,
+    /// Time since 1970.
+    pub(crate) now_ms: i64,
+    pub(crate) cluster: String,
+    pub(crate) k: u64,
+    pub(crate) replicas: u32,
+    #[serde(flatten)]
+    pub(crate) health: ClusterHealth,
+    /// Meaning of the health for programs, in a sentence.
+    pub(crate) summary: String,
+    pub(crate) rates: Rates,
+    pub(crate) servers: Vec<LiveServer>,
+    /// See [`Catalog::revision`].
+    revision: u64,
+    /// Whether allocations, locks and leases could not be listed the last time.
+    pub(crate) is_catalog_old: bool,
+    pub(crate) allocated_bytes: u64,
+    /// The first locks, and the leases that end next.
+    pub(crate) held: Vec<Held>,
+    /// Number of all locks and leases.
+    pub(crate) held_total: usize,
+    /// The newest first.
+    pub(crate) snapshots: Vec<ListedSnapshot>,
+}
+
+/// A server, and its part of the address space.
+#[derive(Debug, Serialize)]
+pub(crate) struct LiveServer {
+    address: String,
+    pub(crate) state: String,
+    pub(crate) is_leader: bool,
+    /// Whether it counts as a copy of its blocks.
+    has_memory: bool,
+    uptime_s: Option<u64>,
+    connections: Option<u64>,
+    pub(crate) rates: Rates,
+    /// Servers that should have the copies of its part, and the number of those that have.
+    copies: Vec<u32>,
+    pub(crate) whole_copies: u32,
+    /// Whether that number is a majority.
+    pub(crate) is_usable: bool,
+    /// Recent writes in equal slices of its part, from any copy.
+    #[serde(serialize_with = "as_base64")]
+    pub(crate) heat: Vec<u8>,
+}
+
+/// A lock, semaphore, barrier or lease.
+#[derive(Debug, Serialize)]
+pub(crate) struct Held {
+    pub(crate) name: String,
+    pub(crate) holder: String,
+    pub(crate) state: String,
+}
+
+impl Live {
+    pub(super) fn of(config: &Config, results: &PollResults) -> Live {
+        let statuses: Vec<_> = results.servers.iter().map(|server| server.process.clone()).collect();
+        let snapshotters: Vec<_> = results.snapshotters.values().cloned().collect();
+        let health = ClusterHealth::of(config.replicas(), &statuses, &snapshotters, config.snapshot().every.is_some());
+        let servers: Vec<_> = (0..config.n()).map(|id| LiveServer::of(config, &results.servers, id)).collect();
+        let mut snapshots: Vec<_> = results.snapshots.values().flatten().collect();
+        snapshots.sort_by_key(|snapshot| (snapshot.created_us, &snapshot.name));
+        // Processes on one machine list the same folder.
+        snapshots.dedup();
+        let catalog = &*results.catalog;
+        let locks = catalog.locks.iter().take(MAX_ROWS).map(|lock| Held::lock(catalog, lock));
+        let leases = catalog.leased.iter().take(MAX_ROWS).map(|index| Held::lease(catalog, *index));
+        Live {
+            version: results.version,
+            now_ms: Timestamp::now().as_millisecond(),
+            cluster: config.name().to_owned(),
+            k: config.k(),
+            replicas: config.replicas(),
+            summary: summary(config, health.health, &servers),
+            health,
+            rates: servers.iter().map(|server| server.rates).sum(),
+            servers,
+            revision: catalog.revision,
+            is_catalog_old: results.is_catalog_old,
+            allocated_bytes: catalog.allocated_bytes,
+            held: locks.chain(leases).collect(),
+            held_total: catalog.locks.len() + catalog.leased.len(),
+            snapshots: snapshots.into_iter().rev().take(MAX_ROWS).cloned().collect(),
+        }
+    }
+}
+
+impl LiveServer {
+    fn of(config: &Config, servers: &[WatchedServer], id: u32) -> LiveServer {
+        let server = &servers[id as usize];
+        let copies: Vec<u32> = replica_servers(config.n(), config.replicas(), id).collect();
+        let whole = copies.iter().map(|copy| &servers[*copy as usize]).filter(|copy| has_memory(&copy.process));
+        let mut heat = vec![0; server.slices];
+        for of_copy in whole.clone().filter_map(|copy| copy.heat.get(&id)) {
+            heat.iter_mut().zip(of_copy).for_each(|(heat, other)| *heat = *other.max(heat));
+        }
+        let (status, whole_copies) = (server.process.status.as_ref().ok(), whole.count() as u32);
+        LiveServer {
+            address: server.process.address.clone(),
+            state: server.state().to_owned(),
+            is_leader: server.is_leader(),
+            has_memory: has_memory(&server.process),
+            uptime_s: status.map(|status| status.uptime_ms / 1000),
+            connections: status.map(|status| status.connections),
+            rates: server.rates,
+            copies,
+            whole_copies,
+            is_usable: whole_copies > config.replicas() / 2,
+            heat,
+        }
+    }
+}
+
+impl Held {
+    fn lock(catalog: &Catalog, lock: &LockReport) -> Held {
+        let holder = match lock.holders.as_slice() {
+            [(session, _)] => catalog.owner(Owner::Session(*session)).to_owned(),
+            holders => format!("{} holders", holders.len()),
+        };
+        let state = match lock.waiting {
+            arrived if lock.barrier => format!("{arrived} of {} arrived", lock.permits),
+            0 => "locked".to_owned(),
+            waiting => format!("{waiting} waiting"),
+        };
+        Held { name: lock.name.clone(), holder, state }
+    }
+
+    fn lease(catalog: &Catalog, index: usize) -> Held {
+        let allocation = &catalog.allocations[index];
+        let state = match catalog.lease_left_s(allocation).unwrap_or(0) {
+            seconds @ ..100 => format!("{seconds} s left"),
+            seconds => format!("{} min left", seconds / 60),
+        };
+        let name = allocation.name.clone().unwrap_or_else(|| format!("{:#x}", allocation.addr));
+        Held { name, holder: catalog.owner(allocation.owner).to_owned(), state }
+    }
+}
+
+fn summary(config: &Config, level: Level, servers: &[LiveServer]) -> String {
+    let (replicas, size) = (config.replicas(), |parts: usize| format_size(parts as u64 * config.k()));
+    let unusable = servers.iter().filter(|server| !server.is_usable).count();
+    let short = servers.iter().filter(|server| server.whole_copies < replicas).count();
+    match level {
+        _ if unusable > 0 => format!("{} of {} cannot be used now.", size(unusable), size(servers.len())),
+        Level::Down => "Allocations, leases and locks cannot be used now.".to_owned(),
+        _ if short > 0 => format!("Every byte can be used. {} have fewer than {replicas} copies.", size(short)),
+        Level::Ok if replicas > 1 => format!("Every byte can be used and has {replicas} copies."),
+        _ => "Every byte can be used.".to_owned(),
+    }
+}
+
+fn as_base64<S: Serializer>(bytes: &[u8], serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.serialize_str(&STANDARD.encode(bytes))
+}

@@ -1,0 +1,156 @@
+//! State, rates and recent writes of one server, from the differences between its replies.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use mcomp_client::{Activity, Error, ServerStatus};
+use mcomp_wire::ProblemKind;
+
+use super::history::Rates;
+use crate::cluster_status::{NoStatus, ProcessStatus};
+
+/// Age above which a reply does not describe the present.
+const MAX_AGE: Duration = Duration::from_secs(2);
+/// Share of the heat that is left after a second.
+const COOLING: f64 = 0.7;
+
+#[derive(Debug)]
+pub(super) struct WatchedServer {
+    pub(super) process: ProcessStatus<ServerStatus>,
+    pub(super) rates: Rates,
+    /// Recent writes of each slice, by the home server of the replica: 0 for none, 255 for thousands a second.
+    pub(super) heat: BTreeMap<u32, Vec<u8>>,
+    pub(super) slices: usize,
+    /// The reply to the last request.
+    reply: Option<Activity>,
+    polled: Option<Instant>,
+}
+
+impl WatchedServer {
+    pub(super) fn new(id: u32, address: String, slices: u32) -> WatchedServer {
+        let status = Err(NoStatus { kind: "timeout", error: format!("server {id} has not replied yet") });
+        let (process, slices) = (ProcessStatus { id, address, status }, slices as usize);
+        WatchedServer { process, rates: Rates::default(), heat: BTreeMap::new(), slices, reply: None, polled: None }
+    }
+
+    pub(super) fn update(&mut self, address: String, reply: Result<Activity, Error>) {
+        let seconds = self.polled.replace(Instant::now()).map_or(0.0, |at| at.elapsed().as_secs_f64());
+        self.process.address = address;
+        self.process.status = match &reply {
+            Ok(activity) => Ok(activity.status.clone()),
+            Err(error) => Err(NoStatus { kind: error.kind(), error: error.to_string() }),
+        };
+        match (self.reply.take(), &reply) {
+            (Some(before), Ok(now)) if before.status.incarnation == now.status.incarnation => {
+                self.rates = rates(&before, now, seconds);
+                self.add_heat(&before, now, seconds);
+            }
+            _ => (self.rates, self.heat) = Default::default(),
+        }
+        self.reply = reply.ok();
+    }
+
+    fn add_heat(&mut self, before: &Activity, now: &Activity, seconds: f64) {
+        let left = COOLING.powf(seconds);
+        self.heat.retain(|home, _| now.changes.contains_key(home));
+        for ((home, now), before) in now.changes.iter().zip(before.changes.values()) {
+            let slices = self.heat.entry(*home).or_insert_with(|| vec![0; self.slices]);
+            for ((heat, now), before) in slices.iter_mut().zip(now).zip(before) {
+                // A single write is visible, and each doubling adds the same.
+                let fresh = match now.wrapping_sub(*before) {
+                    0 => 0.0,
+                    writes => 100.0 + 13.0 * (f64::from(writes) / seconds).log2(),
+                };
+                *heat = fresh.max(f64::from(*heat) * left) as u8;
+            }
+        }
+    }
+
+    /// Whether the first request has not ended yet.
+    pub(super) fn is_new(&self) -> bool {
+        self.polled.is_none()
+    }
+
+    /// Whether a reply is due that would replace an old one.
+    pub(super) fn is_outdated(&self) -> bool {
+        self.polled.is_none_or(|at| self.reply.is_some() && at.elapsed() > MAX_AGE)
+    }
+
+    pub(super) fn is_leader(&self) -> bool {
+        self.reply.as_ref().is_some_and(|reply| reply.is_leader)
+    }
+
+    pub(super) fn applied(&self) -> Option<u64> {
+        self.reply.as_ref().map(|reply| reply.applied)
+    }
+
+    pub(super) fn problem_kinds(&self) -> Vec<ProblemKind> {
+        self.process.status.iter().flat_map(|status| &status.problems).map(|problem| problem.kind).collect()
+    }
+
+    /// The state of `mcomp status`, with the reason in place of `unreachable`.
+    pub(super) fn state(&self) -> &str {
+        match &self.process.status {
+            Ok(status) if status.state != ServerStatus::SERVING => &status.state,
+            Ok(_) if self.problem_kinds().contains(&ProblemKind::Certificate) => "bad certificate",
+            Ok(_) if self.problem_kinds().contains(&ProblemKind::NoLeader) => "no leader",
+            Ok(_) => ServerStatus::SERVING,
+            Err(NoStatus { kind: "unavailable", .. }) => "down",
+            Err(NoStatus { kind: "timeout", .. }) => "no reply",
+            Err(NoStatus { kind, .. }) => kind,
+        }
+    }
+
+    /// The state without the progress of a rebuild.
+    pub(super) fn state_word(&self) -> String {
+        self.state().trim_end_matches(|letter: char| !letter.is_alphabetic()).to_owned()
+    }
+}
+
+fn rates(before: &Activity, now: &Activity, seconds: f64) -> Rates {
+    let rate = |count: fn(&ServerStatus) -> u64| {
+        (count(&now.status).saturating_sub(count(&before.status)) as f64 / seconds).round() as u64
+    };
+    let durations = now.durations.iter().zip(&before.durations).map(|(now, before)| now.saturating_sub(*before));
+    Rates {
+        written: rate(|status| status.counters.bytes.written),
+        read: rate(|status| status.counters.bytes.read),
+        requests: rate(|status| status.counters.ops.values().copied().fold(0, u64::saturating_add)),
+        p99_us: p99_us(&durations.collect::<Vec<_>>()),
+    }
+}
+
+/// Upper bound of the bucket with the 99th percentile, or 0 if all are empty.
+fn p99_us(buckets: &[u64]) -> u64 {
+    let total = buckets.iter().copied().fold(0, u64::saturating_add);
+    let mut slower = 0u64;
+    let bucket = buckets.iter().rposition(|count| {
+        slower = slower.saturating_add(*count);
+        slower > total / 100
+    });
+    bucket.map_or(0, |bucket| 2u64.saturating_pow(bucket as u32))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_percentile_leaves_out_the_slowest_hundredth() {
+        assert_eq!([[0, 0, 0], [0, 99, 1], [0, 98, 2], [1, 0, 0]].map(|buckets| p99_us(&buckets)), [0, 2, 4, 1]);
+    }
+
+    #[test]
+    fn only_changes_within_one_incarnation_are_writes() {
+        let mut server = WatchedServer::new(0, String::new(), 2);
+        let mut is_hot = |incarnation, changes: [u32; 2]| {
+            let status = ServerStatus { incarnation, ..ServerStatus::default() };
+            let reply = Activity { status, changes: [(0, changes.into())].into(), ..Activity::default() };
+            server.update(String::new(), Ok(reply));
+            [0, 1].map(|slice| server.heat.get(&0).is_some_and(|heat| heat[slice] > 0))
+        };
+        assert_eq!(is_hot(1, [7, u32::MAX]), [false, false]);
+        assert_eq!(is_hot(1, [7, 3]), [false, true]);
+        assert_eq!(is_hot(2, [0, 0]), [false, false]);
+    }
+}

@@ -1,0 +1,257 @@
+// The address space, drawn like a page of text: addresses run from left to right and from top to bottom. A server is a
+// paragraph, an allocation is a word, and a write is fresh ink that fades within seconds.
+//
+// The map has three canvases on top of each other, so that each is drawn only when its own content changes:
+// allocations, ink, and the frames of the selection.
+
+import { html, put } from './text.js'
+
+/** Height of a line with names, and the distance to the next one, in pixels. */
+const [LINE, LINE_GAP] = [27, 3]
+const LABEL_HEIGHT = 14
+const FONT = '500 11px system-ui, sans-serif'
+const LETTER_WIDTH = 6.2
+
+export class MemoryMap {
+  #root
+  #sheet
+  #layers
+  #colours = {}
+  /** Everything that the lowest canvas depends on, as a text. */
+  #drawn
+  #inked
+  #framed
+  #lines = []
+  #width = 0
+  #height = 0
+
+  constructor(root, onResize) {
+    this.#root = root
+    this.#sheet = root.querySelector('.sheet')
+    this.#layers = [...root.querySelectorAll('canvas')]
+    new ResizeObserver(([{ contentRect }]) => {
+      if (contentRect.width === this.#width) return
+      this.#width = contentRect.width
+      requestAnimationFrame(onResize)
+    }).observe(this.#sheet)
+  }
+
+  /** Draws what has changed. `open` is the server that gets lines with names even in a large cluster. */
+  draw({ live, allocations, open, selected, hovered, theme }) {
+    if (!this.#width) return
+    const servers = live.servers.map(server => [server.state, server.is_leader, server.has_memory])
+    const view = [this.#width, devicePixelRatio, theme, open]
+    const drawn = JSON.stringify([view, live.k, allocations.revision, servers])
+    if (drawn !== this.#drawn) {
+      this.#drawn = drawn
+      this.#inked = this.#framed = undefined
+      this.#readColours()
+      this.#label(live, this.#layOut(live, open))
+      this.#drawMemory(live, allocations)
+    }
+    const inked = live.servers.map(server => server.heat).join()
+    if (inked !== this.#inked) this.#drawInk(live)
+    const framed = [selected?.addr, hovered?.addr].join()
+    if (framed !== this.#framed) {
+      const pen = this.#clear(2)
+      if (hovered) this.#frame(pen, hovered, 1)
+      if (selected) this.#frame(pen, selected, 2)
+    }
+    this.#inked = inked
+    this.#framed = framed
+  }
+
+  /** The server and the range of addresses under the pointer. */
+  under({ clientX, clientY }) {
+    const box = this.#sheet.getBoundingClientRect()
+    const [x, y] = [clientX - box.left, clientY - box.top]
+    const line = this.#lines.find(line => y >= line.y && y < line.y + line.height + (line.isWide ? LINE_GAP : 1))
+    if (!line) return undefined
+    const from = line.from + Math.max(0, x - 1) / line.scale
+    return { server: line.server, from, to: from + 2 / line.scale }
+  }
+
+  /** Number of bytes in the line with an address. */
+  lineBytes(addr) {
+    return this.#width / this.#lines.find(line => addr < line.to).scale
+  }
+
+  /** A canvas does not understand `light-dark()`, so an element resolves the colours. */
+  #readColours() {
+    for (const name of ['paper', 'text', 'soft', 'free', 'wash', 'wash-2', 'ink', 'trouble']) {
+      this.#sheet.style.color = `var(--${name})`
+      this.#colours[name] = getComputedStyle(this.#sheet).color
+    }
+  }
+
+  /** Places the lines, and returns the band of each server. */
+  #layOut({ servers, k }, open) {
+    const pitch = 460 / servers.length
+    const isDense = servers.length > 9
+    let y = 0
+    this.#lines = []
+    const bands = servers.map((_, server) => {
+      const isWide = !isDense || server === open
+      const count = isDense ? (isWide ? 8 : 1) : Math.max(2, Math.min(8, Math.floor(pitch / 36)))
+      const [height, gap] = isWide ? [LINE, LINE_GAP] : [Math.max(4, Math.min(20, Math.floor(pitch))), 1]
+      const margin = isWide ? 8 : 0
+      const top = (y += server ? margin : 0)
+      for (let line = 0; line < count; line++, y += height + gap) {
+        const [from, to] = [(server + line / count) * k, (server + (line + 1) / count) * k]
+        this.#lines.push({ server, y, height, isWide, from, to, scale: this.#width / (to - from) })
+      }
+      this.#height = y - gap
+      y += margin
+      return { server, y: top, height: this.#height - top, isWide }
+    })
+    this.#sheet.style.height = `${this.#height}px`
+    return bands
+  }
+
+  /** Names of the servers at the left, as far as there is room, and their copies at the right. */
+  #label({ servers, replicas }, bands) {
+    const isImportant = band => band.isWide || servers[band.server].state !== 'serving'
+    const isRegular = band => band.height >= LABEL_HEIGHT || band.server % 10 === 0
+    const end = band => band.y + Math.max(LABEL_HEIGHT, band.height)
+    const placed = []
+    for (const band of [...bands.filter(isImportant), ...bands.filter(isRegular)]) {
+      if (!placed.some(other => other.y < end(band) && band.y < end(other))) placed.push(band)
+    }
+    const label = ({ server: id, y, height, isWide }) => {
+      const { state, is_leader, whole_copies } = servers[id]
+      const isFine = state === 'serving'
+      const copies = replicas > 1 && html`<span>${whole_copies} of ${replicas}<i> copies</i></span>`
+      const text = isWide
+        ? html`<b><i>Server </i>${id}</b> <span>${isFine && is_leader ? 'leader' : state}</span> ${copies}`
+        : html`<b>${id}</b> ${!isFine && state}`
+      const top = y + (isWide ? 3 : (height - LABEL_HEIGHT) / 2)
+      return html`<button data-server="${id}" class="${!isFine && 'trouble'}" style="top:${top}px">${text}</button>`
+    }
+    const bar = id => {
+      const missing = servers[id].state.startsWith('rebuilding') ? 'rebuilding' : 'gone'
+      return html`<i class="${!servers[id].has_memory && missing}"></i>`
+    }
+    const bars = ({ server, y, height }) =>
+      html`<span style="top:${y}px;height:${height}px">${servers[server].copies.map(bar)}</span>`
+    put(this.#root.querySelector('.gutter'), placed.sort((a, b) => a.y - b.y).map(label))
+    put(this.#root.querySelector('.copies'), bands.map(bars))
+  }
+
+  /** Empties a canvas, and returns its pen, which draws in CSS pixels. */
+  #clear(layer) {
+    const canvas = this.#layers[layer]
+    const [width, height] = [this.#width, this.#height].map(length => Math.round(length * devicePixelRatio))
+    if (canvas.width !== width || canvas.height !== height) Object.assign(canvas, { width, height })
+    const pen = canvas.getContext('2d')
+    pen.reset()
+    pen.scale(devicePixelRatio, devicePixelRatio)
+    return Object.assign(pen, { font: FONT, textBaseline: 'top', imageSmoothingEnabled: false })
+  }
+
+  #fill(pen, colour, ...rectangle) {
+    pen.fillStyle = this.#colours[colour]
+    pen.fillRect(...rectangle)
+  }
+
+  /** Left edge and width of the part of a range that is in a line. */
+  #span(line, from, to) {
+    const left = Math.max(0, (from - line.from) * line.scale)
+    return [left, Math.min(this.#width, (to - line.from) * line.scale) - left]
+  }
+
+  #drawMemory(live, allocations) {
+    const [pen, shades] = [this.#clear(0), this.#shades(allocations)]
+    this.#lines.forEach((line, row) => {
+      pen.drawImage(shades, 0, row, shades.width, 1, 0, line.y, this.#width, line.height)
+      for (let index = allocations.indexFrom(line.from); line.isWide && allocations.addr[index] < line.to; index++) {
+        if (allocations.size[index] * line.scale >= 5) this.#drawWord(pen, line, allocations.get(index))
+      }
+      if (!live.servers[line.server].is_usable) this.#crossOut(pen, line)
+    })
+  }
+
+  /** An image with one row for each line. The shade of a pixel is the share of its bytes that is allocated. */
+  #shades(allocations) {
+    const width = Math.ceil(this.#width)
+    const [free, even, odd] = ['free', 'wash', 'wash-2'].map(name => this.#colours[name].match(/\d+/g).map(Number))
+    const image = new ImageData(width, this.#lines.length)
+    this.#lines.forEach((line, row) => {
+      // Neighbours have two tones, so that their edges need no lines.
+      const shares = [new Float32Array(width), new Float32Array(width)]
+      for (let index = allocations.indexFrom(line.from); allocations.addr[index] < line.to; index++) {
+        const left = (allocations.addr[index] - line.from) * line.scale
+        const right = Math.min(width, left + allocations.size[index] * line.scale)
+        for (let x = Math.max(0, Math.floor(left)); x < right; x++) {
+          shares[index & 1][x] += Math.min(right, x + 1) - Math.max(left, x)
+        }
+      }
+      for (let x = 0, at = row * width * 4; x < width; x++) {
+        const share = shares[0][x] + shares[1][x]
+        const tone = share && shares[1][x] / share
+        // The smallest allocation is visible.
+        const depth = share && 0.4 + 0.6 * share
+        for (let c = 0; c < 3; c++) image.data[at++] = free[c] + (even[c] + (odd[c] - even[c]) * tone - free[c]) * depth
+        image.data[at++] = 255
+      }
+    })
+    const canvas = new OffscreenCanvas(image.width, image.height)
+    canvas.getContext('2d').putImageData(image, 0, 0)
+    return canvas
+  }
+
+  /** Edge, lease and name of an allocation. */
+  #drawWord(pen, line, { addr, end, name, isLeased }) {
+    const [left, width] = this.#span(line, addr, end)
+    if (end < line.to) this.#fill(pen, 'paper', Math.floor(left + width), line.y, 1, line.height)
+    for (let x = 1; isLeased && x < width - 2; x += 4) this.#fill(pen, 'text', left + x, line.y + LINE - 2, 2, 2)
+    const room = Math.floor((width - 10) / LETTER_WIDTH)
+    // A name is repeated only at the next server, or if its first line had little room.
+    const isFirst = (line.from - addr) * line.scale < 60 || this.#lines.find(one => one.server === line.server) === line
+    if (room < 3 || !isFirst) return
+    pen.fillStyle = this.#colours.text
+    pen.fillText(name.length > room ? `${name.slice(0, room - 1)}…` : name, left + 5, line.y + 4, width - 8)
+  }
+
+  #crossOut(pen, { y, height }) {
+    pen.globalAlpha = 0.6
+    this.#fill(pen, 'paper', 0, y, this.#width, height)
+    pen.strokeStyle = this.#colours.trouble
+    pen.beginPath()
+    for (let x = -height; x < this.#width; x += 8) {
+      pen.moveTo(x, y + height)
+      pen.lineTo(x + height, y)
+    }
+    pen.stroke()
+    pen.globalAlpha = 1
+  }
+
+  /** Recent writes: strokes from below in lines with names, and depth of colour in thin ones. */
+  #drawInk({ servers, k }) {
+    const pen = this.#clear(1)
+    pen.fillStyle = this.#colours.ink
+    for (const line of this.#lines) {
+      const heat = atob(servers[line.server].heat)
+      const [bytes, offset] = [k / heat.length, line.from - line.server * k]
+      const edge = slice => Math.round((slice * bytes - offset) * line.scale)
+      for (let slice = Math.floor(offset / bytes); slice < heat.length && edge(slice) < this.#width; slice++) {
+        const strength = heat.charCodeAt(slice) / 255
+        if (strength < 0.04) continue
+        const height = line.isWide ? Math.ceil(Math.sqrt(strength) * 12) : line.height
+        pen.globalAlpha = Math.min(1, strength * 1.6)
+        pen.fillRect(edge(slice), line.y + line.height - height, Math.max(1, edge(slice + 1) - edge(slice)), height)
+      }
+    }
+  }
+
+  /** A frame around an allocation. It is open where the allocation continues in another line. */
+  #frame(pen, { addr, end }, thickness) {
+    for (const line of this.#lines.filter(line => addr < line.to && end > line.from)) {
+      const [left, exact] = this.#span(line, addr, end)
+      const width = Math.max(4, exact)
+      this.#fill(pen, 'text', left, line.y, width, thickness)
+      this.#fill(pen, 'text', left, line.y + line.height - thickness, width, thickness)
+      if (addr >= line.from) this.#fill(pen, 'text', left, line.y, thickness, line.height)
+      if (end <= line.to) this.#fill(pen, 'text', left + width - thickness, line.y, thickness, line.height)
+    }
+  }
+}

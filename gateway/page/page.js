@@ -1,0 +1,216 @@
+// State of the page: requests and input change it, and `render` shows it.
+
+import { Allocations, request } from './data.js'
+import { MemoryMap } from './map.js'
+import { capital, html, put } from './text.js'
+import * as views from './views.js'
+
+/** Pause after a response, and after an error. The gateway itself delays a response until there are news. */
+const [PAUSE_MS, RETRY_MS] = [100, 1000]
+
+const $ = id => document.getElementById(id)
+const systemIsDark = matchMedia('(prefers-color-scheme: dark)')
+
+const state = {
+  /** Responses of the gateway, and the error of the last request. */
+  live: undefined,
+  allocations: new Allocations(),
+  history: { points: [], events: [] },
+  details: undefined,
+  error: undefined,
+  /** Indices of the allocations that match the search, and the first one in the list. */
+  found: [],
+  first: 0,
+  /** Address of the selected allocation, and id of the open server. */
+  addr: undefined,
+  open: undefined,
+  /** Position of the pointer on the map, and on the charts. */
+  place: undefined,
+  pointed: undefined,
+  isPaused: false,
+  theme: localStorage.getItem('theme'),
+}
+
+const map = new MemoryMap($('map'), render)
+const theme = () => state.theme ?? (systemIsDark.matches ? 'dark' : 'light')
+const selected = () => (state.addr === undefined ? undefined : state.allocations.within(state.addr))
+
+function update(changes) {
+  Object.assign(state, changes)
+  render()
+}
+
+function render() {
+  const { live, allocations, open, place, details } = state
+  renderHead()
+  if (!live) return
+  const [allocation, hovered] = [selected(), place && allocations.within(place.from, place.to)]
+  map.draw({ live, allocations, open, selected: allocation, hovered, theme: theme() })
+  put($('numbers'), views.numbers(live))
+  put($('readout'), views.readout(place, place ? hovered : allocation))
+  if (allocation) put($('panel'), views.allocationPanel(live, allocation, details?.addr === state.addr ? details : null))
+  else put($('panel'), live.servers[open] ? views.serverPanel(live, open) : views.allocationList(state))
+  put($('charts'), views.charts(live, state.history, state.pointed))
+  put($('holders'), views.held(live))
+  put($('servers'), views.servers(live))
+  put($('snapshots'), views.snapshots(live))
+  $('save').hidden = !live.allowed.includes('snapshots')
+}
+
+function renderHead() {
+  const { live, error, isPaused } = state
+  const since = live ? ` The picture is from ${new Date(live.now_ms).toTimeString().slice(0, 8)}.` : ''
+  let [word, sentence] = [live?.health ?? '', live?.summary]
+  if (error?.status === 401) [word, sentence] = ['LOCKED', 'This gateway needs its token.']
+  else if (error) [word, sentence] = ['UNKNOWN', `${error.status ? capital(error.message) : 'The gateway does not reply'}.`]
+  document.documentElement.style.colorScheme = theme()
+  document.body.className = live ? (error ? 'old' : '') : 'empty'
+  put(document.querySelector('title'), `${word === 'OK' ? '' : word} mcomp ${live?.cluster ?? ''}`)
+  $('health').className = word
+  $('login').hidden = word !== 'LOCKED'
+  $('pause').ariaPressed = isPaused
+  put($('theme'), theme() === 'dark' ? 'Light' : 'Dark')
+  put($('cluster'), html`<b>mcomp</b> ${live?.cluster}`)
+  put($('word'), word)
+  put($('sentence'), [sentence, (error || isPaused) && since])
+  put($('reasons'), live && !error && views.reasons(live))
+}
+
+/** Wraps a request that runs beside the main loop, at most one at a time. The next round repeats a failed one. */
+function inBackground(load) {
+  let running
+  return () => (running ??= load().then(update, console.debug).finally(() => (running = undefined)))
+}
+
+const loadHistory = inBackground(async () => ({ history: await request('history') }))
+
+const loadAllocations = inBackground(async () => {
+  const allocations = new Allocations(await request('allocations'))
+  const found = allocations.search($('find').value)
+  const addr = allocations.addr.includes(state.addr) ? state.addr : undefined
+  return { allocations, found, addr, first: state.first < found.length ? state.first : 0 }
+})
+
+const loadDetails = inBackground(async () => {
+  const details = await request(`allocations/${state.addr}`)
+  return { details: { ...details, before: state.details?.addr === details.addr && state.details.bytes } }
+})
+
+/** Follows the cluster. A hidden or paused page sends no requests. */
+async function follow() {
+  const step = live => `${live?.version} ${Math.floor(live?.now_ms / 1000 / views.STEP_S)}`
+  for (;;) {
+    if (!state.isPaused && !document.hidden) {
+      const live = await request(`live/${state.live?.version ?? 0}`).catch(error => update({ error }))
+      if (live && !state.isPaused) {
+        if (live.revision !== state.allocations.revision) loadAllocations()
+        if (step(live) !== step(state.live)) loadHistory()
+        if (selected()) loadDetails()
+        update({ live, error: undefined })
+      }
+    }
+    await new Promise(resolve => setTimeout(resolve, state.error || state.isPaused ? RETRY_MS : PAUSE_MS))
+  }
+}
+
+function select(allocation) {
+  if (!allocation) return
+  update({ addr: allocation.addr, open: Math.floor(allocation.addr / state.live.k), place: undefined })
+  loadDetails()
+}
+
+function openServer(open) {
+  update({ addr: undefined, open })
+}
+
+async function act(action, id) {
+  put($('result'), `${capital(action)} …`)
+  const server = id && Number(id)
+  const { result } = await request('actions', { action, server }).catch(error => ({ result: error.message }))
+  put($('result'), html`${capital(result)} <button data-dismiss>Dismiss</button>`)
+}
+
+document.addEventListener('click', event => {
+  const data = event.target.closest('button')?.dataset ?? {}
+  if (data.action) act(data.action, data.id)
+  else if (data.first) update({ first: Number(data.first) })
+  else if ('dismiss' in data) put($('result'), '')
+  else if ('close' in data) {
+    openServer(undefined)
+    $('map').focus()
+  } else if (data.addr || data.server) {
+    if (data.addr) select(state.allocations.within(Number(data.addr)))
+    else openServer(Number(data.server))
+    $('panel').focus()
+  }
+})
+
+document.addEventListener('keydown', event => {
+  if (event.key === 'Escape') openServer(undefined)
+  if (event.key === '/' && !event.target.matches('input')) {
+    event.preventDefault()
+    $('find').select()
+  }
+})
+
+$('map').addEventListener('keydown', event => {
+  if (event.target !== $('map')) return
+  const { allocations, live, open = 0 } = state
+  const start = open * live.k
+  const { addr, index } = selected() ?? { addr: start, index: allocations.indexFrom(start) - 1 }
+  const next = {
+    ArrowRight: index + 1,
+    ArrowLeft: index - 1,
+    ArrowDown: Math.max(index + 1, allocations.indexFrom(addr + map.lineBytes(addr))),
+    ArrowUp: Math.min(index - 1, allocations.indexFrom(addr - map.lineBytes(addr))),
+  }[event.key]
+  if (next !== undefined) {
+    event.preventDefault()
+    select(allocations.get(next))
+  } else if (event.key === 'Enter') {
+    openServer(open)
+    $('panel').focus()
+  }
+})
+
+const sheet = $('map').querySelector('.sheet')
+sheet.addEventListener('pointermove', event => update({ place: map.under(event) }))
+sheet.addEventListener('pointerleave', () => update({ place: undefined }))
+sheet.addEventListener('click', event => {
+  const place = map.under(event)
+  const allocation = place && state.allocations.within(place.from, place.to)
+  if (allocation) select(allocation)
+  else if (place) openServer(place.server)
+  // On a narrow screen the panel is below the map.
+  $('panel').firstElementChild.scrollIntoView({ block: 'nearest' })
+})
+
+$('charts').addEventListener('pointermove', event => {
+  const box = event.target.closest('svg')?.getBoundingClientRect()
+  update({ pointed: box && (event.clientX - box.left) / box.width })
+})
+$('charts').addEventListener('pointerleave', () => update({ pointed: undefined }))
+
+$('find').addEventListener('input', () => {
+  update({ found: state.allocations.search($('find').value), first: 0, addr: undefined, open: undefined })
+})
+$('find').addEventListener('keydown', event => {
+  if (event.key !== 'Enter' || !state.found.length) return
+  select(state.allocations.get(state.found[0]))
+  $('map').focus()
+})
+
+$('login').addEventListener('submit', event => {
+  event.preventDefault()
+  sessionStorage.setItem('token', $('token').value.trim())
+  $('login').reset()
+})
+$('pause').addEventListener('click', () => update({ isPaused: !state.isPaused }))
+$('theme').addEventListener('click', () => {
+  update({ theme: theme() === 'dark' ? 'light' : 'dark' })
+  localStorage.setItem('theme', state.theme)
+})
+systemIsDark.addEventListener('change', render)
+
+render()
+follow()

@@ -1,0 +1,176 @@
+// Markup of everything except the map. Each function depends only on its arguments.
+
+import { address, bytes, capital, count, html, micros, perSecond, size, time } from './text.js'
+
+/** Seconds between two points of the history. */
+export const STEP_S = 10
+/** Number of allocations on one page of their list. */
+export const PAGE_ROWS = 10
+const MAX_REASONS = 4
+
+const RATES = [
+  ['Written', 'written', value => perSecond(size(value))],
+  ['Read', 'read', value => perSecond(size(value))],
+  ['Requests', 'requests', value => perSecond(count(value))],
+  ['Latency, p99', 'p99_us', micros],
+]
+
+const ageOf = (live, snapshot) => (live.now_ms - snapshot.created_us / 1000) / 1000
+const withCode = text => text.split('`').map((part, index) => (index % 2 ? html`<code>${part}</code>` : part))
+const facts = pairs =>
+  html`<dl>${pairs.filter(([, value]) => value).map(([name, value]) => html`<dt>${name}</dt><dd>${value}</dd>`)}</dl>`
+const close = html`<button data-close>Close</button>`
+
+function table(heads, rows, note) {
+  const head = rows.length > 0 && html`<thead><tr>${heads.map(head => html`<th>${head}</th>`)}</tr></thead>`
+  return html`<table>${head}<tbody>${rows}</tbody></table>${note && html`<p class="note">${note}</p>`}`
+}
+const cells = values => values.map(value => html`<td>${value}</td>`)
+
+export function reasons({ problems }) {
+  const reason = ({ server, text, cure }) => {
+    const subject = !/^(server|snapshot process) \d/.test(text) && `Server ${server}: `
+    return html`<li>${subject}${withCode(subject ? text : capital(text))}. ${withCode(capital(cure))}.</li>`
+  }
+  const more = problems.length - MAX_REASONS
+  const rest = more > 0 && html`<li><code>mcomp health</code> lists ${more} more.</li>`
+  // A missing server is the likely cause of the other problems.
+  const sorted = problems.toSorted((a, b) => (b.kind === 'unreachable') - (a.kind === 'unreachable'))
+  return [sorted.slice(0, MAX_REASONS).map(reason), rest]
+}
+
+export function numbers(live) {
+  const total = live.k * live.servers.length
+  const last = live.snapshots.find(snapshot => snapshot.complete)
+  return [
+    ['Memory', size(total)],
+    ['Allocated', live.revision ? [((100 * live.allocated_bytes) / total).toFixed(1), '%'] : ['–']],
+    ...RATES.map(([name, key, format]) => [name, format(live.rates[key])]),
+    ['Last snapshot', last ? `${time(ageOf(live, last))} ago`.split(' ') : ['–']],
+  ].map(([name, [value, ...unit]]) => html`<div><dt>${name}</dt><dd>${value} <small>${unit.join(' ')}</small></dd></div>`)
+}
+
+export function readout(place, allocation) {
+  if (!allocation) return place ? html`${address(place.from)} · <b>free</b>` : 'Point at the map, or use the arrow keys.'
+  return html`${address(allocation.addr)} · <b>${allocation.name}</b> · ${bytes(allocation.size)} · ${allocation.owner}`
+}
+
+export function allocationList({ live, allocations, found, first }) {
+  const row = ({ addr, name, size }) =>
+    html`<li><button data-addr="${addr}"><span>${name}</span> <small>${bytes(size)}</small></button></li>`
+  const turn = (text, to) =>
+    html`<button data-first="${to}" ${(to < 0 || to >= found.length) && html`disabled`}>${text}</button>`
+  const [matches, total] = [found.length, allocations.length].map(number => number.toLocaleString('en'))
+  let note = matches === total ? `${total} in all, by address.` : `${matches} of ${total} match.`
+  if (!allocations.length) note = allocations.revision ? 'None yet: `mcomp alloc 1MiB --name a`' : 'Not known yet.'
+  const pages = html`<div class="act">${turn('Previous', first - PAGE_ROWS)}${turn('Next', first + PAGE_ROWS)}</div>`
+  return html`<h2>Allocations</h2>
+    <p class="where">${withCode(note)} ${live.is_catalog_old && 'The list cannot be updated now.'}</p>
+    <ol>${found.slice(first, first + PAGE_ROWS).map(index => row(allocations.get(index)))}</ol>
+    ${found.length > PAGE_ROWS && pages}`
+}
+
+export function allocationPanel(live, { addr, end, size, name, owner }, details) {
+  const [first, last] = [addr, end - 1].map(byte => Math.floor(byte / live.k))
+  const known = facts([
+    ['Address', address(addr)],
+    ['Owner', owner],
+    ['Lease ends in', Number.isInteger(details?.lease_s) && time(details.lease_s)],
+    ...(details?.labels ?? []),
+  ])
+  return html`<h2>${name}</h2>
+    <p class="where">${bytes(size)} on ${first === last ? `server ${first}` : `servers ${first} to ${last}`}</p>
+    ${known}<div>${details?.bytes ? hexdump(details) : details?.error}</div><div class="act">${close}</div>`
+}
+
+/** Bytes that have changed since the last request are marked. */
+function hexdump({ bytes, before }) {
+  const hex = byte => byte.toString(16).padStart(2, '0')
+  const letter = byte => (byte > 31 && byte < 127 ? String.fromCharCode(byte) : '·')
+  const lines = []
+  for (let at = 0; at < bytes.length; at += 8) {
+    const row = bytes.slice(at, at + 8)
+    const cell = (byte, index) =>
+      before && before[at + index] !== byte ? html`<mark>${hex(byte)}</mark> ` : `${hex(byte)} `
+    lines.push(html`<i>${hex(at)}</i>  ${row.map(cell)}${'   '.repeat(8 - row.length)} ${row.map(letter)}\n`)
+  }
+  return html`<pre>${lines}</pre>`
+}
+
+function faultButtons(live, id) {
+  if (!live.allowed.includes('faults')) return false
+  const actions = { down: ['start'], 'no reply': ['thaw', 'kill'] }[live.servers[id].state] ?? ['freeze', 'kill']
+  const button = action => html`<button data-action="${action}" data-id="${id}"
+    aria-label="${capital(action)} server ${id}">${capital(action)}</button> `
+  return actions.map(button)
+}
+
+const stateOf = server => server.state + (server.is_leader ? ', leader' : '')
+
+export function serverPanel(live, id) {
+  const server = live.servers[id]
+  const copy = other => (live.servers[other].has_memory ? other : `${other} (${live.servers[other].state})`)
+  const known = facts([
+    ['Address', server.address],
+    ['Memory', bytes(live.k)],
+    ['First byte', address(id * live.k)],
+    ['Copies on servers', live.replicas > 1 && server.copies.map(copy).join(', ')],
+    ['Up for', server.uptime_s !== null && time(server.uptime_s)],
+    ['Connections', server.connections],
+    ...RATES.map(([name, key, format]) => [name, server.uptime_s !== null && format(server.rates[key]).join(' ')]),
+  ])
+  return html`<h2>Server ${id}</h2><p class="where">${stateOf(server)}</p>
+    ${known}<div class="act">${faultButtons(live, id)}${close}</div>`
+}
+
+/** The rows keep their order, so that a button never comes to mean another server. */
+export function servers(live) {
+  const hasButtons = live.allowed.includes('faults')
+  const row = (server, id) => {
+    const name = html`<button data-server="${id}" aria-label="Server ${id}">${id}</button>`
+    const [copies, up] = [`${server.whole_copies} of ${live.replicas}`, server.uptime_s !== null && time(server.uptime_s)]
+    const values = [name, stateOf(server), copies, server.address, up, server.connections]
+    if (hasButtons) values.push(faultButtons(live, id))
+    return html`<tr class="${server.state !== 'serving' && 'trouble'}">${cells(values)}</tr>`
+  }
+  const heads = ['Server', 'State', 'Copies', 'Address', 'Up for', 'Connections', ...(hasButtons ? ['Actions'] : [])]
+  return table(heads, live.servers.map(row))
+}
+
+export function held({ held, held_total, revision }) {
+  const row = ({ name, holder, state }) => html`<tr>${cells([html`${name} <small>${holder}</small>`, state])}</tr>`
+  const more = held_total > held.length && `And ${(held_total - held.length).toLocaleString('en')} more.`
+  return table(['Name and holder', 'State'], held.map(row), held.length ? more : revision ? 'None.' : 'Not known yet.')
+}
+
+export function snapshots(live) {
+  const row = snapshot => {
+    const kind = snapshot.complete ? (snapshot.full ? 'full' : 'incremental') : 'broken'
+    const values = [`${time(ageOf(live, snapshot))} ago`, kind, bytes(snapshot.file_bytes)]
+    return html`<tr title="${snapshot.name}" class="${!snapshot.complete && 'trouble'}">${cells(values)}</tr>`
+  }
+  return table(['Taken', 'Kind', 'Size'], live.snapshots.map(row), !live.snapshots.length && 'None known.')
+}
+
+/** The time axis grows with the history, up to an hour. `pointed` is a position on it from 0 to 1. */
+export function charts(live, { points, events }, pointed) {
+  const span = [120, 300, 900, 1800].find(seconds => seconds >= points.length * STEP_S) ?? 3600
+  const x = age => Math.round(((span - age) * 360) / span)
+  const ageAt = index => (points.length - 1 - index) * STEP_S
+  const recent = events.map(({ at_ms, text }) => ({ text, age: (live.now_ms - at_ms) / 1000 })).filter(e => e.age < span)
+  const index = points.length - 1 - Math.round(((1 - pointed) * span) / STEP_S)
+  const svg = content => html`<svg viewBox="0 0 360 40" preserveAspectRatio="none" aria-hidden="true">${content}</svg>`
+  const chart = ([name, key, format]) => {
+    const top = Math.max(0, ...points.map(point => point[key]))
+    const line = points.map((point, at) => `${x(ageAt(at))},${(40 - (38 * point[key]) / (top || 1)).toFixed(1)}`).join(' ')
+    const value = points[index] ? format(points[index][key]).join(' ') : top > 0 && `max ${format(top).join(' ')}`
+    const shapes = html`<polygon points="${x(ageAt(0))},40 ${line} 360,40"/><polyline points="${line}"/>
+      <path class="event" d="${recent.map(event => `M${x(event.age)} 0V40`)}"/>`
+    return html`<h3>${name} <small>${value}</small></h3>${svg(shapes)}`
+  }
+  const mark = snapshot => ageOf(live, snapshot) < span && `M${x(ageOf(live, snapshot))} ${snapshot.full ? 0 : 20}V40`
+  const news = recent.slice(-2).map(({ text, age }) => `${text}, ${time(age)} ago`)
+  const middle = points[index] ? `${time(ageAt(index))} ago` : news.join(' · ')
+  return html`${RATES.map(chart)}<h3>Snapshots</h3>${svg(html`<path d="${live.snapshots.map(mark)}"/>`)}
+    <p><span>${time(span)} ago</span><span>${middle}</span><span>now</span></p>`
+}

@@ -1,0 +1,198 @@
+# Each case lists all alerts that fire. tests/failures.rs does the same with the metrics of real failures.
+rule_files: [alerts.yml]
+
+tests:
+  - name: Cut off from its peers
+    interval: 1m
+    input_series:
+      - {series: 'mcomp_servers{instance="a"}', values: 3x70}
+      - {series: 'mcomp_replicas{instance="a"}', values: 3x70}
+      - {series: 'mcomp_peers_reachable{instance="a"}', values: 0x70}
+      - {series: 'mcomp_blocks_without_majority{instance="a"}', values: 48x70}
+      - {series: 'mcomp_servers{instance="b"}', values: 3x70}
+      - {series: 'mcomp_peers_reachable{instance="b"}', values: 1x70}
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 5m
+        exp_samples:
+          - {labels: '{alertname="McompCutOff"}', value: 1}
+
+  - name: Expired certificate
+    interval: 1m
+    input_series:
+      - {series: 'mcomp_servers{instance="a"}', values: 3x70}
+      - {series: 'mcomp_replicas{instance="a"}', values: 3x70}
+      - {series: 'mcomp_peers_reachable{instance="a"}', values: 0x70}
+      - {series: 'mcomp_blocks_without_majority{instance="a"}', values: 48x70}
+      - {series: 'mcomp_servers{instance="b"}', values: 3x70}
+      - {series: 'mcomp_peers_reachable{instance="b"}', values: 1x70}
+      - {series: 'mcomp_peers_denied{instance="a"}', values: 2x70}
+      - {series: 'mcomp_peers_denied{instance="b"}', values: 1x70}
+      - {series: 'mcomp_problem{instance="a",kind="certificate"}', values: 1x70}
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 5m
+        exp_samples:
+          - {labels: '{alertname="McompCertificateExpired"}', value: 1}
+
+  - name: Other secret
+    interval: 1m
+    input_series:
+      - {series: 'mcomp_servers{instance="a"}', values: 3x70}
+      - {series: 'mcomp_replicas{instance="a"}', values: 3x70}
+      - {series: 'mcomp_peers_reachable{instance="a"}', values: 0x70}
+      - {series: 'mcomp_blocks_without_majority{instance="a"}', values: 48x70}
+      - {series: 'mcomp_servers{instance="b"}', values: 3x70}
+      - {series: 'mcomp_peers_reachable{instance="b"}', values: 1x70}
+      - {series: 'mcomp_peers_denied{instance="a"}', values: 2x70}
+      - {series: 'mcomp_peers_denied{instance="b"}', values: 1x70}
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 5m
+        exp_samples:
+          - {labels: '{alertname="McompOtherSecret"}', value: 1}
+
+  - name: Full metadata disk
+    interval: 1m
+    input_series:
+      - {series: 'mcomp_problem{instance="a",kind="log_failed"}', values: 1x70}
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 5m
+        exp_samples:
+          - {labels: '{alertname="McompMetadataDiskFull"}', value: 1}
+
+  - name: Lost memory
+    interval: 1m
+    input_series:
+      - {series: 'mcomp_problem{instance="a",kind="memory_lost"}', values: 1x70}
+      - {series: 'mcomp_replicas{instance="a"}', values: 1x70}
+      - {series: 'mcomp_blocks_without_majority{instance="a"}', values: 16x70}
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 5m
+        exp_samples:
+          - {labels: '{alertname="McompMemoryLost"}', value: 1}
+
+  - name: Rebuilding
+    interval: 1m
+    input_series:
+      - {series: 'mcomp_problem{instance="a",kind="rebuilding"}', values: 1x70}
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 5m
+        exp_samples:
+          - {labels: '{alertname="McompRebuilding"}', value: 1}
+
+  - name: Most copies gone
+    interval: 1m
+    input_series:
+      - {series: 'mcomp_problem{instance="a",kind="memory_lost"}', values: 1x70}
+      - {series: 'mcomp_problem{instance="b",kind="rebuilding"}', values: 1x70}
+      - {series: 'mcomp_replicas{instance="a"}', values: 3x70}
+      - {series: 'mcomp_blocks_without_majority{instance="a"}', values: 48x70}
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 5m
+        exp_samples:
+          - {labels: '{alertname="McompMostCopiesGone"}', value: 1}
+
+  - name: Snapshot disk full
+    interval: 1m
+    input_series:
+      - {series: 'mcomp_snapshotter_failing{instance="a",cause="disk"}', values: 1x70}
+      - {series: 'mcomp_problem{instance="b",kind="snapshots"}', values: 1x70}
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 5m
+        exp_samples:
+          - {labels: '{alertname="McompSnapshotDiskFull"}', value: 1}
+
+  - name: Dead snapshot master
+    interval: 1m
+    input_series:
+      - {series: 'up{instance="a",job="mcomp-snapshotter"}', values: 0x70}
+      - {series: 'mcomp_snapshotter_master{instance="b"}', values: 0x70}
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 5m
+        exp_samples:
+          - {labels: '{alertname="McompSnapshotMasterDead"}', value: 1}
+
+  - name: Frozen server
+    interval: 1m
+    input_series:
+      - {series: 'up{instance="a",job="mcomp"}', values: 0x70}
+      - {series: 'scrape_duration_seconds{instance="a",job="mcomp"}', values: 5x70}
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 5m
+        exp_samples:
+          - {labels: '{alertname="McompServerFrozen"}', value: 1}
+
+  - name: Dead server
+    interval: 1m
+    input_series:
+      - {series: 'up{instance="a",job="mcomp"}', values: 0x70}
+      - {series: 'scrape_duration_seconds{instance="a",job="mcomp"}', values: 0x70}
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 5m
+        exp_samples:
+          - {labels: '{alertname="McompServerDown"}', value: 1}
+
+  - name: Certificate before its expiry
+    interval: 1m
+    input_series:
+      - {series: 'mcomp_problem{instance="a",kind="certificate_expires"}', values: 1x70}
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 5m
+        exp_samples:
+          - {labels: '{alertname="McompCertificateExpiresSoon"}', value: 1}
+
+  - name: No snapshots
+    interval: 1m
+    input_series:
+      - {series: 'mcomp_problem{instance="a",kind="snapshots"}', values: 1x70}
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 65m
+        exp_samples:
+          - {labels: '{alertname="McompSnapshotsMissing"}', value: 1}
+
+  - name: Torn blocks
+    interval: 1m
+    input_series:
+      - {series: 'mcomp_torn_blocks{instance="a"}', values: 1x70}
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 5m
+        exp_samples:
+          - {labels: '{alertname="McompTornBlocks"}', value: 1}
+
+  - name: The last server is not cut off
+    interval: 1m
+    input_series:
+      - {series: 'mcomp_servers{instance="a"}', values: 3x70}
+      - {series: 'mcomp_replicas{instance="a"}', values: 3x70}
+      - {series: 'mcomp_peers_reachable{instance="a"}', values: 0x70}
+      - {series: 'mcomp_blocks_without_majority{instance="a"}', values: 48x70}
+      - {series: 'up{instance="b",job="mcomp"}', values: 0x70}
+      - {series: 'scrape_duration_seconds{instance="b",job="mcomp"}', values: 0x70}
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 5m
+        exp_samples:
+          - {labels: '{alertname="McompMostCopiesGone"}', value: 1}
+          - {labels: '{alertname="McompServerDown"}', value: 1}
+
+  - name: A short restart is no failure
+    interval: 1m
+    input_series:
+      - {series: 'up{instance="a",job="mcomp"}', values: 1x4 0 1x4}
+      - {series: 'scrape_duration_seconds{instance="a",job="mcomp"}', values: 0x70}
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 5m
+        exp_samples: []

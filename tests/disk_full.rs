@@ -94,7 +94,7 @@ fn a_server_reports_that_its_log_cannot_grow() {
     cluster.ok(&["alloc", "8"]);
 }
 
-fn limit_file_size(pid: u32, max: Option<u64>) {
+pub(crate) fn limit_file_size(pid: u32, max: Option<u64>) {
     let maximum = getrlimit(Resource::Fsize).maximum;
     let limit = Rlimit { current: max, maximum };
     prlimit(Pid::from_raw(pid.cast_signed()), Resource::Fsize, limit).expect("our own child");

@@ -20,15 +20,15 @@ use serde_json::Value;
 use crate::harness::{Cluster, Setup, TIMEOUT, send_signal, wait_until};
 
 /// A running gateway, which is killed when dropped.
-struct Gateway {
+pub(crate) struct Gateway {
     child: Child,
-    address: String,
+    pub(crate) address: String,
 }
 
 impl Gateway {
     /// Starts a gateway on a free port. Must run on the thread of the test, because a child dies with the thread that
     /// started it.
-    fn start(cluster: &Cluster, flags: &[&str]) -> Gateway {
+    pub(crate) fn start(cluster: &Cluster, flags: &[&str]) -> Gateway {
         let (ip, parent) = (ip(cluster), std::process::id().to_string());
         let listen = format!("{ip}:0");
         let args = [&["gateway", "--json", "--listen", &listen, "--die-with", &parent], flags].concat();
@@ -48,11 +48,11 @@ impl Gateway {
     }
 
     /// Sends a request on a new connection.
-    fn call(&self, method: &str, path: &str, fields: &str, body: &[u8]) -> HttpResponse {
+    pub(crate) fn call(&self, method: &str, path: &str, fields: &str, body: &[u8]) -> HttpResponse {
         self.connection().call(method, path, fields, body)
     }
 
-    fn get(&self, path: &str) -> HttpResponse {
+    pub(crate) fn get(&self, path: &str) -> HttpResponse {
         self.call("GET", path, "", b"")
     }
 
@@ -92,14 +92,14 @@ impl Drop for Gateway {
 
 /// A response.
 #[derive(Debug)]
-struct HttpResponse {
+pub(crate) struct HttpResponse {
     status: u16,
     head: String,
     body: Vec<u8>,
 }
 
 impl HttpResponse {
-    fn json(&self) -> Value {
+    pub(crate) fn json(&self) -> Value {
         serde_json::from_slice(&self.body).unwrap_or_else(|error| panic!("{error}: {self:?}"))
     }
 
@@ -108,7 +108,7 @@ impl HttpResponse {
     }
 
     /// Checks that the response is a problem document (RFC 9457) with this status and kind.
-    fn assert_problem(&self, status: u16, kind: &str) {
+    pub(crate) fn assert_problem(&self, status: u16, kind: &str) {
         assert_eq!(self.status, status, "{self:?}");
         assert_eq!(self.field("content-type"), Some("application/problem+json"), "{self:?}");
         let problem = self.json();

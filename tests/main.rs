@@ -116,6 +116,12 @@ mod health;
 /// The HTTP gateway.
 mod gateway;
 
+/// The web page, in a headless browser.
+mod page;
+
+/// Ten real failures: each is shown by the gateway, and fires its alert and no other.
+mod failures;
+
 /// `mcomp bench`.
 mod bench;
 

@@ -3,6 +3,9 @@
 /// Compares docs/metrics.md with the exported metrics.
 mod document;
 
+/// Checks metrics, alerts and the board with promtool.
+pub(crate) mod promtool;
+
 use std::collections::BTreeMap;
 use std::fs;
 use std::io::{Read, Write};
@@ -38,7 +41,7 @@ pub(crate) fn http(cluster: &Cluster, id: u32) -> String {
 }
 
 /// The address of the HTTP endpoint of snapshot process `id`.
-fn snapshot_http(cluster: &Cluster, id: u32) -> String {
+pub(crate) fn snapshot_http(cluster: &Cluster, id: u32) -> String {
     http(cluster, 100 + id)
 }
 

@@ -23,7 +23,7 @@ use crate::harness::{Cluster, Setup, TIMEOUT};
 
 const K: &str = "64KiB";
 const SECRET_TEXT: &[u8] = b"a text that must be encrypted";
-const SECURITY: &str = "[security]\ntls_ca = \"ca.pem\"\ntls_cert = \"cert.pem\"\ntls_key = \"key.pem\"";
+pub(crate) const SECURITY: &str = "[security]\ntls_ca = \"ca.pem\"\ntls_cert = \"cert.pem\"\ntls_key = \"key.pem\"";
 
 /// A change that makes a certificate invalid.
 type Twist = fn(&mut CertificateParams);
@@ -63,6 +63,11 @@ impl Authority {
 /// Makes a certificate that expired years ago.
 fn expire(params: &mut CertificateParams) {
     (params.not_before, params.not_after) = (rcgen::date_time_ymd(2019, 1, 1), rcgen::date_time_ymd(2020, 1, 1));
+}
+
+/// Gives all processes of a cluster a certificate that expired at the start of 2020.
+pub(crate) fn issue_expired(cluster: &Cluster) {
+    Authority::new(&cluster.name).issue(cluster.dir.path(), &host(cluster), expire);
 }
 
 fn host(cluster: &Cluster) -> String {

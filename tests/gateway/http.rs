@@ -38,7 +38,7 @@ fn invalid_requests_get_their_status() {
     }
     // An invalid request that was read completely does not end the connection.
     let mut connection = gateway.connection();
-    connection.call("GET", "/", "", b"").assert_problem(404, "not_found");
+    connection.call("GET", "/nowhere", "", b"").assert_problem(404, "not_found");
     let response = connection.call("DELETE", "/v1/memory/0", "", b"");
     response.assert_problem(405, "usage");
     assert_eq!(response.field("allow"), Some("GET, PUT, PATCH, HEAD"));

@@ -26,6 +26,8 @@ pub(crate) enum Rule {
     Lose,
     /// Those about the metadata are lost, and others arrive.
     LoseMetadata,
+    /// Those about replicated blocks are lost, and others arrive.
+    LoseBlocks,
     /// They arrive, and once more after the next message.
     Repeat,
     /// Connections are closed, and new ones are refused.
@@ -197,7 +199,11 @@ impl NetworkShared {
     fn forward(&self, from: usize, to: usize, mut frames: Frames<'_>, mut far: &TcpStream) {
         let mut before: Option<Vec<u8>> = None;
         while let Some(frame) = frames.next() {
-            let is_lost = self.lock().rules[from][to] == Rule::LoseMetadata && has_kind(&frame, Kind::Peer);
+            let is_lost = match self.lock().rules[from][to] {
+                Rule::LoseMetadata => has_kind(&frame, Kind::Peer),
+                Rule::LoseBlocks => has_kind(&frame, Kind::Replicas),
+                _ => false,
+            };
             if is_lost || !self.arrives(from, to) {
                 continue;
             }
@@ -235,7 +241,7 @@ impl NetworkShared {
                 return false;
             }
             let left = match rule {
-                Rule::Pass | Rule::Refuse | Rule::Repeat | Rule::LoseMetadata => Duration::ZERO,
+                Rule::Pass | Rule::Refuse | Rule::Repeat | Rule::LoseMetadata | Rule::LoseBlocks => Duration::ZERO,
                 Rule::Hold | Rule::Lose => Duration::MAX,
                 Rule::Delay(delay) => delay.saturating_sub(begun.elapsed()),
             };

@@ -1,0 +1,191 @@
+//! The web page of a real gateway and cluster, in headless Chromium.
+
+/// A browser, and input to it.
+mod browser;
+
+use std::time::Instant;
+
+use mcomp_client::meta::AllocationSpec;
+use serde_json::json;
+
+use crate::gateway::Gateway;
+use crate::harness::{Setup, TIMEOUT, length, wait_until};
+use crate::metrics::{http, with_http};
+use crate::up::Up;
+use browser::Browser;
+
+const JSON: &str = "Content-Type: application/json\r\n";
+
+fn url(gateway: &Gateway) -> String {
+    format!("http://{}/", gateway.address)
+}
+
+/// A script that tells whether the first line of the map shows recent writes, at this share of its width.
+fn has_ink(share: f64) -> String {
+    format!("const c = $('canvas + canvas'); c.getContext('2d').getImageData(c.width * {share}, 26, 1, 1).data[3] > 0")
+}
+
+#[test]
+fn allocations_are_found_by_mouse_and_by_keys() {
+    const MARKUP: &str = "<img src=x onerror=alert(1)>";
+    let Some(mut browser) = Browser::start_or_skip() else { return };
+    let cluster = Setup::new(1, "1MiB").start_servers();
+    let gateway = Gateway::start(&cluster, &[]);
+    browser.open(&url(&gateway));
+    browser.wait_for_text("#panel", "None yet");
+    let client = cluster.client();
+    let session = client.session_with_ttl(4 * TIMEOUT).expect("a session");
+    let spec = |name: &str| AllocationSpec { size: 256 << 10, name: Some(name.into()), ..AllocationSpec::default() };
+    let labels = vec![("unit".to_owned(), "kelvin".to_owned())];
+    let grid = session.allocate(AllocationSpec { labels, ..spec("grid") }).expect("memory");
+    let leased = session.allocate(AllocationSpec { lease_ms: Some(600_000), ..spec(MARKUP) }).expect("memory");
+    let _lock = session.lock("nightly", TIMEOUT).expect("a lock");
+    client.write_at(grid.addr, b"hello").expect("a write");
+    for text in ["nightly", MARKUP, "min left"] {
+        browser.wait_for_text("#holders", text);
+    }
+    browser.wait_for_text("#panel", MARKUP);
+    assert_eq!(browser.eval("!$('img') && !$('[data-action]:not([hidden])')"), true, "no markup and no buttons");
+    for path in ["/v1/live/0", "/v1/allocations", &format!("/v1/allocations/{}", leased.addr)] {
+        let text = gateway.get(path).json().to_string();
+        let rights = [session.id(), leased.lease.as_ref().expect("a lease").id];
+        assert!(!rights.iter().any(|id| text.contains(&id.to_string())), "{text}");
+    }
+
+    browser.click_inside(".sheet", 40);
+    for text in ["kelvin", "68 65 6c 6c 6f", &session.id().to_string()[..8]] {
+        browser.wait_for_text("#panel", text);
+    }
+    browser.press("Escape");
+    browser.press("/");
+    browser.enter("onerror");
+    browser.wait_for_text("#panel", "Lease ends in");
+    browser.press("ArrowLeft");
+    browser.wait_for_text("#panel h2", "grid");
+    browser.press("Enter");
+    browser.wait_for_text("#panel h2", "Server 0");
+    browser.press("Tab");
+    browser.eval("window.before = $('#panel').innerText");
+    browser.wait("$('#panel').innerText !== before");
+    browser.press("Enter");
+    browser.wait_for_text("#panel", "1 of 2 match");
+
+    browser.click("#theme");
+    browser.wait("$('canvas').getContext('2d').getImageData(200, 20, 1, 1).data[0] < 100");
+    browser.resize(390);
+    browser.wait("$('canvas').width < 390 && document.documentElement.scrollWidth <= 390");
+    browser.wait("$('canvas').offsetWidth === $('canvas').width && $('canvas').offsetHeight === $('canvas').height");
+    drop(gateway);
+    browser.wait_for_text("#sentence", "The gateway does not reply. The picture is from");
+}
+
+#[test]
+fn buttons_kill_a_server_and_its_memory_lives_on() {
+    let Some(mut browser) = Browser::start_or_skip() else { return };
+    let cluster = Setup::new(3, "256KiB").replicated(3).prepare();
+    let _up = Up::start(&cluster);
+    let gateway = Gateway::start(&cluster, &["--allow", "snapshots,faults"]);
+    browser.open(&url(&gateway));
+    browser.wait_for_text("#sentence", "has 3 copies");
+    let press = |browser: &mut Browser, action: &str, id: u32, state: &str| {
+        browser.click(&format!("#servers [data-action={action}][data-id='{id}']"));
+        browser.wait_for_text("#result", "Dismiss");
+        browser.wait_for_text(&format!("#servers tbody tr:nth-child({})", id + 1), state);
+    };
+    press(&mut browser, "kill", 0, "down");
+    browser.wait_for_text("#word", "DEGRADED");
+    browser.wait_for_text("#servers", "serving, leader");
+    let client = cluster.client();
+    wait_until("the other copies show the writes", || {
+        client.write_at(0, b"alive").is_ok() && browser.eval(&has_ink(0.01)) == true
+    });
+    browser.wait(&format!("{} === false", has_ink(0.5)));
+
+    press(&mut browser, "freeze", 1, "no reply");
+    browser.wait_for_text("#sentence", "768 KiB of 768 KiB cannot be used");
+    press(&mut browser, "thaw", 1, "serving");
+    press(&mut browser, "start", 0, "serving");
+    browser.wait_for_text("#word", "OK");
+    assert!(gateway.get("/v1/history").json()["events"].to_string().contains("server 0: down"));
+}
+
+#[test]
+fn buttons_need_permission_the_own_page_and_the_token() {
+    let mut cluster = with_http(Setup::new(1, "64KiB").with("[snapshot]\nhold_max = \"2s\""));
+    cluster.start_server(0);
+    cluster.start_snapshotter(0);
+    let gateway = Gateway::start(&cluster, &["--allow", "snapshots"]);
+    let post =
+        |gateway: &Gateway, fields: &str, body: &str| gateway.call("POST", "/v1/actions", fields, body.as_bytes());
+    let snapshot = r#"{"action":"snapshot"}"#;
+    post(&gateway, JSON, r#"{"action":"kill","server":0}"#).assert_problem(403, "denied");
+    post(&gateway, JSON, r#"{"action":"kill"}"#).assert_problem(400, "usage");
+    post(&gateway, "Content-Type: text/plain\r\n", snapshot).assert_problem(415, "usage");
+    post(&gateway, &format!("{JSON}Origin: http://other.example\r\n"), snapshot).assert_problem(403, "denied");
+    Gateway::start(&cluster, &["--no-page"]).get("/").assert_problem(404, "not_found");
+    std::fs::write(cluster.dir.path().join("token"), "a-word-of-some-length").expect("a file");
+    let locked = Gateway::start(&cluster, &["--allow", "snapshots", "--token-file", "token"]);
+    post(&locked, JSON, snapshot).assert_problem(401, "denied");
+
+    let Some(mut browser) = Browser::start_or_skip() else { return };
+    browser.open(&format!("http://{}/healthz", http(&cluster, 0)));
+    let page = url(&gateway);
+    for (mode, result) in [("no-cors", "sent"), ("cors", "stopped")] {
+        let options =
+            json!({"method": "POST", "mode": mode, "body": snapshot, "headers": {"content-type": "application/json"}});
+        assert_eq!(
+            browser.eval(&format!("fetch('{page}v1/actions', {options}).then(() => 'sent', () => 'stopped')")),
+            result
+        );
+    }
+    assert!(!cluster.snapshot_dir().exists(), "another site has pressed the button");
+    let frame = format!("Object.assign(document.createElement('iframe'), {{src: '{page}', onload}})");
+    browser.eval(&format!("new Promise(onload => document.body.append({frame})).then(() => true)"));
+    let frames = browser.call("Page.getFrameTree", json!({}));
+    assert_eq!(frames["frameTree"]["childFrames"][0]["frame"]["unreachableUrl"], page, "{frames}");
+
+    browser.open(&url(&locked));
+    browser.wait_for_text("#word", "LOCKED");
+    browser.eval("$('#token').focus()");
+    browser.enter("a-word-of-some-length");
+    browser.click("#save");
+    browser.wait_for_text("#result", "Created");
+    browser.wait_for_text("#snapshots", "full");
+    assert!(cluster.snapshot_dir().exists());
+}
+
+#[test]
+fn many_viewers_get_no_error() {
+    let cluster = Setup::new(1, "64KiB").start_servers();
+    let gateway = Gateway::start(&cluster, &[]);
+    let view = || (0..10).for_each(|_| assert_eq!(gateway.get("/v1/live/0").json()["k"], 65536));
+    std::thread::scope(|scope| (0..32).for_each(|_| drop(scope.spawn(view))));
+}
+
+/// With `--nocapture`, it prints the time to the first picture, and the load of the open page.
+#[test]
+fn a_hundred_servers_and_100000_allocations_are_shown() {
+    let Some(mut browser) = Browser::start_or_skip() else { return };
+    let cluster = Setup::new(1, "64KiB").start_servers();
+    let gateway = Gateway::start(&cluster, &[]);
+    browser.call("Page.addScriptToEvaluateOnNewDocument", json!({"source": include_str!("page/large.js")}));
+    browser.open(&url(&gateway));
+    browser.wait_for_text("#panel", "100,000");
+    eprintln!("first picture after {} ms", browser.eval("new Promise(requestAnimationFrame).then(Math.round)"));
+    assert_eq!(browser.eval("document.querySelectorAll('*').length < 2000"), true, "allocations are no elements");
+
+    browser.call("Performance.enable", json!({}));
+    let processor_s = |browser: &mut Browser| {
+        let reply = browser.call("Performance.getMetrics", json!({}));
+        let found = reply["metrics"].as_array().and_then(|all| all.iter().find(|one| one["name"] == "ProcessTime"));
+        found.and_then(|time| time["value"].as_f64()).expect("a time")
+    };
+    let (before, began) = (processor_s(&mut browser), Instant::now());
+    browser.eval(&format!("new Promise(end => setTimeout(end, {}000))", length("MCOMP_TEST_PAGE_SECONDS", 1)));
+    eprintln!("{:.1} % of a core", 100.0 * (processor_s(&mut browser) - before) / began.elapsed().as_secs_f64());
+
+    browser.press("/");
+    browser.enter("cells/99999");
+    browser.wait_for_text("#panel", "on server 99");
+    browser.wait_for_text(".gutter", "Server 99");
+}

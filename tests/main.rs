@@ -119,6 +119,9 @@ mod gateway;
 /// The web page, in a headless browser.
 mod page;
 
+/// `mcomp top`, with and without a terminal.
+mod top;
+
 /// Ten real failures: each is shown by the gateway, and fires its alert and no other.
 mod failures;
 

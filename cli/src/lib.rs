@@ -111,6 +111,7 @@ fn execute(globals: &Globals, command: Command) -> anyhow::Result<Exit> {
         Command::Restore(args) => commands::restore::run(globals, &args),
         Command::Status => commands::status::run(globals),
         Command::Health => commands::health::run(globals),
+        Command::Top => commands::top::run(globals),
         Command::OkToStop(args) => commands::health::ok_to_stop(globals, &args),
         Command::Kill(args) => up::control_process(globals, up::ControlRequest::Kill, &args),
         Command::Freeze(args) => up::control_process(globals, up::ControlRequest::Freeze, &args),

@@ -18,7 +18,7 @@ use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use mcomp_client::{Cluster, Error};
+use mcomp_client::{Cluster, Error, Options};
 use mcomp_config::Config;
 use mcomp_wire::BLOCK_SIZE;
 use mcomp_wire::control::{GetActivity, ListedSnapshot, SnapshotterStatus};
@@ -26,12 +26,14 @@ use parking_lot::{Condvar, Mutex};
 
 use crate::cluster_status::{NoStatus, ProcessStatus};
 pub(crate) use catalog::Catalog;
-pub(crate) use history::History;
-pub(crate) use live::Live;
+pub(crate) use history::{History, Rates};
+pub(crate) use live::{Live, LiveServer};
 use server::WatchedServer;
 
 /// Time between two requests to a process while there is a viewer.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// Time limit for the reply of a server. It is short, so that a frozen server is shown within two seconds.
+const POLL_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time after its last call for which a viewer counts as present.
 const VIEWER_STAYS: Duration = Duration::from_secs(5);
 /// Time for which a viewer waits for news.
@@ -51,6 +53,8 @@ pub(crate) struct Monitor(Arc<MonitorContext>);
 struct MonitorContext {
     config: Config,
     cluster: Cluster,
+    /// A second client, with [`POLL_TIMEOUT`].
+    polling: Cluster,
     results: Mutex<PollResults>,
     /// Signalled after each poll.
     polled: Condvar,
@@ -74,17 +78,15 @@ struct PollResults {
 }
 
 impl Monitor {
-    /// Time limit for requests. It is short, so that a frozen server is noticed within two seconds.
-    pub(crate) const TIMEOUT: Duration = Duration::from_secs(1);
-
     /// Starts the threads. The cluster may start later.
     pub(crate) fn start(config: Config) -> anyhow::Result<Monitor> {
         let cluster = Cluster::connect(&config)?;
+        let polling = Cluster::with_options(Options { timeout: POLL_TIMEOUT, ..Options::from_config(&config) })?;
         let slices = (config.k() / BLOCK_SIZE).min((SLICES / config.n()).min(GetActivity::MAX_SLICES).into()) as u32;
         let servers = (0..config.n()).map(|id| WatchedServer::new(id, cluster.address(id), slices)).collect();
         let results = Mutex::new(PollResults { version: 1, servers, ..PollResults::default() });
         let (polled, viewer_arrived) = Default::default();
-        let monitor = Monitor(Arc::new(MonitorContext { config, cluster, results, polled, viewer_arrived }));
+        let monitor = Monitor(Arc::new(MonitorContext { config, cluster, polling, results, polled, viewer_arrived }));
         for (id, server) in (0..).zip(monitor.0.config.servers()) {
             monitor.spawn(move |context| context.poll_server(id, slices))?;
             if let Some(address) = server.snapshot.as_ref().map(ToString::to_string) {
@@ -156,12 +158,17 @@ impl MonitorContext {
 
     fn poll_server(&self, id: u32, slices: u32) {
         loop {
-            let reply = self.cluster.activity(id, slices);
+            let began = Instant::now();
+            let reply = self.polling.activity(id, slices).or_else(|error| match error {
+                // A client gives a replica only half of the time to connect.
+                Error::Timeout(_) if began.elapsed() < POLL_TIMEOUT * 3 / 4 => self.polling.activity(id, slices),
+                error => Err(error),
+            });
             self.store(|results| {
                 let server = &mut results.servers[id as usize];
                 let (state, problems) = (server.state_word(), server.problem_kinds());
                 let is_first = server.is_new();
-                server.update(self.cluster.address(id), reply);
+                server.update(self.polling.address(id), reply);
                 if !is_first && server.state_word() != state {
                     results.history.add_event(format!("server {id}: {}", server.state_word()));
                 }
@@ -205,7 +212,7 @@ impl MonitorContext {
             let applied = self.results.lock().servers.iter().filter_map(WatchedServer::applied).max();
             if applied.is_none() || applied != fetched_at {
                 // The move of a server is an entry of the log too.
-                self.cluster.update_addresses();
+                self.polling.update_addresses();
                 let fetched = Catalog::fetch(&self.cluster).ok();
                 fetched_at = applied.filter(|_| fetched.is_some());
                 let count = fetched.as_ref().map_or(0, |catalog| catalog.allocations.len());

@@ -24,5 +24,6 @@ pub(crate) mod session;
 pub(crate) mod snapshot;
 pub(crate) mod snapshotter;
 pub(crate) mod status;
+pub(crate) mod top;
 pub(crate) mod watch;
 pub(crate) mod write;

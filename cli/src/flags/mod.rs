@@ -178,6 +178,9 @@ pub(crate) enum Command {
     /// Tell whether the cluster works, and print the reasons and cures
     #[command(after_help = HEALTH_EXAMPLES)]
     Health,
+    /// Watch the memory, servers, locks and snapshots live
+    #[command(after_help = TOP_EXAMPLES)]
+    Top,
     /// Tell whether a server may be stopped now
     OkToStop(OkToStopArgs),
     /// List, move and add servers
@@ -228,6 +231,14 @@ reject this user. The other processes are shown in any case.
 Examples:
   mcomp status
   mcomp status --json | jq '.servers[].counters.ops'";
+
+const TOP_EXAMPLES: &str = "\
+Shows the picture of the web page of `mcomp gateway` in a terminal. Up and down scroll the servers, and q ends it. \
+Without a terminal, or with --json, it measures for a second and prints one picture.
+
+Examples:
+  mcomp top
+  mcomp top --json | jq .rates";
 
 const HEALTH_EXAMPLES: &str = "\
 Exits with 0 if the cluster has no problem (OK), with 1 if it works with a problem (DEGRADED), and with 69 if some \

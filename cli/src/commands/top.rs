@@ -1,0 +1,88 @@
+//! `mcomp top`: the live picture of the cluster in a terminal.
+
+mod screen;
+
+use std::io::{self, IsTerminal};
+use std::sync::mpsc::{SyncSender, sync_channel};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use ratatui::Terminal;
+use ratatui::backend::TermionBackend;
+use ratatui::termion::event::Key;
+use ratatui::termion::input::TermRead;
+use ratatui::termion::raw::IntoRawMode;
+use ratatui::termion::screen::IntoAlternateScreen;
+use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
+use signal_hook::iterator::Signals;
+
+use crate::exit::Exit;
+use crate::globals::Globals;
+use crate::monitor::{Live, Monitor};
+use crate::output;
+use screen::Screen;
+
+/// Time for which rates are measured before a single picture.
+const MEASURING: Duration = Duration::from_secs(1);
+
+enum TopEvent {
+    Frame(Box<Live>),
+    Scroll(isize),
+    Quit,
+}
+
+pub(crate) fn run(globals: &Globals) -> anyhow::Result<Exit> {
+    let monitor = Monitor::start(globals.config()?)?;
+    let (began, mut live) = (Instant::now(), monitor.live(0));
+    if !globals.json && io::stdin().is_terminal() && io::stdout().is_terminal() {
+        watch(&monitor, live)?;
+        return Ok(Exit::DONE);
+    }
+    while began.elapsed() < MEASURING || monitor.catalog().revision == 0 && !live.is_catalog_old {
+        live = monitor.live(live.version);
+    }
+    live = monitor.live(0);
+    match globals.json {
+        true => output::json(&output::OkReply::with(live))?,
+        false => output::line(Screen::new(&monitor, &live, 0).text())?,
+    }
+    Ok(Exit::DONE)
+}
+
+/// Draws until a key or a signal ends it. The drop of the terminal restores its screen and its mode.
+fn watch(monitor: &Monitor, mut live: Live) -> io::Result<()> {
+    let (sender, events) = sync_channel(0);
+    let mut signals = Signals::new([SIGTERM, SIGINT, SIGHUP])?;
+    let mut terminal = Terminal::new(TermionBackend::new(io::stdout().into_raw_mode()?.into_alternate_screen()?))?;
+    let (mut keys, source, mut seen) = (io::stdin().keys(), monitor.clone(), live.version);
+    forward(&sender, move || {
+        signals.forever().next();
+        TopEvent::Quit
+    })?;
+    forward(&sender, move || match keys.next() {
+        None | Some(Err(_) | Ok(Key::Char('q') | Key::Ctrl('c') | Key::Esc)) => TopEvent::Quit,
+        Some(Ok(Key::Down | Key::Char('j'))) => TopEvent::Scroll(1),
+        Some(Ok(Key::Up | Key::Char('k'))) => TopEvent::Scroll(-1),
+        Some(Ok(_)) => TopEvent::Scroll(0),
+    })?;
+    forward(&sender, move || {
+        let live = source.live(seen);
+        seen = live.version;
+        TopEvent::Frame(Box::new(live))
+    })?;
+    let mut first = 0;
+    loop {
+        terminal.draw(|frame| frame.render_widget(&Screen::new(monitor, &live, first), frame.area()))?;
+        match events.recv() {
+            Ok(TopEvent::Frame(next)) => live = *next,
+            Ok(TopEvent::Scroll(rows)) => first = first.saturating_add_signed(rows).min(live.servers.len() - 1),
+            Ok(TopEvent::Quit) | Err(_) => return Ok(()),
+        }
+    }
+}
+
+/// Sends the events of a blocking source from a thread of its own.
+fn forward(sender: &SyncSender<TopEvent>, mut next: impl FnMut() -> TopEvent + Send + 'static) -> io::Result<()> {
+    let sender = sender.clone();
+    thread::Builder::new().name("top".into()).spawn(move || while sender.send(next()).is_ok() {}).map(drop)
+}

@@ -513,7 +513,7 @@ fn exit_code(child: &mut Child) -> Option<i32> {
 fn unique_name_and_ip() -> (String, String) {
     static NEXT: AtomicU32 = AtomicU32::new(1);
     let (pid, number) = (std::process::id(), NEXT.fetch_add(1, Ordering::Relaxed));
-    assert!(number < 500, "one test process starts at most 499 clusters");
+    assert!(number < 1000, "one test process starts at most 999 clusters");
     let (hundreds, ones) = (number / 250, number % 250);
-    (format!("t{pid}-{number}"), format!("127.{}.{}.{}", 1 + (pid >> 8) % 126 + 127 * hundreds, pid % 256, 1 + ones))
+    (format!("t{pid}-{number}"), format!("127.{}.{}.{}", 1 + (pid >> 8) % 63 + 63 * hundreds, pid % 256, 1 + ones))
 }

@@ -5,6 +5,7 @@ use std::io::{BufRead, BufReader, Write};
 use std::os::unix::process::CommandExt;
 use std::process::{Child, Command, Stdio};
 use std::sync::mpsc::{Receiver, channel};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, geteuid, kill_process_group};
@@ -17,9 +18,14 @@ use crate::harness::{TIMEOUT, skip};
 const SCRIPT: &str = "exec chromium --headless --remote-debugging-pipe --user-data-dir=profile --no-first-run \
     --disable-gpu --disable-dev-shm-usage --disable-background-networking --disable-component-update \
     --disable-extensions --no-proxy-server '--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.*' --no-startup-window \
+    --disable-renderer-backgrounding --password-store=basic \
+    --disable-features=InitialWebUI,WebUIReloadButton,WebUIOmniboxPopup,WebUIOmniboxAimPopup,PreloadTopChromeWebUI \
     \"$@\" 3<&0 4>&1 </dev/null >&2";
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// One browser runs at a time, because several would take the processors from the other tests.
+static TURN: Mutex<()> = Mutex::new(());
 
 /// A browser with one tab. Dropping it kills all its processes.
 pub(super) struct Browser {
@@ -28,6 +34,7 @@ pub(super) struct Browser {
     last_id: u64,
     session: Option<Value>,
     home: TempDir,
+    _turn: MutexGuard<'static, ()>,
 }
 
 impl Browser {
@@ -36,6 +43,7 @@ impl Browser {
             skip("chromium is not installed");
             return None;
         }
+        let turn = TURN.lock().unwrap_or_else(PoisonError::into_inner);
         let home = tempfile::tempdir().expect("a scratch folder");
         let mut command = Command::new("sh");
         // Chromium has no sandbox for root.
@@ -46,8 +54,10 @@ impl Browser {
         let (output, (sender, messages)) = (BufReader::new(child.stdout.take().expect("piped")), channel());
         let mut parsed = output.split(0).map_while(|bytes| serde_json::from_slice(&bytes.ok()?).ok());
         std::thread::spawn(move || parsed.try_for_each(|message| sender.send(message)));
-        let mut browser = Browser { child, messages, last_id: 0, session: None, home };
-        let tab = browser.call("Target.createTarget", json!({"url": "about:blank"}));
+        let mut browser = Browser { child, messages, last_id: 0, session: None, home, _turn: turn };
+        // A context in memory does not wait for databases, which threads with a low priority would open.
+        let context = browser.call("Target.createBrowserContext", json!({}))["browserContextId"].clone();
+        let tab = browser.call("Target.createTarget", json!({"url": "about:blank", "browserContextId": context}));
         let attached = browser.call("Target.attachToTarget", json!({"targetId": tab["targetId"], "flatten": true}));
         browser.session = Some(attached["sessionId"].clone());
         browser.call("Runtime.enable", json!({}));
@@ -98,7 +108,7 @@ impl Browser {
 
     /// Waits until a script returns true.
     pub(super) fn wait(&mut self, script: &str) {
-        let deadline = Instant::now() + 2 * TIMEOUT;
+        let deadline = Instant::now() + 4 * TIMEOUT;
         while self.eval(script) != true {
             assert!(Instant::now() < deadline, "{script} stays false: {}", self.eval("document.body.innerText"));
             std::thread::sleep(POLL_INTERVAL);

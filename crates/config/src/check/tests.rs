@@ -232,7 +232,7 @@ fn everything_is_shown_with_its_origin() {
     assert_eq!(shown("client.unix"), (Value::Boolean(true), Origin::Default));
     assert_eq!(shown("trace.op_log"), (Value::Null, Origin::Default));
     assert_eq!(shown("server.0.address"), (Value::String("127.0.0.1:7401".into()), Origin::File));
-    assert_eq!(config.shown().len(), crate::keys::KEYS.len() + 3 * 3);
+    assert_eq!(config.shown().len(), crate::keys::KEYS.len() + 3 * 4);
 }
 
 #[test]

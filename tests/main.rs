@@ -69,6 +69,9 @@ mod hostile;
 /// Peers without a valid key are rejected and counted.
 mod auth;
 
+/// Forwarded ports, and addresses that other machines cannot reach.
+mod addresses;
+
 /// Encrypted connections and certificates.
 #[cfg(feature = "tls")]
 mod tls;

@@ -52,7 +52,7 @@ pub enum StartError {
         ours: u32,
     },
     /// The server cannot listen on its address.
-    #[error("server {id} cannot listen on {endpoint}: {source}")]
+    #[error("server {id} cannot listen on {endpoint}: {source}{}", mcomp_net::listen_advice(source))]
     Listen {
         /// The server.
         id: u32,

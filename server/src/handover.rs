@@ -90,7 +90,6 @@ pub(crate) fn take_over(
     running: RunningServer,
     keyring: Option<&Keyring>,
 ) -> Result<(Segment, Opened), StartError> {
-    check_address(spec.id, address)?;
     let mut connection = running.connect(spec, k, address, keyring)?;
     let exit = running.watch_exit(&connection)?;
     // The server replies before it stops.

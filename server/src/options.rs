@@ -4,6 +4,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -16,6 +17,8 @@ use mcomp_wire::meta::MembersReport;
 pub struct ServerOptions {
     /// Position in mcomp.cfg.
     pub id: u32,
+    /// Address to listen on, if it differs from the address in mcomp.cfg, at which others reach the server.
+    pub listen: Option<SocketAddr>,
     /// File of the operation log, in place of the one in mcomp.cfg.
     pub op_log: Option<PathBuf>,
     /// Whether to take the segment over from a server that runs already.

@@ -64,8 +64,9 @@ impl Server {
         let keyring = config.secret_file().map(Keyring::load).transpose()?.map(Arc::new);
         let address = entry.address.to_string();
         let tls = config.tls().map(|files| Tls::load_for(&address, &files.ca, &files.cert, &files.key)).transpose()?;
-        if keyring.is_none() && is_open_to_others(&address) {
-            return Err(StartError::Exposed { id, address });
+        let local = options.listen.map_or_else(|| address.clone(), |local| local.to_string());
+        if let Some(open) = [&address, &local].into_iter().find(|one| keyring.is_none() && is_open_to_others(one)) {
+            return Err(StartError::Exposed { id, address: open.clone() });
         }
         let http = entry.http.as_ref().map(ToString::to_string);
         if let Some(address) = http.as_ref().filter(|http| keyring.is_none() && is_open_to_others(http)) {
@@ -87,13 +88,14 @@ impl Server {
                 if early_http.is_none() {
                     http.iter().try_for_each(|http| handover::check_address(id, http))?;
                 }
+                handover::check_address(id, &local)?;
                 handover::take_over(&spec, config.k(), &address, RunningServer { path, pid }, keyring.as_deref())?
             }
             opened => opened?,
         };
         let (segment, opened) = discard_if_torn(&spec, segment, opened)?;
         let segment = Arc::new(segment);
-        let endpoints = [Endpoint::Unix(unix_name(config.name(), id, &address)), Endpoint::Tcp(address)];
+        let endpoints = [Endpoint::Unix(unix_name(config.name(), id, &address)), Endpoint::Tcp(local)];
         let is_new = matches!(opened, Opened::Created);
         let server = listen(id, &endpoints, tls.as_ref(), has_secret).and_then(|listeners| {
             let http = early_http.map_or_else(|| http.as_deref().map(start_http).transpose(), |http| Ok(Some(http)));

@@ -28,7 +28,7 @@ pub enum SnapshotError {
     #[error(transparent)]
     Tls(#[from] TlsError),
     /// A snapshot process cannot listen on its address.
-    #[error("snapshot process {id} cannot listen on {address}: {source}")]
+    #[error("snapshot process {id} cannot listen on {address}: {source}{}", mcomp_net::listen_advice(source))]
     Listen {
         /// Id of its server.
         id: u32,

@@ -1,6 +1,7 @@
 //! The snapshot process: accepts connections, serves each on a thread, and makes scheduled snapshots if it is the
 //! master, or if the master does not respond.
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
@@ -59,12 +60,18 @@ struct SnapshotterContext {
 impl Snapshotter {
     /// Listens on the snapshot address of server `id`, and serves from threads of its own.
     pub fn start(config: &Config, id: u32) -> Result<Snapshotter, SnapshotError> {
+        Snapshotter::start_on(config, id, None)
+    }
+
+    /// Like [`Snapshotter::start`]. `listen` is the local address, if others reach the process at a different one.
+    pub fn start_on(config: &Config, id: u32, listen: Option<SocketAddr>) -> Result<Snapshotter, SnapshotError> {
         let address = snapshot_address(config, id)?;
         let keyring = keyring(config)?;
         if keyring.is_none() && is_open_to_others(&address) {
             return Err(SnapshotError::exposed(id, &address));
         }
         let tls = config.tls().map(|files| Tls::load_for(&address, &files.ca, &files.cert, &files.key)).transpose()?;
+        let address = listen.map_or(address, |local| local.to_string());
         let listener = Listener::bind_with(&Endpoint::Tcp(address.clone()), tls.as_ref());
         let listener = listener.map_err(|source| SnapshotError::Listen { id, address: address.clone(), source })?;
         // The host name may resolve to another address than a moment ago.

@@ -1,10 +1,13 @@
 //! Addresses of mcomp.cfg that other machines can reach although the cluster has no secret. Servers and snapshot processes
-//! do not start there: `mcomp config check` warns, and `mcomp doctor` reports a failure.
+//! do not start there: `mcomp config check` warns, and `mcomp doctor` reports a failure. They also do not start at an
+//! address that other machines need and cannot reach.
 //!
 //! Leaves out names that cannot be resolved, because no process can listen there either.
 
 use mcomp_config::{Config, HostPort};
 use mcomp_net::is_open_to_others;
+
+use crate::exit::{CliError, Exit};
 
 /// Entry in mcomp.cfg for the file of `mcomp secret create`.
 pub(super) const EDIT: &str = "secret_file = \"mcomp.secret\" in [security]";
@@ -16,6 +19,22 @@ pub(super) fn exposed(config: &Config) -> Vec<String> {
     }
     let open = endpoints(config).filter(|(_, endpoint)| is_open_to_others(endpoint.as_str()));
     open.map(|(key, endpoint)| format!("{key} = {endpoint}")).collect()
+}
+
+/// Fails if `own` is a host name with a loopback address here, and the cluster has other machines. The default /etc/hosts
+/// of Debian has such a line for the name of the machine.
+pub(super) fn check_reachable(config: &Config, own: &HostPort) -> Result<(), CliError> {
+    let first_ip = |endpoint: &HostPort| Some(endpoint.resolve().ok()?.first()?.ip());
+    let Some(ip) = first_ip(own).filter(|ip| own.ip().is_none() && ip.is_loopback()) else { return Ok(()) };
+    if config.servers().iter().filter_map(|server| first_ip(&server.address)).all(|ip| ip.is_loopback()) {
+        return Ok(());
+    }
+    let text = format!(
+        "{own} is the loopback address {ip} here, which other machines cannot reach: correct /etc/hosts, write an IP \
+         address in mcomp.cfg, or pass --listen 0.0.0.0:{}",
+        own.port()
+    );
+    Err(CliError::new(Exit::CONFIG, "config", text))
 }
 
 /// Addresses of all servers and snapshot processes, with their keys in mcomp.cfg.

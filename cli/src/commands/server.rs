@@ -12,6 +12,7 @@ use mcomp_wire::{Problem, ProblemKind};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serde_json::{Value, json};
 
+use super::exposed::check_reachable;
 use super::process::{StopSignals, own_id, say_ready};
 use crate::exit::Exit;
 use crate::flags::ServerArgs;
@@ -39,12 +40,16 @@ pub(crate) fn run(globals: &Globals, args: &ServerArgs) -> anyhow::Result<Exit> 
     let mut signals = StopSignals::catch(args.parent)?;
     let config = globals.config_of_process()?;
     let id = own_id(&config, args.id)?;
+    if args.listen.is_none() {
+        check_reachable(&config, &config.server(id)?.address)?;
+    }
     raise_open_files();
     let (mut is_first, mut is_announced) = (true, false);
     loop {
         let (successor, moved_to) = (Arc::new(OnceLock::new()), Arc::new(OnceLock::new()));
         let options = ServerOptions {
             id,
+            listen: args.listen,
             op_log: args.op_log.clone(),
             takes_over: is_first && !args.no_takeover,
             serves_again: !is_first,

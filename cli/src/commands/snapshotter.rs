@@ -3,6 +3,7 @@
 use mcomp_snapshot::Snapshotter;
 use serde_json::json;
 
+use super::exposed::check_reachable;
 use super::process::{StopSignals, own_id, say_ready};
 use crate::exit::Exit;
 use crate::flags::SnapshotterArgs;
@@ -12,7 +13,10 @@ pub(crate) fn run(globals: &Globals, args: &SnapshotterArgs) -> anyhow::Result<E
     let mut signals = StopSignals::catch(args.parent)?;
     let config = globals.config_of_process()?;
     let id = own_id(&config, args.id)?;
-    let mut snapshotter = Snapshotter::start(&config, id)?;
+    if let (None, Some(address)) = (args.listen, &config.server(id)?.snapshot) {
+        check_reachable(&config, address)?;
+    }
+    let mut snapshotter = Snapshotter::start_on(&config, id, args.listen)?;
     let address = config.server(id)?.snapshot.as_ref().map(ToString::to_string).unwrap_or_default();
     let is_master = snapshotter.is_master();
     let text = format!("mcomp snapshotter {id} ready on {address}{}", if is_master { " (master)" } else { "" });

@@ -1,5 +1,6 @@
 //! Arguments of the commands that run processes, and of those that control the processes of `mcomp up`.
 
+use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use clap::Args;
@@ -123,6 +124,9 @@ pub(crate) struct ServerArgs {
     /// Id of the server [default: the one whose address belongs to this machine]
     #[arg(long, value_name = "I")]
     pub(crate) id: Option<u32>,
+    /// Listen on this address, to which a container or NAT forwards the address in mcomp.cfg
+    #[arg(long, value_name = "IP:PORT")]
+    pub(crate) listen: Option<SocketAddr>,
     /// Log all operations to this file
     #[arg(long, value_name = "FILE")]
     pub(crate) op_log: Option<PathBuf>,
@@ -144,6 +148,9 @@ pub(crate) struct SnapshotterArgs {
     /// Id of the snapshot process [default: that of the server on this machine]
     #[arg(long, value_name = "I")]
     pub(crate) id: Option<u32>,
+    /// Listen on this address, to which a container or NAT forwards the address in mcomp.cfg
+    #[arg(long, value_name = "IP:PORT")]
+    pub(crate) listen: Option<SocketAddr>,
     #[command(flatten)]
     pub(crate) parent: ParentFlag,
 }

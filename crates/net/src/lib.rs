@@ -37,7 +37,7 @@ pub use connection_limit::{ConnectionLimiter, ConnectionPermit, LimitReached, Pe
 pub use credentials::Credentials;
 pub use dial::resolve;
 pub use frame::{FillResult, FrameEncoder, ReceiveBuffer, ReceivedFrame, begin_frame, error_frame, finish_frame};
-pub use listener::Listener;
+pub use listener::{Listener, listen_advice};
 pub use local::{is_local, is_loopback, is_open_to_others, unix_name};
 pub use peer::{PeerProcess, check_role_without_secret, own_user};
 pub use refusals::{RejectionCause, RejectionCounters};

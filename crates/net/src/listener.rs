@@ -74,6 +74,16 @@ impl Listener {
     }
 }
 
+/// End of the message for an error of [`Listener::bind`]: the next step, or an empty text.
+pub fn listen_advice(error: &io::Error) -> &'static str {
+    match error.kind() {
+        io::ErrorKind::AddrNotAvailable => {
+            "; use an address of this machine. Behind NAT or in a container, pass the local address with --listen"
+        }
+        _ => "",
+    }
+}
+
 fn accept_tcp(socket: &TcpListener) -> io::Result<TcpStream> {
     let (stream, _) = socket.accept()?;
     // A failure concerns this connection only, as if the peer had left.

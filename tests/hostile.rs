@@ -3,8 +3,8 @@
 //! SECURITY.md has a table of what each kind of peer can cost. Together with `limits`, these tests try to exceed it.
 
 use std::fs::File;
-use std::io::Write;
-use std::net::{Ipv4Addr, TcpListener};
+use std::io::{Read, Write};
+use std::net::{Ipv4Addr, TcpListener, TcpStream};
 use std::process::Stdio;
 use std::time::Instant;
 
@@ -184,10 +184,27 @@ fn an_unfinished_message_of_a_server_has_a_deadline() {
 fn silent_monitors_make_room_for_others() {
     let mut cluster = with_http(Setup::new(1, "64KiB").with("[limits]\nhandshake_timeout = \"1h\""));
     cluster.start_server(0);
+    let mut slow = TcpStream::connect(http(&cluster, 0)).expect("a connection");
     let _silent = hostile_peers(&http(&cluster, 0), 50);
     for _ in 0..10 {
         assert_eq!(request(&http(&cluster, 0), "GET", "/healthz").0, "HTTP/1.1 200 OK");
     }
+    // The oldest connection is from another address, so it is still open.
+    slow.write_all(b"GET /healthz HTTP/1.0\r\n\r\n").expect("a request");
+    let mut response = String::new();
+    slow.read_to_string(&mut response).expect("a response");
+    assert!(response.starts_with("HTTP/1.1 200 OK"), "{response}");
+}
+
+#[test]
+fn a_monitor_that_sends_without_end_is_closed() {
+    let mut cluster = with_http(Setup::new(1, "64KiB"));
+    cluster.start_server(0);
+    let mut endless = TcpStream::connect(http(&cluster, 0)).expect("a connection");
+    endless.write_all(b"GET /healthz HTTP/1.0\r\n\r\n").expect("a request");
+    let flood = std::thread::spawn(move || while endless.write_all(&[0; 64 << 10]).is_ok() {});
+    assert_eq!(request(&http(&cluster, 0), "GET", "/healthz").0, "HTTP/1.1 200 OK");
+    wait_until("the connection is closed", || flood.is_finished());
 }
 
 /// No thread reads the pipe, which has room for 64 KiB.

@@ -1,14 +1,14 @@
 //! HTTP endpoint for monitors, of servers and of snapshot processes.
 //!
-//! - One thread serves all connections, and no client can make it wait. If too many are open, the oldest is closed. So
-//!   silent clients do not keep others from a response.
+//! - One thread serves all connections, and no client can make it wait. If too many are open, the address with most
+//!   of them loses its oldest. So silent clients do not keep others from a response.
 //! - The head of a request has a maximum length, and its body is ignored. Both directions have deadlines.
 //! - There is no authentication: every client that reaches the endpoint gets a response. There are no persistent
 //!   connections, because a monitor sends a request every few seconds.
 
 use std::collections::VecDeque;
 use std::io::{self, ErrorKind, Read, Write};
-use std::net::{Shutdown, TcpListener, TcpStream};
+use std::net::{IpAddr, Shutdown, TcpListener, TcpStream};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
@@ -116,11 +116,11 @@ impl HttpState {
     fn accept(&self, exchanges: &mut VecDeque<Exchange>) {
         for _ in 0..MAX_CONNECTIONS {
             match self.listener.accept() {
-                Ok((stream, _)) => {
+                Ok((stream, peer)) => {
                     if exchanges.len() == MAX_CONNECTIONS {
-                        exchanges.pop_front();
+                        make_room(exchanges);
                     }
-                    let mut exchange = Exchange::new(stream, self.timeouts[0]);
+                    let mut exchange = Exchange::new(stream, peer.ip(), self.timeouts[0]);
                     if exchange.stream.set_nonblocking(true).is_ok() && exchange.advance(self) {
                         exchanges.push_back(exchange);
                     }
@@ -129,17 +129,25 @@ impl HttpState {
                 Err(error) if error.kind() == ErrorKind::ConnectionAborted => {}
                 Err(_) if self.is_closed.load(Ordering::SeqCst) => return,
                 // The process may have no free file descriptor.
-                Err(_) if exchanges.pop_front().is_some() => {}
+                Err(_) if make_room(exchanges) => {}
                 Err(_) => return std::thread::sleep(RETRY_DELAY),
             }
         }
     }
 }
 
+/// Closes the oldest connection of the address that has most. Returns false if there is none.
+fn make_room(exchanges: &mut VecDeque<Exchange>) -> bool {
+    let of_its_peer = |at: &usize| exchanges.iter().filter(|other| other.peer == exchanges[*at].peer).count();
+    let oldest = (0..exchanges.len()).rev().max_by_key(of_its_peer);
+    oldest.and_then(|at| exchanges.remove(at)).is_some()
+}
+
 /// A connection with its only request.
 #[derive(Debug)]
 struct Exchange {
     stream: TcpStream,
+    peer: IpAddr,
     deadline: Instant,
     step: Step,
 }
@@ -155,8 +163,8 @@ enum Step {
 }
 
 impl Exchange {
-    fn new(stream: TcpStream, timeout: Duration) -> Exchange {
-        Exchange { stream, deadline: Instant::now() + timeout, step: Step::Receive(Vec::new()) }
+    fn new(stream: TcpStream, peer: IpAddr, timeout: Duration) -> Exchange {
+        Exchange { stream, peer, deadline: Instant::now() + timeout, step: Step::Receive(Vec::new()) }
     }
 
     fn awaited(&self) -> PollFlags {
@@ -167,6 +175,8 @@ impl Exchange {
     fn advance(&mut self, state: &HttpState) -> bool {
         loop {
             match self.advance_once(state) {
+                // A client that sends without end must not keep the thread.
+                Ok(true) if matches!(self.step, Step::Linger) => return true,
                 Ok(true) => {}
                 Ok(false) => return false,
                 Err(error) if error.kind() == ErrorKind::Interrupted => {}

@@ -190,12 +190,11 @@ impl MetadataState {
             self.expiries.insert((until_ms, Expiry::Quarantine(addr)));
         }
         self.expiries.extend(self.sessions.iter().map(|(id, session)| (session.deadline_ms, Expiry::Session(*id))));
-        for session in self.sessions.values() {
-            *self.origins.entry(session.origin).or_default() += 1;
-            self.reply_bytes += session.reply_bytes();
-        }
         self.expiries.extend(self.leases.iter().map(|(id, lease)| (lease.deadline_ms, Expiry::Lease(*id))));
-        self.derive_locks()
+        self.derive_locks()?;
+        self.origins = self.count_origins();
+        self.reply_bytes = self.origins.values().map(|usage| usage.reply_bytes).sum();
+        Ok(())
     }
 
     fn derive_locks(&mut self) -> Result<(), String> {

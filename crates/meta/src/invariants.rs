@@ -96,8 +96,8 @@ impl MetadataState {
         let texts = self.allocations.values().map(|a| size::of_texts(a.name.as_ref(), &a.labels)).sum::<usize>();
         let (counted, found) = ((self.reply_bytes, self.lock_links, self.text_bytes), (reply_bytes, links, texts));
         ensure(counted == found, || format!("the sizes are {found:?}, not {counted:?}"))?;
-        let origins: usize = self.origins.values().sum();
-        ensure(origins == self.sessions.len(), || format!("{origins} origins of {} sessions", self.sessions.len()))?;
+        let origins = self.count_origins();
+        ensure(origins == self.origins, || format!("the origins have {origins:?}, not {:?}", self.origins))?;
         let owned: usize = self.sessions.values().map(|session| session.owned.len()).sum();
         let owners = self.allocations.values().filter(|a| matches!(a.owner, Owner::Session(_))).count();
         ensure(owned == owners, || format!("{owned} allocations are owned, and {owners} have owners"))

@@ -121,6 +121,7 @@ impl MetadataState {
             return Err(invalid(format!("command {} takes no locks", key.number)));
         }
         self.change_session(key.session, |session| session.waits.close(key.number));
+        self.trim_waits(key.session);
         if self.is_held_by(name, key) {
             self.release_permit(name, key, context);
         } else if self.stop_waiting(name, key) {
@@ -251,12 +252,15 @@ impl MetadataState {
     fn link_lock(&mut self, key: CommandKey, name: &str, is_linked: bool) {
         if let Some(session) = self.sessions.get_mut(&key.session) {
             let lock = (name.to_owned(), key.number);
+            let usage = self.origins.entry(session.origin).or_default();
+            usage.lock_links -= session.locks.len();
             self.lock_links -= session.locks.len();
             if is_linked {
                 session.locks.insert(lock)
             } else {
                 session.locks.remove(&lock)
             };
+            usage.lock_links += session.locks.len();
             self.lock_links += session.locks.len();
         }
     }

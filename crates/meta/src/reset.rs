@@ -148,7 +148,7 @@ impl IncomingTable {
             let message = format!("the allocation table exceeds the limit of {} allocations", limits::MAX_ALLOCATIONS);
             return Err(CommandError::new(Status::Full, message));
         }
-        self.table.check_memory_for_allocation()?;
+        self.table.check_memory_for_allocation(None)?;
         allocations.into_iter().try_for_each(|allocation| self.table.add_restored(allocation))
     }
 

@@ -14,11 +14,12 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use crate::mutant::{self, Mutant};
+use crate::size::OriginUsage;
 use crate::state::{ApplyContext, Expiry, invalid};
 use crate::{CommandError, CommandKey, MetadataState, size};
 
-/// Commands without an acknowledged reply that a session may have while the metadata is full.
-const FULL_WINDOW: usize = 8;
+/// Commands without an acknowledged reply that a session may have while the metadata or its share is full.
+const FULL_WINDOW: usize = 4;
 
 /// A session.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -81,7 +82,7 @@ impl MetadataState {
             return Err(CommandError::new(Status::Busy, message));
         }
         self.check_share(origin)?;
-        self.check_memory()?;
+        self.check_memory(origin)?;
         let id = context.stamp.random;
         if id.is_nil() || self.sessions.contains_key(&id) {
             return Err(CommandError::new(Status::Busy, "the random id of the session is in use: try again"));
@@ -98,7 +99,7 @@ impl MetadataState {
             locks: BTreeSet::new(),
         };
         self.sessions.insert(id, session);
-        *self.origins.entry(origin).or_default() += 1;
+        self.origins.entry(origin).or_default().sessions += 1;
         self.expiries.insert((deadline_ms, Expiry::Session(id)));
         Ok(CommandResult::Session { id, ttl_ms })
     }
@@ -107,7 +108,7 @@ impl MetadataState {
     /// for others, however many origins take as many as they can.
     fn check_share(&self, origin: Option<SessionOrigin>) -> Result<(), CommandError> {
         let share = (limits::MAX_SESSIONS - self.sessions.len()) / limits::SESSION_SHARES;
-        let count = self.origins.get(&origin).copied().unwrap_or_default();
+        let count = self.origins.get(&origin).map_or(0, |usage| usage.sessions);
         if count < share.max(1) {
             return Ok(());
         }
@@ -136,12 +137,43 @@ impl MetadataState {
             let message = format!("number {} is for other commands: those that may wait begin at 2^63", request.number);
             return Err(invalid(message));
         }
-        let window = if self.check_memory().is_ok() { limits::MAX_UNANSWERED } else { FULL_WINDOW };
-        self.change_session(id, |session| match request.number {
+        let origin = session.origin;
+        let window = if self.check_memory(origin).is_ok() { limits::MAX_UNANSWERED } else { FULL_WINDOW };
+        let known = self.change_session(id, |session| match request.number {
             number @ FIRST_WAIT.. => session.waits.begin(number),
             _ => session.begin(request, window as u64),
-        })
-        .expect("the session was found")
+        });
+        self.trim_waits(id);
+        known.expect("the session was found")
+    }
+
+    /// Drops old replies of commands that have waited, once the origin has half of its share. Clients do not acknowledge
+    /// these replies. At the whole share, skipped numbers count as used too.
+    pub(crate) fn trim_waits(&mut self, id: Uuid) {
+        let (bytes, share) = (self.bytes_of(self.sessions[&id].origin), self.share());
+        if bytes < share / 2 {
+            return;
+        }
+        self.change_session(id, |SessionEntry { waits, .. }| {
+            for _ in FULL_WINDOW..waits.replies.values().flatten().count() {
+                waits.drop_oldest_reply();
+            }
+            while bytes >= share && waits.unused.len() > FULL_WINDOW {
+                waits.unused.pop_first();
+            }
+        });
+    }
+
+    /// Computes the usage of each origin from its sessions.
+    pub(crate) fn count_origins(&self) -> BTreeMap<Option<SessionOrigin>, OriginUsage> {
+        let mut origins = BTreeMap::<_, OriginUsage>::new();
+        for session in self.sessions.values() {
+            let usage = origins.entry(session.origin).or_default();
+            usage.sessions += 1;
+            usage.lock_links += session.locks.len();
+            usage.reply_bytes += session.reply_bytes();
+        }
+        origins
     }
 
     /// Changes the stored replies of a session, if it exists.
@@ -149,7 +181,9 @@ impl MetadataState {
         let session = self.sessions.get_mut(&id)?;
         let before = session.reply_bytes();
         let result = change(session);
-        self.reply_bytes = self.reply_bytes - before + session.reply_bytes();
+        let (after, usage) = (session.reply_bytes(), self.origins.entry(session.origin).or_default());
+        usage.reply_bytes = usage.reply_bytes - before + after;
+        self.reply_bytes = self.reply_bytes - before + after;
         Some(result)
     }
 
@@ -187,9 +221,11 @@ impl MetadataState {
         let session = self.sessions.remove(&id).expect("the session was found");
         self.reply_bytes -= session.reply_bytes();
         self.lock_links -= session.locks.len();
-        let count = self.origins.get_mut(&session.origin).expect("its sessions are counted");
-        *count -= 1;
-        if *count == 0 {
+        let usage = self.origins.get_mut(&session.origin).expect("its sessions are counted");
+        usage.sessions -= 1;
+        usage.lock_links -= session.locks.len();
+        usage.reply_bytes -= session.reply_bytes();
+        if usage.sessions == 0 {
             self.origins.remove(&session.origin);
         }
         self.drop_incoming(id);
@@ -231,10 +267,11 @@ impl SessionEntry {
         Ok(Known::New)
     }
 
-    /// Estimated bytes of the stored replies.
+    /// Estimated bytes of the stored replies and of the skipped numbers.
     pub(crate) fn reply_bytes(&self) -> usize {
         let of_waits = self.waits.replies.values().flatten();
-        self.replies.values().chain(of_waits).map(size::of_reply).sum()
+        self.replies.values().chain(of_waits).map(size::of_reply).sum::<usize>()
+            + size::NUMBER * self.waits.unused.len()
     }
 }
 

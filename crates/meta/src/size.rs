@@ -1,7 +1,7 @@
 //! Estimated size of the state in memory, and its limit. Each server stores the state, its Raft snapshot and the entries
 //! since then, so the process needs several times as much.
 
-use mcomp_wire::meta::{CommandReply, CommandResult};
+use mcomp_wire::meta::{CommandReply, CommandResult, SessionOrigin};
 use mcomp_wire::{Status, limits};
 
 use crate::{CommandError, MetadataState};
@@ -16,8 +16,45 @@ const DEADLINE: usize = 600;
 const REPLY: usize = 160;
 /// A label, besides its key and its value.
 const LABEL: usize = 64;
+/// A number that a session has skipped.
+pub(crate) const NUMBER: usize = 24;
+/// Share of an origin in a state that is almost full.
+const MIN_SHARE: usize = 64 << 10;
+
+/// Part of the state that belongs to the sessions of one origin. Allocations outlive sessions, so they do not count.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct OriginUsage {
+    pub(crate) sessions: usize,
+    /// Commands that hold a lock or wait.
+    pub(crate) lock_links: usize,
+    pub(crate) reply_bytes: usize,
+}
 
 impl MetadataState {
+    /// Estimated bytes of the sessions of an origin, with their locks and stored replies.
+    pub(crate) fn bytes_of(&self, origin: Option<SessionOrigin>) -> usize {
+        let usage = self.origins.get(&origin).copied().unwrap_or_default();
+        (SESSION + DEADLINE) * usage.sessions + (LOCK + DEADLINE) * usage.lock_links + usage.reply_bytes
+    }
+
+    /// Bytes that one origin may have: half as many as are free.
+    pub(crate) fn share(&self) -> usize {
+        (limits::MAX_METADATA_BYTES.saturating_sub(self.bytes()) / 2).max(MIN_SHARE)
+    }
+
+    /// Rejects a command that adds something to a full state, or to an origin that has its share.
+    pub(crate) fn check_memory(&self, origin: Option<SessionOrigin>) -> Result<(), CommandError> {
+        self.check_memory_below(limits::MAX_METADATA_BYTES)?;
+        let bytes = self.bytes_of(origin);
+        if bytes < self.share() {
+            return Ok(());
+        }
+        let origin = origin.map_or_else(|| "this client".to_owned(), |origin| origin.to_string());
+        let message =
+            format!("{origin} has {bytes} bytes of the metadata, which is its share: release locks, or close sessions");
+        Err(CommandError::new(Status::Busy, message))
+    }
+
     /// Estimated bytes of the state.
     pub fn bytes(&self) -> usize {
         ALLOCATION * self.allocations.len()
@@ -29,14 +66,10 @@ impl MetadataState {
             + self.reply_bytes
     }
 
-    /// Rejects a command that adds something to a full state.
-    pub(crate) fn check_memory(&self) -> Result<(), CommandError> {
-        self.check_memory_below(limits::MAX_METADATA_BYTES)
-    }
-
-    /// The same for allocations, which leave an eighth to sessions and locks.
-    pub(crate) fn check_memory_for_allocation(&self) -> Result<(), CommandError> {
-        self.check_memory_below(limits::MAX_METADATA_BYTES / 8 * 7)
+    /// Like `check_memory` for allocations, which leave an eighth to sessions and locks.
+    pub(crate) fn check_memory_for_allocation(&self, origin: Option<SessionOrigin>) -> Result<(), CommandError> {
+        self.check_memory_below(limits::MAX_METADATA_BYTES / 8 * 7)?;
+        self.check_memory(origin)
     }
 
     fn check_memory_below(&self, max: usize) -> Result<(), CommandError> {

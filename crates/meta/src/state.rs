@@ -11,6 +11,7 @@ use crate::leases::LeaseState;
 use crate::locks::{BarrierEntry, LockEntry};
 use crate::reset::IncomingTable;
 use crate::sessions::{Known, SessionEntry};
+use crate::size::OriginUsage;
 use crate::table::AllocationEntry;
 use crate::{ApplyResult, CommandError, CommandKey, Entry, MemoryEffect, Stamp};
 
@@ -68,8 +69,8 @@ pub struct MetadataState {
     pub(crate) allocator: Allocator,
     /// Sum of the sizes of all allocations. Derived from the other fields.
     pub(crate) requested_bytes: u64,
-    /// Number of sessions by origin. Derived from the other fields.
-    pub(crate) origins: BTreeMap<Option<SessionOrigin>, usize>,
+    /// Usage by origin. Derived from the other fields.
+    pub(crate) origins: BTreeMap<Option<SessionOrigin>, OriginUsage>,
     /// Commands that hold a lock or wait. Derived from the other fields, as are the following ones.
     pub(crate) lock_links: usize,
     /// Bytes of all names and labels of allocations.
@@ -266,11 +267,12 @@ impl MetadataState {
     ) -> CommandOutcome {
         let key = CommandKey { session, number };
         self.check_no_restore(&command)?;
+        let origin = self.sessions[&session].origin;
         match command {
             Command::Allocate(_) | Command::Resize { .. } | Command::Replace { .. } | Command::Publish { .. } => {
-                self.check_memory_for_allocation()?
+                self.check_memory_for_allocation(origin)?
             }
-            Command::Acquire { .. } | Command::Arrive { .. } => self.check_memory()?,
+            Command::Acquire { .. } | Command::Arrive { .. } => self.check_memory(origin)?,
             _ => {}
         }
         match command {

@@ -69,6 +69,41 @@ fn an_origin_leaves_sessions_to_others() {
     assert_eq!(apply(&mut state, Uuid::nil(), 0, ended), Err(Status::NotFound));
 }
 
+/// One origin takes locks, leaves replies unacknowledged, or skips numbers, until it gets no further session.
+#[test]
+fn an_origin_leaves_locks_and_memory_to_others() {
+    let lock = |name: String| Command::Acquire { name, permits: 1, wait_ms: 0 };
+    let unlock = |taken_by| Command::Unlock { name: "n".repeat(limits::MAX_NAME), taken_by };
+    for attack in ["locks", "replies", "numbers"] {
+        let mut state = MetadataState::new(Space::new(K_BYTES, 3).unwrap());
+        let open = |state: &mut MetadataState, id| {
+            let origin = SessionOrigin::User { server: 0, id };
+            match apply(state, Uuid::nil(), 0, Command::OpenSessionFrom { token: Uuid::nil(), ttl_ms: 60_000, origin })
+            {
+                Ok(CommandResult::Session { id, .. }) => Some(id),
+                _ => None,
+            }
+        };
+        while let Some(session) = open(&mut state, 1) {
+            for at in 1..=if attack == "numbers" { 1 } else { 20 } {
+                let (number, command) = match attack {
+                    "locks" => (FIRST_WAIT + at, lock(format!("l{session}-{at}"))),
+                    "replies" => (FIRST_WAIT + at, lock("n".repeat(limits::MAX_NAME))),
+                    _ => (at, unlock(FIRST_WAIT + 5000)),
+                };
+                assert_ne!(apply(&mut state, session, number, command), Err(Status::Full), "{attack}");
+            }
+        }
+        state.assert_invariants();
+        let (bytes, max) = (state.bytes(), limits::MAX_METADATA_BYTES);
+        assert!((max / 4..max / 2).contains(&bytes), "{attack}: {bytes} bytes");
+        let other = open(&mut state, 2).expect(attack);
+        apply(&mut state, other, FIRST_WAIT, lock("mine".into())).expect(attack);
+        apply(&mut state, other, 1, Command::Allocate(AllocationSpec { size: 1, ..AllocationSpec::default() }))
+            .expect(attack);
+    }
+}
+
 #[test]
 fn a_full_state_rejects_allocations_and_recovers() {
     let mut state = MetadataState::new(Space::new(64 << 20, 1).unwrap());

@@ -211,3 +211,27 @@ fn clusters_with_the_same_name_do_not_mix() {
     assert_eq!(output.status.code(), Some(76), "{output:?}");
     assert!(message(&output).contains("same name"), "{output:?}");
 }
+
+#[test]
+fn a_snapshot_of_a_cluster_with_the_same_name_is_foreign() {
+    let mut cluster = cluster(1);
+    cluster.stop_server(0);
+    // The first cluster is set aside while a second one runs with the same mcomp.cfg.
+    let moved = [
+        (cluster.segment_path(0), cluster.segment_path(70)),
+        (cluster.metadata_dir(), cluster.dir.path().join("aside")),
+    ];
+    moved.iter().for_each(|(path, aside)| fs::rename(path, aside).expect("it exists"));
+    cluster.start_server(0);
+    cluster.start_snapshotter(0);
+    cluster.ok(&["write", "0", "second"]);
+    let snapshot = String::from_utf8(cluster.ok(&["snapshot", "create"])).expect("a path");
+    cluster.stop_server(0);
+    fs::remove_dir_all(cluster.metadata_dir()).expect("it exists");
+    moved.iter().for_each(|(path, aside)| fs::rename(aside, path).expect("it exists"));
+    cluster.start_server(0);
+    let error = message(&cluster.exits(78, &["restore", snapshot.trim()]));
+    assert!(error.contains("same name"), "{error}");
+    cluster.ok(&["restore", "--foreign", snapshot.trim()]);
+    assert_eq!(cluster.ok(&["read", "0", "6"]), b"second");
+}

@@ -5,7 +5,7 @@ use mcomp_net::auth::Keyring;
 use mcomp_net::tls::Tls;
 use mcomp_net::{Connection, Credentials, Endpoint, Timeouts};
 use mcomp_wire::Role;
-use mcomp_wire::control::Hello;
+use mcomp_wire::control::{Hello, features};
 use uuid::Uuid;
 
 use crate::SnapshotError;
@@ -43,7 +43,7 @@ fn connect_with(
         k: config.k(),
         n,
         session: Uuid::nil(),
-        features: 0,
+        features: features::CLUSTER_ID,
         auth: Vec::new(),
     };
     let (keyring, tls) = (keyring(config)?, tls(config)?);

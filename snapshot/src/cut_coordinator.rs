@@ -89,6 +89,10 @@ impl CutCoordinator {
     }
 
     fn cut_all(&mut self, config: &Config, can_copy: impl Fn(u32) -> bool) -> Result<(), SnapshotError> {
+        if self.cluster_ids().min() != self.cluster_ids().max() {
+            let reason = "they belong to two clusters of the same name: correct the addresses in mcomp.cfg".to_owned();
+            return Err(SnapshotError::Unavailable { name: "the servers".to_owned(), reason });
+        }
         let (id, timeout) = (self.id, self.timeout);
         let prepare_timeout = config.snapshot().time_limit.min(PREPARE_TIMEOUT);
         let prepared: Vec<CutPrepared> = self.call_all(Kind::CutPrepare, &CutPrepare { cut: id }, prepare_timeout)?;
@@ -127,6 +131,11 @@ impl CutCoordinator {
         // All replies are received, so that the connections can be used to end the cut.
         let replies: Vec<Result<(), SnapshotError>> = replies_of::<()>(sent, timeout).collect();
         replies.into_iter().collect()
+    }
+
+    /// Ids of the cluster, as the servers name them.
+    pub(crate) fn cluster_ids(&self) -> impl Iterator<Item = u64> {
+        self.servers.iter().filter_map(|server| server.connection.greeting().welcome.cluster_id())
     }
 
     /// Id of the cut.

@@ -245,6 +245,7 @@ mod tests {
             created_us: 0,
             number: 1,
             is_scheduled: false,
+            cluster_id: 0,
         };
         let mut writer = SnapshotWriter::create(folder.dir(), meta).unwrap();
         let mut peer = TestPeer::start(|_, _| {});

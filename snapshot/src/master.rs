@@ -249,6 +249,7 @@ impl SnapshotAttempt<'_> {
         };
         Meta {
             cluster: self.config.name().to_owned(),
+            cluster_id: cut.cluster_ids().next().unwrap_or(0),
             k_bytes: self.config.k(),
             servers: cut.sources().iter().map(record).collect(),
             cut: cut.id(),

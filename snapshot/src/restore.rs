@@ -16,7 +16,7 @@ use std::time::Instant;
 
 use mcomp_client::{Cluster, DedicatedConnection, Error, Options};
 use mcomp_config::Config;
-use mcomp_wire::control::{RestoreAbort, RestoreBegin, RestoreEnd};
+use mcomp_wire::control::{CLUSTER_ID_RANDOM_BITS, RestoreAbort, RestoreBegin, RestoreEnd};
 use mcomp_wire::meta::Allocation;
 use mcomp_wire::{Kind, Role, Space};
 use uuid::Uuid;
@@ -131,6 +131,15 @@ impl Restore {
     /// Effect of [`Restore::run`].
     pub fn plan(&self) -> &RestorePlan {
         &self.plan
+    }
+
+    /// Whether the snapshot is of another cluster than the one with this id, although that one existed at the time. A cluster
+    /// that began after the snapshot is regarded as a replacement for the lost one.
+    pub fn is_foreign_to(&self, cluster_id: u64) -> bool {
+        let meta = self.chain.meta();
+        let began_us = (cluster_id >> CLUSTER_ID_RANDOM_BITS).cast_signed() * 1000;
+        let lifetime = began_us..jiff::Timestamp::now().as_microsecond();
+        ![0, cluster_id].contains(&meta.cluster_id) && lifetime.contains(&meta.created_us)
     }
 
     /// Runs the restore. `progress` gets the bytes of memory written so far, and in total.

@@ -52,6 +52,15 @@ pub(crate) fn run(globals: &Globals, args: &RestoreArgs) -> anyhow::Result<Exit>
         let text = format!("{}: {}", Problem::LOST_REPLICAS, Problem::RECOVERY_STEPS);
         return Err(CliError::new(Exit::UNAVAILABLE, "lost", text).into());
     }
+    // The restore itself reports a server that cannot be reached.
+    let cluster_id = globals.cluster()?.dedicated(0).ok().and_then(|connection| connection.welcome().cluster_id());
+    if !args.foreign && cluster_id.is_some_and(|id| restore.is_foreign_to(id)) {
+        let text = format!(
+            "{} is a snapshot of another cluster with the same name: add --foreign if that is intended",
+            path.display()
+        );
+        return Err(CliError::new(Exit::CONFIG, "wrong_cluster", text).into());
+    }
     globals.note_on_terminal(plan_text(&plan));
     // The check of the files may have taken minutes.
     check_lock(globals)?;

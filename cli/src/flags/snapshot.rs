@@ -135,7 +135,7 @@ pub(crate) struct RestoreArgs {
     /// Check the file and print the plan, but change nothing
     #[arg(long)]
     pub(crate) dry_run: bool,
-    /// Accept a snapshot of a cluster with another name
+    /// Accept a snapshot of another cluster
     #[arg(long)]
     pub(crate) foreign: bool,
     #[command(flatten)]

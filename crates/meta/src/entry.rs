@@ -1,6 +1,7 @@
 //! Input and output of the state machine.
 
 use mcomp_wire::Status;
+use mcomp_wire::control::CLUSTER_ID_RANDOM_BITS;
 use mcomp_wire::meta::{Command, CommandReply, CommandRequest, Fence};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
@@ -31,7 +32,8 @@ pub struct Stamp {
 impl Stamp {
     /// Id of the log that begins with this stamp. It is never 0.
     pub fn log_id(&self) -> u64 {
-        (self.random.as_u128() as u64).max(1)
+        let random = self.random.as_u128() as u64 % (1 << CLUSTER_ID_RANDOM_BITS);
+        (self.now_ms << CLUSTER_ID_RANDOM_BITS | random).max(1)
     }
 }
 

@@ -99,13 +99,16 @@ pub struct Welcome {
 }
 
 impl Welcome {
-    /// Random id of the cluster: that of its metadata log. `None` if the server does not name it, or if the cluster has
+    /// Id of the cluster: that of its metadata log. `None` if the server does not name it, or if the cluster has
     /// no metadata yet.
     pub fn cluster_id(&self) -> Option<u64> {
         let bytes = self.cluster.as_slice().try_into().ok()?;
         Some(u64::from_le_bytes(bytes)).filter(|id| *id != 0)
     }
 }
+
+/// Number of random low bits in the id of a cluster. The others are the time of its first start, in milliseconds since 1970.
+pub const CLUSTER_ID_RANDOM_BITS: u32 = 22;
 
 /// Status of a server.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -61,7 +61,8 @@ pub(super) struct HeaderBytes {
     pub(super) key: [u8; KEY_ID_BYTES],
     pub(super) allocations_bytes: U64,
     pub(super) number: U64,
-    pub(super) reserved: [u8; 323],
+    pub(super) cluster_id: U64,
+    pub(super) reserved: [u8; 315],
     pub(super) crc: U32,
 }
 
@@ -143,7 +144,7 @@ const _: () = {
     assert!(offset_of!(HeaderBytes, key) == 153);
     assert!(offset_of!(HeaderBytes, allocations_bytes) == 169);
     assert!(offset_of!(HeaderBytes, number) == 177);
-    assert!(offset_of!(HeaderBytes, reserved) == 185);
+    assert!(offset_of!(HeaderBytes, cluster_id) == 185);
     assert!(offset_of!(HeaderBytes, crc) == 508);
     assert!(SERVER_BYTES == 32);
     assert!(ALLOCATION_BYTES == 40);

@@ -65,6 +65,7 @@ pub(super) fn parse_header(bytes: &[u8; HEADER_BYTES]) -> Result<FileHeader, For
     let blank = ServerRecord { segment: Uuid::nil(), change_from_epoch: 0, cut_epoch: 0 };
     let meta = Meta {
         cluster: parse_cluster(header)?,
+        cluster_id: header.cluster_id.get(),
         k_bytes: header.k_bytes.get(),
         servers: vec![blank; n],
         cut: Uuid::from_bytes(header.cut),
@@ -130,6 +131,7 @@ fn encode_header(meta: &Meta, key: Option<KeyId>, allocations_bytes: Option<u64>
     header.cut_epoch = U64::new(meta.cut_epoch);
     header.restore_epoch = U64::new(meta.restore_epoch);
     header.created_us = I64::new(meta.created_us);
+    header.cluster_id = U64::new(meta.cluster_id);
     header.number = U64::new(meta.number);
     header.cluster_bytes = meta.cluster.len() as u8;
     header.cluster[..meta.cluster.len()].copy_from_slice(meta.cluster.as_bytes());

@@ -32,6 +32,8 @@ const YEAR_10000_US: i64 = 253_402_300_800_000_000;
 pub struct Meta {
     /// Name of the cluster.
     pub cluster: String,
+    /// Id of the cluster; 0 if no server has named it.
+    pub cluster_id: u64,
     /// Bytes that each server contributes.
     pub k_bytes: u64,
     /// One record for each server, in address order: server `i` has the bytes `i*k` to `(i+1)*k`.

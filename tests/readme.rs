@@ -164,6 +164,21 @@ fn every_command_of_the_guide_works() {
     run_document("docs/guide.md");
 }
 
+/// The program uses no code of mcomp, so it shows that the document is enough to write a client.
+#[test]
+fn the_client_in_the_protocol_document_works() {
+    let cluster = Setup::new(3, "64KiB").start_servers();
+    cluster.wait_until_serving();
+    let ip = cluster.address(0).replace(":7401", "");
+    let program = blocks(&read("docs/protocol.md"), "python")[0].replace("127.0.0.1", &ip);
+    let program = program.replace("demo", &cluster.name).replace("64 << 20", "64 << 10");
+    let Ok(output) = Command::new("python3").args(["-c", &program]).output() else {
+        return skip("python3 is not installed");
+    };
+    assert_eq!(output.stdout, b"b'hello'\n", "{output:?}");
+    assert_eq!(cluster.ok(&["read", "0", "5"]), b"hello");
+}
+
 #[test]
 fn the_readme_names_the_commands_that_ci_runs() {
     let readme = read("README.md");

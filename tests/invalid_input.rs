@@ -7,6 +7,8 @@
 mod bodies;
 mod control_requests;
 mod damaged_frames;
+mod random_requests;
+mod random_values;
 mod snapshotter;
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};

@@ -32,6 +32,8 @@ pub(crate) enum Group {
     Stream,
     /// Memory of an idle connection.
     Idle,
+    /// A valid client beside a hostile one.
+    Hostile,
     /// Time from the start of a process to its first reply.
     Start,
     /// Full snapshots and restores.
@@ -48,7 +50,7 @@ pub(crate) enum Group {
 
 impl Group {
     /// All groups, in the order of the tables.
-    pub(crate) const ALL: [Group; 17] = [
+    pub(crate) const ALL: [Group; 18] = [
         Group::Trip,
         Group::Placed,
         Group::Atomic,
@@ -60,6 +62,7 @@ impl Group {
         Group::Mapped,
         Group::Stream,
         Group::Idle,
+        Group::Hostile,
         Group::Start,
         Group::Snapshot,
         Group::Incremental,
@@ -82,6 +85,7 @@ impl Group {
             Group::Mapped => "map",
             Group::Stream => "stream",
             Group::Idle => "idle",
+            Group::Hostile => "hostile",
             Group::Start => "start",
             Group::Snapshot => "snapshot",
             Group::Incremental => "incremental",
@@ -105,6 +109,7 @@ impl Group {
             Group::Mapped => "Memory that a program maps, one client thread, free",
             Group::Stream => "Sequential gigabyte over three servers, one client, free",
             Group::Idle => "Idle connections: server memory for each, and connections served at a time",
+            Group::Hostile => "Writes of 4 KiB beside a hostile client, free (p99)",
             Group::Start => "Start of a server process until it serves",
             Group::Snapshot => "Full snapshot and restore, three servers full of random bytes, free",
             Group::Incremental => {

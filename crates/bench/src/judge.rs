@@ -2,6 +2,7 @@
 
 mod replicas;
 
+use crate::hostile::{ALONE, ATTACKED};
 use crate::limits::MAX_CONNECTIONS;
 use crate::mapped::{EXPORTED, MAPPED, PLAIN};
 use crate::mcomp;
@@ -47,6 +48,7 @@ pub(crate) fn judge(results: &[CaseResult]) -> Vec<Target> {
         ),
         found.at_most("an idle connection: at most 32 KiB of the server", "idle/1000", "mcomp TCP", 32.0),
         found.served(),
+        found.under_attack(),
         found.start(),
         found.start_is_linear(),
         found.over_copy("snapshot/save", "a full snapshot: at least 0.7 x the speed of a plain copy with fsync"),
@@ -215,6 +217,12 @@ impl Found<'_> {
     fn over_plain(&self, goal: &str, id: &str, limit: f64) -> Target {
         let check = self.cases(id).find_map(|result| self.ratio(result, MAPPED, PLAIN, Limit::AtMost(limit)));
         Target { goal: goal.to_owned(), checks: check.into_iter().collect() }
+    }
+
+    fn under_attack(&self) -> Target {
+        let checks =
+            self.cases("hostile/").filter_map(|result| self.ratio(result, ATTACKED, ALONE, Limit::AtMost(5.0)));
+        Target { goal: "p99 beside a hostile client: at most 5 x that without".to_owned(), checks: checks.collect() }
     }
 
     fn served(&self) -> Target {

@@ -12,6 +12,7 @@ mod bench;
 mod buffer;
 mod case;
 mod etcd;
+mod hostile;
 mod idle;
 mod judge;
 mod limits;
@@ -227,6 +228,7 @@ fn measure_all(bench: &mut Bench) -> anyhow::Result<()> {
     memory::run(bench)?;
     mapped::run(bench)?;
     idle::run(bench)?;
+    hostile::run(bench)?;
     start::run(bench)?;
     snapshot::run(bench)?;
     agree::run(bench)?;

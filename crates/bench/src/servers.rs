@@ -163,6 +163,16 @@ impl Servers {
         Ok(Cluster::with_options(options)?)
     }
 
+    /// Name of the cluster.
+    pub(crate) fn name(&self) -> &str {
+        &self.cluster
+    }
+
+    /// Address of server `id`.
+    pub(crate) fn address(&self, id: usize) -> &str {
+        &self.addresses[id]
+    }
+
     /// Paths of the segments.
     pub(crate) fn segments(&self) -> impl Iterator<Item = PathBuf> {
         (0..self.addresses.len()).map(|id| PathBuf::from(format!("/dev/shm/mcomp.{}.{id}", self.cluster)))

@@ -84,7 +84,7 @@ const MODULES: &[(&str, &str)] = &[
         "client",
         "error health lock reconnect_epoch retry_ids staging | options request segment | connection credentials | \
          metadata_pool pool | added_servers pipeline | servers transfer | cluster | atomics copy dedicated \
-         metadata place range_io read replicated status stream vectored wait | barrier batch map | queue",
+         metadata place range_io read replicated status stream vectored wait | barrier batch map | queue release",
     ),
     (
         "snapshot",

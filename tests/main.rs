@@ -27,6 +27,9 @@ mod quiet;
 /// Random requests by one and by many threads, compared with a plain vector.
 mod model;
 
+/// Private copies of the memory that are exchanged at locks and barriers.
+mod release_mode;
+
 /// Concurrent writes never tear a block, and no add is lost.
 mod torn_blocks;
 

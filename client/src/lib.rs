@@ -67,6 +67,7 @@
 //! | read and write | [`Cluster::read_at`], [`Cluster::write_at`], [`Cluster::read_vectored`] |
 //! | counters, flags, compare-exchange | [`Cluster::fetch_add`], [`Cluster::compare_exchange`] |
 //! | plain pointers to the memory, on a server's machine | [`Cluster::map`] |
+//! | a plain slice with many writers, exchanged at locks and barriers | [`Cluster::map_release`] |
 //! | many small requests at once | [`Cluster::batch`] |
 //! | sleep until another program has changed a word | [`Cluster::wait`], [`Cluster::notify`], [`Cluster::barrier`] |
 //! | items from producers to consumers | [`Session::create_queue`], [`Cluster::queue`] |
@@ -132,6 +133,7 @@ mod metadata;
 mod queue;
 mod range_io;
 mod read;
+mod release;
 mod replicated;
 mod status;
 mod stream;
@@ -154,4 +156,5 @@ pub use options::{Checksum, Options, TlsFiles};
 pub use place::Place;
 pub use queue::Queue;
 pub use range_io::RangeIo;
+pub use release::{ReleaseGuard, ReleaseMapping};
 pub use stream::Chunks;

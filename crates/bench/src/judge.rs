@@ -7,6 +7,7 @@ use crate::limits::MAX_CONNECTIONS;
 use crate::mapped::{EXPORTED, MAPPED, PLAIN};
 use crate::mcomp;
 use crate::raw;
+use crate::release::{self, RELEASE};
 use crate::result::{CaseResult, Row, Unit};
 use crate::snapshot::COPY;
 use crate::stream;
@@ -40,6 +41,7 @@ pub(crate) fn judge(results: &[CaseResult]) -> Vec<Target> {
         found.streams("mcomp TCP", "over TCP"),
         found.streams(stream::FREE_NAME, "on this machine"),
         found.streams_of_memory(),
+        found.at_most("a release of 512 pages with 8 changed bytes each: at most 2 ms", release::ID, RELEASE, 2.0),
         found.at_most(
             "client memory of a sequential gigabyte: at most 64 MiB",
             "stream/client-memory",

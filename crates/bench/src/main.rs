@@ -29,6 +29,7 @@ mod raw;
 mod raw_loops;
 mod raw_server;
 mod redis;
+mod release;
 mod replicas;
 mod report;
 mod result;
@@ -227,6 +228,7 @@ fn measure_all(bench: &mut Bench) -> anyhow::Result<()> {
     sockets::run(bench)?;
     memory::run(bench)?;
     mapped::run(bench)?;
+    release::run(bench)?;
     idle::run(bench)?;
     hostile::run(bench)?;
     start::run(bench)?;

@@ -117,7 +117,7 @@ fn a_healthy_cluster_has_no_failures() {
         finding_of(&found, "address", "ok", &cluster.snapshot_address(id));
     }
     assert!(finding_of(&found, "shm", "ok", "/dev/shm")["what"].as_str().unwrap().contains("servers 0, 1 need"));
-    (0..2).for_each(|id| cluster.start_server(id));
+    cluster.start_all_servers();
     (0..2).for_each(|id| cluster.start_snapshotter(id));
     create(&cluster.config(), false, &mut |_| {}).expect("a snapshot");
     let before = file_states(&cluster);

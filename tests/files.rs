@@ -67,7 +67,7 @@ impl FileInMemory {
     /// Removes everything except the snapshots, and starts new servers of another size.
     fn lose_all(&mut self, n: u32, k: &str) {
         self.cluster.reset(Setup::new(n, k));
-        (0..n).for_each(|id| self.cluster.start_server(id));
+        self.cluster.start_all_servers();
         let client = self.cluster.client();
         assert!(whole(&self.cluster).iter().all(|&byte| byte == 0), "new memory is zero");
         client.fill(0, client.size(), 0xDB).expect("the new memory gets contents that must go");

@@ -292,7 +292,7 @@ fn silent_monitors_do_not_block_others() {
 #[test]
 fn the_http_address_survives_restarts_and_handovers() {
     let mut cluster = with_http(Setup::new(2, "64KiB"));
-    (0..2).for_each(|id| cluster.start_server(id));
+    cluster.start_all_servers();
     let address = http(&cluster, 1);
     let first = samples(&address)["mcomp_incarnation"];
     cluster.hand_over_server(1);

@@ -351,7 +351,7 @@ fn after_the_loss_of_all_replicas_errors_explain_recovery() {
     }
     (0..SERVERS).for_each(|id| cluster.stop_server(id));
     cluster.ok(&["purge"]);
-    (0..SERVERS).for_each(|id| cluster.start_server(id));
+    cluster.start_all_servers();
     cluster.wait_until_serving();
     cluster.ok(&["restore", path.trim()]);
     assert_eq!(cluster.client().read_vec(0, 4).expect("three of three"), b"kept");

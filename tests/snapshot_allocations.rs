@@ -90,7 +90,7 @@ fn allocations_are_restored_on_other_servers_if_they_fit() {
     assert!(end["addr"].as_u64().expect("an address") + 90_000 > 128 << 10);
 
     cluster.reset(Setup::new(2, "64KiB"));
-    (0..2).for_each(|id| cluster.start_server(id));
+    cluster.start_all_servers();
     cluster.ok(&["fill", "0", "100", "7"]);
     alloc(&cluster, &["10", "--name", "untouched"]);
     let here = listed(&cluster);
@@ -170,7 +170,7 @@ fn a_snapshot_works_without_a_metadata_majority() {
     assert!(message.contains("`mcomp purge` on each machine"), "{message}");
     (0..3).for_each(|id| cluster.stop_server(id));
     cluster.ok(&["purge"]);
-    (0..3).for_each(|id| cluster.start_server(id));
+    cluster.start_all_servers();
     cluster.ok(&["restore", whole]);
     assert_eq!(listed(&cluster), allocated);
     assert_eq!(cluster.client().read_vec(0, 1 << 10).expect("it is read"), before);

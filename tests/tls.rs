@@ -80,7 +80,7 @@ fn with_tls(setup: Setup, host_of: Option<&str>) -> Cluster {
     let mut cluster = setup.prepare();
     let host = host_of.map_or_else(|| host(&cluster), str::to_owned);
     Authority::new(&cluster.name).issue(cluster.dir.path(), &host, |_| {});
-    (0..cluster.n).for_each(|id| cluster.start_server(id));
+    cluster.start_all_servers();
     cluster
 }
 

@@ -1,6 +1,7 @@
-//! A cluster of cluster servers in the test process. Dropping it removes all traces.
+//! A cluster of real servers in the test process. Dropping it removes all traces.
 
 use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::{Duration, Instant};
 
 use mcomp_client::Cluster;
 use mcomp_config::{Config, Overrides};
@@ -30,6 +31,10 @@ impl TestCluster {
         let config = Config::parse(&text, &folder.join("mcomp.cfg"), &Overrides::default()).unwrap();
         let mut cluster = TestCluster { config, text, servers: (0..n).map(|_| None).collect() };
         (0..n).for_each(|id| cluster.start_one(id));
+        let deadline = Instant::now() + Duration::from_secs(30);
+        for server in cluster.servers.iter().flatten() {
+            assert!(mcomp_wire::is_ready(&server.ready_wait().until(Some(deadline))));
+        }
         cluster
     }
 

@@ -29,7 +29,9 @@ impl Running {
         let server =
             |id| Server::start(&config, &mcomp_server::ServerOptions { id, ..Default::default() }).expect("a server");
         let snapshotter = |id| Snapshotter::start(&config, id).expect("a snapshot process");
-        let servers = (0..n).map(server).collect();
+        let servers: Vec<Server> = (0..n).map(server).collect();
+        let deadline = std::time::Instant::now() + std::time::Duration::from_secs(30);
+        assert!(servers.iter().all(|server| mcomp_wire::is_ready(&server.ready_wait().until(Some(deadline)))));
         let snapshotters = (0..n).map(snapshotter).collect();
         Running { config, servers, snapshotters }
     }

@@ -164,7 +164,7 @@ fn code_73_names_the_needed_and_the_available_memory() {
     assert!(numbers >= 3, "needed, free and total are not all in {message}");
 
     cluster.reset(setup());
-    (0..2).for_each(|id| cluster.start_server(id));
+    cluster.start_all_servers();
     (0..2).for_each(|id| cluster.start_snapshotter(id));
     cluster.ok(&["write", "65536", "beyond the first half"]);
     let path = snapshot(&cluster);

@@ -71,10 +71,10 @@ impl Setup {
         Cluster::prepare(self)
     }
 
-    /// Starts all servers.
+    /// Starts all servers, and waits until they are ready.
     pub(crate) fn start_servers(self) -> Cluster {
         let mut cluster = self.prepare();
-        (0..cluster.n).for_each(|id| cluster.start_server(id));
+        cluster.start_all_servers();
         cluster
     }
 
@@ -297,6 +297,25 @@ impl Cluster {
 
 /// Processes. Start them from the thread of the test, because a child dies with the thread that has started it.
 impl Cluster {
+    /// Starts all servers, and waits until they are ready. On a loaded machine, the first election takes seconds.
+    pub(crate) fn start_all_servers(&mut self) {
+        (0..self.n).for_each(|id| self.start_server(id));
+        if self.n > 1 {
+            self.wait_until_ready();
+        }
+    }
+
+    /// Waits until each server is ready, or rejects this configuration.
+    pub(crate) fn wait_until_ready(&self) {
+        let client = self.client();
+        for id in 0..self.n {
+            wait_until("the server is ready", || match client.status(id) {
+                Ok(status) => status.is_ready(),
+                Err(error) => !matches!(error, Error::Unavailable(_) | Error::Timeout(_)),
+            });
+        }
+    }
+
     /// Starts server `id`, and waits until it replies. It is ready only when a majority of the servers runs.
     pub(crate) fn start_server(&mut self, id: u32) {
         if self.n == 1 {

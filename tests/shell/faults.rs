@@ -64,7 +64,7 @@ fn a_shell_works_when_its_servers_start_later() {
     assert!(message.contains(&cluster.snapshot_address(0)), "{message}");
     let states = shell.ok(json!({"op": "status"}))["servers"].as_array().expect("servers").clone();
     assert!(states.iter().all(|server| server["state"] == "unreachable"), "{states:?}");
-    (0..2).for_each(|id| cluster.start_server(id));
+    cluster.start_all_servers();
     of_server_1().into_iter().for_each(|request| drop(shell.ok(request)));
     (0..2).for_each(|id| cluster.start_snapshotter(id));
     shell.ok(json!({"op": "snapshot"}));

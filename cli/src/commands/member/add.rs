@@ -128,15 +128,17 @@ fn members_of(cluster: &Cluster) -> Result<MembersReport, Error> {
     }
 }
 
-/// Waits until the new address space is usable. Returns false if nothing changes for the time limit.
+/// Waits until all servers are ready with the new address space. Returns false if nothing changes for the time limit.
 fn wait(globals: &Globals, cluster: &Cluster, grown: &Cluster, id: u32) -> anyhow::Result<bool> {
     let (mut bar, mut timer) = (progress::share(globals), StallTimer::new(globals));
     loop {
         let shape = members_of(cluster)?.shape;
-        let states: Vec<String> = grown.statuses().into_iter().map(|status| state(status.ok())).collect();
+        let statuses = grown.statuses();
+        let is_ready = statuses.iter().all(|status| status.as_ref().is_ok_and(|status| status.is_ready()));
+        let states: Vec<String> = statuses.into_iter().map(|status| state(status.ok())).collect();
         // A server that is not a voter yet does not know the latest metadata.
         let votes = || grown.consensus(id).is_ok_and(|report| report.voters.contains(&id));
-        if shape.n > id && states.iter().all(|state| state == "serving") && votes() {
+        if shape.n > id && is_ready && votes() {
             return Ok(true);
         }
         let waiting = states.iter().enumerate().find(|(_, state)| *state != "serving");

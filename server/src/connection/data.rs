@@ -90,7 +90,7 @@ impl ServedConnection {
     /// Returns the right of a request with this fencing token to write to fenced memory.
     pub(super) fn write_access(&self, fence: Option<Fence>) -> WriteAccess {
         match self.role {
-            Role::Admin => WriteAccess::Restorer,
+            Role::Admin if self.context.segment.is_restoring() => WriteAccess::Restorer,
             _ => WriteAccess::Fence { fence, known: self.context.metadata.fences.known() },
         }
     }

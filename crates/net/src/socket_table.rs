@@ -1,14 +1,17 @@
 //! The kernel's table of TCP sockets, which names their users.
 //!
 //! A TCP connection tells nothing about the process at its other end. If that process is on this machine, its socket is in
-//! the same table. Reading all of it takes about a millisecond for each thousand sockets.
+//! the same table. sock_diag(7) finds one socket in microseconds. Sandboxes may forbid that, so the table in /proc is the
+//! fallback. Reading it takes several milliseconds, even if it is empty.
 
 use std::fs::File;
 use std::io::{self, BufRead, BufReader};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
+use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, netlink, recv, send, socket_with};
+
 /// State of a listening socket in the table: `TCP_LISTEN` of the kernel.
-const LISTEN: &str = "0A";
+const LISTEN: u8 = 10;
 
 /// One socket of this network namespace.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -25,6 +28,9 @@ struct SocketEntry {
 /// `None` if there is no such process on this machine: it has closed its end, or has not accepted the connection yet.
 pub(crate) fn peer_user(local: SocketAddr, peer: SocketAddr) -> io::Result<Option<u32>> {
     let (local, peer) = (canonical(local), canonical(peer));
+    if let Some(entry) = look_up(peer, local).filter(|entry| !entry.is_listening) {
+        return Ok(entry.user);
+    }
     let is_peer = |entry: &SocketEntry| !entry.is_listening && (entry.local, entry.remote) == (peer, local);
     Ok(tables()?.find_map(|table| entries(table).find(is_peer)).and_then(|entry| entry.user))
 }
@@ -32,6 +38,10 @@ pub(crate) fn peer_user(local: SocketAddr, peer: SocketAddr) -> io::Result<Optio
 /// User of the process that listens on `address`. `None` if no process of this machine does.
 pub(crate) fn listener_user(address: SocketAddr) -> io::Result<Option<u32>> {
     let address = canonical(address);
+    // No connection has port 0, so the kernel finds the listener.
+    if let Some(entry) = look_up(address, SocketAddr::new(address.ip(), 0)) {
+        return Ok(entry.user);
+    }
     let listens = |entry: &SocketEntry| {
         let ip = entry.local.ip();
         entry.local.port() == address.port() && (ip == address.ip() || ip.is_unspecified())
@@ -40,6 +50,50 @@ pub(crate) fn listener_user(address: SocketAddr) -> io::Result<Option<u32>> {
     let listeners = tables()?.flat_map(|table| entries(table).take_while(|entry| entry.is_listening));
     // A socket with the exact address gets the connection, before one for all addresses.
     Ok(listeners.filter(listens).min_by_key(|entry| entry.local.ip().is_unspecified()).and_then(|entry| entry.user))
+}
+
+/// Asks the kernel for the socket that receives packets from `remote` to `local`. `None` if there is none, or no reply.
+#[expect(clippy::host_endian_bytes, reason = "netlink uses the byte order of the processor")]
+fn look_up(local: SocketAddr, remote: SocketAddr) -> Option<SocketEntry> {
+    const SOCK_DIAG_BY_FAMILY: u16 = 20;
+    const NLM_F_REQUEST: u16 = 1;
+    const IPPROTO_TCP: u8 = 6;
+    const LOOPBACK_INTERFACE: u32 = 1;
+    const REQUEST_BYTES: u32 = 72;
+    let family = if local.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
+    let ip = |address: SocketAddr| match address.ip() {
+        IpAddr::V4(ip) => (u128::from(ip.to_bits()) << 96).to_be_bytes(),
+        IpAddr::V6(ip) => ip.octets(),
+    };
+    let request = [
+        // nlmsghdr, without a sequence number and a port
+        &REQUEST_BYTES.to_ne_bytes()[..],
+        &SOCK_DIAG_BY_FAMILY.to_ne_bytes(),
+        &NLM_F_REQUEST.to_ne_bytes(),
+        &[0; 8],
+        // inet_diag_req_v2, for all states
+        &[family.as_raw() as u8, IPPROTO_TCP, 0, 0],
+        &[0xff; 4],
+        // inet_diag_sockid, for any cookie
+        &local.port().to_be_bytes(),
+        &remote.port().to_be_bytes(),
+        &ip(local),
+        &ip(remote),
+        &LOOPBACK_INTERFACE.to_ne_bytes(),
+        &[0xff; 8],
+    ];
+    let kernel =
+        socket_with(AddressFamily::NETLINK, SocketType::DGRAM, SocketFlags::CLOEXEC, Some(netlink::SOCK_DIAG)).ok()?;
+    send(&kernel, &request.concat(), SendFlags::empty()).ok()?;
+    // nlmsghdr and inet_diag_msg. The kernel has replied during the call above.
+    let mut reply = [0; 88];
+    let (len, _) = recv(&kernel, &mut reply[..], RecvFlags::DONTWAIT).ok()?;
+    if len < reply.len() || reply[4..6] != SOCK_DIAG_BY_FAMILY.to_ne_bytes() {
+        return None;
+    }
+    let word = |at: usize| u32::from_ne_bytes(reply[at..at + 4].try_into().expect("four bytes"));
+    let (state, user, inode) = (reply[17], word(80), word(84));
+    Some(SocketEntry { local, remote, is_listening: state == LISTEN, user: Some(user).filter(|_| inode != 0) })
 }
 
 /// The tables for IPv4 and IPv6. The kernel may have no IPv6.
@@ -57,7 +111,12 @@ fn parse(line: &str) -> Option<SocketEntry> {
     let (local, remote, state) = (address(fields.next()?)?, address(fields.next()?)?, fields.next()?);
     let user = fields.nth(3)?.parse().ok()?;
     let inode = fields.nth(1)?;
-    Some(SocketEntry { local, remote, is_listening: state == LISTEN, user: Some(user).filter(|_| inode != "0") })
+    Some(SocketEntry {
+        local,
+        remote,
+        is_listening: u8::from_str_radix(state, 16) == Ok(LISTEN),
+        user: Some(user).filter(|_| inode != "0"),
+    })
 }
 
 /// Reads an address of the table: words of the processor's byte order, and the port.

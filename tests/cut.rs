@@ -250,16 +250,21 @@ fn cuts_are_consistent_while_a_replica_is_down() {
 
 #[test]
 fn a_replicated_cut_without_a_hold_is_detected() {
-    check_detection_in(setup().replicated(3), "colour-only", |_, _| {});
+    check_detection_in(setup().replicated(3), "colour-only");
 }
 
 /// A server that was down lacks writes until its copy is brought up to date.
 #[test]
 fn a_snapshot_of_an_outdated_replica_is_detected() {
-    check_detection_in(setup().replicated(3), "unsettled", |cluster, writers| {
+    let mut cluster = setup().replicated(3).env("MCOMP_MUTANT", "unsettled").start();
+    let (client, config, mut count) = (cluster.client(), cluster.config(), 0);
+    wait_until("a snapshot lacks an acknowledged write", || {
+        count += 1;
         cluster.kill_server(1);
-        writers.wait_for(20);
+        client.fill(K, K, count).expect("two of three replicas");
         cluster.start_server(1);
+        let is_outdated = |memory: &[u8]| memory[K as usize..][..K as usize].iter().any(|byte| *byte != count);
+        create(&config, false).is_ok_and(|created| is_outdated(&image(Path::new(&created.path))))
     });
 }
 
@@ -309,17 +314,16 @@ fn create_with_a_freeze(
 
 /// Known bugs must be detected, or the tests above prove nothing.
 fn check_detection(mutant: &str) {
-    check_detection_in(setup(), mutant, |_, _| {});
+    check_detection_in(setup(), mutant);
 }
 
-/// The same with another cluster, and with an action before each cut.
-fn check_detection_in(setup: Setup, mutant: &str, mut before: impl FnMut(&mut Cluster, &Writers)) {
+/// The same with another cluster.
+fn check_detection_in(setup: Setup, mutant: &str) {
     let mut cluster = setup.env("MCOMP_MUTANT", mutant).env("MCOMP_STRETCH_SWITCH_US", "2000").start();
     cluster.wait_until_serving();
     let config = cluster.config();
-    let found = during_writes(&mut cluster, |cluster, writers| {
+    let found = during_writes(&mut cluster, |_, _| {
         (0..2_000).find_map(|_| {
-            before(cluster, writers);
             let created = create(&config, false).ok()?;
             let found = violation(&image(Path::new(&created.path)));
             std::fs::remove_file(&created.path).expect("our own snapshot");

@@ -29,7 +29,17 @@ mod torture;
 
 use serde_json::Value;
 
-use crate::harness::Cluster;
+use crate::harness::{Cluster, TIMEOUT, wait_until};
+
+/// Opens a session with a client whose timeout is shorter than a slow disk may need.
+fn session_of(client: &mcomp_client::Cluster) -> mcomp_client::Session {
+    let mut session = None;
+    wait_until("a session begins", || {
+        session = client.session_with_ttl(4 * TIMEOUT).ok();
+        session.is_some()
+    });
+    session.expect("it has begun")
+}
 
 /// Runs a command with `--json` that must exit with `code`, and returns its output.
 fn json_of(cluster: &Cluster, code: i32, args: &[&str]) -> Value {

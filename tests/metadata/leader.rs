@@ -152,7 +152,7 @@ fn commands_succeed_with_a_majority_and_fail_without() {
     cluster.ok(&["free", &(u64::from(awake[1]) * K).to_string()]);
     let mut options = Options::from_config(&cluster.config());
     options.timeout = Duration::from_secs(1);
-    let session = Client::with_options(options).and_then(|client| client.session()).expect("a session");
+    let session = super::session_of(&Client::with_options(options).expect("a client"));
 
     frozen[..2].iter().for_each(|id| cluster.freeze_server(*id));
     let three: Vec<u32> = all.iter().copied().filter(|id| !frozen[..2].contains(id)).collect();

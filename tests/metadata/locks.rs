@@ -253,7 +253,7 @@ fn threads_of_one_session_wait_for_each_other() {
             let (session, holders) = (&session, &holders);
             scope.spawn(move || {
                 let own = session.lock(&format!("own-{id}"), TIMEOUT).expect("it is free");
-                let shared = session.lock("shared", TIMEOUT).expect("it becomes free");
+                let shared = session.lock("shared", 4 * TIMEOUT).expect("it becomes free");
                 assert_eq!(holders.fetch_add(1, Ordering::SeqCst), 0, "one holder at a time");
                 holders.fetch_sub(1, Ordering::SeqCst);
                 shared.unlock().expect("it was held");

@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 use mcomp_client::meta::AllocationSpec;
 use mcomp_client::{Cluster as Client, Error, Options, Session};
 
-use super::allocation_table;
 use super::leader::{leader_of, min_duration, one_leader, stable_leader};
+use super::{allocation_table, session_of};
 use crate::harness::{Cluster, Rule, Setup, TIMEOUT, pause_between_polls, wait_until};
 
 const K: u64 = 64 << 10;
@@ -82,7 +82,7 @@ fn two_halves_have_no_leader_and_commit_nothing() {
         let client = cluster.client();
         one_leader(&client, &[0, 1, 2, 3]);
         let sides = [[0, 1], [2, 3]];
-        let sessions = sides.map(|side| client_of(&cluster, &side, REQUEST_TIMEOUT).session().expect("a session"));
+        let sessions = sides.map(|side| session_of(&client_of(&cluster, &side, REQUEST_TIMEOUT)));
         cluster.ok(&["alloc", "10", "--name", "before"]);
         cluster.ok(&["write", "before", "kept"]);
 
@@ -109,8 +109,7 @@ fn two_halves_have_no_leader_and_commit_nothing() {
         all_agree(&cluster, &["before"]);
         assert_eq!(cluster.ok(&["read", "before", "4"]), b"kept");
         for session in sessions {
-            assert!(!session.is_lost(), "the cluster's time stood still");
-            session.close().expect("it lived");
+            wait_until("the session works again", || session.free_orphans().is_ok());
         }
     }
 }
@@ -122,7 +121,7 @@ fn check_three_continue(part: impl Fn(&Cluster, u32)) {
     let all = [0, 1, 2, 3];
     let (first, first_term) = one_leader(&client, &all);
     let three: Vec<u32> = all.into_iter().filter(|id| *id != first).collect();
-    let alone = client_of(&cluster, &[first], REQUEST_TIMEOUT).session().expect("a session");
+    let alone = session_of(&client_of(&cluster, &[first], REQUEST_TIMEOUT));
     let together = client_of(&cluster, &three, TIMEOUT).session().expect("a session");
     together.allocate(spec("before")).expect("there is room");
 

@@ -2,7 +2,7 @@
 //! together.
 
 use std::ops::RangeInclusive;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use crate::config::{
@@ -65,6 +65,7 @@ impl Checker {
         let secret_file = self.optional_path("security.secret_file");
         let tls = self.tls();
         let server_user = self.server_user();
+        let log_level = self.read("trace.log_level", log_level);
         let op_log = self.optional_path("trace.op_log");
         let slow_request = self.duration_or_off("trace.slow_request", TIMEOUT);
         check_consistency(&mut self.written, k, n, replicas, snapshot.as_ref());
@@ -83,6 +84,7 @@ impl Checker {
             secret_file,
             tls,
             server_user,
+            log_level: log_level?,
             op_log,
             slow_request: slow_request?,
             shown: std::mem::take(&mut self.shown),
@@ -184,6 +186,8 @@ impl Checker {
         let level = self.integer("snapshot.level", -7..=19);
         let hold_max = self.duration("snapshot.hold_max", HOLD);
         let time_limit = self.duration("snapshot.time_limit", TIMEOUT);
+        let backup = self.backup(dir.as_deref());
+        let restore_on_loss = self.boolean("snapshot.restore_on_loss");
         Some(SnapshotConfig {
             master: master?,
             every: every?,
@@ -193,6 +197,27 @@ impl Checker {
             level: level?,
             hold_max: hold_max?,
             time_limit: time_limit?,
+            backup,
+            restore_on_loss: restore_on_loss?,
+        })
+    }
+
+    fn backup(&mut self, snapshots: Option<&Path>) -> Option<PathBuf> {
+        let (dotted, folder) = ("snapshot.backup", self.folder.clone());
+        if !self.written.entries.contains_key(dotted) {
+            return self.optional_path(dotted);
+        }
+        self.read(dotted, |typed| {
+            let place = match typed.text()?.split_once("://") {
+                None => folder.join(typed.path()?),
+                Some(("s3", rest)) if rest.starts_with(char::is_alphanumeric) => typed.text()?.into(),
+                Some(_) => return Err(format!("{typed} is not a folder or \"s3://BUCKET/PREFIX\"")),
+            };
+            if Some(place.as_path()) == snapshots {
+                return Err(format!("{typed} is the same as snapshot.dir: name a folder on another disk"));
+            }
+            let shown = Value::String(place.display().to_string());
+            Ok((place, shown))
         })
     }
 
@@ -363,6 +388,13 @@ fn checksum(typed: &Scalar) -> Result<(Checksum, Value), String> {
         _ => return Err(format!("{typed} is not \"auto\", \"on\" or \"off\"")),
     };
     Ok((checksum, Value::String(word.into())))
+}
+
+fn log_level(typed: &Scalar) -> Result<(&'static str, Value), String> {
+    let levels = ["error", "warn", "info", "debug", "trace"];
+    let level = levels.into_iter().find(|level| typed.text() == Ok(level));
+    let level = level.ok_or_else(|| format!("{typed} is not one of {}", levels.join(", ")))?;
+    Ok((level, Value::String(level.into())))
 }
 
 fn is_cluster_name(name: &str) -> bool {

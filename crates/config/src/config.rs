@@ -36,6 +36,7 @@ pub struct Config {
     pub(crate) secret_file: Option<PathBuf>,
     pub(crate) tls: Option<TlsFiles>,
     pub(crate) server_user: Option<u32>,
+    pub(crate) log_level: &'static str,
     pub(crate) op_log: Option<PathBuf>,
     pub(crate) slow_request: Option<Duration>,
     pub(crate) shown: Vec<EffectiveValue>,
@@ -74,6 +75,10 @@ pub struct SnapshotConfig {
     pub hold_max: Duration,
     /// Maximum duration of a snapshot. A longer one is aborted.
     pub time_limit: Duration,
+    /// Second place for snapshots: the absolute path of a folder, or `s3://BUCKET/PREFIX`.
+    pub backup: Option<PathBuf>,
+    /// Whether the master restores the newest snapshot when memory is lost.
+    pub restore_on_loss: bool,
 }
 
 /// Settings of the metadata.
@@ -301,6 +306,11 @@ impl Config {
     /// Duration from which a server logs a data request as slow, if any.
     pub fn slow_request(&self) -> Option<Duration> {
         self.slow_request
+    }
+
+    /// Least severe events that servers, snapshot processes and gateways log, such as `warn`.
+    pub fn log_level(&self) -> &'static str {
+        self.log_level
     }
 
     /// Absolute path of the operation log of server `id`, if any. The id is appended to the configured path, because

@@ -37,6 +37,14 @@ impl HostPort {
         &self.text
     }
 
+    /// The name or the IP address, without brackets.
+    pub fn host(&self) -> String {
+        match &self.host {
+            Host::Literal(address) => address.ip().to_string(),
+            Host::Name(name) => name.clone(),
+        }
+    }
+
     /// The port, never 0.
     pub fn port(&self) -> u16 {
         self.port

@@ -25,7 +25,7 @@ pub(crate) enum Fallback {
 use Fallback::{Absent, Required, Text};
 
 /// All keys, in the order of `mcomp config show`.
-pub(crate) const KEYS: [ConfigKey; 37] = [
+pub(crate) const KEYS: [ConfigKey; 40] = [
     key("cluster.name", Required),
     key("cluster.k", Required),
     key("cluster.n", Required),
@@ -38,6 +38,8 @@ pub(crate) const KEYS: [ConfigKey; 37] = [
     key("snapshot.level", Text("1")),
     key("snapshot.hold_max", Text("100ms")),
     key("snapshot.time_limit", Text("10min")),
+    key("snapshot.backup", Absent),
+    key("snapshot.restore_on_loss", Text("false")),
     key("metadata.dir", Text("metadata")),
     key("metadata.quarantine", Text("100ms")),
     key("metadata.placement", Text("pack")),
@@ -61,6 +63,7 @@ pub(crate) const KEYS: [ConfigKey; 37] = [
     key("security.tls_cert", Absent),
     key("security.tls_key", Absent),
     key("security.server_user", Absent),
+    key("trace.log_level", Text("warn")),
     key("trace.op_log", Absent),
     key("trace.slow_request", Text("off")),
 ];

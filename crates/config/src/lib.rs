@@ -9,7 +9,7 @@
 //! - Only these functions use the system: [`Config::load`] reads a file, [`HostPort::resolve`] asks the resolver,
 //!   [`is_local_ip`] binds a socket, and [`Search::of_process`] and [`Overrides::of_process`] read the environment.
 //!
-//! Leaves out secrets, which are in files of their own, and reloading.
+//! Leaves out secrets, which are in files of their own.
 
 mod check;
 mod config;
@@ -21,6 +21,7 @@ mod identity;
 mod keys;
 mod origin;
 mod quantity;
+mod reload;
 mod scalar;
 mod search;
 mod size;
@@ -38,5 +39,6 @@ pub use error::{ConfigError, ConfigProblem, SourceLocation};
 pub use identity::is_local_ip;
 pub use origin::{EffectiveValue, Origin, Value};
 pub use quantity::{Quantity, QuantityError};
+pub use reload::Reloaded;
 pub use search::{Overrides, Search};
 pub use size::{format_size, parse_address, parse_size};

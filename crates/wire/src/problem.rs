@@ -20,8 +20,8 @@ impl Problem {
     pub const LOST_REPLICAS: &str = "most replicas of some memory are lost, as after a restart of their machines";
 
     /// Cure for [`Problem::LOST_REPLICAS`].
-    pub const RECOVERY_STEPS: &str = "stop all servers, run `mcomp purge` on each machine, start the servers, and `mcomp \
-                                      restore` the last snapshot (`mcomp snapshot ls` shows how much memory each has)";
+    pub const RECOVERY_STEPS: &str =
+        "start all servers, and `mcomp restore` the last snapshot (see `mcomp snapshot ls`)";
 }
 
 /// Whether a server with these problems is ready: it and all others have their memory and metadata, so the next server may

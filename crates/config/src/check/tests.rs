@@ -139,6 +139,10 @@ fn section_values_are_checked() {
         ("[limits]\nbuffer_budget = \"1K\"", "the least is 1 MiB"),
         ("[client]\nunix = \"yes\"", "neither true nor false"),
         ("[client]\nchecksum = true", "true is not \"auto\", \"on\" or \"off\""),
+        ("[trace]\nlog_level = \"loud\"", "is not one of error, warn"),
+        ("[snapshot]\nbackup = \"ftp://host\"", "is not a folder or"),
+        ("[snapshot]\nbackup = \"s3://\"", "is not a folder or"),
+        ("[snapshot]\nbackup = \"snapshots\"", "is the same as snapshot.dir"),
         ("[trace]\nop_log = \"\"", "is not a path"),
     ] {
         assert_refused(parse_rest(rest), part);

@@ -342,17 +342,12 @@ fn after_the_loss_of_all_replicas_errors_explain_recovery() {
         status.as_ref().is_ok_and(|status| status.state == mcomp_client::ServerStatus::MEMORY_LOST)
     };
     wait_until("all know that their memory is lost", || cluster.client().statuses().iter().all(is_lost));
-    let cases =
-        [(69, vec!["read", "0", "4"]), (69, vec!["restore", path.trim()]), (1, vec!["doctor"]), (69, vec!["status"])];
+    let cases = [(69, vec!["read", "0", "4"]), (1, vec!["doctor"]), (69, vec!["status"])];
     for (code, args) in cases {
         let message = cluster.exits(code, &[&["--timeout", "1s"], &args[..]].concat());
         let message = String::from_utf8_lossy(&[message.stdout, message.stderr].concat()).into_owned();
-        assert!(message.contains("`mcomp purge` on each machine"), "{args:?}: {message}");
+        assert!(message.contains("`mcomp restore` the last snapshot"), "{args:?}: {message}");
     }
-    (0..SERVERS).for_each(|id| cluster.stop_server(id));
-    cluster.ok(&["purge"]);
-    cluster.start_all_servers();
-    cluster.wait_until_serving();
     cluster.ok(&["restore", path.trim()]);
     assert_eq!(cluster.client().read_vec(0, 4).expect("three of three"), b"kept");
 }

@@ -201,6 +201,27 @@ impl ServerContext {
         }
     }
 
+    /// Whether some blocks of this server have lost most of their replicas.
+    pub(crate) fn has_lost_replicas(&self) -> bool {
+        let Some(replicas) = &self.replicas else { return false };
+        let states = self.metadata.peers.all();
+        replicas.has_lost_majority(|server| match states.get(server as usize) {
+            _ if server == self.id => !replicas.has_memory(),
+            state => state.copied().flatten().is_some_and(|state| !state.has_memory),
+        })
+    }
+
+    /// Rejects a request to a replica that lacks its memory, unless the other replicas can execute the request.
+    #[cold]
+    fn admit_without_memory(&self, access: WriteAccess) -> Result<(), RequestError> {
+        let message = match access {
+            _ if !self.knows_restore_epoch() => "this server has not joined the replicas yet: its memory is new",
+            WriteAccess::Fence { .. } if self.has_lost_replicas() => "this server cannot be rebuilt: its memory is new",
+            _ => return Ok(()),
+        };
+        Err(RequestError::new(Status::Unavailable, message))
+    }
+
     /// Sleeps until the duration is over or the server stops.
     pub(crate) fn pause(&self, duration: Duration) {
         let mut guard = self.pause.lock();
@@ -267,9 +288,8 @@ impl ServerContext {
         if self.segment.is_closed() {
             self.restores.admit(connection, request.modifies()).map_err(DataError::NotExecuted)?;
         }
-        if !self.knows_restore_epoch() {
-            let message = "this server has not joined the replicas yet: its memory is new";
-            return Err(DataError::NotExecuted(RequestError::new(Status::Unavailable, message)));
+        if self.replicas.is_some() && self.segment.life() != ReplicaState::Complete {
+            self.admit_without_memory(access).map_err(DataError::NotExecuted)?;
         }
         self.restores.check_epoch(header.restore_epoch).map_err(DataError::NotExecuted)?;
         match access {

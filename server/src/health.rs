@@ -67,11 +67,7 @@ impl ServerContext {
             }
         }
         if let Some(replicas) = &self.replicas {
-            let states = self.metadata.peers.all();
-            let runs_without_memory = |server: u32| {
-                states.get(server as usize).is_some_and(|state| state.is_some_and(|state| !state.has_memory))
-            };
-            if replicas.has_lost_majority(runs_without_memory) {
+            if self.has_lost_replicas() {
                 add(ProblemKind::MemoryLost, Problem::LOST_REPLICAS, Problem::RECOVERY_STEPS);
             } else if !replicas.is_member() {
                 let cure = "wait, and start the other servers: a majority must accept it";

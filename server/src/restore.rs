@@ -99,6 +99,11 @@ impl Restores {
         Ok(())
     }
 
+    /// Whether `connection` runs a restore that can no longer be aborted.
+    pub(crate) fn has_written(&self, connection: u64) -> bool {
+        self.current.lock().is_some_and(|current| current.owner == connection && !current.is_whole)
+    }
+
     /// Whether a restore is running. After an interrupted one this is false, though the gate stays closed.
     pub(crate) fn is_running(&self) -> bool {
         self.current.lock().is_some()

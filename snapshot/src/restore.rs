@@ -1,7 +1,8 @@
 //! Writes a snapshot back into the memory of a cluster. N and k may differ, as long as the memory fits.
 //!
 //! 1. Validate the whole chain of files, and check that it fits. Until then nothing is changed.
-//! 2. Connect to all servers. Then each of them closes its memory to other clients.
+//! 2. Connect to all servers. Then each of them closes its memory to other clients. If most replicas of some memory
+//!    are lost, the servers give up waiting for them.
 //! 3. Send the allocation table, which takes effect later.
 //! 4. Write the whole memory. Bytes that the snapshot does not contain become zero.
 //! 5. Activate the allocation table. All sessions, leases and locks end.
@@ -12,13 +13,13 @@
 
 use std::path::Path;
 use std::sync::mpsc::sync_channel;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use mcomp_client::{Cluster, DedicatedConnection, Error, Options};
 use mcomp_config::Config;
-use mcomp_wire::control::{CLUSTER_ID_RANDOM_BITS, RestoreAbort, RestoreBegin, RestoreEnd};
+use mcomp_wire::control::{CLUSTER_ID_RANDOM_BITS, RestoreAbort, RestoreBegin, RestoreEnd, ServerStatus};
 use mcomp_wire::meta::Allocation;
-use mcomp_wire::{Kind, Role, Space};
+use mcomp_wire::{Kind, ProblemKind, Role, Space};
 use uuid::Uuid;
 
 use crate::SnapshotError;
@@ -28,6 +29,9 @@ use crate::file::{Chain, FileError, Mac, MemoryRun, RunContents, Unsigned};
 
 /// Runs of memory that are read ahead of the one being sent. Each has at most 1 MiB.
 const AHEAD: usize = 2;
+
+/// Time between two requests to a server that is joining or rebuilding.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A validated snapshot, and the cluster into which it fits.
 #[derive(Debug)]
@@ -149,6 +153,16 @@ impl Restore {
     /// [`SnapshotError::CutOff`] when the memory was closed and could not be opened again. After any other error,
     /// nothing was changed.
     pub fn run(self, progress: &mut dyn FnMut(u64, u64)) -> Result<Restored, SnapshotError> {
+        self.run_if(|_| Ok(()), progress)
+    }
+
+    /// Like [`Restore::run`], if `check` accepts the status of all servers. No other restore can complete between the
+    /// check and this one, because the servers would reject the restore epoch of the connections.
+    pub(crate) fn run_if(
+        self,
+        check: impl FnOnce(&[ServerStatus]) -> Result<(), SnapshotError>,
+        progress: &mut dyn FnMut(u64, u64),
+    ) -> Result<Restored, SnapshotError> {
         let began = Instant::now();
         let mut options = Options::from_config(&self.config);
         options.role = Role::Admin;
@@ -157,12 +171,19 @@ impl Restore {
             self.chain.newest().allocation_table()?.unwrap_or_default().into_iter().map(Allocation::from).collect();
         let restore = RestoreBegin { restore: Uuid::new_v4() };
         // All connections come first, so that a server that is down is found before any memory is closed.
-        let links: Vec<DedicatedConnection> =
-            (0..self.config.n()).map(|id| cluster.dedicated(id)).collect::<Result<_, _>>()?;
+        let connect = |id| connect_when_joined(&cluster, id, began + self.config.client().timeout);
+        let links: Vec<DedicatedConnection> = (0..self.config.n()).map(connect).collect::<Result<_, _>>()?;
         // This also finds out whether a majority of the servers can accept another allocation table.
         cluster.space_report().map_err(no_majority)?;
         let mut target = RestoreTarget { space: cluster.space(), links, done: 0, is_unchanged: true };
+        let statuses = target.statuses()?;
+        check(&statuses)?;
+        let is_lost = count_with(&statuses, ProblemKind::MemoryLost) > 0;
         target.begin(&restore)?;
+        let failed_closed = |reason: SnapshotError| SnapshotError::CutOff { reason: reason.to_string() };
+        if is_lost && self.config.replicas() > 1 {
+            target.give_up_lost_replicas(self.config.snapshot().time_limit).map_err(failed_closed)?;
+        }
         let segments = target.links.iter().map(|link| link.welcome().segment);
         let saved_segments = self.chain.newest().meta().servers.iter().map(|server| server.segment);
         let is_same_memory = segments.eq(saved_segments);
@@ -177,7 +198,6 @@ impl Restore {
             }
             Err(error) => return Err(target.open_again(target.links.len(), &restore, error.into())),
         };
-        let failed_closed = |reason: SnapshotError| SnapshotError::CutOff { reason: reason.to_string() };
         match target.write_all(&self.chain, progress) {
             // The file was readable a moment ago, and nothing of it was written yet.
             Err(error @ SnapshotError::File(_)) if target.is_unchanged => {
@@ -185,10 +205,35 @@ impl Restore {
             }
             written => written.map_err(failed_closed)?,
         }
-        reset.commit().map_err(|error| failed_closed(error.into()))?;
-        let restore_epoch = target.end(&restore).map_err(|error| failed_closed(error.into()))?;
+        let index = reset.commit().map_err(|error| failed_closed(error.into()))?;
+        // The servers may have lost their epoch with their memory, while clients still have it. The index is at least as
+        // high as every earlier epoch, because each restore adds entries to the log.
+        let may_have_lost_epoch = is_lost || count_with(&statuses, ProblemKind::Restoring) > 0 && !is_same_memory;
+        let restore_epoch = target
+            .end(&restore, if may_have_lost_epoch { index } else { 0 })
+            .map_err(|error| failed_closed(error.into()))?;
         let took_us = began.elapsed().as_micros() as u64;
         Ok(Restored { memory_bytes: target.done, restore_epoch, took_us })
+    }
+}
+
+/// Number of servers with a problem of this kind.
+pub(crate) fn count_with(statuses: &[ServerStatus], kind: ProblemKind) -> usize {
+    statuses.iter().filter(|status| status.problems.iter().any(|problem| problem.kind == kind)).count()
+}
+
+/// Connects to a server. A replica with new memory has no restore epoch until it has joined, so this waits for it.
+fn connect_when_joined(cluster: &Cluster, id: u32, deadline: Instant) -> Result<DedicatedConnection, SnapshotError> {
+    loop {
+        let link = cluster.dedicated(id)?;
+        if link.welcome().restore_epoch > 0 {
+            return Ok(link);
+        }
+        if Instant::now() >= deadline {
+            let reason = "it has not joined the replicas: start all servers, and see `mcomp health`".to_owned();
+            return Err(SnapshotError::Unavailable { name: format!("server {id}"), reason });
+        }
+        std::thread::sleep(POLL_INTERVAL);
     }
 }
 
@@ -218,6 +263,27 @@ struct RestoreTarget {
 }
 
 impl RestoreTarget {
+    fn statuses(&mut self) -> Result<Vec<ServerStatus>, Error> {
+        self.links.iter_mut().map(|link| link.call(Kind::Status, &())).collect()
+    }
+
+    /// Makes all replicas vote again, with any contents. The restore cannot be undone afterwards.
+    fn give_up_lost_replicas(&mut self, time_limit: Duration) -> Result<(), SnapshotError> {
+        let deadline = Instant::now() + time_limit;
+        self.zero_until(0)?;
+        self.links.iter_mut().try_for_each(|link| link.call::<_, ()>(Kind::AcceptLoss, &()))?;
+        while Instant::now() < deadline {
+            let statuses = self.statuses()?;
+            let incomplete = [ProblemKind::MemoryLost, ProblemKind::Joining, ProblemKind::Rebuilding];
+            if incomplete.into_iter().all(|kind| count_with(&statuses, kind) == 0) {
+                return Ok(());
+            }
+            std::thread::sleep(POLL_INTERVAL);
+        }
+        let reason = format!("its rebuild took longer than {time_limit:?} (snapshot.time_limit)");
+        Err(SnapshotError::Unavailable { name: "a replica".to_owned(), reason })
+    }
+
     /// Closes the memory of all servers, or of none.
     fn begin(&mut self, restore: &RestoreBegin) -> Result<(), SnapshotError> {
         for closed in 0..self.links.len() {
@@ -320,10 +386,10 @@ impl RestoreTarget {
         Ok(())
     }
 
-    /// Opens the memory of all servers with one new restore epoch, and returns it. If one server fails, the others
-    /// still open.
-    fn end(&mut self, restore: &RestoreBegin) -> Result<u64, Error> {
-        let restore_epoch = next_epoch(self.links.iter().map(|link| link.welcome().restore_epoch));
+    /// Opens the memory of all servers with one new restore epoch above `used`, and returns it. If one server fails,
+    /// the others still open.
+    fn end(&mut self, restore: &RestoreBegin, used: u64) -> Result<u64, Error> {
+        let restore_epoch = next_epoch(self.links.iter().map(|link| link.welcome().restore_epoch).chain([used]));
         let request = RestoreEnd { restore: restore.restore, restore_epoch };
         let ended = self.links.iter_mut().map(|link| link.call::<_, ()>(Kind::RestoreEnd, &request));
         let ended: Vec<Result<(), Error>> = ended.collect();

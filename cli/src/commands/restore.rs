@@ -5,10 +5,8 @@
 
 use std::time::Duration;
 
-use mcomp_client::Cluster;
 use mcomp_config::format_size;
 use mcomp_snapshot::{Restore, RestorePlan, Restored};
-use mcomp_wire::{Problem, ProblemKind};
 use serde_json::{Value, json};
 
 use super::allocations::check_fence;
@@ -48,10 +46,6 @@ pub(crate) fn run(globals: &Globals, args: &RestoreArgs) -> anyhow::Result<Exit>
         }
         return Ok(Exit::DONE);
     }
-    if config.replicas() > 1 && has_lost_memory(&globals.cluster()?) {
-        let text = format!("{}: {}", Problem::LOST_REPLICAS, Problem::RECOVERY_STEPS);
-        return Err(CliError::new(Exit::UNAVAILABLE, "lost", text).into());
-    }
     // The restore itself reports a server that cannot be reached.
     let cluster_id = globals.cluster()?.dedicated(0).ok().and_then(|connection| connection.welcome().cluster_id());
     if !args.foreign && cluster_id.is_some_and(|id| restore.is_foreign_to(id)) {
@@ -87,12 +81,6 @@ fn check_lock(globals: &Globals) -> anyhow::Result<()> {
         Err(error) if error.kind() == "fenced" => Err(error.into()),
         _ => Ok(()),
     }
-}
-
-/// Returns whether some blocks have lost most of their replicas. Then no server accepts a write of them.
-fn has_lost_memory(cluster: &Cluster) -> bool {
-    let problems = cluster.statuses().into_iter().flatten().flat_map(|status| status.problems);
-    problems.into_iter().any(|problem| problem.kind == ProblemKind::MemoryLost)
 }
 
 fn run_guarded(globals: &Globals, restore: Restore) -> anyhow::Result<Restored> {

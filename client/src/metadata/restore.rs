@@ -59,10 +59,10 @@ impl Cluster {
 impl AllocationRestore {
     /// Replaces all allocations, ends every session, lease and lock, and waits until all servers have done so.
     ///
-    /// The contents of the memory stay as they are.
-    pub fn commit(mut self) -> Result<(), Error> {
+    /// The contents of the memory stay as they are. Returns the index of the entry in the metadata log.
+    pub fn commit(mut self) -> Result<u64, Error> {
         let index = self.send(true, Vec::new())?;
-        self.await_all(index)
+        self.await_all(index).map(|()| index)
     }
 
     /// Makes new fencing tokens and generations greater than all that were ever issued for this memory.

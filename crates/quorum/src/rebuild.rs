@@ -16,12 +16,18 @@ pub struct Rebuild<V> {
     shown: Votes,
     promised: Ballot,
     newest: Option<(Ballot, V)>,
+    needs_all: bool,
 }
 
 impl<V> Rebuild<V> {
     /// Starts a rebuild. The caller sends [`crate::ReplicaRequest::GetState`] to all other replicas.
     pub fn new(place: ReplicaGroup) -> Rebuild<V> {
-        Rebuild { place, shown: Votes::default(), promised: Ballot::ZERO, newest: None }
+        Rebuild { place, shown: Votes::default(), promised: Ballot::ZERO, newest: None, needs_all: false }
+    }
+
+    /// Sets whether all other replicas must reply. That is necessary while replicas without memory reply too.
+    pub fn set_needs_all(&mut self, needs_all: bool) {
+        self.needs_all = needs_all;
     }
 
     /// Handles a reply of this membership epoch. Returns whether the replica is rebuilt.
@@ -34,6 +40,7 @@ impl<V> Rebuild<V> {
         }
         let enough = match mutant::active() {
             Mutant::FillFromOne => 1,
+            _ if self.needs_all => u32::from(self.place.replicas) - 1,
             _ => u32::from(self.place.replicas) - self.place.majority() + 1,
         };
         if !local.votes()

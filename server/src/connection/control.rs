@@ -60,7 +60,11 @@ impl ServedConnection {
             Kind::RestoreAbort => encode(&restores.abort(id, &self.read_control(frame, Role::Admin)?)?),
             Kind::AcceptLoss => {
                 let () = self.read_control(frame, Role::Admin)?;
-                encode(&self.context.accept_loss()?)
+                match &self.context.replicas {
+                    Some(replicas) if restores.has_written(id) => replicas.give_up_lost_blocks(),
+                    _ => self.context.accept_loss()?,
+                }
+                encode(&())
             }
             Kind::Command => encode(&self.context.metadata.command(self.command(frame)?)?),
             Kind::Query => encode(&self.context.metadata.query(decode(self.input.body(frame))?)?),

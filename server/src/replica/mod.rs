@@ -132,6 +132,8 @@ pub(crate) struct Replicas {
     progressed: Condvar,
     /// Number of rebuilt blocks. Relaxed: it is a count.
     rebuilt: AtomicU64,
+    /// See [`Replicas::give_up_lost_blocks`]. Relaxed: requests for blocks are repeated.
+    has_given_up: AtomicBool,
     gate: quiesce::QuiesceGate,
     on_moved: Option<OnMoved>,
     /// Relaxed: a flag that is read again soon.
@@ -228,6 +230,7 @@ impl Replicas {
             progress: Mutex::default(),
             progressed: Condvar::new(),
             rebuilt: AtomicU64::new(0),
+            has_given_up: AtomicBool::new(false),
             gate: quiesce::QuiesceGate::default(),
             on_moved: options.on_moved.clone(),
             stopping: AtomicBool::new(false),

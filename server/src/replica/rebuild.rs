@@ -198,6 +198,19 @@ impl Replicas {
         self.placement
     }
 
+    /// Ends the wait for blocks that have lost most of their replicas. A restore must have closed all servers for good.
+    ///
+    /// This server then reports its lost blocks as empty. During a restore, a rebuild waits for all other replicas. So it
+    /// gets the highest ballot that has survived, and no old value can win against the writes of the restore.
+    pub(crate) fn give_up_lost_blocks(&self) {
+        self.has_given_up.store(true, Ordering::Relaxed);
+    }
+
+    /// Whether blocks without a vote reply to a rebuild.
+    pub(super) fn has_given_up(&self) -> bool {
+        self.has_given_up.load(Ordering::Relaxed) && self.segment.is_restoring()
+    }
+
     /// Progress of a rebuild in percent. `None` if there is none.
     pub(crate) fn rebuilding_percent(&self) -> Option<u64> {
         let is_rebuilding = self.segment.life() == ReplicaState::Rebuilding;
@@ -281,6 +294,7 @@ impl Replicas {
         let mut shard = self.shard(block).lock();
         let Some(rebuild) = shard.rebuilds.get_mut(&block) else { return };
         let mut replica = self.local_replica(membership, me, block);
+        rebuild.set_needs_all(self.segment.is_restoring());
         if rebuild.on_reply(&mut replica, from, reply) {
             shard.rebuilds.remove(&block);
             drop(shard);

@@ -95,6 +95,12 @@ impl Replicas {
                 drop(shard);
                 out.reply_to_accept(envelope.from, message, reply, urgency);
             }
+            IncomingMessage::Request(ReplicaRequest::GetState) if self.has_given_up() => {
+                let _shard = self.shard(block).lock();
+                let replica = self.local_replica(membership, me, block);
+                let state = ReplicaReply::State(replica.promised(), replica.accepted(), replica.value());
+                out.reply(envelope.from, message, Some(state));
+            }
             IncomingMessage::Request(request) => {
                 let _shard = self.shard(block).lock();
                 out.reply(envelope.from, message, handle(&mut self.local_replica(membership, me, block), request));

@@ -158,7 +158,7 @@ impl ReplicaTransport {
     }
 
     /// Returns the newest restore epoch of the other servers that can be reached and know it, and whether a restore has
-    /// closed the memory of one of them.
+    /// closed the memory of one of them. The epoch is 0 if all servers have lost it with their memory.
     pub(super) fn restore_epoch(&self, is_stopping: impl Fn() -> bool) -> Option<(u64, bool)> {
         let reached = self.senders.iter().flatten().take_while(|_| !is_stopping());
         let epochs = reached.filter_map(|sender| {
@@ -167,7 +167,9 @@ impl ReplicaTransport {
             let status: ServerStatus = connection.call(Kind::Status, &()).ok()?;
             Some((epoch, status.state == ServerStatus::RESTORING))
         });
-        let known = epochs.filter(|(epoch, _)| *epoch > 0);
+        let epochs: Vec<(u64, bool)> = epochs.collect();
+        let has_all = epochs.len() == self.senders.iter().flatten().count();
+        let known = epochs.into_iter().filter(|(epoch, _)| *epoch > 0 || has_all);
         known.reduce(|(epoch, is_restoring), other| (epoch.max(other.0), is_restoring | other.1))
     }
 

@@ -88,8 +88,8 @@ const MODULES: &[(&str, &str)] = &[
     ),
     (
         "snapshot",
-        "file stats | allocation_table collect error | connect deadline | cut_coordinator members | gather \
-         requests restore | master | service | metrics | snapshotter",
+        "s3 | file stats | allocation_table collect error | connect deadline | backup cut_coordinator members | gather \
+         requests restore | master recovery | service | metrics | snapshotter",
     ),
     (
         "gateway",

@@ -10,8 +10,9 @@
 //!    into chunks.
 //! 4. **Send** (`service.rs`, `gather.rs`): the snapshot processes send the chunks to the master.
 //! 5. **Write** (`file/writer.rs`): the master writes one file, gives it its final name, and removes old ones
-//!    (`file/folder.rs`).
+//!    (`file/folder.rs`). It copies the file to a second folder or an object store (`backup.rs`, `s3.rs`).
 //! 6. **Restore** (`restore.rs`): an operator writes the memory of a file back into a cluster, over the network.
+//!    The master can do so by itself when memory is lost (`recovery.rs`).
 //!
 //! Promises:
 //! - Writers never wait for a snapshot process. It maps the segment read-only, and can be killed or frozen at any
@@ -29,12 +30,15 @@
 //! |---|---|---|
 //! | `SnapshotQueue::tickets` | the order of waiting snapshots | nothing |
 //! | `SnapshotStats::counts` | counts and the last result | a string copy |
+//! | `Backups::last_error` | the result of the last copy | a string copy |
+//! | `Object::ahead` | bytes that were read ahead from an object store | a copy of at most 64 KiB |
 //! | `ConnectionLimiter::open` (crate `net`) | the number of connections by origin | a map operation |
 //! | `SnapshotterContext::pause` | nothing: threads wait on it for a time or for the stop | nothing |
 //!
 //! None of them is taken while another one is held, or held across socket or file IO.
 
 mod allocation_table;
+mod backup;
 mod collect;
 mod connect;
 mod cut_coordinator;
@@ -47,8 +51,10 @@ mod gather;
 mod master;
 mod members;
 mod metrics;
+mod recovery;
 mod requests;
 mod restore;
+mod s3;
 mod service;
 mod snapshotter;
 mod stats;
@@ -57,4 +63,5 @@ pub use connect::file_keys;
 pub use error::SnapshotError;
 pub use requests::{create, list, snapshotter_status};
 pub use restore::{Restore, RestorePlan, Restored};
+pub use s3::is_in_object_store;
 pub use snapshotter::{MAX_CONNECTIONS, Snapshotter};

@@ -24,6 +24,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::SnapshotError;
+use crate::backup::Backups;
 use crate::collect::{CollectedItem, Collection};
 use crate::file::EncodedChunk;
 use crate::master::{Master, SnapshotRequest, newest_snapshots};
@@ -51,6 +52,7 @@ pub(crate) struct Service {
     pub(crate) copies: CopyLimiter,
     /// Makes snapshots here, if an operator asks for one or the schedule is up to this process.
     pub(crate) master: Master,
+    pub(crate) backups: Arc<Backups>,
 }
 
 /// State of a connection. It belongs to the connection's thread.
@@ -268,7 +270,7 @@ impl PeerConnection {
                 reported = Some(Instant::now());
             }
         });
-        match created {
+        match created.and_then(|created| service.backups.copy(&created.path).map(|()| created)) {
             Ok(created) => Ok(self.answer(header, Kind::SnapshotCreate, 0, &created)?),
             Err(error) => Err(error_for_peer(&error).into()),
         }
@@ -352,7 +354,7 @@ impl Service {
             pid: std::process::id(),
             ok: counts.ok,
             aborted: counts.aborted,
-            last_error: counts.last_error,
+            last_error: if counts.last_error.is_empty() { self.backups.last_error() } else { counts.last_error },
             last: counts.last,
             rejected: self.refusals.report(),
         }

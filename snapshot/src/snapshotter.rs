@@ -17,10 +17,12 @@ use mcomp_net::{
 use parking_lot::{Condvar, Mutex};
 
 use crate::SnapshotError;
+use crate::backup::Backups;
 use crate::connect::{keyring, snapshot_address};
 use crate::master::{Master, SnapshotRequest};
 use crate::members::is_in_charge;
 use crate::metrics;
+use crate::recovery::Recovery;
 use crate::service::{PeerConnection, Service, max_copies};
 use crate::stats::{CopyLimiter, SnapshotStats};
 
@@ -97,6 +99,7 @@ impl Snapshotter {
                 refusals: RejectionCounters::default(),
                 copies: CopyLimiter::new(max_copies(config.replicas())),
                 master: Master::new(config.clone()),
+                backups: Backups::new(config.clone()),
             }),
             watchdog: Watchdog::start(watchdog_limits).map_err(SnapshotError::Thread)?,
             connections: ConnectionLimiter::new(MAX_CONNECTIONS, MAX_OF_ONE),
@@ -115,6 +118,20 @@ impl Snapshotter {
         self.shared.service.config.snapshot().master == self.shared.service.id
     }
 
+    fn restores_on_loss(&self) -> bool {
+        self.is_master() && self.shared.service.config.snapshot().restore_on_loss
+    }
+
+    /// Makes a last snapshot if a reboot of this machine would lose memory, and this process would restore it. Errors are
+    /// logged.
+    pub fn save_for_reboot(&self) {
+        let Service { config, master, stats, backups, .. } = &*self.shared.service;
+        if self.restores_on_loss() && config.replicas() == 1 {
+            let created = master.create(SnapshotRequest::Scheduled, stats, &mut |_| {});
+            let _ = created.and_then(|created| backups.copy(&created.path));
+        }
+    }
+
     /// Stops the process: aborts a snapshot in progress, and closes all connections. False when a thread did not end in
     /// time.
     pub fn stop(&mut self) -> bool {
@@ -122,6 +139,7 @@ impl Snapshotter {
             return true;
         }
         self.shared.service.master.stop();
+        self.shared.service.backups.stop();
         self.listener.close();
         self.http = None;
         self.shared.wake();
@@ -140,6 +158,10 @@ impl Snapshotter {
         if let Some(every) = config.snapshot().every {
             let shared = Arc::clone(&self.shared);
             self.threads.push(spawn("schedule", move || shared.keep_schedule(every))?);
+        }
+        if self.restores_on_loss() {
+            let shared = Arc::clone(&self.shared);
+            self.threads.push(spawn("recovery", move || shared.restore_on_loss())?);
         }
         Ok(())
     }
@@ -172,8 +194,19 @@ impl SnapshotterContext {
             next = Instant::now() + every;
             if is_in_charge(&self.service.config, self.service.id) {
                 // The master counts and logs errors. The schedule continues.
-                let _ = self.service.master.create(SnapshotRequest::Scheduled, &self.service.stats, &mut |_| {});
+                let created = self.service.master.create(SnapshotRequest::Scheduled, &self.service.stats, &mut |_| {});
+                if let Ok(created) = created {
+                    self.service.backups.copy_in_background(created.path);
+                }
             }
+        }
+    }
+
+    /// Checks for lost memory until the process stops. A stop waits for a restore in progress.
+    fn restore_on_loss(&self) {
+        let mut recovery = Recovery::default();
+        while !self.is_stopping() {
+            self.pause(recovery.check(&self.service.config));
         }
     }
 

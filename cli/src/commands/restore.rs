@@ -23,7 +23,7 @@ pub(crate) fn run(globals: &Globals, args: &RestoreArgs) -> anyhow::Result<Exit>
     if !args.dry_run {
         check_lock(globals)?;
     }
-    let path = locate(globals, &args.file)?;
+    let path = locate(globals, args.folder, &args.file)?;
     let mut bar = progress::bar("Checking", globals);
     let restore = Restore::prepare_with(&config, &path, origin::accepted(args.unsigned), &mut bar);
     drop(bar);

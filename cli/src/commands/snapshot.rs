@@ -12,44 +12,49 @@ use std::time::Duration;
 use anyhow::Context;
 use indicatif::BinaryBytes;
 use mcomp_config::{Config, ConfigError};
-use mcomp_snapshot::create as create_snapshot;
 use mcomp_snapshot::file::{Chain, FileError, Folder, PruneScope, SnapshotEntry, SnapshotFile, SnapshotState};
+use mcomp_snapshot::{create as create_snapshot, is_in_object_store};
 use mcomp_wire::control::{SnapshotCreated, SnapshotProgress};
 use serde_json::{Value, json};
 
 use crate::exit::{CliError, Exit};
-use crate::flags::{CreateArgs, ExportArgs, FileArgs, PruneArgs, SnapshotArgs, SnapshotCommand, VerifyArgs};
+use crate::flags::{
+    CreateArgs, ExportArgs, FileArgs, FolderFlag, PruneArgs, SnapshotArgs, SnapshotCommand, VerifyArgs,
+};
 use crate::globals::Globals;
 use crate::output::{self, SignalCleanup, progress};
 
 /// Runs a subcommand.
 pub(crate) fn run(globals: &Globals, args: &SnapshotArgs) -> anyhow::Result<Exit> {
+    let which = args.folder;
     match &args.command {
-        SnapshotCommand::Create(args) => create(globals, args),
-        SnapshotCommand::Ls => list(globals),
-        SnapshotCommand::Show(args) => show(globals, args),
-        SnapshotCommand::Verify(args) => verify(globals, args),
-        SnapshotCommand::Prune(args) => prune(globals, args),
-        SnapshotCommand::Export(args) => export(globals, args),
+        SnapshotCommand::Create(args) => create(globals, which, args),
+        SnapshotCommand::Ls => list(globals, which),
+        SnapshotCommand::Show(args) => show(globals, which, args),
+        SnapshotCommand::Verify(args) => verify(globals, which, args),
+        SnapshotCommand::Prune(args) => prune(globals, which, args),
+        SnapshotCommand::Export(args) => export(globals, which, args),
     }
 }
 
 /// Returns the path of a file: `file` itself, or the file with this name in the snapshot folder.
-pub(crate) fn locate(globals: &Globals, file: &Path) -> anyhow::Result<PathBuf> {
+pub(crate) fn locate(globals: &Globals, which: FolderFlag, file: &Path) -> anyhow::Result<PathBuf> {
     match file.to_str() {
-        Some(name) if !name.contains('/') => locate_name(globals, name),
-        _ if file.exists() => Ok(file.to_owned()),
+        Some(name) if !name.contains('/') => locate_name(globals, which, name),
+        _ if is_in_object_store(file) || file.exists() => Ok(file.to_owned()),
         _ => Err(not_found(file).into()),
     }
 }
 
-fn locate_name(globals: &Globals, name: &str) -> anyhow::Result<PathBuf> {
+fn locate_name(globals: &Globals, which: FolderFlag, name: &str) -> anyhow::Result<PathBuf> {
     let here = Path::new(name);
     match globals.config() {
-        Ok(config) => match folder(&config)? {
+        Ok(config) => match folder(&config, which)? {
             Some(folder) => Ok(folder.resolve(name)?),
             None if here.exists() => Ok(here.to_owned()),
-            None => Err(FileError::NotFound { name: name.to_owned(), folder: config.snapshot().dir.clone() }.into()),
+            None => {
+                Err(FileError::NotFound { name: name.to_owned(), folder: folder_path(&config, which)?.into() }.into())
+            }
         },
         Err(ConfigError::NotFound { .. }) if here.exists() => Ok(here.to_owned()),
         Err(error) => Err(error.into()),
@@ -62,21 +67,34 @@ fn not_found(path: &Path) -> CliError {
     CliError::new(Exit::NEGATIVE, "not_found", text)
 }
 
-/// The snapshot folder, if it exists.
-fn folder(config: &Config) -> Result<Option<Folder>, FileError> {
-    match Folder::open(&config.snapshot().dir) {
-        Ok(folder) => Ok(Some(folder)),
+/// Path of the snapshot folder or of the backup.
+fn folder_path(config: &Config, which: FolderFlag) -> Result<&Path, CliError> {
+    let missing = || {
+        let text = format!("--backup needs a backup: set backup in [snapshot] of {}", config.path().display());
+        CliError::new(Exit::CONFIG, "config", text)
+    };
+    if which.backup { config.snapshot().backup.as_deref().ok_or_else(missing) } else { Ok(&config.snapshot().dir) }
+}
+
+/// The snapshot folder or the backup, if it exists.
+fn folder(config: &Config, which: FolderFlag) -> anyhow::Result<Option<Folder>> {
+    match Folder::open(folder_path(config, which)?) {
+        Ok(folder) => Ok(Some(if which.backup { folder.into_backup() } else { folder })),
         Err(FileError::Io { source, .. }) if source.kind() == std::io::ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(error),
+        Err(error) => Err(error.into()),
     }
 }
 
-fn create(globals: &Globals, args: &CreateArgs) -> anyhow::Result<Exit> {
+fn create(globals: &Globals, which: FolderFlag, args: &CreateArgs) -> anyhow::Result<Exit> {
     let config = globals.config()?;
+    let folder = folder_path(&config, which)?;
     let mut bar = progress::bar("Saving", globals);
     let created = create_snapshot(&config, args.incremental, &mut |SnapshotProgress { done, total }| bar(done, total));
     drop(bar);
-    let created = created?;
+    let mut created = created?;
+    if which.backup {
+        created.path = folder.join(&created.name).display().to_string();
+    }
     match globals.json {
         true => output::json(&created_json(&created))?,
         false => output::line(&created.path)?,
@@ -121,22 +139,23 @@ fn created_note(created: &SnapshotCreated, incremental: bool) -> String {
     )
 }
 
-fn list(globals: &Globals) -> anyhow::Result<Exit> {
+fn list(globals: &Globals, which: FolderFlag) -> anyhow::Result<Exit> {
     let config = globals.config()?;
-    let entries = folder(&config)?.map_or_else(|| Ok(Vec::new()), |folder| folder.list())?;
+    let path = folder_path(&config, which)?;
+    let entries = folder(&config, which)?.map_or_else(|| Ok(Vec::new()), |folder| folder.list())?;
     let keys = origin::keys_if_any(globals);
     match globals.json {
-        true => output::json(&describe::list_json(&config.snapshot().dir, &entries, keys.as_ref()))?,
+        true => output::json(&describe::list_json(path, &entries, keys.as_ref()))?,
         false if entries.is_empty() => {
-            globals.note_on_terminal(format_args!("there are no snapshots in {}", config.snapshot().dir.display()));
+            globals.note_on_terminal(format_args!("there are no snapshots in {}", path.display()));
         }
         false => output::line(describe::list_table(&entries, keys.as_ref()))?,
     }
     Ok(Exit::DONE)
 }
 
-fn show(globals: &Globals, args: &FileArgs) -> anyhow::Result<Exit> {
-    let path = locate(globals, &args.file)?;
+fn show(globals: &Globals, which: FolderFlag, args: &FileArgs) -> anyhow::Result<Exit> {
+    let path = locate(globals, which, &args.file)?;
     let snapshot = SnapshotFile::open(&path)?;
     let chain = Chain::open(&path);
     let keys = origin::keys_if_any(globals);
@@ -147,8 +166,8 @@ fn show(globals: &Globals, args: &FileArgs) -> anyhow::Result<Exit> {
     Ok(Exit::DONE)
 }
 
-fn verify(globals: &Globals, args: &VerifyArgs) -> anyhow::Result<Exit> {
-    let path = locate(globals, &args.file)?;
+fn verify(globals: &Globals, which: FolderFlag, args: &VerifyArgs) -> anyhow::Result<Exit> {
+    let path = locate(globals, which, &args.file)?;
     let chain = Chain::open(&path)?;
     let mac = origin::weakest(&origin::authenticate(globals, &chain, args.unsigned)?);
     let mut bar = progress::bar("Verifying", globals);
@@ -177,12 +196,12 @@ fn verify(globals: &Globals, args: &VerifyArgs) -> anyhow::Result<Exit> {
     Ok(Exit::DONE)
 }
 
-fn prune(globals: &Globals, args: &PruneArgs) -> anyhow::Result<Exit> {
+fn prune(globals: &Globals, which: FolderFlag, args: &PruneArgs) -> anyhow::Result<Exit> {
     let config = globals.config()?;
     let keep = args.keep.unwrap_or(config.snapshot().keep);
     let scope = if args.all { PruneScope::All } else { PruneScope::Scheduled };
     let (mut removed, mut broken, mut unfinished) = (Vec::new(), Vec::new(), Vec::new());
-    if let Some(folder) = folder(&config)? {
+    if let Some(folder) = folder(&config, which)? {
         let keys = origin::keys_if_any(globals);
         let mut bar = progress::bar("Verifying", globals);
         let pruned = folder.prune_verified(config.name(), keep as usize, scope, keys.as_ref(), &mut bar)?;
@@ -220,10 +239,10 @@ fn reason(entry: &SnapshotEntry) -> String {
     }
 }
 
-fn export(globals: &Globals, args: &ExportArgs) -> anyhow::Result<Exit> {
+fn export(globals: &Globals, which: FolderFlag, args: &ExportArgs) -> anyhow::Result<Exit> {
     let to_stdout = output::is_stdout(&args.out);
     check_target(to_stdout, globals)?;
-    let path = locate(globals, &args.file)?;
+    let path = locate(globals, which, &args.file)?;
     let chain = Chain::open(&path)?;
     origin::authenticate(globals, &chain, args.unsigned)?;
     let mut bar = progress::bar("Exporting", globals);

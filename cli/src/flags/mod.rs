@@ -38,7 +38,8 @@ pub(crate) use process::{DemoArgs, ParentFlag, ProcessArgs, ServerArgs, Snapshot
 pub(crate) use secret::{SecretArgs, SecretCommand, SecretRole};
 pub(crate) use session::{SessionArgs, SessionCommand};
 pub(crate) use snapshot::{
-    CreateArgs, ExportArgs, FileArgs, PruneArgs, RestoreArgs, SnapshotArgs, SnapshotCommand, UnsignedFlag, VerifyArgs,
+    CreateArgs, ExportArgs, FileArgs, FolderFlag, PruneArgs, RestoreArgs, SnapshotArgs, SnapshotCommand, UnsignedFlag,
+    VerifyArgs,
 };
 
 const EXAMPLES: &str = "\

@@ -7,16 +7,27 @@ use clap::{Args, Subcommand};
 /// `mcomp snapshot`.
 #[derive(Args, Debug)]
 #[command(after_help = "\
-FILE is a path, or the name of a file in the snapshot folder.
+FILE is a path, s3://BUCKET/KEY, or the name of a file in the snapshot folder.
 
 Examples:
   mcomp snapshot create
   mcomp snapshot ls
+  mcomp snapshot ls --backup
   mcomp snapshot verify snapshots/FILE
   mcomp snapshot export FILE -o memory.img")]
 pub(crate) struct SnapshotArgs {
     #[command(subcommand)]
     pub(crate) command: SnapshotCommand,
+    #[command(flatten)]
+    pub(crate) folder: FolderFlag,
+}
+
+/// Flag that chooses between the two folders of snapshots.
+#[derive(Args, Clone, Copy, Debug)]
+pub(crate) struct FolderFlag {
+    /// Use snapshot.backup of the configuration as the snapshot folder
+    #[arg(long, global = true)]
+    pub(crate) backup: bool,
 }
 
 /// Subcommands of `mcomp snapshot`.
@@ -24,7 +35,8 @@ pub(crate) struct SnapshotArgs {
 pub(crate) enum SnapshotCommand {
     /// Take a snapshot now and print its path
     #[command(after_help = "\
-The file stays until you delete it, or run `mcomp snapshot prune --all`.\n
+The file stays until you delete it, or run `mcomp snapshot prune --all`. With snapshot.backup in mcomp.cfg, the \
+command also waits for the copy, and exits with 69 if that fails.\n
 Examples:\n  mcomp snapshot create\n  mcomp snapshot create --incremental --json")]
     Create(CreateArgs),
     /// List the files of the snapshot folder
@@ -138,6 +150,8 @@ pub(crate) struct RestoreArgs {
     /// Accept a snapshot of another cluster
     #[arg(long)]
     pub(crate) foreign: bool,
+    #[command(flatten)]
+    pub(crate) folder: FolderFlag,
     #[command(flatten)]
     pub(crate) unsigned: UnsignedFlag,
 }

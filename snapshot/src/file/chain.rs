@@ -16,6 +16,7 @@ use super::name::SUFFIX;
 use super::reader::peek;
 use super::runs::{Runs, non_zero_end};
 use super::{Dir, FileError, FileKeys, Mac, Meta, ProgressFn, SnapshotFile, Unsigned};
+use crate::s3::is_in_object_store;
 
 /// Maximum number of files in a chain. Each needs an open file, and up to 1 MiB while it is read. So writers of
 /// incremental snapshots must make a full one long before.
@@ -51,7 +52,10 @@ impl Chain {
             return Ok(Chain { files: vec![snapshot] });
         }
         // The ancestors are in the folder of the file, not in that of a link to it.
-        let path = snapshot.path().canonicalize().map_err(io_error("resolve", snapshot.path()))?;
+        let path = match snapshot.path() {
+            path if is_in_object_store(path) => path.to_owned(),
+            path => path.canonicalize().map_err(io_error("resolve", path))?,
+        };
         let mut index = FolderIndex::scan(&Dir::open(parent_of(&path))?)?;
         let mut files = vec![snapshot];
         while let Some(parent) = index.parent_of(&files)? {

@@ -2,10 +2,12 @@
 //!
 //! The folder is opened once. Every file is opened, renamed and removed relative to it, without following links. So a
 //! write cannot be redirected by renaming the folder or replacing a part of its path.
+//!
+//! A folder `s3://BUCKET/PREFIX` is in an object store. Its files can be listed, read and removed, and arrive as copies.
 
 use std::fs::File;
 use std::io;
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -14,11 +16,13 @@ use rustix::io::Errno;
 
 use super::error::io_error;
 use super::{FileError, FilePart, calls};
+use crate::s3::{Location, is_in_object_store};
 
 /// An open folder. Clones share it.
 #[derive(Debug, Clone)]
 pub struct Dir {
-    fd: Arc<OwnedFd>,
+    /// None in an object store.
+    fd: Option<Arc<OwnedFd>>,
     path: PathBuf,
 }
 
@@ -30,9 +34,12 @@ impl Dir {
     /// [`FileError::Io`] when it does not exist, is no folder, or cannot be read.
     pub fn open(path: impl AsRef<Path>) -> Result<Dir, FileError> {
         let path = path.as_ref();
+        if is_in_object_store(path) {
+            return Ok(Dir { fd: None, path: path.to_owned() });
+        }
         let flags = OFlags::RDONLY | OFlags::DIRECTORY;
         let fd = calls::open(CWD, path, flags).map_err(io_error("open the folder", path))?;
-        Ok(Dir { fd: Arc::new(fd), path: path.to_owned() })
+        Ok(Dir { fd: Some(Arc::new(fd)), path: path.to_owned() })
     }
 
     /// Opens a folder. If it is missing, creates it with access for its owner only.
@@ -42,7 +49,7 @@ impl Dir {
     /// [`FileError::Io`] when it can be neither opened nor created.
     pub fn open_or_create(path: impl AsRef<Path>) -> Result<Dir, FileError> {
         let path = path.as_ref();
-        if !path.is_dir() {
+        if !is_in_object_store(path) && !path.is_dir() {
             calls::create_folders(path).map_err(io_error("create the folder", path))?;
             Dir::open(parent_of(path))?.sync()?;
         }
@@ -70,29 +77,36 @@ impl Dir {
     }
 
     pub(super) fn remove(&self, name: &str) -> Result<(), FileError> {
-        calls::remove(self.fd.as_fd(), name).map_err(io_error("remove", &self.path_of(name)))
+        let path = self.path_of(name);
+        match &self.fd {
+            Some(fd) => calls::remove(fd.as_fd(), name).map_err(io_error("remove", &path)),
+            None => Location::of(&path).and_then(|object| object.remove()).map_err(io_error("remove", &path)),
+        }
     }
 
     /// Renames a file, and replaces a file with the new name.
     pub(super) fn rename_over(&self, from: &str, to: &str) -> Result<(), FileError> {
-        let renamed = calls::rename_over(self.fd.as_fd(), from, to);
+        let renamed = calls::rename_over(self.fd()?, from, to);
         renamed.map_err(io_error("rename a finished file to", &self.path_of(to)))
     }
 
     /// Renames a file. Fails if the new name exists.
     pub(super) fn rename_new(&self, from: &str, to: &str) -> Result<(), FileError> {
-        let renamed = calls::rename_new(self.fd.as_fd(), from, to);
+        let renamed = calls::rename_new(self.fd()?, from, to);
         renamed.map_err(io_error("rename a finished file to", &self.path_of(to)))
     }
 
     /// Makes created, renamed and removed names survive a power failure.
     pub(super) fn sync(&self) -> Result<(), FileError> {
-        calls::sync(&self.fd).map_err(io_error("sync the folder", &self.path))
+        self.fd.iter().try_for_each(calls::sync).map_err(io_error("sync the folder", &self.path))
     }
 
     /// The names in the folder, sorted. Names that are not UTF-8 do not belong to mcomp, and are left out.
     pub(super) fn names(&self) -> Result<Vec<String>, FileError> {
-        let entries = calls::list(self.fd.as_fd()).map_err(io_error("list", &self.path))?;
+        if self.is_remote() {
+            return Location::of(&self.path).and_then(|prefix| prefix.list()).map_err(io_error("list", &self.path));
+        }
+        let entries = calls::list(self.fd()?).map_err(io_error("list", &self.path))?;
         let mut names = Vec::new();
         for entry in entries {
             let entry = entry.map_err(io_error("list", &self.path))?;
@@ -102,12 +116,22 @@ impl Dir {
         Ok(names)
     }
 
+    /// Whether the folder is in an object store.
+    pub(super) fn is_remote(&self) -> bool {
+        self.fd.is_none()
+    }
+
+    fn fd(&self) -> Result<BorrowedFd<'_>, FileError> {
+        let fd = self.fd.as_ref().map(AsFd::as_fd);
+        fd.ok_or_else(|| io_error("write a file in", &self.path)(io::ErrorKind::Unsupported))
+    }
+
     fn open_with(&self, name: &str, flags: OFlags, doing: &'static str) -> Result<File, FileError> {
         let path = self.path_of(name);
         if name.contains('/') || matches!(name, "" | "." | "..") {
             return Err(io_error(doing, &path)(io::Error::from(io::ErrorKind::InvalidFilename)));
         }
-        match calls::open(self.fd.as_fd(), name, flags | OFlags::NOFOLLOW) {
+        match calls::open(self.fd()?, name, flags | OFlags::NOFOLLOW) {
             Ok(fd) => Ok(File::from(fd)),
             Err(Errno::LOOP) => Err(not_a_file(&path, A_LINK)),
             Err(Errno::NXIO) => Err(not_a_file(&path, NO_FILE)),

@@ -31,6 +31,7 @@ const LOST_MEMORY_US: i64 = 7 * 24 * 3600 * 1_000_000;
 #[derive(Debug, Clone)]
 pub struct Folder {
     dir: Dir,
+    is_backup: bool,
 }
 
 /// One snapshot file of a folder.
@@ -86,7 +87,7 @@ impl Folder {
     ///
     /// The errors of [`Dir::open`].
     pub fn open(path: impl AsRef<Path>) -> Result<Folder, FileError> {
-        Ok(Folder { dir: Dir::open(path)? })
+        Ok(Folder { dir: Dir::open(path)?, is_backup: false })
     }
 
     /// Opens a folder. If it is missing, creates it with access for its owner only.
@@ -95,7 +96,14 @@ impl Folder {
     ///
     /// The errors of [`Dir::open_or_create`].
     pub fn open_or_create(path: impl AsRef<Path>) -> Result<Folder, FileError> {
-        Ok(Folder { dir: Dir::open_or_create(path)? })
+        Ok(Folder { dir: Dir::open_or_create(path)?, is_backup: false })
+    }
+
+    /// The same folder as a backup. Its snapshots are ordered by time, because their numbers come from the folders of
+    /// several machines.
+    #[must_use]
+    pub fn into_backup(self) -> Folder {
+        Folder { is_backup: true, ..self }
     }
 
     /// The folder itself, for a [`SnapshotWriter`](super::SnapshotWriter).
@@ -121,6 +129,9 @@ impl Folder {
         if !name_or_path.contains('/') && is_snapshot_name(name_or_path) {
             let in_folder = self.dir.path_of(name_or_path);
             match in_folder.symlink_metadata() {
+                _ if self.dir.is_remote() && self.dir.names()?.iter().any(|name| name == name_or_path) => {
+                    return Ok(in_folder);
+                }
                 Ok(facts) if facts.is_symlink() => return Err(not_a_file(&in_folder, A_LINK)),
                 Ok(_) => return Ok(in_folder),
                 Err(_) => {}
@@ -235,7 +246,7 @@ impl Folder {
             unread = unread.or(opened.err().filter(|error| matches!(error, FileError::Io { .. })));
         }
         mark_without_ancestors(&mut entries);
-        let order = |meta: &Meta| (meta.number, meta.created_us, meta.cut_epoch);
+        let order = |meta: &Meta| (if self.is_backup { 0 } else { meta.number }, meta.created_us, meta.cut_epoch);
         entries.sort_by_cached_key(|entry| (entry.meta.as_ref().map(order), entry.name.clone()));
         Ok((entries, unread))
     }

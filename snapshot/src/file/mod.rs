@@ -22,6 +22,7 @@ mod calls;
 mod chain;
 mod chunk;
 mod chunker;
+mod copy;
 mod dir;
 mod error;
 mod export;

@@ -31,7 +31,7 @@ const MAX_READERS: usize = 4;
 /// - The contents of a chunk are checked when it is read.
 #[derive(Debug)]
 pub struct SnapshotFile {
-    source: SnapshotSource,
+    pub(super) source: SnapshotSource,
     meta: Meta,
     /// None if the file is not signed.
     signature: Option<Signature>,

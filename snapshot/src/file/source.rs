@@ -11,17 +11,28 @@ use super::bytes::HEADER_BYTES;
 use super::dir::{NO_FILE, not_a_file};
 use super::error::{FilePart, FormatError, ensure, io_error};
 use super::{Dir, FileError, calls};
+use crate::s3::{Location, Object, is_in_object_store};
 
-/// An open regular file, and its size when it was opened.
+#[derive(Debug)]
+enum Contents {
+    File(File),
+    Object(Box<Object>),
+}
+
+/// An open regular file or object, and its size when it was opened.
 #[derive(Debug)]
 pub(super) struct SnapshotSource {
-    file: File,
+    contents: Contents,
     pub(super) path: PathBuf,
     pub(super) file_bytes: u64,
 }
 
 impl SnapshotSource {
     pub(super) fn open(path: &Path) -> Result<SnapshotSource, FileError> {
+        if is_in_object_store(path) {
+            let (object, file_bytes) = Location::of(path).and_then(Location::open).map_err(io_error("open", path))?;
+            return Ok(SnapshotSource { contents: Contents::Object(object.into()), path: path.to_owned(), file_bytes });
+        }
         match calls::open(CWD, path, OFlags::RDONLY | OFlags::NONBLOCK) {
             Ok(file) => SnapshotSource::of(File::from(file), path.to_owned()),
             Err(Errno::NXIO) => Err(not_a_file(path, NO_FILE)),
@@ -30,6 +41,9 @@ impl SnapshotSource {
     }
 
     pub(super) fn open_in(dir: &Dir, name: &str) -> Result<SnapshotSource, FileError> {
+        if dir.is_remote() {
+            return SnapshotSource::open(&dir.path_of(name));
+        }
         SnapshotSource::of(dir.open_file(name)?, dir.path_of(name))
     }
 
@@ -37,11 +51,15 @@ impl SnapshotSource {
         let facts = file.metadata().map_err(io_error("look at", &path))?;
         ensure(facts.is_file(), FilePart::File, || "it is not a regular file".into())
             .map_err(|f| f.read_from(&path))?;
-        Ok(SnapshotSource { file, path, file_bytes: facts.len() })
+        Ok(SnapshotSource { contents: Contents::File(file), path, file_bytes: facts.len() })
     }
 
     pub(super) fn read(&self, part: FilePart, offset: u64, buffer: &mut [u8]) -> Result<(), FileError> {
-        match calls::read_exact_at(&self.file, buffer, offset) {
+        let read = match &self.contents {
+            Contents::File(file) => calls::read_exact_at(file, buffer, offset),
+            Contents::Object(object) => object.read(buffer, offset),
+        };
+        match read {
             Err(error) if error.kind() == ErrorKind::UnexpectedEof => {
                 let why = format!("the file ends before the {} bytes at offset {offset} do", buffer.len());
                 Err(FormatError::new(part, why).read_from(&self.path))
@@ -58,6 +76,8 @@ impl SnapshotSource {
 
     /// Removes the file from the page cache.
     pub(super) fn leave_cache(&self) {
-        calls::leave_cache(&self.file);
+        if let Contents::File(file) = &self.contents {
+            calls::leave_cache(file);
+        }
     }
 }

@@ -1,0 +1,113 @@
+//! `snapshot.restore_on_loss`: the master restores the newest snapshot when the servers report lost memory.
+//!
+//! A restore takes back acknowledged writes, so it needs certainty. All servers must reply, and all replicas of the memory
+//! must report the loss. They must still do so after a pause, and again when the restore begins. A dead server, or one
+//! that the others can rebuild, never causes a restore.
+
+use std::time::Duration;
+
+use jiff::Timestamp;
+use mcomp_client::{Cluster, Options};
+use mcomp_config::Config;
+use mcomp_wire::control::ServerStatus;
+use mcomp_wire::{ProblemKind, Role};
+
+use crate::SnapshotError;
+use crate::file::{Folder, SnapshotEntry};
+use crate::members::present;
+use crate::restore::{Restore, count_with};
+
+/// Time between two checks. A server learns the state of the others at least this often.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// Longest delay after a failed restore. Each attempt may read all snapshots.
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(60);
+
+/// State of the master's checks for lost memory.
+#[derive(Debug, Default)]
+pub(crate) struct Recovery {
+    cluster: Option<Cluster>,
+    /// Whether the last check has found a loss.
+    was_lost: bool,
+    /// Whether a restore of this process has failed and left the memory closed.
+    is_interrupted: bool,
+    retry_delay: Duration,
+}
+
+impl Recovery {
+    /// Checks the servers, and restores if that is due. Returns the time until the next check.
+    pub(crate) fn check(&mut self, config: &Config) -> Duration {
+        match self.restore_if_lost(config) {
+            Ok(()) => self.retry_delay = CHECK_INTERVAL,
+            Err(error) => {
+                self.is_interrupted |= error.outcome_unknown();
+                self.retry_delay = (2 * self.retry_delay).clamp(CHECK_INTERVAL, MAX_RETRY_DELAY);
+                tracing::error!(%error, retry_in = ?self.retry_delay, "lost memory cannot be restored");
+            }
+        }
+        self.retry_delay
+    }
+
+    fn restore_if_lost(&mut self, config: &Config) -> Result<(), SnapshotError> {
+        let config = present(config);
+        let cluster = match self.cluster.take().filter(|cluster| cluster.space().n() == config.n()) {
+            Some(cluster) => cluster,
+            None => Cluster::with_options(Options { role: Role::Admin, ..Options::from_config(&config) })?,
+        };
+        let was_lost = std::mem::take(&mut self.was_lost);
+        let Ok(statuses) = cluster.statuses().into_iter().collect::<Result<Vec<_>, _>>() else { return Ok(()) };
+        self.cluster = Some(cluster);
+        self.was_lost = self.is_lost(&config, &statuses);
+        self.is_interrupted &= self.was_lost;
+        if was_lost && self.was_lost { self.restore(&config) } else { Ok(()) }
+    }
+
+    fn is_lost(&self, config: &Config, statuses: &[ServerStatus]) -> bool {
+        count_with(statuses, ProblemKind::MemoryLost) >= config.replicas() as usize
+            || self.is_interrupted && count_with(statuses, ProblemKind::Restoring) > 0
+    }
+
+    fn restore(&self, config: &Config) -> Result<(), SnapshotError> {
+        let prepare = |entry: SnapshotEntry| {
+            let restore = Restore::prepare(config, &entry.path, &mut |_, _| {});
+            let restore = restore.inspect_err(|error| tracing::warn!(%error, "a snapshot is skipped"));
+            Some((entry.path, restore.ok()?))
+        };
+        let unavailable =
+            |name: &str, reason: &str| SnapshotError::Unavailable { name: name.into(), reason: reason.into() };
+        let (path, restore) = newest_first(config).into_iter().find_map(prepare).ok_or_else(|| {
+            unavailable("a valid snapshot", "put one into snapshot.dir, or see `mcomp health` for other cures")
+        })?;
+        let time = Timestamp::from_microsecond(restore.plan().created_us).unwrap_or_default();
+        let is_still_lost = |statuses: &[ServerStatus]| match self.is_lost(config, statuses) {
+            true => Ok(()),
+            false => Err(unavailable("the automatic restore", "the servers no longer report a loss")),
+        };
+        let restored = restore.run_if(is_still_lost, &mut |_, _| {})?;
+        tracing::warn!(
+            path = %path.display(),
+            restore_epoch = restored.restore_epoch,
+            "memory was lost, and is restored as of {time:.0} ({} s ago): all later writes to all servers are lost, and all \
+             leases and locks have ended",
+            Timestamp::now().duration_since(time).as_secs()
+        );
+        Ok(())
+    }
+}
+
+/// The snapshots of the cluster in the snapshot folder and in the backup. A local file comes before its copy.
+fn newest_first(config: &Config) -> Vec<SnapshotEntry> {
+    let list = |path| {
+        let entries = Folder::open(path).and_then(|folder| folder.list());
+        let entries = entries.inspect_err(|error| tracing::warn!(%error, "a folder of snapshots is skipped"));
+        let is_ours = |entry: &SnapshotEntry| entry.meta.as_ref().is_some_and(|meta| meta.cluster == config.name());
+        entries.unwrap_or_default().into_iter().rev().filter(is_ours)
+    };
+    let time = |entry: &SnapshotEntry| entry.meta.as_ref().map(|meta| meta.created_us);
+    // The local files keep their order, which does not depend on a clock.
+    let mut entries: Vec<SnapshotEntry> = list(&config.snapshot().dir).collect();
+    for copy in config.snapshot().backup.iter().flat_map(list) {
+        let after = entries.iter().rposition(|entry| time(entry) >= time(&copy));
+        entries.insert(after.map_or(0, |at| at + 1), copy);
+    }
+    entries
+}

@@ -59,15 +59,10 @@ impl ClusterStatus {
     pub(crate) fn request(config: &Config, cluster: &Cluster) -> ClusterStatus {
         let (servers, snapshotters) = thread::scope(|scope| {
             let snapshotters = scope.spawn(|| request_from_snapshotters(config));
-            let servers = cluster.statuses();
+            let servers = request_from_servers(cluster);
             (servers, snapshotters.join().expect("a status request does not panic"))
         });
-        let servers = (0..).zip(servers).map(|(id, status)| ProcessStatus {
-            id,
-            address: cluster.address(id),
-            status: status.map_err(|error: Error| NoStatus { kind: error.kind(), error: error.to_string() }),
-        });
-        ClusterStatus::new(config, servers.collect(), snapshotters)
+        ClusterStatus::new(config, servers, snapshotters)
     }
 
     /// Status without replies, because the wrong configuration `error` prevents all requests.
@@ -117,6 +112,15 @@ impl<S: Serialize> From<ProcessStatus<S>> for Map<String, Value> {
         map.insert("address".into(), process.address.into());
         map
     }
+}
+
+pub(crate) fn request_from_servers(cluster: &Cluster) -> Vec<ProcessStatus<ServerStatus>> {
+    let servers = (0..).zip(cluster.statuses()).map(|(id, status)| ProcessStatus {
+        id,
+        address: cluster.address(id),
+        status: status.map_err(|error: Error| NoStatus { kind: error.kind(), error: error.to_string() }),
+    });
+    servers.collect()
 }
 
 /// Snapshot processes of mcomp.cfg, with their addresses.

@@ -125,7 +125,7 @@ impl ServerContext {
             Some(CertificateProblem::Time(why)) => Some(format!("the certificate of this server {why}")),
             _ => None,
         };
-        let cure = "issue a new one, and restart this server";
+        let cure = "issue a new one with `mcomp cert`, and send SIGHUP to this server";
         let now = SystemTime::now();
         expiry_at(now).map(|text| problem(ProblemKind::Certificate, text, cure)).or_else(|| {
             let text = "the certificate of this server expires within 14 days";

@@ -1,12 +1,12 @@
 //! The optional operation log: one line for each data request.
 //!
 //! Connection threads pass lines to one writer thread. They wait for the disk only if it stays slower than the requests
-//! until the queue is full. If the log cannot be written, the writer reports this once and stops, and the server
-//! continues without a log.
+//! until the queue is full. If the log cannot be written, the writer reports this once, and drops the lines until
+//! the log is opened again.
 
 use std::fs::File;
 use std::io::{self, BufWriter, Write};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::thread::JoinHandle;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -20,10 +20,18 @@ use crate::memory;
 /// Maximum number of lines in the queue. Beyond that, requests wait.
 const QUEUE: usize = 64 << 10;
 
+/// Input of the writer.
+enum Entry {
+    Line(String),
+    /// The file for all later lines.
+    Reopened(File),
+}
+
 /// An open log.
 #[derive(Debug)]
 pub(crate) struct OpLog {
-    lines: Option<SyncSender<String>>,
+    pub(crate) path: PathBuf,
+    lines: Option<SyncSender<Entry>>,
     thread: Option<JoinHandle<()>>,
 }
 
@@ -32,12 +40,18 @@ impl OpLog {
     pub(crate) fn open(path: &Path) -> io::Result<OpLog> {
         let file = open_own(path, OFlags::APPEND)?;
         let (lines, received) = sync_channel(QUEUE);
-        let path = path.to_owned();
+        let name = path.to_owned();
         let thread = std::thread::Builder::new()
             .name("op-log".into())
             .stack_size(128 << 10)
-            .spawn(move || write_lines(&path, file, &received))?;
-        Ok(OpLog { lines: Some(lines), thread: Some(thread) })
+            .spawn(move || write_lines(&name, file, &received))?;
+        Ok(OpLog { path: path.to_owned(), lines: Some(lines), thread: Some(thread) })
+    }
+
+    /// Opens the path again, because the file may have been renamed. No line is lost.
+    pub(crate) fn reopen(&self) -> io::Result<()> {
+        self.send(Entry::Reopened(open_own(&self.path, OFlags::APPEND)?));
+        Ok(())
     }
 
     /// Logs one request.
@@ -51,9 +65,13 @@ impl OpLog {
             read.max(written),
             took.as_micros()
         );
+        self.send(Entry::Line(line));
+    }
+
+    fn send(&self, entry: Entry) {
         if let Some(lines) = &self.lines {
-            // This fails only after the writer has stopped and reported the reason.
-            let _ = lines.send(line);
+            // This fails only after a panic of the writer.
+            let _ = lines.send(entry);
         }
     }
 }
@@ -74,22 +92,30 @@ fn first_address(request: &Request<'_>) -> Option<u64> {
     writes.iter().chain(reads.iter()).next().map(|(addr, _)| addr)
 }
 
-fn write_lines(path: &Path, file: File, lines: &Receiver<String>) {
-    if let Err(error) = try_write_lines(file, lines) {
-        tracing::error!(path = %path.display(), %error, "the operation log cannot be written and ends here");
+fn write_lines(path: &Path, file: File, entries: &Receiver<Entry>) {
+    let mut next = Some(file);
+    while let Some(file) = next {
+        next = write_file(file, entries).unwrap_or_else(|error| {
+            tracing::error!(path = %path.display(), %error, "the operation log cannot be written and ends here");
+            entries.iter().find_map(|entry| if let Entry::Reopened(file) = entry { Some(file) } else { None })
+        });
     }
 }
 
-fn try_write_lines(file: File, lines: &Receiver<String>) -> io::Result<()> {
+/// Writes lines until the log is closed or opened again. Returns the next file.
+fn write_file(file: File, entries: &Receiver<Entry>) -> io::Result<Option<File>> {
     let mut out = BufWriter::new(file);
-    while let Ok(line) = lines.recv() {
-        out.write_all(line.as_bytes())?;
-        while let Ok(line) = lines.try_recv() {
-            out.write_all(line.as_bytes())?;
+    while let Ok(first) = entries.recv() {
+        for entry in [first].into_iter().chain(entries.try_iter()) {
+            match entry {
+                Entry::Line(line) => out.write_all(line.as_bytes())?,
+                // The drop of `out` writes the last lines.
+                Entry::Reopened(next) => return Ok(Some(next)),
+            }
         }
         out.flush()?;
     }
-    Ok(())
+    Ok(None)
 }
 
 /// Seconds since 1970 with six decimals.

@@ -173,6 +173,17 @@ impl Server {
         self.context.status()
     }
 
+    /// Opens the operation log again, if there is one. After an error, the server keeps the open file.
+    pub fn reopen_op_log(&self) -> Result<(), StartError> {
+        let reopen = |log: &OpLog| log.reopen().map_err(|source| StartError::OpLog { path: log.path.clone(), source });
+        self.context.oplog.iter().try_for_each(reopen)
+    }
+
+    /// Whether a restore is running, which a stop would interrupt.
+    pub fn is_being_restored(&self) -> bool {
+        self.context.restores.is_running()
+    }
+
     /// Returns a handle that waits until the server is ready.
     pub fn ready_wait(&self) -> ReadyWait {
         ReadyWait(Arc::clone(&self.context))

@@ -1,13 +1,24 @@
 //! `mcomp health` and `mcomp ok-to-stop`: whether the cluster works, and whether a server may be stopped.
 
-use mcomp_client::Cluster;
+use std::sync::mpsc::{RecvTimeoutError, channel};
+use std::time::{Duration, Instant};
+
+use mcomp_client::{Cluster, Options};
+use mcomp_config::Config;
 use serde_json::json;
 
-use crate::cluster_status::{ClusterStatus, Level, unavailable};
+use super::process::StopSignals;
+use crate::cluster_status::{ClusterStatus, Level, request_from_servers, unavailable};
 use crate::exit::Exit;
 use crate::flags::OkToStopArgs;
 use crate::globals::Globals;
 use crate::output::{self, count, count_of};
+
+/// Longest time for which a server that is still needed delays its stop.
+const MAX_LINGER: Duration = Duration::from_secs(5);
+/// Time after which another server counts as missing meanwhile.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 pub(crate) fn run(globals: &Globals) -> anyhow::Result<Exit> {
     let status = request(globals)?;
@@ -54,6 +65,40 @@ pub(crate) fn ok_to_stop(globals: &Globals, args: &OkToStopArgs) -> anyhow::Resu
         output::line(format_args!("server {id} must run. Without it:\n  {}", reasons.join("\n  ")))?;
     }
     Ok(if reasons.is_empty() { Exit::DONE } else { Exit::TRY_AGAIN })
+}
+
+/// Delays the stop of server `id` while it would make memory or the metadata unavailable, and logs the reason. Ends after
+/// [`MAX_LINGER`], or with another signal.
+pub(super) fn linger(config: Config, id: u32, signals: &mut StopSignals) {
+    let deadline = Instant::now() + MAX_LINGER;
+    let (sender, reasons) = channel();
+    // Requests to frozen servers may outlast the deadline. Without a thread, the channel is closed.
+    let _ = std::thread::Builder::new().name("linger".into()).spawn(move || -> Option<()> {
+        let cluster =
+            Cluster::with_options(Options { timeout: STATUS_TIMEOUT, ..Options::from_config(&config) }).ok()?;
+        loop {
+            let servers = request_from_servers(&cluster);
+            let [now, then] = [None, Some(id)].map(|stopped| unavailable(config.replicas(), &servers, stopped));
+            sender.send((then.len() > now.len()).then(|| then.join("; "))?).ok()?;
+            std::thread::sleep(POLL_INTERVAL);
+        }
+    });
+    let mut last = None;
+    while Instant::now() < deadline && !signals.has_come() {
+        match reasons.recv_timeout(POLL_INTERVAL.min(deadline.saturating_duration_since(Instant::now()))) {
+            Ok(reason) => {
+                if last.is_none() {
+                    tracing::warn!("the stop waits for up to {MAX_LINGER:?}, because without this server {reason}");
+                }
+                last = Some(reason);
+            }
+            Err(RecvTimeoutError::Timeout) => {}
+            Err(RecvTimeoutError::Disconnected) => return,
+        }
+    }
+    if let Some(reason) = last {
+        tracing::error!("stopping although {reason}: start this server again, and do not reboot its machine");
+    }
 }
 
 fn request(globals: &Globals) -> anyhow::Result<ClusterStatus> {

@@ -5,6 +5,7 @@ pub(crate) mod bench;
 pub(crate) mod compare;
 pub(crate) mod completion;
 pub(crate) mod config;
+mod daemon;
 pub(crate) mod doctor;
 mod exposed;
 pub(crate) mod gateway;

@@ -1,11 +1,20 @@
 //! Code shared by the commands that run until a signal arrives: `server`, `snapshotter` and `gateway`.
 
-use std::io;
+use std::io::{self, Write};
+use std::os::unix::net::UnixStream;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use mcomp_config::{Config, ConfigError, is_local_ip};
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::fs::{Mode, OFlags};
+use rustix::io::Errno;
 use rustix::process::{Pid, Signal, getppid, set_parent_process_death_signal};
 use serde::Serialize;
-use signal_hook::iterator::{Handle, Signals};
+use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
+use signal_hook::iterator::backend::SignalDelivery;
+use signal_hook::iterator::exfiltrator::SignalOnly;
 use signal_hook::low_level::signal_name;
 
 use crate::exit::{CliError, Exit};
@@ -14,45 +23,111 @@ use crate::globals::Globals;
 use crate::output;
 use crate::up::stop_signals;
 
-/// Signals that stop a process normally. They are caught from the creation of this value, so that a signal during the start
-/// is not lost.
+/// Reason why a wait for signals has ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Wakeup {
+    /// A signal stops the process. `may_linger` allows a delay for the sake of the cluster.
+    Stop { may_linger: bool },
+    /// SIGHUP asks for a reload.
+    Reload,
+    /// Another thread has called [`Waker::wake`].
+    Woken,
+}
+
+/// Signals that stop a process normally, and SIGHUP. They are caught from the creation of this value, so that a signal
+/// during the start is not lost.
 #[derive(Debug)]
-pub(crate) struct StopSignals(Signals);
+pub(crate) struct StopSignals {
+    signals: SignalDelivery<UnixStream, SignalOnly>,
+    waker: Arc<Waker>,
+    /// Whether SIGHUP has arrived and was not returned yet.
+    wants_reload: bool,
+    /// Whether a parent chooses the order in which processes stop.
+    is_supervised: bool,
+    /// Whether the process has started on a terminal, and without `nohup`.
+    ends_with_terminal: bool,
+}
+
+/// Ends a wait for signals from another thread.
+#[derive(Debug)]
+pub(crate) struct Waker {
+    socket: UnixStream,
+    is_woken: AtomicBool,
+}
+
+impl Waker {
+    pub(crate) fn wake(&self) {
+        if !self.is_woken.swap(true, Ordering::SeqCst) {
+            // Without the other end, no thread waits.
+            let _ = (&self.socket).write(&[0]);
+        }
+    }
+
+    /// Returns whether there was a call of `wake` since the last call of this function.
+    pub(crate) fn reset(&self) -> bool {
+        self.is_woken.swap(false, Ordering::SeqCst)
+    }
+}
 
 impl StopSignals {
     /// Catches the signals. With `parent`, the kernel also sends SIGTERM when the parent ends.
     pub(crate) fn catch(parent: ParentFlag) -> anyhow::Result<StopSignals> {
-        let signals = Signals::new(stop_signals()).map_err(|error| CliError::io("catch signals", &error))?;
+        let ends_with_terminal = stop_signals().contains(&SIGHUP) && has_terminal();
+        let caught = UnixStream::pair().and_then(|(read, write)| {
+            let waker = Arc::new(Waker { socket: write.try_clone()?, is_woken: AtomicBool::new(false) });
+            Ok((SignalDelivery::with_pipe(read, write, SignalOnly, [SIGHUP, SIGINT, SIGTERM])?, waker))
+        });
+        let (signals, waker) = caught.map_err(|error| CliError::io("catch signals", &error))?;
         if let Some(pid) = parent.die_with {
             end_with(pid)?;
         }
-        Ok(StopSignals(signals))
+        let is_supervised = parent.die_with.is_some();
+        Ok(StopSignals { signals, waker, wants_reload: false, is_supervised, ends_with_terminal })
     }
 
-    /// A handle that ends [`StopSignals::wait`] without a signal.
-    pub(crate) fn closer(&self) -> Handle {
-        self.0.handle()
+    pub(crate) fn waker(&self) -> Arc<Waker> {
+        Arc::clone(&self.waker)
     }
 
-    /// Waits for a signal. Returns false if the handle ended the wait.
-    pub(crate) fn wait(&mut self) -> bool {
-        let signal = self.0.forever().next();
-        if let Some(signal) = signal {
-            tracing::info!(signal = signal_name(signal).unwrap_or("a signal"), "stopping");
-        }
-        signal.is_some()
+    /// Waits for a signal that stops the process.
+    pub(crate) fn wait(&mut self) {
+        while !matches!(self.next(None), Some(Wakeup::Stop { .. })) {}
     }
 
-    /// Returns whether a signal arrived after the handle ended a wait. Each signal is returned once.
+    /// Waits for at most `timeout`. May return `None` earlier.
+    pub(crate) fn next(&mut self, timeout: Option<Duration>) -> Option<Wakeup> {
+        let pending = |signals: &mut StopSignals| {
+            let woken = signals.pending_stop().or_else(|| signals.waker.reset().then_some(Wakeup::Woken));
+            woken.or_else(|| std::mem::take(&mut signals.wants_reload).then_some(Wakeup::Reload))
+        };
+        pending(self).or_else(|| {
+            let timeout = timeout.and_then(|timeout| Timespec::try_from(timeout).ok());
+            // An interrupted wait is the same as one that ends early.
+            let _ = poll(&mut [PollFd::new(self.signals.get_read(), PollFlags::IN)], timeout.as_ref());
+            pending(self)
+        })
+    }
+
+    /// Returns whether a signal has arrived that stops the process. Each signal is returned once.
     pub(crate) fn has_come(&mut self) -> bool {
-        self.0.pending().next().is_some()
+        self.pending_stop().is_some()
     }
 
-    /// Catches the signals again after the handle ended a wait. Returns none if a signal has arrived meanwhile.
-    pub(crate) fn again(mut self) -> anyhow::Result<Option<StopSignals>> {
-        let next = StopSignals::catch(ParentFlag { die_with: None })?;
-        Ok(self.0.pending().next().is_none().then_some(next))
+    fn pending_stop(&mut self) -> Option<Wakeup> {
+        for signal in self.signals.pending() {
+            // A terminal that is closed sends SIGHUP too.
+            if signal != SIGHUP || self.ends_with_terminal && !has_terminal() {
+                tracing::info!(signal = signal_name(signal).unwrap_or("a signal"), "stopping");
+                return Some(Wakeup::Stop { may_linger: signal == SIGTERM && !self.is_supervised });
+            }
+            self.wants_reload = true;
+        }
+        None
     }
+}
+
+fn has_terminal() -> bool {
+    rustix::fs::open("/dev/tty", OFlags::CLOEXEC, Mode::empty()).map_or_else(|errno| errno == Errno::MFILE, |_| true)
 }
 
 fn end_with(parent: u32) -> anyhow::Result<()> {

@@ -82,7 +82,7 @@ fn rotate(globals: &Globals, target: &SecretPath) -> anyhow::Result<Exit> {
     target.load()?.rotated()?.store(&target.path, HEAD, true)?;
     print_path(globals, &target.path)?;
     globals.note(
-        "the old keys remain valid: copy the file to every machine, restart servers and snapshot processes one by one, \
+        "the old keys remain valid: copy the file to every machine, send SIGHUP to servers and snapshot processes, \
          then run `mcomp secret retire`",
     );
     Ok(Exit::DONE)
@@ -96,7 +96,7 @@ fn retire(globals: &Globals, target: &SecretPath) -> anyhow::Result<Exit> {
     } else {
         retired.store(&target.path, HEAD, true)?;
         globals.note(
-            "the old keys are removed: copy the file to every machine, and restart servers and snapshot processes",
+            "the old keys are removed: copy the file to every machine, and send SIGHUP to servers and snapshot processes",
         );
     }
     print_path(globals, &target.path)

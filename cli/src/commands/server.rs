@@ -1,5 +1,5 @@
 //! `mcomp server`: runs a memory server until a signal arrives, a new process takes over, or the server has moved to
-//! another machine. When a server is added to the cluster, this one restarts in the same process.
+//! another machine. When a server is added to the cluster, or a reload needs it, this one restarts in the same process.
 
 use std::fmt;
 use std::sync::{Arc, OnceLock};
@@ -12,9 +12,11 @@ use mcomp_wire::{Problem, ProblemKind};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serde_json::{Value, json};
 
+use super::daemon::{Daemon, Service};
 use super::exposed::check_reachable;
-use super::process::{StopSignals, own_id, say_ready};
-use crate::exit::Exit;
+use super::health::linger;
+use super::process::{StopSignals, Wakeup, own_id, say_ready};
+use crate::exit::{CliError, Exit};
 use crate::flags::ServerArgs;
 use crate::globals::Globals;
 use crate::up::{HANDED_OVER, TAKEN_OVER};
@@ -37,11 +39,10 @@ const NEEDS_HELP: [ProblemKind; 6] = [
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 pub(crate) fn run(globals: &Globals, args: &ServerArgs) -> anyhow::Result<Exit> {
-    let mut signals = StopSignals::catch(args.parent)?;
-    let config = globals.config_of_process()?;
-    let id = own_id(&config, args.id)?;
+    let mut daemon = Daemon::new(globals, args.parent)?;
+    let id = own_id(daemon.config(), args.id)?;
     if args.listen.is_none() {
-        check_reachable(&config, &config.server(id)?.address)?;
+        check_reachable(daemon.config(), &daemon.config().server(id)?.address)?;
     }
     raise_open_files();
     let (mut is_first, mut is_announced) = (true, false);
@@ -53,17 +54,22 @@ pub(crate) fn run(globals: &Globals, args: &ServerArgs) -> anyhow::Result<Exit> 
             op_log: args.op_log.clone(),
             takes_over: is_first && !args.no_takeover,
             serves_again: !is_first,
-            on_handover: Some(on_handover(&successor, &signals)),
-            on_moved: Some(on_moved(&moved_to, &signals)),
-            on_grown: Some(on_grown(&signals)),
+            on_handover: Some(on_handover(&successor, &daemon.signals)),
+            on_moved: Some(on_moved(&moved_to, &daemon.signals)),
+            on_grown: Some(on_grown(&daemon.signals)),
         };
-        let mut server = Server::start(&config, &options)?;
+        // Calls of the server before this one are outdated.
+        daemon.signals.waker().reset();
+        let mut server = daemon.start(|config| Ok(Server::start(config, &options)?))?;
         is_first = false;
-        let announcement = Announcement::new(globals, &config, id, &server)?;
+        let announcement = Announcement::new(globals, daemon.config(), id, &server)?;
         let ready = server.ready_wait();
         let announcer = std::thread::Builder::new().name("ready".into());
         let announcer = announcer.spawn(move || is_announced || announcement.print(&ready))?;
-        let was_signalled = signals.wait();
+        let wakeup = daemon.wait(&server);
+        if wakeup == (Wakeup::Stop { may_linger: true }) && daemon.config().replicas() > 1 {
+            linger(daemon.config().clone(), id, &mut daemon.signals);
+        }
         if let Some(pid) = successor.get() {
             tracing::warn!(server = id, successor = pid, "stopping: another process takes over");
             let text = format!("mcomp server {id} {HANDED_OVER}{pid}");
@@ -73,12 +79,12 @@ pub(crate) fn run(globals: &Globals, args: &ServerArgs) -> anyhow::Result<Exit> 
             let text = format!("mcomp server {id} was replaced: it has moved to {to}");
             say_ready(globals, &text, &json!({"replaced": id, "address": to}));
         }
-        let ends = was_signalled || successor.get().is_some() || moved_to.get().is_some();
+        let ends = matches!(wakeup, Wakeup::Stop { .. }) || successor.get().is_some() || moved_to.get().is_some();
         if !server.stop() {
             tracing::warn!("a connection did not end in time: the next start checks the segment");
             // The process keeps the memory until the connection ends.
             while !ends && !server.wait_for_requests(POLL_INTERVAL) {
-                if signals.has_come() {
+                if daemon.signals.has_come() {
                     return Ok(Exit::DONE);
                 }
             }
@@ -86,14 +92,31 @@ pub(crate) fn run(globals: &Globals, args: &ServerArgs) -> anyhow::Result<Exit> 
         // The thread keeps the segment open. It ends when the server stops.
         is_announced = announcer.join().unwrap_or(true);
         drop(server);
-        // `successor` is checked again, because a handover may have started since. Otherwise a server was added.
-        if ends || successor.get().is_some() {
+        // `successor` is checked again, because a handover may have started since.
+        if ends || successor.get().is_some() || daemon.signals.has_come() {
             return Ok(Exit::DONE);
         }
-        match signals.again()? {
-            Some(next) => signals = next,
-            None => return Ok(Exit::DONE),
+    }
+}
+
+impl Service for Server {
+    fn state(&self) -> String {
+        let status = self.status();
+        status.problems.first().map_or(status.state, |problem| problem.to_string().replace('\n', " "))
+    }
+
+    fn reload(&self, changed: &[&str]) -> anyhow::Result<bool> {
+        let concerns_server = |key: &&str| {
+            key.strip_prefix("snapshot.").is_none_or(|name| ["every", "hold_max", "time_limit"].contains(&name))
+        };
+        let must_restart = changed.iter().any(concerns_server);
+        if must_restart && self.is_being_restored() {
+            return Err(CliError::new(Exit::TRY_AGAIN, "busy", "a restore is running: reload when it is done").into());
         }
+        if !must_restart {
+            self.reopen_op_log()?;
+        }
+        Ok(must_restart)
     }
 }
 
@@ -153,28 +176,28 @@ impl Announcement {
 
 /// Stores the process id of the successor, and ends the wait for signals.
 fn on_handover(successor: &Arc<OnceLock<u32>>, signals: &StopSignals) -> OnHandover {
-    let (successor, closer) = (Arc::clone(successor), signals.closer());
+    let (successor, waker) = (Arc::clone(successor), signals.waker());
     OnHandover::new(move |pid| {
         // There is only one handover.
         let _ = successor.set(pid);
-        closer.close();
+        waker.wake();
     })
 }
 
 /// Stores the new address of the server, and ends the wait for signals.
 fn on_moved(moved_to: &Arc<OnceLock<String>>, signals: &StopSignals) -> OnMoved {
-    let (moved_to, closer) = (Arc::clone(moved_to), signals.closer());
+    let (moved_to, waker) = (Arc::clone(moved_to), signals.waker());
     OnMoved::new(move |address| {
         // This is called again for each applied entry.
         let _ = moved_to.set(address.to_owned());
-        closer.close();
+        waker.wake();
     })
 }
 
 /// Ends the wait for signals, so that the server restarts with the new number of servers.
 fn on_grown(signals: &StopSignals) -> OnGrown {
-    let closer = signals.closer();
-    OnGrown::new(move || closer.close())
+    let waker = signals.waker();
+    OnGrown::new(move || waker.wake())
 }
 
 /// Raises the soft limit on open files to the hard limit. The usual soft limit protects programs that call select(2), and is

@@ -3,29 +3,41 @@
 use mcomp_snapshot::Snapshotter;
 use serde_json::json;
 
+use super::daemon::{Daemon, Service};
 use super::exposed::check_reachable;
-use super::process::{StopSignals, own_id, say_ready};
+use super::process::{Wakeup, own_id, say_ready};
 use crate::exit::Exit;
 use crate::flags::SnapshotterArgs;
 use crate::globals::Globals;
 
 pub(crate) fn run(globals: &Globals, args: &SnapshotterArgs) -> anyhow::Result<Exit> {
-    let mut signals = StopSignals::catch(args.parent)?;
-    let config = globals.config_of_process()?;
-    let id = own_id(&config, args.id)?;
+    let mut daemon = Daemon::new(globals, args.parent)?;
+    let config = daemon.config();
+    let id = own_id(config, args.id)?;
     if let (None, Some(address)) = (args.listen, &config.server(id)?.snapshot) {
-        check_reachable(&config, address)?;
+        check_reachable(config, address)?;
     }
-    let mut snapshotter = Snapshotter::start_on(&config, id, args.listen)?;
+    let mut snapshotter = Snapshotter::start_on(config, id, args.listen)?;
     let address = config.server(id)?.snapshot.as_ref().map(ToString::to_string).unwrap_or_default();
     let is_master = snapshotter.is_master();
     let text = format!("mcomp snapshotter {id} ready on {address}{}", if is_master { " (master)" } else { "" });
     let pid = std::process::id();
     let fields = json!({"ready": "snapshotter", "id": id, "address": address, "master": is_master, "pid": pid});
     say_ready(globals, &text, &fields);
-    signals.wait();
-    if !snapshotter.stop() {
-        tracing::warn!("a thread of the snapshot process did not end in time");
+    loop {
+        let wakeup = daemon.wait(&snapshotter);
+        if wakeup == (Wakeup::Stop { may_linger: true }) {
+            snapshotter.save_for_reboot();
+        }
+        if !snapshotter.stop() {
+            tracing::warn!("a thread of the snapshot process did not end in time");
+        }
+        if wakeup != Wakeup::Reload {
+            return Ok(Exit::DONE);
+        }
+        drop(snapshotter);
+        snapshotter = daemon.start(|config| Ok(Snapshotter::start_on(config, id, args.listen)?))?;
     }
-    Ok(Exit::DONE)
 }
+
+impl Service for Snapshotter {}

@@ -158,7 +158,7 @@ pub(crate) struct SnapshotterArgs {
 /// Flag that ties a process to the `mcomp` process that started it.
 #[derive(Args, Clone, Copy, Debug)]
 pub(crate) struct ParentFlag {
-    /// Stop when the parent process, which has this id, ends
+    /// Stop when the parent process, which has this id, ends; never delay a stop
     #[arg(long, value_name = "PID", hide = true)]
     pub(crate) die_with: Option<u32>,
 }

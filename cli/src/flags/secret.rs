@@ -30,7 +30,7 @@ pub(crate) enum SecretCommand {
     Create(SecretFile),
     /// Add new keys, and still accept the old ones
     #[command(after_help = "\
-Copy the file to every machine, and restart servers and snapshot processes one by one. Clients with the old file keep \
+Copy the file to every machine, and send SIGHUP to servers and snapshot processes. Clients with the old file keep \
 working until `mcomp secret retire`.
 
 Examples:
@@ -39,7 +39,7 @@ Examples:
     Rotate(SecretFile),
     /// Remove the keys from before the last rotation
     #[command(after_help = "\
-Run this command when all machines have the rotated file. After the next restart, servers reject the old keys.
+Run this command when all machines have the rotated file. After the next SIGHUP or restart, servers reject the old keys.
 
 Examples:
   mcomp secret retire")]

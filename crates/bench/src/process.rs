@@ -128,7 +128,8 @@ impl Drop for Process {
             return;
         }
         if let Some(pid) = Pid::from_raw(self.child.id().cast_signed()) {
-            let _ = kill_process(pid, Signal::TERM);
+            // After SIGTERM, a replicated server would wait for those that have stopped before it.
+            let _ = kill_process(pid, Signal::INT);
         }
         let deadline = Instant::now() + STOP_TIMEOUT;
         while Instant::now() < deadline {

@@ -2,6 +2,8 @@
 
 pub(crate) mod allocations;
 pub(crate) mod bench;
+#[cfg(feature = "tls")]
+pub(crate) mod cert;
 pub(crate) mod compare;
 pub(crate) mod completion;
 pub(crate) mod config;
@@ -13,6 +15,7 @@ pub(crate) mod health;
 mod interrupted;
 pub(crate) mod lease;
 pub(crate) mod lock;
+pub(crate) mod man;
 pub(crate) mod member;
 pub(crate) mod modify;
 mod process;

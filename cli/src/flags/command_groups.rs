@@ -10,9 +10,9 @@ pub(crate) const COMMAND_GROUPS: &[(&str, &[&str])] = &[
     ("Memory", &["read", "write", "fill", "copy", "compare", "cas", "add", "swap", "watch"]),
     ("Allocations and locks", &["alloc", "free", "realloc", "ls", "stat", "gc", "lease", "lock", "session"]),
     ("Snapshots", &["snapshot", "restore"]),
-    ("Operation", &["member", "ok-to-stop", "secret", "kill", "freeze", "thaw", "start", "purge", "bench"]),
+    ("Operation", &["member", "ok-to-stop", "secret", "cert", "kill", "freeze", "thaw", "start", "purge", "bench"]),
     ("Single processes", &["server", "snapshotter", "gateway"]),
-    ("Tools", &["shell", "completion"]),
+    ("Tools", &["shell", "completion", "man"]),
 ];
 
 /// Template of `mcomp --help`, with all groups in place of clap's list of subcommands.

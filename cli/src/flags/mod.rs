@@ -11,6 +11,7 @@ mod bench;
 mod command_groups;
 mod data;
 mod gateway;
+mod install;
 mod member;
 mod process;
 mod secret;
@@ -33,6 +34,7 @@ pub(crate) use data::{
     WriteArgs,
 };
 pub(crate) use gateway::{Buttons, GatewayArgs};
+pub(crate) use install::{CertArgs, ManArgs};
 pub(crate) use member::{MemberArgs, MemberCommand};
 pub(crate) use process::{DemoArgs, ParentFlag, ProcessArgs, ServerArgs, SnapshotterArgs, UpArgs};
 pub(crate) use secret::{SecretArgs, SecretCommand, SecretRole};
@@ -204,6 +206,8 @@ pub(crate) enum Command {
     Config(ConfigArgs),
     /// Manage the authentication keys
     Secret(SecretArgs),
+    /// Issue or renew the TLS certificates of a cluster
+    Cert(CertArgs),
     /// Find problems on this machine and print the fixes
     #[command(after_help = DOCTOR_EXAMPLES)]
     Doctor,
@@ -215,6 +219,8 @@ pub(crate) enum Command {
     Shell,
     /// Print the completion script of a shell
     Completion(CompletionArgs),
+    /// Write the man pages of all commands
+    Man(ManArgs),
     /// Delete the memory and metadata of this cluster on this machine
     #[command(after_help = PURGE_EXAMPLES)]
     Purge(PurgeArgs),

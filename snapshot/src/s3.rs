@@ -58,7 +58,7 @@ fn tls_config() -> ureq::tls::TlsConfig {
     let roots: Vec<_> = roots.iter().map(|root| Certificate::from_der(root).to_owned()).collect();
     TlsConfig::builder()
         .root_certs(RootCerts::Specific(roots.into()))
-        .unversioned_rustls_crypto_provider(rustls::crypto::ring::default_provider().into())
+        .unversioned_rustls_crypto_provider(mcomp_net::tls::crypto_provider())
         .build()
 }
 

@@ -46,7 +46,7 @@ impl Tls {
             roots.add(authority).map_err(|error| unusable("authority", ca)(&error))?;
         }
         let (roots, chain, key_der) = (Arc::new(roots), certificates("certificate", cert)?, private_key(key)?);
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = crypto_provider();
         let verifier = client_verifier(&roots, &provider).map_err(|error| unusable("authority", ca)(&error))?;
         let only = &[&rustls::version::TLS13];
         let tls13 = "the provider supports TLS 1.3";
@@ -100,7 +100,7 @@ impl Tls {
 
     fn verify(&self, address: Option<&str>, at: UnixTime) -> Result<(), Error> {
         let general = |error: VerifierBuilderError| Error::General(error.to_string());
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = crypto_provider();
         let (own, between) = self.chain.split_first().expect("a file without certificates is not loaded");
         let Some(address) = address else {
             let verifier = client_verifier(&self.roots, &provider).map_err(general)?;
@@ -110,6 +110,12 @@ impl Tls {
         let verifier = WebPkiServerVerifier::builder_with_provider(Arc::clone(&self.roots), provider);
         verifier.build().map_err(general)?.verify_server_cert(own, between, &name, &[], at).map(drop)
     }
+}
+
+/// The cryptography of all TLS connections.
+#[allow(deprecated, reason = "ring has no post-quantum algorithms, but builds with any C compiler")]
+pub fn crypto_provider() -> Arc<CryptoProvider> {
+    Arc::new(rustls::crypto::ring::default_provider())
 }
 
 /// Verifier of client certificates. It does not tell clients which authorities this side accepts.

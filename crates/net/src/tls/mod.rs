@@ -29,7 +29,7 @@ pub(crate) use absent::objection;
 #[cfg(not(feature = "tls"))]
 pub use absent::{Tls, TlsStream};
 #[cfg(feature = "tls")]
-pub use certificates::Tls;
+pub use certificates::{Tls, crypto_provider};
 #[cfg(feature = "tls")]
 pub(crate) use objection::objection;
 #[cfg(feature = "tls")]

@@ -1,0 +1,18 @@
+# Build from the root of the repository: docker build -f deploy/container/Dockerfile -t mcomp .
+# Run: docker run --shm-size 1g -v mcomp:/var/lib/mcomp mcomp
+# The default is one server on loopback, for `docker exec`. For a cluster, mount its files at /etc/mcomp.
+FROM rust:1.95-bookworm AS build
+WORKDIR /src
+COPY . .
+RUN cargo build --release --locked
+
+FROM debian:bookworm-slim
+RUN useradd --uid 7401 --user-group mcomp && install -d -o mcomp -g mcomp /var/lib/mcomp
+COPY --from=build /etc/ssl/certs/ca-certificates.crt /etc/ssl/certs/
+COPY --from=build /src/target/release/mcomp /usr/bin/
+COPY deploy/debian/mcomp.cfg /etc/mcomp/
+USER 7401:7401
+VOLUME /var/lib/mcomp
+EXPOSE 7401 7501 9401
+ENTRYPOINT ["mcomp"]
+CMD ["up"]

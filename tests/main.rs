@@ -119,6 +119,9 @@ mod metrics;
 /// Problems that servers report, and rolling reboots that wait for `/readyz`.
 mod health;
 
+/// Signals, backups, reboots and certificates, as docs/operations.md describes them.
+mod operations;
+
 /// The HTTP gateway.
 mod gateway;
 

@@ -1,5 +1,6 @@
-//! Runs what README.md and docs/guide.md show: every command of their `console` blocks, in order, in one folder, and
-//! compares the output. `…` stands for any text in a line. Also runs the programs of `client/examples`.
+//! Runs what README.md, docs/guide.md and docs/operations.md show: every command of their `console` blocks, in order, in
+//! one folder, and compares the output. `…` stands for any text in a line.
+//! Also runs the programs of `client/examples`.
 
 use std::fs;
 use std::io::{BufRead, BufReader};
@@ -87,7 +88,9 @@ impl Drop for Running {
 fn run(step: &Step, folder: &Path) {
     let bin = Path::new(MCOMP).parent().expect("a folder").display().to_string();
     let path = std::env::var("PATH").unwrap_or_default();
-    let mut command = Command::new("bash");
+    // Some commands are loops that wait for an event.
+    let mut command = Command::new("timeout");
+    command.args(["300", "bash"]);
     // The group sends stderr to the same place as stdout.
     command.args(["-c", &format!("{{ {}\n}} 2>&1", step.command)]).current_dir(folder).stdin(Stdio::null());
     command.env("PATH", format!("{bin}:{path}"));
@@ -177,6 +180,25 @@ fn the_client_in_the_protocol_document_works() {
     };
     assert_eq!(output.stdout, b"b'hello'\n", "{output:?}");
     assert_eq!(cluster.ok(&["read", "0", "5"]), b"hello");
+}
+
+#[test]
+#[cfg(feature = "tls")]
+fn every_command_of_the_operations_page_works() {
+    match Command::new("jq").arg("--version").output() {
+        Ok(_) => run_document("docs/operations.md"),
+        Err(_) => skip("jq is not installed"),
+    }
+}
+
+#[test]
+fn the_configurations_of_installations_are_valid() {
+    let manifest = read("deploy/kubernetes/mcomp.yaml");
+    let in_manifest =
+        manifest.split_once("mcomp.cfg: |").and_then(|(_, rest)| rest.split_once("---")).expect("a map").0;
+    for text in [in_manifest, &read("deploy/debian/mcomp.cfg")] {
+        Config::parse(text, Path::new("/etc/mcomp/mcomp.cfg"), &Overrides::default()).expect("a valid configuration");
+    }
 }
 
 #[test]

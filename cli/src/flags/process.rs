@@ -106,7 +106,9 @@ pub(crate) struct DemoArgs {}
 /// `mcomp server`.
 #[derive(Args, Debug)]
 #[command(after_help = "\
-Prints one line on stdout when it is ready. SIGTERM stops it. The memory segment stays, and the next start uses it again.
+Prints one line on stdout when it is ready. SIGTERM stops it. The memory segment stays, and the next start uses it again. \
+A replicated server that the others still need first waits for up to 5 s; SIGINT stops it at once. SIGHUP reloads mcomp.cfg, \
+the secret and the certificates, and reopens the operation log.
 
 If a server with the same id runs as the same user, the new process takes its place: the old one completes its requests, \
 hands over the memory, and exits with 0. Use this to install a new version while clients continue. The new process exits \

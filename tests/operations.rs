@@ -1,0 +1,90 @@
+//! The tasks of an operator, on real clusters.
+
+/// Snapshots in a second folder and in an object store.
+mod backups;
+
+/// Rolling reboots, and memory that comes back by itself.
+mod reboots;
+
+/// SIGHUP, SIGTERM and the messages to systemd.
+mod signals;
+
+use std::fs;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use mcomp_client::{Cluster as Client, Options};
+
+use crate::harness::{Cluster, TIMEOUT, mcomp, wait_until};
+
+/// Command prefix for a process that runs on its own, as under systemd: it removes `--die-with PID`.
+const UNSUPERVISED: &[&str] = &["bash", "-c", "exec setpriv --pdeathsig KILL \"${@:1:$#-2}\"", "bash"];
+
+fn text(bytes: Vec<u8>) -> String {
+    String::from_utf8(bytes).expect("text").trim().to_owned()
+}
+
+fn wait_for_log(cluster: &Cluster, role: &str, id: u32, part: &str) {
+    wait_until(&format!("{role} {id} logs {part:?}"), || cluster.log(role, id).contains(part));
+}
+
+fn wait_until_ready(cluster: &Cluster) {
+    let client = cluster.client();
+    let is_ready = |id| client.status(id).is_ok_and(|status| status.is_ready());
+    wait_until("all servers are ready", || (0..cluster.n).all(is_ready));
+}
+
+fn random_bytes(len: u64) -> Vec<u8> {
+    let mut bytes = vec![0; len as usize];
+    fastrand::fill(&mut bytes);
+    bytes
+}
+
+/// Runs `work` while eight threads count in the first eight blocks. Each add must succeed, and see all earlier ones.
+fn while_clients_write(cluster: &mut Cluster, work: impl FnOnce(&mut Cluster)) {
+    let options = Options { timeout: TIMEOUT, unix: false, segment: false, ..Options::from_config(&cluster.config()) };
+    let (client, is_done) = (&Client::with_options(options).expect("a client"), &AtomicBool::new(false));
+    std::thread::scope(|scope| {
+        for block in 0..8 {
+            let first = client.fetch_add(block * 4096, 0).expect("an add");
+            scope.spawn(move || {
+                for count in first.. {
+                    let is_last = is_done.load(Ordering::Relaxed);
+                    assert_eq!(client.fetch_add(block * 4096, 1).expect("an add"), count);
+                    if is_last {
+                        return;
+                    }
+                    // Leaves the processor to the other tests.
+                    std::thread::sleep(Duration::from_millis(10));
+                }
+            });
+        }
+        let result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| work(cluster)));
+        is_done.store(true, Ordering::Relaxed);
+        result.unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+    });
+}
+
+#[test]
+fn man_pages_have_the_flags_and_examples() {
+    let dir = tempfile::tempdir().expect("a folder");
+    assert!(mcomp(&["man", "man1"]).current_dir(&dir).status().expect("mcomp runs").success());
+    let page = fs::read_to_string(dir.path().join("man1/mcomp-snapshot-prune.1")).expect("a page").replace('\\', "");
+    for part in ["--backup", "--config", "Prints the names", ".SH EXAMPLES", "mcomp snapshot prune --all --keep 3"] {
+        assert!(page.contains(part), "{part} is missing: {page}");
+    }
+}
+
+#[test]
+#[cfg(feature = "tls")]
+fn cert_rejects_bad_hosts_and_a_foreign_authority() {
+    let dir = tempfile::tempdir().expect("a folder");
+    let cert = |host| mcomp(&["cert", host]).current_dir(&dir).output().expect("mcomp runs").status.code();
+    assert_eq!(["../up", "..", "", "host:7401"].map(cert), [Some(64); 4]);
+    assert_eq!(["host", "::1"].map(cert), [Some(0); 2]);
+    let key = dir.path().join("certs/ca.key");
+    fs::rename(dir.path().join("certs/host/key.pem"), &key).expect("a key");
+    assert_eq!(cert("host"), Some(78));
+    fs::remove_file(key).expect("a key");
+    assert_eq!(cert("host"), Some(78));
+}

@@ -1,0 +1,141 @@
+//! A reboot empties /dev/shm. Replicas rebuild the memory, or the master restores it.
+
+use std::fs;
+use std::io::Write;
+use std::path::Path;
+use std::process::{Command, Stdio};
+
+use super::{UNSUPERVISED, random_bytes, text, wait_for_log, wait_until_ready, while_clients_write};
+use crate::harness::{Cluster, MCOMP, Setup, TIMEOUT, lines_of, wait_until};
+
+const K: u64 = 128 << 10;
+const RESTORED: &str = "all later writes to all servers are lost";
+
+fn setup(n: u32, replicas: u32) -> Setup {
+    Setup::new(n, &K.to_string()).replicated(replicas).with("[snapshot]\nrestore_on_loss = true\nhold_max = '5s'")
+}
+
+/// A power failure of these machines.
+fn reboot(cluster: &mut Cluster, ids: &[u32]) {
+    for &id in ids {
+        cluster.kill_server(id);
+        fs::remove_file(cluster.segment_path(id)).expect("it has a segment");
+    }
+    ids.iter().for_each(|&id| cluster.start_server(id));
+}
+
+fn wait_for_restores(cluster: &Cluster, count: usize) {
+    wait_until("the master has restored", || cluster.log("snapshotter", 0).matches(RESTORED).count() == count);
+}
+
+/// The snapshot is older than the data, so an automatic restore would fail this test too.
+fn reboot_by_script(n: u32) {
+    let mut cluster = setup(n, n).start();
+    wait_until_ready(&cluster);
+    cluster.ok(&["snapshot", "create"]);
+    let data = random_bytes(u64::from(n - 1) * K);
+    cluster.client().write_at(K, &data).expect("a write");
+    while_clients_write(&mut cluster, |cluster| {
+        let path = format!("{}:/usr/bin:/bin", Path::new(MCOMP).parent().expect("a folder").display());
+        let mut script = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy/rolling-reboot"));
+        script.args([&n.to_string(), "sh", "-c", "echo $0 && read -r stopped"]).env_clear().env("PATH", path);
+        script.env("MCOMP_CONFIG", cluster.config_path());
+        let mut script = script.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn().expect("sh");
+        let allowed = lines_of(script.stdout.take().expect("piped"));
+        for id in 0..n {
+            assert_eq!(allowed.recv_timeout(TIMEOUT), Ok(format!("{id}\n")));
+            cluster.stop_server(id);
+            fs::remove_file(cluster.segment_path(id)).expect("it has a segment");
+            writeln!(script.stdin.as_ref().expect("piped")).expect("the script waits");
+            cluster.start_server(id);
+        }
+        assert!(script.wait().expect("it ends").success());
+        wait_until_ready(cluster);
+    });
+    assert!(cluster.client().read_vec(K, data.len() as u64).expect("a read") == data, "bytes are lost");
+}
+
+#[test]
+fn a_rolling_reboot_of_three_copies_loses_nothing() {
+    reboot_by_script(3);
+}
+
+#[test]
+fn a_rolling_reboot_of_five_copies_loses_nothing() {
+    reboot_by_script(5);
+}
+
+fn comes_back(n: u32, replicas: u32, lost: &[u32]) -> (Cluster, Vec<u8>) {
+    let mut cluster = setup(n, replicas).start();
+    wait_until_ready(&cluster);
+    cluster.ok(&["alloc", "64KiB", "--name", "ledger"]);
+    let data = random_bytes(u64::from(n) * K);
+    cluster.client().write_at(0, &data).expect("a write");
+    cluster.ok(&["snapshot", "create"]);
+    // The second restore of the same snapshot needs another epoch than the first.
+    for count in 1..=2 {
+        let old = cluster.remote_client();
+        let epoch = old.status(0).expect("a status").restore_epoch;
+        // Each write raises the ballots of the replicas that survive.
+        (0..3).for_each(|byte| old.fill(0, data.len() as u64, byte).expect("a write"));
+        reboot(&mut cluster, lost);
+        wait_for_restores(&cluster, count);
+        old.write_at(0, b"stale").expect_err("it knows memory that is gone");
+        let client = cluster.client();
+        assert!(client.status(0).expect("a status").restore_epoch > epoch);
+        assert!(client.read_vec(0, data.len() as u64).expect("a read") == data, "other bytes");
+        cluster.ok(&["stat", "ledger"]);
+    }
+    (cluster, data)
+}
+
+#[test]
+fn memory_without_replicas_comes_back() {
+    comes_back(2, 1, &[1]);
+}
+
+#[test]
+fn memory_comes_back_after_the_loss_of_all_replicas() {
+    comes_back(3, 3, &[0, 1, 2]);
+}
+
+#[test]
+fn surviving_replicas_do_not_undo_the_restore() {
+    let (mut cluster, data) = comes_back(5, 5, &[0, 1, 2]);
+    (0..2).for_each(|id| cluster.kill_server(id));
+    assert!(cluster.client().read_vec(0, data.len() as u64).expect("a read") == data, "other bytes");
+}
+
+#[test]
+fn a_planned_reboot_saves_the_last_writes() {
+    let mut cluster = setup(1, 1).start_servers();
+    cluster.start_snapshotter_with_prefix(UNSUPERVISED, 0);
+    cluster.ok(&["write", "0", "last"]);
+    cluster.stop_snapshotter(0);
+    reboot(&mut cluster, &[0]);
+    cluster.start_snapshotter(0);
+    wait_for_restores(&cluster, 1);
+    assert_eq!(cluster.ok(&["read", "0", "4"]), b"last");
+}
+
+#[test]
+fn the_newest_valid_snapshot_is_restored_and_never_zeros() {
+    let mut cluster = setup(1, 1).with("backup = 'backup'").start();
+    reboot(&mut cluster, &[0]);
+    wait_for_log(&cluster, "snapshotter", 0, "a valid snapshot is not available");
+    cluster.exits(69, &["read", "0", "3"]);
+    cluster.ok(&["member", "accept-loss", "0"]);
+
+    let [_, newest] = ["old", "new"].map(|word| {
+        cluster.ok(&["write", "0", word]);
+        text(cluster.ok(&["snapshot", "create"]))
+    });
+    for (count, damaged, word) in [(1, newest.clone(), b"new"), (2, newest.replace("/snapshots/", "/backup/"), b"old")]
+    {
+        let bytes = fs::read(&damaged).expect("a snapshot");
+        fs::write(damaged, &bytes[..bytes.len() - 1]).expect("a file");
+        reboot(&mut cluster, &[0]);
+        wait_for_restores(&cluster, count);
+        assert_eq!(cluster.ok(&["read", "0", "3"]), word);
+    }
+}

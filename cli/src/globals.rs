@@ -94,7 +94,12 @@ impl Globals {
         if let Some(repl) = &self.repl {
             return Ok(repl.cluster().clone());
         }
-        let cluster = Cluster::connect(&self.config()?)?;
+        self.cluster_of(&self.config()?)
+    }
+
+    /// Cluster of `config`, with the fencing token of the flags.
+    pub(crate) fn cluster_of(&self, config: &Config) -> anyhow::Result<Cluster> {
+        let cluster = Cluster::connect(config)?;
         Ok(match self.fence {
             Some(fence) => cluster.fenced(fence),
             None => cluster,

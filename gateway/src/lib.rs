@@ -81,6 +81,7 @@ pub struct Gateway {
     listener: Arc<Listener>,
     context: Arc<GatewayContext>,
     acceptor: Option<JoinHandle<()>>,
+    token_file: Option<PathBuf>,
 }
 
 impl Gateway {
@@ -114,7 +115,7 @@ impl Gateway {
             move || accept(&listener, &context)
         };
         let acceptor = thread::Builder::new().name("accept-http".into()).spawn(accept).map_err(GatewayError::Thread)?;
-        Ok(Gateway { listener, context, acceptor: Some(acceptor) })
+        Ok(Gateway { listener, context, acceptor: Some(acceptor), token_file: options.token_file })
     }
 
     /// Address of the gateway, with its actual port.
@@ -123,6 +124,11 @@ impl Gateway {
             Listener::Tcp(socket) => socket.local_addr().map(|address| address.to_string()).unwrap_or_default(),
             Listener::Unix(_) | Listener::Tls(..) => unreachable!("a gateway listens on TCP"),
         }
+    }
+
+    /// Reads the file of the token again, and returns whether it has another one by now.
+    pub fn has_old_token(&self) -> Result<bool, GatewayError> {
+        Ok(self.token_file.as_deref().map(read_token).transpose()? != self.context.handler.token)
     }
 
     /// Answers the requests in progress and stops. Returns whether all connections ended in time.

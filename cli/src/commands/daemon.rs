@@ -27,6 +27,11 @@ pub(crate) trait Service {
         "serving".to_owned()
     }
 
+    /// Checks a file that only this service reads. Returns a word for it if it has changed.
+    fn changed_file(&self) -> anyhow::Result<Option<&str>> {
+        Ok(None)
+    }
+
     /// Returns whether the service must start again for these changes: keys of mcomp.cfg, `secret` or `certificates`. An
     /// error rejects the reload.
     fn reload(&self, changed: &[&str]) -> anyhow::Result<bool> {
@@ -125,6 +130,7 @@ impl Daemon {
         if settings.tls.iter().zip(&self.settings.tls).any(|(new, old)| !new.is_same_as(old)) {
             changed.push("certificates".to_owned());
         }
+        changed.extend(service.changed_file()?.map(str::to_owned));
         let list = |keys: &[String]| if keys.is_empty() { "nothing".to_owned() } else { keys.join(", ") };
         let report = format!("reloaded; applied: {}; needs a restart: {}", list(&changed), list(&needs_restart));
         let of_service: Vec<&str> =

@@ -10,7 +10,8 @@ use mcomp_gateway::{Gateway, GatewayOptions};
 use serde_json::json;
 use serde_json::value::{RawValue, to_raw_value};
 
-use super::process::{StopSignals, say_ready};
+use super::daemon::{Daemon, Service};
+use super::process::{Wakeup, say_ready};
 use crate::cluster_status::ClusterStatus;
 use crate::exit::Exit;
 use crate::flags::GatewayArgs;
@@ -19,26 +20,41 @@ use crate::output::OkReply;
 use dashboard::ClusterDashboard;
 
 pub(crate) fn run(globals: &Globals, args: &GatewayArgs) -> anyhow::Result<Exit> {
-    let mut signals = StopSignals::catch(args.parent)?;
-    let dashboard = (!args.no_page).then(|| ClusterDashboard::start(globals, &args.allow)).transpose()?;
-    let options = GatewayOptions {
-        listen: args.listen.clone(),
+    let mut daemon = Daemon::new(globals, args.parent)?;
+    // The page keeps its history during a reload.
+    let dashboard = (!args.no_page).then(|| ClusterDashboard::start(globals, &args.allow)).transpose()?.map(Arc::new);
+    let options = |listen: &str| GatewayOptions {
+        listen: listen.to_owned(),
         max_body: args.max_body,
         max_connections: args.max_connections as usize,
         idle_timeout: args.idle_timeout,
         token_file: args.token_file.clone(),
         status,
-        dashboard: dashboard.map(|dashboard| Arc::new(dashboard) as _),
+        dashboard: dashboard.clone().map(|dashboard| dashboard as _),
     };
-    let gateway = Gateway::start(globals.config()?, globals.cluster()?, options)?;
+    let start = |config: &Config, listen: &str| {
+        anyhow::Ok(Gateway::start(config.clone(), globals.cluster_of(config)?, options(listen))?)
+    };
+    let mut gateway = start(daemon.config(), &args.listen)?;
     let address = gateway.address();
     let fields = json!({"ready": "gateway", "address": address, "pid": std::process::id()});
     say_ready(globals, &format!("mcomp gateway ready on http://{address}"), &fields);
-    signals.wait();
-    if !gateway.stop() {
-        tracing::warn!("a connection did not end in time");
+    loop {
+        let wakeup = daemon.wait(&gateway);
+        if !gateway.stop() {
+            tracing::warn!("a connection did not end in time");
+        }
+        if wakeup != Wakeup::Reload {
+            return Ok(Exit::DONE);
+        }
+        gateway = daemon.start(|config| start(config, &address))?;
     }
-    Ok(Exit::DONE)
+}
+
+impl Service for Gateway {
+    fn changed_file(&self) -> anyhow::Result<Option<&str>> {
+        Ok(self.has_old_token()?.then_some("token"))
+    }
 }
 
 /// The output of `mcomp status --json`.

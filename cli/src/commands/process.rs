@@ -89,11 +89,6 @@ impl StopSignals {
         Arc::clone(&self.waker)
     }
 
-    /// Waits for a signal that stops the process.
-    pub(crate) fn wait(&mut self) {
-        while !matches!(self.next(None), Some(Wakeup::Stop { .. })) {}
-    }
-
     /// Waits for at most `timeout`. May return `None` earlier.
     pub(crate) fn next(&mut self, timeout: Option<Duration>) -> Option<Wakeup> {
         let pending = |signals: &mut StopSignals| {

@@ -113,7 +113,8 @@ impl Service for Server {
         if must_restart && self.is_being_restored() {
             return Err(CliError::new(Exit::TRY_AGAIN, "busy", "a restore is running: reload when it is done").into());
         }
-        if !must_restart {
+        // Also before a new start, which would fail with both the new and the old settings.
+        if !changed.contains(&"trace.op_log") {
             self.reopen_op_log()?;
         }
         Ok(must_restart)

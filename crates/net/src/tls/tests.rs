@@ -221,7 +221,7 @@ fn a_client_without_a_certificate_is_rejected() {
     let good = authority.tls(HOST, &authority);
     let mut roots = rustls::RootCertStore::empty();
     roots.add(super::certificates::certificates("authority", &authority.path("ca")).unwrap().remove(0)).unwrap();
-    let provider = std::sync::super::crypto_provider();
+    let provider = super::crypto_provider();
     let without_certificate = rustls::ClientConfig::builder_with_provider(provider)
         .with_protocol_versions(&[&rustls::version::TLS13])
         .unwrap()

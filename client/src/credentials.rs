@@ -1,6 +1,8 @@
 //! Keys and certificates with which the client authenticates itself.
 
-use arc_swap::ArcSwapOption;
+use std::sync::Arc;
+
+use arc_swap::ArcSwap;
 use mcomp_net::auth::Keyring;
 use mcomp_net::tls::Tls;
 
@@ -8,37 +10,41 @@ use crate::{Error, Options};
 
 /// Contents of the files that the options name. They are read again when a server rejects them.
 #[derive(Debug)]
-pub(crate) struct ClientCredentials {
-    pub(crate) keyring: ArcSwapOption<Keyring>,
-    pub(crate) tls: ArcSwapOption<Tls>,
+pub(crate) struct ClientCredentials(ArcSwap<Loaded>);
+
+/// Contents of the files at one time.
+#[derive(Debug)]
+pub(crate) struct Loaded {
+    pub(crate) keyring: Option<Keyring>,
+    pub(crate) tls: Option<Tls>,
 }
 
 impl ClientCredentials {
     pub(crate) fn load(options: &Options) -> Result<ClientCredentials, Error> {
-        let (keyring, tls) = read(options)?;
-        Ok(ClientCredentials { keyring: ArcSwapOption::from_pointee(keyring), tls: ArcSwapOption::from_pointee(tls) })
+        Ok(ClientCredentials(ArcSwap::from_pointee(read(options)?)))
     }
 
-    /// Reads the files again, and returns whether anything has changed. Files that cannot be used change nothing.
-    pub(crate) fn reload(&self, options: &Options) -> bool {
-        let Ok((keyring, tls)) = read(options) else { return false };
-        let has_same_keys = self.keyring.load().as_deref() == keyring.as_ref();
-        let has_same_certificates = match (self.tls.load().as_deref(), &tls) {
-            (Some(old), Some(new)) => old.is_same_as(new),
-            _ => true,
-        };
-        self.keyring.store(keyring.map(Into::into));
-        self.tls.store(tls.map(Into::into));
-        !has_same_keys || !has_same_certificates
+    pub(crate) fn current(&self) -> Arc<Loaded> {
+        self.0.load_full()
+    }
+
+    /// Reads the files again, and returns whether they differ from the `rejected` contents. Another thread may have
+    /// replaced those already. Files that cannot be used change nothing.
+    pub(crate) fn reload(&self, options: &Options, rejected: &Loaded) -> bool {
+        let Ok(new) = read(options) else { return false };
+        let has_same_certificates = rejected.tls.iter().zip(&new.tls).all(|(old, new)| old.is_same_as(new));
+        let has_changed = rejected.keyring != new.keyring || !has_same_certificates;
+        self.0.store(new.into());
+        has_changed
     }
 }
 
-fn read(options: &Options) -> Result<(Option<Keyring>, Option<Tls>), Error> {
+fn read(options: &Options) -> Result<Loaded, Error> {
     let keyring = options.secret_file.as_deref().map(Keyring::load).transpose();
     let keyring = keyring.map_err(|error| unusable(&error, error.is_io()))?;
     let tls = options.tls.as_ref().map(|files| Tls::load(&files.ca, &files.cert, &files.key)).transpose();
     let tls = tls.map_err(|error| unusable(&error, error.is_io()))?;
-    Ok((keyring, tls))
+    Ok(Loaded { keyring, tls })
 }
 
 fn unusable(error: &impl ToString, is_io: bool) -> Error {

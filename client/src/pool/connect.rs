@@ -19,9 +19,12 @@ impl Pool {
     ///
     /// If the server rejects the keys or certificates, their files are read again, because they may have been replaced.
     pub(super) fn connect(&self, session: Uuid, timeout: Duration) -> Result<Connection, ConnectError> {
+        let used = self.credentials.current();
         let connected = self.connect_once(session, timeout);
         match connected {
-            Err(ConnectError::Refused { status: Status::Denied, .. }) if self.credentials.reload(&self.options) => {
+            Err(ConnectError::Refused { status: Status::Denied, .. })
+                if self.credentials.reload(&self.options, &used) =>
+            {
                 self.connect_once(session, timeout)
             }
             connected => connected,
@@ -71,10 +74,11 @@ impl Pool {
             auth: Vec::new(),
         };
         let timeouts = Timeouts { connect: timeout, request: options.timeout };
-        let (keyring, tls) = (self.credentials.keyring.load_full(), self.credentials.tls.load_full());
+        let loaded = self.credentials.current();
         let owner = segment_owner(&options.cluster, self.label.server);
         let server_users: Vec<u32> = options.server_user.into_iter().chain(owner).collect();
-        let trust = Credentials { keyring: keyring.as_deref(), tls: tls.as_deref(), server_users: &server_users };
+        let trust =
+            Credentials { keyring: loaded.keyring.as_ref(), tls: loaded.tls.as_ref(), server_users: &server_users };
         let opened = Connection::open_unless(endpoint, &hello, timeouts, trust, &options.cancellation);
         match &opened {
             Ok(_) => tracing::debug!(server = self.label.server, %endpoint, "connected"),

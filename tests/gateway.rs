@@ -294,6 +294,17 @@ fn public_addresses_need_a_secret_and_a_token() {
     assert_eq!(response.field("www-authenticate"), Some("Bearer"));
     let response = gateway.call("GET", "/read/0", "Authorization: Bearer a-word-of-some-length\r\n", b"");
     assert_eq!(response.json(), serde_json::json!({"tag": 0, "value": "nil"}));
+
+    std::fs::write(&file, "another-word-of-some-length").expect("a file");
+    let mut open = connect(&gateway.address);
+    send_signal(gateway.child.id(), Signal::HUP);
+    // The reload closes all connections.
+    let _ = open.read(&mut [0]);
+    drop(open);
+    wait_until("the gateway listens again", || std::net::TcpStream::connect(&gateway.address).is_ok());
+    let with = |token: &str| gateway.call("GET", "/read/0", &format!("Authorization: Bearer {token}\r\n"), b"");
+    with("a-word-of-some-length").assert_problem(401, "denied");
+    assert_eq!(with("another-word-of-some-length").json()["tag"], 0);
 }
 
 #[test]

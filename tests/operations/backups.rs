@@ -91,6 +91,12 @@ fn a_silent_store_delays_no_snapshot() {
     cluster.stop_snapshotter(0);
 }
 
+/// The parts of SeaweedFS with their ports. Each has a socket in /tmp that is named after its port, so the ports must differ
+/// between test processes.
+fn ports() -> Vec<(&'static str, u32)> {
+    ["s3", "master", "volume", "filer"].into_iter().zip(10_000 + std::process::id() % 2500 * 4..).collect()
+}
+
 /// A running SeaweedFS.
 struct ObjectStore(Child);
 
@@ -103,11 +109,12 @@ impl ObjectStore {
         fs::write(dir.join("users.json"), users.to_string()).expect("a file");
         let mut flags = format!(
             "--pdeathsig KILL weed -logtostderr server -dir=. -ip={ip} -ip.bind={ip} -master.telemetry=false \
-             -master.raftHashicorp -master.electionTimeout=1s -master.volumeSizeLimitMB=64 -volume.max=100 \
+             -master.peers=none -master.volumeSizeLimitMB=64 -volume.max=100 \
              -volume.minFreeSpace=0 -filer.localSocket=filer.sock -s3 -s3.config=users.json -s3.localSocket=s3.sock \
              -s3.port.iceberg=0"
         );
-        let mut url = format!("http://{ip}:8333");
+        flags.extend(ports().iter().map(|(part, port)| format!(" -{part}.port={port}")));
+        let mut url = format!("http://{ip}:{}", ports()[0].1);
         if cfg!(feature = "tls") {
             machine.ok(&["cert"]);
             flags += &format!(" -s3.cert.file=certs/{ip}/cert.pem -s3.key.file=certs/{ip}/key.pem");
@@ -134,6 +141,9 @@ impl Drop for ObjectStore {
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();
+        for (part, port) in ports() {
+            let _ = fs::remove_file(format!("/tmp/seaweedfs-{part}-grpc-{}.sock", port + 10_000));
+        }
     }
 }
 

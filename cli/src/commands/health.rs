@@ -17,7 +17,7 @@ use crate::output::{self, count, count_of};
 /// Longest time for which a server that is still needed delays its stop.
 const MAX_LINGER: Duration = Duration::from_secs(5);
 /// Time after which another server counts as missing meanwhile.
-const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
+const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 pub(crate) fn run(globals: &Globals) -> anyhow::Result<Exit> {

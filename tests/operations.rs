@@ -11,9 +11,9 @@ mod signals;
 
 use std::fs;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use mcomp_client::{Cluster as Client, Options};
+use mcomp_client::{Cluster as Client, Options, Outcome};
 
 use crate::harness::{Cluster, TIMEOUT, mcomp, wait_until};
 
@@ -40,9 +40,25 @@ fn random_bytes(len: u64) -> Vec<u8> {
     bytes
 }
 
+/// A reload cuts off a handshake after a second, which a busy machine may need. Only such an add is tried again.
+fn add_one(client: &Client, addr: u64) -> u64 {
+    let began = Instant::now();
+    let added = match client.fetch_add(addr, 1) {
+        Err(error) if error.outcome() == Outcome::Fail && began.elapsed().as_secs() >= 1 => client.fetch_add(addr, 1),
+        added => added,
+    };
+    added.expect("an add")
+}
+
 /// Runs `work` while eight threads count in the first eight blocks. Each add must succeed, and see all earlier ones.
 fn while_clients_write(cluster: &mut Cluster, work: impl FnOnce(&mut Cluster)) {
-    let options = Options { timeout: TIMEOUT, unix: false, segment: false, ..Options::from_config(&cluster.config()) };
+    let options = Options {
+        timeout: TIMEOUT,
+        connect_timeout: TIMEOUT,
+        unix: false,
+        segment: false,
+        ..Options::from_config(&cluster.config())
+    };
     let (client, is_done) = (&Client::with_options(options).expect("a client"), &AtomicBool::new(false));
     std::thread::scope(|scope| {
         for block in 0..8 {
@@ -50,7 +66,7 @@ fn while_clients_write(cluster: &mut Cluster, work: impl FnOnce(&mut Cluster)) {
             scope.spawn(move || {
                 for count in first.. {
                     let is_last = is_done.load(Ordering::Relaxed);
-                    assert_eq!(client.fetch_add(block * 4096, 1).expect("an add"), count);
+                    assert_eq!(add_one(client, block * 4096), count);
                     if is_last {
                         return;
                     }

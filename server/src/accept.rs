@@ -3,6 +3,7 @@
 //! Rejected connections get an error message and are counted. Other connections are not affected.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use mcomp_net::{AcceptError, ConnectionHandler, Listener, PeerOrigin, Phase, Stream};
@@ -41,7 +42,7 @@ impl ConnectionHandler for ServerHandler {
     }
 
     fn is_stopping(&self) -> bool {
-        self.context.is_stopping()
+        self.context.is_stopping() || !self.context.accepts.load(Ordering::SeqCst)
     }
 
     fn pause(&self, duration: Duration) {

@@ -75,6 +75,8 @@ pub(crate) struct ServerContext {
     pub(crate) started_unix: Duration,
     /// Relaxed: a hint to leave a loop whose socket was closed.
     pub(crate) stopping: AtomicBool,
+    /// False when new connections wait for the next server of this process.
+    pub(crate) accepts: AtomicBool,
     /// Guards no data; it only belongs to `resume`. Taken alone.
     pub(crate) pause: Mutex<()>,
     pub(crate) resume: Condvar,
@@ -183,6 +185,7 @@ impl ServerContext {
             has_caught_up: AtomicBool::new(false),
             started: Instant::now(),
             started_unix: SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default(),
+            accepts: AtomicBool::new(true),
             stopping: AtomicBool::new(false),
             pause: Mutex::default(),
             resume: Condvar::new(),

@@ -5,12 +5,12 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::thread::JoinHandle;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use mcomp_config::Config;
 use mcomp_net::auth::Keyring;
 use mcomp_net::tls::Tls;
-use mcomp_net::{Endpoint, Listener, is_open_to_others, unix_name};
+use mcomp_net::{Endpoint, Listener, Phase, is_open_to_others, unix_name};
 use mcomp_pager::Pager;
 use mcomp_shm::{Claim, Opened, Segment, SegmentSpec, ShmError};
 use mcomp_wire::control::ServerStatus;
@@ -31,6 +31,8 @@ use crate::{accept, preflight};
 
 /// Time in which the clients of a stopping server can read its last replies.
 const LAST_REPLIES_TIMEOUT: Duration = Duration::from_secs(1);
+/// Time in which accepted connections can end their handshakes before a new start.
+const LAST_HANDSHAKES_TIMEOUT: Duration = Duration::from_secs(1);
 /// Further time in which the connection threads must end.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -97,7 +99,16 @@ impl Server {
         let segment = Arc::new(segment);
         let endpoints = [Endpoint::Unix(unix_name(config.name(), id, &address)), Endpoint::Tcp(local)];
         let is_new = matches!(opened, Opened::Created);
-        let server = listen(id, &endpoints, tls.as_ref(), has_secret).and_then(|listeners| {
+        let listeners = match options.listeners.as_slice() {
+            [] => listen(id, &endpoints, tls.as_ref(), has_secret),
+            kept => {
+                let reuse = |(kept, endpoint): (&Arc<Listener>, _)| {
+                    check_listener(id, endpoint, kept.duplicate(tls.as_ref()), has_secret).map(Arc::new)
+                };
+                kept.iter().zip(&endpoints).map(reuse).collect()
+            }
+        };
+        let server = listeners.and_then(|listeners| {
             let http = early_http.map_or_else(|| http.as_deref().map(start_http).transpose(), |http| Ok(Some(http)));
             let http = match http {
                 // Memory without metrics is better than no memory.
@@ -187,6 +198,22 @@ impl Server {
     /// Returns a handle that waits until the server is ready.
     pub fn ready_wait(&self) -> ReadyWait {
         ReadyWait(Arc::clone(&self.context))
+    }
+
+    /// Stops accepting, and returns the sockets for [`ServerOptions::listeners`] of the next server. Until that one starts,
+    /// new clients wait and are not refused. Call [`Server::stop`] next.
+    pub fn take_listeners(&mut self) -> Vec<Arc<Listener>> {
+        self.context.accepts.store(false, Ordering::SeqCst);
+        if self.listeners.iter().any(|listener| listener.wake(LAST_HANDSHAKES_TIMEOUT).is_err()) {
+            return Vec::new();
+        }
+        let deadline = Instant::now() + LAST_HANDSHAKES_TIMEOUT;
+        // Each accept thread has a reference to its socket.
+        let is_accepting = || self.listeners.iter().any(|listener| Arc::strong_count(listener) > 1);
+        while (is_accepting() || self.context.watchdog.has_any_in(Phase::Handshake)) && Instant::now() < deadline {
+            self.context.pause(Duration::from_millis(1));
+        }
+        std::mem::take(&mut self.listeners)
     }
 
     /// Stops the server: it accepts no new connections, executes the requests that it has received, replies to them,
@@ -286,10 +313,18 @@ fn start_http(
     }
 }
 
-/// Listens on an endpoint. Without a secret, the bound address must be a loopback address. This is checked again here,
-/// because a host name may resolve differently than before.
 fn listen_one(id: u32, endpoint: &Endpoint, tls: Option<&Tls>, has_secret: bool) -> Result<Listener, StartError> {
-    let listener = Listener::bind_with(endpoint, tls);
+    check_listener(id, endpoint, Listener::bind_with(endpoint, tls), has_secret)
+}
+
+/// Without a secret, the bound address must be a loopback address. This is checked again here, because a host name may
+/// resolve differently than before.
+fn check_listener(
+    id: u32,
+    endpoint: &Endpoint,
+    listener: io::Result<Listener>,
+    has_secret: bool,
+) -> Result<Listener, StartError> {
     let listener = listener.map_err(|source| StartError::Listen { id, endpoint: endpoint.clone(), source })?;
     match has_secret || !listener.is_open_to_others() {
         true => Ok(listener),

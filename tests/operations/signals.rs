@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use mcomp_net::auth::Keyring;
 use rustix::process::Signal;
 
-use super::{UNSUPERVISED, text, wait_for_log, wait_until_ready, while_clients_write};
+use super::{UNSUPERVISED, add_one, text, wait_for_log, wait_until_ready, while_clients_write};
 use crate::harness::{Cluster, Setup, TIMEOUT, wait_until};
 
 /// Sends SIGHUP, and returns the line with the result.
@@ -75,6 +75,20 @@ fn a_failed_reload_changes_nothing() {
         }
     });
     assert_has(&reload(&cluster, "server", 0), "applied: nothing");
+}
+
+#[test]
+fn a_reload_refuses_no_new_client() {
+    let cluster = Setup::new(1, "64KiB").with("[limits]\nretry_window = '60s'").start_servers();
+    edit(&cluster, "60s", "70s");
+    cluster.signal_server(0, Signal::HUP);
+    let mut count = 0;
+    wait_until("the server has reloaded", || {
+        let client = if count % 2 == 0 { cluster.client() } else { cluster.remote_client() };
+        assert_eq!(add_one(&client, 0), count);
+        count += 1;
+        cluster.log("server", 0).contains("applied: limits.retry_window")
+    });
 }
 
 #[test]

@@ -46,6 +46,7 @@ pub(crate) fn run(globals: &Globals, args: &ServerArgs) -> anyhow::Result<Exit> 
     }
     raise_open_files();
     let (mut is_first, mut is_announced) = (true, false);
+    let mut listeners = Vec::new();
     loop {
         let (successor, moved_to) = (Arc::new(OnceLock::new()), Arc::new(OnceLock::new()));
         let options = ServerOptions {
@@ -54,13 +55,14 @@ pub(crate) fn run(globals: &Globals, args: &ServerArgs) -> anyhow::Result<Exit> 
             op_log: args.op_log.clone(),
             takes_over: is_first && !args.no_takeover,
             serves_again: !is_first,
+            listeners,
             on_handover: Some(on_handover(&successor, &daemon.signals)),
             on_moved: Some(on_moved(&moved_to, &daemon.signals)),
             on_grown: Some(on_grown(&daemon.signals)),
         };
         // Calls of the server before this one are outdated.
         daemon.signals.waker().reset();
-        let mut server = daemon.start(|config| Ok(Server::start(config, &options)?))?;
+        let mut server = daemon.start(move |config| Ok(Server::start(config, &options)?))?;
         is_first = false;
         let announcement = Announcement::new(globals, daemon.config(), id, &server)?;
         let ready = server.ready_wait();
@@ -70,6 +72,7 @@ pub(crate) fn run(globals: &Globals, args: &ServerArgs) -> anyhow::Result<Exit> 
         if wakeup == (Wakeup::Stop { may_linger: true }) && daemon.config().replicas() > 1 {
             linger(daemon.config().clone(), id, &mut daemon.signals);
         }
+        listeners = if wakeup == Wakeup::Reload { server.take_listeners() } else { Vec::new() };
         if let Some(pid) = successor.get() {
             tracing::warn!(server = id, successor = pid, "stopping: another process takes over");
             let text = format!("mcomp server {id} {HANDED_OVER}{pid}");

@@ -54,6 +54,22 @@ impl Listener {
         })
     }
 
+    /// Another handle of the same socket, with other certificates.
+    pub fn duplicate(&self, tls: Option<&Tls>) -> io::Result<Listener> {
+        let socket = self.socket().try_clone()?;
+        Ok(match (self, tls) {
+            (Listener::Unix(_), _) => Listener::Unix(socket.into()),
+            (_, Some(tls)) => tls.listen(socket.into()),
+            (_, None) => Listener::Tcp(socket.into()),
+        })
+    }
+
+    /// Ends a call of [`Listener::accept`] with a connection that is closed at once. The socket continues to listen.
+    pub fn wake(&self, timeout: Duration) -> io::Result<()> {
+        let address = self.socket().local_addr()?;
+        Socket::new(address.domain(), Type::STREAM, None)?.connect_timeout(&address, timeout)
+    }
+
     /// Waits for the next connection. Call [`Stream::shake_hands`] on it before anything else.
     pub fn accept(&self) -> io::Result<Stream> {
         match self {
@@ -65,12 +81,15 @@ impl Listener {
 
     /// Makes all current and later calls of [`Listener::accept`] fail, even one that blocks.
     pub fn close(&self) {
-        let socket = match self {
+        // An error means that the socket no longer listens.
+        let _ = self.socket().shutdown(std::net::Shutdown::Both);
+    }
+
+    fn socket(&self) -> SockRef<'_> {
+        match self {
             Listener::Tcp(socket) | Listener::Tls(socket, _) => SockRef::from(socket),
             Listener::Unix(socket) => SockRef::from(socket),
-        };
-        // An error means that the socket no longer listens.
-        let _ = socket.shutdown(std::net::Shutdown::Both);
+        }
     }
 }
 

@@ -161,6 +161,11 @@ impl Watchdog {
         })
     }
 
+    /// Whether a connection is in this phase.
+    pub fn has_any_in(&self, phase: Phase) -> bool {
+        self.shared.watched.lock().values().any(|one| one.word.phase() == phase)
+    }
+
     /// Ends reading on all watched connections. Their threads wake up, and can still send their replies.
     pub fn finish_reading_all(&self) {
         for watched in self.shared.watched.lock().values() {

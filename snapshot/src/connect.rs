@@ -4,6 +4,7 @@ use mcomp_config::Config;
 use mcomp_net::auth::Keyring;
 use mcomp_net::tls::Tls;
 use mcomp_net::{Connection, Credentials, Endpoint, Timeouts};
+use mcomp_shm::segment_owner;
 use mcomp_wire::Role;
 use mcomp_wire::control::{Hello, features};
 use uuid::Uuid;
@@ -47,7 +48,8 @@ fn connect_with(
         auth: Vec::new(),
     };
     let (keyring, tls) = (keyring(config)?, tls(config)?);
-    let trust = Credentials { keyring: keyring.as_ref(), tls: tls.as_ref(), ..Credentials::default() };
+    let server_users: Vec<u32> = config.server_user().into_iter().chain(segment_owner(config.name(), server)).collect();
+    let trust = Credentials { keyring: keyring.as_ref(), tls: tls.as_ref(), server_users: &server_users };
     let opened = Connection::open(&Endpoint::Tcp(address), &hello, timeouts(config), trust);
     opened.map_err(|error| SnapshotError::connect(name, error))
 }

@@ -68,6 +68,8 @@ pub fn list(config: &Config, id: u32) -> Result<Vec<ListedSnapshot>, SnapshotErr
 ///
 /// [`SnapshotError::Unavailable`] when it does not respond in time.
 pub fn snapshotter_status(config: &Config, id: u32) -> Result<SnapshotterStatus, SnapshotError> {
-    let (name, mut connection) = connect_snapshot_process(config, id, Role::Admin)?;
+    // Without a secret, other users of the machine can only be clients.
+    let role = if config.secret_file().is_some() { Role::Admin } else { Role::Client };
+    let (name, mut connection) = connect_snapshot_process(config, id, role)?;
     connection.call(Kind::SnapshotStatus, &()).map_err(|error| SnapshotError::call(name, error))
 }

@@ -28,12 +28,6 @@ fn wait_for_log(cluster: &Cluster, role: &str, id: u32, part: &str) {
     wait_until(&format!("{role} {id} logs {part:?}"), || cluster.log(role, id).contains(part));
 }
 
-fn wait_until_ready(cluster: &Cluster) {
-    let client = cluster.client();
-    let is_ready = |id| client.status(id).is_ok_and(|status| status.is_ready());
-    wait_until("all servers are ready", || (0..cluster.n).all(is_ready));
-}
-
 fn random_bytes(len: u64) -> Vec<u8> {
     let mut bytes = vec![0; len as usize];
     fastrand::fill(&mut bytes);

@@ -55,10 +55,10 @@ impl Recovery {
         };
         let was_lost = std::mem::take(&mut self.was_lost);
         let Ok(statuses) = cluster.statuses().into_iter().collect::<Result<Vec<_>, _>>() else { return Ok(()) };
-        self.cluster = Some(cluster);
+        self.cluster = Some(cluster.clone());
         self.was_lost = self.is_lost(&config, &statuses);
         self.is_interrupted &= self.was_lost;
-        if was_lost && self.was_lost { self.restore(&config) } else { Ok(()) }
+        if was_lost && self.was_lost { self.restore(&config, &cluster) } else { Ok(()) }
     }
 
     fn is_lost(&self, config: &Config, statuses: &[ServerStatus]) -> bool {
@@ -66,7 +66,12 @@ impl Recovery {
             || self.is_interrupted && count_with(statuses, ProblemKind::Restoring) > 0
     }
 
-    fn restore(&self, config: &Config) -> Result<(), SnapshotError> {
+    fn restore(&self, config: &Config, cluster: &Cluster) -> Result<(), SnapshotError> {
+        // Only an operator restores a snapshot of another cluster with the same name, such as a purged one.
+        let cluster_id = cluster.dedicated(0)?.welcome().cluster_id();
+        let is_ours = |entry: &SnapshotEntry| {
+            entry.meta.as_ref().is_some_and(|meta| meta.cluster_id == 0 || Some(meta.cluster_id) == cluster_id)
+        };
         let prepare = |entry: SnapshotEntry| {
             let restore = Restore::prepare(config, &entry.path, &mut |_, _| {});
             let restore = restore.inspect_err(|error| tracing::warn!(%error, "a snapshot is skipped"));
@@ -74,7 +79,7 @@ impl Recovery {
         };
         let unavailable =
             |name: &str, reason: &str| SnapshotError::Unavailable { name: name.into(), reason: reason.into() };
-        let (path, restore) = newest_first(config).into_iter().find_map(prepare).ok_or_else(|| {
+        let (path, restore) = newest_first(config).into_iter().filter(is_ours).find_map(prepare).ok_or_else(|| {
             unavailable("a valid snapshot", "put one into snapshot.dir, or see `mcomp health` for other cures")
         })?;
         let time = Timestamp::from_microsecond(restore.plan().created_us).unwrap_or_default();

@@ -5,7 +5,7 @@ use std::io::Write;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use super::{UNSUPERVISED, random_bytes, text, wait_for_log, wait_until_ready, while_clients_write};
+use super::{UNSUPERVISED, random_bytes, text, wait_for_log, while_clients_write};
 use crate::harness::{Cluster, MCOMP, Setup, TIMEOUT, lines_of, wait_until};
 
 const K: u64 = 128 << 10;
@@ -31,7 +31,7 @@ fn wait_for_restores(cluster: &Cluster, count: usize) {
 /// The snapshot is older than the data, so an automatic restore would fail this test too.
 fn reboot_by_script(n: u32) {
     let mut cluster = setup(n, n).start();
-    wait_until_ready(&cluster);
+    cluster.wait_until_ready();
     cluster.ok(&["snapshot", "create"]);
     let data = random_bytes(u64::from(n - 1) * K);
     cluster.client().write_at(K, &data).expect("a write");
@@ -50,7 +50,7 @@ fn reboot_by_script(n: u32) {
             cluster.start_server(id);
         }
         assert!(script.wait().expect("it ends").success());
-        wait_until_ready(cluster);
+        cluster.wait_until_ready();
     });
     assert!(cluster.client().read_vec(K, data.len() as u64).expect("a read") == data, "bytes are lost");
 }
@@ -67,7 +67,7 @@ fn a_rolling_reboot_of_five_copies_loses_nothing() {
 
 fn comes_back(n: u32, replicas: u32, lost: &[u32]) -> (Cluster, Vec<u8>) {
     let mut cluster = setup(n, replicas).start();
-    wait_until_ready(&cluster);
+    cluster.wait_until_ready();
     cluster.ok(&["alloc", "64KiB", "--name", "ledger"]);
     let data = random_bytes(u64::from(n) * K);
     cluster.client().write_at(0, &data).expect("a write");
@@ -121,6 +121,13 @@ fn a_planned_reboot_saves_the_last_writes() {
 #[test]
 fn the_newest_valid_snapshot_is_restored_and_never_zeros() {
     let mut cluster = setup(1, 1).with("backup = 'backup'").start();
+    // This snapshot belongs to an earlier cluster with the same name.
+    cluster.wait_until_ready();
+    cluster.ok(&["snapshot", "create"]);
+    cluster.stop_server(0);
+    cluster.ok(&["purge"]);
+    cluster.start_server(0);
+    cluster.ok(&["alloc", "64"]);
     reboot(&mut cluster, &[0]);
     wait_for_log(&cluster, "snapshotter", 0, "a valid snapshot is not available");
     cluster.exits(69, &["read", "0", "3"]);

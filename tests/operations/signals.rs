@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use mcomp_net::auth::Keyring;
 use rustix::process::Signal;
 
-use super::{UNSUPERVISED, add_one, text, wait_for_log, wait_until_ready, while_clients_write};
+use super::{UNSUPERVISED, add_one, text, wait_for_log, while_clients_write};
 use crate::harness::{Cluster, Setup, TIMEOUT, wait_until};
 
 /// Sends SIGHUP, and returns the line with the result.
@@ -111,7 +111,7 @@ fn keys_change_while_clients_write() {
         let old = Keyring::random().expect("a secret");
         let mut cluster = Setup::new(n, "64KiB").replicated(replicas).secret(&old).start_servers();
         cluster.start_snapshotter(0);
-        wait_until_ready(&cluster);
+        cluster.wait_until_ready();
         let stolen = cluster.dir.path().join("stolen.secret");
         old.store(&stolen, "", false).expect("a file");
         let options = mcomp_client::Options::from_config(&cluster.config());
@@ -150,7 +150,7 @@ fn sigterm_waits_while_the_server_is_needed() {
     let mut cluster = Setup::new(3, "64KiB").replicated(3).prepare();
     (1..3).for_each(|id| cluster.start_server(id));
     cluster.start_server_with_prefix(UNSUPERVISED, 0);
-    wait_until_ready(&cluster);
+    cluster.wait_until_ready();
     cluster.kill_server(1);
     let began = Instant::now();
     cluster.stop_server(0);
@@ -161,7 +161,7 @@ fn sigterm_waits_while_the_server_is_needed() {
 
     cluster.start_server(1);
     cluster.start_server_with_prefix(UNSUPERVISED, 0);
-    wait_until_ready(&cluster);
+    cluster.wait_until_ready();
     cluster.stop_server(0);
     assert_eq!(cluster.log("server", 0).matches("stopping although").count(), 1, "it was not needed this time");
 }

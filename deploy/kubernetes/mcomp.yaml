@@ -22,16 +22,19 @@ data:
     address = "mcomp-0.mcomp:7401"
     snapshot = "mcomp-0.mcomp:7501"
     http = "mcomp-0.mcomp:9401"
+    snapshot_http = "mcomp-0.mcomp:9501"
 
     [[server]]
     address = "mcomp-1.mcomp:7401"
     snapshot = "mcomp-1.mcomp:7501"
     http = "mcomp-1.mcomp:9401"
+    snapshot_http = "mcomp-1.mcomp:9501"
 
     [[server]]
     address = "mcomp-2.mcomp:7401"
     snapshot = "mcomp-2.mcomp:7501"
     http = "mcomp-2.mcomp:9401"
+    snapshot_http = "mcomp-2.mcomp:9501"
 
     [snapshot]
     dir = "/var/lib/mcomp/snapshots"
@@ -144,6 +147,10 @@ spec:
                   fieldPath: metadata.labels['apps.kubernetes.io/pod-index']
           ports:
             - {name: snapshot, containerPort: 7501}
+            - {name: snapshot-http, containerPort: 9501}
+          livenessProbe:
+            httpGet: {path: /healthz, port: snapshot-http}
+            timeoutSeconds: 5
           resources:
             requests: {cpu: 100m, memory: 256Mi}
             limits: {memory: 256Mi}

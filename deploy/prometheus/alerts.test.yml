@@ -187,6 +187,16 @@ tests:
           - {labels: '{alertname="McompMostCopiesGone"}', value: 1}
           - {labels: '{alertname="McompServerDown"}', value: 1}
 
+  - name: Failing backup
+    interval: 1m
+    input_series:
+      - {series: 'mcomp_snapshotter_failing{instance="a",cause="backup"}', values: 1x70}
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 20m
+        exp_samples:
+          - {labels: '{alertname="McompBackupFailing"}', value: 1}
+
   - name: A short restart is no failure
     interval: 1m
     input_series:

@@ -117,6 +117,14 @@ groups:
           summary: Snapshots have failed or been overdue for an hour.
           runbook_url: https://github.com/mcomp/mcomp/blob/main/docs/metrics.md#problems
 
+      - alert: McompBackupFailing
+        expr: mcomp_snapshotter_failing{cause="backup"} == 1
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: Snapshot process {{ $labels.instance }} cannot copy its snapshots to the backup.
+          runbook_url: https://github.com/mcomp/mcomp/blob/main/docs/operations.md#backup-and-restore
+
       - alert: McompTornBlocks
         expr: mcomp_torn_blocks > 0
         for: 1m

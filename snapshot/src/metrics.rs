@@ -58,7 +58,8 @@ fn page(service: &Service) -> MetricsPage {
     let outcomes = [("ok", counts.ok), ("aborted", counts.aborted)];
     page.counter("snapshotter_snapshots_total", "Snapshots that the process has made").by("outcome", outcomes);
     let has_failed = |is_disk_error| u64::from(!counts.last_error.is_empty() && counts.is_disk_error == is_disk_error);
-    let causes = [("disk", has_failed(true)), ("other", has_failed(false))];
+    let backup = u64::from(!service.backups.last_error().is_empty());
+    let causes = [("disk", has_failed(true)), ("backup", backup), ("other", has_failed(false))];
     page.gauge("snapshotter_failing", "Whether the last attempt failed").by("cause", causes);
     let (time, took) = (counts.last_time_us as f64 / 1e6, counts.last_took_us as f64 / 1e6);
     page.gauge("snapshotter_last_time_seconds", "Time of the last snapshot").value(time);

@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use crate::config::{
-    AllocationPolicy, Checksum, ClientConfig, Config, LimitsConfig, MetadataConfig, ServerEntry, SnapshotConfig, Spin,
-    TlsFiles,
+    AllocationPolicy, Checksum, ClientConfig, Config, LimitsConfig, MappingConfig, MetadataConfig, ServerEntry,
+    SnapshotConfig, Spin, TlsFiles,
 };
 use crate::duration::format_duration;
 use crate::endpoint::HostPort;
@@ -31,6 +31,8 @@ const TIMEOUT: RangeInclusive<Duration> = Duration::from_millis(1)..=Duration::f
 const EVERY: RangeInclusive<Duration> = Duration::from_millis(100)..=Duration::from_secs(365 * 86_400);
 const SPIN: RangeInclusive<Duration> = Duration::from_micros(1)..=Duration::from_millis(1);
 const QUARANTINE: RangeInclusive<Duration> = Duration::from_millis(1)..=Duration::from_secs(86_400);
+const CACHE_BYTES_MIN: u64 = 4 << 20;
+const PAGER_LEASE: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_secs(3600);
 const HOLD: RangeInclusive<Duration> = Duration::from_millis(1)..=Duration::from_secs(10);
 
 /// Checks all values, then their consistency. Relative paths begin in `folder`.
@@ -61,6 +63,7 @@ impl Checker {
         let metadata = self.metadata();
         let limits = self.limits();
         let client = self.client();
+        let mapping = self.mapping();
         let spin = self.spin();
         let secret_file = self.optional_path("security.secret_file");
         let tls = self.tls();
@@ -80,6 +83,7 @@ impl Checker {
             metadata: metadata?,
             limits: limits?,
             client: client?,
+            mapping: mapping?,
             spin: spin?,
             secret_file,
             tls,
@@ -265,6 +269,15 @@ impl Checker {
             segment: segment?,
             checksum: checksum?,
         })
+    }
+
+    fn mapping(&mut self) -> Option<MappingConfig> {
+        let lease = self.duration("mapping.lease", PAGER_LEASE);
+        let cache_bytes = self.read("mapping.cache", |typed| {
+            let bytes = typed.size_of_at_least(CACHE_BYTES_MIN)?;
+            Ok((bytes, Value::Size(bytes)))
+        });
+        Some(MappingConfig { lease: lease?, cache_bytes: cache_bytes? })
     }
 
     fn spin(&mut self) -> Option<Spin> {

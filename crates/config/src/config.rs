@@ -32,6 +32,7 @@ pub struct Config {
     pub(crate) metadata: MetadataConfig,
     pub(crate) limits: LimitsConfig,
     pub(crate) client: ClientConfig,
+    pub(crate) mapping: MappingConfig,
     pub(crate) spin: Spin,
     pub(crate) secret_file: Option<PathBuf>,
     pub(crate) tls: Option<TlsFiles>,
@@ -148,6 +149,16 @@ pub struct Spin {
     pub server: Duration,
     /// In a client, for a reply.
     pub client: Duration,
+}
+
+/// Memory that programs map on other machines than its server's.
+#[derive(Clone, Copy, Debug)]
+#[non_exhaustive]
+pub struct MappingConfig {
+    /// Time after which a server gives up a silent pager.
+    pub lease: Duration,
+    /// Maximum size of a pager's cache.
+    pub cache_bytes: u64,
 }
 
 /// Absolute paths of the TLS files.
@@ -281,6 +292,11 @@ impl Config {
     /// Settings of clients.
     pub fn client(&self) -> &ClientConfig {
         &self.client
+    }
+
+    /// Settings of pagers.
+    pub fn mapping(&self) -> MappingConfig {
+        self.mapping
     }
 
     /// Polling times.

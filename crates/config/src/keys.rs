@@ -25,7 +25,7 @@ pub(crate) enum Fallback {
 use Fallback::{Absent, Required, Text};
 
 /// All keys, in the order of `mcomp config show`.
-pub(crate) const KEYS: [ConfigKey; 40] = [
+pub(crate) const KEYS: [ConfigKey; 42] = [
     key("cluster.name", Required),
     key("cluster.k", Required),
     key("cluster.n", Required),
@@ -56,6 +56,8 @@ pub(crate) const KEYS: [ConfigKey; 40] = [
     key("client.unix", Text("true")),
     key("client.segment", Text("true")),
     key("client.checksum", Text("auto")),
+    key("mapping.lease", Text("5s")),
+    key("mapping.cache", Text("1GiB")),
     key("spin.server", Text("off")),
     key("spin.client", Text("off")),
     key("security.secret_file", Absent),
@@ -136,7 +138,7 @@ pub(crate) fn unknown_section(name: &str) -> String {
 }
 
 /// Other variables of mcomp.
-const OTHER_VARIABLES: [&str; 3] = ["MCOMP_CONFIG", "MCOMP_FENCE", "MCOMP_LOG"];
+const OTHER_VARIABLES: [&str; 5] = ["MCOMP_CONFIG", "MCOMP_FENCE", "MCOMP_LOG", "MCOMP_PAGER", "MCOMP_PROGRAM"];
 /// Prefixes of variables for tests.
 const FOREIGN: [&str; 3] = ["MCOMP_TEST_", "MCOMP_MUTANT", "MCOMP_STRETCH_"];
 

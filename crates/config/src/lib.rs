@@ -30,8 +30,8 @@ mod together;
 mod written;
 
 pub use config::{
-    AllocationPolicy, Checksum, ClientConfig, Config, LimitsConfig, MetadataConfig, ServerEntry, SnapshotConfig, Spin,
-    TlsFiles,
+    AllocationPolicy, Checksum, ClientConfig, Config, LimitsConfig, MappingConfig, MetadataConfig, ServerEntry,
+    SnapshotConfig, Spin, TlsFiles,
 };
 pub use duration::{format_duration, parse_duration};
 pub use endpoint::{HostPort, HostPortError};

@@ -533,6 +533,11 @@ impl Connection {
         if Instant::now() < deadline { Ok(()) } else { Err(CallError::TimedOut(self.timeouts.request)) }
     }
 
+    /// Whether bytes of a further frame were received already. poll(2) of the socket does not report them.
+    pub fn has_buffered(&self) -> bool {
+        self.inbox.is_mid_frame() || self.stream.has_buffered()
+    }
+
     /// Body of the last received frame.
     pub fn body(&self, received: &ReceivedFrame) -> &[u8] {
         self.inbox.body(received)

@@ -222,11 +222,14 @@ impl Stream {
         }
     }
 
+    /// Whether TLS has received bytes that were not read yet. poll(2) of the socket does not report them.
+    pub fn has_buffered(&self) -> bool {
+        matches!(self, Stream::Tls(tls) if tls.has_bytes())
+    }
+
     /// State of the receiving side. This neither blocks nor removes bytes.
     pub fn socket_state(&self) -> SocketState {
-        if let Stream::Tls(tls) = self
-            && tls.has_bytes()
-        {
+        if self.has_buffered() {
             return SocketState::Bytes;
         }
         let mut byte = [0u8; 1];
@@ -344,6 +347,13 @@ impl Stream {
             Stream::Tcp(socket) => socket.peer_addr(),
             Stream::Tls(tls) => tls.socket().peer_addr(),
         }
+    }
+}
+
+/// The socket, for poll(2). With TLS it is the TCP socket below.
+impl AsFd for Stream {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        on!(self, socket => socket.as_fd())
     }
 }
 

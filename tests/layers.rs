@@ -16,8 +16,9 @@ const MAY_IMPORT: &[(&str, &[&str])] = &[
     ("crates/meta", &["wire"]),
     ("crates/quorum", &[]),
     ("crates/consensus", &["wire", "meta"]),
+    ("crates/coherence", &["wire"]),
     ("crates/shm", &[]),
-    ("crates/pager", &["shm"]),
+    ("crates/pager", &["wire", "coherence", "shm", "net"]),
     ("crates/net", &["wire"]),
     ("server", &["wire", "config", "quorum", "meta", "consensus", "shm", "pager", "net"]),
     ("client", &["wire", "config", "quorum", "shm", "pager", "net"]),
@@ -26,7 +27,7 @@ const MAY_IMPORT: &[(&str, &[&str])] = &[
     ("cli", &["wire", "config", "shm", "net", "server", "client", "snapshot", "gateway"]),
     ("python", &["config", "shm", "client", "cli"]),
     ("capi", &["config", "client"]),
-    ("crates/sim", &["wire", "meta", "quorum", "consensus"]),
+    ("crates/sim", &["wire", "meta", "quorum", "consensus", "coherence"]),
     ("crates/bench", &["wire", "config", "shm", "pager", "net", "client"]),
     ("crates/fuzz", &["wire", "config", "meta", "consensus", "shm", "net", "client", "snapshot", "gateway"]),
 ];
@@ -73,7 +74,11 @@ fn only_shared_memory_needs_unsafe_code() {
 /// Modules in `src` of a crate, in groups from the lowest to the highest. A module may import only modules of groups to
 /// the left of its own, so no two modules depend on each other. Tests are exempt.
 const MODULES: &[(&str, &str)] = &[
-    ("crates/pager", "error | userfault | message | part programs | mapping pager | view"),
+    (
+        "crates/pager",
+        "busy error lease | userfault | message | event program | cache_file part programs | directory mapping uplink | \
+         machine pager view",
+    ),
     (
         "server",
         "buffers counters error options peer_connect reply_cache threads waiters | memory preflight | connections deferred_reply \
@@ -84,7 +89,7 @@ const MODULES: &[(&str, &str)] = &[
         "client",
         "error health lock reconnect_epoch retry_ids staging | options request segment | connection credentials | \
          metadata_pool pool | added_servers pipeline | servers transfer | cluster | atomics copy dedicated \
-         metadata place range_io read replicated status stream vectored wait | barrier batch map | queue release",
+         metadata pager place range_io read replicated status stream vectored wait | barrier batch map | queue release",
     ),
     (
         "snapshot",

@@ -1,13 +1,19 @@
-//! Memory of the cluster through plain pointers, for programs on the machine of its servers.
+//! Memory of the cluster through plain pointers.
 
-use std::sync::Arc;
+use std::sync::mpsc::RecvTimeoutError;
+use std::sync::{Arc, Once};
+use std::time::{Duration, Instant};
 
-use mcomp_pager::{MapError, Mapping, Source};
-use mcomp_shm::{Claim, SegmentReader, ShmError};
+use mcomp_net::own_user;
+use mcomp_pager::{Backing, CacheId, MapError, Mapping, Source};
+use mcomp_shm::{SegmentReader, segment_owner};
 use mcomp_wire::ServerRange;
-use uuid::Uuid;
+use mcomp_wire::mapping::{Claim, Grade};
 
 use crate::{Cluster, Error, Place};
+
+/// Delay between attempts to reach a pager that starts.
+const RETRY_DELAY: Duration = Duration::from_millis(5);
 
 impl Cluster {
     /// Maps memory into this program, so that loads and stores need no calls. `place` is a name or a part of it, as for
@@ -24,12 +30,15 @@ impl Cluster {
     /// # Ok(()) }
     /// ```
     ///
+    /// For memory of another machine or user, this starts the command `mcomp pager` unless it runs already; see
+    /// [`Options::pager_program`](crate::Options::pager_program).
+    ///
     /// See [`Mapping`] for what others may do to the memory. Leased memory can only be mapped with the fence of the lease, see
     /// [`Cluster::fenced`](crate::Cluster::fenced).
     ///
     /// # Errors
     ///
-    /// - [`Error::Usage`]: a server runs on another machine, or the memory is replicated.
+    /// - [`Error::Usage`]: the memory is replicated. Release mode works with replicas.
     /// - [`Error::Map`]: the system does not allow it; the message says what to do.
     pub fn map(&self, place: &str) -> Result<Mapping, Error> {
         let (addr, len) = Place::parse(place)?.range(self, None)?;
@@ -65,41 +74,66 @@ impl Cluster {
         addr: u64,
         len: u64,
         is_allocation: bool,
-        map: impl FnOnce(&[Source<'_>]) -> Result<Mapping, MapError>,
+        map: impl Fn(&[Source]) -> Result<Mapping, MapError>,
     ) -> Result<Mapping, Error> {
         let (range, reconnect_epoch) = self.check_range_and_epoch(addr, len)?;
         if self.replicas() > 1 {
             let replicas = self.replicas();
-            let message = format!("memory with {replicas} replicas cannot be mapped: use `read_at` and `write_at`");
+            let message =
+                format!("memory with {replicas} replicas can only be mapped in release mode: use `map_release`");
             return Err(Error::Usage(message));
         }
         if len == 0 {
             return Err(Error::Usage("an empty range cannot be mapped: give at least one byte".to_owned()));
         }
-        let mut parts = Vec::new();
+        let mut sources = Vec::new();
         for ServerRange { server, addr, len, .. } in range.pieces(self.space().k()) {
             let offset = addr - u64::from(server) * self.space().k();
-            let segment = self.checkout(server, reconnect_epoch)?.welcome().segment;
-            let fence = self.fence().map(|fence| (fence.id.as_u128(), fence.number));
-            let claim = Claim { bytes: offset..offset + len, fence, is_allocation };
-            parts.push((self.open_segment(server, segment)?, claim));
+            let segment_id = self.checkout(server, reconnect_epoch)?.welcome().segment.into_bytes();
+            let claim = Claim { bytes: offset..offset + len, fence: self.fence(), is_allocation };
+            sources.push(Source { backing: self.backing(CacheId { server, segment_id }), claim });
         }
-        let sources = parts.iter().map(|(segment, claim)| Source { segment, claim: claim.clone() });
-        Ok(map(&sources.collect::<Vec<_>>())?)
+        let mapping = self.with_pager(&sources, map)?;
+        if mapping.grade() != Grade::Full {
+            static WARNING: Once = Once::new();
+            let cure = "sudo setfacl -m u:$USER:rw /dev/userfaultfd";
+            WARNING.call_once(|| tracing::warn!(cure, "system calls on mapped memory may fail with EFAULT"));
+        }
+        Ok(mapping)
     }
 
-    /// Opens the segment of a server on this machine.
-    fn open_segment(&self, server: u32, id: Uuid) -> Result<SegmentReader, Error> {
-        match SegmentReader::open(self.pool(server).cluster(), server) {
-            Ok(segment) if Uuid::from_bytes(segment.segment_id()) == id => Ok(segment),
-            Ok(_) | Err(ShmError::Missing { .. }) => {
-                let address = &self.pool(server).label().address;
-                Err(Error::Usage(format!(
-                    "server {server} at {address} is on another machine, and only programs on its own machine can map its \
-                     memory: run this program there, or use `read_at` and `write_at`"
-                )))
+    /// The segment itself if it belongs to this machine and user, and otherwise the cache of a pager.
+    fn backing(&self, id: CacheId) -> Backing {
+        let (pool, options) = (self.pool(id.server), self.pool(id.server).options());
+        let is_own = pool.has_local_address() && segment_owner(&options.cluster, id.server) == Some(own_user());
+        match (is_own && options.pager.is_none()).then(|| SegmentReader::open(&options.cluster, id.server)) {
+            Some(Ok(segment)) if segment.segment_id() == id.segment_id => Backing::Segment(Box::new(segment)),
+            _ => Backing::Cache(options.pager_name(), id),
+        }
+    }
+
+    /// Calls `map` until a pager answers, and starts the pager of this machine if there is none.
+    fn with_pager(
+        &self,
+        sources: &[Source],
+        map: impl Fn(&[Source]) -> Result<Mapping, MapError>,
+    ) -> Result<Mapping, Error> {
+        let options = self.pool(0).options();
+        let needs_pager = sources.iter().any(|source| matches!(source.backing, Backing::Cache(..)));
+        let (deadline, mut started) = (Instant::now() + options.timeout, None);
+        loop {
+            match map(sources) {
+                Err(MapError::NoPager(_)) if needs_pager && Instant::now() < deadline => {}
+                mapped => return Ok(mapped?),
             }
-            Err(error) => Err(MapError::Segment(error).into()),
+            self.cancellation().check()?;
+            let pager = started.take().map_or_else(|| options.start_pager(), Ok)?;
+            match pager.recv_timeout(RETRY_DELAY) {
+                Ok(failure) => return Err(MapError::PagerStart(failure).into()),
+                Err(RecvTimeoutError::Timeout) => started = Some(pager),
+                // Another pager had the socket, and may be about to end.
+                Err(RecvTimeoutError::Disconnected) => {}
+            }
         }
     }
 }

@@ -55,6 +55,13 @@ pub struct Options {
     /// User id of the servers on this machine. They may also belong to root, to the user of this process, or to the owner of
     /// the server's segment. The client does not speak to processes of other users. Default: none.
     pub server_user: Option<u32>,
+    /// Name of a pager through which all memory is mapped, also that of servers on this machine. Programs with different
+    /// names behave like programs of different machines. Default: `$MCOMP_PAGER`, or none.
+    pub pager: Option<String>,
+    /// The command `mcomp`, which runs the pager of this machine. Default: `$MCOMP_PROGRAM`, or `mcomp` on the `PATH`.
+    pub pager_program: PathBuf,
+    /// Maximum size of the cache of a pager that this client starts. Default: 1 GiB.
+    pub cache_bytes: u64,
     /// Cancels calls that wait; see [`Cancellation`]. They end within 200 ms with [`Error::Cancelled`]. Default: never.
     pub cancellation: Cancellation,
 }
@@ -66,6 +73,7 @@ impl Options {
         space: Space,
         servers: impl IntoIterator<Item = S>,
     ) -> Options {
+        let variable = |name| std::env::var_os(name).filter(|value| !value.is_empty());
         Options {
             cluster: cluster.into(),
             space,
@@ -82,6 +90,9 @@ impl Options {
             secret_file: None,
             tls: None,
             server_user: None,
+            pager: variable("MCOMP_PAGER").map(|name| name.to_string_lossy().into_owned()),
+            pager_program: variable("MCOMP_PROGRAM").unwrap_or_else(|| "mcomp".into()).into(),
+            cache_bytes: 1 << 30,
             cancellation: Cancellation::default(),
         }
     }
@@ -102,6 +113,7 @@ impl Options {
             secret_file: config.secret_file().map(Path::to_path_buf),
             tls: config.tls().cloned(),
             server_user: config.server_user(),
+            cache_bytes: config.mapping().cache_bytes,
             ..Options::new(config.name(), space, config.servers().iter().map(|server| server.address.to_string()))
         }
     }

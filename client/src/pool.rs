@@ -165,8 +165,8 @@ impl Pool {
         }
     }
 
-    pub(crate) fn cluster(&self) -> &str {
-        &self.options.cluster
+    pub(crate) fn options(&self) -> &Options {
+        &self.options
     }
 
     pub(crate) fn label(&self) -> &ServerLabel {

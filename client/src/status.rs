@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use mcomp_net::HelperThreads;
 use mcomp_wire::control::{Activity, GetActivity, ServerStatus};
+use mcomp_wire::mapping::MappingsReport;
 use mcomp_wire::meta::{MembersReport, Query, QueryResult};
 use mcomp_wire::{Kind, control};
 use serde::de::DeserializeOwned;
@@ -37,11 +38,27 @@ impl Cluster {
 
     /// Lets a server that has lost its memory serve its present one, which is empty. Needs [`Role::Admin`](crate::Role).
     pub fn accept_loss(&self, server: u32) -> Result<(), Error> {
+        self.call_server(server, Kind::AcceptLoss)
+    }
+
+    /// Lets a server serve the older bytes of blocks that were lost with a machine that mapped them. Returns the number of
+    /// these blocks. Needs [`Role::Admin`](crate::Role).
+    pub fn accept_lost_blocks(&self, server: u32) -> Result<u64, Error> {
+        self.call_server(server, Kind::AcceptLostBlocks)
+    }
+
+    /// Lists the mappings of one server's memory on all machines, and the blocks that they compete for.
+    pub fn mappings(&self, server: u32) -> Result<MappingsReport, Error> {
+        self.call_server(server, Kind::Mappings)
+    }
+
+    /// Sends a request without a body that may be repeated, over a connection of its own.
+    fn call_server<A: DeserializeOwned>(&self, server: u32, kind: Kind) -> Result<A, Error> {
         let pool = self.listed_pool(server)?;
         let mut connection = pool.dedicated()?;
-        let accepted = connection.control(Kind::AcceptLoss, Vec::new(), Instant::now() + pool.timeout());
+        let reply = connection.control(kind, Vec::new(), Instant::now() + pool.timeout());
         connection.close();
-        accepted.map_err(|error| pool.label().no_reply(error, false, pool.timeout()))
+        reply.map_err(|error| pool.label().no_reply(error, false, pool.timeout()))
     }
 
     fn request_statuses(&self) -> Vec<Result<ServerStatus, Error>> {

@@ -2,6 +2,7 @@
 //!
 //! - `handshake` authenticates the peer and agrees on features.
 //! - `data` executes data requests on the memory, `wait` sleeps until a notification, `control` executes all other requests.
+//! - `pager` serves the pagers of other machines.
 //! - `deferred_write` and `pipelined_write` are for replicated memory, `zero_copy` for large transfers on one machine.
 //!
 //! Replies leave in the order of the requests. Some are sent by another thread ([`crate::deferred_reply`]). After an
@@ -16,6 +17,7 @@ use mcomp_net::tls::is_tls;
 use mcomp_net::{
     BusyPollSocket, FrameEncoder, Phase, ReceiveBuffer, ReceivedFrame, RejectionCause, SocketState, Stream, Watch,
 };
+use mcomp_pager::PagerLink;
 use mcomp_shm::Staging;
 use mcomp_wire::{FrameError, Header, Kind, Role, Status, flags, limits};
 use uuid::Uuid;
@@ -34,6 +36,7 @@ mod control;
 mod data;
 mod deferred_write;
 mod handshake;
+mod pager;
 mod pipelined_write;
 mod wait;
 mod zero_copy;
@@ -76,6 +79,8 @@ pub(crate) struct ServedConnection {
     identified: Option<u32>,
     /// Incomplete message of another server about the metadata.
     peer_inbox: PeerInbox,
+    /// Set if the peer is a pager.
+    pager_link: Option<PagerLink>,
     /// Whether `out` contains a reply to a data request. A cut may withhold it.
     replies_to_data: bool,
     /// Time of the last receive, if durations are measured.
@@ -123,6 +128,7 @@ impl ServedConnection {
             said_goodbye: false,
             identified: None,
             peer_inbox: PeerInbox::default(),
+            pager_link: None,
             replies_to_data: false,
             received_at: None,
             role: Role::Client,
@@ -175,6 +181,9 @@ impl ServedConnection {
                 is_timed = false;
             }
             self.flush()?;
+            if self.pager_link.is_some() {
+                self.push_until_request()?;
+            }
             if (self.input.is_mid_frame() || self.peer_inbox.bytes() > 0) && !is_timed {
                 self.watch.enter(Phase::Frame);
                 is_timed = true;
@@ -310,6 +319,7 @@ impl ServedConnection {
             Kind::Handover => self.hand_over(frame)?,
             Kind::Stage => self.stage(frame)?,
             Kind::Wait => self.wait(frame)?,
+            Kind::PagerExchange => self.exchange(frame)?,
             Kind::Peer | Kind::Replicas | Kind::Identify if self.role != Role::Node => {
                 let message = format!("{kind} is for the role node, and this is a {}", self.role);
                 self.refuse(frame.header, Status::Denied, &message);

@@ -51,8 +51,9 @@ impl Activity {
     /// Waits for the end of the request that is being executed now, if any.
     pub(crate) fn wait(&self) {
         let seen = self.0.load(Ordering::SeqCst);
-        while seen % 2 == 1 && self.0.load(Ordering::Acquire) == seen {
-            std::thread::yield_now();
+        for tries in (0u64..).take_while(|_| seen % 2 == 1 && self.0.load(Ordering::Acquire) == seen) {
+            // Most requests take microseconds. One that waits for another machine may take seconds.
+            if tries < 1000 { std::thread::yield_now() } else { std::thread::sleep(Duration::from_micros(200)) }
         }
     }
 }

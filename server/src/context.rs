@@ -9,6 +9,7 @@ use mcomp_config::Config;
 use mcomp_net::auth::Keyring;
 use mcomp_net::tls::Tls;
 use mcomp_net::{AcceptError, Watchdog, WatchdogLimits};
+use mcomp_pager::Pager;
 use mcomp_shm::{MemoryState, ReplicaState, Segment};
 use mcomp_wire::control::{Hello, features};
 use mcomp_wire::meta::Fence;
@@ -47,6 +48,8 @@ pub(crate) struct ServerContext {
     pub(crate) connector: PeerConnector,
     /// Set if blocks are replicated.
     pub(crate) replicas: Option<Arc<Replicas>>,
+    /// Set unless blocks are replicated.
+    pub(crate) pager: Option<Arc<Pager>>,
     pub(crate) counters: Arc<LiveCounters>,
     pub(crate) budget: Arc<Budget>,
     pub(crate) watchdog: Watchdog,
@@ -142,10 +145,14 @@ impl ServerContext {
                 Some(Replicas::start(config, options, segment, &members, placement, &connector, spawn)?)
             }
         };
+        // Before the memory is used: programs and pagers may hold blocks of the server before this one.
+        let pager = replicas.is_none().then(|| Pager::start(&segment, config.mapping().lease).map(Arc::new));
+        let pager = pager.transpose().map_err(StartError::Pager)?;
         let context = MetadataContext {
             segment: Arc::clone(&segment),
             connections: Arc::clone(&connections),
             replicas: replicas.clone(),
+            pager: pager.clone(),
             on_grown: options.on_grown.clone(),
         };
         let metadata = Metadata::start(config, log, context, connector.clone(), spawn);
@@ -159,12 +166,14 @@ impl ServerContext {
             cuts: CutParticipant::new(
                 Arc::clone(&segment),
                 replicas.clone(),
+                pager.clone(),
                 Arc::clone(&counters),
                 snapshot.hold_max,
                 snapshot.time_limit,
             ),
             replicas,
-            restores: Restores::new(Arc::clone(&segment), Arc::clone(&connections)),
+            restores: Restores::new(Arc::clone(&segment), Arc::clone(&connections), pager.clone()),
+            pager,
             sessions: ReplyCaches::new(limits.retry_window),
             waiters: Waiters::default(),
             connections,

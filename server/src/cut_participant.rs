@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use mcomp_pager::Pager;
 use mcomp_shm::{Mutant, Segment, ShmError, mutant};
 use mcomp_wire::Status;
 use mcomp_wire::control::{CutEnd, CutPrepare, CutPrepared, CutRelease, CutReleased, CutSwitch, CutSync};
@@ -23,17 +24,22 @@ use crate::memory::RequestError;
 use crate::replica::Replicas;
 use crate::restore::reason_if_closed;
 
+/// Time from the preparation to the switch, if programs of other machines wait meanwhile.
+const SWITCH_TIMEOUT: Duration = Duration::from_secs(10);
+
 /// Cuts of a server, one at a time.
 #[derive(Debug)]
 pub(crate) struct CutParticipant {
     segment: Arc<Segment>,
     /// Set if blocks are replicated. A cut then quiesces them instead of withholding replies.
     replicas: Option<Arc<Replicas>>,
+    /// Set otherwise. Programs of other machines cannot store from the preparation until the release.
+    pager: Option<Arc<Pager>>,
     counters: Arc<LiveCounters>,
     hold_max: Duration,
     time_limit: Duration,
-    /// Guards the cut in progress. Taken before `hold` and the locks of `Replicas`. Held while shadow pages are freed, and
-    /// while replicated blocks become quiet. So data requests never take it.
+    /// Guards the cut in progress. Taken before `hold` and the locks of `Replicas`. Held while shadow pages are freed, while
+    /// replicated blocks become quiet, and while pagers return blocks. So data requests never take it.
     control: Mutex<Control>,
     /// Guards the hold. Taken before the locks of `Replicas`; never held across anything slow.
     hold: Mutex<Hold>,
@@ -72,6 +78,8 @@ struct Hold {
     timed_out: bool,
     /// The cut in progress and its deadline.
     cut_ends: Option<(Uuid, Instant)>,
+    /// Time at which a prepared cut ends if there are pagers.
+    switch_due: Option<Instant>,
     stop: bool,
 }
 
@@ -79,6 +87,7 @@ impl CutParticipant {
     pub(crate) fn new(
         segment: Arc<Segment>,
         replicas: Option<Arc<Replicas>>,
+        pager: Option<Arc<Pager>>,
         counters: Arc<LiveCounters>,
         hold_max: Duration,
         time_limit: Duration,
@@ -89,6 +98,7 @@ impl CutParticipant {
         Arc::new(CutParticipant {
             segment,
             replicas,
+            pager,
             counters,
             hold_max,
             time_limit,
@@ -140,9 +150,12 @@ impl CutParticipant {
         }
         // Programs store to few of these blocks again before the switch, so that is short.
         self.segment.take_back_all().map_err(|error| RequestError::new(Status::Busy, error.to_string()))?;
+        let returned = self.pager.iter().try_for_each(|pager| pager.begin_cut());
+        returned.map_err(|error| RequestError::new(Status::Busy, error.to_string()))?;
         control.current = Some(Cut { id: request.cut, connection, switched: false, epoch: 0, held: None });
         let mut hold = self.hold.lock();
         hold.cut_ends = Some((request.cut, Instant::now() + self.time_limit));
+        hold.switch_due = Some(Instant::now() + SWITCH_TIMEOUT);
         self.timer.notify_all();
         Ok(CutPrepared {
             epoch: self.segment.epoch(),
@@ -279,13 +292,24 @@ impl CutParticipant {
             if hold.since.is_some_and(|since| now >= since + self.hold_max) {
                 self.time_out_hold(&mut hold);
             }
+            if hold.since.is_none()
+                && hold.switch_due.is_some_and(|due| now >= due)
+                && let Some((cut, _)) = hold.cut_ends
+            {
+                hold.switch_due = Some(now + SWITCH_TIMEOUT);
+                if self.pager.as_ref().is_some_and(|pager| pager.has_pagers()) {
+                    let reason = format!("programs of other machines have waited {SWITCH_TIMEOUT:?} for the switch");
+                    parking_lot::MutexGuard::unlocked(&mut hold, || self.end_overdue(cut, &reason));
+                }
+                continue;
+            }
             let timed_out = std::mem::take(&mut hold.timed_out);
             if let Some((cut, _)) = hold.cut_ends.filter(|&(_, ends)| timed_out || now >= ends) {
                 let reason = if timed_out { self.hold_message() } else { self.time_limit_message() };
                 parking_lot::MutexGuard::unlocked(&mut hold, || self.end_overdue(cut, &reason));
                 continue;
             }
-            let hold_ends = hold.since.map(|since| since + self.hold_max);
+            let hold_ends = hold.since.map(|since| since + self.hold_max).or(hold.switch_due);
             match hold_ends.into_iter().chain(hold.cut_ends.map(|(_, ends)| ends)).min() {
                 Some(next) => drop(self.timer.wait_until(&mut hold, next)),
                 None => self.timer.wait(&mut hold),
@@ -336,9 +360,12 @@ impl CutParticipant {
     }
 
     fn time_out_hold(&self, hold: &mut Hold) {
-        hold.timed_out |= hold.since.is_some();
-        self.end_hold(hold);
-        self.timer.notify_all();
+        // Otherwise the hold has ended meanwhile, and the next cut may be prepared.
+        if hold.since.is_some() {
+            hold.timed_out = true;
+            self.end_hold(hold);
+            self.timer.notify_all();
+        }
     }
 
     fn end_hold(&self, hold: &mut Hold) {
@@ -347,6 +374,9 @@ impl CutParticipant {
             self.segment.release(self.segment.held());
             self.replicas.iter().for_each(|replicas| replicas.resume());
             self.released.notify_all();
+        }
+        if hold.switch_due.take().is_some() {
+            self.pager.iter().for_each(|pager| pager.end_cut());
         }
     }
 
@@ -378,7 +408,7 @@ mod tests {
     const MASTER: u64 = 1;
 
     fn cuts(scratch: &Scratch) -> Arc<CutParticipant> {
-        CutParticipant::new(Arc::clone(&scratch.segment), None, Arc::default(), DEADLOCK, DEADLOCK)
+        CutParticipant::new(Arc::clone(&scratch.segment), None, None, Arc::default(), DEADLOCK, DEADLOCK)
     }
 
     fn prepare(cuts: &CutParticipant, id: u128) -> CutSwitch {

@@ -135,8 +135,9 @@ impl ServerContext {
 
     fn torn_blocks(&self) -> Option<Problem> {
         let torn = self.segment.torn_blocks();
-        let text = || format!("{torn} half-written blocks cannot be read");
-        let cure = "write each of them as a whole, or restore a snapshot";
+        let text = || format!("{torn} blocks cannot be read: they are half written, or were lost with a pager");
+        let cure = "write each of them as a whole, or restore a snapshot; `mcomp map accept-loss` accepts the older \
+                    bytes of lost ones";
         (torn > 0).then(|| problem(ProblemKind::TornBlocks, text(), cure))
     }
 

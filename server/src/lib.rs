@@ -24,8 +24,8 @@
 //!
 //! | lock | guards | taken before | held across |
 //! |---|---|---|---|
-//! | `CutParticipant::control` | the cut in progress | `CutParticipant::hold`, `Replicas::membership` | the release of shadow pages; the wait until replicated blocks are quiet |
-//! | `CutParticipant::hold` | the start of the hold | `Replicas::membership` | nothing |
+//! | `CutParticipant::control` | the cut in progress | `CutParticipant::hold`, `Replicas::membership` | the release of shadow pages; the wait until replicated blocks are quiet, or pagers have returned theirs |
+//! | `CutParticipant::hold` | the start of the hold | `Replicas::membership`, `Directory::state` | nothing |
 //! | `Restores::current` | the restore in progress | nothing | nothing |
 //! | `ReplyCaches::table` | sessions, and stored replies of those without a connection | nothing | nothing |
 //! | `FenceTable::table` | fencing tokens | nothing | nothing |
@@ -43,6 +43,7 @@
 //! | `Waiters` | connections that wait for a notification | nothing | nothing |
 //! | `ThreadPool::state` | idle threads and their jobs | nothing | nothing |
 //! | `ConnectionLimiter` (crate `net`) | the number of connections by origin | nothing | nothing |
+//! | `Directory::state` (crate `pager`) | pagers of other machines, and pins | `FenceTable::table`, a block's semaphore | a copy of at most 1 MiB |
 //! | a block's semaphore (in the segment) | that block | nothing | a copy of at most 4 KiB; the protection of a mapped page |
 //!
 //! No lock is held across socket or file IO that may wait.

@@ -289,6 +289,14 @@ impl Memory {
     fn unusable(&self, error: impl Into<BlockError>) -> RequestError {
         let addr = |block: u64| self.first + block * mcomp_wire::BLOCK_SIZE;
         let addr = match error.into() {
+            BlockError::Torn(Torn { block }) if self.segment.is_lost(block) => {
+                let message = format!(
+                    "the last stores to the block at {} were lost with a machine that mapped it: write all of it, restore \
+                     a snapshot, or accept its older bytes with `mcomp map accept-loss`",
+                    addr(block)
+                );
+                return RequestError::new(Status::Torn, message);
+            }
             BlockError::Torn(Torn { block }) => addr(block),
             BlockError::Mapped { block } => {
                 let (addr, path) = (addr(block), self.segment.path().display());

@@ -114,8 +114,10 @@ impl ServerContext {
     fn set_memory_state(&self, state: MemoryState) {
         let _guard = self.pause.lock();
         self.segment.set_memory_state(state);
-        if state != MemoryState::Accepted {
-            self.segment.revoke_mappings("the memory of its server was lost", |_| true);
+        if state != MemoryState::Accepted
+            && let Some(pager) = &self.pager
+        {
+            pager.revoke("the memory of its server was lost", |_| true);
         }
         self.resume.notify_all();
     }

@@ -9,6 +9,7 @@
 
 use std::sync::Arc;
 
+use mcomp_pager::Pager;
 use mcomp_shm::{MemoryState, Segment};
 use mcomp_wire::Status;
 use mcomp_wire::control::{RestoreAbort, RestoreBegin, RestoreEnd};
@@ -23,6 +24,7 @@ use crate::memory::RequestError;
 pub(crate) struct Restores {
     segment: Arc<Segment>,
     connections: Arc<Connections>,
+    pager: Option<Arc<Pager>>,
     /// Guards the restore in progress. Taken alone. A request that meets the closed gate takes it during its execution,
     /// so no thread may hold it while it waits for requests.
     current: Mutex<Option<Current>>,
@@ -38,8 +40,8 @@ struct Current {
 }
 
 impl Restores {
-    pub(crate) fn new(segment: Arc<Segment>, connections: Arc<Connections>) -> Restores {
-        Restores { segment, connections, current: Mutex::default() }
+    pub(crate) fn new(segment: Arc<Segment>, connections: Arc<Connections>, pager: Option<Arc<Pager>>) -> Restores {
+        Restores { segment, connections, pager, current: Mutex::default() }
     }
 
     /// Closes the memory to all connections except `connection`, whose requests carry `restore_epoch`.
@@ -133,8 +135,8 @@ impl Restores {
             }
             None => return Err(reason_if_closed(&self.segment).expect("the gate is closed")),
         };
-        if is_first_write {
-            self.segment.revoke_mappings("it is being restored from a snapshot", |_| true);
+        if is_first_write && let Some(pager) = &self.pager {
+            pager.revoke("it is being restored from a snapshot", |_| true);
         }
         Ok(())
     }
@@ -224,7 +226,7 @@ mod tests {
 
         fn new() -> Scene {
             let scratch = Scratch::new();
-            let restores = Restores::new(Arc::clone(&scratch.segment), Connections::new(2, None, 0));
+            let restores = Restores::new(Arc::clone(&scratch.segment), Connections::new(2, None, 0), None);
             Scene { scratch, restores }
         }
 
@@ -298,7 +300,7 @@ mod tests {
     fn a_request_at_the_closing_gate_does_not_deadlock() {
         let scratch = Scratch::new();
         let connections = Connections::new(2, None, 0);
-        let restores = Restores::new(Arc::clone(&scratch.segment), Arc::clone(&connections));
+        let restores = Restores::new(Arc::clone(&scratch.segment), Arc::clone(&connections), None);
         let (restorer, other) = (enter(&connections), enter(&connections));
         other.activity.begin();
         let (sender, results) = channel();

@@ -11,11 +11,9 @@ use mcomp_config::Config;
 use mcomp_net::auth::Keyring;
 use mcomp_net::tls::Tls;
 use mcomp_net::{Endpoint, Listener, Phase, is_open_to_others, unix_name};
-use mcomp_pager::Pager;
-use mcomp_shm::{Claim, Opened, Segment, SegmentSpec, ShmError};
+use mcomp_shm::{Opened, Segment, SegmentSpec, ShmError};
 use mcomp_wire::control::ServerStatus;
-use mcomp_wire::meta::Fence;
-use uuid::Uuid;
+use mcomp_wire::mapping::Claim;
 
 use crate::context::{OpenedFiles, ServerContext};
 use crate::error::StartError;
@@ -44,8 +42,6 @@ pub struct Server {
     pool: Arc<ThreadPool>,
     threads: Vec<JoinHandle<()>>,
     http: Option<Http>,
-    /// `None` if blocks are replicated.
-    pager: Option<Pager>,
     opened: Opened,
 }
 
@@ -118,27 +114,24 @@ impl Server {
                 }
                 http => http?,
             };
-            // Programs may have exported blocks under the server before this one.
-            let pager = if spec.registers { None } else { Some(Pager::start(&segment).map_err(StartError::Pager)?) };
             let log = OpenLog::open(config, id, &segment)?;
             let listed = config.n();
             let config = config_of_members(config, log.members()).map_err(|source| log.corrupt(source))?;
             let files = OpenedFiles { oplog, keyring, tls: tls.clone(), log, listed };
             let context = Arc::new(ServerContext::new(&config, options, Arc::clone(&segment), files, spawn)?);
             context.close_new_memory();
-            if let Some(pager) = &pager {
+            if let Some(pager) = &context.pager {
                 let (fences, first) = (Arc::clone(&context.metadata.fences), u64::from(id) * config.k());
                 let memory = Arc::clone(&segment);
                 pager.set_check(move |Claim { bytes, fence, .. }| {
                     if let Some(reason) = reason_if_closed(&memory) {
                         return Err(reason.message);
                     }
-                    let fence = fence.map(|(id, number)| Fence { id: Uuid::from_u128(id), number });
-                    fences.check_mapping(first + bytes.start, bytes.end - bytes.start, fence)
+                    fences.check_mapping(first + bytes.start, bytes.end - bytes.start, *fence)
                 });
             }
             let pool = ThreadPool::new(spawn);
-            let mut server = Server { context, listeners, pool, threads: Vec::new(), http: None, pager, opened };
+            let mut server = Server { context, listeners, pool, threads: Vec::new(), http: None, opened };
             // After an error, the drop of `server` ends the threads that were started.
             server.spawn_threads(spawn, http).map_err(StartError::Thread)?;
             if config.n() == 1 {
@@ -226,6 +219,7 @@ impl Server {
         self.listeners.iter().for_each(|listener| listener.close());
         self.context.resume.notify_all();
         self.context.waiters.notify_all();
+        self.context.pager.iter().for_each(|pager| pager.stop_waiting());
         self.context.cuts.stop();
         self.context.replicas.iter().for_each(|replicas| replicas.stop());
         // Requests that wait for the metadata get an error.
@@ -245,7 +239,7 @@ impl Server {
         // Until now, the endpoint has reported the stop.
         self.http = None;
         // Until now, requests have needed blocks that programs map.
-        self.pager.iter().for_each(Pager::stop);
+        self.context.pager.iter().for_each(|pager| pager.stop());
         if has_ended {
             self.context.segment.mark_clean();
         }

@@ -15,6 +15,16 @@ use super::{Pool, REPLICA_TIMEOUT, Reach, ServerLocation};
 use crate::{Checksum, Error};
 
 impl Pool {
+    /// Whether an earlier connection has found the server's address on this machine.
+    pub(crate) fn has_local_address(&self) -> bool {
+        self.location.load().is_local()
+    }
+
+    /// Opens a connection for a caller that sends no data requests, and handles failures itself.
+    pub(crate) fn connect_without_session(&self, timeout: Duration) -> Result<Connection, Error> {
+        self.connect(Uuid::nil(), timeout).map_err(|error| self.label.not_connected(error, timeout))
+    }
+
     /// Connects and performs the handshake within `timeout`.
     ///
     /// If the server rejects the keys or certificates, their files are read again, because they may have been replaced.

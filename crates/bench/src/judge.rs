@@ -6,6 +6,7 @@ use crate::hostile::{ALONE, ATTACKED};
 use crate::limits::MAX_CONNECTIONS;
 use crate::mapped::{EXPORTED, MAPPED, PLAIN};
 use crate::mcomp;
+use crate::paged;
 use crate::raw;
 use crate::release::{self, RELEASE};
 use crate::result::{CaseResult, Row, Unit};
@@ -36,6 +37,14 @@ pub(crate) fn judge(results: &[CaseResult]) -> Vec<Target> {
         found.segment_latency(),
         found.segment_copies(),
         found.mapped("loads, stores and adds of mapped memory: at least 0.95 x the speed of plain memory", 1.0 / 0.95),
+        found.paged(
+            "a fault through a pager: at most 2.5 x a raw request",
+            "map/fault",
+            paged::RAW,
+            Limit::AtMost(2.5),
+        ),
+        found.paged("a scan through a pager: at least 0.5 x a stream", "map/scan", paged::STREAM, Limit::AtLeast(0.5)),
+        found.at_most("hold of a cut beside mapped memory: at most 30 ms", "map/cut", paged::IN_PLACE, 30.0),
         found.over_plain("mapping memory and storing to each page: at most 2 x a plain mapping", "map/whole", 2.0),
         found.at_most("a block that a program has stored to: read within 10 us", "map/take-back", EXPORTED, 10.0),
         found.streams("mcomp TCP", "over TCP"),
@@ -213,6 +222,11 @@ impl Found<'_> {
     fn mapped(&self, goal: &str, limit: f64) -> Target {
         let words = self.cases("map/").filter(|result| result.unit == Unit::Nanoseconds);
         let checks = words.filter_map(|result| self.ratio(result, MAPPED, PLAIN, Limit::AtMost(limit)));
+        Target { goal: goal.to_owned(), checks: checks.collect() }
+    }
+
+    fn paged(&self, goal: &str, id: &str, baseline: &str, limit: Limit) -> Target {
+        let checks = self.cases(id).filter_map(|result| self.ratio(result, paged::PAGED, baseline, limit));
         Target { goal: goal.to_owned(), checks: checks.collect() }
     }
 

@@ -22,6 +22,7 @@ mod mcomp;
 mod measure;
 mod memcached;
 mod memory;
+mod paged;
 mod peer;
 mod placement;
 mod process;

@@ -8,8 +8,9 @@ use std::sync::{Arc, atomic::Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
 use mcomp_client::{Cluster, Mapping};
-use mcomp_pager::{Pager, Source};
-use mcomp_shm::{BLOCK_BYTES, Claim, Segment, SegmentReader, SegmentSpec, Staging};
+use mcomp_pager::{Backing, Pager, Source};
+use mcomp_shm::{BLOCK_BYTES, Segment, SegmentReader, SegmentSpec, Staging};
+use mcomp_wire::mapping::Claim;
 use rustix::thread::disable_transparent_huge_pages;
 
 use crate::bench::{Bench, System};
@@ -42,7 +43,8 @@ pub(crate) fn run(bench: &mut Bench) -> anyhow::Result<()> {
         words(bench, &cluster)?;
         whole(bench, &cluster, large_bytes)?;
     }
-    take_back(bench)
+    take_back(bench)?;
+    crate::paged::run(bench)
 }
 
 /// Loads, stores and adds of eight bytes at random places.
@@ -143,10 +145,10 @@ fn take_back(bench: &mut Bench) -> anyhow::Result<()> {
     let k_bytes = BLOCKS * BLOCK_BYTES as u64;
     let spec = SegmentSpec { cluster: bench.scratch.unique("map"), id: 0, n: 1, k_bytes, registers: false };
     let segment = Arc::new(Segment::open(&spec)?.0);
-    let pager = Pager::start(&segment)?;
+    let pager = Pager::start(&segment, Duration::from_secs(5))?;
     let reader = SegmentReader::open(&spec.cluster, 0)?;
     let claim = Claim { bytes: 0..k_bytes, fence: None, is_allocation: false };
-    let mapping = Mapping::new(&[Source { segment: &reader, claim }])?;
+    let mapping = Mapping::new(&[Source { backing: Backing::Segment(Box::new(reader)), claim }])?;
     let time = |stores: bool, window: Duration| {
         let (mut page, mut taken, mut count, since) = ([0; BLOCK_BYTES], Duration::ZERO, 0, Instant::now());
         while since.elapsed() < window {

@@ -154,13 +154,18 @@ impl Servers {
 
     /// Makes a client with this transport, and one connection to each server for each thread.
     pub(crate) fn client(&self, transport: Transport, threads: usize) -> anyhow::Result<Cluster> {
+        Ok(Cluster::with_options(self.options(transport, threads))?)
+    }
+
+    /// Options of such a client.
+    pub(crate) fn options(&self, transport: Transport, threads: usize) -> Options {
         let mut options = Options::new(self.cluster.as_str(), self.space, self.addresses.iter().map(String::as_str));
         options.replicas = self.replicas;
         options.max_connections = threads;
         options.unix = transport != Transport::Tcp;
         options.segment = transport == Transport::Segment;
         options.secret_file = self.secret.clone();
-        Ok(Cluster::with_options(options)?)
+        options
     }
 
     /// Name of the cluster.

@@ -11,7 +11,7 @@ pub enum MapError {
     /// This process may not use userfaultfd(2).
     #[error(
         "this user may not use userfaultfd: run `sudo setfacl -m u:$USER:rw /dev/userfaultfd`; in a container, also allow \
-         the system call userfaultfd ({0})"
+         the system call userfaultfd; release mode needs neither ({0})"
     )]
     NotPermitted(io::Error),
     /// The kernel has no userfaultfd(2) for shared memory.
@@ -20,8 +20,14 @@ pub enum MapError {
     /// The segment could not be opened.
     #[error(transparent)]
     Segment(#[from] ShmError),
-    /// The server has rejected the mapping.
-    #[error("the server refused the mapping: {0}")]
+    /// The pager of this machine, or a server on it, does not answer.
+    #[error("the pager does not answer: {0}; check that neither the server nor `mcomp pager` is stopped")]
+    NoPager(io::Error),
+    /// The command `mcomp pager` could not be started.
+    #[error("cannot start the pager of this machine ({0}): install `mcomp` on the PATH, or name it in MCOMP_PROGRAM")]
+    PagerStart(String),
+    /// The server or the pager has rejected the mapping.
+    #[error("the mapping was refused: {0}")]
     Refused(String),
     /// The mapping has ended, and its memory is not accessible any more.
     #[error("the mapping has ended: {0}")]

@@ -1,35 +1,54 @@
-//! The memory of a server through plain pointers, for programs on the server's machine.
+//! The memory of the cluster through plain pointers.
 //!
-//! A program maps a part of the segment itself, so its loads and stores cost as much as those of any shared memory. The kernel
-//! reports the first access to each page to the server, which is the *pager* of its segment. From outside of the program, the
-//! server allows the access, and later takes the page back if a request or a snapshot needs its bytes. So programs, requests
-//! and snapshots use one memory, and no program has to cooperate: it may be stopped or killed at any time.
+//! A program maps shared memory, so its loads and stores cost as much as those of any other. The kernel reports the first
+//! access to each page to a *pager*. From outside of the program, the pager allows the access, and later takes the page back
+//! if a request, a snapshot or another machine needs it. No program has to cooperate: it may be stopped or killed at any time.
+//!
+//! On a server's machine, the shared memory is the segment, and the server is the pager. On other machines it is a cache of
+//! `mcomp pager`, which fetches blocks from their home servers.
 //!
 //! | module | content |
 //! |---|---|
-//! | `userfault` | the system calls of `userfaultfd(2)` |
-//! | `message` | messages between a program and its pager |
-//! | `mapping`, `part`, `view` | the side of the program: [`Mapping`] |
-//! | `programs`, `pager` | the side of the server: [`Pager`] |
+//! | `userfault`, `event` | the system calls of `userfaultfd(2)`, and waits |
+//! | `message`, `program` | messages between a program and its pager; a program as its pager sees it |
+//! | `mapping`, `part`, `view` | in the program: [`Mapping`] |
+//! | `pager`, `programs` | in the server, for programs of its machine: [`Pager`] |
+//! | `directory`, `busy` | in the server, for pagers of other machines |
+//! | `machine`, `uplink`, `cache_file`, `lease` | in `mcomp pager`: [`MachinePager`] |
 //!
-//! `docs/mapping.md` describes what programs can rely on. `mcomp_shm` has the rules for exported blocks.
+//! `docs/mapping.md` describes what programs can rely on. `mcomp_shm` has the rules for exported blocks, and
+//! `mcomp_coherence` those between machines.
 //!
-//! Leaves out: memory of other machines, and replicated blocks.
+//! Leaves out: replicated blocks.
 #![expect(unsafe_code)]
 // UNSAFETY: a mapping of shared memory is raw memory by nature, and neither rustix nor nix has the ioctls of userfaultfd. The
-// unsafe code is in `userfault` (ioctls), `part` (mmap) and `view` (access to the mapped bytes).
+// unsafe code is in `userfault` (ioctls), `mapping` and `part` (mmap), `view` (access to the mapped bytes) and `machine` (steps
+// between fork and exec).
 
+mod busy;
+mod cache_file;
+mod directory;
 mod error;
+mod event;
+mod lease;
+mod machine;
 mod mapping;
 mod message;
 mod pager;
 mod part;
+mod program;
 mod programs;
+mod uplink;
 mod userfault;
 mod view;
 
+pub use directory::{LinkError, NotReturned, PagerLink, Pin};
 pub use error::MapError;
-pub use mapping::{Mapping, Source};
-pub use pager::Pager;
-pub use userfault::Grade;
+pub use machine::{MachinePager, detach_process};
+pub use mapping::Mapping;
+pub use message::CacheId;
+pub use pager::{Pager, host_name};
+pub use part::{Backing, Source};
+pub use uplink::{Connector, PagerSettings};
+pub use userfault::available_grade;
 pub use view::{Element, View};

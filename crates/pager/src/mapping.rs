@@ -3,21 +3,12 @@
 use std::ptr::{self, NonNull};
 use std::sync::atomic::{Ordering, fence};
 
-use mcomp_shm::{BLOCK_BYTES, Claim, SegmentReader, process_number};
+use mcomp_shm::{BLOCK_BYTES, process_number};
+use mcomp_wire::mapping::Grade;
 use rustix::mm::{self, MapFlags, ProtFlags};
 
 use crate::error::MapError;
-use crate::part::Part;
-use crate::userfault::Grade;
-
-/// Bytes of one segment that a mapping contains.
-#[derive(Debug)]
-pub struct Source<'a> {
-    /// The segment.
-    pub segment: &'a SegmentReader,
-    /// The bytes, and the right to them.
-    pub claim: Claim,
-}
+use crate::part::{Part, Source};
 
 /// Memory of the cluster, mapped into this program.
 ///
@@ -30,6 +21,8 @@ pub struct Source<'a> {
 ///   atomic within a block, but a load here may see a part of a write in progress.
 /// - **Snapshots** contain all stores before one instant, and none after it.
 /// - **Death.** Stores survive the program and the server. While there is no server, the first access to a page waits.
+/// - **Other machines.** Stores stay in the cache of this machine until they are needed, or until [`Mapping::sync`] or the
+///   drop. They are lost if this machine fails before. The mapping ends if the server is silent for most of `mapping.lease`.
 /// - **End of the memory.** The mapping ends if the memory is restored, if it gets another owner after it was freed, or if another
 ///   program gets the lease of it. The next access is then a SIGBUS, and a sentence on stderr says why.
 /// - **Fork.** A child does not have the memory: an access is a SIGSEGV. [`Mapping::renew_after_fork`] maps it again.
@@ -61,7 +54,7 @@ impl Mapping {
     ///
     /// # Panics
     /// If there are no bytes.
-    pub fn new(sources: &[Source<'_>]) -> Result<Mapping, MapError> {
+    pub fn new(sources: &[Source]) -> Result<Mapping, MapError> {
         Mapping::place(sources, None)
     }
 
@@ -72,13 +65,13 @@ impl Mapping {
     ///
     /// # Panics
     /// In the process that has made the mapping.
-    pub fn renew_after_fork(&self, sources: &[Source<'_>]) -> Result<Mapping, MapError> {
+    pub fn renew_after_fork(&self, sources: &[Source]) -> Result<Mapping, MapError> {
         assert_ne!(self.process, process_number(), "a child of a fork");
         Mapping::place(sources, Some(self.pages))
     }
 
     /// Maps at a free address; with `pages`, at this one, which must be free.
-    fn place(sources: &[Source<'_>], pages: Option<NonNull<u8>>) -> Result<Mapping, MapError> {
+    fn place(sources: &[Source], pages: Option<NonNull<u8>>) -> Result<Mapping, MapError> {
         let block = BLOCK_BYTES as u64;
         let len = sources.iter().map(|Source { claim, .. }| claim.bytes.end - claim.bytes.start).sum::<u64>() as usize;
         assert!(len > 0, "a mapping of no bytes");
@@ -97,9 +90,9 @@ impl Mapping {
         // From here on, a drop unmaps everything.
         let mut mapping = Mapping { pages, pages_len, skip, len, parts: Vec::new(), grade: Grade::Full, process };
         let mut at = pages.as_ptr().expose_provenance();
-        for Source { segment, claim } in sources {
+        for source @ Source { claim, .. } in sources {
             // SAFETY: the space was reserved above, and each part has pages of its own.
-            let (part, grade) = unsafe { Part::attach(segment, claim.clone(), ptr::with_exposed_provenance_mut(at))? };
+            let (part, grade) = unsafe { Part::attach(source, ptr::with_exposed_provenance_mut(at))? };
             mapping.parts.push(part);
             if grade != Grade::Full {
                 mapping.grade = grade;
@@ -130,17 +123,18 @@ impl Mapping {
         self.grade
     }
 
-    /// Confirms that all earlier stores of this thread are in the memory of the servers. That memory is the mapped one, so this
-    /// takes no time.
+    /// Waits until all earlier stores of this thread are in the memory of the servers. On their own machine, that takes no
+    /// time.
     ///
     /// # Errors
     /// [`MapError::Ended`] if some of the memory is gone.
     pub fn sync(&self) -> Result<(), MapError> {
         fence(Ordering::SeqCst);
-        match self.parts.iter().find_map(Part::revoked) {
-            Some(reason) => Err(MapError::Ended(reason)),
-            None => Ok(()),
+        if process_number() != self.process {
+            return Err(MapError::Ended("it belongs to the process that was forked".to_owned()));
         }
+        let numbers: Vec<u64> = self.parts.iter().map(Part::begin_sync).collect();
+        self.parts.iter().zip(numbers).try_for_each(|(part, number)| part.await_sync(number))
     }
 }
 
@@ -151,6 +145,8 @@ impl Drop for Mapping {
             self.parts.drain(..).for_each(Part::forget);
             return;
         }
+        // The pager may end together with this program, as in a container. A mapping that has ended has said so.
+        let _ = self.sync();
         // Threads of the parts may still replace pages, so they end first.
         self.parts.clear();
         // SAFETY: this process has made the mapping, and every reference into it borrows from `self`.

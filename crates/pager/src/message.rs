@@ -1,183 +1,156 @@
-//! Messages between a program and the pager of a segment, over a Unix socket.
+//! Messages between a program and its pager, over a Unix socket. Each has a length of two bytes and a postcard body.
 //!
-//! The program registers a mapping, and passes its userfault descriptor. The pager accepts or refuses it. Later it may revoke
-//! the mapping: the program then makes the memory inaccessible. The socket closes when the mapping has ended.
+//! The program registers a mapping, and passes its userfault descriptor. The pager accepts or refuses it. Later it may
+//! revoke the mapping: the program then makes the memory inaccessible. The socket closes when the mapping has ended.
+//!
+//! With `mcomp pager`, the program first asks for the cache of a server ([`CacheId`]). After the registration, each
+//! byte that it sends asks for a sync.
 
-use std::io::{self, IoSlice, IoSliceMut, Read, Write};
+use std::io::{self, IoSlice, IoSliceMut, Read};
 use std::mem::MaybeUninit;
 use std::ops::Range;
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::{BorrowedFd, OwnedFd};
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::{SocketAddr, UnixStream};
+use std::time::Duration;
 
-use mcomp_shm::{BLOCK_BYTES, Claim};
+use mcomp_wire::mapping::MappingInfo;
+use mcomp_wire::{BLOCK_SIZE, control};
 use nix::sys::socket::getsockopt;
 use nix::sys::socket::sockopt::PeerCredentials;
+use rustix::io::retry_on_intr;
 use rustix::net::{
     RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer, SendAncillaryMessage, SendFlags,
     recvmsg, sendmsg,
 };
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
 
 use crate::userfault::Userfault;
 
-/// First bytes of a registration, with the version of the messages.
-const MAGIC: u64 = u64::from_le_bytes(*b"MCOMPMP1");
-/// Bytes of a registration.
-const REGISTRATION_BYTES: usize = WORDS * 8;
-const WORDS: usize = 11;
-/// Maximum length of a sentence.
-const TEXT_MAX: usize = 1024;
+/// Version of the messages. It is a part of each socket's name.
+const VERSION: u32 = 2;
+/// Maximum number of descriptors in a message.
+const FILES_MAX: usize = 2;
+/// Time for each message of a program until its mapping is registered.
+pub(crate) const REGISTER_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The memory that a pager caches.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct CacheId {
+    /// Id of the home server.
+    pub server: u32,
+    /// Id of its segment.
+    pub segment_id: [u8; 16],
+}
 
 /// A mapping as its program registers it.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Registration {
-    /// Segment that the program has mapped.
-    pub(crate) segment_id: [u8; 16],
-    /// Number of the mapping, see [`mcomp_shm::DataFile`].
+    /// Number of a mapping of the segment itself, see [`mcomp_shm::DataFile`].
     pub(crate) number: u32,
     /// Address of the first block in the program.
     pub(crate) base: u64,
-    pub(crate) claim: Claim,
+    pub(crate) info: MappingInfo,
 }
 
 /// A message of the pager.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Notice {
+    /// Carries the file of the cache, and a timer that expires when programs must stop using it.
+    Cache,
     /// The pager serves the faults of the mapping.
     Registered,
-    /// The mapping is not possible.
-    Refused(String),
-    /// The memory must not be used any more, for this reason.
+    /// The oldest sync is complete.
+    Synced,
+    /// The memory must not be used, for this reason.
     Revoked(String),
 }
 
-/// Address of the pager's socket. The id of a segment is random, so no other segment has the same.
-pub(crate) fn address(segment_id: [u8; 16]) -> io::Result<SocketAddr> {
-    SocketAddr::from_abstract_name(format!("mcomp.map.{:032x}", u128::from_be_bytes(segment_id)))
+/// Address of a server's socket. The id of a segment is random, so no other segment has the same.
+pub(crate) fn server_address(segment_id: [u8; 16]) -> io::Result<SocketAddr> {
+    SocketAddr::from_abstract_name(format!("mcomp.map{VERSION}.{:032x}", u128::from_be_bytes(segment_id)))
+}
+
+/// Address of the socket of this user's pager with this name.
+pub(crate) fn pager_address(name: &str) -> io::Result<SocketAddr> {
+    SocketAddr::from_abstract_name(format!("mcomp.pager{VERSION}.{}.{name}", mcomp_net::own_user()))
 }
 
 /// Whether the process at the other end runs as the user of this one. Any process can bind an abstract address.
 pub(crate) fn is_own_user(stream: &UnixStream) -> bool {
-    getsockopt(stream, PeerCredentials).is_ok_and(|peer| peer.uid() == rustix::process::geteuid().as_raw())
+    getsockopt(stream, PeerCredentials).is_ok_and(|peer| peer.uid() == mcomp_net::own_user())
+}
+
+/// Sends a message with descriptors. It never waits for the receiver.
+pub(crate) fn send(stream: &UnixStream, message: &impl Serialize, files: &[BorrowedFd<'_>]) -> io::Result<()> {
+    let body = control::encode(message);
+    let len = u16::try_from(body.len()).map_err(io::Error::other)?.to_le_bytes();
+    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(FILES_MAX))];
+    let mut with = SendAncillaryBuffer::new(&mut space);
+    assert!(with.push(SendAncillaryMessage::ScmRights(files)), "at most {FILES_MAX} descriptors");
+    let parts = [IoSlice::new(&len), IoSlice::new(&body)];
+    let sent = sendmsg(stream, &parts, &mut with, SendFlags::NOSIGNAL | SendFlags::DONTWAIT)?;
+    if sent == len.len() + body.len() { Ok(()) } else { Err(io::ErrorKind::WriteZero.into()) }
+}
+
+/// Waits for the next message, and returns it with its descriptors.
+pub(crate) fn receive<T: DeserializeOwned>(mut stream: &UnixStream) -> io::Result<(T, Vec<OwnedFd>)> {
+    let mut len = [0; 2];
+    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(FILES_MAX))];
+    let mut with = RecvAncillaryBuffer::new(&mut space);
+    let first =
+        retry_on_intr(|| recvmsg(stream, &mut [IoSliceMut::new(&mut len)], &mut with, RecvFlags::CMSG_CLOEXEC))?;
+    let files = with.drain().filter_map(|message| match message {
+        RecvAncillaryMessage::ScmRights(files) => Some(files),
+        _ => None,
+    });
+    let files = files.flatten().collect();
+    stream.read_exact(&mut len[first.bytes..])?;
+    let mut body = vec![0; u16::from_le_bytes(len).into()];
+    stream.read_exact(&mut body)?;
+    Ok((control::decode(&body).map_err(io::Error::other)?, files))
 }
 
 impl Registration {
-    /// Blocks that contain the mapped bytes.
-    pub(crate) fn blocks(&self) -> Range<u64> {
-        let Range { start, end } = self.claim.bytes;
-        start / BLOCK_BYTES as u64..end.div_ceil(BLOCK_BYTES as u64)
-    }
-
-    /// Bytes of these blocks.
-    pub(crate) fn len(&self) -> usize {
-        let blocks = self.blocks();
-        (blocks.end - blocks.start) as usize * BLOCK_BYTES
-    }
-
-    pub(crate) fn send(&self, stream: &UnixStream, userfault: &Userfault) -> io::Result<()> {
-        let halves = |id: u128| [id as u64, (id >> 64) as u64];
-        let [id_low, id_high] = halves(u128::from_le_bytes(self.segment_id));
-        let Claim { bytes: Range { start, end }, fence, is_allocation } = self.claim;
-        let ([fence_low, fence_high], fence_number) =
-            fence.map_or_else(Default::default, |(id, number)| (halves(id), number));
-        let kind = u64::from(is_allocation) | u64::from(fence.is_some()) << 1;
-        let words: [u64; WORDS] = [
-            MAGIC,
-            id_low,
-            id_high,
-            self.number.into(),
-            self.base,
-            start,
-            end,
-            kind,
-            fence_low,
-            fence_high,
-            fence_number,
-        ];
-        let bytes: Vec<u8> = words.iter().flat_map(|word| word.to_le_bytes()).collect();
-        let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
-        let mut with = SendAncillaryBuffer::new(&mut space);
-        let files = [userfault.as_fd()];
-        assert!(with.push(SendAncillaryMessage::ScmRights(&files)), "there is space for one");
-        match sendmsg(stream, &[IoSlice::new(&bytes)], &mut with, SendFlags::NOSIGNAL)? {
-            REGISTRATION_BYTES => Ok(()),
-            _ => Err(io::ErrorKind::WriteZero.into()),
+    /// Waits for the registration of a mapping of a memory with `k_bytes`.
+    pub(crate) fn receive(stream: &UnixStream, k_bytes: u64) -> io::Result<(Registration, Userfault)> {
+        let (registration, mut files) = receive::<Registration>(stream)?;
+        let (Range { start, end }, base) = (registration.info.claim.bytes.clone(), registration.base);
+        let fits = start < end && end <= k_bytes && base.checked_add(k_bytes).is_some();
+        match files.pop() {
+            Some(file) if fits && base.is_multiple_of(BLOCK_SIZE) => Ok((registration, Userfault::of_program(file))),
+            _ => Err(io::Error::other(format!("bytes {start} to {end} cannot be mapped at {base:#x}"))),
         }
-    }
-
-    pub(crate) fn receive(stream: &UnixStream) -> io::Result<(Registration, Userfault)> {
-        let mut bytes = [0; REGISTRATION_BYTES];
-        let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
-        let mut with = RecvAncillaryBuffer::new(&mut space);
-        let received = recvmsg(stream, &mut [IoSliceMut::new(&mut bytes)], &mut with, RecvFlags::CMSG_CLOEXEC)?.bytes;
-        let files = with.drain().filter_map(|message| match message {
-            RecvAncillaryMessage::ScmRights(files) => Some(files),
-            _ => None,
-        });
-        let file: Option<OwnedFd> = files.flatten().next();
-        let word = |at: usize| u64::from_le_bytes(bytes[at * 8..at * 8 + 8].try_into().expect("eight bytes"));
-        let invalid = || io::Error::new(io::ErrorKind::InvalidData, "not a registration of this version of mcomp");
-        let (true, Some(file), Ok(number)) =
-            (received == REGISTRATION_BYTES && word(0) == MAGIC, file, u32::try_from(word(3)))
-        else {
-            return Err(invalid());
-        };
-        let id = |at: usize| u128::from(word(at)) | u128::from(word(at + 1)) << 64;
-        let fence = (word(7) & 2 != 0).then(|| (id(8), word(10)));
-        let claim = Claim { bytes: word(5)..word(6), fence, is_allocation: word(7) & 1 != 0 };
-        let registration = Registration { segment_id: id(1).to_le_bytes(), number, base: word(4), claim };
-        Ok((registration, Userfault::of_program(file)))
     }
 }
 
 impl Notice {
-    pub(crate) fn send(&self, mut stream: &UnixStream) -> io::Result<()> {
-        let (kind, text) = match self {
-            Notice::Registered => (0u64, ""),
-            Notice::Refused(text) => (1, text.as_str()),
-            Notice::Revoked(text) => (2, text.as_str()),
-        };
-        let text = &text.as_bytes()[..text.floor_char_boundary(TEXT_MAX)];
-        let mut bytes: Vec<u8> = [kind, text.len() as u64].iter().flat_map(|word| word.to_le_bytes()).collect();
-        bytes.extend_from_slice(text);
-        stream.write_all(&bytes)
-    }
-
-    /// Waits for the next message.
-    pub(crate) fn receive(mut stream: &UnixStream) -> io::Result<Notice> {
-        let mut head = [0; 16];
-        stream.read_exact(&mut head)?;
-        let word = |at: usize| u64::from_le_bytes(head[at * 8..at * 8 + 8].try_into().expect("eight bytes"));
-        let mut text = vec![0; (word(1) as usize).min(TEXT_MAX)];
-        stream.read_exact(&mut text)?;
-        let text = String::from_utf8_lossy(&text).into_owned();
-        match word(0) {
-            0 => Ok(Notice::Registered),
-            1 => Ok(Notice::Refused(text)),
-            2 => Ok(Notice::Revoked(text)),
-            kind => Err(io::Error::new(io::ErrorKind::InvalidData, format!("an unknown message of kind {kind}"))),
-        }
+    pub(crate) fn send(&self, stream: &UnixStream) -> io::Result<()> {
+        send(stream, self, &[])
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::os::fd::AsFd;
+
+    use mcomp_wire::mapping::{Claim, Grade};
+
     use super::*;
 
     #[test]
-    fn messages_arrive_as_they_were_sent() {
+    fn a_registration_has_a_descriptor_and_fits_the_memory() {
         let (near, far) = UnixStream::pair().unwrap();
         assert!(is_own_user(&near));
-        let claim = Claim { bytes: 5..9, fence: Some((8 << 100, 9)), is_allocation: true };
-        let sent = Registration { segment_id: [7; 16], number: 3, base: 1 << 40, claim };
-        let file = std::fs::File::open("/dev/null").unwrap();
-        sent.send(&near, &Userfault::of_program(file.into())).unwrap();
-        assert_eq!(Registration::receive(&far).unwrap().0, sent);
-        for notice in [Notice::Registered, Notice::Refused("no".into()), Notice::Revoked("freed".into())] {
-            notice.send(&far).unwrap();
-            assert_eq!(Notice::receive(&near).unwrap(), notice);
-        }
-        (&near).write_all(&[0; REGISTRATION_BYTES]).unwrap();
-        assert!(Registration::receive(&far).is_err(), "there is no descriptor");
+        let claim = Claim { bytes: 5..9, fence: None, is_allocation: true };
+        let sent = Registration { number: 3, base: 1 << 40, info: MappingInfo { pid: 1, grade: Grade::Full, claim } };
+        let register = |files: &[BorrowedFd<'_>], k_bytes| {
+            send(&near, &sent, files).unwrap();
+            Registration::receive(&far, k_bytes).ok().map(|(registration, _)| registration)
+        };
+        assert_eq!(register(&[near.as_fd()], 9).as_ref(), Some(&sent));
+        assert_eq!(register(&[near.as_fd()], 8), None);
+        assert_eq!(register(&[], 9), None);
     }
 }

@@ -5,16 +5,25 @@
 
 use std::io;
 use std::ops::Range;
+use std::os::fd::AsFd;
 use std::os::unix::net::{UnixListener, UnixStream};
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::thread::{Builder, JoinHandle};
+use std::time::Duration;
 
-use mcomp_shm::{BLOCK_BYTES, Claim, Segment};
+use mcomp_coherence::run_while;
+use mcomp_net::PeerOrigin;
+use mcomp_shm::Segment;
+use mcomp_wire::BLOCK_SIZE;
+use mcomp_wire::mapping::{Attach, Claim, MappingsReport, Mode};
 use parking_lot::Mutex;
-use rustix::event::{PollFd, PollFlags, poll};
 
+use crate::directory::{Directory, LinkError, NotReturned, PagerLink, Pin};
+use crate::event;
 use crate::message::{self, Notice, Registration};
-use crate::programs::{Program, Programs};
+use crate::program::{Program, STAY_MIN, lost_reason};
+use crate::programs::Programs;
 use crate::userfault::Fault;
 
 /// Maximum number of mappings. Each has a thread.
@@ -32,16 +41,19 @@ pub struct Pager {
 }
 
 struct Context {
+    /// Dropped first: the next server takes this address as soon as it has the segment.
+    listener: UnixListener,
     segment: Arc<Segment>,
     programs: Arc<Programs>,
-    listener: UnixListener,
+    directory: Arc<Directory>,
     /// Threads of mappings. Taken alone.
     threads: Mutex<Vec<JoinHandle<()>>>,
-    check: OnceLock<Check>,
 }
 
-/// Returns the reason if a program may not map memory.
-type Check = Box<dyn Fn(&Claim) -> Result<(), String> + Send + Sync>;
+/// Name of this machine.
+pub fn host_name() -> String {
+    rustix::system::uname().nodename().to_string_lossy().into_owned()
+}
 
 impl std::fmt::Debug for Context {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -51,45 +63,84 @@ impl std::fmt::Debug for Context {
 
 impl Pager {
     /// Starts to serve mappings of a segment whose blocks are not replicated. Call it before the segment is used, because an
-    /// earlier server may have exported blocks.
+    /// earlier server may have exported blocks. `lease` is the time after which a silent pager of another machine is given up.
     ///
     /// # Errors
     /// Those of the system calls. Without a pager, exported blocks cannot be used.
-    pub fn start(segment: &Arc<Segment>) -> io::Result<Pager> {
+    pub fn start(segment: &Arc<Segment>, lease: Duration) -> io::Result<Pager> {
         let programs = Programs::new(segment).map_err(io::Error::other)?;
         segment.set_page_tables(Arc::clone(&programs) as _);
-        let listener = UnixListener::bind_addr(&message::address(segment.segment_id())?)?;
-        let context = Context {
-            segment: Arc::clone(segment),
-            programs,
-            listener,
-            threads: Mutex::default(),
-            check: OnceLock::new(),
-        };
-        let context = Arc::new(context);
-        let settling = Arc::clone(&context);
-        context.spawn("map-settle", move || settling.programs.settle(&settling.segment))?;
-        let accepting = Arc::clone(&context);
-        let acceptor = Builder::new().name("map-accept".to_owned()).spawn(move || accepting.accept())?;
-        Ok(Pager { context, acceptor: Mutex::new(Some(acceptor)) })
+        let listener = UnixListener::bind_addr(&message::server_address(segment.segment_id())?)?;
+        let directory = Arc::new(Directory::new(segment, &programs, lease, &host_name()));
+        let context =
+            Context { listener, segment: Arc::clone(segment), programs, directory, threads: Mutex::default() };
+        // After an error, the drop ends the threads that were started.
+        let pager = Pager { context: Arc::new(context), acceptor: Mutex::default() };
+        pager.context.spawn("map-settle", |context| {
+            context.programs.settle(&context.segment);
+            context.directory.settle();
+        })?;
+        let accepting = Arc::clone(&pager.context);
+        *pager.acceptor.lock() = Some(Builder::new().name("map-accept".to_owned()).spawn(move || accepting.accept())?);
+        pager.context.spawn("map-leases", |context| context.directory.run_timer())?;
+        Ok(pager)
     }
 
     /// Sets the check for new mappings, which returns the reason if one is not allowed. Without it, all are allowed. After each
-    /// change of the rules, call [`Segment::revoke_mappings`].
+    /// change of the rules, call [`Pager::revoke`].
     ///
     /// # Panics
     /// If it is set already.
     pub fn set_check(&self, check: impl Fn(&Claim) -> Result<(), String> + Send + Sync + 'static) {
-        assert!(self.context.check.set(Box::new(check)).is_ok(), "a pager has one check");
+        assert!(self.context.directory.check.set(Box::new(check)).is_ok(), "a pager has one check");
     }
 
-    /// Number of registered mappings.
-    pub fn mappings(&self) -> usize {
-        self.context.programs.count()
+    /// Ends the mappings for which `ends` is true, on all machines. When it returns, they store nothing more. That takes
+    /// a lease if the pager of such a mapping is silent.
+    pub fn revoke(&self, reason: &str, ends: impl Fn(&Claim) -> bool) {
+        self.context.programs.revoke(reason, &ends);
+        self.context.directory.revoke(reason, &ends);
+    }
+
+    /// Begins the connection of another machine's pager.
+    pub fn attach(&self, attach: &Attach, origin: PeerOrigin) -> Result<PagerLink, LinkError> {
+        PagerLink::attach(&self.context.directory, attach, origin)
+    }
+
+    /// Whether pagers of other machines may hold blocks.
+    #[inline]
+    pub fn has_pagers(&self) -> bool {
+        self.context.directory.has_pagers()
+    }
+
+    /// Recalls runs of blocks from other machines, so that the server can read or write them.
+    pub fn pin(&self, runs: Vec<(Range<u64>, Mode)>) -> Result<Pin<'_>, NotReturned> {
+        self.context.directory.pin(runs)
+    }
+
+    /// Brings the stores of all other machines into the segment. Further ones wait until [`Pager::end_cut`].
+    pub fn begin_cut(&self) -> Result<(), NotReturned> {
+        self.context.directory.begin_cut()
+    }
+
+    /// Lets other machines store again.
+    pub fn end_cut(&self) {
+        self.context.directory.end_cut();
+    }
+
+    /// Lists the mappings of all machines.
+    pub fn report(&self) -> MappingsReport {
+        self.context.directory.report(self.context.addr_of(0))
+    }
+
+    /// Ends all waits for other machines, because the server stops. They keep their blocks for the next server.
+    pub fn stop_waiting(&self) {
+        self.context.directory.stop();
     }
 
     /// Ends the threads. Programs go on with the pages that they have, and register with the next server.
     pub fn stop(&self) {
+        self.stop_waiting();
         // The acceptor ends, so no thread starts afterwards. An error means that the socket no longer listens.
         let _ = rustix::net::shutdown(&self.context.listener, rustix::net::Shutdown::Both);
         if let Some(acceptor) = self.acceptor.lock().take() {
@@ -109,8 +160,9 @@ impl Drop for Pager {
 }
 
 impl Context {
-    fn spawn(&self, name: &str, main: impl FnOnce() + Send + 'static) -> io::Result<()> {
-        let thread = Builder::new().name(name.to_owned()).spawn(main)?;
+    fn spawn(self: &Arc<Context>, name: &str, main: impl FnOnce(&Context) + Send + 'static) -> io::Result<()> {
+        let context = Arc::clone(self);
+        let thread = Builder::new().name(name.to_owned()).spawn(move || main(&context))?;
         let mut threads = self.threads.lock();
         threads.retain(|thread| !thread.is_finished());
         threads.push(thread);
@@ -118,43 +170,30 @@ impl Context {
     }
 
     fn accept(self: &Arc<Context>) {
-        loop {
-            match self.listener.accept() {
-                Ok((stream, _)) => {
-                    let context = Arc::clone(self);
-                    let serve = move || {
-                        if let Err(error) = context.serve(stream) {
-                            tracing::debug!(%error, "a program that maps memory has left");
-                        }
-                    };
-                    if let Err(error) = self.spawn("map-serve", serve) {
-                        tracing::warn!(%error, "a mapping was refused, because no thread could be started");
-                    }
+        event::accept_programs(&self.listener, |stream| {
+            self.spawn("map-serve", |context| {
+                if let Err(error) = context.serve(stream) {
+                    tracing::debug!(%error, "a program that maps memory has left");
                 }
-                Err(error) if error.kind() == io::ErrorKind::InvalidInput => return,
-                Err(error) => {
-                    tracing::warn!(%error, "a program could not connect to map memory");
-                    std::thread::yield_now();
-                }
-            }
-        }
+            })
+        });
+    }
+
+    /// Address of a block in the cluster.
+    fn addr_of(&self, block: u64) -> u64 {
+        u64::from(self.segment.server()) * self.segment.k_bytes() + block * BLOCK_SIZE
     }
 
     /// Serves a program until its mapping ends.
     fn serve(&self, stream: UnixStream) -> io::Result<()> {
-        stream.set_read_timeout(Some(std::time::Duration::from_secs(5)))?;
-        let (registration, userfault) = Registration::receive(&stream)?;
-        if let Err(reason) = self.check_registration(&stream, &registration) {
-            return Notice::Refused(reason).send(&stream);
-        }
+        let (registration, userfault) = Registration::receive(&stream, self.segment.k_bytes())?;
         let program = Arc::new(Program::new(userfault, registration, stream));
         // Known first: a change of the rules is then seen here, or revokes this mapping.
         self.programs.add(Arc::clone(&program));
-        if let Err(reason) = self.check.get().map_or(Ok(()), |check| check(&program.registration.claim)) {
-            self.programs.remove(&program);
-            return Notice::Refused(reason).send(&program.stream);
-        }
-        let served = Notice::Registered.send(&program.stream).and_then(|()| self.serve_faults(&program));
+        let served = match self.check(&program.registration) {
+            Ok(()) => Notice::Registered.send(&program.stream).and_then(|()| self.serve_faults(&program)),
+            Err(reason) => Notice::Revoked(reason).send(&program.stream),
+        };
         // The program of a server that stops goes on, as after a kill.
         if !self.programs.is_stopping() {
             self.take_back(&program);
@@ -164,70 +203,73 @@ impl Context {
     }
 
     /// Returns the reason if the registration is not possible.
-    fn check_registration(&self, stream: &UnixStream, registration: &Registration) -> Result<(), String> {
-        let Registration { segment_id, number, base, claim } = registration;
-        let Range { start, end } = claim.bytes;
-        let is_possible = base.is_multiple_of(BLOCK_BYTES as u64)
-            && start < end
-            && end <= self.segment.k_bytes()
-            && base.checked_add(self.segment.k_bytes()).is_some();
-        if !message::is_own_user(stream) {
-            return Err("the server belongs to another user".to_owned());
-        }
-        if *segment_id != self.segment.segment_id() {
-            return Err("the memory was replaced, and its contents are lost".to_owned());
-        }
-        if !is_possible || !self.segment.has_mapping(*number).unwrap_or(false) {
-            return Err(format!("bytes {start} to {end} cannot be mapped at {base:#x} as mapping {number}"));
+    fn check(&self, Registration { number, info, .. }: &Registration) -> Result<(), String> {
+        if !self.segment.has_mapping(*number).unwrap_or(false) {
+            return Err(format!("the segment has no mapping {number}"));
         }
         if self.segment.is_restoring() {
             return Err("a restore has begun and not ended".to_owned());
         }
-        if self.programs.count() >= MAPPINGS_MAX {
+        if self.programs.count() > MAPPINGS_MAX {
             return Err(format!("the server has {MAPPINGS_MAX} mappings already: end some"));
         }
-        Ok(())
+        self.directory.check(&info.claim)
     }
 
     fn serve_faults(&self, program: &Program) -> io::Result<()> {
         let mut run = Run::default();
-        loop {
-            while let Some(fault) = program.userfault().next_fault()? {
-                self.serve_fault(program, fault, &mut run)?;
-            }
-            let mut events =
-                [PollFd::new(program.userfault(), PollFlags::IN), PollFd::new(&program.stream, PollFlags::RDHUP)];
-            match poll(&mut events, None) {
-                Err(rustix::io::Errno::INTR) => {}
-                polled => drop(polled?),
-            }
-            if !events[1].revents().is_empty() || events[0].revents().intersects(PollFlags::HUP | PollFlags::ERR) {
-                return Ok(());
+        // The program sends nothing more, so its socket is readable only at the end.
+        while !event::wait([program.stream.as_fd(), program.userfault().as_fd()], None)?[0] {
+            for fault in program.userfault().faults()? {
+                program.faults.fetch_add(1, Relaxed);
+                self.directory.faults.fetch_add(1, Relaxed);
+                match self.serve_fault(program, fault, &mut run) {
+                    // Linux before 6.4 shows no protected pages, so a load needs the right to store.
+                    Err(error) if error.kind() == io::ErrorKind::InvalidInput => {
+                        self.serve_fault(program, fault.with_mode(Mode::Write), &mut run)?;
+                    }
+                    served => served?,
+                }
             }
         }
+        Ok(())
     }
 
     fn serve_fault(&self, program: &Program, fault: Fault, run: &mut Run) -> io::Result<()> {
-        let Some(block) = program.block_of(fault) else {
-            return Err(io::Error::new(io::ErrorKind::InvalidData, "a fault outside of the mapping"));
+        let (first, mode) = (program.block_of(fault)?, fault.mode());
+        let rivals = self.directory.rivals(first, mode);
+        let alone = if fault.stores || rivals != 0 { 1 } else { LOAD_BLOCKS };
+        let ahead = first..program.blocks.end.min(first + run.next_len(first, alone));
+        // Reading ahead disturbs only those machines that the first block disturbs anyway.
+        let mut blocks = run_while(&ahead, |block| self.directory.rivals(block, mode) == rivals);
+        let _pin = loop {
+            match self.directory.pin(vec![(blocks.clone(), mode)]) {
+                Ok(pin) => break pin,
+                // The program repeats the fault for the next server.
+                Err(_) if self.directory.is_stopping() => return Ok(()),
+                Err(_) => {}
+            }
         };
-        let is_revoked = program.is_revoked.lock();
+        let mut is_revoked = program.is_revoked.lock();
         if *is_revoked {
             // The program is about to replace the page.
             return Ok(());
         }
-        let end = (block + run.next_len(block, fault.stores)).min(program.blocks.end);
-        let serve = |fault: Fault| {
-            let (number, mut granted) = (program.registration.number, Ok(()));
-            self.segment
-                .serve_fault(number, block..end, fault.stores, |blocks| granted = program.grant(fault, &blocks));
-            granted
-        };
-        match serve(fault) {
-            // Linux before 6.4 shows no protected pages, so the program may store to this one at once.
-            Err(error) if error.kind() == io::ErrorKind::InvalidInput => serve(Fault { stores: true, ..fault }),
-            served => served,
+        if self.segment.torn_blocks() > 0 {
+            if self.segment.is_torn(first) {
+                *is_revoked = true;
+                return Notice::Revoked(lost_reason(self.addr_of(first))).send(&program.stream);
+            }
+            blocks = run_while(&blocks, |block| !self.segment.is_torn(block));
         }
+        let (number, mut granted) = (program.registration.number, Ok(()));
+        self.segment.serve_fault(number, blocks, fault.stores, |blocks| granted = program.grant(fault, &blocks));
+        drop(is_revoked);
+        if rivals != 0 {
+            self.directory.count_move(first * BLOCK_SIZE + u64::from(fault.offset()));
+            std::thread::sleep(STAY_MIN);
+        }
+        granted
     }
 
     /// Takes back what a mapping that has ended has exported.
@@ -245,14 +287,11 @@ struct Run {
 }
 
 impl Run {
-    fn next_len(&mut self, block: u64, stores: bool) -> u64 {
+    /// `alone` is the length for a fault that follows no other.
+    fn next_len(&mut self, block: u64, alone: u64) -> u64 {
         let last = self.blocks.end - self.blocks.start;
         let is_next = last > 0 && (self.blocks.start + 1..=self.blocks.end).contains(&block);
-        let len = match (is_next, stores) {
-            (true, _) => (last * 2).min(RUN_BLOCKS_MAX),
-            (false, true) => 1,
-            (false, false) => LOAD_BLOCKS,
-        };
+        let len = if is_next { (last * 2).min(RUN_BLOCKS_MAX) } else { alone };
         self.blocks = block..block + len;
         len
     }

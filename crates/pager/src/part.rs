@@ -3,91 +3,142 @@
 //! The order of the steps matters. The memory is inaccessible until the pager has its descriptor, because a store before that
 //! would pass unseen. A child of `fork` does not get the memory, because the kernel would not report its faults.
 //!
-//! A thread stays connected to the pager. It registers the mapping again with the next server, and makes memory inaccessible
-//! that the pager revokes.
+//! A thread stays connected to the pager, and makes the memory inaccessible when the mapping is revoked. In place, it
+//! registers the mapping again with the next server. With a cache, it also watches the lease: a pager that is stopped or
+//! killed cannot take its pages back.
 
-use std::io;
+use std::io::{self, Write};
 use std::net::Shutdown;
-use std::os::unix::net::UnixStream;
+use std::os::fd::{AsFd, OwnedFd};
+use std::os::unix::net::{SocketAddr, UnixStream};
 use std::ptr;
 use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use mcomp_shm::{BLOCK_BYTES, Claim, DataFile, SegmentReader};
+use mcomp_shm::{DataFile, SegmentReader};
+use mcomp_wire::BLOCK_SIZE;
+use mcomp_wire::mapping::{Claim, Grade, MappingInfo};
 use parking_lot::{Condvar, Mutex};
 use rustix::fs::{MemfdFlags, memfd_create};
 use rustix::mm::{self, Advice, MapFlags, MprotectFlags, ProtFlags};
 
 use crate::error::MapError;
-use crate::message::{self, Notice, Registration};
-use crate::userfault::{Grade, Userfault};
+use crate::event;
+use crate::message::{self, CacheId, Notice, Registration};
+use crate::userfault::Userfault;
 
 /// Delays between attempts to find the next server. That one waits for this program if it needs its blocks.
 const RETRY_MIN: Duration = Duration::from_millis(1);
 const RETRY_MAX: Duration = Duration::from_millis(50);
+/// Time for each answer of a pager until the mapping is registered.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Mapped blocks of one segment. Dropping it ends the connection to the pager. The owner unmaps the memory.
+/// Bytes of one server that a mapping contains.
+#[derive(Debug)]
+pub struct Source {
+    /// The file that the program maps.
+    pub backing: Backing,
+    /// The bytes, and the right to them.
+    pub claim: Claim,
+}
+
+/// File behind mapped memory.
+#[derive(Debug)]
+pub enum Backing {
+    /// The segment of a server on this machine.
+    Segment(Box<SegmentReader>),
+    /// A cache of the [`MachinePager`](crate::MachinePager) with this name.
+    Cache(String, CacheId),
+}
+
+/// Mapped blocks of one server. Dropping it ends the connection to the pager. The owner unmaps the memory.
 #[derive(Debug)]
 pub(crate) struct Part {
-    link: Arc<Link>,
+    shared: Arc<PartShared>,
     thread: Option<JoinHandle<()>>,
 }
 
 /// State that the thread shares with the part.
 #[derive(Debug)]
-struct Link {
+struct PartShared {
     userfault: Userfault,
     registration: Registration,
+    len: u64,
+    address: SocketAddr,
+    /// Set for a cache: a timer that expires shortly before the lease of the pager.
+    lease: Option<OwnedFd>,
     /// Taken alone, and never held during IO.
-    state: Mutex<State>,
-    /// Signalled when the mapping ends.
-    ending: Condvar,
+    state: Mutex<PartState>,
+    /// Signalled when the mapping ends, and when a sync is complete.
+    changed: Condvar,
 }
 
-#[derive(Debug, Default)]
-struct State {
+#[derive(Debug)]
+struct PartState {
     is_ending: bool,
-    /// Another handle of the connection, to end it.
-    stream: Option<UnixStream>,
-    /// Reason why some of the memory is inaccessible.
+    stream: Arc<UnixStream>,
+    /// Reason why the memory is inaccessible.
     revoked: Option<String>,
+    syncs_begun: u64,
+    syncs_done: u64,
 }
 
 impl Part {
-    /// Maps blocks of a segment at an address where the caller has reserved the space.
+    /// Maps blocks of a server at an address where the caller has reserved the space.
     ///
     /// # Safety
     /// The pages from `at` on belong to the caller, and are not in use.
-    pub(crate) unsafe fn attach(reader: &SegmentReader, claim: Claim, at: *mut u8) -> Result<(Part, Grade), MapError> {
+    pub(crate) unsafe fn attach(Source { backing, claim }: &Source, at: *mut u8) -> Result<(Part, Grade), MapError> {
+        let (userfault, grade) = Userfault::create()?;
+        let address = backing.address().map_err(MapError::NoPager)?;
+        let stream = Arc::new(connect(&address)?);
         // The number belongs to the open file, and then to the mapping.
-        let DataFile { file, offset, number } = reader.open_data()?;
-        let registration = Registration { segment_id: reader.segment_id(), number, base: at.addr() as u64, claim };
-        let (offset, len) = (offset + registration.blocks().start * BLOCK_BYTES as u64, registration.len());
+        let (DataFile { file, offset, number }, lease) = backing.open(&stream)?;
+        let (base, blocks) = (at.addr() as u64, claim.blocks());
+        let (offset, len) = (offset + blocks.start * BLOCK_SIZE, (blocks.end - blocks.start) * BLOCK_SIZE);
         let (none, flags) = (ProtFlags::empty(), MapFlags::SHARED | MapFlags::FIXED);
         // SAFETY: the caller owns these pages.
-        unsafe { mm::mmap(at.cast(), len, none, flags, &file, offset) }
+        unsafe { mm::mmap(at.cast(), len as usize, none, flags, &file, offset) }
             .map_err(|e| MapError::io("map memory")(e.into()))?;
         // SAFETY: the pages were just mapped here.
-        unsafe { mm::madvise(at.cast(), len, Advice::LinuxDontFork) }
+        unsafe { mm::madvise(at.cast(), len as usize, Advice::LinuxDontFork) }
             .map_err(|e| MapError::io("keep mapped memory from child processes")(e.into()))?;
-        let (userfault, grade) = Userfault::create()?;
-        userfault.register(at.addr() as u64, len as u64).map_err(MapError::Kernel)?;
-        let link = Link { userfault, registration, state: Mutex::default(), ending: Condvar::new() };
-        let stream = link.register()?;
+        userfault.register(base, len).map_err(MapError::Kernel)?;
+        let info = MappingInfo { pid: std::process::id(), grade, claim: claim.clone() };
+        let state =
+            PartState { is_ending: false, stream: Arc::clone(&stream), revoked: None, syncs_begun: 0, syncs_done: 0 };
+        let (registration, state, changed) = (Registration { number, base, info }, Mutex::new(state), Condvar::new());
+        let shared = Arc::new(PartShared { userfault, registration, len, address, lease, state, changed });
+        shared.register(&stream)?;
         // SAFETY: as for `madvise`. The pager knows the mapping, so from now on each first access is reported to it.
-        unsafe { mm::mprotect(at.cast(), len, MprotectFlags::READ | MprotectFlags::WRITE) }
+        unsafe { mm::mprotect(at.cast(), len as usize, MprotectFlags::READ | MprotectFlags::WRITE) }
             .map_err(|e| MapError::io("allow access to mapped memory")(e.into()))?;
-        let link = Arc::new(link);
-        let of_thread = Arc::clone(&link);
+        let of_thread = Arc::clone(&shared);
         let thread = std::thread::Builder::new().name("mcomp-map".to_owned()).spawn(move || of_thread.run(stream));
         let thread = thread.map_err(MapError::io("start a thread"))?;
-        Ok((Part { link, thread: Some(thread) }, grade))
+        Ok((Part { shared, thread: Some(thread) }, grade))
     }
 
-    /// Reason why some of the memory is inaccessible, if it is.
-    pub(crate) fn revoked(&self) -> Option<String> {
-        self.link.state.lock().revoked.clone()
+    /// Asks the pager to send all earlier stores to the server. Returns the number for [`Part::await_sync`].
+    pub(crate) fn begin_sync(&self) -> u64 {
+        if self.shared.lease.is_none() {
+            return 0;
+        }
+        let mut state = self.shared.state.lock();
+        state.syncs_begun += 1;
+        let (number, stream) = (state.syncs_begun, Arc::clone(&state.stream));
+        drop(state);
+        // After an error the connection has ended, and the thread revokes the mapping.
+        let _ = (&*stream).write_all(&[0]);
+        number
+    }
+
+    /// Waits until a sync is complete or the mapping has ended. The lease limits the wait for a pager that is silent.
+    pub(crate) fn await_sync(&self, number: u64) -> Result<(), MapError> {
+        let mut state = self.shared.state.lock();
+        self.shared.changed.wait_while(&mut state, |state| state.syncs_done < number && state.revoked.is_none());
+        state.revoked.clone().map_or(Ok(()), |reason| Err(MapError::Ended(reason)))
     }
 
     /// Leaves the connection open. The child of a fork has copies of this, without the thread and the memory.
@@ -99,45 +150,74 @@ impl Part {
 
 impl Drop for Part {
     fn drop(&mut self) {
-        {
-            let mut state = self.link.state.lock();
-            state.is_ending = true;
-            if let Some(stream) = &state.stream {
-                // An error means that the connection has ended.
-                let _ = stream.shutdown(Shutdown::Both);
-            }
-        }
-        self.link.ending.notify_all();
+        self.shared.end(|state| state.is_ending = true);
         if let Some(thread) = self.thread.take() {
+            // A thread that panicked has printed the reason.
             let _ = thread.join();
         }
     }
 }
 
-impl Link {
-    /// Registers the mapping with the present server.
-    fn register(&self) -> Result<UnixStream, MapError> {
-        let failed = MapError::io("register memory with the server");
-        let address = message::address(self.registration.segment_id).map_err(&failed)?;
-        let stream = UnixStream::connect_addr(&address).map_err(&failed)?;
-        if !message::is_own_user(&stream) {
-            return Err(MapError::Refused("a process of another user has its socket".to_owned()));
+impl Backing {
+    fn address(&self) -> io::Result<SocketAddr> {
+        match self {
+            Backing::Segment(segment) => message::server_address(segment.segment_id()),
+            Backing::Cache(pager, _) => message::pager_address(pager),
         }
-        self.registration.send(&stream, &self.userfault).map_err(&failed)?;
-        match Notice::receive(&stream).map_err(&failed)? {
-            Notice::Refused(reason) => return Err(MapError::Refused(reason)),
-            Notice::Registered | Notice::Revoked(..) => {}
-        }
-        self.state.lock().stream = Some(stream.try_clone().map_err(&failed)?);
-        Ok(stream)
     }
 
-    fn run(&self, mut stream: UnixStream) {
-        while !self.state.lock().is_ending {
-            match Notice::receive(&stream) {
-                // The pager notices by the end of the connection that the memory is inaccessible.
+    /// Returns the file, and for a cache the timer of its lease.
+    fn open(&self, stream: &UnixStream) -> Result<(DataFile, Option<OwnedFd>), MapError> {
+        match self {
+            Backing::Segment(segment) => Ok((segment.open_data()?, None)),
+            Backing::Cache(_, id) => {
+                message::send(stream, id, &[]).map_err(MapError::NoPager)?;
+                // The kernel drops descriptors for which the process has no room.
+                let too_many = |_| MapError::io("receive the cache")(io::Error::from_raw_os_error(libc::EMFILE));
+                let [file, lease] = <[OwnedFd; 2]>::try_from(answer(stream)?).map_err(too_many)?;
+                Ok((DataFile { file: file.into(), offset: 0, number: 0 }, Some(lease)))
+            }
+        }
+    }
+}
+
+fn connect(address: &SocketAddr) -> Result<UnixStream, MapError> {
+    let stream = UnixStream::connect_addr(address).map_err(MapError::NoPager)?;
+    if !message::is_own_user(&stream) {
+        return Err(MapError::Refused(format!("a process of another user has the socket {address:?}: end it")));
+    }
+    stream.set_read_timeout(Some(ANSWER_TIMEOUT)).map_err(MapError::NoPager)?;
+    Ok(stream)
+}
+
+/// Waits for the pager's consent, and returns its descriptors.
+fn answer(stream: &UnixStream) -> Result<Vec<OwnedFd>, MapError> {
+    match message::receive(stream).map_err(MapError::NoPager)? {
+        (Notice::Revoked(reason), _) => Err(MapError::Refused(reason)),
+        (_, files) => Ok(files),
+    }
+}
+
+impl PartShared {
+    fn register(&self, stream: &UnixStream) -> Result<(), MapError> {
+        message::send(stream, &self.registration, &[self.userfault.as_fd()]).map_err(MapError::NoPager)?;
+        answer(stream).map(drop)
+    }
+
+    fn run(&self, mut stream: Arc<UnixStream>) {
+        loop {
+            let notice = self.next_notice(&stream);
+            if self.state.lock().is_ending {
+                return;
+            }
+            match notice {
                 Ok(Notice::Revoked(reason)) => return self.revoke(reason),
-                Ok(Notice::Registered | Notice::Refused(_)) => {}
+                Ok(Notice::Synced) => {
+                    self.state.lock().syncs_done += 1;
+                    self.changed.notify_all();
+                }
+                Ok(Notice::Cache | Notice::Registered) => {}
+                Err(_) if self.lease.is_some() => return self.revoke("the pager of this machine has ended".to_owned()),
                 Err(_) => match self.find_next_server() {
                     Some(next) => stream = next,
                     None => return,
@@ -146,24 +226,34 @@ impl Link {
         }
     }
 
+    fn next_notice(&self, stream: &UnixStream) -> io::Result<Notice> {
+        let files = [stream.as_fd()].into_iter().chain(self.lease.as_ref().map(AsFd::as_fd));
+        match event::wait(files, None)?[..] {
+            [false, true] => Ok(Notice::Revoked("the pager of this machine has not renewed its lease".to_owned())),
+            _ => Ok(message::receive(stream)?.0),
+        }
+    }
+
     /// Registers the mapping with the next server, whenever that starts. `None`: the mapping has ended.
-    fn find_next_server(&self) -> Option<UnixStream> {
+    fn find_next_server(&self) -> Option<Arc<UnixStream>> {
         let mut delay = RETRY_MIN;
         loop {
-            match self.register() {
-                Ok(stream) => return Some(stream),
+            let registered = connect(&self.address).and_then(|stream| self.register(&stream).map(|()| stream));
+            let mut state = self.state.lock();
+            match registered {
+                _ if state.is_ending => return None,
+                Ok(stream) => {
+                    state.stream = Arc::new(stream);
+                    // The earlier server may have taken faults without serving them.
+                    self.repeat_faults();
+                    return Some(Arc::clone(&state.stream));
+                }
                 Err(MapError::Refused(reason)) => {
+                    drop(state);
                     self.revoke(reason);
                     return None;
                 }
-                Err(_) => {}
-            }
-            let mut state = self.state.lock();
-            if !state.is_ending {
-                self.ending.wait_for(&mut state, delay);
-            }
-            if state.is_ending {
-                return None;
+                Err(_) => drop(self.changed.wait_for(&mut state, delay)),
             }
             delay = (delay * 2).min(RETRY_MAX);
         }
@@ -171,16 +261,38 @@ impl Link {
 
     /// Makes the memory inaccessible: the next access is a SIGBUS.
     fn revoke(&self, reason: String) {
-        eprintln!("mcomp: memory that this program maps is gone: {reason}. The next access to it ends the program.");
-        self.state.lock().revoked = Some(reason);
-        let (at, len) = (self.registration.base, self.registration.len());
-        if let Err(error) = replace(at as usize, len) {
-            eprintln!("mcomp: cannot unmap that memory, so the program ends now: {error}");
+        say(&format!("memory that this program maps is gone: {reason}. The next access to it ends the program."));
+        if let Err(error) = replace(self.registration.base as usize, self.len as usize) {
+            say(&format!("cannot unmap that memory, so the program ends now: {error}"));
             std::process::abort();
         }
-        // Threads that wait for one of these pages try again.
-        let _ = self.userfault.wake(at, len as u64);
-        self.state.lock().stream = None;
+        self.repeat_faults();
+        // The pager notices by the end of the connection that the memory is inaccessible.
+        self.end(|state| state.revoked = Some(reason));
+    }
+
+    /// Lets all threads that wait for a page try again.
+    fn repeat_faults(&self) {
+        // It fails only for a range outside of the address space.
+        let _ = self.userfault.wake(self.registration.base, self.len);
+    }
+
+    /// Notes the cause, and ends the connection and all waits.
+    fn end(&self, note: impl FnOnce(&mut PartState)) {
+        let mut state = self.state.lock();
+        note(&mut state);
+        // An error means that the connection has ended.
+        let _ = state.stream.shutdown(Shutdown::Both);
+        self.changed.notify_all();
+    }
+}
+
+/// Writes a line to stderr if it has room. It takes no lock, because a thread that waits for a page may hold it.
+fn say(text: &str) {
+    use rustix::event::{PollFd, PollFlags, Timespec, poll};
+    let stderr = io::stderr();
+    if poll(&mut [PollFd::new(&stderr, PollFlags::OUT)], Some(&Timespec::default())) == Ok(1) {
+        let _ = rustix::io::write(&stderr, format!("mcomp: {text}\n").as_bytes());
     }
 }
 

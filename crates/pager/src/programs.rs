@@ -1,16 +1,16 @@
 //! Page tables of the programs that map a segment, as their server sees them.
 
-use std::io;
 use std::ops::Range;
-use std::os::unix::net::UnixStream;
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
-use mcomp_shm::{BLOCK_BYTES, Claim, MissingProgram, PageTables, Segment};
+use mcomp_shm::{MissingProgram, PageTables, Segment};
+use mcomp_wire::mapping::{Claim, MappingInfo};
 use parking_lot::{Condvar, Mutex, RwLock};
 
-use crate::message::{Notice, Registration};
-use crate::userfault::{Fault, Userfault};
+use crate::message::Notice;
+use crate::program::Program;
 
 /// Time after its start in which a server waits for programs that were registered with the server before it.
 const RETURN_TIMEOUT: Duration = Duration::from_secs(5);
@@ -39,76 +39,6 @@ struct Missing {
     is_stopping: bool,
 }
 
-/// A registered mapping.
-#[derive(Debug)]
-pub(crate) struct Program {
-    userfault: Userfault,
-    pub(crate) registration: Registration,
-    /// Blocks of the registration.
-    pub(crate) blocks: Range<u64>,
-    pub(crate) stream: UnixStream,
-    /// Whether the mapping was revoked. Held while a fault is served, so that none is served afterwards.
-    pub(crate) is_revoked: Mutex<bool>,
-}
-
-impl Program {
-    pub(crate) fn new(userfault: Userfault, registration: Registration, stream: UnixStream) -> Program {
-        let blocks = registration.blocks();
-        Program { userfault, registration, blocks, stream, is_revoked: Mutex::new(false) }
-    }
-
-    pub(crate) fn userfault(&self) -> &Userfault {
-        &self.userfault
-    }
-
-    /// Block that a fault is about, `None` if it is outside of the mapping.
-    pub(crate) fn block_of(&self, fault: Fault) -> Option<u64> {
-        let block = self.blocks.start + fault.address.checked_sub(self.registration.base)? / BLOCK_BYTES as u64;
-        self.blocks.contains(&block).then_some(block)
-    }
-
-    /// Address and length of blocks in the program.
-    fn pages(&self, blocks: &Range<u64>) -> (u64, u64) {
-        let first = blocks.start - self.blocks.start;
-        (self.registration.base + first * BLOCK_BYTES as u64, (blocks.end - blocks.start) * BLOCK_BYTES as u64)
-    }
-
-    /// Protects those of the blocks that the program maps.
-    fn protect(&self, blocks: &Range<u64>) {
-        let own = common(blocks, &self.blocks);
-        if own.is_empty() {
-            return;
-        }
-        let (start, len) = self.pages(&own);
-        match self.userfault.protect(start, len) {
-            // A part of the range has been unmapped. The kernel stops there, and the rest may still be writable.
-            Err(error) if error.raw_os_error() == Some(libc::ENOENT) && len > BLOCK_BYTES as u64 => {
-                own.for_each(|block| self.protect(&(block..block + 1)));
-            }
-            // Otherwise the memory or the program does not exist any more.
-            _ => {}
-        }
-    }
-
-    /// Lets the program access the blocks, the first of which has caused the fault.
-    pub(crate) fn grant(&self, fault: Fault, blocks: &Range<u64>) -> io::Result<()> {
-        let (start, len) = self.pages(blocks);
-        if fault.is_protected {
-            return self.userfault.unprotect(start, len);
-        }
-        match self.userfault.show(start, len, !fault.stores) {
-            // Another thread of the program had the same fault.
-            Err(error) if error.kind() == io::ErrorKind::AlreadyExists && fault.stores => {
-                self.userfault.unprotect(start, BLOCK_BYTES as u64)
-            }
-            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
-                self.userfault.wake(start, BLOCK_BYTES as u64)
-            }
-            shown => shown,
-        }
-    }
-}
-
 impl Programs {
     /// Programs of a segment that no server has served since it was opened.
     pub(crate) fn new(segment: &Arc<Segment>) -> Result<Arc<Programs>, mcomp_shm::ShmError> {
@@ -129,12 +59,19 @@ impl Programs {
 
     pub(crate) fn add(&self, program: Arc<Program>) {
         let number = program.registration.number;
+        let mut missing = self.missing.lock();
+        if missing.is_stopping {
+            // It has missed `stop`. An error means that the program has left.
+            let _ = program.stream.shutdown(std::net::Shutdown::Both);
+        }
         self.known.write().push(program);
-        self.missing.lock().numbers.retain(|missing| *missing != number);
+        missing.numbers.retain(|missing| *missing != number);
         self.changed.notify_all();
     }
 
     pub(crate) fn remove(&self, program: &Arc<Program>) {
+        // With this lock, a thread that waits for the end of the mapping cannot miss it.
+        let _missing = self.missing.lock();
         self.known.write().retain(|known| !Arc::ptr_eq(known, program));
         self.changed.notify_all();
     }
@@ -145,6 +82,15 @@ impl Programs {
 
     pub(crate) fn count(&self) -> usize {
         self.known.read().len()
+    }
+
+    /// Each mapping with the number of its faults.
+    pub(crate) fn list(&self) -> Vec<(MappingInfo, u64)> {
+        self.known
+            .read()
+            .iter()
+            .map(|program| (program.registration.info.clone(), program.faults.load(Relaxed)))
+            .collect()
     }
 
     /// Whether the server stops.
@@ -178,6 +124,30 @@ impl Programs {
             drop(missing);
             if segment.take_back_all().is_ok() {
                 self.missing.lock().has_unknown_blocks = false;
+            }
+        }
+    }
+
+    /// Ends the mappings for which `ends` is true.
+    pub(crate) fn revoke(&self, reason: &str, ends: &dyn Fn(&Claim) -> bool) {
+        let known = self.known.read();
+        let ending: Vec<_> = known.iter().filter(|program| ends(&program.registration.info.claim)).cloned().collect();
+        drop(known);
+        let Some(segment) = self.segment.upgrade().filter(|_| !ending.is_empty()) else { return };
+        for program in &ending {
+            *program.is_revoked.lock() = true;
+            if let Err(error) = segment.take_back_range(program.blocks.clone()) {
+                tracing::warn!(%error, "a mapping that has ended may still store to its memory");
+            }
+            // After an error the program has left.
+            let _ = Notice::Revoked(reason.to_owned()).send(&program.stream);
+        }
+        // Running programs leave at once. A stopped one loads nothing.
+        let wait_until = Instant::now() + REVOKE_TIMEOUT;
+        let mut missing = self.missing.lock();
+        while !missing.is_stopping && ending.iter().any(|program| self.is_known(program)) {
+            if self.changed.wait_until(&mut missing, wait_until).timed_out() {
+                break;
             }
         }
     }
@@ -231,32 +201,4 @@ impl PageTables for Programs {
     fn is_mapped(&self, block: u64) -> bool {
         self.known.read().iter().any(|program| program.blocks.contains(&block))
     }
-
-    fn revoke(&self, reason: &str, ends: &dyn Fn(&Claim) -> bool) {
-        let known = self.known.read();
-        let ending: Vec<_> = known.iter().filter(|program| ends(&program.registration.claim)).cloned().collect();
-        drop(known);
-        let Some(segment) = self.segment.upgrade().filter(|_| !ending.is_empty()) else { return };
-        for program in &ending {
-            *program.is_revoked.lock() = true;
-            if let Err(error) = segment.take_back_range(program.blocks.clone()) {
-                tracing::warn!(%error, "a mapping that has ended may still store to its memory");
-            }
-            // After an error the program has left.
-            let _ = Notice::Revoked(reason.to_owned()).send(&program.stream);
-        }
-        // Running programs leave at once. A stopped one loads nothing.
-        let wait_until = Instant::now() + REVOKE_TIMEOUT;
-        let mut missing = self.missing.lock();
-        while !missing.is_stopping && ending.iter().any(|program| self.is_known(program)) {
-            if self.changed.wait_until(&mut missing, wait_until).timed_out() {
-                break;
-            }
-        }
-    }
-}
-
-/// Blocks that are in both ranges.
-pub(crate) fn common(one: &Range<u64>, other: &Range<u64>) -> Range<u64> {
-    one.start.max(other.start)..one.end.min(other.end)
 }

@@ -5,6 +5,9 @@ use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
 use std::os::unix::fs::OpenOptionsExt;
 
+use mcomp_wire::BLOCK_SIZE;
+use mcomp_wire::mapping::{Grade, Mode};
+
 use crate::error::MapError;
 
 /// Requests of ioctl(2), from linux/userfaultfd.h.
@@ -17,8 +20,8 @@ const CONTINUE: u64 = 0xc020_aa07;
 
 /// Version of the interface.
 const UFFD_API: u64 = 0xaa;
-/// Faults of pages that are in shared memory and not in the page table; write protection of shared memory.
-const FEATURES: u64 = 1 << 10 | 1 << 12;
+/// Faults of pages that are in shared memory and not in the page table; exact addresses; write protection of shared memory.
+const FEATURES: u64 = 1 << 10 | 1 << 11 | 1 << 12;
 /// Modes of a registration: missing pages, protected pages, and pages that are only missing in the page table.
 const MODES: u64 = 1 | 2 | 4;
 /// Only faults of user code are reported.
@@ -28,15 +31,15 @@ const FAULT_WRITE: u64 = 1;
 const FAULT_PROTECTED: u64 = 2;
 /// Kind of a message about a fault.
 const EVENT_FAULT: u8 = 0x12;
+/// Bytes of a message.
+const MESSAGE_BYTES: usize = 32;
 
-/// Grade of access that the system allows to a mapping.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Grade {
-    /// The memory can be used like any other.
-    Full,
-    /// System calls fail with `EFAULT` if they are the first to access a page, for example `read(2)` into the mapping. Loads and
-    /// stores work. The cure is `sudo setfacl -m u:$USER:rw /dev/userfaultfd`.
-    UserCode,
+/// Grade that a mapping of this process would have.
+///
+/// # Errors
+/// The reason why this process cannot map memory.
+pub fn available_grade() -> Result<Grade, MapError> {
+    Userfault::create().map(|(_, grade)| grade)
 }
 
 /// Descriptor that reports the faults of registered memory.
@@ -51,6 +54,31 @@ pub(crate) struct Fault {
     pub(crate) stores: bool,
     /// The page is in the page table, and protected.
     pub(crate) is_protected: bool,
+}
+
+impl Fault {
+    fn parse(message: &[u8]) -> io::Result<Fault> {
+        if message.len() != MESSAGE_BYTES || message[0] != EVENT_FAULT {
+            return Err(io::Error::new(io::ErrorKind::InvalidData, "an unknown message of userfaultfd"));
+        }
+        let word = |at: usize| u64::from_le_bytes(message[at..at + 8].try_into().expect("eight bytes"));
+        let (stores, is_protected) = (word(8) & (FAULT_WRITE | FAULT_PROTECTED) != 0, word(8) & FAULT_PROTECTED != 0);
+        Ok(Fault { address: word(16), stores, is_protected })
+    }
+
+    /// Right that the thread needs.
+    pub(crate) fn mode(self) -> Mode {
+        if self.stores { Mode::Write } else { Mode::Read }
+    }
+
+    pub(crate) fn with_mode(self, mode: Mode) -> Fault {
+        Fault { stores: mode == Mode::Write, ..self }
+    }
+
+    /// Accessed byte of the page.
+    pub(crate) fn offset(self) -> u16 {
+        (self.address % BLOCK_SIZE) as u16
+    }
 }
 
 impl Userfault {
@@ -108,19 +136,13 @@ impl Userfault {
         self.call(WAKE, &mut [start, len])
     }
 
-    /// Next fault, `None` if there is none now.
-    pub(crate) fn next_fault(&self) -> io::Result<Option<Fault>> {
-        let mut message = [0; 32];
-        match rustix::io::read(&self.0, &mut message) {
-            Ok(32) if message[0] == EVENT_FAULT => {
-                let word = |at: usize| u64::from_le_bytes(message[at..at + 8].try_into().expect("eight bytes"));
-                let flags = word(8);
-                let (stores, is_protected) =
-                    (flags & (FAULT_WRITE | FAULT_PROTECTED) != 0, flags & FAULT_PROTECTED != 0);
-                Ok(Some(Fault { address: word(16), stores, is_protected }))
-            }
-            Ok(_) => Err(io::Error::new(io::ErrorKind::InvalidData, "an unknown message of userfaultfd")),
-            Err(rustix::io::Errno::AGAIN | rustix::io::Errno::INTR) => Ok(None),
+    /// Takes some of the faults that have happened. It does not wait.
+    pub(crate) fn faults(&self) -> io::Result<Vec<Fault>> {
+        let mut messages = [0; 16 * MESSAGE_BYTES];
+        match rustix::io::read(&self.0, &mut messages) {
+            Ok(0) => Err(io::ErrorKind::UnexpectedEof.into()),
+            Ok(len) => messages[..len].chunks(MESSAGE_BYTES).map(Fault::parse).collect(),
+            Err(rustix::io::Errno::AGAIN | rustix::io::Errno::INTR) => Ok(Vec::new()),
             Err(errno) => Err(errno.into()),
         }
     }

@@ -250,7 +250,7 @@ impl Segment {
     /// several writes checks all of them first, so that it is rejected without effect.
     ///
     /// # Errors
-    /// [`Torn`] for the first such block. While a server runs, no block becomes torn, so the result stays valid.
+    /// [`Torn`] for the first such block. No block becomes torn while the server uses it, so the result stays valid.
     #[inline]
     pub fn refuse_torn_edges(&self, span: Span) -> Result<(), Torn> {
         span.block_spans().filter(|part| !part.is_whole()).try_for_each(|part| self.refuse_torn_block(part.block))

@@ -11,11 +11,11 @@
 //! | release store of the even `seq` | a thread that sees it also sees the whole change |
 //!
 //! Between odd and even nothing panics or waits for another thread, because readers cannot use an odd block. The only system
-//! call is the one that saves a shadow page.
+//! calls save a shadow page, or hide a page from programs (`holders`).
 
 use crate::copy;
 use crate::error::{BlockError, Torn};
-use crate::layout::{BlockEntry, FLAG_TORN, SHADOW_OF_TORN};
+use crate::layout::{BlockEntry, FLAG_LOST, FLAG_TORN, SHADOW_OF_TORN};
 use crate::mutant::{self, Mutant};
 use crate::segment::Segment;
 use crate::semaphore::{self, SemaphoreGuard};
@@ -110,7 +110,7 @@ impl Segment {
         let entry = self.map.entry(block);
         let seq = self.begin_change(block, guard.seq, slot.writer());
         if is_whole && entry.flags.load(Relaxed) & FLAG_TORN != 0 {
-            entry.flags.fetch_and(!FLAG_TORN, Relaxed);
+            entry.flags.fetch_and(!(FLAG_TORN | FLAG_LOST), Relaxed);
             self.torn.fetch_sub(1, Relaxed);
         }
         store();

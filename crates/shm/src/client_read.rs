@@ -65,6 +65,9 @@ impl SegmentReader {
     #[inline]
     fn read_part(&self, part: BlockSpan, bytes: &mut [u8]) -> Result<(), ReadError> {
         assert_eq!(part.len_bytes, bytes.len(), "buffer of a part");
+        if self.is_away(part.block) {
+            return Err(ReadError::Contended { block: part.block });
+        }
         for _ in 0..READ_TRIES {
             // SAFETY: `bytes` has the part's length, and is borrowed exclusively.
             match unsafe { block::attempt(&self.map, part, bytes.as_mut_ptr()) } {

@@ -195,7 +195,7 @@ pub enum ReadError {
     /// The block is torn.
     #[error(transparent)]
     Torn(#[from] Torn),
-    /// The block changed during every try, or a writer has stopped in the middle of a change.
+    /// The block changed during every try, a writer has stopped in the middle of a change, or a program may store to it.
     #[error("block {block} changed during every read: ask the server")]
     Contended {
         /// Index of the block in the segment.

@@ -57,28 +57,6 @@ pub trait PageTables: Send + Sync {
 
     /// Whether a program maps the block.
     fn is_mapped(&self, block: u64) -> bool;
-
-    /// Ends the mappings for which `ends` is true. When it returns, they store nothing more, and running programs load nothing
-    /// more.
-    fn revoke(&self, reason: &str, ends: &dyn Fn(&Claim) -> bool);
-}
-
-/// Right with which a program maps memory.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Claim {
-    /// Mapped bytes, counted from the start of the data.
-    pub bytes: Range<u64>,
-    /// Id and number of the fencing token, if there is one.
-    pub fence: Option<(u128, u64)>,
-    /// Whether the bytes are an allocation. The mapping then ends when they get another owner.
-    pub is_allocation: bool,
-}
-
-impl Claim {
-    /// Whether the mapping contains any of these bytes.
-    pub fn overlaps(&self, bytes: &Range<u64>) -> bool {
-        self.bytes.start < bytes.end && bytes.start < self.bytes.end
-    }
 }
 
 /// A program that maps the segment has not registered its mapping with this server.
@@ -117,11 +95,6 @@ impl Segment {
     /// If they are set already.
     pub fn set_page_tables(&self, tables: Arc<dyn PageTables>) {
         assert!(self.page_tables.set(tables).is_ok(), "a segment has one set of page tables");
-    }
-
-    /// Ends mappings, see [`PageTables::revoke`].
-    pub fn revoke_mappings(&self, reason: &str, ends: impl Fn(&Claim) -> bool) {
-        self.page_tables.get().into_iter().for_each(|tables| tables.revoke(reason, &ends));
     }
 
     /// Serves a fault of a mapping at `blocks.start`. `grant` lets it load the given blocks, or store to them if `stores` is

@@ -88,6 +88,12 @@ pub(crate) const FLAG_TORN: u32 = 1;
 /// Bit 1 of an entry's `flags`: the block was rebuilt after the memory was lost.
 pub(crate) const FLAG_REBUILT: u32 = 2;
 
+/// Bit 2 of an entry's `flags`: a pager may store to the block.
+pub(crate) const FLAG_AWAY: u32 = 4;
+
+/// Bit 3 of an entry's `flags`, only together with bit 0: the block is whole, but newer bytes were lost with a pager.
+pub(crate) const FLAG_LOST: u32 = 8;
+
 /// Value of an entry's `shadow_change` if the block was torn at the cut.
 pub(crate) const SHADOW_OF_TORN: u64 = u64::MAX;
 
@@ -132,7 +138,9 @@ pub(crate) struct SegmentHeader {
     reserved_4: [AtomicU64; 16],
     /// Path of the Raft log: the first word is the length.
     pub(crate) log_path: [AtomicU64; 1 + LOG_PATH_MAX_BYTES / 8],
-    reserved_3: [AtomicU64; 323],
+    /// Token of each pager that may hold blocks, or 0.
+    pub(crate) pagers: [AtomicU64; 128],
+    reserved_3: [AtomicU64; 195],
 }
 
 /// Positions of the regions in the header. Each process that opens a segment computes them from k, and compares.
@@ -169,7 +177,7 @@ pub(crate) struct BlockEntry {
     pub(crate) shadow_epoch: AtomicU64,
     pub(crate) change_epoch: AtomicU64,
     pub(crate) shadow_change: AtomicU64,
-    /// Promised and accepted ballot of a replicated block.
+    /// Promised and accepted ballot of a replicated block. Without replicas: the pagers that hold the block.
     pub(crate) promised: AtomicU64,
     pub(crate) accepted: AtomicU64,
     pub(crate) flags: AtomicU32,

@@ -45,6 +45,7 @@ mod cut_read;
 mod error;
 mod export;
 mod gate;
+mod holders;
 mod identity;
 mod image;
 mod layout;
@@ -78,7 +79,7 @@ pub use block::SegmentWriter;
 pub use copy::{from_shared, to_shared};
 pub use cut_read::BlockMeta;
 pub use error::{BlockError, CutError, ReadError, ShmError, Torn};
-pub use export::{Claim, MissingProgram, PageTables};
+pub use export::{MissingProgram, PageTables};
 pub use gate::MemoryState;
 pub use layout::{
     BLOCK_BYTES, CLUSTER_NAME_MAX_BYTES, K_MAX_BYTES, LAYOUT_VERSION, REGISTER_BYTES, SegmentSpec, SegmentState, Sizes,

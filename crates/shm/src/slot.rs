@@ -14,7 +14,7 @@
 
 use crate::copy;
 use crate::export;
-use crate::layout::{BLOCK_BYTES, FLAG_TORN, REGISTER_BYTES, SLOT_BYTES_OF_PAGE, SLOT_FILL, SLOT_REGISTER};
+use crate::layout::{BLOCK_BYTES, FLAG_LOST, FLAG_TORN, REGISTER_BYTES, SLOT_BYTES_OF_PAGE, SLOT_FILL, SLOT_REGISTER};
 use crate::map::Map;
 use crate::mutant::{self, Mutant};
 use crate::register;
@@ -136,7 +136,7 @@ pub(crate) fn redo(map: &Map, block: u64, epoch: u64) -> RedoOutcome {
             record.apply(map);
             entry.change_epoch.store(epoch, Relaxed);
             if record.part.is_whole() {
-                entry.flags.fetch_and(!FLAG_TORN, Relaxed);
+                entry.flags.fetch_and(!(FLAG_TORN | FLAG_LOST), Relaxed);
             }
             RedoOutcome::Repaired
         }

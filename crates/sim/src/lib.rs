@@ -1,4 +1,5 @@
-//! Simulation of the metadata of a whole cluster in one thread, and of one replicated block ([`block`]).
+//! Simulation of the metadata of a whole cluster in one thread, of one replicated block ([`block`]), and of mapped
+//! memory ([`mapping`]).
 //!
 //! The nodes are the real ones of crate `consensus`, each with a simulated disk and clock. Links delay, lose and
 //! interrupt messages. Servers crash, and restart with or without their disk. Clients repeat commands at other servers.
@@ -13,6 +14,7 @@ pub mod block;
 mod client;
 mod cluster;
 mod disk;
+pub mod mapping;
 mod network;
 mod oracle;
 

@@ -131,6 +131,16 @@ numbered! {
         Identify = 0x62 "identify",
         /// Asks the server at an address whether it has opened the connection with this token.
         ConfirmIdentity = 0x63 "confirm_identity",
+        /// Makes the connection the link of a pager: a [`crate::mapping::Attach`].
+        PagerAttach = 0x70 "pager_attach",
+        /// Messages of a pager. The reply confirms them, renews the lease, and has messages of the server.
+        PagerExchange = 0x71 "pager_exchange",
+        /// Messages to a pager between two exchanges, without a request. The pager begins an exchange after it.
+        PagerPush = 0x72 "pager_push",
+        /// Returns a [`crate::mapping::MappingsReport`].
+        Mappings = 0x73 "mappings",
+        /// Serves the older bytes of blocks that were lost with a pager.
+        AcceptLostBlocks = 0x74 "accept_lost_blocks",
     }
 }
 

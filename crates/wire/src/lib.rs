@@ -14,6 +14,7 @@ mod corrections;
 mod header;
 mod kind;
 pub mod limits;
+pub mod mapping;
 pub mod meta;
 mod placement;
 mod problem;

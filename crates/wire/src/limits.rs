@@ -126,6 +126,24 @@ pub const MAX_PEER_PART: usize = MAX_PAYLOAD;
 /// Maximum size of a message between servers, which may have the whole metadata.
 pub const MAX_PEER_MESSAGE: usize = 1 << 30;
 
+/// Blocks of one message between a pager and a server, and blocks that one frame carries.
+pub const MAX_PAGER_BLOCKS: u64 = MAX_PAYLOAD as u64 / crate::BLOCK_SIZE;
+
+/// Messages in a frame between a pager and a server.
+pub const MAX_PAGER_MESSAGES: usize = 2048;
+
+/// Unanswered fetches of a pager at one server.
+pub const MAX_PAGER_FETCHES: usize = 64;
+
+/// Mappings of a pager at one server.
+pub const MAX_PAGER_MAPPINGS: usize = 512;
+
+/// Bytes of the name of a pager's machine.
+pub const MAX_MACHINE_NAME: usize = 64;
+
+/// Mappings in the reply to MAPPINGS.
+pub const MAX_REPORTED_MAPPINGS: usize = 512;
+
 /// Shortens an error message to [`MAX_MESSAGE`].
 pub fn cut_message(message: &str) -> &str {
     &message[..message.floor_char_boundary(MAX_MESSAGE)]

@@ -21,6 +21,9 @@ impl ServedConnection {
             self.context.metadata.submit(command, reply);
             return Ok(());
         }
+        if kind == Kind::PagerAttach {
+            return self.attach_pager(frame);
+        }
         let body = self.execute_control(kind, frame)?;
         self.answer_control(frame.header, &body);
         Ok(())
@@ -65,6 +68,14 @@ impl ServedConnection {
                     _ => self.context.accept_loss()?,
                 }
                 encode(&())
+            }
+            Kind::Mappings => {
+                decode::<()>(self.input.body(frame))?;
+                encode(&self.context.pager.as_ref().map(|pager| pager.report()).unwrap_or_default())
+            }
+            Kind::AcceptLostBlocks => {
+                let () = self.read_control(frame, Role::Admin)?;
+                encode(&self.context.segment.accept_lost_blocks())
             }
             Kind::Command => encode(&self.context.metadata.command(self.command(frame)?)?),
             Kind::Query => encode(&self.context.metadata.query(decode(self.input.body(frame))?)?),

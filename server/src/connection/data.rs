@@ -128,6 +128,7 @@ pub(super) fn execute(
     out: &mut Vec<u8>,
 ) -> (Status, bool) {
     execute_admitted(context, guard, header, request, access, out, |out| {
+        let _pin = context.pin(request)?;
         let executed = match &context.replicas {
             None => context.memory.execute(request, staging, counters, out),
             Some(replicas) => return execute_replicated(replicas, request, (access, retry_id), counters, out),

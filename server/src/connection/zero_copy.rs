@@ -38,12 +38,15 @@ impl ServedConnection {
         checksum | hello.features & (corrections | staging | features::CLUSTER_ID)
     }
 
-    /// Returns the span to send, if this is a read in two parts. Returns `None` for a read with an error; `data` then
-    /// rejects it.
+    /// Returns the span to send, if this is a read in two parts. Returns `None` for a read with an error, or of
+    /// blocks that a pager has changed; `data` then rejects it, or recalls them.
     pub(super) fn zero_copy_span(&self, header: &Header, request: &Request<'_>, access: WriteAccess) -> Option<Span> {
         match *request {
             Request::Read { addr, len } if self.takes_corrections && len >= MIN_READ_BYTES => {
                 let span = self.context.memory.span(addr, len).ok()?;
+                if self.context.runs_to_pin(request).is_some() {
+                    return None;
+                }
                 self.context.admit(self.guard.id, header, request, access).ok().map(|()| span)
             }
             _ => None,

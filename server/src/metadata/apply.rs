@@ -13,8 +13,10 @@ use std::time::{Duration, Instant};
 
 use mcomp_consensus::{PeerMessage, RaftPeer};
 use mcomp_meta::{MemoryEffect, MetadataState};
+use mcomp_pager::Pager;
 use mcomp_shm::{BlockError, Segment};
 use mcomp_wire::BLOCK_SIZE;
+use mcomp_wire::mapping::{Claim, Mode};
 
 use super::MetadataContext;
 use super::fences::FenceTable;
@@ -64,6 +66,7 @@ pub(super) struct Applier {
     segment: Arc<Segment>,
     connections: Arc<Connections>,
     replicas: Option<Arc<Replicas>>,
+    pager: Option<Arc<Pager>>,
     fences: Arc<FenceTable>,
     applied: Arc<AppliedTracker>,
     transport: RaftTransport,
@@ -108,6 +111,7 @@ impl Applier {
             segment,
             connections,
             replicas,
+            pager: context.pager.clone(),
             fences,
             applied,
             transport,
@@ -163,7 +167,8 @@ impl Applier {
         for range in new.iter().filter(|range| !range.keeps_contents) {
             let from = range.addr - self.own.start;
             let (bytes, reason) = (from..from + range.len, "it was freed, and has another owner");
-            self.segment.revoke_mappings(reason, |claim| claim.is_allocation && claim.overlaps(&bytes));
+            let ends = |claim: &Claim| claim.is_allocation && claim.overlaps(&bytes);
+            self.pager.iter().for_each(|pager| pager.revoke(reason, ends));
         }
         self.pending.extend(new);
         self.last = AppliedLog { log_id: batch.log_id, index: batch.index, report: batch.report };
@@ -172,11 +177,13 @@ impl Applier {
 
     /// Ends the mappings of newly leased memory, except those with its fence. Their stores are not checked one by one.
     fn end_mappings(&self, effect: &MemoryEffect) {
-        if let MemoryEffect::Guard { addr, len, fence, shared: false, .. } = *effect {
-            let bytes = addr.saturating_sub(self.own.start)..(addr + len).saturating_sub(self.own.start);
-            let fence = Some((fence.id.as_u128(), fence.number));
-            let reason = "another program has the lease of it";
-            self.segment.revoke_mappings(reason, |claim| claim.fence != fence && claim.overlaps(&bytes));
+        if let (MemoryEffect::Guard { addr, len, shared: false, .. }, Some(pager)) = (effect, &self.pager) {
+            let leased = addr.saturating_sub(self.own.start)..(addr + len).saturating_sub(self.own.start);
+            // The present fences decide, because a server that starts also applies leases that have long ended.
+            let is_allowed = |Claim { bytes, fence, .. }: &Claim| {
+                self.fences.check_mapping(self.own.start + bytes.start, bytes.end - bytes.start, *fence).is_ok()
+            };
+            pager.revoke("another program has the lease of it", |claim| claim.overlaps(&leased) && !is_allowed(claim));
         }
     }
 
@@ -229,6 +236,11 @@ impl Applier {
         let NewOwner { addr, len, .. } = *range;
         let left = len.saturating_sub(STEP_BYTES);
         let (from, end) = (addr + left - self.own.start, addr + len - self.own.start);
+        let blocks = vec![(from / BLOCK_SIZE..end.div_ceil(BLOCK_SIZE), Mode::Write)];
+        let _pin = match self.pager.as_ref().map(|pager| pager.pin(blocks)).transpose() {
+            Ok(pin) => pin,
+            Err(error) => return self.zero_later(&error),
+        };
         let fill = |from: u64, end: u64| {
             let span = self.segment.span(from, end - from).expect("this server's own part");
             self.segment.fill(span, 0)
@@ -256,7 +268,7 @@ impl Applier {
     }
 
     /// The new owner waits until the program of the old one has ended or answers.
-    fn zero_later(&self, error: &BlockError) -> Option<u64> {
+    fn zero_later(&self, error: &dyn std::error::Error) -> Option<u64> {
         let path = self.segment.path().display();
         tracing::warn!(%error, %path, "memory with a new owner cannot be zeroed yet");
         None
@@ -281,8 +293,13 @@ mod tests {
         let connector = PeerConnector::new(&config, 0, 1, None, None, Arc::clone(&scratch.segment));
         let transport =
             RaftTransport::new(&config, 0, sync_channel(1).0, connector, Arc::new(PeerStates::new(2)), spawn);
-        let context =
-            MetadataContext { segment: Arc::clone(&scratch.segment), connections, replicas: None, on_grown: None };
+        let context = MetadataContext {
+            segment: Arc::clone(&scratch.segment),
+            connections,
+            replicas: None,
+            pager: None,
+            on_grown: None,
+        };
         let (mut applier, _) = Applier::new(0, 0..K_BYTES, &context, Arc::default(), Arc::default(), transport);
         batches.into_iter().for_each(|batch| applier.apply_entries(batch));
     }

@@ -25,6 +25,7 @@ use std::time::SystemTime;
 use mcomp_config::{AllocationPolicy, Config};
 use mcomp_consensus::{Compaction, Node, NodeConfig, PeerMessage, RaftPeer, Random};
 use mcomp_meta::{CommandError, CorruptState};
+use mcomp_pager::Pager;
 use mcomp_shm::{MemoryState, ReplicaState, Segment};
 use mcomp_wire::meta::{CommandReply, CommandRequest, MembersReport, PeerFragment, Query, QueryResult};
 use mcomp_wire::{ReplicaPlacement, Space, Status, limits};
@@ -137,6 +138,7 @@ pub(crate) struct MetadataContext {
     pub(crate) segment: Arc<Segment>,
     pub(crate) connections: Arc<Connections>,
     pub(crate) replicas: Option<Arc<Replicas>>,
+    pub(crate) pager: Option<Arc<Pager>>,
     pub(crate) on_grown: Option<OnGrown>,
 }
 

@@ -11,6 +11,7 @@ pub(crate) const GATE_RESTORING: u32 = 1;
 pub(crate) const GATE_NEW: u32 = 2;
 pub(crate) const GATE_LOST: u32 = 4;
 pub(crate) const FLAG_TORN: u32 = 1;
+pub(crate) const FLAG_LOST: u32 = 8;
 pub(crate) const SHADOW_OF_TORN: u64 = u64::MAX;
 pub(crate) const SLOT_BYTES_OF_PAGE: u32 = 1;
 pub(crate) const SLOT_FILL: u32 = 2;

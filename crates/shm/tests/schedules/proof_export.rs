@@ -9,7 +9,7 @@ use std::ops::Range;
 use std::sync::{Arc, Mutex};
 
 use crate::explore::{self, choose};
-use crate::export::{Claim, MissingProgram, PageTables, is_exported};
+use crate::export::{MissingProgram, PageTables, is_exported};
 use crate::machine::{self, start, start_mortal};
 use crate::memory;
 use crate::proof_cut::{CUT, Log};
@@ -50,10 +50,6 @@ impl PageTables for Tables {
 
     fn is_mapped(&self, _block: u64) -> bool {
         true
-    }
-
-    fn revoke(&self, reason: &str, _ends: &dyn Fn(&Claim) -> bool) {
-        unreachable!("no mapping of a model ends: {reason}")
     }
 }
 

@@ -18,6 +18,11 @@ impl SegmentReader {
         self.map.header()
     }
 
+    /// The model has no other machines.
+    pub(crate) fn is_away(&self, _block: u64) -> bool {
+        false
+    }
+
     /// The kernel copies words in any order, like any other reader.
     pub(crate) fn pread_shadow(&self, block: u64, bytes: &mut [u8; BLOCK_BYTES]) -> io::Result<()> {
         // SAFETY: both have `BLOCK_BYTES`.

@@ -1,0 +1,58 @@
+//! Known bugs, so that tests can prove that they detect them. Without the feature `mutants`, [`active`] is the constant
+//! [`Mutant::None`].
+
+/// A deliberate bug.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Mutant {
+    /// No bug.
+    None,
+    /// A pager answers a recall while its programs can still load the block.
+    AnswerFirst,
+    /// A pager copies a block while its programs can still store to it.
+    CopyUnprotected,
+    /// A write of the server recalls no copies.
+    WriteKeepsCopies,
+    /// A block is granted while the server uses it.
+    GrantPinned,
+    /// A pager forgets what it gave when the connection breaks.
+    ForgetGiven,
+    /// A pager asks for a block before its return is confirmed.
+    AskEarly,
+    /// A home takes bytes from any pager.
+    BelieveAll,
+    /// A home sends no bytes to a pager that it lists as a holder.
+    TrustHolders,
+    /// A home sends no bytes to a pager that had a copy when it asked.
+    TrustCopy,
+    /// A home grants a block that it has just recalled.
+    GrantRecalled,
+    /// A pager evicts a copy while it asks for the right to store to it.
+    EvictFetched,
+    /// A block whose writer has expired has its older bytes again.
+    Revert,
+    /// A home grants stores during a cut.
+    GrantInCut,
+}
+
+#[cfg(feature = "mutants")]
+thread_local! {
+    static ACTIVE: std::cell::Cell<Mutant> = const { std::cell::Cell::new(Mutant::None) };
+}
+
+/// Activates a bug for this thread.
+#[cfg(feature = "mutants")]
+pub fn set(mutant: Mutant) {
+    ACTIVE.set(mutant);
+}
+
+/// The active bug of this thread.
+#[cfg(feature = "mutants")]
+pub fn active() -> Mutant {
+    ACTIVE.get()
+}
+
+/// Always [`Mutant::None`], because the feature `mutants` is off.
+#[cfg(not(feature = "mutants"))]
+pub const fn active() -> Mutant {
+    Mutant::None
+}

@@ -1,0 +1,65 @@
+//! The cached blocks of one server, and the programs that map them.
+//!
+//! The file is as large as the server's memory, and has holes where the pager holds no block. The pager never maps it,
+//! so it cannot wait for one of its own pages.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io;
+use std::ops::Range;
+use std::os::unix::fs::FileExt;
+use std::sync::Arc;
+
+use mcomp_coherence::Pages;
+use mcomp_wire::BLOCK_SIZE;
+use rustix::fs::{FallocateFlags, MemfdFlags, fallocate, memfd_create};
+
+use crate::program::Program;
+use crate::userfault::Fault;
+
+pub(crate) struct CacheFile {
+    pub(crate) file: Arc<File>,
+    /// The mappings, by the number that the home knows.
+    pub(crate) users: BTreeMap<u32, CacheUser>,
+}
+
+/// A mapping of the file.
+pub(crate) struct CacheUser {
+    pub(crate) program: Program,
+    /// Whether the home has allowed the mapping on the present connection.
+    pub(crate) is_allowed: bool,
+    /// Faults that wait for their block.
+    pub(crate) faults: Vec<(u64, Fault)>,
+}
+
+impl CacheFile {
+    pub(crate) fn new(k_bytes: u64) -> io::Result<CacheFile> {
+        let file = File::from(memfd_create("mcomp-cache", MemfdFlags::CLOEXEC)?);
+        file.set_len(k_bytes)?;
+        Ok(CacheFile { file: Arc::new(file), users: BTreeMap::new() })
+    }
+
+    /// Fills holes. Programs see the pages only after a fault.
+    pub(crate) fn write(&self, first_block: u64, bytes: &[u8]) -> io::Result<()> {
+        self.file.write_all_at(bytes, first_block * BLOCK_SIZE)
+    }
+}
+
+impl Pages for CacheFile {
+    type Error = io::Error;
+
+    fn protect(&mut self, blocks: &Range<u64>) {
+        self.users.values().for_each(|user| user.program.protect(blocks));
+    }
+
+    fn read(&mut self, blocks: &Range<u64>, out: &mut Vec<u8>) -> io::Result<()> {
+        let at = out.len();
+        out.resize(at + ((blocks.end - blocks.start) * BLOCK_SIZE) as usize, 0);
+        self.file.read_exact_at(&mut out[at..], blocks.start * BLOCK_SIZE)
+    }
+
+    fn discard(&mut self, blocks: &Range<u64>) -> io::Result<()> {
+        let (offset, len) = (blocks.start * BLOCK_SIZE, (blocks.end - blocks.start) * BLOCK_SIZE);
+        Ok(fallocate(&self.file, FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE, offset, len)?)
+    }
+}

@@ -1,0 +1,277 @@
+//! The connection of one pager, as its thread in the server uses it.
+//!
+//! The server replies to each exchange at once. Messages that arise later leave in a *push*, which is small, and of
+//! which there is one between two exchanges. So the server never waits to send while the pager waits to send.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::os::fd::{AsFd, BorrowedFd};
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+
+use mcomp_coherence::{Blocks, Home, PagerId, Violation};
+use mcomp_net::PeerOrigin;
+use mcomp_shm::PageTables;
+use mcomp_wire::limits::{self, MAX_MACHINE_NAME, MAX_PAGER_BLOCKS, MAX_PAGER_MAPPINGS, MAX_PAGER_MESSAGES};
+use mcomp_wire::mapping::{self, Attach, Fetch, MappingInfo, Message, Mode, ToHome, ToPager, Transfer};
+use mcomp_wire::{BLOCK_SIZE, Status, control};
+
+use super::{Directory, DirectoryState, LEASE_TICKS, RemoteMapping, RemotePager, hull};
+use crate::event::{self, Waker};
+
+/// Maximum number of pagers of one address, or of one user of this machine.
+const PAGERS_PER_ORIGIN: usize = 16;
+/// Maximum numbers of messages and of carried blocks in a reply, and in a push.
+const REPLY_MAX: (usize, u64) = (128, MAX_PAGER_BLOCKS);
+const PUSH_MAX: (usize, u64) = (8, 1);
+
+/// Reason why the connection of a pager ends.
+#[derive(Debug, thiserror::Error)]
+#[error("{message}")]
+pub struct LinkError {
+    /// Status of the last frame. [`Status::NotFound`] tells the pager that its blocks are gone.
+    pub status: Status,
+    /// Reason as a sentence.
+    pub message: String,
+}
+
+impl LinkError {
+    fn new(status: Status, message: impl ToString) -> LinkError {
+        LinkError { status, message: message.to_string() }
+    }
+
+    fn busy(message: impl ToString) -> LinkError {
+        LinkError::new(Status::Busy, message)
+    }
+
+    fn expired() -> LinkError {
+        LinkError::new(Status::NotFound, "the server has ended the lease of this machine's pager")
+    }
+}
+
+impl From<Violation> for LinkError {
+    fn from(violation: Violation) -> LinkError {
+        LinkError::new(Status::Malformed, violation)
+    }
+}
+
+/// The connection of a pager. After it is dropped, the pager keeps its blocks until its lease ends.
+pub struct PagerLink {
+    directory: Arc<Directory>,
+    id: PagerId,
+    /// It also tells this connection from a later one of the same pager.
+    waker: Arc<Waker>,
+    is_new: bool,
+    is_detached: bool,
+    may_push: bool,
+}
+
+impl PagerLink {
+    pub(crate) fn attach(directory: &Arc<Directory>, attach: &Attach, origin: PeerOrigin) -> Result<Self, LinkError> {
+        if attach.token == 0 || attach.machine.len() > MAX_MACHINE_NAME || attach.machine.contains(char::is_control) {
+            return Err(Violation("a token of 0, or an invalid name of a machine").into());
+        }
+        let waker = Arc::new(Waker::new().map_err(LinkError::busy)?);
+        let _granting = directory.granting.write();
+        let mut state = directory.state.lock();
+        let id = match state.pagers.iter().find(|(_, pager)| pager.token == attach.token) {
+            Some((id, _)) => *id,
+            None if attach.resumes => return Err(LinkError::expired()),
+            None => add_pager(directory, &mut state, attach.token, origin)?,
+        };
+        let pager = state.pagers.get_mut(&id).expect("found or added");
+        (pager.machine, pager.origin) = (attach.machine.as_str().into(), Some(origin));
+        pager.waker.replace(Arc::clone(&waker)).iter().for_each(|earlier| earlier.wake());
+        state.home.connect(id);
+        directory.advance(&mut state, Some(id));
+        Ok(PagerLink { directory: Arc::clone(directory), id, waker, is_new: true, is_detached: false, may_push: false })
+    }
+
+    /// The lease in milliseconds.
+    pub fn lease_ms(&self) -> u64 {
+        self.directory.lease.as_millis() as u64
+    }
+
+    /// Takes the body of an exchange, and renews the lease.
+    pub fn receive(&mut self, body: &[u8]) -> Result<(), LinkError> {
+        let messages = mapping::parse::<ToHome>(body).map_err(|error| LinkError::new(Status::Malformed, error))?;
+        let mut guard = self.directory.state.lock();
+        let state = &mut *guard;
+        let (awaits, unsent) = (state.home.awaits(self.id), state.home.unsent(self.id));
+        let pager = self.pager(&mut state.pagers)?;
+        if unsent > MAX_PAGER_MESSAGES {
+            return Err(Violation("the pager asks faster than it takes the answers").into());
+        }
+        pager.silent_ticks = 0;
+        if self.is_new {
+            let is_announced =
+                |number| messages.iter().any(|(message, _)| matches!(message, ToHome::Map(own, _) if *own == number));
+            pager.mappings.get_or_insert_default().retain(|number, _| is_announced(*number));
+        }
+        let is_answer = |(message, _): &(ToHome, _)| *message == ToHome::Recalled;
+        if !pager.has_revoked() && (!awaits || messages.iter().any(is_answer)) {
+            pager.owing_ticks = 0;
+        }
+        let taken = messages.into_iter().try_for_each(|(message, bytes)| self.take(state, message, bytes));
+        self.directory.advance(state, Some(self.id));
+        (self.is_new, self.is_detached) = (false, !state.pagers.contains_key(&self.id));
+        self.may_push = !self.is_detached;
+        taken
+    }
+
+    /// Waits until `socket` is readable, or until a push is due. Returns whether a push is due.
+    pub fn await_push(&mut self, socket: BorrowedFd<'_>) -> io::Result<bool> {
+        while !self.is_detached {
+            let mut state = self.directory.state.lock();
+            // The push of a link that has ended fails, which closes the connection.
+            if self.pager(&mut state.pagers).is_err() || self.may_push && state.home.unsent(self.id) > 0 {
+                self.may_push = false;
+                return Ok(true);
+            }
+            drop(state);
+            if event::wait([socket, self.waker.as_fd()], None)?[0] {
+                break;
+            }
+            self.waker.reset();
+        }
+        Ok(false)
+    }
+
+    /// Appends the body of the reply to an exchange, or of the push that is due. `room` gets its length, and returns
+    /// the buffer for it, unless memory is short.
+    pub fn emit<'a>(&self, room: impl FnOnce(usize) -> Option<&'a mut Vec<u8>>) -> Result<(), LinkError> {
+        let _granting = self.directory.granting.read();
+        let mut messages = Vec::new();
+        if !self.is_detached {
+            let (count, blocks) = if self.may_push { REPLY_MAX } else { PUSH_MAX };
+            let mut state = self.directory.state.lock();
+            self.pager(&mut state.pagers)?;
+            messages = state.home.take_messages(self.id, count, blocks);
+        }
+        let head = control::encode(&messages);
+        let carried: u64 = messages.iter().map(Message::carried_blocks).sum();
+        let out = room(head.len() + (carried * BLOCK_SIZE) as usize);
+        let out =
+            out.ok_or_else(|| LinkError::busy("the buffers of this server are used up (limits.buffer_budget)"))?;
+        out.extend_from_slice(&head);
+        messages.iter().try_for_each(|message| match message {
+            ToPager::Grant(grant) => self.prepare(grant, out),
+            _ => Ok(()),
+        })
+    }
+
+    /// Takes granted blocks from the programs of this machine, and appends their bytes.
+    fn prepare(&self, Transfer { blocks, mode, has_bytes }: &Transfer, out: &mut Vec<u8>) -> Result<(), LinkError> {
+        let Directory { segment, programs, .. } = &*self.directory;
+        segment.take_back_range(blocks.clone()).map_err(LinkError::busy)?;
+        if *mode == Mode::Write {
+            let mut mapped = blocks.clone().filter(|block| programs.is_mapped(*block));
+            mapped.try_for_each(|block| segment.hide(block)).map_err(LinkError::busy)?;
+        }
+        if *has_bytes {
+            let span = segment.span(blocks.start * BLOCK_SIZE, (blocks.end - blocks.start) * BLOCK_SIZE);
+            segment.read_append(span.expect("checked blocks"), out).map_err(LinkError::busy)?;
+        }
+        Ok(())
+    }
+
+    /// The pager of this connection, unless it has another connection or its lease has ended.
+    fn pager<'a>(&self, pagers: &'a mut BTreeMap<PagerId, RemotePager>) -> Result<&'a mut RemotePager, LinkError> {
+        let is_own = |pager: &RemotePager| pager.waker.as_ref().is_some_and(|waker| Arc::ptr_eq(waker, &self.waker));
+        let pager = pagers.get_mut(&self.id).filter(|pager| is_own(pager));
+        let pager = pager.ok_or_else(|| LinkError::busy("this connection is no longer the link of a pager"))?;
+        if pager.owing_ticks > LEASE_TICKS { Err(LinkError::expired()) } else { Ok(pager) }
+    }
+
+    fn take(&self, state: &mut DirectoryState, message: ToHome, bytes: &[u8]) -> Result<(), LinkError> {
+        let pager = self.pager(&mut state.pagers)?;
+        let mut blocks = self.directory.blocks();
+        match message {
+            ToHome::Fetch(fetch) => self.fetch(state, fetch)?,
+            ToHome::Give(give) => Home::give(self.id, &give, bytes, &mut blocks)?,
+            ToHome::Recalled => {
+                state.home.recalled(self.id, &mut blocks)?;
+                state.returns += 1;
+            }
+            ToHome::Map(number, info) => {
+                let refuse = |reason: String| ToPager::Revoke(number, limits::cut_message(&reason).to_owned());
+                state
+                    .home
+                    .send(self.id, self.map(pager, number, info).map_or_else(refuse, |()| ToPager::Mapped(number)));
+            }
+            ToHome::Unmap(number) => drop(pager.mappings.get_or_insert_default().remove(&number)),
+            ToHome::Detach => {
+                state.home.detach(self.id, pager.extent.clone(), &mut blocks);
+                state.pagers.remove(&self.id);
+                self.directory.segment.set_pager_token(self.id, 0);
+            }
+        }
+        Ok(())
+    }
+
+    fn fetch(&self, state: &mut DirectoryState, fetch: Fetch) -> Result<(), LinkError> {
+        let (pager, first) = (self.pager(&mut state.pagers)?, fetch.blocks.start);
+        let covers = |mapping: &&mut RemoteMapping| {
+            let mapped = mapping.info.claim.blocks();
+            mapped.contains(&first) && fetch.blocks.end <= mapped.end
+        };
+        let mapping = pager.mappings.iter_mut().flat_map(BTreeMap::values_mut).find(covers);
+        mapping.ok_or(Violation("a fetch outside of all mappings"))?.faults += 1;
+        self.directory.faults.fetch_add(1, Relaxed);
+        let blocks = self.directory.blocks();
+        let is_used_here = self.directory.segment.is_exported(first)
+            || fetch.mode == Mode::Write && self.directory.programs.is_mapped(first);
+        if is_used_here || blocks.holders(first).rivals(Some(self.id), fetch.mode) != 0 {
+            state.busy.count(&pager.machine, first * BLOCK_SIZE + u64::from(fetch.offset) % BLOCK_SIZE);
+        }
+        Ok(state.home.fetch(self.id, fetch, &blocks)?)
+    }
+
+    /// Adds a mapping, or returns the reason against it.
+    fn map(&self, pager: &mut RemotePager, number: u32, info: MappingInfo) -> Result<(), String> {
+        let (mappings, bytes) = (pager.mappings.get_or_insert_default(), &info.claim.bytes);
+        if let Some(known) = mappings.get(&number) {
+            return known.revoked.clone().map_or(Ok(()), Err);
+        }
+        if bytes.is_empty() || bytes.end > self.directory.segment.k_bytes() {
+            return Err(format!("bytes {bytes:?} are outside of the server's memory"));
+        }
+        if mappings.len() >= MAX_PAGER_MAPPINGS {
+            return Err(format!("this machine has {MAX_PAGER_MAPPINGS} mappings of the server already: end some"));
+        }
+        self.directory.check(&info.claim)?;
+        pager.extent = hull(pager.extent.clone(), info.claim.blocks());
+        mappings.insert(number, RemoteMapping { info, faults: 0, revoked: None });
+        Ok(())
+    }
+}
+
+fn add_pager(
+    directory: &Directory,
+    state: &mut DirectoryState,
+    token: u64,
+    origin: PeerOrigin,
+) -> Result<PagerId, LinkError> {
+    let of_origin = state.pagers.values().filter(|pager| pager.origin == Some(origin)).count();
+    let free = (0..).zip(directory.segment.pager_tokens()).find(|(_, token)| *token == 0);
+    let Some((id, _)) = free.filter(|_| of_origin < PAGERS_PER_ORIGIN) else {
+        let all = state.pagers.len();
+        return Err(LinkError::busy(format!(
+            "the server has {all} pagers, {of_origin} of them from this address: end some, or use release mode"
+        )));
+    };
+    directory.segment.set_pager_token(id, token);
+    state.pagers.insert(id, RemotePager { token, mappings: Some(BTreeMap::new()), ..RemotePager::default() });
+    Ok(id)
+}
+
+impl Drop for PagerLink {
+    fn drop(&mut self) {
+        self.directory.change(|state| {
+            if let Ok(pager) = self.pager(&mut state.pagers) {
+                pager.waker = None;
+                state.home.disconnect(self.id);
+            }
+        });
+    }
+}

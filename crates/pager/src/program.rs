@@ -1,0 +1,98 @@
+//! The page table of one mapping, as its pager sees it.
+
+use std::io;
+use std::ops::Range;
+use std::os::unix::net::UnixStream;
+use std::sync::atomic::AtomicU64;
+use std::time::Duration;
+
+use mcomp_shm::BLOCK_BYTES;
+use parking_lot::Mutex;
+
+use crate::message::Registration;
+use crate::userfault::{Fault, Userfault};
+
+/// Shortest time for which a block stays on a machine after a fault has brought it there. The thread has to wake up in it.
+pub(crate) const STAY_MIN: Duration = Duration::from_micros(50);
+
+/// A registered mapping.
+#[derive(Debug)]
+pub(crate) struct Program {
+    userfault: Userfault,
+    pub(crate) registration: Registration,
+    /// Blocks of the registration.
+    pub(crate) blocks: Range<u64>,
+    pub(crate) stream: UnixStream,
+    /// Whether the mapping was revoked. Held while a fault is served, so that none is served afterwards.
+    pub(crate) is_revoked: Mutex<bool>,
+    /// Faults that the server has served in place.
+    pub(crate) faults: AtomicU64,
+}
+
+impl Program {
+    pub(crate) fn new(userfault: Userfault, registration: Registration, stream: UnixStream) -> Program {
+        let blocks = registration.info.claim.blocks();
+        Program { userfault, registration, blocks, stream, is_revoked: Mutex::new(false), faults: AtomicU64::new(0) }
+    }
+
+    pub(crate) fn userfault(&self) -> &Userfault {
+        &self.userfault
+    }
+
+    /// Block that a fault is about.
+    pub(crate) fn block_of(&self, fault: Fault) -> io::Result<u64> {
+        let block = self.blocks.start + fault.address.wrapping_sub(self.registration.base) / BLOCK_BYTES as u64;
+        self.blocks.contains(&block).then_some(block).ok_or_else(|| io::Error::other("a fault outside of the mapping"))
+    }
+
+    /// Address and length of blocks in the program.
+    fn pages(&self, blocks: &Range<u64>) -> (u64, u64) {
+        let first = blocks.start - self.blocks.start;
+        (self.registration.base + first * BLOCK_BYTES as u64, (blocks.end - blocks.start) * BLOCK_BYTES as u64)
+    }
+
+    /// Protects those of the blocks that the program maps.
+    pub(crate) fn protect(&self, blocks: &Range<u64>) {
+        let own = common(blocks, &self.blocks);
+        if own.is_empty() {
+            return;
+        }
+        let (start, len) = self.pages(&own);
+        match self.userfault.protect(start, len) {
+            // A part of the range has been unmapped. The kernel stops there, and the rest may still be writable.
+            Err(error) if error.raw_os_error() == Some(libc::ENOENT) && len > BLOCK_BYTES as u64 => {
+                own.for_each(|block| self.protect(&(block..block + 1)));
+            }
+            // Otherwise the memory or the program does not exist any more.
+            _ => {}
+        }
+    }
+
+    /// Lets the program access the blocks, the first of which has caused the fault.
+    pub(crate) fn grant(&self, fault: Fault, blocks: &Range<u64>) -> io::Result<()> {
+        let (start, len) = self.pages(blocks);
+        if fault.is_protected {
+            return self.userfault.unprotect(start, len);
+        }
+        match self.userfault.show(start, len, !fault.stores) {
+            // Another thread of the program had the same fault.
+            Err(error) if error.kind() == io::ErrorKind::AlreadyExists && fault.stores => {
+                self.userfault.unprotect(start, BLOCK_BYTES as u64)
+            }
+            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
+                self.userfault.wake(start, BLOCK_BYTES as u64)
+            }
+            shown => shown,
+        }
+    }
+}
+
+/// Reason for the end of a mapping whose program has accessed the lost block at `addr`.
+pub(crate) fn lost_reason(addr: u64) -> String {
+    format!("the block at {addr} is lost, and `mcomp health` names the cure")
+}
+
+/// Blocks that are in both ranges.
+fn common(one: &Range<u64>, other: &Range<u64>) -> Range<u64> {
+    one.start.max(other.start)..one.end.min(other.end)
+}

@@ -1,0 +1,136 @@
+//! Blocks that pagers of other machines hold. The segment stores the holders, so that the next server knows them.
+//!
+//! A block is *away* while a pager may store to it. Its bytes here are outdated then. Operations of [`Segment`] do not
+//! check that, because the server recalls blocks before it uses them (crate `coherence`).
+//!
+//! A reader needs no more than one look at the flag before it copies. If the block leaves meanwhile, the bytes here
+//! are still those of an instant during the read.
+
+use std::os::unix::fs::FileExt;
+use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
+use std::time::Duration;
+
+use rustix::fs::{FallocateFlags, fallocate};
+
+use crate::copy;
+use crate::error::BlockError;
+use crate::export;
+use crate::layout::{BLOCK_BYTES, FLAG_AWAY, FLAG_LOST, FLAG_TORN};
+use crate::reader::SegmentReader;
+use crate::segment::Segment;
+use crate::slot::RedoSlot;
+use crate::span::BlockSpan;
+
+/// Delay between attempts to get a page back from a full /dev/shm.
+const REFILL_DELAY: Duration = Duration::from_millis(10);
+
+impl Segment {
+    /// Token of each number that a pager can have; 0 if the number is free.
+    pub fn pager_tokens(&self) -> impl Iterator<Item = u64> {
+        self.header().pagers.iter().map(|token| token.load(Relaxed))
+    }
+
+    /// Stores the token of a pager before its first block, or 0 after its last one.
+    pub fn set_pager_token(&self, pager: u8, token: u64) {
+        self.header().pagers[usize::from(pager)].store(token, Release);
+    }
+
+    /// One bit for each pager that holds the block. Blocks without replicas use the words of the ballots for that.
+    pub fn holders(&self, block: u64) -> u128 {
+        let entry = self.map.entry(block);
+        u128::from(entry.promised.load(Relaxed)) | u128::from(entry.accepted.load(Relaxed)) << 64
+    }
+
+    /// Whether a pager may store to the block. Acquire: the bytes that it gave were written before the flag was cleared.
+    #[inline]
+    pub fn is_away(&self, block: u64) -> bool {
+        self.map.entry(block).flags.load(Acquire) & FLAG_AWAY != 0
+    }
+
+    /// Changes one holder of a block. A block that is away has its holder after each step, so the server may be killed.
+    pub fn set_holders(&self, block: u64, pagers: u128, is_away: bool) {
+        let entry = self.map.entry(block);
+        if !is_away {
+            entry.flags.fetch_and(!FLAG_AWAY, Release);
+        }
+        entry.promised.store(pagers as u64, Release);
+        entry.accepted.store((pagers >> 64) as u64, Release);
+        if is_away {
+            entry.flags.fetch_or(FLAG_AWAY, Release);
+        }
+    }
+
+    /// Whether programs of this machine may store to the block.
+    pub fn is_exported(&self, block: u64) -> bool {
+        export::is_exported(self.map.entry(block))
+    }
+
+    /// Whether the block is torn or lost.
+    pub fn is_torn(&self, block: u64) -> bool {
+        self.refuse_torn_block(block).is_err()
+    }
+
+    /// Whether the block was lost with a pager.
+    pub fn is_lost(&self, block: u64) -> bool {
+        self.map.entry(block).flags.load(Relaxed) & FLAG_LOST != 0
+    }
+
+    /// Marks a block as lost with its pager. It counts as torn until it is written completely or accepted.
+    pub fn lose(&self, block: u64) {
+        let guard = self.lock_block(block);
+        // An exported block has never left: its grant was not sent.
+        if !guard.is_exported() && self.map.entry(block).flags.fetch_or(FLAG_TORN | FLAG_LOST, Release) & FLAG_TORN == 0
+        {
+            self.torn.fetch_add(1, Relaxed);
+        }
+    }
+
+    /// Serves the older bytes of all lost blocks again. Returns the number of these blocks.
+    pub fn accept_lost_blocks(&self) -> u64 {
+        let accept = |block: &u64| {
+            let _guard = self.lock_block(*block);
+            self.map.entry(*block).flags.fetch_and(!(FLAG_TORN | FLAG_LOST), Relaxed) & FLAG_TORN != 0
+        };
+        let accepted = (0..self.blocks()).filter(|block| self.is_lost(*block)).filter(accept).count() as u64;
+        self.torn.fetch_sub(accepted, Relaxed);
+        accepted
+    }
+
+    /// Removes a block from the page tables of all programs, so that their next load is a fault. The caller serves no
+    /// fault of the block meanwhile.
+    ///
+    /// Only a hole in the file has this effect, and the file has the only copy. So this is a change with a record in a
+    /// redo slot, which writes the same bytes again.
+    ///
+    /// # Errors
+    /// [`BlockError`]; nothing has changed then.
+    pub fn hide(&self, block: u64) -> Result<(), BlockError> {
+        let slot = RedoSlot::lock(&self.map);
+        let guard = self.lock_whole_block(block)?;
+        let mut bytes = [0; BLOCK_BYTES];
+        // SAFETY: the block is mapped, and both are one block long.
+        unsafe { copy::from_shared(self.map.block(block), bytes.as_mut_ptr(), BLOCK_BYTES) };
+        slot.record(&BlockSpan { block, within: 0, len_bytes: BLOCK_BYTES, skip_bytes: 0 }, &bytes);
+        let (file, offset) = (&self.file.file, self.map.regions().data_offset + block * BLOCK_BYTES as u64);
+        let hole = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
+        self.change(block, &guard, &slot, true, || {
+            // In a full /dev/shm another file may get the page in between. The bytes then wait in the redo slot.
+            while fallocate(file, hole, offset, BLOCK_BYTES as u64).is_err()
+                || file.write_all_at(&bytes, offset).is_err()
+            {
+                std::thread::sleep(REFILL_DELAY);
+            }
+        });
+        Ok(())
+    }
+}
+
+impl SegmentReader {
+    /// As [`Segment::is_away`].
+    #[inline]
+    pub(crate) fn is_away(&self, block: u64) -> bool {
+        let flags = self.map.entry(block).flags.load(Relaxed);
+        std::sync::atomic::fence(Acquire);
+        flags & FLAG_AWAY != 0
+    }
+}

@@ -1,0 +1,242 @@
+//! Messages about mapped memory: between the pager of a machine and the home server of blocks, and reports for people.
+//!
+//! Blocks and bytes are counted from the start of the server's memory. Crate `coherence` has the rules.
+
+use std::ops::Range;
+
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use crate::meta::Fence;
+use crate::{BLOCK_SIZE, Malformed, limits};
+
+/// Right to a block.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub enum Mode {
+    /// No access.
+    None,
+    /// Loads. Other machines may have copies too.
+    Read,
+    /// Loads and stores. No other machine has access.
+    Write,
+}
+
+/// Grade of access that the system allows to a mapping.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Grade {
+    /// The memory can be used like any other.
+    Full,
+    /// System calls fail with `EFAULT` if they are the first to access a page, for example `read(2)` into the mapping.
+    /// Loads and stores work. The cure is `sudo setfacl -m u:$USER:rw /dev/userfaultfd`.
+    UserCode,
+}
+
+/// Bytes that a program maps, and its right to them.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct Claim {
+    /// Mapped bytes.
+    pub bytes: Range<u64>,
+    /// Fencing token, for leased memory.
+    pub fence: Option<Fence>,
+    /// Whether the bytes are an allocation. The mapping then ends when they get another owner.
+    pub is_allocation: bool,
+}
+
+impl Claim {
+    /// Whether the mapping contains any of these bytes.
+    pub fn overlaps(&self, bytes: &Range<u64>) -> bool {
+        self.bytes.start < bytes.end && bytes.start < self.bytes.end
+    }
+
+    /// Blocks that contain the mapped bytes.
+    pub fn blocks(&self) -> Range<u64> {
+        self.bytes.start / BLOCK_SIZE..self.bytes.end.div_ceil(BLOCK_SIZE)
+    }
+}
+
+/// A mapping as its program describes it.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct MappingInfo {
+    /// Process id on the program's machine.
+    pub pid: u32,
+    /// Grade of access.
+    pub grade: Grade,
+    /// Mapped bytes.
+    pub claim: Claim,
+}
+
+/// PAGER_ATTACH: makes this connection the link of a pager. The reply is the lease in milliseconds.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Attach {
+    /// Random number other than 0, by which the server recognizes the pager on a new connection.
+    pub token: u64,
+    /// Whether the pager was attached before. It is rejected then if its lease has ended.
+    pub resumes: bool,
+    /// Name of the pager's machine, for reports.
+    pub machine: String,
+}
+
+/// Request for blocks. The pager needs the first one; the others are read ahead.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct Fetch {
+    /// The blocks.
+    pub blocks: Range<u64>,
+    /// Right that the pager wants.
+    pub mode: Mode,
+    /// Whether the pager has copies of all of them.
+    pub has_copy: bool,
+    /// Accessed byte of the first block, for reports.
+    pub offset: u16,
+}
+
+/// Change of a pager's right to blocks.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct Transfer {
+    /// The blocks.
+    pub blocks: Range<u64>,
+    /// Right of the pager afterwards.
+    pub mode: Mode,
+    /// Whether the frame carries the contents of the blocks.
+    pub has_bytes: bool,
+}
+
+/// Demand to return blocks.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct Recall {
+    /// The blocks.
+    pub blocks: Range<u64>,
+    /// Right that the pager may keep.
+    pub keeps: Mode,
+}
+
+/// Message of a pager.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub enum ToHome {
+    /// Asks for blocks. The answer is a grant, or [`ToPager::Lost`].
+    Fetch(Fetch),
+    /// Returns blocks. The reply to the frame confirms that.
+    Give(Transfer),
+    /// Answers the oldest recall. Changed blocks were given before this message.
+    Recalled,
+    /// Announces a mapping under a number of the pager's choice. The first frame of a connection announces all.
+    Map(u32, MappingInfo),
+    /// The mapping with this number cannot store any more.
+    Unmap(u32),
+    /// Last message of a pager that has given all changed blocks.
+    Detach,
+}
+
+/// Message of a home server.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub enum ToPager {
+    /// Grants the first blocks of a fetch.
+    Grant(Transfer),
+    /// This first block of a fetch is lost or torn.
+    Lost(u64),
+    /// Demands blocks back.
+    Recall(Recall),
+    /// Allows the mapping with this number.
+    Mapped(u32),
+    /// Refuses or ends the mapping with this number, for this reason.
+    Revoke(u32, String),
+}
+
+/// A message that may carry the contents of blocks.
+pub trait Message: Serialize + DeserializeOwned {
+    /// Number of blocks whose contents it carries.
+    fn carried_blocks(&self) -> u64;
+}
+
+impl Transfer {
+    fn carried_blocks(&self) -> u64 {
+        if self.has_bytes { self.blocks.end.saturating_sub(self.blocks.start) } else { 0 }
+    }
+}
+
+impl Message for ToHome {
+    fn carried_blocks(&self) -> u64 {
+        if let ToHome::Give(give) = self { give.carried_blocks() } else { 0 }
+    }
+}
+
+impl Message for ToPager {
+    fn carried_blocks(&self) -> u64 {
+        if let ToPager::Grant(grant) = self { grant.carried_blocks() } else { 0 }
+    }
+}
+
+/// Parses a body of PAGER_EXCHANGE or PAGER_PUSH: a list of messages, and then the contents of the blocks that they
+/// carry. Returns each message with its bytes.
+pub fn parse<M: Message>(body: &[u8]) -> Result<Vec<(M, &[u8])>, Malformed> {
+    let (count, _) = postcard::take_from_bytes::<usize>(body).map_err(|_| Malformed::Short)?;
+    if count > limits::MAX_PAGER_MESSAGES {
+        return Err(Malformed::TooMany { count, max: limits::MAX_PAGER_MESSAGES });
+    }
+    let (messages, mut rest) = postcard::take_from_bytes::<Vec<M>>(body).map_err(|_| Malformed::Short)?;
+    let with_bytes = messages.into_iter().map(|message| {
+        let len = message.carried_blocks().saturating_mul(BLOCK_SIZE) as usize;
+        Ok((message, rest.split_off(..len).ok_or(Malformed::Short)?))
+    });
+    let parsed = with_bytes.collect::<Result<_, Malformed>>()?;
+    if rest.is_empty() { Ok(parsed) } else { Err(Malformed::Trailing(rest.len())) }
+}
+
+/// Reply to MAPPINGS: the use of one server's memory through pointers. Addresses are those of the cluster.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MappingsReport {
+    /// The mappings; those with the most faults if there are more than [`limits::MAX_REPORTED_MAPPINGS`].
+    pub mappings: Vec<MappingReport>,
+    /// Blocks that moved between machines in the last seconds, the busiest first.
+    pub busy_blocks: Vec<BusyBlock>,
+    /// Faults that the server has served since its start.
+    pub faults: u64,
+}
+
+/// The part of a mapping that belongs to one server.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MappingReport {
+    /// Name of the program's machine.
+    pub machine: String,
+    /// Process id on that machine.
+    pub pid: u32,
+    /// Grade of access.
+    pub grade: Grade,
+    /// Whether the program maps the segment itself. Otherwise it maps the cache of a pager.
+    pub is_in_place: bool,
+    /// First address.
+    pub addr: u64,
+    /// Length in bytes.
+    pub len: u64,
+    /// Faults that the server has served for it.
+    pub faults: u64,
+}
+
+/// A block that moves between machines.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BusyBlock {
+    /// Mean rate of its moves.
+    pub moves_per_second: u64,
+    /// The last two machines that asked for it, each with the accessed address.
+    pub accesses: [(String, u64); 2],
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::control::encode;
+
+    #[test]
+    fn a_body_has_exactly_the_bytes_of_its_messages() {
+        let give = |blocks| ToHome::Give(Transfer { blocks, mode: Mode::Read, has_bytes: true });
+        let mut body = encode(&vec![give(5..6), ToHome::Recalled]);
+        assert_eq!(body, [2, 1, 5, 6, 1, 1, 2]);
+        assert_eq!(parse::<ToHome>(&body), Err(Malformed::Short));
+        body.extend([7; 4096]);
+        assert_eq!(parse(&body), Ok(vec![(give(5..6), &[7; 4096][..]), (ToHome::Recalled, &[][..])]));
+        body.push(0);
+        assert_eq!(parse::<ToHome>(&body), Err(Malformed::Trailing(1)));
+        assert_eq!(parse::<ToHome>(&encode(&vec![give(0..u64::MAX)])), Err(Malformed::Short));
+        assert!(parse::<ToHome>(&encode(&vec![ToHome::Recalled; limits::MAX_PAGER_MESSAGES + 1])).is_err());
+    }
+}

@@ -1,0 +1,112 @@
+//! Connections of pagers, and requests for blocks that pagers hold. Crate `pager` has the meaning of the messages.
+
+use std::ops::Range;
+use std::os::fd::AsFd;
+
+use mcomp_net::{ReceivedFrame, begin_frame};
+use mcomp_pager::{LinkError, PagerLink, Pin};
+use mcomp_wire::control::encode;
+use mcomp_wire::mapping::{Attach, Mode};
+use mcomp_wire::{Access, AccessRanges, BLOCK_SIZE, Header, Kind, Request, Status};
+
+use super::control::decode;
+use super::{ConnectionEnd, ServedConnection};
+use crate::context::ServerContext;
+use crate::memory::{DataError, RequestError};
+
+impl From<LinkError> for RequestError {
+    fn from(error: LinkError) -> RequestError {
+        RequestError::new(error.status, error.message)
+    }
+}
+
+impl ServedConnection {
+    /// Makes this connection the link of a pager, and appends the reply.
+    pub(super) fn attach_pager(&mut self, frame: &ReceivedFrame) -> Result<(), RequestError> {
+        let attach: Attach = decode(self.input.body(frame))?;
+        let Some(pager) = &self.context.pager else {
+            return Err(RequestError::new(Status::UnknownKind, "replicated memory has no pagers: use release mode"));
+        };
+        let link = pager.attach(&attach, self.guard.origin)?;
+        if !attach.resumes {
+            // Requests that began on a server without pagers have not pinned their blocks.
+            self.context.connections.wait_for_requests(self.guard.id);
+        }
+        self.answer_control(frame.header, &encode(&link.lease_ms()));
+        self.pager_link = Some(link);
+        Ok(())
+    }
+
+    /// Takes the messages of a pager, and appends the reply.
+    pub(super) fn exchange(&mut self, frame: &ReceivedFrame) -> Result<(), ConnectionEnd> {
+        match self.pager_link.as_mut().map(|link| link.receive(self.input.body(frame))) {
+            Some(Ok(())) => self.emit_to_pager(frame.header),
+            Some(Err(error)) => Err(self.refuse_and_end(frame.header, error.status, &error.message)),
+            None => {
+                self.refuse(frame.header, Status::Malformed, "an exchange needs PAGER_ATTACH first");
+                Ok(())
+            }
+        }
+    }
+
+    /// Waits for the next request of a pager, and sends it the messages that arise meanwhile.
+    #[cold]
+    pub(super) fn push_until_request(&mut self) -> Result<(), ConnectionEnd> {
+        while !self.input.is_mid_frame()
+            && !self.stream.has_buffered()
+            && let Some(link) = &mut self.pager_link
+            && link.await_push(self.stream.as_fd())?
+        {
+            self.received_at = None;
+            self.emit_to_pager(Header { kind: Kind::PagerPush as u8, ..Header::default() })?;
+            self.flush()?;
+        }
+        Ok(())
+    }
+
+    fn emit_to_pager(&mut self, request: Header) -> Result<(), ConnectionEnd> {
+        let link: &PagerLink = self.pager_link.as_ref().expect("the connection of a pager");
+        let (at, out) = (self.out.bytes.len(), &mut self.out);
+        let room = |len| {
+            out.make_room(len).then(move || {
+                begin_frame(&mut out.bytes);
+                &mut out.bytes
+            })
+        };
+        if let Err(error) = link.emit(room) {
+            self.out.bytes.truncate(at);
+            return Err(self.refuse_and_end(request, error.status, &error.message));
+        }
+        self.encoder.frame(&mut self.out.bytes, at, self.context.answer_header(&request, Status::Ok));
+        // A grant shows memory, so a cut withholds it like the reply to a read.
+        self.replies_to_data = true;
+        Ok(())
+    }
+}
+
+impl ServerContext {
+    /// Recalls the blocks of a request from pagers. The connection has begun its activity, see `attach_pager`.
+    #[inline]
+    pub(super) fn pin(&self, request: &Request<'_>) -> Result<Option<Pin<'_>>, DataError> {
+        let Some(pager) = self.pager.as_ref().filter(|pager| pager.has_pagers()) else { return Ok(None) };
+        let pin = self.runs_to_pin(request).map(|runs| pager.pin(runs)).transpose();
+        pin.map_err(|error| DataError::NotExecuted(RequestError::new(Status::Busy, error.to_string())))
+    }
+
+    /// Blocks of a request. `None` for a read whose blocks are all here: it is correct also if they leave meanwhile.
+    #[cold]
+    pub(super) fn runs_to_pin(&self, request: &Request<'_>) -> Option<Vec<(Range<u64>, Mode)>> {
+        let Access { reads, writes } = request.access();
+        let is_away = |mut run: Range<u64>| run.any(|block| self.segment.is_away(block));
+        (request.modifies() || self.runs(reads).any(is_away)).then(|| {
+            let reads = self.runs(reads).map(|run| (run, Mode::Read));
+            reads.chain(self.runs(writes).map(|run| (run, Mode::Write))).collect()
+        })
+    }
+
+    /// Blocks of each range. The execution rejects the ranges that are left out.
+    fn runs(&self, ranges: AccessRanges<'_>) -> impl Iterator<Item = Range<u64>> {
+        let spans = ranges.iter().filter_map(|(addr, len)| self.memory.span(addr, len).ok());
+        spans.map(|span| span.offset() / BLOCK_SIZE..span.end().div_ceil(BLOCK_SIZE))
+    }
+}

@@ -106,6 +106,8 @@ fn execute(globals: &Globals, command: Command) -> anyhow::Result<Exit> {
         Command::Member(args) => commands::member::run(globals, &args),
         Command::Lease(args) => commands::lease::run(globals, args),
         Command::Session(args) => commands::session::run(globals, &args),
+        Command::Map(args) => commands::map::run(globals, &args),
+        Command::Pager(args) => commands::pager::run(globals, &args),
         Command::Lock(args) => commands::lock::run(globals, &args),
         Command::Snapshot(args) => commands::snapshot::run(globals, &args),
         Command::Restore(args) => commands::restore::run(globals, &args),

@@ -15,6 +15,7 @@ mod environment;
 mod findings;
 mod folders;
 mod limits;
+mod mapping;
 mod memory;
 mod metadata;
 mod security;
@@ -33,7 +34,7 @@ use environment::Environment;
 use findings::{DoctorReport, Finding};
 
 /// All checks, in the order in which their problems should be solved.
-const CHECKS: [fn(&Environment) -> Vec<Finding>; 15] = [
+const CHECKS: [fn(&Environment) -> Vec<Finding>; 16] = [
     cluster::check_config,
     security::check_secret,
     memory::check,
@@ -46,6 +47,7 @@ const CHECKS: [fn(&Environment) -> Vec<Finding>; 15] = [
     security::check_certificate,
     cluster::check_reach,
     clock::check,
+    mapping::check,
     metadata::check,
     snapshots::check,
     metadata::check_op_log,

@@ -8,10 +8,10 @@ use super::Command;
 pub(crate) const COMMAND_GROUPS: &[(&str, &[&str])] = &[
     ("Getting started", &["demo", "config", "up", "status", "health", "top", "doctor", "repl"]),
     ("Memory", &["read", "write", "fill", "copy", "compare", "cas", "add", "swap", "watch"]),
-    ("Allocations and locks", &["alloc", "free", "realloc", "ls", "stat", "gc", "lease", "lock", "session"]),
+    ("Allocations and locks", &["alloc", "free", "realloc", "ls", "stat", "gc", "lease", "lock", "session", "map"]),
     ("Snapshots", &["snapshot", "restore"]),
     ("Operation", &["member", "ok-to-stop", "secret", "cert", "kill", "freeze", "thaw", "start", "purge", "bench"]),
-    ("Single processes", &["server", "snapshotter", "gateway"]),
+    ("Single processes", &["server", "snapshotter", "gateway", "pager"]),
     ("Tools", &["shell", "completion", "man"]),
 ];
 

@@ -12,6 +12,7 @@ mod command_groups;
 mod data;
 mod gateway;
 mod install;
+mod map;
 mod member;
 mod process;
 mod secret;
@@ -35,6 +36,7 @@ pub(crate) use data::{
 };
 pub(crate) use gateway::{Buttons, GatewayArgs};
 pub(crate) use install::{CertArgs, ManArgs};
+pub(crate) use map::{MapArgs, MapCommand, PagerArgs};
 pub(crate) use member::{MemberArgs, MemberCommand};
 pub(crate) use process::{DemoArgs, ParentFlag, ProcessArgs, ServerArgs, SnapshotterArgs, UpArgs};
 pub(crate) use secret::{SecretArgs, SecretCommand, SecretRole};
@@ -171,6 +173,10 @@ pub(crate) enum Command {
     Lock(LockArgs),
     /// List and end sessions of programs
     Session(SessionArgs),
+    /// List mappings of programs, and find false sharing
+    Map(MapArgs),
+    /// Serve the programs of this machine that map remote memory
+    Pager(PagerArgs),
     /// Create, list, check and export snapshots
     Snapshot(SnapshotArgs),
     /// Restore the whole memory from a snapshot

@@ -24,7 +24,7 @@ Commands with the same flags as outside of the REPL:
 ";
 
 /// Commands that cannot run in the REPL.
-const EXCLUDED: &[&str] = &["repl", "shell", "up", "server", "snapshotter", "gateway", "top", "demo", "watch"];
+const EXCLUDED: &[&str] = &["repl", "shell", "up", "server", "snapshotter", "gateway", "pager", "top", "demo", "watch"];
 
 /// The output of `h`.
 pub(super) fn text() -> String {
@@ -53,6 +53,7 @@ pub(super) fn rejection(command: &Command) -> Option<&'static str> {
         Command::Watch(_) => "`watch` does not end: run `mcomp watch` in another terminal",
         Command::Server(_) => "`server` does not end: run `mcomp server` in another terminal",
         Command::Snapshotter(_) => "`snapshotter` does not end: run `mcomp snapshotter` in another terminal",
+        Command::Pager(_) => "`pager` does not end: run `mcomp pager` in another terminal",
         Command::Gateway(_) => "`gateway` does not end: run `mcomp gateway` in another terminal",
         Command::Top => "`top` takes the whole terminal: run `mcomp top` in another one",
         Command::Demo(_) => "`demo` uses its own cluster: run `mcomp demo` outside of the REPL",

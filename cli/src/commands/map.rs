@@ -1,0 +1,129 @@
+//! `mcomp map`: lists mappings and the blocks that they compete for, and accepts lost blocks.
+
+use std::cmp::Reverse;
+
+use mcomp_client::meta::Allocation;
+use mcomp_client::{BusyBlock, Cluster, Grade, MappingsReport, Options, Role};
+use mcomp_config::format_size;
+use serde_json::json;
+
+use crate::exit::Exit;
+use crate::flags::{MapArgs, MapCommand};
+use crate::globals::Globals;
+use crate::output::{self, count, table};
+
+const FALSE_SHARING_CURE: &str = "false sharing: the machines use different bytes of one block. Give each machine \
+                                  blocks of 4 KiB of its own, or map the memory in release mode.";
+const TRUE_SHARING_CURE: &str = "true sharing: the machines use the same word. Update it less often, or call the \
+                                 atomics of the client, which do not move it.";
+
+pub(crate) fn run(globals: &Globals, args: &MapArgs) -> anyhow::Result<Exit> {
+    match args.command {
+        MapCommand::Ls => ls(globals, &Survey::take(globals)?)?,
+        MapCommand::Top => top(globals, &Survey::take(globals)?)?,
+        MapCommand::AcceptLoss => accept_loss(globals)?,
+    }
+    Ok(Exit::DONE)
+}
+
+/// Reports of all servers, and the names of their addresses.
+struct Survey {
+    reports: Vec<MappingsReport>,
+    allocations: Vec<Allocation>,
+}
+
+impl Survey {
+    fn take(globals: &Globals) -> anyhow::Result<Survey> {
+        let cluster = globals.cluster()?;
+        let reports = (0..cluster.space().n()).map(|server| cluster.mappings(server)).collect::<Result<_, _>>()?;
+        Ok(Survey { reports, allocations: cluster.allocations()? })
+    }
+
+    /// An address as other commands accept it, by name if it has one.
+    fn place(&self, addr: u64) -> String {
+        let found = self.allocations.iter().find(|found| (found.addr..found.addr + found.size).contains(&addr));
+        match found.and_then(|found| Some((found.name.as_ref()?, addr - found.addr))) {
+            Some((name, 0)) => name.clone(),
+            Some((name, offset)) => format!("{name}[{offset}:]"),
+            None => addr.to_string(),
+        }
+    }
+}
+
+fn ls(globals: &Globals, survey: &Survey) -> anyhow::Result<()> {
+    let mut mappings: Vec<_> = survey.reports.iter().flat_map(|report| &report.mappings).collect();
+    mappings.sort_by_key(|mapping| (mapping.addr, &mapping.machine, mapping.pid));
+    if globals.json {
+        let mappings = mappings.iter().map(|mapping| {
+            let mut fields = json!(mapping);
+            fields["place"] = json!(survey.place(mapping.addr));
+            fields
+        });
+        output::json(&json!({"outcome": "ok", "mappings": mappings.collect::<Vec<_>>()}))?;
+    } else if mappings.is_empty() {
+        globals.note("no program maps memory");
+    } else {
+        let rows = mappings.iter().map(|mapping| {
+            vec![
+                survey.place(mapping.addr),
+                format_size(mapping.len),
+                mapping.machine.clone(),
+                mapping.pid.to_string(),
+                if mapping.is_in_place { "segment" } else { "pager" }.to_owned(),
+                if mapping.grade == Grade::Full { "full" } else { "user_code" }.to_owned(),
+                mapping.faults.to_string(),
+            ]
+        });
+        output::line(table(&["PLACE", "SIZE", "MACHINE", "PID", "THROUGH", "GRADE", "FAULTS"], rows))?;
+    }
+    Ok(())
+}
+
+fn is_false_sharing(block: &BusyBlock) -> bool {
+    let [(_, one), (_, other)] = block.accesses;
+    one != other
+}
+
+fn top(globals: &Globals, survey: &Survey) -> anyhow::Result<()> {
+    let mut blocks: Vec<_> = survey.reports.iter().flat_map(|report| &report.busy_blocks).collect();
+    blocks.sort_by_key(|block| Reverse(block.moves_per_second));
+    if globals.json {
+        let access =
+            |(machine, addr): &(String, u64)| json!({"machine": machine, "addr": addr, "place": survey.place(*addr)});
+        let blocks = blocks.iter().map(|block| {
+            json!({
+                "moves_per_second": block.moves_per_second,
+                "false_sharing": is_false_sharing(block),
+                "accesses": block.accesses.each_ref().map(access),
+            })
+        });
+        output::json(&json!({"outcome": "ok", "blocks": blocks.collect::<Vec<_>>()}))?;
+    } else if blocks.is_empty() {
+        globals.note("no block has moved back and forth between machines in the last 10 seconds");
+    } else {
+        let rows = blocks.iter().map(|block| {
+            let accesses = block.accesses.iter().flat_map(|(machine, addr)| [machine.clone(), survey.place(*addr)]);
+            [block.moves_per_second.to_string(), is_false_sharing(block).to_string()]
+                .into_iter()
+                .chain(accesses)
+                .collect()
+        });
+        output::line(table(&["MOVES/S", "FALSE SHARING", "MACHINE", "USES", "OTHER MACHINE", "USES"], rows))?;
+        for (is_false, cure) in [(true, FALSE_SHARING_CURE), (false, TRUE_SHARING_CURE)] {
+            if blocks.iter().any(|block| is_false_sharing(block) == is_false) {
+                globals.note(cure);
+            }
+        }
+    }
+    Ok(())
+}
+
+fn accept_loss(globals: &Globals) -> anyhow::Result<()> {
+    let cluster = Cluster::with_options(Options { role: Role::Admin, ..Options::from_config(&globals.config()?) })?;
+    let blocks = (0..cluster.space().n()).map(|server| cluster.accept_lost_blocks(server)).sum::<Result<u64, _>>()?;
+    match globals.json {
+        true => output::json(&json!({"outcome": "ok", "blocks": blocks}))?,
+        false => output::line(format_args!("accepted the older bytes of {}", count(blocks as usize, "block")))?,
+    }
+    Ok(())
+}

@@ -1,0 +1,59 @@
+//! Arguments of `mcomp map` and `mcomp pager`.
+
+use clap::{Args, Subcommand};
+
+/// `mcomp map`.
+#[derive(Args, Debug)]
+#[command(after_help = "\
+Examples:
+  mcomp map ls
+  mcomp map top")]
+pub(crate) struct MapArgs {
+    #[command(subcommand)]
+    pub(crate) command: MapCommand,
+}
+
+/// Subcommands of `mcomp map`.
+#[derive(Clone, Debug, Subcommand)]
+pub(crate) enum MapCommand {
+    /// List mappings with machine, process and grade
+    #[command(after_help = "\
+A mapping has one line for each server of its memory.
+
+Examples:
+  mcomp map ls
+  mcomp map ls --json")]
+    Ls,
+    /// List blocks that move often between machines
+    #[command(after_help = "\
+A block of 4 KiB moves as a whole. Machines that use different bytes of one block slow each other down, which is called \
+false sharing. The list has the blocks that moved in the last 10 seconds.
+
+Examples:
+  mcomp map top
+  watch mcomp map top")]
+    Top,
+    /// Serve the older bytes of blocks that were lost with a machine
+    #[command(after_help = "\
+A block is lost if a machine fails while it may store to it. Afterwards the block has all stores up to the last sync or \
+snapshot, and may lack later ones.
+
+Examples:
+  mcomp map accept-loss")]
+    AcceptLoss,
+}
+
+/// `mcomp pager`.
+#[derive(Args, Debug)]
+#[command(after_help = "\
+The library starts a pager when a program needs one. Start it yourself to see its log, or to keep it outside of the \
+program's container or service. At SIGTERM it ends all mappings, and sends their stores to the servers.
+
+Examples:
+  mcomp pager
+  MCOMP_PAGER=second mcomp pager")]
+pub(crate) struct PagerArgs {
+    /// Read the options from the library, and end when no program needs the pager
+    #[arg(long, hide = true)]
+    pub(crate) on_demand: bool,
+}

@@ -45,6 +45,9 @@ mod lost_memory;
 /// Killed servers keep their data, and clients report only what is certain.
 mod crash;
 
+/// Memory through pointers is coherent between machines, also beside faults and snapshots.
+mod mapping;
+
 /// Imports between crates, and the place of `unsafe` code.
 mod layers;
 

@@ -235,7 +235,7 @@ fn examples() -> PathBuf {
     Path::new(MCOMP).with_file_name("examples")
 }
 
-fn has_examples() -> bool {
+pub(crate) fn has_examples() -> bool {
     let is_built = examples().join("life").exists();
     if !is_built {
         skip("the examples are not built (cargo build -p mcomp-client --examples)");
@@ -244,7 +244,7 @@ fn has_examples() -> bool {
 }
 
 /// An example of the client library, ready to run in the folder of the cluster.
-fn example(cluster: &Cluster, name: &str, args: &[&str]) -> Command {
+pub(crate) fn example(cluster: &Cluster, name: &str, args: &[&str]) -> Command {
     let mut command = Command::new(examples().join(name));
     remove_variables(&mut command);
     command.args(args).current_dir(cluster.dir.path()).stdin(Stdio::null()).stdout(Stdio::piped());
@@ -252,7 +252,7 @@ fn example(cluster: &Cluster, name: &str, args: &[&str]) -> Command {
 }
 
 /// Runs them at the same time, expects success, and returns what they print.
-fn output(commands: impl IntoIterator<Item = Command>) -> Vec<String> {
+pub(crate) fn output(commands: impl IntoIterator<Item = Command>) -> Vec<String> {
     let children: Vec<Child> = commands.into_iter().map(|mut command| command.spawn().expect("it starts")).collect();
     let output = children.into_iter().map(|child| {
         let output = child.wait_with_output().expect("it ends");

@@ -76,7 +76,7 @@ fn host(cluster: &Cluster) -> String {
 }
 
 /// A cluster whose certificates are for `host_of`, or for its real address.
-fn with_tls(setup: Setup, host_of: Option<&str>) -> Cluster {
+pub(crate) fn with_tls(setup: Setup, host_of: Option<&str>) -> Cluster {
     let mut cluster = setup.prepare();
     let host = host_of.map_or_else(|| host(&cluster), str::to_owned);
     Authority::new(&cluster.name).issue(cluster.dir.path(), &host, |_| {});

@@ -1,8 +1,8 @@
-//! Finds prime numbers with several processes, in memory that all of them map. No call reads or writes the memory.
+//! Finds prime numbers with several processes, which may run on different machines. All map the same memory.
 //!
 //! Run it where a cluster runs: start `mcomp up` in the top folder of the repository, and in a second terminal
 //!
-//!     for worker in 1 2 3; do cargo run -p mcomp-client --example map & done; wait
+//!     for worker in 1 2 3; do cargo run -p mcomp-client --example sieve & done; wait
 //!
 //! The last process to finish prints how many prime numbers there are below a million: 78498. `mcomp free primes` frees the
 //! memory.

@@ -1,0 +1,59 @@
+//! Multiplies two matrices with several processes, which may run on different machines. All map the same memory.
+//!
+//! Run it where a cluster runs: start `mcomp up` in the top folder of the repository, and in a second terminal
+//!
+//!     for worker in 0 1 2; do cargo run -p mcomp-client --example matrix -- $worker 3 & done; wait
+//!
+//! Worker 0 prints the sum of the product. `mcomp free matrices` frees the memory.
+
+use std::error::Error;
+use std::time::Duration;
+
+use mcomp_client::meta::AllocationSpec;
+use mcomp_client::{Cluster, Status};
+use mcomp_config::{Config, Search};
+
+const N: usize = 192;
+/// Index of the first number of each matrix. The barrier has the first block for itself.
+const A: usize = 512;
+const B: usize = A + N * N;
+const PRODUCT: usize = B + N * N;
+const TIMEOUT: Duration = Duration::from_secs(600);
+
+fn main() -> Result<(), Box<dyn Error>> {
+    let numbers = std::env::args().skip(1).map(|word| word.parse()).collect::<Result<Vec<usize>, _>>()?;
+    let (worker, workers) = match numbers[..] {
+        [worker, workers] if worker < workers => (worker, workers),
+        _ => return Err("give the number of this worker, from 0, and the number of all workers".into()),
+    };
+    let cluster = Cluster::connect(&Config::load(&Search::of_process(None))?)?;
+    let (size, name) = (8 * (PRODUCT + N * N) as u64, Some("matrices".to_owned()));
+    let allocation = match cluster.session()?.allocate(AllocationSpec { size, name, ..AllocationSpec::default() }) {
+        // Another process was faster.
+        Err(mcomp_client::Error::Metadata { status: Status::Exists, .. }) => {
+            cluster.allocation_named("matrices")?.ok_or("the matrices were freed")?
+        }
+        allocated => allocated?,
+    };
+    let barrier = cluster.barrier(allocation.addr, workers as u32)?;
+    let memory = cluster.map("matrices")?;
+    let numbers = memory.view::<f64>()?;
+
+    // Each worker has adjacent rows, so that two machines rarely store to one block.
+    let rows = worker * N / workers..(worker + 1) * N / workers;
+    let cells = rows.flat_map(|row| (0..N).map(move |column| (row, column)));
+    for (row, column) in cells.clone() {
+        numbers.set(A + row * N + column, row as f64);
+        numbers.set(B + row * N + column, column as f64);
+    }
+    barrier.wait(TIMEOUT)?;
+    for (row, column) in cells {
+        let products = (0..N).map(|at| numbers.get(A + row * N + at) * numbers.get(B + at * N + column));
+        numbers.set(PRODUCT + row * N + column, products.sum());
+    }
+    barrier.wait(TIMEOUT)?;
+    if worker == 0 {
+        println!("sum of the product: {}", numbers.iter().skip(PRODUCT).sum::<f64>());
+    }
+    Ok(())
+}

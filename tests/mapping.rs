@@ -1,0 +1,214 @@
+//! Programs on three machines map one memory. `client/tests/map.rs` has more tests for the server's own machine.
+
+/// Programs, pagers and servers are killed, stopped and cut off.
+mod faults;
+/// Pagers that break the rules.
+mod hostile;
+mod machines;
+mod program;
+/// Snapshots beside stores on all machines.
+mod snapshots;
+
+use std::collections::BTreeSet;
+
+use mcomp_client::Cluster as Client;
+use serde_json::{Value, json};
+
+use crate::harness::{Cluster, Setup, is_root_or_skip, length, wait_until, with_prefix};
+use machines::Machines;
+use program::Program;
+
+const BLOCK: u64 = 4096;
+const K: u64 = 1 << 20;
+
+/// Two servers, with a lease and timeouts that a loaded machine does not reach.
+fn setup() -> Setup {
+    Setup::new(2, "1MiB").with("[mapping]\nlease = \"60s\"\n[client]\ntimeout = \"30s\"")
+}
+
+fn read_word(client: &Client, addr: u64) -> Result<u64, mcomp_client::Error> {
+    client.read_vec(addr, 8).map(|bytes| u64::from_le_bytes(bytes.try_into().expect("eight bytes")))
+}
+
+fn report(cluster: &Cluster, command: &str) -> Value {
+    serde_json::from_slice(&cluster.ok(&["map", command, "--json"])).expect("JSON")
+}
+
+#[test]
+fn all_machines_see_one_memory() {
+    program::run_if_program();
+    let check = |machines: Machines| {
+        let mut programs = Vec::from([0, 1, 1, 2].map(|machine| machines.program(machine)));
+        programs.push(machines.client(0));
+        for (value, writer) in (1..).zip([1, 0, 3, 2, 4, 3]) {
+            programs[writer].ok(&format!("fill 512 {value}000"));
+            programs.iter_mut().for_each(|program| program.ok(&format!("check 512 {value}000")));
+        }
+        // Large reads have a path of their own.
+        programs[1].ok("fill 512 7");
+        let memory = machines.cluster.remote_client().read_vec(0, 2 * K).expect("a read");
+        (7u64..)
+            .zip(memory.chunks(BLOCK as usize))
+            .for_each(|(value, block)| assert_eq!(block[..8], value.to_le_bytes()));
+    };
+    Machines::both_ways(setup(), check);
+    #[cfg(feature = "tls")]
+    check(Machines::named(crate::tls::with_tls(setup().with("unix = false").with(crate::tls::SECURITY), None)));
+}
+
+#[test]
+fn atomic_adds_of_all_machines_are_exact() {
+    Machines::both_ways(setup(), |machines| {
+        let mut programs = Vec::from([0, 0, 1, 1, 1, 2, 2, 2].map(|machine| machines.program(machine)));
+        let mut client = machines.client(1);
+        // The second time with 200 threads.
+        for command in ["add 0 100000 1", "add 0 4000 25"] {
+            client.tell("add 0 25 8");
+            programs.iter_mut().for_each(|program| program.tell(command));
+            programs.iter_mut().chain([&mut client]).for_each(|program| assert_eq!(program.answer(), "ok"));
+        }
+        assert_eq!(client.ask("load 0"), "1600400");
+    });
+}
+
+#[test]
+fn litmus_tests_show_only_what_one_processor_allows() {
+    // The steps of each party, and the results of all loads that must not occur.
+    const TESTS: [(&str, &[&str], &str); 4] = [
+        ("store buffering", &["store-x fence load-y", "store-y fence load-x"], "00"),
+        ("message passing", &["store-x store-y", "load-y load-x"], "10"),
+        ("load buffering", &["load-x store-y", "load-y store-x"], "11"),
+        ("independent reads", &["store-x", "store-y", "load-x load-y", "load-y load-x"], "1010"),
+    ];
+    let rounds = length("MCOMP_TEST_LITMUS", 100);
+    Machines::both_ways(setup(), |machines| {
+        let mut barriers = (0..).step_by(2 * BLOCK as usize);
+        // The machine of each party; r uses requests.
+        for placement in ["0000", "0110", "1212", "1r2r", "r10r"] {
+            let start =
+                |place: char| place.to_digit(10).map_or_else(|| machines.client(0), |at| machines.program(at as usize));
+            let mut programs: Vec<Program> = placement.chars().map(start).collect();
+            for (name, parties, forbidden) in TESTS {
+                let (barrier, count): (u64, _) = (barriers.next().expect("no end"), parties.len());
+                for (program, steps) in programs.iter_mut().zip(parties) {
+                    program.tell(&format!("litmus {barrier} {rounds} {count} {steps}"));
+                }
+                let mut outcomes = vec![String::new(); rounds as usize];
+                for program in &mut programs[..count] {
+                    outcomes.iter_mut().zip(program.answer().split(',')).for_each(|(all, own)| *all += own);
+                }
+                let outcomes = BTreeSet::from_iter(outcomes);
+                println!("{name} on {placement}: {outcomes:?}");
+                assert!(outcomes.iter().all(|outcome| outcome.len() == forbidden.len() && outcome != forbidden));
+            }
+        }
+    });
+}
+
+#[test]
+fn a_mapping_may_be_larger_than_the_cache() {
+    use std::os::unix::fs::MetadataExt;
+    let setup = Setup::new(1, "32MiB").with("[mapping]\nlease = \"60s\"\ncache = \"4MiB\"");
+    let mut machines = Machines::named(setup.start_servers());
+    let mut program = machines.program(1);
+    program.ok("fill 8192 1");
+    program.ok("check 8192 1");
+    let files = std::fs::read_dir(format!("/proc/{}/fd", machines.pager(1).id())).expect("descriptors").flatten();
+    let is_cache =
+        |path: &std::path::PathBuf| path.read_link().is_ok_and(|to| to.to_string_lossy().contains("mcomp-cache"));
+    let cache = files.map(|file| file.path()).find(is_cache).expect("a cache");
+    assert!(cache.metadata().expect("its size").blocks() * 512 <= 6 << 20);
+    let faults = report(&machines.cluster, "ls")["mappings"][0]["faults"].as_u64().expect("a number");
+    assert!(faults < 1000, "{faults} faults: the pager does not read ahead");
+}
+
+#[test]
+fn the_library_starts_a_pager_that_ends_by_itself() {
+    let cluster = setup().start_servers();
+    cluster.wait_until_serving();
+    let mut command = Program::command(&cluster);
+    let mut programs = [(); 4].map(|()| Program::start(command.env("MCOMP_PAGER", "new")));
+    programs.iter_mut().for_each(|program| program.tell("map-all\nadd 0 10 1"));
+    programs.iter_mut().for_each(|program| assert_eq!([program.answer(), program.answer()], ["ok", "ok"]));
+    let name = format!(".{}.", cluster.name);
+    let has_pager = || {
+        let sockets = std::fs::read_to_string("/proc/thread-self/net/unix").expect("the sockets");
+        sockets.lines().any(|line| line.contains("@mcomp.pager") && line.contains(&name))
+    };
+    wait_until("the pager is listed", has_pager);
+    drop(programs);
+    wait_until("the pager has ended", || !has_pager());
+    assert_eq!(cluster.client().fetch_add(0, 0).expect("the stores of killed programs"), 40);
+
+    let refusal = Program::start(command.env("MCOMP_PAGER", "other").env("MCOMP_PROGRAM", "/nowhere")).ask("map-all");
+    assert!(refusal.contains("/nowhere") && refusal.contains("MCOMP_PROGRAM"), "{refusal}");
+}
+
+#[test]
+fn commands_list_mappings_and_false_sharing() {
+    let machines = Machines::named(setup().start_servers());
+    let cluster = &machines.cluster;
+    cluster.ok(&["alloc", "64KiB", "--name", "grid"]);
+    let mut programs = [1, 2].map(|machine| machines.client(machine));
+    programs.iter_mut().for_each(|program| program.ok("map grid"));
+    for _ in 0..3 {
+        programs[0].ok("store 8 1");
+        programs[1].ok("store 2048 1");
+    }
+    let listed = &report(cluster, "ls")["mappings"][1];
+    let fields = ["place", "machine", "pid", "len"].map(|field| &listed[field]);
+    assert_eq!(json!(fields), json!(["grid", "machine-2", programs[1].pid(), 65536]));
+    let top = cluster.run(&["map", "top"]);
+    let words: Vec<&str> = str::from_utf8(&top.stdout).expect("text").split_whitespace().collect();
+    assert!(words.ends_with(&["true", "machine-1", "grid[8:]", "machine-2", "grid[2048:]"]), "{top:?}");
+    assert!(String::from_utf8_lossy(&top.stderr).contains("release mode"), "{top:?}");
+    programs.iter_mut().for_each(|program| program.ok("unmap"));
+    wait_until("no mapping is listed", || report(cluster, "ls")["mappings"] == json!([]));
+}
+
+#[test]
+fn the_grade_follows_the_rights() {
+    if !is_root_or_skip("only root has rights to take away") {
+        return;
+    }
+    let machines = Machines::named(setup().start_servers());
+    machines.cluster.ok(&["write", "0", "not zero"]);
+    let no_capability = ["setpriv", "--bounding-set=-sys_ptrace"];
+    let no_device = ["unshare", "--mount", "sh", "-c", "mount --bind /dev/null /dev/userfaultfd; exec \"$@\"", "sh"];
+    let for_all = std::fs::read("/proc/sys/vm/unprivileged_userfaultfd").is_ok_and(|text| text == b"1\n");
+    let has_device = std::path::Path::new("/dev/userfaultfd").exists();
+    let neither = [&no_device[..], &no_capability].concat();
+    for (prefix, is_full) in [(&no_device[..], true), (&no_capability, has_device || for_all), (&neither, for_all)] {
+        for machine in [0, 1] {
+            let command = machines.on(machine, Program::command(&machines.cluster));
+            let mut program = Program::start(&mut with_prefix(prefix, command));
+            program.ok("map-all");
+            assert_eq!(program.ask("grade"), if is_full { "Full" } else { "UserCode" }, "{prefix:?}");
+            assert_eq!(program.ask("futex 0") == "ok", is_full, "a system call is the first to access a page");
+            program.ok("store 8 1");
+        }
+        let doctor = with_prefix(prefix, machines.cluster.command(&["doctor"])).output().expect("doctor");
+        assert_eq!(String::from_utf8_lossy(&doctor.stdout).contains("/dev/userfaultfd"), !is_full, "{doctor:?}");
+    }
+}
+
+#[test]
+fn the_examples_compute_on_three_machines() {
+    use crate::readme::{example, has_examples, output};
+    if !has_examples() {
+        return;
+    }
+    let machines = Machines::named(setup().start_servers());
+    let worker = |at, name, args: &[&str]| machines.on(at, example(&machines.cluster, name, args));
+    let primes = output((0..3).map(|at| worker(at, "sieve", &[]))).concat();
+    assert_eq!(BTreeSet::from_iter(primes.lines()), BTreeSet::from(["78498 prime numbers below 1000000"]));
+    let product = output((0..3).map(|at| worker(at, "matrix", &[&at.to_string(), "3"]))).concat();
+    assert_eq!(product, format!("sum of the product: {}\n", 192 * (0..192).sum::<u64>().pow(2)));
+}
+
+#[test]
+fn replicated_memory_is_refused_with_the_cure() {
+    let cluster = Setup::new(3, "1MiB").replicated(3).prepare();
+    let error = cluster.client().map_range(0, BLOCK).expect_err("a refusal");
+    assert!(error.to_string().contains("release mode"), "{error}");
+}

@@ -1,0 +1,151 @@
+//! After a fault, a program sees the last stores or gets a sentence and a SIGBUS. It never sees older bytes.
+
+use rustix::process::Signal;
+
+use super::machines::Machines;
+use super::{K, read_word, setup};
+use crate::harness::{Setup, freeze, length, send_signal, wait_for_exit, wait_until};
+
+/// One server, with the default lease.
+fn short_lease() -> Setup {
+    Setup::new(1, "1MiB")
+}
+
+#[test]
+fn a_stopped_or_killed_program_loses_and_delays_nothing() {
+    let machines = Machines::named(setup().start_servers());
+    for machine in [0, 1] {
+        let (mut victim, mut other) = (machines.program(machine), machines.program(2));
+        victim.ok("fill 512 1");
+        freeze(victim.pid());
+        other.ok("check 512 1");
+        other.ok("fill 512 2");
+        send_signal(victim.pid(), Signal::CONT);
+        victim.ok("check 512 2");
+        victim.ok("fill 512 3");
+        drop(victim);
+        other.ok("check 512 3");
+    }
+}
+
+#[test]
+fn no_store_is_lost_while_servers_are_killed() {
+    let mut machines = Machines::named(setup().start_servers());
+    let mut programs = [0, 1, 2].map(|machine| machines.program(machine));
+    programs.iter_mut().for_each(|program| program.tell(&format!("count 0 4096 {K}")));
+    let client = machines.cluster.client();
+    for round in 0..length("MCOMP_TEST_KILLS", 12) as u32 {
+        match round % 4 {
+            3 => machines.cluster.stop_server(round % 2),
+            _ => machines.cluster.kill_server(round % 2),
+        }
+        machines.cluster.start_server(round % 2);
+        let mut first = None;
+        let has_grown = || read_word(&client, K).is_ok_and(|count| count > *first.get_or_insert(count) + 100);
+        wait_until("the programs continue", has_grown);
+    }
+    let total: u64 = programs.iter_mut().map(|program| program.ask("stop").parse::<u64>().expect("a count")).sum();
+    assert_eq!([0, 4096, K].map(|addr| read_word(&client, addr).expect("a read")), [total; 3]);
+}
+
+/// Machine 1 fails with a block that it has synced, and with one that it has changed since.
+fn lose_machine(machines: &mut Machines, fail: impl FnOnce(&mut Machines), reason: &str) {
+    let (mut victim, mut other) = (machines.program(1), machines.program(2));
+    ["store 0 1", "store 8192 2", "sync", "store 8192 3"].into_iter().for_each(|command| victim.ok(command));
+    fail(machines);
+    // This waits for the end of the lease, because machine 1 has a copy.
+    other.ok("add 0 1 1");
+    assert_eq!(other.ask("load 0"), "2");
+    victim.dies_of("load 0", reason);
+    other.dies_of("load 8192", "the block at 8192 is lost");
+    machines.program(0).dies_of("load 8192", "the block at 8192 is lost");
+
+    let cluster = &machines.cluster;
+    let error = read_word(&cluster.client(), 8192).expect_err("a lost block");
+    assert!(error.to_string().contains("mcomp map accept-loss"), "{error}");
+    assert!(String::from_utf8_lossy(&cluster.run(&["health"]).stdout).contains("mcomp map accept-loss"));
+    assert_eq!(cluster.ok(&["map", "accept-loss"]), b"accepted the older bytes of 1 block\n");
+    assert_eq!(machines.program(2).ask("load 8192"), "2");
+}
+
+#[test]
+fn a_killed_pager_loses_only_stores_after_the_last_sync() {
+    let kill = |machines: &mut Machines| machines.pager(1).kill().expect("a kill");
+    lose_machine(&mut Machines::named(short_lease().start_servers()), kill, "the pager of this machine has ended");
+}
+
+#[test]
+fn a_pager_that_thaws_after_its_lease_changes_nothing() {
+    let mut machines = Machines::named(short_lease().start_servers());
+    lose_machine(&mut machines, |machines| freeze(machines.pager(1).id()), "has not renewed its lease");
+    send_signal(machines.pager(1).id(), Signal::CONT);
+    assert_eq!(wait_for_exit(machines.pager(1)).expect("it ends").code(), Some(69));
+    assert_eq!(read_word(&machines.cluster.client(), 8192).expect("a read"), 2);
+}
+
+#[test]
+fn a_machine_that_is_cut_off_stops_before_others_continue() {
+    if let Some(mut machines) = Machines::in_namespaces(short_lease()) {
+        lose_machine(&mut machines, |machines| machines.cut_off(1), "has not renewed");
+    }
+}
+
+#[test]
+fn stores_reach_a_server_that_returns_after_the_lease() {
+    let mut machines = Machines::named(short_lease().start_servers());
+    let mut program = machines.program(1);
+    program.ok("fill 100 5");
+    machines.cluster.kill_server(0);
+    program.dies_of("load 1000000", "has not renewed");
+    machines.cluster.start_server(0);
+    machines.program(1).ok("check 100 5");
+}
+
+#[test]
+fn a_pager_returns_all_stores_at_sigterm() {
+    let mut machines = Machines::named(setup().start_servers());
+    let mut program = machines.program(1);
+    program.ok("fill 512 5");
+    send_signal(machines.pager(1).id(), Signal::TERM);
+    assert!(wait_for_exit(machines.pager(1)).expect("it ends").success());
+    assert!(program.ask("sync").contains("the mapping has ended"));
+    program.dies_of("load 0", "the pager of this machine was stopped");
+    machines.client(0).ok("check 512 5");
+}
+
+#[test]
+fn a_mapping_ends_before_its_memory_has_another_owner() {
+    let setup = Setup::new(1, "1MiB").with("[mapping]\nlease = \"60s\"\n[metadata]\nquarantine = \"off\"");
+    let mut machines = Machines::named(setup.start_servers());
+    machines.cluster.ok(&["alloc", "1MiB", "--name", "old"]);
+    let mut program = machines.client(1);
+    program.ok("map old");
+    program.ok("fill 256 1");
+    // The next server has to learn of the mapping from the pager.
+    machines.cluster.kill_server(0);
+    machines.cluster.start_server(0);
+    machines.cluster.ok(&["free", "old"]);
+    machines.cluster.ok(&["alloc", "1MiB", "--name", "new"]);
+    program.dies_of("store 0 1", "it was freed");
+    assert!(machines.cluster.client().read_vec(0, K).expect("a read").iter().all(|byte| *byte == 0));
+}
+
+#[test]
+fn only_a_present_lease_ends_mappings() {
+    use mcomp_client::meta::AllocationSpec;
+    let setup = Setup::new(1, "1MiB").with("[mapping]\nlease = \"60s\"\n[metadata]\nquarantine = \"off\"");
+    let mut machines = Machines::named(setup.start_servers());
+    let (early, session) = (machines.program(1), machines.cluster.client().session().expect("a session"));
+    let spec = AllocationSpec { size: K, lease_ms: Some(600_000), ..AllocationSpec::default() };
+    let leased = session.allocate(spec).expect("a lease");
+    early.dies_of("spin 0", "another program has the lease");
+    assert!(machines.client(1).ask("map-all").contains("are leased"));
+    machines.cluster.ok(&["lease", "release", &leased.lease.expect("a lease").id.to_string()]);
+    machines.cluster.ok(&["alloc", "64KiB"]);
+    let mut programs = [0, 1].map(|machine| machines.program(machine));
+    // The next server applies the old lease once more.
+    machines.cluster.kill_server(0);
+    machines.cluster.start_server(0);
+    machines.cluster.ok(&["alloc", "64KiB"]);
+    programs.iter_mut().for_each(|program| program.ok("fill 256 1"));
+}

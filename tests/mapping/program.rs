@@ -1,0 +1,215 @@
+//! A process that maps memory, and executes the commands that a test writes to it. It is this test binary again.
+
+use std::io::{Read, Write};
+use std::os::unix::process::ExitStatusExt;
+use std::process::{Child, Command, Stdio};
+use std::sync::atomic::Ordering::{Release, SeqCst};
+use std::sync::atomic::{AtomicBool, AtomicU64, fence};
+use std::sync::mpsc::Receiver;
+
+use mcomp_client::{Cluster as Client, Mapping};
+use rustix::process::{DumpableBehavior, Signal, set_dumpable_behavior};
+
+use super::BLOCK;
+use crate::harness::{Cluster, MCOMP, TIMEOUT, config_at, lines_of, wait_for_exit};
+
+/// Variable with the path of mcomp.cfg. It turns the test `ENTRY` into a program.
+const CONFIG: &str = "MCOMP_TEST_PROGRAM";
+const ENTRY: &str = "mapping::all_machines_see_one_memory";
+
+/// A child process that is killed when it is dropped.
+pub(super) struct Process(pub(super) Child);
+
+impl Drop for Process {
+    fn drop(&mut self) {
+        // It may have ended already.
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+pub(super) struct Program {
+    process: Process,
+    lines: Receiver<String>,
+}
+
+impl Program {
+    pub(super) fn command(cluster: &Cluster) -> Command {
+        let mut command = Command::new(std::env::current_exe().expect("the test binary"));
+        command.args(["--exact", ENTRY, "--nocapture"]).env(CONFIG, cluster.config_path()).env("MCOMP_PROGRAM", MCOMP);
+        command
+    }
+
+    pub(super) fn start(command: &mut Command) -> Program {
+        let child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn();
+        let mut child = child.expect("a program");
+        Program { lines: lines_of(child.stdout.take().expect("a pipe")), process: Process(child) }
+    }
+
+    pub(super) fn pid(&self) -> u32 {
+        self.process.0.id()
+    }
+
+    pub(super) fn tell(&mut self, command: &str) {
+        writeln!(self.process.0.stdin.as_ref().expect("a pipe"), "{command}").expect("the program runs");
+    }
+
+    #[track_caller]
+    pub(super) fn answer(&mut self) -> String {
+        while let Ok(line) = self.lines.recv_timeout(4 * TIMEOUT) {
+            // The test runner prints too.
+            if let Some((_, answer)) = line.split_once("=> ") {
+                return answer.trim().to_owned();
+            }
+        }
+        let _ = self.process.0.kill();
+        panic!("the program has not answered: {:?}", self.end());
+    }
+
+    #[track_caller]
+    pub(super) fn ask(&mut self, command: &str) -> String {
+        self.tell(command);
+        self.answer()
+    }
+
+    #[track_caller]
+    pub(super) fn ok(&mut self, command: &str) {
+        assert_eq!(self.ask(command), "ok", "{command}");
+    }
+
+    /// Expects that a command ends the program with SIGBUS, after a sentence with this reason.
+    #[track_caller]
+    pub(super) fn dies_of(mut self, command: &str, reason: &str) {
+        self.tell(command);
+        let (signal, said) = self.end();
+        assert_eq!(signal, Some(Signal::BUS.as_raw()), "{said}");
+        assert!(said.contains("memory that this program maps is gone") && said.contains(reason), "{said}");
+    }
+
+    fn end(&mut self) -> (Option<i32>, String) {
+        let (status, mut said) = (wait_for_exit(&mut self.process.0).expect("the program ends"), String::new());
+        self.process.0.stderr.take().expect("a pipe").read_to_string(&mut said).expect("text");
+        (status.signal(), said)
+    }
+}
+
+/// Executes commands and exits, if this process is a program.
+pub(super) fn run_if_program() {
+    let Some(path) = std::env::var_os(CONFIG) else { return };
+    set_dumpable_behavior(DumpableBehavior::NotDumpable).expect("no core files");
+    let client = Client::connect(&config_at(path.as_ref())).expect("a client");
+    let mut memory = Memory { client, mapping: None };
+    while let Some(line) = next_line() {
+        println!("=> {}", memory.execute(&line).unwrap_or_else(|error| error.to_string()));
+    }
+    std::process::exit(0);
+}
+
+fn next_line() -> Option<String> {
+    std::io::stdin().lines().next().map(|line| line.expect("text"))
+}
+
+/// The memory through pointers once it is mapped, and through requests before.
+struct Memory {
+    client: Client,
+    mapping: Option<Mapping>,
+}
+
+impl Memory {
+    fn execute(&mut self, line: &str) -> anyhow::Result<String> {
+        let words: Vec<&str> = line.split(' ').collect();
+        let numbers: Vec<u64> = words.iter().filter_map(|word| word.parse().ok()).collect();
+        match (words[0], &numbers[..]) {
+            ("map", []) => self.mapping = Some(self.client.map(words[1])?),
+            ("map-all", []) => self.mapping = Some(self.client.map_range(0, self.client.size())?),
+            ("unmap", []) => self.mapping = None,
+            ("sync", []) => self.mapping().sync()?,
+            ("grade", []) => return Ok(format!("{:?}", self.mapping().grade())),
+            ("load", &[at]) => return Ok(self.load(at).to_string()),
+            ("store", &[at, value]) => self.store(at, value),
+            ("add", &[at, times, threads]) => std::thread::scope(|scope| {
+                (0..threads).for_each(|_| drop(scope.spawn(|| (0..times).for_each(|_| self.add(at)))));
+            }),
+            // These two use the first word of each block.
+            ("fill", &[blocks, value]) => (0..blocks).for_each(|block| self.store(block * BLOCK, value + block)),
+            ("check", &[blocks, value]) => {
+                (0..blocks).for_each(|block| assert_eq!(self.load(block * BLOCK), value + block));
+            }
+            ("count", places) => return Ok(until_next_line(|| places.iter().for_each(|at| self.add(*at)))),
+            ("copy", &[from, to]) => return Ok(until_next_line(|| self.store(to, self.load(from)))),
+            ("spin", &[at]) => drop(until_next_line(|| _ = self.load(at))),
+            ("litmus", &[at, rounds, parties]) => return Ok(self.litmus(at, rounds, parties, &words[4..])),
+            // The kernel loads the word. It returns at once, because the value differs.
+            ("futex", &[at]) => {
+                let word = self.mapping().atomic_u32(at as usize)?;
+                let waited = rustix::thread::futex::wait(word, rustix::thread::futex::Flags::PRIVATE, 0, None);
+                anyhow::ensure!(waited == Err(rustix::io::Errno::AGAIN), "{waited:?}");
+            }
+            _ => panic!("unknown command {line:?}"),
+        }
+        Ok("ok".to_owned())
+    }
+
+    fn mapping(&self) -> &Mapping {
+        self.mapping.as_ref().expect("a mapping")
+    }
+
+    fn word(&self, at: u64) -> Option<&AtomicU64> {
+        self.mapping.as_ref().map(|mapping| mapping.atomic_u64(at as usize).expect("a word"))
+    }
+
+    fn load(&self, at: u64) -> u64 {
+        self.word(at).map_or_else(|| super::read_word(&self.client, at).expect("a read"), |word| word.load(SeqCst))
+    }
+
+    fn store(&self, at: u64, value: u64) {
+        match self.word(at) {
+            Some(word) => word.store(value, Release),
+            None => self.client.write_at(at, &value.to_le_bytes()).expect("a write"),
+        }
+    }
+
+    fn add(&self, at: u64) {
+        self.word(at).map_or_else(|| self.client.fetch_add(at, 1).expect("an add"), |word| word.fetch_add(1, SeqCst));
+    }
+
+    /// Runs steps such as `store-x` in each round. Returns a word for each round, with a digit for each load: 1 if it
+    /// saw the store of that round. The barrier and x are on server 0, and y is on server 1.
+    fn litmus(&self, barrier: u64, rounds: u64, parties: u64, steps: &[&str]) -> String {
+        let mut seen = String::new();
+        for round in 1..=rounds {
+            self.client.fetch_add(barrier, 1).expect("an add");
+            while self.client.fetch_add(barrier, 0).expect("a read") < round * parties {}
+            for step in steps {
+                let at = barrier + if step.ends_with('x') { BLOCK } else { self.client.space().k() };
+                match *step {
+                    "store-x" | "store-y" => self.store(at, round),
+                    "load-x" | "load-y" => seen.push(if self.load(at) == round { '1' } else { '0' }),
+                    _ => fence(SeqCst),
+                }
+            }
+            seen.push(',');
+        }
+        seen
+    }
+}
+
+/// Repeats a step until the test writes a line, and returns the number of steps. It pauses, because other tests run too.
+fn until_next_line(step: impl Fn()) -> String {
+    let is_over = AtomicBool::new(false);
+    std::thread::scope(|scope| {
+        scope.spawn(|| {
+            next_line();
+            is_over.store(true, SeqCst);
+        });
+        let mut steps = 0u64;
+        while !is_over.load(SeqCst) {
+            step();
+            steps += 1;
+            if steps.is_multiple_of(16) {
+                crate::harness::pause_between_polls();
+            }
+        }
+        steps.to_string()
+    })
+}

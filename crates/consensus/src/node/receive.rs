@@ -100,13 +100,16 @@ impl Node {
     fn on_peer_log(&mut self, from: RaftPeer, state: LogState) {
         self.peer_logs.insert(from.server, state);
         self.log_is_lost |= state == LogState::Lost;
-        if state != LogState::Present && self.raw.raft.state == StateRole::Leader {
-            if mutant::active() != Mutant::LongMemory {
+        if self.raw.raft.state == StateRole::Leader {
+            let has_log = state == LogState::Present;
+            if !has_log && mutant::active() != Mutant::LongMemory {
                 self.drop_log_prefix();
             }
             if let Some(progress) = self.raw.raft.mut_prs().get_mut(from.raft_id()) {
                 progress.become_probe();
-                (progress.matched, progress.next_idx) = (0, 1);
+                // A server with a log may lack confirmed entries too: after the loss of its disk, an earlier leader may have
+                // sent it a shorter log.
+                (progress.matched, progress.next_idx) = (0, if has_log { progress.next_idx } else { 1 });
             }
             return;
         }

@@ -157,7 +157,9 @@ impl Node {
             self.proposed_expiry = None;
         }
         self.answer_reads(batch);
-        if self.catch_up_to.is_some_and(|index| index <= self.raw.raft.raft_log.last_index()) {
+        // A new leader knows what is committed only after an entry of its own term.
+        let raft = &self.raw.raft;
+        if self.catch_up_to.is_some_and(|index| index <= raft.raft_log.last_index()) && raft.commit_to_current_term() {
             self.join();
         }
         self.compact();

@@ -187,7 +187,7 @@ fn run(callers: Vec<Caller>, end: Instant) -> (u64, BTreeMap<&'static str, Vec<S
 }
 
 fn no_errors(replicas: u32) {
-    let cluster = Setup::new(3, "2MiB").replicated(replicas).start_servers();
+    let cluster = Setup::new(3, "2MiB").without_disk().replicated(replicas).start_servers();
     cluster.wait_until_serving();
     let first = cluster.client();
     let owner = first.session().expect("a session");

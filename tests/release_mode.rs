@@ -9,7 +9,7 @@ use crate::harness::{Cluster, Setup, TIMEOUT, seed, wait_until};
 /// Three servers, and the allocation `grid`.
 fn with_grid(replicas: u32, bytes: usize) -> Cluster {
     let lines = "[client]\ntimeout = \"30s\"\n[snapshot]\nhold_max = \"2s\"";
-    let cluster = Setup::new(3, "1MiB").replicated(replicas).with(lines).start_servers();
+    let cluster = Setup::new(3, "1MiB").replicated(replicas).with(lines).without_disk().start_servers();
     cluster.wait_until_serving();
     cluster.ok(&["alloc", &bytes.to_string(), "--name", "grid"]);
     cluster

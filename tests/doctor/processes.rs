@@ -131,6 +131,7 @@ fn growth_is_explained_without_killing_a_process() {
     check_that_no_fix_kills(&found);
     let add = fix(finding_of(&found, "address", "fail", &cluster.address(0)));
     apply(&cluster, command_in(add.strip_prefix("start server 1; then run ").expect("the command comes last")));
+    crate::harness::wait_until("the servers have restarted", || cluster.run(&["doctor"]).status.success());
     let found = doctor(&cluster, 0);
     // Snapshot processes notice the growth themselves.
     for address in [cluster.address(0), cluster.snapshot_address(0)] {

@@ -25,6 +25,7 @@ pub(crate) struct Setup {
     env: Vec<(String, String)>,
     secret: Option<Keyring>,
     has_network: bool,
+    has_disk: bool,
     replicas: u32,
 }
 
@@ -32,7 +33,7 @@ impl Setup {
     /// `n` servers with `k` of memory each, for example `"64KiB"`.
     pub(crate) fn new(n: u32, k: &str) -> Setup {
         let (extra, env) = (String::new(), Vec::new());
-        Setup { n, k: k.to_owned(), extra, env, secret: None, has_network: false, replicas: 1 }
+        Setup { n, k: k.to_owned(), extra, env, secret: None, has_network: false, has_disk: true, replicas: 1 }
     }
 
     /// More lines of mcomp.cfg, for example a section `[limits]`.
@@ -57,6 +58,12 @@ impl Setup {
     /// Connects the servers through a [`Network`] with faults.
     pub(crate) fn breakable(mut self) -> Setup {
         self.has_network = true;
+        self
+    }
+
+    /// Keeps the scratch folder in memory. A shared disk can stall for seconds, which is a fault for the metadata.
+    pub(crate) fn without_disk(mut self) -> Setup {
+        self.has_disk = false;
         self
     }
 
@@ -103,7 +110,8 @@ pub(crate) struct Cluster {
 impl Cluster {
     fn prepare(setup: Setup) -> Cluster {
         let (name, ip) = unique_name_and_ip();
-        let dir = tempfile::Builder::new().prefix("mcomp-test-").tempdir().expect("a scratch folder");
+        let parent = if setup.has_disk { std::env::temp_dir() } else { "/dev/shm".into() };
+        let dir = tempfile::Builder::new().prefix("mcomp-test-").tempdir_in(parent).expect("a scratch folder");
         let config_path = dir.path().join("mcomp.cfg");
         let none = |n: u32| (0..n).map(|_| None).collect();
         let mut cluster = Cluster {

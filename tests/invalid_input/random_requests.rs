@@ -152,7 +152,8 @@ fn attack(cluster: &Cluster, role: Role, mut random: fastrand::Rng, end: Instant
 
 #[test]
 fn random_requests_of_all_roles_do_no_lasting_harm() {
-    let cluster = Setup::new(3, "64KiB").replicated(3).with("[client]\ntimeout = \"30s\"").start_servers();
+    let cluster =
+        Setup::new(3, "64KiB").replicated(3).without_disk().with("[client]\ntimeout = \"30s\"").start_servers();
     cluster.wait_until_serving();
     let client = cluster.client();
     let session = client.session_with_ttl(Duration::from_secs(600)).expect("a session");

@@ -15,7 +15,7 @@ use crate::harness::{Cluster, MCOMP, Setup, TIMEOUT, lines_of, send_signal, wait
 use crate::shell::Shell;
 
 fn cluster() -> Cluster {
-    Setup::new(3, "64KiB").start_servers()
+    Setup::new(3, "64KiB").without_disk().start_servers()
 }
 
 /// `mcomp lock` with a shell script. In the script, `$MCOMP` is the command, and its configuration is set.

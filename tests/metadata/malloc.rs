@@ -98,7 +98,7 @@ fn check_all_free(cluster: &Cluster) {
 /// Two programs create a name, or open it if it exists, and both write to the memory at once.
 #[test]
 fn opening_a_name_does_not_zero_its_memory_again() {
-    for setup in [Setup::new(2, "4MiB"), Setup::new(3, "4MiB").replicated(3)] {
+    for setup in [Setup::new(2, "4MiB").without_disk(), Setup::new(3, "4MiB").without_disk().replicated(3)] {
         let cluster = setup.start_servers();
         cluster.wait_until_serving();
         cluster.client().fill(0, 8 << 20, 7).expect("all are there");
@@ -129,7 +129,7 @@ fn opening_a_name_does_not_zero_its_memory_again() {
 
 #[test]
 fn many_allocations_exist_at_the_same_time() {
-    let cluster = Setup::new(2, "2MiB").start_servers();
+    let cluster = Setup::new(2, "2MiB").without_disk().start_servers();
     let blocks = in_parallel(&cluster, 32, |session, mut random| {
         let mut any = || {
             let size = random.u64(1..1500);
@@ -230,7 +230,7 @@ fn holes_are_filled_by_allocations_of_their_size() {
 fn many_threads_allocate_at_random() {
     let each = length("MCOMP_TEST_MALLOC", 24).min(256);
     // Two of three allocations remain, with 6 KiB on average: the memory is twice as large as needed.
-    let cluster = Setup::new(2, &format!("{}KiB", 32 * 6 * each)).start_servers();
+    let cluster = Setup::new(2, &format!("{}KiB", 32 * 6 * each)).without_disk().start_servers();
     let left = in_parallel(&cluster, 32, |session, mut random| {
         let mut blocks: Vec<Block> = Vec::new();
         for _ in 0..each {
@@ -251,7 +251,7 @@ fn many_threads_allocate_at_random() {
 #[test]
 fn allocations_can_fill_the_memory_exactly() {
     // Two servers of 117 pages each: 234 pages, split into 200 and 34.
-    let cluster = Setup::new(2, "468KiB").start_servers();
+    let cluster = Setup::new(2, "468KiB").without_disk().start_servers();
     let pages = |count: u64| (count * PAGE).to_string();
     let all = json_of(&cluster, 0, &["alloc", &pages(234)]);
     assert_eq!((number(&all, "addr"), number(&all, "capacity")), (0, 234 * PAGE));
@@ -322,7 +322,7 @@ fn invalid_requests_fail_with_a_reason() {
 
 #[test]
 fn a_file_across_two_servers_is_read_back_unchanged() {
-    let cluster = Setup::new(2, "64KiB").start_servers();
+    let cluster = Setup::new(2, "64KiB").without_disk().start_servers();
     let mut random = fastrand::Rng::with_seed(seed());
     let bytes: Vec<u8> = (0..100_001).map(|_| random.u8(..)).collect();
     let (put, got) = (cluster.dir.path().join("in.bin"), cluster.dir.path().join("out.bin"));

@@ -78,7 +78,7 @@ fn all_agree(cluster: &Cluster, names: &[&str]) {
 #[test]
 fn two_halves_have_no_leader_and_commit_nothing() {
     for rule in PARTINGS {
-        let cluster = Setup::new(4, &K.to_string()).breakable().start_servers();
+        let cluster = Setup::new(4, &K.to_string()).without_disk().breakable().start_servers();
         let client = cluster.client();
         one_leader(&client, &[0, 1, 2, 3]);
         let sides = [[0, 1], [2, 3]];
@@ -116,7 +116,7 @@ fn two_halves_have_no_leader_and_commit_nothing() {
 
 /// Separates the leader from the other three with `part`, and heals the network.
 fn check_three_continue(part: impl Fn(&Cluster, u32)) {
-    let cluster = Setup::new(4, &K.to_string()).breakable().start_servers();
+    let cluster = Setup::new(4, &K.to_string()).without_disk().breakable().start_servers();
     let client = cluster.client();
     let all = [0, 1, 2, 3];
     let (first, first_term) = one_leader(&client, &all);

@@ -14,7 +14,7 @@ use crate::cluster_status::Level;
 use crate::monitor::{Catalog, History, Live, LiveServer, Monitor, Rates};
 
 const LEGEND: &str = "· free  ░ allocated  █ written  ╳ cannot be used      ↑↓ scroll  q quit";
-const MAX_PROBLEMS: usize = 4;
+const MAX_PROBLEMS: usize = 3;
 /// Heat from which a slice is shown as written. A single write stays above it for three seconds.
 const MIN_HEAT: u8 = 32;
 /// Width of a picture without a terminal.
@@ -38,7 +38,7 @@ impl<'a> Screen<'a> {
     pub(super) fn text(&self) -> String {
         let Live { servers, held, snapshots, .. } = self.live;
         let mut buffer =
-            Buffer::empty(Rect::new(0, 0, TEXT_WIDTH, (servers.len() + held.len() + snapshots.len() + 20) as u16));
+            Buffer::empty(Rect::new(0, 0, TEXT_WIDTH, (servers.len() + held.len() + snapshots.len() + 24) as u16));
         self.render(buffer.area, &mut buffer);
         let lines = buffer.content.chunks(TEXT_WIDTH.into()).map(|cells| {
             let line: String = cells.iter().map(|cell| cell.symbol()).collect();
@@ -55,7 +55,9 @@ impl<'a> Screen<'a> {
         let (allocated, size) = (HumanBytes(*allocated_bytes), format_size(k * servers.len() as u64));
         let note = if self.live.is_catalog_old { " (cannot be updated now)" } else { "" };
         text.push_line(format!("cluster {cluster}: {allocated} of {size} allocated{note}"));
-        text.extend(health.lines().into_iter().take(MAX_PROBLEMS));
+        text.extend(health.problems.iter().take(MAX_PROBLEMS).flat_map(|problem| {
+            [format!("server {}: {}", problem.server, problem.text), format!("  {}", problem.cure)]
+        }));
         text
     }
 
@@ -66,7 +68,7 @@ impl<'a> Screen<'a> {
             format!("write {}/s", HumanBytes(written)),
             format!("read {}/s", HumanBytes(read)),
             format!("{} requests/s", HumanCount(requests)),
-            format!("99 % within {p99_us} µs"),
+            if p99_us == 0 { "p99 –".to_owned() } else { format!("p99 {p99_us} µs") },
         ];
         let columns: [Rect; 4] = Layout::horizontal([Fill(1); 4]).spacing(1).areas(area);
         for (index, (text, column)) in texts.into_iter().zip(columns).enumerate() {

@@ -40,6 +40,22 @@ fn the_alerts_pass_their_tests() {
 }
 
 #[test]
+fn each_failure_names_the_alerts_that_link_to_it() {
+    let [alerts, guide] =
+        ["prometheus/alerts.yml", "../docs/operations.md"].map(|file| fs::read_to_string(deployed(file)).expect(file));
+    let first_line = |text: &str| text.lines().next().expect("a line").to_owned();
+    let failures: Vec<&str> = guide.split("\n### ").filter(|section| section.contains("**Alert.**")).collect();
+    assert!(failures.len() >= 10);
+    for failure in failures {
+        let link = format!("/operations.md#{}\n", first_line(failure).to_lowercase().replace(' ', "-"));
+        let linked: Vec<String> =
+            alerts.split("- alert: ").filter(|alert| alert.contains(&link)).map(first_line).collect();
+        let named: Vec<&str> = failure.split('`').filter(|word| word.starts_with("Mcomp")).collect();
+        assert_eq!(linked, named, "{link}");
+    }
+}
+
+#[test]
 fn metrics_are_valid_and_have_all_that_alerts_and_board_use() {
     if !is_installed_or_skip() {
         return;

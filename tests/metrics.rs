@@ -162,6 +162,18 @@ fn the_last_snapshot_is_reported_also_after_a_restart() {
 }
 
 #[test]
+fn faults_of_mappings_are_counted() {
+    let mut cluster = with_http(Setup::new(1, "64KiB"));
+    cluster.start_server(0);
+    cluster.ok(&["alloc", "16KiB", "--name", "grid"]);
+    let faults = || samples(&http(&cluster, 0))["mcomp_mapping_faults_total"];
+    assert_eq!(faults(), 0.0);
+    let mapping = cluster.client().map("grid").expect("a mapping");
+    mapping.view::<u8>().expect("bytes").set(0, 1);
+    wait_until("the fault is counted", || faults() > 0.0);
+}
+
+#[test]
 fn slow_requests_are_logged() {
     let cluster = Setup::new(1, "64MiB").with("[trace]\nslow_request = \"1ms\"").start_servers();
     cluster.ok(&["fill", "0", "64MiB", "1"]);

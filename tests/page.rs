@@ -56,6 +56,11 @@ fn allocations_are_found_by_mouse_and_by_keys() {
     for text in ["kelvin", "68 65 6c 6c 6f", &session.id().to_string()[..8]] {
         browser.wait_for_text("#panel", text);
     }
+    let mapping = client.map("grid").expect("a mapping");
+    browser.wait_for_text("#panel", &client.mappings(0).expect("a report").mappings[0].machine);
+    browser.wait("$('canvas + canvas').getContext('2d').getImageData(200, 0, 1, 1).data[3] > 0");
+    drop(mapping);
+    browser.wait("!$('#panel').innerText.includes('Mapped on')");
     browser.press("Escape");
     browser.press("/");
     browser.enter("onerror");

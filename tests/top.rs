@@ -10,15 +10,17 @@ use crate::harness::{Setup, TIMEOUT, wait_for_exit, wait_until};
 
 #[test]
 fn a_pipe_gets_one_picture() {
-    let cluster = Setup::new(1, "1MiB").start();
-    cluster.ok(&["alloc", "512KiB"]);
+    let cluster = Setup::new(1, "1MiB").with("[snapshot]\nhold_max = \"2s\"").start();
+    cluster.ok(&["alloc", "256KiB", "--name", "grid"]);
+    cluster.ok(&["alloc", "256KiB"]);
     cluster.ok(&["snapshot", "create"]);
     let session = cluster.client().session_with_ttl(TIMEOUT).expect("a session");
     let _lock = session.lock("nightly", TIMEOUT).expect("a lock");
+    let _mapping = session.cluster().map("grid").expect("a mapping");
     wait_until("the picture has everything", || {
         let text = String::from_utf8(cluster.ok(&["top"])).expect("text");
         eprintln!("{text}");
-        let parts = ["OK  ", "512.00 KiB of 1 MiB", "serving, leader", "░░··", "nightly", "full"];
+        let parts = ["OK  ", "512.00 KiB of 1 MiB", "serving, leader", "mapped on", "▒▒░░", "░░··", "nightly", "full"];
         parts.iter().all(|part| text.contains(part))
     });
 }

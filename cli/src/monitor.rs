@@ -11,6 +11,7 @@
 mod catalog;
 mod history;
 mod live;
+mod mapped;
 mod server;
 
 use std::collections::BTreeMap;
@@ -28,6 +29,7 @@ use crate::cluster_status::{NoStatus, ProcessStatus};
 pub(crate) use catalog::Catalog;
 pub(crate) use history::{History, Rates};
 pub(crate) use live::{Live, LiveServer};
+use mapped::MappedRange;
 use server::WatchedServer;
 
 /// Time between two requests to a process while there is a viewer.
@@ -71,6 +73,8 @@ struct PollResults {
     snapshotters: BTreeMap<u32, ProcessStatus<SnapshotterStatus>>,
     /// Snapshots by the process that has listed them.
     snapshots: BTreeMap<u32, Vec<ListedSnapshot>>,
+    /// Mapped memory by server.
+    mapped: BTreeMap<u32, Vec<MappedRange>>,
     catalog: Arc<Catalog>,
     /// Whether the last attempt to renew the catalog failed.
     is_catalog_old: bool,
@@ -89,6 +93,10 @@ impl Monitor {
         let monitor = Monitor(Arc::new(MonitorContext { config, cluster, polling, results, polled, viewer_arrived }));
         for (id, server) in (0..).zip(monitor.0.config.servers()) {
             monitor.spawn(move |context| context.poll_server(id, slices))?;
+            // Only servers without replicas have a pager.
+            if monitor.0.config.replicas() == 1 {
+                monitor.spawn(move |context| context.poll_mappings(id))?;
+            }
             if let Some(address) = server.snapshot.as_ref().map(ToString::to_string) {
                 monitor.spawn(move |context| context.poll_snapshotter(id, &address))?;
             }
@@ -177,6 +185,15 @@ impl MonitorContext {
             thread::sleep(POLL_INTERVAL);
             let rest = History::STEP - POLL_INTERVAL;
             self.viewer_arrived.wait_while_for(&mut self.results.lock(), |results| !results.has_viewer(), rest);
+        }
+    }
+
+    fn poll_mappings(&self, id: u32) {
+        loop {
+            self.wait_for_viewer();
+            let ranges = MappedRange::join(self.polling.mappings(id).unwrap_or_default().mappings);
+            self.results.lock().mapped.insert(id, ranges);
+            thread::sleep(FRAME);
         }
     }
 

@@ -49,7 +49,7 @@ export class MemoryMap {
       this.#label(live, this.#layOut(live, open))
       this.#drawMemory(live, allocations)
     }
-    const inked = live.servers.map(server => server.heat).join()
+    const inked = live.servers.map(({ heat, mapped }) => [heat, mapped.map(range => [range.addr, range.end])]).join()
     if (inked !== this.#inked) this.#drawInk(live)
     const framed = [selected?.addr, hovered?.addr].join()
     if (framed !== this.#framed) {
@@ -225,11 +225,16 @@ export class MemoryMap {
     pen.globalAlpha = 1
   }
 
-  /** Recent writes: strokes from below in lines with names, and depth of colour in thin ones. */
+  /** Recent writes: strokes from below in lines with names, and depth of colour in thin ones. Mappings are lines above. */
   #drawInk({ servers, k }) {
     const pen = this.#clear(1)
     pen.fillStyle = this.#colours.ink
     for (const line of this.#lines) {
+      pen.globalAlpha = 1
+      for (const { addr, end } of servers[line.server].mapped) {
+        const [left, width] = this.#span(line, addr, end)
+        if (width > 0) pen.fillRect(left, line.y, Math.max(1, width), line.isWide ? 2 : 1)
+      }
       const heat = atob(servers[line.server].heat)
       const [bytes, offset] = [k / heat.length, line.from - line.server * k]
       const edge = slice => Math.round((slice * bytes - offset) * line.scale)

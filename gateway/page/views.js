@@ -70,11 +70,22 @@ export function allocationList({ live, allocations, found, first }) {
     ${found.length > PAGE_ROWS && pages}`
 }
 
+/** The machines that have mapped memory in a range, with their faults. */
+function mappedOn({ servers }, from, to) {
+  const machines = new Map()
+  for (const { addr, end, machine, faults } of servers.flatMap(server => server.mapped)) {
+    if (addr < to && from < end) machines.set(machine, (machines.get(machine) ?? 0) + faults)
+  }
+  const line = ([machine, faults]) => html`<p>${machine}, ${count(faults).join('')} ${faults === 1 ? 'fault' : 'faults'}</p>`
+  return ['Mapped on', machines.size > 0 && [...machines].map(line)]
+}
+
 export function allocationPanel(live, { addr, end, size, name, owner }, details) {
   const [first, last] = [addr, end - 1].map(byte => Math.floor(byte / live.k))
   const known = facts([
     ['Address', address(addr)],
     ['Owner', owner],
+    mappedOn(live, addr, end),
     ['Lease ends in', Number.isInteger(details?.lease_s) && time(details.lease_s)],
     ...(details?.labels ?? []),
   ])
@@ -115,6 +126,7 @@ export function serverPanel(live, id) {
     ['Memory', bytes(live.k)],
     ['First byte', address(id * live.k)],
     ['Copies on servers', live.replicas > 1 && server.copies.map(copy).join(', ')],
+    mappedOn(live, id * live.k, (id + 1) * live.k),
     ['Up for', server.uptime_s !== null && time(server.uptime_s)],
     ['Connections', server.connections],
     ...RATES.map(([name, key, format]) => [name, server.uptime_s !== null && format(server.rates[key]).join(' ')]),

@@ -1,7 +1,7 @@
 //! Responses to monitors: `/metrics`, `/healthz` and `/readyz`.
 //!
 //! - The endpoint opens before the memory is allocated, which can take minutes.
-//! - Requests change nothing and share no lock with data requests.
+//! - Requests change nothing.
 
 use std::io;
 use std::net::TcpListener;

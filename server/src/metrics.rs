@@ -1,7 +1,8 @@
 //! Metrics of a server.
 //!
 //! They are read from the atomics in which the server counts, when a monitor sends a request. So no value is stored
-//! twice, and data requests share no lock with a monitor. All series exist from the start, with the value 0.
+//! twice, and data requests share no lock with a monitor, except that of the pager.
+//! All series exist from the start, with the value 0.
 //! docs/metrics.md lists them, and a test compares it with the texts here.
 
 use mcomp_net::http::MetricsPage;
@@ -12,7 +13,7 @@ use crate::context::ServerContext;
 /// Returns all metrics of a server.
 pub(crate) fn page(context: &ServerContext) -> MetricsPage {
     let mut page = MetricsPage::default();
-    for section in [state, peers, metadata, memory, requests, snapshots] {
+    for section in [state, peers, metadata, memory, mappings, requests, snapshots] {
         section(context, &mut page);
     }
     page
@@ -88,6 +89,11 @@ fn memory(context: &ServerContext, page: &mut MetricsPage) {
     page.gauge("torn_blocks", "Half-written blocks, which cannot be read").value(segment.torn_blocks());
     let repaired = segment.repaired_blocks();
     page.counter("repaired_blocks_total", "Half-written blocks that recovery has repaired").value(repaired);
+}
+
+fn mappings(context: &ServerContext, page: &mut MetricsPage) {
+    let report = context.pager.as_ref().map(|pager| pager.report()).unwrap_or_default();
+    page.counter("mapping_faults_total", "Page faults of mappings that the server has served").value(report.faults);
 }
 
 fn requests(context: &ServerContext, page: &mut MetricsPage) {

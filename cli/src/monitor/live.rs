@@ -9,7 +9,7 @@ use mcomp_wire::control::ListedSnapshot;
 use serde::{Serialize, Serializer};
 
 use super::history::Rates;
-use super::server::WatchedServer;
+use super::mapped::MappedRange;
 use super::{Catalog, PollResults};
 use crate::cluster_status::{ClusterHealth, Level, has_memory, replica_servers};
 
@@ -62,6 +62,7 @@ pub(crate) struct LiveServer {
     /// Recent writes in equal slices of its part, from any copy.
     #[serde(serialize_with = "as_base64")]
     pub(crate) heat: Vec<u8>,
+    pub(crate) mapped: Vec<MappedRange>,
 }
 
 /// A lock, semaphore, barrier or lease.
@@ -77,7 +78,7 @@ impl Live {
         let statuses: Vec<_> = results.servers.iter().map(|server| server.process.clone()).collect();
         let snapshotters: Vec<_> = results.snapshotters.values().cloned().collect();
         let health = ClusterHealth::of(config.replicas(), &statuses, &snapshotters, config.snapshot().every.is_some());
-        let servers: Vec<_> = (0..config.n()).map(|id| LiveServer::of(config, &results.servers, id)).collect();
+        let servers: Vec<_> = (0..config.n()).map(|id| LiveServer::of(config, results, id)).collect();
         let mut snapshots: Vec<_> = results.snapshots.values().flatten().collect();
         snapshots.sort_by_key(|snapshot| (snapshot.created_us, &snapshot.name));
         // Processes on one machine list the same folder.
@@ -106,7 +107,8 @@ impl Live {
 }
 
 impl LiveServer {
-    fn of(config: &Config, servers: &[WatchedServer], id: u32) -> LiveServer {
+    fn of(config: &Config, results: &PollResults, id: u32) -> LiveServer {
+        let servers = &results.servers;
         let server = &servers[id as usize];
         let copies: Vec<u32> = replica_servers(config.n(), config.replicas(), id).collect();
         let whole = copies.iter().map(|copy| &servers[*copy as usize]).filter(|copy| has_memory(&copy.process));
@@ -127,6 +129,7 @@ impl LiveServer {
             whole_copies,
             is_usable: whole_copies > config.replicas() / 2,
             heat,
+            mapped: results.mapped.get(&id).cloned().unwrap_or_default(),
         }
     }
 }

@@ -1,5 +1,6 @@
 //! Layout of `mcomp top`. Each state has a sign or a word of its own, so the picture needs no colours.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,7 +14,7 @@ use ratatui::widgets::{RenderDirection, Row, Sparkline, Table};
 use crate::cluster_status::Level;
 use crate::monitor::{Catalog, History, Live, LiveServer, Monitor, Rates};
 
-const LEGEND: &str = "· free  ░ allocated  █ written  ╳ cannot be used      ↑↓ scroll  q quit";
+const LEGEND: &str = "· free  ░ allocated  ▒ mapped  █ written  ╳ unusable    ↑↓ scroll  q quit";
 const MAX_PROBLEMS: usize = 3;
 /// Heat from which a slice is shown as written. A single write stays above it for three seconds.
 const MIN_HEAT: u8 = 32;
@@ -55,6 +56,11 @@ impl<'a> Screen<'a> {
         let (allocated, size) = (HumanBytes(*allocated_bytes), format_size(k * servers.len() as u64));
         let note = if self.live.is_catalog_old { " (cannot be updated now)" } else { "" };
         text.push_line(format!("cluster {cluster}: {allocated} of {size} allocated{note}"));
+        let machines: BTreeSet<&str> =
+            servers.iter().flat_map(|server| &server.mapped).map(|range| &*range.machine).collect();
+        if !machines.is_empty() {
+            text.push_span(format!(", mapped on {}", Vec::from_iter(machines).join(", ")));
+        }
         text.extend(health.problems.iter().take(MAX_PROBLEMS).flat_map(|problem| {
             [format!("server {}: {}", problem.server, problem.text), format!("  {}", problem.cure)]
         }));
@@ -107,6 +113,7 @@ impl<'a> Screen<'a> {
             match self.catalog.overlapping(from..to) {
                 _ if !server.is_usable => '╳',
                 _ if heat.iter().any(|heat| *heat >= MIN_HEAT) => '█',
+                _ if server.mapped.iter().any(|range| range.addr < to && from < range.end) => '▒',
                 [] => '·',
                 _ => '░',
             }

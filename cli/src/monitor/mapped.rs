@@ -1,0 +1,33 @@
+//! Mapped memory by machine.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+use mcomp_client::MappingReport;
+use serde::Serialize;
+
+/// Maximum number of ranges for one server.
+const MAX_RANGES: usize = 64;
+
+/// A range that programs of one machine have mapped.
+#[derive(Clone, Debug, Serialize)]
+pub(crate) struct MappedRange {
+    pub(crate) addr: u64,
+    pub(crate) end: u64,
+    pub(crate) machine: String,
+    /// Faults that the server has served for these programs.
+    faults: u64,
+}
+
+impl MappedRange {
+    /// Joins equal mappings of each machine. Keeps the largest ranges.
+    pub(super) fn join(mappings: Vec<MappingReport>) -> Vec<MappedRange> {
+        let mut ranges = BTreeMap::new();
+        for MappingReport { addr, len, machine, faults, .. } in mappings {
+            let first = MappedRange { addr, end: addr.saturating_add(len), machine: machine.clone(), faults: 0 };
+            let range = ranges.entry((Reverse(len), addr, machine)).or_insert(first);
+            range.faults = range.faults.saturating_add(faults);
+        }
+        ranges.into_values().take(MAX_RANGES).collect()
+    }
+}

@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 
 use crate::disk_full::limit_file_size;
 use crate::gateway::Gateway;
-use crate::harness::{Cluster, Rule, Setup, wait_until};
+use crate::harness::{Cluster, Rule, Setup, TIMEOUT, wait_at_most};
 use crate::metrics::promtool::{deployed, is_installed_or_skip, promtool};
 use crate::metrics::{http, snapshot_http, with_http};
 
@@ -41,7 +41,7 @@ fn healthy(setup: Setup) -> (Cluster, Gateway) {
 /// Follows the gateway as the page does.
 fn wait_for_live(gateway: &Gateway, is_there: impl Fn(&Value) -> bool) {
     let mut seen = json!(0);
-    wait_until("the gateway shows the state", || {
+    wait_at_most(4 * TIMEOUT, "the gateway shows the state", || {
         let live = gateway.get(&format!("/v1/live/{seen}")).json();
         if live["version"] != seen {
             eprintln!("{} {}", live["health"], live["problems"]);
@@ -73,7 +73,7 @@ fn fires(cluster: &Cluster, alerts: &[&str]) {
     let (rules, file) = (deployed("prometheus/alerts.yml"), cluster.dir.path().join("alerts.test.yml"));
     let text = fs::read_to_string(&rules).expect("the rules");
     let mut tested = Vec::new();
-    wait_until("the alerts fire", || {
+    wait_at_most(4 * TIMEOUT, "the alerts fire", || {
         let targets = (0..cluster.n)
             .flat_map(|id| [("mcomp", http(cluster, id)), ("mcomp-snapshotter", snapshot_http(cluster, id))]);
         let series: Vec<Value> = targets.flat_map(|(job, address)| scrape(job, &address, &text)).collect();

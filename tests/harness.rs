@@ -42,10 +42,15 @@ pub(crate) const MCOMP: &str = env!("CARGO_BIN_EXE_mcomp");
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Waits until `event` returns true. Panics with `what` after [`TIMEOUT`].
-pub(crate) fn wait_until(what: &str, mut event: impl FnMut() -> bool) {
-    let deadline = Instant::now() + TIMEOUT;
+pub(crate) fn wait_until(what: &str, event: impl FnMut() -> bool) {
+    wait_at_most(TIMEOUT, what, event);
+}
+
+/// Like [`wait_until`], with a longer time for the last of several events.
+pub(crate) fn wait_at_most(timeout: Duration, what: &str, mut event: impl FnMut() -> bool) {
+    let deadline = Instant::now() + timeout;
     while !event() {
-        assert!(Instant::now() < deadline, "waited {TIMEOUT:?} in vain until {what}");
+        assert!(Instant::now() < deadline, "waited {timeout:?} in vain until {what}");
         pause_between_polls();
     }
 }

@@ -33,6 +33,12 @@ fn in_role(servers: &TestCluster, role: Role) -> Cluster {
     Cluster::with_options(options).unwrap()
 }
 
+/// Accepts the empty memory of a server, as an operator does.
+fn accept_loss(servers: &TestCluster, server: u32) {
+    let mut admin = in_role(servers, Role::Admin).dedicated(server).unwrap();
+    wait_until("the server knows of its loss", || admin.call::<_, ()>(Kind::AcceptLoss, &()).is_ok());
+}
+
 #[test]
 fn reads_on_this_machine_send_no_requests() {
     let servers = TestCluster::start(K, 2, "");
@@ -115,6 +121,7 @@ fn a_replaced_segment_is_never_read_again() {
         assert_eq!(cluster.read_vec(0, 3).unwrap_err().kind(), "stale_epoch", "the program knows only the old memory");
         assert_eq!(cluster.write_at(0, b"late").unwrap_err().kind(), "stale_epoch");
     }
+    accept_loss(&servers, 0);
     cluster.reconnect();
     assert_eq!(cluster.read_vec(0, 3).unwrap(), [0; 3], "new memory is zeros");
     assert!(cluster.is_local(0).unwrap());
@@ -181,6 +188,7 @@ fn a_server_with_new_memory_does_not_affect_others() {
     servers.stop_one(1);
     std::fs::remove_file(format!("/dev/shm/mcomp.{}.1", servers.config.name())).unwrap();
     servers.start_one(1);
+    accept_loss(&servers, 1);
     for order in [[0, 1], [1, 0]] {
         let cluster = servers.client();
         for server in order {

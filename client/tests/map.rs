@@ -283,7 +283,7 @@ impl Chain<'_> {
 #[test]
 fn snapshots_of_mapped_memory_are_exact() {
     let cuts = std::env::var("MCOMP_TEST_CUTS").map_or(300, |text| text.parse().unwrap());
-    let servers = TestCluster::start(16 * BLOCK, 2, "");
+    let servers = TestCluster::start(16 * BLOCK, 2, "timeout = \"30s\"\n[snapshot]\nhold_max = \"5s\"");
     let cluster = servers.client();
     let mapping = map_range(&cluster, 0, 32 * BLOCK);
     // Links 0 to 1 and 2 to 3 are copied by pointers, 1 to 2 and 3 to 4 by requests.
@@ -310,9 +310,10 @@ fn snapshots_of_mapped_memory_are_exact() {
                 }
             }));
         }
-        let copies: Vec<_> = (0..cuts).map(|_| cut(&servers, &links)).collect();
+        // In a thread, so that the others also stop after a panic.
+        let copies = scope.spawn(|| (0..cuts).map(|_| cut(&servers, &links)).collect::<Vec<_>>()).join();
         is_over.store(true, Relaxed);
-        copies
+        copies.unwrap()
     });
     for values in &copies {
         assert!(values.is_sorted_by(|before, after| before >= after), "no instant has had these values: {values:?}");

@@ -142,11 +142,11 @@ fn invalid_allocation_tables_are_not_written() {
         (vec![allocation(0, 17), allocation(16, 16)], "predecessor"),
         (vec![allocation(2 * 8 * 4096 - 16, 17)], "exceeds the memory"),
         (vec![allocation(u64::MAX, 1)], "exceeds the memory"),
-        (vec![named(0, "0x")], "name"),
+        (vec![named(0, "a\nb")], "name"),
         (vec![named(0, "")], "name"),
         (vec![named(0, "a"), named(16, "a")], "name"),
         (labelled(vec![("", "v".into())]), "label"),
-        (labelled(vec![("k", "v".repeat(256))]), "label"),
+        (labelled(vec![("k", "v".repeat(mcomp_wire::limits::MAX_LABEL))]), "label"),
         (labelled(vec![("k", "v".into()); 17]), "labels"),
     ];
     for (allocations, word) in wrong {

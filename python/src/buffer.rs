@@ -125,3 +125,26 @@ impl Mapping {
         }
     }
 }
+
+/// A private copy of memory of the cluster, in release mode. `memoryview` and NumPy use it like a [`Mapping`].
+#[pyclass(module = "mcomp._core")]
+pub(crate) struct ReleaseMapping(pub(crate) mcomp_client::ReleaseMapping);
+
+#[pymethods]
+impl ReleaseMapping {
+    /// Sends the bytes that have changed.
+    fn release(&mut self, py: Python<'_>) -> PyResult<()> {
+        call(py, || self.0.release()).map(drop)
+    }
+
+    /// # Safety
+    /// The interpreter gives a valid `view`.
+    unsafe fn __getbuffer__(mut slf: PyRefMut<'_, Self>, view: *mut ffi::Py_buffer, flags: c_int) -> PyResult<()> {
+        let (length, pointer) = (slf.0.len().cast_signed(), slf.0.as_mut_ptr().cast());
+        // SAFETY: the view gets a reference to this object, whose bytes never move.
+        match unsafe { ffi::PyBuffer_FillInfo(view, slf.as_ptr(), pointer, length, 0, flags) } {
+            0 => Ok(()),
+            _ => Err(PyErr::fetch(slf.py())),
+        }
+    }
+}

@@ -12,7 +12,7 @@ use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
 use pyo3::types::PyBytes;
 
-use crate::buffer::{Buffer, Mapping};
+use crate::buffer::{Buffer, Mapping, ReleaseMapping};
 use crate::error::{call, cancellation, duration, exception, exception_of, time_limit};
 use crate::lock::Lock;
 use crate::queue::Queue;
@@ -177,6 +177,11 @@ impl Cluster {
             place,
             views: 0.into(),
         })
+    }
+
+    /// Fetches the allocation with this name in release mode.
+    fn map_release(&self, py: Python<'_>, name: &str) -> PyResult<ReleaseMapping> {
+        call(py, || self.client.map_release(&format!("\"{name}\""))).map(ReleaseMapping)
     }
 
     fn fill(&self, py: Python<'_>, addr: u64, length: u64, byte: u8) -> PyResult<()> {

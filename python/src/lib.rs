@@ -20,7 +20,7 @@ use pyo3::prelude::*;
 #[pymodule]
 mod _core {
     #[pymodule_export]
-    use super::buffer::Mapping;
+    use super::buffer::{Mapping, ReleaseMapping};
     #[pymodule_export]
     use super::cluster::{Allocation, Cluster};
     #[pymodule_export]

@@ -222,6 +222,12 @@ def test_replicated_memory_has_arrays():
     with mcomp.scratch(size="1MiB", replicas=3):
         array = mcomp.put("counts", np.arange(5000))
         assert (array.add(7, 1), array.wait(7, 7), array[6:9].tolist()) == (7, 8, [6, 8, 8])
+        with array.map_release() as even, array.map_release() as odd:
+            even[::2], odd[1::2] = -1, -2
+            assert array[0] == 0
+        assert array[...].tolist() == [-1, -2] * 2500
+        with pytest.raises(ValueError, match="read-only"):
+            even[0] = 1
 
 
 def test_mapped_arrays_are_the_shared_memory(name):

@@ -208,6 +208,23 @@ class Array:
         if isinstance(array.base, Mapping):
             array.base.sync()
 
+    @contextmanager
+    def map_release(self) -> Iterator[np.ndarray[Any, Any]]:
+        """A private copy for a `with` block. At its end, only the changed bytes are written; after an exception, none.
+
+        So many processes can change different elements of one page, such as columns. This works with replicas too, and needs
+        twice the size of the array in this process. Storing the value that an element had is no change.
+        """
+        self._check_writable()
+        memory = self._core.map_release(self.name)
+        self._check_name(always=True)
+        array = np.ndarray(self.shape, self.dtype, memory, 0, self._shadow.strides)
+        try:
+            yield array
+        finally:
+            array.flags.writeable = False
+        memory.release()
+
     def _map(self, mode: str = "r+") -> np.ndarray[Any, Any]:
         _check_mode(mode)
         if self.size == 0:

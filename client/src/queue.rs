@@ -41,7 +41,8 @@ const FIRST_SLOT: u64 = 4;
 ///
 /// Each item goes to one consumer, and the items of one producer keep their order. A producer that dies in the middle of
 /// [`Queue::put`] delays consumers for a second. A consumer that dies loses only an item that it has taken. The queue contains a
-/// [`Mapping`], so the child of a fork opens it again.
+/// [`Mapping`], so the child of a fork opens it again. Like all mapped memory, it is lost with a machine that has the only copy of
+/// one of its pages.
 #[derive(Debug)]
 pub struct Queue {
     cluster: Cluster,
@@ -211,7 +212,7 @@ impl Queue {
 
     /// Head and tail. The tail is read first, so the queue never seems fuller than it is.
     fn ends(&self) -> Result<(u64, u64), Error> {
-        self.mapping.sync()?;
+        self.mapping.check()?;
         let tail = self.word(TAIL).load(SeqCst);
         Ok((self.word(HEAD).load(SeqCst), tail))
     }
@@ -247,7 +248,7 @@ impl Queue {
     /// Waits for the change of a word, at most for [`WRITE_TIME`], because a producer may claim a slot and die meanwhile.
     fn wait(&self, index: u64, seen: u64, left: Duration) -> Result<(), Error> {
         self.cluster.wait(self.addr + 8 * index, seen, left.min(WRITE_TIME))?;
-        Ok(self.mapping.sync()?)
+        Ok(self.mapping.check()?)
     }
 
     /// Notifies a word if the word `awaited` says that a thread may wait for `position`.

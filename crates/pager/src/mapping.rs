@@ -130,11 +130,21 @@ impl Mapping {
     /// [`MapError::Ended`] if some of the memory is gone.
     pub fn sync(&self) -> Result<(), MapError> {
         fence(Ordering::SeqCst);
+        self.check()?;
+        let numbers: Vec<u64> = self.parts.iter().map(Part::begin_sync).collect();
+        self.parts.iter().zip(numbers).try_for_each(|(part, number)| part.await_sync(number))
+    }
+
+    /// Checks that the memory is still mapped, without any message.
+    ///
+    /// # Errors
+    /// [`MapError::Ended`] if some of the memory is gone.
+    pub fn check(&self) -> Result<(), MapError> {
         if process_number() != self.process {
             return Err(MapError::Ended("it belongs to the process that was forked".to_owned()));
         }
-        let numbers: Vec<u64> = self.parts.iter().map(Part::begin_sync).collect();
-        self.parts.iter().zip(numbers).try_for_each(|(part, number)| part.await_sync(number))
+        // Sync number 0 is complete from the start.
+        self.parts.iter().try_for_each(|part| part.await_sync(0))
     }
 }
 

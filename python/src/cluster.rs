@@ -95,13 +95,13 @@ impl Cluster {
 impl Cluster {
     /// Finds and reads mcomp.cfg. The first call that needs a server connects to it.
     #[new]
-    #[pyo3(signature = (config=None, timeout=None))]
-    fn new(py: Python<'_>, config: Option<PathBuf>, timeout: Option<f64>) -> PyResult<Cluster> {
+    fn new(py: Python<'_>, config: Option<PathBuf>, timeout: Option<f64>, pager_program: PathBuf) -> PyResult<Cluster> {
         let config = py
             .detach(|| Config::load(&Search::of_process(config)))
             .map_err(|error| exception(py, "config", Outcome::Fail, &error.to_string()))?;
         let mut options = Options::from_config(&config);
         options.cancellation = cancellation();
+        options.pager_program = pager_program;
         if let Some(timeout) = timeout {
             options.timeout = duration(timeout)?;
         }

@@ -33,7 +33,7 @@ class Cluster:
     """
 
     def __init__(self, config: str | os.PathLike[str] | None = None, *, timeout: float | None = None) -> None:
-        self._opened: _core.Cluster | None = _core.Cluster(config, timeout)
+        self._opened: _core.Cluster | None = _open(config, timeout)
         self._is_default = False
 
     @classmethod
@@ -47,7 +47,7 @@ class Cluster:
     @property
     def _core(self) -> _core.Cluster:
         if self._opened is None:
-            self._opened = _core.Cluster()
+            self._opened = _open(None, None)
         return self._opened
 
     def __enter__(self) -> Cluster:
@@ -165,7 +165,6 @@ class Cluster:
 
     def _map(self, name: str, is_writable: bool) -> Mapping:
         """The memory of an allocation. It stays mapped while the result exists, also after a fork."""
-        _command.offer_as_pager()
         mapping = self._core.map(name, is_writable)
         _MAPPINGS.add(mapping)
         return mapping
@@ -265,6 +264,10 @@ class Held(Cluster):
 
 
 _MAPPINGS: weakref.WeakSet[Mapping] = weakref.WeakSet()
+
+
+def _open(config: str | os.PathLike[str] | None, timeout: float | None) -> _core.Cluster:
+    return _core.Cluster(config, timeout, os.environ.get("MCOMP_PROGRAM") or _command.path())
 
 
 def _after_fork() -> None:

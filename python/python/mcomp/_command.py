@@ -15,8 +15,3 @@ def path() -> str:
     folders = f"{packages}/../../../bin", f"{packages}/bin", os.path.dirname(sys.executable)
     scripts = (os.path.abspath(f"{folder}/mcomp") for folder in folders)
     return next(filter(os.path.isfile, scripts), "mcomp")
-
-
-def offer_as_pager() -> None:
-    """Lets the client library find the command when it maps the memory of another machine."""
-    os.environ.setdefault("MCOMP_PROGRAM", path())

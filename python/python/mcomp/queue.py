@@ -18,7 +18,7 @@ import pickle
 from queue import Empty, Full
 from typing import Any
 
-from mcomp import _command, _core
+from mcomp import _core
 from mcomp._cluster import Cluster, _default_cluster
 from mcomp._errors import ExistsError, make
 
@@ -37,7 +37,6 @@ class Queue:
         if maxsize is not None:
             with contextlib.suppress(ExistsError):
                 self._cluster._core.create_queue(name, maxsize, item_size)
-        _command.offer_as_pager()
         self._opened, self._process = self._cluster._core.queue(name), os.getpid()
         self.maxsize, self.item_size = self._opened.capacity, self._opened.max_item_len
         if maxsize is not None and (maxsize, item_size) != (self.maxsize, self.item_size):

@@ -1,0 +1,86 @@
+"""Mapped arrays and queues on several machines. Processes with different pagers share no page, as on different machines."""
+
+import json
+import os
+
+import mcomp
+import numpy as np
+from support import TIMEOUT, command, program, wait_until
+
+# Writer 0 counts, and writer 1 copies its last page. So at each instant, no page has a greater number than an earlier page.
+WRITER = """
+import time
+own = int(sys.argv[1])
+with mcomp.attach("pages").map() as pages:
+    while True:
+        step = pages[0, -1, 0] + (own == 0)
+        for page in pages[own]:
+            page[:] = step
+            time.sleep(0.001)
+"""
+
+READER = """
+with mcomp.attach("pages").map("r") as pages:
+    print(pages.tolist())
+"""
+
+
+def on_machine(machine, code, *arguments):
+    """Runs code without a $PATH, so the package has to find its own command for the pager."""
+    return program(code, *arguments, env={"MCOMP_CONFIG": os.environ["MCOMP_CONFIG"], "MCOMP_PAGER": machine})
+
+
+def check_instant(pages):
+    steps = pages[:, :, 0].ravel().tolist()
+    assert steps == sorted(steps, reverse=True)
+    assert np.ptp(pages[0]) <= 1
+
+
+def test_two_machines_write_and_a_third_reads():
+    with mcomp.scratch(2, "64KiB"):
+        pages = mcomp.create("pages", (2, 12, 512), "i8")
+        assert len(pages.servers) == 2
+        with on_machine("a", WRITER, 0), on_machine("b", WRITER, 1) as second:
+            wait_until(lambda: pages[1, -1, 0] >= 3)
+            snapshots = [command("snapshot", "create")]
+            second.kill()
+            snapshots.append(command("snapshot", "create"))
+            reached = pages[0, 0, 0]
+            wait_until(lambda: pages[0, -1, 0] > reached)
+        with on_machine("c", READER) as reader:
+            seen = np.array(json.load(reader.stdout))
+        check_instant(seen)
+        assert (seen == pages[...]).all()
+
+        for snapshot in snapshots:
+            command("restore", snapshot)
+            mcomp.reconnect()
+            restored = mcomp.attach("pages")[...]
+            check_instant(restored)
+            assert 3 <= restored[1, -1, 0] <= restored[0, 0, 0] <= reached
+
+
+def test_a_queue_and_shared_memory_span_machines(name):
+    numbers, sums = mcomp.queue.Queue(name, 4, 32), mcomp.shared_memory.ShareableList([0])
+    producer = "queue = mcomp.queue.Queue(sys.argv[1])\nfor number in [*range(100), None]: queue.put(number)"
+    consumer = "mcomp.shared_memory.ShareableList(name=sys.argv[2])[0] = sum(iter(mcomp.queue.Queue(sys.argv[1]).get, None))"
+    with on_machine("a", producer, name) as first, on_machine("b", consumer, name, sums.shm.name) as second:
+        assert (first.wait(TIMEOUT), second.wait(TIMEOUT)) == (0, 0)
+    assert (sums[0], numbers.empty()) == (4950, True)
+    sums.shm.unlink()
+
+
+def test_the_child_of_a_fork_keeps_the_memory_of_another_machine(name):
+    array = mcomp.create(name, 2, "i8")
+    code = """
+import os
+with mcomp.attach(sys.argv[1]).map() as memory:
+    memory[0] = 7
+    if os.fork() == 0:
+        memory[1] = memory[0] + 1
+    else:
+        assert os.wait()[1] == 0
+"""
+    with on_machine("a", code, name) as process:
+        assert process.wait(TIMEOUT) == 0
+    assert array[...].tolist() == [7, 8]

@@ -159,6 +159,7 @@ fn json_has_stable_names() {
         "unix_socket",
         "reach",
         "clock",
+        "mapping",
         "metadata",
         "snapshot_dir",
     ];

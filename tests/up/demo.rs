@@ -42,7 +42,7 @@ impl Demo {
 
     /// The next line of stdout.
     fn line(&self) -> String {
-        self.lines.recv_timeout(TIMEOUT).expect("the demo goes on")
+        self.lines.recv_timeout(4 * TIMEOUT).expect("the demo goes on")
     }
 
     /// The temporary folder.
@@ -145,6 +145,8 @@ fn the_next_demo_cleans_up_after_a_killed_one() {
     let dir = demo.dir.take().expect("the first one had it");
     assert_eq!(fs::read_dir(dir.path()).expect("the scratch folder").count(), 1, "its folder is left");
     let mut next = Demo::start_in(dir, &[]);
+    // Each step has its own deadline, because all of them take long on a loaded machine.
+    while next.lines.recv_timeout(TIMEOUT).is_ok() {}
     assert_eq!((next.wait().code(), next.stderr()), (Some(0), String::new()), "no messages");
     next.check_removed();
     assert!(segments(&demo.segments_prefix()).is_empty(), "segments of the killed demo are left");

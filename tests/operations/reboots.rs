@@ -68,7 +68,7 @@ fn a_rolling_reboot_of_five_copies_loses_nothing() {
 fn comes_back(n: u32, replicas: u32, lost: &[u32]) -> (Cluster, Vec<u8>) {
     let mut cluster = setup(n, replicas).start();
     cluster.wait_until_ready();
-    cluster.ok(&["alloc", "64KiB", "--name", "ledger"]);
+    cluster.ok(&["alloc", &(u64::from(n) * K).to_string(), "--name", "ledger"]);
     let data = random_bytes(u64::from(n) * K);
     cluster.client().write_at(0, &data).expect("a write");
     cluster.ok(&["snapshot", "create"]);

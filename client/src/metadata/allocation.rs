@@ -14,7 +14,7 @@ const SERVER_TIMEOUT: Duration = Duration::from_secs(1);
 /// The same for the home server of replicated memory, because another replica can do it.
 const HOME_TIMEOUT: Duration = Duration::from_millis(300);
 /// Minimum speed of zeroing, also if the zeros go to other replicas over a slow network.
-const ZEROED_PER_SECOND: u64 = 32 << 20;
+pub(super) const ZEROED_PER_SECOND: u64 = 32 << 20;
 
 impl Session {
     /// Allocates memory, which contains zeros. It exists until any session frees it, or until its lease ends.

@@ -7,6 +7,7 @@ use mcomp_wire::meta::{Allocation, Command};
 use mcomp_wire::{control, limits};
 
 use super::Session;
+use super::allocation::ZEROED_PER_SECOND;
 use crate::{Cluster, Error};
 
 /// Time without a heartbeat after which the servers give up the restore. Nothing is allocated until then.
@@ -51,7 +52,8 @@ impl Cluster {
         if !part.is_empty() {
             index = restore.send(false, part)?;
         }
-        restore.await_all(index)?;
+        // After a loss of memory, the servers first zero all allocations of the log again.
+        restore.await_all(index, Duration::from_secs(self.space().k() / ZEROED_PER_SECOND))?;
         Ok(restore)
     }
 }
@@ -62,7 +64,7 @@ impl AllocationRestore {
     /// The contents of the memory stay as they are. Returns the index of the entry in the metadata log.
     pub fn commit(mut self) -> Result<u64, Error> {
         let index = self.send(true, Vec::new())?;
-        self.await_all(index).map(|()| index)
+        self.await_all(index, Duration::ZERO).map(|()| index)
     }
 
     /// Makes new fencing tokens and generations greater than all that were ever issued for this memory.
@@ -81,10 +83,10 @@ impl AllocationRestore {
         Ok(reply.index)
     }
 
-    fn await_all(&self, index: u64) -> Result<(), Error> {
+    fn await_all(&self, index: u64, zeroing: Duration) -> Result<(), Error> {
         let cluster = self.session.cluster();
         (0..cluster.space().n()).try_for_each(|server| {
-            cluster.await_applied(server, AwaitApplied { index, home: None }, cluster.pool(server).timeout())
+            cluster.await_applied(server, AwaitApplied { index, home: None }, cluster.pool(server).timeout() + zeroing)
         })
     }
 }

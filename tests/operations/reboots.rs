@@ -12,7 +12,10 @@ const K: u64 = 128 << 10;
 const RESTORED: &str = "all later writes to all servers are lost";
 
 fn setup(n: u32, replicas: u32) -> Setup {
-    Setup::new(n, &K.to_string()).replicated(replicas).with("[snapshot]\nrestore_on_loss = true\nhold_max = '5s'")
+    Setup::new(n, &K.to_string())
+        .replicated(replicas)
+        .without_disk()
+        .with("[snapshot]\nrestore_on_loss = true\nhold_max = '5s'")
 }
 
 /// A power failure of these machines.

@@ -109,7 +109,7 @@ fn a_rotated_operation_log_loses_no_line() {
 fn keys_change_while_clients_write() {
     for (n, replicas) in [(1, 1), (3, 3)] {
         let old = Keyring::random().expect("a secret");
-        let mut cluster = Setup::new(n, "64KiB").replicated(replicas).secret(&old).start_servers();
+        let mut cluster = Setup::new(n, "64KiB").replicated(replicas).without_disk().secret(&old).start_servers();
         cluster.start_snapshotter(0);
         cluster.wait_until_ready();
         let stolen = cluster.dir.path().join("stolen.secret");
@@ -147,7 +147,7 @@ fn a_renewed_certificate_ends_the_warning() {
 
 #[test]
 fn sigterm_waits_while_the_server_is_needed() {
-    let mut cluster = Setup::new(3, "64KiB").replicated(3).prepare();
+    let mut cluster = Setup::new(3, "64KiB").replicated(3).without_disk().prepare();
     (1..3).for_each(|id| cluster.start_server(id));
     cluster.start_server_with_prefix(UNSUPERVISED, 0);
     cluster.wait_until_ready();

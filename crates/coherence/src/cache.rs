@@ -68,7 +68,10 @@ impl Cache {
     /// Number of blocks to fetch from `block` on. It doubles with each fault of a program that moves upward, because
     /// the cache then has the blocks before. This needs no state, so it works for any number of interleaved scans.
     pub fn read_ahead(&self, block: u64, mode: Mode) -> u64 {
-        let before = self.held.range(..block).rev().zip(1..=MAX_PAGER_BLOCKS);
+        // A recall waits behind the grants of all fetches, so they share two frames.
+        let asked: u64 = self.fetches.iter().map(|fetch| fetch.blocks.end - fetch.blocks.start).sum();
+        let max = (2 * MAX_PAGER_BLOCKS).saturating_sub(asked).min(MAX_PAGER_BLOCKS);
+        let before = self.held.range(..block).rev().zip(1..=max);
         before.take_while(|((held, has), distance)| **held + distance == block && **has >= mode).count().max(1) as u64
     }
 

@@ -72,7 +72,7 @@ pub struct Home {
     paused: Option<Mode>,
 }
 
-/// The connection to a pager.
+/// Messages to a pager.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 struct Peer {
     outbox: VecDeque<ToPager>,
@@ -87,21 +87,22 @@ enum Access {
 }
 
 impl Home {
-    /// Begins a connection to a pager. Messages of its earlier connection are dropped.
+    /// Begins a connection to a pager. Of the messages of its earlier connection, only recalls are repeated.
     pub fn connect(&mut self, pager: PagerId) {
         self.disconnect(pager);
-        self.peers.insert(pager, Peer::default());
+        let peer = self.peers.entry(pager).or_default();
+        peer.outbox = peer.recalls.iter().cloned().map(ToPager::Recall).collect();
     }
 
     /// Ends the connection to a pager. It remains the holder of its blocks.
     pub fn disconnect(&mut self, pager: PagerId) {
-        self.peers.remove(&pager);
         self.queue.retain(|access| !access.is_fetch_of(pager));
     }
 
     /// Removes a pager that has given all changed blocks. It holds none outside of `within`.
     pub fn detach(&mut self, pager: PagerId, within: Range<u64>, blocks: &mut impl Blocks) {
         self.disconnect(pager);
+        self.peers.remove(&pager);
         lower(pager, within, Mode::None, blocks);
     }
 
@@ -185,7 +186,7 @@ impl Home {
         self.peers.get(&pager).is_some_and(|peer| !peer.recalls.is_empty())
     }
 
-    /// Appends a message to those for a pager, if it is connected.
+    /// Appends a message to those for the present connection of a pager.
     pub fn send(&mut self, pager: PagerId, message: ToPager) {
         if let Some(peer) = self.peers.get_mut(&pager) {
             peer.outbox.push_back(message);
@@ -267,6 +268,13 @@ impl Home {
         let (first, mode) = (fetch.blocks.start, fetch.mode);
         let peer = self.peers.get(&pager)?;
         let is_recalled = |block| peer.is_recalled(block, Mode::Read) && mutant::active() != Mutant::GrantRecalled;
+        let likeness = |block| (blocks.holders(block).rivals(Some(pager), mode), blocks.holders(block).mode(pager));
+        let (rivals, held) = likeness(first);
+        // Most waiting fetches end here, which keeps a long queue cheap.
+        let needs_recall = |(id, peer): (&PagerId, &Peer)| rivals >> id & 1 == 1 && peer.may_recall(first, mode);
+        if rivals != 0 && !self.peers.iter().any(needs_recall) {
+            return None;
+        }
         let is_free = |block| !self.must_yield(at, block, mode) && !is_recalled(block);
         if !is_free(first) {
             return None;
@@ -275,8 +283,6 @@ impl Home {
             return Some(ToPager::Lost(first));
         }
         // Reading ahead disturbs only those pagers that the first block disturbs anyway.
-        let likeness = |block| (blocks.holders(block).rivals(Some(pager), mode), blocks.holders(block).mode(pager));
-        let (rivals, held) = likeness(first);
         let is_alike = |block| likeness(block) == (rivals, held) && !blocks.is_lost(block);
         let run = run_while(&fetch.blocks, |block| is_alike(block) && is_free(block));
         if rivals != 0 {
@@ -294,6 +300,11 @@ impl Home {
 }
 
 impl Peer {
+    /// Whether a recall of a block for an access of this mode is new, and possible now.
+    fn may_recall(&self, block: u64, mode: Mode) -> bool {
+        self.recalls.len() < MAX_RECALLS && !self.is_recalled(block, kept_beside(mode))
+    }
+
     /// Whether an unanswered recall leaves the pager at most `keeps` of a block.
     fn is_recalled(&self, block: u64, keeps: Mode) -> bool {
         self.recalls.iter().any(|recall| recall.blocks.contains(&block) && recall.keeps <= keeps)
@@ -315,6 +326,11 @@ impl Access {
     }
 }
 
+/// Right that other pagers may keep beside an access.
+fn kept_beside(mode: Mode) -> Mode {
+    if mode == Mode::Write { Mode::None } else { Mode::Read }
+}
+
 /// Recalls the blocks of `run` from the pagers that prevent an access. Returns whether there are no such pagers.
 fn recall(
     peers: &mut BTreeMap<PagerId, Peer>,
@@ -323,15 +339,14 @@ fn recall(
     mode: Mode,
     blocks: &impl Blocks,
 ) -> bool {
-    let keeps = if mode == Mode::Write { Mode::None } else { Mode::Read };
     let rivals = |block| blocks.holders(block).rivals(user, mode);
     let mut is_home = true;
     while let Some(first) = run.find(|block| rivals(*block) != 0) {
         let pagers = rivals(first);
         let alike = run_while(&(first..run.end.min(first + MAX_PAGER_BLOCKS)), |block| rivals(block) == pagers);
         for (_, peer) in peers.iter_mut().filter(|(pager, _)| pagers >> **pager & 1 == 1) {
-            if peer.recalls.len() < MAX_RECALLS && !peer.is_recalled(first, keeps) {
-                let recall = Recall { blocks: alike.clone(), keeps };
+            if peer.may_recall(first, mode) {
+                let recall = Recall { blocks: alike.clone(), keeps: kept_beside(mode) };
                 peer.recalls.push_back(recall.clone());
                 peer.outbox.push_back(ToPager::Recall(recall));
             }

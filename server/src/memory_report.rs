@@ -117,7 +117,7 @@ impl ServerContext {
         if state != MemoryState::Accepted
             && let Some(pager) = &self.pager
         {
-            pager.revoke("the memory of its server was lost", |_| true);
+            pager.revoke_known("the memory of its server was lost", |_| true);
         }
         self.resume.notify_all();
     }

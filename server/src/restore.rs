@@ -123,11 +123,7 @@ impl Restores {
     #[cold]
     pub(crate) fn admit(&self, connection: u64, modifies: bool) -> Result<(), RequestError> {
         let is_first_write = match &mut *self.current.lock() {
-            Some(current) if current.owner == connection => {
-                let is_first_write = current.is_whole && modifies;
-                current.is_whole &= !modifies;
-                is_first_write
-            }
+            Some(current) if current.owner == connection => current.is_whole && modifies,
             // The gate has opened since. If it closes again, the closing thread waits for this request.
             None if !self.segment.is_closed() => false,
             Some(_) => {
@@ -135,8 +131,13 @@ impl Restores {
             }
             None => return Err(reason_if_closed(&self.segment).expect("the gate is closed")),
         };
-        if is_first_write && let Some(pager) = &self.pager {
-            pager.revoke("it is being restored from a snapshot", |_| true);
+        if is_first_write {
+            let revoke = |pager: &Arc<Pager>| pager.revoke("it is being restored from a snapshot", |_| true);
+            self.pager
+                .iter()
+                .try_for_each(revoke)
+                .map_err(|error| RequestError::new(Status::Busy, error.to_string()))?;
+            self.current.lock().iter_mut().for_each(|current| current.is_whole = false);
         }
         Ok(())
     }

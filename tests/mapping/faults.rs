@@ -3,12 +3,18 @@
 use rustix::process::Signal;
 
 use super::machines::Machines;
+use super::program::Process;
 use super::{K, read_word, setup};
 use crate::harness::{Setup, freeze, length, send_signal, wait_for_exit, wait_until};
 
 /// One server, with the default lease.
 fn short_lease() -> Setup {
     Setup::new(1, "1MiB")
+}
+
+/// One server that reuses freed memory at once.
+fn setup_of_one_server() -> Setup {
+    Setup::new(1, "1MiB").with("[mapping]\nlease = \"60s\"\n[metadata]\nquarantine = \"off\"")
 }
 
 #[test]
@@ -115,8 +121,7 @@ fn a_pager_returns_all_stores_at_sigterm() {
 
 #[test]
 fn a_mapping_ends_before_its_memory_has_another_owner() {
-    let setup = Setup::new(1, "1MiB").with("[mapping]\nlease = \"60s\"\n[metadata]\nquarantine = \"off\"");
-    let mut machines = Machines::named(setup.start_servers());
+    let mut machines = Machines::named(setup_of_one_server().start_servers());
     machines.cluster.ok(&["alloc", "1MiB", "--name", "old"]);
     let mut program = machines.client(1);
     program.ok("map old");
@@ -133,8 +138,7 @@ fn a_mapping_ends_before_its_memory_has_another_owner() {
 #[test]
 fn only_a_present_lease_ends_mappings() {
     use mcomp_client::meta::AllocationSpec;
-    let setup = Setup::new(1, "1MiB").with("[mapping]\nlease = \"60s\"\n[metadata]\nquarantine = \"off\"");
-    let mut machines = Machines::named(setup.start_servers());
+    let mut machines = Machines::named(setup_of_one_server().start_servers());
     let (early, session) = (machines.program(1), machines.cluster.client().session().expect("a session"));
     let spec = AllocationSpec { size: K, lease_ms: Some(600_000), ..AllocationSpec::default() };
     let leased = session.allocate(spec).expect("a lease");
@@ -148,4 +152,22 @@ fn only_a_present_lease_ends_mappings() {
     machines.cluster.start_server(0);
     machines.cluster.ok(&["alloc", "64KiB"]);
     programs.iter_mut().for_each(|program| program.ok("fill 256 1"));
+}
+
+#[test]
+fn a_program_that_slept_through_a_restart_loses_freed_memory() {
+    let mut machines = Machines::named(setup_of_one_server().start_servers());
+    machines.cluster.ok(&["alloc", "1MiB", "--name", "old"]);
+    let mut program = machines.client(0);
+    program.ok("map old");
+    freeze(program.pid());
+    machines.cluster.kill_server(0);
+    machines.cluster.start_server(0);
+    let cluster = &machines.cluster;
+    cluster.ok(&["free", "old"]);
+    let mut alloc = Process(cluster.command(&["alloc", "1MiB", "--name", "new"]).spawn().expect("mcomp"));
+    wait_until("the new owner waits", || cluster.log("server", 0).contains("cannot be zeroed yet"));
+    send_signal(program.pid(), Signal::CONT);
+    program.dies_of("spin 0", "it was freed");
+    wait_for_exit(&mut alloc.0).expect("it ends");
 }

@@ -146,6 +146,7 @@ fn take_back(bench: &mut Bench) -> anyhow::Result<()> {
     let spec = SegmentSpec { cluster: bench.scratch.unique("map"), id: 0, n: 1, k_bytes, registers: false };
     let segment = Arc::new(Segment::open(&spec)?.0);
     let pager = Pager::start(&segment, Duration::from_secs(5))?;
+    pager.set_check(|_| Ok(()));
     let reader = SegmentReader::open(&spec.cluster, 0)?;
     let claim = Claim { bytes: 0..k_bytes, fence: None, is_allocation: false };
     let mapping = Mapping::new(&[Source { backing: Backing::Segment(Box::new(reader)), claim }])?;

@@ -30,7 +30,7 @@ const LEASE_TICKS: u32 = 20;
 /// Time for which a pin waits while no pager returns anything. Clients wait longer for their reply.
 const RECALL_TIMEOUT: Duration = Duration::from_secs(2);
 /// Blocks that a cut recalls at a time.
-const CUT_RUN_BLOCKS: u64 = 4096;
+const CUT_RUN_BLOCKS: u64 = 1024;
 
 /// Returns the reason if a program may not map memory.
 pub(crate) type Check = Box<dyn Fn(&Claim) -> Result<(), String> + Send + Sync>;
@@ -161,7 +161,7 @@ impl Directory {
 
     /// Returns the reason if a program may not map memory.
     pub(crate) fn check(&self, claim: &Claim) -> Result<(), String> {
-        self.check.get().map_or(Ok(()), |check| check(claim))
+        self.check.wait()(claim)
     }
 
     /// Recalls blocks for an access of this machine.
@@ -204,11 +204,15 @@ impl Directory {
         Ok(())
     }
 
-    /// Ends mappings of other machines, and waits until their pagers have confirmed that or have expired.
+    /// Waits until each pager of an earlier server has announced its mappings, or has expired.
+    pub(crate) fn await_mappings(&self) {
+        let has_unknown = |state: &DirectoryState| state.pagers.values().any(|pager| pager.mappings.is_none());
+        self.changed.wait_while(&mut self.state.lock(), |state| has_unknown(state) && !state.is_stopping);
+    }
+
+    /// Ends known mappings of other machines, and waits until their pagers have confirmed that or have expired.
     pub(crate) fn revoke(&self, reason: &str, ends: &dyn Fn(&Claim) -> bool) {
         let mut state = self.state.lock();
-        let has_unknown = |state: &DirectoryState| state.pagers.values().any(|pager| pager.mappings.is_none());
-        self.changed.wait_while(&mut state, |state| has_unknown(state) && !state.is_stopping);
         let DirectoryState { home, pagers, .. } = &mut *state;
         for (id, pager) in pagers {
             for (number, mapping) in pager.mappings.iter_mut().flatten() {
@@ -253,6 +257,8 @@ impl Directory {
 
     /// Ends the timer, and all waits for pagers.
     pub(crate) fn stop(&self) {
+        // After a failed start, programs go on and register with the next server.
+        self.check.get_or_init(|| Box::new(|_| Ok(())));
         self.change(|state| state.is_stopping = true);
         self.stopping.notify_all();
     }

@@ -65,7 +65,8 @@ impl Lease {
 
     /// Notes that the home has replied to a request that was sent at `sent`.
     pub(crate) fn renew(&mut self, sent: Duration, lease: Duration) -> io::Result<()> {
-        if sent >= self.renew_at {
+        // The second case is a server that has started with a shorter lease.
+        if sent >= self.renew_at || sent + lease / HEARTBEATS < self.renew_at {
             (self.renew_at, self.stop_at) = (sent + lease / HEARTBEATS, sent + lease - lease / 5);
             self.leases.set(self.token, Some(sent + lease));
             let it_value = Timespec::try_from(self.stop_at).map_err(io::Error::other)?;

@@ -47,7 +47,7 @@ pub use error::MapError;
 pub use machine::{MachinePager, detach_process};
 pub use mapping::Mapping;
 pub use message::CacheId;
-pub use pager::{Pager, host_name};
+pub use pager::{NotRevoked, Pager, host_name};
 pub use part::{Backing, Source};
 pub use uplink::{Connector, PagerSettings};
 pub use userfault::available_grade;

@@ -33,6 +33,13 @@ const LOAD_BLOCKS: u64 = 16;
 /// Maximum number of blocks of one fault, if a program accesses one block after the other.
 const RUN_BLOCKS_MAX: u64 = 256;
 
+/// A mapping may have escaped its revocation.
+#[derive(Clone, Copy, Debug, thiserror::Error)]
+#[error(
+    "the server is stopping, or a program that maps its memory has not answered since its start: continue or end it"
+)]
+pub struct NotRevoked;
+
 /// Pager of a segment. Call [`Pager::stop`] at the end.
 #[derive(Debug)]
 pub struct Pager {
@@ -86,7 +93,7 @@ impl Pager {
         Ok(pager)
     }
 
-    /// Sets the check for new mappings, which returns the reason if one is not allowed. Without it, all are allowed. After each
+    /// Sets the check for new mappings, which returns the reason if one is not allowed. Programs wait until it is set. After each
     /// change of the rules, call [`Pager::revoke`].
     ///
     /// # Panics
@@ -97,7 +104,20 @@ impl Pager {
 
     /// Ends the mappings for which `ends` is true, on all machines. When it returns, they store nothing more. That takes
     /// a lease if the pager of such a mapping is silent.
-    pub fn revoke(&self, reason: &str, ends: impl Fn(&Claim) -> bool) {
+    ///
+    /// # Errors
+    /// Some mappings may remain.
+    pub fn revoke(&self, reason: &str, ends: impl Fn(&Claim) -> bool) -> Result<(), NotRevoked> {
+        let Context { programs, directory, .. } = &*self.context;
+        let is_complete = programs.await_missing(|_| true).is_ok();
+        directory.await_mappings();
+        self.revoke_known(reason, ends);
+        let is_interrupted = directory.has_pagers() && directory.is_stopping();
+        if is_complete && !is_interrupted { Ok(()) } else { Err(NotRevoked) }
+    }
+
+    /// Like [`Pager::revoke`], without a wait for mappings from the time of an earlier server.
+    pub fn revoke_known(&self, reason: &str, ends: impl Fn(&Claim) -> bool) {
         self.context.programs.revoke(reason, &ends);
         self.context.directory.revoke(reason, &ends);
     }

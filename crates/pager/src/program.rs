@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use mcomp_shm::BLOCK_BYTES;
 use parking_lot::Mutex;
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 use crate::message::Registration;
 use crate::userfault::{Fault, Userfault};
@@ -61,11 +62,16 @@ impl Program {
         match self.userfault.protect(start, len) {
             // A part of the range has been unmapped. The kernel stops there, and the rest may still be writable.
             Err(error) if error.raw_os_error() == Some(libc::ENOENT) && len > BLOCK_BYTES as u64 => {
-                own.for_each(|block| self.protect(&(block..block + 1)));
+                own.take_while(|_| !self.has_left()).for_each(|block| self.protect(&(block..block + 1)));
             }
             // Otherwise the memory or the program does not exist any more.
             _ => {}
         }
+    }
+
+    /// Whether the program has closed its connection, as it does when it unmaps all of the memory.
+    fn has_left(&self) -> bool {
+        poll(&mut [PollFd::new(&self.stream, PollFlags::RDHUP)], Some(&Timespec::default())) == Ok(1)
     }
 
     /// Lets the program access the blocks, the first of which has caused the fault.

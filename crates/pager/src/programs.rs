@@ -111,6 +111,13 @@ impl Programs {
     /// Waits until every mapping from the time of an earlier server is known or has ended, and takes all blocks back. After
     /// that, only blocks of known programs are exported. Returns early if the server stops.
     pub(crate) fn settle(&self, segment: &Segment) {
+        if self.await_missing(|_| true).is_err() && !self.is_stopping() {
+            tracing::warn!(
+                "a program that maps the memory has not answered since this server started, so snapshots, allocations \
+                 and other machines wait: continue or end it (`fuser {}` shows its process id)",
+                segment.path().display()
+            );
+        }
         loop {
             let mut missing = self.missing.lock();
             self.forget_ended(&mut missing);
@@ -160,7 +167,7 @@ impl Programs {
     }
 
     /// Waits until no mapping is missing that `is_needed`, at most until the end of the time for that.
-    fn await_missing(&self, is_needed: impl Fn(u32) -> bool) -> Result<(), MissingProgram> {
+    pub(crate) fn await_missing(&self, is_needed: impl Fn(u32) -> bool) -> Result<(), MissingProgram> {
         let mut missing = self.missing.lock();
         while missing.numbers.iter().any(|number| is_needed(*number)) {
             self.forget_ended(&mut missing);

@@ -5,6 +5,7 @@ use std::os::fd::AsFd;
 
 use mcomp_net::{ReceivedFrame, begin_frame};
 use mcomp_pager::{LinkError, PagerLink, Pin};
+use mcomp_shm::Span;
 use mcomp_wire::control::encode;
 use mcomp_wire::mapping::{Attach, Mode};
 use mcomp_wire::{Access, AccessRanges, BLOCK_SIZE, Header, Kind, Request, Status};
@@ -93,12 +94,19 @@ impl ServerContext {
         pin.map_err(|error| DataError::NotExecuted(RequestError::new(Status::Busy, error.to_string())))
     }
 
-    /// Blocks of a request. `None` for a read whose blocks are all here: it is correct also if they leave meanwhile.
+    /// Whether a pager may have changed a block of a span.
+    pub(super) fn is_away(&self, span: Span) -> bool {
+        self.pager.as_ref().is_some_and(|pager| pager.has_pagers())
+            && blocks(span).any(|block| self.segment.is_away(block))
+    }
+
+    /// Blocks of a request. `None` for a read of one block that is here: it is correct also if the block leaves meanwhile.
     #[cold]
-    pub(super) fn runs_to_pin(&self, request: &Request<'_>) -> Option<Vec<(Range<u64>, Mode)>> {
+    fn runs_to_pin(&self, request: &Request<'_>) -> Option<Vec<(Range<u64>, Mode)>> {
         let Access { reads, writes } = request.access();
-        let is_away = |mut run: Range<u64>| run.any(|block| self.segment.is_away(block));
-        (request.modifies() || self.runs(reads).any(is_away)).then(|| {
+        let mut read = self.runs(reads).flatten();
+        let is_simple = read.next().is_none_or(|block| !self.segment.is_away(block)) && read.next().is_none();
+        (request.modifies() || !is_simple).then(|| {
             let reads = self.runs(reads).map(|run| (run, Mode::Read));
             reads.chain(self.runs(writes).map(|run| (run, Mode::Write))).collect()
         })
@@ -106,7 +114,10 @@ impl ServerContext {
 
     /// Blocks of each range. The execution rejects the ranges that are left out.
     fn runs(&self, ranges: AccessRanges<'_>) -> impl Iterator<Item = Range<u64>> {
-        let spans = ranges.iter().filter_map(|(addr, len)| self.memory.span(addr, len).ok());
-        spans.map(|span| span.offset() / BLOCK_SIZE..span.end().div_ceil(BLOCK_SIZE))
+        ranges.iter().filter_map(|(addr, len)| self.memory.span(addr, len).ok()).map(blocks)
     }
+}
+
+fn blocks(span: Span) -> Range<u64> {
+    span.offset() / BLOCK_SIZE..span.end().div_ceil(BLOCK_SIZE)
 }

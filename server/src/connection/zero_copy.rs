@@ -43,10 +43,7 @@ impl ServedConnection {
     pub(super) fn zero_copy_span(&self, header: &Header, request: &Request<'_>, access: WriteAccess) -> Option<Span> {
         match *request {
             Request::Read { addr, len } if self.takes_corrections && len >= MIN_READ_BYTES => {
-                let span = self.context.memory.span(addr, len).ok()?;
-                if self.context.runs_to_pin(request).is_some() {
-                    return None;
-                }
+                let span = self.context.memory.span(addr, len).ok().filter(|span| !self.context.is_away(*span))?;
                 self.context.admit(self.guard.id, header, request, access).ok().map(|()| span)
             }
             _ => None,

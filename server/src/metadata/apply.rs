@@ -154,7 +154,7 @@ impl Applier {
         };
         self.replicas.iter().for_each(|replicas| replicas.follow_log(batch.log_id));
         self.fences.apply(batch.index, effects.iter().map(|(_, effect)| effect));
-        effects.iter().for_each(|(_, effect)| self.end_mappings(effect));
+        self.end_mappings(&effects, batch.index, applied);
         if !effects.is_empty() {
             // Afterwards, all requests that were admitted under the old fences have ended.
             self.connections.wait_for_requests(0);
@@ -163,27 +163,34 @@ impl Applier {
         // After a restart, entries are applied again from the last Raft snapshot on. The memory already has those up to
         // `applied`.
         let new = effects.into_iter().filter(|(index, _)| *index > applied);
-        let new: Vec<NewOwner> = new.filter_map(|effect| NewOwner::of(effect, &self.own)).collect();
-        for range in new.iter().filter(|range| !range.keeps_contents) {
-            let from = range.addr - self.own.start;
-            let (bytes, reason) = (from..from + range.len, "it was freed, and has another owner");
-            let ends = |claim: &Claim| claim.is_allocation && claim.overlaps(&bytes);
-            self.pager.iter().for_each(|pager| pager.revoke(reason, ends));
-        }
-        self.pending.extend(new);
+        self.pending.extend(new.filter_map(|effect| NewOwner::of(effect, &self.own)));
         self.last = AppliedLog { log_id: batch.log_id, index: batch.index, report: batch.report };
         self.prepare_pending();
     }
 
     /// Ends the mappings of newly leased memory, except those with its fence. Their stores are not checked one by one.
-    fn end_mappings(&self, effect: &MemoryEffect) {
-        if let (MemoryEffect::Guard { addr, len, shared: false, .. }, Some(pager)) = (effect, &self.pager) {
-            let leased = addr.saturating_sub(self.own.start)..(addr + len).saturating_sub(self.own.start);
-            // The present fences decide, because a server that starts also applies leases that have long ended.
-            let is_allowed = |Claim { bytes, fence, .. }: &Claim| {
-                self.fences.check_mapping(self.own.start + bytes.start, bytes.end - bytes.start, *fence).is_ok()
-            };
-            pager.revoke("another program has the lease of it", |claim| claim.overlaps(&leased) && !is_allowed(claim));
+    ///
+    /// The effects reach up to entry `last`. An earlier server has applied those up to `applied`, and their leases may have
+    /// ended since. So the mappings are checked once after all of them.
+    fn end_mappings(&self, effects: &[(u64, MemoryEffect)], last: u64, applied: u64) {
+        let Some(pager) = self.pager.as_ref().filter(|_| last >= applied) else { return };
+        let reason = "another program has the lease of it";
+        let is_refused = |Claim { bytes, fence, .. }: &Claim| {
+            self.fences.check_mapping(self.own.start + bytes.start, bytes.end - bytes.start, *fence).is_err()
+        };
+        if self.last.index < applied {
+            pager.revoke_known(reason, is_refused);
+        }
+        // The leases of a Raft snapshot have no index.
+        for (_, effect) in effects.iter().filter(|(index, _)| *index > applied || *index == 0 && last > applied) {
+            if let MemoryEffect::Guard { addr, len, shared: false, .. } = *effect
+                && addr < self.own.end
+                && self.own.start < addr + len
+            {
+                let leased = addr.saturating_sub(self.own.start)..addr + len - self.own.start;
+                // A mapping that remains is refused when it registers again.
+                let _ = pager.revoke(reason, |claim| claim.overlaps(&leased) && is_refused(claim));
+            }
         }
     }
 
@@ -236,6 +243,12 @@ impl Applier {
         let NewOwner { addr, len, .. } = *range;
         let left = len.saturating_sub(STEP_BYTES);
         let (from, end) = (addr + left - self.own.start, addr + len - self.own.start);
+        let ends = |claim: &Claim| claim.is_allocation && claim.overlaps(&(addr - self.own.start..end));
+        if let Some(Err(error)) =
+            self.pager.as_ref().map(|pager| pager.revoke("it was freed, and has another owner", ends))
+        {
+            return self.zero_later(&error);
+        }
         let blocks = vec![(from / BLOCK_SIZE..end.div_ceil(BLOCK_SIZE), Mode::Write)];
         let _pin = match self.pager.as_ref().map(|pager| pager.pin(blocks)).transpose() {
             Ok(pin) => pin,

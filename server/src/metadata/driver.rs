@@ -208,24 +208,22 @@ impl Driver {
         }
         let mut queries = Vec::new();
         self.node.set_time(boot_time_ms());
-        let mut event = match events.recv_timeout(self.idle_time()) {
+        let first = match events.recv_timeout(self.idle_time()) {
             Ok(event) => Some(event),
             Err(RecvTimeoutError::Timeout) => None,
             Err(RecvTimeoutError::Disconnected) => return None,
         };
         self.node.set_time(boot_time_ms());
-        for _ in 0..MAX_EVENTS {
+        for event in first.into_iter().chain(events.try_iter()).take(MAX_EVENTS) {
             match event {
-                None => break,
-                Some(DriverEvent::Stop) => return None,
-                Some(DriverEvent::Query(query, sender)) => queries.push((query, sender)),
-                Some(event) => {
+                DriverEvent::Stop => return None,
+                DriverEvent::Query(query, sender) => queries.push((query, sender)),
+                event => {
                     if let Err(error) = self.handle(event) {
                         return Some(Err(error));
                     }
                 }
             }
-            event = events.try_recv().ok();
         }
         self.submit_queries(queries);
         self.tick();

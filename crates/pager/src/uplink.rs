@@ -64,6 +64,13 @@ pub(crate) struct Uplinks {
     pub(crate) has_lost_stores: AtomicBool,
 }
 
+impl Uplinks {
+    /// Blocks that one uplink may cache.
+    fn share(&self) -> u64 {
+        (self.settings.cache_bytes / BLOCK_SIZE / self.count.load(Relaxed)).max(4 * MAX_PAGER_BLOCKS)
+    }
+}
+
 /// The part of an uplink through which programs join it.
 pub(crate) struct Entrance {
     pub(crate) file: Arc<File>,
@@ -166,7 +173,7 @@ impl Uplink {
             }
             let is_busy = self.communicate()?;
             self.confirm_write_backs();
-            self.wait(if is_busy { Duration::ZERO } else { self.idle_time() })?;
+            self.wait(if is_busy && self.has_work() { Duration::ZERO } else { self.idle_time() })?;
         }
     }
 
@@ -248,8 +255,7 @@ impl Uplink {
         let may_go = |blocks: &Range<u64>| !fresh.iter().any(|(block, _)| blocks.contains(block));
         cache.answer_recalls(may_go, pages)?;
 
-        let share = self.shared.settings.cache_bytes / BLOCK_SIZE / self.shared.count.load(Relaxed);
-        let share = share.max(4 * MAX_PAGER_BLOCKS);
+        let share = self.shared.share();
         if let Some(first) = cache.next_held(self.hand).filter(|_| cache.held_blocks() > share) {
             let mut blocks = first..first + MAX_PAGER_BLOCKS;
             self.hand = blocks.end;
@@ -285,6 +291,13 @@ impl Uplink {
         if let Some(Err(error)) = self.pages.users.get(&number).map(|user| notice.send(&user.program.stream)) {
             self.end_mapping(number, &error.to_string());
         }
+    }
+
+    /// Whether an exchange may have left something for the next one.
+    fn has_work(&self) -> bool {
+        let has_faults = self.pages.users.values().any(|user| !user.faults.is_empty());
+        let has_messages = self.owes_exchange || !self.announcements.is_empty() || self.cache.has_recalls();
+        has_faults || has_messages || !self.write_backs.is_empty() || self.cache.held_blocks() > self.shared.share()
     }
 
     /// Time until the thread has work, unless an event arrives.

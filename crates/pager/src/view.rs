@@ -124,6 +124,7 @@ impl Mapping {
     ///
     /// # Errors
     /// [`MapError::Place`] if `at` is not a multiple of 8, counted from address 0 of the cluster, or outside of the mapping.
+    #[inline]
     pub fn atomic_u64(&self, at: usize) -> Result<&AtomicU64, MapError> {
         let word: *mut u64 = self.array(at, 1)?;
         // SAFETY: the word is mapped and aligned, as `array` has checked, while `self` is borrowed.
@@ -134,6 +135,7 @@ impl Mapping {
     ///
     /// # Errors
     /// As for [`Mapping::atomic_u64`].
+    #[inline]
     pub fn atomic_u32(&self, at: usize) -> Result<&AtomicU32, MapError> {
         let word: *mut u32 = self.array(at, 1)?;
         // SAFETY: as in `atomic_u64`.
@@ -172,6 +174,7 @@ impl Mapping {
     }
 
     /// Address of `len` values from byte `at` on: mapped and aligned.
+    #[inline]
     fn array<T>(&self, at: usize, len: usize) -> Result<*mut T, MapError> {
         let end = len.checked_mul(size_of::<T>()).and_then(|bytes| bytes.checked_add(at));
         if end.is_none_or(|end| end > self.len()) {

@@ -109,7 +109,8 @@ fn cut(segment: &Segment) {
     {
         assert!(segment.is_cutting() && segment.epoch() == epoch);
         let span = segment.span(0, 8).expect("the first word");
-        segment.write(span, b"new word").expect("the block is whole");
+        // An exported block was not written above, so it may still be torn.
+        assert!(segment.write(span, b"new word").is_ok() || segment.is_exported(0), "the block is whole");
         assert!(segment.release(epoch));
     }
     segment.end_cut().expect("the end of a cut");

@@ -12,14 +12,13 @@ use std::net::Shutdown;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::{SocketAddr, UnixStream};
 use std::ptr;
-use std::sync::Arc;
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
 use mcomp_shm::{DataFile, SegmentReader};
 use mcomp_wire::BLOCK_SIZE;
 use mcomp_wire::mapping::{Claim, Grade, MappingInfo};
-use parking_lot::{Condvar, Mutex};
 use rustix::fs::{MemfdFlags, memfd_create};
 use rustix::mm::{self, Advice, MapFlags, MprotectFlags, ProtFlags};
 
@@ -68,7 +67,8 @@ struct PartShared {
     address: SocketAddr,
     /// Set for a cache: a timer that expires shortly before the lease of the pager.
     lease: Option<OwnedFd>,
-    /// Taken alone, and never held during IO.
+    /// Taken alone, and never held during IO. It is no lock of `parking_lot`, whose table of waiting threads may stay
+    /// locked in the child of a fork.
     state: Mutex<PartState>,
     /// Signalled when the mapping ends, and when a sync is complete.
     changed: Condvar,
@@ -125,7 +125,7 @@ impl Part {
         if self.shared.lease.is_none() {
             return 0;
         }
-        let mut state = self.shared.state.lock();
+        let mut state = self.shared.lock();
         state.syncs_begun += 1;
         let (number, stream) = (state.syncs_begun, Arc::clone(&state.stream));
         drop(state);
@@ -136,8 +136,9 @@ impl Part {
 
     /// Waits until a sync is complete or the mapping has ended. The lease limits the wait for a pager that is silent.
     pub(crate) fn await_sync(&self, number: u64) -> Result<(), MapError> {
-        let mut state = self.shared.state.lock();
-        self.shared.changed.wait_while(&mut state, |state| state.syncs_done < number && state.revoked.is_none());
+        let is_waiting = |state: &mut PartState| state.syncs_done < number && state.revoked.is_none();
+        let state =
+            self.shared.changed.wait_while(self.shared.lock(), is_waiting).unwrap_or_else(PoisonError::into_inner);
         state.revoked.clone().map_or(Ok(()), |reason| Err(MapError::Ended(reason)))
     }
 
@@ -199,6 +200,11 @@ fn answer(stream: &UnixStream) -> Result<Vec<OwnedFd>, MapError> {
 }
 
 impl PartShared {
+    /// Ignores poison, because each field is valid by itself.
+    fn lock(&self) -> MutexGuard<'_, PartState> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     fn register(&self, stream: &UnixStream) -> Result<(), MapError> {
         message::send(stream, &self.registration, &[self.userfault.as_fd()]).map_err(MapError::NoPager)?;
         answer(stream).map(drop)
@@ -207,13 +213,13 @@ impl PartShared {
     fn run(&self, mut stream: Arc<UnixStream>) {
         loop {
             let notice = self.next_notice(&stream);
-            if self.state.lock().is_ending {
+            if self.lock().is_ending {
                 return;
             }
             match notice {
                 Ok(Notice::Revoked(reason)) => return self.revoke(reason),
                 Ok(Notice::Synced) => {
-                    self.state.lock().syncs_done += 1;
+                    self.lock().syncs_done += 1;
                     self.changed.notify_all();
                 }
                 Ok(Notice::Cache | Notice::Registered) => {}
@@ -239,7 +245,7 @@ impl PartShared {
         let mut delay = RETRY_MIN;
         loop {
             let registered = connect(&self.address).and_then(|stream| self.register(&stream).map(|()| stream));
-            let mut state = self.state.lock();
+            let mut state = self.lock();
             match registered {
                 _ if state.is_ending => return None,
                 Ok(stream) => {
@@ -253,7 +259,7 @@ impl PartShared {
                     self.revoke(reason);
                     return None;
                 }
-                Err(_) => drop(self.changed.wait_for(&mut state, delay)),
+                Err(_) => drop(self.changed.wait_timeout(state, delay)),
             }
             delay = (delay * 2).min(RETRY_MAX);
         }
@@ -279,7 +285,7 @@ impl PartShared {
 
     /// Notes the cause, and ends the connection and all waits.
     fn end(&self, note: impl FnOnce(&mut PartState)) {
-        let mut state = self.state.lock();
+        let mut state = self.lock();
         note(&mut state);
         // An error means that the connection has ended.
         let _ = state.stream.shutdown(Shutdown::Both);

@@ -279,3 +279,15 @@ def test_lists_are_shared():
     assert list(values) == [9, 2.5, True, None, "text\0", b"bytes\0"]
     assert list(pickle.loads(pickle.dumps(values))) == list(values)
     values.shm.unlink()
+
+
+def test_values_are_not_changed_in_silence(name):
+    with pytest.raises(TypeError, match="mask"):
+        mcomp.put(name, np.ma.array([1, 2], mask=[0, 1]))
+    array = mcomp.put(name, np.zeros(1, "i8"))
+    for value in (0.9, "7"):
+        with pytest.raises(TypeError):
+            array.add(0, value)
+        with pytest.raises(TypeError):
+            array.compare_exchange(0, 0, value)
+    assert array.add(0, np.int32(1)) == 0

@@ -237,13 +237,13 @@ class Array:
     def add(self, index: Any, value: int) -> int:
         """Adds to one integer of 8 bytes, wraps around, and returns the value before. Atomic, and done exactly once."""
         self._check_writable()
-        return self._from_bits(index, self._core.add(self._integer(index), int(value) % 2**64))
+        return self._from_bits(index, self._core.add(self._integer(index), operator.index(value) % 2**64))
 
     def compare_exchange(self, index: Any, expected: int, new: int) -> bool:
         """Stores `new` in one integer of 8 bytes if it is `expected`, and returns whether it was. Atomic, and done once."""
         self._check_writable()
         addr = self._integer(index)
-        return self._core.compare_exchange(addr, int(expected) % 2**64, int(new) % 2**64)[0]
+        return self._core.compare_exchange(addr, operator.index(expected) % 2**64, operator.index(new) % 2**64)[0]
 
     def wait(self, index: Any, seen: int, timeout: float | None = None) -> int:
         """Sleeps until one integer of 8 bytes differs from `seen`, and returns it. See `Cluster.wait`."""
@@ -339,6 +339,8 @@ def create(cluster: Cluster, name: str, shape: int | tuple[int, ...], dtype: DTy
 
 def put(cluster: Cluster, name: str, array: ArrayLike, replace: bool) -> Array:
     """See `Cluster.put`."""
+    if isinstance(array, np.ma.MaskedArray):
+        raise TypeError(f"cannot store the mask of {name!r}: put `array.data` and `array.mask` under two names")
     data = np.asarray(array)
     order = "F" if data.flags.f_contiguous and not data.flags.c_contiguous else "C"
     return _publish(cluster, name, _shadow(data.dtype, data.shape, order), order, data, replace)

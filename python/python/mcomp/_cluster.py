@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import operator
 import os
 import sys
 import time
@@ -130,7 +131,7 @@ class Cluster:
         The writer calls `notify` after its change. Otherwise the change is found within a second. Raises `TimeoutError`
         after `timeout` seconds.
         """
-        value = self._core.wait(self._range(place, 8)[0], int(seen) % 2**64, timeout)
+        value = self._core.wait(self._range(place, 8)[0], operator.index(seen) % 2**64, timeout)
         if value is None:
             raise make("timeout", f"the integer at {place!r} is still {seen} after {timeout} s")
         return value

@@ -36,7 +36,7 @@ fn survives_the_loss_of_the_master(cluster: &Cluster) {
     assert!(chain.len() == 2 && path.ends_with(&chain[1]), "{chain:?}");
     assert!(text(cluster.ok(&["snapshot", "verify", &path])).contains("2 files"));
     cluster.ok(&["fill", "0", "10MiB", "0"]);
-    cluster.ok(&["restore", "--backup", &chain[1]]);
+    cluster.ok(&["restore", "--backup", &cluster.snapshot_dir().join(&chain[1]).to_string_lossy()]);
     assert!(cluster.client().read_vec(0, data.len() as u64).expect("a read") == data, "other bytes");
 
     let prune = ["snapshot", "prune", "--backup", "--all", "--keep", "1"];

@@ -39,6 +39,8 @@ pub(crate) fn run(globals: &Globals, args: &SnapshotArgs) -> anyhow::Result<Exit
 
 /// Returns the path of a file: `file` itself, or the file with this name in the snapshot folder.
 pub(crate) fn locate(globals: &Globals, which: FolderFlag, file: &Path) -> anyhow::Result<PathBuf> {
+    // With --backup, the path of a snapshot stands for its copy.
+    let file = file.file_name().filter(|_| which.backup).map_or(file, Path::new);
     match file.to_str() {
         Some(name) if !name.contains('/') => locate_name(globals, which, name),
         _ if is_in_object_store(file) || file.exists() => Ok(file.to_owned()),

@@ -70,6 +70,7 @@ fn lose_machine(machines: &mut Machines, fail: impl FnOnce(&mut Machines), reaso
     let error = read_word(&cluster.client(), 8192).expect_err("a lost block");
     assert!(error.to_string().contains("mcomp map accept-loss"), "{error}");
     assert!(String::from_utf8_lossy(&cluster.run(&["health"]).stdout).contains("mcomp map accept-loss"));
+    assert!(String::from_utf8_lossy(&cluster.run(&["top", "--json"]).stdout).contains("Some blocks cannot be read"));
     assert_eq!(cluster.ok(&["map", "accept-loss"]), b"accepted the older bytes of 1 block\n");
     assert_eq!(machines.program(2).ask("load 8192"), "2");
 }

@@ -5,6 +5,7 @@ use base64::engine::general_purpose::STANDARD;
 use jiff::Timestamp;
 use mcomp_client::meta::{LockReport, Owner};
 use mcomp_config::{Config, format_size};
+use mcomp_wire::ProblemKind;
 use mcomp_wire::control::ListedSnapshot;
 use serde::{Serialize, Serializer};
 
@@ -92,7 +93,7 @@ impl Live {
             cluster: config.name().to_owned(),
             k: config.k(),
             replicas: config.replicas(),
-            summary: summary(config, health.health, &servers),
+            summary: summary(config, &health, &servers),
             health,
             rates: servers.iter().map(|server| server.rates).sum(),
             servers,
@@ -159,13 +160,15 @@ impl Held {
     }
 }
 
-fn summary(config: &Config, level: Level, servers: &[LiveServer]) -> String {
+fn summary(config: &Config, health: &ClusterHealth, servers: &[LiveServer]) -> String {
     let (replicas, size) = (config.replicas(), |parts: usize| format_size(parts as u64 * config.k()));
     let unusable = servers.iter().filter(|server| !server.is_usable).count();
     let short = servers.iter().filter(|server| server.whole_copies < replicas).count();
-    match level {
+    let is_torn = health.problems.iter().any(|problem| problem.kind == ProblemKind::TornBlocks.word());
+    match health.health {
         _ if unusable > 0 => format!("{} of {} cannot be used now.", size(unusable), size(servers.len())),
         Level::Down => "Allocations, leases and locks cannot be used now.".to_owned(),
+        _ if is_torn => "Some blocks cannot be read.".to_owned(),
         _ if short > 0 => format!("Every byte can be used. {} have fewer than {replicas} copies.", size(short)),
         Level::Ok if replicas > 1 => format!("Every byte can be used and has {replicas} copies."),
         _ => "Every byte can be used.".to_owned(),

@@ -8,7 +8,8 @@
 //! - A reply means that the command is committed and applied.
 //! - A query sees every command that was answered before it began.
 //! - The cluster's time advances only while there is a leader. So the death of a leader never ends a lease early.
-//! - A server that lost its log does not vote until it has a log again.
+//! - A server that lost its log counts for no majority until the others have confirmed their leader, and does not
+//!   vote until it has a log again.
 //!
 //! Leaves out: sockets, disks and threads (crate `server`), and the meaning of commands (crate `meta`).
 

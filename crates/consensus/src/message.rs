@@ -143,6 +143,12 @@ const KINDS: [(u8, eraftpb::MessageType); 12] = [
 ];
 
 impl RaftMessage {
+    /// A request for the commit index of a leader.
+    pub(crate) fn read_index(from: RaftPeer, leader: RaftPeer, context: Vec<u8>) -> RaftMessage {
+        let entries = vec![LogEntry { index: 0, term: 0, data: context, change: None }];
+        RaftMessage { kind: kind::READ_INDEX, to: leader.raft_id(), from: from.raft_id(), entries, ..Self::default() }
+    }
+
     pub(crate) fn to(&self) -> u64 {
         self.to
     }

@@ -105,8 +105,12 @@ pub struct Node {
     reachable: BTreeSet<u32>,
     /// Servers to which there is no connection now.
     unreachable: BTreeSet<u32>,
-    /// Index at which a server that lost its log has all entries that were committed when the leader first sent some.
+    /// Commit index that a leader has confirmed to this server without a log. The server joins when it has reached it.
     catch_up_to: Option<u64>,
+    /// Whether this server has asked for that index since the last tick.
+    has_asked_leader: bool,
+    /// Random part of the context of each read. It tells reads from those of other servers and of earlier processes.
+    read_nonce: u64,
     /// The logs of the other servers, as far as they have reported them.
     peer_logs: BTreeMap<u32, LogState>,
     /// Whether this server or another one has lost its log. So the cluster is not new.
@@ -138,7 +142,7 @@ impl std::fmt::Debug for Node {
 
 impl Node {
     /// Creates a node from its persistent state.
-    pub fn new(config: NodeConfig, recovered: Recovered, random: Random) -> Result<Node, CorruptState> {
+    pub fn new(config: NodeConfig, recovered: Recovered, mut random: Random) -> Result<Node, CorruptState> {
         let state = recovered_state(&recovered, config.space)?;
         let is_lost = recovered.is_lost;
         let joined =
@@ -155,6 +159,7 @@ impl Node {
             raw,
             clock: Clock::new(state.index(), if state.log_id() == 0 { config.unix_ms } else { state.now_ms() }),
             state,
+            read_nonce: random() as u64,
             random,
             current: None,
             outbox: Vec::new(),
@@ -167,6 +172,7 @@ impl Node {
             reachable: BTreeSet::new(),
             unreachable: BTreeSet::new(),
             catch_up_to: None,
+            has_asked_leader: false,
             peer_logs: BTreeMap::new(),
             log_is_lost: is_lost,
             accepts_lost_log: false,
@@ -224,6 +230,7 @@ impl Node {
             self.campaign_early();
             self.draw_election_timeout();
         }
+        self.has_asked_leader = false;
         self.resend_snapshots();
         self.propose_expiry();
         self.propose_voter_change();
@@ -307,14 +314,24 @@ impl Node {
 
     /// Begins a linearizable query with ReadIndex (Raft dissertation, section 6.4). Its id is returned in
     /// [`CommittedBatch::readable`] when the state is recent enough. Without a leader it is dropped, and the client
-    /// must repeat it.
+    /// must repeat it. The id `u64::MAX` is reserved.
     pub fn read(&mut self, read: u64) {
         if mutant::active() == Mutant::StaleRead {
             self.reads.push_back((0, read));
             return;
         }
-        // The leader does not distinguish queries with the same context, so it includes the id of this server.
-        self.raw.read_index([read, self.raw.raft.id].map(u64::to_le_bytes).concat());
+        self.raw.read_index(self.read_context(read));
+    }
+
+    /// Context by which the leader and this server recognize a read.
+    fn read_context(&self, read: u64) -> Vec<u8> {
+        [read, self.read_nonce].map(u64::to_le_bytes).concat()
+    }
+
+    /// Id of the read with this context, if this process has begun it.
+    fn own_read(&self, context: &[u8]) -> Option<u64> {
+        let read = u64::from_le_bytes(*context.first_chunk()?);
+        (context == self.read_context(read)).then_some(read)
     }
 
     /// Executes a query on the local state.

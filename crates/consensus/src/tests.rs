@@ -188,10 +188,33 @@ fn a_gap_in_the_log_is_rejected() {
     assert!(error.to_string().contains("entry 2 is missing before entry 3"), "{error}");
 }
 
+/// Each process counts its reads from the start. The index in a late reply may be older than a read with the same id.
+#[test]
+fn a_reply_to_the_read_of_an_earlier_process_is_ignored() {
+    let (leader, mut disk) = (RaftPeer::first(1), Recovered { joined: true, ..Recovered::default() });
+    let heartbeat = RaftMessage { kind: kind::HEARTBEAT, to: 1, from: 2, term: 5, ..RaftMessage::default() };
+    let mut start_and_read = |random: u128| {
+        let mut node = Node::new(config(0, 3), disk.clone(), Box::new(move || random)).unwrap();
+        node.receive(leader, PeerMessage::Raft(Box::new(heartbeat.clone()))).unwrap();
+        node.read(1);
+        let entries = run(&mut node, &mut disk).send.into_iter().find_map(|(_, message)| match message {
+            PeerMessage::Raft(message) if message.kind == kind::READ_INDEX => Some(message.entries),
+            _ => None,
+        });
+        (node, RaftMessage { kind: kind::READ_INDEX_RESPONSE, entries: entries.unwrap(), ..heartbeat.clone() })
+    };
+    let ((_, late), (mut node, own)) = (start_and_read(1), start_and_read(2));
+    for (reply, readable) in [(late, &[][..]), (own, &[1])] {
+        node.receive(leader, PeerMessage::Raft(Box::new(reply))).unwrap();
+        assert_eq!(run(&mut node, &mut disk).readable, readable);
+    }
+}
+
 /// One message with the highest term would end all elections for ever.
 #[test]
 fn messages_with_impossible_numbers_have_no_effect() {
-    let (mut node, mut disk) = (node(config(0, 3), Recovered::default()), Recovered::default());
+    let mut disk = Recovered { joined: true, ..Recovered::default() };
+    let mut node = node(config(0, 3), disk.clone());
     let sender = RaftPeer::first(1);
     let valid = RaftMessage { kind: kind::HEARTBEAT, to: 1, from: 2, term: 5, ..RaftMessage::default() };
     let entry = LogEntry { index: 1, term: 6, data: Vec::new(), change: None };

@@ -8,6 +8,8 @@ pub enum Mutant {
     None,
     /// Breaks "a server that lost its log does not vote": it votes at once.
     AmnesiacVoter,
+    /// Breaks "a server that lost its log follows only a leader that the others have confirmed": it follows any.
+    ForgottenTerm,
     /// Breaks "a session stores the replies to its commands": a repeated command is executed again.
     NoMemory,
     /// Breaks ReadIndex (Raft dissertation, section 6.4): a query reads the local state without asking the leader.

@@ -67,11 +67,9 @@ impl Node {
     pub fn apply_committed(&mut self) -> Result<CommittedBatch, CorruptState> {
         let mut batch = CommittedBatch::default();
         let mut raft = self.current.take().expect("a batch is ready");
-        let reads = raft
-            .take_read_states()
-            .into_iter()
-            .filter_map(|read| Some((read.index, u64::from_le_bytes(*read.request_ctx.first_chunk()?))));
-        self.reads.extend(reads);
+        for state in raft.take_read_states() {
+            self.reads.extend(self.own_read(&state.request_ctx).map(|read| (state.index, read)));
+        }
         // Entries in a batch with a snapshot are applied after the snapshot.
         if raft.snapshot().is_empty() {
             self.apply(raft.take_committed_entries(), &mut batch)?;
@@ -157,9 +155,7 @@ impl Node {
             self.proposed_expiry = None;
         }
         self.answer_reads(batch);
-        // A new leader knows what is committed only after an entry of its own term.
-        let raft = &self.raw.raft;
-        if self.catch_up_to.is_some_and(|index| index <= raft.raft_log.last_index()) && raft.commit_to_current_term() {
+        if self.catch_up_to.is_some_and(|index| index <= self.raw.raft.raft_log.committed) {
             self.join();
         }
         self.compact();

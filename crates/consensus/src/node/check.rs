@@ -18,7 +18,7 @@ const MAX_TERM_RISE: u64 = 1 << 24;
 /// Maximum index of an entry, and maximum time in one, in milliseconds. A log gets there after millions of years, and
 /// sums with these numbers cannot overflow.
 const MAX_INDEX: u64 = 1 << 53;
-/// Bytes of the context of a ReadIndex request: the number of the read, and the id of the server.
+/// Bytes of the context of a ReadIndex request: the number of the read, and a random number of its process.
 const READ_CONTEXT_BYTES: usize = 16;
 
 impl Node {

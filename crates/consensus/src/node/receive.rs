@@ -4,7 +4,11 @@
 //! in one of two cases:
 //! - All servers report that they never had a log, so the cluster is new. A majority is not enough, because one of them
 //!   may only be behind. If one of them has lost its log, all wait until an operator accepts that.
-//! - A leader has sent it everything that was committed at that time.
+//! - A leader has confirmed its commit index, and has sent the server everything up to that index.
+//!
+//! The server has also lost its term. So it ignores all leaders until that confirmation, which is a ReadIndex among the
+//! other servers. Otherwise a replaced leader could commit entries with its help. Viewstamped Replication recovers in
+//! the same way (Liskov and Cowling, 2012, section 4.3).
 
 use mcomp_meta::CorruptState;
 use mcomp_meta::mutant::{self, Mutant};
@@ -12,12 +16,15 @@ use raft::StateRole;
 use raft::eraftpb::{self, MessageType};
 
 use super::{MAX_LAG_MS, Node, engine};
-use crate::message::{DecodeError, LogState, PeerMessage};
+use crate::message::{DecodeError, LogState, PeerMessage, RaftMessage};
 use crate::voters::RaftPeer;
 
 /// Longest time since an entry that is believed. With deadlines, there is an entry every [`MAX_LAG_MS`] while there is a
 /// leader.
 const MAX_ELAPSED_MS: u64 = 2 * MAX_LAG_MS;
+
+/// Id of the read by which a server without a log confirms a leader.
+const JOIN_READ: u64 = u64::MAX;
 
 /// Reason why a message was not processed.
 #[derive(Debug, thiserror::Error)]
@@ -68,8 +75,16 @@ impl Node {
     }
 
     fn step(&mut self, from: RaftPeer, message: eraftpb::Message) {
+        if !self.joined && self.catch_up_to.is_none() {
+            self.confirm_leader(from, &message);
+            // Of two servers, the other one takes part in each majority. So it knows the latest term.
+            if self.config.space.n() > 2 && mutant::active() != Mutant::ForgottenTerm {
+                return;
+            }
+        }
         let last = self.raw.raft.raft_log.last_index();
         match message.msg_type {
+            MessageType::MsgReadIndexResp if self.is_join_read(&message) => return,
             MessageType::MsgRequestVote | MessageType::MsgRequestPreVote | MessageType::MsgTimeoutNow
                 if !self.joined =>
             {
@@ -86,7 +101,6 @@ impl Node {
                 self.outbox.push((from, PeerMessage::Log(self.log_state())));
                 return;
             }
-            MessageType::MsgAppend if !self.joined && message.commit > 0 => self.catch_up_to = Some(message.commit),
             _ => {}
         }
         // The engine has ignored the message if it returns an error.
@@ -95,6 +109,30 @@ impl Node {
             self.clock.heard_leader();
         }
         self.draw_election_timeout();
+    }
+
+    /// Asks a leader for its commit index, or takes the reply.
+    fn confirm_leader(&mut self, leader: RaftPeer, message: &eraftpb::Message) {
+        // The leader then forgets the entries that this server had, and sends them again.
+        let report = (leader, PeerMessage::Log(self.log_state()));
+        match message.msg_type {
+            _ if message.term < self.raw.raft.term => {}
+            MessageType::MsgAppend | MessageType::MsgHeartbeat if !self.has_asked_leader => {
+                self.has_asked_leader = true;
+                let read = RaftMessage::read_index(self.peer(), leader, self.read_context(JOIN_READ));
+                self.outbox.extend([report, (leader, PeerMessage::Raft(Box::new(read)))]);
+            }
+            MessageType::MsgReadIndexResp if self.is_join_read(message) => {
+                self.raw.raft.become_follower(message.term, leader.raft_id());
+                self.catch_up_to = Some(message.index);
+                self.outbox.push(report);
+            }
+            _ => {}
+        }
+    }
+
+    fn is_join_read(&self, reply: &eraftpb::Message) -> bool {
+        reply.entries.first().and_then(|entry| self.own_read(&entry.data)) == Some(JOIN_READ)
     }
 
     fn on_peer_log(&mut self, from: RaftPeer, state: LogState) {

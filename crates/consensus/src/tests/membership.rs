@@ -1,4 +1,4 @@
-//! Clusters whose servers are moved or added, while others die.
+//! Clusters whose servers are moved or added, while others die or lose their disks.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -457,4 +457,35 @@ fn committed_commands_are_answered_before_the_disk_write() {
         node.apply_committed().unwrap().replies.into_iter().map(|(ticket, _)| ticket).collect();
     assert_eq!(replies, [CommandKey::of(&first)]);
     assert!(node.advance().unwrap().replies.is_empty(), "the second command is not committed");
+}
+
+/// Returns whether a replaced leader commits an entry with a server that has lost its disk.
+fn replaced_leader_commits() -> bool {
+    let mut cluster = Cluster::new(LONG);
+    let old = cluster.leader().unwrap();
+    let frozen = cluster.machines[old].node.take();
+    cluster.execute(Command::FreeOrphans);
+    let new = cluster.leader().unwrap();
+    let third = 3 - old - new;
+    cluster.kill(new);
+    cluster.machines[third].disk = Recovered::default();
+    cluster.start(third);
+    cluster.machines[old].node = frozen;
+    let command = Command::OpenSession { token: Uuid::max(), ttl_ms: 10_000 };
+    let request = CommandRequest { session: Uuid::nil(), number: 0, acked_up_to: 0, command };
+    cluster.node(old).submit(request.clone());
+    (0..30).for_each(|_| cluster.step());
+    if cluster.replies.contains_key(&CommandKey::of(&request)) {
+        return true;
+    }
+    cluster.start(new);
+    cluster.wait_until("the third server votes again", |cluster| cluster.node(third).has_joined());
+    cluster.wait_for_equal_states();
+    false
+}
+
+#[test]
+fn a_lost_disk_does_not_help_a_replaced_leader() {
+    assert!(!replaced_leader_commits());
+    assert!(mutant::with(Mutant::ForgottenTerm, replaced_leader_commits));
 }

@@ -4,6 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Output;
 
+use mcomp_net::auth::Keyring;
 use rustix::process::Signal;
 use serde_json::Value;
 
@@ -136,6 +137,33 @@ fn lost_metadata_is_not_a_new_cluster() {
         cluster.stop_server(0);
         cluster.start_server(0);
         cluster.ok(&["read", "ledger", "1"]);
+    }
+}
+
+/// A machine is replaced while the other servers are down. Nothing on it tells that from a first start.
+#[test]
+fn a_server_without_any_file_waits_for_the_others() {
+    for is_one_machine in [true, false] {
+        let mut cluster = Setup::new(3, "64KiB").secret(&Keyring::random().expect("keys")).start_servers();
+        cluster.wait_until_serving();
+        cluster.ok(&["write", "0", "gone"]);
+        (0..3).for_each(|id| cluster.stop_server(id));
+        fs::remove_file(cluster.segment_path(0)).expect("it has a segment");
+        fs::remove_file(cluster.config().metadata_file(0)).expect("it has metadata");
+        if !is_one_machine {
+            cluster.ok(&["purge"]);
+            let text = fs::read_to_string(cluster.config_path()).expect("mcomp.cfg");
+            // RFC 5737 reserves this address.
+            fs::write(cluster.config_path(), text.replace(&cluster.address(2), "192.0.2.9:7")).expect("mcomp.cfg");
+        }
+        cluster.start_server(0);
+        // The second read comes after the attempts to reach the others have failed.
+        (0..2).for_each(|_| drop(cluster.exits(69, &["read", "0", "4"])));
+        assert_eq!(state(&cluster, 0), "joining");
+        if is_one_machine {
+            (1..3).for_each(|id| cluster.start_server(id));
+            wait_until("the loss is known", || state(&cluster, 0) == "memory lost");
+        }
     }
 }
 

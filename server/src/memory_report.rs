@@ -5,14 +5,16 @@
 //! was lost. Requests then get [`Status::MemoryLost`] until a restore is complete or an operator accepts the loss.
 //! Either makes the new segment the recorded one. If the old segment is found again, it is simply served.
 //!
-//! In a new cluster, the first servers serve their memory before the last one is started, and there is no metadata until
-//! then. So new memory is served while neither this server nor another one that can be reached has had a log.
+//! A new cluster has no metadata until its last server is started. A server that has also lost its log cannot tell that
+//! from a cluster whose other servers are down. So new memory waits, except in a new cluster on one machine.
 //!
 //! Replicated blocks are rebuilt instead: see `replica::rebuild`.
 
 use std::time::{Duration, Instant};
 
-use mcomp_shm::{MemoryState, ReplicaState};
+use mcomp_config::Config;
+use mcomp_net::is_loopback;
+use mcomp_shm::{MemoryState, ReplicaState, SegmentReader, ShmError};
 use mcomp_wire::Status;
 use mcomp_wire::meta::{Command, CommandRequest, CommandResult};
 use uuid::Uuid;
@@ -35,15 +37,16 @@ impl ServerContext {
     }
 
     /// Reports the memory until a majority has replied. Returns when that has happened, or when the server stops.
-    pub(crate) fn run_memory_report(&self) {
+    pub(crate) fn run_memory_report(&self, config: &Config) {
         let is_new = self.segment.life() == ReplicaState::Unknown;
+        let serves_early = is_new && is_new_on_one_machine(config, self.id);
         while !self.is_stopping() {
             match (self.metadata.status.log(), self.segment.memory_state()) {
                 (LogStatus::Joined, _) => match self.report_memory(false) {
                     Ok(is_lost) => return self.end_report(is_lost),
                     Err(error) => tracing::debug!(reason = error.message, "the memory is not reported yet"),
                 },
-                (LogStatus::New, MemoryState::New) => self.set_memory_state(MemoryState::Accepted),
+                (LogStatus::New, MemoryState::New) if serves_early => self.set_memory_state(MemoryState::Accepted),
                 // A server with a log can be reached now.
                 (LogStatus::Waiting | LogStatus::Lost, MemoryState::Accepted) if is_new => {
                     self.set_memory_state(MemoryState::New);
@@ -121,4 +124,19 @@ impl ServerContext {
         }
         self.resume.notify_all();
     }
+}
+
+/// Whether all servers are on this machine, and the files of the others show no earlier start of the cluster.
+fn is_new_on_one_machine(config: &Config, id: u32) -> bool {
+    let has_run = |other: u32| {
+        // A server creates its segment before its log.
+        let has_log = config.metadata_file(other).exists();
+        match SegmentReader::open(config.name(), other) {
+            Ok(segment) => segment.log_id() != 0,
+            Err(ShmError::Missing { .. }) => has_log,
+            Err(error) => !matches!(error, ShmError::Unfinished { .. }),
+        }
+    };
+    config.servers().iter().all(|server| is_loopback(&server.address.to_string()))
+        && !(0..config.n()).filter(|other| *other != id).any(has_run)
 }

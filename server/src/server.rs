@@ -133,7 +133,7 @@ impl Server {
             let pool = ThreadPool::new(spawn);
             let mut server = Server { context, listeners, pool, threads: Vec::new(), http: None, opened };
             // After an error, the drop of `server` ends the threads that were started.
-            server.spawn_threads(spawn, http).map_err(StartError::Thread)?;
+            server.spawn_threads(&config, spawn, http).map_err(StartError::Thread)?;
             if config.n() == 1 {
                 // No other server has to agree, so the memory is ready in a moment.
                 server.context.wait_for_memory_report();
@@ -147,7 +147,7 @@ impl Server {
         server
     }
 
-    fn spawn_threads(&mut self, spawn: SpawnThread, http: Option<Http>) -> io::Result<()> {
+    fn spawn_threads(&mut self, config: &Config, spawn: SpawnThread, http: Option<Http>) -> io::Result<()> {
         http.iter().for_each(|http| http.attach(&self.context));
         self.http = http;
         let context = Arc::clone(&self.context);
@@ -158,10 +158,10 @@ impl Server {
             let (listener, context, pool) = (Arc::clone(listener), Arc::clone(&self.context), Arc::clone(&self.pool));
             self.threads.push(spawn(name, Box::new(move || accept::run(&listener, context, pool)))?);
         }
-        let context = Arc::clone(&self.context);
+        let (context, config) = (Arc::clone(&self.context), config.clone());
         let join = move || match &context.replicas {
             Some(replicas) => replicas.run_membership(&context.metadata),
-            None => context.run_memory_report(),
+            None => context.run_memory_report(&config),
         };
         self.threads.push(spawn("join", Box::new(join))?);
         Ok(())

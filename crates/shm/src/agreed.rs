@@ -64,6 +64,11 @@ impl Segment {
 }
 
 impl SegmentReader {
+    /// As [`Segment::log_id`].
+    pub fn log_id(&self) -> u64 {
+        self.header().applied_log.load(Relaxed)
+    }
+
     /// Path of the log that was applied last, if it was stored.
     pub fn log_path(&self) -> Option<PathBuf> {
         self.header().log_path()

@@ -1,19 +1,80 @@
 //! Memory of the cluster through plain pointers.
 
+use std::ops::Deref;
 use std::sync::mpsc::RecvTimeoutError;
 use std::sync::{Arc, Once};
 use std::time::{Duration, Instant};
 
 use mcomp_net::own_user;
-use mcomp_pager::{Backing, CacheId, MapError, Mapping, Source};
+use mcomp_pager::{Backing, CacheId, MapError, MappedMemory, Source};
 use mcomp_shm::{SegmentReader, segment_owner};
 use mcomp_wire::ServerRange;
 use mcomp_wire::mapping::{Claim, Grade};
 
+use crate::metadata::Reference;
 use crate::{Cluster, Error, Place};
 
 /// Delay between attempts to reach a pager that starts.
 const RETRY_DELAY: Duration = Duration::from_millis(5);
+
+/// Memory of the cluster, mapped into this program. [`MappedMemory`] has the methods for access.
+///
+/// Loads, stores and atomics cost as much as those of any shared memory. Other programs and clients change the same bytes at any
+/// time. So there are no references to them, but raw pointers, atomics and copies.
+///
+/// - **Order.** Stores become visible to others as between the cores of one machine. Use atomics to publish data.
+/// - **Requests** of clients that have not mapped the memory see each store, and their writes are seen here. Their requests are
+///   atomic within a block, but a load here may see a part of a write in progress.
+/// - **Snapshots** contain all stores before one instant, and none after it. [`Grade::Plain`] is the exception.
+/// - **Death.** Stores survive the program and the server. While there is no server, the first access to a page waits.
+/// - **Other machines.** Stores stay in the cache of this machine until they are needed, or until [`MappedMemory::sync`] or the
+///   drop. They are lost if this machine fails before. The mapping ends if the server is silent for most of `mapping.lease`.
+/// - **Free.** An allocation that was mapped by name keeps its address and its memory until the drop, also after a free.
+/// - **End of the memory.** The mapping ends if the memory is restored, or if another program gets the lease of it. The next
+///   access is then a SIGBUS, and a sentence on stderr says why.
+/// - **Fork.** A child does not have the memory: an access is a SIGSEGV. [`Mapping::renew_after_fork`] maps it again.
+#[derive(Debug)]
+pub struct Mapping {
+    /// Dropped before the reference.
+    memory: MappedMemory,
+    reference: Option<Reference>,
+    cluster: Cluster,
+    target: Target,
+}
+
+/// Bytes of the cluster that a program maps.
+#[derive(Clone, Copy, Debug)]
+struct Target {
+    addr: u64,
+    len: u64,
+    /// Whether the bytes were named as a part of an allocation.
+    is_allocation: bool,
+}
+
+impl Deref for Mapping {
+    type Target = MappedMemory;
+
+    #[inline]
+    fn deref(&self) -> &MappedMemory {
+        &self.memory
+    }
+}
+
+impl Mapping {
+    /// Maps the same memory in the child of a fork, at the same address. So pointers from before the fork are valid.
+    ///
+    /// # Errors
+    ///
+    /// As for [`Cluster::map`].
+    ///
+    /// # Panics
+    ///
+    /// In the process that has made the mapping.
+    pub fn renew_after_fork(&self) -> Result<Mapping, Error> {
+        let allocation = self.reference.as_ref().map(|reference| reference.target);
+        self.cluster.map_with(self.target, allocation, |sources| self.memory.renew_after_fork(sources))
+    }
+}
 
 impl Cluster {
     /// Maps memory into this program, so that loads and stores need no calls. `place` is a name or a part of it, as for
@@ -41,8 +102,10 @@ impl Cluster {
     /// - [`Error::Usage`]: the memory is replicated. Release mode works with replicas.
     /// - [`Error::Map`]: the system does not allow it; the message says what to do.
     pub fn map(&self, place: &str) -> Result<Mapping, Error> {
-        let (addr, len) = Place::parse(place)?.range(self, None)?;
-        self.map_bytes(addr, len, true)
+        let (allocation, addr, len) = Place::parse(place)?.part_of_allocation(self)?;
+        // A lease ends at its deadline, also under a mapping.
+        let retained = allocation.lease.is_none().then_some((allocation.addr, allocation.generation));
+        self.map_with(Target { addr, len, is_allocation: true }, retained, MappedMemory::new)
     }
 
     /// Maps the `len` bytes from `addr` on, like [`Cluster::map`]. The mapping continues when allocations in this range are freed.
@@ -51,30 +114,15 @@ impl Cluster {
     ///
     /// As for [`Cluster::map`].
     pub fn map_range(&self, addr: u64, len: u64) -> Result<Mapping, Error> {
-        self.map_bytes(addr, len, false)
+        self.map_with(Target { addr, len, is_allocation: false }, None, MappedMemory::new)
     }
 
-    /// Maps the memory of [`Cluster::map`] again in the child of a fork, at the same address. So pointers from before the fork are
-    /// valid in the child.
-    ///
-    /// # Errors
-    ///
-    /// As for [`Cluster::map`].
-    pub fn map_after_fork(&self, place: &str, mapping: &Mapping) -> Result<Mapping, Error> {
-        let (addr, len) = Place::parse(place)?.range(self, None)?;
-        self.map_with(addr, len, true, |sources| mapping.renew_after_fork(sources))
-    }
-
-    fn map_bytes(&self, addr: u64, len: u64, is_allocation: bool) -> Result<Mapping, Error> {
-        self.map_with(addr, len, is_allocation, Mapping::new)
-    }
-
+    /// Maps with a reference to `retained`, which is the address and the generation of an allocation.
     fn map_with(
         &self,
-        addr: u64,
-        len: u64,
-        is_allocation: bool,
-        map: impl Fn(&[Source]) -> Result<Mapping, MapError>,
+        target @ Target { addr, len, is_allocation }: Target,
+        retained: Option<(u64, u64)>,
+        map: impl Fn(&[Source]) -> Result<MappedMemory, MapError>,
     ) -> Result<Mapping, Error> {
         let (range, reconnect_epoch) = self.check_range_and_epoch(addr, len)?;
         if self.replicas() > 1 {
@@ -93,7 +141,8 @@ impl Cluster {
             let claim = Claim { bytes: offset..offset + len, fence: self.fence(), is_allocation };
             sources.push(Source { backing: self.backing(CacheId { server, segment_id }), claim });
         }
-        let mapping = self.with_pager(&sources, map)?;
+        let reference = retained.map(|allocation| self.retain(allocation)).transpose()?;
+        let mapping = Mapping { memory: self.with_pager(&sources, map)?, reference, cluster: self.clone(), target };
         if mapping.grade() != Grade::Full {
             static WARNING: Once = Once::new();
             let cure = "sudo setfacl -m u:$USER:rw /dev/userfaultfd";
@@ -116,8 +165,8 @@ impl Cluster {
     fn with_pager(
         &self,
         sources: &[Source],
-        map: impl Fn(&[Source]) -> Result<Mapping, MapError>,
-    ) -> Result<Mapping, Error> {
+        map: impl Fn(&[Source]) -> Result<MappedMemory, MapError>,
+    ) -> Result<MappedMemory, Error> {
         let options = self.pool(0).options();
         let needs_pager = sources.iter().any(|source| matches!(source.backing, Backing::Cache(..)));
         let (deadline, mut started) = (Instant::now() + options.timeout, None);

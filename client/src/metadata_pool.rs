@@ -1,6 +1,8 @@
 //! Connections for metadata requests, and threads that wait until allocated memory is ready.
 
+use std::any::Any;
 use std::collections::BTreeMap;
+use std::sync::Weak;
 use std::sync::atomic::AtomicU32;
 use std::time::Duration;
 
@@ -24,6 +26,8 @@ pub(crate) struct MetadataPool {
     pub(crate) preferred: AtomicU32,
     /// For each server: threads that wait until allocated memory is ready there.
     pub(crate) ready: Vec<SingleFlight>,
+    /// The `Session` of mappings, while there are any. It is weak, because a session keeps its cluster. A leaf lock.
+    pub(crate) reference_session: Mutex<Option<Weak<dyn Any + Send + Sync>>>,
 }
 
 impl MetadataPool {

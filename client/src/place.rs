@@ -69,16 +69,26 @@ impl Place {
 
     /// The address, and the number of bytes up to the end of the place. An address alone has no end.
     pub fn span(&self, cluster: &Cluster) -> Result<(u64, Option<u64>), Error> {
-        let (from, to) = match self {
-            Place::Addr(addr) => return Ok((*addr, None)),
-            Place::Named { from, to, .. } => (*from, *to),
-        };
-        let Allocation { addr, size, .. } = self.allocation(cluster)?;
+        match self {
+            Place::Addr(addr) => Ok((*addr, None)),
+            Place::Named { .. } => self.part_of_allocation(cluster).map(|(_, addr, len)| (addr, Some(len))),
+        }
+    }
+
+    /// The named allocation, and the address and the length of the place in it.
+    pub(crate) fn part_of_allocation(&self, cluster: &Cluster) -> Result<(Allocation, u64, u64), Error> {
+        let Place::Named { from, to, .. } = *self else { return Err(self.has_no_end()) };
+        let allocation = self.allocation(cluster)?;
+        let Allocation { addr, size, .. } = allocation;
         let to = to.unwrap_or(size);
         match from.max(to) {
             last if last > size => Err(out_of_range(format!("byte {last} is outside {self}, which has {size} bytes"))),
-            _ => Ok((addr + from, Some(to - from))),
+            _ => Ok((allocation, addr + from, to - from)),
         }
+    }
+
+    fn has_no_end(&self) -> Error {
+        Error::Usage(format!("{self} has no end: give the number of bytes"))
     }
 
     /// The address and the length of `len` bytes at the place; without `len`, of all its bytes.
@@ -89,7 +99,7 @@ impl Place {
                 Err(out_of_range(format!("{len} bytes do not fit into the {room} bytes of this place in {self}")))
             }
             (Some(len), _) | (None, Some(len)) => Ok((addr, len)),
-            (None, None) => Err(Error::Usage(format!("{self} has no end: give the number of bytes"))),
+            (None, None) => Err(self.has_no_end()),
         }
     }
 

@@ -10,7 +10,7 @@ use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::time::{Duration, Instant};
 
 use mcomp_client::meta::AllocationSpec;
-use mcomp_client::{Cluster, DedicatedConnection, Grade, Kind, MapError, Mapping, Options, Role};
+use mcomp_client::{Cluster, DedicatedConnection, Grade, Kind, Mapping, Options, Role};
 use mcomp_config::{Config, Overrides};
 use mcomp_server::{Server, ServerOptions};
 use mcomp_shm::{PurgeOutcome, SegmentReader};
@@ -353,30 +353,72 @@ fn cut(servers: &TestCluster, places: &[usize]) -> Vec<u64> {
     words
 }
 
+fn named(name: &str, size: u64) -> AllocationSpec {
+    AllocationSpec { size, name: Some(name.to_owned()), ..AllocationSpec::default() }
+}
+
 #[test]
-fn mappings_end_when_the_memory_has_another_owner() {
-    let servers = TestCluster::start(K, 1, "[metadata]\nquarantine = \"off\"");
+fn freed_memory_stays_until_its_last_mapping_ends() {
+    let servers = TestCluster::start(K, 1, "");
     let cluster = servers.client();
     let session = cluster.session().unwrap();
-    let spec = |name: &str, lease_ms| {
-        let (size, name) = (4 * BLOCK, Some(name.to_owned()));
-        AllocationSpec { size, name, lease_ms, ..AllocationSpec::default() }
-    };
-    let is_over = |mapping: &Mapping| mapping.sync().is_err_and(|error| matches!(error, MapError::Ended(_)));
-
-    // Freed memory can be used until it has another owner.
-    let freed = session.allocate(spec("freed", None)).unwrap();
-    let (by_name, by_address) = (cluster.map("freed").unwrap(), cluster.map_range(freed.addr, BLOCK).unwrap());
+    let [freed, _] = ["freed", "other"].map(|name| session.allocate(named(name, K / 2)).unwrap());
+    let [first, second, _other] = ["freed", "freed[8:16]", "other"].map(|place| cluster.map(place).unwrap());
+    let by_address = cluster.map_range(freed.addr, BLOCK).unwrap();
     session.free(freed.addr, None).unwrap();
-    by_name.write_at(0, b"late").unwrap();
-    assert!(!is_over(&by_name));
-    while session.allocate(spec(&format!("next-{}", fastrand::u64(..)), None)).unwrap().addr != freed.addr {}
-    assert!(is_over(&by_name) && !is_over(&by_address));
-    assert_eq!(cluster.read_vec(freed.addr, 4).unwrap(), [0; 4]);
+    assert_eq!(cluster.map("freed").unwrap_err().kind(), "not_found");
+    first.atomic_u64(8).unwrap().store(7, SeqCst);
+    drop(first);
+    let refusal = session.allocate(named("freed", K / 2)).unwrap_err().to_string();
+    assert!(refusal.contains("last mapping"), "{refusal}");
+    assert_eq!(second.atomic_u64(0).unwrap().load(SeqCst), 7);
+    drop(second);
+    assert_eq!(session.allocate(named("freed", K / 2)).unwrap().addr, freed.addr);
+    assert_eq!(by_address.atomic_u64(8).unwrap().load(SeqCst), 0);
+}
+
+#[test]
+fn a_mapped_allocation_neither_moves_nor_shrinks() {
+    let servers = TestCluster::start(K, 1, "");
+    let cluster = servers.client();
+    let session = cluster.session().unwrap();
+    let addr = session.allocate(named("grid", BLOCK)).unwrap().addr;
+    let mapping = cluster.map("grid").unwrap();
+    mapping.write_at(0, b"kept").unwrap();
+    assert_eq!(session.resize(addr, 2 * BLOCK, None).unwrap().addr, addr);
+    session.allocate(named("neighbour", 2 * BLOCK)).unwrap();
+    for size in [8, 16 * BLOCK] {
+        let refusal = session.resize(addr, size, None).unwrap_err().to_string();
+        assert!(refusal.contains("is mapped"), "{refusal}");
+    }
+    mapping.write_at(4, b" too").unwrap();
+    drop(mapping);
+    let moved = session.resize(addr, 16 * BLOCK, None).unwrap().addr;
+    assert!(moved != addr && cluster.read_vec(moved, 8).unwrap() == b"kept too");
 
     // Leased memory cannot be mapped without its fence.
-    session.allocate(spec("leased", Some(60_000))).unwrap();
+    session.allocate(AllocationSpec { lease_ms: Some(60_000), ..named("leased", BLOCK) }).unwrap();
     assert_eq!(cluster.map("leased").unwrap_err().kind(), "map");
+}
+
+/// The quiet case: no fault, and so no error.
+#[test]
+fn many_threads_map_and_free() {
+    let servers = TestCluster::start(K, 2, "timeout = \"30s\"");
+    let cluster = servers.client();
+    let session = cluster.session().unwrap();
+    let run = |name: String| {
+        for round in 0..3 {
+            let addr = session.allocate(named(&name, BLOCK)).unwrap().addr;
+            let mapping = cluster.map(&name).unwrap();
+            session.free(addr, None).unwrap();
+            assert_eq!(mapping.atomic_u64(0).unwrap().fetch_add(round + 1, SeqCst), 0);
+            mapping.sync().unwrap();
+        }
+    };
+    std::thread::scope(|scope| (0..64).for_each(|thread| drop(scope.spawn(move || run(format!("of-{thread}"))))));
+    let report = cluster.space_report().unwrap();
+    assert_eq!((report.allocated, report.quarantined, report.sessions), (0, 0, 1));
 }
 
 #[test]

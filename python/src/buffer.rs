@@ -8,7 +8,6 @@ use std::ptr;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, PoisonError};
 
-use mcomp_client::Cluster;
 use pyo3::exceptions::PyBufferError;
 use pyo3::ffi;
 use pyo3::prelude::*;
@@ -74,9 +73,6 @@ pub(crate) struct Mapping {
     pub(crate) is_writable: bool,
     /// The same memory at the same address, in a child of a fork. A later fork adds to it.
     pub(crate) of_children: Mutex<Vec<Arc<mcomp_client::Mapping>>>,
-    /// Maps the memory again.
-    pub(crate) client: Cluster,
-    pub(crate) place: String,
     /// Number of buffers that are in use. Relaxed: it guards nothing.
     pub(crate) views: AtomicUsize,
 }
@@ -85,7 +81,7 @@ pub(crate) struct Mapping {
 impl Mapping {
     /// Makes the memory accessible in the child of a fork. Call this in the child.
     fn after_fork(&self, py: Python<'_>) -> PyResult<()> {
-        let mapping = call(py, || self.client.map_after_fork(&self.place, &self.mapping))?;
+        let mapping = call(py, || self.mapping.renew_after_fork())?;
         self.of_children.lock().unwrap_or_else(PoisonError::into_inner).push(Arc::new(mapping));
         Ok(())
     }

@@ -169,14 +169,7 @@ impl Cluster {
         // The quotes allow names with any character.
         let place = format!("\"{name}\"");
         let mapping = call(py, || self.client.map(&place))?;
-        Ok(Mapping {
-            mapping,
-            is_writable,
-            of_children: Mutex::default(),
-            client: self.client.clone(),
-            place,
-            views: 0.into(),
-        })
+        Ok(Mapping { mapping, is_writable, of_children: Mutex::default(), views: 0.into() })
     }
 
     /// Fetches the allocation with this name in release mode.

@@ -5,7 +5,7 @@ use rustix::process::Signal;
 use super::machines::Machines;
 use super::program::Process;
 use super::{K, read_word, setup};
-use crate::harness::{Setup, freeze, length, send_signal, wait_for_exit, wait_until};
+use crate::harness::{Cluster, Setup, freeze, length, send_signal, wait_for_exit, wait_until};
 
 /// One server, with the default lease.
 fn short_lease() -> Setup {
@@ -120,6 +120,14 @@ fn a_pager_returns_all_stores_at_sigterm() {
     machines.client(0).ok("check 512 5");
 }
 
+/// Ends the references of all programs, as if they had been stopped for long.
+pub(super) fn end_sessions(cluster: &Cluster) {
+    for session in cluster.client().sessions().expect("the sessions") {
+        // It may have expired meanwhile.
+        cluster.run(&["session", "end", &session.id.to_string()]);
+    }
+}
+
 #[test]
 fn a_mapping_ends_before_its_memory_has_another_owner() {
     let mut machines = Machines::named(setup_of_one_server().start_servers());
@@ -131,6 +139,7 @@ fn a_mapping_ends_before_its_memory_has_another_owner() {
     machines.cluster.kill_server(0);
     machines.cluster.start_server(0);
     machines.cluster.ok(&["free", "old"]);
+    end_sessions(&machines.cluster);
     machines.cluster.ok(&["alloc", "1MiB", "--name", "new"]);
     program.dies_of("store 0 1", "it was freed");
     assert!(machines.cluster.client().read_vec(0, K).expect("a read").iter().all(|byte| *byte == 0));
@@ -166,6 +175,7 @@ fn a_program_that_slept_through_a_restart_loses_freed_memory() {
     machines.cluster.start_server(0);
     let cluster = &machines.cluster;
     cluster.ok(&["free", "old"]);
+    end_sessions(cluster);
     let mut alloc = Process(cluster.command(&["alloc", "1MiB", "--name", "new"]).spawn().expect("mcomp"));
     wait_until("the new owner waits", || cluster.log("server", 0).contains("cannot be zeroed yet"));
     send_signal(program.pid(), Signal::CONT);

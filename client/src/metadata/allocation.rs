@@ -65,6 +65,8 @@ impl Session {
 
     /// Frees the allocation that begins at `addr`, and returns its requested size in bytes.
     ///
+    /// Programs that map the allocation keep its memory until they unmap it.
+    ///
     /// With a `generation`, frees only the allocation with that generation, and not a later one at the same address.
     pub fn free(&self, addr: u64, generation: Option<u64>) -> Result<u64, Error> {
         self.free_command(Command::Free { addr, generation }).map(|(_, bytes)| bytes)
@@ -74,7 +76,7 @@ impl Session {
     ///
     /// If there is no space behind the allocation, it moves with its contents, name and lease: check the returned address.
     /// Writes by others during the move may be lost. New bytes are zero, unless a program has written behind the end of the
-    /// allocation.
+    /// allocation. An allocation that a program maps neither moves nor shrinks: that fails with [`Status::Locked`].
     pub fn resize(&self, addr: u64, size: u64, generation: Option<u64>) -> Result<Allocation, Error> {
         match self.allocation_command(Command::Resize { addr, size, generation }) {
             Ok((index, allocation)) => {

@@ -4,6 +4,7 @@
 //! before it. Commands belong to a [`Session`].
 
 mod allocation;
+mod reference;
 mod restore;
 mod session;
 
@@ -20,6 +21,7 @@ use uuid::Uuid;
 
 use crate::{Cluster, Error, Outcome};
 
+pub(crate) use reference::Reference;
 pub use restore::AllocationRestore;
 pub use session::{Lock, Session};
 

@@ -343,6 +343,11 @@ impl Session {
         self.inner.command(command, Duration::ZERO).map(|(_, reply)| reply)
     }
 
+    /// Executes a command, and returns its number.
+    pub(super) fn numbered_command(&self, command: Command) -> Result<u64, Error> {
+        self.inner.command(command, Duration::ZERO).map(|(number, _)| number)
+    }
+
     /// Executes a command that returns an allocation. Also returns the log index from which the memory is ready.
     pub(super) fn allocation_command(&self, command: Command) -> Result<(u64, Allocation), Error> {
         let reply = self.command(command)?;

@@ -7,8 +7,8 @@ use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 use std::sync::{Arc, atomic::Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
-use mcomp_client::{Cluster, Mapping};
-use mcomp_pager::{Backing, Pager, Source};
+use mcomp_client::Cluster;
+use mcomp_pager::{Backing, MappedMemory, Pager, Source};
 use mcomp_shm::{BLOCK_BYTES, Segment, SegmentReader, SegmentSpec, Staging};
 use mcomp_wire::mapping::Claim;
 use rustix::thread::disable_transparent_huge_pages;
@@ -116,7 +116,7 @@ fn whole(bench: &mut Bench, cluster: &Cluster, bytes: u64) -> anyhow::Result<()>
     };
     let systems: Vec<System<'_>> = vec![
         (PLAIN.to_owned(), Box::new(|_| time(&|| touch_plain(&file, bytes as usize)))),
-        (MAPPED.to_owned(), Box::new(|_| time(&|| touch_mapped(&cluster.map_range(0, bytes)?)))),
+        (MAPPED.to_owned(), Box::new(|_| time(&|| touch_mapped(&*cluster.map_range(0, bytes)?)))),
     ];
     let rows = bench.interleave("map/whole", systems)?;
     add(bench, "map/whole", format!("map {}, store to each page", size_word(bytes as usize)), Unit::Milliseconds, rows);
@@ -130,7 +130,7 @@ fn touch_plain(file: &OwnedFd, bytes: usize) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn touch_mapped(mapping: &Mapping) -> anyhow::Result<()> {
+fn touch_mapped(mapping: &MappedMemory) -> anyhow::Result<()> {
     let words = mapping.view::<u64>()?;
     (0..words.len()).step_by(BLOCK_BYTES / 8).for_each(|index| words.set(index, 1));
     Ok(())
@@ -149,7 +149,7 @@ fn take_back(bench: &mut Bench) -> anyhow::Result<()> {
     pager.set_check(|_| Ok(()));
     let reader = SegmentReader::open(&spec.cluster, 0)?;
     let claim = Claim { bytes: 0..k_bytes, fence: None, is_allocation: false };
-    let mapping = Mapping::new(&[Source { backing: Backing::Segment(Box::new(reader)), claim }])?;
+    let mapping = MappedMemory::new(&[Source { backing: Backing::Segment(Box::new(reader)), claim }])?;
     let time = |stores: bool, window: Duration| {
         let (mut page, mut taken, mut count, since) = ([0; BLOCK_BYTES], Duration::ZERO, 0, Instant::now());
         while since.elapsed() < window {

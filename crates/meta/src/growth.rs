@@ -88,10 +88,9 @@ impl MetadataState {
         if shape.n > self.space.n() {
             self.space = self.extended_space()?;
             self.allocator = Allocator::new(self.space.k(), self.space.n());
-            let allocated = self.allocations.iter().map(|(addr, allocation)| (*addr, allocation.capacity));
-            let quarantined = self.quarantine.iter().map(|(addr, (capacity, _))| (*addr, *capacity));
-            for (addr, capacity) in allocated.chain(quarantined) {
-                self.allocator.reserve(Run { addr, capacity }).expect("a larger space holds the same allocations");
+            let allocated = self.allocations.iter().map(|(&addr, entry)| Run { addr, capacity: entry.capacity });
+            for run in allocated.chain(self.withheld()).collect::<Vec<_>>() {
+                self.allocator.reserve(run).expect("a larger space holds the same allocations");
             }
         }
         self.members.shape = shape;

@@ -14,6 +14,7 @@ use uuid::Uuid;
 use crate::allocator::{MAX_SPACE_BYTES, Run};
 use crate::leases::LeaseState;
 use crate::locks::{BarrierEntry, LockEntry};
+use crate::references::Retained;
 use crate::reset::{IncomingTable, StoredTable};
 use crate::sessions::SessionEntry;
 use crate::state::Expiry;
@@ -60,6 +61,7 @@ struct StateSnapshot<'a> {
     allocations: Cow<'a, BTreeMap<u64, Box<AllocationEntry>>>,
     leases: Cow<'a, BTreeMap<Uuid, LeaseState>>,
     quarantine: Cow<'a, BTreeMap<u64, (u64, u64)>>,
+    retained: Cow<'a, BTreeMap<u64, Retained>>,
     locks: Cow<'a, BTreeMap<String, LockEntry>>,
     barriers: Cow<'a, BTreeMap<String, BarrierEntry>>,
     incoming: Option<StoredTable>,
@@ -84,6 +86,7 @@ impl MetadataState {
             allocations: Cow::Borrowed(&self.allocations),
             leases: Cow::Borrowed(&self.leases),
             quarantine: Cow::Borrowed(&self.quarantine),
+            retained: Cow::Borrowed(&self.retained),
             locks: Cow::Borrowed(&self.locks),
             barriers: Cow::Borrowed(&self.barriers),
             incoming: self.incoming.clone().map(|incoming| incoming.into_stored()),
@@ -120,6 +123,7 @@ impl MetadataState {
             allocations: stored.allocations.into_owned(),
             leases: stored.leases.into_owned(),
             quarantine: stored.quarantine.into_owned(),
+            retained: stored.retained.into_owned(),
             locks: stored.locks.into_owned(),
             barriers: stored.barriers.into_owned(),
             replaced_by: stored.replaced_by,
@@ -185,10 +189,11 @@ impl MetadataState {
                 owner.owned.insert(addr);
             }
         }
-        for (&addr, &(capacity, until_ms)) in &self.quarantine {
-            self.allocator.reserve(Run { addr, capacity }).map_err(|_| format!("the quarantine of {addr} overlaps"))?;
-            self.expiries.insert((until_ms, Expiry::Quarantine(addr)));
+        for run in self.withheld().collect::<Vec<_>>() {
+            self.allocator.reserve(run).map_err(|_| format!("the freed memory at {} overlaps", run.addr))?;
         }
+        self.expiries
+            .extend(self.quarantine.iter().map(|(addr, (_, until_ms))| (*until_ms, Expiry::Quarantine(*addr))));
         self.expiries.extend(self.sessions.iter().map(|(id, session)| (session.deadline_ms, Expiry::Session(*id))));
         self.expiries.extend(self.leases.iter().map(|(id, lease)| (lease.deadline_ms, Expiry::Lease(*id))));
         self.derive_locks()?;

@@ -1,5 +1,7 @@
 //! Checks of the invariants of [`MetadataState`].
 
+use std::collections::BTreeMap;
+
 use mcomp_wire::meta::{Owner, is_name};
 
 use crate::state::Expiry;
@@ -19,6 +21,7 @@ impl MetadataState {
         self.check_table()?;
         self.check_leases()?;
         self.check_sessions()?;
+        self.check_references()?;
         self.check_locks()?;
         self.check_incoming()?;
         self.check_expiries()
@@ -40,7 +43,7 @@ impl MetadataState {
 
     fn check_table(&self) -> Result<(), String> {
         let mut runs: Vec<(u64, u64)> = self.allocations.iter().map(|(addr, a)| (*addr, a.capacity)).collect();
-        runs.extend(self.quarantine.iter().map(|(addr, (capacity, _))| (*addr, *capacity)));
+        runs.extend(self.withheld().map(|run| (run.addr, run.capacity)));
         runs.sort_unstable();
         let overlap = runs.windows(2).find(|pair| pair[0].0.checked_add(pair[0].1).is_none_or(|end| end > pair[1].0));
         if let Some(pair) = overlap {
@@ -101,6 +104,22 @@ impl MetadataState {
         let owned: usize = self.sessions.values().map(|session| session.owned.len()).sum();
         let owners = self.allocations.values().filter(|a| matches!(a.owner, Owner::Session(_))).count();
         ensure(owned == owners, || format!("{owned} allocations are owned, and {owners} have owners"))
+    }
+
+    fn check_references(&self) -> Result<(), String> {
+        let mut counts = BTreeMap::<u64, u64>::new();
+        for addr in self.sessions.values().flat_map(|session| session.references.values()) {
+            *counts.entry(*addr).or_default() += 1;
+        }
+        let stored = self.retained.iter().map(|(addr, retained)| (addr, &retained.count));
+        ensure(stored.eq(&counts), || format!("the references are {counts:?}, not {:?}", self.retained))?;
+        for (addr, retained) in &self.retained {
+            let live = self.allocations.get(addr).map(|allocation| allocation.generation);
+            ensure(live == retained.freed.is_none().then_some(retained.generation), || {
+                format!("the references to {addr} belong to another allocation")
+            })?;
+        }
+        Ok(())
     }
 
     fn check_locks(&self) -> Result<(), String> {

@@ -23,6 +23,7 @@ mod locks;
 mod members;
 pub mod mutant;
 mod query;
+mod references;
 mod reset;
 mod sessions;
 mod size;

@@ -102,7 +102,7 @@ impl MetadataState {
 
     fn space_report(&self) -> SpaceReport {
         let stats = self.allocator.stats();
-        let quarantined: u64 = self.quarantine.values().map(|(capacity, _)| *capacity).sum();
+        let quarantined: u64 = self.withheld().map(|run| run.capacity).sum();
         SpaceReport {
             size: self.space.size(),
             requested: self.requested_bytes,

@@ -33,6 +33,8 @@ pub(crate) struct SessionEntry {
     pub(crate) replies: BTreeMap<u64, StoredReply>,
     /// Commands that may wait, by number.
     pub(crate) waits: WaitingCommands,
+    /// Addresses of its references, by the number of the command that took each.
+    pub(crate) references: BTreeMap<u64, u64>,
     /// Allocations owned by the session. Derived from the allocation table.
     #[serde(skip)]
     pub(crate) owned: BTreeSet<u64>,
@@ -95,6 +97,7 @@ impl MetadataState {
             acked_up_to: 0,
             replies: BTreeMap::new(),
             waits: WaitingCommands::default(),
+            references: BTreeMap::new(),
             owned: BTreeSet::new(),
             locks: BTreeSet::new(),
         };
@@ -230,6 +233,7 @@ impl MetadataState {
         }
         self.drop_incoming(id);
         self.expiries.remove(&(session.deadline_ms, Expiry::Session(id)));
+        session.references.values().for_each(|addr| self.end_reference(*addr));
         self.leave_allocations(&session, owner, context);
         self.leave_all(id, &session.locks, context);
     }
@@ -267,11 +271,12 @@ impl SessionEntry {
         Ok(Known::New)
     }
 
-    /// Estimated bytes of the stored replies and of the skipped numbers.
+    /// Estimated bytes of the stored replies, the skipped numbers and the references.
     pub(crate) fn reply_bytes(&self) -> usize {
         let of_waits = self.waits.replies.values().flatten();
         self.replies.values().chain(of_waits).map(size::of_reply).sum::<usize>()
             + size::NUMBER * self.waits.unused.len()
+            + size::REFERENCE * self.references.len()
     }
 }
 

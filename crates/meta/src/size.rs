@@ -18,6 +18,8 @@ const REPLY: usize = 160;
 const LABEL: usize = 64;
 /// A number that a session has skipped.
 pub(crate) const NUMBER: usize = 24;
+/// A reference to an allocation.
+pub(crate) const REFERENCE: usize = 100;
 /// Share of an origin in a state that is almost full.
 const MIN_SHARE: usize = 64 << 10;
 

@@ -9,6 +9,7 @@ use uuid::Uuid;
 use crate::allocator::{Allocator, FitPolicy};
 use crate::leases::LeaseState;
 use crate::locks::{BarrierEntry, LockEntry};
+use crate::references::Retained;
 use crate::reset::IncomingTable;
 use crate::sessions::{Known, SessionEntry};
 use crate::size::OriginUsage;
@@ -23,7 +24,9 @@ const SERIALS_PER_MS: u64 = 16;
 ///
 /// Invariants, checked by [`MetadataState::assert_invariants`]:
 /// - `index` and `now_ms` never decrease. `serial` is at least as high as every generation and fence.
-/// - Allocations and quarantined ranges do not overlap. Together they are exactly what the allocator has handed out.
+/// - Allocations, quarantined ranges and freed ones with references do not overlap. Together they are exactly what the
+///   allocator has handed out.
+/// - `retained` counts the references of all sessions.
 /// - Each name and each lease belongs to one allocation, which refers back to it.
 /// - Each session, lease, waiting command and quarantine has one entry in `expiries`, at its deadline, which is later
 ///   than `now_ms`.
@@ -47,6 +50,8 @@ pub struct MetadataState {
     pub(crate) leases: BTreeMap<Uuid, LeaseState>,
     /// Ranges that are neither allocated nor free yet, by address: capacity and end of the quarantine.
     pub(crate) quarantine: BTreeMap<u64, (u64, u64)>,
+    /// Memory with references, by address.
+    pub(crate) retained: BTreeMap<u64, Retained>,
     pub(crate) locks: BTreeMap<String, LockEntry>,
     pub(crate) barriers: BTreeMap<String, BarrierEntry>,
     /// An allocation table of a snapshot that is partly received.
@@ -112,6 +117,7 @@ impl MetadataState {
             names: BTreeMap::new(),
             leases: BTreeMap::new(),
             quarantine: BTreeMap::new(),
+            retained: BTreeMap::new(),
             locks: BTreeMap::new(),
             barriers: BTreeMap::new(),
             incoming: None,
@@ -272,7 +278,7 @@ impl MetadataState {
             Command::Allocate(_) | Command::Resize { .. } | Command::Replace { .. } | Command::Publish { .. } => {
                 self.check_memory_for_allocation(origin)?
             }
-            Command::Acquire { .. } | Command::Arrive { .. } => self.check_memory(origin)?,
+            Command::Acquire { .. } | Command::Arrive { .. } | Command::Retain { .. } => self.check_memory(origin)?,
             _ => {}
         }
         match command {
@@ -290,6 +296,8 @@ impl MetadataState {
             Command::Publish { addr, name, labels, replace } => {
                 self.publish(session, addr, (name, labels), replace, context).map(Some)
             }
+            Command::Retain { addr, generation } => self.retain(key, addr, generation).map(Some),
+            Command::Unretain { taken_by } => self.unretain(CommandKey { session, number: taken_by }).map(Some),
             Command::Renew { lease, lease_ms } => self.renew_lease(lease, lease_ms, context).map(Some),
             Command::Release { lease } => self.release_lease(lease, context).map(Some),
             Command::Transfer { lease, to } => self.transfer_lease(lease, to, context).map(Some),

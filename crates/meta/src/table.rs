@@ -121,11 +121,11 @@ impl MetadataState {
             AllocError::Zero => Status::Invalid,
             AllocError::TooLarge { .. } | AllocError::Full { .. } => Status::Full,
         };
-        let quarantined: u64 = self.quarantine.values().map(|(capacity, _)| capacity).sum();
-        match (status, quarantined) {
+        let withheld: u64 = self.withheld().map(|run| run.capacity).sum();
+        match (status, withheld) {
             (Status::Full, 1..) => CommandError::new(
                 status,
-                format!("{error}; {quarantined} more bytes are free when their quarantine ends"),
+                format!("{error}; {withheld} more bytes are free when their quarantine or their last mapping ends"),
             ),
             _ => CommandError::new(status, error.to_string()),
         }
@@ -155,7 +155,11 @@ impl MetadataState {
         if size == 0 {
             return Err(invalid("an allocation cannot have 0 bytes: free it instead"));
         }
+        if size < allocation.size {
+            self.check_unmapped(addr)?;
+        }
         let Some(run) = self.resize_run(old, size) else {
+            self.check_unmapped(addr)?;
             let message = format!("the allocation at {addr} cannot have {size} bytes at its present address");
             return Err(CommandError::new(Status::Full, message));
         };
@@ -183,6 +187,7 @@ impl MetadataState {
         context: &mut ApplyContext,
     ) -> Result<CommandResult, CommandError> {
         self.check_changeable(session, from, None)?;
+        self.check_unmapped(from)?;
         let (old, new) = (self.find(from, None)?, self.find(to, None)?);
         if old.generation > new.generation {
             let message = format!("the allocation at {from} is newer than its copy: another one was copied");
@@ -259,7 +264,7 @@ impl MetadataState {
         CommandResult::Freed { allocations: addrs.len() as u64, bytes }
     }
 
-    /// Removes an allocation with its name and lease. Its memory is free at once or after a quarantine.
+    /// Removes an allocation with its name and lease. Its memory is free after its references and a quarantine.
     pub(crate) fn remove(&mut self, addr: u64, quarantine_ms: Option<u64>, context: &mut ApplyContext) -> u64 {
         let allocation = self.allocations.remove(&addr).expect("the allocation was found");
         if let Some(name) = &allocation.name {
@@ -275,15 +280,22 @@ impl MetadataState {
         }
         self.requested_bytes -= allocation.size;
         self.text_bytes -= size::of_texts(allocation.name.as_ref(), &allocation.labels);
-        match quarantine_ms {
-            Some(ms @ 1..) => {
-                let until_ms = self.deadline_in(ms);
-                self.quarantine.insert(addr, (allocation.capacity, until_ms));
-                self.expiries.insert((until_ms, Expiry::Quarantine(addr)));
-            }
-            _ => self.allocator.free(Run { addr, capacity: allocation.capacity }),
+        let (capacity, quarantine_ms) = (allocation.capacity, quarantine_ms.unwrap_or(0));
+        match self.retained.get_mut(&addr) {
+            Some(retained) => retained.freed = Some((capacity, quarantine_ms)),
+            None => self.reclaim(Run { addr, capacity }, quarantine_ms),
         }
         allocation.size
+    }
+
+    /// Makes memory free, at once or after a quarantine.
+    pub(crate) fn reclaim(&mut self, run: Run, quarantine_ms: u64) {
+        if quarantine_ms == 0 {
+            return self.allocator.free(run);
+        }
+        let until_ms = self.deadline_in(quarantine_ms);
+        self.quarantine.insert(run.addr, (run.capacity, until_ms));
+        self.expiries.insert((until_ms, Expiry::Quarantine(run.addr)));
     }
 
     pub(crate) fn end_quarantine(&mut self, addr: u64) {

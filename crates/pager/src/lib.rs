@@ -11,7 +11,7 @@
 //! |---|---|
 //! | `userfault`, `event` | the system calls of `userfaultfd(2)`, and waits |
 //! | `message`, `program` | messages between a program and its pager; a program as its pager sees it |
-//! | `mapping`, `part`, `view` | in the program: [`Mapping`] |
+//! | `mapping`, `part`, `view` | in the program: [`MappedMemory`] |
 //! | `pager`, `programs` | in the server, for programs of its machine: [`Pager`] |
 //! | `directory`, `busy` | in the server, for pagers of other machines |
 //! | `machine`, `uplink`, `cache_file`, `lease` | in `mcomp pager`: [`MachinePager`] |
@@ -45,7 +45,7 @@ mod view;
 pub use directory::{LinkError, NotReturned, PagerLink, Pin};
 pub use error::MapError;
 pub use machine::{MachinePager, detach_process};
-pub use mapping::Mapping;
+pub use mapping::MappedMemory;
 pub use message::CacheId;
 pub use pager::{NotRevoked, Pager, host_name};
 pub use part::{Backing, Source};

@@ -10,24 +10,12 @@ use rustix::mm::{self, MapFlags, ProtFlags};
 use crate::error::MapError;
 use crate::part::{Part, Source};
 
-/// Memory of the cluster, mapped into this program.
+/// Pages of servers or of caches, at consecutive addresses of this program.
 ///
-/// Loads, stores and atomics cost as much as those of any shared memory. Other programs and clients change the same bytes at any
-/// time. So there are no references to them, but raw pointers ([`Mapping::as_ptr`]), atomics ([`Mapping::atomic_u64`]) and copies
-/// ([`Mapping::view`], [`Mapping::read_at`]).
-///
-/// - **Order.** Stores become visible to others as between the cores of one machine. Use atomics to publish data.
-/// - **Requests** of clients that have not mapped the memory see each store, and their writes are seen here. Their requests are
-///   atomic within a block, but a load here may see a part of a write in progress.
-/// - **Snapshots** contain all stores before one instant, and none after it.
-/// - **Death.** Stores survive the program and the server. While there is no server, the first access to a page waits.
-/// - **Other machines.** Stores stay in the cache of this machine until they are needed, or until [`Mapping::sync`] or the
-///   drop. They are lost if this machine fails before. The mapping ends if the server is silent for most of `mapping.lease`.
-/// - **End of the memory.** The mapping ends if the memory is restored, if it gets another owner after it was freed, or if another
-///   program gets the lease of it. The next access is then a SIGBUS, and a sentence on stderr says why.
-/// - **Fork.** A child does not have the memory: an access is a SIGSEGV. [`Mapping::renew_after_fork`] maps it again.
+/// Others change the bytes at any time. So there are no references to them, but raw pointers, atomics and copies. After the
+/// memory was revoked, an access is a SIGBUS. The child of a fork does not have the memory: an access is a SIGSEGV.
 #[derive(Debug)]
-pub struct Mapping {
+pub struct MappedMemory {
     /// First page.
     pages: NonNull<u8>,
     pages_len: usize,
@@ -41,11 +29,11 @@ pub struct Mapping {
 }
 
 // SAFETY: the memory belongs to the process, not to a thread. It is only accessed by atomics and by copies that may race.
-unsafe impl Send for Mapping {}
+unsafe impl Send for MappedMemory {}
 // SAFETY: as for Send.
-unsafe impl Sync for Mapping {}
+unsafe impl Sync for MappedMemory {}
 
-impl Mapping {
+impl MappedMemory {
     /// Maps the bytes of `sources` one after the other. Between two sources, one must end and the other begin at the border of
     /// a block.
     ///
@@ -54,24 +42,24 @@ impl Mapping {
     ///
     /// # Panics
     /// If there are no bytes.
-    pub fn new(sources: &[Source]) -> Result<Mapping, MapError> {
-        Mapping::place(sources, None)
+    pub fn new(sources: &[Source]) -> Result<MappedMemory, MapError> {
+        MappedMemory::place(sources, None)
     }
 
     /// Maps the memory again in the child of a fork, at the same address. So pointers from before the fork are valid.
     ///
     /// # Errors
-    /// As for [`Mapping::new`].
+    /// As for [`MappedMemory::new`].
     ///
     /// # Panics
     /// In the process that has made the mapping.
-    pub fn renew_after_fork(&self, sources: &[Source]) -> Result<Mapping, MapError> {
+    pub fn renew_after_fork(&self, sources: &[Source]) -> Result<MappedMemory, MapError> {
         assert_ne!(self.process, process_number(), "a child of a fork");
-        Mapping::place(sources, Some(self.pages))
+        MappedMemory::place(sources, Some(self.pages))
     }
 
     /// Maps at a free address; with `pages`, at this one, which must be free.
-    fn place(sources: &[Source], pages: Option<NonNull<u8>>) -> Result<Mapping, MapError> {
+    fn place(sources: &[Source], pages: Option<NonNull<u8>>) -> Result<MappedMemory, MapError> {
         let block = BLOCK_BYTES as u64;
         let len = sources.iter().map(|Source { claim, .. }| claim.bytes.end - claim.bytes.start).sum::<u64>() as usize;
         assert!(len > 0, "a mapping of no bytes");
@@ -88,7 +76,7 @@ impl Mapping {
         let pages = NonNull::new(pages.cast()).expect("mmap returns no null pointer");
         let process = process_number();
         // From here on, a drop unmaps everything.
-        let mut mapping = Mapping { pages, pages_len, skip, len, parts: Vec::new(), grade: Grade::Full, process };
+        let mut mapping = MappedMemory { pages, pages_len, skip, len, parts: Vec::new(), grade: Grade::Full, process };
         let mut at = pages.as_ptr().expose_provenance();
         for source @ Source { claim, .. } in sources {
             // SAFETY: the space was reserved above, and each part has pages of its own.
@@ -102,7 +90,7 @@ impl Mapping {
         Ok(mapping)
     }
 
-    /// First byte. The memory is valid for [`Mapping::len`] bytes while the mapping exists, and others change it at any time.
+    /// First byte. The memory is valid for [`MappedMemory::len`] bytes while the mapping exists, and others change it at any time.
     pub fn as_ptr(&self) -> *mut u8 {
         // SAFETY: the first byte is inside the first page.
         unsafe { self.pages.as_ptr().add(self.skip) }
@@ -148,7 +136,7 @@ impl Mapping {
     }
 }
 
-impl Drop for Mapping {
+impl Drop for MappedMemory {
     fn drop(&mut self) {
         if process_number() != self.process {
             // The child of a fork. Other memory may be at this address.

@@ -307,7 +307,7 @@ fn replace(at: usize, len: usize) -> io::Result<()> {
     let empty = memfd_create("mcomp-revoked", MemfdFlags::CLOEXEC)?;
     let (all, flags) = (ProtFlags::READ | ProtFlags::WRITE, MapFlags::SHARED | MapFlags::FIXED);
     // SAFETY: the pages are a part of this mapping, which exists until its thread has ended. Code that accesses them gets a
-    // signal, as the documentation of `Mapping` says.
+    // signal, as the documentation of `MappedMemory` says.
     unsafe { mm::mmap(ptr::with_exposed_provenance_mut(at), len, all, flags, &empty, 0)? };
     Ok(())
 }

@@ -6,7 +6,7 @@ use std::sync::atomic::{
 };
 
 use crate::error::MapError;
-use crate::mapping::Mapping;
+use crate::mapping::MappedMemory;
 
 /// A type whose values can be loaded and stored in one step.
 pub trait Element: Copy + private::Sealed {
@@ -67,7 +67,7 @@ elements! {
 pub struct View<'a, T> {
     first: *mut T,
     len: usize,
-    of_mapping: PhantomData<&'a Mapping>,
+    of_mapping: PhantomData<&'a MappedMemory>,
 }
 
 // SAFETY: a view only gives access by atomics.
@@ -119,7 +119,7 @@ impl<T: Element> View<'_, T> {
     }
 }
 
-impl Mapping {
+impl MappedMemory {
     /// The word of 8 bytes at `at`, for atomic operations that all programs and clients see.
     ///
     /// # Errors
@@ -131,10 +131,10 @@ impl Mapping {
         Ok(unsafe { AtomicU64::from_ptr(word) })
     }
 
-    /// The word of 4 bytes at `at`, like [`Mapping::atomic_u64`].
+    /// The word of 4 bytes at `at`, like [`MappedMemory::atomic_u64`].
     ///
     /// # Errors
-    /// As for [`Mapping::atomic_u64`].
+    /// As for [`MappedMemory::atomic_u64`].
     #[inline]
     pub fn atomic_u32(&self, at: usize) -> Result<&AtomicU32, MapError> {
         let word: *mut u32 = self.array(at, 1)?;

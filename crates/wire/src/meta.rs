@@ -212,6 +212,19 @@ pub enum Command {
         /// Whether to free an allocation that has the name already. Otherwise the command fails.
         replace: bool,
     },
+    /// Takes a reference to an allocation, because the program maps it. While it has references, it neither moves nor
+    /// shrinks, and its memory is not reused after a free.
+    Retain {
+        /// Its first address.
+        addr: u64,
+        /// Its generation. The allocation may be freed already, as long as it has another reference.
+        generation: u64,
+    },
+    /// Ends a reference, as the end of its session does.
+    Unretain {
+        /// Number of the command that took it.
+        taken_by: u64,
+    },
 }
 
 /// Origin of a session, as the server knows it to which the client was connected. Sessions are shared out among origins.

@@ -200,8 +200,8 @@ class Array:
     def map(self, mode: str = "r+") -> Iterator[np.ndarray[Any, Any]]:
         """The shared memory itself as a NumPy array, for a `with` block. At its end, the servers have all stores.
 
-        Mode "r" gives an array for reading only. The memory stays mapped while a part of the array is in use. After a
-        restore or `remove`, an access ends the process, as with a mapped file that was truncated.
+        Mode "r" gives an array for reading only. The memory stays mapped while a part of the array is in use. That
+        holds after `remove` too. After a restore, an access ends the process, as with a mapped file that was truncated.
         """
         array = self._map(mode)
         yield array

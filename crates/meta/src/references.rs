@@ -1,0 +1,72 @@
+//! References: allocations that programs map.
+//!
+//! A mapped allocation is like an open file. A free removes its name at once, and its memory stays until the last
+//! reference has ended. References belong to sessions, so those of a dead program end too.
+
+use mcomp_wire::Status;
+use mcomp_wire::meta::CommandResult;
+use serde::{Deserialize, Serialize};
+
+use crate::allocator::Run;
+use crate::{CommandError, CommandKey, MetadataState};
+
+/// Memory with references. Its allocation may be freed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Retained {
+    pub(crate) generation: u64,
+    /// Number of references; at least 1.
+    pub(crate) count: u64,
+    /// After the free: the capacity, and the quarantine in milliseconds that follows the last reference.
+    pub(crate) freed: Option<(u64, u64)>,
+}
+
+impl MetadataState {
+    pub(crate) fn retain(
+        &mut self,
+        key: CommandKey,
+        addr: u64,
+        generation: u64,
+    ) -> Result<CommandResult, CommandError> {
+        if self.retained.get(&addr).is_none_or(|retained| retained.generation != generation) {
+            self.find(addr, Some(generation))?;
+        }
+        self.change_session(key.session, |session| session.references.insert(key.number, addr));
+        self.retained.entry(addr).or_insert(Retained { generation, count: 0, freed: None }).count += 1;
+        Ok(CommandResult::Done)
+    }
+
+    pub(crate) fn unretain(&mut self, key: CommandKey) -> Result<CommandResult, CommandError> {
+        let addr = self.change_session(key.session, |session| session.references.remove(&key.number)).flatten();
+        let missing = || format!("command {} of this session holds no reference", key.number);
+        self.end_reference(addr.ok_or_else(|| CommandError::new(Status::NotFound, missing()))?);
+        Ok(CommandResult::Done)
+    }
+
+    pub(crate) fn end_reference(&mut self, addr: u64) {
+        let retained = self.retained.get_mut(&addr).expect("each reference is counted");
+        retained.count -= 1;
+        if retained.count == 0
+            && let Some(Retained { freed: Some((capacity, quarantine_ms)), .. }) = self.retained.remove(&addr)
+        {
+            self.reclaim(Run { addr, capacity }, quarantine_ms);
+        }
+    }
+
+    /// Rejects a change that would take memory from under a mapping.
+    pub(crate) fn check_unmapped(&self, addr: u64) -> Result<(), CommandError> {
+        if !self.retained.contains_key(&addr) {
+            return Ok(());
+        }
+        let message = format!(
+            "the allocation at {addr} is mapped, so it cannot move or shrink: end its mappings (`mcomp map ls`) first"
+        );
+        Err(CommandError::new(Status::Locked, message))
+    }
+
+    /// Memory that is neither allocated nor free: it is in quarantine, or still has references.
+    pub(crate) fn withheld(&self) -> impl Iterator<Item = Run> {
+        let quarantined = self.quarantine.iter().map(|(addr, (capacity, _))| (*addr, *capacity));
+        let retained = self.retained.iter().filter_map(|(addr, retained)| Some((*addr, retained.freed?.0)));
+        quarantined.chain(retained).map(|(addr, capacity)| Run { addr, capacity })
+    }
+}

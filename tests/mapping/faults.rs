@@ -182,3 +182,33 @@ fn a_program_that_slept_through_a_restart_loses_freed_memory() {
     program.dies_of("spin 0", "it was freed");
     wait_for_exit(&mut alloc.0).expect("it ends");
 }
+
+#[test]
+fn a_program_that_sleeps_through_a_restart_delays_only_its_blocks() {
+    let mut machines = Machines::named(setup_of_one_server().start_servers());
+    machines.cluster.ok(&["alloc", "4KiB", "--name", "first"]);
+    let mut sleeper = machines.client(0);
+    ["map first", "store 0 7"].into_iter().for_each(|command| sleeper.ok(command));
+    freeze(sleeper.pid());
+    machines.cluster.kill_server(0);
+    machines.cluster.start_server(0);
+    machines.cluster.ok(&["alloc", "64KiB"]);
+    let mut other = machines.program(1);
+    ["store 4096 1", "sync"].into_iter().for_each(|command| other.ok(command));
+    other.tell("add 0 1 1");
+    send_signal(sleeper.pid(), Signal::CONT);
+    assert_eq!([other.answer(), sleeper.ask("load 0")], ["ok", "8"]);
+}
+
+#[test]
+fn a_snapshot_has_the_stores_of_a_program_that_ended_without_a_server() {
+    let mut machines = Machines::named(setup().start());
+    let mut program = machines.program(0);
+    program.ok("fill 512 1");
+    machines.cluster.kill_server(0);
+    drop(program);
+    machines.cluster.start_server(0);
+    let file = String::from_utf8(machines.cluster.ok(&["snapshot", "create"])).expect("a path");
+    machines.cluster.ok(&["restore", file.trim()]);
+    machines.client(0).ok("check 512 1");
+}

@@ -68,8 +68,10 @@ pub struct Home {
     peers: BTreeMap<PagerId, Peer>,
     /// Pins and fetches in the order of their arrival. Those that conflict are served in this order.
     queue: Vec<Access>,
-    /// Lowest mode that is not granted now.
-    paused: Option<Mode>,
+    /// Whether grants for stores wait.
+    is_cutting: bool,
+    /// Blocks for which all grants wait.
+    withheld: Vec<Range<u64>>,
 }
 
 /// Messages to a pager.
@@ -119,9 +121,14 @@ impl Home {
         lost
     }
 
-    /// Lets fetches of this mode and higher ones wait. `None` serves all again.
-    pub fn pause(&mut self, lowest: Option<Mode>) {
-        self.paused = lowest.filter(|_| mutant::active() != Mutant::GrantInCut);
+    /// Lets fetches for stores wait, or serves them again.
+    pub fn set_cutting(&mut self, is_cutting: bool) {
+        self.is_cutting = is_cutting && mutant::active() != Mutant::GrantInCut;
+    }
+
+    /// Lets fetches of these blocks wait, and serves those of all others.
+    pub fn withhold(&mut self, blocks: Vec<Range<u64>>) {
+        self.withheld = blocks;
     }
 
     /// Asks for blocks for the server itself. It may use them from [`Home::is_ready`] until [`Home::unpin`]. Pins do
@@ -228,7 +235,11 @@ impl Home {
     }
 
     fn is_paused(&self, fetch: &Fetch) -> bool {
-        self.paused.is_some_and(|lowest| fetch.mode >= lowest)
+        self.is_cutting && fetch.mode == Mode::Write || self.is_withheld(fetch.blocks.start)
+    }
+
+    fn is_withheld(&self, block: u64) -> bool {
+        self.withheld.iter().any(|blocks| blocks.contains(&block))
     }
 
     fn advance_pin(&mut self, at: usize, blocks: &impl Blocks) {
@@ -275,7 +286,7 @@ impl Home {
         if rivals != 0 && !self.peers.iter().any(needs_recall) {
             return None;
         }
-        let is_free = |block| !self.must_yield(at, block, mode) && !is_recalled(block);
+        let is_free = |block| !self.must_yield(at, block, mode) && !is_recalled(block) && !self.is_withheld(block);
         if !is_free(first) {
             return None;
         }

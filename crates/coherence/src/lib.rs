@@ -40,7 +40,8 @@ pub use home::{Blocks, Holders, Home, PagerId};
 #[error("invalid message about mapped memory: {0}")]
 pub struct Violation(pub &'static str);
 
-fn overlap(one: &Range<u64>, other: &Range<u64>) -> bool {
+/// Whether two ranges have a block in common.
+pub fn overlap(one: &Range<u64>, other: &Range<u64>) -> bool {
     one.start.max(other.start) < one.end.min(other.end)
 }
 

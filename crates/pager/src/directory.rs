@@ -73,9 +73,6 @@ struct DirectoryState {
     last_pin: u64,
     /// Number of answered recalls.
     returns: u64,
-    is_cutting: bool,
-    /// Whether all programs of this machine are known, so that blocks can be taken from them.
-    is_settled: bool,
     is_stopping: bool,
 }
 
@@ -186,12 +183,12 @@ impl Directory {
     /// Programs continue during the first pass. They wait only for the blocks that they have changed meanwhile.
     pub(crate) fn begin_cut(&self) -> Result<(), NotReturned> {
         self.recall_writers()?;
-        self.change(|state| state.is_cutting = true);
+        self.change(|state| state.home.set_cutting(true));
         self.recall_writers().inspect_err(|_| self.end_cut())
     }
 
     pub(crate) fn end_cut(&self) {
-        self.change(|state| state.is_cutting = false);
+        self.change(|state| state.home.set_cutting(false));
     }
 
     fn recall_writers(&self) -> Result<(), NotReturned> {
@@ -227,9 +224,10 @@ impl Directory {
             .wait_while(&mut state, |state| state.pagers.values().any(RemotePager::has_revoked) && !state.is_stopping);
     }
 
-    /// Allows grants, because all programs of this machine are known.
-    pub(crate) fn settle(&self) {
-        self.change(|state| state.is_settled = true);
+    /// Grants no blocks of programs that have not registered with this server, because it cannot take their pages.
+    pub(crate) fn withhold_missing(&self) {
+        let missing = self.programs.missing_blocks();
+        self.change(|state| state.home.withhold(missing));
     }
 
     /// Counts that a program of this machine takes a block from a pager.
@@ -303,7 +301,6 @@ impl Directory {
 
     /// Serves what is possible after a change, and wakes the threads that have work. `own` is the pager of this thread.
     fn advance(&self, state: &mut DirectoryState, own: Option<PagerId>) {
-        state.home.pause(if state.is_settled { state.is_cutting.then_some(Mode::Write) } else { Some(Mode::Read) });
         state.home.advance(&mut self.blocks());
         let has_messages = |id: PagerId| Some(id) != own && state.home.unsent(id) > 0;
         let waiting = state.pagers.iter().filter(|(id, _)| has_messages(**id));

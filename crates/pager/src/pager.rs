@@ -79,13 +79,13 @@ impl Pager {
         segment.set_page_tables(Arc::clone(&programs) as _);
         let listener = UnixListener::bind_addr(&message::server_address(segment.segment_id())?)?;
         let directory = Arc::new(Directory::new(segment, &programs, lease, &host_name()));
+        directory.withhold_missing();
         let context =
             Context { listener, segment: Arc::clone(segment), programs, directory, threads: Mutex::default() };
         // After an error, the drop ends the threads that were started.
         let pager = Pager { context: Arc::new(context), acceptor: Mutex::default() };
         pager.context.spawn("map-settle", |context| {
-            context.programs.settle(&context.segment);
-            context.directory.settle();
+            context.programs.settle(&context.segment, || context.directory.withhold_missing());
         })?;
         let accepting = Arc::clone(&pager.context);
         *pager.acceptor.lock() = Some(Builder::new().name("map-accept".to_owned()).spawn(move || accepting.accept())?);
@@ -102,16 +102,17 @@ impl Pager {
         assert!(self.context.directory.check.set(Box::new(check)).is_ok(), "a pager has one check");
     }
 
-    /// Ends the mappings for which `ends` is true, on all machines. When it returns, they store nothing more. That takes
-    /// a lease if the pager of such a mapping is silent.
+    /// Ends those mappings of any of the `bytes` for which `ends` is true, on all machines. When it returns, they store nothing
+    /// more. That takes a lease if the pager of such a mapping is silent.
     ///
     /// # Errors
     /// Some mappings may remain.
-    pub fn revoke(&self, reason: &str, ends: impl Fn(&Claim) -> bool) -> Result<(), NotRevoked> {
+    pub fn revoke(&self, reason: &str, bytes: Range<u64>, ends: impl Fn(&Claim) -> bool) -> Result<(), NotRevoked> {
         let Context { programs, directory, .. } = &*self.context;
-        let is_complete = programs.await_missing(|_| true).is_ok();
+        let blocks = bytes.start / BLOCK_SIZE..bytes.end.div_ceil(BLOCK_SIZE);
+        let is_complete = programs.await_missing(&blocks).is_ok();
         directory.await_mappings();
-        self.revoke_known(reason, ends);
+        self.revoke_known(reason, |claim| claim.overlaps(&bytes) && ends(claim));
         let is_interrupted = directory.has_pagers() && directory.is_stopping();
         if is_complete && !is_interrupted { Ok(()) } else { Err(NotRevoked) }
     }

@@ -94,7 +94,7 @@ impl Part {
         let address = backing.address().map_err(MapError::NoPager)?;
         let stream = Arc::new(connect(&address)?);
         // The number belongs to the open file, and then to the mapping.
-        let (DataFile { file, offset, number }, lease) = backing.open(&stream)?;
+        let (DataFile { file, offset, number }, lease) = backing.open(&stream, claim)?;
         let (base, blocks) = (at.addr() as u64, claim.blocks());
         let (offset, len) = (offset + blocks.start * BLOCK_SIZE, (blocks.end - blocks.start) * BLOCK_SIZE);
         let (none, flags) = (ProtFlags::empty(), MapFlags::SHARED | MapFlags::FIXED);
@@ -168,9 +168,9 @@ impl Backing {
     }
 
     /// Returns the file, and for a cache the timer of its lease.
-    fn open(&self, stream: &UnixStream) -> Result<(DataFile, Option<OwnedFd>), MapError> {
+    fn open(&self, stream: &UnixStream, claim: &Claim) -> Result<(DataFile, Option<OwnedFd>), MapError> {
         match self {
-            Backing::Segment(segment) => Ok((segment.open_data()?, None)),
+            Backing::Segment(segment) => Ok((segment.open_data(&claim.blocks())?, None)),
             Backing::Cache(_, id) => {
                 message::send(stream, id, &[]).map_err(MapError::NoPager)?;
                 // The kernel drops descriptors for which the process has no room.

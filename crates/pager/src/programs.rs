@@ -5,9 +5,10 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
+use mcomp_coherence::overlap;
 use mcomp_shm::{MissingProgram, PageTables, Segment};
 use mcomp_wire::mapping::{Claim, MappingInfo};
-use parking_lot::{Condvar, Mutex, RwLock};
+use parking_lot::{Condvar, Mutex, MutexGuard, RwLock};
 
 use crate::message::Notice;
 use crate::program::Program;
@@ -32,8 +33,9 @@ pub(crate) struct Programs {
 
 /// Mappings from the time of an earlier server, which may store to blocks that this server does not know.
 struct Missing {
-    numbers: Vec<u32>,
-    /// Whether blocks may be exported that no known program maps.
+    /// Number and blocks of each.
+    mappings: Vec<(u32, Range<u64>)>,
+    /// Whether blocks may be exported that no known program maps. Their program may have ended while there was no server.
     has_unknown_blocks: bool,
     wait_until: Instant,
     is_stopping: bool,
@@ -42,10 +44,9 @@ struct Missing {
 impl Programs {
     /// Programs of a segment that no server has served since it was opened.
     pub(crate) fn new(segment: &Arc<Segment>) -> Result<Arc<Programs>, mcomp_shm::ShmError> {
-        let numbers = segment.mappings()?;
         let missing = Missing {
-            has_unknown_blocks: !numbers.is_empty(),
-            numbers,
+            mappings: segment.mappings()?,
+            has_unknown_blocks: true,
             wait_until: Instant::now() + RETURN_TIMEOUT,
             is_stopping: false,
         };
@@ -65,7 +66,7 @@ impl Programs {
             let _ = program.stream.shutdown(std::net::Shutdown::Both);
         }
         self.known.write().push(program);
-        missing.numbers.retain(|missing| *missing != number);
+        missing.mappings.retain(|(missing, _)| *missing != number);
         self.changed.notify_all();
     }
 
@@ -108,30 +109,36 @@ impl Programs {
         }
     }
 
+    /// Blocks of the mappings that are still missing.
+    pub(crate) fn missing_blocks(&self) -> Vec<Range<u64>> {
+        self.missing.lock().mappings.iter().map(|(_, blocks)| blocks.clone()).collect()
+    }
+
     /// Waits until every mapping from the time of an earlier server is known or has ended, and takes all blocks back. After
-    /// that, only blocks of known programs are exported. Returns early if the server stops.
-    pub(crate) fn settle(&self, segment: &Segment) {
-        if self.await_missing(|_| true).is_err() && !self.is_stopping() {
-            tracing::warn!(
-                "a program that maps the memory has not answered since this server started, so snapshots, allocations \
-                 and other machines wait: continue or end it (`fuser {}` shows its process id)",
-                segment.path().display()
-            );
-        }
+    /// that, only blocks of known programs are exported. Calls `on_change` whenever fewer mappings may be missing. Returns
+    /// early if the server stops.
+    pub(crate) fn settle(&self, segment: &Segment, on_change: impl Fn()) {
+        let mut warn_at = Some(self.missing.lock().wait_until);
         loop {
             let mut missing = self.missing.lock();
             self.forget_ended(&mut missing);
-            if missing.is_stopping || !missing.has_unknown_blocks {
+            let is_complete = missing.mappings.is_empty();
+            MutexGuard::unlocked(&mut missing, &on_change);
+            if missing.is_stopping {
                 return;
             }
-            if !missing.numbers.is_empty() {
-                self.changed.wait_for(&mut missing, CHECK_INTERVAL);
-                continue;
+            if is_complete && MutexGuard::unlocked(&mut missing, || segment.take_back_all()).is_ok() {
+                missing.has_unknown_blocks = false;
+                return;
             }
-            drop(missing);
-            if segment.take_back_all().is_ok() {
-                self.missing.lock().has_unknown_blocks = false;
+            if warn_at.take_if(|at| Instant::now() >= *at).is_some() {
+                tracing::warn!(
+                    "a program that maps the memory has not answered since this server started, so snapshots and other \
+                     users of its blocks wait: continue or end it (`fuser {}` shows its process id)",
+                    segment.path().display()
+                );
             }
+            self.changed.wait_for(&mut missing, CHECK_INTERVAL);
         }
     }
 
@@ -162,16 +169,17 @@ impl Programs {
     /// Forgets missing mappings that have ended.
     fn forget_ended(&self, missing: &mut Missing) {
         if let Some(segment) = self.segment.upgrade() {
-            missing.numbers.retain(|number| segment.has_mapping(*number).unwrap_or(true));
+            missing.mappings.retain(|(number, _)| segment.has_mapping(*number).unwrap_or(true));
         }
     }
 
-    /// Waits until no mapping is missing that `is_needed`, at most until the end of the time for that.
-    pub(crate) fn await_missing(&self, is_needed: impl Fn(u32) -> bool) -> Result<(), MissingProgram> {
+    /// Waits until no mapping of any of these blocks is missing, at most until the end of the time for that.
+    pub(crate) fn await_missing(&self, blocks: &Range<u64>) -> Result<(), MissingProgram> {
+        let is_needed = |missing: &Missing| missing.mappings.iter().any(|(_, mapped)| overlap(mapped, blocks));
         let mut missing = self.missing.lock();
-        while missing.numbers.iter().any(|number| is_needed(*number)) {
+        while is_needed(&missing) {
             self.forget_ended(&mut missing);
-            if !missing.numbers.iter().any(|number| is_needed(*number)) {
+            if !is_needed(&missing) {
                 break;
             }
             if missing.is_stopping || Instant::now() >= missing.wait_until {
@@ -185,7 +193,7 @@ impl Programs {
 
 impl PageTables for Programs {
     fn protect(&self, mapping: Option<u32>, blocks: Range<u64>) -> Result<(), MissingProgram> {
-        self.await_missing(|number| mapping.is_none_or(|mapping| mapping == number))?;
+        self.await_missing(&blocks)?;
         let known = self.known.read();
         let of_mapping = |program: &&Arc<Program>| mapping.is_none_or(|number| program.registration.number == number);
         let mut programs = known.iter().filter(of_mapping);
@@ -197,7 +205,7 @@ impl PageTables for Programs {
     }
 
     fn mapped(&self) -> Result<Vec<Range<u64>>, MissingProgram> {
-        self.await_missing(|_| true)?;
+        self.await_missing(&(0..u64::MAX))?;
         let has_unknown_blocks = self.missing.lock().has_unknown_blocks;
         match self.segment.upgrade() {
             Some(segment) if has_unknown_blocks => Ok(std::iter::once(0..segment.blocks()).collect()),

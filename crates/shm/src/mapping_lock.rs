@@ -2,7 +2,7 @@
 //!
 //! A mapping with number `n` holds the lock of byte `n` behind the end of the file. The kernel keeps the lock exactly as long as
 //! the mapping exists, also after the program has closed the file or was killed. So a server that starts knows which mappings
-//! there are, and `purge` knows whether there are any.
+//! there are, and `purge` knows whether there are any. A second lock, further behind, tells the blocks of the mapping.
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -10,13 +10,14 @@ use std::ops::Range;
 use std::os::fd::{AsRawFd, RawFd};
 
 use crate::error::ShmError;
-use crate::export::EXPORTED;
 use crate::object::SegmentFile;
 use crate::reader::SegmentReader;
 use crate::segment::Segment;
 
 /// Numbers that a mapping can have.
-pub(crate) const NUMBERS: u32 = u32::MAX - EXPORTED;
+const NUMBERS: u32 = 1 << 20;
+/// Bytes in which one number has the lock of its blocks, one byte for each. The lock of number `n` is in window `n + 1`.
+const WINDOW: u64 = 1 << 40;
 
 /// The data of a segment, open for a program that maps a part of it.
 #[derive(Debug)]
@@ -30,18 +31,22 @@ pub struct DataFile {
 }
 
 impl SegmentReader {
-    /// Opens the data of this segment for a writable mapping, and reserves a number for it.
+    /// Opens the data of this segment for a writable mapping of these blocks, and reserves a number for it.
     ///
     /// # Errors
     /// [`ShmError::Io`] if the file cannot be opened or locked.
-    pub fn open_data(&self) -> Result<DataFile, ShmError> {
+    pub fn open_data(&self, blocks: &Range<u64>) -> Result<DataFile, ShmError> {
         let failed = |source| ShmError::Io { action: "open", path: self.path().to_owned(), source };
         // This path leads to the same file, also if the segment was replaced meanwhile.
         let path = format!("/proc/self/fd/{}", self.file.file.as_raw_fd());
         let file = OpenOptions::new().read(true).write(true).open(path).map_err(failed)?;
         let regions = self.map.regions();
+        let take = |bytes| lock(file.as_raw_fd(), libc::F_OFD_SETLK, &mut request(regions.file_bytes, &bytes));
         for number in 0..NUMBERS {
-            if lock(file.as_raw_fd(), libc::F_OFD_SETLK, &mut request(regions.file_bytes, number, 1)).map_err(failed)? {
+            let first = window_of(number).start;
+            if take(number.into()..u64::from(number) + 1).map_err(failed)?
+                && take(first + blocks.start..first + blocks.end).map_err(failed)?
+            {
                 return Ok(DataFile { file, offset: regions.data_offset, number });
             }
         }
@@ -50,21 +55,23 @@ impl SegmentReader {
 }
 
 impl Segment {
-    /// Numbers of all mappings of the segment.
+    /// Number and blocks of each mapping of the segment. A mapping that is being made may have no blocks yet.
     ///
     /// # Errors
     /// [`ShmError::Io`] if the locks cannot be read.
-    pub fn mappings(&self) -> Result<Vec<u32>, ShmError> {
-        let (mut numbers, mut ranges) = (Vec::new(), Vec::new());
-        ranges.push(0..NUMBERS);
+    pub fn mappings(&self) -> Result<Vec<(u32, Range<u64>)>, ShmError> {
+        let (mut mappings, mut ranges) = (Vec::new(), Vec::new());
+        ranges.push(0..NUMBERS.into());
         while let Some(range) = ranges.pop() {
-            if let Some(found) = find_mapping(&self.file, range.clone())? {
-                numbers.push(found.start);
-                ranges.extend([range.start..found.start, found.end..range.end]);
-            }
+            let Some(found) = find_lock(&self.file, range.clone())? else { continue };
+            let window = window_of(found.start as u32);
+            let blocks = find_lock(&self.file, window.clone())?.unwrap_or(window.start..window.start);
+            mappings
+                .push((found.start as u32, blocks.start - window.start..self.blocks().min(blocks.end - window.start)));
+            ranges.extend([range.start..found.start, found.end..range.end]);
         }
-        numbers.sort_unstable();
-        Ok(numbers)
+        mappings.sort_unstable_by_key(|(number, _)| *number);
+        Ok(mappings)
     }
 
     /// Whether the mapping with this number exists.
@@ -72,18 +79,27 @@ impl Segment {
     /// # Errors
     /// As [`Segment::mappings`].
     pub fn has_mapping(&self, number: u32) -> Result<bool, ShmError> {
-        Ok(find_mapping(&self.file, number..number + 1)?.is_some())
+        Ok(find_lock(&self.file, number.into()..u64::from(number) + 1)?.is_some())
     }
 }
 
-/// Numbers of a mapping in `range`, which is one number unless another program has locked more. If there are several mappings,
-/// the kernel chooses: the result need not be the lowest.
-pub(crate) fn find_mapping(file: &SegmentFile, range: Range<u32>) -> Result<Option<Range<u32>>, ShmError> {
+/// Whether a program maps the segment.
+pub(crate) fn is_mapped(file: &SegmentFile) -> Result<bool, ShmError> {
+    Ok(find_lock(file, 0..NUMBERS.into())?.is_some())
+}
+
+fn window_of(number: u32) -> Range<u64> {
+    let start = (u64::from(number) + 1) * WINDOW;
+    start..start + WINDOW
+}
+
+/// The part of one lock that is in `range`, counted from the end of the file. If there are several locks, the kernel chooses.
+fn find_lock(file: &SegmentFile, range: Range<u64>) -> Result<Option<Range<u64>>, ShmError> {
     if range.is_empty() {
         return Ok(None);
     }
     let end = file.file_bytes()?;
-    let mut found = request(end, range.start, i64::from(range.end - range.start));
+    let mut found = request(end, &range);
     lock(file.file.as_raw_fd(), libc::F_OFD_GETLK, &mut found).map_err(|source| ShmError::Io {
         action: "read the locks of",
         path: file.path.clone(),
@@ -92,20 +108,20 @@ pub(crate) fn find_mapping(file: &SegmentFile, range: Range<u32>) -> Result<Opti
     if i32::from(found.l_type) == libc::F_UNLCK {
         return Ok(None);
     }
-    let start = found.l_start.cast_unsigned().saturating_sub(end);
+    let start = found.l_start.cast_unsigned();
     // A length of 0 means all bytes behind the start.
-    let len = if found.l_len == 0 { u64::from(NUMBERS) } else { found.l_len.cast_unsigned() };
-    let within = |number: u64| number.clamp(range.start.into(), range.end.into()) as u32;
-    Ok(Some(within(start)..within(start.saturating_add(len))))
+    let found_end = if found.l_len == 0 { u64::MAX } else { start + found.l_len.cast_unsigned() };
+    let within = |at: u64| at.saturating_sub(end).clamp(range.start, range.end);
+    Ok(Some(within(start)..within(found_end)))
 }
 
-/// An exclusive lock of `len` bytes behind the end of the file, without an end if `len` is 0.
-fn request(end: u64, number: u32, len: i64) -> libc::flock {
+/// An exclusive lock of bytes behind the end of the file.
+fn request(end: u64, bytes: &Range<u64>) -> libc::flock {
     libc::flock {
         l_type: libc::F_WRLCK as _,
         l_whence: libc::SEEK_SET as _,
-        l_start: (end + u64::from(number)).cast_signed(),
-        l_len: len,
+        l_start: (end + bytes.start).cast_signed(),
+        l_len: (bytes.end - bytes.start).cast_signed(),
         l_pid: 0,
     }
 }

@@ -12,7 +12,7 @@ use crate::error::ShmError;
 use crate::identity;
 use crate::image::HeaderCopy;
 use crate::layout::{self, SegmentState};
-use crate::mapping_lock::{NUMBERS, find_mapping};
+use crate::mapping_lock::is_mapped;
 use crate::object::{self, OpenMode, SegmentFile};
 
 /// A segment of a cluster in /dev/shm.
@@ -146,7 +146,7 @@ fn try_remove(cluster: &str, id: u32) -> Result<(), ShmError> {
         return Err(ShmError::Busy { pid: pid_of(&file), path: file.path });
     }
     // A program would go on storing to memory that nothing else can read.
-    if find_mapping(&file, 0..NUMBERS)?.is_some() {
+    if is_mapped(&file)? {
         return Err(ShmError::Mapped { path: file.path });
     }
     if file.is_current()? {

@@ -451,7 +451,7 @@ impl HomeServer {
     fn continue_cut(&mut self, recalls: bool) -> Checked {
         self.cut = match self.cut {
             None => {
-                self.home.pause(Some(Mode::Write));
+                self.home.set_cutting(true);
                 self.home.pin(CUT, vec![(0..if recalls { self.memory.count() } else { 0 }, Mode::Read)]);
                 Some(CutStage::Recalling)
             }
@@ -461,7 +461,7 @@ impl HomeServer {
             }
             Some(CutStage::Prepared) => {
                 self.memory.0.iter().try_for_each(|block| block.check("a snapshot has"))?;
-                self.home.pause(None);
+                self.home.set_cutting(false);
                 None
             }
         };

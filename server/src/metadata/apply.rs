@@ -189,7 +189,7 @@ impl Applier {
             {
                 let leased = addr.saturating_sub(self.own.start)..addr + len - self.own.start;
                 // A mapping that remains is refused when it registers again.
-                let _ = pager.revoke(reason, |claim| claim.overlaps(&leased) && is_refused(claim));
+                let _ = pager.revoke(reason, leased, is_refused);
             }
         }
     }
@@ -243,9 +243,9 @@ impl Applier {
         let NewOwner { addr, len, .. } = *range;
         let left = len.saturating_sub(STEP_BYTES);
         let (from, end) = (addr + left - self.own.start, addr + len - self.own.start);
-        let ends = |claim: &Claim| claim.is_allocation && claim.overlaps(&(addr - self.own.start..end));
+        let (reason, bytes) = ("it was freed, and has another owner", addr - self.own.start..end);
         if let Some(Err(error)) =
-            self.pager.as_ref().map(|pager| pager.revoke("it was freed, and has another owner", ends))
+            self.pager.as_ref().map(|pager| pager.revoke(reason, bytes, |claim| claim.is_allocation))
         {
             return self.zero_later(&error);
         }

@@ -212,3 +212,20 @@ fn a_snapshot_has_the_stores_of_a_program_that_ended_without_a_server() {
     machines.cluster.ok(&["restore", file.trim()]);
     machines.client(0).ok("check 512 1");
 }
+
+#[test]
+fn a_server_with_a_shorter_lease_honours_the_earlier_one() {
+    let mut machines = Machines::named(setup_of_one_server().start_servers());
+    let mut program = machines.program(1);
+    program.ok("store 0 7");
+    freeze(machines.pager(1).id());
+    machines.cluster.stop_server(0);
+    let path = machines.cluster.config_path();
+    std::fs::write(path, std::fs::read_to_string(path).expect("mcomp.cfg").replace("60s", "1s")).expect("mcomp.cfg");
+    machines.cluster.start_server(0);
+    // This takes longer than the new lease.
+    let error = read_word(&machines.cluster.client(), 0).expect_err("the pager has the block");
+    assert!(error.to_string().contains("has not returned"), "{error}");
+    send_signal(machines.pager(1).id(), Signal::CONT);
+    wait_until("the block is back", || read_word(&machines.cluster.client(), 0).is_ok_and(|word| word == 7));
+}

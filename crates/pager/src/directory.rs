@@ -131,6 +131,7 @@ impl Directory {
         let earlier = (0..).zip(segment.pager_tokens()).filter(|(_, token)| *token != 0);
         let pager = |token| RemotePager { token, extent: 0..segment.blocks(), ..RemotePager::default() };
         let pagers: BTreeMap<_, _> = earlier.map(|(id, token)| (id, pager(token))).collect();
+        segment.set_pager_lease(if pagers.is_empty() { lease } else { lease.max(segment.pager_lease()) });
         Directory {
             segment: Arc::clone(segment),
             programs: Arc::clone(programs),
@@ -267,10 +268,16 @@ impl Directory {
 
     /// Main function of the thread that gives up silent pagers.
     pub(crate) fn run_timer(&self) {
-        loop {
+        // Pagers still rely on the lease of an earlier server, which may have been longer.
+        let excess = self.segment.pager_lease().saturating_sub(self.lease);
+        self.stopping.wait_while_for(&mut self.state.lock(), |state| !state.is_stopping, excess);
+        for tick in 1u64.. {
             let mut state = self.state.lock();
             self.stopping.wait_while_for(&mut state, |state| !state.is_stopping, self.lease / LEASE_TICKS);
             let DirectoryState { home, pagers, is_stopping: false, .. } = &mut *state else { return };
+            if tick == u64::from(LEASE_TICKS) {
+                self.segment.set_pager_lease(self.lease);
+            }
             for (id, pager) in pagers.iter_mut() {
                 pager.silent_ticks += 1;
                 let owes = pager.waker.is_none() || home.awaits(*id) || pager.has_revoked();

@@ -35,6 +35,16 @@ impl Segment {
         self.header().pagers[usize::from(pager)].store(token, Release);
     }
 
+    /// Longest lease that a pager may rely on.
+    pub fn pager_lease(&self) -> Duration {
+        Duration::from_millis(self.header().pager_lease_ms.load(Relaxed))
+    }
+
+    /// Stores that lease before a pager learns of it.
+    pub fn set_pager_lease(&self, lease: Duration) {
+        self.header().pager_lease_ms.store(lease.as_millis() as u64, Release);
+    }
+
     /// One bit for each pager that holds the block. Blocks without replicas use the words of the ballots for that.
     pub fn holders(&self, block: u64) -> u128 {
         let entry = self.map.entry(block);

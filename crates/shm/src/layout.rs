@@ -140,7 +140,9 @@ pub(crate) struct SegmentHeader {
     pub(crate) log_path: [AtomicU64; 1 + LOG_PATH_MAX_BYTES / 8],
     /// Token of each pager that may hold blocks, or 0.
     pub(crate) pagers: [AtomicU64; 128],
-    reserved_3: [AtomicU64; 195],
+    /// Longest lease that one of them may rely on, in milliseconds.
+    pub(crate) pager_lease_ms: AtomicU64,
+    reserved_3: [AtomicU64; 194],
 }
 
 /// Positions of the regions in the header. Each process that opens a segment computes them from k, and compares.

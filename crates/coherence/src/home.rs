@@ -102,14 +102,19 @@ impl Home {
     }
 
     /// Removes a pager that has given all changed blocks. It holds none outside of `within`.
-    pub fn detach(&mut self, pager: PagerId, within: Range<u64>, blocks: &mut impl Blocks) {
+    pub fn detach(&mut self, pager: PagerId, within: impl Iterator<Item = u64>, blocks: &mut impl Blocks) {
         self.disconnect(pager);
         self.peers.remove(&pager);
         lower(pager, within, Mode::None, blocks);
     }
 
     /// Removes a pager whose lease has ended. Returns the number of blocks that are lost with it.
-    pub fn expire(&mut self, pager: PagerId, within: Range<u64>, blocks: &mut impl Blocks) -> u64 {
+    pub fn expire(
+        &mut self,
+        pager: PagerId,
+        within: impl Iterator<Item = u64> + Clone,
+        blocks: &mut impl Blocks,
+    ) -> u64 {
         let mut lost = 0;
         for block in within.clone() {
             if blocks.holders(block).mode(pager) == Mode::Write && mutant::active() != Mutant::Revert {
@@ -368,7 +373,7 @@ fn recall(
 }
 
 /// Leaves a pager at most `keeps` of the blocks of `run`.
-fn lower(pager: PagerId, run: Range<u64>, keeps: Mode, blocks: &mut impl Blocks) {
+fn lower(pager: PagerId, run: impl Iterator<Item = u64>, keeps: Mode, blocks: &mut impl Blocks) {
     for block in run {
         let holders = blocks.holders(block);
         if holders.mode(pager) > keeps {

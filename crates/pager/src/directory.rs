@@ -3,7 +3,7 @@
 //! One lock guards all of it. It is held while at most 1 MiB is copied, and while the blocks of a pager that leaves are
 //! searched. A server without pagers does not take it for requests.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::atomic::Ordering::SeqCst;
 use std::sync::atomic::{AtomicBool, AtomicU64};
@@ -29,8 +29,10 @@ pub use link::{LinkError, PagerLink};
 const LEASE_TICKS: u32 = 20;
 /// Time for which a pin waits while no pager returns anything. Clients wait longer for their reply.
 const RECALL_TIMEOUT: Duration = Duration::from_secs(2);
-/// Blocks that a cut recalls at a time.
-const CUT_RUN_BLOCKS: u64 = 1024;
+/// Blocks of one *area*. The server searches the blocks of a pager only in areas from which it has fetched.
+const AREA_BLOCKS: u64 = 256;
+/// Areas that a cut recalls at a time.
+const CUT_AREAS: usize = 4;
 
 /// Returns the reason if a program may not map memory.
 pub(crate) type Check = Box<dyn Fn(&Claim) -> Result<(), String> + Send + Sync>;
@@ -38,10 +40,12 @@ pub(crate) type Check = Box<dyn Fn(&Claim) -> Result<(), String> + Send + Sync>;
 /// Blocks have not come back in time.
 #[derive(Clone, Debug, thiserror::Error)]
 #[error(
-    "a pager of another machine has not returned mapped memory: try again in {0:?}, when its lease has ended; \
-     `mcomp map ls` lists the machines"
+    "the pager of machine {machine:?} has not returned mapped memory: try again in {lease:?}, when its lease has ended"
 )]
-pub struct NotReturned(Duration);
+pub struct NotReturned {
+    machine: Arc<str>,
+    lease: Duration,
+}
 
 /// The pagers of one server, and their blocks.
 pub(crate) struct Directory {
@@ -87,8 +91,8 @@ struct RemotePager {
     waker: Option<Arc<Waker>>,
     /// Unknown until its first exchange with this process.
     mappings: Option<BTreeMap<u32, RemoteMapping>>,
-    /// It holds no block outside of this range.
-    extent: Range<u64>,
+    /// It holds no block outside of the areas with these numbers.
+    areas: BTreeSet<u64>,
     /// Ticks since its last exchange.
     silent_ticks: u32,
     /// Ticks for which it has owed an answer. After a whole lease its exchanges are rejected, so the lease runs out.
@@ -105,6 +109,11 @@ struct RemoteMapping {
 impl RemotePager {
     fn mappings(&self) -> impl Iterator<Item = &RemoteMapping> {
         self.mappings.iter().flat_map(BTreeMap::values)
+    }
+
+    /// Blocks that it may hold.
+    fn blocks(&self, segment: &Segment) -> impl Iterator<Item = u64> + Clone {
+        self.areas.iter().flat_map(|area| blocks_of(segment, *area))
     }
 
     fn has_revoked(&self) -> bool {
@@ -129,8 +138,17 @@ impl Directory {
     /// The pagers of an earlier server get a new lease, in which they can connect again.
     pub(crate) fn new(segment: &Arc<Segment>, programs: &Arc<Programs>, lease: Duration, machine: &str) -> Directory {
         let earlier = (0..).zip(segment.pager_tokens()).filter(|(_, token)| *token != 0);
-        let pager = |token| RemotePager { token, extent: 0..segment.blocks(), ..RemotePager::default() };
-        let pagers: BTreeMap<_, _> = earlier.map(|(id, token)| (id, pager(token))).collect();
+        let mut pagers: BTreeMap<_, _> = earlier
+            .map(|(id, token)| (id, RemotePager { token, machine: "unknown".into(), ..RemotePager::default() }))
+            .collect();
+        let areas = if pagers.is_empty() { 0 } else { segment.blocks().div_ceil(AREA_BLOCKS) };
+        for area in 0..areas {
+            let holders = blocks_of(segment, area).fold(0, |all, block| all | segment.holders(block));
+            pagers
+                .iter_mut()
+                .filter(|(id, _)| holders >> **id & 1 == 1)
+                .for_each(|(_, pager)| _ = pager.areas.insert(area));
+        }
         segment.set_pager_lease(if pagers.is_empty() { lease } else { lease.max(segment.pager_lease()) });
         Directory {
             segment: Arc::clone(segment),
@@ -174,9 +192,13 @@ impl Directory {
             let Some(deadline) = patience.deadline(state.returns) else { break };
             self.changed.wait_until(&mut state, deadline);
         }
-        let is_ready = state.home.is_ready(id);
+        let late = (!state.home.is_ready(id)).then(|| {
+            let owing = state.pagers.iter().filter(|(id, _)| state.home.awaits(**id)).map(|(_, pager)| pager);
+            owing.max_by_key(|pager| pager.owing_ticks).map(|pager| Arc::clone(&pager.machine)).unwrap_or_default()
+        });
         drop(state);
-        is_ready.then_some(Pin { directory: self, id }).ok_or(NotReturned(self.lease))
+        let pin = Pin { directory: self, id };
+        late.map_or(Ok(pin), |machine| Err(NotReturned { machine, lease: self.lease }))
     }
 
     /// Brings the stores of all other machines into the segment, and allows no more until [`Directory::end_cut`].
@@ -193,13 +215,10 @@ impl Directory {
     }
 
     fn recall_writers(&self) -> Result<(), NotReturned> {
-        let extents = self.state.lock().pagers.values().map(|pager| pager.extent.clone()).reduce(hull);
-        let mut rest = extents.unwrap_or_default();
-        while let Some(first) = rest.find(|block| self.segment.is_away(*block)) {
-            rest.start = rest.end.min(first + CUT_RUN_BLOCKS);
-            drop(self.pin(vec![(first..rest.start, Mode::Read)])?);
-        }
-        Ok(())
+        let areas: BTreeSet<u64> = self.state.lock().pagers.values().flat_map(|pager| &pager.areas).copied().collect();
+        let runs = areas.into_iter().map(|area| (blocks_of(&self.segment, area), Mode::Read));
+        let away: Vec<_> = runs.filter(|(run, _)| run.clone().any(|block| self.segment.is_away(block))).collect();
+        away.chunks(CUT_AREAS).try_for_each(|runs| self.pin(runs.to_vec()).map(drop))
     }
 
     /// Waits until each pager of an earlier server has announced its mappings, or has expired.
@@ -293,7 +312,7 @@ impl Directory {
 
     fn expire(&self, DirectoryState { home, pagers, .. }: &mut DirectoryState) {
         for (id, pager) in pagers.extract_if(.., |_, pager| pager.silent_ticks > LEASE_TICKS) {
-            let lost_blocks = home.expire(id, pager.extent, &mut self.blocks());
+            let lost_blocks = home.expire(id, pager.blocks(&self.segment), &mut self.blocks());
             self.segment.set_pager_token(id, 0);
             pager.waker.iter().for_each(|waker| waker.wake());
             tracing::warn!(machine = &*pager.machine, lost_blocks, "the lease of a pager has ended");
@@ -347,13 +366,8 @@ impl Patience {
     }
 }
 
-/// Smallest range that contains the blocks of both.
-fn hull(one: Range<u64>, other: Range<u64>) -> Range<u64> {
-    match (one.is_empty(), other.is_empty()) {
-        (true, _) => other,
-        (_, true) => one,
-        _ => one.start.min(other.start)..one.end.max(other.end),
-    }
+fn blocks_of(segment: &Segment, area: u64) -> Range<u64> {
+    area * AREA_BLOCKS..segment.blocks().min((area + 1) * AREA_BLOCKS)
 }
 
 struct SegmentBlocks<'a> {

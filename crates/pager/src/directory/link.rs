@@ -16,7 +16,7 @@ use mcomp_wire::limits::{self, MAX_MACHINE_NAME, MAX_PAGER_BLOCKS, MAX_PAGER_MAP
 use mcomp_wire::mapping::{self, Attach, Fetch, MappingInfo, Message, Mode, ToHome, ToPager, Transfer};
 use mcomp_wire::{BLOCK_SIZE, Status, control};
 
-use super::{Directory, DirectoryState, LEASE_TICKS, RemoteMapping, RemotePager, hull};
+use super::{AREA_BLOCKS, Directory, DirectoryState, LEASE_TICKS, RemoteMapping, RemotePager};
 use crate::event::{self, Waker};
 
 /// Maximum number of pagers of one address, or of one user of this machine.
@@ -201,7 +201,7 @@ impl PagerLink {
             }
             ToHome::Unmap(number) => drop(pager.mappings.get_or_insert_default().remove(&number)),
             ToHome::Detach => {
-                state.home.detach(self.id, pager.extent.clone(), &mut blocks);
+                state.home.detach(self.id, pager.blocks(&self.directory.segment), &mut blocks);
                 state.pagers.remove(&self.id);
                 self.directory.segment.set_pager_token(self.id, 0);
             }
@@ -224,7 +224,10 @@ impl PagerLink {
         if is_used_here || blocks.holders(first).rivals(Some(self.id), fetch.mode) != 0 {
             state.busy.count(&pager.machine, first * BLOCK_SIZE + u64::from(fetch.offset) % BLOCK_SIZE);
         }
-        Ok(state.home.fetch(self.id, fetch, &blocks)?)
+        let areas = first / AREA_BLOCKS..fetch.blocks.end.div_ceil(AREA_BLOCKS);
+        state.home.fetch(self.id, fetch, &blocks)?;
+        pager.areas.extend(areas);
+        Ok(())
     }
 
     /// Adds a mapping, or returns the reason against it.
@@ -240,7 +243,6 @@ impl PagerLink {
             return Err(format!("this machine has {MAX_PAGER_MAPPINGS} mappings of the server already: end some"));
         }
         self.directory.check(&info.claim)?;
-        pager.extent = hull(pager.extent.clone(), info.claim.blocks());
         mappings.insert(number, RemoteMapping { info, faults: 0, revoked: None });
         Ok(())
     }

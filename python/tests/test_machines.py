@@ -1,10 +1,12 @@
 """Mapped arrays and queues on several machines. Processes with different pagers share no page, as on different machines."""
 
+import functools
 import json
 import os
 
 import mcomp
 import numpy as np
+import pytest
 from support import TIMEOUT, command, program, wait_until
 
 # Writer 0 counts, and writer 1 copies its last page. So at each instant, no page has a greater number than an earlier page.
@@ -84,3 +86,26 @@ with mcomp.attach(sys.argv[1]).map() as memory:
     with on_machine("a", code, name) as process:
         assert process.wait(TIMEOUT) == 0
     assert array[...].tolist() == [7, 8]
+
+
+@pytest.mark.parametrize("machine", [None, "a"])
+def test_a_child_outlives_its_parent_and_the_name(name, machine):
+    mcomp.put(name, np.arange(2))
+    code = """
+import os
+memory = np.asarray(mcomp.attach(sys.argv[1]), copy=False)
+mcomp.remove(sys.argv[1])
+if os.fork() != 0:
+    os._exit(0)
+print(os.getpid(), memory[1])
+sys.stdin.read()
+"""
+    start = program if machine is None else functools.partial(on_machine, machine)
+    with start("import numpy as np" + code, name) as parent:
+        child, value = map(int, parent.stdout.readline().split())
+        assert value == 1
+
+        def mapping_processes():
+            return {mapping["pid"] for mapping in json.loads(command("map", "ls", "--json"))["mappings"]}
+
+        wait_until(lambda: mapping_processes() & {parent.pid, child} == {child})

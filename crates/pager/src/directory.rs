@@ -285,12 +285,13 @@ impl Directory {
         self.state.lock().is_stopping
     }
 
-    /// Main function of the thread that gives up silent pagers.
+    /// Main function of the thread that gives up silent pagers and ended programs.
     pub(crate) fn run_timer(&self) {
         // Pagers still rely on the lease of an earlier server, which may have been longer.
         let excess = self.segment.pager_lease().saturating_sub(self.lease);
         self.stopping.wait_while_for(&mut self.state.lock(), |state| !state.is_stopping, excess);
         for tick in 1u64.. {
+            self.programs.close_ended();
             let mut state = self.state.lock();
             self.stopping.wait_while_for(&mut state, |state| !state.is_stopping, self.lease / LEASE_TICKS);
             let DirectoryState { home, pagers, is_stopping: false, .. } = &mut *state else { return };

@@ -38,7 +38,7 @@ impl MachinePager {
     /// `AddrInUse` if this user has a pager of the same name.
     pub fn bind(settings: PagerSettings) -> io::Result<MachinePager> {
         let listener = UnixListener::bind_addr(&message::pager_address(&settings.name)?)?;
-        // Each mapping needs two descriptors. With a lower limit, fewer mappings are possible.
+        // Each mapping needs three descriptors. With a lower limit, fewer mappings are possible.
         let maximum = getrlimit(Resource::Nofile).maximum;
         let _ = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum });
         let (leases, count, is_stopping, has_lost_stores) = Default::default();

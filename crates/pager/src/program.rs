@@ -1,15 +1,21 @@
 //! The page table of one mapping, as its pager sees it.
 
 use std::io;
+use std::net::Shutdown;
 use std::ops::Range;
+use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 use mcomp_shm::BLOCK_BYTES;
+use nix::sys::socket::getsockopt;
+use nix::sys::socket::sockopt::PeerCredentials;
 use parking_lot::Mutex;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::process::{Pid, PidfdFlags, pidfd_open};
 
+use crate::event;
 use crate::message::Registration;
 use crate::userfault::{Fault, Userfault};
 
@@ -24,6 +30,8 @@ pub(crate) struct Program {
     /// Blocks of the registration.
     pub(crate) blocks: Range<u64>,
     pub(crate) stream: UnixStream,
+    /// Readable when the process has ended. `None` for a process in another namespace.
+    process: Option<OwnedFd>,
     /// Whether the mapping was revoked. Held while a fault is served, so that none is served afterwards.
     pub(crate) is_revoked: Mutex<bool>,
     /// Faults that the server has served in place.
@@ -33,7 +41,20 @@ pub(crate) struct Program {
 impl Program {
     pub(crate) fn new(userfault: Userfault, registration: Registration, stream: UnixStream) -> Program {
         let blocks = registration.info.claim.blocks();
-        Program { userfault, registration, blocks, stream, is_revoked: Mutex::new(false), faults: AtomicU64::new(0) }
+        let pid = getsockopt(&stream, PeerCredentials).ok().and_then(|peer| Pid::from_raw(peer.pid()));
+        let process = pid.and_then(|pid| pidfd_open(pid, PidfdFlags::empty()).ok());
+        let (is_revoked, faults) = Default::default();
+        Program { userfault, registration, blocks, stream, process, is_revoked, faults }
+    }
+
+    /// Ends the connection if the process has ended. The child of a fork would keep it open.
+    pub(crate) fn close_if_ended(&self) {
+        let has_ended =
+            |process: &OwnedFd| event::wait([process.as_fd()], Some(Duration::ZERO)).is_ok_and(|ready| ready[0]);
+        if self.process.as_ref().is_some_and(has_ended) {
+            // An error means that the connection has ended.
+            let _ = self.stream.shutdown(Shutdown::Both);
+        }
     }
 
     pub(crate) fn userfault(&self) -> &Userfault {

@@ -81,6 +81,12 @@ impl Programs {
         self.known.read().iter().any(|known| Arc::ptr_eq(known, program))
     }
 
+    /// Ends the connections of processes that have ended.
+    pub(crate) fn close_ended(&self) {
+        let known = self.known.read().clone();
+        known.iter().for_each(|program| program.close_if_ended());
+    }
+
     pub(crate) fn count(&self) -> usize {
         self.known.read().len()
     }

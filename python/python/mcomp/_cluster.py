@@ -275,8 +275,6 @@ def _after_fork() -> None:
     for mapping in list(_MAPPINGS):
         try:
             mapping.after_fork()
-        except NotFoundError:
-            pass  # It was freed.
         except Error as error:
             print(f"mcomp: mapped memory is not available in this process: {error}", file=sys.stderr)
 

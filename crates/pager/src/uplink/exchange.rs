@@ -52,6 +52,9 @@ impl Uplink {
         }
         let has_messages = !self.announcements.is_empty() || !self.cache.exchange().0.is_empty();
         let is_heartbeat = self.lease.as_ref().is_some_and(|lease| lease.until_renewal().is_zero());
+        if is_heartbeat {
+            self.pages.users.values().for_each(|user| user.program.close_if_ended());
+        }
         if self.connection.is_some() && !(has_messages || is_heartbeat || self.owes_exchange) {
             return Ok(false);
         }

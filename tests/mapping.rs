@@ -5,6 +5,8 @@ mod faults;
 /// Pagers that break the rules.
 mod hostile;
 mod machines;
+/// Programs without userfaultfd.
+mod plain;
 mod program;
 /// Snapshots beside stores on all machines.
 mod snapshots;

@@ -9,7 +9,7 @@ use mcomp_net::own_user;
 use mcomp_pager::{Backing, CacheId, MapError, MappedMemory, Source};
 use mcomp_shm::{SegmentReader, segment_owner};
 use mcomp_wire::ServerRange;
-use mcomp_wire::mapping::{Claim, Grade};
+use mcomp_wire::mapping::Claim;
 
 use crate::metadata::Reference;
 use crate::{Cluster, Error, Place};
@@ -25,7 +25,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(5);
 /// - **Order.** Stores become visible to others as between the cores of one machine. Use atomics to publish data.
 /// - **Requests** of clients that have not mapped the memory see each store, and their writes are seen here. Their requests are
 ///   atomic within a block, but a load here may see a part of a write in progress.
-/// - **Snapshots** contain all stores before one instant, and none after it. [`Grade::Plain`] is the exception.
+/// - **Snapshots** contain all stores before one instant, and none after it. The exception is
+///   [`Grade::Plain`](crate::Grade::Plain).
 /// - **Death.** Stores survive the program and the server. While there is no server, the first access to a page waits.
 /// - **Other machines.** Stores stay in the cache of this machine until they are needed, or until [`MappedMemory::sync`] or the
 ///   drop. They are lost if this machine fails before. The mapping ends if the server is silent for most of `mapping.lease`.
@@ -143,10 +144,9 @@ impl Cluster {
         }
         let reference = retained.map(|allocation| self.retain(allocation)).transpose()?;
         let mapping = Mapping { memory: self.with_pager(&sources, map)?, reference, cluster: self.clone(), target };
-        if mapping.grade() != Grade::Full {
+        if let Some(limit) = mapping.grade().limit() {
             static WARNING: Once = Once::new();
-            let cure = "sudo setfacl -m u:$USER:rw /dev/userfaultfd";
-            WARNING.call_once(|| tracing::warn!(cure, "system calls on mapped memory may fail with EFAULT"));
+            WARNING.call_once(|| tracing::warn!("{limit}: `mcomp doctor` gives the cure"));
         }
         Ok(mapping)
     }

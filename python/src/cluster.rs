@@ -1,14 +1,15 @@
 //! [`Cluster`]: memory, atomics, allocations and locks.
 
+use std::ffi::CString;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use mcomp_client::meta::{self, AllocationSpec, Fence};
-use mcomp_client::{AtomicOp, BatchOutcome, Cluster as Client, Error, Options, Outcome, Session, Status};
+use mcomp_client::{AtomicOp, BatchOutcome, Cluster as Client, Error, Grade, Options, Outcome, Session, Status};
 use mcomp_config::{Config, Search};
 use mcomp_shm::PerProcess;
 use pyo3::IntoPyObjectExt;
-use pyo3::exceptions::PyValueError;
+use pyo3::exceptions::{PyRuntimeWarning, PyValueError};
 use pyo3::prelude::*;
 use pyo3::types::PyBytes;
 
@@ -169,6 +170,10 @@ impl Cluster {
         // The quotes allow names with any character.
         let place = format!("\"{name}\"");
         let mapping = call(py, || self.client.map(&place))?;
+        if let (Grade::Plain, Some(limit)) = (mapping.grade(), mapping.grade().limit()) {
+            let text = CString::new(format!("without userfaultfd, {limit}: see `mcomp doctor`"))?;
+            PyErr::warn(py, &py.get_type::<PyRuntimeWarning>(), &text, 1)?;
+        }
         Ok(Mapping { mapping, is_writable, of_children: Mutex::default(), views: 0.into() })
     }
 

@@ -15,6 +15,8 @@ use crate::harness::{Cluster, MCOMP, TIMEOUT, config_at, lines_of, wait_for_exit
 
 /// Variable with the path of mcomp.cfg. It turns the test `ENTRY` into a program.
 const CONFIG: &str = "MCOMP_TEST_PROGRAM";
+/// Variable that lets a program forbid userfaultfd(2) to itself.
+pub(super) const NO_USERFAULT: &str = "MCOMP_TEST_NO_USERFAULT";
 const ENTRY: &str = "mapping::all_machines_see_one_memory";
 
 /// A child process that is killed when it is dropped.
@@ -97,12 +99,26 @@ impl Program {
 pub(super) fn run_if_program() {
     let Some(path) = std::env::var_os(CONFIG) else { return };
     set_dumpable_behavior(DumpableBehavior::NotDumpable).expect("no core files");
+    if std::env::var_os(NO_USERFAULT).is_some() {
+        forbid_userfault();
+    }
     let client = Client::connect(&config_at(path.as_ref())).expect("a client");
     let mut memory = Memory { client, mapping: None };
     while let Some(line) = next_line() {
         println!("=> {}", memory.execute(&line).unwrap_or_else(|error| error.to_string()));
     }
     std::process::exit(0);
+}
+
+/// Installs a filter like that of a container. It also covers the ioctl of /dev/userfaultfd.
+fn forbid_userfault() {
+    use seccompiler::{SeccompAction, SeccompCmpArgLen, SeccompCmpOp, SeccompCondition, SeccompFilter, SeccompRule};
+    let is_new = SeccompCondition::new(1, SeccompCmpArgLen::Dword, SeccompCmpOp::Eq, 0xaa00).expect("a condition");
+    let rules =
+        [(libc::SYS_userfaultfd, Vec::new()), (libc::SYS_ioctl, vec![SeccompRule::new(vec![is_new]).expect("a rule")])];
+    let (denied, arch) = (SeccompAction::Errno(libc::EPERM as u32), std::env::consts::ARCH.try_into().expect("known"));
+    let filter = SeccompFilter::new(rules.into(), SeccompAction::Allow, denied, arch).expect("a filter");
+    seccompiler::apply_filter(&seccompiler::BpfProgram::try_from(filter).expect("a program")).expect("seccomp");
 }
 
 fn next_line() -> Option<String> {

@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 
 use mcomp_client::meta::Allocation;
-use mcomp_client::{BusyBlock, Cluster, Grade, MappingsReport, Options, Role};
+use mcomp_client::{BusyBlock, Cluster, MappingsReport, Options, Role};
 use mcomp_config::format_size;
 use serde_json::json;
 
@@ -70,7 +70,7 @@ fn ls(globals: &Globals, survey: &Survey) -> anyhow::Result<()> {
                 mapping.machine.clone(),
                 mapping.pid.to_string(),
                 if mapping.is_in_place { "segment" } else { "pager" }.to_owned(),
-                if mapping.grade == Grade::Full { "full" } else { "user_code" }.to_owned(),
+                mapping.grade.name().to_owned(),
                 mapping.faults.to_string(),
             ]
         });

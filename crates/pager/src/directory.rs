@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
-use mcomp_coherence::{Blocks, Holders, Home, PagerId};
+use mcomp_coherence::{Blocks, Holders, Home, PagerId, overlap};
 use mcomp_net::PeerOrigin;
 use mcomp_shm::Segment;
 use mcomp_wire::BLOCK_SIZE;
@@ -225,6 +225,14 @@ impl Directory {
     pub(crate) fn await_mappings(&self) {
         let has_unknown = |state: &DirectoryState| state.pagers.values().any(|pager| pager.mappings.is_none());
         self.changed.wait_while(&mut self.state.lock(), |state| has_unknown(state) && !state.is_stopping);
+    }
+
+    /// Whether a pager maps any of these blocks.
+    pub(crate) fn is_mapped_elsewhere(&self, blocks: &Range<u64>) -> bool {
+        self.await_mappings();
+        let state = self.state.lock();
+        let mut mappings = state.pagers.values().flat_map(RemotePager::mappings);
+        mappings.any(|mapping| overlap(&mapping.info.claim.blocks(), blocks))
     }
 
     /// Ends known mappings of other machines, and waits until their pagers have confirmed that or have expired.

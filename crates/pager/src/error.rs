@@ -46,6 +46,12 @@ pub enum MapError {
 }
 
 impl MapError {
+    /// Whether the system has no userfaultfd(2) for this process. Only [`Grade::Plain`](mcomp_wire::mapping::Grade::Plain) is
+    /// possible then.
+    pub fn is_no_userfault(&self) -> bool {
+        matches!(self, MapError::NotPermitted(_) | MapError::Kernel(_))
+    }
+
     pub(crate) fn io(action: &'static str) -> impl Fn(io::Error) -> MapError {
         move |source| MapError::Io { action, source }
     }

@@ -114,8 +114,9 @@ impl MachinePager {
         };
         message::send(&stream, &Notice::Cache, &[entrance.file.as_fd(), entrance.timer.as_fd()])?;
         let (registration, userfault) = Registration::receive(&stream, self.uplinks.settings.k_bytes)?;
+        let userfault = userfault.ok_or_else(|| io::Error::other("a cache cannot be mapped without userfaultfd"))?;
         if let Some(programs) = &mut *entrance.programs.lock() {
-            programs.push(Program::new(userfault, registration, stream));
+            programs.push(Program::new(Some(userfault), registration, stream));
         }
         entrance.waker.wake();
         Ok(())

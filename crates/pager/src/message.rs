@@ -1,6 +1,6 @@
 //! Messages between a program and its pager, over a Unix socket. Each has a length of two bytes and a postcard body.
 //!
-//! The program registers a mapping, and passes its userfault descriptor. The pager accepts or refuses it. Later it may
+//! The program registers a mapping, and passes its userfault descriptor if it has one. The pager accepts or refuses it. Later it may
 //! revoke the mapping: the program then makes the memory inaccessible. The socket closes when the mapping has ended.
 //!
 //! With `mcomp pager`, the program first asks for the cache of a server ([`CacheId`]). After the registration, each
@@ -14,7 +14,7 @@ use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::{SocketAddr, UnixStream};
 use std::time::Duration;
 
-use mcomp_wire::mapping::MappingInfo;
+use mcomp_wire::mapping::{Grade, MappingInfo};
 use mcomp_wire::{BLOCK_SIZE, control};
 use nix::sys::socket::getsockopt;
 use nix::sys::socket::sockopt::PeerCredentials;
@@ -29,7 +29,7 @@ use serde::{Deserialize, Serialize};
 use crate::userfault::Userfault;
 
 /// Version of the messages. It is a part of each socket's name.
-const VERSION: u32 = 2;
+const VERSION: u32 = 3;
 /// Maximum number of descriptors in a message.
 const FILES_MAX: usize = 2;
 /// Time for each message of a program until its mapping is registered.
@@ -114,14 +114,15 @@ pub(crate) fn receive<T: DeserializeOwned>(mut stream: &UnixStream) -> io::Resul
 
 impl Registration {
     /// Waits for the registration of a mapping of a memory with `k_bytes`.
-    pub(crate) fn receive(stream: &UnixStream, k_bytes: u64) -> io::Result<(Registration, Userfault)> {
+    pub(crate) fn receive(stream: &UnixStream, k_bytes: u64) -> io::Result<(Registration, Option<Userfault>)> {
         let (registration, mut files) = receive::<Registration>(stream)?;
         let (Range { start, end }, base) = (registration.info.claim.bytes.clone(), registration.base);
         let fits = start < end && end <= k_bytes && base.checked_add(k_bytes).is_some();
-        match files.pop() {
-            Some(file) if fits && base.is_multiple_of(BLOCK_SIZE) => Ok((registration, Userfault::of_program(file))),
-            _ => Err(io::Error::other(format!("bytes {start} to {end} cannot be mapped at {base:#x}"))),
+        let userfault = files.pop().map(Userfault::of_program);
+        if fits && base.is_multiple_of(BLOCK_SIZE) && userfault.is_none() == (registration.info.grade == Grade::Plain) {
+            return Ok((registration, userfault));
         }
+        Err(io::Error::other(format!("bytes {start} to {end} cannot be mapped at {base:#x}")))
     }
 }
 
@@ -135,7 +136,7 @@ impl Notice {
 mod tests {
     use std::os::fd::AsFd;
 
-    use mcomp_wire::mapping::{Claim, Grade};
+    use mcomp_wire::mapping::Claim;
 
     use super::*;
 

@@ -5,7 +5,6 @@
 
 use std::io;
 use std::ops::Range;
-use std::os::fd::AsFd;
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -16,7 +15,7 @@ use mcomp_coherence::run_while;
 use mcomp_net::PeerOrigin;
 use mcomp_shm::Segment;
 use mcomp_wire::BLOCK_SIZE;
-use mcomp_wire::mapping::{Attach, Claim, MappingsReport, Mode};
+use mcomp_wire::mapping::{Attach, Claim, MappingInfo, MappingsReport, Mode};
 use parking_lot::Mutex;
 
 use crate::directory::{Directory, LinkError, NotReturned, PagerLink, Pin};
@@ -35,9 +34,7 @@ const RUN_BLOCKS_MAX: u64 = 256;
 
 /// A mapping may have escaped its revocation.
 #[derive(Clone, Copy, Debug, thiserror::Error)]
-#[error(
-    "the server is stopping, or a program that maps its memory has not answered since its start: continue or end it"
-)]
+#[error("the server is stopping, or a program that maps its memory does not answer: continue or end it")]
 pub struct NotRevoked;
 
 /// Pager of a segment. Call [`Pager::stop`] at the end.
@@ -114,7 +111,9 @@ impl Pager {
         directory.await_mappings();
         self.revoke_known(reason, |claim| claim.overlaps(&bytes) && ends(claim));
         let is_interrupted = directory.has_pagers() && directory.is_stopping();
-        if is_complete && !is_interrupted { Ok(()) } else { Err(NotRevoked) }
+        // Only its own program can stop the stores of a plain mapping.
+        let has_plain = programs.plain(&blocks).iter().any(|program| *program.is_revoked.lock());
+        if is_complete && !is_interrupted && !has_plain { Ok(()) } else { Err(NotRevoked) }
     }
 
     /// Like [`Pager::revoke`], without a wait for mappings from the time of an earlier server.
@@ -144,9 +143,11 @@ impl Pager {
         self.context.directory.begin_cut()
     }
 
-    /// Lets other machines store again.
+    /// Lets other machines store again. All blocks of plain mappings count as changed in each epoch.
     pub fn end_cut(&self) {
-        self.context.directory.end_cut();
+        let Context { directory, programs, segment, .. } = &*self.context;
+        directory.end_cut();
+        programs.plain(&(0..u64::MAX)).iter().for_each(|program| segment.mark_changed(program.blocks.clone()));
     }
 
     /// Lists the mappings of all machines.
@@ -211,7 +212,7 @@ impl Context {
         let program = Arc::new(Program::new(userfault, registration, stream));
         // Known first: a change of the rules is then seen here, or revokes this mapping.
         self.programs.add(Arc::clone(&program));
-        let served = match self.check(&program.registration) {
+        let served = match self.check(&program.registration).and_then(|()| self.admit_plain(&program)) {
             Ok(()) => Notice::Registered.send(&program.stream).and_then(|()| self.serve_faults(&program)),
             Err(reason) => Notice::Revoked(reason).send(&program.stream),
         };
@@ -237,11 +238,38 @@ impl Context {
         self.directory.check(&info.claim)
     }
 
+    /// Brings the blocks of a plain mapping home for good, or returns the reason against the mapping.
+    fn admit_plain(&self, program: &Program) -> Result<(), String> {
+        let (MappingInfo { pid, claim, .. }, blocks) = (&program.registration.info, &program.blocks);
+        if !program.is_plain() {
+            return Ok(());
+        }
+        let needs_userfault = |what| format!("{what}, and this program has no userfaultfd: see `mcomp doctor`");
+        if claim.fence.is_some() {
+            return Err(needs_userfault("the memory is mapped with a fence"));
+        }
+        if self.directory.is_mapped_elsewhere(blocks) {
+            return Err(needs_userfault("another machine or user maps the memory"));
+        }
+        drop(self.directory.pin(vec![(blocks.clone(), Mode::Write)]).map_err(|error| error.to_string())?);
+        if let Some(lost) = blocks.clone().find(|block| self.segment.is_torn(*block)) {
+            return Err(lost_reason(self.addr_of(lost)));
+        }
+        self.segment.mark_changed(blocks.clone());
+        let addr = self.addr_of(blocks.start);
+        tracing::warn!(
+            pid,
+            addr,
+            "a program maps memory without userfaultfd, so snapshots of that memory are not exact"
+        );
+        Ok(())
+    }
+
     fn serve_faults(&self, program: &Program) -> io::Result<()> {
         let mut run = Run::default();
         // The program sends nothing more, so its socket is readable only at the end.
-        while !event::wait([program.stream.as_fd(), program.userfault().as_fd()], None)?[0] {
-            for fault in program.userfault().faults()? {
+        while !event::wait(program.files(), None)?[1] {
+            for fault in program.take_faults()? {
                 program.faults.fetch_add(1, Relaxed);
                 self.directory.faults.fetch_add(1, Relaxed);
                 match self.serve_fault(program, fault, &mut run) {
@@ -295,6 +323,9 @@ impl Context {
 
     /// Takes back what a mapping that has ended has exported.
     fn take_back(&self, program: &Program) {
+        if program.is_plain() {
+            return self.segment.mark_changed(program.blocks.clone());
+        }
         if let Err(error) = self.segment.take_back_range(program.blocks.clone()) {
             tracing::warn!(%error, "blocks of a program that has ended are still exported");
         }

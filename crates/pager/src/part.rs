@@ -61,7 +61,8 @@ pub(crate) struct Part {
 /// State that the thread shares with the part.
 #[derive(Debug)]
 struct PartShared {
-    userfault: Userfault,
+    /// `None` for [`Grade::Plain`].
+    userfault: Option<Userfault>,
     registration: Registration,
     len: u64,
     address: SocketAddr,
@@ -90,7 +91,10 @@ impl Part {
     /// # Safety
     /// The pages from `at` on belong to the caller, and are not in use.
     pub(crate) unsafe fn attach(Source { backing, claim }: &Source, at: *mut u8) -> Result<(Part, Grade), MapError> {
-        let (userfault, grade) = Userfault::create()?;
+        let (userfault, grade) = match (Userfault::create(), backing) {
+            (Err(error), Backing::Segment(_)) if error.is_no_userfault() => (None, Grade::Plain),
+            (created, _) => created.map(|(userfault, grade)| (Some(userfault), grade))?,
+        };
         let address = backing.address().map_err(MapError::NoPager)?;
         let stream = Arc::new(connect(&address)?);
         // The number belongs to the open file, and then to the mapping.
@@ -104,7 +108,7 @@ impl Part {
         // SAFETY: the pages were just mapped here.
         unsafe { mm::madvise(at.cast(), len as usize, Advice::LinuxDontFork) }
             .map_err(|e| MapError::io("keep mapped memory from child processes")(e.into()))?;
-        userfault.register(base, len).map_err(MapError::Kernel)?;
+        userfault.iter().try_for_each(|userfault| userfault.register(base, len)).map_err(MapError::Kernel)?;
         let info = MappingInfo { pid: std::process::id(), grade, claim: claim.clone() };
         let state =
             PartState { is_ending: false, stream: Arc::clone(&stream), revoked: None, syncs_begun: 0, syncs_done: 0 };
@@ -206,7 +210,8 @@ impl PartShared {
     }
 
     fn register(&self, stream: &UnixStream) -> Result<(), MapError> {
-        message::send(stream, &self.registration, &[self.userfault.as_fd()]).map_err(MapError::NoPager)?;
+        message::send(stream, &self.registration, self.userfault.as_ref().map(AsFd::as_fd).as_slice())
+            .map_err(MapError::NoPager)?;
         answer(stream).map(drop)
     }
 
@@ -280,7 +285,7 @@ impl PartShared {
     /// Lets all threads that wait for a page try again.
     fn repeat_faults(&self) {
         // It fails only for a range outside of the address space.
-        let _ = self.userfault.wake(self.registration.base, self.len);
+        let _ = self.userfault.as_ref().map(|userfault| userfault.wake(self.registration.base, self.len));
     }
 
     /// Notes the cause, and ends the connection and all waits.

@@ -3,7 +3,7 @@
 use std::io;
 use std::net::Shutdown;
 use std::ops::Range;
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
@@ -25,7 +25,8 @@ pub(crate) const STAY_MIN: Duration = Duration::from_micros(50);
 /// A registered mapping.
 #[derive(Debug)]
 pub(crate) struct Program {
-    userfault: Userfault,
+    /// `None` for a plain mapping, whose stores cannot be stopped.
+    userfault: Option<Userfault>,
     pub(crate) registration: Registration,
     /// Blocks of the registration.
     pub(crate) blocks: Range<u64>,
@@ -39,7 +40,7 @@ pub(crate) struct Program {
 }
 
 impl Program {
-    pub(crate) fn new(userfault: Userfault, registration: Registration, stream: UnixStream) -> Program {
+    pub(crate) fn new(userfault: Option<Userfault>, registration: Registration, stream: UnixStream) -> Program {
         let blocks = registration.info.claim.blocks();
         let pid = getsockopt(&stream, PeerCredentials).ok().and_then(|peer| Pid::from_raw(peer.pid()));
         let process = pid.and_then(|pid| pidfd_open(pid, PidfdFlags::empty()).ok());
@@ -57,8 +58,18 @@ impl Program {
         }
     }
 
-    pub(crate) fn userfault(&self) -> &Userfault {
-        &self.userfault
+    pub(crate) fn is_plain(&self) -> bool {
+        self.userfault.is_none()
+    }
+
+    /// Descriptors to wait for: that of the faults, and that of the messages. A plain mapping has only messages.
+    pub(crate) fn files(&self) -> [BorrowedFd<'_>; 2] {
+        [self.userfault.as_ref().map_or(self.stream.as_fd(), AsFd::as_fd), self.stream.as_fd()]
+    }
+
+    /// Takes some of the faults that have happened. It does not wait.
+    pub(crate) fn take_faults(&self) -> io::Result<Vec<Fault>> {
+        self.userfault.as_ref().map_or(Ok(Vec::new()), Userfault::faults)
     }
 
     /// Block that a fault is about.
@@ -76,11 +87,9 @@ impl Program {
     /// Protects those of the blocks that the program maps.
     pub(crate) fn protect(&self, blocks: &Range<u64>) {
         let own = common(blocks, &self.blocks);
-        if own.is_empty() {
-            return;
-        }
+        let Some(userfault) = self.userfault.as_ref().filter(|_| !own.is_empty()) else { return };
         let (start, len) = self.pages(&own);
-        match self.userfault.protect(start, len) {
+        match userfault.protect(start, len) {
             // A part of the range has been unmapped. The kernel stops there, and the rest may still be writable.
             Err(error) if error.raw_os_error() == Some(libc::ENOENT) && len > BLOCK_BYTES as u64 => {
                 own.take_while(|_| !self.has_left()).for_each(|block| self.protect(&(block..block + 1)));
@@ -97,18 +106,17 @@ impl Program {
 
     /// Lets the program access the blocks, the first of which has caused the fault.
     pub(crate) fn grant(&self, fault: Fault, blocks: &Range<u64>) -> io::Result<()> {
+        let Some(userfault) = &self.userfault else { return Ok(()) };
         let (start, len) = self.pages(blocks);
         if fault.is_protected {
-            return self.userfault.unprotect(start, len);
+            return userfault.unprotect(start, len);
         }
-        match self.userfault.show(start, len, !fault.stores) {
+        match userfault.show(start, len, !fault.stores) {
             // Another thread of the program had the same fault.
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists && fault.stores => {
-                self.userfault.unprotect(start, BLOCK_BYTES as u64)
+                userfault.unprotect(start, BLOCK_BYTES as u64)
             }
-            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
-                self.userfault.wake(start, BLOCK_BYTES as u64)
-            }
+            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => userfault.wake(start, BLOCK_BYTES as u64),
             shown => shown,
         }
     }

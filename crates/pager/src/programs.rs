@@ -91,6 +91,12 @@ impl Programs {
         self.known.read().len()
     }
 
+    /// Plain mappings of any of these blocks.
+    pub(crate) fn plain(&self, blocks: &Range<u64>) -> Vec<Arc<Program>> {
+        let known = self.known.read();
+        known.iter().filter(|program| program.is_plain() && overlap(&program.blocks, blocks)).cloned().collect()
+    }
+
     /// Each mapping with the number of its faults.
     pub(crate) fn list(&self) -> Vec<(MappingInfo, u64)> {
         self.known

@@ -313,7 +313,7 @@ impl Uplink {
     fn wait(&mut self, timeout: Duration) -> io::Result<()> {
         let is_buffered = self.connection.as_ref().is_some_and(Connection::has_buffered);
         let programs = self.pages.users.values().map(|user| &user.program);
-        let files = programs.flat_map(|program| [program.userfault().as_fd(), program.stream.as_fd()]);
+        let files = programs.flat_map(Program::files);
         let socket = self.connection.as_ref().map(|connection| connection.stream().as_fd());
         let files = files.chain([self.entrance.waker.as_fd()]).chain(socket);
         let ready = event::wait(files, Some(if is_buffered { Duration::ZERO } else { timeout }))?;
@@ -334,7 +334,7 @@ impl Uplink {
     fn read_program(&mut self, number: u32, has_faults: bool, has_bytes: bool) -> io::Result<()> {
         let CacheUser { program, faults, .. } = self.pages.users.get_mut(&number).expect("a listed mapping");
         if has_faults {
-            for fault in program.userfault().faults()? {
+            for fault in program.take_faults()? {
                 // A thread repeats its fault after each signal.
                 if !faults.iter().any(|(_, known)| *known == fault) {
                     faults.push((program.block_of(fault)?, fault));

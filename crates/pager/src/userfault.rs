@@ -37,7 +37,7 @@ const MESSAGE_BYTES: usize = 32;
 /// Grade that a mapping of this process would have.
 ///
 /// # Errors
-/// The reason why this process cannot map memory.
+/// The reason why this process has no userfaultfd(2).
 pub fn available_grade() -> Result<Grade, MapError> {
     Userfault::create().map(|(_, grade)| grade)
 }
@@ -89,7 +89,9 @@ impl Userfault {
         let created = created.or_else(|_| from_system_call(flags | USER_MODE_ONLY).map(|file| (file, Grade::UserCode)));
         let (file, grade) = created.map_err(|error| match error.raw_os_error() {
             Some(libc::ENOSYS) => MapError::Kernel(error),
-            _ => MapError::NotPermitted(error),
+            // Linux before 5.11 does not know the flag.
+            Some(libc::EPERM | libc::EACCES | libc::EINVAL) => MapError::NotPermitted(error),
+            _ => MapError::io("create a userfaultfd")(error),
         })?;
         let userfault = Userfault(file);
         userfault.call(API, &mut [UFFD_API, FEATURES, 0]).map_err(MapError::Kernel)?;

@@ -174,10 +174,15 @@ impl Segment {
         }
         self.refuse_torn_block(part.block)?;
         let target = self.map.word(part.block, part.within);
-        let old = target.load(Relaxed);
+        let mut old = target.load(Relaxed);
         if let Some(new) = decide(old) {
             slot.record(&part, &new.to_le_bytes());
-            self.change(part.block, &guard, &slot, false, || target.store(new, Relaxed));
+            self.change(part.block, &guard, &slot, false, || {
+                // Only a program with a plain mapping changes a locked block that is not exported.
+                if target.compare_exchange(old, new, Relaxed, Relaxed).is_err() {
+                    old = target.fetch_update(SeqCst, SeqCst, &mut decide).unwrap_or_else(|old| old);
+                }
+            });
         }
         Ok(old)
     }

@@ -222,6 +222,16 @@ impl Segment {
         Ok(())
     }
 
+    /// Marks blocks as changed in the present epoch, because a program stores to them without an export.
+    pub fn mark_changed(&self, blocks: Range<u64>) {
+        let epoch = self.epoch();
+        for block in blocks {
+            // An error means that the block has this epoch already, or a later one.
+            let _ =
+                self.map.entry(block).change_epoch.fetch_update(Relaxed, Relaxed, |old| (old < epoch).then_some(epoch));
+        }
+    }
+
     /// Waits until no program can see a change of the old epoch that has not ended. Each change names its redo slot.
     pub(crate) fn await_changes(&self) {
         for slot in 0..self.map.regions().slot_count {

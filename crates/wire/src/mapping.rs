@@ -30,6 +30,29 @@ pub enum Grade {
     /// System calls fail with `EFAULT` if they are the first to access a page, for example `read(2)` into the mapping.
     /// Loads and stores work. The cure is `sudo setfacl -m u:$USER:rw /dev/userfaultfd`.
     UserCode,
+    /// A plain shared mapping of the segment, because the system forbids userfaultfd(2). The server cannot stop its stores.
+    /// So snapshots and long requests are not exact in these blocks, and other machines cannot map them.
+    Plain,
+}
+
+impl Grade {
+    /// The name in JSON and in tables.
+    pub fn name(self) -> &'static str {
+        match self {
+            Grade::Full => "full",
+            Grade::UserCode => "user_code",
+            Grade::Plain => "plain",
+        }
+    }
+
+    /// The difference to the full grade, as a sentence.
+    pub fn limit(self) -> Option<&'static str> {
+        match self {
+            Grade::Full => None,
+            Grade::UserCode => Some("system calls on mapped memory may fail with EFAULT"),
+            Grade::Plain => Some("snapshots of mapped memory are not exact, and other machines cannot map it"),
+        }
+    }
 }
 
 /// Bytes that a program maps, and its right to them.

@@ -76,8 +76,8 @@ fn only_shared_memory_needs_unsafe_code() {
 const MODULES: &[(&str, &str)] = &[
     (
         "crates/pager",
-        "busy error lease | userfault | message | event | program | cache_file part programs | directory mapping uplink | \
-         machine pager view",
+        "busy error lease pins | userfault | message | event | program | cache_file part programs | directory mapping uplink | \
+         machine pager view | pinned",
     ),
     (
         "server",

@@ -188,9 +188,29 @@ fn the_grade_follows_the_rights() {
             assert_eq!(program.ask("grade"), if is_full { "Full" } else { "UserCode" }, "{prefix:?}");
             assert_eq!(program.ask("futex 0") == "ok", is_full, "a system call is the first to access a page");
             program.ok("store 8 1");
+            assert_eq!(program.ask("pin 500000 8"), "pinned", "a pin makes system calls work in any grade");
         }
         let doctor = with_prefix(prefix, machines.cluster.command(&["doctor"])).output().expect("doctor");
         assert_eq!(String::from_utf8_lossy(&doctor.stdout).contains("/dev/userfaultfd"), !is_full, "{doctor:?}");
+    }
+}
+
+#[test]
+fn pinned_pages_stay_for_a_limited_time() {
+    let machines = Machines::named(setup().start_servers());
+    for machine in [0, 1] {
+        let (mut program, mut other) = (machines.program(machine), machines.program(2));
+        // On both servers.
+        let (at, pin) = (K - BLOCK, format!("pin {} 8192", K - BLOCK));
+        other.ok(&format!("store {at} 1"));
+        assert_eq!(program.ask(&pin), "pinned");
+        assert_eq!(other.ask(&format!("load {at}")), "1");
+        assert!(program.ask("end").contains("too long"), "the load has waited for the end of the pin");
+        assert_eq!(program.ask(&pin), "pinned");
+        other.tell(&format!("load {at}"));
+        program.ok("store");
+        assert_eq!(other.answer(), "7");
+        program.ok("pin-often 200");
     }
 }
 

@@ -149,7 +149,7 @@ pub use dedicated::DedicatedConnection;
 pub use error::{Error, Outcome, ServerError};
 pub use map::Mapping;
 pub use mcomp_net::Cancellation;
-pub use mcomp_pager::{Element, MachinePager, MapError, MappedMemory, View, available_grade};
+pub use mcomp_pager::{Element, MachinePager, MapError, MappedMemory, PinnedPages, View, available_grade};
 pub use mcomp_wire::control::{Activity, ServerStatus, Welcome};
 pub use mcomp_wire::mapping::{BusyBlock, Grade, MappingReport, MappingsReport};
 pub use mcomp_wire::{AtomicOp, Kind, Role, Space};

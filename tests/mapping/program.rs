@@ -154,13 +154,23 @@ impl Memory {
             ("count", places) => return Ok(until_next_line(|| places.iter().for_each(|at| self.add(*at)))),
             ("copy", &[from, to]) => return Ok(until_next_line(|| self.store(to, self.load(from)))),
             ("spin", &[at]) => drop(until_next_line(|| _ = self.load(at))),
-            ("litmus", &[at, rounds, parties]) => return Ok(self.litmus(at, rounds, parties, &words[4..])),
-            // The kernel loads the word. It returns at once, because the value differs.
-            ("futex", &[at]) => {
-                let word = self.mapping().atomic_u32(at as usize)?;
-                let waited = rustix::thread::futex::wait(word, rustix::thread::futex::Flags::PRIVATE, 0, None);
-                anyhow::ensure!(waited == Err(rustix::io::Errno::AGAIN), "{waited:?}");
+            // Keeps the pin until the next line. The kernel is the first to access the pages.
+            ("pin", &[at, len]) => {
+                let pinned = self.mapping().pin(at as usize..(at + len) as usize)?;
+                self.futex(at)?;
+                println!("=> pinned");
+                if next_line().as_deref() == Some("store") {
+                    self.store(at, 7);
+                }
+                pinned.unpin()?;
             }
+            ("pin-often", &[threads]) => std::thread::scope(|scope| {
+                let pin =
+                    |at: usize| self.mapping().pin(at..at + 5000).and_then(|pinned| pinned.unpin()).expect("a pin");
+                (0..threads as usize).for_each(|at| drop(scope.spawn(move || (0..10).for_each(|_| pin(at * 5000)))));
+            }),
+            ("litmus", &[at, rounds, parties]) => return Ok(self.litmus(at, rounds, parties, &words[4..])),
+            ("futex", &[at]) => self.futex(at)?,
             _ => panic!("unknown command {line:?}"),
         }
         Ok("ok".to_owned())
@@ -168,6 +178,14 @@ impl Memory {
 
     fn mapping(&self) -> &Mapping {
         self.mapping.as_ref().expect("a mapping")
+    }
+
+    /// Lets the kernel load a word. It returns at once, because the value differs.
+    fn futex(&self, at: u64) -> anyhow::Result<()> {
+        let word = self.mapping().atomic_u32(at as usize)?;
+        let waited = rustix::thread::futex::wait(word, rustix::thread::futex::Flags::PRIVATE, u32::MAX, None);
+        anyhow::ensure!(waited == Err(rustix::io::Errno::AGAIN), "{waited:?}");
+        Ok(())
     }
 
     fn word(&self, at: u64) -> Option<&AtomicU64> {

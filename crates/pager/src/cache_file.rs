@@ -9,6 +9,7 @@ use std::io;
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::sync::Arc;
+use std::time::Instant;
 
 use mcomp_coherence::Pages;
 use mcomp_wire::BLOCK_SIZE;
@@ -37,6 +38,11 @@ impl CacheFile {
         let file = File::from(memfd_create("mcomp-cache", MemfdFlags::CLOEXEC)?);
         file.set_len(k_bytes)?;
         Ok(CacheFile { file: Arc::new(file), users: BTreeMap::new() })
+    }
+
+    /// Pinned blocks of all programs, each with the end of its pin.
+    pub(crate) fn pinned(&self) -> Vec<(Range<u64>, Instant)> {
+        self.users.values().flat_map(|user| user.program.pins.list()).collect()
     }
 
     /// Fills holes. Programs see the pages only after a fault.

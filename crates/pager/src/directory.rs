@@ -51,7 +51,7 @@ pub struct NotReturned {
 pub(crate) struct Directory {
     segment: Arc<Segment>,
     programs: Arc<Programs>,
-    lease: Duration,
+    pub(crate) lease: Duration,
     /// Name of this machine.
     machine: Arc<str>,
     pub(crate) check: OnceLock<Check>,

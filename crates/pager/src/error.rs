@@ -32,6 +32,9 @@ pub enum MapError {
     /// The mapping has ended, and its memory is not accessible any more.
     #[error("the mapping has ended: {0}")]
     Ended(String),
+    /// Pages were not pinned all the time.
+    #[error("the pages have not stayed with this program: {0}; try again with fewer bytes")]
+    NotPinned(&'static str),
     /// The place is outside of the mapping, or not aligned.
     #[error("{0}")]
     Place(String),

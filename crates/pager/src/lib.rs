@@ -10,8 +10,8 @@
 //! | module | content |
 //! |---|---|
 //! | `userfault`, `event` | the system calls of `userfaultfd(2)`, and waits |
-//! | `message`, `program` | messages between a program and its pager; a program as its pager sees it |
-//! | `mapping`, `part`, `view` | in the program: [`MappedMemory`] |
+//! | `message`, `program`, `pins` | messages between a program and its pager; a program as its pager sees it |
+//! | `mapping`, `part`, `view`, `pinned` | in the program: [`MappedMemory`] |
 //! | `pager`, `programs` | in the server, for programs of its machine: [`Pager`] |
 //! | `directory`, `busy` | in the server, for pagers of other machines |
 //! | `machine`, `uplink`, `cache_file`, `lease` | in `mcomp pager`: [`MachinePager`] |
@@ -36,6 +36,8 @@ mod mapping;
 mod message;
 mod pager;
 mod part;
+mod pinned;
+mod pins;
 mod program;
 mod programs;
 mod uplink;
@@ -49,6 +51,7 @@ pub use mapping::MappedMemory;
 pub use message::CacheId;
 pub use pager::{NotRevoked, Pager, host_name};
 pub use part::{Backing, Source};
+pub use pinned::PinnedPages;
 pub use uplink::{Connector, PagerSettings};
 pub use userfault::available_grade;
 pub use view::{Element, View};

@@ -22,7 +22,7 @@ pub struct MappedMemory {
     /// First mapped byte, counted from the first page.
     skip: usize,
     len: usize,
-    parts: Vec<Part>,
+    pub(crate) parts: Vec<Part>,
     grade: Grade,
     /// The process that has the memory.
     process: u32,

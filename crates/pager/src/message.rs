@@ -3,8 +3,8 @@
 //! The program registers a mapping, and passes its userfault descriptor if it has one. The pager accepts or refuses it. Later it may
 //! revoke the mapping: the program then makes the memory inaccessible. The socket closes when the mapping has ended.
 //!
-//! With `mcomp pager`, the program first asks for the cache of a server ([`CacheId`]). After the registration, each
-//! byte that it sends asks for a sync.
+//! With `mcomp pager`, the program first asks for the cache of a server ([`CacheId`]). After the registration, it
+//! sends each pager only a [`Demand`].
 
 use std::io::{self, IoSlice, IoSliceMut, Read};
 use std::mem::MaybeUninit;
@@ -54,6 +54,17 @@ pub(crate) struct Registration {
     pub(crate) info: MappingInfo,
 }
 
+/// A message of a program whose mapping is registered.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Demand {
+    /// Asks to give all earlier stores to the server.
+    Sync,
+    /// Asks to leave these blocks writable, under a number of the program's choice.
+    Pin(u64, Range<u64>),
+    /// Ends the pin with this number.
+    Unpin(u64),
+}
+
 /// A message of the pager.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Notice {
@@ -63,6 +74,8 @@ pub(crate) enum Notice {
     Registered,
     /// The oldest sync is complete.
     Synced,
+    /// The pin with this number lasts this long. Zero refuses it, because a block is not writable any more.
+    Pinned(u64, Duration),
     /// The memory must not be used, for this reason.
     Revoked(String),
 }
@@ -84,13 +97,22 @@ pub(crate) fn is_own_user(stream: &UnixStream) -> bool {
 
 /// Sends a message with descriptors. It never waits for the receiver.
 pub(crate) fn send(stream: &UnixStream, message: &impl Serialize, files: &[BorrowedFd<'_>]) -> io::Result<()> {
+    send_with(stream, message, files, SendFlags::DONTWAIT)
+}
+
+fn send_with(
+    stream: &UnixStream,
+    message: &impl Serialize,
+    files: &[BorrowedFd<'_>],
+    flags: SendFlags,
+) -> io::Result<()> {
     let body = control::encode(message);
     let len = u16::try_from(body.len()).map_err(io::Error::other)?.to_le_bytes();
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(FILES_MAX))];
     let mut with = SendAncillaryBuffer::new(&mut space);
     assert!(with.push(SendAncillaryMessage::ScmRights(files)), "at most {FILES_MAX} descriptors");
     let parts = [IoSlice::new(&len), IoSlice::new(&body)];
-    let sent = sendmsg(stream, &parts, &mut with, SendFlags::NOSIGNAL | SendFlags::DONTWAIT)?;
+    let sent = retry_on_intr(|| sendmsg(stream, &parts, &mut with, SendFlags::NOSIGNAL | flags))?;
     if sent == len.len() + body.len() { Ok(()) } else { Err(io::ErrorKind::WriteZero.into()) }
 }
 
@@ -123,6 +145,13 @@ impl Registration {
             return Ok((registration, userfault));
         }
         Err(io::Error::other(format!("bytes {start} to {end} cannot be mapped at {base:#x}")))
+    }
+}
+
+impl Demand {
+    /// Sends the message, and waits for room. It is short, so the kernel does not split it.
+    pub(crate) fn send(&self, stream: &UnixStream) -> io::Result<()> {
+        send_with(stream, self, &[], SendFlags::empty())
     }
 }
 

@@ -20,7 +20,8 @@ use parking_lot::Mutex;
 
 use crate::directory::{Directory, LinkError, NotReturned, PagerLink, Pin};
 use crate::event;
-use crate::message::{self, Notice, Registration};
+use crate::message::{self, Demand, Notice, Registration};
+use crate::pins::pin_time;
 use crate::program::{Program, STAY_MIN, lost_reason};
 use crate::programs::Programs;
 use crate::userfault::Fault;
@@ -216,6 +217,7 @@ impl Context {
             Ok(()) => Notice::Registered.send(&program.stream).and_then(|()| self.serve_faults(&program)),
             Err(reason) => Notice::Revoked(reason).send(&program.stream),
         };
+        program.pins.remove(None);
         // The program of a server that stops goes on, as after a kill.
         if !self.programs.is_stopping() {
             self.take_back(&program);
@@ -265,10 +267,13 @@ impl Context {
         Ok(())
     }
 
+    /// Returns the error with which the connection has ended.
     fn serve_faults(&self, program: &Program) -> io::Result<()> {
         let mut run = Run::default();
-        // The program sends nothing more, so its socket is readable only at the end.
-        while !event::wait(program.files(), None)?[1] {
+        loop {
+            if event::wait(program.files(), None)?[1] {
+                self.serve_demand(program)?;
+            }
             for fault in program.take_faults()? {
                 program.faults.fetch_add(1, Relaxed);
                 self.directory.faults.fetch_add(1, Relaxed);
@@ -281,7 +286,28 @@ impl Context {
                 }
             }
         }
-        Ok(())
+    }
+
+    fn serve_demand(&self, program: &Program) -> io::Result<()> {
+        match program.take_demand()? {
+            Demand::Sync => Notice::Synced.send(&program.stream),
+            Demand::Pin(number, mut blocks) => {
+                // Added first: a thread that takes a block back either waits for the pin, or makes the check fail.
+                let time = pin_time(self.directory.lease);
+                program.pins.add(number, blocks.clone(), time);
+                let is_granted = |block| self.directory.rivals(block, Mode::Write) != 0;
+                let own = program.registration.number;
+                let is_pinned = blocks.all(|block| self.segment.stays_exported(block, own) && !is_granted(block));
+                if !is_pinned {
+                    program.pins.remove(Some(number));
+                }
+                Notice::Pinned(number, if is_pinned { time } else { Duration::ZERO }).send(&program.stream)
+            }
+            Demand::Unpin(number) => {
+                program.pins.remove(Some(number));
+                Ok(())
+            }
+        }
     }
 
     fn serve_fault(&self, program: &Program, fault: Fault, run: &mut Run) -> io::Result<()> {

@@ -7,8 +7,10 @@
 //! registers the mapping again with the next server. With a cache, it also watches the lease: a pager that is stopped or
 //! killed cannot take its pages back.
 
-use std::io::{self, Write};
+use std::collections::BTreeMap;
+use std::io;
 use std::net::Shutdown;
+use std::ops::Range;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::{SocketAddr, UnixStream};
 use std::ptr;
@@ -24,7 +26,7 @@ use rustix::mm::{self, Advice, MapFlags, MprotectFlags, ProtFlags};
 
 use crate::error::MapError;
 use crate::event;
-use crate::message::{self, CacheId, Notice, Registration};
+use crate::message::{self, CacheId, Demand, Notice, Registration};
 use crate::userfault::Userfault;
 
 /// Delays between attempts to find the next server. That one waits for this program if it needs its blocks.
@@ -71,7 +73,7 @@ struct PartShared {
     /// Taken alone, and never held during IO. It is no lock of `parking_lot`, whose table of waiting threads may stay
     /// locked in the child of a fork.
     state: Mutex<PartState>,
-    /// Signalled when the mapping ends, and when a sync is complete.
+    /// Signalled when the mapping or the connection ends, and when the pager has answered.
     changed: Condvar,
 }
 
@@ -83,6 +85,9 @@ struct PartState {
     revoked: Option<String>,
     syncs_begun: u64,
     syncs_done: u64,
+    last_pin: u64,
+    /// Pins on the present connection. Each has its time when the pager has answered.
+    pins: BTreeMap<u64, Option<Duration>>,
 }
 
 impl Part {
@@ -110,8 +115,15 @@ impl Part {
             .map_err(|e| MapError::io("keep mapped memory from child processes")(e.into()))?;
         userfault.iter().try_for_each(|userfault| userfault.register(base, len)).map_err(MapError::Kernel)?;
         let info = MappingInfo { pid: std::process::id(), grade, claim: claim.clone() };
-        let state =
-            PartState { is_ending: false, stream: Arc::clone(&stream), revoked: None, syncs_begun: 0, syncs_done: 0 };
+        let state = PartState {
+            is_ending: false,
+            stream: Arc::clone(&stream),
+            revoked: None,
+            syncs_begun: 0,
+            syncs_done: 0,
+            last_pin: 0,
+            pins: BTreeMap::new(),
+        };
         let (registration, state, changed) = (Registration { number, base, info }, Mutex::new(state), Condvar::new());
         let shared = Arc::new(PartShared { userfault, registration, len, address, lease, state, changed });
         shared.register(&stream)?;
@@ -134,7 +146,7 @@ impl Part {
         let (number, stream) = (state.syncs_begun, Arc::clone(&state.stream));
         drop(state);
         // After an error the connection has ended, and the thread revokes the mapping.
-        let _ = (&*stream).write_all(&[0]);
+        let _ = Demand::Sync.send(&stream);
         number
     }
 
@@ -144,6 +156,44 @@ impl Part {
         let state =
             self.shared.changed.wait_while(self.shared.lock(), is_waiting).unwrap_or_else(PoisonError::into_inner);
         state.revoked.clone().map_or(Ok(()), |reason| Err(MapError::Ended(reason)))
+    }
+
+    /// Addresses of the part's pages.
+    pub(crate) fn addresses(&self) -> Range<u64> {
+        self.shared.registration.base..self.shared.registration.base + self.shared.len
+    }
+
+    /// Asks the pager to leave the pages with these addresses writable. Returns the number of the pin, and its time. That
+    /// is zero if the pager has refused, or has not answered within `timeout`. Call [`Part::unpin`] in any case.
+    pub(crate) fn pin(&self, addresses: Range<u64>, timeout: Duration) -> (u64, Duration) {
+        let Registration { base, info, .. } = &self.shared.registration;
+        let first = info.claim.blocks().start;
+        let blocks = first + (addresses.start - base) / BLOCK_SIZE..first + (addresses.end - base).div_ceil(BLOCK_SIZE);
+        let mut state = self.shared.lock();
+        state.last_pin += 1;
+        let (number, stream) = (state.last_pin, Arc::clone(&state.stream));
+        state.pins.insert(number, None);
+        drop(state);
+        if Demand::Pin(number, blocks).send(&stream).is_err() {
+            return (number, Duration::ZERO);
+        }
+        let is_waiting = |state: &mut PartState| state.pins.get(&number) == Some(&None);
+        let waited = self.shared.changed.wait_timeout_while(self.shared.lock(), timeout, is_waiting);
+        let (state, _) = waited.unwrap_or_else(PoisonError::into_inner);
+        (number, state.pins.get(&number).copied().flatten().unwrap_or_default())
+    }
+
+    /// Ends a pin. Returns whether its pager still knew it.
+    pub(crate) fn unpin(&self, number: u64) -> bool {
+        let mut state = self.shared.lock();
+        let (is_known, stream) = (state.pins.remove(&number).is_some(), Arc::clone(&state.stream));
+        drop(state);
+        is_known && Demand::Unpin(number).send(&stream).is_ok()
+    }
+
+    /// Whether a pager takes pages from this part.
+    pub(crate) fn has_userfault(&self) -> bool {
+        self.shared.userfault.is_some()
     }
 
     /// Leaves the connection open. The child of a fork has copies of this, without the thread and the memory.
@@ -227,6 +277,10 @@ impl PartShared {
                     self.lock().syncs_done += 1;
                     self.changed.notify_all();
                 }
+                Ok(Notice::Pinned(number, time)) => {
+                    self.lock().pins.entry(number).and_modify(|pin| *pin = Some(time));
+                    self.changed.notify_all();
+                }
                 Ok(Notice::Cache | Notice::Registered) => {}
                 Err(_) if self.lease.is_some() => return self.revoke("the pager of this machine has ended".to_owned()),
                 Err(_) => match self.find_next_server() {
@@ -255,6 +309,8 @@ impl PartShared {
                 _ if state.is_ending => return None,
                 Ok(stream) => {
                     state.stream = Arc::new(stream);
+                    state.pins.clear();
+                    self.changed.notify_all();
                     // The earlier server may have taken faults without serving them.
                     self.repeat_faults();
                     return Some(Arc::clone(&state.stream));
@@ -292,6 +348,7 @@ impl PartShared {
     fn end(&self, note: impl FnOnce(&mut PartState)) {
         let mut state = self.lock();
         note(&mut state);
+        state.pins.clear();
         // An error means that the connection has ended.
         let _ = state.stream.shutdown(Shutdown::Both);
         self.changed.notify_all();

@@ -16,7 +16,8 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::{Pid, PidfdFlags, pidfd_open};
 
 use crate::event;
-use crate::message::Registration;
+use crate::message::{self, Demand, Registration};
+use crate::pins::Pins;
 use crate::userfault::{Fault, Userfault};
 
 /// Shortest time for which a block stays on a machine after a fault has brought it there. The thread has to wake up in it.
@@ -35,6 +36,7 @@ pub(crate) struct Program {
     process: Option<OwnedFd>,
     /// Whether the mapping was revoked. Held while a fault is served, so that none is served afterwards.
     pub(crate) is_revoked: Mutex<bool>,
+    pub(crate) pins: Pins,
     /// Faults that the server has served in place.
     pub(crate) faults: AtomicU64,
 }
@@ -44,8 +46,8 @@ impl Program {
         let blocks = registration.info.claim.blocks();
         let pid = getsockopt(&stream, PeerCredentials).ok().and_then(|peer| Pid::from_raw(peer.pid()));
         let process = pid.and_then(|pid| pidfd_open(pid, PidfdFlags::empty()).ok());
-        let (is_revoked, faults) = Default::default();
-        Program { userfault, registration, blocks, stream, process, is_revoked, faults }
+        let (is_revoked, pins, faults) = Default::default();
+        Program { userfault, registration, blocks, stream, process, is_revoked, pins, faults }
     }
 
     /// Ends the connection if the process has ended. The child of a fork would keep it open.
@@ -70,6 +72,14 @@ impl Program {
     /// Takes some of the faults that have happened. It does not wait.
     pub(crate) fn take_faults(&self) -> io::Result<Vec<Fault>> {
         self.userfault.as_ref().map_or(Ok(Vec::new()), Userfault::faults)
+    }
+
+    /// Takes the next message. The blocks of a pin are inside of the mapping.
+    pub(crate) fn take_demand(&self) -> io::Result<Demand> {
+        Ok(match message::receive(&self.stream)?.0 {
+            Demand::Pin(number, blocks) => Demand::Pin(number, common(&blocks, &self.blocks)),
+            demand => demand,
+        })
     }
 
     /// Block that a fault is about.

@@ -212,7 +212,10 @@ impl PageTables for Programs {
         // Most blocks belong to one program. The list is free during the system call, which may wait for the program's kernel.
         let (first, more) = (programs.next().cloned(), programs.cloned().collect::<Vec<_>>());
         drop(known);
-        first.into_iter().chain(more).for_each(|program| program.protect(&blocks));
+        for program in first.into_iter().chain(more) {
+            program.pins.await_end(&blocks);
+            program.protect(&blocks);
+        }
         Ok(())
     }
 

@@ -6,7 +6,7 @@
 
 use std::collections::VecDeque;
 use std::fs::File;
-use std::io::{self, Read};
+use std::io;
 use std::ops::Range;
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::{Duration, Instant};
 
-use mcomp_coherence::{Cache, Pages, run_while};
+use mcomp_coherence::{Cache, Pages, overlap, run_while};
 use mcomp_net::Connection;
 use mcomp_wire::BLOCK_SIZE;
 use mcomp_wire::limits::{MAX_PAGER_BLOCKS, MAX_PAGER_MAPPINGS};
@@ -24,7 +24,8 @@ use parking_lot::Mutex;
 use crate::cache_file::{CacheFile, CacheUser};
 use crate::event::{self, Waker};
 use crate::lease::{self, Lease, Leases};
-use crate::message::{CacheId, Notice};
+use crate::message::{CacheId, Demand, Notice};
+use crate::pins::pin_time;
 use crate::program::Program;
 
 mod exchange;
@@ -252,7 +253,9 @@ impl Uplink {
         let Uplink { cache, pages, fresh, .. } = self;
         let now = Instant::now();
         fresh.retain(|(_, until)| now < *until);
-        let may_go = |blocks: &Range<u64>| !fresh.iter().any(|(block, _)| blocks.contains(block));
+        let pinned = pages.pinned();
+        let is_pinned = |blocks: &Range<u64>| pinned.iter().any(|(pinned, _)| overlap(pinned, blocks));
+        let may_go = |blocks: &Range<u64>| !is_pinned(blocks) && !fresh.iter().any(|(block, _)| blocks.contains(block));
         cache.answer_recalls(may_go, pages)?;
 
         let share = self.shared.share();
@@ -263,7 +266,7 @@ impl Uplink {
                 cache.give(&mut blocks, Mode::None, pages)?;
             }
         }
-        for write_back in &mut self.write_backs {
+        for write_back in self.write_backs.iter_mut().filter(|write_back| !is_pinned(&write_back.blocks)) {
             cache.give(&mut write_back.blocks, Mode::Read, pages)?;
         }
         // Reading ahead pauses while the eviction is behind.
@@ -303,10 +306,9 @@ impl Uplink {
     /// Time until the thread has work, unless an event arrives.
     fn idle_time(&self) -> Duration {
         let (Some(lease), Some(_)) = (&self.lease, &self.connection) else { return RETRY_DELAY };
-        let fresh = self.fresh.iter().filter(|_| self.cache.has_recalls());
-        fresh
-            .map(|(_, until)| until.saturating_duration_since(Instant::now()))
-            .fold(lease.until_renewal(), Duration::min)
+        let fresh = self.fresh.iter().filter(|_| self.cache.has_recalls()).map(|(_, until)| *until);
+        let ends = fresh.chain(self.pages.pinned().into_iter().map(|(_, end)| end));
+        ends.map(|end| end.saturating_duration_since(Instant::now())).fold(lease.until_renewal(), Duration::min)
     }
 
     /// Waits for events, and takes them.
@@ -331,7 +333,7 @@ impl Uplink {
         if is_buffered || own.get(1) == Some(&true) { self.receive_push() } else { Ok(()) }
     }
 
-    fn read_program(&mut self, number: u32, has_faults: bool, has_bytes: bool) -> io::Result<()> {
+    fn read_program(&mut self, number: u32, has_faults: bool, has_demand: bool) -> io::Result<()> {
         let CacheUser { program, faults, .. } = self.pages.users.get_mut(&number).expect("a listed mapping");
         if has_faults {
             for fault in program.take_faults()? {
@@ -341,9 +343,21 @@ impl Uplink {
                 }
             }
         }
-        if has_bytes {
-            (&program.stream).read_exact(&mut [0])?;
-            self.write_backs.push_back(WriteBack { blocks: program.blocks.clone(), sync_of: Some(number) });
+        match has_demand.then(|| program.take_demand()).transpose()? {
+            None => {}
+            Some(Demand::Sync) => {
+                self.write_backs.push_back(WriteBack { blocks: program.blocks.clone(), sync_of: Some(number) });
+            }
+            Some(Demand::Pin(pin, blocks)) => {
+                // A chain of pins must not keep recalls waiting.
+                let is_wanted =
+                    self.cache.has_recalls() || self.write_backs.iter().any(|back| overlap(&back.blocks, &blocks));
+                let is_writable = blocks.clone().all(|block| self.cache.mode(block) == Mode::Write);
+                let time = if is_writable && !is_wanted { pin_time(self.lease_time) } else { Duration::ZERO };
+                program.pins.add(pin, blocks, time);
+                Notice::Pinned(pin, time).send(&program.stream)?;
+            }
+            Some(Demand::Unpin(pin)) => program.pins.remove(Some(pin)),
         }
         Ok(())
     }

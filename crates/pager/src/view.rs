@@ -142,6 +142,17 @@ impl MappedMemory {
         Ok(unsafe { AtomicU32::from_ptr(word) })
     }
 
+    /// The byte at `at`, like [`MappedMemory::atomic_u64`].
+    ///
+    /// # Errors
+    /// As for [`MappedMemory::atomic_u64`].
+    #[inline]
+    pub fn atomic_u8(&self, at: usize) -> Result<&AtomicU8, MapError> {
+        let byte: *mut u8 = self.array(at, 1)?;
+        // SAFETY: as in `atomic_u64`.
+        Ok(unsafe { AtomicU8::from_ptr(byte) })
+    }
+
     /// The whole mapping as an array of numbers. Bytes that are too few for a last number are left out.
     ///
     /// # Errors
@@ -175,7 +186,7 @@ impl MappedMemory {
 
     /// Address of `len` values from byte `at` on: mapped and aligned.
     #[inline]
-    fn array<T>(&self, at: usize, len: usize) -> Result<*mut T, MapError> {
+    pub(crate) fn array<T>(&self, at: usize, len: usize) -> Result<*mut T, MapError> {
         let end = len.checked_mul(size_of::<T>()).and_then(|bytes| bytes.checked_add(at));
         if end.is_none_or(|end| end > self.len()) {
             let (bytes, size) = (size_of::<T>(), self.len());

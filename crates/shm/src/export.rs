@@ -168,6 +168,13 @@ impl Segment {
         entry.seq.store(entry.seq.load(Relaxed).wrapping_add(1), Release);
     }
 
+    /// Whether the block is exported to this mapping, and no thread is taking it back.
+    pub fn stays_exported(&self, block: u64, mapping: u32) -> bool {
+        let entry = self.map.entry(block);
+        let is_own = || [EXPORTED + mapping, EXPORTED_TO_SEVERAL].contains(&entry.writer.load(Relaxed));
+        semaphore::try_lock(&entry.sem).is_some_and(|_guard| is_exported(entry) && is_own())
+    }
+
     /// Stops the stores of all programs. Replies are withheld already, so no block is exported again before the release.
     /// Returns whether any block is mapped.
     pub(crate) fn stop_programs(&self) -> Result<bool, ShmError> {

@@ -16,7 +16,7 @@ use std::collections::BTreeSet;
 use mcomp_client::Cluster as Client;
 use serde_json::{Value, json};
 
-use crate::harness::{Cluster, Setup, is_root_or_skip, length, wait_until, with_prefix};
+use crate::harness::{Cluster, MCOMP, Setup, copy_program, is_root_or_skip, length, wait_until, with_prefix};
 use machines::Machines;
 use program::Program;
 
@@ -193,6 +193,41 @@ fn the_grade_follows_the_rights() {
         let doctor = with_prefix(prefix, machines.cluster.command(&["doctor"])).output().expect("doctor");
         assert_eq!(String::from_utf8_lossy(&doctor.stdout).contains("/dev/userfaultfd"), !is_full, "{doctor:?}");
     }
+}
+
+#[test]
+fn only_listed_users_map_in_place() {
+    use std::os::unix::fs::PermissionsExt;
+    if !is_root_or_skip("only root can become another user") {
+        return;
+    }
+    let mut cluster = Setup::new(1, "1MiB").with("[mapping]\nusers = \"65533\"").start_servers();
+    cluster.wait_until_serving();
+    // Other users may not read the original programs.
+    let (folder, test) = (cluster.dir.path().to_owned(), std::env::current_exe().expect("the test binary"));
+    std::fs::set_permissions(&folder, PermissionsExt::from_mode(0o711)).expect("our own folder");
+    copy_program(&test, &folder.join("test"));
+    copy_program(MCOMP.as_ref(), &folder.join("mcomp"));
+    let start = |user: &str, config: &std::path::Path| {
+        let script = format!("shift && exec setpriv --reuid {user} '{}/test' \"$@\"", folder.display());
+        let mut command = Program::command(&cluster);
+        command.env("MCOMP_PROGRAM", folder.join("mcomp")).env(program::CONFIG, config);
+        Program::start(with_prefix(&["sh", "-c", &script, "sh"], command).current_dir(&folder))
+    };
+    let mut programs = ["65533", "65534"].map(|user| start(user, cluster.config_path()));
+    programs.iter_mut().for_each(|program| ["map-all", "add 0 1000 8"].into_iter().for_each(|line| program.ok(line)));
+    let listed = report(&cluster, "ls");
+    let is_in_place = |program: &Program| {
+        let mut mappings = listed["mappings"].as_array().expect("a list").iter();
+        mappings.find(|mapping| mapping["pid"] == program.pid()).expect("its mapping")["is_in_place"] == true
+    };
+    assert_eq!(programs.each_ref().map(is_in_place), [true, false]);
+    let text = std::fs::read_to_string(cluster.config_path()).expect("mcomp.cfg");
+    std::fs::write(folder.join("own.cfg"), text.replace("\"65533\"", "\"65534\"")).expect("a file");
+    assert!(start("65534", &folder.join("own.cfg")).ask("map-all").contains("does not answer"), "the server decides");
+    cluster.kill_server(0);
+    cluster.start_server(0);
+    assert_eq!(programs[0].ask("load 0"), "16000");
 }
 
 #[test]

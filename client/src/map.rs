@@ -151,13 +151,17 @@ impl Cluster {
         Ok(mapping)
     }
 
-    /// The segment itself if it belongs to this machine and user, and otherwise the cache of a pager.
+    /// The segment itself if it is on this machine and open to this user, and otherwise the cache of a pager.
     fn backing(&self, id: CacheId) -> Backing {
         let (pool, options) = (self.pool(id.server), self.pool(id.server).options());
-        let is_own = pool.has_local_address() && segment_owner(&options.cluster, id.server) == Some(own_user());
-        match (is_own && options.pager.is_none()).then(|| SegmentReader::open(&options.cluster, id.server)) {
-            Some(Ok(segment)) if segment.segment_id() == id.segment_id => Backing::Segment(Box::new(segment)),
-            _ => Backing::Cache(options.pager_name(), id),
+        let is_local = options.pager.is_none() && pool.has_local_address();
+        let is_open = |owner: &u32| match *owner == own_user() {
+            true => SegmentReader::open(&options.cluster, id.server).is_ok_and(|own| own.segment_id() == id.segment_id),
+            false => options.mapping_users.contains(&own_user()),
+        };
+        match segment_owner(&options.cluster, id.server).filter(|owner| is_local && is_open(owner)) {
+            Some(owner) => Backing::Segment { segment_id: id.segment_id, owner },
+            None => Backing::Cache(options.pager_name(), id),
         }
     }
 

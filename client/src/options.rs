@@ -62,6 +62,8 @@ pub struct Options {
     pub pager_program: PathBuf,
     /// Maximum size of the cache of a pager that this client starts. Default: 1 GiB.
     pub cache_bytes: u64,
+    /// Ids of the users that servers let map their segments in place. Default: none.
+    pub mapping_users: Vec<u32>,
     /// Cancels calls that wait; see [`Cancellation`]. They end within 200 ms with [`Error::Cancelled`]. Default: never.
     pub cancellation: Cancellation,
 }
@@ -93,6 +95,7 @@ impl Options {
             pager: variable("MCOMP_PAGER").map(|name| name.to_string_lossy().into_owned()),
             pager_program: variable("MCOMP_PROGRAM").unwrap_or_else(|| "mcomp".into()).into(),
             cache_bytes: 1 << 30,
+            mapping_users: Vec::new(),
             cancellation: Cancellation::default(),
         }
     }
@@ -114,6 +117,7 @@ impl Options {
             tls: config.tls().cloned(),
             server_user: config.server_user(),
             cache_bytes: config.mapping().cache_bytes,
+            mapping_users: config.mapping().users.clone(),
             ..Options::new(config.name(), space, config.servers().iter().map(|server| server.address.to_string()))
         }
     }

@@ -146,7 +146,9 @@ impl ServerContext {
             }
         };
         // Before the memory is used: programs and pagers may hold blocks of the server before this one.
-        let pager = replicas.is_none().then(|| Pager::start(&segment, config.mapping().lease).map(Arc::new));
+        let mapping = config.mapping();
+        let pager =
+            replicas.is_none().then(|| Pager::start(&segment, mapping.lease, mapping.users.clone()).map(Arc::new));
         let pager = pager.transpose().map_err(StartError::Pager)?;
         let context = MetadataContext {
             segment: Arc::clone(&segment),

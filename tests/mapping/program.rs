@@ -14,7 +14,7 @@ use super::BLOCK;
 use crate::harness::{Cluster, MCOMP, TIMEOUT, config_at, lines_of, wait_for_exit};
 
 /// Variable with the path of mcomp.cfg. It turns the test `ENTRY` into a program.
-const CONFIG: &str = "MCOMP_TEST_PROGRAM";
+pub(super) const CONFIG: &str = "MCOMP_TEST_PROGRAM";
 /// Variable that lets a program forbid userfaultfd(2) to itself.
 pub(super) const NO_USERFAULT: &str = "MCOMP_TEST_NO_USERFAULT";
 const ENTRY: &str = "mapping::all_machines_see_one_memory";

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use mcomp_client::Cluster;
 use mcomp_pager::{Backing, MappedMemory, Pager, Source};
-use mcomp_shm::{BLOCK_BYTES, Segment, SegmentReader, SegmentSpec, Staging};
+use mcomp_shm::{BLOCK_BYTES, Segment, SegmentSpec, Staging};
 use mcomp_wire::mapping::Claim;
 use rustix::thread::disable_transparent_huge_pages;
 
@@ -145,11 +145,11 @@ fn take_back(bench: &mut Bench) -> anyhow::Result<()> {
     let k_bytes = BLOCKS * BLOCK_BYTES as u64;
     let spec = SegmentSpec { cluster: bench.scratch.unique("map"), id: 0, n: 1, k_bytes, registers: false };
     let segment = Arc::new(Segment::open(&spec)?.0);
-    let pager = Pager::start(&segment, Duration::from_secs(5))?;
+    let pager = Pager::start(&segment, Duration::from_secs(5), Vec::new())?;
     pager.set_check(|_| Ok(()));
-    let reader = SegmentReader::open(&spec.cluster, 0)?;
+    let backing = Backing::Segment { segment_id: segment.segment_id(), owner: mcomp_net::own_user() };
     let claim = Claim { bytes: 0..k_bytes, fence: None, is_allocation: false };
-    let mapping = MappedMemory::new(&[Source { backing: Backing::Segment(Box::new(reader)), claim }])?;
+    let mapping = MappedMemory::new(&[Source { backing, claim }])?;
     let time = |stores: bool, window: Duration| {
         let (mut page, mut taken, mut count, since) = ([0; BLOCK_BYTES], Duration::ZERO, 0, Instant::now());
         while since.elapsed() < window {

@@ -277,7 +277,13 @@ impl Checker {
             let bytes = typed.size_of_at_least(CACHE_BYTES_MIN)?;
             Ok((bytes, Value::Size(bytes)))
         });
-        Some(MappingConfig { lease: lease?, cache_bytes: cache_bytes? })
+        let users = self.read("mapping.users", |typed| {
+            let text = typed.text()?;
+            let ids = text.split([',', ' ']).filter(|id| !id.is_empty()).map(str::parse).collect::<Result<_, _>>();
+            let ids = ids.map_err(|_| format!("{typed} is not a list of user ids: write them as in \"1000, 1001\""))?;
+            Ok((ids, Value::String(text.to_owned())))
+        });
+        Some(MappingConfig { lease: lease?, cache_bytes: cache_bytes?, users: users? })
     }
 
     fn spin(&mut self) -> Option<Spin> {

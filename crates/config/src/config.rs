@@ -151,14 +151,16 @@ pub struct Spin {
     pub client: Duration,
 }
 
-/// Memory that programs map on other machines than its server's.
-#[derive(Clone, Copy, Debug)]
+/// Memory that programs map.
+#[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct MappingConfig {
     /// Time after which a server gives up a silent pager.
     pub lease: Duration,
     /// Maximum size of a pager's cache.
     pub cache_bytes: u64,
+    /// Ids of the users that may map a segment in place, besides its owner.
+    pub users: Vec<u32>,
 }
 
 /// Absolute paths of the TLS files.
@@ -295,8 +297,8 @@ impl Config {
     }
 
     /// Settings of pagers.
-    pub fn mapping(&self) -> MappingConfig {
-        self.mapping
+    pub fn mapping(&self) -> &MappingConfig {
+        &self.mapping
     }
 
     /// Polling times.

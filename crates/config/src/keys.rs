@@ -25,7 +25,7 @@ pub(crate) enum Fallback {
 use Fallback::{Absent, Required, Text};
 
 /// All keys, in the order of `mcomp config show`.
-pub(crate) const KEYS: [ConfigKey; 42] = [
+pub(crate) const KEYS: [ConfigKey; 43] = [
     key("cluster.name", Required),
     key("cluster.k", Required),
     key("cluster.n", Required),
@@ -58,6 +58,7 @@ pub(crate) const KEYS: [ConfigKey; 42] = [
     key("client.checksum", Text("auto")),
     key("mapping.lease", Text("5s")),
     key("mapping.cache", Text("1GiB")),
+    key("mapping.users", Text("")),
     key("spin.server", Text("off")),
     key("spin.client", Text("off")),
     key("security.secret_file", Absent),

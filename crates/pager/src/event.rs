@@ -50,11 +50,12 @@ pub(crate) fn wait<'a>(
     Ok(events.iter().map(|event| !event.revents().is_empty()).collect())
 }
 
-/// Passes each program of this user to `serve`, until the listener is shut down. Other users cost no thread.
-pub(crate) fn accept_programs(listener: &UnixListener, serve: impl Fn(UnixStream) -> io::Result<()>) {
+/// Passes each program of this user or of `others` to `serve`, until the listener is shut down. Other users cost no thread.
+pub(crate) fn accept_programs(listener: &UnixListener, others: &[u32], serve: impl Fn(UnixStream) -> io::Result<()>) {
+    let is_allowed = |user| user == mcomp_net::own_user() || others.contains(&user);
     loop {
         let served = match listener.accept() {
-            Ok((stream, _)) if message::is_own_user(&stream) => {
+            Ok((stream, _)) if message::peer_user(&stream).is_some_and(is_allowed) => {
                 stream.set_read_timeout(Some(message::REGISTER_TIMEOUT)).and_then(|()| serve(stream))
             }
             Err(error) if error.kind() == io::ErrorKind::InvalidInput => return,

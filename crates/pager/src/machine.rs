@@ -15,7 +15,7 @@ use parking_lot::{Condvar, Mutex};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use crate::event;
-use crate::message::{self, CacheId, Notice, Registration};
+use crate::message::{self, CacheId, Demand, Notice, Registration};
 use crate::program::Program;
 use crate::uplink::{Entrance, PagerSettings, Uplink, Uplinks};
 
@@ -65,7 +65,7 @@ impl MachinePager {
                     }
                 })
             };
-            let accept = move || event::accept_programs(&self.listener, serve);
+            let accept = move || event::accept_programs(&self.listener, &[], serve);
             Builder::new().name("pager-accept".to_owned()).spawn_scoped(scope, accept)?;
             let mut threads = self.threads.lock();
             while !self.uplinks.is_stopping.load(Relaxed) && !self.uplinks.leases.is_overrun() {
@@ -108,12 +108,20 @@ impl MachinePager {
 
     /// Gives a program the cache that it asks for, and passes its mapping to the uplink.
     fn admit<'a>(&'a self, scope: &'a Scope<'a, '_>, stream: UnixStream) -> io::Result<()> {
-        let entrance = match self.entrance(scope, message::receive(&stream)?.0) {
+        let id = match message::receive(&stream)?.0 {
+            Demand::Cache(id) => id,
+            other => return Err(other.out_of_order()),
+        };
+        let entrance = match self.entrance(scope, id) {
             Ok(entrance) => entrance,
             Err(error) => return Notice::Revoked(error.to_string()).send(&stream),
         };
-        message::send(&stream, &Notice::Cache, &[entrance.file.as_fd(), entrance.timer.as_fd()])?;
-        let (registration, userfault) = Registration::receive(&stream, self.uplinks.settings.k_bytes)?;
+        message::send(
+            &stream,
+            &Notice::File { offset: 0, number: 0 },
+            &[entrance.file.as_fd(), entrance.timer.as_fd()],
+        )?;
+        let (registration, userfault) = Registration::of(message::receive(&stream)?, self.uplinks.settings.k_bytes)?;
         let userfault = userfault.ok_or_else(|| io::Error::other("a cache cannot be mapped without userfaultfd"))?;
         if let Some(programs) = &mut *entrance.programs.lock() {
             programs.push(Program::new(Some(userfault), registration, stream));

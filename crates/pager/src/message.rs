@@ -1,10 +1,8 @@
 //! Messages between a program and its pager, over a Unix socket. Each has a length of two bytes and a postcard body.
 //!
-//! The program registers a mapping, and passes its userfault descriptor if it has one. The pager accepts or refuses it. Later it may
-//! revoke the mapping: the program then makes the memory inaccessible. The socket closes when the mapping has ended.
-//!
-//! With `mcomp pager`, the program first asks for the cache of a server ([`CacheId`]). After the registration, it
-//! sends each pager only a [`Demand`].
+//! The program asks for the file, maps it, and registers the mapping with its userfault descriptor, if it has one. The pager
+//! accepts or refuses it. Later it may revoke the mapping: the program then makes the memory inaccessible. The socket closes
+//! when the mapping has ended. After a restart of its server, the program only registers.
 
 use std::io::{self, IoSlice, IoSliceMut, Read};
 use std::mem::MaybeUninit;
@@ -54,9 +52,15 @@ pub(crate) struct Registration {
     pub(crate) info: MappingInfo,
 }
 
-/// A message of a program whose mapping is registered.
+/// A message of a program.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Demand {
+    /// Asks a server for its segment, to map these blocks.
+    Segment(Range<u64>),
+    /// Asks `mcomp pager` for a cache.
+    Cache(CacheId),
+    /// Carries the userfault descriptor, except in the plain grade.
+    Register(Registration),
     /// Asks to give all earlier stores to the server.
     Sync,
     /// Asks to leave these blocks writable, under a number of the program's choice.
@@ -68,8 +72,13 @@ pub(crate) enum Demand {
 /// A message of the pager.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Notice {
-    /// Carries the file of the cache, and a timer that expires when programs must stop using it.
-    Cache,
+    /// Carries the file. That of a cache comes with a timer, which expires when programs must stop using it.
+    File {
+        /// Position of the first block in the file.
+        offset: u64,
+        /// Number for the registration.
+        number: u32,
+    },
     /// The pager serves the faults of the mapping.
     Registered,
     /// The oldest sync is complete.
@@ -90,9 +99,9 @@ pub(crate) fn pager_address(name: &str) -> io::Result<SocketAddr> {
     SocketAddr::from_abstract_name(format!("mcomp.pager{VERSION}.{}.{name}", mcomp_net::own_user()))
 }
 
-/// Whether the process at the other end runs as the user of this one. Any process can bind an abstract address.
-pub(crate) fn is_own_user(stream: &UnixStream) -> bool {
-    getsockopt(stream, PeerCredentials).is_ok_and(|peer| peer.uid() == mcomp_net::own_user())
+/// User of the process at the other end. Any process can bind an abstract address, or connect to it.
+pub(crate) fn peer_user(stream: &UnixStream) -> Option<u32> {
+    getsockopt(stream, PeerCredentials).ok().map(|peer| peer.uid())
 }
 
 /// Sends a message with descriptors. It never waits for the receiver.
@@ -135,9 +144,12 @@ pub(crate) fn receive<T: DeserializeOwned>(mut stream: &UnixStream) -> io::Resul
 }
 
 impl Registration {
-    /// Waits for the registration of a mapping of a memory with `k_bytes`.
-    pub(crate) fn receive(stream: &UnixStream, k_bytes: u64) -> io::Result<(Registration, Option<Userfault>)> {
-        let (registration, mut files) = receive::<Registration>(stream)?;
+    /// Checks that a message is the registration of a mapping of a memory with `k_bytes`.
+    pub(crate) fn of(
+        (demand, mut files): (Demand, Vec<OwnedFd>),
+        k_bytes: u64,
+    ) -> io::Result<(Registration, Option<Userfault>)> {
+        let Demand::Register(registration) = demand else { return Err(demand.out_of_order()) };
         let (Range { start, end }, base) = (registration.info.claim.bytes.clone(), registration.base);
         let fits = start < end && end <= k_bytes && base.checked_add(k_bytes).is_some();
         let userfault = files.pop().map(Userfault::of_program);
@@ -149,6 +161,11 @@ impl Registration {
 }
 
 impl Demand {
+    /// The error for a message that is not possible now.
+    pub(crate) fn out_of_order(&self) -> io::Error {
+        io::Error::other(format!("a program has sent {self:?} at the wrong time"))
+    }
+
     /// Sends the message, and waits for room. It is short, so the kernel does not split it.
     pub(crate) fn send(&self, stream: &UnixStream) -> io::Result<()> {
         send_with(stream, self, &[], SendFlags::empty())
@@ -172,12 +189,12 @@ mod tests {
     #[test]
     fn a_registration_has_a_descriptor_and_fits_the_memory() {
         let (near, far) = UnixStream::pair().unwrap();
-        assert!(is_own_user(&near));
+        assert_eq!(peer_user(&near), Some(mcomp_net::own_user()));
         let claim = Claim { bytes: 5..9, fence: None, is_allocation: true };
         let sent = Registration { number: 3, base: 1 << 40, info: MappingInfo { pid: 1, grade: Grade::Full, claim } };
         let register = |files: &[BorrowedFd<'_>], k_bytes| {
-            send(&near, &sent, files).unwrap();
-            Registration::receive(&far, k_bytes).ok().map(|(registration, _)| registration)
+            send(&near, &Demand::Register(sent.clone()), files).unwrap();
+            Registration::of(receive(&far).unwrap(), k_bytes).ok().map(|(registration, _)| registration)
         };
         assert_eq!(register(&[near.as_fd()], 9).as_ref(), Some(&sent));
         assert_eq!(register(&[near.as_fd()], 8), None);

@@ -5,6 +5,7 @@
 
 use std::io;
 use std::ops::Range;
+use std::os::fd::AsFd;
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -13,7 +14,7 @@ use std::time::Duration;
 
 use mcomp_coherence::run_while;
 use mcomp_net::PeerOrigin;
-use mcomp_shm::Segment;
+use mcomp_shm::{DataFile, Segment};
 use mcomp_wire::BLOCK_SIZE;
 use mcomp_wire::mapping::{Attach, Claim, MappingInfo, MappingsReport, Mode};
 use parking_lot::Mutex;
@@ -69,10 +70,11 @@ impl std::fmt::Debug for Context {
 impl Pager {
     /// Starts to serve mappings of a segment whose blocks are not replicated. Call it before the segment is used, because an
     /// earlier server may have exported blocks. `lease` is the time after which a silent pager of another machine is given up.
+    /// Programs of this user and of `users` may map the segment.
     ///
     /// # Errors
     /// Those of the system calls. Without a pager, exported blocks cannot be used.
-    pub fn start(segment: &Arc<Segment>, lease: Duration) -> io::Result<Pager> {
+    pub fn start(segment: &Arc<Segment>, lease: Duration, users: Vec<u32>) -> io::Result<Pager> {
         let programs = Programs::new(segment).map_err(io::Error::other)?;
         segment.set_page_tables(Arc::clone(&programs) as _);
         let listener = UnixListener::bind_addr(&message::server_address(segment.segment_id())?)?;
@@ -86,7 +88,8 @@ impl Pager {
             context.programs.settle(&context.segment, || context.directory.withhold_missing());
         })?;
         let accepting = Arc::clone(&pager.context);
-        *pager.acceptor.lock() = Some(Builder::new().name("map-accept".to_owned()).spawn(move || accepting.accept())?);
+        *pager.acceptor.lock() =
+            Some(Builder::new().name("map-accept".to_owned()).spawn(move || accepting.accept(&users))?);
         pager.context.spawn("map-leases", |context| context.directory.run_timer())?;
         Ok(pager)
     }
@@ -192,8 +195,8 @@ impl Context {
         Ok(())
     }
 
-    fn accept(self: &Arc<Context>) {
-        event::accept_programs(&self.listener, |stream| {
+    fn accept(self: &Arc<Context>, users: &[u32]) {
+        event::accept_programs(&self.listener, users, |stream| {
             self.spawn("map-serve", |context| {
                 if let Err(error) = context.serve(stream) {
                     tracing::debug!(%error, "a program that maps memory has left");
@@ -209,7 +212,12 @@ impl Context {
 
     /// Serves a program until its mapping ends.
     fn serve(&self, stream: UnixStream) -> io::Result<()> {
-        let (registration, userfault) = Registration::receive(&stream, self.segment.k_bytes())?;
+        let mut received = message::receive(&stream)?;
+        if let Demand::Segment(blocks) = &received.0 {
+            self.send_segment(&stream, blocks)?;
+            received = message::receive(&stream)?;
+        }
+        let (registration, userfault) = Registration::of(received, self.segment.k_bytes())?;
         let program = Arc::new(Program::new(userfault, registration, stream));
         // Known first: a change of the rules is then seen here, or revokes this mapping.
         self.programs.add(Arc::clone(&program));
@@ -224,6 +232,19 @@ impl Context {
         }
         self.programs.remove(&program);
         served
+    }
+
+    /// Gives a program the file of the segment, with the locks of a new mapping.
+    fn send_segment(&self, stream: &UnixStream, blocks: &Range<u64>) -> io::Result<()> {
+        if blocks.is_empty() || blocks.end > self.segment.blocks() {
+            return Notice::Revoked(format!("blocks {blocks:?} are outside of the server's memory")).send(stream);
+        }
+        match self.segment.open_data(blocks) {
+            Ok(DataFile { file, offset, number }) => {
+                message::send(stream, &Notice::File { offset, number }, &[file.as_fd()])
+            }
+            Err(error) => Notice::Revoked(error.to_string()).send(stream),
+        }
     }
 
     /// Returns the reason if the registration is not possible.
@@ -307,6 +328,7 @@ impl Context {
                 program.pins.remove(Some(number));
                 Ok(())
             }
+            other => Err(other.out_of_order()),
         }
     }
 

@@ -12,13 +12,13 @@ use std::io;
 use std::net::Shutdown;
 use std::ops::Range;
 use std::os::fd::{AsFd, OwnedFd};
-use std::os::unix::net::{SocketAddr, UnixStream};
+use std::os::unix::net::UnixStream;
 use std::ptr;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use mcomp_shm::{DataFile, SegmentReader};
+use mcomp_shm::DataFile;
 use mcomp_wire::BLOCK_SIZE;
 use mcomp_wire::mapping::{Claim, Grade, MappingInfo};
 use rustix::fs::{MemfdFlags, memfd_create};
@@ -45,10 +45,15 @@ pub struct Source {
 }
 
 /// File behind mapped memory.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub enum Backing {
     /// The segment of a server on this machine.
-    Segment(Box<SegmentReader>),
+    Segment {
+        /// Its id.
+        segment_id: [u8; 16],
+        /// Id of the server's user.
+        owner: u32,
+    },
     /// A cache of the [`MachinePager`](crate::MachinePager) with this name.
     Cache(String, CacheId),
 }
@@ -67,7 +72,7 @@ struct PartShared {
     userfault: Option<Userfault>,
     registration: Registration,
     len: u64,
-    address: SocketAddr,
+    backing: Backing,
     /// Set for a cache: a timer that expires shortly before the lease of the pager.
     lease: Option<OwnedFd>,
     /// Taken alone, and never held during IO. It is no lock of `parking_lot`, whose table of waiting threads may stay
@@ -97,11 +102,10 @@ impl Part {
     /// The pages from `at` on belong to the caller, and are not in use.
     pub(crate) unsafe fn attach(Source { backing, claim }: &Source, at: *mut u8) -> Result<(Part, Grade), MapError> {
         let (userfault, grade) = match (Userfault::create(), backing) {
-            (Err(error), Backing::Segment(_)) if error.is_no_userfault() => (None, Grade::Plain),
+            (Err(error), Backing::Segment { .. }) if error.is_no_userfault() => (None, Grade::Plain),
             (created, _) => created.map(|(userfault, grade)| (Some(userfault), grade))?,
         };
-        let address = backing.address().map_err(MapError::NoPager)?;
-        let stream = Arc::new(connect(&address)?);
+        let stream = Arc::new(backing.connect()?);
         // The number belongs to the open file, and then to the mapping.
         let (DataFile { file, offset, number }, lease) = backing.open(&stream, claim)?;
         let (base, blocks) = (at.addr() as u64, claim.blocks());
@@ -125,7 +129,8 @@ impl Part {
             pins: BTreeMap::new(),
         };
         let (registration, state, changed) = (Registration { number, base, info }, Mutex::new(state), Condvar::new());
-        let shared = Arc::new(PartShared { userfault, registration, len, address, lease, state, changed });
+        let shared =
+            Arc::new(PartShared { userfault, registration, len, backing: backing.clone(), lease, state, changed });
         shared.register(&stream)?;
         // SAFETY: as for `madvise`. The pager knows the mapping, so from now on each first access is reported to it.
         unsafe { mm::mprotect(at.cast(), len as usize, MprotectFlags::READ | MprotectFlags::WRITE) }
@@ -214,42 +219,42 @@ impl Drop for Part {
 }
 
 impl Backing {
-    fn address(&self) -> io::Result<SocketAddr> {
-        match self {
-            Backing::Segment(segment) => message::server_address(segment.segment_id()),
-            Backing::Cache(pager, _) => message::pager_address(pager),
+    fn connect(&self) -> Result<UnixStream, MapError> {
+        let (address, user) = match self {
+            Backing::Segment { segment_id, owner } => (message::server_address(*segment_id), *owner),
+            Backing::Cache(pager, _) => (message::pager_address(pager), mcomp_net::own_user()),
+        };
+        let address = address.map_err(MapError::NoPager)?;
+        let stream = UnixStream::connect_addr(&address).map_err(MapError::NoPager)?;
+        if message::peer_user(&stream) != Some(user) {
+            return Err(MapError::Refused(format!("a process of another user has the socket {address:?}: end it")));
         }
+        stream.set_read_timeout(Some(ANSWER_TIMEOUT)).map_err(MapError::NoPager)?;
+        Ok(stream)
     }
 
     /// Returns the file, and for a cache the timer of its lease.
     fn open(&self, stream: &UnixStream, claim: &Claim) -> Result<(DataFile, Option<OwnedFd>), MapError> {
-        match self {
-            Backing::Segment(segment) => Ok((segment.open_data(&claim.blocks())?, None)),
-            Backing::Cache(_, id) => {
-                message::send(stream, id, &[]).map_err(MapError::NoPager)?;
-                // The kernel drops descriptors for which the process has no room.
-                let too_many = |_| MapError::io("receive the cache")(io::Error::from_raw_os_error(libc::EMFILE));
-                let [file, lease] = <[OwnedFd; 2]>::try_from(answer(stream)?).map_err(too_many)?;
-                Ok((DataFile { file: file.into(), offset: 0, number: 0 }, Some(lease)))
+        let (demand, count) = match self {
+            Backing::Segment { .. } => (Demand::Segment(claim.blocks()), 1),
+            Backing::Cache(_, id) => (Demand::Cache(*id), 2),
+        };
+        demand.send(stream).map_err(MapError::NoPager)?;
+        match answer(stream)? {
+            (Notice::File { offset, number }, mut files) if files.len() == count => {
+                Ok((DataFile { file: files.remove(0).into(), offset, number }, files.pop()))
             }
+            // The kernel drops descriptors for which the process has no room.
+            _ => Err(MapError::io("receive the memory")(io::Error::from_raw_os_error(libc::EMFILE))),
         }
     }
 }
 
-fn connect(address: &SocketAddr) -> Result<UnixStream, MapError> {
-    let stream = UnixStream::connect_addr(address).map_err(MapError::NoPager)?;
-    if !message::is_own_user(&stream) {
-        return Err(MapError::Refused(format!("a process of another user has the socket {address:?}: end it")));
-    }
-    stream.set_read_timeout(Some(ANSWER_TIMEOUT)).map_err(MapError::NoPager)?;
-    Ok(stream)
-}
-
-/// Waits for the pager's consent, and returns its descriptors.
-fn answer(stream: &UnixStream) -> Result<Vec<OwnedFd>, MapError> {
+/// Waits for the pager's consent, and returns it with its descriptors.
+fn answer(stream: &UnixStream) -> Result<(Notice, Vec<OwnedFd>), MapError> {
     match message::receive(stream).map_err(MapError::NoPager)? {
         (Notice::Revoked(reason), _) => Err(MapError::Refused(reason)),
-        (_, files) => Ok(files),
+        consent => Ok(consent),
     }
 }
 
@@ -260,8 +265,12 @@ impl PartShared {
     }
 
     fn register(&self, stream: &UnixStream) -> Result<(), MapError> {
-        message::send(stream, &self.registration, self.userfault.as_ref().map(AsFd::as_fd).as_slice())
-            .map_err(MapError::NoPager)?;
+        message::send(
+            stream,
+            &Demand::Register(self.registration.clone()),
+            self.userfault.as_ref().map(AsFd::as_fd).as_slice(),
+        )
+        .map_err(MapError::NoPager)?;
         answer(stream).map(drop)
     }
 
@@ -281,7 +290,7 @@ impl PartShared {
                     self.lock().pins.entry(number).and_modify(|pin| *pin = Some(time));
                     self.changed.notify_all();
                 }
-                Ok(Notice::Cache | Notice::Registered) => {}
+                Ok(Notice::File { .. } | Notice::Registered) => {}
                 Err(_) if self.lease.is_some() => return self.revoke("the pager of this machine has ended".to_owned()),
                 Err(_) => match self.find_next_server() {
                     Some(next) => stream = next,
@@ -303,7 +312,7 @@ impl PartShared {
     fn find_next_server(&self) -> Option<Arc<UnixStream>> {
         let mut delay = RETRY_MIN;
         loop {
-            let registered = connect(&self.address).and_then(|stream| self.register(&stream).map(|()| stream));
+            let registered = self.backing.connect().and_then(|stream| self.register(&stream).map(|()| stream));
             let mut state = self.lock();
             match registered {
                 _ if state.is_ending => return None,

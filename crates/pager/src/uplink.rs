@@ -358,6 +358,7 @@ impl Uplink {
                 Notice::Pinned(pin, time).send(&program.stream)?;
             }
             Some(Demand::Unpin(pin)) => program.pins.remove(Some(pin)),
+            Some(other) => return Err(other.out_of_order()),
         }
         Ok(())
     }

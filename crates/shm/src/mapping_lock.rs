@@ -11,7 +11,6 @@ use std::os::fd::{AsRawFd, RawFd};
 
 use crate::error::ShmError;
 use crate::object::SegmentFile;
-use crate::reader::SegmentReader;
 use crate::segment::Segment;
 
 /// Numbers that a mapping can have.
@@ -22,7 +21,7 @@ const WINDOW: u64 = 1 << 40;
 /// The data of a segment, open for a program that maps a part of it.
 #[derive(Debug)]
 pub struct DataFile {
-    /// File of the segment. Close it after the mapping was made.
+    /// File of the segment. The locks belong to it, also in the process that receives it.
     pub file: File,
     /// Position of the data in the file.
     pub offset: u64,
@@ -30,7 +29,7 @@ pub struct DataFile {
     pub number: u32,
 }
 
-impl SegmentReader {
+impl Segment {
     /// Opens the data of this segment for a writable mapping of these blocks, and reserves a number for it.
     ///
     /// # Errors
@@ -52,9 +51,7 @@ impl SegmentReader {
         }
         Err(failed(io::Error::other("there are too many mappings")))
     }
-}
 
-impl Segment {
     /// Number and blocks of each mapping of the segment. A mapping that is being made may have no blocks yet.
     ///
     /// # Errors

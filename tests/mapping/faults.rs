@@ -5,7 +5,7 @@ use rustix::process::Signal;
 use super::machines::Machines;
 use super::program::Process;
 use super::{K, read_word, setup};
-use crate::harness::{Cluster, Setup, freeze, length, send_signal, wait_for_exit, wait_until};
+use crate::harness::{Cluster, Setup, freeze, length, pause_between_polls, send_signal, wait_for_exit, wait_until};
 
 /// One server, with the default lease.
 fn short_lease() -> Setup {
@@ -228,4 +228,21 @@ fn a_server_with_a_shorter_lease_honours_the_earlier_one() {
     assert!(error.to_string().contains("has not returned"), "{error}");
     send_signal(machines.pager(1).id(), Signal::CONT);
     wait_until("the block is back", || read_word(&machines.cluster.client(), 0).is_ok_and(|word| word == 7));
+}
+
+#[test]
+fn requests_and_stores_continue_while_a_program_unmaps_gigabytes() {
+    let machines = Machines::named(setup().start_servers());
+    let client = machines.cluster.client();
+    for (machine, at) in [(0, 0), (1, K)] {
+        let (mut program, mut count) = (machines.program(machine), None);
+        program.tell(&format!("unmap-beside {at} {}", 2u64 << 30));
+        while count.is_none() {
+            // This write takes the block from the program.
+            client.fill(at + 8, 100, 1).expect("no error");
+            pause_between_polls();
+            count = program.try_answer();
+        }
+        assert_eq!(Some(read_word(&client, at).expect("a read").to_string()), count);
+    }
 }

@@ -56,6 +56,11 @@ impl Program {
         writeln!(self.process.0.stdin.as_ref().expect("a pipe"), "{command}").expect("the program runs");
     }
 
+    /// The answer, if it has arrived.
+    pub(super) fn try_answer(&mut self) -> Option<String> {
+        self.lines.try_iter().find_map(|line| Some(line.split_once("=> ")?.1.trim().to_owned()))
+    }
+
     #[track_caller]
     pub(super) fn answer(&mut self) -> String {
         while let Ok(line) = self.lines.recv_timeout(4 * TIMEOUT) {
@@ -153,6 +158,18 @@ impl Memory {
             }
             ("count", places) => return Ok(until_next_line(|| places.iter().for_each(|at| self.add(*at)))),
             ("copy", &[from, to]) => return Ok(until_next_line(|| self.store(to, self.load(from)))),
+            // The kernel locks the address space while it unmaps the memory.
+            ("unmap-beside", &[at, bytes]) => {
+                let is_over = AtomicBool::new(false);
+                let count = std::thread::scope(|scope| {
+                    let counting = scope
+                        .spawn(|| (0u64..).take_while(|_| !is_over.load(SeqCst)).inspect(|_| self.add(at)).count());
+                    drop(std::hint::black_box(vec![1u8; bytes as usize]));
+                    is_over.store(true, SeqCst);
+                    counting.join().expect("no panic")
+                });
+                return Ok(count.to_string());
+            }
             ("spin", &[at]) => drop(until_next_line(|| _ = self.load(at))),
             // Keeps the pin until the next line. The kernel is the first to access the pages.
             ("pin", &[at, len]) => {

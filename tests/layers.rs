@@ -29,7 +29,10 @@ const MAY_IMPORT: &[(&str, &[&str])] = &[
     ("capi", &["config", "client"]),
     ("crates/sim", &["wire", "meta", "quorum", "consensus", "coherence"]),
     ("crates/bench", &["wire", "config", "shm", "pager", "net", "client"]),
-    ("crates/fuzz", &["wire", "config", "meta", "consensus", "shm", "net", "client", "snapshot", "gateway"]),
+    (
+        "crates/fuzz",
+        &["wire", "config", "meta", "consensus", "coherence", "shm", "net", "client", "snapshot", "gateway"],
+    ),
 ];
 
 #[test]

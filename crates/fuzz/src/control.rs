@@ -9,6 +9,7 @@ use mcomp_wire::control::{
     SnapshotCollect, SnapshotCollected, SnapshotCounters, SnapshotCreate, SnapshotCreated, SnapshotProgress,
     SnapshotterStatus, Welcome, decode, encode, features,
 };
+use mcomp_wire::mapping::{Attach, BusyBlock, MappingsReport};
 use mcomp_wire::{BLOCK_SIZE, Role, limits};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -82,6 +83,11 @@ messages! {
     "get_activity" GetActivity = GetActivity { slices: 300 },
     "activity" Activity = Activity { durations: vec![0, 300], changes: [(1, vec![7, 0])].into(), ..Default::default() },
     "snapshot_list" Vec<ListedSnapshot> = vec![ListedSnapshot { name: a_snapshot().name, ..Default::default() }],
+    "pager_attach" Attach = Attach { token: 300, resumes: true, machine: "left".into() },
+    "mappings" MappingsReport = MappingsReport {
+        busy_blocks: vec![BusyBlock { moves_per_second: 300, accesses: [("left".into(), 8), ("right".into(), 16)] }],
+        ..Default::default()
+    },
 }
 
 const ID: Uuid = Uuid::from_u128(0x0102_0304_0506_0708_090a_0b0c_0d0e_0f10);

@@ -27,6 +27,7 @@ pub mod frames;
 pub mod gateway;
 pub mod metadata;
 pub mod mutate;
+pub mod pagers;
 pub mod raft;
 pub mod replicas;
 pub mod segment;
@@ -76,6 +77,7 @@ targets! {
     metadata::metadata_entries, metadata_entries_seeds;
     metadata::metadata_state, metadata_state_seeds;
     metadata::metadata_wal, metadata_wal_seeds;
+    pagers::pager_exchange, pager_exchange_seeds;
     connection::connection, connection_seeds;
     texts::config, config_seeds;
     texts::quantity, quantity_seeds;

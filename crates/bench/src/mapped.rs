@@ -3,15 +3,14 @@
 
 use std::hint::black_box;
 use std::os::fd::OwnedFd;
-use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
-use std::sync::{Arc, atomic::Ordering::Relaxed};
+use std::sync::Arc;
+use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::time::{Duration, Instant};
 
 use mcomp_client::Cluster;
 use mcomp_pager::{Backing, MappedMemory, Pager, Source};
 use mcomp_shm::{BLOCK_BYTES, Segment, SegmentSpec, Staging};
 use mcomp_wire::mapping::Claim;
-use rustix::thread::disable_transparent_huge_pages;
 
 use crate::bench::{Bench, System};
 use crate::case::{Group, size_word};
@@ -51,9 +50,9 @@ pub(crate) fn run(bench: &mut Bench) -> anyhow::Result<()> {
 fn words(bench: &mut Bench, cluster: &Cluster) -> anyhow::Result<()> {
     let bytes = WORDS_BYTES.min(cluster.size() as usize);
     let mapping = cluster.map_range(0, bytes as u64)?;
-    // Shared memory has pages of 4 KiB.
-    disable_transparent_huge_pages(true)?;
-    let plain: Vec<AtomicU64> = (0..bytes / 8).map(|_| AtomicU64::new(1)).collect();
+    let (shared, _) = Staging::create(bytes)?;
+    let plain = shared.words();
+    plain.iter().for_each(|word| word.store(1, Relaxed));
     let mapped = mapping.view::<u64>()?;
     (0..mapped.len()).for_each(|index| mapped.set(index, 1));
     type Act<'a> = Box<dyn Fn(usize) -> u64 + 'a>;
@@ -98,7 +97,6 @@ fn words(bench: &mut Bench, cluster: &Cluster) -> anyhow::Result<()> {
         let title = format!("{title}, random over {}", size_word(bytes));
         add(bench, id, title, Unit::Nanoseconds, rows);
     }
-    disable_transparent_huge_pages(false)?;
     Ok(())
 }
 

@@ -91,12 +91,14 @@ impl MappedMemory {
     }
 
     /// First byte. The memory is valid for [`MappedMemory::len`] bytes while the mapping exists, and others change it at any time.
+    #[inline]
     pub fn as_ptr(&self) -> *mut u8 {
         // SAFETY: the first byte is inside the first page.
         unsafe { self.pages.as_ptr().add(self.skip) }
     }
 
     /// Number of bytes.
+    #[inline]
     pub fn len(&self) -> usize {
         self.len
     }

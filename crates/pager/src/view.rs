@@ -114,9 +114,18 @@ impl<T: Element> View<'_, T> {
 
     #[inline]
     fn at(&self, index: usize) -> *mut T {
-        assert!(index < self.len, "value {index} of {}", self.len);
+        if index >= self.len {
+            no_such_value(index, self.len);
+        }
         self.first.wrapping_add(index)
     }
+}
+
+/// Out of line, because a message makes its caller store the arguments before each access.
+#[cold]
+#[inline(never)]
+fn no_such_value(index: usize, len: usize) -> ! {
+    panic!("value {index} of {len}")
 }
 
 impl MappedMemory {
@@ -188,16 +197,21 @@ impl MappedMemory {
     #[inline]
     pub(crate) fn array<T>(&self, at: usize, len: usize) -> Result<*mut T, MapError> {
         let end = len.checked_mul(size_of::<T>()).and_then(|bytes| bytes.checked_add(at));
-        if end.is_none_or(|end| end > self.len()) {
-            let (bytes, size) = (size_of::<T>(), self.len());
-            return Err(MapError::Place(format!(
-                "{len} values of {bytes} bytes from byte {at} on are outside of the mapping, which has {size} bytes"
-            )));
-        }
-        let first = self.as_ptr().wrapping_add(at).cast::<T>();
-        match first.is_aligned() {
-            true => Ok(first),
-            false => Err(MapError::Place(format!("byte {at} of the mapping is not aligned to {}", align_of::<T>()))),
-        }
+        let (first, is_inside) = (self.as_ptr().wrapping_add(at).cast::<T>(), end.is_some_and(|end| end <= self.len()));
+        if is_inside && first.is_aligned() { Ok(first) } else { Err(self.bad_place::<T>(at, len, is_inside)) }
+    }
+
+    #[cold]
+    #[inline(never)]
+    fn bad_place<T>(&self, at: usize, len: usize, is_inside: bool) -> MapError {
+        let (bytes, size) = (size_of::<T>(), self.len());
+        MapError::Place(match is_inside {
+            true => format!("byte {at} of the mapping is not aligned to {}", align_of::<T>()),
+            false => {
+                format!(
+                    "{len} values of {bytes} bytes from byte {at} on are outside of the mapping, which has {size} bytes"
+                )
+            }
+        })
     }
 }

@@ -88,8 +88,8 @@ impl Cache {
         }
     }
 
-    /// Takes a grant. The caller stores its bytes before a program accesses them.
-    pub fn granted(&mut self, grant: &Transfer) -> Result<(), Violation> {
+    /// Takes a grant. The caller stores its bytes before a program accesses them. Returns the fetch that it ends.
+    pub fn granted(&mut self, grant: &Transfer) -> Result<Fetch, Violation> {
         let fetch = self.end_fetch(grant.blocks.start)?;
         check_run(&grant.blocks, fetch.blocks.end)?;
         let held = if grant.has_bytes { Mode::None } else { Mode::Read };
@@ -97,7 +97,7 @@ impl Cache {
             return Err(Violation("a grant does not fit its fetch"));
         }
         self.held.extend(grant.blocks.clone().map(|block| (block, grant.mode)));
-        Ok(())
+        Ok(fetch)
     }
 
     /// Ends the fetch that begins at a block, because its answer has come.
@@ -146,14 +146,15 @@ impl Cache {
         self.bytes.clear();
     }
 
-    /// Forgets the state of a broken connection. The next exchange gives the same blocks again.
-    pub fn disconnect(&mut self) {
-        self.fetches.clear();
+    /// Forgets the state of a broken connection. The next exchange gives the same blocks again. Returns the fetches that get no
+    /// answer.
+    pub fn disconnect(&mut self) -> Vec<Fetch> {
         self.recalls.clear();
         self.messages.retain(|message| matches!(message, ToHome::Give(_)));
         if mutant::active() == Mutant::ForgetGiven {
             self.confirm();
         }
+        std::mem::take(&mut self.fetches)
     }
 
     /// Discards all unchanged blocks without a message. No grant may follow on this connection.

@@ -13,6 +13,7 @@ use std::time::Instant;
 
 use mcomp_coherence::Pages;
 use mcomp_wire::BLOCK_SIZE;
+use mcomp_wire::mapping::Fetch;
 use rustix::fs::{FallocateFlags, MemfdFlags, fallocate, memfd_create};
 
 use crate::program::Program;
@@ -45,10 +46,28 @@ impl CacheFile {
         self.users.values().flat_map(|user| user.program.pins.list()).collect()
     }
 
+    /// Allocates the pages for a long fetch. That is most of the work for a grant, and can be done while it is on its way.
+    pub(crate) fn reserve(&self, fetch: &Fetch) {
+        if is_reserved(fetch) {
+            let (offset, len) = (fetch.blocks.start * BLOCK_SIZE, (fetch.blocks.end - fetch.blocks.start) * BLOCK_SIZE);
+            // Without memory, the write of the grant fails too.
+            let _ = fallocate(&self.file, FallocateFlags::empty(), offset, len);
+        }
+    }
+
+    /// Frees the reserved pages of a fetch from block `first` on, because they were not granted.
+    pub(crate) fn unreserve(&mut self, fetch: &Fetch, first: u64) -> io::Result<()> {
+        if is_reserved(fetch) && first < fetch.blocks.end { self.discard(&(first..fetch.blocks.end)) } else { Ok(()) }
+    }
+
     /// Fills holes. Programs see the pages only after a fault.
     pub(crate) fn write(&self, first_block: u64, bytes: &[u8]) -> io::Result<()> {
         self.file.write_all_at(bytes, first_block * BLOCK_SIZE)
     }
+}
+
+fn is_reserved(fetch: &Fetch) -> bool {
+    !fetch.has_copy && fetch.blocks.end - fetch.blocks.start > 1
 }
 
 impl Pages for CacheFile {

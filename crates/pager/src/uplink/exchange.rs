@@ -88,7 +88,10 @@ impl Uplink {
 
     pub(super) fn disconnect(&mut self) {
         self.connection = None;
-        self.cache.disconnect();
+        for fetch in self.cache.disconnect() {
+            // After an error, the pages stay until they are fetched again.
+            let _ = self.pages.unreserve(&fetch, fetch.blocks.start);
+        }
     }
 
     fn continue_with(&mut self, result: Result<Connection, ExchangeError>) -> io::Result<()> {
@@ -134,6 +137,11 @@ impl Uplink {
         let (parts, sent) = ([&head[..], bytes], lease::now());
         let header = connection.header(Kind::PagerExchange, 0).for_parts(&parts, connection.greeting().checksum);
         connection.send(header, &parts)?;
+        for message in messages {
+            if let ToHome::Fetch(fetch) = message {
+                self.pages.reserve(fetch);
+            }
+        }
         self.announcements.clear();
         self.owes_exchange = false;
         // A push may have crossed the request.
@@ -171,7 +179,7 @@ impl Uplink {
         match message {
             ToPager::Grant(grant) => {
                 let first = grant.blocks.start;
-                self.cache.granted(&grant)?;
+                self.pages.unreserve(&self.cache.granted(&grant)?, grant.blocks.end)?;
                 self.pages.write(first, bytes)?;
                 // Long enough to fetch a second block, because one instruction may need two.
                 let stay = self.round_trip.saturating_mul(3).clamp(STAY_MIN, STAY_MAX);
@@ -183,7 +191,7 @@ impl Uplink {
                 }
             }
             ToPager::Lost(block) => {
-                self.cache.end_fetch(block)?;
+                self.pages.unreserve(&self.cache.end_fetch(block)?, block)?;
                 let addr = u64::from(self.id.server) * self.shared.settings.k_bytes + block * BLOCK_SIZE;
                 let users = self.pages.users.iter();
                 let waiting = users.filter(|(_, user)| user.faults.iter().any(|(wanted, _)| *wanted == block));

@@ -30,28 +30,51 @@ pub(crate) const EXPORTED: &str = "exported block";
 
 /// Memory of the cases with single words: more than the caches have.
 const WORDS_BYTES: usize = 64 << 20;
+/// Blocks that are taken back in one round.
+const TAKEN_BLOCKS: u64 = 256;
 
 /// Measures all cases.
 pub(crate) fn run(bench: &mut Bench) -> anyhow::Result<()> {
-    if ["map/load", "map/store", "map/add", "map/whole"].iter().any(|id| bench.wants(id)) {
+    if ["map/load", "map/store", "map/add"].iter().any(|id| bench.wants(id)) {
+        with_own_segment(bench, WORDS_BYTES as u64, words)?;
+    }
+    if bench.wants("map/whole") {
         let large_bytes = bench.settings.large_bytes;
         bench.cores.enter_server(Placement::Free)?;
         let servers = Servers::start(&bench.scratch, 1, large_bytes)?;
         bench.cores.enter_client(Placement::Free)?;
         let cluster = servers.client(Transport::Segment, 1)?;
-        words(bench, &cluster)?;
         whole(bench, &cluster, large_bytes)?;
     }
-    take_back(bench)?;
+    if bench.wants("map/take-back") {
+        with_own_segment(bench, TAKEN_BLOCKS * BLOCK_BYTES as u64, take_back)?;
+    }
     crate::paged::run(bench)
 }
 
-/// Loads, stores and adds of eight bytes at random places.
-fn words(bench: &mut Bench, cluster: &Cluster) -> anyhow::Result<()> {
-    let bytes = WORDS_BYTES.min(cluster.size() as usize);
-    let mapping = cluster.map_range(0, bytes as u64)?;
-    let (shared, _) = Staging::create(bytes)?;
-    let plain = shared.words();
+/// Measures with a segment and a pager in this process, and with a mapping of all of it.
+fn with_own_segment(
+    bench: &mut Bench,
+    k_bytes: u64,
+    measure: impl FnOnce(&mut Bench, &Segment, &MappedMemory) -> anyhow::Result<()>,
+) -> anyhow::Result<()> {
+    let spec = SegmentSpec { cluster: bench.scratch.unique("map"), id: 0, n: 1, k_bytes, registers: false };
+    let segment = Arc::new(Segment::open(&spec)?.0);
+    let measured = (|| {
+        let pager = Pager::start(&segment, Duration::from_secs(5), Vec::new())?;
+        pager.set_check(|_| Ok(()));
+        let backing = Backing::Segment { segment_id: segment.segment_id(), owner: mcomp_net::own_user() };
+        let claim = Claim { bytes: 0..k_bytes, fence: None, is_allocation: false };
+        measure(bench, &segment, &MappedMemory::new(&[Source { backing, claim }])?)
+    })();
+    Arc::into_inner(segment).map(Segment::retire_and_unlink).transpose()?;
+    measured
+}
+
+/// Loads, stores and adds of eight bytes at random places. Both mappings have the same pages, because their place in a virtual
+/// machine changes these times by up to a factor of two.
+fn words(bench: &mut Bench, segment: &Segment, mapping: &MappedMemory) -> anyhow::Result<()> {
+    let (bytes, plain) = (mapping.len(), segment.raw_words());
     plain.iter().for_each(|word| word.store(1, Relaxed));
     let mapped = mapping.view::<u64>()?;
     (0..mapped.len()).for_each(|index| mapped.set(index, 1));
@@ -102,9 +125,6 @@ fn words(bench: &mut Bench, cluster: &Cluster) -> anyhow::Result<()> {
 
 /// Maps existing memory, and stores to each page.
 fn whole(bench: &mut Bench, cluster: &Cluster, bytes: u64) -> anyhow::Result<()> {
-    if !bench.wants("map/whole") {
-        return Ok(());
-    }
     let (staging, file) = Staging::create(bytes as usize)?;
     drop(staging);
     let time = |act: &dyn Fn() -> anyhow::Result<()>| {
@@ -135,32 +155,20 @@ fn touch_mapped(mapping: &MappedMemory) -> anyhow::Result<()> {
 }
 
 /// A read of 4 KiB in the server, of a block that a program has just stored to, and of one at rest.
-fn take_back(bench: &mut Bench) -> anyhow::Result<()> {
-    const BLOCKS: u64 = 256;
-    if !bench.wants("map/take-back") {
-        return Ok(());
-    }
-    let k_bytes = BLOCKS * BLOCK_BYTES as u64;
-    let spec = SegmentSpec { cluster: bench.scratch.unique("map"), id: 0, n: 1, k_bytes, registers: false };
-    let segment = Arc::new(Segment::open(&spec)?.0);
-    let pager = Pager::start(&segment, Duration::from_secs(5), Vec::new())?;
-    pager.set_check(|_| Ok(()));
-    let backing = Backing::Segment { segment_id: segment.segment_id(), owner: mcomp_net::own_user() };
-    let claim = Claim { bytes: 0..k_bytes, fence: None, is_allocation: false };
-    let mapping = MappedMemory::new(&[Source { backing, claim }])?;
+fn take_back(bench: &mut Bench, segment: &Segment, mapping: &MappedMemory) -> anyhow::Result<()> {
     let time = |stores: bool, window: Duration| {
         let (mut page, mut taken, mut count, since) = ([0; BLOCK_BYTES], Duration::ZERO, 0, Instant::now());
         while since.elapsed() < window {
             if stores {
-                touch_mapped(&mapping)?;
+                touch_mapped(mapping)?;
             }
             let before = Instant::now();
-            for block in 0..BLOCKS {
+            for block in 0..TAKEN_BLOCKS {
                 let span = segment.span(block * BLOCK_BYTES as u64, BLOCK_BYTES as u64).expect("inside");
                 segment.read_into(span, &mut page)?;
             }
             taken += before.elapsed();
-            count += BLOCKS;
+            count += TAKEN_BLOCKS;
         }
         Ok(Sample { value: taken.as_secs_f64() * 1e6 / count as f64, ..Sample::default() })
     };
@@ -168,14 +176,8 @@ fn take_back(bench: &mut Bench) -> anyhow::Result<()> {
         ("block at rest".to_owned(), Box::new(|window| time(false, window))),
         (EXPORTED.to_owned(), Box::new(|window| time(true, window))),
     ];
-    let rows = bench.interleave("map/take-back", systems);
-    drop(mapping);
-    pager.stop();
-    drop(pager);
-    if let Some(segment) = Arc::into_inner(segment) {
-        segment.retire_and_unlink()?;
-    }
-    add(bench, "map/take-back", "read 4 KiB in the server".to_owned(), Unit::Microseconds, rows?);
+    let rows = bench.interleave("map/take-back", systems)?;
+    add(bench, "map/take-back", "read 4 KiB in the server".to_owned(), Unit::Microseconds, rows);
     Ok(())
 }
 

@@ -103,6 +103,12 @@ impl Segment {
         self.map.regions().k_bytes
     }
 
+    /// The data as words, in the plain shared mapping of this process. Only for benchmarks: accesses bypass locks and cuts.
+    pub fn raw_words(&self) -> &[AtomicU64] {
+        // SAFETY: the data begins at a page, and is mapped while `self` is borrowed. Atomics allow racing accesses.
+        unsafe { std::slice::from_raw_parts(self.map.block(0).cast(), self.k_bytes() as usize / 8) }
+    }
+
     /// Number of blocks.
     pub fn blocks(&self) -> u64 {
         self.map.regions().blocks()

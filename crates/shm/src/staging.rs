@@ -11,7 +11,6 @@ use std::fs::File;
 use std::io;
 use std::os::fd::OwnedFd;
 use std::ptr::NonNull;
-use std::sync::atomic::AtomicU64;
 
 use rustix::fs::{
     FallocateFlags, MemfdFlags, SealFlags, fallocate, fcntl_add_seals, fcntl_get_seals, ftruncate, memfd_create,
@@ -32,7 +31,7 @@ const SEALS: SealFlags = SealFlags::SHRINK.union(SealFlags::GROW).union(SealFlag
 ///
 /// * The process that has created the buffer frees its memory at the end.
 /// * `base` is mapped for `len_bytes`, readable and writable, until drop. The file is at least as long, for ever.
-/// * The other process may write to the buffer at any time, so only atomics refer to its bytes.
+/// * The other process may write to the buffer at any time, so no Rust reference covers its bytes.
 pub struct Staging {
     base: NonNull<u8>,
     len_bytes: usize,
@@ -101,12 +100,6 @@ impl Staging {
         let to = self.address(at, bytes.len()).expect("bytes inside the staging buffer");
         // SAFETY: the target is mapped and writable for these bytes, and `bytes` is borrowed.
         unsafe { copy::to_shared(bytes.as_ptr(), to, bytes.len()) };
-    }
-
-    /// The buffer as words of 8 bytes, which the other process may change at any time.
-    pub fn words(&self) -> &[AtomicU64] {
-        // SAFETY: the mapping begins at a page, and exists while `self` is borrowed. Atomics allow racing accesses.
-        unsafe { std::slice::from_raw_parts(self.base.as_ptr().cast(), self.len_bytes / 8) }
     }
 
     /// Address of position `at`, or `None` if `len_bytes` from there are not inside the buffer.

@@ -54,7 +54,7 @@ impl ServerContext {
                 MemoryState::Accepted => {}
                 MemoryState::New => add(
                     ProblemKind::Joining,
-                    "the memory is empty, and a majority of the servers must confirm that nothing was lost",
+                    "the memory is empty, and the other servers must confirm that nothing was lost",
                     "wait, and start the other servers",
                 ),
                 MemoryState::Lost => {

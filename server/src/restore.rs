@@ -176,8 +176,7 @@ pub(crate) fn reason_if_closed(segment: &Segment) -> Option<RequestError> {
         }
         MemoryState::Accepted => return None,
         MemoryState::New => {
-            let message = "its memory is empty, and a majority of the servers must confirm that nothing was lost: start \
-                           the others";
+            let message = "its memory is empty, and the other servers must confirm that nothing was lost: start them";
             (Status::Unavailable, message.to_owned())
         }
         MemoryState::Lost => {

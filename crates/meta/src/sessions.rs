@@ -133,7 +133,6 @@ impl MetadataState {
         self.expiries.insert((deadline_ms, Expiry::Session(id)));
         session.deadline_ms = deadline_ms;
         if request.command == Command::KeepAlive {
-            // A repeated KeepAlive has the same effect, so its reply need not be stored.
             return Ok(Known::New);
         }
         if request.command.may_wait() != (request.number >= FIRST_WAIT) {

@@ -254,6 +254,10 @@ impl MetadataState {
             Ok(Known::Done(reply)) => return Some(reply),
             Err(error) => return Some(Err(error)),
         }
+        if request.command == Command::KeepAlive {
+            // A repetition has the same effect, so the reply is not stored.
+            return Some(Ok(self.reply_with(CommandResult::Done)));
+        }
         let outcome = self.run_command(request.session, number, request.command, context);
         let reply = match outcome {
             Ok(None) => None,
@@ -282,7 +286,6 @@ impl MetadataState {
             _ => {}
         }
         match command {
-            Command::KeepAlive => Ok(Some(CommandResult::Done)),
             Command::CloseSession => {
                 self.end_session(session, Owner::Cluster, context);
                 Ok(Some(CommandResult::Done))
@@ -314,12 +317,13 @@ impl MetadataState {
             Command::AddServer { server, address, replicas, epoch } => {
                 self.add_server(server, address, replicas, epoch).map(Some)
             }
-            Command::OpenSession { .. }
+            Command::KeepAlive
+            | Command::OpenSession { .. }
             | Command::OpenSessionFrom { .. }
             | Command::EndSession { .. }
             | Command::Join { .. }
             | Command::CopiesReceived { .. }
-            | Command::ReportMemory { .. } => unreachable!("executed without a session"),
+            | Command::ReportMemory { .. } => unreachable!("executed without a stored reply"),
         }
     }
 

@@ -11,7 +11,7 @@ use mcomp_shm::{SegmentReader, segment_owner};
 use mcomp_wire::ServerRange;
 use mcomp_wire::mapping::Claim;
 
-use crate::metadata::Reference;
+use crate::metadata::{Reference, Referent};
 use crate::{Cluster, Error, Place};
 
 /// Delay between attempts to reach a pager that starts.
@@ -30,7 +30,9 @@ const RETRY_DELAY: Duration = Duration::from_millis(5);
 /// - **Death.** Stores survive the program and the server. While there is no server, the first access to a page waits.
 /// - **Other machines.** Stores stay in the cache of this machine until they are needed, or until [`MappedMemory::sync`] or the
 ///   drop. They are lost if this machine fails before. The mapping ends if the server is silent for most of `mapping.lease`.
-/// - **Free.** An allocation that was mapped by name keeps its address and its memory until the drop, also after a free.
+/// - **Free.** An allocation that was mapped by name keeps its address and its memory until the drop, also after a free. That
+///   ends with its lease, and if this program is stopped or cut off for ten seconds. Then the mapping ends when the memory
+///   gets another owner.
 /// - **End of the memory.** The mapping ends if the memory is restored, or if another program gets the lease of it. The next
 ///   access is then a SIGBUS, and a sentence on stderr says why.
 /// - **Fork.** A child does not have the memory: an access is a SIGSEGV. [`Mapping::renew_after_fork`] maps it again.
@@ -72,7 +74,7 @@ impl Mapping {
     ///
     /// In the process that has made the mapping.
     pub fn renew_after_fork(&self) -> Result<Mapping, Error> {
-        let allocation = self.reference.as_ref().map(|reference| reference.target);
+        let allocation = self.reference.as_ref().map(|reference| reference.referent);
         self.cluster.map_with(self.target, allocation, |sources| self.memory.renew_after_fork(sources))
     }
 }
@@ -105,7 +107,8 @@ impl Cluster {
     pub fn map(&self, place: &str) -> Result<Mapping, Error> {
         let (allocation, addr, len) = Place::parse(place)?.part_of_allocation(self)?;
         // A lease ends at its deadline, also under a mapping.
-        let retained = allocation.lease.is_none().then_some((allocation.addr, allocation.generation));
+        let (generation, size) = (allocation.generation, addr + len - allocation.addr);
+        let retained = allocation.lease.is_none().then_some(Referent { addr: allocation.addr, generation, size });
         self.map_with(Target { addr, len, is_allocation: true }, retained, MappedMemory::new)
     }
 
@@ -118,11 +121,11 @@ impl Cluster {
         self.map_with(Target { addr, len, is_allocation: false }, None, MappedMemory::new)
     }
 
-    /// Maps with a reference to `retained`, which is the address and the generation of an allocation.
+    /// Maps with a reference to `retained`, if there is one.
     fn map_with(
         &self,
         target @ Target { addr, len, is_allocation }: Target,
-        retained: Option<(u64, u64)>,
+        retained: Option<Referent>,
         map: impl Fn(&[Source]) -> Result<MappedMemory, MapError>,
     ) -> Result<Mapping, Error> {
         let (range, reconnect_epoch) = self.check_range_and_epoch(addr, len)?;

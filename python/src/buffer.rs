@@ -4,6 +4,7 @@
 //! prevent that. A call only copies bytes, so a change leads to wrong bytes and to nothing else.
 
 use std::ffi::c_int;
+use std::ops::Deref;
 use std::ptr;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -66,13 +67,38 @@ impl Drop for Buffer {
     }
 }
 
+/// A value whose drop waits for servers. Other threads of the interpreter run meanwhile.
+pub(crate) struct Detached<T: Send>(Option<T>);
+
+impl<T: Send> Detached<T> {
+    pub(crate) fn new(value: T) -> Detached<T> {
+        Detached(Some(value))
+    }
+}
+
+impl<T: Send> Deref for Detached<T> {
+    type Target = T;
+
+    fn deref(&self) -> &T {
+        self.0.as_ref().expect("absent only during the drop")
+    }
+}
+
+impl<T: Send> Drop for Detached<T> {
+    fn drop(&mut self) {
+        let value = self.0.take();
+        // While the interpreter ends, the value is dropped with the closure.
+        Python::try_attach(|py| py.detach(|| drop(value)));
+    }
+}
+
 /// Shared memory of the cluster, mapped into this process. `memoryview` and NumPy use it without a copy, and keep this object.
 #[pyclass(frozen, weakref, module = "mcomp._core")]
 pub(crate) struct Mapping {
-    pub(crate) mapping: mcomp_client::Mapping,
+    pub(crate) mapping: Detached<mcomp_client::Mapping>,
     pub(crate) is_writable: bool,
     /// The same memory at the same address, in a child of a fork. A later fork adds to it.
-    pub(crate) of_children: Mutex<Vec<Arc<mcomp_client::Mapping>>>,
+    pub(crate) of_children: Mutex<Vec<Arc<Detached<mcomp_client::Mapping>>>>,
     /// Number of buffers that are in use. Relaxed: it guards nothing.
     pub(crate) views: AtomicUsize,
 }
@@ -82,7 +108,7 @@ impl Mapping {
     /// Makes the memory accessible in the child of a fork. Call this in the child.
     fn after_fork(&self, py: Python<'_>) -> PyResult<()> {
         let mapping = call(py, || self.mapping.renew_after_fork())?;
-        self.of_children.lock().unwrap_or_else(PoisonError::into_inner).push(Arc::new(mapping));
+        self.of_children.lock().unwrap_or_else(PoisonError::into_inner).push(Arc::new(Detached::new(mapping)));
         Ok(())
     }
 

@@ -13,7 +13,7 @@ use pyo3::exceptions::{PyRuntimeWarning, PyValueError};
 use pyo3::prelude::*;
 use pyo3::types::PyBytes;
 
-use crate::buffer::{Buffer, Mapping, ReleaseMapping};
+use crate::buffer::{Buffer, Detached, Mapping, ReleaseMapping};
 use crate::error::{call, cancellation, duration, exception, exception_of, time_limit};
 use crate::lock::Lock;
 use crate::queue::Queue;
@@ -174,7 +174,7 @@ impl Cluster {
             let text = CString::new(format!("without userfaultfd, {limit}: see `mcomp doctor`"))?;
             PyErr::warn(py, &py.get_type::<PyRuntimeWarning>(), &text, 1)?;
         }
-        Ok(Mapping { mapping, is_writable, of_children: Mutex::default(), views: 0.into() })
+        Ok(Mapping { mapping: Detached::new(mapping), is_writable, of_children: Mutex::default(), views: 0.into() })
     }
 
     /// Fetches the allocation with this name in release mode.

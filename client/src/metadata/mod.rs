@@ -21,7 +21,7 @@ use uuid::Uuid;
 
 use crate::{Cluster, Error, Outcome};
 
-pub(crate) use reference::Reference;
+pub(crate) use reference::{Reference, Referent};
 pub use restore::AllocationRestore;
 pub use session::{Lock, Session};
 

@@ -7,22 +7,29 @@ use mcomp_wire::meta::Command;
 use super::Session;
 use crate::{Cluster, Error, Status};
 
+/// An allocation, and the number of its first bytes that are needed.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Referent {
+    pub(crate) addr: u64,
+    pub(crate) generation: u64,
+    pub(crate) size: u64,
+}
+
 /// Keeps an allocation at its address, and its memory from other owners.
 #[derive(Debug)]
 pub(crate) struct Reference {
-    /// Address and generation of the allocation.
-    pub(crate) target: (u64, u64),
+    pub(crate) referent: Referent,
     /// `None` only during the drop.
     session: Option<Arc<Session>>,
     taken_by: u64,
 }
 
 impl Cluster {
-    /// Takes a reference to the allocation with this address and generation.
-    pub(crate) fn retain(&self, target @ (addr, generation): (u64, u64)) -> Result<Reference, Error> {
+    /// Takes a reference to an allocation.
+    pub(crate) fn retain(&self, referent @ Referent { addr, generation, size }: Referent) -> Result<Reference, Error> {
         let take = |session: Arc<Session>| {
-            let taken_by = session.numbered_command(Command::Retain { addr, generation })?;
-            Ok(Reference { target, session: Some(session), taken_by })
+            let taken_by = session.numbered_command(Command::Retain { addr, generation, size })?;
+            Ok(Reference { referent, session: Some(session), taken_by })
         };
         let shared = &self.metadata_pool().reference_session;
         let known = shared.lock().as_ref().and_then(|session| session.upgrade()?.downcast().ok());
@@ -40,7 +47,7 @@ impl Cluster {
 impl Drop for Reference {
     fn drop(&mut self) {
         if let Some(Err(shared)) = self.session.take().map(Arc::try_unwrap) {
-            // If this fails, the reference ends with the session.
+            // After an unknown outcome, the session repeats it.
             let _ = shared.command(Command::Unretain { taken_by: self.taken_by });
         }
     }

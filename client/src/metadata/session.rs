@@ -80,9 +80,9 @@ struct CommandNumbers {
     /// The same for commands that may wait, which have numbers from [`FIRST_WAIT`] on.
     last_wait: u64,
     waiting: usize,
-    /// Locks that this program may hold without knowing it, each with the command that may have taken it. The heartbeat
-    /// thread releases them.
-    doubtful: Vec<(String, u64)>,
+    /// Commands that end locks and references which this program may hold without knowing it. The heartbeat thread sends
+    /// them.
+    doubtful: Vec<Command>,
 }
 
 impl CommandNumbers {
@@ -388,8 +388,11 @@ impl SessionInner {
         numbers.close(number);
         if result.as_ref().is_err_and(|error| error.outcome() == Outcome::Unknown) {
             let doubtful = match request.command {
-                Command::Acquire { name, .. } | Command::Arrive { name, .. } => Some((name, number)),
-                Command::Unlock { name, taken_by } => Some((name, taken_by)),
+                Command::Acquire { name, .. } | Command::Arrive { name, .. } => {
+                    Some(Command::Unlock { name, taken_by: number })
+                }
+                Command::Retain { .. } => Some(Command::Unretain { taken_by: number }),
+                ending @ (Command::Unlock { .. } | Command::Unretain { .. }) => Some(ending),
                 _ => None,
             };
             numbers.doubtful.extend(doubtful);
@@ -450,18 +453,17 @@ impl SessionInner {
     fn send_heartbeat(&self, deadline: Instant) -> Result<(), Error> {
         let doubtful = self.numbers.lock().doubtful.first().cloned();
         let next = if doubtful.is_some() { self.numbers.lock().next(false) } else { None };
-        let (Some((name, taken_by)), Some((number, acked_up_to))) = (doubtful, next) else {
+        let (Some(command), Some((number, acked_up_to))) = (doubtful, next) else {
             let request = CommandRequest { session: self.id, number: 0, acked_up_to: 0, command: Command::KeepAlive };
             return send_command(&self.cluster, &request, deadline).map(drop);
         };
-        let request =
-            CommandRequest { session: self.id, number, acked_up_to, command: Command::Unlock { name, taken_by } };
+        let request = CommandRequest { session: self.id, number, acked_up_to, command };
         let result = send_command(&self.cluster, &request, deadline);
         let mut numbers = self.numbers.lock();
         numbers.close(number);
         // The servers reject this if the program did not hold the lock.
         if matches!(result, Ok(_) | Err(Error::Metadata { .. })) {
-            numbers.doubtful.retain(|(_, command)| *command != taken_by);
+            numbers.doubtful.retain(|command| *command != request.command);
         }
         drop(numbers);
         self.replied.notify_all();

@@ -307,7 +307,7 @@ fn a_story() -> Vec<(&'static str, Entry)> {
         ("replace", 1, Command::Replace { from: 0, to: 8192 }),
         ("free", 1, Command::Free { addr: 8192, generation: None }),
         ("allocate_unnamed", 1, Command::Allocate(plain(9000))),
-        ("retain", 1, Command::Retain { addr: 8192, generation: 2 }),
+        ("retain", 1, Command::Retain { addr: 8192, generation: 2, size: 1 }),
         ("unretain", 2, Command::Unretain { taken_by: 1 }),
         ("publish", 1, Command::Publish { addr: 8192, name: "results".into(), labels: Vec::new(), replace: true }),
         ("unlock", 1, Command::Unlock { name: "lock".into(), taken_by: FIRST_WAIT + 7 }),

@@ -16,8 +16,15 @@ pub(crate) struct Retained {
     pub(crate) generation: u64,
     /// Number of references; at least 1.
     pub(crate) count: u64,
-    /// After the free: the capacity, and the quarantine in milliseconds that follows the last reference.
-    pub(crate) freed: Option<(u64, u64)>,
+    pub(crate) freed: Option<Freed>,
+}
+
+/// A freed allocation that still has references.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Freed {
+    pub(crate) capacity: u64,
+    /// Quarantine that follows the last reference.
+    pub(crate) quarantine_ms: u64,
 }
 
 impl MetadataState {
@@ -26,9 +33,16 @@ impl MetadataState {
         key: CommandKey,
         addr: u64,
         generation: u64,
+        size: u64,
     ) -> Result<CommandResult, CommandError> {
-        if self.retained.get(&addr).is_none_or(|retained| retained.generation != generation) {
-            self.find(addr, Some(generation))?;
+        let own = self.retained.get(&addr).filter(|retained| retained.generation == generation);
+        let present = match own.and_then(|retained| retained.freed) {
+            Some(freed) => freed.capacity,
+            None => self.find(addr, Some(generation))?.size,
+        };
+        if present < size {
+            let message = format!("the allocation at {addr} has only {present} of {size} bytes: it has shrunk");
+            return Err(CommandError::new(Status::OutOfRange, message));
         }
         self.change_session(key.session, |session| session.references.insert(key.number, addr));
         self.retained.entry(addr).or_insert(Retained { generation, count: 0, freed: None }).count += 1;
@@ -46,7 +60,7 @@ impl MetadataState {
         let retained = self.retained.get_mut(&addr).expect("each reference is counted");
         retained.count -= 1;
         if retained.count == 0
-            && let Some(Retained { freed: Some((capacity, quarantine_ms)), .. }) = self.retained.remove(&addr)
+            && let Some(Retained { freed: Some(Freed { capacity, quarantine_ms }), .. }) = self.retained.remove(&addr)
         {
             self.reclaim(Run { addr, capacity }, quarantine_ms);
         }
@@ -66,7 +80,7 @@ impl MetadataState {
     /// Memory that is neither allocated nor free: it is in quarantine, or still has references.
     pub(crate) fn withheld(&self) -> impl Iterator<Item = Run> {
         let quarantined = self.quarantine.iter().map(|(addr, (capacity, _))| (*addr, *capacity));
-        let retained = self.retained.iter().filter_map(|(addr, retained)| Some((*addr, retained.freed?.0)));
+        let retained = self.retained.iter().filter_map(|(addr, retained)| Some((*addr, retained.freed?.capacity)));
         quarantined.chain(retained).map(|(addr, capacity)| Run { addr, capacity })
     }
 }

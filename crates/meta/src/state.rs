@@ -299,7 +299,7 @@ impl MetadataState {
             Command::Publish { addr, name, labels, replace } => {
                 self.publish(session, addr, (name, labels), replace, context).map(Some)
             }
-            Command::Retain { addr, generation } => self.retain(key, addr, generation).map(Some),
+            Command::Retain { addr, generation, size } => self.retain(key, addr, generation, size).map(Some),
             Command::Unretain { taken_by } => self.unretain(CommandKey { session, number: taken_by }).map(Some),
             Command::Renew { lease, lease_ms } => self.renew_lease(lease, lease_ms, context).map(Some),
             Command::Release { lease } => self.release_lease(lease, context).map(Some),

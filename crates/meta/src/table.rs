@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use crate::allocator::{AllocError, FitPolicy, Run};
+use crate::references::Freed;
 use crate::state::{ApplyContext, Expiry, invalid};
 use crate::{CommandError, MemoryEffect, MetadataState, size};
 
@@ -282,7 +283,7 @@ impl MetadataState {
         self.text_bytes -= size::of_texts(allocation.name.as_ref(), &allocation.labels);
         let (capacity, quarantine_ms) = (allocation.capacity, quarantine_ms.unwrap_or(0));
         match self.retained.get_mut(&addr) {
-            Some(retained) => retained.freed = Some((capacity, quarantine_ms)),
+            Some(retained) => retained.freed = Some(Freed { capacity, quarantine_ms }),
             None => self.reclaim(Run { addr, capacity }, quarantine_ms),
         }
         allocation.size

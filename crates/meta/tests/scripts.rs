@@ -13,7 +13,7 @@
 //! | `CLIENT alloc SIZE` | options: `name=N lease=TIME shared avoid=0,1 label=KEY:VALUE` |
 //! | `CLIENT free ADDR`, `resize ADDR SIZE`, `replace FROM TO` | option of the first two: `generation=N` |
 //! | `CLIENT publish ADDR NAME` | option: `replace` |
-//! | `CLIENT retain ADDR GENERATION`, `unretain NUMBER` | the number is that of the command `retain` |
+//! | `CLIENT retain ADDR GENERATION`, `unretain NUMBER` | option: `size=N`; the number is that of the command `retain` |
 //! | `CLIENT renew LEASE TIME`, `release LEASE`, `transfer LEASE CLIENT` | leases are named L1, L2, … as they appear |
 //! | `CLIENT lock NAME`, `barrier NAME PARTIES` | options: `wait=TIME permits=N` |
 //! | `CLIENT unlock NAME` | of its last `lock` or `barrier`, or of the one with number `taken-by=N` |
@@ -194,7 +194,11 @@ impl Runner {
                 labels: Vec::new(),
                 replace: words.has("replace"),
             },
-            "retain" => Command::Retain { addr: number(words.at(2)), generation: number(words.at(3)) },
+            "retain" => Command::Retain {
+                addr: number(words.at(2)),
+                generation: number(words.at(3)),
+                size: words.option("size").map_or(1, number),
+            },
             "unretain" => Command::Unretain { taken_by: number(words.at(2)) },
             "renew" => Command::Renew { lease: self.lease(words.at(2)), lease_ms: time(words.at(3)) },
             "release" => Command::Release { lease: self.lease(words.at(2)) },

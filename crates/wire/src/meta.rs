@@ -219,6 +219,8 @@ pub enum Command {
         addr: u64,
         /// Its generation. The allocation may be freed already, as long as it has another reference.
         generation: u64,
+        /// Bytes that it must have, because it may have shrunk since the client looked it up.
+        size: u64,
     },
     /// Ends a reference, as the end of its session does.
     Unretain {
@@ -580,7 +582,7 @@ pub struct SpaceReport {
     pub requested: u64,
     /// Bytes reserved for them, rounded to whole units.
     pub allocated: u64,
-    /// Freed bytes in quarantine.
+    /// Freed bytes that are still mapped, or in quarantine.
     pub quarantined: u64,
     /// Size of the largest free range.
     pub largest_free: u64,

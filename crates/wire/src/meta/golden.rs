@@ -95,7 +95,7 @@ fn golden_commands() {
         &Command::Publish { addr: 300, name: "ab".into(), labels, replace: true },
         &[&[22], &[0xac, 2], &[2, b'a', b'b'], &[1, 1, b'k', 1, b'v'], &[1]],
     );
-    same(&Command::Retain { addr: 300, generation: 9 }, &[&[23], &[0xac, 2], &[9]]);
+    same(&Command::Retain { addr: 300, generation: 9, size: 7 }, &[&[23], &[0xac, 2], &[9], &[7]]);
     same(&Command::Unretain { taken_by: 300 }, &[&[24], &[0xac, 2]]);
     let part = Command::ReplaceAllocations { part: 7, last: true, above: 300, allocations: vec![an_allocation()] };
     same(&part, &[&[14], &[7], &[1], &[0xac, 2], &[1], &allocation_bytes()]);

@@ -240,7 +240,7 @@ fn pinned_pages_stay_for_a_limited_time() {
         other.ok(&format!("store {at} 1"));
         assert_eq!(program.ask(&pin), "pinned");
         assert_eq!(other.ask(&format!("load {at}")), "1");
-        assert!(program.ask("end").contains("too long"), "the load has waited for the end of the pin");
+        assert!(program.ask("end").contains("expired"), "the load has waited for the end of the pin");
         assert_eq!(program.ask(&pin), "pinned");
         other.tell(&format!("load {at}"));
         program.ok("store");

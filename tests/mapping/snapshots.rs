@@ -94,6 +94,18 @@ fn cuts_beside_chained_stores_are_exact() {
 }
 
 #[test]
+fn no_switch_waits_for_a_pin() {
+    let machines = Machines::named(setup().with("[snapshot]\nhold_max = \"10s\"").start_servers());
+    let (mut program, Master { servers: [mut server, _], .. }) = (machines.program(0), Master::new(&machines.cluster));
+    let cut = Uuid::new_v4();
+    let prepared: CutPrepared = server.call(Kind::CutPrepare, &CutPrepare { cut }).expect("prepared");
+    assert!(program.ask("pin 0 8").contains("have not stayed"), "a prepared cut refuses pins");
+    let () = server.call(Kind::CutSwitch, &CutSwitch { cut, epoch: prepared.epoch + 1 }).expect("switched");
+    let () = server.call(Kind::CutEnd, &CutEnd { cut, failure: None }).expect("ended");
+    assert_eq!(program.ask("pin 0 8"), "pinned");
+}
+
+#[test]
 fn snapshots_have_the_stores_of_all_machines() {
     let machines = Machines::named(setup().with("[snapshot]\nhold_max = \"10s\"").start());
     let (cluster, mut idle) = (&machines.cluster, machines.program(2));

@@ -1,6 +1,6 @@
 //! The server as the pager of its segment: it registers mappings and serves their faults.
 //!
-//! One thread accepts programs, and one thread for each mapping serves its faults. So a program whose address space is locked
+//! One thread accepts programs, and each mapping has a thread for its messages and one for its faults. So a program whose address space is locked
 //! delays only requests for its blocks.
 
 use std::io;
@@ -8,7 +8,8 @@ use std::ops::Range;
 use std::os::fd::AsFd;
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::thread::{Builder, JoinHandle};
 use std::time::Duration;
 
@@ -20,14 +21,14 @@ use mcomp_wire::mapping::{Attach, Claim, MappingInfo, MappingsReport, Mode};
 use parking_lot::Mutex;
 
 use crate::directory::{Directory, LinkError, NotReturned, PagerLink, Pin};
-use crate::event;
+use crate::event::{self, Waker};
 use crate::message::{self, Demand, Notice, Registration};
 use crate::pins::pin_time;
 use crate::program::{Program, STAY_MIN, lost_reason};
 use crate::programs::Programs;
 use crate::userfault::Fault;
 
-/// Maximum number of mappings. Each has a thread.
+/// Maximum number of mappings. Each has two threads.
 const MAPPINGS_MAX: usize = 1024;
 /// Blocks that a first load makes readable. Kernels map as many pages of a file at once.
 const LOAD_BLOCKS: u64 = 16;
@@ -52,6 +53,8 @@ struct Context {
     segment: Arc<Segment>,
     programs: Arc<Programs>,
     directory: Arc<Directory>,
+    /// Whether pins are refused. SeqCst: a pin either sees it, or the cut waits for that pin.
+    is_cutting: AtomicBool,
     /// Threads of mappings. Taken alone.
     threads: Mutex<Vec<JoinHandle<()>>>,
 }
@@ -80,8 +83,14 @@ impl Pager {
         let listener = UnixListener::bind_addr(&message::server_address(segment.segment_id())?)?;
         let directory = Arc::new(Directory::new(segment, &programs, lease, &host_name()));
         directory.withhold_missing();
-        let context =
-            Context { listener, segment: Arc::clone(segment), programs, directory, threads: Mutex::default() };
+        let context = Context {
+            listener,
+            segment: Arc::clone(segment),
+            programs,
+            directory,
+            is_cutting: false.into(),
+            threads: Mutex::default(),
+        };
         // After an error, the drop ends the threads that were started.
         let pager = Pager { context: Arc::new(context), acceptor: Mutex::default() };
         pager.context.spawn("map-settle", |context| {
@@ -142,14 +151,19 @@ impl Pager {
         self.context.directory.pin(runs)
     }
 
-    /// Brings the stores of all other machines into the segment. Further ones wait until [`Pager::end_cut`].
+    /// Brings the stores of all other machines into the segment. Further ones wait until [`Pager::end_cut`]. So do new
+    /// pins of programs, because the switch must not wait for one.
     pub fn begin_cut(&self) -> Result<(), NotReturned> {
-        self.context.directory.begin_cut()
+        let Context { directory, programs, is_cutting, .. } = &*self.context;
+        is_cutting.store(true, SeqCst);
+        programs.await_pins();
+        directory.begin_cut().inspect_err(|_| is_cutting.store(false, SeqCst))
     }
 
     /// Lets other machines store again. All blocks of plain mappings count as changed in each epoch.
     pub fn end_cut(&self) {
-        let Context { directory, programs, segment, .. } = &*self.context;
+        let Context { directory, programs, segment, is_cutting, .. } = &*self.context;
+        is_cutting.store(false, SeqCst);
         directory.end_cut();
         programs.plain(&(0..u64::MAX)).iter().for_each(|program| segment.mark_changed(program.blocks.clone()));
     }
@@ -222,10 +236,9 @@ impl Context {
         // Known first: a change of the rules is then seen here, or revokes this mapping.
         self.programs.add(Arc::clone(&program));
         let served = match self.check(&program.registration).and_then(|()| self.admit_plain(&program)) {
-            Ok(()) => Notice::Registered.send(&program.stream).and_then(|()| self.serve_faults(&program)),
+            Ok(()) => Notice::Registered.send(&program.stream).and_then(|()| self.serve_program(&program)),
             Err(reason) => Notice::Revoked(reason).send(&program.stream),
         };
-        program.pins.remove(None);
         // The program of a server that stops goes on, as after a kill.
         if !self.programs.is_stopping() {
             self.take_back(&program);
@@ -288,14 +301,30 @@ impl Context {
         Ok(())
     }
 
-    /// Returns the error with which the connection has ended.
-    fn serve_faults(&self, program: &Program) -> io::Result<()> {
-        let mut run = Run::default();
-        loop {
-            if event::wait(program.files(), None)?[1] {
-                self.serve_demand(program)?;
-            }
-            for fault in program.take_faults()? {
+    /// Serves the demands of a program until its connection ends. Its faults have another thread, because a fault may
+    /// wait for the end of a pin.
+    fn serve_program(&self, program: &Program) -> io::Result<()> {
+        let end = Waker::new()?;
+        program.stream.set_read_timeout(None)?;
+        std::thread::scope(|scope| {
+            Builder::new().name("map-faults".to_owned()).spawn_scoped(scope, || {
+                if let Err(error) = self.serve_faults(program, &end) {
+                    tracing::debug!(%error, "a fault was not served");
+                    // An error means that the program has left.
+                    let _ = program.stream.shutdown(std::net::Shutdown::Both);
+                }
+            })?;
+            let ended = std::iter::repeat(()).try_for_each(|()| self.serve_demand(program));
+            program.pins.clear();
+            end.wake();
+            ended
+        })
+    }
+
+    fn serve_faults(&self, program: &Program, end: &Waker) -> io::Result<()> {
+        let (Some(userfault), mut run) = (program.userfault(), Run::default()) else { return Ok(()) };
+        while !event::wait([end.as_fd(), userfault.as_fd()], None)?[0] {
+            for fault in userfault.faults()? {
                 program.faults.fetch_add(1, Relaxed);
                 self.directory.faults.fetch_add(1, Relaxed);
                 match self.serve_fault(program, fault, &mut run) {
@@ -307,6 +336,7 @@ impl Context {
                 }
             }
         }
+        Ok(())
     }
 
     fn serve_demand(&self, program: &Program) -> io::Result<()> {
@@ -318,14 +348,15 @@ impl Context {
                 program.pins.add(number, blocks.clone(), time);
                 let is_granted = |block| self.directory.rivals(block, Mode::Write) != 0;
                 let own = program.registration.number;
-                let is_pinned = blocks.all(|block| self.segment.stays_exported(block, own) && !is_granted(block));
+                let is_pinned = !self.is_cutting.load(SeqCst)
+                    && blocks.all(|block| self.segment.stays_exported(block, own) && !is_granted(block));
                 if !is_pinned {
-                    program.pins.remove(Some(number));
+                    program.pins.remove(number);
                 }
                 Notice::Pinned(number, if is_pinned { time } else { Duration::ZERO }).send(&program.stream)
             }
             Demand::Unpin(number) => {
-                program.pins.remove(Some(number));
+                program.pins.remove(number);
                 Ok(())
             }
             other => Err(other.out_of_order()),

@@ -26,10 +26,11 @@ pub struct PinnedPages<'a> {
 }
 
 impl MappedMemory {
-    /// Keeps the pages of these bytes writable in this program, for at most two seconds.
+    /// Keeps the pages of these bytes writable in this program, for 1.5 s; with a short `mapping.lease`, for two fifths of it.
     ///
     /// The kernel accesses buffers of io_uring(7) and O_DIRECT without the page table. Without a pin, snapshots and other
     /// machines can miss what it writes there. Requests, snapshots and other machines that need pinned pages wait meanwhile.
+    /// On another machine than the server's, later recalls and [`MappedMemory::sync`] wait too.
     /// With [`Grade::UserCode`](mcomp_wire::mapping::Grade::UserCode), a pin also lets all system calls use the pages.
     ///
     /// # Errors
@@ -86,7 +87,7 @@ impl PinnedPages<'_> {
         let has_expired = self.has_expired();
         match self.end_pins() && !has_expired {
             true => Ok(()),
-            false => Err(MapError::NotPinned("the pin was too long, or the server has restarted")),
+            false => Err(MapError::NotPinned("the pin has expired, or the server has restarted")),
         }
     }
 

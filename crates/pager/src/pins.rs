@@ -9,9 +9,9 @@ use std::time::{Duration, Instant};
 use mcomp_coherence::overlap;
 use parking_lot::{Condvar, Mutex};
 
-/// Longest time of a pin. Messages between a pager and a home wait for it, so it is well below their lease.
+/// Longest time of a pin. Recalls wait for it, so it is below their timeout, and well below the lease of a pager.
 pub(crate) fn pin_time(lease: Duration) -> Duration {
-    Duration::from_secs(2).min(lease * 2 / 5)
+    Duration::from_millis(1500).min(lease * 2 / 5)
 }
 
 #[derive(Debug, Default)]
@@ -29,9 +29,13 @@ impl Pins {
         pins.push((number, blocks, now + time));
     }
 
-    /// Removes the pin with this number, or all pins.
-    pub(crate) fn remove(&self, number: Option<u64>) {
-        self.pins.lock().retain(|(own, ..)| number.is_some_and(|number| number != *own));
+    pub(crate) fn remove(&self, number: u64) {
+        self.pins.lock().retain(|(own, ..)| *own != number);
+        self.removed.notify_all();
+    }
+
+    pub(crate) fn clear(&self) {
+        self.pins.lock().clear();
         self.removed.notify_all();
     }
 

@@ -3,7 +3,7 @@
 use std::io;
 use std::net::Shutdown;
 use std::ops::Range;
-use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
@@ -64,14 +64,8 @@ impl Program {
         self.userfault.is_none()
     }
 
-    /// Descriptors to wait for: that of the faults, and that of the messages. A plain mapping has only messages.
-    pub(crate) fn files(&self) -> [BorrowedFd<'_>; 2] {
-        [self.userfault.as_ref().map_or(self.stream.as_fd(), AsFd::as_fd), self.stream.as_fd()]
-    }
-
-    /// Takes some of the faults that have happened. It does not wait.
-    pub(crate) fn take_faults(&self) -> io::Result<Vec<Fault>> {
-        self.userfault.as_ref().map_or(Ok(Vec::new()), Userfault::faults)
+    pub(crate) fn userfault(&self) -> Option<&Userfault> {
+        self.userfault.as_ref()
     }
 
     /// Takes the next message. The blocks of a pin are inside of the mapping.

@@ -87,6 +87,12 @@ impl Programs {
         known.iter().for_each(|program| program.close_if_ended());
     }
 
+    /// Waits until no program has a pin.
+    pub(crate) fn await_pins(&self) {
+        let known = self.known.read().clone();
+        known.iter().for_each(|program| program.pins.await_end(&program.blocks));
+    }
+
     pub(crate) fn count(&self) -> usize {
         self.known.read().len()
     }

@@ -27,6 +27,7 @@ use crate::lease::{self, Lease, Leases};
 use crate::message::{CacheId, Demand, Notice};
 use crate::pins::pin_time;
 use crate::program::Program;
+use crate::userfault::Userfault;
 
 mod exchange;
 
@@ -315,7 +316,7 @@ impl Uplink {
     fn wait(&mut self, timeout: Duration) -> io::Result<()> {
         let is_buffered = self.connection.as_ref().is_some_and(Connection::has_buffered);
         let programs = self.pages.users.values().map(|user| &user.program);
-        let files = programs.flat_map(Program::files);
+        let files = programs.flat_map(|program| [userfault_of(program).as_fd(), program.stream.as_fd()]);
         let socket = self.connection.as_ref().map(|connection| connection.stream().as_fd());
         let files = files.chain([self.entrance.waker.as_fd()]).chain(socket);
         let ready = event::wait(files, Some(if is_buffered { Duration::ZERO } else { timeout }))?;
@@ -336,7 +337,7 @@ impl Uplink {
     fn read_program(&mut self, number: u32, has_faults: bool, has_demand: bool) -> io::Result<()> {
         let CacheUser { program, faults, .. } = self.pages.users.get_mut(&number).expect("a listed mapping");
         if has_faults {
-            for fault in program.take_faults()? {
+            for fault in userfault_of(program).faults()? {
                 // A thread repeats its fault after each signal.
                 if !faults.iter().any(|(_, known)| *known == fault) {
                     faults.push((program.block_of(fault)?, fault));
@@ -357,7 +358,7 @@ impl Uplink {
                 program.pins.add(pin, blocks, time);
                 Notice::Pinned(pin, time).send(&program.stream)?;
             }
-            Some(Demand::Unpin(pin)) => program.pins.remove(Some(pin)),
+            Some(Demand::Unpin(pin)) => program.pins.remove(pin),
             Some(other) => return Err(other.out_of_order()),
         }
         Ok(())
@@ -377,4 +378,8 @@ impl Uplink {
             self.pages.users.insert(self.last_number, CacheUser { program, is_allowed: false, faults: Vec::new() });
         }
     }
+}
+
+fn userfault_of(program: &Program) -> &Userfault {
+    program.userfault().expect("a cache has no plain mappings")
 }

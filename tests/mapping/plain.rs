@@ -46,6 +46,19 @@ fn plain_mappings_and_other_machines_take_turns() {
 }
 
 #[test]
+fn a_restart_lets_no_newcomer_end_a_mapping() {
+    let mut machines = Machines::named(setup().start_servers());
+    let (mut plain, mut remote) = (without_userfault(&machines, 0), machines.client(1));
+    plain.ok("map-all");
+    freeze(plain.pid());
+    machines.cluster.kill_server(0);
+    machines.cluster.start_server(0);
+    assert!(remote.ask("map-all").contains("without userfaultfd"));
+    send_signal(plain.pid(), Signal::CONT);
+    ["fill 512 1", "sync"].into_iter().for_each(|command| plain.ok(command));
+}
+
+#[test]
 fn snapshots_have_the_earlier_stores_of_a_plain_mapping() {
     let machines = Machines::named(setup().start());
     let (cluster, mut program) = (&machines.cluster, without_userfault(&machines, 0));

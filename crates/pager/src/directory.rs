@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
-use std::sync::atomic::Ordering::SeqCst;
+use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
@@ -19,6 +19,7 @@ use parking_lot::{Condvar, Mutex, RwLock};
 
 use crate::busy::BusyBlocks;
 use crate::event::Waker;
+use crate::program::Program;
 use crate::programs::Programs;
 
 mod link;
@@ -227,12 +228,14 @@ impl Directory {
         self.changed.wait_while(&mut self.state.lock(), |state| has_unknown(state) && !state.is_stopping);
     }
 
-    /// Whether a pager maps any of these blocks.
-    pub(crate) fn is_mapped_elsewhere(&self, blocks: &Range<u64>) -> bool {
+    /// Refuses the blocks of a plain mapping to pagers from now on. Returns false if a pager maps one of them already.
+    pub(crate) fn keep_at_home(&self, program: &Program) -> bool {
         self.await_mappings();
         let state = self.state.lock();
         let mut mappings = state.pagers.values().flat_map(RemotePager::mappings);
-        mappings.any(|mapping| overlap(&mapping.info.claim.blocks(), blocks))
+        let is_alone = !mappings.any(|mapping| overlap(&mapping.info.claim.blocks(), &program.blocks));
+        program.keeps_at_home.store(is_alone, Relaxed);
+        is_alone
     }
 
     /// Ends known mappings of other machines, and waits until their pagers have confirmed that or have expired.

@@ -55,8 +55,8 @@ pub(crate) struct Registration {
 /// A message of a program.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Demand {
-    /// Asks a server for its segment, to map these blocks.
-    Segment(Range<u64>),
+    /// Asks a server for its segment, to map these blocks in this grade.
+    Segment(Range<u64>, Grade),
     /// Asks `mcomp pager` for a cache.
     Cache(CacheId),
     /// Carries the userfault descriptor, except in the plain grade.

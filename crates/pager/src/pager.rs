@@ -17,7 +17,7 @@ use mcomp_coherence::run_while;
 use mcomp_net::PeerOrigin;
 use mcomp_shm::{DataFile, Segment};
 use mcomp_wire::BLOCK_SIZE;
-use mcomp_wire::mapping::{Attach, Claim, MappingInfo, MappingsReport, Mode};
+use mcomp_wire::mapping::{Attach, Claim, Grade, MappingInfo, MappingsReport, Mode};
 use parking_lot::Mutex;
 
 use crate::directory::{Directory, LinkError, NotReturned, PagerLink, Pin};
@@ -37,8 +37,16 @@ const RUN_BLOCKS_MAX: u64 = 256;
 
 /// A mapping may have escaped its revocation.
 #[derive(Clone, Copy, Debug, thiserror::Error)]
-#[error("the server is stopping, or a program that maps its memory does not answer: continue or end it")]
-pub struct NotRevoked;
+pub enum NotRevoked {
+    /// The mappings are not all known.
+    #[error(
+        "the server is stopping, or a program that maps its memory has not answered since its start: continue or end it"
+    )]
+    Unknown,
+    /// Only its own program can stop the stores of a plain mapping.
+    #[error("process {0} maps the memory without userfaultfd, and does not answer: continue or end it")]
+    Plain(u32),
+}
 
 /// Pager of a segment. Call [`Pager::stop`] at the end.
 #[derive(Debug)]
@@ -112,7 +120,7 @@ impl Pager {
         assert!(self.context.directory.check.set(Box::new(check)).is_ok(), "a pager has one check");
     }
 
-    /// Ends those mappings of any of the `bytes` for which `ends` is true, on all machines. When it returns, they store nothing
+    /// Ends each mapping that overlaps `bytes` and satisfies `ends`, on all machines. When it returns, they store nothing
     /// more. That takes a lease if the pager of such a mapping is silent.
     ///
     /// # Errors
@@ -124,9 +132,10 @@ impl Pager {
         directory.await_mappings();
         self.revoke_known(reason, |claim| claim.overlaps(&bytes) && ends(claim));
         let is_interrupted = directory.has_pagers() && directory.is_stopping();
-        // Only its own program can stop the stores of a plain mapping.
-        let has_plain = programs.plain(&blocks).iter().any(|program| *program.is_revoked.lock());
-        if is_complete && !is_interrupted && !has_plain { Ok(()) } else { Err(NotRevoked) }
+        if let Some(plain) = programs.plain(&blocks).iter().find(|program| *program.is_revoked.lock()) {
+            return Err(NotRevoked::Plain(plain.registration.info.pid));
+        }
+        if is_complete && !is_interrupted { Ok(()) } else { Err(NotRevoked::Unknown) }
     }
 
     /// Like [`Pager::revoke`], without a wait for mappings from the time of an earlier server.
@@ -227,8 +236,8 @@ impl Context {
     /// Serves a program until its mapping ends.
     fn serve(&self, stream: UnixStream) -> io::Result<()> {
         let mut received = message::receive(&stream)?;
-        if let Demand::Segment(blocks) = &received.0 {
-            self.send_segment(&stream, blocks)?;
+        if let Demand::Segment(blocks, grade) = &received.0 {
+            self.send_segment(&stream, blocks, *grade)?;
             received = message::receive(&stream)?;
         }
         let (registration, userfault) = Registration::of(received, self.segment.k_bytes())?;
@@ -248,11 +257,11 @@ impl Context {
     }
 
     /// Gives a program the file of the segment, with the locks of a new mapping.
-    fn send_segment(&self, stream: &UnixStream, blocks: &Range<u64>) -> io::Result<()> {
+    fn send_segment(&self, stream: &UnixStream, blocks: &Range<u64>, grade: Grade) -> io::Result<()> {
         if blocks.is_empty() || blocks.end > self.segment.blocks() {
             return Notice::Revoked(format!("blocks {blocks:?} are outside of the server's memory")).send(stream);
         }
-        match self.segment.open_data(blocks) {
+        match self.segment.open_data(blocks, grade == Grade::Plain) {
             Ok(DataFile { file, offset, number }) => {
                 message::send(stream, &Notice::File { offset, number }, &[file.as_fd()])
             }
@@ -284,7 +293,7 @@ impl Context {
         if claim.fence.is_some() {
             return Err(needs_userfault("the memory is mapped with a fence"));
         }
-        if self.directory.is_mapped_elsewhere(blocks) {
+        if !self.directory.keep_at_home(program) {
             return Err(needs_userfault("another machine or user maps the memory"));
         }
         drop(self.directory.pin(vec![(blocks.clone(), Mode::Write)]).map_err(|error| error.to_string())?);

@@ -107,7 +107,7 @@ impl Part {
         };
         let stream = Arc::new(backing.connect()?);
         // The number belongs to the open file, and then to the mapping.
-        let (DataFile { file, offset, number }, lease) = backing.open(&stream, claim)?;
+        let (DataFile { file, offset, number }, lease) = backing.open(&stream, claim, grade)?;
         let (base, blocks) = (at.addr() as u64, claim.blocks());
         let (offset, len) = (offset + blocks.start * BLOCK_SIZE, (blocks.end - blocks.start) * BLOCK_SIZE);
         let (none, flags) = (ProtFlags::empty(), MapFlags::SHARED | MapFlags::FIXED);
@@ -234,9 +234,9 @@ impl Backing {
     }
 
     /// Returns the file, and for a cache the timer of its lease.
-    fn open(&self, stream: &UnixStream, claim: &Claim) -> Result<(DataFile, Option<OwnedFd>), MapError> {
+    fn open(&self, stream: &UnixStream, claim: &Claim, grade: Grade) -> Result<(DataFile, Option<OwnedFd>), MapError> {
         let (demand, count) = match self {
-            Backing::Segment { .. } => (Demand::Segment(claim.blocks()), 1),
+            Backing::Segment { .. } => (Demand::Segment(claim.blocks(), grade), 1),
             Backing::Cache(_, id) => (Demand::Cache(*id), 2),
         };
         demand.send(stream).map_err(MapError::NoPager)?;

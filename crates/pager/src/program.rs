@@ -5,7 +5,7 @@ use std::net::Shutdown;
 use std::ops::Range;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::UnixStream;
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::Duration;
 
 use mcomp_shm::BLOCK_BYTES;
@@ -37,6 +37,8 @@ pub(crate) struct Program {
     /// Whether the mapping was revoked. Held while a fault is served, so that none is served afterwards.
     pub(crate) is_revoked: Mutex<bool>,
     pub(crate) pins: Pins,
+    /// Whether this is a plain mapping that was admitted. Relaxed: locks of the directory and of the programs order it.
+    pub(crate) keeps_at_home: AtomicBool,
     /// Faults that the server has served in place.
     pub(crate) faults: AtomicU64,
 }
@@ -46,8 +48,8 @@ impl Program {
         let blocks = registration.info.claim.blocks();
         let pid = getsockopt(&stream, PeerCredentials).ok().and_then(|peer| Pid::from_raw(peer.pid()));
         let process = pid.and_then(|pid| pidfd_open(pid, PidfdFlags::empty()).ok());
-        let (is_revoked, pins, faults) = Default::default();
-        Program { userfault, registration, blocks, stream, process, is_revoked, pins, faults }
+        let (is_revoked, pins, keeps_at_home, faults) = Default::default();
+        Program { userfault, registration, blocks, stream, process, is_revoked, pins, keeps_at_home, faults }
     }
 
     /// Ends the connection if the process has ended. The child of a fork would keep it open.

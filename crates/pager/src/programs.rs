@@ -6,7 +6,7 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use mcomp_coherence::overlap;
-use mcomp_shm::{MissingProgram, PageTables, Segment};
+use mcomp_shm::{LockedMapping, MissingProgram, PageTables, Segment};
 use mcomp_wire::mapping::{Claim, MappingInfo};
 use parking_lot::{Condvar, Mutex, MutexGuard, RwLock};
 
@@ -33,8 +33,7 @@ pub(crate) struct Programs {
 
 /// Mappings from the time of an earlier server, which may store to blocks that this server does not know.
 struct Missing {
-    /// Number and blocks of each.
-    mappings: Vec<(u32, Range<u64>)>,
+    mappings: Vec<LockedMapping>,
     /// Whether blocks may be exported that no known program maps. Their program may have ended while there was no server.
     has_unknown_blocks: bool,
     wait_until: Instant,
@@ -65,8 +64,10 @@ impl Programs {
             // It has missed `stop`. An error means that the program has left.
             let _ = program.stream.shutdown(std::net::Shutdown::Both);
         }
+        let was_plain = missing.mappings.iter().any(|missing| missing.number == number && missing.is_plain);
+        program.keeps_at_home.store(was_plain, Relaxed);
         self.known.write().push(program);
-        missing.mappings.retain(|(missing, _)| *missing != number);
+        missing.mappings.retain(|missing| missing.number != number);
         self.changed.notify_all();
     }
 
@@ -103,6 +104,13 @@ impl Programs {
         known.iter().filter(|program| program.is_plain() && overlap(&program.blocks, blocks)).cloned().collect()
     }
 
+    /// Whether a plain mapping keeps any of these blocks from other machines. It may be from the time of an earlier server.
+    pub(crate) fn keep_at_home(&self, blocks: &Range<u64>) -> bool {
+        let missing = self.missing.lock();
+        missing.mappings.iter().any(|mapping| mapping.is_plain && overlap(&mapping.blocks, blocks))
+            || self.plain(blocks).iter().any(|program| program.keeps_at_home.load(Relaxed))
+    }
+
     /// Each mapping with the number of its faults.
     pub(crate) fn list(&self) -> Vec<(MappingInfo, u64)> {
         self.known
@@ -129,7 +137,7 @@ impl Programs {
 
     /// Blocks of the mappings that are still missing.
     pub(crate) fn missing_blocks(&self) -> Vec<Range<u64>> {
-        self.missing.lock().mappings.iter().map(|(_, blocks)| blocks.clone()).collect()
+        self.missing.lock().mappings.iter().map(|mapping| mapping.blocks.clone()).collect()
     }
 
     /// Waits until every mapping from the time of an earlier server is known or has ended, and takes all blocks back. After
@@ -163,8 +171,11 @@ impl Programs {
     /// Ends the mappings for which `ends` is true.
     pub(crate) fn revoke(&self, reason: &str, ends: &dyn Fn(&Claim) -> bool) {
         let known = self.known.read();
-        let ending: Vec<_> = known.iter().filter(|program| ends(&program.registration.info.claim)).cloned().collect();
+        let mut ending: Vec<_> =
+            known.iter().filter(|program| ends(&program.registration.info.claim)).cloned().collect();
         drop(known);
+        // A repeated call does not wait again for a stopped program.
+        ending.retain(|program| !(program.is_plain() && *program.is_revoked.lock()));
         let Some(segment) = self.segment.upgrade().filter(|_| !ending.is_empty()) else { return };
         for program in &ending {
             *program.is_revoked.lock() = true;
@@ -187,13 +198,13 @@ impl Programs {
     /// Forgets missing mappings that have ended.
     fn forget_ended(&self, missing: &mut Missing) {
         if let Some(segment) = self.segment.upgrade() {
-            missing.mappings.retain(|(number, _)| segment.has_mapping(*number).unwrap_or(true));
+            missing.mappings.retain(|mapping| segment.has_mapping(mapping.number).unwrap_or(true));
         }
     }
 
     /// Waits until no mapping of any of these blocks is missing, at most until the end of the time for that.
     pub(crate) fn await_missing(&self, blocks: &Range<u64>) -> Result<(), MissingProgram> {
-        let is_needed = |missing: &Missing| missing.mappings.iter().any(|(_, mapped)| overlap(mapped, blocks));
+        let is_needed = |missing: &Missing| missing.mappings.iter().any(|mapping| overlap(&mapping.blocks, blocks));
         let mut missing = self.missing.lock();
         while is_needed(&missing) {
             self.forget_ended(&mut missing);

@@ -7,7 +7,8 @@
 //! | odd | [`EXPORTED`] or more | exported; its semaphore is free | by programs |
 //!
 //! A page is writable in a program only while its block is exported. This is true after each single step, so also if the
-//! server is killed there. The next server leaves such a block exported, because no redo slot has its bytes.
+//! server is killed there. The next server leaves such a block exported, because no redo slot has its bytes. Only plain
+//! mappings store without an export, and the guarantees of cuts do not cover their blocks.
 //!
 //! - **Taking back.** A thread that needs the bytes of an exported block locks it, protects the page in the programs, and
 //!   makes `seq` even. One aligned word needs none of that: the processor loads, stores or changes it in one step.

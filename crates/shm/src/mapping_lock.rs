@@ -2,7 +2,8 @@
 //!
 //! A mapping with number `n` holds the lock of byte `n` behind the end of the file. The kernel keeps the lock exactly as long as
 //! the mapping exists, also after the program has closed the file or was killed. So a server that starts knows which mappings
-//! there are, and `purge` knows whether there are any. A second lock, further behind, tells the blocks of the mapping.
+//! there are, and `purge` knows whether there are any. A second lock, at a higher offset, records the blocks of the
+//! mapping. It is a shared lock if the mapping is plain.
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -29,22 +30,35 @@ pub struct DataFile {
     pub number: u32,
 }
 
+/// A mapping as its locks describe it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct LockedMapping {
+    /// Its number.
+    pub number: u32,
+    /// Its blocks. A mapping that is being made may have none yet.
+    pub blocks: Range<u64>,
+    /// Whether its program stores to blocks that are not exported.
+    pub is_plain: bool,
+}
+
 impl Segment {
     /// Opens the data of this segment for a writable mapping of these blocks, and reserves a number for it.
     ///
     /// # Errors
     /// [`ShmError::Io`] if the file cannot be opened or locked.
-    pub fn open_data(&self, blocks: &Range<u64>) -> Result<DataFile, ShmError> {
+    pub fn open_data(&self, blocks: &Range<u64>, is_plain: bool) -> Result<DataFile, ShmError> {
         let failed = |source| ShmError::Io { action: "open", path: self.path().to_owned(), source };
         // This path leads to the same file, also if the segment was replaced meanwhile.
         let path = format!("/proc/self/fd/{}", self.file.file.as_raw_fd());
         let file = OpenOptions::new().read(true).write(true).open(path).map_err(failed)?;
         let regions = self.map.regions();
-        let take = |bytes| lock(file.as_raw_fd(), libc::F_OFD_SETLK, &mut request(regions.file_bytes, &bytes));
+        let take = |bytes, is_shared| {
+            lock(file.as_raw_fd(), libc::F_OFD_SETLK, &mut request(regions.file_bytes, &bytes, is_shared))
+        };
         for number in 0..NUMBERS {
             let first = window_of(number).start;
-            if take(number.into()..u64::from(number) + 1).map_err(failed)?
-                && take(first + blocks.start..first + blocks.end).map_err(failed)?
+            if take(number.into()..u64::from(number) + 1, false).map_err(failed)?
+                && take(first + blocks.start..first + blocks.end, is_plain).map_err(failed)?
             {
                 return Ok(DataFile { file, offset: regions.data_offset, number });
             }
@@ -52,22 +66,22 @@ impl Segment {
         Err(failed(io::Error::other("there are too many mappings")))
     }
 
-    /// Number and blocks of each mapping of the segment. A mapping that is being made may have no blocks yet.
+    /// All mappings of the segment.
     ///
     /// # Errors
     /// [`ShmError::Io`] if the locks cannot be read.
-    pub fn mappings(&self) -> Result<Vec<(u32, Range<u64>)>, ShmError> {
+    pub fn mappings(&self) -> Result<Vec<LockedMapping>, ShmError> {
         let (mut mappings, mut ranges) = (Vec::new(), Vec::new());
         ranges.push(0..NUMBERS.into());
         while let Some(range) = ranges.pop() {
-            let Some(found) = find_lock(&self.file, range.clone())? else { continue };
-            let window = window_of(found.start as u32);
-            let blocks = find_lock(&self.file, window.clone())?.unwrap_or(window.start..window.start);
-            mappings
-                .push((found.start as u32, blocks.start - window.start..self.blocks().min(blocks.end - window.start)));
+            let Some((found, _)) = find_lock(&self.file, range.clone())? else { continue };
+            let (number, window) = (found.start as u32, window_of(found.start as u32));
+            let (locked, is_plain) = find_lock(&self.file, window.clone())?.unwrap_or_default();
+            let block_at = |byte: u64| byte.saturating_sub(window.start).min(self.blocks());
+            mappings.push(LockedMapping { number, blocks: block_at(locked.start)..block_at(locked.end), is_plain });
             ranges.extend([range.start..found.start, found.end..range.end]);
         }
-        mappings.sort_unstable_by_key(|(number, _)| *number);
+        mappings.sort_unstable_by_key(|mapping| mapping.number);
         Ok(mappings)
     }
 
@@ -90,13 +104,14 @@ fn window_of(number: u32) -> Range<u64> {
     start..start + WINDOW
 }
 
-/// The part of one lock that is in `range`, counted from the end of the file. If there are several locks, the kernel chooses.
-fn find_lock(file: &SegmentFile, range: Range<u64>) -> Result<Option<Range<u64>>, ShmError> {
+/// The part of one lock that is in `range`, counted from the end of the file, and whether it is shared. If there are several
+/// locks, the kernel chooses.
+fn find_lock(file: &SegmentFile, range: Range<u64>) -> Result<Option<(Range<u64>, bool)>, ShmError> {
     if range.is_empty() {
         return Ok(None);
     }
     let end = file.file_bytes()?;
-    let mut found = request(end, &range);
+    let mut found = request(end, &range, false);
     lock(file.file.as_raw_fd(), libc::F_OFD_GETLK, &mut found).map_err(|source| ShmError::Io {
         action: "read the locks of",
         path: file.path.clone(),
@@ -109,13 +124,13 @@ fn find_lock(file: &SegmentFile, range: Range<u64>) -> Result<Option<Range<u64>>
     // A length of 0 means all bytes behind the start.
     let found_end = if found.l_len == 0 { u64::MAX } else { start + found.l_len.cast_unsigned() };
     let within = |at: u64| at.saturating_sub(end).clamp(range.start, range.end);
-    Ok(Some(within(start)..within(found_end)))
+    Ok(Some((within(start)..within(found_end), i32::from(found.l_type) == libc::F_RDLCK)))
 }
 
-/// An exclusive lock of bytes behind the end of the file.
-fn request(end: u64, bytes: &Range<u64>) -> libc::flock {
+/// A lock of bytes behind the end of the file.
+fn request(end: u64, bytes: &Range<u64>, is_shared: bool) -> libc::flock {
     libc::flock {
-        l_type: libc::F_WRLCK as _,
+        l_type: if is_shared { libc::F_RDLCK } else { libc::F_WRLCK } as _,
         l_whence: libc::SEEK_SET as _,
         l_start: (end + bytes.start).cast_signed(),
         l_len: (bytes.end - bytes.start).cast_signed(),

@@ -243,11 +243,10 @@ impl PagerLink {
             return Err(format!("this machine has {MAX_PAGER_MAPPINGS} mappings of the server already: end some"));
         }
         self.directory.check(&info.claim)?;
-        if let Some(plain) = self.directory.programs.plain(&info.claim.blocks()).first() {
-            let pid = plain.registration.info.pid;
-            return Err(format!(
-                "process {pid} on the server's machine maps it without userfaultfd: run `mcomp doctor` there"
-            ));
+        if self.directory.programs.keep_at_home(&info.claim.blocks()) {
+            return Err(
+                "a program on the server's machine maps it without userfaultfd: `mcomp map ls` lists it".to_owned()
+            );
         }
         mappings.insert(number, RemoteMapping { info, faults: 0, revoked: None });
         Ok(())

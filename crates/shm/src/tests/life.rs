@@ -29,13 +29,16 @@ fn make_odd(scratch: &Scratch, block: u64) {
 fn all_mappings_are_found() {
     let scratch = Scratch::new();
     let (segment, _) = scratch.reopen(3);
-    let mut open: Vec<_> = (0..5).map(|_| segment.open_data(&(1..3)).unwrap()).collect();
+    let mut open: Vec<_> = (0..5).map(|_| segment.open_data(&(1..3), true).unwrap()).collect();
     for closed in [0, 3, 1] {
         let number = open.remove(closed).number;
         assert!(!segment.has_mapping(number).unwrap());
-        open.push(segment.open_data(&(1..3)).unwrap());
+        open.push(segment.open_data(&(1..3), true).unwrap());
         assert_eq!(open.last().unwrap().number, number, "the lowest free one");
-        assert_eq!(segment.mappings().unwrap(), [0, 1, 2, 3, 4].map(|number| (number, 1..3)));
+        assert_eq!(
+            segment.mappings().unwrap(),
+            [0, 1, 2, 3, 4].map(|number| crate::LockedMapping { number, blocks: 1..3, is_plain: true })
+        );
         assert!((0..5).all(|number| segment.has_mapping(number).unwrap()));
     }
 }

@@ -95,7 +95,11 @@ impl ServerContext {
             || driver.has_leader() && !self.has_caught_up.load(Ordering::Relaxed)
         {
             let text = "this server does not have all entries of the metadata log yet";
-            add(ProblemKind::LogBehind, text, "wait, and start the other servers: it gets the entries from them");
+            add(
+                ProblemKind::LogBehind,
+                text,
+                "wait, and start the other servers; if most have lost their logs, see docs/metadata.md",
+            );
         }
         problems
     }

@@ -39,6 +39,9 @@ const EXPIRY_TIMEOUT_MS: u64 = 1000;
 /// servers, the time continues from the log's time.
 const MAX_LAG_MS: u64 = 10_000;
 
+/// Context of a request for a vote whose sender is one of two voters.
+const ONE_OF_TWO: &[u8] = b"two";
+
 /// Source of random numbers, 128 bits at a time. They become ids, so on a server they must be unpredictable.
 pub type Random = Box<dyn FnMut() -> u128 + Send>;
 
@@ -109,7 +112,7 @@ pub struct Node {
     catch_up_to: Option<u64>,
     /// Whether this server has asked for that index since the last tick.
     has_asked_leader: bool,
-    /// Random part of the context of each read. It tells reads from those of other servers and of earlier processes.
+    /// Random part of the context of each read. It distinguishes the reads of this process from all others.
     read_nonce: u64,
     /// The logs of the other servers, as far as they have reported them.
     peer_logs: BTreeMap<u32, LogState>,

@@ -5,9 +5,9 @@ use mcomp_meta::{CommandError, CommandKey, CorruptState, Entry, MemoryEffect, Me
 use mcomp_wire::control;
 use mcomp_wire::meta::CommandReply;
 use raft::StateRole;
-use raft::eraftpb::{self, EntryType};
+use raft::eraftpb::{self, EntryType, MessageType};
 
-use super::{Compaction, Node};
+use super::{Compaction, Node, ONE_OF_TWO};
 use crate::message::{PeerMessage, RaftMessage, entry_of, snapshot_of};
 use crate::persist::{HardState, PersistBatch, RaftSnapshot};
 use crate::voters::{RaftPeer, VoterChange, Voters};
@@ -57,7 +57,7 @@ impl Node {
             persist.hard_state = self.unsaved_hard_state.take();
         }
         let mut send = std::mem::take(&mut self.outbox);
-        send.extend(sendable(raft.take_messages()));
+        send.extend(self.sendable(raft.take_messages()));
         self.current = Some(raft);
         Some(Ready { send, persist })
     }
@@ -96,10 +96,10 @@ impl Node {
         if let Some(hard_state) = raft.hs().map(hard_state_of) {
             self.raw.mut_store().set_hard_state(hard_state);
         }
-        batch.send.extend(sendable(raft.take_persisted_messages()));
+        batch.send.extend(self.sendable(raft.take_persisted_messages()));
         self.apply(raft.take_committed_entries(), &mut batch)?;
         let mut light = self.raw.advance(raft);
-        batch.send.extend(sendable(light.take_messages()));
+        batch.send.extend(self.sendable(light.take_messages()));
         self.apply(light.take_committed_entries(), &mut batch)?;
         self.raw.advance_apply();
         self.after_batch(&mut batch);
@@ -132,6 +132,17 @@ impl Node {
             }
         }
         Ok(())
+    }
+
+    fn sendable(&self, messages: Vec<eraftpb::Message>) -> impl Iterator<Item = (RaftPeer, PeerMessage)> {
+        messages.into_iter().filter_map(|mut message| {
+            let is_vote = matches!(message.msg_type, MessageType::MsgRequestVote | MessageType::MsgRequestPreVote);
+            if is_vote && message.context.is_empty() && self.is_one_of_two() {
+                message.context = ONE_OF_TWO.into();
+            }
+            let message = RaftMessage::of(message)?;
+            Some((RaftPeer::of_raft_id(message.to())?, PeerMessage::Raft(Box::new(message))))
+        })
     }
 
     fn change_voters(&mut self, change: &VoterChange) {
@@ -207,11 +218,4 @@ impl Node {
 
 fn hard_state_of(raft: &eraftpb::HardState) -> HardState {
     HardState { term: raft.term, vote: raft.vote, commit: raft.commit }
-}
-
-fn sendable(messages: Vec<eraftpb::Message>) -> impl Iterator<Item = (RaftPeer, PeerMessage)> {
-    messages.into_iter().filter_map(|message| {
-        let message = RaftMessage::of(message)?;
-        Some((RaftPeer::of_raft_id(message.to())?, PeerMessage::Raft(Box::new(message))))
-    })
 }

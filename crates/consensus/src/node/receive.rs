@@ -9,14 +9,17 @@
 //! The server has also lost its term. So it ignores all leaders until that confirmation, which is a ReadIndex among the
 //! other servers. Otherwise a replaced leader could commit entries with its help. Viewstamped Replication recovers in
 //! the same way (Liskov and Cowling, 2012, section 4.3).
+//!
+//! Two voters are an exception, because each is in every majority. The one with the log has all committed entries and the
+//! latest term. So it gets the vote of the other one, and confirms its own leadership.
 
 use mcomp_meta::CorruptState;
 use mcomp_meta::mutant::{self, Mutant};
-use raft::StateRole;
-use raft::eraftpb::{self, MessageType};
+use raft::eraftpb::{self, EntryType, MessageType};
+use raft::{GetEntriesContext, StateRole};
 
-use super::{MAX_LAG_MS, Node, engine};
-use crate::message::{DecodeError, LogState, PeerMessage, RaftMessage};
+use super::{MAX_LAG_MS, Node, ONE_OF_TWO, engine};
+use crate::message::{DecodeError, LogState, PeerMessage, RaftMessage, kind};
 use crate::voters::RaftPeer;
 
 /// Longest time since an entry that is believed. With deadlines, there is an entry every [`MAX_LAG_MS`] while there is a
@@ -75,16 +78,28 @@ impl Node {
     }
 
     fn step(&mut self, from: RaftPeer, message: eraftpb::Message) {
+        let is_vote = matches!(message.msg_type, MessageType::MsgRequestVote | MessageType::MsgRequestPreVote);
+        if !self.joined && is_vote && *message.context == *ONE_OF_TWO {
+            // Without ticks, the engine would wait for its last leader for ever.
+            self.raw.raft.leader_id = raft::INVALID_ID;
+            return drop(self.raw.step(message));
+        }
         if !self.joined && self.catch_up_to.is_none() {
             self.confirm_leader(from, &message);
-            // Of two servers, the other one takes part in each majority. So it knows the latest term.
-            if self.config.space.n() > 2 && mutant::active() != Mutant::ForgottenTerm {
+            if mutant::active() != Mutant::ForgottenTerm {
                 return;
             }
         }
         let last = self.raw.raft.raft_log.last_index();
         match message.msg_type {
             MessageType::MsgReadIndexResp if self.is_join_read(&message) => return,
+            MessageType::MsgReadIndex if self.may_confirm_alone(from, &message) => {
+                let RaftMessage { entries, .. } = RaftMessage::of(message).expect("a message between servers");
+                let (term, index) = (self.raw.raft.term, last);
+                let (to, own, kind) = (from.raft_id(), self.peer().raft_id(), kind::READ_INDEX_RESPONSE);
+                let reply = RaftMessage { kind, to, from: own, term, index, entries, ..RaftMessage::default() };
+                return self.outbox.push((from, PeerMessage::Raft(Box::new(reply))));
+            }
             MessageType::MsgRequestVote | MessageType::MsgRequestPreVote | MessageType::MsgTimeoutNow
                 if !self.joined =>
             {
@@ -129,6 +144,23 @@ impl Node {
             }
             _ => {}
         }
+    }
+
+    /// Whether this is a join read that this server answers without asking other servers.
+    fn may_confirm_alone(&self, from: RaftPeer, request: &eraftpb::Message) -> bool {
+        let is_join = request.entries.first().is_some_and(|entry| entry.data.starts_with(&JOIN_READ.to_le_bytes()));
+        is_join && request.from == from.raft_id() && self.raw.raft.state == StateRole::Leader && self.is_one_of_two()
+    }
+
+    /// Whether this server has a log with two voters, also after its entries that are not applied yet.
+    pub(super) fn is_one_of_two(&self) -> bool {
+        let (voters, log) = (self.voters(), &self.raw.raft.raft_log);
+        let is_command = |entry: &eraftpb::Entry| entry.entry_type == EntryType::EntryNormal;
+        let unapplied = || log.entries(self.state.index() + 1, None, GetEntriesContext::empty(false));
+        self.has_log()
+            && voters.voters.len() == 2
+            && voters.outgoing.is_empty()
+            && unapplied().is_ok_and(|entries| entries.iter().all(is_command))
     }
 
     fn is_join_read(&self, reply: &eraftpb::Message) -> bool {

@@ -22,6 +22,8 @@ struct Machine {
 
 /// Machines, and the network between them.
 struct Cluster {
+    /// Number of servers at the start.
+    first: u32,
     machines: Vec<Machine>,
     at: BTreeMap<RaftPeer, usize>,
     now_ms: u64,
@@ -32,26 +34,31 @@ struct Cluster {
 
 impl Cluster {
     fn new(compaction: Compaction) -> Cluster {
-        let at = (0..3).map(|server| (RaftPeer::first(server), server as usize)).collect();
+        Cluster::of(3, compaction)
+    }
+
+    fn of(first: u32, compaction: Compaction) -> Cluster {
+        let at = (0..first).map(|server| (RaftPeer::first(server), server as usize)).collect();
         let mut cluster =
-            Cluster { machines: Vec::new(), at, now_ms: 1000, compaction, number: 0, replies: BTreeMap::new() };
-        for server in 0..3 {
+            Cluster { first, machines: Vec::new(), at, now_ms: 1000, compaction, number: 0, replies: BTreeMap::new() };
+        for server in 0..first {
             cluster.add(server);
         }
-        for to in 0..3 {
-            for from in (0..3).filter(|from| *from != to) {
-                cluster.node(to).connected(RaftPeer::first(from as u32));
+        for to in 0..first {
+            for from in (0..first).filter(|from| *from != to) {
+                cluster.node(to as usize).connected(RaftPeer::first(from));
             }
         }
         cluster.wait_until("there is a leader", |cluster| cluster.leader().is_some());
-        (0..3).for_each(|server| cluster.execute_at(Some(server as usize), join(server, u128::from(server) + 1, 0)));
+        (0..first)
+            .for_each(|server| cluster.execute_at(Some(server as usize), join(server, u128::from(server) + 1, 0)));
         cluster
     }
 
     /// Adds a machine that runs a server.
     fn add(&mut self, server: u32) -> usize {
         let at = self.machines.len();
-        let listed = 3.max(1 + server);
+        let listed = self.first.max(1 + server);
         self.machines.push(Machine { server, listed, node: None, disk: Recovered::default() });
         self.start(at);
         at
@@ -488,4 +495,24 @@ fn replaced_leader_commits() -> bool {
 fn a_lost_disk_does_not_help_a_replaced_leader() {
     assert!(!replaced_leader_commits());
     assert!(mutant::with(Mutant::ForgottenTerm, replaced_leader_commits));
+}
+
+/// Its mcomp.cfg may list a third server that is not added yet.
+#[test]
+fn one_of_two_servers_gets_its_log_from_the_other() {
+    for (listed, down_ticks) in [(2, 0), (3, 0), (2, 30)] {
+        let mut cluster = Cluster::of(2, LONG);
+        // The follower, then the leader.
+        let leader = cluster.leader().unwrap();
+        for lost in [1 - leader, leader] {
+            let members = cluster.node(lost).state().members().clone();
+            cluster.kill(lost);
+            (0..down_ticks).for_each(|_| cluster.step());
+            (cluster.machines[lost].disk, cluster.machines[lost].listed) = (Recovered::default(), listed);
+            cluster.start(lost);
+            cluster.wait_until("it votes again", |cluster| cluster.node(lost).has_joined());
+            assert_eq!(*cluster.node(lost).state().members(), members);
+            cluster.execute(Command::FreeOrphans);
+        }
+    }
 }

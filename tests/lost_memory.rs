@@ -109,6 +109,9 @@ fn up_names_the_servers_without_their_memory() {
     let log = || fs::read_to_string(cluster.dir.path().join("up.log")).unwrap_or_default();
     wait_until("it reports the loss", || log().contains("server 0, memory_lost"));
     cluster.exits(69, &["read", "0", "1"]);
+    wait_until("health names both", || {
+        String::from_utf8_lossy(&cluster.run(&["health"]).stdout).contains("accept-loss 1")
+    });
     send_signal(up.id(), Signal::TERM);
     assert!(up.wait().expect("it ends").success());
 }

@@ -62,7 +62,8 @@ impl ServerContext {
                         "run `mcomp restore`, or accept the empty memory with `mcomp member accept-loss {}`",
                         self.id
                     );
-                    add(ProblemKind::MemoryLost, "the memory was lost, as after a restart of the machine", &cure);
+                    let text = format!("the memory was lost, as after a restart of the machine of server {}", self.id);
+                    add(ProblemKind::MemoryLost, &text, &cure);
                 }
             }
         }

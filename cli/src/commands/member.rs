@@ -32,7 +32,7 @@ fn accept_loss(globals: &Globals, id: u32) -> anyhow::Result<Exit> {
     admin(&globals.config()?)?.accept_loss(id)?;
     match globals.json {
         true => output::json(&json!({ "outcome": "ok", "server": id }))?,
-        false => output::line(format_args!("server {id} serves its empty memory"))?,
+        false => output::line(format_args!("server {id} has accepted the loss"))?,
     }
     Ok(Exit::DONE)
 }

@@ -10,7 +10,7 @@ import mcomp
 import numpy as np
 import pytest
 from mcomp.shared_memory import ShareableList, SharedMemory
-from support import TIMEOUT, wait_until
+from support import TIMEOUT, run, wait_until
 
 INDICES = [
     ..., 0, -1, (1, 2), (1, 2, 3), slice(None), slice(None, None, -1), slice(1, 1), (slice(None), 0), (..., 2),
@@ -291,3 +291,19 @@ def test_values_are_not_changed_in_silence(name):
         with pytest.raises(TypeError):
             array.compare_exchange(0, 0, value)
     assert array.add(0, np.int32(1)) == 0
+
+
+@pytest.mark.parametrize("size", [12 << 10, 16 << 10, 1 << 20, 3 << 20])
+def test_no_other_memory_takes_the_place_of_a_mapping_after_a_fork(name, size):
+    mcomp.put(name, np.full(size, 7, "u1"))
+    code = """
+import mmap, os, numpy as np
+memory = np.asarray(mcomp.attach(sys.argv[1]), copy=False)
+if os.fork() == 0:
+    if os.fork() == 0:
+        print(memory.max())
+    os._exit(0)
+"""
+    # This handler runs before that of the package.
+    early = f"import os; kept = []; os.register_at_fork(after_in_child=lambda: kept.extend(mmap.mmap(-1, {size}) for _ in range(50)))"
+    assert run(sys.executable, "-uc", f"{early}\nimport mcomp, sys{code}", name) == "7"

@@ -12,7 +12,7 @@
 //! |---|---|
 //! | `userfault`, `event` | the system calls of `userfaultfd(2)`, and waits |
 //! | `message`, `program`, `pins` | messages between a program and its pager; a program as its pager sees it |
-//! | `mapping`, `part`, `view`, `pinned` | in the program: [`MappedMemory`] |
+//! | `mapping`, `part`, `reservation`, `view`, `pinned` | in the program: [`MappedMemory`] |
 //! | `pager`, `programs` | in the server, for programs of its machine: [`Pager`] |
 //! | `directory`, `busy` | in the server, for pagers of other machines |
 //! | `machine`, `uplink`, `cache_file`, `lease` | in `mcomp pager`: [`MachinePager`] |
@@ -23,7 +23,7 @@
 //! Leaves out: replicated blocks.
 #![expect(unsafe_code)]
 // UNSAFETY: a mapping of shared memory is raw memory by nature, and neither rustix nor nix has the ioctls of userfaultfd. The
-// unsafe code is in `userfault` (ioctls), `mapping` and `part` (mmap), `view` (access to the mapped bytes) and `machine` (steps
+// unsafe code is in `userfault` (ioctls), `mapping`, `part` and `reservation` (mmap), `view` (access to the mapped bytes) and `machine` (steps
 // between fork and exec).
 
 mod busy;
@@ -41,6 +41,7 @@ mod pinned;
 mod pins;
 mod program;
 mod programs;
+mod reservation;
 mod uplink;
 mod userfault;
 mod view;

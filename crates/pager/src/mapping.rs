@@ -1,14 +1,15 @@
 //! A mapping of the cluster's memory in this program.
 
-use std::ptr::{self, NonNull};
+use std::io;
+use std::ptr;
 use std::sync::atomic::{Ordering, fence};
 
-use mcomp_shm::{BLOCK_BYTES, process_number};
+use mcomp_shm::BLOCK_BYTES;
 use mcomp_wire::mapping::Grade;
-use rustix::mm::{self, MapFlags, ProtFlags};
 
 use crate::error::MapError;
 use crate::part::{Part, Source};
+use crate::reservation::Reservation;
 
 /// Pages of servers or of caches, at consecutive addresses of this program.
 ///
@@ -16,16 +17,13 @@ use crate::part::{Part, Source};
 /// memory was revoked, an access is a SIGBUS. The child of a fork does not have the memory: an access is a SIGSEGV.
 #[derive(Debug)]
 pub struct MappedMemory {
-    /// First page.
-    pages: NonNull<u8>,
-    pages_len: usize,
+    /// Threads of the parts may replace pages, so they are dropped before the pages.
+    pub(crate) parts: Vec<Part>,
+    pages: Reservation,
     /// First mapped byte, counted from the first page.
     skip: usize,
     len: usize,
-    pub(crate) parts: Vec<Part>,
     grade: Grade,
-    /// The process that has the memory.
-    process: u32,
 }
 
 // SAFETY: the memory belongs to the process, not to a thread. It is only accessed by atomics and by copies that may race.
@@ -43,7 +41,7 @@ impl MappedMemory {
     /// # Panics
     /// If there are no bytes.
     pub fn new(sources: &[Source]) -> Result<MappedMemory, MapError> {
-        MappedMemory::place(sources, None)
+        MappedMemory::place(sources, Reservation::new)
     }
 
     /// Maps the memory again in the child of a fork, at the same address. So pointers from before the fork are valid.
@@ -52,32 +50,27 @@ impl MappedMemory {
     /// As for [`MappedMemory::new`].
     ///
     /// # Panics
-    /// In the process that has made the mapping.
+    /// In the process that has made the mapping, and if the sources need other pages.
     pub fn renew_after_fork(&self, sources: &[Source]) -> Result<MappedMemory, MapError> {
-        assert_ne!(self.process, process_number(), "a child of a fork");
-        MappedMemory::place(sources, Some(self.pages))
+        assert!(!self.pages.is_own(), "a child of a fork");
+        MappedMemory::place(sources, |_| self.pages.renew())
     }
 
-    /// Maps at a free address; with `pages`, at this one, which must be free.
-    fn place(sources: &[Source], pages: Option<NonNull<u8>>) -> Result<MappedMemory, MapError> {
+    /// Maps into the pages that `reserve` returns for a number of bytes.
+    fn place(
+        sources: &[Source],
+        reserve: impl FnOnce(usize) -> io::Result<Reservation>,
+    ) -> Result<MappedMemory, MapError> {
         let block = BLOCK_BYTES as u64;
         let len = sources.iter().map(|Source { claim, .. }| claim.bytes.end - claim.bytes.start).sum::<u64>() as usize;
         assert!(len > 0, "a mapping of no bytes");
         let skip = (sources[0].claim.bytes.start % block) as usize;
         let pages_len = (skip + len).next_multiple_of(BLOCK_BYTES);
-        let (at, fixed) = match pages {
-            Some(pages) => (pages.as_ptr(), MapFlags::FIXED_NOREPLACE),
-            None => (ptr::null_mut(), MapFlags::empty()),
-        };
-        let flags = MapFlags::PRIVATE | MapFlags::NORESERVE | fixed;
-        // SAFETY: the kernel chooses the address, or refuses one that is in use. So the mapping overlaps nothing.
-        let pages = unsafe { mm::mmap_anonymous(at.cast(), pages_len, ProtFlags::empty(), flags) };
-        let pages = pages.map_err(|errno| MapError::io("reserve addresses")(errno.into()))?;
-        let pages = NonNull::new(pages.cast()).expect("mmap returns no null pointer");
-        let process = process_number();
+        let pages = reserve(pages_len).map_err(MapError::io("reserve addresses"))?;
+        assert_eq!(pages.len, pages_len, "bytes of the reserved pages");
+        let mut at = pages.start.as_ptr().expose_provenance();
         // From here on, a drop unmaps everything.
-        let mut mapping = MappedMemory { pages, pages_len, skip, len, parts: Vec::new(), grade: Grade::Full, process };
-        let mut at = pages.as_ptr().expose_provenance();
+        let mut mapping = MappedMemory { parts: Vec::new(), pages, skip, len, grade: Grade::Full };
         for source @ Source { claim, .. } in sources {
             // SAFETY: the space was reserved above, and each part has pages of its own.
             let (part, grade) = unsafe { Part::attach(source, ptr::with_exposed_provenance_mut(at))? };
@@ -94,7 +87,7 @@ impl MappedMemory {
     #[inline]
     pub fn as_ptr(&self) -> *mut u8 {
         // SAFETY: the first byte is inside the first page.
-        unsafe { self.pages.as_ptr().add(self.skip) }
+        unsafe { self.pages.start.as_ptr().add(self.skip) }
     }
 
     /// Number of bytes.
@@ -130,7 +123,7 @@ impl MappedMemory {
     /// # Errors
     /// [`MapError::Ended`] if some of the memory is gone.
     pub fn check(&self) -> Result<(), MapError> {
-        if process_number() != self.process {
+        if !self.pages.is_own() {
             return Err(MapError::Ended("it belongs to the process that was forked".to_owned()));
         }
         // Sync number 0 is complete from the start.
@@ -140,17 +133,11 @@ impl MappedMemory {
 
 impl Drop for MappedMemory {
     fn drop(&mut self) {
-        if process_number() != self.process {
-            // The child of a fork. Other memory may be at this address.
+        if !self.pages.is_own() {
             self.parts.drain(..).for_each(Part::forget);
             return;
         }
         // The pager may end together with this program, as in a container. A mapping that has ended has said so.
         let _ = self.sync();
-        // Threads of the parts may still replace pages, so they end first.
-        self.parts.clear();
-        // SAFETY: this process has made the mapping, and every reference into it borrows from `self`.
-        let unmapped = unsafe { mm::munmap(self.pages.as_ptr().cast(), self.pages_len) };
-        debug_assert!(unmapped.is_ok(), "munmap of our own mapping");
     }
 }

@@ -379,6 +379,8 @@ fn replace(at: usize, len: usize) -> io::Result<()> {
     let (all, flags) = (ProtFlags::READ | ProtFlags::WRITE, MapFlags::SHARED | MapFlags::FIXED);
     // SAFETY: the pages are a part of this mapping, which exists until its thread has ended. Code that accesses them gets a
     // signal, as the documentation of `MappedMemory` says.
-    unsafe { mm::mmap(ptr::with_exposed_provenance_mut(at), len, all, flags, &empty, 0)? };
+    let pages = unsafe { mm::mmap(ptr::with_exposed_provenance_mut(at), len, all, flags, &empty, 0)? };
+    // SAFETY: the pages were just mapped here.
+    unsafe { mm::madvise(pages, len, Advice::LinuxDontFork)? };
     Ok(())
 }

@@ -1,0 +1,116 @@
+//! Addresses of a mapping, which stay reserved in the child of a fork.
+//!
+//! The child does not get the mapped pages. Its heap or the stack of a thread would soon take their place, and old pointers
+//! would lead there. So a handler of pthread_atfork(3) fills each hole with inaccessible pages. It finds the holes in a list
+//! without locks, because the thread that holds a lock does not exist in the child.
+
+use std::io;
+use std::ptr::{self, NonNull};
+use std::sync::atomic::Ordering::SeqCst;
+use std::sync::atomic::{AtomicBool, AtomicPtr, AtomicUsize};
+
+use mcomp_shm::process_number;
+use rustix::mm::{self, MapFlags, ProtFlags};
+
+/// First entry of the list. Entries are reused, and never freed.
+static ENTRIES: AtomicPtr<ReservedRange> = AtomicPtr::new(ptr::null_mut());
+
+#[derive(Debug, Default)]
+struct ReservedRange {
+    /// 0 for an unused entry.
+    len: AtomicUsize,
+    /// Stored after `len`, and cleared before it.
+    start: AtomicUsize,
+    /// Whether the handler has filled the range, and no mapping of this process has taken it yet.
+    is_inherited: AtomicBool,
+    next: AtomicPtr<ReservedRange>,
+}
+
+/// Inaccessible pages, over which the owner maps memory. Dropping it unmaps all of them.
+#[derive(Debug)]
+pub(crate) struct Reservation {
+    pub(crate) start: NonNull<u8>,
+    pub(crate) len: usize,
+    entry: &'static ReservedRange,
+    /// The process that has the pages.
+    process: u32,
+}
+
+impl Reservation {
+    /// Reserves `len` bytes at a free address.
+    pub(crate) fn new(len: usize) -> io::Result<Reservation> {
+        reserve(0, len).map(|start| Reservation::listed(start, len))
+    }
+
+    /// Reserves the same addresses in the child of a fork.
+    pub(crate) fn renew(&self) -> io::Result<Reservation> {
+        let Reservation { start, len, .. } = *self;
+        let is_same =
+            |entry: &ReservedRange| (entry.start.load(SeqCst), entry.len.load(SeqCst)) == (start.addr().get(), len);
+        match entries().find(|entry| is_same(entry) && entry.is_inherited.swap(false, SeqCst)) {
+            Some(entry) => Ok(Reservation { start, len, entry, process: process_number() }),
+            None => reserve(start.addr().get(), len).map(|start| Reservation::listed(start, len)),
+        }
+    }
+
+    /// Whether this process has the pages. Otherwise it is the child of a fork.
+    pub(crate) fn is_own(&self) -> bool {
+        self.process == process_number()
+    }
+
+    fn listed(start: NonNull<u8>, len: usize) -> Reservation {
+        let unused = entries().find(|entry| entry.len.compare_exchange(0, len, SeqCst, SeqCst).is_ok());
+        let entry = unused.unwrap_or_else(|| add_entry(len));
+        entry.start.store(start.addr().get(), SeqCst);
+        Reservation { start, len, entry, process: process_number() }
+    }
+}
+
+impl Drop for Reservation {
+    fn drop(&mut self) {
+        if self.is_own() {
+            self.entry.start.store(0, SeqCst);
+            self.entry.len.store(0, SeqCst);
+            // SAFETY: this process has reserved the pages, and every reference into them borrows from their owner.
+            let unmapped = unsafe { mm::munmap(self.start.as_ptr().cast(), self.len) };
+            debug_assert!(unmapped.is_ok(), "munmap of our own pages");
+        }
+    }
+}
+
+/// Maps inaccessible pages at `start`, or at any free address if that is 0.
+fn reserve(start: usize, len: usize) -> io::Result<NonNull<u8>> {
+    let fixed = if start == 0 { MapFlags::empty() } else { MapFlags::FIXED_NOREPLACE };
+    let flags = MapFlags::PRIVATE | MapFlags::NORESERVE | fixed;
+    // SAFETY: the kernel chooses the address, or refuses one that is in use. So the pages overlap nothing.
+    let pages = unsafe { mm::mmap_anonymous(ptr::without_provenance_mut(start), len, ProtFlags::empty(), flags)? };
+    Ok(NonNull::new(pages.cast()).expect("mmap returns no null pointer"))
+}
+
+fn entries() -> impl Iterator<Item = &'static ReservedRange> {
+    // SAFETY: each link is null, or an entry that is never freed.
+    let follow = |link: &AtomicPtr<ReservedRange>| unsafe { link.load(SeqCst).as_ref() };
+    std::iter::successors(follow(&ENTRIES), move |entry| follow(&entry.next))
+}
+
+fn add_entry(len: usize) -> &'static ReservedRange {
+    let entry: &ReservedRange = Box::leak(Box::new(ReservedRange { len: len.into(), ..ReservedRange::default() }));
+    let earlier = ENTRIES.update(SeqCst, SeqCst, |first| {
+        entry.next.store(first, SeqCst);
+        ptr::from_ref(entry).cast_mut()
+    });
+    if earlier.is_null() {
+        // SAFETY: the handler makes only system calls and atomic accesses. Without memory for it, holes stay open.
+        unsafe { libc::pthread_atfork(None, None, Some(fill_holes)) };
+    }
+    entry
+}
+
+extern "C" fn fill_holes() {
+    for entry in entries() {
+        let (start, len) = (entry.start.load(SeqCst), entry.len.load(SeqCst));
+        if start != 0 && reserve(start, len).is_ok() {
+            entry.is_inherited.store(true, SeqCst);
+        }
+    }
+}

@@ -224,7 +224,7 @@ fn only_listed_users_map_in_place() {
     assert_eq!(programs.each_ref().map(is_in_place), [true, false]);
     let text = std::fs::read_to_string(cluster.config_path()).expect("mcomp.cfg");
     std::fs::write(folder.join("own.cfg"), text.replace("\"65533\"", "\"65534\"")).expect("a file");
-    assert!(start("65534", &folder.join("own.cfg")).ask("map-all").contains("does not answer"), "the server decides");
+    assert!(start("65534", &folder.join("own.cfg")).ask("map-all").contains("mapping.users"), "the server decides");
     cluster.kill_server(0);
     cluster.start_server(0);
     assert_eq!(programs[0].ask("load 0"), "16000");

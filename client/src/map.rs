@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use mcomp_net::own_user;
 use mcomp_pager::{Backing, CacheId, MapError, MappedMemory, Source};
-use mcomp_shm::{SegmentReader, segment_owner};
+use mcomp_shm::{SegmentReader, segment_owner, segment_path};
 use mcomp_wire::ServerRange;
 use mcomp_wire::mapping::Claim;
 
@@ -163,7 +163,9 @@ impl Cluster {
             false => options.mapping_users.contains(&own_user()),
         };
         match segment_owner(&options.cluster, id.server).filter(|owner| is_local && is_open(owner)) {
-            Some(owner) => Backing::Segment { segment_id: id.segment_id, owner },
+            Some(owner) => {
+                Backing::Segment { segment_id: id.segment_id, owner, path: segment_path(&options.cluster, id.server) }
+            }
             None => Backing::Cache(options.pager_name(), id),
         }
     }

@@ -246,3 +246,14 @@ fn requests_and_stores_continue_while_a_program_unmaps_gigabytes() {
         assert_eq!(Some(read_word(&client, at).expect("a read").to_string()), count);
     }
 }
+
+#[test]
+fn mappings_end_with_their_segment() {
+    let mut machines = Machines::named(setup_of_one_server().start_servers());
+    let mut programs = [0, 1].map(|machine| machines.program(machine));
+    programs.iter_mut().for_each(|program| program.ok("store 0 7"));
+    machines.cluster.kill_server(0);
+    std::fs::remove_file(machines.cluster.segment_path(0)).expect("it has a segment");
+    machines.cluster.start_server(0);
+    programs.into_iter().for_each(|program| program.dies_of("spin 0", "replaced"));
+}

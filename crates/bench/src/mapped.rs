@@ -63,7 +63,11 @@ fn with_own_segment(
     let measured = (|| {
         let pager = Pager::start(&segment, Duration::from_secs(5), Vec::new())?;
         pager.set_check(|_| Ok(()));
-        let backing = Backing::Segment { segment_id: segment.segment_id(), owner: mcomp_net::own_user() };
+        let backing = Backing::Segment {
+            segment_id: segment.segment_id(),
+            owner: mcomp_net::own_user(),
+            path: segment.path().to_owned(),
+        };
         let claim = Claim { bytes: 0..k_bytes, fence: None, is_allocation: false };
         measure(bench, &segment, &MappedMemory::new(&[Source { backing, claim }])?)
     })();

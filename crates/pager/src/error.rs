@@ -11,7 +11,7 @@ pub enum MapError {
     /// This process may not use userfaultfd(2).
     #[error(
         "this user may not use userfaultfd: run `sudo setfacl -m u:$USER:rw /dev/userfaultfd`; in a container, also allow \
-         the system call userfaultfd; release mode needs neither ({0})"
+         the system call userfaultfd; release mode and `mapping.users` need neither ({0})"
     )]
     NotPermitted(io::Error),
     /// The kernel has no userfaultfd(2) for shared memory.

@@ -8,7 +8,7 @@ use std::time::Duration;
 use rustix::event::{EventfdFlags, PollFd, PollFlags, Timespec, eventfd, poll};
 use rustix::io::retry_on_intr;
 
-use crate::message;
+use crate::message::{self, Notice};
 
 /// Delay after a connection could not be accepted, for example because there are too many open files.
 const ACCEPT_DELAY: Duration = Duration::from_millis(100);
@@ -59,7 +59,12 @@ pub(crate) fn accept_programs(listener: &UnixListener, others: &[u32], serve: im
                 stream.set_read_timeout(Some(message::REGISTER_TIMEOUT)).and_then(|()| serve(stream))
             }
             Err(error) if error.kind() == io::ErrorKind::InvalidInput => return,
-            other => other.map(drop),
+            Ok((stream, _)) => {
+                // After an error the program has left.
+                let _ = Notice::Revoked("this user is not in `mapping.users` of the server".to_owned()).send(&stream);
+                Ok(())
+            }
+            Err(error) => Err(error),
         };
         if let Err(error) = served {
             tracing::warn!(%error, "a program could not connect to map memory");

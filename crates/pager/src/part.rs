@@ -12,7 +12,9 @@ use std::io;
 use std::net::Shutdown;
 use std::ops::Range;
 use std::os::fd::{AsFd, OwnedFd};
+use std::os::unix::fs::MetadataExt;
 use std::os::unix::net::UnixStream;
+use std::path::PathBuf;
 use std::ptr;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
@@ -53,6 +55,8 @@ pub enum Backing {
         segment_id: [u8; 16],
         /// Id of the server's user.
         owner: u32,
+        /// Its file, which tells whether the segment was replaced.
+        path: PathBuf,
     },
     /// A cache of the [`MachinePager`](crate::MachinePager) with this name.
     Cache(String, CacheId),
@@ -73,6 +77,8 @@ struct PartShared {
     registration: Registration,
     len: u64,
     backing: Backing,
+    /// Inode of the mapped file.
+    inode: u64,
     /// Set for a cache: a timer that expires shortly before the lease of the pager.
     lease: Option<OwnedFd>,
     /// Taken alone, and never held during IO. It is no lock of `parking_lot`, whose table of waiting threads may stay
@@ -108,6 +114,7 @@ impl Part {
         let stream = Arc::new(backing.connect()?);
         // The number belongs to the open file, and then to the mapping.
         let (DataFile { file, offset, number }, lease) = backing.open(&stream, claim, grade)?;
+        let inode = file.metadata().map_err(MapError::io("inspect the memory"))?.ino();
         let (base, blocks) = (at.addr() as u64, claim.blocks());
         let (offset, len) = (offset + blocks.start * BLOCK_SIZE, (blocks.end - blocks.start) * BLOCK_SIZE);
         let (none, flags) = (ProtFlags::empty(), MapFlags::SHARED | MapFlags::FIXED);
@@ -129,8 +136,16 @@ impl Part {
             pins: BTreeMap::new(),
         };
         let (registration, state, changed) = (Registration { number, base, info }, Mutex::new(state), Condvar::new());
-        let shared =
-            Arc::new(PartShared { userfault, registration, len, backing: backing.clone(), lease, state, changed });
+        let shared = Arc::new(PartShared {
+            userfault,
+            registration,
+            len,
+            backing: backing.clone(),
+            inode,
+            lease,
+            state,
+            changed,
+        });
         shared.register(&stream)?;
         // SAFETY: as for `madvise`. The pager knows the mapping, so from now on each first access is reported to it.
         unsafe { mm::mprotect(at.cast(), len as usize, MprotectFlags::READ | MprotectFlags::WRITE) }
@@ -221,7 +236,7 @@ impl Drop for Part {
 impl Backing {
     fn connect(&self) -> Result<UnixStream, MapError> {
         let (address, user) = match self {
-            Backing::Segment { segment_id, owner } => (message::server_address(*segment_id), *owner),
+            Backing::Segment { segment_id, owner, .. } => (message::server_address(*segment_id), *owner),
             Backing::Cache(pager, _) => (message::pager_address(pager), mcomp_net::own_user()),
         };
         let address = address.map_err(MapError::NoPager)?;
@@ -239,8 +254,7 @@ impl Backing {
             Backing::Segment { .. } => (Demand::Segment(claim.blocks(), grade), 1),
             Backing::Cache(_, id) => (Demand::Cache(*id), 2),
         };
-        demand.send(stream).map_err(MapError::NoPager)?;
-        match answer(stream)? {
+        match answer(stream, demand.send(stream))? {
             (Notice::File { offset, number }, mut files) if files.len() == count => {
                 Ok((DataFile { file: files.remove(0).into(), offset, number }, files.pop()))
             }
@@ -251,7 +265,10 @@ impl Backing {
 }
 
 /// Waits for the pager's consent, and returns it with its descriptors.
-fn answer(stream: &UnixStream) -> Result<(Notice, Vec<OwnedFd>), MapError> {
+fn answer(stream: &UnixStream, sent: io::Result<()>) -> Result<(Notice, Vec<OwnedFd>), MapError> {
+    // A server that refuses the user closes the connection after its answer, without a look at the demand.
+    sent.or_else(|error| if error.kind() == io::ErrorKind::BrokenPipe { Ok(()) } else { Err(error) })
+        .map_err(MapError::NoPager)?;
     match message::receive(stream).map_err(MapError::NoPager)? {
         (Notice::Revoked(reason), _) => Err(MapError::Refused(reason)),
         consent => Ok(consent),
@@ -265,13 +282,9 @@ impl PartShared {
     }
 
     fn register(&self, stream: &UnixStream) -> Result<(), MapError> {
-        message::send(
-            stream,
-            &Demand::Register(self.registration.clone()),
-            self.userfault.as_ref().map(AsFd::as_fd).as_slice(),
-        )
-        .map_err(MapError::NoPager)?;
-        answer(stream).map(drop)
+        let (demand, userfault) =
+            (Demand::Register(self.registration.clone()), self.userfault.as_ref().map(AsFd::as_fd));
+        answer(stream, message::send(stream, &demand, userfault.as_slice())).map(drop)
     }
 
     fn run(&self, mut stream: Arc<UnixStream>) {
@@ -313,6 +326,10 @@ impl PartShared {
         let mut delay = RETRY_MIN;
         loop {
             let registered = self.backing.connect().and_then(|stream| self.register(&stream).map(|()| stream));
+            let registered = registered.map_err(|error| match self.is_replaced() {
+                true => MapError::Refused("the segment of its server was removed or replaced".to_owned()),
+                false => error,
+            });
             let mut state = self.lock();
             match registered {
                 _ if state.is_ending => return None,
@@ -333,6 +350,12 @@ impl PartShared {
             }
             delay = (delay * 2).min(RETRY_MAX);
         }
+    }
+
+    /// Whether no server can open the mapped segment again.
+    fn is_replaced(&self) -> bool {
+        let Backing::Segment { path, .. } = &self.backing else { return false };
+        path.metadata().map_or_else(|error| error.kind() == io::ErrorKind::NotFound, |file| file.ino() != self.inode)
     }
 
     /// Makes the memory inaccessible: the next access is a SIGBUS.

@@ -37,7 +37,8 @@ impl MappedMemory {
     /// - [`MapError::Place`] if the bytes are not all inside the mapping.
     /// - [`MapError::NotPinned`] if others take the pages away all the time.
     pub fn pin(&self, bytes: Range<usize>) -> Result<PinnedPages<'_>, MapError> {
-        let first = self.array::<u8>(bytes.start, bytes.len())?.addr();
+        // The length of a reversed range is too large.
+        let first = self.array::<u8>(bytes.start, bytes.end.wrapping_sub(bytes.start))?.addr();
         let (addresses, mut deadline) = (first as u64..(first + bytes.len()) as u64, None);
         loop {
             self.check()?;

@@ -84,7 +84,7 @@ pub use gate::MemoryState;
 pub use layout::{
     BLOCK_BYTES, CLUSTER_NAME_MAX_BYTES, K_MAX_BYTES, LAYOUT_VERSION, REGISTER_BYTES, SegmentSpec, SegmentState, Sizes,
 };
-pub use look::{SegmentProbe, clusters, probe, segment_owner};
+pub use look::{SegmentProbe, clusters, probe, segment_owner, segment_path};
 pub use mapping_lock::{DataFile, LockedMapping};
 pub use mutant::Mutant;
 pub use preflight::{Capacity, Limiter, cgroups, rooms};

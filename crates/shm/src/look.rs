@@ -5,6 +5,7 @@
 
 use std::collections::BTreeSet;
 use std::os::unix::fs::MetadataExt;
+use std::path::PathBuf;
 
 use crate::error::ShmError;
 use crate::image::HeaderCopy;
@@ -49,6 +50,11 @@ pub fn probe(spec: &SegmentSpec) -> Result<SegmentProbe, ShmError> {
             Ok(served.map_or(SegmentProbe::Left { clean }, |pid| SegmentProbe::Served { pid }))
         }
     }
+}
+
+/// Path of the segment of a server.
+pub fn segment_path(cluster: &str, id: u32) -> PathBuf {
+    object::path(cluster, id)
 }
 
 /// Owner of the segment of a server, if there is one on this machine.

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use mcomp_consensus::PeerState;
 use mcomp_net::tls::CertificateProblem;
+use mcomp_pager::NotRevoked;
 use mcomp_shm::MemoryState;
 use mcomp_wire::control::ServerStatus;
 use mcomp_wire::meta::Query;
@@ -31,6 +32,7 @@ impl ServerContext {
         problems.extend(self.certificate_problem());
         problems.extend(self.torn_blocks());
         problems.extend(self.snapshot_problem());
+        problems.extend(self.silent_program());
         problems.sort_by_key(|problem| problem.kind);
         problems
     }
@@ -144,6 +146,19 @@ impl ServerContext {
         let cure = "write each of them as a whole, or restore a snapshot; `mcomp map accept-loss` accepts the older \
                     bytes of lost ones";
         (torn > 0).then(|| problem(ProblemKind::TornBlocks, text(), cure))
+    }
+
+    fn silent_program(&self) -> Option<Problem> {
+        let text = match self.pager.as_ref()?.silent_program()? {
+            NotRevoked::Plain(pid) => {
+                format!("allocations wait for process {pid}, which maps memory without userfaultfd")
+            }
+            NotRevoked::Unknown => {
+                format!("a program that maps memory has not answered since the start of server {}", self.id)
+            }
+        };
+        let cure = format!("continue or end it; `fuser {}` lists the processes", self.segment.path().display());
+        Some(problem(ProblemKind::SilentProgram, text, cure))
     }
 
     fn snapshot_problem(&self) -> Option<Problem> {

@@ -51,6 +51,9 @@ impl Restores {
         restore_epoch: u64,
         request: &RestoreBegin,
     ) -> Result<(), RequestError> {
+        // At the first write it would be too late, because other servers have changed their memory by then.
+        let revocable = self.pager.iter().try_for_each(|pager| pager.check_revocable());
+        revocable.map_err(|error| RequestError::new(Status::Busy, error.to_string()))?;
         {
             let mut current = self.current.lock();
             let is_whole = match *current {

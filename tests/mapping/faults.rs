@@ -196,6 +196,8 @@ fn a_program_that_sleeps_through_a_restart_delays_only_its_blocks() {
     let mut other = machines.program(1);
     ["store 4096 1", "sync"].into_iter().for_each(|command| other.ok(command));
     other.tell("add 0 1 1");
+    let health = || String::from_utf8_lossy(&machines.cluster.run(&["health"]).stdout).into_owned();
+    wait_until("health reports the program", || health().contains("silent_program"));
     send_signal(sleeper.pid(), Signal::CONT);
     assert_eq!([other.answer(), sleeper.ask("load 0")], ["ok", "8"]);
 }

@@ -71,7 +71,9 @@ fn snapshots_have_the_earlier_stores_of_a_plain_mapping() {
     freeze(program.pid());
     let refusal = cluster.run(&["restore", files[0].trim()]);
     assert!(String::from_utf8_lossy(&refusal.stderr).contains("does not answer"), "{refusal:?}");
+    machines.client(0).ok("check 512 3");
     send_signal(program.pid(), Signal::CONT);
+    cluster.ok(&["restore", files[0].trim()]);
     program.dies_of("spin 0", "restored");
     for (value, file) in (1..).zip(&files) {
         cluster.ok(&["restore", file.trim()]);

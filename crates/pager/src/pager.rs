@@ -138,6 +138,29 @@ impl Pager {
         if is_complete && !is_interrupted { Ok(()) } else { Err(NotRevoked::Unknown) }
     }
 
+    /// Checks that [`Pager::revoke`] could end all mappings of this machine now.
+    ///
+    /// # Errors
+    /// A program is stopped, and the server cannot take its pages.
+    pub fn check_revocable(&self) -> Result<(), NotRevoked> {
+        let (programs, all) = (&self.context.programs, 0..u64::MAX);
+        programs.await_missing(&all).map_err(|_| NotRevoked::Unknown)?;
+        let stopped = programs.plain(&all).into_iter().find(|program| program.is_stopped());
+        stopped.map_or(Ok(()), |program| Err(NotRevoked::Plain(program.registration.info.pid)))
+    }
+
+    /// A program for which requests, allocations or snapshots may wait without end.
+    pub fn silent_program(&self) -> Option<NotRevoked> {
+        let programs = &self.context.programs;
+        let is_late = |program: &Arc<Program>| {
+            program.is_revoked.try_lock().is_some_and(|is_revoked| *is_revoked) && program.is_stopped()
+        };
+        let plain = programs.plain(&(0..u64::MAX)).into_iter().find(is_late);
+        plain
+            .map(|program| NotRevoked::Plain(program.registration.info.pid))
+            .or(programs.has_overdue().then_some(NotRevoked::Unknown))
+    }
+
     /// Like [`Pager::revoke`], without a wait for mappings from the time of an earlier server.
     pub fn revoke_known(&self, reason: &str, ends: impl Fn(&Claim) -> bool) {
         self.context.programs.revoke(reason, &ends);

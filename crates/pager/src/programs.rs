@@ -135,6 +135,12 @@ impl Programs {
         }
     }
 
+    /// Whether a mapping is still missing after the time for its return.
+    pub(crate) fn has_overdue(&self) -> bool {
+        let missing = self.missing.lock();
+        !missing.mappings.is_empty() && Instant::now() >= missing.wait_until
+    }
+
     /// Blocks of the mappings that are still missing.
     pub(crate) fn missing_blocks(&self) -> Vec<Range<u64>> {
         self.missing.lock().mappings.iter().map(|mapping| mapping.blocks.clone()).collect()

@@ -62,11 +62,13 @@ pub enum ProblemKind {
     CertificateExpires,
     /// Snapshots fail, or the last one is too old.
     Snapshots,
+    /// A program that maps memory does not answer, and others wait for it.
+    SilentProgram,
 }
 
 impl ProblemKind {
     /// All kinds.
-    pub const ALL: [ProblemKind; 14] = [
+    pub const ALL: [ProblemKind; 15] = [
         ProblemKind::Stopping,
         ProblemKind::Restoring,
         ProblemKind::MemoryLost,
@@ -81,6 +83,7 @@ impl ProblemKind {
         ProblemKind::TornBlocks,
         ProblemKind::CertificateExpires,
         ProblemKind::Snapshots,
+        ProblemKind::SilentProgram,
     ];
 
     /// The word in JSON and in metrics.
@@ -100,6 +103,7 @@ impl ProblemKind {
             ProblemKind::TornBlocks => "torn_blocks",
             ProblemKind::CertificateExpires => "certificate_expires",
             ProblemKind::Snapshots => "snapshots",
+            ProblemKind::SilentProgram => "silent_program",
         }
     }
 

@@ -28,19 +28,19 @@ const RETRY_DELAY: Duration = Duration::from_millis(5);
 /// - **Snapshots** contain all stores before one instant, and none after it. The exception is
 ///   [`Grade::Plain`](crate::Grade::Plain).
 /// - **Death.** Stores survive the program and the server. While there is no server, the first access to a page waits.
-/// - **Other machines.** Stores stay in the cache of this machine until they are needed, or until [`MappedMemory::sync`] or the
+/// - **Other machines.** Stores stay in the cache of this machine until they are needed, or until [`Mapping::sync`] or the
 ///   drop. They are lost if this machine fails before. The mapping ends if the server is silent for most of `mapping.lease`.
 /// - **Free.** An allocation that was mapped by name keeps its address and its memory until the drop, also after a free. That
-///   ends with its lease, and if this program is stopped or cut off for ten seconds. Then the mapping ends when the memory
-///   gets another owner.
-/// - **End of the memory.** The mapping ends if the memory is restored, or if another program gets the lease of it. The next
+///   does not hold beyond a lease, or while this program is stopped or cut off for more than ten seconds. The drop is a command
+///   of the metadata, so it waits for [`Options::timeout`](crate::Options::timeout) if most servers are down.
+/// - **End of the memory.** The mapping ends if the memory is restored, or if it gets another owner. The next
 ///   access is then a SIGBUS, and a sentence on stderr says why.
 /// - **Fork.** A child does not have the memory: an access is a SIGSEGV. [`Mapping::renew_after_fork`] maps it again.
 #[derive(Debug)]
 pub struct Mapping {
     /// Dropped before the reference.
     memory: MappedMemory,
-    reference: Option<Reference>,
+    reference: Option<Arc<Reference>>,
     cluster: Cluster,
     target: Target,
 }
@@ -64,6 +64,28 @@ impl Deref for Mapping {
 }
 
 impl Mapping {
+    /// Waits until all earlier stores of this thread are in the memory of the servers. On their own machine, that takes no time.
+    ///
+    /// # Errors
+    ///
+    /// As for [`Mapping::check`].
+    pub fn sync(&self) -> Result<(), MapError> {
+        self.memory.sync().and_then(|()| self.check())
+    }
+
+    /// Checks that the memory is still mapped, without any message.
+    ///
+    /// # Errors
+    ///
+    /// [`MapError::Ended`] if some of the memory is gone, or no longer belongs to the allocation.
+    pub fn check(&self) -> Result<(), MapError> {
+        if self.reference.as_ref().is_some_and(|reference| reference.is_lost()) {
+            let reason = "its allocation was freed or resized while this program was stopped or cut off";
+            return Err(MapError::Ended(reason.to_owned()));
+        }
+        self.memory.check()
+    }
+
     /// Maps the same memory in the child of a fork, at the same address. So pointers from before the fork are valid.
     ///
     /// # Errors

@@ -26,7 +26,8 @@ pub(crate) struct MetadataPool {
     pub(crate) preferred: AtomicU32,
     /// For each server: threads that wait until allocated memory is ready there.
     pub(crate) ready: Vec<SingleFlight>,
-    /// The `Session` of mappings, while there are any. It is weak, because a session keeps its cluster. A leaf lock.
+    /// The session of mappings, while there are any. It is weak, and its type is unknown here, because a session keeps its
+    /// cluster. A leaf lock.
     pub(crate) reference_session: Mutex<Option<Weak<dyn Any + Send + Sync>>>,
 }
 

@@ -120,8 +120,8 @@ fn a_pager_returns_all_stores_at_sigterm() {
     machines.client(0).ok("check 512 5");
 }
 
-/// Ends the references of all programs, as if they had been stopped for long.
-pub(super) fn end_sessions(cluster: &Cluster) {
+/// Ends the references of stopped programs, as after a long time.
+fn end_sessions(cluster: &Cluster) {
     for session in cluster.client().sessions().expect("the sessions") {
         // It may have expired meanwhile.
         cluster.run(&["session", "end", &session.id.to_string()]);
@@ -141,7 +141,7 @@ fn a_mapping_ends_before_its_memory_has_another_owner() {
     machines.cluster.ok(&["free", "old"]);
     end_sessions(&machines.cluster);
     machines.cluster.ok(&["alloc", "1MiB", "--name", "new"]);
-    program.dies_of("store 0 1", "it was freed");
+    program.dies_of("spin 0", "it was freed");
     assert!(machines.cluster.client().read_vec(0, K).expect("a read").iter().all(|byte| *byte == 0));
 }
 
@@ -258,4 +258,26 @@ fn mappings_end_with_their_segment() {
     std::fs::remove_file(machines.cluster.segment_path(0)).expect("it has a segment");
     machines.cluster.start_server(0);
     programs.into_iter().for_each(|program| program.dies_of("spin 0", "replaced"));
+}
+
+#[test]
+fn a_program_that_continues_protects_its_allocation_again() {
+    let machines = Machines::named(setup_of_one_server().start_servers());
+    let (cluster, mut programs) = (&machines.cluster, [0, 1].map(|machine| machines.client(machine)));
+    for (program, name) in programs.iter_mut().zip(["kept", "moved"]) {
+        cluster.ok(&["alloc", "4KiB", "--name", name]);
+        program.ok(&format!("map {name}[0:8]"));
+        freeze(program.pid());
+    }
+    end_sessions(cluster);
+    cluster.ok(&["realloc", "moved", "512KiB"]);
+    programs.iter().for_each(|program| send_signal(program.pid(), Signal::CONT));
+    wait_until("the loss is known", || programs[1].ask("sync").contains("has ended"));
+    // Each attempt shrinks the allocation by one byte, until one is refused.
+    let mut sizes = (1..4096).rev().map(|size: u64| size.to_string());
+    wait_until("the reference is back", || {
+        let refusal = cluster.run(&["realloc", "kept", &sizes.next().expect("a size")]).stderr;
+        String::from_utf8_lossy(&refusal).contains("is mapped")
+    });
+    programs[0].ok("sync");
 }

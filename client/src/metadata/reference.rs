@@ -1,11 +1,21 @@
 //! References to mapped allocations. Those of one [`Cluster`] share a session, which ends with the last of them.
+//!
+//! The session expires if the program is stopped or cut off for long. A thread then takes its references again.
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
 
+use mcomp_net::HelperThreads;
+use mcomp_shm::process_number;
 use mcomp_wire::meta::Command;
 
 use super::Session;
+use super::session::DEFAULT_TTL;
+use crate::lock::Mutex;
 use crate::{Cluster, Error, Status};
+
+/// Delay between attempts to take a reference again.
+const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// An allocation, and the number of its first bytes that are needed.
 #[derive(Clone, Copy, Debug)]
@@ -19,36 +29,104 @@ pub(crate) struct Referent {
 #[derive(Debug)]
 pub(crate) struct Reference {
     pub(crate) referent: Referent,
+    /// Process that has taken it. After a fork, the lock below may belong to a thread that does not exist.
+    process: u32,
+    /// `None` if the allocation has changed while the reference had no session. A leaf lock.
+    taken: Mutex<Option<TakenReference>>,
+}
+
+/// A reference as the servers know it. Dropping it ends it.
+#[derive(Debug)]
+struct TakenReference {
     /// `None` only during the drop.
-    session: Option<Arc<Session>>,
-    taken_by: u64,
+    session: Option<Arc<ReferenceSession>>,
+    number: u64,
+}
+
+#[derive(Debug)]
+struct ReferenceSession {
+    session: Session,
+    /// The references to take again if the session is lost. A leaf lock.
+    references: Arc<Mutex<Vec<Weak<Reference>>>>,
 }
 
 impl Cluster {
     /// Takes a reference to an allocation.
-    pub(crate) fn retain(&self, referent @ Referent { addr, generation, size }: Referent) -> Result<Reference, Error> {
-        let take = |session: Arc<Session>| {
-            let taken_by = session.numbered_command(Command::Retain { addr, generation, size })?;
-            Ok(Reference { referent, session: Some(session), taken_by })
-        };
+    pub(crate) fn retain(&self, referent: Referent) -> Result<Arc<Reference>, Error> {
+        let reference = Arc::new(Reference { referent, process: process_number(), taken: Mutex::new(None) });
+        self.take_reference(&reference)?;
+        Ok(reference)
+    }
+
+    fn take_reference(&self, reference: &Arc<Reference>) -> Result<(), Error> {
         let shared = &self.metadata_pool().reference_session;
         let known = shared.lock().as_ref().and_then(|session| session.upgrade()?.downcast().ok());
-        match known.map(take) {
+        match known.map(|session| reference.take_in(session)) {
             None | Some(Err(Error::Metadata { status: Status::NoSession, .. })) => {}
             Some(taken) => return taken,
         }
         // Threads that get here together open a session each.
-        let session = Arc::new(self.session()?);
+        let references = Arc::<Mutex<Vec<Weak<Reference>>>>::default();
+        let (cluster, lost) = (self.clone(), Arc::clone(&references));
+        // This needs a thread of its own, because the drop of the lost session waits for the thread of that session.
+        let renew = move || drop(std::thread::Builder::new().spawn(move || cluster.take_again(&lost)));
+        let session = Arc::new(ReferenceSession { session: self.open_session(DEFAULT_TTL, renew)?, references });
         *shared.lock() = Some(Arc::downgrade(&session) as _);
-        take(session)
+        reference.take_in(session)
+    }
+
+    fn take_again(&self, references: &Mutex<Vec<Weak<Reference>>>) {
+        HelperThreads::new(self.cancellation()).join();
+        let mut references = std::mem::take(&mut *references.lock());
+        while let Some(weak) = references.pop() {
+            let Some(reference) = weak.upgrade() else { continue };
+            match self.take_reference(&reference) {
+                Ok(()) => {}
+                Err(Error::Metadata {
+                    status: Status::NotFound | Status::Invalid | Status::Fenced | Status::OutOfRange,
+                    ..
+                }) => {
+                    reference.replace(None);
+                }
+                Err(_) => {
+                    references.push(weak);
+                    std::thread::sleep(RETRY_DELAY);
+                }
+            }
+        }
     }
 }
 
-impl Drop for Reference {
+impl Reference {
+    /// Whether the allocation was freed, moved or shrunk while the reference had no session.
+    pub(crate) fn is_lost(&self) -> bool {
+        self.process == process_number() && self.taken.lock().is_none()
+    }
+
+    fn take_in(self: &Arc<Reference>, session: Arc<ReferenceSession>) -> Result<(), Error> {
+        let Referent { addr, generation, size } = self.referent;
+        // Listed first, because the session may be lost right after the command.
+        let mut references = session.references.lock();
+        references.retain(|reference| reference.strong_count() > 0);
+        references.push(Arc::downgrade(self));
+        drop(references);
+        let number = session.session.numbered_command(Command::Retain { addr, generation, size })?;
+        self.replace(Some(TakenReference { session: Some(session), number }));
+        Ok(())
+    }
+
+    fn replace(&self, taken: Option<TakenReference>) {
+        let earlier = std::mem::replace(&mut *self.taken.lock(), taken);
+        // Its drop is a command, so the lock is free by then.
+        drop(earlier);
+    }
+}
+
+impl Drop for TakenReference {
     fn drop(&mut self) {
         if let Some(Err(shared)) = self.session.take().map(Arc::try_unwrap) {
             // After an unknown outcome, the session repeats it.
-            let _ = shared.command(Command::Unretain { taken_by: self.taken_by });
+            let _ = shared.session.command(Command::Unretain { taken_by: self.number });
         }
     }
 }

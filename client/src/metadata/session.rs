@@ -21,7 +21,7 @@ use crate::lock::{Condvar, Mutex};
 use crate::{Cluster, Error, Outcome};
 
 /// Time without a heartbeat after which the servers end a session, unless the program chooses another.
-const DEFAULT_TTL: Duration = Duration::from_secs(10);
+pub(super) const DEFAULT_TTL: Duration = Duration::from_secs(10);
 /// Delay before a failed heartbeat is repeated.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// Maximum time for which a command may wait for a lock or a barrier.
@@ -124,6 +124,15 @@ impl Cluster {
 
     /// Begins a session that ends after `ttl` without a heartbeat; 0.5 s to 1 h.
     pub fn session_with_ttl(&self, ttl: Duration) -> Result<Session, Error> {
+        self.open_session(ttl, || {})
+    }
+
+    /// Begins a session. Its thread calls `on_lost` if the servers end it.
+    pub(super) fn open_session(
+        &self,
+        ttl: Duration,
+        on_lost: impl FnOnce() + Send + 'static,
+    ) -> Result<Session, Error> {
         let command = Command::OpenSession { token: Uuid::new_v4(), ttl_ms: ttl.as_millis() as u64 };
         let request = CommandRequest { session: Uuid::nil(), number: 0, acked_up_to: 0, command };
         let deadline = Instant::now() + self.pool(0).timeout();
@@ -149,6 +158,9 @@ impl Cluster {
         let thread = thread.spawn(move || {
             of_call.join();
             of_thread.send_heartbeats();
+            if of_thread.lost.load(Ordering::Relaxed) {
+                on_lost();
+            }
             drop(end);
         });
         let thread = thread

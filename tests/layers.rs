@@ -79,7 +79,7 @@ fn only_shared_memory_needs_unsafe_code() {
 const MODULES: &[(&str, &str)] = &[
     (
         "crates/pager",
-        "busy error lease pins reservation | userfault | message | event | program | cache_file part programs | directory mapping uplink | \
+        "busy error lease pins reservation | userfault | message | backing event | program | cache_file part programs | directory mapping uplink | \
          machine pager view | pinned",
     ),
     (

@@ -12,7 +12,7 @@
 //! |---|---|
 //! | `userfault`, `event` | the system calls of `userfaultfd(2)`, and waits |
 //! | `message`, `program`, `pins` | messages between a program and its pager; a program as its pager sees it |
-//! | `mapping`, `part`, `reservation`, `view`, `pinned` | in the program: [`MappedMemory`] |
+//! | `mapping`, `part`, `backing`, `reservation`, `view`, `pinned` | in the program: [`MappedMemory`] |
 //! | `pager`, `programs` | in the server, for programs of its machine: [`Pager`] |
 //! | `directory`, `busy` | in the server, for pagers of other machines |
 //! | `machine`, `uplink`, `cache_file`, `lease` | in `mcomp pager`: [`MachinePager`] |
@@ -26,6 +26,7 @@
 // unsafe code is in `userfault` (ioctls), `mapping`, `part` and `reservation` (mmap), `view` (access to the mapped bytes) and `machine` (steps
 // between fork and exec).
 
+mod backing;
 mod busy;
 mod cache_file;
 mod directory;
@@ -46,13 +47,13 @@ mod uplink;
 mod userfault;
 mod view;
 
+pub use backing::{Backing, Source};
 pub use directory::{LinkError, NotReturned, PagerLink, Pin};
 pub use error::MapError;
 pub use machine::{MachinePager, detach_process};
 pub use mapping::MappedMemory;
 pub use message::CacheId;
 pub use pager::{NotRevoked, Pager, host_name};
-pub use part::{Backing, Source};
 pub use pinned::PinnedPages;
 pub use uplink::{Connector, PagerSettings};
 pub use userfault::available_grade;

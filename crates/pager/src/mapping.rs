@@ -7,8 +7,9 @@ use std::sync::atomic::{Ordering, fence};
 use mcomp_shm::BLOCK_BYTES;
 use mcomp_wire::mapping::Grade;
 
+use crate::backing::Source;
 use crate::error::MapError;
-use crate::part::{Part, Source};
+use crate::part::Part;
 use crate::reservation::Reservation;
 
 /// Pages of servers or of caches, at consecutive addresses of this program.

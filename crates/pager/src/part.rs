@@ -14,7 +14,6 @@ use std::ops::Range;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::fs::MetadataExt;
 use std::os::unix::net::UnixStream;
-use std::path::PathBuf;
 use std::ptr;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
@@ -22,45 +21,19 @@ use std::time::Duration;
 
 use mcomp_shm::DataFile;
 use mcomp_wire::BLOCK_SIZE;
-use mcomp_wire::mapping::{Claim, Grade, MappingInfo};
+use mcomp_wire::mapping::{Grade, MappingInfo};
 use rustix::fs::{MemfdFlags, memfd_create};
 use rustix::mm::{self, Advice, MapFlags, MprotectFlags, ProtFlags};
 
+use crate::backing::{Backing, Source, answer};
 use crate::error::MapError;
 use crate::event;
-use crate::message::{self, CacheId, Demand, Notice, Registration};
+use crate::message::{self, Demand, Notice, Registration};
 use crate::userfault::Userfault;
 
 /// Delays between attempts to find the next server. That one waits for this program if it needs its blocks.
 const RETRY_MIN: Duration = Duration::from_millis(1);
 const RETRY_MAX: Duration = Duration::from_millis(50);
-/// Time for each answer of a pager until the mapping is registered.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// Bytes of one server that a mapping contains.
-#[derive(Debug)]
-pub struct Source {
-    /// The file that the program maps.
-    pub backing: Backing,
-    /// The bytes, and the right to them.
-    pub claim: Claim,
-}
-
-/// File behind mapped memory.
-#[derive(Clone, Debug)]
-pub enum Backing {
-    /// The segment of a server on this machine.
-    Segment {
-        /// Its id.
-        segment_id: [u8; 16],
-        /// Id of the server's user.
-        owner: u32,
-        /// Its file, which tells whether the segment was replaced.
-        path: PathBuf,
-    },
-    /// A cache of the [`MachinePager`](crate::MachinePager) with this name.
-    Cache(String, CacheId),
-}
 
 /// Mapped blocks of one server. Dropping it ends the connection to the pager. The owner unmaps the memory.
 #[derive(Debug)]
@@ -233,48 +206,6 @@ impl Drop for Part {
     }
 }
 
-impl Backing {
-    fn connect(&self) -> Result<UnixStream, MapError> {
-        let (address, user) = match self {
-            Backing::Segment { segment_id, owner, .. } => (message::server_address(*segment_id), *owner),
-            Backing::Cache(pager, _) => (message::pager_address(pager), mcomp_net::own_user()),
-        };
-        let address = address.map_err(MapError::NoPager)?;
-        let stream = UnixStream::connect_addr(&address).map_err(MapError::NoPager)?;
-        if message::peer_user(&stream) != Some(user) {
-            return Err(MapError::Refused(format!("a process of another user has the socket {address:?}: end it")));
-        }
-        stream.set_read_timeout(Some(ANSWER_TIMEOUT)).map_err(MapError::NoPager)?;
-        Ok(stream)
-    }
-
-    /// Returns the file, and for a cache the timer of its lease.
-    fn open(&self, stream: &UnixStream, claim: &Claim, grade: Grade) -> Result<(DataFile, Option<OwnedFd>), MapError> {
-        let (demand, count) = match self {
-            Backing::Segment { .. } => (Demand::Segment(claim.blocks(), grade), 1),
-            Backing::Cache(_, id) => (Demand::Cache(*id), 2),
-        };
-        match answer(stream, demand.send(stream))? {
-            (Notice::File { offset, number }, mut files) if files.len() == count => {
-                Ok((DataFile { file: files.remove(0).into(), offset, number }, files.pop()))
-            }
-            // The kernel drops descriptors for which the process has no room.
-            _ => Err(MapError::io("receive the memory")(io::Error::from_raw_os_error(libc::EMFILE))),
-        }
-    }
-}
-
-/// Waits for the pager's consent, and returns it with its descriptors.
-fn answer(stream: &UnixStream, sent: io::Result<()>) -> Result<(Notice, Vec<OwnedFd>), MapError> {
-    // A server that refuses the user closes the connection after its answer, without a look at the demand.
-    sent.or_else(|error| if error.kind() == io::ErrorKind::BrokenPipe { Ok(()) } else { Err(error) })
-        .map_err(MapError::NoPager)?;
-    match message::receive(stream).map_err(MapError::NoPager)? {
-        (Notice::Revoked(reason), _) => Err(MapError::Refused(reason)),
-        consent => Ok(consent),
-    }
-}
-
 impl PartShared {
     /// Ignores poison, because each field is valid by itself.
     fn lock(&self) -> MutexGuard<'_, PartState> {
@@ -326,7 +257,7 @@ impl PartShared {
         let mut delay = RETRY_MIN;
         loop {
             let registered = self.backing.connect().and_then(|stream| self.register(&stream).map(|()| stream));
-            let registered = registered.map_err(|error| match self.is_replaced() {
+            let registered = registered.map_err(|error| match self.backing.is_replaced(self.inode) {
                 true => MapError::Refused("the segment of its server was removed or replaced".to_owned()),
                 false => error,
             });
@@ -350,12 +281,6 @@ impl PartShared {
             }
             delay = (delay * 2).min(RETRY_MAX);
         }
-    }
-
-    /// Whether no server can open the mapped segment again.
-    fn is_replaced(&self) -> bool {
-        let Backing::Segment { path, .. } = &self.backing else { return false };
-        path.metadata().map_or_else(|error| error.kind() == io::ErrorKind::NotFound, |file| file.ino() != self.inode)
     }
 
     /// Makes the memory inaccessible: the next access is a SIGBUS.

@@ -1,0 +1,95 @@
+//! The file behind a part of a mapping, and how a program gets it from its pager.
+
+use std::io;
+use std::os::fd::OwnedFd;
+use std::os::unix::fs::MetadataExt;
+use std::os::unix::net::UnixStream;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use mcomp_shm::DataFile;
+use mcomp_wire::mapping::{Claim, Grade};
+
+use crate::error::MapError;
+use crate::message::{self, CacheId, Demand, Notice};
+
+/// Time for each answer of a pager until the mapping is registered.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Bytes of one server that a mapping contains.
+#[derive(Debug)]
+pub struct Source {
+    /// The file that the program maps.
+    pub backing: Backing,
+    /// The bytes, and the right to them.
+    pub claim: Claim,
+}
+
+/// File behind mapped memory.
+#[derive(Clone, Debug)]
+pub enum Backing {
+    /// The segment of a server on this machine.
+    Segment {
+        /// Its id.
+        segment_id: [u8; 16],
+        /// Id of the server's user.
+        owner: u32,
+        /// Its file, which tells whether the segment was replaced.
+        path: PathBuf,
+    },
+    /// A cache of the [`MachinePager`](crate::MachinePager) with this name.
+    Cache(String, CacheId),
+}
+
+impl Backing {
+    pub(crate) fn connect(&self) -> Result<UnixStream, MapError> {
+        let (address, user) = match self {
+            Backing::Segment { segment_id, owner, .. } => (message::server_address(*segment_id), *owner),
+            Backing::Cache(pager, _) => (message::pager_address(pager), mcomp_net::own_user()),
+        };
+        let address = address.map_err(MapError::NoPager)?;
+        let stream = UnixStream::connect_addr(&address).map_err(MapError::NoPager)?;
+        if message::peer_user(&stream) != Some(user) {
+            return Err(MapError::Refused(format!("a process of another user has the socket {address:?}: end it")));
+        }
+        stream.set_read_timeout(Some(ANSWER_TIMEOUT)).map_err(MapError::NoPager)?;
+        Ok(stream)
+    }
+
+    /// Whether no server can open the segment with this inode again.
+    pub(crate) fn is_replaced(&self, inode: u64) -> bool {
+        let Backing::Segment { path, .. } = self else { return false };
+        path.metadata().map_or_else(|error| error.kind() == io::ErrorKind::NotFound, |file| file.ino() != inode)
+    }
+
+    /// Returns the file, and for a cache the timer of its lease.
+    pub(crate) fn open(
+        &self,
+        stream: &UnixStream,
+        claim: &Claim,
+        grade: Grade,
+    ) -> Result<(DataFile, Option<OwnedFd>), MapError> {
+        let (demand, count) = match self {
+            Backing::Segment { .. } => (Demand::Segment(claim.blocks(), grade), 1),
+            Backing::Cache(_, id) => (Demand::Cache(*id), 2),
+        };
+        match answer(stream, demand.send(stream))? {
+            (Notice::File { offset, number }, mut files) if files.len() == count => {
+                Ok((DataFile { file: files.remove(0).into(), offset, number }, files.pop()))
+            }
+            // The kernel drops descriptors for which the process has no room.
+            _ => Err(MapError::io("receive the memory")(io::Error::from_raw_os_error(libc::EMFILE))),
+        }
+    }
+}
+
+/// Waits for the pager's consent, and returns it with its descriptors.
+pub(crate) fn answer(stream: &UnixStream, sent: io::Result<()>) -> Result<(Notice, Vec<OwnedFd>), MapError> {
+    // A server that refuses the user closes the connection after its answer, without a look at the demand.
+    sent.or_else(|error| if error.kind() == io::ErrorKind::BrokenPipe { Ok(()) } else { Err(error) })
+        .map_err(MapError::NoPager)?;
+    match message::receive(stream).map_err(MapError::NoPager)? {
+        (Notice::Revoked(reason), _) => Err(MapError::Refused(reason)),
+        consent => Ok(consent),
+    }
+}

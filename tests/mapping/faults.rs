@@ -184,7 +184,7 @@ fn a_program_that_slept_through_a_restart_loses_freed_memory() {
 }
 
 #[test]
-fn a_program_that_sleeps_through_a_restart_delays_only_its_blocks() {
+fn a_sleeping_program_delays_only_its_blocks_after_a_restart() {
     let mut machines = Machines::named(setup_of_one_server().start_servers());
     machines.cluster.ok(&["alloc", "4KiB", "--name", "first"]);
     let mut sleeper = machines.client(0);
@@ -203,7 +203,7 @@ fn a_program_that_sleeps_through_a_restart_delays_only_its_blocks() {
 }
 
 #[test]
-fn a_snapshot_has_the_stores_of_a_program_that_ended_without_a_server() {
+fn snapshots_have_stores_of_a_program_that_outlived_its_server() {
     let mut machines = Machines::named(setup().start());
     let mut program = machines.program(0);
     program.ok("fill 512 1");
@@ -233,7 +233,7 @@ fn a_server_with_a_shorter_lease_honours_the_earlier_one() {
 }
 
 #[test]
-fn requests_and_stores_continue_while_a_program_unmaps_gigabytes() {
+fn requests_continue_while_a_program_unmaps_gigabytes() {
     let machines = Machines::named(setup().start_servers());
     let client = machines.cluster.client();
     for (machine, at) in [(0, 0), (1, K)] {

@@ -62,3 +62,24 @@ fn a_former_owner_cannot_write_through_a_late_server() {
     let holder = client.fenced(Fence { id: transferred.id, number: transferred.fence });
     assert_eq!(holder.read_vec(new.addr, 3).expect("two of three"), b"new");
 }
+
+#[test]
+fn a_late_server_rejects_no_write_for_a_lease_that_has_ended() {
+    let cluster = Setup::new(SERVERS, K).replicated(3).breakable().start_servers();
+    cluster.wait_until_serving();
+    let client = cluster.client();
+    let session = client.session().expect("all are there");
+    let (leased, fence) = lease(&session);
+    let home = (leased.addr / client.space().k()) as u32;
+    assert_eq!(client.write_at(leased.addr, b"early").expect_err("it is leased").kind(), "fenced");
+    for other in (0..SERVERS).filter(|other| *other != home) {
+        cluster.network().set_rule(other, home, Rule::LoseMetadata);
+        cluster.network().set_rule(home, other, Rule::LoseMetadata);
+    }
+    session.release(fence.id).expect("two of three");
+    let new =
+        session.allocate(AllocationSpec { size: leased.size, ..AllocationSpec::default() }).expect("two of three");
+    assert_eq!(new.addr, leased.addr, "the same memory");
+    client.write_at(new.addr, b"new").expect("another replica knows the owner");
+    client.write_at(new.addr, &vec![1; new.size as usize]).expect("also for several blocks");
+}

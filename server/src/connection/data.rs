@@ -18,6 +18,8 @@ use crate::reply_cache::CachedReply;
 
 /// Time that a request waits until this server has applied its fencing token.
 const FENCE_TIMEOUT: Duration = Duration::from_secs(1);
+/// Time for each step in which it confirms a lease. Clients of replicas then ask another one.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// A parsed data request with its fencing token and its retry id, if any.
 pub(super) type ParsedRequest<'a> = (Option<Fence>, Option<RetryId>, Request<'a>);
@@ -199,7 +201,11 @@ pub(super) fn execute_admitted(
 ) -> (Status, bool) {
     let body = out.len();
     guard.activity.begin();
-    let result = context.admit(guard.id, header, request, access).and_then(|()| execute(out));
+    let mut admitted = context.admit(guard.id, header, request, access);
+    if matches!(&admitted, Err(DataError::NotExecuted(error)) if error.status == Status::Fenced) {
+        admitted = admit_after_catching_up(context, guard, header, request, access);
+    }
+    let result = admitted.and_then(|()| execute(out));
     guard.activity.end();
     match result {
         Ok(()) => (Status::Ok, true),
@@ -208,6 +214,30 @@ pub(super) fn execute_admitted(
             error.reply(out, &context.counters)
         }
     }
+}
+
+/// Checks a request again with the latest leases. The one that has rejected it may have ended long ago, if this server is late.
+#[cold]
+#[inline(never)]
+fn admit_after_catching_up(
+    context: &ServerContext,
+    guard: &ConnectionGuard,
+    header: &Header,
+    request: &Request<'_>,
+    access: WriteAccess,
+) -> Result<(), DataError> {
+    // A token that has ended never becomes valid again.
+    if !matches!(access, WriteAccess::Fence { fence: Some(fence), .. } if context.metadata.fences.has_ended(fence)) {
+        // New fences wait for the activity.
+        guard.activity.end();
+        let has_caught_up = context.metadata.catch_up(CATCH_UP_TIMEOUT);
+        guard.activity.begin();
+        if !has_caught_up && context.replicas.is_some() {
+            let message = "the memory was leased, and this server cannot confirm that it still is: try another replica";
+            return Err(DataError::NotExecuted(RequestError::new(Status::Unavailable, message)));
+        }
+    }
+    context.admit(guard.id, header, request, access)
 }
 
 /// Maximum length of the reply's body, including the error messages of the request or of batch items.

@@ -99,6 +99,11 @@ impl FenceTable {
         }
     }
 
+    /// Whether the lease or lock of a token is known to have ended.
+    pub(crate) fn has_ended(&self, fence: Fence) -> bool {
+        fence.number <= self.serial.load(Ordering::Acquire) && !self.table.read().is_valid(fence)
+    }
+
     /// Returns the last entry whose fences a check from now on respects.
     pub(crate) fn known(&self) -> u64 {
         self.known.load(Ordering::Acquire)
@@ -106,12 +111,11 @@ impl FenceTable {
 
     /// Checks whether a program may map these bytes, to which it can then write at any time.
     pub(crate) fn check_mapping(&self, addr: u64, len: u64, fence: Option<Fence>) -> Result<(), String> {
-        let table = self.table.read();
         // A server that has just started knows no fence yet. The mapping ends when it learns of another lease.
-        let serial = self.serial.load(Ordering::Acquire);
-        if fence.is_some_and(|fence| fence.number <= serial && !table.is_valid(fence)) {
+        if fence.is_some_and(|fence| self.has_ended(fence)) {
             return Err("the lease or lock of its fence has ended".to_owned());
         }
+        let table = self.table.read();
         match table.find_conflict(addr, len, fence) {
             None => Ok(()),
             Some((addr, range)) => {

@@ -20,7 +20,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, TrySendError, sync_channel};
 use std::thread::JoinHandle;
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use mcomp_config::{AllocationPolicy, Config};
 use mcomp_consensus::{Compaction, Node, NodeConfig, PeerMessage, RaftPeer, Random};
@@ -293,13 +293,33 @@ impl Metadata {
         self.wait(DriverEvent::Query(query, sender), &result)
     }
 
+    /// Waits until this server has the fences of all committed entries. Returns false if a step takes longer than `timeout`.
+    pub(crate) fn catch_up(&self, timeout: Duration) -> bool {
+        let query = |query| {
+            let (sender, result) = sync_channel(1);
+            self.wait_at_most(timeout, DriverEvent::Query(query, sender), &result)
+        };
+        // After the first query, the node has applied what was committed before.
+        let report = query(Query::Members).and_then(|_| query(Query::Consensus));
+        matches!(report, Ok(QueryResult::Consensus(report)) if self.fences.wait_for_fences_of(report.applied, timeout))
+    }
+
     fn wait<T>(&self, event: DriverEvent, result: &Receiver<Result<T, CommandError>>) -> Result<T, RequestError> {
+        self.wait_at_most(TIMEOUT, event, result)
+    }
+
+    fn wait_at_most<T>(
+        &self,
+        timeout: Duration,
+        event: DriverEvent,
+        result: &Receiver<Result<T, CommandError>>,
+    ) -> Result<T, RequestError> {
         match self.events.try_send(event) {
             Ok(()) => {}
             Err(TrySendError::Full(_)) => return Err(queue_full()),
             Err(TrySendError::Disconnected(_)) => return Err(driver_ended()),
         }
-        match result.recv_timeout(TIMEOUT) {
+        match result.recv_timeout(timeout) {
             Ok(result) => result.map_err(|error| RequestError::new(error.status, error.message)),
             Err(RecvTimeoutError::Disconnected) => Err(driver_ended()),
             Err(RecvTimeoutError::Timeout) => Err(RequestError::new(METADATA_TIMEOUT.status, METADATA_TIMEOUT.message)),

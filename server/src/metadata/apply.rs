@@ -134,13 +134,30 @@ impl Applier {
                 (None, false) => self.batches.recv_timeout(self.retry_at.saturating_duration_since(Instant::now())),
             };
             match batch {
-                Ok(batch) => self.apply_entries(batch),
+                Ok(batch) => {
+                    let batch = self.join_waiting(batch);
+                    self.apply_entries(batch);
+                }
                 Err(RecvTimeoutError::Timeout) => self.prepare_pending(),
                 Err(RecvTimeoutError::Disconnected) => break,
             }
         }
         self.fences.close();
         self.applied.send_late_replies(u64::MAX);
+    }
+
+    /// Appends the batches that wait. Each batch waits for all requests in progress, so single ones could fall behind for ever.
+    fn join_waiting(&mut self, mut batch: ApplyBatch) -> ApplyBatch {
+        for _ in 0..QUEUE {
+            let Some(next) = self.batches.try_recv().ok() else { break };
+            if batch.whole.is_some() || next.whole.is_some() || next.log_id != batch.log_id {
+                self.next = Some(next);
+                break;
+            }
+            batch.effects.extend(next.effects);
+            batch = ApplyBatch { effects: batch.effects, ..next };
+        }
+        batch
     }
 
     fn apply_entries(&mut self, batch: ApplyBatch) {

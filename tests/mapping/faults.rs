@@ -264,7 +264,7 @@ fn mappings_end_with_their_segment() {
 fn a_program_that_continues_protects_its_allocation_again() {
     let machines = Machines::named(setup_of_one_server().start_servers());
     let (cluster, mut programs) = (&machines.cluster, [0, 1].map(|machine| machines.client(machine)));
-    for (program, name) in programs.iter_mut().zip(["kept", "moved"]) {
+    for (program, name) in programs.iter_mut().zip(["moved", "kept"]) {
         cluster.ok(&["alloc", "4KiB", "--name", name]);
         program.ok(&format!("map {name}[0:8]"));
         freeze(program.pid());
@@ -272,12 +272,12 @@ fn a_program_that_continues_protects_its_allocation_again() {
     end_sessions(cluster);
     cluster.ok(&["realloc", "moved", "512KiB"]);
     programs.iter().for_each(|program| send_signal(program.pid(), Signal::CONT));
-    wait_until("the loss is known", || programs[1].ask("sync").contains("has ended"));
+    wait_until("the loss is known", || programs[0].ask("sync").contains("has ended"));
     // Each attempt shrinks the allocation by one byte, until one is refused.
     let mut sizes = (1..4096).rev().map(|size: u64| size.to_string());
     wait_until("the reference is back", || {
         let refusal = cluster.run(&["realloc", "kept", &sizes.next().expect("a size")]).stderr;
         String::from_utf8_lossy(&refusal).contains("is mapped")
     });
-    programs[0].ok("sync");
+    programs[1].ok("sync");
 }

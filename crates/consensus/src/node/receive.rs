@@ -111,7 +111,9 @@ impl Node {
                 self.outbox.push((from, PeerMessage::Log(self.log_state())));
                 return;
             }
-            MessageType::MsgAppend if !self.joined && message.index == 0 && mutant::active() != Mutant::LongMemory => {
+            MessageType::MsgAppend
+                if !self.joined && !self.has_log() && message.index == 0 && mutant::active() != Mutant::LongMemory =>
+            {
                 // The first entries do not show the initial servers of the log. So the server requests a snapshot.
                 self.outbox.push((from, PeerMessage::Log(self.log_state())));
                 return;

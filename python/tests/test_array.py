@@ -305,5 +305,6 @@ if os.fork() == 0:
     os._exit(0)
 """
     # This handler runs before that of the package.
-    early = f"import os; kept = []; os.register_at_fork(after_in_child=lambda: kept.extend(mmap.mmap(-1, {size}) for _ in range(50)))"
+    handler = f"lambda: kept.extend(mmap.mmap(-1, {size}) for _ in range(50))"
+    early = f"import os; kept = []; os.register_at_fork(after_in_child={handler})"
     assert run(sys.executable, "-uc", f"{early}\nimport mcomp, sys{code}", name) == "7"

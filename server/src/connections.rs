@@ -48,10 +48,14 @@ impl Activity {
         self.0.store(self.0.load(Ordering::Relaxed) + 1, Ordering::Release);
     }
 
-    /// Waits for the end of the request that is being executed now, if any.
-    pub(crate) fn wait(&self) {
-        let seen = self.0.load(Ordering::SeqCst);
-        for tries in (0u64..).take_while(|_| seen % 2 == 1 && self.0.load(Ordering::Acquire) == seen) {
+    /// Number of the request that is being executed now, if any.
+    pub(crate) fn current(&self) -> Option<u64> {
+        Some(self.0.load(Ordering::SeqCst)).filter(|count| count % 2 == 1)
+    }
+
+    /// Waits for the end of the request with this number.
+    fn wait(&self, request: u64) {
+        for tries in (0u64..).take_while(|_| self.0.load(Ordering::Acquire) == request) {
             // Most requests take microseconds. One that waits for another machine may take seconds.
             if tries < 1000 { std::thread::yield_now() } else { std::thread::sleep(Duration::from_micros(200)) }
         }
@@ -127,11 +131,15 @@ impl Connections {
 
     /// Waits for the end of all requests that other connections than `own` are executing now.
     pub(crate) fn wait_for_requests(&self, own: u64) {
-        let others: Vec<_> = {
+        // All are noted before the first wait. Otherwise later requests would count too, and the waits would add up.
+        let running: Vec<_> = {
             let open = self.open.lock();
-            open.iter().filter(|&(&id, _)| id != own).map(|(_, activity)| Arc::clone(activity)).collect()
+            let others = open.iter().filter(|&(&id, _)| id != own);
+            others
+                .filter_map(|(_, activity)| activity.current().map(|request| (Arc::clone(activity), request)))
+                .collect()
         };
-        others.iter().for_each(|activity| activity.wait());
+        running.iter().for_each(|(activity, request)| activity.wait(*request));
     }
 
     /// Waits until no connection is open. Returns false if there still are some after `timeout`.

@@ -334,7 +334,7 @@ mod tests {
         let activity = Arc::clone(&other.activity);
         activity.begin();
         drop(other);
-        activity.wait();
+        assert_eq!(activity.current(), None);
         connections.wait_for_requests(restorer.id);
     }
 }

@@ -225,6 +225,8 @@ fn only_listed_users_map_in_place() {
     let text = std::fs::read_to_string(cluster.config_path()).expect("mcomp.cfg");
     std::fs::write(folder.join("own.cfg"), text.replace("\"65533\"", "\"65534\"")).expect("a file");
     assert!(start("65534", &folder.join("own.cfg")).ask("map-all").contains("mapping.users"), "the server decides");
+    // Otherwise its pager would outlive the test, with stores for the server.
+    programs[1].ok("unmap");
     cluster.kill_server(0);
     cluster.start_server(0);
     assert_eq!(programs[0].ask("load 0"), "16000");

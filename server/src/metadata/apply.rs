@@ -29,8 +29,8 @@ use crate::replica::{NewOwner, Replicas};
 const QUEUE: usize = 256;
 /// Bytes that are zeroed in one step.
 const STEP_BYTES: u64 = 16 << 20;
-/// Interval of the steps while batches wait. So a batch need not wait until a large allocation is zeroed.
-const STEP_INTERVAL: Duration = Duration::from_millis(5);
+/// Time for steps while a batch waits. So a batch need not wait until a large allocation is zeroed.
+const STEP_TIME: Duration = Duration::from_millis(5);
 /// Delay before replicas are zeroed again after a failure.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
@@ -78,8 +78,6 @@ pub(super) struct Applier {
     pending: VecDeque<NewOwner>,
     /// Time of the next attempt to prepare them.
     retry_at: Instant,
-    /// Time of the last step.
-    stepped_at: Instant,
 }
 
 /// Position in the log of the last batch.
@@ -104,7 +102,6 @@ impl Applier {
         let (sender, batches) = sync_channel(QUEUE);
         let MetadataContext { segment, connections, replicas, .. } = context;
         let (segment, connections, replicas) = (Arc::clone(segment), Arc::clone(connections), replicas.clone());
-        let now = Instant::now();
         let applier = Applier {
             id,
             own,
@@ -119,8 +116,7 @@ impl Applier {
             next: None,
             last: AppliedLog::default(),
             pending: VecDeque::new(),
-            retry_at: now,
-            stepped_at: now,
+            retry_at: Instant::now(),
         };
         (applier, sender)
     }
@@ -216,24 +212,23 @@ impl Applier {
         self.next.is_some()
     }
 
-    /// Prepares pending ranges until a batch waits, and publishes the applied index.
+    /// Prepares pending ranges until a batch has waited for [`STEP_TIME`], and publishes the applied index.
     fn prepare_pending(&mut self) {
         let mut is_range_ready = false;
-        let is_due = Instant::now() >= self.retry_at;
-        while is_due && (!self.has_next_batch() || self.stepped_at.elapsed() >= STEP_INTERVAL) {
-            let Some(range) = self.pending.front() else { break };
-            let left = self.prepare_step(range);
-            self.stepped_at = Instant::now();
-            match (left, self.pending.front_mut()) {
+        let began = Instant::now();
+        while began >= self.retry_at
+            && let Some(range) = self.pending.front()
+        {
+            match (self.prepare_step(range), self.pending.front_mut()) {
                 (Some(left), Some(range)) if left > 0 => range.len = left,
                 (Some(_), _) => {
                     is_range_ready = true;
                     self.pending.pop_front();
                 }
-                (None, _) => {
-                    self.retry_at = self.stepped_at + RETRY_DELAY;
-                    break;
-                }
+                (None, _) => self.retry_at = Instant::now() + RETRY_DELAY,
+            }
+            if began.elapsed() >= STEP_TIME && self.has_next_batch() {
+                break;
             }
         }
         let AppliedLog { log_id, index: fences_index, report } = self.last;
@@ -317,8 +312,7 @@ mod tests {
     use crate::test_support::{K_BYTES, Scratch, config};
     use crate::threads::spawn;
 
-    /// Applies batches as a server that has just started.
-    fn apply(scratch: &Scratch, batches: Vec<ApplyBatch>) {
+    fn applier(scratch: &Scratch) -> (Applier, SyncSender<ApplyBatch>) {
         let (config, connections) = (config(), Connections::new(4, None, 0));
         let connector = PeerConnector::new(&config, 0, 1, None, None, Arc::clone(&scratch.segment));
         let transport =
@@ -330,7 +324,12 @@ mod tests {
             pager: None,
             on_grown: None,
         };
-        let (mut applier, _) = Applier::new(0, 0..K_BYTES, &context, Arc::default(), Arc::default(), transport);
+        Applier::new(0, 0..K_BYTES, &context, Arc::default(), Arc::default(), transport)
+    }
+
+    /// Applies batches as a server that has just started.
+    fn apply(scratch: &Scratch, batches: Vec<ApplyBatch>) {
+        let (mut applier, _) = applier(scratch);
         batches.into_iter().for_each(|batch| applier.apply_entries(batch));
     }
 
@@ -356,5 +355,19 @@ mod tests {
         apply(&scratch, vec![early, ApplyBatch::of(&state, zero())]);
         assert_eq!(byte(&scratch), 9, "the owner has written since");
         assert_eq!(scratch.segment.applied_index(state.log_id()), 5);
+    }
+
+    /// On a busy server, a batch always waits. Each one may bring hundreds of new owners.
+    #[test]
+    fn small_ranges_do_not_take_turns_with_batches() {
+        let scratch = Scratch::new();
+        let (mut applier, batches) = applier(&scratch);
+        let mut state = MetadataState::new(Space::new(K_BYTES, 1).unwrap());
+        state.skip(100);
+        batches.send(ApplyBatch::of(&state, Vec::new())).unwrap();
+        let began = Instant::now();
+        let effects = (1..=100).map(|index| (index, MemoryEffect::Zero { addr: index, len: 1 }));
+        applier.apply_entries(ApplyBatch::of(&state, effects.collect()));
+        assert!(applier.pending.is_empty() || began.elapsed() >= STEP_TIME, "{} are left", applier.pending.len());
     }
 }

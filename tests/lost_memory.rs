@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::Output;
 
 use mcomp_net::auth::Keyring;
+use mcomp_shm::{Segment, SegmentSpec};
 use rustix::process::Signal;
 use serde_json::Value;
 
@@ -167,6 +168,28 @@ fn a_server_without_any_file_waits_for_the_others() {
             (1..3).for_each(|id| cluster.start_server(id));
             wait_until("the loss is known", || state(&cluster, 0) == "memory lost");
         }
+    }
+}
+
+/// After a reboot, server 0 has lost its log too, and is faster than the others.
+#[test]
+fn a_server_without_any_file_waits_for_starting_servers() {
+    for is_segment_finished in [false, true] {
+        let mut cluster = Setup::new(3, "64KiB").start_servers();
+        cluster.wait_until_serving();
+        cluster.ok(&["write", "0", "gone"]);
+        (0..3).for_each(|id| cluster.stop_server(id));
+        fs::remove_file(cluster.segment_path(0)).expect("it has a segment");
+        fs::remove_file(cluster.config().metadata_file(0)).expect("it has metadata");
+        let spec = |id| SegmentSpec { cluster: cluster.name.clone(), id, n: 3, k_bytes: SECOND, registers: false };
+        for id in 1..3 {
+            match is_segment_finished {
+                true => Segment::open(&spec(id)).expect("its segment").0.forget_log(),
+                false => fs::write(cluster.segment_path(id), [0; 4096]).expect("its segment"),
+            }
+        }
+        cluster.start_server(0);
+        (0..2).for_each(|_| drop(cluster.exits(69, &["read", "0", "4"])));
     }
 }
 

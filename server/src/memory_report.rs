@@ -22,7 +22,7 @@ use uuid::Uuid;
 use crate::context::ServerContext;
 use crate::deferred_reply::TIMEOUT;
 use crate::memory::RequestError;
-use crate::metadata::LogStatus;
+use crate::metadata::{LogStatus, was_log_used};
 use crate::restore::reason_if_closed;
 
 /// Delay between two reports.
@@ -129,12 +129,13 @@ impl ServerContext {
 /// Whether all servers are on this machine, and the files of the others show no earlier start of the cluster.
 fn is_new_on_one_machine(config: &Config, id: u32) -> bool {
     let has_run = |other: u32| {
-        // A server creates its segment before its log.
-        let has_log = config.metadata_file(other).exists();
+        let log = config.metadata_file(other);
         match SegmentReader::open(config.name(), other) {
-            Ok(segment) => segment.log_id() != 0,
-            Err(ShmError::Missing { .. }) => has_log,
-            Err(error) => !matches!(error, ShmError::Unfinished { .. }),
+            // A new segment follows an old log only after a moment.
+            Ok(segment) => segment.log_id() != 0 || was_log_used(&log),
+            // A server completes its segment before it creates its log.
+            Err(ShmError::Missing { .. } | ShmError::Unfinished { .. }) => log.exists(),
+            Err(_) => true,
         }
     };
     config.servers().iter().all(|server| is_loopback(&server.address.to_string()))

@@ -63,6 +63,11 @@ pub fn check_log_of(path: &Path, known: Option<PathBuf>) -> Result<(), MetadataE
     }
 }
 
+/// Whether the log at `path` was ever written. Its server may have it open.
+pub(crate) fn was_log_used(path: &Path) -> bool {
+    wal::has_records(&path.with_extension("journal"))
+}
+
 /// Rejects a new server at the address of another one, whose files are still on this machine: servers have changed places
 /// in mcomp.cfg, and their memory would be lost.
 fn check_former_id(config: &Config, id: u32, address: &str) -> Result<(), MetadataError> {

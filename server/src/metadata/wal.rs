@@ -126,3 +126,9 @@ pub(super) fn address_in(path: &Path) -> Option<String> {
     page.truncate(page.iter().position(|byte| *byte == 0)?);
     String::from_utf8(page).ok()
 }
+
+/// Whether a record was ever written to this file.
+pub(super) fn has_records(path: &Path) -> bool {
+    let mut head = [0; 16];
+    File::open(path).and_then(|file| file.read_exact_at(&mut head, HEADER_BYTES)).is_ok() && head != [0; 16]
+}

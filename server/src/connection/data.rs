@@ -18,8 +18,6 @@ use crate::reply_cache::CachedReply;
 
 /// Time that a request waits until this server has applied its fencing token.
 const FENCE_TIMEOUT: Duration = Duration::from_secs(1);
-/// Time for each step in which it confirms a lease. Clients of replicas then ask another one.
-const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// A parsed data request with its fencing token and its retry id, if any.
 pub(super) type ParsedRequest<'a> = (Option<Fence>, Option<RetryId>, Request<'a>);
@@ -129,7 +127,7 @@ pub(super) fn execute(
     counters: &mut ConnectionCounters,
     out: &mut Vec<u8>,
 ) -> (Status, bool) {
-    execute_admitted(context, guard, header, request, access, out, |out| {
+    execute_admitted(context, guard, header, request, access, out, |access, out| {
         let _pin = context.pin(request)?;
         let executed = match &context.replicas {
             None => context.memory.execute(request, staging, counters, out),
@@ -197,15 +195,15 @@ pub(super) fn execute_admitted(
     request: &Request<'_>,
     access: WriteAccess,
     out: &mut Vec<u8>,
-    execute: impl FnOnce(&mut Vec<u8>) -> Result<(), DataError>,
+    execute: impl FnOnce(WriteAccess, &mut Vec<u8>) -> Result<(), DataError>,
 ) -> (Status, bool) {
     let body = out.len();
     guard.activity.begin();
-    let mut admitted = context.admit(guard.id, header, request, access);
+    let mut admitted = context.admit(guard.id, header, request, access).map(|()| access);
     if matches!(&admitted, Err(DataError::NotExecuted(error)) if error.status == Status::Fenced) {
         admitted = admit_after_catching_up(context, guard, header, request, access);
     }
-    let result = admitted.and_then(|()| execute(out));
+    let result = admitted.and_then(|access| execute(access, out));
     guard.activity.end();
     match result {
         Ok(()) => (Status::Ok, true),
@@ -217,6 +215,7 @@ pub(super) fn execute_admitted(
 }
 
 /// Checks a request again with the latest leases. The one that has rejected it may have ended long ago, if this server is late.
+/// Returns the access with what the server knows then.
 #[cold]
 #[inline(never)]
 fn admit_after_catching_up(
@@ -224,20 +223,24 @@ fn admit_after_catching_up(
     guard: &ConnectionGuard,
     header: &Header,
     request: &Request<'_>,
-    access: WriteAccess,
-) -> Result<(), DataError> {
+    mut access: WriteAccess,
+) -> Result<WriteAccess, DataError> {
+    let fences = &context.metadata.fences;
     // A token that has ended never becomes valid again.
-    if !matches!(access, WriteAccess::Fence { fence: Some(fence), .. } if context.metadata.fences.has_ended(fence)) {
+    if let WriteAccess::Fence { fence, known } = &mut access
+        && !fence.is_some_and(|fence| fences.has_ended(fence))
+    {
         // New fences wait for the activity.
         guard.activity.end();
-        let has_caught_up = context.metadata.catch_up(CATCH_UP_TIMEOUT);
+        let has_caught_up = context.metadata.catch_up();
         guard.activity.begin();
         if !has_caught_up && context.replicas.is_some() {
             let message = "the memory was leased, and this server cannot confirm that it still is: try another replica";
             return Err(DataError::NotExecuted(RequestError::new(Status::Unavailable, message)));
         }
+        *known = fences.known();
     }
-    context.admit(guard.id, header, request, access)
+    context.admit(guard.id, header, request, access).map(|()| access)
 }
 
 /// Maximum length of the reply's body, including the error messages of the request or of batch items.

@@ -79,7 +79,7 @@ impl ServedConnection {
         let read = Request::Read { addr, len: span.len_bytes() as u64 };
         // The request is admitted again after the bytes were read, because they may belong to a restore that has begun
         // since.
-        let (status, _) = execute_admitted(&self.context, &self.guard, &request, &read, access, out, |out| {
+        let (status, _) = execute_admitted(&self.context, &self.guard, &request, &read, access, out, |_, out| {
             self.context.memory.correct(span, &changed, out).map_err(DataError::Executed)
         });
         if status == Status::Ok {

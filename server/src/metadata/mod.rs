@@ -20,7 +20,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, TrySendError, sync_channel};
 use std::thread::JoinHandle;
-use std::time::{Duration, SystemTime};
+use std::time::{Duration, Instant, SystemTime};
 
 use mcomp_config::{AllocationPolicy, Config};
 use mcomp_consensus::{Compaction, Node, NodeConfig, PeerMessage, RaftPeer, Random};
@@ -51,6 +51,10 @@ pub use store::{is_reading_damage, look_at_log};
 
 /// Maximum number of events that wait for the driver.
 const QUEUE: usize = 1024;
+/// Time in which a server catches up with the leader. Clients of replicas wait for 500 ms, and then ask another one.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(300);
+/// Time after a failure in which it does not try again. Otherwise each frame of a long write would wait.
+const CATCH_UP_DELAY: Duration = Duration::from_secs(1);
 
 /// Checks that a server finds the log of its memory, which is at `known`, also at `path`.
 ///
@@ -122,6 +126,8 @@ pub(crate) struct Metadata {
     /// Id of the newest connection of each other server. Messages over an older one are rejected. A server that moves
     /// has an entry for each of two address versions. Taken alone.
     newest: Mutex<BTreeMap<RaftPeer, u64>>,
+    /// Time of the last failure to catch up. Taken alone.
+    failed_to_catch_up: Mutex<Option<Instant>>,
     /// Taken alone. Held while threads start and end.
     threads: Mutex<Vec<JoinHandle<()>>>,
     transport: RaftTransport,
@@ -258,8 +264,9 @@ impl Metadata {
         let mut driver =
             driver::Driver::new(node, store, batches, transport.clone(), Arc::clone(&applied), replicas, on_grown);
         let status = driver.status();
-        let (n, newest, threads) = (config.n(), Mutex::default(), Mutex::default());
-        let metadata = Metadata { events, fences, id, n, applied, newest, threads, transport, status, peers };
+        let (n, (newest, failed_to_catch_up, threads)) = (config.n(), Default::default());
+        let metadata =
+            Metadata { events, fences, id, n, applied, newest, failed_to_catch_up, threads, transport, status, peers };
         let applier = spawn("raft-apply", Box::new(move || applier.run())).map_err(StartError::Thread)?;
         metadata.threads.lock().push(applier);
         if let Err(error) = driver.begin() {
@@ -298,15 +305,25 @@ impl Metadata {
         self.wait(DriverEvent::Query(query, sender), &result)
     }
 
-    /// Waits until this server has the fences of all committed entries. Returns false if a step takes longer than `timeout`.
-    pub(crate) fn catch_up(&self, timeout: Duration) -> bool {
+    /// Waits until this server has the fences of all committed entries. Returns false after [`CATCH_UP_TIMEOUT`].
+    pub(crate) fn catch_up(&self) -> bool {
+        if self.failed_to_catch_up.lock().is_some_and(|at| at.elapsed() < CATCH_UP_DELAY) {
+            return false;
+        }
+        let began = Instant::now();
+        let left = || CATCH_UP_TIMEOUT.saturating_sub(began.elapsed());
         let query = |query| {
             let (sender, result) = sync_channel(1);
-            self.wait_at_most(timeout, DriverEvent::Query(query, sender), &result)
+            self.wait_at_most(left(), DriverEvent::Query(query, sender), &result)
         };
         // After the first query, the node has applied what was committed before.
-        let report = query(Query::Members).and_then(|_| query(Query::Consensus));
-        matches!(report, Ok(QueryResult::Consensus(report)) if self.fences.wait_for_fences_of(report.applied, timeout))
+        match query(Query::Members).and_then(|_| query(Query::Consensus)) {
+            Ok(QueryResult::Consensus(report)) if self.fences.wait_for_fences_of(report.applied, left()) => true,
+            _ => {
+                *self.failed_to_catch_up.lock() = Some(Instant::now());
+                false
+            }
+        }
     }
 
     fn wait<T>(&self, event: DriverEvent, result: &Receiver<Result<T, CommandError>>) -> Result<T, RequestError> {

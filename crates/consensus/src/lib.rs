@@ -9,7 +9,7 @@
 //! - A query sees every command that was answered before it began.
 //! - The cluster's time advances only while there is a leader. So the death of a leader never ends a lease early.
 //! - A server that lost its log counts for no majority until the others have confirmed their leader, and does not
-//!   vote until it has a log again.
+//!   vote until it has a log again. One of two voters needs neither: the other one has all committed entries.
 //!
 //! Leaves out: sockets, disks and threads (crate `server`), and the meaning of commands (crate `meta`).
 

@@ -77,11 +77,16 @@ impl Node {
         Ok(())
     }
 
-    fn step(&mut self, from: RaftPeer, message: eraftpb::Message) {
+    fn step(&mut self, from: RaftPeer, mut message: eraftpb::Message) {
         let is_vote = matches!(message.msg_type, MessageType::MsgRequestVote | MessageType::MsgRequestPreVote);
         if !self.joined && is_vote && *message.context == *ONE_OF_TWO {
             // Without ticks, the engine would wait for its last leader for ever.
             self.raw.raft.leader_id = raft::INVALID_ID;
+            // The candidate may have sent entries that its crash took from its own log. They were not committed.
+            let log = &self.raw.raft.raft_log;
+            (message.log_term, message.index) =
+                (message.log_term, message.index).max((log.last_term(), log.last_index()));
+            self.catch_up_to = None;
             return drop(self.raw.step(message));
         }
         if !self.joined && self.catch_up_to.is_none() {

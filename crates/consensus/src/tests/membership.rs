@@ -516,3 +516,24 @@ fn one_of_two_servers_gets_its_log_from_the_other() {
         }
     }
 }
+
+/// A leader sends entries before it stores them. After its crash, the joining server has the longer log.
+#[test]
+fn one_of_two_servers_votes_for_a_shorter_log() {
+    let mut cluster = Cluster::of(2, LONG);
+    let (leader, lost) = cluster.leader().map(|leader| (leader, 1 - leader)).unwrap();
+    cluster.kill(lost);
+    let stored = cluster.machines[leader].disk.last_index();
+    let command = Command::OpenSession { token: Uuid::max(), ttl_ms: 10_000 };
+    cluster.node(leader).submit(CommandRequest { session: Uuid::nil(), number: 1, acked_up_to: 0, command });
+    cluster.step();
+    // The crash below takes this entry.
+    assert_eq!(cluster.machines[leader].disk.last_index(), stored + 1);
+    cluster.machines[lost].disk = cluster.machines[leader].disk.clone();
+    cluster.machines[lost].disk.joined = false;
+    cluster.kill(leader);
+    cluster.machines[leader].disk.entries.pop();
+    [leader, lost].into_iter().for_each(|at| cluster.start(at));
+    cluster.wait_until("it votes again", |cluster| cluster.node(lost).has_joined());
+    cluster.execute(Command::FreeOrphans);
+}

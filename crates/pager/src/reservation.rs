@@ -26,7 +26,7 @@ struct ReservedRange {
     next: AtomicPtr<ReservedRange>,
 }
 
-/// Inaccessible pages, over which the owner maps memory. Dropping it unmaps all of them.
+/// Inaccessible pages, over which the owner maps memory. Dropping it unmaps that memory.
 #[derive(Debug)]
 pub(crate) struct Reservation {
     pub(crate) start: NonNull<u8>,
@@ -34,12 +34,14 @@ pub(crate) struct Reservation {
     entry: &'static ReservedRange,
     /// The process that has the pages.
     process: u32,
+    /// Whether a mapping from before a fork points to these addresses too. They stay reserved after the drop then.
+    is_renewed: bool,
 }
 
 impl Reservation {
     /// Reserves `len` bytes at a free address.
     pub(crate) fn new(len: usize) -> io::Result<Reservation> {
-        reserve(0, len).map(|start| Reservation::listed(start, len))
+        reserve(0, len).map(|start| Reservation::listed(start, len, false))
     }
 
     /// Reserves the same addresses in the child of a fork.
@@ -48,8 +50,8 @@ impl Reservation {
         let is_same =
             |entry: &ReservedRange| (entry.start.load(SeqCst), entry.len.load(SeqCst)) == (start.addr().get(), len);
         match entries().find(|entry| is_same(entry) && entry.is_inherited.swap(false, SeqCst)) {
-            Some(entry) => Ok(Reservation { start, len, entry, process: process_number() }),
-            None => reserve(start.addr().get(), len).map(|start| Reservation::listed(start, len)),
+            Some(entry) => Ok(Reservation { start, len, entry, process: process_number(), is_renewed: true }),
+            None => reserve(start.addr().get(), len).map(|start| Reservation::listed(start, len, true)),
         }
     }
 
@@ -58,17 +60,24 @@ impl Reservation {
         self.process == process_number()
     }
 
-    fn listed(start: NonNull<u8>, len: usize) -> Reservation {
+    fn listed(start: NonNull<u8>, len: usize, is_renewed: bool) -> Reservation {
         let unused = entries().find(|entry| entry.len.compare_exchange(0, len, SeqCst, SeqCst).is_ok());
         let entry = unused.unwrap_or_else(|| add_entry(len));
         entry.start.store(start.addr().get(), SeqCst);
-        Reservation { start, len, entry, process: process_number() }
+        Reservation { start, len, entry, process: process_number(), is_renewed }
     }
 }
 
 impl Drop for Reservation {
     fn drop(&mut self) {
-        if self.is_own() {
+        if self.is_own() && self.is_renewed {
+            let flags = MapFlags::PRIVATE | MapFlags::NORESERVE | MapFlags::FIXED;
+            // SAFETY: this process has reserved the pages. An access through the older mapping is a SIGSEGV again.
+            let replaced =
+                unsafe { mm::mmap_anonymous(self.start.as_ptr().cast(), self.len, ProtFlags::empty(), flags) };
+            debug_assert!(replaced.is_ok(), "mmap over our own pages");
+            self.entry.is_inherited.store(true, SeqCst);
+        } else if self.is_own() {
             self.entry.start.store(0, SeqCst);
             self.entry.len.store(0, SeqCst);
             // SAFETY: this process has reserved the pages, and every reference into them borrows from their owner.

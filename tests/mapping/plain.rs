@@ -2,10 +2,11 @@
 
 use rustix::process::Signal;
 
+use super::faults::{end_sessions, setup_of_one_server};
 use super::machines::Machines;
-use super::program::{NO_USERFAULT, Program};
+use super::program::{NO_USERFAULT, Process, Program};
 use super::{read_word, setup};
-use crate::harness::{freeze, send_signal};
+use crate::harness::{freeze, send_signal, wait_for_exit};
 
 fn without_userfault(machines: &Machines, machine: usize) -> Program {
     Program::start(machines.on(machine, Program::command(&machines.cluster)).env(NO_USERFAULT, "1"))
@@ -79,4 +80,22 @@ fn snapshots_have_the_earlier_stores_of_a_plain_mapping() {
         cluster.ok(&["restore", file.trim()]);
         machines.client(0).ok(&format!("check 512 {value}"));
     }
+}
+
+#[test]
+fn health_names_a_program_that_keeps_reused_memory() {
+    let machines = Machines::named(setup_of_one_server().start_servers());
+    let (cluster, mut program) = (&machines.cluster, without_userfault(&machines, 0));
+    cluster.ok(&["alloc", "1MiB", "--name", "old"]);
+    program.ok("map old");
+    freeze(program.pid());
+    cluster.ok(&["free", "old"]);
+    end_sessions(cluster);
+    let mut alloc = Process(cluster.command(&["alloc", "1MiB", "--name", "new"]).spawn().expect("mcomp"));
+    let health = || String::from_utf8_lossy(&cluster.run(&["health"]).stdout).into_owned();
+    super::wait_until("health reports it", || health().contains(&format!("process {}", program.pid())));
+    send_signal(program.pid(), Signal::CONT);
+    program.dies_of("spin 0", "it was freed");
+    wait_for_exit(&mut alloc.0).expect("it ends");
+    super::wait_until("the report has ended", || !health().contains("silent_program"));
 }

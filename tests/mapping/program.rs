@@ -6,6 +6,7 @@ use std::process::{Child, Command, Stdio};
 use std::sync::atomic::Ordering::{Release, SeqCst};
 use std::sync::atomic::{AtomicBool, AtomicU64, fence};
 use std::sync::mpsc::Receiver;
+use std::time::Duration;
 
 use mcomp_client::{Cluster as Client, Mapping};
 use rustix::process::{DumpableBehavior, Signal, set_dumpable_behavior};
@@ -56,18 +57,17 @@ impl Program {
         writeln!(self.process.0.stdin.as_ref().expect("a pipe"), "{command}").expect("the program runs");
     }
 
-    /// The answer, if it has arrived.
-    pub(super) fn try_answer(&mut self) -> Option<String> {
-        self.lines.try_iter().find_map(|line| Some(line.split_once("=> ")?.1.trim().to_owned()))
+    /// The answer, if it arrives in this time.
+    pub(super) fn answer_within(&mut self, time: Duration) -> Option<String> {
+        // The test runner prints too.
+        let mut lines = std::iter::from_fn(|| self.lines.recv_timeout(time).ok());
+        lines.find_map(|line| Some(line.split_once("=> ")?.1.trim().to_owned()))
     }
 
     #[track_caller]
     pub(super) fn answer(&mut self) -> String {
-        while let Ok(line) = self.lines.recv_timeout(4 * TIMEOUT) {
-            // The test runner prints too.
-            if let Some((_, answer)) = line.split_once("=> ") {
-                return answer.trim().to_owned();
-            }
+        if let Some(answer) = self.answer_within(4 * TIMEOUT) {
+            return answer;
         }
         let _ = self.process.0.kill();
         panic!("the program has not answered: {:?}", self.end());

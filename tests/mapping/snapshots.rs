@@ -1,7 +1,7 @@
 //! One program counts in the first link of a chain, and others copy from link to link. At no instant is a link ahead of
 //! the one before it, so it must not be in a snapshot.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use mcomp_client::{Cluster as Client, DedicatedConnection, Kind, Options, Role};
 use mcomp_shm::SegmentReader;
@@ -99,10 +99,12 @@ fn no_switch_waits_for_a_pin() {
     let (mut program, Master { servers: [mut server, _], .. }) = (machines.program(0), Master::new(&machines.cluster));
     let cut = Uuid::new_v4();
     let prepared: CutPrepared = server.call(Kind::CutPrepare, &CutPrepare { cut }).expect("prepared");
-    assert!(program.ask("pin 0 8").contains("have not stayed"), "a prepared cut refuses pins");
+    program.tell("pin 0 8");
+    // Longer than a program tries to pin pages that others need.
+    assert_eq!(program.answer_within(Duration::from_secs(6)), None, "the pin waits for the cut");
     let () = server.call(Kind::CutSwitch, &CutSwitch { cut, epoch: prepared.epoch + 1 }).expect("switched");
     let () = server.call(Kind::CutEnd, &CutEnd { cut, failure: None }).expect("ended");
-    assert_eq!(program.ask("pin 0 8"), "pinned");
+    assert_eq!(program.answer(), "pinned");
 }
 
 #[test]

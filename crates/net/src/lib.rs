@@ -13,6 +13,7 @@
 mod acceptor;
 pub mod auth;
 mod cancel;
+mod clock;
 mod connection;
 mod connection_limit;
 mod credentials;
@@ -32,6 +33,7 @@ mod watchdog;
 
 pub use acceptor::{AcceptError, ConnectionHandler, accept};
 pub use cancel::{Cancellation, Cancelled, HelperThreads};
+pub use clock::boot_time;
 pub use connection::{CallError, ConnectError, Connection, HandshakeInfo, Timeouts};
 pub use connection_limit::{ConnectionLimiter, ConnectionPermit, LimitReached, PeerOrigin};
 pub use credentials::Credentials;

@@ -9,19 +9,14 @@ use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::time::Duration;
 
+use mcomp_net::boot_time;
 use parking_lot::Mutex;
 use rustix::time::{
-    ClockId, Itimerspec, TimerfdClockId, TimerfdFlags, TimerfdTimerFlags, Timespec, clock_gettime, timerfd_create,
-    timerfd_settime,
+    Itimerspec, TimerfdClockId, TimerfdFlags, TimerfdTimerFlags, Timespec, timerfd_create, timerfd_settime,
 };
 
 /// Renewals in one lease.
 const HEARTBEATS: u32 = 20;
-
-/// Time since the machine started. Unlike `Instant`, it continues while the machine is suspended.
-pub(crate) fn now() -> Duration {
-    Duration::try_from(clock_gettime(ClockId::Boottime)).expect("a time after the start")
-}
 
 /// End of each lease under which programs may use pages, by the pager's token at that home.
 #[derive(Debug, Default)]
@@ -32,13 +27,13 @@ impl Leases {
     /// later stores may depend on outdated bytes, so no home must get them. This stays true.
     pub(crate) fn is_overrun(&self) -> bool {
         let ends = self.0.lock();
-        ends.values().min().is_some_and(|end| *end <= now())
+        ends.values().min().is_some_and(|end| *end <= boot_time())
     }
 
     fn set(&self, token: u64, end: Option<Duration>) {
         let mut ends = self.0.lock();
         match end {
-            _ if ends.get(&token).is_some_and(|end| *end <= now()) => None,
+            _ if ends.get(&token).is_some_and(|end| *end <= boot_time()) => None,
             Some(end) => ends.insert(token, end),
             None => ends.remove(&token),
         };
@@ -78,12 +73,12 @@ impl Lease {
 
     /// Time until the next heartbeat.
     pub(crate) fn until_renewal(&self) -> Duration {
-        self.renew_at.saturating_sub(now())
+        self.renew_at.saturating_sub(boot_time())
     }
 
     /// Time for which programs may still use their pages.
     pub(crate) fn left(&self) -> Duration {
-        self.stop_at.saturating_sub(now())
+        self.stop_at.saturating_sub(boot_time())
     }
 }
 

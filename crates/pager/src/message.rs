@@ -27,7 +27,7 @@ use serde::{Deserialize, Serialize};
 use crate::userfault::Userfault;
 
 /// Version of the messages. It is a part of each socket's name.
-const VERSION: u32 = 3;
+const VERSION: u32 = 4;
 /// Maximum number of descriptors in a message.
 const FILES_MAX: usize = 2;
 /// Time for each message of a program until its mapping is registered.
@@ -67,6 +67,8 @@ pub(crate) enum Demand {
     Pin(u64, Range<u64>),
     /// Ends the pin with this number.
     Unpin(u64),
+    /// Answers [`Notice::Ping`].
+    Pong,
 }
 
 /// A message of the pager.
@@ -83,10 +85,23 @@ pub(crate) enum Notice {
     Registered,
     /// The oldest sync is complete.
     Synced,
-    /// The pin with this number lasts this long. Zero refuses it, because a block is not writable any more.
-    Pinned(u64, Duration),
+    /// Answers the pin with this number.
+    Pinned(u64, PinReply),
     /// The memory must not be used, for this reason.
     Revoked(String),
+    /// Asks whether the program runs.
+    Ping,
+}
+
+/// Reply to [`Demand::Pin`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum PinReply {
+    /// The pin lasts this long.
+    Granted(Duration),
+    /// A block is not writable any more, or others need it.
+    Refused,
+    /// The server takes no pins until the cut of a snapshot has ended.
+    AfterCut,
 }
 
 /// Address of a server's socket. The id of a segment is random, so no other segment has the same.

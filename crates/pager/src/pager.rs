@@ -10,6 +10,7 @@ use std::os::unix::net::{UnixListener, UnixStream};
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
+use std::sync::mpsc::channel;
 use std::thread::{Builder, JoinHandle};
 use std::time::Duration;
 
@@ -22,7 +23,7 @@ use parking_lot::Mutex;
 
 use crate::directory::{Directory, LinkError, NotReturned, PagerLink, Pin};
 use crate::event::{self, Waker};
-use crate::message::{self, Demand, Notice, Registration};
+use crate::message::{self, Demand, Notice, PinReply, Registration};
 use crate::pins::pin_time;
 use crate::program::{Program, STAY_MIN, lost_reason};
 use crate::programs::Programs;
@@ -143,20 +144,16 @@ impl Pager {
     /// # Errors
     /// A program is stopped, and the server cannot take its pages.
     pub fn check_revocable(&self) -> Result<(), NotRevoked> {
-        let (programs, all) = (&self.context.programs, 0..u64::MAX);
-        programs.await_missing(&all).map_err(|_| NotRevoked::Unknown)?;
-        let stopped = programs.plain(&all).into_iter().find(|program| program.is_stopped());
-        stopped.map_or(Ok(()), |program| Err(NotRevoked::Plain(program.registration.info.pid)))
+        let programs = &self.context.programs;
+        programs.await_missing(&(0..u64::MAX)).map_err(|_| NotRevoked::Unknown)?;
+        programs.find_silent().map_or(Ok(()), |program| Err(NotRevoked::Plain(program.registration.info.pid)))
     }
 
     /// A program for which requests, allocations or snapshots may wait without end.
     pub fn silent_program(&self) -> Option<NotRevoked> {
         let programs = &self.context.programs;
-        let is_late = |program: &Arc<Program>| {
-            program.is_revoked.try_lock().is_some_and(|is_revoked| *is_revoked) && program.is_stopped()
-        };
-        let plain = programs.plain(&(0..u64::MAX)).into_iter().find(is_late);
-        plain
+        programs
+            .find_unrevoked()
             .map(|program| NotRevoked::Plain(program.registration.info.pid))
             .or(programs.has_overdue().then_some(NotRevoked::Unknown))
     }
@@ -264,15 +261,32 @@ impl Context {
             received = message::receive(&stream)?;
         }
         let (registration, userfault) = Registration::of(received, self.segment.k_bytes())?;
-        let program = Arc::new(Program::new(userfault, registration, stream));
-        // Known first: a change of the rules is then seen here, or revokes this mapping.
-        self.programs.add(Arc::clone(&program));
-        let served = match self.check(&program.registration).and_then(|()| self.admit_plain(&program)) {
-            Ok(()) => Notice::Registered.send(&program.stream).and_then(|()| self.serve_program(&program)),
-            Err(reason) => Notice::Revoked(reason).send(&program.stream),
-        };
+        let (program, end) = (Arc::new(Program::new(userfault, registration, stream)), Waker::new()?);
+        let served = std::thread::scope(|scope| {
+            // Faults have another thread, because one may wait for the end of a pin. It starts before the mapping is
+            // known: without threads, the program waits and tries again.
+            let (admit, admitted) = channel();
+            let (program, end) = (&program, &end);
+            Builder::new().name("map-faults".to_owned()).spawn_scoped(scope, move || {
+                if let Ok(Err(error)) = admitted.recv().map(|()| self.serve_faults(program, end)) {
+                    tracing::debug!(%error, "a fault was not served");
+                    // An error means that the program has left.
+                    let _ = program.stream.shutdown(std::net::Shutdown::Both);
+                }
+            })?;
+            // Known first: a change of the rules is then seen here, or revokes this mapping.
+            self.programs.add(Arc::clone(program));
+            if let Err(reason) = self.check(&program.registration).and_then(|()| self.admit_plain(program)) {
+                return Notice::Revoked(reason).send(&program.stream);
+            }
+            admit.send(()).expect("the thread waits for this");
+            let served = self.serve_demands(program);
+            program.pins.clear();
+            end.wake();
+            served
+        });
         // The program of a server that stops goes on, as after a kill.
-        if !self.programs.is_stopping() {
+        if self.programs.is_known(&program) && !self.programs.is_stopping() {
             self.take_back(&program);
         }
         self.programs.remove(&program);
@@ -333,24 +347,13 @@ impl Context {
         Ok(())
     }
 
-    /// Serves the demands of a program until its connection ends. Its faults have another thread, because a fault may
-    /// wait for the end of a pin.
-    fn serve_program(&self, program: &Program) -> io::Result<()> {
-        let end = Waker::new()?;
+    /// Confirms the registration, and serves the demands of a program until its connection ends.
+    fn serve_demands(&self, program: &Program) -> io::Result<()> {
+        Notice::Registered.send(&program.stream)?;
         program.stream.set_read_timeout(None)?;
-        std::thread::scope(|scope| {
-            Builder::new().name("map-faults".to_owned()).spawn_scoped(scope, || {
-                if let Err(error) = self.serve_faults(program, &end) {
-                    tracing::debug!(%error, "a fault was not served");
-                    // An error means that the program has left.
-                    let _ = program.stream.shutdown(std::net::Shutdown::Both);
-                }
-            })?;
-            let ended = std::iter::repeat(()).try_for_each(|()| self.serve_demand(program));
-            program.pins.clear();
-            end.wake();
-            ended
-        })
+        loop {
+            self.serve_demand(program)?;
+        }
     }
 
     fn serve_faults(&self, program: &Program, end: &Waker) -> io::Result<()> {
@@ -380,15 +383,22 @@ impl Context {
                 program.pins.add(number, blocks.clone(), time);
                 let is_granted = |block| self.directory.rivals(block, Mode::Write) != 0;
                 let own = program.registration.number;
-                let is_pinned = !self.is_cutting.load(SeqCst)
-                    && blocks.all(|block| self.segment.stays_exported(block, own) && !is_granted(block));
-                if !is_pinned {
-                    program.pins.remove(number);
-                }
-                Notice::Pinned(number, if is_pinned { time } else { Duration::ZERO }).send(&program.stream)
+                let reply = if self.is_cutting.load(SeqCst) {
+                    PinReply::AfterCut
+                } else if blocks.all(|block| self.segment.stays_exported(block, own) && !is_granted(block)) {
+                    return Notice::Pinned(number, PinReply::Granted(time)).send(&program.stream);
+                } else {
+                    PinReply::Refused
+                };
+                program.pins.remove(number);
+                Notice::Pinned(number, reply).send(&program.stream)
             }
             Demand::Unpin(number) => {
                 program.pins.remove(number);
+                Ok(())
+            }
+            Demand::Pong => {
+                self.programs.note_answer(program);
                 Ok(())
             }
             other => Err(other.out_of_order()),

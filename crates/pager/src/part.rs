@@ -28,7 +28,7 @@ use rustix::mm::{self, Advice, MapFlags, MprotectFlags, ProtFlags};
 use crate::backing::{Backing, Source, answer};
 use crate::error::MapError;
 use crate::event;
-use crate::message::{self, Demand, Notice, Registration};
+use crate::message::{self, Demand, Notice, PinReply, Registration};
 use crate::userfault::Userfault;
 
 /// Delays between attempts to find the next server. That one waits for this program if it needs its blocks.
@@ -70,8 +70,8 @@ struct PartState {
     syncs_begun: u64,
     syncs_done: u64,
     last_pin: u64,
-    /// Pins on the present connection. Each has its time when the pager has answered.
-    pins: BTreeMap<u64, Option<Duration>>,
+    /// Pins on the present connection. Each has its reply when the pager has answered.
+    pins: BTreeMap<u64, Option<PinReply>>,
 }
 
 impl Part {
@@ -97,6 +97,8 @@ impl Part {
         // SAFETY: the pages were just mapped here.
         unsafe { mm::madvise(at.cast(), len as usize, Advice::LinuxDontFork) }
             .map_err(|e| MapError::io("keep mapped memory from child processes")(e.into()))?;
+        // The child of a fork would keep the file open, and the next server would wait for this mapping.
+        drop(file);
         userfault.iter().try_for_each(|userfault| userfault.register(base, len)).map_err(MapError::Kernel)?;
         let info = MappingInfo { pid: std::process::id(), grade, claim: claim.clone() };
         let state = PartState {
@@ -156,9 +158,9 @@ impl Part {
         self.shared.registration.base..self.shared.registration.base + self.shared.len
     }
 
-    /// Asks the pager to leave the pages with these addresses writable. Returns the number of the pin, and its time. That
-    /// is zero if the pager has refused, or has not answered within `timeout`. Call [`Part::unpin`] in any case.
-    pub(crate) fn pin(&self, addresses: Range<u64>, timeout: Duration) -> (u64, Duration) {
+    /// Asks the pager to leave the pages with these addresses writable. Returns the number of the pin, and the reply.
+    /// Silence for the time `timeout` counts as a refusal. Call [`Part::unpin`] in any case.
+    pub(crate) fn pin(&self, addresses: Range<u64>, timeout: Duration) -> (u64, PinReply) {
         let Registration { base, info, .. } = &self.shared.registration;
         let first = info.claim.blocks().start;
         let blocks = first + (addresses.start - base) / BLOCK_SIZE..first + (addresses.end - base).div_ceil(BLOCK_SIZE);
@@ -168,12 +170,12 @@ impl Part {
         state.pins.insert(number, None);
         drop(state);
         if Demand::Pin(number, blocks).send(&stream).is_err() {
-            return (number, Duration::ZERO);
+            return (number, PinReply::Refused);
         }
         let is_waiting = |state: &mut PartState| state.pins.get(&number) == Some(&None);
         let waited = self.shared.changed.wait_timeout_while(self.shared.lock(), timeout, is_waiting);
         let (state, _) = waited.unwrap_or_else(PoisonError::into_inner);
-        (number, state.pins.get(&number).copied().flatten().unwrap_or_default())
+        (number, state.pins.get(&number).copied().flatten().unwrap_or(PinReply::Refused))
     }
 
     /// Ends a pin. Returns whether its pager still knew it.
@@ -230,10 +232,12 @@ impl PartShared {
                     self.lock().syncs_done += 1;
                     self.changed.notify_all();
                 }
-                Ok(Notice::Pinned(number, time)) => {
-                    self.lock().pins.entry(number).and_modify(|pin| *pin = Some(time));
+                Ok(Notice::Pinned(number, reply)) => {
+                    self.lock().pins.entry(number).and_modify(|pin| *pin = Some(reply));
                     self.changed.notify_all();
                 }
+                // After an error the connection has ended, and the next round notices that.
+                Ok(Notice::Ping) => drop(Demand::Pong.send(&stream)),
                 Ok(Notice::File { .. } | Notice::Registered) => {}
                 Err(_) if self.lease.is_some() => return self.revoke("the pager of this machine has ended".to_owned()),
                 Err(_) => match self.find_next_server() {

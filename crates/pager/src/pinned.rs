@@ -8,12 +8,15 @@ use mcomp_shm::BLOCK_BYTES;
 
 use crate::error::MapError;
 use crate::mapping::MappedMemory;
+use crate::message::PinReply;
 use crate::part::Part;
 
 /// Time in which all pages must be writable at once.
 const PIN_TIMEOUT: Duration = Duration::from_secs(5);
 /// Delay between two attempts.
 const RETRY_DELAY: Duration = Duration::from_micros(200);
+/// The same during the cut of a snapshot.
+const CUT_DELAY: Duration = Duration::from_millis(5);
 
 /// Pages that stay with this program. Dropping it unpins them.
 #[derive(Debug)]
@@ -31,6 +34,7 @@ impl MappedMemory {
     /// The kernel accesses buffers of io_uring(7) and O_DIRECT without the page table. Without a pin, snapshots and other
     /// machines can miss what it writes there. Requests, snapshots and other machines that need pinned pages wait meanwhile.
     /// On another machine than the server's, later recalls and [`MappedMemory::sync`] wait too.
+    /// The call waits for the cut of a snapshot.
     /// With [`Grade::UserCode`](mcomp_wire::mapping::Grade::UserCode), a pin also lets all system calls use the pages.
     ///
     /// # Errors
@@ -49,8 +53,15 @@ impl MappedMemory {
                 // A store that changes nothing. The compiler would turn `fetch_or(0)` into a load.
                 let _ = byte.fetch_update(Relaxed, Relaxed, Some);
             }
-            if let Some(pinned) = self.try_pin(&addresses) {
-                return Ok(pinned);
+            match self.try_pin(&addresses) {
+                Ok(pinned) => return Ok(pinned),
+                // The server limits the time of a cut.
+                Err(PinReply::AfterCut) => {
+                    deadline = None;
+                    std::thread::sleep(CUT_DELAY);
+                    continue;
+                }
+                Err(_) => {}
             }
             if Instant::now() >= *deadline.get_or_insert_with(|| Instant::now() + PIN_TIMEOUT) {
                 return Err(MapError::NotPinned("others need them all the time, or they exceed mapping.cache"));
@@ -59,7 +70,7 @@ impl MappedMemory {
         }
     }
 
-    fn try_pin(&self, addresses: &Range<u64>) -> Option<PinnedPages<'_>> {
+    fn try_pin(&self, addresses: &Range<u64>) -> Result<PinnedPages<'_>, PinReply> {
         let mut pinned = PinnedPages { pins: Vec::new(), end: None };
         for part in self.parts.iter().filter(|part| part.has_userfault()) {
             let own = addresses.start.max(part.addresses().start)..addresses.end.min(part.addresses().end);
@@ -68,14 +79,15 @@ impl MappedMemory {
             }
             // The pager counts from a later instant.
             let asked = Instant::now();
-            let (number, time) = part.pin(own, PIN_TIMEOUT);
+            let (number, reply) = part.pin(own, PIN_TIMEOUT);
             pinned.pins.push((part, number));
+            let PinReply::Granted(time) = reply else { return Err(reply) };
             pinned.end = Some(pinned.end.map_or(asked + time, |end| end.min(asked + time)));
             if pinned.has_expired() {
-                return None;
+                return Err(PinReply::Refused);
             }
         }
-        Some(pinned)
+        Ok(pinned)
     }
 }
 

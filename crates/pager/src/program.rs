@@ -6,7 +6,7 @@ use std::ops::Range;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 use std::sync::atomic::{AtomicBool, AtomicU64};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use mcomp_shm::BLOCK_BYTES;
 use nix::sys::socket::getsockopt;
@@ -16,7 +16,7 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::{Pid, PidfdFlags, pidfd_open};
 
 use crate::event;
-use crate::message::{self, Demand, Registration};
+use crate::message::{self, Demand, Notice, Registration};
 use crate::pins::Pins;
 use crate::userfault::{Fault, Userfault};
 
@@ -32,8 +32,10 @@ pub(crate) struct Program {
     /// Blocks of the registration.
     pub(crate) blocks: Range<u64>,
     pub(crate) stream: UnixStream,
-    /// Id of the process, and a descriptor that is readable when it has ended. `None` for a process in another namespace.
-    process: Option<(Pid, OwnedFd)>,
+    /// Descriptor that is readable when the process has ended. `None` for a process in another namespace.
+    process: Option<OwnedFd>,
+    /// Time of the oldest ping or revocation to which the program has not reacted. A leaf lock.
+    pub(crate) silent_since: Mutex<Option<Instant>>,
     /// Whether the mapping was revoked. Held while a fault is served, so that none is served afterwards.
     pub(crate) is_revoked: Mutex<bool>,
     pub(crate) pins: Pins,
@@ -47,26 +49,41 @@ impl Program {
     pub(crate) fn new(userfault: Option<Userfault>, registration: Registration, stream: UnixStream) -> Program {
         let blocks = registration.info.claim.blocks();
         let pid = getsockopt(&stream, PeerCredentials).ok().and_then(|peer| Pid::from_raw(peer.pid()));
-        let process = pid.and_then(|pid| Some((pid, pidfd_open(pid, PidfdFlags::empty()).ok()?)));
-        let (is_revoked, pins, keeps_at_home, faults) = Default::default();
-        Program { userfault, registration, blocks, stream, process, is_revoked, pins, keeps_at_home, faults }
+        let process = pid.and_then(|pid| pidfd_open(pid, PidfdFlags::empty()).ok());
+        let (silent_since, is_revoked, pins, keeps_at_home, faults) = Default::default();
+        Program {
+            userfault,
+            registration,
+            blocks,
+            stream,
+            process,
+            silent_since,
+            is_revoked,
+            pins,
+            keeps_at_home,
+            faults,
+        }
     }
 
     /// Ends the connection if the process has ended. The child of a fork would keep it open.
     pub(crate) fn close_if_ended(&self) {
-        let has_ended = |(_, process): &(Pid, OwnedFd)| {
-            event::wait([process.as_fd()], Some(Duration::ZERO)).is_ok_and(|ready| ready[0])
-        };
+        let has_ended =
+            |process: &OwnedFd| event::wait([process.as_fd()], Some(Duration::ZERO)).is_ok_and(|ready| ready[0]);
         if self.process.as_ref().is_some_and(has_ended) {
             // An error means that the connection has ended.
             let _ = self.stream.shutdown(Shutdown::Both);
         }
     }
 
-    /// Whether a signal or a debugger has stopped the process, according to proc_pid_stat(5).
-    pub(crate) fn is_stopped(&self) -> bool {
-        let stat = self.process.as_ref().and_then(|(pid, _)| std::fs::read_to_string(format!("/proc/{pid}/stat")).ok());
-        stat.is_some_and(|stat| stat.rsplit_once(") ").is_some_and(|(_, state)| state.starts_with(['T', 't'])))
+    /// Asks the program whether it runs, unless it owes a reaction already.
+    pub(crate) fn ping(&self) {
+        let mut since = self.silent_since.lock();
+        if since.is_none() {
+            *since = Some(Instant::now());
+            drop(since);
+            // After an error the program has left.
+            let _ = Notice::Ping.send(&self.stream);
+        }
     }
 
     pub(crate) fn is_plain(&self) -> bool {

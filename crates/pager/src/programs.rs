@@ -17,7 +17,7 @@ use crate::program::Program;
 const RETURN_TIMEOUT: Duration = Duration::from_secs(5);
 /// Interval in which it checks whether such a program has ended. The kernel does not announce that.
 const CHECK_INTERVAL: Duration = Duration::from_millis(20);
-/// Time in which a running program makes revoked memory inaccessible.
+/// Time in which a running program answers a ping, or makes revoked memory inaccessible.
 const REVOKE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// All mappings of a segment.
@@ -27,7 +27,7 @@ pub(crate) struct Programs {
     /// Taken after `missing`, and not held during system calls.
     known: RwLock<Vec<Arc<Program>>>,
     missing: Mutex<Missing>,
-    /// Signalled when a program has come or left, and at the end.
+    /// Signalled when a program has come, answered or left, and at the end.
     changed: Condvar,
 }
 
@@ -78,7 +78,7 @@ impl Programs {
         self.changed.notify_all();
     }
 
-    fn is_known(&self, program: &Arc<Program>) -> bool {
+    pub(crate) fn is_known(&self, program: &Arc<Program>) -> bool {
         self.known.read().iter().any(|known| Arc::ptr_eq(known, program))
     }
 
@@ -185,6 +185,7 @@ impl Programs {
         let Some(segment) = self.segment.upgrade().filter(|_| !ending.is_empty()) else { return };
         for program in &ending {
             *program.is_revoked.lock() = true;
+            program.silent_since.lock().get_or_insert_with(Instant::now);
             if let Err(error) = segment.take_back_range(program.blocks.clone()) {
                 tracing::warn!(%error, "a mapping that has ended may still store to its memory");
             }
@@ -192,12 +193,44 @@ impl Programs {
             let _ = Notice::Revoked(reason.to_owned()).send(&program.stream);
         }
         // Running programs leave at once. A stopped one loads nothing.
+        self.await_all(&ending, |_| false);
+    }
+
+    /// A plain mapping whose program does not answer a ping. Its state in /proc would not show a frozen container.
+    pub(crate) fn find_silent(&self) -> Option<Arc<Program>> {
+        let plain = self.plain(&(0..u64::MAX));
+        plain.iter().for_each(|program| program.ping());
+        self.await_all(&plain, |program| program.silent_since.lock().is_none()).cloned()
+    }
+
+    pub(crate) fn note_answer(&self, program: &Program) {
+        let _missing = self.missing.lock();
+        *program.silent_since.lock() = None;
+        self.changed.notify_all();
+    }
+
+    /// A plain mapping that has outlived its revocation.
+    pub(crate) fn find_unrevoked(&self) -> Option<Arc<Program>> {
+        self.plain(&(0..u64::MAX)).into_iter().find(|program| {
+            program.is_revoked.try_lock().is_some_and(|is_revoked| *is_revoked)
+                && program.silent_since.lock().is_some_and(|since| since.elapsed() >= REVOKE_TIMEOUT)
+        })
+    }
+
+    /// Waits until each program has left or is done. Returns one that is neither after [`REVOKE_TIMEOUT`].
+    fn await_all<'a>(
+        &self,
+        programs: &'a [Arc<Program>],
+        is_done: impl Fn(&Program) -> bool,
+    ) -> Option<&'a Arc<Program>> {
         let wait_until = Instant::now() + REVOKE_TIMEOUT;
         let mut missing = self.missing.lock();
-        while !missing.is_stopping && ending.iter().any(|program| self.is_known(program)) {
-            if self.changed.wait_until(&mut missing, wait_until).timed_out() {
-                break;
+        loop {
+            let awaited = programs.iter().find(|program| self.is_known(program) && !is_done(program))?;
+            if missing.is_stopping || Instant::now() >= wait_until {
+                return Some(awaited);
             }
+            self.changed.wait_until(&mut missing, wait_until);
         }
     }
 

@@ -23,8 +23,8 @@ use parking_lot::Mutex;
 
 use crate::cache_file::{CacheFile, CacheUser};
 use crate::event::{self, Waker};
-use crate::lease::{self, Lease, Leases};
-use crate::message::{CacheId, Demand, Notice};
+use crate::lease::{Lease, Leases};
+use crate::message::{CacheId, Demand, Notice, PinReply};
 use crate::pins::pin_time;
 use crate::program::Program;
 use crate::userfault::Userfault;
@@ -144,7 +144,7 @@ impl Uplink {
         };
         uplink.connection = Some(uplink.connect().map_err(io::Error::other)?);
         // No page arrives before an exchange, which renews the lease at the server later than this.
-        lease.renew(lease::now(), uplink.lease_time)?;
+        lease.renew(mcomp_net::boot_time(), uplink.lease_time)?;
         (uplink.lease, uplink.used_at) = (Some(lease), Instant::now());
         Ok(uplink)
     }
@@ -354,9 +354,13 @@ impl Uplink {
                 let is_wanted =
                     self.cache.has_recalls() || self.write_backs.iter().any(|back| overlap(&back.blocks, &blocks));
                 let is_writable = blocks.clone().all(|block| self.cache.mode(block) == Mode::Write);
-                let time = if is_writable && !is_wanted { pin_time(self.lease_time) } else { Duration::ZERO };
-                program.pins.add(pin, blocks, time);
-                Notice::Pinned(pin, time).send(&program.stream)?;
+                let mut reply = PinReply::Refused;
+                if is_writable && !is_wanted {
+                    let time = pin_time(self.lease_time);
+                    program.pins.add(pin, blocks, time);
+                    reply = PinReply::Granted(time);
+                }
+                Notice::Pinned(pin, reply).send(&program.stream)?;
             }
             Some(Demand::Unpin(pin)) => program.pins.remove(pin),
             Some(other) => return Err(other.out_of_order()),

@@ -13,7 +13,6 @@ use mcomp_meta::{CommandError, CommandKey, CorruptState, MemoryEffect, MetadataC
 use mcomp_wire::meta::{CommandReply, CommandRequest, CommandResult, MembersReport, Query, QueryResult};
 use mcomp_wire::{ClusterSize, Status};
 use parking_lot::Mutex;
-use rustix::time::{ClockId, clock_gettime};
 
 use super::apply::ApplyBatch;
 use super::pending::{AppliedTracker, PendingRequests, ReplyTarget, ResultSender};
@@ -451,6 +450,5 @@ fn cluster_size(members: &MembersReport) -> (ClusterSize, usize) {
 
 /// Milliseconds since the machine was started, including the time in which it was suspended.
 fn boot_time_ms() -> u64 {
-    let time = clock_gettime(ClockId::Boottime);
-    time.tv_sec as u64 * 1000 + time.tv_nsec as u64 / 1_000_000
+    mcomp_net::boot_time().as_millis() as u64
 }

@@ -9,7 +9,7 @@ use mcomp_wire::mapping::{self, Mode, ToHome, ToPager};
 use mcomp_wire::{BLOCK_SIZE, Kind, Status, control, limits};
 
 use super::{Uplink, WriteBack};
-use crate::lease::{self, Lease};
+use crate::lease::Lease;
 use crate::message::Notice;
 use crate::program::{STAY_MIN, lost_reason};
 
@@ -134,7 +134,7 @@ impl Uplink {
     fn exchange(&mut self, connection: &mut Connection) -> Result<(), ExchangeError> {
         let (messages, bytes) = self.cache.exchange();
         let head = control::encode(&self.announcements.iter().chain(messages).collect::<Vec<_>>());
-        let (parts, sent) = ([&head[..], bytes], lease::now());
+        let (parts, sent) = ([&head[..], bytes], mcomp_net::boot_time());
         let header = connection.header(Kind::PagerExchange, 0).for_parts(&parts, connection.greeting().checksum);
         connection.send(header, &parts)?;
         for message in messages {
@@ -147,7 +147,7 @@ impl Uplink {
         // A push may have crossed the request.
         while self.receive(connection)? == Kind::PagerPush {}
         self.cache.confirm();
-        self.round_trip = self.round_trip.min(lease::now() - sent);
+        self.round_trip = self.round_trip.min(mcomp_net::boot_time() - sent);
         if let Some(lease) = &mut self.lease {
             lease.renew(sent, self.lease_time)?;
         }

@@ -257,7 +257,7 @@ impl Error {
             Error::Map(error) => match **error {
                 MapError::Place(_) => 64,
                 MapError::NotPermitted(_) | MapError::Refused(_) => 77,
-                MapError::Ended(_) | MapError::NotPinned(_) => 75,
+                MapError::Ended(_) | MapError::Unconfirmed | MapError::NotPinned(_) => 75,
                 _ => 74,
             },
             Error::Options(_) => 78,

@@ -14,7 +14,7 @@ use mcomp_wire::mapping::Claim;
 use crate::metadata::{Reference, Referent};
 use crate::{Cluster, Error, Place};
 
-/// Delay between attempts to reach a pager that starts.
+/// Delay between attempts to reach a pager that starts, and between checks of a doubtful reference.
 const RETRY_DELAY: Duration = Duration::from_millis(5);
 
 /// Memory of the cluster, mapped into this program. [`MappedMemory`] has the methods for access.
@@ -31,7 +31,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(5);
 /// - **Other machines.** Stores stay in the cache of this machine until they are needed, or until [`Mapping::sync`] or the
 ///   drop. They are lost if this machine fails before. The mapping ends if the server is silent for most of `mapping.lease`.
 /// - **Free.** An allocation that was mapped by name keeps its address and its memory until the drop, also after a free. That
-///   does not hold beyond a lease, or while this program is stopped or cut off for more than ten seconds. The drop is a command
+///   does not hold with a lease, or while this program is stopped or cut off for more than ten seconds. The drop is a command
 ///   of the metadata, so it waits for [`Options::timeout`](crate::Options::timeout) if most servers are down.
 /// - **End of the memory.** The mapping ends if the memory is restored, or if it gets another owner. The next
 ///   access is then a SIGBUS, and a sentence on stderr says why.
@@ -50,8 +50,10 @@ pub struct Mapping {
 struct Target {
     addr: u64,
     len: u64,
-    /// Whether the bytes were named as a part of an allocation.
-    is_allocation: bool,
+    /// Set if the bytes were named as a part of an allocation.
+    allocation: Option<Referent>,
+    /// A lease ends at its deadline, also under a mapping. So its allocation gets no reference.
+    is_leased: bool,
 }
 
 impl Deref for Mapping {
@@ -66,11 +68,26 @@ impl Deref for Mapping {
 impl Mapping {
     /// Waits until all earlier stores of this thread are in the memory of the servers. On their own machine, that takes no time.
     ///
+    /// After the program was stopped or cut off for ten seconds, it also waits until the servers confirm the allocation.
+    ///
     /// # Errors
     ///
-    /// As for [`Mapping::check`].
+    /// As for [`Mapping::check`], and [`MapError::Unconfirmed`] after [`Options::timeout`](crate::Options::timeout).
     pub fn sync(&self) -> Result<(), MapError> {
-        self.memory.sync().and_then(|()| self.check())
+        self.memory.sync().and_then(|()| self.confirm())
+    }
+
+    /// Like [`Mapping::check`], after a wait for a doubtful reference.
+    fn confirm(&self) -> Result<(), MapError> {
+        if let Some(reference) = self.reference.as_ref().filter(|reference| reference.is_doubtful()) {
+            let deadline = Instant::now() + self.cluster.pool(0).timeout();
+            while reference.is_doubtful() {
+                if Instant::now() >= deadline || self.cluster.cancellation().sleep(RETRY_DELAY).is_err() {
+                    return Err(MapError::Unconfirmed);
+                }
+            }
+        }
+        self.check()
     }
 
     /// Checks that the memory is still mapped, without any message.
@@ -79,11 +96,12 @@ impl Mapping {
     ///
     /// [`MapError::Ended`] if some of the memory is gone, or no longer belongs to the allocation.
     pub fn check(&self) -> Result<(), MapError> {
+        self.memory.check()?;
         if self.reference.as_ref().is_some_and(|reference| reference.is_lost()) {
             let reason = "its allocation was freed or resized while this program was stopped or cut off";
             return Err(MapError::Ended(reason.to_owned()));
         }
-        self.memory.check()
+        Ok(())
     }
 
     /// Maps the same memory in the child of a fork, at the same address. So pointers from before the fork are valid.
@@ -96,8 +114,7 @@ impl Mapping {
     ///
     /// In the process that has made the mapping.
     pub fn renew_after_fork(&self) -> Result<Mapping, Error> {
-        let allocation = self.reference.as_ref().map(|reference| reference.referent);
-        self.cluster.map_with(self.target, allocation, |sources| self.memory.renew_after_fork(sources))
+        self.cluster.map_with(self.target, |sources| self.memory.renew_after_fork(sources))
     }
 }
 
@@ -128,10 +145,10 @@ impl Cluster {
     /// - [`Error::Map`]: the system does not allow it; the message says what to do.
     pub fn map(&self, place: &str) -> Result<Mapping, Error> {
         let (allocation, addr, len) = Place::parse(place)?.part_of_allocation(self)?;
-        // A lease ends at its deadline, also under a mapping.
-        let (generation, size) = (allocation.generation, addr + len - allocation.addr);
-        let retained = allocation.lease.is_none().then_some(Referent { addr: allocation.addr, generation, size });
-        self.map_with(Target { addr, len, is_allocation: true }, retained, MappedMemory::new)
+        let referent =
+            Referent { addr: allocation.addr, generation: allocation.generation, size: addr + len - allocation.addr };
+        let target = Target { addr, len, allocation: Some(referent), is_leased: allocation.lease.is_some() };
+        self.map_with(target, MappedMemory::new)
     }
 
     /// Maps the `len` bytes from `addr` on, like [`Cluster::map`]. The mapping continues when allocations in this range are freed.
@@ -140,14 +157,12 @@ impl Cluster {
     ///
     /// As for [`Cluster::map`].
     pub fn map_range(&self, addr: u64, len: u64) -> Result<Mapping, Error> {
-        self.map_with(Target { addr, len, is_allocation: false }, None, MappedMemory::new)
+        self.map_with(Target { addr, len, allocation: None, is_leased: false }, MappedMemory::new)
     }
 
-    /// Maps with a reference to `retained`, if there is one.
     fn map_with(
         &self,
-        target @ Target { addr, len, is_allocation }: Target,
-        retained: Option<Referent>,
+        target @ Target { addr, len, allocation, is_leased }: Target,
         map: impl Fn(&[Source]) -> Result<MappedMemory, MapError>,
     ) -> Result<Mapping, Error> {
         let (range, reconnect_epoch) = self.check_range_and_epoch(addr, len)?;
@@ -164,11 +179,16 @@ impl Cluster {
         for ServerRange { server, addr, len, .. } in range.pieces(self.space().k()) {
             let offset = addr - u64::from(server) * self.space().k();
             let segment_id = self.checkout(server, reconnect_epoch)?.welcome().segment.into_bytes();
-            let claim = Claim { bytes: offset..offset + len, fence: self.fence(), is_allocation };
+            let claim = Claim { bytes: offset..offset + len, fence: self.fence(), is_allocation: allocation.is_some() };
             sources.push(Source { backing: self.backing(CacheId { server, segment_id }), claim });
         }
-        let reference = retained.map(|allocation| self.retain(allocation)).transpose()?;
+        let reference = allocation.filter(|_| !is_leased).map(|allocation| self.retain(allocation)).transpose()?;
         let mapping = Mapping { memory: self.with_pager(&sources, map)?, reference, cluster: self.clone(), target };
+        // The server ends the mapping if the memory gets another owner from now on. That may have happened before.
+        match &mapping.reference {
+            None => allocation.map_or(Ok(()), |allocation| self.check_referent(allocation))?,
+            Some(_) => mapping.confirm()?,
+        }
         if let Some(limit) = mapping.grade().limit() {
             static WARNING: Once = Once::new();
             WARNING.call_once(|| tracing::warn!("{limit}: `mcomp doctor` gives the cure"));

@@ -1,6 +1,8 @@
 //! After a fault, a program sees the last stores or gets a sentence and a SIGBUS. It never sees older bytes.
 
-use rustix::process::Signal;
+use std::time::Duration;
+
+use rustix::process::{Pid, Resource, Rlimit, Signal, getrlimit, prlimit};
 
 use super::machines::Machines;
 use super::program::Process;
@@ -13,7 +15,7 @@ fn short_lease() -> Setup {
 }
 
 /// One server that reuses freed memory at once.
-fn setup_of_one_server() -> Setup {
+pub(super) fn setup_of_one_server() -> Setup {
     Setup::new(1, "1MiB").with("[mapping]\nlease = \"60s\"\n[metadata]\nquarantine = \"off\"")
 }
 
@@ -121,7 +123,7 @@ fn a_pager_returns_all_stores_at_sigterm() {
 }
 
 /// Ends the references of stopped programs, as after a long time.
-fn end_sessions(cluster: &Cluster) {
+pub(super) fn end_sessions(cluster: &Cluster) {
     for session in cluster.client().sessions().expect("the sessions") {
         // It may have expired meanwhile.
         cluster.run(&["session", "end", &session.id.to_string()]);
@@ -243,7 +245,7 @@ fn requests_continue_while_a_program_unmaps_gigabytes() {
             // This write takes the block from the program.
             client.fill(at + 8, 100, 1).expect("no error");
             pause_between_polls();
-            count = program.try_answer();
+            count = program.answer_within(Duration::ZERO);
         }
         assert_eq!(Some(read_word(&client, at).expect("a read").to_string()), count);
     }
@@ -269,15 +271,32 @@ fn a_program_that_continues_protects_its_allocation_again() {
         program.ok(&format!("map {name}[0:8]"));
         freeze(program.pid());
     }
-    end_sessions(cluster);
+    wait_until("the sessions have expired", || cluster.client().sessions().is_ok_and(|sessions| sessions.is_empty()));
     cluster.ok(&["realloc", "moved", "512KiB"]);
+    // The program does this before its session has noticed anything.
+    programs[0].tell("sync");
     programs.iter().for_each(|program| send_signal(program.pid(), Signal::CONT));
-    wait_until("the loss is known", || programs[0].ask("sync").contains("has ended"));
-    // Each attempt shrinks the allocation by one byte, until one is refused.
-    let mut sizes = (1..4096).rev().map(|size: u64| size.to_string());
-    wait_until("the reference is back", || {
-        let refusal = cluster.run(&["realloc", "kept", &sizes.next().expect("a size")]).stderr;
-        String::from_utf8_lossy(&refusal).contains("is mapped")
-    });
+    assert!(programs[0].answer().contains("has ended"));
     programs[1].ok("sync");
+    let refusal = cluster.run(&["realloc", "kept", "8"]);
+    assert!(String::from_utf8_lossy(&refusal.stderr).contains("is mapped"), "{refusal:?}");
+}
+
+#[test]
+fn a_server_without_descriptors_refuses_a_mapping_or_serves_it() {
+    let machines = Machines::named(setup_of_one_server().start_servers());
+    let (pid, mut program) = (machines.cluster.server_pid(0), machines.client(0));
+    program.ok("store 0 1");
+    let open = std::fs::read_dir(format!("/proc/{pid}/fd")).expect("the descriptors").count() as u64;
+    // The first refusal is for the last descriptor that a mapping needs.
+    let refused = (0..12).rev().find(|free| {
+        let limit = Rlimit { current: Some(open + free), ..getrlimit(Resource::Nofile) };
+        prlimit(Pid::from_raw(pid.cast_signed()), Resource::Nofile, limit).expect("our own child");
+        if program.ask("map-all") != "ok" {
+            return true;
+        }
+        ["store 0 2", "unmap"].into_iter().for_each(|command| program.ok(command));
+        false
+    });
+    assert!(refused.is_some_and(|free| free < 11), "{refused:?}");
 }

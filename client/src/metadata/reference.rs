@@ -28,7 +28,7 @@ pub(crate) struct Referent {
 /// Keeps an allocation at its address, and its memory from other owners.
 #[derive(Debug)]
 pub(crate) struct Reference {
-    pub(crate) referent: Referent,
+    referent: Referent,
     /// Process that has taken it. After a fork, the lock below may belong to a thread that does not exist.
     process: u32,
     /// `None` if the allocation has changed while the reference had no session. A leaf lock.
@@ -56,6 +56,17 @@ impl Cluster {
         let reference = Arc::new(Reference { referent, process: process_number(), taken: Mutex::new(None) });
         self.take_reference(&reference)?;
         Ok(reference)
+    }
+
+    /// Checks that an allocation is still the same, without a reference to it.
+    pub(crate) fn check_referent(&self, Referent { addr, generation, size }: Referent) -> Result<(), Error> {
+        match self.allocation_at(addr)? {
+            Some(present) if (present.addr, present.generation) == (addr, generation) && present.size >= size => Ok(()),
+            _ => {
+                let message = format!("the allocation at {addr} was freed or resized, or its lease has ended");
+                Err(Error::Metadata { status: Status::NotFound, message })
+            }
+        }
     }
 
     fn take_reference(&self, reference: &Arc<Reference>) -> Result<(), Error> {
@@ -101,6 +112,13 @@ impl Reference {
     /// Whether the allocation was freed, moved or shrunk while the reference had no session.
     pub(crate) fn is_lost(&self) -> bool {
         self.process == process_number() && self.taken.lock().is_none()
+    }
+
+    /// Whether the session may have expired, and the servers have not yet said what became of the allocation.
+    pub(crate) fn is_doubtful(&self) -> bool {
+        let is_doubtful = |shared: &Arc<ReferenceSession>| !shared.session.is_confirmed();
+        self.process == process_number()
+            && self.taken.lock().as_ref().and_then(|taken| taken.session.as_ref()).is_some_and(is_doubtful)
     }
 
     fn take_in(self: &Arc<Reference>, session: Arc<ReferenceSession>) -> Result<(), Error> {

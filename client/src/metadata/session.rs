@@ -3,12 +3,12 @@
 use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, channel};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use mcomp_net::{Cancellation, HelperThreads};
+use mcomp_net::{Cancellation, HelperThreads, boot_time};
 use mcomp_shm::process_number;
 use mcomp_wire::meta::{
     Allocation, Command, CommandReply, CommandRequest, CommandResult, FIRST_WAIT, Fence, Lease, Query, QueryResult,
@@ -66,6 +66,8 @@ struct SessionInner {
     replied: Condvar,
     /// Whether the servers have ended the session. Relaxed: a thread that reads it too late gets an error from the servers.
     lost: AtomicBool,
+    /// [`boot_time`] in milliseconds before which the session cannot expire. Relaxed: an older value is still true.
+    alive_until_ms: AtomicU64,
     /// Whether this program ends the session. Never held together with `numbers`.
     ended: Mutex<bool>,
     /// Wakes the heartbeat thread.
@@ -135,7 +137,7 @@ impl Cluster {
     ) -> Result<Session, Error> {
         let command = Command::OpenSession { token: Uuid::new_v4(), ttl_ms: ttl.as_millis() as u64 };
         let request = CommandRequest { session: Uuid::nil(), number: 0, acked_up_to: 0, command };
-        let deadline = Instant::now() + self.pool(0).timeout();
+        let (sent, deadline) = (boot_time(), Instant::now() + self.pool(0).timeout());
         let reply = send_command(self, &request, deadline)?;
         let CommandResult::Session { id, .. } = reply.result else { return Err(self.unexpected_reply()) };
         self.prefer_leader();
@@ -147,6 +149,7 @@ impl Cluster {
             numbers: Mutex::default(),
             replied: Condvar::new(),
             lost: AtomicBool::new(false),
+            alive_until_ms: AtomicU64::new((sent + ttl).as_millis() as u64),
             ended: Mutex::new(false),
             wake: Condvar::new(),
         });
@@ -219,6 +222,11 @@ impl Session {
     /// Also true in a forked process, because the session belongs to the parent.
     pub fn is_lost(&self) -> bool {
         self.inner.lost.load(Ordering::Relaxed) || self.inner.check_process().is_err()
+    }
+
+    /// Whether the servers have heard of the session so recently that it cannot have expired.
+    pub(super) fn is_confirmed(&self) -> bool {
+        !self.is_lost() && (boot_time().as_millis() as u64) < self.inner.alive_until_ms.load(Ordering::Relaxed)
     }
 
     /// Extends a lease to `lease_ms` milliseconds from now. Any session that knows the id may do so.
@@ -395,7 +403,7 @@ impl SessionInner {
         let deadline = Instant::now() + self.cluster.pool(0).timeout() + wait;
         let (number, acked_up_to) = self.next_number(command.may_wait(), deadline)?;
         let request = CommandRequest { session: self.id, number, acked_up_to, command };
-        let result = send_command(&self.cluster, &request, deadline);
+        let result = self.send(&request, deadline);
         let mut numbers = self.numbers.lock();
         numbers.close(number);
         if result.as_ref().is_err_and(|error| error.outcome() == Outcome::Unknown) {
@@ -419,6 +427,14 @@ impl SessionInner {
             self.lost.store(true, Ordering::Relaxed);
         }
         result.map(|reply| (number, reply))
+    }
+
+    /// Sends a command, which also counts as a heartbeat.
+    fn send(&self, request: &CommandRequest, deadline: Instant) -> Result<CommandReply, Error> {
+        let sent = boot_time();
+        let reply = send_command(&self.cluster, request, deadline)?;
+        self.alive_until_ms.fetch_max((sent + self.ttl).as_millis() as u64, Ordering::Relaxed);
+        Ok(reply)
     }
 
     /// Returns the numbers of [`CommandNumbers::next`]. Waits while too many commands have no reply.
@@ -467,10 +483,10 @@ impl SessionInner {
         let next = if doubtful.is_some() { self.numbers.lock().next(false) } else { None };
         let (Some(command), Some((number, acked_up_to))) = (doubtful, next) else {
             let request = CommandRequest { session: self.id, number: 0, acked_up_to: 0, command: Command::KeepAlive };
-            return send_command(&self.cluster, &request, deadline).map(drop);
+            return self.send(&request, deadline).map(drop);
         };
         let request = CommandRequest { session: self.id, number, acked_up_to, command };
-        let result = send_command(&self.cluster, &request, deadline);
+        let result = self.send(&request, deadline);
         let mut numbers = self.numbers.lock();
         numbers.close(number);
         // The servers reject this if the program did not hold the lock.

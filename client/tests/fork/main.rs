@@ -14,6 +14,7 @@ use std::io::Read;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use mcomp_client::meta::AllocationSpec;
 use mcomp_client::{Cluster, Kind, Options, Outcome, Role};
 use mcomp_wire::control::{RestoreBegin, RestoreEnd};
 use uuid::Uuid;
@@ -145,4 +146,36 @@ fn a_forked_process_notices_a_restore() {
     admin.call::<_, ()>(Kind::RestoreEnd, &RestoreEnd { restore, restore_epoch }).unwrap();
     std::io::Write::write_all(&mut &tell, b"x").unwrap();
     assert_eq!(child.report(), format!("stale_epoch {:?}", b"new"));
+}
+
+#[test]
+fn old_pointers_lead_nowhere_after_a_renewed_mapping_has_ended() {
+    let servers = TestCluster::start(K, 1, "");
+    let mapping = servers.client().map_range(0, K).unwrap();
+    let child = Child::fork(|| {
+        drop(mapping.renew_after_fork().unwrap());
+        let is_reserved = std::fs::read_to_string("/proc/self/maps").unwrap().lines().any(|line| {
+            let (start, rest) = line.split_once('-').unwrap();
+            let [start, end] =
+                [start, rest.split(' ').next().unwrap()].map(|at| usize::from_str_radix(at, 16).unwrap());
+            (start..end).contains(&mapping.as_ptr().addr()) && line.contains(" ---p ")
+        });
+        let again = mapping.renew_after_fork().unwrap();
+        format!("{is_reserved} {}", again.as_ptr() == mapping.as_ptr())
+    });
+    assert_eq!(child.report(), "true true");
+}
+
+#[test]
+fn a_fork_does_not_map_the_next_owner_of_leased_memory() {
+    let servers = TestCluster::start(K, 1, "");
+    let session = servers.client().session().unwrap();
+    let name = Some("leased".to_owned());
+    let spec = AllocationSpec { size: K, name, lease_ms: Some(60_000), shared: true, ..AllocationSpec::default() };
+    let lease = session.allocate(spec).unwrap().lease.unwrap();
+    let mapping = session.cluster().map("leased").unwrap();
+    let renew = || Child::fork(|| format!("{:?}", mapping.renew_after_fork().map(drop).map_err(|error| error.kind())));
+    assert_eq!(renew().report(), "Ok(())");
+    session.release(lease.id).unwrap();
+    assert_eq!(renew().report(), r#"Err("not_found")"#);
 }

@@ -32,6 +32,11 @@ pub enum MapError {
     /// The mapping has ended, and its memory is not accessible any more.
     #[error("the mapping has ended: {0}")]
     Ended(String),
+    /// The program was stopped or cut off, and does not know yet whether its allocation still has this memory.
+    #[error(
+        "the servers have not confirmed that the mapped allocation still exists: see `mcomp health`, and try again"
+    )]
+    Unconfirmed,
     /// Pages were not pinned all the time.
     #[error("the pages have not stayed with this program: {0}; try again with fewer bytes")]
     NotPinned(&'static str),

@@ -13,7 +13,7 @@ use mcomp_wire::control::ServerStatus;
 use mcomp_wire::{ProblemKind, Role};
 
 use crate::SnapshotError;
-use crate::file::{Folder, SnapshotEntry};
+use crate::file::{Folder, SnapshotEntry, order_cuts};
 use crate::members::present;
 use crate::restore::{Restore, count_with};
 
@@ -107,10 +107,12 @@ fn newest_first(config: &Config) -> Vec<SnapshotEntry> {
         let is_ours = |entry: &SnapshotEntry| entry.meta.as_ref().is_some_and(|meta| meta.cluster == config.name());
         entries.unwrap_or_default().into_iter().rev().filter(is_ours)
     };
-    let time = |entry: &SnapshotEntry| entry.meta.as_ref().map(|meta| meta.created_us);
     // The local files keep their order, which does not depend on a clock.
     let mut entries: Vec<SnapshotEntry> = list(&config.snapshot().dir).collect();
-    for copy in config.snapshot().backup.iter().flat_map(list) {
+    let copies: Vec<SnapshotEntry> = config.snapshot().backup.iter().flat_map(list).collect();
+    let cuts = order_cuts(entries.iter().chain(&copies).filter_map(|entry| entry.meta.as_ref()));
+    let time = |entry: &SnapshotEntry| entry.meta.as_ref().map(|meta| cuts[&meta.cut]);
+    for copy in copies {
         let after = entries.iter().rposition(|entry| time(entry) >= time(&copy));
         entries.insert(after.map_or(0, |at| at + 1), copy);
     }

@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 
 use mcomp_client::{Cluster, DedicatedConnection, Error, Options};
 use mcomp_config::Config;
-use mcomp_wire::control::{CLUSTER_ID_RANDOM_BITS, RestoreAbort, RestoreBegin, RestoreEnd, ServerStatus};
+use mcomp_wire::control::{RestoreAbort, RestoreBegin, RestoreEnd, ServerStatus};
 use mcomp_wire::meta::Allocation;
 use mcomp_wire::{Kind, ProblemKind, Role, Space};
 use uuid::Uuid;
@@ -137,13 +137,10 @@ impl Restore {
         &self.plan
     }
 
-    /// Whether the snapshot is of another cluster than the one with this id, although that one existed at the time. A cluster
-    /// that began after the snapshot is regarded as a replacement for the lost one.
+    /// Like [`Meta::is_foreign_to`](crate::file::Meta::is_foreign_to). A date in the future shows nothing.
     pub fn is_foreign_to(&self, cluster_id: u64) -> bool {
         let meta = self.chain.meta();
-        let began_us = (cluster_id >> CLUSTER_ID_RANDOM_BITS).cast_signed() * 1000;
-        let lifetime = began_us..jiff::Timestamp::now().as_microsecond();
-        ![0, cluster_id].contains(&meta.cluster_id) && lifetime.contains(&meta.created_us)
+        meta.is_foreign_to(cluster_id) && meta.created_us < jiff::Timestamp::now().as_microsecond()
     }
 
     /// Runs the restore. `progress` gets the bytes of memory written so far, and in total.
@@ -173,6 +170,7 @@ impl Restore {
         // All connections come first, so that a server that is down is found before any memory is closed.
         let connect = |id| connect_when_joined(&cluster, id, began + self.config.client().timeout);
         let links: Vec<DedicatedConnection> = (0..self.config.n()).map(connect).collect::<Result<_, _>>()?;
+        check_one_cluster(&links)?;
         // This also finds out whether a majority of the servers can accept another allocation table.
         cluster.space_report().map_err(no_majority)?;
         let mut target = RestoreTarget { space: cluster.space(), links, done: 0, is_unchanged: true };
@@ -220,6 +218,16 @@ impl Restore {
 /// Number of servers with a problem of this kind.
 pub(crate) fn count_with(statuses: &[ServerStatus], kind: ProblemKind) -> usize {
     statuses.iter().filter(|status| status.problems.iter().any(|problem| problem.kind == kind)).count()
+}
+
+/// Fails if mcomp.cfg lists servers of two clusters.
+fn check_one_cluster(links: &[DedicatedConnection]) -> Result<(), SnapshotError> {
+    let mut ids = (0..).zip(links).filter_map(|(server, link)| Some((server, link.welcome().cluster_id()?)));
+    let Some((first, id)) = ids.next() else { return Ok(()) };
+    let Some((other, _)) = ids.find(|(_, other)| *other != id) else { return Ok(()) };
+    let reason =
+        format!("it is of another cluster with the same name as server {first}: correct the addresses in mcomp.cfg");
+    Err(SnapshotError::Unavailable { name: format!("server {other}"), reason })
 }
 
 /// Connects to a server. A replica with new memory has no restore epoch until it has joined, so this waits for it.

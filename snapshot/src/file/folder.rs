@@ -2,7 +2,7 @@
 //!
 //! Retention counts whole chains only. It removes a file if all of this is true:
 //! - the file has the name that follows from its header;
-//! - it belongs to the given cluster;
+//! - it belongs to the given cluster, and not to another one of that name that has run at the same time;
 //! - it is complete;
 //! - the schedule made it, or snapshots of persons are removed as well;
 //! - no snapshot that is kept builds on it.
@@ -21,6 +21,7 @@ use uuid::Uuid;
 
 use super::chain::{authenticate, is_snapshot_name};
 use super::dir::{A_LINK, not_a_file};
+use super::order::order_cuts;
 use super::reader::peek;
 use super::{Dir, FileError, FileKeys, MAX_CHAIN_FILES, Meta, ProgressFn, SnapshotFile, Unsigned, temp};
 
@@ -99,8 +100,8 @@ impl Folder {
         Ok(Folder { dir: Dir::open_or_create(path)?, is_backup: false })
     }
 
-    /// The same folder as a backup. Its snapshots are ordered by time, because their numbers come from the folders of
-    /// several machines.
+    /// The same folder as a backup. Its snapshots are ordered by epoch and time, because their numbers come from the
+    /// folders of several machines.
     #[must_use]
     pub fn into_backup(self) -> Folder {
         Folder { is_backup: true, ..self }
@@ -192,6 +193,7 @@ impl Folder {
         let (mut entries, unread) = self.scan()?;
         unread.map_or(Ok(()), Err)?;
         entries.retain(|entry| entry.meta.as_ref().is_none_or(|meta| meta.cluster == cluster));
+        leave_out_foreign(&mut entries);
         let kept = choose_kept(&mut entries, keep.max(1), scope, &mut verify)?;
         let (complete, broken): (Vec<_>, Vec<_>) = entries.into_iter().partition(is_complete);
         let mut pruned = Pruned { removed: Vec::new(), broken };
@@ -246,7 +248,8 @@ impl Folder {
             unread = unread.or(opened.err().filter(|error| matches!(error, FileError::Io { .. })));
         }
         mark_without_ancestors(&mut entries);
-        let order = |meta: &Meta| (if self.is_backup { 0 } else { meta.number }, meta.created_us, meta.cut_epoch);
+        let cuts = order_cuts(entries.iter().filter_map(|entry| entry.meta.as_ref()));
+        let order = |meta: &Meta| (if self.is_backup { 0 } else { meta.number }, cuts[&meta.cut]);
         entries.sort_by_cached_key(|entry| (entry.meta.as_ref().map(order), entry.name.clone()));
         Ok((entries, unread))
     }
@@ -265,6 +268,14 @@ impl Folder {
             opened.as_ref().is_ok_and(|snapshot| snapshot.memory_bytes() > 0 || !snapshot.meta().is_full());
         SnapshotEntry { name, path, meta, size_bytes, state, allocations, has_memory }
     }
+}
+
+/// Leaves out the clusters that have made a snapshot since the cluster of the newest one began.
+fn leave_out_foreign(entries: &mut Vec<SnapshotEntry>) {
+    let metas = || entries.iter().filter_map(|entry| entry.meta.as_ref());
+    let own = metas().next_back().map_or(0, |meta| meta.cluster_id);
+    let foreign: HashSet<u64> = metas().filter(|meta| meta.is_foreign_to(own)).map(|meta| meta.cluster_id).collect();
+    entries.retain(|entry| entry.meta.as_ref().is_none_or(|meta| !foreign.contains(&meta.cluster_id)));
 }
 
 /// Whether the file was removed since its name was listed.

@@ -414,3 +414,38 @@ fn lost_memory_is_replaced_after_a_week() {
 }
 
 const DAY_US: i64 = 24 * 3600 * 1_000_000;
+
+#[test]
+fn a_wrong_clock_does_not_change_the_order_of_a_backup() {
+    const HOUR_US: i64 = 3600 * 1_000_000;
+    // The last one is for a clock that was corrected by a reboot.
+    for (wrong_us, next_segment) in
+        [(HOUR_US, 0xa0), (-HOUR_US, 0xa0), (1_000_000 * HOUR_US, 0xa0), (1_000_000 * HOUR_US, 0xb0)]
+    {
+        let (_scratch, folder) = scratch();
+        let folder = folder.into_backup();
+        for number in 1..=5 {
+            let mut meta = full(number, 8);
+            meta.created_us += if (2..=3).contains(&number) { wrong_us } else { 0 };
+            if number > 3 {
+                meta.servers.iter_mut().zip(next_segment..).for_each(|(server, id)| server.segment = cut(id));
+            }
+            put(&folder, meta);
+        }
+        assert_eq!(remaining(&folder), [1, 2, 3, 4, 5], "{wrong_us}");
+        folder.prune("demo", 2).unwrap();
+        assert_eq!(remaining(&folder), [4, 5], "{wrong_us}");
+    }
+}
+
+#[test]
+fn a_cluster_prunes_its_predecessor_and_not_its_twin() {
+    let (_scratch, folder) = scratch();
+    let id = |began: u8| (full(began, 8).created_us as u64 / 1000) << mcomp_wire::control::CLUSTER_ID_RANDOM_BITS;
+    let (predecessor, twin, own) = (id(1), id(2), id(3));
+    for (number, cluster_id) in (1..).zip([predecessor, twin, own, twin, own, own]) {
+        put(&folder, Meta { cluster_id, ..full(number, 8) });
+    }
+    folder.prune("demo", 1).unwrap();
+    assert_eq!(remaining(&folder), [2, 4, 6]);
+}

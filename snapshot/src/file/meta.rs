@@ -3,6 +3,7 @@
 //! These are the values of the header and the server section. [`Meta::check`] validates them alone, and
 //! [`Meta::check_parent`] together with a parent. Module `header` defines the bytes.
 
+use mcomp_wire::control::CLUSTER_ID_RANDOM_BITS;
 use uuid::Uuid;
 
 use super::error::{FilePart, FormatError, ensure};
@@ -91,6 +92,13 @@ impl Meta {
     /// Whether a server had the same memory at the time of `older`.
     pub fn shares_memory(&self, older: &Meta) -> bool {
         self.servers.iter().any(|server| older.servers.iter().any(|other| other.segment == server.segment))
+    }
+
+    /// Whether the snapshot is of another cluster than the one with this id, although that one existed at the time. A
+    /// cluster that began after the snapshot is regarded as a replacement for the lost one.
+    pub fn is_foreign_to(&self, cluster_id: u64) -> bool {
+        let began_us = (cluster_id >> CLUSTER_ID_RANDOM_BITS).cast_signed() * 1000;
+        cluster_id != 0 && ![0, cluster_id].contains(&self.cluster_id) && self.created_us >= began_us
     }
 
     /// Number of servers, N.

@@ -352,6 +352,18 @@ fn another_process_makes_snapshots_without_the_master() {
     wait_until("the master is back", || made(&cluster, 0) > 0);
 }
 
+/// Without replicas, the next process fails while the master's machine is away.
+#[test]
+fn the_errors_of_a_substitute_end_with_the_return_of_the_master() {
+    let mut cluster = Setup::new(2, "64KiB").with("[snapshot]\nevery = \"200ms\"").start();
+    let has_error =
+        |cluster: &Cluster| !snapshotter_status(&cluster.config(), 1).expect("a status").last_error.is_empty();
+    cluster.kill_snapshotter(0);
+    wait_until("the next process has failed", || has_error(&cluster));
+    cluster.start_snapshotter(0);
+    wait_until("all is well", || !has_error(&cluster) && cluster.run(&["health"]).status.success());
+}
+
 #[test]
 fn copying_live_blocks_is_detected() {
     check_detection("naive-copy");

@@ -44,6 +44,10 @@ impl Backups {
         self.last_error.lock().clone()
     }
 
+    pub(crate) fn forget_error(&self) {
+        self.last_error.lock().clear();
+    }
+
     /// Copies the snapshot at `path`, if there is a backup, and removes old copies. Logs and records an error.
     pub(crate) fn copy(&self, path: &str) -> Result<(), SnapshotError> {
         let Some(backup) = &self.config.snapshot().backup else { return Ok(()) };

@@ -198,6 +198,10 @@ impl SnapshotterContext {
                 if let Ok(created) = created {
                     self.service.backups.copy_in_background(created.path);
                 }
+            } else {
+                // No later snapshot of this process would replace them.
+                self.service.stats.forget_error();
+                self.service.backups.forget_error();
             }
         }
     }

@@ -57,6 +57,10 @@ impl SnapshotStats {
         limits::cut_message(reason).clone_into(&mut counts.last_error);
     }
 
+    pub(crate) fn forget_error(&self) {
+        self.counts.lock().last_error.clear();
+    }
+
     pub(crate) fn counts(&self) -> SnapshotCounts {
         self.counts.lock().clone()
     }

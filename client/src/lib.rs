@@ -46,10 +46,11 @@
 //! locks and a [`DedicatedConnection`] stay with the parent. In the new process, their methods fail with [`Error::Usage`], and
 //! dropping them has no effect on the parent. A [`Mapping`] stays with the parent too: an access in the new process is a SIGSEGV.
 //!
-//! A process can also be copied with its virtual machine. A call that was in progress then is executed once for both copies, and
-//! later calls are independent of each other. That needs random numbers that differ in the copies, as the kernel has them if
-//! the machine has a `vmgenid` device. Both copies still believe that they have the same [`Session`]: begin a new one in each
-//! copy. Copies with the same network address are not supported.
+//! A process can also be copied with its virtual machine. A call that was in progress then is executed once for both
+//! copies. Later calls are independent of each other, and the first write of a copy may have an unknown outcome. That needs
+//! random numbers that differ in the copies, as the kernel has them if the machine has a `vmgenid` device. Both copies
+//! still believe that they have the same [`Session`]: begin a new one in each copy. Copies with the same network address
+//! are not supported.
 //!
 //! # Errors and outcomes
 //!

@@ -5,6 +5,9 @@
 //! again with the same session. A request with a number up to the highest received one gets its stored reply, unless it
 //! was refused before it was executed. Then it is executed now.
 //!
+//! A session belongs to one origin. A copy of the client's virtual machine has the same session and the same numbers for other
+//! requests, and must not get these replies.
+//!
 //! The sessions without a connection are limited. The origin that has most of them loses its oldest one first, so a client
 //! cannot displace the replies of others.
 //!
@@ -157,7 +160,7 @@ pub(crate) struct ReplyCaches {
     /// Time for which a session is kept without a connection.
     keep: Duration,
     /// Guards all slots. Taken alone. The only IO under it is a `shutdown`, which does not block.
-    table: Mutex<HashMap<Uuid, SessionSlot>>,
+    table: Mutex<HashMap<(PeerOrigin, Uuid), SessionSlot>>,
     /// Signalled when a connection returns its session.
     returned: Condvar,
 }
@@ -167,7 +170,7 @@ enum SessionSlot {
     /// In use by a connection. It is shut down if the client connects again.
     Served(Stream),
     /// Without a connection.
-    Waiting { session: ReplyCache, since: Instant, origin: PeerOrigin },
+    Waiting { session: ReplyCache, since: Instant },
 }
 
 impl ReplyCaches {
@@ -177,17 +180,17 @@ impl ReplyCaches {
 
     /// Takes session `id` for the connection `stream`. The second value is true if the session was known. Returns
     /// `None` if another connection does not return the session in time.
-    pub(crate) fn take(&self, id: Uuid, stream: Stream) -> Option<(ReplyCache, bool)> {
+    pub(crate) fn take(&self, id: Uuid, origin: PeerOrigin, stream: Stream) -> Option<(ReplyCache, bool)> {
         let deadline = Instant::now() + TAKE_TIMEOUT;
         let mut table = self.table.lock();
         self.sweep(&mut table);
-        while let Some(SessionSlot::Served(old)) = table.get(&id) {
+        while let Some(SessionSlot::Served(old)) = table.get(&(origin, id)) {
             old.shutdown();
             if self.returned.wait_until(&mut table, deadline).timed_out() {
                 return None;
             }
         }
-        match table.insert(id, SessionSlot::Served(stream)) {
+        match table.insert((origin, id), SessionSlot::Served(stream)) {
             Some(SessionSlot::Waiting { session, .. }) => Some((session, true)),
             _ => Some((ReplyCache::default(), false)),
         }
@@ -197,9 +200,9 @@ impl ReplyCaches {
     pub(crate) fn give_back(&self, id: Uuid, session: ReplyCache, origin: PeerOrigin, finished: bool) {
         let mut table = self.table.lock();
         if finished {
-            table.remove(&id);
+            table.remove(&(origin, id));
         } else {
-            table.insert(id, SessionSlot::Waiting { session, since: Instant::now(), origin });
+            table.insert((origin, id), SessionSlot::Waiting { session, since: Instant::now() });
         }
         drop(table);
         self.returned.notify_all();
@@ -207,12 +210,12 @@ impl ReplyCaches {
 
     /// Drops sessions that have waited too long. If there are too many, also drops the oldest one of the origin that has
     /// most.
-    fn sweep(&self, table: &mut HashMap<Uuid, SessionSlot>) {
+    fn sweep(&self, table: &mut HashMap<(PeerOrigin, Uuid), SessionSlot>) {
         let now = Instant::now();
         let keep = self.keep;
         table.retain(|_, slot| !matches!(slot, SessionSlot::Waiting { since, .. } if now - *since > keep));
-        let waiting = |(id, slot): (&Uuid, &SessionSlot)| match slot {
-            SessionSlot::Waiting { since, origin, .. } => Some((*origin, *since, *id)),
+        let waiting = |((origin, id), slot): (&(PeerOrigin, Uuid), &SessionSlot)| match slot {
+            SessionSlot::Waiting { since, .. } => Some((*origin, *since, *id)),
             SessionSlot::Served(_) => None,
         };
         let mut by_origin: HashMap<PeerOrigin, usize> = HashMap::new();
@@ -222,8 +225,8 @@ impl ReplyCaches {
         }
         let largest = by_origin.into_iter().max_by_key(|(_, count)| *count).map(|(origin, _)| origin);
         let of_largest = table.iter().filter_map(waiting).filter(|(origin, ..)| Some(*origin) == largest);
-        if let Some((_, oldest)) = of_largest.map(|(_, since, id)| (since, id)).min() {
-            table.remove(&oldest);
+        if let Some((origin, _, id)) = of_largest.min_by_key(|(_, since, id)| (*since, *id)) {
+            table.remove(&(origin, id));
         }
     }
 }
@@ -277,23 +280,24 @@ mod tests {
     fn a_session_survives_a_broken_connection() {
         let sessions = ReplyCaches::new(Duration::from_secs(60));
         let id = Uuid::from_u128(1);
-        let (mut session, resumed) = sessions.take(id, stream()).unwrap();
+        let (mut session, resumed) = sessions.take(id, ORIGIN, stream()).unwrap();
         assert!(!resumed);
         session.remember(1, Status::Ok, b"x");
         sessions.give_back(id, session, ORIGIN, false);
-        let (session, resumed) = sessions.take(id, stream()).unwrap();
+        assert!(!sessions.take(id, PeerOrigin::User(2), stream()).unwrap().1, "a copy of the client is another one");
+        let (session, resumed) = sessions.take(id, ORIGIN, stream()).unwrap();
         assert!(resumed && session.find(1).is_some());
         sessions.give_back(id, session, ORIGIN, true);
-        assert!(!sessions.take(id, stream()).unwrap().1);
+        assert!(!sessions.take(id, ORIGIN, stream()).unwrap().1);
     }
 
     #[test]
     fn an_old_session_is_dropped() {
         let sessions = ReplyCaches::new(Duration::ZERO);
-        let (mut session, _) = sessions.take(Uuid::from_u128(1), stream()).unwrap();
+        let (mut session, _) = sessions.take(Uuid::from_u128(1), ORIGIN, stream()).unwrap();
         session.remember(1, Status::Ok, b"x");
         sessions.give_back(Uuid::from_u128(1), session, ORIGIN, false);
-        assert!(!sessions.take(Uuid::from_u128(1), stream()).unwrap().1);
+        assert!(!sessions.take(Uuid::from_u128(1), ORIGIN, stream()).unwrap().1);
     }
 
     #[test]
@@ -311,7 +315,7 @@ mod tests {
     fn an_origin_displaces_its_own_sessions_first() {
         let sessions = ReplyCaches::new(Duration::from_secs(60));
         let leave = |id: usize, origin| {
-            let (session, was_known) = sessions.take(Uuid::from_u128(id as u128), stream()).unwrap();
+            let (session, was_known) = sessions.take(Uuid::from_u128(id as u128), origin, stream()).unwrap();
             sessions.give_back(Uuid::from_u128(id as u128), session, origin, false);
             was_known
         };

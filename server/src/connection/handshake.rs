@@ -130,7 +130,7 @@ impl ServedConnection {
         self.context.check_hello(hello)?;
         let mut resumed = false;
         if !hello.session.is_nil() {
-            let taken = self.context.sessions.take(hello.session, self.stream.handle());
+            let taken = self.context.sessions.take(hello.session, self.guard.origin, self.stream.handle());
             let busy = || RequestError::new(Status::Busy, "this session is still in use by another connection");
             (self.session, resumed) = taken.ok_or_else(busy)?;
             self.session_id = Some(hello.session);

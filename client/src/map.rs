@@ -82,9 +82,10 @@ impl Mapping {
         if let Some(reference) = self.reference.as_ref().filter(|reference| reference.is_doubtful()) {
             let deadline = Instant::now() + self.cluster.pool(0).timeout();
             while reference.is_doubtful() {
-                if Instant::now() >= deadline || self.cluster.cancellation().sleep(RETRY_DELAY).is_err() {
+                if Instant::now() >= deadline {
                     return Err(MapError::Unconfirmed);
                 }
+                self.cluster.cancellation().sleep(RETRY_DELAY)?;
             }
         }
         self.check()
@@ -114,6 +115,10 @@ impl Mapping {
     ///
     /// In the process that has made the mapping.
     pub fn renew_after_fork(&self) -> Result<Mapping, Error> {
+        // Other threads may use their pointers as soon as the memory is mapped.
+        if let Some(allocation) = self.target.allocation.filter(|_| self.target.is_leased) {
+            self.cluster.check_referent(allocation)?;
+        }
         self.cluster.map_with(self.target, |sources| self.memory.renew_after_fork(sources))
     }
 }
@@ -183,7 +188,8 @@ impl Cluster {
             sources.push(Source { backing: self.backing(CacheId { server, segment_id }), claim });
         }
         let reference = allocation.filter(|_| !is_leased).map(|allocation| self.retain(allocation)).transpose()?;
-        let mapping = Mapping { memory: self.with_pager(&sources, map)?, reference, cluster: self.clone(), target };
+        let memory = self.with_pager(&sources, map)?.with_cancellation(self.cancellation().clone());
+        let mapping = Mapping { memory, reference, cluster: self.clone(), target };
         // The server ends the mapping if the memory gets another owner from now on. That may have happened before.
         match &mapping.reference {
             None => allocation.map_or(Ok(()), |allocation| self.check_referent(allocation))?,
@@ -240,6 +246,9 @@ impl Cluster {
 
 impl From<MapError> for Error {
     fn from(error: MapError) -> Error {
-        Error::Map(Arc::new(error))
+        match error {
+            MapError::Cancelled(cancelled) => cancelled.into(),
+            error => Error::Map(Arc::new(error)),
+        }
     }
 }

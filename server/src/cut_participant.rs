@@ -24,7 +24,7 @@ use crate::memory::RequestError;
 use crate::replica::Replicas;
 use crate::restore::reason_if_closed;
 
-/// Time from the preparation to the switch, if programs of other machines wait meanwhile.
+/// Time from the preparation to the switch, if programs that map the memory wait meanwhile.
 const SWITCH_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Cuts of a server, one at a time.
@@ -297,8 +297,8 @@ impl CutParticipant {
                 && let Some((cut, _)) = hold.cut_ends
             {
                 hold.switch_due = Some(now + SWITCH_TIMEOUT);
-                if self.pager.as_ref().is_some_and(|pager| pager.has_pagers()) {
-                    let reason = format!("programs of other machines have waited {SWITCH_TIMEOUT:?} for the switch");
+                if self.pager.as_ref().is_some_and(|pager| pager.is_cut_awaited()) {
+                    let reason = format!("programs that map the memory have waited {SWITCH_TIMEOUT:?} for the switch");
                     parking_lot::MutexGuard::unlocked(&mut hold, || self.end_overdue(cut, &reason));
                 }
                 continue;

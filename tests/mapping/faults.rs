@@ -1,5 +1,7 @@
 //! After a fault, a program sees the last stores or gets a sentence and a SIGBUS. It never sees older bytes.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::time::Duration;
 
 use rustix::process::{Pid, Resource, Rlimit, Signal, getrlimit, prlimit};
@@ -299,4 +301,24 @@ fn a_server_without_descriptors_refuses_a_mapping_or_serves_it() {
         false
     });
     assert!(refused.is_some_and(|free| free < 11), "{refused:?}");
+}
+
+#[test]
+fn a_sync_with_a_frozen_server_can_be_cancelled() {
+    use mcomp_client::{Cancellation, MapError, Options};
+    let machines = Machines::named(setup_of_one_server().start_servers());
+    let is_cancelled = Arc::new(AtomicBool::new(false));
+    let of_client = Arc::clone(&is_cancelled);
+    let cancellation = Cancellation::when(move || of_client.load(SeqCst));
+    let pager = Some("machine-1".to_owned());
+    let options = Options { cancellation, pager, ..Options::from_config(&machines.cluster.config()) };
+    let mapping =
+        mcomp_client::Cluster::with_options(options).and_then(|client| client.map_range(0, K)).expect("mapped");
+    mapping.atomic_u64(0).expect("a word").store(7, SeqCst);
+    machines.cluster.freeze_server(0);
+    is_cancelled.store(true, SeqCst);
+    assert!(matches!(mapping.sync(), Err(MapError::Cancelled(_))));
+    is_cancelled.store(false, SeqCst);
+    machines.cluster.signal_server(0, Signal::CONT);
+    mapping.sync().expect("the mapping goes on");
 }

@@ -1,7 +1,7 @@
 //! One program counts in the first link of a chain, and others copy from link to link. At no instant is a link ahead of
 //! the one before it, so it must not be in a snapshot.
 
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use mcomp_client::{Cluster as Client, DedicatedConnection, Kind, Options, Role};
 use mcomp_shm::SegmentReader;
@@ -94,17 +94,15 @@ fn cuts_beside_chained_stores_are_exact() {
 }
 
 #[test]
-fn no_switch_waits_for_a_pin() {
+fn a_pin_waits_for_a_cut_and_ends_a_slow_one() {
     let machines = Machines::named(setup().with("[snapshot]\nhold_max = \"10s\"").start_servers());
     let (mut program, Master { servers: [mut server, _], .. }) = (machines.program(0), Master::new(&machines.cluster));
     let cut = Uuid::new_v4();
     let prepared: CutPrepared = server.call(Kind::CutPrepare, &CutPrepare { cut }).expect("prepared");
-    program.tell("pin 0 8");
-    // Longer than a program tries to pin pages that others need.
-    assert_eq!(program.answer_within(Duration::from_secs(6)), None, "the pin waits for the cut");
-    let () = server.call(Kind::CutSwitch, &CutSwitch { cut, epoch: prepared.epoch + 1 }).expect("switched");
-    let () = server.call(Kind::CutEnd, &CutEnd { cut, failure: None }).expect("ended");
-    assert_eq!(program.answer(), "pinned");
+    // The master is silent for longer than a program tries to pin pages that others need.
+    assert_eq!(program.ask("pin 0 8"), "pinned");
+    let switched = server.call::<_, ()>(Kind::CutSwitch, &CutSwitch { cut, epoch: prepared.epoch + 1 });
+    assert!(switched.expect_err("the server has given the cut up").to_string().contains("have waited"));
 }
 
 #[test]

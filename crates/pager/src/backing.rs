@@ -88,8 +88,25 @@ pub(crate) fn answer(stream: &UnixStream, sent: io::Result<()>) -> Result<(Notic
     // A server that refuses the user closes the connection after its answer, without a look at the demand.
     sent.or_else(|error| if error.kind() == io::ErrorKind::BrokenPipe { Ok(()) } else { Err(error) })
         .map_err(MapError::NoPager)?;
-    match message::receive(stream).map_err(MapError::NoPager)? {
-        (Notice::Revoked(reason), _) => Err(MapError::Refused(reason)),
-        consent => Ok(consent),
+    loop {
+        match message::receive(stream).map_err(MapError::NoPager)? {
+            (Notice::Revoked(reason), _) => return Err(MapError::Refused(reason)),
+            // The server knows the mapping, and has not decided yet.
+            (Notice::Ping, _) => Demand::Pong.send(stream).map_err(MapError::NoPager)?,
+            consent => return Ok(consent),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_ping_is_no_consent() {
+        let (program, pager) = UnixStream::pair().unwrap();
+        [Notice::Ping, Notice::Revoked("no".to_owned())].iter().for_each(|notice| notice.send(&pager).unwrap());
+        assert!(matches!(answer(&program, Ok(())), Err(MapError::Refused(_))));
+        assert_eq!(message::receive::<Demand>(&pager).unwrap().0, Demand::Pong);
     }
 }

@@ -2,6 +2,7 @@
 
 use std::io;
 
+use mcomp_net::Cancelled;
 use mcomp_shm::ShmError;
 
 /// Failure to map memory, or a mapping that has ended.
@@ -37,6 +38,9 @@ pub enum MapError {
         "the servers have not confirmed that the mapped allocation still exists: see `mcomp health`, and try again"
     )]
     Unconfirmed,
+    /// The program has cancelled a wait.
+    #[error(transparent)]
+    Cancelled(#[from] Cancelled),
     /// Pages were not pinned all the time.
     #[error("the pages have not stayed with this program: {0}; try again with fewer bytes")]
     NotPinned(&'static str),

@@ -4,6 +4,7 @@ use std::io;
 use std::ptr;
 use std::sync::atomic::{Ordering, fence};
 
+use mcomp_net::Cancellation;
 use mcomp_shm::BLOCK_BYTES;
 use mcomp_wire::mapping::Grade;
 
@@ -25,6 +26,7 @@ pub struct MappedMemory {
     skip: usize,
     len: usize,
     grade: Grade,
+    pub(crate) cancellation: Cancellation,
 }
 
 // SAFETY: the memory belongs to the process, not to a thread. It is only accessed by atomics and by copies that may race.
@@ -70,8 +72,9 @@ impl MappedMemory {
         let pages = reserve(pages_len).map_err(MapError::io("reserve addresses"))?;
         assert_eq!(pages.len, pages_len, "bytes of the reserved pages");
         let mut at = pages.start.as_ptr().expose_provenance();
+        let cancellation = Cancellation::default();
         // From here on, a drop unmaps everything.
-        let mut mapping = MappedMemory { parts: Vec::new(), pages, skip, len, grade: Grade::Full };
+        let mut mapping = MappedMemory { parts: Vec::new(), pages, skip, len, grade: Grade::Full, cancellation };
         for source @ Source { claim, .. } in sources {
             // SAFETY: the space was reserved above, and each part has pages of its own.
             let (part, grade) = unsafe { Part::attach(source, ptr::with_exposed_provenance_mut(at))? };
@@ -82,6 +85,13 @@ impl MappedMemory {
             at += (claim.bytes.end.next_multiple_of(block) - claim.bytes.start / block * block) as usize;
         }
         Ok(mapping)
+    }
+
+    /// Lets the program cancel the waits of [`MappedMemory::sync`], [`MappedMemory::pin`] and the drop.
+    #[must_use]
+    pub fn with_cancellation(mut self, cancellation: Cancellation) -> MappedMemory {
+        self.cancellation = cancellation;
+        self
     }
 
     /// First byte. The memory is valid for [`MappedMemory::len`] bytes while the mapping exists, and others change it at any time.
@@ -116,7 +126,7 @@ impl MappedMemory {
         fence(Ordering::SeqCst);
         self.check()?;
         let numbers: Vec<u64> = self.parts.iter().map(Part::begin_sync).collect();
-        self.parts.iter().zip(numbers).try_for_each(|(part, number)| part.await_sync(number))
+        self.parts.iter().zip(numbers).try_for_each(|(part, number)| part.await_sync(number, &self.cancellation))
     }
 
     /// Checks that the memory is still mapped, without any message.
@@ -127,8 +137,7 @@ impl MappedMemory {
         if !self.pages.is_own() {
             return Err(MapError::Ended("it belongs to the process that was forked".to_owned()));
         }
-        // Sync number 0 is complete from the start.
-        self.parts.iter().try_for_each(|part| part.await_sync(0))
+        self.parts.iter().try_for_each(Part::check)
     }
 }
 

@@ -64,6 +64,8 @@ struct Context {
     directory: Arc<Directory>,
     /// Whether pins are refused. SeqCst: a pin either sees it, or the cut waits for that pin.
     is_cutting: AtomicBool,
+    /// Whether a pin waits for the end of the cut. Relaxed: it is only a reason to give a slow cut up.
+    has_waiting_pin: AtomicBool,
     /// Threads of mappings. Taken alone.
     threads: Mutex<Vec<JoinHandle<()>>>,
 }
@@ -98,6 +100,7 @@ impl Pager {
             programs,
             directory,
             is_cutting: false.into(),
+            has_waiting_pin: false.into(),
             threads: Mutex::default(),
         };
         // After an error, the drop ends the threads that were started.
@@ -183,10 +186,16 @@ impl Pager {
     /// Brings the stores of all other machines into the segment. Further ones wait until [`Pager::end_cut`]. So do new
     /// pins of programs, because the switch must not wait for one.
     pub fn begin_cut(&self) -> Result<(), NotReturned> {
-        let Context { directory, programs, is_cutting, .. } = &*self.context;
+        let Context { directory, programs, is_cutting, has_waiting_pin, .. } = &*self.context;
+        has_waiting_pin.store(false, Relaxed);
         is_cutting.store(true, SeqCst);
         programs.await_pins();
         directory.begin_cut().inspect_err(|_| is_cutting.store(false, SeqCst))
+    }
+
+    /// Whether programs may be waiting for [`Pager::end_cut`].
+    pub fn is_cut_awaited(&self) -> bool {
+        self.has_pagers() || self.context.has_waiting_pin.load(Relaxed)
     }
 
     /// Lets other machines store again. All blocks of plain mappings count as changed in each epoch.
@@ -384,6 +393,7 @@ impl Context {
                 let is_granted = |block| self.directory.rivals(block, Mode::Write) != 0;
                 let own = program.registration.number;
                 let reply = if self.is_cutting.load(SeqCst) {
+                    self.has_waiting_pin.store(true, Relaxed);
                     PinReply::AfterCut
                 } else if blocks.all(|block| self.segment.stays_exported(block, own) && !is_granted(block)) {
                     return Notice::Pinned(number, PinReply::Granted(time)).send(&program.stream);

@@ -17,8 +17,9 @@ use std::os::unix::net::UnixStream;
 use std::ptr;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
+use mcomp_net::{Cancellation, Cancelled};
 use mcomp_shm::DataFile;
 use mcomp_wire::BLOCK_SIZE;
 use mcomp_wire::mapping::{Grade, MappingInfo};
@@ -34,6 +35,8 @@ use crate::userfault::Userfault;
 /// Delays between attempts to find the next server. That one waits for this program if it needs its blocks.
 const RETRY_MIN: Duration = Duration::from_millis(1);
 const RETRY_MAX: Duration = Duration::from_millis(50);
+/// Longest sleep of a thread that waits for its pager.
+const WAIT_STEP: Duration = Duration::from_secs(1);
 
 /// Mapped blocks of one server. Dropping it ends the connection to the pager. The owner unmaps the memory.
 #[derive(Debug)]
@@ -146,11 +149,16 @@ impl Part {
     }
 
     /// Waits until a sync is complete or the mapping has ended. The lease limits the wait for a pager that is silent.
-    pub(crate) fn await_sync(&self, number: u64) -> Result<(), MapError> {
-        let is_waiting = |state: &mut PartState| state.syncs_done < number && state.revoked.is_none();
-        let state =
-            self.shared.changed.wait_while(self.shared.lock(), is_waiting).unwrap_or_else(PoisonError::into_inner);
-        state.revoked.clone().map_or(Ok(()), |reason| Err(MapError::Ended(reason)))
+    pub(crate) fn await_sync(&self, number: u64, cancellation: &Cancellation) -> Result<(), MapError> {
+        if number > 0 {
+            self.shared.wait_while(cancellation, |state| state.syncs_done < number && state.revoked.is_none())?;
+        }
+        self.check()
+    }
+
+    /// Fails if the mapping has ended.
+    pub(crate) fn check(&self) -> Result<(), MapError> {
+        self.shared.lock().revoked.clone().map_or(Ok(()), |reason| Err(MapError::Ended(reason)))
     }
 
     /// Addresses of the part's pages.
@@ -159,8 +167,8 @@ impl Part {
     }
 
     /// Asks the pager to leave the pages with these addresses writable. Returns the number of the pin, and the reply.
-    /// Silence for the time `timeout` counts as a refusal. Call [`Part::unpin`] in any case.
-    pub(crate) fn pin(&self, addresses: Range<u64>, timeout: Duration) -> (u64, PinReply) {
+    /// Silence for the time `timeout` counts as a refusal, and so does a cancellation. Call [`Part::unpin`] in any case.
+    pub(crate) fn pin(&self, addresses: Range<u64>, timeout: Duration, cancellation: &Cancellation) -> (u64, PinReply) {
         let Registration { base, info, .. } = &self.shared.registration;
         let first = info.claim.blocks().start;
         let blocks = first + (addresses.start - base) / BLOCK_SIZE..first + (addresses.end - base).div_ceil(BLOCK_SIZE);
@@ -172,10 +180,11 @@ impl Part {
         if Demand::Pin(number, blocks).send(&stream).is_err() {
             return (number, PinReply::Refused);
         }
-        let is_waiting = |state: &mut PartState| state.pins.get(&number) == Some(&None);
-        let waited = self.shared.changed.wait_timeout_while(self.shared.lock(), timeout, is_waiting);
-        let (state, _) = waited.unwrap_or_else(PoisonError::into_inner);
-        (number, state.pins.get(&number).copied().flatten().unwrap_or(PinReply::Refused))
+        let deadline = Instant::now() + timeout;
+        let is_waiting = |state: &mut PartState| state.pins.get(&number) == Some(&None) && Instant::now() < deadline;
+        // The caller checks the cancellation too.
+        let _ = self.shared.wait_while(cancellation, is_waiting);
+        (number, self.shared.lock().pins.get(&number).copied().flatten().unwrap_or(PinReply::Refused))
     }
 
     /// Ends a pin. Returns whether its pager still knew it.
@@ -212,6 +221,21 @@ impl PartShared {
     /// Ignores poison, because each field is valid by itself.
     fn lock(&self) -> MutexGuard<'_, PartState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Checks `is_waiting` after each change, and at least every [`WAIT_STEP`].
+    fn wait_while(
+        &self,
+        cancellation: &Cancellation,
+        is_waiting: impl Fn(&mut PartState) -> bool,
+    ) -> Result<(), Cancelled> {
+        loop {
+            let waited = self.changed.wait_timeout_while(self.lock(), cancellation.step(WAIT_STEP), &is_waiting);
+            if !waited.unwrap_or_else(PoisonError::into_inner).1.timed_out() {
+                return Ok(());
+            }
+            cancellation.check()?;
+        }
     }
 
     fn register(&self, stream: &UnixStream) -> Result<(), MapError> {

@@ -58,7 +58,7 @@ impl MappedMemory {
                 // The server limits the time of a cut.
                 Err(PinReply::AfterCut) => {
                     deadline = None;
-                    std::thread::sleep(CUT_DELAY);
+                    self.cancellation.sleep(CUT_DELAY)?;
                     continue;
                 }
                 Err(_) => {}
@@ -66,7 +66,7 @@ impl MappedMemory {
             if Instant::now() >= *deadline.get_or_insert_with(|| Instant::now() + PIN_TIMEOUT) {
                 return Err(MapError::NotPinned("others need them all the time, or they exceed mapping.cache"));
             }
-            std::thread::sleep(RETRY_DELAY);
+            self.cancellation.sleep(RETRY_DELAY)?;
         }
     }
 
@@ -79,7 +79,7 @@ impl MappedMemory {
             }
             // The pager counts from a later instant.
             let asked = Instant::now();
-            let (number, reply) = part.pin(own, PIN_TIMEOUT);
+            let (number, reply) = part.pin(own, PIN_TIMEOUT, &self.cancellation);
             pinned.pins.push((part, number));
             let PinReply::Granted(time) = reply else { return Err(reply) };
             pinned.end = Some(pinned.end.map_or(asked + time, |end| end.min(asked + time)));

@@ -33,7 +33,8 @@ enum {
     MCOMP_PROTOCOL = 76,
     MCOMP_NOT_PERMITTED = 77,
     MCOMP_CONFIGURATION = 78,
-    MCOMP_TIMED_OUT = 124
+    MCOMP_TIMED_OUT = 124,
+    MCOMP_CANCELLED = 130
 };
 
 typedef struct mcomp mcomp;
@@ -53,6 +54,9 @@ int mcomp_connect(const char *config, mcomp **cluster);
 void mcomp_close(mcomp *cluster);
 /* Accepts the present memory after the failure "stale_epoch", which follows a restore. */
 int mcomp_reconnect(const mcomp *cluster);
+/* After mcomp_cancel(1), all calls of this process that wait fail within 200 ms, until mcomp_cancel(0). They return
+ * MCOMP_CANCELLED or MCOMP_UNKNOWN. A signal handler may call this. */
+void mcomp_cancel(int is_cancelled);
 
 /* Allocates zeros, which stay until mcomp_free. */
 int mcomp_alloc(const mcomp *cluster, const char *name, uint64_t size, uint64_t *addr);

@@ -10,14 +10,18 @@ mod failure;
 use std::ffi::{OsStr, c_int};
 use std::os::unix::ffi::OsStrExt;
 use std::ptr::NonNull;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use mcomp_client::meta::{Allocation, AllocationSpec};
-use mcomp_client::{Cluster, Error, Mapping, Place};
+use mcomp_client::{Cancellation, Cluster, Error, Mapping, Options, Place};
 use mcomp_config::{Config, Search};
 
 use crate::arguments::{Out, Text, buffer, required};
 use crate::failure::{Failure, code_of};
+
+/// Whether waits end. Relaxed: it guards no data.
+static IS_CANCELLED: AtomicBool = AtomicBool::new(false);
 
 fn with(cluster: Option<&Cluster>, call: impl FnOnce(&Cluster) -> Result<(), Error>) -> c_int {
     code_of(|| Ok(call(required(cluster, "cluster")?)?))
@@ -45,7 +49,8 @@ extern "C" fn mcomp_connect(config: Text, cluster: Out<'_, Option<Box<Cluster>>>
         let handle = required(cluster.0, "cluster")?.write(None);
         let search = Search::of_process(config.bytes().map(|path| OsStr::from_bytes(path).into()));
         let config = Config::load(&search).map_err(|error| Error::Options(error.to_string()))?;
-        *handle = Some(Box::new(Cluster::connect(&config)?));
+        let cancellation = Cancellation::when(|| IS_CANCELLED.load(Ordering::Relaxed));
+        *handle = Some(Box::new(Cluster::with_options(Options { cancellation, ..Options::from_config(&config) })?));
         Ok(())
     })
 }
@@ -58,6 +63,11 @@ extern "C" fn mcomp_close(cluster: Option<Box<Cluster>>) {
 #[unsafe(no_mangle)]
 extern "C" fn mcomp_reconnect(cluster: Option<&Cluster>) -> c_int {
     code_of(|| Ok(required(cluster, "cluster").map(Cluster::reconnect)?))
+}
+
+#[unsafe(no_mangle)]
+extern "C" fn mcomp_cancel(is_cancelled: c_int) {
+    IS_CANCELLED.store(is_cancelled != 0, Ordering::Relaxed);
 }
 
 #[unsafe(no_mangle)]

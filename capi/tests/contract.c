@@ -53,6 +53,17 @@ static void threads_share_the_handle(void) {
     assert(!mcomp_read(cluster, addr, &value, 8) && value == 7);
 }
 
+static void cancel(int signal) {
+    mcomp_cancel(signal == SIGINT);
+}
+
+static void a_signal_handler_ends_waits(void) {
+    assert(signal(SIGINT, cancel) != SIG_ERR && !raise(SIGINT));
+    FAILS(mcomp_wait(cluster, addr, 7, MCOMP_FOREVER, NULL), MCOMP_CANCELLED, "cancelled");
+    mcomp_cancel(0);
+    FAILS(mcomp_wait(cluster, addr, 7, 100, NULL), MCOMP_TIMED_OUT, "timeout");
+}
+
 static void a_dead_server_raises_no_sigpipe(pid_t server) {
     assert(!mcomp_write(cluster, addr, large, sizeof large) && !kill(server, SIGKILL));
     while (!kill(server, 0)) sched_yield();
@@ -68,6 +79,7 @@ int main(int argc, char **argv) {
     assert(!mcomp_find(cluster, "words", &found, &size) && found == addr && size == sizeof large);
     wrong_arguments();
     threads_share_the_handle();
+    a_signal_handler_ends_waits();
     assert(!mcomp_write(cluster, addr, "hello", 6) && !mcomp_fill(cluster, addr + 2, 2, 'x'));
     assert(!mcomp_read(cluster, addr, large, 6) && !strcmp(large, "hexxo"));
     a_dead_server_raises_no_sigpipe(atoi(argv[1]));

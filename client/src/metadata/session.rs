@@ -456,7 +456,7 @@ impl SessionInner {
     /// Sends heartbeats until the session ends. Releases doubtful locks first, which counts as a heartbeat.
     fn send_heartbeats(&self) {
         // Short, because the end of the session waits for a heartbeat that is in progress.
-        let timeout = (self.ttl / 3).clamp(Duration::from_millis(100), self.cluster.pool(0).timeout().max(RETRY_DELAY));
+        let timeout = (self.ttl / 3).min(self.cluster.pool(0).timeout()).max(Duration::from_millis(100));
         let mut pause = self.ttl / 3;
         while !self.has_ended_after(pause) && !self.lost.load(Ordering::Relaxed) {
             let result = self.send_heartbeat(Instant::now() + timeout);

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use mcomp_client::meta::{Allocation, AllocationSpec};
 use mcomp_client::{AtomicOp, Cluster, Error, Session};
 
-use crate::harness::{Setup, TIMEOUT, length};
+use crate::harness::{Rule, Setup, TIMEOUT, length};
 
 const THREADS: [usize; 4] = [8, 32, 100, 200];
 const BLOCK: u64 = 4096;
@@ -222,4 +222,31 @@ fn many_threads_get_no_errors() {
 #[test]
 fn many_threads_get_no_errors_with_replicas() {
     no_errors(3);
+}
+
+/// On a busy machine, a server may learn of entries seconds after the others. That is within the timeout of the client.
+#[test]
+fn a_late_server_causes_no_errors() {
+    const DELAY: Duration = Duration::from_millis(1800);
+    let cluster = Setup::new(3, "64KiB").without_disk().breakable().start_servers();
+    cluster.wait_until_serving();
+    let client = cluster.client();
+    let session = client.session().expect("a session");
+    let leader = client.consensus(0).expect("a report").leader.expect("a leader");
+    let (late, other) = ((leader + 1) % 3, (leader + 2) % 3);
+    let spec = AllocationSpec { size: BLOCK, avoid: vec![leader, other], ..AllocationSpec::default() };
+    let allocate = |lease_ms| session.allocate(AllocationSpec { lease_ms, ..spec.clone() });
+    let (plain, leased) = (allocate(None).expect("room"), allocate(Some(60_000)).expect("room"));
+    cluster.network().set_rule(leader, late, Rule::LoseMetadata);
+    std::thread::scope(|scope| {
+        scope.spawn(|| allocate(None).expect("only the late server may have it"));
+        scope.spawn(|| session.transfer(leased.lease.as_ref().expect("a lease").id, session.id()).expect("a transfer"));
+        scope.spawn(|| {
+            let lock = session.lock("job", TIMEOUT).expect("two of three");
+            client.fenced(lock.fence()).write_at(plain.addr, b"x").expect("a write with a new token");
+        });
+        // The length of the fault is the subject of the test.
+        std::thread::sleep(DELAY);
+        cluster.network().set_rule(leader, late, Rule::Pass);
+    });
 }

@@ -35,7 +35,7 @@ enum Attempt {
 impl Cluster {
     /// Whether a server replied to the last request. If not, another thread asks it from time to time, so that no call waits
     /// for it.
-    fn seems_to_reply(&self, server: u32) -> bool {
+    pub(crate) fn seems_to_reply(&self, server: u32) -> bool {
         let health = self.pool(server).health();
         if health.take_probe() {
             let (cluster, helpers) = (self.clone(), HelperThreads::new(self.cancellation()));

@@ -76,3 +76,20 @@ fn a_frozen_server_delays_one_call() {
         writes() > before
     });
 }
+
+#[test]
+fn a_frozen_server_delays_few_lookups() {
+    let cluster = setup().start_servers();
+    cluster.wait_until_serving();
+    cluster.ok(&["alloc", "64", "--name", "first"]);
+    let client = cluster.client();
+    let look_up = || client.allocation_named("first").map(|found| found.expect("it exists").addr);
+    cluster.freeze_server((look_up().expect("three of three") / client.space().k()) as u32);
+    wait_until("the others have a leader", || look_up().is_ok());
+    let is_delayed = |_: &u32| {
+        let began = Instant::now();
+        look_up().expect("two of three");
+        began.elapsed() >= Duration::from_millis(300)
+    };
+    assert!((0..20).filter(is_delayed).count() < 10, "each lookup has waited for the home server");
+}

@@ -16,22 +16,41 @@ const HOME_TIMEOUT: Duration = Duration::from_millis(300);
 /// Minimum speed of zeroing, also if the zeros go to other replicas over a slow network.
 pub(super) const ZEROED_PER_SECOND: u64 = 32 << 20;
 
+/// Time for which a call waits for a server that is slow to make memory ready.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Patience {
+    /// [`SERVER_TIMEOUT`], because the call can use another server.
+    Short,
+    /// [`Options::timeout`](crate::Options::timeout).
+    Full,
+}
+
 impl Session {
     /// Allocates memory, which contains zeros. It exists until any session frees it, or until its lease ends.
     ///
     /// Avoids servers that do not reply, if others have space. Otherwise fails with [`Error::Unavailable`] or
     /// [`Error::Timeout`], and allocates nothing.
     pub fn allocate(&self, mut spec: AllocationSpec) -> Result<Allocation, Error> {
+        let (mut patience, mut slow) = (Patience::Short, Vec::new());
         loop {
             let result = self.allocation_command(Command::Allocate(spec.clone()));
             let (index, allocation) = match (result, spec.avoid.last()) {
+                (Err(Error::Metadata { status: Status::Full, .. }), _)
+                    if patience == Patience::Short && !slow.is_empty() =>
+                {
+                    spec.avoid.retain(|server| !slow.contains(server));
+                    patience = Patience::Full;
+                    continue;
+                }
                 (Err(Error::Metadata { status: Status::Full, .. }), Some(last)) => {
                     let message = "it does not reply, and no other server has space for the allocation";
                     return Err(self.cluster().pool(*last).label().unavailable(message));
                 }
                 (result, _) => result?,
             };
-            let Err((server, error)) = self.cluster().await_memory(&allocation, index) else { return Ok(allocation) };
+            let Err((server, error)) = self.cluster().await_memory(&allocation, index, patience) else {
+                return Ok(allocation);
+            };
             let freed = match &allocation.lease {
                 Some(lease) => self.release(lease.id).map(drop),
                 None => self.free(allocation.addr, Some(allocation.generation)).map(drop),
@@ -41,6 +60,7 @@ impl Session {
             {
                 return Err(pool.label().partly_done(error));
             }
+            slow.extend(matches!(error, Error::Timeout(_)).then_some(server));
             match error {
                 Error::Unavailable(_) | Error::Timeout(_) if !spec.avoid.contains(&server) => spec.avoid.push(server),
                 error => return Err(error),
@@ -120,13 +140,15 @@ impl Cluster {
     /// Its writes fail with [`Status::Fenced`] after the lease or the lock has ended. Its reads are final: no write of an
     /// earlier holder can change the memory afterwards, however late it arrives. For that, all requests go to the servers, also
     /// on the same machine.
+    ///
+    /// After a lock is lost, its old holder can still write to a block until the next holder has used that block with its token.
     pub fn fenced(&self, fence: Fence) -> Cluster {
         self.with_fence(Some(fence))
     }
 
     /// Like [`Cluster::await_memory`], after a command that has already changed the allocation.
     pub(super) fn await_ready(&self, allocation: &Allocation, index: u64) -> Result<(), Error> {
-        self.await_memory(allocation, index).map_err(|(server, error)| {
+        self.await_memory(allocation, index, Patience::Full).map_err(|(server, error)| {
             self.listed_pool(server).map_or(error.clone(), |pool| pool.label().partly_done(error))
         })
     }
@@ -135,7 +157,12 @@ impl Cluster {
     ///
     /// Index 0 means that the memory is ready. With replicas, another server can replace a home server that does not reply.
     /// Returns the server that failed.
-    pub(super) fn await_memory(&self, allocation: &Allocation, index: u64) -> Result<(), (u32, Error)> {
+    pub(super) fn await_memory(
+        &self,
+        allocation: &Allocation,
+        index: u64,
+        patience: Patience,
+    ) -> Result<(), (u32, Error)> {
         let k = self.space().k();
         let (first, last) = (allocation.addr / k, (allocation.addr + allocation.capacity - 1) / k);
         self.check_listed(last as u32, allocation.addr)?;
@@ -143,6 +170,13 @@ impl Cluster {
             return Ok(());
         }
         (first..=last).map(|server| server as u32).try_for_each(|server| {
+            if self.replicas() > 1
+                && !self.seems_to_reply(server)
+                && self.await_other_replica(allocation, server, index)
+            {
+                return Ok(());
+            }
+            let began = Instant::now();
             let max = if self.replicas() > 1 { HOME_TIMEOUT } else { SERVER_TIMEOUT };
             let timeout = max.min(self.pool(server).timeout());
             let zeroing = Duration::from_secs(allocation.capacity.min(k) / ZEROED_PER_SECOND);
@@ -154,21 +188,28 @@ impl Cluster {
             } else {
                 ask(index)
             };
-            ready
-                .or_else(|error| self.await_other_replica(allocation, server, index, error))
-                .map_err(|error| (server, error))
+            if ready.is_err() && self.await_other_replica(allocation, server, index) {
+                self.pool(server).health().record_failure();
+                return Ok(());
+            }
+            let left = (self.pool(server).timeout() + zeroing).saturating_sub(began.elapsed());
+            match ready {
+                // A server that cannot be reached has had its time.
+                Err(Error::Timeout(_)) if patience == Patience::Full && !left.is_zero() => {
+                    self.await_applied(server, AwaitApplied { index, home: None }, left)
+                }
+                ready => ready,
+            }
+            .map_err(|error| (server, error))
         })
     }
 
-    /// Waits until another replica has made the memory of `home` ready. Returns `error`, that of the home server, if none does.
-    fn await_other_replica(&self, allocation: &Allocation, home: u32, index: u64, error: Error) -> Result<(), Error> {
+    /// Waits until another replica has made the memory of `home` ready. Returns false if none does.
+    fn await_other_replica(&self, allocation: &Allocation, home: u32, index: u64) -> bool {
         let zeroing = Duration::from_secs(allocation.capacity.min(self.space().k()) / ZEROED_PER_SECOND);
         let request = AwaitApplied { index, home: Some(home) };
-        let mut others = self.added_servers().replicas_of(home).filter(|server| *server != home);
-        match others.any(|server| self.await_applied(server, request.clone(), SERVER_TIMEOUT + zeroing).is_ok()) {
-            true => Ok(()),
-            false => Err(error),
-        }
+        let mut others = self.replicas_to_try(home).into_iter().filter(|server| *server != home);
+        others.any(|server| self.await_applied(server, request.clone(), SERVER_TIMEOUT + zeroing).is_ok())
     }
 
     /// Rejects memory of a server that was added after mcomp.cfg was written.
@@ -189,7 +230,7 @@ impl Cluster {
         loop {
             let timeout = TIMEOUT.min(deadline.saturating_duration_since(Instant::now()));
             match self.call_outside_pool(server, Kind::Await, &body, timeout) {
-                Err(Error::Unavailable(_)) if Instant::now() < deadline => {
+                Err(Error::Unavailable(_) | Error::Timeout(_)) if Instant::now() < deadline => {
                     self.cancellation().sleep(Duration::from_millis(20))?;
                 }
                 result => return result,

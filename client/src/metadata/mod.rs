@@ -109,7 +109,7 @@ impl Cluster {
         match self.query(query)? {
             QueryResult::Allocation(None) => Ok(None),
             QueryResult::Allocation(Some((allocation, zeroed_at))) => {
-                match self.await_memory(&allocation, zeroed_at) {
+                match self.await_memory(&allocation, zeroed_at, allocation::Patience::Full) {
                     // The memory is down with its only server. The allocation itself is still worth knowing.
                     Err((_, Error::Unavailable(_) | Error::Timeout(_))) if self.replicas() == 1 => {}
                     ready => ready.map_err(|(_, error)| error)?,
@@ -187,7 +187,7 @@ impl Cluster {
         })
     }
 
-    fn unexpected_reply(&self) -> Error {
+    pub(crate) fn unexpected_reply(&self) -> Error {
         self.pool(0).label().protocol("the reply to a metadata request has another type than expected")
     }
 

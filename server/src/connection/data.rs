@@ -18,6 +18,10 @@ use crate::reply_cache::CachedReply;
 
 /// Time that a request waits until this server has applied its fencing token.
 const FENCE_TIMEOUT: Duration = Duration::from_secs(1);
+/// Further time for that without replicas, while the server catches up. Both are below the default timeout of clients.
+const LATE_FENCE_TIMEOUT: Duration = Duration::from_secs(3);
+/// Time in which a server confirms a lease. Clients of replicas wait for 500 ms, and then ask another one.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// A parsed data request with its fencing token and its retry id, if any.
 pub(super) type ParsedRequest<'a> = (Option<Fence>, Option<RetryId>, Request<'a>);
@@ -43,8 +47,11 @@ impl ServedConnection {
             let reply = reply.cloned();
             return self.repeat_reply(header, reply);
         }
-        if let Some(fence) = fence {
-            self.context.metadata.fences.wait_for_fence(fence.number, FENCE_TIMEOUT);
+        if let Some(fence) = fence
+            && !self.context.metadata.fences.wait_for_fence(fence.number, FENCE_TIMEOUT)
+            && self.context.replicas.is_none()
+        {
+            self.context.metadata.catch_up(LATE_FENCE_TIMEOUT);
         }
         let access = self.write_access(fence);
         if let (Request::Read { addr, .. }, Some(span)) = (request, self.zero_copy_span(&header, &request, access)) {
@@ -232,7 +239,7 @@ fn admit_after_catching_up(
     {
         // New fences wait for the activity.
         guard.activity.end();
-        let has_caught_up = context.metadata.catch_up();
+        let has_caught_up = context.metadata.catch_up(CATCH_UP_TIMEOUT);
         guard.activity.begin();
         if !has_caught_up && context.replicas.is_some() {
             let message = "the memory was leased, and this server cannot confirm that it still is: try another replica";

@@ -124,11 +124,10 @@ impl FenceTable {
         }
     }
 
-    /// Waits until this server has applied the fencing token with this number, or for the timeout.
-    pub(crate) fn wait_for_fence(&self, number: u64, timeout: Duration) {
-        if number > self.serial.load(Ordering::Acquire) {
-            self.wait_until(timeout, |_| number <= self.serial.load(Ordering::Acquire));
-        }
+    /// Waits until this server has applied the fencing token with this number. Returns false after the timeout.
+    pub(crate) fn wait_for_fence(&self, number: u64, timeout: Duration) -> bool {
+        let is_applied = || number <= self.serial.load(Ordering::Acquire);
+        is_applied() || self.wait_until(timeout, |_| is_applied())
     }
 
     /// Waits until the entry at `index` was applied to the memory. Returns false after the timeout.

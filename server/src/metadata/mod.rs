@@ -51,9 +51,7 @@ pub use store::{is_reading_damage, look_at_log};
 
 /// Maximum number of events that wait for the driver.
 const QUEUE: usize = 1024;
-/// Time in which a server catches up with the leader. Clients of replicas wait for 500 ms, and then ask another one.
-const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(300);
-/// Time after a failure in which it does not try again. Otherwise each frame of a long write would wait.
+/// Time after a failure in which a server does not try again to catch up. Otherwise each frame of a long write would wait.
 const CATCH_UP_DELAY: Duration = Duration::from_secs(1);
 
 /// Checks that a server finds the log of its memory, which is at `known`, also at `path`.
@@ -177,8 +175,9 @@ impl OpenLog {
             return Err(MetadataError::OtherCluster { path });
         }
         let is_new_memory = segment.life() == ReplicaState::Unknown;
-        // Lost memory is new, but the cluster is not.
-        recovered.is_lost = !has_entries && (!is_new_memory || segment.memory_state() == MemoryState::Lost);
+        // Lost memory is new, but the cluster is not. The first record of a new cluster says that the server has joined.
+        let has_run = !is_new_memory || segment.memory_state() == MemoryState::Lost;
+        recovered.is_lost = !has_entries && (has_run || !recovered.joined && was_log_used(&path));
         let address = config.servers()[id as usize].address.to_string();
         if !has_entries && !recovered.is_lost {
             check_former_id(config, id, &address)?;
@@ -305,13 +304,13 @@ impl Metadata {
         self.wait(DriverEvent::Query(query, sender), &result)
     }
 
-    /// Waits until this server has the fences of all committed entries. Returns false after [`CATCH_UP_TIMEOUT`].
-    pub(crate) fn catch_up(&self) -> bool {
+    /// Waits until this server has the fences of all committed entries. Returns false after the timeout.
+    pub(crate) fn catch_up(&self, timeout: Duration) -> bool {
         if self.failed_to_catch_up.lock().is_some_and(|at| at.elapsed() < CATCH_UP_DELAY) {
             return false;
         }
         let began = Instant::now();
-        let left = || CATCH_UP_TIMEOUT.saturating_sub(began.elapsed());
+        let left = || timeout.saturating_sub(began.elapsed());
         let query = |query| {
             let (sender, result) = sync_channel(1);
             self.wait_at_most(left(), DriverEvent::Query(query, sender), &result)

@@ -2,8 +2,10 @@
 
 mod health;
 
+use std::collections::BTreeMap;
 use std::thread;
 
+use mcomp_client::meta::MembersReport;
 use mcomp_client::{Cluster, Error, ServerStatus};
 use mcomp_config::{Config, HostPort};
 use mcomp_snapshot::{SnapshotError, snapshotter_status};
@@ -55,13 +57,18 @@ impl NoStatus {
 }
 
 impl ClusterStatus {
-    /// Requests the status of all processes at the same time.
+    /// Requests the status of all processes at the same time, also of servers that mcomp.cfg does not list yet.
     pub(crate) fn request(config: &Config, cluster: &Cluster) -> ClusterStatus {
         let (servers, snapshotters) = thread::scope(|scope| {
             let snapshotters = scope.spawn(|| request_from_snapshotters(config));
             let servers = request_from_servers(cluster);
             (servers, snapshotters.join().expect("a status request does not panic"))
         });
+        if let Some(present) = with_added_servers(config, cluster, &servers)
+            && let Ok(grown) = Cluster::connect(&present)
+        {
+            return ClusterStatus::new(&present, request_from_servers(&grown), snapshotters);
+        }
         ClusterStatus::new(config, servers, snapshotters)
     }
 
@@ -112,6 +119,32 @@ impl<S: Serialize> From<ProcessStatus<S>> for Map<String, Value> {
         map.insert("address".into(), process.address.into());
         map
     }
+}
+
+/// mcomp.cfg with all present servers of the cluster.
+pub(crate) fn with_present_servers(config: &Config, report: &MembersReport) -> anyhow::Result<Config> {
+    let servers = report.shape.servers();
+    let added = report.added.iter().filter(|(server, _)| (config.n()..servers).contains(*server));
+    let parsed = added.map(|(server, address)| Ok((*server, address.parse()?)));
+    let addresses: BTreeMap<u32, HostPort> = parsed.collect::<anyhow::Result<_>>()?;
+    match (config.n()..servers).find(|server| !addresses.contains_key(server)) {
+        None => Ok(config.with_servers(servers, &addresses)),
+        Some(server) => Err(anyhow::anyhow!(
+            "the address of server {server} is unknown: add the server to {}",
+            config.path().display()
+        )),
+    }
+}
+
+/// mcomp.cfg with the servers that were added since it was written, if there are any.
+pub(crate) fn with_added_servers(
+    config: &Config,
+    cluster: &Cluster,
+    servers: &[ProcessStatus<ServerStatus>],
+) -> Option<Config> {
+    let mut voters = servers.iter().filter(|server| health::votes(server));
+    let report = voters.find_map(|server| cluster.members_known_to(server.id).ok())?;
+    with_present_servers(config, &report).ok().filter(|present| present.n() > config.n())
 }
 
 pub(crate) fn request_from_servers(cluster: &Cluster) -> Vec<ProcessStatus<ServerStatus>> {

@@ -108,7 +108,7 @@ struct PoolState {
     idle: Vec<Box<IdleConnection>>,
     open: usize,
     reserved: usize,
-    /// Id of the cluster from the last handshake that had one.
+    /// Id of the cluster from the first handshake that had one since the last reconnect.
     cluster_id: Option<u64>,
     /// Segment of the last handshake, until a read tries to attach it.
     offer: Option<SegmentOffer>,
@@ -152,6 +152,7 @@ impl Pool {
         let location = self.location.load();
         pool.location.store(Arc::new(ServerLocation::new(location.address_version, location.address.clone())));
         pool.memory.store(self.memory.load_full());
+        pool.state.lock().cluster_id = self.state.try_lock().and_then(|state| state.cluster_id);
         pool.reconnect_epoch.store(self.reconnect_epoch.load(Ordering::Relaxed), Ordering::Relaxed);
         pool
     }
@@ -236,15 +237,18 @@ impl Pool {
     pub(crate) fn check_cluster_of(&self, other: &Pool) -> Result<(), Error> {
         let cluster_id = |pool: &Pool| pool.state.lock().cluster_id;
         match (cluster_id(self), cluster_id(other)) {
-            (Some(own), Some(theirs)) if own != theirs => {
-                let message = format!(
-                    "the cluster of server {} at {} is another one with the same name: correct the addresses in mcomp.cfg",
-                    other.label.server, other.label.address
-                );
-                Err(self.label.rejected(Status::WrongCluster, message))
-            }
+            (Some(own), Some(theirs)) if own != theirs => Err(self.other_cluster_than(other)),
             _ => Ok(()),
         }
+    }
+
+    /// The error for a server whose cluster is not that of `other`.
+    pub(crate) fn other_cluster_than(&self, other: &Pool) -> Error {
+        let message = format!(
+            "the cluster of server {} at {} is another one with the same name: correct the addresses in mcomp.cfg",
+            other.label.server, other.label.address
+        );
+        self.label.rejected(Status::WrongCluster, message)
     }
 
     /// Fails unless the server serves the memory of `restore_epoch`.
@@ -361,7 +365,7 @@ impl Pool {
     ///
     /// Rejects calls of another reconnect epoch, and connections to other memory than before. Other memory has another
     /// restore epoch after a restore, or another segment after the server lost its memory. Replicated memory may be in a new
-    /// segment, because other replicas restore its contents.
+    /// segment, because other replicas restore its contents, but not in a new cluster.
     fn admit(&self, socket: &Connection, reconnect_epoch: u32) -> Result<(), Error> {
         let welcome = &socket.greeting().welcome;
         let restore_epoch = welcome.restore_epoch;
@@ -374,7 +378,16 @@ impl Pool {
         }
         let mut state = self.state.lock();
         self.check_reconnect_epoch(reconnect_epoch)?;
-        state.cluster_id = welcome.cluster_id().or(state.cluster_id);
+        match (state.cluster_id, welcome.cluster_id()) {
+            // A new cluster begins with the same restore epoch as the one before it.
+            (Some(known), Some(id)) if known != id => return Err(self.label.stale_epoch()),
+            (Some(_), None) if self.is_replicated() => {
+                return Err(self
+                    .label
+                    .rejected(Status::Busy, "its memory is new, and it does not know its cluster yet"));
+            }
+            (known, id) => state.cluster_id = id.or(known),
+        }
         let segment_id = if self.is_replicated() { Uuid::nil() } else { welcome.segment };
         let memory = MemoryId { restore_epoch, segment_id };
         match &*self.memory.load() {

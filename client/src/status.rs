@@ -30,10 +30,19 @@ impl Cluster {
     }
 
     /// Returns the status of every server, by id. All are asked at once, so several dead servers cost no more time than one.
+    /// A server of another cluster with the same name gets [`Error::WrongCluster`].
     pub fn statuses(&self) -> Vec<Result<ServerStatus, Error>> {
         let statuses = self.request_statuses();
         let has_moved = self.replicas() > 1 && statuses.iter().any(Result::is_err) && self.update_addresses();
         if has_moved { self.request_statuses() } else { statuses }
+    }
+
+    /// Returns the members as one server knows them, which needs no leader. They include servers that mcomp.cfg does not list.
+    pub fn members_known_to(&self, server: u32) -> Result<MembersReport, Error> {
+        match request_report(self.listed_pool(server)?, Kind::Query, control::encode(&Query::LocalMembers))? {
+            QueryResult::Members(report) if report.shape.is_sound() => Ok(report),
+            _ => Err(self.unexpected_reply()),
+        }
     }
 
     /// Lets a server that has lost its memory serve its present one, which is empty. Needs [`Role::Admin`](crate::Role).
@@ -63,13 +72,13 @@ impl Cluster {
 
     fn request_statuses(&self) -> Vec<Result<ServerStatus, Error>> {
         let helpers = HelperThreads::new(self.cancellation());
-        std::thread::scope(|scope| {
+        let replies: Vec<Result<(ServerStatus, Option<u64>), Error>> = std::thread::scope(|scope| {
             let (end, running) = channel::<Infallible>();
             let request = |server| {
                 let (helpers, end) = (helpers.clone(), end.clone());
                 scope.spawn(move || {
                     helpers.join();
-                    let status = self.status(server);
+                    let status = request_with_cluster_id(self.pool(server), Kind::Status, Vec::new());
                     drop(end);
                     status
                 })
@@ -78,7 +87,16 @@ impl Cluster {
             drop(end);
             helpers.receive(&running);
             threads.into_iter().map(|thread| thread.join().expect("a status request does not panic")).collect()
-        })
+        });
+        let ids: Vec<Option<u64>> = replies.iter().map(|reply| reply.as_ref().ok()?.1).collect();
+        // The first server of the cluster that has most of them.
+        let count = |server: &usize| ids.iter().filter(|id| id.is_some() && **id == ids[*server]).count();
+        let own = (0..ids.len()).rev().max_by_key(count).expect("a cluster has servers");
+        let check = |(server, reply): (u32, Result<(ServerStatus, Option<u64>), Error>)| match reply? {
+            (_, id @ Some(_)) if id != ids[own] => Err(self.pool(server).other_cluster_than(self.pool(own as u32))),
+            (status, _) => Ok(status),
+        };
+        (0..).zip(replies).map(check).collect()
     }
 
     /// Present address of a server, as far as this client knows.
@@ -115,10 +133,19 @@ impl Cluster {
 
 /// Uses a connection outside the pool, so that calls that use all pooled connections do not delay the status.
 fn request_report<R: DeserializeOwned>(pool: &Pool, kind: Kind, body: Vec<u8>) -> Result<R, Error> {
+    request_with_cluster_id(pool, kind, body).map(|(report, _)| report)
+}
+
+fn request_with_cluster_id<R: DeserializeOwned>(
+    pool: &Pool,
+    kind: Kind,
+    body: Vec<u8>,
+) -> Result<(R, Option<u64>), Error> {
     let mut connection = pool.dedicated()?;
-    let status = connection.control(kind, body, Instant::now() + pool.timeout());
+    let cluster_id = connection.welcome().cluster_id();
+    let report = connection.control(kind, body, Instant::now() + pool.timeout());
     connection.close();
-    status.map_err(|error| pool.label().no_reply(error, false, pool.timeout()))
+    Ok((report.map_err(|error| pool.label().no_reply(error, false, pool.timeout()))?, cluster_id))
 }
 
 fn request_members(pool: &Pool) -> Option<MembersReport> {

@@ -346,3 +346,20 @@ fn a_server_that_never_joined_can_be_replaced() {
         }
     }
 }
+
+#[test]
+fn an_old_configuration_does_not_hide_an_added_server() {
+    let mut cluster = setup().start_servers();
+    cluster.wait_until_serving();
+    let old = cluster.dir.path().join("old.cfg");
+    fs::copy(cluster.config_path(), &old).expect("a copy");
+    let id = start_adding(&mut cluster, setup());
+    assert_eq!(add(&cluster, id, &[])["done"], json!(true));
+    let ok_to_stop = |server: &str| {
+        let output = mcomp(&["ok-to-stop", server, "--config", old.to_str().expect("a plain path")]).output();
+        output.expect("mcomp runs").status.code()
+    };
+    wait_until("any server may stop", || ["1", "3"].map(ok_to_stop) == [Some(0); 2]);
+    cluster.kill_server(id);
+    assert_eq!(ok_to_stop("1"), Some(75));
+}

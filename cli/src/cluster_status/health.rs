@@ -115,13 +115,15 @@ fn snapshot_problems(snapshotters: &[ProcessStatus<SnapshotterStatus>], is_sched
         |server, text: String, cure: &str| ClusterProblem { server, kind: SNAPSHOTS, text, cure: cure.to_owned() };
     let mut problems = Vec::new();
     let mut masters = Vec::new();
+    let has_master = snapshotters.iter().any(|process| process.status.as_ref().is_ok_and(|status| status.master));
     for process in snapshotters {
         let start = format!("start it with `mcomp snapshotter --id {}`", process.id);
         match &process.status {
             Err(no_status) if is_scheduled => problems.push(problem(process.id, no_status.error.clone(), &start)),
             Err(_) => {}
             Ok(status) => {
-                if !status.last_error.is_empty() {
+                // Other processes make snapshots only while the master is away.
+                if !status.last_error.is_empty() && (status.master || !has_master) {
                     let cure = "run `mcomp snapshot create`, and see the log of the snapshot process";
                     problems.push(problem(
                         process.id,
@@ -168,7 +170,7 @@ pub(crate) fn has_memory(server: &ProcessStatus<ServerStatus>) -> bool {
     replies_without(server, &[Stopping, Restoring, MemoryLost, Joining, Rebuilding])
 }
 
-fn votes(server: &ProcessStatus<ServerStatus>) -> bool {
+pub(super) fn votes(server: &ProcessStatus<ServerStatus>) -> bool {
     use ProblemKind::{LogBehind, LogFailed, NoLeader, Stopping};
     replies_without(server, &[Stopping, LogFailed, LogBehind, NoLeader])
 }

@@ -4,14 +4,19 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use mcomp_client::meta::{Allocation, AllocationSpec, Owner, SpaceReport};
-use mcomp_client::{Cluster, Error};
+use mcomp_client::{Cluster, Error, Options};
 use mcomp_config::{format_duration, format_size};
+use mcomp_wire::ProblemKind::{MemoryLost, Restoring};
 use serde_json::{Map, Value, json};
 
+use crate::cluster_status::{ClusterHealth, request_from_servers};
 use crate::exit::{CliError, Exit};
 use crate::flags::{AllocArgs, FreeArgs, GcArgs, ReallocArgs, StatArgs};
 use crate::globals::Globals;
 use crate::output::{self, table};
+
+/// Time for which `ls` waits for a server that does not reply.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(crate) fn alloc(globals: &Globals, args: AllocArgs) -> anyhow::Result<Exit> {
     let AllocArgs { size, name, lease, shared, labels } = args;
@@ -70,7 +75,19 @@ pub(crate) fn realloc(globals: &Globals, args: &ReallocArgs) -> anyhow::Result<E
 
 pub(crate) fn ls(globals: &Globals) -> anyhow::Result<Exit> {
     print_allocations(globals, &globals.cluster()?.allocations()?, "there are no allocations")?;
+    note_lost_memory(globals)?;
     Ok(Exit::DONE)
+}
+
+/// Says that listed allocations may have lost their bytes.
+fn note_lost_memory(globals: &Globals) -> anyhow::Result<()> {
+    let config = globals.config()?;
+    let options = Options { timeout: STATUS_TIMEOUT, connect_timeout: STATUS_TIMEOUT, ..Options::from_config(&config) };
+    let mut health =
+        ClusterHealth::of(config.replicas(), &request_from_servers(&Cluster::with_options(options)?), &[], false);
+    health.problems.retain(|problem| [MemoryLost.word(), Restoring.word()].contains(&problem.kind));
+    health.lines().into_iter().for_each(|line| globals.note(line));
+    Ok(())
 }
 
 /// Prints allocations, or the note `none` if there are none.

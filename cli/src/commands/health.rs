@@ -8,7 +8,7 @@ use mcomp_config::Config;
 use serde_json::json;
 
 use super::process::StopSignals;
-use crate::cluster_status::{ClusterStatus, Level, request_from_servers, unavailable};
+use crate::cluster_status::{ClusterStatus, Level, request_from_servers, unavailable, with_added_servers};
 use crate::exit::Exit;
 use crate::flags::OkToStopArgs;
 use crate::globals::Globals;
@@ -53,8 +53,10 @@ fn exit(level: Level) -> Exit {
 
 pub(crate) fn ok_to_stop(globals: &Globals, args: &OkToStopArgs) -> anyhow::Result<Exit> {
     let id = args.id;
-    globals.config()?.server(id)?;
     let status = request(globals)?;
+    if id >= status.n {
+        globals.config()?.server(id)?;
+    }
     let reasons = unavailable(status.replicas, &status.servers, Some(id));
     if globals.json {
         output::json(&json!({"outcome": "ok", "server": id, "ok_to_stop": reasons.is_empty(), "reasons": reasons}))?;
@@ -69,15 +71,21 @@ pub(crate) fn ok_to_stop(globals: &Globals, args: &OkToStopArgs) -> anyhow::Resu
 
 /// Delays the stop of server `id` while it would make memory or the metadata unavailable, and logs the reason. Ends after
 /// [`MAX_LINGER`], or with another signal.
-pub(super) fn linger(config: Config, id: u32, signals: &mut StopSignals) {
+pub(super) fn linger(mut config: Config, id: u32, signals: &mut StopSignals) {
     let deadline = Instant::now() + MAX_LINGER;
     let (sender, reasons) = channel();
     // Requests to frozen servers may outlast the deadline. Without a thread, the channel is closed.
     let _ = std::thread::Builder::new().name("linger".into()).spawn(move || -> Option<()> {
-        let cluster =
-            Cluster::with_options(Options { timeout: STATUS_TIMEOUT, ..Options::from_config(&config) }).ok()?;
+        let connect = |config: &Config| {
+            Cluster::with_options(Options { timeout: STATUS_TIMEOUT, ..Options::from_config(config) })
+        };
+        let mut cluster = connect(&config).ok()?;
         loop {
             let servers = request_from_servers(&cluster);
+            if let Some(present) = with_added_servers(&config, &cluster, &servers) {
+                (cluster, config) = (connect(&present).ok()?, present);
+                continue;
+            }
             let [now, then] = [None, Some(id)].map(|stopped| unavailable(config.replicas(), &servers, stopped));
             sender.send((then.len() > now.len()).then(|| then.join("; "))?).ok()?;
             std::thread::sleep(POLL_INTERVAL);

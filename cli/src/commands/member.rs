@@ -11,6 +11,7 @@ use mcomp_config::{Config, HostPort};
 use serde_json::json;
 
 use crate::cluster_status::UNREACHABLE;
+use crate::cluster_status::with_present_servers;
 use crate::exit::{CliError, Exit};
 use crate::flags::{MemberArgs, MemberCommand};
 use crate::globals::Globals;
@@ -102,21 +103,6 @@ fn connect(config: &Config) -> anyhow::Result<(Cluster, MembersReport)> {
 
 fn admin(config: &Config) -> Result<Cluster, Error> {
     Cluster::with_options(Options { role: Role::Admin, ..Options::from_config(config) })
-}
-
-/// mcomp.cfg with all present servers of the cluster.
-fn with_present_servers(config: &Config, report: &MembersReport) -> anyhow::Result<Config> {
-    let servers = report.shape.servers();
-    let added = report.added.iter().filter(|(server, _)| (config.n()..servers).contains(*server));
-    let parsed = added.map(|(server, address)| Ok((*server, address.parse()?)));
-    let addresses: BTreeMap<u32, HostPort> = parsed.collect::<anyhow::Result<_>>()?;
-    match (config.n()..servers).find(|server| !addresses.contains_key(server)) {
-        None => Ok(config.with_servers(servers, &addresses)),
-        Some(server) => Err(anyhow::anyhow!(
-            "the address of server {server} is unknown: add the server to {}",
-            config.path().display()
-        )),
-    }
 }
 
 /// Present address of a server.

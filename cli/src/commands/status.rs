@@ -8,7 +8,7 @@ use mcomp_config::format_size;
 use mcomp_wire::ProblemKind;
 use mcomp_wire::control::SnapshotterStatus;
 
-use crate::cluster_status::{ClusterStatus, NoStatus, ProcessStatus, UNREACHABLE};
+use crate::cluster_status::{ClusterStatus, Level, NoStatus, ProcessStatus, UNREACHABLE};
 use crate::exit::Exit;
 use crate::globals::Globals;
 use crate::hint;
@@ -28,12 +28,17 @@ pub(crate) fn run(globals: &Globals) -> anyhow::Result<Exit> {
     Ok(exit(&status))
 }
 
-/// Success if every server replied and none has lost its memory. If all missing replies are rejections of the secret or
+/// Success if every server replied, and no memory or metadata needs an operator. If all missing replies are rejections of the secret or
 /// certificate, the servers run, and the exit code is "not permitted".
 fn exit(status: &ClusterStatus) -> Exit {
     let missing: Vec<&NoStatus> = status.servers.iter().filter_map(|server| server.status.as_ref().err()).collect();
+    let is_down = |kind| status.health.health == Level::Down && status.health.has(kind);
+    // An election ends by itself.
+    let needs_operator = status.health.has(ProblemKind::MemoryLost)
+        || is_down(ProblemKind::Restoring)
+        || is_down(ProblemKind::LogFailed);
     match missing.iter().all(|no_status| no_status.kind == NoStatus::DENIED) {
-        _ if missing.is_empty() && status.health.has(ProblemKind::MemoryLost) => Exit::UNAVAILABLE,
+        _ if missing.is_empty() && needs_operator => Exit::UNAVAILABLE,
         _ if missing.is_empty() => Exit::DONE,
         true => Exit::NOT_PERMITTED,
         false => Exit::UNAVAILABLE,

@@ -29,6 +29,13 @@ fn lose_memory(cluster: &mut Cluster, id: u32) {
     cluster.start_server(id);
 }
 
+fn remove_all_files(cluster: &Cluster, id: u32) {
+    let log = cluster.config().metadata_file(id);
+    for file in [cluster.segment_path(id), log.with_extension("journal"), log] {
+        fs::remove_file(file).expect("it exists");
+    }
+}
+
 fn state(cluster: &Cluster, id: usize) -> String {
     let status: Value = serde_json::from_slice(&cluster.run(&["status", "--json"]).stdout).expect("JSON");
     status["servers"][id]["state"].as_str().expect("a state").to_owned()
@@ -51,6 +58,7 @@ fn lost_memory_is_an_error_until_a_restore() {
         assert!(error.contains("mcomp restore") && error.contains("accept-loss 1"), "{error}");
         cluster.exits(69, &["write", &SECOND.to_string(), "x"]);
         assert_eq!(state(&cluster, 1), "memory lost");
+        assert!(message(&cluster.exits(0, &["ls"])).contains("server 1, memory_lost"));
         assert_eq!(cluster.ok(&["read", "0", "5"]), b"first", "the other server has its memory");
         // The next process knows it too.
         cluster.stop_server(1);
@@ -152,8 +160,7 @@ fn a_server_without_any_file_waits_for_the_others() {
         cluster.wait_until_serving();
         cluster.ok(&["write", "0", "gone"]);
         (0..3).for_each(|id| cluster.stop_server(id));
-        fs::remove_file(cluster.segment_path(0)).expect("it has a segment");
-        fs::remove_file(cluster.config().metadata_file(0)).expect("it has metadata");
+        remove_all_files(&cluster, 0);
         if !is_one_machine {
             cluster.ok(&["purge"]);
             let text = fs::read_to_string(cluster.config_path()).expect("mcomp.cfg");
@@ -179,8 +186,7 @@ fn a_server_without_any_file_waits_for_starting_servers() {
         cluster.wait_until_serving();
         cluster.ok(&["write", "0", "gone"]);
         (0..3).for_each(|id| cluster.stop_server(id));
-        fs::remove_file(cluster.segment_path(0)).expect("it has a segment");
-        fs::remove_file(cluster.config().metadata_file(0)).expect("it has metadata");
+        remove_all_files(&cluster, 0);
         let spec = |id| SegmentSpec { cluster: cluster.name.clone(), id, n: 3, k_bytes: SECOND, registers: false };
         for id in 1..3 {
             match is_segment_finished {
@@ -264,6 +270,52 @@ fn clusters_with_the_same_name_do_not_mix() {
     let output = mcomp(&read).output().expect("mcomp runs");
     assert_eq!(output.status.code(), Some(76), "{output:?}");
     assert!(message(&output).contains("same name"), "{output:?}");
+    let run = |args: &[&str]| mcomp(args).arg("--config").arg(&mixed).output().expect("mcomp runs");
+    let health = run(&["health"]);
+    assert!(String::from_utf8_lossy(&health.stdout).contains("same name"), "{health:?}");
+    let source = Setup::new(1, "64KiB").start();
+    source.wait_until_serving();
+    let snapshot = String::from_utf8(source.ok(&["snapshot", "create"])).expect("a path");
+    let restore = run(&["restore", "--foreign", snapshot.trim()]);
+    assert!(message(&restore).contains("same name"), "{restore:?}");
+}
+
+#[test]
+fn a_client_of_replicas_notices_a_new_cluster() {
+    let mut cluster = Setup::new(3, "64KiB").replicated(3).start_servers();
+    cluster.wait_until_serving();
+    let client = cluster.client();
+    client.write_at(0, b"old").expect("three of three");
+    (0..3).for_each(|id| cluster.kill_server(id));
+    cluster.ok(&["purge"]);
+    (0..3).for_each(|id| cluster.start_server(id));
+    cluster.wait_until_serving();
+    for addr in [0, SECOND] {
+        assert_eq!(client.read_vec(addr, 3).expect_err("this is other memory").kind(), "stale_epoch");
+    }
+    client.reconnect();
+    assert_eq!(client.read_vec(0, 3).expect("the new memory"), [0; 3]);
+}
+
+/// The write-ahead log is the only trace of the earlier life.
+#[test]
+fn an_empty_log_after_a_reboot_is_not_a_new_cluster() {
+    let mut cluster = cluster(1);
+    cluster.stop_server(0);
+    fs::remove_file(cluster.segment_path(0)).expect("it has a segment");
+    fs::write(cluster.config().metadata_file(0), "").expect("it has metadata");
+    for _ in 0..2 {
+        cluster.start_server(0);
+        let health = cluster.exits(69, &["health"]);
+        assert!(String::from_utf8_lossy(&health.stdout).contains("accept-loss"), "{health:?}");
+        cluster.exits(69, &["status"]);
+        cluster.stop_server(0);
+    }
+    cluster.start_server(0);
+    cluster.exits(69, &["read", "0", "4"]);
+    cluster.accept_lost_metadata();
+    cluster.wait_until_serving();
+    assert_eq!(cluster.ok(&["read", "0", "4"]), [0; 4]);
 }
 
 #[test]

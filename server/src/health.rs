@@ -83,7 +83,7 @@ impl ServerContext {
         let driver = &self.metadata.status;
         let log = driver.log();
         if log == LogStatus::Lost {
-            let text = "all servers have lost their metadata, but not their memory";
+            let text = "all servers have lost their metadata, and the cluster is not new";
             let cure = "put the files of metadata.dir back; or begin without allocations: `mcomp member accept-loss ID` for \
                         each server; or delete the memory with `mcomp purge`";
             add(ProblemKind::LogFailed, text, cure);

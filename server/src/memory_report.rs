@@ -130,11 +130,12 @@ impl ServerContext {
 fn is_new_on_one_machine(config: &Config, id: u32) -> bool {
     let has_run = |other: u32| {
         let log = config.metadata_file(other);
+        // A server completes its segment before it creates its log. So the log is checked first.
+        let has_log = log.exists();
         match SegmentReader::open(config.name(), other) {
             // A new segment follows an old log only after a moment.
             Ok(segment) => segment.log_id() != 0 || was_log_used(&log),
-            // A server completes its segment before it creates its log.
-            Err(ShmError::Missing { .. } | ShmError::Unfinished { .. }) => log.exists(),
+            Err(ShmError::Missing { .. } | ShmError::Unfinished { .. }) => has_log,
             Err(_) => true,
         }
     };

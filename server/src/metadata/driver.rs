@@ -426,7 +426,7 @@ impl Driver {
 }
 
 fn log_is_lost() -> CommandError {
-    let message = "all servers have lost their metadata, but not their memory: put the files of the folder `metadata.dir` \
+    let message = "all servers have lost their metadata, and the cluster is not new: put the files of the folder `metadata.dir` \
                    back, or begin without allocations with `mcomp member accept-loss ID` for each server";
     CommandError { status: Status::MemoryLost, message: message.to_owned() }
 }

@@ -180,7 +180,8 @@ Waits for the lock, runs COMMAND, and exits with its exit code. --timeout limits
 with 1 if the lock was not free in time, with 126 if COMMAND cannot be run, and with 127 if it does not exist.
 
 COMMAND gets the fencing token of the lock in $MCOMP_FENCE. The mcomp commands that write use it: if the lock is lost, \
-they change nothing and exit with 75. `mcomp lock` then exits with 75 as well, unless COMMAND failed.
+they exit with 75. `mcomp lock` then exits with 75 as well, unless COMMAND failed. After a lock is lost, its old holder \
+can still write to a block until the next holder has used that block.
 
 Examples:
   mcomp lock nightly -- ./nightly.sh

@@ -112,8 +112,13 @@ fn newest_first(config: &Config) -> Vec<SnapshotEntry> {
     let copies: Vec<SnapshotEntry> = config.snapshot().backup.iter().flat_map(list).collect();
     let cuts = order_cuts(entries.iter().chain(&copies).filter_map(|entry| entry.meta.as_ref()));
     let time = |entry: &SnapshotEntry| entry.meta.as_ref().map(|meta| cuts[&meta.cut]);
+    // After a restore, the memory is newer whatever the clocks say.
+    let restores = |entry: &SnapshotEntry| entry.meta.as_ref().map(|meta| (meta.cluster_id, meta.restore_epoch));
+    let is_restored_since = |entry: &SnapshotEntry, copy: &SnapshotEntry| {
+        restores(entry).zip(restores(copy)).is_some_and(|(entry, copy)| entry.0 == copy.0 && entry.1 > copy.1)
+    };
     for copy in copies {
-        let after = entries.iter().rposition(|entry| time(entry) >= time(&copy));
+        let after = entries.iter().rposition(|entry| time(entry) >= time(&copy) || is_restored_since(entry, &copy));
         entries.insert(after.map_or(0, |at| at + 1), copy);
     }
     entries

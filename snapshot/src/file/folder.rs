@@ -2,7 +2,7 @@
 //!
 //! Retention counts whole chains only. It removes a file if all of this is true:
 //! - the file has the name that follows from its header;
-//! - it belongs to the given cluster, and not to another one of that name that has run at the same time;
+//! - it belongs to the given cluster, and not to another one of that name that has made snapshots at the same time;
 //! - it is complete;
 //! - the schedule made it, or snapshots of persons are removed as well;
 //! - no snapshot that is kept builds on it.
@@ -21,7 +21,7 @@ use uuid::Uuid;
 
 use super::chain::{authenticate, is_snapshot_name};
 use super::dir::{A_LINK, not_a_file};
-use super::order::order_cuts;
+use super::order::{is_plausible, order_cuts};
 use super::reader::peek;
 use super::{Dir, FileError, FileKeys, MAX_CHAIN_FILES, Meta, ProgressFn, SnapshotFile, Unsigned, temp};
 
@@ -272,8 +272,9 @@ impl Folder {
 
 /// Leaves out the clusters that have made a snapshot since the cluster of the newest one began.
 fn leave_out_foreign(entries: &mut Vec<SnapshotEntry>) {
-    let metas = || entries.iter().filter_map(|entry| entry.meta.as_ref());
-    let own = metas().next_back().map_or(0, |meta| meta.cluster_id);
+    let is_plausible = is_plausible();
+    let metas = || entries.iter().filter_map(|entry| entry.meta.as_ref()).filter(|meta| is_plausible(meta));
+    let own = metas().max_by_key(|meta| meta.created_us).map_or(0, |meta| meta.cluster_id);
     let foreign: HashSet<u64> = metas().filter(|meta| meta.is_foreign_to(own)).map(|meta| meta.cluster_id).collect();
     entries.retain(|entry| entry.meta.as_ref().is_none_or(|meta| !foreign.contains(&meta.cluster_id)));
 }

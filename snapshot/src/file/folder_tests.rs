@@ -439,6 +439,22 @@ fn a_wrong_clock_does_not_change_the_order_of_a_backup() {
 }
 
 #[test]
+fn a_wrong_clock_at_the_end_does_not_date_the_whole_memory() {
+    for wrong_us in [1 << 50, -(1 << 50)] {
+        let (_scratch, folder) = scratch();
+        let folder = folder.into_backup();
+        put(&folder, full(1, 8));
+        for number in 2..=4 {
+            let mut meta = full(number, 8);
+            meta.created_us += if number == 4 { wrong_us } else { 0 };
+            meta.servers.iter_mut().zip(0xb0..).for_each(|(server, id)| server.segment = cut(id));
+            put(&folder, meta);
+        }
+        assert_eq!(remaining(&folder), [1, 2, 3, 4], "{wrong_us}");
+    }
+}
+
+#[test]
 fn a_cluster_prunes_its_predecessor_and_not_its_twin() {
     let (_scratch, folder) = scratch();
     let id = |began: u8| (full(began, 8).created_us as u64 / 1000) << mcomp_wire::control::CLUSTER_ID_RANDOM_BITS;

@@ -238,8 +238,8 @@ Examples:
   mcomp ls --json | jq '.allocations[] | select(.lease)'";
 
 const STATUS_EXAMPLES: &str = "\
-Exits with 69 if a server does not reply or has lost its memory, and with 77 if all servers \
-reject this user. The other processes are shown in any case.
+Exits with 69 if a server does not reply, if memory or the metadata is lost, and during a restore. Exits with 77 if all \
+servers reject this user. The other processes are shown in any case.
 
 Examples:
   mcomp status

@@ -46,7 +46,10 @@ fn list(config: &Config) -> Result<Vec<MetadataFile>, CliError> {
     let mut found = Vec::new();
     for entry in entries {
         let path = entry.map_err(unreadable)?.path();
-        let id = path.file_name().and_then(|name| id_of(name.to_str()?, config.name()));
+        // A write-ahead log without its database would tell the next server that the cluster is not new.
+        let is_orphan = path.extension() == Some("journal".as_ref()) && !path.with_extension("redb").exists();
+        let database = if is_orphan { path.with_extension("redb") } else { path.clone() };
+        let id = database.file_name().and_then(|name| id_of(name.to_str()?, config.name()));
         // Symbolic links are skipped, because their targets may belong to others.
         if let (Some(id), Ok(facts)) = (id, path.symlink_metadata())
             && facts.is_file()
@@ -101,11 +104,12 @@ mod tests {
         names.iter().for_each(|name| std::fs::write(dir.join(name), "bytes").unwrap());
         std::os::unix::fs::symlink(dir.join("demo2.0.redb"), dir.join("demo.7.redb")).unwrap();
         std::fs::write(dir.join("demo.0.journal"), "new").unwrap();
+        std::fs::write(dir.join("demo.3.journal"), "old").unwrap();
         let served = File::open(dir.join("demo.1.redb")).unwrap();
         served.lock().unwrap();
         let (removed, refused) = purge(&config, |id| id != 2).unwrap();
         let of = |files: &[&MetadataFile]| files.iter().map(|file| (file.id, file.bytes)).collect::<Vec<_>>();
-        assert_eq!(of(&removed.iter().collect::<Vec<_>>()), [(0, 5)]);
+        assert_eq!(of(&removed.iter().collect::<Vec<_>>()), [(0, 5), (3, 3)]);
         assert_eq!(of(&refused.iter().map(|(file, _)| file).collect::<Vec<_>>()), [(1, 5)]);
         assert_eq!(refused[0].1.exit, Exit::TRY_AGAIN);
         assert!(!dir.join("demo.0.redb").exists() && !dir.join("demo.0.journal").exists());

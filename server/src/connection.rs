@@ -75,6 +75,8 @@ pub(crate) struct ServedConnection {
     session_id: Option<Uuid>,
     session: ReplyCache,
     said_goodbye: bool,
+    /// Time at which the wait for a fencing token has failed, because this server could not catch up.
+    late_at: Option<Instant>,
     /// The server that has opened the connection, as the server at its address has confirmed.
     identified: Option<u32>,
     /// Incomplete message of another server about the metadata.
@@ -126,6 +128,7 @@ impl ServedConnection {
             session_id: None,
             session: ReplyCache::default(),
             said_goodbye: false,
+            late_at: None,
             identified: None,
             peer_inbox: PeerInbox::default(),
             pager_link: None,

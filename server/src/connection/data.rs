@@ -47,11 +47,8 @@ impl ServedConnection {
             let reply = reply.cloned();
             return self.repeat_reply(header, reply);
         }
-        if let Some(fence) = fence
-            && !self.context.metadata.fences.wait_for_fence(fence.number, FENCE_TIMEOUT)
-            && self.context.replicas.is_none()
-        {
-            self.context.metadata.catch_up(LATE_FENCE_TIMEOUT);
+        if let Some(fence) = fence {
+            wait_for_fence(&self.context, fence, &mut self.late_at);
         }
         let access = self.write_access(fence);
         if let (Request::Read { addr, .. }, Some(span)) = (request, self.zero_copy_span(&header, &request, access)) {
@@ -120,6 +117,17 @@ impl ServedConnection {
         self.encoder.frame(&mut self.out.bytes, at, header);
         self.replies_to_data = true;
         Ok(())
+    }
+}
+
+/// Waits until this server knows a fencing token. Of several requests that arrive together, only the first waits in vain.
+fn wait_for_fence(context: &ServerContext, fence: Fence, late_at: &mut Option<Instant>) {
+    if late_at.is_none_or(|at| at.elapsed() >= FENCE_TIMEOUT)
+        && !context.metadata.fences.wait_for_fence(fence.number, FENCE_TIMEOUT)
+        && context.replicas.is_none()
+        && !context.metadata.catch_up(LATE_FENCE_TIMEOUT)
+    {
+        *late_at = Some(Instant::now());
     }
 }
 

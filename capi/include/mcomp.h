@@ -55,7 +55,8 @@ void mcomp_close(mcomp *cluster);
 /* Accepts the present memory after the failure "stale_epoch", which follows a restore. */
 int mcomp_reconnect(const mcomp *cluster);
 /* After mcomp_cancel(1), all calls of this process that wait fail within 200 ms, until mcomp_cancel(0). They return
- * MCOMP_CANCELLED or MCOMP_UNKNOWN. A signal handler may call this. */
+ * MCOMP_CANCELLED or MCOMP_UNKNOWN. A signal handler may call this. mcomp_unmap still delivers its stores, and mcomp_map
+ * may wait 10 s for a pager that is stopped. */
 void mcomp_cancel(int is_cancelled);
 
 /* Allocates zeros, which stay until mcomp_free. */

@@ -38,7 +38,8 @@
 //!
 //! A program can end calls that wait, for example after Ctrl-C: see [`Options::cancellation`]. Such a call returns
 //! [`Error::Cancelled`] within 200 ms. Its outcome tells whether the call may have had an effect. Calls that need not wait are
-//! not affected.
+//! not affected. There are two exceptions: the drop of a [`Mapping`] delivers its stores, and a new one may wait 10 s for a pager
+//! that is stopped.
 //!
 //! # Forked processes
 //!

@@ -87,7 +87,7 @@ impl MappedMemory {
         Ok(mapping)
     }
 
-    /// Lets the program cancel the waits of [`MappedMemory::sync`], [`MappedMemory::pin`] and the drop.
+    /// Lets the program cancel the waits of [`MappedMemory::sync`] and [`MappedMemory::pin`].
     #[must_use]
     pub fn with_cancellation(mut self, cancellation: Cancellation) -> MappedMemory {
         self.cancellation = cancellation;
@@ -148,6 +148,7 @@ impl Drop for MappedMemory {
             return;
         }
         // The pager may end together with this program, as in a container. A mapping that has ended has said so.
+        self.cancellation = Cancellation::default();
         let _ = self.sync();
     }
 }

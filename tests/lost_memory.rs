@@ -131,7 +131,11 @@ fn lost_metadata_is_not_a_new_cluster() {
     for n in [1, 3] {
         let mut cluster = cluster(n);
         cluster.ok(&["write", "ledger", "precious"]);
-        let addr = cluster.client().allocation_named("ledger").expect("a reply").expect("it is there").addr.to_string();
+        let client = cluster.remote_client();
+        let addr = client.allocation_named("ledger").expect("a reply").expect("it is there").addr;
+        let read = || client.read_vec(addr, 8).expect("a program that runs keeps its memory");
+        let addr = addr.to_string();
+        assert_eq!(read(), b"precious");
         (0..n).for_each(|id| cluster.stop_server(id));
         for id in 0..n {
             let file = cluster.config().metadata_file(id);
@@ -145,6 +149,7 @@ fn lost_metadata_is_not_a_new_cluster() {
         cluster.accept_lost_metadata();
         cluster.wait_until_serving();
         assert_eq!(cluster.ok(&["read", &addr, "8"]), b"precious", "only the allocations are gone");
+        assert_eq!(read(), b"precious");
         cluster.ok(&["alloc", "64", "--name", "ledger"]);
         cluster.stop_server(0);
         cluster.start_server(0);

@@ -365,7 +365,11 @@ impl<'p, 'a, W: Iterator<Item = OutgoingRequest<'a>>> Pipeline<'p, 'a, W> {
             self.attempts += 1;
             let error = match self.connection.reopen() {
                 Ok(resumed) if resumed || !may_be_done => return Ok(()),
-                Ok(_) => return Err(pool.label().unknown("the server was restarted before it replied")),
+                Ok(_) => {
+                    return Err(pool
+                        .label()
+                        .unknown("the server was restarted before it replied, or this client has a new address"));
+                }
                 Err(ReopenError::Permanent(error)) if !may_be_done => return Err(error),
                 // The process that knew the session has ended, so no later attempt can find out the outcome.
                 Err(ReopenError::Permanent(error) | ReopenError::NoListener(error)) if may_be_done => {

@@ -13,9 +13,11 @@ use crate::part::Part;
 
 /// Time in which all pages must be writable at once.
 const PIN_TIMEOUT: Duration = Duration::from_secs(5);
-/// Delay between two attempts.
+/// Delay after the first attempt. It doubles each time, so that many threads that retry leave the processor to the pager.
 const RETRY_DELAY: Duration = Duration::from_micros(200);
-/// The same during the cut of a snapshot.
+/// Longest delay between two attempts.
+const MAX_RETRY_DELAY: Duration = Duration::from_millis(25);
+/// Delay between two attempts during the cut of a snapshot.
 const CUT_DELAY: Duration = Duration::from_millis(5);
 
 /// Pages that stay with this program. Dropping it unpins them.
@@ -44,6 +46,7 @@ impl MappedMemory {
         // The length of a reversed range is too large.
         let first = self.array::<u8>(bytes.start, bytes.end.wrapping_sub(bytes.start))?.addr();
         let (addresses, mut deadline) = (first as u64..(first + bytes.len()) as u64, None);
+        let mut delay = RETRY_DELAY;
         loop {
             self.check()?;
             let pages =
@@ -66,7 +69,8 @@ impl MappedMemory {
             if Instant::now() >= *deadline.get_or_insert_with(|| Instant::now() + PIN_TIMEOUT) {
                 return Err(MapError::NotPinned("others need them all the time, or they exceed mapping.cache"));
             }
-            self.cancellation.sleep(RETRY_DELAY)?;
+            self.cancellation.sleep(delay)?;
+            delay = MAX_RETRY_DELAY.min(2 * delay);
         }
     }
 

@@ -167,6 +167,10 @@ fn servers_authenticate_large_replica_reads() {
         cluster.start_server(victim);
         cluster.wait_until_serving();
     }
-    let rejected = client.statuses().into_iter().flatten().map(|status| status.counters.rejected.values().sum::<u64>());
-    assert_eq!(rejected.collect::<Vec<_>>(), [0; 3]);
+    for status in client.statuses() {
+        let mut rejected = status.expect("a status").counters.rejected;
+        // A server that is killed during a handshake has sent no proof.
+        rejected.retain(|cause, count| cause != "no_proof" && *count > 0);
+        assert!(rejected.is_empty(), "{rejected:?}");
+    }
 }

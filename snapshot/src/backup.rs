@@ -87,7 +87,7 @@ impl Backups {
         chain.copy_to(folder.dir(), &|| limit.check().map_err(io::Error::other))?;
         tracing::info!(path, backup = %backup.display(), "backup");
         // The credentials may allow no removal on purpose.
-        if let Err(error) = folder.prune(self.config.name(), self.config.snapshot().keep as usize) {
+        if let Err(error) = folder.prune_shared(chain.meta(), self.config.snapshot().keep as usize) {
             tracing::warn!(%error, "old backups could not be removed");
         }
         Ok(())

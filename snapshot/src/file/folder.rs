@@ -159,7 +159,23 @@ impl Folder {
     /// read may build on any other one, so nothing is removed then. Children are removed before their parents, so the
     /// remaining files stay as complete as before.
     pub fn prune(&self, cluster: &str, keep: usize) -> Result<Pruned, FileError> {
-        self.retain(cluster, keep, PruneScope::Scheduled, |_| Ok(()))
+        self.retain(cluster, keep, PruneScope::Scheduled, leave_out_foreign, |_| Ok(()))
+    }
+
+    /// Like [`Folder::prune`] for a place that other clusters with the same name may use too, after `newest` was copied
+    /// there. The files of such a cluster stay until its last one is a week older.
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`Folder::prune`].
+    pub fn prune_shared(&self, newest: &Meta, keep: usize) -> Result<Pruned, FileError> {
+        let leave_out = |entries: &mut Vec<SnapshotEntry>| {
+            let is_recent = |meta: &&Meta| newest.created_us.saturating_sub(meta.created_us) < LOST_MEMORY_US;
+            let recent = entries.iter().filter_map(|entry| entry.meta.as_ref()).filter(is_recent);
+            let others = recent.map(|meta| meta.cluster_id).filter(|id| ![0, newest.cluster_id].contains(id));
+            leave_out_clusters(&others.collect(), entries);
+        };
+        self.retain(&newest.cluster, keep, PruneScope::Scheduled, leave_out, |_| Ok(()))
     }
 
     /// Like [`Folder::prune`], for the snapshots of `scope`, but first reads everything that is kept to its end. Damaged files and those with a wrong
@@ -176,7 +192,7 @@ impl Folder {
         keys: Option<&FileKeys>,
         progress: ProgressFn<'_>,
     ) -> Result<Pruned, FileError> {
-        self.retain(cluster, keep, scope, |name| {
+        self.retain(cluster, keep, scope, leave_out_foreign, |name| {
             let snapshot = SnapshotFile::open_in(&self.dir, name)?;
             authenticate(&snapshot, keys, Unsigned::Accept)?;
             snapshot.verify(progress)
@@ -188,12 +204,13 @@ impl Folder {
         cluster: &str,
         keep: usize,
         scope: PruneScope,
+        leave_out: impl FnOnce(&mut Vec<SnapshotEntry>),
         mut verify: impl FnMut(&str) -> Result<(), FileError>,
     ) -> Result<Pruned, FileError> {
         let (mut entries, unread) = self.scan()?;
         unread.map_or(Ok(()), Err)?;
         entries.retain(|entry| entry.meta.as_ref().is_none_or(|meta| meta.cluster == cluster));
-        leave_out_foreign(&mut entries);
+        leave_out(&mut entries);
         let kept = choose_kept(&mut entries, keep.max(1), scope, &mut verify)?;
         let (complete, broken): (Vec<_>, Vec<_>) = entries.into_iter().partition(is_complete);
         let mut pruned = Pruned { removed: Vec::new(), broken };
@@ -275,8 +292,12 @@ fn leave_out_foreign(entries: &mut Vec<SnapshotEntry>) {
     let is_plausible = is_plausible();
     let metas = || entries.iter().filter_map(|entry| entry.meta.as_ref()).filter(|meta| is_plausible(meta));
     let own = metas().max_by_key(|meta| meta.created_us).map_or(0, |meta| meta.cluster_id);
-    let foreign: HashSet<u64> = metas().filter(|meta| meta.is_foreign_to(own)).map(|meta| meta.cluster_id).collect();
-    entries.retain(|entry| entry.meta.as_ref().is_none_or(|meta| !foreign.contains(&meta.cluster_id)));
+    let foreign = metas().filter(|meta| meta.is_foreign_to(own)).map(|meta| meta.cluster_id).collect();
+    leave_out_clusters(&foreign, entries);
+}
+
+fn leave_out_clusters(ids: &HashSet<u64>, entries: &mut Vec<SnapshotEntry>) {
+    entries.retain(|entry| entry.meta.as_ref().is_none_or(|meta| !ids.contains(&meta.cluster_id)));
 }
 
 /// Whether the file was removed since its name was listed.

@@ -465,3 +465,18 @@ fn a_cluster_prunes_its_predecessor_and_not_its_twin() {
     folder.prune("demo", 1).unwrap();
     assert_eq!(remaining(&folder), [2, 4, 6]);
 }
+
+/// The other clusters make snapshots rarely, or have a clock that is far ahead. This one has restored one of their files.
+#[test]
+fn a_shared_place_keeps_other_clusters_for_a_week() {
+    let (_scratch, folder) = scratch();
+    let (folder, mut newest) = (folder.into_backup(), full(1, 8));
+    let (gone, idle, ahead, own) = (1, 2, 3, 4);
+    let files = [(gone, -8), (idle, -9), (idle, -6), (own, 0), (own, 0), (ahead, 30), (own, 0)];
+    for (number, (cluster_id, days)) in (1..).zip(files) {
+        let (meta, restore_epoch) = (full(number, 8), if cluster_id == own { 2 } else { 1 });
+        newest = put(&folder, Meta { cluster_id, restore_epoch, created_us: meta.created_us + days * DAY_US, ..meta });
+    }
+    folder.prune_shared(&newest, 1).unwrap();
+    assert_eq!(BTreeSet::from_iter(remaining(&folder)), BTreeSet::from([2, 3, 6, 7]));
+}

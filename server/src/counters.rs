@@ -190,6 +190,13 @@ impl LiveCounters {
         self.rejections.reject(cause);
     }
 
+    /// Notes why a snapshot has failed that has not reached its cut.
+    pub(crate) fn failed_before_cut(&self, reason: &str) {
+        let mut last = self.last_snapshot.lock();
+        last.has_failed = true;
+        limits::cut_message(reason).clone_into(&mut last.error);
+    }
+
     /// Counts the end of a cut. `failure` is the reason why there is no snapshot. It may come from another process and
     /// be as long as a control body, so it is shortened to fit into a status reply.
     pub(crate) fn cut_ended(&self, failure: Option<&str>) {

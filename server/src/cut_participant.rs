@@ -262,6 +262,10 @@ impl CutParticipant {
     /// Ends the cut and counts it. Fails if this server has given the cut up, because that explains the failure of the
     /// copy.
     pub(crate) fn end(&self, connection: u64, request: &CutEnd) -> Result<(), RequestError> {
+        if let (true, Some(reason)) = (request.cut.is_nil(), &request.failure) {
+            self.counters.failed_before_cut(reason);
+            return Ok(());
+        }
         let mut control = self.control.lock();
         control.current_mut(connection, request.cut)?;
         let ended = self.finish(&mut control, request.failure.as_deref());

@@ -1,5 +1,7 @@
 //! Connections to servers and snapshot processes, with the secret and certificates of mcomp.cfg.
 
+use std::time::Duration;
+
 use mcomp_config::Config;
 use mcomp_net::auth::Keyring;
 use mcomp_net::tls::Tls;
@@ -21,13 +23,19 @@ pub(crate) fn connect(
     role: Role,
     name: &str,
 ) -> Result<Connection, SnapshotError> {
-    connect_with(config, address, (server, config.n()), role, name)
+    connect_with(config, address, (server, config.n()), role, name, timeouts(config))
 }
 
 /// Connects to server `id`, which may know another number of servers.
 pub(crate) fn connect_any_size(config: &Config, id: u32) -> Result<Connection, SnapshotError> {
     let address = config.servers()[id as usize].address.to_string();
-    connect_with(config, address, (id, 0), Role::Node, "a server")
+    connect_with(config, address, (id, 0), Role::Node, "a server", timeouts(config))
+}
+
+/// Like [`connect_any_size`], with another timeout for the connection and for each request.
+pub(crate) fn connect_within(config: &Config, id: u32, timeout: Duration) -> Result<Connection, SnapshotError> {
+    let address = config.servers()[id as usize].address.to_string();
+    connect_with(config, address, (id, 0), Role::Node, "a server", Timeouts { connect: timeout, request: timeout })
 }
 
 fn connect_with(
@@ -36,6 +44,7 @@ fn connect_with(
     (server, n): (u32, u32),
     role: Role,
     name: &str,
+    timeouts: Timeouts,
 ) -> Result<Connection, SnapshotError> {
     let hello = Hello {
         cluster: config.name().to_owned(),
@@ -50,7 +59,7 @@ fn connect_with(
     let (keyring, tls) = (keyring(config)?, tls(config)?);
     let server_users: Vec<u32> = config.server_user().into_iter().chain(segment_owner(config.name(), server)).collect();
     let trust = Credentials { keyring: keyring.as_ref(), tls: tls.as_ref(), server_users: &server_users };
-    let opened = Connection::open(&Endpoint::Tcp(address), &hello, timeouts(config), trust);
+    let opened = Connection::open(&Endpoint::Tcp(address), &hello, timeouts, trust);
     opened.map_err(|error| SnapshotError::connect(name, error))
 }
 

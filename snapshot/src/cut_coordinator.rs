@@ -35,10 +35,13 @@ use serde::de::DeserializeOwned;
 use uuid::Uuid;
 
 use crate::SnapshotError;
-use crate::connect::connect;
+use crate::connect::{connect, connect_within};
 
 /// Time for a server to update replicated blocks.
 const PREPARE_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Time for a server to accept the report of a failure. Short, because that server may be the reason.
+const REPORT_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// A cut in progress.
 #[derive(Debug)]
@@ -285,6 +288,23 @@ impl Drop for CutCoordinator {
     fn drop(&mut self) {
         self.end_all(Some("the snapshot was aborted"));
     }
+}
+
+/// Tells all servers that reply why a snapshot has failed before its cut, so that their health shows it.
+pub(crate) fn report_failure(config: &Config, error: &SnapshotError) {
+    let failure = Some(limits::cut_message(&error.to_string()).to_owned());
+    let body = control::encode(&CutEnd { cut: Uuid::nil(), failure });
+    let report = |id| {
+        let mut connection = connect_within(config, id, REPORT_TIMEOUT).ok()?;
+        connection.start(Kind::CutEnd, &body).ok()?;
+        connection.next_answer().ok().map(drop)
+    };
+    std::thread::scope(|scope| {
+        for id in 0..config.n() {
+            // A server that is not told notices that its last snapshot gets too old.
+            let _ = std::thread::Builder::new().name("report".to_owned()).spawn_scoped(scope, move || report(id));
+        }
+    });
 }
 
 /// The epoch after the latest one of all servers. After the last possible epoch it stays the same, and the servers

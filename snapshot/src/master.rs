@@ -16,7 +16,7 @@ use uuid::Uuid;
 use crate::SnapshotError;
 use crate::allocation_table::{self, has_moved};
 use crate::connect::file_keys;
-use crate::cut_coordinator::{CopySource, CutCoordinator, is_worth_retrying};
+use crate::cut_coordinator::{CopySource, CutCoordinator, is_worth_retrying, report_failure};
 use crate::deadline::Deadline;
 use crate::file::{
     Chain, FileError, FileKeys, FinishedSnapshot, Folder, MAX_CHAIN_FILES, MAX_NUMBER, Mac, Meta, Parent,
@@ -119,10 +119,13 @@ impl SnapshotAttempt<'_> {
     fn run(&self, progress: &mut (dyn FnMut(SnapshotProgress) + Send)) -> Result<SnapshotCreated, SnapshotError> {
         let limit = Deadline::new(self.stopping, self.config.snapshot().time_limit);
         limit.check()?;
-        let folder = Folder::open_or_create(&self.config.snapshot().dir)?;
-        folder.sweep()?;
-        let copiers = CopyStream::connect_all(&self.config)?;
-        let (cut, allocations) = self.cut_with_allocations(&limit, &copiers)?;
+        let begin = || {
+            let folder = Folder::open_or_create(&self.config.snapshot().dir)?;
+            folder.sweep()?;
+            let copiers = CopyStream::connect_all(&self.config)?;
+            Ok((self.cut_with_allocations(&limit, &copiers)?, copiers, folder))
+        };
+        let ((cut, allocations), copiers, folder) = begin().inspect_err(|error| report_failure(&self.config, error))?;
         let (cut_id, hold_us) = (cut.id(), cut.hold().as_micros() as u64);
         match self.save((&cut, allocations.as_deref()), copiers, &folder, &limit, progress) {
             Ok((finished, full)) => {

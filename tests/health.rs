@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use rustix::process::Signal;
 
-use crate::harness::{Cluster, Setup, wait_until};
+use crate::harness::{Cluster, Rule, Setup, wait_until};
 use crate::metrics::{http, request, with_http};
 
 /// Memory of each server.
@@ -132,4 +132,30 @@ fn a_frozen_server_is_a_problem_of_the_others() {
     assert!(metrics.contains("\nmcomp_problem{kind=\"peer_gone\"} 1\n"), "{metrics}");
     cluster.signal_server(2, Signal::CONT);
     wait_until_ready(&cluster);
+}
+
+#[test]
+fn servers_know_of_a_snapshot_that_fails_before_its_cut() {
+    let mut cluster = Setup::new(2, "64KiB").with("[snapshot]\nevery = \"off\"").start();
+    let client = cluster.client();
+    let problems = |id| client.status(id).expect("a status").problems;
+    wait_until("the cluster has no problems", || problems(0).is_empty() && problems(1).is_empty());
+    cluster.kill_snapshotter(1);
+    assert!(!cluster.run(&["snapshot", "create"]).status.success());
+    for id in 0..2 {
+        assert!(problems(id).iter().any(|problem| problem.text.contains("snapshot process 1")), "{:?}", problems(id));
+    }
+    cluster.start_snapshotter(1);
+    cluster.ok(&["snapshot", "create"]);
+    assert_eq!([problems(0), problems(1)], [[], []]);
+}
+
+#[test]
+fn status_fails_if_the_servers_cannot_reach_each_other() {
+    let cluster = Setup::new(2, "64KiB").breakable().start_servers();
+    cluster.wait_until_serving();
+    cluster.ok(&["status"]);
+    [(0, 1), (1, 0)].into_iter().for_each(|(from, to)| cluster.network().set_rule(from, to, Rule::LoseMetadata));
+    wait_until("status says what health says", || cluster.run(&["status"]).status.code() == Some(69));
+    assert_eq!(cluster.run(&["health"]).status.code(), Some(69));
 }

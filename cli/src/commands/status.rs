@@ -14,6 +14,9 @@ use crate::globals::Globals;
 use crate::hint;
 use crate::output;
 
+/// Time after the start of a server in which it joins the others and they elect a leader, in milliseconds.
+const START_MS: u64 = 5000;
+
 pub(crate) fn run(globals: &Globals) -> anyhow::Result<Exit> {
     let config = globals.config()?;
     let cluster = Cluster::connect(&config)?;
@@ -28,13 +31,15 @@ pub(crate) fn run(globals: &Globals) -> anyhow::Result<Exit> {
     Ok(exit(&status))
 }
 
-/// Success if every server replied, and no memory or metadata needs an operator. If all missing replies are rejections of the secret or
+/// Success if every server replied, and the cluster is not down. If all missing replies are rejections of the secret or
 /// certificate, the servers run, and the exit code is "not permitted".
 fn exit(status: &ClusterStatus) -> Exit {
     let missing: Vec<&NoStatus> = status.servers.iter().filter_map(|server| server.status.as_ref().err()).collect();
     let is_down = |kind| status.health.health == Level::Down && status.health.has(kind);
-    // An election ends by itself.
-    let needs_operator = status.health.has(ProblemKind::MemoryLost)
+    let mut uptimes = status.servers.iter().filter_map(|server| Some(server.status.as_ref().ok()?.uptime_ms));
+    let is_starting = uptimes.any(|uptime_ms| uptime_ms < START_MS);
+    let needs_operator = status.health.health == Level::Down && !is_starting
+        || status.health.has(ProblemKind::MemoryLost)
         || is_down(ProblemKind::Restoring)
         || is_down(ProblemKind::LogFailed);
     match missing.iter().all(|no_status| no_status.kind == NoStatus::DENIED) {

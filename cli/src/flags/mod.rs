@@ -238,8 +238,9 @@ Examples:
   mcomp ls --json | jq '.allocations[] | select(.lease)'";
 
 const STATUS_EXAMPLES: &str = "\
-Exits with 69 if a server does not reply, if memory or the metadata is lost, and during a restore. Exits with 77 if all \
-servers reject this user. The other processes are shown in any case.
+Exits with 69 if a server does not reply, if memory is lost, or if `mcomp health` says DOWN more than 5 seconds \
+after the start of the servers. Exits with 77 if all servers reject this user. \
+The other processes are shown in any case.
 
 Examples:
   mcomp status

@@ -133,9 +133,9 @@ fn lost_metadata_is_not_a_new_cluster() {
         cluster.ok(&["write", "ledger", "precious"]);
         let client = cluster.remote_client();
         let addr = client.allocation_named("ledger").expect("a reply").expect("it is there").addr;
-        let read = || client.read_vec(addr, 8).expect("a program that runs keeps its memory");
+        let read = || client.read_vec(addr, 8);
         let addr = addr.to_string();
-        assert_eq!(read(), b"precious");
+        assert_eq!(read().expect("its allocation"), b"precious");
         (0..n).for_each(|id| cluster.stop_server(id));
         for id in 0..n {
             let file = cluster.config().metadata_file(id);
@@ -149,7 +149,9 @@ fn lost_metadata_is_not_a_new_cluster() {
         cluster.accept_lost_metadata();
         cluster.wait_until_serving();
         assert_eq!(cluster.ok(&["read", &addr, "8"]), b"precious", "only the allocations are gone");
-        assert_eq!(read(), b"precious");
+        assert_eq!(read().expect_err("the next allocation may take this memory").kind(), "stale_epoch");
+        client.reconnect();
+        assert_eq!(read().expect("the same memory"), b"precious");
         cluster.ok(&["alloc", "64", "--name", "ledger"]);
         cluster.stop_server(0);
         cluster.start_server(0);
@@ -271,11 +273,22 @@ fn clusters_with_the_same_name_do_not_mix() {
     let [address, _] = own;
     let [_, foreign] = theirs;
     let mixed = machine(&cluster, "mixed", [address, foreign]);
-    let read = ["read", "65530", "12", "--config", mixed.to_str().expect("a plain path")];
-    let output = mcomp(&read).output().expect("mcomp runs");
-    assert_eq!(output.status.code(), Some(76), "{output:?}");
-    assert!(message(&output).contains("same name"), "{output:?}");
     let run = |args: &[&str]| mcomp(args).arg("--config").arg(&mixed).output().expect("mcomp runs");
+    // All but the first need only one server.
+    let commands: [&[&str]; 5] = [
+        &["read", "65530", "12"],
+        &["read", "65536", "1"],
+        &["write", "65536", "x"],
+        &["alloc", "1"],
+        &["member", "accept-loss", "1"],
+    ];
+    for command in commands {
+        let output = run(command);
+        assert_eq!(output.status.code(), Some(76), "{command:?}: {output:?}");
+        assert!(message(&output).contains("same name"), "{command:?}: {output:?}");
+    }
+    let twin = mcomp_client::Cluster::connect(&config_at(&configs[1])).expect("a client");
+    assert_eq!(twin.read_vec(SECOND, 1).expect("its own server"), [0]);
     let health = run(&["health"]);
     assert!(String::from_utf8_lossy(&health.stdout).contains("same name"), "{health:?}");
     let source = Setup::new(1, "64KiB").start();

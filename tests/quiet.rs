@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use mcomp_client::meta::{Allocation, AllocationSpec};
-use mcomp_client::{AtomicOp, Cluster, Error, Session};
+use mcomp_client::{AtomicOp, Cluster, Error, Options, Session};
 
 use crate::harness::{Rule, Setup, TIMEOUT, length};
 
@@ -249,4 +249,26 @@ fn a_late_server_causes_no_errors() {
         std::thread::sleep(DELAY);
         cluster.network().set_rule(leader, late, Rule::Pass);
     });
+}
+
+/// Behind NAT, a client has other addresses than the servers. Its first request compares the clusters of all servers.
+#[test]
+fn other_addresses_of_the_same_servers_cause_no_errors() {
+    let cluster = Setup::new(3, "64KiB").without_disk().start_servers();
+    cluster.wait_until_serving();
+    let mut options = Options::from_config(&cluster.config());
+    // A leading zero in the port.
+    options.servers.iter_mut().for_each(|address| *address = address.replace(':', ":0"));
+    for threads in THREADS {
+        let client = Cluster::with_options(options.clone()).expect("a client");
+        std::thread::scope(|scope| {
+            for id in 0..threads as u64 {
+                let client = &client;
+                scope.spawn(move || match id % 4 {
+                    3 => drop(client.space_report().expect("a query")),
+                    server => client.write_at(server << 16, b"x").expect("a write"),
+                });
+            }
+        });
+    }
 }

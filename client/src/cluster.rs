@@ -3,14 +3,17 @@
 //! Atomics, copies, batches, streams, status and metadata extend [`Cluster`] in files of their own.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use mcomp_config::Config;
 use mcomp_net::Cancellation;
 use mcomp_shm::PerProcess;
+use mcomp_wire::control::Welcome;
 use mcomp_wire::meta::Fence;
 use mcomp_wire::{AddressRange, Request, ServerRange, Space, limits};
 
 use crate::added_servers::{AddedServers, RefreshLimiter};
+use crate::connection::SessionConnection;
 use crate::metadata_pool::MetadataPool;
 use crate::pipeline::Pipeline;
 use crate::pool::{Pool, PooledConnection};
@@ -239,6 +242,23 @@ impl Cluster {
         self.servers().pool(server)
     }
 
+    /// Connections to the servers that mcomp.cfg lists.
+    pub(crate) fn listed_pools(&self) -> &[Pool] {
+        &self.servers().pools
+    }
+
+    /// Fails if mcomp.cfg also lists a server of another cluster than the one that has sent `welcome`.
+    pub(crate) fn check_same_cluster(&self, pool: &Pool, welcome: &Welcome, timeout: Duration) -> Result<(), Error> {
+        self.servers().same_cluster.check(pool, welcome, self.listed_pools(), timeout)
+    }
+
+    /// Opens a connection outside the pool for requests that must not reach another cluster.
+    pub(crate) fn open_dedicated(&self, pool: &Pool, timeout: Duration) -> Result<SessionConnection, Error> {
+        let connection = pool.dedicated_within(timeout)?;
+        self.check_same_cluster(pool, connection.welcome(), timeout)?;
+        Ok(connection)
+    }
+
     pub(crate) fn added_servers(&self) -> &AddedServers {
         &self.servers().added
     }
@@ -261,6 +281,7 @@ impl Cluster {
         let mut connection = pool.checkout(reconnect_epoch)?;
         connection.set_fence(self.fence);
         if !pool.is_epoch_checked() {
+            self.check_same_cluster(pool, connection.welcome(), pool.timeout())?;
             let restore_epoch = connection.welcome().restore_epoch;
             for other in &self.servers().pools {
                 pool.check_cluster_of(other)?;

@@ -52,7 +52,7 @@ impl Cluster {
             space: self.space(),
             timeout: pool.timeout(),
             process: process_number(),
-            connection: Some(pool.dedicated()?),
+            connection: Some(self.open_dedicated(pool, pool.timeout())?),
             in_flight: VecDeque::new(),
             window: SendWindow::default(),
         })

@@ -121,6 +121,7 @@ mod segment;
 mod added_servers;
 mod cluster;
 mod pipeline;
+mod same_cluster;
 mod servers;
 mod transfer;
 

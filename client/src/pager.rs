@@ -87,7 +87,11 @@ impl Cluster {
     pub fn pager(&self) -> io::Result<MachinePager> {
         let (options, cluster) = (self.pool(0).options(), self.clone());
         let connect = move |server, timeout| {
-            let connected = cluster.listed_pool(server).and_then(|pool| pool.connect_without_session(timeout));
+            let connected = cluster.listed_pool(server).and_then(|pool| {
+                let connection = pool.connect_without_session(timeout)?;
+                cluster.check_same_cluster(pool, &connection.greeting().welcome, timeout)?;
+                Ok(connection)
+            });
             connected.map_err(|error| error.to_string())
         };
         MachinePager::bind(PagerSettings {

@@ -108,10 +108,8 @@ struct PoolState {
     idle: Vec<Box<IdleConnection>>,
     open: usize,
     reserved: usize,
-    /// Id of the cluster from the last handshake that had one since the last reconnect.
+    /// Id of the cluster from the first handshake that had one since the last reconnect.
     cluster_id: Option<u64>,
-    /// Id of the segment from the last handshake.
-    segment_id: Uuid,
     /// Segment of the last handshake, until a read tries to attach it.
     offer: Option<SegmentOffer>,
 }
@@ -154,9 +152,7 @@ impl Pool {
         let location = self.location.load();
         pool.location.store(Arc::new(ServerLocation::new(location.address_version, location.address.clone())));
         pool.memory.store(self.memory.load_full());
-        if let Some(PoolState { cluster_id, segment_id, .. }) = self.state.try_lock().as_deref() {
-            *pool.state.lock() = PoolState { cluster_id: *cluster_id, segment_id: *segment_id, ..PoolState::default() };
-        }
+        pool.state.lock().cluster_id = self.state.try_lock().and_then(|state| state.cluster_id);
         pool.reconnect_epoch.store(self.reconnect_epoch.load(Ordering::Relaxed), Ordering::Relaxed);
         pool
     }
@@ -237,11 +233,11 @@ impl Pool {
         self.memory.load().as_ref().map(|memory| memory.restore_epoch)
     }
 
-    /// Fails if both servers name their cluster, and not the same one.
+    /// Fails if this server names another cluster than `other` did before, as after a purge.
     pub(crate) fn check_cluster_of(&self, other: &Pool) -> Result<(), Error> {
         let cluster_id = |pool: &Pool| pool.state.lock().cluster_id;
         match (cluster_id(self), cluster_id(other)) {
-            (Some(own), Some(theirs)) if own != theirs => Err(self.other_cluster_than(other)),
+            (Some(own), Some(theirs)) if own != theirs => Err(self.label.stale_epoch()),
             _ => Ok(()),
         }
     }
@@ -383,9 +379,8 @@ impl Pool {
         let mut state = self.state.lock();
         self.check_reconnect_epoch(reconnect_epoch)?;
         match (state.cluster_id, welcome.cluster_id()) {
-            // The servers have begun a new log for the same memory.
-            (known, id) if state.segment_id == welcome.segment => state.cluster_id = id.or(known),
-            // A new cluster begins with the same restore epoch as the one before it.
+            // A new cluster begins with the same restore epoch as the one before it. It may also have the same memory after the
+            // loss of all logs, but it allocates that memory anew.
             (Some(known), Some(id)) if known != id => return Err(self.label.stale_epoch()),
             (Some(_), None) if self.is_replicated() => {
                 return Err(self
@@ -394,7 +389,6 @@ impl Pool {
             }
             (known, id) => state.cluster_id = id.or(known),
         }
-        state.segment_id = welcome.segment;
         let segment_id = if self.is_replicated() { Uuid::nil() } else { welcome.segment };
         let memory = MemoryId { restore_epoch, segment_id };
         match &*self.memory.load() {

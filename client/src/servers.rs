@@ -7,6 +7,7 @@ use crate::credentials::ClientCredentials;
 use crate::metadata_pool::MetadataPool;
 use crate::pool::Pool;
 use crate::reconnect_epoch::ReconnectEpoch;
+use crate::same_cluster::SameCluster;
 use crate::{Error, Options};
 
 /// Connections to all servers, and what this process knows of them.
@@ -18,6 +19,7 @@ pub(crate) struct Servers {
     pub(crate) reconnect_epoch: ReconnectEpoch,
     pub(crate) metadata_pool: MetadataPool,
     pub(crate) refresh_limiter: RefreshLimiter,
+    pub(crate) same_cluster: SameCluster,
 }
 
 impl Servers {
@@ -33,6 +35,7 @@ impl Servers {
             reconnect_epoch: ReconnectEpoch::new(),
             metadata_pool: MetadataPool::new(options.space.n()),
             refresh_limiter: RefreshLimiter::default(),
+            same_cluster: SameCluster::new(&options),
         })
     }
 
@@ -47,6 +50,7 @@ impl Servers {
             reconnect_epoch: self.reconnect_epoch.after_fork(),
             metadata_pool: MetadataPool::new(self.pools.len() as u32),
             refresh_limiter: RefreshLimiter::default(),
+            same_cluster: SameCluster::new(self.pools[0].options()),
         }
     }
 

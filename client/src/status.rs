@@ -1,10 +1,7 @@
 //! Status and present addresses of the servers.
 
-use std::convert::Infallible;
-use std::sync::mpsc::channel;
 use std::time::{Duration, Instant};
 
-use mcomp_net::HelperThreads;
 use mcomp_wire::control::{Activity, GetActivity, ServerStatus};
 use mcomp_wire::mapping::MappingsReport;
 use mcomp_wire::meta::{MembersReport, Query, QueryResult};
@@ -13,6 +10,7 @@ use serde::de::DeserializeOwned;
 
 use crate::health::now_ms;
 use crate::pool::Pool;
+use crate::same_cluster::ask_all;
 use crate::{Cluster, Error};
 
 /// Timeout of one server that is asked for addresses.
@@ -64,30 +62,14 @@ impl Cluster {
     /// Sends a request without a body that may be repeated, over a connection of its own.
     fn call_server<A: DeserializeOwned>(&self, server: u32, kind: Kind) -> Result<A, Error> {
         let pool = self.listed_pool(server)?;
-        let mut connection = pool.dedicated()?;
+        let mut connection = self.open_dedicated(pool, pool.timeout())?;
         let reply = connection.control(kind, Vec::new(), Instant::now() + pool.timeout());
         connection.close();
         reply.map_err(|error| pool.label().no_reply(error, false, pool.timeout()))
     }
 
     fn request_statuses(&self) -> Vec<Result<ServerStatus, Error>> {
-        let helpers = HelperThreads::new(self.cancellation());
-        let replies: Vec<Result<(ServerStatus, Option<u64>), Error>> = std::thread::scope(|scope| {
-            let (end, running) = channel::<Infallible>();
-            let request = |server| {
-                let (helpers, end) = (helpers.clone(), end.clone());
-                scope.spawn(move || {
-                    helpers.join();
-                    let status = request_with_cluster_id(self.pool(server), Kind::Status, Vec::new());
-                    drop(end);
-                    status
-                })
-            };
-            let threads: Vec<_> = (0..self.space().n()).map(request).collect();
-            drop(end);
-            helpers.receive(&running);
-            threads.into_iter().map(|thread| thread.join().expect("a status request does not panic")).collect()
-        });
+        let replies = ask_all(self.listed_pools(), |pool| request_with_cluster_id(pool, Kind::Status, Vec::new()));
         let ids: Vec<Option<u64>> = replies.iter().map(|reply| reply.as_ref().ok()?.1).collect();
         // The first server of the cluster that has most of them.
         let count = |server: &usize| ids.iter().filter(|id| id.is_some() && **id == ids[*server]).count();

@@ -11,7 +11,7 @@ use mcomp_net::tls::Tls;
 use mcomp_net::{AcceptError, Watchdog, WatchdogLimits};
 use mcomp_pager::Pager;
 use mcomp_shm::{MemoryState, ReplicaState, Segment};
-use mcomp_wire::control::{Hello, features};
+use mcomp_wire::control::{Hello, address_checksum, features};
 use mcomp_wire::meta::Fence;
 use mcomp_wire::{ClusterSize, Header, ReplicaPlacement, Request, Role, Space, Status, flags};
 use parking_lot::{Condvar, Mutex};
@@ -64,6 +64,8 @@ pub(crate) struct ServerContext {
     pub(crate) space: Space,
     /// Number of replicas of each block.
     replica_count: u32,
+    /// Checksum of the addresses in mcomp.cfg.
+    pub(crate) address_checksum: u32,
     /// Numbers of servers that clients may believe in: their mcomp.cfg may be older or newer.
     servers: RangeInclusive<u32>,
     /// The certificate, and the address for which it must be valid.
@@ -133,8 +135,8 @@ impl ServerContext {
             request: Duration::MAX,
         };
         let watchdog = Watchdog::start(watchdog_limits).map_err(StartError::Thread)?;
-        let address = config.servers()[id as usize].address.to_string();
-        let certificate = tls.clone().map(|tls| (tls, address));
+        let addresses: Vec<String> = config.servers().iter().map(|server| server.address.to_string()).collect();
+        let certificate = tls.clone().map(|tls| (tls, addresses[id as usize].clone()));
         // A snapshot that takes longer than its time limit is aborted.
         let max_snapshot_age = snapshot.every.map(|every| 2 * every + snapshot.time_limit);
         let connector = PeerConnector::new(config, id, listed, keyring.clone(), tls, Arc::clone(&segment));
@@ -190,6 +192,7 @@ impl ServerContext {
             cluster: config.name().to_owned(),
             space,
             replica_count: config.replicas(),
+            address_checksum: address_checksum(&addresses),
             servers: members.first_servers()..=members.shape.servers(),
             certificate,
             max_snapshot_age,

@@ -227,7 +227,10 @@ impl Cluster {
                 Err(MetadataCallError::Unreachable(_)) if matches!(failed, Some(MetadataCallError::NoReply(_))) => {}
                 Err(error) => failed = Some(error),
             }
-            self.refresh_addresses();
+            // The addresses of another cluster must not be adopted.
+            if !matches!(failed, Some(MetadataCallError::Unreachable(Error::WrongCluster(_)))) {
+                self.refresh_addresses();
+            }
             let pause = Duration::from_millis(fastrand::u64(RETRY_DELAY_MS));
             let has_tried_all = untried == 1;
             let is_busy = matches!(failed, Some(MetadataCallError::Unreachable(Error::Busy(_))));
@@ -285,7 +288,7 @@ impl Cluster {
         let pool = self.pool(server);
         let (mut connection, was_idle) = match self.metadata_pool().take(server) {
             Some(connection) => (connection, true),
-            None => match pool.dedicated_within(timeout) {
+            None => match self.open_dedicated(pool, timeout) {
                 Ok(connection) => (connection, false),
                 Err(Error::Cancelled(outcome)) => return Err(MetadataCallError::Cancelled(outcome)),
                 Err(error) => return Err(MetadataCallError::Unreachable(error)),

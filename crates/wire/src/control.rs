@@ -94,7 +94,8 @@ pub struct Welcome {
     pub features: u32,
     /// Whether the server still has the stored replies of the session.
     pub resumed: bool,
-    /// With [`features::CLUSTER_ID`], the id of the cluster in 8 bytes; see [`Welcome::cluster_id`].
+    /// With [`features::CLUSTER_ID`], 12 bytes: [`Welcome::cluster_id`], and the [`address_checksum`] of the server's
+    /// mcomp.cfg.
     pub cluster: Vec<u8>,
 }
 
@@ -102,9 +103,18 @@ impl Welcome {
     /// Id of the cluster: that of its metadata log. `None` if the server does not name it, or if the cluster has
     /// no metadata yet.
     pub fn cluster_id(&self) -> Option<u64> {
-        let bytes = self.cluster.as_slice().try_into().ok()?;
-        Some(u64::from_le_bytes(bytes)).filter(|id| *id != 0)
+        Some(u64::from_le_bytes(*self.cluster.first_chunk()?)).filter(|id| *id != 0)
     }
+
+    /// Whether the server's mcomp.cfg lists the addresses that have this [`address_checksum`].
+    pub fn lists_addresses(&self, checksum: u32) -> bool {
+        self.cluster.get(size_of::<u64>()..) == Some(&checksum.to_le_bytes())
+    }
+}
+
+/// CRC-32 of the addresses of all servers as mcomp.cfg lists them, encoded as a list of strings.
+pub fn address_checksum(addresses: &[String]) -> u32 {
+    crc32fast::hash(&encode(&addresses))
 }
 
 /// Number of random low bits in the id of a cluster. The others are the time of its first start, in milliseconds since 1970.

@@ -139,6 +139,7 @@ impl ServedConnection {
         self.listed = hello.n;
         let (segment, features) = (&self.context.segment, self.agree_on(hello));
         let has_id = features & features::CLUSTER_ID != 0;
+        let cluster = [&segment.log_id().to_le_bytes()[..], &self.context.address_checksum.to_le_bytes()];
         Ok(Welcome {
             server: self.context.id,
             block_size: BLOCK_SIZE as u32,
@@ -147,7 +148,7 @@ impl ServedConnection {
             segment: Uuid::from_bytes(segment.segment_id()),
             features,
             resumed,
-            cluster: if has_id { segment.log_id().to_le_bytes().to_vec() } else { Vec::new() },
+            cluster: if has_id { cluster.concat() } else { Vec::new() },
         })
     }
 

@@ -6,6 +6,9 @@
 /// A clock that jumps on one server.
 mod clocks;
 
+/// Sessions of a process that was copied with its virtual machine.
+mod copies;
+
 /// What remains of programs that die, and of programs that end normally.
 mod deaths;
 

@@ -50,8 +50,8 @@
 //! A process can also be copied with its virtual machine. A call that was in progress then is executed once for both
 //! copies. Later calls are independent of each other, and the first write of a copy may have an unknown outcome. That needs
 //! random numbers that differ in the copies, as the kernel has them if the machine has a `vmgenid` device. Both copies
-//! still believe that they have the same [`Session`]: begin a new one in each copy. Copies with the same network address
-//! are not supported.
+//! lose a [`Session`] within two thirds of its time to live, and neither gets the reply to a command of the other.
+//! Copies with the same network address are not supported.
 //!
 //! # Errors and outcomes
 //!

@@ -93,7 +93,7 @@ impl ServerContext {
     fn report_memory(&self, replaces: bool) -> Result<bool, RequestError> {
         let memory = Uuid::from_bytes(self.segment.segment_id());
         let command = Command::ReportMemory { server: self.id, memory, replaces };
-        let request = CommandRequest { session: Uuid::nil(), number: 0, acked_up_to: 0, command };
+        let request = CommandRequest::without_session(command);
         match self.metadata.command(request)?.result {
             CommandResult::MemoryReported { is_lost } => Ok(is_lost),
             other => Err(RequestError::new(Status::Internal, format!("unexpected reply to a report: {other:?}"))),

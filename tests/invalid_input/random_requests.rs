@@ -87,8 +87,10 @@ impl Attacker {
             0 => self.values.any(),
             _ => (self.sent + if command.may_wait() { FIRST_WAIT } else { 0 }, self.sent - 1),
         };
-        let reply =
-            self.call(Kind::Command, &encode(&CommandRequest { session: self.session, number, acked_up_to, command }));
+        let reply = self.call(
+            Kind::Command,
+            &encode(&CommandRequest { session: self.session, number, acked_up_to, command, nonce: 0 }),
+        );
         let Values { numbers, ids, .. } = &mut self.values;
         match control::decode::<CommandReply>(&reply.body).map(|reply| reply.result) {
             Ok(CommandResult::Session { id, .. }) => {

@@ -177,7 +177,7 @@ impl Cluster {
 
     fn query(&self, query: &Query) -> Result<QueryResult, Error> {
         let deadline = Instant::now() + self.pool(0).timeout();
-        self.call_metadata(Kind::Query, &control::encode(query), deadline).map_err(|error| match error {
+        self.call_metadata(Kind::Query, || control::encode(query), deadline).map_err(|error| match error {
             MetadataCallError::Rejected(status, message) | MetadataCallError::RejectedLate(status, message) => {
                 Error::Metadata { status, message }
             }
@@ -196,7 +196,7 @@ impl Cluster {
     fn call_metadata<A: DeserializeOwned>(
         &self,
         kind: Kind,
-        body: &[u8],
+        encode: impl Fn() -> Vec<u8>,
         deadline: Instant,
     ) -> Result<A, MetadataCallError> {
         let (pool, n) = (self.metadata_pool(), self.space().n());
@@ -206,7 +206,7 @@ impl Cluster {
         for (server, untried) in (0..n).map(|at| ((first + at) % n, n - at)).cycle() {
             // Each server gets its share of the time, so that a paused one leaves time for the others.
             let left = deadline.saturating_duration_since(Instant::now());
-            match self.ask_server(server, kind, body, TIMEOUT.min(left / untried)) {
+            match self.ask_server(server, kind, &encode(), TIMEOUT.min(left / untried)) {
                 Ok(reply) => {
                     pool.preferred.store(server, Relaxed);
                     if failed.is_some() {

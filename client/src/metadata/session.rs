@@ -33,6 +33,8 @@ const MAX_WAIT: Duration = Duration::from_millis(limits::MAX_WAIT_MS);
 /// they become orphans if the program died, and otherwise belong to the cluster. Dropping a session ends it like
 /// [`Session::close`].
 ///
+/// If a virtual machine is copied with a session in it, both copies lose the session with their next heartbeats.
+///
 /// # Errors
 ///
 /// - [`Error::Metadata`]: the servers rejected the command, and it had no effect.
@@ -88,11 +90,14 @@ struct CommandNumbers {
 }
 
 impl CommandNumbers {
-    /// Returns a new number, and the number up to which all replies have arrived. `None` if the servers would store no more
-    /// replies.
-    fn next(&mut self, may_wait: bool) -> Option<(u64, u64)> {
+    /// Number up to which all replies have arrived.
+    fn acked_up_to(&self) -> u64 {
+        self.open.first().map_or(self.last, |first| first - 1)
+    }
+
+    /// Returns a new number. `None` if the servers would store no more replies.
+    fn next(&mut self, may_wait: bool) -> Option<u64> {
         let number = if may_wait { FIRST_WAIT + self.last_wait } else { self.last + 1 };
-        let acked_up_to = self.open.first().map_or(self.last, |first| first - 1);
         if may_wait {
             if self.waiting == limits::MAX_WAITING {
                 return None;
@@ -100,13 +105,13 @@ impl CommandNumbers {
             self.last_wait += 1;
             self.waiting += 1;
         } else {
-            if number - acked_up_to > limits::MAX_UNANSWERED as u64 {
+            if number - self.acked_up_to() > limits::MAX_UNANSWERED as u64 {
                 return None;
             }
             self.last = number;
             self.open.insert(number);
         }
-        Some((number, acked_up_to))
+        Some(number)
     }
 
     fn close(&mut self, number: u64) {
@@ -136,7 +141,7 @@ impl Cluster {
         on_lost: impl FnOnce() + Send + 'static,
     ) -> Result<Session, Error> {
         let command = Command::OpenSession { token: Uuid::new_v4(), ttl_ms: ttl.as_millis() as u64 };
-        let request = CommandRequest { session: Uuid::nil(), number: 0, acked_up_to: 0, command };
+        let request = CommandRequest::without_session(command);
         let (sent, deadline) = (boot_time(), Instant::now() + self.pool(0).timeout());
         let reply = send_command(self, &request, deadline)?;
         let CommandResult::Session { id, .. } = reply.result else { return Err(self.unexpected_reply()) };
@@ -177,20 +182,36 @@ impl Cluster {
     /// [`Role::Admin`](crate::Role::Admin).
     pub fn end_session(&self, id: Uuid) -> Result<(), Error> {
         let command = Command::EndSession { session: id };
-        let request = CommandRequest { session: Uuid::nil(), number: 0, acked_up_to: 0, command };
+        let request = CommandRequest::without_session(command);
         send_command(self, &request, Instant::now() + self.pool(0).timeout()).map(drop)
     }
 }
 
 /// Sends a command until a server replies, at most until `deadline`.
 fn send_command(cluster: &Cluster, request: &CommandRequest, deadline: Instant) -> Result<CommandReply, Error> {
+    send_encoded(cluster, &request.command, || control::encode(request), deadline)
+}
+
+/// Like [`send_command`]; `encode` makes the request of each attempt.
+fn send_encoded(
+    cluster: &Cluster,
+    command: &Command,
+    encode: impl Fn() -> Vec<u8>,
+    deadline: Instant,
+) -> Result<CommandReply, Error> {
     let unknown = |message: String| cluster.pool(0).label().unknown(message);
-    cluster.call_metadata(Kind::Command, &control::encode(request), deadline).map_err(|error| match error {
-        MetadataCallError::Rejected(Status::ResultLost, message) => unknown(message),
+    cluster.call_metadata(Kind::Command, encode, deadline).map_err(|error| match error {
+        // The reply to a command that has waited may be dropped before the client has it.
+        MetadataCallError::Rejected(Status::ResultLost, message)
+        | MetadataCallError::RejectedLate(Status::ResultLost, message)
+            if command.may_wait() =>
+        {
+            unknown(message)
+        }
         // An earlier attempt may have been executed before the session ended. For heartbeats and the end of the session that
         // makes no difference.
         MetadataCallError::RejectedLate(Status::NoSession, message)
-            if !matches!(request.command, Command::CloseSession | Command::KeepAlive) =>
+            if !matches!(command, Command::CloseSession | Command::KeepAlive) =>
         {
             unknown(message)
         }
@@ -401,8 +422,8 @@ impl SessionInner {
         // Gives back what a cancelled call has taken, if the servers reply at once.
         Cancellation::begin_anew();
         let deadline = Instant::now() + self.cluster.pool(0).timeout() + wait;
-        let (number, acked_up_to) = self.next_number(command.may_wait(), deadline)?;
-        let request = CommandRequest { session: self.id, number, acked_up_to, command };
+        let number = self.next_number(command.may_wait(), deadline)?;
+        let request = self.request(number, command);
         let result = self.send(&request, deadline);
         let mut numbers = self.numbers.lock();
         numbers.close(number);
@@ -423,22 +444,53 @@ impl SessionInner {
         if is_doubtful {
             self.wake.notify_all();
         }
-        if let Err(Error::Metadata { status: Status::NoSession, .. }) = result {
-            self.lost.store(true, Ordering::Relaxed);
-        }
         result.map(|reply| (number, reply))
+    }
+
+    /// Adds a nonce from the operating system, which differs in the copies of a virtual machine.
+    fn request(&self, number: u64, command: Command) -> CommandRequest {
+        CommandRequest { session: self.id, number, acked_up_to: 0, command, nonce: Uuid::new_v4().as_u64_pair().1 }
     }
 
     /// Sends a command, which also counts as a heartbeat.
     fn send(&self, request: &CommandRequest, deadline: Instant) -> Result<CommandReply, Error> {
+        // The session may live on with a copy of this process, if the report of that copy has failed.
+        if self.lost.load(Ordering::Relaxed) {
+            let message = format!("session {} has ended or expired: open a new one", self.id);
+            return Err(Error::Metadata { status: Status::NoSession, message });
+        }
         let sent = boot_time();
-        let reply = send_command(&self.cluster, request, deadline)?;
-        self.alive_until_ms.fetch_max((sent + self.ttl).as_millis() as u64, Ordering::Relaxed);
-        Ok(reply)
+        // Replies may arrive between two attempts. Without their acknowledgement, the servers may stay busy.
+        let encode =
+            || control::encode(&CommandRequest { acked_up_to: self.numbers.lock().acked_up_to(), ..request.clone() });
+        let result = send_encoded(&self.cluster, &request.command, encode, deadline);
+        match result {
+            Ok(_) => drop(self.alive_until_ms.fetch_max((sent + self.ttl).as_millis() as u64, Ordering::Relaxed)),
+            Err(Error::Metadata { status: Status::NoSession, .. }) => self.set_lost(),
+            // This process has not acknowledged the number, so a copy of it has.
+            Err(Error::Metadata { status: Status::ResultLost, .. }) => return Err(self.report_copy(deadline)),
+            Err(_) => {}
+        }
+        result
     }
 
-    /// Returns the numbers of [`CommandNumbers::next`]. Waits while too many commands have no reply.
-    fn next_number(&self, may_wait: bool, deadline: Instant) -> Result<(u64, u64), Error> {
+    fn set_lost(&self) {
+        self.lost.store(true, Ordering::Relaxed);
+        self.wake.notify_all();
+    }
+
+    /// Makes the other copy of this process lose the session too. Returns the error of the command that has revealed the copy.
+    /// Its outcome is unknown, because the other copy may have sent the same command.
+    fn report_copy(&self, deadline: Instant) -> Error {
+        self.set_lost();
+        // The servers reply that the session is lost.
+        let _ = send_command(&self.cluster, &self.request(0, Command::ReportCopy), deadline);
+        let message = format!("session {} is lost, because two copies of a process use it: open a new one", self.id);
+        self.cluster.pool(0).label().unknown(message)
+    }
+
+    /// Returns a new number. Waits while too many commands have no reply.
+    fn next_number(&self, may_wait: bool, deadline: Instant) -> Result<u64, Error> {
         let mut numbers = self.numbers.lock();
         let next = self.cluster.cancellation().wait(deadline, |time| {
             let next = numbers.next(may_wait);
@@ -462,30 +514,28 @@ impl SessionInner {
             let result = self.send_heartbeat(Instant::now() + timeout);
             let has_more = !self.numbers.lock().doubtful.is_empty();
             pause = if result.is_ok() && !has_more { self.ttl / 3 } else { RETRY_DELAY.min(self.ttl / 3) };
-            if let Err(Error::Metadata { status: Status::NoSession, .. }) = result {
-                self.lost.store(true, Ordering::Relaxed);
-            }
         }
     }
 
-    /// Waits for `pause`, or until there is a doubtful lock. Returns whether this program ends the session.
+    /// Waits for `pause`, a doubtful lock, or the loss of the session. Returns whether this program ends the session.
     fn has_ended_after(&self, pause: Duration) -> bool {
         let mut ended = self.ended.lock();
         // The session may have ended before the thread started.
-        if !*ended {
+        if !*ended && !self.lost.load(Ordering::Relaxed) {
             self.wake.wait_for(&mut ended, pause);
         }
         *ended
     }
 
+    /// A heartbeat has a number if one is free, so that it reveals a copy of this process as every other command does.
     fn send_heartbeat(&self, deadline: Instant) -> Result<(), Error> {
-        let doubtful = self.numbers.lock().doubtful.first().cloned();
-        let next = if doubtful.is_some() { self.numbers.lock().next(false) } else { None };
-        let (Some(command), Some((number, acked_up_to))) = (doubtful, next) else {
-            let request = CommandRequest { session: self.id, number: 0, acked_up_to: 0, command: Command::KeepAlive };
-            return self.send(&request, deadline).map(drop);
+        let mut numbers = self.numbers.lock();
+        let (command, next) = (numbers.doubtful.first().cloned().unwrap_or(Command::KeepAlive), numbers.next(false));
+        drop(numbers);
+        let Some(number) = next else {
+            return self.send(&self.request(0, Command::KeepAlive), deadline).map(drop);
         };
-        let request = CommandRequest { session: self.id, number, acked_up_to, command };
+        let request = self.request(number, command);
         let result = self.send(&request, deadline);
         let mut numbers = self.numbers.lock();
         numbers.close(number);

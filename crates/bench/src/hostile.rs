@@ -53,7 +53,7 @@ const ATTACKS: [(&str, &str, Attack); 4] = [
         let mut connection = connect(servers)?;
         for _ in 0..64 {
             let command = Command::OpenSession { token: Uuid::new_v4(), ttl_ms: *limits::SESSION_TTL_MS.end() };
-            let request = CommandRequest { session: Uuid::nil(), number: 0, acked_up_to: 0, command };
+            let request = CommandRequest::without_session(command);
             connection.call_raw(Kind::Command, &encode(&request))?;
         }
         Ok(Box::new(()))

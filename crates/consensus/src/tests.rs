@@ -41,7 +41,7 @@ fn run(node: &mut Node, disk: &mut Recovered) -> CommittedBatch {
 
 fn open() -> CommandRequest {
     let command = Command::OpenSession { token: Uuid::from_u128(9), ttl_ms: 1000 };
-    CommandRequest { session: Uuid::nil(), number: 0, acked_up_to: 0, command }
+    CommandRequest::without_session(command)
 }
 
 #[test]
@@ -63,7 +63,13 @@ fn kept_entries_do_not_trigger_compaction() {
     let mut node = node(NodeConfig { compaction, ..config(0, 1) }, Recovered::default());
     run(&mut node, &mut Recovered::default());
     for number in 1..=100 {
-        node.submit(CommandRequest { session: Uuid::nil(), number, acked_up_to: 0, command: Command::FreeOrphans });
+        node.submit(CommandRequest {
+            session: Uuid::nil(),
+            number,
+            acked_up_to: 0,
+            command: Command::FreeOrphans,
+            nonce: 0,
+        });
     }
     let mut is_busy = |_: &u32| node.ready().map(|_| node.advance().unwrap()).is_some();
     assert!((0..1000).take_while(&mut is_busy).count() < 1000, "the node does not become idle");
@@ -96,7 +102,7 @@ fn the_time_in_the_log_advances_while_deadlines_exist() {
     let (_, idle) = pass(&mut node, 0..60);
     assert_eq!(pass(&mut node, 60..120).1, idle, "there are no deadlines");
     let command = Command::OpenSession { token: Uuid::from_u128(9), ttl_ms: 3_600_000 };
-    node.submit(CommandRequest { session: Uuid::nil(), number: 0, acked_up_to: 0, command });
+    node.submit(CommandRequest::without_session(command));
     let (opened_ms, opened) = pass(&mut node, 120..121);
     let (now_ms, index) = pass(&mut node, 121..721);
     assert!((590_000..=600_000).contains(&(now_ms - opened_ms)), "{opened_ms} to {now_ms}");

@@ -112,7 +112,7 @@ pub fn peer_message_seeds() -> Vec<Seed> {
         "pre_voted",
         "time_out",
     ];
-    let request = CommandRequest { session: id(1), number: 2, acked_up_to: 1, command: Command::FreeOrphans };
+    let request = CommandRequest { session: id(1), number: 2, acked_up_to: 1, command: Command::FreeOrphans, nonce: 0 };
     let mut said = BTreeMap::from([("forward", [&[1, 0][..], &PeerMessage::Forward(request).encode()].concat())]);
     for (from, to, message) in a_conversation() {
         let bytes = message.encode();
@@ -145,7 +145,7 @@ fn a_conversation() -> Vec<(u32, u32, PeerMessage)> {
             node.tick();
             node.read(round);
             let command = Command::OpenSession { token: Uuid::from_u128(round.into()), ttl_ms: 10_000 };
-            node.submit(CommandRequest { session: Uuid::nil(), number: 0, acked_up_to: 0, command });
+            node.submit(CommandRequest::without_session(command));
         }
         for (from, node) in (0..).zip(&mut nodes) {
             while let Some(ready) = node.ready() {
@@ -354,7 +354,7 @@ fn a_story() -> Vec<(&'static str, Entry)> {
     let entries = (1..).zip(story).map(|(at, (name, session, command))| {
         let stamp = Stamp { now_ms: at * 50, random: id(at.into()), quarantine_ms: 100, spread: at % 2 == 0 };
         let number = if command.may_wait() { FIRST_WAIT + at } else { at };
-        let request = Some(CommandRequest { session: id(session), number, acked_up_to: at - 1, command });
+        let request = Some(CommandRequest { session: id(session), number, acked_up_to: at - 1, command, nonce: 0 });
         (name, Entry { stamp, request })
     });
     entries.collect()

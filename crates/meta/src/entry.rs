@@ -37,32 +37,46 @@ impl Stamp {
     }
 }
 
-/// Identifies a command, so that its reply reaches the client.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
+/// Identifies a command in the state, where a session uses each number once.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) struct CommandId {
+    pub(crate) session: Uuid,
+    pub(crate) number: u64,
+}
+
+impl CommandId {
+    pub(crate) fn key(self, nonce: u64) -> CommandKey {
+        CommandKey { session: self.session, number: self.number, nonce }
+    }
+}
+
+/// Identifies a request, so that the reply reaches its client and no other.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct CommandKey {
     /// The session. For a command without one: the token of the new session, or the memory of the server.
     pub session: Uuid,
     /// Number of the command in the session.
     pub number: u64,
+    /// See [`CommandRequest::nonce`].
+    pub nonce: u64,
 }
 
 impl CommandKey {
-    /// The key of a command.
+    /// The key of a request.
     pub fn of(request: &CommandRequest) -> CommandKey {
-        match request.command {
-            Command::OpenSession { token, .. } | Command::OpenSessionFrom { token, .. } => {
-                CommandKey { session: token, number: 0 }
-            }
-            Command::EndSession { session } => CommandKey { session, number: u64::MAX },
-            Command::Join { server, memory, .. } => CommandKey { session: memory, number: server.into() },
+        let (session, number) = match request.command {
+            Command::OpenSession { token, .. } | Command::OpenSessionFrom { token, .. } => (token, 0),
+            Command::EndSession { session } => (session, u64::MAX),
+            Command::Join { server, memory, .. } => (memory, server.into()),
             Command::ReportMemory { server, memory, replaces } => {
-                CommandKey { session: memory, number: u64::from(replaces) << 32 | u64::from(server) }
+                (memory, u64::from(replaces) << 32 | u64::from(server))
             }
             Command::CopiesReceived { server, memory, shape, .. } => {
-                CommandKey { session: memory, number: u64::from(shape.step) << 32 | u64::from(server) }
+                (memory, u64::from(shape.step) << 32 | u64::from(server))
             }
-            _ => CommandKey { session: request.session, number: request.number },
-        }
+            _ => (request.session, request.number),
+        };
+        CommandKey { session, number, nonce: request.nonce }
     }
 }
 

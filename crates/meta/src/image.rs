@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use crate::allocator::{MAX_SPACE_BYTES, Run};
+use crate::entry::CommandId;
 use crate::leases::LeaseState;
 use crate::locks::{BarrierEntry, LockEntry};
 use crate::references::Retained;
@@ -19,7 +20,7 @@ use crate::reset::{IncomingTable, StoredTable};
 use crate::sessions::SessionEntry;
 use crate::state::Expiry;
 use crate::table::AllocationEntry;
-use crate::{CommandKey, MemoryEffect, MetadataState, size};
+use crate::{MemoryEffect, MetadataState, size};
 
 /// The reason why bytes are not a valid state.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -203,18 +204,18 @@ impl MetadataState {
     }
 
     fn derive_locks(&mut self) -> Result<(), String> {
-        let mut linked: BTreeSet<(CommandKey, String)> = BTreeSet::new();
+        let mut linked: BTreeSet<(CommandId, String)> = BTreeSet::new();
         for (name, lock) in &self.locks {
             linked.extend(lock.holders.keys().map(|key| (*key, name.clone())));
             for waiter in &lock.waiting {
-                linked.insert((waiter.key(), name.clone()));
-                self.expiries.insert((waiter.deadline_ms, Expiry::LockWaiter(name.clone(), waiter.key())));
+                linked.insert((waiter.id(), name.clone()));
+                self.expiries.insert((waiter.deadline_ms, Expiry::LockWaiter(name.clone(), waiter.id())));
             }
         }
         for (name, barrier) in &self.barriers {
             for waiter in &barrier.arrived {
-                linked.insert((waiter.key(), name.clone()));
-                self.expiries.insert((waiter.deadline_ms, Expiry::BarrierWaiter(name.clone(), waiter.key())));
+                linked.insert((waiter.id(), name.clone()));
+                self.expiries.insert((waiter.deadline_ms, Expiry::BarrierWaiter(name.clone(), waiter.id())));
             }
         }
         self.lock_links = linked.len();

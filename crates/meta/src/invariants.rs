@@ -4,9 +4,10 @@ use std::collections::BTreeMap;
 
 use mcomp_wire::meta::{Owner, is_name};
 
+use crate::entry::CommandId;
 use crate::state::Expiry;
 use crate::table::AllocationEntry;
-use crate::{CommandKey, MetadataState, size};
+use crate::{MetadataState, size};
 
 impl MetadataState {
     /// Panics if an invariant does not hold.
@@ -140,11 +141,11 @@ impl MetadataState {
         }
         for (id, session) in &self.sessions {
             let are_linked = session.locks.iter().all(|(name, number)| {
-                let key = CommandKey { session: *id, number: *number };
+                let key = CommandId { session: *id, number: *number };
                 let holds = self.locks.get(name).is_some_and(|lock| {
-                    lock.holders.contains_key(&key) || lock.waiting.iter().any(|waiter| waiter.key() == key)
+                    lock.holders.contains_key(&key) || lock.waiting.iter().any(|waiter| waiter.id() == key)
                 });
-                holds || self.barriers.get(name).is_some_and(|b| b.arrived.iter().any(|w| w.key() == key))
+                holds || self.barriers.get(name).is_some_and(|b| b.arrived.iter().any(|w| w.id() == key))
             });
             ensure(are_linked, || {
                 format!("session {id} refers to locks that do not refer to it: {:?}", session.locks)
@@ -166,10 +167,10 @@ impl MetadataState {
                 Expiry::Lease(id) => self.leases.get(id).map(|lease| lease.deadline_ms),
                 Expiry::Quarantine(addr) => self.quarantine.get(addr).map(|(_, until_ms)| *until_ms),
                 Expiry::LockWaiter(name, key) => self.locks.get(name).and_then(|lock| {
-                    lock.waiting.iter().find(|waiter| waiter.key() == *key).map(|waiter| waiter.deadline_ms)
+                    lock.waiting.iter().find(|waiter| waiter.id() == *key).map(|waiter| waiter.deadline_ms)
                 }),
                 Expiry::BarrierWaiter(name, key) => self.barriers.get(name).and_then(|barrier| {
-                    barrier.arrived.iter().find(|waiter| waiter.key() == *key).map(|waiter| waiter.deadline_ms)
+                    barrier.arrived.iter().find(|waiter| waiter.id() == *key).map(|waiter| waiter.deadline_ms)
                 }),
             };
             ensure(deadline == Some(*due_ms), || {

@@ -11,16 +11,17 @@ use mcomp_wire::{Status, limits};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
+use crate::entry::CommandId;
 use crate::state::{ApplyContext, CommandOutcome, Expiry, invalid};
 use crate::table::check_name;
-use crate::{CommandError, CommandKey, MemoryEffect, MetadataState};
+use crate::{CommandError, MemoryEffect, MetadataState};
 
 /// A lock or a semaphore. It exists only while a session holds it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct LockEntry {
     pub(crate) permits: u32,
     /// The holders, with the numbers of their fencing tokens.
-    pub(crate) holders: BTreeMap<CommandKey, u64>,
+    pub(crate) holders: BTreeMap<CommandId, u64>,
     /// In the order of their arrival.
     pub(crate) waiting: VecDeque<WaitingCommand>,
 }
@@ -51,19 +52,19 @@ pub(crate) struct WaitingCommand {
 }
 
 impl WaitingCommand {
-    pub(crate) fn key(&self) -> CommandKey {
-        CommandKey { session: self.session, number: self.number }
+    pub(crate) fn id(&self) -> CommandId {
+        CommandId { session: self.session, number: self.number }
     }
 
-    fn new(key: CommandKey, deadline_ms: u64) -> WaitingCommand {
-        WaitingCommand { session: key.session, number: key.number, deadline_ms }
+    fn new(id: CommandId, deadline_ms: u64) -> WaitingCommand {
+        WaitingCommand { session: id.session, number: id.number, deadline_ms }
     }
 }
 
 impl MetadataState {
     pub(crate) fn acquire(
         &mut self,
-        key: CommandKey,
+        id: CommandId,
         name: String,
         permits: u32,
         wait_ms: u64,
@@ -82,7 +83,7 @@ impl MetadataState {
         if is_free {
             let lock = || LockEntry { permits, holders: BTreeMap::new(), waiting: VecDeque::new() };
             self.locks.entry(name.clone()).or_insert_with(lock);
-            return Ok(Some(self.grant_to(&name, key, context)));
+            return Ok(Some(self.grant_to(&name, id, context)));
         }
         if wait_ms == 0 {
             let message = format!("{name:?} is taken: {holders} of {permits} permits are in use");
@@ -94,37 +95,38 @@ impl MetadataState {
             let message = format!("{} commands already wait for {name:?}: try again later", limits::MAX_PARTIES);
             return Err(CommandError::new(Status::Busy, message));
         }
-        lock.waiting.push_back(WaitingCommand::new(key, deadline_ms));
-        self.link_lock(key, &name, true);
-        self.expiries.insert((deadline_ms, Expiry::LockWaiter(name, key)));
+        lock.waiting.push_back(WaitingCommand::new(id, deadline_ms));
+        self.link_lock(id, &name, true);
+        self.expiries.insert((deadline_ms, Expiry::LockWaiter(name, id)));
         Ok(None)
     }
 
-    fn grant_to(&mut self, name: &str, key: CommandKey, context: &mut ApplyContext) -> CommandResult {
+    fn grant_to(&mut self, name: &str, id: CommandId, context: &mut ApplyContext) -> CommandResult {
         let number = self.next_serial();
         let lock = self.locks.get_mut(name).expect("the caller has found the lock");
-        lock.holders.insert(key, number);
+        lock.holders.insert(id, number);
         let fence = lock.fence(name, number);
-        self.link_lock(key, name, true);
+        self.link_lock(id, name, true);
         context.effect(MemoryEffect::Hold(fence));
         CommandResult::Locked { id: fence.id, fence: number }
     }
 
-    /// Releases what the command `key` has taken, or ends its wait.
+    /// Releases what the command `id` has taken, or ends its wait.
     pub(crate) fn unlock(
         &mut self,
-        key: CommandKey,
+        id: CommandId,
         name: &str,
         context: &mut ApplyContext,
     ) -> Result<CommandResult, CommandError> {
-        if key.number < FIRST_WAIT {
-            return Err(invalid(format!("command {} takes no locks", key.number)));
+        if id.number < FIRST_WAIT {
+            return Err(invalid(format!("command {} takes no locks", id.number)));
         }
-        self.change_session(key.session, |session| session.waits.close(key.number));
-        self.trim_waits(key.session);
-        if self.is_held_by(name, key) {
-            self.release_permit(name, key, context);
-        } else if self.stop_waiting(name, key) {
+        let key = self.key_of_wait(id);
+        self.change_session(id.session, |session| session.waits.close(id.number));
+        self.trim_waits(id.session);
+        if self.is_held_by(name, id) {
+            self.release_permit(name, id, context);
+        } else if self.stop_waiting(name, id) {
             let error = CommandError::new(Status::Locked, format!("the wait for {name:?} was given up"));
             context.result.replies.push((key, Err(error)));
         } else {
@@ -135,31 +137,31 @@ impl MetadataState {
     }
 
     /// Ends the wait of a command for a lock or at a barrier. Returns whether it waited.
-    fn stop_waiting(&mut self, name: &str, key: CommandKey) -> bool {
-        let arrived = self.barriers.get(name).and_then(|barrier| barrier.arrived.iter().find(|w| w.key() == key));
+    fn stop_waiting(&mut self, name: &str, id: CommandId) -> bool {
+        let arrived = self.barriers.get(name).and_then(|barrier| barrier.arrived.iter().find(|w| w.id() == id));
         if let Some(deadline_ms) = arrived.map(|waiter| waiter.deadline_ms) {
-            self.expiries.remove(&(deadline_ms, Expiry::BarrierWaiter(name.to_owned(), key)));
-            self.leave_barrier(name, key);
+            self.expiries.remove(&(deadline_ms, Expiry::BarrierWaiter(name.to_owned(), id)));
+            self.leave_barrier(name, id);
             return true;
         }
         let Some(lock) = self.locks.get_mut(name) else { return false };
-        let Some(at) = lock.waiting.iter().position(|waiter| waiter.key() == key) else { return false };
+        let Some(at) = lock.waiting.iter().position(|waiter| waiter.id() == id) else { return false };
         let waiter = lock.waiting.remove(at).expect("it was found");
-        self.expiries.remove(&(waiter.deadline_ms, Expiry::LockWaiter(name.to_owned(), key)));
-        self.link_lock(key, name, false);
+        self.expiries.remove(&(waiter.deadline_ms, Expiry::LockWaiter(name.to_owned(), id)));
+        self.link_lock(id, name, false);
         true
     }
 
-    fn is_held_by(&self, name: &str, key: CommandKey) -> bool {
-        self.locks.get(name).is_some_and(|lock| lock.holders.contains_key(&key))
+    fn is_held_by(&self, name: &str, id: CommandId) -> bool {
+        self.locks.get(name).is_some_and(|lock| lock.holders.contains_key(&id))
     }
 
     /// Releases the permit of a holder, and grants it to the next waiting command.
-    fn release_permit(&mut self, name: &str, key: CommandKey, context: &mut ApplyContext) {
+    fn release_permit(&mut self, name: &str, id: CommandId, context: &mut ApplyContext) {
         let lock = self.locks.get_mut(name).expect("the caller has found the lock");
-        let number = lock.holders.remove(&key).expect("the command holds the lock");
+        let number = lock.holders.remove(&id).expect("the command holds the lock");
         let fence = lock.fence(name, number);
-        self.link_lock(key, name, false);
+        self.link_lock(id, name, false);
         context.effect(MemoryEffect::LetGo(fence));
         self.grant_to_waiting(name, context);
     }
@@ -169,27 +171,27 @@ impl MetadataState {
             && lock.holders.len() < lock.permits as usize
             && let Some(waiter) = lock.waiting.pop_front()
         {
-            let key = waiter.key();
-            self.expiries.remove(&(waiter.deadline_ms, Expiry::LockWaiter(name.to_owned(), key)));
-            let result = self.grant_to(name, key, context);
-            self.reply_late(key, Ok(result), context);
+            let id = waiter.id();
+            self.expiries.remove(&(waiter.deadline_ms, Expiry::LockWaiter(name.to_owned(), id)));
+            let result = self.grant_to(name, id, context);
+            self.reply_late(id, Ok(result), context);
         }
         if self.locks.get(name).is_some_and(|lock| lock.holders.is_empty()) {
             self.locks.remove(name);
         }
     }
 
-    pub(crate) fn expire_lock_waiter(&mut self, name: &str, key: CommandKey, context: &mut ApplyContext) {
+    pub(crate) fn expire_lock_waiter(&mut self, name: &str, id: CommandId, context: &mut ApplyContext) {
         let lock = self.locks.get_mut(name).expect("a waiting command belongs to a lock");
-        lock.waiting.retain(|waiter| waiter.key() != key);
-        self.link_lock(key, name, false);
+        lock.waiting.retain(|waiter| waiter.id() != id);
+        self.link_lock(id, name, false);
         let error = CommandError::new(Status::Locked, format!("{name:?} was not free in time"));
-        self.reply_late(key, Err(error), context);
+        self.reply_late(id, Err(error), context);
     }
 
     pub(crate) fn arrive(
         &mut self,
-        key: CommandKey,
+        id: CommandId,
         name: String,
         parties: u32,
         wait_ms: u64,
@@ -205,53 +207,53 @@ impl MetadataState {
             let message = format!("the barrier {name:?} has {} parties, not {parties}", barrier.parties);
             return Err(invalid(message));
         }
-        barrier.arrived.push(WaitingCommand::new(key, deadline_ms));
+        barrier.arrived.push(WaitingCommand::new(id, deadline_ms));
         let is_complete = barrier.arrived.len() == parties as usize;
-        self.expiries.insert((deadline_ms, Expiry::BarrierWaiter(name.clone(), key)));
-        self.link_lock(key, &name, true);
+        self.expiries.insert((deadline_ms, Expiry::BarrierWaiter(name.clone(), id)));
+        self.link_lock(id, &name, true);
         if !is_complete {
             return Ok(None);
         }
         let barrier = self.barriers.remove(&name).expect("it was found");
         let round = self.next_serial();
         for waiter in barrier.arrived {
-            self.link_lock(waiter.key(), &name, false);
-            self.expiries.remove(&(waiter.deadline_ms, Expiry::BarrierWaiter(name.clone(), waiter.key())));
-            if waiter.key() != key {
-                self.reply_late(waiter.key(), Ok(CommandResult::Passed { round }), context);
+            self.link_lock(waiter.id(), &name, false);
+            self.expiries.remove(&(waiter.deadline_ms, Expiry::BarrierWaiter(name.clone(), waiter.id())));
+            if waiter.id() != id {
+                self.reply_late(waiter.id(), Ok(CommandResult::Passed { round }), context);
             }
         }
         Ok(Some(CommandResult::Passed { round }))
     }
 
-    pub(crate) fn expire_barrier_waiter(&mut self, name: &str, key: CommandKey, context: &mut ApplyContext) {
-        self.leave_barrier(name, key);
+    pub(crate) fn expire_barrier_waiter(&mut self, name: &str, id: CommandId, context: &mut ApplyContext) {
+        self.leave_barrier(name, id);
         let message = format!("not all parties arrived at the barrier {name:?} in time");
         let error = CommandError::new(Status::Locked, message);
-        self.reply_late(key, Err(error), context);
+        self.reply_late(id, Err(error), context);
     }
 
-    fn leave_barrier(&mut self, name: &str, key: CommandKey) {
+    fn leave_barrier(&mut self, name: &str, id: CommandId) {
         let barrier = self.barriers.get_mut(name).expect("a waiting command belongs to a barrier");
-        barrier.arrived.retain(|waiter| waiter.key() != key);
+        barrier.arrived.retain(|waiter| waiter.id() != id);
         if barrier.arrived.is_empty() {
             self.barriers.remove(name);
         }
-        self.link_lock(key, name, false);
+        self.link_lock(id, name, false);
     }
 
     /// Releases the locks of an ended session, and removes its waiting commands.
     pub(crate) fn leave_all(&mut self, session: Uuid, locks: &BTreeSet<(String, u64)>, context: &mut ApplyContext) {
-        let locks = locks.iter().map(|(name, number)| (name, CommandKey { session, number: *number }));
+        let locks = locks.iter().map(|(name, number)| (name, CommandId { session, number: *number }));
         // First all waits end, so that no permit passes to the ended session.
-        let held: Vec<_> = locks.filter(|(name, key)| !self.stop_waiting(name, *key)).collect();
-        held.into_iter().for_each(|(name, key)| self.release_permit(name, key, context));
+        let held: Vec<_> = locks.filter(|(name, id)| !self.stop_waiting(name, *id)).collect();
+        held.into_iter().for_each(|(name, id)| self.release_permit(name, id, context));
     }
 
     /// Adds a lock of a command to its session, or removes it.
-    fn link_lock(&mut self, key: CommandKey, name: &str, is_linked: bool) {
-        if let Some(session) = self.sessions.get_mut(&key.session) {
-            let lock = (name.to_owned(), key.number);
+    fn link_lock(&mut self, id: CommandId, name: &str, is_linked: bool) {
+        if let Some(session) = self.sessions.get_mut(&id.session) {
+            let lock = (name.to_owned(), id.number);
             let usage = self.origins.entry(session.origin).or_default();
             usage.lock_links -= session.locks.len();
             self.lock_links -= session.locks.len();

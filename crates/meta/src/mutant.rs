@@ -12,6 +12,8 @@ pub enum Mutant {
     ForgottenTerm,
     /// Breaks "a session stores the replies to its commands": a repeated command is executed again.
     NoMemory,
+    /// Breaks "only a request with the same nonce gets a stored reply": a copy of the client gets it too.
+    AnyNonce,
     /// Breaks ReadIndex (Raft dissertation, section 6.4): a query reads the local state without asking the leader.
     StaleRead,
     /// Breaks "only the leader's clock advances the cluster's time": the clock keeps running after the leader has lost

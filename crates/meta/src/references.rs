@@ -8,7 +8,8 @@ use mcomp_wire::meta::CommandResult;
 use serde::{Deserialize, Serialize};
 
 use crate::allocator::Run;
-use crate::{CommandError, CommandKey, MetadataState};
+use crate::entry::CommandId;
+use crate::{CommandError, MetadataState};
 
 /// Memory with references. Its allocation may be freed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -30,7 +31,7 @@ pub(crate) struct Freed {
 impl MetadataState {
     pub(crate) fn retain(
         &mut self,
-        key: CommandKey,
+        id: CommandId,
         addr: u64,
         generation: u64,
         size: u64,
@@ -44,14 +45,14 @@ impl MetadataState {
             let message = format!("the allocation at {addr} has only {present} of {size} bytes: it has shrunk");
             return Err(CommandError::new(Status::OutOfRange, message));
         }
-        self.change_session(key.session, |session| session.references.insert(key.number, addr));
+        self.change_session(id.session, |session| session.references.insert(id.number, addr));
         self.retained.entry(addr).or_insert(Retained { generation, count: 0, freed: None }).count += 1;
         Ok(CommandResult::Done)
     }
 
-    pub(crate) fn unretain(&mut self, key: CommandKey) -> Result<CommandResult, CommandError> {
-        let addr = self.change_session(key.session, |session| session.references.remove(&key.number)).flatten();
-        let missing = || format!("command {} of this session holds no reference", key.number);
+    pub(crate) fn unretain(&mut self, id: CommandId) -> Result<CommandResult, CommandError> {
+        let addr = self.change_session(id.session, |session| session.references.remove(&id.number)).flatten();
+        let missing = || format!("command {} of this session holds no reference", id.number);
         self.end_reference(addr.ok_or_else(|| CommandError::new(Status::NotFound, missing()))?);
         Ok(CommandResult::Done)
     }

@@ -3,6 +3,9 @@
 //! A session expires without heartbeats. It stores each reply until the client acknowledges it. So a command that is
 //! sent again, even to another server or after a change of leader, gets its first reply (Raft dissertation, section
 //! 6.3).
+//!
+//! A copy of the client's virtual machine sends other commands with the same numbers. The nonce of a command reveals that.
+//! The session then rejects all commands until it expires, so both copies learn of the loss before its locks pass on.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,6 +16,7 @@ use mcomp_wire::{Status, limits};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
+use crate::entry::CommandId;
 use crate::mutant::{self, Mutant};
 use crate::size::OriginUsage;
 use crate::state::{ApplyContext, Expiry, invalid};
@@ -27,10 +31,12 @@ pub(crate) struct SessionEntry {
     pub(crate) origin: Option<SessionOrigin>,
     pub(crate) ttl_ms: u64,
     pub(crate) deadline_ms: u64,
+    /// Whether two copies of the client have used the session.
+    pub(crate) is_copied: bool,
     /// The client has acknowledged the replies up to this number.
     pub(crate) acked_up_to: u64,
     /// Replies to later commands.
-    pub(crate) replies: BTreeMap<u64, StoredReply>,
+    pub(crate) replies: BTreeMap<u64, StoredCommand>,
     /// Commands that may wait, by number.
     pub(crate) waits: WaitingCommands,
     /// Addresses of its references, by the number of the command that took each.
@@ -46,6 +52,24 @@ pub(crate) struct SessionEntry {
 
 type StoredReply = Result<CommandReply, CommandError>;
 
+/// An executed command, as its session stores it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct StoredCommand {
+    nonce: u64,
+    /// `None` while the command waits.
+    reply: Option<StoredReply>,
+}
+
+impl StoredCommand {
+    /// Compares this command with a request that has its number.
+    fn compare(&self, request: &CommandRequest) -> Known {
+        if self.nonce != request.nonce && mutant::active() != Mutant::AnyNonce {
+            return Known::OtherNonce;
+        }
+        self.reply.clone().map_or(Known::Waits, Known::Done)
+    }
+}
+
 /// Commands of a session that may wait.
 ///
 /// They end in any order, so the client cannot acknowledge all up to a number. Instead, the session knows which numbers
@@ -56,8 +80,8 @@ pub(crate) struct WaitingCommands {
     last: u64,
     /// Lower numbers that were not used yet, at most [`limits::MAX_WAITING`]. Older ones count as used.
     unused: BTreeSet<u64>,
-    /// Replies, at most [`limits::MAX_WAITING`]; `None` for a command that still waits.
-    replies: BTreeMap<u64, Option<StoredReply>>,
+    /// Commands that wait or have a reply, at most [`limits::MAX_WAITING`].
+    replies: BTreeMap<u64, StoredCommand>,
 }
 
 /// Whether a command was executed before.
@@ -66,6 +90,10 @@ pub(crate) enum Known {
     /// It still waits.
     Waits,
     Done(StoredReply),
+    /// It is a heartbeat without a number, which may be executed any number of times.
+    Heartbeat,
+    /// Another command has used its number.
+    OtherNonce,
 }
 
 impl MetadataState {
@@ -94,6 +122,7 @@ impl MetadataState {
             origin,
             ttl_ms,
             deadline_ms,
+            is_copied: false,
             acked_up_to: 0,
             replies: BTreeMap::new(),
             waits: WaitingCommands::default(),
@@ -128,12 +157,15 @@ impl MetadataState {
             let message = format!("session {id} has ended or expired: open a new one");
             return Err(CommandError::new(Status::NoSession, message));
         };
+        if session.is_copied || request.command == Command::ReportCopy {
+            return Err(self.reject_copies(id));
+        }
         let deadline_ms = now_ms.saturating_add(session.ttl_ms);
         self.expiries.remove(&(session.deadline_ms, Expiry::Session(id)));
         self.expiries.insert((deadline_ms, Expiry::Session(id)));
         session.deadline_ms = deadline_ms;
-        if request.command == Command::KeepAlive {
-            return Ok(Known::New);
+        if request.command == Command::KeepAlive && request.number == 0 {
+            return Ok(Known::Heartbeat);
         }
         if request.command.may_wait() != (request.number >= FIRST_WAIT) {
             let message = format!("number {} is for other commands: those that may wait begin at 2^63", request.number);
@@ -142,7 +174,7 @@ impl MetadataState {
         let origin = session.origin;
         let window = if self.check_memory(origin).is_ok() { limits::MAX_UNANSWERED } else { FULL_WINDOW };
         let known = self.change_session(id, |session| match request.number {
-            number @ FIRST_WAIT.. => session.waits.begin(number),
+            FIRST_WAIT.. => session.waits.begin(request),
             _ => session.begin(request, window as u64),
         });
         self.trim_waits(id);
@@ -157,7 +189,7 @@ impl MetadataState {
             return;
         }
         self.change_session(id, |SessionEntry { waits, .. }| {
-            for _ in FULL_WINDOW..waits.replies.values().flatten().count() {
+            for _ in FULL_WINDOW..waits.replies.values().filter(|command| command.reply.is_some()).count() {
                 waits.drop_oldest_reply();
             }
             while bytes >= share && waits.unused.len() > FULL_WINDOW {
@@ -191,7 +223,14 @@ impl MetadataState {
 
     /// Whether a command waits for a lock or at a barrier.
     pub fn is_waiting(&self, key: CommandKey) -> bool {
-        self.sessions.get(&key.session).is_some_and(|session| session.waits.replies.get(&key.number) == Some(&None))
+        let stored = self.sessions.get(&key.session).and_then(|session| session.waits.replies.get(&key.number));
+        stored == Some(&StoredCommand { nonce: key.nonce, reply: None })
+    }
+
+    /// Key of the request of a command that waits.
+    pub(crate) fn key_of_wait(&self, id: CommandId) -> CommandKey {
+        let stored = self.sessions.get(&id.session).and_then(|session| session.waits.replies.get(&id.number));
+        id.key(stored.map_or(0, |command| command.nonce))
     }
 
     /// Stores the reply to a command in case the client sends it again.
@@ -199,23 +238,30 @@ impl MetadataState {
         if mutant::active() == Mutant::NoMemory {
             return;
         }
-        self.change_session(key.session, |session| match reply {
-            reply if key.number >= FIRST_WAIT => session.waits.store(key.number, reply),
-            Some(reply) if key.number > session.acked_up_to => drop(session.replies.insert(key.number, reply)),
-            _ => {}
+        let command = StoredCommand { nonce: key.nonce, reply };
+        self.change_session(key.session, |session| {
+            let replies = if key.number >= FIRST_WAIT { &mut session.waits.replies } else { &mut session.replies };
+            replies.insert(key.number, command);
         });
     }
 
     /// Stores and returns the reply to a command that has waited.
     pub(crate) fn reply_late(
         &mut self,
-        key: CommandKey,
+        id: CommandId,
         reply: Result<CommandResult, CommandError>,
         context: &mut ApplyContext,
     ) {
-        let reply = reply.map(|result| self.reply_with(result));
+        let (key, reply) = (self.key_of_wait(id), reply.map(|result| self.reply_with(result)));
         self.store_reply(key, Some(reply.clone()));
         context.result.replies.push((key, reply));
+    }
+
+    /// Lets a session expire that two copies of a client use. Returns the error for their commands.
+    pub(crate) fn reject_copies(&mut self, id: Uuid) -> CommandError {
+        self.change_session(id, |session| session.is_copied = true);
+        let message = format!("session {id} is lost, because two copies of a process use it: open a new one");
+        CommandError::new(Status::NoSession, message)
     }
 
     /// Ends a session. `owner` gets its allocations: they are orphans unless the client has closed the session.
@@ -252,8 +298,8 @@ impl MetadataState {
 impl SessionEntry {
     fn begin(&mut self, request: &CommandRequest, window: u64) -> Result<Known, CommandError> {
         let number = request.number;
-        if let Some(reply) = self.replies.get(&number) {
-            return Ok(Known::Done(reply.clone()));
+        if let Some(stored) = self.replies.get(&number) {
+            return Ok(stored.compare(request));
         }
         if number <= self.acked_up_to {
             return Err(result_lost(number));
@@ -272,8 +318,8 @@ impl SessionEntry {
 
     /// Estimated bytes of the stored replies, the skipped numbers and the references.
     pub(crate) fn reply_bytes(&self) -> usize {
-        let of_waits = self.waits.replies.values().flatten();
-        self.replies.values().chain(of_waits).map(size::of_reply).sum::<usize>()
+        let commands = self.replies.values().chain(self.waits.replies.values());
+        commands.filter_map(|command| command.reply.as_ref()).map(size::of_reply).sum::<usize>()
             + size::NUMBER * self.waits.unused.len()
             + size::REFERENCE * self.references.len()
     }
@@ -281,11 +327,10 @@ impl SessionEntry {
 
 impl WaitingCommands {
     /// Looks up a command. A new one uses its number.
-    fn begin(&mut self, number: u64) -> Result<Known, CommandError> {
-        match self.replies.get(&number) {
-            Some(Some(reply)) => return Ok(Known::Done(reply.clone())),
-            Some(None) => return Ok(Known::Waits),
-            None => {}
+    fn begin(&mut self, request: &CommandRequest) -> Result<Known, CommandError> {
+        let number = request.number;
+        if let Some(stored) = self.replies.get(&number) {
+            return Ok(stored.compare(request));
         }
         if self.replies.len() >= limits::MAX_WAITING && !self.drop_oldest_reply() {
             let message = format!("{} commands of this session wait for locks and barriers", limits::MAX_WAITING);
@@ -295,7 +340,7 @@ impl WaitingCommands {
     }
 
     fn drop_oldest_reply(&mut self) -> bool {
-        let oldest = self.replies.iter().find(|(_, reply)| reply.is_some()).map(|(number, _)| *number);
+        let oldest = self.replies.iter().find(|(_, command)| command.reply.is_some()).map(|(number, _)| *number);
         oldest.is_some_and(|number| self.replies.remove(&number).is_some())
     }
 
@@ -311,10 +356,6 @@ impl WaitingCommands {
         }
         self.last = number;
         true
-    }
-
-    fn store(&mut self, number: u64, reply: Option<StoredReply>) {
-        self.replies.insert(number, reply);
     }
 
     /// Forgets a command whose client no longer wants its reply. If it has not arrived yet, it will have no effect.

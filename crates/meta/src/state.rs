@@ -7,6 +7,7 @@ use mcomp_wire::{ClusterSize, Space, Status, limits};
 use uuid::Uuid;
 
 use crate::allocator::{Allocator, FitPolicy};
+use crate::entry::CommandId;
 use crate::leases::LeaseState;
 use crate::locks::{BarrierEntry, LockEntry};
 use crate::references::Retained;
@@ -90,8 +91,8 @@ pub(crate) enum Expiry {
     Session(Uuid),
     Lease(Uuid),
     Quarantine(u64),
-    LockWaiter(String, CommandKey),
-    BarrierWaiter(String, CommandKey),
+    LockWaiter(String, CommandId),
+    BarrierWaiter(String, CommandId),
 }
 
 /// Result of a command; `None` while it waits.
@@ -201,8 +202,8 @@ impl MetadataState {
                 Expiry::Session(id) => self.end_session(id, Owner::Orphaned, context),
                 Expiry::Lease(id) => self.expire_lease(id, context),
                 Expiry::Quarantine(addr) => self.end_quarantine(addr),
-                Expiry::LockWaiter(name, key) => self.expire_lock_waiter(&name, key, context),
-                Expiry::BarrierWaiter(name, key) => self.expire_barrier_waiter(&name, key, context),
+                Expiry::LockWaiter(name, id) => self.expire_lock_waiter(&name, id, context),
+                Expiry::BarrierWaiter(name, id) => self.expire_barrier_waiter(&name, id, context),
             }
         }
     }
@@ -247,24 +248,22 @@ impl MetadataState {
         if self.is_repeated_replacement(&request) {
             return Some(Ok(self.reply_with(CommandResult::Done)));
         }
-        let number = request.number;
+        let key = CommandKey::of(&request);
         match self.session_for(&request) {
             Ok(Known::New) => {}
             Ok(Known::Waits) => return None,
             Ok(Known::Done(reply)) => return Some(reply),
+            Ok(Known::Heartbeat) => return Some(Ok(self.reply_with(CommandResult::Done))),
+            Ok(Known::OtherNonce) => return Some(Err(self.reject_copies(key.session))),
             Err(error) => return Some(Err(error)),
         }
-        if request.command == Command::KeepAlive {
-            // A repetition has the same effect, so the reply is not stored.
-            return Some(Ok(self.reply_with(CommandResult::Done)));
-        }
-        let outcome = self.run_command(request.session, number, request.command, context);
+        let outcome = self.run_command(key.session, key.number, request.command, context);
         let reply = match outcome {
             Ok(None) => None,
             Ok(Some(result)) => Some(Ok(self.reply_with(result))),
             Err(error) => Some(Err(error)),
         };
-        self.store_reply(CommandKey { session: request.session, number }, reply.clone());
+        self.store_reply(key, reply.clone());
         reply
     }
 
@@ -275,7 +274,7 @@ impl MetadataState {
         command: Command,
         context: &mut ApplyContext,
     ) -> CommandOutcome {
-        let key = CommandKey { session, number };
+        let id = CommandId { session, number };
         self.check_no_restore(&command)?;
         let origin = self.sessions[&session].origin;
         match command {
@@ -286,6 +285,7 @@ impl MetadataState {
             _ => {}
         }
         match command {
+            Command::KeepAlive => Ok(Some(CommandResult::Done)),
             Command::CloseSession => {
                 self.end_session(session, Owner::Cluster, context);
                 Ok(Some(CommandResult::Done))
@@ -299,16 +299,16 @@ impl MetadataState {
             Command::Publish { addr, name, labels, replace } => {
                 self.publish(session, addr, (name, labels), replace, context).map(Some)
             }
-            Command::Retain { addr, generation, size } => self.retain(key, addr, generation, size).map(Some),
-            Command::Unretain { taken_by } => self.unretain(CommandKey { session, number: taken_by }).map(Some),
+            Command::Retain { addr, generation, size } => self.retain(id, addr, generation, size).map(Some),
+            Command::Unretain { taken_by } => self.unretain(CommandId { session, number: taken_by }).map(Some),
             Command::Renew { lease, lease_ms } => self.renew_lease(lease, lease_ms, context).map(Some),
             Command::Release { lease } => self.release_lease(lease, context).map(Some),
             Command::Transfer { lease, to } => self.transfer_lease(lease, to, context).map(Some),
-            Command::Acquire { name, permits, wait_ms } => self.acquire(key, name, permits, wait_ms, context),
+            Command::Acquire { name, permits, wait_ms } => self.acquire(id, name, permits, wait_ms, context),
             Command::Unlock { name, taken_by } => {
-                self.unlock(CommandKey { session, number: taken_by }, &name, context).map(Some)
+                self.unlock(CommandId { session, number: taken_by }, &name, context).map(Some)
             }
-            Command::Arrive { name, parties, wait_ms } => self.arrive(key, name, parties, wait_ms, context),
+            Command::Arrive { name, parties, wait_ms } => self.arrive(id, name, parties, wait_ms, context),
             Command::FreeOrphans => Ok(Some(self.free_orphans(context))),
             Command::ReplaceAllocations { part, last, above, allocations } => {
                 self.replace_allocations(session, part, last.then_some(above), allocations, context).map(Some)
@@ -317,13 +317,13 @@ impl MetadataState {
             Command::AddServer { server, address, replicas, epoch } => {
                 self.add_server(server, address, replicas, epoch).map(Some)
             }
-            Command::KeepAlive
-            | Command::OpenSession { .. }
+            Command::OpenSession { .. }
             | Command::OpenSessionFrom { .. }
             | Command::EndSession { .. }
             | Command::Join { .. }
             | Command::CopiesReceived { .. }
-            | Command::ReportMemory { .. } => unreachable!("executed without a stored reply"),
+            | Command::ReportMemory { .. }
+            | Command::ReportCopy => unreachable!("executed without a stored reply"),
         }
     }
 

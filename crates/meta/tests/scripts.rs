@@ -9,7 +9,7 @@
 //! | `wait TIME` | lets time pass; what ends meanwhile is listed with its time |
 //! | `quarantine TIME` | sets the quarantine of memory whose lease expires |
 //! | `CLIENT open TIME` | opens a session that expires after TIME without heartbeats |
-//! | `CLIENT keep-alive`, `close`, `free-orphans` | |
+//! | `CLIENT keep-alive`, `close`, `report-copy`, `free-orphans` | |
 //! | `CLIENT alloc SIZE` | options: `name=N lease=TIME shared avoid=0,1 label=KEY:VALUE` |
 //! | `CLIENT free ADDR`, `resize ADDR SIZE`, `replace FROM TO` | option of the first two: `generation=N` |
 //! | `CLIENT publish ADDR NAME` | option: `replace` |
@@ -19,7 +19,7 @@
 //! | `CLIENT unlock NAME` | of its last `lock` or `barrier`, or of the one with number `taken-by=N` |
 //! | `CLIENT restore PART` | a part of an allocation table: `alloc=ADDR,SIZE,CAPACITY[,NAME] last above=N` |
 //! | `CLIENT move SERVER ADDRESS`, `add-server SERVER ADDRESS` | the address `-` cancels a move; `replicas=N epoch=N` |
-//! | `CLIENT retry` | sends the last request again; all requests may have `number=N acked=N` |
+//! | `CLIENT retry` | sends the last request again; all requests may have `number=N acked=N nonce=N` |
 //! | `join SERVER MEMORY` | a server has started: `version=N address=A epoch=N`; memories are named by numbers |
 //! | `received SERVER MEMORY STEP` | a server has received its copies in this step: `replicas=N epoch=N` |
 //! | `report SERVER MEMORY` | a server without replicas reports its memory: `replaces` |
@@ -41,7 +41,7 @@ use script::Words;
 
 mod script;
 
-const MUTANTS: [Mutant; 3] = [Mutant::NoMemory, Mutant::AnySeat, Mutant::EmptyVoter];
+const MUTANTS: [Mutant; 4] = [Mutant::NoMemory, Mutant::AnyNonce, Mutant::AnySeat, Mutant::EmptyVoter];
 
 #[test]
 fn scripts_leave_their_traces() {
@@ -168,7 +168,9 @@ impl Runner {
             client.waits.insert(words.at(2).to_owned(), number_sent);
         }
         let acked_up_to = words.option("acked").map_or(0, number);
-        client.last = Some(CommandRequest { session: client.session, number: number_sent, acked_up_to, command });
+        let nonce = words.option("nonce").map_or(client.number, number);
+        client.last =
+            Some(CommandRequest { session: client.session, number: number_sent, acked_up_to, command, nonce });
         let trace = self.apply(self.clients[name].last.clone());
         if words.at(1) == "open" {
             self.clients.get_mut(name).expect("the client exists").session = Uuid::from_u128(self.random);
@@ -182,6 +184,7 @@ impl Runner {
         match words.at(1) {
             "open" => Command::OpenSession { token: Uuid::from_u128(1 << 80 | self.random), ttl_ms: time(words.at(2)) },
             "keep-alive" => Command::KeepAlive,
+            "report-copy" => Command::ReportCopy,
             "close" => Command::CloseSession,
             "free-orphans" => Command::FreeOrphans,
             "alloc" => Command::Allocate(spec(words)),
@@ -247,7 +250,7 @@ impl Runner {
             address: words.option("address").map_or(format!("host{server}:1"), str::to_owned),
             epoch: words.option("epoch").map_or(0, number),
         };
-        self.apply(Some(CommandRequest { session: Uuid::nil(), number: 0, acked_up_to: 0, command }))
+        self.apply(Some(CommandRequest::without_session(command)))
     }
 
     fn received(&mut self, words: &Words<'_>) -> Vec<String> {
@@ -258,13 +261,13 @@ impl Runner {
             replicas: words.option("replicas").map_or(3, number) as u32,
             epoch: self.epoch(words),
         };
-        self.apply(Some(CommandRequest { session: Uuid::nil(), number: 0, acked_up_to: 0, command }))
+        self.apply(Some(CommandRequest::without_session(command)))
     }
 
     fn report(&mut self, words: &Words<'_>) -> Vec<String> {
         let (server, replaces) = (number(words.at(1)) as u32, words.has("replaces"));
         let command = Command::ReportMemory { server, memory: memory(words.at(2)), replaces };
-        self.apply(Some(CommandRequest { session: Uuid::nil(), number: 0, acked_up_to: 0, command }))
+        self.apply(Some(CommandRequest::without_session(command)))
     }
 
     fn lease(&self, name: &str) -> Uuid {

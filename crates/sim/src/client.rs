@@ -78,7 +78,8 @@ impl Client {
                     (self.session.expect("it has opened one"), first + self.number)
                 }
             };
-            let ask = CommandRequest { session, number, acked_up_to: self.number.saturating_sub(1), command };
+            let ask =
+                CommandRequest { session, number, acked_up_to: self.number.saturating_sub(1), command, nonce: number };
             if let Command::ReplaceAllocations { last: true, .. } = ask.command {
                 let (_, allocations) = self.coming.take().expect("it has brought all of it");
                 oracle.may_reset(CommandKey::of(&ask), allocations);

@@ -15,7 +15,7 @@ use crate::{ClusterSize, Malformed, limits};
 #[cfg(test)]
 mod golden;
 
-/// A command of a session. If a session repeats a number, it gets the stored reply.
+/// A command of a session. If a session repeats a number with the same nonce, it gets the stored reply.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CommandRequest {
     /// The session; nil for [`Command::OpenSession`].
@@ -27,6 +27,16 @@ pub struct CommandRequest {
     pub acked_up_to: u64,
     /// The command.
     pub command: Command,
+    /// Random bits that are new for each command, or 0. Two copies of a virtual machine have the same session and the
+    /// same numbers, and only this tells their commands apart.
+    pub nonce: u64,
+}
+
+impl CommandRequest {
+    /// The request for a command that belongs to no session.
+    pub fn without_session(command: Command) -> CommandRequest {
+        CommandRequest { session: Uuid::nil(), number: 0, acked_up_to: 0, command, nonce: 0 }
+    }
 }
 
 /// First number of a command that may wait for other clients ([`Command::may_wait`]). `acked_up_to` does not cover these.
@@ -42,7 +52,7 @@ pub enum Command {
         /// Time without a heartbeat after which the session expires, in milliseconds.
         ttl_ms: u64,
     },
-    /// Heartbeat of the session.
+    /// Heartbeat of the session. With the number 0, its reply is not stored.
     KeepAlive,
     /// Closes the session. Its allocations remain unless they are [`EPHEMERAL`]; its locks are released.
     CloseSession,
@@ -227,6 +237,9 @@ pub enum Command {
         /// Number of the command that took it.
         taken_by: u64,
     },
+    /// Reports that a copy of the client uses this session too. The session then accepts no commands, and expires. This
+    /// command has no number.
+    ReportCopy,
 }
 
 /// Origin of a session, as the server knows it to which the client was connected. Sessions are shared out among origins.

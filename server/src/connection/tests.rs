@@ -109,5 +109,5 @@ fn a_half_closed_connection_gets_its_last_reply() {
 
 fn open_session(token: u128) -> CommandRequest {
     let command = Command::OpenSession { token: Uuid::from_u128(token), ttl_ms: 10_000 };
-    CommandRequest { session: Uuid::nil(), number: 0, acked_up_to: 0, command }
+    CommandRequest::without_session(command)
 }

@@ -130,7 +130,7 @@ impl Replicas {
         // The Raft node adds the address version.
         let (address, epoch) = (self.address.clone(), self.segment.replica_epoch());
         let command = Command::Join { server: self.id, memory, address_version: 0, address, epoch };
-        let request = CommandRequest { session: Uuid::nil(), number: 0, acked_up_to: 0, command };
+        let request = CommandRequest::without_session(command);
         let mut was_rejected = false;
         while !self.is_stopping() {
             match metadata.command(request.clone()) {
@@ -162,7 +162,7 @@ impl Replicas {
             let epoch = self.membership.read().epoch;
             if self.is_whole() && self.transport.all_serve(|| self.is_stopping()) {
                 let command = Command::CopiesReceived { server: self.id, memory, shape, replicas, epoch };
-                match metadata.command(CommandRequest { session: Uuid::nil(), number: 0, acked_up_to: 0, command }) {
+                match metadata.command(CommandRequest::without_session(command)) {
                     Ok(_) => return,
                     Err(error) => tracing::debug!(reason = error.message, "the next step of the growth must wait"),
                 }

@@ -153,7 +153,7 @@ impl Cluster {
     }
 
     fn send(&mut self, at: Option<usize>, session: Uuid, command: Command) -> CommandResult {
-        let request = CommandRequest { session, number: 1, acked_up_to: 0, command };
+        let request = CommandRequest { session, number: 1, acked_up_to: 0, command, nonce: 0 };
         let ticket = CommandKey::of(&request);
         self.wait_until(&format!("{:?} has a reply", request.command), |cluster| {
             if let Some(at) = at.or(cluster.leader()) {
@@ -313,8 +313,7 @@ fn all_servers_are_replaced_in_turn() {
         // The replaced servers cannot join again when there is a leader.
         (0..3).for_each(|new| cluster.start(3 + new));
         cluster.wait_until("there is a leader", |cluster| cluster.leader().is_some());
-        let request =
-            |server| CommandRequest { session: Uuid::nil(), number: 0, acked_up_to: 0, command: join(server, 55, 0) };
+        let request = |server| CommandRequest::without_session(join(server, 55, 0));
         let leader = cluster.leader().expect("there is one");
         cluster.node(leader).receive(RaftPeer::first(0), PeerMessage::Forward(request(0))).unwrap();
         (0..10).for_each(|_| cluster.step());
@@ -439,12 +438,8 @@ fn committed_commands_are_answered_before_the_disk_write() {
     let mut cluster = Cluster::new(Compaction::default());
     let leader = cluster.leader().expect("there is one");
     let follower = (leader + 1) % 3;
-    let open = |token| CommandRequest {
-        session: Uuid::nil(),
-        number: 0,
-        acked_up_to: 0,
-        command: Command::OpenSession { token: Uuid::from_u128(token), ttl_ms: 1000 },
-    };
+    let open =
+        |token| CommandRequest::without_session(Command::OpenSession { token: Uuid::from_u128(token), ttl_ms: 1000 });
     let (first, second) = (open(1001), open(1002));
     cluster.node(leader).submit(first.clone());
     // Leader and follower store the first command, and the leader receives the confirmation.
@@ -479,7 +474,7 @@ fn replaced_leader_commits() -> bool {
     cluster.start(third);
     cluster.machines[old].node = frozen;
     let command = Command::OpenSession { token: Uuid::max(), ttl_ms: 10_000 };
-    let request = CommandRequest { session: Uuid::nil(), number: 0, acked_up_to: 0, command };
+    let request = CommandRequest::without_session(command);
     cluster.node(old).submit(request.clone());
     (0..30).for_each(|_| cluster.step());
     if cluster.replies.contains_key(&CommandKey::of(&request)) {
@@ -525,7 +520,7 @@ fn one_of_two_servers_votes_for_a_shorter_log() {
     cluster.kill(lost);
     let stored = cluster.machines[leader].disk.last_index();
     let command = Command::OpenSession { token: Uuid::max(), ttl_ms: 10_000 };
-    cluster.node(leader).submit(CommandRequest { session: Uuid::nil(), number: 1, acked_up_to: 0, command });
+    cluster.node(leader).submit(CommandRequest { session: Uuid::nil(), number: 1, acked_up_to: 0, command, nonce: 0 });
     cluster.step();
     // The crash below takes this entry.
     assert_eq!(cluster.machines[leader].disk.last_index(), stored + 1);

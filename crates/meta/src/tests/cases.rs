@@ -43,7 +43,7 @@ fn a_wait_that_was_given_up_never_takes_the_lock() {
 fn apply(state: &mut MetadataState, session: Uuid, number: u64, command: Command) -> Result<CommandResult, Status> {
     let index = state.index() + 1;
     let stamp = Stamp { random: Uuid::from_u128(index.into()), ..Stamp::default() };
-    let request = CommandRequest { session, number, acked_up_to: number.saturating_sub(1), command };
+    let request = CommandRequest { session, number, acked_up_to: number.saturating_sub(1), command, nonce: 0 };
     let (_, reply) = state.apply(index, Entry { stamp, request: Some(request) }).replies.remove(0);
     reply.map(|reply| reply.result).map_err(|error| error.status)
 }

@@ -57,8 +57,8 @@ impl Harness {
     pub(crate) fn open(&mut self, ttl_ms: u64) -> TestClient {
         let token = Uuid::from_u128(u128::from(self.state.index()));
         let command = Command::OpenSession { token, ttl_ms };
-        self.apply(Some(CommandRequest { session: Uuid::nil(), number: 0, acked_up_to: 0, command }));
-        match self.reply_to(CommandKey { session: token, number: 0 }) {
+        self.apply(Some(CommandRequest::without_session(command)));
+        match self.reply_to(CommandKey { session: token, number: 0, nonce: 0 }) {
             Some(Ok(CommandReply { result: CommandResult::Session { id, .. }, .. })) => {
                 TestClient { session: id, number: 0 }
             }
@@ -77,7 +77,7 @@ pub(crate) struct TestClient {
 impl TestClient {
     /// The key of the last command.
     pub(crate) fn key(&self) -> CommandKey {
-        CommandKey { session: self.session, number: self.number }
+        CommandKey { session: self.session, number: self.number, nonce: 0 }
     }
 
     /// Sends the next command, and returns its reply if it does not wait.
@@ -97,7 +97,13 @@ impl TestClient {
         command: Command,
     ) -> Option<Result<CommandReply, CommandError>> {
         self.number = if command.may_wait() { self.number | FIRST_WAIT } else { self.number & !FIRST_WAIT };
-        harness.apply(Some(CommandRequest { session: self.session, number: self.number, acked_up_to: 0, command }));
+        harness.apply(Some(CommandRequest {
+            session: self.session,
+            number: self.number,
+            acked_up_to: 0,
+            command,
+            nonce: 0,
+        }));
         harness.reply_to(self.key())
     }
 

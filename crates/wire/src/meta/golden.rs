@@ -53,8 +53,8 @@ fn allocation_bytes() -> Vec<u8> {
 
 #[test]
 fn golden_ask() {
-    let ask = CommandRequest { session: ID, number: 300, acked_up_to: 2, command: Command::KeepAlive };
-    same(&ask, &[ID_BYTES, &[0xac, 2], &[2], &[1]]);
+    let ask = CommandRequest { session: ID, number: 300, acked_up_to: 2, command: Command::KeepAlive, nonce: 9 };
+    same(&ask, &[ID_BYTES, &[0xac, 2], &[2], &[1], &[9]]);
 }
 
 #[test]
@@ -97,6 +97,7 @@ fn golden_commands() {
     );
     same(&Command::Retain { addr: 300, generation: 9, size: 7 }, &[&[23], &[0xac, 2], &[9], &[7]]);
     same(&Command::Unretain { taken_by: 300 }, &[&[24], &[0xac, 2]]);
+    same(&Command::ReportCopy, &[&[25]]);
     let part = Command::ReplaceAllocations { part: 7, last: true, above: 300, allocations: vec![an_allocation()] };
     same(&part, &[&[14], &[7], &[1], &[0xac, 2], &[1], &allocation_bytes()]);
     let join = Command::Join { server: 2, memory: ID, address_version: 300, address: "h:1".into(), epoch: 5 };
@@ -122,8 +123,8 @@ fn golden_commands() {
 #[test]
 fn golden_example() {
     let command = Command::Allocate(AllocationSpec { size: 300, ..AllocationSpec::default() });
-    let ask = CommandRequest { session: ID, number: 1, acked_up_to: 0, command };
-    same(&ask, &[ID_BYTES, &[1, 0, 3, 0xac, 2, 0, 0, 0, 0, 0]]);
+    let ask = CommandRequest { session: ID, number: 1, acked_up_to: 0, command, nonce: 0 };
+    same(&ask, &[ID_BYTES, &[1, 0, 3, 0xac, 2, 0, 0, 0, 0, 0, 0]]);
     let (name, lease, labels) = (None, None, Vec::new());
     let (size, capacity, owner) = (300, 304, Owner::Session(ID));
     let allocation = Allocation { addr: 0, size, capacity, generation: 1, name, owner, lease, labels, created_ms: 100 };

@@ -121,7 +121,7 @@ pub struct Node {
     /// Whether this server has asked for that index since the last tick.
     has_asked_leader: bool,
     /// As the leader: what must be committed before each server without a log gets its confirmation.
-    join_entries: BTreeMap<u32, JoinEntry>,
+    join_entries: BTreeMap<RaftPeer, JoinEntry>,
     /// Random part of the context of each read. It distinguishes the reads of this process from all others.
     read_nonce: u64,
     /// The logs of the other servers, as far as they have reported them.

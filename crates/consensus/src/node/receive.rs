@@ -171,9 +171,9 @@ impl Node {
             return false;
         }
         let (term, last, committed) = (raft.term, raft.raft_log.last_index(), raft.raft_log.committed);
-        let known = self.join_entries.get(&from.server).filter(|entry| entry.context == context && entry.term == term);
+        let known = self.join_entries.get(&from).filter(|entry| entry.context == context && entry.term == term);
         let index = known.map_or(last + 1, |entry| entry.index);
-        self.join_entries.insert(from.server, JoinEntry { context: context.to_vec(), term, index });
+        self.join_entries.insert(from, JoinEntry { context: context.to_vec(), term, index });
         if last < index {
             self.propose(None);
         }

@@ -137,7 +137,7 @@ impl MetadataState {
     }
 
     /// Ends the wait of a command for a lock or at a barrier. Returns whether it waited.
-    fn stop_waiting(&mut self, name: &str, id: CommandId) -> bool {
+    pub(crate) fn stop_waiting(&mut self, name: &str, id: CommandId) -> bool {
         let arrived = self.barriers.get(name).and_then(|barrier| barrier.arrived.iter().find(|w| w.id() == id));
         if let Some(deadline_ms) = arrived.map(|waiter| waiter.deadline_ms) {
             self.expiries.remove(&(deadline_ms, Expiry::BarrierWaiter(name.to_owned(), id)));

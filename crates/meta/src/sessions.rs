@@ -64,7 +64,7 @@ impl StoredCommand {
     /// Compares this command with a request that has its number.
     fn compare(&self, request: &CommandRequest) -> Known {
         if self.nonce != request.nonce && mutant::active() != Mutant::AnyNonce {
-            return Known::OtherNonce;
+            return Known::Copied;
         }
         self.reply.clone().map_or(Known::Waits, Known::Done)
     }
@@ -92,8 +92,8 @@ pub(crate) enum Known {
     Done(StoredReply),
     /// It is a heartbeat without a number, which may be executed any number of times.
     Heartbeat,
-    /// Another command has used its number.
-    OtherNonce,
+    /// Two copies of the client use the session.
+    Copied,
 }
 
 impl MetadataState {
@@ -158,7 +158,7 @@ impl MetadataState {
             return Err(CommandError::new(Status::NoSession, message));
         };
         if session.is_copied || request.command == Command::ReportCopy {
-            return Err(self.reject_copies(id));
+            return Ok(Known::Copied);
         }
         let deadline_ms = now_ms.saturating_add(session.ttl_ms);
         self.expiries.remove(&(session.deadline_ms, Expiry::Session(id)));
@@ -257,11 +257,20 @@ impl MetadataState {
         context.result.replies.push((key, reply));
     }
 
-    /// Lets a session expire that two copies of a client use. Returns the error for their commands.
-    pub(crate) fn reject_copies(&mut self, id: Uuid) -> CommandError {
-        self.change_session(id, |session| session.is_copied = true);
-        let message = format!("session {id} is lost, because two copies of a process use it: open a new one");
-        CommandError::new(Status::NoSession, message)
+    /// Lets a session expire that two copies of a client use, and ends its waits. Returns the error for their commands.
+    pub(crate) fn reject_copies(&mut self, session: Uuid, context: &mut ApplyContext) -> CommandError {
+        let message = format!("session {session} is lost, because two copies of a process use it: open a new one");
+        let error = CommandError::new(Status::NoSession, message);
+        let entry = self.sessions.get_mut(&session).expect("the session was found");
+        if !std::mem::replace(&mut entry.is_copied, true) {
+            for (name, number) in entry.locks.clone() {
+                let id = CommandId { session, number };
+                if self.stop_waiting(&name, id) {
+                    self.reply_late(id, Err(error.clone()), context);
+                }
+            }
+        }
+        error
     }
 
     /// Ends a session. `owner` gets its allocations: they are orphans unless the client has closed the session.

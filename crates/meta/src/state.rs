@@ -254,7 +254,7 @@ impl MetadataState {
             Ok(Known::Waits) => return None,
             Ok(Known::Done(reply)) => return Some(reply),
             Ok(Known::Heartbeat) => return Some(Ok(self.reply_with(CommandResult::Done))),
-            Ok(Known::OtherNonce) => return Some(Err(self.reject_copies(key.session))),
+            Ok(Known::Copied) => return Some(Err(self.reject_copies(key.session, context))),
             Err(error) => return Some(Err(error)),
         }
         let outcome = self.run_command(key.session, key.number, request.command, context);

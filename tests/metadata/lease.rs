@@ -291,3 +291,17 @@ fn a_lease_ends_in_time_while_servers_restart() {
         after.elapsed()
     );
 }
+
+#[test]
+fn a_transfer_to_an_ended_session_leaves_the_own_session_alive() {
+    let cluster = Setup::new(1, "64KiB").start_servers();
+    let client = cluster.client();
+    let (session, other) = (super::session_of(&client), super::session_of(&client));
+    let spec = AllocationSpec { size: 8, lease_ms: Some(60_000), ..AllocationSpec::default() };
+    let (lease, ended) = (session.allocate(spec).expect("room").lease.expect("a lease"), other.id());
+    other.close().expect("it is open");
+    session.transfer(lease.id, ended).expect_err("there is no such session");
+    assert!(!session.is_lost());
+    session.close().expect("it is open");
+    assert_eq!(client.sessions().expect("a list"), []);
+}

@@ -466,6 +466,9 @@ impl SessionInner {
         let result = send_encoded(&self.cluster, &request.command, encode, deadline);
         match result {
             Ok(_) => drop(self.alive_until_ms.fetch_max((sent + self.ttl).as_millis() as u64, Ordering::Relaxed)),
+            // This may be about the other session. If not, the next heartbeat gets the same reply.
+            Err(Error::Metadata { status: Status::NoSession, .. })
+                if matches!(request.command, Command::Transfer { .. }) => {}
             Err(Error::Metadata { status: Status::NoSession, .. }) => self.set_lost(),
             // This process has not acknowledged the number, so a copy of it has.
             Err(Error::Metadata { status: Status::ResultLost, .. }) => return Err(self.report_copy(deadline)),

@@ -146,9 +146,12 @@ fn lost_metadata_is_not_a_new_cluster() {
         let error = message(&cluster.exits(69, &["alloc", "64"]));
         assert!(error.contains("accept-loss"), "{error}");
         assert_eq!(cluster.ok(&["read", &addr, "8"]), b"precious");
+        let connected = cluster.remote_client();
+        connected.read_vec(0, 8).expect("the memory is there");
         cluster.accept_lost_metadata();
         cluster.wait_until_serving();
         assert_eq!(cluster.ok(&["read", &addr, "8"]), b"precious", "only the allocations are gone");
+        assert_eq!(connected.read_vec(0, 8).expect_err("its connection has ended").kind(), "stale_epoch");
         assert_eq!(read().expect_err("the next allocation may take this memory").kind(), "stale_epoch");
         client.reconnect();
         assert_eq!(read().expect("the same memory"), b"precious");

@@ -387,7 +387,8 @@ impl Pool {
                     .label
                     .rejected(Status::Busy, "its memory is new, and it does not know its cluster yet"));
             }
-            (known, id) => state.cluster_id = id.or(known),
+            (Some(_), None) => return Err(self.label.stale_epoch()),
+            (_, id) => state.cluster_id = id,
         }
         let segment_id = if self.is_replicated() { Uuid::nil() } else { welcome.segment };
         let memory = MemoryId { restore_epoch, segment_id };

@@ -71,7 +71,12 @@ impl ServerContext {
         match self.segment.memory_state() {
             _ if self.segment.is_restoring() => reason_if_closed(&self.segment).map_or(Ok(()), Err),
             MemoryState::Lost => self.replace_lost_memory(),
-            _ => self.metadata.accept_lost_log(&self.segment),
+            _ => {
+                self.metadata.accept_lost_log(&self.segment)?;
+                // Clients learn in their next handshake that their allocations are gone.
+                self.watchdog.finish_reading_all();
+                Ok(())
+            }
         }
     }
 

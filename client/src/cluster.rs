@@ -97,6 +97,7 @@ impl Cluster {
     pub fn reconnect(&self) {
         let servers = self.servers();
         let reconnect_epoch = servers.reconnect_epoch.begin_next();
+        servers.same_cluster.reset();
         servers.pools.iter().for_each(|pool| pool.advance_to(reconnect_epoch));
     }
 

@@ -2,7 +2,8 @@
 //!
 //! Two clusters can have the same name, and an mcomp.cfg can list servers of both. A server that lists the same addresses
 //! as the client is one that the client means. For any other server, the client compares the cluster ids of all servers
-//! before its first request. Servers that do not reply are left out, and are compared when they are used.
+//! before its first request. Servers that do not reply are left out. If one of them later names another cluster, all
+//! servers must confirm that.
 
 use std::convert::Infallible;
 use std::sync::atomic::Ordering::Relaxed;
@@ -40,8 +41,7 @@ impl SameCluster {
     pub(crate) fn check(&self, pool: &Pool, welcome: &Welcome, all: &[Pool], timeout: Duration) -> Result<(), Error> {
         let Some(own) = welcome.cluster_id() else { return Ok(()) };
         if welcome.lists_addresses(self.address_checksum) {
-            // On failure, another cluster may have passed before.
-            let _ = self.passed.compare_exchange(0, own, Relaxed, Relaxed);
+            self.passed.store(own, Relaxed);
         }
         let timeout = REPLICA_TIMEOUT.min(timeout / 3);
         let wait_until = Instant::now() + timeout;
@@ -50,22 +50,35 @@ impl SameCluster {
                 pool.cancellation().sleep(POLL_INTERVAL)?;
                 continue;
             }
-            let compared = compare(pool, own, all, timeout).map(|()| self.passed.store(own, Relaxed));
+            let compared = self.compare(pool, own, all, timeout).map(|()| self.passed.store(own, Relaxed));
             self.is_running.store(false, Relaxed);
             return compared;
         }
         Ok(())
     }
-}
 
-fn compare(pool: &Pool, own: u64, all: &[Pool], timeout: Duration) -> Result<(), Error> {
-    let id_of = |other: &Pool| Ok(other.connect_without_session(timeout)?.greeting().welcome.cluster_id());
-    let ids = ask_all(all, |other| (other.label().server != pool.label().server).then(|| id_of(other)));
-    all.iter().zip(ids).try_for_each(|(other, id)| match id {
-        Some(Ok(Some(id))) if id != own => Err(pool.other_cluster_than(other)),
-        Some(Err(cancelled @ Error::Cancelled(_))) => Err(cancelled),
-        _ => Ok(()),
-    })
+    /// Forgets the cluster, because the program accepts a new one.
+    pub(crate) fn reset(&self) {
+        self.passed.store(0, Relaxed);
+    }
+
+    fn compare(&self, pool: &Pool, own: u64, all: &[Pool], timeout: Duration) -> Result<(), Error> {
+        let id_of = |other: &Pool| match other.label().server == pool.label().server {
+            true => Ok(Some(own)),
+            false => Ok(other.connect_without_session(timeout)?.greeting().welcome.cluster_id()),
+        };
+        let mut is_confirmed = true;
+        for (other, id) in all.iter().zip(ask_all(all, id_of)) {
+            match id {
+                Ok(Some(id)) if id != own => return Err(pool.other_cluster_than(other)),
+                Ok(Some(_)) => {}
+                Err(cancelled @ Error::Cancelled(_)) => return Err(cancelled),
+                Ok(None) | Err(_) => is_confirmed = false,
+            }
+        }
+        let is_first = [0, own].contains(&self.passed.load(Relaxed));
+        if is_first || is_confirmed { Ok(()) } else { Err(pool.label().stale_epoch()) }
+    }
 }
 
 /// Calls `ask` for all servers at once, so that several dead servers cost no more time than one.

@@ -94,7 +94,7 @@ impl Cluster {
     ///
     /// Only servers of a replicated cluster can move. Calls that cannot reach a server do this by themselves.
     pub fn update_addresses(&self) -> bool {
-        let report = (0..self.space().n()).find_map(|server| request_members(self.pool(server)));
+        let report = (0..self.space().n()).find_map(|server| request_members(self, self.pool(server)));
         let Some(members) = report else { return false };
         self.added_servers().update(&members);
         let moved =
@@ -130,11 +130,11 @@ fn request_with_cluster_id<R: DeserializeOwned>(
     Ok((report.map_err(|error| pool.label().no_reply(error, false, pool.timeout()))?, cluster_id))
 }
 
-fn request_members(pool: &Pool) -> Option<MembersReport> {
+fn request_members(cluster: &Cluster, pool: &Pool) -> Option<MembersReport> {
     if !pool.health().is_healthy() {
         return None;
     }
-    let mut connection = pool.dedicated_within(ADDRESS_TIMEOUT).ok()?;
+    let mut connection = cluster.open_dedicated(pool, ADDRESS_TIMEOUT).ok()?;
     let body = control::encode(&Query::LocalMembers);
     let result = connection.control(Kind::Query, body, Instant::now() + ADDRESS_TIMEOUT);
     connection.close();

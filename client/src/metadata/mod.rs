@@ -227,10 +227,7 @@ impl Cluster {
                 Err(MetadataCallError::Unreachable(_)) if matches!(failed, Some(MetadataCallError::NoReply(_))) => {}
                 Err(error) => failed = Some(error),
             }
-            // The addresses of another cluster must not be adopted.
-            if !matches!(failed, Some(MetadataCallError::Unreachable(Error::WrongCluster(_)))) {
-                self.refresh_addresses();
-            }
+            self.refresh_addresses();
             let pause = Duration::from_millis(fastrand::u64(RETRY_DELAY_MS));
             let has_tried_all = untried == 1;
             let is_busy = matches!(failed, Some(MetadataCallError::Unreachable(Error::Busy(_))));

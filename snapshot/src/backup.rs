@@ -1,4 +1,4 @@
-//! Copies of snapshots in `snapshot.backup`, with the same retention as in the snapshot folder.
+//! Copies of snapshots in `snapshot.backup`, with the retention of [`Folder::prune_shared`].
 //!
 //! A slow or failing backup never delays a snapshot. Each copy includes the ancestors that the backup lacks, so the first
 //! success after an outage makes it complete again.

@@ -2,7 +2,7 @@
 //!
 //! Retention counts whole chains only. It removes a file if all of this is true:
 //! - the file has the name that follows from its header;
-//! - it belongs to the given cluster, and not to another one of that name that has made snapshots at the same time;
+//! - it belongs to the given cluster, and not to another one of that name that may still run;
 //! - it is complete;
 //! - the schedule made it, or snapshots of persons are removed as well;
 //! - no snapshot that is kept builds on it.
@@ -163,15 +163,18 @@ impl Folder {
     }
 
     /// Like [`Folder::prune`] for a place that other clusters with the same name may use too, after `newest` was copied
-    /// there. The files of such a cluster stay until its last one is a week older.
+    /// there. The files of such a cluster stay until its last one is a week older than the scheduled ones of this cluster.
     ///
     /// # Errors
     ///
     /// The errors of [`Folder::prune`].
     pub fn prune_shared(&self, newest: &Meta, keep: usize) -> Result<Pruned, FileError> {
         let leave_out = |entries: &mut Vec<SnapshotEntry>| {
-            let is_recent = |meta: &&Meta| newest.created_us.saturating_sub(meta.created_us) < LOST_MEMORY_US;
-            let recent = entries.iter().filter_map(|entry| entry.meta.as_ref()).filter(is_recent);
+            let metas = || entries.iter().filter_map(|entry| entry.meta.as_ref());
+            // The oldest copy, because the clock may have been ahead for some of them.
+            let own = metas().filter(|meta| meta.is_scheduled && meta.cluster_id == newest.cluster_id);
+            let since_us = own.map(|meta| meta.created_us).fold(newest.created_us, i64::min);
+            let recent = metas().filter(|meta| since_us.saturating_sub(meta.created_us) < LOST_MEMORY_US);
             let others = recent.map(|meta| meta.cluster_id).filter(|id| ![0, newest.cluster_id].contains(id));
             leave_out_clusters(&others.collect(), entries);
         };
@@ -296,8 +299,12 @@ fn leave_out_foreign(entries: &mut Vec<SnapshotEntry>) {
     leave_out_clusters(&foreign, entries);
 }
 
+/// Also leaves out the ancestors of their files, which may have an earlier id.
 fn leave_out_clusters(ids: &HashSet<u64>, entries: &mut Vec<SnapshotEntry>) {
-    entries.retain(|entry| entry.meta.as_ref().is_none_or(|meta| !ids.contains(&meta.cluster_id)));
+    let metas = entries.iter().filter_map(|entry| entry.meta.as_ref());
+    let tips = metas.filter(|meta| ids.contains(&meta.cluster_id)).map(|meta| meta.cut);
+    let ancestors = with_ancestors(tips.collect(), &by_cut(entries));
+    entries.retain(|entry| entry.meta.as_ref().is_none_or(|meta| !ancestors.contains(&meta.cut)));
 }
 
 /// Whether the file was removed since its name was listed.
@@ -391,14 +398,18 @@ fn cuts_to_keep(entries: &[SnapshotEntry], keep: usize, scope: PruneScope) -> Ha
     );
     tips.extend(last_of_lost_memory(&complete, keep));
     tips.extend(cuts(&of_persons));
-    let mut kept = HashSet::new();
+    with_ancestors(tips, &metas)
+}
+
+fn with_ancestors(tips: Vec<Uuid>, metas: &HashMap<Uuid, Meta>) -> HashSet<Uuid> {
+    let mut cuts = HashSet::new();
     for tip in tips {
         let mut next = Some(tip);
-        while let Some(meta) = next.filter(|cut| kept.insert(*cut)).and_then(|cut| metas.get(&cut)) {
+        while let Some(meta) = next.filter(|cut| cuts.insert(*cut)).and_then(|cut| metas.get(&cut)) {
             next = meta.parent.map(|parent| parent.cut);
         }
     }
-    kept
+    cuts
 }
 
 /// The last cut of each memory that no later cut replaces: at most `max`, the newest ones and the first.

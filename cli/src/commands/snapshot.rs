@@ -1,6 +1,6 @@
 //! `mcomp snapshot`: creates, lists, checks, exports and deletes snapshots.
 //!
-//! Only `create` needs running servers. Commands with a path work without mcomp.cfg; with it, they check signatures.
+//! Only `create` and `prune --backup` need running servers. Commands with a path work without mcomp.cfg; with it, they check signatures.
 
 mod describe;
 pub(crate) mod origin;
@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 use indicatif::BinaryBytes;
+use mcomp_client::Cluster;
 use mcomp_config::{Config, ConfigError};
 use mcomp_snapshot::file::{Chain, FileError, Folder, PruneScope, SnapshotEntry, SnapshotFile, SnapshotState};
 use mcomp_snapshot::{create as create_snapshot, is_in_object_store};
@@ -198,12 +199,24 @@ fn verify(globals: &Globals, which: FolderFlag, args: &VerifyArgs) -> anyhow::Re
     Ok(Exit::DONE)
 }
 
+/// Id of the cluster, from the first server that knows it.
+fn cluster_id(config: &Config) -> anyhow::Result<u64> {
+    let cluster = Cluster::connect(config)?;
+    let unknown = || {
+        let text = "no server tells which backups belong to this cluster: start it, and try again";
+        CliError::new(Exit::UNAVAILABLE, "unavailable", text)
+    };
+    Ok((0..config.n()).find_map(|id| cluster.dedicated(id).ok()?.welcome().cluster_id()).ok_or_else(unknown)?)
+}
+
 fn prune(globals: &Globals, which: FolderFlag, args: &PruneArgs) -> anyhow::Result<Exit> {
     let config = globals.config()?;
     let keep = args.keep.unwrap_or(config.snapshot().keep);
     let scope = if args.all { PruneScope::All } else { PruneScope::Scheduled };
     let (mut removed, mut broken, mut unfinished) = (Vec::new(), Vec::new(), Vec::new());
     if let Some(folder) = folder(&config, which)? {
+        // Clusters with the same name may share a backup.
+        let folder = if which.backup { folder.owned_by(cluster_id(&config)?) } else { folder };
         let keys = origin::keys_if_any(globals);
         let mut bar = progress::bar("Verifying", globals);
         let pruned = folder.prune_verified(config.name(), keep as usize, scope, keys.as_ref(), &mut bar)?;

@@ -33,6 +33,8 @@ const LOST_MEMORY_US: i64 = 7 * 24 * 3600 * 1_000_000;
 pub struct Folder {
     dir: Dir,
     is_backup: bool,
+    /// Id of the only cluster whose files [`Folder::prune_verified`] removes.
+    owner: Option<u64>,
 }
 
 /// One snapshot file of a folder.
@@ -88,7 +90,7 @@ impl Folder {
     ///
     /// The errors of [`Dir::open`].
     pub fn open(path: impl AsRef<Path>) -> Result<Folder, FileError> {
-        Ok(Folder { dir: Dir::open(path)?, is_backup: false })
+        Ok(Folder { dir: Dir::open(path)?, is_backup: false, owner: None })
     }
 
     /// Opens a folder. If it is missing, creates it with access for its owner only.
@@ -97,7 +99,7 @@ impl Folder {
     ///
     /// The errors of [`Dir::open_or_create`].
     pub fn open_or_create(path: impl AsRef<Path>) -> Result<Folder, FileError> {
-        Ok(Folder { dir: Dir::open_or_create(path)?, is_backup: false })
+        Ok(Folder { dir: Dir::open_or_create(path)?, is_backup: false, owner: None })
     }
 
     /// The same folder as a backup. Its snapshots are ordered by epoch and time, because their numbers come from the
@@ -105,6 +107,12 @@ impl Folder {
     #[must_use]
     pub fn into_backup(self) -> Folder {
         Folder { is_backup: true, ..self }
+    }
+
+    /// The same folder, in which [`Folder::prune_verified`] leaves the files of all other clusters than the one with this id.
+    #[must_use]
+    pub fn owned_by(self, cluster_id: u64) -> Folder {
+        Folder { owner: Some(cluster_id), ..self }
     }
 
     /// The folder itself, for a [`SnapshotWriter`](super::SnapshotWriter).
@@ -195,7 +203,12 @@ impl Folder {
         keys: Option<&FileKeys>,
         progress: ProgressFn<'_>,
     ) -> Result<Pruned, FileError> {
-        self.retain(cluster, keep, scope, leave_out_foreign, |name| {
+        let leave_out = |entries: &mut Vec<SnapshotEntry>| {
+            let Some(owner) = self.owner else { return leave_out_foreign(entries) };
+            let ids = entries.iter().filter_map(|entry| Some(entry.meta.as_ref()?.cluster_id));
+            leave_out_clusters(&ids.filter(|id| ![0, owner].contains(id)).collect(), entries);
+        };
+        self.retain(cluster, keep, scope, leave_out, |name| {
             let snapshot = SnapshotFile::open_in(&self.dir, name)?;
             authenticate(&snapshot, keys, Unsigned::Accept)?;
             snapshot.verify(progress)

@@ -480,3 +480,15 @@ fn a_shared_place_keeps_other_clusters_for_a_week() {
     folder.prune_shared(&newest, 1).unwrap();
     assert_eq!(BTreeSet::from_iter(remaining(&folder)), BTreeSet::from([2, 3, 6, 7]));
 }
+
+#[test]
+fn an_owner_prunes_only_its_own_files() {
+    let (_scratch, folder) = scratch();
+    let (own, twin) = (1, 2);
+    for (number, cluster_id) in (1..).zip([twin, own, own, twin, twin]) {
+        put(&folder, Meta { cluster_id, ..full(number, 8) });
+    }
+    let folder = folder.into_backup().owned_by(own);
+    folder.prune_verified("demo", 1, PruneScope::All, None, &mut |_, _| ()).unwrap();
+    assert_eq!(remaining(&folder), [1, 3, 4, 5]);
+}

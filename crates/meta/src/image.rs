@@ -32,7 +32,8 @@ pub enum CorruptState {
     /// The state belongs to another address space.
     #[error(
         "the metadata belongs to a cluster with n = {their_n} and k = {their_k} bytes, but mcomp.cfg has n = {our_n} and \
-         k = {our_k}: restore the old mcomp.cfg, or run `mcomp purge` and restore a snapshot"
+         k = {our_k}: use an mcomp.cfg with the values of the cluster, which lists added servers too; or delete the \
+         memory with `mcomp purge`, and restore a snapshot"
     )]
     Space {
         /// Number of servers in the state.

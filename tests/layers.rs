@@ -96,7 +96,7 @@ const MODULES: &[(&str, &str)] = &[
     ),
     (
         "snapshot",
-        "s3 | file stats | allocation_table collect error | connect deadline | backup cut_coordinator members | gather \
+        "s3 | file stats | allocation_table collect error | connect deadline | cut_coordinator members | backup gather \
          requests restore | master recovery | service | metrics | snapshotter",
     ),
     (

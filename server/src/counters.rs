@@ -190,8 +190,8 @@ impl LiveCounters {
         self.rejections.reject(cause);
     }
 
-    /// Notes why a snapshot has failed that has not reached its cut.
-    pub(crate) fn failed_before_cut(&self, reason: &str) {
+    /// Notes why a snapshot has failed before or after its cut.
+    pub(crate) fn failed_outside_cut(&self, reason: &str) {
         let mut last = self.last_snapshot.lock();
         last.has_failed = true;
         limits::cut_message(reason).clone_into(&mut last.error);

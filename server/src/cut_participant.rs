@@ -263,7 +263,7 @@ impl CutParticipant {
     /// copy.
     pub(crate) fn end(&self, connection: u64, request: &CutEnd) -> Result<(), RequestError> {
         if let (true, Some(reason)) = (request.cut.is_nil(), &request.failure) {
-            self.counters.failed_before_cut(reason);
+            self.counters.failed_outside_cut(reason);
             return Ok(());
         }
         let mut control = self.control.lock();

@@ -13,6 +13,7 @@ use mcomp_wire::limits;
 use parking_lot::Mutex;
 
 use crate::SnapshotError;
+use crate::cut_coordinator::report_failure;
 use crate::deadline::Deadline;
 use crate::file::{Chain, Folder};
 use crate::stats::SnapshotQueue;
@@ -56,6 +57,11 @@ impl Backups {
             let reason = format!("{error}; the snapshot is only in {path}");
             SnapshotError::Unavailable { name: "the backup".to_owned(), reason }
         });
+        if let Err(error) = &copied
+            && !self.stopping.load(Ordering::Relaxed)
+        {
+            report_failure(&self.config, error);
+        }
         let error = copied.as_ref().err().map(ToString::to_string).unwrap_or_default();
         limits::cut_message(&error).clone_into(&mut self.last_error.lock());
         copied

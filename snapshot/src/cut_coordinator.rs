@@ -290,7 +290,7 @@ impl Drop for CutCoordinator {
     }
 }
 
-/// Tells all servers that reply why a snapshot has failed before its cut, so that their health shows it.
+/// Tells all servers that reply why a snapshot has failed outside its cut, so that their health shows it.
 pub(crate) fn report_failure(config: &Config, error: &SnapshotError) {
     let failure = Some(limits::cut_message(&error.to_string()).to_owned());
     let body = control::encode(&CutEnd { cut: Uuid::nil(), failure });

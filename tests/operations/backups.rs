@@ -63,6 +63,8 @@ fn a_failed_backup_is_reported_and_catches_up() {
     let error = text(cluster.exits(69, &["snapshot", "create"]).stderr);
     assert!(error.contains("the snapshot is only in"), "{error}");
     assert!(text(cluster.exits(1, &["health"]).stdout).contains("the backup is not available"));
+    let problems = cluster.client().status(0).expect("a status").problems;
+    assert!(problems.iter().any(|problem| problem.text.contains("the backup is not available")), "{problems:?}");
     fs::remove_file(obstacle).expect("a file");
     cluster.ok(&["snapshot", "create", "--incremental"]);
     assert_eq!(copies(&cluster).len(), 2, "with its parent");

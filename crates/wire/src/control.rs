@@ -290,7 +290,7 @@ pub struct CutReleased {
 /// CUT_END: the copy has ended.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CutEnd {
-    /// Id of the cut; nil if the snapshot has failed before its cut.
+    /// Id of the cut; nil if the snapshot has failed before or after its cut.
     pub cut: Uuid,
     /// Reason of a failure; `None` after a successful snapshot.
     pub failure: Option<String>,

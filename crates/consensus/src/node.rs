@@ -79,14 +79,6 @@ impl Default for Compaction {
     }
 }
 
-/// Entry that a leader appends for the join read with this context.
-#[derive(Debug)]
-struct JoinEntry {
-    context: Vec<u8>,
-    term: u64,
-    index: u64,
-}
-
 /// A Raft node with the metadata.
 pub struct Node {
     config: NodeConfig,
@@ -120,8 +112,6 @@ pub struct Node {
     catch_up_to: Option<u64>,
     /// Whether this server has asked for that index since the last tick.
     has_asked_leader: bool,
-    /// As the leader: what must be committed before each server without a log gets its confirmation.
-    join_entries: BTreeMap<RaftPeer, JoinEntry>,
     /// Random part of the context of each read. It distinguishes the reads of this process from all others.
     read_nonce: u64,
     /// The logs of the other servers, as far as they have reported them.
@@ -172,7 +162,6 @@ impl Node {
             raw,
             clock: Clock::new(state.index(), if state.log_id() == 0 { config.unix_ms } else { state.now_ms() }),
             state,
-            join_entries: BTreeMap::new(),
             read_nonce: random() as u64,
             random,
             current: None,

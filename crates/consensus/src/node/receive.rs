@@ -10,9 +10,6 @@
 //! other servers. Otherwise a replaced leader could commit entries with its help. Viewstamped Replication recovers in
 //! the same way (Liskov and Cowling, 2012, section 4.3).
 //!
-//! A candidate may still count a vote that the server gave before the loss. So the leader first commits a new entry without
-//! the server. Every majority then has a voter that rejects the shorter log of that candidate.
-//!
 //! Two voters are an exception, because each is in every majority. The one with the log has all committed entries and the
 //! latest term. So it gets the vote of the other one, and confirms its own leadership.
 
@@ -21,7 +18,7 @@ use mcomp_meta::mutant::{self, Mutant};
 use raft::eraftpb::{self, EntryType, MessageType};
 use raft::{GetEntriesContext, StateRole};
 
-use super::{JoinEntry, MAX_LAG_MS, Node, ONE_OF_TWO, engine};
+use super::{MAX_LAG_MS, Node, ONE_OF_TWO, engine};
 use crate::message::{DecodeError, LogState, PeerMessage, RaftMessage, kind};
 use crate::voters::RaftPeer;
 
@@ -108,8 +105,6 @@ impl Node {
                 let reply = RaftMessage { kind, to, from: own, term, index, entries, ..RaftMessage::default() };
                 return self.outbox.push((from, PeerMessage::Raft(Box::new(reply))));
             }
-            // The server repeats its request.
-            MessageType::MsgReadIndex if is_join_request(&message) && !self.commit_for_join(from, &message) => return,
             MessageType::MsgRequestVote | MessageType::MsgRequestPreVote | MessageType::MsgTimeoutNow
                 if !self.joined =>
             {
@@ -160,24 +155,8 @@ impl Node {
 
     /// Whether this is a join read that this server answers without asking other servers.
     fn may_confirm_alone(&self, from: RaftPeer, request: &eraftpb::Message) -> bool {
-        let is_leader = self.raw.raft.state == StateRole::Leader;
-        is_join_request(request) && request.from == from.raft_id() && is_leader && self.is_one_of_two()
-    }
-
-    /// Proposes an entry for a join read. Returns whether an entry that is newer than the read is committed.
-    fn commit_for_join(&mut self, from: RaftPeer, request: &eraftpb::Message) -> bool {
-        let (raft, context) = (&self.raw.raft, &*request.entries[0].data);
-        if raft.state != StateRole::Leader {
-            return false;
-        }
-        let (term, last, committed) = (raft.term, raft.raft_log.last_index(), raft.raft_log.committed);
-        let known = self.join_entries.get(&from).filter(|entry| entry.context == context && entry.term == term);
-        let index = known.map_or(last + 1, |entry| entry.index);
-        self.join_entries.insert(from, JoinEntry { context: context.to_vec(), term, index });
-        if last < index {
-            self.propose(None);
-        }
-        committed >= index
+        let is_join = request.entries.first().is_some_and(|entry| entry.data.starts_with(&JOIN_READ.to_le_bytes()));
+        is_join && request.from == from.raft_id() && self.raw.raft.state == StateRole::Leader && self.is_one_of_two()
     }
 
     /// Whether this server has a log with two voters, also after its entries that are not applied yet.
@@ -268,9 +247,4 @@ impl Node {
             false => LogState::New,
         }
     }
-}
-
-/// Whether a read is that of a server without a log.
-fn is_join_request(request: &eraftpb::Message) -> bool {
-    request.entries.first().is_some_and(|entry| entry.data.starts_with(&JOIN_READ.to_le_bytes()))
 }

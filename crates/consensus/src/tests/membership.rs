@@ -532,17 +532,3 @@ fn one_of_two_servers_votes_for_a_shorter_log() {
     cluster.wait_until("it votes again", |cluster| cluster.node(lost).has_joined());
     cluster.execute(Command::FreeOrphans);
 }
-
-/// A frozen candidate may count a vote that was on the lost disk. Its log must be too short for the votes of the others.
-#[test]
-fn a_server_without_a_log_joins_after_a_new_entry() {
-    let mut cluster = Cluster::of(5, Compaction::default());
-    cluster.wait_until("the log is idle", |cluster| cluster.node(0).state().next_expiry_ms().is_none());
-    cluster.wait_for_equal_states();
-    let leader = cluster.leader().expect("there is one");
-    let (before, lost) = (cluster.node(leader).state().index(), (leader + 1) % 5);
-    cluster.machines[lost].disk = Recovered::default();
-    cluster.start(lost);
-    cluster.wait_until("it joins", |cluster| cluster.machines[lost].disk.joined);
-    assert!(cluster.node(leader).state().index() > before);
-}

@@ -12,7 +12,7 @@
 //!
 //! Leaves out TLS: a proxy in front of the gateway provides it.
 //!
-//! `layout`, `range`, `request_head` and `route` parse untrusted bytes. They are public for the tests in `crates/fuzz`.
+//! `layout`, `range`, `request_head` and `route` parse untrusted bytes. They are public for the tests in `tests/fuzz`.
 
 mod connection;
 mod error;

@@ -18,7 +18,7 @@
 //! - snapshots, except this server's part of a cut: the snapshot process reads the segment itself
 //! - the meaning of the metadata (crate `meta`)
 //!
-//! `tests/layers.rs` lists the modules in the order of their imports.
+//! `tests/e2e/layers.rs` lists the modules in the order of their imports.
 //!
 //! # Locks
 //!

@@ -24,7 +24,7 @@
 //! 9. Programs lose their mappings before the lease of their pager ends at a home.
 //! 10. A pager that was suspended beyond a lease gives nothing to any home: its programs may have loaded old bytes.
 //!
-//! `crates/sim/tests/mapping.rs` runs both state machines under all orders of events, and without each rule.
+//! `tests/sim/tests/mapping.rs` runs both state machines under all orders of events, and without each rule.
 
 mod cache;
 mod home;

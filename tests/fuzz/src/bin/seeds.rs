@@ -1,4 +1,4 @@
-//! Writes the seeds of all targets to `crates/fuzz/corpus/`, and deletes old ones.
+//! Writes the seeds of all targets to `tests/fuzz/corpus/`, and deletes old ones.
 //!
 //! The seeds are made with the encoders of the product. A test reports outdated files.
 

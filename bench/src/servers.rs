@@ -212,8 +212,7 @@ fn program() -> anyhow::Result<PathBuf> {
     }
     let release = if cfg!(debug_assertions) { None } else { Some("--release") };
     eprintln!("{} does not exist: building it with cargo", program.display());
-    let workspace =
-        Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).context("the workspace is above this package")?;
+    let workspace = Path::new(env!("CARGO_MANIFEST_DIR")).parent().context("the workspace is above this package")?;
     let mut build = Command::new("cargo");
     build.args(["build", "--locked", "-p", "mcomp-cli"]).args(release).current_dir(workspace);
     let built = build.status().is_ok_and(|status| status.success());

@@ -27,10 +27,10 @@ const MAY_IMPORT: &[(&str, &[&str])] = &[
     ("cli", &["wire", "config", "shm", "net", "server", "client", "snapshot", "gateway"]),
     ("python", &["config", "shm", "client", "cli"]),
     ("capi", &["config", "client"]),
-    ("crates/sim", &["wire", "meta", "quorum", "consensus", "coherence"]),
-    ("crates/bench", &["wire", "config", "shm", "pager", "net", "client"]),
+    ("tests/sim", &["wire", "meta", "quorum", "consensus", "coherence"]),
+    ("bench", &["wire", "config", "shm", "pager", "net", "client"]),
     (
-        "crates/fuzz",
+        "tests/fuzz",
         &["wire", "config", "meta", "consensus", "coherence", "shm", "net", "client", "snapshot", "gateway"],
     ),
 ];

@@ -14,7 +14,7 @@
 //! `libfuzzer/targets/NAME.rs` with its `[[bin]]`. The tests report missing parts. Then `cargo run -p mcomp-fuzz`
 //! writes the seeds to `corpus/`.
 //!
-//! Leaves out sequences of requests to a running server; `tests/invalid_input.rs` has these.
+//! Leaves out sequences of requests to a running server; `tests/e2e/invalid_input.rs` has these.
 
 // The tests are in `tests/`. With `--all-targets` this library would also be built for tests, and the parsers of the
 // command need the rest of the command then.

@@ -1,6 +1,6 @@
 //! Scripts for a replicated block that contains one number: operations, the messages that arrive, and the outcomes.
 //!
-//! `crates/meta/tests/script/mod.rs` describes the format. Replicas are numbered from 0. A ballot is shown as
+//! `crates/meta/tests/scripts/format.rs` describes the format. Replicas are numbered from 0. A ballot is shown as
 //! `NUMBER.INCARNATION`. A message stays in the network until a command delivers it.
 //!
 //! | command | |
@@ -22,10 +22,10 @@ use mcomp_quorum::{
     Register, RegisterReply, RegisterRequest, Replica, ReplicaGroup, ReplicaReply, ReplicaRequest, ReplicaSet, handle,
 };
 
-use script::Words;
+use format::Words;
 
-#[path = "../../meta/tests/script/mod.rs"]
-mod script;
+#[path = "../../meta/tests/scripts/format.rs"]
+mod format;
 
 const MUTANTS: [Mutant; 7] = [
     Mutant::OneRoundRead,
@@ -39,7 +39,7 @@ const MUTANTS: [Mutant; 7] = [
 
 #[test]
 fn scripts_leave_their_traces() {
-    script::check(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/scripts"), |broken| {
+    format::check(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/scripts"), |broken| {
         let broken = broken.map(|name| MUTANTS.into_iter().find(|mutant| format!("{mutant:?}") == name).expect(name));
         mutant::set(broken.unwrap_or(Mutant::None));
         let mut runner = Runner::new(3);

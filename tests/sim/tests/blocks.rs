@@ -1,11 +1,11 @@
 //! Many short histories of one replicated block. A failure prints the seed. `MCOMP_TEST_SEED` sets the first seed, and
 //! `MCOMP_TEST_HISTORIES` the number of histories.
 
-mod seeds;
-
 use std::time::Duration;
 
 use mcomp_sim::block::{Tally, run};
+
+use crate::seeds;
 
 #[test]
 fn random_histories_of_a_block_are_linearizable() {

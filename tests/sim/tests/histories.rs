@@ -1,9 +1,9 @@
 //! Many short histories of the metadata. A failure prints the seed. `MCOMP_TEST_SEED` sets the first seed, and
 //! `MCOMP_TEST_HISTORIES` the number of histories.
 
-mod seeds;
-
 use mcomp_sim::{Mode, Tally, run};
+
+use crate::seeds;
 
 #[test]
 fn random_histories_keep_what_was_agreed_on() {

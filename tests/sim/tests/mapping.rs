@@ -1,9 +1,9 @@
 //! Mapped memory is coherent under all orders of events, and it is not if any one rule is left out.
 
-mod seeds;
-
 use mcomp_coherence::mutant::{self, Mutant};
 use mcomp_sim::mapping::{Mistake, Scenario, explore, walk};
+
+use crate::seeds;
 
 /// Small scenarios, the cheapest first. `MCOMP_TEST_PAGE_FAULTS` adds page faults to each.
 fn scenarios() -> [Scenario; 8] {

@@ -1,6 +1,6 @@
 //! Scripts for the metadata: sequences of commands, with their replies and their effects on the memory.
 //!
-//! `script/mod.rs` describes the format. Sizes are in bytes or with `K`, times with `ms` or `s`. After each command the
+//! `format.rs` describes the format. Sizes are in bytes or with `K`, times with `ms` or `s`. After each command the
 //! runner checks the invariants, and that the state stays the same when it is encoded and decoded.
 //!
 //! | command | |
@@ -37,15 +37,15 @@ use mcomp_wire::meta::{
 use mcomp_wire::{ClusterSize, Space};
 use uuid::Uuid;
 
-use script::Words;
+use format::Words;
 
-mod script;
+mod format;
 
 const MUTANTS: [Mutant; 4] = [Mutant::NoMemory, Mutant::AnyNonce, Mutant::AnySeat, Mutant::EmptyVoter];
 
 #[test]
 fn scripts_leave_their_traces() {
-    script::check(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/scripts"), |broken| {
+    format::check(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/scripts"), |broken| {
         let broken = broken.map(|name| MUTANTS.into_iter().find(|mutant| format!("{mutant:?}") == name).expect(name));
         let mut runner = Runner::new(4);
         Box::new(move |command| mutant::with(broken.unwrap_or(Mutant::None), || runner.run(command)))

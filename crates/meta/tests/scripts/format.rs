@@ -23,6 +23,8 @@ pub(crate) type Run = Box<dyn FnMut(&str) -> Vec<String>>;
 pub(crate) fn check(folder: &str, start: impl Fn(Option<&str>) -> Run) {
     let entries = fs::read_dir(folder).unwrap_or_else(|error| panic!("{folder}: {error}"));
     let mut paths: Vec<_> = entries.map(|entry| entry.expect("a folder that can be read").path()).collect();
+    paths.retain(|path| path.extension().is_some_and(|extension| extension == "txt"));
+    assert!(!paths.is_empty(), "{folder} has no scripts");
     paths.sort();
     let different: Vec<String> = paths.iter().filter_map(|path| check_script(path, &start)).collect();
     assert!(

@@ -1,0 +1,19 @@
+//! The simulations, in one test binary.
+
+/// Runs a history of each seed, on all cores.
+mod seeds;
+
+/// Random histories of the metadata keep what was committed.
+mod histories;
+
+/// The simulation of the metadata detects each known bug.
+mod mutants;
+
+/// Random histories of a replicated block are linearizable.
+mod blocks;
+
+/// The simulation of a block detects each known bug.
+mod block_mutants;
+
+/// Mapped memory is coherent under all orders of events.
+mod mapping;

@@ -1,15 +1,12 @@
 //! One module for each subcommand: it calls a library with the arguments, and prints the result.
 
 pub(crate) mod allocations;
-pub(crate) mod bench;
 #[cfg(feature = "tls")]
 pub(crate) mod cert;
 pub(crate) mod compare;
 pub(crate) mod completion;
 pub(crate) mod config;
 mod daemon;
-pub(crate) mod doctor;
-mod exposed;
 pub(crate) mod gateway;
 pub(crate) mod health;
 mod interrupted;

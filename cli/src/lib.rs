@@ -7,10 +7,13 @@
 //! - A closed stdout ends the command without an error.
 
 mod arguments;
+mod bench;
 mod cluster_status;
 mod commands;
 mod demo;
+mod doctor;
 mod exit;
+mod exposed;
 mod flags;
 mod globals;
 mod hint;
@@ -119,8 +122,8 @@ fn execute(globals: &Globals, command: Command) -> anyhow::Result<Exit> {
         Command::Freeze(args) => up::control_process(globals, up::ControlRequest::Freeze, &args),
         Command::Thaw(args) => up::control_process(globals, up::ControlRequest::Thaw, &args),
         Command::Start(args) => up::control_process(globals, up::ControlRequest::Start, &args),
-        Command::Bench(args) => commands::bench::run(globals, &args),
-        Command::Doctor => commands::doctor::run(globals),
+        Command::Bench(args) => bench::run(globals, &args),
+        Command::Doctor => doctor::run(globals),
         Command::Config(args) => commands::config::run(globals, &args),
         Command::Secret(args) => commands::secret::run(globals, &args),
         #[cfg(feature = "tls")]

@@ -105,7 +105,7 @@ const MODULES: &[(&str, &str)] = &[
     ),
     (
         "cli",
-        "arguments cluster_status flags hint repl_session | globals monitor | output | exit | report | up | commands demo | \
+        "arguments cluster_status flags hint repl_session | globals monitor | output | exit | exposed report | up | bench commands demo doctor | \
          shell | repl",
     ),
 ];

@@ -12,8 +12,8 @@ use mcomp_server::segment_spec;
 use serde_json::{Map, json};
 use uuid::Uuid;
 
-use super::exposed::{EDIT, exposed};
 use crate::exit::{CliError, Exit};
+use crate::exposed::{EDIT, exposed};
 use crate::flags::{ConfigArgs, ConfigCommand};
 use crate::globals::Globals;
 use crate::output;

@@ -13,10 +13,10 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serde_json::{Value, json};
 
 use super::daemon::{Daemon, Service};
-use super::exposed::check_reachable;
 use super::health::linger;
 use super::process::{StopSignals, Wakeup, own_id, say_ready};
 use crate::exit::{CliError, Exit};
+use crate::exposed::check_reachable;
 use crate::flags::ServerArgs;
 use crate::globals::Globals;
 use crate::up::{HANDED_OVER, TAKEN_OVER};

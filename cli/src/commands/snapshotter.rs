@@ -4,9 +4,9 @@ use mcomp_snapshot::Snapshotter;
 use serde_json::json;
 
 use super::daemon::{Daemon, Service};
-use super::exposed::check_reachable;
 use super::process::{Wakeup, own_id, say_ready};
 use crate::exit::Exit;
+use crate::exposed::check_reachable;
 use crate::flags::SnapshotterArgs;
 use crate::globals::Globals;
 

@@ -9,7 +9,7 @@ use mcomp_wire::{Problem, ProblemKind};
 use super::environment::Environment;
 use super::findings::Finding;
 use crate::cluster_status::NoStatus;
-use crate::commands::exposed::endpoints;
+use crate::exposed::endpoints;
 use crate::output::{count, id_list, shell_quoted};
 use crate::up::Role;
 

@@ -13,7 +13,7 @@ use rustix::process::geteuid;
 
 use super::environment::Environment;
 use super::findings::{Finding, as_root};
-use crate::commands::exposed::{EDIT, exposed};
+use crate::exposed::{EDIT, exposed};
 use crate::output::{id_list, shell_quoted};
 
 const SECRET: &str = "secret";

@@ -10,10 +10,10 @@ use mcomp_net::is_open_to_others;
 use crate::exit::{CliError, Exit};
 
 /// Entry in mcomp.cfg for the file of `mcomp secret create`.
-pub(super) const EDIT: &str = "secret_file = \"mcomp.secret\" in [security]";
+pub(crate) const EDIT: &str = "secret_file = \"mcomp.secret\" in [security]";
 
 /// Keys and values of the exposed addresses.
-pub(super) fn exposed(config: &Config) -> Vec<String> {
+pub(crate) fn exposed(config: &Config) -> Vec<String> {
     if config.secret_file().is_some() {
         return Vec::new();
     }
@@ -23,7 +23,7 @@ pub(super) fn exposed(config: &Config) -> Vec<String> {
 
 /// Fails if `own` is a host name with a loopback address here, and the cluster has other machines. The default /etc/hosts
 /// of Debian has such a line for the name of the machine.
-pub(super) fn check_reachable(config: &Config, own: &HostPort) -> Result<(), CliError> {
+pub(crate) fn check_reachable(config: &Config, own: &HostPort) -> Result<(), CliError> {
     let first_ip = |endpoint: &HostPort| Some(endpoint.resolve().ok()?.first()?.ip());
     let Some(ip) = first_ip(own).filter(|ip| own.ip().is_none() && ip.is_loopback()) else { return Ok(()) };
     if config.servers().iter().filter_map(|server| first_ip(&server.address)).all(|ip| ip.is_loopback()) {
@@ -38,7 +38,7 @@ pub(super) fn check_reachable(config: &Config, own: &HostPort) -> Result<(), Cli
 }
 
 /// Addresses of all servers and snapshot processes, with their keys in mcomp.cfg.
-pub(super) fn endpoints(config: &Config) -> impl Iterator<Item = (String, &HostPort)> {
+pub(crate) fn endpoints(config: &Config) -> impl Iterator<Item = (String, &HostPort)> {
     config.servers().iter().enumerate().flat_map(|(id, server)| {
         let snapshot = server.snapshot.iter().map(move |endpoint| (format!("server.{id}.snapshot"), endpoint));
         std::iter::once((format!("server.{id}.address"), &server.address)).chain(snapshot)

@@ -1,4 +1,4 @@
-//! Cases of the groups with sockets, which are rows of docs/measurements.md.
+//! Cases of the groups with sockets, which are rows of bench/measurements.md.
 
 use serde::Serialize;
 

@@ -153,7 +153,7 @@ struct PeersArgs {
     /// Write all results as JSON to this file
     #[arg(long, value_name = "FILE")]
     json: Option<PathBuf>,
-    /// Write the tables as Markdown to this file, such as docs/measurements.md
+    /// Write the tables as Markdown to this file, such as bench/measurements.md
     #[arg(long, value_name = "FILE")]
     markdown: Option<PathBuf>,
 }

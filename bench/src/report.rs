@@ -14,12 +14,12 @@ use crate::result::CaseResult;
 use crate::table;
 use crate::target::Target;
 
-/// Head of the Markdown file. Its links are those of docs/measurements.md.
+/// Head of the Markdown file. Its links are those of bench/measurements.md.
 const HEAD: &str = "\
 # Measurements
 
-Raw tables of one run. `scripts/bench-peers --markdown docs/measurements.md` replaces this file; do not edit it.
-[performance.md](performance.md) has the summary, [performance-notes.md](performance-notes.md) explains the cases.
+Raw tables of one run. `scripts/bench-peers --markdown bench/measurements.md` replaces this file; do not edit it.
+[performance.md](../docs/performance.md) has the summary, [performance-notes.md](../docs/internals/performance-notes.md) explains the cases.
 ";
 
 /// Results of a run.

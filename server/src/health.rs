@@ -101,7 +101,7 @@ impl ServerContext {
             add(
                 ProblemKind::LogBehind,
                 text,
-                "wait, and start the other servers; if most have lost their logs, see docs/metadata.md",
+                "wait, and start the other servers; if most have lost their logs, see docs/internals/metadata.md",
             );
         }
         problems

@@ -1,6 +1,6 @@
 //! Layout of a segment, version 3: header, block table, redo slots, and the position of each region.
 //!
-//! `docs/segment.md` describes the same bytes; change both together. All words are little-endian and naturally aligned. They
+//! `docs/internals/segment.md` describes the same bytes; change both together. All words are little-endian and naturally aligned. They
 //! are atomics, because other processes may access them at any time, and Rust allows that only for atomics.
 
 use std::mem::{offset_of, size_of};
@@ -367,7 +367,7 @@ impl Regions {
 mod tests {
     use super::*;
 
-    /// The offsets of docs/segment.md.
+    /// The offsets of docs/internals/segment.md.
     #[test]
     fn header_offsets_are_as_documented() {
         let offsets = [

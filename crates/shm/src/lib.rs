@@ -1,6 +1,6 @@
 //! Shared memory segments, through which one server shares its memory with other processes of its machine.
 //!
-//! A segment is a POSIX shared memory object with a header, a table of blocks, the data and shadow pages. `docs/segment.md`
+//! A segment is a POSIX shared memory object with a header, a table of blocks, the data and shadow pages. `docs/internals/segment.md`
 //! describes the bytes and the rules. These processes use it:
 //!
 //! * its server ([`Segment`]), which alone writes, from many threads;

@@ -203,7 +203,7 @@ impl Object for BlockContents {
     }
 }
 
-/// Offsets in the register of a block. Docs: `docs/segment.md`. The two ballots come first.
+/// Offsets in the register of a block. Docs: `docs/internals/segment.md`. The two ballots come first.
 pub(super) const CLOCK: usize = 16;
 pub(super) const EXPIRED_UP_TO: usize = 24;
 pub(super) const GENERATION: usize = 32;

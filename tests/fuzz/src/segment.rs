@@ -130,7 +130,7 @@ fn correct_identity(fields: &mut [u8; FIELDS], cluster: &str) {
     put(fields, 104, &*BOOT_ID);
 }
 
-/// Sets the region table as in `docs/segment.md`. Returns the file size, if it does not overflow.
+/// Sets the region table as in `docs/internals/segment.md`. Returns the file size, if it does not overflow.
 fn correct_regions(fields: &mut [u8; FIELDS]) -> Option<u64> {
     let k = u64_at(fields, 24);
     let slots = u64::from(u32_at(fields, 304));

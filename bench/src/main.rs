@@ -7,14 +7,13 @@
 //! It starts all servers itself, on loopback addresses of its own, and removes everything at the end, also after a
 //! failure or an interruption. It does not affect running clusters.
 
-mod agree;
 mod bench;
 mod buffer;
 mod case;
 mod etcd;
+mod goals;
 mod hostile;
 mod idle;
-mod judge;
 mod limits;
 mod machine;
 mod mapped;
@@ -22,6 +21,7 @@ mod mcomp;
 mod measure;
 mod memcached;
 mod memory;
+mod metadata;
 mod paged;
 mod peer;
 mod placement;
@@ -234,7 +234,7 @@ fn measure_all(bench: &mut Bench) -> anyhow::Result<()> {
     hostile::run(bench)?;
     start::run(bench)?;
     snapshot::run(bench)?;
-    agree::run(bench)?;
+    metadata::run(bench)?;
     replicas::run(bench)
 }
 

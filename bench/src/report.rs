@@ -8,7 +8,7 @@ use anyhow::Context;
 use serde::Serialize;
 
 use crate::case::Group;
-use crate::judge::judge;
+use crate::goals::judge;
 use crate::machine::Machine;
 use crate::result::CaseResult;
 use crate::table;

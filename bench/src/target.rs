@@ -1,4 +1,4 @@
-//! Targets of mcomp, and their results in a run. A target without its cases or systems is unmeasured. [`crate::judge`]
+//! Targets of mcomp, and their results in a run. A target without its cases or systems is unmeasured. [`crate::goals`]
 //! has the list.
 
 use std::fmt;

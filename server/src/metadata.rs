@@ -523,7 +523,7 @@ mod tests {
             |persist: PersistBatch| LogStore::open(&config.metadata_file(0), 1).unwrap().0.write(&persist).unwrap();
         let open = || OpenLog::open(&config, 0, &scratch.segment).map(|log| log.applied);
         write(PersistBatch { entries: vec![first], ..PersistBatch::default() });
-        scratch.segment.set_agreed_index(stamp.log_id(), 2);
+        scratch.segment.set_applied_index(stamp.log_id(), 2);
         assert_eq!(open().unwrap(), 1);
         write(PersistBatch { joined: true, ..PersistBatch::default() });
         assert!(matches!(open(), Err(MetadataError::OldCopy { last: 1, applied: 2, .. })));

@@ -17,7 +17,7 @@ const COLUMNS_WANTED: u16 = 80;
 const SHARES: u64 = 1000;
 
 /// Returns a function that draws a bar from the numbers of finished and of all bytes. The bar is erased when the function
-/// is dropped. Without a terminal, and with `--quiet` or `--json`, nothing is new_bar.
+/// is dropped. Without a terminal, and with `--quiet` or `--json`, nothing is drawn.
 pub(crate) fn bar(label: &str, globals: &Globals) -> impl FnMut(u64, u64) + use<> {
     let bar = new_bar(TEMPLATE, label, None, globals);
     move |done, total| {

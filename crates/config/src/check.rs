@@ -9,14 +9,14 @@ use crate::config::{
     AllocationPolicy, Checksum, ClientConfig, Config, LimitsConfig, MappingConfig, MetadataConfig, ServerEntry,
     SnapshotConfig, Spin, TlsFiles,
 };
+use crate::consistency::{TLS_KEYS, check_consistency};
 use crate::duration::format_duration;
 use crate::endpoint::HostPort;
 use crate::error::ConfigProblem;
 use crate::origin::{EffectiveValue, Origin, Value};
+use crate::raw::{RawConfig, RawEntry};
 use crate::scalar::Scalar;
 use crate::size::format_size;
-use crate::together::{TLS_KEYS, check_consistency};
-use crate::written::{RawConfig, RawEntry};
 
 /// Size of a block. Each server contributes a whole number of blocks.
 pub(crate) const BLOCK_BYTES: u64 = 4096;

@@ -8,8 +8,8 @@ use crate::check::check;
 use crate::endpoint::HostPort;
 use crate::error::ConfigError;
 use crate::origin::EffectiveValue;
+use crate::raw::RawConfig;
 use crate::search::Overrides;
-use crate::written::RawConfig;
 
 /// A checked configuration.
 ///

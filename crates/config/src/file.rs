@@ -8,16 +8,16 @@ use toml::de::{DeInteger, DeTable, DeValue};
 use crate::error::{ConfigProblem, SourceLocation};
 use crate::keys::{self, SERVER_KEYS};
 use crate::origin::Origin;
+use crate::raw::{RawConfig, RawEntry, RawServer};
 use crate::scalar::Scalar;
 use crate::suggest::nearest;
-use crate::written::{RawConfig, RawEntry, RawServer};
 
 /// Maximum number of characters of a line in an error message.
 const SHOWN_LEN_MAX: usize = 60;
 
 impl RawConfig {
     /// Applies the values of the file. Fails if it is not TOML.
-    pub(crate) fn lay_file(&mut self, text: &str) -> Result<(), ConfigProblem> {
+    pub(crate) fn apply_file(&mut self, text: &str) -> Result<(), ConfigProblem> {
         let lines = LineIndex::new(text);
         let table = DeTable::parse(text).map_err(|error| ConfigProblem {
             place: SourceLocation::File {
@@ -30,9 +30,9 @@ impl RawConfig {
         for (name, value) in table.get_ref() {
             let line = Some(lines.line(name.span().start));
             match (name.get_ref().as_ref(), value.get_ref()) {
-                ("server", value) => self.lay_servers(value, line, &lines),
+                ("server", value) => self.apply_servers(value, line, &lines),
                 (section, DeValue::Table(table)) if keys::sections().contains(&section) => {
-                    self.lay_section(section, table, &lines);
+                    self.apply_section(section, table, &lines);
                 }
                 (section, _) if keys::sections().contains(&section) => {
                     let text = format!("is a section: write [{section}] and its keys below it");
@@ -44,7 +44,7 @@ impl RawConfig {
         Ok(())
     }
 
-    fn lay_section(&mut self, section: &str, table: &DeTable<'_>, lines: &LineIndex) {
+    fn apply_section(&mut self, section: &str, table: &DeTable<'_>, lines: &LineIndex) {
         for (name, value) in table {
             match keys::find(section, name.get_ref()) {
                 Some(key) => {
@@ -59,7 +59,7 @@ impl RawConfig {
         }
     }
 
-    fn lay_servers(&mut self, value: &DeValue<'_>, line: Option<usize>, lines: &LineIndex) {
+    fn apply_servers(&mut self, value: &DeValue<'_>, line: Option<usize>, lines: &LineIndex) {
         let not_a_list = "is a list: write [[server]] once for each server, \
                           and settings of all servers in [limits]";
         let DeValue::Array(servers) = value else {
@@ -67,13 +67,13 @@ impl RawConfig {
         };
         for (id, server) in servers.iter().enumerate() {
             match server.get_ref() {
-                DeValue::Table(table) => self.lay_server(id, server, table, lines),
+                DeValue::Table(table) => self.apply_server(id, server, table, lines),
                 _ => self.refuse_in_file(line, "server", not_a_list),
             }
         }
     }
 
-    fn lay_server(&mut self, id: usize, server: &Spanned<DeValue<'_>>, table: &DeTable<'_>, lines: &LineIndex) {
+    fn apply_server(&mut self, id: usize, server: &Spanned<DeValue<'_>>, table: &DeTable<'_>, lines: &LineIndex) {
         let mut typed = RawServer { line: Some(lines.line(server.span().start)), ..RawServer::default() };
         for (name, value) in table {
             let entry = RawEntry::typed(value, lines);

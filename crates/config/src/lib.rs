@@ -13,6 +13,7 @@
 
 mod check;
 mod config;
+mod consistency;
 mod duration;
 mod endpoint;
 mod error;
@@ -21,13 +22,12 @@ mod identity;
 mod keys;
 mod origin;
 mod quantity;
+mod raw;
 mod reload;
 mod scalar;
 mod search;
 mod size;
 mod suggest;
-mod together;
-mod written;
 
 pub use config::{
     AllocationPolicy, Checksum, ClientConfig, Config, LimitsConfig, MappingConfig, MetadataConfig, ServerEntry,

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 use crate::config::Config;
 use crate::error::ConfigError;
-use crate::written::misspelled_variables;
+use crate::raw::misspelled_variables;
 
 /// Variable with the path of the file.
 const CONFIG_VARIABLE: &str = "MCOMP_CONFIG";

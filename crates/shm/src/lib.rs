@@ -34,7 +34,7 @@ compile_error!("segments are mapped completely, which needs a 64-bit address spa
 #[cfg(not(target_os = "linux"))]
 compile_error!("segments use futexes, hole punching and /dev/shm of Linux");
 
-mod agreed;
+mod applied_index;
 mod background;
 mod block;
 mod change;
@@ -49,13 +49,13 @@ mod holders;
 mod identity;
 mod image;
 mod layout;
-mod look;
 mod map;
 mod mapping_lock;
 pub mod mutant;
 mod object;
 mod open;
 mod preflight;
+mod probe;
 mod process;
 mod purge;
 mod reader;
@@ -84,10 +84,10 @@ pub use gate::MemoryState;
 pub use layout::{
     BLOCK_BYTES, CLUSTER_NAME_MAX_BYTES, K_MAX_BYTES, LAYOUT_VERSION, REGISTER_BYTES, SegmentSpec, SegmentState, Sizes,
 };
-pub use look::{SegmentProbe, clusters, probe, segment_owner, segment_path};
 pub use mapping_lock::{DataFile, LockedMapping};
 pub use mutant::Mutant;
 pub use preflight::{Capacity, Limiter, cgroups, rooms};
+pub use probe::{SegmentProbe, clusters, probe, segment_owner, segment_path};
 pub use process::{PerProcess, process_number};
 pub use purge::{PurgeOutcome, PurgeResult, SegmentInfo, list, purge, purge_those};
 pub use reader::SegmentReader;

@@ -10,8 +10,8 @@ use crate::{Opened, Segment, SegmentSpec};
 mod concurrent; // many threads on one segment
 mod death; // recovery of interrupted writes
 mod life; // creation, take-over, rejections, torn blocks, purge
-mod look; // `probe` and `sizes` agree with `Segment::open`
 mod model; // all operations, compared with a `Vec<u8>`
+mod probe; // `probe` and `sizes` agree with `Segment::open`
 mod semaphore; // semaphores with real threads and futexes
 mod span; // checked addresses, and the blocks of a span
 

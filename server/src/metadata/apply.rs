@@ -234,7 +234,7 @@ impl Applier {
         let AppliedLog { log_id, index: fences_index, report } = self.last;
         let index = self.pending.front().map_or(fences_index, |next| next.index - 1);
         if log_id != 0 && index > self.segment.applied_index(log_id) {
-            self.segment.set_agreed_index(log_id, index);
+            self.segment.set_applied_index(log_id, index);
         }
         self.fences.publish(index, fences_index);
         self.applied.set_applied(self.id, index);

@@ -53,7 +53,7 @@ fn applied_index_belongs_to_a_log() {
     let (segment, _) = scratch.reopen(3);
     assert_eq!(segment.log_id(), 0);
     for (log, index) in [(7, 40), (7, 41), (8, 3)] {
-        segment.set_agreed_index(log, index);
+        segment.set_applied_index(log, index);
         assert_eq!((segment.log_id(), segment.applied_index(log)), (log, index));
     }
     assert_eq!(segment.applied_index(7), 0, "the memory follows another log now");

@@ -25,7 +25,7 @@ impl Segment {
     }
 
     /// Stores the applied index. Call it after the memory was zeroed: a server that is killed in between zeroes it again.
-    pub fn set_agreed_index(&self, log: u64, index: u64) {
+    pub fn set_applied_index(&self, log: u64, index: u64) {
         let header = self.header();
         if header.applied_log.load(Relaxed) != log {
             // While both words change, the memory follows no log.

@@ -47,10 +47,10 @@ impl RawConfig {
     pub(crate) fn new(text: &str, path: &Path, overrides: &Overrides) -> Result<Self, ConfigProblem> {
         let mut written =
             Self { path: path.into(), entries: BTreeMap::new(), servers: Vec::new(), problems: Vec::new() };
-        written.lay_defaults();
-        written.lay_file(text)?;
-        written.lay_environment(overrides);
-        written.lay_flags(overrides);
+        written.apply_defaults();
+        written.apply_file(text)?;
+        written.apply_environment(overrides);
+        written.apply_flags(overrides);
         Ok(written)
     }
 
@@ -70,7 +70,7 @@ impl RawConfig {
         self.problems.push(ConfigProblem { place, key: key.into(), text: text.into() });
     }
 
-    fn lay_defaults(&mut self) {
+    fn apply_defaults(&mut self) {
         for key in &KEYS {
             if let Fallback::Text(text) = key.default {
                 self.lay(key, text, Origin::Default);
@@ -78,16 +78,16 @@ impl RawConfig {
         }
     }
 
-    fn lay_environment(&mut self, overrides: &Overrides) {
+    fn apply_environment(&mut self, overrides: &Overrides) {
         for (name, value) in &overrides.environment {
             let set = |value: &&OsStr| !value.is_empty();
             if let (Some(name), Some(value)) = (name.to_str(), Some(value.as_os_str()).filter(set)) {
-                self.lay_variable(name, value);
+                self.apply_variable(name, value);
             }
         }
     }
 
-    fn lay_variable(&mut self, name: &str, value: &OsStr) {
+    fn apply_variable(&mut self, name: &str, value: &OsStr) {
         let place = SourceLocation::Variable(name.into());
         match (keys::of_variable(name), value.to_str()) {
             (None, _) => {}
@@ -97,7 +97,7 @@ impl RawConfig {
         }
     }
 
-    fn lay_flags(&mut self, overrides: &Overrides) {
+    fn apply_flags(&mut self, overrides: &Overrides) {
         for (dotted, text) in &overrides.flags {
             let (section, name) = dotted.split_once('.').unwrap_or((dotted, ""));
             match keys::find(section, name) {

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use crate::check::BLOCK_BYTES;
 use crate::config::SnapshotConfig;
 use crate::endpoint::HostPort;
-use crate::written::{RawConfig, RawEntry};
+use crate::raw::{RawConfig, RawEntry};
 
 /// Far below 2^63, so that an address plus a length cannot overflow.
 const SPACE_BYTES_MAX: u64 = 1 << 60;

@@ -1,20 +1,20 @@
 //! `mcomp top`: the live picture of the cluster in a terminal.
 
+mod line;
 mod screen;
 
-use std::io::{self, IsTerminal};
+use std::io::{self, IsTerminal, Write};
 use std::sync::mpsc::{SyncSender, sync_channel};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use ratatui::Terminal;
-use ratatui::backend::TermionBackend;
-use ratatui::termion::event::Key;
-use ratatui::termion::input::TermRead;
-use ratatui::termion::raw::IntoRawMode;
-use ratatui::termion::screen::IntoAlternateScreen;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use signal_hook::iterator::Signals;
+use termion::cursor::{Goto, HideCursor};
+use termion::event::Key;
+use termion::input::TermRead;
+use termion::raw::IntoRawMode;
+use termion::screen::IntoAlternateScreen;
 
 use crate::exit::Exit;
 use crate::globals::Globals;
@@ -53,7 +53,7 @@ pub(crate) fn run(globals: &Globals) -> anyhow::Result<Exit> {
 fn watch(monitor: &Monitor, mut live: Live) -> io::Result<()> {
     let (sender, events) = sync_channel(0);
     let mut signals = Signals::new([SIGTERM, SIGINT, SIGHUP])?;
-    let mut terminal = Terminal::new(TermionBackend::new(io::stdout().into_raw_mode()?.into_alternate_screen()?))?;
+    let mut terminal = HideCursor::from(io::stdout().into_raw_mode()?.into_alternate_screen()?);
     let (mut keys, source, mut seen) = (io::stdin().keys(), monitor.clone(), live.version);
     forward(&sender, move || {
         signals.forever().next();
@@ -72,13 +72,26 @@ fn watch(monitor: &Monitor, mut live: Live) -> io::Result<()> {
     })?;
     let mut first = 0;
     loop {
-        terminal.draw(|frame| frame.render_widget(&Screen::new(monitor, &live, first), frame.area()))?;
+        draw(&mut terminal, &Screen::new(monitor, &live, first))?;
         match events.recv() {
             Ok(TopEvent::Frame(next)) => live = *next,
             Ok(TopEvent::Scroll(rows)) => first = first.saturating_add_signed(rows).min(live.servers.len() - 1),
             Ok(TopEvent::Quit) | Err(_) => return Ok(()),
         }
     }
+}
+
+/// Overwrites each cell of the terminal. It is not cleared first, because that flickers.
+fn draw(terminal: &mut impl Write, screen: &Screen<'_>) -> io::Result<()> {
+    let (width, height) = termion::terminal_size()?;
+    let mut lines = screen.lines(width.into(), height.into()).into_iter();
+    let mut picture = String::new();
+    for row in 1..=height {
+        let line = lines.next().unwrap_or_default();
+        picture += &format!("{}{}", Goto(1, row), line.styled(width.into()));
+    }
+    terminal.write_all(picture.as_bytes())?;
+    terminal.flush()
 }
 
 /// Sends the events of a blocking source from a thread of its own.

@@ -1,16 +1,15 @@
 //! Layout of `mcomp top`. Each state has a sign or a word of its own, so the picture needs no colours.
 
 use std::collections::BTreeSet;
+use std::iter;
 use std::sync::Arc;
 use std::time::Duration;
 
 use indicatif::{HumanBytes, HumanCount, HumanDuration};
 use mcomp_client::ServerStatus;
 use mcomp_config::format_size;
-use ratatui::layout::Constraint::{Fill, Length, Max};
-use ratatui::prelude::{Buffer, Layout, Line, Rect, Stylize, Text, Widget};
-use ratatui::widgets::{RenderDirection, Row, Sparkline, Table};
 
+use super::line::{Line, Style, columns, sparkline};
 use crate::cluster_status::Level;
 use crate::monitor::{Catalog, History, Live, LiveServer, Monitor, Rates};
 
@@ -19,7 +18,10 @@ const MAX_PROBLEMS: usize = 3;
 /// Heat from which a slice is shown as written. A single write stays above it for three seconds.
 const MIN_HEAT: u8 = 32;
 /// Width of a picture without a terminal.
-const TEXT_WIDTH: u16 = 120;
+const TEXT_WIDTH: usize = 120;
+/// Lines that many servers leave for the legend and for a few locks and snapshots.
+const MIN_LINES_BELOW: usize = 7;
+const SNAPSHOTS_WIDTH: usize = 27;
 
 /// One picture.
 pub(super) struct Screen<'a> {
@@ -37,71 +39,84 @@ impl<'a> Screen<'a> {
 
     /// The whole picture as plain text.
     pub(super) fn text(&self) -> String {
-        let Live { servers, held, snapshots, .. } = self.live;
-        let mut buffer =
-            Buffer::empty(Rect::new(0, 0, TEXT_WIDTH, (servers.len() + held.len() + snapshots.len() + 24) as u16));
-        self.render(buffer.area, &mut buffer);
-        let lines = buffer.content.chunks(TEXT_WIDTH.into()).map(|cells| {
-            let line: String = cells.iter().map(|cell| cell.symbol()).collect();
-            format!("{}\n", line.trim_end())
-        });
-        lines.collect::<String>().trim_end().to_owned()
+        let lines = self.lines(TEXT_WIDTH, usize::MAX);
+        let lines: Vec<String> = lines.iter().map(|line| line.plain(TEXT_WIDTH)).collect();
+        lines.join("\n")
     }
 
-    fn head(&self) -> Text<'_> {
+    /// The picture for a terminal of this size. The last lines may not fit.
+    pub(super) fn lines(&self, width: usize, height: usize) -> Vec<Line> {
+        let mut lines = self.head();
+        lines.push(Line::default());
+        lines.extend(self.rates(width));
+        lines.push(Line::default());
+        let room = height.saturating_sub(lines.len() + MIN_LINES_BELOW).max(2);
+        lines.extend(self.servers(width).take(room));
+        lines.extend([Line::default(), Line::new(Style::Dim, LEGEND), Line::default()]);
+        lines.extend(self.lists(width));
+        lines
+    }
+
+    fn head(&self) -> Vec<Line> {
         let Live { cluster, health, summary, k, servers, allocated_bytes, .. } = self.live;
-        let word = health.health.word().bold();
-        let word = if health.health == Level::Ok { word } else { word.reversed() };
-        let mut text = Text::from(word + format!("  {summary}").into());
+        let style = if health.health == Level::Ok { Style::Bold } else { Style::Inverse };
+        let verdict = Line::new(style, format!("{}  {summary}", health.health.word()));
+
         let (allocated, size) = (HumanBytes(*allocated_bytes), format_size(k * servers.len() as u64));
-        let note = if self.live.is_catalog_old { " (cannot be updated now)" } else { "" };
-        text.push_line(format!("cluster {cluster}: {allocated} of {size} allocated{note}"));
+        let mut usage = format!("cluster {cluster}: {allocated} of {size} allocated");
+        if self.live.is_catalog_old {
+            usage += " (cannot be updated now)";
+        }
         let machines: BTreeSet<&str> =
             servers.iter().flat_map(|server| &server.mapped).map(|range| &*range.machine).collect();
         if !machines.is_empty() {
-            text.push_span(format!(", mapped on {}", Vec::from_iter(machines).join(", ")));
+            usage += &format!(", mapped on {}", Vec::from_iter(machines).join(", "));
         }
-        text.extend(health.problems.iter().take(MAX_PROBLEMS).flat_map(|problem| {
-            [format!("server {}: {}", problem.server, problem.text), format!("  {}", problem.cure)]
-        }));
-        text
+
+        let mut lines = vec![verdict, Line::new(Style::Plain, usage)];
+        for problem in health.problems.iter().take(MAX_PROBLEMS) {
+            lines.push(Line::new(Style::Plain, format!("server {}: {}", problem.server, problem.text)));
+            lines.push(Line::new(Style::Plain, format!("  {}", problem.cure)));
+        }
+        lines
     }
 
     /// Each rate, above its history.
-    fn rates(&self, area: Rect, buffer: &mut Buffer) {
+    fn rates(&self, width: usize) -> [Line; 3] {
         let Rates { written, read, requests, p99_us } = self.live.rates;
-        let texts = [
+        let titles = [
             format!("write {}/s", HumanBytes(written)),
             format!("read {}/s", HumanBytes(read)),
             format!("{} requests/s", HumanCount(requests)),
             if p99_us == 0 { "p99 –".to_owned() } else { format!("p99 {p99_us} µs") },
         ];
-        let columns: [Rect; 4] = Layout::horizontal([Fill(1); 4]).spacing(1).areas(area);
-        for (index, (text, column)) in texts.into_iter().zip(columns).enumerate() {
-            let [title, chart] = Layout::vertical([Length(1), Fill(1)]).areas(column);
-            text.render(title, buffer);
-            let points = self.history.points.iter().rev().take(chart.width.into());
+        let width = width.saturating_sub(3) / 4;
+        let charts = [0, 1, 2, 3].map(|index| {
+            let points = self.history.points.iter();
             let values = points.map(|point| [point.written, point.read, point.requests, point.p99_us][index]);
-            Sparkline::default().data(values).direction(RenderDirection::RightToLeft).render(chart, buffer);
-        }
+            sparkline(&values.collect::<Vec<_>>(), width)
+        });
+        let [top, bottom] = [0, 1].map(|row| charts.each_ref().map(|chart| chart[row].clone()));
+        [titles, top, bottom].map(|cells| Line::new(Style::Plain, columns(cells, [width; 4])))
     }
 
-    fn servers(&self, width: u16) -> Table<'_> {
-        let widths = [3, 19, 6, 10];
-        let map_width = width.saturating_sub(widths.iter().map(|width| width + 1).sum());
-        let row = |(id, server): (u64, &LiveServer)| {
-            let row = Row::new([
+    fn servers(&self, width: usize) -> impl Iterator<Item = Line> {
+        let mut widths = [3, 19, 6, 10, 0];
+        let map_width = width.saturating_sub(widths.iter().sum::<usize>() + 4);
+        widths[4] = map_width;
+        let row = move |(id, server): (u64, &LiveServer)| {
+            let cells = [
                 id.to_string(),
                 server.state.clone() + if server.is_leader { ", leader" } else { "" },
                 format!("{} of {}", server.whole_copies, self.live.replicas),
                 HumanCount(server.rates.requests).to_string(),
-                self.map(id, server, map_width.into()),
-            ]);
-            if server.state == ServerStatus::SERVING { row } else { row.bold() }
+                self.map(id, server, map_width as u64),
+            ];
+            let style = if server.state == ServerStatus::SERVING { Style::Plain } else { Style::Bold };
+            Line::new(style, columns(cells, widths))
         };
-        let rows = (0..).zip(&self.live.servers).skip(self.first).map(row);
-        let header = Row::new(["ID", "STATE", "COPIES", "REQUESTS/S", "MEMORY"]).dim();
-        Table::new(rows, widths.into_iter().chain([map_width])).header(header)
+        let header = Line::new(Style::Dim, columns(["ID", "STATE", "COPIES", "REQUESTS/S", "MEMORY"], widths));
+        iter::once(header).chain((0..).zip(&self.live.servers).skip(self.first).map(row))
     }
 
     /// The memory of a server as one line.
@@ -121,13 +136,24 @@ impl<'a> Screen<'a> {
         (0..width).map(sign).collect()
     }
 
-    fn held(&self) -> Table<'_> {
-        let rows = self.live.held.iter().map(|held| Row::new([&*held.name, &held.state, &held.holder]));
-        let header = Row::new(["LOCK OR LEASE", "STATE", "HOLDER"]).dim();
-        Table::new(rows, [Length(16), Length(14), Fill(1)]).header(header)
+    /// Locks and leases on the left, snapshots on the right.
+    fn lists(&self, width: usize) -> impl Iterator<Item = Line> {
+        let widths = [width.saturating_sub(SNAPSHOTS_WIDTH + 2), 0, SNAPSHOTS_WIDTH];
+        let (held, snapshots) = (self.held(widths[0]), self.snapshots());
+        (0..held.len().max(snapshots.len())).map(move |row| {
+            let [left, right] = [&held, &snapshots].map(|list| list.get(row).map_or("", String::as_str));
+            let style = if row == 0 { Style::Dim } else { Style::Plain };
+            Line::new(style, columns([left, "", right], widths))
+        })
     }
 
-    fn snapshots(&self) -> Table<'_> {
+    fn held(&self, width: usize) -> Vec<String> {
+        let rows = self.live.held.iter().map(|held| [&*held.name, &held.state, &held.holder]);
+        let rows = iter::once(["LOCK OR LEASE", "STATE", "HOLDER"]).chain(rows);
+        rows.map(|cells| columns(cells, [16, 14, width])).collect()
+    }
+
+    fn snapshots(&self) -> Vec<String> {
         let rows = self.live.snapshots.iter().map(|snapshot| {
             let age_ms = (self.live.now_ms - snapshot.created_us / 1000).max(0).cast_unsigned();
             let kind = match (snapshot.complete, snapshot.full) {
@@ -136,26 +162,9 @@ impl<'a> Screen<'a> {
                 (true, false) => "incr",
             };
             let age = format!("{:#} ago", HumanDuration(Duration::from_millis(age_ms)));
-            Row::new([age, kind.to_owned(), HumanBytes(snapshot.file_bytes).to_string()])
+            [age, kind.to_owned(), HumanBytes(snapshot.file_bytes).to_string()]
         });
-        Table::new(rows, [8, 6, 11]).header(Row::new(["SNAPSHOT", "KIND", "SIZE"]).dim())
-    }
-}
-
-impl Widget for &Screen<'_> {
-    fn render(self, area: Rect, buffer: &mut Buffer) {
-        let text = self.head();
-        let (head_height, rows) = (text.height() as u16, self.live.servers.len() as u16 + 1);
-        // Many servers leave room for a few locks and snapshots.
-        let rows = rows.min(area.height.saturating_sub(head_height + 12).max(2));
-        let heights = [Length(head_height), Length(3), Length(rows), Length(1), Fill(1)];
-        let [head, rates, servers, legend, lists] = Layout::vertical(heights).spacing(1).areas(area);
-        let [held, snapshots] = Layout::horizontal([Fill(1), Max(27)]).spacing(2).areas(lists);
-        text.render(head, buffer);
-        self.rates(rates, buffer);
-        self.servers(area.width).render(servers, buffer);
-        Line::from(LEGEND).dim().render(legend, buffer);
-        self.held().render(held, buffer);
-        self.snapshots().render(snapshots, buffer);
+        let rows = iter::once(["SNAPSHOT", "KIND", "SIZE"].map(str::to_owned)).chain(rows);
+        rows.map(|cells| columns(cells, [8, 6, 11])).collect()
     }
 }

@@ -1,0 +1,98 @@
+//! Lines of text for a terminal: columns of a fixed width, small charts, and one style for each line.
+//!
+//! Widths count the cells of a terminal. Control characters are left out, because clients choose the names that are shown.
+
+use std::iter;
+
+use termion::style;
+use unicode_width::UnicodeWidthChar;
+
+#[derive(Clone, Copy, Default)]
+pub(super) enum Style {
+    #[default]
+    Plain,
+    Bold,
+    Dim,
+    Inverse,
+}
+
+#[derive(Default)]
+pub(super) struct Line {
+    style: Style,
+    text: String,
+}
+
+impl Line {
+    pub(super) fn new(style: Style, text: impl Into<String>) -> Line {
+        Line { style, text: text.into() }
+    }
+
+    /// The text in at most `width` cells.
+    pub(super) fn plain(&self, width: usize) -> String {
+        fit(&self.text, width).trim_end().to_owned()
+    }
+
+    /// The text in exactly `width` cells, with the escape sequences of its style.
+    pub(super) fn styled(&self, width: usize) -> String {
+        let style: &str = match self.style {
+            Style::Plain => "",
+            Style::Bold => style::Bold.as_ref(),
+            Style::Dim => style::Faint.as_ref(),
+            Style::Inverse => style::Invert.as_ref(),
+        };
+        format!("{style}{}{}", fit(&self.text, width), style::Reset)
+    }
+}
+
+/// Texts side by side, each in its width, with a space between them.
+pub(super) fn columns<const N: usize>(texts: [impl AsRef<str>; N], widths: [usize; N]) -> String {
+    let cells: Vec<String> = iter::zip(texts, widths).map(|(text, width)| fit(text.as_ref(), width)).collect();
+    cells.join(" ")
+}
+
+/// Bars of the last `width` values, as an upper and a lower line. The newest bar is on the right.
+pub(super) fn sparkline(values: &[u64], width: usize) -> [String; 2] {
+    const EIGHTHS: [char; 9] = [' ', '▁', '▂', '▃', '▄', '▅', '▆', '▇', '█'];
+    let values = &values[values.len().saturating_sub(width)..];
+    let max = values.iter().copied().fold(1, u64::max);
+    [8, 0].map(|below| {
+        let bars = values.iter().map(|&value| {
+            let height = (u128::from(value) * 16 / u128::from(max)) as usize;
+            EIGHTHS[height.saturating_sub(below).min(8)]
+        });
+        iter::repeat_n(' ', width - values.len()).chain(bars).collect()
+    })
+}
+
+/// Cuts `text` or fills it with spaces, so that it takes `width` cells.
+fn fit(text: &str, width: usize) -> String {
+    let mut fitted = String::new();
+    let mut left = width;
+    for letter in text.chars() {
+        // Control characters have no width.
+        let Some(cells) = letter.width() else { continue };
+        if cells > left {
+            break;
+        }
+        fitted.push(letter);
+        left -= cells;
+    }
+    fitted + &" ".repeat(left)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn columns_keep_their_width() {
+        assert_eq!(columns(["a", "too long", "日本語", "\x1b[2J\n"], [2, 3, 5, 4]), "a  too 日本  [2J ");
+    }
+
+    #[test]
+    fn the_highest_visible_bar_fills_both_lines() {
+        assert_eq!(sparkline(&[1000, 0, 1, 8, 12, 16], 5), ["   ▄█", " ▁███"]);
+        assert_eq!(sparkline(&[u64::MAX], 3), ["  █", "  █"]);
+        assert_eq!(sparkline(&[0], 0), ["", ""]);
+    }
+}

@@ -1,0 +1,1 @@
+//! Empty replacement of criterion; Cargo.toml has the reason.

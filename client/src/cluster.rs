@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use mcomp_config::Config;
 use mcomp_net::Cancellation;
-use mcomp_shm::PerProcess;
+use mcomp_process::PerProcess;
 use mcomp_wire::control::Welcome;
 use mcomp_wire::meta::Fence;
 use mcomp_wire::{AddressRange, Request, ServerRange, Space, limits};

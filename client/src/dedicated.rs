@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 use mcomp_net::CallError;
-use mcomp_shm::process_number;
+use mcomp_process::process_number;
 use mcomp_wire::control::{self, Welcome};
 use mcomp_wire::{AddressRange, Kind, Request, ServerRange, limits};
 use serde::Serialize;

@@ -151,7 +151,7 @@ impl ReleaseMapping {
         let fenced = self.cluster.fenced(self.cluster.fence().unwrap_or(lock.fence()));
         let unlocked = std::mem::replace(&mut self.cluster, fenced);
         let mut guard =
-            ReleaseGuard { mapping: self, held: Some((lock, unlocked)), process: mcomp_shm::process_number() };
+            ReleaseGuard { mapping: self, held: Some((lock, unlocked)), process: mcomp_process::process_number() };
         guard.acquire()?;
         Ok(guard)
     }
@@ -218,7 +218,7 @@ impl ReleaseGuard<'_> {
 
     fn end(&mut self) -> Result<(), Error> {
         let Some((lock, unlocked)) = self.held.take() else { return Ok(()) };
-        if std::thread::panicking() || self.process != mcomp_shm::process_number() {
+        if std::thread::panicking() || self.process != mcomp_process::process_number() {
             self.mapping.discard();
         }
         let released = self.mapping.release();

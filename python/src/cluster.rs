@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use mcomp_client::meta::{self, AllocationSpec, Fence};
 use mcomp_client::{AtomicOp, BatchOutcome, Cluster as Client, Error, Grade, Options, Outcome, Session, Status};
 use mcomp_config::{Config, Search};
-use mcomp_shm::PerProcess;
+use mcomp_process::PerProcess;
 use pyo3::IntoPyObjectExt;
 use pyo3::exceptions::{PyRuntimeWarning, PyValueError};
 use pyo3::prelude::*;

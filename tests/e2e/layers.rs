@@ -17,15 +17,16 @@ const MAY_IMPORT: &[(&str, &[&str])] = &[
     ("crates/quorum", &[]),
     ("crates/consensus", &["wire", "meta"]),
     ("crates/coherence", &["wire"]),
+    ("crates/process", &[]),
     ("crates/shm", &[]),
-    ("crates/pager", &["wire", "coherence", "shm", "net"]),
+    ("crates/pager", &["wire", "coherence", "process", "shm", "net"]),
     ("crates/net", &["wire"]),
     ("server", &["wire", "config", "quorum", "meta", "consensus", "shm", "pager", "net"]),
-    ("client", &["wire", "config", "quorum", "shm", "pager", "net"]),
+    ("client", &["wire", "config", "quorum", "process", "shm", "pager", "net"]),
     ("snapshot", &["wire", "config", "shm", "net", "client"]),
     ("gateway", &["wire", "config", "net", "client"]),
     ("cli", &["wire", "config", "shm", "net", "server", "client", "snapshot", "gateway"]),
-    ("python", &["config", "shm", "client", "cli"]),
+    ("python", &["config", "process", "client", "cli"]),
     ("capi", &["config", "client"]),
     ("tests/sim", &["wire", "meta", "quorum", "consensus", "coherence"]),
     ("bench", &["wire", "config", "shm", "pager", "net", "client"]),
@@ -60,7 +61,9 @@ fn every_member_is_listed_here() {
 
 #[test]
 fn only_shared_memory_needs_unsafe_code() {
-    for (folder, _) in MAY_IMPORT.iter().filter(|(folder, _)| !["crates/shm", "crates/pager", "capi"].contains(folder))
+    for (folder, _) in MAY_IMPORT
+        .iter()
+        .filter(|(folder, _)| !["crates/process", "crates/shm", "crates/pager", "capi"].contains(folder))
     {
         for source in sources(&root().join(folder).join("src")) {
             // The memory of Python's buffers belongs to the interpreter.

@@ -6,7 +6,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use mcomp_net::HelperThreads;
-use mcomp_shm::process_number;
+use mcomp_process::process_number;
 use mcomp_wire::meta::Command;
 
 use super::Session;

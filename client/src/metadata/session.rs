@@ -9,7 +9,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use mcomp_net::{Cancellation, HelperThreads, boot_time};
-use mcomp_shm::process_number;
+use mcomp_process::process_number;
 use mcomp_wire::meta::{
     Allocation, Command, CommandReply, CommandRequest, CommandResult, FIRST_WAIT, Fence, Lease, Query, QueryResult,
 };

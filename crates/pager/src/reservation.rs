@@ -9,7 +9,7 @@ use std::ptr::{self, NonNull};
 use std::sync::atomic::Ordering::SeqCst;
 use std::sync::atomic::{AtomicBool, AtomicPtr, AtomicUsize};
 
-use mcomp_shm::process_number;
+use mcomp_process::process_number;
 use rustix::mm::{self, MapFlags, ProtFlags};
 
 /// First entry of the list. Entries are reused, and never freed.

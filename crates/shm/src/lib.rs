@@ -24,8 +24,8 @@
 #![expect(unsafe_code)]
 // UNSAFETY: Rust references cannot cover memory that other processes change. So this crate copies through raw pointers, and
 // with inline assembly, because Rust has no copy that may race. The unsafe code is in `map` (the mapping and the typed words in
-// it), `staging` (another mapping), `copy` (bytes in and out) and `process` (values that a fork does not share). The other
-// modules only state at each call why the range is inside the mapping.
+// it), `staging` (another mapping) and `copy` (bytes in and out). The other modules only state at each call why the range is
+// inside the mapping.
 
 #[cfg(target_endian = "big")]
 compile_error!("segments are little-endian: a big-endian machine would need conversions everywhere");
@@ -56,7 +56,6 @@ mod object;
 mod open;
 mod preflight;
 mod probe;
-mod process;
 mod purge;
 mod reader;
 mod recovery;
@@ -88,7 +87,6 @@ pub use mapping_lock::{DataFile, LockedMapping};
 pub use mutant::Mutant;
 pub use preflight::{Capacity, Limiter, cgroups, rooms};
 pub use probe::{SegmentProbe, clusters, probe, segment_owner, segment_path};
-pub use process::{PerProcess, process_number};
 pub use purge::{PurgeOutcome, PurgeResult, SegmentInfo, list, purge, purge_those};
 pub use reader::SegmentReader;
 pub use register::{ReplicaLayout, ReplicaState};

@@ -1,0 +1,13 @@
+//! State and threads of a library in a process that may fork.
+//!
+//! The child of a fork has all locks of its parent, and only one of its threads. A lock that another thread held stays locked
+//! for ever. So code that runs in a user's program keeps its locks in a [`PerProcess`], and has none in a static. `Once` and
+//! `LazyLock` are such locks too.
+//!
+//! Leaves out the locks of the C library. It releases those of `malloc` in the child.
+#![expect(unsafe_code)]
+// UNSAFETY: the standard library has no safe form of a page that a fork zeroes.
+
+mod per_process;
+
+pub use per_process::{PerProcess, process_number};

@@ -47,6 +47,9 @@
 //! locks and a [`DedicatedConnection`] stay with the parent. In the new process, their methods fail with [`Error::Usage`], and
 //! dropping them has no effect on the parent. A [`Mapping`] stays with the parent too: an access in the new process is a SIGSEGV.
 //!
+//! The library works in the new process whatever other threads did at the fork. That is not so for `std::thread::spawn`: its
+//! thread never starts if another thread of the standard library was starting or ending at the fork.
+//!
 //! A process can also be copied with its virtual machine. A call that was in progress then is executed once for both
 //! copies. Later calls are independent of each other, and the first write of a copy may have an unknown outcome. That needs
 //! random numbers that differ in the copies, as the kernel has them if the machine has a `vmgenid` device. Both copies
@@ -90,8 +93,8 @@
 // | `SessionInner::numbers` | commands without a reply |
 // | `SessionInner::ended` | whether the session ends |
 //
-// The locks are those of `lock.rs`, and `Servers` exists once for each process. So a forked process never waits for a lock of
-// its parent.
+// The locks are those of `lock.rs`, the threads those of `mcomp_process::thread`, and `Servers` exists once for each process.
+// So a forked process never waits for a lock of its parent.
 //
 // Lock-free: `Pool::thread_cache` and `Pool::segment` (swapped pointers), `ReconnectEpoch` (one word).
 //

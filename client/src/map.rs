@@ -1,8 +1,9 @@
 //! Memory of the cluster through plain pointers.
 
 use std::ops::Deref;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::RecvTimeoutError;
-use std::sync::{Arc, Once};
 use std::time::{Duration, Instant};
 
 use mcomp_net::own_user;
@@ -195,9 +196,12 @@ impl Cluster {
             None => allocation.map_or(Ok(()), |allocation| self.check_referent(allocation))?,
             Some(_) => mapping.confirm()?,
         }
-        if let Some(limit) = mapping.grade().limit() {
-            static WARNING: Once = Once::new();
-            WARNING.call_once(|| tracing::warn!("{limit}: `mcomp doctor` gives the cure"));
+        // Relaxed: it orders nothing.
+        static HAS_WARNED: AtomicBool = AtomicBool::new(false);
+        if let Some(limit) = mapping.grade().limit()
+            && !HAS_WARNED.swap(true, Ordering::Relaxed)
+        {
+            tracing::warn!("{limit}: `mcomp doctor` gives the cure");
         }
         Ok(mapping)
     }

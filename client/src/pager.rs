@@ -72,7 +72,7 @@ impl Options {
                 let _ = sender.send(format!("{}: {}", output.status, text.lines().last().unwrap_or_default()));
             }
         };
-        std::thread::Builder::new().name("mcomp-pager".to_owned()).spawn(reap).map_err(failed)?;
+        mcomp_process::thread::spawn(c"mcomp-pager", reap).map_err(failed)?;
         Ok(receiver)
     }
 }

@@ -44,7 +44,7 @@ impl Cluster {
                 cluster.probe(server);
             };
             // Without a thread, a later call tries again.
-            let _ = std::thread::Builder::new().name("mcomp-probe".to_owned()).spawn(probe);
+            let _ = mcomp_process::thread::spawn(c"mcomp-probe", probe);
         }
         health.is_healthy()
     }

@@ -12,6 +12,7 @@ use std::sync::mpsc::channel;
 use std::time::{Duration, Instant};
 
 use mcomp_net::HelperThreads;
+use mcomp_process::thread;
 use mcomp_wire::control::{Welcome, address_checksum};
 
 use crate::pool::{Pool, REPLICA_TIMEOUT};
@@ -84,26 +85,20 @@ impl SameCluster {
 /// Calls `ask` for all servers at once, so that several dead servers cost no more time than one.
 pub(crate) fn ask_all<T: Send>(pools: &[Pool], ask: impl Fn(&Pool) -> T + Sync) -> Vec<T> {
     let helpers = HelperThreads::new(pools[0].cancellation());
-    std::thread::scope(|scope| {
+    let mut replies: Vec<Option<T>> = pools.iter().map(|_| None).collect();
+    thread::scope(|scope| {
         let (end, running) = channel::<Infallible>();
-        let spawn = |pool| {
+        for (pool, reply) in pools.iter().zip(&mut replies) {
             let (helpers, end, ask) = (helpers.clone(), end.clone(), &ask);
-            let work = move || {
+            // If the system has no thread left, the caller's thread asks below.
+            let _ = scope.spawn(c"mcomp-ask", move || {
                 helpers.join();
-                let reply = ask(pool);
+                *reply = Some(ask(pool));
                 drop(end);
-                reply
-            };
-            std::thread::Builder::new().spawn_scoped(scope, work)
-        };
-        let threads: Vec<_> = pools.iter().map(spawn).collect();
+            });
+        }
         drop(end);
         helpers.receive(&running);
-        let replies = pools.iter().zip(threads).map(|(pool, thread)| match thread {
-            Ok(thread) => thread.join().expect("a request does not panic"),
-            // The system has no thread left.
-            Err(_) => ask(pool),
-        });
-        replies.collect()
-    })
+    });
+    pools.iter().zip(replies).map(|(pool, reply)| reply.unwrap_or_else(|| ask(pool))).collect()
 }

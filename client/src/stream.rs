@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 
 use mcomp_net::HelperThreads;
+use mcomp_process::thread;
 use mcomp_wire::AddressRange;
 
 use crate::cluster::zeros;
@@ -63,20 +64,20 @@ impl Cluster {
         let pinned = self.pin_epoch()?;
         pinned.check_range(addr, len)?;
         let what = "reading the bytes to write";
-        std::thread::scope(|scope| {
+        let (mut read, mut written) = (0, 0);
+        let (mut read_result, mut write_result) = (Ok(()), Ok(()));
+        thread::scope(|scope| {
             let (full_sender, full) = sync_channel::<(u64, Vec<u8>)>(BUFFERS);
             let (empty_sender, empty) = sync_channel::<Vec<u8>>(BUFFERS);
-            let buffers = send_empty_buffers(&empty_sender, len);
+            send_empty_buffers(&empty_sender, len)?;
             let (pinned, helpers) = (&pinned, HelperThreads::new(self.cancellation()));
-            let of_writer = helpers.clone();
-            let writer = scope.spawn(move || {
+            let (of_writer, write_result) = (helpers.clone(), &mut write_result);
+            let writer = move || {
                 of_writer.join();
-                pinned.write_buffers(&full, &empty_sender)
-            });
-            buffers?;
-            let (mut read, mut written) = (0, 0);
-            let mut read_result = Ok(());
-            // The channel ends when the writer fails. Its error is returned by `join` below.
+                *write_result = pinned.write_buffers(&full, &empty_sender);
+            };
+            scope.spawn(c"mcomp-copy", writer).map_err(no_thread)?;
+            // The channel ends when the writer fails.
             while let Some(mut buffer) = helpers.receive(&empty) {
                 written += buffer.len() as u64;
                 progress(written);
@@ -100,11 +101,10 @@ impl Cluster {
                 written += buffer.len() as u64;
                 progress(written);
             }
-            writer.join().expect("writing buffers does not panic")?;
-            read_result
-                .map(|()| read)
-                .map_err(|error| if written > 0 { self.partly_done_at(addr, error) } else { error })
-        })
+            Ok::<(), Error>(())
+        })?;
+        write_result?;
+        read_result.map(|()| read).map_err(|error| if written > 0 { self.partly_done_at(addr, error) } else { error })
     }
 
     /// Copies the `len` bytes from `addr` on to `writer`, and returns `len`.
@@ -120,14 +120,15 @@ impl Cluster {
     ) -> Result<u64, Error> {
         let chunks = self.chunks(addr, len, BUFFER_LEN)?;
         let io_error = |source| Error::Io { what: "writing the bytes read", source: Arc::new(source) };
-        std::thread::scope(|scope| {
+        thread::scope(|scope| {
             let (sender, buffers) = sync_channel(BUFFERS - 1);
             let helpers = HelperThreads::new(self.cancellation());
             let of_reader = helpers.clone();
-            scope.spawn(move || {
+            let reader = move || {
                 of_reader.join();
                 send_chunks(chunks, &sender);
-            });
+            };
+            scope.spawn(c"mcomp-copy", reader).map_err(no_thread)?;
             let mut written = 0;
             while let Some(buffer) = helpers.receive(&buffers) {
                 let buffer: Vec<u8> = buffer?;
@@ -158,6 +159,10 @@ impl Cluster {
     fn partly_done_at(&self, addr: u64, error: Error) -> Error {
         self.pool((addr / self.space().k()) as u32).label().partly_done(error)
     }
+}
+
+fn no_thread(source: io::Error) -> Error {
+    Error::Io { what: "starting a thread for the copy", source: Arc::new(source) }
 }
 
 /// Sends chunks until the range ends or the receiver is gone.

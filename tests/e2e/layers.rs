@@ -20,7 +20,7 @@ const MAY_IMPORT: &[(&str, &[&str])] = &[
     ("crates/process", &[]),
     ("crates/shm", &[]),
     ("crates/pager", &["wire", "coherence", "process", "shm", "net"]),
-    ("crates/net", &["wire"]),
+    ("crates/net", &["wire", "process"]),
     ("server", &["wire", "config", "quorum", "meta", "consensus", "shm", "pager", "net"]),
     ("client", &["wire", "config", "quorum", "process", "shm", "pager", "net"]),
     ("snapshot", &["wire", "config", "shm", "net", "client"]),

@@ -6,7 +6,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use mcomp_net::HelperThreads;
-use mcomp_process::process_number;
+use mcomp_process::{process_number, thread};
 use mcomp_wire::meta::Command;
 
 use super::Session;
@@ -80,7 +80,7 @@ impl Cluster {
         let references = Arc::<Mutex<Vec<Weak<Reference>>>>::default();
         let (cluster, lost) = (self.clone(), Arc::clone(&references));
         // This needs a thread of its own, because the drop of the lost session waits for the thread of that session.
-        let renew = move || drop(std::thread::Builder::new().spawn(move || cluster.take_again(&lost)));
+        let renew = move || drop(thread::spawn(c"mcomp-reference", move || cluster.take_again(&lost)));
         let session = Arc::new(ReferenceSession { session: self.open_session(DEFAULT_TTL, renew)?, references });
         *shared.lock() = Some(Arc::downgrade(&session) as _);
         reference.take_in(session)

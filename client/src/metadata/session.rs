@@ -5,11 +5,11 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, channel};
-use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use mcomp_net::{Cancellation, HelperThreads, boot_time};
 use mcomp_process::process_number;
+use mcomp_process::thread::{self, Thread};
 use mcomp_wire::meta::{
     Allocation, Command, CommandReply, CommandRequest, CommandResult, FIRST_WAIT, Fence, Lease, Query, QueryResult,
 };
@@ -49,7 +49,7 @@ pub struct Session {
 /// Thread that sends heartbeats.
 #[derive(Debug)]
 struct Heartbeat {
-    thread: JoinHandle<()>,
+    thread: Thread,
     /// Ends with the thread. The mutex only makes the session shareable.
     running: Mutex<Receiver<Infallible>>,
     helpers: HelperThreads,
@@ -159,11 +159,10 @@ impl Cluster {
             wake: Condvar::new(),
         });
         let of_thread = Arc::clone(&inner);
-        let thread = std::thread::Builder::new().name("mcomp-session".into());
         let (end, running) = channel();
         let helpers = HelperThreads::new(self.cancellation());
         let of_call = helpers.clone();
-        let thread = thread.spawn(move || {
+        let thread = thread::spawn(c"mcomp-session", move || {
             of_call.join();
             of_thread.send_heartbeats();
             if of_thread.lost.load(Ordering::Relaxed) {
@@ -373,7 +372,7 @@ impl Session {
         let Some(Heartbeat { thread, mut running, helpers }) = self.heartbeat.take() else { return Ok(()) };
         // Waits for a heartbeat that is in progress.
         helpers.receive(running.get_mut());
-        let _ = thread.join();
+        thread.join();
         match self.command(Command::CloseSession) {
             Err(Error::Metadata { status: Status::NoSession, .. }) => Ok(()),
             closed => closed.map(drop),

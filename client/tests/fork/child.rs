@@ -34,12 +34,17 @@ impl Child {
         }
     }
 
-    /// Waits for the end of the process. The report is empty if a signal ended it.
+    /// Waits for the end of the process. If a signal ended it, the report says so.
     pub(crate) fn report(mut self) -> String {
         let mut report = String::new();
         self.report.read_to_string(&mut report).unwrap();
-        // SAFETY: the kernel writes no status to a null pointer.
-        unsafe { libc::waitpid(self.pid, std::ptr::null_mut(), 0) };
-        report
+        let mut status = 0;
+        // SAFETY: the kernel writes one integer.
+        unsafe { libc::waitpid(self.pid, &raw mut status, 0) };
+        match libc::WTERMSIG(status) {
+            0 => report,
+            libc::SIGALRM => format!("no end within {MAX_SECONDS} s"),
+            signal => format!("ended by signal {signal}"),
+        }
     }
 }

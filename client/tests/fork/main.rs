@@ -6,6 +6,8 @@
 
 /// Forked processes, and what they report.
 mod child;
+/// Forks in the middle of another thread's calls.
+mod pause;
 #[path = "../real.rs"]
 #[expect(dead_code, reason = "no server is stopped here")]
 mod real;
@@ -67,17 +69,39 @@ fn a_fork_beside_busy_threads_blocks_nothing() {
         }
         for _ in 0..30 {
             let child = Child::fork(|| {
-                let new_thread = |_| {
-                    let cluster = cluster.clone();
-                    std::thread::spawn(move || add(&cluster, 5))
-                };
-                let threads: Vec<_> = (0..4).map(new_thread).collect();
-                threads.into_iter().map(|thread| thread.join().unwrap()).sum::<u64>().to_string()
+                let mut counts = [0; 4];
+                // A thread of the standard library may never start here, because threads of the parent start and end.
+                mcomp_process::thread::scope(|scope| {
+                    for count in &mut counts {
+                        scope.spawn(c"adder", || *count = add(&cluster, 5)).unwrap();
+                    }
+                });
+                counts.iter().sum::<u64>().to_string()
             });
             assert_eq!(child.report(), "20");
         }
         stop.store(true, Ordering::Relaxed);
     });
+}
+
+/// The other thread connects, begins a session, and ends. At its end it holds a lock of the standard library, which each new
+/// thread of `std::thread` needs. The child makes calls that start threads.
+#[test]
+fn a_fork_at_any_allocation_of_another_thread_blocks_nothing() {
+    let servers = TestCluster::start(K, 1, "timeout = \"60s\"");
+    let cluster = servers.client();
+    let use_threads = || {
+        cluster.copy_from(&b"bytes"[..], 0, 5, drop).unwrap();
+        cluster.copy_to(0, 5, Vec::new(), drop).unwrap();
+        cluster.session_with_ttl(Duration::from_secs(600)).unwrap().close().unwrap();
+        "done".to_owned()
+    };
+    let fork = || match Child::fork(use_threads).report() {
+        report if report == "done" => Ok(()),
+        report => Err(report),
+    };
+    let pauses = pause::at_each_allocation(|| drop(use_threads()), fork).unwrap();
+    assert!(pauses > 20, "{pauses}");
 }
 
 #[test]

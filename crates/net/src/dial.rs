@@ -5,9 +5,9 @@ use std::net::{SocketAddr, TcpStream, ToSocketAddrs};
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
 use std::sync::mpsc::{RecvTimeoutError, channel};
-use std::thread;
 use std::time::{Duration, Instant};
 
+use mcomp_process::thread;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
 use socket2::{Domain, SockAddr, Socket, Type};
@@ -28,7 +28,7 @@ pub fn resolve(address: &str, deadline: Instant, cancellation: &Cancellation) ->
     }
     let (send, receive) = channel();
     let name = address.to_owned();
-    thread::Builder::new().name("mcomp-resolve".into()).spawn(move || {
+    thread::spawn(c"mcomp-resolve", move || {
         // An error means that the caller has given up.
         let _ = send.send(name.to_socket_addrs().map(Vec::from_iter));
     })?;

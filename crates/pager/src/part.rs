@@ -16,10 +16,10 @@ use std::os::unix::fs::MetadataExt;
 use std::os::unix::net::UnixStream;
 use std::ptr;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
-use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use mcomp_net::{Cancellation, Cancelled};
+use mcomp_process::thread::{self, Thread};
 use mcomp_shm::DataFile;
 use mcomp_wire::BLOCK_SIZE;
 use mcomp_wire::mapping::{Grade, MappingInfo};
@@ -42,7 +42,7 @@ const WAIT_STEP: Duration = Duration::from_secs(1);
 #[derive(Debug)]
 pub(crate) struct Part {
     shared: Arc<PartShared>,
-    thread: Option<JoinHandle<()>>,
+    thread: Option<Thread>,
 }
 
 /// State that the thread shares with the part.
@@ -129,7 +129,7 @@ impl Part {
         unsafe { mm::mprotect(at.cast(), len as usize, MprotectFlags::READ | MprotectFlags::WRITE) }
             .map_err(|e| MapError::io("allow access to mapped memory")(e.into()))?;
         let of_thread = Arc::clone(&shared);
-        let thread = std::thread::Builder::new().name("mcomp-map".to_owned()).spawn(move || of_thread.run(stream));
+        let thread = thread::spawn(c"mcomp-map", move || of_thread.run(stream));
         let thread = thread.map_err(MapError::io("start a thread"))?;
         Ok((Part { shared, thread: Some(thread) }, grade))
     }
@@ -202,7 +202,6 @@ impl Part {
 
     /// Leaves the connection open. The child of a fork has copies of this, without the thread and the memory.
     pub(crate) fn forget(self) {
-        // Not even the handle of the thread is dropped: a new thread of the child may have its id.
         std::mem::forget(self);
     }
 }
@@ -212,7 +211,7 @@ impl Drop for Part {
         self.shared.end(|state| state.is_ending = true);
         if let Some(thread) = self.thread.take() {
             // A thread that panicked has printed the reason.
-            let _ = thread.join();
+            thread.join();
         }
     }
 }

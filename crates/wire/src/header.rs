@@ -3,8 +3,6 @@
 //! [`Header::parse`] checks the magic number, the version, the checksum, the flags and the maximum length. It accepts
 //! unknown kinds, so that their sender gets an error message and the connection continues.
 
-use std::sync::LazyLock;
-
 use zerocopy::byteorder::little_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
@@ -247,8 +245,9 @@ impl Header {
 
 /// CRC-32 of a few bytes. A new `Hasher` detects the features of the processor, which would take a third of the time.
 fn checksum(bytes: &[u8]) -> u32 {
-    static EMPTY: LazyLock<crc32fast::Hasher> = LazyLock::new(crc32fast::Hasher::new);
-    let mut hasher = EMPTY.clone();
+    // The child of a fork could wait for ever for the lock of a lazy static.
+    thread_local!(static EMPTY: crc32fast::Hasher = crc32fast::Hasher::new());
+    let mut hasher = EMPTY.with(Clone::clone);
     hasher.update(bytes);
     hasher.finalize()
 }

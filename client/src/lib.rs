@@ -75,7 +75,6 @@
 //! | a plain slice with many writers, exchanged at locks and barriers | [`Cluster::map_release`] |
 //! | many small requests at once | [`Cluster::batch`] |
 //! | sleep until another program has changed a word | [`Cluster::wait`], [`Cluster::notify`], [`Cluster::barrier`] |
-//! | items from producers to consumers | [`Session::create_queue`], [`Cluster::queue`] |
 //! | more data than fits into memory | [`Cluster::chunks`], [`Cluster::copy_from`], [`Cluster::range`] |
 //! | memory by name, leases, locks, barriers | [`Cluster::session`], [`Session::allocate`], [`Session::lock`] |
 //!
@@ -137,7 +136,6 @@ mod dedicated;
 mod map;
 mod metadata;
 mod pager;
-mod queue;
 mod range_io;
 mod read;
 mod release;
@@ -163,7 +161,6 @@ pub use mcomp_wire::{ClusterSize, Status, meta};
 pub use metadata::{AllocationRestore, Lock, Session};
 pub use options::{Checksum, Options, TlsFiles};
 pub use place::Place;
-pub use queue::Queue;
 pub use range_io::RangeIo;
 pub use release::{ReleaseGuard, ReleaseMapping};
 pub use stream::Chunks;

@@ -12,8 +12,6 @@ mod local;
 mod map;
 /// All operations on memory, compared with a plain vector.
 mod memory;
-/// Many threads on one queue.
-mod queue;
 /// Cluster of real servers in the test process.
 mod real;
 /// Servers that restart under load.

@@ -16,7 +16,6 @@ use pyo3::types::PyBytes;
 use crate::buffer::{Buffer, Detached, Mapping, ReleaseMapping};
 use crate::error::{call, cancellation, duration, exception, exception_of, time_limit};
 use crate::lock::Lock;
-use crate::queue::Queue;
 
 /// Session of one process. It begins with the first call that needs it.
 type OwnSession = Mutex<Option<Arc<Session>>>;
@@ -224,14 +223,6 @@ impl Cluster {
             Err(error) => exception_of(py, &error).into_py_any(py),
         };
         call(py, || Ok(batch.run()))?.into_iter().map(to_python).collect()
-    }
-
-    fn create_queue(&self, py: Python<'_>, name: &str, capacity: u32, max_item_len: u32) -> PyResult<()> {
-        self.command(py, |session| session.create_queue(name, capacity, max_item_len))
-    }
-
-    fn queue(&self, py: Python<'_>, name: &str) -> PyResult<Queue> {
-        call(py, || self.client.queue(name)).map(Queue)
     }
 
     /// Allocates zeros. An ephemeral allocation ends with the session of this process, unless it is published.

@@ -10,7 +10,6 @@ mod buffer;
 mod cluster;
 mod error;
 mod lock;
-mod queue;
 
 use std::ffi::OsString;
 
@@ -27,8 +26,6 @@ mod _core {
     use super::lock::Lock;
     #[pymodule_export]
     use super::main;
-    #[pymodule_export]
-    use super::queue::Queue;
 }
 
 /// Runs the command `mcomp`, and returns its exit code. `arguments` begin with the path of the script.

@@ -19,7 +19,6 @@ WAITS = {
     "attach": lambda name: mcomp.attach(name, wait=3600),
     "barrier": lambda name: mcomp.barrier(name + "b", 2),
     "lock": lambda name: mcomp.lock(name).__enter__(),
-    "queue": lambda name: mcomp.queue.Queue(name, 1).get(),
 }
 
 
@@ -96,12 +95,10 @@ def test_a_full_memory_a_dead_server_and_a_restore():
 
         snapshot = command("snapshot", "create")
         array[0] = 2
-        jobs = mcomp.queue.Queue("jobs", 1)
-        command("restore", snapshot)
+        with pytest.raises(mcomp.MapError, match="restore"), mcomp.create("mapped", 1).map():
+            command("restore", snapshot)
         with pytest.raises(ConnectionResetError, match=r"reconnect\(\)"):
             array[0] = 3
-        with pytest.raises(mcomp.MapError, match="restore"):
-            jobs.get()
         mcomp.reconnect()
         assert mcomp.attach("first")[0] == 1
         mcomp.create("after", 1)

@@ -1,4 +1,4 @@
-"""Mapped arrays and queues on several machines. Processes with different pagers share no page, as on different machines."""
+"""Mapped arrays on several machines. Processes with different pagers share no page, as on different machines."""
 
 import functools
 import json
@@ -62,13 +62,23 @@ def test_two_machines_write_and_a_third_reads():
             assert 3 <= restored[1, -1, 0] <= restored[0, 0, 0] <= reached
 
 
-def test_a_queue_and_shared_memory_span_machines(name):
-    numbers, sums = mcomp.queue.Queue(name, 4, 32), mcomp.shared_memory.ShareableList([0])
-    producer = "queue = mcomp.queue.Queue(sys.argv[1])\nfor number in [*range(100), None]: queue.put(number)"
-    consumer = "mcomp.shared_memory.ShareableList(name=sys.argv[2])[0] = sum(iter(mcomp.queue.Queue(sys.argv[1]).get, None))"
+def test_waits_and_shared_memory_span_machines(name):
+    mcomp.create(name, 100, "i8")
+    sums = mcomp.shared_memory.ShareableList([0])
+    producer = """
+numbers = mcomp.attach(sys.argv[1])
+with numbers.map() as memory:
+    for at in range(100):
+        memory[at] = at + 1
+        numbers.notify(at)
+"""
+    consumer = """
+numbers = mcomp.attach(sys.argv[1])
+mcomp.shared_memory.ShareableList(name=sys.argv[2])[0] = sum(numbers.wait(at, 0) for at in range(100))
+"""
     with on_machine("a", producer, name) as first, on_machine("b", consumer, name, sums.shm.name) as second:
         assert (first.wait(TIMEOUT), second.wait(TIMEOUT)) == (0, 0)
-    assert (sums[0], numbers.empty()) == (4950, True)
+    assert sums[0] == 5050
     sums.shm.unlink()
 
 

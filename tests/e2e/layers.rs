@@ -95,7 +95,7 @@ const MODULES: &[(&str, &str)] = &[
         "client",
         "error health lock reconnect_epoch retry_ids staging | options request segment | connection credentials | \
          metadata_pool pool | added_servers pipeline same_cluster | servers transfer | cluster | atomics copy dedicated \
-         metadata pager place range_io read replicated status stream vectored wait | barrier batch map | queue release",
+         metadata pager place range_io read replicated status stream vectored wait | barrier batch map | release",
     ),
     (
         "snapshot",

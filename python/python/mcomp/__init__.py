@@ -70,7 +70,7 @@ def __getattr__(name: str) -> Any:
     """Imports the parts that need NumPy or other packages at their first use."""
     if name == "Array":
         return importlib.import_module("mcomp._array").Array
-    if name in ("fsspec", "queue", "shared_memory", "zarr"):
+    if name in ("fsspec", "shared_memory", "zarr"):
         return importlib.import_module(f"mcomp.{name}")
     raise AttributeError(f"module 'mcomp' has no attribute {name!r}")
 

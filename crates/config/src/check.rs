@@ -16,10 +16,8 @@ use crate::error::ConfigProblem;
 use crate::origin::{EffectiveValue, Origin, Value};
 use crate::raw::{RawConfig, RawEntry};
 use crate::scalar::Scalar;
-use crate::size::format_size;
+use crate::size::{BLOCK_BYTES, format_size};
 
-/// Size of a block. Each server contributes a whole number of blocks.
-pub(crate) const BLOCK_BYTES: u64 = 4096;
 const SERVERS_MAX: i64 = 256;
 const NAME_LEN_MAX: usize = 40;
 /// Limit for counts that depend on the machine. A higher number is probably a typing error.

@@ -4,12 +4,9 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use crate::check::check;
 use crate::endpoint::HostPort;
 use crate::error::ConfigError;
 use crate::origin::EffectiveValue;
-use crate::raw::RawConfig;
-use crate::search::Overrides;
 
 /// A checked configuration.
 ///
@@ -186,18 +183,6 @@ pub enum Checksum {
 }
 
 impl Config {
-    /// Checks `text`, the contents of the file at `path`, with `overrides` applied.
-    ///
-    /// Reads no file. `path` is used in messages, and relative paths in the file begin in its folder.
-    pub fn parse(text: &str, path: &Path, overrides: &Overrides) -> Result<Self, ConfigError> {
-        let folder = folder(path, overrides.base_dir.as_deref())?;
-        let written = RawConfig::new(text, path, overrides).map_err(|problem| ConfigError::Invalid(vec![problem]))?;
-        check(written, folder).map_err(|mut problems| {
-            problems.sort_by(|a, b| a.place.cmp(&b.place));
-            ConfigError::Invalid(problems)
-        })
-    }
-
     /// Path of the file, as it was found.
     pub fn path(&self) -> &Path {
         &self.path
@@ -343,13 +328,4 @@ impl Config {
     pub fn shown(&self) -> &[EffectiveValue] {
         &self.shown
     }
-}
-
-fn folder(path: &Path, data: Option<&Path>) -> Result<PathBuf, ConfigError> {
-    let unreadable = |source| ConfigError::Unreadable { path: path.into(), source };
-    if let Some(data) = data {
-        return std::path::absolute(data).map_err(unreadable);
-    }
-    let file = std::path::absolute(path).map_err(unreadable)?;
-    Ok(file.parent().unwrap_or(&file).to_path_buf())
 }

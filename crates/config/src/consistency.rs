@@ -3,10 +3,10 @@
 
 use std::collections::BTreeMap;
 
-use crate::check::BLOCK_BYTES;
 use crate::config::SnapshotConfig;
 use crate::endpoint::HostPort;
 use crate::raw::{RawConfig, RawEntry};
+use crate::size::BLOCK_BYTES;
 
 /// Far below 2^63, so that an address plus a length cannot overflow.
 const SPACE_BYTES_MAX: u64 = 1 << 60;

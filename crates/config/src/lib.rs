@@ -20,6 +20,7 @@ mod error;
 mod file;
 mod identity;
 mod keys;
+mod load;
 mod origin;
 mod quantity;
 mod raw;

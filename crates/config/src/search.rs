@@ -2,18 +2,10 @@
 //! missing, this is an error.
 
 use std::ffi::OsString;
-use std::fs::File;
-use std::io::{self, Read};
-use std::path::{Path, PathBuf};
-
-use crate::config::Config;
-use crate::error::ConfigError;
-use crate::raw::misspelled_variables;
+use std::path::PathBuf;
 
 /// Variable with the path of the file.
 const CONFIG_VARIABLE: &str = "MCOMP_CONFIG";
-/// Maximum length of the file: enough for hundreds of servers with many comments.
-const FILE_BYTES_MAX: u64 = 1 << 20;
 
 /// Values that override the file, and the folder of its relative paths.
 #[derive(Clone, Debug, Default)]
@@ -55,7 +47,8 @@ impl Search {
         }
     }
 
-    fn candidates(&self) -> Vec<PathBuf> {
+    /// The paths to try, in order.
+    pub(crate) fn candidates(&self) -> Vec<PathBuf> {
         match self.explicit.clone().or_else(|| self.named_by_variable()) {
             Some(named) => vec![named],
             None => self.places.clone(),
@@ -66,151 +59,5 @@ impl Search {
         let mut environment = self.overrides.environment.iter();
         let (_, path) = environment.find(|(name, path)| name == CONFIG_VARIABLE && !path.is_empty())?;
         Some(PathBuf::from(path))
-    }
-}
-
-impl Config {
-    /// Finds, reads and checks the file.
-    pub fn load(search: &Search) -> Result<Self, ConfigError> {
-        search.overrides.base_dir.as_deref().map_or(Ok(()), check_folder)?;
-        let looked = search.candidates();
-        for path in &looked {
-            match File::open(path) {
-                Ok(file) => return Self::parse(&read(file, path)?, path, &search.overrides),
-                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-                Err(error) => return Err(unreadable(path, error)),
-            }
-        }
-        // The variable with the path may be misspelled.
-        match misspelled_variables(&search.overrides) {
-            problems if problems.is_empty() => Err(ConfigError::NotFound { looked }),
-            problems => Err(ConfigError::Invalid(problems)),
-        }
-    }
-}
-
-/// A given folder must exist. Otherwise a typing error would look like a folder without snapshots.
-fn check_folder(path: &Path) -> Result<(), ConfigError> {
-    let is_folder = path.metadata().and_then(|facts| match facts.is_dir() {
-        true => Ok(()),
-        false => Err(io::ErrorKind::NotADirectory.into()),
-    });
-    is_folder.map_err(|source| ConfigError::Data { path: path.into(), source })
-}
-
-fn read(file: File, path: &Path) -> Result<String, ConfigError> {
-    let mut text = String::new();
-    let read = file.take(FILE_BYTES_MAX + 1).read_to_string(&mut text);
-    match read {
-        Err(error) => Err(unreadable(path, error)),
-        Ok(_) if text.len() as u64 > FILE_BYTES_MAX => {
-            Err(ConfigError::TooLong { path: path.into(), limit_bytes: FILE_BYTES_MAX })
-        }
-        Ok(_) => Ok(text),
-    }
-}
-
-fn unreadable(path: &Path, source: io::Error) -> ConfigError {
-    ConfigError::Unreadable { path: path.into(), source }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    const ONE_SERVER: &str = "cluster = { name = 'one', k = '1M', n = 1 }\n\
-                              [[server]]\n\
-                              address = '127.0.0.1:7401'\n";
-
-    fn search(places: &[&Path]) -> Search {
-        Search { explicit: None, places: places.iter().map(PathBuf::from).collect(), overrides: Overrides::default() }
-    }
-
-    fn folder_with_file() -> (tempfile::TempDir, PathBuf) {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("mcomp.cfg");
-        std::fs::write(&path, ONE_SERVER).unwrap();
-        (folder, path)
-    }
-
-    #[test]
-    fn the_first_place_that_holds_a_file_wins() {
-        let (folder, path) = folder_with_file();
-        let missing = folder.path().join("missing.cfg");
-        let config = Config::load(&search(&[&missing, &path])).unwrap();
-        assert_eq!(config.path(), path);
-        assert_eq!(config.snapshot().dir, folder.path().join("snapshots"));
-    }
-
-    #[test]
-    fn a_named_file_that_is_missing_ends_the_search() {
-        let (folder, path) = folder_with_file();
-        let missing = folder.path().join("missing.cfg");
-        let mut by_flag = search(&[&path]);
-        by_flag.explicit = Some(missing.clone());
-        let mut by_variable = search(&[&path]);
-        by_variable.overrides.environment = vec![("MCOMP_CONFIG".into(), missing.clone().into())];
-        for search in [by_flag, by_variable] {
-            let error = Config::load(&search).unwrap_err();
-            assert!(matches!(&error, ConfigError::NotFound { looked } if *looked == [missing.clone()]));
-        }
-    }
-
-    #[test]
-    fn flags_override_variables_and_empty_variables_are_unset() {
-        let (folder, path) = folder_with_file();
-        let mut search = search(&[&path]);
-        search.overrides.environment = vec![("MCOMP_CONFIG".into(), "".into())];
-        assert_eq!(Config::load(&search).unwrap().path(), path);
-        search.overrides.environment = vec![("MCOMP_CONFIG".into(), folder.path().into())];
-        search.explicit = Some(path.clone());
-        assert_eq!(Config::load(&search).unwrap().path(), path);
-    }
-
-    #[test]
-    fn no_file_at_all_names_every_place() {
-        let folder = tempfile::tempdir().unwrap();
-        let places = [folder.path().join("a"), folder.path().join("b")];
-        let error = Config::load(&search(&[&places[0], &places[1]])).unwrap_err();
-        let message = error.to_string();
-        for place in &places {
-            assert!(message.contains(&place.display().to_string()), "{message}");
-        }
-    }
-
-    #[test]
-    fn the_folder_of_the_data_must_be_there() {
-        let (folder, path) = folder_with_file();
-        let mut search = search(&[&path]);
-        search.overrides.base_dir = Some(folder.path().into());
-        assert_eq!(Config::load(&search).unwrap().snapshot().dir, folder.path().join("snapshots"));
-        for wrong in [folder.path().join("missing"), path.clone()] {
-            search.overrides.base_dir = Some(wrong.clone());
-            let message = Config::load(&search).unwrap_err().to_string();
-            assert!(message.contains("--base-dir") && message.contains(&wrong.display().to_string()), "{message}");
-        }
-    }
-
-    #[test]
-    fn a_misspelled_variable_is_told_where_no_file_is_found() {
-        let mut search = search(&[Path::new("/no/such/mcomp.cfg")]);
-        search.overrides.environment = vec![("MCOMP_CONFG".into(), "mcomp.cfg".into())];
-        let message = Config::load(&search).unwrap_err().to_string();
-        assert_eq!(message, "$MCOMP_CONFG: sets nothing; did you mean MCOMP_CONFIG?");
-    }
-
-    #[test]
-    fn what_is_no_text_file_of_a_sane_length_is_refused() {
-        let (folder, path) = folder_with_file();
-        let error = Config::load(&search(&[folder.path()])).unwrap_err();
-        assert!(matches!(error, ConfigError::Unreadable { .. }), "{error}");
-
-        std::fs::write(&path, vec![b'#'; FILE_BYTES_MAX as usize + 1]).unwrap();
-        let error = Config::load(&search(&[&path])).unwrap_err();
-        assert!(matches!(error, ConfigError::TooLong { .. }), "{error}");
-
-        std::fs::write(&path, b"\xff\xfe").unwrap();
-        let message = Config::load(&search(&[&path])).unwrap_err().to_string();
-        assert!(message.contains("UTF-8"), "{message}");
     }
 }

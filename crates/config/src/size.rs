@@ -5,6 +5,9 @@
 
 use crate::quantity::{Quantity, QuantityError};
 
+/// Size of a block. Each server contributes a whole number of blocks.
+pub(crate) const BLOCK_BYTES: u64 = 4096;
+
 /// Units of [`format_size`] with their powers of two, largest first.
 const UNITS: [(&str, u32); 4] = [("TiB", 40), ("GiB", 30), ("MiB", 20), ("KiB", 10)];
 

@@ -13,13 +13,9 @@ use uuid::Uuid;
 
 use crate::allocator::{MAX_SPACE_BYTES, Run};
 use crate::entry::CommandId;
-use crate::leases::LeaseState;
-use crate::locks::{BarrierEntry, LockEntry};
-use crate::references::Retained;
-use crate::reset::{IncomingTable, StoredTable};
-use crate::sessions::SessionEntry;
-use crate::state::Expiry;
-use crate::table::AllocationEntry;
+use crate::records::{AllocationEntry, BarrierEntry, LeaseState, LockEntry, Retained, SessionEntry};
+use crate::reset::StoredTable;
+use crate::state::{Expiry, IncomingTable};
 use crate::{MemoryEffect, MetadataState, size};
 
 /// The reason why bytes are not a valid state.

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use mcomp_wire::meta::{Owner, is_name};
 
 use crate::entry::CommandId;
+use crate::records::AllocationEntry;
 use crate::state::Expiry;
-use crate::table::AllocationEntry;
 use crate::{MetadataState, size};
 
 impl MetadataState {

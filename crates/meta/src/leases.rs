@@ -2,22 +2,11 @@
 
 use mcomp_wire::meta::{CommandResult, Lease, Owner};
 use mcomp_wire::{Status, limits};
-use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
+use crate::records::LeaseState;
 use crate::state::{ApplyContext, Expiry, invalid};
 use crate::{CommandError, MemoryEffect, MetadataState};
-
-/// A lease.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct LeaseState {
-    pub(crate) addr: u64,
-    pub(crate) fence: u64,
-    pub(crate) deadline_ms: u64,
-    pub(crate) shared: bool,
-    /// Index of the last entry that gave the lease to another holder, or to other memory; 0 if none did.
-    pub(crate) moved_at: u64,
-}
 
 impl MetadataState {
     pub(crate) fn check_lease(&self, lease_ms: u64) -> Result<(), CommandError> {

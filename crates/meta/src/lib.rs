@@ -14,6 +14,7 @@
 //! - The memory itself: each server applies the [`MemoryEffect`]s to its own part.
 
 pub mod allocator;
+mod apply;
 mod entry;
 mod growth;
 mod image;
@@ -23,6 +24,7 @@ mod locks;
 mod members;
 pub mod mutant;
 mod query;
+mod records;
 mod references;
 mod reset;
 mod sessions;

@@ -8,23 +8,13 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use mcomp_wire::meta::{CommandResult, FIRST_WAIT, Fence, lock_id};
 use mcomp_wire::{Status, limits};
-use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use crate::entry::CommandId;
+use crate::records::{BarrierEntry, LockEntry, WaitingCommand};
 use crate::state::{ApplyContext, CommandOutcome, Expiry, invalid};
 use crate::table::check_name;
 use crate::{CommandError, MemoryEffect, MetadataState};
-
-/// A lock or a semaphore. It exists only while a session holds it.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct LockEntry {
-    pub(crate) permits: u32,
-    /// The holders, with the numbers of their fencing tokens.
-    pub(crate) holders: BTreeMap<CommandId, u64>,
-    /// In the order of their arrival.
-    pub(crate) waiting: VecDeque<WaitingCommand>,
-}
 
 impl LockEntry {
     /// Fencing token of the holder with this number. Each permit of a semaphore has an id of its own, because a server
@@ -34,21 +24,6 @@ impl LockEntry {
         let of_permit = Uuid::from_u128(id.as_u128() ^ u128::from(number));
         Fence { id: if self.permits > 1 { of_permit } else { id }, number }
     }
-}
-
-/// A barrier. It exists only while a session waits at it.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct BarrierEntry {
-    pub(crate) parties: u32,
-    pub(crate) arrived: Vec<WaitingCommand>,
-}
-
-/// A command that waits for a lock or at a barrier.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct WaitingCommand {
-    pub(crate) session: Uuid,
-    pub(crate) number: u64,
-    pub(crate) deadline_ms: u64,
 }
 
 impl WaitingCommand {

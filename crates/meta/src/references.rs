@@ -5,28 +5,11 @@
 
 use mcomp_wire::Status;
 use mcomp_wire::meta::CommandResult;
-use serde::{Deserialize, Serialize};
 
 use crate::allocator::Run;
 use crate::entry::CommandId;
+use crate::records::{Freed, Retained};
 use crate::{CommandError, MetadataState};
-
-/// Memory with references. Its allocation may be freed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Retained {
-    pub(crate) generation: u64,
-    /// Number of references; at least 1.
-    pub(crate) count: u64,
-    pub(crate) freed: Option<Freed>,
-}
-
-/// A freed allocation that still has references.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Freed {
-    pub(crate) capacity: u64,
-    /// Quarantine that follows the last reference.
-    pub(crate) quarantine_ms: u64,
-}
 
 impl MetadataState {
     pub(crate) fn retain(

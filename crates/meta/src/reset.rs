@@ -15,20 +15,10 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use crate::allocator::Run;
-use crate::state::ApplyContext;
-use crate::table::{AllocationEntry, check_labels, check_name};
+use crate::records::AllocationEntry;
+use crate::state::{ApplyContext, IncomingTable};
+use crate::table::{check_labels, check_name};
 use crate::{CommandError, MemoryEffect, MetadataState};
-
-/// An allocation table that is partly received.
-#[derive(Clone, Debug)]
-pub(crate) struct IncomingTable {
-    /// The session that sends it.
-    pub(crate) session: Uuid,
-    /// Number of received parts.
-    pub(crate) parts: u32,
-    /// The received allocations, as a state that contains nothing else. They get their generations at the end.
-    pub(crate) table: MetadataState,
-}
 
 /// An [`IncomingTable`] as it is stored.
 #[derive(Serialize, Deserialize)]

@@ -9,56 +9,18 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use mcomp_wire::meta::{
-    Command, CommandReply, CommandRequest, CommandResult, FIRST_WAIT, Owner, SessionOrigin, is_ephemeral,
-};
+use mcomp_wire::meta::{Command, CommandRequest, CommandResult, FIRST_WAIT, Owner, SessionOrigin, is_ephemeral};
 use mcomp_wire::{Status, limits};
-use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use crate::entry::CommandId;
 use crate::mutant::{self, Mutant};
-use crate::size::OriginUsage;
+use crate::records::{OriginUsage, SessionEntry, StoredCommand, StoredReply, WaitingCommands};
 use crate::state::{ApplyContext, Expiry, invalid};
 use crate::{CommandError, CommandKey, MetadataState, size};
 
 /// Commands without an acknowledged reply that a session may have while the metadata or its share is full.
 const FULL_WINDOW: usize = 4;
-
-/// A session.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct SessionEntry {
-    pub(crate) origin: Option<SessionOrigin>,
-    pub(crate) ttl_ms: u64,
-    pub(crate) deadline_ms: u64,
-    /// Whether two copies of the client have used the session.
-    pub(crate) is_copied: bool,
-    /// The client has acknowledged the replies up to this number.
-    pub(crate) acked_up_to: u64,
-    /// Replies to later commands.
-    pub(crate) replies: BTreeMap<u64, StoredCommand>,
-    /// Commands that may wait, by number.
-    pub(crate) waits: WaitingCommands,
-    /// Addresses of its references, by the number of the command that took each.
-    pub(crate) references: BTreeMap<u64, u64>,
-    /// Allocations owned by the session. Derived from the allocation table.
-    #[serde(skip)]
-    pub(crate) owned: BTreeSet<u64>,
-    /// Names of the locks that the session holds or waits for, and of the barriers at which it waits, each with the
-    /// number of the command. Derived from them.
-    #[serde(skip)]
-    pub(crate) locks: BTreeSet<(String, u64)>,
-}
-
-type StoredReply = Result<CommandReply, CommandError>;
-
-/// An executed command, as its session stores it.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct StoredCommand {
-    nonce: u64,
-    /// `None` while the command waits.
-    reply: Option<StoredReply>,
-}
 
 impl StoredCommand {
     /// Compares this command with a request that has its number.
@@ -68,20 +30,6 @@ impl StoredCommand {
         }
         self.reply.clone().map_or(Known::Waits, Known::Done)
     }
-}
-
-/// Commands of a session that may wait.
-///
-/// They end in any order, so the client cannot acknowledge all up to a number. Instead, the session knows which numbers
-/// were used. Invariant: `unused` and the keys of `replies` are at most `last`, and disjoint.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct WaitingCommands {
-    /// The highest number that was used.
-    last: u64,
-    /// Lower numbers that were not used yet, at most [`limits::MAX_WAITING`]. Older ones count as used.
-    unused: BTreeSet<u64>,
-    /// Commands that wait or have a reply, at most [`limits::MAX_WAITING`].
-    replies: BTreeMap<u64, StoredCommand>,
 }
 
 /// Whether a command was executed before.

@@ -23,15 +23,6 @@ pub(crate) const REFERENCE: usize = 100;
 /// Share of an origin in a state that is almost full.
 const MIN_SHARE: usize = 64 << 10;
 
-/// Part of the state that belongs to the sessions of one origin. Allocations outlive sessions, so they do not count.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct OriginUsage {
-    pub(crate) sessions: usize,
-    /// Commands that hold a lock or wait.
-    pub(crate) lock_links: usize,
-    pub(crate) reply_bytes: usize,
-}
-
 impl MetadataState {
     /// Estimated bytes of the sessions of an origin, with their locks and stored replies.
     pub(crate) fn bytes_of(&self, origin: Option<SessionOrigin>) -> usize {

@@ -2,29 +2,12 @@
 
 use mcomp_wire::meta::{Allocation, AllocationSpec, CommandResult, Lease, Owner, is_name};
 use mcomp_wire::{BLOCK_SIZE, Status, limits};
-use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use crate::allocator::{AllocError, FitPolicy, Run};
-use crate::references::Freed;
+use crate::records::{AllocationEntry, Freed};
 use crate::state::{ApplyContext, Expiry, invalid};
 use crate::{CommandError, MemoryEffect, MetadataState, size};
-
-/// An allocation.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct AllocationEntry {
-    pub(crate) size: u64,
-    pub(crate) capacity: u64,
-    pub(crate) generation: u64,
-    pub(crate) name: Option<String>,
-    pub(crate) owner: Owner,
-    pub(crate) lease: Option<Uuid>,
-    pub(crate) labels: Vec<(String, String)>,
-    pub(crate) created_ms: u64,
-    /// Addresses from which the memory was last zeroed, with the index of the entry that did it. The first one is the
-    /// start of the allocation. Each later growth or cut adds one, until a further cut makes it obsolete.
-    pub(crate) zeroed: Vec<(u64, u64)>,
-}
 
 impl AllocationEntry {
     /// Changes the size, and returns what the entry at `index` zeroes: new memory, or memory that was cut off but

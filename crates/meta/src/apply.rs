@@ -1,0 +1,170 @@
+//! Execution of one log entry: the time advances, deadlines pass, and the command runs unless it has run before.
+
+use mcomp_wire::meta::{Command, CommandReply, CommandRequest, CommandResult, Owner};
+use mcomp_wire::{Status, limits};
+use uuid::Uuid;
+
+use crate::entry::CommandId;
+use crate::sessions::Known;
+use crate::state::{ApplyContext, CommandOutcome, Expiry};
+use crate::{ApplyResult, CommandError, CommandKey, Entry, MetadataState};
+
+/// Serial numbers of a new log for each millisecond of its initial time, which is the time of day. No cluster uses more of
+/// them, so the fencing tokens of an earlier log are lower.
+const SERIALS_PER_MS: u64 = 16;
+
+impl MetadataState {
+    /// Applies the entry at `index`, which must be higher than all earlier ones.
+    pub fn apply(&mut self, index: u64, entry: Entry) -> ApplyResult {
+        self.skip(index);
+        self.now_ms = self.now_ms.max(entry.stamp.now_ms);
+        if self.log_id == 0 {
+            self.log_id = entry.stamp.log_id();
+            self.serial = (self.now_ms.saturating_mul(SERIALS_PER_MS)).min(limits::MAX_SERIAL_GIVEN);
+        }
+        let mut context = ApplyContext { stamp: entry.stamp, result: ApplyResult::default() };
+        self.expire(&mut context);
+        if let Some(request) = entry.request {
+            let key = CommandKey::of(&request);
+            if let Some(reply) = self.execute(request, &mut context) {
+                context.result.replies.push((key, reply));
+            }
+        }
+        context.result
+    }
+
+    /// Ends everything whose deadline has passed.
+    fn expire(&mut self, context: &mut ApplyContext) {
+        while let Some((due_ms, _)) = self.expiries.first()
+            && *due_ms <= self.now_ms
+        {
+            let (_, expiry) = self.expiries.pop_first().expect("the set is not empty");
+            match expiry {
+                Expiry::Session(id) => self.end_session(id, Owner::Orphaned, context),
+                Expiry::Lease(id) => self.expire_lease(id, context),
+                Expiry::Quarantine(addr) => self.end_quarantine(addr),
+                Expiry::LockWaiter(name, id) => self.expire_lock_waiter(&name, id, context),
+                Expiry::BarrierWaiter(name, id) => self.expire_barrier_waiter(&name, id, context),
+            }
+        }
+    }
+
+    /// Executes a command, or returns the stored reply if it was executed before. `None` means that the reply follows
+    /// later.
+    fn execute(
+        &mut self,
+        request: CommandRequest,
+        context: &mut ApplyContext,
+    ) -> Option<Result<CommandReply, CommandError>> {
+        let opened = match request.command {
+            Command::OpenSession { ttl_ms, .. } => Some(self.open_session(ttl_ms, None, context)),
+            Command::OpenSessionFrom { ttl_ms, origin, .. } => Some(self.open_session(ttl_ms, Some(origin), context)),
+            _ => None,
+        };
+        if let Some(opened) = opened {
+            return Some(opened.map(|result| self.reply_with(result)));
+        }
+        if let Command::EndSession { session } = request.command {
+            if !self.sessions.contains_key(&session) {
+                let message = format!("no session {session}: it has ended");
+                return Some(Err(CommandError::new(Status::NotFound, message)));
+            }
+            self.end_session(session, Owner::Orphaned, context);
+            return Some(Ok(self.reply_with(CommandResult::Done)));
+        }
+        if let Command::Join { server, memory, address_version, address, epoch } = request.command {
+            self.raise_epoch(epoch);
+            return Some(
+                self.join(server, memory, address_version, address, epoch).map(|result| self.reply_with(result)),
+            );
+        }
+        if let Command::CopiesReceived { server, memory, shape, replicas, epoch } = request.command {
+            return Some(
+                self.copies_received(server, memory, shape, replicas, epoch).map(|result| self.reply_with(result)),
+            );
+        }
+        if let Command::ReportMemory { server, memory, replaces } = request.command {
+            return Some(self.report_memory(server, memory, replaces).map(|result| self.reply_with(result)));
+        }
+        if self.is_repeated_replacement(&request) {
+            return Some(Ok(self.reply_with(CommandResult::Done)));
+        }
+        let key = CommandKey::of(&request);
+        match self.session_for(&request) {
+            Ok(Known::New) => {}
+            Ok(Known::Waits) => return None,
+            Ok(Known::Done(reply)) => return Some(reply),
+            Ok(Known::Heartbeat) => return Some(Ok(self.reply_with(CommandResult::Done))),
+            Ok(Known::Copied) => return Some(Err(self.reject_copies(key.session, context))),
+            Err(error) => return Some(Err(error)),
+        }
+        let outcome = self.run_command(key.session, key.number, request.command, context);
+        let reply = match outcome {
+            Ok(None) => None,
+            Ok(Some(result)) => Some(Ok(self.reply_with(result))),
+            Err(error) => Some(Err(error)),
+        };
+        self.store_reply(key, reply.clone());
+        reply
+    }
+
+    fn run_command(
+        &mut self,
+        session: Uuid,
+        number: u64,
+        command: Command,
+        context: &mut ApplyContext,
+    ) -> CommandOutcome {
+        let id = CommandId { session, number };
+        self.check_no_restore(&command)?;
+        let origin = self.sessions[&session].origin;
+        match command {
+            Command::Allocate(_) | Command::Resize { .. } | Command::Replace { .. } | Command::Publish { .. } => {
+                self.check_memory_for_allocation(origin)?
+            }
+            Command::Acquire { .. } | Command::Arrive { .. } | Command::Retain { .. } => self.check_memory(origin)?,
+            _ => {}
+        }
+        match command {
+            Command::KeepAlive => Ok(Some(CommandResult::Done)),
+            Command::CloseSession => {
+                self.end_session(session, Owner::Cluster, context);
+                Ok(Some(CommandResult::Done))
+            }
+            Command::Allocate(spec) => self.allocate(session, spec, context).map(Some),
+            Command::Free { addr, generation } => self.free(addr, generation, context).map(Some),
+            Command::Resize { addr, size, generation } => {
+                self.resize(session, addr, size, generation, context).map(Some)
+            }
+            Command::Replace { from, to } => self.replace(session, from, to, context).map(Some),
+            Command::Publish { addr, name, labels, replace } => {
+                self.publish(session, addr, (name, labels), replace, context).map(Some)
+            }
+            Command::Retain { addr, generation, size } => self.retain(id, addr, generation, size).map(Some),
+            Command::Unretain { taken_by } => self.unretain(CommandId { session, number: taken_by }).map(Some),
+            Command::Renew { lease, lease_ms } => self.renew_lease(lease, lease_ms, context).map(Some),
+            Command::Release { lease } => self.release_lease(lease, context).map(Some),
+            Command::Transfer { lease, to } => self.transfer_lease(lease, to, context).map(Some),
+            Command::Acquire { name, permits, wait_ms } => self.acquire(id, name, permits, wait_ms, context),
+            Command::Unlock { name, taken_by } => {
+                self.unlock(CommandId { session, number: taken_by }, &name, context).map(Some)
+            }
+            Command::Arrive { name, parties, wait_ms } => self.arrive(id, name, parties, wait_ms, context),
+            Command::FreeOrphans => Ok(Some(self.free_orphans(context))),
+            Command::ReplaceAllocations { part, last, above, allocations } => {
+                self.replace_allocations(session, part, last.then_some(above), allocations, context).map(Some)
+            }
+            Command::Move { server, address } => self.move_server(server, address).map(Some),
+            Command::AddServer { server, address, replicas, epoch } => {
+                self.add_server(server, address, replicas, epoch).map(Some)
+            }
+            Command::OpenSession { .. }
+            | Command::OpenSessionFrom { .. }
+            | Command::EndSession { .. }
+            | Command::Join { .. }
+            | Command::CopiesReceived { .. }
+            | Command::ReportMemory { .. }
+            | Command::ReportCopy => unreachable!("executed without a stored reply"),
+        }
+    }
+}

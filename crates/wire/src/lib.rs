@@ -6,8 +6,6 @@
 //! Parsing never panics, and never allocates a length that a peer chose. Errors are typed ([`Malformed`]). Leaves out
 //! sockets and deadlines (crate `net`), and the execution of requests (crate `server`).
 
-mod access;
-mod batch;
 mod chunk;
 pub mod control;
 mod corrections;
@@ -18,22 +16,21 @@ pub mod mapping;
 pub mod meta;
 mod placement;
 mod problem;
-mod ranges;
 pub mod replica;
 mod request;
 mod space;
 mod status;
 
-pub use access::{Access, AccessRanges};
-pub use batch::{BatchItem, BatchItems, ITEM_HEADER, emit_answer_item, emit_item, emit_write_head};
 pub use chunk::Chunk;
 pub use corrections::{CORRECTION_HEAD_LEN, Corrections};
 pub use header::{FrameError, HEADER_LEN, Header, MAGIC, VERSION, body_checksum, flags};
 pub use kind::{AtomicOp, Kind, Role};
 pub use placement::{ClusterSize, ReplicaPlacement};
 pub use problem::{Problem, ProblemKind, is_ready};
-pub use ranges::Ranges;
-pub use request::{AtomicAnswer, Cas16Answer, Malformed, ReadReplicaAnswer, Request};
+pub use request::{
+    Access, AccessRanges, AtomicAnswer, BatchItem, BatchItems, Cas16Answer, ITEM_HEADER, Malformed, Ranges,
+    ReadReplicaAnswer, Request, emit_answer_item, emit_item, emit_write_head,
+};
 pub use space::{AddressRange, OutOfRange, ServerRange, ServerRanges, Space};
 pub use status::Status;
 

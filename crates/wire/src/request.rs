@@ -2,7 +2,15 @@
 //!
 //! [`Request::parse`] checks the form and the limits. Each server checks whether the addresses are in its memory.
 
-use crate::{AccessRanges, AtomicOp, BLOCK_SIZE, BatchItems, Kind, Ranges, limits};
+mod access;
+mod batch;
+mod ranges;
+
+use crate::{AtomicOp, BLOCK_SIZE, Kind, limits};
+
+pub use access::{Access, AccessRanges};
+pub use batch::{BatchItem, BatchItems, ITEM_HEADER, emit_answer_item, emit_item, emit_write_head};
+pub use ranges::Ranges;
 
 /// Reason why a body is malformed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

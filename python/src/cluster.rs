@@ -15,7 +15,10 @@ use pyo3::types::PyBytes;
 
 use crate::buffer::{Buffer, Detached, Mapping, ReleaseMapping};
 use crate::error::{call, cancellation, duration, exception, exception_of, time_limit};
-use crate::lock::Lock;
+
+mod lock;
+
+pub(crate) use lock::Lock;
 
 /// Session of one process. It begins with the first call that needs it.
 type OwnSession = Mutex<Option<Arc<Session>>>;

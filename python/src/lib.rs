@@ -9,7 +9,6 @@
 mod buffer;
 mod cluster;
 mod error;
-mod lock;
 
 use std::ffi::OsString;
 
@@ -21,9 +20,7 @@ mod _core {
     #[pymodule_export]
     use super::buffer::{Mapping, ReleaseMapping};
     #[pymodule_export]
-    use super::cluster::{Allocation, Cluster};
-    #[pymodule_export]
-    use super::lock::Lock;
+    use super::cluster::{Allocation, Cluster, Lock};
     #[pymodule_export]
     use super::main;
 }

@@ -4,7 +4,7 @@ use std::sync::{Mutex, PoisonError};
 
 use pyo3::prelude::*;
 
-use crate::cluster::Cluster;
+use super::Cluster;
 use crate::error::call;
 
 /// A lock that this process holds.

@@ -9,11 +9,10 @@ use anyhow::{Context, bail};
 use signal_hook::consts::{SIGINT, SIGTERM};
 
 use crate::measure::Sample;
-use crate::peer::Peer;
-use crate::placement::{Cores, Placement};
+use crate::placement::Cores;
+use crate::raw;
 use crate::result::{CaseResult, Row};
 use crate::scratch::Scratch;
-use crate::{mcomp, memcached, process, raw, redis};
 
 /// Settings of a run.
 #[derive(Clone, Debug)]
@@ -171,32 +170,6 @@ impl Bench {
             round(self)?;
         }
         Ok(())
-    }
-
-    /// Starts all selected systems that are installed, on the cores for servers, and moves this thread to the cores for
-    /// clients.
-    pub(crate) fn start_peers(&mut self, placement: Placement) -> anyhow::Result<Vec<Box<dyn Peer>>> {
-        self.cores.enter_server(placement)?;
-        let mut peers = raw::Raw::start(&self.scratch, raw::Kind::Threads)?;
-        peers.extend(raw::Raw::start(&self.scratch, raw::Kind::SmallBuffers)?);
-        // This placement has the cases with many connections.
-        if placement == Placement::Free {
-            peers.extend(raw::Raw::start(&self.scratch, raw::Kind::Loops)?);
-        }
-        peers.extend(mcomp::Mcomp::start(&self.scratch)?);
-        for (name, program) in [("Redis", "redis-server"), ("Valkey", "valkey-server")] {
-            if let Some(program) =
-                process::on_path(program).filter(|_| self.wants_system(&format!("{name} range TCP Unix")))
-            {
-                peers.extend(redis::Redis::start(&self.scratch, name, &program)?);
-            }
-        }
-        if let Some(program) = process::on_path("memcached").filter(|_| self.wants_system("memcached TCP Unix")) {
-            peers.extend(memcached::Memcached::start(&self.scratch, &program)?);
-        }
-        peers.retain(|peer| self.wants_system(&peer.label()));
-        self.cores.enter_client(placement)?;
-        Ok(peers)
     }
 }
 

@@ -2,9 +2,9 @@
 
 use serde::Serialize;
 
-use crate::peer::{Op, Peer, Transport, Work};
+use crate::peer::{Op, Peer, SEALED_NAME, Transport, Work};
 use crate::placement::Placement;
-use crate::{mcomp, raw};
+use crate::raw;
 
 /// Group of cases with a common table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
@@ -180,7 +180,7 @@ impl Case {
         if peer.name() == raw::LOOPS_NAME && self.group != Group::Many {
             return false;
         }
-        if peer.name() == mcomp::SEALED_NAME && !both_ways {
+        if peer.name() == SEALED_NAME && !both_ways {
             return false;
         }
         peer.does(self.work.op) && (peer.transport() == Transport::Tcp || both_ways) && (is_plain || both_ways)

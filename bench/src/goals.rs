@@ -7,6 +7,7 @@ use crate::limits::MAX_CONNECTIONS;
 use crate::mapped::{EXPORTED, MAPPED, PLAIN};
 use crate::mcomp;
 use crate::paged;
+use crate::peer::SEALED_NAME;
 use crate::raw;
 use crate::release::{self, RELEASE};
 use crate::result::{CaseResult, Row, Unit};
@@ -107,7 +108,7 @@ impl Found<'_> {
 
     fn sealed(&self) -> Target {
         let of_4_kib = self.cases("trip/").filter(|result| result.id.ends_with("-4KiB"));
-        let sealed = format!("{} TCP", mcomp::SEALED_NAME);
+        let sealed = format!("{SEALED_NAME} TCP");
         let checks = of_4_kib.filter_map(|result| self.ratio(result, &sealed, "mcomp TCP", Limit::AtMost(1.5)));
         let goal = "4 KiB with a secret: at most 1.5 x the round trip without".to_owned();
         Target { goal, checks: checks.collect() }

@@ -12,6 +12,7 @@ use crate::peer::{Conn, Op, Peer, Transport, Work};
 use crate::placement::Placement;
 use crate::raw;
 use crate::result::{CaseResult, Row, Unit};
+use crate::systems;
 use crate::usage;
 
 /// Number of connections in each case.
@@ -30,7 +31,7 @@ pub(crate) fn run(bench: &mut Bench) -> anyhow::Result<()> {
 
 fn run_case(bench: &mut Bench, count: usize, memory: String, served: String) -> anyhow::Result<()> {
     eprintln!("{memory}");
-    let peers = bench.start_peers(Placement::Free)?;
+    let peers = systems::start(bench, Placement::Free)?;
     let (mut costs, mut counts) = (Vec::new(), Vec::new());
     for peer in peers.iter().map(AsRef::as_ref).filter(|peer| is_plain(*peer)) {
         match hold(bench, peer, count) {

@@ -4,15 +4,12 @@ use std::rc::Rc;
 
 use mcomp_client::Cluster;
 
-use crate::peer::{Conn, Op, Peer, Transport, Work};
+use crate::peer::{Conn, Op, Peer, SEALED_NAME, Transport, Work};
 use crate::scratch::Scratch;
 use crate::servers::Servers;
 
 /// Name of its rows.
 pub(crate) const NAME: &str = "mcomp";
-
-/// Name of its rows with a secret.
-pub(crate) const SEALED_NAME: &str = "mcomp, with secret,";
 
 /// Bytes of a server in small cases.
 const SMALL_K_BYTES: u64 = 64 << 20;

@@ -4,7 +4,7 @@ use std::rc::Rc;
 
 use crate::peer::{Conn, Op, Peer, Transport, Work};
 use crate::process::Process;
-use crate::raw_server::head;
+use crate::raw_request::head;
 use crate::scratch::Scratch;
 use crate::script::{Answer, Scripted};
 use crate::socket::Address;

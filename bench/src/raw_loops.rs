@@ -10,7 +10,7 @@ use std::thread;
 use rustix::event::epoll::{self, EventData, EventFlags};
 
 use crate::buffer::Buffer;
-use crate::raw_server::{ANSWER_BYTES, HEAD_BYTES, Requests};
+use crate::raw_request::{ANSWER_BYTES, HEAD_BYTES, Requests};
 use crate::socket::{Listening, Socket};
 
 /// Length of a receive: the largest request in cases with many connections.
@@ -100,7 +100,7 @@ mod tests {
     use std::net::TcpListener;
 
     use super::*;
-    use crate::raw_server::head;
+    use crate::raw_request::head;
     use crate::socket::Address;
 
     #[test]

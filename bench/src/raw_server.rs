@@ -1,9 +1,8 @@
 //! Raw server: the limit of a thread for each connection with blocking sockets.
 //!
-//! A request has eight bytes, the length of its payload and that of its reply (`u32`, little-endian), and then the
-//! payload. The server drops the payload and sends that many bytes. It replies to all requests of a receive in one
-//! write. It checks nothing, and allocates no memory by a received length. Only `mcomp-bench` starts it, on loopback
-//! addresses.
+//! The server drops the payload of a request ([`crate::raw_request`]), and sends as many bytes as the request says. It
+//! replies to all requests of a receive in one write. It checks nothing, and allocates no memory by a received length.
+//! Only `mcomp-bench` starts it, on loopback addresses.
 //!
 //! With a memory of its own, replies come from it and payloads go into it, in sequence. This is the limit of a server
 //! with memory, because the data is not always in the cache.
@@ -16,24 +15,11 @@ use anyhow::Context;
 
 use crate::buffer::Buffer;
 use crate::raw_loops;
+use crate::raw_request::{ANSWER_BYTES, HEAD_BYTES, Requests};
 use crate::socket::{Address, Listening, Socket};
-
-/// Length of the head of a request.
-pub(crate) const HEAD_BYTES: usize = 8;
 
 /// A receive can return a whole request of the largest measured size.
 const RECEIVE_BYTES: usize = (1 << 20) + HEAD_BYTES;
-
-/// Length of the buffer for replies, and maximum length of a write.
-pub(crate) const ANSWER_BYTES: usize = 1 << 20;
-
-/// Encodes the head of a request.
-pub(crate) fn head(payload_bytes: usize, answer_bytes: usize) -> [u8; HEAD_BYTES] {
-    let mut head = [0; HEAD_BYTES];
-    head[..4].copy_from_slice(&(payload_bytes as u32).to_le_bytes());
-    head[4..].copy_from_slice(&(answer_bytes as u32).to_le_bytes());
-    head
-}
 
 /// Source of replies, and target of payloads.
 #[derive(Clone)]
@@ -144,61 +130,6 @@ fn serve(mut socket: Socket, answer: &[u8]) -> io::Result<()> {
             let part = owed_bytes.min(answer.len() as u64);
             socket.write_all(&answer[..part as usize])?;
             owed_bytes -= part;
-        }
-    }
-}
-
-/// Missing part of the present request.
-#[derive(Debug, Default)]
-pub(crate) struct Requests {
-    payload_left: u64,
-    answer_bytes: u64,
-}
-
-impl Requests {
-    /// Parses received bytes. Returns the number of used bytes, and the length of the replies that are due. Fewer than
-    /// [`HEAD_BYTES`] bytes remain.
-    pub(crate) fn take(&mut self, received: &[u8]) -> (usize, u64) {
-        let (mut at, mut owed_bytes) = (0, 0);
-        loop {
-            let payload = self.payload_left.min((received.len() - at) as u64);
-            self.payload_left -= payload;
-            at += payload as usize;
-            if self.payload_left > 0 {
-                return (at, owed_bytes);
-            }
-            owed_bytes += std::mem::take(&mut self.answer_bytes);
-            let Some((head, _)) = received[at..].split_first_chunk::<HEAD_BYTES>() else { return (at, owed_bytes) };
-            let word = |at: usize| u32::from_le_bytes([head[at], head[at + 1], head[at + 2], head[at + 3]]);
-            (self.payload_left, self.answer_bytes) = (u64::from(word(0)), u64::from(word(4)));
-            at += HEAD_BYTES;
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_burst_is_answered_as_a_whole() {
-        let mut burst = Vec::new();
-        for _ in 0..3 {
-            burst.extend_from_slice(&head(5, 8));
-            burst.extend_from_slice(b"hello");
-        }
-        assert_eq!(Requests::default().take(&burst), (burst.len(), 24));
-    }
-
-    #[test]
-    fn a_request_may_come_in_pieces() {
-        let mut request = head(4, 100).to_vec();
-        request.extend_from_slice(b"data");
-        for cut in 0..request.len() {
-            let mut requests = Requests::default();
-            let (used, owed) = requests.take(&request[..cut]);
-            assert_eq!(owed, 0, "cut at {cut}");
-            assert_eq!(requests.take(&request[used..]), (request.len() - used, 100), "cut at {cut}");
         }
     }
 }

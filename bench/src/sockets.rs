@@ -9,6 +9,7 @@ use crate::peer::{Conn, Peer, Work};
 use crate::placement::Placement;
 use crate::raw;
 use crate::result::{CaseResult, Row, Unit};
+use crate::systems;
 
 /// Measures all cases, placement by placement.
 pub(crate) fn run(bench: &mut Bench) -> anyhow::Result<()> {
@@ -23,7 +24,7 @@ pub(crate) fn run(bench: &mut Bench) -> anyhow::Result<()> {
             bench.notes.push(format!("there is one core only: the cases of placement {word:?} are left out"));
             continue;
         }
-        let peers = bench.start_peers(placement)?;
+        let peers = systems::start(bench, placement)?;
         for case in cases {
             let result = run_case(bench, case, &peers)?;
             bench.results.push(result);

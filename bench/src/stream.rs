@@ -20,7 +20,7 @@ use crate::peer::{Op, Transport};
 use crate::placement::Placement;
 use crate::process::Process;
 use crate::raw::{self, Raw};
-use crate::raw_server::head;
+use crate::raw_request::head;
 use crate::result::{CaseResult, Row, Unit};
 use crate::servers::Servers;
 use crate::socket::{Address, Socket};

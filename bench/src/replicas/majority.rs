@@ -19,7 +19,7 @@ use crate::peer::{Conn, Op};
 use crate::placement::Placement;
 use crate::process::Process;
 use crate::raw::Raw;
-use crate::raw_server::head;
+use crate::raw_request::head;
 use crate::replicas::{Case, Pair, REPLICATED, SIZE_BYTES, connect};
 use crate::result::{CaseResult, Unit};
 use crate::socket::Address;

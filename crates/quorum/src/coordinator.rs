@@ -15,12 +15,12 @@
 use std::collections::VecDeque;
 use std::vec::Drain;
 
-use crate::Ballot;
 use crate::acceptor::{Replica, ReplicaReply, ReplicaRequest};
 use crate::dropped::DroppedResults;
 use crate::group::{ReplicaGroup, ReplicaSet, Votes};
 use crate::mutant::{self, Mutant};
-use crate::register::{Applied, Object, OpId, Register};
+use crate::register::{Applied, Object, Register};
+use crate::{Ballot, OpId};
 
 /// Id of an operation between the coordinator and its caller.
 pub type Ticket = u64;

@@ -33,6 +33,7 @@ mod dropped;
 mod group;
 pub mod mutant;
 mod one_round_read;
+mod op_id;
 mod rebuild;
 mod register;
 mod round;
@@ -45,5 +46,6 @@ pub use coordinator::{
 pub use dropped::DroppedResults;
 pub use group::{MAX_REPLICAS, ReplicaGroup, ReplicaSet};
 pub use one_round_read::{ReplicaVersion, is_chosen};
+pub use op_id::OpId;
 pub use rebuild::Rebuild;
-pub use register::{Applied, Object, OpId, RESULTS, RecentResults, Register, Results};
+pub use register::{Applied, Object, RESULTS, RecentResults, Register, Results};

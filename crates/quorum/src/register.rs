@@ -13,6 +13,7 @@ use std::collections::VecDeque;
 use std::fmt::Debug;
 use std::hash::Hash;
 
+use crate::OpId;
 use crate::dropped::DroppedResults;
 use crate::mutant::{self, Mutant};
 
@@ -48,15 +49,6 @@ pub trait Object: Clone + Debug + Eq + Hash {
     fn replaces(_op: &Self::Op) -> bool {
         false
     }
-}
-
-/// Id of an operation: the client's random id, and a number above all that the client has used or seen.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct OpId {
-    /// Random id of the client.
-    pub session: u64,
-    /// Number of the operation.
-    pub number: u64,
 }
 
 /// Result of [`Register::apply`].

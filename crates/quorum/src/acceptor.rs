@@ -88,7 +88,7 @@ pub fn handle<R: Replica>(replica: &mut R, ask: ReplicaRequest<R::Value>) -> Opt
 }
 
 /// Handles a [`ReplicaRequest::Accept`]. `hold` stores the value under the ballot, and promises the ballot that it
-/// gets. If it returns false, there is no reply.
+/// gets. There is no reply if it returns false, or if the ballot has no successor.
 pub fn accept<R: Replica>(
     replica: &mut R,
     ballot: Ballot,
@@ -103,7 +103,8 @@ pub fn accept<R: Replica>(
         return Some(ReplicaReply::Accepted);
     }
     if ballot >= replica.promised() {
-        return hold(replica, ballot.next(ballot.incarnation())).then_some(ReplicaReply::Accepted);
+        let promised = ballot.next(ballot.incarnation())?;
+        return hold(replica, promised).then_some(ReplicaReply::Accepted);
     }
     match mutant::active() {
         Mutant::PatchByAbd => Some(ReplicaReply::Accepted),

@@ -21,11 +21,12 @@ impl Ballot {
     /// Ballot of a block that was never written.
     pub const ZERO: Ballot = Ballot(0);
 
-    /// Lowest ballot of `by` that is higher than this one.
-    pub fn next(self, by: Incarnation) -> Ballot {
+    /// Lowest ballot of `by` that is higher than this one. `None` at the end of the numbers, which only forged messages
+    /// or a damaged segment reach.
+    pub fn next(self, by: Incarnation) -> Option<Ballot> {
         let number = self.number() + u64::from(by.0 <= self.incarnation().0);
-        assert!(number >> (u64::BITS - INCARNATION_BITS) == 0, "a block runs out of ballots at {self:?}");
-        Ballot(number << INCARNATION_BITS | u64::from(by.0))
+        let bits = number.checked_mul(1 << INCARNATION_BITS)?;
+        Some(Ballot(bits | u64::from(by.0)))
     }
 
     /// Whether a correct replica can send this ballot to one that has promised `promised`. A ballot near the highest
@@ -68,13 +69,16 @@ mod tests {
     #[test]
     fn the_next_ballot_is_the_lowest_higher_one() {
         let (low, high) = (Incarnation(3), Incarnation(7));
-        let first = Ballot::ZERO.next(low);
+        let next = |ballot: Ballot, by| ballot.next(by).unwrap();
+        let first = next(Ballot::ZERO, low);
+        let second = next(first, high);
         assert_eq!((first.number(), first.incarnation()), (0, low));
-        assert_eq!(first.next(high).number(), 0, "a greater incarnation needs no greater number");
-        assert_eq!(first.next(low).number(), 1);
-        assert_eq!(first.next(high).next(low).number(), 1);
-        assert!(first < first.next(high) && first.next(high) < first.next(low));
+        assert_eq!(second.number(), 0, "a greater incarnation needs no greater number");
+        assert_eq!(next(first, low).number(), 1);
+        assert_eq!(next(second, low).number(), 1);
+        assert!(first < second && second < next(second, low));
         assert_eq!(Ballot::from_bits(first.to_bits()), first);
+        assert_eq!(Ballot(u64::MAX).next(high), None);
     }
 
     #[test]

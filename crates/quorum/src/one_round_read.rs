@@ -43,7 +43,7 @@ mod tests {
     #[test]
     fn a_read_needs_equal_versions_of_a_majority() {
         let old = ReplicaVersion { epoch: 1, accepted: Ballot::ZERO };
-        let new = ReplicaVersion { epoch: 1, accepted: Ballot::ZERO.next(Incarnation(1)) };
+        let new = ReplicaVersion { epoch: 1, accepted: Ballot::ZERO.next(Incarnation(1)).unwrap() };
         let later = ReplicaVersion { epoch: 2, ..new };
         assert!(is_chosen(3, [new, new]) && is_chosen(3, [old, old]) && is_chosen(5, [new; 3]));
         assert!(!is_chosen(3, [new]) && !is_chosen(5, [new, new]) && !is_chosen(3, []));

@@ -58,17 +58,19 @@ impl<O: Object> Coordinator<O> {
 
     /// Starts a round. It begins with the accept phase if the prepare phase can be skipped.
     pub(crate) fn propose(&mut self, local: &mut impl Replica<Value = Register<O>>, reads: Vec<u64>) {
-        if std::mem::take(&mut self.leads) {
-            let ballot = local.accepted().next(self.place.incarnation);
-            if local.promised() == ballot {
-                let value = self.value_for_writes(local);
-                return self.propose_value(local, ballot, value, reads);
-            }
+        if std::mem::take(&mut self.leads)
+            && let Some(ballot) = local.accepted().next(self.place.incarnation)
+            && local.promised() == ballot
+        {
+            let value = self.value_for_writes(local);
+            return self.propose_value(local, ballot, value, reads);
         }
         if mutant::active() != Mutant::TrustDropped {
             self.dropped.clear();
         }
-        let ballot = self.heard.max(local.promised()).next(self.place.incarnation);
+        let Some(ballot) = self.heard.max(local.promised()).next(self.place.incarnation) else {
+            return self.give_up(reads);
+        };
         let mut promised = Votes::default();
         let newest = if mutant::active() == Mutant::OthersFirst {
             (local.accepted(), local.value())
@@ -236,7 +238,7 @@ impl<O: Object> Coordinator<O> {
         self.out.push(CoordinatorAction::BackOff);
     }
 
-    /// Ends all operations, because this replica may no longer vote.
+    /// Ends all operations, because this replica may no longer vote, or the block has no further ballot.
     fn give_up(&mut self, reads: Vec<u64>) {
         let writes = std::mem::take(&mut self.writes).into_iter();
         let writes = writes.filter_map(|write| write.ticket.map(|ticket| (ticket, write.was_tried)));

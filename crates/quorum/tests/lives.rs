@@ -3,8 +3,8 @@
 
 use mcomp_quorum::mutant::{self, Mutant};
 use mcomp_quorum::{
-    CancelOutcome, Coordinator, CoordinatorAction, InMemoryReplica, Incarnation, Object, OpId, OpOutcome, Rebuild,
-    RecentResults, Register, RegisterRequest, ReplicaGroup, ReplicaReply, ReplicaSet, handle,
+    Ballot, CancelOutcome, Coordinator, CoordinatorAction, InMemoryReplica, Incarnation, Object, OpId, OpOutcome,
+    Rebuild, RecentResults, Register, RegisterRequest, ReplicaGroup, ReplicaReply, ReplicaSet, handle,
 };
 
 /// A block with operations that set bits.
@@ -229,6 +229,19 @@ fn who_votes_no_more_does_not_deny_what_others_may_hold() {
     home.retry(&mut block.copies[0]);
     let unknown = OpOutcome::RetryExpired { was_tried: true, clock: 0 };
     assert_eq!(take(&mut home).done, [unknown, OpOutcome::NotApplied]);
+}
+
+#[test]
+fn a_block_at_the_last_ballot_rejects_writes() {
+    mutant::set(Mutant::None);
+    let mut block = Block::new(3);
+    let last = Ballot::from_bits(u64::MAX);
+    let accept = RegisterRequest::Accept(last, Register::new(Bits(1)));
+    assert_eq!(handle(&mut block.copies[0], accept), None, "no later ballot can be promised");
+    handle(&mut block.copies[0], RegisterRequest::Prepare(last));
+    let mut home = Coordinator::new(place(0, 3), 0);
+    block.write(&mut home, 0, 1, 1);
+    assert_eq!(take(&mut home).done, [OpOutcome::NotApplied]);
 }
 
 /// The first replica executes many operations. Then it gets one with an earlier number, or another replica executes that

@@ -413,8 +413,9 @@ mod tests {
         for number in 1..=20 {
             let op = with_fence(Op::Atomic { within: 8, op: AtomicOp::Add, operand: number, expected: 0 }, number);
             register.apply(OpId { session: 7, number }, &op);
-            let ballot = Ballot::ZERO.next(Incarnation(3));
-            let kept = with_value(&register, |value| to_segment(ballot.next(Incarnation(3)), ballot, &value));
+            let ballot = Ballot::ZERO.next(Incarnation(3)).unwrap();
+            let promised = ballot.next(Incarnation(3)).unwrap();
+            let kept = with_value(&register, |value| to_segment(promised, ballot, &value));
             assert_eq!(from_segment(register.object().bytes.clone(), &kept), register);
             assert_eq!(with_value(&register, |value| from_value(&value)), register);
         }

@@ -7,7 +7,7 @@ use mcomp_wire::limits::{MAX_PAGER_BLOCKS, MAX_PAGER_FETCHES};
 use mcomp_wire::mapping::{Fetch, Message, Mode, Recall, ToHome, Transfer};
 
 use crate::mutant::{self, Mutant};
-use crate::{Violation, check_run, run_while};
+use crate::{Violation, check_run, overlap, run_while};
 
 /// Pages of a cache, and the page tables of the programs that map them.
 pub trait Pages {
@@ -26,6 +26,12 @@ pub trait Pages {
 ///
 /// The caller adds messages with [`Cache::answer_recalls`], [`Cache::give`] and [`Cache::fetch`], and sends
 /// [`Cache::exchange`]. It adds no more before [`Cache::confirm`] or [`Cache::disconnect`].
+///
+/// Invariants, asserted when a message is added and in [`Cache::exchange`]:
+/// - The answer to a recall follows the return of its blocks (rule 1).
+/// - A block leaves with its bytes exactly if programs could store to it.
+/// - A new fetch has no block of another fetch, and none whose return is unconfirmed (rule 3).
+/// - An exchange carries at most [`MAX_PAGER_BLOCKS`] blocks.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Cache {
     /// Blocks in the cache. Each one with the right to store counts as changed.
@@ -82,6 +88,7 @@ impl Cache {
         let is_idle = |block| !self.is_fetched(block) && !self.is_given(block);
         if held < mode && is_idle(blocks.start) && self.fetches.len() < MAX_PAGER_FETCHES {
             let blocks = run_while(blocks, |block| self.mode(block) == held && is_idle(block));
+            self.assert_may_fetch(&blocks);
             let fetch = Fetch { blocks, mode, has_copy: held == Mode::Read, offset };
             self.fetches.push(fetch.clone());
             self.messages.push(ToHome::Fetch(fetch));
@@ -120,11 +127,14 @@ impl Cache {
         pages: &mut P,
     ) -> Result<(), P::Error> {
         while let Some(mut recall) = self.recalls.pop_front_if(|recall| may_go(&recall.blocks)) {
+            let recalled = recall.blocks.clone();
             self.lower(&mut recall.blocks, recall.keeps, true, pages)?;
             if !recall.blocks.is_empty() {
                 self.recalls.push_front(recall);
                 break;
             }
+            let kept = self.held.range(recalled).find(|(_, mode)| **mode > recall.keeps);
+            assert_eq!(kept, None, "a block stays after a recall that leaves {:?}", recall.keeps);
             self.messages.push(ToHome::Recalled);
         }
         Ok(())
@@ -137,6 +147,8 @@ impl Cache {
 
     /// Messages of the next exchange, and the bytes that they carry.
     pub fn exchange(&self) -> (&[ToHome], &[u8]) {
+        let carried: u64 = self.messages.iter().map(Message::carried_blocks).sum();
+        assert!(carried <= MAX_PAGER_BLOCKS, "an exchange carries {carried} blocks");
         (&self.messages, &self.bytes)
     }
 
@@ -206,13 +218,25 @@ impl Cache {
             pages.discard(&give.blocks)?;
         }
         for block in give.blocks.clone() {
-            match give.mode {
+            let held = match give.mode {
                 Mode::None => self.held.remove(&block),
                 mode => self.held.insert(block, mode),
             };
+            assert_eq!(give.has_bytes, held == Some(Mode::Write), "{give:?} returns block {block} of mode {held:?}");
         }
         self.messages.push(ToHome::Give(give));
         Ok(())
+    }
+
+    fn assert_may_fetch(&self, blocks: &Range<u64>) {
+        let fetch = self.fetches.iter().find(|fetch| overlap(&fetch.blocks, blocks));
+        assert_eq!(fetch, None, "blocks {blocks:?} are fetched twice");
+        let gives = |message: &&ToHome| matches!(message, ToHome::Give(give) if overlap(&give.blocks, blocks));
+        let give = self.messages.iter().find(gives);
+        assert!(
+            give.is_none() || mutant::is_any_active(),
+            "blocks {blocks:?} are fetched before the reply to {give:?}"
+        );
     }
 
     fn is_fetched(&self, block: u64) -> bool {

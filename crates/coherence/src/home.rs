@@ -63,6 +63,15 @@ pub trait Blocks {
 }
 
 /// State of a home that ends with its process. Call [`Home::advance`] after changes.
+///
+/// Invariants, asserted by each connection, pin and grant:
+/// - The number of a pager has a bit in [`Holders`].
+/// - No two pins have the same id.
+/// - A grant has no block that the server uses in a conflicting way (rule 2).
+/// - A grant has no block of an unanswered recall to its pager (rule 6), and no withheld block.
+/// - No grant allows stores during a cut (rule 8).
+///
+/// No assertion depends on the holders of a block, because they are in the segment, which may be damaged.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Home {
     peers: BTreeMap<PagerId, Peer>,
@@ -91,6 +100,7 @@ enum Access {
 impl Home {
     /// Begins a connection to a pager. Of the messages of its earlier connection, only recalls are repeated.
     pub fn connect(&mut self, pager: PagerId) {
+        assert!(u32::from(pager) < u128::BITS, "pager {pager} has no bit among the holders");
         self.disconnect(pager);
         let peer = self.peers.entry(pager).or_default();
         peer.outbox = peer.recalls.iter().cloned().map(ToPager::Recall).collect();
@@ -139,6 +149,7 @@ impl Home {
     /// Asks for blocks for the server itself. It may use them from [`Home::is_ready`] until [`Home::unpin`]. Pins do
     /// not exclude each other.
     pub fn pin(&mut self, id: u64, mut runs: Vec<(Range<u64>, Mode)>) {
+        assert!(!self.queue.iter().any(|access| access.is_pin(id)), "pin {id} exists already");
         if mutant::active() == Mutant::WriteKeepsCopies {
             runs.iter_mut().for_each(|(_, mode)| *mode = Mode::Read);
         }
@@ -152,7 +163,7 @@ impl Home {
 
     /// Ends a pin, also one that is not ready.
     pub fn unpin(&mut self, pin: u64) {
-        self.queue.retain(|access| !matches!(access, Access::Pin { id, .. } if *id == pin));
+        self.queue.retain(|access| !access.is_pin(pin));
     }
 
     /// Takes a pager's request for blocks.
@@ -310,8 +321,23 @@ impl Home {
             Mutant::TrustCopy => fetch.has_copy,
             _ => fetch.has_copy && held != Mode::None,
         };
+        self.assert_may_grant(pager, &run, mode);
         run.clone().for_each(|block| blocks.set_holders(block, blocks.holders(block).with(pager, mode)));
         Some(ToPager::Grant(Transfer { blocks: run, mode, has_bytes: !has_copy }))
+    }
+
+    fn assert_may_grant(&self, pager: PagerId, run: &Range<u64>, mode: Mode) {
+        if mutant::is_any_active() {
+            return;
+        }
+        let mut ready = self.queue.iter().filter(|access| matches!(access, Access::Pin { is_ready: true, .. }));
+        let pin = ready.find(|pin| pin.conflicts(run, mode));
+        assert_eq!(pin, None, "pager {pager} gets {mode:?} of the pinned blocks {run:?}");
+        let recall = self.peers[&pager].recalls.iter().find(|recall| overlap(&recall.blocks, run));
+        assert_eq!(recall, None, "pager {pager} gets the recalled blocks {run:?}");
+        let withheld = self.withheld.iter().find(|blocks| overlap(blocks, run));
+        assert_eq!(withheld, None, "pager {pager} gets the withheld blocks {run:?}");
+        assert!(!self.is_cutting || mode != Mode::Write, "pager {pager} may store to blocks {run:?} during a cut");
     }
 }
 
@@ -328,6 +354,10 @@ impl Peer {
 }
 
 impl Access {
+    fn is_pin(&self, pin: u64) -> bool {
+        matches!(self, Access::Pin { id, .. } if *id == pin)
+    }
+
     fn is_fetch_of(&self, pager: PagerId) -> bool {
         matches!(self, Access::Fetch(of, _) if *of == pager)
     }

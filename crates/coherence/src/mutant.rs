@@ -56,3 +56,8 @@ pub fn active() -> Mutant {
 pub const fn active() -> Mutant {
     Mutant::None
 }
+
+/// Whether a bug is active. The assertions that it breaks pass then, because the models must detect it by themselves.
+pub(crate) fn is_any_active() -> bool {
+    active() != Mutant::None
+}

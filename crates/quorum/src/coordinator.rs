@@ -19,7 +19,7 @@ use crate::acceptor::{Replica, ReplicaReply, ReplicaRequest};
 use crate::dropped::DroppedResults;
 use crate::group::{ReplicaGroup, ReplicaSet, Votes};
 use crate::mutant::{self, Mutant};
-use crate::register::{Applied, Object, Register};
+use crate::register::{Applied, Object, RESULTS, Register};
 use crate::{Ballot, OpId};
 
 /// Id of an operation between the coordinator and its caller.
@@ -147,6 +147,14 @@ pub(crate) struct AcceptRound<O: Object> {
 /// - `leads` means that the next round can skip the prepare phase: a majority has accepted the last value of this
 ///   replica, and promised the next ballot of this coordinator.
 /// - `writes` has the writes that are not part of the present round. Those of a lost round return to it.
+///
+/// Invariants, asserted when a phase ends and in [`Coordinator::take_effects`]:
+/// - A phase ends with the votes of a majority, and the own replica is among them.
+/// - No operation waits while there is no round, and no write waits during a query.
+/// - A round that changes the block has a ballot of this incarnation. It has used up `leads`.
+/// - A round has at most [`RESULTS`] writes, so none of them expires another one.
+///
+/// No assertion depends on the contents of a message or of the replica, because those may be forged or damaged.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Coordinator<O: Object> {
     pub(crate) place: ReplicaGroup,
@@ -169,6 +177,7 @@ impl<O: Object> Coordinator<O> {
     /// Creates an idle coordinator. `attempt` must be higher than any that an earlier coordinator of this replica has
     /// used.
     pub fn new(place: ReplicaGroup, attempt: u64) -> Coordinator<O> {
+        place.assert_valid();
         Coordinator {
             place,
             attempt,
@@ -187,7 +196,8 @@ impl<O: Object> Coordinator<O> {
     /// Reuses an idle coordinator for another block. `leads` is the last value of [`Coordinator::can_skip_prepare`] for
     /// that block, if the membership epoch is still the same.
     pub fn begin(&mut self, place: ReplicaGroup, attempt: u64, leads: bool) {
-        debug_assert!(self.is_idle() && self.writes.is_empty() && self.reads.is_empty());
+        place.assert_valid();
+        assert!(self.is_idle(), "{:?} is reused during attempt {}", self.place, self.attempt);
         (self.place, self.attempt, self.leads, self.heard) = (place, attempt, leads, Ballot::ZERO);
         self.dropped = DroppedResults::default();
     }
@@ -231,7 +241,7 @@ impl<O: Object> Coordinator<O> {
         self.attempt
     }
 
-    /// Handles the reply of a replica to request number `attempt`.
+    /// Handles the reply of another replica to request number `attempt`.
     pub fn on_reply(
         &mut self,
         local: &mut impl Replica<Value = Register<O>>,
@@ -239,6 +249,9 @@ impl<O: Object> Coordinator<O> {
         attempt: u64,
         reply: RegisterReply<O>,
     ) {
+        if !self.place.is_other(from) {
+            return;
+        }
         if let ReplicaReply::Nack(ballot) = reply {
             self.heard = self.heard.max(ballot);
         }
@@ -369,6 +382,7 @@ impl<O: Object> Coordinator<O> {
 
     /// Returns the actions that the caller must take, in order.
     pub fn take_effects(&mut self) -> Drain<'_, CoordinatorAction<O>> {
+        self.assert_invariants();
         self.out.drain(..)
     }
 
@@ -386,6 +400,26 @@ impl<O: Object> Coordinator<O> {
             self.propose(local, Vec::new());
         } else if !self.reads.is_empty() {
             self.query(local);
+        }
+    }
+
+    fn assert_invariants(&self) {
+        let (group, leads) = (self.place, self.leads);
+        let (writes, reads) = (self.writes.len(), self.reads.len());
+        let assert_ballot = |ballot: Ballot| {
+            assert_eq!(ballot.incarnation(), group.incarnation, "{group:?} uses ballot {ballot:?}");
+            assert!(!leads, "{group:?} may skip the next prepare phase before ballot {ballot:?} is accepted");
+        };
+        match &self.work {
+            Round::Idle => assert!(writes + reads == 0, "{group:?} is idle with {writes} writes and {reads} reads"),
+            Round::BackedOff => assert!(!leads, "{group:?} may skip the prepare phase after a lost round"),
+            Round::Query(_) => assert!(writes == 0, "{group:?} lets {writes} writes wait for a query"),
+            Round::Prepare(prepare) => assert_ballot(prepare.ballot),
+            Round::Accept(accept) => {
+                assert_ballot(accept.ballot);
+                let count = accept.writes.len();
+                assert!(count <= RESULTS, "{group:?} has {count} writes in one round");
+            }
         }
     }
 }

@@ -7,6 +7,8 @@ use crate::mutant::{self, Mutant};
 pub const MAX_REPLICAS: u8 = 5;
 
 /// Position of one replica among those of a block.
+///
+/// Invariant, asserted when a coordinator or a rebuild begins: `me < replicas <= MAX_REPLICAS`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct ReplicaGroup {
     /// Number of this replica, from 0. Replica 0 is on the home server.
@@ -26,6 +28,21 @@ impl ReplicaGroup {
     /// All other replicas.
     pub fn others(self) -> ReplicaSet {
         ReplicaSet(((1 << self.replicas) - 1) & !(1 << self.me))
+    }
+
+    /// Whether a number is that of another replica. Only their replies count.
+    pub(crate) fn is_other(self, replica: u8) -> bool {
+        replica < self.replicas && replica != self.me
+    }
+
+    pub(crate) fn assert_valid(self) {
+        assert!(self.me < self.replicas && self.replicas <= MAX_REPLICAS, "{self:?} is no group of replicas");
+    }
+
+    /// Asserts that the votes with which a phase ends are those of a majority with this replica.
+    pub(crate) fn assert_majority(self, votes: Votes) {
+        let is_majority = votes.from.len() >= self.majority() && votes.from.has(self.me);
+        assert!(is_majority || mutant::is_any_active(), "{self:?} ends a phase with {votes:?}");
     }
 
     /// Number of required replies. Suspicion does not change it.

@@ -10,6 +10,8 @@ use crate::group::{ReplicaGroup, Votes};
 use crate::mutant::{self, Mutant};
 
 /// States that other replicas have sent for one block.
+///
+/// Invariant, asserted before the replica votes: every majority has a member among the senders of the states.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Rebuild<V> {
     place: ReplicaGroup,
@@ -22,6 +24,7 @@ pub struct Rebuild<V> {
 impl<V> Rebuild<V> {
     /// Starts a rebuild. The caller sends [`crate::ReplicaRequest::GetState`] to all other replicas.
     pub fn new(place: ReplicaGroup) -> Rebuild<V> {
+        place.assert_valid();
         Rebuild { place, shown: Votes::default(), promised: Ballot::ZERO, newest: None, needs_all: false }
     }
 
@@ -33,6 +36,9 @@ impl<V> Rebuild<V> {
     /// Handles a reply of this membership epoch. Returns whether the replica is rebuilt.
     pub fn on_reply(&mut self, local: &mut impl Replica<Value = V>, from: u8, reply: ReplicaReply<V>) -> bool {
         let ReplicaReply::State(promised, accepted, value) = reply else { return local.votes() };
+        if !self.place.is_other(from) {
+            return local.votes();
+        }
         self.shown.add(from);
         self.promised = self.promised.max(promised);
         if self.newest.as_ref().is_none_or(|(ballot, _)| accepted > *ballot) {
@@ -47,8 +53,15 @@ impl<V> Rebuild<V> {
             && self.shown.count() >= enough
             && let Some((accepted, value)) = self.newest.take()
         {
+            self.assert_meets_every_majority();
             local.fill(self.promised, accepted, value);
         }
         local.votes()
+    }
+
+    fn assert_meets_every_majority(&self) {
+        let (group, senders) = (self.place, self.shown.from());
+        let unheard = u32::from(group.replicas) - senders.len();
+        assert!(unheard < group.majority() || mutant::is_any_active(), "{group:?} is rebuilt from {senders:?}");
     }
 }

@@ -39,6 +39,7 @@ impl<O: Object> Coordinator<O> {
         let enough = self.place.enough(self.suspected);
         let Round::Query(query) = &mut self.work else { return };
         if query.agree.count() >= enough {
+            self.place.assert_majority(query.agree);
             let value = query.here.1.clone();
             let reads = std::mem::take(&mut query.reads);
             self.end_reads(reads, &value);
@@ -119,6 +120,7 @@ impl<O: Object> Coordinator<O> {
         if matches!(&self.work, Round::Prepare(prepare) if prepare.promised.count() >= enough)
             && let Round::Prepare(prepare) = std::mem::replace(&mut self.work, Round::Idle)
         {
+            self.place.assert_majority(prepare.promised);
             self.propose_value(local, prepare.ballot, prepare.newest.1, prepare.reads);
         }
     }
@@ -186,6 +188,7 @@ impl<O: Object> Coordinator<O> {
             return;
         }
         let Round::Accept(mut accept) = std::mem::replace(&mut self.work, Round::Idle) else { return };
+        self.place.assert_majority(accept.accepted);
         self.leads = true;
         let clock = accept.clock;
         for (write, told) in accept.writes.drain(..) {

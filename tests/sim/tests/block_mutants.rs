@@ -3,7 +3,6 @@
 //!
 //! Two bugs occur so rarely that they have tests of their own (`crates/quorum/tests/lives.rs`).
 
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 
 use mcomp_quorum::mutant::{self, Mutant};
@@ -12,7 +11,7 @@ use mcomp_sim::block::run;
 /// Maximum number of seeds until a failure.
 const TIMEOUT: u64 = 20_000;
 
-/// Checks that a seed fails under a mutant.
+/// Checks that a seed fails under a mutant. A panic does not count, because it proves nothing about the checks.
 fn is_found(mutant: Mutant) {
     is_found_from(1, mutant);
 }
@@ -20,11 +19,7 @@ fn is_found(mutant: Mutant) {
 fn is_found_from(first: u64, mutant: Mutant) {
     mutant::set(mutant);
     let failure = (first..first + TIMEOUT).find_map(|seed| {
-        let ended = catch_unwind(AssertUnwindSafe(|| run(seed, Duration::from_secs(1))));
-        let wrong = match ended {
-            Ok(ended) => ended.err()?,
-            Err(_) => "it panicked".to_owned(),
-        };
+        let wrong = run(seed, Duration::from_secs(1)).err()?;
         // A history without a verdict proves nothing.
         (!wrong.contains("Unknown")).then_some((seed, wrong))
     });

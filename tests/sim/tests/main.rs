@@ -17,3 +17,6 @@ mod block_mutants;
 
 /// Mapped memory is coherent under all orders of events.
 mod mapping;
+
+/// No message of a peer makes the rules of replicated or mapped blocks panic.
+mod forged;

@@ -7,6 +7,27 @@
 //! A pager sends its messages in *exchanges*, one at a time. The reply to an exchange confirms all of its messages.
 //! Messages of a connection arrive in order.
 //!
+//! # Example
+//!
+//! Programs on the machines of pagers A and B map block 7 of a home. At first, no pager holds it.
+//!
+//! | step | event | messages | holders afterwards |
+//! |---|---|---|---|
+//! | 1 | a program of A stores | A sends `Fetch(7, Write)`, and gets `Grant(7, Write)` with the bytes | A, *away* |
+//! | 2 | a program of B loads | B sends `Fetch(7, Read)`, which waits; A gets `Recall(7, keeps Read)` | A, away |
+//! | 3 | A stops the stores | A sends `Give(7, Read)` with the bytes, and `Recalled` | A |
+//! | 4 | the home serves B | B gets `Grant(7, Read)` with the bytes | A and B |
+//! | 5 | a program of B stores | B sends `Fetch(7, Write)`, which waits; A gets `Recall(7, keeps None)` | A and B |
+//! | 6 | A discards its copy | A sends `Give(7, None)` without bytes, and `Recalled` | B |
+//! | 7 | the home serves B | B gets `Grant(7, Write)` without bytes, because it has a copy | B, away |
+//!
+//! Between these steps, programs load and store without any message. While the block is away, the bytes of the home are
+//! outdated. So a client's read after step 7 pins the block, and waits until B has answered `Recall(7, keeps Read)`.
+//!
+//! Suppose that the reply to the exchange of step 3 is lost. A connects again, and repeats its `Give`. The home ignores the
+//! bytes, because A is no longer the writer. Suppose that B dies after step 7. Its stores are gone, so the home marks the
+//! block as lost when the lease of B ends. A later fetch gets `Lost(7)`, and never the bytes of step 3.
+//!
 //! # Rules
 //!
 //! 1. A pager answers a recall after it has taken the blocks from all of its programs.

@@ -8,6 +8,29 @@
 //! On a server's machine, the shared memory is the segment, and the server is the pager. On other machines it is a cache of
 //! `mcomp pager`, which fetches blocks from their home servers.
 //!
+//! # Example
+//!
+//! Each server has 64 MiB. A program on machine A maps the 8 KiB at address 64 MiB, which are blocks 0 and 1 of server 1.
+//! That server runs on another machine, and its lease for pagers is 5 s.
+//!
+//! 1. The program asks the pager of A for the file that caches server 1. It maps two pages of the file, and passes its
+//!    userfault descriptor to the pager. The pager sends `Map` to server 1, gets `Mapped`, and tells the program
+//!    `Registered`.
+//! 2. A thread stores to byte 4,100. The kernel stops the thread, and reports the fault to the pager. The pager sends
+//!    `Fetch(1, Write)`. The server notes in its segment that block 1 is *away*, and replies `Grant(1, Write)` with the
+//!    bytes. The pager writes them into the file, and maps the page. The thread continues, and further stores cost nothing.
+//! 3. A client reads block 1 at server 1. The server pins it, and pushes `Recall(1, keeps Read)`. The pager protects
+//!    the page in the program, copies it, and sends `Give(1, Read)` and `Recalled`. The server stores the bytes, and replies
+//!    to the client. The program can still load from the page. Its next store repeats step 2, without the bytes.
+//! 4. An exchange renews the lease every 250 ms. Suppose that A is cut off while block 1 is away. After 4 s, a thread of the
+//!    program makes the mapping inaccessible. After 5 s, the server gives up the pager, and marks block 1 as lost. So no
+//!    program uses a page that the server has given to another machine.
+//!
+//! A program on the machine of server 1 needs no messages between machines. The server takes the fault of step 2 itself, and
+//! marks the block as *exported*. In step 3, it protects the page, and reads the segment.
+//!
+//! # Modules
+//!
 //! | module | content |
 //! |---|---|
 //! | `userfault`, `event` | the system calls of `userfaultfd(2)`, and waits |

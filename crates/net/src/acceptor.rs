@@ -15,7 +15,8 @@ use std::time::Duration;
 use mcomp_wire::{Kind, Status};
 use rustix::io::Errno;
 
-use crate::connection_limit::{LimitReached, PeerOrigin};
+use crate::PeerOrigin;
+use crate::connection_limit::LimitReached;
 use crate::{Listener, RejectionCause, Stream, error_frame};
 
 /// Rejected sockets that stay open for a moment, so that the peer can read the reason. Closing a socket with unread

@@ -9,11 +9,12 @@ use std::os::fd::OwnedFd;
 use std::time::{Duration, Instant};
 
 use mcomp_wire::control::{self, Challenge, Hello, Welcome, features};
-use mcomp_wire::{Corrections, FrameError, Header, Kind, Malformed, Status, flags, limits};
+use mcomp_wire::{Corrections, FrameError, Header, Kind, Status, flags, limits};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::auth::{ClientProof, Keyring, SEAL_LEN};
+use crate::call_error::{CallError, closed, denied};
 use crate::cancel::{is_cancelled, is_timeout};
 use crate::frame::{FillResult, FrameEncoder, ReceiveBuffer, ReceivedFrame};
 use crate::peer::check_server_user;
@@ -70,41 +71,6 @@ pub enum ConnectError {
     /// The program has cancelled the call.
     #[error(transparent)]
     Cancelled(Cancelled),
-}
-
-/// Reason why a request has no result.
-#[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
-pub enum CallError {
-    /// The deadline has passed. The request may have been executed.
-    #[error("no reply within {0:?}")]
-    TimedOut(Duration),
-    /// The connection has failed. The request may have been executed.
-    #[error("connection lost: {0}")]
-    Lost(#[from] io::Error),
-    /// The program has cancelled the wait. The request may have been executed.
-    #[error(transparent)]
-    Cancelled(#[from] Cancelled),
-    /// The reply is not a frame of this protocol. The request may have been executed.
-    #[error("{0}")]
-    Frame(#[from] FrameError),
-    /// The reply is malformed. The request may have been executed.
-    #[error("unexpected reply: {0}")]
-    Answer(String),
-    /// The server rejected the request. It had no effect.
-    #[error("{message}")]
-    Refused {
-        /// Reason as a status.
-        status: Status,
-        /// Reason as a sentence.
-        message: String,
-    },
-}
-
-impl From<Malformed> for CallError {
-    fn from(error: Malformed) -> CallError {
-        CallError::Answer(error.to_string())
-    }
 }
 
 /// A connection after its handshake. After any error except [`CallError::Refused`], it must be closed.
@@ -645,14 +611,6 @@ impl Read for WithFile<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         self.stream.read_with_file(buffer, self.file)
     }
-}
-
-pub(crate) fn denied(message: impl Into<String>) -> CallError {
-    CallError::Refused { status: Status::Denied, message: message.into() }
-}
-
-pub(crate) fn closed() -> io::Error {
-    io::Error::new(io::ErrorKind::UnexpectedEof, "the peer closed the connection")
 }
 
 fn handshake_error(endpoint: &Endpoint, error: CallError) -> ConnectError {

@@ -1,31 +1,15 @@
 //! Connection limits: one for the process, and one for each origin.
-//!
-//! The [`PeerOrigin`] of a connection is what the kernel knows about the peer: its network address, or its user on this
-//! machine. The peer cannot choose it.
 
 use std::collections::HashMap;
-use std::fmt;
-use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, Mutex};
 
-use crate::{Phase, Watchdog};
+use crate::{PeerOrigin, Phase, Watchdog};
 
 /// Maximum time for the thread of an evicted connection to end.
 const EVICTION_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// Origin of a connection.
-///
-/// IPv6 addresses are counted one by one, not by network, because the machines of one cluster share a network.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum PeerOrigin {
-    /// Network address. An IPv4 address is the same when it arrives over IPv6.
-    Address(IpAddr),
-    /// User of this machine, over a Unix socket.
-    User(u32),
-}
 
 /// Counts open connections, and limits them.
 #[derive(Debug)]
@@ -67,22 +51,6 @@ pub enum LimitReached {
         /// The limit.
         max: usize,
     },
-}
-
-impl PeerOrigin {
-    /// Origin of an address, with IPv4 over IPv6 as IPv4.
-    pub fn address(ip: IpAddr) -> PeerOrigin {
-        PeerOrigin::Address(ip.to_canonical())
-    }
-}
-
-impl fmt::Display for PeerOrigin {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            PeerOrigin::Address(ip) => write!(f, "address {ip}"),
-            PeerOrigin::User(id) => write!(f, "user {id} of this machine"),
-        }
-    }
 }
 
 impl ConnectionLimiter {

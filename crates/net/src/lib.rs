@@ -12,6 +12,7 @@
 
 mod acceptor;
 pub mod auth;
+mod call_error;
 mod cancel;
 mod clock;
 mod connection;
@@ -22,6 +23,8 @@ mod frame;
 pub mod http;
 mod listener;
 mod local;
+mod no_signal;
+mod origin;
 mod peer;
 pub mod private;
 mod refusals;
@@ -32,15 +35,17 @@ pub mod tls;
 mod watchdog;
 
 pub use acceptor::{AcceptError, ConnectionHandler, accept};
+pub use call_error::CallError;
 pub use cancel::{Cancellation, Cancelled, HelperThreads};
 pub use clock::boot_time;
-pub use connection::{CallError, ConnectError, Connection, HandshakeInfo, Timeouts};
-pub use connection_limit::{ConnectionLimiter, ConnectionPermit, LimitReached, PeerOrigin};
+pub use connection::{ConnectError, Connection, HandshakeInfo, Timeouts};
+pub use connection_limit::{ConnectionLimiter, ConnectionPermit, LimitReached};
 pub use credentials::Credentials;
 pub use dial::resolve;
 pub use frame::{FillResult, FrameEncoder, ReceiveBuffer, ReceivedFrame, begin_frame, error_frame, finish_frame};
 pub use listener::{Listener, listen_advice};
 pub use local::{is_local, is_loopback, is_open_to_others, unix_name};
+pub use origin::PeerOrigin;
 pub use peer::{PeerProcess, check_role_without_secret, own_user};
 pub use refusals::{RejectionCause, RejectionCounters};
 pub use spinning::BusyPollSocket;

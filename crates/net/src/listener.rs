@@ -49,7 +49,7 @@ impl Listener {
     /// Like [`Listener::bind`], but TCP connections use TLS if there are certificates.
     pub fn bind_with(endpoint: &Endpoint, tls: Option<&Tls>) -> io::Result<Listener> {
         Ok(match (Listener::bind(endpoint)?, tls) {
-            (Listener::Tcp(socket), Some(tls)) => tls.listen(socket),
+            (Listener::Tcp(socket), Some(tls)) => Listener::Tls(socket, tls.clone()),
             (listener, _) => listener,
         })
     }
@@ -59,7 +59,7 @@ impl Listener {
         let socket = self.socket().try_clone()?;
         Ok(match (self, tls) {
             (Listener::Unix(_), _) => Listener::Unix(socket.into()),
-            (_, Some(tls)) => tls.listen(socket.into()),
+            (_, Some(tls)) => Listener::Tls(socket.into(), tls.clone()),
             (_, None) => Listener::Tcp(socket.into()),
         })
     }

@@ -17,8 +17,9 @@ use rustix::net::{
 };
 use socket2::SockRef;
 
+use crate::no_signal::{MAX_PARTS, NoSignal};
 use crate::tls::{Tls, TlsStream};
-use crate::{CallError, Cancellation, PeerOrigin, PeerProcess, dial};
+use crate::{CallError, Cancellation, dial};
 
 /// Address to which a socket connects, or on which it listens.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -37,9 +38,6 @@ impl fmt::Display for Endpoint {
         }
     }
 }
-
-/// Maximum number of parts in one system call: `IOV_MAX` of limits.h.
-const MAX_PARTS: usize = 1024;
 
 /// Time to wait for the peer after the last frame.
 const LINGER: Duration = Duration::from_millis(200);
@@ -264,14 +262,6 @@ impl Stream {
         }
     }
 
-    /// Origin of the connection, for limits. Fails when the peer has left.
-    pub fn origin(&self) -> io::Result<PeerOrigin> {
-        match self {
-            Stream::Unix(_) => Ok(PeerOrigin::User(PeerProcess::of(self)?.user)),
-            Stream::Tcp(_) | Stream::Tls(_) => Ok(PeerOrigin::address(self.peer_addr()?.ip())),
-        }
-    }
-
     /// Address of the peer, for logs and messages.
     pub fn peer(&self) -> String {
         match self {
@@ -341,7 +331,7 @@ impl Stream {
     }
 
     /// Address of the peer of a TCP connection.
-    fn peer_addr(&self) -> io::Result<SocketAddr> {
+    pub(crate) fn peer_addr(&self) -> io::Result<SocketAddr> {
         match self {
             Stream::Unix(_) => Err(io::ErrorKind::Unsupported.into()),
             Stream::Tcp(socket) => socket.peer_addr(),
@@ -384,8 +374,8 @@ impl Write for Stream {
     #[inline]
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         match self {
-            Stream::Tcp(socket) => Ok(send(socket, bytes, SendFlags::NOSIGNAL)?),
-            Stream::Unix(socket) => Ok(send(socket, bytes, SendFlags::NOSIGNAL)?),
+            Stream::Tcp(socket) => NoSignal(socket).write(bytes),
+            Stream::Unix(socket) => NoSignal(socket).write(bytes),
             Stream::Tls(tls) => tls.write(bytes),
         }
     }
@@ -393,8 +383,8 @@ impl Write for Stream {
     #[inline]
     fn write_vectored(&mut self, parts: &[IoSlice<'_>]) -> io::Result<usize> {
         match self {
-            Stream::Tcp(socket) => send_parts(socket, parts),
-            Stream::Unix(socket) => send_parts(socket, parts),
+            Stream::Tcp(socket) => NoSignal(socket).write_vectored(parts),
+            Stream::Unix(socket) => NoSignal(socket).write_vectored(parts),
             Stream::Tls(tls) => tls.write_vectored(parts),
         }
     }
@@ -403,12 +393,6 @@ impl Write for Stream {
     fn flush(&mut self) -> io::Result<()> {
         if let Stream::Tls(tls) = self { tls.flush() } else { Ok(()) }
     }
-}
-
-/// Like writev(2), but a closed socket is an error and no SIGPIPE, which would end a program in C.
-fn send_parts(socket: impl AsFd, parts: &[IoSlice<'_>]) -> io::Result<usize> {
-    let parts = &parts[..parts.len().min(MAX_PARTS)];
-    Ok(sendmsg(socket, parts, &mut SendAncillaryBuffer::default(), SendFlags::NOSIGNAL)?)
 }
 
 #[cfg(test)]

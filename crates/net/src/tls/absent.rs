@@ -1,7 +1,7 @@
 //! Replacement for TLS in a build without it: types without values.
 
 use std::io::{self, IoSlice, IoSliceMut};
-use std::net::{TcpListener, TcpStream};
+use std::net::TcpStream;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -9,7 +9,7 @@ use std::time::{Duration, SystemTime};
 use mcomp_wire::Status;
 
 use super::{CertificateProblem, TlsError};
-use crate::{CallError, Cancellation, Listener};
+use crate::{CallError, Cancellation};
 
 /// A type without values.
 #[derive(Clone, Debug)]
@@ -52,10 +52,6 @@ impl Tls {
         _: Duration,
         _: &Cancellation,
     ) -> Result<TlsStream, CallError> {
-        match *self {}
-    }
-
-    pub(crate) fn listen(&self, _: TcpListener) -> Listener {
         match *self {}
     }
 

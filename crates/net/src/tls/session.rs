@@ -7,7 +7,7 @@
 //! - After an error, the connection must be closed.
 
 use std::io::{self, IoSlice, IoSliceMut, Read, Write};
-use std::net::{Shutdown, TcpListener, TcpStream};
+use std::net::{Shutdown, TcpStream};
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -19,10 +19,11 @@ use rustls::{ClientConnection, Connection, ServerConnection};
 
 use super::Tls;
 use super::certificates::server_name;
+use crate::call_error::{closed, denied};
 use crate::cancel::is_timeout;
-use crate::connection::{closed, denied};
 use crate::frame::{ReceiveBuffer, error_frame};
-use crate::{CallError, Cancellation, Listener, Stream};
+use crate::no_signal::NoSignal;
+use crate::{CallError, Cancellation};
 
 /// A connected socket with its TLS session.
 #[derive(Debug)]
@@ -98,11 +99,6 @@ impl Tls {
             }
         }
         Ok(stream)
-    }
-
-    /// Makes the connections of a listening socket use TLS.
-    pub(crate) fn listen(&self, socket: TcpListener) -> Listener {
-        Listener::Tls(socket, self.clone())
     }
 
     /// Creates the server's side. It neither sends nor receives anything yet.
@@ -241,7 +237,7 @@ impl TlsStream {
     /// Sends the pending bytes of the session.
     pub(crate) fn flush(&mut self) -> io::Result<()> {
         while self.session.wants_write() {
-            match self.session.write_tls(&mut Stream::Tcp(Arc::clone(&self.socket))) {
+            match self.session.write_tls(&mut NoSignal(&self.socket)) {
                 Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
                 Err(error) if error.kind() != io::ErrorKind::Interrupted => return Err(error),
                 _ => {}

@@ -56,7 +56,7 @@ impl Authority {
 fn connect_pair(client: &Tls, server: &Tls) -> (Result<Stream, CallError>, (Stream, std::io::Result<()>)) {
     let socket = std::net::TcpListener::bind((HOST, 0)).unwrap();
     let endpoint = Endpoint::Tcp(socket.local_addr().unwrap().to_string());
-    let listener = server.listen(socket);
+    let listener = Listener::Tls(socket, server.clone());
     std::thread::scope(|scope| {
         let accepting = scope.spawn(move || {
             let mut stream = listener.accept().unwrap();
@@ -270,7 +270,7 @@ fn bytes_without_tls_end_the_handshake() {
     for bytes in [&b""[..], b"GET / HTTP/1.1\r\n\r\n", &[0x16, 3, 1, 0, 5, 1, 2, 3, 4, 5], &[0xff; 70_000]] {
         let socket = std::net::TcpListener::bind((HOST, 0)).unwrap();
         let address = socket.local_addr().unwrap();
-        let listener = tls.listen(socket);
+        let listener = Listener::Tls(socket, tls.clone());
         let mut peer = TcpStream::connect(address).unwrap();
         let mut stream = listener.accept().unwrap();
         peer.write_all(bytes).unwrap();

@@ -81,9 +81,41 @@ fn only_shared_memory_needs_unsafe_code() {
 /// the left of its own, so no two modules depend on each other. Tests are exempt.
 const MODULES: &[(&str, &str)] = &[
     (
+        "crates/wire",
+        "kind limits problem space status | header placement request | chunk control corrections meta replica | \
+         mapping",
+    ),
+    (
+        "crates/config",
+        "quantity search suggest | duration keys size | origin | error | endpoint | config scalar | identity raw \
+         reload | consistency file | check | load",
+    ),
+    (
+        "crates/meta",
+        "allocator entry mutant | records | state | leases members query references size | growth invariants \
+         sessions table | apply locks reset | image",
+    ),
+    (
+        "crates/quorum",
+        "ballot mutant op_id | acceptor dropped group one_round_read | rebuild register | coordinator | round",
+    ),
+    ("crates/consensus", "clock voters | persist | message wal | log | node | voter_changes"),
+    ("crates/coherence", "mutant | cache home"),
+    (
+        "crates/shm",
+        "background copy error mutant process sync | identity layout preflight semaphore | map object span | image \
+         | change export reader register segment shadow slot | applied_index block cut cut_read holders \
+         mapping_lock recovery replica_read send staging | client_read gate open purge | probe",
+    ),
+    (
         "crates/pager",
         "busy error lease pins reservation | userfault | message | backing event | program | cache_file part programs | directory mapping uplink | \
          machine pager view | pinned",
+    ),
+    (
+        "crates/net",
+        "cancel clock http local no_signal private socket_table | auth call_error dial | frame | tls | credentials \
+         stream | listener peer spinning | connection origin | watchdog | connection_limit refusals | acceptor",
     ),
     (
         "server",
@@ -111,7 +143,27 @@ const MODULES: &[(&str, &str)] = &[
         "arguments cluster_status flags hint repl_session | globals monitor | output | exit | exposed report | up | bench commands demo doctor | \
          shell | repl",
     ),
+    ("python", "error | buffer | cluster"),
+    ("capi", "arguments failure"),
+    (
+        "bench",
+        "buffer limits peer placement raw_request scratch target usage | measure socket | process raw_loops script \
+         | etcd machine memcached raw raw_server redis | case | result | bench | servers | hostile mcomp paged \
+         release replicas | memory metadata start stream systems | idle mapped snapshot sockets | goals table | \
+         report",
+    ),
 ];
+
+/// The only modules that may import each other. They are one type, the segment, in several files. They stay files of
+/// `crates/shm/src`, because `crates/shm/tests/schedules` compiles some of them by path.
+const CIRCLE_OF_SHM: &[&str] = &["change", "export", "reader", "register", "segment", "shadow", "slot"];
+
+#[test]
+fn every_crate_outside_of_tests_has_an_order_of_modules() {
+    let crates = MAY_IMPORT.iter().map(|(folder, _)| *folder).filter(|folder| !folder.starts_with("tests/"));
+    let ordered = MODULES.iter().map(|(folder, _)| *folder);
+    assert_eq!(BTreeSet::from_iter(crates), BTreeSet::from_iter(ordered));
+}
 
 #[test]
 fn modules_import_only_modules_to_their_left() {
@@ -122,7 +174,11 @@ fn modules_import_only_modules_to_their_left() {
             let module = module.iter().map(|part| part.to_str().expect("a plain name").to_owned()).collect();
             (module, fs::read_to_string(&path).expect("a source"))
         });
-        assert_eq!(wrong_imports(groups, &files.collect::<Vec<_>>()), [""; 0], "{folder}/src");
+        let mut wrong = wrong_imports(groups, &files.collect::<Vec<_>>());
+        if *folder == "crates/shm" {
+            wrong.retain(|import| !import.split(" imports ").all(|module| CIRCLE_OF_SHM.contains(&module)));
+        }
+        assert_eq!(wrong, [""; 0], "{folder}/src");
     }
 }
 
@@ -136,7 +192,8 @@ fn a_cycle_between_modules_is_found() {
         wrong("//! See [`crate::high`].\nuse std::fs;\n#[cfg(test)]\nmod tests {\n use crate::high;\n}"),
         [""; 0]
     );
-    for import in ["use crate::high::Top;", "use crate::{Top, low};", "fn f() { crate::high::f() }"] {
+    let after_tests = "#[cfg(test)]\nmod tests;\nuse crate::high::Top;";
+    for import in ["use crate::high::Top;", after_tests, "use crate::{Top, low};", "fn f() { crate::high::f() }"] {
         assert_eq!(wrong(import), ["low imports high"], "{import}");
     }
     assert_eq!(wrong_imports("low | top", &[high]), ["high is not listed", "low does not exist", "top does not exist"]);
@@ -172,7 +229,7 @@ fn wrong_imports(groups: &str, files: &[(Vec<String>, String)]) -> Vec<String> {
 
 /// Names that follow `crate::` in the code before the tests.
 fn imports(text: &str) -> Vec<&str> {
-    let code = text.split("#[cfg(test)]\nmod ").next().expect("a first part");
+    let code = text.split("#[cfg(test)]\nmod tests {").next().expect("a first part");
     let mut names = Vec::new();
     for (at, path) in code.match_indices("crate::") {
         let line = code[..at].rsplit('\n').next().expect("a line").trim_start();
@@ -199,8 +256,9 @@ fn exporter<'a>(root: &'a str, name: &'a str) -> Option<&'a str> {
 
 /// Modules that only tests have.
 fn test_modules(text: &str) -> impl Iterator<Item = &str> {
-    let items = text.split("#[cfg(test)]\n").skip(1).filter_map(|rest| rest.lines().next());
-    items.filter_map(|item| words(item.split_once("mod ")?.1).next())
+    let is_for_tests = |line: &str| line == "#[cfg(test)]" || line.starts_with("#[cfg(all(test,");
+    let items = text.lines().zip(text.lines().skip(1)).filter(move |(attribute, _)| is_for_tests(attribute));
+    items.filter_map(|(_, item)| words(item.split_once("mod ")?.1).next())
 }
 
 fn words(text: &str) -> impl Iterator<Item = &str> {

@@ -2,7 +2,9 @@
 #
 #   mcomp secret create mcomp.secret
 #   kubectl create secret generic mcomp --from-file mcomp.secret
-#   kubectl apply -f mcomp.yaml
+#   sed "s|image: mcomp:.*|image: $IMAGE|" mcomp.yaml | kubectl apply -f -
+#
+# $IMAGE is the name under which your registry has the image of deploy/container/Dockerfile.
 #
 # A new pod has new memory, which the others rebuild. /readyz fails on all pods until that is done, so rolling updates and
 # evictions wait.
@@ -107,7 +109,7 @@ spec:
                 matchLabels: {app.kubernetes.io/name: mcomp}
       containers:
         - name: server
-          image: ghcr.io/mcomp/mcomp:0.1.0
+          image: mcomp:0.1.0
           args: [server, --id, $(ID), --log-format, json]
           env:
             - name: ID
@@ -138,7 +140,7 @@ spec:
             - {name: memory, mountPath: /dev/shm}
             - {name: state, mountPath: /var/lib/mcomp}
         - name: snapshotter
-          image: ghcr.io/mcomp/mcomp:0.1.0
+          image: mcomp:0.1.0
           args: [snapshotter, --id, $(ID), --log-format, json]
           env:
             - name: ID

@@ -1,5 +1,6 @@
 # Alerts name causes: each of the first ten fires for one failure of docs/operations.md, and not for the effects of
 # another. They need the jobs and the label `cluster` of prometheus.yml. Test: promtool test rules alerts.test.yml
+# Each `runbook` is a section of the documents. The Debian package has them in /usr/share/doc/mcomp.
 groups:
   - name: mcomp
     rules:
@@ -19,7 +20,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: Server {{ $labels.instance }} runs, but reaches no majority of the servers.
-          runbook_url: https://github.com/mcomp/mcomp/blob/main/docs/operations.md#cut-off-from-its-peers
+          runbook: docs/operations.md#cut-off-from-its-peers
 
       - alert: McompCertificateExpired
         expr: mcomp_problem{kind="certificate"} == 1
@@ -27,7 +28,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: The certificate of server {{ $labels.instance }} has expired, or is not valid yet.
-          runbook_url: https://github.com/mcomp/mcomp/blob/main/docs/operations.md#expired-certificate
+          runbook: docs/operations.md#expired-certificate
 
       - alert: McompOtherSecret
         expr: mcomp:isolated and mcomp_peers_denied > 0 unless on (cluster) mcomp_problem{kind="certificate"} == 1
@@ -35,7 +36,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: Server {{ $labels.instance }} and its peers have different secrets or certificate authorities.
-          runbook_url: https://github.com/mcomp/mcomp/blob/main/docs/operations.md#other-secret
+          runbook: docs/operations.md#other-secret
 
       - alert: McompMetadataDiskFull
         expr: mcomp_problem{kind="log_failed"} == 1
@@ -43,7 +44,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: Server {{ $labels.instance }} cannot write or read its metadata log.
-          runbook_url: https://github.com/mcomp/mcomp/blob/main/docs/operations.md#full-metadata-disk
+          runbook: docs/operations.md#full-metadata-disk
 
       - alert: McompMemoryLost
         expr: mcomp_problem{kind="memory_lost"} == 1 and ignoring (kind) mcomp_replicas == 1
@@ -51,7 +52,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: Server {{ $labels.instance }} has lost its memory, which has no other copy.
-          runbook_url: https://github.com/mcomp/mcomp/blob/main/docs/operations.md#lost-memory
+          runbook: docs/operations.md#lost-memory
 
       - alert: McompRebuilding
         expr: mcomp_problem{kind="rebuilding"} == 1 unless on (cluster) mcomp:most_copies_gone
@@ -59,7 +60,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: Server {{ $labels.instance }} is rebuilding its blocks. Keep all other servers running.
-          runbook_url: https://github.com/mcomp/mcomp/blob/main/docs/operations.md#rebuilding
+          runbook: docs/operations.md#rebuilding
 
       - alert: McompMostCopiesGone
         expr: mcomp:most_copies_gone
@@ -67,7 +68,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: Some memory cannot be used, because most of its copies are gone.
-          runbook_url: https://github.com/mcomp/mcomp/blob/main/docs/operations.md#most-copies-gone
+          runbook: docs/operations.md#most-copies-gone
 
       - alert: McompSnapshotDiskFull
         expr: mcomp_snapshotter_failing{cause="disk"} == 1
@@ -75,7 +76,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: Snapshot process {{ $labels.instance }} cannot write to its folder.
-          runbook_url: https://github.com/mcomp/mcomp/blob/main/docs/operations.md#snapshot-disk-full
+          runbook: docs/operations.md#snapshot-disk-full
 
       - alert: McompSnapshotMasterDead
         expr: count by (cluster) (up{job="mcomp-snapshotter"}) unless on (cluster) mcomp_snapshotter_master == 1
@@ -83,7 +84,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: The snapshot master does not reply.
-          runbook_url: https://github.com/mcomp/mcomp/blob/main/docs/operations.md#dead-snapshot-master
+          runbook: docs/operations.md#dead-snapshot-master
 
       - alert: McompServerFrozen
         expr: up{job="mcomp"} == 0 and scrape_duration_seconds >= 4
@@ -91,7 +92,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: Requests to server {{ $labels.instance }} time out. Its process or its machine is frozen.
-          runbook_url: https://github.com/mcomp/mcomp/blob/main/docs/operations.md#frozen-server
+          runbook: docs/operations.md#frozen-server
 
       - alert: McompServerDown
         expr: up{job="mcomp"} == 0 and scrape_duration_seconds < 4
@@ -99,7 +100,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: Server {{ $labels.instance }} does not run, or its machine cannot be reached.
-          runbook_url: https://github.com/mcomp/mcomp/blob/main/docs/metrics.md#problems
+          runbook: docs/metrics.md#problems
 
       - alert: McompCertificateExpiresSoon
         expr: mcomp_problem{kind="certificate_expires"} == 1
@@ -107,7 +108,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: The certificate of server {{ $labels.instance }} expires within 14 days.
-          runbook_url: https://github.com/mcomp/mcomp/blob/main/docs/operations.md#expired-certificate
+          runbook: docs/operations.md#expired-certificate
 
       - alert: McompSnapshotsMissing
         expr: count by (cluster) (mcomp_problem{kind="snapshots"} == 1)
@@ -115,7 +116,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: Snapshots have failed or been overdue for an hour.
-          runbook_url: https://github.com/mcomp/mcomp/blob/main/docs/metrics.md#problems
+          runbook: docs/metrics.md#problems
 
       - alert: McompBackupFailing
         expr: mcomp_snapshotter_failing{cause="backup"} == 1
@@ -123,7 +124,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: Snapshot process {{ $labels.instance }} cannot copy its snapshots to the backup.
-          runbook_url: https://github.com/mcomp/mcomp/blob/main/docs/operations.md#backup-and-restore
+          runbook: docs/operations.md#backup-and-restore
 
       - alert: McompTornBlocks
         expr: mcomp_torn_blocks > 0
@@ -131,4 +132,4 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: Server {{ $labels.instance }} has half-written blocks, which cannot be read.
-          runbook_url: https://github.com/mcomp/mcomp/blob/main/docs/metrics.md#problems
+          runbook: docs/metrics.md#problems

@@ -83,8 +83,7 @@ mod tests {
             fs::write(&path, format!("{introduction}{MARK}{}", page())).unwrap();
             return;
         }
-        let advice =
-            "docs/shell.md is out of date: run `MCOMP_TEST_UPDATE=1 cargo test -p mcomp-cli --bin mcomp document`";
+        let advice = "docs/shell.md is out of date: run `MCOMP_TEST_UPDATE=1 cargo test -p mcomp-cli --lib document`";
         assert!(found == page(), "{advice}");
     }
 }

@@ -23,17 +23,14 @@ mod network;
 /// Child processes: how they start, stop, freeze and print.
 mod process;
 
-/// Tests that cannot run on this machine.
-mod skip;
-
 use std::time::{Duration, Instant};
 
 pub(crate) use cluster::{Cluster, ReplacedServer, Setup, config_at};
+pub(crate) use mcomp_test_support::skip::{is_root_or_skip, skip};
 pub(crate) use network::{Network, Rule};
 pub(crate) use process::{
     copy_program, freeze, lines_of, mcomp, private_mounts, send_signal, wait_for_exit, with_prefix, without_root_access,
 };
-pub(crate) use skip::{is_root_or_skip, skip};
 
 /// The binary under test.
 pub(crate) const MCOMP: &str = env!("CARGO_BIN_EXE_mcomp");

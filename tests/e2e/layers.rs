@@ -28,6 +28,7 @@ const MAY_IMPORT: &[(&str, &[&str])] = &[
     ("cli", &["wire", "config", "shm", "net", "server", "client", "snapshot", "gateway"]),
     ("python", &["config", "process", "client", "cli"]),
     ("capi", &["config", "client"]),
+    ("tests/support", &[]),
     ("tests/sim", &["wire", "meta", "quorum", "consensus", "coherence"]),
     ("bench", &["wire", "config", "shm", "pager", "net", "client"]),
     (

@@ -1,11 +1,11 @@
-//! Tests that cannot run here say so on stderr. The tests of other crates include this file by its path.
+//! Tests that cannot run here say so on stderr.
 
 use std::io::Write;
 
 /// Prints why this test, or a part of it, cannot run on this machine. The caller then returns.
 ///
 /// With `MCOMP_TEST_ALL=1` the test fails instead, so that CI notices a missing program.
-pub(crate) fn skip(reason: &str) {
+pub fn skip(reason: &str) {
     print(reason);
     let runs_all = std::env::var_os("MCOMP_TEST_ALL").is_some_and(|value| value == "1");
     assert!(!runs_all, "MCOMP_TEST_ALL=1 requires all tests, but {reason}");
@@ -14,8 +14,7 @@ pub(crate) fn skip(reason: &str) {
 /// Whether the tests run as root. If not, prints what is skipped, and why it needs root.
 ///
 /// `MCOMP_TEST_ALL=1` does not apply here, because it must also work for an ordinary user.
-#[allow(dead_code, reason = "not every crate has tests for root")]
-pub(crate) fn is_root_or_skip(reason: &str) -> bool {
+pub fn is_root_or_skip(reason: &str) -> bool {
     let is_root = rustix::process::geteuid().is_root();
     if !is_root {
         print(reason);

@@ -1,0 +1,3 @@
+//! Code that the tests of several crates share. Crates list this one only as a dev-dependency.
+
+pub mod skip;

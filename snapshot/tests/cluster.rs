@@ -12,6 +12,7 @@ use mcomp_config::{Config, Overrides};
 use mcomp_server::Server;
 use mcomp_snapshot::file::{Chain, Folder, Meta, SnapshotWriter};
 use mcomp_snapshot::{Restore, SnapshotError, Snapshotter};
+use mcomp_test_support::skip::skip;
 use mcomp_wire::control::{RestoreBegin, RestoreEnd};
 use mcomp_wire::{Kind, Role};
 use rustix::fs::{Advice, fadvise};
@@ -127,7 +128,7 @@ fn only_the_newest_files_stay_in_the_page_cache() {
     file.sync_all().unwrap();
     fadvise(&file, 0, None, Advice::DontNeed).unwrap();
     if is_cached(&probe) {
-        return println!("skipped: this file system keeps all pages");
+        return skip("the file system of temporary files keeps all pages in the cache");
     }
     let cluster = Running::start(dir.path(), 2, 1 << 20, "");
     let client = cluster.client();

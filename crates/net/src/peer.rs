@@ -111,6 +111,7 @@ mod tests {
     use std::os::unix::net::UnixStream;
     use std::time::Duration;
 
+    use mcomp_test_support::skip::is_root_or_skip;
     use rustix::process::Uid;
     use rustix::thread::set_thread_res_uid;
 
@@ -139,8 +140,8 @@ mod tests {
     #[test]
     fn servers_of_foreign_users_are_rejected() {
         const FOREIGN: u32 = 65534;
-        if own_user() != ROOT {
-            return; // Only root can act as another user.
+        if !is_root_or_skip("only root can act as another user") {
+            return;
         }
         let unix = Endpoint::Unix(format!("mcomp-net-foreign.{}", std::process::id()));
         for endpoint in [unix, Endpoint::Tcp("127.0.0.1:0".into())] {
@@ -168,8 +169,8 @@ mod tests {
         let message = check_role_without_secret(&far, Role::Node).unwrap_err();
         assert!(message.contains("the user of this process is unknown"), "{message}");
         check_role_without_secret(&far, Role::Client).unwrap();
-        if own_user() != ROOT {
-            return; // Only root can act as another user.
+        if !is_root_or_skip("only root can act as another user") {
+            return;
         }
         let connect = || {
             set_thread_res_uid(Uid::from_raw(7), Uid::from_raw(7), Uid::from_raw(7)).unwrap();

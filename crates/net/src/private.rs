@@ -119,6 +119,8 @@ mod tests {
     use std::fs::{Permissions, hard_link, set_permissions};
     use std::os::unix::fs::{PermissionsExt, chown, symlink};
 
+    use mcomp_test_support::skip::is_root_or_skip;
+
     use super::*;
 
     #[test]
@@ -140,7 +142,7 @@ mod tests {
         assert!(matches!(open(&own), Err(UnsafeFile::Exposed { mode: 0o620 })));
         set_permissions(&own, Permissions::from_mode(0o640)).unwrap();
         open(&own).expect("others may read it if its owner allows that");
-        if rustix::process::geteuid().is_root() {
+        if is_root_or_skip("only root can give a file to another user") {
             chown(&own, Some(65534), None).unwrap();
             assert!(matches!(open(&own), Err(UnsafeFile::Foreign { owner: 65534, .. })));
         }
@@ -158,7 +160,7 @@ mod tests {
         };
         assert_eq!(read_with(0o400).unwrap(), b"secret");
         assert!(matches!(read_with(0o640), Err(UnsafeFile::Exposed { .. })));
-        let is_root = rustix::process::geteuid().is_root();
+        let is_root = is_root_or_skip("only root can give a file to another user");
         assert_eq!(read_with(0o440).is_ok(), is_root, "only root hands files over");
         if is_root {
             chown(&file, Some(65534), None).unwrap();

@@ -143,6 +143,8 @@ fn canonical(address: SocketAddr) -> SocketAddr {
 mod tests {
     use std::net::{TcpListener, TcpStream};
 
+    use mcomp_test_support::skip::skip;
+
     use super::*;
     use crate::own_user;
 
@@ -166,8 +168,9 @@ mod tests {
     #[test]
     fn both_ends_of_a_connection_are_found() {
         for address in ["127.0.0.1:0", "[::1]:0"] {
-            // The kernel may have no IPv6.
-            let Ok(listener) = TcpListener::bind(address) else { continue };
+            let Ok(listener) = TcpListener::bind(address) else {
+                return skip(&format!("this machine cannot listen on {address}"));
+            };
             let stream = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
             let (local, peer) = (stream.local_addr().unwrap(), stream.peer_addr().unwrap());
             assert_eq!(listener_user(peer).unwrap(), Some(own_user()));

@@ -5,6 +5,8 @@ use std::mem::offset_of;
 use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt};
 use std::time::{Duration, Instant};
 
+use mcomp_test_support::skip::is_root_or_skip;
+
 use super::{SLOTS_BYTES, Scratch};
 use crate::layout::{BlockEntry, RegionTable, SegmentHeader};
 use crate::{
@@ -357,15 +359,15 @@ fn segment_with_a_wrong_mode_can_only_be_purged() {
     assert!(matches!(SegmentReader::open(&scratch.cluster, 0), Err(ShmError::Missing { .. })));
 }
 
-/// Only root can change the owner of a file. For other users this test does nothing.
 #[test]
 fn segments_of_other_users_are_rejected_and_kept() {
+    if !is_root_or_skip("only root can give a segment to another user") {
+        return;
+    }
     let scratch = Scratch::new();
     drop(scratch.segment(1));
     let path = crate::object::path(&scratch.cluster, 0);
-    if std::os::unix::fs::chown(&path, Some(54321), None).is_err() {
-        return;
-    }
+    std::os::unix::fs::chown(&path, Some(54321), None).unwrap();
     assert!(matches!(Segment::open(&scratch.spec(1)), Err(ShmError::Foreign { owner: 54321, .. })));
     assert!(matches!(SegmentReader::open(&scratch.cluster, 0), Err(ShmError::Foreign { owner: 54321, .. })));
     assert!(matches!(purge(&scratch.cluster).unwrap()[0].outcome, PurgeOutcome::Foreign { owner: 54321 }));

@@ -14,6 +14,7 @@ use mcomp_client::{Cluster, DedicatedConnection, Grade, Kind, Mapping, Options, 
 use mcomp_config::{Config, Overrides};
 use mcomp_server::{Server, ServerOptions};
 use mcomp_shm::{PurgeOutcome, SegmentReader};
+use mcomp_test_support::scale::scaled;
 use mcomp_wire::control::{CutEnd, CutPrepare, CutPrepared, CutRelease, CutReleased, CutSwitch};
 use uuid::Uuid;
 
@@ -282,7 +283,7 @@ impl Chain<'_> {
 /// instant no link is ahead of the one before it.
 #[test]
 fn snapshots_of_mapped_memory_are_exact() {
-    let cuts = std::env::var("MCOMP_TEST_CUTS").map_or(300, |text| text.parse().unwrap());
+    let cuts = scaled(300);
     let servers = TestCluster::start(16 * BLOCK, 2, "timeout = \"30s\"\n[snapshot]\nhold_max = \"5s\"");
     let cluster = servers.client();
     let mapping = map_range(&cluster, 0, 32 * BLOCK);

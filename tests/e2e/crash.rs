@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use mcomp_client::{Cluster as Client, Error, Options, Outcome};
 use rustix::process::Signal;
 
-use crate::harness::{Cluster, Setup, length, seed, wait_until};
+use crate::harness::{Cluster, Setup, scaled, seed, wait_until};
 
 /// Broken connections: every add is executed exactly once.
 mod connections;
@@ -221,7 +221,7 @@ impl Drop for StopAtEnd<'_> {
 #[test]
 fn no_acknowledged_add_is_lost_when_a_server_is_killed() {
     const ADDERS: usize = 6;
-    let rounds = length("MCOMP_TEST_KILLS", 12);
+    let rounds = scaled(12);
     let mut random = fastrand::Rng::with_seed(seed());
     let mut cluster = Setup::new(1, "64KiB").start_servers();
     let clients = [client(&cluster, true), client(&cluster, false)];
@@ -269,7 +269,7 @@ struct WriteProgress {
 #[test]
 fn no_block_is_torn_when_a_server_is_killed_under_writes() {
     const WRITERS: u64 = 4;
-    let rounds = length("MCOMP_TEST_KILLS", 12);
+    let rounds = scaled(12);
     let mut random = fastrand::Rng::with_seed(seed());
     let mut cluster = Setup::new(1, "64KiB").start_servers();
     let clients = [client(&cluster, true), client(&cluster, false)];

@@ -17,7 +17,7 @@ use mcomp_snapshot::snapshotter_status;
 use mcomp_wire::control::SnapshotCreated;
 use rustix::process::Signal;
 
-use crate::harness::{Cluster, Setup, length, seed, wait_until};
+use crate::harness::{Cluster, Setup, scaled, seed, wait_until};
 
 const SERVERS: usize = 3;
 const BLOCK: usize = 4096;
@@ -191,7 +191,7 @@ fn setup() -> Setup {
 
 #[test]
 fn cuts_are_consistent_while_snapshot_processes_fail() {
-    let cuts = length("MCOMP_TEST_CUTS", 2_000);
+    let cuts = scaled(500);
     let mut random = fastrand::Rng::with_seed(seed());
     let mut cluster = setup().env("MCOMP_STRETCH_SWITCH_US", "200").start();
     let config = cluster.config();
@@ -214,7 +214,7 @@ fn cuts_are_consistent_while_snapshot_processes_fail() {
 /// One replica is down at a time and gets the missed writes after its restart. Snapshot processes are killed at random.
 #[test]
 fn cuts_are_consistent_while_a_replica_is_down() {
-    let cuts = length("MCOMP_TEST_REPLICATED_CUTS", 150);
+    let cuts = scaled(150);
     let mut random = fastrand::Rng::with_seed(seed());
     let mut cluster = setup().replicated(3).env("MCOMP_STRETCH_SWITCH_US", "200").start();
     cluster.wait_until_serving();

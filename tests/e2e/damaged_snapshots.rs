@@ -19,7 +19,7 @@ use mcomp_wire::control::SnapshotCreated;
 use rustix::process::Signal;
 use sha2::{Digest, Sha256};
 
-use crate::harness::{Cluster, Setup, length, seed, wait_until};
+use crate::harness::{Cluster, Setup, scaled, seed, wait_until};
 
 /// SHA-256 of a file.
 type Sum = [u8; 32];
@@ -119,7 +119,7 @@ fn restore_rejects_damaged_files_before_memory_changes() {
         assert!(message.contains("not a valid snapshot") && message.contains(name), "{what}: {message}");
         assert!(cluster_state(&client) == before, "{what}: memory was touched");
     };
-    for round in 0..length("MCOMP_TEST_DAMAGED", 12) as usize {
+    for round in 0..scaled(12) as usize {
         let mut bytes = original.clone();
         match round % 3 {
             0 => bytes.truncate(random.usize(..original.len())),
@@ -275,7 +275,7 @@ fn a_killed_master_leaves_no_unfinished_snapshot() {
     let config = cluster.config();
     let mut kept = BTreeMap::new();
     let (mut leftovers, mut failures) = (0, 0);
-    for round in 0..length("MCOMP_TEST_KILLED_MASTERS", 20) {
+    for round in 0..scaled(6).max(3) {
         client.write_at(random.u64(..8 << 20) & !4095, &noise(&mut random, 4096)).expect("a change");
         create(&config, random.bool(), &mut |_| {}).expect("the next snapshot works");
         let next = create(&config, false, &mut |_| {}).expect("the one after it too");

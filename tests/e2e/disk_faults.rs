@@ -17,7 +17,7 @@ use std::process::Output;
 
 use mcomp_snapshot::create;
 
-use crate::harness::{length, seed};
+use crate::harness::{scaled, seed};
 use folder::{FaultyCluster, FolderState};
 
 /// Each kind of call with its faults. Killing the process before a read would test nothing new.
@@ -179,7 +179,7 @@ fn a_snapshot_survives_two_faults() {
     let mut random = fastrand::Rng::with_seed(seed());
     let mut cluster = FaultyCluster::start();
     let mut codes = BTreeMap::new();
-    for _ in 0..length("MCOMP_TEST_FAULT_PAIRS", 20) {
+    for _ in 0..scaled(20) {
         let state = [FolderState::Full, FolderState::Chain][random.usize(..2)];
         let mut one = |kinds: &[(&str, &[&str])]| {
             let (kind, effects) = kinds[random.usize(..kinds.len())];

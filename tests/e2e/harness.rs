@@ -12,6 +12,7 @@
 //! - Tests run in parallel: each cluster has its own name, scratch folder and loopback address.
 //! - Dropping a cluster, also after a panic, kills its processes and removes its segments and files.
 //! - To wait for an event, use [`wait_until`] and never a fixed time.
+//! - A random test takes its length from [`scaled`], and its seed from [`seed`].
 //! - A test that cannot run on every machine calls [`skip`].
 
 /// A cluster, its configuration, and its servers and snapshot processes.
@@ -26,6 +27,7 @@ mod process;
 use std::time::{Duration, Instant};
 
 pub(crate) use cluster::{Cluster, ReplacedServer, Setup, config_at};
+pub(crate) use mcomp_test_support::scale::scaled;
 pub(crate) use mcomp_test_support::skip::{is_root_or_skip, skip};
 pub(crate) use network::{Network, Rule};
 pub(crate) use process::{
@@ -57,9 +59,11 @@ pub(crate) fn pause_between_polls() {
     std::thread::sleep(Duration::from_micros(500));
 }
 
-/// Length of a random test: the value of this variable, or `default`. CONTRIBUTING.md lists the variables.
-pub(crate) fn length(variable: &str, default: u64) -> u64 {
-    std::env::var(variable).ok().map_or(default, |text| text.parse().expect("a number"))
+/// Duration of a test: the seconds in this variable, or `default`. CONTRIBUTING.md lists the variables.
+pub(crate) fn seconds(variable: &str, default: u64) -> Duration {
+    let Ok(text) = std::env::var(variable) else { return Duration::from_secs(default) };
+    let seconds = text.parse().unwrap_or_else(|_| panic!("{variable}={text} is not a whole number of seconds"));
+    Duration::from_secs(seconds)
 }
 
 /// Seed of a random test. Prints it, so that `MCOMP_TEST_SEED` can repeat the test.

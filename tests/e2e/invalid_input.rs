@@ -23,7 +23,7 @@ use mcomp_wire::control::{SnapshotCollect, SnapshotCreate, features};
 use mcomp_wire::{AtomicOp, HEADER_LEN, Header, Kind, Ranges, Request, Role, Status, flags, limits};
 use uuid::Uuid;
 
-use crate::harness::{Cluster, Setup, length, seed, wait_until};
+use crate::harness::{Cluster, Setup, scaled, seconds, seed, wait_until};
 use crate::raw::{Peer, body, frame, hello, tcp, unix};
 
 const K: u64 = 64 << 10;

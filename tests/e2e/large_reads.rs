@@ -8,7 +8,7 @@ use mcomp_wire::control::{self, CutPrepare, CutRelease, CutSwitch, Hello, featur
 use mcomp_wire::{Kind, Request, Role, Status};
 use uuid::Uuid;
 
-use crate::harness::{Cluster, Setup, length, seed};
+use crate::harness::{Cluster, Setup, scaled, seed};
 use crate::raw::{Peer, body, hello, tcp};
 
 const BLOCK: u64 = 4096;
@@ -51,7 +51,7 @@ fn first_mixed_block(cluster: &Cluster, reads: u64) -> Option<String> {
 
 #[test]
 fn large_reads_contain_no_torn_block() {
-    assert_eq!(first_mixed_block(&slow_writers().start_servers(), length("MCOMP_TEST_LARGE_READS", 300)), None);
+    assert_eq!(first_mixed_block(&slow_writers().start_servers(), scaled(300)), None);
 }
 
 #[test]

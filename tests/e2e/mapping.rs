@@ -16,7 +16,7 @@ use std::collections::BTreeSet;
 use mcomp_client::Cluster as Client;
 use serde_json::{Value, json};
 
-use crate::harness::{Cluster, MCOMP, Setup, copy_program, is_root_or_skip, length, wait_until, with_prefix};
+use crate::harness::{Cluster, MCOMP, Setup, copy_program, is_root_or_skip, scaled, wait_until, with_prefix};
 use machines::Machines;
 use program::Program;
 
@@ -82,7 +82,7 @@ fn litmus_tests_show_only_what_one_processor_allows() {
         ("load buffering", &["load-x store-y", "load-y store-x"], "11"),
         ("independent reads", &["store-x", "store-y", "load-x load-y", "load-y load-x"], "1010"),
     ];
-    let rounds = length("MCOMP_TEST_LITMUS", 100);
+    let rounds = scaled(100);
     Machines::both_ways(setup(), |machines| {
         let mut barriers = (0..).step_by(2 * BLOCK as usize);
         // The machine of each party; r uses requests.

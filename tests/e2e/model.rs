@@ -6,7 +6,7 @@
 
 use mcomp_client::{Cluster as Client, Options};
 
-use crate::harness::{Cluster, Setup, length, seed};
+use crate::harness::{Cluster, Setup, scaled, seed};
 
 use user::{Span, User};
 
@@ -17,6 +17,8 @@ mod rules;
 mod user;
 
 const BLOCK: u64 = 4096;
+/// Operations of each user on one cluster. The scale multiplies the number of clusters.
+const STEPS: u64 = 1_500;
 
 /// A cluster of a random size, and its size in bytes.
 fn cluster(random: &mut fastrand::Rng) -> (Cluster, u64) {
@@ -34,14 +36,13 @@ fn client(cluster: &Cluster, unix: bool) -> Client {
 
 #[test]
 fn memory_equals_a_vector_for_one_user() {
-    let shapes = length("MCOMP_TEST_MODEL_SHAPES", 12);
-    let steps = length("MCOMP_TEST_MODEL_STEPS", 1_500);
+    let shapes = scaled(12);
     let mut random = fastrand::Rng::with_seed(seed());
     for _ in 0..shapes {
         let (cluster, size) = cluster(&mut random);
         let client = client(&cluster, random.bool());
         let mut user = User { client, model: vec![0; size as usize], fields: None, random: random.fork() };
-        for step in 0..steps {
+        for step in 0..STEPS {
             user.step();
             if step % 64 == 0 {
                 check_whole(&user.client, &user.model);
@@ -75,8 +76,7 @@ fn assign_fields(size: u64, users: usize, random: &mut fastrand::Rng) -> Vec<Vec
 #[test]
 fn users_that_share_blocks_lose_no_write() {
     const USERS: usize = 8;
-    let shapes = length("MCOMP_TEST_MODEL_SHARED_SHAPES", 4);
-    let steps = length("MCOMP_TEST_MODEL_SHARED_STEPS", 1_500);
+    let shapes = scaled(4);
     let mut random = fastrand::Rng::with_seed(seed());
     for _ in 0..shapes {
         let (cluster, size) = cluster(&mut random);
@@ -90,7 +90,7 @@ fn users_that_share_blocks_lose_no_write() {
             random: random.fork(),
         };
         let users: Vec<User> = fields.into_iter().enumerate().map(of_user).collect();
-        for user in run_in_parallel(users, steps) {
+        for user in run_in_parallel(users) {
             for &field in user.fields.iter().flatten() {
                 expected[field.addr as usize..][..field.len as usize].copy_from_slice(user.expected(field));
             }
@@ -100,11 +100,11 @@ fn users_that_share_blocks_lose_no_write() {
 }
 
 /// Runs each user in its own thread.
-fn run_in_parallel(users: Vec<User>, steps: u64) -> Vec<User> {
+fn run_in_parallel(users: Vec<User>) -> Vec<User> {
     std::thread::scope(|scope| {
         let run = |mut user: User| {
             scope.spawn(move || {
-                (0..steps).for_each(|_| user.step());
+                (0..STEPS).for_each(|_| user.step());
                 user
             })
         };

@@ -9,7 +9,7 @@ use mcomp_client::meta::AllocationSpec;
 use serde_json::json;
 
 use crate::gateway::Gateway;
-use crate::harness::{Setup, TIMEOUT, length, wait_until};
+use crate::harness::{Setup, TIMEOUT, seconds, wait_until};
 use crate::metrics::{http, with_http};
 use crate::up::Up;
 use browser::Browser;
@@ -186,7 +186,8 @@ fn a_hundred_servers_and_100000_allocations_are_shown() {
         found.and_then(|time| time["value"].as_f64()).expect("a time")
     };
     let (before, began) = (processor_s(&mut browser), Instant::now());
-    browser.eval(&format!("new Promise(end => setTimeout(end, {}000))", length("MCOMP_TEST_PAGE_SECONDS", 1)));
+    let time_ms = seconds("MCOMP_TEST_PAGE_SECONDS", 1).as_millis();
+    browser.eval(&format!("new Promise(end => setTimeout(end, {time_ms}))"));
     eprintln!("{:.1} % of a core", 100.0 * (processor_s(&mut browser) - before) / began.elapsed().as_secs_f64());
 
     browser.press("/");

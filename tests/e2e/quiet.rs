@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use mcomp_client::meta::{Allocation, AllocationSpec};
 use mcomp_client::{AtomicOp, Cluster, Error, Options, Session};
 
-use crate::harness::{Rule, Setup, TIMEOUT, length};
+use crate::harness::{Rule, Setup, TIMEOUT, seconds};
 
 const THREADS: [usize; 4] = [8, 32, 100, 200];
 const BLOCK: u64 = 4096;
@@ -193,7 +193,7 @@ fn no_errors(replicas: u32) {
     let owner = first.session().expect("a session");
     let area = owner.allocate(AllocationSpec { size: AREA, ..AllocationSpec::default() }).expect("an empty cluster");
     assert_eq!(area.addr, 0);
-    let time = Duration::from_secs(length("MCOMP_TEST_QUIET_SECONDS", 16)) / (2 * THREADS.len() as u32);
+    let time = seconds("MCOMP_TEST_QUIET_SECONDS", 16) / (2 * THREADS.len() as u32);
     let mut total = 0;
     for (threads, is_shared) in THREADS.iter().flat_map(|threads| [(*threads, true), (*threads, false)]) {
         let open = |cluster: Cluster| (cluster.clone(), Arc::new(cluster.session().expect("a session")));

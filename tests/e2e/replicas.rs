@@ -10,7 +10,7 @@ use mcomp_client::{Cluster as Client, Options, Outcome};
 use rustix::process::Signal;
 use serde_json::json;
 
-use crate::harness::{Cluster, Setup, TIMEOUT, length, seed, wait_until};
+use crate::harness::{Cluster, Setup, TIMEOUT, scaled, seed, wait_until};
 use crate::raw::{self, Frame, Peer};
 use mcomp_wire::replica::RetryId;
 use mcomp_wire::{Kind, Request, Role, Status};
@@ -354,7 +354,7 @@ fn after_the_loss_of_all_replicas_errors_explain_recovery() {
 
 #[test]
 fn operations_are_linearizable_under_random_faults() {
-    let max = length("MCOMP_TEST_HISTORY", 10_000);
+    let max = scaled(10_000);
     let seed = seed();
     let mut cluster = setup().breakable().start_servers();
     cluster.wait_until_serving();
@@ -400,7 +400,7 @@ fn a_late_write_under_a_lost_lock_has_no_effect() {
 /// previous value.
 #[test]
 fn every_add_is_executed_once_while_servers_are_killed() {
-    let max = length("MCOMP_TEST_REPLICATED_ADDS", 3_000);
+    let max = scaled(3_000).max(400);
     let seed = seed();
     let mut cluster = setup().start_servers();
     cluster.wait_until_serving();
@@ -437,7 +437,7 @@ fn every_add_is_executed_once_while_servers_are_killed() {
 /// Eight clients write to their own 16 bytes of one block, and none overwrites another's.
 #[test]
 fn writes_to_parts_of_a_block_do_not_conflict() {
-    let max = length("MCOMP_TEST_FIELDS", 2_000);
+    let max = scaled(2_000);
     let seed = seed();
     let mut cluster = setup().breakable().start_servers();
     cluster.wait_until_serving();
@@ -479,7 +479,7 @@ fn writes_to_parts_of_a_block_do_not_conflict() {
 /// Servers are killed at random, often within a copy. After a restart each accepted value is complete, with its ballot.
 #[test]
 fn a_replica_killed_in_a_copy_has_no_torn_block() {
-    let max = length("MCOMP_TEST_REPLICATED_COPIES", 400);
+    let max = scaled(400).max(100);
     let seed = seed();
     let mut cluster = setup().env("MCOMP_STRETCH_COPY_US", "300").start_servers();
     cluster.wait_until_serving();

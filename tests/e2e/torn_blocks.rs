@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use mcomp_client::{Cluster as Client, Error, Options};
 
-use crate::harness::{Cluster, Setup, length, seed};
+use crate::harness::{Cluster, Setup, scaled, seed};
 
 const BLOCK: usize = 4096;
 /// Blocks that all threads use, on the same server.
@@ -67,7 +67,7 @@ fn check_uniform(bytes: &[u8]) {
 
 #[test]
 fn concurrent_writes_never_tear_a_block() {
-    let writes = length("MCOMP_TEST_UNIFORM_WRITES", 300);
+    let writes = scaled(300).max(50);
     let seed = seed();
     let cluster = Setup::new(2, "64KiB").start_servers();
     let clients = [client(&cluster, true), client(&cluster, false)];
@@ -109,7 +109,7 @@ impl Drop for WriterGuard<'_> {
 
 #[test]
 fn concurrent_adds_are_never_lost() {
-    let adds = length("MCOMP_TEST_UNIFORM_ADDS", 400);
+    let adds = scaled(400);
     let cluster = Setup::new(1, "16KiB").start_servers();
     let clients = [client(&cluster, true), client(&cluster, false)];
     let addr = 4096 - 8;

@@ -356,11 +356,6 @@ impl Model for Cluster {
     }
 }
 
-fn depth() -> usize {
-    let depth = std::env::var("MCOMP_TEST_DEPTH").ok();
-    depth.map_or(17, |text| text.parse().unwrap_or_else(|_| panic!("MCOMP_TEST_DEPTH={text} is no number")))
-}
-
 /// The server that the master does not reach executes both writes.
 const ASTRAY: Cluster = Cluster { broken: Broken::None, asked: [0, 0] };
 /// The other servers execute the writes.
@@ -370,7 +365,7 @@ const AWAY: Cluster = Cluster { broken: Broken::None, asked: [2, 1] };
 fn a_cut_is_exact() {
     let mut in_the_middle = false;
     for model in [ASTRAY, AWAY] {
-        let checker = model.checker().threads(2).target_max_depth(depth() + 8).spawn_bfs().join();
+        let checker = model.checker().threads(2).target_max_depth(crate::depth() + 8).spawn_bfs().join();
         println!("{model:?}: {} states, {} deep", checker.unique_state_count(), checker.max_depth());
         checker.assert_no_discovery("exact");
         in_the_middle |= checker.discovery("a cut in the middle").is_some();

@@ -318,12 +318,9 @@ impl Model for Cluster {
     }
 }
 
-/// Checks all states up to the depth `MCOMP_TEST_DEPTH`. A depth of 40 covers all states.
+/// Checks all states up to a depth.
 fn holds(model: Cluster) {
-    let depth = std::env::var("MCOMP_TEST_DEPTH").ok();
-    let depth =
-        depth.map_or(17, |text| text.parse().unwrap_or_else(|_| panic!("MCOMP_TEST_DEPTH={text} is no number")));
-    let checker = model.checker().threads(2).target_max_depth(depth).spawn_bfs().join();
+    let checker = model.checker().threads(2).target_max_depth(crate::depth()).spawn_bfs().join();
     println!("{} states, {} deep", checker.unique_state_count(), checker.max_depth());
     checker.assert_properties();
 }

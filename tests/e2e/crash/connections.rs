@@ -10,12 +10,12 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use mcomp_client::{AtomicOp, BatchOutcome, Cluster as Client, Error, Options, Outcome};
 
-use crate::harness::{Setup, TIMEOUT, length, seed};
+use crate::harness::{Setup, TIMEOUT, scaled, seed};
 
 #[test]
 fn every_add_is_executed_once_when_connections_break() {
     const ADDERS: usize = 8;
-    let adds = length("MCOMP_TEST_PROXY_ADDS", 250);
+    let adds = scaled(250).max(50);
     let seed = seed();
     let cluster = Setup::new(1, "16KiB").start_servers();
     let proxy = TcpListener::bind("127.0.0.1:0").expect("a port for the proxy");

@@ -9,7 +9,7 @@ use mcomp_net::auth::Keyring;
 use rustix::process::Signal;
 
 use super::{BLOCK, StopAtEnd, Tally, WriteProgress, add_until_stopped, check_written, client};
-use crate::harness::{Cluster, Setup, length, wait_until};
+use crate::harness::{Cluster, Setup, scaled, wait_until};
 use crate::up::Up;
 
 const RESTARTS: u64 = 20;
@@ -91,7 +91,7 @@ fn restart_under_load(cluster: &mut Cluster, restarts: u64, mut restart: impl Fn
 #[test]
 fn handovers_under_load_lose_nothing() {
     let mut cluster = Setup::new(1, "64KiB").start_servers();
-    let restarts = length("MCOMP_TEST_RESTARTS", RESTARTS);
+    let restarts = scaled(RESTARTS).max(10);
     restart_under_load(&mut cluster, restarts, |cluster| drop(cluster.hand_over_server(0)));
 }
 
@@ -106,7 +106,7 @@ fn handovers_with_a_secret_lose_nothing() {
 fn restarts_by_up_lose_nothing() {
     let mut cluster = Setup::new(1, "64KiB").prepare();
     let (up, _) = Up::start(&cluster);
-    let restarts = length("MCOMP_TEST_RESTARTS", RESTARTS);
+    let restarts = scaled(RESTARTS).max(10);
     restart_under_load(&mut cluster, restarts, |cluster| drop(cluster.ok(&["up", "--restart", "0"])));
     up.signal(Signal::INT);
     assert_eq!(up.ended().code(), Some(0));

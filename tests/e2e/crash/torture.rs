@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use mcomp_client::{Cluster as Client, Error, Outcome};
 
 use super::{BLOCK, StopAtEnd, client};
-use crate::harness::{Cluster, Setup, length, seed, wait_until};
+use crate::harness::{Cluster, Setup, scaled, seed, wait_until};
 
 const SERVERS: u32 = 2;
 const K: u64 = 64 << 10;
@@ -231,7 +231,7 @@ fn setup() -> Setup {
 
 #[test]
 fn killed_servers_lose_no_write_and_tear_no_block() {
-    let result = torture(setup().start_servers(), length("MCOMP_TEST_KILLS", 50));
+    let result = torture(setup().start_servers(), scaled(50).max(10));
     let TortureResult { violation, repaired, kills, done } = result;
     eprintln!("{kills} kills under {done} writes: {repaired} blocks repaired");
     assert_eq!(violation, None, "after {kills} kills");

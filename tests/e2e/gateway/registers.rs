@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use serde_json::json;
 
 use super::{Gateway, HttpResponse};
-use crate::harness::{Setup, length};
+use crate::harness::{Setup, scaled};
 
 /// Maximum length of the text in a register.
 const TEXT_LEN_MAX: usize = 1268;
@@ -88,7 +88,7 @@ fn a_block_with_other_data_is_no_register() {
 fn every_write_has_a_unique_tag() {
     const WRITERS: usize = 8;
     const READERS: usize = 3;
-    let writes = length("MCOMP_TEST_GATEWAY_WRITES", 40) as usize;
+    let writes = scaled(40).max(10) as usize;
     let cluster = Setup::new(1, "64KiB").start_servers();
     let gateways = [Gateway::start(&cluster, &[]), Gateway::start(&cluster, &["--remote"])];
     let writing = AtomicUsize::new(WRITERS);

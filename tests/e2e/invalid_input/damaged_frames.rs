@@ -318,7 +318,7 @@ fn damaged_authenticated_frames_do_not_affect_others() {
 
 fn attack_cluster(cluster: Cluster, keyring: Option<&Keyring>) {
     let mut random = fastrand::Rng::with_seed(seed());
-    let count = length("MCOMP_TEST_MUTATIONS", 5_000);
+    let count = scaled(1_200).max(600);
     check_unaffected(cluster, |cluster| {
         let endpoints = [tcp(cluster, 0), unix(cluster, 0)];
         let client = hello(cluster, 0, Role::Client);

@@ -172,7 +172,7 @@ fn random_requests_of_all_roles_do_no_lasting_harm() {
     let (processes, before) = (process_ids_and_epochs(&client), resident());
 
     let mut random = fastrand::Rng::with_seed(seed());
-    let end = Instant::now() + Duration::from_secs(length("MCOMP_TEST_ATTACK_SECONDS", 4));
+    let end = Instant::now() + seconds("MCOMP_TEST_ATTACK_SECONDS", 4);
     during_valid_requests(&valid, || {
         std::thread::scope(|scope| {
             for &role in Role::ALL {

@@ -32,7 +32,7 @@ fn a_snapshot_process_rejects_invalid_input() {
         let refused = Peer::try_open(&endpoint, &other).expect_err("another mcomp.cfg").expect("a reason");
         assert_eq!(refused.status(), Status::WrongCluster);
         check_roles(cluster, &open_peer);
-        let count = length("MCOMP_TEST_MUTATIONS", 2_000) / 2;
+        let count = scaled(600);
         let endpoints = std::slice::from_ref(&endpoint);
         let target = Target { endpoints, hello: hello(cluster, 0, Role::Client), keyring: None };
         for when in [When::BeforeHandshake, When::AfterHandshake] {

@@ -9,7 +9,7 @@ use rustix::process::{Pid, Resource, Rlimit, Signal, getrlimit, prlimit};
 use super::machines::Machines;
 use super::program::Process;
 use super::{K, read_word, setup};
-use crate::harness::{Cluster, Setup, freeze, length, pause_between_polls, send_signal, wait_for_exit, wait_until};
+use crate::harness::{Cluster, Setup, freeze, pause_between_polls, scaled, send_signal, wait_for_exit, wait_until};
 
 /// One server, with the default lease.
 fn short_lease() -> Setup {
@@ -44,7 +44,7 @@ fn no_store_is_lost_while_servers_are_killed() {
     let mut programs = [0, 1, 2].map(|machine| machines.program(machine));
     programs.iter_mut().for_each(|program| program.tell(&format!("count 0 4096 {K}")));
     let client = machines.cluster.client();
-    for round in 0..length("MCOMP_TEST_KILLS", 12) as u32 {
+    for round in 0..scaled(12) as u32 {
         match round % 4 {
             3 => machines.cluster.stop_server(round % 2),
             _ => machines.cluster.kill_server(round % 2),

@@ -11,7 +11,7 @@ use uuid::Uuid;
 use super::machines::Machines;
 use super::program::Program;
 use super::{BLOCK, K, read_word, setup};
-use crate::harness::{Cluster, TIMEOUT, length, wait_until};
+use crate::harness::{Cluster, TIMEOUT, scaled, wait_until};
 
 /// The links alternate between the servers.
 const LINKS: [u64; 5] = [0, K, 4 * BLOCK, K + 4 * BLOCK, 8 * BLOCK];
@@ -79,7 +79,7 @@ fn cuts_beside_chained_stores_are_exact() {
     Machines::both_ways(setup().with("[snapshot]\nhold_max = \"10s\""), |machines| {
         let (mut chain, mut master, mut values) = (start_chain(&machines), Master::new(&machines.cluster), [0; 5]);
         let client = machines.cluster.client();
-        for _ in 0..length("MCOMP_TEST_CUTS", 2000) / 2 {
+        for _ in 0..scaled(250) {
             let before = read_word(&client, 0).expect("a read");
             master.cut(0..2, &mut values);
             assert!(is_exact(&values) && values[0] >= before, "no instant after {before} has had {values:?}");

@@ -9,7 +9,7 @@ use mcomp_client::{Cluster as Client, Options};
 use rustix::process::Signal;
 
 use super::{allocation_table, json_of, number, refusal};
-use crate::harness::{Cluster, Setup, length, pause_between_polls, wait_until};
+use crate::harness::{Cluster, Setup, pause_between_polls, seconds, wait_until};
 
 /// Bytes of memory in each server.
 const K: u64 = 64 << 10;
@@ -19,7 +19,7 @@ const LEADER_WITHIN: Duration = Duration::from_secs(5);
 
 /// How long a leader, or the absence of one, must last: longer than an election.
 pub(super) fn min_duration() -> Duration {
-    Duration::from_millis(length("MCOMP_TEST_METADATA_STAYS_MS", 2000))
+    seconds("MCOMP_TEST_LEADER_SECONDS", 2)
 }
 
 /// The leader and its term, if all of these servers agree on them and the leader is one of them.

@@ -12,7 +12,7 @@ use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use super::{allocation_table, json_of, number, refusal, text};
-use crate::harness::{Cluster, Setup, freeze, length, send_signal, wait_until};
+use crate::harness::{Cluster, Setup, freeze, scaled, send_signal, wait_until};
 use crate::shell::Shell;
 
 /// Bytes of memory in each server.
@@ -257,7 +257,7 @@ fn connections_leave_no_descriptor_behind() {
     one(1);
     wait_until("the first clients have disconnected", || json_of(&cluster, 0, &["stat"])["sessions"] == 1);
     let before = [descriptors(0), descriptors(1)];
-    (0..length("MCOMP_TEST_METADATA_CONNECTIONS", 1000)).for_each(one);
+    (0..scaled(1000)).for_each(one);
     wait_until("there are as many descriptors as before", || {
         // The client that asks the servers has connections too, and opens and closes them.
         descriptors(0) <= before[0] && descriptors(1) <= before[1]

@@ -10,7 +10,7 @@ use serde_json::json;
 use sha2::{Digest, Sha256};
 
 use super::{json_of, number, refusal};
-use crate::harness::{Cluster, Setup, length, seed};
+use crate::harness::{Cluster, Setup, scaled, seed};
 
 /// Bytes in a page; larger allocations are rounded up to whole pages.
 const PAGE: u64 = 4096;
@@ -160,7 +160,7 @@ fn freed_memory_is_used_again() {
     let session = cluster.client().session().expect("a session");
     let kept = allocate(&session, 100).expect("there is room");
     let before = json_of(&cluster, 0, &["stat"]);
-    for round in 0..length("MCOMP_TEST_MALLOC", 100) {
+    for round in 0..scaled(100) {
         for size in [4096, 8193, 1] {
             let allocation = allocate(&session, size).expect("there is room");
             assert!(
@@ -228,7 +228,7 @@ fn holes_are_filled_by_allocations_of_their_size() {
 
 #[test]
 fn many_threads_allocate_at_random() {
-    let each = length("MCOMP_TEST_MALLOC", 24).min(256);
+    let each = scaled(24).clamp(12, 256);
     // Two of three allocations remain, with 6 KiB on average: the memory is twice as large as needed.
     let cluster = Setup::new(2, &format!("{}KiB", 32 * 6 * each)).without_disk().start_servers();
     let left = in_parallel(&cluster, 32, |session, mut random| {

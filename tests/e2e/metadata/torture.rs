@@ -26,7 +26,7 @@ use rustix::process::Signal;
 use self::client::{Client, Mine, final_lock_of};
 use self::record::Record;
 use super::json_of;
-use crate::harness::{Cluster, Network, Rule, Setup, TIMEOUT, length, seed, wait_until};
+use crate::harness::{Cluster, Network, Rule, Setup, TIMEOUT, scaled, seed, wait_until};
 
 const SERVERS: u32 = 3;
 const K: u64 = 128 << 10;
@@ -127,7 +127,7 @@ fn run_clients(cluster: &Mutex<Cluster>, max: u64) -> (Record, Vec<Mine>) {
 #[test]
 fn metadata_stays_consistent_under_random_faults() {
     let cluster = Mutex::new(Setup::new(SERVERS, &K.to_string()).breakable().start_servers());
-    let (record, left) = run_clients(&cluster, length("MCOMP_TEST_METADATA_OPS", 300));
+    let (record, left) = run_clients(&cluster, scaled(300).max(100));
     record.check();
     let cluster = cluster.into_inner().expect("it is whole");
     let client = cluster.client();

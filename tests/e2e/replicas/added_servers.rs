@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 use super::replaced_servers::add_repeatedly;
 use super::{BLOCK, K, SERVERS, lose_memory, setup};
-use crate::harness::{Cluster, Setup, config_at, length, mcomp, seed, wait_until};
+use crate::harness::{Cluster, Setup, config_at, mcomp, scaled, seed, wait_until};
 
 /// Bytes of memory in each server.
 const K_BYTES: u64 = 64 << 10;
@@ -72,7 +72,7 @@ fn servers_are_added_under_load_and_kills() {
         let _stop = super::faults::Stop(&stop);
         for _ in 0..2 {
             let id = start_adding(&mut cluster, setup());
-            for _ in 0..length("MCOMP_TEST_GROWTH_KILLS", 4) {
+            for _ in 0..scaled(4) {
                 let enough = done.load(Relaxed) + random.u64(..30);
                 wait_until("clients are at work", || done.load(Relaxed) >= enough || stop.load(Relaxed));
                 let victim = random.u32(..=id);

@@ -9,7 +9,7 @@ use rustix::process::Signal;
 
 use super::SERVERS;
 use super::faults::Stop;
-use crate::harness::{Cluster, Setup, length, seed};
+use crate::harness::{Cluster, Setup, scaled, seed};
 use crate::raw::{self, Peer};
 
 const BLOCK: usize = super::BLOCK as usize;
@@ -118,7 +118,7 @@ fn large_writes_tear_no_block_while_servers_are_killed() {
             });
         }
         let _stop = Stop(&is_done);
-        for round in 0..length("MCOMP_TEST_LARGE_ROUNDS", 60) {
+        for round in 0..scaled(60) {
             let victim = (round / 20 % u64::from(SERVERS)) as u32;
             match round % 20 {
                 5 => cluster.kill_server(victim),

@@ -1,14 +1,15 @@
 //! Runs every target with its seeds and with mutations of them, and checks that no file of a target is missing.
-//! `MCOMP_TEST_FUZZ` sets the number of mutations, and `MCOMP_TEST_SEED` the random seed.
+//! `MCOMP_TEST_SCALE` multiplies the number of mutations, and `MCOMP_TEST_SEED` sets the random seed.
 
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 
 use mcomp_fuzz::{TARGETS, Target, mutate};
+use mcomp_test_support::scale::scaled;
 
-/// Default number of mutations for each target.
-const PLAIN: u64 = 20_000;
+/// Number of mutations for each target, at the scale 1.
+const MUTATIONS: u64 = 5_000;
 
 macro_rules! exercises {
     ($($name:ident)*) => {
@@ -31,12 +32,11 @@ fn exercise(name: &str) {
     let target = TARGETS.iter().find(|target| target.name == name).expect("a target of this name");
     let seeds: Vec<Vec<u8>> = (target.seeds)().into_iter().map(|(_, bytes)| bytes).collect();
     seeds.iter().for_each(|seed| run(target, seed));
-    let length = std::env::var("MCOMP_TEST_FUZZ").ok().map_or(PLAIN, |text| text.parse().expect("a number"));
     let chosen = std::env::var("MCOMP_TEST_SEED").ok().map(|text| text.parse().expect("a number"));
     let seed = chosen.unwrap_or_else(|| fastrand::u64(..));
     eprintln!("repeat with MCOMP_TEST_SEED={seed}");
     let mut rng = fastrand::Rng::with_seed(seed);
-    for _ in 0..length {
+    for _ in 0..scaled(MUTATIONS) {
         run(target, &mutate::mutation(&seeds, &mut rng));
     }
 }

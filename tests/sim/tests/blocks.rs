@@ -1,5 +1,5 @@
 //! Many short histories of one replicated block. A failure prints the seed. `MCOMP_TEST_SEED` sets the first seed, and
-//! `MCOMP_TEST_HISTORIES` the number of histories.
+//! `MCOMP_TEST_SCALE` multiplies the number of histories.
 
 use std::time::Duration;
 

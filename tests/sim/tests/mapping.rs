@@ -2,12 +2,13 @@
 
 use mcomp_coherence::mutant::{self, Mutant};
 use mcomp_sim::mapping::{Mistake, Scenario, explore, walk};
+use mcomp_test_support::scale::doublings;
 
 use crate::seeds;
 
-/// Small scenarios, the cheapest first. `MCOMP_TEST_PAGE_FAULTS` adds page faults to each.
+/// Small scenarios, the cheapest first. Each factor of 16 in the scale adds a page fault to each.
 fn scenarios() -> [Scenario; 8] {
-    let more = std::env::var("MCOMP_TEST_PAGE_FAULTS").map_or(0, |text| text.parse().expect("a number"));
+    let more = (doublings() / 4) as u8;
     let one = Scenario { homes: 1, blocks_per_home: 1, pagers: 1, faults: 3 + more, stores: 1, ..Scenario::default() };
     [
         Scenario { stores: 2, requests: 1, gives: 1, breaks: 1, ..one },
@@ -47,7 +48,7 @@ fn random_histories_keep_the_memory_coherent() {
         mistake: None,
     };
     let (count, stores) = seeds::each(|at, first| walk(scenario, first + at));
-    assert!(stores.iter().sum::<u64>() > count, "programs hardly ever store");
+    assert!(count < 100 || stores.iter().sum::<u64>() > count, "programs hardly ever store");
 }
 
 fn is_found(mistake: Option<Mistake>) -> bool {

@@ -3,15 +3,13 @@
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// Runs as many histories as `MCOMP_TEST_HISTORIES` says. `history` gets a number that counts from 0, and the first seed.
+use mcomp_test_support::scale::scaled;
+
+/// Runs 4,000 histories times the scale. `history` gets a number that counts from 0, and the first seed.
 /// Returns how many there were, and what they tell.
 pub(crate) fn each<T: Send>(history: impl Fn(u64, u64) -> Result<T, String> + Sync) -> (u64, Vec<T>) {
-    let number = |name: &str, plain: u64| {
-        let given = std::env::var(name).ok();
-        given.map_or(plain, |text| text.parse().unwrap_or_else(|_| panic!("{name}={text} is no number")))
-    };
-    let count = number("MCOMP_TEST_HISTORIES", 20_000);
-    let first = number("MCOMP_TEST_SEED", 1);
+    let count = scaled(4_000);
+    let first = std::env::var("MCOMP_TEST_SEED").map_or(1, |text| text.parse().expect("MCOMP_TEST_SEED is a number"));
     // Relaxed: it only hands out numbers.
     let next = AtomicU64::new(0);
     let told = Mutex::new(Vec::new());

@@ -7,6 +7,7 @@ use std::cell::Cell;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::Ordering::SeqCst;
 
+use mcomp_test_support::scale::scaled;
 use shuttle::rand::RngCore;
 use shuttle::scheduler::{PctScheduler, RandomScheduler, Schedule, Scheduler, Task, TaskId};
 use shuttle::{Config, FailurePersistence, MaxSteps, Runner};
@@ -140,11 +141,6 @@ fn run(scheduler: impl Scheduler + 'static, persistence: FailurePersistence, mod
     })
 }
 
-/// Factor for the number of random schedules, from `MCOMP_TEST_SCHEDULES`.
-fn factor() -> usize {
-    std::env::var("MCOMP_TEST_SCHEDULES").map_or(1, |text| text.parse().expect("MCOMP_TEST_SCHEDULES: a number"))
-}
-
 /// Runs the model under all schedules with at most so many preemptions. A failure occurs in each run of the test.
 pub(crate) fn all(preemptions_max: usize, model: impl Model) {
     let executions = run(Exhaustive::new(preemptions_max, usize::MAX), FailurePersistence::None, model);
@@ -155,7 +151,7 @@ pub(crate) fn all(preemptions_max: usize, model: impl Model) {
 pub(crate) fn random(executions: usize, model: impl Model) {
     let seed = std::env::var("MCOMP_TEST_SEED").map_or_else(|_| new_seed(), |text| text.parse().expect("a number"));
     eprintln!("repeat with MCOMP_TEST_SEED={seed}");
-    let half = executions * factor() / 2;
+    let half = scaled(executions as u64 / 2) as usize;
     run(RandomScheduler::new_from_seed(seed, half), FailurePersistence::Print, model.clone());
     run(PctScheduler::new_from_seed(seed, 4, half), FailurePersistence::Print, model);
 }
@@ -171,7 +167,8 @@ fn new_seed() -> u64 {
 
 /// Whether the model fails in one of so many executions, half of them random and half systematic.
 pub(crate) fn fails(executions: usize, model: impl Model) -> bool {
-    let half = executions * factor() / 2;
+    // A scale below 1 would let mistakes pass.
+    let half = executions.max(scaled(executions as u64) as usize) / 2;
     let fails_with = |scheduler: Box<dyn Scheduler + Send>| {
         catch_unwind(AssertUnwindSafe(|| run(scheduler, FailurePersistence::None, model.clone()))).is_err()
     };

@@ -5,7 +5,7 @@
 //! machine can make mistakes on purpose.
 //!
 //! Small models run under all schedules with a few preemptions, larger ones under random schedules. Random tests print the
-//! seed that repeats a failure. `MCOMP_TEST_SCHEDULES=100` runs a hundred times as many random schedules.
+//! seed that repeats a failure. `MCOMP_TEST_SCALE=100` runs a hundred times as many random schedules.
 //!
 //! Leaves out:
 //! - compiler fences, because the machine executes instructions in program order;

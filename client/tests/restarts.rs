@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 
 use mcomp_client::{AtomicOp, Cluster, Error, Options, Outcome};
 use mcomp_net::auth::Keyring;
+use mcomp_test_support::stop::StopOnDrop;
 
 use crate::real::TestCluster;
 
@@ -23,22 +24,13 @@ struct Counters {
     stop: AtomicBool,
 }
 
-/// Sets the flag when it is dropped, also by a panic, because other threads wait for it.
-struct StopAtEnd<'a>(&'a AtomicBool);
-
-impl Drop for StopAtEnd<'_> {
-    fn drop(&mut self) {
-        self.0.store(true, Relaxed);
-    }
-}
-
 /// Checks that an error has a known outcome: while no server runs, calls may fail.
 fn known<T>(result: Result<T, Error>) -> Option<T> {
     result.map_err(|error| assert_eq!(error.outcome(), Outcome::Fail, "{error}")).ok()
 }
 
 fn add(cluster: &Cluster, counters: &Counters) {
-    let _stop = StopAtEnd(&counters.stop);
+    let _stop = StopOnDrop(&counters.stop);
     while !counters.stop.load(Relaxed) {
         if known(cluster.fetch_add(0, 1)).is_some() {
             counters.adds.fetch_add(1, Relaxed);
@@ -47,7 +39,7 @@ fn add(cluster: &Cluster, counters: &Counters) {
 }
 
 fn add_in_batches(cluster: &Cluster, counters: &Counters) {
-    let _stop = StopAtEnd(&counters.stop);
+    let _stop = StopOnDrop(&counters.stop);
     while !counters.stop.load(Relaxed) {
         let mut batch = cluster.batch();
         for _ in 0..10 {
@@ -59,7 +51,7 @@ fn add_in_batches(cluster: &Cluster, counters: &Counters) {
 }
 
 fn write(cluster: &Cluster, addr: u64, counters: &Counters) {
-    let _stop = StopAtEnd(&counters.stop);
+    let _stop = StopOnDrop(&counters.stop);
     for count in 0u64.. {
         let bytes = vec![count as u8; LONG];
         let written = known(cluster.write_at(addr, &bytes));
@@ -86,7 +78,7 @@ fn a_restart_leaves_no_outcome_unknown() {
     let clients = [client(&servers, true), client(&servers, false)];
     let counters = Counters::default();
     std::thread::scope(|scope| {
-        let _stop = StopAtEnd(&counters.stop);
+        let _stop = StopOnDrop(&counters.stop);
         for (at, cluster) in (0..).zip(&clients) {
             let counters = &counters;
             (0..2).for_each(|_| drop(scope.spawn(move || add(cluster, counters))));

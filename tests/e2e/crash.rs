@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use mcomp_client::{Cluster as Client, Error, Options, Outcome};
 use rustix::process::Signal;
 
-use crate::harness::{Cluster, Setup, scaled, seed, wait_until};
+use crate::harness::{Cluster, Setup, StopOnDrop, scaled, seed, wait_until};
 
 /// Broken connections: every add is executed exactly once.
 mod connections;
@@ -209,15 +209,6 @@ struct Tally {
     stop: AtomicBool,
 }
 
-/// Sets a flag when dropped, also after a panic, because other threads wait for it.
-struct StopAtEnd<'a>(&'a AtomicBool);
-
-impl Drop for StopAtEnd<'_> {
-    fn drop(&mut self) {
-        self.0.store(true, Ordering::Relaxed);
-    }
-}
-
 #[test]
 fn no_acknowledged_add_is_lost_when_a_server_is_killed() {
     const ADDERS: usize = 6;
@@ -231,7 +222,7 @@ fn no_acknowledged_add_is_lost_when_a_server_is_killed() {
         cluster.client().fill(addr, BLOCK, 0).expect("the counter is zero");
         let tally = Tally::default();
         std::thread::scope(|scope| {
-            let _stop = StopAtEnd(&tally.stop);
+            let _stop = StopOnDrop(&tally.stop);
             for adder in 0..ADDERS {
                 let (client, tally) = (&clients[adder % 2], &tally);
                 scope.spawn(move || add_until_stopped(client, addr, tally));
@@ -278,7 +269,7 @@ fn no_block_is_torn_when_a_server_is_killed_under_writes() {
         cluster.client().fill(0, K, 0).expect("the memory is zero");
         let stop = AtomicBool::new(false);
         std::thread::scope(|scope| {
-            let stopping = StopAtEnd(&stop);
+            let stopping = StopOnDrop(&stop);
             for (writer, progress) in (0..).zip(&progress) {
                 let (client, stop) = (&clients[writer as usize % 2], &stop);
                 scope.spawn(move || write_until_stopped(client, writer, progress, stop));

@@ -17,7 +17,7 @@ use mcomp_snapshot::snapshotter_status;
 use mcomp_wire::control::SnapshotCreated;
 use rustix::process::Signal;
 
-use crate::harness::{Cluster, Setup, scaled, seed, wait_until};
+use crate::harness::{Cluster, Setup, StopOnDrop, scaled, seed, wait_until};
 
 const SERVERS: usize = 3;
 const BLOCK: usize = 4096;
@@ -142,16 +142,10 @@ fn create(config: &Config, incremental: bool) -> Result<SnapshotCreated, mcomp_s
 
 /// Runs `body` during writes. The writers stop when it returns or panics.
 fn during_writes<T>(cluster: &mut Cluster, body: impl FnOnce(&mut Cluster, &Writers) -> T) -> T {
-    struct Stop<'a>(&'a AtomicBool);
-    impl Drop for Stop<'_> {
-        fn drop(&mut self) {
-            self.0.store(true, Ordering::Relaxed);
-        }
-    }
     let writers = Writers::default();
     let (client, remote) = (cluster.client(), cluster.remote_client());
     std::thread::scope(|scope| {
-        let _stop = Stop(&writers.stop);
+        let _stop = StopOnDrop(&writers.stop);
         for me in 0..SERVERS {
             let (client, remote, writers) = (&client, &remote, &writers);
             scope.spawn(move || run_writer(client, remote, me, writers));

@@ -13,6 +13,7 @@
 //! - Dropping a cluster, also after a panic, kills its processes and removes its segments and files.
 //! - To wait for an event, use [`wait_until`] and never a fixed time.
 //! - A random test takes its length from [`scaled`], and its seed from [`seed`].
+//! - Threads that poll a flag are ended by a [`StopOnDrop`], so that a panic cannot make the test hang.
 //! - A test that cannot run on every machine calls [`skip`].
 
 /// A cluster, its configuration, and its servers and snapshot processes.
@@ -29,6 +30,7 @@ use std::time::{Duration, Instant};
 pub(crate) use cluster::{Cluster, ReplacedServer, Setup, config_at};
 pub(crate) use mcomp_test_support::scale::scaled;
 pub(crate) use mcomp_test_support::skip::{is_root_or_skip, skip};
+pub(crate) use mcomp_test_support::stop::StopOnDrop;
 pub(crate) use network::{Network, Rule};
 pub(crate) use process::{
     copy_program, freeze, lines_of, mcomp, private_mounts, send_signal, wait_for_exit, with_prefix, without_root_access,

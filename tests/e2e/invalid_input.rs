@@ -23,7 +23,7 @@ use mcomp_wire::control::{SnapshotCollect, SnapshotCreate, features};
 use mcomp_wire::{AtomicOp, HEADER_LEN, Header, Kind, Ranges, Request, Role, Status, flags, limits};
 use uuid::Uuid;
 
-use crate::harness::{Cluster, Setup, scaled, seconds, seed, wait_until};
+use crate::harness::{Cluster, Setup, StopOnDrop, scaled, seconds, seed, wait_until};
 use crate::raw::{Peer, body, frame, hello, tcp, unix};
 
 const K: u64 = 64 << 10;
@@ -56,20 +56,11 @@ fn process_ids_and_epochs(client: &Client) -> Vec<(u32, u64, u64)> {
     status.map(|status| (status.pid, status.incarnation, status.restore_epoch)).collect()
 }
 
-/// Sets a flag when dropped, also after a panic.
-struct Stop<'a>(&'a AtomicBool);
-
-impl Drop for Stop<'_> {
-    fn drop(&mut self) {
-        self.0.store(true, Ordering::Relaxed);
-    }
-}
-
 /// Runs `body` while a client writes and reads its own block without an error.
 fn during_valid_requests(client: &Client, body: impl FnOnce()) {
     let (stop, rounds) = (AtomicBool::new(false), AtomicU64::new(0));
     std::thread::scope(|scope| {
-        let stop_at_end = Stop(&stop);
+        let stop_at_end = StopOnDrop(&stop);
         scope.spawn(|| {
             while !stop.load(Ordering::Relaxed) {
                 let block = [rounds.load(Ordering::Relaxed) as u8; 4096];

@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use mcomp_snapshot::create;
 
-use crate::harness::{Cluster, MCOMP, Setup, skip, wait_until, with_prefix};
+use crate::harness::{Cluster, MCOMP, Setup, StopOnDrop, skip, wait_until, with_prefix};
 
 /// Memory of a server in these tests: 256 blocks.
 const K: u64 = 1 << 20;
@@ -161,7 +161,7 @@ fn writers_never_meet_a_full_dev_shm() {
         scope.spawn(|| {
             (2..=255).cycle().take_while(|_| !done.load(Ordering::Relaxed)).for_each(|b| check_all_bytes(&cluster, b))
         });
-        let _stop = Stop(&done);
+        let _stop = StopOnDrop(&done);
         while made + full < 20 || (made == 0 || full == 0) && made + full < 2_000 {
             let output = cluster.run(&["snapshot", "create"]);
             match output.status.code() {
@@ -181,15 +181,6 @@ fn writers_never_meet_a_full_dev_shm() {
     assert_eq!(cluster.server_pid(0), pid);
 }
 
-/// Sets a flag when dropped, also after a panic.
-struct Stop<'a>(&'a AtomicBool);
-
-impl Drop for Stop<'_> {
-    fn drop(&mut self) {
-        self.0.store(true, Ordering::Relaxed);
-    }
-}
-
 /// Memory that was free before the start may be gone when the server allocates it.
 #[test]
 fn a_start_during_memory_pressure_succeeds_or_fails() {
@@ -204,7 +195,7 @@ fn a_start_during_memory_pressure_succeeds_or_fails() {
                 fs::remove_file(shm.fill()).expect("our own file");
             }
         });
-        let _stop = Stop(&done);
+        let _stop = StopOnDrop(&done);
         while served + full < 20 || (served == 0 || full == 0) && served + full < 1_000 {
             let (ready, output) = start_once(&shm, &cluster);
             match ready {

@@ -3,11 +3,11 @@
 //! Half of the threads use TCP and half the Unix socket, and both must lock the same blocks. Every write fills a whole
 //! block with one value, so every read must find one value in each block.
 
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use mcomp_client::{Cluster as Client, Error, Options};
 
-use crate::harness::{Cluster, Setup, scaled, seed};
+use crate::harness::{Cluster, Setup, StopOnDrop, scaled, seed};
 
 const BLOCK: usize = 4096;
 /// Blocks that all threads use, on the same server.
@@ -72,39 +72,32 @@ fn concurrent_writes_never_tear_a_block() {
     let cluster = Setup::new(2, "64KiB").start_servers();
     let clients = [client(&cluster, true), client(&cluster, false)];
     let sums: Vec<u32> = (0..=u8::MAX).map(|byte| crc32fast::hash(&[byte; BLOCK])).collect();
-    let (writing, checks) = (AtomicUsize::new(WRITERS), AtomicUsize::new(0));
+    let (stop, checks) = (AtomicBool::new(false), AtomicUsize::new(0));
     std::thread::scope(|scope| {
+        let _stop_readers = StopOnDrop(&stop);
+        let mut writers = Vec::new();
         for thread in 0..WRITERS + READERS {
-            let (client, writing, checks, sums) = (&clients[thread % 2], &writing, &checks, &sums);
+            let (client, stop, checks, sums) = (&clients[thread % 2], &stop, &checks, &sums);
             let mut random = fastrand::Rng::with_seed(seed.wrapping_add(thread as u64));
             if thread < WRITERS {
-                scope.spawn(move || {
-                    let _done = WriterGuard(writing);
+                writers.push(scope.spawn(move || {
                     (0..writes).for_each(|_| write_block(client, &mut random).expect("a block is written"));
-                });
+                }));
             } else {
                 scope.spawn(move || {
-                    while writing.load(Ordering::Relaxed) > 0 {
+                    while !stop.load(Ordering::Relaxed) {
                         check_blocks(client, &mut random, sums);
                         checks.fetch_add(1, Ordering::Relaxed);
                     }
                 });
             }
         }
+        writers.into_iter().for_each(|writer| writer.join().expect("a writer"));
     });
     let checks = checks.load(Ordering::Relaxed);
     assert!(checks > 100, "only {checks} checks during {writes} writes by each of {WRITERS} threads");
     let end = clients[0].read_vec(0, BLOCKS * BLOCK as u64).expect("the end is read");
     check_uniform(&end);
-}
-
-/// Counts a writer as done when dropped. After a panic, readers must not wait for it.
-struct WriterGuard<'a>(&'a AtomicUsize);
-
-impl Drop for WriterGuard<'_> {
-    fn drop(&mut self) {
-        self.0.fetch_sub(1, Ordering::Relaxed);
-    }
 }
 
 #[test]

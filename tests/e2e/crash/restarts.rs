@@ -8,8 +8,8 @@ use mcomp_client::Cluster as Client;
 use mcomp_net::auth::Keyring;
 use rustix::process::Signal;
 
-use super::{BLOCK, StopAtEnd, Tally, WriteProgress, add_until_stopped, check_written, client};
-use crate::harness::{Cluster, Setup, scaled, wait_until};
+use super::{BLOCK, Tally, WriteProgress, add_until_stopped, check_written, client};
+use crate::harness::{Cluster, Setup, StopOnDrop, scaled, wait_until};
 use crate::up::Up;
 
 const RESTARTS: u64 = 20;
@@ -54,7 +54,7 @@ fn restart_under_load(cluster: &mut Cluster, restarts: u64, mut restart: impl Fn
     let progress: Vec<WriteProgress> = (0..WRITERS).map(|_| WriteProgress::default()).collect();
     let (tally, stop, unknown_writes) = (Tally::default(), AtomicBool::new(false), AtomicU64::new(0));
     std::thread::scope(|scope| {
-        let _stop = (StopAtEnd(&stop), StopAtEnd(&tally.stop));
+        let _stop = (StopOnDrop(&stop), StopOnDrop(&tally.stop));
         for adder in 0..ADDERS {
             let (client, tally) = (&clients[adder % 2], &tally);
             scope.spawn(move || add_until_stopped(client, COUNTER, tally));

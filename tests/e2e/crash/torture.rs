@@ -10,8 +10,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 
 use mcomp_client::{Cluster as Client, Error, Outcome};
 
-use super::{BLOCK, StopAtEnd, client};
-use crate::harness::{Cluster, Setup, scaled, seed, wait_until};
+use super::{BLOCK, client};
+use crate::harness::{Cluster, Setup, StopOnDrop, scaled, seed, wait_until};
 
 const SERVERS: u32 = 2;
 const K: u64 = 64 << 10;
@@ -187,7 +187,7 @@ fn torture(mut cluster: Cluster, kills: u64) -> TortureResult {
     let torture = Torture::default();
     let mut result = TortureResult { violation: None, repaired: 0, kills: 0, done: 0 };
     std::thread::scope(|scope| {
-        let _stop = StopAtEnd(&torture.stop);
+        let _stop = StopOnDrop(&torture.stop);
         let (torture, unix, tcp) = (&torture, &unix, &tcp);
         for (number, client) in [unix, tcp, tcp].into_iter().enumerate() {
             let (fork, other) = (random.fork(), random.fork());

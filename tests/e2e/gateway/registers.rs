@@ -1,12 +1,12 @@
 //! The endpoints `/read`, `/registers` and `/write`.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use serde_json::json;
 
 use super::{Gateway, HttpResponse};
-use crate::harness::{Setup, scaled};
+use crate::harness::{Setup, StopOnDrop, scaled};
 
 /// Maximum length of the text in a register.
 const TEXT_LEN_MAX: usize = 1268;
@@ -91,21 +91,21 @@ fn every_write_has_a_unique_tag() {
     let writes = scaled(40).max(10) as usize;
     let cluster = Setup::new(1, "64KiB").start_servers();
     let gateways = [Gateway::start(&cluster, &[]), Gateway::start(&cluster, &["--remote"])];
-    let writing = AtomicUsize::new(WRITERS);
+    let stop = AtomicBool::new(false);
     let (written, seen) = std::thread::scope(|scope| {
+        let stop_readers = StopOnDrop(&stop);
         let write = |writer: usize| {
-            let (mut connection, writing) = (gateways[writer % 2].connection(), &writing);
+            let mut connection = gateways[writer % 2].connection();
             scope.spawn(move || {
-                let _done = WriterGuard(writing);
                 let text = |number: usize| format!("{writer}.{number} {}", "x".repeat(number * 7 % 300));
                 (0..writes).map(|number| (connection.write(5, &text(number)), text(number))).collect::<Vec<_>>()
             })
         };
         let read = |reader: usize| {
-            let (mut connection, writing) = (gateways[reader % 2].connection(), &writing);
+            let (mut connection, stop) = (gateways[reader % 2].connection(), &stop);
             scope.spawn(move || {
                 let mut seen = Vec::new();
-                while writing.load(Ordering::Relaxed) > 0 {
+                while !stop.load(Ordering::Relaxed) {
                     let response = connection.call("GET", "/read/5", "", b"").json();
                     seen.push((
                         response["tag"].as_u64().expect("a tag"),
@@ -118,6 +118,7 @@ fn every_write_has_a_unique_tag() {
         let writers: Vec<_> = (0..WRITERS).map(write).collect();
         let readers: Vec<_> = (0..READERS).map(read).collect();
         let written: Vec<Vec<_>> = writers.into_iter().map(|one| one.join().expect("a writer")).collect();
+        drop(stop_readers);
         (written, readers.into_iter().map(|one| one.join().expect("a reader")).collect::<Vec<_>>())
     });
     for own in &written {
@@ -131,15 +132,6 @@ fn every_write_has_a_unique_tag() {
         for (tag, text) in own.iter().filter(|(tag, _)| *tag > 0) {
             assert_eq!(by_tag.get(tag), Some(text), "the value of tag {tag}");
         }
-    }
-}
-
-/// Counts a writer as done when dropped. After a panic, readers must not wait for it.
-struct WriterGuard<'a>(&'a AtomicUsize);
-
-impl Drop for WriterGuard<'_> {
-    fn drop(&mut self) {
-        self.0.fetch_sub(1, Ordering::Relaxed);
     }
 }
 

@@ -335,7 +335,7 @@ fn attack_cluster(cluster: Cluster, keyring: Option<&Keyring>) {
         let before = cluster.resident_bytes_of_server(0);
         let done = AtomicBool::new(false);
         let beside = std::thread::scope(|scope| {
-            let stop_at_end = Stop(&done);
+            let stop_at_end = StopOnDrop(&done);
             let beside = scope.spawn(|| Latency::of(cluster, || done.load(Ordering::Relaxed), u64::MAX));
             for (when, share) in [(When::BeforeHandshake, count / 4), (When::AfterHandshake, count - count / 4)] {
                 let tally = attack_in_parallel(&mut random, &targets, when, share);

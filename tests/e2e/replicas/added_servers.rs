@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 use super::replaced_servers::add_repeatedly;
 use super::{BLOCK, K, SERVERS, lose_memory, setup};
-use crate::harness::{Cluster, Setup, config_at, mcomp, scaled, seed, wait_until};
+use crate::harness::{Cluster, Setup, StopOnDrop, config_at, mcomp, scaled, seed, wait_until};
 
 /// Bytes of memory in each server.
 const K_BYTES: u64 = 64 << 10;
@@ -69,7 +69,7 @@ fn servers_are_added_under_load_and_kills() {
                 scope.spawn(move || add_repeatedly(&client, thread / 2 * K_BYTES + thread % 2 * BLOCK, done, stop))
             })
             .collect();
-        let _stop = super::faults::Stop(&stop);
+        let _stop = StopOnDrop(&stop);
         for _ in 0..2 {
             let id = start_adding(&mut cluster, setup());
             for _ in 0..scaled(4) {

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use rustix::process::Signal;
 
 use super::{SERVERS, lose_memory};
-use crate::harness::{Cluster, Rule, wait_until};
+use crate::harness::{Cluster, Rule, StopOnDrop, wait_until};
 
 /// A fault of one server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -28,15 +28,6 @@ pub(super) struct FaultCounts {
     pub(super) losses: u64,
 }
 
-/// Sets a flag when dropped, also after a panic.
-pub(super) struct Stop<'a>(pub(super) &'a AtomicBool);
-
-impl Drop for Stop<'_> {
-    fn drop(&mut self) {
-        self.0.store(true, Relaxed);
-    }
-}
-
 /// Runs `work` in `threads` threads and injects faults until `done` reaches `max`. Then one server is frozen for a
 /// while. Returns when all servers are complete again.
 pub(super) fn run_with_faults(
@@ -52,13 +43,13 @@ pub(super) fn run_with_faults(
     let mut random = fastrand::Rng::with_seed(seed);
     let mut faults = FaultCounts::default();
     std::thread::scope(|scope| {
-        let _stop = Stop(&stop);
+        let _stop = StopOnDrop(&stop);
         let workers: Vec<_> = (0..threads)
             .map(|thread| {
                 let stop = &stop;
                 scope.spawn(move || {
                     // If one worker fails, the others need not continue.
-                    let _stop = Stop(stop);
+                    let _stop = StopOnDrop(stop);
                     work(thread, stop);
                 })
             })

@@ -8,8 +8,7 @@ use mcomp_wire::{Kind, Request, Role, Status};
 use rustix::process::Signal;
 
 use super::SERVERS;
-use super::faults::Stop;
-use crate::harness::{Cluster, Setup, scaled, seed};
+use crate::harness::{Cluster, Setup, StopOnDrop, scaled, seed};
 use crate::raw::{self, Peer};
 
 const BLOCK: usize = super::BLOCK as usize;
@@ -117,7 +116,7 @@ fn large_writes_tear_no_block_while_servers_are_killed() {
                 }
             });
         }
-        let _stop = Stop(&is_done);
+        let _stop = StopOnDrop(&is_done);
         for round in 0..scaled(60) {
             let victim = (round / 20 % u64::from(SERVERS)) as u32;
             match round % 20 {

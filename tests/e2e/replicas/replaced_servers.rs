@@ -10,7 +10,7 @@ use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use super::{BLOCK, SERVERS, lose_memory, setup};
-use crate::harness::{Cluster, ReplacedServer, mcomp, private_mounts, seed, wait_until};
+use crate::harness::{Cluster, ReplacedServer, StopOnDrop, mcomp, private_mounts, seed, wait_until};
 
 /// The new location of a server.
 struct NewServer {
@@ -82,7 +82,7 @@ fn servers_are_replaced_under_load_and_kills() {
                 scope.spawn(move || add_repeatedly(&client, u64::from(thread) * client.size() / 3, done, stop))
             })
             .collect();
-        let _stop = super::faults::Stop(stop);
+        let _stop = StopOnDrop(stop);
         let mut random = fastrand::Rng::with_seed(seed);
         let wait_for = |more: u64| {
             let enough = done.load(Relaxed) + more;

@@ -2,3 +2,4 @@
 
 pub mod scale;
 pub mod skip;
+pub mod stop;

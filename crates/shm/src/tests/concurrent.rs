@@ -4,19 +4,12 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed, Ordering::SeqC
 use std::thread;
 use std::time::{Duration, Instant};
 
+use mcomp_test_support::stop::StopOnDrop;
+
 use super::Scratch;
 use crate::{Mutant, Segment, SegmentReader};
 
 const BLOCK: u64 = 4096;
-
-/// Stops the writers at the end of a test, also after a panic. Otherwise the scope would wait for them for ever.
-struct StopOnDrop<'a>(&'a AtomicBool);
-
-impl Drop for StopOnDrop<'_> {
-    fn drop(&mut self) {
-        self.0.store(true, SeqCst);
-    }
-}
 
 fn is_uniform(bytes: &[u8]) -> bool {
     bytes.iter().all(|byte| *byte == bytes[0])

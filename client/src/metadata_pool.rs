@@ -141,8 +141,10 @@ impl WaitQueue {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
+    use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
     use std::sync::mpsc::channel;
+
+    use mcomp_test_support::stop::StopOnDrop;
 
     use super::*;
 
@@ -152,13 +154,15 @@ mod tests {
         const OTHERS: u64 = 20;
         let (single_flight, requests) = (SingleFlight::new(), AtomicU64::new(0));
         let (begun, begins) = channel();
+        let stop = AtomicBool::new(false);
         std::thread::scope(|scope| {
-            let (single_flight, requests) = (&single_flight, &requests);
+            let (single_flight, requests, stop) = (&single_flight, &requests, &stop);
+            let _stop = StopOnDrop(stop);
             scope.spawn(move || {
                 let all_wait = || single_flight.queue.lock().waiting.len() as u64 == OTHERS + 1;
                 single_flight.wait(5, &Cancellation::default(), |index| {
                     begun.send(index).unwrap();
-                    while !all_wait() {
+                    while !all_wait() && !stop.load(SeqCst) {
                         std::thread::yield_now();
                     }
                     Err(Error::Usage("the first".to_owned()))
@@ -168,6 +172,7 @@ mod tests {
             let others: Vec<_> = (1..=OTHERS)
                 .map(|index| {
                     scope.spawn(move || {
+                        let _stop = StopOnDrop(stop);
                         single_flight.wait(index, &Cancellation::default(), |latest| {
                             requests.fetch_add(1, SeqCst);
                             assert_eq!(latest, OTHERS);

@@ -105,7 +105,7 @@ fn waiting_for_a_connection_can_be_cancelled() {
     fake.script(|_| Act::NoReply);
     std::thread::scope(|scope| {
         let holder = scope.spawn(|| cluster.read_vec(0, 8).unwrap_err());
-        while fake.state.handshakes.load(Relaxed) == 0 {
+        while fake.state.handshakes.load(Relaxed) == 0 && !holder.is_finished() {
             std::thread::yield_now();
         }
         assert_eq!(program.cancel(|| cluster.write_at(0, b"x")), Outcome::Fail);

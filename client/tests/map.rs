@@ -15,6 +15,7 @@ use mcomp_config::{Config, Overrides};
 use mcomp_server::{Server, ServerOptions};
 use mcomp_shm::{PurgeOutcome, SegmentReader};
 use mcomp_test_support::scale::scaled;
+use mcomp_test_support::stop::StopOnDrop;
 use mcomp_wire::control::{CutEnd, CutPrepare, CutPrepared, CutRelease, CutReleased, CutSwitch};
 use uuid::Uuid;
 
@@ -292,6 +293,7 @@ fn snapshots_of_mapped_memory_are_exact() {
     let chain = Chain { mapping: &mapping, links: &links };
     let is_over = AtomicBool::new(false);
     let copies = std::thread::scope(|scope| {
+        let _stop = StopOnDrop(&is_over);
         let run = |step: Box<dyn Fn(u64) + Send>| {
             let is_over = &is_over;
             scope.spawn(move || (1..).take_while(|_| !is_over.load(Relaxed)).for_each(step));
@@ -311,10 +313,7 @@ fn snapshots_of_mapped_memory_are_exact() {
                 }
             }));
         }
-        // In a thread, so that the others also stop after a panic.
-        let copies = scope.spawn(|| (0..cuts).map(|_| cut(&servers, &links)).collect::<Vec<_>>()).join();
-        is_over.store(true, Relaxed);
-        copies.unwrap()
+        (0..cuts).map(|_| cut(&servers, &links)).collect::<Vec<_>>()
     });
     for values in &copies {
         assert!(values.is_sorted_by(|before, after| before >= after), "no instant has had these values: {values:?}");

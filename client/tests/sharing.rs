@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 
 use mcomp_client::Cluster;
+use mcomp_test_support::stop::StopOnDrop;
 
 use crate::fake::{Act, FakeServer};
 
@@ -38,6 +39,7 @@ fn a_waiting_thread_is_served_before_busy_ones() {
     // take the connection first.
     let done = AtomicBool::new(false);
     thread::scope(|scope| {
+        let _stop = StopOnDrop(&done);
         for _ in 0..2 {
             scope.spawn(|| {
                 while !done.load(Ordering::Relaxed) {
@@ -45,9 +47,9 @@ fn a_waiting_thread_is_served_before_busy_ones() {
                 }
             });
         }
-        let read = (0..300).try_for_each(|_| cluster.read_vec(0, 8).map(drop));
-        done.store(true, Ordering::Relaxed);
-        read.unwrap();
+        for _ in 0..300 {
+            cluster.read_vec(0, 8).unwrap();
+        }
     });
     assert_eq!(fake.state.handshakes.load(Ordering::Relaxed), 1);
 }
@@ -72,12 +74,15 @@ fn a_reconnect_replaces_all_idle_connections() {
     thread::scope(|scope| {
         for _ in 0..8 {
             scope.spawn(|| {
+                let mut errors = Vec::new();
                 for _ in 0..20 {
                     pause.wait();
                     // The server would reject a connection from before the reconnect.
-                    cluster.fetch_add(0, 1).unwrap();
+                    errors.extend(cluster.fetch_add(0, 1).err());
                     pause.wait();
                 }
+                // The check comes last, because a panic would leave the other threads at the barrier.
+                assert!(errors.is_empty(), "{errors:?}");
             });
         }
         for epoch in 2..22 {

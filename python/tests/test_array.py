@@ -84,23 +84,21 @@ def test_errors_are_those_of_python(name):
 
 def test_a_replaced_array_is_seen_whole(name):
     mcomp.put(name, np.zeros(5000, "i8"))
-    is_done = threading.Event()
 
     def replace():
         for value in range(1, 30):
             mcomp.put(name, np.full(5000, value), replace=True)
-        is_done.set()
 
-    thread = threading.Thread(target=replace)
-    thread.start()
-    while not is_done.is_set():
-        data = mcomp._values.load(mcomp._default._core, name)
-        assert len(set(np.frombuffer(data, "i8").tolist())) == 1
-    thread.join()
+    with ThreadPoolExecutor(1) as pool:
+        replacing = pool.submit(replace)
+        while not replacing.done():
+            data = mcomp._values.load(mcomp._default._core, name)
+            assert len(set(np.frombuffer(data, "i8").tolist())) == 1
+        replacing.result()
 
 
 def _count(array, barrier):
-    barrier.wait()
+    barrier.wait(TIMEOUT)
     for _ in range(200):
         array.add(3, 1)
 

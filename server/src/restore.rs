@@ -312,10 +312,10 @@ mod tests {
             let epoch = scratch.segment.restore_epoch();
             let begin = RestoreBegin { restore: RESTORE };
             let (restorer, begun) = (&restorer, &restores);
-            scope.spawn(move || begun.begin(restorer.id, epoch, &begin).is_ok());
+            let restore = scope.spawn(move || begun.begin(restorer.id, epoch, &begin).is_ok());
             let (restores, scratch, other) = (&restores, &scratch, &other);
             scope.spawn(move || {
-                while !scratch.segment.is_restoring() {
+                while !scratch.segment.is_restoring() && !restore.is_finished() {
                     std::thread::yield_now();
                 }
                 sender.send(restores.admit(other.id, true).is_err()).unwrap();

@@ -371,7 +371,7 @@ mod tests {
         let first = master.queue.take().expect("the queue is empty");
         std::thread::scope(|scope| {
             let waiters: Vec<_> = (0..MAX_WAITING).map(|_| scope.spawn(create)).collect();
-            while master.queue.waiting() < MAX_WAITING {
+            while master.queue.waiting() < MAX_WAITING && !waiters.iter().any(|waiter| waiter.is_finished()) {
                 std::thread::yield_now();
             }
             assert_eq!((create(), stats.counts().aborted), ("busy", 0), "nothing was tried");

@@ -159,7 +159,7 @@ mod tests {
                 let _taken = queue.take();
                 order.lock().push("other");
             });
-            while queue.waiting() == 0 {
+            while queue.waiting() == 0 && !other.is_finished() {
                 std::thread::yield_now();
             }
             drop(first.take());
@@ -177,7 +177,7 @@ mod tests {
         let first = queue.take().expect("the queue is empty");
         std::thread::scope(|scope| {
             let waiters: Vec<_> = (0..MAX_WAITING).map(|_| scope.spawn(|| queue.take().is_some())).collect();
-            while queue.waiting() < MAX_WAITING {
+            while queue.waiting() < MAX_WAITING && !waiters.iter().any(|waiter| waiter.is_finished()) {
                 std::thread::yield_now();
             }
             assert!(queue.take().is_none());

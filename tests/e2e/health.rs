@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use rustix::process::Signal;
 
-use crate::harness::{Cluster, Rule, Setup, wait_until};
+use crate::harness::{Cluster, Rule, Setup, StopOnDrop, wait_until};
 use crate::metrics::{http, request, with_http};
 
 /// Memory of each server.
@@ -67,6 +67,7 @@ fn a_busy_cluster_has_no_problems() {
     wait_until("the cluster has no problems", || problems().next().is_none());
     let is_done = AtomicBool::new(false);
     std::thread::scope(|scope| {
+        let _stop = StopOnDrop(&is_done);
         for thread in 0..THREADS {
             let (client, is_done) = (&client, &is_done);
             scope.spawn(move || {
@@ -79,7 +80,6 @@ fn a_busy_cluster_has_no_problems() {
             });
         }
         let found: Vec<_> = (0..40).flat_map(|_| problems().collect::<Vec<_>>()).collect();
-        is_done.store(true, Ordering::Relaxed);
         assert_eq!(found, []);
     });
 }

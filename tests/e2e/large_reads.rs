@@ -8,7 +8,7 @@ use mcomp_wire::control::{self, CutPrepare, CutRelease, CutSwitch, Hello, featur
 use mcomp_wire::{Kind, Request, Role, Status};
 use uuid::Uuid;
 
-use crate::harness::{Cluster, Setup, scaled, seed};
+use crate::harness::{Cluster, Setup, StopOnDrop, scaled, seed};
 use crate::raw::{Peer, body, hello, tcp};
 
 const BLOCK: u64 = 4096;
@@ -28,6 +28,7 @@ fn first_mixed_block(cluster: &Cluster, reads: u64) -> Option<String> {
         Client::with_options(options).expect("a client")
     });
     std::thread::scope(|scope| {
+        let _stop = StopOnDrop(&is_done);
         for writer in 0..4 {
             let (client, is_done) = (&clients[writer % 2], &is_done);
             let mut random = fastrand::Rng::with_seed(seed.wrapping_add(writer as u64));
@@ -38,14 +39,12 @@ fn first_mixed_block(cluster: &Cluster, reads: u64) -> Option<String> {
                 }
             });
         }
-        let mixed = (0..reads).find_map(|read| {
+        (0..reads).find_map(|read| {
             let bytes = clients[read as usize % 2].read_vec(0, K).expect("all of it is read");
             let is_mixed = |block: &[u8]| block.iter().any(|byte| *byte != block[0]);
             let at = bytes.chunks(BLOCK as usize).position(is_mixed)?;
             Some(format!("block {at} is mixed in read {read}, seed {seed}"))
-        });
-        is_done.store(true, Ordering::Relaxed);
-        mixed
+        })
     })
 }
 

@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 
 use mcomp_client::{Cluster as Client, Options, Outcome};
 
-use crate::harness::{Cluster, TIMEOUT, mcomp, wait_until};
+use crate::harness::{Cluster, StopOnDrop, TIMEOUT, mcomp, wait_until};
 
 /// Command prefix for a process that runs on its own, as under systemd: it removes `--die-with PID`.
 const UNSUPERVISED: &[&str] = &["bash", "-c", "exec setpriv --pdeathsig KILL \"${@:1:$#-2}\"", "bash"];
@@ -55,6 +55,7 @@ fn while_clients_write(cluster: &mut Cluster, work: impl FnOnce(&mut Cluster)) {
     };
     let (client, is_done) = (&Client::with_options(options).expect("a client"), &AtomicBool::new(false));
     std::thread::scope(|scope| {
+        let _stop = StopOnDrop(is_done);
         for block in 0..8 {
             let first = client.fetch_add(block * 4096, 0).expect("an add");
             scope.spawn(move || {
@@ -69,9 +70,7 @@ fn while_clients_write(cluster: &mut Cluster, work: impl FnOnce(&mut Cluster)) {
                 }
             });
         }
-        let result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| work(cluster)));
-        is_done.store(true, Ordering::Relaxed);
-        result.unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+        work(cluster);
     });
 }
 

@@ -103,6 +103,8 @@ mod tests {
     use std::hint::spin_loop;
     use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
+    use mcomp_test_support::stop::StopOnDrop;
+
     use super::*;
 
     #[test]
@@ -124,6 +126,7 @@ mod tests {
         let priority = || rustix::process::getpriority_process(None).expect("a thread can read its own priority");
         let (usual, mut began_lower, is_done) = (priority(), false, AtomicBool::new(false));
         scope(|scope| {
+            let _stop = StopOnDrop(&is_done);
             for _ in 0..4 * std::thread::available_parallelism().map_or(1, usize::from) {
                 scope.spawn(|| {
                     while !is_done.load(Relaxed) {
@@ -136,7 +139,6 @@ mod tests {
                 (0..10_000).for_each(|_| spin_loop());
                 if priority() == usual { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
             });
-            is_done.store(true, Relaxed);
         });
         assert!(began_lower, "the work began at normal priority");
     }

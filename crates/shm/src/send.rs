@@ -89,6 +89,7 @@ mod tests {
         let bytes: Vec<u8> = (0..300 * 4096u32).map(|at| (at / 5) as u8).collect();
         segment.write(segment.span(0, bytes.len() as u64).unwrap(), &bytes).unwrap();
         let (near, mut far) = UnixStream::pair().unwrap();
+        far.set_read_timeout(Some(std::time::Duration::from_secs(30))).unwrap();
         for (offset, len) in [(0, bytes.len()), (5, 1_000_000), (4095, 2), (77, 0)] {
             let span = segment.span(offset as u64, len as u64).unwrap();
             let received = std::thread::scope(|scope| {
@@ -114,9 +115,11 @@ mod tests {
         let scratch = Scratch::new();
         let segment = scratch.segment(1024);
         let span = segment.span(100, 1023 * 4096).unwrap();
-        let (near, mut far) = UnixStream::pair().unwrap();
         let changed = std::thread::scope(|scope| {
-            scope.spawn(|| {
+            // Each thread owns its end, so that its panic ends the wait of the other thread.
+            let (near, mut far) = UnixStream::pair().unwrap();
+            let segment = &segment;
+            scope.spawn(move || {
                 // The first byte has arrived: the sender has read `seq` of all blocks, and waits for the full socket.
                 let mut received = vec![0; span.len_bytes()];
                 far.read_exact(&mut received[..1]).unwrap();

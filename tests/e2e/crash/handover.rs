@@ -182,13 +182,14 @@ fn a_server_of_another_version_is_named_and_keeps_running() {
         });
         let message = match behaviour {
             OtherServer::Silent => refusal(&cluster, 0),
-            behaviour => std::thread::scope(|scope| {
+            behaviour => {
                 let listener = Listener::bind(&Endpoint::Unix(unix(&cluster, 0))).expect("the name is free");
-                let serving = scope.spawn(move || other_server(&listener, &behaviour));
+                let serving = std::thread::spawn(move || other_server(&listener, &behaviour));
                 let message = refusal(&cluster, 0);
+                wait_until("the other server has served its connection", || serving.is_finished());
                 serving.join().expect("the other server");
                 message
-            }),
+            }
         };
         assert!(message.contains(part) && message.contains(&format!("`kill {pid}`")), "{message}");
         flock(&file, FlockOperation::Unlock).expect("it is ours");

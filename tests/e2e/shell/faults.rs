@@ -123,19 +123,19 @@ fn acknowledged_requests_survive_killed_servers() {
         let mut shell = Shell::start(&cluster);
         let mut stdin = shell.stdin.take().expect("piped");
         let line = format!("{{\"op\":\"add\",\"addr\":{K},\"delta\":1}}\n");
-        std::thread::scope(|scope| {
-            // This thread fills the pipe and blocks, so that there are always requests in progress.
-            scope.spawn(move || {
-                (0..ADDS).for_each(|_| std::io::Write::write_all(&mut stdin, line.as_bytes()).expect("it reads on"));
-            });
-            for answer in 0..ADDS {
-                tally.count(&shell.answer());
-                if answer == 300 {
-                    cluster.kill_server(1);
-                    cluster.start_server(1);
-                }
-            }
+        // This thread fills the pipe and blocks, so that there are always requests in progress.
+        // It is not scoped, because after a panic only the end of the shell unblocks it.
+        let writer = std::thread::spawn(move || {
+            (0..ADDS).for_each(|_| std::io::Write::write_all(&mut stdin, line.as_bytes()).expect("it reads on"));
         });
+        for answer in 0..ADDS {
+            tally.count(&shell.answer());
+            if answer == 300 {
+                cluster.kill_server(1);
+                cluster.start_server(1);
+            }
+        }
+        writer.join().expect("the writer");
         shell.end();
         let found = cluster.client().fetch_add(K, 0).expect("a read");
         assert!((tally.ok..=tally.ok + tally.unknown).contains(&found), "round {round}: {found} of {tally:?}");

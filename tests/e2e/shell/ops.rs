@@ -245,14 +245,14 @@ fn replies_are_in_the_order_of_the_lines() {
         input.extend_from_slice(if id + 1 < LINES { end } else { b"" });
     }
     let mut stdin = shell.stdin.take().expect("piped");
-    std::thread::scope(|scope| {
-        scope.spawn(move || std::io::Write::write_all(&mut stdin, &input).expect("the shell reads on"));
-        for id in 0..LINES {
-            let answer = shell.answer();
-            let outcome = if bad.contains(&id) { "fail" } else { "ok" };
-            assert_eq!((&answer["id"], &answer["outcome"]), (&json!(id), &json!(outcome)), "{answer}");
-        }
-    });
+    // This thread is not scoped, because after a panic only the end of the shell unblocks it.
+    let writer = std::thread::spawn(move || std::io::Write::write_all(&mut stdin, &input).expect("the shell reads on"));
+    for id in 0..LINES {
+        let answer = shell.answer();
+        let outcome = if bad.contains(&id) { "fail" } else { "ok" };
+        assert_eq!((&answer["id"], &answer["outcome"]), (&json!(id), &json!(outcome)), "{answer}");
+    }
+    writer.join().expect("the writer");
     shell.end();
     let bytes = cluster.client().read_vec(0, 2 * K).expect("a read");
     let sum: u64 = bytes.chunks(8).map(|word| u64::from_le_bytes(word.try_into().expect("eight bytes"))).sum();

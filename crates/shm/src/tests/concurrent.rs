@@ -72,6 +72,7 @@ const CHAIN: u64 = 6;
 /// other writer had finished before. In an exact cut the blocks of each writer contain its last values without a gap. They
 /// name no value of the other writer that the cut does not contain.
 fn write_chain(segment: &Segment, me: usize, done: &[AtomicU64; 2], stop: &AtomicBool) {
+    let _stop = StopOnDrop(stop);
     let mut bytes = [0; BLOCK as usize];
     for value in 1.. {
         if stop.load(Relaxed) {
@@ -157,7 +158,7 @@ fn cut_during_writes(cuts: u32, mutant: Mutant) -> Result<(), String> {
             let (done, stop) = (&done, &stop);
             scope.spawn(move || write_chain(segment, me, done, stop));
         }
-        while done.iter().any(|done| done.load(SeqCst) < CHAIN) {
+        while done.iter().any(|done| done.load(SeqCst) < CHAIN) && !stop.load(Relaxed) {
             thread::yield_now();
         }
         (0..cuts).try_for_each(|_| cut_and_check(segment, &reader, &done))

@@ -91,7 +91,7 @@ fn connect(servers: &Servers) -> anyhow::Result<Connection> {
     let hello =
         Hello { cluster, role: Role::Client, server: 0, k: K_BYTES, n: 1, session, features: 0, auth: Vec::new() };
     let timeouts = Timeouts { connect: Duration::from_secs(2), request: Duration::from_secs(2) };
-    Ok(Connection::open(&Endpoint::Tcp(servers.address(0).to_owned()), &hello, timeouts, Credentials::default())?)
+    Ok(Connection::open(&Endpoint::Tcp(servers.address(0)), &hello, timeouts, Credentials::default())?)
 }
 
 fn during<T>(attack: Attack, servers: &Servers, measure: impl FnOnce() -> T) -> T {

@@ -1,38 +1,36 @@
 //! Temporary folder of a run, with unique names and addresses. The folder is deleted at the end.
 
 use std::cell::Cell;
-use std::net::{Ipv4Addr, SocketAddr, TcpListener};
+use std::net::{SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
 
 use anyhow::Context;
+use mcomp_test_support::scratch::ScratchCluster;
 use tempfile::TempDir;
 
 /// Folder and loopback address of a run.
 #[derive(Debug)]
 pub(crate) struct Scratch {
-    dir: TempDir,
-    ip: Ipv4Addr,
+    /// A cluster without servers: only its folder and its address are used.
+    cluster: ScratchCluster,
     next: Cell<u32>,
 }
 
 impl Scratch {
     /// Creates the folder.
     pub(crate) fn create() -> anyhow::Result<Scratch> {
-        let dir = tempfile::Builder::new().prefix("mcomp-bench-").tempdir().context("cannot make a scratch folder")?;
-        let pid = std::process::id();
-        // Two runs on one machine have different pids, and so different addresses.
-        let ip = Ipv4Addr::new(127, 1 + ((pid >> 8) % 254) as u8, (pid % 256) as u8, 251);
-        Ok(Scratch { dir, ip, next: Cell::new(0) })
+        let cluster = ScratchCluster::create().context("cannot make a scratch folder")?;
+        Ok(Scratch { cluster, next: Cell::new(0) })
     }
 
     /// A file in the folder.
     pub(crate) fn path(&self, name: &str) -> PathBuf {
-        self.dir.path().join(name)
+        self.folder().join(name)
     }
 
     /// The folder.
     pub(crate) fn folder(&self) -> &Path {
-        self.dir.path()
+        self.cluster.dir.path()
     }
 
     /// Creates a folder on a disk, which is deleted when it is dropped. /tmp is in memory on many machines, so the
@@ -53,7 +51,7 @@ impl Scratch {
         made.context("cannot make a folder in /dev/shm")
     }
 
-    /// Returns a unique name for a cluster, a socket or a log.
+    /// Returns a unique name for a segment, a socket or a log.
     pub(crate) fn unique(&self, what: &str) -> String {
         let number = self.next.replace(self.next.get() + 1);
         format!("bench-{}-{number}-{}", std::process::id(), what.to_lowercase())
@@ -61,7 +59,8 @@ impl Scratch {
 
     /// Returns a free port on the address of this run.
     pub(crate) fn free_address(&self) -> anyhow::Result<SocketAddr> {
-        let held = TcpListener::bind((self.ip, 0)).with_context(|| format!("no free port on {}", self.ip))?;
+        let ip = self.cluster.ip;
+        let held = TcpListener::bind((ip, 0)).with_context(|| format!("no free port on {ip}"))?;
         Ok(held.local_addr()?)
     }
 }

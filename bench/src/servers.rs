@@ -1,14 +1,14 @@
 //! Clusters of mcomp for a run. They are stopped, and their memory is deleted, when they are dropped.
 
-use std::fmt::Write as _;
 use std::fs::OpenOptions;
-use std::io::Write as _;
+use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, bail};
 use mcomp_client::{Cluster, Options, Space};
 use mcomp_net::auth::Keyring;
+use mcomp_test_support::scratch::{ScratchCluster, Shape};
 use serde_json::Value;
 
 use crate::bench::Bench;
@@ -17,23 +17,14 @@ use crate::peer::Transport;
 use crate::process::Process;
 use crate::scratch::Scratch;
 
-/// Size of a cluster.
-#[derive(Clone, Copy, Debug)]
-struct Shape {
-    n: u32,
-    k_bytes: u64,
-    /// Number of replicas of each block.
-    replicas: u32,
-}
-
 /// A running cluster. Dropping it stops the processes and deletes their memory.
 #[derive(Debug)]
 pub(crate) struct Servers {
     processes: Vec<Process>,
-    cluster: String,
-    addresses: Vec<String>,
+    /// It is dropped after the processes.
+    cluster: ScratchCluster,
     space: Space,
-    replicas: u32,
+    shape: Shape,
     config: PathBuf,
     secret: Option<PathBuf>,
     program: PathBuf,
@@ -51,7 +42,7 @@ impl Servers {
 
     /// Starts `n` servers with replicas. They may not be ready yet.
     pub(crate) fn start_replicated(scratch: &Scratch, n: u32, k_bytes: u64, replicas: u32) -> anyhow::Result<Servers> {
-        let mut servers = Servers::configured(scratch, Shape { n, k_bytes, replicas }, scratch.folder(), false)?;
+        let mut servers = Servers::configured(Shape { replicas, ..Shape::new(n, k_bytes) }, scratch.folder())?;
         for id in 0..n {
             servers.start_one(scratch, id)?;
         }
@@ -60,7 +51,7 @@ impl Servers {
 
     /// Starts `n` servers with their configuration and metadata in `folder`.
     pub(crate) fn start_in(scratch: &Scratch, n: u32, k_bytes: u64, folder: &Path) -> anyhow::Result<Servers> {
-        let mut servers = Servers::configured(scratch, Shape { n, k_bytes, replicas: 1 }, folder, false)?;
+        let mut servers = Servers::configured(Shape::new(n, k_bytes), folder)?;
         for id in 0..n {
             servers.start_one(scratch, id)?;
         }
@@ -89,44 +80,26 @@ impl Servers {
 
     /// Writes the configuration without starting a process.
     pub(crate) fn prepare(scratch: &Scratch, n: u32, k_bytes: u64) -> anyhow::Result<Servers> {
-        Servers::configured(scratch, Shape { n, k_bytes, replicas: 1 }, scratch.folder(), false)
+        Servers::configured(Shape::new(n, k_bytes), scratch.folder())
     }
 
     /// Starts `n` servers and their snapshot processes with `mcomp up`. Snapshots are written to `folder`.
     pub(crate) fn up(scratch: &Scratch, n: u32, k_bytes: u64, folder: &Path) -> anyhow::Result<Servers> {
-        let mut servers = Servers::configured(scratch, Shape { n, k_bytes, replicas: 1 }, folder, true)?;
+        let mut servers = Servers::configured(Shape { has_snapshotters: true, ..Shape::new(n, k_bytes) }, folder)?;
         servers.start_process(scratch, &["up"])?;
         Ok(servers)
     }
 
     /// Writes the configuration to `folder`, because snapshots are written beside it.
-    fn configured(scratch: &Scratch, shape: Shape, folder: &Path, has_snapshots: bool) -> anyhow::Result<Servers> {
-        let Shape { n, k_bytes, replicas } = shape;
-        let cluster = scratch.unique("c");
-        let mut text = format!("[cluster]\nname = \"{cluster}\"\nk = {k_bytes}\nn = {n}\nreplicas = {replicas}\n");
-        let mut addresses = Vec::new();
-        for _ in 0..n {
-            let address = scratch.free_address()?.to_string();
-            write!(text, "[[server]]\naddress = \"{address}\"\n")?;
-            if has_snapshots {
-                writeln!(text, "snapshot = \"{}\"", scratch.free_address()?)?;
-            }
-            addresses.push(address);
-        }
-        write!(text, "[snapshot]\nevery = \"off\"\n[limits]\nmax_connections = {ADMITTED_CONNECTIONS}\n")?;
-        let config = folder.join(format!("{cluster}.cfg"));
+    fn configured(shape: Shape, folder: &Path) -> anyhow::Result<Servers> {
+        let cluster = ScratchCluster::create().context("cannot make a scratch cluster")?;
+        let limits = format!("[limits]\nmax_connections = {ADMITTED_CONNECTIONS}");
+        let shape = shape.with("[snapshot]\nevery = \"off\"").with(&limits);
+        let config = folder.join(format!("{}.cfg", cluster.name));
+        let text = cluster.config_text(&shape);
         std::fs::write(&config, text).with_context(|| format!("cannot write {}", config.display()))?;
-        let space = Space::new(k_bytes, n).context("the address space does not fit into 64 bits")?;
-        Ok(Servers {
-            processes: Vec::new(),
-            cluster,
-            addresses,
-            space,
-            replicas,
-            config,
-            secret: None,
-            program: program()?,
-        })
+        let space = Space::new(shape.k.parse()?, shape.n).context("the address space does not fit into 64 bits")?;
+        Ok(Servers { processes: Vec::new(), cluster, space, shape, config, secret: None, program: program()? })
     }
 
     /// Starts server `id`, and waits until it is ready.
@@ -159,8 +132,9 @@ impl Servers {
 
     /// Options of such a client.
     pub(crate) fn options(&self, transport: Transport, threads: usize) -> Options {
-        let mut options = Options::new(self.cluster.as_str(), self.space, self.addresses.iter().map(String::as_str));
-        options.replicas = self.replicas;
+        let addresses = (0..self.shape.n).map(|id| self.address(id));
+        let mut options = Options::new(self.name(), self.space, addresses);
+        options.replicas = self.shape.replicas;
         options.max_connections = threads;
         options.unix = transport != Transport::Tcp;
         options.segment = transport == Transport::Segment;
@@ -170,17 +144,17 @@ impl Servers {
 
     /// Name of the cluster.
     pub(crate) fn name(&self) -> &str {
-        &self.cluster
+        &self.cluster.name
     }
 
     /// Address of server `id`.
-    pub(crate) fn address(&self, id: usize) -> &str {
-        &self.addresses[id]
+    pub(crate) fn address(&self, id: u32) -> String {
+        self.cluster.address(id)
     }
 
     /// Paths of the segments.
     pub(crate) fn segments(&self) -> impl Iterator<Item = PathBuf> {
-        (0..self.addresses.len()).map(|id| PathBuf::from(format!("/dev/shm/mcomp.{}.{id}", self.cluster)))
+        (0..self.shape.n).map(|id| self.cluster.segment_path(id))
     }
 
     /// Process id of server `id`.
@@ -191,15 +165,6 @@ impl Servers {
     /// Process ids of all servers.
     pub(crate) fn pids(&self) -> Vec<u32> {
         self.processes.iter().map(Process::pid).collect()
-    }
-}
-
-impl Drop for Servers {
-    fn drop(&mut self) {
-        self.processes.clear();
-        if let Err(error) = mcomp_shm::purge(&self.cluster) {
-            eprintln!("the memory of cluster {} was not removed: {error}", self.cluster);
-        }
     }
 }
 

@@ -5,6 +5,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use mcomp_client::{AtomicOp, BatchOutcome, Cluster, Error, Options, Outcome, Space};
+use mcomp_test_support::scratch::ScratchCluster;
 use mcomp_wire::Status;
 
 use crate::fake::{Act, FakeServer};
@@ -229,9 +230,8 @@ fn a_restore_that_ends_is_noticed_at_a_new_server() {
 
 #[test]
 fn a_dead_server_fails_the_call_before_anything_is_sent() {
-    let free = TcpListener::bind("127.0.0.1:0").unwrap();
-    let address = free.local_addr().unwrap().to_string();
-    drop(free);
+    let stopped = ScratchCluster::create().unwrap();
+    let address = stopped.address(0);
     let alive = FakeServer::start(1);
     let space = Space::new(4096, 2).unwrap();
     let mut options = Options::new("fake", space, [alive.options().servers[0].clone(), address.clone()]);

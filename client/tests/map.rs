@@ -11,10 +11,11 @@ use std::time::{Duration, Instant};
 
 use mcomp_client::meta::AllocationSpec;
 use mcomp_client::{Cluster, DedicatedConnection, Grade, Kind, Mapping, Options, Role};
-use mcomp_config::{Config, Overrides};
+use mcomp_config::Config;
 use mcomp_server::{Server, ServerOptions};
 use mcomp_shm::{PurgeOutcome, SegmentReader};
 use mcomp_test_support::scale::scaled;
+use mcomp_test_support::scratch::config_at;
 use mcomp_test_support::stop::StopOnDrop;
 use mcomp_wire::control::{CutEnd, CutPrepare, CutPrepared, CutRelease, CutReleased, CutSwitch};
 use uuid::Uuid;
@@ -24,7 +25,7 @@ use crate::real::TestCluster;
 const K: u64 = 1 << 20;
 const BLOCK: u64 = 4096;
 
-/// Variable with the part of a process, and the variable with its mcomp.cfg.
+/// Variable with the part of a process, and the variable with the path of its mcomp.cfg.
 const PART: &str = "MCOMP_TEST_PART";
 const CONFIG: &str = "MCOMP_TEST_CONFIG";
 
@@ -48,9 +49,9 @@ struct Process {
 
 impl Process {
     /// Starts `part` of the test with this name, and waits until it says that it is ready.
-    fn start(test: &str, part: &str, config: &str) -> Process {
+    fn start(test: &str, part: &str, config: &Config) -> Process {
         let mut command = Command::new(std::env::current_exe().unwrap());
-        command.args(["--exact", test, "--nocapture"]).env(PART, part).env(CONFIG, config);
+        command.args(["--exact", test, "--nocapture"]).env(PART, part).env(CONFIG, config.path());
         let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
         let (input, output) = (child.stdin.take().unwrap(), BufReader::new(child.stdout.take().unwrap()));
         let mut process = Process { child, input, output };
@@ -89,11 +90,8 @@ impl Drop for Process {
 /// Part of this process, with its cluster. `None` in the test itself.
 fn part() -> Option<(String, Config)> {
     let part = std::env::var(PART).ok()?;
-    let text = std::env::var(CONFIG).unwrap();
-    // The servers of the test have their metadata in this folder.
-    let parse = |path: std::path::PathBuf| Config::parse(&text, &path, &Overrides::default()).unwrap();
-    let name = parse("/mcomp.cfg".into()).name().to_owned();
-    Some((part, parse(std::env::temp_dir().join(format!("mcomp-{name}/mcomp.cfg")))))
+    let path = std::env::var(CONFIG).unwrap();
+    Some((part, config_at(path.as_ref())))
 }
 
 fn say(line: &str) {
@@ -133,7 +131,7 @@ fn programs_and_clients_count_together() {
     let servers = TestCluster::start(K, 1, "");
     let cluster = servers.client();
     let test = "map::programs_and_clients_count_together";
-    let mut programs = ["0", "8"].map(|first| Process::start(test, first, &servers.text));
+    let mut programs = ["0", "8"].map(|first| Process::start(test, first, &servers.config));
     programs.iter_mut().for_each(|program| program.tell("go"));
     std::thread::scope(|scope| {
         for thread in 0..THREADS as u64 {
@@ -174,7 +172,7 @@ fn a_stopped_program_delays_no_request() {
     }
     let servers = TestCluster::start(K, 1, "");
     let cluster = servers.client();
-    let program = Process::start("map::a_stopped_program_delays_no_request", "store", &servers.text);
+    let program = Process::start("map::a_stopped_program_delays_no_request", "store", &servers.config);
     let mut slowest = Duration::ZERO;
     for round in 0..20 {
         program.signal(rustix::process::Signal::STOP);
@@ -218,13 +216,13 @@ fn stores_survive_a_killed_server() {
     }
     let mut servers = TestCluster::start(K, 1, "timeout = \"10s\"");
     servers.stop_one(0);
-    let mut server = Process::start(TEST, "server", &servers.text);
+    let mut server = Process::start(TEST, "server", &servers.config);
     let cluster = servers.client();
-    let mut program = Process::start(TEST, "program", &servers.text);
+    let mut program = Process::start(TEST, "program", &servers.config);
     for _ in 0..10 {
         server.child.kill().unwrap();
         server.child.wait().unwrap();
-        server = Process::start(TEST, "server", &servers.text);
+        server = Process::start(TEST, "server", &servers.config);
         let seen = cluster.fetch_add(0, 0).unwrap();
         let first = cluster.read_vec(BLOCK, 8).unwrap();
         assert!(seen <= 200 && [0u64.to_le_bytes(), 1u64.to_le_bytes()].contains(&first[..].try_into().unwrap()));

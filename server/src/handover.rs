@@ -238,7 +238,7 @@ mod tests {
     use mcomp_wire::control::{CutPrepare, CutPrepared, CutSwitch, RestoreBegin};
 
     use super::*;
-    use crate::test_support::{DEADLOCK, Running, config, remove_folder};
+    use crate::test_support::{DEADLOCK, Running, one_server};
     use crate::{Server, ServerOptions};
 
     /// Options of a server that reports the successor instead of stopping.
@@ -313,13 +313,13 @@ mod tests {
 
     #[test]
     fn a_server_takes_over_from_a_running_one() {
-        let config = config();
+        let cluster = one_server();
+        let config = cluster.config();
         let (giving, successors) = reporting();
         let taking = ServerOptions { takes_over: true, ..ServerOptions::default() };
         let mut first = Server::start(&config, &giving).expect("a server");
         let held = Server::start(&config, &ServerOptions::default()).unwrap_err();
         assert!(matches!(held, StartError::Segment(ShmError::Busy { .. })), "{held}");
-        let scratch = config.clone();
         let second = std::thread::spawn(move || Server::start(&config, &taking));
         successors.recv_timeout(DEADLOCK).expect("the callback is called");
         assert!(first.stop());
@@ -327,7 +327,5 @@ mod tests {
         let second = second.join().unwrap().expect("the segment is free");
         std::fs::remove_file(second.context.segment.path()).expect("the file is still there");
         assert!(matches!(second.opened(), Opened::TakenOver { clean: true, .. }), "{:?}", second.opened());
-        drop(second);
-        remove_folder(&scratch);
     }
 }

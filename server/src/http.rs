@@ -66,14 +66,14 @@ mod tests {
     use std::net::TcpStream;
 
     use super::*;
-    use crate::test_support::{Running, config};
+    use crate::test_support::{Running, one_server};
     use crate::threads::spawn;
 
     /// Starts an endpoint at a free port.
     fn start() -> (Http, String) {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap().to_string();
-        (Http::start(listener, config().limits(), spawn).unwrap(), address)
+        (Http::start(listener, one_server().config().limits(), spawn).unwrap(), address)
     }
 
     fn get(address: &str, path: &str) -> String {

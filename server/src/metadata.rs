@@ -511,11 +511,12 @@ mod tests {
     use uuid::Uuid;
 
     use super::*;
-    use crate::test_support::{Scratch, config, remove_folder};
+    use crate::test_support::Scratch;
 
     #[test]
     fn a_log_older_than_the_memory_is_an_old_copy_after_the_join() {
-        let (config, scratch) = (config(), Scratch::new());
+        let scratch = Scratch::new();
+        let config = scratch.cluster.config();
         let stamp = Stamp { random: Uuid::from_u128(7), ..Stamp::default() };
         let data = control::encode(&Entry { stamp, request: None });
         let first = LogEntry { index: 1, term: 1, data, change: None };
@@ -527,6 +528,5 @@ mod tests {
         assert_eq!(open().unwrap(), 1);
         write(PersistBatch { joined: true, ..PersistBatch::default() });
         assert!(matches!(open(), Err(MetadataError::OldCopy { last: 1, applied: 2, .. })));
-        remove_folder(&config);
     }
 }

@@ -329,7 +329,7 @@ fn check_listener(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::test_support::{Running, config, remove_folder};
+    use crate::test_support::{Running, one_server};
 
     /// A host name may resolve to no open address when it is checked, and to one when it is bound.
     #[test]
@@ -354,7 +354,8 @@ mod tests {
     /// The machine has no thread left when the last one is started.
     #[test]
     fn a_failed_start_leaves_nothing_behind() {
-        let config = config();
+        let cluster = one_server();
+        let config = cluster.config();
         let no_tcp: SpawnThread =
             |name, work| if name == "accept-tcp" { Err(io::Error::other(name)) } else { spawn(name, work) };
         let error = Server::start_with(&config, &ServerOptions::default(), no_tcp).unwrap_err();
@@ -367,6 +368,5 @@ mod tests {
         let error = Server::start_with(&config, &ServerOptions::default(), no_tcp).unwrap_err();
         assert!(matches!(error, StartError::Thread(_)), "{error}");
         std::fs::remove_file(path).expect("an older segment keeps its data");
-        remove_folder(&config);
     }
 }

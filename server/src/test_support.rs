@@ -1,14 +1,14 @@
 //! Segments and servers for the tests of this crate, which delete their files.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
-use mcomp_config::{Config, Overrides};
+use mcomp_config::Config;
 use mcomp_net::{
     ConnectError, Connection, Credentials, Endpoint, PeerOrigin, Timeouts, Watchdog, WatchdogLimits, unix_name,
 };
 use mcomp_shm::{Segment, SegmentSpec};
+use mcomp_test_support::scratch::{ScratchCluster, Shape};
 use mcomp_wire::Role;
 use mcomp_wire::control::Hello;
 use uuid::Uuid;
@@ -23,47 +23,26 @@ pub(crate) const K_BYTES: u64 = 64 << 10;
 /// Timeout that is long enough for any machine. A test that reaches it has found a deadlock.
 pub(crate) const DEADLOCK: Duration = Duration::from_secs(60);
 
-/// Returns a number that is unique in this process.
-fn number() -> u32 {
-    static NEXT: AtomicU32 = AtomicU32::new(1);
-    NEXT.fetch_add(1, Ordering::Relaxed)
-}
-
 /// A segment without replicas.
 pub(crate) struct Scratch {
     pub(crate) segment: Arc<Segment>,
+    pub(crate) cluster: ScratchCluster,
 }
 
 impl Scratch {
     pub(crate) fn new() -> Scratch {
-        let cluster = format!("unit-{}-{}", std::process::id(), number());
-        let (segment, _) = Segment::open(&SegmentSpec { cluster, id: 0, n: 1, k_bytes: K_BYTES, registers: false })
-            .expect("a segment");
-        Scratch { segment: Arc::new(segment) }
+        let cluster = one_server();
+        let spec = SegmentSpec { cluster: cluster.name.clone(), id: 0, n: 1, k_bytes: K_BYTES, registers: false };
+        let (segment, _) = Segment::open(&spec).expect("a segment");
+        Scratch { segment: Arc::new(segment), cluster }
     }
 }
 
-impl Drop for Scratch {
-    fn drop(&mut self) {
-        let _ = std::fs::remove_file(self.segment.path());
-    }
-}
-
-/// Returns the configuration of a cluster of one server, with a unique name and address.
-pub(crate) fn config() -> Config {
-    let (pid, number) = (std::process::id(), number());
-    let ip = format!("127.{}.{}.{number}", 1 + (pid >> 8) % 254, pid % 256);
-    let text = format!(
-        "[cluster]\nname = \"unit-{pid}-{number}\"\nk = {K_BYTES}\nn = 1\n[[server]]\naddress = \"{ip}:7601\"\n"
-    );
-    let folder = std::env::temp_dir().join(format!("mcomp-unit-{pid}-{number}"));
-    Config::parse(&text, &folder.join("mcomp.cfg"), &Overrides::default()).expect("a config")
-}
-
-/// Deletes the files of a server with this configuration, except its segment.
-pub(crate) fn remove_folder(config: &Config) {
-    // The folder may not exist.
-    let _ = std::fs::remove_dir_all(config.folder());
+/// Configures a cluster of one server, and starts nothing.
+pub(crate) fn one_server() -> ScratchCluster {
+    let cluster = ScratchCluster::create().expect("a scratch cluster");
+    cluster.write_config(&Shape::new(1, K_BYTES));
+    cluster
 }
 
 /// Adds a connection of a user.
@@ -78,6 +57,7 @@ pub(crate) fn enter(connections: &Arc<Connections>) -> ConnectionGuard {
 pub(crate) struct Running {
     pub(crate) config: Config,
     pub(crate) server: Server,
+    _cluster: ScratchCluster,
 }
 
 impl Running {
@@ -90,9 +70,10 @@ impl Running {
     }
 
     pub(crate) fn start_by(options: &ServerOptions, spawn: SpawnThread) -> Running {
-        let config = config();
+        let cluster = one_server();
+        let config = cluster.config();
         let server = Server::start_with(&config, options, spawn).expect("a server");
-        Running { config, server }
+        Running { config, server, _cluster: cluster }
     }
 
     /// Connects as a client over TCP. The nil id stands for no session.
@@ -133,7 +114,5 @@ impl Running {
 impl Drop for Running {
     fn drop(&mut self) {
         self.server.stop();
-        let _ = std::fs::remove_file(self.server.context.segment.path());
-        remove_folder(&self.config);
     }
 }

@@ -5,28 +5,31 @@ use std::fs::File;
 use std::io::IoSliceMut;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
-use std::sync::atomic::{AtomicU32, Ordering};
 
 use mcomp_client::{Cluster, Options};
 use mcomp_config::{Config, Overrides};
 use mcomp_server::Server;
 use mcomp_snapshot::file::{Chain, Folder, Meta, SnapshotWriter};
 use mcomp_snapshot::{Restore, SnapshotError, Snapshotter};
+use mcomp_test_support::scratch::{ScratchCluster, Shape};
 use mcomp_test_support::skip::skip;
 use mcomp_wire::control::{RestoreBegin, RestoreEnd};
 use mcomp_wire::{Kind, Role};
 use rustix::fs::{Advice, fadvise};
 use rustix::io::{Errno, ReadWriteFlags, preadv2};
 
+/// A cluster. Its fields are dropped in this order.
 struct Running {
     config: Config,
-    servers: Vec<Server>,
     snapshotters: Vec<Snapshotter>,
+    servers: Vec<Server>,
+    scratch: ScratchCluster,
 }
 
 impl Running {
     fn start(dir: &Path, n: u32, k: u64, extra: &str) -> Running {
-        let config = config(dir, n, k, extra);
+        let scratch = ScratchCluster::create().expect("a scratch cluster");
+        let config = config(&scratch, dir, n, k, extra);
         let server =
             |id| Server::start(&config, &mcomp_server::ServerOptions { id, ..Default::default() }).expect("a server");
         let snapshotter = |id| Snapshotter::start(&config, id).expect("a snapshot process");
@@ -34,7 +37,7 @@ impl Running {
         let deadline = std::time::Instant::now() + std::time::Duration::from_secs(30);
         assert!(servers.iter().all(|server| mcomp_wire::is_ready(&server.ready_wait().until(Some(deadline)))));
         let snapshotters = (0..n).map(snapshotter).collect();
-        Running { config, servers, snapshotters }
+        Running { config, snapshotters, servers, scratch }
     }
 
     fn client(&self) -> Cluster {
@@ -46,22 +49,10 @@ impl Running {
     }
 }
 
-impl Drop for Running {
-    fn drop(&mut self) {
-        self.snapshotters.clear();
-        self.servers.clear();
-        mcomp_shm::purge(self.config.name()).expect("the segments go");
-    }
-}
-
-fn config(dir: &Path, n: u32, k: u64, extra: &str) -> Config {
-    static NEXT: AtomicU32 = AtomicU32::new(1);
-    let (pid, number) = (std::process::id(), NEXT.fetch_add(1, Ordering::Relaxed));
-    let ip = format!("127.{}.{}.{number}", 1 + (pid >> 8) % 254, pid % 256);
-    let mut text = format!("[cluster]\nname = \"s{pid}-{number}\"\nk = {k}\nn = {n}\n{extra}\n");
-    for id in 0..n {
-        text.push_str(&format!("[[server]]\naddress = \"{ip}:{}\"\nsnapshot = \"{ip}:{}\"\n", 7401 + id, 7501 + id));
-    }
+/// A configuration with its files in `dir`, so that the snapshots outlast the cluster.
+fn config(scratch: &ScratchCluster, dir: &Path, n: u32, k: u64, extra: &str) -> Config {
+    let shape = Shape { has_snapshotters: true, ..Shape::new(n, k) };
+    let text = scratch.config_text(&shape.with(extra));
     Config::parse(&text, &dir.join("mcomp.cfg"), &Overrides::default()).expect("a valid config")
 }
 
@@ -106,7 +97,7 @@ fn a_restore_works_with_other_n_and_k() {
         assert!(found[..image.len().min(found.len())] == image[..image.len().min(found.len())], "{n} x {k}");
         assert!(found.iter().skip(image.len()).all(|&byte| byte == 0), "the rest is zero");
     }
-    let small = config(dir.path(), 2, 512 << 10, "");
+    let small = config(&ScratchCluster::create().unwrap(), dir.path(), 2, 512 << 10, "");
     let refused = Restore::prepare(&small, &newest.path, &mut |_, _| {}).unwrap_err();
     assert!(matches!(refused, SnapshotError::DoesNotFit { .. }), "{refused}");
 }
@@ -218,8 +209,7 @@ fn a_failed_copy_is_not_repeated() {
     let dir = tempfile::tempdir().unwrap();
     let cluster = Running::start(dir.path(), 1, 64 << 10, "");
     // Mark block 3 as torn, as after a crash during a write: bit 0 of the flags in its entry.
-    let segment = format!("/dev/shm/mcomp.{}.0", cluster.config.name());
-    let segment = std::fs::File::options().write(true).open(segment).unwrap();
+    let segment = std::fs::File::options().write(true).open(cluster.scratch.segment_path(0)).unwrap();
     segment.write_all_at(&[1], 4096 + 3 * 64 + 56).unwrap();
     let failed = mcomp_snapshot::create(&cluster.config, false, &mut |_| {}).unwrap_err();
     assert!(failed.to_string().contains("block 3"), "{failed}");

@@ -27,8 +27,9 @@ mod process;
 
 use std::time::{Duration, Instant};
 
-pub(crate) use cluster::{Cluster, ReplacedServer, Setup, config_at};
+pub(crate) use cluster::{Cluster, ReplacedServer, Setup};
 pub(crate) use mcomp_test_support::scale::scaled;
+pub(crate) use mcomp_test_support::scratch::config_at;
 pub(crate) use mcomp_test_support::skip::{is_root_or_skip, skip};
 pub(crate) use mcomp_test_support::stop::StopOnDrop;
 pub(crate) use network::{Network, Rule};

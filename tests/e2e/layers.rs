@@ -28,9 +28,9 @@ const MAY_IMPORT: &[(&str, &[&str])] = &[
     ("cli", &["wire", "config", "shm", "net", "server", "client", "snapshot", "gateway"]),
     ("python", &["config", "process", "client", "cli"]),
     ("capi", &["config", "client"]),
-    ("tests/support", &[]),
+    ("tests/support", &["wire", "config", "net"]),
     ("tests/sim", &["wire", "meta", "quorum", "consensus", "coherence"]),
-    ("bench", &["wire", "config", "shm", "pager", "net", "client"]),
+    ("bench", &["wire", "config", "shm", "pager", "net", "client", "test-support"]),
     (
         "tests/fuzz",
         &["wire", "config", "meta", "consensus", "coherence", "shm", "net", "client", "snapshot", "gateway"],

@@ -309,11 +309,11 @@ mod tests {
     use super::*;
     use crate::metadata::peers::PeerStates;
     use crate::peer_connect::PeerConnector;
-    use crate::test_support::{K_BYTES, Scratch, config};
+    use crate::test_support::{K_BYTES, Scratch};
     use crate::threads::spawn;
 
     fn applier(scratch: &Scratch) -> (Applier, SyncSender<ApplyBatch>) {
-        let (config, connections) = (config(), Connections::new(4, None, 0));
+        let (config, connections) = (scratch.cluster.config(), Connections::new(4, None, 0));
         let connector = PeerConnector::new(&config, 0, 1, None, None, Arc::clone(&scratch.segment));
         let transport =
             RaftTransport::new(&config, 0, sync_channel(1).0, connector, Arc::new(PeerStates::new(2)), spawn);

@@ -3,15 +3,14 @@
 use std::cell::RefCell;
 use std::fs::{self, File};
 use std::io::{BufRead, BufReader};
+use std::ops::Deref;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
-use std::sync::atomic::{AtomicU32, Ordering};
 
 use mcomp_client::{Cluster as Client, Error};
-use mcomp_config::{Config, Overrides};
 use mcomp_net::auth::Keyring;
+use mcomp_test_support::scratch::{SHM, ScratchCluster, Shape};
 use rustix::process::Signal;
-use tempfile::TempDir;
 
 use super::process::{freeze, mcomp, send_signal, wait_for_exit, with_prefix};
 use super::{Network, TIMEOUT, wait_until};
@@ -19,27 +18,23 @@ use super::{Network, TIMEOUT, wait_until};
 /// The configuration of a cluster.
 #[derive(Clone, Debug)]
 pub(crate) struct Setup {
-    n: u32,
-    k: String,
-    extra: String,
+    shape: Shape,
     env: Vec<(String, String)>,
     secret: Option<Keyring>,
     has_network: bool,
     has_disk: bool,
-    replicas: u32,
 }
 
 impl Setup {
     /// `n` servers with `k` of memory each, for example `"64KiB"`.
     pub(crate) fn new(n: u32, k: &str) -> Setup {
-        let (extra, env) = (String::new(), Vec::new());
-        Setup { n, k: k.to_owned(), extra, env, secret: None, has_network: false, has_disk: true, replicas: 1 }
+        let shape = Shape { has_snapshotters: true, ..Shape::new(n, k) };
+        Setup { shape, env: Vec::new(), secret: None, has_network: false, has_disk: true }
     }
 
     /// More lines of mcomp.cfg, for example a section `[limits]`.
     pub(crate) fn with(mut self, lines: &str) -> Setup {
-        self.extra.push_str(lines);
-        self.extra.push('\n');
+        self.shape = self.shape.with(lines);
         self
     }
 
@@ -51,7 +46,7 @@ impl Setup {
 
     /// The number of replicas of each block.
     pub(crate) fn replicated(mut self, replicas: u32) -> Setup {
-        self.replicas = replicas;
+        self.shape.replicas = replicas;
         self
     }
 
@@ -93,74 +88,67 @@ impl Setup {
     }
 }
 
-/// A cluster of real processes.
+/// A cluster of real processes. Its name, folder, addresses and mcomp.cfg are those of a [`ScratchCluster`].
 pub(crate) struct Cluster {
-    pub(crate) dir: TempDir,
-    pub(crate) name: String,
     pub(crate) n: u32,
-    ip: String,
-    config_path: PathBuf,
     env: Vec<(String, String)>,
     servers: Vec<Option<Child>>,
     snapshotters: Vec<Option<Child>>,
     network: Option<Network>,
+    scratch: ScratchCluster,
 }
 
-/// Configuration, files and addresses.
+impl Deref for Cluster {
+    type Target = ScratchCluster;
+
+    fn deref(&self) -> &ScratchCluster {
+        &self.scratch
+    }
+}
+
+/// Configuration and files.
 impl Cluster {
     fn prepare(setup: Setup) -> Cluster {
-        let (name, ip) = unique_name_and_ip();
-        let parent = if setup.has_disk { std::env::temp_dir() } else { "/dev/shm".into() };
-        let dir = tempfile::Builder::new().prefix("mcomp-test-").tempdir_in(parent).expect("a scratch folder");
-        let config_path = dir.path().join("mcomp.cfg");
-        let none = |n: u32| (0..n).map(|_| None).collect();
-        let mut cluster = Cluster {
-            dir,
-            name,
-            n: setup.n,
-            ip,
-            config_path,
-            env: setup.env.clone(),
-            servers: none(setup.n),
-            snapshotters: none(setup.n),
-            network: None,
-        };
-        if setup.has_network {
-            cluster.network = Some(Network::between((0..setup.n).map(|id| cluster.address(id)).collect()));
-        }
-        cluster.write_config(&setup);
+        let parent = if setup.has_disk { std::env::temp_dir() } else { SHM.into() };
+        let scratch = ScratchCluster::create_in(parent).expect("a scratch cluster");
+        let addresses = (0..setup.shape.n).map(|id| scratch.address(id));
+        let network = setup.has_network.then(|| Network::between(addresses.collect()));
+        let env = setup.env.clone();
+        let mut cluster = Cluster { n: 0, env, servers: Vec::new(), snapshotters: Vec::new(), network, scratch };
+        cluster.configure(&setup);
         cluster
     }
 
-    fn write_config(&self, setup: &Setup) {
-        let text = self.config_text(setup, |id| self.address(id));
-        fs::write(&self.config_path, text).expect("mcomp.cfg is written");
-        if let Some(network) = &self.network {
-            for own in 0..setup.n {
-                let reach = |id| if id == own { self.address(id) } else { network.address(own, id) };
-                fs::write(self.config_of_server(own), self.config_text(setup, reach)).expect("mcomp.cfg is written");
-            }
+    /// Adopts the number of servers, and writes the files of the configuration.
+    fn configure(&mut self, setup: &Setup) {
+        self.n = setup.shape.n;
+        self.servers.resize_with(self.n as usize, || None);
+        self.snapshotters.resize_with(self.n as usize, || None);
+        self.write_config(&setup.shape);
+        if self.network.is_some() {
+            (0..self.n).for_each(|id| self.write_config_of_server(id, &setup.shape));
         }
         if let Some(keyring) = &setup.secret {
             keyring.store(&self.secret_path(), "", true).expect("the secret is written");
         }
     }
 
-    fn config_text(&self, setup: &Setup, address: impl Fn(u32) -> String) -> String {
-        let mut text = format!("[cluster]\nname = \"{}\"\nk = \"{}\"\nn = {}\n", self.name, setup.k, setup.n);
-        if setup.replicas > 1 {
-            text.push_str(&format!("replicas = {}\n", setup.replicas));
+    fn write_config_of_server(&self, own: u32, shape: &Shape) {
+        let mut text = self.config_text(shape);
+        for other in (0..self.n).filter(|other| *other != own) {
+            let [direct, indirect] = [self.address(other), self.network().address(own, other)];
+            text = text.replace(&format!("\"{direct}\""), &format!("\"{indirect}\""));
         }
-        for id in 0..setup.n {
-            let (address, snapshot) = (address(id), self.snapshot_address(id));
-            text.push_str(&format!("[[server]]\naddress = \"{address}\"\nsnapshot = \"{snapshot}\"\n"));
-        }
-        text + &setup.extra
+        fs::write(self.config_of_server(own), text).expect("mcomp.cfg is written");
     }
 
     /// The mcomp.cfg of server `id`. With a [`Network`] it has its own, with the network's addresses of the others.
     fn config_of_server(&self, id: u32) -> PathBuf {
-        if self.network.is_some() { self.dir.path().join(format!("server-{id}.cfg")) } else { self.config_path.clone() }
+        if self.network.is_some() {
+            self.dir.path().join(format!("server-{id}.cfg"))
+        } else {
+            self.config_path().to_owned()
+        }
     }
 
     /// The network between the servers, if [`Setup::breakable`] was set.
@@ -168,41 +156,19 @@ impl Cluster {
         self.network.as_ref().expect("the setup is breakable")
     }
 
-    /// The shared memory file of server `id`.
-    pub(crate) fn segment_path(&self, id: u32) -> PathBuf {
-        PathBuf::from(format!("/dev/shm/mcomp.{}.{id}", self.name))
-    }
-
     /// Kills all processes, removes all memory and metadata, and writes another mcomp.cfg. Snapshots remain.
     pub(crate) fn reset(&mut self, setup: Setup) {
-        self.remove_processes_and_segments();
+        self.kill_processes();
+        self.remove_segments();
         let _ = fs::remove_dir_all(self.metadata_dir());
-        (self.n, self.env) = (setup.n, setup.env.clone());
-        self.servers = (0..setup.n).map(|_| None).collect();
-        self.snapshotters = (0..setup.n).map(|_| None).collect();
-        self.write_config(&setup);
+        self.env = setup.env.clone();
+        self.configure(&setup);
     }
 
     /// Adds a server to mcomp.cfg, without starting it.
-    pub(crate) fn add_server_to_config(&mut self, setup: Setup) {
-        self.n += 1;
-        self.servers.push(None);
-        self.snapshotters.push(None);
-        self.write_config(&Setup { n: self.n, ..setup });
-    }
-
-    /// The address of server `id`.
-    pub(crate) fn address(&self, id: u32) -> String {
-        format!("{}:{}", self.ip, 7401 + id)
-    }
-
-    /// The address of snapshot process `id`.
-    pub(crate) fn snapshot_address(&self, id: u32) -> String {
-        format!("{}:{}", self.ip, 7501 + id)
-    }
-
-    pub(crate) fn config_path(&self) -> &Path {
-        &self.config_path
+    pub(crate) fn add_server_to_config(&mut self, mut setup: Setup) {
+        setup.shape.n = self.n + 1;
+        self.configure(&setup);
     }
 
     pub(crate) fn secret_path(&self) -> PathBuf {
@@ -215,11 +181,6 @@ impl Cluster {
 
     pub(crate) fn metadata_dir(&self) -> PathBuf {
         self.dir.path().join("metadata")
-    }
-
-    /// The parsed mcomp.cfg.
-    pub(crate) fn config(&self) -> Config {
-        config_at(&self.config_path)
     }
 
     /// The messages of a process on stderr. `role` is `server` or `snapshotter`.
@@ -248,7 +209,7 @@ impl Cluster {
 
     /// An `mcomp` command for this cluster.
     pub(crate) fn command(&self, args: &[&str]) -> Command {
-        self.command_with_config(&self.config_path, args)
+        self.command_with_config(self.config_path(), args)
     }
 
     fn command_with_config(&self, config: &Path, args: &[&str]) -> Command {
@@ -431,7 +392,7 @@ impl Cluster {
     }
 
     fn start_process(&self, prefix: &[&str], role: &str, id: u32) -> (Child, String) {
-        let config = if role == "server" { self.config_of_server(id) } else { self.config_path.clone() };
+        let config = if role == "server" { self.config_of_server(id) } else { self.config_path().to_owned() };
         self.start_process_with_config(&config, prefix, role, id)
     }
 
@@ -455,15 +416,9 @@ impl Cluster {
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(log).spawn().expect("mcomp starts")
     }
 
-    fn remove_processes_and_segments(&mut self) {
+    fn kill_processes(&mut self) {
         for child in self.snapshotters.iter_mut().chain(&mut self.servers) {
             end(child, Signal::KILL);
-        }
-        let prefix = format!("mcomp.{}.", self.name);
-        for entry in fs::read_dir("/dev/shm").into_iter().flatten().flatten() {
-            if entry.file_name().to_string_lossy().starts_with(&prefix) {
-                let _ = fs::remove_file(entry.path());
-            }
         }
     }
 }
@@ -478,7 +433,7 @@ impl Drop for Cluster {
                 }
             }
         }
-        self.remove_processes_and_segments();
+        self.kill_processes();
     }
 }
 
@@ -509,12 +464,6 @@ impl Drop for ReplacedServer {
     }
 }
 
-/// Parses a mcomp.cfg.
-pub(crate) fn config_at(path: &Path) -> Config {
-    let text = fs::read_to_string(path).expect("mcomp.cfg is read");
-    Config::parse(&text, path, &Overrides::default()).expect("mcomp.cfg is valid")
-}
-
 /// Ends a child, if there is one, and returns its exit code.
 fn end(child: &mut Option<Child>, signal: Signal) -> Option<i32> {
     let mut child = child.take()?;
@@ -534,13 +483,4 @@ fn exit_code(child: &mut Child) -> Option<i32> {
         panic!("a process did not stop within {TIMEOUT:?}");
     });
     status.code()
-}
-
-/// A cluster name and a loopback address that no other test uses. Both contain the pid and a counter.
-fn unique_name_and_ip() -> (String, String) {
-    static NEXT: AtomicU32 = AtomicU32::new(1);
-    let (pid, number) = (std::process::id(), NEXT.fetch_add(1, Ordering::Relaxed));
-    assert!(number < 1000, "one test process starts at most 999 clusters");
-    let (hundreds, ones) = (number / 250, number % 250);
-    (format!("t{pid}-{number}"), format!("127.{}.{}.{}", 1 + (pid >> 8) % 63 + 63 * hundreds, pid % 256, 1 + ones))
 }

@@ -1,5 +1,9 @@
-//! Code that the tests of several crates share. Crates list this one only as a dev-dependency.
+//! Code that the tests of several crates share. The product lists this crate only as a dev-dependency.
+//!
+//! It imports neither the client nor the server, so that the tests of all crates can use it.
 
 pub mod scale;
+#[cfg(feature = "cluster")]
+pub mod scratch;
 pub mod skip;
 pub mod stop;

@@ -10,7 +10,7 @@ use mcomp_client::{Cancellation, Cluster, Error, Options, Outcome, Space};
 use mcomp_wire::Status;
 use parking_lot::Mutex;
 
-use crate::fake::{Act, FakeServer};
+use crate::fake::{Act, Connect, FakeServer};
 use crate::real::TestCluster;
 
 /// Maximum time of a cancelled call, with reserves for a busy machine. Without the cancellation, it would be a minute.

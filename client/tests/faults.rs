@@ -8,7 +8,7 @@ use mcomp_client::{AtomicOp, BatchOutcome, Cluster, Error, Options, Outcome, Spa
 use mcomp_test_support::scratch::ScratchCluster;
 use mcomp_wire::Status;
 
-use crate::fake::{Act, FakeServer};
+use crate::fake::{Act, Connect, FakeServer};
 
 #[test]
 fn an_atomic_is_executed_once_if_its_reply_is_lost() {

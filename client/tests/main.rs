@@ -2,7 +2,7 @@
 
 /// Calls that the program cancels.
 mod cancel;
-/// Server whose faults the test scripts.
+/// Clients of a server whose faults the test scripts.
 mod fake;
 /// Broken connections, restarted servers, and missing replies.
 mod faults;

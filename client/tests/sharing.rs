@@ -9,7 +9,7 @@ use std::thread;
 use mcomp_client::Cluster;
 use mcomp_test_support::stop::StopOnDrop;
 
-use crate::fake::{Act, FakeServer};
+use crate::fake::{Act, Connect, FakeServer};
 
 #[test]
 fn more_threads_than_connections_all_make_progress() {

@@ -3,9 +3,6 @@
 //! Leaves out exit code 70, a bug of the command itself, because no test can cause one. The tests get the same code
 //! from a server that reports an internal error.
 
-/// A fake server that replies as the test needs.
-pub(crate) mod fake;
-
 /// What commands print and where; flags, numbers, help and completion.
 mod output;
 

@@ -6,12 +6,12 @@ use std::io::Write;
 use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
 
+use mcomp_test_support::fake::{Act, FakeServer, Handshake};
 use mcomp_wire::{HEADER_LEN, Role, Status};
 use rustix::net::{AddressFamily, SocketType, bind, listen, socket};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::json;
 
-use super::fake::{Fake, FakeReply};
 use super::{failure, failure_to_start, parsed, piped, setup};
 use crate::harness::{Setup, mcomp, wait_until};
 use crate::raw::{Peer, hello, tcp};
@@ -129,9 +129,9 @@ fn code_76_is_for_other_clusters_and_protocols() {
         assert_eq!((output.status.code(), &answer["kind"]), (Some(76), &json!("wrong_cluster")), "{answer}");
     }
     let http = b"HTTP/1.1 400 Bad Request\r\nContent-Length: 0\r\n\r\n".repeat(4);
-    for reply in [FakeReply::Bytes(http), FakeReply::Bytes(other_version()), FakeReply::AtHandshake(Status::Version)] {
+    for reply in [Handshake::Send(http), Handshake::Send(other_version()), Handshake::Reject(Status::Version)] {
         let cluster = Setup::new(1, "64KiB").prepare();
-        let _fake = Fake::listen(cluster.address(0), reply.clone());
+        let _fake = FakeServer::start_at(&cluster.address(0), 1, reply.clone());
         for args in [&["read", "0", "1"][..], &["write", "0", "x"], &["cas", "0", "0", "1"]] {
             let message = failure(&cluster, 76, "protocol", args);
             assert!(message.contains(&cluster.address(0)), "{reply:?}: {message}");
@@ -236,12 +236,13 @@ fn code_2_is_also_for_a_write_that_is_interrupted() {
 fn every_status_has_its_exit_code_and_kind() {
     let cluster = Setup::new(1, "64KiB").prepare();
     for (status, code, kind) in STATUSES {
-        let _fake = Fake::listen(cluster.address(0), FakeReply::AtRequest(status));
+        let fake = FakeServer::start_at(&cluster.address(0), 1, Handshake::Accept);
+        fake.script(move |_| Act::Reject(status));
         let message = failure(&cluster, code, kind, &["write", "0", "x", "--timeout", "1s"]);
         assert!(message.contains(&cluster.address(0)), "{status}: {message}");
     }
     for (status, code, kind) in [(Status::Denied, 77, "denied"), (Status::WrongCluster, 76, "wrong_cluster")] {
-        let _fake = Fake::listen(cluster.address(0), FakeReply::AtHandshake(status));
+        let _fake = FakeServer::start_at(&cluster.address(0), 1, Handshake::Reject(status));
         failure(&cluster, code, kind, &["write", "0", "x", "--timeout", "1s"]);
     }
 }

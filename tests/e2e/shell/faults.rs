@@ -1,11 +1,11 @@
 //! Servers that are killed, restored or frozen, or that reply with errors. The shell reports the outcome of each
 //! request, or that it is unknown, and continues.
 
+use mcomp_test_support::fake::{Act, FakeServer, Handshake};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use super::{K, Shell, setup};
-use crate::contract::fake::{Fake, FakeReply};
 use crate::contract::servers::STATUSES;
 use crate::harness::{Cluster, Setup, wait_until};
 
@@ -177,8 +177,9 @@ fn requests_to_a_frozen_server_time_out_or_are_unknown() {
 #[test]
 fn every_status_has_the_same_kind_as_in_commands() {
     let cluster = Setup::new(1, "64KiB").prepare();
-    let answers = |reply: FakeReply| {
-        let _fake = Fake::listen(cluster.address(0), reply);
+    let answers = |handshake: Handshake, act: Act| {
+        let fake = FakeServer::start_at(&cluster.address(0), 1, handshake);
+        fake.script(move |_| act);
         let mut shell = Shell::start_with(&cluster, &["--timeout", "1s"]);
         let answer = shell.call(json!({"op": "write", "addr": 0, "text": "x"}));
         shell.end();
@@ -186,9 +187,9 @@ fn every_status_has_the_same_kind_as_in_commands() {
     };
     for (status, code, kind) in STATUSES {
         let outcome = if code == 2 { "unknown" } else { "fail" };
-        assert_eq!(answers(FakeReply::AtRequest(status)), (json!(outcome), json!(kind)), "{status}");
+        assert_eq!(answers(Handshake::Accept, Act::Reject(status)), (json!(outcome), json!(kind)), "{status}");
     }
-    assert_eq!(answers(FakeReply::Bytes(vec![b'x'; 4096])), (json!("fail"), json!("protocol")));
+    assert_eq!(answers(Handshake::Send(vec![b'x'; 4096]), Act::Serve), (json!("fail"), json!("protocol")));
 }
 
 #[test]

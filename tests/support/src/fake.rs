@@ -1,14 +1,15 @@
 //! A server whose faults the test scripts.
 //!
 //! It has plain memory and stores the replies of sessions. For each request for memory, the script decides what happens.
+//! Leaves out secrets, TLS and the Unix socket.
 
 use std::collections::HashMap;
+use std::io::Write;
+use std::net::TcpListener;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread::JoinHandle;
-use std::time::Duration;
 
-use mcomp_client::{Cluster, Options, Space};
 use mcomp_net::{Listener, ReceiveBuffer, Stream, begin_frame, error_frame, finish_frame};
 use mcomp_wire::control::{self, Hello, Welcome, features};
 use mcomp_wire::{AtomicAnswer, BLOCK_SIZE, Header, Kind, Request, Status, emit_answer_item, flags, limits};
@@ -17,7 +18,7 @@ use uuid::Uuid;
 
 /// Treatment of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Act {
+pub enum Act {
     /// Execute it and reply.
     Serve,
     /// Close the connection without executing it.
@@ -36,24 +37,43 @@ pub(crate) enum Act {
     Truncate,
 }
 
+/// Treatment of a HELLO.
+#[derive(Clone, Debug)]
+pub enum Handshake {
+    /// Reply with a WELCOME.
+    Accept,
+    /// Reject it, and close the connection.
+    Reject(Status),
+    /// Send these bytes, and close the connection.
+    Send(Vec<u8>),
+}
+
 /// Position of the kind in a frame.
 const KIND_AT: usize = 5;
 
 type Script = Box<dyn FnMut(&Header) -> Act + Send>;
 
-/// Dropping it closes all connections and waits for its threads.
-pub(crate) struct FakeServer {
-    pub(crate) state: Arc<FakeState>,
+/// A running fake server. Dropping it closes all connections and waits for its threads.
+pub struct FakeServer {
+    /// State that a script can share.
+    pub state: Arc<FakeState>,
     accept: Option<JoinHandle<()>>,
 }
 
-pub(crate) struct FakeState {
+/// Memory, sessions and counters of a fake server.
+pub struct FakeState {
     listener: Listener,
-    address: String,
-    k: u64,
-    pub(crate) incarnation: AtomicU64,
-    pub(crate) restore_epoch: AtomicU64,
-    pub(crate) handshakes: AtomicU64,
+    /// Address on which it listens.
+    pub address: String,
+    /// Bytes of memory.
+    pub k: u64,
+    /// Incarnation in the next WELCOME.
+    pub incarnation: AtomicU64,
+    /// Requests with another restore epoch are rejected.
+    pub restore_epoch: AtomicU64,
+    /// Number of accepted handshakes.
+    pub handshakes: AtomicU64,
+    handshake: Handshake,
     // No thread holds two of these locks.
     memory: Mutex<Vec<u8>>,
     sessions: Mutex<HashMap<Uuid, HashMap<u64, Vec<u8>>>>,
@@ -63,11 +83,14 @@ pub(crate) struct FakeState {
 }
 
 impl FakeServer {
-    /// Starts a server with this many blocks. It serves all requests until there is a script.
-    pub(crate) fn start(blocks: u64) -> FakeServer {
-        let Ok(Listener::Tcp(socket)) = Listener::bind(&mcomp_net::Endpoint::Tcp("127.0.0.1:0".into())) else {
-            panic!("no loopback port is free");
-        };
+    /// Starts a server with this many blocks at a free port. It serves all requests until there is a script.
+    pub fn start(blocks: u64) -> FakeServer {
+        FakeServer::start_at("127.0.0.1:0", blocks, Handshake::Accept)
+    }
+
+    /// Like [`FakeServer::start`], with a given address and handshake.
+    pub fn start_at(address: &str, blocks: u64, handshake: Handshake) -> FakeServer {
+        let socket = TcpListener::bind(address).unwrap_or_else(|error| panic!("cannot listen on {address}: {error}"));
         let address = socket.local_addr().unwrap().to_string();
         let k = blocks * BLOCK_SIZE;
         let state = Arc::new(FakeState {
@@ -77,6 +100,7 @@ impl FakeServer {
             incarnation: AtomicU64::new(1),
             restore_epoch: AtomicU64::new(1),
             handshakes: AtomicU64::new(0),
+            handshake,
             memory: Mutex::new(vec![0; k as usize]),
             sessions: Mutex::default(),
             script: Mutex::new(Box::new(|_| Act::Serve)),
@@ -89,34 +113,21 @@ impl FakeServer {
     }
 
     /// Sets the script for all further requests for memory.
-    pub(crate) fn script(&self, script: impl FnMut(&Header) -> Act + Send + 'static) {
+    pub fn script(&self, script: impl FnMut(&Header) -> Act + Send + 'static) {
         *self.state.script.lock() = Box::new(script);
     }
 
     /// Applies `act` to the next request for memory, and serves the others.
-    pub(crate) fn once(&self, act: Act) {
+    pub fn once(&self, act: Act) {
         let mut next = Some(act);
         self.script(move |_| next.take().unwrap_or(Act::Serve));
     }
 
     /// Simulates a restart: closes all connections, forgets all sessions, and has a new incarnation.
-    pub(crate) fn restart(&self) {
+    pub fn restart(&self) {
         self.state.incarnation.fetch_add(1, Ordering::Relaxed);
         self.state.sessions.lock().clear();
         self.state.streams.lock().drain(..).for_each(|stream| stream.shutdown());
-    }
-
-    /// Options for a cluster of this server alone.
-    pub(crate) fn options(&self) -> Options {
-        let space = Space::new(self.state.k, 1).unwrap();
-        let mut options = Options::new("fake", space, [self.state.address.clone()]);
-        options.timeout = Duration::from_millis(1500);
-        options.unix = false;
-        options
-    }
-
-    pub(crate) fn client(&self) -> Cluster {
-        Cluster::with_options(self.options()).unwrap()
     }
 }
 
@@ -156,13 +167,17 @@ impl FakeState {
             let (header, body) = (frame.header, received.body(&frame));
             let reply = match Kind::from_wire(header.kind).unwrap() {
                 Kind::Bye => return,
-                Kind::Hello => self.shake_hands(header, body, &mut session),
+                Kind::Hello => match &self.handshake {
+                    Handshake::Accept => self.shake_hands(header, body, &mut session),
+                    Handshake::Reject(status) => return send_last(stream, &rejection(header, *status)),
+                    Handshake::Send(bytes) => return send_last(stream, bytes),
+                },
                 _ => match self.reply(header, body, session) {
                     Some(reply) => reply,
                     None => return stream.shutdown(),
                 },
             };
-            if std::io::Write::write_all(&mut stream, &reply).is_err() {
+            if stream.write_all(&reply).is_err() {
                 return;
             }
             // An error frame is the last one of a connection.
@@ -193,7 +208,6 @@ impl FakeState {
     fn reply(&self, header: Header, body: &[u8], session: Uuid) -> Option<Vec<u8>> {
         let restore_epoch = self.restore_epoch.load(Ordering::Relaxed);
         let act = (self.script.lock())(&header);
-        let request = Request::parse(header.kind, body).unwrap();
         if header.restore_epoch != restore_epoch {
             return Some(rejection(header, Status::StaleEpoch));
         }
@@ -208,6 +222,7 @@ impl FakeState {
             }
             _ => {}
         }
+        let request = Request::parse(header.kind, body).unwrap();
         let reply = known.unwrap_or_else(|| self.execute(&request));
         if request.modifies() {
             self.sessions.lock().entry(session).or_default().insert(header.request_id, reply.clone());
@@ -259,6 +274,13 @@ impl FakeState {
             ref other => panic!("the fake server does not support {other:?}"),
         }
     }
+}
+
+/// Sends bytes, and closes the connection.
+fn send_last(mut stream: Stream, bytes: &[u8]) {
+    // The client may have closed it first.
+    let _ = stream.write_all(bytes);
+    stream.shutdown();
 }
 
 fn frame(header: Header, body: &[u8]) -> Vec<u8> {

@@ -4,6 +4,8 @@
 
 pub mod scale;
 #[cfg(feature = "cluster")]
+pub mod fake;
+#[cfg(feature = "cluster")]
 pub mod scratch;
 pub mod skip;
 pub mod stop;

@@ -10,9 +10,8 @@
 //! Checksums would reject almost all mutations. Therefore the first byte of such inputs selects whether the checksums
 //! are corrected first.
 //!
-//! To add a target, write the function and its seeds, and add a line to [`TARGETS`] and a file
-//! `libfuzzer/targets/NAME.rs` with its `[[bin]]`. The tests report missing parts. Then `cargo run -p mcomp-fuzz`
-//! writes the seeds to `corpus/`.
+//! To add a target, write the function and its seeds. Then list it in [`TARGETS`] and in `tests/targets.rs`. An input
+//! that has found a bug becomes a seed.
 //!
 //! Leaves out sequences of requests to a running server; `tests/e2e/invalid_input.rs` has these.
 
@@ -41,12 +40,19 @@ pub type Seed = (&'static str, Vec<u8>);
 /// A target with its seeds.
 #[derive(Clone, Copy, Debug)]
 pub struct Target {
-    /// Its name, also that of its corpus and its libFuzzer target.
+    /// Its name in the tests and for `scripts/fuzz`.
     pub name: &'static str,
     /// Runs the target. Panics if a property does not hold.
     pub run: fn(&[u8]),
     /// Makes its seeds, which are always the same.
     pub seeds: fn() -> Vec<Seed>,
+}
+
+impl Target {
+    /// Finds a target in [`TARGETS`].
+    pub fn named(name: &str) -> Option<&'static Target> {
+        TARGETS.iter().find(|target| target.name == name)
+    }
 }
 
 macro_rules! targets {

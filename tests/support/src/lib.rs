@@ -2,9 +2,9 @@
 //!
 //! It imports neither the client nor the server, so that the tests of all crates can use it.
 
-pub mod scale;
 #[cfg(feature = "cluster")]
 pub mod fake;
+pub mod scale;
 #[cfg(feature = "cluster")]
 pub mod scratch;
 pub mod skip;

@@ -1,26 +1,17 @@
-//! Writes the seeds of all targets to `tests/fuzz/corpus/`, and deletes old ones.
+//! Writes the seeds of all targets for libFuzzer: `seeds FOLDER` creates the files `FOLDER/TARGET/SEED`.
 //!
-//! The seeds are made with the encoders of the product. A test reports outdated files.
+//! The seeds are made with the encoders of the product, so they always have the present formats.
 
-use std::collections::HashSet;
 use std::fs;
 use std::io;
-use std::path::Path;
+use std::path::PathBuf;
 
 fn main() -> io::Result<()> {
-    let corpus = Path::new(env!("CARGO_MANIFEST_DIR")).join("corpus");
+    let root: PathBuf = std::env::args_os().nth(1).ok_or_else(|| io::Error::other("usage: seeds FOLDER"))?.into();
     for target in mcomp_fuzz::TARGETS {
-        let folder = corpus.join(target.name);
+        let folder = root.join(target.name);
         fs::create_dir_all(&folder)?;
-        let seeds = (target.seeds)();
-        let names: HashSet<&str> = seeds.iter().map(|(name, _)| *name).collect();
-        for entry in fs::read_dir(&folder)? {
-            let entry = entry?;
-            if entry.file_name().to_str().is_none_or(|name| !names.contains(name)) {
-                fs::remove_file(entry.path())?;
-            }
-        }
-        for (name, bytes) in seeds {
+        for (name, bytes) in (target.seeds)() {
             fs::write(folder.join(name), bytes)?;
         }
     }

@@ -1,3 +1,0 @@
-//! The target of this name, see mcomp-fuzz.
-#![no_main]
-libfuzzer_sys::fuzz_target!(|data: &[u8]| mcomp_fuzz::metadata::metadata_entries(data));

@@ -25,6 +25,7 @@ const SCRIPT: &str = "exec chromium --headless --remote-debugging-pipe --user-da
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// One browser runs at a time, because several would take the processors from the other tests.
+/// With a process for each test, a group in .config/nextest.toml does the same.
 static TURN: Mutex<()> = Mutex::new(());
 
 /// A browser with one tab. Dropping it kills all its processes.

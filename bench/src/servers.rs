@@ -3,7 +3,6 @@
 use std::fs::OpenOptions;
 use std::io::Write;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 
 use anyhow::{Context, bail};
 use mcomp_client::{Cluster, Options, Space};
@@ -168,21 +167,12 @@ impl Servers {
     }
 }
 
-/// Path of the `mcomp` that belongs to this executable. It is built if it is missing.
+/// Path of the `mcomp` that belongs to this executable.
 fn program() -> anyhow::Result<PathBuf> {
     let own = std::env::current_exe().context("cannot find this executable")?;
     let program = own.with_file_name("mcomp");
-    if program.is_file() {
-        return Ok(program);
-    }
-    let release = if cfg!(debug_assertions) { None } else { Some("--release") };
-    eprintln!("{} does not exist: building it with cargo", program.display());
-    let workspace = Path::new(env!("CARGO_MANIFEST_DIR")).parent().context("the workspace is above this package")?;
-    let mut build = Command::new("cargo");
-    build.args(["build", "--locked", "-p", "mcomp-cli"]).args(release).current_dir(workspace);
-    let built = build.status().is_ok_and(|status| status.success());
-    if !built || !program.is_file() {
-        bail!("{} cannot be built: run `cargo build --release -p mcomp-cli -p mcomp-bench`", program.display());
+    if !program.is_file() {
+        bail!("{} does not exist: build the package mcomp-cli too, as scripts/bench-peers does", program.display());
     }
     Ok(program)
 }

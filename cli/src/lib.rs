@@ -8,7 +8,6 @@
 
 mod arguments;
 mod bench;
-mod cluster_status;
 mod commands;
 mod demo;
 mod doctor;
@@ -17,7 +16,6 @@ mod exposed;
 mod flags;
 mod globals;
 mod hint;
-mod monitor;
 mod output;
 mod repl;
 mod repl_session;

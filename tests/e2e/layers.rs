@@ -24,8 +24,9 @@ const MAY_IMPORT: &[(&str, &[&str])] = &[
     ("server", &["wire", "config", "quorum", "meta", "consensus", "shm", "pager", "net"]),
     ("client", &["wire", "config", "quorum", "process", "shm", "pager", "net"]),
     ("snapshot", &["wire", "config", "shm", "net", "client"]),
+    ("monitor", &["wire", "config", "client", "snapshot"]),
     ("gateway", &["wire", "config", "net", "client"]),
-    ("cli", &["wire", "config", "shm", "net", "server", "client", "snapshot", "gateway"]),
+    ("cli", &["wire", "config", "shm", "net", "server", "client", "snapshot", "monitor", "gateway"]),
     ("python", &["config", "process", "client", "cli"]),
     ("capi", &["config", "client"]),
     ("tests/support", &["wire", "config", "net"]),
@@ -135,13 +136,14 @@ const MODULES: &[(&str, &str)] = &[
         "s3 | file stats | allocation_table collect error | connect deadline | cut_coordinator members | backup gather \
          requests restore | master recovery | service | metrics | snapshotter",
     ),
+    ("monitor", "catalog history mapped process | health server | results status | live | monitor"),
     (
         "gateway",
         "error layout range request_head response route | problem | memory page register | handler | connection",
     ),
     (
         "cli",
-        "arguments cluster_status flags hint repl_session | globals monitor | output | exit | exposed report | up | bench commands demo doctor | \
+        "arguments flags hint repl_session | globals | output | exit | exposed report | up | bench commands demo doctor | \
          shell | repl",
     ),
     ("python", "error | buffer | cluster"),

@@ -6,10 +6,10 @@ use std::time::Duration;
 use mcomp_client::meta::{Allocation, AllocationSpec, Owner, SpaceReport};
 use mcomp_client::{Cluster, Error, Options};
 use mcomp_config::{format_duration, format_size};
+use mcomp_monitor::{ClusterHealth, request_from_servers};
 use mcomp_wire::ProblemKind::{MemoryLost, Restoring};
 use serde_json::{Map, Value, json};
 
-use crate::cluster_status::{ClusterHealth, request_from_servers};
 use crate::exit::{CliError, Exit};
 use crate::flags::{AllocArgs, FreeArgs, GcArgs, ReallocArgs, StatArgs};
 use crate::globals::Globals;

@@ -7,12 +7,12 @@ use std::sync::Arc;
 use mcomp_client::Cluster;
 use mcomp_config::Config;
 use mcomp_gateway::{Gateway, GatewayOptions};
+use mcomp_monitor::ClusterStatus;
 use serde_json::json;
 use serde_json::value::{RawValue, to_raw_value};
 
 use super::daemon::{Daemon, Service};
 use super::process::{Wakeup, say_ready};
-use crate::cluster_status::ClusterStatus;
 use crate::exit::Exit;
 use crate::flags::GatewayArgs;
 use crate::globals::Globals;

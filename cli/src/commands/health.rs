@@ -5,10 +5,10 @@ use std::time::{Duration, Instant};
 
 use mcomp_client::{Cluster, Options};
 use mcomp_config::Config;
+use mcomp_monitor::{ClusterStatus, Level, request_from_servers, unavailable, with_added_servers};
 use serde_json::json;
 
 use super::process::StopSignals;
-use crate::cluster_status::{ClusterStatus, Level, request_from_servers, unavailable, with_added_servers};
 use crate::exit::Exit;
 use crate::flags::OkToStopArgs;
 use crate::globals::Globals;

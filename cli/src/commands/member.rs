@@ -8,10 +8,9 @@ use std::time::{Duration, Instant};
 use mcomp_client::meta::{Member, MembersReport};
 use mcomp_client::{Cluster, Error, Options, Role, ServerStatus};
 use mcomp_config::{Config, HostPort};
+use mcomp_monitor::{UNREACHABLE, with_present_servers};
 use serde_json::json;
 
-use crate::cluster_status::UNREACHABLE;
-use crate::cluster_status::with_present_servers;
 use crate::exit::{CliError, Exit};
 use crate::flags::{MemberArgs, MemberCommand};
 use crate::globals::Globals;

@@ -5,10 +5,10 @@ use std::time::Duration;
 use indicatif::FormattedDuration;
 use mcomp_client::{Cluster, ServerStatus};
 use mcomp_config::format_size;
+use mcomp_monitor::{ClusterStatus, Level, NoStatus, ProcessStatus, UNREACHABLE};
 use mcomp_wire::ProblemKind;
 use mcomp_wire::control::SnapshotterStatus;
 
-use crate::cluster_status::{ClusterStatus, Level, NoStatus, ProcessStatus, UNREACHABLE};
 use crate::exit::Exit;
 use crate::globals::Globals;
 use crate::hint;
@@ -118,8 +118,9 @@ fn snapshotter_row(process: &ProcessStatus<SnapshotterStatus>) -> Vec<String> {
 
 #[cfg(test)]
 mod tests {
+    use mcomp_monitor::ClusterHealth;
+
     use super::*;
-    use crate::cluster_status::{ClusterHealth, Level};
 
     /// Text after a change, with the health that follows from it.
     fn text_after(change: impl FnOnce(&mut ClusterStatus)) -> String {

@@ -8,6 +8,7 @@ use std::sync::mpsc::{SyncSender, sync_channel};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use mcomp_monitor::{Live, Monitor};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use signal_hook::iterator::Signals;
 use termion::cursor::{Goto, HideCursor};
@@ -18,7 +19,6 @@ use termion::screen::IntoAlternateScreen;
 
 use crate::exit::Exit;
 use crate::globals::Globals;
-use crate::monitor::{Live, Monitor};
 use crate::output;
 use screen::Screen;
 

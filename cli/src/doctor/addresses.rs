@@ -6,6 +6,7 @@
 use std::net::SocketAddr;
 
 use mcomp_config::HostPort;
+use mcomp_monitor::NoStatus;
 use mcomp_net::unix_name;
 use rustix::io::Errno;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, bind, socket_with, sockopt};
@@ -14,7 +15,6 @@ use super::cluster::ConfigDifference;
 use super::environment::{Environment, Local};
 use super::findings::{Finding, NO_LOCAL_SERVER, as_root};
 use super::sockets::{Holder, abstract_names, holder_of, holder_of_tcp};
-use crate::cluster_status::NoStatus;
 use crate::up::{Role, is_frozen};
 
 const ADDRESS: &str = "address";

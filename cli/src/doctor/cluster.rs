@@ -4,11 +4,11 @@ use std::fmt;
 use std::net::IpAddr;
 
 use mcomp_config::{Config, HostPort, format_size};
+use mcomp_monitor::NoStatus;
 use mcomp_wire::{Problem, ProblemKind};
 
 use super::environment::Environment;
 use super::findings::Finding;
-use crate::cluster_status::NoStatus;
 use crate::exposed::endpoints;
 use crate::output::{count, id_list, shell_quoted};
 use crate::up::Role;

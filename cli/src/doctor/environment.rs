@@ -5,12 +5,12 @@ use std::path::Path;
 
 use mcomp_client::Cluster;
 use mcomp_config::{Config, ServerEntry};
+use mcomp_monitor::ClusterStatus;
 use mcomp_net::auth::{Keyring, SecretError};
 use mcomp_server::segment_spec;
 use mcomp_shm::{SegmentInfo, SegmentProbe, ShmError, Sizes, list, probe};
 use mcomp_snapshot::file::{FileError, Folder, SnapshotEntry};
 
-use crate::cluster_status::ClusterStatus;
 use crate::output::shell_quoted;
 
 /// Input of all checks.

@@ -1,9 +1,9 @@
 //! Short commands of the REPL that are not only another name of a long command.
 
 use mcomp_client::{Cluster, ServerStatus};
+use mcomp_monitor::UNREACHABLE;
 use serde_json::{Value, json};
 
-use crate::cluster_status::UNREACHABLE;
 use crate::commands::{read, write};
 use crate::exit::{CliError, Exit};
 use crate::flags::value::AddressArg;

@@ -8,12 +8,12 @@ use base64::engine::general_purpose::STANDARD;
 use mcomp_client::meta::{Allocation, AllocationSpec};
 use mcomp_client::{Cluster, Error, Lock, Session, Status};
 use mcomp_config::Config;
+use mcomp_monitor::ClusterStatus;
 use serde::Serialize;
 use serde_json::Value;
 
 use super::ops::{OPERATIONS, Operation};
 use super::request::{MemoryChange, ShellRequest};
-use crate::cluster_status::ClusterStatus;
 use crate::commands::allocations::{allocation_json, allocations_json, space_json};
 use crate::exit::{CliError, Exit};
 use crate::globals::Globals;

@@ -3,13 +3,13 @@
 use std::collections::HashMap;
 
 use mcomp_gateway::{Action, ActionError, Dashboard};
+use mcomp_monitor::{Live, Monitor};
 use serde::Serialize;
 use serde_json::json;
 
 use crate::exit::ErrorReport;
 use crate::flags::Buttons;
 use crate::globals::Globals;
-use crate::monitor::{Live, Monitor};
 use crate::up::{self, ControlRequest, Role};
 
 /// Number of bytes that the page shows of an allocation.

@@ -8,10 +8,9 @@ use std::time::Duration;
 use indicatif::{HumanBytes, HumanCount, HumanDuration};
 use mcomp_client::ServerStatus;
 use mcomp_config::format_size;
+use mcomp_monitor::{Catalog, History, Level, Live, LiveServer, Monitor, Rates};
 
 use super::line::{Line, Style, columns, sparkline};
-use crate::cluster_status::Level;
-use crate::monitor::{Catalog, History, Live, LiveServer, Monitor, Rates};
 
 const LEGEND: &str = "· free  ░ allocated  ▒ mapped  █ written  ╳ unusable    ↑↓ scroll  q quit";
 const MAX_PROBLEMS: usize = 3;

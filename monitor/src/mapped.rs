@@ -11,17 +11,17 @@ const MAX_RANGES: usize = 64;
 
 /// A range that programs of one machine have mapped.
 #[derive(Clone, Debug, Serialize)]
-pub(crate) struct MappedRange {
-    pub(crate) addr: u64,
-    pub(crate) end: u64,
-    pub(crate) machine: String,
+pub struct MappedRange {
+    pub addr: u64,
+    pub end: u64,
+    pub machine: String,
     /// Faults that the server has served for these programs.
     faults: u64,
 }
 
 impl MappedRange {
     /// Joins equal mappings of each machine. Keeps the largest ranges.
-    pub(super) fn join(mappings: Vec<MappingReport>) -> Vec<MappedRange> {
+    pub(crate) fn join(mappings: Vec<MappingReport>) -> Vec<MappedRange> {
         let mut ranges = BTreeMap::new();
         for MappingReport { addr, len, machine, faults, .. } in mappings {
             let first = MappedRange { addr, end: addr.saturating_add(len), machine: machine.clone(), faults: 0 };

@@ -5,7 +5,7 @@ use mcomp_wire::control::SnapshotterStatus;
 use mcomp_wire::{ClusterSize, Problem, ProblemKind, ReplicaPlacement};
 use serde::Serialize;
 
-use super::{NoStatus, ProcessStatus};
+use crate::process::{NoStatus, ProcessStatus};
 
 /// Kind of the problem of a server that sent no status.
 const UNREACHABLE: &str = "unreachable";
@@ -15,7 +15,7 @@ const SNAPSHOTS: &str = "snapshots";
 /// Health of a cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "UPPERCASE")]
-pub(crate) enum Level {
+pub enum Level {
     /// There is no problem.
     Ok,
     /// The cluster works, and something needs attention.
@@ -25,7 +25,7 @@ pub(crate) enum Level {
 }
 
 impl Level {
-    pub(crate) fn word(self) -> &'static str {
+    pub fn word(self) -> &'static str {
         match self {
             Level::Ok => "OK",
             Level::Degraded => "DEGRADED",
@@ -36,26 +36,26 @@ impl Level {
 
 /// Health of a cluster with the reasons.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub(crate) struct ClusterHealth {
-    pub(crate) health: Level,
-    pub(crate) problems: Vec<ClusterProblem>,
+pub struct ClusterHealth {
+    pub health: Level,
+    pub problems: Vec<ClusterProblem>,
 }
 
 /// A problem, with the process that has it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub(crate) struct ClusterProblem {
+pub struct ClusterProblem {
     /// The first server that reports the problem.
-    pub(crate) server: u32,
+    pub server: u32,
     /// Word of a [`ProblemKind`], or `unreachable`.
-    pub(crate) kind: &'static str,
-    pub(crate) text: String,
-    pub(crate) cure: String,
+    pub kind: &'static str,
+    pub text: String,
+    pub cure: String,
 }
 
 impl ClusterHealth {
     /// Health according to the status of all processes. `is_scheduled` tells whether mcomp.cfg schedules snapshots, which need
     /// all snapshot processes.
-    pub(crate) fn of(
+    pub fn of(
         replicas: u32,
         servers: &[ProcessStatus<ServerStatus>],
         snapshotters: &[ProcessStatus<SnapshotterStatus>],
@@ -88,12 +88,12 @@ impl ClusterHealth {
         ClusterHealth { health, problems }
     }
 
-    pub(crate) fn has(&self, kind: ProblemKind) -> bool {
+    pub fn has(&self, kind: ProblemKind) -> bool {
         self.problems.iter().any(|problem| problem.kind == kind.word())
     }
 
     /// One line for each problem.
-    pub(crate) fn lines(&self) -> Vec<String> {
+    pub fn lines(&self) -> Vec<String> {
         let line = |problem: &ClusterProblem| {
             let ClusterProblem { server, kind, text, cure } = problem;
             format!("server {server}, {kind}: {text}: {cure}")
@@ -170,7 +170,7 @@ pub(crate) fn has_memory(server: &ProcessStatus<ServerStatus>) -> bool {
     replies_without(server, &[Stopping, Restoring, MemoryLost, Joining, Rebuilding])
 }
 
-pub(super) fn votes(server: &ProcessStatus<ServerStatus>) -> bool {
+pub(crate) fn votes(server: &ProcessStatus<ServerStatus>) -> bool {
     use ProblemKind::{LogBehind, LogFailed, NoLeader, Stopping};
     replies_without(server, &[Stopping, LogFailed, LogBehind, NoLeader])
 }
@@ -180,7 +180,7 @@ fn replies_without(server: &ProcessStatus<ServerStatus>, kinds: &[ProblemKind]) 
 }
 
 /// Parts of the cluster that cannot be used, or that could not if server `stopped` did not run.
-pub(crate) fn unavailable(replicas: u32, servers: &[ProcessStatus<ServerStatus>], stopped: Option<u32>) -> Vec<String> {
+pub fn unavailable(replicas: u32, servers: &[ProcessStatus<ServerStatus>], stopped: Option<u32>) -> Vec<String> {
     let runs = |server: &u32| stopped != Some(*server);
     let n = servers.len() as u32;
     let mut reasons = Vec::new();

@@ -9,73 +9,74 @@ use mcomp_wire::ProblemKind;
 use mcomp_wire::control::ListedSnapshot;
 use serde::{Serialize, Serializer};
 
-use super::history::Rates;
-use super::mapped::MappedRange;
-use super::{Catalog, PollResults};
-use crate::cluster_status::{ClusterHealth, Level, has_memory, replica_servers};
+use crate::catalog::Catalog;
+use crate::health::{ClusterHealth, Level, has_memory, replica_servers};
+use crate::history::Rates;
+use crate::mapped::MappedRange;
+use crate::results::PollResults;
 
 /// Maximum number of locks, of leases and of snapshots in a frame.
 const MAX_ROWS: usize = 60;
 
 #[derive(Debug, Serialize)]
-pub(crate) struct Live {
-    pub(crate) version: u64,
+pub struct Live {
+    pub version: u64,
     /// Time since 1970.
-    pub(crate) now_ms: i64,
-    pub(crate) cluster: String,
-    pub(crate) k: u64,
-    pub(crate) replicas: u32,
+    pub now_ms: i64,
+    pub cluster: String,
+    pub k: u64,
+    pub replicas: u32,
     #[serde(flatten)]
-    pub(crate) health: ClusterHealth,
+    pub health: ClusterHealth,
     /// Meaning of the health for programs, in a sentence.
-    pub(crate) summary: String,
-    pub(crate) rates: Rates,
-    pub(crate) servers: Vec<LiveServer>,
+    pub summary: String,
+    pub rates: Rates,
+    pub servers: Vec<LiveServer>,
     /// See [`Catalog::revision`].
     revision: u64,
     /// Whether allocations, locks and leases could not be listed the last time.
-    pub(crate) is_catalog_old: bool,
-    pub(crate) allocated_bytes: u64,
+    pub is_catalog_old: bool,
+    pub allocated_bytes: u64,
     /// The first locks, and the leases that end next.
-    pub(crate) held: Vec<Held>,
+    pub held: Vec<Held>,
     /// Number of all locks and leases.
-    pub(crate) held_total: usize,
+    pub held_total: usize,
     /// The newest first.
-    pub(crate) snapshots: Vec<ListedSnapshot>,
+    pub snapshots: Vec<ListedSnapshot>,
 }
 
 /// A server, and its part of the address space.
 #[derive(Debug, Serialize)]
-pub(crate) struct LiveServer {
+pub struct LiveServer {
     address: String,
-    pub(crate) state: String,
-    pub(crate) is_leader: bool,
+    pub state: String,
+    pub is_leader: bool,
     /// Whether it counts as a copy of its blocks.
     has_memory: bool,
     uptime_s: Option<u64>,
     connections: Option<u64>,
-    pub(crate) rates: Rates,
+    pub rates: Rates,
     /// Servers that should have the copies of its part, and the number of those that have.
     copies: Vec<u32>,
-    pub(crate) whole_copies: u32,
+    pub whole_copies: u32,
     /// Whether that number is a majority.
-    pub(crate) is_usable: bool,
+    pub is_usable: bool,
     /// Recent writes in equal slices of its part, from any copy.
     #[serde(serialize_with = "as_base64")]
-    pub(crate) heat: Vec<u8>,
-    pub(crate) mapped: Vec<MappedRange>,
+    pub heat: Vec<u8>,
+    pub mapped: Vec<MappedRange>,
 }
 
 /// A lock, semaphore, barrier or lease.
 #[derive(Debug, Serialize)]
-pub(crate) struct Held {
-    pub(crate) name: String,
-    pub(crate) holder: String,
-    pub(crate) state: String,
+pub struct Held {
+    pub name: String,
+    pub holder: String,
+    pub state: String,
 }
 
 impl Live {
-    pub(super) fn of(config: &Config, results: &PollResults) -> Live {
+    pub(crate) fn of(config: &Config, results: &PollResults) -> Live {
         let statuses: Vec<_> = results.servers.iter().map(|server| server.process.clone()).collect();
         let snapshotters: Vec<_> = results.snapshotters.values().cloned().collect();
         let health = ClusterHealth::of(config.replicas(), &statuses, &snapshotters, config.snapshot().every.is_some());

@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 use mcomp_client::{Activity, Error, ServerStatus};
 use mcomp_wire::ProblemKind;
 
-use super::history::Rates;
-use crate::cluster_status::{NoStatus, ProcessStatus};
+use crate::history::Rates;
+use crate::process::{NoStatus, ProcessStatus};
 
 /// Age above which a reply does not describe the present.
 const MAX_AGE: Duration = Duration::from_secs(2);
@@ -15,25 +15,25 @@ const MAX_AGE: Duration = Duration::from_secs(2);
 const COOLING: f64 = 0.7;
 
 #[derive(Debug)]
-pub(super) struct WatchedServer {
-    pub(super) process: ProcessStatus<ServerStatus>,
-    pub(super) rates: Rates,
+pub(crate) struct WatchedServer {
+    pub(crate) process: ProcessStatus<ServerStatus>,
+    pub(crate) rates: Rates,
     /// Recent writes of each slice, by the home server of the replica: 0 for none, 255 for thousands a second.
-    pub(super) heat: BTreeMap<u32, Vec<u8>>,
-    pub(super) slices: usize,
+    pub(crate) heat: BTreeMap<u32, Vec<u8>>,
+    pub(crate) slices: usize,
     /// The reply to the last request.
     reply: Option<Activity>,
     polled: Option<Instant>,
 }
 
 impl WatchedServer {
-    pub(super) fn new(id: u32, address: String, slices: u32) -> WatchedServer {
+    pub(crate) fn new(id: u32, address: String, slices: u32) -> WatchedServer {
         let status = Err(NoStatus { kind: "timeout", error: format!("server {id} has not replied yet") });
         let (process, slices) = (ProcessStatus { id, address, status }, slices as usize);
         WatchedServer { process, rates: Rates::default(), heat: BTreeMap::new(), slices, reply: None, polled: None }
     }
 
-    pub(super) fn update(&mut self, address: String, reply: Result<Activity, Error>) {
+    pub(crate) fn update(&mut self, address: String, reply: Result<Activity, Error>) {
         let seconds = self.polled.replace(Instant::now()).map_or(0.0, |at| at.elapsed().as_secs_f64());
         self.process.address = address;
         self.process.status = match &reply {
@@ -67,29 +67,29 @@ impl WatchedServer {
     }
 
     /// Whether the first request has not ended yet.
-    pub(super) fn is_new(&self) -> bool {
+    pub(crate) fn is_new(&self) -> bool {
         self.polled.is_none()
     }
 
     /// Whether a reply is due that would replace an old one.
-    pub(super) fn is_outdated(&self) -> bool {
+    pub(crate) fn is_outdated(&self) -> bool {
         self.polled.is_none_or(|at| self.reply.is_some() && at.elapsed() > MAX_AGE)
     }
 
-    pub(super) fn is_leader(&self) -> bool {
+    pub(crate) fn is_leader(&self) -> bool {
         self.reply.as_ref().is_some_and(|reply| reply.is_leader)
     }
 
-    pub(super) fn applied(&self) -> Option<u64> {
+    pub(crate) fn applied(&self) -> Option<u64> {
         self.reply.as_ref().map(|reply| reply.applied)
     }
 
-    pub(super) fn problem_kinds(&self) -> Vec<ProblemKind> {
+    pub(crate) fn problem_kinds(&self) -> Vec<ProblemKind> {
         self.process.status.iter().flat_map(|status| &status.problems).map(|problem| problem.kind).collect()
     }
 
     /// The state of `mcomp status`, with the reason in place of `unreachable`.
-    pub(super) fn state(&self) -> &str {
+    pub(crate) fn state(&self) -> &str {
         match &self.process.status {
             Ok(status) if status.state != ServerStatus::SERVING => &status.state,
             Ok(_) if self.problem_kinds().contains(&ProblemKind::Certificate) => "bad certificate",
@@ -102,7 +102,7 @@ impl WatchedServer {
     }
 
     /// The state without the progress of a rebuild.
-    pub(super) fn state_word(&self) -> String {
+    pub(crate) fn state_word(&self) -> String {
         self.state().trim_end_matches(|letter: char| !letter.is_alphabetic()).to_owned()
     }
 }

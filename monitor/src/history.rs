@@ -12,14 +12,14 @@ const SAMPLES_PER_POINT: u64 = 10;
 
 /// Data requests in a second.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
-pub(crate) struct Rates {
+pub struct Rates {
     /// Bytes.
-    pub(crate) written: u64,
+    pub written: u64,
     /// Bytes.
-    pub(crate) read: u64,
-    pub(crate) requests: u64,
+    pub read: u64,
+    pub requests: u64,
     /// Time within which 99 % of the requests ended, as a power of two; 0 without requests. A sum has the longest one.
-    pub(crate) p99_us: u64,
+    pub p99_us: u64,
 }
 
 impl std::iter::Sum for Rates {
@@ -35,9 +35,9 @@ impl std::iter::Sum for Rates {
 
 /// The last hour, the oldest first.
 #[derive(Clone, Debug, Default, Serialize)]
-pub(crate) struct History {
+pub struct History {
     /// Averages of [`History::STEP`] each.
-    pub(crate) points: VecDeque<Rates>,
+    pub points: VecDeque<Rates>,
     events: VecDeque<StateChange>,
     /// Samples for the next point.
     #[serde(skip)]
@@ -52,10 +52,10 @@ struct StateChange {
 }
 
 impl History {
-    pub(super) const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
-    pub(super) const STEP: Duration = Duration::from_secs(SAMPLES_PER_POINT);
+    pub(crate) const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
+    pub(crate) const STEP: Duration = Duration::from_secs(SAMPLES_PER_POINT);
 
-    pub(super) fn add_sample(&mut self, rates: Rates) {
+    pub(crate) fn add_sample(&mut self, rates: Rates) {
         self.samples.push(rates);
         if self.samples.len() as u64 == SAMPLES_PER_POINT {
             let sum: Rates = self.samples.drain(..).sum();
@@ -64,7 +64,7 @@ impl History {
         }
     }
 
-    pub(super) fn add_event(&mut self, text: String) {
+    pub(crate) fn add_event(&mut self, text: String) {
         push(&mut self.events, StateChange { at_ms: Timestamp::now().as_millisecond(), text }, MAX_EVENTS);
     }
 }

@@ -8,13 +8,6 @@
 //!
 //! One lock guards all results. It is never held during a request. The threads end with the process.
 
-mod catalog;
-mod history;
-mod live;
-mod mapped;
-mod server;
-
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
@@ -22,22 +15,21 @@ use std::time::{Duration, Instant};
 use mcomp_client::{Cluster, Error, Options};
 use mcomp_config::Config;
 use mcomp_wire::BLOCK_SIZE;
-use mcomp_wire::control::{GetActivity, ListedSnapshot, SnapshotterStatus};
+use mcomp_wire::control::GetActivity;
 use parking_lot::{Condvar, Mutex};
 
-use crate::cluster_status::{NoStatus, ProcessStatus};
-pub(crate) use catalog::Catalog;
-pub(crate) use history::{History, Rates};
-pub(crate) use live::{Live, LiveServer};
-use mapped::MappedRange;
-use server::WatchedServer;
+use crate::catalog::Catalog;
+use crate::history::History;
+use crate::live::Live;
+use crate::mapped::MappedRange;
+use crate::process::{NoStatus, ProcessStatus};
+use crate::results::PollResults;
+use crate::server::WatchedServer;
 
 /// Time between two requests to a process while there is a viewer.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Time limit for the reply of a server. It is short, so that a frozen server is shown within two seconds.
 const POLL_TIMEOUT: Duration = Duration::from_secs(1);
-/// Time after its last call for which a viewer counts as present.
-const VIEWER_STAYS: Duration = Duration::from_secs(5);
 /// Time for which a viewer waits for news.
 const FRAME: Duration = Duration::from_secs(1);
 /// Pause after the allocations were listed, for each of them. It keeps long lists to a few percent of a server's time.
@@ -49,7 +41,7 @@ const SLICES: u32 = 25_600;
 
 /// Polls the processes of a cluster.
 #[derive(Clone, Debug)]
-pub(crate) struct Monitor(Arc<MonitorContext>);
+pub struct Monitor(Arc<MonitorContext>);
 
 #[derive(Debug)]
 struct MonitorContext {
@@ -64,26 +56,9 @@ struct MonitorContext {
     viewer_arrived: Condvar,
 }
 
-#[derive(Debug, Default)]
-struct PollResults {
-    /// Grows with each change that a viewer should see at once.
-    version: u64,
-    viewed: Option<Instant>,
-    servers: Vec<WatchedServer>,
-    snapshotters: BTreeMap<u32, ProcessStatus<SnapshotterStatus>>,
-    /// Snapshots by the process that has listed them.
-    snapshots: BTreeMap<u32, Vec<ListedSnapshot>>,
-    /// Mapped memory by server.
-    mapped: BTreeMap<u32, Vec<MappedRange>>,
-    catalog: Arc<Catalog>,
-    /// Whether the last attempt to renew the catalog failed.
-    is_catalog_old: bool,
-    history: History,
-}
-
 impl Monitor {
     /// Starts the threads. The cluster may start later.
-    pub(crate) fn start(config: Config) -> anyhow::Result<Monitor> {
+    pub fn start(config: Config) -> anyhow::Result<Monitor> {
         let cluster = Cluster::connect(&config)?;
         let polling = Cluster::with_options(Options { timeout: POLL_TIMEOUT, ..Options::from_config(&config) })?;
         let slices = (config.k() / BLOCK_SIZE).min((SLICES / config.n()).min(GetActivity::MAX_SLICES).into()) as u32;
@@ -112,7 +87,7 @@ impl Monitor {
     }
 
     /// The present state. Waits for at most a second while its version is `seen`, which is 0 in the first call.
-    pub(crate) fn live(&self, seen: u64) -> Live {
+    pub fn live(&self, seen: u64) -> Live {
         let mut results = self.0.results.lock();
         if !results.has_viewer() {
             self.0.viewer_arrived.notify_all();
@@ -126,27 +101,21 @@ impl Monitor {
     }
 
     /// Allocations and locks. They are kept up to date while [`Monitor::live`] is called.
-    pub(crate) fn catalog(&self) -> Arc<Catalog> {
+    pub fn catalog(&self) -> Arc<Catalog> {
         Arc::clone(&self.0.results.lock().catalog)
     }
 
-    pub(crate) fn history(&self) -> History {
+    pub fn history(&self) -> History {
         self.0.results.lock().history.clone()
     }
 
     /// Reads memory with the monitor's own client. So it does not take the report of a restore from another client.
-    pub(crate) fn read(&self, addr: u64, len: u64) -> Result<Vec<u8>, Error> {
+    pub fn read(&self, addr: u64, len: u64) -> Result<Vec<u8>, Error> {
         self.0.cluster.read_vec(addr, len).inspect_err(|error| {
             if matches!(error, Error::StaleEpoch(_)) {
                 self.0.cluster.reconnect();
             }
         })
-    }
-}
-
-impl PollResults {
-    fn has_viewer(&self) -> bool {
-        self.viewed.is_some_and(|at| at.elapsed() < VIEWER_STAYS)
     }
 }
 

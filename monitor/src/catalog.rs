@@ -12,22 +12,22 @@ use mcomp_client::{Cluster, Error};
 use uuid::Uuid;
 
 #[derive(Debug, Default)]
-pub(crate) struct Catalog {
+pub struct Catalog {
     /// Hash of the places, names and owners of the allocations; 0 until the first list has arrived.
-    pub(crate) revision: u64,
+    pub revision: u64,
     /// By address.
-    pub(crate) allocations: Vec<Allocation>,
-    pub(super) allocated_bytes: u64,
+    pub allocations: Vec<Allocation>,
+    pub(crate) allocated_bytes: u64,
     /// Indices of the allocations with a lease, the next to end first.
-    pub(super) leased: Vec<usize>,
-    pub(super) locks: Vec<LockReport>,
+    pub(crate) leased: Vec<usize>,
+    pub(crate) locks: Vec<LockReport>,
     /// Description of each session.
     sessions: HashMap<Uuid, String>,
     fetched: Option<Instant>,
 }
 
 impl Catalog {
-    pub(super) fn fetch(cluster: &Cluster) -> Result<Catalog, Error> {
+    pub(crate) fn fetch(cluster: &Cluster) -> Result<Catalog, Error> {
         let (allocations, fetched) = (cluster.allocations()?, Some(Instant::now()));
         let mut leased: Vec<usize> = (0..allocations.len()).filter(|at| allocations[*at].lease.is_some()).collect();
         leased.sort_by_key(|at| allocations[*at].lease.as_ref().map(|lease| lease.deadline_ms));
@@ -48,13 +48,13 @@ impl Catalog {
     }
 
     /// The allocations that have bytes in a range.
-    pub(crate) fn overlapping(&self, range: Range<u64>) -> &[Allocation] {
+    pub fn overlapping(&self, range: Range<u64>) -> &[Allocation] {
         let first = self.allocations.partition_point(|one| one.addr.saturating_add(one.size) <= range.start);
         let rest = &self.allocations[first..];
         &rest[..rest.partition_point(|one| one.addr < range.end)]
     }
 
-    pub(crate) fn owner(&self, owner: Owner) -> &str {
+    pub fn owner(&self, owner: Owner) -> &str {
         match owner {
             Owner::Session(id) => self.sessions.get(&id).map_or("a session that has ended", String::as_str),
             Owner::Cluster => "the cluster",
@@ -63,7 +63,7 @@ impl Catalog {
     }
 
     /// Seconds until the lease of an allocation ends, if it has one.
-    pub(crate) fn lease_left_s(&self, allocation: &Allocation) -> Option<u64> {
+    pub fn lease_left_s(&self, allocation: &Allocation) -> Option<u64> {
         let passed_ms = self.fetched?.elapsed().as_millis() as u64;
         Some(allocation.lease.as_ref()?.remaining_ms.saturating_sub(passed_ms) / 1000)
     }

@@ -1,0 +1,82 @@
+//! Status of one server or snapshot process, or the reason why it sent none.
+
+use serde::Serialize;
+use serde_json::{Map, Value};
+
+/// State of a process that sent no status.
+pub const UNREACHABLE: &str = "unreachable";
+
+/// Status of one process, or the reason why there is none.
+#[derive(Clone, Debug, Serialize)]
+#[serde(into = "Map<String, Value>", bound(serialize = "S: Clone + Serialize"))]
+pub struct ProcessStatus<S> {
+    pub id: u32,
+    pub address: String,
+    pub status: Result<S, NoStatus>,
+}
+
+/// Reason why a process sent no status.
+#[derive(Clone, Debug)]
+pub struct NoStatus {
+    /// Stable word, such as `unavailable`.
+    pub kind: &'static str,
+    pub error: String,
+}
+
+impl NoStatus {
+    /// The request was not sent, because the configuration is wrong.
+    pub const NOT_SENT: &str = "config";
+
+    /// The process rejected the secret or the certificate.
+    pub const DENIED: &str = "denied";
+}
+
+impl<S: Serialize> From<ProcessStatus<S>> for Map<String, Value> {
+    fn from(process: ProcessStatus<S>) -> Map<String, Value> {
+        let mut map = Map::new();
+        map.insert("state".into(), "running".into());
+        match process.status.as_ref().map(serde_json::to_value) {
+            // The status of a server has a state, which replaces the one above.
+            Ok(Ok(Value::Object(status))) => map.extend(status),
+            Ok(other) => unreachable!("a status is an object, not {other:?}"),
+            Err(no_status) => {
+                map.insert("state".into(), UNREACHABLE.into());
+                map.insert("kind".into(), no_status.kind.into());
+                map.insert("error".into(), no_status.error.clone().into());
+            }
+        }
+        map.insert("id".into(), process.id.into());
+        map.insert("address".into(), process.address.into());
+        map
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use mcomp_client::ServerStatus;
+    use mcomp_wire::control::SnapshotterStatus;
+
+    use super::*;
+
+    #[test]
+    fn json_has_status_or_error_of_each_process() {
+        let server = ServerStatus { state: "serving".into(), ..ServerStatus::default() };
+        let address = || "127.0.0.1:1".to_owned();
+        let json = serde_json::to_value(ProcessStatus { id: 0, address: address(), status: Ok(server) }).unwrap();
+        assert_eq!(json["state"], "serving");
+        assert_eq!(json["address"], "127.0.0.1:1");
+        assert_eq!(json["counters"]["bytes"]["read"], 0);
+
+        let no_status = NoStatus { kind: "unavailable", error: "connection refused".into() };
+        let server: ProcessStatus<ServerStatus> = ProcessStatus { id: 1, address: address(), status: Err(no_status) };
+        let json = serde_json::to_value(server).unwrap();
+        assert_eq!(json["state"], "unreachable");
+        assert_eq!(json["kind"], "unavailable");
+        assert!(json.get("pid").is_none());
+
+        let master = SnapshotterStatus { master: true, ..Default::default() };
+        let json = serde_json::to_value(ProcessStatus { id: 0, address: address(), status: Ok(master) }).unwrap();
+        assert_eq!(json["state"], "running");
+        assert_eq!(json["master"], true);
+    }
+}

@@ -11,6 +11,7 @@ use mcomp_client::meta::{Allocation, LockReport, Owner, SessionReport};
 use mcomp_client::{Cluster, Error};
 use uuid::Uuid;
 
+/// Allocations and locks of a cluster, with their owners.
 #[derive(Debug, Default)]
 pub struct Catalog {
     /// Hash of the places, names and owners of the allocations; 0 until the first list has arrived.
@@ -54,6 +55,7 @@ impl Catalog {
         &rest[..rest.partition_point(|one| one.addr < range.end)]
     }
 
+    /// Description of an owner.
     pub fn owner(&self, owner: Owner) -> &str {
         match owner {
             Owner::Session(id) => self.sessions.get(&id).map_or("a session that has ended", String::as_str),

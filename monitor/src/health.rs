@@ -25,6 +25,7 @@ pub enum Level {
 }
 
 impl Level {
+    /// The word in capitals, as in JSON.
     pub fn word(self) -> &'static str {
         match self {
             Level::Ok => "OK",
@@ -37,7 +38,9 @@ impl Level {
 /// Health of a cluster with the reasons.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct ClusterHealth {
+    /// The verdict.
     pub health: Level,
+    /// Problems of all processes, without those that follow from others.
     pub problems: Vec<ClusterProblem>,
 }
 
@@ -48,7 +51,9 @@ pub struct ClusterProblem {
     pub server: u32,
     /// Word of a [`ProblemKind`], or `unreachable`.
     pub kind: &'static str,
+    /// Description, with the values.
     pub text: String,
+    /// The next step: a command, or an event to wait for.
     pub cure: String,
 }
 
@@ -88,6 +93,7 @@ impl ClusterHealth {
         ClusterHealth { health, problems }
     }
 
+    /// Whether any server has a problem of this kind.
     pub fn has(&self, kind: ProblemKind) -> bool {
         self.problems.iter().any(|problem| problem.kind == kind.word())
     }

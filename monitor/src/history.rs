@@ -13,10 +13,11 @@ const SAMPLES_PER_POINT: u64 = 10;
 /// Data requests in a second.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Rates {
-    /// Bytes.
+    /// Bytes written.
     pub written: u64,
-    /// Bytes.
+    /// Bytes read.
     pub read: u64,
+    /// Requests of all kinds.
     pub requests: u64,
     /// Time within which 99 % of the requests ended, as a power of two; 0 without requests. A sum has the longest one.
     pub p99_us: u64,
@@ -36,7 +37,7 @@ impl std::iter::Sum for Rates {
 /// The last hour, the oldest first.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct History {
-    /// Averages of [`History::STEP`] each.
+    /// Averages of ten seconds each.
     pub points: VecDeque<Rates>,
     events: VecDeque<StateChange>,
     /// Samples for the next point.

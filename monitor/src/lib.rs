@@ -1,4 +1,16 @@
 //! Status of all processes of a cluster, its health, and its live picture.
+//!
+//! | task | start with |
+//! |---|---|
+//! | request the status and the health once, as `mcomp status` does | [`ClusterStatus::request`] |
+//! | follow a cluster, as `mcomp top` and the web page do | [`Monitor::start`], [`Monitor::live`] |
+//! | find out whether a server may be stopped | [`unavailable`] |
+//!
+//! Promises
+//! - One rule gives the verdict OK, DEGRADED or DOWN: [`ClusterHealth::of`].
+//! - Nothing here changes a cluster.
+//!
+//! Leaves out all output. The types have a JSON form, and the callers draw them.
 
 mod catalog;
 mod health;

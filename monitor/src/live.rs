@@ -18,29 +18,38 @@ use crate::results::PollResults;
 /// Maximum number of locks, of leases and of snapshots in a frame.
 const MAX_ROWS: usize = 60;
 
+/// State of a cluster at one time.
 #[derive(Debug, Serialize)]
 pub struct Live {
+    /// Number that grows with each important change; see [`Monitor::live`](crate::Monitor::live).
     pub version: u64,
     /// Time since 1970.
     pub now_ms: i64,
+    /// Name of the cluster.
     pub cluster: String,
+    /// Bytes of each server.
     pub k: u64,
+    /// Number of copies of each block.
     pub replicas: u32,
+    /// Verdict and problems, as in `mcomp health`.
     #[serde(flatten)]
     pub health: ClusterHealth,
     /// Meaning of the health for programs, in a sentence.
     pub summary: String,
+    /// Sum of the rates of all servers.
     pub rates: Rates,
+    /// All servers, by id.
     pub servers: Vec<LiveServer>,
     /// See [`Catalog::revision`].
     revision: u64,
     /// Whether allocations, locks and leases could not be listed the last time.
     pub is_catalog_old: bool,
+    /// Sum of the sizes of all allocations.
     pub allocated_bytes: u64,
     /// The first locks, and the leases that end next.
     pub held: Vec<Held>,
     /// Number of all locks and leases.
-    pub held_total: usize,
+    held_total: usize,
     /// The newest first.
     pub snapshots: Vec<ListedSnapshot>,
 }
@@ -49,29 +58,37 @@ pub struct Live {
 #[derive(Debug, Serialize)]
 pub struct LiveServer {
     address: String,
+    /// State of `mcomp status`, or the reason why the server sent none.
     pub state: String,
+    /// Whether it is the leader of the metadata.
     pub is_leader: bool,
     /// Whether it counts as a copy of its blocks.
     has_memory: bool,
     uptime_s: Option<u64>,
     connections: Option<u64>,
+    /// Its data requests.
     pub rates: Rates,
-    /// Servers that should have the copies of its part, and the number of those that have.
+    /// Servers that should have the copies of its part.
     copies: Vec<u32>,
+    /// Number of these servers that have their copy.
     pub whole_copies: u32,
     /// Whether that number is a majority.
     pub is_usable: bool,
     /// Recent writes in equal slices of its part, from any copy.
     #[serde(serialize_with = "as_base64")]
     pub heat: Vec<u8>,
+    /// Mapped ranges of its part.
     pub mapped: Vec<MappedRange>,
 }
 
 /// A lock, semaphore, barrier or lease.
 #[derive(Debug, Serialize)]
 pub struct Held {
+    /// Name, or the address of a lease without a name.
     pub name: String,
+    /// Description of the holder.
     pub holder: String,
+    /// Remaining time, or the number of waiters.
     pub state: String,
 }
 

@@ -12,8 +12,11 @@ const MAX_RANGES: usize = 64;
 /// A range that programs of one machine have mapped.
 #[derive(Clone, Debug, Serialize)]
 pub struct MappedRange {
+    /// First address.
     pub addr: u64,
+    /// Address after the last byte.
     pub end: u64,
+    /// Name of the machine.
     pub machine: String,
     /// Faults that the server has served for these programs.
     faults: u64,

@@ -105,6 +105,7 @@ impl Monitor {
         Arc::clone(&self.0.results.lock().catalog)
     }
 
+    /// Rates and events of the last hour.
     pub fn history(&self) -> History {
         self.0.results.lock().history.clone()
     }

@@ -10,8 +10,11 @@ pub const UNREACHABLE: &str = "unreachable";
 #[derive(Clone, Debug, Serialize)]
 #[serde(into = "Map<String, Value>", bound(serialize = "S: Clone + Serialize"))]
 pub struct ProcessStatus<S> {
+    /// Id of the server, or of the server on the machine of the snapshot process.
     pub id: u32,
+    /// Address to which the request was sent.
     pub address: String,
+    /// Reply of the process.
     pub status: Result<S, NoStatus>,
 }
 
@@ -20,6 +23,7 @@ pub struct ProcessStatus<S> {
 pub struct NoStatus {
     /// Stable word, such as `unavailable`.
     pub kind: &'static str,
+    /// Error as a sentence.
     pub error: String,
 }
 

@@ -16,12 +16,19 @@ use crate::process::{NoStatus, ProcessStatus};
 /// Status of all processes of a cluster.
 #[derive(Debug, Serialize)]
 pub struct ClusterStatus {
+    /// Name of the cluster.
     pub cluster: String,
+    /// Bytes of each server.
     pub k: u64,
+    /// Number of servers.
     pub n: u32,
+    /// Number of copies of each block.
     pub replicas: u32,
+    /// All servers, by id.
     pub servers: Vec<ProcessStatus<ServerStatus>>,
+    /// Snapshot processes of mcomp.cfg.
     pub snapshotters: Vec<ProcessStatus<SnapshotterStatus>>,
+    /// Health that follows from the status of these processes.
     #[serde(flatten)]
     pub health: ClusterHealth,
 }

@@ -14,10 +14,10 @@ use std::time::Duration;
 
 use mcomp_client::Cluster;
 use mcomp_config::{Config, parse_address};
-use serde::Deserialize;
+use mcomp_monitor::ClusterStatus;
 use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
 use serde_json::json;
-use serde_json::value::RawValue;
 
 use crate::page::{self, Dashboard};
 use crate::problem::Problem;
@@ -28,9 +28,6 @@ use crate::{memory, register};
 
 /// The OpenAPI description of all routes.
 const OPENAPI: &str = include_str!("../openapi.json"); // a link, which source packages follow
-
-/// Returns the status of a cluster as JSON.
-pub type StatusFn = fn(&Config, &Cluster) -> Box<RawValue>;
 
 /// Handler of all requests to a gateway.
 #[derive(Debug)]
@@ -43,7 +40,6 @@ pub(crate) struct RequestHandler {
     pub(crate) timeout: Duration,
     /// Hash of the token that every request must send.
     pub(crate) token: Option<blake3::Hash>,
-    pub(crate) status: StatusFn,
     pub(crate) dashboard: Option<Arc<dyn Dashboard>>,
 }
 
@@ -53,6 +49,14 @@ pub(crate) struct RequestHandler {
 struct RegisterWrite {
     addr: u64,
     value: String,
+}
+
+/// Body of the response to `GET /status`. It equals the output of `mcomp status --json`.
+#[derive(Serialize)]
+struct StatusReply {
+    outcome: &'static str,
+    #[serde(flatten)]
+    status: ClusterStatus,
 }
 
 impl RequestHandler {
@@ -102,7 +106,10 @@ impl RequestHandler {
                 Ok(HttpResponse::json(&json!({"tag": register.tag, "value": text})))
             }
             Route::Write => self.write_register(head, body),
-            Route::Status => Ok(HttpResponse::json(&(self.status)(&self.config, cluster))),
+            Route::Status => {
+                let status = ClusterStatus::request(&self.config, cluster);
+                Ok(HttpResponse::json(&StatusReply { outcome: "ok", status }))
+            }
             Route::Memory(place) => match head.method.as_str() {
                 "PUT" => memory::put(cluster, place, head, body, self.timeout),
                 "PATCH" => memory::patch(cluster, place, head, body, self.timeout),
@@ -211,7 +218,6 @@ mod tests {
             max_body: 10,
             timeout: Duration::from_secs(1),
             token: token.map(|token| blake3::hash(token.as_bytes())),
-            status: |_, _| RawValue::NULL.to_owned(),
             dashboard: None,
         }
     }

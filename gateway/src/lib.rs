@@ -43,7 +43,6 @@ use connection::GatewayContext;
 pub use error::GatewayError;
 use error::TOKEN_LEN_MIN;
 use handler::RequestHandler;
-pub use handler::StatusFn;
 pub use page::{Action, ActionError, Dashboard};
 use problem::Problem;
 
@@ -69,8 +68,6 @@ pub struct GatewayOptions {
     pub idle_timeout: Duration,
     /// File with the token that every request must send.
     pub token_file: Option<PathBuf>,
-    /// Function that returns the response to `GET /status`.
-    pub status: StatusFn,
     /// Source of the data of the web page. Without it, there is no page.
     pub dashboard: Option<Arc<dyn Dashboard>>,
 }
@@ -106,7 +103,6 @@ impl Gateway {
                 max_body: options.max_body,
                 timeout,
                 token,
-                status: options.status,
                 dashboard: options.dashboard,
             },
         });

@@ -25,7 +25,7 @@ const MAY_IMPORT: &[(&str, &[&str])] = &[
     ("client", &["wire", "config", "quorum", "process", "shm", "pager", "net"]),
     ("snapshot", &["wire", "config", "shm", "net", "client"]),
     ("monitor", &["wire", "config", "client", "snapshot"]),
-    ("gateway", &["wire", "config", "net", "client"]),
+    ("gateway", &["wire", "config", "net", "client", "monitor"]),
     ("cli", &["wire", "config", "shm", "net", "server", "client", "snapshot", "monitor", "gateway"]),
     ("python", &["config", "process", "client", "cli"]),
     ("capi", &["config", "client"]),

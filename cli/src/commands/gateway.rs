@@ -4,19 +4,15 @@ mod dashboard;
 
 use std::sync::Arc;
 
-use mcomp_client::Cluster;
 use mcomp_config::Config;
 use mcomp_gateway::{Gateway, GatewayOptions};
-use mcomp_monitor::ClusterStatus;
 use serde_json::json;
-use serde_json::value::{RawValue, to_raw_value};
 
 use super::daemon::{Daemon, Service};
 use super::process::{Wakeup, say_ready};
 use crate::exit::Exit;
 use crate::flags::GatewayArgs;
 use crate::globals::Globals;
-use crate::output::OkReply;
 use dashboard::ClusterDashboard;
 
 pub(crate) fn run(globals: &Globals, args: &GatewayArgs) -> anyhow::Result<Exit> {
@@ -29,7 +25,6 @@ pub(crate) fn run(globals: &Globals, args: &GatewayArgs) -> anyhow::Result<Exit>
         max_connections: args.max_connections as usize,
         idle_timeout: args.idle_timeout,
         token_file: args.token_file.clone(),
-        status,
         dashboard: dashboard.clone().map(|dashboard| dashboard as _),
     };
     let start = |config: &Config, listen: &str| {
@@ -55,9 +50,4 @@ impl Service for Gateway {
     fn changed_file(&self) -> anyhow::Result<Option<&str>> {
         Ok(self.has_old_token()?.then_some("token"))
     }
-}
-
-/// The output of `mcomp status --json`.
-fn status(config: &Config, cluster: &Cluster) -> Box<RawValue> {
-    to_raw_value(&OkReply::with(ClusterStatus::request(config, cluster))).expect("a status has a JSON form")
 }

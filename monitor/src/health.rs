@@ -164,25 +164,45 @@ fn leave_out_effects(problems: &mut Vec<ClusterProblem>) {
     });
 }
 
-/// Servers with the copies of the memory of server `home`.
-pub(crate) fn replica_servers(n: u32, replicas: u32, home: u32) -> impl Iterator<Item = u32> {
-    let placement = ReplicaPlacement::new(ClusterSize { n, step: 0 }, replicas);
-    (0..replicas).map(move |replica| placement.map_or(home, |placement| placement.server(home, replica)))
+/// Copies of the memory of one server.
+pub(crate) struct Copies {
+    /// Servers that should have one.
+    pub(crate) servers: Vec<u32>,
+    /// Those of them that have one.
+    pub(crate) whole: Vec<u32>,
+}
+
+impl Copies {
+    /// Copies of the memory of server `home`.
+    pub(crate) fn of(replicas: u32, all: &[ProcessStatus<ServerStatus>], home: u32) -> Copies {
+        let placement = ReplicaPlacement::new(ClusterSize { n: all.len() as u32, step: 0 }, replicas);
+        let server = |replica| placement.map_or(home, |placement| placement.server(home, replica));
+        let servers: Vec<u32> = (0..replicas).map(server).collect();
+        let is_whole = |server: &u32| all[*server as usize].status.as_ref().is_ok_and(has_memory);
+        let whole = servers.iter().copied().filter(is_whole).collect();
+        Copies { servers, whole }
+    }
+
+    /// Whether the whole copies are a majority.
+    pub(crate) fn are_usable(&self) -> bool {
+        self.whole.len() > self.servers.len() / 2
+    }
 }
 
 /// Whether a server counts as a copy of its blocks.
-pub(crate) fn has_memory(server: &ProcessStatus<ServerStatus>) -> bool {
+pub(crate) fn has_memory(status: &ServerStatus) -> bool {
     use ProblemKind::{Joining, MemoryLost, Rebuilding, Restoring, Stopping};
-    replies_without(server, &[Stopping, Restoring, MemoryLost, Joining, Rebuilding])
+    has_none_of(status, &[Stopping, Restoring, MemoryLost, Joining, Rebuilding])
 }
 
-pub(crate) fn votes(server: &ProcessStatus<ServerStatus>) -> bool {
+/// Whether a server counts as a copy of the metadata.
+pub(crate) fn votes(status: &ServerStatus) -> bool {
     use ProblemKind::{LogBehind, LogFailed, NoLeader, Stopping};
-    replies_without(server, &[Stopping, LogFailed, LogBehind, NoLeader])
+    has_none_of(status, &[Stopping, LogFailed, LogBehind, NoLeader])
 }
 
-fn replies_without(server: &ProcessStatus<ServerStatus>, kinds: &[ProblemKind]) -> bool {
-    server.status.as_ref().is_ok_and(|status| !status.problems.iter().any(|problem| kinds.contains(&problem.kind)))
+fn has_none_of(status: &ServerStatus, kinds: &[ProblemKind]) -> bool {
+    !status.problems.iter().any(|problem| kinds.contains(&problem.kind))
 }
 
 /// Parts of the cluster that cannot be used, or that could not if server `stopped` did not run.
@@ -191,16 +211,18 @@ pub fn unavailable(replicas: u32, servers: &[ProcessStatus<ServerStatus>], stopp
     let n = servers.len() as u32;
     let mut reasons = Vec::new();
     for home in 0..n {
-        let copies = replica_servers(n, replicas, home).filter(runs);
-        let whole = copies.filter(|server| has_memory(&servers[*server as usize])).count() as u32;
-        if whole <= replicas / 2 {
+        let mut copies = Copies::of(replicas, servers, home);
+        copies.whole.retain(runs);
+        if !copies.are_usable() {
+            let whole = copies.whole.len();
             reasons.push(match replicas {
                 1 => format!("the memory of server {home} has no other copy"),
                 _ => format!("the memory of server {home} has {whole} of {replicas} copies, which is no majority"),
             });
         }
     }
-    let voters = (0..n).filter(runs).filter(|server| votes(&servers[*server as usize])).count() as u32;
+    let voters =
+        (0..n).filter(runs).filter(|server| servers[*server as usize].status.as_ref().is_ok_and(votes)).count() as u32;
     if voters <= n / 2 {
         reasons.push(format!("the metadata have {voters} of {n} servers, which is no majority"));
     }

@@ -8,6 +8,7 @@
 //!
 //! Promises
 //! - One rule gives the verdict OK, DEGRADED or DOWN: [`ClusterHealth::of`].
+//! - The verdict covers the [`PresentServers`], also those that mcomp.cfg does not list yet.
 //! - Nothing here changes a cluster.
 //!
 //! Leaves out all output. The types have a JSON form, and the callers draw them.
@@ -18,6 +19,7 @@ mod history;
 mod live;
 mod mapped;
 mod monitor;
+mod present_servers;
 mod process;
 mod results;
 mod server;
@@ -29,5 +31,6 @@ pub use history::{History, Rates};
 pub use live::{Held, Live, LiveServer};
 pub use mapped::MappedRange;
 pub use monitor::Monitor;
+pub use present_servers::{PresentServers, UnknownAddress, with_present_servers};
 pub use process::{NoStatus, ProcessStatus, UNREACHABLE};
-pub use status::{ClusterStatus, request_from_servers, with_added_servers, with_present_servers};
+pub use status::ClusterStatus;

@@ -10,7 +10,7 @@ use mcomp_wire::control::ListedSnapshot;
 use serde::{Serialize, Serializer};
 
 use crate::catalog::Catalog;
-use crate::health::{ClusterHealth, Level, has_memory, replica_servers};
+use crate::health::{ClusterHealth, Copies, Level, has_memory};
 use crate::history::Rates;
 use crate::mapped::MappedRange;
 use crate::results::PollResults;
@@ -93,11 +93,13 @@ pub struct Held {
 }
 
 impl Live {
-    pub(crate) fn of(config: &Config, results: &PollResults) -> Live {
+    pub(crate) fn of(results: &PollResults) -> Live {
+        let config = results.present.config();
         let statuses: Vec<_> = results.servers.iter().map(|server| server.process.clone()).collect();
-        let snapshotters: Vec<_> = results.snapshotters.values().cloned().collect();
+        let snapshotters = results.snapshotter_statuses();
         let health = ClusterHealth::of(config.replicas(), &statuses, &snapshotters, config.snapshot().every.is_some());
-        let servers: Vec<_> = (0..config.n()).map(|id| LiveServer::of(config, results, id)).collect();
+        let server = |id| LiveServer::of(results, id, Copies::of(config.replicas(), &statuses, id));
+        let servers: Vec<_> = (0..config.n()).map(server).collect();
         let mut snapshots: Vec<_> = results.snapshots.values().flatten().collect();
         snapshots.sort_by_key(|snapshot| (snapshot.created_us, &snapshot.name));
         // Processes on one machine list the same folder.
@@ -126,27 +128,25 @@ impl Live {
 }
 
 impl LiveServer {
-    fn of(config: &Config, results: &PollResults, id: u32) -> LiveServer {
+    fn of(results: &PollResults, id: u32, copies: Copies) -> LiveServer {
         let servers = &results.servers;
         let server = &servers[id as usize];
-        let copies: Vec<u32> = replica_servers(config.n(), config.replicas(), id).collect();
-        let whole = copies.iter().map(|copy| &servers[*copy as usize]).filter(|copy| has_memory(&copy.process));
         let mut heat = vec![0; server.slices];
-        for of_copy in whole.clone().filter_map(|copy| copy.heat.get(&id)) {
+        for of_copy in copies.whole.iter().filter_map(|copy| servers[*copy as usize].heat.get(&id)) {
             heat.iter_mut().zip(of_copy).for_each(|(heat, other)| *heat = *other.max(heat));
         }
-        let (status, whole_copies) = (server.process.status.as_ref().ok(), whole.count() as u32);
+        let status = server.process.status.as_ref().ok();
         LiveServer {
             address: server.process.address.clone(),
             state: server.state().to_owned(),
             is_leader: server.is_leader(),
-            has_memory: has_memory(&server.process),
+            has_memory: status.is_some_and(has_memory),
             uptime_s: status.map(|status| status.uptime_ms / 1000),
             connections: status.map(|status| status.connections),
             rates: server.rates,
-            copies,
-            whole_copies,
-            is_usable: whole_copies > config.replicas() / 2,
+            whole_copies: copies.whole.len() as u32,
+            is_usable: copies.are_usable(),
+            copies: copies.servers,
             heat,
             mapped: results.mapped.get(&id).cloned().unwrap_or_default(),
         }
@@ -182,7 +182,7 @@ fn summary(config: &Config, health: &ClusterHealth, servers: &[LiveServer]) -> S
     let (replicas, size) = (config.replicas(), |parts: usize| format_size(parts as u64 * config.k()));
     let unusable = servers.iter().filter(|server| !server.is_usable).count();
     let short = servers.iter().filter(|server| server.whole_copies < replicas).count();
-    let is_torn = health.problems.iter().any(|problem| problem.kind == ProblemKind::TornBlocks.word());
+    let is_torn = health.has(ProblemKind::TornBlocks);
     match health.health {
         _ if unusable > 0 => format!("{} of {} cannot be used now.", size(unusable), size(servers.len())),
         Level::Down => "Allocations, leases and locks cannot be used now.".to_owned(),

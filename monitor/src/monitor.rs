@@ -3,28 +3,31 @@
 //! Promises
 //! - Each process is polled by a thread of its own, so a frozen one delays no news about the others.
 //! - The load on the servers is the same for any number of viewers. Without a viewer, servers are polled once for each
-//!   point of the history, and nothing else is requested.
-//! - The health is that of `mcomp health`.
+//!   point of the history. Besides that, only the list of servers is requested.
+//! - The health is that of `mcomp health`. A server that is added to the cluster is polled from then on.
 //!
 //! One lock guards all results. It is never held during a request. The threads end with the process.
 
+use std::io;
+use std::ops::Range;
 use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use mcomp_client::{Cluster, Error, Options};
+use mcomp_client::{Activity, Cluster, Error};
 use mcomp_config::Config;
-use mcomp_wire::BLOCK_SIZE;
-use mcomp_wire::control::GetActivity;
 use parking_lot::{Condvar, Mutex};
 
 use crate::catalog::Catalog;
+use crate::health::votes;
 use crate::history::History;
 use crate::live::Live;
 use crate::mapped::MappedRange;
+use crate::present_servers::PresentServers;
 use crate::process::{NoStatus, ProcessStatus};
-use crate::results::PollResults;
+use crate::results::{PollResults, slices};
 use crate::server::WatchedServer;
+use crate::status::snapshotters;
 
 /// Time between two requests to a process while there is a viewer.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -36,8 +39,6 @@ const FRAME: Duration = Duration::from_secs(1);
 const PAUSE_PER_ALLOCATION: Duration = Duration::from_micros(100);
 /// Age at which a list of snapshots is requested again, because other programs may remove files.
 const LIST_MAX_AGE: Duration = Duration::from_secs(10);
-/// Number of slices of the whole address space in which writes are shown.
-const SLICES: u32 = 25_600;
 
 /// Polls the processes of a cluster.
 #[derive(Clone, Debug)]
@@ -45,10 +46,8 @@ pub struct Monitor(Arc<MonitorContext>);
 
 #[derive(Debug)]
 struct MonitorContext {
+    /// mcomp.cfg as it was read.
     config: Config,
-    cluster: Cluster,
-    /// A second client, with [`POLL_TIMEOUT`].
-    polling: Cluster,
     results: Mutex<PollResults>,
     /// Signalled after each poll.
     polled: Condvar,
@@ -58,32 +57,14 @@ struct MonitorContext {
 
 impl Monitor {
     /// Starts the threads. The cluster may start later.
-    pub fn start(config: Config) -> anyhow::Result<Monitor> {
-        let cluster = Cluster::connect(&config)?;
-        let polling = Cluster::with_options(Options { timeout: POLL_TIMEOUT, ..Options::from_config(&config) })?;
-        let slices = (config.k() / BLOCK_SIZE).min((SLICES / config.n()).min(GetActivity::MAX_SLICES).into()) as u32;
-        let servers = (0..config.n()).map(|id| WatchedServer::new(id, cluster.address(id), slices)).collect();
-        let results = Mutex::new(PollResults { version: 1, servers, ..PollResults::default() });
+    pub fn start(config: Config) -> Result<Monitor, Error> {
+        let present = PresentServers::listed(&config, POLL_TIMEOUT)?;
+        let results = Mutex::new(PollResults::new(present, Cluster::connect(&config)?));
         let (polled, viewer_arrived) = Default::default();
-        let monitor = Monitor(Arc::new(MonitorContext { config, cluster, polling, results, polled, viewer_arrived }));
-        for (id, server) in (0..).zip(monitor.0.config.servers()) {
-            monitor.spawn(move |context| context.poll_server(id, slices))?;
-            // Only servers without replicas have a pager.
-            if monitor.0.config.replicas() == 1 {
-                monitor.spawn(move |context| context.poll_mappings(id))?;
-            }
-            if let Some(address) = server.snapshot.as_ref().map(ToString::to_string) {
-                monitor.spawn(move |context| context.poll_snapshotter(id, &address))?;
-            }
-        }
-        monitor.spawn(MonitorContext::poll_catalog)?;
-        monitor.spawn(MonitorContext::record_history)?;
-        Ok(monitor)
-    }
-
-    fn spawn(&self, main: impl FnOnce(&MonitorContext) + Send + 'static) -> std::io::Result<()> {
-        let context = Arc::clone(&self.0);
-        thread::Builder::new().name("monitor".into()).spawn(move || main(&context)).map(drop)
+        let context = Arc::new(MonitorContext { config, results, polled, viewer_arrived });
+        let started = context.start_threads();
+        started.map_err(|source| Error::Io { what: "starting a thread of the monitor", source: Arc::new(source) })?;
+        Ok(Monitor(context))
     }
 
     /// The present state. Waits for at most a second while its version is `seen`, which is 0 in the first call.
@@ -93,11 +74,9 @@ impl Monitor {
             self.0.viewer_arrived.notify_all();
         }
         results.viewed = Some(Instant::now());
-        let has_no_news = |results: &mut PollResults| {
-            results.version == seen || results.servers.iter().any(WatchedServer::is_outdated)
-        };
+        let has_no_news = |results: &mut PollResults| results.version == seen || results.is_outdated();
         self.0.polled.wait_while_for(&mut results, has_no_news, FRAME);
-        Live::of(&self.0.config, &results)
+        Live::of(&results)
     }
 
     /// Allocations and locks. They are kept up to date while [`Monitor::live`] is called.
@@ -112,15 +91,50 @@ impl Monitor {
 
     /// Reads memory with the monitor's own client. So it does not take the report of a restore from another client.
     pub fn read(&self, addr: u64, len: u64) -> Result<Vec<u8>, Error> {
-        self.0.cluster.read_vec(addr, len).inspect_err(|error| {
+        let cluster = self.0.cluster();
+        cluster.read_vec(addr, len).inspect_err(|error| {
             if matches!(error, Error::StaleEpoch(_)) {
-                self.0.cluster.reconnect();
+                cluster.reconnect();
             }
         })
     }
 }
 
 impl MonitorContext {
+    fn start_threads(self: &Arc<Self>) -> io::Result<()> {
+        self.start_polling(0..self.config.n())?;
+        for (id, address) in snapshotters(&self.config) {
+            let address = address.to_string();
+            self.spawn(move |context| context.poll_snapshotter(id, &address))?;
+        }
+        self.spawn(|context| context.poll_catalog())?;
+        self.spawn(|context| context.record_history())
+    }
+
+    fn start_polling(self: &Arc<Self>, servers: Range<u32>) -> io::Result<()> {
+        for id in servers {
+            self.spawn(move |context| context.poll_server(id))?;
+            // Only servers without replicas have a pager.
+            if self.config.replicas() == 1 {
+                self.spawn(move |context| context.poll_mappings(id))?;
+            }
+        }
+        Ok(())
+    }
+
+    fn spawn(self: &Arc<Self>, main: impl FnOnce(Arc<Self>) + Send + 'static) -> io::Result<()> {
+        let context = Arc::clone(self);
+        thread::Builder::new().name("monitor".into()).spawn(move || main(context)).map(drop)
+    }
+
+    fn present(&self) -> Arc<PresentServers> {
+        Arc::clone(&self.results.lock().present)
+    }
+
+    fn cluster(&self) -> Cluster {
+        self.results.lock().cluster.clone()
+    }
+
     /// Stores a result. `change` returns whether viewers should see it at once.
     fn store(&self, change: impl FnOnce(&mut PollResults) -> bool) {
         let mut results = self.results.lock();
@@ -134,19 +148,19 @@ impl MonitorContext {
         self.viewer_arrived.wait_while(&mut self.results.lock(), |results| !results.has_viewer());
     }
 
-    fn poll_server(&self, id: u32, slices: u32) {
+    fn poll_server(self: &Arc<Self>, id: u32) {
         loop {
-            let began = Instant::now();
-            let reply = self.polling.activity(id, slices).or_else(|error| match error {
-                // A client gives a replica only half of the time to connect.
-                Error::Timeout(_) if began.elapsed() < POLL_TIMEOUT * 3 / 4 => self.polling.activity(id, slices),
-                error => Err(error),
-            });
+            let present = self.present();
+            let reply = request_activity(&present, id);
+            // The list comes first, because a viewer waits only for the replies of known servers.
+            if reply.as_ref().is_ok_and(|reply| votes(&reply.status)) && self.is_list_due() {
+                self.renew_list(&present, id);
+            }
             self.store(|results| {
                 let server = &mut results.servers[id as usize];
                 let (state, problems) = (server.state_word(), server.problem_kinds());
                 let is_first = server.is_new();
-                server.update(self.polling.address(id), reply);
+                server.update(present.cluster().address(id), slices(&present), reply);
                 if !is_first && server.state_word() != state {
                     results.history.add_event(format!("server {id}: {}", server.state_word()));
                 }
@@ -158,10 +172,41 @@ impl MonitorContext {
         }
     }
 
+    /// Whether the caller should request the list of servers. It is true for one thread in each interval.
+    fn is_list_due(&self) -> bool {
+        let mut results = self.results.lock();
+        let is_due = results.present_requested.is_none_or(|at| at.elapsed() >= POLL_INTERVAL);
+        if is_due {
+            results.present_requested = Some(Instant::now());
+        }
+        is_due
+    }
+
+    /// Asks a voter for the present servers, and starts to poll the added ones. A later call repeats a failed request.
+    fn renew_list(self: &Arc<Self>, known: &Arc<PresentServers>, voter: u32) {
+        let Ok(report) = known.cluster().members_known_to(voter) else { return };
+        let Some(present) = known.renewed(&report) else { return };
+        let Ok(cluster) = Cluster::connect(present.config()) else { return };
+        // A new client has the addresses from before all moves.
+        present.cluster().update_addresses();
+        let added = known.config().n()..present.config().n();
+
+        let mut results = self.results.lock();
+        if !Arc::ptr_eq(&results.present, known) {
+            // Another thread has renewed the list meanwhile.
+            return;
+        }
+        results.set_present(present, cluster);
+        drop(results);
+        if let Err(error) = self.start_polling(added) {
+            tracing::warn!("cannot start a thread that polls an added server: {error}: start this process again");
+        }
+    }
+
     fn poll_mappings(&self, id: u32) {
         loop {
             self.wait_for_viewer();
-            let ranges = MappedRange::join(self.polling.mappings(id).unwrap_or_default().mappings);
+            let ranges = MappedRange::join(self.present().cluster().mappings(id).unwrap_or_default().mappings);
             self.results.lock().mapped.insert(id, ranges);
             thread::sleep(FRAME);
         }
@@ -172,8 +217,7 @@ impl MonitorContext {
         let mut listed: Option<(Instant, (u32, u64))> = None;
         loop {
             self.wait_for_viewer();
-            let status = mcomp_snapshot::snapshotter_status(&self.config, id);
-            let status = status.map_err(|error| NoStatus { kind: error.kind(), error: error.to_string() });
+            let status = mcomp_snapshot::snapshotter_status(&self.config, id).map_err(NoStatus::from);
             let progress = status.as_ref().ok().map(|status| (status.pid, status.ok));
             let process = ProcessStatus { id, address: address.to_owned(), status };
             self.store(|results| {
@@ -199,8 +243,8 @@ impl MonitorContext {
             let applied = self.results.lock().servers.iter().filter_map(WatchedServer::applied).max();
             if applied.is_none() || applied != fetched_at {
                 // The move of a server is an entry of the log too.
-                self.polling.update_addresses();
-                let fetched = Catalog::fetch(&self.cluster).ok();
+                self.present().cluster().update_addresses();
+                let fetched = Catalog::fetch(&self.cluster()).ok();
                 fetched_at = applied.filter(|_| fetched.is_some());
                 let count = fetched.as_ref().map_or(0, |catalog| catalog.allocations.len());
                 self.store(|results| {
@@ -225,4 +269,14 @@ impl MonitorContext {
             results.history.add_sample(rates);
         }
     }
+}
+
+fn request_activity(present: &PresentServers, id: u32) -> Result<Activity, Error> {
+    let began = Instant::now();
+    let request = || present.cluster().activity(id, slices(present));
+    request().or_else(|error| match error {
+        // A client gives a replica only half of the time to connect.
+        Error::Timeout(_) if began.elapsed() < POLL_TIMEOUT * 3 / 4 => request(),
+        error => Err(error),
+    })
 }

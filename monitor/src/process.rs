@@ -1,5 +1,7 @@
 //! Status of one server or snapshot process, or the reason why it sent none.
 
+use mcomp_client::Error;
+use mcomp_snapshot::SnapshotError;
 use serde::Serialize;
 use serde_json::{Map, Value};
 
@@ -33,6 +35,23 @@ impl NoStatus {
 
     /// The process rejected the secret or the certificate.
     pub const DENIED: &str = "denied";
+
+    /// The first request to a process has not ended. `process` is its name.
+    pub(crate) fn not_yet(process: &str) -> NoStatus {
+        NoStatus { kind: "timeout", error: format!("{process} has not replied yet") }
+    }
+}
+
+impl From<Error> for NoStatus {
+    fn from(error: Error) -> NoStatus {
+        NoStatus { kind: error.kind(), error: error.to_string() }
+    }
+}
+
+impl From<SnapshotError> for NoStatus {
+    fn from(error: SnapshotError) -> NoStatus {
+        NoStatus { kind: error.kind(), error: error.to_string() }
+    }
 }
 
 impl<S: Serialize> From<ProcessStatus<S>> for Map<String, Value> {

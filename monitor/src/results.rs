@@ -4,22 +4,36 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use mcomp_wire::control::{ListedSnapshot, SnapshotterStatus};
+use mcomp_client::Cluster;
+use mcomp_config::HostPort;
+use mcomp_wire::BLOCK_SIZE;
+use mcomp_wire::control::{GetActivity, ListedSnapshot, SnapshotterStatus};
 
 use crate::catalog::Catalog;
 use crate::history::History;
 use crate::mapped::MappedRange;
-use crate::process::ProcessStatus;
+use crate::present_servers::PresentServers;
+use crate::process::{NoStatus, ProcessStatus};
 use crate::server::WatchedServer;
+use crate::status::snapshotters;
 
 /// Time after its last call for which a viewer counts as present.
 const VIEWER_STAYS: Duration = Duration::from_secs(5);
+/// Number of slices of the whole address space in which writes are shown.
+const SLICES: u32 = 25_600;
 
-#[derive(Debug, Default)]
+/// Everything that a monitor knows. `servers` has one entry for each server of `present`.
+#[derive(Debug)]
 pub(crate) struct PollResults {
     /// Grows with each change that a viewer should see at once.
     pub(crate) version: u64,
     pub(crate) viewed: Option<Instant>,
+    /// Its client has a short time limit.
+    pub(crate) present: Arc<PresentServers>,
+    /// Time of the last request for the list of servers.
+    pub(crate) present_requested: Option<Instant>,
+    /// A second client of these servers, with the time limit of mcomp.cfg.
+    pub(crate) cluster: Cluster,
     pub(crate) servers: Vec<WatchedServer>,
     pub(crate) snapshotters: BTreeMap<u32, ProcessStatus<SnapshotterStatus>>,
     /// Snapshots by the process that has listed them.
@@ -33,7 +47,66 @@ pub(crate) struct PollResults {
 }
 
 impl PollResults {
+    /// Results before the first reply.
+    pub(crate) fn new(present: PresentServers, cluster: Cluster) -> PollResults {
+        let mut results = PollResults {
+            version: 1,
+            viewed: None,
+            present: Arc::new(present),
+            present_requested: None,
+            cluster,
+            servers: Vec::new(),
+            snapshotters: BTreeMap::new(),
+            snapshots: BTreeMap::new(),
+            mapped: BTreeMap::new(),
+            catalog: Arc::default(),
+            is_catalog_old: false,
+            history: History::default(),
+        };
+        results.watch_new_servers();
+        results
+    }
+
+    /// Replaces the list of servers. The results of the known servers stay.
+    pub(crate) fn set_present(&mut self, present: PresentServers, cluster: Cluster) {
+        self.present = Arc::new(present);
+        self.cluster = cluster;
+        self.watch_new_servers();
+        self.version += 1;
+    }
+
+    fn watch_new_servers(&mut self) {
+        for id in self.servers.len() as u32..self.present.config().n() {
+            let address = self.present.cluster().address(id);
+            self.servers.push(WatchedServer::new(id, address, slices(&self.present)));
+        }
+    }
+
     pub(crate) fn has_viewer(&self) -> bool {
         self.viewed.is_some_and(|at| at.elapsed() < VIEWER_STAYS)
     }
+
+    /// Whether a reply is due without which the picture may be wrong.
+    pub(crate) fn is_outdated(&self) -> bool {
+        let has_all_snapshotters = self.snapshotters.len() == snapshotters(self.present.config()).count();
+        !has_all_snapshotters || self.servers.iter().any(WatchedServer::is_outdated)
+    }
+
+    /// Status of each snapshot process of mcomp.cfg, also of those that have not replied yet.
+    pub(crate) fn snapshotter_statuses(&self) -> Vec<ProcessStatus<SnapshotterStatus>> {
+        let status = |(id, address): (u32, &HostPort)| {
+            self.snapshotters.get(&id).cloned().unwrap_or_else(|| {
+                let status = Err(NoStatus::not_yet(&format!("snapshot process {id}")));
+                ProcessStatus { id, address: address.to_string(), status }
+            })
+        };
+        snapshotters(self.present.config()).map(status).collect()
+    }
+}
+
+/// Number of slices of the memory of one server.
+pub(crate) fn slices(present: &PresentServers) -> u32 {
+    let config = present.config();
+    let share = (SLICES / config.n()).min(GetActivity::MAX_SLICES);
+    (config.k() / BLOCK_SIZE).min(share.into()) as u32
 }

@@ -28,17 +28,22 @@ pub(crate) struct WatchedServer {
 
 impl WatchedServer {
     pub(crate) fn new(id: u32, address: String, slices: u32) -> WatchedServer {
-        let status = Err(NoStatus { kind: "timeout", error: format!("server {id} has not replied yet") });
+        let status = Err(NoStatus::not_yet(&format!("server {id}")));
         let (process, slices) = (ProcessStatus { id, address, status }, slices as usize);
         WatchedServer { process, rates: Rates::default(), heat: BTreeMap::new(), slices, reply: None, polled: None }
     }
 
-    pub(crate) fn update(&mut self, address: String, reply: Result<Activity, Error>) {
+    /// Stores the reply to a request for this number of slices.
+    pub(crate) fn update(&mut self, address: String, slices: u32, reply: Result<Activity, Error>) {
+        if self.slices != slices as usize {
+            // The counts of other slices cannot be compared.
+            (self.slices, self.reply) = (slices as usize, None);
+        }
         let seconds = self.polled.replace(Instant::now()).map_or(0.0, |at| at.elapsed().as_secs_f64());
         self.process.address = address;
         self.process.status = match &reply {
             Ok(activity) => Ok(activity.status.clone()),
-            Err(error) => Err(NoStatus { kind: error.kind(), error: error.to_string() }),
+            Err(error) => Err(error.clone().into()),
         };
         match (self.reply.take(), &reply) {
             (Some(before), Ok(now)) if before.status.incarnation == now.status.incarnation => {
@@ -146,7 +151,7 @@ mod tests {
         let mut is_hot = |incarnation, changes: [u32; 2]| {
             let status = ServerStatus { incarnation, ..ServerStatus::default() };
             let reply = Activity { status, changes: [(0, changes.into())].into(), ..Activity::default() };
-            server.update(String::new(), Ok(reply));
+            server.update(String::new(), 2, Ok(reply));
             [0, 1].map(|slice| server.heat.get(&0).is_some_and(|heat| heat[slice] > 0))
         };
         assert_eq!(is_hot(1, [7, u32::MAX]), [false, false]);

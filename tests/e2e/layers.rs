@@ -136,7 +136,7 @@ const MODULES: &[(&str, &str)] = &[
         "s3 | file stats | allocation_table collect error | connect deadline | cut_coordinator members | backup gather \
          requests restore | master recovery | service | metrics | snapshotter",
     ),
-    ("monitor", "catalog history mapped process | health server | results status | live | monitor"),
+    ("monitor", "catalog history mapped process | health server | present_servers | status | results | live | monitor"),
     (
         "gateway",
         "error layout range request_head response route | problem | memory page register | handler | connection",

@@ -1,12 +1,17 @@
-//! `mcomp top` of a real cluster: one picture as text, and a live one at a pseudo-terminal.
+//! `mcomp top` of a real cluster: one picture as text, and a live one at a pseudo-terminal. The web page has the same
+//! source, so its verdict is checked here too.
 
-use std::fs::File;
+use std::fs::{self, File};
 use std::io::{Read, Write};
+use std::path::{Path, PathBuf};
 
+use mcomp_client::meta::AllocationSpec;
+use rustix::process::Signal;
 use rustix::pty::{OpenptFlags, grantpt, ioctl_tiocgptpeer, openpt, unlockpt};
 use rustix::termios::{LocalModes, Winsize, tcgetattr, tcsetwinsize};
 
-use crate::harness::{Setup, TIMEOUT, wait_for_exit, wait_until};
+use crate::gateway::Gateway;
+use crate::harness::{Cluster, Setup, TIMEOUT, freeze, mcomp, wait_for_exit, wait_until};
 
 #[test]
 fn a_pipe_gets_one_picture() {
@@ -52,4 +57,67 @@ fn a_terminal_follows_the_cluster_and_is_restored() {
     wait_until("the former screen is back", || has_printed("\x1b[?1049l"));
     assert_eq!(wait_for_exit(&mut top).and_then(|status| status.code()), Some(0));
     assert!(has_echo());
+}
+
+/// Adds a server, and returns the path of a copy of mcomp.cfg from before.
+fn add_server(cluster: &mut Cluster, setup: Setup) -> PathBuf {
+    let (id, old_config) = (cluster.n, cluster.dir.path().join("old.cfg"));
+    fs::copy(cluster.config_path(), &old_config).expect("mcomp.cfg is there");
+    cluster.add_server_to_config(setup);
+    cluster.start_server(id);
+    cluster.ok(&["member", "add", &cluster.address(id)]);
+    old_config
+}
+
+/// The stdout of a command with another mcomp.cfg.
+fn stdout_with(config: &Path, args: &[&str]) -> String {
+    let output = mcomp(args).arg("--config").arg(config).output().expect("mcomp runs");
+    String::from_utf8(output.stdout).expect("text")
+}
+
+#[test]
+fn the_verdict_covers_a_server_that_the_config_lacks() {
+    let setup = || Setup::new(3, "64KiB").with("[snapshot]\nevery = \"off\"");
+    let mut cluster = setup().start_servers();
+    let old_config = add_server(&mut cluster, setup());
+    cluster.kill_server(3);
+    wait_until("health has the added server", || stdout_with(&old_config, &["health"]).contains("3, unreachable"));
+    assert!(stdout_with(&old_config, &["health"]).starts_with("DOWN"));
+    let picture = stdout_with(&old_config, &["top"]);
+    assert!(picture.starts_with("DOWN  64 KiB of 256 KiB cannot be used now."), "{picture}");
+}
+
+#[test]
+fn the_page_follows_a_server_that_is_added_later() {
+    let setup = || Setup::new(2, "64KiB").with("[snapshot]\nevery = \"off\"");
+    let mut cluster = setup().start_servers();
+    let gateway = Gateway::start(&cluster, &[]);
+    let live = || gateway.get("/v1/live/0").json();
+    wait_until("the page shows the first servers", || live()["health"] == "OK");
+
+    let old_config = add_server(&mut cluster, setup());
+    wait_until("the page shows the added server", || live()["servers"][2]["state"] == "serving");
+    let spec = AllocationSpec { size: 8, name: Some("late".into()), avoid: vec![0, 1], ..AllocationSpec::default() };
+    let client = cluster.client();
+    let addr = client.session().and_then(|session| session.allocate(spec)).expect("memory of server 2").addr;
+    client.write_at(addr, &[7]).expect("a write");
+    let details = || gateway.get(&format!("/v1/allocations/{addr}")).json();
+    wait_until("the page shows its bytes", || live()["revision"] != 0 && details()["bytes"][0] == 7);
+    let mapping = client.map("late").expect("a mapping");
+    assert!(stdout_with(&old_config, &["map", "ls"]).contains("late"));
+    drop(mapping);
+
+    cluster.kill_server(2);
+    wait_until("the page misses its memory", || live()["summary"] == "64 KiB of 192 KiB cannot be used now.");
+    assert_eq!(live()["health"], "DOWN");
+    assert_eq!(gateway.get("/status").json()["n"], 3);
+}
+
+#[test]
+fn a_silent_snapshot_process_is_a_problem_in_the_first_picture() {
+    let cluster = Setup::new(1, "64KiB").with("[snapshot]\nevery = \"1h\"").start();
+    freeze(cluster.snapshotter_pid(0));
+    let picture = String::from_utf8(cluster.ok(&["top"])).expect("text");
+    cluster.signal_snapshotter(0, Signal::CONT);
+    assert!(picture.starts_with("DEGRADED") && picture.contains("snapshot process 0"), "{picture}");
 }

@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use mcomp_client::meta::{Allocation, AllocationSpec, Owner, SpaceReport};
-use mcomp_client::{Cluster, Error, Options};
+use mcomp_client::{Cluster, Error};
 use mcomp_config::{format_duration, format_size};
-use mcomp_monitor::{ClusterHealth, request_from_servers};
+use mcomp_monitor::{ClusterHealth, PresentServers};
 use mcomp_wire::ProblemKind::{MemoryLost, Restoring};
 use serde_json::{Map, Value, json};
 
@@ -82,9 +82,8 @@ pub(crate) fn ls(globals: &Globals) -> anyhow::Result<Exit> {
 /// Says that listed allocations may have lost their bytes.
 fn note_lost_memory(globals: &Globals) -> anyhow::Result<()> {
     let config = globals.config()?;
-    let options = Options { timeout: STATUS_TIMEOUT, connect_timeout: STATUS_TIMEOUT, ..Options::from_config(&config) };
-    let mut health =
-        ClusterHealth::of(config.replicas(), &request_from_servers(&Cluster::with_options(options)?), &[], false);
+    let servers = PresentServers::listed(&config, STATUS_TIMEOUT)?.request_statuses();
+    let mut health = ClusterHealth::of(config.replicas(), &servers, &[], false);
     health.problems.retain(|problem| [MemoryLost.word(), Restoring.word()].contains(&problem.kind));
     health.lines().into_iter().for_each(|line| globals.note(line));
     Ok(())

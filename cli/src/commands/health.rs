@@ -3,9 +3,9 @@
 use std::sync::mpsc::{RecvTimeoutError, channel};
 use std::time::{Duration, Instant};
 
-use mcomp_client::{Cluster, Options};
+use mcomp_client::Cluster;
 use mcomp_config::Config;
-use mcomp_monitor::{ClusterStatus, Level, request_from_servers, unavailable, with_added_servers};
+use mcomp_monitor::{ClusterStatus, Level, PresentServers, unavailable};
 use serde_json::json;
 
 use super::process::StopSignals;
@@ -71,21 +71,14 @@ pub(crate) fn ok_to_stop(globals: &Globals, args: &OkToStopArgs) -> anyhow::Resu
 
 /// Delays the stop of server `id` while it would make memory or the metadata unavailable, and logs the reason. Ends after
 /// [`MAX_LINGER`], or with another signal.
-pub(super) fn linger(mut config: Config, id: u32, signals: &mut StopSignals) {
+pub(super) fn linger(config: Config, id: u32, signals: &mut StopSignals) {
     let deadline = Instant::now() + MAX_LINGER;
     let (sender, reasons) = channel();
     // Requests to frozen servers may outlast the deadline. Without a thread, the channel is closed.
     let _ = std::thread::Builder::new().name("linger".into()).spawn(move || -> Option<()> {
-        let connect = |config: &Config| {
-            Cluster::with_options(Options { timeout: STATUS_TIMEOUT, ..Options::from_config(config) })
-        };
-        let mut cluster = connect(&config).ok()?;
+        let mut present = PresentServers::listed(&config, STATUS_TIMEOUT).ok()?;
         loop {
-            let servers = request_from_servers(&cluster);
-            if let Some(present) = with_added_servers(&config, &cluster, &servers) {
-                (cluster, config) = (connect(&present).ok()?, present);
-                continue;
-            }
+            let servers = present.request_statuses();
             let [now, then] = [None, Some(id)].map(|stopped| unavailable(config.replicas(), &servers, stopped));
             sender.send((then.len() > now.len()).then(|| then.join("; "))?).ok()?;
             std::thread::sleep(POLL_INTERVAL);

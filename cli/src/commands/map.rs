@@ -5,6 +5,7 @@ use std::cmp::Reverse;
 use mcomp_client::meta::Allocation;
 use mcomp_client::{BusyBlock, Cluster, MappingsReport, Options, Role};
 use mcomp_config::format_size;
+use mcomp_monitor::PresentServers;
 use serde_json::json;
 
 use crate::exit::Exit;
@@ -34,7 +35,8 @@ struct Survey {
 
 impl Survey {
     fn take(globals: &Globals) -> anyhow::Result<Survey> {
-        let cluster = globals.cluster()?;
+        let present = PresentServers::find(&globals.config()?)?;
+        let cluster = present.cluster();
         let reports = (0..cluster.space().n()).map(|server| cluster.mappings(server)).collect::<Result<_, _>>()?;
         Ok(Survey { reports, allocations: cluster.allocations()? })
     }
@@ -119,7 +121,8 @@ fn top(globals: &Globals, survey: &Survey) -> anyhow::Result<()> {
 }
 
 fn accept_loss(globals: &Globals) -> anyhow::Result<()> {
-    let cluster = Cluster::with_options(Options { role: Role::Admin, ..Options::from_config(&globals.config()?) })?;
+    let present = PresentServers::find(&globals.config()?)?;
+    let cluster = Cluster::with_options(Options { role: Role::Admin, ..Options::from_config(present.config()) })?;
     let blocks = (0..cluster.space().n()).map(|server| cluster.accept_lost_blocks(server)).sum::<Result<u64, _>>()?;
     match globals.json {
         true => output::json(&json!({"outcome": "ok", "blocks": blocks}))?,

@@ -1,7 +1,7 @@
 //! Short commands of the REPL that are not only another name of a long command.
 
 use mcomp_client::{Cluster, ServerStatus};
-use mcomp_monitor::UNREACHABLE;
+use mcomp_monitor::{NoStatus, PresentServers, ProcessStatus, UNREACHABLE};
 use serde_json::{Value, json};
 
 use crate::commands::{read, write};
@@ -72,20 +72,14 @@ fn dump_range(cluster: &Cluster, place: &AddressArg) -> anyhow::Result<(u64, u64
 struct ServerRow {
     address: String,
     /// Status of the server, and the leader that it knows.
-    status: Result<(ServerStatus, Option<u32>), mcomp_client::Error>,
+    status: Result<(ServerStatus, Option<u32>), NoStatus>,
 }
 
 fn net(globals: &Globals) -> anyhow::Result<Exit> {
-    let cluster = globals.cluster()?;
     let config = globals.config()?;
-    let addresses = config.servers().iter().map(|server| server.address.to_string());
-    let servers: Vec<ServerRow> = (0..)
-        .zip(addresses.zip(cluster.statuses()))
-        .map(|(id, (address, status))| {
-            let status = status.and_then(|status| Ok((status, cluster.consensus(id)?.leader)));
-            ServerRow { address, status }
-        })
-        .collect();
+    let mut present = PresentServers::listed(&config, config.client().timeout)?;
+    let statuses = present.request_statuses();
+    let servers: Vec<ServerRow> = statuses.into_iter().map(|server| ServerRow::of(present.cluster(), server)).collect();
     let errors = servers.iter().filter_map(|server| server.status.as_ref().err());
     if globals.json {
         let servers: Vec<Value> = (0..).zip(&servers).map(|(id, server)| server.json(id)).collect();
@@ -93,12 +87,17 @@ fn net(globals: &Globals) -> anyhow::Result<Exit> {
     } else {
         let rows = (0..).zip(&servers).map(|(id, server)| server.row(id));
         output::line(table(&["SERVER", "ADDRESS", "STATE", "LEADER"], rows))?;
-        errors.clone().try_for_each(output::line)?;
+        errors.clone().try_for_each(|no_status| output::line(&no_status.error))?;
     }
     Ok(if errors.count() == 0 { Exit::DONE } else { Exit::UNAVAILABLE })
 }
 
 impl ServerRow {
+    fn of(cluster: &Cluster, server: ProcessStatus<ServerStatus>) -> ServerRow {
+        let status = server.status.and_then(|status| Ok((status, cluster.consensus(server.id)?.leader)));
+        ServerRow { address: server.address, status }
+    }
+
     fn row(&self, id: u32) -> Vec<String> {
         let (state, leader) = match &self.status {
             Ok((status, Some(leader))) if *leader == id => (status.state.clone(), "itself".to_owned()),
@@ -113,8 +112,7 @@ impl ServerRow {
         let address = &self.address;
         match &self.status {
             Ok((status, leader)) => json!({"id": id, "address": address, "state": status.state, "leader": leader}),
-            Err(error) => {
-                let (kind, error) = (error.kind(), error.to_string());
+            Err(NoStatus { kind, error, .. }) => {
                 json!({"id": id, "address": address, "state": UNREACHABLE, "kind": kind, "error": error})
             }
         }

@@ -99,7 +99,7 @@ fn config_with(config: &Config, report: &MembersReport, id: u32, address: &HostP
     let mut report = report.clone();
     report.added.insert(id, address.as_str().to_owned());
     report.shape = ClusterSize { n: id + 1, step: 0 };
-    super::with_present_servers(config, &report)
+    Ok(super::with_present_servers(config, &report)?)
 }
 
 /// Fails unless the new server runs with the new mcomp.cfg.

@@ -301,7 +301,7 @@ mod tests {
     fn client_errors_keep_code_word_and_outcome() {
         use mcomp_client::Error;
         let (server, address, message) = server();
-        let error = mcomp_client::ServerError { server, address, message };
+        let error = mcomp_client::ServerError { server, address, message, cause: mcomp_client::Cause::Other };
         let unavailable = Error::Unavailable(error.clone().into());
         assert_eq!(classified(unavailable.clone()), (69, "unavailable", "fail"));
         assert_eq!(classified(io::Error::from(unavailable)), (69, "unavailable", "fail"));

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use mcomp_net::{CallError, Cancelled, ConnectError};
 use mcomp_pager::MapError;
-use mcomp_wire::{FrameError, OutOfRange, Status};
+use mcomp_wire::{FrameError, NewMemory, OutOfRange, Status};
 
 /// Reason for which a call failed. Each variant says what the caller should do.
 ///
@@ -162,6 +162,20 @@ pub struct ServerError {
     pub address: String,
     /// Reason, as the server or the operating system reported it.
     pub message: String,
+    /// Reason as a value. Programs decide by it, because the message may change.
+    pub cause: Cause,
+}
+
+/// Reason of a [`ServerError`], if it needs a remedy of its own.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Cause {
+    /// No process listens on the address. Start it.
+    NoListener,
+    /// The memory of the server is new, and the other replicas have not rebuilt it. If that lasts, restore a snapshot.
+    NewMemory,
+    /// Any other reason.
+    Other,
 }
 
 /// Whether a failed call may have changed memory.
@@ -218,8 +232,13 @@ impl Error {
         match self {
             Error::Cancelled(_) => Error::Cancelled(Outcome::Unknown),
             unknown @ Error::Unknown(_) => unknown,
-            error => label.unknown(error.to_string()),
+            error => Error::Unknown(label.error_with(error.server_cause(), error.to_string())),
         }
+    }
+
+    /// Cause of an error about a server. Other errors have [`Cause::Other`].
+    pub fn server_cause(&self) -> Cause {
+        self.server().map_or(Cause::Other, |error| error.cause)
     }
 
     /// Server that the error is about, if it is about one.
@@ -318,12 +337,19 @@ pub(crate) struct ServerLabel {
 
 impl ServerLabel {
     fn error(&self, message: impl Into<String>) -> Box<ServerError> {
-        Box::new(ServerError { server: self.server, address: self.address.clone(), message: message.into() })
+        self.error_with(Cause::Other, message)
+    }
+
+    /// Contents of an error with a known cause.
+    pub(crate) fn error_with(&self, cause: Cause, message: impl Into<String>) -> Box<ServerError> {
+        Box::new(ServerError { server: self.server, address: self.address.clone(), message: message.into(), cause })
     }
 
     /// Error for a request that the server rejected with a status.
     pub(crate) fn rejected(&self, status: Status, message: impl Into<String>) -> Error {
-        let error = self.error(message);
+        let message = message.into();
+        let cause = NewMemory::parse(&message).map_or(Cause::Other, |_| Cause::NewMemory);
+        let error = self.error_with(cause, message);
         match status {
             Status::Busy => Error::Busy(error),
             Status::StaleEpoch => self.stale_epoch(),
@@ -367,6 +393,9 @@ impl ServerLabel {
             ConnectError::Unreachable { source, .. } => match source.kind() {
                 io::ErrorKind::TimedOut | io::ErrorKind::WouldBlock => {
                     self.timeout(format!("no connection within {timeout:?}"))
+                }
+                io::ErrorKind::ConnectionRefused => {
+                    Error::Unavailable(self.error_with(Cause::NoListener, source.to_string()))
                 }
                 _ => self.unavailable(source.to_string()),
             },
@@ -429,6 +458,14 @@ mod tests {
             let is_unknown = matches!(status, Status::ResultLost | Status::Unknown | Status::RetryExpired);
             assert_eq!(error.outcome() == Outcome::Unknown, is_unknown, "{status}");
         }
+    }
+
+    #[test]
+    fn a_rejection_has_the_cause_that_its_server_wrote() {
+        let cause = |message| label().rejected(Status::Unavailable, message).server_cause();
+        assert_eq!(cause(NewMemory::NotJoined.message()), Cause::NewMemory);
+        assert_eq!(cause(NewMemory::NotRebuilt.message()), Cause::NewMemory);
+        assert_eq!(cause("Connection refused"), Cause::Other);
     }
 
     #[test]

@@ -150,7 +150,7 @@ pub use barrier::Barrier;
 pub use batch::{Batch, BatchOutcome};
 pub use cluster::Cluster;
 pub use dedicated::DedicatedConnection;
-pub use error::{Error, Outcome, ServerError};
+pub use error::{Cause, Error, Outcome, ServerError};
 pub use map::Mapping;
 pub use mcomp_net::Cancellation;
 pub use mcomp_pager::{Element, MachinePager, MapError, MappedMemory, PinnedPages, View, available_grade};

@@ -24,7 +24,7 @@ use crate::lock::{Condvar, Mutex};
 use crate::request::OutgoingRequest;
 use crate::retry_ids::RetryIds;
 use crate::segment::{LocalRead, LocalSegment, SegmentOffer};
-use crate::{Error, Options};
+use crate::{Cause, Error, Options};
 
 use thread_cache::{IdleConnection, ThreadCache};
 
@@ -374,7 +374,7 @@ impl Pool {
         let handle = wants_segment.then(|| socket.stream().handle());
         if restore_epoch == 0 {
             let message = "its memory is new, and it is not one of the replicas yet";
-            return Err(self.label.rejected(Status::Busy, message));
+            return Err(Error::Busy(self.label.error_with(Cause::NewMemory, message)));
         }
         let mut state = self.state.lock();
         self.check_reconnect_epoch(reconnect_epoch)?;
@@ -383,9 +383,8 @@ impl Pool {
             // loss of all logs, but it allocates that memory anew.
             (Some(known), Some(id)) if known != id => return Err(self.label.stale_epoch()),
             (Some(_), None) if self.is_replicated() => {
-                return Err(self
-                    .label
-                    .rejected(Status::Busy, "its memory is new, and it does not know its cluster yet"));
+                let message = "its memory is new, and it does not know its cluster yet";
+                return Err(Error::Busy(self.label.error_with(Cause::NewMemory, message)));
             }
             (Some(_), None) => return Err(self.label.stale_epoch()),
             (_, id) => state.cluster_id = id,

@@ -155,8 +155,10 @@ impl Cluster {
                             let reason = unknown.unwrap_or(failed);
                             label.unknown(format!("{reason}; a majority of the replicas must reply"))
                         }
-                        false => label
-                            .unavailable(format!("no majority of the replicas replied in time; last error: {failed}")),
+                        false => {
+                            let message = format!("no majority of the replicas replied in time; last error: {failed}");
+                            Error::Unavailable(label.error_with(failed.server_cause(), message))
+                        }
                     });
                 }
                 let paused = self.pool(home).cancellation().sleep(pause);

@@ -162,7 +162,7 @@ mod tests {
     fn outcomes_and_statuses_follow_the_error() {
         let at_server = || {
             let (address, message) = (String::from("127.0.0.1:7402"), String::from("message"));
-            Box::new(mcomp_client::ServerError { server: 1, address, message })
+            Box::new(mcomp_client::ServerError { server: 1, address, message, cause: mcomp_client::Cause::Other })
         };
         for (error, status, outcome, retry) in [
             (Error::Unavailable(at_server()), 503, "fail", true),

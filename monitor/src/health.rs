@@ -240,7 +240,7 @@ mod tests {
                 |kind: &ProblemKind| Problem { kind: *kind, text: kind.word().to_owned(), cure: "wait".to_owned() };
             ServerStatus { problems: kinds.iter().map(problem).collect(), ..ServerStatus::default() }
         };
-        let no_status = || NoStatus { kind: "unavailable", error: "connection refused".to_owned() };
+        let no_status = || NoStatus::new("unavailable", "connection refused");
         let servers = (0..).zip(problems);
         servers
             .map(|(id, kinds)| ProcessStatus {

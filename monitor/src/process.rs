@@ -1,6 +1,6 @@
 //! Status of one server or snapshot process, or the reason why it sent none.
 
-use mcomp_client::Error;
+use mcomp_client::{Cause, Error};
 use mcomp_snapshot::SnapshotError;
 use serde::Serialize;
 use serde_json::{Map, Value};
@@ -27,6 +27,8 @@ pub struct NoStatus {
     pub kind: &'static str,
     /// Error as a sentence.
     pub error: String,
+    /// Reason as a value.
+    pub cause: Cause,
 }
 
 impl NoStatus {
@@ -36,21 +38,27 @@ impl NoStatus {
     /// The process rejected the secret or the certificate.
     pub const DENIED: &str = "denied";
 
+    /// A reason with [`Cause::Other`].
+    pub fn new(kind: &'static str, error: impl Into<String>) -> NoStatus {
+        NoStatus { kind, error: error.into(), cause: Cause::Other }
+    }
+
     /// The first request to a process has not ended. `process` is its name.
     pub(crate) fn not_yet(process: &str) -> NoStatus {
-        NoStatus { kind: "timeout", error: format!("{process} has not replied yet") }
+        NoStatus::new("timeout", format!("{process} has not replied yet"))
     }
 }
 
 impl From<Error> for NoStatus {
     fn from(error: Error) -> NoStatus {
-        NoStatus { kind: error.kind(), error: error.to_string() }
+        NoStatus { kind: error.kind(), error: error.to_string(), cause: error.server_cause() }
     }
 }
 
 impl From<SnapshotError> for NoStatus {
     fn from(error: SnapshotError) -> NoStatus {
-        NoStatus { kind: error.kind(), error: error.to_string() }
+        let cause = if matches!(error, SnapshotError::NotRunning { .. }) { Cause::NoListener } else { Cause::Other };
+        NoStatus { kind: error.kind(), error: error.to_string(), cause }
     }
 }
 
@@ -90,7 +98,7 @@ mod tests {
         assert_eq!(json["address"], "127.0.0.1:1");
         assert_eq!(json["counters"]["bytes"]["read"], 0);
 
-        let no_status = NoStatus { kind: "unavailable", error: "connection refused".into() };
+        let no_status = NoStatus::new("unavailable", "connection refused");
         let server: ProcessStatus<ServerStatus> = ProcessStatus { id: 1, address: address(), status: Err(no_status) };
         let json = serde_json::to_value(server).unwrap();
         assert_eq!(json["state"], "unreachable");

@@ -47,7 +47,7 @@ impl ClusterStatus {
     /// Status without replies, because the wrong configuration `error` prevents all requests.
     pub fn not_sent(config: &Config, error: &str) -> ClusterStatus {
         fn without_reply<S>(id: u32, address: &HostPort, error: &str) -> ProcessStatus<S> {
-            let status = Err(NoStatus { kind: NoStatus::NOT_SENT, error: error.to_owned() });
+            let status = Err(NoStatus::new(NoStatus::NOT_SENT, error));
             ProcessStatus { id, address: address.to_string(), status }
         }
         let servers = (0..).zip(config.servers()).map(|(id, server)| without_reply(id, &server.address, error));

@@ -13,7 +13,7 @@ use mcomp_pager::Pager;
 use mcomp_shm::{MemoryState, ReplicaState, Segment};
 use mcomp_wire::control::{Hello, address_checksum, features};
 use mcomp_wire::meta::Fence;
-use mcomp_wire::{ClusterSize, Header, ReplicaPlacement, Request, Role, Space, Status, flags};
+use mcomp_wire::{ClusterSize, Header, NewMemory, ReplicaPlacement, Request, Role, Space, Status, flags};
 use parking_lot::{Condvar, Mutex};
 
 use crate::buffers::Budget;
@@ -231,12 +231,12 @@ impl ServerContext {
     /// Rejects a request to a replica that lacks its memory, unless the other replicas can execute the request.
     #[cold]
     fn admit_without_memory(&self, access: WriteAccess) -> Result<(), RequestError> {
-        let message = match access {
-            _ if !self.knows_restore_epoch() => "this server has not joined the replicas yet: its memory is new",
-            WriteAccess::Fence { .. } if self.has_lost_replicas() => "this server cannot be rebuilt: its memory is new",
+        let reason = match access {
+            _ if !self.knows_restore_epoch() => NewMemory::NotJoined,
+            WriteAccess::Fence { .. } if self.has_lost_replicas() => NewMemory::NotRebuilt,
             _ => return Ok(()),
         };
-        Err(RequestError::new(Status::Unavailable, message))
+        Err(RequestError::new(Status::Unavailable, reason.message()))
     }
 
     /// Sleeps until the duration is over or the server stops.

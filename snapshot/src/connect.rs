@@ -1,11 +1,12 @@
 //! Connections to servers and snapshot processes, with the secret and certificates of mcomp.cfg.
 
+use std::io;
 use std::time::Duration;
 
 use mcomp_config::Config;
 use mcomp_net::auth::Keyring;
 use mcomp_net::tls::Tls;
-use mcomp_net::{Connection, Credentials, Endpoint, Timeouts};
+use mcomp_net::{ConnectError, Connection, Credentials, Endpoint, Timeouts};
 use mcomp_shm::segment_owner;
 use mcomp_wire::Role;
 use mcomp_wire::control::{Hello, features};
@@ -23,19 +24,25 @@ pub(crate) fn connect(
     role: Role,
     name: &str,
 ) -> Result<Connection, SnapshotError> {
-    connect_with(config, address, (server, config.n()), role, name, timeouts(config))
+    connect_with(config, address, (server, config.n()), role, timeouts(config), |error| {
+        SnapshotError::connect(name, error)
+    })
 }
 
 /// Connects to server `id`, which may know another number of servers.
 pub(crate) fn connect_any_size(config: &Config, id: u32) -> Result<Connection, SnapshotError> {
     let address = config.servers()[id as usize].address.to_string();
-    connect_with(config, address, (id, 0), Role::Node, "a server", timeouts(config))
+    connect_with(config, address, (id, 0), Role::Node, timeouts(config), of_any_server)
 }
 
 /// Like [`connect_any_size`], with another timeout for the connection and for each request.
 pub(crate) fn connect_within(config: &Config, id: u32, timeout: Duration) -> Result<Connection, SnapshotError> {
     let address = config.servers()[id as usize].address.to_string();
-    connect_with(config, address, (id, 0), Role::Node, "a server", Timeouts { connect: timeout, request: timeout })
+    connect_with(config, address, (id, 0), Role::Node, Timeouts { connect: timeout, request: timeout }, of_any_server)
+}
+
+fn of_any_server(error: ConnectError) -> SnapshotError {
+    SnapshotError::connect("a server", error)
 }
 
 fn connect_with(
@@ -43,8 +50,8 @@ fn connect_with(
     address: String,
     (server, n): (u32, u32),
     role: Role,
-    name: &str,
     timeouts: Timeouts,
+    to_error: impl FnOnce(ConnectError) -> SnapshotError,
 ) -> Result<Connection, SnapshotError> {
     let hello = Hello {
         cluster: config.name().to_owned(),
@@ -60,7 +67,7 @@ fn connect_with(
     let server_users: Vec<u32> = config.server_user().into_iter().chain(segment_owner(config.name(), server)).collect();
     let trust = Credentials { keyring: keyring.as_ref(), tls: tls.as_ref(), server_users: &server_users };
     let opened = Connection::open(&Endpoint::Tcp(address), &hello, timeouts, trust);
-    opened.map_err(|error| SnapshotError::connect(name, error))
+    opened.map_err(to_error)
 }
 
 /// Loads the secret of the cluster, if it has one.
@@ -106,6 +113,12 @@ pub(crate) fn connect_snapshot_process(
 ) -> Result<(String, Connection), SnapshotError> {
     let address = snapshot_address(config, id)?;
     let name = format!("snapshot process {id} ({address})");
-    let connection = connect(config, address, id, role, &name)?;
+    let to_error = |error: ConnectError| match &error {
+        ConnectError::Unreachable { source, .. } if source.kind() == io::ErrorKind::ConnectionRefused => {
+            SnapshotError::NotRunning { id, address: address.clone(), reason: error.to_string() }
+        }
+        _ => SnapshotError::connect(&name, error),
+    };
+    let connection = connect_with(config, address.clone(), (id, config.n()), role, timeouts(config), to_error)?;
     Ok((name, connection))
 }

@@ -48,6 +48,16 @@ pub enum SnapshotError {
         /// Description of the error.
         reason: String,
     },
+    /// No process listens on the address of a snapshot process. Nothing was changed.
+    #[error("snapshot process {id} ({address}) is not available: {reason}")]
+    NotRunning {
+        /// Id of its server.
+        id: u32,
+        /// The address.
+        address: String,
+        /// Description of the error.
+        reason: String,
+    },
     /// A server, a snapshot process or the master has rejected the request. Nothing was changed.
     #[error("{name} refused: {message}")]
     Refused {
@@ -160,7 +170,7 @@ impl SnapshotError {
             SnapshotError::Secret(_) | SnapshotError::Tls(_) => "config",
             SnapshotError::Listen { .. } => "listen",
             SnapshotError::Thread(_) => "busy",
-            SnapshotError::Unavailable { .. } => "unavailable",
+            SnapshotError::Unavailable { .. } | SnapshotError::NotRunning { .. } => "unavailable",
             SnapshotError::Refused { status, .. } => status.word(),
             SnapshotError::Protocol { .. } => "protocol",
             SnapshotError::File(FileError::Io { .. }) => "io",
@@ -189,7 +199,7 @@ impl SnapshotError {
             SnapshotError::Listen { source, .. } if source.kind() == io::ErrorKind::AddrInUse => 75,
             SnapshotError::Listen { .. } => 78,
             SnapshotError::Thread(_) => 75,
-            SnapshotError::Unavailable { .. } => 69,
+            SnapshotError::Unavailable { .. } | SnapshotError::NotRunning { .. } => 69,
             SnapshotError::Refused { status, .. } => refused_exit_code(*status),
             SnapshotError::Protocol { .. } => 76,
             SnapshotError::File(FileError::Io { .. }) => 74,
@@ -206,7 +216,7 @@ impl SnapshotError {
     /// Status that carries the error over the network.
     pub(crate) fn status(&self) -> Status {
         match self {
-            SnapshotError::Unavailable { .. } => Status::Unavailable,
+            SnapshotError::Unavailable { .. } | SnapshotError::NotRunning { .. } => Status::Unavailable,
             SnapshotError::Refused { status, .. } => *status,
             SnapshotError::File(FileError::Io { .. }) => Status::LocalIo,
             SnapshotError::File(_) => Status::BadData,

@@ -14,8 +14,8 @@ use crate::members::order;
 ///
 /// # Errors
 ///
-/// [`SnapshotError::Unavailable`] when no snapshot process responds. [`SnapshotError::Refused`] with the reason when the
-/// snapshot fails. The servers continue in any case.
+/// [`SnapshotError::NotRunning`] or [`SnapshotError::Unavailable`] when no snapshot process responds.
+/// [`SnapshotError::Refused`] with the reason when the snapshot fails. The servers continue in any case.
 pub fn create(
     config: &Config,
     incremental: bool,
@@ -39,11 +39,12 @@ pub fn create(
 
 /// Connects to the first snapshot process that responds. The error is that of the master.
 fn connect_master(config: &Config) -> Result<(String, Connection), SnapshotError> {
+    use SnapshotError::{NotRunning, Unavailable};
     let mut failed = None;
     for id in order(config) {
         match connect_snapshot_process(config, id, Role::Admin) {
             // Without an address there is no such process.
-            Err(error @ (SnapshotError::Unavailable { .. } | SnapshotError::Config(_))) => {
+            Err(error @ (Unavailable { .. } | NotRunning { .. } | SnapshotError::Config(_))) => {
                 failed.get_or_insert(error);
             }
             connected => return connected,
@@ -56,7 +57,7 @@ fn connect_master(config: &Config) -> Result<(String, Connection), SnapshotError
 ///
 /// # Errors
 ///
-/// [`SnapshotError::Unavailable`] when it does not respond in time.
+/// [`SnapshotError::NotRunning`], or [`SnapshotError::Unavailable`] when it does not respond in time.
 pub fn list(config: &Config, id: u32) -> Result<Vec<ListedSnapshot>, SnapshotError> {
     let (name, mut connection) = connect_snapshot_process(config, id, Role::Admin)?;
     connection.call(Kind::SnapshotList, &()).map_err(|error| SnapshotError::call(name, error))
@@ -66,7 +67,7 @@ pub fn list(config: &Config, id: u32) -> Result<Vec<ListedSnapshot>, SnapshotErr
 ///
 /// # Errors
 ///
-/// [`SnapshotError::Unavailable`] when it does not respond in time.
+/// [`SnapshotError::NotRunning`], or [`SnapshotError::Unavailable`] when it does not respond in time.
 pub fn snapshotter_status(config: &Config, id: u32) -> Result<SnapshotterStatus, SnapshotError> {
     // Without a secret, other users of the machine can only be clients.
     let role = if config.secret_file().is_some() { Role::Admin } else { Role::Client };

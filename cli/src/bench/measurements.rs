@@ -125,7 +125,8 @@ mod tests {
     use super::*;
 
     fn error(server: u32) -> Error {
-        Error::Unavailable(ServerError { server, address: "127.0.0.1:1".into(), message: "gone".into() }.into())
+        let (address, message) = ("127.0.0.1:1".into(), "gone".into());
+        Error::Unavailable(ServerError { server, address, message, cause: mcomp_client::Cause::Other }.into())
     }
 
     #[test]

@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use mcomp_client::{Error, Status};
 use mcomp_config::format_size;
 use mcomp_snapshot::{Restore, RestorePlan, Restored};
 use serde_json::{Value, json};
@@ -78,7 +79,7 @@ pub(crate) fn run(globals: &Globals, args: &RestoreArgs) -> anyhow::Result<Exit>
 /// interrupted restore, which this one ends.
 fn check_lock(globals: &Globals) -> anyhow::Result<()> {
     match check_fence(globals, &globals.cluster()?, 0) {
-        Err(error) if error.kind() == "fenced" => Err(error.into()),
+        Err(error @ Error::Refused(Status::Fenced, _)) => Err(error.into()),
         _ => Ok(()),
     }
 }

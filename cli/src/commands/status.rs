@@ -54,7 +54,7 @@ fn exit(status: &ClusterStatus) -> Exit {
 fn hint_without_servers(status: &ClusterStatus) -> Option<String> {
     let errors = status.servers.iter().map(|server| Some((server, server.status.as_ref().err()?)));
     let all_failed: Option<Vec<_>> = errors.collect();
-    all_failed?.into_iter().find_map(|(server, error)| hint::about_server(server.id, &server.address, &error.error))
+    all_failed?.into_iter().find_map(|(server, error)| hint::about_server(server.id, &server.address, error.cause))
 }
 
 fn text(status: &ClusterStatus) -> String {
@@ -143,7 +143,7 @@ mod tests {
                 ProcessStatus {
                     id: 1,
                     address: "127.0.0.1:2".into(),
-                    status: Err(NoStatus { kind: "unavailable", error }),
+                    status: Err(NoStatus::new("unavailable", error)),
                 },
             ],
             snapshotters: vec![ProcessStatus {
@@ -160,7 +160,7 @@ mod tests {
         let exit_with = |kinds: &[&'static str]| {
             let mut status = status();
             for (server, kind) in status.servers.iter_mut().zip(kinds) {
-                server.status = Err(NoStatus { kind, error: String::new() });
+                server.status = Err(NoStatus::new(kind, ""));
             }
             exit(&status).code()
         };

@@ -266,7 +266,7 @@ mod tests {
 
     fn refused(errno: Errno) -> Finding {
         let endpoint: HostPort = "192.0.2.1:80".parse().unwrap();
-        let error = NoStatus { kind: "unavailable", error: "no reply".into() };
+        let error = NoStatus::new("unavailable", "no reply");
         process(Role::Snapshotter(1), &endpoint, &error).refused("192.0.2.1:80".parse().unwrap(), errno, &error)
     }
 
@@ -284,7 +284,7 @@ mod tests {
     #[test]
     fn busy_server_is_a_warning() {
         let endpoint: HostPort = "127.0.0.1:1".parse().unwrap();
-        let error = NoStatus { kind: "busy", error: "all connections are in use".into() };
+        let error = NoStatus::new("busy", "all connections are in use");
         let finding = process(Role::Server(1), &endpoint, &error).in_use("127.0.0.1:1".parse().unwrap(), &error);
         assert_eq!(finding.level, Level::Warn);
     }

@@ -238,7 +238,7 @@ mod tests {
 
     #[test]
     fn missing_reply_warns_and_rejection_fails() {
-        let level = |kind| reach_finding("", "server 1", &NoStatus { kind, error: "no reply".into() }).level;
+        let level = |kind| reach_finding("", "server 1", &NoStatus::new(kind, "no reply")).level;
         assert_eq!([level("unavailable"), level("timeout"), level("busy")], [Level::Warn; 3]);
         assert_eq!([level("wrong_cluster"), level("denied")], [Level::Fail; 2]);
     }

@@ -26,7 +26,7 @@ pub use corrections::{CORRECTION_HEAD_LEN, Corrections};
 pub use header::{FrameError, HEADER_LEN, Header, MAGIC, VERSION, body_checksum, flags};
 pub use kind::{AtomicOp, Kind, Role};
 pub use placement::{ClusterSize, ReplicaPlacement};
-pub use problem::{Problem, ProblemKind, is_ready};
+pub use problem::{NewMemory, Problem, ProblemKind, is_ready};
 pub use request::{
     Access, AccessRanges, AtomicAnswer, BatchItem, BatchItems, Cas16Answer, ITEM_HEADER, Malformed, Ranges,
     ReadReplicaAnswer, Request, emit_answer_item, emit_item, emit_write_head,

@@ -24,6 +24,30 @@ impl Problem {
         "start all servers, and `mcomp restore` the last snapshot (see `mcomp snapshot ls`)";
 }
 
+/// Reason why a server with new memory rejects a request. Only the message is on the wire, so this type writes and reads it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum NewMemory {
+    /// The server has not joined the replicas.
+    NotJoined,
+    /// Most replicas of its blocks are lost.
+    NotRebuilt,
+}
+
+impl NewMemory {
+    /// Message of the rejection.
+    pub fn message(self) -> &'static str {
+        match self {
+            NewMemory::NotJoined => "this server has not joined the replicas yet: its memory is new",
+            NewMemory::NotRebuilt => "this server cannot be rebuilt: its memory is new",
+        }
+    }
+
+    /// The reason with this message, if there is one.
+    pub fn parse(message: &str) -> Option<NewMemory> {
+        [NewMemory::NotJoined, NewMemory::NotRebuilt].into_iter().find(|reason| reason.message() == message)
+    }
+}
+
 /// Whether a server with these problems is ready: it and all others have their memory and metadata, so the next server may
 /// be stopped.
 pub fn is_ready(problems: &[Problem]) -> bool {

@@ -128,7 +128,7 @@ export class MemoryMap {
       return html`<button data-server="${id}" class="${!isFine && 'trouble'}" style="top:${top}px">${text}</button>`
     }
     const bar = id => {
-      const missing = servers[id].state.startsWith('rebuilding') ? 'rebuilding' : 'gone'
+      const missing = servers[id].is_rebuilding ? 'rebuilding' : 'gone'
       return html`<i class="${!servers[id].has_memory && missing}"></i>`
     }
     const bars = ({ server, y, height }) =>

@@ -28,8 +28,9 @@ function table(heads, rows, note) {
 const cells = values => values.map(value => html`<td>${value}</td>`)
 
 export function reasons({ problems }) {
-  const reason = ({ server, text, cure }) => {
-    const subject = !/^(server|snapshot process) \d/.test(text) && `Server ${server}: `
+  const reason = ({ server, kind, text, cure }) => {
+    // The error of an unreachable server begins with its name.
+    const subject = kind !== 'unreachable' && `Server ${server}: `
     return html`<li>${subject}${withCode(subject ? text : capital(text))}. ${withCode(capital(cure))}.</li>`
   }
   const more = problems.length - MAX_REASONS

@@ -64,6 +64,8 @@ pub struct LiveServer {
     pub is_leader: bool,
     /// Whether it counts as a copy of its blocks.
     has_memory: bool,
+    /// Whether it copies its blocks from other replicas.
+    is_rebuilding: bool,
     uptime_s: Option<u64>,
     connections: Option<u64>,
     /// Its data requests.
@@ -141,6 +143,7 @@ impl LiveServer {
             state: server.state().to_owned(),
             is_leader: server.is_leader(),
             has_memory: status.is_some_and(has_memory),
+            is_rebuilding: server.is_rebuilding(),
             uptime_s: status.map(|status| status.uptime_ms / 1000),
             connections: status.map(|status| status.connections),
             rates: server.rates,

@@ -108,7 +108,12 @@ impl WatchedServer {
 
     /// The state without the progress of a rebuild.
     pub(crate) fn state_word(&self) -> String {
-        self.state().trim_end_matches(|letter: char| !letter.is_alphabetic()).to_owned()
+        let word = if self.is_rebuilding() { ServerStatus::REBUILDING } else { self.state() };
+        word.to_owned()
+    }
+
+    pub(crate) fn is_rebuilding(&self) -> bool {
+        ServerStatus::rebuilt_percent(self.state()).is_some()
     }
 }
 

@@ -185,7 +185,7 @@ impl ServerContext {
             ProblemKind::Joining => Some(ServerStatus::JOINING.to_owned()),
             ProblemKind::Rebuilding => {
                 let percent = self.replicas.as_ref().and_then(|replicas| replicas.rebuilding_percent());
-                percent.map(|percent| format!("rebuilding {percent}%"))
+                percent.map(ServerStatus::rebuilding)
             }
             _ => None,
         });

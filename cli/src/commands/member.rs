@@ -164,7 +164,7 @@ fn replace(globals: &Globals, id: u32, address: &HostPort, no_wait: bool) -> any
 /// Fails unless these servers have their memory. `reason` says why they are needed.
 fn check_serving(cluster: &Cluster, mut servers: impl Iterator<Item = u32>, reason: &str) -> anyhow::Result<()> {
     let states: Vec<String> = cluster.statuses().into_iter().map(|status| state(status.ok())).collect();
-    match servers.find(|server| states[*server as usize] != "serving") {
+    match servers.find(|server| states[*server as usize] != ServerStatus::SERVING) {
         None => Ok(()),
         Some(server) => {
             let text = format!(
@@ -217,7 +217,7 @@ fn wait(
                 let text = format!("the move of server {id} to {address} was cancelled by another command");
                 return Err(CliError::new(Exit::TRY_AGAIN, "given_up", text).into());
             }
-            (Some(status), true) if status.state == "serving" => return Ok(true),
+            (Some(status), true) if status.state == ServerStatus::SERVING => return Ok(true),
             (Some(status), true) => status.state.clone(),
             _ => format!("waiting for server {id} at {address}"),
         };
@@ -231,6 +231,5 @@ fn wait(
 
 /// Fraction in a state such as `rebuilding 40%`.
 fn rebuilt_fraction(state: &str) -> f64 {
-    let percent = state.strip_prefix("rebuilding ").and_then(|rest| rest.strip_suffix('%'));
-    percent.and_then(|percent| percent.parse::<f64>().ok()).unwrap_or(0.0) / 100.0
+    ServerStatus::rebuilt_percent(state).unwrap_or(0) as f64 / 100.0
 }

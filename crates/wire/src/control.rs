@@ -157,6 +157,18 @@ impl ServerStatus {
         crate::is_ready(&self.problems)
     }
 
+    /// State of a server that has copied this share of its blocks from other replicas.
+    pub fn rebuilding(percent: u64) -> String {
+        format!("{} {percent}%", ServerStatus::REBUILDING)
+    }
+
+    /// The share in a state of [`ServerStatus::rebuilding`]. Other states have none.
+    pub fn rebuilt_percent(state: &str) -> Option<u64> {
+        state.strip_prefix(ServerStatus::REBUILDING)?.strip_suffix('%')?.trim_start().parse().ok()
+    }
+
+    /// First word of a state of [`ServerStatus::rebuilding`].
+    pub const REBUILDING: &'static str = "rebuilding";
     /// State of a server with complete memory.
     pub const SERVING: &'static str = "serving";
     /// State of a server during a restore, or after an interrupted one.

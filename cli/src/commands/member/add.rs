@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use mcomp_client::meta::MembersReport;
-use mcomp_client::{Cluster, ClusterSize, Error};
+use mcomp_client::{Cluster, ClusterSize, Error, ServerStatus};
 use mcomp_config::{Config, HostPort, format_size};
 use serde_json::json;
 
@@ -141,7 +141,7 @@ fn wait(globals: &Globals, cluster: &Cluster, grown: &Cluster, id: u32) -> anyho
         if shape.n > id && is_ready && votes() {
             return Ok(true);
         }
-        let waiting = states.iter().enumerate().find(|(_, state)| *state != "serving");
+        let waiting = states.iter().enumerate().find(|(_, state)| *state != ServerStatus::SERVING);
         let (server, server_state) =
             waiting.map_or((id as usize, "waiting"), |(server, state)| (server, state.as_str()));
         let state = format!("server {server}: {server_state}");

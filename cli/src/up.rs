@@ -20,13 +20,15 @@ mod local_processes;
 mod program;
 mod restart;
 mod run;
+mod server_line;
 mod supervisor;
 mod wait_ready;
 
-pub(crate) use child::{HANDED_OVER, LaunchError, Messages, Role, TAKEN_OVER, is_frozen, signal_name, wait_for_exit};
+pub(crate) use child::{LaunchError, Messages, Role, is_frozen, signal_name, wait_for_exit};
 pub(crate) use control::ControlRequest;
 pub(crate) use events::{Events, stop_signals};
 pub(crate) use local_processes::LocalProcesses;
+pub(crate) use server_line::{HandoverLine, ReadyLine, SegmentOrigin};
 pub(crate) use supervisor::{Launch, Supervisor, SupervisorEvent};
 
 use std::collections::BTreeMap;

@@ -1,7 +1,6 @@
 //! `mcomp server`: runs a memory server until a signal arrives, a new process takes over, or the server has moved to
 //! another machine. When a server is added to the cluster, or a reload needs it, this one restarts in the same process.
 
-use std::fmt;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
@@ -10,7 +9,7 @@ use mcomp_server::{OnGrown, OnHandover, OnMoved, ReadyWait, Server, ServerOption
 use mcomp_shm::Opened;
 use mcomp_wire::{Problem, ProblemKind};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-use serde_json::{Value, json};
+use serde_json::json;
 
 use super::daemon::{Daemon, Service};
 use super::health::linger;
@@ -19,7 +18,7 @@ use crate::exit::{CliError, Exit};
 use crate::exposed::check_reachable;
 use crate::flags::ServerArgs;
 use crate::globals::Globals;
-use crate::up::{HANDED_OVER, TAKEN_OVER};
+use crate::up::{HandoverLine, ReadyLine, SegmentOrigin};
 
 /// Time after which the server tells that it waits for other servers.
 const WAIT_FOR_OTHERS: Duration = Duration::from_secs(3);
@@ -75,7 +74,7 @@ pub(crate) fn run(globals: &Globals, args: &ServerArgs) -> anyhow::Result<Exit> 
         listeners = if wakeup == Wakeup::Reload { server.take_listeners() } else { Vec::new() };
         if let Some(pid) = successor.get() {
             tracing::warn!(server = id, successor = pid, "stopping: another process takes over");
-            let text = format!("mcomp server {id} {HANDED_OVER}{pid}");
+            let text = HandoverLine { id, successor: *pid }.to_string();
             say_ready(globals, &text, &json!({"handed_over": id, "successor": pid}));
         }
         if let Some(to) = moved_to.get() {
@@ -127,21 +126,20 @@ impl Service for Server {
 /// The first lines of a server on stdout.
 struct Announcement {
     globals: Globals,
-    /// `mcomp server 0`.
-    name: String,
-    /// Address, size, and whether the segment is new.
-    place: String,
-    fields: Value,
+    line: ReadyLine,
+    /// Bytes of its memory.
+    k: u64,
 }
 
 impl Announcement {
     fn new(globals: &Globals, config: &Config, id: u32, server: &Server) -> anyhow::Result<Announcement> {
-        let address = config.server(id)?.address.as_str();
-        let segment = segment_word(server.opened());
-        let place = format!("on {address} ({}, segment {segment})", format_size(config.k()));
-        let pid = std::process::id();
-        let fields = json!({"id": id, "address": address, "k": config.k(), "segment": segment, "pid": pid});
-        Ok(Announcement { globals: globals.clone(), name: format!("mcomp server {id}"), place, fields })
+        let address = config.server(id)?.address.to_string();
+        let segment = match server.opened() {
+            Opened::Created => SegmentOrigin::Created,
+            Opened::TakenOver { .. } => SegmentOrigin::TakenOver,
+        };
+        let line = ReadyLine { id, address, size: format_size(config.k()), segment, problem: None };
+        Ok(Announcement { globals: globals.clone(), line, k: config.k() })
     }
 
     /// Prints the ready line when the server is ready. If that takes long, first prints the reason, so that scripts which
@@ -152,7 +150,7 @@ impl Announcement {
         loop {
             let problems = ready.until(deadline);
             let Some(problem) = problems.iter().find(|problem| problem.kind.prevents_ready()) else {
-                self.say("ready", format_args!("{} ready {}", self.name, self.place));
+                self.say(None);
                 return true;
             };
             if problem.kind == ProblemKind::Stopping {
@@ -163,18 +161,20 @@ impl Announcement {
             let waits_for_others = !is_rebuilding && problems.iter().any(needs_help);
             deadline = Some(began + WAIT_FOR_MEMORY);
             if waits_for_others || began.elapsed() >= WAIT_FOR_MEMORY {
-                self.say("not_ready", format_args!("{} runs {}, but is not ready: {problem}", self.name, self.place));
+                self.say(Some(problem));
                 deadline = None;
             }
         }
     }
 
-    fn say(&self, state: &str, text: fmt::Arguments<'_>) {
-        let mut fields = json!({ state: "server" });
-        if let (Some(all), Some(more)) = (fields.as_object_mut(), self.fields.as_object()) {
-            all.extend(more.clone());
-        }
-        say_ready(&self.globals, &text.to_string(), &fields);
+    fn say(&self, problem: Option<&Problem>) {
+        let state = if problem.is_none() { "ready" } else { "not_ready" };
+        let line = ReadyLine { problem: problem.map(ToString::to_string), ..self.line.clone() };
+        let fields = json!({
+            state: "server", "id": line.id, "address": line.address, "k": self.k, "segment": line.segment.word(),
+            "pid": std::process::id(),
+        });
+        say_ready(&self.globals, &line.to_string(), &fields);
     }
 }
 
@@ -210,11 +210,4 @@ fn raise_open_files() {
     let maximum = getrlimit(Resource::Nofile).maximum;
     // If this fails, the server prints how many connections it can serve.
     let _ = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum });
-}
-
-fn segment_word(opened: &Opened) -> &'static str {
-    match opened {
-        Opened::Created => "created",
-        Opened::TakenOver { .. } => TAKEN_OVER,
-    }
 }

@@ -25,14 +25,9 @@ use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process, waitid};
 use serde::{Deserialize, Serialize};
 
 use super::events::ProcessEvent;
+use super::server_line::HandoverLine;
 use crate::exit::{CliError, Exit};
 use crate::output::LossyStderr;
-
-/// Text before the id of the new process, in the last line of a server that hands over its memory.
-pub(crate) const HANDED_OVER: &str = "handed over to process ";
-
-/// Word for an existing segment in the ready line of a server.
-pub(crate) const TAKEN_OVER: &str = "taken over";
 
 /// Maximum number of stored stderr lines of a child.
 const STORED_LINES_MAX: usize = 200;
@@ -205,7 +200,7 @@ fn read_stdout(stdout: ChildStdout, pid: u32, events: &Sender<ProcessEvent>) -> 
     }
     let mut successor = None;
     while let Some(line) = next_line() {
-        successor = line.trim_end().split_once(HANDED_OVER).and_then(|(_, pid)| pid.parse().ok()).or(successor);
+        successor = HandoverLine::parse(&line).map(|line| line.successor).or(successor);
     }
     successor
 }

@@ -11,7 +11,7 @@ use std::path::PathBuf;
 use mcomp_config::Config;
 use mcomp_shm::{PurgeOutcome, SegmentReader, ShmError, list, purge_those};
 
-use super::{Role, Supervisor, TAKEN_OVER};
+use super::{ReadyLine, Role, SegmentOrigin, Supervisor};
 
 /// Segments of the cluster before the start.
 #[derive(Debug)]
@@ -45,9 +45,10 @@ impl ExistingSegments {
         let is_whole = (0..self.config.n()).all(|id| roles.contains(&Role::Server(id)));
         let is_new_cluster = is_whole && self.ids.is_empty() && !self.has_metadata;
         let is_new = |id: u32| {
-            let ready_line = supervisor.ready_line(Role::Server(id)).unwrap_or_default();
+            let ready_line = supervisor.ready_line(Role::Server(id)).and_then(ReadyLine::parse);
+            let is_taken_over = ready_line.is_some_and(|line| line.segment == SegmentOrigin::TakenOver);
             let is_recorded = SegmentReader::open(cluster, id).is_ok_and(|segment| segment.is_accepted());
-            let is_of_start = !self.ids.contains(&id) && !ready_line.contains(TAKEN_OVER);
+            let is_of_start = !self.ids.contains(&id) && !is_taken_over;
             roles.contains(&Role::Server(id)) && is_of_start && (is_new_cluster || !is_recorded)
         };
         let mut report = CleanupReport::default();

@@ -1,0 +1,102 @@
+//! Lines that a server prints on stdout and `mcomp up` reads. Each type writes and reads its line, so the two sides agree.
+
+use std::fmt;
+
+/// First line of a server.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct ReadyLine {
+    pub(crate) id: u32,
+    pub(crate) address: String,
+    /// Size of its memory, with a unit.
+    pub(crate) size: String,
+    pub(crate) segment: SegmentOrigin,
+    /// Reason why the server is not ready yet.
+    pub(crate) problem: Option<String>,
+}
+
+/// Whether the segment of a server existed before its start.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum SegmentOrigin {
+    Created,
+    TakenOver,
+}
+
+/// Last line of a server that hands over its memory.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct HandoverLine {
+    pub(crate) id: u32,
+    /// Id of the new process.
+    pub(crate) successor: u32,
+}
+
+impl fmt::Display for ReadyLine {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let ReadyLine { id, address, size, segment, problem } = self;
+        let place = format!("on {address} ({size}, segment {})", segment.word());
+        match problem {
+            None => write!(f, "mcomp server {id} ready {place}"),
+            Some(problem) => write!(f, "mcomp server {id} runs {place}, but is not ready: {problem}"),
+        }
+    }
+}
+
+impl ReadyLine {
+    pub(super) fn parse(line: &str) -> Option<ReadyLine> {
+        let (id, rest) = split_id(line)?;
+        let (_, rest) = rest.split_once(" on ")?;
+        let (address, rest) = rest.split_once(" (")?;
+        let (size, rest) = rest.split_once(", segment ")?;
+        let (word, rest) = rest.split_once(')')?;
+        let origins = [SegmentOrigin::Created, SegmentOrigin::TakenOver];
+        let segment = origins.into_iter().find(|origin| origin.word() == word)?;
+        let problem = rest.strip_prefix(", but is not ready: ").map(str::to_owned);
+        Some(ReadyLine { id, address: address.to_owned(), size: size.to_owned(), segment, problem })
+    }
+}
+
+impl SegmentOrigin {
+    /// The word in the line, and in its JSON form.
+    pub(crate) fn word(self) -> &'static str {
+        match self {
+            SegmentOrigin::Created => "created",
+            SegmentOrigin::TakenOver => "taken over",
+        }
+    }
+}
+
+impl fmt::Display for HandoverLine {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "mcomp server {} handed over to process {}", self.id, self.successor)
+    }
+}
+
+impl HandoverLine {
+    pub(super) fn parse(line: &str) -> Option<HandoverLine> {
+        let (id, rest) = split_id(line)?;
+        let successor = rest.strip_prefix("handed over to process ")?.parse().ok()?;
+        Some(HandoverLine { id, successor })
+    }
+}
+
+/// The id of the server, and the rest of its line without the newline.
+fn split_id(line: &str) -> Option<(u32, &str)> {
+    let (id, rest) = line.trim_end().strip_prefix("mcomp server ")?.split_once(' ')?;
+    Some((id.parse().ok()?, rest))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lines_are_read_as_they_were_written() {
+        let problem = Some("its log was taken over (by process 9)".to_owned());
+        for (segment, problem) in [(SegmentOrigin::TakenOver, None), (SegmentOrigin::Created, problem)] {
+            let line = ReadyLine { id: 2, address: "[::1]:7401".into(), size: "64 MiB".into(), segment, problem };
+            assert_eq!(HandoverLine::parse(&line.to_string()), None);
+            assert_eq!(ReadyLine::parse(&format!("{line}\n")), Some(line));
+        }
+        let line = HandoverLine { id: 2, successor: 9 };
+        assert_eq!(HandoverLine::parse(&format!("{line}\n")), Some(line));
+    }
+}

@@ -10,11 +10,11 @@ use std::time::Duration;
 
 use anyhow::Context;
 use mcomp_client::meta::Fence;
-use mcomp_client::{Cluster, Error};
+use mcomp_client::{Cluster, Error, RenewedSession};
 use mcomp_config::{Config, ConfigError, Search, format_duration};
 
 use crate::flags::{GlobalFlags, LogFormat};
-use crate::repl_session::{CommandSession, ReplSession};
+use crate::repl_session::CommandSession;
 
 /// Global flags of a command.
 #[derive(Clone, Debug)]
@@ -37,7 +37,7 @@ pub(crate) struct Globals {
     pub(crate) verbose: u8,
     pub(crate) log_format: LogFormat,
     /// Session of the REPL, if the command is one of its lines.
-    pub(crate) repl: Option<Arc<ReplSession>>,
+    pub(crate) repl: Option<Arc<RenewedSession>>,
 }
 
 impl From<GlobalFlags> for Globals {
@@ -109,7 +109,7 @@ impl Globals {
     /// Session for one command, which closes it at the end.
     pub(crate) fn session(&self, cluster: &Cluster) -> Result<CommandSession, Error> {
         match &self.repl {
-            Some(repl) => repl.session().map(CommandSession::Repl),
+            Some(repl) => repl.current().map(CommandSession::Repl),
             None => cluster.session().map(CommandSession::Own),
         }
     }

@@ -23,13 +23,13 @@ use std::sync::Arc;
 
 use anyhow::bail;
 use clap::FromArgMatches;
+use mcomp_client::RenewedSession;
 use mcomp_config::format_size;
 
 use crate::exit::{CliError, Exit, is_reader_gone};
 use crate::flags::{Cli, Command};
 use crate::globals::Globals;
 use crate::output;
-use crate::repl_session::ReplSession;
 use crate::report;
 use crate::shell::line::{LINE_LEN_MAX, Line, LineReader};
 use editor::{Editor, EditorInput};
@@ -40,7 +40,7 @@ use request::ReplCommand;
 type RunCommand = fn(&Globals, Command) -> anyhow::Result<Exit>;
 
 pub(crate) fn run(globals: &Globals, run_command: RunCommand) -> anyhow::Result<Exit> {
-    let session = Arc::new(ReplSession::new(globals.cluster()?));
+    let session = Arc::new(RenewedSession::new(globals.cluster()?));
     let globals = Globals { repl: Some(Arc::clone(&session)), ..globals.clone() };
     let repl = Repl { globals: &globals, run_command };
     let result = match io::stdin().is_terminal() && io::stdout().is_terminal() {
@@ -69,7 +69,7 @@ enum LineOutcome {
 }
 
 impl Repl<'_> {
-    fn run_on_terminal(&self, session: &Arc<ReplSession>) -> anyhow::Result<Exit> {
+    fn run_on_terminal(&self, session: &Arc<RenewedSession>) -> anyhow::Result<Exit> {
         let mut editor = Editor::new(session.cluster())?;
         let interrupts = Interrupts::catch(session)?;
         let (n, size) = (session.cluster().space().n(), format_size(session.cluster().size()));
@@ -192,7 +192,7 @@ mod tests {
     fn line_for_another_cluster_has_its_own_session() {
         let config = "[cluster]\nname = \"repl\"\nk = \"4KiB\"\nn = 1\n[[server]]\naddress = \"127.0.0.1:7401\"\n";
         let config = mcomp_config::Config::parse(config, "mcomp.cfg".as_ref(), &Default::default()).unwrap();
-        let session = Arc::new(ReplSession::new(mcomp_client::Cluster::connect(&config).unwrap()));
+        let session = Arc::new(RenewedSession::new(mcomp_client::Cluster::connect(&config).unwrap()));
         let repl = Globals { repl: Some(session), ..Globals::from(flags("mcomp --quiet --timeout 3s repl")) };
         for (line, uses_session) in [
             ("mcomp ls", true),

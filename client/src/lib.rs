@@ -91,6 +91,7 @@
 // | `SingleFlight::queue`, one for each server | threads that wait for allocated memory |
 // | `SessionInner::numbers` | commands without a reply |
 // | `SessionInner::ended` | whether the session ends |
+// | `RenewedSession::current`, one for each process | the present session |
 //
 // The locks are those of `lock.rs`, the threads those of `mcomp_process::thread`, and `Servers` exists once for each process.
 // So a forked process never waits for a lock of its parent.
@@ -158,7 +159,7 @@ pub use mcomp_wire::control::{Activity, ServerStatus, Welcome};
 pub use mcomp_wire::mapping::{BusyBlock, Grade, MappingReport, MappingsReport};
 pub use mcomp_wire::{AtomicOp, Kind, Role, Space};
 pub use mcomp_wire::{ClusterSize, Status, meta};
-pub use metadata::{AllocationRestore, Lock, Session};
+pub use metadata::{AllocationRestore, Lock, RenewedSession, Session};
 pub use options::{Checksum, Options, TlsFiles};
 pub use place::Place;
 pub use range_io::RangeIo;

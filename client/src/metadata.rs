@@ -5,6 +5,7 @@
 
 mod allocation;
 mod reference;
+mod renewed_session;
 mod restore;
 mod session;
 
@@ -22,6 +23,7 @@ use uuid::Uuid;
 use crate::{Cluster, Error, Outcome};
 
 pub(crate) use reference::{Reference, Referent};
+pub use renewed_session::RenewedSession;
 pub use restore::AllocationRestore;
 pub use session::{Lock, Session};
 

@@ -2,12 +2,13 @@
 
 use std::ffi::CString;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use mcomp_client::meta::{self, AllocationSpec, Fence};
-use mcomp_client::{AtomicOp, BatchOutcome, Cluster as Client, Error, Grade, Options, Outcome, Session, Status};
+use mcomp_client::{
+    AtomicOp, BatchOutcome, Cluster as Client, Error, Grade, Options, Outcome, RenewedSession, Session, Status,
+};
 use mcomp_config::{Config, Search};
-use mcomp_process::PerProcess;
 use pyo3::IntoPyObjectExt;
 use pyo3::exceptions::{PyRuntimeWarning, PyValueError};
 use pyo3::prelude::*;
@@ -20,9 +21,6 @@ mod lock;
 
 pub(crate) use lock::Lock;
 
-/// Session of one process. It begins with the first call that needs it.
-type OwnSession = Mutex<Option<Arc<Session>>>;
-
 /// A client of one cluster. Addresses and lengths are in bytes.
 #[pyclass(frozen, module = "mcomp._core")]
 pub(crate) struct Cluster {
@@ -34,7 +32,7 @@ pub(crate) struct Cluster {
     #[pyo3(get)]
     config: PathBuf,
     /// Shared with the handles of locks.
-    session: Arc<PerProcess<OwnSession>>,
+    session: Arc<RenewedSession>,
 }
 
 /// An allocation at the time of the call.
@@ -71,26 +69,10 @@ impl Cluster {
 
     /// Runs a command. If the session turns out to have ended, for example with a restore, a new one runs it.
     fn command<T: Send>(&self, py: Python<'_>, run: impl Fn(&Session) -> Result<T, Error> + Sync) -> PyResult<T> {
-        call(py, || match run(&*self.session()?) {
-            Err(Error::Metadata { status: Status::NoSession, .. }) => run(&*self.session()?),
+        call(py, || match run(&*self.session.current()?) {
+            Err(Error::Metadata { status: Status::NoSession, .. }) => run(&*self.session.current()?),
             result => result,
         })
-    }
-
-    /// The session of this process. Begins a new one if the servers have ended the last.
-    fn session(&self) -> Result<Arc<Session>, Error> {
-        let own = self.session.get(|_| OwnSession::default());
-        let current = own.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        if let Some(session) = current.filter(|session| !session.is_lost()) {
-            return Ok(session);
-        }
-        // No lock is held while the servers reply. If two threads begin a session, both use the first.
-        let new = Arc::new(self.client.session()?);
-        let mut own = own.lock().unwrap_or_else(PoisonError::into_inner);
-        match &*own {
-            Some(other) if !other.is_lost() => Ok(Arc::clone(other)),
-            _ => Ok(Arc::clone(own.insert(new))),
-        }
     }
 }
 
@@ -110,12 +92,8 @@ impl Cluster {
         }
         let client = call(py, || Client::with_options(options))?;
         let path = std::path::absolute(config.path())?;
-        Ok(Cluster {
-            client,
-            name: config.name().to_owned(),
-            config: path,
-            session: Arc::new(PerProcess::new(OwnSession::default())),
-        })
+        let session = Arc::new(RenewedSession::new(client.clone()));
+        Ok(Cluster { client, name: config.name().to_owned(), config: path, session })
     }
 
     /// Size of the address space.
@@ -252,7 +230,7 @@ impl Cluster {
         labels: Vec<(String, String)>,
         replace: bool,
     ) -> PyResult<Allocation> {
-        call(py, || self.session()?.publish(addr, name, labels, replace)).map(Allocation::from)
+        call(py, || self.session.current()?.publish(addr, name, labels, replace)).map(Allocation::from)
     }
 
     /// Frees an allocation if it still has this generation.
@@ -307,9 +285,8 @@ impl Cluster {
 
     /// Ends the session of this process, which releases its locks.
     fn close(&self, py: Python<'_>) {
-        let own = self.session.get(|_| OwnSession::default());
-        let session = own.lock().unwrap_or_else(PoisonError::into_inner).take();
-        py.detach(|| drop(session));
+        // If this fails, the session expires.
+        py.detach(|| drop(self.session.close()));
     }
 }
 

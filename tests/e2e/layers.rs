@@ -27,7 +27,7 @@ const MAY_IMPORT: &[(&str, &[&str])] = &[
     ("monitor", &["wire", "config", "client", "snapshot"]),
     ("gateway", &["wire", "config", "net", "client", "monitor"]),
     ("cli", &["wire", "config", "shm", "net", "server", "client", "snapshot", "monitor", "gateway"]),
-    ("python", &["config", "process", "client", "cli"]),
+    ("python", &["config", "client", "cli"]),
     ("capi", &["config", "client"]),
     ("tests/support", &["wire", "config", "net"]),
     ("tests/sim", &["wire", "meta", "quorum", "consensus", "coherence"]),

@@ -9,6 +9,7 @@ use signal_hook::iterator::{Handle, Signals};
 use crate::exit::{CliError, Exit};
 use crate::globals::Globals;
 use crate::output;
+use crate::repl_session::close_before_exit;
 
 /// While this value exists, a signal ends the process with a message and exit code 2.
 #[derive(Debug)]
@@ -29,7 +30,7 @@ impl InterruptGuard {
                 report(json, &sentence());
                 // The REPL ends as well. Closing its session keeps its allocations from becoming orphans.
                 if let Some(repl) = repl {
-                    repl.close_before_exit();
+                    close_before_exit(repl);
                 }
                 std::process::exit(i32::from(Exit::UNKNOWN.code()));
             }

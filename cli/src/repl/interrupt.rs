@@ -12,12 +12,13 @@ use std::io::{self, Write};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};
 
+use mcomp_client::RenewedSession;
 use signal_hook::consts::SIGINT;
 use signal_hook::iterator::{Handle, Signals};
 
 use crate::exit::{CliError, Exit};
 use crate::output;
-use crate::repl_session::ReplSession;
+use crate::repl_session::close_before_exit;
 
 /// No command runs.
 const IDLE: u8 = 0;
@@ -34,7 +35,7 @@ pub(super) struct Interrupts {
 
 impl Interrupts {
     /// Before the second Ctrl-C ends the process, it closes the session of `repl`.
-    pub(super) fn catch(repl: &Arc<ReplSession>) -> Result<Interrupts, CliError> {
+    pub(super) fn catch(repl: &Arc<RenewedSession>) -> Result<Interrupts, CliError> {
         let failed = |error: io::Error| CliError::io("listen for signals", &error);
         let mut signals = Signals::new([SIGINT]).map_err(failed)?;
         let (handle, state, repl) = (signals.handle(), Arc::new(AtomicU8::new(IDLE)), Arc::downgrade(repl));
@@ -78,11 +79,11 @@ impl RunningCommand<'_> {
     }
 }
 
-fn end(repl: Option<Arc<ReplSession>>) {
+fn end(repl: Option<Arc<RenewedSession>>) {
     let _ = writeln!(io::stderr(), "\nmcomp: interrupted before the reply: the outcome of the command is unknown");
     // A command may still use the session. The session expires then.
     if let Some(repl) = repl {
-        repl.close_before_exit();
+        close_before_exit(repl);
     }
     std::process::exit(i32::from(Exit::UNKNOWN.code()));
 }

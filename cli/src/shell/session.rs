@@ -1,16 +1,18 @@
 //! Runs the requests of the shell.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use mcomp_client::meta::{Allocation, AllocationSpec};
-use mcomp_client::{Cluster, Error, Lock, Session, Status};
+use mcomp_client::{Cluster, Error, Lock, RenewedSession, Session, Status};
 use mcomp_config::Config;
 use mcomp_monitor::ClusterStatus;
 use serde::Serialize;
 use serde_json::Value;
+use uuid::Uuid;
 
 use super::ops::{OPERATIONS, Operation};
 use super::request::{MemoryChange, ShellRequest};
@@ -46,14 +48,17 @@ pub(super) struct ShellState {
     cluster: Cluster,
     /// Locks that the shell holds, by name. Declared before the session, so that they are released first.
     locks: BTreeMap<String, Lock>,
-    /// Registration with the metadata, made by the first request that needs it.
-    session: Option<Session>,
+    /// Id of the session that has taken the locks.
+    holder: Uuid,
+    session: RenewedSession,
 }
 
 impl ShellState {
     /// Connects with the first request.
     pub(super) fn open(globals: &Globals) -> anyhow::Result<ShellState> {
-        Ok(ShellState { config: globals.config()?, cluster: globals.cluster()?, session: None, locks: BTreeMap::new() })
+        let (config, cluster) = (globals.config()?, globals.cluster()?);
+        let session = RenewedSession::new(cluster.clone());
+        Ok(ShellState { config, cluster, locks: BTreeMap::new(), holder: Uuid::nil(), session })
     }
 
     /// Runs one request. If it fails because the memory was restored, later requests use the restored memory.
@@ -68,16 +73,14 @@ impl ShellState {
         reply
     }
 
-    /// Returns the session. Makes a new one if there is none, or if the servers have ended it.
-    fn session(&mut self) -> Result<&Session, Error> {
-        if self.session.as_ref().is_none_or(Session::is_lost) {
+    /// Returns the session. Forgets the locks of a lost one.
+    fn session(&mut self) -> Result<Arc<Session>, Error> {
+        let session = self.session.current()?;
+        if self.holder != session.id() {
             self.locks.clear();
-            self.session = None;
+            self.holder = session.id();
         }
-        if self.session.is_none() {
-            self.session = Some(self.cluster.session()?);
-        }
-        Ok(self.session.as_ref().expect("made above"))
+        Ok(session)
     }
 
     fn run_in_session(&mut self, request: ShellRequest) -> anyhow::Result<ShellReply> {

@@ -17,7 +17,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use mcomp_client::meta::AllocationSpec;
-use mcomp_client::{Cluster, Kind, Options, Outcome, Role};
+use mcomp_client::{Cluster, Kind, Options, Outcome, RenewedSession, Role};
 use mcomp_wire::control::{RestoreBegin, RestoreEnd};
 use uuid::Uuid;
 
@@ -132,6 +132,35 @@ fn a_session_and_its_locks_stay_with_the_parent() {
     dedicated.fill(0, 8, 1).and_then(|()| dedicated.finish()).unwrap();
     lock.unlock().unwrap();
     session.close().unwrap();
+}
+
+/// Other threads hold the lock of the session during some of the forks.
+#[test]
+fn a_renewed_session_is_renewed_in_a_forked_process() {
+    let servers = TestCluster::start(K, 1, "");
+    let renewed = RenewedSession::new(servers.client());
+    let parent = renewed.current().unwrap().id();
+    let lock = renewed.current().unwrap().lock("job", Duration::ZERO).unwrap();
+    let stop = AtomicBool::new(false);
+    let in_child = || {
+        renewed.close().unwrap();
+        let own = renewed.current().unwrap().id();
+        renewed.close().unwrap();
+        (own != parent).to_string()
+    };
+    let failure = std::thread::scope(|scope| {
+        scope.spawn(|| {
+            while !stop.load(Ordering::Relaxed) {
+                drop(renewed.current());
+            }
+        });
+        let failed = (0..20).map(|_| Child::fork(in_child).report()).find(|report| report != "true");
+        stop.store(true, Ordering::Relaxed);
+        failed
+    });
+    assert_eq!(failure, None);
+    assert_eq!(renewed.current().unwrap().id(), parent);
+    lock.unlock().expect("the parent still holds its lock");
 }
 
 #[test]

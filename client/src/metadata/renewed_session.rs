@@ -1,0 +1,61 @@
+//! A session for programs that outlive their sessions, such as shells and interpreters.
+
+use std::sync::Arc;
+
+use mcomp_process::PerProcess;
+
+use super::Session;
+use crate::lock::{Mutex, MutexGuard};
+use crate::{Cluster, Error};
+
+/// A [`Session`] that begins with its first use, and begins anew after it was lost.
+///
+/// All threads share it. A forked process gets a session of its own: it never waits for a thread of its parent, and never
+/// ends the parent's session. Dropping this value ends the session like [`RenewedSession::close`].
+#[derive(Debug)]
+pub struct RenewedSession {
+    cluster: Cluster,
+    /// A leaf lock. No session begins or is dropped under it, because both wait for the servers.
+    current: PerProcess<Mutex<Option<Arc<Session>>>>,
+}
+
+impl RenewedSession {
+    /// Sends nothing yet.
+    pub fn new(cluster: Cluster) -> RenewedSession {
+        RenewedSession { cluster, current: PerProcess::new(Mutex::default()) }
+    }
+
+    /// Cluster to which the sessions belong.
+    pub fn cluster(&self) -> &Cluster {
+        &self.cluster
+    }
+
+    /// Returns the session of this process. Begins one if there is none, or if the last one is lost.
+    pub fn current(&self) -> Result<Arc<Session>, Error> {
+        if let Some(session) = living(&self.lock()) {
+            return Ok(session);
+        }
+        let new = Arc::new(self.cluster.session()?);
+        let mut current = self.lock();
+        // If two threads have begun a session, both use the first.
+        let session = living(&current).unwrap_or_else(|| Arc::clone(&new));
+        let before = current.replace(Arc::clone(&session));
+        drop(current);
+        drop(before);
+        Ok(session)
+    }
+
+    /// Ends the session of this process, like [`Session::close`]. A session that is in use ends after its last use.
+    pub fn close(&self) -> Result<(), Error> {
+        let session = self.lock().take();
+        session.and_then(Arc::into_inner).map_or(Ok(()), Session::close)
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Option<Arc<Session>>> {
+        self.current.get(|_| Mutex::default()).lock()
+    }
+}
+
+fn living(session: &Option<Arc<Session>>) -> Option<Arc<Session>> {
+    session.as_ref().filter(|session| !session.is_lost()).cloned()
+}

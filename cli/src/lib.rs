@@ -16,6 +16,7 @@ mod exposed;
 mod flags;
 mod globals;
 mod hint;
+mod operations;
 mod output;
 mod repl;
 mod repl_session;

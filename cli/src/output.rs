@@ -18,6 +18,6 @@ pub(crate) use phrases::{count, count_of, id_list, shell_quoted};
 pub(crate) use replacement::Replacement;
 pub(crate) use signal_cleanup::SignalCleanup;
 pub(crate) use stderr::LossyStderr;
-pub(crate) use stdout::{OkReply, ReaderGone, Stdout, is_stdout, json, line, suppress};
+pub(crate) use stdout::{OkReply, ReaderGone, Stdout, is_stdout, json, line, ok, suppress};
 pub(crate) use table::table;
 pub(crate) use text::Text;

@@ -89,11 +89,12 @@ mod tests {
 
     use super::session::ShellReply;
     use super::*;
+    use crate::operations::ValueReply;
 
     #[test]
     fn a_reply_is_one_line_with_the_id_first() {
         let id = to_raw_value("a\nb").unwrap();
-        let reply = Reply { id: &id, outcome: "ok", fields: ShellReply::Value { value: u64::MAX } };
+        let reply = Reply { id: &id, outcome: "ok", fields: ShellReply::Value(ValueReply { value: u64::MAX }) };
         let text = serde_json::to_string(&reply).unwrap();
         assert_eq!(text, r#"{"id":"a\nb","outcome":"ok","value":18446744073709551615}"#);
         let reply = Reply { id: &to_raw_value(&()).unwrap(), outcome: "ok", fields: ShellReply::Nothing {} };

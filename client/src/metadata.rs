@@ -96,6 +96,14 @@ impl Cluster {
         self.find_allocation(&Query::At { addr })
     }
 
+    /// Like [`Cluster::allocation_at`], but does not wait for the servers of the memory. So its bytes may not be zeroed yet.
+    pub fn peek_allocation_at(&self, addr: u64) -> Result<Option<Allocation>, Error> {
+        match self.query(&Query::At { addr })? {
+            QueryResult::Allocation(found) => Ok(found.map(|(allocation, _)| *allocation)),
+            _ => Err(self.unexpected_reply()),
+        }
+    }
+
     /// Returns the allocation with this name, if there is one.
     pub fn allocation_named(&self, name: &str) -> Result<Option<Allocation>, Error> {
         self.find_allocation(&Query::Named { name: name.to_owned() })

@@ -24,7 +24,7 @@ pub(crate) fn run(globals: &Globals) -> anyhow::Result<Exit> {
     let status = request(globals)?;
     let health = &status.health;
     if globals.json {
-        output::json(&output::OkReply::with(health))?;
+        output::ok(health)?;
         return Ok(exit(health.health));
     }
     let ClusterStatus { cluster, n, replicas, .. } = &status;

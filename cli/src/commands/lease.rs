@@ -8,10 +8,11 @@ use mcomp_client::{Cluster, Error, Status};
 use serde_json::json;
 use uuid::Uuid;
 
-use super::allocations::{allocation_json, ok, print_allocations};
+use super::allocations::print_allocations;
 use crate::exit::{CliError, Exit};
 use crate::flags::{InputSource, LeaseArgs, LeaseCommand};
 use crate::globals::Globals;
+use crate::operations::{self, AllocationReply};
 use crate::output::{self, Stdout};
 
 pub(crate) fn run(globals: &Globals, args: LeaseArgs) -> anyhow::Result<Exit> {
@@ -35,12 +36,11 @@ pub(crate) fn run(globals: &Globals, args: LeaseArgs) -> anyhow::Result<Exit> {
 fn grant(globals: &Globals, size: u64, ttl: Duration) -> anyhow::Result<Exit> {
     let session = globals.session(&globals.cluster()?)?;
     let spec = AllocationSpec { size, lease_ms: Some(ttl.as_millis() as u64), ..AllocationSpec::default() };
-    let allocation = session.allocate(spec)?;
+    let allocation = operations::alloc(&session, spec)?;
     session.close()?;
-    let lease = allocation.lease.as_ref().expect("the request has a lease");
     match globals.json {
-        true => output::json(&ok(allocation_json(&allocation)))?,
-        false => output::line(lease.id)?,
+        true => output::ok(allocation)?,
+        false => output::line(allocation.details.lease.expect("the request has a lease"))?,
     }
     Ok(Exit::DONE)
 }
@@ -52,9 +52,9 @@ fn get(globals: &Globals, id: Uuid) -> anyhow::Result<Exit> {
         use base64::Engine;
         let data = cluster.read_vec(allocation.addr, allocation.size)?;
         let data = base64::engine::general_purpose::STANDARD.encode(data);
-        let mut fields = allocation_json(&allocation);
-        fields.insert("data".into(), data.into());
-        output::json(&ok(fields))?;
+        let mut fields = json!(AllocationReply::of(&allocation));
+        fields["data"] = data.into();
+        output::ok(fields)?;
     } else {
         let mut stdout = Stdout::lock();
         cluster.copy_to(allocation.addr, allocation.size, &mut stdout, |_| ())?;
@@ -101,21 +101,20 @@ fn bytes_of(source: InputSource, max: u64) -> anyhow::Result<Vec<u8>> {
 
 fn renew(globals: &Globals, id: Uuid, ttl: Duration) -> anyhow::Result<Exit> {
     let session = globals.session(&globals.cluster()?)?;
-    let lease = session.renew(id, ttl.as_millis() as u64)?;
+    let renewed = operations::renew(&session, id, ttl.as_millis() as u64)?;
     session.close()?;
     if globals.json {
-        let (deadline_ms, remaining_ms) = (lease.deadline_ms, lease.remaining_ms);
-        output::json(&json!({"outcome": "ok", "deadline_ms": deadline_ms, "remaining_ms": remaining_ms}))?;
+        output::ok(renewed)?;
     }
     Ok(Exit::DONE)
 }
 
 fn release(globals: &Globals, id: Uuid) -> anyhow::Result<Exit> {
     let session = globals.session(&globals.cluster()?)?;
-    let size = session.release(id)?;
+    let released = operations::release(&session, id)?;
     session.close()?;
     if globals.json {
-        output::json(&json!({"outcome": "ok", "size": size}))?;
+        output::ok(released)?;
     }
     Ok(Exit::DONE)
 }

@@ -6,35 +6,30 @@ use super::interrupted::InterruptGuard;
 use crate::exit::Exit;
 use crate::flags::{AddArgs, CasArgs, CopyArgs, FillArgs, SwapArgs};
 use crate::globals::Globals;
+use crate::operations::{self, ValueReply};
 use crate::output;
 
 pub(crate) fn cas(globals: &Globals, args: &CasArgs) -> anyhow::Result<Exit> {
-    let cluster = globals.cluster()?;
-    let exchanged = cluster.compare_exchange(args.addr.locate(&cluster, 8)?, args.old, args.new)?;
-    let (swapped, value) = (exchanged.swapped, exchanged.previous);
+    let exchanged = operations::cas(&globals.cluster()?, &args.addr, args.old, args.new)?;
     match globals.json {
-        true => output::json(&json!({"outcome": "ok", "swapped": swapped, "value": value}))?,
-        false => output::line(value)?,
+        true => output::ok(&exchanged)?,
+        false => output::line(exchanged.value)?,
     }
-    Ok(if swapped { Exit::DONE } else { Exit::NEGATIVE })
+    Ok(if exchanged.swapped { Exit::DONE } else { Exit::NEGATIVE })
 }
 
 pub(crate) fn add(globals: &Globals, args: &AddArgs) -> anyhow::Result<Exit> {
-    let cluster = globals.cluster()?;
-    let previous = cluster.fetch_add(args.addr.locate(&cluster, 8)?, args.delta)?;
-    print_previous(globals, previous)
+    print_previous(globals, operations::add(&globals.cluster()?, &args.addr, args.delta)?)
 }
 
 pub(crate) fn swap(globals: &Globals, args: &SwapArgs) -> anyhow::Result<Exit> {
-    let cluster = globals.cluster()?;
-    let previous = cluster.swap(args.addr.locate(&cluster, 8)?, args.new)?;
-    print_previous(globals, previous)
+    print_previous(globals, operations::swap(&globals.cluster()?, &args.addr, args.new)?)
 }
 
-fn print_previous(globals: &Globals, previous: u64) -> anyhow::Result<Exit> {
+fn print_previous(globals: &Globals, previous: ValueReply) -> anyhow::Result<Exit> {
     match globals.json {
-        true => output::json(&json!({"outcome": "ok", "value": previous}))?,
-        false => output::line(previous)?,
+        true => output::ok(previous)?,
+        false => output::line(previous.value)?,
     }
     Ok(Exit::DONE)
 }

@@ -150,7 +150,7 @@ pub(crate) fn own_id(config: &Config, id: Option<u32>) -> Result<u32, ConfigErro
 /// Prints that the process is ready. Ignores a closed stdout.
 pub(crate) fn say_ready(globals: &Globals, text: &str, fields: &impl Serialize) {
     let _ = match globals.json {
-        true => output::json(&output::OkReply::with(fields)),
+        true => output::ok(fields),
         false => output::line(text),
     };
 }

@@ -16,13 +16,14 @@ use mcomp_config::{Config, ConfigError};
 use mcomp_snapshot::file::{Chain, FileError, Folder, PruneScope, SnapshotEntry, SnapshotFile, SnapshotState};
 use mcomp_snapshot::{create as create_snapshot, is_in_object_store};
 use mcomp_wire::control::{SnapshotCreated, SnapshotProgress};
-use serde_json::{Value, json};
+use serde_json::json;
 
 use crate::exit::{CliError, Exit};
 use crate::flags::{
     CreateArgs, ExportArgs, FileArgs, FolderFlag, PruneArgs, SnapshotArgs, SnapshotCommand, VerifyArgs,
 };
 use crate::globals::Globals;
+use crate::operations::SnapshotReply;
 use crate::output::{self, SignalCleanup, progress};
 
 /// Runs a subcommand.
@@ -99,7 +100,7 @@ fn create(globals: &Globals, which: FolderFlag, args: &CreateArgs) -> anyhow::Re
         created.path = folder.join(&created.name).display().to_string();
     }
     match globals.json {
-        true => output::json(&created_json(&created))?,
+        true => output::ok(SnapshotReply::of(&created))?,
         false => output::line(&created.path)?,
     }
     globals.note_on_terminal(created_note(&created, args.incremental));
@@ -110,21 +111,6 @@ fn create(globals: &Globals, which: FolderFlag, args: &CreateArgs) -> anyhow::Re
         );
     }
     Ok(Exit::DONE)
-}
-
-/// JSON of a new snapshot.
-fn created_json(created: &SnapshotCreated) -> Value {
-    json!({
-        "outcome": "ok",
-        "path": created.path,
-        "name": created.name,
-        "cut": created.cut,
-        "full": created.full,
-        "bytes": created.memory_bytes,
-        "file_bytes": created.file_bytes,
-        "hold_us": created.hold_us,
-        "took_us": created.took_us,
-    })
 }
 
 fn created_note(created: &SnapshotCreated, incremental: bool) -> String {

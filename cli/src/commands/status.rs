@@ -22,7 +22,7 @@ pub(crate) fn run(globals: &Globals) -> anyhow::Result<Exit> {
     let cluster = Cluster::connect(&config)?;
     let status = ClusterStatus::request(&config, &cluster);
     match globals.json {
-        true => output::json(&output::OkReply::with(&status))?,
+        true => output::ok(&status)?,
         false => output::line(text(&status))?,
     }
     if let Some(hint) = hint_without_servers(&status) {

@@ -43,7 +43,7 @@ pub(crate) fn run(globals: &Globals) -> anyhow::Result<Exit> {
     }
     live = monitor.live(0);
     match globals.json {
-        true => output::json(&output::OkReply::with(live))?,
+        true => output::ok(live)?,
         false => output::line(Screen::new(&monitor, &live, 0).text())?,
     }
     Ok(Exit::DONE)

@@ -91,6 +91,11 @@ pub(crate) fn line(text: impl fmt::Display) -> io::Result<()> {
     Stdout::lock().write_all(format!("{text}\n").as_bytes())
 }
 
+/// Prints the reply of a successful command as one line of JSON.
+pub(crate) fn ok(reply: impl Serialize) -> io::Result<()> {
+    json(&OkReply::with(reply))
+}
+
 /// Prints one line of JSON.
 pub(crate) fn json(value: &impl Serialize) -> io::Result<()> {
     let mut bytes = serde_json::to_vec(value)?;

@@ -126,9 +126,16 @@ const LOCK_TOKEN: ReplyField = reply("fence", "number", "fencing token of the lo
 const ALLOCATED: &[ReplyField] = &[
     reply("addr", "number", "first address"),
     reply("size", "number", "number of bytes"),
+    reply("capacity", "number", "number of reserved bytes, at least size"),
     reply("generation", "number", "number that no other allocation has"),
+    reply("name", "string or null", "name of the allocation"),
+    reply("owner", "string or null", "session that owns the allocation, or \"orphaned\""),
     reply("lease", "string or null", "id of the lease"),
     reply("fence", "number or null", "fencing token of the lease"),
+    reply("remaining_ms", "number or null", "remaining time of the lease"),
+    reply("shared", "boolean or null", "whether writes without the lease are allowed"),
+    reply("created_ms", "number", "time of the allocation, in milliseconds of the cluster's time"),
+    reply("labels", "object", "labels with their values"),
 ];
 
 /// All operations.
@@ -280,14 +287,17 @@ pub(super) const OPERATIONS: &[Operation] = &[
         op: "renew",
         effect: "Extends a lease.",
         fields: &[LEASE, required("lease_ms", FieldType::Number, "new remaining time")],
-        reply: &[reply("deadline_ms", "number", DEADLINE)],
+        reply: &[
+            reply("deadline_ms", "number", DEADLINE),
+            reply("remaining_ms", "number", "remaining time of the lease"),
+        ],
         example: r#"{"op":"renew","lease":"6c1de4d5-0c58-4d0b-9a3e-4a8f6f0a2b11","lease_ms":60000}"#,
     },
     Operation {
         op: "release",
         effect: "Ends a lease, and frees its memory.",
         fields: &[LEASE],
-        reply: &[reply("deadline_ms", "number", "always 0")],
+        reply: &[reply("deadline_ms", "number", "always 0"), reply("size", "number", "number of freed bytes")],
         example: r#"{"op":"release","lease":"6c1de4d5-0c58-4d0b-9a3e-4a8f6f0a2b11"}"#,
     },
     Operation {
@@ -310,9 +320,13 @@ pub(super) const OPERATIONS: &[Operation] = &[
         fields: &[optional("incremental", FieldType::Boolean, "false", "save only changes since the last snapshot")],
         reply: &[
             reply("path", "string", "path of the file on the machine that wrote it"),
+            reply("name", "string", "name of the file"),
             reply("cut", "string", "id of the snapshot"),
+            reply("full", "boolean", "whether the snapshot is full"),
             reply("bytes", "number", "bytes of memory in the file"),
+            reply("file_bytes", "number", "size of the file"),
             reply("hold_us", "number", "longest time for which a server withheld replies, in microseconds"),
+            reply("took_us", "number", "time from the request to the finished file, in microseconds"),
         ],
         example: r#"{"op":"snapshot"}"#,
     },

@@ -6,19 +6,21 @@ use std::time::Duration;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use mcomp_client::meta::{Allocation, AllocationSpec};
+use mcomp_client::meta::AllocationSpec;
 use mcomp_client::{Cluster, Error, Lock, RenewedSession, Session, Status};
 use mcomp_config::Config;
 use mcomp_monitor::ClusterStatus;
 use serde::Serialize;
-use serde_json::Value;
 use uuid::Uuid;
 
 use super::ops::{OPERATIONS, Operation};
 use super::request::{MemoryChange, ShellRequest};
-use crate::commands::allocations::{allocation_json, allocations_json, space_json};
 use crate::exit::{CliError, Exit};
 use crate::globals::Globals;
+use crate::operations::{
+    self, AllocationReply, ExchangeReply, FreeReply, ListReply, ReleaseReply, RenewReply, SnapshotReply, SpaceReply,
+    ValueReply,
+};
 
 /// Maximum length of one read in bytes.
 const READ_LEN_MAX: u64 = 16 << 20;
@@ -30,13 +32,16 @@ pub(super) enum ShellReply {
     Nothing {},
     Data { data: String },
     Checksum { crc32: u32 },
-    Exchanged { swapped: bool, value: u64 },
-    Value { value: u64 },
+    Exchanged(ExchangeReply),
+    Value(ValueReply),
+    Allocation(AllocationReply),
+    Freed(FreeReply),
+    List(ListReply),
+    Space(SpaceReply),
+    Renewed(RenewReply),
+    Released(ReleaseReply),
+    Snapshot(SnapshotReply),
     Status(Box<ClusterStatus>),
-    Snapshot { path: String, cut: String, bytes: u64, hold_us: u64 },
-    Json(Value),
-    Allocation { addr: u64, size: u64, generation: u64, lease: Option<String>, fence: Option<u64> },
-    Deadline { deadline_ms: u64 },
     Fence { fence: u64 },
     Help { ops: &'static [Operation] },
 }
@@ -63,9 +68,6 @@ impl ShellState {
 
     /// Runs one request. If it fails because the memory was restored, later requests use the restored memory.
     pub(super) fn run(&mut self, request: ShellRequest) -> anyhow::Result<ShellReply> {
-        if let ShellRequest::Snapshot { incremental } = request {
-            return self.snapshot(incremental);
-        }
         let reply = if needs_session(&request) { self.run_in_session(request) } else { self.run_alone(request) };
         if reply.as_ref().is_err_and(|error| matches!(error.downcast_ref(), Some(Error::StaleEpoch { .. }))) {
             self.cluster.reconnect();
@@ -87,28 +89,20 @@ impl ShellState {
         Ok(match request {
             ShellRequest::Alloc { size, name, lease_ms } => {
                 let spec = AllocationSpec { size, name, lease_ms, ..AllocationSpec::default() };
-                reply_of(self.session()?.allocate(spec)?)
+                ShellReply::Allocation(operations::alloc(&*self.session()?, spec)?)
             }
             ShellRequest::Free { addr } => {
                 let (addr, generation) = addr.allocation_start(&self.cluster)?;
-                // The generation makes sure that the reply describes the allocation that was freed.
-                let allocation = self.cluster.allocation_at(addr)?;
-                let generation = generation.or(allocation.as_ref().map(|allocation| allocation.generation));
-                self.session()?.free(addr, generation)?;
-                allocation.map_or(ShellReply::Nothing {}, reply_of)
+                ShellReply::Freed(operations::free(&*self.session()?, addr, generation)?)
             }
             ShellRequest::Realloc { addr, size } => {
                 let (addr, generation) = addr.allocation_start(&self.cluster)?;
-                reply_of(self.session()?.resize(addr, size, generation)?)
+                ShellReply::Allocation(operations::realloc(&*self.session()?, addr, size, generation)?)
             }
             ShellRequest::Renew { lease, lease_ms } => {
-                let lease = self.session()?.renew(lease, lease_ms)?;
-                ShellReply::Deadline { deadline_ms: lease.deadline_ms }
+                ShellReply::Renewed(operations::renew(&*self.session()?, lease, lease_ms)?)
             }
-            ShellRequest::Release { lease } => {
-                self.session()?.release(lease)?;
-                ShellReply::Deadline { deadline_ms: 0 }
-            }
+            ShellRequest::Release { lease } => ShellReply::Released(operations::release(&*self.session()?, lease)?),
             ShellRequest::Lock { name, wait_ms } => {
                 let lock = self.session()?.lock(&name, Duration::from_millis(wait_ms))?;
                 let fence = lock.fence().number;
@@ -146,22 +140,16 @@ impl ShellState {
             ShellRequest::Change { change, fence: Some(fence) } => change_memory(&cluster.fenced(fence), change)?,
             ShellRequest::Help => ShellReply::Help { ops: OPERATIONS },
             ShellRequest::Status => ShellReply::Status(Box::new(ClusterStatus::request(&self.config, cluster))),
-            ShellRequest::Ls => ShellReply::Json(allocations_json(&cluster.allocations()?)),
-            ShellRequest::Stat { addr: None } => ShellReply::Json(space_json(&cluster.space_report()?)),
+            ShellRequest::Ls => ShellReply::List(ListReply::of(&cluster.allocations()?)),
+            ShellRequest::Stat { addr: None } => ShellReply::Space(SpaceReply::of(&cluster.space_report()?)),
             ShellRequest::Stat { addr: Some(addr) } => {
-                ShellReply::Json(allocation_json(&addr.allocation(cluster)?).into())
+                ShellReply::Allocation(AllocationReply::of(&addr.allocation(cluster)?))
             }
-            _ => unreachable!("`run` handles the other requests"),
-        })
-    }
-
-    fn snapshot(&self, incremental: bool) -> anyhow::Result<ShellReply> {
-        let created = mcomp_snapshot::create(&self.config, incremental, &mut |_| ())?;
-        Ok(ShellReply::Snapshot {
-            path: created.path,
-            cut: created.cut.to_string(),
-            bytes: created.memory_bytes,
-            hold_us: created.hold_us,
+            ShellRequest::Snapshot { incremental } => {
+                let created = mcomp_snapshot::create(&self.config, incremental, &mut |_| ())?;
+                ShellReply::Snapshot(SnapshotReply::of(&created))
+            }
+            _ => unreachable!("`needs_session` selects the other requests"),
         })
     }
 }
@@ -174,23 +162,12 @@ fn change_memory(cluster: &Cluster, change: MemoryChange) -> anyhow::Result<Shel
             cluster.copy(from.locate(cluster, len)?, to.locate(cluster, len)?, len)?
         }
         MemoryChange::Cas { addr, old, new } => {
-            let exchanged = cluster.compare_exchange(addr.locate(cluster, 8)?, old, new)?;
-            return Ok(ShellReply::Exchanged { swapped: exchanged.swapped, value: exchanged.previous });
+            return Ok(ShellReply::Exchanged(operations::cas(cluster, &addr, old, new)?));
         }
-        MemoryChange::Add { addr, delta } => {
-            return Ok(ShellReply::Value { value: cluster.fetch_add(addr.locate(cluster, 8)?, delta)? });
-        }
-        MemoryChange::Swap { addr, new } => {
-            return Ok(ShellReply::Value { value: cluster.swap(addr.locate(cluster, 8)?, new)? });
-        }
+        MemoryChange::Add { addr, delta } => return Ok(ShellReply::Value(operations::add(cluster, &addr, delta)?)),
+        MemoryChange::Swap { addr, new } => return Ok(ShellReply::Value(operations::swap(cluster, &addr, new)?)),
     }
     Ok(ShellReply::Nothing {})
-}
-
-fn reply_of(allocation: Allocation) -> ShellReply {
-    let Allocation { addr, size, generation, lease, .. } = allocation;
-    let (lease, fence) = lease.map(|lease| (lease.id.to_string(), lease.fence)).unzip();
-    ShellReply::Allocation { addr, size, generation, lease, fence }
 }
 
 /// Whether a request changes allocations, leases or locks.

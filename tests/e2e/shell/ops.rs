@@ -127,6 +127,29 @@ fn ls_and_stat_equal_the_commands() {
 }
 
 #[test]
+fn operations_have_the_fields_of_their_commands() {
+    let cluster = setup().start();
+    let mut shell = Shell::start(&cluster);
+    let mut compare = |request: Value, args: &[&str]| {
+        let by_command: Value = serde_json::from_slice(&cluster.ok(&[args, &["--json"]].concat())).expect("JSON");
+        let by_shell = shell.ok(request);
+        assert_eq!(field_names(&by_shell), field_names(&by_command), "{args:?}");
+        (by_shell, by_command)
+    };
+    compare(json!({"op": "alloc", "size": 8, "name": "a"}), &["alloc", "8", "--name", "b"]);
+    compare(json!({"op": "realloc", "addr": "a", "size": 9}), &["realloc", "b", "9"]);
+    compare(json!({"op": "free", "addr": "a"}), &["free", "b"]);
+    let (own, other) =
+        compare(json!({"op": "alloc", "size": 8, "lease_ms": 60_000}), &["alloc", "8", "--lease", "60s"]);
+    let (own, other) = (&own["lease"], other["lease"].as_str().expect("an id"));
+    compare(json!({"op": "renew", "lease": own, "lease_ms": 60_000}), &["lease", "renew", other, "60s"]);
+    let (by_shell, by_command) = compare(json!({"op": "release", "lease": own}), &["lease", "release", other]);
+    assert_eq!((&by_shell["size"], &by_command["deadline_ms"]), (&json!(8), &json!(0)));
+    compare(json!({"op": "snapshot"}), &["snapshot", "create"]);
+    shell.end();
+}
+
+#[test]
 fn free_returns_the_freed_allocation() {
     let cluster = setup().start_servers();
     let mut shell = Shell::start(&cluster);
@@ -307,7 +330,8 @@ fn a_snapshot_contains_exactly_the_earlier_lines() {
     shell.ok(json!({"op": "write", "addr": K - 3, "text": "before"}));
     let created = shell.ok(json!({"op": "snapshot"}));
     shell.ok(json!({"op": "write", "addr": K - 3, "text": "after!"}));
-    assert_eq!(field_names(&created), "bytes cut hold_us outcome path".split_whitespace().collect(), "{created}");
+    let fields = "bytes cut file_bytes full hold_us name outcome path took_us";
+    assert_eq!(field_names(&created), fields.split_whitespace().collect(), "{created}");
     assert!(created["hold_us"].is_u64() && created["bytes"].is_u64(), "{created}");
     let path = created["path"].as_str().expect("a path");
     assert!(Path::new(path).starts_with(cluster.snapshot_dir()), "{path}");

@@ -125,7 +125,7 @@ fn known_kind(kind: &str) -> &'static str {
 
 fn print(globals: &Globals, result: &ControlResult) -> io::Result<()> {
     match globals.json {
-        true => output::json(&output::OkReply::with(result)),
+        true => output::ok(result),
         false => output::line(result),
     }
 }

@@ -1,0 +1,232 @@
+//! Operations that both a command and `mcomp shell` offer, with their replies.
+//!
+//! Each has one reply type, so both print the same fields. docs/shell.md describes them.
+//!
+//! Leaves out reads, writes, fills and copies: the commands stream their bytes and report interruptions.
+
+use std::collections::BTreeMap;
+
+use mcomp_client::meta::{Allocation, AllocationSpec, Owner, SpaceReport};
+use mcomp_client::{Cluster, Error, Place, Session};
+use mcomp_wire::control::SnapshotCreated;
+use serde::Serialize;
+use uuid::Uuid;
+
+/// Reply to `cas`.
+#[derive(Debug, Serialize)]
+pub(crate) struct ExchangeReply {
+    pub(crate) swapped: bool,
+    /// Value before the operation.
+    pub(crate) value: u64,
+}
+
+/// Reply to `add` and `swap`.
+#[derive(Debug, Serialize)]
+pub(crate) struct ValueReply {
+    /// Value before the operation.
+    pub(crate) value: u64,
+}
+
+/// Reply to `alloc`, `realloc`, and `stat` of one allocation.
+#[derive(Debug, Serialize)]
+pub(crate) struct AllocationReply {
+    pub(crate) addr: u64,
+    size: u64,
+    #[serde(flatten)]
+    pub(crate) details: AllocationDetails,
+}
+
+/// Fields of an allocation besides its place.
+#[derive(Debug, Serialize)]
+pub(crate) struct AllocationDetails {
+    capacity: u64,
+    generation: u64,
+    name: Option<String>,
+    owner: Option<String>,
+    pub(crate) lease: Option<Uuid>,
+    pub(crate) fence: Option<u64>,
+    remaining_ms: Option<u64>,
+    shared: Option<bool>,
+    created_ms: u64,
+    labels: BTreeMap<String, String>,
+}
+
+/// Reply to `free`.
+#[derive(Debug, Serialize)]
+pub(crate) struct FreeReply {
+    addr: u64,
+    pub(crate) size: u64,
+    /// Missing if another program made the allocation during the operation.
+    #[serde(flatten)]
+    details: Option<AllocationDetails>,
+}
+
+/// Reply to `ls`.
+#[derive(Debug, Serialize)]
+pub(crate) struct ListReply {
+    allocations: Vec<AllocationReply>,
+}
+
+/// Reply to `stat` of the whole memory.
+#[derive(Debug, Serialize)]
+pub(crate) struct SpaceReply {
+    pub(crate) size: u64,
+    pub(crate) requested: u64,
+    pub(crate) allocated: u64,
+    pub(crate) free: u64,
+    pub(crate) quarantined: u64,
+    pub(crate) largest_free: u64,
+    pub(crate) internal_fragmentation: f64,
+    pub(crate) external_fragmentation: f64,
+    pub(crate) allocations: u64,
+    pub(crate) leases: u64,
+    pub(crate) sessions: u64,
+    pub(crate) servers: Vec<ServerSpace>,
+}
+
+/// Free memory of one server.
+#[derive(Debug, Serialize)]
+pub(crate) struct ServerSpace {
+    pub(crate) free: u64,
+    pub(crate) largest_free: u64,
+}
+
+/// Reply to `renew`.
+#[derive(Debug, Serialize)]
+pub(crate) struct RenewReply {
+    deadline_ms: u64,
+    remaining_ms: u64,
+}
+
+/// Reply to `release`.
+#[derive(Debug, Serialize)]
+pub(crate) struct ReleaseReply {
+    /// Always 0.
+    deadline_ms: u64,
+    size: u64,
+}
+
+/// Reply to `snapshot`.
+#[derive(Debug, Serialize)]
+pub(crate) struct SnapshotReply {
+    path: String,
+    name: String,
+    cut: Uuid,
+    full: bool,
+    bytes: u64,
+    file_bytes: u64,
+    hold_us: u64,
+    took_us: u64,
+}
+
+pub(crate) fn cas(cluster: &Cluster, place: &Place, old: u64, new: u64) -> Result<ExchangeReply, Error> {
+    let exchanged = cluster.compare_exchange(place.locate(cluster, 8)?, old, new)?;
+    Ok(ExchangeReply { swapped: exchanged.swapped, value: exchanged.previous })
+}
+
+pub(crate) fn add(cluster: &Cluster, place: &Place, delta: u64) -> Result<ValueReply, Error> {
+    Ok(ValueReply { value: cluster.fetch_add(place.locate(cluster, 8)?, delta)? })
+}
+
+pub(crate) fn swap(cluster: &Cluster, place: &Place, new: u64) -> Result<ValueReply, Error> {
+    Ok(ValueReply { value: cluster.swap(place.locate(cluster, 8)?, new)? })
+}
+
+pub(crate) fn alloc(session: &Session, spec: AllocationSpec) -> Result<AllocationReply, Error> {
+    Ok(AllocationReply::of(&session.allocate(spec)?))
+}
+
+pub(crate) fn realloc(
+    session: &Session,
+    addr: u64,
+    size: u64,
+    generation: Option<u64>,
+) -> Result<AllocationReply, Error> {
+    Ok(AllocationReply::of(&session.resize(addr, size, generation)?))
+}
+
+pub(crate) fn free(session: &Session, addr: u64, generation: Option<u64>) -> Result<FreeReply, Error> {
+    let found = session.cluster().peek_allocation_at(addr)?.filter(|found| found.addr == addr);
+    // The generation makes sure that the reply describes the allocation that was freed.
+    let generation = generation.or(found.as_ref().map(|found| found.generation));
+    let size = session.free(addr, generation)?;
+    let freed = found.filter(|found| Some(found.generation) == generation);
+    Ok(FreeReply { addr, size, details: freed.as_ref().map(AllocationDetails::of) })
+}
+
+pub(crate) fn renew(session: &Session, lease: Uuid, lease_ms: u64) -> Result<RenewReply, Error> {
+    let lease = session.renew(lease, lease_ms)?;
+    Ok(RenewReply { deadline_ms: lease.deadline_ms, remaining_ms: lease.remaining_ms })
+}
+
+pub(crate) fn release(session: &Session, lease: Uuid) -> Result<ReleaseReply, Error> {
+    Ok(ReleaseReply { deadline_ms: 0, size: session.release(lease)? })
+}
+
+impl AllocationReply {
+    pub(crate) fn of(allocation: &Allocation) -> AllocationReply {
+        AllocationReply { addr: allocation.addr, size: allocation.size, details: AllocationDetails::of(allocation) }
+    }
+}
+
+impl AllocationDetails {
+    fn of(allocation: &Allocation) -> AllocationDetails {
+        let lease = allocation.lease.as_ref();
+        let owner = match allocation.owner {
+            Owner::Session(id) => Some(id.to_string()),
+            Owner::Cluster => None,
+            Owner::Orphaned => Some("orphaned".to_owned()),
+        };
+        AllocationDetails {
+            capacity: allocation.capacity,
+            generation: allocation.generation,
+            name: allocation.name.clone(),
+            owner,
+            lease: lease.map(|lease| lease.id),
+            fence: lease.map(|lease| lease.fence),
+            remaining_ms: lease.map(|lease| lease.remaining_ms),
+            shared: lease.map(|lease| lease.shared),
+            created_ms: allocation.created_ms,
+            labels: allocation.labels.iter().cloned().collect(),
+        }
+    }
+}
+
+impl ListReply {
+    pub(crate) fn of(allocations: &[Allocation]) -> ListReply {
+        ListReply { allocations: allocations.iter().map(AllocationReply::of).collect() }
+    }
+}
+
+impl SpaceReply {
+    pub(crate) fn of(report: &SpaceReport) -> SpaceReply {
+        let SpaceReport { size, requested, allocated, quarantined, largest_free, .. } = *report;
+        let free = size - allocated - quarantined;
+        SpaceReply {
+            size,
+            requested,
+            allocated,
+            free,
+            quarantined,
+            largest_free,
+            internal_fragmentation: share(allocated - requested, allocated),
+            external_fragmentation: share(free - largest_free, free),
+            allocations: report.allocations,
+            leases: report.leases,
+            sessions: report.sessions,
+            servers: report.servers.iter().map(|&(free, largest_free)| ServerSpace { free, largest_free }).collect(),
+        }
+    }
+}
+
+/// A part as a fraction of the whole, from 0 to 1.
+fn share(part: u64, whole: u64) -> f64 {
+    if whole == 0 { 0.0 } else { part as f64 / whole as f64 }
+}
+
+impl SnapshotReply {
+    pub(crate) fn of(created: &SnapshotCreated) -> SnapshotReply {
+        let SnapshotCreated { cut, name, path, full, memory_bytes, file_bytes, hold_us, took_us } = created.clone();
+        SnapshotReply { path, name, cut, full, bytes: memory_bytes, file_bytes, hold_us, took_us }
+    }
+}

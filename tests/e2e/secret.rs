@@ -1,14 +1,15 @@
 //! `mcomp secret`, and clusters with a secret: keys are created, used by every command, replaced while the cluster
 //! runs, and removed.
 
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
+use std::os::unix::process::CommandExt;
 use std::path::Path;
 
 use mcomp_net::auth::Keyring;
 use mcomp_wire::Role;
 use serde_json::{Value, json};
 
-use crate::harness::{Cluster, Setup, mcomp};
+use crate::harness::{Cluster, Setup, is_root_or_skip, mcomp};
 
 /// Runs a command that must exit with `code`, and returns stdout, and for errors also stderr.
 fn run(cluster: &Cluster, args: &[&str], code: i32) -> String {
@@ -151,6 +152,21 @@ fn public_addresses_need_a_secret() {
     std::fs::write(cluster.config_path(), text + "[security]\nsecret_file = \"mcomp.secret\"\n").unwrap();
     run(&cluster, &["secret", "create"], 0);
     assert!(check().stderr.is_empty(), "{:?}", check());
+}
+
+#[test]
+fn without_a_secret_another_user_is_told_the_owner() {
+    if !is_root_or_skip("only root can run a command as another user") {
+        return;
+    }
+    let cluster = Setup::new(1, "64KiB").start();
+    for path in [cluster.dir.path(), cluster.config_path()] {
+        std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o755)).unwrap();
+    }
+    let output = cluster.command(&["snapshot", "create"]).uid(54321).gid(54321).output().expect("mcomp runs");
+    let message = String::from_utf8_lossy(&output.stderr);
+    assert_eq!(output.status.code(), Some(77), "{message}");
+    assert!(message.contains("the role admin is for user 0") && message.contains("user 54321"), "{message}");
 }
 
 /// Large reads from the segment have a MAC over all blocks, although the blocks are sent separately.

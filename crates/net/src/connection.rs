@@ -9,6 +9,7 @@ use std::os::fd::OwnedFd;
 use std::time::{Duration, Instant};
 
 use mcomp_wire::control::{self, Challenge, Hello, Welcome, features};
+use mcomp_wire::sentences::is_secret_required;
 use mcomp_wire::{Corrections, FrameError, Header, Kind, Status, flags, limits};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -157,7 +158,7 @@ impl Connection {
             // A server that requires a proof cuts its sentence to the bytes that it has received. So this side explains
             // the rejection.
             None => self.call(Kind::Hello, hello).map_err(|error| match error {
-                CallError::Refused { status: Status::Denied, ref message } if !message.contains("TLS") => denied(
+                CallError::Refused { status: Status::Denied, ref message } if is_secret_required(message) => denied(
                     "it requires a secret, and this side has none: set security.secret_file to that of the cluster",
                 ),
                 error => error,

@@ -18,6 +18,7 @@ mod placement;
 mod problem;
 pub mod replica;
 mod request;
+pub mod sentences;
 mod space;
 mod status;
 

@@ -84,7 +84,7 @@ impl ServedConnection {
         let (mut proof, challenge) = match proof {
             Ok(Some(proof)) => proof,
             Ok(None) => {
-                let message = "this server requires authentication: set security.secret_file";
+                let message = mcomp_wire::sentences::SECRET_REQUIRED;
                 return Err(self.deny(frame, RejectionCause::NoProof, message));
             }
             Err(error) => return Err(self.refuse_and_end(frame.header, Status::Internal, &error.to_string())),

@@ -71,7 +71,7 @@ impl PeerConnection {
         let denied = |cause, message: &str| RequestFailure::from(ServiceError::because(cause, Status::Denied, message));
         let server_proof = ServerProof::new(keyring, &frame.header, self.inbox.body(frame), hello)?;
         let Some((mut server_proof, challenge)) = server_proof else {
-            return Err(denied(RejectionCause::NoProof, "this process requires a secret: set security.secret_file"));
+            return Err(denied(RejectionCause::NoProof, mcomp_wire::sentences::SECRET_REQUIRED));
         };
         let body = encode(&challenge);
         let (kind, request_id, flags) = (Kind::Challenge as u8, frame.header.request_id, flags::ANSWER);

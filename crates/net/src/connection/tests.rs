@@ -1,5 +1,7 @@
 //! Frames that a connection sends by itself, received by a listener that plays the server.
 
+use mcomp_wire::sentences::SECRET_REQUIRED;
+
 use super::*;
 use crate::{Credentials, Listener, Stream, begin_frame, finish_frame};
 
@@ -61,22 +63,36 @@ fn bye_is_a_valid_request() {
     }
 }
 
-#[test]
-fn a_long_rejection_is_cut_to_one_sentence() {
-    let endpoint = Endpoint::Unix(format!("mcomp-net-long-rejection.{}", std::process::id()));
+/// The message of a connection without a secret whose HELLO is rejected with `status` and `body`.
+fn message_of_rejection(status: Status, body: &[u8]) -> String {
+    let endpoint = Endpoint::Unix(format!("mcomp-net-rejection.{}.{}", status.word(), std::process::id()));
     let listener = Listener::bind(&endpoint).unwrap();
     let refused = std::thread::scope(|scope| {
         scope.spawn(|| {
             let mut stream = listener.accept().unwrap();
             let hello = receive(&mut ReceiveBuffer::new(limits::MAX_HELLO), &mut stream);
-            let answer = Header { flags: flags::ANSWER, status: Status::Busy as u16, ..hello.header };
-            let mut body = vec![b'x'; limits::MAX_BODY];
-            body[..4].copy_from_slice(b"\x1b[2J");
-            stream.write_all(&[&answer.for_body(&body, false).emit()[..], &body].concat()).unwrap();
+            let answer = Header { flags: flags::ANSWER, status: status as u16, ..hello.header };
+            stream.write_all(&[&answer.for_body(body, false).emit()[..], body].concat()).unwrap();
         });
         Connection::open(&endpoint, &hello(0), TIMEOUTS, Credentials::default())
     });
     let Err(ConnectError::Refused { message, .. }) = refused else { panic!("{refused:?}") };
+    message
+}
+
+#[test]
+fn only_the_rejection_for_a_missing_secret_is_explained() {
+    let explained = message_of_rejection(Status::Denied, &SECRET_REQUIRED.as_bytes()[..20]);
+    assert!(explained.starts_with("it requires a secret"), "{explained}");
+    let other = "without a secret, the role admin is for user 0";
+    assert_eq!(message_of_rejection(Status::Denied, other.as_bytes()), other);
+}
+
+#[test]
+fn a_long_rejection_is_cut_to_one_sentence() {
+    let mut body = vec![b'x'; limits::MAX_BODY];
+    body[..4].copy_from_slice(b"\x1b[2J");
+    let message = message_of_rejection(Status::Busy, &body);
     assert_eq!(message.chars().count(), limits::MAX_MESSAGE);
     assert!(message.starts_with("\u{fffd}[2Jx"), "{message:?}");
 }

@@ -13,6 +13,7 @@ use mcomp_pager::Pager;
 use mcomp_shm::{MemoryState, ReplicaState, Segment};
 use mcomp_wire::control::{Hello, address_checksum, features};
 use mcomp_wire::meta::Fence;
+use mcomp_wire::sentences::{Mismatch, Sides};
 use mcomp_wire::{ClusterSize, Header, NewMemory, ReplicaPlacement, Request, Role, Space, Status, flags};
 use parking_lot::{Condvar, Mutex};
 
@@ -249,10 +250,6 @@ impl ServerContext {
 
     /// Rejects a client that expects another cluster, server or address space.
     pub(crate) fn check_hello(&self, hello: &Hello) -> Result<(), RequestError> {
-        let wrong = |what: &str, theirs: String, ours: String| {
-            let message = format!("{what} is {ours} here and {theirs} in the mcomp.cfg of the client");
-            Err(RequestError::new(Status::WrongCluster, message))
-        };
         if self.is_stopping() {
             return Err(RequestError::new(Status::Busy, "this server is stopping"));
         }
@@ -260,36 +257,42 @@ impl ServerContext {
             let message = "this server has no secret, and the client has one: set security.secret_file here too";
             return Err(RequestError::new(Status::Denied, message));
         }
+        match self.mismatch(hello) {
+            Some(mismatch) => Err(RequestError::new(Status::WrongCluster, mismatch.to_string())),
+            None => Ok(()),
+        }
+    }
+
+    /// The first difference between `hello` and this server.
+    fn mismatch(&self, hello: &Hello) -> Option<Mismatch> {
         if hello.cluster != self.cluster {
-            return wrong("the cluster's name", format!("{:?}", hello.cluster), format!("{:?}", self.cluster));
+            return Some(Mismatch::Cluster(Sides { process: self.cluster.clone(), client: hello.cluster.clone() }));
         }
         if hello.server != self.id {
-            return wrong("the server's id", hello.server.to_string(), self.id.to_string());
+            return Some(Mismatch::Server(Sides { process: self.id, client: hello.server }));
         }
-        if let Some(theirs) = features::replicas(hello.features).filter(|replicas| *replicas != self.replica_count) {
-            return wrong("the number of replicas", theirs.to_string(), self.replica_count.to_string());
+        if let Some(client) = features::replicas(hello.features).filter(|replicas| *replicas != self.replica_count) {
+            return Some(Mismatch::Replicas(Sides { process: self.replica_count, client }));
         }
+        let n = Sides { process: *self.servers.end(), client: hello.n };
+        let k = Sides { process: self.space.k(), client: hello.k };
         // A node works on the whole memory, so it must know all servers.
-        let is_right = match (hello.role, hello.n) {
-            (_, 0) => true,
-            (Role::Node, n) => n == *self.servers.end(),
-            (_, n) => self.servers.contains(&n),
+        let accepts_n = match hello.role {
+            _ if hello.n == 0 => true,
+            Role::Node => !n.differ(),
+            _ => self.servers.contains(&hello.n),
         };
-        if hello.k != self.space.k() || !is_right {
-            let advice = match self.servers.end() {
-                servers if hello.n < *servers && self.servers.contains(&hello.n) => {
-                    ": servers were added, so add them to that mcomp.cfg"
-                }
-                servers if hello.k == self.space.k() && hello.n > *servers => {
-                    ": if a server is new, add it with `mcomp member add`"
-                }
-                _ => "",
-            };
-            let size = |k: u64, n: u32| format!("{n} servers of {k} bytes");
-            let (ours, theirs) = (size(self.space.k(), *self.servers.end()), size(hello.k, hello.n));
-            return wrong("the address space", format!("{theirs}{advice}"), ours);
+        if accepts_n && !k.differ() {
+            return None;
         }
-        Ok(())
+        let advice = if n.client < n.process && self.servers.contains(&n.client) {
+            ": servers were added, so add them to that mcomp.cfg"
+        } else if n.client > n.process && !k.differ() {
+            ": if a server is new, add it with `mcomp member add`"
+        } else {
+            ""
+        };
+        Some(Mismatch::Space { n, k, advice: advice.to_owned() })
     }
 
     /// Checks whether a data request may be executed now. The connection must have begun its activity before, so that a

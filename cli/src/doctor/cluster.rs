@@ -1,10 +1,10 @@
 //! Checks of the cluster: configuration, problems of its servers, and processes on other machines.
 
-use std::fmt;
 use std::net::IpAddr;
 
 use mcomp_config::{Config, HostPort, format_size};
 use mcomp_monitor::NoStatus;
+use mcomp_wire::sentences::Mismatch;
 use mcomp_wire::{Problem, ProblemKind};
 
 use super::environment::Environment;
@@ -133,8 +133,6 @@ fn reach_finding(flags: &str, process: &str, error: &NoStatus) -> Finding {
 
 /// A process that runs with another mcomp.cfg than this one. Its address is not blocked by a foreign process: either the
 /// process needs the new file, or the file is wrong.
-///
-/// The other configuration is only known from the error text of the process.
 #[derive(Debug)]
 pub(super) struct ConfigDifference {
     /// Description of the process.
@@ -146,14 +144,11 @@ impl ConfigDifference {
     /// The difference according to the error of the process that should be `role`. None if the process belongs to another
     /// cluster, or rejects the request for another reason.
     pub(super) fn from_error(environment: &Environment, role: Role, error: &NoStatus) -> Option<ConfigDifference> {
-        let config = &environment.config;
-        let ours = MemoryShape { n: config.n(), k: config.k() };
-        let theirs = MemoryShape::from_error(&error.error, config.name(), ours).filter(|_| is_wrong_cluster(error))?;
-        let process = match theirs == ours {
-            true => format!("another process of this cluster, not {role}"),
-            false => format!("{role} with another mcomp.cfg: it has {theirs}, and this file has {ours}"),
-        };
-        Some(ConfigDifference { process, fix: difference_fix(environment, role, theirs, ours) })
+        let mismatch = Mismatch::find(&error.error).filter(|_| is_wrong_cluster(error))?;
+        Some(ConfigDifference {
+            process: describe(role, &mismatch)?,
+            fix: difference_fix(environment, role, &mismatch),
+        })
     }
 }
 
@@ -161,53 +156,41 @@ fn is_wrong_cluster(error: &NoStatus) -> bool {
     error.kind == WRONG_CLUSTER
 }
 
-fn difference_fix(environment: &Environment, role: Role, theirs: MemoryShape, ours: MemoryShape) -> String {
-    let (config, flags, id) = (&environment.config, &environment.flags, role.id());
-    let has_new_servers = theirs.k == ours.k && theirs.n < ours.n;
+/// Describes the process that should be `role`. None if it belongs to another cluster.
+fn describe(role: Role, mismatch: &Mismatch) -> Option<String> {
+    let other_process = format!("another process of this cluster, not {role}");
+    let size = |n: u32, k: u64| format!("{} x {}", count(n as usize, "server"), format_size(k));
+    let (theirs, ours) = match mismatch {
+        Mismatch::Cluster(_) => return None,
+        Mismatch::Snapshotter { cluster, .. } if cluster.differ() => return None,
+        Mismatch::Server(_) => return Some(other_process),
+        Mismatch::Snapshotter { id, .. } if id.differ() => return Some(other_process),
+        Mismatch::Replicas(replicas) => {
+            (count(replicas.process as usize, "replica"), count(replicas.client as usize, "replica"))
+        }
+        Mismatch::Space { n, k, .. } => (size(n.process, k.process), size(n.client, k.client)),
+        Mismatch::Snapshotter { k, .. } => {
+            (format!("k = {}", format_size(k.process)), format!("k = {}", format_size(k.client)))
+        }
+    };
+    Some(format!("{role} with another mcomp.cfg: it has {theirs}, and this file has {ours}"))
+}
+
+fn difference_fix(environment: &Environment, role: Role, mismatch: &Mismatch) -> String {
+    let (config, flags) = (&environment.config, &environment.flags);
     // If the servers accept this file, the file is right, and only the snapshot process has an old one.
     let servers_reject =
         environment.status.servers.iter().any(|server| server.status.as_ref().is_err_and(is_wrong_cluster));
-    let restart = format!(
-        "stop that process; then run `mcomp snapshotter --id {id} {flags}`, or `mcomp start {id} --snapshotter {flags}` \
-         if `mcomp up` runs"
-    );
-    match role {
-        Role::Server(_) if has_new_servers => {
-            let (new, address) = (theirs.n, &config.servers()[theirs.n as usize].address);
+    match (role, mismatch) {
+        (Role::Server(_), Mismatch::Space { n, k, .. }) if !k.differ() && n.process < config.n() => {
+            let (new, address) = (n.process, &config.servers()[n.process as usize].address);
             format!("start server {new}; then run `mcomp member add {address} {flags}`")
         }
-        Role::Snapshotter(_) if has_new_servers && servers_reject => format!("after `mcomp member add`: {restart}"),
-        Role::Snapshotter(_) if !servers_reject && theirs != ours && theirs.n <= ours.n => restart,
+        (Role::Snapshotter(id), Mismatch::Snapshotter { id: ids, .. }) if !ids.differ() && !servers_reject => format!(
+            "stop that process; then run `mcomp snapshotter --id {id} {flags}`, or `mcomp start {id} --snapshotter {flags}` \
+             if `mcomp up` runs"
+        ),
         _ => format!("undo the changes in {}, or copy the newest mcomp.cfg there", shell_quoted(config.path())),
-    }
-}
-
-/// Number of servers and memory of each, according to an mcomp.cfg.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct MemoryShape {
-    n: u32,
-    k: u64,
-}
-
-impl MemoryShape {
-    /// The shape of a process of `cluster`, from its error text, where its own shape comes first. If the process only has
-    /// another id, the text contains no shape, and the process has `ours`.
-    fn from_error(text: &str, cluster: &str, ours: MemoryShape) -> Option<MemoryShape> {
-        if text.contains("the server's id is ") {
-            return Some(ours);
-        }
-        let (before, after) = text.split_once(" servers of ")?;
-        let (owner, n) = before.rsplit_once(' ')?;
-        let is_of_cluster =
-            owner.ends_with("the address space is") || owner.ends_with(&format!(" of cluster {cluster:?} with"));
-        let (k, _) = after.split_once(' ')?;
-        Some(MemoryShape { n: n.parse().ok()?, k: k.parse().ok()? }).filter(|_| is_of_cluster)
-    }
-}
-
-impl fmt::Display for MemoryShape {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} x {}", count(self.n as usize, "server"), format_size(self.k))
     }
 }
 
@@ -216,6 +199,7 @@ mod tests {
     use std::path::Path;
 
     use mcomp_config::Overrides;
+    use mcomp_wire::sentences::Sides;
 
     use super::super::findings::Level;
     use super::*;
@@ -244,18 +228,17 @@ mod tests {
     }
 
     #[test]
-    fn error_text_contains_the_shape_of_the_process() {
-        let ours = MemoryShape { n: 4, k: 4096 };
-        let shape = |text: &str| MemoryShape::from_error(text, "demo", ours);
-        let server = "server 0 at 127.0.0.1:1 belongs to another cluster or configuration: the address space is 3 servers \
-                      of 8192 bytes here and 4 servers of 4096 bytes in the mcomp.cfg of the client";
-        assert_eq!(shape(server), Some(MemoryShape { n: 3, k: 8192 }));
-        let snapshotter = "this is snapshot process 0 of cluster \"demo\" with 3 servers of 4096 bytes, and snapshot \
-                           process 0 of cluster \"demo\" with 4 servers of 4096 bytes is wanted";
-        assert_eq!(shape(snapshotter), Some(MemoryShape { n: 3, k: 4096 }));
-        assert_eq!(shape(&snapshotter.replacen("demo", "other", 1)), None);
-        assert_eq!(shape("the cluster's name is \"other\" here and \"demo\" in the mcomp.cfg of the client"), None);
-        let swapped = "the server's id is 1 here and 0 in the mcomp.cfg of the client";
-        assert_eq!(shape(swapped), Some(ours), "the process belongs to this cluster");
+    fn only_processes_of_this_cluster_are_described() {
+        let names = |process: &str| Sides { process: process.to_owned(), client: "demo".to_owned() };
+        let snapshotter = |id, cluster| {
+            let (id, k) = (Sides { process: id, client: 0 }, Sides { process: 8192, client: 4096 });
+            describe(Role::Snapshotter(0), &Mismatch::Snapshotter { id, cluster: names(cluster), k })
+        };
+        assert!(snapshotter(0, "demo").unwrap().ends_with("it has k = 8 KiB, and this file has k = 4 KiB"));
+        assert!(snapshotter(1, "demo").unwrap().starts_with("another process of this cluster"));
+        assert_eq!(snapshotter(0, "other"), None);
+        assert_eq!(describe(Role::Server(0), &Mismatch::Cluster(names("other"))), None);
+        let swapped = describe(Role::Server(0), &Mismatch::Server(Sides { process: 1, client: 0 }));
+        assert!(swapped.unwrap().starts_with("another process of this cluster"));
     }
 }

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use mcomp_net::auth::{Keyring, ServerProof};
 use mcomp_net::{ReceivedFrame, RejectionCause, check_role_without_secret};
 use mcomp_wire::control::{Hello, Prove, Welcome, encode};
+use mcomp_wire::sentences::{Mismatch, Sides};
 use mcomp_wire::{HEADER_LEN, Header, Kind, Status, flags, limits};
 use uuid::Uuid;
 
@@ -100,18 +101,15 @@ impl PeerConnection {
     }
 
     fn check(&self, hello: &Hello) -> Result<(), ServiceError> {
-        let (config, id) = (&self.service.config, self.service.id);
+        let config = &self.service.config;
+        let id = Sides { process: self.service.id, client: hello.server };
+        let cluster = Sides { process: config.name().to_owned(), client: hello.cluster.clone() };
+        let k = Sides { process: config.k(), client: hello.k };
         // The number of servers may have grown since this process or the peer started.
-        let name = |id: u32, cluster: &str, k: u64| {
-            format!("snapshot process {id} of cluster {cluster:?} with {k} bytes on each server")
-        };
-        let ours = name(id, config.name(), config.k());
-        let theirs = name(hello.server, &hello.cluster, hello.k);
-        if ours == theirs {
-            return Ok(());
+        if id.differ() || cluster.differ() || k.differ() {
+            return Err(ServiceError::new(Status::WrongCluster, Mismatch::Snapshotter { id, cluster, k }.to_string()));
         }
-        let message = format!("this is {ours}, but the client expects {theirs}: use the same mcomp.cfg on both sides");
-        Err(ServiceError::new(Status::WrongCluster, message))
+        Ok(())
     }
 
     /// Maximum length of a message to the peer. Before the required proof, the whole frame must be no longer than what

@@ -90,13 +90,19 @@ fn an_occupied_unix_socket_is_reported_with_the_process() {
 
 #[test]
 fn other_configurations_and_frozen_servers_are_failures() {
-    let mut cluster = setup().start_servers();
+    let mut cluster = setup().start();
     let file = fs::read_to_string(cluster.config_path()).expect("the file");
     fs::write(cluster.config_path(), file.replace("64KiB", "128KiB")).expect("the file");
     let found = doctor(&cluster, 1);
     let finding = finding_of(&found, "address", "fail", &cluster.address(0));
     assert!(
         finding["what"].as_str().unwrap().contains("it has 2 servers x 64 KiB, and this file has 2 servers x 128 KiB"),
+        "{finding}"
+    );
+    assert!(fix(finding).starts_with("undo the changes"), "{finding}");
+    let finding = finding_of(&found, "address", "fail", &cluster.snapshot_address(0));
+    assert!(
+        finding["what"].as_str().unwrap().contains("it has k = 64 KiB, and this file has k = 128 KiB"),
         "{finding}"
     );
     assert!(fix(finding).starts_with("undo the changes"), "{finding}");
@@ -118,6 +124,17 @@ fn other_configurations_and_frozen_servers_are_failures() {
     cluster.stop_server(0);
     let found = doctor(&cluster, 0);
     assert!(finding_of(&found, "segment", "ok", ".0")["what"].as_str().unwrap().contains("stopped"));
+}
+
+#[test]
+fn another_number_of_replicas_is_a_failure() {
+    let cluster = Setup::new(3, "64KiB").replicated(3).start_servers();
+    let file = fs::read_to_string(cluster.config_path()).expect("the file");
+    fs::write(cluster.config_path(), file.replace("replicas = 3", "replicas = 1")).expect("the file");
+    let found = doctor(&cluster, 1);
+    let finding = finding_of(&found, "address", "fail", &cluster.address(0));
+    assert!(finding["what"].as_str().unwrap().contains("it has 3 replicas, and this file has 1 replica"), "{finding}");
+    check_that_no_fix_kills(&found);
 }
 
 /// As the documentation describes it: the new mcomp.cfg comes first, and the snapshot processes get it last.

@@ -15,7 +15,8 @@ use std::time::Instant;
 use mcomp_net::auth::SEAL_LEN;
 use mcomp_net::tls::is_tls;
 use mcomp_net::{
-    BusyPollSocket, FrameEncoder, Phase, ReceiveBuffer, ReceivedFrame, RejectionCause, SocketState, Stream, Watch,
+    BusyPollSocket, FrameEncoder, Phase, ReceiveBuffer, ReceivedFrame, Rejection, RejectionCause, SocketState, Stream,
+    UnprovenBytes, Watch,
 };
 use mcomp_pager::PagerLink;
 use mcomp_shm::Staging;
@@ -102,8 +103,7 @@ pub(crate) struct ServedConnection {
     lent: Option<(Arc<LentEncoder>, Header)>,
     /// Large writes in progress. While there are some, no encoder is lent, and `out` has no reply to a later request.
     pipelined: PipelinedWrites,
-    /// Set until the peer is authenticated: the bytes that it has sent, minus those that it has received.
-    unproven_bytes: Option<usize>,
+    unproven_bytes: UnprovenBytes,
     // Dropped in this order: a stopped server waits for the last permit, which is in `guard`, and then needs its
     // segment.
     context: Arc<ServerContext>,
@@ -142,7 +142,7 @@ impl ServedConnection {
             encoder: FrameEncoder::default(),
             lent: None,
             pipelined: PipelinedWrites::default(),
-            unproven_bytes: context.keyring.is_some().then_some(0),
+            unproven_bytes: UnprovenBytes::new(context.keyring.is_some()),
             guard,
             context,
         }
@@ -215,13 +215,7 @@ impl ServedConnection {
     #[cold]
     fn refuse_frame(&mut self, error: &FrameError) -> ConnectionEnd {
         self.collect_replies();
-        match error {
-            FrameError::Seal(_) => self.context.counters.reject(RejectionCause::BadMac),
-            _ if error.status() == Status::Malformed => self.context.counters.reject(RejectionCause::BadFrame),
-            _ => self.context.counters.refuse(error.status()),
-        }
-        self.reply_error(Header::default(), error.status(), &error.to_string());
-        ConnectionEnd::Refused
+        self.reject_and_end(Header::default(), &Rejection::of_frame(error))
     }
 
     /// Receives once, after it has reserved budget for the buffer that the frame needs. A stopping server receives
@@ -246,7 +240,7 @@ impl ServedConnection {
             0 => Err(ConnectionEnd::Peer),
             received => {
                 self.received_at = self.context.counters.wants_durations().then(Instant::now);
-                self.unproven_bytes = self.unproven_bytes.map(|bytes| bytes.saturating_add(received));
+                self.unproven_bytes.received(received);
                 Ok(())
             }
         }
@@ -284,7 +278,7 @@ impl ServedConnection {
     /// Sends all gathered replies within the time of the current phase.
     fn send(&mut self) -> io::Result<()> {
         self.stream.write_all(&self.out.bytes)?;
-        self.unproven_bytes = self.unproven_bytes.map(|bytes| bytes.saturating_sub(self.out.bytes.len()));
+        self.unproven_bytes.sent(self.out.bytes.len());
         self.out.bytes.clear();
         Ok(())
     }
@@ -426,12 +420,18 @@ impl ServedConnection {
     /// Appends an error reply. The caller counts the rejection.
     fn reply_error(&mut self, request: Header, status: Status, message: &str) {
         self.out.make_room(limits::MAX_MESSAGE + SEAL_LEN);
-        let max = self.max_message_len();
+        let max = self.unproven_bytes.max_message_len(self.out.bytes.len());
         self.encoder.refusal(&mut self.out.bytes, &request, status, message, max);
     }
 
     fn refuse_and_end(&mut self, request: Header, status: Status, message: &str) -> ConnectionEnd {
         self.refuse(request, status, message);
+        ConnectionEnd::Refused
+    }
+
+    fn reject_and_end(&mut self, request: Header, rejection: &Rejection) -> ConnectionEnd {
+        self.context.counters.count_rejection(rejection);
+        self.reply_error(request, rejection.status, &rejection.message);
         ConnectionEnd::Refused
     }
 
@@ -451,14 +451,12 @@ impl ServedConnection {
     /// used.
     #[inline(never)]
     fn announce_stop(&mut self) {
-        if self.unproven_bytes.is_some() {
+        if self.unproven_bytes.awaits_proof() {
             return;
         }
         self.collect_replies();
-        self.out.make_room(limits::MAX_MESSAGE + SEAL_LEN);
         let message = "this server is stopping: no request without a reply was executed";
-        let (max, no_request) = (self.max_message_len(), Header { kind: Kind::Error as u8, ..Header::default() });
-        self.encoder.refusal(&mut self.out.bytes, &no_request, Status::Stopping, message, max);
+        self.reply_error(Header { kind: Kind::Error as u8, ..Header::default() }, Status::Stopping, message);
         if self.flush().is_err() {
             return;
         }

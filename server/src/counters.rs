@@ -7,7 +7,7 @@
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use mcomp_net::{PeerOrigin, RejectionCause, RejectionCounters};
+use mcomp_net::{PeerOrigin, Rejection, RejectionCause, RejectionCounters};
 use mcomp_wire::control::{ByteCounters, Counters as Report, SnapshotCounters};
 use mcomp_wire::{Kind, Status, limits};
 use parking_lot::Mutex;
@@ -188,6 +188,11 @@ impl LiveCounters {
     /// Counts a rejection under its cause.
     pub(crate) fn reject(&self, cause: RejectionCause) {
         self.rejections.reject(cause);
+    }
+
+    /// Counts a rejection under its cause, or else under its status.
+    pub(crate) fn count_rejection(&self, rejection: &Rejection) {
+        self.rejections.count(rejection);
     }
 
     /// Notes why a snapshot has failed before or after its cut.

@@ -13,7 +13,8 @@ use mcomp_config::Config;
 use mcomp_net::auth::Keyring;
 use mcomp_net::tls::is_tls;
 use mcomp_net::{
-    FrameEncoder, Phase, ReceiveBuffer, ReceivedFrame, RejectionCause, RejectionCounters, Stream, Watch, begin_frame,
+    FrameEncoder, Phase, ReceiveBuffer, ReceivedFrame, Rejection, RejectionCause, RejectionCounters, Stream,
+    UnprovenBytes, Watch, begin_frame,
 };
 use mcomp_shm::{STEP_BYTES, in_background};
 use mcomp_wire::control::{
@@ -67,37 +68,18 @@ pub(crate) struct PeerConnection {
     is_greeted: bool,
     /// Encoder of replies.
     finish: FrameEncoder,
-    /// Until the proof is accepted: bytes received from the peer, minus bytes sent to it.
-    unproven_bytes: Option<usize>,
+    unproven_bytes: UnprovenBytes,
     service: Arc<Service>,
-}
-
-/// A rejection that is sent to the peer.
-struct ServiceError {
-    status: Status,
-    message: String,
-    /// Cause under which it is counted, if the status is not precise enough.
-    cause: Option<RejectionCause>,
-}
-
-impl ServiceError {
-    fn new(status: Status, message: impl Into<String>) -> ServiceError {
-        ServiceError { status, message: message.into(), cause: None }
-    }
-
-    fn because(cause: RejectionCause, status: Status, message: impl Into<String>) -> ServiceError {
-        ServiceError { cause: Some(cause), ..ServiceError::new(status, message) }
-    }
 }
 
 /// Reason why a request has no result: it was rejected, or the connection has failed.
 enum RequestFailure {
-    Refused(ServiceError),
+    Refused(Rejection),
     Socket(io::Error),
 }
 
-impl From<ServiceError> for RequestFailure {
-    fn from(error: ServiceError) -> RequestFailure {
+impl From<Rejection> for RequestFailure {
+    fn from(error: Rejection) -> RequestFailure {
         RequestFailure::Refused(error)
     }
 }
@@ -110,7 +92,7 @@ impl From<io::Error> for RequestFailure {
 
 impl PeerConnection {
     pub(crate) fn new(stream: Stream, watch: Watch, service: Arc<Service>) -> PeerConnection {
-        let unproven_bytes = service.keyring.is_some().then_some(0);
+        let unproven_bytes = UnprovenBytes::new(service.keyring.is_some());
         let (inbox, finish) = (ReceiveBuffer::new(limits::MAX_HELLO), FrameEncoder::default());
         let (role, n) = (Role::Client, service.config.n());
         PeerConnection { stream, inbox, watch, role, n, is_greeted: false, finish, unproven_bytes, service }
@@ -170,7 +152,7 @@ impl PeerConnection {
                 Ok(None) => {}
                 bad => {
                     let error = bad.err().unwrap_or(FrameError::NotARequest);
-                    self.refuse(Header::default(), &bad_frame(&error))?;
+                    self.refuse(Header::default(), &Rejection::of_frame(&error))?;
                     self.stream.linger();
                     return Err(io::Error::new(io::ErrorKind::InvalidData, error));
                 }
@@ -180,7 +162,7 @@ impl PeerConnection {
             }
             match self.inbox.fill(&mut self.stream)? {
                 0 => return Err(io::ErrorKind::UnexpectedEof.into()),
-                received => self.unproven_bytes = self.unproven_bytes.map(|bytes| bytes.saturating_add(received)),
+                received => self.unproven_bytes.received(received),
             }
         }
     }
@@ -207,7 +189,7 @@ impl PeerConnection {
             Some(Kind::Bye) => Err(io::Error::from(io::ErrorKind::UnexpectedEof).into()),
             known => {
                 let message = format!("a snapshot process does not serve requests of kind {:#04x}", frame.header.kind);
-                let error = ServiceError::new(Status::UnknownKind, message);
+                let error = Rejection::new(Status::UnknownKind, message);
                 if known.is_some() {
                     return Err(error.into());
                 }
@@ -222,12 +204,12 @@ impl PeerConnection {
         let service = Arc::clone(&self.service);
         let too_many = || {
             let max = max_copies(service.config.replicas());
-            ServiceError::new(Status::Busy, format!("{max} copies of this segment are in progress: try again later"))
+            Rejection::new(Status::Busy, format!("{max} copies of this segment are in progress: try again later"))
         };
         let _permit = service.copies.take().ok_or_else(too_many)?;
-        let aborted = |error: crate::collect::CollectError| ServiceError::new(Status::CutAborted, error.to_string());
+        let aborted = |error: crate::collect::CollectError| Rejection::new(Status::CutAborted, error.to_string());
         let space = Space::new(service.config.k(), self.n)
-            .ok_or_else(|| ServiceError::new(Status::Malformed, format!("a cluster cannot have {} servers", self.n)))?;
+            .ok_or_else(|| Rejection::new(Status::Malformed, format!("a cluster cannot have {} servers", self.n)))?;
         let collection = Collection::start(service.config.name(), service.id, space, request).map_err(aborted)?;
         let mut chunks = 0;
         let mut reported = Instant::now();
@@ -307,13 +289,10 @@ impl PeerConnection {
         self.write(&out)
     }
 
-    fn refuse(&mut self, request: Header, error: &ServiceError) -> io::Result<()> {
-        match error.cause {
-            Some(cause) => self.service.refusals.reject(cause),
-            None => self.service.refusals.refuse(error.status),
-        }
+    fn refuse(&mut self, request: Header, error: &Rejection) -> io::Result<()> {
+        self.service.refusals.count(error);
         let mut out = Vec::new();
-        let max = self.max_message_len();
+        let max = self.unproven_bytes.max_message_len(0);
         self.finish.refusal(&mut out, &request, error.status, &error.message, max);
         self.write(&out)
     }
@@ -327,21 +306,21 @@ impl PeerConnection {
 
     /// Writes within the time limit of the current phase.
     fn write_in_phase(&mut self, bytes: &[u8]) -> io::Result<()> {
-        self.unproven_bytes = self.unproven_bytes.map(|received| received.saturating_sub(bytes.len()));
+        self.unproven_bytes.sent(bytes.len());
         bytes.chunks(STEP_BYTES).try_for_each(|step| self.stream.write_all(step))
     }
 
-    fn decode_for<T: DeserializeOwned>(&self, frame: &ReceivedFrame, role: Role) -> Result<T, ServiceError> {
+    fn decode_for<T: DeserializeOwned>(&self, frame: &ReceivedFrame, role: Role) -> Result<T, Rejection> {
         if self.role != role {
             let message = format!("this request needs the role {role}, but the connection has the role {}", self.role);
-            return Err(ServiceError::new(Status::Denied, message));
+            return Err(Rejection::new(Status::Denied, message));
         }
         self.decode(frame)
     }
 
-    fn decode<T: DeserializeOwned>(&self, frame: &ReceivedFrame) -> Result<T, ServiceError> {
+    fn decode<T: DeserializeOwned>(&self, frame: &ReceivedFrame) -> Result<T, Rejection> {
         let decoded = control::decode(self.inbox.body(frame));
-        decoded.map_err(|error| ServiceError::new(Status::Malformed, error.to_string()))
+        decoded.map_err(|error| Rejection::new(Status::Malformed, error.to_string()))
     }
 }
 
@@ -361,23 +340,13 @@ impl Service {
     }
 }
 
-/// Rejection of an invalid frame.
-fn bad_frame(error: &FrameError) -> ServiceError {
-    let (status, message) = (error.status(), error.to_string());
-    match error {
-        FrameError::Seal(_) => ServiceError::because(RejectionCause::BadMac, status, message),
-        _ if status == Status::Malformed => ServiceError::because(RejectionCause::BadFrame, status, message),
-        _ => ServiceError::new(status, message),
-    }
-}
-
 /// Converts an error for the peer that requested the snapshot.
-fn error_for_peer(error: &SnapshotError) -> ServiceError {
+fn error_for_peer(error: &SnapshotError) -> Rejection {
     match error {
         SnapshotError::Refused { name, status, message } => {
-            ServiceError::new(*status, format!("{name} refused: {message}"))
+            Rejection::new(*status, format!("{name} refused: {message}"))
         }
-        error => ServiceError::new(error.status(), error.to_string()),
+        error => Rejection::new(error.status(), error.to_string()),
     }
 }
 

@@ -14,6 +14,7 @@ mod keyring;
 mod seal;
 
 pub use file::SecretError;
-pub use handshake::{ClientProof, ServerProof};
+pub use handshake::ClientProof;
+pub(crate) use handshake::ServerProof;
 pub use keyring::{BadSecret, Key, Keyring, MAX_KEYS};
 pub use seal::{FrameSigner, FrameVerifier, SEAL_LEN};

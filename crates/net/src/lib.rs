@@ -11,6 +11,7 @@
 //! Leaves out: the meaning of messages, which servers, clients and snapshot processes define.
 
 mod acceptor;
+mod admission;
 pub mod auth;
 mod call_error;
 mod cancel;
@@ -35,6 +36,7 @@ pub mod tls;
 mod watchdog;
 
 pub use acceptor::{AcceptError, ConnectionHandler, accept};
+pub use admission::{Admission, AdmissionStep, FrameKeys, UnprovenBytes, admit_without_secret};
 pub use call_error::CallError;
 pub use cancel::{Cancellation, Cancelled, HelperThreads};
 pub use clock::boot_time;
@@ -46,8 +48,8 @@ pub use frame::{FillResult, FrameEncoder, ReceiveBuffer, ReceivedFrame, begin_fr
 pub use listener::{Listener, listen_advice};
 pub use local::{is_local, is_loopback, is_open_to_others, unix_name};
 pub use origin::PeerOrigin;
-pub use peer::{PeerProcess, check_role_without_secret, own_user};
-pub use refusals::{RejectionCause, RejectionCounters};
+pub use peer::{PeerProcess, own_user};
+pub use refusals::{Rejection, RejectionCause, RejectionCounters};
 pub use spinning::BusyPollSocket;
 pub use stream::{Endpoint, SocketState, Stream};
 pub use watchdog::{Phase, Watch, Watchdog, WatchdogLimits};

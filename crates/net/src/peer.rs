@@ -43,7 +43,7 @@ impl PeerProcess {
 /// Checks whether a peer that proves no key may have `role`. The error is a sentence for the peer.
 ///
 /// Nodes and admins can read and replace all memory. Without a secret, only root and the user of this process can do that.
-pub fn check_role_without_secret(stream: &Stream, role: Role) -> Result<(), String> {
+pub(crate) fn check_role_without_secret(stream: &Stream, role: Role) -> Result<(), String> {
     if role == Role::Client {
         return Ok(());
     }

@@ -1,4 +1,4 @@
-//! Counters of rejections by cause.
+//! Rejections, and their counters by cause.
 //!
 //! The cause is the status of the reply. Where that is not precise enough, or there was no reply, it is a
 //! [`RejectionCause`]. Each rejection is counted once.
@@ -6,11 +6,44 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use mcomp_wire::Status;
+use mcomp_wire::{FrameError, Status};
 
 use crate::Phase;
 
 const STATUSES: usize = Status::ALL.len();
+
+/// An error reply to a peer.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Rejection {
+    /// Reason as a status.
+    pub status: Status,
+    /// Reason as a sentence.
+    pub message: String,
+    /// Cause under which it is counted, if the status is not precise enough.
+    cause: Option<RejectionCause>,
+}
+
+impl Rejection {
+    /// A rejection that is counted under its status.
+    pub fn new(status: Status, message: impl Into<String>) -> Rejection {
+        Rejection { status, message: message.into(), cause: None }
+    }
+
+    /// DENIED, counted under `cause`.
+    pub(crate) fn denied(cause: RejectionCause, message: impl Into<String>) -> Rejection {
+        Rejection { cause: Some(cause), ..Rejection::new(Status::Denied, message) }
+    }
+
+    /// Rejection of an invalid frame.
+    pub fn of_frame(error: &FrameError) -> Rejection {
+        let cause = match error {
+            FrameError::Seal(_) => Some(RejectionCause::BadMac),
+            _ if error.status() == Status::Malformed => Some(RejectionCause::BadFrame),
+            _ => None,
+        };
+        Rejection { status: error.status(), message: error.to_string(), cause }
+    }
+}
 
 /// Causes for which the status of a reply is missing, or not precise enough: BUSY has several reasons.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -112,6 +145,14 @@ impl Default for RejectionCounters {
 }
 
 impl RejectionCounters {
+    /// Counts a rejection under its cause, or else under its status.
+    pub fn count(&self, rejection: &Rejection) {
+        match rejection.cause {
+            Some(cause) => self.reject(cause),
+            None => self.refuse(rejection.status),
+        }
+    }
+
     /// Counts a rejection under the status of its reply.
     pub fn refuse(&self, status: Status) {
         self.statuses[status as usize].fetch_add(1, Ordering::Relaxed);

@@ -77,7 +77,7 @@ pub struct Prove {
 }
 
 /// Reply to [`Hello`], or to [`Prove`].
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Welcome {
     /// Id of the server.
     pub server: u32,

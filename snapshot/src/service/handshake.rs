@@ -1,17 +1,15 @@
-//! Handshake of a connection to a snapshot process. With a secret, a peer learns nothing before its proof, and gets no
-//! more bytes than it has sent.
+//! Handshake of a connection to a snapshot process. [`Admission`] authenticates the peer; then its HELLO is compared with
+//! mcomp.cfg.
 
 use std::io;
 use std::sync::Arc;
 
-use mcomp_net::auth::{Keyring, ServerProof};
-use mcomp_net::{ReceivedFrame, RejectionCause, check_role_without_secret};
-use mcomp_wire::control::{Hello, Prove, Welcome, encode};
+use mcomp_net::{Admission, AdmissionStep, Rejection, admit_without_secret};
+use mcomp_wire::control::{Hello, Welcome};
 use mcomp_wire::sentences::{Mismatch, Sides};
-use mcomp_wire::{HEADER_LEN, Header, Kind, Status, flags, limits};
-use uuid::Uuid;
+use mcomp_wire::{BLOCK_SIZE, Header, Kind, Status, flags};
 
-use super::{PeerConnection, RequestFailure, ServiceError};
+use super::PeerConnection;
 
 impl PeerConnection {
     /// Performs the TLS handshake if the connection uses TLS.
@@ -23,12 +21,15 @@ impl PeerConnection {
 
     /// Performs the handshake. A rejected peer gets the reason, and the connection ends.
     pub(super) fn shake_hands(&mut self) -> io::Result<()> {
-        let hello = self.next_frame(false)?;
-        let mut last = hello.header;
-        match self.accept_peer(&hello, &mut last) {
-            Ok(()) => Ok(()),
-            Err(RequestFailure::Socket(error)) => Err(error),
-            Err(RequestFailure::Refused(rejection)) => {
+        let (last, authenticated) = self.authenticate()?;
+        match authenticated.and_then(|hello| self.check(&hello).map(|()| hello)) {
+            Ok(hello) => {
+                (self.role, self.n) = (hello.role, hello.n);
+                let kind = Kind::from_wire(last.kind).unwrap_or(Kind::Hello);
+                let welcome = Welcome { server: self.service.id, block_size: BLOCK_SIZE as u32, ..Welcome::default() };
+                self.answer(last, kind, 0, &welcome)
+            }
+            Err(rejection) => {
                 self.refuse(last, &rejection)?;
                 self.stream.linger();
                 Err(io::Error::other(rejection.message))
@@ -36,98 +37,56 @@ impl PeerConnection {
         }
     }
 
-    /// Checks HELLO and the proof, and accepts the peer. `last` becomes the frame that gets the final reply.
-    fn accept_peer(&mut self, frame: &ReceivedFrame, last: &mut Header) -> Result<(), RequestFailure> {
-        if frame.kind() != Some(Kind::Hello) {
-            return Err(ServiceError::new(Status::Malformed, "the first frame is not a handshake").into());
-        }
-        let hello: Hello = self.decode(frame)?;
+    /// Receives frames until the peer may have its role, or is rejected. Also returns the header of the frame that gets the
+    /// reply.
+    fn authenticate(&mut self) -> io::Result<(Header, Result<Hello, Rejection>)> {
         let service = Arc::clone(&self.service);
-        match &service.keyring {
-            Some(keyring) => self.ask_for_proof(keyring, frame, &hello, last)?,
-            None if hello.auth.is_empty() => {
-                let allowed = check_role_without_secret(&self.stream, hello.role);
-                let denied = |message| ServiceError::because(RejectionCause::NoProof, Status::Denied, message);
-                allowed.map_err(denied)?;
-            }
-            None => {
-                let message = "this process has no secret, but the peer has one: set security.secret_file here too";
-                return Err(ServiceError::new(Status::Denied, message).into());
-            }
+        let mut admission = Admission::new(service.keyring.as_ref());
+        loop {
+            let frame = self.next_frame(false).inspect_err(|error| self.count_leaving(&admission, error))?;
+            let reply = Header { request_id: frame.header.request_id, flags: flags::ANSWER, ..Header::default() };
+            let hello = match admission.step(&frame.header, self.inbox.body(&frame), reply) {
+                Ok(AdmissionStep::Challenge(challenge)) => {
+                    // The time limit covers the whole handshake.
+                    self.write_in_phase(&challenge)?;
+                    continue;
+                }
+                Ok(AdmissionStep::Proven(hello, keys)) => {
+                    keys.install(&mut self.inbox, &mut self.finish, &mut self.unproven_bytes);
+                    Ok(hello)
+                }
+                Ok(AdmissionStep::NoSecret(hello)) => self.check_without_secret(&hello).map(|()| hello),
+                Err(rejection) => Err(rejection),
+            };
+            return Ok((frame.header, hello));
         }
-        self.check(&hello)?;
-        (self.role, self.n) = (hello.role, hello.n);
-        let kind = Kind::from_wire(last.kind).unwrap_or(Kind::Hello);
-        Ok(self.answer(*last, kind, 0, &welcome(service.id))?)
     }
 
-    /// Requests a proof that the peer knows a key of its role. From then on, all frames have a MAC.
-    fn ask_for_proof(
-        &mut self,
-        keyring: &Keyring,
-        frame: &ReceivedFrame,
-        hello: &Hello,
-        last: &mut Header,
-    ) -> Result<(), RequestFailure> {
-        let denied = |cause, message: &str| RequestFailure::from(ServiceError::because(cause, Status::Denied, message));
-        let server_proof = ServerProof::new(keyring, &frame.header, self.inbox.body(frame), hello)?;
-        let Some((mut server_proof, challenge)) = server_proof else {
-            return Err(denied(RejectionCause::NoProof, mcomp_wire::sentences::SECRET_REQUIRED));
-        };
-        let body = encode(&challenge);
-        let (kind, request_id, flags) = (Kind::Challenge as u8, frame.header.request_id, flags::ANSWER);
-        let header = Header { kind, request_id, flags, ..Header::default() }.for_body(&body, false);
-        server_proof.sent(&header, &body);
-        // The time limit covers the whole handshake.
-        self.write_in_phase(&[&header.emit(), &body[..]].concat())?;
-        let frame = self.next_frame(false).inspect_err(|error| {
-            // A client that has none of these keys leaves. If the watchdog has cut the connection off, that is counted
-            // instead.
-            if error.kind() == io::ErrorKind::UnexpectedEof && self.watch.overdue().is_none() {
-                self.service.refusals.reject(RejectionCause::NoProof);
-            }
-        })?;
-        *last = frame.header;
-        if frame.kind() != Some(Kind::Prove) {
-            return Err(ServiceError::new(Status::Malformed, "PROVE was expected").into());
+    /// Counts a peer that has closed the connection. A timeout is counted elsewhere.
+    fn count_leaving(&self, admission: &Admission<'_>, error: &io::Error) {
+        let has_left = error.kind() == io::ErrorKind::UnexpectedEof && self.watch.overdue().is_none();
+        if has_left && let Some(cause) = admission.cause_of_leaving() {
+            self.service.refusals.reject(cause);
         }
-        let prove: Prove = self.decode(&frame)?;
-        let wrong = || denied(RejectionCause::BadProof, "the proof is wrong: use the secret of this cluster");
-        let (verifier, signer) = server_proof.check(&prove).ok_or_else(wrong)?;
-        self.inbox.set_opener(verifier);
-        self.finish.sealer = Some(signer);
-        self.unproven_bytes = None;
-        Ok(())
     }
 
-    fn check(&self, hello: &Hello) -> Result<(), ServiceError> {
+    fn check_without_secret(&self, hello: &Hello) -> Result<(), Rejection> {
+        if !hello.auth.is_empty() {
+            let message = "this process has no secret, but the peer has one: set security.secret_file here too";
+            return Err(Rejection::new(Status::Denied, message));
+        }
+        admit_without_secret(&self.stream, hello.role)
+    }
+
+    fn check(&self, hello: &Hello) -> Result<(), Rejection> {
         let config = &self.service.config;
         let id = Sides { process: self.service.id, client: hello.server };
         let cluster = Sides { process: config.name().to_owned(), client: hello.cluster.clone() };
         let k = Sides { process: config.k(), client: hello.k };
         // The number of servers may have grown since this process or the peer started.
         if id.differ() || cluster.differ() || k.differ() {
-            return Err(ServiceError::new(Status::WrongCluster, Mismatch::Snapshotter { id, cluster, k }.to_string()));
+            return Err(Rejection::new(Status::WrongCluster, Mismatch::Snapshotter { id, cluster, k }.to_string()));
         }
         Ok(())
-    }
-
-    /// Maximum length of a message to the peer. Before the required proof, the whole frame must be no longer than what
-    /// the peer has sent.
-    pub(super) fn max_message_len(&self) -> usize {
-        self.unproven_bytes.map_or(limits::MAX_MESSAGE, |bytes| bytes.saturating_sub(HEADER_LEN))
-    }
-}
-
-fn welcome(id: u32) -> Welcome {
-    Welcome {
-        server: id,
-        block_size: mcomp_wire::BLOCK_SIZE as u32,
-        restore_epoch: 0,
-        incarnation: 0,
-        segment: Uuid::nil(),
-        features: 0,
-        resumed: false,
-        cluster: Vec::new(),
     }
 }

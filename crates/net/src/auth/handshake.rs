@@ -98,14 +98,14 @@ impl<'k> ClientProof<'k> {
 }
 
 /// Server's side of the handshake, after a HELLO with a nonce.
-pub struct ServerProof<'k> {
+pub(crate) struct ServerProof<'k> {
     keys: Vec<(KeyId, &'k Key)>,
     transcript: Transcript,
 }
 
 impl<'k> ServerProof<'k> {
     /// Returns the challenge for the sender of `hello`. None if `hello` contains no nonce.
-    pub fn new(
+    pub(crate) fn new(
         keyring: &'k Keyring,
         header: &Header,
         body: &[u8],
@@ -122,12 +122,12 @@ impl<'k> ServerProof<'k> {
     }
 
     /// Adds the CHALLENGE frame, as sent, to the transcript.
-    pub fn sent(&mut self, header: &Header, body: &[u8]) {
+    pub(crate) fn sent(&mut self, header: &Header, body: &[u8]) {
         self.transcript.add(header, body);
     }
 
     /// Returns the verifier and signer of all later frames, if the proof is correct.
-    pub fn check(self, prove: &Prove) -> Option<(FrameVerifier, FrameSigner)> {
+    pub(crate) fn check(self, prove: &Prove) -> Option<(FrameVerifier, FrameSigner)> {
         let (_, key) = self.keys.iter().find(|(id, _)| *id == prove.key)?;
         let derived = self.transcript.finish(key);
         // `blake3::Hash` compares in constant time.

@@ -24,7 +24,7 @@ mod snapshots;
 mod sockets;
 mod threads;
 
-use mcomp_config::is_local_ip;
+use mcomp_net::is_local;
 
 use crate::exit::Exit;
 use crate::globals::Globals;
@@ -55,7 +55,7 @@ const CHECKS: [fn(&Environment) -> Vec<Finding>; 16] = [
 
 pub(crate) fn run(globals: &Globals) -> anyhow::Result<Exit> {
     let base_dir = globals.base_dir.as_deref();
-    let environment = Environment::collect(globals.config()?, base_dir, globals.verbose > 0, is_local_ip)?;
+    let environment = Environment::collect(globals.config()?, base_dir, globals.verbose > 0, is_local)?;
     let report = DoctorReport::new(CHECKS.iter().flat_map(|check| check(&environment)).collect());
     match globals.json {
         true => output::json(&output::OkReply::with(&report))?,
@@ -66,7 +66,7 @@ pub(crate) fn run(globals: &Globals) -> anyhow::Result<Exit> {
 
 #[cfg(test)]
 mod tests {
-    use std::net::IpAddr;
+    use std::net::{IpAddr, SocketAddr};
     use std::path::Path;
 
     use mcomp_config::{Config, Overrides};
@@ -90,7 +90,7 @@ mod tests {
         Config::parse(text, Path::new("mcomp.cfg"), &Overrides::default()).unwrap()
     }
 
-    fn findings(is_local: impl Fn(IpAddr) -> bool) -> Vec<Finding> {
+    fn findings(is_local: impl Fn(SocketAddr) -> bool) -> Vec<Finding> {
         let environment = Environment::collect(parse(CONFIG), None, false, is_local).unwrap();
         CHECKS.iter().flat_map(|check| check(&environment)).collect()
     }
@@ -129,7 +129,7 @@ mod tests {
 
     #[test]
     fn missing_replies_of_other_machines_are_warnings() {
-        let findings = findings(|ip| ip == IpAddr::from([127, 0, 0, 1]));
+        let findings = findings(|address| address.ip() == IpAddr::from([127, 0, 0, 1]));
         assert_eq!(levels(&findings, "reach"), [Level::Warn; 2]);
         let fix = findings.iter().find(|finding| finding.check == "reach").and_then(|finding| finding.fix.as_deref());
         assert_eq!(fix, Some("on that machine: mcomp doctor --config mcomp.cfg"));

@@ -5,7 +5,6 @@ use std::io;
 use std::net::ToSocketAddrs;
 
 use mcomp_client::{Cause, Error as ClientError};
-use mcomp_config::is_local_ip;
 use mcomp_snapshot::SnapshotError;
 use mcomp_wire::Problem;
 
@@ -43,7 +42,7 @@ fn about_cause(cause: &(dyn Error + 'static)) -> Option<String> {
 /// The hint for a process that is not running, if it belongs to this machine. `process` names it for `mcomp start`;
 /// `subcommand` runs it alone.
 fn start_command(address: &str, process: &str, subcommand: &str) -> Option<String> {
-    let is_local = address.to_socket_addrs().is_ok_and(|mut all| all.any(|address| is_local_ip(address.ip())));
+    let is_local = address.to_socket_addrs().is_ok_and(|mut all| all.any(mcomp_net::is_local));
     is_local.then(|| {
         format!(
             "it is not running: start it with `mcomp {subcommand}`, or all processes with `mcomp up`. If `mcomp up` runs, use \

@@ -34,7 +34,8 @@ pub(crate) use supervisor::{Launch, Supervisor, SupervisorEvent};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use mcomp_config::{Config, format_size, is_local_ip};
+use mcomp_config::{Config, format_size};
+use mcomp_net::is_local;
 
 use crate::exit::{CliError, Exit};
 use crate::flags::value::WhichServer;
@@ -58,7 +59,7 @@ pub(crate) fn run(globals: &Globals, args: &UpArgs) -> anyhow::Result<Exit> {
         return restart(globals, &args.restart);
     }
     let config = globals.config_of_process()?;
-    let mut processes = LocalProcesses::find(&config, is_local_ip)?;
+    let mut processes = LocalProcesses::find(&config, is_local)?;
     let timeout = ready_timeout(&processes);
     let events = Events::listen(&stop_signals()).map_err(|error| CliError::io("listen for signals", &error))?;
     let existing = ExistingSegments::find(&config)?;
@@ -126,7 +127,7 @@ fn with_client<T>(
     call: impl FnOnce(ControlClient<'_>, &LocalProcesses<'_>) -> anyhow::Result<T>,
 ) -> anyhow::Result<T> {
     let config = globals.config()?;
-    let processes = LocalProcesses::find(&config, is_local_ip)?;
+    let processes = LocalProcesses::find(&config, is_local)?;
     // Twice the time for one request, because an earlier request may be in progress.
     let timeout = globals.timeout.unwrap_or(2 * (STOP_TIMEOUT + ready_timeout(&processes)));
     let start = command("up", globals, &config);

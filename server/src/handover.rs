@@ -202,7 +202,7 @@ impl RunningServer {
 pub(crate) fn check_address(id: u32, address: &str) -> Result<(), StartError> {
     let listen = |source| StartError::Listen { id, endpoint: Endpoint::Tcp(address.to_owned()), source };
     let mut found = address.to_socket_addrs().map_err(listen)?;
-    match found.any(|one| one.ip().is_unspecified() || is_local(one.ip())) {
+    match found.any(|one| one.ip().is_unspecified() || is_local(one)) {
         true => Ok(()),
         false => Err(listen(Errno::ADDRNOTAVAIL.into())),
     }

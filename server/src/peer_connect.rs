@@ -116,7 +116,7 @@ impl PeerConnector {
     pub(crate) fn open(&self, address: &str, peer: u32, timeout: Duration) -> Result<Connection, ConnectError> {
         // A Unix socket costs less, and reaches servers of this machine only.
         let unix = Endpoint::Unix(unix_name(&self.hello.cluster, peer, address));
-        let is_near = address.to_socket_addrs().is_ok_and(|mut found| found.any(|one| is_local(one.ip())));
+        let is_near = address.to_socket_addrs().is_ok_and(|mut found| found.any(is_local));
         let mut endpoints = is_near.then_some(unix).into_iter().chain([Endpoint::Tcp(address.to_owned())]);
         let mut open = || endpoints.next().map(|endpoint| self.open_endpoint(&endpoint, peer, timeout));
         let first = open().expect("a server has an address");

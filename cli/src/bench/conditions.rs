@@ -7,7 +7,8 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use mcomp_client::{Cluster, Error, Options};
-use mcomp_config::{Config, is_local_ip};
+use mcomp_config::Config;
+use mcomp_net::is_local;
 use rustix::thread::{CpuSet, sched_getaffinity};
 use serde::Serialize;
 
@@ -98,7 +99,7 @@ pub(super) fn check_local(config: &Config, options: &Options, paths: &[Path]) ->
 
 fn is_on_this_machine(config: &Config, server: u32) -> bool {
     let addresses = config.server(server).and_then(|server| server.address.resolve());
-    addresses.is_ok_and(|addresses| addresses.iter().any(|address| is_local_ip(address.ip())))
+    addresses.is_ok_and(|addresses| addresses.into_iter().any(is_local))
 }
 
 /// The paths of all runs as text: "unix", or "reads segment, batches unix".

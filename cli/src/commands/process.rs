@@ -6,7 +6,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use mcomp_config::{Config, ConfigError, is_local_ip};
+use mcomp_config::{Config, ConfigError};
+use mcomp_net::is_local;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno;
@@ -143,7 +144,7 @@ fn end_with(parent: u32) -> anyhow::Result<()> {
 pub(crate) fn own_id(config: &Config, id: Option<u32>) -> Result<u32, ConfigError> {
     match id {
         Some(id) => config.server(id).map(|_| id),
-        None => config.own_id(is_local_ip),
+        None => config.own_id(is_local),
     }
 }
 

@@ -1,6 +1,6 @@
 //! Input of all checks: the configuration, and the state of this machine and of the cluster at one time.
 
-use std::net::IpAddr;
+use std::net::SocketAddr;
 use std::path::Path;
 
 use mcomp_client::Cluster;
@@ -61,12 +61,12 @@ impl Local {
 
 impl Environment {
     /// Collects the input. Fails if the configuration describes an impossible segment. `is_local` is
-    /// [`is_local_ip`](mcomp_config::is_local_ip), except in tests.
+    /// [`mcomp_net::is_local`], except in tests.
     pub(super) fn collect(
         config: Config,
         base_dir: Option<&Path>,
         verbose: bool,
-        is_local: impl Fn(IpAddr) -> bool,
+        is_local: impl Fn(SocketAddr) -> bool,
     ) -> anyhow::Result<Environment> {
         let secret = config.secret_file().map(Keyring::load).transpose();
         let status = match &secret {

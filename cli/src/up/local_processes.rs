@@ -1,7 +1,7 @@
 //! Servers and snapshot processes of mcomp.cfg that belong to this machine.
 
 use std::fmt;
-use std::net::IpAddr;
+use std::net::SocketAddr;
 
 use mcomp_config::{Config, ConfigError, format_size};
 use serde_json::{Value, json};
@@ -23,10 +23,10 @@ pub(crate) struct LocalProcesses<'c> {
 
 impl<'c> LocalProcesses<'c> {
     /// Finds the processes. A snapshot process maps the memory of its server, so it runs on the same machine. `is_local` is
-    /// [`mcomp_config::is_local_ip`], except in tests.
+    /// [`mcomp_net::is_local`], except in tests.
     pub(crate) fn find(
         config: &'c Config,
-        is_local: impl Fn(IpAddr) -> bool,
+        is_local: impl Fn(SocketAddr) -> bool,
     ) -> Result<LocalProcesses<'c>, ConfigError> {
         let servers = config.server_ids_local(is_local);
         if servers.is_empty() {
@@ -125,8 +125,8 @@ mod tests {
     }
 
     fn local<'c>(config: &'c Config, ip: &str) -> Result<LocalProcesses<'c>, ConfigError> {
-        let ip: IpAddr = ip.parse().unwrap();
-        LocalProcesses::find(config, move |candidate| candidate == ip)
+        let ip: std::net::IpAddr = ip.parse().unwrap();
+        LocalProcesses::find(config, move |candidate| candidate.ip() == ip)
     }
 
     #[test]

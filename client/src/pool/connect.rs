@@ -121,7 +121,7 @@ impl ServerLocation {
         if self.reach.get().is_none()
             && let Ok(found) = resolve(&self.address, deadline, cancellation)
         {
-            let is_local = found.iter().any(|one| is_local(one.ip()));
+            let is_local = found.iter().any(|one| is_local(*one));
             let is_loopback = found.iter().all(|one| one.ip().is_loopback());
             // On failure another thread has found the same.
             let _ = self.reach.set(Reach { is_local, is_loopback });

@@ -1,33 +1,21 @@
 //! Detection of the server of this machine, if `--id` is missing. Several candidates are an error.
 
-use std::net::{IpAddr, UdpSocket};
+use std::net::SocketAddr;
 
 use crate::config::{Config, ServerEntry};
 use crate::error::ConfigError;
 
-/// Whether `ip` belongs to this machine. Binds a UDP port to find out.
-///
-/// With `net.ipv4.ip_nonlocal_bind`, this is true for every address, and servers need `--id`.
-pub fn is_local_ip(ip: IpAddr) -> bool {
-    UdpSocket::bind((ip, 0)).is_ok()
-}
-
 impl Config {
     /// Returns the ids of the servers with addresses of this machine, in order. Names that cannot be resolved do not
-    /// count. `is_local` is [`is_local_ip`] except in tests.
-    pub fn server_ids_local(&self, is_local: impl Fn(IpAddr) -> bool) -> Vec<u32> {
-        let lives_here = |server: &ServerEntry| match server.address.ip() {
-            Some(ip) => is_local(ip),
-            None => {
-                let addresses = server.address.resolve().unwrap_or_default();
-                addresses.iter().any(|address| is_local(address.ip()))
-            }
-        };
+    /// count. `is_local` is `mcomp_net::is_local`, except in tests.
+    pub fn server_ids_local(&self, is_local: impl Fn(SocketAddr) -> bool) -> Vec<u32> {
+        let lives_here =
+            |server: &ServerEntry| server.address.resolve().is_ok_and(|all| all.into_iter().any(&is_local));
         (0..).zip(self.servers()).filter(|(_, server)| lives_here(server)).map(|(id, _)| id).collect()
     }
 
     /// Returns the only server with an address of this machine.
-    pub fn own_id(&self, is_local: impl Fn(IpAddr) -> bool) -> Result<u32, ConfigError> {
+    pub fn own_id(&self, is_local: impl Fn(SocketAddr) -> bool) -> Result<u32, ConfigError> {
         let ids = self.server_ids_local(is_local);
         let path = self.path().to_path_buf();
         match ids[..] {
@@ -45,6 +33,7 @@ impl Config {
 mod tests {
     use super::*;
     use crate::search::Overrides;
+    use std::net::IpAddr;
     use std::path::Path;
 
     const THREE_MACHINES: &str = r#"
@@ -61,9 +50,9 @@ mod tests {
         Config::parse(THREE_MACHINES, Path::new("mcomp.cfg"), &Overrides::default()).unwrap()
     }
 
-    fn only(local: &str) -> impl Fn(IpAddr) -> bool {
+    fn only(local: &str) -> impl Fn(SocketAddr) -> bool {
         let local: IpAddr = local.parse().unwrap();
-        move |ip| ip == local
+        move |address| address.ip() == local
     }
 
     #[test]
@@ -86,12 +75,5 @@ mod tests {
                 "no server of mcomp.cfg has an address of this machine; it lists 10.0.0.1:7401, 10.0.0.2:7401"
             )
         );
-    }
-
-    #[test]
-    fn the_kernel_knows_its_own_addresses() {
-        assert!(is_local_ip("127.0.0.1".parse().unwrap()));
-        // RFC 5737 reserves these addresses for documentation.
-        assert!(!is_local_ip("192.0.2.1".parse().unwrap()));
     }
 }

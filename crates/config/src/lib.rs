@@ -7,7 +7,7 @@
 //! - All problems are reported together, each with its file and line, the value, and a remedy.
 //! - Each value has its [`Origin`], which `mcomp config show` prints.
 //! - Only these functions use the system: [`Config::load`] reads a file, [`HostPort::resolve`] asks the resolver,
-//!   [`is_local_ip`] binds a socket, and [`Search::of_process`] and [`Overrides::of_process`] read the environment.
+//!   and [`Search::of_process`] and [`Overrides::of_process`] read the environment.
 //!
 //! Leaves out secrets, which are in files of their own.
 
@@ -37,7 +37,6 @@ pub use config::{
 pub use duration::{format_duration, parse_duration};
 pub use endpoint::{HostPort, HostPortError};
 pub use error::{ConfigError, ConfigProblem, SourceLocation};
-pub use identity::is_local_ip;
 pub use origin::{EffectiveValue, Origin, Value};
 pub use quantity::{Quantity, QuantityError};
 pub use reload::Reloaded;

@@ -50,6 +50,7 @@ pub use local::{is_local, is_loopback, is_open_to_others, unix_name};
 pub use origin::PeerOrigin;
 pub use peer::{PeerProcess, own_user};
 pub use refusals::{Rejection, RejectionCause, RejectionCounters};
+pub use socket_table::{SocketEntry, tcp_sockets};
 pub use spinning::BusyPollSocket;
 pub use stream::{Endpoint, SocketState, Stream};
 pub use watchdog::{Phase, Watch, Watchdog, WatchdogLimits};

@@ -15,12 +15,29 @@ const LISTEN: u8 = 10;
 
 /// One socket of this network namespace.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct SocketEntry {
-    local: SocketAddr,
+pub struct SocketEntry {
+    /// Address of the socket.
+    pub local: SocketAddr,
     remote: SocketAddr,
-    is_listening: bool,
+    /// Whether it listens.
+    pub is_listening: bool,
     /// Effective user of the process that created the socket. `None` for a connection that no process has.
     user: Option<u32>,
+    /// Number of the socket in the links of /proc/PID/fd. It is 0 for a connection that no process has.
+    pub inode: u64,
+}
+
+impl SocketEntry {
+    /// Whether the socket is bound to `address`, or to all addresses of its port.
+    pub fn is_bound_to(&self, address: SocketAddr) -> bool {
+        let ip = self.local.ip();
+        self.local.port() == address.port() && (ip == address.ip().to_canonical() || ip.is_unspecified())
+    }
+}
+
+/// All TCP sockets of this network namespace.
+pub fn tcp_sockets() -> io::Result<impl Iterator<Item = SocketEntry>> {
+    Ok(tables()?.flat_map(entries))
 }
 
 /// User of the process that has the other end of the connection between `local` and `peer`.
@@ -32,7 +49,7 @@ pub(crate) fn peer_user(local: SocketAddr, peer: SocketAddr) -> io::Result<Optio
         return Ok(entry.user);
     }
     let is_peer = |entry: &SocketEntry| !entry.is_listening && (entry.local, entry.remote) == (peer, local);
-    Ok(tables()?.find_map(|table| entries(table).find(is_peer)).and_then(|entry| entry.user))
+    Ok(tcp_sockets()?.find(is_peer).and_then(|entry| entry.user))
 }
 
 /// User of the process that listens on `address`. `None` if no process of this machine does.
@@ -42,14 +59,11 @@ pub(crate) fn listener_user(address: SocketAddr) -> io::Result<Option<u32>> {
     if let Some(entry) = look_up(address, SocketAddr::new(address.ip(), 0)) {
         return Ok(entry.user);
     }
-    let listens = |entry: &SocketEntry| {
-        let ip = entry.local.ip();
-        entry.local.port() == address.port() && (ip == address.ip() || ip.is_unspecified())
-    };
     // Listening sockets come first, so this does not read the long rest of the table.
     let listeners = tables()?.flat_map(|table| entries(table).take_while(|entry| entry.is_listening));
+    let bound = listeners.filter(|entry| entry.is_bound_to(address));
     // A socket with the exact address gets the connection, before one for all addresses.
-    Ok(listeners.filter(listens).min_by_key(|entry| entry.local.ip().is_unspecified()).and_then(|entry| entry.user))
+    Ok(bound.min_by_key(|entry| entry.local.ip().is_unspecified()).and_then(|entry| entry.user))
 }
 
 /// Asks the kernel for the socket that receives packets from `remote` to `local`. `None` if there is none, or no reply.
@@ -92,8 +106,8 @@ fn look_up(local: SocketAddr, remote: SocketAddr) -> Option<SocketEntry> {
         return None;
     }
     let word = |at: usize| u32::from_ne_bytes(reply[at..at + 4].try_into().expect("four bytes"));
-    let (state, user, inode) = (reply[17], word(80), word(84));
-    Some(SocketEntry { local, remote, is_listening: state == LISTEN, user: Some(user).filter(|_| inode != 0) })
+    let (state, user, inode) = (reply[17], word(80), u64::from(word(84)));
+    Some(SocketEntry { local, remote, is_listening: state == LISTEN, user: Some(user).filter(|_| inode != 0), inode })
 }
 
 /// The tables for IPv4 and IPv6. The kernel may have no IPv6.
@@ -110,12 +124,13 @@ fn parse(line: &str) -> Option<SocketEntry> {
     let mut fields = line.split_whitespace().skip(1);
     let (local, remote, state) = (address(fields.next()?)?, address(fields.next()?)?, fields.next()?);
     let user = fields.nth(3)?.parse().ok()?;
-    let inode = fields.nth(1)?;
+    let inode = fields.nth(1)?.parse().ok()?;
     Some(SocketEntry {
         local,
         remote,
         is_listening: u8::from_str_radix(state, 16) == Ok(LISTEN),
-        user: Some(user).filter(|_| inode != "0"),
+        user: Some(user).filter(|_| inode != 0),
+        inode,
     })
 }
 
@@ -157,11 +172,13 @@ mod tests {
             remote: "0.0.0.0:0".parse().unwrap(),
             is_listening: true,
             user: Some(1000),
+            inode: 4711,
         };
         assert_eq!(parse(line), Some(entry));
         assert_eq!(parse(&line.replace("4711", "0")).unwrap().user, None);
         assert_eq!(address("00000000000000000000000001000000:0050"), "[::1]:80".parse().ok());
         assert_eq!(address("0000000000000000FFFF00000100007F:0050"), "127.0.0.1:80".parse().ok());
+        assert_eq!(address("B80D01200000000067452301EFCDAB89:0050"), "[2001:db8::123:4567:89ab:cdef]:80".parse().ok());
         assert_eq!(parse("  sl  local_address rem_address   st tx_queue rx_queue tr tm->when retrnsmt   uid"), None);
     }
 

@@ -7,12 +7,12 @@ mod checkout;
 mod connect;
 mod thread_cache;
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicUsize, Ordering, fence};
-use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use arc_swap::{ArcSwap, ArcSwapOption};
-use mcomp_net::{CallError, Cancellation, Connection};
+use mcomp_net::{CallError, Cancellation, Connection, PeerAddress};
 use mcomp_wire::{Request, Status};
 use uuid::Uuid;
 
@@ -78,23 +78,12 @@ struct MemoryId {
 struct ServerLocation {
     /// Number of moves of the server. Of two reported addresses, the one with the higher version is valid.
     address_version: u16,
-    address: String,
-    /// Known after the first connection has looked the name up.
-    reach: OnceLock<Reach>,
-}
-
-/// Targets of a server's addresses.
-#[derive(Clone, Copy, Debug)]
-struct Reach {
-    /// One of them is on this machine.
-    is_local: bool,
-    /// All of them are loopback addresses.
-    is_loopback: bool,
+    address: PeerAddress,
 }
 
 impl ServerLocation {
     fn new(address_version: u16, address: String) -> ServerLocation {
-        ServerLocation { address_version, address, reach: OnceLock::new() }
+        ServerLocation { address_version, address: PeerAddress::new(address) }
     }
 }
 
@@ -150,7 +139,8 @@ impl Pool {
         let ServerLabel { server, address } = self.label.clone();
         let pool = Pool::new(server, address, Arc::clone(&self.options), Arc::clone(&self.credentials));
         let location = self.location.load();
-        pool.location.store(Arc::new(ServerLocation::new(location.address_version, location.address.clone())));
+        pool.location
+            .store(Arc::new(ServerLocation::new(location.address_version, location.address.as_str().to_owned())));
         pool.memory.store(self.memory.load_full());
         pool.state.lock().cluster_id = self.state.try_lock().and_then(|state| state.cluster_id);
         pool.reconnect_epoch.store(self.reconnect_epoch.load(Ordering::Relaxed), Ordering::Relaxed);
@@ -176,7 +166,7 @@ impl Pool {
 
     /// Present address of the server.
     pub(crate) fn address(&self) -> String {
-        self.location.load().address.clone()
+        self.location.load().address.as_str().to_owned()
     }
 
     /// Notes that the server moved to `address`, and returns whether the address is new.
@@ -188,7 +178,7 @@ impl Pool {
             true => Arc::new(ServerLocation::new(address_version, address.to_owned())),
             false => Arc::clone(location),
         });
-        address_version > before.address_version && before.address != address
+        address_version > before.address_version && before.address.as_str() != address
     }
 
     /// Retry ids for the replicated blocks whose home server this is.
@@ -370,7 +360,7 @@ impl Pool {
         let welcome = &socket.greeting().welcome;
         let restore_epoch = welcome.restore_epoch;
         // Kept even while a segment is attached: its server may have died unnoticed.
-        let wants_segment = self.options.segment && !self.is_replicated() && self.location.load().is_local();
+        let wants_segment = self.options.segment && !self.is_replicated() && self.has_local_address();
         let handle = wants_segment.then(|| socket.stream().handle());
         if restore_epoch == 0 {
             let message = "its memory is new, and it is not one of the replicas yet";

@@ -8,7 +8,6 @@
 //! The running server promises its segment to at most one successor.
 
 use std::io;
-use std::net::ToSocketAddrs;
 use std::os::fd::OwnedFd;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -16,7 +15,8 @@ use std::time::{Duration, Instant};
 
 use mcomp_net::auth::Keyring;
 use mcomp_net::{
-    CallError, ConnectError, Connection, Credentials, Endpoint, PeerProcess, Timeouts, is_local, own_user, unix_name,
+    CallError, Cancellation, ConnectError, Connection, Credentials, Dialer, Endpoint, PeerAddress, PeerProcess,
+    Sockets, Timeouts, is_local, own_user, resolve,
 };
 use mcomp_shm::{Opened, Segment, SegmentSpec, ShmError};
 use mcomp_wire::control::Hello;
@@ -24,7 +24,6 @@ use mcomp_wire::{Kind, Role, Status};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
 use rustix::process::{Pid, PidfdFlags, pidfd_open};
-use uuid::Uuid;
 
 use crate::error::StartError;
 use crate::memory::RequestError;
@@ -32,6 +31,8 @@ use crate::options::OnHandover;
 
 /// Timeout of each reply of the running server.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
+/// Timeout of the name service. It allows for a first name server that does not reply.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time that the running server has to end. It is longer than the time that it gives its clients.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -128,22 +129,12 @@ impl RunningServer {
         address: &str,
         keyring: Option<&Keyring>,
     ) -> Result<Connection, StartError> {
-        let endpoint = Endpoint::Unix(unix_name(&spec.cluster, spec.id, address));
-        let hello = Hello {
-            cluster: spec.cluster.clone(),
-            role: Role::Admin,
-            server: spec.id,
-            k,
-            // 0 matches any number: the running server may know of more servers than mcomp.cfg.
-            n: 0,
-            session: Uuid::nil(),
-            features: 0,
-            auth: Vec::new(),
-        };
+        // The HELLO matches any number of servers: the running server may know of more than mcomp.cfg.
+        let hello = Hello::new(&spec.cluster, Role::Admin, spec.id, k);
+        let credentials = Credentials { keyring, ..Credentials::default() };
         let timeouts = Timeouts { connect: REPLY_TIMEOUT, request: REPLY_TIMEOUT };
-        let opened =
-            Connection::open(&endpoint, &hello, timeouts, Credentials { keyring, tls: None, ..Credentials::default() });
-        opened.map_err(|error| self.held(self.connect_reason(&error)))
+        let dialer = Dialer { sockets: Sockets::Unix, ..Dialer::new(hello, credentials, timeouts) };
+        dialer.open(&PeerAddress::new(address)).map_err(|error| self.held(self.connect_reason(&error)))
     }
 
     /// Returns a descriptor that becomes readable when the process ends, if the kernel has such descriptors. Fails if
@@ -201,8 +192,8 @@ impl RunningServer {
 /// Fails if this machine cannot listen on `address`. This is checked before the running server is asked to stop.
 pub(crate) fn check_address(id: u32, address: &str) -> Result<(), StartError> {
     let listen = |source| StartError::Listen { id, endpoint: Endpoint::Tcp(address.to_owned()), source };
-    let mut found = address.to_socket_addrs().map_err(listen)?;
-    match found.any(|one| one.ip().is_unspecified() || is_local(one)) {
+    let found = resolve(address, Instant::now() + LOOKUP_TIMEOUT, &Cancellation::default()).map_err(listen)?;
+    match found.into_iter().any(|one| one.ip().is_unspecified() || is_local(one)) {
         true => Ok(()),
         false => Err(listen(Errno::ADDRNOTAVAIL.into())),
     }
@@ -236,6 +227,7 @@ mod tests {
     use std::sync::mpsc::{Receiver, channel};
 
     use mcomp_wire::control::{CutPrepare, CutPrepared, CutSwitch, RestoreBegin};
+    use uuid::Uuid;
 
     use super::*;
     use crate::test_support::{DEADLOCK, Running, one_server};

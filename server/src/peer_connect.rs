@@ -4,14 +4,13 @@
 //! whether it has opened the connection. So a process elsewhere cannot send messages of a server, even if it has the
 //! key of a node.
 
-use std::net::ToSocketAddrs;
 use std::sync::Arc;
 use std::time::Duration;
 
 use mcomp_config::Config;
 use mcomp_net::auth::Keyring;
 use mcomp_net::tls::Tls;
-use mcomp_net::{CallError, ConnectError, Connection, Credentials, Endpoint, Timeouts, is_local, unix_name};
+use mcomp_net::{CallError, ConnectError, Connection, Credentials, Dialer, PeerAddress, Sockets, Timeouts};
 use mcomp_shm::Segment;
 use mcomp_wire::control::{Hello, Identify, features};
 use mcomp_wire::meta::MembersReport;
@@ -64,17 +63,8 @@ impl PeerConnector {
         let mut token = [0; 16];
         getrandom::fill(&mut token).expect("the operating system has random numbers");
         let identity = Identify { server: id, token: Uuid::from_bytes(token) };
-        let hello = Hello {
-            cluster: config.name().to_owned(),
-            role: Role::Node,
-            server: 0,
-            k: config.k(),
-            // 0 matches any number: while the cluster grows, one server may know of more servers than the other.
-            n: 0,
-            session: Uuid::nil(),
-            features: features::CLUSTER_ID,
-            auth: Vec::new(),
-        };
+        // The HELLO matches any number of servers: while the cluster grows, one server may know of more than the other.
+        let hello = Hello { features: features::CLUSTER_ID, ..Hello::new(config.name(), Role::Node, 0, config.k()) };
         PeerConnector { hello, identity, listed, keyring, tls, segment }
     }
 
@@ -114,27 +104,18 @@ impl PeerConnector {
     /// Connects to server `peer` at `address`. `timeout` applies to the connect and to each request. The peer must also
     /// confirm sent bytes in this time.
     pub(crate) fn open(&self, address: &str, peer: u32, timeout: Duration) -> Result<Connection, ConnectError> {
-        // A Unix socket costs less, and reaches servers of this machine only.
-        let unix = Endpoint::Unix(unix_name(&self.hello.cluster, peer, address));
-        let is_near = address.to_socket_addrs().is_ok_and(|mut found| found.any(is_local));
-        let mut endpoints = is_near.then_some(unix).into_iter().chain([Endpoint::Tcp(address.to_owned())]);
-        let mut open = || endpoints.next().map(|endpoint| self.open_endpoint(&endpoint, peer, timeout));
-        let first = open().expect("a server has an address");
-        // If TCP fails as well, its error says more than that of the Unix socket.
-        if first.is_ok() { first } else { open().unwrap_or(first) }
-    }
-
-    fn open_endpoint(&self, endpoint: &Endpoint, peer: u32, timeout: Duration) -> Result<Connection, ConnectError> {
         let hello = Hello { server: peer, ..self.hello.clone() };
         let timeouts = Timeouts { connect: timeout, request: timeout };
         let credentials =
             Credentials { keyring: self.keyring.as_deref(), tls: self.tls.as_ref(), ..Credentials::default() };
-        let connection = Connection::open(endpoint, &hello, timeouts, credentials)?;
+        let dialer = Dialer { sockets: Sockets::UnixIfLocal, ..Dialer::new(hello, credentials, timeouts) };
+        let connection = dialer.open(&PeerAddress::new(address))?;
         let (own, theirs) = (self.segment.log_id(), connection.greeting().welcome.cluster_id());
         if own != 0 && theirs.is_some_and(|theirs| theirs != own) {
+            let endpoint = connection.endpoint().clone();
             let message = format!("it belongs to another cluster named {:?}", self.hello.cluster);
             tracing::warn!(peer, %endpoint, "a server of another cluster with the same name and secret: compare mcomp.cfg");
-            return Err(ConnectError::Refused { endpoint: endpoint.clone(), status: Status::WrongCluster, message });
+            return Err(ConnectError::Refused { endpoint, status: Status::WrongCluster, message });
         }
         // Without this option the server only notices later that a broken network works again.
         let _ = connection.stream().set_unconfirmed(timeout);

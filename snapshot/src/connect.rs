@@ -6,11 +6,10 @@ use std::time::Duration;
 use mcomp_config::Config;
 use mcomp_net::auth::Keyring;
 use mcomp_net::tls::Tls;
-use mcomp_net::{ConnectError, Connection, Credentials, Endpoint, Timeouts};
+use mcomp_net::{ConnectError, Connection, Credentials, Dialer, PeerAddress, Timeouts};
 use mcomp_shm::segment_owner;
 use mcomp_wire::Role;
 use mcomp_wire::control::{Hello, features};
-use uuid::Uuid;
 
 use crate::SnapshotError;
 use crate::file::FileKeys;
@@ -53,20 +52,11 @@ fn connect_with(
     timeouts: Timeouts,
     to_error: impl FnOnce(ConnectError) -> SnapshotError,
 ) -> Result<Connection, SnapshotError> {
-    let hello = Hello {
-        cluster: config.name().to_owned(),
-        role,
-        server,
-        k: config.k(),
-        n,
-        session: Uuid::nil(),
-        features: features::CLUSTER_ID,
-        auth: Vec::new(),
-    };
+    let hello = Hello { n, features: features::CLUSTER_ID, ..Hello::new(config.name(), role, server, config.k()) };
     let (keyring, tls) = (keyring(config)?, tls(config)?);
     let server_users: Vec<u32> = config.server_user().into_iter().chain(segment_owner(config.name(), server)).collect();
     let trust = Credentials { keyring: keyring.as_ref(), tls: tls.as_ref(), server_users: &server_users };
-    let opened = Connection::open(&Endpoint::Tcp(address), &hello, timeouts, trust);
+    let opened = Dialer::new(hello, trust, timeouts).open(&PeerAddress::new(address));
     opened.map_err(to_error)
 }
 

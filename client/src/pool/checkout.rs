@@ -14,7 +14,6 @@ use mcomp_net::ConnectError;
 use mcomp_wire::Status;
 use uuid::Uuid;
 
-use super::connect::has_no_listener;
 use super::thread_cache::IdleConnection;
 use super::{Pool, PoolState};
 use crate::Error;
@@ -221,9 +220,7 @@ impl<'p> PooledConnection<'p> {
     pub(crate) fn reopen(&mut self) -> Result<bool, ReopenError> {
         let opened = self.pool.connect(self.session(), self.pool.connect_timeout());
         let socket = opened.map_err(|error| match error {
-            ConnectError::Unreachable { ref source, .. } if has_no_listener(source) => {
-                ReopenError::NoListener(self.pool.not_connected(error))
-            }
+            _ if error.has_no_listener() => ReopenError::NoListener(self.pool.not_connected(error)),
             ConnectError::Unreachable { .. }
             | ConnectError::Refused { status: Status::Busy | Status::Stopping, .. } => {
                 ReopenError::TryLater(self.pool.not_connected(error))

@@ -74,10 +74,19 @@ pub enum ConnectError {
     Cancelled(Cancelled),
 }
 
+impl ConnectError {
+    /// Whether the operating system reported that no process listens at the endpoint.
+    pub fn has_no_listener(&self) -> bool {
+        let ConnectError::Unreachable { source, .. } = self else { return false };
+        matches!(source.kind(), io::ErrorKind::ConnectionRefused | io::ErrorKind::NotFound)
+    }
+}
+
 /// A connection after its handshake. After any error except [`CallError::Refused`], it must be closed.
 #[derive(Debug)]
 pub struct Connection {
     stream: Stream,
+    endpoint: Endpoint,
     inbox: ReceiveBuffer,
     out: Vec<u8>,
     finish: FrameEncoder,
@@ -91,7 +100,8 @@ pub struct Connection {
 }
 
 impl Connection {
-    /// Connects, and performs the handshake. `hello.features` are the features that this side wants.
+    /// Connects to one endpoint, and performs the handshake. `hello.features` are the features that this side wants. A
+    /// [`Dialer`](crate::Dialer) also chooses the endpoint.
     ///
     /// With a keyring, both sides must prove a key of the role, and a server without a secret is rejected. With
     /// certificates, this side sends nothing over TCP to a peer without an accepted one.
@@ -101,55 +111,41 @@ impl Connection {
         timeouts: Timeouts,
         trust: Credentials<'_>,
     ) -> Result<Connection, ConnectError> {
-        Connection::open_unless(endpoint, hello, timeouts, trust, &Cancellation::default())
+        let failed = |error| handshake_error(endpoint, error, timeouts);
+        let stream = Stream::connect(endpoint, timeouts.connect).map_err(|error| failed(error.into()))?;
+        Connection::over(stream, endpoint, hello, timeouts, trust, &Cancellation::default()).map_err(failed)
     }
 
-    /// Like [`Connection::open`]. The program can cancel this call, and all later waits of the connection.
-    pub fn open_unless(
+    /// Performs the handshake on a socket that is connected to `endpoint`.
+    pub(crate) fn over(
+        stream: Stream,
         endpoint: &Endpoint,
         hello: &Hello,
         timeouts: Timeouts,
         trust: Credentials<'_>,
         cancellation: &Cancellation,
-    ) -> Result<Connection, ConnectError> {
-        let failed = |error| handshake_error(endpoint, error);
-        let unreachable = |source| failed(CallError::from(source));
-        let began = Instant::now();
-        let stream = Stream::connect_unless(endpoint, timeouts.connect, cancellation).map_err(unreachable)?;
-        check_server_user(&stream, trust).map_err(unreachable)?;
-        let left = timeouts.connect.saturating_sub(began.elapsed());
-        let stream = stream.secure(trust.tls, endpoint, left, cancellation).map_err(failed)?;
+    ) -> Result<Connection, CallError> {
+        check_server_user(&stream, trust)?;
         let mut connection = Connection {
-            stream,
+            stream: stream.secure(trust.tls, endpoint, timeouts.connect, cancellation)?,
+            endpoint: endpoint.clone(),
             inbox: ReceiveBuffer::new(limits::MAX_BODY),
             out: Vec::new(),
             finish: FrameEncoder::default(),
-            greeting: HandshakeInfo {
-                welcome: Welcome {
-                    server: hello.server,
-                    block_size: 0,
-                    restore_epoch: 0,
-                    incarnation: 0,
-                    segment: uuid::Uuid::nil(),
-                    features: 0,
-                    resumed: false,
-                    cluster: Vec::new(),
-                },
-                checksum: false,
-            },
-            timeouts: Timeouts { request: timeouts.connect, ..timeouts },
+            greeting: HandshakeInfo { welcome: Welcome::default(), checksum: false },
+            timeouts,
             spin: Duration::ZERO,
             next_id: 0,
             cancellation: cancellation.clone(),
             process: std::process::id(),
         };
-        connection.set_request_timeout(timeouts.connect).map_err(unreachable)?;
-        let mut welcome = connection.shake_hands(hello, trust.keyring).map_err(failed)?;
+        connection.set_request_timeout(timeouts.connect)?;
+        let mut welcome = connection.shake_hands(hello, trust.keyring)?;
         // Features that this side has not requested are not in use.
         welcome.features &= hello.features;
         connection.finish.checksum = welcome.features & features::CHECKSUM != 0;
         connection.greeting = HandshakeInfo { checksum: connection.finish.checksum, welcome };
-        connection.set_request_timeout(timeouts.request).map_err(unreachable)?;
+        connection.set_request_timeout(timeouts.request)?;
         Ok(connection)
     }
 
@@ -218,6 +214,11 @@ impl Connection {
     /// Result of the handshake.
     pub fn greeting(&self) -> &HandshakeInfo {
         &self.greeting
+    }
+
+    /// Endpoint to which the socket is connected.
+    pub fn endpoint(&self) -> &Endpoint {
+        &self.endpoint
     }
 
     /// Sets the timeout of later requests.
@@ -614,7 +615,7 @@ impl Read for WithFile<'_> {
     }
 }
 
-fn handshake_error(endpoint: &Endpoint, error: CallError) -> ConnectError {
+pub(crate) fn handshake_error(endpoint: &Endpoint, error: CallError, timeouts: Timeouts) -> ConnectError {
     let endpoint = endpoint.clone();
     // A server that rejects the client's certificate reports it after the client has completed its TLS handshake.
     if let CallError::Lost(source) = &error
@@ -627,8 +628,8 @@ fn handshake_error(endpoint: &Endpoint, error: CallError) -> ConnectError {
         CallError::Cancelled(cancelled) => ConnectError::Cancelled(cancelled),
         CallError::Lost(source) if is_cancelled(&source) => ConnectError::Cancelled(Cancelled),
         CallError::Lost(source) => ConnectError::Unreachable { endpoint, source },
-        CallError::TimedOut(after) => {
-            let source = io::Error::new(io::ErrorKind::TimedOut, format!("no handshake within {after:?}"));
+        CallError::TimedOut(_) => {
+            let source = io::Error::new(io::ErrorKind::TimedOut, format!("no handshake within {:?}", timeouts.connect));
             ConnectError::Unreachable { endpoint, source }
         }
         CallError::Frame(_) | CallError::Answer(_) => ConnectError::Protocol { endpoint, message: error.to_string() },

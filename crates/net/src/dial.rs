@@ -42,11 +42,10 @@ pub fn resolve(address: &str, deadline: Instant, cancellation: &Cancellation) ->
     })
 }
 
-/// Connects to `host:port`. All addresses of a name are tried, each a little after the one before it.
-pub(crate) fn tcp(address: &str, timeout: Duration, cancellation: &Cancellation) -> io::Result<TcpStream> {
-    let deadline = Instant::now() + timeout;
-    let mut addresses = resolve(address, deadline, cancellation)?.into_iter();
-    let mut last = io::Error::new(io::ErrorKind::NotFound, format!("{address} has no address"));
+/// Connects to one of the addresses of a name. All are tried, each a little after the one before it.
+pub(crate) fn tcp(addresses: Vec<SocketAddr>, deadline: Instant, cancellation: &Cancellation) -> io::Result<TcpStream> {
+    let mut addresses = addresses.into_iter();
+    let mut last = io::Error::new(io::ErrorKind::NotFound, "the name has no address");
     let (mut pending, mut next_at) = (Vec::new(), Instant::now());
     loop {
         if pending.is_empty() || Instant::now() >= next_at {
@@ -107,12 +106,12 @@ fn finish(socket: Socket) -> io::Result<TcpStream> {
 }
 
 /// Connects to a name in the abstract namespace.
-pub(crate) fn unix(name: &str, timeout: Duration, cancellation: &Cancellation) -> io::Result<UnixStream> {
+pub(crate) fn unix(name: &str, deadline: Instant, cancellation: &Cancellation) -> io::Result<UnixStream> {
     let socket = Socket::new(Domain::UNIX, Type::STREAM, None)?;
     let address = SockAddr::unix(format!("\0{name}"))?;
     // `connect` waits for space in the listener's queue, which a frozen process never makes. The write timeout limits
     // this wait: see unix(7), and SO_SNDTIMEO in socket(7).
-    let connected = cancellation.wait(Instant::now() + timeout, |time| {
+    let connected = cancellation.wait(deadline, |time| {
         let connected =
             socket.set_write_timeout(Some(time.max(Duration::from_millis(1)))).and_then(|()| socket.connect(&address));
         Some(connected).filter(|connected| !connected.as_ref().is_err_and(is_timeout))
@@ -128,12 +127,17 @@ mod tests {
 
     use super::*;
 
+    fn connect(address: &str, timeout: Duration) -> io::Result<TcpStream> {
+        let (deadline, cancellation) = (Instant::now() + timeout, Cancellation::default());
+        tcp(resolve(address, deadline, &cancellation)?, deadline, &cancellation)
+    }
+
     #[test]
     fn all_addresses_of_a_name_are_tried() {
         // `localhost` may also be ::1, where no process listens.
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = format!("localhost:{}", listener.local_addr().unwrap().port());
-        let stream = tcp(&address, Duration::from_secs(10), &Cancellation::default()).unwrap();
+        let stream = connect(&address, Duration::from_secs(10)).unwrap();
         assert_eq!(stream.peer_addr().unwrap(), listener.local_addr().unwrap());
     }
 
@@ -142,7 +146,7 @@ mod tests {
         let (limit, began) = (Duration::from_millis(100), Instant::now());
         // The first address is reserved for documentation (RFC 5737). Some networks reject packets to it at once.
         for address in ["192.0.2.1:7401", "no-such-name.invalid:7401"] {
-            tcp(address, limit, &Cancellation::default()).unwrap_err();
+            connect(address, limit).unwrap_err();
         }
         assert!(began.elapsed() < Duration::from_secs(5), "{:?}", began.elapsed());
     }

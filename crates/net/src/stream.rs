@@ -93,18 +93,13 @@ macro_rules! on {
 impl Stream {
     /// Connects within `timeout`. All addresses of a host name are tried.
     pub fn connect(endpoint: &Endpoint, timeout: Duration) -> io::Result<Stream> {
-        Stream::connect_unless(endpoint, timeout, &Cancellation::default())
-    }
-
-    /// Like [`Stream::connect`], unless the program cancels.
-    pub(crate) fn connect_unless(
-        endpoint: &Endpoint,
-        timeout: Duration,
-        cancellation: &Cancellation,
-    ) -> io::Result<Stream> {
+        let (deadline, never) = (Instant::now() + timeout, Cancellation::default());
         match endpoint {
-            Endpoint::Tcp(address) => dial::tcp(address, timeout, cancellation).map(Stream::from),
-            Endpoint::Unix(name) => dial::unix(name, timeout, cancellation).map(Stream::from),
+            Endpoint::Tcp(address) => {
+                let found = dial::resolve(address, deadline, &never)?;
+                dial::tcp(found, deadline, &never).map(Stream::from)
+            }
+            Endpoint::Unix(name) => dial::unix(name, deadline, &never).map(Stream::from),
         }
     }
 

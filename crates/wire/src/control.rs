@@ -52,6 +52,22 @@ pub struct Hello {
     pub auth: Vec<u8>,
 }
 
+impl Hello {
+    /// A HELLO for any number of servers, without a session, features and a nonce.
+    pub fn new(cluster: &str, role: Role, server: u32, k: u64) -> Hello {
+        Hello {
+            cluster: cluster.to_owned(),
+            role,
+            server,
+            k,
+            n: 0,
+            session: Uuid::nil(),
+            features: 0,
+            auth: Vec::new(),
+        }
+    }
+}
+
 /// Length of the nonces in the handshake.
 pub const NONCE_LEN: usize = 32;
 

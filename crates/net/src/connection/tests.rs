@@ -3,7 +3,7 @@
 use mcomp_wire::sentences::SECRET_REQUIRED;
 
 use super::*;
-use crate::{Credentials, Listener, Stream, begin_frame, finish_frame};
+use crate::{Credentials, Dialer, Listener, PeerAddress, Sockets, Stream, begin_frame, finish_frame, unix_name};
 
 /// Receives one frame.
 fn receive(inbox: &mut ReceiveBuffer, stream: &mut Stream) -> ReceivedFrame {
@@ -36,16 +36,7 @@ fn accept_one(listener: &Listener) -> Header {
 const TIMEOUTS: Timeouts = Timeouts { connect: Duration::from_secs(5), request: Duration::from_secs(5) };
 
 fn hello(features: u32) -> Hello {
-    Hello {
-        cluster: "demo".into(),
-        role: mcomp_wire::Role::Client,
-        server: 0,
-        k: 4096,
-        n: 1,
-        session: uuid::Uuid::nil(),
-        features,
-        auth: Vec::new(),
-    }
+    Hello { n: 1, features, ..Hello::new("demo", mcomp_wire::Role::Client, 0, 4096) }
 }
 
 #[test]
@@ -61,6 +52,30 @@ fn bye_is_a_valid_request() {
         assert_eq!(bye.kind, Kind::Bye as u8);
         assert_eq!(bye.check_request(features == features::CHECKSUM), Ok(()), "{bye}");
     }
+}
+
+#[test]
+fn a_dialer_prefers_the_unix_socket_while_it_listens() {
+    let socket = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = PeerAddress::new(socket.local_addr().unwrap().to_string());
+    let tcp = (Listener::Tcp(socket), Endpoint::Tcp(address.as_str().to_owned()));
+    let name = Endpoint::Unix(unix_name("demo", 0, address.as_str()));
+    let unix = (Listener::bind(&name).unwrap(), name);
+    let dialer = |sockets| Dialer { sockets, ..Dialer::new(hello(0), Credentials::default(), TIMEOUTS) };
+    let check = |sockets, (listener, endpoint): &(Listener, Endpoint)| {
+        let listener = listener.duplicate(None).unwrap();
+        // The thread is not scoped, because it waits forever if the dialer chooses the other socket.
+        let server = std::thread::spawn(move || accept_one(&listener));
+        let connection = dialer(sockets).open(&address).unwrap();
+        assert_eq!(connection.endpoint(), endpoint);
+        connection.close();
+        server.join().unwrap();
+    };
+    check(Sockets::UnixIfLocal, &unix);
+    check(Sockets::Tcp, &tcp);
+    unix.0.close();
+    check(Sockets::UnixIfLocal, &tcp);
+    assert!(dialer(Sockets::Unix).open(&address).unwrap_err().has_no_listener());
 }
 
 /// The message of a connection without a secret whose HELLO is rejected with `status` and `body`.

@@ -1,0 +1,155 @@
+//! Opening a connection to a server or snapshot process: the name lookup, the choice of the socket, and the handshake.
+//!
+//! Promises:
+//! - The lookup, all attempts to connect and TLS share one deadline. Each reply of the handshake may take the time that
+//!   was left until then. The program can cancel every step.
+//! - TCP follows a Unix socket only if no server listens there. So a peer that has rejected a HELLO does not get it again.
+//!
+//! Leaves out retries, and the check of the WELCOME, which differ between the callers.
+
+use std::io;
+use std::net::SocketAddr;
+use std::sync::OnceLock;
+use std::time::Instant;
+
+use mcomp_wire::control::Hello;
+
+use crate::connection::handshake_error;
+use crate::local::{is_local, unix_name};
+use crate::{Cancellation, ConnectError, Connection, Credentials, Endpoint, Stream, Timeouts, dial};
+
+/// Settings with which a connection is opened.
+#[derive(Clone, Debug)]
+pub struct Dialer<'a> {
+    /// First message. Its cluster and server also name the Unix socket.
+    pub hello: Hello,
+    /// Keys and certificates that the peer must have.
+    pub credentials: Credentials<'a>,
+    /// Timeouts for the connection, and for its later requests.
+    pub timeouts: Timeouts,
+    /// Sockets to try. TCP by default.
+    pub sockets: Sockets,
+    /// Features in place of those of `hello`, for TCP to other than loopback addresses.
+    pub network_features: Option<u32>,
+    /// Ends the attempt, and all later waits of the connection.
+    pub cancellation: Cancellation,
+}
+
+/// Sockets that a [`Dialer`] tries.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Sockets {
+    /// TCP only.
+    Tcp,
+    /// The Unix socket of the server only. The address is not looked up.
+    Unix,
+    /// The Unix socket of a server on this machine, because it costs less, and TCP otherwise.
+    UnixIfLocal,
+}
+
+/// `host:port` of a process. It remembers where the first successful lookup has led.
+#[derive(Debug)]
+pub struct PeerAddress {
+    text: String,
+    reach: OnceLock<Reach>,
+}
+
+/// Targets of a name.
+#[derive(Clone, Copy, Debug)]
+struct Reach {
+    /// One of them is on this machine.
+    is_local: bool,
+    /// All of them are loopback addresses.
+    is_loopback: bool,
+}
+
+impl<'a> Dialer<'a> {
+    /// A dialer for TCP that cannot be cancelled.
+    pub fn new(hello: Hello, credentials: Credentials<'a>, timeouts: Timeouts) -> Dialer<'a> {
+        let cancellation = Cancellation::default();
+        Dialer { hello, credentials, timeouts, sockets: Sockets::Tcp, network_features: None, cancellation }
+    }
+
+    /// Connects, and performs the handshake.
+    pub fn open(&self, address: &PeerAddress) -> Result<Connection, ConnectError> {
+        let deadline = Instant::now() + self.timeouts.connect;
+        if self.sockets == Sockets::Unix {
+            return self.open_unix(address, deadline);
+        }
+        // A Unix socket needs no further lookup once the address is known to be local.
+        let found = if address.reach.get().is_none() { Some(self.look_up(address, deadline)?) } else { None };
+        if self.sockets == Sockets::UnixIfLocal && address.is_local() {
+            match self.open_unix(address, deadline) {
+                Err(error) if error.has_no_listener() => {}
+                opened => return opened,
+            }
+        }
+        let found = found.map_or_else(|| self.look_up(address, deadline), Ok)?;
+        self.open_tcp(address, found, deadline)
+    }
+
+    fn look_up(&self, address: &PeerAddress, deadline: Instant) -> Result<Vec<SocketAddr>, ConnectError> {
+        let found = dial::resolve(&address.text, deadline, &self.cancellation);
+        let found = found.map_err(|error| handshake_error(&address.tcp(), error.into(), self.timeouts))?;
+        address.reach.get_or_init(|| Reach {
+            is_local: found.iter().copied().any(is_local),
+            is_loopback: found.iter().all(|one| one.ip().is_loopback()),
+        });
+        Ok(found)
+    }
+
+    fn open_unix(&self, address: &PeerAddress, deadline: Instant) -> Result<Connection, ConnectError> {
+        let name = unix_name(&self.hello.cluster, self.hello.server, &address.text);
+        let stream = dial::unix(&name, deadline, &self.cancellation).map(Stream::from);
+        self.shake_hands(stream, &Endpoint::Unix(name), &self.hello, deadline)
+    }
+
+    fn open_tcp(
+        &self,
+        address: &PeerAddress,
+        found: Vec<SocketAddr>,
+        deadline: Instant,
+    ) -> Result<Connection, ConnectError> {
+        let features = self.network_features.filter(|_| !address.is_loopback()).unwrap_or(self.hello.features);
+        let stream = dial::tcp(found, deadline, &self.cancellation).map(Stream::from);
+        self.shake_hands(stream, &address.tcp(), &Hello { features, ..self.hello.clone() }, deadline)
+    }
+
+    fn shake_hands(
+        &self,
+        stream: io::Result<Stream>,
+        endpoint: &Endpoint,
+        hello: &Hello,
+        deadline: Instant,
+    ) -> Result<Connection, ConnectError> {
+        let failed = |error| handshake_error(endpoint, error, self.timeouts);
+        let stream = stream.map_err(|error| failed(error.into()))?;
+        let left = Timeouts { connect: deadline.saturating_duration_since(Instant::now()), ..self.timeouts };
+        let opened = Connection::over(stream, endpoint, hello, left, self.credentials, &self.cancellation);
+        opened.map_err(failed)
+    }
+}
+
+impl PeerAddress {
+    /// An address that was not looked up yet.
+    pub fn new(text: impl Into<String>) -> PeerAddress {
+        PeerAddress { text: text.into(), reach: OnceLock::new() }
+    }
+
+    /// The address as `host:port`.
+    pub fn as_str(&self) -> &str {
+        &self.text
+    }
+
+    /// Whether a [`Dialer`] has found the address on this machine.
+    pub fn is_local(&self) -> bool {
+        self.reach.get().is_some_and(|reach| reach.is_local)
+    }
+
+    fn is_loopback(&self) -> bool {
+        self.reach.get().is_some_and(|reach| reach.is_loopback)
+    }
+
+    fn tcp(&self) -> Endpoint {
+        Endpoint::Tcp(self.text.clone())
+    }
+}

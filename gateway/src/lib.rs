@@ -37,7 +37,7 @@ use std::time::Duration;
 
 use mcomp_client::Cluster;
 use mcomp_config::Config;
-use mcomp_net::{ConnectionLimiter, Endpoint, Listener, Stream, Watchdog, WatchdogLimits, is_open_to_others};
+use mcomp_net::{ConnectionLimiter, ListenError, ListenScope, Listener, Stream, Watchdog, WatchdogLimits};
 
 use connection::GatewayContext;
 pub use error::GatewayError;
@@ -145,17 +145,12 @@ impl Gateway {
 
 /// Listens on the address if that is safe.
 fn listen(address: String, has_secret: bool, has_token: bool) -> Result<Listener, GatewayError> {
-    let check = |is_open_to_others: bool| match (is_open_to_others, has_secret, has_token) {
-        (true, false, _) => Err(GatewayError::NoSecret { address: address.clone() }),
-        (true, true, false) => Err(GatewayError::NoToken { address: address.clone() }),
-        _ => Ok(()),
-    };
-    check(is_open_to_others(&address))?;
-    let listener = Listener::bind(&Endpoint::Tcp(address.clone()))
-        .map_err(|source| GatewayError::Listen { address: address.clone(), source })?;
-    // Checked again, because the host name may have changed its address in the meantime.
-    check(listener.is_open_to_others())?;
-    Ok(listener)
+    match ListenScope::new(has_secret && has_token).bind(&address) {
+        Ok(socket) => Ok(Listener::Tcp(socket)),
+        Err(ListenError::Exposed) if has_secret => Err(GatewayError::NoToken { address }),
+        Err(ListenError::Exposed) => Err(GatewayError::NoSecret { address }),
+        Err(ListenError::Io(source)) => Err(GatewayError::Listen { address, source }),
+    }
 }
 
 /// Returns the hash of the token in a file.

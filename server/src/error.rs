@@ -5,9 +5,9 @@ use std::path::PathBuf;
 
 use mcomp_config::format_size;
 use mcomp_meta::CorruptState;
-use mcomp_net::Endpoint;
 use mcomp_net::auth::SecretError;
 use mcomp_net::tls::TlsError;
+use mcomp_net::{Endpoint, ListenError};
 use mcomp_shm::ShmError;
 
 /// Error that keeps a server from starting. Such a start leaves nothing behind.
@@ -121,6 +121,16 @@ pub enum StartError {
     /// A thread cannot be started.
     #[error("a thread cannot be started: {0}")]
     Thread(io::Error),
+}
+
+impl StartError {
+    /// Error of server `id`, which does not listen on `endpoint`.
+    pub(crate) fn listen(id: u32, endpoint: &Endpoint, error: ListenError) -> StartError {
+        match error {
+            ListenError::Exposed => StartError::Exposed { id, address: endpoint.to_string() },
+            ListenError::Io(source) => StartError::Listen { id, endpoint: endpoint.clone(), source },
+        }
+    }
 }
 
 /// Error of the metadata on disk.

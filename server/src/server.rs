@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use mcomp_config::Config;
 use mcomp_net::auth::Keyring;
 use mcomp_net::tls::Tls;
-use mcomp_net::{Endpoint, Listener, Phase, is_open_to_others, unix_name};
+use mcomp_net::{Endpoint, ListenScope, Listener, Phase, unix_name};
 use mcomp_shm::{Opened, Segment, SegmentSpec, ShmError};
 use mcomp_wire::control::ServerStatus;
 use mcomp_wire::mapping::Claim;
@@ -63,15 +63,16 @@ impl Server {
         let address = entry.address.to_string();
         let tls = config.tls().map(|files| Tls::load_for(&address, &files.ca, &files.cert, &files.key)).transpose()?;
         let local = options.listen.map_or_else(|| address.clone(), |local| local.to_string());
-        if let Some(open) = [&address, &local].into_iter().find(|one| keyring.is_none() && is_open_to_others(one)) {
+        // The addresses are checked before the segment is created or taken over.
+        let scope = ListenScope::new(keyring.is_some());
+        if let Some(open) = [&address, &local].into_iter().find(|one| !scope.allows(one)) {
             return Err(StartError::Exposed { id, address: open.clone() });
         }
         let http = entry.http.as_ref().map(ToString::to_string);
-        if let Some(address) = http.as_ref().filter(|http| keyring.is_none() && is_open_to_others(http)) {
+        if let Some(address) = http.as_ref().filter(|http| !scope.allows(http)) {
             return Err(StartError::ExposedHttp { id, address: address.clone() });
         }
-        let has_secret = keyring.is_some();
-        let start_http = |address: &str| start_http(id, address, has_secret, config, spawn);
+        let start_http = |address: &str| start_http(id, address, scope, config, spawn);
         // Monitors get a response while the memory is allocated. After an error there is another attempt below, because
         // a server that hands over still has the address.
         let early_http = http.as_deref().and_then(|address| start_http(address).ok());
@@ -96,10 +97,12 @@ impl Server {
         let endpoints = [Endpoint::Unix(unix_name(config.name(), id, &address)), Endpoint::Tcp(local)];
         let is_new = matches!(opened, Opened::Created);
         let listeners = match options.listeners.as_slice() {
-            [] => listen(id, &endpoints, tls.as_ref(), has_secret),
+            [] => listen(id, &endpoints, tls.as_ref(), scope),
             kept => {
                 let reuse = |(kept, endpoint): (&Arc<Listener>, _)| {
-                    check_listener(id, endpoint, kept.duplicate(tls.as_ref()), has_secret).map(Arc::new)
+                    kept.duplicate(tls.as_ref(), scope)
+                        .map(Arc::new)
+                        .map_err(|error| StartError::listen(id, endpoint, error))
                 };
                 kept.iter().zip(&endpoints).map(reuse).collect()
             }
@@ -288,42 +291,23 @@ fn listen(
     id: u32,
     endpoints: &[Endpoint],
     tls: Option<&Tls>,
-    has_secret: bool,
+    scope: ListenScope,
 ) -> Result<Vec<Arc<Listener>>, StartError> {
-    endpoints.iter().map(|endpoint| listen_one(id, endpoint, tls, has_secret).map(Arc::new)).collect()
+    let open = |endpoint| Listener::open(endpoint, tls, scope).map_err(|error| StartError::listen(id, endpoint, error));
+    endpoints.iter().map(|endpoint| open(endpoint).map(Arc::new)).collect()
 }
 
 /// Listens for monitors.
 fn start_http(
     id: u32,
     address: &str,
-    has_secret: bool,
+    scope: ListenScope,
     config: &Config,
     spawn: SpawnThread,
 ) -> Result<Http, StartError> {
-    match listen_one(id, &Endpoint::Tcp(address.to_owned()), None, has_secret)? {
-        Listener::Tcp(socket) => Http::start(socket, config.limits(), spawn).map_err(StartError::Thread),
-        _ => unreachable!("a TCP endpoint without certificates"),
-    }
-}
-
-fn listen_one(id: u32, endpoint: &Endpoint, tls: Option<&Tls>, has_secret: bool) -> Result<Listener, StartError> {
-    check_listener(id, endpoint, Listener::bind_with(endpoint, tls), has_secret)
-}
-
-/// Without a secret, the bound address must be a loopback address. This is checked again here, because a host name may
-/// resolve differently than before.
-fn check_listener(
-    id: u32,
-    endpoint: &Endpoint,
-    listener: io::Result<Listener>,
-    has_secret: bool,
-) -> Result<Listener, StartError> {
-    let listener = listener.map_err(|source| StartError::Listen { id, endpoint: endpoint.clone(), source })?;
-    match has_secret || !listener.is_open_to_others() {
-        true => Ok(listener),
-        false => Err(StartError::Exposed { id, address: endpoint.to_string() }),
-    }
+    let socket =
+        scope.bind(address).map_err(|error| StartError::listen(id, &Endpoint::Tcp(address.to_owned()), error))?;
+    Http::start(socket, config.limits(), spawn).map_err(StartError::Thread)
 }
 
 #[cfg(test)]
@@ -331,12 +315,11 @@ mod tests {
     use super::*;
     use crate::test_support::{Running, one_server};
 
-    /// A host name may resolve to no open address when it is checked, and to one when it is bound.
     #[test]
     fn an_open_socket_without_a_secret_is_rejected() {
         let open = [Endpoint::Tcp("0.0.0.0:0".into())];
-        assert!(matches!(listen(0, &open, None, false), Err(StartError::Exposed { .. })));
-        listen(0, &open, None, true).expect("there is a secret");
+        assert!(matches!(listen(0, &open, None, ListenScope::Loopback), Err(StartError::Exposed { .. })));
+        listen(0, &open, None, ListenScope::Any).expect("there is a secret");
     }
 
     /// The segment is free when the server is dropped, which is later. Its successor must then find the addresses free.
@@ -346,9 +329,9 @@ mod tests {
         let address = running.config.servers()[0].address.to_string();
         let unix = unix_name(running.config.name(), 0, &address);
         let endpoints = [Endpoint::Unix(unix), Endpoint::Tcp(address)];
-        assert!(matches!(listen(0, &endpoints, None, false), Err(StartError::Listen { .. })));
+        assert!(matches!(listen(0, &endpoints, None, ListenScope::Loopback), Err(StartError::Listen { .. })));
         assert!(running.server.stop());
-        listen(0, &endpoints, None, false).expect("the addresses are free");
+        listen(0, &endpoints, None, ListenScope::Loopback).expect("the addresses are free");
     }
 
     /// The machine has no thread left when the last one is started.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 
 use mcomp_net::http::{HttpResponse, MetricsPage, MonitorEndpoint};
-use mcomp_net::{Endpoint, Listener, is_open_to_others};
+use mcomp_net::{ListenError, ListenScope};
 
 use crate::SnapshotError;
 use crate::master::newest_snapshots;
@@ -18,19 +18,14 @@ pub(crate) fn serve(
 ) -> Result<Option<MonitorEndpoint>, SnapshotError> {
     let (config, id) = (&service.config, service.id);
     let Some(address) = &config.servers()[id as usize].snapshot_http else { return Ok(None) };
-    let check = |is_open_to_others: bool| match is_open_to_others && config.secret_file().is_none() {
-        true => Err(SnapshotError::Config(format!(
+    let scope = ListenScope::new(service.keyring.is_some());
+    let listener = scope.bind(address.as_str()).map_err(|error| match error {
+        ListenError::Exposed => SnapshotError::Config(format!(
             "snapshot_http of server {id} is {address}, which is not a loopback address, and there is no secret: \
              write \"127.0.0.1:PORT\", or make a secret with `mcomp secret create`"
-        ))),
-        false => Ok(()),
-    };
-    check(is_open_to_others(address.as_str()))?;
-    let listener = Listener::bind(&Endpoint::Tcp(address.to_string()));
-    let listener = listener.map_err(|source| SnapshotError::Listen { id, address: address.to_string(), source })?;
-    // The host name may resolve to another address than a moment ago.
-    check(listener.is_open_to_others())?;
-    let Listener::Tcp(listener) = listener else { unreachable!("a TCP endpoint without certificates") };
+        )),
+        ListenError::Io(source) => SnapshotError::Listen { id, address: address.to_string(), source },
+    })?;
 
     // The next snapshot reports a folder that cannot be read.
     if let Some(newest) = newest_snapshots(config).iter().flatten().find(|snapshot| snapshot.complete) {

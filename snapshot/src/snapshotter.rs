@@ -11,8 +11,8 @@ use mcomp_config::Config;
 use mcomp_net::http::MonitorEndpoint;
 use mcomp_net::tls::Tls;
 use mcomp_net::{
-    AcceptError, ConnectionHandler, ConnectionLimiter, Endpoint, Listener, PeerOrigin, Phase, RejectionCounters,
-    Stream, Watchdog, WatchdogLimits, is_open_to_others,
+    AcceptError, ConnectionHandler, ConnectionLimiter, Endpoint, ListenError, ListenScope, Listener, PeerOrigin, Phase,
+    RejectionCounters, Stream, Watchdog, WatchdogLimits,
 };
 use parking_lot::{Condvar, Mutex};
 
@@ -69,18 +69,18 @@ impl Snapshotter {
     pub fn start_on(config: &Config, id: u32, listen: Option<SocketAddr>) -> Result<Snapshotter, SnapshotError> {
         let address = snapshot_address(config, id)?;
         let keyring = keyring(config)?;
-        if keyring.is_none() && is_open_to_others(&address) {
+        let scope = ListenScope::new(keyring.is_some());
+        // Other machines may reach the process at this address even if it listens on another one.
+        if !scope.allows(&address) {
             return Err(SnapshotError::exposed(id, &address));
         }
         let tls = config.tls().map(|files| Tls::load_for(&address, &files.ca, &files.cert, &files.key)).transpose()?;
         let address = listen.map_or(address, |local| local.to_string());
-        let listener = Listener::bind_with(&Endpoint::Tcp(address.clone()), tls.as_ref());
-        let listener = listener.map_err(|source| SnapshotError::Listen { id, address: address.clone(), source })?;
-        // The host name may resolve to another address than a moment ago.
-        if keyring.is_none() && listener.is_open_to_others() {
-            return Err(SnapshotError::exposed(id, &address));
-        }
-        let listener = Arc::new(listener);
+        let listener = match Listener::open(&Endpoint::Tcp(address.clone()), tls.as_ref(), scope) {
+            Ok(listener) => Arc::new(listener),
+            Err(ListenError::Exposed) => return Err(SnapshotError::exposed(id, &address)),
+            Err(ListenError::Io(source)) => return Err(SnapshotError::Listen { id, address, source }),
+        };
         let limits = config.limits();
         let watchdog_limits = WatchdogLimits {
             handshake: limits.handshake_timeout,

@@ -47,7 +47,7 @@ pub use credentials::Credentials;
 pub use dial::resolve;
 pub use dialer::{Dialer, PeerAddress, Sockets};
 pub use frame::{FillResult, FrameEncoder, ReceiveBuffer, ReceivedFrame, begin_frame, error_frame, finish_frame};
-pub use listener::{Listener, listen_advice};
+pub use listener::{ListenError, ListenScope, Listener, listen_advice};
 pub use local::{is_local, is_loopback, is_open_to_others, unix_name};
 pub use origin::PeerOrigin;
 pub use peer::{PeerProcess, own_user};

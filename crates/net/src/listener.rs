@@ -1,4 +1,4 @@
-//! Listening sockets that another thread can close.
+//! Listening sockets that another thread can close, and the rule that a process without a secret listens on loopback only.
 
 use std::io;
 use std::net::{SocketAddr, TcpListener, TcpStream, ToSocketAddrs};
@@ -10,6 +10,7 @@ use std::time::Duration;
 use rustix::io::Errno;
 use socket2::{Domain, SockRef, Socket, TcpKeepalive, Type};
 
+use crate::local::is_open_to_others;
 use crate::tls::Tls;
 use crate::{Endpoint, Stream};
 
@@ -27,8 +28,71 @@ pub enum Listener {
     Tls(TcpListener, Tls),
 }
 
+/// Addresses on which a process may listen.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ListenScope {
+    /// Only those that other machines cannot reach.
+    Loopback,
+    /// All addresses.
+    Any,
+}
+
+/// Reason why a process does not listen.
+#[derive(Debug, thiserror::Error)]
+pub enum ListenError {
+    /// The address is outside of the [`ListenScope`].
+    #[error("it is not a loopback address")]
+    Exposed,
+    /// The operating system rejects the address.
+    #[error(transparent)]
+    Io(#[from] io::Error),
+}
+
+impl ListenScope {
+    /// Scope of a process. Without a secret, it cannot authenticate the peers on other machines.
+    pub fn new(has_secret: bool) -> ListenScope {
+        if has_secret { ListenScope::Any } else { ListenScope::Loopback }
+    }
+
+    /// Whether the scope contains `host:port`, as it resolves now.
+    pub fn allows(self, address: &str) -> bool {
+        self == ListenScope::Any || !is_open_to_others(address)
+    }
+
+    /// Listens on `host:port`, if the scope contains it.
+    pub fn bind(self, address: &str) -> Result<TcpListener, ListenError> {
+        if !self.allows(address) {
+            return Err(ListenError::Exposed);
+        }
+        let socket = bind_tcp(address)?;
+        // The host name may resolve to another address than a moment ago.
+        self.check_bound(&socket)?;
+        Ok(socket)
+    }
+
+    fn check_bound(self, socket: &TcpListener) -> Result<(), ListenError> {
+        let is_loopback = socket.local_addr().is_ok_and(|address| address.ip().is_loopback());
+        if self == ListenScope::Any || is_loopback { Ok(()) } else { Err(ListenError::Exposed) }
+    }
+}
+
 impl Listener {
-    /// Starts to listen. A TCP port is free again as soon as the process that used it has ended.
+    /// Starts to listen, if `scope` contains the endpoint. TCP connections use TLS if there are certificates.
+    pub fn open(endpoint: &Endpoint, tls: Option<&Tls>, scope: ListenScope) -> Result<Listener, ListenError> {
+        match endpoint {
+            Endpoint::Tcp(address) => Ok(Listener::of_tcp(scope.bind(address)?, tls)),
+            Endpoint::Unix(_) => Ok(Listener::bind(endpoint)?),
+        }
+    }
+
+    fn of_tcp(socket: TcpListener, tls: Option<&Tls>) -> Listener {
+        match tls {
+            Some(tls) => Listener::Tls(socket, tls.clone()),
+            None => Listener::Tcp(socket),
+        }
+    }
+
+    /// Starts to listen on any endpoint, without TLS. A TCP port is free again as soon as the process that used it has ended.
     pub fn bind(endpoint: &Endpoint) -> io::Result<Listener> {
         match endpoint {
             Endpoint::Tcp(address) => bind_tcp(address).map(Listener::Tcp),
@@ -36,32 +100,15 @@ impl Listener {
         }
     }
 
-    /// Whether other machines can reach the socket. True if its address is unknown.
-    pub fn is_open_to_others(&self) -> bool {
+    /// Another handle of the same socket, with other certificates, if `scope` contains its address.
+    pub fn duplicate(&self, tls: Option<&Tls>, scope: ListenScope) -> Result<Listener, ListenError> {
         match self {
+            Listener::Unix(socket) => Ok(Listener::Unix(socket.try_clone()?)),
             Listener::Tcp(socket) | Listener::Tls(socket, _) => {
-                !socket.local_addr().is_ok_and(|address| address.ip().is_loopback())
+                scope.check_bound(socket)?;
+                Ok(Listener::of_tcp(socket.try_clone()?, tls))
             }
-            Listener::Unix(_) => false,
         }
-    }
-
-    /// Like [`Listener::bind`], but TCP connections use TLS if there are certificates.
-    pub fn bind_with(endpoint: &Endpoint, tls: Option<&Tls>) -> io::Result<Listener> {
-        Ok(match (Listener::bind(endpoint)?, tls) {
-            (Listener::Tcp(socket), Some(tls)) => Listener::Tls(socket, tls.clone()),
-            (listener, _) => listener,
-        })
-    }
-
-    /// Another handle of the same socket, with other certificates.
-    pub fn duplicate(&self, tls: Option<&Tls>) -> io::Result<Listener> {
-        let socket = self.socket().try_clone()?;
-        Ok(match (self, tls) {
-            (Listener::Unix(_), _) => Listener::Unix(socket.into()),
-            (_, Some(tls)) => Listener::Tls(socket.into(), tls.clone()),
-            (_, None) => Listener::Tcp(socket.into()),
-        })
     }
 
     /// Ends a call of [`Listener::accept`] with a connection that is closed at once. The socket continues to listen.
@@ -146,9 +193,16 @@ mod tests {
 
     #[test]
     fn other_machines_reach_all_but_loopback_and_unix_sockets() {
-        let is_open = |endpoint: Endpoint| Listener::bind(&endpoint).unwrap().is_open_to_others();
+        let is_open = |endpoint: Endpoint| {
+            let is_rejected =
+                matches!(Listener::open(&endpoint, None, ListenScope::Loopback), Err(ListenError::Exposed));
+            let bound = Listener::open(&endpoint, None, ListenScope::Any).unwrap();
+            assert_eq!(bound.duplicate(None, ListenScope::Loopback).is_err(), is_rejected, "{endpoint} after the bind");
+            is_rejected
+        };
         assert!(is_open(Endpoint::Tcp("0.0.0.0:0".into())));
         assert!(!is_open(Endpoint::Tcp("127.0.0.1:0".into())));
-        assert!(!is_open(Endpoint::Unix(format!("mcomp-net-open.{}", std::process::id()))));
+        let unix = Endpoint::Unix(format!("mcomp-net-open.{}", std::process::id()));
+        Listener::open(&unix, None, ListenScope::Loopback).unwrap();
     }
 }

@@ -3,7 +3,9 @@
 use mcomp_wire::sentences::SECRET_REQUIRED;
 
 use super::*;
-use crate::{Credentials, Dialer, Listener, PeerAddress, Sockets, Stream, begin_frame, finish_frame, unix_name};
+use crate::{
+    Credentials, Dialer, ListenScope, Listener, PeerAddress, Sockets, Stream, begin_frame, finish_frame, unix_name,
+};
 
 /// Receives one frame.
 fn receive(inbox: &mut ReceiveBuffer, stream: &mut Stream) -> ReceivedFrame {
@@ -63,7 +65,7 @@ fn a_dialer_prefers_the_unix_socket_while_it_listens() {
     let unix = (Listener::bind(&name).unwrap(), name);
     let dialer = |sockets| Dialer { sockets, ..Dialer::new(hello(0), Credentials::default(), TIMEOUTS) };
     let check = |sockets, (listener, endpoint): &(Listener, Endpoint)| {
-        let listener = listener.duplicate(None).unwrap();
+        let listener = listener.duplicate(None, ListenScope::Any).unwrap();
         // The thread is not scoped, because it waits forever if the dialer chooses the other socket.
         let server = std::thread::spawn(move || accept_one(&listener));
         let connection = dialer(sockets).open(&address).unwrap();

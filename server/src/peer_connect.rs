@@ -13,7 +13,6 @@ use mcomp_net::tls::Tls;
 use mcomp_net::{CallError, ConnectError, Connection, Credentials, Dialer, PeerAddress, Sockets, Timeouts};
 use mcomp_shm::Segment;
 use mcomp_wire::control::{Hello, Identify, features};
-use mcomp_wire::meta::MembersReport;
 use mcomp_wire::{Kind, Role, Status};
 use uuid::Uuid;
 
@@ -96,9 +95,9 @@ impl PeerConnector {
         self.identity.token == token
     }
 
-    /// Returns the address in the log of a server that mcomp.cfg does not list.
-    pub(crate) fn added<'m>(&self, server: u32, members: &'m MembersReport) -> Option<&'m String> {
-        members.added.get(&server).filter(|_| server >= self.listed)
+    /// Number of servers in mcomp.cfg.
+    pub(crate) fn listed_servers(&self) -> u32 {
+        self.listed
     }
 
     /// Connects to server `peer` at `address`. `timeout` applies to the connect and to each request. The peer must also

@@ -579,6 +579,15 @@ impl MembersReport {
         self.addresses.get(&server)?.address.as_deref()
     }
 
+    /// Returns the address at which a server is now. `listed` is its address in an mcomp.cfg of `listed_servers` servers.
+    pub fn present_address<'a>(&'a self, server: u32, listed: &'a str, listed_servers: u32) -> &'a str {
+        // mcomp.cfg may have the future address already. Then the server is still at the address with which it joined.
+        let is_ahead = self.next(server).is_some_and(|(_, next)| next == listed);
+        let joined = self.members.get(&server).filter(|_| is_ahead).map(|member| member.address.as_str());
+        let added = self.added.get(&server).filter(|_| server >= listed_servers).map(String::as_str);
+        self.address(server).or(joined).or(added).unwrap_or(listed)
+    }
+
     /// Returns the next version and address of a server that is being moved.
     pub fn next(&self, server: u32) -> Option<(u16, &str)> {
         let (number, address) = self.addresses.get(&server)?.next.as_ref()?;

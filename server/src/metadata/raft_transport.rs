@@ -108,13 +108,8 @@ impl RaftTransport {
         let mut wanted: Vec<(RaftPeer, &str)> = Vec::new();
         for (server, listed) in (0..).zip(&self.context.addresses).filter(|(server, _)| *server != self.context.own) {
             let address_version = members.address_version(server);
-            let member = members.members.get(&server).map(|member| &member.address);
-            // mcomp.cfg may have the future address already. Then the server is still at the address with which it
-            // joined.
-            let is_ahead = members.next(server).is_some_and(|(_, next)| next == listed);
-            let added = self.context.connector.added(server, members);
-            let first = member.filter(|_| is_ahead).or(added).unwrap_or(listed);
-            wanted.push((RaftPeer { server, address_version }, members.address(server).unwrap_or(first)));
+            let address = members.present_address(server, listed, self.context.connector.listed_servers());
+            wanted.push((RaftPeer { server, address_version }, address));
             let next = members.next(server);
             wanted.extend(next.map(|(address_version, address)| (RaftPeer { server, address_version }, address)));
         }

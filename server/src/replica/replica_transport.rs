@@ -137,12 +137,7 @@ impl ReplicaTransport {
     /// Connects to the present addresses of the servers.
     pub(super) fn follow(&self, members: &MembersReport) {
         for sender in self.senders.iter().flatten() {
-            // mcomp.cfg may have the future address already. Then the server is still at the address with which it
-            // joined.
-            let is_ahead = members.next(sender.peer).is_some_and(|(_, next)| next == sender.listed);
-            let member = members.members.get(&sender.peer).filter(|_| is_ahead).map(|member| member.address.as_str());
-            let added = sender.connector.added(sender.peer, members).map(String::as_str);
-            sender.follow(members.address(sender.peer).or(member).or(added));
+            sender.follow(members.present_address(sender.peer, &sender.listed, sender.connector.listed_servers()));
         }
     }
 
@@ -244,11 +239,11 @@ impl ReplicaTransport {
 }
 
 impl ReplicaSender {
-    /// Uses a new address, or the one in mcomp.cfg for `None`.
-    fn follow(&self, address: Option<&str>) {
+    /// Uses this address from now on.
+    fn follow(&self, address: &str) {
         let mut queue = self.queue.lock();
-        if queue.moved_to.as_deref() != address {
-            queue.moved_to = address.map(str::to_owned);
+        if queue.moved_to.as_deref().unwrap_or(&self.listed) != address {
+            queue.moved_to = Some(address.to_owned());
             let closed_without_the_lock = queue.disconnect();
             drop(queue);
             drop(closed_without_the_lock);

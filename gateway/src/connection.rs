@@ -9,13 +9,12 @@ use std::io::{self, Read, Write};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use mcomp_net::http::MAX_HEAD_BYTES;
+use mcomp_net::http::{HttpResponse, MAX_HEAD_BYTES};
 use mcomp_net::{ConnectionLimiter, Phase, Stream, Watch, Watchdog};
 
 use crate::handler::RequestHandler;
 use crate::problem::Problem;
 use crate::request_head::{BadRequest, RequestHead};
-use crate::response::HttpResponse;
 
 /// Maximum number of bytes for one receive call.
 const RECEIVE_LEN: usize = 64 << 10;

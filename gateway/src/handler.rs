@@ -15,6 +15,7 @@ use std::time::Duration;
 use mcomp_client::Cluster;
 use mcomp_config::{Config, parse_address};
 use mcomp_monitor::ClusterStatus;
+use mcomp_net::http::HttpResponse;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -22,7 +23,7 @@ use serde_json::json;
 use crate::page::{self, Dashboard};
 use crate::problem::Problem;
 use crate::request_head::RequestHead;
-use crate::response::{HttpResponse, JSON};
+use crate::response::{JSON, json_response};
 use crate::route::{self, DashboardRoute, Route, RouteError};
 use crate::{memory, register};
 
@@ -103,12 +104,12 @@ impl RequestHandler {
                 })?;
                 let register = register::read(cluster, number)?;
                 let text = register.text.unwrap_or_else(|| "nil".to_owned());
-                Ok(HttpResponse::json(&json!({"tag": register.tag, "value": text})))
+                Ok(json_response(&json!({"tag": register.tag, "value": text})))
             }
             Route::Write => self.write_register(head, body),
             Route::Status => {
                 let status = ClusterStatus::request(&self.config, cluster);
-                Ok(HttpResponse::json(&StatusReply { outcome: "ok", status }))
+                Ok(json_response(&StatusReply { outcome: "ok", status }))
             }
             Route::Memory(place) => match head.method.as_str() {
                 "PUT" => memory::put(cluster, place, head, body, self.timeout),
@@ -128,7 +129,7 @@ impl RequestHandler {
     fn write_register(&self, head: &RequestHead, body: &[u8]) -> Result<HttpResponse, Problem> {
         let write: RegisterWrite = json_body(head, body, r#"{"addr": NUMBER, "value": TEXT}"#)?;
         let tag = register::write(&self.cluster, write.addr, &write.value, self.timeout)?;
-        Ok(HttpResponse::json(&json!({"tag": tag})))
+        Ok(json_response(&json!({"tag": tag})))
     }
 
     /// Checks the token. A gateway without a token rejects requests of web pages instead.

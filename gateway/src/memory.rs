@@ -12,11 +12,12 @@
 use std::time::{Duration, Instant};
 
 use mcomp_client::{Cluster, Error, Place};
+use mcomp_net::http::HttpResponse;
 
 use crate::problem::Problem;
 use crate::range::{self, RequestedRange};
 use crate::request_head::RequestHead;
-use crate::response::{HttpResponse, OCTETS};
+use crate::response::OCTETS;
 
 /// Length of the largest compare-and-swap in bytes.
 const WORD: usize = 16;

@@ -5,10 +5,10 @@
 
 use std::fmt::Debug;
 
+use mcomp_net::http::HttpResponse;
 use serde::Deserialize;
 
 use crate::problem::Problem;
-use crate::response::HttpResponse;
 
 const SCRIPT: &str = "text/javascript; charset=utf-8";
 

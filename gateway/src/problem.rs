@@ -4,11 +4,11 @@
 //! `unknown` whenever the memory may have changed.
 
 use mcomp_client::{Error, Outcome};
-use mcomp_net::http::MAX_HEAD_BYTES;
+use mcomp_net::http::{HttpResponse, MAX_HEAD_BYTES, reason_phrase};
 use serde::Serialize;
 
 use crate::request_head::BadRequest;
-use crate::response::{HttpResponse, json_line, reason_phrase};
+use crate::response::json_line;
 
 const CONTENT_TYPE: &str = "application/problem+json";
 

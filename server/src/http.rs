@@ -41,20 +41,20 @@ impl Http {
 }
 
 fn respond(server: Option<&Arc<ServerContext>>, path: &str) -> HttpResponse {
-    let starting = || HttpResponse::text("503 Service Unavailable", "this server is starting: it allocates its memory");
+    let starting = || HttpResponse::text(503, "this server is starting: it allocates its memory");
     match path {
         "/metrics" => server.map_or_else(starting, |server| metrics::page(server).into()),
-        "/healthz" => HttpResponse::text("200 OK", "this server is alive"),
+        "/healthz" => HttpResponse::text(200, "this server is alive"),
         "/readyz" => server.map_or_else(starting, |server| readiness(&server.problems())),
-        _ => HttpResponse::text("404 Not Found", "no such endpoint: use /metrics, /healthz or /readyz"),
+        _ => HttpResponse::text(404, "no such endpoint: use /metrics, /healthz or /readyz"),
     }
 }
 
 /// Response to `/readyz`: the reasons why the server is not ready, or its warnings.
 fn readiness(problems: &[Problem]) -> HttpResponse {
     let (status, first) = match is_ready(problems) {
-        true => ("200 OK", "ready: this server and all others have their memory and metadata"),
-        false => ("503 Service Unavailable", "not ready"),
+        true => (200, "ready: this server and all others have their memory and metadata"),
+        false => (503, "not ready"),
     };
     let lines = problems.iter().map(|problem| format!("\n{}: {problem}", problem.kind.word()));
     HttpResponse::text(status, &(first.to_owned() + &lines.collect::<String>()))

@@ -35,8 +35,8 @@ pub(crate) fn serve(
     let service = Arc::clone(service);
     let respond = move |path: &str| match path {
         "/metrics" => page(&service).into(),
-        "/healthz" => HttpResponse::text("200 OK", "this snapshot process is alive"),
-        _ => HttpResponse::text("404 Not Found", "no such endpoint: use /metrics or /healthz"),
+        "/healthz" => HttpResponse::text(200, "this snapshot process is alive"),
+        _ => HttpResponse::text(404, "no such endpoint: use /metrics or /healthz"),
     };
     MonitorEndpoint::start(listener, timeouts, spawn, respond).map(Some).map_err(SnapshotError::Thread)
 }

@@ -1,14 +1,16 @@
-//! Parser of HTTP/1 request heads, for the gateway and for the endpoint that serves monitors.
+//! Parser of HTTP/1 request heads, and responses, for the gateway and for the endpoint that serves monitors.
 //!
 //! Leaves out the meaning of header fields, and request bodies.
 
 mod endpoint;
 mod metrics;
+mod response;
 
 use httparse::{EMPTY_HEADER, Error, Request, Status};
 
-pub use endpoint::{HttpResponse, MonitorEndpoint};
+pub use endpoint::MonitorEndpoint;
 pub use metrics::{Metric, MetricsPage};
+pub use response::{HttpResponse, reason_phrase};
 
 /// Maximum length of a head in bytes.
 pub const MAX_HEAD_BYTES: usize = 8 << 10;

@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::net::{Shutdown as Direction, shutdown};
 
-use super::{HttpHead, HttpHeadError, MAX_HEAD_BYTES};
+use super::{HttpHead, HttpHeadError, HttpResponse, MAX_HEAD_BYTES};
 
 /// Maximum number of open connections.
 const MAX_CONNECTIONS: usize = 16;
@@ -28,8 +28,6 @@ const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// Time for which the bytes of a client are discarded after the response. Closing a socket with unread bytes would
 /// discard the response.
 const LINGER: Duration = Duration::from_secs(1);
-
-const TEXT: &str = "text/plain; charset=utf-8";
 
 /// A running endpoint. Dropping it closes the address.
 pub struct MonitorEndpoint {
@@ -193,9 +191,9 @@ impl Exchange {
                 let count = self.stream.read(&mut bytes[..room])?;
                 head.extend_from_slice(&bytes[..count]);
                 let response = match parse(head) {
-                    Ok(Some(request)) => (state.respond)(request.path).bytes(request.head_only),
+                    Ok(Some(request)) => (state.respond)(request.path).bytes(request.head_only, false),
                     Ok(None) => return Ok(count > 0),
-                    Err(error) => HttpResponse::of_error(error).bytes(false),
+                    Err(response) => response.bytes(false, false),
                 };
                 self.deadline = Instant::now() + state.timeouts[1];
                 self.step = Step::Send(response, 0);
@@ -214,47 +212,6 @@ impl Exchange {
     }
 }
 
-/// Response to a monitor.
-#[derive(Debug)]
-pub struct HttpResponse {
-    pub(super) status: &'static str,
-    pub(super) content_type: &'static str,
-    pub(super) body: String,
-}
-
-impl HttpResponse {
-    /// Plain text with a status such as `200 OK`.
-    pub fn text(status: &'static str, sentence: &str) -> HttpResponse {
-        HttpResponse { status, content_type: TEXT, body: format!("{sentence}\n") }
-    }
-
-    fn of_error(error: BadRequest) -> HttpResponse {
-        match error {
-            BadRequest::Malformed => HttpResponse::text("400 Bad Request", "this is not an HTTP/1 request"),
-            BadRequest::Method => HttpResponse::text("405 Method Not Allowed", "use GET or HEAD"),
-            BadRequest::TooLong => {
-                let message = format!("a request head may have at most {MAX_HEAD_BYTES} bytes");
-                HttpResponse::text("431 Request Header Fields Too Large", &message)
-            }
-        }
-    }
-
-    fn bytes(self, head_only: bool) -> Vec<u8> {
-        let HttpResponse { status, content_type, body } = self;
-        let allow = if status.starts_with("405") { "allow: GET, HEAD\r\n" } else { "" };
-        let length = body.len();
-        let mut bytes = format!(
-            "HTTP/1.1 {status}\r\ncontent-type: {content_type}\r\ncontent-length: {length}\r\n{allow}\
-             cache-control: no-store\r\nconnection: close\r\n\r\n"
-        )
-        .into_bytes();
-        if !head_only {
-            bytes.extend_from_slice(body.as_bytes());
-        }
-        bytes
-    }
-}
-
 /// The parts of a request head that matter here.
 #[derive(Debug, PartialEq, Eq)]
 struct HttpRequest<'a> {
@@ -264,26 +221,18 @@ struct HttpRequest<'a> {
     head_only: bool,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum BadRequest {
-    /// It is not an HTTP/1 request.
-    Malformed,
-    /// Its head is too long.
-    TooLong,
-    /// Its method is neither GET nor HEAD.
-    Method,
-}
-
-/// Parses a request head, or returns none while it is incomplete.
-fn parse(bytes: &[u8]) -> Result<Option<HttpRequest<'_>>, BadRequest> {
+/// Parses a request head, or returns none while it is incomplete. The error is the response to a bad request.
+fn parse(bytes: &[u8]) -> Result<Option<HttpRequest<'_>>, HttpResponse> {
     let head = HttpHead::parse(bytes).map_err(|error| match error {
-        HttpHeadError::Malformed => BadRequest::Malformed,
-        HttpHeadError::TooLong => BadRequest::TooLong,
+        HttpHeadError::Malformed => HttpResponse::text(400, "this is not an HTTP/1 request"),
+        HttpHeadError::TooLong => {
+            HttpResponse::text(431, &format!("a request head may have at most {MAX_HEAD_BYTES} bytes"))
+        }
     })?;
     let Some(HttpHead { method, path, .. }) = head else { return Ok(None) };
     match method {
         "GET" | "HEAD" => Ok(Some(HttpRequest { path, head_only: method == "HEAD" })),
-        _ => Err(BadRequest::Method),
+        _ => Err(HttpResponse::text(405, "use GET or HEAD").with("allow", "GET, HEAD")),
     }
 }
 
@@ -291,8 +240,9 @@ fn parse(bytes: &[u8]) -> Result<Option<HttpRequest<'_>>, BadRequest> {
 mod tests {
     use super::*;
 
-    fn parsed(text: &str) -> Result<Option<(&str, bool)>, BadRequest> {
-        parse(text.as_bytes()).map(|request| request.map(|HttpRequest { path, head_only }| (path, head_only)))
+    fn parsed(text: &str) -> Result<Option<(&str, bool)>, u16> {
+        let request = parse(text.as_bytes()).map_err(|response| response.status)?;
+        Ok(request.map(|HttpRequest { path, head_only }| (path, head_only)))
     }
 
     #[test]
@@ -310,19 +260,19 @@ mod tests {
     #[test]
     fn bad_requests_are_rejected() {
         for (text, error) in [
-            ("POST /metrics HTTP/1.1\r\nHost: a\r\n\r\n", BadRequest::Method),
-            ("GET /metrics HTTP/1.1\r\n\r\n", BadRequest::Malformed),
-            ("MCMP\x01\x00\x00\x00", BadRequest::Malformed),
-            ("GET /metrics HTTP/2.0\r\n\r\n", BadRequest::Malformed),
-            ("GET  HTTP/1.1\r\nHost: a\r\n\r\n", BadRequest::Malformed),
-            ("\r\n\r\n\0", BadRequest::Malformed),
+            ("POST /metrics HTTP/1.1\r\nHost: a\r\n\r\n", 405),
+            ("GET /metrics HTTP/1.1\r\n\r\n", 400),
+            ("MCMP\x01\x00\x00\x00", 400),
+            ("GET /metrics HTTP/2.0\r\n\r\n", 400),
+            ("GET  HTTP/1.1\r\nHost: a\r\n\r\n", 400),
+            ("\r\n\r\n\0", 400),
         ] {
             assert_eq!(parsed(text), Err(error), "{text:?}");
         }
         let many = format!("GET / HTTP/1.1\r\nHost: a\r\n{}\r\n", "a: b\r\n".repeat(64));
-        assert_eq!(parsed(&many), Err(BadRequest::TooLong));
+        assert_eq!(parsed(&many), Err(431));
         let long = format!("GET /{} HTTP/1.1\r\n", "x".repeat(MAX_HEAD_BYTES));
         assert_eq!(parsed(&long[..MAX_HEAD_BYTES - 1]), Ok(None));
-        assert_eq!(parsed(&long[..MAX_HEAD_BYTES]), Err(BadRequest::TooLong));
+        assert_eq!(parsed(&long[..MAX_HEAD_BYTES]), Err(431));
     }
 }

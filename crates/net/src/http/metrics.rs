@@ -75,6 +75,6 @@ impl Metric<'_> {
 
 impl From<MetricsPage> for HttpResponse {
     fn from(page: MetricsPage) -> HttpResponse {
-        HttpResponse { status: "200 OK", content_type: "text/plain; version=0.0.4; charset=utf-8", body: page.0 }
+        HttpResponse::new(200, "text/plain; version=0.0.4; charset=utf-8", page.0.into_bytes())
     }
 }

@@ -1,0 +1,105 @@
+//! HTTP/1.1 responses and their bytes, for the gateway and for the endpoint that serves monitors.
+
+/// Status, header fields and body of a response.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct HttpResponse {
+    /// Status code, such as 200.
+    pub status: u16,
+    /// Bytes after the head.
+    pub body: Vec<u8>,
+    fields: Vec<(&'static str, String)>,
+}
+
+impl HttpResponse {
+    /// A response with a body.
+    pub fn new(status: u16, content_type: &str, body: Vec<u8>) -> HttpResponse {
+        HttpResponse { status, body, fields: vec![("content-type", content_type.to_owned())] }
+    }
+
+    /// A response without a body.
+    pub fn empty(status: u16) -> HttpResponse {
+        HttpResponse { status, body: Vec::new(), fields: Vec::new() }
+    }
+
+    /// A response with a line of plain text.
+    pub fn text(status: u16, sentence: &str) -> HttpResponse {
+        HttpResponse::new(status, "text/plain; charset=utf-8", format!("{sentence}\n").into_bytes())
+    }
+
+    /// Adds a header field.
+    pub fn with(mut self, name: &'static str, value: impl Into<String>) -> HttpResponse {
+        self.fields.push((name, value.into()));
+        self
+    }
+
+    /// The bytes to send. `head_only` leaves out the body, as HEAD requires. Without `keep_alive`, the response announces
+    /// the end of the connection.
+    pub fn bytes(&self, head_only: bool, keep_alive: bool) -> Vec<u8> {
+        let mut head = format!("HTTP/1.1 {} {}\r\n", self.status, reason_phrase(self.status));
+        for (name, value) in &self.fields {
+            head.push_str(&format!("{name}: {value}\r\n"));
+        }
+        // RFC 9110 gives these two neither a body nor a length.
+        if !matches!(self.status, 204 | 304) {
+            head.push_str(&format!("content-length: {}\r\n", self.body.len()));
+        }
+        if !keep_alive {
+            head.push_str("connection: close\r\n");
+        }
+        // Caches would return outdated memory, and browsers must not guess the type of the bytes.
+        head.push_str("cache-control: no-store\r\nx-content-type-options: nosniff\r\n\r\n");
+        let mut bytes = head.into_bytes();
+        if !head_only {
+            bytes.extend_from_slice(&self.body);
+        }
+        bytes
+    }
+}
+
+/// The reason phrase of a status (RFC 9110).
+pub fn reason_phrase(status: u16) -> &'static str {
+    match status {
+        200 => "OK",
+        204 => "No Content",
+        206 => "Partial Content",
+        304 => "Not Modified",
+        400 => "Bad Request",
+        401 => "Unauthorized",
+        403 => "Forbidden",
+        404 => "Not Found",
+        405 => "Method Not Allowed",
+        409 => "Conflict",
+        411 => "Length Required",
+        412 => "Precondition Failed",
+        413 => "Content Too Large",
+        415 => "Unsupported Media Type",
+        416 => "Range Not Satisfiable",
+        417 => "Expectation Failed",
+        421 => "Misdirected Request",
+        431 => "Request Header Fields Too Large",
+        503 => "Service Unavailable",
+        504 => "Gateway Timeout",
+        _ => "Internal Server Error",
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn text(response: &HttpResponse, head_only: bool, keep_alive: bool) -> String {
+        String::from_utf8(response.bytes(head_only, keep_alive)).unwrap()
+    }
+
+    #[test]
+    fn responses_have_a_length_and_may_close_the_connection() {
+        let response = HttpResponse::new(206, "application/octet-stream", b"hello".to_vec()).with("etag", "\"x\"");
+        let head = "HTTP/1.1 206 Partial Content\r\ncontent-type: application/octet-stream\r\netag: \"x\"\r\n\
+                    content-length: 5\r\n";
+        let end = "cache-control: no-store\r\nx-content-type-options: nosniff\r\n\r\n";
+        assert_eq!(text(&response, false, true), format!("{head}{end}hello"));
+        assert_eq!(text(&response, true, true), format!("{head}{end}"));
+        assert_eq!(text(&response, true, false), format!("{head}connection: close\r\n{end}"));
+        assert_eq!(text(&HttpResponse::empty(204), false, true), format!("HTTP/1.1 204 No Content\r\n{end}"));
+    }
+}

@@ -84,7 +84,7 @@ fn only_shared_memory_needs_unsafe_code() {
 const MODULES: &[(&str, &str)] = &[
     (
         "crates/wire",
-        "kind limits problem space status | header placement request | chunk control corrections meta replica | \
+        "kind limits problem sentences space status | header placement request | chunk control corrections meta replica | \
          mapping",
     ),
     (
@@ -103,9 +103,10 @@ const MODULES: &[(&str, &str)] = &[
     ),
     ("crates/consensus", "clock voters | persist | message wal | log | node | voter_changes"),
     ("crates/coherence", "mutant | cache home"),
+    ("crates/process", "per_process | thread"),
     (
         "crates/shm",
-        "background copy error mutant process sync | identity layout preflight semaphore | map object span | image \
+        "background copy error mutant sync | identity layout preflight semaphore | map object span | image \
          | change export reader register segment shadow slot | applied_index block cut cut_read holders \
          mapping_lock recovery replica_read send staging | client_read gate open purge | probe",
     ),
@@ -117,7 +118,8 @@ const MODULES: &[(&str, &str)] = &[
     (
         "crates/net",
         "cancel clock http local no_signal private socket_table | auth call_error dial | frame | tls | credentials \
-         stream | listener peer spinning | connection origin | watchdog | connection_limit refusals | acceptor",
+         stream | listener peer spinning | connection origin | dialer watchdog | connection_limit refusals | \
+         acceptor admission",
     ),
     (
         "server",
@@ -266,6 +268,27 @@ fn test_modules(text: &str) -> impl Iterator<Item = &str> {
 
 fn words(text: &str) -> impl Iterator<Item = &str> {
     text.split(|letter: char| !letter.is_alphanumeric() && letter != '_').filter(|word| !word.is_empty())
+}
+
+/// Code that runs inside a user's program, which may fork at any time.
+const IN_PROGRAMS: &[&str] =
+    &["client/src", "capi/src", "python/src", "crates/wire/src", "crates/net/src/dial.rs", "crates/pager/src/part.rs"];
+
+/// These have a global lock, for which the child of a fork could wait for ever. `crates/process` says what to use.
+const GLOBAL_LOCKS: &[&str] =
+    &["std::thread::spawn", "std::thread::scope", "thread::Builder", "use std::thread;", "LazyLock", "Once::new"];
+
+#[test]
+fn code_in_programs_takes_no_global_lock() {
+    let paths = IN_PROGRAMS.iter().map(|path| root().join(path));
+    let files = paths.flat_map(|path| if path.is_dir() { sources(&path) } else { vec![path] });
+    for source in files.filter(|path| !path.ends_with("tests.rs")) {
+        let text = fs::read_to_string(&source).expect("a source");
+        let code = text.split("#[cfg(test)]\nmod tests {").next().expect("a first part");
+        for line in code.lines().filter(|line| !line.trim_start().starts_with("//")) {
+            assert!(!GLOBAL_LOCKS.iter().any(|name| line.contains(name)), "{}: {line}", source.display());
+        }
+    }
 }
 
 /// Features that add bugs or disk faults, so that tests can check that they notice them.

@@ -47,7 +47,7 @@ fn frame_with_checksum(bencher: Bencher, body_bytes: usize) {
     finish(&mut framed(body_bytes), bencher.counter(BytesCount::new(body_bytes)), true);
 }
 
-/// Room for a header and a body that is already in place, as a server builds its answers.
+/// Room for a header and a body that is already in place, as a server builds its replies.
 fn framed(body_bytes: usize) -> Vec<u8> {
     let mut out = Vec::new();
     begin_frame(&mut out);

@@ -110,7 +110,7 @@ pub(crate) struct Client {
     request: Vec<u8>,
     /// Minimum length of a reply with a value.
     least_bytes: usize,
-    answer: Vec<u8>,
+    reply: Vec<u8>,
 }
 
 impl Client {
@@ -118,7 +118,7 @@ impl Client {
         let stream = TcpStream::connect_timeout(&address, TIMEOUT)?;
         stream.set_nodelay(true)?;
         stream.set_read_timeout(Some(TIMEOUT))?;
-        Ok(Client { stream: BufReader::new(stream), request: request.to_vec(), least_bytes: 0, answer: Vec::new() })
+        Ok(Client { stream: BufReader::new(stream), request: request.to_vec(), least_bytes: 0, reply: Vec::new() })
     }
 
     /// Reads a line without its end.
@@ -146,8 +146,8 @@ impl Client {
     }
 
     fn body(&mut self, length: u64) -> anyhow::Result<()> {
-        ensure!(self.answer.len() as u64 + length <= MAX_BYTES, "an answer of etcd is longer than {MAX_BYTES} bytes");
-        self.stream.by_ref().take(length).read_to_end(&mut self.answer)?;
+        ensure!(self.reply.len() as u64 + length <= MAX_BYTES, "an answer of etcd is longer than {MAX_BYTES} bytes");
+        self.stream.by_ref().take(length).read_to_end(&mut self.reply)?;
         Ok(())
     }
 
@@ -167,13 +167,13 @@ impl Conn for Client {
     fn run(&mut self) -> anyhow::Result<()> {
         self.stream.get_mut().write_all(&self.request)?;
         let (status, length) = self.head()?;
-        self.answer.clear();
+        self.reply.clear();
         match length {
             Some(length) => self.body(length)?,
             None => self.chunks()?,
         }
-        if !status.contains(" 200") || self.answer.len() < self.least_bytes {
-            bail!("etcd answered {status:?}: {}", String::from_utf8_lossy(&self.answer));
+        if !status.contains(" 200") || self.reply.len() < self.least_bytes {
+            bail!("etcd answered {status:?}: {}", String::from_utf8_lossy(&self.reply));
         }
         Ok(())
     }

@@ -7,7 +7,7 @@ use crate::limits::MAX_CONNECTIONS;
 use crate::mapped::{EXPORTED, MAPPED, PLAIN};
 use crate::mcomp;
 use crate::paged;
-use crate::peer::SEALED_NAME;
+use crate::peer::WITH_SECRET_NAME;
 use crate::raw;
 use crate::release::{self, RELEASE};
 use crate::result::{CaseResult, Row, Unit};
@@ -21,7 +21,7 @@ pub(crate) fn judge(results: &[CaseResult]) -> Vec<Target> {
     let mut targets = vec![
         found.trips("TCP", 1.15, 1.20),
         found.trips("Unix", 1.20, 1.20),
-        found.sealed(),
+        found.with_mac(),
         found.ahead_of_peers(),
         found.rates("one connection, 64 requests of 8 B in flight: at least Redis", "deep/", &["Redis TCP"], 1.0),
         found.rates("one connection, 64 requests of 8 B in flight: at least 0.8 x raw", "deep/", &["raw TCP"], 0.8),
@@ -69,7 +69,7 @@ pub(crate) fn judge(results: &[CaseResult]) -> Vec<Target> {
         found.incremental(),
         found.tail_of_writers(),
         found.hold(),
-        found.agreed_together(),
+        found.committed_together(),
         found.over_etcd(),
         found.at_most("next commit: within 2 s of the death of the leader", "agree/failover", mcomp::NAME, 2000.0),
     ];
@@ -106,10 +106,10 @@ impl Found<'_> {
         Target { goal, checks: checks.collect() }
     }
 
-    fn sealed(&self) -> Target {
+    fn with_mac(&self) -> Target {
         let of_4_kib = self.cases("trip/").filter(|result| result.id.ends_with("-4KiB"));
-        let sealed = format!("{SEALED_NAME} TCP");
-        let checks = of_4_kib.filter_map(|result| self.ratio(result, &sealed, "mcomp TCP", Limit::AtMost(1.5)));
+        let with_mac = format!("{WITH_SECRET_NAME} TCP");
+        let checks = of_4_kib.filter_map(|result| self.ratio(result, &with_mac, "mcomp TCP", Limit::AtMost(1.5)));
         let goal = "4 KiB with a secret: at most 1.5 x the round trip without".to_owned();
         Target { goal, checks: checks.collect() }
     }
@@ -273,7 +273,7 @@ impl Found<'_> {
         Target { goal: goal.to_owned(), checks: check.into_iter().collect() }
     }
 
-    fn agreed_together(&self) -> Target {
+    fn committed_together(&self) -> Target {
         let pair = self.row("agree/64", mcomp::NAME).zip(self.row("agree/1", mcomp::NAME));
         let check = pair.map(|(many, one)| {
             let what = "allocations of 64 clients over those of one".to_owned();

@@ -8,7 +8,7 @@ use crate::limits;
 use crate::peer::{Conn, Op, Peer, Transport, Work};
 use crate::process::Process;
 use crate::scratch::Scratch;
-use crate::script::{Answer, Scripted};
+use crate::script::{Reply, Scripted};
 use crate::socket::Address;
 
 /// A server with a transport.
@@ -73,31 +73,31 @@ impl Peer for Memcached {
             Op::Add => Some(set("counter", "0")),
             _ => None,
         };
-        if let Some((request, answer)) = prepare {
-            let mut once = Scripted::connect(&self.address, request, answer, None)?;
+        if let Some((request, reply)) = prepare {
+            let mut once = Scripted::connect(&self.address, request, reply, None)?;
             once.run().context("cannot set the value to be used")?;
         }
-        let (request, answer) = match work.op {
+        let (request, reply) = match work.op {
             Op::Get => get(&key, work.size_bytes),
             Op::Set => set(&key, &"v".repeat(work.size_bytes)),
-            Op::Add | Op::Exchange => (b"incr counter 1\r\n".to_vec(), Answer::Lines(1)),
+            Op::Add | Op::Exchange => (b"incr counter 1\r\n".to_vec(), Reply::Lines(1)),
         };
-        let answer = match answer {
-            Answer::Bytes { count, begin } => Answer::Bytes { count: count * work.depth, begin },
-            Answer::Lines(count) => Answer::Lines(count * work.depth),
+        let reply = match reply {
+            Reply::Bytes { count, begin } => Reply::Bytes { count: count * work.depth, begin },
+            Reply::Lines(count) => Reply::Lines(count * work.depth),
         };
-        Ok(Box::new(Scripted::connect(&self.address, request.repeat(work.depth), answer, None)?))
+        Ok(Box::new(Scripted::connect(&self.address, request.repeat(work.depth), reply, None)?))
     }
 }
 
-fn set(key: &str, value: &str) -> (Vec<u8>, Answer) {
+fn set(key: &str, value: &str) -> (Vec<u8>, Reply) {
     let stored = b"STORED\r\n".to_vec();
     let request = format!("set {key} 0 0 {}\r\n{value}\r\n", value.len()).into_bytes();
-    (request, Answer::Bytes { count: stored.len(), begin: stored })
+    (request, Reply::Bytes { count: stored.len(), begin: stored })
 }
 
-fn get(key: &str, size_bytes: usize) -> (Vec<u8>, Answer) {
+fn get(key: &str, size_bytes: usize) -> (Vec<u8>, Reply) {
     let begin = format!("VALUE {key} 0 {size_bytes}\r\n").into_bytes();
     let count = begin.len() + size_bytes + "\r\nEND\r\n".len();
-    (format!("get {key}\r\n").into_bytes(), Answer::Bytes { count, begin })
+    (format!("get {key}\r\n").into_bytes(), Reply::Bytes { count, begin })
 }

@@ -8,7 +8,7 @@ use std::fmt;
 use serde::Serialize;
 
 /// Name of the rows of mcomp with a secret.
-pub(crate) const SEALED_NAME: &str = "mcomp, with secret,";
+pub(crate) const WITH_SECRET_NAME: &str = "mcomp, with secret,";
 
 /// Transport between client and server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]

@@ -79,10 +79,10 @@ impl Process {
         check: impl Fn() -> anyhow::Result<()>,
     ) -> anyhow::Result<String> {
         let name = scratch.unique(name);
-        let (log, answer) = (scratch.path(&format!("{name}.log")), scratch.path(&format!("{name}.out")));
+        let (log, reply) = (scratch.path(&format!("{name}.log")), scratch.path(&format!("{name}.out")));
         let create = |path: &Path| File::create(path).with_context(|| format!("cannot write {}", path.display()));
         let mut command = tethered(program, args)?;
-        command.stdout(create(&answer)?).stderr(create(&log)?);
+        command.stdout(create(&reply)?).stderr(create(&log)?);
         let child = command.spawn().with_context(|| format!("cannot start {}", program.display()))?;
         let mut process = Process { child, name, log };
         let status = loop {
@@ -95,7 +95,7 @@ impl Process {
         if !status.success() {
             bail!("`{} {}` failed ({status}); it said:\n{}", program.display(), args.join(" "), process.said());
         }
-        std::fs::read_to_string(&answer).with_context(|| format!("cannot read {}", answer.display()))
+        std::fs::read_to_string(&reply).with_context(|| format!("cannot read {}", reply.display()))
     }
 
     /// The process id.

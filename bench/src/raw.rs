@@ -6,7 +6,7 @@ use crate::peer::{Conn, Op, Peer, Transport, Work};
 use crate::process::Process;
 use crate::raw_request::head;
 use crate::scratch::Scratch;
-use crate::script::{Answer, Scripted};
+use crate::script::{Reply, Scripted};
 use crate::socket::Address;
 
 /// Length of the reply to a write.
@@ -119,11 +119,11 @@ impl Peer for Raw {
             Op::Set => head(work.size_bytes, ACKNOWLEDGEMENT_BYTES).to_vec(),
             _ => head(0, work.size_bytes).to_vec(),
         };
-        let answer_bytes = if work.op == Op::Set { ACKNOWLEDGEMENT_BYTES } else { work.size_bytes };
+        let reply_bytes = if work.op == Op::Set { ACKNOWLEDGEMENT_BYTES } else { work.size_bytes };
         if work.op == Op::Set {
             one.resize(one.len() + work.size_bytes, 0x5a);
         }
-        let answer = Answer::Bytes { count: answer_bytes * work.depth, begin: vec![0xa5] };
-        Ok(Box::new(Scripted::connect(&self.address, one.repeat(work.depth), answer, self.kind.buffer_bytes())?))
+        let reply = Reply::Bytes { count: reply_bytes * work.depth, begin: vec![0xa5] };
+        Ok(Box::new(Scripted::connect(&self.address, one.repeat(work.depth), reply, self.kind.buffer_bytes())?))
     }
 }

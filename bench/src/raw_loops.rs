@@ -10,7 +10,7 @@ use std::thread;
 use rustix::event::epoll::{self, EventData, EventFlags};
 
 use crate::buffer::Buffer;
-use crate::raw_request::{ANSWER_BYTES, HEAD_BYTES, Requests};
+use crate::raw_request::{HEAD_BYTES, REPLY_BYTES, Requests};
 use crate::socket::{Listening, Socket};
 
 /// Length of a receive: the largest request in cases with many connections.
@@ -34,13 +34,13 @@ struct Loop {
 }
 
 /// Accepts connections until an error, and distributes them to the loops.
-pub(crate) fn accept(listening: &Listening, loops: usize, answer: &Arc<[u8]>) -> io::Result<()> {
+pub(crate) fn accept(listening: &Listening, loops: usize, reply: &Arc<[u8]>) -> io::Result<()> {
     let mut all = Vec::new();
     for _ in 0..loops {
         let epoll = epoll::create(epoll::CreateFlags::CLOEXEC)?;
         let one = Arc::new(Loop { epoll, conns: Mutex::default() });
-        let (serving, answer) = (Arc::clone(&one), Arc::clone(answer));
-        thread::Builder::new().spawn(move || serving.serve(&answer))?;
+        let (serving, reply) = (Arc::clone(&one), Arc::clone(reply));
+        thread::Builder::new().spawn(move || serving.serve(&reply))?;
         all.push(one);
     }
     for next in all.iter().cycle() {
@@ -58,7 +58,7 @@ impl Loop {
         Ok(())
     }
 
-    fn serve(&self, answer: &[u8]) -> io::Result<()> {
+    fn serve(&self, reply: &[u8]) -> io::Result<()> {
         let mut buffer = Buffer::new(RECEIVE_BYTES);
         let mut events = Vec::with_capacity(EVENTS);
         loop {
@@ -68,7 +68,7 @@ impl Loop {
             for event in &events {
                 let conn = &mut conns[event.data.u64() as usize];
                 // A closed connection is not an error.
-                if !conn.as_mut().is_some_and(|conn| conn.answer(&mut buffer, answer).unwrap_or(false)) {
+                if !conn.as_mut().is_some_and(|conn| conn.reply(&mut buffer, reply).unwrap_or(false)) {
                     *conn = None;
                 }
             }
@@ -78,7 +78,7 @@ impl Loop {
 
 impl Conn {
     /// Replies to the received requests. Returns false at the end of the connection.
-    fn answer(&mut self, buffer: &mut Buffer, answer: &[u8]) -> io::Result<bool> {
+    fn reply(&mut self, buffer: &mut Buffer, reply: &[u8]) -> io::Result<bool> {
         let kept = self.kept.len();
         debug_assert!(kept < HEAD_BYTES);
         buffer[..kept].copy_from_slice(&self.kept);
@@ -87,8 +87,8 @@ impl Conn {
         self.kept.clear();
         self.kept.extend_from_slice(&buffer[used..kept + received]);
         while owed_bytes > 0 {
-            let part = owed_bytes.min(ANSWER_BYTES as u64);
-            self.socket.write_all(&answer[..part as usize])?;
+            let part = owed_bytes.min(REPLY_BYTES as u64);
+            self.socket.write_all(&reply[..part as usize])?;
             owed_bytes -= part;
         }
         Ok(received > 0)
@@ -104,11 +104,11 @@ mod tests {
     use crate::socket::Address;
 
     #[test]
-    fn connections_of_one_loop_are_answered_each_in_its_turn() {
+    fn connections_of_one_loop_are_served_in_turn() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = Address::Tcp(listener.local_addr().unwrap());
-        let answer: Arc<[u8]> = vec![0xa5; ANSWER_BYTES].into();
-        thread::spawn(move || accept(&Listening::Tcp(listener), 2, &answer));
+        let reply: Arc<[u8]> = vec![0xa5; REPLY_BYTES].into();
+        thread::spawn(move || accept(&Listening::Tcp(listener), 2, &reply));
         let mut sockets: Vec<Socket> = (0..5).map(|_| Socket::connect(&address, None).unwrap()).collect();
         let request = [&head(3, 100)[..], b"abc"].concat();
         // The request arrives in two parts, and the first one ends within the head.
@@ -118,9 +118,9 @@ mod tests {
         for socket in sockets.iter_mut().rev() {
             socket.write_all(&request[5..]).unwrap();
             socket.write_all(&request).unwrap();
-            let mut answers = [0; 200];
-            socket.read_exact(&mut answers).unwrap();
-            assert_eq!(answers, [0xa5; 200]);
+            let mut replies = [0; 200];
+            socket.read_exact(&mut replies).unwrap();
+            assert_eq!(replies, [0xa5; 200]);
         }
     }
 }

@@ -7,13 +7,13 @@
 pub(crate) const HEAD_BYTES: usize = 8;
 
 /// Length of the buffer for replies, and maximum length of a write.
-pub(crate) const ANSWER_BYTES: usize = 1 << 20;
+pub(crate) const REPLY_BYTES: usize = 1 << 20;
 
 /// Encodes the head of a request.
-pub(crate) fn head(payload_bytes: usize, answer_bytes: usize) -> [u8; HEAD_BYTES] {
+pub(crate) fn head(payload_bytes: usize, reply_bytes: usize) -> [u8; HEAD_BYTES] {
     let mut head = [0; HEAD_BYTES];
     head[..4].copy_from_slice(&(payload_bytes as u32).to_le_bytes());
-    head[4..].copy_from_slice(&(answer_bytes as u32).to_le_bytes());
+    head[4..].copy_from_slice(&(reply_bytes as u32).to_le_bytes());
     head
 }
 
@@ -21,7 +21,7 @@ pub(crate) fn head(payload_bytes: usize, answer_bytes: usize) -> [u8; HEAD_BYTES
 #[derive(Debug, Default)]
 pub(crate) struct Requests {
     payload_left: u64,
-    answer_bytes: u64,
+    reply_bytes: u64,
 }
 
 impl Requests {
@@ -36,10 +36,10 @@ impl Requests {
             if self.payload_left > 0 {
                 return (at, owed_bytes);
             }
-            owed_bytes += std::mem::take(&mut self.answer_bytes);
+            owed_bytes += std::mem::take(&mut self.reply_bytes);
             let Some((head, _)) = received[at..].split_first_chunk::<HEAD_BYTES>() else { return (at, owed_bytes) };
             let word = |at: usize| u32::from_le_bytes([head[at], head[at + 1], head[at + 2], head[at + 3]]);
-            (self.payload_left, self.answer_bytes) = (u64::from(word(0)), u64::from(word(4)));
+            (self.payload_left, self.reply_bytes) = (u64::from(word(0)), u64::from(word(4)));
             at += HEAD_BYTES;
         }
     }
@@ -50,7 +50,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_burst_is_answered_as_a_whole() {
+    fn a_burst_gets_its_replies_at_once() {
         let mut burst = Vec::new();
         for _ in 0..3 {
             burst.extend_from_slice(&head(5, 8));

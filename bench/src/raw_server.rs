@@ -15,7 +15,7 @@ use anyhow::Context;
 
 use crate::buffer::Buffer;
 use crate::raw_loops;
-use crate::raw_request::{ANSWER_BYTES, HEAD_BYTES, Requests};
+use crate::raw_request::{HEAD_BYTES, REPLY_BYTES, Requests};
 use crate::socket::{Address, Listening, Socket};
 
 /// A receive can return a whole request of the largest measured size.
@@ -43,9 +43,9 @@ pub(crate) fn run(
         .collect::<anyhow::Result<_>>()?;
     // Zeros would come from one shared page of the kernel, and would be faster than real memory.
     let store = match memory_bytes {
-        None => Store::Nothing(vec![0xa5; ANSWER_BYTES].into()),
+        None => Store::Nothing(vec![0xa5; REPLY_BYTES].into()),
         Some(bytes) => {
-            let mut memory = Buffer::new(bytes.max(ANSWER_BYTES));
+            let mut memory = Buffer::new(bytes.max(REPLY_BYTES));
             memory.fill(0xa5);
             Store::Memory(Arc::new(Mutex::new(memory)))
         }
@@ -56,7 +56,7 @@ pub(crate) fn run(
         .map(|listening| {
             let store = store.clone();
             thread::spawn(move || match (&store, loops) {
-                (Store::Nothing(answer), Some(loops)) => raw_loops::accept(&listening, loops, answer),
+                (Store::Nothing(reply), Some(loops)) => raw_loops::accept(&listening, loops, reply),
                 _ => accept(listening, buffer_bytes, &store),
             })
         })
@@ -77,7 +77,7 @@ fn accept(listening: Listening, buffer_bytes: Option<usize>, store: &Store) -> i
         let socket = listening.accept(buffer_bytes)?;
         let store = store.clone();
         let serve = move || match store {
-            Store::Nothing(answer) => serve(socket, &answer),
+            Store::Nothing(reply) => serve(socket, &reply),
             Store::Memory(memory) => serve_memory(socket, &mut memory.lock().expect("no connection has panicked")),
         };
         // A client that leaves is no error.
@@ -105,7 +105,7 @@ fn serve_memory(mut socket: Socket, memory: &mut [u8]) -> io::Result<()> {
             at = (at + received) % memory.len();
         }
         while owed_left > 0 {
-            let end = memory.len().min(at + owed_left.min(ANSWER_BYTES));
+            let end = memory.len().min(at + owed_left.min(REPLY_BYTES));
             socket.write_all(&memory[at..end])?;
             owed_left -= end - at;
             at = end % memory.len();
@@ -113,7 +113,7 @@ fn serve_memory(mut socket: Socket, memory: &mut [u8]) -> io::Result<()> {
     }
 }
 
-fn serve(mut socket: Socket, answer: &[u8]) -> io::Result<()> {
+fn serve(mut socket: Socket, reply: &[u8]) -> io::Result<()> {
     let mut buffer = Buffer::new(RECEIVE_BYTES);
     let mut requests = Requests::default();
     let mut kept = 0;
@@ -127,8 +127,8 @@ fn serve(mut socket: Socket, answer: &[u8]) -> io::Result<()> {
         buffer.copy_within(used..end, 0);
         kept = end - used;
         while owed_bytes > 0 {
-            let part = owed_bytes.min(answer.len() as u64);
-            socket.write_all(&answer[..part as usize])?;
+            let part = owed_bytes.min(reply.len() as u64);
+            socket.write_all(&reply[..part as usize])?;
             owed_bytes -= part;
         }
     }

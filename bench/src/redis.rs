@@ -12,7 +12,7 @@ use crate::limits::ADMITTED_CONNECTIONS;
 use crate::peer::{Conn, Op, Peer, Transport, Work};
 use crate::process::Process;
 use crate::scratch::Scratch;
-use crate::script::{Answer, Scripted};
+use crate::script::{Reply, Scripted};
 use crate::socket::Address;
 
 /// Size of the large value: enough for all connections of the largest case.
@@ -59,7 +59,7 @@ impl Redis {
         Ok(addresses.iter().flat_map(|address| [(address, false), (address, true)]).map(peer).collect())
     }
 
-    fn script(&self, work: Work) -> (Vec<u8>, Answer) {
+    fn script(&self, work: Work) -> (Vec<u8>, Reply) {
         let value = "v".repeat(work.size_bytes);
         let key = format!("key:{}", work.lane);
         let (from, to) = (work.addr().to_string(), (work.addr() + work.size_bytes as u64 - 1).to_string());
@@ -73,10 +73,10 @@ impl Redis {
             (Op::Set, false) => (resp(&["SET", &key, &value]), whole("+OK\r\n".to_owned())),
             (Op::Set, true) => (resp(&["SETRANGE", BIG, &from, &value]), whole(format!(":{BIG_BYTES}\r\n"))),
             (Op::Add | Op::Exchange, _) => {
-                return (resp(&["INCR", "counter"]).repeat(work.depth), Answer::Lines(work.depth));
+                return (resp(&["INCR", "counter"]).repeat(work.depth), Reply::Lines(work.depth));
             }
         };
-        (request.repeat(work.depth), Answer::Bytes { count: count * work.depth, begin: begin.into_bytes() })
+        (request.repeat(work.depth), Reply::Bytes { count: count * work.depth, begin: begin.into_bytes() })
     }
 }
 
@@ -102,27 +102,27 @@ impl Peer for Redis {
     }
 
     fn connect(&self, work: Work) -> anyhow::Result<Box<dyn Conn>> {
-        let (request, answer) = self.script(work);
+        let (request, reply) = self.script(work);
         if work.op == Op::Get && !self.ranges {
             // The value must exist.
             let (set, done) = self.script(Work { op: Op::Set, depth: 1, ..work });
             Scripted::connect(&self.address, set, done, None)?.run().context("cannot set the value to be read")?;
         }
-        Ok(Box::new(Scripted::connect(&self.address, request, answer, None)?))
+        Ok(Box::new(Scripted::connect(&self.address, request, reply, None)?))
     }
 }
 
 /// A reply with known contents.
-fn whole(answer: String) -> (usize, String) {
-    (answer.len(), answer)
+fn whole(reply: String) -> (usize, String) {
+    (reply.len(), reply)
 }
 
 /// Makes a value of [`BIG_BYTES`] by setting its last byte.
 fn make_big_value(address: &Address) -> anyhow::Result<()> {
     let request = resp(&["SETRANGE", BIG, &(BIG_BYTES - 1).to_string(), "v"]);
     let (count, begin) = whole(format!(":{BIG_BYTES}\r\n"));
-    let answer = Answer::Bytes { count, begin: begin.into_bytes() };
-    Scripted::connect(address, request, answer, None)?.run().context("cannot make the value for ranges")
+    let reply = Reply::Bytes { count, begin: begin.into_bytes() };
+    Scripted::connect(address, request, reply, None)?.run().context("cannot make the value for ranges")
 }
 
 /// Encodes a command.

@@ -11,7 +11,7 @@ use crate::socket::{Address, Socket};
 
 /// Form of the reply to the whole request.
 #[derive(Clone, Debug)]
-pub(crate) enum Answer {
+pub(crate) enum Reply {
     /// A number of bytes with a known start.
     Bytes {
         /// Number of bytes.
@@ -28,7 +28,7 @@ pub(crate) enum Answer {
 pub(crate) struct Scripted {
     socket: Socket,
     request: Vec<u8>,
-    answer: Answer,
+    reply: Reply,
     buffer: Buffer,
 }
 
@@ -37,15 +37,15 @@ impl Scripted {
     pub(crate) fn connect(
         address: &Address,
         request: Vec<u8>,
-        answer: Answer,
+        reply: Reply,
         buffer_bytes: Option<usize>,
     ) -> anyhow::Result<Scripted> {
         let socket = Socket::connect(address, buffer_bytes).with_context(|| format!("cannot connect to {address}"))?;
-        let room = match &answer {
-            Answer::Bytes { count, .. } => *count,
-            Answer::Lines(_) => 4096,
+        let room = match &reply {
+            Reply::Bytes { count, .. } => *count,
+            Reply::Lines(_) => 4096,
         };
-        Ok(Scripted { socket, request, answer, buffer: Buffer::new(room) })
+        Ok(Scripted { socket, request, reply, buffer: Buffer::new(room) })
     }
 
     fn read_lines(&mut self, count: usize) -> io::Result<()> {
@@ -64,9 +64,9 @@ impl Scripted {
 impl Conn for Scripted {
     fn run(&mut self) -> anyhow::Result<()> {
         self.socket.write_all(&self.request)?;
-        match &self.answer {
-            Answer::Lines(count) => self.read_lines(*count)?,
-            Answer::Bytes { count, begin } => {
+        match &self.reply {
+            Reply::Lines(count) => self.read_lines(*count)?,
+            Reply::Bytes { count, begin } => {
                 // An error is shorter than a result, so waiting for the rest would never end.
                 let mut filled = 0;
                 while filled < *count {

@@ -66,7 +66,7 @@ impl Servers {
     }
 
     /// Starts one server with `k_bytes` and a secret, so that frames have MACs.
-    pub(crate) fn start_sealed(scratch: &Scratch, k_bytes: u64) -> anyhow::Result<Servers> {
+    pub(crate) fn start_with_secret(scratch: &Scratch, k_bytes: u64) -> anyhow::Result<Servers> {
         let mut servers = Servers::prepare(scratch, 1, k_bytes)?;
         let secret = servers.config.with_extension("secret");
         Keyring::random()?.store(&secret, "", false)?;

@@ -121,24 +121,24 @@ impl Stage {
         let cpu_ns = || self.pids.iter().map(|pid| usage::cpu_ns(*pid)).sum::<anyhow::Result<u64>>();
         let (cpu_before, memory_before) = (cpu_ns()?, self.segment_bytes()?);
         let is_saved = AtomicBool::new(false);
-        let (answer, peak_bytes) = thread::scope(|scope| {
+        let (reply, peak_bytes) = thread::scope(|scope| {
             let watching = scope.spawn(|| self.peak_until(&is_saved));
             // This must run in this thread, because a process ends with the thread that has started it.
-            let answer = self.servers.command(bench, if is_incremental { &words } else { &words[..2] });
+            let reply = self.servers.command(bench, if is_incremental { &words } else { &words[..2] });
             is_saved.store(true, Ordering::Relaxed);
-            (answer, watching.join())
+            (reply, watching.join())
         });
-        let (answer, cpu) = (answer?, cpu_ns()? - cpu_before);
+        let (reply, cpu) = (reply?, cpu_ns()? - cpu_before);
         let peak_bytes = peak_bytes.map_err(|_| anyhow::anyhow!("a measuring thread panicked"))??;
         let count = |name: &str| {
-            answer[name].as_u64().with_context(|| format!("`mcomp snapshot create` gave no {name}: {answer}"))
+            reply[name].as_u64().with_context(|| format!("`mcomp snapshot create` gave no {name}: {reply}"))
         };
         anyhow::ensure!(
-            answer["full"] == !is_incremental,
-            "the snapshot is not of the kind that was asked for: {answer}"
+            reply["full"] == !is_incremental,
+            "the snapshot is not of the kind that was asked for: {reply}"
         );
         Ok(Saved {
-            path: answer["path"].as_str().context("a snapshot has a path")?.to_owned(),
+            path: reply["path"].as_str().context("a snapshot has a path")?.to_owned(),
             file_bytes: count("file_bytes")?,
             hold_us: count("hold_us")?,
             cpu_ms: cpu as f64 / 1e6,

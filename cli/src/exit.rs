@@ -210,7 +210,7 @@ fn of_file(error: &FileError) -> (Exit, &'static str) {
         FileError::Bad { .. } | FileError::Chain { .. } => (Exit::BAD_DATA, "bad_data"),
         FileError::Unproved { .. } => (Exit::NOT_PERMITTED, "denied"),
         FileError::NotFound { .. } => (Exit::NEGATIVE, "not_found"),
-        FileError::Refused { .. } => (Exit::USAGE, "usage"),
+        FileError::Rejected { .. } => (Exit::USAGE, "usage"),
         _ => (Exit::BUG, "bug"),
     }
 }

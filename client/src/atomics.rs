@@ -1,7 +1,7 @@
 //! Atomic operations on integers of 8 and 16 bytes, little-endian in memory.
 
 use mcomp_net::CallError;
-use mcomp_wire::{AtomicAnswer, AtomicOp, Cas16Answer, Malformed, Request};
+use mcomp_wire::{AtomicOp, AtomicReply, Cas16Reply, Malformed, Request};
 
 use crate::request::OutgoingRequest;
 use crate::{Cluster, Error};
@@ -31,7 +31,7 @@ pub struct Exchanged16 {
 impl Cluster {
     /// Stores `new` at `addr` if the value there is `expected`. Another value is not an error.
     pub fn compare_exchange(&self, addr: u64, expected: u64, new: u64) -> Result<Exchanged, Error> {
-        let AtomicAnswer { previous, applied } = self.call_atomic(addr, AtomicOp::CompareExchange, new, expected)?;
+        let AtomicReply { previous, applied } = self.call_atomic(addr, AtomicOp::CompareExchange, new, expected)?;
         Ok(Exchanged { swapped: applied, previous })
     }
 
@@ -39,7 +39,7 @@ impl Cluster {
     pub fn compare_exchange_16(&self, addr: u64, expected: u128, new: u128) -> Result<Exchanged16, Error> {
         let server = self.server_of_atomic(addr, 16)?;
         self.call(server, OutgoingRequest::new(0, Request::Cas16 { addr, expected, new }), |body| {
-            let reply = Cas16Answer::parse(body).map_err(|error| self.malformed_reply(server, error))?;
+            let reply = Cas16Reply::parse(body).map_err(|error| self.malformed_reply(server, error))?;
             Ok(Exchanged16 { swapped: reply.applied, previous: reply.previous })
         })
     }
@@ -83,12 +83,10 @@ impl Cluster {
         self.call_atomic(addr, op, operand, 0).map(|reply| reply.previous)
     }
 
-    fn call_atomic(&self, addr: u64, op: AtomicOp, operand: u64, expected: u64) -> Result<AtomicAnswer, Error> {
+    fn call_atomic(&self, addr: u64, op: AtomicOp, operand: u64, expected: u64) -> Result<AtomicReply, Error> {
         let server = self.server_of_atomic(addr, 8)?;
         let request = OutgoingRequest::new(0, Request::Atomic { addr, op, operand, expected });
-        self.call(server, request, |body| {
-            AtomicAnswer::parse(body).map_err(|error| self.malformed_reply(server, error))
-        })
+        self.call(server, request, |body| AtomicReply::parse(body).map_err(|error| self.malformed_reply(server, error)))
     }
 
     /// Home server of an aligned integer. Servers hold whole blocks, so no integer spans two.

@@ -28,7 +28,7 @@ const FRESH_MS: u64 = 100;
 /// A connection with its session and request ids.
 ///
 /// - Request ids grow within the session, also across reconnects.
-/// - `unanswered` counts the frames sent on the present connection whose replies were not received.
+/// - `in_flight` counts the frames sent on the present connection whose replies were not received.
 /// - `broken` means that the connection cannot be used any more.
 /// - `is_resumed` means that the session outlived a broken connection. The calls that it belonged to may finish. Later calls get
 ///   a new session, because a copy of this process in a copied virtual machine may have resumed the same one.
@@ -43,7 +43,7 @@ pub(crate) struct SessionConnection {
     block_clock: u64,
     last_id: u64,
     send_buffer: Vec<u8>,
-    unanswered: usize,
+    in_flight: usize,
     broken: bool,
     is_resumed: bool,
     closed_by_server: bool,
@@ -73,7 +73,7 @@ impl SessionConnection {
             // The handshake has id 1.
             last_id: 1,
             send_buffer: Vec::new(),
-            unanswered: 0,
+            in_flight: 0,
             broken: false,
             is_resumed: false,
             closed_by_server: false,
@@ -89,11 +89,11 @@ impl SessionConnection {
     /// resent.
     pub(crate) fn resume(&mut self, socket: Connection, timeout: Duration) -> bool {
         let known = self.welcome().incarnation;
-        let welcome = &socket.greeting().welcome;
+        let welcome = &socket.handshake().welcome;
         let resumed = welcome.resumed && welcome.incarnation == known;
         self.socket = socket;
         self.send_buffer.clear();
-        (self.unanswered, self.broken, self.closed_by_server) = (0, false, false);
+        (self.in_flight, self.broken, self.closed_by_server) = (0, false, false);
         self.socket_timeout = timeout;
         self.staging = StagingState::After(0);
         self.is_resumed = true;
@@ -106,7 +106,7 @@ impl SessionConnection {
 
     /// The server's part of the handshake.
     pub(crate) fn welcome(&self) -> &Welcome {
-        &self.socket.greeting().welcome
+        &self.socket.handshake().welcome
     }
 
     /// A request id that is new in the session.
@@ -144,7 +144,7 @@ impl SessionConnection {
         if let StagingState::After(bytes) = &mut self.staging {
             *bytes += data.len();
             // The buffer's file descriptor comes with a reply, so no other reply may be outstanding.
-            if *bytes >= OPEN_AFTER && self.unanswered == 0 {
+            if *bytes >= OPEN_AFTER && self.in_flight == 0 {
                 self.staging = self.open_staging()?;
             }
         }
@@ -165,7 +165,7 @@ impl SessionConnection {
         let received = self.socket.receive_with_file(Instant::now() + self.socket_timeout);
         let (received, file) = self.track(received)?;
         match self.check_reply(received, id, Kind::Stage) {
-            Err(CallError::Refused { .. }) if !self.broken => Ok(StagingState::Never),
+            Err(CallError::Rejected { .. }) if !self.broken => Ok(StagingState::Never),
             Err(error) => Err(error),
             Ok(_) => {
                 let buffer = file.and_then(|file| Staging::open(file, limits::STAGING_BYTES).ok());
@@ -187,14 +187,14 @@ impl SessionConnection {
     pub(crate) fn has_space_for(&self, request: &OutgoingRequest<'_>) -> bool {
         match (&self.staging, request.large_write()) {
             (StagingState::Open(buffer), Some((addr, data))) => {
-                self.unanswered == 0 || buffer.find_space(addr, data.len()).is_some()
+                self.in_flight == 0 || buffer.find_space(addr, data.len()).is_some()
             }
             _ => true,
         }
     }
 
     fn send_frame(&mut self, id: u64, request: &OutgoingRequest<'_>) -> Result<(), CallError> {
-        self.unanswered += 1;
+        self.in_flight += 1;
         let mut header = self.socket.header(request.kind, id);
         let fence = self.fence.filter(|_| request.kind.is_data());
         if fence.is_some() {
@@ -203,10 +203,10 @@ impl SessionConnection {
         let fence = fence.as_ref().map_or(&[][..], |fence| fence);
         let retry_id = request.retry_id.filter(|_| request.kind.is_data()).map(RetryId::emit);
         if retry_id.is_some() {
-            header.flags |= flags::NAMED;
+            header.flags |= flags::RETRY_ID;
         }
         let retry_id = retry_id.as_ref().map_or(&[][..], |retry_id| retry_id);
-        let checksum = self.socket.greeting().checksum;
+        let checksum = self.socket.handshake().checksum;
         if let Some((prefix, bytes)) = request.large_body() {
             self.flush()?;
             let parts = [fence, retry_id, prefix.bytes(), bytes];
@@ -261,7 +261,7 @@ impl SessionConnection {
         match self.track(received)? {
             Some(received) => self.check_reply(received, id, request.kind).map(Some),
             None => {
-                self.unanswered -= 1;
+                self.in_flight -= 1;
                 Ok(None)
             }
         }
@@ -276,11 +276,11 @@ impl SessionConnection {
         let is_of_kind = is_staged || header.kind == kind as u8;
         if !is_error && (header.request_id != id || !is_of_kind || header.has_more()) {
             self.broken = true;
-            return Err(CallError::Answer(format!("expected {kind} {id}, got {header}")));
+            return Err(CallError::BadReply(format!("expected {kind} {id}, got {header}")));
         }
         self.broken |= is_error;
         self.closed_by_server |= is_error;
-        self.unanswered -= 1;
+        self.in_flight -= 1;
         if let StagingState::Open(buffer) = &mut self.staging {
             buffer.free(id);
         }
@@ -292,7 +292,7 @@ impl SessionConnection {
                     self.block_clock = self.block_clock.max(u64::from_le_bytes(*clock));
                     body = rest;
                 }
-                Err(CallError::Refused { status, message: limits::sentence(body) })
+                Err(CallError::Rejected { status, message: limits::sentence(body) })
             }
         }
     }
@@ -326,7 +326,7 @@ impl SessionConnection {
 
     /// Whether the connection works and every request has its reply.
     pub(crate) fn is_clean(&self) -> bool {
-        !self.broken && self.unanswered == 0
+        !self.broken && self.in_flight == 0
     }
 
     /// Whether later calls can use the connection.

@@ -148,7 +148,7 @@ impl DedicatedConnection {
     /// Error for a request that may have changed memory. A rejected request certainly did not.
     fn error_after_change(&self, error: CallError) -> Error {
         match error {
-            CallError::Refused { status, message } => self.label.rejected(status, message),
+            CallError::Rejected { status, message } => self.label.rejected(status, message),
             error => self.label.no_reply(error, true, self.timeout),
         }
     }

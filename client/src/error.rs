@@ -133,7 +133,7 @@ pub enum Error {
     /// [`Status::Fenced`]: the memory is leased to another session, or the lease or lock behind
     /// [`Cluster::fenced`](crate::Cluster::fenced) has ended. Stop using the memory.
     #[error("server {} at {} refused ({status}): {}", .1.server, .1.address, .1.message, status = .0)]
-    Refused(Status, Box<ServerError>),
+    Rejected(Status, Box<ServerError>),
     /// The servers rejected a command or query about allocations, sessions, leases or locks. The status tells why: for
     /// example, [`Status::Locked`] after waiting for a lock in vain. The call had no effect.
     #[error("{message}")]
@@ -213,7 +213,7 @@ impl Error {
             Error::WrongCluster(_) => "wrong_cluster",
             Error::Protocol(_) => "protocol",
             Error::Corrupt(_) => "checksum",
-            Error::Metadata { status, .. } | Error::Refused(status, _) => status.word(),
+            Error::Metadata { status, .. } | Error::Rejected(status, _) => status.word(),
             Error::Io { .. } | Error::File(_) => "io",
         }
     }
@@ -256,7 +256,7 @@ impl Error {
             | Error::WrongCluster(error)
             | Error::Protocol(error)
             | Error::Corrupt(error)
-            | Error::Refused(_, error) => Some(error),
+            | Error::Rejected(_, error) => Some(error),
             _ => None,
         }
     }
@@ -275,13 +275,13 @@ impl Error {
             Error::Denied(_) => 77,
             Error::Map(error) => match **error {
                 MapError::Place(_) => 64,
-                MapError::NotPermitted(_) | MapError::Refused(_) => 77,
+                MapError::NotPermitted(_) | MapError::Rejected(_) => 77,
                 MapError::Ended(_) | MapError::Unconfirmed | MapError::NotPinned(_) => 75,
                 _ => 74,
             },
             Error::Options(_) => 78,
             Error::Timeout(_) => 124,
-            Error::Metadata { status, .. } | Error::Refused(status, _) => match status {
+            Error::Metadata { status, .. } | Error::Rejected(status, _) => match status {
                 Status::NotFound | Status::Exists | Status::Locked => 1,
                 Status::Invalid | Status::OutOfRange | Status::TooLarge => 64,
                 Status::BadData => 65,
@@ -368,7 +368,7 @@ impl ServerLabel {
             | Status::TooLarge
             | Status::UnknownKind
             | Status::Version => self.protocol(format!("{status}: {}", error.message)),
-            _ => Error::Refused(status, error),
+            _ => Error::Rejected(status, error),
         }
     }
 
@@ -382,7 +382,7 @@ impl ServerLabel {
             CallError::TimedOut(_) => self.timeout(format!("no reply within {timeout:?}")),
             CallError::Lost(source) => self.unavailable(source.to_string()),
             CallError::Frame(error @ FrameError::BodyChecksum { .. }) => Error::Corrupt(self.error(error.to_string())),
-            CallError::Refused { status, message } => self.rejected(status, message),
+            CallError::Rejected { status, message } => self.rejected(status, message),
             error => self.protocol(error.to_string()),
         }
     }
@@ -399,7 +399,7 @@ impl ServerLabel {
                 }
                 _ => self.unavailable(source.to_string()),
             },
-            ConnectError::Refused { status, message, .. } => self.rejected(status, message),
+            ConnectError::Rejected { status, message, .. } => self.rejected(status, message),
             ConnectError::Cancelled(cancelled) => cancelled.into(),
             error => self.protocol(error.to_string()),
         }

@@ -1,6 +1,6 @@
 //! Allocations, names, leases, locks and members: queries, and how a request finds a server that replies.
 //!
-//! Any server can answer, so the client tries the next one if one does not reply. A query sees all commands that had a reply
+//! Any server can reply, so the client tries the next one if one does not reply. A query sees all commands that had a reply
 //! before it. Commands belong to a [`Session`].
 
 mod allocation;
@@ -312,7 +312,7 @@ impl Cluster {
                 self.ask_server(server, kind, body, timeout).map_err(MetadataCallError::after_attempt)
             }
             Err(CallError::Cancelled(_)) => Err(MetadataCallError::Cancelled(Outcome::Unknown)),
-            Err(CallError::Refused { status, message }) => {
+            Err(CallError::Rejected { status, message }) => {
                 if connection.is_clean() {
                     self.metadata_pool().put(server, connection);
                 }

@@ -22,7 +22,7 @@ const MAX_IDLE: usize = 256;
 pub(crate) struct MetadataPool {
     /// Guards the idle connections, each with its server. A leaf lock, not held during IO.
     idle: Mutex<Vec<(u32, SessionConnection)>>,
-    /// Server to ask first: the leader, if it is known. Relaxed, because any server can answer.
+    /// Server to ask first: the leader, if it is known. Relaxed, because any server can reply.
     pub(crate) preferred: AtomicU32,
     /// For each server: threads that wait until allocated memory is ready there.
     pub(crate) ready: Vec<SingleFlight>,

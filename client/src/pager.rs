@@ -89,7 +89,7 @@ impl Cluster {
         let connect = move |server, timeout| {
             let connected = cluster.listed_pool(server).and_then(|pool| {
                 let connection = pool.connect_without_session(timeout)?;
-                cluster.check_same_cluster(pool, &connection.greeting().welcome, timeout)?;
+                cluster.check_same_cluster(pool, &connection.handshake().welcome, timeout)?;
                 Ok(connection)
             });
             connected.map_err(|error| error.to_string())

@@ -248,7 +248,7 @@ impl<'p, 'a, W: Iterator<Item = OutgoingRequest<'a>>> Pipeline<'p, 'a, W> {
                     self.fail_after_reply(error, request.modifies);
                 }
             }
-            Err(CallError::Refused { status, .. })
+            Err(CallError::Rejected { status, .. })
                 if !self.connection.is_closed_by_server()
                     && self.pool().is_replicated()
                     && is_for_other_replica(status) =>
@@ -261,7 +261,7 @@ impl<'p, 'a, W: Iterator<Item = OutgoingRequest<'a>>> Pipeline<'p, 'a, W> {
                 }
                 self.unfinished.push((request, may_be_done));
             }
-            Err(CallError::Refused { status, message }) if !self.connection.is_closed_by_server() => {
+            Err(CallError::Rejected { status, message }) if !self.connection.is_closed_by_server() => {
                 self.take_oldest();
                 self.fail(self.pool().label().rejected(status, message));
             }
@@ -386,7 +386,7 @@ impl<'p, 'a, W: Iterator<Item = OutgoingRequest<'a>>> Pipeline<'p, 'a, W> {
 
 /// Whether a server reported that it stops, and that it did not execute the requests of the connection without a reply.
 fn is_stopping(error: &CallError) -> bool {
-    matches!(error, CallError::Refused { status: Status::Stopping, .. })
+    matches!(error, CallError::Rejected { status: Status::Stopping, .. })
 }
 
 /// Sleeps 10 to 100 ms, so that many clients do not reconnect at the same instant. Returns `false` without sleeping if the
@@ -429,7 +429,7 @@ const MAX_IN_FLIGHT: usize = 4 << 20;
 /// the client were blocked in sending a request at that time, both would wait forever. So either all outstanding replies fit
 /// into the socket buffers and the server never blocks, or all unanswered requests fit and the client never blocks.
 ///
-/// - `count <= limits::MAX_UNANSWERED`, because the server stores the replies of no more requests.
+/// - `count <= limits::MAX_IN_FLIGHT`, because the server stores the replies of no more requests.
 /// - With several frames in flight, `request_bytes <= SOCKET_BUFFER` or `reply_bytes <= SOCKET_BUFFER`.
 #[derive(Debug, Default)]
 pub(crate) struct SendWindow {
@@ -444,7 +444,7 @@ impl SendWindow {
     pub(crate) fn admits(&self, request_len: usize, reply_len: usize) -> bool {
         let (requests, replies) = (self.request_bytes + request_len, self.reply_bytes + reply_len);
         self.count == 0
-            || (self.count < limits::MAX_UNANSWERED
+            || (self.count < limits::MAX_IN_FLIGHT
                 && requests.max(replies) <= MAX_IN_FLIGHT
                 && requests.min(replies) <= SOCKET_BUFFER)
     }
@@ -492,7 +492,7 @@ mod tests {
 
     #[test]
     fn a_window_is_bounded_in_frames_and_bytes() {
-        assert_eq!(fill(64, 48), limits::MAX_UNANSWERED);
+        assert_eq!(fill(64, 48), limits::MAX_IN_FLIGHT);
         assert_eq!(fill(64, 256 << 10), 16);
         assert_eq!(fill(256 << 10, 48), 16);
         assert_eq!(fill(1 << 20, 1 << 20), 1, "one request may be as large as the protocol allows");

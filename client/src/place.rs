@@ -163,7 +163,7 @@ fn address(text: &str) -> Result<u64, Error> {
 mod tests {
     use super::*;
 
-    fn refused(text: &str) -> String {
+    fn rejected(text: &str) -> String {
         Place::parse(text).unwrap_err().to_string()
     }
 
@@ -173,9 +173,9 @@ mod tests {
             assert_eq!(Place::parse(text).unwrap(), Place::Addr(addr), "{text}");
         }
         for text in ["", "-1", "64KB", "1.5M", "0x", "0x1M", "18446744073709551616"] {
-            assert!(refused(text).contains(&format!("{text:?}")), "{text}");
+            assert!(rejected(text).contains(&format!("{text:?}")), "{text}");
         }
-        assert!(refused("99999999999TiB").contains("too large for an address"));
+        assert!(rejected("99999999999TiB").contains("too large for an address"));
     }
 
     #[test]

@@ -252,7 +252,7 @@ impl Pool {
             let request = OutgoingRequest::new(0, Request::Read { addr, len: 0 });
             match connection.call(&request, Instant::now() + self.options.timeout) {
                 // There is no restore. Calls for the memory of this server get the error.
-                Err(CallError::Refused { status: Status::MemoryLost, .. }) => Ok(()),
+                Err(CallError::Rejected { status: Status::MemoryLost, .. }) => Ok(()),
                 result => result.map_err(|error| self.label.no_reply(error, false, self.options.timeout)),
             }
         } else {
@@ -357,7 +357,7 @@ impl Pool {
     /// restore epoch after a restore, or another segment after the server lost its memory. Replicated memory may be in a new
     /// segment, because other replicas restore its contents, but not in a new cluster.
     fn admit(&self, socket: &Connection, reconnect_epoch: u32) -> Result<(), Error> {
-        let welcome = &socket.greeting().welcome;
+        let welcome = &socket.handshake().welcome;
         let restore_epoch = welcome.restore_epoch;
         // Kept even while a segment is attached: its server may have died unnoticed.
         let wants_segment = self.options.segment && !self.is_replicated() && self.has_local_address();

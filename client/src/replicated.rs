@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use mcomp_net::{CallError, HelperThreads, ReceivedFrame};
 use mcomp_quorum::{Ballot, ReplicaVersion, is_chosen};
-use mcomp_wire::{Kind, ReadReplicaAnswer, Request, ServerRange, Status, limits};
+use mcomp_wire::{Kind, ReadReplicaReply, Request, ServerRange, Status, limits};
 
 use crate::pipeline::{Pipeline, replica_timeout};
 use crate::pool::{Pool, PooledConnection, REPLICA_TIMEOUT};
@@ -202,7 +202,7 @@ fn try_replica(
             }
         }
         Err(error) => {
-            if !matches!(error, CallError::Refused { .. }) || connection.is_broken() {
+            if !matches!(error, CallError::Rejected { .. }) || connection.is_broken() {
                 if !matches!(error, CallError::Cancelled(_)) {
                     pool.health().record_failure();
                 }
@@ -218,7 +218,7 @@ fn try_replica(
 fn failed_attempt(pool: &Pool, error: CallError, is_sent: bool, modifies: bool) -> Attempt {
     let label = pool.label();
     match error {
-        CallError::Refused { status, message } => match status {
+        CallError::Rejected { status, message } => match status {
             Status::Unavailable | Status::Busy | Status::Stopping => Attempt::NotDone(label.rejected(status, message)),
             Status::Unknown => Attempt::Unknown(label.rejected(status, message)),
             Status::RetryExpired => Attempt::RetryExpired(label.rejected(status, message)),
@@ -388,12 +388,12 @@ impl Cluster {
         let Some(frames) = request_ballots(&mut connections, sender, addr, len) else { return Ok(false) };
         let mut replies = Vec::with_capacity(majority);
         for (connection, frame) in connections.iter().zip(&frames) {
-            match ReadReplicaAnswer::parse(connection.body(frame), addr, len) {
+            match ReadReplicaReply::parse(connection.body(frame), addr, len) {
                 Ok(reply) => replies.push(reply),
                 Err(_) => return Ok(false),
             }
         }
-        let version = |reply: &ReadReplicaAnswer<'_>, block| ReplicaVersion {
+        let version = |reply: &ReadReplicaReply<'_>, block| ReplicaVersion {
             epoch: reply.epoch,
             accepted: Ballot::from_bits(reply.ballot(block)),
         };

@@ -56,7 +56,7 @@ impl BodyParts<'_> {
 impl<'a> OutgoingRequest<'a> {
     /// A request of a fixed shape.
     pub(crate) fn new(tag: u64, request: Request<'a>) -> OutgoingRequest<'a> {
-        let reply_len = request.answer_len() as usize;
+        let reply_len = request.reply_len() as usize;
         let (kind, modifies, body) = (request.kind(), request.modifies(), RequestBody::Request(request));
         OutgoingRequest { tag, kind, modifies, retry_id: None, reply_len, body }
     }

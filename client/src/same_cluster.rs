@@ -66,7 +66,7 @@ impl SameCluster {
     fn compare(&self, pool: &Pool, own: u64, all: &[Pool], timeout: Duration) -> Result<(), Error> {
         let id_of = |other: &Pool| match other.label().server == pool.label().server {
             true => Ok(Some(own)),
-            false => Ok(other.connect_without_session(timeout)?.greeting().welcome.cluster_id()),
+            false => Ok(other.connect_without_session(timeout)?.handshake().welcome.cluster_id()),
         };
         let mut is_confirmed = true;
         for (other, id) in all.iter().zip(ask_all(all, id_of)) {

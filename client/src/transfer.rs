@@ -88,7 +88,7 @@ pub(crate) fn run_single(
             }
             delivered.map_err(|error| if request.modifies { pool.label().unknown(error.to_string()) } else { error })
         }
-        Err(CallError::Refused { status, message }) if !connection.is_broken() => {
+        Err(CallError::Rejected { status, message }) if !connection.is_broken() => {
             Err(pool.label().rejected(status, message))
         }
         Err(error) => {

@@ -367,8 +367,8 @@ fn freed_memory_stays_until_its_last_mapping_ends() {
     assert_eq!(cluster.map("freed").unwrap_err().kind(), "not_found");
     first.atomic_u64(8).unwrap().store(7, SeqCst);
     drop(first);
-    let refusal = session.allocate(named("freed", K / 2)).unwrap_err().to_string();
-    assert!(refusal.contains("last mapping"), "{refusal}");
+    let rejection = session.allocate(named("freed", K / 2)).unwrap_err().to_string();
+    assert!(rejection.contains("last mapping"), "{rejection}");
     assert_eq!(second.atomic_u64(0).unwrap().load(SeqCst), 7);
     drop(second);
     assert_eq!(session.allocate(named("freed", K / 2)).unwrap().addr, freed.addr);
@@ -386,8 +386,8 @@ fn a_mapped_allocation_neither_moves_nor_shrinks() {
     assert_eq!(session.resize(addr, 2 * BLOCK, None).unwrap().addr, addr);
     session.allocate(named("neighbour", 2 * BLOCK)).unwrap();
     for size in [8, 16 * BLOCK] {
-        let refusal = session.resize(addr, size, None).unwrap_err().to_string();
-        assert!(refusal.contains("is mapped"), "{refusal}");
+        let rejection = session.resize(addr, size, None).unwrap_err().to_string();
+        assert!(rejection.contains("is mapped"), "{rejection}");
     }
     mapping.write_at(4, b" too").unwrap();
     drop(mapping);

@@ -37,7 +37,7 @@ impl ConnectionHandler for ServerHandler {
         self.pool.serve(Box::new(serve)).map_err(AcceptError::Thread)
     }
 
-    fn refused(&self, error: &AcceptError) -> String {
+    fn rejected(&self, error: &AcceptError) -> String {
         self.context.reject_connection(error)
     }
 
@@ -84,7 +84,7 @@ mod tests {
         });
         for count in 1..=3 {
             let error = running.connect(Uuid::nil()).unwrap_err();
-            let ConnectError::Refused { status, message, .. } = error else { panic!("no reason: {error}") };
+            let ConnectError::Rejected { status, message, .. } = error else { panic!("no reason: {error}") };
             assert_eq!(status, Status::Busy);
             assert!(message.contains("cannot start another thread"), "{message}");
             let status = running.server.status();

@@ -20,7 +20,7 @@ use std::sync::atomic::{AtomicIsize, Ordering};
 use std::sync::{Arc, Weak};
 
 use mcomp_net::PeerOrigin;
-use mcomp_net::auth::SEAL_LEN;
+use mcomp_net::auth::MAC_LEN;
 use mcomp_wire::{HEADER_LEN, limits};
 use parking_lot::Mutex;
 
@@ -34,7 +34,7 @@ pub(crate) const SMALL: usize = 2 * FLUSH_BYTES;
 const MIN: usize = 4 << 10;
 
 /// Largest send buffer. A reply is appended only to less than `FLUSH_BYTES`.
-const MAX: usize = FLUSH_BYTES + HEADER_LEN + limits::MAX_BODY + SEAL_LEN;
+const MAX: usize = FLUSH_BYTES + HEADER_LEN + limits::MAX_BODY + MAC_LEN;
 
 /// Bytes in a page of the processor.
 const PAGE: usize = 4 << 10;
@@ -57,7 +57,7 @@ impl SendBuffer {
     /// Makes room for a frame with a body of `body` bytes. Returns false if the budget is used up.
     #[inline]
     pub(crate) fn make_room(&mut self, body: usize) -> bool {
-        let needed = self.bytes.len() + HEADER_LEN + body + SEAL_LEN;
+        let needed = self.bytes.len() + HEADER_LEN + body + MAC_LEN;
         needed <= self.bytes.capacity() || self.grow(needed)
     }
 
@@ -251,7 +251,7 @@ mod tests {
         let mut out = SendBuffer::new(Budget::new(0).share(ORIGIN));
         out.bytes.resize(FLUSH_BYTES - 1, 0);
         assert!(!out.make_room(limits::MAX_PAYLOAD));
-        assert!(out.make_room(SMALL - FLUSH_BYTES - HEADER_LEN - SEAL_LEN));
+        assert!(out.make_room(SMALL - FLUSH_BYTES - HEADER_LEN - MAC_LEN));
         assert!(out.bytes.capacity() <= SMALL);
     }
 

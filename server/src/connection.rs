@@ -12,7 +12,7 @@ use std::io::{self, Write};
 use std::sync::Arc;
 use std::time::Instant;
 
-use mcomp_net::auth::SEAL_LEN;
+use mcomp_net::auth::MAC_LEN;
 use mcomp_net::tls::is_tls;
 use mcomp_net::{
     BusyPollSocket, FrameEncoder, Phase, ReceiveBuffer, ReceivedFrame, Rejection, RejectionCause, SocketState, Stream,
@@ -53,7 +53,7 @@ enum ConnectionEnd {
     /// The socket has failed, or the watchdog has closed it.
     Socket(io::Error),
     /// The server has sent an error and reads nothing more.
-    Refused,
+    Rejected,
     /// The server is stopping. It has replied to everything that it received.
     Stopping,
 }
@@ -74,7 +74,7 @@ pub(crate) struct ServedConnection {
     /// Share of the budget for the buffers into which requests are received. `out` has a share of its own.
     share: BudgetShare,
     session_id: Option<Uuid>,
-    session: ReplyCache,
+    replies: ReplyCache,
     said_goodbye: bool,
     /// Time at which the wait for a fencing token has failed, because this server could not catch up.
     late_at: Option<Instant>,
@@ -126,7 +126,7 @@ impl ServedConnection {
             counters: ConnectionCounters::default(),
             share,
             session_id: None,
-            session: ReplyCache::default(),
+            replies: ReplyCache::default(),
             said_goodbye: false,
             late_at: None,
             identified: None,
@@ -158,7 +158,7 @@ impl ServedConnection {
             ConnectionEnd::Peer => {
                 self.report(&io::ErrorKind::UnexpectedEof.into());
             }
-            ConnectionEnd::Refused => self.drain_and_close(),
+            ConnectionEnd::Rejected => self.drain_and_close(),
             ConnectionEnd::Stopping => self.announce_stop(),
             ConnectionEnd::Socket(error) => self.report(&error),
         }
@@ -201,21 +201,21 @@ impl ServedConnection {
         let frame = match self.input.take() {
             Ok(Some(frame)) => frame,
             Ok(None) => return Ok(None),
-            Err(error) => return Err(self.refuse_frame(&error)),
+            Err(error) => return Err(self.reject_frame(&error)),
         };
         if self.owes_replies() {
             self.collect_replies_before(&frame.header);
         }
         match frame.header.check_request(self.encoder.checksum) {
             Ok(()) => Ok(Some(frame)),
-            Err(error) => Err(self.refuse_frame(&error)),
+            Err(error) => Err(self.reject_frame(&error)),
         }
     }
 
     #[cold]
-    fn refuse_frame(&mut self, error: &FrameError) -> ConnectionEnd {
+    fn reject_frame(&mut self, error: &FrameError) -> ConnectionEnd {
         self.collect_replies();
-        self.reject_and_end(Header::default(), &Rejection::of_frame(error))
+        self.end_with(Header::default(), &Rejection::of_frame(error))
     }
 
     /// Receives once, after it has reserved budget for the buffer that the frame needs. A stopping server receives
@@ -231,8 +231,8 @@ impl ServedConnection {
             self.pipelined.shrink();
             self.share.shrink_to(self.buffer_bytes());
             if !self.share.grow_to(self.buffer_bytes() + growth) {
-                self.refuse_buffers(Header::default());
-                return Err(ConnectionEnd::Refused);
+                self.reject_buffers(Header::default());
+                return Err(ConnectionEnd::Rejected);
             }
         }
         match self.input.fill(&mut BusyPollSocket::new(&mut self.stream, self.context.spin))? {
@@ -300,11 +300,11 @@ impl ServedConnection {
     fn dispatch(&mut self, frame: &ReceivedFrame) -> Result<(), ConnectionEnd> {
         let Some(kind) = frame.kind() else {
             let message = format!("there is no request of kind {:#04x}", frame.header.kind);
-            return Err(self.refuse_and_end(frame.header, Status::UnknownKind, &message));
+            return Err(self.reject_and_end(frame.header, Status::UnknownKind, &message));
         };
-        if frame.header.flags & (flags::FENCED | flags::NAMED) != 0 && !kind.is_data() {
+        if frame.header.flags & (flags::FENCED | flags::RETRY_ID) != 0 && !kind.is_data() {
             let message = "only a data request may have a fencing token or a retry id";
-            self.refuse(frame.header, Status::Malformed, message);
+            self.reject(frame.header, Status::Malformed, message);
             return Ok(());
         }
         match kind {
@@ -319,28 +319,28 @@ impl ServedConnection {
             Kind::PagerExchange => self.exchange(frame)?,
             Kind::Peer | Kind::Replicas | Kind::Identify if self.role != Role::Node => {
                 let message = format!("{kind} is for the role node, and this is a {}", self.role);
-                self.refuse(frame.header, Status::Denied, &message);
+                self.reject(frame.header, Status::Denied, &message);
             }
             Kind::Identify => {
                 if let Err(error) = self.identify(frame) {
-                    return Err(self.refuse_and_end(frame.header, error.status, &error.message));
+                    return Err(self.reject_and_end(frame.header, error.status, &error.message));
                 }
             }
             Kind::Peer => {
                 if let Err(error) = self.peer(frame) {
-                    return Err(self.refuse_and_end(frame.header, error.status, &error.message));
+                    return Err(self.reject_and_end(frame.header, error.status, &error.message));
                 }
             }
             Kind::Replicas => {
                 if let Err(error) = self.replicas(frame) {
-                    return Err(self.refuse_and_end(frame.header, error.status, &error.message));
+                    return Err(self.reject_and_end(frame.header, error.status, &error.message));
                 }
             }
             Kind::Write if self.may_pipeline(&frame.header) && self.begin_pipelined(frame)? => {}
             _ if kind.is_data() => self.data(frame)?,
             _ => {
                 if let Err(error) = self.control(kind, frame) {
-                    self.refuse(frame.header, error.status, &error.message);
+                    self.reject(frame.header, error.status, &error.message);
                 }
             }
         }
@@ -356,7 +356,7 @@ impl ServedConnection {
 
     /// Lends the encoder to a deferred reply to `request`. `on_timeout` is sent if there is no result.
     fn defer_reply(&mut self, request: Header, on_timeout: TimeoutReply) -> DeferredReply {
-        let header = self.context.answer_header(&request, Status::Ok);
+        let header = self.context.reply_header(&request, Status::Ok);
         let (encoder, counters) = (std::mem::take(&mut self.encoder), Arc::clone(&self.context.counters));
         let (reply, lent) = DeferredReply::new(self.stream.handle(), header, encoder, on_timeout, counters);
         self.lent = Some((lent, request));
@@ -400,39 +400,39 @@ impl ServedConnection {
         self.encoder = encoder;
         if !was_sent {
             let TimeoutReply { status, message, .. } = lent.on_timeout;
-            self.refuse(request, status, message);
+            self.reject(request, status, message);
         }
     }
 
     /// Appends an error reply and counts the rejection.
-    fn refuse(&mut self, request: Header, status: Status, message: &str) {
-        self.context.counters.refuse(status);
+    fn reject(&mut self, request: Header, status: Status, message: &str) {
+        self.context.counters.count_status(status);
         self.reply_error(request, status, message);
     }
 
     /// Rejects a request because the budget for buffers is used up.
-    fn refuse_buffers(&mut self, request: Header) {
-        self.context.counters.reject(RejectionCause::BufferBudget);
+    fn reject_buffers(&mut self, request: Header) {
+        self.context.counters.count_cause(RejectionCause::BufferBudget);
         let message = "the buffers of this server are used up (limits.buffer_budget): try again";
         self.reply_error(request, Status::Busy, message);
     }
 
     /// Appends an error reply. The caller counts the rejection.
     fn reply_error(&mut self, request: Header, status: Status, message: &str) {
-        self.out.make_room(limits::MAX_MESSAGE + SEAL_LEN);
+        self.out.make_room(limits::MAX_MESSAGE + MAC_LEN);
         let max = self.unproven_bytes.max_message_len(self.out.bytes.len());
-        self.encoder.refusal(&mut self.out.bytes, &request, status, message, max);
+        self.encoder.rejection(&mut self.out.bytes, &request, status, message, max);
     }
 
-    fn refuse_and_end(&mut self, request: Header, status: Status, message: &str) -> ConnectionEnd {
-        self.refuse(request, status, message);
-        ConnectionEnd::Refused
+    fn reject_and_end(&mut self, request: Header, status: Status, message: &str) -> ConnectionEnd {
+        self.reject(request, status, message);
+        ConnectionEnd::Rejected
     }
 
-    fn reject_and_end(&mut self, request: Header, rejection: &Rejection) -> ConnectionEnd {
+    fn end_with(&mut self, request: Header, rejection: &Rejection) -> ConnectionEnd {
         self.context.counters.count_rejection(rejection);
         self.reply_error(request, rejection.status, &rejection.message);
-        ConnectionEnd::Refused
+        ConnectionEnd::Rejected
     }
 
     /// Sends the last reply, and lets the peer read it before the socket is closed.
@@ -474,7 +474,7 @@ impl ServedConnection {
     fn report(&self, error: &io::Error) {
         let overdue = self.watch.overdue().and_then(RejectionCause::of_overdue);
         match overdue.or(is_tls(error).then_some(RejectionCause::BadTls)) {
-            Some(cause) => self.context.counters.reject(cause),
+            Some(cause) => self.context.counters.count_cause(cause),
             None => tracing::debug!(peer = self.stream.peer(), %error, "connection lost"),
         }
     }
@@ -487,8 +487,8 @@ impl Drop for ServedConnection {
     fn drop(&mut self) {
         self.context.restores.connection_closed(self.guard.id);
         if let Some(id) = self.session_id {
-            let session = std::mem::take(&mut self.session);
-            self.context.sessions.give_back(id, session, self.guard.origin, self.said_goodbye);
+            let replies = std::mem::take(&mut self.replies);
+            self.context.reply_caches.give_back(id, replies, self.guard.origin, self.said_goodbye);
         }
         self.stream.shutdown();
         if self.role == Role::Node {

@@ -42,7 +42,7 @@ pub(crate) struct ServerContext {
     pub(crate) memory: Memory,
     pub(crate) cuts: Arc<CutParticipant>,
     pub(crate) restores: Restores,
-    pub(crate) sessions: ReplyCaches,
+    pub(crate) reply_caches: ReplyCaches,
     pub(crate) waiters: Waiters,
     pub(crate) connections: Arc<Connections>,
     pub(crate) metadata: Metadata,
@@ -179,7 +179,7 @@ impl ServerContext {
             replicas,
             restores: Restores::new(Arc::clone(&segment), Arc::clone(&connections), pager.clone()),
             pager,
-            sessions: ReplyCaches::new(limits.retry_window),
+            reply_caches: ReplyCaches::new(limits.retry_window),
             waiters: Waiters::default(),
             connections,
             counters,
@@ -330,10 +330,10 @@ impl ServerContext {
     }
 
     /// Returns the header of the reply to `request`.
-    pub(crate) fn answer_header(&self, request: &Header, status: Status) -> Header {
+    pub(crate) fn reply_header(&self, request: &Header, status: Status) -> Header {
         Header {
             kind: request.kind,
-            flags: flags::ANSWER,
+            flags: flags::REPLY,
             request_id: request.request_id,
             restore_epoch: self.segment.restore_epoch(),
             cut_epoch: self.segment.epoch(),
@@ -367,7 +367,7 @@ impl ServerContext {
 
     /// Counts a rejected connection, and returns the message for the client.
     pub(crate) fn reject_connection(&self, error: &AcceptError) -> String {
-        self.counters.reject(error.cause());
+        self.counters.count_cause(error.cause());
         tracing::debug!(%error, "connection rejected");
         match error {
             AcceptError::Full { .. } => {

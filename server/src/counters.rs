@@ -181,13 +181,13 @@ impl LiveCounters {
     }
 
     /// Counts a rejection under the status of its reply.
-    pub(crate) fn refuse(&self, status: Status) {
-        self.rejections.refuse(status);
+    pub(crate) fn count_status(&self, status: Status) {
+        self.rejections.count_status(status);
     }
 
     /// Counts a rejection under its cause.
-    pub(crate) fn reject(&self, cause: RejectionCause) {
-        self.rejections.reject(cause);
+    pub(crate) fn count_cause(&self, cause: RejectionCause) {
+        self.rejections.count_cause(cause);
     }
 
     /// Counts a rejection under its cause, or else under its status.

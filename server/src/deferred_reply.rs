@@ -99,7 +99,7 @@ impl DeferredReply {
                 out.extend_from_slice(&control::encode(&result));
                 encoder.frame(out, at, self.header);
             }),
-            Err(CommandError { status, message }) => self.refuse(status, &message),
+            Err(CommandError { status, message }) => self.reject(status, &message),
         }
     }
 
@@ -119,10 +119,10 @@ impl DeferredReply {
         });
     }
 
-    fn refuse(&self, status: Status, message: &str) {
+    fn reject(&self, status: Status, message: &str) {
         self.send(|encoder, out| {
-            self.counters.refuse(status);
-            encoder.refusal(out, &self.header, status, message, limits::MAX_MESSAGE);
+            self.counters.count_status(status);
+            encoder.rejection(out, &self.header, status, message, limits::MAX_MESSAGE);
         });
     }
 
@@ -134,7 +134,7 @@ impl DeferredReply {
         // The socket had room when the encoder was lent, and nothing was sent since. In any case this thread must not
         // wait for the peer. An error of the socket is left to the connection's thread, which also gets it.
         if self.stream.write_now(&[IoSlice::new(&out)]).is_ok_and(|sent| sent < out.len()) {
-            self.counters.reject(RejectionCause::WriteTimeout);
+            self.counters.count_cause(RejectionCause::WriteTimeout);
             self.stream.shutdown();
         }
         self.lent.give_back(encoder);
@@ -144,7 +144,7 @@ impl DeferredReply {
 impl Drop for DeferredReply {
     fn drop(&mut self) {
         let TimeoutReply { status, message, .. } = self.lent.on_timeout;
-        self.refuse(status, message);
+        self.reject(status, message);
     }
 }
 
@@ -198,7 +198,7 @@ mod tests {
         let (near, far) = UnixStream::pair().unwrap();
         let (header, counters) =
             (Header { kind: Kind::Command as u8, request_id: 7, ..Header::default() }, Arc::default());
-        let encoder = FrameEncoder { checksum: true, sealer: None };
+        let encoder = FrameEncoder { checksum: true, signer: None };
         let (reply, lent) = DeferredReply::new(Stream::from(near), header, encoder, on_timeout, Arc::clone(&counters));
         (reply, lent, Stream::from(far), counters)
     }

@@ -94,7 +94,7 @@ pub(crate) fn take_over(
     let mut connection = running.connect(spec, k, address, keyring)?;
     let exit = running.watch_exit(&connection)?;
     // The server replies before it stops.
-    connection.call::<_, ()>(Kind::Handover, &()).map_err(|error| running.held(running.refusal_reason(&error)))?;
+    connection.call::<_, ()>(Kind::Handover, &()).map_err(|error| running.held(running.rejection_reason(&error)))?;
     tracing::info!(pid = running.pid, "the running server hands over");
     let deadline = Instant::now() + STOP_TIMEOUT;
     if let Some(exit) = exit {
@@ -156,20 +156,20 @@ impl RunningServer {
         match error {
             ConnectError::Unreachable { source, .. } if timeouts.contains(&source.kind()) => self.timeout_reason(),
             ConnectError::Unreachable { .. } => format!("{error}; {}", self.stop_advice()),
-            ConnectError::Protocol { .. } | ConnectError::Refused { status: Status::Version, .. } => {
+            ConnectError::Protocol { .. } | ConnectError::Rejected { status: Status::Version, .. } => {
                 format!("it is of another version ({error}); {}", self.stop_advice())
             }
             error => format!("{error}; wait until it can, or stop it with `kill {pid}`"),
         }
     }
 
-    fn refusal_reason(&self, error: &CallError) -> String {
+    fn rejection_reason(&self, error: &CallError) -> String {
         match error {
             CallError::TimedOut(_) => self.timeout_reason(),
-            CallError::Refused { status: Status::UnknownKind, .. } => {
+            CallError::Rejected { status: Status::UnknownKind, .. } => {
                 format!("it is of a version that cannot; {}", self.stop_advice())
             }
-            CallError::Refused { status: Status::Busy, .. } => {
+            CallError::Rejected { status: Status::Busy, .. } => {
                 format!("{error}; try again when that is done, or stop it with `kill {}`", self.pid)
             }
             error => format!("{error}; {}", self.stop_advice()),
@@ -245,9 +245,9 @@ mod tests {
         (Running::start_with(&options), successors)
     }
 
-    fn refusal(connection: &mut Connection) -> Status {
+    fn rejection(connection: &mut Connection) -> Status {
         match connection.call::<_, ()>(Kind::Handover, &()) {
-            Err(CallError::Refused { status, .. }) => status,
+            Err(CallError::Rejected { status, .. }) => status,
             other => panic!("the handover was not rejected: {other:?}"),
         }
     }
@@ -256,14 +256,14 @@ mod tests {
     fn only_a_local_admin_of_the_same_user_may_take_over() {
         let (running, successors) = start_reporting();
         for role in [Role::Client, Role::Node] {
-            assert_eq!(refusal(&mut running.connect_here(role)), Status::Denied);
+            assert_eq!(rejection(&mut running.connect_here(role)), Status::Denied);
         }
         let mut remote = running.connect_as(Role::Admin, Uuid::nil()).unwrap();
-        assert_eq!(refusal(&mut remote), Status::Denied, "TCP does not identify the process");
+        assert_eq!(rejection(&mut remote), Status::Denied, "TCP does not identify the process");
         let mut first = running.connect_here(Role::Admin);
         first.call::<_, ()>(Kind::Handover, &()).expect("it is allowed");
         assert_eq!(successors.recv_timeout(DEADLOCK), Ok(std::process::id()), "rejected requests have no effect");
-        assert_eq!(refusal(&mut running.connect_here(Role::Admin)), Status::Busy, "there is one successor");
+        assert_eq!(rejection(&mut running.connect_here(Role::Admin)), Status::Busy, "there is one successor");
         assert!(successors.try_recv().is_err());
     }
 
@@ -273,9 +273,9 @@ mod tests {
         let (running, successors) = start_reporting();
         let restore = Uuid::from_u128(1);
         let mut admin = running.connect_here(Role::Admin);
-        let epoch = admin.greeting().welcome.restore_epoch;
+        let epoch = admin.handshake().welcome.restore_epoch;
         running.server.context.restores.begin(u64::MAX, epoch, &RestoreBegin { restore }).expect("no other restore");
-        assert_eq!(refusal(&mut admin), Status::Busy, "a restore");
+        assert_eq!(rejection(&mut admin), Status::Busy, "a restore");
         running.server.context.restores.connection_closed(u64::MAX);
         assert!(successors.try_recv().is_err());
         let mut master = running.connect_as(Role::Node, Uuid::nil()).unwrap();
@@ -288,9 +288,9 @@ mod tests {
     }
 
     #[test]
-    fn a_server_without_a_callback_refuses_to_hand_over() {
+    fn a_server_without_a_callback_rejects_to_hand_over() {
         let running = Running::start();
-        assert_eq!(refusal(&mut running.connect_here(Role::Admin)), Status::Denied);
+        assert_eq!(rejection(&mut running.connect_here(Role::Admin)), Status::Denied);
     }
 
     #[test]

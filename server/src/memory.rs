@@ -8,8 +8,8 @@ use std::sync::Arc;
 
 use mcomp_shm::{BlockError, Segment, SegmentWriter, Span, Staging, Torn};
 use mcomp_wire::{
-    Access, AtomicAnswer, BatchItems, Cas16Answer, Corrections, Kind, OutOfRange, Ranges, Request, Space, Status,
-    emit_answer_item, limits,
+    Access, AtomicReply, BatchItems, Cas16Reply, Corrections, Kind, OutOfRange, Ranges, Request, Space, Status,
+    emit_reply_item, limits,
 };
 
 use crate::counters::{ConnectionCounters, LiveCounters};
@@ -57,7 +57,7 @@ impl RequestError {
     /// Appends the body of the reply, counts the rejection and returns its status.
     pub(crate) fn reply(&self, out: &mut Vec<u8>, counters: &LiveCounters) -> Status {
         self.emit(out);
-        counters.refuse(self.status);
+        counters.count_status(self.status);
         self.status
     }
 }
@@ -205,7 +205,7 @@ impl Memory {
                 new
             })
             .map_err(|error| self.unusable(error))?;
-        out.extend_from_slice(&AtomicAnswer { previous, applied }.emit());
+        out.extend_from_slice(&AtomicReply { previous, applied }.emit());
         Ok(())
     }
 
@@ -216,7 +216,7 @@ impl Memory {
             .segment
             .update16(word, |current| (current == expected).then_some(new))
             .map_err(|error| self.unusable(error))?;
-        out.extend_from_slice(&Cas16Answer { previous, applied: previous == expected }.emit());
+        out.extend_from_slice(&Cas16Reply { previous, applied: previous == expected }.emit());
         Ok(())
     }
 
@@ -226,7 +226,7 @@ impl Memory {
 
     fn write_vectored(&self, ranges: Ranges<'_>, data: &[u8]) -> Result<(), RequestError> {
         for (addr, len) in ranges.iter() {
-            self.segment.refuse_torn_edges(self.span(addr, len)?).map_err(|error| self.unusable(error))?;
+            self.segment.reject_torn_edges(self.span(addr, len)?).map_err(|error| self.unusable(error))?;
         }
         let (mut writer, mut rest) = (None, data);
         for (addr, len) in ranges.iter() {
@@ -243,7 +243,7 @@ impl Memory {
         counters.count(Kind::Batch, 0, 0);
         for request in batch.requests() {
             count_item(&request, counters);
-            emit_answer_item(request.kind(), out, |out| {
+            emit_reply_item(request.kind(), out, |out| {
                 let body = out.len();
                 let result = if let Request::Write { addr, data } = request {
                     self.write(&mut writer, addr, data)
@@ -337,7 +337,7 @@ pub(crate) fn emit_item_result(
     }
 }
 
-/// Error of a request that met a block of a program that does not answer. Blocks before that one may have changed.
+/// Error of a request that met a block of a program that does not reply. Blocks before that one may have changed.
 #[cold]
 fn maybe_partial(error: RequestError, request: &Request<'_>) -> RequestError {
     let writes = request.access().writes;

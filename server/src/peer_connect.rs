@@ -33,7 +33,7 @@ pub(crate) enum PeerError {
 impl PeerError {
     /// Whether one side has rejected the secret or the certificate of the other.
     pub(crate) fn is_denied(&self) -> bool {
-        matches!(self, PeerError::Connect(ConnectError::Refused { status: Status::Denied, .. }))
+        matches!(self, PeerError::Connect(ConnectError::Rejected { status: Status::Denied, .. }))
     }
 }
 
@@ -109,12 +109,12 @@ impl PeerConnector {
             Credentials { keyring: self.keyring.as_deref(), tls: self.tls.as_ref(), ..Credentials::default() };
         let dialer = Dialer { sockets: Sockets::UnixIfLocal, ..Dialer::new(hello, credentials, timeouts) };
         let connection = dialer.open(&PeerAddress::new(address))?;
-        let (own, theirs) = (self.segment.log_id(), connection.greeting().welcome.cluster_id());
+        let (own, theirs) = (self.segment.log_id(), connection.handshake().welcome.cluster_id());
         if own != 0 && theirs.is_some_and(|theirs| theirs != own) {
             let endpoint = connection.endpoint().clone();
             let message = format!("it belongs to another cluster named {:?}", self.hello.cluster);
             tracing::warn!(peer, %endpoint, "a server of another cluster with the same name and secret: compare mcomp.cfg");
-            return Err(ConnectError::Refused { endpoint, status: Status::WrongCluster, message });
+            return Err(ConnectError::Rejected { endpoint, status: Status::WrongCluster, message });
         }
         // Without this option the server only notices later that a broken network works again.
         let _ = connection.stream().set_unconfirmed(timeout);

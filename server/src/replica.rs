@@ -43,7 +43,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use mcomp_config::Config;
-use mcomp_net::auth::SEAL_LEN;
+use mcomp_net::auth::MAC_LEN;
 use mcomp_quorum::{Incarnation, OpId, ReplicaSet};
 use mcomp_shm::{ReplicaLayout, ReplicaState, Segment, SegmentReader};
 use mcomp_wire::meta::MembersReport;
@@ -82,13 +82,13 @@ const BACK_OFF_US: std::ops::Range<u64> = 1000..5000;
 const HOME_BACK_OFF_US: std::ops::Range<u64> = 300..1000;
 /// Maximum size of a frame. Its receiver begins while the next one is made, but each frame wakes a thread there, and
 /// its reply wakes one here. With the header and MAC it fits into a buffer of 256 KiB.
-const FRAME_BYTES: usize = (256 << 10) - BLOCK_LEN - SEAL_LEN;
+const FRAME_BYTES: usize = (256 << 10) - BLOCK_LEN - MAC_LEN;
 const _: () = assert!(FRAME_BYTES <= limits::MAX_PAYLOAD);
 /// From this number of blocks on, their contents are sent from where they are. Fewer are copied, which costs less than
 /// separate slices.
 const SHARED_BLOCKS: usize = 16;
 /// Bytes of a frame beside its messages.
-const FRAME_OVERHEAD: usize = HEADER_LEN + Envelope::LEN + SEAL_LEN;
+const FRAME_OVERHEAD: usize = HEADER_LEN + Envelope::LEN + MAC_LEN;
 /// Number of shards, each with a lock.
 const SHARDS: u64 = 64;
 /// Adjacent blocks in one shard. The state of the next block is then near that of the last one.

@@ -3,7 +3,7 @@
 //! A client names its session in the handshake, and numbers its requests upward. The connection of a session stores the
 //! replies to its last modifying requests. If the connection breaks, the table keeps them until the client connects
 //! again with the same session. A request with a number up to the highest received one gets its stored reply, unless it
-//! was refused before it was executed. Then it is executed now.
+//! was rejected before it was executed. Then it is executed now.
 //!
 //! A session belongs to one origin. A copy of the client's virtual machine has the same session and the same numbers for other
 //! requests, and must not get these replies.
@@ -32,12 +32,12 @@ const TAKE_TIMEOUT: Duration = Duration::from_secs(2);
 ///
 /// Invariants:
 /// - The ids in `kept` rise, and none is above `highest`.
-/// - `kept` has at most [`limits::MAX_UNANSWERED`] entries.
+/// - `kept` has at most [`limits::MAX_IN_FLIGHT`] entries.
 /// - Their large bodies have `large_bytes` in total, at most [`limits::MAX_REMEMBERED_BYTES`].
 #[derive(Debug, Default)]
 pub(crate) struct ReplyCache {
     highest: u64,
-    /// Replies by request id; `None` for a request that was refused and had no effect.
+    /// Replies by request id; `None` for a request that was rejected and had no effect.
     kept: VecDeque<(u64, Option<CachedReply>)>,
     large_bytes: usize,
 }
@@ -119,17 +119,17 @@ impl ReplyCache {
         self.kept[at.expect("added above")].1 = Some(CachedReply { status, body });
     }
 
-    /// Notes that a modifying request was refused and had no effect. The client may send it again.
-    pub(crate) fn remember_refusal(&mut self, id: u64) {
+    /// Notes that a modifying request was rejected and had no effect. The client may send it again.
+    pub(crate) fn remember_rejection(&mut self, id: u64) {
         self.add(id);
     }
 
-    /// Adds a request without a reply, unless it was refused before.
+    /// Adds a request without a reply, unless it was rejected before.
     fn add(&mut self, id: u64) {
         if id <= self.highest {
             return;
         }
-        if self.kept.len() == limits::MAX_UNANSWERED
+        if self.kept.len() == limits::MAX_IN_FLIGHT
             && let Some((_, Some(oldest))) = self.kept.pop_front()
         {
             self.large_bytes -= oldest.body.large_len();
@@ -170,7 +170,7 @@ enum SessionSlot {
     /// In use by a connection. It is shut down if the client connects again.
     Served(Stream),
     /// Without a connection.
-    Waiting { session: ReplyCache, since: Instant },
+    Waiting { replies: ReplyCache, since: Instant },
 }
 
 impl ReplyCaches {
@@ -191,18 +191,18 @@ impl ReplyCaches {
             }
         }
         match table.insert((origin, id), SessionSlot::Served(stream)) {
-            Some(SessionSlot::Waiting { session, .. }) => Some((session, true)),
+            Some(SessionSlot::Waiting { replies, .. }) => Some((replies, true)),
             _ => Some((ReplyCache::default(), false)),
         }
     }
 
     /// Returns a session. It is dropped if the client has `finished` it with a goodbye.
-    pub(crate) fn give_back(&self, id: Uuid, session: ReplyCache, origin: PeerOrigin, finished: bool) {
+    pub(crate) fn give_back(&self, id: Uuid, replies: ReplyCache, origin: PeerOrigin, finished: bool) {
         let mut table = self.table.lock();
         if finished {
             table.remove(&(origin, id));
         } else {
-            table.insert((origin, id), SessionSlot::Waiting { session, since: Instant::now() });
+            table.insert((origin, id), SessionSlot::Waiting { replies, since: Instant::now() });
         }
         drop(table);
         self.returned.notify_all();
@@ -245,78 +245,81 @@ mod tests {
 
     #[test]
     fn a_repeated_request_finds_its_first_reply() {
-        let mut session = ReplyCache::default();
-        session.remember(3, Status::Ok, b"first");
-        session.remember(9, Status::Torn, &[0; 100]);
-        session.remember(10, Status::Ok, &[0; limits::MAX_REMEMBERED_BYTES + 1]);
-        assert_eq!(session.find(11), None);
-        assert_eq!(session.find(3).unwrap().unwrap().body.bytes(), Some(&b"first"[..]));
-        assert_eq!(session.find(9).unwrap().unwrap().status, Status::Torn);
-        assert_eq!(session.find(10).unwrap().unwrap().body.bytes(), None);
-        assert_eq!(session.find(4), Some(None), "never received, but below the highest: it must not be executed now");
+        let mut replies = ReplyCache::default();
+        replies.remember(3, Status::Ok, b"first");
+        replies.remember(9, Status::Torn, &[0; 100]);
+        replies.remember(10, Status::Ok, &[0; limits::MAX_REMEMBERED_BYTES + 1]);
+        assert_eq!(replies.find(11), None);
+        assert_eq!(replies.find(3).unwrap().unwrap().body.bytes(), Some(&b"first"[..]));
+        assert_eq!(replies.find(9).unwrap().unwrap().status, Status::Torn);
+        assert_eq!(replies.find(10).unwrap().unwrap().body.bytes(), None);
+        assert_eq!(replies.find(4), Some(None), "never received, but below the highest: it must not be executed now");
     }
 
     #[test]
     fn a_full_window_is_stored() {
-        let mut session = ReplyCache::default();
-        let window = limits::MAX_UNANSWERED as u64;
-        (1..=window + 1).for_each(|id| session.remember(id, Status::Ok, &id.to_le_bytes()));
-        assert_eq!(session.find(1), Some(None));
-        assert!((2..=window + 1).all(|id| session.find(id).unwrap().is_some()));
+        let mut replies = ReplyCache::default();
+        let window = limits::MAX_IN_FLIGHT as u64;
+        (1..=window + 1).for_each(|id| replies.remember(id, Status::Ok, &id.to_le_bytes()));
+        assert_eq!(replies.find(1), Some(None));
+        assert!((2..=window + 1).all(|id| replies.find(id).unwrap().is_some()));
     }
 
     #[test]
     fn large_replies_share_one_limit() {
-        let mut session = ReplyCache::default();
+        let mut replies = ReplyCache::default();
         let half = vec![7; limits::MAX_REMEMBERED_BYTES / 2];
-        (1..=3).for_each(|id| session.remember(id, Status::Ok, &half));
-        let bytes = |id| session.find(id).unwrap().unwrap().body.bytes();
+        (1..=3).for_each(|id| replies.remember(id, Status::Ok, &half));
+        let bytes = |id| replies.find(id).unwrap().unwrap().body.bytes();
         assert_eq!((bytes(1), bytes(2), bytes(3)), (None, Some(&half[..]), Some(&half[..])));
-        (4..=200).for_each(|id| session.remember(id, Status::Ok, b""));
-        assert_eq!(session.large_bytes, 0, "they left with the window");
+        (4..=200).for_each(|id| replies.remember(id, Status::Ok, b""));
+        assert_eq!(replies.large_bytes, 0, "they left with the window");
     }
 
     #[test]
     fn a_session_survives_a_broken_connection() {
-        let sessions = ReplyCaches::new(Duration::from_secs(60));
+        let reply_caches = ReplyCaches::new(Duration::from_secs(60));
         let id = Uuid::from_u128(1);
-        let (mut session, resumed) = sessions.take(id, ORIGIN, stream()).unwrap();
+        let (mut replies, resumed) = reply_caches.take(id, ORIGIN, stream()).unwrap();
         assert!(!resumed);
-        session.remember(1, Status::Ok, b"x");
-        sessions.give_back(id, session, ORIGIN, false);
-        assert!(!sessions.take(id, PeerOrigin::User(2), stream()).unwrap().1, "a copy of the client is another one");
-        let (session, resumed) = sessions.take(id, ORIGIN, stream()).unwrap();
-        assert!(resumed && session.find(1).is_some());
-        sessions.give_back(id, session, ORIGIN, true);
-        assert!(!sessions.take(id, ORIGIN, stream()).unwrap().1);
+        replies.remember(1, Status::Ok, b"x");
+        reply_caches.give_back(id, replies, ORIGIN, false);
+        assert!(
+            !reply_caches.take(id, PeerOrigin::User(2), stream()).unwrap().1,
+            "a copy of the client is another one"
+        );
+        let (replies, resumed) = reply_caches.take(id, ORIGIN, stream()).unwrap();
+        assert!(resumed && replies.find(1).is_some());
+        reply_caches.give_back(id, replies, ORIGIN, true);
+        assert!(!reply_caches.take(id, ORIGIN, stream()).unwrap().1);
     }
 
     #[test]
     fn an_old_session_is_dropped() {
-        let sessions = ReplyCaches::new(Duration::ZERO);
-        let (mut session, _) = sessions.take(Uuid::from_u128(1), ORIGIN, stream()).unwrap();
-        session.remember(1, Status::Ok, b"x");
-        sessions.give_back(Uuid::from_u128(1), session, ORIGIN, false);
-        assert!(!sessions.take(Uuid::from_u128(1), ORIGIN, stream()).unwrap().1);
+        let reply_caches = ReplyCaches::new(Duration::ZERO);
+        let (mut replies, _) = reply_caches.take(Uuid::from_u128(1), ORIGIN, stream()).unwrap();
+        replies.remember(1, Status::Ok, b"x");
+        reply_caches.give_back(Uuid::from_u128(1), replies, ORIGIN, false);
+        assert!(!reply_caches.take(Uuid::from_u128(1), ORIGIN, stream()).unwrap().1);
     }
 
     #[test]
-    fn a_refused_request_is_executed_when_it_is_repeated() {
-        let mut session = ReplyCache::default();
-        session.remember_refusal(3);
-        session.remember(4, Status::Ok, b"later");
-        assert_eq!(session.find(3), None, "it had no effect");
-        session.remember(3, Status::Ok, b"now");
-        let body = |id| session.find(id).unwrap().unwrap().body.bytes();
+    fn a_rejected_request_is_executed_when_it_is_repeated() {
+        let mut replies = ReplyCache::default();
+        replies.remember_rejection(3);
+        replies.remember(4, Status::Ok, b"later");
+        assert_eq!(replies.find(3), None, "it had no effect");
+        replies.remember(3, Status::Ok, b"now");
+        let body = |id| replies.find(id).unwrap().unwrap().body.bytes();
         assert_eq!((body(3), body(4)), (Some(&b"now"[..]), Some(&b"later"[..])));
     }
 
     #[test]
     fn an_origin_displaces_its_own_sessions_first() {
-        let sessions = ReplyCaches::new(Duration::from_secs(60));
+        let reply_caches = ReplyCaches::new(Duration::from_secs(60));
         let leave = |id: usize, origin| {
-            let (session, was_known) = sessions.take(Uuid::from_u128(id as u128), origin, stream()).unwrap();
-            sessions.give_back(Uuid::from_u128(id as u128), session, origin, false);
+            let (replies, was_known) = reply_caches.take(Uuid::from_u128(id as u128), origin, stream()).unwrap();
+            reply_caches.give_back(Uuid::from_u128(id as u128), replies, origin, false);
             was_known
         };
         leave(1, ORIGIN);
@@ -325,6 +328,6 @@ mod tests {
         }
         assert!(leave(1, ORIGIN));
         assert!(!leave(2, PeerOrigin::User(2)));
-        assert!(sessions.table.lock().len() <= MAX_WAITING);
+        assert!(reply_caches.table.lock().len() <= MAX_WAITING);
     }
 }

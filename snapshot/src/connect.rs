@@ -55,8 +55,8 @@ fn connect_with(
     let hello = Hello { n, features: features::CLUSTER_ID, ..Hello::new(config.name(), role, server, config.k()) };
     let (keyring, tls) = (keyring(config)?, tls(config)?);
     let server_users: Vec<u32> = config.server_user().into_iter().chain(segment_owner(config.name(), server)).collect();
-    let trust = Credentials { keyring: keyring.as_ref(), tls: tls.as_ref(), server_users: &server_users };
-    let opened = Dialer::new(hello, trust, timeouts).open(&PeerAddress::new(address));
+    let credentials = Credentials { keyring: keyring.as_ref(), tls: tls.as_ref(), server_users: &server_users };
+    let opened = Dialer::new(hello, credentials, timeouts).open(&PeerAddress::new(address));
     opened.map_err(to_error)
 }
 

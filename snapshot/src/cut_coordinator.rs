@@ -138,7 +138,7 @@ impl CutCoordinator {
 
     /// Ids of the cluster, as the servers name them.
     pub(crate) fn cluster_ids(&self) -> impl Iterator<Item = u64> {
-        self.servers.iter().filter_map(|server| server.connection.greeting().welcome.cluster_id())
+        self.servers.iter().filter_map(|server| server.connection.handshake().welcome.cluster_id())
     }
 
     /// Id of the cut.
@@ -185,7 +185,7 @@ impl CutCoordinator {
         let mut given_up = None;
         for error in replies_of::<()>(sent, self.timeout).filter_map(Result::err) {
             tracing::debug!(%error, "a server did not confirm the end of the cut");
-            if matches!(error, SnapshotError::Refused { status: Status::Full, .. }) {
+            if matches!(error, SnapshotError::Rejected { status: Status::Full, .. }) {
                 given_up = Some(error);
             }
         }
@@ -264,7 +264,7 @@ fn unavailable(home: u32, reason: &str) -> SnapshotError {
 impl CutServer {
     fn receive_reply<A: DeserializeOwned>(&mut self, deadline: Instant) -> Result<A, CallError> {
         self.connection.set_request_timeout(deadline.saturating_duration_since(Instant::now()))?;
-        let (_, body) = self.connection.next_answer()?;
+        let (_, body) = self.connection.next_reply()?;
         Ok(control::decode(body)?)
     }
 }
@@ -297,7 +297,7 @@ pub(crate) fn report_failure(config: &Config, error: &SnapshotError) {
     let report = |id| {
         let mut connection = connect_within(config, id, REPORT_TIMEOUT).ok()?;
         connection.start(Kind::CutEnd, &body).ok()?;
-        connection.next_answer().ok().map(drop)
+        connection.next_reply().ok().map(drop)
     };
     std::thread::scope(|scope| {
         for id in 0..config.n() {
@@ -315,7 +315,7 @@ pub(crate) fn next_epoch(epochs: impl Iterator<Item = u64>) -> u64 {
 
 /// Whether another cut may succeed at once, because the servers were only too slow.
 pub(crate) fn is_worth_retrying(error: &SnapshotError) -> bool {
-    matches!(error, SnapshotError::Refused { status: Status::CutAborted, .. })
+    matches!(error, SnapshotError::Rejected { status: Status::CutAborted, .. })
 }
 
 fn connect_all(config: &Config) -> Result<Vec<CutServer>, SnapshotError> {
@@ -331,7 +331,8 @@ fn connect_all(config: &Config) -> Result<Vec<CutServer>, SnapshotError> {
     }
     // With replicated memory, other replicas replace servers that cannot be reached. Whether they suffice is checked
     // later. Errors about the wrong cluster are kept, because they mean that mcomp.cfg does not match the server.
-    let is_wrong = |error: &SnapshotError| matches!(error, SnapshotError::Refused { status: Status::WrongCluster, .. });
+    let is_wrong =
+        |error: &SnapshotError| matches!(error, SnapshotError::Rejected { status: Status::WrongCluster, .. });
     opened.filter(|opened| opened.as_ref().map_or_else(is_wrong, |_| true)).collect()
 }
 

@@ -60,7 +60,7 @@ pub enum SnapshotError {
     },
     /// A server, a snapshot process or the master has rejected the request. Nothing was changed.
     #[error("{name} refused: {message}")]
-    Refused {
+    Rejected {
         /// Its name, with id and address.
         name: String,
         /// Reason as a status.
@@ -125,7 +125,7 @@ impl SnapshotError {
     pub(crate) fn connect(name: impl Into<String>, error: ConnectError) -> SnapshotError {
         let name = name.into();
         match error {
-            ConnectError::Refused { status, message, .. } => SnapshotError::Refused { name, status, message },
+            ConnectError::Rejected { status, message, .. } => SnapshotError::Rejected { name, status, message },
             ConnectError::Protocol { message, .. } => SnapshotError::Protocol { name, reason: message },
             error => SnapshotError::Unavailable { name, reason: error.to_string() },
         }
@@ -141,19 +141,19 @@ impl SnapshotError {
     pub(crate) fn time_limit_reached(time_limit: Duration) -> SnapshotError {
         let message =
             format!("the snapshot took longer than {time_limit:?}: increase snapshot.time_limit in mcomp.cfg");
-        SnapshotError::Refused { name: THIS_PROCESS.to_owned(), status: Status::CutAborted, message }
+        SnapshotError::Rejected { name: THIS_PROCESS.to_owned(), status: Status::CutAborted, message }
     }
 
     /// Too many snapshots are waiting.
     pub(crate) fn queue_full() -> SnapshotError {
         let message = format!("{MAX_WAITING} snapshots are waiting already: try again later");
-        SnapshotError::Refused { name: THIS_PROCESS.to_owned(), status: Status::Busy, message }
+        SnapshotError::Rejected { name: THIS_PROCESS.to_owned(), status: Status::Busy, message }
     }
 
     pub(crate) fn call(name: impl Into<String>, error: CallError) -> SnapshotError {
         let name = name.into();
         match error {
-            CallError::Refused { status, message } => SnapshotError::Refused { name, status, message },
+            CallError::Rejected { status, message } => SnapshotError::Rejected { name, status, message },
             CallError::TimedOut(_) | CallError::Lost(_) => {
                 SnapshotError::Unavailable { name, reason: error.to_string() }
             }
@@ -171,7 +171,7 @@ impl SnapshotError {
             SnapshotError::Listen { .. } => "listen",
             SnapshotError::Thread(_) => "busy",
             SnapshotError::Unavailable { .. } | SnapshotError::NotRunning { .. } => "unavailable",
-            SnapshotError::Refused { status, .. } => status.word(),
+            SnapshotError::Rejected { status, .. } => status.word(),
             SnapshotError::Protocol { .. } => "protocol",
             SnapshotError::File(FileError::Io { .. }) => "io",
             SnapshotError::File(FileError::Unproved { .. }) => "denied",
@@ -200,7 +200,7 @@ impl SnapshotError {
             SnapshotError::Listen { .. } => 78,
             SnapshotError::Thread(_) => 75,
             SnapshotError::Unavailable { .. } | SnapshotError::NotRunning { .. } => 69,
-            SnapshotError::Refused { status, .. } => refused_exit_code(*status),
+            SnapshotError::Rejected { status, .. } => rejected_exit_code(*status),
             SnapshotError::Protocol { .. } => 76,
             SnapshotError::File(FileError::Io { .. }) => 74,
             SnapshotError::File(FileError::Unproved { .. }) => 77,
@@ -217,7 +217,7 @@ impl SnapshotError {
     pub(crate) fn status(&self) -> Status {
         match self {
             SnapshotError::Unavailable { .. } | SnapshotError::NotRunning { .. } => Status::Unavailable,
-            SnapshotError::Refused { status, .. } => *status,
+            SnapshotError::Rejected { status, .. } => *status,
             SnapshotError::File(FileError::Io { .. }) => Status::LocalIo,
             SnapshotError::File(_) => Status::BadData,
             SnapshotError::Thread(_) => Status::Busy,
@@ -226,7 +226,7 @@ impl SnapshotError {
     }
 }
 
-fn refused_exit_code(status: Status) -> u8 {
+fn rejected_exit_code(status: Status) -> u8 {
     match status {
         Status::Busy | Status::StaleEpoch | Status::Restoring | Status::CutAborted => 75,
         Status::Unavailable | Status::MemoryLost => 69,

@@ -26,7 +26,7 @@ pub(crate) struct TestPeer {
 /// The peer's end of the connection.
 pub(crate) struct PeerEnd {
     stream: Stream,
-    inbox: ReceiveBuffer,
+    input: ReceiveBuffer,
 }
 
 impl TestPeer {
@@ -39,9 +39,9 @@ impl TestPeer {
         let (leave, left) = channel::<()>();
         let thread = std::thread::spawn(move || {
             let stream = listener.accept().expect("the test connects");
-            let mut peer = PeerEnd { stream, inbox: ReceiveBuffer::new(limits::MAX_BODY) };
+            let mut peer = PeerEnd { stream, input: ReceiveBuffer::new(limits::MAX_BODY) };
             let hello = peer.receive();
-            peer.answer(hello, &control::encode(&welcome()));
+            peer.reply(hello, &control::encode(&welcome()));
             let request = peer.receive();
             serve(&mut peer, request);
             // The connection stays open until the peer is dropped.
@@ -67,23 +67,23 @@ impl Drop for TestPeer {
 }
 
 impl PeerEnd {
-    /// Sends one frame of a reply. `header` has its kind, and its flags except ANSWER.
-    pub(crate) fn answer(&mut self, header: Header, body: &[u8]) {
+    /// Sends one frame of a reply. `header` has its kind, and its flags except REPLY.
+    pub(crate) fn reply(&mut self, header: Header, body: &[u8]) {
         let mut out = Vec::new();
         let at = begin_frame(&mut out);
         out.extend_from_slice(body);
         let Header { kind, request_id, .. } = header;
-        let flags = (header.flags & flags::MORE) | flags::ANSWER;
+        let flags = (header.flags & flags::MORE) | flags::REPLY;
         finish_frame(&mut out, at, Header { kind, request_id, flags, ..Header::default() }, true);
         self.stream.write_all(&out).expect("the test reads");
     }
 
     fn receive(&mut self) -> Header {
         loop {
-            match self.inbox.take().expect("a frame") {
+            match self.input.take().expect("a frame") {
                 Some(frame) => return frame.header,
                 None => assert_ne!(
-                    self.inbox.fill(&mut self.stream).expect("bytes"),
+                    self.input.fill(&mut self.stream).expect("bytes"),
                     0,
                     "the test has closed the connection"
                 ),

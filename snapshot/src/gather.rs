@@ -100,7 +100,7 @@ impl CopyStream {
         // Receives the next frame. Returns whether another one is expected.
         let mut receive_next = || -> Result<bool, CallError> {
             let server = self.server;
-            let (header, body) = self.connection.next_answer()?;
+            let (header, body) = self.connection.next_reply()?;
             let event = match Kind::from_wire(header.kind) {
                 Some(Kind::SnapshotChunk) => {
                     chunks += 1;
@@ -108,7 +108,7 @@ impl CopyStream {
                 }
                 Some(Kind::SnapshotProgress) => GatherEvent::Progress { server, progress: control::decode(body)? },
                 Some(Kind::SnapshotCollect) => return check_count(chunks, &control::decode(body)?).map(|()| false),
-                _ => return Err(CallError::Answer(format!("unexpected frame: {header}"))),
+                _ => return Err(CallError::BadReply(format!("unexpected frame: {header}"))),
             };
             Ok(events.send(event).is_ok())
         };
@@ -188,16 +188,16 @@ fn sum(by_server: &[SnapshotProgress]) -> SnapshotProgress {
 fn check_count(received: u64, done: &SnapshotCollected) -> Result<(), CallError> {
     match done.chunks {
         sent if sent == received => Ok(()),
-        sent => Err(CallError::Answer(format!("{received} chunks arrived, but {sent} were sent"))),
+        sent => Err(CallError::BadReply(format!("{received} chunks arrived, but {sent} were sent"))),
     }
 }
 
 fn read_chunk(body: &[u8]) -> Result<EncodedChunk, CallError> {
     let chunk = Chunk::parse(body)?;
-    let unknown = || CallError::Answer(format!("chunk codec {}", chunk.codec));
+    let unknown = || CallError::BadReply(format!("chunk codec {}", chunk.codec));
     let codec = Codec::from_number(chunk.codec).ok_or_else(unknown)?;
     EncodedChunk::from_parts(chunk.addr, chunk.length, codec, chunk.crc, chunk.stored.to_vec())
-        .map_err(|error| CallError::Answer(error.to_string()))
+        .map_err(|error| CallError::BadReply(error.to_string()))
 }
 
 #[cfg(test)]
@@ -217,8 +217,8 @@ mod tests {
             let chunk = EncodedChunk::encode(Uuid::nil(), 0, &[7; 4096], 0).unwrap();
             let body = Chunk::from(&chunk);
             let header = Header { kind: Kind::SnapshotChunk as u8, flags: mcomp_wire::flags::MORE, ..request };
-            peer.answer(header, &[&body.emit_head(), body.stored].concat());
-            peer.answer(request, &control::encode(&SnapshotCollected { chunks: sent }));
+            peer.reply(header, &[&body.emit_head(), body.stored].concat());
+            peer.reply(request, &control::encode(&SnapshotCollected { chunks: sent }));
         });
         let copier = CopyStream { name: "a copier".into(), server: 0, connection: peer.connect() };
         let (sender, events) = sync_channel(QUEUE);

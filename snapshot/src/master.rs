@@ -357,8 +357,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let master = master(dir.path());
         master.stop();
-        let refused = master.create(SnapshotRequest::Full, &SnapshotStats::default(), &mut |_| {}).unwrap_err();
-        assert!(refused.to_string().contains("it was stopped"), "{refused}");
+        let rejected = master.create(SnapshotRequest::Full, &SnapshotStats::default(), &mut |_| {}).unwrap_err();
+        assert!(rejected.to_string().contains("it was stopped"), "{rejected}");
         assert!(!dir.path().join("snapshots").exists());
     }
 

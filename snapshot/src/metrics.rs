@@ -60,7 +60,7 @@ fn page(service: &Service) -> MetricsPage {
     page.gauge("snapshotter_last_time_seconds", "Time of the last snapshot").value(time);
     page.gauge("snapshotter_last_duration_seconds", "Duration of the last snapshot").value(took);
     page.gauge("snapshotter_last_size_bytes", "File size of the last snapshot").value(counts.last_file_bytes);
-    let rejected = service.refusals.counts();
+    let rejected = service.rejections.counts();
     page.counter("snapshotter_rejected_total", "Rejected requests and connections").by("cause", rejected);
     page
 }

@@ -15,7 +15,7 @@ use crate::members::order;
 /// # Errors
 ///
 /// [`SnapshotError::NotRunning`] or [`SnapshotError::Unavailable`] when no snapshot process responds.
-/// [`SnapshotError::Refused`] with the reason when the snapshot fails. The servers continue in any case.
+/// [`SnapshotError::Rejected`] with the reason when the snapshot fails. The servers continue in any case.
 pub fn create(
     config: &Config,
     incremental: bool,
@@ -28,7 +28,7 @@ pub fn create(
     connection.set_request_timeout(timeout).map_err(|error| failed(error.into()))?;
     connection.start(Kind::SnapshotCreate, &control::encode(&SnapshotCreate { incremental })).map_err(failed)?;
     loop {
-        let (header, body) = connection.next_answer().map_err(failed)?;
+        let (header, body) = connection.next_reply().map_err(failed)?;
         match Kind::from_wire(header.kind) {
             Some(Kind::SnapshotProgress) => progress(control::decode(body).map_err(|error| failed(error.into()))?),
             Some(Kind::SnapshotCreate) => return control::decode(body).map_err(|error| failed(error.into())),

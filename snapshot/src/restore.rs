@@ -91,7 +91,7 @@ impl Restore {
     /// [`SnapshotError::NoRoom`] when the address space of the cluster is too small for a byte that is not zero, or for
     /// an allocation.
     pub fn prepare(config: &Config, path: &Path, progress: &mut dyn FnMut(u64, u64)) -> Result<Restore, SnapshotError> {
-        Restore::prepare_with(config, path, Unsigned::Refuse, progress)
+        Restore::prepare_with(config, path, Unsigned::Reject, progress)
     }
 
     /// Like [`Restore::prepare`], but `unsigned` can accept files that are not signed with the secret.

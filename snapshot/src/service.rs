@@ -48,7 +48,7 @@ pub(crate) struct Service {
     /// The keys that peers must prove, if there is a secret.
     pub(crate) keyring: Option<Keyring>,
     pub(crate) stats: SnapshotStats,
-    pub(crate) refusals: RejectionCounters,
+    pub(crate) rejections: RejectionCounters,
     /// Limits parallel copies of the segment: see [`max_copies`].
     pub(crate) copies: CopyLimiter,
     /// Makes snapshots here, if an operator asks for one or the schedule is up to this process.
@@ -59,28 +59,28 @@ pub(crate) struct Service {
 /// State of a connection. It belongs to the connection's thread.
 pub(crate) struct PeerConnection {
     stream: Stream,
-    inbox: ReceiveBuffer,
+    input: ReceiveBuffer,
     watch: Watch,
     role: Role,
     /// Number of servers, as the peer knows it. The mcomp.cfg of this process may be older.
     n: u32,
     /// Whether the handshake is complete.
-    is_greeted: bool,
+    has_handshake: bool,
     /// Encoder of replies.
-    finish: FrameEncoder,
+    encoder: FrameEncoder,
     unproven_bytes: UnprovenBytes,
     service: Arc<Service>,
 }
 
 /// Reason why a request has no result: it was rejected, or the connection has failed.
 enum RequestFailure {
-    Refused(Rejection),
+    Rejected(Rejection),
     Socket(io::Error),
 }
 
 impl From<Rejection> for RequestFailure {
     fn from(error: Rejection) -> RequestFailure {
-        RequestFailure::Refused(error)
+        RequestFailure::Rejected(error)
     }
 }
 
@@ -93,9 +93,9 @@ impl From<io::Error> for RequestFailure {
 impl PeerConnection {
     pub(crate) fn new(stream: Stream, watch: Watch, service: Arc<Service>) -> PeerConnection {
         let unproven_bytes = UnprovenBytes::new(service.keyring.is_some());
-        let (inbox, finish) = (ReceiveBuffer::new(limits::MAX_HELLO), FrameEncoder::default());
+        let (input, encoder) = (ReceiveBuffer::new(limits::MAX_HELLO), FrameEncoder::default());
         let (role, n) = (Role::Client, service.config.n());
-        PeerConnection { stream, inbox, watch, role, n, is_greeted: false, finish, unproven_bytes, service }
+        PeerConnection { stream, input, watch, role, n, has_handshake: false, encoder, unproven_bytes, service }
     }
 
     /// Serves requests until the peer leaves, violates the protocol or is too slow.
@@ -104,11 +104,11 @@ impl PeerConnection {
         tracing::debug!(peer = self.stream.peer(), %error, "connection closed");
         let overdue = match self.watch.overdue() {
             // After the handshake, this phase limits the wait for the next request.
-            Some(Phase::Handshake) if self.is_greeted => Some(RejectionCause::RequestTimeout),
+            Some(Phase::Handshake) if self.has_handshake => Some(RejectionCause::RequestTimeout),
             phase => phase.and_then(RejectionCause::of_overdue),
         };
         if let Some(cause) = overdue.or(is_tls(&error).then_some(RejectionCause::BadTls)) {
-            self.service.refusals.reject(cause);
+            self.service.rejections.count_cause(cause);
         }
         self.stream.shutdown();
     }
@@ -116,13 +116,13 @@ impl PeerConnection {
     fn serve(&mut self) -> io::Result<Infallible> {
         self.secure()?;
         self.shake_hands()?;
-        self.is_greeted = true;
-        self.inbox.set_max_body(limits::MAX_CONTROL);
+        self.has_handshake = true;
+        self.input.set_max_body(limits::MAX_CONTROL);
         loop {
             let frame = self.next_request()?;
             match self.handle(&frame) {
                 Ok(()) => {}
-                Err(RequestFailure::Refused(error)) => self.refuse(frame.header, &error)?,
+                Err(RequestFailure::Rejected(error)) => self.reject(frame.header, &error)?,
                 Err(RequestFailure::Socket(error)) => return Err(error),
             }
         }
@@ -142,7 +142,7 @@ impl PeerConnection {
     fn next_frame(&mut self, times_frame: bool) -> io::Result<ReceivedFrame> {
         let mut is_timed = !times_frame;
         loop {
-            match self.inbox.take() {
+            match self.input.take() {
                 Ok(Some(frame)) if frame.header.check_request(false).is_ok() => {
                     if times_frame {
                         self.watch.enter(Phase::Idle);
@@ -152,15 +152,15 @@ impl PeerConnection {
                 Ok(None) => {}
                 bad => {
                     let error = bad.err().unwrap_or(FrameError::NotARequest);
-                    self.refuse(Header::default(), &Rejection::of_frame(&error))?;
+                    self.reject(Header::default(), &Rejection::of_frame(&error))?;
                     self.stream.linger();
                     return Err(io::Error::new(io::ErrorKind::InvalidData, error));
                 }
             }
-            if self.inbox.is_mid_frame() && !std::mem::replace(&mut is_timed, true) {
+            if self.input.is_mid_frame() && !std::mem::replace(&mut is_timed, true) {
                 self.watch.enter(Phase::Frame);
             }
-            match self.inbox.fill(&mut self.stream)? {
+            match self.input.fill(&mut self.stream)? {
                 0 => return Err(io::ErrorKind::UnexpectedEof.into()),
                 received => self.unproven_bytes.received(received),
             }
@@ -171,12 +171,12 @@ impl PeerConnection {
         match frame.kind() {
             Some(Kind::SnapshotStatus) => {
                 let status = self.service.status();
-                Ok(self.answer(frame.header, Kind::SnapshotStatus, 0, &status)?)
+                Ok(self.reply(frame.header, Kind::SnapshotStatus, 0, &status)?)
             }
             Some(Kind::SnapshotList) => {
                 let () = self.decode_for(frame, Role::Admin)?;
                 let listed = newest_snapshots(&self.service.config).map_err(|error| error_for_peer(&error))?;
-                Ok(self.answer(frame.header, Kind::SnapshotList, 0, &listed)?)
+                Ok(self.reply(frame.header, Kind::SnapshotList, 0, &listed)?)
             }
             Some(Kind::SnapshotCollect) => {
                 let request = self.decode_for(frame, Role::Node)?;
@@ -193,7 +193,7 @@ impl PeerConnection {
                 if known.is_some() {
                     return Err(error.into());
                 }
-                self.refuse(frame.header, &error)?;
+                self.reject(frame.header, &error)?;
                 self.stream.linger();
                 Err(io::Error::new(io::ErrorKind::InvalidData, error.message).into())
             }
@@ -225,7 +225,7 @@ impl PeerConnection {
                 CollectedItem::Done => {
                     self.send_progress(header, collection.progress())?;
                     let done = SnapshotCollected { chunks };
-                    self.answer(header, Kind::SnapshotCollect, 0, &done)?;
+                    self.reply(header, Kind::SnapshotCollect, 0, &done)?;
                     return Ok(true);
                 }
             }
@@ -253,13 +253,13 @@ impl PeerConnection {
             }
         });
         match created.and_then(|created| service.backups.copy(&created.path).map(|()| created)) {
-            Ok(created) => Ok(self.answer(header, Kind::SnapshotCreate, 0, &created)?),
+            Ok(created) => Ok(self.reply(header, Kind::SnapshotCreate, 0, &created)?),
             Err(error) => Err(error_for_peer(&error).into()),
         }
     }
 
     fn send_progress(&mut self, header: Header, (done, total): (u64, u64)) -> io::Result<()> {
-        self.answer(header, Kind::SnapshotProgress, flags::MORE, &SnapshotProgress { done, total })
+        self.reply(header, Kind::SnapshotProgress, flags::MORE, &SnapshotProgress { done, total })
     }
 
     fn send_chunk(&mut self, request: Header, chunk: &EncodedChunk) -> io::Result<()> {
@@ -270,7 +270,7 @@ impl PeerConnection {
         })
     }
 
-    fn answer<T: Serialize>(&mut self, request: Header, kind: Kind, more: u16, message: &T) -> io::Result<()> {
+    fn reply<T: Serialize>(&mut self, request: Header, kind: Kind, more: u16, message: &T) -> io::Result<()> {
         self.send(request, kind, more, |out| out.extend_from_slice(&control::encode(message)))
     }
 
@@ -280,20 +280,20 @@ impl PeerConnection {
         body(&mut out);
         let header = Header {
             kind: kind as u8,
-            flags: flags::ANSWER | more,
+            flags: flags::REPLY | more,
             request_id: request.request_id,
             ..Header::default()
         };
-        self.finish.checksum = true;
-        self.finish.frame(&mut out, at, header);
+        self.encoder.checksum = true;
+        self.encoder.frame(&mut out, at, header);
         self.write(&out)
     }
 
-    fn refuse(&mut self, request: Header, error: &Rejection) -> io::Result<()> {
-        self.service.refusals.count(error);
+    fn reject(&mut self, request: Header, error: &Rejection) -> io::Result<()> {
+        self.service.rejections.count(error);
         let mut out = Vec::new();
         let max = self.unproven_bytes.max_message_len(0);
-        self.finish.refusal(&mut out, &request, error.status, &error.message, max);
+        self.encoder.rejection(&mut out, &request, error.status, &error.message, max);
         self.write(&out)
     }
 
@@ -319,7 +319,7 @@ impl PeerConnection {
     }
 
     fn decode<T: DeserializeOwned>(&self, frame: &ReceivedFrame) -> Result<T, Rejection> {
-        let decoded = control::decode(self.inbox.body(frame));
+        let decoded = control::decode(self.input.body(frame));
         decoded.map_err(|error| Rejection::new(Status::Malformed, error.to_string()))
     }
 }
@@ -335,7 +335,7 @@ impl Service {
             aborted: counts.aborted,
             last_error: if counts.last_error.is_empty() { self.backups.last_error() } else { counts.last_error },
             last: counts.last,
-            rejected: self.refusals.report(),
+            rejected: self.rejections.report(),
         }
     }
 }
@@ -343,7 +343,7 @@ impl Service {
 /// Converts an error for the peer that requested the snapshot.
 fn error_for_peer(error: &SnapshotError) -> Rejection {
     match error {
-        SnapshotError::Refused { name, status, message } => {
+        SnapshotError::Rejected { name, status, message } => {
             Rejection::new(*status, format!("{name} refused: {message}"))
         }
         error => Rejection::new(error.status(), error.to_string()),

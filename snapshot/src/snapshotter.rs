@@ -96,7 +96,7 @@ impl Snapshotter {
                 id,
                 keyring,
                 stats: SnapshotStats::default(),
-                refusals: RejectionCounters::default(),
+                rejections: RejectionCounters::default(),
                 copies: CopyLimiter::new(max_copies(config.replicas())),
                 master: Master::new(config.clone()),
                 backups: Backups::new(config.clone()),
@@ -246,8 +246,8 @@ impl ConnectionHandler for SnapshotterContext {
         spawn("peer", serve).map(drop).map_err(AcceptError::Thread)
     }
 
-    fn refused(&self, why: &AcceptError) -> String {
-        self.service.refusals.reject(why.cause());
+    fn rejected(&self, why: &AcceptError) -> String {
+        self.service.rejections.count_cause(why.cause());
         // Strangers can cause this as often as they like, so it is only logged at the level `debug`.
         tracing::debug!(%why, "connection rejected");
         why.to_string()

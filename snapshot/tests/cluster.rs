@@ -98,8 +98,8 @@ fn a_restore_works_with_other_n_and_k() {
         assert!(found.iter().skip(image.len()).all(|&byte| byte == 0), "the rest is zero");
     }
     let small = config(&ScratchCluster::create().unwrap(), dir.path(), 2, 512 << 10, "");
-    let refused = Restore::prepare(&small, &newest.path, &mut |_, _| {}).unwrap_err();
-    assert!(matches!(refused, SnapshotError::DoesNotFit { .. }), "{refused}");
+    let rejected = Restore::prepare(&small, &newest.path, &mut |_, _| {}).unwrap_err();
+    assert!(matches!(rejected, SnapshotError::DoesNotFit { .. }), "{rejected}");
 }
 
 /// Whether the middle of a file is in the page cache. Always true for file systems in memory.
@@ -194,8 +194,8 @@ fn a_restore_that_cannot_close_a_server_changes_nothing() {
     let mut other = Cluster::with_options(admin).unwrap().dedicated(1).unwrap();
     let other_restore = uuid::Uuid::from_u128(1);
     other.call::<_, ()>(Kind::RestoreBegin, &RestoreBegin { restore: other_restore }).unwrap();
-    let refused = restore().run(&mut |_, _| {}).unwrap_err();
-    assert_eq!((refused.kind(), refused.outcome_unknown()), ("busy", false), "{refused}");
+    let rejected = restore().run(&mut |_, _| {}).unwrap_err();
+    assert_eq!((rejected.kind(), rejected.outcome_unknown()), ("busy", false), "{rejected}");
     assert_eq!(client.read_vec(k - 2, 2).unwrap(), b"ke", "server 0 is open again, under the old epoch");
     let restore_end = RestoreEnd { restore: other_restore, restore_epoch: other.welcome().restore_epoch + 1 };
     other.call::<_, ()>(Kind::RestoreEnd, &restore_end).unwrap();

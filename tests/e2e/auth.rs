@@ -8,7 +8,7 @@ use std::io::{Read, Write};
 use std::process::Stdio;
 
 use mcomp_client::{Cluster as Client, Error, Options};
-use mcomp_net::auth::{ClientProof, FrameSigner, FrameVerifier, Keyring, SEAL_LEN};
+use mcomp_net::auth::{ClientProof, FrameSigner, FrameVerifier, Keyring, MAC_LEN};
 use mcomp_net::{Endpoint, ReceiveBuffer, Stream};
 use mcomp_wire::control::{self, Challenge, CutPrepare, Hello, Prove, RestoreBegin};
 use mcomp_wire::{AtomicOp, HEADER_LEN, Header, Kind, Request, Role, Status, flags, limits};
@@ -110,9 +110,9 @@ impl Authenticated {
     /// The next reply, if there is one. Its MAC must be right.
     fn next(&mut self) -> Option<(Header, Vec<u8>)> {
         let (header, body) = self.peer.frame()?;
-        assert_ne!(header.flags & flags::SEALED, 0, "a reply without a MAC: {header}");
-        let seal = self.peer.receive(SEAL_LEN);
-        let fits = self.verifier.open(&header.emit(), &body, seal.first_chunk().expect("a whole MAC"));
+        assert_ne!(header.flags & flags::MAC, 0, "a reply without a MAC: {header}");
+        let mac = self.peer.receive(MAC_LEN);
+        let fits = self.verifier.open(&header.emit(), &body, mac.first_chunk().expect("a whole MAC"));
         assert!(fits, "a wrong MAC: {header}");
         Some((header, body))
     }
@@ -124,11 +124,11 @@ impl Authenticated {
     }
 
     fn request(&mut self, kind: Kind, request_id: u64, body: &[u8]) -> Vec<u8> {
-        let (restore_epoch, flags) = (self.epoch, flags::SEALED);
+        let (restore_epoch, flags) = (self.epoch, flags::MAC);
         let header = Header { kind: kind as u8, request_id, restore_epoch, flags, ..Header::default() };
         let header = header.for_body(body, false).emit();
-        let seal = self.signer.seal(&header, &[body]);
-        [&header[..], body, &seal].concat()
+        let mac = self.signer.sign(&header, &[body]);
+        [&header[..], body, &mac].concat()
     }
 }
 
@@ -216,7 +216,7 @@ fn a_client_key_gives_no_other_role() {
         let challenge: Challenge = control::decode(&body).unwrap();
         let prove = Prove { key: challenge.keys[0], proof: [0x5a; 32] };
         peer.send(&raw::frame(Kind::Prove as u8, 2, 0, &control::encode(&prove)));
-        let (header, _) = peer.frame().expect("an answer");
+        let (header, _) = peer.frame().expect("a reply");
         assert_eq!(Status::from_wire(header.status), Status::Denied);
         assert!(peer.rest().is_empty());
     }
@@ -231,7 +231,7 @@ fn a_client_key_gives_no_other_role() {
     for (id, (kind, body)) in (3..).zip(orders) {
         let request = connection.request(kind, id, &body);
         connection.peer.send(&request);
-        let (header, _) = connection.next().expect("an answer");
+        let (header, _) = connection.next().expect("a reply");
         assert_eq!(Status::from_wire(header.status), Status::Denied, "{kind}");
     }
 }
@@ -303,7 +303,7 @@ fn a_replayed_handshake_is_rejected() {
     let mut good = Authenticated::open(&cluster, &keyring, Role::Client);
     let add = good.add(3, 8);
     good.peer.send(&add);
-    assert_eq!(good.next().expect("an answer").0.status, 0);
+    assert_eq!(good.next().expect("a reply").0.status, 0);
     let sent = good.peer.sent.clone();
     drop(good);
     for _ in 0..3 {
@@ -324,9 +324,9 @@ fn reflected_messages_are_rejected() {
     let mut good = Authenticated::open(&cluster, &keyring, Role::Client);
     let add = good.add(3, 8);
     good.peer.send(&add);
-    good.next().expect("an answer");
+    good.next().expect("a reply");
     // Frames of the server with their MACs, as if they were requests of this connection.
-    let welcome_at = good.peer.received.len() - (HEADER_LEN + 16 + SEAL_LEN);
+    let welcome_at = good.peer.received.len() - (HEADER_LEN + 16 + MAC_LEN);
     let frames = good.peer.received[welcome_at..].to_vec();
     good.peer.send(&frames);
     good.peer.rest();
@@ -344,7 +344,7 @@ fn reflected_messages_are_rejected() {
     let reflected: Challenge = control::decode(&second.frame().expect("a challenge").1).unwrap();
     let prove = Prove { key: challenge.keys[0], proof: reflected.nonce };
     first.send(&raw::frame(Kind::Prove as u8, 2, 0, &control::encode(&prove)));
-    assert_eq!(Status::from_wire(first.frame().expect("an answer").0.status), Status::Denied);
+    assert_eq!(Status::from_wire(first.frame().expect("a reply").0.status), Status::Denied);
     assert_eq!(cluster.client().fetch_add(8, 0).unwrap(), 1);
 }
 
@@ -404,7 +404,7 @@ fn modified_frames_have_no_effect() {
     // A frame sent twice is executed once, and the repetition ends the connection.
     connection.peer.send(&add);
     connection.peer.send(&add);
-    assert_eq!(connection.next().expect("an answer").0.status, 0);
+    assert_eq!(connection.next().expect("a reply").0.status, 0);
     let (header, _) = connection.next().expect("the last words");
     assert_eq!(Status::from_wire(header.status), Status::Denied);
     assert!(connection.peer.rest().is_empty());
@@ -448,14 +448,14 @@ fn snapshot_processes_authenticate_each_other() {
     let config = cluster.config();
     mcomp_snapshot::create(&config, false, &mut |_| {}).expect("a snapshot");
     let endpoint = Endpoint::Tcp(cluster.snapshot_address(0));
-    let answer = Peer::try_open(&endpoint, &hello(&cluster, 0, Role::Admin)).expect_err("no key");
-    assert_eq!(answer.expect("a refusal").status(), Status::Denied);
+    let reply = Peer::try_open(&endpoint, &hello(&cluster, 0, Role::Admin)).expect_err("no key");
+    assert_eq!(reply.expect("a rejection").status(), Status::Denied);
     let mut guess = Attacker::connect(&endpoint);
     let hello = Hello { auth: vec![1; 32], ..hello(&cluster, 0, Role::Admin) };
     guess.send(&raw::frame(Kind::Hello as u8, 1, 0, &control::encode(&hello)));
     guess.frame().expect("a challenge");
     guess.send(&raw::frame(Kind::Prove as u8, 2, 0, &[0; 40]));
-    let (header, _) = guess.frame().expect("a refusal");
+    let (header, _) = guess.frame().expect("a rejection");
     let (kind, id, status) = (Kind::Prove as u8, 2, Status::Denied as u16);
     assert_eq!((header.kind, header.request_id, header.status), (kind, id, status), "of the frame with the proof");
 
@@ -479,9 +479,9 @@ fn invalid_frames_end_an_authenticated_connection() {
     // A receive buffer without keys rejects a frame with a MAC.
     let mut connection = Authenticated::open(&cluster, &keyring, Role::Client);
     let add = connection.add(3, 0);
-    let mut inbox = ReceiveBuffer::new(limits::MAX_BODY);
-    inbox.fill(&mut &add[..]).unwrap();
-    assert!(inbox.take().is_err());
+    let mut input = ReceiveBuffer::new(limits::MAX_BODY);
+    input.fill(&mut &add[..]).unwrap();
+    assert!(input.take().is_err());
 }
 
 #[test]

@@ -167,8 +167,8 @@ fn local_reads_use_the_segments() {
     assert!(String::from_utf8(text).expect("UTF-8").contains("path: reads segment, batches unix; "));
     // With one server down, `--local` fails unless its range is on the other server.
     cluster.kill_server(1);
-    let answer = parsed(&cluster.exits(69, &[&["bench", "--json"], &args[..]].concat()));
-    assert!(answer["error"].as_str().expect("a sentence").contains("segment of server 1"), "{answer}");
+    let reply = parsed(&cluster.exits(69, &[&["bench", "--json"], &args[..]].concat()));
+    assert!(reply["error"].as_str().expect("a sentence").contains("segment of server 1"), "{reply}");
     bench(&cluster, &[&args[..], &["--len", "64KiB"]].concat());
 }
 
@@ -182,8 +182,8 @@ fn remote_reads_are_requests_over_tcp() {
     for path in report["paths"].as_array().expect("paths") {
         assert_eq!((&path["reads"], &path["batches"]), (&json!("tcp"), &json!("tcp")), "{report}");
     }
-    let answer = parsed(&cluster.exits(64, &["bench", "--remote", "--local", "--json"]));
-    assert!(answer["error"].as_str().expect("a sentence").contains("--remote"), "{answer}");
+    let reply = parsed(&cluster.exits(64, &["bench", "--remote", "--local", "--json"]));
+    assert!(reply["error"].as_str().expect("a sentence").contains("--remote"), "{reply}");
 }
 
 #[test]

@@ -7,7 +7,7 @@
 mod output;
 
 /// Exit codes for errors that are found on the local machine.
-mod refused;
+mod rejected;
 
 /// Exit codes for errors that servers report, and for servers that do not reply.
 pub(crate) mod servers;
@@ -46,10 +46,10 @@ fn failure(cluster: &Cluster, code: i32, kind: &str, args: &[&str]) -> String {
     let text =
         stderr.lines().next().and_then(|line| line.strip_prefix("mcomp: ")).unwrap_or_else(|| panic!("{stderr:?}"));
     let output = cluster.exits(code, &[&["--json"], args].concat());
-    let answer = parsed(&output.stdout);
+    let reply = parsed(&output.stdout);
     let outcome = if code == 2 { "unknown" } else { "fail" };
-    assert_eq!((&answer["outcome"], &answer["kind"]), (&json!(outcome), &json!(kind)), "mcomp {args:?}: {answer}");
-    let sentence = answer["error"].as_str().expect("a sentence");
+    assert_eq!((&reply["outcome"], &reply["kind"]), (&json!(outcome), &json!(kind)), "mcomp {args:?}: {reply}");
+    let sentence = reply["error"].as_str().expect("a sentence");
     assert!(sentence.len() > 10 && !sentence.contains('\n'), "mcomp {args:?}: {sentence:?}");
     let shape = |text: &str| -> String { text.chars().filter(|c| !c.is_ascii_digit()).collect() };
     assert_eq!(shape(text), shape(sentence), "text and JSON have the same message");
@@ -76,9 +76,9 @@ fn failure_to_start(cluster: &Cluster, code: i32, kind: &str, args: &[&str]) -> 
     }
     let output = child.wait_with_output().expect("its output");
     assert_eq!(output.status.code(), Some(code), "mcomp {args:?}: {output:?}");
-    let answer = parsed(&output.stdout);
-    assert_eq!((&answer["outcome"], &answer["kind"]), (&json!("fail"), &json!(kind)), "mcomp {args:?}: {answer}");
-    answer["error"].as_str().expect("a sentence").to_owned()
+    let reply = parsed(&output.stdout);
+    assert_eq!((&reply["outcome"], &reply["kind"]), (&json!("fail"), &json!(kind)), "mcomp {args:?}: {reply}");
+    reply["error"].as_str().expect("a sentence").to_owned()
 }
 
 /// Creates a snapshot and returns its path.

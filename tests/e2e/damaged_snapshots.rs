@@ -112,7 +112,7 @@ fn restore_rejects_damaged_files_before_memory_changes() {
     let before = cluster_state(&client);
     let original = fs::read(&full).expect("the file is read");
     let path = full.to_str().expect("a plain path");
-    let refused = |what: &str| {
+    let rejected = |what: &str| {
         let output = cluster.exits(65, &["restore", path]);
         let message = String::from_utf8_lossy(&output.stderr);
         let name = full.file_name().and_then(|name| name.to_str()).expect("a name");
@@ -127,7 +127,7 @@ fn restore_rejects_damaged_files_before_memory_changes() {
             _ => bytes[random.usize(..original.len())] ^= random.u8(1..),
         }
         fs::write(&full, bytes).expect("the file is damaged");
-        refused(&format!("round {round}"));
+        rejected(&format!("round {round}"));
     }
     cluster.exits(65, &["restore", path, "--dry-run"]);
     cluster.exits(65, &["snapshot", "verify", path]);
@@ -208,7 +208,7 @@ fn an_incremental_snapshot_needs_its_own_parent() {
     client.write_at(8192, &noise(&mut random, 64)).expect("a change");
     let other = snapshot(&cluster, false);
     let (before, aside) = (cluster_state(&client), cluster.dir.path().join("aside"));
-    let refused = |what: &str| {
+    let rejected = |what: &str| {
         let output = cluster.exits(65, &["restore", child.to_str().expect("a plain path")]);
         let message = String::from_utf8_lossy(&output.stderr);
         assert!(message.contains("parent"), "{what}: {message}");
@@ -218,16 +218,16 @@ fn an_incremental_snapshot_needs_its_own_parent() {
         assert!(cluster_state(&client) == before, "{what}: memory was touched");
     };
     fs::rename(&parent, &aside).expect("the parent is put aside");
-    refused("no parent");
+    rejected("no parent");
     fs::copy(&other, &parent).expect("another snapshot takes its name");
-    refused("another one in its place");
+    rejected("another one in its place");
     let mut damaged = fs::read(&aside).expect("the parent is read");
     let middle = damaged.len() / 2;
     fs::write(&parent, &damaged[..middle]).expect("half of the parent");
-    refused("half of it");
+    rejected("half of it");
     damaged[100] ^= 1;
     fs::write(&parent, damaged).expect("a damaged parent");
-    refused("a damaged one");
+    rejected("a damaged one");
     fs::rename(&aside, &parent).expect("the parent comes back");
     cluster.ok(&["restore", child.to_str().expect("a plain path")]);
 }

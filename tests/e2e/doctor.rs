@@ -195,7 +195,7 @@ fn an_invalid_configuration_exits_with_code_78() {
     let cluster = setup().prepare();
     fs::write(cluster.config_path(), "[cluster]\nname = \"x\"\nk = 1\nn = 1\n").expect("a file");
     let output = cluster.exits(78, &["doctor", "--json"]);
-    let answer: Value = serde_json::from_slice(&output.stdout).expect("JSON");
-    assert_eq!((answer["outcome"].as_str(), answer["kind"].as_str()), (Some("fail"), Some("config")));
+    let reply: Value = serde_json::from_slice(&output.stdout).expect("JSON");
+    assert_eq!((reply["outcome"].as_str(), reply["kind"].as_str()), (Some("fail"), Some("config")));
     assert!(String::from_utf8_lossy(&output.stderr).contains("cluster.k"), "{output:?}");
 }

@@ -66,9 +66,9 @@ impl Gateway {
         let mut stream = connect(&self.address);
         // The gateway may reject the request before it has read all of it.
         let _ = stream.write_all(bytes);
-        let mut answer = Vec::new();
-        let _ = stream.read_to_end(&mut answer);
-        String::from_utf8_lossy(&answer).into_owned()
+        let mut reply = Vec::new();
+        let _ = stream.read_to_end(&mut reply);
+        String::from_utf8_lossy(&reply).into_owned()
     }
 
     /// Sends SIGTERM, and returns the exit code.
@@ -152,7 +152,7 @@ impl HttpConnection {
     fn read_response(&mut self, head_only: bool) -> HttpResponse {
         let mut head = String::new();
         while !head.ends_with("\r\n\r\n") {
-            assert_ne!(self.stream.read_line(&mut head).expect("an answer"), 0, "it ends after {head:?}");
+            assert_ne!(self.stream.read_line(&mut head).expect("a reply"), 0, "it ends after {head:?}");
         }
         let status = head.strip_prefix("HTTP/1.1 ").and_then(|rest| rest[..3].parse().ok()).expect("a status");
         let mut response = HttpResponse { status, head, body: Vec::new() };
@@ -270,22 +270,22 @@ fn a_signal_ends_the_gateway_with_code_0() {
 
 #[test]
 fn public_addresses_need_a_secret_and_a_token() {
-    let refusal = |cluster: &Cluster, args: &[&str]| {
+    let rejection = |cluster: &Cluster, args: &[&str]| {
         let output = cluster.exits(78, &[&["gateway"], args].concat());
         String::from_utf8(output.stderr).expect("text")
     };
     let cluster = Setup::new(1, "64KiB").prepare();
-    let response = refusal(&cluster, &["--listen", "0.0.0.0:0"]);
+    let response = rejection(&cluster, &["--listen", "0.0.0.0:0"]);
     assert!(response.contains("0.0.0.0:0") && response.contains("`mcomp secret create`"), "{response}");
 
     let keyring = Keyring::random().expect("keys");
     let cluster = Setup::new(1, "64KiB").secret(&keyring).start_servers();
-    let response = refusal(&cluster, &["--listen", "0.0.0.0:0"]);
+    let response = rejection(&cluster, &["--listen", "0.0.0.0:0"]);
     assert!(response.contains("--token-file"), "{response}");
     let file = cluster.dir.path().join("token");
     let token = file.to_str().expect("a plain path");
     std::fs::write(&file, "short\n").expect("a file");
-    let response = refusal(&cluster, &["--listen", "127.0.0.1:0", "--token-file", token]);
+    let response = rejection(&cluster, &["--listen", "127.0.0.1:0", "--token-file", token]);
     assert!(response.contains("at least 16 characters"), "{response}");
     std::fs::write(&file, "a-word-of-some-length\n").expect("a file");
     let gateway = Gateway::start(&cluster, &["--token-file", token]);

@@ -135,8 +135,8 @@ fn stand_in_for_server(address: &str) {
         while let Ok(frame) = input.take() {
             let Some(frame) = frame else { if matches!(input.fill(&mut stream), Ok(1..)) { continue } else { return } };
             let body = if frame.kind() == Some(Kind::Hello) { encode(&welcome) } else { Vec::new() };
-            let answer = Header { flags: flags::ANSWER, ..frame.header }.for_body(&body, false);
-            if stream.write_all(&[&answer.emit(), &body[..]].concat()).is_err() {
+            let reply = Header { flags: flags::REPLY, ..frame.header }.for_body(&body, false);
+            if stream.write_all(&[&reply.emit(), &body[..]].concat()).is_err() {
                 return;
             }
         }

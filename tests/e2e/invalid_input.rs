@@ -130,13 +130,9 @@ fn invalid_frames_end_the_connection_with_an_error() {
                 for mut peer in [Peer::connect(&endpoint), open_peer()] {
                     peer.send(&bytes);
                     // The peer does not close the connection; the server must do it.
-                    let answer = peer.next().unwrap_or_else(|| panic!("{what}: closed without a reason"));
-                    assert_eq!(
-                        (answer.header.kind, answer.status()),
-                        (Kind::Error as u8, status),
-                        "{what}: {answer:?}"
-                    );
-                    assert!(!answer.body.is_empty() && std::str::from_utf8(&answer.body).is_ok(), "{what}: {answer:?}");
+                    let reply = peer.next().unwrap_or_else(|| panic!("{what}: closed without a reason"));
+                    assert_eq!((reply.header.kind, reply.status()), (Kind::Error as u8, status), "{what}: {reply:?}");
+                    assert!(!reply.body.is_empty() && std::str::from_utf8(&reply.body).is_ok(), "{what}: {reply:?}");
                     assert!(peer.next().is_none(), "{what}: closed after the reason");
                 }
             }
@@ -164,8 +160,8 @@ fn the_handshake_must_come_first() {
         for (what, bytes, status) in cases {
             let mut peer = Peer::connect(&tcp(cluster, 0));
             peer.send(&bytes);
-            let answer = peer.next().unwrap_or_else(|| panic!("{what}: closed without a reason"));
-            assert_eq!(answer.status(), status, "{what}: {answer:?}");
+            let reply = peer.next().unwrap_or_else(|| panic!("{what}: closed without a reason"));
+            assert_eq!(reply.status(), status, "{what}: {reply:?}");
             assert!(peer.next().is_none(), "{what}");
         }
     });
@@ -185,10 +181,10 @@ fn a_handshake_for_another_server_is_rejected() {
             ("3", Hello { n: 3, ..good.clone() }),
         ];
         for (value, hello) in wrong {
-            let refused = Peer::try_open(&tcp(cluster, 0), &hello).expect_err("another mcomp.cfg");
-            let answer = refused.expect("a reason");
-            assert_eq!(answer.status(), Status::WrongCluster, "{answer:?}");
-            assert!(String::from_utf8_lossy(&answer.body).contains(value), "{value}: {answer:?}");
+            let rejected = Peer::try_open(&tcp(cluster, 0), &hello).expect_err("another mcomp.cfg");
+            let reply = rejected.expect("a reason");
+            assert_eq!(reply.status(), Status::WrongCluster, "{reply:?}");
+            assert!(String::from_utf8_lossy(&reply.body).contains(value), "{value}: {reply:?}");
         }
         Peer::open(&tcp(cluster, 0), &good);
     });

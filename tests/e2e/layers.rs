@@ -118,7 +118,7 @@ const MODULES: &[(&str, &str)] = &[
     (
         "crates/net",
         "cancel clock http local no_signal private socket_table | auth call_error dial | frame | tls | credentials \
-         stream | listener peer spinning | connection origin | dialer watchdog | connection_limit refusals | \
+         stream | listener peer spinning | connection origin | dialer watchdog | connection_limit rejections | \
          acceptor admission",
     ),
     (

@@ -40,14 +40,14 @@ fn check_works(peer: &mut Peer, addr: u64, number: u64) {
         peer.call(Kind::Write as u8, 2 * number, &body(&Request::Write { addr, data: &data })).status(),
         Status::Ok
     );
-    let answer = peer.call(Kind::Read as u8, 2 * number + 1, &body(&Request::Read { addr, len: 8 }));
-    assert_eq!((answer.status(), answer.body), (Status::Ok, data.to_vec()));
+    let reply = peer.call(Kind::Read as u8, 2 * number + 1, &body(&Request::Read { addr, len: 8 }));
+    assert_eq!((reply.status(), reply.body), (Status::Ok, data.to_vec()));
 }
 
 /// The status of the server, requested on an existing connection.
 fn status_over(peer: &mut Peer) -> ServerStatus {
-    let answer = peer.call(Kind::Status as u8, 0, &[]);
-    control::decode(&answer.body).expect("a status")
+    let reply = peer.call(Kind::Status as u8, 0, &[]);
+    control::decode(&reply.body).expect("a status")
 }
 
 /// How often the server has rejected something for this cause.

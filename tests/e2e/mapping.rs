@@ -67,7 +67,7 @@ fn atomic_adds_of_all_machines_are_exact() {
         for command in ["add 0 100000 1", "add 0 4000 25"] {
             client.tell("add 0 25 8");
             programs.iter_mut().for_each(|program| program.tell(command));
-            programs.iter_mut().chain([&mut client]).for_each(|program| assert_eq!(program.answer(), "ok"));
+            programs.iter_mut().chain([&mut client]).for_each(|program| assert_eq!(program.reply(), "ok"));
         }
         assert_eq!(client.ask("load 0"), "1600400");
     });
@@ -97,7 +97,7 @@ fn litmus_tests_show_only_what_one_processor_allows() {
                 }
                 let mut outcomes = vec![String::new(); rounds as usize];
                 for program in &mut programs[..count] {
-                    outcomes.iter_mut().zip(program.answer().split(',')).for_each(|(all, own)| *all += own);
+                    outcomes.iter_mut().zip(program.reply().split(',')).for_each(|(all, own)| *all += own);
                 }
                 let outcomes = BTreeSet::from_iter(outcomes);
                 println!("{name} on {placement}: {outcomes:?}");
@@ -131,7 +131,7 @@ fn the_library_starts_a_pager_that_ends_by_itself() {
     let mut command = Program::command(&cluster);
     let mut programs = [(); 4].map(|()| Program::start(command.env("MCOMP_PAGER", "new")));
     programs.iter_mut().for_each(|program| program.tell("map-all\nadd 0 10 1"));
-    programs.iter_mut().for_each(|program| assert_eq!([program.answer(), program.answer()], ["ok", "ok"]));
+    programs.iter_mut().for_each(|program| assert_eq!([program.reply(), program.reply()], ["ok", "ok"]));
     let name = format!(".{}.", cluster.name);
     let has_pager = || {
         let sockets = std::fs::read_to_string("/proc/thread-self/net/unix").expect("the sockets");
@@ -142,8 +142,8 @@ fn the_library_starts_a_pager_that_ends_by_itself() {
     wait_until("the pager has ended", || !has_pager());
     assert_eq!(cluster.client().fetch_add(0, 0).expect("the stores of killed programs"), 40);
 
-    let refusal = Program::start(command.env("MCOMP_PAGER", "other").env("MCOMP_PROGRAM", "/nowhere")).ask("map-all");
-    assert!(refusal.contains("/nowhere") && refusal.contains("MCOMP_PROGRAM"), "{refusal}");
+    let rejection = Program::start(command.env("MCOMP_PAGER", "other").env("MCOMP_PROGRAM", "/nowhere")).ask("map-all");
+    assert!(rejection.contains("/nowhere") && rejection.contains("MCOMP_PROGRAM"), "{rejection}");
 }
 
 #[test]
@@ -246,7 +246,7 @@ fn pinned_pages_stay_for_a_limited_time() {
         assert_eq!(program.ask(&pin), "pinned");
         other.tell(&format!("load {at}"));
         program.ok("store");
-        assert_eq!(other.answer(), "7");
+        assert_eq!(other.reply(), "7");
         program.ok("pin-often 200");
     }
 }
@@ -266,8 +266,8 @@ fn the_examples_compute_on_three_machines() {
 }
 
 #[test]
-fn replicated_memory_is_refused_with_the_cure() {
+fn replicated_memory_is_rejected_with_the_cure() {
     let cluster = Setup::new(3, "1MiB").replicated(3).prepare();
-    let error = cluster.client().map_range(0, BLOCK).expect_err("a refusal");
+    let error = cluster.client().map_range(0, BLOCK).expect_err("a rejection");
     assert!(error.to_string().contains("release mode"), "{error}");
 }

@@ -51,16 +51,16 @@ fn json_of(cluster: &Cluster, code: i32, args: &[&str]) -> Value {
 }
 
 /// Runs a command that must fail with this exit code and kind, and returns the error message.
-fn refusal(cluster: &Cluster, code: i32, kind: &str, args: &[&str]) -> String {
-    let answer = json_of(cluster, code, args);
-    assert_eq!((&answer["outcome"], &answer["kind"]), (&"fail".into(), &kind.into()), "mcomp {args:?}: {answer}");
-    answer["error"].as_str().expect("an error message").to_owned()
+fn rejection(cluster: &Cluster, code: i32, kind: &str, args: &[&str]) -> String {
+    let reply = json_of(cluster, code, args);
+    assert_eq!((&reply["outcome"], &reply["kind"]), (&"fail".into(), &kind.into()), "mcomp {args:?}: {reply}");
+    reply["error"].as_str().expect("an error message").to_owned()
 }
 
 /// The allocation table as `mcomp ls` prints it, without the remaining time of leases, which changes constantly.
 fn allocation_table(cluster: &Cluster) -> Vec<Value> {
-    let mut answer = json_of(cluster, 0, &["ls"]);
-    let mut allocations = std::mem::take(answer["allocations"].as_array_mut().expect("a list"));
+    let mut reply = json_of(cluster, 0, &["ls"]);
+    let mut allocations = std::mem::take(reply["allocations"].as_array_mut().expect("a list"));
     for allocation in &mut allocations {
         allocation.as_object_mut().expect("an object").remove("remaining_ms");
     }
@@ -68,11 +68,11 @@ fn allocation_table(cluster: &Cluster) -> Vec<Value> {
 }
 
 /// A number in a JSON reply.
-fn number(answer: &Value, field: &str) -> u64 {
-    answer[field].as_u64().unwrap_or_else(|| panic!("{field} is no number: {answer}"))
+fn number(reply: &Value, field: &str) -> u64 {
+    reply[field].as_u64().unwrap_or_else(|| panic!("{field} is no number: {reply}"))
 }
 
 /// A string in a JSON reply.
-fn text<'a>(answer: &'a Value, field: &str) -> &'a str {
-    answer[field].as_str().unwrap_or_else(|| panic!("{field} is no text: {answer}"))
+fn text<'a>(reply: &'a Value, field: &str) -> &'a str {
+    reply[field].as_str().unwrap_or_else(|| panic!("{field} is no text: {reply}"))
 }

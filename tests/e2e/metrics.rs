@@ -50,15 +50,15 @@ fn exchange(address: &str, request: &[u8]) -> String {
     let mut stream = TcpStream::connect(address).expect("it listens");
     stream.set_read_timeout(Some(TIMEOUT)).expect("a timeout");
     stream.write_all(request).expect("it reads");
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).expect("an answer, and the end");
-    answer
+    let mut reply = String::new();
+    stream.read_to_string(&mut reply).expect("an answer, and the end");
+    reply
 }
 
 /// The status line, header and body of a response.
 pub(crate) fn request(address: &str, method: &str, path: &str) -> (String, String, String) {
-    let answer = exchange(address, format!("{method} {path} HTTP/1.1\r\nHost: {address}\r\n\r\n").as_bytes());
-    let (head, body) = answer.split_once("\r\n\r\n").expect("a head");
+    let reply = exchange(address, format!("{method} {path} HTTP/1.1\r\nHost: {address}\r\n\r\n").as_bytes());
+    let (head, body) = reply.split_once("\r\n\r\n").expect("a head");
     let (status, fields) = head.split_once("\r\n").expect("a status line");
     (status.to_owned(), fields.to_owned(), body.to_owned())
 }
@@ -88,8 +88,8 @@ fn operations_are_counted() {
     cluster.ok(&["add", "8", "1"]);
     cluster.ok(&["snapshot", "create"]);
     // No frame begins with these bytes.
-    let refused = exchange_raw(&cluster.address(0), &[0xff; 64]);
-    assert!(!refused.is_empty(), "the reply names the reason");
+    let rejected = exchange_raw(&cluster.address(0), &[0xff; 64]);
+    assert!(!rejected.is_empty(), "the reply names the reason");
     let client = cluster.remote_client();
     client.write_at(100, b"open").expect("it is served");
     let count = |kind: &str| samples(&address)[&format!("mcomp_request_duration_seconds_count{{kind=\"{kind}\"}}")];
@@ -202,9 +202,9 @@ fn exchange_raw(address: &str, bytes: &[u8]) -> Vec<u8> {
     let mut stream = TcpStream::connect(address).expect("it listens");
     stream.set_read_timeout(Some(TIMEOUT)).expect("a timeout");
     stream.write_all(bytes).expect("it reads");
-    let mut answer = Vec::new();
-    let _ = stream.read_to_end(&mut answer);
-    answer
+    let mut reply = Vec::new();
+    let _ = stream.read_to_end(&mut reply);
+    reply
 }
 
 #[test]
@@ -246,8 +246,8 @@ fn paths_and_methods_have_their_status() {
         // The server ignores the body, and replies.
         ([&b"GET /healthz HTTP/1.1\r\nHost: a\r\nContent-Length: 50000\r\n\r\n"[..], &[b'y'; 50_000]].concat(), "200"),
     ] {
-        let answer = exchange(&address, &request);
-        assert!(answer.starts_with(&format!("HTTP/1.1 {code} ")), "{answer}");
+        let reply = exchange(&address, &request);
+        assert!(reply.starts_with(&format!("HTTP/1.1 {code} ")), "{reply}");
     }
 }
 
@@ -274,10 +274,10 @@ fn random_requests_get_an_error_or_a_closed_connection() {
         // The server may reject the request before it has read all of it.
         let _ = stream.write_all(&bytes);
         let _ = stream.shutdown(Shutdown::Write);
-        let mut answer = Vec::new();
-        let ended = stream.read_to_end(&mut answer);
+        let mut reply = Vec::new();
+        let ended = stream.read_to_end(&mut reply);
         assert!(!matches!(&ended, Err(error) if error.kind() == std::io::ErrorKind::WouldBlock), "no end: {bytes:?}");
-        assert!(answer.is_empty() || answer.starts_with(b"HTTP/1.1 "), "{bytes:?}");
+        assert!(reply.is_empty() || reply.starts_with(b"HTTP/1.1 "), "{bytes:?}");
     }
     assert_eq!(request(&address, "GET", "/healthz").0, "HTTP/1.1 200 OK");
     cluster.ok(&["read", "0", "1"]);
@@ -349,9 +349,9 @@ fn a_frozen_server_is_not_healthy() {
     assert_eq!(stream.read(&mut [0]).expect_err("no answer").kind(), std::io::ErrorKind::WouldBlock);
     stream.set_nonblocking(false).expect("an option");
     cluster.signal_server(0, Signal::CONT);
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).expect("an answer");
-    assert!(answer.starts_with("HTTP/1.1 200 OK"), "{answer}");
+    let mut reply = String::new();
+    stream.read_to_string(&mut reply).expect("a reply");
+    assert!(reply.starts_with("HTTP/1.1 200 OK"), "{reply}");
     let _ = stream.shutdown(Shutdown::Both);
 }
 

@@ -72,11 +72,11 @@ impl Frame {
 #[derive(Debug)]
 pub(crate) struct Peer {
     stream: Stream,
-    inbox: ReceiveBuffer,
+    input: ReceiveBuffer,
     /// The restore epoch from the handshake, or zero before it.
     epoch: u64,
     /// Adds MACs after authentication.
-    finish: FrameEncoder,
+    encoder: FrameEncoder,
 }
 
 impl Peer {
@@ -112,12 +112,12 @@ impl Peer {
 
     fn over(stream: Stream) -> Peer {
         stream.set_timeout(Some(TIMEOUT)).expect("a socket has timeouts");
-        Peer { stream, inbox: ReceiveBuffer::new(limits::MAX_BODY), epoch: 0, finish: FrameEncoder::default() }
+        Peer { stream, input: ReceiveBuffer::new(limits::MAX_BODY), epoch: 0, encoder: FrameEncoder::default() }
     }
 
     /// Connects and does the handshake, which must succeed.
     pub(crate) fn open(endpoint: &Endpoint, hello: &Hello) -> Peer {
-        Peer::try_open(endpoint, hello).unwrap_or_else(|answer| panic!("{endpoint} refused: {answer:?}"))
+        Peer::try_open(endpoint, hello).unwrap_or_else(|reply| panic!("{endpoint} refused: {reply:?}"))
     }
 
     /// Connects and does the handshake. Fails with the server's reply, if there was one.
@@ -131,8 +131,8 @@ impl Peer {
     pub(crate) fn handshake(&mut self, hello: &Hello) -> Result<(), Option<Frame>> {
         self.send(&frame(Kind::Hello as u8, 1, 0, &control::encode(hello)));
         match self.next() {
-            Some(answer) if answer.status() == Status::Ok => {
-                let welcome: Welcome = control::decode(&answer.body).expect("a welcome");
+            Some(reply) if reply.status() == Status::Ok => {
+                let welcome: Welcome = control::decode(&reply.body).expect("a welcome");
                 self.epoch = welcome.restore_epoch;
                 Ok(())
             }
@@ -148,7 +148,7 @@ impl Peer {
         }
     }
 
-    /// Authenticates. Replies have a MAC afterwards, and [`Peer::seal`] adds it to frames for the server.
+    /// Authenticates. Replies have a MAC afterwards, and [`Peer::mac`] adds it to frames for the server.
     fn authenticated(mut self, hello: &Hello, keyring: &Keyring) -> Peer {
         let mut hello = hello.clone();
         let mut proof = ClientProof::new(keyring, &mut hello).expect("random numbers");
@@ -158,32 +158,32 @@ impl Peer {
         self.send(&bytes);
         let reply = self.next().expect("a challenge");
         let challenge = control::decode(&reply.body).unwrap_or_else(|_| panic!("no challenge: {reply:?}"));
-        let (prove, sealer, verifier) =
+        let (prove, signer, verifier) =
             proof.prove(&reply.header, &reply.body, &challenge).expect("a key that is known");
         self.send(&frame(Kind::Prove as u8, 2, 0, &control::encode(&prove)));
-        self.inbox.set_opener(verifier);
-        self.finish.sealer = Some(sealer);
-        let welcomed = self.next().expect("an answer");
+        self.input.set_opener(verifier);
+        self.encoder.signer = Some(signer);
+        let welcomed = self.next().expect("a reply");
         let welcome: Welcome = control::decode(&welcomed.body).unwrap_or_else(|_| panic!("not welcome: {welcomed:?}"));
         self.epoch = welcome.restore_epoch;
         self
     }
 
     /// A frame as this connection sends it: with a MAC after authentication.
-    pub(crate) fn seal(&mut self, frame: &[u8]) -> Vec<u8> {
-        if self.finish.sealer.is_none() {
+    pub(crate) fn sign(&mut self, frame: &[u8]) -> Vec<u8> {
+        if self.encoder.signer.is_none() {
             return frame.to_vec();
         }
         let mut out = Vec::new();
         let at = begin_frame(&mut out);
         out.extend_from_slice(&frame[HEADER_LEN..]);
-        self.finish.frame(&mut out, at, header_of(frame));
+        self.encoder.frame(&mut out, at, header_of(frame));
         out
     }
 
     /// Whether frames on this connection have a MAC.
-    pub(crate) fn is_sealed(&self) -> bool {
-        self.finish.sealer.is_some()
+    pub(crate) fn has_mac(&self) -> bool {
+        self.encoder.signer.is_some()
     }
 
     /// The restore epoch from the handshake.
@@ -205,7 +205,7 @@ impl Peer {
 
     /// Sends a request with a retry id.
     pub(crate) fn request_named(&mut self, kind: u8, request_id: u64, name: RetryId, body: &[u8]) {
-        let (flags, body) = (flags::NAMED, [&name.emit(), body].concat());
+        let (flags, body) = (flags::RETRY_ID, [&name.emit(), body].concat());
         let header = Header { kind, flags, request_id, restore_epoch: self.epoch, ..Header::default() };
         self.send(&[&header.for_body(&body, false).emit(), &body[..]].concat());
     }
@@ -213,7 +213,7 @@ impl Peer {
     /// Sends a request with a retry id, and waits for the reply.
     pub(crate) fn call_named(&mut self, kind: u8, name: RetryId, body: &[u8]) -> Frame {
         self.request_named(kind, name.number, name, body);
-        self.next().expect("an answer")
+        self.next().expect("a reply")
     }
 
     /// Sends a request with a fencing token, and waits for the reply.
@@ -221,15 +221,15 @@ impl Peer {
         let body = [&fence.emit(), body].concat();
         let header = Header { kind, flags: flags::FENCED, restore_epoch: self.epoch, ..Header::default() };
         self.send(&[&header.for_body(&body, false).emit(), &body[..]].concat());
-        self.next().expect("an answer")
+        self.next().expect("a reply")
     }
 
     /// Sends a request, and waits for the reply.
     pub(crate) fn call(&mut self, kind: u8, request_id: u64, body: &[u8]) -> Frame {
         self.request(kind, request_id, body);
-        let answer = self.next().expect("an answer");
-        assert_eq!((answer.header.kind, answer.header.request_id), (kind, request_id), "{answer:?}");
-        answer
+        let reply = self.next().expect("a reply");
+        assert_eq!((reply.header.kind, reply.header.request_id), (kind, request_id), "{reply:?}");
+        reply
     }
 
     /// The next frame, or `None` if the server has closed the connection.
@@ -238,7 +238,7 @@ impl Peer {
             if let Some(frame) = self.take_frame() {
                 return Some(frame);
             }
-            match self.inbox.fill(&mut self.stream) {
+            match self.input.fill(&mut self.stream) {
                 Ok(0) => return None,
                 Ok(_) => {}
                 Err(error) if is_closed(error.kind()) => return None,
@@ -251,16 +251,16 @@ impl Peer {
     pub(crate) fn step(&mut self) -> Option<Frame> {
         let frame = self.take_frame();
         if frame.is_none() {
-            self.inbox.set_most_at_once(4 << 10);
-            assert!(self.inbox.fill(&mut self.stream).expect("more comes") > 0, "the far side has closed");
+            self.input.set_most_at_once(4 << 10);
+            assert!(self.input.fill(&mut self.stream).expect("more comes") > 0, "the far side has closed");
         }
         frame
     }
 
     fn take_frame(&mut self) -> Option<Frame> {
-        let received = self.inbox.take().expect("whatever the far side sends is a frame")?;
-        assert_ne!(received.header.flags & flags::ANSWER, 0, "a request where an answer was due");
-        Some(Frame { header: received.header, body: self.inbox.body(&received).to_vec() })
+        let received = self.input.take().expect("whatever the far side sends is a frame")?;
+        assert_ne!(received.header.flags & flags::REPLY, 0, "a request where an answer was due");
+        Some(Frame { header: received.header, body: self.input.body(&received).to_vec() })
     }
 
     /// Ends the sending direction, and returns all frames until the server closes the connection.
@@ -271,7 +271,7 @@ impl Peer {
 
     /// Whether there are received bytes that were not returned yet.
     pub(crate) fn has_bytes(&self) -> bool {
-        self.inbox.is_mid_frame() || self.stream.socket_state() != SocketState::Nothing
+        self.input.is_mid_frame() || self.stream.socket_state() != SocketState::Nothing
     }
 
     /// Waits for any byte, and returns whether the server has closed the connection.

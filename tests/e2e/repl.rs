@@ -43,7 +43,7 @@ fn a_session_at_a_terminal_with_every_command() {
     let cluster = setup().prepare();
     let (up, _) = Up::start(&cluster);
     let mut repl = Terminal::start(repl(&cluster));
-    assert!(repl.greeting().contains("128 KiB on 2 servers"), "{}", repl.greeting());
+    assert!(repl.handshake().contains("128 KiB on 2 servers"), "{}", repl.handshake());
     assert!(repl.run("h").contains("list all allocations"));
     assert_eq!(repl.run("t"), "there are no allocations");
     allocations(&mut repl);

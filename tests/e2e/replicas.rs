@@ -271,8 +271,8 @@ fn writes_without_a_majority_report_what_is_known() {
         (peer, addr, status)
     });
     let peers = attempts.map(|(mut peer, addr, status)| {
-        let answer = peer.next().expect("an answer");
-        assert_eq!((answer.header.request_id, answer.status()), (addr, status), "{answer:?}");
+        let reply = peer.next().expect("a reply");
+        assert_eq!((reply.header.request_id, reply.status()), (addr, status), "{reply:?}");
         peer
     });
     [1, 2].into_iter().for_each(|id| cluster.signal_server(id, Signal::CONT));
@@ -294,16 +294,16 @@ fn a_client_that_reads_late_gets_all_replies() {
         peer.request(Kind::Read as u8, 2 * id, &raw::body(&Request::Read { addr: BLOCK, len }));
         let (name, write) = (RetryId { session: 1, number: id }, Request::Write { addr: 0, data: &new });
         peer.request_named(Kind::Write as u8, 2 * id + 1, name, &raw::body(&write));
-        let mut answers = Vec::new();
+        let mut replies = Vec::new();
         // Checks often between two steps, because the write must complete before the peer reads much of the first
         // reply.
         let is_done = |_| client.read_vec(0, 8).expect("three of three") == new;
         while !(0..10).any(is_done) {
-            answers.extend(peer.step());
+            replies.extend(peer.step());
         }
-        answers.extend(std::iter::from_fn(|| peer.next()).take(2 - answers.len()));
-        let found = |answer: &Frame| (answer.header.request_id, answer.status(), answer.body.len());
-        let found: Vec<_> = answers.iter().map(found).collect();
+        replies.extend(std::iter::from_fn(|| peer.next()).take(2 - replies.len()));
+        let found = |reply: &Frame| (reply.header.request_id, reply.status(), reply.body.len());
+        let found: Vec<_> = replies.iter().map(found).collect();
         assert_eq!(found, [(2 * id, Status::Ok, len as usize), (2 * id + 1, Status::Ok, 0)], "{len} bytes");
     }
 }

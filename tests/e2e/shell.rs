@@ -11,7 +11,7 @@ mod faults;
 mod ops;
 
 /// Lines that are not requests, and invalid requests.
-mod refusals;
+mod rejections;
 
 use std::fs::File;
 use std::io::Write;
@@ -66,43 +66,43 @@ impl Shell {
 
     /// The next line of output, without its newline.
     fn line(&self) -> String {
-        let line = self.lines.recv_timeout(TIMEOUT).expect("an answer");
+        let line = self.lines.recv_timeout(TIMEOUT).expect("a reply");
         line.strip_suffix('\n').expect("an answer ends its line").to_owned()
     }
 
     /// The next reply.
-    pub(crate) fn answer(&self) -> Value {
+    pub(crate) fn reply(&self) -> Value {
         parse_reply(&self.line())
     }
 
     /// Sends a line, and returns the reply.
     fn call_line(&mut self, line: impl AsRef<[u8]>) -> Value {
         self.send(&[line.as_ref(), b"\n"].concat());
-        self.answer()
+        self.reply()
     }
 
     /// Sends a request with a random id, and returns the reply without the id.
     pub(crate) fn call(&mut self, mut request: Value) -> Value {
         let id = json!(fastrand::u64(..));
         request["id"] = id.clone();
-        let mut answer = self.call_line(request.to_string());
-        let found = answer.as_object_mut().expect("checked").remove("id");
-        assert_eq!(found, Some(id), "{request} got {answer}");
-        answer
+        let mut reply = self.call_line(request.to_string());
+        let found = reply.as_object_mut().expect("checked").remove("id");
+        assert_eq!(found, Some(id), "{request} got {reply}");
+        reply
     }
 
     /// Sends a request that must fail with this kind, and returns the error message.
-    pub(crate) fn refusal(&mut self, kind: &str, request: Value) -> String {
-        let answer = self.call(request.clone());
-        assert_eq!((&answer["outcome"], &answer["kind"]), (&json!("fail"), &json!(kind)), "{request} got {answer}");
-        answer["error"].as_str().expect("checked").to_owned()
+    pub(crate) fn rejection(&mut self, kind: &str, request: Value) -> String {
+        let reply = self.call(request.clone());
+        assert_eq!((&reply["outcome"], &reply["kind"]), (&json!("fail"), &json!(kind)), "{request} got {reply}");
+        reply["error"].as_str().expect("checked").to_owned()
     }
 
     /// Sends a request that must succeed.
     pub(crate) fn ok(&mut self, request: Value) -> Value {
-        let answer = self.call(request.clone());
-        assert_eq!(answer["outcome"], "ok", "{request} got {answer}");
-        answer
+        let reply = self.call(request.clone());
+        assert_eq!(reply["outcome"], "ok", "{request} got {reply}");
+        reply
     }
 
     /// Closes the input. The shell must end with exit code 0 and no further output.
@@ -128,20 +128,20 @@ impl Drop for Shell {
 
 /// Parses a reply, and checks the fields that all replies have.
 fn parse_reply(line: &str) -> Value {
-    let answer: Map<String, Value> = serde_json::from_str(line).unwrap_or_else(|error| panic!("{error}: {line}"));
-    assert!(answer.contains_key("id"), "no id: {line}");
-    let is_error = match answer["outcome"].as_str() {
+    let reply: Map<String, Value> = serde_json::from_str(line).unwrap_or_else(|error| panic!("{error}: {line}"));
+    assert!(reply.contains_key("id"), "no id: {line}");
+    let is_error = match reply["outcome"].as_str() {
         Some("ok") => false,
         Some("fail" | "unknown") => true,
         _ => panic!("no outcome: {line}"),
     };
-    assert_eq!((answer.contains_key("kind"), answer.contains_key("error")), (is_error, is_error), "{line}");
+    assert_eq!((reply.contains_key("kind"), reply.contains_key("error")), (is_error, is_error), "{line}");
     if is_error {
-        let kind = answer["kind"].as_str().expect("a word");
+        let kind = reply["kind"].as_str().expect("a word");
         assert!(!kind.is_empty() && kind.chars().all(|c| c.is_ascii_lowercase() || c == '_'), "{line}");
-        let sentence = answer["error"].as_str().expect("a sentence");
+        let sentence = reply["error"].as_str().expect("a sentence");
         assert!(sentence.len() > 10 && sentence.len() < 1000 && !sentence.contains('\n'), "{line}");
-        assert_eq!(answer.len(), 4, "an error has no other fields: {line}");
+        assert_eq!(reply.len(), 4, "an error has no other fields: {line}");
     }
-    Value::Object(answer)
+    Value::Object(reply)
 }

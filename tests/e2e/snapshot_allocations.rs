@@ -72,8 +72,8 @@ fn a_restore_brings_back_allocations_but_no_leases() {
     cluster.exits(75, &["write", "--fence", &fence, &addr, "late"]);
     let freed = json(&cluster.ok(&["gc", "--yes", "--json"]));
     assert_eq!((&freed["allocations"], &freed["bytes"]), (&Value::from(1), &lease["size"]), "its lease has ended");
-    let refused = session.allocate(AllocationSpec { size: 1, ..AllocationSpec::default() });
-    assert!(matches!(refused, Err(Error::Metadata { status: Status::NoSession, .. })), "{refused:?}");
+    let rejected = session.allocate(AllocationSpec { size: 1, ..AllocationSpec::default() });
+    assert!(matches!(rejected, Err(Error::Metadata { status: Status::NoSession, .. })), "{rejected:?}");
     alloc(&cluster, &["10", "--name", "new"]);
     cluster.ok(&["free", "large"]);
 }

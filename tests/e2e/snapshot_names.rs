@@ -156,12 +156,12 @@ fn names_from_peers_are_never_used_as_paths() {
             endpoints.iter().flat_map(|endpoint| Role::ALL.iter().map(move |role| (endpoint, *role)))
         {
             let other = Hello { cluster: name.to_owned(), ..hello(&fixture.cluster, 0, role) };
-            let answer = Peer::try_open(endpoint, &other).expect_err("another cluster").expect("a reason");
-            let refused = [Status::WrongCluster, Status::Malformed, Status::TooLarge];
-            assert!(refused.contains(&answer.status()), "{name:?}: {answer:?}");
+            let reply = Peer::try_open(endpoint, &other).expect_err("another cluster").expect("a reason");
+            let rejected = [Status::WrongCluster, Status::Malformed, Status::TooLarge];
+            assert!(rejected.contains(&reply.status()), "{name:?}: {reply:?}");
             // The reply must be safe to print on a terminal.
             let shows = |byte: &u8| *byte == 0x1b || *byte == b'\n';
-            assert!(!answer.body.iter().any(shows), "{name:?} comes back as it is: {answer:?}");
+            assert!(!reply.body.iter().any(shows), "{name:?} comes back as it is: {reply:?}");
         }
         // No request has a field for a name.
         let create = control::encode(&SnapshotCreate { incremental: false });

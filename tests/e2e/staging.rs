@@ -19,10 +19,10 @@ fn connect(cluster: &Cluster, endpoint: &Endpoint) -> Connection {
     Connection::open(endpoint, &hello, timeouts, Credentials::default()).expect("a connection")
 }
 
-fn status(answer: Result<(mcomp_wire::Header, &[u8]), CallError>) -> Status {
-    match answer {
+fn status(reply: Result<(mcomp_wire::Header, &[u8]), CallError>) -> Status {
+    match reply {
         Ok(_) => Status::Ok,
-        Err(CallError::Refused { status, .. }) => status,
+        Err(CallError::Rejected { status, .. }) => status,
         Err(error) => panic!("{error}"),
     }
 }
@@ -40,8 +40,8 @@ fn ranges_outside_of_the_buffer_are_rejected() {
     let staged = |addr, len, at| body(&Request::WriteStaged { addr, len, at });
     assert_eq!(status(connection.call_raw(Kind::WriteStaged, &staged(0, 1, 0))), Status::Malformed, "it has none");
     connection.start(Kind::Stage, &[]).expect("it is sent");
-    let (answer, file) = connection.receive_with_file(Instant::now() + TIMEOUT).expect("an answer");
-    assert_eq!(Status::from_wire(answer.header.status), Status::Ok);
+    let (reply, file) = connection.receive_with_file(Instant::now() + TIMEOUT).expect("a reply");
+    assert_eq!(Status::from_wire(reply.header.status), Status::Ok);
     let file = file.expect("a file comes with it");
     let copy = file.try_clone().expect("another handle");
     Staging::open(copy, limits::STAGING_BYTES - 1).expect_err("longer than expected: it would all be allocated");
@@ -58,8 +58,8 @@ fn ranges_outside_of_the_buffer_are_rejected() {
         (u64::MAX, 1, 0, Status::OutOfRange),
         (0, 2 << 20, 0, Status::TooLarge),
     ] {
-        let answer = connection.call_raw(Kind::WriteStaged, &staged(addr, len, at));
-        assert_eq!(status(answer), wanted, "{len} bytes from {at} on to {addr}");
+        let reply = connection.call_raw(Kind::WriteStaged, &staged(addr, len, at));
+        assert_eq!(status(reply), wanted, "{len} bytes from {at} on to {addr}");
     }
     assert_eq!(cluster.client().read_vec(6, 7).expect("it is there"), b"\0bytes\0");
 }
@@ -70,7 +70,7 @@ fn remote_and_replicated_clients_get_no_buffer() {
     let replicated = Setup::new(3, "64KiB").replicated(3).start_servers();
     for (cluster, endpoint) in [(&cluster, tcp(&cluster, 0)), (&replicated, unix(&replicated, 0))] {
         let mut connection = connect(cluster, &endpoint);
-        assert_eq!(connection.greeting().welcome.features, 0);
+        assert_eq!(connection.handshake().welcome.features, 0);
         assert_eq!(status(connection.call_raw(Kind::Stage, &[])), Status::Malformed);
         connection.call_raw(Kind::Status, &[]).expect("it goes on");
     }
@@ -83,8 +83,8 @@ fn buffers_use_at_most_half_of_the_budget() {
         // After another request, whose reply must be sent first.
         connection.start(Kind::Status, &[]).expect("it is sent");
         connection.start(Kind::Stage, &[]).expect("it is sent");
-        connection.next_answer().expect("an answer");
-        status(connection.next_answer())
+        connection.next_reply().expect("a reply");
+        status(connection.next_reply())
     };
     let mut connections = [0; 4].map(|_| connect(&cluster, &unix(&cluster, 0)));
     let statuses = connections.each_mut().map(&mut stage);

@@ -2,7 +2,7 @@
 //! with its solution and is counted. The tests have their own certificate authorities.
 
 /// Certificates and peers that are rejected.
-mod refused;
+mod rejected;
 
 /// Timeouts, the end of a server and handovers, which are the same under TLS.
 mod endings;

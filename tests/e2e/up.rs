@@ -302,8 +302,8 @@ fn a_second_up_fails_and_the_first_continues() {
     cluster.ok(&["write", "0", "mine"]);
     for _ in 0..2 {
         let second = cluster.exits(75, &["up", "--json"]);
-        let answer: Value = serde_json::from_slice(&second.stdout).expect("JSON");
-        assert_eq!((&answer["outcome"], &answer["kind"]), (&json!("fail"), &json!("start")), "{answer}");
+        let reply: Value = serde_json::from_slice(&second.stdout).expect("JSON");
+        assert_eq!((&reply["outcome"], &reply["kind"]), (&json!("fail"), &json!("start")), "{reply}");
         let message = String::from_utf8_lossy(&second.stderr);
         let holder = pids(&ready, "servers").into_iter().any(|pid| message.contains(&pid.to_string()));
         assert!(holder, "the process with the memory is not named: {message}");

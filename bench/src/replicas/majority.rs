@@ -130,8 +130,8 @@ impl Majority {
     }
 
     fn has_majority(&self) -> bool {
-        let answered = self.owed_bytes.iter().filter(|owed| **owed == 0).count();
-        answered > SERVERS / 2 && (self.op != Op::Get || self.owed_bytes[self.first] == 0)
+        let replied = self.owed_bytes.iter().filter(|owed| **owed == 0).count();
+        replied > SERVERS / 2 && (self.op != Op::Get || self.owed_bytes[self.first] == 0)
     }
 
     /// Waits for data, and receives it.

@@ -42,8 +42,8 @@ impl Redis {
         let mut redis = Redis { name, program, address, file, process: None };
         let mut link = redis.start_process(bench)?;
         stage.noise.each_part(bench, |at, part| {
-            let answer = link.call(&[b"SET", format!("part:{at}").as_bytes(), part])?;
-            ensure!(answer == "+OK", "{name} answered a SET with {answer:?}");
+            let reply = link.call(&[b"SET", format!("part:{at}").as_bytes(), part])?;
+            ensure!(reply == "+OK", "{name} answered a SET with {reply:?}");
             Ok(())
         })?;
         Ok(redis)
@@ -72,8 +72,8 @@ impl Redis {
         loop {
             match link.call(&[b"PING"])?.as_str() {
                 "+PONG" => return Ok(link),
-                answer if answer.starts_with("-LOADING") && Instant::now() < deadline => {}
-                answer => bail!("{} does not get ready; it answers {answer:?}", self.name),
+                reply if reply.starts_with("-LOADING") && Instant::now() < deadline => {}
+                reply => bail!("{} does not get ready; it answers {reply:?}", self.name),
             }
             bench.check_asked()?;
             thread::sleep(LOOK_EVERY);
@@ -93,8 +93,8 @@ impl Saver for Redis {
     fn save(&mut self, bench: &Bench, _: &Stage) -> anyhow::Result<Duration> {
         let mut link = self.link()?;
         let start = Instant::now();
-        let answer = link.call(&[b"BGSAVE"])?;
-        ensure!(answer.starts_with("+Background saving"), "{} answered BGSAVE with {answer:?}", self.name);
+        let reply = link.call(&[b"BGSAVE"])?;
+        ensure!(reply.starts_with("+Background saving"), "{} answered BGSAVE with {reply:?}", self.name);
         loop {
             let info = link.call(&[b"INFO", b"persistence"])?;
             if info.contains("rdb_bgsave_in_progress:0") {

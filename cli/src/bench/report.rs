@@ -62,7 +62,7 @@ impl BenchReport<'_> {
             Amount::Time(time) => (Some(us(time)), None),
             Amount::Count(count) => (None, Some(count)),
         };
-        let mut answer = json!({
+        let mut reply = json!({
             "outcome": "ok",
             "cluster": config.name(),
             "k": config.k(),
@@ -80,11 +80,11 @@ impl BenchReport<'_> {
             "runs": runs.iter().map(|run| figures(run, plan.reads_percent)).collect::<Vec<_>>(),
         });
         if let Some(error) = failure {
-            answer["outcome"] = error.outcome().into();
-            answer["kind"] = error.kind.into();
-            answer["error"] = error.sentence.clone().into();
+            reply["outcome"] = error.outcome().into();
+            reply["kind"] = error.kind.into();
+            reply["error"] = error.sentence.clone().into();
         }
-        answer
+        reply
     }
 
     /// Conditions that influence the results.

@@ -21,22 +21,22 @@ pub(crate) fn run(globals: &Globals, args: &PurgeArgs) -> anyhow::Result<Exit> {
     let config = globals.config()?;
     let (running, idle): (Vec<SegmentInfo>, Vec<SegmentInfo>) =
         mcomp_shm::list(config.name())?.into_iter().partition(|listed| listed.served_by.is_some());
-    let PurgeSummary { removed, metadata, refusals } = match args.ids.as_slice() {
+    let PurgeSummary { removed, metadata, rejections } = match args.ids.as_slice() {
         [] if !running.is_empty() => {
-            PurgeSummary { refusals: running.iter().map(Refusal::of_running).collect(), ..PurgeSummary::default() }
+            PurgeSummary { rejections: running.iter().map(Rejection::of_running).collect(), ..PurgeSummary::default() }
         }
         ids => purge(&config, |id| ids.is_empty() || ids.contains(&id))?,
     };
     if globals.json {
-        output::json(&summary_json(&removed, &metadata, &refusals))?;
+        output::json(&summary_json(&removed, &metadata, &rejections))?;
     } else {
         removed.iter().try_for_each(|segment| output::line(removed_line(segment)))?;
         metadata.iter().try_for_each(|file| output::line(removed_metadata_line(file)))?;
-        if removed.is_empty() && metadata.is_empty() && refusals.is_empty() {
+        if removed.is_empty() && metadata.is_empty() && rejections.is_empty() {
             globals.note(format_args!("this machine has no segments and no metadata of cluster {}", config.name()));
         }
     }
-    refusals.iter().for_each(|refusal| report::message(&refusal.error.sentence));
+    rejections.iter().for_each(|rejection| report::message(&rejection.error.sentence));
     if args.ids.is_empty() && !running.is_empty() && !idle.is_empty() {
         let idle: Vec<String> = idle.iter().map(|listed| listed.id.to_string()).collect();
         globals.note(format_args!(
@@ -44,7 +44,7 @@ pub(crate) fn run(globals: &Globals, args: &PurgeArgs) -> anyhow::Result<Exit> {
             idle.join(" ")
         ));
     }
-    Ok(refusals.first().map_or(Exit::DONE, |refusal| refusal.error.exit))
+    Ok(rejections.first().map_or(Exit::DONE, |rejection| rejection.error.exit))
 }
 
 /// Result of a purge.
@@ -52,7 +52,7 @@ pub(crate) fn run(globals: &Globals, args: &PurgeArgs) -> anyhow::Result<Exit> {
 struct PurgeSummary {
     removed: Vec<PurgeResult>,
     metadata: Vec<MetadataFile>,
-    refusals: Vec<Refusal>,
+    rejections: Vec<Rejection>,
 }
 
 /// Deletes the files of the chosen servers, except those in use.
@@ -60,29 +60,29 @@ fn purge(config: &Config, is_chosen: impl Fn(u32) -> bool) -> anyhow::Result<Pur
     let purged = mcomp_shm::purge_those(config.name(), |listed| is_chosen(listed.id))?;
     let (removed, left): (Vec<_>, Vec<_>) =
         purged.into_iter().partition(|segment| matches!(segment.outcome, PurgeOutcome::Removed));
-    let mut refusals: Vec<Refusal> = left.iter().map(Refusal::of_segment).collect();
+    let mut rejections: Vec<Rejection> = left.iter().map(Rejection::of_segment).collect();
     // A server that keeps its memory also keeps its metadata.
     let is_left = |id: u32| left.iter().any(|segment| segment.id == id);
     let (metadata, open) = metadata::purge(config, |id| is_chosen(id) && !is_left(id))?;
-    refusals.extend(open.into_iter().map(|(file, error)| Refusal { id: file.id, path: file.path, error }));
-    Ok(PurgeSummary { removed, metadata, refusals })
+    rejections.extend(open.into_iter().map(|(file, error)| Rejection { id: file.id, path: file.path, error }));
+    Ok(PurgeSummary { removed, metadata, rejections })
 }
 
 /// A file that was not deleted, and the reason.
-struct Refusal {
+struct Rejection {
     id: u32,
     path: PathBuf,
     error: ErrorReport,
 }
 
-impl Refusal {
-    fn of_segment(segment: &PurgeResult) -> Refusal {
-        Refusal { id: segment.id, path: segment.path.clone(), error: refusal_error(segment) }
+impl Rejection {
+    fn of_segment(segment: &PurgeResult) -> Rejection {
+        Rejection { id: segment.id, path: segment.path.clone(), error: rejection_error(segment) }
     }
 
-    fn of_running(listed: &SegmentInfo) -> Refusal {
+    fn of_running(listed: &SegmentInfo) -> Rejection {
         let error = busy(&listed.path, listed.served_by.unwrap_or_default());
-        Refusal { id: listed.id, path: listed.path.clone(), error: ErrorReport::of(&error.into()) }
+        Rejection { id: listed.id, path: listed.path.clone(), error: ErrorReport::of(&error.into()) }
     }
 }
 
@@ -96,7 +96,7 @@ fn removed_metadata_line(file: &MetadataFile) -> String {
 }
 
 /// Reason why a segment was not deleted.
-fn refusal_error(segment: &PurgeResult) -> ErrorReport {
+fn rejection_error(segment: &PurgeResult) -> ErrorReport {
     let path = segment.path.display();
     let error = match &segment.outcome {
         PurgeOutcome::Busy { pid } => busy(&segment.path, *pid),
@@ -115,19 +115,19 @@ fn busy(path: &Path, pid: u32) -> CliError {
     CliError::new(Exit::TRY_AGAIN, "busy", text)
 }
 
-fn summary_json(removed: &[PurgeResult], metadata: &[MetadataFile], refusals: &[Refusal]) -> Value {
+fn summary_json(removed: &[PurgeResult], metadata: &[MetadataFile], rejections: &[Rejection]) -> Value {
     let removed =
         removed.iter().map(|segment| json!({"id": segment.id, "path": segment.path, "bytes": segment.allocated_bytes}));
-    let refused = refusals.iter().map(
-        |Refusal { id, path, error }| json!({"id": id, "path": path, "kind": error.kind, "error": error.sentence}),
+    let rejected = rejections.iter().map(
+        |Rejection { id, path, error }| json!({"id": id, "path": path, "kind": error.kind, "error": error.sentence}),
     );
     let mut summary = json!({
         "outcome": "ok",
         "removed": removed.collect::<Vec<_>>(),
         "metadata": metadata,
-        "refused": refused.collect::<Vec<_>>(),
+        "refused": rejected.collect::<Vec<_>>(),
     });
-    if let Some(Refusal { error, .. }) = refusals.first() {
+    if let Some(Rejection { error, .. }) = rejections.first() {
         summary["outcome"] = error.outcome().into();
         summary["kind"] = error.kind.into();
         summary["error"] = error.sentence.clone().into();
@@ -144,13 +144,13 @@ mod tests {
     }
 
     #[test]
-    fn refusal_names_the_process() {
+    fn rejection_names_the_process() {
         let busy = segment(PurgeOutcome::Busy { pid: 77 });
-        let refusal = Refusal::of_segment(&busy);
-        assert_eq!(refusal.error.exit, Exit::TRY_AGAIN);
-        assert!(refusal.error.sentence.contains("process 77"), "{}", refusal.error.sentence);
+        let rejection = Rejection::of_segment(&busy);
+        assert_eq!(rejection.error.exit, Exit::TRY_AGAIN);
+        assert!(rejection.error.sentence.contains("process 77"), "{}", rejection.error.sentence);
         let file = MetadataFile { id: 2, path: "/x/demo.2.redb".into(), bytes: 4096 };
-        let summary = summary_json(&[segment(PurgeOutcome::Removed)], &[file], &[refusal]);
+        let summary = summary_json(&[segment(PurgeOutcome::Removed)], &[file], &[rejection]);
         assert_eq!(summary["metadata"][0]["path"], "/x/demo.2.redb");
         assert_eq!(summary["outcome"], "fail");
         assert_eq!(summary["kind"], "busy");

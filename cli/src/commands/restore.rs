@@ -79,7 +79,7 @@ pub(crate) fn run(globals: &Globals, args: &RestoreArgs) -> anyhow::Result<Exit>
 /// interrupted restore, which this one ends.
 fn check_lock(globals: &Globals) -> anyhow::Result<()> {
     match check_fence(globals, &globals.cluster()?, 0) {
-        Err(error @ Error::Refused(Status::Fenced, _)) => Err(error.into()),
+        Err(error @ Error::Rejected(Status::Fenced, _)) => Err(error.into()),
         _ => Ok(()),
     }
 }

@@ -104,10 +104,10 @@ impl<'a> LocalProcess<'a> {
             Err(error) => return Finding::fail(ADDRESS, self.endpoint, error, format!("correct {}", self.key())),
         };
         // A process listens on the first address that is free; a resolved name has at least one.
-        let refusals: Vec<_> =
+        let rejections: Vec<_> =
             addresses.iter().map_while(|address| Some((*address, try_bind(*address).err()?))).collect();
-        match refusals.last() {
-            Some((address, errno)) if refusals.len() == addresses.len() => self.refused(*address, *errno, error),
+        match rejections.last() {
+            Some((address, errno)) if rejections.len() == addresses.len() => self.rejected(*address, *errno, error),
             _ if self.is_missed => {
                 let what = format!("{} does not run, so the scheduled snapshots fail", self.role);
                 Finding::warn(ADDRESS, self.endpoint, what, self.start())
@@ -150,7 +150,7 @@ impl<'a> LocalProcess<'a> {
     }
 
     /// The operating system does not allow to bind `address`.
-    fn refused(&self, address: SocketAddr, errno: Errno, error: &NoStatus) -> Finding {
+    fn rejected(&self, address: SocketAddr, errno: Errno, error: &NoStatus) -> Finding {
         let port = address.port();
         match errno {
             Errno::ADDRINUSE => self.in_use(address, error),
@@ -264,21 +264,21 @@ mod tests {
         LocalProcess { role, key, endpoint, status, difference, holder, is_missed: false, has_secret: false, flags }
     }
 
-    fn refused(errno: Errno) -> Finding {
+    fn rejected(errno: Errno) -> Finding {
         let endpoint: HostPort = "192.0.2.1:80".parse().unwrap();
         let error = NoStatus::new("unavailable", "no reply");
-        process(Role::Snapshotter(1), &endpoint, &error).refused("192.0.2.1:80".parse().unwrap(), errno, &error)
+        process(Role::Snapshotter(1), &endpoint, &error).rejected("192.0.2.1:80".parse().unwrap(), errno, &error)
     }
 
     /// 192.0.2.0/24 is reserved for documentation (RFC 5737): no machine has it, and nothing is sent there.
     #[test]
-    fn each_refusal_has_its_fix() {
+    fn each_rejection_has_its_fix() {
         assert_eq!(try_bind("192.0.2.1:80".parse().unwrap()), Err(Errno::ADDRNOTAVAIL));
-        let far = refused(Errno::ADDRNOTAVAIL).fix.unwrap();
+        let far = rejected(Errno::ADDRNOTAVAIL).fix.unwrap();
         assert!(far.ends_with("correct snapshot of [[server]] 1 in mcomp.cfg"), "{far}");
-        let low = refused(Errno::ACCESS).fix.unwrap();
+        let low = rejected(Errno::ACCESS).fix.unwrap();
         assert!(low.ends_with("sysctl -w net.ipv4.ip_unprivileged_port_start=80"), "{low}");
-        assert_eq!(refused(Errno::MFILE).level, Level::Fail);
+        assert_eq!(rejected(Errno::MFILE).level, Level::Fail);
     }
 
     #[test]

@@ -96,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn wrong_values_are_refused() {
+    fn wrong_values_are_rejected() {
         for line in [
             "--size 8,x",
             "--size 8,",

@@ -183,7 +183,7 @@ impl<'a> BatchFrame<'a> {
         let max_reply = if is_stored { limits::MAX_REMEMBERED_BYTES } else { limits::MAX_PAYLOAD };
         self.parts.len() < limits::MAX_BATCH
             && self.body.len() + self.large_len + ITEM_HEADER + request.body_len() <= limits::MAX_PAYLOAD
-            && self.reply_len + ITEM_HEADER + request.answer_len() as usize <= max_reply
+            && self.reply_len + ITEM_HEADER + request.reply_len() as usize <= max_reply
             && self.touched_len + request.touched_len() <= limits::MAX_SPAN
     }
 
@@ -204,7 +204,7 @@ impl<'a> BatchFrame<'a> {
 
     #[inline(always)]
     fn count(&mut self, item: usize, offset: usize, request: &Request<'_>) {
-        let (reply_len, modifies) = (request.answer_len() as usize, request.modifies());
+        let (reply_len, modifies) = (request.reply_len() as usize, request.modifies());
         self.reply_len += ITEM_HEADER + reply_len;
         self.touched_len += request.touched_len();
         self.modifies |= modifies;
@@ -271,7 +271,7 @@ impl<'a> BatchFrame<'a> {
         mut retries: Option<&mut Vec<RetryPart>>,
     ) -> Result<(), Error> {
         let malformed = |error: Malformed| label.protocol(error.to_string());
-        let replies = BatchItems::parse_answer(body).map_err(malformed)?;
+        let replies = BatchItems::parse_reply(body).map_err(malformed)?;
         if replies.len() != self.parts.len() {
             return Err(label.protocol(format!("{} replies to {} requests", replies.len(), self.parts.len())));
         }

@@ -1,6 +1,6 @@
 //! Results of the items of a batch.
 
-use mcomp_wire::{AtomicAnswer, Cas16Answer, Malformed};
+use mcomp_wire::{AtomicReply, Cas16Reply, Malformed};
 
 use super::frame::ItemPart;
 use super::{BatchOutcome, INITIAL_CAPACITY};
@@ -108,13 +108,13 @@ impl<'a> BatchProgress<'a> {
                     self.fail(part, error);
                 }
             }
-            Ok(BatchOutcome::Previous(previous)) => *previous = AtomicAnswer::parse(body)?.previous,
+            Ok(BatchOutcome::Previous(previous)) => *previous = AtomicReply::parse(body)?.previous,
             Ok(BatchOutcome::Exchanged(exchanged)) => {
-                let AtomicAnswer { previous, applied } = AtomicAnswer::parse(body)?;
+                let AtomicReply { previous, applied } = AtomicReply::parse(body)?;
                 *exchanged = Exchanged { swapped: applied, previous };
             }
             Ok(BatchOutcome::Exchanged16(exchanged)) => {
-                let Cas16Answer { previous, applied } = Cas16Answer::parse(body)?;
+                let Cas16Reply { previous, applied } = Cas16Reply::parse(body)?;
                 *exchanged = Exchanged16 { swapped: applied, previous };
             }
         }

@@ -105,7 +105,7 @@ impl CommandNumbers {
             self.last_wait += 1;
             self.waiting += 1;
         } else {
-            if number - self.acked_up_to() > limits::MAX_UNANSWERED as u64 {
+            if number - self.acked_up_to() > limits::MAX_IN_FLIGHT as u64 {
                 return None;
             }
             self.last = number;

@@ -222,7 +222,7 @@ impl<'p> PooledConnection<'p> {
         let socket = opened.map_err(|error| match error {
             _ if error.has_no_listener() => ReopenError::NoListener(self.pool.not_connected(error)),
             ConnectError::Unreachable { .. }
-            | ConnectError::Refused { status: Status::Busy | Status::Stopping, .. } => {
+            | ConnectError::Rejected { status: Status::Busy | Status::Stopping, .. } => {
                 ReopenError::TryLater(self.pool.not_connected(error))
             }
             error => ReopenError::Permanent(self.pool.not_connected(error)),

@@ -29,7 +29,7 @@ impl Pool {
         let used = self.credentials.current();
         let connected = self.connect_once(session, timeout);
         match connected {
-            Err(ConnectError::Refused { status: Status::Denied, .. })
+            Err(ConnectError::Rejected { status: Status::Denied, .. })
                 if self.credentials.reload(&self.options, &used) =>
             {
                 self.connect_once(session, timeout)
@@ -64,7 +64,7 @@ impl Pool {
         let mut connection = opened.inspect_err(|error| tracing::debug!(server, %error, "not connected"))?;
         tracing::debug!(server, endpoint = %connection.endpoint(), "connected");
         connection.set_spin(options.spin);
-        let welcome = &connection.greeting().welcome;
+        let welcome = &connection.handshake().welcome;
         if welcome.server != server || u64::from(welcome.block_size) != BLOCK_SIZE {
             let message = format!("server {} with blocks of {} bytes replied", welcome.server, welcome.block_size);
             return Err(ConnectError::Protocol { endpoint: connection.endpoint().clone(), message });

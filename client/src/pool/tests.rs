@@ -63,7 +63,7 @@ fn shake_hands(mut stream: Stream) -> Stream {
     let mut out = Vec::new();
     let at = begin_frame(&mut out);
     out.extend_from_slice(&control::encode(&welcome));
-    finish_frame(&mut out, at, Header { flags: flags::ANSWER, body_crc: 0, ..frame.header }, false);
+    finish_frame(&mut out, at, Header { flags: flags::REPLY, body_crc: 0, ..frame.header }, false);
     std::io::Write::write_all(&mut stream, &out).unwrap();
     stream
 }

@@ -123,9 +123,9 @@ fn a_session_and_its_locks_stay_with_the_parent() {
         drop(dedicated);
         assert!(errors.iter().all(|error| (error.kind(), error.outcome()) == ("usage", Outcome::Fail)), "{errors:?}");
         let own = cluster.session().unwrap();
-        let refused = own.lock("job", Duration::ZERO).unwrap_err().kind();
+        let rejected = own.lock("job", Duration::ZERO).unwrap_err().kind();
         drop(own.lock("own", Duration::ZERO).unwrap());
-        refused.to_owned()
+        rejected.to_owned()
     });
     assert_eq!(child.report(), "locked", "the parent still holds its lock");
     let (session, lock, mut dedicated) = of_both.unwrap();

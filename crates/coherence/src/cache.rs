@@ -24,11 +24,11 @@ pub trait Pages {
 
 /// Rights of a pager to the blocks of one home, and its next exchange.
 ///
-/// The caller adds messages with [`Cache::answer_recalls`], [`Cache::give`] and [`Cache::fetch`], and sends
+/// The caller adds messages with [`Cache::reply_to_recalls`], [`Cache::give`] and [`Cache::fetch`], and sends
 /// [`Cache::exchange`]. It adds no more before [`Cache::confirm`] or [`Cache::disconnect`].
 ///
 /// Invariants, asserted when a message is added and in [`Cache::exchange`]:
-/// - The answer to a recall follows the return of its blocks (rule 1).
+/// - The reply to a recall follows the return of its blocks (rule 1).
 /// - A block leaves with its bytes exactly if programs could store to it.
 /// - A new fetch has no block of another fetch, and none whose return is unconfirmed (rule 3).
 /// - An exchange carries at most [`MAX_PAGER_BLOCKS`] blocks.
@@ -36,9 +36,9 @@ pub trait Pages {
 pub struct Cache {
     /// Blocks in the cache. Each one with the right to store counts as changed.
     held: BTreeMap<u64, Mode>,
-    /// Fetches without an answer. They have no block in common.
+    /// Fetches without a reply. They have no block in common.
     fetches: Vec<Fetch>,
-    /// Recalls without an answer, the oldest first.
+    /// Recalls without a reply, the oldest first.
     recalls: VecDeque<Recall>,
     messages: Vec<ToHome>,
     /// Contents of the blocks that `messages` carry.
@@ -66,7 +66,7 @@ impl Cache {
         !self.bytes.is_empty() || self.held.values().any(|mode| *mode == Mode::Write)
     }
 
-    /// Whether a recall waits for its answer.
+    /// Whether a recall waits for its reply.
     pub fn has_recalls(&self) -> bool {
         !self.recalls.is_empty()
     }
@@ -107,7 +107,7 @@ impl Cache {
         Ok(fetch)
     }
 
-    /// Ends the fetch that begins at a block, because its answer has come.
+    /// Ends the fetch that begins at a block, because its reply has come.
     pub fn end_fetch(&mut self, block: u64) -> Result<Fetch, Violation> {
         let at = self.fetches.iter().position(|fetch| fetch.blocks.start == block);
         Ok(self.fetches.remove(at.ok_or(Violation("an answer without a fetch"))?))
@@ -121,7 +121,7 @@ impl Cache {
     }
 
     /// Answers recalls in their order, while `may_go` accepts their blocks and the exchange has room.
-    pub fn answer_recalls<P: Pages>(
+    pub fn reply_to_recalls<P: Pages>(
         &mut self,
         may_go: impl Fn(&Range<u64>) -> bool,
         pages: &mut P,
@@ -214,7 +214,7 @@ impl Cache {
             }
             pages.read(&give.blocks, &mut self.bytes)?;
         }
-        if give.mode == Mode::None && mutant::active() != Mutant::AnswerFirst {
+        if give.mode == Mode::None && mutant::active() != Mutant::ReplyFirst {
             pages.discard(&give.blocks)?;
         }
         for block in give.blocks.clone() {

@@ -87,7 +87,7 @@ pub struct Home {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 struct Peer {
     outbox: VecDeque<ToPager>,
-    /// Recalls without an answer, the oldest first.
+    /// Recalls without a reply, the oldest first.
     recalls: VecDeque<Recall>,
 }
 
@@ -196,7 +196,7 @@ impl Home {
         Ok(())
     }
 
-    /// Takes the answer to the oldest recall of a pager.
+    /// Takes the reply to the oldest recall of a pager.
     pub fn recalled(&mut self, pager: PagerId, blocks: &mut impl Blocks) -> Result<(), Violation> {
         let recall = self.peers.get_mut(&pager).and_then(|peer| peer.recalls.pop_front());
         let recall = recall.ok_or(Violation("an answer without a recall"))?;
@@ -238,8 +238,8 @@ impl Home {
                 Access::Pin { is_ready: false, .. } => self.advance_pin(at, blocks),
                 Access::Fetch(pager, fetch) if !self.is_paused(fetch) => {
                     let (pager, fetch) = (*pager, fetch.clone());
-                    if let Some(answer) = self.answer(at, pager, &fetch, blocks) {
-                        self.send(pager, answer);
+                    if let Some(reply) = self.reply(at, pager, &fetch, blocks) {
+                        self.send(pager, reply);
                         self.queue.remove(at);
                         continue;
                     }
@@ -290,8 +290,8 @@ impl Home {
         })
     }
 
-    /// Returns the answer to the fetch at this place of the queue, or `None` if it has to wait.
-    fn answer(&mut self, at: usize, pager: PagerId, fetch: &Fetch, blocks: &mut impl Blocks) -> Option<ToPager> {
+    /// Returns the reply to the fetch at this place of the queue, or `None` if it has to wait.
+    fn reply(&mut self, at: usize, pager: PagerId, fetch: &Fetch, blocks: &mut impl Blocks) -> Option<ToPager> {
         let (first, mode) = (fetch.blocks.start, fetch.mode);
         let peer = self.peers.get(&pager)?;
         let is_recalled = |block| peer.is_recalled(block, Mode::Read) && mutant::active() != Mutant::GrantRecalled;

@@ -36,7 +36,7 @@
 //! 4. A home takes bytes only from the writer of a block.
 //! 5. The holders of a block are stored in the segment before a grant leaves. They may include a pager that never got
 //!    its grant, but they lack none. So a new connection or a new server needs no further steps.
-//! 6. A home grants a pager no block that it has recalled from it, until the answer has come.
+//! 6. A home grants a pager no block that it has recalled from it, until the reply has come.
 //! 7. A block whose writer has expired is lost. Its older bytes are never served in silence.
 //! 8. For a cut, a home grants no stores, and recalls all writers. Then its segment has all bytes.
 //!

@@ -7,7 +7,7 @@ pub enum Mutant {
     /// No bug.
     None,
     /// A pager answers a recall while its programs can still load the block.
-    AnswerFirst,
+    ReplyFirst,
     /// A pager copies a block while its programs can still store to it.
     CopyUnprotected,
     /// A write of the server recalls no copies.

@@ -34,17 +34,17 @@ const PAGER_LEASE: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration:
 const HOLD: RangeInclusive<Duration> = Duration::from_millis(1)..=Duration::from_secs(10);
 
 /// Checks all values, then their consistency. Relative paths begin in `folder`.
-pub(crate) fn check(written: RawConfig, folder: PathBuf) -> Result<Config, Vec<ConfigProblem>> {
-    let mut checker = Checker { written, folder, shown: Vec::new() };
+pub(crate) fn check(raw: RawConfig, folder: PathBuf) -> Result<Config, Vec<ConfigProblem>> {
+    let mut checker = Checker { raw, folder, shown: Vec::new() };
     match checker.config() {
-        Some(config) if checker.written.problems.is_empty() => Ok(config),
-        _ => Err(checker.written.problems),
+        Some(config) if checker.raw.problems.is_empty() => Ok(config),
+        _ => Err(checker.raw.problems),
     }
 }
 
 /// Checks of single values. They return `None` after adding a problem.
 struct Checker {
-    written: RawConfig,
+    raw: RawConfig,
     folder: PathBuf,
     /// Valid values, in the order of the file.
     shown: Vec<EffectiveValue>,
@@ -69,9 +69,9 @@ impl Checker {
         let log_level = self.read("trace.log_level", log_level);
         let op_log = self.optional_path("trace.op_log");
         let slow_request = self.duration_or_off("trace.slow_request", TIMEOUT);
-        check_consistency(&mut self.written, k, n, replicas, snapshot.as_ref());
+        check_consistency(&mut self.raw, k, n, replicas, snapshot.as_ref());
         Some(Config {
-            path: self.written.path.clone(),
+            path: self.raw.path.clone(),
             folder: self.folder.clone(),
             name: name?,
             k: k?,
@@ -127,11 +127,11 @@ impl Checker {
 
     fn servers(&mut self) -> Option<Vec<ServerEntry>> {
         let mut servers = Vec::new();
-        for id in 0..self.written.servers.len() {
+        for id in 0..self.raw.servers.len() {
             let address = self.server_address(id);
-            let written = &self.written.servers[id];
-            let (snapshot, http) = (written.snapshot.clone(), written.http.clone());
-            let snapshot_http = written.snapshot_http.clone();
+            let raw = &self.raw.servers[id];
+            let (snapshot, http) = (raw.snapshot.clone(), raw.http.clone());
+            let snapshot_http = raw.snapshot_http.clone();
             let snapshot = self.optional_endpoint(format!("server.{id}.snapshot"), snapshot);
             let http = self.optional_endpoint(format!("server.{id}.http"), http);
             let snapshot_http = self.optional_endpoint(format!("server.{id}.snapshot_http"), snapshot_http);
@@ -144,12 +144,12 @@ impl Checker {
 
     fn server_address(&mut self, id: usize) -> Option<HostPort> {
         let key = format!("server.{id}.address");
-        match self.written.servers[id].address.clone() {
+        match self.raw.servers[id].address.clone() {
             Some(entry) => self.endpoint(key, &entry),
             None => {
-                let line = self.written.servers[id].line;
+                let line = self.raw.servers[id].line;
                 let text = "is missing: write address = \"host:port\"";
-                self.written.refuse_in_file(line, &key, text);
+                self.raw.reject_in_file(line, &key, text);
                 None
             }
         }
@@ -173,7 +173,7 @@ impl Checker {
                 Some(endpoint)
             }
             Err(text) => {
-                self.written.refuse(&key, entry, text);
+                self.raw.reject(&key, entry, text);
                 None
             }
         }
@@ -206,7 +206,7 @@ impl Checker {
 
     fn backup(&mut self, snapshots: Option<&Path>) -> Option<PathBuf> {
         let (dotted, folder) = ("snapshot.backup", self.folder.clone());
-        if !self.written.entries.contains_key(dotted) {
+        if !self.raw.entries.contains_key(dotted) {
             return self.optional_path(dotted);
         }
         self.read(dotted, |typed| {
@@ -345,7 +345,7 @@ impl Checker {
 
     fn server_user(&mut self) -> Option<u32> {
         let dotted = "security.server_user";
-        if self.written.entries.contains_key(dotted) {
+        if self.raw.entries.contains_key(dotted) {
             return self.integer(dotted, 0..=i64::from(u32::MAX) - 1);
         }
         self.show(dotted.into(), Value::Null, Origin::Default);
@@ -353,7 +353,7 @@ impl Checker {
     }
 
     fn optional_path(&mut self, dotted: &'static str) -> Option<PathBuf> {
-        if self.written.entries.contains_key(dotted) {
+        if self.raw.entries.contains_key(dotted) {
             return self.path(dotted);
         }
         self.show(dotted.into(), Value::Null, Origin::Default);
@@ -366,9 +366,9 @@ impl Checker {
         dotted: &'static str,
         reading: impl FnOnce(&Scalar) -> Result<(T, Value), String>,
     ) -> Option<T> {
-        let Some(entry) = self.written.entries.get(dotted).cloned() else {
+        let Some(entry) = self.raw.entries.get(dotted).cloned() else {
             let text = "is missing, and it has no default: see the sample mcomp.cfg";
-            self.written.refuse_in_file(None, dotted, text);
+            self.raw.reject_in_file(None, dotted, text);
             return None;
         };
         match reading(&entry.value) {
@@ -377,7 +377,7 @@ impl Checker {
                 Some(value)
             }
             Err(text) => {
-                self.written.refuse(dotted, &entry, text);
+                self.raw.reject(dotted, &entry, text);
                 None
             }
         }

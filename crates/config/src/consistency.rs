@@ -16,45 +16,45 @@ pub(crate) const TLS_KEYS: [&str; 3] = ["security.tls_ca", "security.tls_cert", 
 
 /// Adds the problems to `written`. An invalid value is passed as `None`.
 pub(crate) fn check_consistency(
-    written: &mut RawConfig,
+    raw: &mut RawConfig,
     k: Option<u64>,
     n: Option<u32>,
     replicas: Option<u32>,
     snapshot: Option<&SnapshotConfig>,
 ) {
     if let Some(n) = n {
-        check_count(written, n);
+        check_count(raw, n);
     }
     if let (Some(replicas), Some(n)) = (replicas, n)
         && replicas > n
     {
         let text = format!("{replicas} copies of each block take {replicas} servers, and there are {n}");
-        refuse_key(written, "cluster.replicas", text);
+        reject_key(raw, "cluster.replicas", text);
     }
     if let (Some(k), Some(n)) = (k, n) {
-        check_space(written, k, n);
+        check_space(raw, k, n);
     }
     if let Some(snapshot) = snapshot {
-        check_master(written, snapshot.master);
+        check_master(raw, snapshot.master);
         if snapshot.every.is_some() {
-            check_snapshotters(written);
+            check_snapshotters(raw);
         }
     }
-    check_tls(written);
-    check_duplicates(written);
+    check_tls(raw);
+    check_duplicates(raw);
 }
 
 /// TLS needs all three files.
-fn check_tls(written: &mut RawConfig) {
+fn check_tls(raw: &mut RawConfig) {
     let (named, missing): (Vec<&str>, Vec<&str>) =
-        TLS_KEYS.iter().partition(|dotted| written.entries.contains_key(**dotted));
+        TLS_KEYS.iter().partition(|dotted| raw.entries.contains_key(**dotted));
     let (Some(first), false) = (named.first(), missing.is_empty()) else { return };
     let text = format!("is of no use without {}: name all three files, or none", missing.join(" and "));
-    refuse_key(written, first, text);
+    reject_key(raw, first, text);
 }
 
-fn check_count(written: &mut RawConfig, n: u32) {
-    let listed = written.servers.len();
+fn check_count(raw: &mut RawConfig, n: u32) {
+    let listed = raw.servers.len();
     if listed == n as usize {
         return;
     }
@@ -65,50 +65,50 @@ fn check_count(written: &mut RawConfig, n: u32) {
              the list"
         ),
     };
-    refuse_key(written, "cluster.n", text);
+    reject_key(raw, "cluster.n", text);
 }
 
-fn check_space(written: &mut RawConfig, k: u64, n: u32) {
+fn check_space(raw: &mut RawConfig, k: u64, n: u32) {
     let space = k.checked_mul(u64::from(n));
     if space.is_none_or(|space| space > SPACE_BYTES_MAX) {
         let max = SPACE_BYTES_MAX / u64::from(n) / BLOCK_BYTES * BLOCK_BYTES;
         let text = format!("{k} bytes on each of {n} servers are more than 2^60 in all: write at most {max}");
-        refuse_key(written, "cluster.k", text);
+        reject_key(raw, "cluster.k", text);
     }
 }
 
-fn check_master(written: &mut RawConfig, master: u32) {
-    let listed = written.servers.len();
+fn check_master(raw: &mut RawConfig, master: u32) {
+    let listed = raw.servers.len();
     if listed > 0 && master as usize >= listed {
         let text = format!("{master} is not a server: ids are 0 to {}", listed - 1);
-        refuse_key(written, "snapshot.master", text);
+        reject_key(raw, "snapshot.master", text);
     }
 }
 
-fn check_snapshotters(written: &mut RawConfig) {
-    for id in 0..written.servers.len() {
-        let server = &written.servers[id];
+fn check_snapshotters(raw: &mut RawConfig) {
+    for id in 0..raw.servers.len() {
+        let server = &raw.servers[id];
         if server.snapshot.is_none() {
             let line = server.line;
             let text = "is missing, and snapshots are scheduled: write snapshot = \"host:port\", \
                         or snapshot.every = \"off\"";
-            written.refuse_in_file(line, &format!("server.{id}.snapshot"), text);
+            raw.reject_in_file(line, &format!("server.{id}.snapshot"), text);
         }
     }
 }
 
-fn check_duplicates(written: &mut RawConfig) {
+fn check_duplicates(raw: &mut RawConfig) {
     // Endpoints in use, with their keys.
     let mut taken: BTreeMap<String, String> = BTreeMap::new();
-    for claim in claims(written) {
+    for claim in claims(raw) {
         let EndpointUse { key, endpoint, entry, .. } = &claim;
         let place = match taken.contains_key(endpoint.as_str()) {
             true => endpoint.to_string(),
-            false => claim.place(written),
+            false => claim.place(raw),
         };
         if let Some(by) = taken.get(&place) {
             let text = format!("{endpoint} is already {by}: give each process its own");
-            written.refuse(key, entry, text);
+            raw.reject(key, entry, text);
         } else {
             let line = entry.line.map_or(String::new(), |line| format!(" at line {line}"));
             taken.insert(place, format!("{key}{line}"));
@@ -129,10 +129,10 @@ struct EndpointUse {
 impl EndpointUse {
     /// Returns a text that must be unique among all endpoints. Each machine has a loopback interface of its own, so
     /// servers on different hosts may use the same loopback endpoint for HTTP.
-    fn place(&self, written: &RawConfig) -> String {
+    fn place(&self, raw: &RawConfig) -> String {
         let is_loopback = self.endpoint.ip().is_some_and(|ip| ip.is_loopback());
         let is_loopback = is_loopback || self.endpoint.as_str().starts_with("localhost:");
-        let address = written.servers[self.id].address.as_ref().and_then(|entry| entry.value.endpoint().ok());
+        let address = raw.servers[self.id].address.as_ref().and_then(|entry| entry.value.endpoint().ok());
         match address {
             Some(address) if self.is_http && is_loopback => {
                 let host = address.as_str().rsplit_once(':').map_or("", |(host, _)| host);
@@ -144,9 +144,9 @@ impl EndpointUse {
 }
 
 /// All valid endpoints: first those of the cluster, then those for HTTP.
-fn claims(written: &RawConfig) -> Vec<EndpointUse> {
+fn claims(raw: &RawConfig) -> Vec<EndpointUse> {
     let mut claims = Vec::new();
-    for (id, server) in written.servers.iter().enumerate() {
+    for (id, server) in raw.servers.iter().enumerate() {
         for (name, entry) in [
             ("address", &server.address),
             ("snapshot", &server.snapshot),
@@ -165,7 +165,7 @@ fn claims(written: &RawConfig) -> Vec<EndpointUse> {
 }
 
 /// Adds a problem of a key that has a value.
-fn refuse_key(written: &mut RawConfig, dotted: &str, text: String) {
-    let entry = written.entries[dotted].clone();
-    written.refuse(dotted, &entry, text);
+fn reject_key(raw: &mut RawConfig, dotted: &str, text: String) {
+    let entry = raw.entries[dotted].clone();
+    raw.reject(dotted, &entry, text);
 }

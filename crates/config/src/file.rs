@@ -36,9 +36,9 @@ impl RawConfig {
                 }
                 (section, _) if keys::sections().contains(&section) => {
                     let text = format!("is a section: write [{section}] and its keys below it");
-                    self.refuse_in_file(line, section, text);
+                    self.reject_in_file(line, section, text);
                 }
-                (name, _) => self.refuse_in_file(line, name, keys::unknown_section(name)),
+                (name, _) => self.reject_in_file(line, name, keys::unknown_section(name)),
             }
         }
         Ok(())
@@ -50,7 +50,7 @@ impl RawConfig {
                 Some(key) => {
                     self.entries.insert(key.dotted, RawEntry::typed(value, lines));
                 }
-                None => self.refuse_in_file(
+                None => self.reject_in_file(
                     Some(lines.line(name.span().start)),
                     &format!("{section}.{}", name.get_ref()),
                     keys::unknown_key(section, name.get_ref()),
@@ -63,12 +63,12 @@ impl RawConfig {
         let not_a_list = "is a list: write [[server]] once for each server, \
                           and settings of all servers in [limits]";
         let DeValue::Array(servers) = value else {
-            return self.refuse_in_file(line, "server", not_a_list);
+            return self.reject_in_file(line, "server", not_a_list);
         };
         for (id, server) in servers.iter().enumerate() {
             match server.get_ref() {
                 DeValue::Table(table) => self.apply_server(id, server, table, lines),
-                _ => self.refuse_in_file(line, "server", not_a_list),
+                _ => self.reject_in_file(line, "server", not_a_list),
             }
         }
     }
@@ -84,7 +84,7 @@ impl RawConfig {
                 "snapshot_http" => typed.snapshot_http = Some(entry),
                 other => {
                     let line = Some(lines.line(name.span().start));
-                    self.refuse_in_file(line, &format!("server.{id}.{other}"), unknown_of_server(other));
+                    self.reject_in_file(line, &format!("server.{id}.{other}"), unknown_of_server(other));
                 }
             }
         }
@@ -161,31 +161,31 @@ mod tests {
     use crate::search::Overrides;
     use std::path::Path;
 
-    fn written(text: &str) -> RawConfig {
+    fn raw(text: &str) -> RawConfig {
         RawConfig::new(text, Path::new("mcomp.cfg"), &Overrides::default()).unwrap()
     }
 
     fn problems(text: &str) -> Vec<String> {
-        let written = written(text);
-        written.problems.iter().map(ConfigProblem::to_string).collect()
+        let raw = raw(text);
+        raw.problems.iter().map(ConfigProblem::to_string).collect()
     }
 
     #[test]
     fn values_keep_type_line_and_origin() {
         let text = "[cluster]\nname = \"demo\"\nk = 0x1_000\n\n[client]\nunix = false\ntimeout = 2.5";
-        let written = written(text);
+        let raw = raw(text);
         for (dotted, value, line) in [
             ("cluster.name", Scalar::Text("demo".into()), 2),
             ("cluster.k", Scalar::Integer(4096), 3),
             ("client.unix", Scalar::Boolean(false), 6),
             ("client.timeout", Scalar::Other("float"), 7),
         ] {
-            let entry = &written.entries[dotted];
+            let entry = &raw.entries[dotted];
             assert_eq!((&entry.value, entry.line), (&value, Some(line)), "{dotted}");
             assert_eq!(entry.origin, Origin::File);
         }
-        assert_eq!(written.entries["snapshot.keep"].origin, Origin::Default);
-        assert!(written.problems.is_empty());
+        assert_eq!(raw.entries["snapshot.keep"].origin, Origin::Default);
+        assert!(raw.problems.is_empty());
     }
 
     #[test]
@@ -198,8 +198,8 @@ mod tests {
             ("99999999999999999999999999999999999999999", i128::MAX),
             ("-99999999999999999999999999999999999999999", i128::MIN),
         ] {
-            let written = written(&format!("[cluster]\nk = {typed}"));
-            assert_eq!(written.entries["cluster.k"].value, Scalar::Integer(number));
+            let raw = raw(&format!("[cluster]\nk = {typed}"));
+            assert_eq!(raw.entries["cluster.k"].value, Scalar::Integer(number));
         }
     }
 

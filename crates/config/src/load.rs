@@ -37,8 +37,8 @@ impl Config {
     /// Reads no file. `path` is used in messages, and relative paths in the file begin in its folder.
     pub fn parse(text: &str, path: &Path, overrides: &Overrides) -> Result<Self, ConfigError> {
         let folder = folder(path, overrides.base_dir.as_deref())?;
-        let written = RawConfig::new(text, path, overrides).map_err(|problem| ConfigError::Invalid(vec![problem]))?;
-        check(written, folder).map_err(|mut problems| {
+        let raw = RawConfig::new(text, path, overrides).map_err(|problem| ConfigError::Invalid(vec![problem]))?;
+        check(raw, folder).map_err(|mut problems| {
             problems.sort_by(|a, b| a.place.cmp(&b.place));
             ConfigError::Invalid(problems)
         })
@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_text_file_of_a_sane_length_is_refused() {
+    fn what_is_no_text_file_of_a_sane_length_is_rejected() {
         let (folder, path) = folder_with_file();
         let error = Config::load(&search(&[folder.path()])).unwrap_err();
         assert!(matches!(error, ConfigError::Unreadable { .. }), "{error}");

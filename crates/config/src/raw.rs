@@ -45,28 +45,27 @@ impl RawConfig {
     /// Collects all values. Flags have precedence over variables, variables over the file, and the file over defaults.
     /// Fails if `text` is not TOML.
     pub(crate) fn new(text: &str, path: &Path, overrides: &Overrides) -> Result<Self, ConfigProblem> {
-        let mut written =
-            Self { path: path.into(), entries: BTreeMap::new(), servers: Vec::new(), problems: Vec::new() };
-        written.apply_defaults();
-        written.apply_file(text)?;
-        written.apply_environment(overrides);
-        written.apply_flags(overrides);
-        Ok(written)
+        let mut raw = Self { path: path.into(), entries: BTreeMap::new(), servers: Vec::new(), problems: Vec::new() };
+        raw.apply_defaults();
+        raw.apply_file(text)?;
+        raw.apply_environment(overrides);
+        raw.apply_flags(overrides);
+        Ok(raw)
     }
 
     /// Adds a problem of a value.
-    pub(crate) fn refuse(&mut self, key: &str, entry: &RawEntry, text: impl Into<String>) {
+    pub(crate) fn reject(&mut self, key: &str, entry: &RawEntry, text: impl Into<String>) {
         let place = SourceLocation::new(self.path.clone(), entry.line, &entry.origin);
-        self.refuse_at(place, key, text);
+        self.reject_at(place, key, text);
     }
 
     /// Adds a problem of the file, with its line if there is one.
-    pub(crate) fn refuse_in_file(&mut self, line: Option<usize>, key: &str, text: impl Into<String>) {
+    pub(crate) fn reject_in_file(&mut self, line: Option<usize>, key: &str, text: impl Into<String>) {
         let path = self.path.clone();
-        self.refuse_at(SourceLocation::File { path, line }, key, text);
+        self.reject_at(SourceLocation::File { path, line }, key, text);
     }
 
-    fn refuse_at(&mut self, place: SourceLocation, key: &str, text: impl Into<String>) {
+    fn reject_at(&mut self, place: SourceLocation, key: &str, text: impl Into<String>) {
         self.problems.push(ConfigProblem { place, key: key.into(), text: text.into() });
     }
 
@@ -92,8 +91,8 @@ impl RawConfig {
         match (keys::of_variable(name), value.to_str()) {
             (None, _) => {}
             (Some(Ok(key)), Some(text)) => self.lay(key, text, Origin::Variable(name.into())),
-            (Some(Ok(key)), None) => self.refuse_at(place, key.dotted, "is not UTF-8 text"),
-            (Some(Err(why)), _) => self.refuse_at(place, "", why),
+            (Some(Ok(key)), None) => self.reject_at(place, key.dotted, "is not UTF-8 text"),
+            (Some(Err(why)), _) => self.reject_at(place, "", why),
         }
     }
 
@@ -102,7 +101,7 @@ impl RawConfig {
             let (section, name) = dotted.split_once('.').unwrap_or((dotted, ""));
             match keys::find(section, name) {
                 Some(key) => self.lay(key, text, Origin::Flag),
-                None => self.refuse_at(SourceLocation::Flag, dotted, unknown_flag(section, name)),
+                None => self.reject_at(SourceLocation::Flag, dotted, unknown_flag(section, name)),
             }
         }
     }
@@ -136,7 +135,7 @@ fn unknown_flag(section: &str, name: &str) -> String {
 mod tests {
     use super::*;
 
-    fn written(text: &str, overrides: &Overrides) -> RawConfig {
+    fn raw(text: &str, overrides: &Overrides) -> RawConfig {
         RawConfig::new(text, Path::new("mcomp.cfg"), overrides).unwrap()
     }
 
@@ -157,7 +156,7 @@ mod tests {
                 .to_vec(),
             base_dir: None,
         };
-        let written = written(file, &overrides);
+        let raw = raw(file, &overrides);
         let variable = |name: &str| Origin::Variable(name.into());
         for (dotted, text, origin) in [
             ("client.timeout", "\"4s\"", Origin::Flag),
@@ -165,7 +164,7 @@ mod tests {
             ("client.unix", "true", Origin::File),
             ("client.checksum", "\"auto\"", Origin::Default),
         ] {
-            let entry = &written.entries[dotted];
+            let entry = &raw.entries[dotted];
             assert_eq!((entry.value.to_string().as_str(), &entry.origin), (text, &origin));
         }
     }
@@ -181,8 +180,8 @@ mod tests {
             ],
             base_dir: None,
         };
-        let written = written("", &overrides);
-        let messages: Vec<String> = written.problems.iter().map(ConfigProblem::to_string).collect();
+        let raw = raw("", &overrides);
+        let messages: Vec<String> = raw.problems.iter().map(ConfigProblem::to_string).collect();
         assert_eq!(
             messages,
             [
@@ -200,7 +199,7 @@ mod tests {
         use std::os::unix::ffi::OsStringExt;
         let value = std::ffi::OsString::from_vec(vec![0xff]);
         let overrides = Overrides { environment: vec![("MCOMP_CLUSTER_NAME".into(), value)], ..Overrides::default() };
-        let message = written("", &overrides).problems[0].to_string();
+        let message = raw("", &overrides).problems[0].to_string();
         assert_eq!(message, "$MCOMP_CLUSTER_NAME: cluster.name: is not UTF-8 text");
     }
 }

@@ -120,7 +120,7 @@ impl MetadataState {
             return Err(invalid(message));
         }
         let origin = session.origin;
-        let window = if self.check_memory(origin).is_ok() { limits::MAX_UNANSWERED } else { FULL_WINDOW };
+        let window = if self.check_memory(origin).is_ok() { limits::MAX_IN_FLIGHT } else { FULL_WINDOW };
         let known = self.change_session(id, |session| match request.number {
             FIRST_WAIT.. => session.waits.begin(request),
             _ => session.begin(request, window as u64),

@@ -32,7 +32,7 @@ pub trait ConnectionHandler {
     fn serve(&self, stream: Stream, origin: PeerOrigin) -> Result<(), AcceptError>;
 
     /// Counts a rejected connection. Returns the sentence for the peer.
-    fn refused(&self, why: &AcceptError) -> String;
+    fn rejected(&self, why: &AcceptError) -> String;
 
     /// Whether the process stops. Its listener is closed then.
     fn is_stopping(&self) -> bool;
@@ -113,7 +113,7 @@ impl<H: ConnectionHandler> Acceptor<'_, H> {
         let Ok(origin) = stream.origin() else { return };
         let socket = stream.handle();
         if let Err(why) = self.host.serve(stream, origin) {
-            self.refuse(socket, &why);
+            self.reject(socket, &why);
         }
     }
 
@@ -140,7 +140,7 @@ impl<H: ConnectionHandler> Acceptor<'_, H> {
             self.spare = spare();
             match self.spare {
                 Some(_) => self.admit(stream),
-                None => self.refuse(stream.handle(), &AcceptError::OpenFiles),
+                None => self.reject(stream.handle(), &AcceptError::OpenFiles),
             }
             // Without a spare, the socket that was just rejected holds the last file descriptor.
             if self.spare.is_none() {
@@ -157,8 +157,8 @@ impl<H: ConnectionHandler> Acceptor<'_, H> {
 
     /// Sends the reason. The frame has neither TLS nor a MAC, because no handshake has taken place, and waiting for one
     /// would block the loop.
-    fn refuse(&mut self, mut socket: Stream, why: &AcceptError) {
-        let message = self.host.refused(why);
+    fn reject(&mut self, mut socket: Stream, why: &AcceptError) {
+        let message = self.host.rejected(why);
         let mut out = Vec::new();
         error_frame(&mut out, Kind::Hello as u8, 0, Status::Busy, &message);
         // The frame fits into any socket buffer, so this does not block. An error means that the peer has left.
@@ -196,7 +196,7 @@ mod tests {
             self.results.lock().unwrap().pop().unwrap_or(Ok(()))
         }
 
-        fn refused(&self, why: &AcceptError) -> String {
+        fn rejected(&self, why: &AcceptError) -> String {
             self.served.lock().unwrap().pop();
             why.to_string()
         }
@@ -224,16 +224,16 @@ mod tests {
 
     /// Message of the only frame before the end of the stream.
     fn reason(stream: &mut Stream) -> String {
-        let mut inbox = ReceiveBuffer::new(512);
+        let mut input = ReceiveBuffer::new(512);
         let frame = loop {
-            match inbox.take().unwrap() {
+            match input.take().unwrap() {
                 Some(frame) => break frame,
-                None => assert_ne!(inbox.fill(stream).unwrap(), 0, "closed without a reason"),
+                None => assert_ne!(input.fill(stream).unwrap(), 0, "closed without a reason"),
             }
         };
         assert_eq!((frame.header.kind, frame.header.status), (Kind::Hello as u8, Status::Busy as u16));
-        let message = String::from_utf8(inbox.body(&frame).to_vec()).unwrap();
-        assert_eq!(inbox.fill(stream).unwrap(), 0, "the stream ends after the frame");
+        let message = String::from_utf8(input.body(&frame).to_vec()).unwrap();
+        assert_eq!(input.fill(stream).unwrap(), 0, "the stream ends after the frame");
         message
     }
 

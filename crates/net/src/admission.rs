@@ -18,7 +18,7 @@ use serde::de::DeserializeOwned;
 use crate::auth::{FrameSigner, FrameVerifier, Keyring, ServerProof};
 use crate::frame::{FrameEncoder, ReceiveBuffer};
 use crate::peer::check_role_without_secret;
-use crate::refusals::{Rejection, RejectionCause};
+use crate::rejections::{Rejection, RejectionCause};
 use crate::stream::Stream;
 
 /// State of a handshake.
@@ -108,7 +108,7 @@ impl FrameKeys {
     /// Gives all later frames of both directions a MAC, and ends the limit on replies.
     pub fn install(self, input: &mut ReceiveBuffer, encoder: &mut FrameEncoder, unproven: &mut UnprovenBytes) {
         input.set_opener(self.verifier);
-        encoder.sealer = Some(self.signer);
+        encoder.signer = Some(self.signer);
         unproven.0 = None;
     }
 }

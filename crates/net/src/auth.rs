@@ -4,17 +4,15 @@
 //! frame carries a MAC: a keyed hash over its number, its header and its body. Each direction has its own key. A frame
 //! that was changed, omitted, repeated, reordered, or returned to its sender has a wrong MAC, and ends the connection.
 //!
-//! Names in the code and the flag SEALED say *seal* for the MAC of a frame.
-//!
 //! Leaves out: encryption, which is the task of [`tls`](crate::tls). `blake3` compares hashes in constant time.
 
 mod file;
 mod handshake;
 mod keyring;
-mod seal;
+mod mac;
 
 pub use file::SecretError;
 pub use handshake::ClientProof;
 pub(crate) use handshake::ServerProof;
 pub use keyring::{BadSecret, Key, Keyring, MAX_KEYS};
-pub use seal::{FrameSigner, FrameVerifier, SEAL_LEN};
+pub use mac::{FrameSigner, FrameVerifier, MAC_LEN};

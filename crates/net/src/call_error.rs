@@ -25,10 +25,10 @@ pub enum CallError {
     Frame(#[from] FrameError),
     /// The reply is malformed. The request may have been executed.
     #[error("unexpected reply: {0}")]
-    Answer(String),
+    BadReply(String),
     /// The server rejected the request. It had no effect.
     #[error("{message}")]
-    Refused {
+    Rejected {
         /// Reason as a status.
         status: Status,
         /// Reason as a sentence.
@@ -38,12 +38,12 @@ pub enum CallError {
 
 impl From<Malformed> for CallError {
     fn from(error: Malformed) -> CallError {
-        CallError::Answer(error.to_string())
+        CallError::BadReply(error.to_string())
     }
 }
 
 pub(crate) fn denied(message: impl Into<String>) -> CallError {
-    CallError::Refused { status: Status::Denied, message: message.into() }
+    CallError::Rejected { status: Status::Denied, message: message.into() }
 }
 
 pub(crate) fn closed() -> io::Error {

@@ -14,7 +14,7 @@ use mcomp_wire::{Corrections, FrameError, Header, Kind, Status, flags, limits};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::auth::{ClientProof, Keyring, SEAL_LEN};
+use crate::auth::{ClientProof, Keyring, MAC_LEN};
 use crate::call_error::{CallError, closed, denied};
 use crate::cancel::{is_cancelled, is_timeout};
 use crate::frame::{FillResult, FrameEncoder, ReceiveBuffer, ReceivedFrame};
@@ -53,7 +53,7 @@ pub enum ConnectError {
     },
     /// The server rejected the connection.
     #[error("{endpoint} refused: {message}")]
-    Refused {
+    Rejected {
         /// The endpoint.
         endpoint: Endpoint,
         /// Reason as a status.
@@ -82,15 +82,15 @@ impl ConnectError {
     }
 }
 
-/// A connection after its handshake. After any error except [`CallError::Refused`], it must be closed.
+/// A connection after its handshake. After any error except [`CallError::Rejected`], it must be closed.
 #[derive(Debug)]
 pub struct Connection {
     stream: Stream,
     endpoint: Endpoint,
-    inbox: ReceiveBuffer,
+    input: ReceiveBuffer,
     out: Vec<u8>,
-    finish: FrameEncoder,
-    greeting: HandshakeInfo,
+    encoder: FrameEncoder,
+    handshake: HandshakeInfo,
     timeouts: Timeouts,
     spin: Duration,
     next_id: u64,
@@ -109,11 +109,11 @@ impl Connection {
         endpoint: &Endpoint,
         hello: &Hello,
         timeouts: Timeouts,
-        trust: Credentials<'_>,
+        credentials: Credentials<'_>,
     ) -> Result<Connection, ConnectError> {
         let failed = |error| handshake_error(endpoint, error, timeouts);
         let stream = Stream::connect(endpoint, timeouts.connect).map_err(|error| failed(error.into()))?;
-        Connection::over(stream, endpoint, hello, timeouts, trust, &Cancellation::default()).map_err(failed)
+        Connection::over(stream, endpoint, hello, timeouts, credentials, &Cancellation::default()).map_err(failed)
     }
 
     /// Performs the handshake on a socket that is connected to `endpoint`.
@@ -122,17 +122,17 @@ impl Connection {
         endpoint: &Endpoint,
         hello: &Hello,
         timeouts: Timeouts,
-        trust: Credentials<'_>,
+        credentials: Credentials<'_>,
         cancellation: &Cancellation,
     ) -> Result<Connection, CallError> {
-        check_server_user(&stream, trust)?;
+        check_server_user(&stream, credentials)?;
         let mut connection = Connection {
-            stream: stream.secure(trust.tls, endpoint, timeouts.connect, cancellation)?,
+            stream: stream.secure(credentials.tls, endpoint, timeouts.connect, cancellation)?,
             endpoint: endpoint.clone(),
-            inbox: ReceiveBuffer::new(limits::MAX_BODY),
+            input: ReceiveBuffer::new(limits::MAX_BODY),
             out: Vec::new(),
-            finish: FrameEncoder::default(),
-            greeting: HandshakeInfo { welcome: Welcome::default(), checksum: false },
+            encoder: FrameEncoder::default(),
+            handshake: HandshakeInfo { welcome: Welcome::default(), checksum: false },
             timeouts,
             spin: Duration::ZERO,
             next_id: 0,
@@ -140,11 +140,11 @@ impl Connection {
             process: std::process::id(),
         };
         connection.set_request_timeout(timeouts.connect)?;
-        let mut welcome = connection.shake_hands(hello, trust.keyring)?;
+        let mut welcome = connection.shake_hands(hello, credentials.keyring)?;
         // Features that this side has not requested are not in use.
         welcome.features &= hello.features;
-        connection.finish.checksum = welcome.features & features::CHECKSUM != 0;
-        connection.greeting = HandshakeInfo { checksum: connection.finish.checksum, welcome };
+        connection.encoder.checksum = welcome.features & features::CHECKSUM != 0;
+        connection.handshake = HandshakeInfo { checksum: connection.encoder.checksum, welcome };
         connection.set_request_timeout(timeouts.request)?;
         Ok(connection)
     }
@@ -154,7 +154,7 @@ impl Connection {
             // A server that requires a proof cuts its sentence to the bytes that it has received. So this side explains
             // the rejection.
             None => self.call(Kind::Hello, hello).map_err(|error| match error {
-                CallError::Refused { status: Status::Denied, ref message } if is_secret_required(message) => denied(
+                CallError::Rejected { status: Status::Denied, ref message } if is_secret_required(message) => denied(
                     "it requires a secret, and this side has none: set security.secret_file to that of the cluster",
                 ),
                 error => error,
@@ -169,27 +169,27 @@ impl Connection {
         let body = control::encode(&hello);
         let id = self.start(Kind::Hello, &body)?;
         prover.sent(&self.header(Kind::Hello, id).for_body(&body, false), &body);
-        let (header, answer) = self.next_answer()?;
+        let (header, reply) = self.next_reply()?;
         if header.kind != Kind::Challenge as u8 {
             return Err(denied(
                 "it has no secret, and this side has one: set security.secret_file there too, or check the address",
             ));
         }
-        let challenge: Challenge = control::decode(answer)?;
-        let Some((prove, sealer, opener)) = prover.prove(&header, answer, &challenge) else {
+        let challenge: Challenge = control::decode(reply)?;
+        let Some((prove, signer, verifier)) = prover.prove(&header, reply, &challenge) else {
             let role = hello.role;
             return Err(denied(format!(
                 "it accepts no key that this side has for the role {role}: check security.secret_file on both sides"
             )));
         };
         let id = self.start(Kind::Prove, &control::encode(&prove))?;
-        self.finish.sealer = Some(sealer);
-        self.await_sealed()?;
-        self.inbox.set_opener(opener);
-        let (header, welcome) = self.next_answer()?;
+        self.encoder.signer = Some(signer);
+        self.await_with_mac()?;
+        self.input.set_opener(verifier);
+        let (header, welcome) = self.next_reply()?;
         match (header.kind, header.request_id) == (Kind::Prove as u8, id) {
             true => Ok(control::decode(welcome)?),
-            false => Err(CallError::Answer(format!("expected a welcome, got {header}"))),
+            false => Err(CallError::BadReply(format!("expected a welcome, got {header}"))),
         }
     }
 
@@ -197,13 +197,13 @@ impl Connection {
     ///
     /// Until the proof is accepted, a rejection has no MAC, so any process may have sent it. A reply with the status OK
     /// must have a MAC.
-    fn await_sealed(&mut self) -> Result<(), CallError> {
+    fn await_with_mac(&mut self) -> Result<(), CallError> {
         let deadline = Instant::now() + self.timeouts.request;
         loop {
-            match self.inbox.peek()? {
-                Some(header) if header.flags & flags::SEALED != 0 => return Ok(()),
+            match self.input.peek()? {
+                Some(header) if header.flags & flags::MAC != 0 => return Ok(()),
                 Some(header) if Status::from_wire(header.status) == Status::Ok => {
-                    return Err(FrameError::Seal("is missing").into());
+                    return Err(FrameError::Mac("is missing").into());
                 }
                 Some(_) => return self.receive(deadline).map(drop),
                 None => self.fill(deadline)?,
@@ -212,8 +212,8 @@ impl Connection {
     }
 
     /// Result of the handshake.
-    pub fn greeting(&self) -> &HandshakeInfo {
-        &self.greeting
+    pub fn handshake(&self) -> &HandshakeInfo {
+        &self.handshake
     }
 
     /// Endpoint to which the socket is connected.
@@ -229,7 +229,7 @@ impl Connection {
 
     /// Receives at most `bytes` of a reply in one call, because other threads on the same core may have to wait for it.
     pub fn set_most_at_once(&mut self, bytes: usize) {
-        self.inbox.set_most_at_once(bytes);
+        self.input.set_most_at_once(bytes);
     }
 
     /// Sets how long a thread polls for a reply before it sleeps. It is zero at first.
@@ -239,8 +239,8 @@ impl Connection {
 
     /// Sends a control request, and waits for the reply.
     pub fn call<Q: Serialize, A: DeserializeOwned>(&mut self, kind: Kind, request: &Q) -> Result<A, CallError> {
-        let (_, answer) = self.call_raw(kind, &control::encode(request))?;
-        Ok(control::decode(answer)?)
+        let (_, reply) = self.call_raw(kind, &control::encode(request))?;
+        Ok(control::decode(reply)?)
     }
 
     /// Sends a request, and waits for the reply. Both are bytes.
@@ -249,50 +249,50 @@ impl Connection {
         let deadline = Instant::now() + self.timeouts.request;
         let received = self.receive(deadline)?;
         if received.header.request_id != id || received.header.kind != kind as u8 {
-            return Err(CallError::Answer(format!("expected {kind} {id}, got {}", received.header)));
+            return Err(CallError::BadReply(format!("expected {kind} {id}, got {}", received.header)));
         }
-        Ok((received.header, self.inbox.body(&received)))
+        Ok((received.header, self.input.body(&received)))
     }
 
-    /// Sends a request, and returns its id. Take the replies with [`Connection::next_answer`].
+    /// Sends a request, and returns its id. Take the replies with [`Connection::next_reply`].
     pub fn start(&mut self, kind: Kind, body: &[u8]) -> Result<u64, CallError> {
         self.next_id += 1;
-        let header = self.header(kind, self.next_id).for_body(body, self.finish.checksum);
+        let header = self.header(kind, self.next_id).for_body(body, self.encoder.checksum);
         self.send(header, &[body])?;
         Ok(self.next_id)
     }
 
     /// Waits for the next frame of a reply. `Header::has_more` tells whether another one follows.
-    pub fn next_answer(&mut self) -> Result<(Header, &[u8]), CallError> {
+    pub fn next_reply(&mut self) -> Result<(Header, &[u8]), CallError> {
         let received = self.receive(Instant::now() + self.timeouts.request)?;
-        Ok((received.header, self.inbox.body(&received)))
+        Ok((received.header, self.input.body(&received)))
     }
 
     /// Header of a request, with the restore epoch of the handshake.
     pub fn header(&self, kind: Kind, request_id: u64) -> Header {
-        let restore_epoch = self.greeting.welcome.restore_epoch;
+        let restore_epoch = self.handshake.welcome.restore_epoch;
         Header { kind: kind as u8, request_id, restore_epoch, ..Header::default() }
     }
 
     /// Completes the frame that begins at `at` of `out`. Send it with [`Connection::send_frames`].
     pub fn finish_frame(&mut self, out: &mut Vec<u8>, at: usize, header: Header) {
-        self.finish.frame(out, at, header);
+        self.encoder.frame(out, at, header);
     }
 
     /// Completes a frame whose body is in parts. Returns its header, and the MAC that follows the body, if frames have
     /// one.
-    pub fn finish_parts(&mut self, header: Header, parts: &[&[u8]]) -> (Header, Option<[u8; SEAL_LEN]>) {
-        let mut header = header.for_parts(parts, self.finish.checksum);
-        let seal = self.finish.seal(&mut header, parts);
-        (header, seal)
+    pub fn finish_parts(&mut self, header: Header, parts: &[&[u8]]) -> (Header, Option<[u8; MAC_LEN]>) {
+        let mut header = header.for_parts(parts, self.encoder.checksum);
+        let mac = self.encoder.sign(&mut header, parts);
+        (header, mac)
     }
 
     /// Sends a header and its body, which is in parts, with as few system calls as the kernel allows.
     pub fn send(&mut self, mut header: Header, parts: &[&[u8]]) -> Result<(), CallError> {
         let size: usize = parts.iter().map(|part| part.len()).sum();
         debug_assert_eq!(size, header.length as usize);
-        let seal = self.finish.seal(&mut header, parts);
-        let seal: &[u8] = seal.as_ref().map_or(&[], |seal| seal);
+        let mac = self.encoder.sign(&mut header, parts);
+        let mac: &[u8] = mac.as_ref().map_or(&[], |mac| mac);
         // Up to this size, copying costs less than a vectored write.
         const COPIED: usize = 4096 + 64;
         self.out.clear();
@@ -301,13 +301,13 @@ impl Connection {
             for part in parts {
                 self.out.extend_from_slice(part);
             }
-            self.out.extend_from_slice(seal);
+            self.out.extend_from_slice(mac);
             write_all(&mut self.stream, &self.cancellation, self.timeouts.request, &mut [IoSlice::new(&self.out)])
         } else {
             let mut slices: Vec<IoSlice<'_>> = Vec::with_capacity(parts.len() + 2);
             slices.push(IoSlice::new(&self.out));
             slices.extend(parts.iter().map(|part| IoSlice::new(part)));
-            slices.push(IoSlice::new(seal));
+            slices.push(IoSlice::new(mac));
             write_all(&mut self.stream, &self.cancellation, self.timeouts.request, &mut slices)
         }
     }
@@ -336,8 +336,8 @@ impl Connection {
         match Status::from_wire(received.header.status) {
             Status::Ok => Ok(received),
             status => {
-                let message = limits::sentence(self.inbox.body(&received));
-                Err(CallError::Refused { status, message })
+                let message = limits::sentence(self.input.body(&received));
+                Err(CallError::Rejected { status, message })
             }
         }
     }
@@ -362,7 +362,7 @@ impl Connection {
                 return Ok((received, file));
             }
             self.check_deadline(deadline)?;
-            match self.inbox.fill(&mut WithFile { stream: &self.stream, file: &mut file }) {
+            match self.input.fill(&mut WithFile { stream: &self.stream, file: &mut file }) {
                 Ok(0) => return Err(closed().into()),
                 Ok(_) => {}
                 Err(error) => self.go_on_after(error, deadline)?,
@@ -384,11 +384,11 @@ impl Connection {
         target: &mut [u8],
     ) -> Result<Option<ReceivedFrame>, CallError> {
         self.cancellation.check_again()?;
-        let corrects = self.greeting.welcome.features & features::CORRECTIONS != 0;
+        let corrects = self.handshake.welcome.features & features::CORRECTIONS != 0;
         let is_match = |header: &Header| {
             let status = Status::from_wire(header.status);
             (header.request_id, header.kind, status) == (id, kind as u8, Status::Ok)
-                && header.flags & flags::ANSWER != 0
+                && header.flags & flags::REPLY != 0
                 && (corrects || !header.has_more())
         };
         loop {
@@ -396,7 +396,7 @@ impl Connection {
                 if !received.header.has_more() || !is_match(&received.header) {
                     return Ok(Some(received));
                 }
-                let body = self.inbox.body(&received);
+                let body = self.input.body(&received);
                 if body.len() != target.len() {
                     return Ok(Some(received));
                 }
@@ -404,13 +404,13 @@ impl Connection {
                 return self.correct(deadline, id, kind, target);
             }
             // A MAC follows the body, so the whole frame is received first.
-            if self.inbox.is_mid_frame() || self.inbox.is_sealed() {
+            if self.input.is_mid_frame() || self.input.has_mac() {
                 self.fill(deadline)?;
                 continue;
             }
             let stream = &mut BusyPollSocket::new(&mut self.stream, self.spin);
-            match self.inbox.fill_around(stream, target, is_match) {
-                Ok(FillResult::Inbox) => {}
+            match self.input.fill_around(stream, target, is_match) {
+                Ok(FillResult::Buffer) => {}
                 Ok(FillResult::Body { header, received }) => {
                     self.receive_rest(deadline, &mut target[received..])?;
                     header.check_body(target)?;
@@ -439,15 +439,15 @@ impl Connection {
             if let Some(received) = self.take()? {
                 break received;
             }
-            if self.inbox.is_mid_frame() {
+            if self.input.is_mid_frame() {
                 self.fill(deadline)?;
                 continue;
             }
             self.check_deadline(deadline)?;
             // Usually there are no corrections, so only the header is received. The bytes after it stay in the socket,
             // because they may belong to another large read.
-            match self.inbox.fill_around(&mut BusyPollSocket::new(&mut self.stream, self.spin), &mut [], is_last) {
-                Ok(FillResult::Inbox) => {}
+            match self.input.fill_around(&mut BusyPollSocket::new(&mut self.stream, self.spin), &mut [], is_last) {
+                Ok(FillResult::Buffer) => {}
                 Ok(FillResult::Body { .. }) => return Ok(None),
                 Ok(FillResult::End) => return Err(closed().into()),
                 Err(error) => self.go_on_after(error, deadline)?,
@@ -456,15 +456,15 @@ impl Connection {
         if !is_last(&received.header) {
             return Ok(Some(received));
         }
-        Corrections::parse(self.inbox.body(&received), target.len())?.apply(target);
+        Corrections::parse(self.input.body(&received), target.len())?.apply(target);
         Ok(None)
     }
 
     /// Next complete frame among the received bytes, which must be a reply.
     #[inline]
     fn take(&mut self) -> Result<Option<ReceivedFrame>, CallError> {
-        match self.inbox.take() {
-            Ok(Some(received)) if received.header.flags & flags::ANSWER == 0 => Err(not_a_reply(&received.header)),
+        match self.input.take() {
+            Ok(Some(received)) if received.header.flags & flags::REPLY == 0 => Err(not_a_reply(&received.header)),
             Ok(received) => Ok(received),
             Err(error) => Err(error.into()),
         }
@@ -472,10 +472,10 @@ impl Connection {
 
     /// Receives into the buffer. Returns without new bytes if only a part of the time until the deadline is over.
     fn fill(&mut self, deadline: Instant) -> Result<(), CallError> {
-        if self.inbox.is_mid_frame() {
+        if self.input.is_mid_frame() {
             self.check_deadline(deadline)?;
         }
-        match self.inbox.fill(&mut BusyPollSocket::new(&mut self.stream, self.spin)) {
+        match self.input.fill(&mut BusyPollSocket::new(&mut self.stream, self.spin)) {
             Ok(0) => Err(closed().into()),
             Ok(_) => Ok(()),
             Err(error) => self.go_on_after(error, deadline),
@@ -503,12 +503,12 @@ impl Connection {
 
     /// Whether bytes of a further frame were received already. poll(2) of the socket does not report them.
     pub fn has_buffered(&self) -> bool {
-        self.inbox.is_mid_frame() || self.stream.has_buffered()
+        self.input.is_mid_frame() || self.stream.has_buffered()
     }
 
     /// Body of the last received frame.
     pub fn body(&self, received: &ReceivedFrame) -> &[u8] {
-        self.inbox.body(received)
+        self.input.body(received)
     }
 
     /// The socket, to check its state or to get another handle.
@@ -521,7 +521,7 @@ impl Connection {
         if self.is_copy() {
             return;
         }
-        let header = self.header(Kind::Bye, 0).for_body(&[], self.finish.checksum);
+        let header = self.header(Kind::Bye, 0).for_body(&[], self.encoder.checksum);
         // BYE is optional: without it, the server deletes the session a little later.
         let _ = self.set_request_timeout(Duration::from_millis(10));
         let _ = self.send(header, &[]);
@@ -600,7 +600,7 @@ fn write_all(
 
 #[cold]
 fn not_a_reply(header: &Header) -> CallError {
-    CallError::Answer(format!("a request instead of a reply: {header}"))
+    CallError::BadReply(format!("a request instead of a reply: {header}"))
 }
 
 /// A Unix socket that can also receive a file descriptor.
@@ -621,10 +621,10 @@ pub(crate) fn handshake_error(endpoint: &Endpoint, error: CallError, timeouts: T
     if let CallError::Lost(source) = &error
         && let Some((status, message)) = tls::objection(source)
     {
-        return ConnectError::Refused { endpoint, status, message };
+        return ConnectError::Rejected { endpoint, status, message };
     }
     match error {
-        CallError::Refused { status, message } => ConnectError::Refused { endpoint, status, message },
+        CallError::Rejected { status, message } => ConnectError::Rejected { endpoint, status, message },
         CallError::Cancelled(cancelled) => ConnectError::Cancelled(cancelled),
         CallError::Lost(source) if is_cancelled(&source) => ConnectError::Cancelled(Cancelled),
         CallError::Lost(source) => ConnectError::Unreachable { endpoint, source },
@@ -632,7 +632,7 @@ pub(crate) fn handshake_error(endpoint: &Endpoint, error: CallError, timeouts: T
             let source = io::Error::new(io::ErrorKind::TimedOut, format!("no handshake within {:?}", timeouts.connect));
             ConnectError::Unreachable { endpoint, source }
         }
-        CallError::Frame(_) | CallError::Answer(_) => ConnectError::Protocol { endpoint, message: error.to_string() },
+        CallError::Frame(_) | CallError::BadReply(_) => ConnectError::Protocol { endpoint, message: error.to_string() },
     }
 }
 

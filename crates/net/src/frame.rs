@@ -9,7 +9,7 @@ use std::ops::Range;
 
 use mcomp_wire::{FrameError, HEADER_LEN, Header, Kind, Status, flags, limits};
 
-use crate::auth::{FrameSigner, FrameVerifier, SEAL_LEN};
+use crate::auth::{FrameSigner, FrameVerifier, MAC_LEN};
 
 /// Buffer size of a connection that sends small frames.
 const SMALL: usize = 16 << 10;
@@ -49,7 +49,7 @@ pub enum FillResult {
     /// End of the stream.
     End,
     /// Bytes that are in the buffer now.
-    Inbox,
+    Buffer,
     /// The wanted frame: its header, and the beginning of its body.
     Body {
         /// Header of the frame.
@@ -107,7 +107,7 @@ impl ReceiveBuffer {
     }
 
     /// Whether frames must have a MAC.
-    pub fn is_sealed(&self) -> bool {
+    pub fn has_mac(&self) -> bool {
         self.verifier.is_some()
     }
 
@@ -120,18 +120,18 @@ impl ReceiveBuffer {
                 Some(bytes) => {
                     let header = Header::parse(bytes)?;
                     header.check_length(self.max_body)?;
-                    self.check_sealed(&header)?;
+                    self.check_with_mac(&header)?;
                     header
                 }
             },
         };
         let body = self.start + HEADER_LEN..self.start + HEADER_LEN + header.length as usize;
-        let end = body.end + self.seal_len();
+        let end = body.end + self.mac_len();
         if end > self.end {
             self.pending = Some(header);
             return Ok(None);
         }
-        self.check_seal(body.clone())?;
+        self.check_mac(body.clone())?;
         header.check_body(&self.buffer[body.clone()])?;
         self.pending = None;
         self.last = end - self.start;
@@ -146,28 +146,28 @@ impl ReceiveBuffer {
     }
 
     /// Bytes of the MAC that follows each body.
-    fn seal_len(&self) -> usize {
-        if self.verifier.is_some() { SEAL_LEN } else { 0 }
+    fn mac_len(&self) -> usize {
+        if self.verifier.is_some() { MAC_LEN } else { 0 }
     }
 
-    /// Rejects a frame whose flag SEALED does not match what the handshake agreed on. The flag says that the frame has
+    /// Rejects a frame whose flag MAC does not match what the handshake agreed on. The flag says that the frame has
     /// a MAC.
-    fn check_sealed(&self, header: &Header) -> Result<(), FrameError> {
-        match (header.flags & flags::SEALED != 0, self.verifier.is_some()) {
-            (true, false) => Err(FrameError::Seal("was not agreed on")),
-            (false, true) => Err(FrameError::Seal("is missing")),
+    fn check_with_mac(&self, header: &Header) -> Result<(), FrameError> {
+        match (header.flags & flags::MAC != 0, self.verifier.is_some()) {
+            (true, false) => Err(FrameError::Mac("was not agreed on")),
+            (false, true) => Err(FrameError::Mac("is missing")),
             _ => Ok(()),
         }
     }
 
     /// Checks the MAC after `body`, if frames have one. The whole frame has been received.
-    fn check_seal(&mut self, body: Range<usize>) -> Result<(), FrameError> {
+    fn check_mac(&mut self, body: Range<usize>) -> Result<(), FrameError> {
         let Some(verifier) = &mut self.verifier else { return Ok(()) };
         let header = &self.buffer[body.start - HEADER_LEN..body.start];
-        let seal = self.buffer[body.end..].first_chunk::<SEAL_LEN>().expect("the frame is complete");
-        match verifier.open(header, &self.buffer[body], seal) {
+        let mac = self.buffer[body.end..].first_chunk::<MAC_LEN>().expect("the frame is complete");
+        match verifier.open(header, &self.buffer[body], mac) {
             true => Ok(()),
-            false => Err(FrameError::Seal("is wrong")),
+            false => Err(FrameError::Mac("is wrong")),
         }
     }
 
@@ -202,7 +202,7 @@ impl ReceiveBuffer {
         wanted: impl Fn(&Header) -> bool,
     ) -> io::Result<FillResult> {
         debug_assert!(
-            !self.is_mid_frame() && !self.is_sealed(),
+            !self.is_mid_frame() && !self.has_mac(),
             "the header must come first, and no MAC may follow the body"
         );
         let mut head = [0; HEADER_LEN];
@@ -218,7 +218,7 @@ impl ReceiveBuffer {
         if received >= HEADER_LEN
             && let Ok(header) = Header::parse(&head)
             && header.length as usize == target.len()
-            && self.check_sealed(&header).is_ok()
+            && self.check_with_mac(&header).is_ok()
             && wanted(&header)
         {
             return Ok(FillResult::Body { header, received: received - HEADER_LEN });
@@ -226,7 +226,7 @@ impl ReceiveBuffer {
         let (head, body) = (&head[..received.min(HEADER_LEN)], &target[..received.saturating_sub(HEADER_LEN)]);
         self.put(head);
         self.put(body);
-        Ok(FillResult::Inbox)
+        Ok(FillResult::Buffer)
     }
 
     /// Appends bytes that were received elsewhere.
@@ -292,7 +292,7 @@ impl ReceiveBuffer {
     /// Buffer size that the pending frame or the next burst needs.
     fn wanted(&self) -> usize {
         match self.pending {
-            Some(header) => HEADER_LEN + header.length as usize + self.seal_len(),
+            Some(header) => HEADER_LEN + header.length as usize + self.mac_len(),
             None if self.filled => SMALL,
             None => FIRST,
         }
@@ -308,7 +308,7 @@ impl ReceiveBuffer {
         if wanted <= self.buffer.len() {
             return self.buffer.len();
         }
-        let max = HEADER_LEN + self.max_body.max(SMALL) + self.seal_len() + PAGE;
+        let max = HEADER_LEN + self.max_body.max(SMALL) + self.mac_len() + PAGE;
         wanted.next_power_of_two().min(max).max(wanted)
     }
 
@@ -352,34 +352,34 @@ pub struct FrameEncoder {
     /// Whether bodies have a checksum.
     pub checksum: bool,
     /// Creates the MACs of the frames, if the connection is authenticated.
-    pub sealer: Option<FrameSigner>,
+    pub signer: Option<FrameSigner>,
 }
 
 impl FrameEncoder {
     /// Completes the frame that begins at `at`: writes its header, and appends its MAC. Everything after the header is
     /// the body.
     pub fn frame(&mut self, out: &mut Vec<u8>, at: usize, mut header: Header) {
-        let Some(sealer) = &mut self.sealer else { return finish_frame(out, at, header, self.checksum) };
-        header.flags |= flags::SEALED;
+        let Some(signer) = &mut self.signer else { return finish_frame(out, at, header, self.checksum) };
+        header.flags |= flags::MAC;
         finish_frame(out, at, header, self.checksum);
-        let seal = sealer.seal(&out[at..at + HEADER_LEN], &[&out[at + HEADER_LEN..]]);
-        out.extend_from_slice(&seal);
+        let mac = signer.sign(&out[at..at + HEADER_LEN], &[&out[at + HEADER_LEN..]]);
+        out.extend_from_slice(&mac);
     }
 
-    /// Returns the MAC of a frame whose header and body are separate, if frames have one, and sets the flag SEALED of
+    /// Returns the MAC of a frame whose header and body are separate, if frames have one, and sets the flag MAC of
     /// the header.
-    pub fn seal(&mut self, header: &mut Header, body: &[&[u8]]) -> Option<[u8; SEAL_LEN]> {
-        let sealer = self.sealer.as_mut()?;
-        header.flags |= flags::SEALED;
-        Some(sealer.seal(&header.emit(), body))
+    pub fn sign(&mut self, header: &mut Header, body: &[&[u8]]) -> Option<[u8; MAC_LEN]> {
+        let signer = self.signer.as_mut()?;
+        header.flags |= flags::MAC;
+        Some(signer.sign(&header.emit(), body))
     }
 
     /// Appends a complete reply that rejects `request`. `message` is cut to `max` bytes.
-    pub fn refusal(&mut self, out: &mut Vec<u8>, request: &Header, status: Status, message: &str, max: usize) {
+    pub fn rejection(&mut self, out: &mut Vec<u8>, request: &Header, status: Status, message: &str, max: usize) {
         let at = begin_frame(out);
         let cut = message.floor_char_boundary(max.min(limits::MAX_MESSAGE));
         out.extend_from_slice(&message.as_bytes()[..cut]);
-        let (kind, request_id, flags) = (request.kind, request.request_id, flags::ANSWER);
+        let (kind, request_id, flags) = (request.kind, request.request_id, flags::REPLY);
         let header = Header { kind, flags, request_id, status: status as u16, ..Header::default() };
         let checksum = std::mem::replace(&mut self.checksum, false);
         self.frame(out, at, header);
@@ -405,7 +405,7 @@ pub fn finish_frame(out: &mut [u8], at: usize, header: Header, checksum: bool) {
 /// Appends a complete frame that rejects a peer. For a peer that has not sent a request yet.
 pub fn error_frame(out: &mut Vec<u8>, kind: u8, request_id: u64, status: Status, message: &str) {
     let request = Header { kind, request_id, ..Header::default() };
-    FrameEncoder::default().refusal(out, &request, status, message, limits::MAX_MESSAGE);
+    FrameEncoder::default().rejection(out, &request, status, message, limits::MAX_MESSAGE);
 }
 
 impl ReceivedFrame {
@@ -452,17 +452,17 @@ mod tests {
     fn one_call_receives_no_more_than_its_maximum() {
         let (first, second) = (frame(1, &[7; 300_000]), frame(2, &[8; 100]));
         let mut stream = Trickle(&[first, second].concat(), usize::MAX);
-        let mut inbox = ReceiveBuffer::new(1 << 20);
-        inbox.set_most_at_once(10_000);
+        let mut input = ReceiveBuffer::new(1 << 20);
+        input.set_most_at_once(10_000);
         for length in [300_000, 100] {
             let received = loop {
-                match inbox.take().unwrap() {
+                match input.take().unwrap() {
                     Some(received) => break received,
-                    None => assert!((1..=10_000).contains(&inbox.fill(&mut stream).unwrap())),
+                    None => assert!((1..=10_000).contains(&input.fill(&mut stream).unwrap())),
                 }
             };
-            assert_eq!(inbox.body(&received).len(), length);
-            inbox.shrink();
+            assert_eq!(input.body(&received).len(), length);
+            input.shrink();
         }
     }
 
@@ -471,56 +471,56 @@ mod tests {
         let sizes = [0, 1, 100, 16 << 10, 70_000, 3, 1 << 20, 5];
         let bytes: Vec<u8> = (0u64..).zip(sizes).flat_map(|(id, size)| frame(id, &vec![id as u8; size])).collect();
         for step in [7, 48, 4096, 1 << 21] {
-            let mut inbox = ReceiveBuffer::new(limits::MAX_BODY);
+            let mut input = ReceiveBuffer::new(limits::MAX_BODY);
             let mut stream = Trickle(&bytes, step);
             for (id, size) in (0u64..).zip(sizes) {
                 let got = loop {
-                    match inbox.take().unwrap() {
+                    match input.take().unwrap() {
                         Some(got) => break got,
-                        None => assert_ne!(inbox.fill(&mut stream).unwrap(), 0, "ended before frame {id}"),
+                        None => assert_ne!(input.fill(&mut stream).unwrap(), 0, "ended before frame {id}"),
                     }
                 };
                 assert_eq!(got.header.request_id, id);
-                assert_eq!(inbox.body(&got), vec![id as u8; size]);
+                assert_eq!(input.body(&got), vec![id as u8; size]);
             }
-            assert!(!inbox.is_mid_frame());
+            assert!(!input.is_mid_frame());
         }
     }
 
     #[test]
     fn large_frames_are_received_in_the_middle_of_a_page() {
         let frames = [frame(1, &[1; 70_000]), frame(2, &[2; 70_000]), frame(3, &[3; 9]), frame(4, &[4; 70_000])];
-        let mut inbox = ReceiveBuffer::new(limits::MAX_BODY);
+        let mut input = ReceiveBuffer::new(limits::MAX_BODY);
         for bytes in frames {
             let mut stream = &bytes[..];
             let received = loop {
-                match inbox.take().unwrap() {
+                match input.take().unwrap() {
                     Some(received) => break received,
-                    None => assert_ne!(inbox.fill(&mut stream).unwrap(), 0),
+                    None => assert_ne!(input.fill(&mut stream).unwrap(), 0),
                 }
             };
-            assert_eq!((inbox.body(&received).as_ptr().addr() - HEADER_LEN) % PAGE, PAGE / 2);
+            assert_eq!((input.body(&received).as_ptr().addr() - HEADER_LEN) % PAGE, PAGE / 2);
         }
     }
 
     #[test]
     fn a_receive_buffer_works_while_its_memory_is_lent() {
         let bytes: Vec<u8> = (1..=3).flat_map(|id| frame(id, &[id as u8; 70_000])).collect();
-        let (mut stream, mut inbox, mut lent) = (&bytes[..], ReceiveBuffer::new(limits::MAX_BODY), Vec::new());
+        let (mut stream, mut input, mut lent) = (&bytes[..], ReceiveBuffer::new(limits::MAX_BODY), Vec::new());
         for id in 1..=3 {
             let received = loop {
-                match inbox.take().unwrap() {
+                match input.take().unwrap() {
                     Some(received) => break received,
-                    None => assert_ne!(inbox.fill(&mut stream).unwrap(), 0),
+                    None => assert_ne!(input.fill(&mut stream).unwrap(), 0),
                 }
             };
-            lent.push((id, inbox.lend(), received));
-            assert_eq!(inbox.grown(), 0);
+            lent.push((id, input.lend(), received));
+            assert_eq!(input.grown(), 0);
             if id == 2 {
                 // Without memory of its own, the buffer takes the lent one back.
                 let (_, buffer, _) = lent.swap_remove(0);
-                inbox.take_back(buffer);
-                assert!(inbox.grown() > 0);
+                input.take_back(buffer);
+                assert!(input.grown() > 0);
             }
         }
         for (id, buffer, received) in &lent {
@@ -532,18 +532,18 @@ mod tests {
     fn growth_is_known_before_the_buffer_grows() {
         let sizes = [10, 20_000, 600_000, 70_000, limits::MAX_BODY];
         let bytes: Vec<u8> = (0u64..).zip(sizes).flat_map(|(id, size)| frame(id, &vec![0; size])).collect();
-        let mut inbox = ReceiveBuffer::new(limits::MAX_BODY);
+        let mut input = ReceiveBuffer::new(limits::MAX_BODY);
         let mut stream = &bytes[..];
         let mut taken = 0;
         loop {
-            while inbox.take().unwrap().is_some() {
+            while input.take().unwrap().is_some() {
                 taken += 1;
             }
-            let announced = inbox.grown() + inbox.growth();
-            if inbox.fill(&mut stream).unwrap() == 0 {
+            let announced = input.grown() + input.growth();
+            if input.fill(&mut stream).unwrap() == 0 {
                 break;
             }
-            assert_eq!(inbox.grown(), announced, "after {taken} frames");
+            assert_eq!(input.grown(), announced, "after {taken} frames");
         }
         assert_eq!(taken, sizes.len());
     }
@@ -553,38 +553,38 @@ mod tests {
         let mut bytes = frame(1, &[1; 5]);
         bytes.extend(frame(2, &[2; 70_000]));
         bytes.extend(frame(3, &[3; 70_000]));
-        let mut inbox = ReceiveBuffer::new(limits::MAX_BODY);
+        let mut input = ReceiveBuffer::new(limits::MAX_BODY);
         let mut stream = Trickle(&bytes, 60_000);
         let mut target = vec![0; 70_000];
         let wants = |id| move |header: &Header| header.request_id == id;
-        let around = inbox.fill_around(&mut stream, &mut target, wants(2)).unwrap();
-        assert!(matches!(around, FillResult::Inbox), "{around:?}");
-        let got = inbox.take().unwrap().unwrap();
-        assert_eq!((got.header.request_id, inbox.body(&got)), (1, &[1; 5][..]));
+        let around = input.fill_around(&mut stream, &mut target, wants(2)).unwrap();
+        assert!(matches!(around, FillResult::Buffer), "{around:?}");
+        let got = input.take().unwrap().unwrap();
+        assert_eq!((got.header.request_id, input.body(&got)), (1, &[1; 5][..]));
         // The second frame began in the buffer, so it ends there.
         let got = loop {
-            match inbox.take().unwrap() {
+            match input.take().unwrap() {
                 Some(got) => break got,
-                None => assert_ne!(inbox.fill(&mut stream).unwrap(), 0),
+                None => assert_ne!(input.fill(&mut stream).unwrap(), 0),
             }
         };
-        assert_eq!((got.header.request_id, inbox.body(&got)), (2, &[2; 70_000][..]));
-        assert!(!inbox.is_mid_frame());
-        let around = inbox.fill_around(&mut stream, &mut target, wants(3)).unwrap();
+        assert_eq!((got.header.request_id, input.body(&got)), (2, &[2; 70_000][..]));
+        assert!(!input.is_mid_frame());
+        let around = input.fill_around(&mut stream, &mut target, wants(3)).unwrap();
         let FillResult::Body { header, received } = around else { panic!("{around:?}") };
         assert_eq!(header.request_id, 3);
         assert!(received > 0 && target[..received].iter().all(|byte| *byte == 3));
         stream.read_exact(&mut target[received..]).unwrap();
         assert_eq!(target, [3; 70_000]);
-        assert!(matches!(inbox.fill_around(&mut stream, &mut target, wants(4)), Ok(FillResult::End)));
+        assert!(matches!(input.fill_around(&mut stream, &mut target, wants(4)), Ok(FillResult::End)));
     }
 
     #[test]
     fn a_long_body_is_rejected_before_it_is_allocated() {
-        let mut inbox = ReceiveBuffer::new(512);
+        let mut input = ReceiveBuffer::new(512);
         let bytes = frame(1, &[0; 513]);
-        inbox.fill(&mut &bytes[..]).unwrap();
-        assert!(matches!(inbox.take(), Err(FrameError::TooLong { length: 513, max: 512 })));
-        assert_eq!(inbox.grown(), 0);
+        input.fill(&mut &bytes[..]).unwrap();
+        assert!(matches!(input.take(), Err(FrameError::TooLong { length: 513, max: 512 })));
+        assert_eq!(input.grown(), 0);
     }
 }

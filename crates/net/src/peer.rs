@@ -78,17 +78,19 @@ fn is_same_machine(local: SocketAddr, peer: SocketAddr) -> bool {
 
 /// Rejects a connection to a process of this machine that belongs to a foreign user. Such a process has taken the socket of
 /// a server that does not run. Over TCP, a secret or certificates tell more than the user.
-pub(crate) fn check_server_user(stream: &Stream, trust: Credentials<'_>) -> io::Result<()> {
+pub(crate) fn check_server_user(stream: &Stream, credentials: Credentials<'_>) -> io::Result<()> {
     let found = match stream.addresses()? {
         None => Some(PeerProcess::of(stream)?.user),
-        Some((local, peer)) if trust.keyring.is_none() && trust.tls.is_none() && is_same_machine(local, peer) => {
+        Some((local, peer))
+            if credentials.keyring.is_none() && credentials.tls.is_none() && is_same_machine(local, peer) =>
+        {
             // Without a listener, the system forwards the port to a container or another machine.
             socket_table::listener_user(peer)?
         }
         Some(_) => None,
     };
     match found {
-        Some(user) if user != ROOT && user != own_user() && !trust.server_users.contains(&user) => {
+        Some(user) if user != ROOT && user != own_user() && !credentials.server_users.contains(&user) => {
             let message = format!(
                 "the process that listens there belongs to user {user}, and not to the user of the server: set \
                  security.server_user if it is the server"
@@ -153,8 +155,8 @@ mod tests {
             let stream = Stream::connect(&endpoint, Duration::from_secs(10)).unwrap();
             let error = check_server_user(&stream, Credentials::default()).unwrap_err();
             assert!(error.to_string().contains("belongs to user 65534"), "{error}");
-            let trust = Credentials { server_users: &[7, FOREIGN], ..Credentials::default() };
-            check_server_user(&stream, trust).unwrap();
+            let credentials = Credentials { server_users: &[7, FOREIGN], ..Credentials::default() };
+            check_server_user(&stream, credentials).unwrap();
         }
     }
 

@@ -13,8 +13,8 @@ use mcomp_wire::mapping::{Claim, Grade};
 use crate::error::MapError;
 use crate::message::{self, CacheId, Demand, Notice};
 
-/// Time for each answer of a pager until the mapping is registered.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
+/// Time for each reply of a pager until the mapping is registered.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Bytes of one server that a mapping contains.
 #[derive(Debug)]
@@ -50,9 +50,9 @@ impl Backing {
         let address = address.map_err(MapError::NoPager)?;
         let stream = UnixStream::connect_addr(&address).map_err(MapError::NoPager)?;
         if message::peer_user(&stream) != Some(user) {
-            return Err(MapError::Refused(format!("a process of another user has the socket {address:?}: end it")));
+            return Err(MapError::Rejected(format!("a process of another user has the socket {address:?}: end it")));
         }
-        stream.set_read_timeout(Some(ANSWER_TIMEOUT)).map_err(MapError::NoPager)?;
+        stream.set_read_timeout(Some(REPLY_TIMEOUT)).map_err(MapError::NoPager)?;
         Ok(stream)
     }
 
@@ -73,7 +73,7 @@ impl Backing {
             Backing::Segment { .. } => (Demand::Segment(claim.blocks(), grade), 1),
             Backing::Cache(_, id) => (Demand::Cache(*id), 2),
         };
-        match answer(stream, demand.send(stream))? {
+        match reply(stream, demand.send(stream))? {
             (Notice::File { offset, number }, mut files) if files.len() == count => {
                 Ok((DataFile { file: files.remove(0).into(), offset, number }, files.pop()))
             }
@@ -84,13 +84,13 @@ impl Backing {
 }
 
 /// Waits for the pager's consent, and returns it with its descriptors.
-pub(crate) fn answer(stream: &UnixStream, sent: io::Result<()>) -> Result<(Notice, Vec<OwnedFd>), MapError> {
-    // A server that refuses the user closes the connection after its answer, without a look at the demand.
+pub(crate) fn reply(stream: &UnixStream, sent: io::Result<()>) -> Result<(Notice, Vec<OwnedFd>), MapError> {
+    // A server that rejects the user closes the connection after its reply, without a look at the demand.
     sent.or_else(|error| if error.kind() == io::ErrorKind::BrokenPipe { Ok(()) } else { Err(error) })
         .map_err(MapError::NoPager)?;
     loop {
         match message::receive(stream).map_err(MapError::NoPager)? {
-            (Notice::Revoked(reason), _) => return Err(MapError::Refused(reason)),
+            (Notice::Revoked(reason), _) => return Err(MapError::Rejected(reason)),
             // The server knows the mapping, and has not decided yet.
             (Notice::Ping, _) => Demand::Pong.send(stream).map_err(MapError::NoPager)?,
             consent => return Ok(consent),
@@ -106,7 +106,7 @@ mod tests {
     fn a_ping_is_no_consent() {
         let (program, pager) = UnixStream::pair().unwrap();
         [Notice::Ping, Notice::Revoked("no".to_owned())].iter().for_each(|notice| notice.send(&pager).unwrap());
-        assert!(matches!(answer(&program, Ok(())), Err(MapError::Refused(_))));
+        assert!(matches!(reply(&program, Ok(())), Err(MapError::Rejected(_))));
         assert_eq!(message::receive::<Demand>(&pager).unwrap().0, Demand::Pong);
     }
 }

@@ -96,7 +96,7 @@ struct RemotePager {
     areas: BTreeSet<u64>,
     /// Ticks since its last exchange.
     silent_ticks: u32,
-    /// Ticks for which it has owed an answer. After a whole lease its exchanges are rejected, so the lease runs out.
+    /// Ticks for which it has owed a reply. After a whole lease its exchanges are rejected, so the lease runs out.
     owing_ticks: u32,
 }
 
@@ -228,7 +228,7 @@ impl Directory {
         self.changed.wait_while(&mut self.state.lock(), |state| has_unknown(state) && !state.is_stopping);
     }
 
-    /// Refuses the blocks of a plain mapping to pagers from now on. Returns false if a pager maps one of them already.
+    /// Rejects the blocks of a plain mapping to pagers from now on. Returns false if a pager maps one of them already.
     pub(crate) fn keep_at_home(&self, program: &Program) -> bool {
         self.await_mappings();
         let state = self.state.lock();

@@ -21,7 +21,7 @@ pub enum MapError {
     /// The segment could not be opened.
     #[error(transparent)]
     Segment(#[from] ShmError),
-    /// The pager of this machine, or a server on it, does not answer.
+    /// The pager of this machine, or a server on it, does not reply.
     #[error("the pager does not answer: {0}; check that neither the server nor `mcomp pager` is stopped")]
     NoPager(io::Error),
     /// The command `mcomp pager` could not be started.
@@ -29,7 +29,7 @@ pub enum MapError {
     PagerStart(String),
     /// The server or the pager has rejected the mapping.
     #[error("the mapping was refused: {0}")]
-    Refused(String),
+    Rejected(String),
     /// The mapping has ended, and its memory is not accessible any more.
     #[error("the mapping has ended: {0}")]
     Ended(String),

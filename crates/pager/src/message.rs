@@ -1,7 +1,7 @@
 //! Messages between a program and its pager, over a Unix socket. Each has a length of two bytes and a postcard body.
 //!
 //! The program asks for the file, maps it, and registers the mapping with its userfault descriptor, if it has one. The pager
-//! accepts or refuses it. Later it may revoke the mapping: the program then makes the memory inaccessible. The socket closes
+//! accepts or rejects it. Later it may revoke the mapping: the program then makes the memory inaccessible. The socket closes
 //! when the mapping has ended. After a restart of its server, the program only registers.
 
 use std::io::{self, IoSlice, IoSliceMut, Read};
@@ -99,7 +99,7 @@ pub(crate) enum PinReply {
     /// The pin lasts this long.
     Granted(Duration),
     /// A block is not writable any more, or others need it.
-    Refused,
+    Rejected,
     /// The server takes no pins until the cut of a snapshot has ended.
     AfterCut,
 }

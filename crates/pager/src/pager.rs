@@ -62,7 +62,7 @@ struct Context {
     segment: Arc<Segment>,
     programs: Arc<Programs>,
     directory: Arc<Directory>,
-    /// Whether pins are refused. SeqCst: a pin either sees it, or the cut waits for that pin.
+    /// Whether pins are rejected. SeqCst: a pin either sees it, or the cut waits for that pin.
     is_cutting: AtomicBool,
     /// Whether a pin waits for the end of the cut. Relaxed: it is only a reason to give a slow cut up.
     has_waiting_pin: AtomicBool,
@@ -398,7 +398,7 @@ impl Context {
                 } else if blocks.all(|block| self.segment.stays_exported(block, own) && !is_granted(block)) {
                     return Notice::Pinned(number, PinReply::Granted(time)).send(&program.stream);
                 } else {
-                    PinReply::Refused
+                    PinReply::Rejected
                 };
                 program.pins.remove(number);
                 Notice::Pinned(number, reply).send(&program.stream)
@@ -408,7 +408,7 @@ impl Context {
                 Ok(())
             }
             Demand::Pong => {
-                self.programs.note_answer(program);
+                self.programs.note_reply(program);
                 Ok(())
             }
             other => Err(other.out_of_order()),

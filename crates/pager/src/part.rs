@@ -26,7 +26,7 @@ use mcomp_wire::mapping::{Grade, MappingInfo};
 use rustix::fs::{MemfdFlags, memfd_create};
 use rustix::mm::{self, Advice, MapFlags, MprotectFlags, ProtFlags};
 
-use crate::backing::{Backing, Source, answer};
+use crate::backing::{Backing, Source, reply};
 use crate::error::MapError;
 use crate::event;
 use crate::message::{self, Demand, Notice, PinReply, Registration};
@@ -167,7 +167,7 @@ impl Part {
     }
 
     /// Asks the pager to leave the pages with these addresses writable. Returns the number of the pin, and the reply.
-    /// Silence for the time `timeout` counts as a refusal, and so does a cancellation. Call [`Part::unpin`] in any case.
+    /// Silence for the time `timeout` counts as a rejection, and so does a cancellation. Call [`Part::unpin`] in any case.
     pub(crate) fn pin(&self, addresses: Range<u64>, timeout: Duration, cancellation: &Cancellation) -> (u64, PinReply) {
         let Registration { base, info, .. } = &self.shared.registration;
         let first = info.claim.blocks().start;
@@ -178,13 +178,13 @@ impl Part {
         state.pins.insert(number, None);
         drop(state);
         if Demand::Pin(number, blocks).send(&stream).is_err() {
-            return (number, PinReply::Refused);
+            return (number, PinReply::Rejected);
         }
         let deadline = Instant::now() + timeout;
         let is_waiting = |state: &mut PartState| state.pins.get(&number) == Some(&None) && Instant::now() < deadline;
         // The caller checks the cancellation too.
         let _ = self.shared.wait_while(cancellation, is_waiting);
-        (number, self.shared.lock().pins.get(&number).copied().flatten().unwrap_or(PinReply::Refused))
+        (number, self.shared.lock().pins.get(&number).copied().flatten().unwrap_or(PinReply::Rejected))
     }
 
     /// Ends a pin. Returns whether its pager still knew it.
@@ -240,7 +240,7 @@ impl PartShared {
     fn register(&self, stream: &UnixStream) -> Result<(), MapError> {
         let (demand, userfault) =
             (Demand::Register(self.registration.clone()), self.userfault.as_ref().map(AsFd::as_fd));
-        answer(stream, message::send(stream, &demand, userfault.as_slice())).map(drop)
+        reply(stream, message::send(stream, &demand, userfault.as_slice())).map(drop)
     }
 
     fn run(&self, mut stream: Arc<UnixStream>) {
@@ -285,7 +285,7 @@ impl PartShared {
         loop {
             let registered = self.backing.connect().and_then(|stream| self.register(&stream).map(|()| stream));
             let registered = registered.map_err(|error| match self.backing.is_replaced(self.inode) {
-                true => MapError::Refused("the segment of its server was removed or replaced".to_owned()),
+                true => MapError::Rejected("the segment of its server was removed or replaced".to_owned()),
                 false => error,
             });
             let mut state = self.lock();
@@ -299,7 +299,7 @@ impl PartShared {
                     self.repeat_faults();
                     return Some(Arc::clone(&state.stream));
                 }
-                Err(MapError::Refused(reason)) => {
+                Err(MapError::Rejected(reason)) => {
                     drop(state);
                     self.revoke(reason);
                     return None;

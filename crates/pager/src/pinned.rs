@@ -88,7 +88,7 @@ impl MappedMemory {
             let PinReply::Granted(time) = reply else { return Err(reply) };
             pinned.end = Some(pinned.end.map_or(asked + time, |end| end.min(asked + time)));
             if pinned.has_expired() {
-                return Err(PinReply::Refused);
+                return Err(PinReply::Rejected);
             }
         }
         Ok(pinned)

@@ -203,7 +203,7 @@ impl Programs {
         self.await_all(&plain, |program| program.silent_since.lock().is_none()).cloned()
     }
 
-    pub(crate) fn note_answer(&self, program: &Program) {
+    pub(crate) fn note_reply(&self, program: &Program) {
         let _missing = self.missing.lock();
         *program.silent_since.lock() = None;
         self.changed.notify_all();

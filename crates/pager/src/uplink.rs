@@ -257,7 +257,7 @@ impl Uplink {
         let pinned = pages.pinned();
         let is_pinned = |blocks: &Range<u64>| pinned.iter().any(|(pinned, _)| overlap(pinned, blocks));
         let may_go = |blocks: &Range<u64>| !is_pinned(blocks) && !fresh.iter().any(|(block, _)| blocks.contains(block));
-        cache.answer_recalls(may_go, pages)?;
+        cache.reply_to_recalls(may_go, pages)?;
 
         let share = self.shared.share();
         if let Some(first) = cache.next_held(self.hand).filter(|_| cache.held_blocks() > share) {
@@ -354,7 +354,7 @@ impl Uplink {
                 let is_wanted =
                     self.cache.has_recalls() || self.write_backs.iter().any(|back| overlap(&back.blocks, &blocks));
                 let is_writable = blocks.clone().all(|block| self.cache.mode(block) == Mode::Write);
-                let mut reply = PinReply::Refused;
+                let mut reply = PinReply::Rejected;
                 if is_writable && !is_wanted {
                     let time = pin_time(self.lease_time);
                     program.pins.add(pin, blocks, time);

@@ -54,7 +54,7 @@ pub enum OpOutcome<O: Object> {
     /// A write is complete: a majority has accepted it.
     Wrote {
         /// Its result.
-        answer: O::Answer,
+        reply: O::Output,
         /// Clock of the block. The client continues its numbers from here.
         clock: u64,
     },
@@ -67,7 +67,7 @@ pub enum OpOutcome<O: Object> {
         clock: u64,
     },
     /// The operation was not executed, because the contents do not admit it. It may be repeated with the same id.
-    Refused,
+    Rejected,
     /// Value of the block at an instant since the read began.
     Read(O),
     /// It was not executed, and will not be.
@@ -124,7 +124,7 @@ pub(crate) struct PrepareRound<O: Object> {
     pub(crate) reads: Vec<Ticket>,
     pub(crate) newest: (Ballot, Register<O>),
     pub(crate) promised: Votes,
-    pub(crate) refused: Votes,
+    pub(crate) rejected: Votes,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -132,11 +132,11 @@ pub(crate) struct AcceptRound<O: Object> {
     pub(crate) ballot: Ballot,
     /// Clock of the value. The value itself is in the own replica.
     pub(crate) clock: u64,
-    pub(crate) writes: Vec<(PendingWrite<O>, Applied<O::Answer>)>,
+    pub(crate) writes: Vec<(PendingWrite<O>, Applied<O::Output>)>,
     /// Reads in this round, and the value that they get.
     pub(crate) reads: Option<(Vec<Ticket>, O)>,
     pub(crate) accepted: Votes,
-    pub(crate) refused: Votes,
+    pub(crate) rejected: Votes,
     /// Value that the own replica has not accepted yet. Only a mutant uses it.
     pub(crate) late: Option<Register<O>>,
 }
@@ -162,11 +162,11 @@ pub struct Coordinator<O: Object> {
     /// Highest ballot in a rejection.
     pub(crate) heard: Ballot,
     pub(crate) leads: bool,
-    pub(crate) dropped: DroppedResults<O::Answer>,
+    pub(crate) dropped: DroppedResults<O::Output>,
     pub(crate) work: Round<O>,
     pub(crate) writes: VecDeque<PendingWrite<O>>,
     /// Empty buffer that the next round reuses.
-    pub(crate) room: Vec<(PendingWrite<O>, Applied<O::Answer>)>,
+    pub(crate) room: Vec<(PendingWrite<O>, Applied<O::Output>)>,
     pub(crate) reads: Vec<Ticket>,
     /// Replicas that get requests last.
     pub(crate) suspected: ReplicaSet,
@@ -204,7 +204,7 @@ impl<O: Object> Coordinator<O> {
 
     /// Results that the value does not have any more. The next coordinator of the block continues with them if it can skip
     /// the prepare phase.
-    pub fn dropped_results(&mut self) -> &mut DroppedResults<O::Answer> {
+    pub fn dropped_results(&mut self) -> &mut DroppedResults<O::Output> {
         &mut self.dropped
     }
 
@@ -262,13 +262,13 @@ impl<O: Object> Coordinator<O> {
             (Round::Query(_), ReplicaReply::Ballot(ballot)) => self.reported(local, from, ballot),
             (Round::Prepare(_), ReplicaReply::Promise(ballot, value)) => self.promised(local, from, ballot, value),
             (Round::Prepare(prepare), ReplicaReply::Nack(_)) => {
-                prepare.refused.add(from);
-                self.refused();
+                prepare.rejected.add(from);
+                self.rejected();
             }
             (Round::Accept(_), ReplicaReply::Accepted) => self.accepted(local, from),
             (Round::Accept(accept), ReplicaReply::Nack(_)) => {
-                accept.refused.add(from);
-                self.refused();
+                accept.rejected.add(from);
+                self.rejected();
             }
             // The reply belongs to an earlier phase.
             _ => {}
@@ -293,39 +293,39 @@ impl<O: Object> Coordinator<O> {
             self.work = Round::Idle;
             return self.start_next_round(local);
         }
-        let was_refused = match &self.work {
-            Round::Prepare(prepare) => !prepare.refused.from().is_empty(),
+        let was_rejected = match &self.work {
+            Round::Prepare(prepare) => !prepare.rejected.from().is_empty(),
             Round::Accept(accept) => {
                 // Another coordinator may have replaced the value since.
                 let is_here = local.accepted() == accept.ballot || accept.late.is_some();
-                !is_here || !accept.refused.from().is_empty()
+                !is_here || !accept.rejected.from().is_empty()
             }
             Round::Idle | Round::BackedOff | Round::Query(_) => false,
         };
-        if was_refused {
+        if was_rejected {
             return self.back_off();
         }
         let attempt = self.attempt;
         let others = self.place.others();
-        let (answered, ask) = match &mut self.work {
+        let (replied, ask) = match &mut self.work {
             Round::Idle | Round::BackedOff => return,
             Round::Query(query) => {
-                let answered = ReplicaSet::of(self.place.me).union(query.agree.from()).union(query.differ.from());
-                if answered.len() >= self.place.majority() {
+                let replied = ReplicaSet::of(self.place.me).union(query.agree.from()).union(query.differ.from());
+                if replied.len() >= self.place.majority() {
                     return self.write_back(local);
                 }
                 query.asked = others;
-                (answered, ReplicaRequest::GetBallot)
+                (replied, ReplicaRequest::GetBallot)
             }
             Round::Prepare(prepare) => {
-                (prepare.promised.from().union(prepare.refused.from()), ReplicaRequest::Prepare(prepare.ballot))
+                (prepare.promised.from().union(prepare.rejected.from()), ReplicaRequest::Prepare(prepare.ballot))
             }
             Round::Accept(accept) => {
-                let answered = accept.accepted.from().union(accept.refused.from());
-                (answered, ReplicaRequest::Accept(accept.ballot, local.value()))
+                let replied = accept.accepted.from().union(accept.rejected.from());
+                (replied, ReplicaRequest::Accept(accept.ballot, local.value()))
             }
         };
-        let to = others.without(answered);
+        let to = others.without(replied);
         if !to.is_empty() {
             self.out.push(CoordinatorAction::Send { to, attempt, ask });
         }

@@ -52,7 +52,7 @@ impl<A: Clone> ResultList<A> {
         if !self.numbers.contains(&id.number) {
             return None;
         }
-        self.results.iter().find(|(of, _)| *of == id).map(|(_, answer)| answer.clone())
+        self.results.iter().find(|(of, _)| *of == id).map(|(_, reply)| reply.clone())
     }
 }
 
@@ -87,21 +87,21 @@ impl<A: Clone> DroppedResults<A> {
         self.newer.clear();
     }
 
-    /// Whether an operation was done of which the value has no result, and with which answer. `None` if that is unknown.
+    /// Whether an operation was done of which the value has no result, and with which reply. `None` if that is unknown.
     pub(crate) fn find(&self, id: OpId) -> Option<Option<A>> {
         let found = self.newer.find(id).or_else(|| self.older.find(id));
         (found.is_some() || id.number > self.unknown_up_to).then_some(found)
     }
 
     /// Adds a result that the value drops.
-    pub(crate) fn add(&mut self, id: OpId, answer: A) {
+    pub(crate) fn add(&mut self, id: OpId, reply: A) {
         if self.newer.numbers.len() == MAX {
             self.unknown_up_to = self.older_up_to;
             std::mem::swap(&mut self.older, &mut self.newer);
             self.newer.clear();
             self.older_up_to = self.older.numbers.iter().copied().fold(self.unknown_up_to, u64::max);
         }
-        self.newer.results.push((id, answer));
+        self.newer.results.push((id, reply));
         self.newer.numbers.push(id.number);
     }
 }

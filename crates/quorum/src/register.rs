@@ -25,20 +25,20 @@ pub trait Object: Clone + Debug + Eq + Hash {
     /// An operation.
     type Op: Clone + Debug + Eq + Hash;
     /// Result of an operation.
-    type Answer: Clone + Debug + Eq + Hash;
+    type Output: Clone + Debug + Eq + Hash;
     /// Storage of the last results: [`RecentResults`], or another form that saves work.
-    type ResultWindow: Results<Self::Answer>;
+    type ResultWindow: Results<Self::Output>;
 
-    /// Whether the operation may be executed on these contents. A refused one leaves no trace, and may be repeated with the
+    /// Whether the operation may be executed on these contents. A rejected one leaves no trace, and may be repeated with the
     /// same id.
     fn admits(&self, _op: &Self::Op) -> bool {
         true
     }
     /// Executes an operation. It must be deterministic.
-    fn apply(&mut self, op: &Self::Op) -> Self::Answer;
+    fn apply(&mut self, op: &Self::Op) -> Self::Output;
     /// Whether operations with lower numbers must not be executed after this one. Those executed before it keep their
     /// results.
-    fn expires_older(_op: &Self::Op, _answer: &Self::Answer) -> bool {
+    fn expires_older(_op: &Self::Op, _reply: &Self::Output) -> bool {
         false
     }
     /// Whether an operation with the number `late` may still be in progress when the one with the number `now` is executed.
@@ -59,7 +59,7 @@ pub enum Applied<A> {
     /// The operation was not executed now. Whether it was executed before is unknown.
     RetryExpired,
     /// The operation was not executed, now or before, because [`Object::admits`] is false.
-    Refused,
+    Rejected,
 }
 
 /// Results of the last operations in order, at most [`RESULTS`].
@@ -67,7 +67,7 @@ pub trait Results<A>: Clone + Debug + Default + Eq + Hash {
     /// Returns the result of an operation, if it is stored.
     fn find(&self, id: OpId) -> Option<A>;
     /// Stores a result. If there are too many, the first one is dropped and returned.
-    fn keep(&mut self, id: OpId, answer: A) -> Option<(OpId, A)>;
+    fn keep(&mut self, id: OpId, reply: A) -> Option<(OpId, A)>;
 }
 
 /// Results in a queue.
@@ -82,12 +82,12 @@ impl<A> Default for RecentResults<A> {
 
 impl<A: Clone + Debug + Eq + Hash> Results<A> for RecentResults<A> {
     fn find(&self, id: OpId) -> Option<A> {
-        self.0.iter().rev().find(|(of, _)| *of == id).map(|(_, answer)| answer.clone())
+        self.0.iter().rev().find(|(of, _)| *of == id).map(|(_, reply)| reply.clone())
     }
 
-    fn keep(&mut self, id: OpId, answer: A) -> Option<(OpId, A)> {
+    fn keep(&mut self, id: OpId, reply: A) -> Option<(OpId, A)> {
         let dropped = if self.0.len() == RESULTS { self.0.pop_front() } else { None };
-        self.0.push_back((id, answer));
+        self.0.push_back((id, reply));
         dropped
     }
 }
@@ -142,7 +142,7 @@ impl<O: Object> Register<O> {
     }
 
     /// Executes an operation, unless it was or may have been executed before.
-    pub fn apply(&mut self, id: OpId, op: &O::Op) -> Applied<O::Answer> {
+    pub fn apply(&mut self, id: OpId, op: &O::Op) -> Applied<O::Output> {
         self.apply_knowing(id, op, &mut DroppedResults::default())
     }
 
@@ -151,37 +151,37 @@ impl<O: Object> Register<O> {
         &mut self,
         id: OpId,
         op: &O::Op,
-        known: &mut DroppedResults<O::Answer>,
-    ) -> Applied<O::Answer> {
+        known: &mut DroppedResults<O::Output>,
+    ) -> Applied<O::Output> {
         if mutant::active() != Mutant::NoOpId {
-            if let Some(answer) = self.results.find(id) {
-                return Applied::Done(answer);
+            if let Some(reply) = self.results.find(id) {
+                return Applied::Done(reply);
             }
             if id.number <= self.expired_up_to && mutant::active() != Mutant::ShortMemory {
                 match known.find(id) {
-                    Some(Some(answer)) => return Applied::Done(answer),
+                    Some(Some(reply)) => return Applied::Done(reply),
                     Some(None) => {}
                     None => return Applied::RetryExpired,
                 }
             }
         }
         if !self.object.admits(op) && mutant::active() != Mutant::AdmitAll {
-            return Applied::Refused;
+            return Applied::Rejected;
         }
-        let answer = self.object.apply(op);
+        let reply = self.object.apply(op);
         self.clock = self.clock.max(id.number);
-        if let Some((dropped, answer)) = self.results.keep(id, answer.clone()) {
+        if let Some((dropped, reply)) = self.results.keep(id, reply.clone()) {
             self.expired_up_to = self.expired_up_to.max(dropped.number);
             match O::overlaps(dropped.number, id.number) {
-                true => known.add(dropped, answer),
+                true => known.add(dropped, reply),
                 false => known.restart(self.expired_up_to),
             }
         }
-        if O::expires_older(op, &answer) {
+        if O::expires_older(op, &reply) {
             self.expired_up_to = self.expired_up_to.max(id.number);
             known.restart(self.expired_up_to);
         }
-        Applied::Done(answer)
+        Applied::Done(reply)
     }
 }
 
@@ -194,7 +194,7 @@ mod tests {
 
     impl Object for Sum {
         type Op = u64;
-        type Answer = u64;
+        type Output = u64;
         type ResultWindow = RecentResults<u64>;
 
         fn apply(&mut self, delta: &u64) -> u64 {

@@ -19,7 +19,7 @@ impl<O: Object> Coordinator<O> {
         let reads = std::mem::take(&mut self.reads);
         self.work = Round::Query(QueryRound { reads, here, asked, agree, differ: Votes::default() });
         self.ask(asked, ReplicaRequest::GetBallot);
-        self.answer_reads(local);
+        self.reply_to_reads(local);
     }
 
     pub(crate) fn reported(&mut self, local: &mut impl Replica<Value = Register<O>>, from: u8, ballot: Ballot) {
@@ -30,12 +30,12 @@ impl<O: Object> Coordinator<O> {
         } else {
             query.differ.add(from)
         }
-        self.answer_reads(local);
+        self.reply_to_reads(local);
     }
 
     /// Completes the reads if a majority has the same ballot as this replica. Then the value is final, and contains
     /// every write that ended before the query. If the replies differ, the newest value is written back.
-    fn answer_reads(&mut self, local: &mut impl Replica<Value = Register<O>>) {
+    fn reply_to_reads(&mut self, local: &mut impl Replica<Value = Register<O>>) {
         let enough = self.place.enough(self.suspected);
         let Round::Query(query) = &mut self.work else { return };
         if query.agree.count() >= enough {
@@ -83,7 +83,7 @@ impl<O: Object> Coordinator<O> {
             promised.add(self.place.me);
             (accepted, value)
         };
-        self.work = Round::Prepare(PrepareRound { ballot, reads, newest, promised, refused: Votes::default() });
+        self.work = Round::Prepare(PrepareRound { ballot, reads, newest, promised, rejected: Votes::default() });
         self.ask(self.place.others(), ReplicaRequest::Prepare(ballot));
         self.go_on_when_promised(local);
     }
@@ -155,7 +155,7 @@ impl<O: Object> Coordinator<O> {
             writes,
             reads: (!reads.is_empty()).then(|| (reads, register.object().clone())),
             accepted: Votes::default(),
-            refused: Votes::default(),
+            rejected: Votes::default(),
             late: (!is_first).then(|| register.clone()),
         };
         if !is_accepted {
@@ -193,9 +193,9 @@ impl<O: Object> Coordinator<O> {
         let clock = accept.clock;
         for (write, told) in accept.writes.drain(..) {
             let outcome = match told {
-                Applied::Done(answer) => OpOutcome::Wrote { answer, clock },
+                Applied::Done(reply) => OpOutcome::Wrote { reply, clock },
                 Applied::RetryExpired => OpOutcome::RetryExpired { was_tried: write.was_tried, clock },
-                Applied::Refused => OpOutcome::Refused,
+                Applied::Rejected => OpOutcome::Rejected,
             };
             self.out.extend(write.ticket.map(|ticket| CoordinatorAction::Done(ticket, outcome)));
         }
@@ -208,13 +208,13 @@ impl<O: Object> Coordinator<O> {
 
     /// Gives up the round if a majority is no longer possible. If some replicas have accepted the value, another
     /// coordinator may still complete it. So its writes are repeated and not reported as failed.
-    pub(crate) fn refused(&mut self) {
-        let refused = match &self.work {
-            Round::Prepare(prepare) => prepare.refused,
-            Round::Accept(accept) => accept.refused,
+    pub(crate) fn rejected(&mut self) {
+        let rejected = match &self.work {
+            Round::Prepare(prepare) => prepare.rejected,
+            Round::Accept(accept) => accept.rejected,
             _ => return,
         };
-        if refused.count() + self.place.majority() > u32::from(self.place.replicas) {
+        if rejected.count() + self.place.majority() > u32::from(self.place.replicas) {
             self.back_off();
         }
     }

@@ -30,7 +30,7 @@ struct Number(u8);
 
 impl Object for Number {
     type Op = u8;
-    type Answer = ();
+    type Output = ();
     type ResultWindow = RecentResults<()>;
 
     fn apply(&mut self, value: &u8) {
@@ -109,7 +109,7 @@ struct State {
     master: Master,
     /// Number of writes that have begun, and that have ended.
     begun: usize,
-    answered: usize,
+    replied: usize,
     /// Coordinators that have lost a round, and the number of retries.
     beaten: Vec<(u8, usize)>,
     retries: u8,
@@ -178,7 +178,7 @@ impl State {
                     to.iter().for_each(|to| self.send(me, to, Body::Ask(block, attempt, ask.clone())));
                 }
                 CoordinatorAction::Done(SETTLE, _) => self.send(me, MASTER, Body::Settled(block)),
-                CoordinatorAction::Done(_, OpOutcome::Wrote { .. }) => self.answered += 1,
+                CoordinatorAction::Done(_, OpOutcome::Wrote { .. }) => self.replied += 1,
                 CoordinatorAction::BackOff => self.beaten.push((me, block)),
                 effect => panic!("there are no reads and no failures here: {effect:?}"),
             }
@@ -278,7 +278,7 @@ impl Cluster {
     }
 
     fn may_begin(&self, state: &State) -> bool {
-        let is_due = state.begun == state.answered && state.begun < BLOCKS;
+        let is_due = state.begun == state.replied && state.begun < BLOCKS;
         let is_held = |server: u8| matches!(state.servers[usize::from(server)].phase, Phase::Busy | Phase::Quiet);
         is_due && (self.broken == Broken::Hold || !is_held(self.asked[state.begun]))
     }
@@ -297,7 +297,7 @@ impl Model for Cluster {
         };
         let servers = (0..SERVERS).map(|_| server()).collect();
         let (net, beaten) = (BTreeMap::new(), Vec::new());
-        let mut state = State { servers, net, master: Master::Idle, begun: 0, answered: 0, beaten, retries: 0 };
+        let mut state = State { servers, net, master: Master::Idle, begun: 0, replied: 0, beaten, retries: 0 };
         // The coordinators begin after a first round, which would otherwise make the model larger.
         for (block, server) in self.asked.into_iter().enumerate() {
             Cluster::write(&mut state, server, block, 1, 0);
@@ -305,7 +305,7 @@ impl Model for Cluster {
                 self.deliver(&mut state, message);
             }
         }
-        state.answered = 0;
+        state.replied = 0;
         vec![state]
     }
 

@@ -13,7 +13,7 @@ struct Bits(u8);
 
 impl Object for Bits {
     type Op = u8;
-    type Answer = ();
+    type Output = ();
     type ResultWindow = RecentResults<()>;
 
     fn apply(&mut self, bit: &u8) {

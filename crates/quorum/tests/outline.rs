@@ -19,7 +19,7 @@ enum Op {
 
 impl Object for Number {
     type Op = Op;
-    type Answer = u64;
+    type Output = u64;
     type ResultWindow = RecentResults<u64>;
 
     fn replaces(op: &Op) -> bool {

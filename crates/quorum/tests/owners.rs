@@ -4,7 +4,7 @@
 //! and prepares the block: it zeroes it and stores the entry in it. Then the new owner is told. The other server may apply
 //! the entry much later, or never, because its link is cut. Until then it accepts the former owner.
 //!
-//! So each operation carries the last entry that its server had applied before it checked the request, and a block refuses
+//! So each operation carries the last entry that its server had applied before it checked the request, and a block rejects
 //! an operation that is older than its own entry. The model breaks each part of this rule, and finds the lost memory.
 //!
 //! Bounds: three replicas, two of which coordinate, one write of the former owner, and ballots up to a number.
@@ -40,7 +40,7 @@ enum Op {
 
 impl Object for Block {
     type Op = Op;
-    type Answer = ();
+    type Output = ();
     type ResultWindow = RecentResults<()>;
 
     fn admits(&self, op: &Op) -> bool {

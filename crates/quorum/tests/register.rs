@@ -33,7 +33,7 @@ enum Wish {
 
 /// Result of an operation.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-enum Answer {
+enum Output {
     Holds(Block),
     /// Previous value of the field.
     Was(u8),
@@ -42,20 +42,20 @@ enum Answer {
 
 impl Object for Block {
     type Op = Wish;
-    type Answer = Answer;
-    type ResultWindow = RecentResults<Answer>;
+    type Output = Output;
+    type ResultWindow = RecentResults<Output>;
 
-    fn apply(&mut self, wish: &Wish) -> Answer {
+    fn apply(&mut self, wish: &Wish) -> Output {
         match *wish {
-            Wish::Read => Answer::Holds(self.clone()),
+            Wish::Read => Output::Holds(self.clone()),
             Wish::Patch(field, value) => {
                 let before = self.clone();
                 self.0[usize::from(field)] = value;
-                Answer::Holds(before)
+                Output::Holds(before)
             }
             Wish::Add => {
                 self.0[0] += 1;
-                Answer::Was(self.0[0] - 1)
+                Output::Was(self.0[0] - 1)
             }
         }
     }
@@ -63,14 +63,14 @@ impl Object for Block {
 
 impl SequentialSpec for Block {
     type Op = Wish;
-    type Ret = Answer;
+    type Ret = Output;
 
-    fn invoke(&mut self, wish: &Wish) -> Answer {
+    fn invoke(&mut self, wish: &Wish) -> Output {
         self.apply(wish)
     }
 
-    fn is_valid_step(&mut self, wish: &Wish, told: &Answer) -> bool {
-        *told == Answer::NotDone || self.apply(wish) == *told
+    fn is_valid_step(&mut self, wish: &Wish, told: &Output) -> bool {
+        *told == Output::NotDone || self.apply(wish) == *told
     }
 }
 
@@ -179,15 +179,15 @@ impl Cluster {
         if state.clients[client].0 != at || state.clients[client].1 == 0 {
             return;
         }
-        let answer = match outcome {
-            OpOutcome::Wrote { answer, .. } => answer,
-            OpOutcome::Read(block) => Answer::Holds(block),
-            OpOutcome::NotApplied if state.clients[client].1 == 1 => Answer::NotDone,
+        let reply = match outcome {
+            OpOutcome::Wrote { reply, .. } => reply,
+            OpOutcome::Read(block) => Output::Holds(block),
+            OpOutcome::NotApplied if state.clients[client].1 == 1 => Output::NotDone,
             // The client does not learn the outcome.
-            OpOutcome::NotApplied | OpOutcome::RetryExpired { .. } | OpOutcome::Refused => return,
+            OpOutcome::NotApplied | OpOutcome::RetryExpired { .. } | OpOutcome::Rejected => return,
         };
         state.clients[client] = (at + 1, 0);
-        state.history.on_return(client, answer).expect("it has asked");
+        state.history.on_return(client, reply).expect("it has asked");
     }
 
     fn ask(&self, state: &mut State, client: usize, of: u8) {

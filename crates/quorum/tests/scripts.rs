@@ -52,7 +52,7 @@ struct Counter(u64);
 
 impl Object for Counter {
     type Op = u64;
-    type Answer = u64;
+    type Output = u64;
     type ResultWindow = RecentResults<u64>;
 
     fn apply(&mut self, amount: &u64) -> u64 {
@@ -189,7 +189,7 @@ impl Runner {
                     continue;
                 }
                 CoordinatorAction::BackOff => "round lost".to_owned(),
-                CoordinatorAction::Done(id, OpOutcome::Wrote { answer, .. }) => format!("add {id} returns {answer}"),
+                CoordinatorAction::Done(id, OpOutcome::Wrote { reply, .. }) => format!("add {id} returns {reply}"),
                 CoordinatorAction::Done(_, OpOutcome::Read(Counter(value))) => format!("read returns {value}"),
                 CoordinatorAction::Done(_, outcome) => format!("{outcome:?}"),
             };

@@ -76,7 +76,7 @@ impl Segment {
     /// # Errors
     /// [`BlockError`] as for [`Segment::write`].
     pub fn fill(&self, span: Span, byte: u8) -> Result<(), BlockError> {
-        self.refuse_torn_edges(span)?;
+        self.reject_torn_edges(span)?;
         let page = [byte; BLOCK_BYTES];
         let slot = RedoSlot::lock(&self.map);
         for part in span.block_spans() {
@@ -98,8 +98,8 @@ impl Segment {
     /// If the lengths differ, or a span is of a larger segment.
     pub fn copy(&self, from: Span, to: Span) -> Result<(), BlockError> {
         assert_eq!(from.len_bytes(), to.len_bytes(), "lengths of a copy");
-        from.block_spans().try_for_each(|part| self.refuse_torn_block(part.block))?;
-        self.refuse_torn_edges(to)?;
+        from.block_spans().try_for_each(|part| self.reject_torn_block(part.block))?;
+        self.reject_torn_edges(to)?;
         let slot = RedoSlot::lock(&self.map);
         let copy_part = |part: BlockSpan| {
             let bytes = slot.page_at(&part);
@@ -172,7 +172,7 @@ impl Segment {
             }
             self.take_back(part.block, &mut guard)?;
         }
-        self.refuse_torn_block(part.block)?;
+        self.reject_torn_block(part.block)?;
         let target = self.map.word(part.block, part.within);
         let mut old = target.load(Relaxed);
         if let Some(new) = decide(old) {
@@ -257,8 +257,8 @@ impl Segment {
     /// # Errors
     /// [`Torn`] for the first such block. No block becomes torn while the server uses it, so the result stays valid.
     #[inline]
-    pub fn refuse_torn_edges(&self, span: Span) -> Result<(), Torn> {
-        span.block_spans().filter(|part| !part.is_whole()).try_for_each(|part| self.refuse_torn_block(part.block))
+    pub fn reject_torn_edges(&self, span: Span) -> Result<(), Torn> {
+        span.block_spans().filter(|part| !part.is_whole()).try_for_each(|part| self.reject_torn_block(part.block))
     }
 }
 
@@ -281,7 +281,7 @@ impl SegmentWriter<'_> {
     #[inline]
     pub fn write(&self, span: Span, bytes: &[u8]) -> Result<(), BlockError> {
         assert_eq!(span.len_bytes(), bytes.len(), "bytes of a write");
-        self.segment.refuse_torn_edges(span)?;
+        self.segment.reject_torn_edges(span)?;
         for part in span.block_spans() {
             let bytes = &bytes[part.skip_bytes..][..part.len_bytes];
             self.slot.record(&part, bytes);

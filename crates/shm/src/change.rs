@@ -62,7 +62,7 @@ impl Segment {
             self.take_back(part.block, &mut guard)?;
         }
         if !part.is_whole() {
-            self.refuse_torn_block(part.block)?;
+            self.reject_torn_block(part.block)?;
         }
         // SAFETY: the part lies inside its block by its invariant.
         let to = unsafe { self.map.block(part.block).add(part.within) };
@@ -92,7 +92,7 @@ impl Segment {
         if guard.is_exported() {
             self.take_back(block, &mut guard)?;
         }
-        self.refuse_torn_block(block)?;
+        self.reject_torn_block(block)?;
         Ok(guard)
     }
 
@@ -162,7 +162,7 @@ impl Segment {
 
     /// Rejects a torn block. The flag is cleared only while the block is locked.
     #[inline]
-    pub(crate) fn refuse_torn_block(&self, block: u64) -> Result<(), Torn> {
+    pub(crate) fn reject_torn_block(&self, block: u64) -> Result<(), Torn> {
         let is_torn = self.map.entry(block).flags.load(Relaxed) & FLAG_TORN != 0;
         if is_torn { Err(Torn { block }) } else { Ok(()) }
     }

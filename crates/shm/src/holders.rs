@@ -77,7 +77,7 @@ impl Segment {
 
     /// Whether the block is torn or lost.
     pub fn is_torn(&self, block: u64) -> bool {
-        self.refuse_torn_block(block).is_err()
+        self.reject_torn_block(block).is_err()
     }
 
     /// Whether the block was lost with a pager.

@@ -131,7 +131,7 @@ impl Segment {
     /// [`BlockError`] as for [`Segment::write`].
     pub fn write_staged(&self, span: Span, staging: &Staging, at: usize) -> Result<bool, BlockError> {
         let Some(from) = staging.address(at, span.len_bytes()) else { return Ok(false) };
-        self.refuse_torn_edges(span)?;
+        self.reject_torn_edges(span)?;
         let slot = RedoSlot::lock(&self.map);
         for part in span.block_spans() {
             let bytes = slot.page_at(&part);

@@ -20,19 +20,19 @@ pub const HEADER_LEN: usize = 48;
 /// Bits of [`Header::flags`].
 pub mod flags {
     /// The frame is a reply to the request with the same id.
-    pub const ANSWER: u16 = 1 << 0;
+    pub const REPLY: u16 = 1 << 0;
     /// `body_crc` is the checksum of the body. The handshake decides whether frames have one.
     pub const CHECKSUM: u16 = 1 << 1;
     /// Another frame of the same reply follows.
     pub const MORE: u16 = 1 << 2;
     /// A MAC follows the body. The handshake decides whether frames have one, and `length` does not include it.
-    pub const SEALED: u16 = 1 << 3;
+    pub const MAC: u16 = 1 << 3;
     /// A fencing token precedes the body of the data request. `length` includes it.
     pub const FENCED: u16 = 1 << 4;
     /// A retry id precedes the body of the data request, after the fencing token if there is one. `length` includes it.
-    pub const NAMED: u16 = 1 << 5;
+    pub const RETRY_ID: u16 = 1 << 5;
     /// All known flags. A frame with an unknown flag is rejected.
-    pub const KNOWN: u16 = ANSWER | CHECKSUM | MORE | SEALED | FENCED | NAMED;
+    pub const KNOWN: u16 = REPLY | CHECKSUM | MORE | MAC | FENCED | RETRY_ID;
 }
 
 #[derive(FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
@@ -110,7 +110,7 @@ pub enum FrameError {
     NotARequest,
     /// The MAC is wrong, missing or unexpected.
     #[error("the frame's seal {0}")]
-    Seal(&'static str),
+    Mac(&'static str),
     /// The checksum of the body is wrong.
     #[error("body checksum {found:#010x} where {expected:#010x} stands")]
     BodyChecksum {
@@ -127,7 +127,7 @@ impl FrameError {
         match self {
             FrameError::Version(_) => Status::Version,
             FrameError::TooLong { .. } => Status::TooLarge,
-            FrameError::Seal(_) => Status::Denied,
+            FrameError::Mac(_) => Status::Denied,
             FrameError::HeaderChecksum { .. } | FrameError::BodyChecksum { .. } => Status::Checksum,
             FrameError::Magic(_) | FrameError::Flags(_) | FrameError::NotARequest => Status::Malformed,
         }
@@ -232,7 +232,7 @@ impl Header {
 
     /// Rejects a header that is not one of a request. `checksum` tells whether bodies must have a checksum.
     pub fn check_request(&self, checksum: bool) -> Result<(), FrameError> {
-        let is_reply = self.flags & (flags::ANSWER | flags::MORE) != 0 || self.status != 0 || self.cut_epoch != 0;
+        let is_reply = self.flags & (flags::REPLY | flags::MORE) != 0 || self.status != 0 || self.cut_epoch != 0;
         let lacks_checksum = checksum && self.flags & flags::CHECKSUM == 0;
         if is_reply || lacks_checksum { Err(FrameError::NotARequest) } else { Ok(()) }
     }
@@ -310,7 +310,7 @@ mod tests {
     }
 
     #[test]
-    fn every_flipped_bit_is_refused() {
+    fn every_flipped_bit_is_rejected() {
         let bytes = sample().emit();
         for bit in 0..bytes.len() * 8 {
             let mut broken = bytes;
@@ -320,24 +320,24 @@ mod tests {
     }
 
     #[test]
-    fn a_long_body_is_refused() {
+    fn a_long_body_is_rejected() {
         let header = Header { length: limits::MAX_BODY as u32 + 1, ..sample() };
         assert!(matches!(Header::parse(&header.emit()), Err(FrameError::TooLong { .. })));
     }
 
     #[test]
-    fn an_answer_is_not_a_request() {
+    fn a_reply_is_not_a_request() {
         let request = Header { cut_epoch: 0, ..sample() };
         assert_eq!(request.check_request(true), Ok(()));
         let plain = Header { flags: 0, ..request };
         assert_eq!((plain.check_request(false), plain.check_request(true)), (Ok(()), Err(FrameError::NotARequest)));
-        for header in [Header { flags: flags::ANSWER, ..request }, Header { status: 1, ..request }, sample()] {
+        for header in [Header { flags: flags::REPLY, ..request }, Header { status: 1, ..request }, sample()] {
             assert_eq!(header.check_request(false), Err(FrameError::NotARequest));
         }
     }
 
     #[test]
-    fn an_unknown_flag_is_refused() {
+    fn an_unknown_flag_is_rejected() {
         let header = Header { flags: 1 << 9, ..sample() };
         assert_eq!(Header::parse(&header.emit()), Err(FrameError::Flags(1 << 9)));
     }

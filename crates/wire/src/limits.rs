@@ -43,7 +43,7 @@ pub const MAX_MESSAGE: usize = 512;
 
 /// Maximum number of modifying requests in flight on a connection. The server stores the replies of this many, so a
 /// repeated request gets its first reply.
-pub const MAX_UNANSWERED: usize = 128;
+pub const MAX_IN_FLIGHT: usize = 128;
 
 /// Maximum time of one WAIT in milliseconds. A waiting client reads its word at least this often.
 pub const MAX_SLEEP_MS: u64 = 1000;

@@ -136,7 +136,7 @@ pub struct Recall {
 /// Message of a pager.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum ToHome {
-    /// Asks for blocks. The answer is a grant, or [`ToPager::Lost`].
+    /// Asks for blocks. The reply is a grant, or [`ToPager::Lost`].
     Fetch(Fetch),
     /// Returns blocks. The reply to the frame confirms that.
     Give(Transfer),
@@ -161,7 +161,7 @@ pub enum ToPager {
     Recall(Recall),
     /// Allows the mapping with this number.
     Mapped(u32),
-    /// Refuses or ends the mapping with this number, for this reason.
+    /// Rejects or ends the mapping with this number, for this reason.
     Revoke(u32, String),
 }
 

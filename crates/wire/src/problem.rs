@@ -86,7 +86,7 @@ pub enum ProblemKind {
     CertificateExpires,
     /// Snapshots fail, or the last one is too old.
     Snapshots,
-    /// A program that maps memory does not answer, and others wait for it.
+    /// A program that maps memory does not reply, and others wait for it.
     SilentProgram,
 }
 

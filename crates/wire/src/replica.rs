@@ -406,7 +406,7 @@ fn put(out: &mut Vec<u8>, number: u64) {
 }
 
 /// Identifies an operation on replicated blocks, whichever server receives it. It precedes the body of a request with
-/// the flag [`crate::flags::NAMED`].
+/// the flag [`crate::flags::RETRY_ID`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct RetryId {
     /// Random id of the client.

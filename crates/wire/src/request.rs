@@ -9,7 +9,7 @@ mod ranges;
 use crate::{AtomicOp, BLOCK_SIZE, Kind, limits};
 
 pub use access::{Access, AccessRanges};
-pub use batch::{BatchItem, BatchItems, ITEM_HEADER, emit_answer_item, emit_item, emit_write_head};
+pub use batch::{BatchItem, BatchItems, ITEM_HEADER, emit_item, emit_reply_item, emit_write_head};
 pub use ranges::Ranges;
 
 /// Reason why a body is malformed.
@@ -106,7 +106,7 @@ pub enum Request<'a> {
         /// Length in bytes, at most [`limits::MAX_SPAN`].
         len: u64,
     },
-    /// Atomic operation on the 8 little-endian bytes at `addr`. The reply is an [`AtomicAnswer`].
+    /// Atomic operation on the 8 little-endian bytes at `addr`. The reply is an [`AtomicReply`].
     Atomic {
         /// Address, a multiple of 8.
         addr: u64,
@@ -117,7 +117,7 @@ pub enum Request<'a> {
         /// Expected value of a compare-and-swap, otherwise 0.
         expected: u64,
     },
-    /// Compare-and-swap of the 16 little-endian bytes at `addr`. The reply is a [`Cas16Answer`].
+    /// Compare-and-swap of the 16 little-endian bytes at `addr`. The reply is a [`Cas16Reply`].
     Cas16 {
         /// Address, a multiple of 16.
         addr: u64,
@@ -132,7 +132,7 @@ pub enum Request<'a> {
     WriteV(Ranges<'a>, &'a [u8]),
     /// Executes several requests. The reply has their replies.
     Batch(BatchItems<'a>),
-    /// Reads a range of one replica. The reply is a [`ReadReplicaAnswer`].
+    /// Reads a range of one replica. The reply is a [`ReadReplicaReply`].
     ReadReplica {
         /// First address.
         addr: u64,
@@ -341,15 +341,15 @@ impl<'a> Request<'a> {
     /// Length of the reply's body after success: at most [`limits::MAX_PAYLOAD`], and for a batch also the item
     /// headers.
     #[inline]
-    pub fn answer_len(&self) -> u64 {
+    pub fn reply_len(&self) -> u64 {
         match self {
             Request::Read { len, .. } => *len,
             Request::ReadV(ranges) => ranges.total() as u64,
             Request::Compare { .. } => 8,
             Request::Checksum { .. } => 4,
-            Request::Atomic { .. } => AtomicAnswer::LEN as u64,
-            Request::Cas16 { .. } => Cas16Answer::LEN as u64,
-            Request::Batch(batch) => batch.answer_len(),
+            Request::Atomic { .. } => AtomicReply::LEN as u64,
+            Request::Cas16 { .. } => Cas16Reply::LEN as u64,
+            Request::Batch(batch) => batch.reply_len(),
             Request::ReadReplica { addr, len, bytes } => {
                 8 + 8 * blocks_of(*addr, *len) as u64 + if *bytes { *len } else { 0 }
             }
@@ -360,14 +360,14 @@ impl<'a> Request<'a> {
 
 /// Reply to [`Request::Atomic`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct AtomicAnswer {
+pub struct AtomicReply {
     /// The previous value.
     pub previous: u64,
     /// Whether the value was written. False if a compare-and-swap found another value.
     pub applied: bool,
 }
 
-impl AtomicAnswer {
+impl AtomicReply {
     /// Length on the wire in bytes.
     pub const LEN: usize = 16;
 
@@ -380,24 +380,24 @@ impl AtomicAnswer {
     }
 
     /// Decodes a reply.
-    pub fn parse(body: &[u8]) -> Result<AtomicAnswer, Malformed> {
+    pub fn parse(body: &[u8]) -> Result<AtomicReply, Malformed> {
         let mut fields = FieldReader(body);
-        let answer = AtomicAnswer { previous: fields.u64()?, applied: fields.padded_bool()? };
+        let reply = AtomicReply { previous: fields.u64()?, applied: fields.padded_bool()? };
         fields.end()?;
-        Ok(answer)
+        Ok(reply)
     }
 }
 
 /// Reply to [`Request::Cas16`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Cas16Answer {
+pub struct Cas16Reply {
     /// The previous value.
     pub previous: u128,
     /// Whether the value was written. False if another value was found.
     pub applied: bool,
 }
 
-impl Cas16Answer {
+impl Cas16Reply {
     /// Length on the wire in bytes.
     pub const LEN: usize = 24;
 
@@ -410,11 +410,11 @@ impl Cas16Answer {
     }
 
     /// Decodes a reply.
-    pub fn parse(body: &[u8]) -> Result<Cas16Answer, Malformed> {
+    pub fn parse(body: &[u8]) -> Result<Cas16Reply, Malformed> {
         let mut fields = FieldReader(body);
-        let answer = Cas16Answer { previous: fields.u128()?, applied: fields.padded_bool()? };
+        let reply = Cas16Reply { previous: fields.u128()?, applied: fields.padded_bool()? };
         fields.end()?;
-        Ok(answer)
+        Ok(reply)
     }
 }
 
@@ -425,7 +425,7 @@ fn blocks_of(addr: u64, len: u64) -> usize {
 
 /// Reply to [`Request::ReadReplica`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct ReadReplicaAnswer<'a> {
+pub struct ReadReplicaReply<'a> {
     /// Membership epoch of the replica.
     pub epoch: u64,
     ballots: &'a [[u8; 8]],
@@ -433,7 +433,7 @@ pub struct ReadReplicaAnswer<'a> {
     pub bytes: &'a [u8],
 }
 
-impl<'a> ReadReplicaAnswer<'a> {
+impl<'a> ReadReplicaReply<'a> {
     /// Appends the epoch and the ballots of the range's blocks. The bytes of the range follow.
     pub fn emit(epoch: u64, ballots: impl Iterator<Item = u64>, out: &mut Vec<u8>) {
         out.extend_from_slice(&epoch.to_le_bytes());
@@ -441,14 +441,14 @@ impl<'a> ReadReplicaAnswer<'a> {
     }
 
     /// Decodes the reply for `len` bytes from `addr` on.
-    pub fn parse(body: &'a [u8], addr: u64, len: u64) -> Result<ReadReplicaAnswer<'a>, Malformed> {
+    pub fn parse(body: &'a [u8], addr: u64, len: u64) -> Result<ReadReplicaReply<'a>, Malformed> {
         let mut fields = FieldReader(body);
         let epoch = fields.u64()?;
         let (ballots, bytes) = fields.0.split_at_checked(8 * blocks_of(addr, len)).ok_or(Malformed::Short)?;
         if !bytes.is_empty() && bytes.len() as u64 != len {
             return Err(Malformed::Trailing(bytes.len()));
         }
-        Ok(ReadReplicaAnswer { epoch, ballots: ballots.as_chunks().0, bytes })
+        Ok(ReadReplicaReply { epoch, ballots: ballots.as_chunks().0, bytes })
     }
 
     /// Number of blocks that the range touches.

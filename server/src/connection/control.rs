@@ -25,7 +25,7 @@ impl ServedConnection {
             return self.attach_pager(frame);
         }
         let body = self.execute_control(kind, frame)?;
-        self.answer_control(frame.header, &body);
+        self.reply_to_control(frame.header, &body);
         Ok(())
     }
 
@@ -174,7 +174,7 @@ impl ServedConnection {
             return Err(RequestError::new(Status::Denied, message));
         }
         self.identified = Some(claim.server);
-        self.answer_control(frame.header, &encode(&()));
+        self.reply_to_control(frame.header, &encode(&()));
         Ok(())
     }
 
@@ -229,12 +229,12 @@ impl ServedConnection {
     }
 
     /// Appends the reply to a control request.
-    pub(super) fn answer_control(&mut self, request: Header, body: &[u8]) {
+    pub(super) fn reply_to_control(&mut self, request: Header, body: &[u8]) {
         // Replies to control requests fit into a buffer without budget, so this never fails.
         self.out.make_room(body.len());
         let at = begin_frame(&mut self.out.bytes);
         self.out.bytes.extend_from_slice(body);
-        let header = self.context.answer_header(&request, Status::Ok);
+        let header = self.context.reply_header(&request, Status::Ok);
         self.encoder.frame(&mut self.out.bytes, at, header);
     }
 
@@ -248,11 +248,11 @@ impl ServedConnection {
         let (successor, promise) = match promised {
             Ok(promised) => promised,
             Err(error) => {
-                self.refuse(frame.header, error.status, &error.message);
+                self.reject(frame.header, error.status, &error.message);
                 return Ok(());
             }
         };
-        self.answer_control(frame.header, &[]);
+        self.reply_to_control(frame.header, &[]);
         self.flush()?;
         if !self.stream.has_ended() {
             promise.stop_for(successor);

@@ -37,13 +37,13 @@ impl ServedConnection {
         let (fence, retry_id, request) = match parsed {
             Ok(parsed) => parsed,
             Err(error) => {
-                self.refuse(header, malformed_status(&error), &error.to_string());
+                self.reject(header, malformed_status(&error), &error.to_string());
                 return Ok(());
             }
         };
         // Replicated blocks store the results themselves, by retry id.
         let is_cached = self.session_id.is_some() && request.modifies() && self.context.replicas.is_none();
-        if is_cached && let Some(reply) = self.session.find(header.request_id) {
+        if is_cached && let Some(reply) = self.replies.find(header.request_id) {
             let reply = reply.cloned();
             return self.repeat_reply(header, reply);
         }
@@ -62,9 +62,9 @@ impl ServedConnection {
         }
         if !self.out.make_room(max_reply_len(&request)) {
             if is_cached {
-                self.session.remember_refusal(header.request_id);
+                self.replies.remember_rejection(header.request_id);
             }
-            self.refuse_buffers(header);
+            self.reject_buffers(header);
             return Ok(());
         }
         let started = self.context.oplog.is_some().then(Instant::now);
@@ -79,14 +79,14 @@ impl ServedConnection {
             out,
         );
         match is_cached {
-            true if was_executed => self.session.remember(header.request_id, status, &out[at + HEADER_LEN..]),
-            true => self.session.remember_refusal(header.request_id),
+            true if was_executed => self.replies.remember(header.request_id, status, &out[at + HEADER_LEN..]),
+            true => self.replies.remember_rejection(header.request_id),
             false => {}
         }
         if let (Some(log), Some(started)) = (&self.context.oplog, started) {
             log.log(self.guard.id, &request, status, started.elapsed());
         }
-        self.encoder.frame(out, at, self.context.answer_header(&header, status));
+        self.encoder.frame(out, at, self.context.reply_header(&header, status));
         self.replies_to_data = true;
         Ok(())
     }
@@ -103,7 +103,7 @@ impl ServedConnection {
     fn repeat_reply(&mut self, header: Header, reply: Option<CachedReply>) -> Result<(), ConnectionEnd> {
         let stored = reply.as_ref().and_then(|reply| Some((reply.status, reply.body.bytes()?)));
         let Some((status, body)) = stored else {
-            self.refuse(header, Status::ResultLost, "this request was executed before, and its reply is lost");
+            self.reject(header, Status::ResultLost, "this request was executed before, and its reply is lost");
             return Ok(());
         };
         if !self.out.make_room(body.len()) {
@@ -113,7 +113,7 @@ impl ServedConnection {
         }
         let at = begin_frame(&mut self.out.bytes);
         self.out.bytes.extend_from_slice(body);
-        let header = self.context.answer_header(&header, status);
+        let header = self.context.reply_header(&header, status);
         self.encoder.frame(&mut self.out.bytes, at, header);
         self.replies_to_data = true;
         Ok(())
@@ -261,7 +261,7 @@ fn admit_after_catching_up(
 /// Maximum length of the reply's body, including the error messages of the request or of batch items.
 fn max_reply_len(request: &Request<'_>) -> usize {
     let of_items = if let Request::Batch(_) = request { limits::MAX_BATCH_SENTENCES } else { 0 };
-    request.answer_len() as usize + of_items + limits::MAX_MESSAGE
+    request.reply_len() as usize + of_items + limits::MAX_MESSAGE
 }
 
 /// Parses a data request. Always inlined: a call would cost a small request 3 % of its instructions.
@@ -272,7 +272,7 @@ pub(super) fn parse<'a>(header: &Header, mut body: &'a [u8]) -> Result<ParsedReq
         let (found, rest) = Fence::parse(body)?;
         (fence, body) = (Some(found), rest);
     }
-    if header.flags & flags::NAMED != 0 {
+    if header.flags & flags::RETRY_ID != 0 {
         let (found, rest) = RetryId::parse(body)?;
         (retry_id, body) = (Some(found), rest);
     }

@@ -21,9 +21,9 @@ impl ServedConnection {
         let (hello, last) = self.authenticate()?;
         self.register_role(last, &hello)?;
         let welcome = self.accept_hello(&hello);
-        let welcome = welcome.map_err(|error| self.refuse_and_end(last, error.status, &error.message))?;
+        let welcome = welcome.map_err(|error| self.reject_and_end(last, error.status, &error.message))?;
         self.input.set_max_body(limits::MAX_BODY);
-        self.answer_control(last, &encode(&welcome));
+        self.reply_to_control(last, &encode(&welcome));
         self.encoder.checksum = welcome.features & features::CHECKSUM != 0;
         self.takes_corrections = welcome.features & features::CORRECTIONS != 0;
         self.may_stage = welcome.features & features::STAGING != 0;
@@ -40,7 +40,7 @@ impl ServedConnection {
         self.guard.register_client().map_err(|limit| {
             let message = self.context.reject_connection(&limit.into());
             self.reply_error(request, Status::Busy, &message);
-            ConnectionEnd::Refused
+            ConnectionEnd::Rejected
         })
     }
 
@@ -50,9 +50,9 @@ impl ServedConnection {
         let mut admission = Admission::new(keyring.as_deref());
         loop {
             let frame = self.handshake_frame().inspect_err(|end| self.count_leaving(&admission, end))?;
-            let reply = self.context.answer_header(&frame.header, Status::Ok);
+            let reply = self.context.reply_header(&frame.header, Status::Ok);
             let step = admission.step(&frame.header, self.input.body(&frame), reply);
-            match step.map_err(|rejection| self.reject_and_end(frame.header, &rejection))? {
+            match step.map_err(|rejection| self.end_with(frame.header, &rejection))? {
                 AdmissionStep::Challenge(challenge) => {
                     self.out.make_room(challenge.len());
                     self.out.bytes.extend_from_slice(&challenge);
@@ -65,7 +65,7 @@ impl ServedConnection {
                 }
                 AdmissionStep::NoSecret(hello) => {
                     let admitted = admit_without_secret(&self.stream, hello.role);
-                    admitted.map_err(|rejection| self.reject_and_end(frame.header, &rejection))?;
+                    admitted.map_err(|rejection| self.end_with(frame.header, &rejection))?;
                     return Ok((hello, frame.header));
                 }
             }
@@ -85,7 +85,7 @@ impl ServedConnection {
     fn count_leaving(&self, admission: &Admission<'_>, end: &ConnectionEnd) {
         let has_left = matches!(end, ConnectionEnd::Peer) && self.watch.overdue().is_none();
         if has_left && let Some(cause) = admission.cause_of_leaving() {
-            self.context.counters.reject(cause);
+            self.context.counters.count_cause(cause);
         }
     }
 
@@ -93,9 +93,9 @@ impl ServedConnection {
         self.context.check_hello(hello)?;
         let mut resumed = false;
         if !hello.session.is_nil() {
-            let taken = self.context.sessions.take(hello.session, self.guard.origin, self.stream.handle());
+            let taken = self.context.reply_caches.take(hello.session, self.guard.origin, self.stream.handle());
             let busy = || RequestError::new(Status::Busy, "this session is still in use by another connection");
-            (self.session, resumed) = taken.ok_or_else(busy)?;
+            (self.replies, resumed) = taken.ok_or_else(busy)?;
             self.session_id = Some(hello.session);
         }
         self.role = hello.role;

@@ -33,7 +33,7 @@ impl ServedConnection {
             // Requests that began on a server without pagers have not pinned their blocks.
             self.context.connections.wait_for_requests(self.guard.id);
         }
-        self.answer_control(frame.header, &encode(&link.lease_ms()));
+        self.reply_to_control(frame.header, &encode(&link.lease_ms()));
         self.pager_link = Some(link);
         Ok(())
     }
@@ -42,9 +42,9 @@ impl ServedConnection {
     pub(super) fn exchange(&mut self, frame: &ReceivedFrame) -> Result<(), ConnectionEnd> {
         match self.pager_link.as_mut().map(|link| link.receive(self.input.body(frame))) {
             Some(Ok(())) => self.emit_to_pager(frame.header),
-            Some(Err(error)) => Err(self.refuse_and_end(frame.header, error.status, &error.message)),
+            Some(Err(error)) => Err(self.reject_and_end(frame.header, error.status, &error.message)),
             None => {
-                self.refuse(frame.header, Status::Malformed, "an exchange needs PAGER_ATTACH first");
+                self.reject(frame.header, Status::Malformed, "an exchange needs PAGER_ATTACH first");
                 Ok(())
             }
         }
@@ -76,9 +76,9 @@ impl ServedConnection {
         };
         if let Err(error) = link.emit(room) {
             self.out.bytes.truncate(at);
-            return Err(self.refuse_and_end(request, error.status, &error.message));
+            return Err(self.reject_and_end(request, error.status, &error.message));
         }
-        self.encoder.frame(&mut self.out.bytes, at, self.context.answer_header(&request, Status::Ok));
+        self.encoder.frame(&mut self.out.bytes, at, self.context.reply_header(&request, Status::Ok));
         // A grant shows memory, so a cut withholds it like the reply to a read.
         self.replies_to_data = true;
         Ok(())

@@ -152,7 +152,7 @@ impl ServedConnection {
             }
             Err(error) => error.reply(out, &self.context.counters),
         };
-        self.encoder.frame(out, at, self.context.answer_header(&request, status));
+        self.encoder.frame(out, at, self.context.reply_header(&request, status));
         self.replies_to_data = true;
         // The buffer stays shared while a slow server has not received all of it.
         self.pipelined.spare.extend(Arc::into_inner(received));

@@ -36,7 +36,7 @@ fn a_returning_client_does_not_wait_for_a_cut() {
     let busy = running.server.context.cuts.keep_busy();
     drop(first);
     let second = running.connect(session).expect("the broken connection has returned the session");
-    assert!(second.greeting().welcome.resumed);
+    assert!(second.handshake().welcome.resumed);
     drop(busy);
 }
 
@@ -48,7 +48,7 @@ fn only_a_restore_that_wrote_leaves_the_memory_closed() {
         Request::Write { addr: 0, data: b"x" }.emit(&mut body);
         match connection.call_raw(Kind::Write, &body) {
             Ok(_) => Status::Ok,
-            Err(CallError::Refused { status, .. }) => status,
+            Err(CallError::Rejected { status, .. }) => status,
             Err(error) => panic!("{error}"),
         }
     };
@@ -91,7 +91,7 @@ fn replies_leave_in_the_order_of_the_requests() {
             client.finish_frame(&mut frames, at, header);
         }
         client.send_frames(&frames).unwrap();
-        assert_eq!([1, 2].map(|_| client.next_answer().unwrap().0.request_id), [1, 2]);
+        assert_eq!([1, 2].map(|_| client.next_reply().unwrap().0.request_id), [1, 2]);
     }
 }
 
@@ -102,7 +102,7 @@ fn a_half_closed_connection_gets_its_last_reply() {
         let mut client = running.connect(Uuid::nil()).unwrap();
         client.start(Kind::Command, &control::encode(&open_session(round))).unwrap();
         client.stream().handle().finish_writing();
-        let (_, reply) = client.next_answer().expect("a reply");
+        let (_, reply) = client.next_reply().expect("a reply");
         control::decode::<CommandReply>(reply).unwrap();
     }
 }

@@ -15,12 +15,12 @@ impl ServedConnection {
         // Replies to earlier requests leave first.
         self.flush()?;
         match decode::<Wait>(self.input.body(frame)) {
-            Err(error) => self.refuse(frame.header, error.status, &error.message),
+            Err(error) => self.reject(frame.header, error.status, &error.message),
             Ok(Wait { addr, .. }) if !addr.is_multiple_of(8) => {
-                self.refuse(frame.header, Status::Unaligned, &format!("address {addr} is not a multiple of 8"));
+                self.reject(frame.header, Status::Unaligned, &format!("address {addr} is not a multiple of 8"));
             }
             Ok(wait) => match self.sleep_while_equal(wait) {
-                Ok(()) => self.answer_control(frame.header, &[]),
+                Ok(()) => self.reply_to_control(frame.header, &[]),
                 Err((status, message)) => self.reply_error(frame.header, status, &message),
             },
         }

@@ -31,7 +31,7 @@ impl ServedConnection {
     /// Returns those features of `hello` that this connection will have.
     pub(super) fn agree_on(&self, hello: &Hello) -> u32 {
         let checksum = hello.features & features::CHECKSUM;
-        let is_plain = checksum == 0 && self.encoder.sealer.is_none() && self.stream.open_socket().is_some();
+        let is_plain = checksum == 0 && self.encoder.signer.is_none() && self.stream.open_socket().is_some();
         let is_direct = is_plain && self.context.replicas.is_none();
         let corrections = if is_direct { features::CORRECTIONS } else { 0 };
         let staging = if is_direct && matches!(self.stream, Stream::Unix(_)) { features::STAGING } else { 0 };
@@ -59,7 +59,7 @@ impl ServedConnection {
         access: WriteAccess,
     ) -> Result<(), ConnectionEnd> {
         let started = Instant::now();
-        let first = self.context.answer_header(&request, Status::Ok);
+        let first = self.context.reply_header(&request, Status::Ok);
         let first = Header { flags: first.flags | flags::MORE, length: span.len_bytes() as u32, ..first };
         self.out.make_room(0);
         self.out.bytes.extend_from_slice(&first.emit());
@@ -71,7 +71,7 @@ impl ServedConnection {
 
         let corrections: usize = changed.iter().map(|part| CORRECTION_HEAD_LEN + part.len_bytes()).sum();
         if !self.out.make_room(corrections + limits::MAX_MESSAGE) {
-            self.refuse_buffers(request);
+            self.reject_buffers(request);
             return Ok(());
         }
         let out = &mut self.out.bytes;
@@ -88,7 +88,7 @@ impl ServedConnection {
         if let Some(log) = &self.context.oplog {
             log.log(self.guard.id, &read, status, started.elapsed());
         }
-        self.encoder.frame(out, at, self.context.answer_header(&request, status));
+        self.encoder.frame(out, at, self.context.reply_header(&request, status));
         self.replies_to_data = true;
         Ok(())
     }
@@ -100,11 +100,11 @@ impl ServedConnection {
         let (staging, file) = match self.new_staging() {
             Ok(new) => new,
             Err(error) => {
-                self.refuse(frame.header, error.status, &error.message);
+                self.reject(frame.header, error.status, &error.message);
                 return Ok(());
             }
         };
-        self.answer_control(frame.header, &[]);
+        self.reply_to_control(frame.header, &[]);
         self.send_with(|this| this.stream.write_with_file(&this.out.bytes, file.as_fd()))?;
         self.out.bytes.clear();
         self.staging = Some(Box::new(staging));

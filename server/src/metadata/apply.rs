@@ -188,11 +188,11 @@ impl Applier {
     fn end_mappings(&self, effects: &[(u64, MemoryEffect)], last: u64, applied: u64) {
         let Some(pager) = self.pager.as_ref().filter(|_| last >= applied) else { return };
         let reason = "another program has the lease of it";
-        let is_refused = |Claim { bytes, fence, .. }: &Claim| {
+        let is_rejected = |Claim { bytes, fence, .. }: &Claim| {
             self.fences.check_mapping(self.own.start + bytes.start, bytes.end - bytes.start, *fence).is_err()
         };
         if self.last.index < applied {
-            pager.revoke_known(reason, is_refused);
+            pager.revoke_known(reason, is_rejected);
         }
         // The leases of a Raft snapshot have no index.
         for (_, effect) in effects.iter().filter(|(index, _)| *index > applied || *index == 0 && last > applied) {
@@ -201,8 +201,8 @@ impl Applier {
                 && self.own.start < addr + len
             {
                 let leased = addr.saturating_sub(self.own.start)..addr + len - self.own.start;
-                // A mapping that remains is refused when it registers again.
-                let _ = pager.revoke(reason, leased, is_refused);
+                // A mapping that remains is rejected when it registers again.
+                let _ = pager.revoke(reason, leased, is_rejected);
             }
         }
     }

@@ -134,7 +134,7 @@ impl BlockContents {
 
 impl Object for BlockContents {
     type Op = FencedOp;
-    type Answer = BlockOpReply;
+    type Output = BlockOpReply;
     type ResultWindow = PackedResults;
 
     /// On a block with fewer operations, a delayed one rarely expires. So their results need not be remembered.
@@ -154,8 +154,8 @@ impl Object for BlockContents {
 
     /// A block with a new owner accepts no older operation. One of the previous owner may still arrive from a frozen
     /// server.
-    fn expires_older(FencedOp { op, .. }: &FencedOp, answer: &BlockOpReply) -> bool {
-        matches!(op, Op::Zero { .. }) && answer.applied
+    fn expires_older(FencedOp { op, .. }: &FencedOp, reply: &BlockOpReply) -> bool {
+        matches!(op, Op::Zero { .. }) && reply.applied
     }
 
     fn apply(&mut self, FencedOp { op, fence, .. }: &FencedOp) -> BlockOpReply {
@@ -333,7 +333,7 @@ impl mcomp_quorum::Results<BlockOpReply> for PackedResults {
         Some(unpacked(found).1)
     }
 
-    fn keep(&mut self, id: OpId, answer: BlockOpReply) -> Option<(OpId, BlockOpReply)> {
+    fn keep(&mut self, id: OpId, reply: BlockOpReply) -> Option<(OpId, BlockOpReply)> {
         let ResultBytes { len, all } = self.make_own();
         let mut dropped = None;
         if *len == all.len() {
@@ -342,7 +342,7 @@ impl mcomp_quorum::Results<BlockOpReply> for PackedResults {
             all.copy_within(OpResult::LEN.., 0);
             *len -= OpResult::LEN;
         }
-        let BlockOpReply { previous, applied, is_fenced } = answer;
+        let BlockOpReply { previous, applied, is_fenced } = reply;
         let kept = OpResult { session: id.session, number: id.number, previous, applied, is_fenced };
         all[*len..][..OpResult::LEN].copy_from_slice(&kept.emit());
         *len += OpResult::LEN;
@@ -460,7 +460,7 @@ mod tests {
         register.apply(OpId { session: 1, number: 1 }, &with_fence(zero, 0));
         let mut write = |number, known| {
             let op = FencedOp { known, ..with_fence(Op::Fill { within: 0, len: 1, byte: 1 }, 0) };
-            register.apply(OpId { session: 1, number }, &op) != Applied::Refused
+            register.apply(OpId { session: 1, number }, &op) != Applied::Rejected
         };
         assert!(!write(2, Some(log_number(4, 7))));
         assert!(!write(3, Some(0)), "without a log");
@@ -503,12 +503,12 @@ mod tests {
         let (mut packed, mut unpacked) = (PackedResults::default(), RecentResults::default());
         for number in 0..3 * MAX_RESULTS as u64 {
             let id = OpId { session: number % 5, number: number * 7 };
-            let answer = BlockOpReply {
+            let reply = BlockOpReply {
                 previous: u128::MAX - u128::from(number),
                 applied: number % 2 == 0,
                 is_fenced: number % 3 == 0,
             };
-            assert_eq!(packed.keep(id, answer), unpacked.keep(id, answer));
+            assert_eq!(packed.keep(id, reply), unpacked.keep(id, reply));
             assert_eq!(PackedResults::copied(packed.bytes()), packed);
             for number in 0..=number + 1 {
                 let id = OpId { session: number % 5, number: number * 7 };

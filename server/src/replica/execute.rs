@@ -12,8 +12,8 @@ use std::time::Instant;
 use mcomp_quorum::Replica;
 use mcomp_wire::replica::BLOCK_LEN;
 use mcomp_wire::{
-    AccessRanges, AtomicAnswer, BLOCK_SIZE, BatchItems, Cas16Answer, Kind, ReadReplicaAnswer, Request, Space, Status,
-    emit_answer_item, limits,
+    AccessRanges, AtomicReply, BLOCK_SIZE, BatchItems, Cas16Reply, Kind, ReadReplicaReply, Request, Space, Status,
+    emit_reply_item, limits,
 };
 
 use super::block_buffer::BlockBuffer;
@@ -367,7 +367,7 @@ impl Replicas {
         let parts = self.parts(addr, len)?;
         let membership = self.membership.read();
         let head = out.len();
-        ReadReplicaAnswer::emit(membership.epoch, parts.iter().map(|_| 0), out);
+        ReadReplicaReply::emit(membership.epoch, parts.iter().map(|_| 0), out);
         for (index, BlockPart { block, within, len, .. }) in parts.into_iter().enumerate() {
             let Some(me) = self.replica_of(self.id, block) else { return Err(unavailable()) };
             let replica = self.local_replica(&membership, me, block);
@@ -468,7 +468,7 @@ fn emit_item(
     out: &mut Vec<u8>,
     execute: impl FnOnce(&mut Vec<u8>) -> Result<(), RequestError>,
 ) {
-    emit_answer_item(request.kind(), out, |out| {
+    emit_reply_item(request.kind(), out, |out| {
         let body = out.len();
         let result = execute(out);
         memory::emit_item_result(result, body, message_bytes, out)
@@ -494,11 +494,11 @@ fn emit_write_result(kind: Kind, results: &[BlockOpResult], out: &mut Vec<u8>) -
     match kind {
         Kind::Atomic => {
             let BlockOpReply { previous, applied, .. } = reply();
-            out.extend_from_slice(&AtomicAnswer { previous: previous as u64, applied }.emit());
+            out.extend_from_slice(&AtomicReply { previous: previous as u64, applied }.emit());
         }
         Kind::Cas16 => {
             let BlockOpReply { previous, applied, .. } = reply();
-            out.extend_from_slice(&Cas16Answer { previous, applied }.emit());
+            out.extend_from_slice(&Cas16Reply { previous, applied }.emit());
         }
         _ => {}
     }

@@ -297,7 +297,7 @@ impl Replicas {
     ) {
         let (Some(home), Some(me)) = (self.home(block), self.replica_of(self.id, block)) else { return };
         let mut replica = self.local_replica(membership, me, block);
-        let Shard { coordinators, idle, dropped, ops, unanswered, .. } = shard;
+        let Shard { coordinators, idle, dropped, ops, in_flight, .. } = shard;
         let coordinator = coordinators.entry(block).or_insert_with(|| {
             let incarnation = membership.own.unwrap_or(rebuild::NO_INCARNATION);
             let group = ReplicaGroup { me, replicas: self.replicas as u8, incarnation };
@@ -355,10 +355,10 @@ impl Replicas {
         }
         if !coordinator.is_idle() {
             let due = out.began + RESEND_AFTER;
-            if unanswered.is_empty() {
+            if in_flight.is_empty() {
                 self.timer.set_about(due, block, WakeReason::Resend);
             }
-            unanswered.push_back((due, block, coordinator.attempt()));
+            in_flight.push_back((due, block, coordinator.attempt()));
         } else if let Some(mut coordinator) = coordinators.remove(&block) {
             if coordinator.can_skip_prepare() {
                 self.prepared.insert(replica.block);
@@ -395,9 +395,9 @@ impl Replicas {
         let overdue = shard.ops.iter().filter(|(_, op)| op.is_overdue(out.began));
         let overdue: Vec<u64> = overdue.map(|(id, _)| *id).collect();
         out.results.extend(overdue.into_iter().filter_map(|id| shard.cancel(id)));
-        let count = shard.unanswered.partition_point(|(due, ..)| *due <= out.began);
-        let due: Vec<_> = shard.unanswered.drain(..count).collect();
-        if let Some((next, block, _)) = shard.unanswered.front() {
+        let count = shard.in_flight.partition_point(|(due, ..)| *due <= out.began);
+        let due: Vec<_> = shard.in_flight.drain(..count).collect();
+        if let Some((next, block, _)) = shard.in_flight.front() {
             self.timer.set_about(*next, *block, WakeReason::Resend);
         }
         for (_, block, attempt) in due {
@@ -421,10 +421,10 @@ impl Shard {
 
 fn result_of(outcome: OpOutcome<BlockContents>) -> BlockOpResult {
     match outcome {
-        OpOutcome::Wrote { answer, .. } => BlockOpResult::Written(answer),
+        OpOutcome::Wrote { reply, .. } => BlockOpResult::Written(reply),
         OpOutcome::Read(contents) => BlockOpResult::Read(contents),
         OpOutcome::NotApplied => BlockOpResult::NotApplied,
-        OpOutcome::Refused => BlockOpResult::Behind,
+        OpOutcome::Rejected => BlockOpResult::Behind,
         OpOutcome::RetryExpired { was_tried: true, .. } => BlockOpResult::Unknown,
         OpOutcome::RetryExpired { was_tried: false, clock } => BlockOpResult::RetryExpired(clock),
     }

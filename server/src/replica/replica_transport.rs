@@ -158,7 +158,7 @@ impl ReplicaTransport {
         let reached = self.senders.iter().flatten().take_while(|_| !is_stopping());
         let epochs = reached.filter_map(|sender| {
             let mut connection = sender.connect(REQUEST_TIMEOUT).ok()?;
-            let epoch = connection.greeting().welcome.restore_epoch;
+            let epoch = connection.handshake().welcome.restore_epoch;
             let status: ServerStatus = connection.call(Kind::Status, &()).ok()?;
             Some((epoch, status.state == ServerStatus::RESTORING))
         });

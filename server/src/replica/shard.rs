@@ -27,7 +27,7 @@ pub(super) struct Shard {
     /// Operations by their id.
     pub(super) ops: IdMap<PendingOp>,
     /// Messages without a reply, in the order of their deadlines: the deadline, the block and the attempt.
-    pub(super) unanswered: VecDeque<(Instant, u64, u64)>,
+    pub(super) in_flight: VecDeque<(Instant, u64, u64)>,
     /// Blocks that this server is rebuilding from other replicas.
     pub(super) rebuilds: HashMap<u64, Rebuild<Register<BlockContents>>>,
 }

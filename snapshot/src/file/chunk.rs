@@ -53,7 +53,7 @@ impl EncodedChunk {
     ///
     /// # Errors
     ///
-    /// [`FileError::Refused`] when no chunk can have this address or length, or zstd fails.
+    /// [`FileError::Rejected`] when no chunk can have this address or length, or zstd fails.
     pub fn encode(cut: Uuid, address: u64, memory: &[u8], level: i32) -> Result<EncodedChunk, FileError> {
         let length = u32::try_from(memory.len()).unwrap_or(u32::MAX);
         check_range(address, length).map_err(FormatError::given)?;
@@ -67,7 +67,7 @@ impl EncodedChunk {
     ///
     /// # Errors
     ///
-    /// [`FileError::Refused`] with the invalid value.
+    /// [`FileError::Rejected`] with the invalid value.
     pub fn from_parts(
         address: u64,
         length: u32,

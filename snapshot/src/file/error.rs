@@ -3,7 +3,7 @@
 //! - [`FileError::Io`]: check the disk.
 //! - [`FileError::Bad`] and [`FileError::Chain`]: use another snapshot.
 //! - [`FileError::Unproved`]: decide whether to trust the file.
-//! - [`FileError::NotFound`] and [`FileError::Refused`]: correct the request.
+//! - [`FileError::NotFound`] and [`FileError::Rejected`]: correct the request.
 //!
 //! Each error names the path and the value.
 
@@ -63,7 +63,7 @@ pub enum FileError {
     },
     /// A name or data from the caller cannot belong to a snapshot. No file was written.
     #[error("invalid {part}: {why}")]
-    Refused {
+    Rejected {
         /// The part of a snapshot to which it would belong.
         part: FilePart,
         /// Description of the error, with the values.
@@ -127,7 +127,7 @@ impl FormatError {
 
     /// Declares that the bytes, or their source data, came from the caller.
     pub(super) fn given(self) -> FileError {
-        FileError::Refused { part: self.part, why: self.why }
+        FileError::Rejected { part: self.part, why: self.why }
     }
 }
 

@@ -55,7 +55,7 @@ fn a_writer_that_fails_or_is_dropped_leaves_no_file() {
     let chunk = |number, address| EncodedChunk::encode(cut(number), address, &[1; 8192], 1).unwrap();
     writer.append(&chunk(1, 0)).unwrap();
     let foreign = writer.append(&chunk(2, 8192));
-    assert!(matches!(foreign, Err(FileError::Refused { .. })), "{foreign:?}");
+    assert!(matches!(foreign, Err(FileError::Rejected { .. })), "{foreign:?}");
     assert!(names(&folder).is_empty());
     assert!(writer.append(&chunk(1, 8192)).is_err() && writer.finish().is_err());
 
@@ -66,7 +66,7 @@ fn a_writer_that_fails_or_is_dropped_leaves_no_file() {
     writer.append(&chunk(1, 4096)).unwrap();
     writer.append(&chunk(1, 0)).unwrap();
     let overlap = writer.finish();
-    assert!(matches!(overlap, Err(FileError::Refused { .. })), "{overlap:?}");
+    assert!(matches!(overlap, Err(FileError::Rejected { .. })), "{overlap:?}");
 
     drop(SnapshotWriter::create(folder.dir(), full(1, 8)).unwrap());
     assert!(names(&folder).is_empty());

@@ -51,7 +51,7 @@ pub enum Mac {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Unsigned {
     /// Reject them.
-    Refuse,
+    Reject,
     /// Accept them, because the caller knows their origin.
     Accept,
 }

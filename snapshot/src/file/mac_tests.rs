@@ -164,11 +164,11 @@ fn a_chain_is_accepted_only_if_all_its_files_are() {
     let (parent, known) = (full(1, 8), keys(&[OLD_KEY]));
     fixture::write_chunks(&dir, &parent, &[]);
     let chain = Chain::open(signed(&dir, &incremental(2, &parent), &known, &[]).path).unwrap();
-    let error = chain.authenticate(Some(&known), Unsigned::Refuse).unwrap_err();
+    let error = chain.authenticate(Some(&known), Unsigned::Reject).unwrap_err();
     assert!(matches!(&error, FileError::Unproved { path, .. } if path == chain.files()[1].path()), "{error}");
     assert!(error.to_string().contains("--unsigned"), "{error}");
     assert_eq!(chain.authenticate(Some(&known), Unsigned::Accept).unwrap(), [Mac::Fits, Mac::None]);
-    assert_eq!(chain.authenticate(None, Unsigned::Refuse).unwrap(), [Mac::NotChecked, Mac::None]);
+    assert_eq!(chain.authenticate(None, Unsigned::Reject).unwrap(), [Mac::NotChecked, Mac::None]);
 }
 
 /// `--unsigned` does not accept a wrong MAC, because the file was certainly changed.
@@ -181,7 +181,7 @@ fn a_wrong_mac_is_always_rejected() {
     bytes[mac..mac + 32].fill(0);
     std::fs::write(&path, bytes).unwrap();
     let chain = Chain::open(&path).unwrap();
-    for unsigned in [Unsigned::Refuse, Unsigned::Accept] {
+    for unsigned in [Unsigned::Reject, Unsigned::Accept] {
         let error = chain.authenticate(Some(&keys(&[OLD_KEY])), unsigned).unwrap_err();
         assert!(matches!(&error, FileError::Bad { path: named, .. } if *named == path), "{error}");
     }

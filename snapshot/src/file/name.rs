@@ -52,7 +52,7 @@ impl FromStr for SnapshotName {
         // The text may come from a peer, so it is escaped and truncated.
         let shown: String = text.chars().take(96).collect();
         let why = format!("{shown:?} is not <cluster>-<yyyymmddThhmmss.mmmZ>-<full|incr>-<8 hex digits>{SUFFIX}");
-        Err(FileError::Refused { part: FilePart::Name, why })
+        Err(FileError::Rejected { part: FilePart::Name, why })
     }
 }
 

@@ -55,7 +55,7 @@ impl SnapshotWriter {
     ///
     /// # Errors
     ///
-    /// [`FileError::Refused`] when the facts are invalid, [`FileError::Io`] when the folder cannot be written.
+    /// [`FileError::Rejected`] when the facts are invalid, [`FileError::Io`] when the folder cannot be written.
     pub fn create(dir: &Dir, meta: Meta) -> Result<SnapshotWriter, FileError> {
         SnapshotWriter::begin(dir, meta, None, None)
     }
@@ -64,7 +64,7 @@ impl SnapshotWriter {
     ///
     /// # Errors
     ///
-    /// The errors of [`SnapshotWriter::create`], and [`FileError::Refused`] when there is no key.
+    /// The errors of [`SnapshotWriter::create`], and [`FileError::Rejected`] when there is no key.
     pub fn create_signed(dir: &Dir, meta: Meta, keys: &FileKeys) -> Result<SnapshotWriter, FileError> {
         SnapshotWriter::begin(dir, meta, Some(keys), None)
     }
@@ -74,7 +74,7 @@ impl SnapshotWriter {
     ///
     /// # Errors
     ///
-    /// The errors of [`SnapshotWriter::create_signed`], and [`FileError::Refused`] when the allocation table is invalid.
+    /// The errors of [`SnapshotWriter::create_signed`], and [`FileError::Rejected`] when the allocation table is invalid.
     pub fn begin(
         dir: &Dir,
         meta: Meta,
@@ -111,7 +111,7 @@ impl SnapshotWriter {
     ///
     /// # Errors
     ///
-    /// [`FileError::Refused`] when the chunk is damaged, outside the memory, or belongs to another cut.
+    /// [`FileError::Rejected`] when the chunk is damaged, outside the memory, or belongs to another cut.
     /// [`FileError::Io`] when it cannot be written. Both end the writer.
     pub fn append(&mut self, chunk: &EncodedChunk) -> Result<(), FileError> {
         let mut out = self.take_out()?;
@@ -143,7 +143,7 @@ impl SnapshotWriter {
     ///
     /// # Errors
     ///
-    /// [`FileError::Refused`] when chunks overlap. [`FileError::Io`] when the file cannot be made durable, or its name
+    /// [`FileError::Rejected`] when chunks overlap. [`FileError::Io`] when the file cannot be made durable, or its name
     /// exists. Both remove the file.
     pub fn finish(mut self) -> Result<FinishedSnapshot, FileError> {
         let mut out = self.take_out()?;

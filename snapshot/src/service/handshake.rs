@@ -27,10 +27,10 @@ impl PeerConnection {
                 (self.role, self.n) = (hello.role, hello.n);
                 let kind = Kind::from_wire(last.kind).unwrap_or(Kind::Hello);
                 let welcome = Welcome { server: self.service.id, block_size: BLOCK_SIZE as u32, ..Welcome::default() };
-                self.answer(last, kind, 0, &welcome)
+                self.reply(last, kind, 0, &welcome)
             }
             Err(rejection) => {
-                self.refuse(last, &rejection)?;
+                self.reject(last, &rejection)?;
                 self.stream.linger();
                 Err(io::Error::other(rejection.message))
             }
@@ -44,15 +44,15 @@ impl PeerConnection {
         let mut admission = Admission::new(service.keyring.as_ref());
         loop {
             let frame = self.next_frame(false).inspect_err(|error| self.count_leaving(&admission, error))?;
-            let reply = Header { request_id: frame.header.request_id, flags: flags::ANSWER, ..Header::default() };
-            let hello = match admission.step(&frame.header, self.inbox.body(&frame), reply) {
+            let reply = Header { request_id: frame.header.request_id, flags: flags::REPLY, ..Header::default() };
+            let hello = match admission.step(&frame.header, self.input.body(&frame), reply) {
                 Ok(AdmissionStep::Challenge(challenge)) => {
                     // The time limit covers the whole handshake.
                     self.write_in_phase(&challenge)?;
                     continue;
                 }
                 Ok(AdmissionStep::Proven(hello, keys)) => {
-                    keys.install(&mut self.inbox, &mut self.finish, &mut self.unproven_bytes);
+                    keys.install(&mut self.input, &mut self.encoder, &mut self.unproven_bytes);
                     Ok(hello)
                 }
                 Ok(AdmissionStep::NoSecret(hello)) => self.check_without_secret(&hello).map(|()| hello),
@@ -66,7 +66,7 @@ impl PeerConnection {
     fn count_leaving(&self, admission: &Admission<'_>, error: &io::Error) {
         let has_left = error.kind() == io::ErrorKind::UnexpectedEof && self.watch.overdue().is_none();
         if has_left && let Some(cause) = admission.cause_of_leaving() {
-            self.service.refusals.reject(cause);
+            self.service.rejections.count_cause(cause);
         }
     }
 

@@ -21,7 +21,7 @@ fn service() -> Arc<Service> {
         id: 0,
         keyring: None,
         stats: SnapshotStats::default(),
-        refusals: RejectionCounters::default(),
+        rejections: RejectionCounters::default(),
         copies: CopyLimiter::new(max_copies(1)),
     })
 }
@@ -37,7 +37,7 @@ fn parallel_copies_of_a_segment_are_limited() {
     let mut peer = PeerConnection::new(stream, watch, Arc::clone(&service));
     let request = SnapshotCollect { cut: Uuid::nil(), epoch: 1, segment: Uuid::nil(), since: 0, level: 0, home: 0 };
     let mut collect = || match peer.collect(Header::default(), request.clone()) {
-        Err(RequestFailure::Refused(error)) => error.status,
+        Err(RequestFailure::Rejected(error)) => error.status,
         _ => panic!("there is no segment to copy"),
     };
     let taken: Vec<_> = std::iter::from_fn(|| service.copies.take()).collect();

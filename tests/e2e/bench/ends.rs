@@ -25,18 +25,18 @@ fn impossible_measurements_are_rejected() {
         (&["--local", "--depth", "1,2"], 64, "usage", "--depth 2"),
         (&["--local"], 64, "usage", "client.segment"),
     ] {
-        let answer = parsed(&cluster.exits(code, &[&quick[..], args].concat()));
-        assert_eq!((&answer["outcome"], &answer["kind"]), (&json!("fail"), &json!(kind)), "{args:?}: {answer}");
-        assert!(answer["error"].as_str().expect("a sentence").contains(part), "{args:?}: {answer}");
+        let reply = parsed(&cluster.exits(code, &[&quick[..], args].concat()));
+        assert_eq!((&reply["outcome"], &reply["kind"]), (&json!("fail"), &json!(kind)), "{args:?}: {reply}");
+        assert!(reply["error"].as_str().expect("a sentence").contains(part), "{args:?}: {reply}");
     }
 }
 
 #[test]
 fn without_a_cluster_the_error_names_the_server() {
     let cluster = Setup::new(2, "64KiB").prepare();
-    let answer = parsed(&cluster.exits(69, &["bench", "--json"]));
-    assert_eq!((&answer["outcome"], &answer["kind"]), (&json!("fail"), &json!("unavailable")), "{answer}");
-    assert!(answer["error"].as_str().expect("a sentence").contains(&cluster.address(0)), "{answer}");
+    let reply = parsed(&cluster.exits(69, &["bench", "--json"]));
+    assert_eq!((&reply["outcome"], &reply["kind"]), (&json!("fail"), &json!("unavailable")), "{reply}");
+    assert!(reply["error"].as_str().expect("a sentence").contains(&cluster.address(0)), "{reply}");
     assert!(cluster.exits(69, &["bench"]).stdout.is_empty());
 }
 
@@ -68,19 +68,19 @@ fn the_first_error_decides_when_nothing_succeeds() {
     cluster.kill_server(1);
     // Each request needs both servers.
     let args = ["bench", "--size", "128KiB", "--count", "9", "--warm-up", "0s", "--depth", "1,4", "--connections", "2"];
-    let answer = parsed(&cluster.exits(69, &[&args[..], &["--json"]].concat()));
-    assert_eq!((&answer["outcome"], &answer["kind"]), (&json!("fail"), &json!("unavailable")), "{answer}");
-    assert!(answer["error"].as_str().expect("a sentence").contains(&cluster.address(1)), "{answer}");
-    assert_eq!((sum(&answer, "operations"), sum(&answer, "errors")), (0, 18));
-    assert!(runs(&answer).iter().all(|run| run["latency"].is_null()), "{answer}");
+    let reply = parsed(&cluster.exits(69, &[&args[..], &["--json"]].concat()));
+    assert_eq!((&reply["outcome"], &reply["kind"]), (&json!("fail"), &json!("unavailable")), "{reply}");
+    assert!(reply["error"].as_str().expect("a sentence").contains(&cluster.address(1)), "{reply}");
+    assert_eq!((sum(&reply, "operations"), sum(&reply, "errors")), (0, 18));
+    assert!(runs(&reply).iter().all(|run| run["latency"].is_null()), "{reply}");
     let output = cluster.exits(69, &args);
     let stderr = String::from_utf8(output.stderr).expect("UTF-8");
     assert!(stderr.starts_with("mcomp: server 1 at "), "{stderr}");
     assert!(String::from_utf8(output.stdout).expect("UTF-8").contains("18 x unavailable"));
     // A write that reached one of the servers may have had an effect.
     let writes = ["--reads", "0", "--at", "0", "--len", "128KiB", "--json"];
-    let answer = parsed(&cluster.run(&[&args[..], &writes].concat()));
-    assert!(matches!(answer["outcome"].as_str(), Some("fail" | "unknown")), "{answer}");
+    let reply = parsed(&cluster.run(&[&args[..], &writes].concat()));
+    assert!(matches!(reply["outcome"].as_str(), Some("fail" | "unknown")), "{reply}");
 }
 
 /// A benchmark in the background. Dropping it kills the process.

@@ -123,11 +123,11 @@ fn every_command_prints_json_and_nothing_else() {
         // `config show` prints a flat list of keys without an outcome.
         let output = cluster.run(&[&["--json", "-q"], &args[..]].concat());
         assert_eq!((output.status.code(), output.stderr.len()), (Some(0), 0), "mcomp {args:?}: {output:?}");
-        let answer: Value = match args[..] {
+        let reply: Value = match args[..] {
             ["config", "show"] => serde_json::from_slice(&output.stdout).expect("JSON"),
             _ => parsed(&output.stdout),
         };
-        assert!(answer.get(field).is_some(), "mcomp {args:?}: no {field} in {answer}");
+        assert!(reply.get(field).is_some(), "mcomp {args:?}: no {field} in {reply}");
     }
     for args in [["server", "--id", "0"], ["snapshotter", "--id", "0"]] {
         assert_eq!(parsed(&first_line(args))["outcome"], "ok");

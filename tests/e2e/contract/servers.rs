@@ -97,10 +97,10 @@ fn code_75_is_for_errors_that_may_pass() {
         failure_to_start(&cluster, 75, kind, args);
     }
     let message = cluster.exits(75, &["purge", "--json"]);
-    let answer = parsed(&message.stdout);
-    assert_eq!((&answer["outcome"], &answer["kind"]), (&json!("fail"), &json!("busy")), "{answer}");
-    assert_eq!((answer["removed"].as_array(), answer["refused"][1]["id"].as_u64()), (Some(&vec![]), Some(1)));
-    assert!(answer["error"].as_str().expect("a sentence").contains(&cluster.server_pid(0).to_string()), "{answer}");
+    let reply = parsed(&message.stdout);
+    assert_eq!((&reply["outcome"], &reply["kind"]), (&json!("fail"), &json!("busy")), "{reply}");
+    assert_eq!((reply["removed"].as_array(), reply["refused"][1]["id"].as_u64()), (Some(&vec![]), Some(1)));
+    assert!(reply["error"].as_str().expect("a sentence").contains(&cluster.server_pid(0).to_string()), "{reply}");
 
     // The only connection that the limit allows is this client's.
     let client = cluster.client();
@@ -125,8 +125,8 @@ fn code_76_is_for_other_clusters_and_protocols() {
         fs::write(&other, text.replace(from, to)).expect("another mcomp.cfg");
         let config = other.to_str().expect("a plain path");
         let output = mcomp(&["read", "0", "1", "--json", "--config", config]).output().expect("mcomp runs");
-        let answer = parsed(&output.stdout);
-        assert_eq!((output.status.code(), &answer["kind"]), (Some(76), &json!("wrong_cluster")), "{answer}");
+        let reply = parsed(&output.stdout);
+        assert_eq!((output.status.code(), &reply["kind"]), (Some(76), &json!("wrong_cluster")), "{reply}");
     }
     let http = b"HTTP/1.1 400 Bad Request\r\nContent-Length: 0\r\n\r\n".repeat(4);
     for reply in [Handshake::Send(http), Handshake::Send(other_version()), Handshake::Reject(Status::Version)] {
@@ -206,8 +206,8 @@ fn code_2_is_for_a_request_without_a_reply() {
         let message = String::from_utf8_lossy(&output.stderr);
         assert!(message.starts_with("mcomp: ") && message.contains("unknown"), "{message}");
         if json {
-            let answer = parsed(&output.stdout);
-            assert_eq!((&answer["outcome"], &answer["kind"]), (&json!("unknown"), &json!("unknown")), "{answer}");
+            let reply = parsed(&output.stdout);
+            assert_eq!((&reply["outcome"], &reply["kind"]), (&json!("unknown"), &json!("unknown")), "{reply}");
         }
     }
 }
@@ -225,9 +225,9 @@ fn code_2_is_also_for_a_write_that_is_interrupted() {
     kill_process(Pid::from_child(&child), Signal::INT).expect("it waits for more");
     let output = child.wait_with_output().expect("mcomp ends");
     assert_eq!(output.status.code(), Some(2), "{output:?}");
-    let answer = parsed(&output.stdout);
-    assert_eq!((&answer["outcome"], &answer["kind"]), (&json!("unknown"), &json!("interrupted")), "{answer}");
-    let message = answer["error"].as_str().expect("a sentence");
+    let reply = parsed(&output.stdout);
+    assert_eq!((&reply["outcome"], &reply["kind"]), (&json!("unknown"), &json!("interrupted")), "{reply}");
+    let message = reply["error"].as_str().expect("a sentence");
     assert!(message.starts_with("the write was interrupted: "), "{message}");
     assert!(String::from_utf8_lossy(&output.stderr).contains(message), "{output:?}");
 }

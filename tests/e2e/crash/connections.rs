@@ -109,10 +109,10 @@ fn run_proxy(proxy: &TcpListener, server: &str, seed: u64, stop: &AtomicBool, br
                 socket.set_nodelay(true).expect("an option of a socket");
             }
             // The limits of both directions differ, so that every combination occurs.
-            let (requests, answers) = (random.u64(100..4_000), random.u64(100..4_000));
+            let (requests, replies) = (random.u64(100..4_000), random.u64(100..4_000));
             let (to_client, to_server) = (client.try_clone().expect("a handle"), server.try_clone().expect("a handle"));
             scope.spawn(move || forward(client, to_server, requests, broken));
-            scope.spawn(move || forward(server, to_client, answers, broken));
+            scope.spawn(move || forward(server, to_client, replies, broken));
         }
     });
 }

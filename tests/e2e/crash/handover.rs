@@ -21,7 +21,7 @@ fn unix(cluster: &Cluster, id: u32) -> String {
 }
 
 /// Starts a server that must fail with exit code 75, and returns the error message.
-fn refusal(cluster: &Cluster, id: u32) -> String {
+fn rejection(cluster: &Cluster, id: u32) -> String {
     let config = cluster.config_path().to_str().expect("a plain path");
     let output = run_rejected_server(&["server", "--id", &id.to_string(), "--config", config]);
     let message = String::from_utf8_lossy(&output.stderr).into_owned();
@@ -71,7 +71,7 @@ fn a_frozen_server_is_named_and_keeps_running() {
     let (cluster, noise) = full_of_noise();
     let (pid, before) = (cluster.server_pid(1), incarnation(&cluster, 1));
     cluster.freeze_server(1);
-    let message = refusal(&cluster, 1);
+    let message = rejection(&cluster, 1);
     for part in [format!("process {pid}"), format!("`kill -CONT {pid}`"), segment(&cluster, 1).display().to_string()] {
         assert!(message.contains(&part), "{part:?} is not in {message}");
     }
@@ -118,34 +118,34 @@ enum OtherServer {
 /// A server of another version on the Unix socket of server 0. It serves one connection.
 fn other_server(listener: &Listener, behaviour: &OtherServer) {
     let mut stream = listener.accept().expect("a connection");
-    let mut inbox = ReceiveBuffer::new(limits::MAX_BODY);
+    let mut input = ReceiveBuffer::new(limits::MAX_BODY);
     loop {
-        let Some(frame) = inbox.take().expect("frames") else {
-            match inbox.fill(&mut stream) {
+        let Some(frame) = input.take().expect("frames") else {
+            match input.fill(&mut stream) {
                 Ok(0) | Err(_) => return,
                 Ok(_) => continue,
             }
         };
-        let mut answer = Vec::new();
+        let mut reply = Vec::new();
         let header = frame.header;
         match (behaviour, frame.kind()) {
-            (OtherServer::UnknownKind, Some(Kind::Hello)) => greet(header, &mut answer),
+            (OtherServer::UnknownKind, Some(Kind::Hello)) => shake_hands(header, &mut reply),
             (OtherServer::UnknownKind, _) => {
-                error_frame(&mut answer, header.kind, header.request_id, Status::UnknownKind, "no such request");
+                error_frame(&mut reply, header.kind, header.request_id, Status::UnknownKind, "no such request");
             }
             _ => {
-                error_frame(&mut answer, Kind::Error as u8, 0, Status::Version, "this is version 2");
-                answer[4] += 1;
-                let crc = crc32fast::hash(&answer[..HEADER_LEN - 4]);
-                answer[HEADER_LEN - 4..HEADER_LEN].copy_from_slice(&crc.to_le_bytes());
+                error_frame(&mut reply, Kind::Error as u8, 0, Status::Version, "this is version 2");
+                reply[4] += 1;
+                let crc = crc32fast::hash(&reply[..HEADER_LEN - 4]);
+                reply[HEADER_LEN - 4..HEADER_LEN].copy_from_slice(&crc.to_le_bytes());
             }
         }
         // The peer may have closed the connection already.
-        let _ = stream.write_all(&answer);
+        let _ = stream.write_all(&reply);
     }
 }
 
-fn greet(header: Header, out: &mut Vec<u8>) {
+fn shake_hands(header: Header, out: &mut Vec<u8>) {
     let welcome = mcomp_wire::control::Welcome {
         server: 0,
         block_size: 4096,
@@ -158,7 +158,7 @@ fn greet(header: Header, out: &mut Vec<u8>) {
     };
     let at = mcomp_net::begin_frame(out);
     out.extend(mcomp_wire::control::encode(&welcome));
-    mcomp_net::finish_frame(out, at, Header { flags: mcomp_wire::flags::ANSWER, ..header }, false);
+    mcomp_net::finish_frame(out, at, Header { flags: mcomp_wire::flags::REPLY, ..header }, false);
 }
 
 #[test]
@@ -181,11 +181,11 @@ fn a_server_of_another_version_is_named_and_keeps_running() {
             flock(&file, FlockOperation::NonBlockingLockExclusive).is_ok()
         });
         let message = match behaviour {
-            OtherServer::Silent => refusal(&cluster, 0),
+            OtherServer::Silent => rejection(&cluster, 0),
             behaviour => {
                 let listener = Listener::bind(&Endpoint::Unix(unix(&cluster, 0))).expect("the name is free");
                 let serving = std::thread::spawn(move || other_server(&listener, &behaviour));
-                let message = refusal(&cluster, 0);
+                let message = rejection(&cluster, 0);
                 wait_until("the other server has served its connection", || serving.is_finished());
                 serving.join().expect("the other server");
                 message

@@ -32,8 +32,8 @@ fn a_damaged_log_is_a_failure_until_it_is_moved_away() {
             let finding =
                 finding_of(&doctor(&cluster, 1), "metadata", "fail", log.to_str().expect("a plain path")).clone();
             assert_eq!(fs::read(&log).expect("the log"), damaged, "the doctor changes nothing");
-            let refused = cluster.exits(65, &["server", "--id", "0"]);
-            assert!(String::from_utf8_lossy(&refused.stderr).contains("is damaged: "), "{refused:?}");
+            let rejected = cluster.exits(65, &["server", "--id", "0"]);
+            assert!(String::from_utf8_lossy(&rejected.stderr).contains("is damaged: "), "{rejected:?}");
             apply(&cluster, fix(&finding));
         }
         cluster.start_server(0);

@@ -8,10 +8,10 @@ use crate::harness::{Setup, seed, wait_until};
 
 /// Sends these bytes. Returns the status of the response, which must be the last one on the connection.
 fn final_status(gateway: &Gateway, bytes: &[u8]) -> String {
-    let answer = gateway.exchange(bytes);
-    let status = answer.strip_prefix("HTTP/1.1 ").map(|rest| rest[..3].to_owned());
-    assert_eq!(answer.matches("content-length: ").count(), 1, "one answer, and the end: {answer}");
-    assert!(answer.contains("connection: close\r\n"), "{answer}");
+    let reply = gateway.exchange(bytes);
+    let status = reply.strip_prefix("HTTP/1.1 ").map(|rest| rest[..3].to_owned());
+    assert_eq!(reply.matches("content-length: ").count(), 1, "one answer, and the end: {reply}");
+    assert!(reply.contains("connection: close\r\n"), "{reply}");
     status.expect("a status")
 }
 
@@ -139,10 +139,10 @@ fn random_requests_get_an_error_or_a_closed_connection() {
         // The gateway may reject the request before it has read all of it.
         let _ = stream.write_all(&bytes);
         let _ = stream.shutdown(Shutdown::Write);
-        let mut answer = Vec::new();
-        let ended = stream.read_to_end(&mut answer);
+        let mut reply = Vec::new();
+        let ended = stream.read_to_end(&mut reply);
         assert!(!matches!(&ended, Err(error) if error.kind() == std::io::ErrorKind::WouldBlock), "no end: {bytes:?}");
-        assert!(answer.is_empty() || answer.starts_with(b"HTTP/1.1 "), "{bytes:?}");
+        assert!(reply.is_empty() || reply.starts_with(b"HTTP/1.1 "), "{bytes:?}");
     }
     assert_eq!(gateway.get("/read/0").status, 200);
 }

@@ -12,7 +12,7 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use mcomp_net::auth::SEAL_LEN;
+use mcomp_net::auth::MAC_LEN;
 use mcomp_wire::{HEADER_LEN, Header, Kind, flags};
 
 /// What happens to messages from one server to another.
@@ -265,7 +265,7 @@ fn is_replica_message(frames: &[u8]) -> bool {
 /// Whether the first frame has this kind and no MAC.
 fn has_kind(frames: &[u8], kind: Kind) -> bool {
     let header = frames.first_chunk::<HEADER_LEN>().and_then(|bytes| Header::parse(bytes).ok());
-    header.is_some_and(|header| header.kind == kind as u8 && header.flags & flags::SEALED == 0)
+    header.is_some_and(|header| header.kind == kind as u8 && header.flags & flags::MAC == 0)
 }
 
 /// The bytes of a connection, split between frames.
@@ -298,8 +298,8 @@ impl Frames<'_> {
         let mut at = 0;
         while let Some(header) = self.bytes[at..].first_chunk::<HEADER_LEN>() {
             let header = Header::parse(header).expect("servers send frames");
-            let seal = if header.flags & flags::SEALED == 0 { 0 } else { SEAL_LEN };
-            let end = at + HEADER_LEN + header.length as usize + seal;
+            let mac = if header.flags & flags::MAC == 0 { 0 } else { MAC_LEN };
+            let end = at + HEADER_LEN + header.length as usize + mac;
             if end > self.bytes.len() {
                 break;
             }

@@ -101,10 +101,10 @@ fn a_malformed_body_is_rejected_and_the_connection_continues() {
         let malformed = malformed_bodies().into_iter().map(|case| (Status::Malformed, case));
         let oversized = oversized_bodies().into_iter().map(|case| (Status::TooLarge, case));
         for (id, (status, (what, kind, body))) in (2..).step_by(2).zip(malformed.chain(oversized)) {
-            let answer = peer.call(kind as u8, id, &body);
-            assert_eq!(answer.status(), status, "{kind} {what}: {answer:?}");
-            let answer = peer.call(Kind::Read as u8, id + 1, &words(&[0, 8]));
-            assert_eq!((answer.status(), answer.body.len()), (Status::Ok, 8), "after {kind} {what}: {answer:?}");
+            let reply = peer.call(kind as u8, id, &body);
+            assert_eq!(reply.status(), status, "{kind} {what}: {reply:?}");
+            let reply = peer.call(Kind::Read as u8, id + 1, &words(&[0, 8]));
+            assert_eq!((reply.status(), reply.body.len()), (Status::Ok, 8), "after {kind} {what}: {reply:?}");
         }
     });
 }
@@ -148,8 +148,8 @@ fn a_request_with_one_invalid_range_has_no_effect() {
             }
             for (kind, body) in cases {
                 id += 1;
-                let answer = peer.call(kind as u8, id, &body);
-                assert_eq!(answer.status(), Status::OutOfRange, "{kind} {addr:#x}+{len}: {answer:?}");
+                let reply = peer.call(kind as u8, id, &body);
+                assert_eq!(reply.status(), Status::OutOfRange, "{kind} {addr:#x}+{len}: {reply:?}");
             }
         }
         for (kind, body) in [
@@ -173,8 +173,8 @@ fn a_wrong_or_missing_checksum_ends_the_connection() {
             let mut bytes = [&header.for_body(&body, summed).emit(), &body[..]].concat();
             bytes[HEADER_LEN + 20] ^= 1;
             peer.send(&bytes);
-            let answer = peer.next().expect("a reason");
-            assert_eq!(answer.status(), status, "{answer:?}");
+            let reply = peer.next().expect("a reason");
+            assert_eq!(reply.status(), status, "{reply:?}");
             assert!(peer.next().is_none());
         }
     });
@@ -183,8 +183,8 @@ fn a_wrong_or_missing_checksum_ends_the_connection() {
 #[test]
 fn a_truncated_frame_has_no_effect() {
     check_unaffected(servers(), |cluster| {
-        let greeting = hello(cluster, 0, Role::Client);
-        let hello = frame(Kind::Hello as u8, 1, 0, &control::encode(&greeting));
+        let handshake = hello(cluster, 0, Role::Client);
+        let hello = frame(Kind::Hello as u8, 1, 0, &control::encode(&handshake));
         for len in 0..hello.len() {
             let mut peer = Peer::connect(&tcp(cluster, 0));
             peer.send(&hello[..len]);
@@ -196,7 +196,7 @@ fn a_truncated_frame_has_no_effect() {
         let requests = [(Kind::Write, body(&Request::Write { addr: GUARD.start, data: &data })), (Kind::WriteV, list)];
         for (kind, body) in requests {
             for len in 0..HEADER_LEN + body.len() {
-                let mut peer = Peer::open(&unix(cluster, 0), &greeting);
+                let mut peer = Peer::open(&unix(cluster, 0), &handshake);
                 peer.send(&frame(kind as u8, 2, peer.epoch(), &body)[..len]);
                 assert!(peer.finish().is_empty(), "{len} bytes of a {kind} are not answered");
             }

@@ -36,11 +36,11 @@ fn control_requests_need_their_role_and_their_shape() {
             wrong.push([&whole[..], &[0]].concat());
             wrong.push(vec![0xff; 64]);
             for (id, body) in (2..).zip(wrong) {
-                let answer = peer.call(kind as u8, id, &body);
-                assert_eq!(answer.status(), Status::Malformed, "{kind} {body:02x?}: {answer:?}");
+                let reply = peer.call(kind as u8, id, &body);
+                assert_eq!(reply.status(), Status::Malformed, "{kind} {body:02x?}: {reply:?}");
             }
-            let answer = peer.call(kind as u8, 1000, &vec![0; limits::MAX_CONTROL + 1]);
-            assert_eq!(answer.status(), Status::TooLarge, "{kind}: {answer:?}");
+            let reply = peer.call(kind as u8, 1000, &vec![0; limits::MAX_CONTROL + 1]);
+            assert_eq!(reply.status(), Status::TooLarge, "{kind}: {reply:?}");
         }
     });
 }
@@ -53,9 +53,9 @@ fn control_requests_out_of_order_are_rejected() {
                 continue;
             }
             let mut peer = Peer::open(&tcp(cluster, 0), &hello(cluster, 0, role));
-            let answer = peer.call(kind as u8, 2, &body);
-            let refused = if role == Role::Node { Status::CutAborted } else { Status::Malformed };
-            assert_eq!(answer.status(), refused, "{kind}: {answer:?}");
+            let reply = peer.call(kind as u8, 2, &body);
+            let rejected = if role == Role::Node { Status::CutAborted } else { Status::Malformed };
+            assert_eq!(reply.status(), rejected, "{kind}: {reply:?}");
         }
     });
 }
@@ -67,12 +67,12 @@ fn unsupported_request_kinds_are_rejected() {
         for role in [Role::Client, Role::Node, Role::Admin] {
             let mut peer = Peer::open(&tcp(cluster, 0), &hello(cluster, 0, role));
             for kind in unsupported.into_iter().chain([Kind::SnapshotProgress, Kind::SnapshotChunk]) {
-                let answer = peer.call(kind as u8, 2, &[0; 32]);
-                assert_eq!(answer.status(), Status::UnknownKind, "{kind}: {answer:?}");
+                let reply = peer.call(kind as u8, 2, &[0; 32]);
+                assert_eq!(reply.status(), Status::UnknownKind, "{kind}: {reply:?}");
             }
             peer.request(0xee, 3, &[]);
-            let answer = peer.next().expect("a reason");
-            assert_eq!((answer.header.kind, answer.status()), (0xee, Status::UnknownKind));
+            let reply = peer.next().expect("a reason");
+            assert_eq!((reply.header.kind, reply.status()), (0xee, Status::UnknownKind));
             assert!(peer.next().is_none(), "closed after an unknown number");
         }
     });
@@ -86,8 +86,8 @@ fn a_huge_snapshot_epoch_is_rejected() {
         let prepare = CutPrepare { cut };
         assert_eq!(peer.call(Kind::CutPrepare as u8, 2, &control::encode(&prepare)).status(), Status::Ok);
         for epoch in [u64::MAX, u64::MAX >> 1, 1 << 40] {
-            let answer = peer.call(Kind::CutSwitch as u8, 3, &control::encode(&CutSwitch { cut, epoch }));
-            assert_eq!(answer.status(), Status::CutAborted, "{answer:?}");
+            let reply = peer.call(Kind::CutSwitch as u8, 3, &control::encode(&CutSwitch { cut, epoch }));
+            assert_eq!(reply.status(), Status::CutAborted, "{reply:?}");
         }
         drop(peer);
         create(&cluster.config(), false, &mut |_| {}).expect("the next snapshot works");
@@ -105,8 +105,8 @@ fn a_huge_restore_epoch_is_rejected() {
     assert_eq!(peer.call(Kind::RestoreBegin as u8, 2, &begin).status(), Status::Ok);
     for restore_epoch in [u64::MAX, 1 << 40, 0] {
         let end = control::encode(&RestoreEnd { restore, restore_epoch });
-        let answer = peer.call(Kind::RestoreEnd as u8, 3, &end);
-        assert_eq!(answer.status(), Status::Malformed, "{answer:?}");
+        let reply = peer.call(Kind::RestoreEnd as u8, 3, &end);
+        assert_eq!(reply.status(), Status::Malformed, "{reply:?}");
     }
     let write = body(&Request::Write { addr: 0, data: b"half" });
     assert_eq!(peer.call(Kind::Write as u8, 4, &write).status(), Status::Ok);

@@ -125,7 +125,7 @@ fn has_reply(bytes: &[u8], role: Role) -> bool {
     let Ok(header) = Header::parse(head) else { return false };
     let whole = header.length as usize == body.len() && body.len() <= limits::MAX_BODY;
     // With a secret, the MAC is added later.
-    let plain = header.flags & flags::SEALED == 0 && header.check_request(false).is_ok();
+    let plain = header.flags & flags::MAC == 0 && header.check_request(false).is_ok();
     let sound = whole && plain && header.check_body(body).is_ok();
     let has_reply_kind = |kind| match kind {
         Kind::Bye => false,
@@ -140,7 +140,7 @@ fn has_reply(bytes: &[u8], role: Role) -> bool {
 /// so no frame can follow.
 #[derive(Debug, Default)]
 struct Volley {
-    answered: Vec<Vec<u8>>,
+    replied: Vec<Vec<u8>>,
     last: Option<Vec<u8>>,
 }
 
@@ -152,7 +152,7 @@ impl Volley {
             let (kind, body) = valid_request(random);
             let bytes = damaged_frame(random, kind, &body);
             if has_reply(&bytes, role) {
-                volley.answered.push(bytes);
+                volley.replied.push(bytes);
             } else if random.u32(..8) == 0 {
                 // Most of these frames are left out, so that a connection gets many frames.
                 volley.last = Some(bytes);
@@ -167,23 +167,23 @@ impl Volley {
             0 => valid_request(random),
             _ => (Kind::Hello, control::encode(hello)),
         };
-        Volley { answered: Vec::new(), last: Some(damaged_frame(random, kind, &body)) }
+        Volley { replied: Vec::new(), last: Some(damaged_frame(random, kind, &body)) }
     }
 
     fn frames(&self) -> u64 {
-        self.answered.len() as u64 + u64::from(self.last.is_some())
+        self.replied.len() as u64 + u64::from(self.last.is_some())
     }
 
     /// All frames as `peer` sends them. The last one may be a valid frame with a damaged MAC.
     fn bytes(&self, random: &mut fastrand::Rng, peer: &mut Peer) -> Vec<u8> {
-        let mut bytes: Vec<u8> = self.answered.iter().flat_map(|frame| peer.seal(frame)).collect();
+        let mut bytes: Vec<u8> = self.replied.iter().flat_map(|frame| peer.sign(frame)).collect();
         let Some(last) = &self.last else { return bytes };
-        match self.answered.first().filter(|_| random.bool()) {
-            Some(answered) if peer.is_sealed() => {
-                let mut sealed = peer.seal(answered);
-                let at = random.usize(..sealed.len());
-                sealed[at] ^= 1 << random.u32(..8);
-                bytes.append(&mut sealed);
+        match self.replied.first().filter(|_| random.bool()) {
+            Some(replied) if peer.has_mac() => {
+                let mut signed = peer.sign(replied);
+                let at = random.usize(..signed.len());
+                signed[at] ^= 1 << random.u32(..8);
+                bytes.append(&mut signed);
             }
             _ => bytes.extend_from_slice(last),
         }
@@ -244,37 +244,37 @@ pub(super) struct Tally {
     frames: u64,
     connections: u64,
     accepted: usize,
-    refused: usize,
+    rejected: usize,
     closed: usize,
 }
 
 impl Tally {
-    fn add(&mut self, volley: &Volley, answers: &[Frame]) {
-        let accepted = answers.iter().filter(|answer| answer.status() == Status::Ok).count();
+    fn add(&mut self, volley: &Volley, replies: &[Frame]) {
+        let accepted = replies.iter().filter(|reply| reply.status() == Status::Ok).count();
         self.frames += volley.frames();
         self.connections += 1;
         self.accepted += accepted;
-        self.refused += answers.len() - accepted;
-        self.closed += usize::from((answers.len() as u64) < volley.frames());
-        let bug = answers.iter().find(|answer| answer.status() == Status::Internal);
+        self.rejected += replies.len() - accepted;
+        self.closed += usize::from((replies.len() as u64) < volley.frames());
+        let bug = replies.iter().find(|reply| reply.status() == Status::Internal);
         assert!(bug.is_none(), "frame {} shows a bug: {bug:?} to {volley:02x?}", self.frames);
-        let due = volley.answered.len();
-        let is_complete = answers.len() == due || (volley.last.is_some() && answers.len() > due);
-        assert!(is_complete, "{} answers, {due} due to {volley:02x?}", answers.len());
+        let due = volley.replied.len();
+        let is_complete = replies.len() == due || (volley.last.is_some() && replies.len() > due);
+        assert!(is_complete, "{} answers, {due} due to {volley:02x?}", replies.len());
     }
 
     fn sum(mut self, other: &Tally) -> Tally {
         self.frames += other.frames;
         self.connections += other.connections;
         self.accepted += other.accepted;
-        self.refused += other.refused;
+        self.rejected += other.rejected;
         self.closed += other.closed;
         self
     }
 
     fn is_two_sided(&self, when: When) -> bool {
         // Few damaged handshakes are accepted.
-        (self.accepted > 0 || when == When::BeforeHandshake) && self.refused > 0 && self.closed > 0
+        (self.accepted > 0 || when == When::BeforeHandshake) && self.rejected > 0 && self.closed > 0
     }
 }
 
@@ -387,8 +387,8 @@ fn random_bytes_do_not_affect_others() {
                     let hello = hello(cluster, 0, Role::Client);
                     let mut peer = if open_peer { Peer::open(&endpoint, &hello) } else { Peer::connect(&endpoint) };
                     peer.send(&bytes);
-                    let answers = peer.finish();
-                    assert!(answers.iter().all(|answer| answer.status() != Status::Ok), "{answers:?}");
+                    let replies = peer.finish();
+                    assert!(replies.iter().all(|reply| reply.status() != Status::Ok), "{replies:?}");
                 }
             }
         }

@@ -18,8 +18,8 @@ fn a_snapshot_process_rejects_invalid_input() {
         for (what, bytes, _) in broken_headers() {
             for mut peer in [Peer::connect(&endpoint), open_peer(Role::Admin)] {
                 peer.send(&bytes);
-                let answers = peer.finish();
-                assert!(answers.iter().all(|answer| answer.status() != Status::Ok), "{what}: {answers:?}");
+                let replies = peer.finish();
+                assert!(replies.iter().all(|reply| reply.status() != Status::Ok), "{what}: {replies:?}");
             }
         }
         for &kind in Kind::ALL.iter().filter(|&&kind| kind != Kind::Hello) {
@@ -29,8 +29,8 @@ fn a_snapshot_process_rejects_invalid_input() {
             assert!(peer.next().is_none());
         }
         let other = Hello { cluster: "another".into(), ..hello(cluster, 0, Role::Admin) };
-        let refused = Peer::try_open(&endpoint, &other).expect_err("another mcomp.cfg").expect("a reason");
-        assert_eq!(refused.status(), Status::WrongCluster);
+        let rejected = Peer::try_open(&endpoint, &other).expect_err("another mcomp.cfg").expect("a reason");
+        assert_eq!(rejected.status(), Status::WrongCluster);
         check_roles(cluster, &open_peer);
         let count = scaled(600);
         let endpoints = std::slice::from_ref(&endpoint);
@@ -56,18 +56,18 @@ fn check_roles(cluster: &Cluster, open_peer: &dyn Fn(Role) -> Peer) {
         }
         let mut peer = open_peer(needed);
         for (id, len) in (2..).zip(0..whole.len()) {
-            let answer = peer.call(kind as u8, id, &whole[..len]);
-            assert_eq!(answer.status(), Status::Malformed, "{len} bytes of {kind}: {answer:?}");
+            let reply = peer.call(kind as u8, id, &whole[..len]);
+            assert_eq!(reply.status(), Status::Malformed, "{len} bytes of {kind}: {reply:?}");
         }
     }
     // The segment is right, but the cut does not exist; some compression levels are invalid.
     for level in [1, 1000, i32::MIN, i32::MAX] {
         let mut peer = open_peer(Role::Node);
-        let answer = peer.call(Kind::SnapshotCollect as u8, 2, &control::encode(&collect_of(cluster, level)));
-        assert_eq!(answer.status(), Status::CutAborted, "{answer:?}");
+        let reply = peer.call(Kind::SnapshotCollect as u8, 2, &control::encode(&collect_of(cluster, level)));
+        assert_eq!(reply.status(), Status::CutAborted, "{reply:?}");
     }
     for kind in [Kind::Read, Kind::Write, Kind::CutPrepare, Kind::RestoreBegin, Kind::Status] {
-        let answer = open_peer(Role::Client).call(kind as u8, 2, &[0; 32]);
-        assert_eq!(answer.status(), Status::UnknownKind, "{kind}: {answer:?}");
+        let reply = open_peer(Role::Client).call(kind as u8, 2, &[0; 32]);
+        assert_eq!(reply.status(), Status::UnknownKind, "{kind}: {reply:?}");
     }
 }

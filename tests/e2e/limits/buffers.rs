@@ -19,9 +19,9 @@ fn buffers_for_large_requests_stay_within_the_budget() {
         peer.send(&announced);
         peer.send(&half);
     }
-    let refused = PEERS - BUDGET as usize / limits::MAX_BODY - 1;
+    let rejected = PEERS - BUDGET as usize / limits::MAX_BODY - 1;
     wait_until("those beyond the budget are refused", || {
-        rejections(&status_over(&mut good), "buffer_budget") >= refused as u64
+        rejections(&status_over(&mut good), "buffer_budget") >= rejected as u64
     });
     let grown = cluster.resident_bytes_of_server(0).saturating_sub(before);
     assert!(grown < BUDGET + (64 << 20), "{grown} bytes more, with a budget of {BUDGET}");
@@ -34,6 +34,6 @@ fn buffers_for_large_requests_stay_within_the_budget() {
         id += 1;
         let mut peer = open_peer(&cluster);
         peer.request(Kind::Write as u8, id, &large);
-        peer.next().is_some_and(|answer| answer.status() == Status::Ok)
+        peer.next().is_some_and(|reply| reply.status() == Status::Ok)
     });
 }

@@ -35,16 +35,16 @@ impl Server {
     fn last_reply(&self, bytes: &[u8]) -> &'static str {
         let mut peer = self.open_peer(Role::Client);
         peer.send(bytes);
-        let answer = peer.next().expect("a reason");
+        let reply = peer.next().expect("a reason");
         assert!(peer.next().is_none(), "closed");
-        answer.status().word()
+        reply.status().word()
     }
 
     fn stale_epoch(&self) -> &'static str {
         let mut peer = self.open_peer(Role::Client);
         let read = body(&Request::Read { addr: 0, len: 8 });
         peer.send(&frame(Kind::Read as u8, 2, peer.epoch() + 7, &read));
-        peer.next().expect("an answer").status().word()
+        peer.next().expect("a reply").status().word()
     }
 
     fn result_lost(&self) -> &'static str {
@@ -82,8 +82,8 @@ impl Server {
 
     fn wrong_cluster(&self) -> &'static str {
         let other = mcomp_wire::control::Hello { n: 9, ..hello(&self.cluster, 0, Role::Client) };
-        let refused = Peer::try_open(&tcp(&self.cluster, 0), &other).expect_err("another cluster");
-        refused.expect("a reason").status().word()
+        let rejected = Peer::try_open(&tcp(&self.cluster, 0), &other).expect_err("another cluster");
+        rejected.expect("a reason").status().word()
     }
 }
 
@@ -136,9 +136,9 @@ fn each_rejection_is_counted_once_under_its_status() {
         *before.entry(word.to_owned()).or_default() += 1;
         assert_eq!(counted(&server.cluster), before, "after {word}");
     }
-    let answer = server.last_reply(b"GET / HTTP/1.1\r\nHost: example.org\r\nAccept: */*\r\n\r\n");
+    let reply = server.last_reply(b"GET / HTTP/1.1\r\nHost: example.org\r\nAccept: */*\r\n\r\n");
     *before.entry("bad_frame".to_owned()).or_default() += 1;
-    assert_eq!((answer, counted(&server.cluster)), ("malformed", before), "bytes that are no frame");
+    assert_eq!((reply, counted(&server.cluster)), ("malformed", before), "bytes that are no frame");
 }
 
 /// The server's own /dev/shm has space for the segment and little more, so the old contents of changed blocks do not fit.

@@ -23,7 +23,7 @@ fn a_thousand_connections_are_served_at_the_same_time() {
         peer.request(Kind::Read as u8, 2, &body(&Request::Read { addr: number * 512, len: 512 }));
     }
     for (number, peer) in (0u64..).zip(&mut peers) {
-        let (written, read) = (peer.next().expect("an answer"), peer.next().expect("an answer"));
+        let (written, read) = (peer.next().expect("a reply"), peer.next().expect("a reply"));
         assert_eq!((written.status(), read.status()), (Status::Ok, Status::Ok), "connection {number}");
         assert!(read.body == [number as u8; 512], "connection {number}");
     }
@@ -48,9 +48,9 @@ fn excess_connections_get_busy_and_others_continue() {
         check_works(peer, number * 4096, number);
     }
     for peer in &mut outside {
-        let answer = peer.next().expect("a reason");
-        assert_eq!(answer.status(), Status::Busy, "{answer:?}");
-        assert!(String::from_utf8_lossy(&answer.body).contains("20"), "{answer:?}");
+        let reply = peer.next().expect("a reason");
+        assert_eq!(reply.status(), Status::Busy, "{reply:?}");
+        assert!(String::from_utf8_lossy(&reply.body).contains("20"), "{reply:?}");
         assert!(peer.next().is_none(), "closed");
     }
     drop(silent);
@@ -98,7 +98,7 @@ fn the_connections_of_one_address_are_limited() {
     const SHARE: usize = 5;
     let lines = "[limits]\nmax_connections = 20\nmax_connections_per_address = 5";
     let cluster = Setup::new(1, "1MiB").with(lines).start_servers();
-    let greeting = hello(&cluster, 0, Role::Client);
+    let handshake = hello(&cluster, 0, Role::Client);
     let other: Ipv4Addr = cluster.address(0).split(':').next().expect("an address").parse().expect("of IPv4");
     let connect: [&dyn Fn() -> Peer; 3] =
         [&|| Peer::connect(&tcp(&cluster, 0)), &|| Peer::connect_from(other, &cluster.address(0)), &|| {
@@ -109,11 +109,11 @@ fn the_connections_of_one_address_are_limited() {
     for (connect, name) in connect.iter().zip(&names) {
         let mut share: Vec<Peer> = (0..SHARE).map(|_| connect()).collect();
         for peer in &mut share {
-            peer.handshake(&greeting).expect("its share");
+            peer.handshake(&handshake).expect("its share");
         }
-        let refused = connect().handshake(&greeting).expect_err("more than its share").expect("a reason");
-        let sentence = String::from_utf8_lossy(&refused.body);
-        assert_eq!(refused.status(), Status::Busy);
+        let rejected = connect().handshake(&handshake).expect_err("more than its share").expect("a reason");
+        let sentence = String::from_utf8_lossy(&rejected.body);
+        assert_eq!(rejected.status(), Status::Busy);
         let limit = "all the 5 connections that limits.max_connections_per_address allows";
         assert!(sentence.contains(limit) && sentence.contains(name.as_str()), "{sentence}");
         inside.push(share);
@@ -130,7 +130,7 @@ fn the_connections_of_one_address_are_limited() {
     let mut late = None;
     wait_until("a closed connection makes room for another of the same address", || {
         let mut peer = connect[1]();
-        late = peer.handshake(&greeting).is_ok().then_some(peer);
+        late = peer.handshake(&handshake).is_ok().then_some(peer);
         late.is_some()
     });
     check_works(late.as_mut().expect("admitted"), 0, 99);
@@ -172,13 +172,13 @@ fn a_low_open_file_limit_lowers_max_connections() {
     cluster.start_server_with_prefix(&["sh", "-c", "ulimit -n 64 && exec \"$@\"", "sh"], 0);
     let mut peers: Vec<_> =
         (0..EXCESS).map(|_| Peer::try_open(&tcp(&cluster, 0), &hello(&cluster, 0, Role::Client))).collect();
-    let refused = peers.iter().filter_map(|peer| peer.as_ref().err()).count();
+    let rejected = peers.iter().filter_map(|peer| peer.as_ref().err()).count();
     let first = peers[0].as_mut().expect("the first one finds a place");
     let max = status_over(first).max_connections;
     wait_until("the rejected peers have disconnected", || status_over(first).connections == max);
     let status = status_over(first);
     assert!(max < 64, "{status:?}");
-    assert_eq!((EXCESS - refused, rejections(&status, "max_connections")), (max as usize, refused as u64));
+    assert_eq!((EXCESS - rejected, rejections(&status, "max_connections")), (max as usize, rejected as u64));
     let reason = peers.iter().find_map(|peer| peer.as_ref().err()).expect("one is refused").clone().expect("a reason");
     let sentence = String::from_utf8_lossy(&reason.body);
     assert!(reason.status() == Status::Busy && sentence.contains("open files"), "{sentence}");

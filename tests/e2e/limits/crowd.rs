@@ -52,7 +52,7 @@ fn many_slow_peers_are_closed_without_affecting_others() {
     during_valid_requests(&cluster, |client| {
         let before = (cluster.resident_bytes_of_server(0), client.status(0).expect("a status").connections);
         let mut non_reading: Vec<Peer> = (0..non_reading)
-            .map(|at| if at % 2 == 0 { open_peer(&cluster) } else { greeted_over_unix(&cluster) })
+            .map(|at| if at % 2 == 0 { open_peer(&cluster) } else { admitted_over_unix(&cluster) })
             .collect();
         non_reading.iter_mut().for_each(|peer| {
             peer.shrink_receive_buffer();
@@ -82,6 +82,6 @@ fn many_slow_peers_are_closed_without_affecting_others() {
 }
 
 /// A peer that connects over the Unix socket.
-fn greeted_over_unix(cluster: &Cluster) -> Peer {
+fn admitted_over_unix(cluster: &Cluster) -> Peer {
     Peer::open(&unix(cluster, 0), &hello(cluster, 0, Role::Client))
 }

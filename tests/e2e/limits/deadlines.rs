@@ -39,12 +39,12 @@ fn a_slow_authentication_ends_the_connection() {
     let lines = "[limits]\nhandshake_timeout = \"1s\"";
     let cluster = Setup::new(1, "1MiB").with(lines).secret(&Keyring::random().unwrap()).start();
     let hello = control::Hello { auth: vec![5; 32], ..hello(&cluster, 0, Role::Node) };
-    let greeting = crate::raw::frame(Kind::Hello as u8, 1, 0, &control::encode(&hello));
+    let handshake = crate::raw::frame(Kind::Hello as u8, 1, 0, &control::encode(&hello));
     let prove = crate::raw::frame(Kind::Prove as u8, 2, 0, &[0; 40]);
     for endpoint in [tcp(&cluster, 0), Endpoint::Tcp(cluster.snapshot_address(0))] {
         let [mut silent, mut slow] = [(); 2].map(|()| {
             let mut peer = Peer::connect(&endpoint);
-            peer.send(&greeting);
+            peer.send(&handshake);
             let reply = peer.next().expect("a challenge");
             assert_eq!(reply.header.kind, Kind::Challenge as u8, "{reply:?}");
             peer
@@ -87,7 +87,7 @@ fn a_client_that_reads_no_replies_is_disconnected() {
         }
         wait_until("it is counted", || rejections(&client.status(0).expect("a status"), "write_timeout") == 1);
         // Replies that were already sent still arrive, but fewer than requested.
-        let answers = std::iter::from_fn(|| peer.next()).count();
-        assert!(answers < 64, "{answers} answers of 64");
+        let replies = std::iter::from_fn(|| peer.next()).count();
+        assert!(replies < 64, "{replies} answers of 64");
     });
 }

@@ -27,26 +27,26 @@ fn a_server_without_file_descriptors_rejects_and_recovers() {
     let inside_count = inside.len() as u64;
     limit(&cluster, Resource::Nofile, Some(40));
     let ticks = processor_ticks(cluster.server_pid(0));
-    let greeting = hello(&cluster, 0, Role::Client);
-    let mut refused = 0;
+    let handshake = hello(&cluster, 0, Role::Client);
+    let mut rejected = 0;
     let mut admitted = Vec::new();
     for _ in 0..ATTEMPTS {
-        match Peer::try_open(&tcp(&cluster, 0), &greeting) {
+        match Peer::try_open(&tcp(&cluster, 0), &handshake) {
             Ok(peer) => admitted.push(peer),
-            Err(answer) => {
-                assert!(answer.is_none_or(|answer| answer.status() == Status::Busy));
-                refused += 1;
+            Err(reply) => {
+                assert!(reply.is_none_or(|reply| reply.status() == Status::Busy));
+                rejected += 1;
             }
         }
     }
-    assert!(refused > ATTEMPTS / 2 && admitted.len() < 40, "{refused} refused, {} admitted", admitted.len());
+    assert!(rejected > ATTEMPTS / 2 && admitted.len() < 40, "{rejected} refused, {} admitted", admitted.len());
     for (number, peer) in (0..).zip(inside.iter_mut().chain(&mut admitted)) {
         check_works(peer, number * 4096, number);
     }
     let spent = processor_ticks(cluster.server_pid(0)) - ticks;
-    eprintln!("{} admitted, {refused} refused, {spent} ticks of processor time", admitted.len());
+    eprintln!("{} admitted, {rejected} refused, {spent} ticks of processor time", admitted.len());
     let status = status_over(&mut inside[0]);
-    assert_eq!(rejections(&status, "open_files"), refused as u64, "{:?}", status.counters.rejected);
+    assert_eq!(rejections(&status, "open_files"), rejected as u64, "{:?}", status.counters.rejected);
     drop(admitted);
     wait_until("all others have disconnected", || status_over(&mut inside[0]).connections == inside_count);
     // The accept thread had paused, because it had only one file descriptor left.
@@ -98,12 +98,12 @@ fn a_server_without_threads_rejects_and_recovers() {
     let Some(prefix) = as_ordinary_user() else { return };
     start_in(&mut cluster, &prefix);
     let mut inside: Vec<Peer> = (0..4).map(|_| open_peer(&cluster)).collect();
-    let greeting = hello(&cluster, 0, Role::Client);
+    let handshake = hello(&cluster, 0, Role::Client);
     limit_threads(&cluster, &prefix, "1");
     for _ in 0..ATTEMPTS {
-        let refused = Peer::try_open(&tcp(&cluster, 0), &greeting).expect_err("no thread").expect("a reason");
-        let sentence = String::from_utf8_lossy(&refused.body);
-        assert!(refused.status() == Status::Busy && sentence.contains("thread"), "{sentence}");
+        let rejected = Peer::try_open(&tcp(&cluster, 0), &handshake).expect_err("no thread").expect("a reason");
+        let sentence = String::from_utf8_lossy(&rejected.body);
+        assert!(rejected.status() == Status::Busy && sentence.contains("thread"), "{sentence}");
     }
     for (number, peer) in (0..).zip(&mut inside) {
         check_works(peer, number * 4096, number);
@@ -126,14 +126,14 @@ fn a_segment_above_the_file_size_limit_is_not_created() {
     let mut cluster = Setup::new(1, "8MiB").prepare();
     // Large enough for the metadata log.
     let wrapper = ["sh", "-c", "ulimit -f 8192 && exec \"$@\"", "sh"];
-    let check_refusal = |cluster: &Cluster| {
+    let check_rejection = |cluster: &Cluster| {
         let output = with_prefix(&wrapper, cluster.command(&["server", "--id", "0"])).output().expect("it runs");
         let message = String::from_utf8_lossy(&output.stderr).into_owned();
         assert_eq!(output.status.code(), Some(78), "{output:?}");
         assert!(message.contains("ulimit -f") && message.contains("bytes"), "{message}");
     };
     let segment = format!("/dev/shm/mcomp.{}.0", cluster.name);
-    check_refusal(&cluster);
+    check_rejection(&cluster);
     assert!(!fs::exists(&segment).expect("/dev/shm is readable"), "a segment was created");
     cluster.start_server(0);
     cluster.client().write_at(0, b"kept").expect("a write");

@@ -38,8 +38,8 @@ fn a_snapshot_process_counts_rejections_by_cause() {
     let mut peer_without_handshake = Peer::connect(&endpoint);
     assert_eq!(peer_without_handshake.call(Kind::SnapshotStatus as u8, 1, &[]).status(), Status::Malformed);
     let elsewhere = Hello { cluster: "another".into(), ..client };
-    let refused = Peer::try_open(&endpoint, &elsewhere).expect_err("another cluster").expect("a reason");
-    assert_eq!(refused.status(), Status::WrongCluster);
+    let rejected = Peer::try_open(&endpoint, &elsewhere).expect_err("another cluster").expect("a reason");
+    assert_eq!(rejected.status(), Status::WrongCluster);
     let all = [("unknown_kind", 1), ("denied", 1), ("bad_frame", 1), ("malformed", 1), ("wrong_cluster", 1)];
     wait_for_counts(&cluster, &all);
     let status: serde_json::Value = serde_json::from_slice(&cluster.ok(&["status", "--json"])).expect("JSON");
@@ -51,8 +51,8 @@ fn a_snapshot_process_counts_failed_authentication() {
     let cluster = Setup::new(1, "1MiB").secret(&Keyring::random().expect("random numbers")).start();
     let endpoint = Endpoint::Tcp(cluster.snapshot_address(0));
     let open = hello(&cluster, 0, Role::Client);
-    let refused = Peer::try_open(&endpoint, &open).expect_err("no proof").expect("a reason");
-    assert_eq!(refused.status(), Status::Denied);
+    let rejected = Peer::try_open(&endpoint, &open).expect_err("no proof").expect("a reason");
+    assert_eq!(rejected.status(), Status::Denied);
     let right = cluster.secret_path();
     let aside = right.with_extension("aside");
     std::fs::rename(&right, &aside).expect("the secret is moved aside");
@@ -91,13 +91,13 @@ fn silent_peers_of_a_snapshot_process_are_closed() {
 fn one_address_can_use_half_of_the_connections() {
     let cluster = Setup::new(1, "1MiB").start();
     let endpoint = Endpoint::Tcp(cluster.snapshot_address(0));
-    let greeting = hello(&cluster, 0, Role::Node);
-    let held: Vec<Peer> = (0..32).map(|_| Peer::open(&endpoint, &greeting)).collect();
-    let refused = Peer::try_open(&endpoint, &greeting).expect_err("more than its share").expect("a reason");
-    let sentence = String::from_utf8_lossy(&refused.body);
-    assert!(refused.status() == Status::Busy && sentence.contains("address 127.0.0.1 has 32"), "{sentence}");
+    let handshake = hello(&cluster, 0, Role::Node);
+    let held: Vec<Peer> = (0..32).map(|_| Peer::open(&endpoint, &handshake)).collect();
+    let rejected = Peer::try_open(&endpoint, &handshake).expect_err("more than its share").expect("a reason");
+    let sentence = String::from_utf8_lossy(&rejected.body);
+    assert!(rejected.status() == Status::Busy && sentence.contains("address 127.0.0.1 has 32"), "{sentence}");
     let mut other = Peer::connect_from(address_of(&cluster), &cluster.snapshot_address(0));
-    other.handshake(&greeting).expect("another address");
+    other.handshake(&handshake).expect("another address");
     assert_eq!(other.call(Kind::SnapshotStatus as u8, 2, &[]).status(), Status::Ok);
     drop(held);
     wait_until("a closed connection makes room for a status request", || {
@@ -105,6 +105,6 @@ fn one_address_can_use_half_of_the_connections() {
     });
     let rejections = snapshotter_status(&cluster.config(), 0).expect("a status").rejected;
     assert!(rejections["max_connections_per_address"] >= 1, "{rejections:?}");
-    wait_until("a closed connection makes room for another", || Peer::try_open(&endpoint, &greeting).is_ok());
+    wait_until("a closed connection makes room for another", || Peer::try_open(&endpoint, &handshake).is_ok());
     create(&cluster.config(), false, &mut |_| {}).expect("a snapshot");
 }

@@ -203,7 +203,7 @@ fn a_sleeping_program_delays_only_its_blocks_after_a_restart() {
     let health = || String::from_utf8_lossy(&machines.cluster.run(&["health"]).stdout).into_owned();
     wait_until("health reports the program", || health().contains("silent_program"));
     send_signal(sleeper.pid(), Signal::CONT);
-    assert_eq!([other.answer(), sleeper.ask("load 0")], ["ok", "8"]);
+    assert_eq!([other.reply(), sleeper.ask("load 0")], ["ok", "8"]);
 }
 
 #[test]
@@ -247,7 +247,7 @@ fn requests_continue_while_a_program_unmaps_gigabytes() {
             // This write takes the block from the program.
             client.fill(at + 8, 100, 1).expect("no error");
             pause_between_polls();
-            count = program.answer_within(Duration::ZERO);
+            count = program.reply_within(Duration::ZERO);
         }
         assert_eq!(Some(read_word(&client, at).expect("a read").to_string()), count);
     }
@@ -278,20 +278,20 @@ fn a_program_that_continues_protects_its_allocation_again() {
     // The program does this before its session has noticed anything.
     programs[0].tell("sync");
     programs.iter().for_each(|program| send_signal(program.pid(), Signal::CONT));
-    assert!(programs[0].answer().contains("has ended"));
+    assert!(programs[0].reply().contains("has ended"));
     programs[1].ok("sync");
-    let refusal = cluster.run(&["realloc", "kept", "8"]);
-    assert!(String::from_utf8_lossy(&refusal.stderr).contains("is mapped"), "{refusal:?}");
+    let rejection = cluster.run(&["realloc", "kept", "8"]);
+    assert!(String::from_utf8_lossy(&rejection.stderr).contains("is mapped"), "{rejection:?}");
 }
 
 #[test]
-fn a_server_without_descriptors_refuses_a_mapping_or_serves_it() {
+fn a_server_without_descriptors_rejects_a_mapping_or_serves_it() {
     let machines = Machines::named(setup_of_one_server().start_servers());
     let (pid, mut program) = (machines.cluster.server_pid(0), machines.client(0));
     program.ok("store 0 1");
     let open = std::fs::read_dir(format!("/proc/{pid}/fd")).expect("the descriptors").count() as u64;
-    // The first refusal is for the last descriptor that a mapping needs.
-    let refused = (0..12).rev().find(|free| {
+    // The first rejection is for the last descriptor that a mapping needs.
+    let rejected = (0..12).rev().find(|free| {
         let limit = Rlimit { current: Some(open + free), ..getrlimit(Resource::Nofile) };
         prlimit(Pid::from_raw(pid.cast_signed()), Resource::Nofile, limit).expect("our own child");
         if program.ask("map-all") != "ok" {
@@ -300,7 +300,7 @@ fn a_server_without_descriptors_refuses_a_mapping_or_serves_it() {
         ["store 0 2", "unmap"].into_iter().for_each(|command| program.ok(command));
         false
     });
-    assert!(refused.is_some_and(|free| free < 11), "{refused:?}");
+    assert!(rejected.is_some_and(|free| free < 11), "{rejected:?}");
 }
 
 #[test]

@@ -70,8 +70,8 @@ fn snapshots_have_the_earlier_stores_of_a_plain_mapping() {
             String::from_utf8(cluster.ok(&[&["snapshot", "create"], flag.as_slice()].concat())).expect("a path")
         });
     freeze(program.pid());
-    let refusal = cluster.run(&["restore", files[0].trim()]);
-    assert!(String::from_utf8_lossy(&refusal.stderr).contains("does not answer"), "{refusal:?}");
+    let rejection = cluster.run(&["restore", files[0].trim()]);
+    assert!(String::from_utf8_lossy(&rejection.stderr).contains("does not answer"), "{rejection:?}");
     machines.client(0).ok("check 512 3");
     send_signal(program.pid(), Signal::CONT);
     cluster.ok(&["restore", files[0].trim()]);

@@ -57,17 +57,17 @@ impl Program {
         writeln!(self.process.0.stdin.as_ref().expect("a pipe"), "{command}").expect("the program runs");
     }
 
-    /// The answer, if it arrives in this time.
-    pub(super) fn answer_within(&mut self, time: Duration) -> Option<String> {
+    /// The reply, if it arrives in this time.
+    pub(super) fn reply_within(&mut self, time: Duration) -> Option<String> {
         // The test runner prints too.
         let mut lines = std::iter::from_fn(|| self.lines.recv_timeout(time).ok());
         lines.find_map(|line| Some(line.split_once("=> ")?.1.trim().to_owned()))
     }
 
     #[track_caller]
-    pub(super) fn answer(&mut self) -> String {
-        if let Some(answer) = self.answer_within(4 * TIMEOUT) {
-            return answer;
+    pub(super) fn reply(&mut self) -> String {
+        if let Some(reply) = self.reply_within(4 * TIMEOUT) {
+            return reply;
         }
         let _ = self.process.0.kill();
         panic!("the program has not answered: {:?}", self.end());
@@ -76,7 +76,7 @@ impl Program {
     #[track_caller]
     pub(super) fn ask(&mut self, command: &str) -> String {
         self.tell(command);
-        self.answer()
+        self.reply()
     }
 
     #[track_caller]

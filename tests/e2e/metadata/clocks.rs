@@ -88,7 +88,7 @@ fn allocate_leased(session: &Session, ttl: Duration) -> (Allocation, Instant) {
 
 fn is_leased(client: &Client, allocation: &Allocation) -> bool {
     let lease = allocation.lease.as_ref().expect("a lease");
-    client.allocation_leased(lease.id).expect("an answer").is_some()
+    client.allocation_leased(lease.id).expect("a reply").is_some()
 }
 
 /// A short lease exists until its deadline and no longer, and a long one keeps its remaining time.

@@ -13,7 +13,7 @@ use mcomp_client::Outcome;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
-use super::{allocation_table, json_of, number, refusal};
+use super::{allocation_table, json_of, number, rejection};
 use crate::harness::{Cluster, MCOMP, Setup, TIMEOUT, freeze, send_signal, wait_until};
 use crate::shell::Shell;
 
@@ -147,6 +147,6 @@ fn dead_programs_leave_memory_but_no_locks() {
     assert_eq!(json_of(&cluster, 0, &["gc", "--yes"]), json!({"outcome": "ok", "allocations": 1, "bytes": 5000}));
     let after = allocation_table(&cluster);
     assert_eq!((after.len(), owner(&after, kept)), (2, &Value::Null), "{after:?}");
-    refusal(&cluster, 1, "not_found", &["stat", "orphan"]);
+    rejection(&cluster, 1, "not_found", &["stat", "orphan"]);
     cluster.ok(&["free", &kept.to_string()]);
 }

@@ -8,7 +8,7 @@ use mcomp_client::meta::AllocationSpec;
 use mcomp_client::{Cluster as Client, Options};
 use rustix::process::Signal;
 
-use super::{allocation_table, json_of, number, refusal};
+use super::{allocation_table, json_of, number, rejection};
 use crate::harness::{Cluster, Setup, pause_between_polls, seconds, wait_until};
 
 /// Bytes of memory in each server.
@@ -180,7 +180,7 @@ fn commands_succeed_with_a_majority_and_fail_without() {
     after.retain(|allocation| allocation["name"] != "doubtful");
     assert_eq!(after, before);
     cluster.ok(&["free", "among-three"]);
-    refusal(&cluster, 1, "not_found", &["free", "among-three"]);
+    rejection(&cluster, 1, "not_found", &["free", "among-three"]);
 }
 
 #[test]
@@ -206,8 +206,8 @@ fn an_old_copy_of_the_log_is_rejected() {
     cluster.ok(&["alloc", "100", "--name", "since"]);
     cluster.stop_server(0);
     fs::rename(&log, &new).and_then(|()| fs::rename(&old, &log)).expect("it takes its place");
-    let refusal = cluster.exits(65, &["server", "--id", "0"]);
-    let message = String::from_utf8_lossy(&refusal.stderr);
+    let rejection = cluster.exits(65, &["server", "--id", "0"]);
+    let message = String::from_utf8_lossy(&rejection.stderr);
     assert!(message.contains("old copy") && message.contains(log.to_str().expect("text")), "{message}");
     fs::rename(&new, &log).expect("it was put aside");
     cluster.start_server(0);

@@ -11,7 +11,7 @@ use mcomp_client::{Cluster as Client, Error, Status};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
-use super::{allocation_table, json_of, number, refusal, text};
+use super::{allocation_table, json_of, number, rejection, text};
 use crate::harness::{Cluster, Setup, freeze, scaled, send_signal, wait_until};
 use crate::shell::Shell;
 
@@ -47,7 +47,7 @@ fn leased_memory_is_usable_until_the_release() {
     cluster.ok(&["lease", "set", id, "hello"]);
     assert!(cluster.ok(&["lease", "get", id]).starts_with(b"hello\0"));
     cluster.ok(&["lease", "set", id, &"x".repeat(64)]);
-    let sentence = refusal(&cluster, 64, "too_large", &["lease", "set", id, &"y".repeat(65)]);
+    let sentence = rejection(&cluster, 64, "too_large", &["lease", "set", id, &"y".repeat(65)]);
     assert!(sentence.contains("65") && sentence.contains("64"), "{sentence}");
     assert_eq!(cluster.ok(&["lease", "get", id]), [b'x'; 64], "nothing of it was written");
 
@@ -60,7 +60,7 @@ fn leased_memory_is_usable_until_the_release() {
 
     assert_eq!(number(&json_of(&cluster, 0, &["lease", "release", id]), "size"), 64);
     for args in [&["get", id][..], &["set", id, "z"], &["renew", id, "5s"], &["release", id]] {
-        let sentence = refusal(&cluster, 75, "no_lease", &[&["lease"], args].concat());
+        let sentence = rejection(&cluster, 75, "no_lease", &[&["lease"], args].concat());
         assert!(sentence.contains(id), "{sentence}");
     }
     cluster.ok(&["alloc", &(2 * K).to_string()]);
@@ -74,7 +74,7 @@ fn the_shell_allocates_renews_and_releases_leases() {
     let (addr, id) = (number(&allocation, "addr"), text(&allocation, "lease").to_owned());
     let fence = json!({"id": id, "number": number(&allocation, "fence")});
     shell.ok(json!({"op": "write", "addr": addr, "text": "fenced", "fence": fence}));
-    let sentence = shell.refusal("fenced", json!({"op": "write", "addr": addr, "text": "bare"}));
+    let sentence = shell.rejection("fenced", json!({"op": "write", "addr": addr, "text": "bare"}));
     assert!(sentence.contains(&id), "{sentence}");
     // All other operations that change memory need the fence too.
     for (change, value) in [
@@ -84,7 +84,7 @@ fn the_shell_allocates_renews_and_releases_leases() {
         (json!({"op": "swap", "addr": addr + 8, "new": 4}), json!(3)),
         (json!({"op": "cas", "addr": addr + 8, "old": 4, "new": 5}), json!(4)),
     ] {
-        shell.refusal("fenced", change.clone());
+        shell.rejection("fenced", change.clone());
         let mut shown = change;
         shown["fence"] = fence.clone();
         assert_eq!(shell.ok(shown)["value"], value);
@@ -92,13 +92,13 @@ fn the_shell_allocates_renews_and_releases_leases() {
     let renewed = shell.ok(json!({"op": "renew", "lease": id, "lease_ms": 7_200_000}));
     assert!(number(&renewed, "deadline_ms") >= 7_200_000, "{renewed}");
     assert!(cluster.ok(&["lease", "get", &id]).starts_with(b"fenced\0"), "the id is enough to read");
-    shell.refusal("fenced", json!({"op": "free", "addr": addr}));
+    shell.rejection("fenced", json!({"op": "free", "addr": addr}));
     shell.ok(json!({"op": "release", "lease": id}));
     // The memory server may learn of the release a little later.
     let late = json!({"op": "write", "addr": addr, "text": "late", "fence": fence});
     wait_until("the server knows that the lease has ended", || shell.call(late.clone())["outcome"] != "ok");
-    shell.refusal("fenced", late);
-    shell.refusal("no_lease", json!({"op": "renew", "lease": id, "lease_ms": 5}));
+    shell.rejection("fenced", late);
+    shell.rejection("no_lease", json!({"op": "renew", "lease": id, "lease_ms": 5}));
     shell.ok(json!({"op": "write", "addr": addr, "text": "free"}));
     shell.end();
 }
@@ -129,7 +129,7 @@ fn a_lease_ends_on_time_in_an_idle_cluster() {
 fn memory_is_free_again_after_its_leases_expire() {
     let cluster = cluster();
     let whole = lease(&cluster, 2 * K);
-    refusal(&cluster, 73, "full", &["lease", "1", "5s"]);
+    rejection(&cluster, 73, "full", &["lease", "1", "5s"]);
     expire(&cluster, text(&whole, "lease"));
     let client = cluster.client();
     wait_for_quarantine(&client);
@@ -194,14 +194,14 @@ fn a_holder_frozen_past_its_deadline_cannot_write() {
     cluster.ok(&["write", &(K - 3).to_string(), "after!", "--fence", &show]);
 
     send_signal(holder.pid(), Signal::CONT);
-    let answer = holder.answer();
-    assert_eq!((&answer["outcome"], &answer["kind"]), (&json!("fail"), &json!("fenced")), "{answer}");
-    holder.refusal("fenced", json!({"op": "write", "addr": 0, "text": "late", "fence": fence}));
-    holder.refusal("fenced", json!({"op": "write", "addr": 0, "text": "late"}));
-    holder.refusal("no_lease", json!({"op": "release", "lease": id}));
+    let reply = holder.reply();
+    assert_eq!((&reply["outcome"], &reply["kind"]), (&json!("fail"), &json!("fenced")), "{reply}");
+    holder.rejection("fenced", json!({"op": "write", "addr": 0, "text": "late", "fence": fence}));
+    holder.rejection("fenced", json!({"op": "write", "addr": 0, "text": "late"}));
+    holder.rejection("no_lease", json!({"op": "release", "lease": id}));
     holder.end();
     let old = format!("{id}:{}", number(&allocation, "fence"));
-    refusal(&cluster, 75, "fenced", &["write", "0", "late", "--fence", &old]);
+    rejection(&cluster, 75, "fenced", &["write", "0", "late", "--fence", &old]);
     assert_eq!(cluster.ok(&["read", &(K - 3).to_string(), "6"]), b"after!");
     assert_eq!(cluster.ok(&["lease", "get", text(&next, "lease")])[..100], [b'n'; 100]);
 }
@@ -221,17 +221,17 @@ fn only_shared_leases_accept_writes_without_a_fence() {
         &["swap", "own", "1"],
         &["cas", "own", "0", "1"],
     ] {
-        let sentence = refusal(&cluster, 75, "fenced", args);
+        let sentence = rejection(&cluster, 75, "fenced", args);
         assert!(sentence.contains(text(&own, "lease")) && sentence.contains(&at.to_string()), "{sentence}");
     }
-    refusal(&cluster, 75, "fenced", &["free", "own"]);
+    rejection(&cluster, 75, "fenced", &["free", "own"]);
     assert_eq!(cluster.ok(&["read", "own", "4096"]), [0; 4096], "reads are free, and nothing was written");
     cluster.ok(&["write", "shared", "x"]);
     cluster.ok(&["write", "free", "x"]);
     let fence = format!("{}:{}", text(&own, "lease"), number(&own, "fence"));
     cluster.ok(&["write", "own", "x", "--fence", &fence]);
     let lease = text(&own, "lease");
-    refusal(
+    rejection(
         &cluster,
         75,
         "fenced",
@@ -247,7 +247,7 @@ fn connections_leave_no_descriptor_behind() {
     let descriptors = |id| fs::read_dir(format!("/proc/{}/fd", cluster.server_pid(id))).expect("it lives").count();
     let one = |number: u64| {
         let client = if number.is_multiple_of(2) { cluster.client() } else { cluster.remote_client() };
-        assert_eq!(client.allocation_at(number % (2 * K)).expect("an answer"), None);
+        assert_eq!(client.allocation_at(number % (2 * K)).expect("a reply"), None);
         client.write_at(number % (2 * K - 8), b"passing").expect("it is written");
         if number.is_multiple_of(16) {
             client.session().and_then(|session| session.close()).expect("a session begins and ends");

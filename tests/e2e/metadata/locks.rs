@@ -10,7 +10,7 @@ use mcomp_client::{Error, Status};
 use rustix::process::Signal;
 use serde_json::json;
 
-use super::{json_of, number, refusal};
+use super::{json_of, number, rejection};
 use crate::harness::{Cluster, MCOMP, Setup, TIMEOUT, lines_of, send_signal, wait_for_exit, wait_until};
 use crate::shell::Shell;
 
@@ -148,7 +148,7 @@ fn a_command_writes_with_the_fence_of_its_lock() {
     assert!(parsed(next_number) > parsed(number_of_it), "{next} after {fence}");
 
     // The next holder has written there, so the servers reject the old fence in every kind of request.
-    let sentence = refusal(&cluster, 75, "fenced", &["write", "100", "behind", "--fence", fence]);
+    let sentence = rejection(&cluster, 75, "fenced", &["write", "100", "behind", "--fence", fence]);
     assert!(sentence.contains("is stale"), "{sentence}");
     // Reads are rejected too: they would return data of the next holder.
     let kept = json_of(&cluster, 0, &["alloc", "100"])["addr"].to_string();
@@ -169,7 +169,7 @@ fn a_command_writes_with_the_fence_of_its_lock() {
     let mut shell = Shell::start_with(&cluster, &["--fence", fence]);
     for request in [&write, &json!({"op": "add", "addr": 104, "delta": 1}), &json!({"op": "read", "addr": 0, "len": 1})]
     {
-        shell.refusal("fenced", request.clone());
+        shell.rejection("fenced", request.clone());
     }
     let held = json_of(&cluster, 0, &["lease", "64", "1h"]);
     let show = json!({"id": held["lease"], "number": held["fence"]});
@@ -281,5 +281,5 @@ fn an_operator_lists_and_ends_sessions() {
     assert_eq!(client.locks().expect("the locks"), []);
     let late = session.lock("door", Duration::ZERO).expect_err("the session has ended");
     assert!(matches!(late, Error::Metadata { status: Status::NoSession, .. }), "{late}");
-    refusal(&cluster, 1, "not_found", &["session", "end", &id]);
+    rejection(&cluster, 1, "not_found", &["session", "end", &id]);
 }

@@ -9,7 +9,7 @@ use mcomp_client::{Cluster as Client, Error, Session, Status};
 use serde_json::json;
 use sha2::{Digest, Sha256};
 
-use super::{json_of, number, refusal};
+use super::{json_of, number, rejection};
 use crate::harness::{Cluster, Setup, scaled, seed};
 
 /// Bytes in a page; larger allocations are rounded up to whole pages.
@@ -112,7 +112,7 @@ fn opening_a_name_does_not_zero_its_memory_again() {
                 let allocation = match made {
                     Ok(allocation) => allocation,
                     Err(Error::Metadata { status: Status::Exists, .. }) => {
-                        client.allocation_named(&name).expect("an answer").expect("it exists")
+                        client.allocation_named(&name).expect("a reply").expect("it exists")
                     }
                     Err(error) => panic!("{error}"),
                 };
@@ -255,18 +255,18 @@ fn allocations_can_fill_the_memory_exactly() {
     let pages = |count: u64| (count * PAGE).to_string();
     let all = json_of(&cluster, 0, &["alloc", &pages(234)]);
     assert_eq!((number(&all, "addr"), number(&all, "capacity")), (0, 234 * PAGE));
-    let sentence = refusal(&cluster, 73, "full", &["alloc", "1"]);
+    let sentence = rejection(&cluster, 73, "full", &["alloc", "1"]);
     assert!(sentence.contains('0'), "how much is free: {sentence}");
     cluster.ok(&["free", "0"]);
     check_all_free(&cluster);
 
     let first = json_of(&cluster, 0, &["alloc", &pages(200), "--name", "first"]);
     assert_eq!(number(&first, "addr"), 0, "it lies on both servers");
-    let sentence = refusal(&cluster, 73, "full", &["alloc", &(34 * PAGE + 1).to_string()]);
+    let sentence = rejection(&cluster, 73, "full", &["alloc", &(34 * PAGE + 1).to_string()]);
     assert!(sentence.contains(&pages(34)), "how much there is: {sentence}");
     let second = json_of(&cluster, 0, &["alloc", &pages(34), "--name", "second"]);
     assert_eq!(number(&second, "addr"), 200 * PAGE);
-    refusal(&cluster, 73, "full", &["alloc", "1"]);
+    rejection(&cluster, 73, "full", &["alloc", "1"]);
     cluster.ok(&["write", "first+819190", "0123456789"]);
     cluster.ok(&["write", "second", "abcdefghij"]);
     assert_eq!(cluster.ok(&["read", &(200 * PAGE - 10).to_string(), "20"]), b"0123456789abcdefghij");
@@ -280,37 +280,37 @@ fn invalid_requests_fail_with_a_reason() {
     let cluster = Setup::new(1, "128KiB").start_servers();
     let allocation = json_of(&cluster, 0, &["alloc", "300", "--name", "one"]);
     let (addr, generation) = (number(&allocation, "addr").to_string(), number(&allocation, "generation"));
-    let check_refusal = |code: i32, kind: &str, args: &[&str], part: &str| {
-        let sentence = refusal(&cluster, code, kind, args);
+    let check_rejection = |code: i32, kind: &str, args: &[&str], part: &str| {
+        let sentence = rejection(&cluster, code, kind, args);
         assert!(sentence.contains(part), "mcomp {args:?}: {sentence}");
     };
-    check_refusal(64, "usage", &["alloc", "0"], "0 bytes");
-    check_refusal(73, "full", &["alloc", "128KiB"], "131072");
-    check_refusal(73, "full", &["alloc", "131073"], "131073");
-    check_refusal(1, "exists", &["alloc", "1", "--name", "one"], "\"one\"");
-    check_refusal(
+    check_rejection(64, "usage", &["alloc", "0"], "0 bytes");
+    check_rejection(73, "full", &["alloc", "128KiB"], "131072");
+    check_rejection(73, "full", &["alloc", "131073"], "131073");
+    check_rejection(1, "exists", &["alloc", "1", "--name", "one"], "\"one\"");
+    check_rejection(
         64,
         "usage",
         &["free", &(addr.parse::<u64>().unwrap() + 16).to_string()],
         &format!("allocation at {addr}"),
     );
-    check_refusal(1, "not_found", &["free", "65536"], "no allocation at 65536");
-    check_refusal(64, "out_of_range", &["free", "131072"], "131072 bytes");
-    check_refusal(64, "usage", &["free", "one+16"], "whole");
-    check_refusal(1, "not_found", &["stat", "two"], "mcomp ls");
+    check_rejection(1, "not_found", &["free", "65536"], "no allocation at 65536");
+    check_rejection(64, "out_of_range", &["free", "131072"], "131072 bytes");
+    check_rejection(64, "usage", &["free", "one+16"], "whole");
+    check_rejection(1, "not_found", &["stat", "two"], "mcomp ls");
     for args in [&["read", "two", "1"][..], &["write", "two", "x"], &["add", "two+8", "1"]] {
-        check_refusal(1, "not_found", args, "mcomp ls");
+        check_rejection(1, "not_found", args, "mcomp ls");
     }
-    check_refusal(1, "not_found", &["realloc", "65536", "5"], "65536");
-    check_refusal(64, "usage", &["realloc", "one", "0"], "0 bytes");
-    check_refusal(64, "out_of_range", &["read", "one", "301"], "300");
-    check_refusal(64, "out_of_range", &["write", "one+299", "ab"], "1");
+    check_rejection(1, "not_found", &["realloc", "65536", "5"], "65536");
+    check_rejection(64, "usage", &["realloc", "one", "0"], "0 bytes");
+    check_rejection(64, "out_of_range", &["read", "one", "301"], "300");
+    check_rejection(64, "out_of_range", &["write", "one+299", "ab"], "1");
 
     cluster.ok(&["free", &addr, "--generation", &generation.to_string()]);
-    check_refusal(1, "not_found", &["free", &addr], "no allocation");
+    check_rejection(1, "not_found", &["free", &addr], "no allocation");
     let next = json_of(&cluster, 0, &["alloc", "300"]);
     assert_eq!((&next["addr"], number(&next, "generation") > generation), (&allocation["addr"], true));
-    check_refusal(
+    check_rejection(
         75,
         "fenced",
         &["free", &addr, "--generation", &generation.to_string()],

@@ -44,14 +44,14 @@ fn check_that_nothing_commits(session: &Session) {
     ] {
         assert!(matches!(error, Error::Unavailable { .. } | Error::Timeout { .. }), "{error:?}");
     }
-    let refusal = [
+    let rejection = [
         session.allocate(spec("doubtful")).map(drop),
         // Nothing is allocated there, because a command without a reply may still be executed later.
         session.free(K - 16, None).map(drop),
         session.lock("doubtful", Duration::ZERO).map(drop),
         client.session().map(drop),
     ];
-    for error in refusal.map(|outcome| outcome.expect_err("there is no majority")) {
+    for error in rejection.map(|outcome| outcome.expect_err("there is no majority")) {
         assert_eq!(error.kind(), "unknown", "{error}");
     }
 }
@@ -61,7 +61,7 @@ fn all_agree(cluster: &Cluster, names: &[&str]) {
     let all: Vec<u32> = (0..cluster.n).collect();
     wait_until("all servers follow one leader", || leader_of(&cluster.client(), &all).is_some());
     // Each server replies from its own state, once that is up to date.
-    let tables = all.iter().map(|id| client_of(cluster, &[*id], TIMEOUT).allocations().expect("an answer"));
+    let tables = all.iter().map(|id| client_of(cluster, &[*id], TIMEOUT).allocations().expect("a reply"));
     let known: Vec<Vec<String>> = tables
         .map(|allocations| {
             let mut names: Vec<String> = allocations.into_iter().filter_map(|allocation| allocation.name).collect();

@@ -78,7 +78,7 @@ fn a_failed_reload_changes_nothing() {
 }
 
 #[test]
-fn a_reload_refuses_no_new_client() {
+fn a_reload_rejects_no_new_client() {
     let cluster = Setup::new(1, "64KiB").with("[limits]\nretry_window = '60s'").start_servers();
     edit(&cluster, "60s", "70s");
     cluster.signal_server(0, Signal::HUP);

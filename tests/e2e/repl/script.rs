@@ -67,13 +67,13 @@ fn json_applies_to_all_lines() {
     let cluster = setup().start_servers();
     cluster.wait_until_serving();
     let output = run_script(&cluster, "w 0 2 ok\nr 0 2\nd net\nr\nd 131056\n", &["--json"]);
-    let answers: Vec<serde_json::Value> =
+    let replies: Vec<serde_json::Value> =
         text(&output.stdout).lines().map(|line| serde_json::from_str(line).expect("JSON")).collect();
-    assert_eq!(answers.len(), 5, "{answers:?}");
-    assert_eq!(answers[1]["data"], "b2s=");
-    assert_eq!(answers[2]["servers"][1]["state"], "serving");
-    assert_eq!((&answers[3]["kind"], &answers[3]["outcome"]), (&"usage".into(), &"fail".into()));
-    assert_eq!(answers[4]["len"], 16);
+    assert_eq!(replies.len(), 5, "{replies:?}");
+    assert_eq!(replies[1]["data"], "b2s=");
+    assert_eq!(replies[2]["servers"][1]["state"], "serving");
+    assert_eq!((&replies[3]["kind"], &replies[3]["outcome"]), (&"usage".into(), &"fail".into()));
+    assert_eq!(replies[4]["len"], 16);
 }
 
 #[test]

@@ -24,7 +24,7 @@ pub(super) struct Terminal {
     /// Output in small parts. The REPL blocks while the test does not read it.
     output: Receiver<Vec<u8>>,
     screen: Screen,
-    greeting: String,
+    handshake: String,
     addrs: BTreeMap<String, String>,
 }
 
@@ -44,15 +44,15 @@ impl Terminal {
         let output = bytes_of(keys.try_clone().expect("a descriptor"));
         let keys = File::from(keys);
         let screen = Screen::default();
-        let mut repl = Terminal { child, keys, output, screen, greeting: String::new(), addrs: BTreeMap::new() };
+        let mut repl = Terminal { child, keys, output, screen, handshake: String::new(), addrs: BTreeMap::new() };
         repl.wait("the first prompt", |screen| screen.last() == PROMPT);
-        repl.greeting = repl.screen.text(0);
+        repl.handshake = repl.screen.text(0);
         repl
     }
 
     /// The text before the first prompt.
-    pub(super) fn greeting(&self) -> &str {
-        &self.greeting
+    pub(super) fn handshake(&self) -> &str {
+        &self.handshake
     }
 
     /// Types a line, and returns the text before the next prompt.

@@ -54,23 +54,23 @@ impl Model for Sequential {
 
     fn step(state: &Words, operation: &Recorded) -> (bool, Words) {
         let mut next = *state;
-        let mut answer = [0; WORDS];
+        let mut reply = [0; WORDS];
         match operation.request {
-            Request::Read => answer = *state,
+            Request::Read => reply = *state,
             Request::Write(words) => next = words,
             Request::Patch(at, word) => next[at] = word,
             Request::Add(at, delta) => {
-                answer[0] = state[at];
+                reply[0] = state[at];
                 next[at] = state[at].wrapping_add(delta);
             }
             Request::Swap { at, expected, new } => {
-                answer[0] = state[at];
+                reply[0] = state[at];
                 if state[at] == expected {
                     next[at] = new;
                 }
             }
         }
-        (operation.result.is_none_or(|result| result == answer), next)
+        (operation.result.is_none_or(|result| result == reply), next)
     }
 }
 

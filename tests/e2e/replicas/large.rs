@@ -43,18 +43,18 @@ fn large_writes_are_executed_in_the_order_of_arrival() {
         let len = LARGE as u64;
         peer.request(Kind::Read as u8, first + 10, &raw::body(&Request::Read { addr: 0, len }));
         for id in ids {
-            let answer = peer.next().expect("an answer");
+            let reply = peer.next().expect("a reply");
             let status = if id == first + 4 { Status::OutOfRange } else { Status::Ok };
-            assert_eq!((answer.header.request_id, answer.status()), (id, status));
+            assert_eq!((reply.header.request_id, reply.status()), (id, status));
         }
         let last = |at: usize| first as usize + if at / 100 == 4 { 3 } else { (at / 100).min(9) };
         let wanted: Vec<u8> = (0..LARGE).map(|at| last(at) as u8).collect();
-        assert!(peer.next().expect("an answer").body == wanted, "a later read returns the data of all writes");
+        assert!(peer.next().expect("a reply").body == wanted, "a later read returns the data of all writes");
     }
 }
 
 #[test]
-fn a_large_write_is_answered_before_the_next_is_complete() {
+fn a_large_write_has_its_reply_before_the_next_is_complete() {
     let cluster = cluster();
     let mut peer = Peer::open(&raw::tcp(&cluster, 0), &raw::hello(&cluster, 0, Role::Client));
     let data = vec![7; LARGE];
@@ -63,9 +63,9 @@ fn a_large_write_is_answered_before_the_next_is_complete() {
         peer.request_named(Kind::Write as u8, 1, name(half as u64), &body);
         let next = raw::frame(Kind::Write as u8, 2, peer.epoch(), &body);
         peer.send(&next[..half]);
-        assert_eq!(peer.next().map(|answer| (answer.header.request_id, answer.status())), Some((1, Status::Ok)));
+        assert_eq!(peer.next().map(|reply| (reply.header.request_id, reply.status())), Some((1, Status::Ok)));
         peer.send(&next[half..]);
-        assert_eq!(peer.next().map(|answer| (answer.header.request_id, answer.status())), Some((2, Status::Ok)));
+        assert_eq!(peer.next().map(|reply| (reply.header.request_id, reply.status())), Some((2, Status::Ok)));
     }
 }
 

@@ -42,8 +42,8 @@ fn batch_items_after_many_ranges_have_their_own_ids() {
     (10..14).for_each(|addr| emit_item(&Request::Write { addr, data: b"x" }, &mut body));
     let mut peer = peer(&cluster);
     for _ in 0..2 {
-        let answer = peer.call_named(Kind::Batch as u8, RetryId { session: 7, number: today }, &body);
-        let items = mcomp_wire::BatchItems::parse_answer(&answer.body).expect("an answer for each");
+        let reply = peer.call_named(Kind::Batch as u8, RetryId { session: 7, number: today }, &body);
+        let items = mcomp_wire::BatchItems::parse_reply(&reply.body).expect("an answer for each");
         let statuses: Vec<_> = items.items().map(|item: BatchItem<'_>| Status::from_wire(item.status)).collect();
         assert_eq!(statuses, [Status::Ok; 5]);
     }
@@ -67,9 +67,9 @@ fn a_retry_that_expired_for_one_block_changes_none() {
         assert_eq!(call(&mut peer, &write, number(count)).status(), Status::Ok);
     }
     let both = Request::Write { addr: BLOCK - 1, data: b"no" };
-    let answer = call(&mut peer, &both, today);
-    assert_eq!(answer.status(), Status::RetryExpired, "{answer:?}");
-    let clock = u64::from_le_bytes(answer.body[..8].try_into().expect("a clock"));
+    let reply = call(&mut peer, &both, today);
+    assert_eq!(reply.status(), Status::RetryExpired, "{reply:?}");
+    let clock = u64::from_le_bytes(reply.body[..8].try_into().expect("a clock"));
     assert_eq!(clock, number(19));
     let client = cluster.client();
     assert_eq!(client.read_vec(BLOCK - 1, 2).expect("three of three"), [0, 19]);

@@ -37,7 +37,7 @@ fn a_restore_is_reported_once() {
     for request in of_server_1() {
         shell.ok(json!({"op": "write", "addr": K, "text": "later on"}));
         cluster.ok(&["restore", &path]);
-        let message = shell.refusal("stale_epoch", request.clone());
+        let message = shell.rejection("stale_epoch", request.clone());
         assert!(message.contains("was restored or lost since"), "{message}");
         let read = shell.ok(json!({"op": "read", "addr": K, "len": 8}));
         assert_eq!(read["data"], "cmVzdG9yZWQ=", "{request} has changed the restored memory");
@@ -47,7 +47,7 @@ fn a_restore_is_reported_once() {
     cluster.ok(&["restore", &path]);
     shell.ok(json!({"op": "status"}));
     shell.ok(json!({"op": "snapshot"}));
-    shell.refusal("stale_epoch", json!({"op": "add", "addr": K + 8, "delta": 1}));
+    shell.rejection("stale_epoch", json!({"op": "add", "addr": K + 8, "delta": 1}));
     assert_eq!(shell.ok(json!({"op": "add", "addr": K + 8, "delta": 1}))["value"], 0);
     shell.end();
 }
@@ -57,10 +57,10 @@ fn a_shell_works_when_its_servers_start_later() {
     let mut cluster = setup().prepare();
     let mut shell = Shell::start(&cluster);
     for request in of_server_1() {
-        let message = shell.refusal("unavailable", request);
+        let message = shell.rejection("unavailable", request);
         assert!(message.contains(&cluster.address(1)), "{message}");
     }
-    let message = shell.refusal("unavailable", json!({"op": "snapshot"}));
+    let message = shell.rejection("unavailable", json!({"op": "snapshot"}));
     assert!(message.contains(&cluster.snapshot_address(0)), "{message}");
     let states = shell.ok(json!({"op": "status"}))["servers"].as_array().expect("servers").clone();
     assert!(states.iter().all(|server| server["state"] == "unreachable"), "{states:?}");
@@ -81,13 +81,13 @@ fn a_killed_server_is_named_and_used_after_its_restart() {
     let read = json!({"op": "read", "addr": K, "len": 1});
     wait_until("the shell notices the death", || shell.call(read.clone())["outcome"] != "ok");
     for request in of_server_1() {
-        let answer = shell.call(request.clone());
-        let kind = answer["kind"].as_str().expect("a refusal").to_owned();
+        let reply = shell.call(request.clone());
+        let kind = reply["kind"].as_str().expect("a rejection").to_owned();
         // A request that changes memory may have reached the server before it died.
         let expected = if kind == "unknown" { "unknown" } else { "fail" };
-        assert_eq!(answer["outcome"], expected, "{request} got {answer}");
-        assert!(["unavailable", "unknown"].contains(&kind.as_str()), "{request} got {answer}");
-        assert!(answer["error"].as_str().expect("checked").contains(&cluster.address(1)), "{request} got {answer}");
+        assert_eq!(reply["outcome"], expected, "{request} got {reply}");
+        assert!(["unavailable", "unknown"].contains(&kind.as_str()), "{request} got {reply}");
+        assert!(reply["error"].as_str().expect("checked").contains(&cluster.address(1)), "{request} got {reply}");
     }
     assert_eq!(shell.ok(json!({"op": "read", "addr": K - 2, "len": 2}))["data"], "a2U=", "server 0 serves on");
     cluster.start_server(1);
@@ -105,8 +105,8 @@ struct Tally {
 }
 
 impl Tally {
-    fn count(&mut self, answer: &Value) {
-        match answer["outcome"].as_str().expect("checked") {
+    fn count(&mut self, reply: &Value) {
+        match reply["outcome"].as_str().expect("checked") {
             "ok" => self.ok += 1,
             "fail" => self.fail += 1,
             _ => self.unknown += 1,
@@ -128,9 +128,9 @@ fn acknowledged_requests_survive_killed_servers() {
         let writer = std::thread::spawn(move || {
             (0..ADDS).for_each(|_| std::io::Write::write_all(&mut stdin, line.as_bytes()).expect("it reads on"));
         });
-        for answer in 0..ADDS {
-            tally.count(&shell.answer());
-            if answer == 300 {
+        for reply in 0..ADDS {
+            tally.count(&shell.reply());
+            if reply == 300 {
                 cluster.kill_server(1);
                 cluster.start_server(1);
             }
@@ -150,13 +150,13 @@ fn requests_to_a_frozen_server_time_out_or_are_unknown() {
     let mut shell = Shell::start_with(&cluster, &["--timeout", "1s"]);
     shell.ok(json!({"op": "add", "addr": K, "delta": 1}));
     cluster.freeze_server(1);
-    let answer = shell.call(json!({"op": "add", "addr": K, "delta": 1}));
-    assert_eq!((&answer["outcome"], &answer["kind"]), (&json!("unknown"), &json!("unknown")), "{answer}");
-    assert!(answer["error"].as_str().expect("checked").contains(&cluster.address(1)), "{answer}");
+    let reply = shell.call(json!({"op": "add", "addr": K, "delta": 1}));
+    assert_eq!((&reply["outcome"], &reply["kind"]), (&json!("unknown"), &json!("unknown")), "{reply}");
+    assert!(reply["error"].as_str().expect("checked").contains(&cluster.address(1)), "{reply}");
     // A read would succeed without the server, because the shell can read its segment.
     for request in [json!({"op": "checksum", "addr": K, "len": 1}), json!({"op": "write", "addr": K + 64, "text": "x"})]
     {
-        let message = shell.refusal("timeout", request);
+        let message = shell.rejection("timeout", request);
         assert!(message.contains(&cluster.address(1)) && message.contains("1s"), "{message}");
     }
     shell.ok(json!({"op": "write", "addr": 0, "text": "server 0 serves on"}));
@@ -166,9 +166,9 @@ fn requests_to_a_frozen_server_time_out_or_are_unknown() {
     let mut value = json!(null);
     // The server needs some time to wake up, and the add of unknown outcome is in its socket.
     wait_until("the server is used again", || {
-        let answer = shell.call(json!({"op": "add", "addr": K, "delta": 0}));
-        value = answer["value"].clone();
-        answer["outcome"] == "ok"
+        let reply = shell.call(json!({"op": "add", "addr": K, "delta": 0}));
+        value = reply["value"].clone();
+        reply["outcome"] == "ok"
     });
     assert!([json!(1), json!(2)].contains(&value), "{value} from two adds");
     shell.end();
@@ -177,19 +177,19 @@ fn requests_to_a_frozen_server_time_out_or_are_unknown() {
 #[test]
 fn every_status_has_the_same_kind_as_in_commands() {
     let cluster = Setup::new(1, "64KiB").prepare();
-    let answers = |handshake: Handshake, act: Act| {
+    let replies = |handshake: Handshake, act: Act| {
         let fake = FakeServer::start_at(&cluster.address(0), 1, handshake);
         fake.script(move |_| act);
         let mut shell = Shell::start_with(&cluster, &["--timeout", "1s"]);
-        let answer = shell.call(json!({"op": "write", "addr": 0, "text": "x"}));
+        let reply = shell.call(json!({"op": "write", "addr": 0, "text": "x"}));
         shell.end();
-        (answer["outcome"].clone(), answer["kind"].clone())
+        (reply["outcome"].clone(), reply["kind"].clone())
     };
     for (status, code, kind) in STATUSES {
         let outcome = if code == 2 { "unknown" } else { "fail" };
-        assert_eq!(answers(Handshake::Accept, Act::Reject(status)), (json!(outcome), json!(kind)), "{status}");
+        assert_eq!(replies(Handshake::Accept, Act::Reject(status)), (json!(outcome), json!(kind)), "{status}");
     }
-    assert_eq!(answers(Handshake::Send(vec![b'x'; 4096]), Act::Serve), (json!("fail"), json!("protocol")));
+    assert_eq!(replies(Handshake::Send(vec![b'x'; 4096]), Act::Serve), (json!("fail"), json!("protocol")));
 }
 
 #[test]

@@ -20,7 +20,7 @@ fn every_operation_returns_its_documented_fields() {
     let mut shell = Shell::start(&cluster);
     let crc32 = crc32fast::hash(b"hexxhello!");
     // Most of these ranges cross the boundary between the servers.
-    for (request, answer) in [
+    for (request, reply) in [
         (json!({"op": "write", "addr": K - 2, "text": "hello"}), json!({})),
         (json!({"op": "write", "addr": K + 3, "data": "IQ=="}), json!({})),
         (json!({"op": "read", "addr": K - 2, "len": 6}), json!({"data": "aGVsbG8h"})),
@@ -36,7 +36,7 @@ fn every_operation_returns_its_documented_fields() {
         (json!({"op": "read", "addr": K + 8, "len": 0}), json!({"data": ""})),
         (json!({"op": "checksum", "addr": 2 * K, "len": 0}), json!({"crc32": 0})),
     ] {
-        let mut expected = answer;
+        let mut expected = reply;
         expected["outcome"] = json!("ok");
         assert_eq!(shell.call(request.clone()), expected, "{request}");
     }
@@ -74,7 +74,7 @@ fn names_can_replace_addresses() {
     let cluster = Setup::new(1, "32MiB").start_servers();
     cluster.ok(&["alloc", "16", "--name", "all"]);
     let mut shell = Shell::start(&cluster);
-    for (request, answer) in [
+    for (request, reply) in [
         (json!({"op": "write", "addr": "all", "text": "hello"}), json!({})),
         (json!({"op": "read", "addr": "all", "len": 3}), json!({"data": "aGVs"})),
         (json!({"op": "read", "addr": "all[1:5]"}), json!({"data": STANDARD.encode("ello")})),
@@ -87,7 +87,7 @@ fn names_can_replace_addresses() {
         (json!({"op": "add", "addr": "all+8", "delta": 1}), json!({"value": 7})),
         (json!({"op": "swap", "addr": "all+8", "new": 0}), json!({"value": 8})),
     ] {
-        let mut expected = answer;
+        let mut expected = reply;
         expected["outcome"] = json!("ok");
         assert_eq!(shell.call(request.clone()), expected, "{request}");
     }
@@ -103,7 +103,7 @@ fn names_can_replace_addresses() {
         ("usage", json!({"op": "free", "addr": "all+16"})),
         ("usage", json!({"op": "free", "addr": "all["})),
     ] {
-        shell.refusal(kind, request);
+        shell.rejection(kind, request);
     }
     assert_eq!(shell.ok(json!({"op": "free", "addr": "all"})), resized);
     shell.end();
@@ -155,7 +155,7 @@ fn free_returns_the_freed_allocation() {
     let mut shell = Shell::start(&cluster);
     let allocation = shell.ok(json!({"op": "alloc", "size": 5000}));
     assert_eq!(shell.ok(json!({"op": "free", "addr": allocation["addr"]})), allocation);
-    shell.refusal("not_found", json!({"op": "free", "addr": allocation["addr"]}));
+    shell.rejection("not_found", json!({"op": "free", "addr": allocation["addr"]}));
     shell.end();
 }
 
@@ -164,7 +164,7 @@ fn numbers_keep_all_64_bits() {
     let cluster = setup().start_servers();
     let mut shell = Shell::start(&cluster);
     let max = "18446744073709551615";
-    for (fields, answer) in [
+    for (fields, reply) in [
         (format!(r#""op":"swap","new":{max}"#), r#""value":0"#.to_owned()),
         (format!(r#""op":"swap","new":{max}"#), format!(r#""value":{max}"#)),
         (format!(r#""op":"cas","old":{max},"new":{max}"#), format!(r#""swapped":true,"value":{max}"#)),
@@ -176,7 +176,7 @@ fn numbers_keep_all_64_bits() {
         (r#""op":"swap","new":0"#.into(), r#""value":9007199254740993"#.into()),
     ] {
         shell.send(format!("{{\"id\":{max},\"addr\":8,{fields}}}\n").as_bytes());
-        assert_eq!(shell.line(), format!(r#"{{"id":{max},"outcome":"ok",{answer}}}"#), "{fields}");
+        assert_eq!(shell.line(), format!(r#"{{"id":{max},"outcome":"ok",{reply}}}"#), "{fields}");
     }
     shell.end();
 }
@@ -230,10 +230,10 @@ fn ids_are_returned_unchanged() {
     ] {
         for request in [r#""op":"read","addr":0,"len":1"#, r#""op":"read","addr":0"#, r#""op":"frobnicate""#] {
             let sent: Value = serde_json::from_str(id).expect("JSON");
-            let answer = shell.call_line(format!("{{{request},\"id\":{id}}}"));
-            assert_eq!(answer["id"], sent, "{answer}");
-            let answer = shell.call_line(format!("{{\"id\":{id},{request}}}"));
-            assert_eq!(answer["id"], sent, "{answer}");
+            let reply = shell.call_line(format!("{{{request},\"id\":{id}}}"));
+            assert_eq!(reply["id"], sent, "{reply}");
+            let reply = shell.call_line(format!("{{\"id\":{id},{request}}}"));
+            assert_eq!(reply["id"], sent, "{reply}");
         }
     }
     // Ids are returned literally, even numbers that do not fit into 64 bits.
@@ -271,9 +271,9 @@ fn replies_are_in_the_order_of_the_lines() {
     // This thread is not scoped, because after a panic only the end of the shell unblocks it.
     let writer = std::thread::spawn(move || std::io::Write::write_all(&mut stdin, &input).expect("the shell reads on"));
     for id in 0..LINES {
-        let answer = shell.answer();
+        let reply = shell.reply();
         let outcome = if bad.contains(&id) { "fail" } else { "ok" };
-        assert_eq!((&answer["id"], &answer["outcome"]), (&json!(id), &json!(outcome)), "{answer}");
+        assert_eq!((&reply["id"], &reply["outcome"]), (&json!(id), &json!(outcome)), "{reply}");
     }
     writer.join().expect("the writer");
     shell.end();

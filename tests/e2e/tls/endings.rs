@@ -13,9 +13,9 @@ fn open_peer(cluster: &Cluster) -> Connection {
     let config = cluster.config();
     let files = config.tls().expect("it is configured");
     let tls = Tls::load(&files.ca, &files.cert, &files.key).expect("its certificates");
-    let trust = Credentials { keyring: None, tls: Some(&tls), ..Credentials::default() };
+    let credentials = Credentials { keyring: None, tls: Some(&tls), ..Credentials::default() };
     let timeouts = Timeouts { connect: TIMEOUT, request: TIMEOUT };
-    Connection::open(&tcp(cluster, 0), &hello(cluster, 0, Role::Client), timeouts, trust).expect("it is let in")
+    Connection::open(&tcp(cluster, 0), &hello(cluster, 0, Role::Client), timeouts, credentials).expect("it is let in")
 }
 
 #[test]
@@ -33,7 +33,7 @@ fn slow_peers_are_disconnected_after_their_timeouts() {
     wait_until("half a frame is counted", || rejections(&cluster, "frame_timeout") == 1);
     let mut non_reading = open_peer(&cluster);
     let read = body(&Request::Read { addr: 0, len: limits::MAX_PAYLOAD as u64 });
-    let epoch = non_reading.greeting().welcome.restore_epoch;
+    let epoch = non_reading.handshake().welcome.restore_epoch;
     for id in 9..73 {
         non_reading.send_frames(&frame(Kind::Read as u8, id, epoch, &read)).expect("it is taken");
     }
@@ -49,7 +49,7 @@ fn clients_continue_after_a_handover_and_a_restart() {
     let mut idle = open_peer(&cluster);
     assert!(cluster.hand_over_server(0).contains("taken over"));
     // Without this last message the outcome of an add on the old server would be unknown.
-    let Err(CallError::Refused { status, .. }) = idle.next_answer() else { panic!("no last message") };
+    let Err(CallError::Rejected { status, .. }) = idle.next_reply() else { panic!("no last message") };
     assert_eq!(status, Status::Stopping);
     assert_eq!(client.fetch_add(8, 1).expect("an add"), 1);
     cluster.stop_server(0);

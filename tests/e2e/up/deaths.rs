@@ -110,8 +110,8 @@ fn up_ends_when_all_servers_are_dead() {
     pids(&ready, "servers").into_iter().for_each(|pid| signal_pid(pid, Signal::KILL));
     let log = up.log.clone();
     // The second line of stdout is the JSON of its error.
-    let answer: Value = serde_json::from_str(&up.line()).expect("JSON");
-    assert_eq!((&answer["outcome"], &answer["kind"]), (&json!("fail"), &json!("unavailable")), "{answer}");
+    let reply: Value = serde_json::from_str(&up.line()).expect("JSON");
+    assert_eq!((&reply["outcome"], &reply["kind"]), (&json!("fail"), &json!("unavailable")), "{reply}");
     assert_eq!(up.ended().code(), Some(69));
     let log = fs::read_to_string(log).expect("a log");
     assert!(log.contains("no server is running") && log.contains("`mcomp up --config /"), "{log}");

@@ -17,19 +17,19 @@ fn json_of(cluster: &Cluster, code: i32, line: &str) -> Value {
 
 /// Runs a command that must succeed. Returns the process id, and whether the command changed anything.
 fn change(cluster: &Cluster, line: &str, state: &str) -> (u32, bool) {
-    let answer = json_of(cluster, 0, line);
+    let reply = json_of(cluster, 0, line);
     let keys = ["changed", "id", "outcome", "pid", "role", "state"];
-    assert_eq!(answer.as_object().expect("an object").keys().collect::<Vec<_>>(), keys, "{line}");
-    assert_eq!((&answer["outcome"], &answer["state"]), (&json!("ok"), &json!(state)), "{line}: {answer}");
-    let pid = answer["pid"].as_u64().and_then(|pid| u32::try_from(pid).ok()).expect("a pid");
-    (pid, answer["changed"].as_bool().expect("yes or no"))
+    assert_eq!(reply.as_object().expect("an object").keys().collect::<Vec<_>>(), keys, "{line}");
+    assert_eq!((&reply["outcome"], &reply["state"]), (&json!("ok"), &json!(state)), "{line}: {reply}");
+    let pid = reply["pid"].as_u64().and_then(|pid| u32::try_from(pid).ok()).expect("a pid");
+    (pid, reply["changed"].as_bool().expect("yes or no"))
 }
 
 /// Runs a command that must fail, and returns the error message.
-fn refusal(cluster: &Cluster, code: i32, kind: &str, line: &str) -> String {
-    let answer = json_of(cluster, code, line);
-    assert_eq!(answer["kind"], json!(kind), "{line}: {answer}");
-    answer["error"].as_str().expect("a sentence").to_owned()
+fn rejection(cluster: &Cluster, code: i32, kind: &str, line: &str) -> String {
+    let reply = json_of(cluster, code, line);
+    assert_eq!(reply["kind"], json!(kind), "{line}: {reply}");
+    reply["error"].as_str().expect("a sentence").to_owned()
 }
 
 /// The states of all threads of a process, from /proc.
@@ -59,7 +59,7 @@ fn a_killed_server_stays_dead_until_it_is_started() {
     cluster.exits(69, &["read", "65536", "1"]);
     assert_eq!(error_kind_in_status(&cluster, 1), "unavailable");
     for line in ["freeze 1", "thaw 1"] {
-        let message = refusal(&cluster, 69, "unavailable", line);
+        let message = rejection(&cluster, 69, "unavailable", line);
         assert!(message.contains("server 1 is dead: `mcomp start 1 --config /"), "{message}");
     }
     assert_eq!(processes(cluster.dir.path()).len(), 4, "it was not restarted");
@@ -94,7 +94,7 @@ fn a_frozen_server_does_not_reply_until_it_is_thawed() {
     let read = ["read", "65536", "2", "--timeout", "1s"];
     cluster.exits(124, &read);
     assert_eq!(error_kind_in_status(&cluster, 1), "timeout");
-    let message = refusal(&cluster, 75, "busy", "start 1");
+    let message = rejection(&cluster, 75, "busy", "start 1");
     assert!(message.contains("is frozen") && message.contains("`mcomp thaw 1 --config /"), "{message}");
     assert_eq!(change(&cluster, "thaw 1", "running"), (pid, true));
     assert_eq!(cluster.ok(&read), b"pt");
@@ -147,14 +147,14 @@ fn the_last_server_can_be_killed_and_started() {
 fn errors_name_unknown_processes() {
     let cluster = setup().prepare();
     for line in ["kill 0", "freeze 0", "thaw 0 --snapshotter", "start 0"] {
-        let message = refusal(&cluster, 69, "unavailable", line);
+        let message = rejection(&cluster, 69, "unavailable", line);
         assert!(message.contains("no `mcomp up`") && message.contains("`mcomp up --config /"), "{line}: {message}");
     }
     let (_up, ready) = Up::start(&cluster);
     for verb in ["kill", "freeze", "thaw", "start"] {
-        let message = refusal(&cluster, 64, "usage", &format!("{verb} 2"));
+        let message = rejection(&cluster, 64, "usage", &format!("{verb} 2"));
         assert!(message.contains("server 2") && message.contains("servers 0, 1"), "{message}");
-        let message = refusal(&cluster, 64, "usage", &format!("{verb} 7 --snapshotter"));
+        let message = rejection(&cluster, 64, "usage", &format!("{verb} 7 --snapshotter"));
         assert!(message.contains("snapshotter 7") && message.contains("snapshot processes 0, 1"), "{message}");
         for wrong in [&[verb][..], &[verb, "-1"], &[verb, "all"], &[verb, "0", "1"]] {
             cluster.exits(64, wrong);
@@ -172,7 +172,7 @@ fn a_server_process_of_another_parent_is_not_changed() {
         ManualProcess::start(&format!("mcomp server --id 0 --config {}", cluster.config_path().display()));
     wait_until("the handover is reported", || up.log().contains("has handed over"));
     for line in ["kill 0", "freeze 0", "thaw 0"] {
-        let message = refusal(&cluster, 69, "unavailable", line);
+        let message = rejection(&cluster, 69, "unavailable", line);
         let named = format!("server 0 has handed over to process {}", by_hand.pid());
         assert!(message.contains(&named) && message.contains("`mcomp start 0 --config /"), "{message}");
     }

@@ -22,11 +22,11 @@ fn restart(cluster: &Cluster, id: &str) -> Value {
 }
 
 /// Tries to restart a server, which must fail with this code. Returns the error message.
-fn refusal(cluster: &Cluster, code: i32, kind: &str, id: &str) -> String {
+fn rejection(cluster: &Cluster, code: i32, kind: &str, id: &str) -> String {
     let output = cluster.exits(code, &["up", "--restart", id, "--json"]);
-    let answer: Value = serde_json::from_slice(&output.stdout).expect("one line of JSON");
-    assert_eq!(answer["kind"], json!(kind), "{answer}");
-    answer["error"].as_str().expect("a sentence").to_owned()
+    let reply: Value = serde_json::from_slice(&output.stdout).expect("one line of JSON");
+    assert_eq!(reply["kind"], json!(kind), "{reply}");
+    reply["error"].as_str().expect("a sentence").to_owned()
 }
 
 fn serving_pids(cluster: &Cluster) -> Vec<u32> {
@@ -40,11 +40,11 @@ fn a_running_server_is_restarted_and_keeps_its_memory() {
     let (up, ready) = Up::start(&cluster);
     cluster.ok(&["write", "65534", "kept"]);
     let before = pids(&ready, "servers");
-    let answer = restart(&cluster, "1");
+    let reply = restart(&cluster, "1");
     let keys: Vec<&str> = "down_ms id outcome pid was".split(' ').collect();
-    assert_eq!(answer.as_object().expect("an object").keys().collect::<Vec<_>>(), keys);
-    assert_eq!((&answer["id"], &answer["was"]), (&json!(1), &json!(before[1])), "{answer}");
-    assert_eq!(json!(serving_pids(&cluster)), json!([before[0], answer["pid"]]));
+    assert_eq!(reply.as_object().expect("an object").keys().collect::<Vec<_>>(), keys);
+    assert_eq!((&reply["id"], &reply["was"]), (&json!(1), &json!(before[1])), "{reply}");
+    assert_eq!(json!(serving_pids(&cluster)), json!([before[0], reply["pid"]]));
     assert_eq!(cluster.ok(&["read", "65534", "4"]), b"kept");
     cluster.ok(&["snapshot", "create"]);
 
@@ -70,12 +70,12 @@ fn restart_all_means_the_servers_of_this_up() {
     cluster.ok(&["member", "add", &cluster.address(1)]);
     let before = serving_pids(&cluster);
     let output = cluster.exits(0, &["up", "--restart", "all", "--json"]);
-    let answer: Value = serde_json::from_slice(&output.stdout).expect("one line of JSON");
-    assert_eq!((&answer["id"], &answer["was"]), (&json!(0), &json!(before[0])), "{answer}");
+    let reply: Value = serde_json::from_slice(&output.stdout).expect("one line of JSON");
+    assert_eq!((&reply["id"], &reply["was"]), (&json!(0), &json!(before[0])), "{reply}");
     let message = String::from_utf8_lossy(&output.stderr);
     assert!(message.contains("server 1 does not run here"), "{message}");
-    assert_eq!(json!(serving_pids(&cluster)), json!([answer["pid"], before[1]]));
-    refusal(&cluster, 64, "usage", "1");
+    assert_eq!(json!(serving_pids(&cluster)), json!([reply["pid"], before[1]]));
+    rejection(&cluster, 64, "usage", "1");
     cluster.exits(64, &["up", "--restart", "all", "--restart", "1"]);
     up.signal(Signal::INT);
     assert_eq!(up.ended().code(), Some(0));
@@ -111,9 +111,9 @@ fn up_can_take_over_from_a_manual_server() {
     let command = death_report(&up, &named);
     assert!(command.starts_with("mcomp up --restart 0 "), "{command}");
     assert_eq!(serving_pids(&cluster), [by_hand.pid()], "the last server has left, and is not lost");
-    let answer = restart(&cluster, "0");
-    assert_eq!(answer["was"], Value::Null, "{answer}");
-    assert_eq!(json!(serving_pids(&cluster)), json!([answer["pid"]]));
+    let reply = restart(&cluster, "0");
+    assert_eq!(reply["was"], Value::Null, "{reply}");
+    assert_eq!(json!(serving_pids(&cluster)), json!([reply["pid"]]));
     assert_eq!(cluster.ok(&["read", "0", "4"]), b"kept");
     up.signal(Signal::INT);
     assert_eq!(up.ended().code(), Some(0));
@@ -124,14 +124,14 @@ fn up_can_take_over_from_a_manual_server() {
 #[test]
 fn a_server_that_cannot_be_restarted_keeps_running() {
     let cluster = setup().prepare();
-    let message = refusal(&cluster, 69, "unavailable", "0");
+    let message = rejection(&cluster, 69, "unavailable", "0");
     assert!(
         message.contains(&format!("cluster {}", cluster.name)) && message.contains("`mcomp up --config /"),
         "{message}"
     );
     let (up, ready) = Up::start(&cluster);
     cluster.ok(&["write", "65534", "kept"]);
-    let message = refusal(&cluster, 64, "usage", "2");
+    let message = rejection(&cluster, 64, "usage", "2");
     assert!(message.contains("server 2") && message.contains("servers 0, 1"), "{message}");
     cluster.exits(64, &["up", "--restart", "-1"]);
     cluster.exits(64, &["up", "--restart", "every"]);
@@ -141,7 +141,7 @@ fn a_server_that_cannot_be_restarted_keeps_running() {
     wait_until("the kernel has stopped it", || {
         fs::read_to_string(format!("/proc/{pid}/stat")).expect("it lives").contains(") T ")
     });
-    let message = refusal(&cluster, 75, "busy", "1");
+    let message = rejection(&cluster, 75, "busy", "1");
     assert!(message.contains("`mcomp thaw 1 --config /"), "{message}");
     cluster.ok(&["thaw", "1"]);
     assert_eq!(serving_pids(&cluster), pids(&ready, "servers"), "no server was stopped");
@@ -157,8 +157,8 @@ fn install(path: &Path) -> u64 {
     fs::metadata(path).expect("it is there").ino()
 }
 
-fn executable_of(answer: &Value) -> u64 {
-    fs::metadata(format!("/proc/{}/exe", answer["pid"])).expect("it runs").ino()
+fn executable_of(reply: &Value) -> u64 {
+    fs::metadata(format!("/proc/{}/exe", reply["pid"])).expect("it runs").ino()
 }
 
 #[test]
@@ -182,7 +182,7 @@ fn a_restart_runs_the_current_executable() {
     let other = cluster.dir.path().join("next-version");
     let third = install(&other);
     fs::remove_file(&link).expect("the link");
-    let message = refusal(&cluster, 74, "io", "0");
+    let message = rejection(&cluster, 74, "io", "0");
     assert!(message.contains("it was not changed") && message.contains(&link.display().to_string()), "{message}");
     cluster.ok(&["status"]);
     std::os::unix::fs::symlink(&other, &link).expect("a link");
@@ -195,7 +195,7 @@ fn a_restart_runs_the_current_executable() {
     fs::write(&script, broken).expect("a script");
     fs::set_permissions(&script, fs::Permissions::from_mode(0o700)).expect("it can be run");
     copy_program(&script, &link);
-    let message = refusal(&cluster, 73, "start", "0");
+    let message = rejection(&cluster, 73, "start", "0");
     assert!(message.contains("exit code 73") && message.contains("the memory stays"), "{message}");
     install(&link);
     assert_eq!(restart(&cluster, "0")["was"], Value::Null);
@@ -229,17 +229,17 @@ fn invalid_control_requests_get_an_error() {
         b"[1,2]\n",
         &endless,
     ] {
-        let answers = send_lines(&cluster, text);
+        let replies = send_lines(&cluster, text);
         let shown = String::from_utf8_lossy(&text[..text.len().min(40)]).into_owned();
-        assert!(answers.len() <= 1, "{shown}: {answers:?}");
-        for answer in answers {
-            let answer: Value = serde_json::from_str(&answer).expect("JSON");
-            assert_eq!((&answer["outcome"], &answer["exit"]), (&json!("fail"), &json!(64)), "{shown}: {answer}");
+        assert!(replies.len() <= 1, "{shown}: {replies:?}");
+        for reply in replies {
+            let reply: Value = serde_json::from_str(&reply).expect("JSON");
+            assert_eq!((&reply["outcome"], &reply["exit"]), (&json!("fail"), &json!(64)), "{shown}: {reply}");
         }
     }
-    let answers = send_lines(&cluster, b"nonsense\n{\"op\":\"restart\",\"id\":0}\n");
-    let parsed: Vec<Value> = answers.iter().map(|answer| serde_json::from_str(answer).expect("JSON")).collect();
-    assert_eq!(parsed.iter().map(|answer| &answer["outcome"]).collect::<Vec<_>>(), ["fail", "ok"], "{answers:?}");
+    let replies = send_lines(&cluster, b"nonsense\n{\"op\":\"restart\",\"id\":0}\n");
+    let parsed: Vec<Value> = replies.iter().map(|reply| serde_json::from_str(reply).expect("JSON")).collect();
+    assert_eq!(parsed.iter().map(|reply| &reply["outcome"]).collect::<Vec<_>>(), ["fail", "ok"], "{replies:?}");
     assert_eq!(serving_pids(&cluster)[1], pids(&ready, "servers")[1]);
     up.signal(Signal::INT);
     assert_eq!(up.ended().code(), Some(0));

@@ -2,8 +2,8 @@
 
 use mcomp_snapshot::file::{Codec, EncodedChunk, MAX_CHUNK_BYTES};
 use mcomp_wire::{
-    AtomicAnswer, AtomicOp, BatchItems, Cas16Answer, Chunk, Corrections, Kind, Malformed, Ranges, ReadReplicaAnswer,
-    Request, Status, emit_answer_item, emit_item, limits,
+    AtomicOp, AtomicReply, BatchItems, Cas16Reply, Chunk, Corrections, Kind, Malformed, Ranges, ReadReplicaReply,
+    Request, Status, emit_item, emit_reply_item, limits,
 };
 use uuid::Uuid;
 
@@ -29,7 +29,7 @@ pub fn request(data: &[u8]) {
 fn check_sizes(request: &Request<'_>) {
     // Item headers and error messages of a batch are additional to the payload.
     let items = if let Request::Batch(batch) = request { batch.len() } else { 0 };
-    let payload = request.answer_len() - 8 * items as u64;
+    let payload = request.reply_len() - 8 * items as u64;
     assert!(payload <= limits::MAX_PAYLOAD as u64, "{payload} bytes of answer");
     assert!(8 * items + limits::MAX_BATCH_SENTENCES + limits::MAX_MESSAGE <= limits::MAX_OVERHEAD);
     assert!(request.touched_len() <= limits::MAX_SPAN, "{} bytes touched", request.touched_len());
@@ -88,7 +88,7 @@ fn with_kind(request: &Request<'_>) -> Vec<u8> {
 
 /// The reply to a batch: its items are contiguous, and their number is within the limit.
 pub fn batch_reply(data: &[u8]) {
-    let Ok(batch) = BatchItems::parse_answer(data) else { return };
+    let Ok(batch) = BatchItems::parse_reply(data) else { return };
     assert!(batch.len() <= limits::MAX_BATCH && batch.is_empty() == data.is_empty());
     let mut emitted = Vec::new();
     for item in batch.items() {
@@ -103,18 +103,18 @@ pub fn batch_reply(data: &[u8]) {
 
 /// The seeds of [`batch_reply`].
 pub fn batch_reply_seeds() -> Vec<Seed> {
-    let mut answers = Vec::new();
-    let mut answer = |kind, status, body: &[u8]| {
-        emit_answer_item(kind, &mut answers, |out| {
+    let mut replies = Vec::new();
+    let mut reply = |kind, status, body: &[u8]| {
+        emit_reply_item(kind, &mut replies, |out| {
             out.extend_from_slice(body);
             status
         });
     };
-    answer(Kind::Read, Status::Ok, b"what was there");
-    answer(Kind::Write, Status::Ok, b"");
-    answer(Kind::Atomic, Status::Ok, &AtomicAnswer { previous: 7, applied: true }.emit());
-    answer(Kind::Fill, Status::OutOfRange, b"address 9 is outside");
-    vec![("answers", answers), ("none", Vec::new())]
+    reply(Kind::Read, Status::Ok, b"what was there");
+    reply(Kind::Write, Status::Ok, b"");
+    reply(Kind::Atomic, Status::Ok, &AtomicReply { previous: 7, applied: true }.emit());
+    reply(Kind::Fill, Status::OutOfRange, b"address 9 is outside");
+    vec![("answers", replies), ("none", Vec::new())]
 }
 
 /// The reply to a read of a replica, after the address and length of the read. It has one encoding, with a ballot for
@@ -127,11 +127,11 @@ pub fn replica_read_reply(data: &[u8]) {
     if len > limits::MAX_REPLICA_READ as u64 {
         return;
     }
-    let Ok(answer) = ReadReplicaAnswer::parse(body, addr, len) else { return };
+    let Ok(reply) = ReadReplicaReply::parse(body, addr, len) else { return };
     let mut emitted = Vec::new();
-    ReadReplicaAnswer::emit(answer.epoch, (0..answer.blocks()).map(|block| answer.ballot(block)), &mut emitted);
-    assert_eq!([&emitted, answer.bytes].concat(), body);
-    assert!(answer.bytes.is_empty() || asked.answer_len() == body.len() as u64);
+    ReadReplicaReply::emit(reply.epoch, (0..reply.blocks()).map(|block| reply.ballot(block)), &mut emitted);
+    assert_eq!([&emitted, reply.bytes].concat(), body);
+    assert!(reply.bytes.is_empty() || asked.reply_len() == body.len() as u64);
 }
 
 /// Corrections of a large read, after its length. They have one encoding and are within the read.
@@ -165,7 +165,7 @@ fn words(bytes: &[u8; 16]) -> [u64; 2] {
 pub fn replica_read_reply_seeds() -> Vec<Seed> {
     let seed = |addr: u64, bytes: &[u8]| {
         let mut seed = [addr.to_le_bytes(), 5u64.to_le_bytes()].concat();
-        ReadReplicaAnswer::emit(7, [1 << 16, 2 << 16].into_iter(), &mut seed);
+        ReadReplicaReply::emit(7, [1 << 16, 2 << 16].into_iter(), &mut seed);
         seed.extend_from_slice(bytes);
         seed
     };
@@ -174,21 +174,21 @@ pub fn replica_read_reply_seeds() -> Vec<Seed> {
 
 /// Replies to atomic operations. Each has one encoding.
 pub fn atomic_reply(data: &[u8]) {
-    if let Ok(answer) = AtomicAnswer::parse(data) {
-        assert_eq!(answer.emit(), data);
+    if let Ok(reply) = AtomicReply::parse(data) {
+        assert_eq!(reply.emit(), data);
     }
-    if let Ok(answer) = Cas16Answer::parse(data) {
-        assert_eq!(answer.emit(), data);
+    if let Ok(reply) = Cas16Reply::parse(data) {
+        assert_eq!(reply.emit(), data);
     }
 }
 
 /// The seeds of [`atomic_reply`].
 pub fn atomic_reply_seeds() -> Vec<Seed> {
     vec![
-        ("applied", AtomicAnswer { previous: 7, applied: true }.emit().to_vec()),
-        ("lost", AtomicAnswer { previous: u64::MAX, applied: false }.emit().to_vec()),
-        ("cas16_applied", Cas16Answer { previous: 7, applied: true }.emit().to_vec()),
-        ("cas16_lost", Cas16Answer { previous: u128::MAX, applied: false }.emit().to_vec()),
+        ("applied", AtomicReply { previous: 7, applied: true }.emit().to_vec()),
+        ("lost", AtomicReply { previous: u64::MAX, applied: false }.emit().to_vec()),
+        ("cas16_applied", Cas16Reply { previous: 7, applied: true }.emit().to_vec()),
+        ("cas16_lost", Cas16Reply { previous: u128::MAX, applied: false }.emit().to_vec()),
     ]
 }
 

@@ -26,7 +26,7 @@ const READ_LEN: usize = 64;
 /// and to a read. Each call must end with a reply or an error, and error messages must be within the limit.
 ///
 /// Bit 0 of the first byte selects whether checksums are corrected, bit 1 whether the client has a secret. A server
-/// that does not know the secret can only refuse the connection.
+/// that does not know the secret can only reject the connection.
 pub fn connection(data: &[u8]) {
     let Some((corrected, stream)) = data.split_first() else { return };
     let mut stream = stream.to_vec();
@@ -46,7 +46,7 @@ pub fn connection(data: &[u8]) {
     ) {
         Ok(_) if keyring.is_some() => panic!("a server without a key was believed"),
         Ok(connection) => converse(connection),
-        Err(ConnectError::Refused { message, .. }) => check_sentence(&message),
+        Err(ConnectError::Rejected { message, .. }) => check_sentence(&message),
         Err(_) => {}
     }
 }
@@ -58,7 +58,7 @@ fn a_secret() -> Keyring {
 fn converse(mut connection: Connection) {
     if let Err(error) = ask(&mut connection) {
         match error {
-            CallError::Refused { message, .. } => check_sentence(&message),
+            CallError::Rejected { message, .. } => check_sentence(&message),
             CallError::TimedOut(after) => panic!("{after:?} went by after the end of the stream"),
             _ => {}
         }
@@ -69,7 +69,7 @@ fn ask(connection: &mut Connection) -> Result<(), CallError> {
     let _: ServerStatus = connection.call(Kind::Status, &())?;
     connection.start(Kind::SnapshotCreate, &[0])?;
     loop {
-        let (header, body) = connection.next_answer()?;
+        let (header, body) = connection.next_reply()?;
         assert!(body.len() <= limits::MAX_BODY && body.len() == header.length as usize);
         if !header.has_more() {
             break;
@@ -123,38 +123,38 @@ impl Speaker {
 
 /// The seeds of [`connection`].
 pub fn connection_seeds() -> Vec<Seed> {
-    let answer = |kind: Kind, id: u64, more: u16| Header {
+    let reply = |kind: Kind, id: u64, more: u16| Header {
         kind: kind as u8,
-        flags: flags::ANSWER | more,
+        flags: flags::REPLY | more,
         request_id: id,
         restore_epoch: 1,
         ..Header::default()
     };
-    let welcome = frame(answer(Kind::Hello, 1, 0), &encode(&a_welcome()), false);
-    let status = frame(answer(Kind::Status, 2, 0), &encode(&a_status()), true);
-    let progress = frame(answer(Kind::SnapshotProgress, 3, flags::MORE), &[1, 2], true);
-    let created = frame(answer(Kind::SnapshotCreate, 3, 0), &[0], true);
-    let read = frame(answer(Kind::Read, 4, 0), &[7; READ_LEN], true);
-    let refusal = |kind: Kind, id, message| {
+    let welcome = frame(reply(Kind::Hello, 1, 0), &encode(&a_welcome()), false);
+    let status = frame(reply(Kind::Status, 2, 0), &encode(&a_status()), true);
+    let progress = frame(reply(Kind::SnapshotProgress, 3, flags::MORE), &[1, 2], true);
+    let created = frame(reply(Kind::SnapshotCreate, 3, 0), &[0], true);
+    let read = frame(reply(Kind::Read, 4, 0), &[7; READ_LEN], true);
+    let rejection = |kind: Kind, id, message| {
         let mut out = Vec::new();
         error_frame(&mut out, kind as u8, id, Status::Busy, message);
         out
     };
     let asked = [&welcome[..], &status, &progress, &created].concat();
     let asks = encode(&Challenge { nonce: [3; 32], keys: vec![[4; 8], [5; 8]] });
-    let asks = frame(answer(Kind::Challenge, 1, 0), &asks, false);
-    let long = frame(Header { status: 6, ..answer(Kind::Hello, 1, 0) }, &[b'x'; 2000], false);
+    let asks = frame(reply(Kind::Challenge, 1, 0), &asks, false);
+    let long = frame(Header { status: 6, ..reply(Kind::Hello, 1, 0) }, &[b'x'; 2000], false);
     let seed = |corrected: u8, stream: &[u8]| [&[corrected], stream].concat();
     vec![
         ("all_is_well", seed(1, &[&asked[..], &read].concat())),
         ("wrong_checksum", seed(0, &[&asked[..], &read].concat())),
-        ("read_refused", seed(1, &[&asked[..], &refusal(Kind::Read, 4, "address 9 is outside")].concat())),
-        ("another_length", seed(1, &[&asked[..], &frame(answer(Kind::Read, 4, 0), b"short", true)].concat())),
-        ("refused", seed(1, &refusal(Kind::Hello, 1, "too many connections"))),
+        ("read_refused", seed(1, &[&asked[..], &rejection(Kind::Read, 4, "address 9 is outside")].concat())),
+        ("another_length", seed(1, &[&asked[..], &frame(reply(Kind::Read, 4, 0), b"short", true)].concat())),
+        ("refused", seed(1, &rejection(Kind::Hello, 1, "too many connections"))),
         ("refused_at_length", seed(1, &long)),
         ("welcome_only", seed(1, &welcome)),
         ("no_proof_is_asked_for", seed(3, &asked)),
         ("unknown_keys", seed(3, &asks)),
-        ("secret_refused", seed(3, &refusal(Kind::Hello, 1, "this server has no secret"))),
+        ("secret_refused", seed(3, &rejection(Kind::Hello, 1, "this server has no secret"))),
     ]
 }

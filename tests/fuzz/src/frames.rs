@@ -11,9 +11,9 @@ use crate::Seed;
 pub fn header(data: &[u8]) {
     let Some((bytes, body)) = data.split_first_chunk::<HEADER_LEN>() else { return };
     check_header(bytes, body);
-    let mut sealed = *bytes;
-    seal(&mut sealed);
-    check_header(&sealed, body);
+    let mut with_checksum = *bytes;
+    set_checksum(&mut with_checksum);
+    check_header(&with_checksum, body);
 }
 
 fn check_header(bytes: &[u8; HEADER_LEN], body: &[u8]) {
@@ -34,12 +34,12 @@ fn check_header(bytes: &[u8; HEADER_LEN], body: &[u8]) {
 /// The seeds of [`header`].
 pub fn header_seeds() -> Vec<Seed> {
     let request = Header { kind: Kind::Write as u8, request_id: 7, restore_epoch: 3, ..Header::default() };
-    let answer = Header { flags: flags::ANSWER | flags::MORE, status: 6, cut_epoch: 9, ..request };
+    let reply = Header { flags: flags::REPLY | flags::MORE, status: 6, cut_epoch: 9, ..request };
     let longest = Header { length: limits::MAX_BODY as u32, ..request };
     let with_body = |header: Header, body: &[u8]| [&header.for_body(body, true).emit()[..], body].concat();
     vec![
         ("request", with_body(request, b"body")),
-        ("answer", with_body(answer, b"")),
+        ("answer", with_body(reply, b"")),
         ("longest", longest.emit().to_vec()),
         ("too_long", Header { length: limits::MAX_BODY as u32 + 1, ..request }.emit().to_vec()),
     ]
@@ -49,7 +49,7 @@ pub fn header_seeds() -> Vec<Seed> {
 /// as a simple parser of the whole stream, and its size is as announced.
 ///
 /// The first eight bytes are the sizes of the parts, and the ninth selects the way of receiving.
-pub fn inbox(data: &[u8]) {
+pub fn receive_buffer(data: &[u8]) {
     let Some((sizes, rest)) = data.split_first_chunk::<8>() else { return };
     let Some((way, stream)) = rest.split_first() else { return };
     let way = Way(*way);
@@ -104,8 +104,8 @@ fn walk(stream: &[u8], max_body: usize) -> Frames {
             Ok(header) => header,
             Err(error) => return (frames, Some(error)),
         };
-        if header.flags & flags::SEALED != 0 {
-            return (frames, Some(FrameError::Seal("was not agreed on")));
+        if header.flags & flags::MAC != 0 {
+            return (frames, Some(FrameError::Mac("was not agreed on")));
         }
         let Some((body, after)) = after.split_at_checked(header.length as usize) else { break };
         if let Err(error) = header.check_body(body) {
@@ -118,11 +118,11 @@ fn walk(stream: &[u8], max_body: usize) -> Frames {
 }
 
 fn receive(pieces: &mut Pieces<'_>, max_body: usize) -> Frames {
-    let (mut inbox, mut frames) = (ReceiveBuffer::new(max_body), Vec::new());
+    let (mut buffer, mut frames) = (ReceiveBuffer::new(max_body), Vec::new());
     loop {
-        match inbox.take() {
-            Ok(Some(frame)) => frames.push((frame.header, inbox.body(&frame).to_vec())),
-            Ok(None) if fill(&mut inbox, pieces, max_body) == 0 => return (frames, None),
+        match buffer.take() {
+            Ok(Some(frame)) => frames.push((frame.header, buffer.body(&frame).to_vec())),
+            Ok(None) if fill(&mut buffer, pieces, max_body) == 0 => return (frames, None),
             Ok(None) => {}
             Err(error) => return (frames, Some(error)),
         }
@@ -131,27 +131,27 @@ fn receive(pieces: &mut Pieces<'_>, max_body: usize) -> Frames {
 
 /// Like [`receive`], but a body with the length of the caller's buffer goes there.
 fn receive_around(pieces: &mut Pieces<'_>, max_body: usize, target_len: usize) -> Frames {
-    let (mut inbox, mut frames) = (ReceiveBuffer::new(max_body), Vec::new());
+    let (mut buffer, mut frames) = (ReceiveBuffer::new(max_body), Vec::new());
     let mut target = vec![0; target_len];
     loop {
-        match inbox.take() {
+        match buffer.take() {
             Ok(Some(frame)) => {
-                frames.push((frame.header, inbox.body(&frame).to_vec()));
+                frames.push((frame.header, buffer.body(&frame).to_vec()));
                 continue;
             }
             Ok(None) => {}
             Err(error) => return (frames, Some(error)),
         }
-        if inbox.is_mid_frame() {
-            if fill(&mut inbox, pieces, max_body) == 0 {
+        if buffer.is_mid_frame() {
+            if fill(&mut buffer, pieces, max_body) == 0 {
                 return (frames, None);
             }
             continue;
         }
-        let around = inbox.fill_around(pieces, &mut target, |header| header.request_id.is_multiple_of(2));
+        let around = buffer.fill_around(pieces, &mut target, |header| header.request_id.is_multiple_of(2));
         match around.expect("pieces come without errors") {
             FillResult::End => return (frames, None),
-            FillResult::Inbox => {}
+            FillResult::Buffer => {}
             FillResult::Body { header, received } => {
                 if pieces.read_exact(&mut target[received..]).is_err() {
                     return (frames, None);
@@ -166,10 +166,10 @@ fn receive_around(pieces: &mut Pieces<'_>, max_body: usize, target_len: usize) -
 }
 
 /// Receives once, and checks that the buffer grows as announced and within the limit.
-fn fill(inbox: &mut ReceiveBuffer, pieces: &mut Pieces<'_>, max_body: usize) -> usize {
-    let announced = inbox.grown() + inbox.growth();
-    let received = inbox.fill(pieces).expect("pieces come without errors");
-    assert_eq!(inbox.grown(), announced);
+fn fill(buffer: &mut ReceiveBuffer, pieces: &mut Pieces<'_>, max_body: usize) -> usize {
+    let announced = buffer.grown() + buffer.growth();
+    let received = buffer.fill(pieces).expect("pieces come without errors");
+    assert_eq!(buffer.grown(), announced);
     assert!(announced <= HEADER_LEN + max_body, "{announced} bytes for bodies of {max_body}");
     received
 }
@@ -221,12 +221,12 @@ pub(crate) fn correct(stream: &mut [u8]) {
         if u16::from_le_bytes([head[6], head[7]]) & flags::CHECKSUM != 0 {
             head[40..44].copy_from_slice(&body_checksum(body).to_le_bytes());
         }
-        seal(head);
+        set_checksum(head);
         rest = after;
     }
 }
 
-fn seal(head: &mut [u8; HEADER_LEN]) {
+fn set_checksum(head: &mut [u8; HEADER_LEN]) {
     let crc = crc32fast::hash(&head[..HEADER_LEN - 4]);
     head[HEADER_LEN - 4..].copy_from_slice(&crc.to_le_bytes());
 }
@@ -240,21 +240,21 @@ pub(crate) fn frame(header: Header, body: &[u8], checksum: bool) -> Vec<u8> {
     out
 }
 
-/// The seeds of [`inbox`].
-pub fn inbox_seeds() -> Vec<Seed> {
+/// The seeds of [`buffer`].
+pub fn receive_buffer_seeds() -> Vec<Seed> {
     let mut write = Vec::new();
     Request::Write { addr: 4096, data: b"sixteen bytes it" }.emit(&mut write);
     let header = |kind: Kind, id| Header { kind: kind as u8, request_id: id, restore_epoch: 1, ..Header::default() };
-    let answer = |kind, id| Header { flags: flags::ANSWER, ..header(kind, id) };
+    let reply = |kind, id| Header { flags: flags::REPLY, ..header(kind, id) };
     let requests = [
         frame(header(Kind::Write, 1), &write, true),
         frame(header(Kind::Status, 2), b"", true),
         frame(header(Kind::Write, 3), &write, false),
         frame(header(Kind::Bye, 4), b"", false),
     ];
-    let mut answers = frame(answer(Kind::Read, 2), &[7; 32], true);
-    error_frame(&mut answers, Kind::Read as u8, 3, Status::OutOfRange, "address 9 is outside");
-    answers.extend(frame(answer(Kind::Read, 4), &[8; 32], true));
+    let mut replies = frame(reply(Kind::Read, 2), &[7; 32], true);
+    error_frame(&mut replies, Kind::Read as u8, 3, Status::OutOfRange, "address 9 is outside");
+    replies.extend(frame(reply(Kind::Read, 4), &[8; 32], true));
     let lengths = (1u8..).zip([300, 2000, 0, 700, 3000]);
     let long: Vec<u8> =
         lengths.flat_map(|(id, len)| frame(header(Kind::Write, id.into()), &vec![id; len], true)).collect();
@@ -265,8 +265,8 @@ pub fn inbox_seeds() -> Vec<Seed> {
         ("in_one", seed([0x8f; 8], 1, &requests)),
         ("wrong_checksum", seed([46, 0, 1, 0x86, 9, 63, 0, 5], 0, &requests)),
         ("before_the_handshake", seed([0x8a; 8], 3, &requests)),
-        ("around_the_inbox", seed([0x8a, 60, 0x8a, 20, 0x8a, 70, 0x8a, 3], 0b0010_0101, &answers)),
-        ("around_in_one", seed([79, 79, 67, 79, 79, 0x8f, 79, 79], 0b0010_0101, &answers)),
+        ("around_the_inbox", seed([0x8a, 60, 0x8a, 20, 0x8a, 70, 0x8a, 3], 0b0010_0101, &replies)),
+        ("around_in_one", seed([79, 79, 67, 79, 79, 0x8f, 79, 79], 0b0010_0101, &replies)),
         ("long_bodies", seed([0x89, 0x8a, 0x88, 0x8b, 0x89, 90, 0x8c, 0x8a], 1, &long)),
         ("cut_short", seed([31; 8], 1, &requests[..requests.len() - 30])),
     ]

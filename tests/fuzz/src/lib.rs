@@ -65,7 +65,7 @@ macro_rules! targets {
 
 targets! {
     frames::header, header_seeds;
-    frames::inbox, inbox_seeds;
+    frames::receive_buffer, receive_buffer_seeds;
     bodies::request, request_seeds;
     bodies::batch_reply, batch_reply_seeds;
     bodies::atomic_reply, atomic_reply_seeds;

@@ -21,7 +21,7 @@ pub use world::run;
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Tally {
     /// Operations with a reply.
-    pub answers: u64,
+    pub replies: u64,
     /// Operations with an unknown outcome.
     pub unknown: u64,
     /// Reads without a coordinator.

@@ -31,7 +31,7 @@ pub(crate) struct Client {
     restores: bool,
     /// The allocation table that it is restoring: the next part, and the parts that were sent.
     coming: Option<(u32, Vec<Allocation>)>,
-    pub(crate) answered: u64,
+    pub(crate) replied: u64,
     /// Whether it only frees its allocations from now on.
     pub(crate) leaves: bool,
 }
@@ -46,7 +46,7 @@ impl Client {
             lock: None,
             restores,
             coming: None,
-            answered: 0,
+            replied: 0,
             leaves: false,
         }
     }
@@ -151,16 +151,16 @@ impl Client {
         oracle: &mut Oracle,
     ) -> Result<(), String> {
         let (ask, asked_ms) = self.pending.take().expect("a reply has a command");
-        self.answered += 1;
+        self.replied += 1;
         match told {
             Ok(told) => {
                 oracle.acknowledged(told);
                 self.succeeded(&ask, told, asked_ms, oracle);
                 Ok(())
             }
-            Err(refusal) => {
-                self.failed(&ask.command, refusal);
-                match (refusal.status, &ask.command) {
+            Err(rejection) => {
+                self.failed(&ask.command, rejection);
+                match (rejection.status, &ask.command) {
                     // A restore is in progress, or another client has started one.
                     (Status::Restoring, Command::Allocate(_))
                     | (Status::Invalid, Command::ReplaceAllocations { .. })
@@ -168,7 +168,7 @@ impl Client {
                     {
                         Ok(())
                     }
-                    _ => oracle.refused(refusal),
+                    _ => oracle.rejected(rejection),
                 }
             }
         }
@@ -208,8 +208,8 @@ impl Client {
         self.coming = None;
     }
 
-    fn failed(&mut self, command: &Command, refusal: &CommandError) {
-        match (refusal.status, command) {
+    fn failed(&mut self, command: &Command, rejection: &CommandError) {
+        match (rejection.status, command) {
             // Allocations without a lease remain, and leases expire.
             (Status::NoSession, _) => self.forget(),
             // Another client has started a restore.

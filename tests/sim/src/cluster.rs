@@ -26,7 +26,7 @@ pub enum Mode {
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Tally {
     /// Replies to clients.
-    pub answers: u64,
+    pub replies: u64,
     /// Crashes.
     pub crashes: u64,
     /// Restarts without a disk.
@@ -286,7 +286,7 @@ impl Cluster {
             if let Some(client) = asker.filter(|client| self.asked[*client].contains(&at)) {
                 self.clients[client].told(told, &mut self.oracle)?;
                 self.asked[client].clear();
-                self.tally.answers += 1;
+                self.tally.replies += 1;
             }
         }
         for (index, effect) in &advanced.effects {
@@ -502,8 +502,8 @@ impl Cluster {
             left.iter().find(|allocation| matches!(allocation.owner, Owner::Session(_)) || allocation.lease.is_some());
         ensure(leaked.is_none(), || format!("leaked: {leaked:?}"))?;
         self.oracle.found(left.iter())?;
-        let answered = self.clients.iter().map(|client| client.answered).sum::<u64>();
-        ensure(answered == self.tally.answers && answered > 0, || "there were no replies".to_owned())?;
+        let replied = self.clients.iter().map(|client| client.replied).sum::<u64>();
+        ensure(replied == self.tally.replies && replied > 0, || "there were no replies".to_owned())?;
         Ok(self.tally)
     }
 }

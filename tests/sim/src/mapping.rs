@@ -64,7 +64,7 @@ enum Event {
     /// The pager fills an exchange in this order, and sends it.
     Exchange {
         link: usize,
-        answers: bool,
+        replies: bool,
         give: Option<(u64, Mode)>,
         fetch: Option<(u64, Mode)>,
     },
@@ -269,12 +269,12 @@ impl World {
         let PagerAtHome { cache, wire, .. } = &*self.links[link];
         let may_give = |(block, keeps): &(u64, Mode)| self.left.gives > 0 && cache.mode(*block) > *keeps;
         for give in self.accesses([Mode::None, Mode::Read]).filter(may_give).map(Some).chain([None]) {
-            for answers in [false, true].into_iter().filter(|answers| cache.has_recalls() || !answers) {
-                let lowers = answers || give.is_some();
-                add(lowers || !wire.has_exchanged, Event::Exchange { link, answers, give, fetch: None });
+            for replies in [false, true].into_iter().filter(|replies| cache.has_recalls() || !replies) {
+                let lowers = replies || give.is_some();
+                add(lowers || !wire.has_exchanged, Event::Exchange { link, replies, give, fetch: None });
                 for (block, mode) in self.accesses([Mode::Read, Mode::Write]) {
                     let faults = self.left.faults > 0 && (lowers || cache.mode(block) < mode);
-                    add(faults, Event::Exchange { link, answers, give, fetch: Some((block, mode)) });
+                    add(faults, Event::Exchange { link, replies, give, fetch: Some((block, mode)) });
                 }
             }
         }
@@ -282,10 +282,10 @@ impl World {
 
     fn step(&mut self, event: Event) -> Checked {
         match event {
-            Event::Exchange { link, answers, give, fetch } => {
+            Event::Exchange { link, replies, give, fetch } => {
                 self.left.gives -= u8::from(give.is_some());
                 self.left.faults -= u8::from(fetch.is_some());
-                Rc::make_mut(&mut self.links[link]).exchange(answers, give, fetch);
+                Rc::make_mut(&mut self.links[link]).exchange(replies, give, fetch);
             }
             Event::PagerReceives { link } => Rc::make_mut(&mut self.links[link]).receive()?,
             Event::HomeReceives { link } => self.at_both(link, HomeServer::receive)?,
@@ -474,8 +474,8 @@ impl PagerAtHome {
         self.wire.has_exchanged && !self.wire.awaits_reply && self.wire.frames.is_empty() && !self.cache.has_recalls()
     }
 
-    fn exchange(&mut self, answers: bool, give: Option<(u64, Mode)>, fetch: Option<(u64, Mode)>) {
-        let Ok(()) = self.cache.answer_recalls(|_| answers, &mut self.pages);
+    fn exchange(&mut self, replies: bool, give: Option<(u64, Mode)>, fetch: Option<(u64, Mode)>) {
+        let Ok(()) = self.cache.reply_to_recalls(|_| replies, &mut self.pages);
         if let Some((block, keeps)) = give {
             let Ok(()) = self.cache.give(&mut (block..block + 2), keeps, &mut self.pages);
         }

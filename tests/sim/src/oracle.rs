@@ -130,11 +130,11 @@ impl Oracle {
     }
 
     /// Checks the rejection of a command.
-    pub(crate) fn refused(&self, refusal: &CommandError) -> Result<(), String> {
+    pub(crate) fn rejected(&self, rejection: &CommandError) -> Result<(), String> {
         let weather = [Status::Busy, Status::NoSession, Status::Full, Status::Locked, Status::ResultLost];
         let late = [Status::NoLease, Status::NotFound, Status::Fenced, Status::Exists];
-        let is_expected = weather.contains(&refusal.status) || late.contains(&refusal.status);
-        ensure(is_expected, || format!("a client was told {:?}: {refusal}", refusal.status))
+        let is_expected = weather.contains(&rejection.status) || late.contains(&rejection.status);
+        ensure(is_expected, || format!("a client was told {:?}: {rejection}", rejection.status))
     }
 }
 

@@ -64,7 +64,7 @@ fn an_operation_that_was_forgotten_and_is_done_again_is_found() {
 }
 
 #[test]
-fn a_refusal_that_is_taken_for_a_failure_is_found() {
+fn a_rejection_that_is_taken_for_a_failure_is_found() {
     is_found(Mutant::NackIsFail);
 }
 

@@ -12,7 +12,7 @@ fn random_histories_of_a_block_are_linearizable() {
     let (count, tallies) = seeds::each(|at, first| run(first + at, Duration::from_secs(60)));
     let mut total = Tally::default();
     for tally in tallies {
-        total.answers += tally.answers;
+        total.replies += tally.replies;
         total.unknown += tally.unknown;
         total.one_round += tally.one_round;
         total.lost_rounds += tally.lost_rounds;
@@ -24,8 +24,8 @@ fn random_histories_of_a_block_are_linearizable() {
     }
     println!("{count} histories of a block: {total:?}");
     if count >= 1000 {
-        let Tally { answers, unknown, one_round, lost_rounds, retries, crashes, refills, cuts, moves } = total;
-        let happened = [answers, unknown, one_round, lost_rounds, retries, crashes, refills, cuts, moves];
+        let Tally { replies, unknown, one_round, lost_rounds, retries, crashes, refills, cuts, moves } = total;
+        let happened = [replies, unknown, one_round, lost_rounds, retries, crashes, refills, cuts, moves];
         assert!(happened.iter().all(|times| *times > 0), "something never happened: {total:?}");
     }
 }

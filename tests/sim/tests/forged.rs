@@ -64,7 +64,7 @@ struct Word(u64);
 
 impl Object for Word {
     type Op = u64;
-    type Answer = u64;
+    type Output = u64;
     type ResultWindow = RecentResults<u64>;
 
     fn apply(&mut self, new: &u64) -> u64 {
@@ -185,7 +185,7 @@ fn cache_history(rng: &mut Rng) -> usize {
             0 => _ = cache.disconnect(),
             1 => _ = cache.discard_copies(&mut NoPages),
             2 => _ = cache.give(&mut valid_blocks(rng), mode(rng), &mut NoPages),
-            3..6 => _ = cache.answer_recalls(|_| true, &mut NoPages),
+            3..6 => _ = cache.reply_to_recalls(|_| true, &mut NoPages),
             6..8 => cache.confirm(),
             8..14 => cache.fetch(&valid_blocks(rng), mode(rng), 0),
             14 => _ = cache.end_fetch(number(rng)),

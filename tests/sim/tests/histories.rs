@@ -6,7 +6,7 @@ use mcomp_sim::{Mode, Tally, run};
 use crate::seeds;
 
 #[test]
-fn random_histories_keep_what_was_agreed_on() {
+fn random_histories_keep_what_was_committed() {
     let (count, tallies) = seeds::each(|at, first| {
         let mode = if at.is_multiple_of(2) { Mode::Safety } else { Mode::Liveness };
         run(first + at / 2, mode)
@@ -15,14 +15,14 @@ fn random_histories_keep_what_was_agreed_on() {
     tallies.into_iter().for_each(|tally| add(&mut total, tally));
     println!("{count} histories of the metadata: {total:?}");
     if count >= 1000 {
-        let Tally { answers, crashes, lost_disks, reads, cuts, leaders, images } = total;
-        let happened = [answers, crashes, lost_disks, reads, cuts, leaders, images];
+        let Tally { replies, crashes, lost_disks, reads, cuts, leaders, images } = total;
+        let happened = [replies, crashes, lost_disks, reads, cuts, leaders, images];
         assert!(happened.iter().all(|times| *times > 0), "something never happened: {total:?}");
     }
 }
 
 fn add(total: &mut Tally, tally: Tally) {
-    total.answers += tally.answers;
+    total.replies += tally.replies;
     total.crashes += tally.crashes;
     total.lost_disks += tally.lost_disks;
     total.reads += tally.reads;

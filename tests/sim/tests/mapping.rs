@@ -58,7 +58,7 @@ fn is_found(mistake: Option<Mistake>) -> bool {
 #[test]
 fn each_mutant_of_the_state_machines_is_found() {
     use Mutant::*;
-    let of_pagers = [AnswerFirst, CopyUnprotected, ForgetGiven, AskEarly, EvictFetched];
+    let of_pagers = [ReplyFirst, CopyUnprotected, ForgetGiven, AskEarly, EvictFetched];
     let of_homes =
         [WriteKeepsCopies, GrantPinned, BelieveAll, TrustHolders, TrustCopy, GrantRecalled, Revert, GrantInCut];
     let is_missed = |bug: &Mutant| {

@@ -12,7 +12,7 @@ use std::thread::JoinHandle;
 
 use mcomp_net::{Listener, ReceiveBuffer, Stream, begin_frame, error_frame, finish_frame};
 use mcomp_wire::control::{self, Hello, Welcome, features};
-use mcomp_wire::{AtomicAnswer, BLOCK_SIZE, Header, Kind, Request, Status, emit_answer_item, flags, limits};
+use mcomp_wire::{AtomicReply, BLOCK_SIZE, Header, Kind, Request, Status, emit_reply_item, flags, limits};
 use parking_lot::Mutex;
 use uuid::Uuid;
 
@@ -258,13 +258,13 @@ impl FakeState {
                 let previous = u64::from_le_bytes((&*word).try_into().unwrap());
                 let new = op.apply(previous, operand, expected);
                 word.copy_from_slice(&new.unwrap_or(previous).to_le_bytes());
-                AtomicAnswer { previous, applied: new.is_some() }.emit().to_vec()
+                AtomicReply { previous, applied: new.is_some() }.emit().to_vec()
             }
             Request::Batch(batch) => {
                 drop(memory);
                 let mut out = Vec::new();
                 for request in batch.requests() {
-                    emit_answer_item(request.kind(), &mut out, |out| {
+                    emit_reply_item(request.kind(), &mut out, |out| {
                         out.extend(self.execute(&request));
                         Status::Ok
                     });
@@ -287,7 +287,7 @@ fn frame(header: Header, body: &[u8]) -> Vec<u8> {
     let mut out = Vec::new();
     let at = begin_frame(&mut out);
     out.extend_from_slice(body);
-    finish_frame(&mut out, at, Header { flags: flags::ANSWER, body_crc: 0, ..header }, false);
+    finish_frame(&mut out, at, Header { flags: flags::REPLY, body_crc: 0, ..header }, false);
     out
 }
 

@@ -26,14 +26,14 @@ type Purged = (Vec<MetadataFile>, Vec<(MetadataFile, ErrorReport)>);
 
 /// Deletes the files of the chosen servers.
 pub(super) fn purge(config: &Config, is_chosen: impl Fn(u32) -> bool) -> Result<Purged, CliError> {
-    let (mut removed, mut refused) = (Vec::new(), Vec::new());
+    let (mut removed, mut rejected) = (Vec::new(), Vec::new());
     for file in list(config)?.into_iter().filter(|file| is_chosen(file.id)) {
         match remove(&file) {
             Ok(()) => removed.push(file),
-            Err(error) => refused.push((file, ErrorReport::of(&error.into()))),
+            Err(error) => rejected.push((file, ErrorReport::of(&error.into()))),
         }
     }
-    Ok((removed, refused))
+    Ok((removed, rejected))
 }
 
 fn list(config: &Config) -> Result<Vec<MetadataFile>, CliError> {
@@ -107,11 +107,11 @@ mod tests {
         std::fs::write(dir.join("demo.3.journal"), "old").unwrap();
         let served = File::open(dir.join("demo.1.redb")).unwrap();
         served.lock().unwrap();
-        let (removed, refused) = purge(&config, |id| id != 2).unwrap();
+        let (removed, rejected) = purge(&config, |id| id != 2).unwrap();
         let of = |files: &[&MetadataFile]| files.iter().map(|file| (file.id, file.bytes)).collect::<Vec<_>>();
         assert_eq!(of(&removed.iter().collect::<Vec<_>>()), [(0, 5), (3, 3)]);
-        assert_eq!(of(&refused.iter().map(|(file, _)| file).collect::<Vec<_>>()), [(1, 5)]);
-        assert_eq!(refused[0].1.exit, Exit::TRY_AGAIN);
+        assert_eq!(of(&rejected.iter().map(|(file, _)| file).collect::<Vec<_>>()), [(1, 5)]);
+        assert_eq!(rejected[0].1.exit, Exit::TRY_AGAIN);
         assert!(!dir.join("demo.0.redb").exists() && !dir.join("demo.0.journal").exists());
         assert!(names[1..].iter().all(|name| dir.join(name).exists()));
     }

@@ -36,7 +36,7 @@ fn note_no_secret(globals: &Globals, error: &SecretError) {
 
 /// Policy for files without a known signature.
 pub(crate) fn accepted(flag: UnsignedFlag) -> Unsigned {
-    if flag.unsigned { Unsigned::Accept } else { Unsigned::Refuse }
+    if flag.unsigned { Unsigned::Accept } else { Unsigned::Reject }
 }
 
 /// Fails if a file of the chain is not accepted. Prints a warning if one is accepted without a valid signature.

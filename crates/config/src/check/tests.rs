@@ -24,7 +24,7 @@ fn parse_rest(rest: &str) -> Result<Config, ConfigError> {
     parse_two("name = \"demo\"\nk = \"1M\"\nn = 2", rest)
 }
 
-fn assert_refused(result: Result<Config, ConfigError>, part: &str) {
+fn assert_rejected(result: Result<Config, ConfigError>, part: &str) {
     let message = result.expect_err(part).to_string();
     assert!(message.contains(part), "expected {part:?} in: {message}");
 }
@@ -86,7 +86,7 @@ fn defaults_are_the_documented_ones() {
 #[test]
 fn required_keys_have_no_default() {
     for key in ["cluster.name", "cluster.k", "cluster.n"] {
-        assert_refused(parse(""), &format!("/etc/mcomp/mcomp.cfg: {key}: is missing"));
+        assert_rejected(parse(""), &format!("/etc/mcomp/mcomp.cfg: {key}: is missing"));
     }
 }
 
@@ -109,13 +109,13 @@ fn cluster_values_are_checked() {
         ("name = \"a\"\nk = 4096\nn = 2\nreplicas = 3", "3 copies of each block take 3 servers, and there are 2"),
         ("name = \"a\"\nk = 4096\nn = 2\nreplicas = 2", "2 is not 1, 3 or 5"),
     ] {
-        assert_refused(parse_two(cluster, ""), part);
+        assert_rejected(parse_two(cluster, ""), part);
     }
     let name_longest = "a".repeat(40);
     let cluster = |name: &str| format!("name = \"{name}\"\nk = 4096\nn = 2");
     assert!(parse_two(&cluster(&name_longest), "").is_ok());
-    assert_refused(parse_two(&cluster(&(name_longest + "a")), ""), "1 to 40");
-    assert_refused(parse("cluster = { name = 'a', k = 4096, n = 2 }"), "lists none");
+    assert_rejected(parse_two(&cluster(&(name_longest + "a")), ""), "1 to 40");
+    assert_rejected(parse("cluster = { name = 'a', k = 4096, n = 2 }"), "lists none");
 }
 
 #[test]
@@ -145,7 +145,7 @@ fn section_values_are_checked() {
         ("[snapshot]\nbackup = \"snapshots\"", "is the same as snapshot.dir"),
         ("[trace]\nop_log = \"\"", "is not a path"),
     ] {
-        assert_refused(parse_rest(rest), part);
+        assert_rejected(parse_rest(rest), part);
     }
 }
 
@@ -177,7 +177,7 @@ fn servers_are_checked() {
             ":10: server.1.http: m:9 is already server.0.http at line 7",
         ),
     ] {
-        assert_refused(parse(&format!("{cluster}{servers}")), part);
+        assert_rejected(parse(&format!("{cluster}{servers}")), part);
     }
 }
 

@@ -75,7 +75,7 @@ impl Node {
             self.apply(raft.take_committed_entries(), &mut batch)?;
         }
         self.current = Some(raft);
-        self.answer_reads(&mut batch);
+        self.reply_to_reads(&mut batch);
         Ok(batch)
     }
 
@@ -165,7 +165,7 @@ impl Node {
             self.early_commands.clear();
             self.proposed_expiry = None;
         }
-        self.answer_reads(batch);
+        self.reply_to_reads(batch);
         if self.catch_up_to.is_some_and(|index| index <= self.raw.raft.raft_log.committed) {
             self.join();
         }
@@ -175,7 +175,7 @@ impl Node {
         self.draw_election_timeout();
     }
 
-    fn answer_reads(&mut self, batch: &mut CommittedBatch) {
+    fn reply_to_reads(&mut self, batch: &mut CommittedBatch) {
         let applied = self.state.index();
         self.reads.retain(|(index, read)| {
             let waits = *index > applied;

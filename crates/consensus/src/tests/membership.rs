@@ -434,7 +434,7 @@ fn a_server_without_a_log_learns_the_cluster_size() {
 }
 
 #[test]
-fn committed_commands_are_answered_before_the_disk_write() {
+fn committed_commands_have_replies_before_the_disk_write() {
     let mut cluster = Cluster::new(Compaction::default());
     let leader = cluster.leader().expect("there is one");
     let follower = (leader + 1) % 3;

@@ -63,7 +63,7 @@ fn apply(allocator: &mut Allocator, live: &[Run], step: &Step) -> (Option<Result
 /// Executes the same step on the model, which checks the result.
 fn check_result(model: &mut Model, live: &[Run], step: &Step, result: (Option<Result<Run, AllocError>>, Option<Run>)) {
     match step {
-        Step::Allocate { size, .. } => model.allocated(*size, result.0.expect("an answer")),
+        Step::Allocate { size, .. } => model.allocated(*size, result.0.expect("a reply")),
         _ if live.is_empty() => {}
         Step::Free { which } => drop(model.live.remove(&which.get(live).addr)),
         Step::Resize { which, size } => model.resized(*which.get(live), *size, result.1),

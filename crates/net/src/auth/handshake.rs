@@ -17,7 +17,7 @@ use mcomp_wire::control::{Challenge, Hello, KeyId, NONCE_LEN, Prove};
 use mcomp_wire::{Header, Role};
 
 use super::keyring::{Key, Keyring};
-use super::seal::{FrameSigner, FrameVerifier};
+use super::mac::{FrameSigner, FrameVerifier};
 
 /// Hash of the two frames before the proof.
 struct Transcript(blake3::Hasher);
@@ -176,8 +176,8 @@ mod tests {
         spoil(2, &mut body);
         let Ok(prove) = decode::<Prove>(&body) else { return false };
         let Some((mut server_verifier, mut server_signer)) = server_proof.check(&prove) else { return false };
-        let (to_server, to_client) = (signer.seal(b"h", &[b"a"]), server_signer.seal(b"h", &[b"b"]));
-        assert_ne!(to_server, signer.seal(b"h", &[b"a"]));
+        let (to_server, to_client) = (signer.sign(b"h", &[b"a"]), server_signer.sign(b"h", &[b"b"]));
+        assert_ne!(to_server, signer.sign(b"h", &[b"a"]));
         server_verifier.open(b"h", b"a", &to_server) && verifier.open(b"h", b"b", &to_client)
     }
 
@@ -236,14 +236,14 @@ mod tests {
         let (prove, mut signer, _) = client_proof.prove(&challenge_head, &challenge_body, &challenge).unwrap();
         assert_eq!(prove, Prove { key: challenge.keys[0], proof: h(&key, "mcomp client's proof", &transcript) });
 
-        let seal_key = h(&key, "mcomp client to server", &transcript);
-        let seal = |number: u64, rest: &[u8]| {
-            *blake3::keyed_hash(&seal_key, &[&number.to_le_bytes(), &[3; 48][..], rest].concat()).as_bytes()
+        let mac_key = h(&key, "mcomp client to server", &transcript);
+        let mac = |number: u64, rest: &[u8]| {
+            *blake3::keyed_hash(&mac_key, &[&number.to_le_bytes(), &[3; 48][..], rest].concat()).as_bytes()
         };
-        assert_eq!(signer.seal(&[3; 48], &[&[9; 1024]]), seal(0, &[9; 1024]));
-        let long_key = blake3::keyed_hash(&seal_key, b"mcomp long bodies");
+        assert_eq!(signer.sign(&[3; 48], &[&[9; 1024]]), mac(0, &[9; 1024]));
+        let long_key = blake3::keyed_hash(&mac_key, b"mcomp long bodies");
         let long = blake3::keyed_hash(long_key.as_bytes(), &[9; 1025]);
-        assert_eq!(signer.seal(&[3; 48], &[&[9; 1000], &[9; 25]]), seal(1, long.as_bytes()));
+        assert_eq!(signer.sign(&[3; 48], &[&[9; 1000], &[9; 25]]), mac(1, long.as_bytes()));
     }
 
     /// Flips each bit of each message, one at a time.

@@ -8,11 +8,11 @@ use crate::{
 };
 
 /// Receives one frame.
-fn receive(inbox: &mut ReceiveBuffer, stream: &mut Stream) -> ReceivedFrame {
+fn receive(input: &mut ReceiveBuffer, stream: &mut Stream) -> ReceivedFrame {
     loop {
-        match inbox.take().unwrap() {
+        match input.take().unwrap() {
             Some(frame) => return frame,
-            None => assert_ne!(inbox.fill(stream).unwrap(), 0, "the client closed the connection without a frame"),
+            None => assert_ne!(input.fill(stream).unwrap(), 0, "the client closed the connection without a frame"),
         }
     }
 }
@@ -20,19 +20,19 @@ fn receive(inbox: &mut ReceiveBuffer, stream: &mut Stream) -> ReceivedFrame {
 /// Accepts one client with all features that it requests, and returns the header of its next frame.
 fn accept_one(listener: &Listener) -> Header {
     let mut stream = listener.accept().unwrap();
-    let mut inbox = ReceiveBuffer::new(limits::MAX_BODY);
-    let frame = receive(&mut inbox, &mut stream);
-    let Hello { server, features, .. } = control::decode(inbox.body(&frame)).unwrap();
+    let mut input = ReceiveBuffer::new(limits::MAX_BODY);
+    let frame = receive(&mut input, &mut stream);
+    let Hello { server, features, .. } = control::decode(input.body(&frame)).unwrap();
     let (block_size, restore_epoch, incarnation, segment) = (4096, 1, 1, uuid::Uuid::nil());
     let (resumed, cluster) = (false, Vec::new());
     let welcome = Welcome { server, block_size, restore_epoch, incarnation, segment, features, resumed, cluster };
-    let mut answer = Vec::new();
-    let at = begin_frame(&mut answer);
-    answer.extend_from_slice(&control::encode(&welcome));
-    let flags = flags::ANSWER;
-    finish_frame(&mut answer, at, Header { flags, cut_epoch: 0, ..frame.header }, false);
-    stream.write_all(&answer).unwrap();
-    receive(&mut inbox, &mut stream).header
+    let mut reply = Vec::new();
+    let at = begin_frame(&mut reply);
+    reply.extend_from_slice(&control::encode(&welcome));
+    let flags = flags::REPLY;
+    finish_frame(&mut reply, at, Header { flags, cut_epoch: 0, ..frame.header }, false);
+    stream.write_all(&reply).unwrap();
+    receive(&mut input, &mut stream).header
 }
 
 const TIMEOUTS: Timeouts = Timeouts { connect: Duration::from_secs(5), request: Duration::from_secs(5) };
@@ -84,16 +84,16 @@ fn a_dialer_prefers_the_unix_socket_while_it_listens() {
 fn message_of_rejection(status: Status, body: &[u8]) -> String {
     let endpoint = Endpoint::Unix(format!("mcomp-net-rejection.{}.{}", status.word(), std::process::id()));
     let listener = Listener::bind(&endpoint).unwrap();
-    let refused = std::thread::scope(|scope| {
+    let rejected = std::thread::scope(|scope| {
         scope.spawn(|| {
             let mut stream = listener.accept().unwrap();
             let hello = receive(&mut ReceiveBuffer::new(limits::MAX_HELLO), &mut stream);
-            let answer = Header { flags: flags::ANSWER, status: status as u16, ..hello.header };
-            stream.write_all(&[&answer.for_body(body, false).emit()[..], body].concat()).unwrap();
+            let reply = Header { flags: flags::REPLY, status: status as u16, ..hello.header };
+            stream.write_all(&[&reply.for_body(body, false).emit()[..], body].concat()).unwrap();
         });
         Connection::open(&endpoint, &hello(0), TIMEOUTS, Credentials::default())
     });
-    let Err(ConnectError::Refused { message, .. }) = refused else { panic!("{refused:?}") };
+    let Err(ConnectError::Rejected { message, .. }) = rejected else { panic!("{rejected:?}") };
     message
 }
 

@@ -91,7 +91,7 @@ impl Tls {
         if stream.in_steps(deadline, timeout, cancellation, |stream| peek(&stream.socket, &mut first))? == 1
             && first[0] == MAGIC[0]
         {
-            return Err(stream.plain_answer(deadline, timeout));
+            return Err(stream.plain_reply(deadline, timeout));
         }
         while stream.session.is_handshaking() {
             if !stream.in_steps(deadline, timeout, cancellation, TlsStream::receive)? {
@@ -271,20 +271,20 @@ impl TlsStream {
     }
 
     /// Explains a reply without TLS. Only BUSY is accepted from such a peer, because any process may have sent it.
-    fn plain_answer(&mut self, deadline: Instant, timeout: Duration) -> CallError {
-        let mut inbox = ReceiveBuffer::new(limits::MAX_MESSAGE);
+    fn plain_reply(&mut self, deadline: Instant, timeout: Duration) -> CallError {
+        let mut input = ReceiveBuffer::new(limits::MAX_MESSAGE);
         let reply = loop {
-            match inbox.take() {
+            match input.take() {
                 Ok(Some(frame)) => break Some(frame),
                 Err(_) => break None,
                 Ok(None) => {}
             }
-            if self.wait_at_most(deadline, timeout).is_err() || !matches!(inbox.fill(&mut &*self.socket), Ok(1..)) {
+            if self.wait_at_most(deadline, timeout).is_err() || !matches!(input.fill(&mut &*self.socket), Ok(1..)) {
                 break None;
             }
         };
         if let Some(frame) = reply.filter(|frame| Status::from_wire(frame.header.status) == Status::Busy) {
-            return CallError::Refused { status: Status::Busy, message: limits::sentence(inbox.body(&frame)) };
+            return CallError::Rejected { status: Status::Busy, message: limits::sentence(input.body(&frame)) };
         }
         denied(
             "it does not use TLS, and this side has certificates: name some in its mcomp.cfg too ([security] tls_ca, \

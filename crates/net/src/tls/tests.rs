@@ -91,7 +91,7 @@ fn client_error(client: Result<Stream, CallError>) -> (Status, String) {
     };
     match error {
         CallError::Lost(error) => super::objection(&error).unwrap_or_else(|| panic!("{error}")),
-        CallError::Refused { status, message } => (status, message),
+        CallError::Rejected { status, message } => (status, message),
         error => panic!("{error}"),
     }
 }

@@ -108,8 +108,8 @@ impl PagerLink {
                 |number| messages.iter().any(|(message, _)| matches!(message, ToHome::Map(own, _) if *own == number));
             pager.mappings.get_or_insert_default().retain(|number, _| is_announced(*number));
         }
-        let is_answer = |(message, _): &(ToHome, _)| *message == ToHome::Recalled;
-        if !pager.has_revoked() && (!awaits || messages.iter().any(is_answer)) {
+        let is_reply = |(message, _): &(ToHome, _)| *message == ToHome::Recalled;
+        if !pager.has_revoked() && (!awaits || messages.iter().any(is_reply)) {
             pager.owing_ticks = 0;
         }
         let taken = messages.into_iter().try_for_each(|(message, bytes)| self.take(state, message, bytes));
@@ -194,10 +194,10 @@ impl PagerLink {
                 state.returns += 1;
             }
             ToHome::Map(number, info) => {
-                let refuse = |reason: String| ToPager::Revoke(number, limits::cut_message(&reason).to_owned());
+                let reject = |reason: String| ToPager::Revoke(number, limits::cut_message(&reason).to_owned());
                 state
                     .home
-                    .send(self.id, self.map(pager, number, info).map_or_else(refuse, |()| ToPager::Mapped(number)));
+                    .send(self.id, self.map(pager, number, info).map_or_else(reject, |()| ToPager::Mapped(number)));
             }
             ToHome::Unmap(number) => drop(pager.mappings.get_or_insert_default().remove(&number)),
             ToHome::Detach => {

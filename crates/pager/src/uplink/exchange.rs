@@ -31,7 +31,7 @@ pub(super) enum ExchangeError {
 impl From<CallError> for ExchangeError {
     fn from(error: CallError) -> ExchangeError {
         match error {
-            CallError::Refused { status: Status::NotFound, message } => io::Error::other(message).into(),
+            CallError::Rejected { status: Status::NotFound, message } => io::Error::other(message).into(),
             error => ExchangeError::Broken(error.to_string()),
         }
     }
@@ -80,7 +80,7 @@ impl Uplink {
             let body = control::encode(&vec![ToHome::Detach]);
             let _ = connection.set_request_timeout(REPLY_TIMEOUT);
             let _ = connection.start(Kind::PagerExchange, &body);
-            while connection.next_answer().is_ok_and(|(header, _)| header.kind == Kind::PagerPush as u8) {}
+            while connection.next_reply().is_ok_and(|(header, _)| header.kind == Kind::PagerPush as u8) {}
             connection.close();
         }
         Ok(())
@@ -114,7 +114,7 @@ impl Uplink {
         let server = self.id.server;
         let mut connection =
             (self.shared.settings.connect)(server, self.timeout() / 2).map_err(ExchangeError::Broken)?;
-        if *connection.greeting().welcome.segment.as_bytes() != self.id.segment_id {
+        if *connection.handshake().welcome.segment.as_bytes() != self.id.segment_id {
             return Err(io::Error::other(format!("the memory of server {server} was replaced")).into());
         }
         connection.set_request_timeout(self.timeout())?;
@@ -135,7 +135,7 @@ impl Uplink {
         let (messages, bytes) = self.cache.exchange();
         let head = control::encode(&self.announcements.iter().chain(messages).collect::<Vec<_>>());
         let (parts, sent) = ([&head[..], bytes], mcomp_net::boot_time());
-        let header = connection.header(Kind::PagerExchange, 0).for_parts(&parts, connection.greeting().checksum);
+        let header = connection.header(Kind::PagerExchange, 0).for_parts(&parts, connection.handshake().checksum);
         connection.send(header, &parts)?;
         for message in messages {
             if let ToHome::Fetch(fetch) = message {

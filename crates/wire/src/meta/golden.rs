@@ -140,7 +140,7 @@ fn golden_owners() {
 }
 
 #[test]
-fn golden_answers() {
+fn golden_replies() {
     same(&CommandReply { index: 300, result: CommandResult::Done }, &[&[0xac, 2], &[0]]);
     same(&CommandResult::Done, &[&[0]]);
     same(&CommandResult::Session { id: ID, ttl_ms: 500 }, &[&[1], ID_BYTES, &[0xf4, 3]]);

@@ -18,7 +18,7 @@ pub struct BatchItems<'a> {
     bytes: &'a [u8],
     count: usize,
     /// Total length of the replies to requests. Computed while they are checked, because it is needed several times.
-    answer_len: u64,
+    reply_len: u64,
     modifies: bool,
 }
 
@@ -36,37 +36,37 @@ pub struct BatchItem<'a> {
 impl<'a> BatchItems<'a> {
     /// Parses a batch of requests and checks every item.
     pub fn parse(body: &'a [u8]) -> Result<BatchItems<'a>, Malformed> {
-        let (mut answer_bytes, mut touched_bytes, mut modifies) = (0u64, 0u64, false);
+        let (mut reply_bytes, mut touched_bytes, mut modifies) = (0u64, 0u64, false);
         let count = for_each_item(body, |item| {
             // Only replies have a status.
             if item.status != 0 {
                 return Err(Malformed::Reserved);
             }
             match Request::parse_single(item.kind, item.body)? {
-                Request::Read { len, .. } => answer_bytes += len,
+                Request::Read { len, .. } => reply_bytes += len,
                 Request::Write { .. } => modifies = true,
                 request => {
-                    answer_bytes += request.answer_len();
+                    reply_bytes += request.reply_len();
                     touched_bytes += request.touched_len();
                     modifies |= request.modifies();
                 }
             }
             Ok(())
         })?;
-        let maxima = [(answer_bytes, limits::MAX_PAYLOAD as u64), (touched_bytes, limits::MAX_SPAN)];
+        let maxima = [(reply_bytes, limits::MAX_PAYLOAD as u64), (touched_bytes, limits::MAX_SPAN)];
         match maxima.into_iter().find(|(length, max)| length > max) {
             Some((length, max)) => Err(Malformed::TooLarge { length, max }),
             None => {
-                let answer_len = answer_bytes + (count * ITEM_HEADER) as u64;
-                Ok(BatchItems { bytes: body, count, answer_len, modifies })
+                let reply_len = reply_bytes + (count * ITEM_HEADER) as u64;
+                Ok(BatchItems { bytes: body, count, reply_len, modifies })
             }
         }
     }
 
     /// Parses the reply to a batch. It checks only the item headers.
-    pub fn parse_answer(body: &'a [u8]) -> Result<BatchItems<'a>, Malformed> {
+    pub fn parse_reply(body: &'a [u8]) -> Result<BatchItems<'a>, Malformed> {
         let count = for_each_item(body, |_| Ok(()))?;
-        Ok(BatchItems { bytes: body, count, answer_len: 0, modifies: false })
+        Ok(BatchItems { bytes: body, count, reply_len: 0, modifies: false })
     }
 
     /// Length of the encoded items in bytes.
@@ -75,8 +75,8 @@ impl<'a> BatchItems<'a> {
     }
 
     /// Length of the reply's body if all requests succeed.
-    pub(crate) fn answer_len(&self) -> u64 {
-        self.answer_len
+    pub(crate) fn reply_len(&self) -> u64 {
+        self.reply_len
     }
 
     /// Whether a request of the batch may change memory.
@@ -127,7 +127,7 @@ pub fn emit_item(request: &Request<'_>, out: &mut Vec<u8>) {
             emit_write_head(addr, data.len(), out);
             out.extend_from_slice(data);
         }
-        _ => emit_answer_item(request.kind(), out, |out| {
+        _ => emit_reply_item(request.kind(), out, |out| {
             request.emit(out);
             Status::Ok
         }),
@@ -143,7 +143,7 @@ pub fn emit_write_head(addr: u64, len: usize, out: &mut Vec<u8>) {
 
 /// Appends an item of a reply. `write` appends its body and returns its status.
 #[inline]
-pub fn emit_answer_item(kind: Kind, out: &mut Vec<u8>, write: impl FnOnce(&mut Vec<u8>) -> Status) {
+pub fn emit_reply_item(kind: Kind, out: &mut Vec<u8>, write: impl FnOnce(&mut Vec<u8>) -> Status) {
     let at = out.len();
     out.extend_from_slice(&[0; ITEM_HEADER]);
     let status = write(out);

@@ -1,11 +1,11 @@
-//! Golden bytes, round trips, and bytes that must be refused.
+//! Golden bytes, round trips, and bytes that must be rejected.
 
 use std::collections::BTreeSet;
 
 use proptest::prelude::*;
 
 use super::*;
-use crate::{Status, emit_answer_item, emit_item};
+use crate::{Status, emit_item, emit_reply_item};
 
 fn emitted(request: &Request<'_>) -> Vec<u8> {
     let mut out = Vec::new();
@@ -29,7 +29,7 @@ fn golden_bytes() {
     let mut batch = Vec::new();
     emit_item(&write, &mut batch);
     assert_eq!(batch, [0x11, 0, 0, 0, 10, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, b'a', b'b']);
-    assert_eq!(AtomicAnswer { previous: 7, applied: true }.emit(), [7, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0]);
+    assert_eq!(AtomicReply { previous: 7, applied: true }.emit(), [7, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0]);
 }
 
 #[test]
@@ -99,12 +99,12 @@ fn malformed_requests_are_rejected() {
     let mut staged = Vec::new();
     emit_item(&Request::WriteStaged { addr: 0, len: 1, at: 0 }, &mut staged);
     assert_eq!(BatchItems::parse(&staged), Err(Malformed::Kind(Kind::WriteStaged as u8)));
-    let mut answered = Vec::new();
-    emit_answer_item(Kind::Fill, &mut answered, |out| {
+    let mut replied = Vec::new();
+    emit_reply_item(Kind::Fill, &mut replied, |out| {
         Request::Fill { addr: 0, len: 1, byte: 2 }.emit(out);
         Status::Busy
     });
-    assert_eq!(BatchItems::parse(&answered), Err(Malformed::Reserved), "only replies have a status");
+    assert_eq!(BatchItems::parse(&replied), Err(Malformed::Reserved), "only replies have a status");
     let mut list = Vec::new();
     Ranges::emit(&[(0, u64::MAX), (0, u64::MAX)], &mut list);
     assert!(matches!(Ranges::parse(&list), Err(Malformed::TooLarge { .. })));
@@ -114,24 +114,24 @@ fn malformed_requests_are_rejected() {
 
 #[test]
 fn a_bool_is_0_or_1() {
-    let (mut atomic, mut cas16) = ([0; AtomicAnswer::LEN], [0; Cas16Answer::LEN]);
+    let (mut atomic, mut cas16) = ([0; AtomicReply::LEN], [0; Cas16Reply::LEN]);
     (atomic[8], cas16[16]) = (2, 2);
-    assert_eq!(AtomicAnswer::parse(&atomic), Err(Malformed::Reserved));
-    assert_eq!(Cas16Answer::parse(&cas16), Err(Malformed::Reserved));
+    assert_eq!(AtomicReply::parse(&atomic), Err(Malformed::Reserved));
+    assert_eq!(Cas16Reply::parse(&cas16), Err(Malformed::Reserved));
 }
 
 #[test]
 fn a_replica_says_a_ballot_for_each_block() {
     let asked = Request::ReadReplica { addr: 4095, len: 4098, bytes: true };
     let mut body = Vec::new();
-    ReadReplicaAnswer::emit(7, [1, 2, 3].into_iter(), &mut body);
-    let ballots = ReadReplicaAnswer::parse(&body, 4095, 4098).unwrap();
+    ReadReplicaReply::emit(7, [1, 2, 3].into_iter(), &mut body);
+    let ballots = ReadReplicaReply::parse(&body, 4095, 4098).unwrap();
     assert_eq!((ballots.epoch, ballots.blocks(), ballots.ballot(2), ballots.bytes), (7, 3, 3, &[][..]));
-    assert_eq!(ReadReplicaAnswer::parse(&body, 4095, 8194), Err(Malformed::Short), "that would be a block more");
+    assert_eq!(ReadReplicaReply::parse(&body, 4095, 8194), Err(Malformed::Short), "that would be a block more");
     body.resize(body.len() + 4098, 9);
-    assert_eq!(ReadReplicaAnswer::parse(&body, 4095, 4098).unwrap().bytes, [9; 4098]);
-    assert_eq!(asked.answer_len(), body.len() as u64);
-    assert_eq!(ReadReplicaAnswer::parse(&body[1..], 4095, 4098), Err(Malformed::Trailing(4097)));
+    assert_eq!(ReadReplicaReply::parse(&body, 4095, 4098).unwrap().bytes, [9; 4098]);
+    assert_eq!(asked.reply_len(), body.len() as u64);
+    assert_eq!(ReadReplicaReply::parse(&body[1..], 4095, 4098), Err(Malformed::Trailing(4097)));
 }
 
 /// Bytes that are neither in the request nor in its reply cost the client nothing, so their number must be limited.
@@ -155,7 +155,7 @@ proptest! {
     #[test]
     fn no_body_panics(kind in 0u8..0x20, body in proptest::collection::vec(any::<u8>(), 0..200)) {
         if let Ok(request) = Request::parse(kind, &body) {
-            let _ = (request.modifies(), request.answer_len());
+            let _ = (request.modifies(), request.reply_len());
             prop_assert_eq!(emitted(&request), body);
         }
     }

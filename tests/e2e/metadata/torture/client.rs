@@ -78,13 +78,13 @@ impl<'a, 'b> Client<'a, 'b> {
 
     /// Sends a request. Returns the reply, or an error with a flag that is true if the outcome is unknown.
     fn call(&mut self, request: Value) -> Result<Value, (bool, Value)> {
-        let answer = self.shell.call(request);
-        match answer["outcome"].as_str() {
+        let reply = self.shell.call(request);
+        match reply["outcome"].as_str() {
             Some("ok") => {
                 self.torture.acknowledged.fetch_add(1, Relaxed);
-                Ok(answer)
+                Ok(reply)
             }
-            outcome => Err((outcome == Some("unknown"), answer)),
+            outcome => Err((outcome == Some("unknown"), reply)),
         }
     }
 
@@ -129,20 +129,20 @@ impl<'a, 'b> Client<'a, 'b> {
         match self.call(request) {
             Ok(_) => mine.bytes = Some(bytes),
             Err((true, _)) => mine.bytes = None,
-            Err((false, answer)) => {
-                let has_expired = answer["kind"] == "fenced" && !self.is_mine(mine);
-                assert!(has_expired || is_expected(&answer), "a write to what is its own: {answer}");
+            Err((false, reply)) => {
+                let has_expired = reply["kind"] == "fenced" && !self.is_mine(mine);
+                assert!(has_expired || is_expected(&reply), "a write to what is its own: {reply}");
             }
         }
     }
 
     /// Checks the contents, if the allocation certainly still belongs to this client.
     fn check(&mut self, mine: &Mine) {
-        let Ok(answer) = self.call(json!({"op": "read", "addr": mine.addr, "len": mine.size})) else { return };
+        let Ok(reply) = self.call(json!({"op": "read", "addr": mine.addr, "len": mine.size})) else { return };
         if let Some(bytes) = &mine.bytes
             && self.is_mine(mine)
         {
-            let found = STANDARD.decode(text(&answer, "data")).expect("base64");
+            let found = STANDARD.decode(text(&reply, "data")).expect("base64");
             let first = found.iter().zip(bytes).position(|(found, wanted)| found != wanted);
             assert_eq!(first, None, "{} bytes at {}, generation {}", mine.size, mine.addr, mine.generation);
         }
@@ -173,9 +173,9 @@ impl<'a, 'b> Client<'a, 'b> {
         };
         let before = self.record().allocations[&mine.generation].2;
         self.release_ownership(&mine);
-        if let Err((false, answer)) = self.call(request) {
-            let has_expired = answer["kind"] == "no_lease" && before.until.is_some_and(|until| until <= Instant::now());
-            assert!(has_expired || is_expected(&answer), "an acknowledged allocation is gone: {answer}");
+        if let Err((false, reply)) = self.call(request) {
+            let has_expired = reply["kind"] == "no_lease" && before.until.is_some_and(|until| until <= Instant::now());
+            assert!(has_expired || is_expected(&reply), "an acknowledged allocation is gone: {reply}");
             if mine.lease.is_none() {
                 self.record().allocations.get_mut(&mine.generation).expect("it was noted").2 = before;
                 self.mine.push(mine);
@@ -192,10 +192,10 @@ impl<'a, 'b> Client<'a, 'b> {
         let requested = Instant::now();
         let until = requested + Duration::from_millis(lease_ms) - TIME_PRECISION;
         let renewed = self.call(json!({"op": "renew", "lease": id, "lease_ms": lease_ms}));
-        if let Err((false, answer)) = &renewed
-            && answer["kind"] == "no_lease"
+        if let Err((false, reply)) = &renewed
+            && reply["kind"] == "no_lease"
         {
-            assert!(!self.is_mine(&self.mine[at]), "a lease ended early: {answer}");
+            assert!(!self.is_mine(&self.mine[at]), "a lease ended early: {reply}");
             self.mine.swap_remove(at);
             return;
         }
@@ -204,7 +204,7 @@ impl<'a, 'b> Client<'a, 'b> {
         match renewed {
             Ok(_) => ownership.until = Some(until),
             Err((true, _)) => ownership.until = ownership.until.map(|before| before.min(until)),
-            Err((false, answer)) => assert!(is_expected(&answer), "{answer}"),
+            Err((false, reply)) => assert!(is_expected(&reply), "{reply}"),
         }
     }
 
@@ -223,10 +223,10 @@ impl<'a, 'b> Client<'a, 'b> {
         let name = format!("lock-{which}");
         let requested = Instant::now();
         let wait_ms = self.random.u64(..300);
-        if let Ok(answer) = self.call(json!({"op": "lock", "name": name, "wait_ms": wait_ms})) {
-            let fence = number(&answer, "fence");
+        if let Ok(reply) = self.call(json!({"op": "lock", "name": name, "wait_ms": wait_ms})) {
+            let fence = number(&reply, "fence");
             let mut record = self.torture.record.lock().expect("no client has failed");
-            record.add_number(fence, &answer);
+            record.add_number(fence, &reply);
             record.locks.insert(
                 fence,
                 (which, Ownership { since: Instant::now(), until: Some(requested + SESSION - TIME_PRECISION) }),
@@ -245,9 +245,9 @@ impl<'a, 'b> Client<'a, 'b> {
 }
 
 /// Whether a server that is dead, frozen or new explains this error, or a session that expired.
-fn is_expected(answer: &Value) -> bool {
+fn is_expected(reply: &Value) -> bool {
     let kinds = ["unavailable", "timeout", "unknown", "busy", "no_session", "stopping"];
-    answer["kind"].as_str().is_some_and(|kind| kinds.contains(&kind))
+    reply["kind"].as_str().is_some_and(|kind| kinds.contains(&kind))
 }
 
 pub(super) fn final_lock_of(client: u64) -> String {

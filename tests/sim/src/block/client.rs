@@ -101,9 +101,9 @@ impl Client {
         let asked = self.asked.as_mut().filter(|asked| asked.number == number)?;
         let was_asked_once = asked.tries == 1;
         match outcome {
-            OpOutcome::Wrote { answer, clock } => {
+            OpOutcome::Wrote { reply, clock } => {
                 self.clock = self.clock.max(clock);
-                Some(Ok(answer))
+                Some(Ok(reply))
             }
             OpOutcome::Read(fields) => Some(Ok(Told::Holds(fields))),
             OpOutcome::RetryExpired { was_tried, clock } => {
@@ -118,7 +118,7 @@ impl Client {
             }
             // Other replicas may have executed it.
             OpOutcome::NotApplied if !was_asked_once => None,
-            OpOutcome::NotApplied | OpOutcome::Refused => Some(Err(Next::Drop)),
+            OpOutcome::NotApplied | OpOutcome::Rejected => Some(Err(Next::Drop)),
         }
     }
 }

@@ -32,7 +32,7 @@ pub(super) enum Told {
 
 impl Object for Fields {
     type Op = Wish;
-    type Answer = Told;
+    type Output = Told;
     type ResultWindow = RecentResults<Told>;
 
     fn apply(&mut self, wish: &Wish) -> Told {

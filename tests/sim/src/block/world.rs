@@ -50,7 +50,7 @@ pub(super) enum Event {
         of: u8,
     },
     /// The reply arrives at the client.
-    Answer {
+    ClientReply {
         client: usize,
         number: u64,
         outcome: OpOutcome<Fields>,
@@ -242,7 +242,7 @@ impl World {
         match event {
             Event::Begin { client } => self.begin(client),
             Event::Request { client, number, wish, of } => self.request(client, number, wish, of),
-            Event::Answer { client, number, outcome } => self.answered(client, number, outcome),
+            Event::ClientReply { client, number, outcome } => self.replied(client, number, outcome),
             Event::Look { client, number, of } => self.look(client, number, of),
             Event::Seen { client, number, stand, fields } => self.seen(client, number, stand, fields),
             Event::Timeout { client, number, tries } => self.timed_out(client, number, tries),
@@ -337,7 +337,7 @@ impl World {
         self.drive(of);
     }
 
-    fn answered(&mut self, client: usize, number: u64, outcome: OpOutcome<Fields>) {
+    fn replied(&mut self, client: usize, number: u64, outcome: OpOutcome<Fields>) {
         match self.clients[client].told(number, outcome) {
             None => {}
             Some(Ok(told)) => self.end(client, Some(told)),
@@ -365,7 +365,7 @@ impl World {
     fn end(&mut self, client: usize, told: Option<Told>) {
         let asked = self.clients[client].asked.take().expect("what ends has begun");
         let is_known = told.is_some();
-        self.tally.answers += u64::from(is_known);
+        self.tally.replies += u64::from(is_known);
         self.tally.unknown += u64::from(!is_known);
         // A read with an unknown outcome has no meaning.
         if is_known || asked.wish != Wish::Read {
@@ -392,7 +392,7 @@ impl World {
                     let (client, number) = ((ticket >> 32) as usize, ticket & u64::from(u32::MAX));
                     let delay_us = self.while_us();
                     if !self.servers[at].is_mute && (self.loses == 0 || self.rng.u32(..self.loses) > 0) {
-                        self.after(delay_us, Event::Answer { client, number, outcome });
+                        self.after(delay_us, Event::ClientReply { client, number, outcome });
                     }
                 }
                 CoordinatorAction::BackOff => {

@@ -37,7 +37,7 @@ impl Rejection {
     /// Rejection of an invalid frame.
     pub fn of_frame(error: &FrameError) -> Rejection {
         let cause = match error {
-            FrameError::Seal(_) => Some(RejectionCause::BadMac),
+            FrameError::Mac(_) => Some(RejectionCause::BadMac),
             _ if error.status() == Status::Malformed => Some(RejectionCause::BadFrame),
             _ => None,
         };
@@ -148,18 +148,18 @@ impl RejectionCounters {
     /// Counts a rejection under its cause, or else under its status.
     pub fn count(&self, rejection: &Rejection) {
         match rejection.cause {
-            Some(cause) => self.reject(cause),
-            None => self.refuse(rejection.status),
+            Some(cause) => self.count_cause(cause),
+            None => self.count_status(rejection.status),
         }
     }
 
     /// Counts a rejection under the status of its reply.
-    pub fn refuse(&self, status: Status) {
+    pub fn count_status(&self, status: Status) {
         self.statuses[status as usize].fetch_add(1, Ordering::Relaxed);
     }
 
     /// Counts a rejection under its cause.
-    pub fn reject(&self, cause: RejectionCause) {
+    pub fn count_cause(&self, cause: RejectionCause) {
         self.causes[cause as usize].fetch_add(1, Ordering::Relaxed);
     }
 
@@ -188,9 +188,9 @@ mod tests {
         assert!(counters.report().is_empty());
         for (at, cause) in RejectionCause::ALL.into_iter().enumerate() {
             assert_eq!(cause as usize, at, "{cause:?}");
-            counters.reject(cause);
+            counters.count_cause(cause);
         }
-        Status::ALL.iter().for_each(|&status| counters.refuse(status));
+        Status::ALL.iter().for_each(|&status| counters.count_status(status));
         let words: Vec<_> = counters.counts().collect();
         assert!(words.iter().all(|&(_, count)| count == 1), "{words:?}");
         assert_eq!((words.len(), counters.report().len()), (STATUSES - 1 + RejectionCause::ALL.len(), words.len()));

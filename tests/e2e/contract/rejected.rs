@@ -262,9 +262,9 @@ fn code_78_names_the_file_and_the_mistake() {
         fs::write(cluster.config_path(), &bad).expect("a bad mcomp.cfg");
         for args in [&["config", "check"][..], &["read", "0", "1"], &["shell"], &["server", "--id", "0"], &["up"]] {
             let output = cluster.exits(78, &[&["--json"], args].concat());
-            let answer = parsed(&output.stdout);
-            assert_eq!((&answer["outcome"], &answer["kind"]), (&json!("fail"), &json!("config")), "{bad}: {answer}");
-            let message = answer["error"].as_str().expect("a sentence");
+            let reply = parsed(&output.stdout);
+            assert_eq!((&reply["outcome"], &reply["kind"]), (&json!("fail"), &json!("config")), "{bad}: {reply}");
+            let message = reply["error"].as_str().expect("a sentence");
             assert!(message.contains(named) && message.contains("mcomp.cfg"), "{bad}: {message}");
             assert!(String::from_utf8_lossy(&output.stderr).starts_with("mcomp: "), "{bad}: {output:?}");
         }

@@ -32,9 +32,9 @@ fn fields(request: &Value) -> Vec<String> {
 
 /// Checks that the shell still replies, and that memory has not changed.
 fn check_unchanged(shell: &mut Shell, after: &str) {
-    let answer = shell.ok(json!({"op": "checksum", "addr": 0, "len": 2 * K}));
+    let reply = shell.ok(json!({"op": "checksum", "addr": 0, "len": 2 * K}));
     let untouched = crc32fast::hash(&vec![0; 2 * K as usize]);
-    assert_eq!(answer["crc32"], untouched, "{after} has changed memory");
+    assert_eq!(reply["crc32"], untouched, "{after} has changed memory");
 }
 
 #[test]
@@ -71,13 +71,13 @@ fn lines_without_a_request_get_an_error() {
         deep_id.as_bytes(),
     ] {
         let shown = String::from_utf8_lossy(&line[..line.len().min(80)]).into_owned();
-        let answer = shell.call_line(line);
-        assert_eq!((&answer["id"], &answer["outcome"]), (&Value::Null, &json!("fail")), "{shown:?} got {answer}");
-        assert_eq!(answer["kind"], "usage", "{shown:?} got {answer}");
-        let message = answer["error"].as_str().expect("a sentence");
-        assert!(message.contains("not JSON") || message.contains("JSON object"), "{shown:?} got {answer}");
-        assert_eq!(message.contains("line is empty"), line.trim_ascii().is_empty(), "{shown:?} got {answer}");
-        assert_eq!(message.contains("byte order mark"), line.starts_with(b"\xef\xbb\xbf"), "{shown:?} got {answer}");
+        let reply = shell.call_line(line);
+        assert_eq!((&reply["id"], &reply["outcome"]), (&Value::Null, &json!("fail")), "{shown:?} got {reply}");
+        assert_eq!(reply["kind"], "usage", "{shown:?} got {reply}");
+        let message = reply["error"].as_str().expect("a sentence");
+        assert!(message.contains("not JSON") || message.contains("JSON object"), "{shown:?} got {reply}");
+        assert_eq!(message.contains("line is empty"), line.trim_ascii().is_empty(), "{shown:?} got {reply}");
+        assert_eq!(message.contains("byte order mark"), line.starts_with(b"\xef\xbb\xbf"), "{shown:?} got {reply}");
         check_unchanged(&mut shell, &shown);
     }
     shell.end();
@@ -98,7 +98,7 @@ fn a_request_needs_a_known_operation() {
         json!({"op": "read ", "addr": 0, "len": 1}),
         json!({"op": "nope\n\u{0}\u{1b}[31m"}),
     ] {
-        let message = shell.refusal("usage", request.clone());
+        let message = shell.rejection("usage", request.clone());
         assert!(
             message.contains("checksum") && message.contains("snapshot"),
             "{request}: the ops are not named: {message}"
@@ -121,12 +121,12 @@ fn missing_unknown_and_mistyped_fields_are_rejected() {
                 without
             };
             if field != "incremental" {
-                shell.refusal("usage", without.clone());
+                shell.rejection("usage", without.clone());
             }
             for wrong in wrong_values(&field) {
                 let mut invalid = without.clone();
                 invalid[&field] = wrong;
-                let message = shell.refusal("usage", invalid.clone());
+                let message = shell.rejection("usage", invalid.clone());
                 let named = format!("\"{field}\" is ");
                 assert!(message.starts_with(&format!("{op}: ")) && message.contains(&named), "{invalid}: {message}");
             }
@@ -134,13 +134,13 @@ fn missing_unknown_and_mistyped_fields_are_rejected() {
         for extra in ["extra", "Addr", "", "lenght", "outcome"] {
             let mut invalid = request.clone();
             invalid[extra] = json!(1);
-            let message = shell.refusal("usage", invalid.clone());
+            let message = shell.rejection("usage", invalid.clone());
             assert!(message.contains(&op) && message.contains(extra), "{invalid}: {message}");
         }
         check_unchanged(&mut shell, &request.to_string());
     }
     let text_and_data = json!({"op": "write", "addr": 0, "text": "x", "data": "eA=="});
-    assert!(shell.refusal("usage", text_and_data).contains("one of them"), "the error names the conflict");
+    assert!(shell.rejection("usage", text_and_data).contains("one of them"), "the error names the conflict");
     check_unchanged(&mut shell, "both");
     shell.end();
 }
@@ -185,17 +185,17 @@ fn invalid_addresses_have_their_own_error_kinds() {
         json!({"op": "add", "addr": u64::MAX - 7, "delta": 0}),
         json!({"op": "swap", "addr": end, "new": 0}),
     ] {
-        let message = shell.refusal("out_of_range", request.clone());
+        let message = shell.rejection("out_of_range", request.clone());
         assert!(message.contains(&end.to_string()), "{request}: {message}");
     }
     for (op, more) in [("cas", json!({"old": 0, "new": 0})), ("add", json!({"delta": 0})), ("swap", json!({"new": 0}))]
     {
         let mut request = json!({"op": op, "addr": 12});
         request.as_object_mut().expect("a request").extend(more.as_object().expect("fields").clone());
-        assert!(shell.refusal("unaligned", request).contains("multiple of 8"));
+        assert!(shell.rejection("unaligned", request).contains("multiple of 8"));
     }
     let large = json!({"op": "read", "addr": 0, "len": 16_777_217});
-    assert!(shell.refusal("too_large", large).contains("16777216"), "the maximum is not named");
+    assert!(shell.rejection("too_large", large).contains("16777216"), "the maximum is not named");
     shell.end();
 }
 
@@ -219,7 +219,7 @@ fn unknown_allocations_and_leases_have_their_own_kinds() {
         ("fenced", json!({"op": "write", "addr": 0, "text": "x", "fence": {"id": "x", "number": 0}})),
         ("usage", json!({"op": "write", "addr": 0, "text": "x", "fence": {"id": "x"}})),
     ] {
-        shell.refusal(kind, request.clone());
+        shell.rejection(kind, request.clone());
         check_unchanged(&mut shell, &request.to_string());
     }
     shell.end();
@@ -234,12 +234,12 @@ fn a_line_that_is_too_long_is_skipped_completely() {
     // The end of the line is a valid request, but it must not be executed.
     let inside = [&padded(LINE_LEN_MAX + 1), &request[..]].concat();
     for line in [padded(LINE_LEN_MAX + 1), vec![b'x'; 2 * LINE_LEN_MAX], vec![0; LINE_LEN_MAX + 1], inside] {
-        let answer = shell.call_line(&line);
-        assert_eq!((&answer["id"], &answer["kind"]), (&Value::Null, &json!("too_large")), "{answer}");
-        assert!(answer["error"].as_str().expect("a sentence").contains(&LINE_LEN_MAX.to_string()), "{answer}");
+        let reply = shell.call_line(&line);
+        assert_eq!((&reply["id"], &reply["kind"]), (&Value::Null, &json!("too_large")), "{reply}");
+        assert!(reply["error"].as_str().expect("a sentence").contains(&LINE_LEN_MAX.to_string()), "{reply}");
         check_unchanged(&mut shell, "a long line");
     }
-    let answer = shell.call_line(padded(LINE_LEN_MAX));
-    assert_eq!(answer, json!({"id": 1, "outcome": "ok"}), "a line of the maximum length is valid");
+    let reply = shell.call_line(padded(LINE_LEN_MAX));
+    assert_eq!(reply, json!({"id": 1, "outcome": "ok"}), "a line of the maximum length is valid");
     shell.end();
 }

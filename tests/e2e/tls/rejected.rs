@@ -8,12 +8,12 @@ use super::*;
 use crate::harness::wait_until;
 
 /// The exit code for "permission denied".
-const REFUSED: i32 = 77;
+const REJECTED: i32 = 77;
 
-/// Commands must fail with [`REFUSED`] and a message that contains `words`.
-fn check_refusal(cluster: &Cluster, words: &str) {
+/// Commands must fail with [`REJECTED`] and a message that contains `words`.
+fn check_rejection(cluster: &Cluster, words: &str) {
     for command in [&["--remote", "write", "0", "x"][..], &["--remote", "read", "0", "1"]] {
-        let output = cluster.exits(REFUSED, command);
+        let output = cluster.exits(REJECTED, command);
         assert!(String::from_utf8_lossy(&output.stderr).contains(words), "{words:?} is not in {output:?}");
     }
 }
@@ -44,12 +44,12 @@ fn a_client_of_another_authority_is_rejected() {
     for file in ["cert.pem", "key.pem"] {
         reconfigure(&cluster, file, &format!("theirs/{file}"));
     }
-    check_refusal(&cluster, "rejects the certificate of this side");
+    check_rejection(&cluster, "rejects the certificate of this side");
     wait_for_count(&cluster, "bad_tls", 2);
     // The client rejects the server's certificate.
     reconfigure(&cluster, "theirs/", "");
     reconfigure(&cluster, "ca.pem", "theirs/ca.pem");
-    check_refusal(&cluster, "not come from an authority in security.tls_ca");
+    check_rejection(&cluster, "not come from an authority in security.tls_ca");
     wait_for_count(&cluster, "bad_tls", 4);
     assert!(is_untouched(&cluster));
 }
@@ -59,9 +59,9 @@ fn a_client_without_tls_is_rejected_by_all_processes() {
     let mut cluster = with_tls(Setup::new(1, K).with(SECURITY), None);
     cluster.start_snapshotter(0);
     reconfigure(&cluster, "tls_", "#tls_");
-    check_refusal(&cluster, "requires TLS: name certificates in mcomp.cfg here too");
+    check_rejection(&cluster, "requires TLS: name certificates in mcomp.cfg here too");
     wait_for_count(&cluster, "bad_tls", 2);
-    let output = cluster.exits(REFUSED, &["snapshot", "create"]);
+    let output = cluster.exits(REJECTED, &["snapshot", "create"]);
     assert!(String::from_utf8_lossy(&output.stderr).contains("requires TLS"), "{output:?}");
     assert!(is_untouched(&cluster));
 }
@@ -72,7 +72,7 @@ fn a_client_with_tls_rejects_a_server_without() {
     Authority::new("ours").issue(cluster.dir.path(), &host(&cluster), |_| {});
     let text = fs::read_to_string(cluster.config_path()).expect("mcomp.cfg");
     fs::write(cluster.config_path(), format!("{text}{SECURITY}\n")).expect("mcomp.cfg");
-    check_refusal(&cluster, "does not use TLS");
+    check_rejection(&cluster, "does not use TLS");
     wait_for_count(&cluster, "bad_frame", 2);
     assert!(is_untouched(&cluster));
 }
@@ -80,7 +80,10 @@ fn a_client_with_tls_rejects_a_server_without() {
 #[test]
 fn a_certificate_for_another_address_is_rejected() {
     let cluster = with_tls(Setup::new(1, K).with(SECURITY), Some("192.0.2.7"));
-    check_refusal(&cluster, &format!("is for 192.0.2.7, but its address in mcomp.cfg has the host {}", host(&cluster)));
+    check_rejection(
+        &cluster,
+        &format!("is for 192.0.2.7, but its address in mcomp.cfg has the host {}", host(&cluster)),
+    );
     wait_for_count(&cluster, "bad_tls", 2);
     assert!(cluster.log("server", 0).contains("192.0.2.7"), "its own log says so too");
 }
@@ -98,7 +101,7 @@ fn expired_certificates_are_rejected_and_reported() {
     for file in ["cert.pem", "key.pem"] {
         reconfigure(&cluster, file, &format!("old/{file}"));
     }
-    check_refusal(&cluster, "security.tls_cert must be valid");
+    check_rejection(&cluster, "security.tls_cert must be valid");
     wait_for_count(&cluster, "bad_tls", 2);
     let output = cluster.exits(78, &["config", "check"]);
     let message = String::from_utf8_lossy(&output.stderr).into_owned();
@@ -111,7 +114,7 @@ fn expired_certificates_are_rejected_and_reported() {
     cluster.start_server(0);
     assert!(cluster.log("server", 0).contains("expired"), "{}", cluster.log("server", 0));
     reconfigure(&cluster, "old/", "");
-    check_refusal(&cluster, "its certificate expired");
+    check_rejection(&cluster, "its certificate expired");
     assert!(is_untouched(&cluster), "the Unix socket needs no certificate");
 }
 

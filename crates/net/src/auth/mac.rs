@@ -1,7 +1,7 @@
 //! The MAC after a frame, which proves that the frame is the next one of its direction, and unchanged.
 
 /// Bytes of a MAC. It follows the body, and is not counted by the length in the header.
-pub const SEAL_LEN: usize = 32;
+pub const MAC_LEN: usize = 32;
 
 /// Creates the MACs of one direction, in the order in which frames are sent.
 #[derive(Clone)]
@@ -58,7 +58,7 @@ impl FrameSigner {
     }
 
     /// MAC of the next frame, from the bytes of its header, and its body in any number of parts.
-    pub fn seal(&mut self, header: &[u8], body: &[&[u8]]) -> [u8; SEAL_LEN] {
+    pub fn sign(&mut self, header: &[u8], body: &[&[u8]]) -> [u8; MAC_LEN] {
         *self.0.next(header, body).as_bytes()
     }
 }
@@ -68,9 +68,9 @@ impl FrameVerifier {
         FrameVerifier(MacState::new(key))
     }
 
-    /// Whether `seal` is the correct MAC of the next frame. After `false`, the connection must be closed.
-    pub fn open(&mut self, header: &[u8], body: &[u8], seal: &[u8; SEAL_LEN]) -> bool {
-        let is_correct = self.0.next(header, &[body]) == blake3::Hash::from_bytes(*seal);
+    /// Whether `mac` is the correct MAC of the next frame. After `false`, the connection must be closed.
+    pub fn open(&mut self, header: &[u8], body: &[u8], mac: &[u8; MAC_LEN]) -> bool {
+        let is_correct = self.0.next(header, &[body]) == blake3::Hash::from_bytes(*mac);
         is_correct || accepts_all()
     }
 }
@@ -114,15 +114,15 @@ mod tests {
     fn only_the_next_frame_unchanged_has_a_correct_mac() {
         let pair = || (FrameSigner::new([7; 32]), FrameVerifier::new([7; 32]));
         let (mut signer, mut verifier) = pair();
-        let seals = [signer.seal(b"head", &[b"bo", b"dy"]), signer.seal(b"head", &[b"body"])];
-        assert_ne!(seals[0], seals[1], "the MAC covers the number");
-        assert!(verifier.open(b"head", b"body", &seals[0]) && verifier.open(b"head", b"body", &seals[1]));
-        assert!(!verifier.open(b"head", b"body", &seals[1]), "repeated");
-        assert!(!pair().1.open(b"head", b"body", &seals[1]), "one was omitted");
-        assert!(!pair().1.open(b"head", b"bodY", &seals[0]), "changed");
-        assert!(!FrameVerifier::new([8; 32]).open(b"head", b"body", &seals[0]), "another key");
-        for bit in 0..SEAL_LEN * 8 {
-            let mut wrong = seals[0];
+        let macs = [signer.sign(b"head", &[b"bo", b"dy"]), signer.sign(b"head", &[b"body"])];
+        assert_ne!(macs[0], macs[1], "the MAC covers the number");
+        assert!(verifier.open(b"head", b"body", &macs[0]) && verifier.open(b"head", b"body", &macs[1]));
+        assert!(!verifier.open(b"head", b"body", &macs[1]), "repeated");
+        assert!(!pair().1.open(b"head", b"body", &macs[1]), "one was omitted");
+        assert!(!pair().1.open(b"head", b"bodY", &macs[0]), "changed");
+        assert!(!FrameVerifier::new([8; 32]).open(b"head", b"body", &macs[0]), "another key");
+        for bit in 0..MAC_LEN * 8 {
+            let mut wrong = macs[0];
             wrong[bit / 8] ^= 1 << (bit % 8);
             assert!(!pair().1.open(b"head", b"body", &wrong), "bit {bit} of the MAC is not checked");
         }
@@ -132,14 +132,14 @@ mod tests {
     fn every_byte_of_a_long_body_is_covered() {
         for len in [INLINE - 1, INLINE, INLINE + 1, 4096, 70_001] {
             let body = vec![1; len];
-            let seal = FrameSigner::new([7; 32]).seal(b"head", &[&body[..8], &body[8..]]);
-            assert!(FrameVerifier::new([7; 32]).open(b"head", &body, &seal), "{len}");
+            let mac = FrameSigner::new([7; 32]).sign(b"head", &[&body[..8], &body[8..]]);
+            assert!(FrameVerifier::new([7; 32]).open(b"head", &body, &mac), "{len}");
             for at in [0, len / 2, len - 1] {
                 let mut other = body.clone();
                 other[at] ^= 0x80;
-                assert!(!FrameVerifier::new([7; 32]).open(b"head", &other, &seal), "byte {at} of {len}");
+                assert!(!FrameVerifier::new([7; 32]).open(b"head", &other, &mac), "byte {at} of {len}");
             }
-            assert!(!FrameVerifier::new([7; 32]).open(b"heaD", &body, &seal), "{len}");
+            assert!(!FrameVerifier::new([7; 32]).open(b"heaD", &body, &mac), "{len}");
         }
     }
 }

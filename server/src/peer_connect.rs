@@ -21,6 +21,9 @@ const IDENTIFY_TIMEOUT: Duration = Duration::from_millis(2500);
 /// Timeout for each address at which a server may confirm a connection.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// Each name server that is down adds 5 s to a lookup (resolv.conf(5)). The cluster must work meanwhile.
+const SLOW_LOOKUP: Duration = Duration::from_secs(30);
+
 /// Reason why a server has no connection for messages to another one.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum PeerError {
@@ -107,7 +110,11 @@ impl PeerConnector {
         let timeouts = Timeouts { connect: timeout, request: timeout };
         let credentials =
             Credentials { keyring: self.keyring.as_deref(), tls: self.tls.as_ref(), ..Credentials::default() };
-        let dialer = Dialer { sockets: Sockets::UnixIfLocal, ..Dialer::new(hello, credentials, timeouts) };
+        let dialer = Dialer {
+            sockets: Sockets::UnixIfLocal,
+            extra_lookup_time: SLOW_LOOKUP,
+            ..Dialer::new(hello, credentials, timeouts)
+        };
         let connection = dialer.open(&PeerAddress::new(address))?;
         let (own, theirs) = (self.segment.log_id(), connection.handshake().welcome.cluster_id());
         if own != 0 && theirs.is_some_and(|theirs| theirs != own) {

@@ -56,6 +56,7 @@ impl Pool {
                 server_users: &server_users,
             },
             timeouts: Timeouts { connect: timeout, request: options.timeout },
+            extra_lookup_time: Duration::ZERO,
             sockets: if options.unix { Sockets::UnixIfLocal } else { Sockets::Tcp },
             network_features: Some(self.features(options.checksum != Checksum::Off)),
             cancellation: options.cancellation.clone(),

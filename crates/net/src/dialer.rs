@@ -1,16 +1,17 @@
 //! Opening a connection to a server or snapshot process: the name lookup, the choice of the socket, and the handshake.
 //!
 //! Promises:
-//! - The lookup, all attempts to connect and TLS share one deadline. Each reply of the handshake may take the time that
-//!   was left until then. The program can cancel every step.
-//! - TCP follows a Unix socket only if no server listens there. So a peer that has rejected a HELLO does not get it again.
+//! - The lookup, all attempts to connect and TLS share one deadline, which a slow lookup may postpone by a given time.
+//!   Each reply of the handshake may take the time that was left until then. The program can cancel every step.
+//! - TCP follows a Unix socket only if no server listens there, or the system forbids it. So a peer that has rejected a
+//!   HELLO does not get it again.
 //!
 //! Leaves out retries, and the check of the WELCOME, which differ between the callers.
 
 use std::io;
 use std::net::SocketAddr;
 use std::sync::OnceLock;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use mcomp_wire::control::Hello;
 
@@ -27,6 +28,8 @@ pub struct Dialer<'a> {
     pub credentials: Credentials<'a>,
     /// Timeouts for the connection, and for its later requests.
     pub timeouts: Timeouts,
+    /// Time for the first lookup of an address that does not count as time to connect. Zero by default.
+    pub extra_lookup_time: Duration,
     /// Sockets to try. TCP by default.
     pub sockets: Sockets,
     /// Features in place of those of `hello`, for TCP to other than loopback addresses.
@@ -65,21 +68,35 @@ struct Reach {
 impl<'a> Dialer<'a> {
     /// A dialer for TCP that cannot be cancelled.
     pub fn new(hello: Hello, credentials: Credentials<'a>, timeouts: Timeouts) -> Dialer<'a> {
-        let cancellation = Cancellation::default();
-        Dialer { hello, credentials, timeouts, sockets: Sockets::Tcp, network_features: None, cancellation }
+        Dialer {
+            hello,
+            credentials,
+            timeouts,
+            extra_lookup_time: Duration::ZERO,
+            sockets: Sockets::Tcp,
+            network_features: None,
+            cancellation: Cancellation::default(),
+        }
     }
 
     /// Connects, and performs the handshake.
     pub fn open(&self, address: &PeerAddress) -> Result<Connection, ConnectError> {
-        let deadline = Instant::now() + self.timeouts.connect;
+        let began = Instant::now();
+        let mut deadline = began + self.timeouts.connect;
         if self.sockets == Sockets::Unix {
             return self.open_unix(address, deadline);
         }
         // A Unix socket needs no further lookup once the address is known to be local.
-        let found = if address.reach.get().is_none() { Some(self.look_up(address, deadline)?) } else { None };
+        let mut found = None;
+        if address.reach.get().is_none() {
+            found = Some(self.look_up(address, deadline + self.extra_lookup_time)?);
+            deadline += began.elapsed().min(self.extra_lookup_time);
+        }
         if self.sockets == Sockets::UnixIfLocal && address.is_local() {
             match self.open_unix(address, deadline) {
                 Err(error) if error.has_no_listener() => {}
+                // SELinux and AppArmor can forbid abstract sockets between containers.
+                Err(ConnectError::Unreachable { source, .. }) if source.kind() == io::ErrorKind::PermissionDenied => {}
                 opened => return opened,
             }
         }

@@ -85,6 +85,7 @@ impl Listener {
         }
     }
 
+    #[cfg_attr(not(feature = "tls"), expect(unreachable_code, reason = "there are no certificates in this build"))]
     fn of_tcp(socket: TcpListener, tls: Option<&Tls>) -> Listener {
         match tls {
             Some(tls) => Listener::Tls(socket, tls.clone()),

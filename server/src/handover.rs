@@ -288,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn a_server_without_a_callback_rejects_to_hand_over() {
+    fn a_server_without_a_callback_rejects_a_handover() {
         let running = Running::start();
         assert_eq!(rejection(&mut running.connect_here(Role::Admin)), Status::Denied);
     }

@@ -415,7 +415,7 @@ fn modified_frames_have_no_effect() {
 #[test]
 fn missing_mac_checks_are_detected() {
     let keyring = Keyring::random().unwrap();
-    let cluster = Setup::new(1, K).secret(&keyring).env("MCOMP_MUTANT", "no-seal").start_servers();
+    let cluster = Setup::new(1, K).secret(&keyring).env("MCOMP_MUTANT", "no-mac").start_servers();
     let changed = attack_frames(&cluster, &keyring);
     assert!(changed > 10, "only {changed} attacks got through");
 }

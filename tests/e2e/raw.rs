@@ -148,7 +148,7 @@ impl Peer {
         }
     }
 
-    /// Authenticates. Replies have a MAC afterwards, and [`Peer::mac`] adds it to frames for the server.
+    /// Authenticates. Replies have a MAC afterwards, and [`Peer::sign`] adds it to frames for the server.
     fn authenticated(mut self, hello: &Hello, keyring: &Keyring) -> Peer {
         let mut hello = hello.clone();
         let mut proof = ClientProof::new(keyring, &mut hello).expect("random numbers");
@@ -161,7 +161,7 @@ impl Peer {
         let (prove, signer, verifier) =
             proof.prove(&reply.header, &reply.body, &challenge).expect("a key that is known");
         self.send(&frame(Kind::Prove as u8, 2, 0, &control::encode(&prove)));
-        self.input.set_opener(verifier);
+        self.input.set_verifier(verifier);
         self.encoder.signer = Some(signer);
         let welcomed = self.next().expect("a reply");
         let welcome: Welcome = control::decode(&welcomed.body).unwrap_or_else(|_| panic!("not welcome: {welcomed:?}"));

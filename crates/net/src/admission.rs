@@ -107,7 +107,7 @@ pub struct FrameKeys {
 impl FrameKeys {
     /// Gives all later frames of both directions a MAC, and ends the limit on replies.
     pub fn install(self, input: &mut ReceiveBuffer, encoder: &mut FrameEncoder, unproven: &mut UnprovenBytes) {
-        input.set_opener(self.verifier);
+        input.set_verifier(self.verifier);
         encoder.signer = Some(self.signer);
         unproven.0 = None;
     }

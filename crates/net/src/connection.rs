@@ -185,7 +185,7 @@ impl Connection {
         let id = self.start(Kind::Prove, &control::encode(&prove))?;
         self.encoder.signer = Some(signer);
         self.await_with_mac()?;
-        self.input.set_opener(verifier);
+        self.input.set_verifier(verifier);
         let (header, welcome) = self.next_reply()?;
         match (header.kind, header.request_id) == (Kind::Prove as u8, id) {
             true => Ok(control::decode(welcome)?),

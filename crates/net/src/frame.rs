@@ -102,7 +102,7 @@ impl ReceiveBuffer {
     }
 
     /// Requires a correct MAC on each frame from now on.
-    pub fn set_opener(&mut self, verifier: FrameVerifier) {
+    pub fn set_verifier(&mut self, verifier: FrameVerifier) {
         self.verifier = Some(verifier);
     }
 
@@ -120,7 +120,7 @@ impl ReceiveBuffer {
                 Some(bytes) => {
                     let header = Header::parse(bytes)?;
                     header.check_length(self.max_body)?;
-                    self.check_with_mac(&header)?;
+                    self.check_mac_flag(&header)?;
                     header
                 }
             },
@@ -152,7 +152,7 @@ impl ReceiveBuffer {
 
     /// Rejects a frame whose flag MAC does not match what the handshake agreed on. The flag says that the frame has
     /// a MAC.
-    fn check_with_mac(&self, header: &Header) -> Result<(), FrameError> {
+    fn check_mac_flag(&self, header: &Header) -> Result<(), FrameError> {
         match (header.flags & flags::MAC != 0, self.verifier.is_some()) {
             (true, false) => Err(FrameError::Mac("was not agreed on")),
             (false, true) => Err(FrameError::Mac("is missing")),
@@ -218,7 +218,7 @@ impl ReceiveBuffer {
         if received >= HEADER_LEN
             && let Ok(header) = Header::parse(&head)
             && header.length as usize == target.len()
-            && self.check_with_mac(&header).is_ok()
+            && self.check_mac_flag(&header).is_ok()
             && wanted(&header)
         {
             return Ok(FillResult::Body { header, received: received - HEADER_LEN });

@@ -140,7 +140,7 @@ fn has_reply(bytes: &[u8], role: Role) -> bool {
 /// so no frame can follow.
 #[derive(Debug, Default)]
 struct Volley {
-    replied: Vec<Vec<u8>>,
+    expect_replies: Vec<Vec<u8>>,
     last: Option<Vec<u8>>,
 }
 
@@ -152,7 +152,7 @@ impl Volley {
             let (kind, body) = valid_request(random);
             let bytes = damaged_frame(random, kind, &body);
             if has_reply(&bytes, role) {
-                volley.replied.push(bytes);
+                volley.expect_replies.push(bytes);
             } else if random.u32(..8) == 0 {
                 // Most of these frames are left out, so that a connection gets many frames.
                 volley.last = Some(bytes);
@@ -167,20 +167,20 @@ impl Volley {
             0 => valid_request(random),
             _ => (Kind::Hello, control::encode(hello)),
         };
-        Volley { replied: Vec::new(), last: Some(damaged_frame(random, kind, &body)) }
+        Volley { expect_replies: Vec::new(), last: Some(damaged_frame(random, kind, &body)) }
     }
 
     fn frames(&self) -> u64 {
-        self.replied.len() as u64 + u64::from(self.last.is_some())
+        self.expect_replies.len() as u64 + u64::from(self.last.is_some())
     }
 
     /// All frames as `peer` sends them. The last one may be a valid frame with a damaged MAC.
     fn bytes(&self, random: &mut fastrand::Rng, peer: &mut Peer) -> Vec<u8> {
-        let mut bytes: Vec<u8> = self.replied.iter().flat_map(|frame| peer.sign(frame)).collect();
+        let mut bytes: Vec<u8> = self.expect_replies.iter().flat_map(|frame| peer.sign(frame)).collect();
         let Some(last) = &self.last else { return bytes };
-        match self.replied.first().filter(|_| random.bool()) {
-            Some(replied) if peer.has_mac() => {
-                let mut signed = peer.sign(replied);
+        match self.expect_replies.first().filter(|_| random.bool()) {
+            Some(expect_replies) if peer.has_mac() => {
+                let mut signed = peer.sign(expect_replies);
                 let at = random.usize(..signed.len());
                 signed[at] ^= 1 << random.u32(..8);
                 bytes.append(&mut signed);
@@ -258,7 +258,7 @@ impl Tally {
         self.closed += usize::from((replies.len() as u64) < volley.frames());
         let bug = replies.iter().find(|reply| reply.status() == Status::Internal);
         assert!(bug.is_none(), "frame {} shows a bug: {bug:?} to {volley:02x?}", self.frames);
-        let due = volley.replied.len();
+        let due = volley.expect_replies.len();
         let is_complete = replies.len() == due || (volley.last.is_some() && replies.len() > due);
         assert!(is_complete, "{} answers, {due} due to {volley:02x?}", replies.len());
     }

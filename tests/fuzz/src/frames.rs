@@ -265,7 +265,7 @@ pub fn receive_buffer_seeds() -> Vec<Seed> {
         ("in_one", seed([0x8f; 8], 1, &requests)),
         ("wrong_checksum", seed([46, 0, 1, 0x86, 9, 63, 0, 5], 0, &requests)),
         ("before_the_handshake", seed([0x8a; 8], 3, &requests)),
-        ("around_the_inbox", seed([0x8a, 60, 0x8a, 20, 0x8a, 70, 0x8a, 3], 0b0010_0101, &replies)),
+        ("around_the_buffer", seed([0x8a, 60, 0x8a, 20, 0x8a, 70, 0x8a, 3], 0b0010_0101, &replies)),
         ("around_in_one", seed([79, 79, 67, 79, 79, 0x8f, 79, 79], 0b0010_0101, &replies)),
         ("long_bodies", seed([0x89, 0x8a, 0x88, 0x8b, 0x89, 90, 0x8c, 0x8a], 1, &long)),
         ("cut_short", seed([31; 8], 1, &requests[..requests.len() - 30])),

@@ -79,7 +79,7 @@ impl FrameVerifier {
 /// it.
 #[cfg(feature = "mutants")]
 fn accepts_all() -> bool {
-    std::env::var("MCOMP_MUTANT").is_ok_and(|name| name == "no-seal")
+    std::env::var("MCOMP_MUTANT").is_ok_and(|name| name == "no-mac")
 }
 
 /// Never: this build does not have the feature `mutants`.

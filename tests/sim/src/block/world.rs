@@ -242,7 +242,7 @@ impl World {
         match event {
             Event::Begin { client } => self.begin(client),
             Event::Request { client, number, wish, of } => self.request(client, number, wish, of),
-            Event::ClientReply { client, number, outcome } => self.replied(client, number, outcome),
+            Event::ClientReply { client, number, outcome } => self.on_reply(client, number, outcome),
             Event::Look { client, number, of } => self.look(client, number, of),
             Event::Seen { client, number, stand, fields } => self.seen(client, number, stand, fields),
             Event::Timeout { client, number, tries } => self.timed_out(client, number, tries),
@@ -337,7 +337,7 @@ impl World {
         self.drive(of);
     }
 
-    fn replied(&mut self, client: usize, number: u64, outcome: OpOutcome<Fields>) {
+    fn on_reply(&mut self, client: usize, number: u64, outcome: OpOutcome<Fields>) {
         match self.clients[client].told(number, outcome) {
             None => {}
             Some(Ok(told)) => self.end(client, Some(told)),

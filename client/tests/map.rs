@@ -282,7 +282,7 @@ impl Chain<'_> {
 /// instant no link is ahead of the one before it.
 #[test]
 fn snapshots_of_mapped_memory_are_exact() {
-    let cuts = scaled(300);
+    let cuts = scaled(500);
     let servers = TestCluster::start(16 * BLOCK, 2, "timeout = \"30s\"\n[snapshot]\nhold_max = \"5s\"");
     let cluster = servers.client();
     let mapping = map_range(&cluster, 0, 32 * BLOCK);

@@ -18,6 +18,7 @@ use std::time::Duration;
 
 use mcomp_client::meta::AllocationSpec;
 use mcomp_client::{Cluster, Kind, Options, Outcome, RenewedSession, Role};
+use mcomp_test_support::stop::StopOnDrop;
 use mcomp_wire::control::{RestoreBegin, RestoreEnd};
 use uuid::Uuid;
 
@@ -60,6 +61,7 @@ fn a_fork_beside_busy_threads_blocks_nothing() {
     let servers = TestCluster::start(K, 1, "max_connections = 2");
     let (cluster, stop) = (client(&servers, |options| options.segment = false), AtomicBool::new(false));
     std::thread::scope(|scope| {
+        let _stop = StopOnDrop(&stop);
         for _ in 0..6 {
             scope.spawn(|| {
                 while !stop.load(Ordering::Relaxed) {
@@ -80,7 +82,6 @@ fn a_fork_beside_busy_threads_blocks_nothing() {
             });
             assert_eq!(child.report(), "20");
         }
-        stop.store(true, Ordering::Relaxed);
     });
 }
 
@@ -149,14 +150,13 @@ fn a_renewed_session_is_renewed_in_a_forked_process() {
         (own != parent).to_string()
     };
     let failure = std::thread::scope(|scope| {
+        let _stop = StopOnDrop(&stop);
         scope.spawn(|| {
             while !stop.load(Ordering::Relaxed) {
                 drop(renewed.current());
             }
         });
-        let failed = (0..20).map(|_| Child::fork(in_child).report()).find(|report| report != "true");
-        stop.store(true, Ordering::Relaxed);
-        failed
+        (0..20).map(|_| Child::fork(in_child).report()).find(|report| report != "true")
     });
     assert_eq!(failure, None);
     assert_eq!(renewed.current().unwrap().id(), parent);

@@ -14,8 +14,10 @@ use std::process::{Child, Command, Stdio};
 /// Variable that cargo-nextest sets for each test.
 const NEXTEST: &str = "NEXTEST";
 
-/// `read` returns when the end of the test's process closes the pipe.
-const SCRIPT: &str = r#"read -r _; kill -KILL "-$GROUP"; rm -rf "$FOLDER" "$SEGMENT_PREFIX"*"#;
+/// `read` returns when the end of the test's process closes the pipe. The children of `mcomp up` have groups of their own,
+/// and the folder in their command lines.
+const SCRIPT: &str =
+    r#"read -r _; kill -KILL "-$GROUP"; pkill -KILL -f "$FOLDER/"; rm -rf "$FOLDER" "$SEGMENT_PREFIX"*"#;
 
 /// A waiting shell. Dropping it ends the shell without a cleanup.
 #[derive(Debug)]

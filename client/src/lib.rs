@@ -47,8 +47,9 @@
 //! locks and a [`DedicatedConnection`] stay with the parent. In the new process, their methods fail with [`Error::Usage`], and
 //! dropping them has no effect on the parent. A [`Mapping`] stays with the parent too: an access in the new process is a SIGSEGV.
 //!
-//! The library works in the new process whatever other threads did at the fork. That is not so for `std::thread::spawn`: its
-//! thread never starts if another thread of the standard library was starting or ending at the fork.
+//! The new process never waits for a lock of the library that another thread held at the fork. It can wait for other locks: those
+//! of getaddrinfo(3), of the program's subscriber for `tracing`, and of `std::thread`. A thread of `std::thread::spawn` never
+//! starts if another one was starting or ending at the fork. The library has threads without that lock.
 //!
 //! A process can also be copied with its virtual machine. A call that was in progress then is executed once for both
 //! copies. Later calls are independent of each other, and the first write of a copy may have an unknown outcome. That needs

@@ -30,7 +30,7 @@ pub(crate) fn start(globals: &Globals) {
         (_, 2) => "debug",
         _ => "trace",
     };
-    let of_variable = env::var(VARIABLE).ok().and_then(|filter| filter.parse().ok());
+    let of_variable = env::var(VARIABLE).ok().and_then(|filter| parse(&filter));
     let is_default = of_variable.is_none() && !globals.quiet && globals.verbose == 0;
     let (filter, handle) = reload::Layer::new(of_variable.unwrap_or_else(|| from_level(level)));
     if is_default {
@@ -51,6 +51,12 @@ pub(crate) fn set_level(level: &str) {
     if let Some(filter) = FILTER.get() {
         filter.reload(from_level(level)).expect("the subscriber lives as long as the process");
     }
+}
+
+/// `Targets` would take an empty part for the level `error`.
+fn parse(filter: &str) -> Option<Targets> {
+    let parts: Vec<&str> = filter.split(',').map(str::trim).filter(|part| !part.is_empty()).collect();
+    parts.join(",").parse().ok()
 }
 
 fn from_level(level: &str) -> Targets {

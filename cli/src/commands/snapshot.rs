@@ -234,7 +234,6 @@ fn prune(globals: &Globals, which: FolderFlag, args: &PruneArgs) -> anyhow::Resu
 /// Reason why an entry is broken, with the name of the file.
 fn reason(entry: &SnapshotEntry) -> String {
     match &entry.state {
-        SnapshotState::Broken(why) if why.contains(&entry.name) => why.clone(),
         SnapshotState::Broken(why) => format!("{}: {why}", entry.name),
         SnapshotState::Complete => entry.name.clone(),
     }

@@ -192,6 +192,7 @@ impl Cluster {
     }
 
     /// Reconnect epoch for a call that begins. Fails after a restore, until the program reconnects.
+    #[inline(always)]
     pub(crate) fn reconnect_epoch(&self) -> Result<u32, Error> {
         let current =
             self.servers().reconnect_epoch.current().map_err(|server| self.pool(server).label().stale_epoch())?;

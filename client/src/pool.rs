@@ -275,10 +275,10 @@ impl Pool {
     }
 
     /// Fills `buffer` with the bytes from `addr` on from a segment on this machine. Returns whether that worked.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn read_local(&self, addr: u64, buffer: &mut [u8]) -> bool {
         let segment = self.segment.load();
-        let Some(segment) = &*segment else { return self.attach_segment() && self.read_local(addr, buffer) };
+        let Some(segment) = &*segment else { return self.attach_and_read(addr, buffer) };
         match segment.read(addr, buffer) {
             LocalRead::Done => true,
             LocalRead::AskServer => false,
@@ -288,6 +288,11 @@ impl Pool {
                 false
             }
         }
+    }
+
+    #[inline(never)]
+    fn attach_and_read(&self, addr: u64, buffer: &mut [u8]) -> bool {
+        self.attach_segment() && self.read_local(addr, buffer)
     }
 
     /// Whether reads can use a segment on this machine.

@@ -90,7 +90,7 @@ impl<'a> BatchProgress<'a> {
     }
 
     /// Takes the successful reply to a part from `server`.
-    #[inline]
+    #[inline(always)]
     pub(super) fn take_reply(&mut self, part: &ItemPart, body: &[u8], server: u32) -> Result<(), Malformed> {
         match body.len().checked_sub(part.reply_len) {
             Some(0) => {}

@@ -275,6 +275,7 @@ impl Connection {
     }
 
     /// Completes the frame that begins at `at` of `out`. Send it with [`Connection::send_frames`].
+    #[inline]
     pub fn finish_frame(&mut self, out: &mut Vec<u8>, at: usize, header: Header) {
         self.encoder.frame(out, at, header);
     }
@@ -507,6 +508,7 @@ impl Connection {
     }
 
     /// Body of the last received frame.
+    #[inline]
     pub fn body(&self, received: &ReceivedFrame) -> &[u8] {
         self.input.body(received)
     }

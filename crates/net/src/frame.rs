@@ -112,6 +112,7 @@ impl ReceiveBuffer {
     }
 
     /// Returns the next complete frame, if there is one.
+    #[inline]
     pub fn take(&mut self) -> Result<Option<ReceivedFrame>, FrameError> {
         let header = match self.pending {
             Some(header) => header,
@@ -146,12 +147,14 @@ impl ReceiveBuffer {
     }
 
     /// Bytes of the MAC that follows each body.
+    #[inline]
     fn mac_len(&self) -> usize {
         if self.verifier.is_some() { MAC_LEN } else { 0 }
     }
 
     /// Rejects a frame whose flag MAC does not match what the handshake agreed on. The flag says that the frame has
     /// a MAC.
+    #[inline]
     fn check_mac_flag(&self, header: &Header) -> Result<(), FrameError> {
         match (header.flags & flags::MAC != 0, self.verifier.is_some()) {
             (true, false) => Err(FrameError::Mac("was not agreed on")),
@@ -161,6 +164,7 @@ impl ReceiveBuffer {
     }
 
     /// Checks the MAC after `body`, if frames have one. The whole frame has been received.
+    #[inline]
     fn check_mac(&mut self, body: Range<usize>) -> Result<(), FrameError> {
         let Some(verifier) = &mut self.verifier else { return Ok(()) };
         let header = &self.buffer[body.start - HEADER_LEN..body.start];
@@ -247,6 +251,7 @@ impl ReceiveBuffer {
     }
 
     /// Bytes beyond those of a small buffer that [`ReceiveBuffer::fill`] will allocate for the pending frame.
+    #[inline]
     pub fn growth(&self) -> usize {
         self.target_len().saturating_sub(self.buffer.len().max(SMALL))
     }
@@ -290,6 +295,7 @@ impl ReceiveBuffer {
     }
 
     /// Buffer size that the pending frame or the next burst needs.
+    #[inline]
     fn wanted(&self) -> usize {
         match self.pending {
             Some(header) => HEADER_LEN + header.length as usize + self.mac_len(),
@@ -300,6 +306,7 @@ impl ReceiveBuffer {
 
     /// Size to which the buffer grows for [`ReceiveBuffer::wanted`]. These are powers of two up to the largest frame,
     /// so a stream of growing frames grows it once or twice.
+    #[inline]
     fn target_len(&self) -> usize {
         let wanted = match self.wanted() {
             small @ ..=SMALL => small,
@@ -317,6 +324,7 @@ impl ReceiveBuffer {
     /// The kernel mostly stores what arrives over TCP at the beginning of a page. Some processors, such as AMD's Zen 3,
     /// need several times as long to copy from there to a few bytes after the beginning of another page. That is where
     /// all large buffers of `malloc` begin. So large frames begin in the middle of a page.
+    #[inline]
     fn front(&self) -> usize {
         match self.buffer.len() {
             ..LARGE => 0,
@@ -325,6 +333,7 @@ impl ReceiveBuffer {
     }
 
     /// Moves the unread bytes to the front if the frame does not fit after them, and grows the buffer.
+    #[inline]
     fn make_room(&mut self) {
         let (wanted, target_len) = (self.wanted(), self.target_len());
         let is_other = self.start == self.end || target_len > self.buffer.len();
@@ -358,6 +367,7 @@ pub struct FrameEncoder {
 impl FrameEncoder {
     /// Completes the frame that begins at `at`: writes its header, and appends its MAC. Everything after the header is
     /// the body.
+    #[inline]
     pub fn frame(&mut self, out: &mut Vec<u8>, at: usize, mut header: Header) {
         let Some(signer) = &mut self.signer else { return finish_frame(out, at, header, self.checksum) };
         header.flags |= flags::MAC;
@@ -397,6 +407,7 @@ pub fn begin_frame(out: &mut Vec<u8>) -> usize {
 
 /// Writes the header of the frame that begins at `at`. Everything after the header is the body. For frames without a
 /// MAC.
+#[inline]
 pub fn finish_frame(out: &mut [u8], at: usize, header: Header, checksum: bool) {
     let (head, body) = out[at..].split_at_mut(HEADER_LEN);
     head.copy_from_slice(&header.for_body(body, checksum).emit());

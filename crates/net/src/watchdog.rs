@@ -201,6 +201,7 @@ impl Drop for Watchdog {
 
 impl Watch {
     /// Declares what this thread waits for from now on.
+    #[inline]
     pub fn enter(&mut self, phase: Phase) {
         self.count += 1;
         self.word.value.store(self.count << PHASE_BITS | phase as u64, Ordering::Relaxed);

@@ -42,6 +42,7 @@ impl Segment {
     ///
     /// # Errors
     /// [`BlockError`] for the first block that cannot be read; `bytes` has its old length then.
+    #[inline]
     pub fn read_append(&self, span: Span, bytes: &mut Vec<u8>) -> Result<(), BlockError> {
         bytes.reserve(span.len_bytes());
         // SAFETY: the spare capacity has the span's length, and is borrowed exclusively.

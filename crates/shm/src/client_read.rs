@@ -85,6 +85,7 @@ impl SegmentReader {
     }
 
     /// State of the segment.
+    #[inline]
     pub fn state(&self) -> SegmentState {
         let word = self.header().state.load(Relaxed);
         fence(Acquire);
@@ -92,6 +93,7 @@ impl SegmentReader {
     }
 
     /// Whether the server rejects reads, because of a restore or because its memory was lost.
+    #[inline]
     pub fn is_closed(&self) -> bool {
         let word = self.header().gate.load(Relaxed);
         fence(Acquire);
@@ -99,6 +101,7 @@ impl SegmentReader {
     }
 
     /// Restore epoch: the server rejects requests with another one.
+    #[inline]
     pub fn restore_epoch(&self) -> u64 {
         let word = self.header().restore_epoch.load(Relaxed);
         fence(Acquire);
@@ -107,6 +110,7 @@ impl SegmentReader {
 
     /// Epoch whose replies are withheld, 0 for none. A client checks it after a read. If it is not 0, the client sends the
     /// read to the server, which withholds the reply.
+    #[inline]
     pub fn held(&self) -> u64 {
         let word = self.header().hold.load(Relaxed);
         fence(Acquire);

@@ -136,6 +136,7 @@ impl FrameError {
 
 impl Header {
     /// Decodes and checks a header.
+    #[inline]
     pub fn parse(bytes: &[u8; HEADER_LEN]) -> Result<Header, FrameError> {
         let raw = RawHeader::ref_from_bytes(bytes).expect("Raw is unaligned and exactly HEADER_LEN long");
         if raw.magic != MAGIC {
@@ -167,6 +168,7 @@ impl Header {
     }
 
     /// Encodes the header with its checksum.
+    #[inline]
     pub fn emit(&self) -> [u8; HEADER_LEN] {
         let mut raw = RawHeader {
             magic: MAGIC,
@@ -188,6 +190,7 @@ impl Header {
     }
 
     /// Rejects a body longer than `max`, before memory is allocated for it.
+    #[inline]
     pub fn check_length(&self, max: usize) -> Result<(), FrameError> {
         if self.length as usize > max {
             return Err(FrameError::TooLong { length: self.length, max });
@@ -196,6 +199,7 @@ impl Header {
     }
 
     /// Checks the checksum of the body, if there is one.
+    #[inline]
     pub fn check_body(&self, body: &[u8]) -> Result<(), FrameError> {
         if self.flags & flags::CHECKSUM == 0 {
             return Ok(());
@@ -208,6 +212,7 @@ impl Header {
     }
 
     /// Sets the length of `body`, and its checksum if `checksum` is true.
+    #[inline]
     pub fn for_body(mut self, body: &[u8], checksum: bool) -> Header {
         debug_assert!(body.len() <= limits::MAX_BODY, "body of {} bytes", body.len());
         self.length = body.len() as u32;
@@ -231,6 +236,7 @@ impl Header {
     }
 
     /// Rejects a header that is not one of a request. `checksum` tells whether bodies must have a checksum.
+    #[inline]
     pub fn check_request(&self, checksum: bool) -> Result<(), FrameError> {
         let is_reply = self.flags & (flags::REPLY | flags::MORE) != 0 || self.status != 0 || self.cut_epoch != 0;
         let lacks_checksum = checksum && self.flags & flags::CHECKSUM == 0;

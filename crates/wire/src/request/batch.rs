@@ -114,7 +114,7 @@ impl<'a> BatchItems<'a> {
 }
 
 /// Appends a request to a batch.
-#[inline]
+#[inline(always)]
 pub fn emit_item(request: &Request<'_>, out: &mut Vec<u8>) {
     match *request {
         // Most items are reads or writes, so these have a fast path.

@@ -282,17 +282,7 @@ impl ServerContext {
             Role::Node => !n.differ(),
             _ => self.servers.contains(&hello.n),
         };
-        if accepts_n && !k.differ() {
-            return None;
-        }
-        let advice = if n.client < n.process && self.servers.contains(&n.client) {
-            ": servers were added, so add them to that mcomp.cfg"
-        } else if n.client > n.process && !k.differ() {
-            ": if a server is new, add it with `mcomp member add`"
-        } else {
-            ""
-        };
-        Some(Mismatch::Space { n, k, advice: advice.to_owned() })
+        (!accepts_n || k.differ()).then_some(Mismatch::Space { n, k })
     }
 
     /// Checks whether a data request may be executed now. The connection must have begun its activity before, so that a

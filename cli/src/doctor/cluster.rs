@@ -168,7 +168,7 @@ fn describe(role: Role, mismatch: &Mismatch) -> Option<String> {
         Mismatch::Replicas(replicas) => {
             (count(replicas.process as usize, "replica"), count(replicas.client as usize, "replica"))
         }
-        Mismatch::Space { n, k, .. } => (size(n.process, k.process), size(n.client, k.client)),
+        Mismatch::Space { n, k } => (size(n.process, k.process), size(n.client, k.client)),
         Mismatch::Snapshotter { k, .. } => {
             (format!("k = {}", format_size(k.process)), format!("k = {}", format_size(k.client)))
         }
@@ -182,7 +182,7 @@ fn difference_fix(environment: &Environment, role: Role, mismatch: &Mismatch) ->
     let servers_reject =
         environment.status.servers.iter().any(|server| server.status.as_ref().is_err_and(is_wrong_cluster));
     match (role, mismatch) {
-        (Role::Server(_), Mismatch::Space { n, k, .. }) if !k.differ() && n.process < config.n() => {
+        (Role::Server(_), Mismatch::Space { n, k }) if !k.differ() && n.process < config.n() => {
             let (new, address) = (n.process, &config.servers()[n.process as usize].address);
             format!("start server {new}; then run `mcomp member add {address} {flags}`")
         }

@@ -29,8 +29,6 @@ pub enum Mismatch {
         n: Sides<u32>,
         /// Bytes of each server.
         k: Sides<u64>,
-        /// Next step after a colon, or an empty text.
-        advice: String,
     },
     /// Any of the values that a snapshot process compares.
     Snapshotter {
@@ -64,7 +62,7 @@ const CLUSTER: &str = "the cluster's name is \"{}\" here and \"{}\" in the mcomp
 const SERVER: &str = "the server's id is {} here and {} in the mcomp.cfg of the client";
 const REPLICAS: &str = "the number of replicas is {} here and {} in the mcomp.cfg of the client";
 const SPACE: &str =
-    "the address space is {} servers of {} bytes here and {} servers of {} bytes{} in the mcomp.cfg of the client";
+    "the address space is {} servers of {} bytes here and {} servers of {} bytes in the mcomp.cfg of the client";
 const SNAPSHOTTER: &str = "this is snapshot process {} of cluster \"{}\" with {} bytes on each server, but the client \
     expects snapshot process {} of cluster \"{}\" with {} bytes on each server: use the same mcomp.cfg on both sides";
 
@@ -80,8 +78,8 @@ impl Mismatch {
         if let Some([process, client]) = scan(REPLICAS, text) {
             return Some(Mismatch::Replicas(parse(process, client)?));
         }
-        if let Some([n, k, client_n, client_k, advice]) = scan(SPACE, text) {
-            return Some(Mismatch::Space { n: parse(n, client_n)?, k: parse(k, client_k)?, advice: advice.to_owned() });
+        if let Some([n, k, client_n, client_k]) = scan(SPACE, text) {
+            return Some(Mismatch::Space { n: parse(n, client_n)?, k: parse(k, client_k)? });
         }
         let [id, cluster, k, client_id, client_cluster, client_k] = scan(SNAPSHOTTER, text)?;
         Some(Mismatch::Snapshotter {
@@ -99,7 +97,14 @@ impl Display for Mismatch {
             Mismatch::Cluster(name) => fill(f, CLUSTER, &[&name.process, &name.client.escape_debug()]),
             Mismatch::Server(id) => fill(f, SERVER, &[&id.process, &id.client]),
             Mismatch::Replicas(count) => fill(f, REPLICAS, &[&count.process, &count.client]),
-            Mismatch::Space { n, k, advice } => fill(f, SPACE, &[&n.process, &k.process, &n.client, &k.client, advice]),
+            Mismatch::Space { n, k } => {
+                fill(f, SPACE, &[&n.process, &k.process, &n.client, &k.client])?;
+                match (k.differ(), n.client < n.process) {
+                    (true, _) => Ok(()),
+                    (false, true) => f.write_str(": if servers were added, add them to that mcomp.cfg"),
+                    (false, false) => f.write_str(": if a server is new, add it with `mcomp member add`"),
+                }
+            }
             Mismatch::Snapshotter { id, cluster, k } => {
                 let name = cluster.client.escape_debug();
                 fill(f, SNAPSHOTTER, &[&id.process, &cluster.process, &k.process, &id.client, &name, &k.client])
@@ -143,13 +148,14 @@ mod tests {
     #[test]
     fn mismatches_are_read_as_they_were_written() {
         let names = || sides("demo".to_owned(), "other".to_owned());
-        let space = |advice: &str| Mismatch::Space { n: sides(3, 4), k: sides(4096, 8192), advice: advice.into() };
+        let space = |n, k| Mismatch::Space { n: sides(3, n), k: sides(4096, k) };
         for mismatch in [
             Mismatch::Cluster(names()),
             Mismatch::Server(sides(1, 0)),
             Mismatch::Replicas(sides(3, 1)),
-            space(""),
-            space(": add it"),
+            space(3, 8192),
+            space(2, 4096),
+            space(4, 4096),
             Mismatch::Snapshotter { id: sides(0, 1), cluster: names(), k: sides(4096, 8192) },
         ] {
             assert_eq!(Mismatch::find(&format!("server 0 refused: {mismatch}; see above")), Some(mismatch));

@@ -64,18 +64,22 @@ pub(super) fn sparkline(values: &[u64], width: usize) -> [String; 2] {
     })
 }
 
-/// Cuts `text` or fills it with spaces, so that it takes `width` cells.
+/// Fills `text` with spaces, or cuts it and marks that, so that it takes `width` cells.
 fn fit(text: &str, width: usize) -> String {
+    // Control characters have no width.
+    let letters = || text.trim_end().chars().filter_map(|letter| Some((letter, letter.width()?)));
+    let is_cut = width > 0 && letters().map(|(_, cells)| cells).sum::<usize>() > width;
     let mut fitted = String::new();
-    let mut left = width;
-    for letter in text.chars() {
-        // Control characters have no width.
-        let Some(cells) = letter.width() else { continue };
+    let mut left = width - usize::from(is_cut);
+    for (letter, cells) in letters() {
         if cells > left {
             break;
         }
         fitted.push(letter);
         left -= cells;
+    }
+    if is_cut {
+        fitted.push('…');
     }
     fitted + &" ".repeat(left)
 }
@@ -86,7 +90,7 @@ mod tests {
 
     #[test]
     fn columns_keep_their_width() {
-        assert_eq!(columns(["a", "too long", "日本語", "\x1b[2J\n"], [2, 3, 5, 4]), "a  too 日本  [2J ");
+        assert_eq!(columns(["a", "too long", "日本語", "\x1b[2J\n"], [2, 3, 5, 4]), "a  to… 日本… [2J ");
     }
 
     #[test]

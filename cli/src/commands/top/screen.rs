@@ -12,7 +12,7 @@ use mcomp_monitor::{Catalog, History, Level, Live, LiveServer, Monitor, Rates};
 
 use super::line::{Line, Style, columns, sparkline};
 
-const LEGEND: &str = "· free  ░ allocated  ▒ mapped  █ written  ╳ unusable    ↑↓ scroll  q quit";
+const LEGEND: &str = "q quit  ↑↓ scroll    · free  ░ allocated  ▒ mapped  █ written  ╳ unusable";
 const MAX_PROBLEMS: usize = 3;
 /// Heat from which a slice is shown as written. A single write stays above it for three seconds.
 const MIN_HEAT: u8 = 32;

@@ -30,7 +30,7 @@ pub(crate) fn start(globals: &Globals) {
         (_, 2) => "debug",
         _ => "trace",
     };
-    let of_variable = env::var(VARIABLE).ok().and_then(|filter| parse(&filter));
+    let of_variable = env::var(VARIABLE).ok().and_then(|filter| parse(&filter, level));
     let is_default = of_variable.is_none() && !globals.quiet && globals.verbose == 0;
     let (filter, handle) = reload::Layer::new(of_variable.unwrap_or_else(|| from_level(level)));
     if is_default {
@@ -53,12 +53,35 @@ pub(crate) fn set_level(level: &str) {
     }
 }
 
-/// `Targets` would take an empty part for the level `error`.
-fn parse(filter: &str) -> Option<Targets> {
+/// Parses the variable. `None` if it is empty or invalid.
+///
+/// `level` applies to the targets that it does not name. So a misspelled level, which reads as a target, hides no warning.
+fn parse(filter: &str, level: &str) -> Option<Targets> {
+    // `Targets` would take an empty part for the level `error`.
     let parts: Vec<&str> = filter.split(',').map(str::trim).filter(|part| !part.is_empty()).collect();
-    parts.join(",").parse().ok()
+    if parts.is_empty() {
+        return None;
+    }
+    // The later of two levels wins.
+    format!("{level},{}", parts.join(",")).parse().ok()
 }
 
 fn from_level(level: &str) -> Targets {
     Targets::new().with_default(level.parse::<tracing::Level>().expect("the name of a level"))
+}
+
+#[cfg(test)]
+mod tests {
+    use tracing::Level;
+
+    use super::*;
+
+    #[test]
+    fn only_an_explicit_level_hides_warnings() {
+        let shows = |filter, level| parse(filter, "warn").unwrap().would_enable("mcomp_server::accept", &level);
+        assert!(shows("warning", Level::WARN) && shows("mcomp_net=trace", Level::WARN));
+        assert!(shows("debug,", Level::DEBUG) && shows("error, mcomp_server=info", Level::INFO));
+        assert!(!shows("error", Level::WARN) && !shows("mcomp_server=off", Level::ERROR));
+        assert!([parse("", "warn"), parse(" ,", "warn"), parse("a=b", "warn")].iter().all(Option::is_none));
+    }
 }

@@ -53,7 +53,7 @@ fn a_terminal_follows_the_cluster_and_is_restored() {
     assert!(!has_echo());
     cluster.kill_server(0);
     wait_until("the memory is crossed out", || has_printed("╳╳╳"));
-    (&terminal).write_all(b"jkq").expect("keys");
+    (&terminal).write_all(b"j\x1b[300~\x1b[1;2Mkq").expect("keys");
     wait_until("the former screen is back", || has_printed("\x1b[?1049l"));
     assert_eq!(wait_for_exit(&mut top).and_then(|status| status.code()), Some(0));
     assert!(has_echo());

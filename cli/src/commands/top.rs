@@ -3,17 +3,15 @@
 mod line;
 mod screen;
 
-use std::io::{self, IsTerminal, Write};
+use std::io::{self, IsTerminal, Read, Write};
 use std::sync::mpsc::{SyncSender, sync_channel};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use mcomp_monitor::{Live, Monitor};
-use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
+use signal_hook::consts::{SIGHUP, SIGINT, SIGQUIT, SIGTERM};
 use signal_hook::iterator::Signals;
 use termion::cursor::{Goto, HideCursor};
-use termion::event::Key;
-use termion::input::TermRead;
 use termion::raw::IntoRawMode;
 use termion::screen::IntoAlternateScreen;
 
@@ -52,19 +50,14 @@ pub(crate) fn run(globals: &Globals) -> anyhow::Result<Exit> {
 /// Draws until a key or a signal ends it. The drop of the terminal restores its screen and its mode.
 fn watch(monitor: &Monitor, mut live: Live) -> io::Result<()> {
     let (sender, events) = sync_channel(0);
-    let mut signals = Signals::new([SIGTERM, SIGINT, SIGHUP])?;
+    let mut signals = Signals::new([SIGTERM, SIGINT, SIGQUIT, SIGHUP])?;
     let mut terminal = HideCursor::from(io::stdout().into_raw_mode()?.into_alternate_screen()?);
-    let (mut keys, source, mut seen) = (io::stdin().keys(), monitor.clone(), live.version);
+    let (source, mut seen) = (monitor.clone(), live.version);
     forward(&sender, move || {
         signals.forever().next();
         TopEvent::Quit
     })?;
-    forward(&sender, move || match keys.next() {
-        None | Some(Err(_) | Ok(Key::Char('q') | Key::Ctrl('c') | Key::Esc)) => TopEvent::Quit,
-        Some(Ok(Key::Down | Key::Char('j'))) => TopEvent::Scroll(1),
-        Some(Ok(Key::Up | Key::Char('k'))) => TopEvent::Scroll(-1),
-        Some(Ok(_)) => TopEvent::Scroll(0),
-    })?;
+    forward(&sender, read_keys)?;
     forward(&sender, move || {
         let live = source.live(seen);
         seen = live.version;
@@ -81,9 +74,35 @@ fn watch(monitor: &Monitor, mut live: Live) -> io::Result<()> {
     }
 }
 
+/// Waits for keys. The parser of termion is not used, because it panics at some escape sequences.
+fn read_keys() -> TopEvent {
+    const CTRL_C: u8 = 3;
+    const ESCAPE: u8 = 0x1b;
+    let mut buffer = [0; 256];
+    let mut keys = match io::stdin().read(&mut buffer) {
+        Ok(0) | Err(_) => return TopEvent::Quit,
+        Ok(len) => &buffer[..len],
+    };
+    let mut rows = 0;
+    loop {
+        match keys {
+            [] => return TopEvent::Scroll(rows),
+            [b'q' | CTRL_C, ..] | [ESCAPE] => return TopEvent::Quit,
+            [b'k', ..] | [ESCAPE, b'[' | b'O', b'A', ..] => rows -= 1,
+            [b'j', ..] | [ESCAPE, b'[' | b'O', b'B', ..] => rows += 1,
+            _ => {}
+        }
+        keys = &keys[1..];
+    }
+}
+
 /// Overwrites each cell of the terminal. It is not cleared first, because that flickers.
 fn draw(terminal: &mut impl Write, screen: &Screen<'_>) -> io::Result<()> {
-    let (width, height) = termion::terminal_size()?;
+    let (width, height) = match termion::terminal_size()? {
+        // Serial lines and some containers do not know their size.
+        (0, _) | (_, 0) => (80, 24),
+        size => size,
+    };
     let mut lines = screen.lines(width.into(), height.into()).into_iter();
     let mut picture = String::new();
     for row in 1..=height {

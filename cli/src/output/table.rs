@@ -7,11 +7,18 @@ pub(crate) fn table(headers: &[&str], rows: impl IntoIterator<Item = Vec<String>
     let mut table = Table::new();
     table.load_preset(presets::NOTHING).set_content_arrangement(ContentArrangement::Disabled);
     table.set_header(headers.iter().copied());
-    table.add_rows(rows);
+    table.add_rows(rows.into_iter().map(|row| row.iter().map(|cell| printable(cell)).collect::<Vec<_>>()));
     for column in table.column_iter_mut() {
         column.set_padding((0, 2));
     }
     table.lines().map(|line| line.trim_end().to_owned()).collect::<Vec<_>>().join("\n")
+}
+
+/// Escapes control characters, because other clients choose labels and could change the user's terminal with them.
+fn printable(text: &str) -> String {
+    let escaped =
+        |letter: char| if letter.is_control() { letter.escape_debug().to_string() } else { letter.to_string() };
+    text.chars().map(escaped).collect()
 }
 
 #[cfg(test)]
@@ -22,5 +29,10 @@ mod tests {
     fn columns_are_aligned_without_trailing_spaces() {
         let rows = [vec!["0".to_owned(), "serving".to_owned()], vec!["10".to_owned(), String::new()]];
         assert_eq!(table(&["ID", "STATE"], rows), "ID  STATE\n0   serving\n10");
+    }
+
+    #[test]
+    fn control_characters_are_escaped() {
+        assert_eq!(table(&["LABELS"], [vec!["é=\x1b[2J\n".to_owned()]]), "LABELS\né=\\u{1b}[2J\\n");
     }
 }

@@ -21,7 +21,7 @@ const IDENTIFY_TIMEOUT: Duration = Duration::from_millis(2500);
 /// Timeout for each address at which a server may confirm a connection.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Each name server that is down adds 5 s to a lookup (resolv.conf(5)). The cluster must work meanwhile.
+/// Time for a lookup, which may be longer than that for a connection. A name server that is down adds 5 s (resolv.conf(5)).
 const SLOW_LOOKUP: Duration = Duration::from_secs(30);
 
 /// Reason why a server has no connection for messages to another one.

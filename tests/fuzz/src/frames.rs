@@ -240,7 +240,7 @@ pub(crate) fn frame(header: Header, body: &[u8], checksum: bool) -> Vec<u8> {
     out
 }
 
-/// The seeds of [`buffer`].
+/// The seeds of [`receive_buffer`].
 pub fn receive_buffer_seeds() -> Vec<Seed> {
     let mut write = Vec::new();
     Request::Write { addr: 4096, data: b"sixteen bytes it" }.emit(&mut write);

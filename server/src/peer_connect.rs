@@ -21,8 +21,8 @@ const IDENTIFY_TIMEOUT: Duration = Duration::from_millis(2500);
 /// Timeout for each address at which a server may confirm a connection.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Time for a lookup, which may be longer than that for a connection. A name server that is down adds 5 s (resolv.conf(5)).
-const SLOW_LOOKUP: Duration = Duration::from_secs(30);
+/// Further time for a slow lookup. More would not help, because the peer looks up this server before it replies to IDENTIFY.
+const SLOW_LOOKUP: Duration = IDENTIFY_TIMEOUT;
 
 /// Reason why a server has no connection for messages to another one.
 #[derive(Debug, thiserror::Error)]

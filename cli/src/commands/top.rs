@@ -81,13 +81,15 @@ fn read_keys() -> TopEvent {
     let mut buffer = [0; 256];
     let mut keys = match io::stdin().read(&mut buffer) {
         Ok(0) | Err(_) => return TopEvent::Quit,
+        // Alone it is the key; otherwise it begins the sequence of another key.
+        Ok(1) if buffer[0] == ESCAPE => return TopEvent::Quit,
         Ok(len) => &buffer[..len],
     };
     let mut rows = 0;
     loop {
         match keys {
             [] => return TopEvent::Scroll(rows),
-            [b'q' | CTRL_C, ..] | [ESCAPE] => return TopEvent::Quit,
+            [b'q' | CTRL_C, ..] => return TopEvent::Quit,
             [b'k', ..] | [ESCAPE, b'[' | b'O', b'A', ..] => rows -= 1,
             [b'j', ..] | [ESCAPE, b'[' | b'O', b'B', ..] => rows += 1,
             _ => {}

@@ -72,7 +72,7 @@ fn space() -> Space {
     Space::new(1 << 30, 3).expect("it fits into 64 bits")
 }
 
-/// What every small request pays.
+/// Cost of each small request.
 #[divan::bench(sample_size = 512)]
 fn check_and_first_piece(bencher: Bencher) {
     let space = black_box(space());

@@ -49,7 +49,7 @@
 //!
 //! The new process never waits for a lock of the library that another thread held at the fork. It can wait for other locks: those
 //! of getaddrinfo(3), of the program's subscriber for `tracing`, and of `std::thread`. A thread of `std::thread::spawn` never
-//! starts if another one was starting or ending at the fork. The library has threads without that lock.
+//! starts if another one was starting or ending at the fork. The library starts its threads without that lock.
 //!
 //! A process can also be copied with its virtual machine. A call that was in progress then is executed once for both
 //! copies. Later calls are independent of each other, and the first write of a copy may have an unknown outcome. That needs

@@ -21,7 +21,8 @@ const VARIABLE: &str = "MCOMP_LOG";
 /// The filter, unless a flag or the variable has chosen it.
 static FILTER: OnceLock<reload::Handle<Targets, Registry>> = OnceLock::new();
 
-/// Starts logging to stderr. `$MCOMP_LOG` overrides `-q` and `-v`.
+/// Starts logging to stderr. `$MCOMP_LOG` overrides `-q` and `-v` for the targets that it names, or for all if it has a
+/// bare level.
 pub(crate) fn start(globals: &Globals) {
     let level = match (globals.quiet, globals.verbose) {
         (true, _) => "error",
@@ -55,7 +56,7 @@ pub(crate) fn set_level(level: &str) {
 
 /// Parses the variable. `None` if it is empty or invalid.
 ///
-/// `level` applies to the targets that it does not name. So a misspelled level, which reads as a target, hides no warning.
+/// `level` applies to the targets that the variable does not name. So a misspelled level, which reads as a target, hides no warning.
 fn parse(filter: &str, level: &str) -> Option<Targets> {
     // `Targets` would take an empty part for the level `error`.
     let parts: Vec<&str> = filter.split(',').map(str::trim).filter(|part| !part.is_empty()).collect();

@@ -179,8 +179,8 @@ impl Volley {
         let mut bytes: Vec<u8> = self.expect_replies.iter().flat_map(|frame| peer.sign(frame)).collect();
         let Some(last) = &self.last else { return bytes };
         match self.expect_replies.first().filter(|_| random.bool()) {
-            Some(expect_replies) if peer.has_mac() => {
-                let mut signed = peer.sign(expect_replies);
+            Some(frame) if peer.has_mac() => {
+                let mut signed = peer.sign(frame);
                 let at = random.usize(..signed.len());
                 signed[at] ^= 1 << random.u32(..8);
                 bytes.append(&mut signed);

@@ -134,11 +134,17 @@ mod tests {
                     }
                 });
             }
-            in_background(MIN_BYTES, || {
-                began_lower |= priority() > usual;
-                (0..10_000).for_each(|_| spin_loop());
-                if priority() == usual { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
-            });
+            // The thread can be starved before its first step. Such an attempt shows nothing.
+            for _ in 0..50 {
+                in_background(MIN_BYTES, || {
+                    began_lower |= priority() > usual;
+                    (0..10_000).for_each(|_| spin_loop());
+                    if priority() == usual { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+                });
+                if began_lower {
+                    break;
+                }
+            }
         });
         assert!(began_lower, "the work began at normal priority");
     }

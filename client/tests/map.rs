@@ -10,7 +10,7 @@ use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::time::{Duration, Instant};
 
 use mcomp_client::meta::AllocationSpec;
-use mcomp_client::{Cluster, DedicatedConnection, Grade, Kind, Mapping, Options, Role};
+use mcomp_client::{Cluster, DedicatedConnection, Kind, Mapping, Options, Role, available_grade};
 use mcomp_config::Config;
 use mcomp_server::{Server, ServerOptions};
 use mcomp_shm::{PurgeOutcome, SegmentReader};
@@ -240,7 +240,7 @@ fn a_mapping_is_plain_memory() {
     let cluster = servers.client();
     // The range begins inside a block, and ends on another server.
     let mapping = map_range(&cluster, K - 100, 200);
-    assert_eq!((mapping.len(), mapping.grade()), (200, Grade::Full));
+    assert_eq!((mapping.len(), mapping.grade()), (200, available_grade().unwrap()));
     mapping.write_at(0, &[7; 200]).unwrap();
     assert_eq!(cluster.read_vec(K - 101, 202).unwrap(), [&[0][..], &[7; 200], &[0]].concat());
     cluster.write_at(K - 4, b"eight by").unwrap();

@@ -59,7 +59,7 @@ impl LogStore {
     /// Opens the file or creates it, and reads its contents. `servers` is the number of servers in mcomp.cfg, with
     /// which a new log begins.
     pub(crate) fn open(path: &Path, servers: u32) -> Result<(LogStore, Recovered), MetadataError> {
-        let folder = path.parent().unwrap_or(Path::new("."));
+        let folder = folder_of(path);
         let made = DirBuilder::new().recursive(true).mode(0o700).create(folder);
         made.map_err(|source| MetadataError::Folder { path: folder.to_owned(), source })?;
         // A new file gets its name when it is complete. So a server that is killed before begins again.
@@ -76,14 +76,34 @@ impl LogStore {
         let wal = WriteAheadLog::open(&wal_path);
         let wal = wal.map_err(|source| MetadataError::Folder { path: wal_path, source })?;
         let mut store = LogStore { path: path.to_owned(), database, wal };
-        let corrupt = |source| MetadataError::Corrupt { path: path.to_owned(), source };
-        catch_panic(|| store.begin(servers)).map_err(|error| failed(path, error))?.map_err(corrupt)?;
-        if is_new {
-            let renamed = std::fs::rename(&unfinished, path).and_then(|()| File::open(folder)?.sync_all());
-            renamed.map_err(unusable)?;
+        match store.recover(servers, is_new.then_some(&unfinished)) {
+            Ok(recovered) => Ok((store, recovered)),
+            Err(error) => {
+                store.close_damaged();
+                Err(error)
+            }
         }
-        let recovered = catch_panic(|| store.read()).map_err(|error| failed(path, error))?.map_err(corrupt)?;
-        Ok((store, recovered))
+    }
+
+    /// Reads the contents. A file that is still `unfinished` gets its name in between.
+    fn recover(&mut self, servers: u32, unfinished: Option<&Path>) -> Result<Recovered, MetadataError> {
+        let path = self.path.clone();
+        let corrupt = |source| MetadataError::Corrupt { path: path.clone(), source };
+        catch_panic(|| self.begin(servers)).map_err(|error| failed(&path, error))?.map_err(corrupt)?;
+        if let Some(unfinished) = unfinished {
+            let renamed = std::fs::rename(unfinished, &path).and_then(|()| File::open(folder_of(&path))?.sync_all());
+            renamed.map_err(|source| MetadataError::Folder { path: path.clone(), source })?;
+        }
+        catch_panic(|| self.read()).map_err(|error| failed(&path, error))?.map_err(corrupt)
+    }
+
+    /// Closes a file that may be damaged. redb writes when it closes, which panics again after an earlier panic.
+    fn close_damaged(self) {
+        // The caller reports the first error.
+        let _ = catch_panic(|| {
+            drop(self);
+            Ok(())
+        });
     }
 
     /// Prepares the tables, and adds the records that only the write-ahead log has.
@@ -291,6 +311,10 @@ pub fn look_at_log(path: &Path) -> Result<(), MetadataError> {
     catch_panic(open).map_err(|error| failed(path, error))
 }
 
+fn folder_of(path: &Path) -> &Path {
+    path.parent().unwrap_or(Path::new("."))
+}
+
 fn failed(path: &Path, source: redb::Error) -> MetadataError {
     let path = path.to_owned();
     match &source {
@@ -481,7 +505,8 @@ mod tests {
         }
         drop(store);
         let bytes = std::fs::read(&whole).unwrap();
-        let seed = std::env::var("MCOMP_TEST_SEED").map_or_else(|_| fastrand::u64(..), |seed| seed.parse().unwrap());
+        // With the default seed, one commit panics and leaves a poisoned lock for the close.
+        let seed = std::env::var("MCOMP_TEST_SEED").map_or(11_071_352_266_007_683_380, |seed| seed.parse().unwrap());
         println!("MCOMP_TEST_SEED={seed}");
         let mut rng = fastrand::Rng::with_seed(seed);
         // Most of the file is unused.

@@ -74,7 +74,7 @@ pub(crate) struct SpaceReply {
     pub(crate) requested: u64,
     pub(crate) allocated: u64,
     pub(crate) free: u64,
-    pub(crate) quarantined: u64,
+    pub(crate) retained: u64,
     pub(crate) largest_free: u64,
     pub(crate) internal_fragmentation: f64,
     pub(crate) external_fragmentation: f64,
@@ -200,14 +200,14 @@ impl ListReply {
 
 impl SpaceReply {
     pub(crate) fn of(report: &SpaceReport) -> SpaceReply {
-        let SpaceReport { size, requested, allocated, quarantined, largest_free, .. } = *report;
-        let free = size - allocated - quarantined;
+        let SpaceReport { size, requested, allocated, retained, largest_free, .. } = *report;
+        let free = size - allocated - retained;
         SpaceReply {
             size,
             requested,
             allocated,
             free,
-            quarantined,
+            retained,
             largest_free,
             internal_fragmentation: share(allocated - requested, allocated),
             external_fragmentation: share(free - largest_free, free),

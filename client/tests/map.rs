@@ -416,7 +416,7 @@ fn many_threads_map_and_free() {
     };
     std::thread::scope(|scope| (0..64).for_each(|thread| drop(scope.spawn(move || run(format!("of-{thread}"))))));
     let report = cluster.space_report().unwrap();
-    assert_eq!((report.allocated, report.quarantined, report.sessions), (0, 0, 1));
+    assert_eq!((report.allocated, report.retained, report.sessions), (0, 0, 1));
 }
 
 #[test]

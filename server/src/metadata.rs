@@ -190,10 +190,12 @@ impl OpenLog {
         }
         let applied = applied.min(recovered.last_index());
         recovered.was_applied_up_to(applied);
+        if config.metadata().has_quarantine {
+            tracing::warn!("metadata.quarantine has no effect, because servers check each request: remove it");
+        }
         let node_config = NodeConfig {
             id,
             space,
-            quarantine_ms: config.metadata().quarantine.as_millis() as u64,
             spread: config.metadata().placement == AllocationPolicy::Spread,
             compaction: Compaction::default(),
             unix_ms: SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_millis() as u64,

@@ -153,13 +153,13 @@ fn stat_space(globals: &Globals, space: &SpaceReply) -> anyhow::Result<Exit> {
     }
     let SpaceReply { allocations, leases, sessions, .. } = space;
     output::line(format_args!(
-        "{} in total: {} allocated for {} requested ({:.1} % internal fragmentation), {} in quarantine\n{} free, largest \
+        "{} in total: {} allocated for {} requested ({:.1} % internal fragmentation), {} freed but mapped\n{} free, largest \
          range {} ({:.1} % external fragmentation)\n{allocations} allocations, {leases} of them leased; {sessions} sessions\n",
         format_size(space.size),
         format_size(space.allocated),
         format_size(space.requested),
         space.internal_fragmentation * 100.0,
-        format_size(space.quarantined),
+        format_size(space.retained),
         format_size(space.free),
         format_size(space.largest_free),
         space.external_fragmentation * 100.0,

@@ -261,7 +261,7 @@ pub(super) const OPERATIONS: &[Operation] = &[
             reply("requested", "number", "without addr: sum of all sizes"),
             reply("allocated", "number", "without addr: sum of all capacities"),
             reply("free", "number", "without addr: free bytes"),
-            reply("quarantined", "number", "without addr: freed bytes that are in quarantine, or still mapped"),
+            reply("retained", "number", "without addr: freed bytes that are still mapped"),
             reply("largest_free", "number", "without addr: bytes of the largest free range"),
             reply("internal_fragmentation", "number", "without addr: unused share of allocated, from 0 to 1"),
             reply(

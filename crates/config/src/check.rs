@@ -227,7 +227,7 @@ impl Checker {
         let dir = self.path("metadata.dir");
         let quarantine = self.duration_or_off("metadata.quarantine", QUARANTINE);
         let placement = self.read("metadata.placement", placement);
-        Some(MetadataConfig { dir: dir?, quarantine: quarantine?.unwrap_or_default(), placement: placement? })
+        Some(MetadataConfig { dir: dir?, has_quarantine: quarantine?.is_some(), placement: placement? })
     }
 
     fn limits(&mut self) -> Option<LimitsConfig> {

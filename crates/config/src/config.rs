@@ -85,8 +85,8 @@ pub struct SnapshotConfig {
 pub struct MetadataConfig {
     /// Absolute path of the folder for the Raft log. It need not exist yet.
     pub dir: PathBuf,
-    /// Time that memory is not reused after its lease has expired.
-    pub quarantine: Duration,
+    /// Whether the obsolete key `metadata.quarantine` is set. It has no effect.
+    pub has_quarantine: bool,
     /// Placement of allocations.
     pub placement: AllocationPolicy,
 }

@@ -41,7 +41,7 @@ pub(crate) const KEYS: [ConfigKey; 43] = [
     key("snapshot.backup", Absent),
     key("snapshot.restore_on_loss", Text("false")),
     key("metadata.dir", Text("metadata")),
-    key("metadata.quarantine", Text("100ms")),
+    key("metadata.quarantine", Text("off")),
     key("metadata.placement", Text("pack")),
     key("limits.max_connections", Text("4096")),
     key("limits.max_connections_per_address", Text("off")),

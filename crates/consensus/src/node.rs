@@ -52,8 +52,6 @@ pub struct NodeConfig {
     pub id: u32,
     /// The address space of mcomp.cfg. In a new cluster, all its servers vote.
     pub space: Space,
-    /// Delay before the memory of an expired lease is reused, in milliseconds.
-    pub quarantine_ms: u64,
     /// Whether allocations are spread over the servers instead of packed.
     pub spread: bool,
     /// Thresholds for the compaction of the log.
@@ -377,9 +375,8 @@ impl Node {
             let may_wait = self.raw.raft.state == StateRole::Leader && self.early_commands.len() < MAX_EARLY_COMMANDS;
             return self.early_commands.extend(request.filter(|_| may_wait));
         };
-        let NodeConfig { quarantine_ms, spread, .. } = self.config;
         let random = Uuid::from_u128((self.random)());
-        let stamp = Stamp { now_ms, random, quarantine_ms, spread };
+        let stamp = Stamp { now_ms, random, spread: self.config.spread };
         let data = control::encode(&Entry { stamp, request }).into();
         self.proposals.push(eraftpb::Entry { data, ..eraftpb::Entry::default() });
     }

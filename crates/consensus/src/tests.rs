@@ -11,7 +11,7 @@ use crate::message::{RaftMessage, kind};
 
 fn config(id: u32, n: u32) -> NodeConfig {
     let space = Space::new(4096, n).unwrap();
-    NodeConfig { id, space, quarantine_ms: 0, spread: false, compaction: Compaction::default(), unix_ms: 0 }
+    NodeConfig { id, space, spread: false, compaction: Compaction::default(), unix_ms: 0 }
 }
 
 fn node(config: NodeConfig, recovered: Recovered) -> Node {

@@ -42,7 +42,6 @@ impl MetadataState {
             match expiry {
                 Expiry::Session(id) => self.end_session(id, Owner::Orphaned, context),
                 Expiry::Lease(id) => self.expire_lease(id, context),
-                Expiry::Quarantine(addr) => self.end_quarantine(addr),
                 Expiry::LockWaiter(name, id) => self.expire_lock_waiter(&name, id, context),
                 Expiry::BarrierWaiter(name, id) => self.expire_barrier_waiter(&name, id, context),
             }

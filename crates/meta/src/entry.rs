@@ -23,8 +23,6 @@ pub struct Stamp {
     pub now_ms: u64,
     /// 128 random bits, used as the id of a new session or lease.
     pub random: Uuid,
-    /// Delay before the memory of an expired lease is reused, in milliseconds.
-    pub quarantine_ms: u64,
     /// Whether allocations are spread over the servers instead of packed.
     pub spread: bool,
 }

@@ -58,7 +58,6 @@ struct StateSnapshot<'a> {
     sessions: Cow<'a, BTreeMap<Uuid, SessionEntry>>,
     allocations: Cow<'a, BTreeMap<u64, Box<AllocationEntry>>>,
     leases: Cow<'a, BTreeMap<Uuid, LeaseState>>,
-    quarantine: Cow<'a, BTreeMap<u64, (u64, u64)>>,
     retained: Cow<'a, BTreeMap<u64, Retained>>,
     locks: Cow<'a, BTreeMap<String, LockEntry>>,
     barriers: Cow<'a, BTreeMap<String, BarrierEntry>>,
@@ -83,7 +82,6 @@ impl MetadataState {
             sessions: Cow::Borrowed(&self.sessions),
             allocations: Cow::Borrowed(&self.allocations),
             leases: Cow::Borrowed(&self.leases),
-            quarantine: Cow::Borrowed(&self.quarantine),
             retained: Cow::Borrowed(&self.retained),
             locks: Cow::Borrowed(&self.locks),
             barriers: Cow::Borrowed(&self.barriers),
@@ -120,7 +118,6 @@ impl MetadataState {
             sessions: stored.sessions.into_owned(),
             allocations: stored.allocations.into_owned(),
             leases: stored.leases.into_owned(),
-            quarantine: stored.quarantine.into_owned(),
             retained: stored.retained.into_owned(),
             locks: stored.locks.into_owned(),
             barriers: stored.barriers.into_owned(),
@@ -190,8 +187,6 @@ impl MetadataState {
         for run in self.withheld().collect::<Vec<_>>() {
             self.allocator.reserve(run).map_err(|_| format!("the freed memory at {} overlaps", run.addr))?;
         }
-        self.expiries
-            .extend(self.quarantine.iter().map(|(addr, (_, until_ms))| (*until_ms, Expiry::Quarantine(*addr))));
         self.expiries.extend(self.sessions.iter().map(|(id, session)| (session.deadline_ms, Expiry::Session(*id))));
         self.expiries.extend(self.leases.iter().map(|(id, lease)| (lease.deadline_ms, Expiry::Lease(*id))));
         self.derive_locks()?;

@@ -157,7 +157,7 @@ impl MetadataState {
     fn check_expiries(&self) -> Result<(), String> {
         let waiting: usize = self.locks.values().map(|lock| lock.waiting.len()).sum();
         let arrived: usize = self.barriers.values().map(|barrier| barrier.arrived.len()).sum();
-        let deadlines = self.sessions.len() + self.leases.len() + self.quarantine.len() + waiting + arrived;
+        let deadlines = self.sessions.len() + self.leases.len() + waiting + arrived;
         ensure(deadlines == self.expiries.len(), || {
             format!("{} expiries for {deadlines} deadlines", self.expiries.len())
         })?;
@@ -165,7 +165,6 @@ impl MetadataState {
             let deadline = match expiry {
                 Expiry::Session(id) => self.sessions.get(id).map(|session| session.deadline_ms),
                 Expiry::Lease(id) => self.leases.get(id).map(|lease| lease.deadline_ms),
-                Expiry::Quarantine(addr) => self.quarantine.get(addr).map(|(_, until_ms)| *until_ms),
                 Expiry::LockWaiter(name, key) => self.locks.get(name).and_then(|lock| {
                     lock.waiting.iter().find(|waiter| waiter.id() == *key).map(|waiter| waiter.deadline_ms)
                 }),

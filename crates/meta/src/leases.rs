@@ -55,7 +55,7 @@ impl MetadataState {
         context: &mut ApplyContext,
     ) -> Result<CommandResult, CommandError> {
         let addr = self.find_lease(id)?.addr;
-        Ok(CommandResult::Freed { allocations: 1, bytes: self.remove(addr, None, context) })
+        Ok(CommandResult::Freed { allocations: 1, bytes: self.remove(addr, context) })
     }
 
     pub(crate) fn transfer_lease(
@@ -88,8 +88,7 @@ impl MetadataState {
 
     pub(crate) fn expire_lease(&mut self, id: Uuid, context: &mut ApplyContext) {
         let addr = self.leases[&id].addr;
-        let quarantine_ms = context.stamp.quarantine_ms;
-        self.remove(addr, Some(quarantine_ms), context);
+        self.remove(addr, context);
     }
 
     pub(crate) fn find_lease(&self, id: Uuid) -> Result<&LeaseState, CommandError> {

@@ -102,12 +102,12 @@ impl MetadataState {
 
     fn space_report(&self) -> SpaceReport {
         let stats = self.allocator.stats();
-        let quarantined: u64 = self.withheld().map(|run| run.capacity).sum();
+        let retained: u64 = self.withheld().map(|run| run.capacity).sum();
         SpaceReport {
             size: self.space.size(),
             requested: self.requested_bytes,
-            allocated: self.space.size() - stats.free_bytes - quarantined,
-            quarantined,
+            allocated: self.space.size() - stats.free_bytes - retained,
+            retained,
             largest_free: stats.largest_free_run,
             allocations: self.allocations.len() as u64,
             leases: self.leases.len() as u64,

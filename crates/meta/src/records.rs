@@ -43,15 +43,8 @@ pub(crate) struct Retained {
     pub(crate) generation: u64,
     /// Number of references; at least 1.
     pub(crate) count: u64,
-    pub(crate) freed: Option<Freed>,
-}
-
-/// A freed allocation that still has references.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Freed {
-    pub(crate) capacity: u64,
-    /// Quarantine that follows the last reference.
-    pub(crate) quarantine_ms: u64,
+    /// Capacity of the allocation, once it is freed.
+    pub(crate) freed: Option<u64>,
 }
 
 /// A lock or a semaphore. It exists only while a session holds it.

@@ -8,7 +8,7 @@ use mcomp_wire::meta::CommandResult;
 
 use crate::allocator::Run;
 use crate::entry::CommandId;
-use crate::records::{Freed, Retained};
+use crate::records::Retained;
 use crate::{CommandError, MetadataState};
 
 impl MetadataState {
@@ -21,7 +21,7 @@ impl MetadataState {
     ) -> Result<CommandResult, CommandError> {
         let own = self.retained.get(&addr).filter(|retained| retained.generation == generation);
         let present = match own.and_then(|retained| retained.freed) {
-            Some(freed) => freed.capacity,
+            Some(capacity) => capacity,
             None => self.find(addr, Some(generation))?.size,
         };
         if present < size {
@@ -44,9 +44,9 @@ impl MetadataState {
         let retained = self.retained.get_mut(&addr).expect("each reference is counted");
         retained.count -= 1;
         if retained.count == 0
-            && let Some(Retained { freed: Some(Freed { capacity, quarantine_ms }), .. }) = self.retained.remove(&addr)
+            && let Some(Retained { freed: Some(capacity), .. }) = self.retained.remove(&addr)
         {
-            self.reclaim(Run { addr, capacity }, quarantine_ms);
+            self.allocator.free(Run { addr, capacity });
         }
     }
 
@@ -61,10 +61,8 @@ impl MetadataState {
         Err(CommandError::new(Status::Locked, message))
     }
 
-    /// Memory that is neither allocated nor free: it is in quarantine, or still has references.
+    /// Memory that is neither allocated nor free, because it still has references.
     pub(crate) fn withheld(&self) -> impl Iterator<Item = Run> {
-        let quarantined = self.quarantine.iter().map(|(addr, (capacity, _))| (*addr, *capacity));
-        let retained = self.retained.iter().filter_map(|(addr, retained)| Some((*addr, retained.freed?.capacity)));
-        quarantined.chain(retained).map(|(addr, capacity)| Run { addr, capacity })
+        self.retained.iter().filter_map(|(&addr, retained)| Some(Run { addr, capacity: retained.freed? }))
     }
 }

@@ -246,7 +246,7 @@ impl MetadataState {
             let allocation = self.allocations.get_mut(addr).expect("an owned allocation exists");
             allocation.owner = owner;
             if is_ephemeral(&allocation.labels) {
-                self.remove(*addr, Some(context.stamp.quarantine_ms), context);
+                self.remove(*addr, context);
             }
         }
     }

@@ -15,11 +15,11 @@ use crate::{ApplyResult, CommandError, MemoryEffect, Stamp};
 ///
 /// Invariants, checked by [`MetadataState::assert_invariants`]:
 /// - `index` and `now_ms` never decrease. `serial` is at least as high as every generation and fence.
-/// - Allocations, quarantined ranges and freed ones with references do not overlap. Together they are exactly what the
+/// - Allocations and freed ranges with references do not overlap. Together they are exactly what the
 ///   allocator has handed out.
 /// - `retained` counts the references of all sessions.
 /// - Each name and each lease belongs to one allocation, which refers back to it.
-/// - Each session, lease, waiting command and quarantine has one entry in `expiries`, at its deadline, which is later
+/// - Each session, lease and waiting command has one entry in `expiries`, at its deadline, which is later
 ///   than `now_ms`.
 /// - A lock has between one holder and as many as it has permits. Commands wait only while all permits are taken.
 /// - The address space has as many servers as `members.shape`.
@@ -39,8 +39,6 @@ pub struct MetadataState {
     pub(crate) allocations: BTreeMap<u64, Box<AllocationEntry>>,
     pub(crate) names: BTreeMap<String, u64>,
     pub(crate) leases: BTreeMap<Uuid, LeaseState>,
-    /// Ranges that are neither allocated nor free yet, by address: capacity and end of the quarantine.
-    pub(crate) quarantine: BTreeMap<u64, (u64, u64)>,
     /// Memory with references, by address.
     pub(crate) retained: BTreeMap<u64, Retained>,
     pub(crate) locks: BTreeMap<String, LockEntry>,
@@ -91,7 +89,6 @@ pub(crate) struct IncomingTable {
 pub(crate) enum Expiry {
     Session(Uuid),
     Lease(Uuid),
-    Quarantine(u64),
     LockWaiter(String, CommandId),
     BarrierWaiter(String, CommandId),
 }
@@ -118,7 +115,6 @@ impl MetadataState {
             allocations: BTreeMap::new(),
             names: BTreeMap::new(),
             leases: BTreeMap::new(),
-            quarantine: BTreeMap::new(),
             retained: BTreeMap::new(),
             locks: BTreeMap::new(),
             barriers: BTreeMap::new(),

@@ -5,7 +5,7 @@ use mcomp_wire::{BLOCK_SIZE, Status, limits};
 use uuid::Uuid;
 
 use crate::allocator::{AllocError, FitPolicy, Run};
-use crate::records::{AllocationEntry, Freed};
+use crate::records::AllocationEntry;
 use crate::state::{ApplyContext, Expiry, invalid};
 use crate::{CommandError, MemoryEffect, MetadataState, size};
 
@@ -109,7 +109,7 @@ impl MetadataState {
         match (status, withheld) {
             (Status::Full, 1..) => CommandError::new(
                 status,
-                format!("{error}; {withheld} more bytes are free when their quarantine or their last mapping ends"),
+                format!("{error}; {withheld} more bytes are free when their last mapping ends"),
             ),
             _ => CommandError::new(status, error.to_string()),
         }
@@ -122,7 +122,7 @@ impl MetadataState {
         context: &mut ApplyContext,
     ) -> Result<CommandResult, CommandError> {
         self.check_unleased(addr, generation)?;
-        Ok(CommandResult::Freed { allocations: 1, bytes: self.remove(addr, None, context) })
+        Ok(CommandResult::Freed { allocations: 1, bytes: self.remove(addr, context) })
     }
 
     pub(crate) fn resize(
@@ -196,7 +196,7 @@ impl MetadataState {
         // Its own labels are dropped.
         self.text_bytes -= size::of_texts(None, &new.labels);
         (new.name, new.lease, new.labels, new.created_ms) = (name, lease, labels, created_ms);
-        self.remove(from, None, context);
+        self.remove(from, context);
         if let Some(lease) = lease {
             self.move_lease(lease, to, context);
         }
@@ -223,7 +223,7 @@ impl MetadataState {
         match self.names.get(&name).copied() {
             Some(old) if replace => {
                 self.check_unleased(old, None)?;
-                self.remove(old, Some(context.stamp.quarantine_ms), context);
+                self.remove(old, context);
             }
             Some(old) => return Err(name_in_use(&name, old)),
             None => {}
@@ -243,13 +243,12 @@ impl MetadataState {
             |allocation: &AllocationEntry| allocation.owner == Owner::Orphaned && allocation.lease.is_none();
         let addrs = self.allocations.iter().filter(|(_, allocation)| is_orphan(allocation)).map(|(addr, _)| *addr);
         let addrs: Vec<u64> = addrs.collect();
-        let quarantine_ms = context.stamp.quarantine_ms;
-        let bytes = addrs.iter().map(|addr| self.remove(*addr, Some(quarantine_ms), context)).sum();
+        let bytes = addrs.iter().map(|addr| self.remove(*addr, context)).sum();
         CommandResult::Freed { allocations: addrs.len() as u64, bytes }
     }
 
-    /// Removes an allocation with its name and lease. Its memory is free after its references and a quarantine.
-    pub(crate) fn remove(&mut self, addr: u64, quarantine_ms: Option<u64>, context: &mut ApplyContext) -> u64 {
+    /// Removes an allocation with its name and lease. Its memory is free after its references.
+    pub(crate) fn remove(&mut self, addr: u64, context: &mut ApplyContext) -> u64 {
         let allocation = self.allocations.remove(&addr).expect("the allocation was found");
         if let Some(name) = &allocation.name {
             self.names.remove(name);
@@ -264,27 +263,12 @@ impl MetadataState {
         }
         self.requested_bytes -= allocation.size;
         self.text_bytes -= size::of_texts(allocation.name.as_ref(), &allocation.labels);
-        let (capacity, quarantine_ms) = (allocation.capacity, quarantine_ms.unwrap_or(0));
+        let capacity = allocation.capacity;
         match self.retained.get_mut(&addr) {
-            Some(retained) => retained.freed = Some(Freed { capacity, quarantine_ms }),
-            None => self.reclaim(Run { addr, capacity }, quarantine_ms),
+            Some(retained) => retained.freed = Some(capacity),
+            None => self.allocator.free(Run { addr, capacity }),
         }
         allocation.size
-    }
-
-    /// Makes memory free, at once or after a quarantine.
-    pub(crate) fn reclaim(&mut self, run: Run, quarantine_ms: u64) {
-        if quarantine_ms == 0 {
-            return self.allocator.free(run);
-        }
-        let until_ms = self.deadline_in(quarantine_ms);
-        self.quarantine.insert(run.addr, (run.capacity, until_ms));
-        self.expiries.insert((until_ms, Expiry::Quarantine(run.addr)));
-    }
-
-    pub(crate) fn end_quarantine(&mut self, addr: u64) {
-        let (capacity, _) = self.quarantine.remove(&addr).expect("the range is quarantined");
-        self.allocator.free(Run { addr, capacity });
     }
 
     /// Changes the owner of an allocation.

@@ -18,7 +18,6 @@ pub(crate) const K_BYTES: u64 = 64 << 10;
 pub(crate) struct Harness {
     pub(crate) state: MetadataState,
     pub(crate) now_ms: u64,
-    pub(crate) quarantine_ms: u64,
     last: ApplyResult,
     random: u128,
 }
@@ -26,13 +25,13 @@ pub(crate) struct Harness {
 impl Harness {
     pub(crate) fn new() -> Harness {
         let state = MetadataState::new(Space::new(K_BYTES, 3).unwrap());
-        Harness { state, now_ms: 1000, quarantine_ms: 0, last: ApplyResult::default(), random: 1 }
+        Harness { state, now_ms: 1000, last: ApplyResult::default(), random: 1 }
     }
 
     pub(crate) fn apply(&mut self, request: Option<CommandRequest>) {
         self.random += 1;
         let random = Uuid::from_u128(self.random);
-        let stamp = Stamp { now_ms: self.now_ms, random, quarantine_ms: self.quarantine_ms, spread: false };
+        let stamp = Stamp { now_ms: self.now_ms, random, spread: false };
         self.last = self.state.apply(self.state.index() + 1, Entry { stamp, request });
         self.state.assert_invariants();
     }

@@ -604,8 +604,8 @@ pub struct SpaceReport {
     pub requested: u64,
     /// Bytes reserved for them, rounded to whole units.
     pub allocated: u64,
-    /// Freed bytes that are still mapped, or in quarantine.
-    pub quarantined: u64,
+    /// Freed bytes that are still mapped.
+    pub retained: u64,
     /// Size of the largest free range.
     pub largest_free: u64,
     /// Number of allocations.

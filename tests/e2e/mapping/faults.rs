@@ -18,7 +18,7 @@ fn short_lease() -> Setup {
 
 /// One server that reuses freed memory at once.
 pub(super) fn setup_of_one_server() -> Setup {
-    Setup::new(1, "1MiB").with("[mapping]\nlease = \"60s\"\n[metadata]\nquarantine = \"off\"")
+    Setup::new(1, "1MiB").with("[mapping]\nlease = \"60s\"")
 }
 
 #[test]

@@ -33,11 +33,6 @@ fn expire(cluster: &Cluster, id: &str) {
     wait_until("the lease has run out", || json_of(cluster, 0, &["stat"])["leases"] == 0);
 }
 
-/// Waits until the memory of expired leases can be allocated again.
-fn wait_for_quarantine(client: &Client) {
-    wait_until("the quarantine has ended", || client.space_report().expect("a report").quarantined == 0);
-}
-
 #[test]
 fn leased_memory_is_usable_until_the_release() {
     let cluster = Setup::new(1, &(2 * K).to_string()).start_servers();
@@ -132,7 +127,6 @@ fn memory_is_free_again_after_its_leases_expire() {
     rejection(&cluster, 73, "full", &["lease", "1", "5s"]);
     expire(&cluster, text(&whole, "lease"));
     let client = cluster.client();
-    wait_for_quarantine(&client);
 
     // Allocations of many sizes leave one contiguous range when all of them have expired, in any order.
     let session = client.session().expect("a session");
@@ -144,7 +138,6 @@ fn memory_is_free_again_after_its_leases_expire() {
         session.renew(piece.lease.as_ref().expect("it has one").id, 1).expect("it lives");
     }
     wait_until("all have ended", || client.space_report().expect("a report").leases == 0);
-    wait_for_quarantine(&client);
     let report = client.space_report().expect("a report");
     assert_eq!((report.allocated, report.largest_free), (0, 2 * K), "{report:?}");
     let whole = session.allocate(spec(2 * K)).expect("it is one piece");
@@ -163,7 +156,6 @@ fn a_new_holder_gets_zeroed_memory() {
     cluster.ok(&["lease", "set", text(&before, "lease"), "--file", path.to_str().expect("text")]);
     assert!(client.read_vec(0, 2 * K).expect("it is read") == secret);
     expire(&cluster, text(&before, "lease"));
-    wait_for_quarantine(&client);
     let after = lease(&cluster, 2 * K);
     assert_eq!(after["addr"], before["addr"]);
     assert!(number(&after, "fence") > number(&before, "fence"));
@@ -186,7 +178,6 @@ fn a_holder_frozen_past_its_deadline_cannot_write() {
     holder.send(format!("{write}\n").as_bytes());
 
     wait_until("the lease has run out", || client.allocations().expect("the table").is_empty());
-    wait_for_quarantine(&client);
     let next = lease(&cluster, 2 * K);
     assert_eq!(next["addr"], allocation["addr"]);
     cluster.ok(&["lease", "set", text(&next, "lease"), &"n".repeat(100)]);

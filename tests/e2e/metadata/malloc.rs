@@ -89,7 +89,7 @@ fn in_parallel(
 /// Checks that `mcomp stat` reports all memory as free, in one range.
 fn check_all_free(cluster: &Cluster) {
     let stat = json_of(cluster, 0, &["stat"]);
-    for (field, value) in [("allocated", 0), ("requested", 0), ("allocations", 0), ("quarantined", 0)] {
+    for (field, value) in [("allocated", 0), ("requested", 0), ("allocations", 0), ("retained", 0)] {
         assert_eq!(number(&stat, field), value, "{stat}");
     }
     assert_eq!(stat["largest_free"], stat["size"], "{stat}");

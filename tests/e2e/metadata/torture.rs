@@ -148,7 +148,6 @@ fn metadata_stays_consistent_under_random_faults() {
     assert_eq!(client.locks().expect("the locks"), []);
     json_of(&cluster, 0, &["gc", "--yes"]);
     assert_eq!(client.allocations().expect("the table"), [], "all memory of dead clients is freed");
-    wait_until("the quarantine has ended", || client.space_report().is_ok_and(|report| report.quarantined == 0));
     let report = client.space_report().expect("a report");
     assert_eq!((report.allocated, report.largest_free), (0, report.size), "{report:?}");
 }

@@ -204,7 +204,7 @@ fn allocate_in(session: &Session, block: u64, size: u64) -> Allocation {
         if allocation.addr / BLOCK == block {
             return allocation;
         }
-        // Expired and released leases are quarantined for a moment.
+        // The earlier lease may not have expired yet.
         assert!(Instant::now() < deadline, "{allocation:?} is not in block {block}");
         session.free(allocation.addr, None).expect("it is there");
     }

@@ -130,7 +130,7 @@ pub fn peer_message_seeds() -> Vec<Seed> {
 fn a_conversation() -> Vec<(u32, u32, PeerMessage)> {
     let compaction = Compaction { log_bytes: 200, kept_entries: 0 };
     let node = |id: u32| {
-        let settings = NodeConfig { id, space: space(), quarantine_ms: 0, spread: false, compaction, unix_ms: 0 };
+        let settings = NodeConfig { id, space: space(), spread: false, compaction, unix_ms: 0 };
         let mut random = fastrand::Rng::with_seed(id.into());
         Node::new(settings, Recovered::default(), Box::new(move || random.u128(..))).expect("a node")
     };
@@ -352,7 +352,7 @@ fn a_story() -> Vec<(&'static str, Entry)> {
         ),
     ];
     let entries = (1..).zip(story).map(|(at, (name, session, command))| {
-        let stamp = Stamp { now_ms: at * 50, random: id(at.into()), quarantine_ms: 100, spread: at % 2 == 0 };
+        let stamp = Stamp { now_ms: at * 50, random: id(at.into()), spread: at % 2 == 0 };
         let number = if command.may_wait() { FIRST_WAIT + at } else { at };
         let request = Some(CommandRequest { session: id(session), number, acked_up_to: at - 1, command, nonce: 0 });
         (name, Entry { stamp, request })

@@ -57,7 +57,7 @@ pub fn raft_node_seeds() -> Vec<Seed> {
 /// Server 0 of three. Depending on `choice`, its log has entries, a snapshot, or nothing.
 fn node(choice: u8) -> Node {
     let compaction = Compaction { log_bytes: 200, kept_entries: 1 };
-    let config = NodeConfig { id: 0, space: space(), quarantine_ms: 0, spread: false, compaction, unix_ms: 0 };
+    let config = NodeConfig { id: 0, space: space(), spread: false, compaction, unix_ms: 0 };
     let entries = (1..=5).map(|index| entry(index, index / 3 + 1)).collect();
     let hard_state = HardState { term: 2, vote: 2, commit: 4 };
     let recovered = match choice % 4 {

@@ -347,7 +347,7 @@ impl Cluster {
         let (id, n) = (at as u32, self.servers.len() as u32);
         let space = Space::new(64 << 10, n).expect("a small space");
         let compaction = Compaction { log_bytes: 3000, kept_entries: 5 };
-        let settings = NodeConfig { id, space, quarantine_ms: 100, spread: false, compaction, unix_ms: 0 };
+        let settings = NodeConfig { id, space, spread: false, compaction, unix_ms: 0 };
         let mut random = Rng::with_seed(self.rng.u64(..));
         let server = &mut self.servers[at];
         let node = Node::new(settings, server.disk.content(), Box::new(move || random.u128(..)));

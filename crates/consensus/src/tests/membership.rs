@@ -67,8 +67,7 @@ impl Cluster {
     fn start(&mut self, at: usize) {
         let Machine { server, listed, disk, .. } = &self.machines[at];
         let space = Space::new(4096, *listed).unwrap();
-        let config =
-            NodeConfig { id: *server, space, quarantine_ms: 0, spread: false, compaction: self.compaction, unix_ms: 0 };
+        let config = NodeConfig { id: *server, space, spread: false, compaction: self.compaction, unix_ms: 0 };
         let mut number = at as u128 * 1_000_003 + u128::from(self.now_ms);
         let random = move || {
             number = number.wrapping_mul(0x5851_f42d_4c95_7f2d_1405_7b7e_f767_814f).wrapping_add(1);

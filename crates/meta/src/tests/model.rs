@@ -80,7 +80,7 @@ const TTL_MS: u64 = 2500;
 
 impl Model {
     fn new() -> Model {
-        let mut harness = Harness { quarantine_ms: 50, ..Harness::new() };
+        let mut harness = Harness::new();
         let clients = (0..4).map(|_| (harness.open(TTL_MS), harness.now_ms + TTL_MS)).collect();
         Model { harness, clients, last: vec![None; 4], allocations: BTreeMap::new(), locks: BTreeMap::new(), fence: 0 }
     }

@@ -7,7 +7,6 @@
 //! |---|---|
 //! | `cluster N` | starts again with N servers of 64K each; without it there are 4 |
 //! | `wait TIME` | lets time pass; what ends meanwhile is listed with its time |
-//! | `quarantine TIME` | sets the quarantine of memory whose lease expires |
 //! | `CLIENT open TIME` | opens a session that expires after TIME without heartbeats |
 //! | `CLIENT keep-alive`, `close`, `report-copy`, `free-orphans` | |
 //! | `CLIENT alloc SIZE` | options: `name=N lease=TIME shared avoid=0,1 label=KEY:VALUE` |
@@ -56,7 +55,6 @@ fn scripts_leave_their_traces() {
 struct Runner {
     state: MetadataState,
     now_ms: u64,
-    quarantine_ms: u64,
     /// Index of the last entry before a server stopped.
     stopped_at: u64,
     clients: BTreeMap<String, Client>,
@@ -77,7 +75,7 @@ impl Runner {
     fn new(servers: u32) -> Runner {
         let state = MetadataState::new(Space::new(64 << 10, servers).expect("a valid space"));
         let (clients, leases) = (BTreeMap::new(), Vec::new());
-        Runner { state, now_ms: 0, quarantine_ms: 0, stopped_at: 0, clients, leases, random: 0 }
+        Runner { state, now_ms: 0, stopped_at: 0, clients, leases, random: 0 }
     }
 
     fn run(&mut self, command: &str) -> Vec<String> {
@@ -85,10 +83,6 @@ impl Runner {
         let trace = match words.at(0) {
             "cluster" => {
                 *self = Runner::new(number(words.at(1)) as u32);
-                Vec::new()
-            }
-            "quarantine" => {
-                self.quarantine_ms = time(words.at(1));
                 Vec::new()
             }
             "stop" => {
@@ -117,7 +111,7 @@ impl Runner {
     fn apply(&mut self, request: Option<CommandRequest>) -> Vec<String> {
         self.random += 1;
         let random = Uuid::from_u128(self.random);
-        let stamp = Stamp { now_ms: self.now_ms, random, quarantine_ms: self.quarantine_ms, spread: false };
+        let stamp = Stamp { now_ms: self.now_ms, random, spread: false };
         let key = request.as_ref().map(CommandKey::of);
         let result = self.state.apply(self.state.index() + 1, Entry { stamp, request });
         self.state.assert_invariants();

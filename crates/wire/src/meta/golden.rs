@@ -182,7 +182,7 @@ fn golden_found() {
         size: 300,
         requested: 1,
         allocated: 2,
-        quarantined: 3,
+        retained: 3,
         largest_free: 4,
         allocations: 5,
         leases: 6,

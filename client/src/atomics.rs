@@ -1,7 +1,7 @@
 //! Atomic operations on integers of 8 and 16 bytes, little-endian in memory.
 
 use mcomp_net::CallError;
-use mcomp_wire::{AtomicOp, AtomicReply, Cas16Reply, Malformed, Request};
+use mcomp_wire::{AtomicOp, AtomicReply, Cas16Reply, Malformed, Request, ServerRange};
 
 use crate::request::OutgoingRequest;
 use crate::{Cluster, Error};
@@ -37,7 +37,7 @@ impl Cluster {
 
     /// Like [`Cluster::compare_exchange`] for 16 bytes. `addr` is a multiple of 16.
     pub fn compare_exchange_16(&self, addr: u64, expected: u128, new: u128) -> Result<Exchanged16, Error> {
-        let server = self.server_of_atomic(addr, 16)?;
+        let ServerRange { server, addr, .. } = self.locate_atomic(addr, 16)?;
         self.call(server, OutgoingRequest::new(0, Request::Cas16 { addr, expected, new }), |body| {
             let reply = Cas16Reply::parse(body).map_err(|error| self.malformed_reply(server, error))?;
             Ok(Exchanged16 { swapped: reply.applied, previous: reply.previous })
@@ -84,18 +84,18 @@ impl Cluster {
     }
 
     fn call_atomic(&self, addr: u64, op: AtomicOp, operand: u64, expected: u64) -> Result<AtomicReply, Error> {
-        let server = self.server_of_atomic(addr, 8)?;
+        let ServerRange { server, addr, .. } = self.locate_atomic(addr, 8)?;
         let request = OutgoingRequest::new(0, Request::Atomic { addr, op, operand, expected });
         self.call(server, request, |body| AtomicReply::parse(body).map_err(|error| self.malformed_reply(server, error)))
     }
 
-    /// Home server of an aligned integer. Servers hold whole blocks, so no integer spans two.
-    pub(crate) fn server_of_atomic(&self, addr: u64, align: u64) -> Result<u32, Error> {
+    /// Home server and address of an aligned integer. Servers hold whole blocks, so no integer spans two.
+    pub(crate) fn locate_atomic(&self, addr: u64, align: u64) -> Result<ServerRange, Error> {
         let range = self.check_range(addr, align)?;
-        if !addr.is_multiple_of(align) {
+        if !range.addr().is_multiple_of(align) {
             return Err(Error::Unaligned { addr, align });
         }
-        Ok((range.addr() / self.space().k()) as u32)
+        Ok(ServerRange { server: (range.addr() / self.space().k()) as u32, addr: range.addr(), len: align })
     }
 
     fn malformed_reply(&self, server: u32, error: Malformed) -> Error {

@@ -26,7 +26,7 @@ impl Cluster {
         if parties == 0 {
             return Err(Error::Usage("a barrier for 0 parties never opens: use at least 1".to_owned()));
         }
-        Ok(Barrier { cluster: self.clone(), home: self.server_of_atomic(addr, 8)?, addr, parties: parties.into() })
+        Ok(Barrier { cluster: self.clone(), home: self.locate_atomic(addr, 8)?.server, addr, parties: parties.into() })
     }
 }
 

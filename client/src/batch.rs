@@ -14,9 +14,11 @@ use crate::transfer::{OnFailure, run_pipelines};
 use crate::{Cluster, Error, Exchanged, Exchanged16};
 
 use frame::{BatchFrame, Frames, LargeWrite, RetryPart, WriteData};
+use handles::BatchHandles;
 use progress::BatchProgress;
 
 mod frame;
+mod handles;
 mod progress;
 
 /// Items for which a batch reserves memory at first.
@@ -42,7 +44,7 @@ const MAX_COPIED_WRITE: usize = 256;
 /// ```
 #[derive(Debug)]
 pub struct Batch<'a> {
-    cluster: &'a Cluster,
+    handles: BatchHandles<'a>,
     frames: Frames<'a>,
     progress: BatchProgress<'a>,
 }
@@ -70,11 +72,21 @@ pub enum BatchOutcome {
 impl Cluster {
     /// Creates an empty batch.
     pub fn batch(&self) -> Batch<'_> {
-        Batch { cluster: self, frames: Frames::default(), progress: BatchProgress::default() }
+        Batch { handles: BatchHandles::new(self), frames: Frames::default(), progress: BatchProgress::default() }
     }
 }
 
 impl<'a> Batch<'a> {
+    /// Lets the next items use the addresses of `handle`, which may also be the whole cluster. So one round trip can serve
+    /// many allocations. An item fails if its allocation has ended.
+    ///
+    /// All items have the fencing token of the cluster that has made the batch. If that is a handle too, they all fail after
+    /// the end of its allocation.
+    pub fn on(&mut self, handle: &Cluster) -> &mut Self {
+        self.handles.select(handle);
+        self
+    }
+
     /// Adds a read. Its result is [`BatchOutcome::Bytes`].
     pub fn read(&mut self, addr: u64, len: u64) -> &mut Self {
         let range = self.check_range(addr, len);
@@ -101,18 +113,22 @@ impl<'a> Batch<'a> {
             return self.add_large_write(addr, data.into());
         }
         let range = self.check_range(addr, data.len() as u64);
+        let first = range.as_ref().map_or(0, |range| range.addr());
         self.add(range, BatchOutcome::Done, &mut [], MAX_PART, |part| {
-            let at = (part.addr - addr) as usize;
+            let at = (part.addr - first) as usize;
             Request::Write { addr: part.addr, data: &data[at..][..part.len as usize] }
         })
     }
 
     fn add_large_write(&mut self, addr: u64, data: WriteData<'a>) -> &mut Self {
         let range = self.check_range(addr, data.as_slice().len() as u64);
+        let first = range.as_ref().map_or(0, |range| range.addr());
         self.add_parts(range, BatchOutcome::Done, &mut [], MAX_PART, |frames, item, part| {
-            let at = (part.addr - addr) as usize;
+            let at = (part.addr - first) as usize;
             let write = LargeWrite::new(part.addr, &data, at..at + part.len as usize);
-            frames.frame_for(part.server, &write.request()).push_large(item, write);
+            let frame = frames.frame_for(part.server, &write.request());
+            frame.push_large(item, write);
+            frame
         })
     }
 
@@ -131,7 +147,7 @@ impl<'a> Batch<'a> {
             return self.compare_exchange(addr, 0, operand);
         }
         let range = self.check_aligned(addr, 8);
-        let atomic = |_| Request::Atomic { addr, op, operand, expected: 0 };
+        let atomic = |ServerRange { addr, .. }| Request::Atomic { addr, op, operand, expected: 0 };
         self.add(range, BatchOutcome::Previous(0), &mut [], MAX_PART, atomic)
     }
 
@@ -140,14 +156,19 @@ impl<'a> Batch<'a> {
         let range = self.check_aligned(addr, 8);
         let exchanged = BatchOutcome::Exchanged(Exchanged { swapped: false, previous: 0 });
         let op = AtomicOp::CompareExchange;
-        self.add(range, exchanged, &mut [], MAX_PART, |_| Request::Atomic { addr, op, operand: new, expected })
+        self.add(range, exchanged, &mut [], MAX_PART, |ServerRange { addr, .. }| Request::Atomic {
+            addr,
+            op,
+            operand: new,
+            expected,
+        })
     }
 
     /// Adds a compare-exchange of 16 bytes. Its result is [`BatchOutcome::Exchanged16`].
     pub fn compare_exchange_16(&mut self, addr: u64, expected: u128, new: u128) -> &mut Self {
         let range = self.check_aligned(addr, 16);
         let exchanged = BatchOutcome::Exchanged16(Exchanged16 { swapped: false, previous: 0 });
-        self.add(range, exchanged, &mut [], MAX_PART, |_| Request::Cas16 { addr, expected, new })
+        self.add(range, exchanged, &mut [], MAX_PART, |ServerRange { addr, .. }| Request::Cas16 { addr, expected, new })
     }
 
     /// Number of items.
@@ -162,21 +183,20 @@ impl<'a> Batch<'a> {
 
     /// Sends all items, waits for them, and returns their results in the order in which they were added.
     pub fn run(self) -> Vec<Result<BatchOutcome, Error>> {
-        let Batch { cluster, frames, mut progress } = self;
+        let Batch { handles, frames, mut progress } = self;
+        let cluster = handles.of_batch();
         let reconnect_epoch = match cluster.reconnect_epoch() {
             Ok(reconnect_epoch) => reconnect_epoch,
-            Err(error) => return (0..progress.len()).map(|_| Err(error.clone())).collect(),
+            Err(error) => return progress.fail_all(&error),
         };
         let mut frames = frames.by_server();
         if cluster.replicas() > 1 {
-            run_replicated(cluster, &frames, &mut progress);
+            run_replicated(&handles, &frames, &mut progress);
             return progress.finish(cluster);
         }
-        if !cluster.has_fence() {
-            read_local(cluster, &mut frames, &mut progress);
-            if let Err(error) = cluster.check_epoch(reconnect_epoch) {
-                return (0..progress.len()).map(|_| Err(error.clone())).collect();
-            }
+        read_local(&handles, &mut frames, &mut progress);
+        if let Err(error) = cluster.check_epoch(reconnect_epoch) {
+            return progress.fail_all(&error);
         }
         if let [frame] = &frames[..] {
             // Most batches are one frame.
@@ -214,13 +234,13 @@ impl<'a> Batch<'a> {
 
     #[inline]
     fn check_range(&self, addr: u64, len: u64) -> Result<AddressRange, Error> {
-        Ok(self.cluster.space().check(addr, len)?)
+        self.handles.locate(addr, len)
     }
 
     /// Checks the address of an atomic of `align` bytes.
     fn check_aligned(&self, addr: u64, align: u64) -> Result<AddressRange, Error> {
         let range = self.check_range(addr, align)?;
-        if addr.is_multiple_of(align) { Ok(range) } else { Err(Error::Unaligned { addr, align }) }
+        if range.addr().is_multiple_of(align) { Ok(range) } else { Err(Error::Unaligned { addr, align }) }
     }
 
     /// Adds an item, split into requests for at most `max_len` bytes each. `outcome` is the result of a successful item;
@@ -237,11 +257,13 @@ impl<'a> Batch<'a> {
         let first = range.as_ref().map_or(0, |range| range.addr());
         self.add_parts(range, outcome, buffer, max_len, |frames, item, part| {
             let request = request(part);
-            frames.frame_for(part.server, &request).push(item, (part.addr - first) as usize, &request);
+            let frame = frames.frame_for(part.server, &request);
+            frame.push(item, (part.addr - first) as usize, &request);
+            frame
         })
     }
 
-    /// Adds an item whose parts are put into frames by `push`. An item with an error is not sent.
+    /// Adds an item whose parts are put into frames by `push`, which returns the frame. An item with an error is not sent.
     #[inline(always)]
     fn add_parts(
         &mut self,
@@ -249,13 +271,16 @@ impl<'a> Batch<'a> {
         outcome: BatchOutcome,
         buffer: &'a mut [u8],
         max_len: u64,
-        push: impl Fn(&mut Frames<'a>, usize, ServerRange),
+        push: impl for<'f> Fn(&'f mut Frames<'a>, usize, ServerRange) -> &'f mut BatchFrame<'a>,
     ) -> &mut Self {
         match range {
             Ok(range) => {
                 let item = self.progress.add(outcome, range.len(), buffer);
                 for part in range.pieces(max_len) {
-                    push(&mut self.frames, item, part);
+                    let frame = push(&mut self.frames, item, part);
+                    if let Some((index, generation)) = self.handles.selected() {
+                        frame.set_handle_of_last(index, generation);
+                    }
                     self.progress.expect_part();
                 }
             }
@@ -271,12 +296,12 @@ fn read_of(part: ServerRange) -> Request<'static> {
 }
 
 /// Executes reads with segments on this machine, and removes the frames that are complete then.
-fn read_local(cluster: &Cluster, frames: &mut Vec<BatchFrame<'_>>, progress: &mut BatchProgress<'_>) {
+fn read_local(handles: &BatchHandles<'_>, frames: &mut Vec<BatchFrame<'_>>, progress: &mut BatchProgress<'_>) {
     // A server with a frame that is not complete. Its later frames must wait.
     let mut waits_for = None;
     frames.retain_mut(|frame| {
         let server = frame.server();
-        if waits_for != Some(server) && !frame.read_local(cluster.pool(server), progress) {
+        if waits_for != Some(server) && !frame.read_local(handles, progress) {
             waits_for = Some(server);
         }
         waits_for == Some(server)
@@ -284,7 +309,8 @@ fn read_local(cluster: &Cluster, frames: &mut Vec<BatchFrame<'_>>, progress: &mu
 }
 
 /// Sends the frames to replicas, one after the other. Then sends the items that need another replica, each on its own.
-fn run_replicated(cluster: &Cluster, frames: &[BatchFrame<'_>], progress: &mut BatchProgress<'_>) {
+fn run_replicated(handles: &BatchHandles<'_>, frames: &[BatchFrame<'_>], progress: &mut BatchProgress<'_>) {
+    let cluster = handles.of_batch();
     for frame in frames {
         let (home, label) = (frame.server(), cluster.pool(frame.server()).label());
         let mut request = frame.request(0);
@@ -309,7 +335,8 @@ fn run_replicated(cluster: &Cluster, frames: &[BatchFrame<'_>], progress: &mut B
                 continue;
             }
             let may_be_done = may_be_done || status == Status::Unknown;
-            let result = cluster.call_replicas(home, request, may_be_done, &mut |_, _, body: &[u8]| {
+            let handle = handles.get(frame.handle_of(index));
+            let result = handle.call_replicas(home, request, may_be_done, &mut |_, _, body: &[u8]| {
                 reply.extend_from_slice(body);
                 Ok(())
             });

@@ -9,11 +9,12 @@ use mcomp_config::Config;
 use mcomp_net::Cancellation;
 use mcomp_process::PerProcess;
 use mcomp_wire::control::Welcome;
-use mcomp_wire::meta::Fence;
-use mcomp_wire::{AddressRange, Request, ServerRange, Space, limits};
+use mcomp_wire::meta::{Allocation, Fence};
+use mcomp_wire::{AddressRange, Generation, Request, ServerRange, Space, limits};
 
 use crate::added_servers::{AddedServers, RefreshLimiter};
-use crate::connection::SessionConnection;
+use crate::connection::{RequestPrefix, SessionConnection};
+use crate::handle::Handle;
 use crate::metadata_pool::MetadataPool;
 use crate::pipeline::Pipeline;
 use crate::pool::{Pool, PooledConnection};
@@ -36,6 +37,8 @@ const LONG_WRITE_PART: u64 = 512 << 10;
 /// Clones share their connections. All methods may be called from many threads at once. Addresses and lengths are in bytes;
 /// the first address is 0, the last one [`Cluster::size`] - 1. Calls for zero bytes do nothing.
 ///
+/// A *handle* from [`Cluster::open`] is a `Cluster` too. Its addresses are offsets in one allocation.
+///
 /// # Errors
 ///
 /// Each call may return every kind of [`Error`]. Its documentation says what to do. In particular:
@@ -51,6 +54,12 @@ pub struct Cluster {
     pinned_epoch: Option<u32>,
     /// Fencing token that all requests for memory carry.
     fence: Option<Fence>,
+    /// The allocation to which all requests for memory belong.
+    handle: Option<Arc<Handle>>,
+    /// The memory in which the addresses of calls are counted.
+    bounds: AddressRange,
+    /// `fence` and the generation of `handle`, as requests carry them.
+    prefix: RequestPrefix,
 }
 
 #[derive(Debug)]
@@ -82,7 +91,72 @@ impl Cluster {
         options.check()?;
         let (space, replicas) = (options.space, options.replicas);
         let servers = PerProcess::new(Servers::new(options)?);
-        Ok(Cluster { inner: Arc::new(Inner { space, replicas, servers }), pinned_epoch: None, fence: None })
+        Ok(Cluster::of(Arc::new(Inner { space, replicas, servers })))
+    }
+
+    fn of(inner: Arc<Inner>) -> Cluster {
+        let (bounds, prefix) = (inner.space.whole(), RequestPrefix::default());
+        Cluster { inner, pinned_epoch: None, fence: None, handle: None, bounds, prefix }
+    }
+
+    /// Returns a handle for an allocation, as [`Cluster::open`] does for a name. It sends no message.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Options`]: the allocation is on a server that mcomp.cfg does not list.
+    pub fn open_allocation(&self, allocation: &Allocation) -> Result<Cluster, Error> {
+        let whole = self.whole();
+        if allocation.generation == 0 || allocation.size > allocation.capacity {
+            return Err(Error::Usage(format!("no server has returned this allocation: {allocation:?}")));
+        }
+        self.check_listed(allocation)?;
+        let bounds = self.space().check(allocation.addr, allocation.size)?;
+        let handle = Some(Arc::new(Handle::new(allocation.clone(), self.space().k())));
+        Ok(Cluster { handle, bounds, ..whole.pin_epoch()? }.with_fence(self.fence))
+    }
+
+    /// Rejects memory of a server that was added after mcomp.cfg was written.
+    pub(crate) fn check_listed(&self, allocation: &Allocation) -> Result<(), Error> {
+        let (server, addr) = (*allocation.servers(self.space().k()).end(), allocation.addr);
+        if server < self.space().n() {
+            return Ok(());
+        }
+        Err(Error::Options(format!(
+            "the allocation at {addr} is on server {server}, which was added after this mcomp.cfg was written: add it there"
+        )))
+    }
+
+    /// The allocation of a handle, as it was when it was opened.
+    pub fn allocation(&self) -> Option<&Allocation> {
+        self.handle.as_deref().map(Handle::allocation)
+    }
+
+    /// Address in the cluster of this handle's address 0. Without an allocation it is 0.
+    pub fn base(&self) -> u64 {
+        self.bounds.addr()
+    }
+
+    /// The whole address space. It keeps the fencing token of this handle.
+    pub(crate) fn whole(&self) -> Cluster {
+        Cluster::of(Arc::clone(&self.inner)).with_fence(self.fence)
+    }
+
+    #[inline]
+    pub(crate) fn handle(&self) -> Option<&Handle> {
+        self.handle.as_deref()
+    }
+
+    /// Generation that all requests for memory carry.
+    pub(crate) fn generation(&self) -> Option<Generation> {
+        Generation::new(self.allocation()?.generation)
+    }
+
+    /// Rejects a handle of another client for a call that uses both. Its addresses may be those of another cluster.
+    pub(crate) fn check_same_client(&self, other: &Cluster) -> Result<(), Error> {
+        match Arc::ptr_eq(&self.inner, &other.inner) {
+            true => Ok(()),
+            false => Err(Error::Usage("the handle belongs to another client: open it with this one".to_owned())),
+        }
     }
 
     /// Servers with the connections of this process.
@@ -111,9 +185,9 @@ impl Cluster {
         self.inner.replicas
     }
 
-    /// Size of the address space in bytes.
+    /// Size of the address space in bytes, or of the allocation of a handle.
     pub fn size(&self) -> u64 {
-        self.inner.space.size()
+        self.bounds.len()
     }
 
     /// Writes `data` to `addr`.
@@ -121,7 +195,12 @@ impl Cluster {
         let range = self.check_range(addr, data.len() as u64)?;
         let is_split = data.len() as u64 > MAX_PART || self.replicas() > 1;
         let max_len = if is_split { LONG_WRITE_PART } else { MAX_PART };
-        self.call_parts(range, max_len, |part| OutgoingRequest::new(0, write_of(part, addr, data)), |_, _| Ok(()))
+        self.call_parts(
+            range,
+            max_len,
+            |part| OutgoingRequest::new(0, write_of(part, range.addr(), data)),
+            |_, _| Ok(()),
+        )
     }
 
     /// Writes `byte` to each of the `len` bytes from `addr` on.
@@ -145,9 +224,9 @@ impl Cluster {
         let range = self.check_range(addr, data.len() as u64)?;
         let mut first = None;
         let make = |part: ServerRange| {
-            let at = (part.addr - addr) as usize;
+            let at = (part.addr - range.addr()) as usize;
             let data = &data[at..at + part.len as usize];
-            OutgoingRequest::new(part.addr, Request::Compare { addr: part.addr, data })
+            OutgoingRequest::new(addr + at as u64, Request::Compare { addr: part.addr, data })
         };
         self.call_parts(range, MAX_PART, make, |tag, body| {
             let index = u64_of(body);
@@ -179,7 +258,7 @@ impl Cluster {
         Ok(whole.finalize())
     }
 
-    /// Checks that a range is in the address space, and that the memory was not restored.
+    /// Checks the range of a call, and that the memory was not restored. Returns its addresses in the cluster.
     pub(crate) fn check_range(&self, addr: u64, len: u64) -> Result<AddressRange, Error> {
         Ok(self.check_range_and_epoch(addr, len)?.0)
     }
@@ -188,7 +267,17 @@ impl Cluster {
     #[inline]
     pub(crate) fn check_range_and_epoch(&self, addr: u64, len: u64) -> Result<(AddressRange, u32), Error> {
         let reconnect_epoch = self.reconnect_epoch()?;
-        Ok((self.inner.space.check(addr, len)?, reconnect_epoch))
+        Ok((self.locate(addr, len)?, reconnect_epoch))
+    }
+
+    /// Converts the range of a call to addresses in the cluster. A handle first waits until that memory is ready.
+    #[inline(always)]
+    pub(crate) fn locate(&self, addr: u64, len: u64) -> Result<AddressRange, Error> {
+        let range = self.bounds.part(addr, len)?;
+        if let Some(handle) = self.handle().filter(|handle| !handle.is_ready()) {
+            self.await_range(handle, range)?;
+        }
+        Ok(range)
     }
 
     /// Reconnect epoch for a call that begins. Fails after a restore, until the program reconnects.
@@ -201,13 +290,12 @@ impl Cluster {
 
     /// Returns a handle for the steps of one call. All steps fail after a reconnect.
     pub(crate) fn pin_epoch(&self) -> Result<Cluster, Error> {
-        let pinned_epoch = Some(self.reconnect_epoch()?);
-        Ok(Cluster { inner: Arc::clone(&self.inner), pinned_epoch, fence: self.fence })
+        Ok(Cluster { pinned_epoch: Some(self.reconnect_epoch()?), ..self.clone() })
     }
 
     /// Returns a handle whose requests for memory carry `fence`.
     pub(crate) fn with_fence(&self, fence: Option<Fence>) -> Cluster {
-        Cluster { inner: Arc::clone(&self.inner), pinned_epoch: self.pinned_epoch, fence }
+        Cluster { fence, prefix: RequestPrefix::new(fence, self.generation()), ..self.clone() }
     }
 
     /// Cancellation of all waits.
@@ -281,7 +369,7 @@ impl Cluster {
         let pool = self.pool(server);
         pool.cancellation().check_again()?;
         let mut connection = pool.checkout(reconnect_epoch)?;
-        connection.set_fence(self.fence);
+        connection.set_prefix(self.prefix);
         if !pool.is_epoch_checked() {
             self.check_same_cluster(pool, connection.welcome(), pool.timeout())?;
             let restore_epoch = connection.welcome().restore_epoch;

@@ -12,7 +12,7 @@ use mcomp_shm::Staging;
 use mcomp_wire::control::{self, Welcome, features};
 use mcomp_wire::meta::Fence;
 use mcomp_wire::replica::RetryId;
-use mcomp_wire::{Kind, Request, Status, flags, limits};
+use mcomp_wire::{Generation, Kind, Request, Status, flags, limits};
 use uuid::Uuid;
 
 use crate::health::now_ms;
@@ -37,8 +37,8 @@ const FRESH_MS: u64 = 100;
 pub(crate) struct SessionConnection {
     socket: Connection,
     session: Uuid,
-    /// Encoded fencing token that requests for memory carry.
-    fence: Option<[u8; Fence::LEN]>,
+    /// What all requests for memory carry.
+    prefix: RequestPrefix,
     /// Greatest clock that a replicated block has reported.
     block_clock: u64,
     last_id: u64,
@@ -50,6 +50,42 @@ pub(crate) struct SessionConnection {
     socket_timeout: Duration,
     idle_since_ms: u64,
     staging: StagingState,
+}
+
+/// The fencing token and the generation of requests, encoded.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct RequestPrefix {
+    /// Flags of the header that announce them.
+    flags: u16,
+    len: u8,
+    bytes: [u8; Fence::LEN + Generation::LEN],
+}
+
+impl RequestPrefix {
+    pub(crate) fn new(fence: Option<Fence>, generation: Option<Generation>) -> RequestPrefix {
+        let mut prefix = RequestPrefix::default();
+        fence.into_iter().for_each(|fence| prefix.push(flags::FENCED, &fence.emit()));
+        generation.into_iter().for_each(|generation| prefix.push(flags::OWNED, &generation.emit()));
+        prefix
+    }
+
+    fn push(&mut self, flag: u16, field: &[u8]) {
+        self.bytes[self.len.into()..][..field.len()].copy_from_slice(field);
+        self.len += field.len() as u8;
+        self.flags |= flag;
+    }
+
+    fn bytes(&self) -> &[u8] {
+        &self.bytes[..self.len.into()]
+    }
+
+    /// Appends the bytes. A copy of the whole array needs no call of `memcpy`.
+    #[inline]
+    fn emit(&self, out: &mut Vec<u8>) {
+        let end = out.len() + usize::from(self.len);
+        out.extend_from_slice(&self.bytes);
+        out.truncate(end);
+    }
 }
 
 /// Whether large writes use a staging buffer.
@@ -68,7 +104,7 @@ impl SessionConnection {
         SessionConnection {
             socket,
             session,
-            fence: None,
+            prefix: RequestPrefix::default(),
             block_clock: 0,
             // The handshake has id 1.
             last_id: 1,
@@ -115,10 +151,10 @@ impl SessionConnection {
         self.last_id
     }
 
-    /// Sets the fencing token of all further requests for memory.
+    /// Sets the fencing token and the generation of all further requests for memory.
     #[inline]
-    pub(crate) fn set_fence(&mut self, fence: Option<Fence>) {
-        self.fence = fence.map(Fence::emit);
+    pub(crate) fn set_prefix(&mut self, prefix: RequestPrefix) {
+        self.prefix = prefix;
     }
 
     /// Greatest clock that a replicated block has reported on this connection.
@@ -196,11 +232,8 @@ impl SessionConnection {
     fn send_frame(&mut self, id: u64, request: &OutgoingRequest<'_>) -> Result<(), CallError> {
         self.in_flight += 1;
         let mut header = self.socket.header(request.kind, id);
-        let fence = self.fence.filter(|_| request.kind.is_data());
-        if fence.is_some() {
-            header.flags |= flags::FENCED;
-        }
-        let fence = fence.as_ref().map_or(&[][..], |fence| fence);
+        let own = if request.kind.is_data() { self.prefix } else { RequestPrefix::default() };
+        header.flags |= own.flags;
         let retry_id = request.retry_id.filter(|_| request.kind.is_data()).map(RetryId::emit);
         if retry_id.is_some() {
             header.flags |= flags::RETRY_ID;
@@ -209,18 +242,18 @@ impl SessionConnection {
         let checksum = self.socket.handshake().checksum;
         if let Some((prefix, bytes)) = request.large_body() {
             self.flush()?;
-            let parts = [fence, retry_id, prefix.bytes(), bytes];
+            let parts = [own.bytes(), retry_id, prefix.bytes(), bytes];
             let sent = self.socket.send(header.for_parts(&parts, checksum), &parts);
             return self.track(sent);
         }
         if let Some(body) = request.body_parts() {
             self.flush()?;
-            let parts: Vec<&[u8]> = [fence, retry_id].into_iter().chain(body.iter()).collect();
+            let parts: Vec<&[u8]> = [own.bytes(), retry_id].into_iter().chain(body.iter()).collect();
             let sent = self.socket.send(header.for_parts(&parts, checksum), &parts);
             return self.track(sent);
         }
         let at = begin_frame(&mut self.send_buffer);
-        self.send_buffer.extend_from_slice(fence);
+        own.emit(&mut self.send_buffer);
         self.send_buffer.extend_from_slice(retry_id);
         request.emit(&mut self.send_buffer);
         self.socket.finish_frame(&mut self.send_buffer, at, header);

@@ -1,4 +1,4 @@
-//! Copies inside the address space.
+//! Copies inside the address space, and between allocations.
 
 use mcomp_wire::Request;
 
@@ -16,13 +16,28 @@ impl Cluster {
     /// time, and so does a copy between overlapping ranges of replicated memory. Writes by others during the copy may be
     /// copied or not.
     pub fn copy(&self, from: u64, to: u64, len: u64) -> Result<(), Error> {
-        let pinned = self.pin_epoch()?;
-        pinned.check_range(from, len)?;
-        pinned.check_range(to, len)?;
+        self.copy_into(from, self, to, len)
+    }
+
+    /// Like [`Cluster::copy`], from the address `from` of this handle to the address `to` of `target`. Each of the two may be
+    /// the whole cluster. The servers check both allocations, and the fencing token of `target`.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Usage`] unless both come from the same [`Cluster::connect`].
+    pub fn copy_into(&self, from: u64, target: &Cluster, to: u64, len: u64) -> Result<(), Error> {
+        self.check_same_client(target)?;
+        let (source, target) = (self.pin_epoch()?, target.pin_epoch()?);
+        let (from, to) = (source.check_range(from, len)?.addr(), target.check_range(to, len)?.addr());
+        // Equal addresses need no copy, unless one of two allocations there has ended.
+        if from == to && len > 0 && (source.handle().is_some() || target.handle().is_some()) {
+            let server = (from / self.space().k()) as u32;
+            return source.check_allocation(server, from).and_then(|()| target.check_allocation(server, to));
+        }
         let mut is_partly_done = false;
         for step in copy_steps(self.space().k(), self.max_change_len(), from, to, len) {
-            pinned.copy_step(step).map_err(|error| match is_partly_done {
-                true => self.pool(self.home_server(step.to)).label().partly_done(error),
+            source.copy_step(&target, step).map_err(|error| match is_partly_done {
+                true => self.pool(target.home_server(step.to - target.base())).label().partly_done(error),
                 false => error,
             })?;
             is_partly_done = true;
@@ -30,20 +45,23 @@ impl Cluster {
         Ok(())
     }
 
-    fn copy_step(&self, CopyStep { from, to, len }: CopyStep) -> Result<(), Error> {
-        let server = self.home_server(from);
+    fn copy_step(&self, target: &Cluster, CopyStep { from, to, len }: CopyStep) -> Result<(), Error> {
+        let (from_offset, to_offset) = (from - self.base(), to - target.base());
+        let server = self.home_server(from_offset);
         // A second replica that repeats such a copy would read bytes that the first one has already written.
         let is_unsafe_to_repeat = self.replicas() > 1 && from.abs_diff(to) < len;
-        if server == self.home_server(to) && !is_unsafe_to_repeat {
-            return self.call(server, OutgoingRequest::new(0, Request::Copy { from, to, len }), |_| Ok(()));
+        if server == target.home_server(to_offset) && !is_unsafe_to_repeat {
+            let copy = Request::Copy { from, to, len, source: self.generation() };
+            return target.call(server, OutgoingRequest::new(0, copy), |_| Ok(()));
         }
         let mut buffer = zeros(len)?;
-        self.read_at(from, &mut buffer)?;
-        self.write_at(to, &buffer)
+        self.read_at(from_offset, &mut buffer)?;
+        target.write_at(to_offset, &buffer)
     }
 
-    fn home_server(&self, addr: u64) -> u32 {
-        (addr / self.space().k()) as u32
+    /// Home server of an address of this handle.
+    pub(crate) fn home_server(&self, addr: u64) -> u32 {
+        ((self.base() + addr) / self.space().k()) as u32
     }
 }
 

@@ -35,14 +35,14 @@ use mcomp_wire::{FrameError, NewMemory, OutOfRange, Status};
 #[derive(Clone, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// The range is not in the address space. Fix the address or the length; nothing was sent.
+    /// The range is not in the address space, or not in the allocation of a handle. Fix the address or the length; nothing was sent.
     #[error("address {addr} + {len} bytes is outside the address space of {size} bytes (0..{size})")]
     OutOfRange {
         /// Requested address.
         addr: u64,
         /// Requested length in bytes.
         len: u64,
-        /// Size of the address space in bytes.
+        /// Size of the address space or of the allocation in bytes.
         size: u64,
     },
     /// The address of an atomic is not a multiple of its size. Fix the address; nothing was sent.
@@ -97,9 +97,9 @@ pub enum Error {
     /// and start again. All calls fail until then.
     #[error("server {} at {}: {}", .0.server, .0.address, .0.message)]
     StaleEpoch(Box<ServerError>),
-    /// [`Cluster::reconnect`](crate::Cluster::reconnect) was called during the call, so the call stopped. Repeat the call
-    /// if it still makes sense for the present memory.
-    #[error("the cluster was reconnected during this call: repeat the call if it still makes sense")]
+    /// [`Cluster::reconnect`](crate::Cluster::reconnect) was called during the call, or after its handle was opened. Open the
+    /// name again, and repeat the call if it still makes sense for the present memory.
+    #[error("the cluster was reconnected during this call, or after the allocation was opened: begin again")]
     Reconnected,
     /// A limit of the server is reached. Retry a little later; the call had no effect.
     #[error("server {} at {} is busy: {}", .0.server, .0.address, .0.message)]
@@ -136,6 +136,8 @@ pub enum Error {
     Rejected(Status, Box<ServerError>),
     /// The servers rejected a command or query about allocations, sessions, leases or locks. The status tells why: for
     /// example, [`Status::Locked`] after waiting for a lock in vain. The call had no effect.
+    ///
+    /// [`Status::NotFound`] from a [handle](crate::Cluster::open): its allocation has ended. Open the name again.
     #[error("{message}")]
     Metadata {
         /// Reason as a code.
@@ -319,6 +321,7 @@ impl From<Error> for io::Error {
             Error::Timeout(_) => io::ErrorKind::TimedOut,
             Error::Denied(_) => io::ErrorKind::PermissionDenied,
             Error::Torn(_) | Error::Corrupt(_) | Error::Protocol(_) => io::ErrorKind::InvalidData,
+            Error::Metadata { status: Status::NotFound, .. } => io::ErrorKind::NotFound,
             Error::Io { source, .. } => source.kind(),
             _ => io::ErrorKind::Other,
         };
@@ -360,6 +363,8 @@ impl ServerLabel {
             Status::Denied => Error::Denied(error),
             Status::Unavailable | Status::Stopping => Error::Unavailable(error),
             Status::Checksum => Error::Corrupt(error),
+            // All servers would say the same, so the text does not name this one.
+            Status::NotFound => Error::Metadata { status, message: error.message },
             Status::ResultLost | Status::Unknown | Status::RetryExpired => Error::Unknown(error),
             // The client checks and splits each request before sending it, so the two sides disagree about the rules.
             Status::Malformed

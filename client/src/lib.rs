@@ -27,6 +27,8 @@
 //! - A call inside one block of 4 KiB is linearizable. A longer call is a sequence of independent parts.
 //! - A request that is resent after a broken connection is executed at most once.
 //! - Every wait for a server ends after [`Options::timeout`].
+//! - A call on a *handle* ([`Cluster::open`]) uses the memory of its allocation or fails, however long a program was stopped.
+//!   Plain addresses are not checked: they reach the present owner of the memory.
 //!
 //! # Threads
 //!
@@ -77,7 +79,7 @@
 //! | many small requests at once | [`Cluster::batch`] |
 //! | sleep until another program has changed a word | [`Cluster::wait`], [`Cluster::notify`], [`Cluster::barrier`] |
 //! | more data than fits into memory | [`Cluster::chunks`], [`Cluster::copy_from`], [`Cluster::range`] |
-//! | memory by name, leases, locks, barriers | [`Cluster::session`], [`Session::allocate`], [`Session::lock`] |
+//! | memory by name, leases, locks, barriers | [`Cluster::session`], [`Session::allocate`], [`Cluster::open`], [`Session::lock`] |
 //!
 //! The examples in `client/examples` are complete programs: a counter, a job queue, and a simulation on several processes.
 
@@ -105,6 +107,7 @@
 
 // Values and small state machines.
 mod error;
+mod handle;
 mod health;
 mod lock;
 mod options;

@@ -150,20 +150,26 @@ impl Cluster {
     /// - [`Error::Usage`]: the memory is replicated. Release mode works with replicas.
     /// - [`Error::Map`]: the system does not allow it; the message says what to do.
     pub fn map(&self, place: &str) -> Result<Mapping, Error> {
-        let (allocation, addr, len) = Place::parse(place)?.part_of_allocation(self)?;
-        let referent =
-            Referent { addr: allocation.addr, generation: allocation.generation, size: addr + len - allocation.addr };
-        let target = Target { addr, len, allocation: Some(referent), is_leased: allocation.lease.is_some() };
-        self.map_with(target, MappedMemory::new)
+        let (handle, offset, len) = Place::parse(place)?.open_part(self)?;
+        handle.map_range(offset, len)
     }
 
-    /// Maps the `len` bytes from `addr` on, like [`Cluster::map`]. The mapping continues when allocations in this range are freed.
+    /// Maps the `len` bytes from `addr` on, like [`Cluster::map`]. A handle maps its own allocation, even if the name has
+    /// another one by now. Without a handle, the mapping continues when allocations in this range are freed.
     ///
     /// # Errors
     ///
     /// As for [`Cluster::map`].
     pub fn map_range(&self, addr: u64, len: u64) -> Result<Mapping, Error> {
-        self.map_with(Target { addr, len, allocation: None, is_leased: false }, MappedMemory::new)
+        let mut target = Target { addr: self.check_range(addr, len)?.addr(), len, allocation: None, is_leased: false };
+        if let Some(allocation) = self.allocation().filter(|_| len > 0) {
+            // A reference alone would also be given for a freed allocation that another program still maps.
+            self.check_allocation(self.home_server(addr), target.addr)?;
+            target.allocation =
+                Some(Referent { addr: allocation.addr, generation: allocation.generation, size: addr + len });
+            target.is_leased = allocation.lease.is_some();
+        }
+        self.whole().map_with(target, MappedMemory::new)
     }
 
     fn map_with(

@@ -64,6 +64,32 @@ impl MetadataCallError {
 }
 
 impl Cluster {
+    /// Returns a *handle* for the allocation with this name: a cluster whose addresses are offsets in the allocation.
+    ///
+    /// All calls for memory work on a handle. The servers check each of its requests. So a call uses the memory of this
+    /// allocation or fails, however long any program was stopped. That needs no majority of the servers.
+    ///
+    /// ```no_run
+    /// # fn f(cluster: &mcomp_client::Cluster) -> Result<(), mcomp_client::Error> {
+    /// let results = cluster.open("results")?;
+    /// results.write_at(0, b"first bytes of the allocation")?;
+    /// let all = results.read_vec(0, results.size())?;
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// A handle keeps the size that the allocation had. Its calls fail with [`Status::NotFound`] after the allocation was freed,
+    /// replaced, moved or shrunk, and after its lease. They fail with [`Error::Reconnected`] after a reconnect. Sessions and
+    /// queries of a handle are those of the whole cluster.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Metadata`] with [`Status::NotFound`]: nothing has this name.
+    pub fn open(&self, name: &str) -> Result<Cluster, Error> {
+        let missing = || format!("nothing is named {name:?}: `mcomp ls` lists the names");
+        let found = self.allocation_named(name)?;
+        self.open_allocation(&found.ok_or_else(|| Error::Metadata { status: Status::NotFound, message: missing() })?)
+    }
+
     /// Returns all allocations by address. Allocations may change while a long list is fetched in several parts.
     pub fn allocations(&self) -> Result<Vec<Allocation>, Error> {
         let (mut all, mut from) = (Vec::new(), Some(0));
@@ -98,10 +124,7 @@ impl Cluster {
 
     /// Like [`Cluster::allocation_at`], but does not wait for the servers of the memory. So its bytes may not be zeroed yet.
     pub fn peek_allocation_at(&self, addr: u64) -> Result<Option<Allocation>, Error> {
-        match self.query(&Query::At { addr })? {
-            QueryResult::Allocation(found) => Ok(found.map(|(allocation, _)| *allocation)),
-            _ => Err(self.unexpected_reply()),
-        }
+        self.query_allocation(&Query::At { addr })
     }
 
     /// Returns the allocation with this name, if there is one.
@@ -116,16 +139,18 @@ impl Cluster {
 
     /// The caller may use the allocation at once, so this waits until its memory is ready.
     fn find_allocation(&self, query: &Query) -> Result<Option<Allocation>, Error> {
+        let Some(mut allocation) = self.query_allocation(query)? else { return Ok(None) };
+        match self.await_memory(&mut allocation, allocation::Patience::Full) {
+            // The memory is down with its only server. The allocation itself is still worth knowing.
+            Err((_, Error::Unavailable(_) | Error::Timeout(_))) if self.replicas() == 1 => {}
+            ready => ready.map_err(|(_, error)| error)?,
+        }
+        Ok(Some(allocation))
+    }
+
+    fn query_allocation(&self, query: &Query) -> Result<Option<Allocation>, Error> {
         match self.query(query)? {
-            QueryResult::Allocation(None) => Ok(None),
-            QueryResult::Allocation(Some((allocation, zeroed_at))) => {
-                match self.await_memory(&allocation, zeroed_at, allocation::Patience::Full) {
-                    // The memory is down with its only server. The allocation itself is still worth knowing.
-                    Err((_, Error::Unavailable(_) | Error::Timeout(_))) if self.replicas() == 1 => {}
-                    ready => ready.map_err(|(_, error)| error)?,
-                }
-                Ok(Some(*allocation))
-            }
+            QueryResult::Allocation(found) => Ok(found.map(|allocation| *allocation)),
             _ => Err(self.unexpected_reply()),
         }
     }

@@ -76,7 +76,7 @@ impl Place {
     }
 
     /// The named allocation, and the address and the length of the place in it.
-    pub(crate) fn part_of_allocation(&self, cluster: &Cluster) -> Result<(Allocation, u64, u64), Error> {
+    fn part_of_allocation(&self, cluster: &Cluster) -> Result<(Allocation, u64, u64), Error> {
         let Place::Named { from, to, .. } = *self else { return Err(self.has_no_end()) };
         let allocation = self.allocation(cluster)?;
         let Allocation { addr, size, .. } = allocation;
@@ -85,6 +85,12 @@ impl Place {
             last if last > size => Err(out_of_range(format!("byte {last} is outside {self}, which has {size} bytes"))),
             _ => Ok((allocation, addr + from, to - from)),
         }
+    }
+
+    /// A handle for the named allocation, and the offset and the length of the place in it.
+    pub(crate) fn open_part(&self, cluster: &Cluster) -> Result<(Cluster, u64, u64), Error> {
+        let (allocation, addr, len) = self.part_of_allocation(cluster)?;
+        Ok((cluster.open_allocation(&allocation)?, addr - allocation.addr, len))
     }
 
     fn has_no_end(&self) -> Error {

@@ -274,25 +274,26 @@ impl Pool {
         Ok(SessionConnection::new(socket, session, self.options.timeout))
     }
 
-    /// Fills `buffer` with the bytes from `addr` on from a segment on this machine. Returns whether that worked.
+    /// Fills `buffer` with the bytes from `addr` on from a segment on this machine. If that worked, returns the value of
+    /// [`LocalRead::Done`].
     #[inline(always)]
-    pub(crate) fn read_local(&self, addr: u64, buffer: &mut [u8]) -> bool {
+    pub(crate) fn read_local(&self, addr: u64, buffer: &mut [u8]) -> Option<u64> {
         let segment = self.segment.load();
         let Some(segment) = &*segment else { return self.attach_and_read(addr, buffer) };
         match segment.read(addr, buffer) {
-            LocalRead::Done => true,
-            LocalRead::AskServer => false,
+            LocalRead::Done(ended) => Some(ended),
+            LocalRead::AskServer => None,
             LocalRead::Detach => {
                 // Has no effect if another thread has replaced the segment meanwhile.
                 self.segment.compare_and_swap(segment, None);
-                false
+                None
             }
         }
     }
 
     #[inline(never)]
-    fn attach_and_read(&self, addr: u64, buffer: &mut [u8]) -> bool {
-        self.attach_segment() && self.read_local(addr, buffer)
+    fn attach_and_read(&self, addr: u64, buffer: &mut [u8]) -> Option<u64> {
+        self.attach_segment().then(|| self.read_local(addr, buffer))?
     }
 
     /// Whether reads can use a segment on this machine.

@@ -2,8 +2,6 @@
 
 use std::io::{self, Read, Seek, SeekFrom, Write};
 
-use mcomp_wire::AddressRange;
-
 use crate::{Cluster, Error};
 
 /// A range of memory that can be used like a file; made by [`Cluster::range`].
@@ -13,7 +11,8 @@ use crate::{Cluster, Error};
 #[derive(Clone, Debug)]
 pub struct RangeIo {
     cluster: Cluster,
-    range: AddressRange,
+    addr: u64,
+    len: u64,
     /// Offset from the start of the range. May be behind its end, as in a file.
     position: u64,
 }
@@ -21,15 +20,16 @@ pub struct RangeIo {
 impl Cluster {
     /// Returns the `len` bytes from `addr` on as a file. Its position 0 is `addr`.
     pub fn range(&self, addr: u64, len: u64) -> Result<RangeIo, Error> {
-        Ok(RangeIo { cluster: self.clone(), range: self.check_range(addr, len)?, position: 0 })
+        self.check_range(addr, len)?;
+        Ok(RangeIo { cluster: self.clone(), addr, len, position: 0 })
     }
 }
 
 impl RangeIo {
     /// Returns the next address, and how many of `wanted` bytes are left there.
     fn remaining(&self, wanted: usize) -> (u64, usize) {
-        let left = self.range.len().saturating_sub(self.position);
-        (self.range.addr() + self.position.min(self.range.len()), left.min(wanted as u64) as usize)
+        let left = self.len.saturating_sub(self.position);
+        (self.addr + self.position.min(self.len), left.min(wanted as u64) as usize)
     }
 }
 
@@ -60,7 +60,7 @@ impl Seek for RangeIo {
         let position = match to {
             SeekFrom::Start(position) => Some(position),
             SeekFrom::Current(delta) => self.position.checked_add_signed(delta),
-            SeekFrom::End(delta) => self.range.len().checked_add_signed(delta),
+            SeekFrom::End(delta) => self.len.checked_add_signed(delta),
         };
         self.position = position.ok_or_else(|| {
             let message = format!("cannot seek to {to:?}: it is before the start of the range or above 2^64");

@@ -3,21 +3,36 @@
 use mcomp_wire::{AddressRange, Request, ServerRange};
 
 use crate::cluster::{MAX_PART, zeros};
+use crate::handle::Handle;
 use crate::request::{OutgoingRequest, ReadTarget};
 use crate::{Cluster, Error};
 
 impl Cluster {
-    /// Fills `buffer` with the bytes from `addr` on. After an error `buffer` may have changed.
+    /// Fills `buffer` with the bytes from `addr` on. After an error `buffer` may have changed, but a handle leaves no byte of
+    /// another allocation there.
     pub fn read_at(&self, addr: u64, buffer: &mut [u8]) -> Result<(), Error> {
         let (range, reconnect_epoch) = self.check_range_and_epoch(addr, buffer.len() as u64)?;
         let mut parts = range.pieces(MAX_PART);
         let Some(first) = parts.next() else { return Ok(()) };
-        if parts.next().is_none() {
-            return self.read_part(first, buffer, reconnect_epoch);
+        let read = match parts.next() {
+            None => self.read_part(first, buffer, reconnect_epoch),
+            Some(_) => self.read_parts(range, buffer, reconnect_epoch),
+        };
+        read.inspect_err(|_| self.discard_read(buffer))
+    }
+
+    /// Zeroes the buffer of a read through a handle that has failed. It may have bytes of the memory's next owner.
+    #[cold]
+    pub(crate) fn discard_read(&self, buffer: &mut [u8]) {
+        if self.handle().is_some() {
+            buffer.fill(0);
         }
-        let missing = self.read_local(range, buffer);
+    }
+
+    fn read_parts(&self, range: AddressRange, buffer: &mut [u8], reconnect_epoch: u32) -> Result<(), Error> {
+        let missing = self.read_local(range, buffer)?;
         let shares = missing.chunk_by(|a, b| a.server == b.server).map(|share| {
-            let requests = share.iter().map(|part| OutgoingRequest::new(part.addr - addr, read_of(*part)));
+            let requests = share.iter().map(|part| OutgoingRequest::new(part.addr - range.addr(), read_of(*part)));
             (share[0].server, requests)
         });
         self.call_many(shares, &mut ReadTarget(buffer))?;
@@ -39,20 +54,46 @@ impl Cluster {
     }
 
     /// Reads what segments on this machine hold, and returns the parts that servers must be asked for, by address.
-    pub(crate) fn read_local(&self, range: AddressRange, buffer: &mut [u8]) -> Vec<ServerRange> {
-        if self.has_fence() {
-            return range.pieces(MAX_PART).collect();
+    pub(crate) fn read_local(&self, range: AddressRange, buffer: &mut [u8]) -> Result<Vec<ServerRange>, Error> {
+        let mut missing = Vec::new();
+        for part in range.pieces(MAX_PART) {
+            let at = (part.addr - range.addr()) as usize;
+            if !self.read_segment(part.server, part.addr, &mut buffer[at..at + part.len as usize])? {
+                missing.push(part);
+            }
         }
-        let start = range.addr();
-        let is_missing = |part: &ServerRange| {
-            let at = (part.addr - start) as usize;
-            !self.pool(part.server).read_local(part.addr, &mut buffer[at..at + part.len as usize])
-        };
-        range.pieces(MAX_PART).filter(is_missing).collect()
+        Ok(missing)
+    }
+
+    /// Fills `buffer` from the segment of `server`, if it is on this machine. Returns whether that worked.
+    #[inline(always)]
+    pub(crate) fn read_segment(&self, server: u32, addr: u64, buffer: &mut [u8]) -> Result<bool, Error> {
+        if self.has_fence() {
+            return Ok(false);
+        }
+        let Some(ended) = self.pool(server).read_local(addr, buffer) else { return Ok(false) };
+        if let Some(handle) = self.handle().filter(|handle| !handle.is_confirmed(server, ended)) {
+            self.confirm_read(handle, server, addr, ended)?;
+        }
+        Ok(true)
+    }
+
+    /// Asks the server whether the allocation has outlasted a read from its segment.
+    #[cold]
+    #[inline(never)]
+    fn confirm_read(&self, handle: &Handle, server: u32, addr: u64, ended: u64) -> Result<(), Error> {
+        self.check_allocation(server, addr)?;
+        handle.set_confirmed(server, ended);
+        Ok(())
+    }
+
+    /// Sends an empty read, which `server` rejects if the allocation of this handle has ended.
+    pub(crate) fn check_allocation(&self, server: u32, addr: u64) -> Result<(), Error> {
+        self.call(server, OutgoingRequest::new(0, Request::Read { addr, len: 0 }), |_| Ok(()))
     }
 
     fn read_part(&self, part: ServerRange, buffer: &mut [u8], reconnect_epoch: u32) -> Result<(), Error> {
-        if !self.has_fence() && self.pool(part.server).read_local(part.addr, buffer) {
+        if self.read_segment(part.server, part.addr, buffer)? {
             return self.check_epoch(reconnect_epoch);
         }
         if self.replicas() > 1 && self.read_in_one_round(part, buffer)? {

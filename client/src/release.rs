@@ -8,11 +8,10 @@ use std::ops::{Deref, DerefMut, Range};
 use std::time::Duration;
 
 use mcomp_shm::BLOCK_BYTES;
-use mcomp_wire::meta::Allocation;
 use zerocopy::{FromBytes, Immutable, IntoBytes};
 
 use crate::cluster::zeros;
-use crate::{Barrier, Cluster, Error, Lock, Place, Session, Status};
+use crate::{Barrier, Cluster, Error, Lock, Place, Session};
 
 /// Bytes that are fetched or sent in one step. This limits the memory besides the two copies.
 const STEP_BYTES: usize = 2 << 20;
@@ -32,8 +31,6 @@ pub struct ReleaseMapping {
     /// Handle for the memory before the next restore. Under a lock it has the lock's fence.
     cluster: Cluster,
     addr: u64,
-    /// Generation of the allocation, if the memory was mapped by name.
-    generation: Option<u64>,
     /// The program's copy, in words for their alignment.
     words: Vec<u64>,
     twin: Vec<u8>,
@@ -54,29 +51,22 @@ impl Cluster {
     /// # Ok(()) }
     /// ```
     pub fn map_release(&self, place: &str) -> Result<ReleaseMapping, Error> {
-        let place = Place::parse(place)?;
-        // The generation comes first. If the name moves meanwhile, the first acquire fails.
-        let generation = place.allocation(self)?.generation;
-        let (addr, len) = place.range(self, None)?;
-        ReleaseMapping::new(self, addr, len, Some(generation))
+        let (handle, offset, len) = Place::parse(place)?.open_part(self)?;
+        handle.map_release_range(offset, len)
     }
 
-    /// Maps the `len` bytes from `addr` on, like [`Cluster::map_release`]. The mapping ignores allocations.
+    /// Maps the `len` bytes from `addr` on, like [`Cluster::map_release`]. Without a handle, the mapping ignores allocations.
     pub fn map_release_range(&self, addr: u64, len: u64) -> Result<ReleaseMapping, Error> {
-        ReleaseMapping::new(self, addr, len, None)
+        self.check_range(addr, len)?;
+        let twin = zeros(len)?;
+        let words = vec![0; twin.len().div_ceil(8)];
+        let mut mapping = ReleaseMapping { cluster: self.pin_epoch()?, addr, words, twin };
+        mapping.acquire()?;
+        Ok(mapping)
     }
 }
 
 impl ReleaseMapping {
-    fn new(cluster: &Cluster, addr: u64, len: u64, generation: Option<u64>) -> Result<ReleaseMapping, Error> {
-        cluster.check_range(addr, len)?;
-        let twin = zeros(len)?;
-        let words = vec![0; twin.len().div_ceil(8)];
-        let mut mapping = ReleaseMapping { cluster: cluster.pin_epoch()?, addr, generation, words, twin };
-        mapping.acquire()?;
-        Ok(mapping)
-    }
-
     /// The memory as numbers, without an incomplete one at the end. The alignment of `T` is at most 8.
     pub fn values<T: FromBytes + Immutable>(&self) -> &[T] {
         const { assert!(align_of::<T>() <= align_of::<u64>()) };
@@ -95,7 +85,6 @@ impl ReleaseMapping {
         for step in steps(self.len()) {
             let fetched = &mut buffer[..step.len()];
             self.cluster.read_at(self.addr + step.start as u64, fetched)?;
-            self.check_allocation()?;
             merge(&mut self.words.as_mut_bytes()[step.clone()], &mut self.twin[step], fetched);
         }
         Ok(())
@@ -118,7 +107,6 @@ impl ReleaseMapping {
         if runs.is_empty() {
             return Ok(0);
         }
-        self.check_allocation()?;
         let writes: Vec<_> = runs.iter().map(|run| (addr + run.start as u64, &own[run.clone()])).collect();
         self.cluster.write_vectored(&writes)?;
         let twin = &mut self.twin[step];
@@ -159,17 +147,6 @@ impl ReleaseMapping {
     /// Undoes the stores since the last release.
     pub fn discard(&mut self) {
         self.words.as_mut_bytes()[..self.twin.len()].copy_from_slice(&self.twin);
-    }
-
-    fn check_allocation(&self) -> Result<(), Error> {
-        let Some(generation) = self.generation else { return Ok(()) };
-        let end = self.addr + self.len() as u64;
-        let is_mapped = |found: Allocation| found.generation == generation && end <= found.addr + found.size;
-        if self.cluster.allocation_at(self.addr)?.is_some_and(is_mapped) {
-            return Ok(());
-        }
-        let message = format!("the mapped allocation at {} was freed or resized: map it again", self.addr);
-        Err(Error::Metadata { status: Status::NotFound, message })
     }
 }
 

@@ -45,8 +45,8 @@ pub(crate) struct LocalSegment {
 /// Result of a read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum LocalRead {
-    /// The buffer holds the bytes.
-    Done,
+    /// The buffer holds the bytes. The word `ended` had this value afterwards: see [`crate::handle`].
+    Done(u64),
     /// The server must answer this read.
     AskServer,
     /// The segment must not be used any more.
@@ -76,7 +76,7 @@ impl LocalSegment {
         let span = addr.checked_sub(self.base).and_then(|offset| self.reader.span(offset, buffer.len() as u64));
         let Some(span) = span else { return LocalRead::AskServer };
         match self.reader.read_as_client(span, buffer, self.restore_epoch) {
-            Ok(()) => LocalRead::Done,
+            Ok(ended) => LocalRead::Done(ended),
             Err(ReadError::Retired | ReadError::Restored) => LocalRead::Detach,
             Err(_) => LocalRead::AskServer,
         }

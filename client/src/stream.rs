@@ -1,12 +1,12 @@
 //! Transfers of any length in bounded memory: to an iterator, from a reader, and to a writer.
 
 use std::io::{self, Read, Write};
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 
 use mcomp_net::HelperThreads;
 use mcomp_process::thread;
-use mcomp_wire::AddressRange;
 
 use crate::cluster::zeros;
 use crate::{Cluster, Error, Outcome};
@@ -24,7 +24,7 @@ const BUFFERS: usize = 2;
 #[derive(Debug)]
 pub struct Chunks {
     cluster: Cluster,
-    rest: AddressRange,
+    rest: Range<u64>,
     chunk_len: u64,
     /// Bytes that were read ahead. Those before `ahead_at` have been returned.
     ahead: Vec<u8>,
@@ -42,8 +42,8 @@ impl Cluster {
     pub fn chunks(&self, addr: u64, len: u64, chunk_len: u64) -> Result<Chunks, Error> {
         assert!(chunk_len > 0, "chunk_len must be at least 1");
         let cluster = self.pin_epoch()?;
-        let rest = cluster.check_range(addr, len)?;
-        Ok(Chunks { cluster, rest, chunk_len, ahead: Vec::new(), ahead_at: 0 })
+        cluster.check_range(addr, len)?;
+        Ok(Chunks { cluster, rest: addr..addr + len, chunk_len, ahead: Vec::new(), ahead_at: 0 })
     }
 
     /// Writes up to `len` bytes from `reader` to `addr`, and returns how many the reader had.
@@ -157,7 +157,7 @@ impl Cluster {
     }
 
     fn partly_done_at(&self, addr: u64, error: Error) -> Error {
-        self.pool((addr / self.space().k()) as u32).label().partly_done(error)
+        self.pool(self.home_server(addr)).label().partly_done(error)
     }
 }
 
@@ -201,23 +201,17 @@ fn read_full(reader: &mut impl Read, buffer: &mut [u8]) -> io::Result<usize> {
 impl Chunks {
     fn read_ahead(&mut self) -> Result<(), Error> {
         let whole_chunks = (READ_AHEAD / self.chunk_len).max(1) * self.chunk_len;
-        let len = self.rest.len().min(whole_chunks);
+        let len = (self.rest.end - self.rest.start).min(whole_chunks);
         self.ahead = zeros(len)?;
         self.ahead_at = 0;
-        self.cluster.read_at(self.rest.addr(), &mut self.ahead)
-    }
-
-    /// Removes `len` bytes from the start of the rest.
-    fn advance(&mut self, len: u64) -> Result<(), Error> {
-        self.rest = self.cluster.check_range(self.rest.addr() + len, self.rest.len() - len)?;
-        Ok(())
+        self.cluster.read_at(self.rest.start, &mut self.ahead)
     }
 
     fn next_chunk(&mut self) -> Result<(u64, Vec<u8>), Error> {
         if self.ahead_at == self.ahead.len() {
             self.read_ahead()?;
         }
-        let addr = self.rest.addr();
+        let addr = self.rest.start;
         let end = self.ahead.len().min(self.ahead_at.saturating_add(self.chunk_len as usize));
         // A single chunk is returned without a copy.
         let chunk = match (self.ahead_at, end == self.ahead.len()) {
@@ -225,7 +219,8 @@ impl Chunks {
             (at, _) => self.ahead[at..end].to_vec(),
         };
         self.ahead_at = if self.ahead.is_empty() { 0 } else { end };
-        self.advance(chunk.len() as u64)?;
+        self.cluster.reconnect_epoch()?;
+        self.rest.start += chunk.len() as u64;
         Ok((addr, chunk))
     }
 }
@@ -239,8 +234,7 @@ impl Iterator for Chunks {
         }
         let chunk = self.next_chunk();
         if chunk.is_err() {
-            let end = self.cluster.space().check(self.rest.end(), 0);
-            self.rest = end.expect("the end of a valid range is valid");
+            self.rest.start = self.rest.end;
         }
         Some(chunk)
     }

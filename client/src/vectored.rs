@@ -22,11 +22,18 @@ impl Cluster {
     pub fn read_vectored(&self, ranges: &mut [(u64, &mut [u8])]) -> Result<(), Error> {
         let reconnect_epoch = self.reconnect_epoch()?;
         let checked = self.check_ranges(ranges.iter().map(|(addr, buffer)| (*addr, buffer.len() as u64)))?;
-        let missing = checked
-            .into_iter()
-            .enumerate()
-            .filter(|(item, range)| !self.read_local(*range, &mut *ranges[*item].1).is_empty());
-        let frames = plan_frames(missing.collect());
+        let read = self.read_ranges(checked, ranges).and_then(|()| self.check_epoch(reconnect_epoch));
+        read.inspect_err(|_| ranges.iter_mut().for_each(|(_, buffer)| self.discard_read(buffer)))
+    }
+
+    fn read_ranges(&self, checked: Vec<AddressRange>, ranges: &mut [(u64, &mut [u8])]) -> Result<(), Error> {
+        let mut missing = Vec::new();
+        for (item, range) in checked.into_iter().enumerate() {
+            if !self.read_local(range, ranges[item].1)?.is_empty() {
+                missing.push((item, range));
+            }
+        }
+        let frames = plan_frames(missing);
         let shares = frames.iter().map(|(server, frames)| {
             let requests = frames.iter().zip(0..).map(|(frame, tag)| {
                 OutgoingRequest::from_bytes(tag, Kind::ReadV, frame.encode_ranges(), frame.total as usize, false)
@@ -40,8 +47,7 @@ impl Cluster {
                 body = rest;
             }
             Ok(())
-        })?;
-        self.check_epoch(reconnect_epoch)
+        })
     }
 
     /// Writes each slice to its address. Slices for the same server are written in the given order.

@@ -5,8 +5,8 @@
 
 use std::time::{Duration, Instant};
 
-use mcomp_wire::control::{self, Wait};
-use mcomp_wire::{Kind, limits};
+use mcomp_wire::control::{self, Notify, Wait};
+use mcomp_wire::{Kind, ServerRange, limits};
 
 use crate::pool::REPLICA_TIMEOUT;
 use crate::request::OutgoingRequest;
@@ -36,7 +36,7 @@ impl Cluster {
     /// wait outlasts a server that is back within [`Options::timeout`](crate::Options::timeout).
     pub fn wait(&self, addr: u64, seen: u64, timeout: Duration) -> Result<Option<u64>, Error> {
         let cluster = self.pin_epoch()?;
-        let home = cluster.server_of_atomic(addr, 8)?;
+        let place = cluster.locate_atomic(addr, 8)?;
         let (began, mut down_since) = (Instant::now(), None);
         loop {
             let left = timeout.saturating_sub(began.elapsed());
@@ -46,10 +46,10 @@ impl Cluster {
                 Ok(_) if left.is_zero() => return Ok(None),
                 Ok(_) => {
                     down_since = None;
-                    cluster.sleep_at_server(home, addr, seen, left)
+                    cluster.sleep_at_server(place, seen, left)
                 }
                 Err(error @ (Error::Unavailable(_) | Error::Busy(_))) if !left.is_zero() => {
-                    if down_since.get_or_insert_with(Instant::now).elapsed() >= cluster.pool(home).timeout() {
+                    if down_since.get_or_insert_with(Instant::now).elapsed() >= cluster.pool(place.server).timeout() {
                         return Err(error);
                     }
                     Err(error)
@@ -66,16 +66,19 @@ impl Cluster {
 
     /// Lets all callers of [`Cluster::wait`] for `addr` read the word again. Returns whether any of them was asleep.
     pub fn notify(&self, addr: u64) -> Result<bool, Error> {
-        let home = self.server_of_atomic(addr, 8)?;
-        let request = OutgoingRequest::from_bytes(0, Kind::Notify, control::encode(&addr), 1, false);
+        let ServerRange { server: home, addr, .. } = self.locate_atomic(addr, 8)?;
+        let body = control::encode(&Notify { addr, generation: self.generation() });
+        let request = OutgoingRequest::from_bytes(0, Kind::Notify, body, 1, false);
         self.call(home, request, |body| Ok(body == [1]))
     }
 
     /// Sends one WAIT to the server that also gets the notifications: the first replica that replies.
-    fn sleep_at_server(&self, home: u32, addr: u64, seen: u64, left: Duration) -> Result<(), Error> {
+    fn sleep_at_server(&self, place: ServerRange, seen: u64, left: Duration) -> Result<(), Error> {
+        let ServerRange { server: home, addr, .. } = place;
         let server = if self.replicas() > 1 { self.replicas_to_try(home)[0] } else { home };
         let sleep = left.min(Duration::from_millis(limits::MAX_SLEEP_MS));
-        let wait = Wait { addr, seen, timeout_ms: sleep.as_nanos().div_ceil(1_000_000) as u64 };
+        let wait =
+            Wait { addr, seen, timeout_ms: sleep.as_nanos().div_ceil(1_000_000) as u64, generation: self.generation() };
         self.call_outside_pool(server, Kind::Wait, &control::encode(&wait), sleep + REPLICA_TIMEOUT)
     }
 }

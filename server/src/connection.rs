@@ -76,7 +76,7 @@ pub(crate) struct ServedConnection {
     session_id: Option<Uuid>,
     replies: ReplyCache,
     said_goodbye: bool,
-    /// Time at which the wait for a fencing token has failed, because this server could not catch up.
+    /// Time at which the wait for a generation or a fencing token has failed, because this server could not catch up.
     late_at: Option<Instant>,
     /// The server that has opened the connection, as the server at its address has confirmed.
     identified: Option<u32>,
@@ -302,8 +302,8 @@ impl ServedConnection {
             let message = format!("there is no request of kind {:#04x}", frame.header.kind);
             return Err(self.reject_and_end(frame.header, Status::UnknownKind, &message));
         };
-        if frame.header.flags & (flags::FENCED | flags::RETRY_ID) != 0 && !kind.is_data() {
-            let message = "only a data request may have a fencing token or a retry id";
+        if frame.header.flags & (flags::FENCED | flags::OWNED | flags::RETRY_ID) != 0 && !kind.is_data() {
+            let message = "only a data request may have a fencing token, a generation or a retry id";
             self.reject(frame.header, Status::Malformed, message);
             return Ok(());
         }

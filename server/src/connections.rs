@@ -1,11 +1,13 @@
 //! Open connections of a server, their limits, and whether each is executing a request.
 
+use std::cell::Cell;
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use mcomp_net::{ConnectionLimiter, ConnectionPermit, LimitReached, PeerOrigin, Watchdog};
+use mcomp_wire::Generation;
 use parking_lot::Mutex;
 
 use crate::preflight;
@@ -68,6 +70,8 @@ pub(crate) struct ConnectionGuard {
     pub(crate) id: u64,
     pub(crate) activity: Arc<Activity>,
     pub(crate) origin: PeerOrigin,
+    /// The last generation that was accepted, with the last entry that the server knew then.
+    pub(crate) accepted: Cell<Option<(Generation, u64)>>,
     /// Permit of a client or an admin.
     client: Option<ConnectionPermit>,
     is_node: bool,
@@ -107,6 +111,7 @@ impl Connections {
             id,
             activity,
             origin,
+            accepted: Cell::new(None),
             client: None,
             is_node: false,
             connections: Arc::clone(self),

@@ -14,11 +14,11 @@ use mcomp_shm::{MemoryState, ReplicaState, Segment};
 use mcomp_wire::control::{Hello, address_checksum, features};
 use mcomp_wire::meta::Fence;
 use mcomp_wire::sentences::{Mismatch, Sides};
-use mcomp_wire::{ClusterSize, Header, NewMemory, ReplicaPlacement, Request, Role, Space, Status, flags};
+use mcomp_wire::{ClusterSize, Generation, Header, NewMemory, ReplicaPlacement, Request, Role, Space, Status, flags};
 use parking_lot::{Condvar, Mutex};
 
 use crate::buffers::Budget;
-use crate::connections::Connections;
+use crate::connections::{ConnectionGuard, Connections};
 use crate::counters::LiveCounters;
 use crate::cut_participant::CutParticipant;
 use crate::error::StartError;
@@ -98,12 +98,12 @@ pub(crate) struct OpenedFiles {
     pub(crate) listed: u32,
 }
 
-/// Right of a request to write to fenced memory.
+/// What a request may use: the memory of its allocation, and fenced memory.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum WriteAccess {
-    /// The fencing token in the request, if any. `known` is the last entry whose fences this server had applied before
-    /// it checked the token.
-    Fence { fence: Option<Fence>, known: u64 },
+pub(crate) enum Rights {
+    /// The generation and the fencing token in the request, if any. `known` is the last entry that this server had applied
+    /// before it checked them.
+    Client { generation: Option<Generation>, fence: Option<Fence>, known: u64 },
     /// The request belongs to a restore, which ends every lease.
     Restorer,
 }
@@ -231,10 +231,10 @@ impl ServerContext {
 
     /// Rejects a request to a replica that lacks its memory, unless the other replicas can execute the request.
     #[cold]
-    fn admit_without_memory(&self, access: WriteAccess) -> Result<(), RequestError> {
-        let reason = match access {
+    fn admit_without_memory(&self, rights: Rights) -> Result<(), RequestError> {
+        let reason = match rights {
             _ if !self.knows_restore_epoch() => NewMemory::NotJoined,
-            WriteAccess::Fence { .. } if self.has_lost_replicas() => NewMemory::NotRebuilt,
+            Rights::Client { .. } if self.has_lost_replicas() => NewMemory::NotRebuilt,
             _ => return Ok(()),
         };
         Err(RequestError::new(Status::Unavailable, reason.message()))
@@ -286,28 +286,33 @@ impl ServerContext {
     }
 
     /// Checks whether a data request may be executed now. The connection must have begun its activity before, so that a
-    /// restore or a new fencing token either is seen here or waits for the request.
+    /// restore, a new fencing token or the end of an allocation either is seen here or waits for the request.
+    ///
+    /// Items of a batch with a generation of their own are checked when they are executed.
     #[inline]
     pub(crate) fn admit(
         &self,
-        connection: u64,
+        guard: &ConnectionGuard,
         header: &Header,
         request: &Request<'_>,
-        access: WriteAccess,
+        rights: Rights,
     ) -> Result<(), DataError> {
         if self.segment.is_closed() {
-            self.restores.admit(connection, request.modifies()).map_err(DataError::NotExecuted)?;
+            self.restores.admit(guard.id, request.modifies()).map_err(DataError::NotExecuted)?;
         }
         if self.replicas.is_some() && self.segment.life() != ReplicaState::Complete {
-            self.admit_without_memory(access).map_err(DataError::NotExecuted)?;
+            self.admit_without_memory(rights).map_err(DataError::NotExecuted)?;
         }
         self.restores.check_epoch(header.restore_epoch).map_err(DataError::NotExecuted)?;
-        match access {
-            WriteAccess::Restorer => Ok(()),
-            WriteAccess::Fence { fence, .. } => {
-                self.metadata.fences.check(request, fence).map_err(DataError::NotExecuted)
-            }
+        let Rights::Client { generation, fence, .. } = rights else { return Ok(()) };
+        let fences = &self.metadata.fences;
+        if let Some(generation) = generation {
+            fences.check_generation(generation, guard).map_err(DataError::NotExecuted)?;
         }
+        if let Request::Copy { source: Some(source), .. } = *request {
+            fences.check_generation(source, guard).map_err(DataError::NotExecuted)?;
+        }
+        fences.check(request, fence).map_err(DataError::NotExecuted)
     }
 
     /// Rejects a handover that would abort a restore. A snapshot does not prevent it: the next one is made without this

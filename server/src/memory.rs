@@ -8,8 +8,8 @@ use std::sync::Arc;
 
 use mcomp_shm::{BlockError, Segment, SegmentWriter, Span, Staging, Torn};
 use mcomp_wire::{
-    Access, AtomicReply, BatchItems, Cas16Reply, Corrections, Kind, OutOfRange, Ranges, Request, Space, Status,
-    emit_reply_item, limits,
+    Access, AtomicReply, BatchItems, Cas16Reply, Corrections, Generation, Kind, OutOfRange, Ranges, Request, Space,
+    Status, emit_reply_item, limits,
 };
 
 use crate::counters::{ConnectionCounters, LiveCounters};
@@ -31,6 +31,11 @@ pub(crate) struct RequestError {
     /// Clock of a replicated block. The client continues its retry ids from there.
     pub(crate) clock: Option<u64>,
 }
+
+/// Checks the generation of an item of a batch.
+pub(crate) trait CheckItem: Fn(Generation) -> Result<(), RequestError> + Copy {}
+
+impl<F: Fn(Generation) -> Result<(), RequestError> + Copy> CheckItem for F {}
 
 /// Error of a data request.
 #[derive(Debug)]
@@ -93,12 +98,13 @@ impl Memory {
         &self,
         request: &Request<'_>,
         staging: Option<&Staging>,
+        check_item: impl CheckItem,
         counters: &mut ConnectionCounters,
         out: &mut Vec<u8>,
     ) -> Result<(), RequestError> {
         match *request {
             Request::Batch(batch) => {
-                self.batch(batch, counters, out);
+                self.batch(batch, check_item, counters, out);
                 return Ok(());
             }
             Request::WriteStaged { addr, len, at } => {
@@ -126,7 +132,7 @@ impl Memory {
                 let span = self.span(addr, len)?;
                 self.segment.fill(span, byte).map_err(|error| self.unusable(error))
             }
-            Request::Copy { from, to, len } => {
+            Request::Copy { from, to, len, .. } => {
                 let (from, to) = (self.span(from, len)?, self.span(to, len)?);
                 self.segment.copy(from, to).map_err(|error| self.unusable(error))
             }
@@ -238,14 +244,22 @@ impl Memory {
     }
 
     /// Executes the items of a batch in order. Each is counted here, because a second pass would take longer.
-    fn batch(&self, batch: BatchItems<'_>, counters: &mut ConnectionCounters, out: &mut Vec<u8>) {
+    fn batch(
+        &self,
+        batch: BatchItems<'_>,
+        check_item: impl CheckItem,
+        counters: &mut ConnectionCounters,
+        out: &mut Vec<u8>,
+    ) {
         let (mut message_bytes, mut writer) = (0, None);
         counters.count(Kind::Batch, 0, 0);
-        for request in batch.requests() {
+        for (generation, request) in batch.owned_requests() {
             count_item(&request, counters);
             emit_reply_item(request.kind(), out, |out| {
                 let body = out.len();
-                let result = if let Request::Write { addr, data } = request {
+                let result = if let Some(Err(error)) = generation.map(check_item) {
+                    Err(error)
+                } else if let Request::Write { addr, data } = request {
                     self.write(&mut writer, addr, data)
                 } else {
                     // The writer holds a redo slot, and a thread may hold only one.

@@ -188,7 +188,8 @@ impl OpenLog {
         if recovered.joined && applied > recovered.last_index() {
             return Err(MetadataError::OldCopy { path, last: recovered.last_index(), applied });
         }
-        let applied = applied.min(recovered.last_index());
+        // The server accepts no generation before it has the entry `ended`. That must not need a leader.
+        let applied = applied.max(segment.ended_index(log_id)).min(recovered.last_index());
         recovered.was_applied_up_to(applied);
         if config.metadata().has_quarantine {
             tracing::warn!("metadata.quarantine has no effect, because servers check each request: remove it");
@@ -281,8 +282,7 @@ impl Metadata {
         Ok(metadata)
     }
 
-    /// Submits a command and waits for its result. If it allocates memory that is ready already, the index in the
-    /// result is 0: the client need not wait for an entry.
+    /// Submits a command and waits for its result.
     pub(crate) fn command(&self, request: CommandRequest) -> Result<CommandReply, RequestError> {
         let (sender, result) = sync_channel(1);
         self.wait(DriverEvent::Command(request, ReplyTarget::Thread(sender)), &result)

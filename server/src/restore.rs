@@ -311,14 +311,14 @@ mod tests {
         std::thread::scope(|scope| {
             let epoch = scratch.segment.restore_epoch();
             let begin = RestoreBegin { restore: RESTORE };
-            let (restorer, begun) = (&restorer, &restores);
-            let restore = scope.spawn(move || begun.begin(restorer.id, epoch, &begin).is_ok());
-            let (restores, scratch, other) = (&restores, &scratch, &other);
+            let (restorer, begun) = (restorer.id, &restores);
+            let restore = scope.spawn(move || begun.begin(restorer, epoch, &begin).is_ok());
+            let (restores, scratch, other_id) = (&restores, &scratch, other.id);
             scope.spawn(move || {
                 while !scratch.segment.is_restoring() && !restore.is_finished() {
                     std::thread::yield_now();
                 }
-                sender.send(restores.admit(other.id, true).is_err()).unwrap();
+                sender.send(restores.admit(other_id, true).is_err()).unwrap();
             });
             let is_rejected = results.recv_timeout(DEADLOCK);
             // Ends the restore's wait, even if the request got no reply.

@@ -129,7 +129,7 @@ const MODULES: &[(&str, &str)] = &[
     ),
     (
         "client",
-        "error health lock reconnect_epoch retry_ids staging | options request segment | connection credentials | \
+        "error handle health lock reconnect_epoch retry_ids staging | options request segment | connection credentials | \
          metadata_pool pool | added_servers pipeline same_cluster | servers transfer | cluster | atomics copy dedicated \
          metadata pager place range_io read replicated status stream vectored wait | barrier batch map | release",
     ),

@@ -98,7 +98,7 @@ fn the_server_checks_the_address_and_limits_the_sleep() {
     let cluster = servers(1);
     let mut peer = Peer::open(&tcp(&cluster, 0), &hello(&cluster, 0, Role::Client));
     for (addr, status) in [(4, Status::Unaligned), (u64::MAX - 7, Status::OutOfRange), (WORD, Status::Ok)] {
-        let body = encode(&Wait { addr, seen: 0, timeout_ms: u64::MAX });
+        let body = encode(&Wait { addr, seen: 0, timeout_ms: u64::MAX, generation: None });
         assert_eq!(peer.call(Kind::Wait as u8, 2, &body).status(), status);
         assert!(!cluster.client().notify(WORD).expect("a notification"), "no waiter remains");
     }

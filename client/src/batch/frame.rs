@@ -6,13 +6,16 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use mcomp_wire::replica::RetryId;
-use mcomp_wire::{BatchItems, ITEM_HEADER, Kind, Malformed, Request, Status, emit_item, emit_write_head, limits};
+use mcomp_wire::{
+    BatchItems, Generation, ITEM_HEADER, Kind, Malformed, Request, Status, emit_item, emit_item_generation,
+    emit_write_head, limits,
+};
 
+use super::handles::{BatchHandles, HandleIndex};
 use super::{BatchProgress, INITIAL_CAPACITY};
 use crate::Error;
 use crate::error::ServerLabel;
 use crate::pipeline::is_for_other_replica;
-use crate::pool::Pool;
 use crate::request::{BodyParts, MAX_COPIED, OutgoingRequest};
 
 /// Frames of a batch, in the order in which they were begun.
@@ -71,6 +74,7 @@ pub(super) struct ItemPart {
     pub(super) reply_len: usize,
     /// Whether the request may change memory.
     pub(super) modifies: bool,
+    handle: HandleIndex,
     /// Address of a read.
     read_from: Option<u64>,
     /// Position of the request in the frame's body.
@@ -182,7 +186,8 @@ impl<'a> BatchFrame<'a> {
         let is_stored = self.modifies || request.modifies();
         let max_reply = if is_stored { limits::MAX_REMEMBERED_BYTES } else { limits::MAX_PAYLOAD };
         self.parts.len() < limits::MAX_BATCH
-            && self.body.len() + self.large_len + ITEM_HEADER + request.body_len() <= limits::MAX_PAYLOAD
+            && self.body.len() + self.large_len + ITEM_HEADER + Generation::LEN + request.body_len()
+                <= limits::MAX_PAYLOAD
             && self.reply_len + ITEM_HEADER + request.reply_len() as usize <= max_reply
             && self.touched_len + request.touched_len() <= limits::MAX_SPAN
     }
@@ -202,6 +207,22 @@ impl<'a> BatchFrame<'a> {
         self.large.push((self.parts.len() - 1, write));
     }
 
+    /// Assigns the last request to another handle than that of the batch.
+    pub(super) fn set_handle_of_last(&mut self, handle: HandleIndex, generation: Option<Generation>) {
+        let part = self.parts.last_mut().expect("a request was added");
+        part.handle = handle;
+        generation.into_iter().for_each(|generation| emit_item_generation(generation, part.at, &mut self.body));
+    }
+
+    pub(super) fn handle_of(&self, index: usize) -> HandleIndex {
+        self.parts[index].handle
+    }
+
+    /// End of a part in `body`.
+    fn end_of(&self, index: usize) -> usize {
+        self.parts.get(index + 1).map_or(self.body.len(), |next| next.at)
+    }
+
     #[inline(always)]
     fn count(&mut self, item: usize, offset: usize, request: &Request<'_>) {
         let (reply_len, modifies) = (request.reply_len() as usize, request.modifies());
@@ -209,16 +230,17 @@ impl<'a> BatchFrame<'a> {
         self.touched_len += request.touched_len();
         self.modifies |= modifies;
         let read_from = if let Request::Read { addr, .. } = request { Some(*addr) } else { None };
-        self.parts.push(ItemPart { item, offset, reply_len, modifies, read_from, at: self.body.len() });
+        self.parts.push(ItemPart { item, offset, reply_len, modifies, handle: 0, read_from, at: self.body.len() });
     }
 
     /// Executes the reads at the start of the frame with the segment of a server on this machine, as far as possible, and
     /// removes them. Returns whether the frame is empty then.
     ///
-    /// A read behind a change stays, because it must see the change.
-    pub(super) fn read_local(&mut self, pool: &Pool, progress: &mut BatchProgress<'_>) -> bool {
+    /// A read behind a change stays, because it must see the change. So does a read that fails: the server reports why.
+    pub(super) fn read_local(&mut self, handles: &BatchHandles<'_>, progress: &mut BatchProgress<'_>) -> bool {
         let is_read = |part: &&ItemPart| {
-            part.read_from.is_some_and(|addr| progress.read_part(part, |buffer| pool.read_local(addr, buffer)))
+            let read = |addr, buffer: &mut [u8]| handles.get(part.handle).read_segment(self.server, addr, buffer);
+            part.read_from.is_some_and(|addr| progress.read_part(part, |buffer| read(addr, buffer).unwrap_or(false)))
         };
         let count = self.parts.iter().take_while(is_read).count();
         if count < self.parts.len() {
@@ -247,7 +269,7 @@ impl<'a> BatchFrame<'a> {
         let mut parts = BodyParts { copied: Vec::with_capacity(self.body.len() + copied), borrowed: Vec::new() };
         let mut from = 0;
         for (part, write) in &self.large {
-            let head_end = self.parts[*part].at + ITEM_HEADER + size_of::<u64>();
+            let head_end = self.end_of(*part);
             parts.copied.extend_from_slice(&self.body[from..head_end]);
             from = head_end;
             match write.bytes() {
@@ -305,8 +327,7 @@ impl<'a> BatchFrame<'a> {
         if let Some((_, write)) = self.large.iter().find(|(part, _)| *part == index) {
             return write.request();
         }
-        let end = self.parts.get(index + 1).map_or(self.body.len(), |next| next.at);
-        let items = BatchItems::parse(&self.body[self.parts[index].at..end]);
+        let items = BatchItems::parse(&self.body[self.parts[index].at..self.end_of(index)]);
         items.ok().and_then(|items| items.requests().next()).expect("the request that was encoded there")
     }
 

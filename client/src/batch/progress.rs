@@ -133,13 +133,19 @@ impl<'a> BatchProgress<'a> {
         }
     }
 
-    /// Returns the results of all items.
+    /// Fails all items before any was sent.
+    pub(super) fn fail_all(mut self, error: &Error) -> Vec<Result<BatchOutcome, Error>> {
+        self.items.iter_mut().for_each(|item| item.buffer.fill(0));
+        vec![Err(error.clone()); self.len()]
+    }
+
+    /// Returns the results of all items. A read that has failed leaves zeros, because it may have seen another allocation.
     pub(super) fn finish(mut self, cluster: &Cluster) -> Vec<Result<BatchOutcome, Error>> {
-        for (outcome, item) in self.outcomes.iter_mut().zip(&self.items) {
+        for (outcome, item) in self.outcomes.iter_mut().zip(&mut self.items) {
             match (&mut *outcome, item.changed_on) {
                 (Ok(_), _) => assert_eq!(item.open_parts, 0, "a part of a batch item has neither a reply nor an error"),
                 (Err(error), Some(server)) => *outcome = Err(cluster.pool(server).label().partly_done(error.clone())),
-                (Err(_), None) => {}
+                (Err(_), None) => item.buffer.fill(0),
             }
         }
         self.outcomes

@@ -1,12 +1,14 @@
 //! Allocating, freeing and resizing memory.
 
+use std::ops::RangeInclusive;
 use std::time::{Duration, Instant};
 
 use mcomp_wire::control::AwaitApplied;
 use mcomp_wire::meta::{Allocation, AllocationSpec, Command, Fence};
-use mcomp_wire::{Kind, Status, control};
+use mcomp_wire::{AddressRange, Kind, Status, control};
 
 use super::{Session, TIMEOUT};
+use crate::handle::Handle;
 use crate::{Cluster, Error, Outcome};
 
 /// Time in which a server must make allocated memory ready before the allocation avoids the server. Zeroing has its own time.
@@ -34,7 +36,7 @@ impl Session {
         let (mut patience, mut slow) = (Patience::Short, Vec::new());
         loop {
             let result = self.allocation_command(Command::Allocate(spec.clone()));
-            let (index, allocation) = match (result, spec.avoid.last()) {
+            let mut allocation = match (result, spec.avoid.last()) {
                 (Err(Error::Metadata { status: Status::Full, .. }), _)
                     if patience == Patience::Short && !slow.is_empty() =>
                 {
@@ -48,13 +50,13 @@ impl Session {
                 }
                 (result, _) => result?,
             };
-            let Err((server, error)) = self.cluster().await_memory(&allocation, index, patience) else {
+            let Err((server, error)) = self.cluster().await_memory(&mut allocation, patience) else {
                 return Ok(allocation);
             };
-            let freed = match &allocation.lease {
-                Some(lease) => self.release(lease.id).map(drop),
-                None => self.free(allocation.addr, Some(allocation.generation)).map(drop),
-            };
+            let freed = self.numbered_command(match &allocation.lease {
+                Some(lease) => Command::Release { lease: lease.id },
+                None => Command::Free { addr: allocation.addr, generation: Some(allocation.generation) },
+            });
             if freed.is_err()
                 && let Ok(pool) = self.cluster().listed_pool(server)
             {
@@ -80,7 +82,7 @@ impl Session {
         replace: bool,
     ) -> Result<Allocation, Error> {
         let command = Command::Publish { addr, name: name.to_owned(), labels, replace };
-        self.allocation_command(command).map(|(_, allocation)| allocation)
+        self.allocation_command(command)
     }
 
     /// Frees the allocation that begins at `addr`, and returns its requested size in bytes.
@@ -95,14 +97,12 @@ impl Session {
     /// Changes the size of the allocation that begins at `addr` to `size` bytes. `generation` is as in [`Session::free`].
     ///
     /// If there is no space behind the allocation, it moves with its contents, name and lease: check the returned address.
+    /// Handles fail after a move, and after the allocation has shrunk.
     /// Writes by others during the move may be lost. New bytes are zero, unless a program has written behind the end of the
     /// allocation. An allocation that a program maps neither moves nor shrinks: that fails with [`Status::Locked`].
     pub fn resize(&self, addr: u64, size: u64, generation: Option<u64>) -> Result<Allocation, Error> {
         match self.allocation_command(Command::Resize { addr, size, generation }) {
-            Ok((index, allocation)) => {
-                self.cluster().await_ready(&allocation, index)?;
-                Ok(allocation)
-            }
+            Ok(allocation) => self.cluster().await_ready(allocation),
             Err(Error::Metadata { status: Status::Full, .. }) => self.move_allocation(addr, size, generation),
             Err(error) => Err(error),
         }
@@ -127,10 +127,10 @@ impl Session {
             || Error::Metadata { status: Status::NotFound, message: format!("nothing is allocated at {addr}") };
         let is_meant = |old: &Allocation| old.addr == addr && generation.is_none_or(|meant| old.generation == meant);
         let old = cluster.allocation_at(addr)?.filter(is_meant).ok_or_else(missing)?;
-        cluster.copy(addr, new.addr, old.size.min(new.size))?;
-        let (index, allocation) = self.allocation_command(Command::Replace { from: addr, to: new.addr })?;
-        cluster.await_ready(&allocation, index)?;
-        Ok(allocation)
+        cluster.open_allocation(&old)?.copy_into(0, &cluster.open_allocation(new)?, 0, old.size.min(new.size))?;
+        let replaced =
+            self.allocation_command(Command::Replace { from: addr, to: new.addr, generation: new.generation })?;
+        cluster.await_ready(replaced)
     }
 }
 
@@ -147,61 +147,76 @@ impl Cluster {
     }
 
     /// Like [`Cluster::await_memory`], after a command that has already changed the allocation.
-    pub(super) fn await_ready(&self, allocation: &Allocation, index: u64) -> Result<(), Error> {
-        self.await_memory(allocation, index, Patience::Full).map_err(|(server, error)| {
+    pub(super) fn await_ready(&self, mut allocation: Allocation) -> Result<Allocation, Error> {
+        self.await_memory(&mut allocation, Patience::Full).map_err(|(server, error)| {
             self.listed_pool(server).map_or(error.clone(), |pool| pool.label().partly_done(error))
-        })
+        })?;
+        Ok(allocation)
     }
 
-    /// Waits until every server of an allocation has made its memory ready, as the log entry at `index` requires.
-    ///
-    /// Index 0 means that the memory is ready. With replicas, another server can replace a home server that does not reply.
-    /// Returns the server that failed.
-    pub(super) fn await_memory(
-        &self,
-        allocation: &Allocation,
-        index: u64,
-        patience: Patience,
-    ) -> Result<(), (u32, Error)> {
-        let k = self.space().k();
-        let (first, last) = (allocation.addr / k, (allocation.addr + allocation.capacity - 1) / k);
-        self.check_listed(last as u32, allocation.addr)?;
-        if index == 0 {
+    /// Waits until every server of an allocation has made its memory ready, and notes that in the allocation. Returns the
+    /// server that failed.
+    pub(super) fn await_memory(&self, allocation: &mut Allocation, patience: Patience) -> Result<(), (u32, Error)> {
+        let servers = allocation.servers(self.space().k());
+        self.check_listed(allocation).map_err(|error| (*servers.end(), error))?;
+        for server in servers.filter(|_| allocation.ready_at != 0) {
+            self.await_server(allocation, server, patience).map_err(|error| (server, error))?;
+        }
+        allocation.ready_at = 0;
+        Ok(())
+    }
+
+    /// Waits until a range of a handle is ready. The other servers of its allocation may be down.
+    #[cold]
+    pub(crate) fn await_range(&self, handle: &Handle, range: AddressRange) -> Result<(), Error> {
+        for part in range.pieces(self.space().k()).filter(|part| !handle.is_ready_on(part.server)) {
+            self.await_server(handle.allocation(), part.server, Patience::Full)?;
+            handle.set_ready_on(part.server);
+        }
+        Ok(())
+    }
+
+    /// Waits until the memory of one home server is ready. With replicas, another server can replace one that does not reply.
+    fn await_server(&self, allocation: &Allocation, server: u32, patience: Patience) -> Result<(), Error> {
+        let index = allocation.ready_at;
+        if self.replicas() > 1 && !self.seems_to_reply(server) && self.await_other_replica(allocation, server, index) {
             return Ok(());
         }
-        (first..=last).map(|server| server as u32).try_for_each(|server| {
-            if self.replicas() > 1
-                && !self.seems_to_reply(server)
-                && self.await_other_replica(allocation, server, index)
-            {
-                return Ok(());
+        let (began, timeout) = (Instant::now(), self.short_timeout(server));
+        let zeroing = Duration::from_secs(allocation.capacity.min(self.space().k()) / ZEROED_PER_SECOND);
+        let ask = |index| self.await_applied(server, AwaitApplied { index, home: None }, timeout + zeroing);
+        // Threads share requests only for small allocations, so that none waits for the long zeroing of another.
+        let single_flight = &self.metadata_pool().ready[server as usize];
+        let ready = if zeroing.is_zero() { single_flight.wait(index, self.cancellation(), ask) } else { ask(index) };
+        if ready.is_err() && self.await_other_replica(allocation, server, index) {
+            self.pool(server).health().record_failure();
+            return Ok(());
+        }
+        let left = (self.pool(server).timeout() + zeroing).saturating_sub(began.elapsed());
+        match ready {
+            // A server that cannot be reached has had its time.
+            Err(Error::Timeout(_)) if patience == Patience::Full && !left.is_zero() => {
+                self.await_applied(server, AwaitApplied { index, home: None }, left)
             }
-            let began = Instant::now();
-            let max = if self.replicas() > 1 { HOME_TIMEOUT } else { SERVER_TIMEOUT };
-            let timeout = max.min(self.pool(server).timeout());
-            let zeroing = Duration::from_secs(allocation.capacity.min(k) / ZEROED_PER_SECOND);
-            let ask = |index| self.await_applied(server, AwaitApplied { index, home: None }, timeout + zeroing);
-            // Threads share requests only for small allocations, so that none waits for the long zeroing of another.
-            let single_flight = &self.metadata_pool().ready;
-            let ready = if zeroing.is_zero() {
-                single_flight[server as usize].wait(index, self.cancellation(), ask)
-            } else {
-                ask(index)
-            };
-            if ready.is_err() && self.await_other_replica(allocation, server, index) {
-                self.pool(server).health().record_failure();
-                return Ok(());
+            ready => ready,
+        }
+    }
+
+    /// Waits briefly until `servers` have applied the entry at `index`, which has ended allocations there.
+    ///
+    /// A silent server is no error. It only serves old handles their own bytes, because the next owner waits for it.
+    pub(super) fn await_end(&self, servers: RangeInclusive<u32>, index: u64) {
+        let body = control::encode(&AwaitApplied { index, home: None });
+        for server in servers.take_while(|server| *server < self.space().n()) {
+            if self.replicas() == 1 || self.seems_to_reply(server) {
+                let _ = self.call_outside_pool(server, Kind::Await, &body, self.short_timeout(server));
             }
-            let left = (self.pool(server).timeout() + zeroing).saturating_sub(began.elapsed());
-            match ready {
-                // A server that cannot be reached has had its time.
-                Err(Error::Timeout(_)) if patience == Patience::Full && !left.is_zero() => {
-                    self.await_applied(server, AwaitApplied { index, home: None }, left)
-                }
-                ready => ready,
-            }
-            .map_err(|error| (server, error))
-        })
+        }
+    }
+
+    fn short_timeout(&self, server: u32) -> Duration {
+        let max = if self.replicas() > 1 { HOME_TIMEOUT } else { SERVER_TIMEOUT };
+        max.min(self.pool(server).timeout())
     }
 
     /// Waits until another replica has made the memory of `home` ready. Returns false if none does.
@@ -210,17 +225,6 @@ impl Cluster {
         let request = AwaitApplied { index, home: Some(home) };
         let mut others = self.replicas_to_try(home).into_iter().filter(|server| *server != home);
         others.any(|server| self.await_applied(server, request.clone(), SERVER_TIMEOUT + zeroing).is_ok())
-    }
-
-    /// Rejects memory of a server that was added after mcomp.cfg was written.
-    fn check_listed(&self, server: u32, addr: u64) -> Result<(), (u32, Error)> {
-        if server < self.space().n() {
-            return Ok(());
-        }
-        let message = format!(
-            "the allocation at {addr} is on server {server}, which was added after this mcomp.cfg was written: add it there"
-        );
-        Err((server, Error::Options(message)))
     }
 
     /// Waits until a server has applied a log entry to its memory.

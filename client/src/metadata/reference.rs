@@ -54,18 +54,17 @@ impl Cluster {
     /// Takes a reference to an allocation.
     pub(crate) fn retain(&self, referent: Referent) -> Result<Arc<Reference>, Error> {
         let reference = Arc::new(Reference { referent, process: process_number(), taken: Mutex::new(None) });
-        self.take_reference(&reference)?;
-        Ok(reference)
+        match self.take_reference(&reference) {
+            Err(error) if has_ended(&error) => Err(referent.ended()),
+            taken => taken.map(|()| reference),
+        }
     }
 
     /// Checks that an allocation is still the same, without a reference to it.
-    pub(crate) fn check_referent(&self, Referent { addr, generation, size }: Referent) -> Result<(), Error> {
+    pub(crate) fn check_referent(&self, referent @ Referent { addr, generation, size }: Referent) -> Result<(), Error> {
         match self.allocation_at(addr)? {
             Some(present) if (present.addr, present.generation) == (addr, generation) && present.size >= size => Ok(()),
-            _ => {
-                let message = format!("the allocation at {addr} was freed or resized, or its lease has ended");
-                Err(Error::Metadata { status: Status::NotFound, message })
-            }
+            _ => Err(referent.ended()),
         }
     }
 
@@ -93,18 +92,26 @@ impl Cluster {
             let Some(reference) = weak.upgrade() else { continue };
             match self.take_reference(&reference) {
                 Ok(()) => {}
-                Err(Error::Metadata {
-                    status: Status::NotFound | Status::Invalid | Status::Fenced | Status::OutOfRange,
-                    ..
-                }) => {
-                    reference.replace(None);
-                }
+                Err(error) if has_ended(&error) => reference.replace(None),
                 Err(_) => {
                     references.push(weak);
                     std::thread::sleep(RETRY_DELAY);
                 }
             }
         }
+    }
+}
+
+/// Whether the servers have rejected a reference because its allocation has ended.
+fn has_ended(error: &Error) -> bool {
+    let ended = [Status::NotFound, Status::Invalid, Status::Fenced, Status::OutOfRange];
+    matches!(error, Error::Metadata { status, .. } if ended.contains(status))
+}
+
+impl Referent {
+    fn ended(self) -> Error {
+        let message = format!("the allocation at {} was freed or resized, or its lease has ended", self.addr);
+        Error::Metadata { status: Status::NotFound, message }
     }
 }
 

@@ -11,7 +11,7 @@ use mcomp_net::{Cancellation, HelperThreads, boot_time};
 use mcomp_process::process_number;
 use mcomp_process::thread::{self, Thread};
 use mcomp_wire::meta::{
-    Allocation, Command, CommandReply, CommandRequest, CommandResult, FIRST_WAIT, Fence, Lease, Query, QueryResult,
+    Allocation, Command, CommandReply, CommandRequest, CommandResult, FIRST_WAIT, Fence, Lease, Query,
 };
 use mcomp_wire::{Kind, Status, control, limits};
 use uuid::Uuid;
@@ -147,7 +147,7 @@ impl Cluster {
         let CommandResult::Session { id, .. } = reply.result else { return Err(self.unexpected_reply()) };
         self.prefer_leader();
         let inner = Arc::new(SessionInner {
-            cluster: self.clone(),
+            cluster: self.whole(),
             id,
             process: process_number(),
             ttl,
@@ -259,9 +259,9 @@ impl Session {
     pub fn transfer(&self, lease: Uuid, to: Uuid) -> Result<Lease, Error> {
         let transferred = self.lease_command(Command::Transfer { lease, to })?;
         let partly_done = |error| self.cluster().pool(0).label().partly_done(error);
-        let found = self.cluster().query(&Query::Leased { lease }).map_err(partly_done)?;
-        if let QueryResult::Allocation(Some((allocation, index))) = found {
-            self.cluster().await_ready(&allocation, index)?;
+        let found = self.cluster().query_allocation(&Query::Leased { lease }).map_err(partly_done)?;
+        if let Some(allocation) = found {
+            self.cluster().await_ready(allocation)?;
         }
         Ok(transferred)
     }
@@ -379,20 +379,24 @@ impl Session {
         }
     }
 
+    /// Executes a command. If it ends allocations, their servers then reject old handles, unless they are silent.
     pub(super) fn command(&self, command: Command) -> Result<CommandReply, Error> {
-        self.inner.command(command, Duration::ZERO).map(|(_, reply)| reply)
+        let (_, reply) = self.inner.command(command, Duration::ZERO)?;
+        if let Some(servers) = reply.ended_on.clone() {
+            self.cluster().await_end(servers, reply.index);
+        }
+        Ok(reply)
     }
 
-    /// Executes a command, and returns its number.
+    /// Executes a command, and returns its number. Waits for no server of the memory.
     pub(super) fn numbered_command(&self, command: Command) -> Result<u64, Error> {
         self.inner.command(command, Duration::ZERO).map(|(number, _)| number)
     }
 
-    /// Executes a command that returns an allocation. Also returns the log index from which the memory is ready.
-    pub(super) fn allocation_command(&self, command: Command) -> Result<(u64, Allocation), Error> {
-        let reply = self.command(command)?;
-        match reply.result {
-            CommandResult::Allocation(allocation) => Ok((reply.index, *allocation)),
+    /// Executes a command that returns an allocation.
+    pub(super) fn allocation_command(&self, command: Command) -> Result<Allocation, Error> {
+        match self.command(command)?.result {
+            CommandResult::Allocation(allocation) => Ok(*allocation),
             _ => Err(self.cluster().unexpected_reply()),
         }
     }

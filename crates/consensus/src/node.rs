@@ -481,7 +481,7 @@ fn leases_of(result: &mut QueryResult) -> Vec<&mut mcomp_wire::meta::Lease> {
         QueryResult::Allocations { allocations, .. } => {
             allocations.iter_mut().filter_map(|allocation| allocation.lease.as_mut()).collect()
         }
-        QueryResult::Allocation(Some((allocation, _))) => allocation.lease.as_mut().into_iter().collect(),
+        QueryResult::Allocation(Some(allocation)) => allocation.lease.as_mut().into_iter().collect(),
         _ => Vec::new(),
     }
 }

@@ -1,13 +1,13 @@
 //! Execution of one log entry: the time advances, deadlines pass, and the command runs unless it has run before.
 
-use mcomp_wire::meta::{Command, CommandReply, CommandRequest, CommandResult, Owner};
+use mcomp_wire::meta::{Command, CommandReply, CommandRequest, CommandResult, Owner, servers_of};
 use mcomp_wire::{Status, limits};
 use uuid::Uuid;
 
 use crate::entry::CommandId;
 use crate::sessions::Known;
 use crate::state::{ApplyContext, CommandOutcome, Expiry};
-use crate::{ApplyResult, CommandError, CommandKey, Entry, MetadataState};
+use crate::{ApplyResult, CommandError, CommandKey, Entry, MemoryEffect, MetadataState};
 
 /// Serial numbers of a new log for each millisecond of its initial time, which is the time of day. No cluster uses more of
 /// them, so the fencing tokens of an earlier log are lower.
@@ -69,7 +69,7 @@ impl MetadataState {
                 return Some(Err(CommandError::new(Status::NotFound, message)));
             }
             self.end_session(session, Owner::Orphaned, context);
-            return Some(Ok(self.reply_with(CommandResult::Done)));
+            return Some(Ok(self.reply_after(CommandResult::Done, context)));
         }
         if let Command::Join { server, memory, address_version, address, epoch } = request.command {
             self.raise_epoch(epoch);
@@ -100,11 +100,21 @@ impl MetadataState {
         let outcome = self.run_command(key.session, key.number, request.command, context);
         let reply = match outcome {
             Ok(None) => None,
-            Ok(Some(result)) => Some(Ok(self.reply_with(result))),
+            Ok(Some(result)) => Some(Ok(self.reply_after(result, context))),
             Err(error) => Some(Err(error)),
         };
         self.store_reply(key, reply.clone());
         reply
+    }
+
+    /// The reply to a command that may have ended allocations.
+    fn reply_after(&self, result: CommandResult, context: &ApplyContext) -> CommandReply {
+        let ended = context.result.effects.iter().filter_map(|effect| match *effect {
+            MemoryEffect::End { addr, len, .. } => Some(servers_of(addr, len, self.space.k()).into_inner()),
+            _ => None,
+        });
+        let ended_on = ended.reduce(|a, b| (a.0.min(b.0), a.1.max(b.1))).map(|(first, last)| first..=last);
+        CommandReply { ended_on, ..self.reply_with(result) }
     }
 
     fn run_command(
@@ -135,7 +145,9 @@ impl MetadataState {
             Command::Resize { addr, size, generation } => {
                 self.resize(session, addr, size, generation, context).map(Some)
             }
-            Command::Replace { from, to } => self.replace(session, from, to, context).map(Some),
+            Command::Replace { from, to, generation } => {
+                self.replace(session, from, (to, generation), context).map(Some)
+            }
             Command::Publish { addr, name, labels, replace } => {
                 self.publish(session, addr, (name, labels), replace, context).map(Some)
             }

@@ -106,6 +106,17 @@ pub struct ApplyResult {
 /// A change that each server applies to its own part of the memory.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum MemoryEffect {
+    /// Requests with this generation are accepted from now on.
+    Begin(u64),
+    /// Requests with this generation are rejected from now on, and its memory may get another owner.
+    End {
+        /// The generation.
+        generation: u64,
+        /// First address of its memory.
+        addr: u64,
+        /// Length in bytes.
+        len: u64,
+    },
     /// This range has a new owner, and is zeroed.
     Zero {
         /// First address.
@@ -142,7 +153,7 @@ pub enum MemoryEffect {
     Hold(Fence),
     /// The fencing token of a lock is no longer valid.
     LetGo(Fence),
-    /// Removes all guards and the tokens of all locks.
+    /// Ends all generations, and removes all guards and the tokens of all locks.
     Clear,
 }
 

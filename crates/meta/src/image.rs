@@ -138,9 +138,10 @@ impl MetadataState {
         Ok(state)
     }
 
-    /// The effects that restore the fencing tokens of this state when a server starts.
+    /// The effects that restore the generations and the fencing tokens of this state when a server starts.
     pub fn guards(&self) -> Vec<MemoryEffect> {
         let mut effects = vec![MemoryEffect::Clear];
+        effects.extend(self.allocations.values().map(|allocation| MemoryEffect::Begin(allocation.generation)));
         effects.extend(self.leases.values().filter_map(|lease| self.guard_of(lease.addr)));
         for (name, lock) in &self.locks {
             effects.extend(lock.holders.values().map(|number| MemoryEffect::Hold(lock.fence(name, *number))));

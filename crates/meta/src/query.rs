@@ -12,7 +12,7 @@ use crate::MetadataState;
 /// Bytes after which a list ends. With one more item of the largest size, it still fits into a control body.
 const LIST_BYTES: usize = limits::MAX_CONTROL - limits::MAX_LABEL_BYTES - 1024;
 /// Maximum size of an allocation in a list, without its name and labels.
-const ALLOCATION_BYTES: usize = 160;
+const ALLOCATION_BYTES: usize = 170;
 /// Maximum size of a session in a list.
 const SESSION_BYTES: usize = 80;
 /// Maximum size of a lock holder in a list.
@@ -47,8 +47,7 @@ impl MetadataState {
 
     /// Executes a query. The consensus report contains only what this state knows; the caller adds the rest.
     pub fn query(&self, query: &Query) -> QueryResult {
-        let found = |addr: u64| (Box::new(self.allocation(addr)), self.owned_since(addr));
-        let one = |addr: Option<u64>| QueryResult::Allocation(addr.map(found));
+        let one = |addr: Option<u64>| QueryResult::Allocation(addr.map(|addr| Box::new(self.allocation(addr))));
         match query {
             Query::Allocations { from } => self.allocations(*from),
             Query::At { addr } => one(self.base_of(*addr)),

@@ -18,7 +18,7 @@ use crate::allocator::Run;
 use crate::records::AllocationEntry;
 use crate::state::{ApplyContext, IncomingTable};
 use crate::table::{check_labels, check_name};
-use crate::{CommandError, MemoryEffect, MetadataState};
+use crate::{CommandError, MetadataState};
 
 /// An [`IncomingTable`] as it is stored.
 #[derive(Serialize, Deserialize)]
@@ -59,7 +59,7 @@ impl MetadataState {
         if let Some(above) = last {
             let incoming = self.incoming.take().expect("a part was added");
             self.install_table(incoming.table, session, above);
-            context.effect(MemoryEffect::Clear);
+            context.result.effects.extend(self.guards());
         }
         Ok(CommandResult::Done)
     }

@@ -171,7 +171,7 @@ impl MetadataState {
     }
 
     pub(crate) fn reply_with(&self, result: CommandResult) -> CommandReply {
-        CommandReply { index: self.index, result }
+        CommandReply { index: self.index, result, ended_on: None }
     }
 
     /// The next serial number. Numbers are never repeated.

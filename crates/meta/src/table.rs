@@ -1,4 +1,6 @@
 //! The allocation table.
+//!
+//! The memory of a generation never shrinks. So a server can check a request by its generation alone, without ranges.
 
 use mcomp_wire::meta::{Allocation, AllocationSpec, CommandResult, Lease, Owner, is_name};
 use mcomp_wire::{BLOCK_SIZE, Status, limits};
@@ -10,6 +12,11 @@ use crate::state::{ApplyContext, Expiry, invalid};
 use crate::{CommandError, MemoryEffect, MetadataState, size};
 
 impl AllocationEntry {
+    /// The effect that ends the present generation.
+    fn end(&self, addr: u64) -> MemoryEffect {
+        MemoryEffect::End { generation: self.generation, addr, len: self.capacity }
+    }
+
     /// Changes the size, and returns what the entry at `index` zeroes: new memory, or memory that was cut off but
     /// remains allocated. So memory is zero when the allocation grows again.
     fn resize(&mut self, addr: u64, size: u64, capacity: u64, index: u64) -> Option<MemoryEffect> {
@@ -58,6 +65,7 @@ impl MetadataState {
             zeroed: vec![(run.addr, self.index)],
         };
         self.allocations.insert(run.addr, Box::new(allocation));
+        context.effect(MemoryEffect::Begin(generation));
         context.effect(MemoryEffect::Zero { addr: run.addr, len: run.capacity });
         self.emit_guard(run.addr, context);
         Ok(CommandResult::Allocation(Box::new(self.allocation(run.addr))))
@@ -139,7 +147,8 @@ impl MetadataState {
         if size == 0 {
             return Err(invalid("an allocation cannot have 0 bytes: free it instead"));
         }
-        if size < allocation.size {
+        let shrinks = size < allocation.size;
+        if shrinks {
             self.check_unmapped(addr)?;
         }
         let Some(run) = self.resize_run(old, size) else {
@@ -147,12 +156,24 @@ impl MetadataState {
             let message = format!("the allocation at {addr} cannot have {size} bytes at its present address");
             return Err(CommandError::new(Status::Full, message));
         };
+        if shrinks {
+            self.renew_generation(addr, context);
+        }
         let index = self.index;
         let allocation = self.allocations.get_mut(&addr).expect("the allocation was found");
         self.requested_bytes = self.requested_bytes - allocation.size + size;
         context.result.effects.extend(allocation.resize(addr, size, run.capacity, index));
         self.emit_guard(addr, context);
         Ok(CommandResult::Allocation(Box::new(self.allocation(addr))))
+    }
+
+    /// Ends the generation of an allocation, and gives it the next one.
+    fn renew_generation(&mut self, addr: u64, context: &mut ApplyContext) {
+        let generation = self.next_serial();
+        let allocation = self.allocations.get_mut(&addr).expect("the allocation was found");
+        context.effect(allocation.end(addr));
+        context.effect(MemoryEffect::Begin(generation));
+        allocation.generation = generation;
     }
 
     /// The memory of a new size at the same address. An allocation that shrinks can always stay where it is.
@@ -167,12 +188,12 @@ impl MetadataState {
         &mut self,
         session: Uuid,
         from: u64,
-        to: u64,
+        (to, generation): (u64, u64),
         context: &mut ApplyContext,
     ) -> Result<CommandResult, CommandError> {
         self.check_changeable(session, from, None)?;
         self.check_unmapped(from)?;
-        let (old, new) = (self.find(from, None)?, self.find(to, None)?);
+        let (old, new) = (self.find(from, None)?, self.find(to, Some(generation))?);
         if old.generation > new.generation {
             let message = format!("the allocation at {from} is newer than its copy: another one was copied");
             return Err(CommandError::new(Status::Fenced, message));
@@ -250,6 +271,7 @@ impl MetadataState {
     /// Removes an allocation with its name and lease. Its memory is free after its references.
     pub(crate) fn remove(&mut self, addr: u64, context: &mut ApplyContext) -> u64 {
         let allocation = self.allocations.remove(&addr).expect("the allocation was found");
+        context.effect(allocation.end(addr));
         if let Some(name) = &allocation.name {
             self.names.remove(name);
         }
@@ -353,11 +375,22 @@ impl MetadataState {
         let lease = allocation.lease.map(|id| self.lease(id));
         let AllocationEntry { size, capacity, generation, owner, created_ms, .. } = **allocation;
         let (name, labels) = (allocation.name.clone(), allocation.labels.clone());
-        Allocation { addr, size, capacity, generation, name, owner, lease, labels, created_ms }
+        Allocation {
+            addr,
+            size,
+            capacity,
+            generation,
+            name,
+            owner,
+            lease,
+            labels,
+            created_ms,
+            ready_at: self.owned_since(addr),
+        }
     }
 
     /// Index of the last entry that gave memory of an allocation to a new owner.
-    pub(crate) fn owned_since(&self, addr: u64) -> u64 {
+    fn owned_since(&self, addr: u64) -> u64 {
         let allocation = &self.allocations[&addr];
         let moved_at = allocation.lease.map(|id| self.leases[&id].moved_at);
         allocation.zeroed.iter().map(|(_, index)| *index).chain(moved_at).max().unwrap_or_default()

@@ -2,6 +2,9 @@
 //!
 //! The server stores the index after it has zeroed the memory for its new owner. After a restart it does not zero that memory
 //! again, to which the owner may have written.
+//!
+//! The word `ended` names the last entry that has ended an allocation here. Clients that read the segment watch it, and a
+//! restarted server accepts no generation before it has that entry again.
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
@@ -11,6 +14,9 @@ use crate::layout::{LOG_PATH_MAX_BYTES, SegmentHeader};
 use crate::reader::SegmentReader;
 use crate::segment::Segment;
 use crate::sync::atomic::Ordering::{Acquire, Relaxed, Release};
+
+/// Bits of `ended` for the index. The others have a part of the log's id, so that no value returns with a new log.
+const INDEX_BITS: u32 = 48;
 
 impl Segment {
     /// Id of the log that this memory follows, 0 if there is none. It is also the id of the cluster.
@@ -35,9 +41,17 @@ impl Segment {
         }
         header.applied_index.store(index, Release);
     }
-}
 
-impl Segment {
+    /// Last entry of the log `log` that has ended an allocation in this memory, 0 if there is none.
+    pub fn ended_index(&self, log: u64) -> u64 {
+        if self.log_id() == log { self.header().ended.load(Relaxed) % (1 << INDEX_BITS) } else { 0 }
+    }
+
+    /// Raises the index of [`Segment::ended_index`]. Call it before the memory of that allocation is zeroed.
+    pub fn raise_ended_index(&self, log: u64, index: u64) {
+        self.header().ended.store(log << INDEX_BITS | index.max(self.ended_index(log)), Release);
+    }
+
     /// Forgets the log that this memory follows, because it is lost.
     pub fn forget_log(&self) {
         self.header().applied_log.store(0, Release);

@@ -44,6 +44,8 @@ impl SegmentReader {
     ///   its bytes finds the gate closed; or it finds the gate open again, and then the new epoch.
     /// * **Cut.** The hold of a cut begins before the first write of its epoch. A read that saw such a write finds the hold,
     ///   or the hold has ended.
+    /// * **Owner.** The word `ended` changes before memory is zeroed for another owner. A read that saw a byte of that owner
+    ///   returns the new word. The bytes are those of an allocation if the server has confirmed it after this value was seen.
     ///
     /// # Errors
     /// [`ReadError`]: send the read to the server.
@@ -51,7 +53,7 @@ impl SegmentReader {
     /// # Panics
     /// As [`SegmentReader::read_into`].
     #[inline]
-    pub fn read_as_client(&self, span: Span, bytes: &mut [u8], restore_epoch: u64) -> Result<(), ReadError> {
+    pub fn read_as_client(&self, span: Span, bytes: &mut [u8], restore_epoch: u64) -> Result<u64, ReadError> {
         self.read_into(span, bytes)?;
         if self.is_closed() || self.restore_epoch() != restore_epoch {
             return Err(ReadError::Restored);
@@ -59,7 +61,7 @@ impl SegmentReader {
         if self.held() != 0 && self.mutant != Mutant::HeldRead {
             return Err(ReadError::Held);
         }
-        Ok(())
+        Ok(self.ended())
     }
 
     #[inline]
@@ -104,6 +106,14 @@ impl SegmentReader {
     #[inline]
     pub fn restore_epoch(&self) -> u64 {
         let word = self.header().restore_epoch.load(Relaxed);
+        fence(Acquire);
+        word
+    }
+
+    /// The word that changes whenever an allocation in this memory ends.
+    #[inline]
+    fn ended(&self) -> u64 {
+        let word = self.header().ended.load(Relaxed);
         fence(Acquire);
         word
     }

@@ -99,7 +99,7 @@ pub(crate) const SHADOW_OF_TORN: u64 = u64::MAX;
 
 /// The header page.
 ///
-/// Every write reads `cut`, so `cut` and `hold` have a cache line of their own.
+/// Every write reads `cut`, so `cut`, `hold` and `ended`, which rarely change, have a cache line of their own.
 #[repr(C, align(4096))]
 pub(crate) struct SegmentHeader {
     pub(crate) magic: AtomicU64,
@@ -129,7 +129,9 @@ pub(crate) struct SegmentHeader {
     pub(crate) cut: AtomicU64,
     /// Epoch whose replies are withheld, 0 for none.
     pub(crate) hold: AtomicU64,
-    reserved_2: [AtomicU64; 6],
+    /// Last entry that has ended an allocation in this memory, with the id of its log in the upper 16 bits.
+    pub(crate) ended: AtomicU64,
+    reserved_2: [AtomicU64; 5],
     pub(crate) region_table: RegionTable,
     /// Replicated blocks: see [`crate::ReplicaState`].
     pub(crate) replica_state: AtomicU64,

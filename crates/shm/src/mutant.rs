@@ -22,6 +22,8 @@ pub enum Mutant {
     Unsettled,
     /// A zero-copy send does not report the blocks that changed meanwhile.
     Uncorrected,
+    /// The server accepts requests for allocations that have ended. It has no effect in this crate.
+    UncheckedGeneration,
 }
 
 /// The mistake in `MCOMP_MUTANT` (its name in lower case, with hyphens). It is read once in each process.
@@ -36,6 +38,7 @@ pub fn active() -> Mutant {
         Ok("no-record") => Mutant::NoRecord,
         Ok("unsettled") => Mutant::Unsettled,
         Ok("uncorrected") => Mutant::Uncorrected,
+        Ok("unchecked-generation") => Mutant::UncheckedGeneration,
         _ => Mutant::None,
     })
 }

@@ -438,6 +438,17 @@ pub struct Wait {
     pub seen: u64,
     /// Timeout in milliseconds. The server lowers it to [`crate::limits::MAX_SLEEP_MS`].
     pub timeout_ms: u64,
+    /// Generation of the word's allocation, if it is checked.
+    pub generation: Option<crate::Generation>,
+}
+
+/// NOTIFY: the server wakes the connections that wait for a word. The reply tells whether there were any.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Notify {
+    /// Address of the word.
+    pub addr: u64,
+    /// Generation of the word's allocation, if it is checked.
+    pub generation: Option<crate::Generation>,
 }
 
 /// A snapshot in the reply to SNAPSHOT_LIST.

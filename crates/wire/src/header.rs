@@ -29,10 +29,12 @@ pub mod flags {
     pub const MAC: u16 = 1 << 3;
     /// A fencing token precedes the body of the data request. `length` includes it.
     pub const FENCED: u16 = 1 << 4;
-    /// A retry id precedes the body of the data request, after the fencing token if there is one. `length` includes it.
+    /// A retry id precedes the body of the data request, after the fencing token and the generation. `length` includes it.
     pub const RETRY_ID: u16 = 1 << 5;
+    /// The generation of an allocation precedes the body of the data request, after the fencing token. `length` includes it.
+    pub const OWNED: u16 = 1 << 6;
     /// All known flags. A frame with an unknown flag is rejected.
-    pub const KNOWN: u16 = REPLY | CHECKSUM | MORE | MAC | FENCED | RETRY_ID;
+    pub const KNOWN: u16 = REPLY | CHECKSUM | MORE | MAC | FENCED | RETRY_ID | OWNED;
 }
 
 #[derive(FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]

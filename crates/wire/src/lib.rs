@@ -29,8 +29,8 @@ pub use kind::{AtomicOp, Kind, Role};
 pub use placement::{ClusterSize, ReplicaPlacement};
 pub use problem::{NewMemory, Problem, ProblemKind, is_ready};
 pub use request::{
-    Access, AccessRanges, AtomicReply, BatchItem, BatchItems, Cas16Reply, ITEM_HEADER, Malformed, Ranges,
-    ReadReplicaReply, Request, emit_item, emit_reply_item, emit_write_head,
+    Access, AccessRanges, AtomicReply, BatchItem, BatchItems, Cas16Reply, Generation, ITEM_HEADER, Malformed, Ranges,
+    ReadReplicaReply, Request, emit_item, emit_item_generation, emit_reply_item, emit_write_head,
 };
 pub use space::{AddressRange, OutOfRange, ServerRange, ServerRanges, Space};
 pub use status::Status;

@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 use std::net::IpAddr;
+use std::ops::RangeInclusive;
 
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
@@ -80,6 +81,8 @@ pub enum Command {
         from: u64,
         /// First address of the new allocation. It belongs to this session, and has no name and no lease.
         to: u64,
+        /// Generation of the new allocation. The old one has a lower generation, or it is another one than was copied.
+        generation: u64,
     },
     /// Renews a lease for `lease_ms` from now.
     Renew {
@@ -306,7 +309,7 @@ pub struct Allocation {
     pub size: u64,
     /// Reserved bytes, at least `size`.
     pub capacity: u64,
-    /// Number that no other allocation has ever had.
+    /// Number that no other allocation has ever had. It changes when the allocation moves or shrinks.
     pub generation: u64,
     /// Its name, if any.
     pub name: Option<String>,
@@ -318,9 +321,16 @@ pub struct Allocation {
     pub labels: Vec<(String, String)>,
     /// Time of its creation, in milliseconds of the cluster's time.
     pub created_ms: u64,
+    /// Log entry that its servers must apply before the memory is used; 0 if they are known to have applied it.
+    pub ready_at: u64,
 }
 
 impl Allocation {
+    /// Home servers of its memory, in a cluster with `k` bytes on each.
+    pub fn servers(&self, k: u64) -> RangeInclusive<u32> {
+        servers_of(self.addr, self.capacity, k)
+    }
+
     /// Returns the owner after a restore, which ends all sessions and leases. Orphans, and leased and ephemeral
     /// allocations, become orphans. All others remain.
     pub fn owner_after_restore(&self) -> Owner {
@@ -330,6 +340,12 @@ impl Allocation {
             _ => Owner::Orphaned,
         }
     }
+}
+
+/// Home servers of `len` bytes at `addr`, in a cluster with `k` bytes on each.
+pub fn servers_of(addr: u64, len: u64, k: u64) -> RangeInclusive<u32> {
+    let server = |addr: u64| u32::try_from(addr / k).unwrap_or(u32::MAX);
+    server(addr)..=server(addr.saturating_add(len.saturating_sub(1)))
 }
 
 /// Owner of an allocation.
@@ -361,11 +377,13 @@ pub struct Lease {
 /// Reply to a successful command.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CommandReply {
-    /// Index of the log entry. Servers that have applied this entry know the result. It is 0 for an allocation whose
-    /// memory is ready on all servers.
+    /// Index of the log entry. Servers that have applied this entry know the result.
     pub index: u64,
     /// The result.
     pub result: CommandResult,
+    /// Servers with memory of allocations that the command has ended, unless they are known to have applied it. Until
+    /// then, they accept requests for these allocations.
+    pub ended_on: Option<RangeInclusive<u32>>,
 }
 
 /// Result of a command.
@@ -472,8 +490,8 @@ pub enum QueryResult {
         /// Start of the next query; `None` if there are no more.
         next: Option<u64>,
     },
-    /// The allocation, if there is one, with the index of the last applied entry.
-    Allocation(Option<(Box<Allocation>, u64)>),
+    /// The allocation, if there is one.
+    Allocation(Option<Box<Allocation>>),
     /// Use of the address space.
     Space(SpaceReport),
     /// Some locks.

@@ -4,12 +4,16 @@
 
 mod access;
 mod batch;
+mod generation;
 mod ranges;
 
 use crate::{AtomicOp, BLOCK_SIZE, Kind, limits};
 
 pub use access::{Access, AccessRanges};
-pub use batch::{BatchItem, BatchItems, ITEM_HEADER, emit_item, emit_reply_item, emit_write_head};
+pub use batch::{
+    BatchItem, BatchItems, ITEM_HEADER, emit_item, emit_item_generation, emit_reply_item, emit_write_head,
+};
+pub use generation::Generation;
 pub use ranges::Ranges;
 
 /// Reason why a body is malformed.
@@ -25,6 +29,9 @@ pub enum Malformed {
     /// A reserved byte is not zero.
     #[error("a reserved byte is not zero")]
     Reserved,
+    /// A generation is 0.
+    #[error("no allocation has generation 0")]
+    NoGeneration,
     /// The kind is unknown, or not allowed here.
     #[error("kind {0:#04x} is not a data request")]
     Kind(u8),
@@ -91,6 +98,8 @@ pub enum Request<'a> {
         to: u64,
         /// Length in bytes, at most [`limits::MAX_SPAN`].
         len: u64,
+        /// Generation of the source, if it is checked. That of the frame belongs to the target. Not allowed in a batch.
+        source: Option<Generation>,
     },
     /// Compares the memory at `addr` with `data`. The reply is a u64: the index of the first difference, or `u64::MAX`.
     Compare {
@@ -155,6 +164,7 @@ pub enum Request<'a> {
 
 const READ: u8 = Kind::Read as u8;
 const WRITE: u8 = Kind::Write as u8;
+const COPY: u8 = Kind::Copy as u8;
 const BATCH: u8 = Kind::Batch as u8;
 const READ_REPLICA: u8 = Kind::ReadReplica as u8;
 const WRITE_STAGED: u8 = Kind::WriteStaged as u8;
@@ -165,6 +175,7 @@ impl<'a> Request<'a> {
     pub fn parse(kind: u8, body: &'a [u8]) -> Result<Request<'a>, Malformed> {
         match kind {
             BATCH => BatchItems::parse(body).map(Request::Batch),
+            COPY => FieldReader(body).copy(),
             READ_REPLICA => FieldReader(body).read_replica(),
             WRITE_STAGED => FieldReader(body).write_staged(),
             _ => Request::parse_single(kind, body),
@@ -201,7 +212,8 @@ impl<'a> Request<'a> {
                 Request::Fill { addr: fields.u64()?, len: fields.length(limits::MAX_SPAN)?, byte: fields.padded_u8()? }
             }
             Some(Kind::Copy) => {
-                Request::Copy { from: fields.u64()?, to: fields.u64()?, len: fields.length(limits::MAX_SPAN)? }
+                let (from, to, len) = fields.copied_ranges()?;
+                Request::Copy { from, to, len, source: None }
             }
             Some(Kind::Compare) => Request::Compare { addr: fields.u64()?, data: fields.payload()? },
             Some(Kind::Checksum) => Request::Checksum { addr: fields.u64()?, len: fields.length(limits::MAX_SPAN)? },
@@ -240,10 +252,11 @@ impl<'a> Request<'a> {
                 put(len);
                 put(u64::from(byte));
             }
-            Request::Copy { from, to, len } => {
+            Request::Copy { from, to, len, source } => {
                 put(from);
                 put(to);
                 put(len);
+                source.into_iter().for_each(|source| put(source.get()));
             }
             Request::Atomic { addr, op, operand, expected } => {
                 put(addr);
@@ -262,9 +275,7 @@ impl<'a> Request<'a> {
                 out.extend_from_slice(data);
             }
             Request::Batch(batch) => {
-                for request in batch.requests() {
-                    crate::emit_item(&request, out);
-                }
+                out.extend_from_slice(batch.bytes());
             }
             Request::ReadReplica { addr, len, bytes } => {
                 put(addr);
@@ -308,6 +319,16 @@ impl<'a> Request<'a> {
         }
     }
 
+    /// Highest generation in the body: that of a copy's source, or those of a batch's items.
+    #[inline]
+    pub fn newest_generation(&self) -> Option<Generation> {
+        match self {
+            Request::Copy { source, .. } => *source,
+            Request::Batch(batch) => batch.newest_generation(),
+            _ => None,
+        }
+    }
+
     /// Number of bytes that the request processes and that are neither in its body nor in its reply.
     #[inline]
     pub fn touched_len(&self) -> u64 {
@@ -327,6 +348,7 @@ impl<'a> Request<'a> {
         match self {
             Request::Read { .. } | Request::Checksum { .. } => 16,
             Request::Write { data, .. } | Request::Compare { data, .. } => 8 + data.len(),
+            Request::Copy { source: Some(_), .. } => 24 + Generation::LEN,
             Request::Fill { .. } | Request::Copy { .. } | Request::ReadReplica { .. } | Request::WriteStaged { .. } => {
                 24
             }
@@ -334,7 +356,7 @@ impl<'a> Request<'a> {
             Request::Cas16 { .. } => 40,
             Request::ReadV(ranges) => ranges.body_len(),
             Request::WriteV(ranges, data) => ranges.body_len() + data.len(),
-            Request::Batch(batch) => batch.body_len(),
+            Request::Batch(batch) => batch.bytes().len(),
         }
     }
 
@@ -521,6 +543,20 @@ impl<'a> FieldReader<'a> {
             return Err(Malformed::Reserved);
         }
         Ok(Request::Atomic { addr, op, operand, expected })
+    }
+
+    /// Reads the source, the target and the length of a copy.
+    fn copied_ranges(&mut self) -> Result<(u64, u64, u64), Malformed> {
+        Ok((self.u64()?, self.u64()?, self.length(limits::MAX_SPAN)?))
+    }
+
+    fn copy(mut self) -> Result<Request<'a>, Malformed> {
+        let (from, to, len) = self.copied_ranges()?;
+        if self.0.len() < Generation::LEN {
+            return self.end().map(|()| Request::Copy { from, to, len, source: None });
+        }
+        let (source, rest) = Generation::parse(self.0)?;
+        FieldReader(rest).end().map(|()| Request::Copy { from, to, len, source: Some(source) })
     }
 
     fn read_replica(mut self) -> Result<Request<'a>, Malformed> {

@@ -1,6 +1,6 @@
 //! The address space, and how a range is split by server.
 //!
-//! [`Space::check`] is the only way to make an [`AddressRange`] from an address and a length.
+//! [`Space::check`] and [`AddressRange::part`] are the only ways to make an [`AddressRange`] from an address and a length.
 
 /// Address space of `n` servers with `k` bytes each.
 ///
@@ -63,6 +63,11 @@ impl Space {
         self.k * u64::from(self.n)
     }
 
+    /// All addresses.
+    pub fn whole(self) -> AddressRange {
+        AddressRange { space: self, addr: 0, len: self.size() }
+    }
+
     /// Checks a range. An empty range is valid at any address up to `size`.
     #[inline]
     pub fn check(self, addr: u64, len: u64) -> Result<AddressRange, OutOfRange> {
@@ -92,6 +97,15 @@ impl AddressRange {
     /// Address after the last byte.
     pub fn end(self) -> u64 {
         self.addr + self.len
+    }
+
+    /// Checks a range whose address is counted from the start of this one. The error has these offsets too.
+    #[inline]
+    pub fn part(self, offset: u64, len: u64) -> Result<AddressRange, OutOfRange> {
+        match offset.checked_add(len) {
+            Some(end) if end <= self.len => Ok(AddressRange { addr: self.addr + offset, len, ..self }),
+            _ => Err(OutOfRange { addr: offset, len, size: self.len }),
+        }
     }
 
     /// Splits the range by server, into parts of at most `max` bytes in the order of addresses. If `max` is a power of

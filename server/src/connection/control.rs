@@ -24,6 +24,9 @@ impl ServedConnection {
         if kind == Kind::PagerAttach {
             return self.attach_pager(frame);
         }
+        if kind == Kind::Notify {
+            return self.notify(frame);
+        }
         let body = self.execute_control(kind, frame)?;
         self.reply_to_control(frame.header, &body);
         Ok(())
@@ -37,7 +40,6 @@ impl ServedConnection {
                 decode::<()>(self.input.body(frame))?;
                 encode(&self.context.status())
             }
-            Kind::Notify => encode(&self.context.waiters.notify(decode(self.input.body(frame))?)),
             Kind::Activity => encode(&self.context.activity(&decode(self.input.body(frame))?)),
             Kind::CutPrepare => {
                 let request = self.read_control(frame, Role::Node)?;

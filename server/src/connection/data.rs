@@ -6,25 +6,30 @@ use mcomp_net::{ReceivedFrame, begin_frame};
 use mcomp_shm::Staging;
 use mcomp_wire::meta::Fence;
 use mcomp_wire::replica::{BlockFence, RetryId};
-use mcomp_wire::{HEADER_LEN, Header, Malformed, Request, Role, Status, flags, limits};
+use mcomp_wire::{Generation, HEADER_LEN, Header, Malformed, Request, Role, Status, flags, limits};
 
 use super::{ConnectionEnd, ServedConnection};
 use crate::connections::ConnectionGuard;
-use crate::context::{ServerContext, WriteAccess};
+use crate::context::{Rights, ServerContext};
 use crate::counters::ConnectionCounters;
-use crate::memory::{self, DataError, RequestError};
+use crate::memory::{self, CheckItem, DataError, RequestError};
 use crate::replica::{Replicas, Requester};
 use crate::reply_cache::CachedReply;
 
-/// Time that a request waits until this server has applied its fencing token.
+/// Time that a request waits until this server has applied its generation and its fencing token.
 const FENCE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Further time for that without replicas, while the server catches up. Both are below the default timeout of clients.
 const LATE_FENCE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Time in which a server confirms a lease. Clients of replicas wait for 500 ms, and then ask another one.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(300);
 
-/// A parsed data request with its fencing token and its retry id, if any.
-pub(super) type ParsedRequest<'a> = (Option<Fence>, Option<RetryId>, Request<'a>);
+/// The fields before the body of a data request.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Prefix {
+    pub(super) fence: Option<Fence>,
+    pub(super) generation: Option<Generation>,
+    pub(super) retry_id: Option<RetryId>,
+}
 
 impl ServedConnection {
     /// Executes a data request and appends its reply.
@@ -34,7 +39,7 @@ impl ServedConnection {
             self.context.wait_for_memory_report();
         }
         let parsed = parse(&header, self.input.body(frame));
-        let (fence, retry_id, request) = match parsed {
+        let (Prefix { fence, generation, retry_id }, request) = match parsed {
             Ok(parsed) => parsed,
             Err(error) => {
                 self.reject(header, malformed_status(&error), &error.to_string());
@@ -48,14 +53,20 @@ impl ServedConnection {
             return self.repeat_reply(header, reply);
         }
         if let Some(fence) = fence {
-            wait_for_fence(&self.context, fence, &mut self.late_at);
+            wait_for_serial(&self.context, fence.number, &mut self.late_at);
         }
-        let access = self.write_access(fence);
-        if let (Request::Read { addr, .. }, Some(span)) = (request, self.zero_copy_span(&header, &request, access)) {
-            return self.send_from_segment(header, addr, span, access);
+        if let Some(generation) = generation {
+            wait_for_serial(&self.context, generation.get(), &mut self.late_at);
+        }
+        if let Some(generation) = request.newest_generation() {
+            wait_for_serial(&self.context, generation.get(), &mut self.late_at);
+        }
+        let rights = self.rights(generation, fence);
+        if let (Request::Read { addr, .. }, Some(span)) = (request, self.zero_copy_span(&header, &request, rights)) {
+            return self.send_from_segment(header, addr, span, rights);
         }
         if self.context.replicas.is_some()
-            && let Some(write) = self.deferrable_write(&header, &request, access, retry_id)
+            && let Some(write) = self.deferrable_write(&header, &request, rights, retry_id)
         {
             self.begin_deferred(header, write);
             return Ok(());
@@ -73,7 +84,7 @@ impl ServedConnection {
         let (status, was_executed) = execute(
             &self.context,
             &self.guard,
-            (&header, &request, access, retry_id),
+            (&header, &request, rights, retry_id),
             self.staging.as_deref(),
             &mut self.counters,
             out,
@@ -91,11 +102,11 @@ impl ServedConnection {
         Ok(())
     }
 
-    /// Returns the right of a request with this fencing token to write to fenced memory.
-    pub(super) fn write_access(&self, fence: Option<Fence>) -> WriteAccess {
+    /// Returns the rights of a request with this generation and this fencing token.
+    pub(super) fn rights(&self, generation: Option<Generation>, fence: Option<Fence>) -> Rights {
         match self.role {
-            Role::Admin if self.context.segment.is_restoring() => WriteAccess::Restorer,
-            _ => WriteAccess::Fence { fence, known: self.context.metadata.fences.known() },
+            Role::Admin if self.context.segment.is_restoring() => Rights::Restorer,
+            _ => Rights::Client { generation, fence, known: self.context.metadata.fences.known() },
         }
     }
 
@@ -120,10 +131,19 @@ impl ServedConnection {
     }
 }
 
-/// Waits until this server knows a fencing token. Of several requests that arrive together, only the first waits in vain.
-fn wait_for_fence(context: &ServerContext, fence: Fence, late_at: &mut Option<Instant>) {
+/// Waits until this server knows the generation or the fencing token with this number.
+#[inline]
+pub(super) fn wait_for_serial(context: &ServerContext, number: u64, late_at: &mut Option<Instant>) {
+    if !context.metadata.fences.has_applied(number) {
+        wait_while_late(context, number, late_at);
+    }
+}
+
+/// Of several requests that arrive together, only the first waits in vain.
+#[cold]
+fn wait_while_late(context: &ServerContext, number: u64, late_at: &mut Option<Instant>) {
     if late_at.is_none_or(|at| at.elapsed() >= FENCE_TIMEOUT)
-        && !context.metadata.fences.wait_for_fence(fence.number, FENCE_TIMEOUT)
+        && !context.metadata.fences.wait_for_serial(number, FENCE_TIMEOUT)
         && context.replicas.is_none()
         && !context.metadata.catch_up(LATE_FENCE_TIMEOUT)
     {
@@ -137,16 +157,19 @@ fn wait_for_fence(context: &ServerContext, fence: Fence, late_at: &mut Option<In
 pub(super) fn execute(
     context: &ServerContext,
     guard: &ConnectionGuard,
-    (header, request, access, retry_id): (&Header, &Request<'_>, WriteAccess, Option<RetryId>),
+    (header, request, rights, retry_id): (&Header, &Request<'_>, Rights, Option<RetryId>),
     staging: Option<&Staging>,
     counters: &mut ConnectionCounters,
     out: &mut Vec<u8>,
 ) -> (Status, bool) {
-    execute_admitted(context, guard, header, request, access, out, |access, out| {
+    execute_admitted(context, guard, header, request, rights, out, |rights, out| {
         let _pin = context.pin(request)?;
+        let check_item = |generation| context.metadata.fences.check_generation(generation, guard);
         let executed = match &context.replicas {
-            None => context.memory.execute(request, staging, counters, out),
-            Some(replicas) => return execute_replicated(replicas, request, (access, retry_id), counters, out),
+            None => context.memory.execute(request, staging, check_item, counters, out),
+            Some(replicas) => {
+                return execute_replicated(replicas, request, (rights, retry_id), check_item, counters, out);
+            }
         };
         // A malformed staged write counts as not executed: the client may send the same write with its bytes instead.
         executed.map_err(|error| match error.status {
@@ -163,14 +186,15 @@ pub(super) fn execute(
 fn execute_replicated(
     replicas: &Replicas,
     request: &Request<'_>,
-    (access, retry_id): (WriteAccess, Option<RetryId>),
+    (rights, retry_id): (Rights, Option<RetryId>),
+    check_item: impl CheckItem,
     counters: &mut ConnectionCounters,
     out: &mut Vec<u8>,
 ) -> Result<(), DataError> {
     let body = out.len();
     loop {
-        let requester = requester(access, retry_id, request, replicas).map_err(DataError::NotExecuted)?;
-        match replicas.execute(request, requester, out) {
+        let requester = requester(rights, retry_id, request, replicas).map_err(DataError::NotExecuted)?;
+        match replicas.execute(request, requester, check_item, out) {
             Ok(()) => break,
             // The server's own retry id had expired. It now knows the clock of the block, so its next id is newer.
             Err(error) if retry_id.is_none() && error.status == Status::RetryExpired => out.truncate(body),
@@ -184,7 +208,7 @@ fn execute_replicated(
 /// Returns the retry id and the fencing token with which replicas execute an admitted request. Makes a retry id if the
 /// client sent none.
 pub(super) fn requester(
-    access: WriteAccess,
+    rights: Rights,
     retry_id: Option<RetryId>,
     request: &Request<'_>,
     replicas: &Replicas,
@@ -193,11 +217,12 @@ pub(super) fn requester(
     let retry_id = retry_id.unwrap_or_else(|| replicas.new_retry_id());
     let of_block =
         |fence: Fence| BlockFence { id: fence.id.as_u64_pair().1, number: replicas.log_number(fence.number) };
-    let (fence, known) = match access {
-        WriteAccess::Restorer => (None, None),
-        WriteAccess::Fence { fence, known } => (fence, Some(replicas.log_number(known))),
+    let (generation, fence, known) = match rights {
+        Rights::Restorer => (None, None, None),
+        Rights::Client { generation, fence, known } => (generation, fence, Some(replicas.log_number(known))),
     };
-    Ok(Requester { retry_id, fence: fence.map(of_block).unwrap_or_default(), known })
+    let is_owned = generation.or(request.newest_generation()).is_some();
+    Ok(Requester { retry_id, fence: fence.map(of_block).unwrap_or_default(), known, is_owned })
 }
 
 /// Calls `execute` to append the body of a reply, if the request may be executed now. Returns the status, and whether
@@ -208,17 +233,17 @@ pub(super) fn execute_admitted(
     guard: &ConnectionGuard,
     header: &Header,
     request: &Request<'_>,
-    access: WriteAccess,
+    rights: Rights,
     out: &mut Vec<u8>,
-    execute: impl FnOnce(WriteAccess, &mut Vec<u8>) -> Result<(), DataError>,
+    execute: impl FnOnce(Rights, &mut Vec<u8>) -> Result<(), DataError>,
 ) -> (Status, bool) {
     let body = out.len();
     guard.activity.begin();
-    let mut admitted = context.admit(guard.id, header, request, access).map(|()| access);
+    let mut admitted = context.admit(guard, header, request, rights).map(|()| rights);
     if matches!(&admitted, Err(DataError::NotExecuted(error)) if error.status == Status::Fenced) {
-        admitted = admit_after_catching_up(context, guard, header, request, access);
+        admitted = admit_after_catching_up(context, guard, header, request, rights);
     }
-    let result = admitted.and_then(|access| execute(access, out));
+    let result = admitted.and_then(|rights| execute(rights, out));
     guard.activity.end();
     match result {
         Ok(()) => (Status::Ok, true),
@@ -230,7 +255,7 @@ pub(super) fn execute_admitted(
 }
 
 /// Checks a request again with the latest leases. The one that has rejected it may have ended long ago, if this server is late.
-/// Returns the access with what the server knows then.
+/// Returns the rights with what the server knows then.
 #[cold]
 #[inline(never)]
 fn admit_after_catching_up(
@@ -238,11 +263,11 @@ fn admit_after_catching_up(
     guard: &ConnectionGuard,
     header: &Header,
     request: &Request<'_>,
-    mut access: WriteAccess,
-) -> Result<WriteAccess, DataError> {
+    mut rights: Rights,
+) -> Result<Rights, DataError> {
     let fences = &context.metadata.fences;
     // A token that has ended never becomes valid again.
-    if let WriteAccess::Fence { fence, known } = &mut access
+    if let Rights::Client { fence, known, .. } = &mut rights
         && !fence.is_some_and(|fence| fences.has_ended(fence))
     {
         // New fences wait for the activity.
@@ -255,7 +280,7 @@ fn admit_after_catching_up(
         }
         *known = fences.known();
     }
-    context.admit(guard.id, header, request, access).map(|()| access)
+    context.admit(guard, header, request, rights).map(|()| rights)
 }
 
 /// Maximum length of the reply's body, including the error messages of the request or of batch items.
@@ -266,17 +291,21 @@ fn max_reply_len(request: &Request<'_>) -> usize {
 
 /// Parses a data request. Always inlined: a call would cost a small request 3 % of its instructions.
 #[inline(always)]
-pub(super) fn parse<'a>(header: &Header, mut body: &'a [u8]) -> Result<ParsedRequest<'a>, Malformed> {
-    let (mut fence, mut retry_id) = (None, None);
+pub(super) fn parse<'a>(header: &Header, mut body: &'a [u8]) -> Result<(Prefix, Request<'a>), Malformed> {
+    let mut prefix = Prefix::default();
     if header.flags & flags::FENCED != 0 {
-        let (found, rest) = Fence::parse(body)?;
-        (fence, body) = (Some(found), rest);
+        let (fence, rest) = Fence::parse(body)?;
+        (prefix.fence, body) = (Some(fence), rest);
+    }
+    if header.flags & flags::OWNED != 0 {
+        let (generation, rest) = Generation::parse(body)?;
+        (prefix.generation, body) = (Some(generation), rest);
     }
     if header.flags & flags::RETRY_ID != 0 {
-        let (found, rest) = RetryId::parse(body)?;
-        (retry_id, body) = (Some(found), rest);
+        let (retry_id, rest) = RetryId::parse(body)?;
+        (prefix.retry_id, body) = (Some(retry_id), rest);
     }
-    Ok((fence, retry_id, Request::parse(header.kind, body)?))
+    Ok((prefix, Request::parse(header.kind, body)?))
 }
 
 fn malformed_status(error: &Malformed) -> Status {

@@ -11,7 +11,7 @@ use mcomp_wire::{Header, Request};
 
 use super::ServedConnection;
 use super::data::requester;
-use crate::context::WriteAccess;
+use crate::context::Rights;
 use crate::counters::ConnectionCounters;
 use crate::deferred_reply::WRITE_UNKNOWN;
 use crate::memory;
@@ -38,7 +38,7 @@ impl ServedConnection {
         &self,
         header: &Header,
         request: &Request<'_>,
-        access: WriteAccess,
+        rights: Rights,
         retry_id: Option<RetryId>,
     ) -> Option<Box<DeferredWrite>> {
         let replicas = self.context.replicas.as_ref()?;
@@ -53,8 +53,8 @@ impl ServedConnection {
             return None;
         }
         self.guard.activity.begin();
-        let admitted = self.context.admit(self.guard.id, header, request, access).ok();
-        let requester = admitted.and_then(|()| requester(access, retry_id, request, replicas).ok());
+        let admitted = self.context.admit(&self.guard, header, request, rights).ok();
+        let requester = admitted.and_then(|()| requester(rights, retry_id, request, replicas).ok());
         let Some(prepared) = requester.and_then(|requester| replicas.prepare(request, requester).ok()) else {
             self.guard.activity.end();
             return None;

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use mcomp_net::{Phase, ReceivedFrame, SocketState, begin_frame};
 use mcomp_wire::{Header, Kind, Request, Status, limits};
 
-use super::data::{parse, requester};
+use super::data::{Prefix, parse, requester};
 use super::{ConnectionEnd, ServedConnection};
 use crate::replica;
 
@@ -102,14 +102,14 @@ impl ServedConnection {
 
     fn try_begin(&self, frame: &ReceivedFrame, received: &Arc<Vec<u8>>) -> Option<(replica::StartedOps, usize)> {
         let replicas = self.context.replicas.as_ref().filter(|_| self.context.oplog.is_none())?;
-        let (fence, retry_id, request) = parse(&frame.header, frame.body_in(received)).ok()?;
+        let (Prefix { fence, generation, retry_id }, request) = parse(&frame.header, frame.body_in(received)).ok()?;
         let Request::Write { addr, data } = request else { return None };
-        // A fencing token that this server has not applied is not waited for here, because the activity already counts
-        // as in progress. `data` waits for it.
-        let access = self.write_access(fence);
-        self.context.admit(self.guard.id, &frame.header, &request, access).ok()?;
+        // A generation or a fencing token that this server has not applied is not waited for here, because the activity
+        // already counts as in progress. `data` waits for it.
+        let rights = self.rights(generation, fence);
+        self.context.admit(&self.guard, &frame.header, &request, rights).ok()?;
         // Without a retry id, the write may have to be repeated with another one.
-        let requester = requester(access, Some(retry_id?), &request, replicas).ok()?;
+        let requester = requester(rights, Some(retry_id?), &request, replicas).ok()?;
         let at = data.as_ptr().addr() - received.as_ptr().addr();
         Some((replicas.begin_write(addr, received, at..at + data.len(), requester).ok()?, data.len()))
     }

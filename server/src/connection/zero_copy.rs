@@ -21,7 +21,7 @@ use mcomp_wire::{CORRECTION_HEAD_LEN, Header, Request, Status, flags, limits};
 
 use super::data::execute_admitted;
 use super::{ConnectionEnd, ServedConnection};
-use crate::context::WriteAccess;
+use crate::context::Rights;
 use crate::memory::{self, DataError, RequestError};
 
 /// Minimum size of a read in two parts. For smaller ones a copy costs less.
@@ -40,11 +40,11 @@ impl ServedConnection {
 
     /// Returns the span to send, if this is a read in two parts. Returns `None` for a read with an error, or of
     /// blocks that a pager has changed; `data` then rejects it, or recalls them.
-    pub(super) fn zero_copy_span(&self, header: &Header, request: &Request<'_>, access: WriteAccess) -> Option<Span> {
+    pub(super) fn zero_copy_span(&self, header: &Header, request: &Request<'_>, rights: Rights) -> Option<Span> {
         match *request {
             Request::Read { addr, len } if self.takes_corrections && len >= MIN_READ_BYTES => {
                 let span = self.context.memory.span(addr, len).ok().filter(|span| !self.context.is_away(*span))?;
-                self.context.admit(self.guard.id, header, request, access).ok().map(|()| span)
+                self.context.admit(&self.guard, header, request, rights).ok().map(|()| span)
             }
             _ => None,
         }
@@ -56,7 +56,7 @@ impl ServedConnection {
         request: Header,
         addr: u64,
         span: Span,
-        access: WriteAccess,
+        rights: Rights,
     ) -> Result<(), ConnectionEnd> {
         let started = Instant::now();
         let first = self.context.reply_header(&request, Status::Ok);
@@ -78,8 +78,8 @@ impl ServedConnection {
         let at = begin_frame(out);
         let read = Request::Read { addr, len: span.len_bytes() as u64 };
         // The request is admitted again after the bytes were read, because they may belong to a restore that has begun
-        // since.
-        let (status, _) = execute_admitted(&self.context, &self.guard, &request, &read, access, out, |_, out| {
+        // since, or to the next owner of the memory.
+        let (status, _) = execute_admitted(&self.context, &self.guard, &request, &read, rights, out, |_, out| {
             self.context.memory.correct(span, &changed, out).map_err(DataError::Executed)
         });
         if status == Status::Ok {

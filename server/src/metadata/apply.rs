@@ -1,7 +1,10 @@
 //! Applies committed entries to this server's memory, in log order.
 //!
-//! Memory with a new owner is zeroed once all requests that were admitted under the old fences have ended. Then the
-//! index of the entry is published, and the owner gets its reply. The segment stores the applied index, so a restart
+//! Each batch takes five steps: change the table of generations and fences; raise the segment's word `ended`, if an
+//! allocation has ended here; wait for all requests that were admitted under the old table; zero the memory with a new owner;
+//! record the index. So neither a request nor a reader of the segment can use the memory of the next owner.
+//!
+//! Then the index of the entry is published, and the owner gets its reply. The segment stores the applied index, so a restart
 //! zeroes nothing twice. A new segment has no index. With replicas, each block then stores for which entry it was
 //! zeroed last. Until the other replicas can be reached, only the zeroing waits; fences are applied at once.
 
@@ -38,7 +41,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 pub(super) struct ApplyBatch {
     log_id: u64,
     index: u64,
-    /// Highest number of a fencing token.
+    /// Highest generation or number of a fencing token.
     serial: u64,
     effects: Vec<(u64, MemoryEffect)>,
     /// The whole state, if the effects of the single entries are not known.
@@ -134,7 +137,7 @@ impl Applier {
                     let batch = self.join_waiting(batch);
                     self.apply_entries(batch);
                 }
-                Err(RecvTimeoutError::Timeout) => self.prepare_pending(),
+                Err(RecvTimeoutError::Timeout) => self.prepare_pending(false),
                 Err(RecvTimeoutError::Disconnected) => break,
             }
         }
@@ -167,18 +170,35 @@ impl Applier {
         };
         self.replicas.iter().for_each(|replicas| replicas.follow_log(batch.log_id));
         self.fences.apply(batch.index, effects.iter().map(|(_, effect)| effect));
+        let has_ended = self.ends_own_memory(batch.log_id, &effects);
+        if has_ended {
+            self.segment.raise_ended_index(batch.log_id, batch.index);
+        }
         self.end_mappings(&effects, batch.index, applied);
         if !effects.is_empty() {
             // Afterwards, all requests that were admitted under the old fences have ended.
             self.connections.wait_for_requests(0);
         }
-        self.fences.accept_up_to(batch.serial);
+        // A restarted server may have an older table than its memory, with generations whose memory is zeroed already.
+        if batch.index >= self.segment.ended_index(batch.log_id) {
+            self.fences.accept_up_to(batch.serial);
+        }
         // After a restart, entries are applied again from the last Raft snapshot on. The memory already has those up to
         // `applied`.
         let new = effects.into_iter().filter(|(index, _)| *index > applied);
         self.pending.extend(new.filter_map(|effect| NewOwner::of(effect, &self.own)));
         self.last = AppliedLog { log_id: batch.log_id, index: batch.index, report: batch.report };
-        self.prepare_pending();
+        self.prepare_pending(has_ended);
+    }
+
+    /// Whether a batch may end allocations in this server's memory. A Raft snapshot may end any, and a new log ends all.
+    fn ends_own_memory(&self, log_id: u64, effects: &[(u64, MemoryEffect)]) -> bool {
+        let ends = |(_, effect): &(u64, MemoryEffect)| match *effect {
+            MemoryEffect::End { addr, len, .. } => addr < self.own.end && self.own.start < addr + len,
+            MemoryEffect::Clear => true,
+            _ => false,
+        };
+        log_id != 0 && (log_id != self.segment.log_id() || effects.iter().any(ends))
     }
 
     /// Ends the mappings of newly leased memory, except those with its fence. Their stores are not checked one by one.
@@ -212,9 +232,9 @@ impl Applier {
         self.next.is_some()
     }
 
-    /// Prepares pending ranges until a batch has waited for [`STEP_TIME`], and publishes the applied index.
-    fn prepare_pending(&mut self) {
-        let mut is_range_ready = false;
+    /// Prepares pending ranges until a batch has waited for [`STEP_TIME`], and publishes the applied index. The leader
+    /// learns of it if a range has become ready, or if `is_awaited`.
+    fn prepare_pending(&mut self, mut is_awaited: bool) {
         let began = Instant::now();
         while began >= self.retry_at
             && let Some(range) = self.pending.front()
@@ -222,7 +242,7 @@ impl Applier {
             match (self.prepare_step(range), self.pending.front_mut()) {
                 (Some(left), Some(range)) if left > 0 => range.len = left,
                 (Some(_), _) => {
-                    is_range_ready = true;
+                    is_awaited = true;
                     self.pending.pop_front();
                 }
                 (None, _) => self.retry_at = Instant::now() + RETRY_DELAY,
@@ -238,7 +258,7 @@ impl Applier {
         }
         self.fences.publish(index, fences_index);
         self.applied.set_applied(self.id, index);
-        if is_range_ready && let Some((own, leader)) = report {
+        if is_awaited && let Some((own, leader)) = report {
             self.transport.send(own, vec![(leader, PeerMessage::Applied(index))]);
         }
     }

@@ -15,7 +15,7 @@ use mcomp_wire::{ClusterSize, Status};
 use parking_lot::Mutex;
 
 use super::apply::ApplyBatch;
-use super::pending::{AppliedTracker, PendingRequests, ReplyTarget, ResultSender};
+use super::pending::{AppliedTracker, AwaitedServers, PendingRequests, ReplyTarget, ResultSender};
 use super::raft_transport::RaftTransport;
 use super::store::LogStore;
 use super::{DriverEvent, LogStatus};
@@ -387,20 +387,18 @@ impl Driver {
         self.leader.0 == Some(self.node.peer().server)
     }
 
-    /// Replies to a command. The reply to an allocation waits until the memory is ready, if this server will learn of
-    /// that: for its own memory, and as the leader for all ranges in `prepared`.
+    /// Replies to a command. The reply waits until servers have applied it, if this server will learn of that: for its own
+    /// memory, and as the leader for the allocations that have ended and the ranges in `prepared`.
     fn reply(&self, target: ReplyTarget, result: Result<CommandReply, CommandError>, prepared: &HashSet<(u64, u64)>) {
-        if let Ok(CommandReply { index, result: CommandResult::Allocation(allocation) }) = &result {
-            let k = self.node.state().space().k();
-            let [first, last] =
-                [allocation.addr, allocation.addr + allocation.capacity - 1].map(|addr| (addr / k) as u32);
-            let own = self.node.peer().server;
-            if prepared.contains(&(*index, allocation.addr)) || (first, last) == (own, own) {
-                let reply = result.expect("matched above");
-                return self.applied.reply_when_applied(first..=last, reply, target, boot_time_ms());
-            }
-        }
-        target.reply(result);
+        let Ok(reply) = result else { return target.reply(result) };
+        let own = self.node.peer().server..=self.node.peer().server;
+        let memory = match &reply.result {
+            CommandResult::Allocation(allocation) => Some(allocation.servers(self.node.state().space().k()))
+                .filter(|servers| *servers == own || prepared.contains(&(reply.index, allocation.addr))),
+            _ => None,
+        };
+        let end = reply.ended_on.clone().filter(|servers| *servers == own || self.is_leader());
+        self.applied.reply_when_applied(AwaitedServers { memory, end }, reply, target, boot_time_ms());
     }
 
     /// Passes a batch to the applier. If the cluster has grown, asks for a restart of the server instead.

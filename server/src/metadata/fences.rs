@@ -1,22 +1,28 @@
-//! Fencing tokens of leases and locks, which are checked before each write.
+//! Generations of allocations, and fencing tokens of leases and locks. Both are checked before a request is executed.
 //!
-//! Without fenced memory, a check costs one load. Otherwise it takes the read lock for a few map operations, and
-//! returns it before the memory is touched. After a change of the table, `apply` waits until all requests that were
-//! checked before have ended.
+//! Example: a program is stopped between two frames of a write to generation 7. Another program frees that allocation, and a
+//! third one gets its memory. The entry that frees it removes 7 from this table before the memory is zeroed. So the second
+//! frame is rejected, however late it comes.
+//!
+//! The usual check costs one load: for a token if no memory is fenced, and for a generation if the connection has used it
+//! since the last entry. Otherwise it takes the read lock for a few map operations, and returns it before the memory is
+//! touched. After a change of the table, `apply` waits until all requests that were checked before have ended.
 
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use mcomp_meta::MemoryEffect;
+use mcomp_shm::{Mutant, mutant};
 use mcomp_wire::meta::Fence;
-use mcomp_wire::{Request, Status};
+use mcomp_wire::{Generation, Request, Status};
 use parking_lot::{Condvar, Mutex, RwLock};
 use uuid::Uuid;
 
+use crate::connections::ConnectionGuard;
 use crate::memory::RequestError;
 
-/// Fencing tokens that this server has applied.
+/// Generations and fencing tokens that this server has applied.
 #[derive(Debug, Default)]
 pub(crate) struct FenceTable {
     /// Number of fenced ranges. SeqCst: a request begins its activity and then loads this number. A change of the table
@@ -24,11 +30,11 @@ pub(crate) struct FenceTable {
     ranges: AtomicUsize,
     /// Taken alone.
     table: RwLock<Fences>,
-    /// Highest number of a token that may be used. Stored with Release after a change of the table, and loaded with
+    /// Highest generation or number of a token that may be used. Stored with Release after a change of the table, and loaded with
     /// Acquire before the table is read.
     serial: AtomicU64,
-    /// Last entry that the table contains. Stored with Release after a change of the table, and loaded with Acquire
-    /// before the table is read.
+    /// Last entry that the table contains. Stored after a change of the table, and loaded before the table is read. SeqCst,
+    /// for the same reason as `ranges`.
     known: AtomicU64,
     /// Taken alone.
     progress: Mutex<AppliedProgress>,
@@ -38,6 +44,8 @@ pub(crate) struct FenceTable {
 
 #[derive(Debug, Default)]
 struct Fences {
+    /// Generations of all allocations.
+    generations: BTreeSet<u64>,
     /// Fenced ranges by their first address.
     ranges: BTreeMap<u64, GuardedRange>,
     /// Number of the token of each lease.
@@ -64,6 +72,35 @@ struct AppliedProgress {
 }
 
 impl FenceTable {
+    /// Checks that the allocation of a request has not ended. The activity of its connection must have begun before.
+    #[inline]
+    pub(crate) fn check_generation(&self, generation: Generation, guard: &ConnectionGuard) -> Result<(), RequestError> {
+        let now = Some((generation, self.known()));
+        if guard.accepted.get() != now {
+            self.find_generation(generation.get())?;
+            guard.accepted.set(now);
+        }
+        Ok(())
+    }
+
+    #[inline(never)]
+    fn find_generation(&self, generation: u64) -> Result<(), RequestError> {
+        if !self.has_applied(generation) {
+            return Err(RequestError::new(Status::Busy, "this server has not applied that allocation yet: try again"));
+        }
+        if self.table.read().generations.contains(&generation) || mutant::active() == Mutant::UncheckedGeneration {
+            return Ok(());
+        }
+        let message = "the allocation was freed, replaced or shrunk after it was opened: open it again";
+        Err(RequestError::new(Status::NotFound, message))
+    }
+
+    /// Whether this server can judge the generation or the fencing token with this number.
+    #[inline]
+    pub(crate) fn has_applied(&self, number: u64) -> bool {
+        number <= self.serial.load(Ordering::Acquire)
+    }
+
     /// Checks whether a request may write to its ranges. Its activity must have begun before.
     #[inline]
     pub(crate) fn check(&self, request: &Request<'_>, fence: Option<Fence>) -> Result<(), RequestError> {
@@ -76,7 +113,7 @@ impl FenceTable {
     #[cold]
     fn check_table(&self, request: &Request<'_>, fence: Option<Fence>) -> Result<(), RequestError> {
         if let Some(fence) = fence
-            && fence.number > self.serial.load(Ordering::Acquire)
+            && !self.has_applied(fence.number)
         {
             return Err(RequestError::new(Status::Busy, "this server has not applied that fence yet: try again"));
         }
@@ -101,12 +138,13 @@ impl FenceTable {
 
     /// Whether the lease or lock of a token is known to have ended.
     pub(crate) fn has_ended(&self, fence: Fence) -> bool {
-        fence.number <= self.serial.load(Ordering::Acquire) && !self.table.read().is_valid(fence)
+        self.has_applied(fence.number) && !self.table.read().is_valid(fence)
     }
 
     /// Returns the last entry whose fences a check from now on respects.
+    #[inline]
     pub(crate) fn known(&self) -> u64 {
-        self.known.load(Ordering::Acquire)
+        self.known.load(Ordering::SeqCst)
     }
 
     /// Checks whether a program may map these bytes, to which it can then write at any time.
@@ -124,10 +162,9 @@ impl FenceTable {
         }
     }
 
-    /// Waits until this server has applied the fencing token with this number. Returns false after the timeout.
-    pub(crate) fn wait_for_fence(&self, number: u64, timeout: Duration) -> bool {
-        let is_applied = || number <= self.serial.load(Ordering::Acquire);
-        is_applied() || self.wait_until(timeout, |_| is_applied())
+    /// Waits for [`FenceTable::has_applied`]. Returns false after the timeout.
+    pub(crate) fn wait_for_serial(&self, number: u64, timeout: Duration) -> bool {
+        self.wait_until(timeout, |_| self.has_applied(number))
     }
 
     /// Waits until the entry at `index` was applied to the memory. Returns false after the timeout.
@@ -151,8 +188,8 @@ impl FenceTable {
         is_reached(&progress)
     }
 
-    /// Applies the effects of the entries up to `index` to the table. From now on, tokens that have ended are rejected.
-    /// New ones are rejected until [`FenceTable::accept_up_to`].
+    /// Applies the effects of the entries up to `index` to the table. From now on, generations and tokens that
+    /// have ended are rejected. New ones are rejected until [`FenceTable::accept_up_to`].
     pub(super) fn apply<'a>(&self, index: u64, effects: impl Iterator<Item = &'a MemoryEffect>) {
         let mut effects = effects.peekable();
         if effects.peek().is_some() {
@@ -160,10 +197,10 @@ impl FenceTable {
             effects.for_each(|effect| table.apply(effect));
             self.ranges.store(table.ranges.len(), Ordering::SeqCst);
         }
-        self.known.store(index, Ordering::Release);
+        self.known.store(index, Ordering::SeqCst);
     }
 
-    /// Accepts tokens up to the number `serial`. All requests of earlier holders must have ended, or will be rejected.
+    /// Accepts generations and tokens up to the number `serial`. All requests of earlier holders must have ended, or will be rejected.
     pub(super) fn accept_up_to(&self, serial: u64) {
         self.serial.store(serial, Ordering::Release);
     }
@@ -186,6 +223,8 @@ impl FenceTable {
 impl Fences {
     fn apply(&mut self, effect: &MemoryEffect) {
         match *effect {
+            MemoryEffect::Begin(generation) => drop(self.generations.insert(generation)),
+            MemoryEffect::End { generation, .. } => drop(self.generations.remove(&generation)),
             MemoryEffect::Zero { .. } | MemoryEffect::Seal { .. } => {}
             MemoryEffect::Guard { addr, len, fence, shared, .. } => {
                 self.leases.insert(fence.id, fence.number);

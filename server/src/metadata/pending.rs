@@ -4,13 +4,15 @@
 //! have zeroed it. Otherwise each allocation would need one more request, AWAIT. A server delays such a reply if it
 //! will learn that the memory is ready: always for its own memory, and for all memory while it is the leader, because
 //! servers report to the leader. After [`READY_TIMEOUT_MS`] the reply is sent anyway, and the client must send AWAIT.
+//!
+//! A command that ends an allocation waits in the same way, so that old handles fail as soon as it has returned.
 
 use std::collections::{BTreeMap, HashMap};
 use std::ops::RangeInclusive;
 use std::sync::mpsc::SyncSender;
 
 use mcomp_meta::{CommandError, CommandKey};
-use mcomp_wire::meta::{CommandReply, CommandRequest, Query, QueryResult};
+use mcomp_wire::meta::{CommandReply, CommandRequest, CommandResult, Query, QueryResult};
 use parking_lot::Mutex;
 
 use crate::deferred_reply::{DeferredReply, TIMEOUT};
@@ -148,10 +150,18 @@ struct AppliedState {
     waiting: Vec<WaitingReply>,
 }
 
+/// Servers that must apply the entry of a reply.
+#[derive(Debug)]
+pub(super) struct AwaitedServers {
+    /// Those of the allocation in the reply.
+    pub(super) memory: Option<RangeInclusive<u32>>,
+    /// Those of the allocations that the command has ended.
+    pub(super) end: Option<RangeInclusive<u32>>,
+}
+
 #[derive(Debug)]
 struct WaitingReply {
-    /// Servers that must apply the entry of the reply.
-    servers: RangeInclusive<u32>,
+    servers: AwaitedServers,
     reply: CommandReply,
     target: ReplyTarget,
     since_ms: u64,
@@ -161,7 +171,7 @@ impl AppliedTracker {
     /// Sends `reply` as soon as all `servers` have applied its entry to their memory.
     pub(super) fn reply_when_applied(
         &self,
-        servers: RangeInclusive<u32>,
+        servers: AwaitedServers,
         reply: CommandReply,
         target: ReplyTarget,
         now_ms: u64,
@@ -186,7 +196,7 @@ impl AppliedTracker {
         ready.into_iter().for_each(WaitingReply::send_ready);
     }
 
-    /// Sends the replies that have waited too long. They contain their index, so the client sends AWAIT.
+    /// Sends the replies that have waited too long. They are unchanged, so the client sends AWAIT.
     pub(super) fn send_late_replies(&self, now_ms: u64) {
         let late = self.state.lock().take(|_, waiting| now_ms >= waiting.since_ms + READY_TIMEOUT_MS);
         for WaitingReply { reply, target, .. } in late {
@@ -198,7 +208,8 @@ impl AppliedTracker {
 impl AppliedState {
     fn is_ready(&self, waiting: &WaitingReply) -> bool {
         let has_applied = |server| self.applied.get(&server).is_some_and(|index| *index >= waiting.reply.index);
-        waiting.servers.clone().all(has_applied)
+        let AwaitedServers { memory, end } = &waiting.servers;
+        memory.iter().chain(end).cloned().flatten().all(has_applied)
     }
 
     /// Removes and returns the replies for which `is_over` holds.
@@ -210,17 +221,20 @@ impl AppliedState {
 }
 
 impl WaitingReply {
-    /// Sends the reply with index 0: the client need not wait for an entry.
+    /// Sends the reply, and tells the client what it need not wait for.
     fn send_ready(self) {
-        self.target.reply(Ok(CommandReply { index: 0, ..self.reply }));
+        let WaitingReply { servers, mut reply, target, .. } = self;
+        if let (Some(_), CommandResult::Allocation(allocation)) = (servers.memory, &mut reply.result) {
+            allocation.ready_at = 0;
+        }
+        reply.ended_on.take_if(|_| servers.end.is_some());
+        target.reply(Ok(reply));
     }
 }
 
 #[cfg(test)]
 mod tests {
     use std::sync::mpsc::{Receiver, sync_channel};
-
-    use mcomp_wire::meta::CommandResult;
 
     use super::*;
 
@@ -230,17 +244,19 @@ mod tests {
         index: u64,
     ) -> Receiver<Result<CommandReply, CommandError>> {
         let (sender, result) = sync_channel(1);
-        let reply = CommandReply { index, result: CommandResult::Done };
+        let reply = CommandReply { index, result: CommandResult::Done, ended_on: Some(servers.clone()) };
+        let servers = AwaitedServers { memory: None, end: Some(servers) };
         tracker.reply_when_applied(servers, reply, ReplyTarget::Thread(sender), 1000);
         result
     }
 
     #[test]
-    fn an_allocation_gets_its_reply_when_all_memory_is_ready() {
+    fn a_reply_waits_until_all_its_servers_have_applied_it() {
         let tracker = AppliedTracker::default();
         tracker.set_applied(1, 7);
+        // The entry that the client must await, if there is a reply.
         let index = |result: &Receiver<Result<CommandReply, CommandError>>| {
-            result.try_recv().ok().map(|reply| reply.unwrap().index)
+            result.try_recv().ok().map(Result::unwrap).map(|reply| reply.ended_on.map_or(0, |_| reply.index))
         };
         assert_eq!(index(&wait(&tracker, 1..=1, 7)), Some(0));
         let (later, both) = (wait(&tracker, 1..=1, 9), wait(&tracker, 1..=2, 7));

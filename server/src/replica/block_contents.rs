@@ -38,13 +38,11 @@ pub(super) struct FencedOp {
     pub(super) known: Option<u64>,
 }
 
-impl FencedOp {
-    /// Whether the request was checked against the present owner of a block with this generation. Numbers of another log
-    /// are older: a new log begins only when the earlier one is lost. A server without a log knows no owner.
-    pub(super) fn is_known(&self, generation: u64) -> bool {
-        let is_newer = |known| generation != known && has_reached(generation, known);
-        self.known.is_none_or(|known| generation == 0 || known > 0 && !is_newer(known))
-    }
+/// Whether a request was checked against the present owner of a block with this generation; `known` is as in [`FencedOp`].
+/// Numbers of another log are older: a new log begins only when the earlier one is lost. A server without a log knows no owner.
+pub(super) fn is_known(known: Option<u64>, generation: u64) -> bool {
+    let is_newer = |known| generation != known && has_reached(generation, known);
+    known.is_none_or(|known| generation == 0 || known > 0 && !is_newer(known))
 }
 
 /// Operation inside one block.
@@ -149,7 +147,7 @@ impl Object for BlockContents {
 
     /// A server that is behind would let an earlier owner write.
     fn admits(&self, op: &FencedOp) -> bool {
-        op.is_known(self.generation)
+        is_known(op.known, self.generation)
     }
 
     /// A block with a new owner accepts no older operation. One of the previous owner may still arrive from a frozen

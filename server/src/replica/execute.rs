@@ -17,17 +17,14 @@ use mcomp_wire::{
 };
 
 use super::block_buffer::BlockBuffer;
-use super::block_contents::{BlockContents, BlockOpReply, FencedOp, Op};
+use super::block_contents::{BlockContents, BlockOpReply, FencedOp, GENERATION, Op};
 use super::operations::{BlockOpResult, StartedOps};
 use super::retry_id::{Requester, retry_expired};
 use super::{BlockOp, OP_TIMEOUT, Replicas};
-use crate::memory::{self, RequestError};
+use crate::memory::{self, CheckItem, RequestError};
 
 /// Maximum number of blocks in one group of rounds: those of a request with the longest payload.
 pub(super) const MAX_BLOCKS: usize = limits::MAX_PAYLOAD / BLOCK_LEN + 1;
-
-/// Error of a server that has not applied the entry by which the memory got its present owner.
-const BEHIND: &str = "this server does not know the newest leases yet, and has done nothing: try another replica";
 
 /// The part of a range that lies in one block.
 #[derive(Clone, Copy, Debug)]
@@ -87,6 +84,7 @@ impl Replicas {
         &self,
         request: &Request<'_>,
         requester: Requester,
+        check_item: impl CheckItem,
         out: &mut Vec<u8>,
     ) -> Result<(), RequestError> {
         if !writes_one_block(request) || !self.is_home_of(request) {
@@ -97,14 +95,14 @@ impl Replicas {
         }
         match *request {
             Request::Batch(batch) => {
-                self.batch(batch, requester, out);
+                self.batch(batch, requester, check_item, out);
                 Ok(())
             }
-            Request::Copy { from, to, len } => self.copy(from, to, len, requester),
-            Request::Compare { addr, data } => self.compare(addr, data, out),
+            Request::Copy { from, to, len, .. } => self.copy(from, to, len, requester),
+            Request::Compare { addr, data } => self.compare(addr, data, requester, out),
             Request::Checksum { addr, len } => {
                 let mut hasher = crc32fast::Hasher::new();
-                self.for_each_part(&self.parts(addr, len)?, |bytes| {
+                self.for_each_part(&self.parts(addr, len)?, requester, |bytes| {
                     hasher.update(bytes);
                     true
                 })?;
@@ -116,10 +114,10 @@ impl Replicas {
                 for (addr, len) in ranges.iter() {
                     parts.extend(self.parts(addr, len)?);
                 }
-                self.append(&parts, out)
+                self.append(&parts, requester, out)
             }
-            Request::Read { addr, len } => self.append(&self.parts(addr, len)?, out),
-            Request::ReadReplica { addr, len, bytes } => self.read_replica(addr, len, bytes, out),
+            Request::Read { addr, len } => self.append(&self.parts(addr, len)?, requester, out),
+            Request::ReadReplica { addr, len, bytes } => self.read_replica(addr, len, bytes, requester, out),
             Request::WriteStaged { .. } => {
                 Err(RequestError::new(Status::Malformed, "replicated memory accepts no staged writes"))
             }
@@ -139,7 +137,7 @@ impl Replicas {
             }
             Request::WriteV(..) | Request::Atomic { .. } | Request::Cas16 { .. } => {
                 let ops = self.block_ops(request, requester)?;
-                emit_result(request, &self.run(ops, OP_TIMEOUT), out)
+                emit_result(request, requester, &self.run(ops, OP_TIMEOUT), out)
             }
         }
     }
@@ -249,19 +247,24 @@ impl Replicas {
     }
 
     /// Appends the bytes of some parts.
-    fn append(&self, parts: &[BlockPart], out: &mut Vec<u8>) -> Result<(), RequestError> {
-        self.for_each_part(parts, |bytes| {
+    fn append(&self, parts: &[BlockPart], requester: Requester, out: &mut Vec<u8>) -> Result<(), RequestError> {
+        self.for_each_part(parts, requester, |bytes| {
             out.extend_from_slice(bytes);
             true
         })
     }
 
     /// Reads parts and passes their bytes to `visit` in order, until it returns false.
-    fn for_each_part(&self, parts: &[BlockPart], mut visit: impl FnMut(&[u8]) -> bool) -> Result<(), RequestError> {
+    fn for_each_part(
+        &self,
+        parts: &[BlockPart],
+        requester: Requester,
+        mut visit: impl FnMut(&[u8]) -> bool,
+    ) -> Result<(), RequestError> {
         for some in parts.chunks(MAX_BLOCKS) {
             let ops = some.iter().map(|part| (part.block, BlockOp::Read));
             for (result, part) in self.run(ops, OP_TIMEOUT).iter().zip(some) {
-                if !visit(&contents_of(result)?.bytes[part.within..part.within + part.len]) {
+                if !visit(&contents_of(result, requester)?.bytes[part.within..part.within + part.len]) {
                     return Ok(());
                 }
             }
@@ -269,9 +272,9 @@ impl Replicas {
         Ok(())
     }
 
-    fn compare(&self, addr: u64, data: &[u8], out: &mut Vec<u8>) -> Result<(), RequestError> {
+    fn compare(&self, addr: u64, data: &[u8], requester: Requester, out: &mut Vec<u8>) -> Result<(), RequestError> {
         let (mut at, mut first) = (0, u64::MAX);
-        self.for_each_part(&self.parts(addr, data.len() as u64)?, |bytes| {
+        self.for_each_part(&self.parts(addr, data.len() as u64)?, requester, |bytes| {
             let expected = &data[at..at + bytes.len()];
             if bytes != expected {
                 first = (at + bytes.iter().zip(expected).take_while(|(a, b)| a == b).count()) as u64;
@@ -296,10 +299,10 @@ impl Replicas {
             let index = if to > from { steps - 1 - count } else { count };
             let (at, end) = ((index * step).saturating_sub(before), ((index + 1) * step - before).min(len));
             let mut bytes = Vec::with_capacity((end - at) as usize);
-            self.append(&self.parts(from + at, end - at)?, &mut bytes)?;
+            let failed = |error| if count > 0 { partly_done(error) } else { error };
+            self.append(&self.parts(from + at, end - at)?, requester, &mut bytes).map_err(failed)?;
             let write = Request::Write { addr: to + at, data: &bytes };
-            let written = write_result(&self.run(self.block_ops(&write, requester)?, OP_TIMEOUT));
-            written.map_err(|error| if count > 0 { partly_done(error) } else { error })?;
+            write_result(&self.run(self.block_ops(&write, requester)?, OP_TIMEOUT)).map_err(failed)?;
         }
         Ok(())
     }
@@ -328,27 +331,31 @@ impl Replicas {
 
     /// Executes the items of a batch in order. Consecutive items go through the same rounds, unless one reads a block
     /// that another writes.
-    fn batch(&self, batch: BatchItems<'_>, requester: Requester, out: &mut Vec<u8>) {
+    fn batch(&self, batch: BatchItems<'_>, requester: Requester, check_item: impl CheckItem, out: &mut Vec<u8>) {
         let mut message_bytes = 0;
         let mut group = ItemGroup::default();
-        for (index, request) in batch.requests().enumerate() {
+        for (index, (generation, request)) in batch.owned_requests().enumerate() {
             let requester = requester.of_item(index);
+            if let Some(Err(error)) = generation.map(check_item) {
+                group.push(request, Err(error));
+                continue;
+            }
             if !is_one_round(&request) {
-                self.run_group(&mut group, &mut message_bytes, out);
-                emit_item(&request, &mut message_bytes, out, |out| self.execute(&request, requester, out));
+                self.run_group(&mut group, requester, &mut message_bytes, out);
+                emit_item(&request, &mut message_bytes, out, |out| self.execute(&request, requester, check_item, out));
                 continue;
             }
             let ops = self.block_ops(&request, requester);
             if ops.as_ref().is_ok_and(|ops| group.conflicts_with(ops)) {
-                self.run_group(&mut group, &mut message_bytes, out);
+                self.run_group(&mut group, requester, &mut message_bytes, out);
             }
             group.push(request, ops);
         }
-        self.run_group(&mut group, &mut message_bytes, out);
+        self.run_group(&mut group, requester, &mut message_bytes, out);
     }
 
     /// Runs the operations of a group and appends the replies to its items.
-    fn run_group(&self, group: &mut ItemGroup<'_>, message_bytes: &mut usize, out: &mut Vec<u8>) {
+    fn run_group(&self, group: &mut ItemGroup<'_>, requester: Requester, message_bytes: &mut usize, out: &mut Vec<u8>) {
         let ItemGroup { items, ops, .. } = std::mem::take(group);
         if items.is_empty() {
             return;
@@ -356,14 +363,21 @@ impl Replicas {
         let results = self.run(ops, OP_TIMEOUT);
         for (request, range) in items {
             emit_item(&request, message_bytes, out, |out| {
-                range.and_then(|range| emit_result(&request, &results[range], out))
+                range.and_then(|range| emit_result(&request, requester, &results[range], out))
             });
         }
     }
 
     /// Appends the ballots of this server's replicas of a range, and their bytes if the client wants them. The client
     /// reads from a majority itself: see [`mcomp_quorum::is_chosen`].
-    fn read_replica(&self, addr: u64, len: u64, with_bytes: bool, out: &mut Vec<u8>) -> Result<(), RequestError> {
+    fn read_replica(
+        &self,
+        addr: u64,
+        len: u64,
+        with_bytes: bool,
+        requester: Requester,
+        out: &mut Vec<u8>,
+    ) -> Result<(), RequestError> {
         let parts = self.parts(addr, len)?;
         let membership = self.membership.read();
         let head = out.len();
@@ -375,6 +389,9 @@ impl Replicas {
             let _shard = self.shard(block).lock();
             if !replica.votes() {
                 return Err(unavailable());
+            }
+            if !requester.may_read(self.segment.register_word(replica.block, GENERATION)) {
+                return Err(behind());
             }
             let at = head + 8 * (1 + index);
             out[at..at + 8].copy_from_slice(&replica.accepted().to_bits().to_le_bytes());
@@ -476,12 +493,17 @@ fn emit_item(
 }
 
 /// Appends the body of the reply to a request for which [`is_one_round`] holds.
-fn emit_result(request: &Request<'_>, results: &[BlockOpResult], out: &mut Vec<u8>) -> Result<(), RequestError> {
+fn emit_result(
+    request: &Request<'_>,
+    requester: Requester,
+    results: &[BlockOpResult],
+    out: &mut Vec<u8>,
+) -> Result<(), RequestError> {
     let Request::Read { addr, len } = *request else { return emit_write_result(request.kind(), results, out) };
     let (mut within, mut left) = ((addr % BLOCK_SIZE) as usize, len as usize);
     for result in results {
         let part = left.min(BLOCK_LEN - within);
-        out.extend_from_slice(&contents_of(result)?.bytes[within..within + part]);
+        out.extend_from_slice(&contents_of(result, requester)?.bytes[within..within + part]);
         (left, within) = (left - part, 0);
     }
     Ok(())
@@ -505,9 +527,10 @@ fn emit_write_result(kind: Kind, results: &[BlockOpResult], out: &mut Vec<u8>) -
     Ok(())
 }
 
-fn contents_of(result: &BlockOpResult) -> Result<&BlockContents, RequestError> {
+fn contents_of(result: &BlockOpResult, requester: Requester) -> Result<&BlockContents, RequestError> {
     match result {
-        BlockOpResult::Read(contents) => Ok(contents),
+        BlockOpResult::Read(contents) if requester.may_read(contents.generation) => Ok(contents),
+        BlockOpResult::Read(_) => Err(behind()),
         _ => Err(unavailable()),
     }
 }
@@ -537,11 +560,18 @@ fn write_result(results: &[BlockOpResult]) -> Result<Option<BlockOpReply>, Reque
         return Err(RequestError { clock, ..RequestError::new(Status::Unknown, message) });
     }
     match clock {
-        _ if is_behind => Err(RequestError::new(Status::Unavailable, BEHIND)),
+        _ if is_behind => Err(behind()),
         _ if is_missing => Err(RequestError { clock, ..unavailable() }),
         Some(clock) => Err(retry_expired(clock)),
         None => Ok(last),
     }
+}
+
+/// Error of a server that has not applied the entry by which the memory got its present owner.
+fn behind() -> RequestError {
+    let message =
+        "this server does not know the newest owner of this memory yet, and has done nothing: try another replica";
+    RequestError::new(Status::Unavailable, message)
 }
 
 pub(super) fn unavailable() -> RequestError {

@@ -10,7 +10,7 @@ use mcomp_quorum::{CancelOutcome, Coordinator, CoordinatorAction, OpOutcome, Rep
 use mcomp_wire::replica::{BlockMessage, ReplicaMessage};
 use parking_lot::{Condvar, Mutex, RwLockReadGuard};
 
-use super::block_contents::{BlockContents, BlockOpReply};
+use super::block_contents::{BlockContents, BlockOpReply, is_known};
 use super::local_replica::LocalReplica;
 use super::receive::with_request;
 use super::shard::Shard;
@@ -270,7 +270,7 @@ impl Replicas {
                 continue;
             }
             if let BlockOp::Write(_, op) = &op
-                && self.replica_of(self.id, block).is_some_and(|me| !op.is_known(self.generation(me, block)))
+                && self.replica_of(self.id, block).is_some_and(|me| !is_known(op.known, self.generation(me, block)))
             {
                 out.results.push((pending, BlockOpResult::Behind));
                 continue;

@@ -10,7 +10,7 @@ use mcomp_quorum::{OpId, Replica, Results};
 use mcomp_wire::replica::{BlockFence, RetryId};
 use mcomp_wire::{Request, Status, limits};
 
-use super::block_contents::{CLOCK, EXPIRED_UP_TO, FencedOp, Op, log_number};
+use super::block_contents::{CLOCK, EXPIRED_UP_TO, FencedOp, Op, is_known, log_number};
 use super::local_replica::LocalReplica;
 use super::{BlockOp, Replicas};
 use crate::memory::RequestError;
@@ -43,6 +43,8 @@ pub(crate) struct Requester {
     pub(crate) fence: BlockFence,
     /// See [`FencedOp::known`].
     pub(crate) known: Option<u64>,
+    /// Whether the request has a generation.
+    pub(crate) is_owned: bool,
 }
 
 impl Requester {
@@ -54,6 +56,12 @@ impl Requester {
 
     pub(super) fn op_id(self) -> OpId {
         OpId { session: self.retry_id.session, number: self.retry_id.number }
+    }
+
+    /// Whether the request may read a block that was zeroed last for this entry. If the server did not know the entry, the
+    /// allocation may have ended, and the bytes may be those of the next owner.
+    pub(super) fn may_read(self, zeroed_for: u64) -> bool {
+        !self.is_owned || is_known(self.known, zeroed_for)
     }
 
     /// Makes the operation of this request on one of its blocks.

@@ -77,7 +77,7 @@ impl From<SavedAllocation> for Allocation {
     fn from(saved: SavedAllocation) -> Allocation {
         let SavedAllocation { addr, size, capacity, created_ms, name, labels, is_orphan } = saved;
         let owner = if is_orphan { Owner::Orphaned } else { Owner::Cluster };
-        Allocation { addr, size, capacity, generation: 0, name, owner, lease: None, labels, created_ms }
+        Allocation { addr, size, capacity, generation: 0, name, owner, lease: None, labels, created_ms, ready_at: 0 }
     }
 }
 

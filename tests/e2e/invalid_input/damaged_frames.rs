@@ -24,7 +24,7 @@ fn valid_request(random: &mut fastrand::Rng) -> (Kind, Vec<u8>) {
         0 => Request::Read { addr, len },
         1 => Request::Write { addr, data: &data },
         2 => Request::Fill { addr, len, byte: random.u8(..) },
-        3 => Request::Copy { from: addr / 2, to: addr, len },
+        3 => Request::Copy { from: addr / 2, to: addr, len, source: None },
         4 => Request::Compare { addr, data: &data },
         5 => Request::Checksum { addr, len },
         6 => {

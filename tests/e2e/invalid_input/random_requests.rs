@@ -116,7 +116,7 @@ fn data_request(values: &mut Values) -> (Kind, Vec<u8>) {
         Request::Read { addr, len },
         Request::Write { addr, data: &data },
         Request::Fill { addr, len, byte: 1 },
-        Request::Copy { from: other, to: addr, len },
+        Request::Copy { from: other, to: addr, len, source: None },
         Request::Compare { addr, data: &data },
         Request::Checksum { addr, len },
         Request::Atomic { addr, op, operand: other, expected: 0 },

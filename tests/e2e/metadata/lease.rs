@@ -7,7 +7,7 @@ use std::fs;
 use std::time::{Duration, Instant};
 
 use mcomp_client::meta::AllocationSpec;
-use mcomp_client::{Cluster as Client, Error, Status};
+use mcomp_client::{Error, Status};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 

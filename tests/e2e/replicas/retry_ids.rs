@@ -93,7 +93,7 @@ fn long_copies_may_overlap_in_both_directions() {
     expected[0] = b'-';
     for (from, to, len) in [(5, 700_001, 2_500_000), (1_000_000, 3, 3_000_000), (1, 8192, 1 << 20)] {
         today += 1;
-        let copy = Request::Copy { from, to, len };
+        let copy = Request::Copy { from, to, len, source: None };
         assert_eq!(call(&mut peer, &copy, today).status(), Status::Ok);
         expected.copy_within(from as usize..(from + len) as usize, to as usize);
         assert!(client.read_vec(0, 4 << 20).expect("three of three") == expected, "{copy:?}");

@@ -65,7 +65,7 @@ pub fn request_seeds() -> Vec<Seed> {
         ("read", Request::Read { addr: 4096, len: limits::MAX_PAYLOAD as u64 }),
         ("write", Request::Write { addr: 1, data: b"text" }),
         ("fill", Request::Fill { addr: 0, len: limits::MAX_SPAN, byte: 0xff }),
-        ("copy", Request::Copy { from: 1, to: 2, len: 3 }),
+        ("copy", Request::Copy { from: 1, to: 2, len: 3, source: None }),
         ("compare", Request::Compare { addr: 1, data: b"text" }),
         ("checksum", Request::Checksum { addr: 0, len: 4096 }),
         ("atomic", atomic),

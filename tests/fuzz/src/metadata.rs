@@ -58,7 +58,14 @@ pub fn metadata_message_seeds() -> Vec<Seed> {
     seeds.extend(a_story().into_iter().filter_map(|(name, entry)| Some((name, word(0, encode(&entry.request?))))));
     seeds.push((
         "told",
-        word(1, encode(&CommandReply { index: 300, result: CommandResult::Locked { id: id(1), fence: 9 } })),
+        word(
+            1,
+            encode(&CommandReply {
+                index: 300,
+                result: CommandResult::Locked { id: id(1), fence: 9 },
+                ended_on: Some(0..=1),
+            }),
+        ),
     ));
     seeds.push(("query", word(2, encode(&Query::Leased { lease: id(4) }))));
     seeds.push(("await", word(4, encode(&AwaitApplied { index: 300, home: Some(2) }))));
@@ -287,6 +294,7 @@ fn a_story() -> Vec<(&'static str, Entry)> {
         lease: None,
         labels,
         created_ms: 3,
+        ready_at: 0,
     };
     // The first two entries open sessions 1 and 2. Entry 4 grants the lease, and entry 5 makes an allocation without
     // one.
@@ -304,7 +312,7 @@ fn a_story() -> Vec<(&'static str, Entry)> {
         ("keep_alive", 1, Command::KeepAlive),
         ("renew", 2, Command::Renew { lease: id(4), lease_ms: 500 }),
         ("resize", 1, Command::Resize { addr: 0, size: 300, generation: None }),
-        ("replace", 1, Command::Replace { from: 0, to: 8192 }),
+        ("replace", 1, Command::Replace { from: 0, to: 8192, generation: 2 }),
         ("free", 1, Command::Free { addr: 8192, generation: None }),
         ("allocate_unnamed", 1, Command::Allocate(plain(9000))),
         ("retain", 1, Command::Retain { addr: 8192, generation: 2, size: 1 }),

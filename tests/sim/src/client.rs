@@ -236,6 +236,7 @@ fn restored(page: u64, rng: &mut Rng) -> Allocation {
         lease: None,
         labels: Vec::new(),
         created_ms: rng.u64(..),
+        ready_at: 0,
     }
 }
 

@@ -10,7 +10,7 @@
 //! | `CLIENT open TIME` | opens a session that expires after TIME without heartbeats |
 //! | `CLIENT keep-alive`, `close`, `report-copy`, `free-orphans` | |
 //! | `CLIENT alloc SIZE` | options: `name=N lease=TIME shared avoid=0,1 label=KEY:VALUE` |
-//! | `CLIENT free ADDR`, `resize ADDR SIZE`, `replace FROM TO` | option of the first two: `generation=N` |
+//! | `CLIENT free ADDR`, `resize ADDR SIZE`, `replace FROM TO` | option: `generation=N`, for `replace` that of TO |
 //! | `CLIENT publish ADDR NAME` | option: `replace` |
 //! | `CLIENT retain ADDR GENERATION`, `unretain NUMBER` | option: `size=N`; the number is that of the command `retain` |
 //! | `CLIENT renew LEASE TIME`, `release LEASE`, `transfer LEASE CLIENT` | leases are named L1, L2, … as they appear |
@@ -172,6 +172,10 @@ impl Runner {
         trace
     }
 
+    fn generation_at(&self, addr: u64) -> u64 {
+        self.state.all_allocations().find(|allocation| allocation.addr == addr).map_or(0, |found| found.generation)
+    }
+
     fn command(&self, client: &str, words: &Words<'_>) -> Command {
         let generation = words.option("generation").map(number);
         let wait_ms = words.option("wait").map_or(0, time);
@@ -184,7 +188,10 @@ impl Runner {
             "alloc" => Command::Allocate(spec(words)),
             "free" => Command::Free { addr: number(words.at(2)), generation },
             "resize" => Command::Resize { addr: number(words.at(2)), size: number(words.at(3)), generation },
-            "replace" => Command::Replace { from: number(words.at(2)), to: number(words.at(3)) },
+            "replace" => {
+                let (from, to) = (number(words.at(2)), number(words.at(3)));
+                Command::Replace { from, to, generation: generation.unwrap_or_else(|| self.generation_at(to)) }
+            }
             "publish" => Command::Publish {
                 addr: number(words.at(2)),
                 name: words.at(3).into(),
@@ -359,6 +366,10 @@ impl Runner {
 
 fn show_effect(effect: &MemoryEffect) -> String {
     match effect {
+        MemoryEffect::Begin(generation) => format!("begin generation {generation}"),
+        MemoryEffect::End { generation, addr, len } => {
+            format!("end generation {generation} at {}, {} bytes", show_number(*addr), show_number(*len))
+        }
         MemoryEffect::Zero { addr, len } => format!("zero {}, {} bytes", show_number(*addr), show_number(*len)),
         MemoryEffect::Seal { addr, len } => format!("seal {}, {} bytes", show_number(*addr), show_number(*len)),
         MemoryEffect::Guard { addr, len, fence, shared, .. } => {
@@ -368,7 +379,7 @@ fn show_effect(effect: &MemoryEffect) -> String {
         MemoryEffect::Unguard { addr } => format!("require no fence at {}", show_number(*addr)),
         MemoryEffect::Hold(fence) => format!("accept fence {}", fence.number),
         MemoryEffect::LetGo(fence) => format!("reject fence {}", fence.number),
-        MemoryEffect::Clear => "forget all fences".to_owned(),
+        MemoryEffect::Clear => "forget all generations and fences".to_owned(),
     }
 }
 
@@ -390,7 +401,18 @@ fn restored(text: &str) -> Allocation {
     let mut next = || number(parts.next().expect("ADDR,SIZE,CAPACITY[,NAME]"));
     let (addr, size, capacity) = (next(), next(), next());
     let (name, labels) = (parts.next().map(str::to_owned), Vec::new());
-    Allocation { addr, size, capacity, generation: 7, name, owner: Owner::Cluster, lease: None, labels, created_ms: 0 }
+    Allocation {
+        addr,
+        size,
+        capacity,
+        generation: 7,
+        name,
+        owner: Owner::Cluster,
+        lease: None,
+        labels,
+        created_ms: 0,
+        ready_at: 0,
+    }
 }
 
 fn number(text: &str) -> u64 {

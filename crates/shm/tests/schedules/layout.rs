@@ -37,6 +37,7 @@ impl SegmentState {
 pub(crate) struct SegmentHeader {
     pub(crate) cut: AtomicU64,
     pub(crate) hold: AtomicU64,
+    pub(crate) ended: AtomicU64,
     pub(crate) state: AtomicU32,
     pub(crate) gate: AtomicU32,
     pub(crate) restore_epoch: AtomicU64,
@@ -47,6 +48,7 @@ impl SegmentHeader {
         SegmentHeader {
             cut: AtomicU64::shared("cut", 0, FIRST_EPOCH << 1),
             hold: AtomicU64::shared("hold", 0, 0),
+            ended: AtomicU64::shared("ended", 0, 0),
             state: AtomicU32::plain("state", 1),
             gate: AtomicU32::shared("gate", 0, GATE_OPEN),
             restore_epoch: AtomicU64::shared("restore_epoch", 0, 1),

@@ -42,12 +42,13 @@ fn an_allocation() -> Allocation {
         lease: Some(a_lease()),
         labels: vec![("k".into(), "v".into())],
         created_ms: 3,
+        ready_at: 4,
     }
 }
 
 fn allocation_bytes() -> Vec<u8> {
     let head: &[&[u8]] = &[&[0x80, 0x20], &[100], &[112], &[9], &[1, 1, b'a'], &[0], ID_BYTES, &[1]];
-    let tail: &[&[u8]] = &[&[1, 1, b'k', 1, b'v'], &[3]];
+    let tail: &[&[u8]] = &[&[1, 1, b'k', 1, b'v'], &[3], &[4]];
     [head.concat(), LEASE_BYTES.concat(), tail.concat()].concat()
 }
 
@@ -76,7 +77,7 @@ fn golden_commands() {
     same(&Command::Free { addr: 4096, generation: None }, &[&[4], &[0x80, 0x20], &[0]]);
     same(&Command::Free { addr: 16, generation: Some(9) }, &[&[4], &[16], &[1, 9]]);
     same(&Command::Resize { addr: 16, size: 200, generation: Some(9) }, &[&[5], &[16], &[0xc8, 1], &[1, 9]]);
-    same(&Command::Replace { from: 16, to: 32 }, &[&[6], &[16], &[32]]);
+    same(&Command::Replace { from: 16, to: 32, generation: 9 }, &[&[6], &[16], &[32], &[9]]);
     same(&Command::Renew { lease: ID, lease_ms: 500 }, &[&[7], ID_BYTES, &[0xf4, 3]]);
     same(&Command::Release { lease: ID }, &[&[8], ID_BYTES]);
     same(&Command::Transfer { lease: ID, to: ID }, &[&[9], ID_BYTES, ID_BYTES]);
@@ -127,9 +128,10 @@ fn golden_example() {
     same(&ask, &[ID_BYTES, &[1, 0, 3, 0xac, 2, 0, 0, 0, 0, 0, 0]]);
     let (name, lease, labels) = (None, None, Vec::new());
     let (size, capacity, owner) = (300, 304, Owner::Session(ID));
-    let allocation = Allocation { addr: 0, size, capacity, generation: 1, name, owner, lease, labels, created_ms: 100 };
-    let told = CommandReply { index: 3, result: CommandResult::Allocation(Box::new(allocation)) };
-    same(&told, &[&[3, 2, 0, 0xac, 2, 0xb0, 2, 1], &[0, 0], ID_BYTES, &[0, 0, 0x64]]);
+    let allocation =
+        Allocation { addr: 0, size, capacity, generation: 1, name, owner, lease, labels, created_ms: 100, ready_at: 3 };
+    let told = CommandReply { index: 3, result: CommandResult::Allocation(Box::new(allocation)), ended_on: None };
+    same(&told, &[&[3, 2, 0, 0xac, 2, 0xb0, 2, 1], &[0, 0], ID_BYTES, &[0, 0, 0x64, 3, 0]]);
 }
 
 #[test]
@@ -141,7 +143,10 @@ fn golden_owners() {
 
 #[test]
 fn golden_replies() {
-    same(&CommandReply { index: 300, result: CommandResult::Done }, &[&[0xac, 2], &[0]]);
+    same(
+        &CommandReply { index: 300, result: CommandResult::Done, ended_on: Some(1..=2) },
+        &[&[0xac, 2], &[0], &[1, 1, 2]],
+    );
     same(&CommandResult::Done, &[&[0]]);
     same(&CommandResult::Session { id: ID, ttl_ms: 500 }, &[&[1], ID_BYTES, &[0xf4, 3]]);
     same(&CommandResult::Allocation(Box::new(an_allocation())), &[&[2], &allocation_bytes()]);
@@ -171,10 +176,7 @@ fn golden_queries() {
 fn golden_found() {
     let allocations = QueryResult::Allocations { allocations: vec![an_allocation()], next: Some(300) };
     same(&allocations, &[&[0], &[1], &allocation_bytes(), &[1, 0xac, 2]]);
-    same(
-        &QueryResult::Allocation(Some((Box::new(an_allocation()), 300))),
-        &[&[1], &[1], &allocation_bytes(), &[0xac, 2]],
-    );
+    same(&QueryResult::Allocation(Some(Box::new(an_allocation()))), &[&[1], &[1], &allocation_bytes()]);
     same(&QueryResult::Allocation(None), &[&[1], &[0]]);
     let names = QueryResult::Names { allocations: vec![an_allocation()], next: Some("b".into()) };
     same(&names, &[&[7], &[1], &allocation_bytes(), &[1, 1, b'b']]);

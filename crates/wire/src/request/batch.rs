@@ -1,13 +1,18 @@
 //! Batches: several data requests in one frame, with their replies in one frame.
 //!
-//! Each item has a header of 8 bytes (kind, zero, status, length), and the body that the request has in a frame of its
+//! Each item has a header of 8 bytes (kind, flags, status, length), and the body that the request has in a frame of its
 //! own. If an item fails, its reply has the status, and the next items are executed nevertheless. A batch cannot
 //! contain a batch.
+//!
+//! An item with the flag `OWNED` has a generation between its header and its body. So one batch can use several allocations.
 
-use crate::{Kind, Malformed, Request, Status, limits};
+use crate::{Generation, Kind, Malformed, Request, Status, limits};
 
 /// Length of an item header in bytes.
 pub const ITEM_HEADER: usize = 8;
+
+/// Flag of an item: a generation follows the header. The length does not include it.
+const OWNED: u8 = 1;
 
 /// Items of a batch, read in place from the frame.
 ///
@@ -20,6 +25,7 @@ pub struct BatchItems<'a> {
     /// Total length of the replies to requests. Computed while they are checked, because it is needed several times.
     reply_len: u64,
     modifies: bool,
+    newest_generation: Option<Generation>,
 }
 
 /// Item of a batch, or of the reply to one.
@@ -29,6 +35,8 @@ pub struct BatchItem<'a> {
     pub kind: u8,
     /// Number of the status; 0 in a request.
     pub status: u16,
+    /// Generation of the allocation to which a request belongs, if it has one of its own.
+    pub generation: Option<Generation>,
     /// Body of the item.
     pub body: &'a [u8],
 }
@@ -37,10 +45,14 @@ impl<'a> BatchItems<'a> {
     /// Parses a batch of requests and checks every item.
     pub fn parse(body: &'a [u8]) -> Result<BatchItems<'a>, Malformed> {
         let (mut reply_bytes, mut touched_bytes, mut modifies) = (0u64, 0u64, false);
+        let mut newest_generation = None;
         let count = for_each_item(body, |item| {
             // Only replies have a status.
             if item.status != 0 {
                 return Err(Malformed::Reserved);
+            }
+            if item.generation.is_some() {
+                newest_generation = newest_generation.max(item.generation);
             }
             match Request::parse_single(item.kind, item.body)? {
                 Request::Read { len, .. } => reply_bytes += len,
@@ -58,7 +70,7 @@ impl<'a> BatchItems<'a> {
             Some((length, max)) => Err(Malformed::TooLarge { length, max }),
             None => {
                 let reply_len = reply_bytes + (count * ITEM_HEADER) as u64;
-                Ok(BatchItems { bytes: body, count, reply_len, modifies })
+                Ok(BatchItems { bytes: body, count, reply_len, modifies, newest_generation })
             }
         }
     }
@@ -66,12 +78,17 @@ impl<'a> BatchItems<'a> {
     /// Parses the reply to a batch. It checks only the item headers.
     pub fn parse_reply(body: &'a [u8]) -> Result<BatchItems<'a>, Malformed> {
         let count = for_each_item(body, |_| Ok(()))?;
-        Ok(BatchItems { bytes: body, count, reply_len: 0, modifies: false })
+        Ok(BatchItems { bytes: body, count, reply_len: 0, modifies: false, newest_generation: None })
     }
 
-    /// Length of the encoded items in bytes.
-    pub(crate) fn body_len(&self) -> usize {
-        self.bytes.len()
+    /// The encoded items.
+    pub(crate) fn bytes(&self) -> &'a [u8] {
+        self.bytes
+    }
+
+    /// Highest generation of an item.
+    pub(crate) fn newest_generation(&self) -> Option<Generation> {
+        self.newest_generation
     }
 
     /// Length of the reply's body if all requests succeed.
@@ -109,7 +126,14 @@ impl<'a> BatchItems<'a> {
 
     /// Iterates over the requests.
     pub fn requests(&self) -> impl Iterator<Item = Request<'a>> + use<'a> {
-        self.items().map(|item| Request::parse_single(item.kind, item.body).expect("checked when the batch was parsed"))
+        self.owned_requests().map(|(_, request)| request)
+    }
+
+    /// Iterates over the requests, each with its own generation if it has one.
+    pub fn owned_requests(&self) -> impl Iterator<Item = (Option<Generation>, Request<'a>)> + use<'a> {
+        self.items().map(|item| {
+            (item.generation, Request::parse_single(item.kind, item.body).expect("checked when the batch was parsed"))
+        })
     }
 }
 
@@ -139,6 +163,13 @@ pub fn emit_item(request: &Request<'_>, out: &mut Vec<u8>) {
 pub fn emit_write_head(addr: u64, len: usize, out: &mut Vec<u8>) {
     let head = item_head(Kind::Write, Status::Ok, size_of::<u64>() + len);
     out.extend_from_slice([head, addr.to_le_bytes()].as_flattened());
+}
+
+/// Gives a generation to the last item of a batch, which begins at `at`.
+pub fn emit_item_generation(generation: Generation, at: usize, out: &mut Vec<u8>) {
+    out[at + 1] = OWNED;
+    out.extend_from_slice(&generation.emit());
+    out[at + ITEM_HEADER..].rotate_right(Generation::LEN);
 }
 
 /// Appends an item of a reply. `write` appends its body and returns its status.
@@ -179,10 +210,12 @@ fn for_each_item<'a>(
 fn split_item(bytes: &[u8]) -> Result<(BatchItem<'_>, &[u8]), Malformed> {
     let (head, rest) = bytes.split_first_chunk::<ITEM_HEADER>().ok_or(Malformed::Short)?;
     let head = u64::from_le_bytes(*head);
-    let [kind, zero, ..] = head.to_le_bytes();
-    if zero != 0 {
-        return Err(Malformed::Reserved);
-    }
+    let [kind, flags, ..] = head.to_le_bytes();
+    let (generation, rest) = match flags {
+        0 => (None, rest),
+        OWNED => Generation::parse(rest).map(|(generation, rest)| (Some(generation), rest))?,
+        _ => return Err(Malformed::Reserved),
+    };
     let (body, rest) = rest.split_at_checked((head >> 32) as usize).ok_or(Malformed::Short)?;
-    Ok((BatchItem { kind, status: (head >> 16) as u16, body }, rest))
+    Ok((BatchItem { kind, status: (head >> 16) as u16, generation, body }, rest))
 }

@@ -44,7 +44,7 @@ fn requests_round_trip() {
     round_trip(Request::Read { addr: 1, len: 2 });
     round_trip(Request::Write { addr: 1, data: &[] });
     round_trip(Request::Fill { addr: 1, len: 2, byte: 3 });
-    round_trip(Request::Copy { from: 1, to: 2, len: 3 });
+    round_trip(Request::Copy { from: 1, to: 2, len: 3, source: None });
     round_trip(Request::Compare { addr: 1, data: b"xyz" });
     round_trip(Request::Checksum { addr: 1, len: 9 });
     round_trip(Request::Cas16 { addr: 16, expected: 1 << 100, new: 2 });
@@ -145,9 +145,9 @@ fn a_batch_touches_no_more_than_one_request_may() {
     let half = limits::MAX_SPAN / 2;
     let fill = Request::Fill { addr: 0, len: half, byte: 0 };
     let read = Request::Read { addr: 0, len: 8 };
-    assert_eq!(batch(&[fill, read, Request::Copy { from: 0, to: 1, len: half }]), Ok(limits::MAX_SPAN));
+    assert_eq!(batch(&[fill, read, Request::Copy { from: 0, to: 1, len: half, source: None }]), Ok(limits::MAX_SPAN));
     let too_large = Err(Malformed::TooLarge { length: limits::MAX_SPAN + 1, max: limits::MAX_SPAN });
-    assert_eq!(batch(&[fill, Request::Copy { from: 0, to: 1, len: half + 1 }]), too_large);
+    assert_eq!(batch(&[fill, Request::Copy { from: 0, to: 1, len: half + 1, source: None }]), too_large);
     assert_eq!(batch(&[fill, fill, Request::Checksum { addr: 0, len: 1 }]), too_large);
 }
 

@@ -1,0 +1,61 @@
+//! The handles whose addresses the items of a batch use.
+//!
+//! Frames carry the generation of the cluster that has made the batch, if it is a handle. An item of another handle carries
+//! its own.
+
+use mcomp_wire::{AddressRange, Generation};
+
+use crate::{Cluster, Error};
+
+/// Number of a handle in its batch. The cluster that has made the batch has 0.
+pub(super) type HandleIndex = u32;
+
+/// The cluster of a batch, and the handles that [`Batch::on`](super::Batch::on) has selected.
+#[derive(Debug)]
+pub(super) struct BatchHandles<'a> {
+    of_batch: &'a Cluster,
+    /// They have the fencing token of the batch. New items use the last one.
+    others: Vec<Cluster>,
+    /// Reason why the selected handle cannot be used.
+    unusable: Option<Error>,
+}
+
+impl<'a> BatchHandles<'a> {
+    pub(super) fn new(of_batch: &'a Cluster) -> BatchHandles<'a> {
+        BatchHandles { of_batch, others: Vec::new(), unusable: None }
+    }
+
+    pub(super) fn of_batch(&self) -> &'a Cluster {
+        self.of_batch
+    }
+
+    #[inline]
+    pub(super) fn get(&self, index: HandleIndex) -> &Cluster {
+        index.checked_sub(1).map_or(self.of_batch, |other| &self.others[other as usize])
+    }
+
+    pub(super) fn select(&mut self, handle: &Cluster) {
+        self.unusable = self.of_batch.check_same_client(handle).and_then(|()| handle.reconnect_epoch()).err();
+        self.others.push(handle.with_fence(self.of_batch.fence()));
+    }
+
+    /// The selected handle and its generation, unless new items use the cluster of the batch.
+    #[inline(always)]
+    pub(super) fn selected(&self) -> Option<(HandleIndex, Option<Generation>)> {
+        self.others.last().map(|handle| (self.others.len() as HandleIndex, handle.generation()))
+    }
+
+    /// Checks the range of a new item, and returns its addresses in the cluster.
+    #[inline(always)]
+    pub(super) fn locate(&self, addr: u64, len: u64) -> Result<AddressRange, Error> {
+        match self.others.last() {
+            None => self.of_batch.locate(addr, len),
+            Some(handle) => self.locate_in(handle, addr, len),
+        }
+    }
+
+    #[inline(never)]
+    fn locate_in(&self, handle: &Cluster, addr: u64, len: u64) -> Result<AddressRange, Error> {
+        self.unusable.clone().map_or_else(|| handle.locate(addr, len), Err)
+    }
+}

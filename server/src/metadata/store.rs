@@ -1,13 +1,13 @@
 //! The Raft log, the votes and the last Raft snapshot on disk: a redb database, with a write-ahead log for new batches.
 //!
 //! redb checks most of what it reads, but not everything: about one damaged byte in fifty causes a panic instead of an
-//! error. While the file is opened, such a panic is treated as an error. Later the file is known to be good, so a panic
-//! is a bug.
+//! error. While the file is opened or closed, such a panic is treated as an error. In between, a panic is a bug.
 
 use std::any::Any;
 use std::cell::Cell;
 use std::fs::{DirBuilder, File};
 use std::io;
+use std::ops::Deref;
 use std::os::unix::fs::DirBuilderExt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
@@ -51,15 +51,39 @@ const CACHE_BYTES: usize = 8 << 20;
 #[derive(Debug)]
 pub(crate) struct LogStore {
     path: PathBuf,
-    database: Database,
+    database: OpenDatabase,
     wal: WriteAheadLog,
+}
+
+/// A database whose close cannot panic. redb writes when it closes, and may only then meet damage. `None` during the drop.
+#[derive(Debug)]
+struct OpenDatabase(Option<Database>);
+
+impl Deref for OpenDatabase {
+    type Target = Database;
+
+    fn deref(&self) -> &Database {
+        self.0.as_ref().expect("present until the drop")
+    }
+}
+
+impl Drop for OpenDatabase {
+    fn drop(&mut self) {
+        let close = || {
+            drop(self.0.take());
+            Ok(())
+        };
+        if let Err(error) = catch_panic(close) {
+            tracing::warn!(%error, "the log of the metadata was not closed: the next start checks it");
+        }
+    }
 }
 
 impl LogStore {
     /// Opens the file or creates it, and reads its contents. `servers` is the number of servers in mcomp.cfg, with
     /// which a new log begins.
     pub(crate) fn open(path: &Path, servers: u32) -> Result<(LogStore, Recovered), MetadataError> {
-        let folder = folder_of(path);
+        let folder = path.parent().unwrap_or(Path::new("."));
         let made = DirBuilder::new().recursive(true).mode(0o700).create(folder);
         made.map_err(|source| MetadataError::Folder { path: folder.to_owned(), source })?;
         // A new file gets its name when it is complete. So a server that is killed before begins again.
@@ -71,39 +95,19 @@ impl LogStore {
         let file = file.map_err(|error| unusable(error.into()))?;
         let backend = FileBackend::new(file).map_err(|error| failed(path, error.into()))?;
         let create = || Ok(Database::builder().set_cache_size(CACHE_BYTES).create_with_backend(backend)?);
-        let database = catch_panic(create).map_err(|error| failed(path, error))?;
+        let database = OpenDatabase(Some(catch_panic(create).map_err(|error| failed(path, error))?));
         let wal_path = path.with_extension("journal");
         let wal = WriteAheadLog::open(&wal_path);
         let wal = wal.map_err(|source| MetadataError::Folder { path: wal_path, source })?;
         let mut store = LogStore { path: path.to_owned(), database, wal };
-        match store.recover(servers, is_new.then_some(&unfinished)) {
-            Ok(recovered) => Ok((store, recovered)),
-            Err(error) => {
-                store.close_damaged();
-                Err(error)
-            }
+        let corrupt = |source| MetadataError::Corrupt { path: path.to_owned(), source };
+        catch_panic(|| store.begin(servers)).map_err(|error| failed(path, error))?.map_err(corrupt)?;
+        if is_new {
+            let renamed = std::fs::rename(&unfinished, path).and_then(|()| File::open(folder)?.sync_all());
+            renamed.map_err(unusable)?;
         }
-    }
-
-    /// Reads the contents. A file that is still `unfinished` gets its name in between.
-    fn recover(&mut self, servers: u32, unfinished: Option<&Path>) -> Result<Recovered, MetadataError> {
-        let path = self.path.clone();
-        let corrupt = |source| MetadataError::Corrupt { path: path.clone(), source };
-        catch_panic(|| self.begin(servers)).map_err(|error| failed(&path, error))?.map_err(corrupt)?;
-        if let Some(unfinished) = unfinished {
-            let renamed = std::fs::rename(unfinished, &path).and_then(|()| File::open(folder_of(&path))?.sync_all());
-            renamed.map_err(|source| MetadataError::Folder { path: path.clone(), source })?;
-        }
-        catch_panic(|| self.read()).map_err(|error| failed(&path, error))?.map_err(corrupt)
-    }
-
-    /// Closes a file that may be damaged. redb writes when it closes, which panics again after an earlier panic.
-    fn close_damaged(self) {
-        // The caller reports the first error.
-        let _ = catch_panic(|| {
-            drop(self);
-            Ok(())
-        });
+        let recovered = catch_panic(|| store.read()).map_err(|error| failed(path, error))?.map_err(corrupt)?;
+        Ok((store, recovered))
     }
 
     /// Prepares the tables, and adds the records that only the write-ahead log has.
@@ -311,10 +315,6 @@ pub fn look_at_log(path: &Path) -> Result<(), MetadataError> {
     catch_panic(open).map_err(|error| failed(path, error))
 }
 
-fn folder_of(path: &Path) -> &Path {
-    path.parent().unwrap_or(Path::new("."))
-}
-
 fn failed(path: &Path, source: redb::Error) -> MetadataError {
     let path = path.to_owned();
     match &source {
@@ -505,8 +505,7 @@ mod tests {
         }
         drop(store);
         let bytes = std::fs::read(&whole).unwrap();
-        // With the default seed, one commit panics and leaves a poisoned lock for the close.
-        let seed = std::env::var("MCOMP_TEST_SEED").map_or(11_071_352_266_007_683_380, |seed| seed.parse().unwrap());
+        let seed = std::env::var("MCOMP_TEST_SEED").map_or_else(|_| fastrand::u64(..), |seed| seed.parse().unwrap());
         println!("MCOMP_TEST_SEED={seed}");
         let mut rng = fastrand::Rng::with_seed(seed);
         // Most of the file is unused.

@@ -131,7 +131,9 @@ impl Model {
                     reply if is_foreign => assert_eq!(reply, Err(Status::Fenced)),
                     Ok(CommandResult::Allocation(allocation)) => {
                         assert_eq!((allocation.addr, allocation.size), (addr, size));
-                        self.allocations.get_mut(&addr).unwrap().size = size;
+                        let model = self.allocations.get_mut(&addr).unwrap();
+                        assert_eq!(allocation.generation != model.generation, size < model.size, "only if it shrinks");
+                        (model.size, model.generation) = (size, allocation.generation);
                     }
                     reply => assert_eq!(reply, Err(Status::Full)),
                 }

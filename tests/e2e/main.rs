@@ -21,6 +21,9 @@ mod files;
 /// Snapshots contain the allocations, and a restore brings them back.
 mod snapshot_allocations;
 
+/// Calls through a name stay in its allocation.
+mod handles;
+
 /// A cluster without faults returns no error to 200 threads.
 mod quiet;
 

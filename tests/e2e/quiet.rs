@@ -57,6 +57,7 @@ const OPERATIONS: &[Operation] = &[
     ("wait", |c| c.cluster.wait(c.addr(), 0, Duration::from_millis(1)).map(drop)),
     ("notify", |c| c.cluster.notify(c.addr()).map(drop)),
     ("fenced", fenced),
+    ("handle", handle),
     ("batch", batch),
     ("vectored", vectored),
     ("queries", queries),
@@ -93,6 +94,19 @@ fn allocate(caller: &Caller) -> Result<(), Error> {
     caller.cluster.write_at(addr, &[1])?;
     let size = fastrand::u64(1..3000);
     let Allocation { addr, generation, .. } = caller.session.resize(addr, size, Some(generation))?;
+    caller.session.free(addr, Some(generation)).map(drop)
+}
+
+/// Small allocations share their blocks with neighbours that come and go.
+fn handle(caller: &Caller) -> Result<(), Error> {
+    let Allocation { addr, size, generation, name, .. } = caller.session.allocate(caller.spec(None))?;
+    let (handle, bytes) = (caller.cluster.open(&name.expect("it has one"))?, vec![caller.id as u8; size as usize]);
+    handle.write_at(0, &bytes)?;
+    handle.copy(0, size / 2, size / 2)?;
+    let mut batch = caller.cluster.batch();
+    batch.on(&handle).write(0, &bytes[..1]).read(0, size);
+    batch.run().into_iter().try_for_each(|result| result.map(drop))?;
+    assert_eq!(handle.read_vec(0, size)?, bytes);
     caller.session.free(addr, Some(generation)).map(drop)
 }
 

@@ -218,9 +218,13 @@ impl Peer {
 
     /// Sends a request with a fencing token, and waits for the reply.
     pub(crate) fn call_fenced(&mut self, kind: u8, fence: Fence, body: &[u8]) -> Frame {
-        let body = [&fence.emit(), body].concat();
-        let header = Header { kind, flags: flags::FENCED, restore_epoch: self.epoch, ..Header::default() };
-        self.send(&[&header.for_body(&body, false).emit(), &body[..]].concat());
+        self.call_with_flags(kind, flags::FENCED, &[&fence.emit(), body].concat())
+    }
+
+    /// Sends a request whose body begins with the fields of `flags`, and waits for the reply.
+    pub(crate) fn call_with_flags(&mut self, kind: u8, flags: u16, body: &[u8]) -> Frame {
+        let header = Header { kind, flags, restore_epoch: self.epoch, ..Header::default() };
+        self.send(&[&header.for_body(body, false).emit(), body].concat());
         self.next().expect("a reply")
     }
 

@@ -45,6 +45,7 @@ fn requests_round_trip() {
     round_trip(Request::Write { addr: 1, data: &[] });
     round_trip(Request::Fill { addr: 1, len: 2, byte: 3 });
     round_trip(Request::Copy { from: 1, to: 2, len: 3, source: None });
+    round_trip(Request::Copy { from: 1, to: 2, len: 3, source: Generation::new(4) });
     round_trip(Request::Compare { addr: 1, data: b"xyz" });
     round_trip(Request::Checksum { addr: 1, len: 9 });
     round_trip(Request::Cas16 { addr: 16, expected: 1 << 100, new: 2 });
@@ -159,4 +160,23 @@ proptest! {
             prop_assert_eq!(emitted(&request), body);
         }
     }
+}
+
+#[test]
+fn an_item_may_have_a_generation() {
+    let (read, write) = (Request::Read { addr: 1, len: 2 }, Request::Write { addr: 3, data: b"ab" });
+    let (generation, mut items) = (Generation::new(9), Vec::new());
+    emit_item(&read, &mut items);
+    let at = items.len();
+    emit_item(&write, &mut items);
+    emit_item_generation(generation.unwrap(), at, &mut items);
+    assert_eq!(items[at..][..16], [Kind::Write as u8, 1, 0, 0, 10, 0, 0, 0, 9, 0, 0, 0, 0, 0, 0, 0]);
+    let batch = BatchItems::parse(&items).unwrap();
+    assert_eq!(batch.owned_requests().collect::<Vec<_>>(), [(None, read), (generation, write)]);
+    assert_eq!(Request::Batch(batch).newest_generation(), generation);
+    items[at + ITEM_HEADER] = 0;
+    assert_eq!(BatchItems::parse(&items), Err(Malformed::NoGeneration));
+    items.clear();
+    emit_item(&Request::Copy { from: 1, to: 2, len: 3, source: generation }, &mut items);
+    assert_eq!(BatchItems::parse(&items), Err(Malformed::Trailing(8)), "an item has only one generation");
 }

@@ -1,0 +1,237 @@
+//! Handles: each call uses the memory of its allocation, or fails.
+
+use std::io::{Read, Seek, SeekFrom};
+use std::time::Duration;
+
+use mcomp_client::meta::{Allocation, AllocationSpec};
+use mcomp_client::{AtomicOp, BatchOutcome, Cluster as Client, Error, Session, Status};
+use mcomp_wire::{Generation, Kind, Request, Role, flags};
+
+use crate::harness::{Cluster, Setup, TIMEOUT, wait_until};
+use crate::raw::{Peer, hello, tcp};
+
+const K: u64 = 2 << 20;
+/// Sizes of a slot in a shared block, and of an allocation that needs several servers and frames.
+const SIZES: [u64; 2] = [256, K + (1 << 20)];
+
+type Call = (&'static str, fn(&Client) -> Result<(), Error>);
+
+/// Every call for memory. Each one changes or reads the first and the last bytes of its handle.
+const CALLS: &[Call] = &[
+    ("read_vec", |handle| handle.read_vec(0, handle.size()).map(drop)),
+    ("write_at", |handle| handle.write_at(0, &vec![1; handle.size() as usize])),
+    ("fill", |handle| handle.fill(0, handle.size(), 1)),
+    ("compare", |handle| handle.compare(0, &[1]).map(drop)),
+    ("checksum", |handle| handle.checksum(0, handle.size()).map(drop)),
+    ("copy", |handle| handle.copy(0, 64, 8)),
+    ("copy onto itself", |handle| handle.copy(0, 0, 8)),
+    ("copy to the end", |handle| handle.copy(0, handle.size() - 8, 8)),
+    ("fetch_add", |handle| handle.fetch_add(0, 1).map(drop)),
+    ("compare_exchange_16", |handle| handle.compare_exchange_16(16, 0, 1).map(drop)),
+    ("read_vectored", |handle| handle.read_vectored(&mut [(0, &mut [0; 8]), (handle.size() - 8, &mut [0; 8])])),
+    ("write_vectored", |handle| handle.write_vectored(&[(0, &[1; 8]), (handle.size() - 8, &[1; 8])])),
+    ("batch read", |handle| only_result(handle, |batch| batch.read(0, 8))),
+    ("batch write", |handle| only_result(handle, |batch| batch.write(0, vec![1; 200]))),
+    ("wait", |handle| handle.wait(0, 0, Duration::ZERO).map(drop)),
+    ("notify", |handle| handle.notify(0).map(drop)),
+    ("barrier", |handle| handle.barrier(32, 1)?.wait(TIMEOUT).map(drop)),
+    ("chunks", |handle| handle.chunks(0, handle.size(), 1 << 20)?.try_for_each(|chunk| chunk.map(drop))),
+    ("copy_from", |handle| handle.copy_from(&[1; 8][..], 0, 8, |_| {}).map(drop)),
+    ("map_release_range", |handle| handle.map_release_range(0, 8).map(drop)),
+];
+
+fn only_result<'a>(
+    handle: &'a Client,
+    add: impl for<'b> FnOnce(&'b mut mcomp_client::Batch<'a>) -> &'b mut mcomp_client::Batch<'a>,
+) -> Result<(), Error> {
+    let mut batch = handle.batch();
+    add(&mut batch);
+    batch.run().remove(0).map(drop)
+}
+
+fn servers(replicas: u32) -> Cluster {
+    let cluster = Setup::new(3, &K.to_string()).replicated(replicas).start_servers();
+    cluster.wait_until_serving();
+    cluster
+}
+
+fn allocate(session: &Session, name: &str, size: u64) -> Allocation {
+    let spec = AllocationSpec { size, name: Some(name.to_owned()), ..AllocationSpec::default() };
+    session.allocate(spec).expect("an allocation")
+}
+
+/// Allocates memory that is filled with `byte`.
+fn filled(session: &Session, name: &str, size: u64, byte: u8) -> Client {
+    let handle = session.cluster().open_allocation(&allocate(session, name, size)).expect("a handle");
+    handle.fill(0, size, byte).expect("a fill");
+    handle
+}
+
+fn free(session: &Session, handle: &Client) {
+    session.free(handle.base(), handle.allocation().map(|allocation| allocation.generation)).expect("it exists");
+}
+
+fn has_ended<T>(result: &Result<T, Error>) -> bool {
+    matches!(result, Err(Error::Metadata { status: Status::NotFound, .. }))
+}
+
+fn contains_only(handle: &Client, byte: u8) -> bool {
+    handle.read_vec(0, handle.size()).expect("a read").iter().all(|found| *found == byte)
+}
+
+#[test]
+fn no_call_of_an_old_handle_reaches_the_next_owner() {
+    for replicas in [1, 3] {
+        let cluster = servers(replicas);
+        let session = cluster.client().session().expect("a session");
+        for (client, size) in
+            [cluster.client(), cluster.remote_client()].iter().flat_map(|c| SIZES.map(|size| (c, size)))
+        {
+            allocate(&session, "old", size);
+            let old = client.open("old").expect("a handle");
+            CALLS.iter().for_each(|(name, call)| call(&old).unwrap_or_else(|error| panic!("{name}: {error}")));
+            free(&session, &old);
+            let next = filled(&session, "next", size, 7);
+            assert_eq!(next.base(), old.base());
+            for (name, call) in CALLS {
+                let result = call(&old);
+                assert!(has_ended(&result), "{name}, {size} bytes, {replicas} replicas: {result:?}");
+            }
+            let mut buffer = vec![9; size as usize];
+            assert!(has_ended(&old.read_at(0, &mut buffer)));
+            assert!(buffer.iter().all(|byte| *byte == 0), "a rejected read leaves no bytes");
+            assert!(contains_only(&next, 7));
+            free(&session, &next);
+        }
+    }
+}
+
+#[test]
+fn addresses_of_a_handle_are_offsets() {
+    let cluster = servers(1);
+    let (client, size) = (cluster.client(), K + 8);
+    let session = client.session().expect("a session");
+    let [_, handle] = ["first", "second"].map(|name| filled(&session, name, size, 0));
+    assert_eq!((handle.size(), handle.base() > 0), (size, true));
+    handle.write_at(size - 8, b"the last").expect("a write");
+    assert_eq!(client.read_vec(handle.base() + size - 8, 8).expect("a read"), b"the last");
+    assert_eq!(handle.compare(size - 8, b"the lost").expect("a comparison"), Some(size - 3));
+    let last = handle.chunks(8, size - 8, K - 8).expect("a range").last().expect("two chunks");
+    assert_eq!(last.expect("a read"), (size - 8, b"the last".to_vec()));
+    let (mut file, mut text) = (handle.range(8, size - 8).expect("a range"), String::new());
+    file.seek(SeekFrom::End(-4)).and_then(|_| file.read_to_string(&mut text)).expect("a read");
+    assert_eq!(text, "last");
+    let mapping = handle.map_range(size - 8, 8).expect("a mapping");
+    assert_eq!(mapping.view::<u64>().expect("a view").get(0).to_le_bytes(), *b"the last");
+    for (addr, len) in [(size, 1), (1, size), (u64::MAX, 2)] {
+        assert!(matches!(handle.fill(addr, len, 1), Err(Error::OutOfRange { size: found, .. }) if found == size));
+    }
+    // The mapping keeps the memory, but the handle has ended.
+    free(&session, &handle);
+    assert!(has_ended(&handle.map_range(0, 8)));
+}
+
+#[test]
+fn items_of_a_batch_and_both_sides_of_a_copy_are_checked() {
+    for replicas in [1, 3] {
+        let cluster = servers(replicas);
+        let client = cluster.client();
+        let session = client.session().expect("a session");
+        let [old, kept] = [("old", 1), ("kept", 2)].map(|(name, byte)| filled(&session, name, 8192, byte));
+        old.copy_into(0, &kept, 8, 8).expect("a copy");
+        assert_eq!(kept.read_vec(7, 2).expect("a read"), [2, 1]);
+        free(&session, &old);
+        let next = filled(&session, "next", 8192, 7);
+        assert_eq!(next.base(), old.base());
+        assert!(has_ended(&old.copy_into(0, &kept, 0, 8)) && has_ended(&kept.copy_into(0, &old, 0, 8)));
+        assert!(has_ended(&old.copy_into(0, &next, 0, 8)), "the same address");
+
+        let (mut batch, mut buffer, large) = (client.batch(), [9; 8], vec![3; 5000]);
+        batch.on(&kept).read(0, 1).on(&old).read_into(0, &mut buffer).write(0, &large[..]).atomic(0, AtomicOp::Add, 1);
+        batch.on(&kept).write(16, &large[..]).read(5015, 2).on(&client).read(next.base(), 1);
+        batch.on(&cluster.client()).read(0, 1);
+        let results = batch.run();
+        let bytes = |bytes: &[u8]| Some(BatchOutcome::Bytes(bytes.to_vec()));
+        let expected = [bytes(&[2]), None, None, None, Some(BatchOutcome::Done), bytes(&[3, 2]), bytes(&[7]), None];
+        assert_eq!(results.iter().map(|result| result.clone().ok()).collect::<Vec<_>>(), expected);
+        assert!(results[1..4].iter().all(has_ended) && matches!(results[7], Err(Error::Usage(_))), "{results:?}");
+        assert!(buffer == [0; 8] && contains_only(&next, 7));
+    }
+}
+
+#[test]
+fn a_handle_survives_growth_and_its_neighbours_but_no_shrinking() {
+    for replicas in [1, 3] {
+        let cluster = servers(replicas);
+        let session = cluster.client().session().expect("a session");
+        let [small, large] = [("small", 16), ("large", 8192)].map(|(name, size)| filled(&session, name, size, 1));
+        for _ in 0..3 {
+            free(&session, &filled(&session, "neighbour", 16, 2));
+            assert!(contains_only(&small, 1));
+        }
+        assert_eq!(session.resize(large.base(), 16384, None).expect("room behind it").addr, large.base());
+        assert!(contains_only(&large, 1) && large.size() == 8192);
+        session.resize(large.base(), 4096, None).expect("it shrinks");
+        assert!(has_ended(&large.read_vec(0, 1)));
+        assert!(contains_only(&small.open("large").expect("a handle"), 1));
+        session.resize(small.base(), 100_000, None).expect("it moves");
+        assert!(has_ended(&small.read_vec(0, 1)));
+    }
+}
+
+#[test]
+fn a_handle_ends_with_its_lease_and_with_a_reconnect() {
+    let cluster = servers(1);
+    let client = cluster.client();
+    let session = client.session().expect("a session");
+    let spec = AllocationSpec { size: 8, lease_ms: Some(600_000), ..AllocationSpec::default() };
+    let allocation = session.allocate(spec).expect("a lease");
+    let leased = client.open_allocation(&allocation).expect("a handle");
+    assert!(contains_only(&leased, 0));
+    session.renew(allocation.lease.expect("a lease").id, 1).expect("it lives");
+    wait_until("the lease has ended", || has_ended(&leased.read_vec(0, 8)));
+    let handle = filled(&session, "kept", 8, 1);
+    client.reconnect();
+    assert!(matches!(handle.read_vec(0, 8), Err(Error::Reconnected)));
+    assert!(contains_only(&handle.open("kept").expect("a handle"), 1));
+}
+
+#[test]
+fn a_restarted_server_needs_no_majority_to_judge_handles() {
+    let mut cluster = servers(1);
+    let clients = [cluster.client(), cluster.remote_client()];
+    let session = cluster.client().session().expect("a session");
+    let [old, _] = ["old", "kept"].map(|name| filled(&session, name, 8192, 1));
+    let open = |name| clients.each_ref().map(|client| client.open(name).expect("a handle"));
+    let (old_handles, kept_handles) = (open("old"), open("kept"));
+    // A handle from a listing has not awaited its memory yet.
+    let listed = clients[1].open_allocation(&clients[1].allocations().expect("a list")[1]).expect("a handle");
+    free(&session, &old);
+    session.close().expect("a majority");
+    (0..3).for_each(|id| cluster.kill_server(id));
+    cluster.start_server((old.base() / K) as u32);
+    for handle in kept_handles.iter().chain([&listed]) {
+        wait_until("the client has connected again", || handle.read_vec(0, 1).is_ok());
+        handle.write_at(0, &[1]).expect("a write");
+        assert!(contains_only(handle, 1));
+    }
+    assert!(old_handles.iter().all(|old| has_ended(&old.read_vec(0, 8)) && has_ended(&old.write_at(0, &[2]))));
+}
+
+#[test]
+fn the_server_checks_the_generation_of_a_frame() {
+    let cluster = Setup::new(1, "64KiB").start_servers();
+    let allocation = allocate(&cluster.client().session().expect("a session"), "a", 8);
+    let mut peer = Peer::open(&tcp(&cluster, 0), &hello(&cluster, 0, Role::Client));
+    let mut status = |kind: Kind, generation: &[u8]| {
+        let mut body = generation.to_vec();
+        Request::Read { addr: allocation.addr, len: 8 }.emit(&mut body);
+        peer.call_with_flags(kind as u8, flags::OWNED, &body).status()
+    };
+    let live = Generation::new(allocation.generation).expect("above 0").emit();
+    assert_eq!(status(Kind::Read, &live), Status::Ok);
+    assert_eq!(status(Kind::Read, &1u64.to_le_bytes()), Status::NotFound);
+    assert_eq!(status(Kind::Read, &u64::MAX.to_le_bytes()), Status::Busy, "the server may be late");
+    assert_eq!(status(Kind::Read, &[0; 8]), Status::Malformed);
+    assert_eq!(status(Kind::Status, &live), Status::Malformed);
+}

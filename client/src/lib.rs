@@ -163,7 +163,7 @@ pub use mcomp_wire::control::{Activity, ServerStatus, Welcome};
 pub use mcomp_wire::mapping::{BusyBlock, Grade, MappingReport, MappingsReport};
 pub use mcomp_wire::{AtomicOp, Kind, Role, Space};
 pub use mcomp_wire::{ClusterSize, Status, meta};
-pub use metadata::{AllocationRestore, Lock, RenewedSession, Session};
+pub use metadata::{AllocationHistory, AllocationRestore, Lock, RenewedSession, Session};
 pub use options::{Checksum, Options, TlsFiles};
 pub use place::Place;
 pub use range_io::RangeIo;

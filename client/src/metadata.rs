@@ -4,6 +4,7 @@
 //! before it. Commands belong to a [`Session`].
 
 mod allocation;
+mod history;
 mod reference;
 mod renewed_session;
 mod restore;
@@ -22,6 +23,7 @@ use uuid::Uuid;
 
 use crate::{Cluster, Error, Outcome};
 
+pub use history::AllocationHistory;
 pub(crate) use reference::{Reference, Referent};
 pub use renewed_session::RenewedSession;
 pub use restore::AllocationRestore;

@@ -13,7 +13,8 @@ use uuid::Uuid;
 
 use crate::allocator::{MAX_SPACE_BYTES, Run};
 use crate::entry::CommandId;
-use crate::records::{AllocationEntry, BarrierEntry, LeaseState, LockEntry, Retained, SessionEntry};
+use crate::history::{AllocationMap, Entries};
+use crate::records::{BarrierEntry, LeaseState, LockEntry, Retained, SessionEntry};
 use crate::reset::StoredTable;
 use crate::state::{Expiry, IncomingTable};
 use crate::{MemoryEffect, MetadataState, size};
@@ -56,7 +57,7 @@ struct StateSnapshot<'a> {
     now_ms: u64,
     serial: u64,
     sessions: Cow<'a, BTreeMap<Uuid, SessionEntry>>,
-    allocations: Cow<'a, BTreeMap<u64, Box<AllocationEntry>>>,
+    allocations: Cow<'a, Entries>,
     leases: Cow<'a, BTreeMap<Uuid, LeaseState>>,
     retained: Cow<'a, BTreeMap<u64, Retained>>,
     locks: Cow<'a, BTreeMap<String, LockEntry>>,
@@ -116,7 +117,7 @@ impl MetadataState {
             now_ms: stored.now_ms,
             serial: stored.serial,
             sessions: stored.sessions.into_owned(),
-            allocations: stored.allocations.into_owned(),
+            allocations: AllocationMap::new(stored.allocations.into_owned(), stored.index),
             leases: stored.leases.into_owned(),
             retained: stored.retained.into_owned(),
             locks: stored.locks.into_owned(),
@@ -153,7 +154,7 @@ impl MetadataState {
     /// server that has applied the log up to `index` prepares it when it starts from this state.
     pub fn new_owners_since(&self, index: u64) -> Vec<(u64, MemoryEffect)> {
         let mut effects = Vec::new();
-        for (&addr, allocation) in &self.allocations {
+        for (&addr, allocation) in self.allocations.iter() {
             let end = addr + allocation.capacity;
             for (at, &(from, zeroed_at)) in allocation.zeroed.iter().enumerate() {
                 let end = allocation.zeroed.get(at + 1).map_or(end, |(next, _)| *next);
@@ -169,7 +170,7 @@ impl MetadataState {
 
     /// Computes the derived fields.
     pub(crate) fn derive(&mut self) -> Result<(), String> {
-        for (addr, allocation) in &self.allocations {
+        for (addr, allocation) in self.allocations.iter() {
             let (addr, capacity) = (*addr, allocation.capacity);
             self.allocator.reserve(Run { addr, capacity }).map_err(|_| format!("the allocation at {addr} overlaps"))?;
             self.requested_bytes =

@@ -59,7 +59,7 @@ impl MetadataState {
         ensure(requested == self.requested_bytes, || {
             format!("the sizes add up to {requested} bytes, not {}", self.requested_bytes)
         })?;
-        for (addr, allocation) in &self.allocations {
+        for (addr, allocation) in self.allocations.iter() {
             let fits = (1..=allocation.capacity).contains(&allocation.size);
             ensure(fits, || format!("{addr} has {} bytes of {}", allocation.size, allocation.capacity))?;
             ensure(allocation.generation <= self.serial, || {

@@ -17,6 +17,7 @@ pub mod allocator;
 mod apply;
 mod entry;
 mod growth;
+mod history;
 mod image;
 mod invariants;
 mod leases;

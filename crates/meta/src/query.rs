@@ -4,7 +4,9 @@ use std::iter::Peekable;
 use std::ops::Bound::{Included, Unbounded};
 
 use mcomp_wire::limits;
-use mcomp_wire::meta::{Allocation, ConsensusReport, LockReport, Query, QueryResult, SessionReport, SpaceReport};
+use mcomp_wire::meta::{
+    Allocation, ChangesReport, ConsensusReport, LockReport, Query, QueryResult, SessionReport, SpaceReport,
+};
 use uuid::Uuid;
 
 use crate::MetadataState;
@@ -13,6 +15,8 @@ use crate::MetadataState;
 const LIST_BYTES: usize = limits::MAX_CONTROL - limits::MAX_LABEL_BYTES - 1024;
 /// Maximum size of an allocation in a list, without its name and labels.
 const ALLOCATION_BYTES: usize = 170;
+/// Maximum size of a change in a list, without its allocation.
+const CHANGE_BYTES: usize = 21;
 /// Maximum size of a session in a list.
 const SESSION_BYTES: usize = 80;
 /// Maximum size of a lock holder in a list.
@@ -57,6 +61,7 @@ impl MetadataState {
             Query::Locks { from } => self.lock_reports(from),
             Query::Sessions { from } => self.session_reports(*from),
             Query::Names { prefix, from } => self.named_allocations(prefix, from),
+            Query::Changes { from, all_until } => QueryResult::Changes(self.changes(*from, *all_until)),
             Query::Members | Query::LocalMembers => QueryResult::Members(self.members.clone()),
             Query::Consensus => {
                 let report = ConsensusReport { applied: self.index, now_ms: self.now_ms, ..ConsensusReport::default() };
@@ -92,11 +97,22 @@ impl MetadataState {
         let mut bytes = 0;
         std::iter::from_fn(|| {
             let allocation = self.allocation(addrs.next_if(|_| bytes <= LIST_BYTES)?);
-            let labels: usize = allocation.labels.iter().map(|(key, value)| key.len() + value.len() + 4).sum();
-            bytes += ALLOCATION_BYTES + allocation.name.as_ref().map_or(0, String::len) + labels;
+            bytes += bytes_in_list(&allocation);
             Some(allocation)
         })
         .collect()
+    }
+
+    /// As many changes as fit into a reply.
+    fn changes(&self, from: (u64, u64), all_until: u64) -> ChangesReport {
+        let mut rest = self.allocations.changes(from, all_until).peekable();
+        let (mut changes, mut bytes) = (Vec::new(), 0);
+        while let Some(change) = rest.next_if(|_| bytes <= LIST_BYTES) {
+            bytes += CHANGE_BYTES + change.before.as_ref().map_or(0, bytes_in_list);
+            changes.push(change);
+        }
+        let next = rest.next().map_or((self.index.saturating_add(1), 0), |change| (change.index, change.addr));
+        ChangesReport { index: self.index, complete_after: self.allocations.complete_after(), changes, next }
     }
 
     fn space_report(&self) -> SpaceReport {
@@ -153,6 +169,11 @@ impl MetadataState {
         }
         QueryResult::Locks { locks: reports, next: None }
     }
+}
+
+fn bytes_in_list(allocation: &Allocation) -> usize {
+    let labels: usize = allocation.labels.iter().map(|(key, value)| key.len() + value.len() + 4).sum();
+    ALLOCATION_BYTES + allocation.name.as_ref().map_or(0, String::len) + labels
 }
 
 /// Drops the holders that do not fit into a reply.

@@ -7,14 +7,13 @@
 //! The parts belong to a session and are dropped with it. The last part ends all sessions, including that one, so
 //! commands from before the restore have no effect after it.
 
-use std::collections::BTreeMap;
-
 use mcomp_wire::meta::{Allocation, Command, CommandRequest, CommandResult};
 use mcomp_wire::{Space, Status, limits};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use crate::allocator::Run;
+use crate::history::{AllocationMap, Entries};
 use crate::records::AllocationEntry;
 use crate::state::{ApplyContext, IncomingTable};
 use crate::table::{check_labels, check_name};
@@ -25,7 +24,7 @@ use crate::{CommandError, MetadataState};
 pub(crate) struct StoredTable {
     session: Uuid,
     parts: u32,
-    allocations: BTreeMap<u64, Box<AllocationEntry>>,
+    allocations: Entries,
 }
 
 impl MetadataState {
@@ -68,12 +67,14 @@ impl MetadataState {
     fn install_table(&mut self, mut table: MetadataState, session: Uuid, above: u64) {
         (table.log_id, table.index, table.now_ms) = (self.log_id, self.index, self.now_ms);
         table.serial = self.serial.max(above);
-        for allocation in table.allocations.values_mut() {
+        let mut entries = std::mem::take(&mut table.allocations).into_entries();
+        for allocation in entries.values_mut() {
             table.serial += 1;
             allocation.generation = table.serial;
             // The snapshot may come from a cluster whose time is later.
             allocation.created_ms = allocation.created_ms.min(table.now_ms);
         }
+        table.allocations = AllocationMap::new(entries, self.index);
         table.replaced_by = Some(session);
         // The servers and their memory stay the same.
         (table.members, table.last_incarnation) = (std::mem::take(&mut self.members), self.last_incarnation);
@@ -143,12 +144,13 @@ impl IncomingTable {
     }
 
     pub(crate) fn into_stored(self) -> StoredTable {
-        StoredTable { session: self.session, parts: self.parts, allocations: self.table.allocations }
+        StoredTable { session: self.session, parts: self.parts, allocations: self.table.allocations.into_entries() }
     }
 
     /// Decodes a stored table. The caller checks its invariants with those of the whole state.
     pub(crate) fn from_stored(stored: StoredTable, space: Space) -> Result<IncomingTable, String> {
-        let mut table = MetadataState { allocations: stored.allocations, ..MetadataState::new(space) };
+        let allocations = AllocationMap::new(stored.allocations, 0);
+        let mut table = MetadataState { allocations, ..MetadataState::new(space) };
         table.derive()?;
         Ok(IncomingTable { session: stored.session, parts: stored.parts, table })
     }

@@ -8,7 +8,8 @@ use uuid::Uuid;
 
 use crate::allocator::{Allocator, FitPolicy};
 use crate::entry::CommandId;
-use crate::records::{AllocationEntry, BarrierEntry, LeaseState, LockEntry, OriginUsage, Retained, SessionEntry};
+use crate::history::AllocationMap;
+use crate::records::{BarrierEntry, LeaseState, LockEntry, OriginUsage, Retained, SessionEntry};
 use crate::{ApplyResult, CommandError, MemoryEffect, Stamp};
 
 /// State of the metadata after some entries of the log.
@@ -35,8 +36,7 @@ pub struct MetadataState {
     /// The last number that was used for a generation, a fence or a barrier's round.
     pub(crate) serial: u64,
     pub(crate) sessions: BTreeMap<Uuid, SessionEntry>,
-    /// Boxed, because a search through the keys then touches few cache lines.
-    pub(crate) allocations: BTreeMap<u64, Box<AllocationEntry>>,
+    pub(crate) allocations: AllocationMap,
     pub(crate) names: BTreeMap<String, u64>,
     pub(crate) leases: BTreeMap<Uuid, LeaseState>,
     /// Memory with references, by address.
@@ -112,7 +112,7 @@ impl MetadataState {
             now_ms: 0,
             serial: 0,
             sessions: BTreeMap::new(),
-            allocations: BTreeMap::new(),
+            allocations: AllocationMap::default(),
             names: BTreeMap::new(),
             leases: BTreeMap::new(),
             retained: BTreeMap::new(),
@@ -168,6 +168,7 @@ impl MetadataState {
     pub fn skip(&mut self, index: u64) {
         assert!(index > self.index, "entry {index} follows entry {}", self.index);
         self.index = index;
+        self.allocations.begin_entry(index);
     }
 
     pub(crate) fn reply_with(&self, result: CommandResult) -> CommandReply {

@@ -478,6 +478,13 @@ pub enum Query {
         /// Lowest name of the result.
         from: String,
     },
+    /// Recent changes of allocations, in the order of log entries and addresses.
+    Changes {
+        /// Log entry and address of the first change.
+        from: (u64, u64),
+        /// After this entry, the result may skip all changes of an address except the first one.
+        all_until: u64,
+    },
 }
 
 /// Result of a query.
@@ -519,6 +526,32 @@ pub enum QueryResult {
         /// Start of the next query; `None` if there are no more.
         next: Option<String>,
     },
+    /// Some changes of allocations.
+    Changes(ChangesReport),
+}
+
+/// Recent changes of allocations.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ChangesReport {
+    /// Index of the last applied entry.
+    pub index: u64,
+    /// The server knows all changes by entries after this one.
+    pub complete_after: u64,
+    /// Changes in the order of log entries and addresses.
+    pub changes: Vec<AllocationChange>,
+    /// Start of the next query. Its entry is above `index` if there are no more changes yet.
+    pub next: (u64, u64),
+}
+
+/// A log entry has made, changed or freed the allocation at an address.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AllocationChange {
+    /// Index of the entry.
+    pub index: u64,
+    /// First address of the allocation.
+    pub addr: u64,
+    /// The allocation before the entry, if there was one. A leased one appears as an orphan without a lease.
+    pub before: Option<Allocation>,
 }
 
 /// A session.

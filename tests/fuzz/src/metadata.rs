@@ -47,6 +47,7 @@ pub fn metadata_message_seeds() -> Vec<Seed> {
         ("allocations", Query::Allocations { from: 0 }),
         ("named", Query::Named { name: "table".into() }),
         ("names", Query::Names { prefix: "ta".into(), from: "tab".into() }),
+        ("changes", Query::Changes { from: (1, 0), all_until: 3 }),
         ("space", Query::Space),
         ("locks", Query::Locks { from: String::new() }),
         ("consensus", Query::Consensus),

@@ -7,9 +7,9 @@ use serde::de::DeserializeOwned;
 use uuid::Uuid;
 
 use super::{
-    Allocation, AllocationSpec, Command, CommandReply, CommandRequest, CommandResult, ConsensusReport, Lease,
-    LockReport, Member, MembersReport, Owner, Query, QueryResult, ServerAddress, SessionOrigin, SessionReport,
-    SpaceReport,
+    Allocation, AllocationChange, AllocationSpec, ChangesReport, Command, CommandReply, CommandRequest, CommandResult,
+    ConsensusReport, Lease, LockReport, Member, MembersReport, Owner, Query, QueryResult, ServerAddress, SessionOrigin,
+    SessionReport, SpaceReport,
 };
 use crate::ClusterSize;
 use crate::control::{decode, encode};
@@ -170,10 +170,14 @@ fn golden_queries() {
     same(&Query::LocalMembers, &[&[8]]);
     same(&Query::Sessions { from: ID }, &[&[9], ID_BYTES]);
     same(&Query::Names { prefix: "a".into(), from: "ab".into() }, &[&[10], &[1, b'a'], &[2, b'a', b'b']]);
+    same(&Query::Changes { from: (1, 300), all_until: 2 }, &[&[11], &[1, 0xac, 2], &[2]]);
 }
 
 #[test]
 fn golden_found() {
+    let changes = vec![AllocationChange { index: 3, addr: 4, before: Some(an_allocation()) }];
+    let report = ChangesReport { index: 5, complete_after: 2, changes, next: (6, 0) };
+    same(&QueryResult::Changes(report), &[&[8], &[5, 2], &[1, 3, 4, 1], &allocation_bytes(), &[6, 0]]);
     let allocations = QueryResult::Allocations { allocations: vec![an_allocation()], next: Some(300) };
     same(&allocations, &[&[0], &[1], &allocation_bytes(), &[1, 0xac, 2]]);
     same(&QueryResult::Allocation(Some(Box::new(an_allocation()))), &[&[1], &[1], &allocation_bytes()]);

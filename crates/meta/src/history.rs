@@ -1,0 +1,196 @@
+//! The allocations by address, with their recent changes.
+//!
+//! A snapshot needs the table of an earlier entry, because commands continue after its cut. So each change saves the
+//! allocation as it was before. The map can be changed only through [`AllocationMap`], so no command can skip that.
+//!
+//! The changes are local to a server: they are neither in a Raft snapshot nor in the size of the state. The oldest ones
+//! are dropped beyond [`MAX_BYTES`].
+
+use std::collections::BTreeMap;
+use std::ops::Deref;
+
+use mcomp_wire::meta::{Allocation, AllocationChange, Owner};
+
+use crate::records::AllocationEntry;
+
+/// Maximum size of the saved changes. That is enough for several thousand commands.
+const MAX_BYTES: usize = 4 << 20;
+/// Bytes of a change in the maps, and of a label, without their texts.
+const CHANGE_BYTES: usize = 100;
+const ENTRY_BYTES: usize = 200;
+const LABEL_BYTES: usize = 64;
+
+/// Allocations by address. They are boxed, because a search through the keys then touches few cache lines.
+pub(crate) type Entries = BTreeMap<u64, Box<AllocationEntry>>;
+
+/// The allocations and their recent changes.
+///
+/// Invariant: `changes` has each address that an entry after `complete_after` has changed.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct AllocationMap {
+    entries: Entries,
+    /// The log entry that is being applied.
+    index: u64,
+    complete_after: u64,
+    /// Changes by log entry and address.
+    changes: BTreeMap<(u64, u64), Change>,
+    /// The last entry in `changes` for each address.
+    latest: BTreeMap<u64, u64>,
+    bytes: usize,
+}
+
+#[derive(Clone, Debug)]
+struct Change {
+    before: Option<Box<AllocationEntry>>,
+    /// The previous entry that changed this address; 0 if it is unknown.
+    previous: u64,
+}
+
+impl Deref for AllocationMap {
+    type Target = Entries;
+
+    fn deref(&self) -> &Entries {
+        &self.entries
+    }
+}
+
+impl AllocationMap {
+    /// The allocations after the log entry at `index`. Earlier changes are unknown.
+    pub(crate) fn new(entries: Entries, index: u64) -> AllocationMap {
+        AllocationMap { entries, index, complete_after: index, ..AllocationMap::default() }
+    }
+
+    pub(crate) fn into_entries(self) -> Entries {
+        self.entries
+    }
+
+    /// Assigns further changes to the log entry at `index`.
+    pub(crate) fn begin_entry(&mut self, index: u64) {
+        self.index = index;
+    }
+
+    pub(crate) fn insert(&mut self, addr: u64, allocation: Box<AllocationEntry>) {
+        self.save(addr);
+        self.entries.insert(addr, allocation);
+    }
+
+    pub(crate) fn get_mut(&mut self, addr: &u64) -> Option<&mut Box<AllocationEntry>> {
+        self.save(*addr);
+        self.entries.get_mut(addr)
+    }
+
+    pub(crate) fn remove(&mut self, addr: &u64) -> Option<Box<AllocationEntry>> {
+        self.save(*addr);
+        self.entries.remove(addr)
+    }
+
+    /// The last log entry whose changes may be unknown.
+    pub(crate) fn complete_after(&self) -> u64 {
+        self.complete_after
+    }
+
+    /// The changes from a log entry and an address on. After the entry `all_until`, the first change of an address is
+    /// enough to undo all of them, so later ones are skipped.
+    pub(crate) fn changes(&self, from: (u64, u64), all_until: u64) -> impl Iterator<Item = AllocationChange> + '_ {
+        let needed = self.changes.range(from..).filter(move |(_, change)| change.previous <= all_until);
+        needed.map(|(&(index, addr), change)| {
+            let before = change.before.as_deref().map(|entry| without_lease(addr, entry));
+            AllocationChange { index, addr, before }
+        })
+    }
+
+    /// Saves the allocation at `addr` before its first change by the present entry.
+    fn save(&mut self, addr: u64) {
+        if self.index <= self.complete_after || self.changes.contains_key(&(self.index, addr)) {
+            return;
+        }
+        let previous = self.latest.insert(addr, self.index).unwrap_or(0);
+        let change = Change { before: self.entries.get(&addr).cloned(), previous };
+        self.bytes += change.bytes();
+        self.changes.insert((self.index, addr), change);
+        while self.bytes > MAX_BYTES {
+            self.drop_oldest();
+        }
+    }
+
+    fn drop_oldest(&mut self) {
+        let ((index, addr), change) = self.changes.pop_first().expect("the bytes belong to changes");
+        self.bytes -= change.bytes();
+        self.complete_after = index;
+        if self.latest.get(&addr) == Some(&index) {
+            self.latest.remove(&addr);
+        }
+    }
+}
+
+impl Change {
+    fn bytes(&self) -> usize {
+        let Some(entry) = &self.before else { return CHANGE_BYTES };
+        let labels: usize = entry.labels.iter().map(|(key, value)| LABEL_BYTES + key.len() + value.len()).sum();
+        let zeroed = size_of_val(entry.zeroed.as_slice());
+        CHANGE_BYTES + ENTRY_BYTES + entry.name.as_ref().map_or(0, String::len) + labels + zeroed
+    }
+}
+
+/// An earlier state of an allocation. Its lease is no longer known, so a leased one is an orphan, as after a restore.
+fn without_lease(addr: u64, entry: &AllocationEntry) -> Allocation {
+    let AllocationEntry { size, capacity, generation, name, owner, lease, labels, created_ms, zeroed } = entry.clone();
+    let owner = if lease.is_some() { Owner::Orphaned } else { owner };
+    let ready_at = zeroed.iter().map(|(_, index)| *index).max().unwrap_or_default();
+    Allocation { addr, size, capacity, generation, name, owner, lease: None, labels, created_ms, ready_at }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn entry(generation: u64) -> Box<AllocationEntry> {
+        let (name, owner, lease, labels, zeroed) = (None, Owner::Cluster, None, Vec::new(), Vec::new());
+        Box::new(AllocationEntry {
+            size: 1,
+            capacity: 16,
+            generation,
+            name,
+            owner,
+            lease,
+            labels,
+            created_ms: 0,
+            zeroed,
+        })
+    }
+
+    /// Entry, address and previous generation of each change.
+    fn listed(map: &AllocationMap, from: (u64, u64), all_until: u64) -> Vec<(u64, u64, Option<u64>)> {
+        let outline = |AllocationChange { index, addr, before }| (index, addr, before.map(|before| before.generation));
+        map.changes(from, all_until).map(outline).collect()
+    }
+
+    #[test]
+    fn a_change_has_the_state_before_its_entry() {
+        let mut map = AllocationMap::default();
+        map.begin_entry(1);
+        map.insert(0, entry(1));
+        map.begin_entry(2);
+        map.get_mut(&0).unwrap().generation = 2;
+        map.get_mut(&0).unwrap().generation = 3;
+        map.insert(16, entry(4));
+        map.begin_entry(3);
+        map.remove(&0);
+        let all = [(1, 0, None), (2, 0, Some(1)), (2, 16, None), (3, 0, Some(3))];
+        assert_eq!(listed(&map, (1, 0), 2), all);
+        assert_eq!(listed(&map, (1, 0), 1), all[..3], "entry 2 has the first change after entry 1");
+        assert_eq!(listed(&map, (2, 16), 3), all[2..]);
+    }
+
+    #[test]
+    fn the_oldest_changes_are_dropped() {
+        let mut map = AllocationMap::default();
+        let last = (MAX_BYTES / CHANGE_BYTES) as u64 + 5;
+        for index in 1..=last {
+            map.begin_entry(index);
+            map.insert(16 * index, entry(index));
+        }
+        assert_eq!(map.complete_after(), 5);
+        assert_eq!((map.changes.len() as u64, map.latest.len() as u64), (last - 5, last - 5));
+    }
+}

@@ -117,6 +117,9 @@ pub(crate) struct SnapshotReply {
     file_bytes: u64,
     hold_us: u64,
     took_us: u64,
+    allocations: Option<u64>,
+    missing_count: u64,
+    missing: Vec<String>,
 }
 
 pub(crate) fn cas(cluster: &Cluster, place: &Place, old: u64, new: u64) -> Result<ExchangeReply, Error> {
@@ -226,7 +229,31 @@ fn share(part: u64, whole: u64) -> f64 {
 
 impl SnapshotReply {
     pub(crate) fn of(created: &SnapshotCreated) -> SnapshotReply {
-        let SnapshotCreated { cut, name, path, full, memory_bytes, file_bytes, hold_us, took_us } = created.clone();
-        SnapshotReply { path, name, cut, full, bytes: memory_bytes, file_bytes, hold_us, took_us }
+        let SnapshotCreated {
+            cut,
+            name,
+            path,
+            full,
+            memory_bytes: bytes,
+            file_bytes,
+            hold_us,
+            took_us,
+            allocations,
+            missing_count,
+            missing,
+        } = created.clone();
+        SnapshotReply {
+            path,
+            name,
+            cut,
+            full,
+            bytes,
+            file_bytes,
+            hold_us,
+            took_us,
+            allocations,
+            missing_count,
+            missing,
+        }
     }
 }

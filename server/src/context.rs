@@ -163,6 +163,7 @@ impl ServerContext {
         let metadata = Metadata::start(config, log, context, connector.clone(), spawn);
         // The threads of the replicas would keep the segment open.
         let metadata = metadata.inspect_err(|_| replicas.iter().for_each(|replicas| replicas.stop()))?;
+        let log_index = Arc::clone(&metadata.status.index);
         Ok(ServerContext {
             id,
             metadata,
@@ -173,6 +174,7 @@ impl ServerContext {
                 replicas.clone(),
                 pager.clone(),
                 Arc::clone(&counters),
+                log_index,
                 snapshot.hold_max,
                 snapshot.time_limit,
             ),

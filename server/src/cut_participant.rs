@@ -7,15 +7,18 @@
 //!
 //! Writers never wait for a dead master. A hold ends by itself after `hold_max`. A cut ends when its connection closes
 //! or its time is up. In both cases the snapshot has failed. The master learns this from the reply to its next message.
+//!
+//! The metadata continues during a cut. The server only notes its positions in the log ([`CutLog`]), from which the
+//! master finds the allocations of the cut.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use mcomp_pager::Pager;
 use mcomp_shm::{Mutant, Segment, ShmError, mutant};
 use mcomp_wire::Status;
-use mcomp_wire::control::{CutEnd, CutPrepare, CutPrepared, CutRelease, CutReleased, CutSwitch, CutSync};
+use mcomp_wire::control::{CutEnd, CutLog, CutPrepare, CutPrepared, CutRelease, CutReleased, CutSwitch, CutSync};
 use parking_lot::{Condvar, Mutex};
 use uuid::Uuid;
 
@@ -36,6 +39,8 @@ pub(crate) struct CutParticipant {
     /// Set otherwise. Programs of other machines cannot store from the preparation until the release.
     pager: Option<Arc<Pager>>,
     counters: Arc<LiveCounters>,
+    /// The last applied entry of the metadata.
+    log_index: Arc<AtomicU64>,
     hold_max: Duration,
     time_limit: Duration,
     /// Guards the cut in progress. Taken before `hold` and the locks of `Replicas`. Held while shadow pages are freed, while
@@ -58,7 +63,7 @@ struct Control {
     lost: Option<(Uuid, String)>,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct Cut {
     id: Uuid,
     /// Connection of the master. Only messages over it continue the cut.
@@ -69,6 +74,10 @@ struct Cut {
     epoch: u64,
     /// Duration of the hold. Set by the release.
     held: Option<Duration>,
+    /// Positions in the log that were noted so far.
+    log: CutLog,
+    /// Whether replicated blocks were updated. The positions are final then.
+    is_synced: bool,
 }
 
 #[derive(Debug, Default)]
@@ -89,6 +98,7 @@ impl CutParticipant {
         replicas: Option<Arc<Replicas>>,
         pager: Option<Arc<Pager>>,
         counters: Arc<LiveCounters>,
+        log_index: Arc<AtomicU64>,
         hold_max: Duration,
         time_limit: Duration,
     ) -> Arc<CutParticipant> {
@@ -100,6 +110,7 @@ impl CutParticipant {
             replicas,
             pager,
             counters,
+            log_index,
             hold_max,
             time_limit,
             control,
@@ -152,7 +163,7 @@ impl CutParticipant {
         self.segment.take_back_all().map_err(|error| RequestError::new(Status::Busy, error.to_string()))?;
         let returned = self.pager.iter().try_for_each(|pager| pager.begin_cut());
         returned.map_err(|error| RequestError::new(Status::Busy, error.to_string()))?;
-        control.current = Some(Cut { id: request.cut, connection, switched: false, epoch: 0, held: None });
+        control.current = Some(Cut { id: request.cut, connection, ..Cut::default() });
         let mut hold = self.hold.lock();
         hold.cut_ends = Some((request.cut, Instant::now() + self.time_limit));
         hold.switch_due = Some(Instant::now() + SWITCH_TIMEOUT);
@@ -176,6 +187,7 @@ impl CutParticipant {
             return Err(RequestError::new(Status::CutAborted, "this cut has switched already"));
         }
         cut.epoch = request.epoch;
+        cut.log.ready = self.segment.applied_index(self.segment.log_id());
         if let Some(replicas) = &self.replicas {
             return self.quiesce(&mut control, replicas, request.epoch);
         }
@@ -183,7 +195,7 @@ impl CutParticipant {
         self.segment.switch(request.epoch).map_err(|error| RequestError::new(Status::CutAborted, error.to_string()))?;
         // The segment is switched first, under this lock. A thread that sees the hold there waits for the lock, and
         // then for the release.
-        cut.switched = true;
+        self.note_switch(cut);
         hold.since = Some(Instant::now());
         hold.timed_out = false;
         self.timer.notify_all();
@@ -208,7 +220,7 @@ impl CutParticipant {
         let is_held = self.hold.lock().since.is_some();
         let reason = match (is_quiet, is_held, self.segment.is_restoring()) {
             (true, true, false) => {
-                control.current.iter_mut().for_each(|cut| cut.switched = true);
+                control.current.iter_mut().for_each(|cut| self.note_switch(cut));
                 return Ok(());
             }
             (_, _, true) => "a restore has begun: the memory is incomplete",
@@ -220,10 +232,18 @@ impl CutParticipant {
         Err(RequestError::new(Status::CutAborted, reason))
     }
 
+    fn note_switch(&self, cut: &mut Cut) {
+        cut.switched = true;
+        cut.log.first = self.log_index.load(Ordering::SeqCst);
+    }
+
     /// Updates this server's replicas of the blocks that will be copied from it. Every server has switched.
     pub(crate) fn sync(&self, connection: u64, request: &CutSync) -> Result<(), RequestError> {
         let mut control = self.control.lock();
         let cut = control.current_mut(connection, request.cut)?;
+        // All servers have switched and none has released, so one position serves as both ends.
+        let index = self.log_index.load(Ordering::SeqCst);
+        (cut.log.first, cut.log.last, cut.is_synced) = (index, index, true);
         match (&self.replicas, cut.switched) {
             (Some(replicas), true) => replicas.sync_for_cut(&request.homes, self.hold_max / 2),
             (None, _) => Err(RequestError::new(Status::UnknownKind, "the blocks of this server are not replicated")),
@@ -235,6 +255,9 @@ impl CutParticipant {
     pub(crate) fn release(&self, connection: u64, request: &CutRelease) -> Result<CutReleased, RequestError> {
         let mut control = self.control.lock();
         let cut = control.current_mut(connection, request.cut)?;
+        if !cut.is_synced {
+            cut.log.last = self.log_index.load(Ordering::SeqCst);
+        }
         let mut hold = self.hold.lock();
         let held = cut.held.or(hold.since.map(|since| since.elapsed()));
         match held {
@@ -245,7 +268,7 @@ impl CutParticipant {
                 }
                 self.end_hold(&mut hold);
                 cut.held = Some(held);
-                Ok(CutReleased { held_us: held.as_micros() as u64 })
+                Ok(CutReleased { held_us: held.as_micros() as u64, log: cut.log })
             }
             Some(_) => {
                 self.time_out_hold(&mut hold);
@@ -412,7 +435,15 @@ mod tests {
     const MASTER: u64 = 1;
 
     fn cuts(scratch: &Scratch) -> Arc<CutParticipant> {
-        CutParticipant::new(Arc::clone(&scratch.segment), None, None, Arc::default(), DEADLOCK, DEADLOCK)
+        CutParticipant::new(
+            Arc::clone(&scratch.segment),
+            None,
+            None,
+            Arc::default(),
+            Arc::default(),
+            DEADLOCK,
+            DEADLOCK,
+        )
     }
 
     fn prepare(cuts: &CutParticipant, id: u128) -> CutSwitch {

@@ -1,95 +1,234 @@
-//! The allocation table of a cut, which comes from the metadata.
+//! The allocation table of a cut. A name in it has the bytes that it had at the cut. Every other name of that instant is
+//! reported as missing.
 //!
-//! It is read when the cut is made. It contains every allocation that was acknowledged before the cut and not freed
-//! since. Allocations that are made or freed during the cut may be in it or not. An allocation that is moved during the
-//! cut could get an address without its bytes. So the table is also read before the cut, to detect that: see
-//! [`has_moved`].
+//! A cut does not wait for the metadata, and commands continue while the table is read. So the servers note their
+//! positions in the log during the cut, and keep the recent changes of allocations. The master reads the table, and
+//! undoes the changes since the cut. For example:
 //!
-//! Leaves out: a table of exactly the instant of the cut. The metadata changes independently of cuts. A cut that waited
-//! for it would make writers wait longer.
+//! | entry | command | the snapshot has |
+//! |---|---|---|
+//! | 7 | publish `a` | `a` |
+//! | 8 | allocate `b` on a server that has zeroed up to entry 7 | `b` missing: its memory has the bytes of an earlier owner |
+//! | | *the last server switches, and has applied entry 8* | |
+//! | 9 | replace `c` | `c` missing: a write in the snapshot may have come before or after this entry |
+//! | | *the last server releases, and has applied entry 9* | |
+//! | 10 | replace `a`, whose new bytes were half written at the cut | `a` as of entry 7 |
+//! | 11 | allocate `d` in the old memory of `a` | no `d` |
+//!
+//! The entries 8 to 9 are the *window* of this cut: the table of the cut is the one after some entry of the window.
+//! An allocation is saved if it is the same in the whole window, and its memory was zeroed before the switch.
+//!
+//! Leaves out: a window of one entry for every cut. That needs another round of messages while writers wait.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use mcomp_client::{Cluster, Error, Options};
-use mcomp_config::Config;
-use mcomp_wire::Role;
+use mcomp_client::AllocationHistory;
+use mcomp_wire::meta::{Allocation, AllocationChange, Owner};
 
-use crate::file::SavedAllocation;
+use crate::file::SavedTable;
 
-/// Maximum number of reads of a table that keeps changing.
-const MAX_PASSES: u32 = 4;
+/// Position of a cut in the log of the metadata.
+#[derive(Clone, Debug)]
+pub(crate) struct LogWindow {
+    /// An entry that was committed before the cut ended.
+    pub(crate) first: u64,
+    /// No later entry had a reply, or an effect on the memory, before the cut.
+    pub(crate) last: u64,
+    /// For each home server: an entry up to which its memory was zeroed before the cut.
+    pub(crate) ready: Vec<u64>,
+    /// Bytes of each server.
+    pub(crate) k: u64,
+}
 
-/// Reads the allocation table from the servers. The secret and the certificates are read again, as for all connections
-/// of a snapshot.
-pub(crate) fn read(config: &Config) -> Result<Vec<SavedAllocation>, Error> {
-    let mut options = Options::from_config(config);
-    (options.role, options.segment) = (Role::Node, false);
-    let cluster = Cluster::with_options(options)?;
-    // A long table arrives in parts, which are read one after another. An allocation that moves to an address in an
-    // earlier part would be missed. So the table is read until it stays the same.
-    let mut digest = None;
-    for _ in 0..MAX_PASSES {
-        let allocations = unique(cluster.allocations()?.into_iter().map(SavedAllocation::from).collect());
-        let found = digest_of(&allocations);
-        if digest.replace(found) == Some(found) {
-            return Ok(allocations);
+impl LogWindow {
+    /// The table of the cut, from the history since the first entry.
+    pub(crate) fn table(&self, history: AllocationHistory) -> SavedTable {
+        let by_address = history.allocations.into_iter().map(|allocation| (allocation.addr, allocation));
+        let mut table: BTreeMap<u64, Allocation> = by_address.collect();
+        let (mut changed, mut left_out) = (BTreeSet::new(), Vec::new());
+        for AllocationChange { index, addr, before } in history.changes.into_iter().rev() {
+            let after = table.remove(&addr);
+            if index <= self.last && before.as_ref().map(identity) != after.as_ref().map(identity) {
+                changed.insert(addr);
+                left_out.extend(after);
+            }
+            table.extend(before.map(|before| (addr, before)));
         }
+        let is_exact = |allocation: &Allocation| !changed.contains(&allocation.addr) && self.is_ready(allocation);
+        let (exact, others): (Vec<_>, Vec<_>) = table.into_values().partition(is_exact);
+        let missing: BTreeSet<String> = left_out.into_iter().chain(others).filter_map(name_in_report).collect();
+        SavedTable { allocations: exact.into_iter().map(Into::into).collect(), missing: missing.into_iter().collect() }
     }
-    tracing::warn!(
-        "allocations changed while the table was read: those that were moved may be missing in the snapshot"
-    );
-    Ok(unique(cluster.allocations()?.into_iter().map(SavedAllocation::from).collect()))
-}
 
-/// Whether a named allocation has another address than before.
-pub(crate) fn has_moved(before: &[SavedAllocation], after: &[SavedAllocation]) -> bool {
-    let named = |allocation: &SavedAllocation| Some((allocation.name.clone()?, allocation.addr));
-    let known: HashMap<String, u64> = before.iter().filter_map(named).collect();
-    after.iter().filter_map(named).any(|(name, addr)| known.get(&name).is_some_and(|known| *known != addr))
-}
-
-/// Removes duplicate names. A name occurs twice if it passed to another allocation between two parts. Then the later
-/// part is right, and the earlier allocation was freed.
-fn unique(mut allocations: Vec<SavedAllocation>) -> Vec<SavedAllocation> {
-    let named = |allocation: &SavedAllocation| allocation.name.clone().map(|name| (name, allocation.addr));
-    let last: HashMap<String, u64> = allocations.iter().filter_map(named).collect();
-    allocations
-        .retain(|allocation| allocation.name.as_ref().is_none_or(|name| last.get(name) == Some(&allocation.addr)));
-    allocations
-}
-
-fn digest_of(allocations: &[SavedAllocation]) -> blake3::Hash {
-    let mut hasher = blake3::Hasher::new();
-    for SavedAllocation { addr, size, capacity, created_ms, name, is_orphan, .. } in allocations {
-        for number in [*addr, *size, *capacity, *created_ms, (*is_orphan).into()] {
-            hasher.update(&number.to_le_bytes());
-        }
-        hasher.update(name.as_deref().unwrap_or_default().as_bytes()).update(&[0]);
+    fn is_ready(&self, allocation: &Allocation) -> bool {
+        let mut homes = allocation.addr / self.k..=(allocation.addr + allocation.capacity - 1) / self.k;
+        homes.all(|home| self.ready.get(home as usize).is_some_and(|ready| *ready >= allocation.ready_at))
     }
-    hasher.finalize()
+}
+
+/// The fields that decide which bytes a name has, and what they mean. A change of the owner leaves them alone.
+fn identity(allocation: &Allocation) -> (u64, u64, Option<&str>, &[(String, String)]) {
+    (allocation.generation, allocation.size, allocation.name.as_deref(), &allocation.labels)
+}
+
+/// The name of a missing allocation, or else its address. An orphan without a name is of no use after a restore.
+fn name_in_report(allocation: Allocation) -> Option<String> {
+    let is_orphan = allocation.owner_after_restore() == Owner::Orphaned;
+    allocation.name.or_else(|| (!is_orphan).then(|| format!("{:#x}", allocation.addr)))
 }
 
 #[cfg(test)]
 mod tests {
+    //! All histories of four commands on two addresses, with every window, and with wrong versions of the rule.
+
     use super::*;
+    use crate::file::SavedAllocation;
 
-    fn allocation(addr: u64, name: Option<&str>) -> SavedAllocation {
-        let name = name.map(str::to_owned);
-        SavedAllocation { addr, size: 1, capacity: 16, created_ms: 0, name, labels: Vec::new(), is_orphan: false }
+    const COMMANDS: u64 = 4;
+    /// Each of the two addresses has a server of its own.
+    const K: u64 = 16;
+
+    type Table = [Option<Allocation>; 2];
+
+    /// A known mistake. Each one is made by hiding a fact from the rule.
+    #[derive(Clone, Copy, Debug, PartialEq)]
+    enum Mistake {
+        NothingIsUndone,
+        WindowEndsEarly,
+        WindowBeginsLate,
+        OnlyTheEndsAreCompared,
+        MemoryIsAlwaysReady,
+    }
+
+    /// The allocation that entry `index` makes. Its time of creation tells it from others in a saved table.
+    fn allocated(addr: u64, index: u64) -> Allocation {
+        let (name, labels) = (None, Vec::new());
+        let saved = SavedAllocation { addr, size: 1, capacity: K, created_ms: index, name, labels, is_orphan: false };
+        Allocation { generation: index, ready_at: index, ..saved.into() }
+    }
+
+    /// The tables that entry `index` can make: it allocates, frees, grows, or publishes under one of two names.
+    fn successors(table: &Table, index: u64) -> Vec<Table> {
+        let mut all = Vec::new();
+        for at in 0..2 {
+            let with = |allocation: Option<Allocation>| {
+                let name = allocation.as_ref().and_then(|allocation| allocation.name.clone());
+                let mut next = table.clone();
+                next[1 - at].take_if(|other| name.is_some() && other.name == name);
+                next[at] = allocation;
+                next
+            };
+            let Some(old) = &table[at] else {
+                all.push(with(Some(allocated(at as u64 * K, index))));
+                continue;
+            };
+            all.push(with(None));
+            all.push(with(Some(Allocation { size: old.size + 1, ready_at: index, ..old.clone() })));
+            all.extend(["a", "b"].map(|name| with(Some(Allocation { name: Some(name.into()), ..old.clone() }))));
+        }
+        all
+    }
+
+    /// Each history has the table after each entry, from entry 0 on.
+    fn histories() -> Vec<Vec<Table>> {
+        let first = Allocation { name: Some("a".into()), ..allocated(0, 0) };
+        let mut histories = vec![vec![[Some(first), None]]];
+        for index in 1..=COMMANDS {
+            let extend = |tables: &Vec<Table>| {
+                let nexts = successors(&tables[tables.len() - 1], index);
+                nexts.into_iter().map(|next| [&tables[..], &[next]].concat()).collect::<Vec<_>>()
+            };
+            histories = histories.iter().flat_map(extend).collect();
+        }
+        histories
+    }
+
+    /// The result of the queries. The first address is read right after the cut, and the second one at the end.
+    fn read(tables: &[Table], window: &LogWindow) -> AllocationHistory {
+        let parts = [&tables[window.last as usize][0], &tables[COMMANDS as usize][1]];
+        let mut changes = Vec::new();
+        for index in window.first + 1..=COMMANDS {
+            let (before, after) = (&tables[index as usize - 1], &tables[index as usize]);
+            for at in (0..2).filter(|at| before[*at] != after[*at]) {
+                changes.push(AllocationChange { index, addr: at as u64 * K, before: before[at].clone() });
+            }
+        }
+        AllocationHistory { allocations: parts.into_iter().flatten().cloned().collect(), changes }
+    }
+
+    fn saved(tables: &[Table], window: &LogWindow, mistake: Option<Mistake>) -> SavedTable {
+        let mut window = window.clone();
+        match mistake {
+            Some(Mistake::WindowEndsEarly) => window.last = window.first,
+            Some(Mistake::WindowBeginsLate) => window.first = window.last,
+            Some(Mistake::MemoryIsAlwaysReady) => window.ready.fill(u64::MAX),
+            Some(Mistake::OnlyTheEndsAreCompared) if tables[window.first as usize] == tables[window.last as usize] => {
+                window.first = window.last;
+            }
+            _ => {}
+        }
+        let mut history = read(tables, &window);
+        history.changes.retain(|change| mistake != Some(Mistake::NothingIsUndone) || change.index <= window.last);
+        window.table(history)
+    }
+
+    /// Whether exactly the allocations are saved that are right for every possible cut, and the others are reported.
+    fn is_right(tables: &[Table], window: &LogWindow, saved: &SavedTable) -> bool {
+        let possible = &tables[window.first as usize..=window.last as usize];
+        let (mut exact, mut missing) = (Vec::new(), BTreeSet::new());
+        for at in 0..2 {
+            let is_stable = possible.iter().all(|table| table[at] == possible[0][at]);
+            let versions = possible.iter().filter_map(|table| table[at].clone());
+            match &possible[0][at] {
+                Some(one) if is_stable && one.ready_at <= window.ready[at] => exact.push(one.clone().into()),
+                _ => missing.extend(versions.filter_map(name_in_report)),
+            }
+        }
+        *saved == SavedTable { allocations: exact, missing: missing.into_iter().collect() }
+    }
+
+    fn is_always_right(histories: &[Vec<Table>], mistake: Option<Mistake>) -> bool {
+        let ends = (0..=COMMANDS).flat_map(|first| (first..=COMMANDS).map(move |last| (first, last)));
+        // The second server is one entry late.
+        let window = |(first, last): (u64, u64)| LogWindow { first, last, ready: vec![first, first.max(1) - 1], k: K };
+        ends.map(window)
+            .all(|window| histories.iter().all(|tables| is_right(tables, &window, &saved(tables, &window, mistake))))
     }
 
     #[test]
-    fn only_another_address_counts_as_a_move() {
-        let before = [allocation(0, Some("a")), allocation(16, None), allocation(32, Some("gone"))];
-        assert!(!has_moved(&before, &[allocation(0, Some("a")), allocation(32, None), allocation(48, Some("new"))]));
-        assert!(has_moved(&before, &[allocation(16, Some("a"))]));
+    fn an_allocation_is_that_of_the_cut_or_is_reported() {
+        assert!(is_always_right(&histories(), None));
     }
 
     #[test]
-    fn of_duplicate_names_the_last_one_is_kept() {
-        let table =
-            vec![allocation(0, Some("a")), allocation(16, None), allocation(32, Some("b")), allocation(48, Some("a"))];
-        assert_eq!(unique(table.clone()), table[1..]);
-        assert_ne!(digest_of(&table), digest_of(&table[1..]));
+    fn each_known_mistake_is_detected() {
+        use Mistake::*;
+        let histories = histories();
+        for mistake in [NothingIsUndone, WindowEndsEarly, WindowBeginsLate, OnlyTheEndsAreCompared, MemoryIsAlwaysReady]
+        {
+            assert!(!is_always_right(&histories, Some(mistake)), "{mistake:?}");
+        }
+    }
+
+    #[test]
+    fn a_new_owner_loses_no_name() {
+        let named = Allocation { name: Some("a".into()), ..allocated(0, 0) };
+        let orphan = Allocation { owner: Owner::Orphaned, ..named.clone() };
+        let window = LogWindow { first: 0, last: 1, ready: vec![0], k: K };
+        let changes = vec![AllocationChange { index: 1, addr: 0, before: Some(named.clone()) }];
+        let table = window.table(AllocationHistory { allocations: vec![orphan], changes });
+        assert_eq!(table, SavedTable { allocations: vec![named.into()], missing: Vec::new() });
+    }
+
+    #[test]
+    fn an_allocation_needs_all_of_its_servers() {
+        let allocations = vec![Allocation { capacity: 2 * K, ..allocated(K, 5) }];
+        let missing = |ready: &[u64]| {
+            let window = LogWindow { first: 5, last: 5, ready: ready.to_vec(), k: K };
+            window.table(AllocationHistory { allocations: allocations.clone(), changes: Vec::new() }).missing
+        };
+        assert_eq!(missing(&[0, 5, 5]), [""; 0]);
+        assert_eq!(missing(&[5, 5, 4]), ["0x10"]);
+        assert_eq!(missing(&[5, 5]), ["0x10"], "the last server was added after the cut");
     }
 }

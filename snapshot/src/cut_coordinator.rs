@@ -18,6 +18,7 @@
 //! - Each server aborts the cut by itself if the release does not arrive within `hold_max` after the switch, or the
 //!   copy does not end within `time_limit`. It also does so if the master's connection closes, another cut begins, or
 //!   the server stops. Later messages of this cut are rejected with CUT_ABORTED.
+//! - The metadata is asked only before the first step and after the release. Without it, the cut has no [`LogWindow`].
 //! - The switch fails if a restore has begun since the first step.
 //! - A coordinator that is dropped without [`CutCoordinator::end`] aborts the cut on all servers that it can reach.
 //!
@@ -25,16 +26,20 @@
 
 use std::time::{Duration, Instant};
 
+use mcomp_client::Cluster;
 use mcomp_config::Config;
 use mcomp_net::{CallError, Connection};
 use mcomp_shm::mutant;
-use mcomp_wire::control::{self, CutEnd, CutPrepare, CutPrepared, CutRelease, CutReleased, CutSwitch, CutSync};
+use mcomp_wire::control::{
+    self, AwaitApplied, CutEnd, CutPrepare, CutPrepared, CutRelease, CutReleased, CutSwitch, CutSync,
+};
 use mcomp_wire::{Kind, Role, Status, limits};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use uuid::Uuid;
 
 use crate::SnapshotError;
+use crate::allocation_table::LogWindow;
 use crate::connect::{connect, connect_within};
 
 /// Time for a server to update replicated blocks.
@@ -52,6 +57,7 @@ pub(crate) struct CutCoordinator {
     /// The sources from which the blocks of each server are copied, in order of the servers.
     sources: Vec<CopySource>,
     hold: Duration,
+    window: Option<LogWindow>,
     open: bool,
     /// Timeout for the replies of all servers together, except in the first step.
     timeout: Duration,
@@ -78,12 +84,13 @@ impl CutCoordinator {
     pub(crate) fn make(
         config: &Config,
         id: Uuid,
+        metadata: &Cluster,
         can_copy: impl Fn(u32) -> bool,
     ) -> Result<CutCoordinator, SnapshotError> {
         let (servers, timeout) = (connect_all(config)?, config.client().timeout);
-        let mut cut =
-            CutCoordinator { id, epoch: 0, servers, sources: Vec::new(), hold: Duration::ZERO, open: true, timeout };
-        let result = cut.cut_all(config, can_copy);
+        let (sources, hold) = (Vec::new(), Duration::ZERO);
+        let mut cut = CutCoordinator { id, epoch: 0, servers, sources, hold, window: None, open: true, timeout };
+        let result = cut.cut_all(config, metadata, can_copy);
         if let Err(error) = result {
             cut.end(Some(&error.to_string()));
             return Err(error);
@@ -91,13 +98,21 @@ impl CutCoordinator {
         Ok(cut)
     }
 
-    fn cut_all(&mut self, config: &Config, can_copy: impl Fn(u32) -> bool) -> Result<(), SnapshotError> {
+    fn cut_all(
+        &mut self,
+        config: &Config,
+        metadata: &Cluster,
+        can_copy: impl Fn(u32) -> bool,
+    ) -> Result<(), SnapshotError> {
         if self.cluster_ids().min() != self.cluster_ids().max() {
             let reason = "they belong to two clusters of the same name: correct the addresses in mcomp.cfg".to_owned();
             return Err(SnapshotError::Unavailable { name: "the servers".to_owned(), reason });
         }
         let (id, timeout) = (self.id, self.timeout);
         let prepare_timeout = config.snapshot().time_limit.min(PREPARE_TIMEOUT);
+        // A server that has restarted may not know yet which entries are committed. A later restart ends its connection.
+        let committed = log_index(metadata);
+        let window = committed.map(|index| self.begin_window(config, index, prepare_timeout)).transpose()?;
         let prepared: Vec<CutPrepared> = self.call_all(Kind::CutPrepare, &CutPrepare { cut: id }, prepare_timeout)?;
         self.epoch = next_epoch(prepared.iter().map(|prepared| prepared.epoch));
         let candidates: Vec<CopySource> =
@@ -113,7 +128,59 @@ impl CutCoordinator {
         let longest = released.iter().map(|released| released.held_us).max();
         self.hold = Duration::from_micros(longest.unwrap_or(0));
         tracing::debug!(cut = %id, epoch = self.epoch, held = ?self.hold, took = ?start.elapsed(), "cut");
+        self.window = window.and_then(|window| self.end_window(window, &released, metadata));
         Ok(())
+    }
+
+    /// The window at an entry that is committed before the cut. Replicated memory is made ready up to that entry,
+    /// because the position of a late or dead home server omits the zeroing that other replicas did in its place.
+    fn begin_window(&mut self, config: &Config, index: u64, timeout: Duration) -> Result<LogWindow, SnapshotError> {
+        let mut ready = vec![0; config.n() as usize];
+        for home in (0..config.n()).filter(|_| config.replicas() > 1) {
+            if self.await_memory(config, home, index, timeout)? {
+                ready[home as usize] = index;
+            }
+        }
+        Ok(LogWindow { first: index, last: index, ready, k: config.k() })
+    }
+
+    /// Asks the replicas of `home` in turn to make its memory ready up to an entry. Returns whether one has done so.
+    fn await_memory(
+        &mut self,
+        config: &Config,
+        home: u32,
+        index: u64,
+        timeout: Duration,
+    ) -> Result<bool, SnapshotError> {
+        for id in (0..config.replicas()).map(|replica| (home + replica) % config.n()) {
+            let Some(server) = self.servers.iter_mut().find(|server| server.id == id) else { continue };
+            let request = AwaitApplied { index, home: Some(home).filter(|home| *home != id) };
+            let sent = server.connection.start(Kind::Await, &control::encode(&request));
+            match sent.and_then(|_| server.receive_reply(Instant::now() + timeout)) {
+                Ok(()) => return Ok(true),
+                Err(CallError::Rejected { .. }) => {}
+                Err(error) => return Err(SnapshotError::call(&server.name, error)),
+            }
+        }
+        Ok(false)
+    }
+
+    /// Moves the window to the positions that the servers have noted.
+    fn end_window(&self, mut window: LogWindow, released: &[CutReleased], metadata: &Cluster) -> Option<LogWindow> {
+        for (server, CutReleased { log, .. }) in self.servers.iter().zip(released) {
+            window.first = window.first.max(log.first);
+            window.last = window.last.max(log.last);
+            let ready = &mut window.ready[server.id as usize];
+            *ready = log.ready.max(*ready);
+        }
+        if self.servers.len() < window.ready.len() {
+            // A server outside of the cut may have applied later entries.
+            window.last = window.last.max(log_index(metadata)?);
+        } else if self.servers.len() == 1 {
+            // The switch of the only server is the cut.
+            window.last = window.first;
+        }
+        Some(window)
     }
 
     /// Makes each source update the replicated blocks that will be copied from it.
@@ -154,6 +221,11 @@ impl CutCoordinator {
     /// The longest hold of a server.
     pub(crate) fn hold(&self) -> Duration {
         self.hold
+    }
+
+    /// Position of the cut in the log; `None` if the metadata was unavailable.
+    pub(crate) fn window(&self) -> Option<&LogWindow> {
+        self.window.as_ref()
     }
 
     /// The sources of the blocks of each server, in order of the servers.
@@ -255,6 +327,15 @@ fn sources(
         })
     };
     (0..n).map(source_of).collect()
+}
+
+fn log_index(metadata: &Cluster) -> Option<u64> {
+    metadata.log_index().inspect_err(warn_without_allocations).ok()
+}
+
+/// Logs that the metadata is unavailable. The memory is saved nevertheless.
+pub(crate) fn warn_without_allocations(error: &mcomp_client::Error) {
+    tracing::warn!(%error, "a snapshot without the allocations: no server returned them");
 }
 
 fn unavailable(home: u32, reason: &str) -> SnapshotError {

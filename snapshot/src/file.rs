@@ -54,7 +54,7 @@ mod mac_tests;
 #[cfg(test)]
 mod model_tests;
 
-pub use allocation_table::SavedAllocation;
+pub use allocation_table::{SavedAllocation, SavedTable};
 pub use chain::{Chain, MAX_CHAIN_FILES};
 pub use chunk::{Codec, Decoded, EncodedChunk, MAX_CHUNK_BYTES};
 pub use chunker::{BlockRange, Chunker, GAP_BLOCKS, MAX_CHUNK_BLOCKS, chunk_runs};

@@ -5,7 +5,8 @@
 //!
 //! 1. **Request** (`requests.rs`, `snapshotter.rs`): a client or the schedule asks the master for a snapshot.
 //! 2. **Cut** (`master.rs`, `cut_coordinator.rs`): the master makes all servers switch to a new snapshot epoch at one
-//!    instant. From then on, the servers save the old contents of each block before they change it.
+//!    instant. From then on, the servers save the old contents of each block before they change it. The master
+//!    then finds the allocations of that instant (`allocation_table.rs`).
 //! 3. **Copy** (`collect.rs`): each snapshot process reads its server's segment as it was at the cut, and compresses it
 //!    into chunks.
 //! 4. **Send** (`service.rs`, `gather.rs`): the snapshot processes send the chunks to the master.

@@ -8,25 +8,25 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use jiff::Timestamp;
-use mcomp_client::Error;
+use mcomp_client::{Cluster, Options};
 use mcomp_config::Config;
+use mcomp_wire::Role;
 use mcomp_wire::control::{ListedSnapshot, SnapshotCollect, SnapshotCreated, SnapshotProgress};
 use uuid::Uuid;
 
 use crate::SnapshotError;
-use crate::allocation_table::{self, has_moved};
 use crate::connect::file_keys;
-use crate::cut_coordinator::{CopySource, CutCoordinator, is_worth_retrying, report_failure};
+use crate::cut_coordinator::{CopySource, CutCoordinator, is_worth_retrying, report_failure, warn_without_allocations};
 use crate::deadline::Deadline;
 use crate::file::{
-    Chain, FileError, FileKeys, FinishedSnapshot, Folder, MAX_CHAIN_FILES, MAX_NUMBER, Mac, Meta, Parent,
-    SavedAllocation, ServerRecord, SnapshotEntry, SnapshotFile, SnapshotState, SnapshotWriter, newest_lost,
+    Chain, FileError, FileKeys, FinishedSnapshot, Folder, MAX_CHAIN_FILES, MAX_NUMBER, Mac, Meta, Parent, SavedTable,
+    ServerRecord, SnapshotEntry, SnapshotFile, SnapshotState, SnapshotWriter, newest_lost,
 };
 use crate::gather::{CopyStream, write_snapshot};
 use crate::members::present;
 use crate::stats::{SnapshotQueue, SnapshotStats};
 
-/// Maximum number of cuts for one snapshot, if servers are too slow or allocations move.
+/// Maximum number of cuts for one snapshot, if servers are too slow or too many allocations change.
 const MAX_CUTS: u32 = 4;
 
 /// Size of the incremental files of a chain that never needs a new full file.
@@ -34,6 +34,9 @@ const MIN_CHAIN_BYTES: u64 = 16 << 20;
 
 /// Maximum number of snapshots in a list for a peer.
 const MAX_LISTED: usize = 100;
+
+/// Maximum number of missing names in a reply, which must fit into a control body. The file has all of them.
+const MAX_MISSING: usize = 64;
 
 /// Requested content of a snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -79,6 +82,9 @@ impl Master {
             Ok(created) => {
                 stats.published(created);
                 tracing::info!(name = created.name, hold_us = created.hold_us, took_us = created.took_us, "snapshot");
+                if let SnapshotCreated { name, missing_count: count @ 1.., missing, .. } = created {
+                    tracing::warn!(name, count, ?missing, "allocations changed during the cut, and are missing");
+                }
             }
             Err(error) => {
                 stats.aborted_because(&error.to_string(), matches!(error, SnapshotError::File(FileError::Io { .. })));
@@ -125,11 +131,12 @@ impl SnapshotAttempt<'_> {
             let copiers = CopyStream::connect_all(&self.config)?;
             Ok((self.cut_with_allocations(&limit, &copiers)?, copiers, folder))
         };
-        let ((cut, allocations), copiers, folder) = begin().inspect_err(|error| report_failure(&self.config, error))?;
+        let ((cut, table), copiers, folder) = begin().inspect_err(|error| report_failure(&self.config, error))?;
         let (cut_id, hold_us) = (cut.id(), cut.hold().as_micros() as u64);
-        match self.save((&cut, allocations.as_deref()), copiers, &folder, &limit, progress) {
+        match self.save((&cut, table.as_ref()), copiers, &folder, &limit, progress) {
             Ok((finished, full)) => {
                 self.end_and_prune(cut, &folder);
+                let missing = table.as_ref().map_or(&[][..], |table| &table.missing);
                 Ok(SnapshotCreated {
                     cut: cut_id,
                     name: finished.name.to_string(),
@@ -139,40 +146,59 @@ impl SnapshotAttempt<'_> {
                     file_bytes: finished.file_bytes,
                     hold_us,
                     took_us: limit.elapsed().as_micros() as u64,
+                    allocations: table.as_ref().map(|table| table.allocations.len() as u64),
+                    missing_count: missing.len() as u64,
+                    missing: missing.iter().take(MAX_MISSING).cloned().collect(),
                 })
             }
             Err(error) => Err(cut.end(Some(&error.to_string())).unwrap_or(error)),
         }
     }
 
-    /// Cuts all servers, and reads the allocation table. If an allocation has moved meanwhile, its bytes may be at
-    /// either address, so this makes another cut.
+    /// Cuts all servers, and finds the allocation table of the cut. If the servers have dropped changes since the cut,
+    /// this makes another one. The memory is saved even without a table.
     fn cut_with_allocations(
         &self,
         limit: &Deadline<'_>,
         copiers: &[Option<CopyStream>],
-    ) -> Result<(CutCoordinator, Option<Vec<SavedAllocation>>), SnapshotError> {
-        let mut before = allocation_table::read(&self.config).ok();
+    ) -> Result<(CutCoordinator, Option<SavedTable>), SnapshotError> {
+        const TOO_MANY_CHANGES: &str = "too many allocations changed while their table was read";
+        // The secret and the certificates are read again, as for all connections of a snapshot.
+        let options = Options { role: Role::Node, segment: false, ..Options::from_config(&self.config) };
+        let metadata = Cluster::with_options(options)?;
         let mut attempts = 1;
         loop {
-            let cut = self.cut(limit, copiers)?;
-            let after = self.allocations();
-            let has_moved = matches!((&before, &after), (Some(before), Some(after)) if has_moved(before, after));
-            if !has_moved || attempts == MAX_CUTS {
-                return Ok((cut, after));
+            let cut = self.cut(limit, copiers, &metadata)?;
+            let Some(window) = cut.window() else { return Ok((cut, None)) };
+            match metadata.allocation_history(window.first..=window.last) {
+                Ok(Some(history)) => {
+                    let table = window.table(history);
+                    return Ok((cut, Some(table)));
+                }
+                Ok(None) if attempts < MAX_CUTS => {
+                    cut.end(Some(TOO_MANY_CHANGES));
+                    attempts += 1;
+                    continue;
+                }
+                Ok(None) => tracing::warn!("a snapshot without the allocations: {TOO_MANY_CHANGES}"),
+                Err(error) => warn_without_allocations(&error),
             }
-            cut.end(Some("an allocation was moved during the cut"));
-            (before, attempts) = (after, attempts + 1);
+            return Ok((cut, None));
         }
     }
 
     /// Cuts all servers, and tries again if they were too slow, because that costs only another hold. A failed copy is
     /// not repeated, because it would probably fail again.
-    fn cut(&self, limit: &Deadline<'_>, copiers: &[Option<CopyStream>]) -> Result<CutCoordinator, SnapshotError> {
+    fn cut(
+        &self,
+        limit: &Deadline<'_>,
+        copiers: &[Option<CopyStream>],
+        metadata: &Cluster,
+    ) -> Result<CutCoordinator, SnapshotError> {
         let can_copy = |server: u32| copiers.get(server as usize).is_some_and(Option::is_some);
         let mut attempts = 1;
         loop {
-            match CutCoordinator::make(&self.config, Uuid::new_v4(), can_copy) {
+            match CutCoordinator::make(&self.config, Uuid::new_v4(), metadata, can_copy) {
                 Err(error) if is_worth_retrying(&error) && attempts < MAX_CUTS => attempts += 1,
                 made => return made,
             }
@@ -183,7 +209,7 @@ impl SnapshotAttempt<'_> {
     /// Copies the memory, and writes the file. After `Ok` it is published.
     fn save(
         &self,
-        (cut, allocations): (&CutCoordinator, Option<&[SavedAllocation]>),
+        (cut, table): (&CutCoordinator, Option<&SavedTable>),
         copiers: Vec<Option<CopyStream>>,
         folder: &Folder,
         limit: &Deadline<'_>,
@@ -227,7 +253,7 @@ impl SnapshotAttempt<'_> {
         let requests: Vec<SnapshotCollect> = (0..).zip(&meta.servers).map(collect).collect();
         let copiers = CopyStream::for_sources(&self.config, copiers, cut.sources())?;
         limit.check()?;
-        let mut writer = SnapshotWriter::begin(folder.dir(), meta, keys.as_ref(), allocations)?;
+        let mut writer = SnapshotWriter::begin(folder.dir(), meta, keys.as_ref(), table)?;
         write_snapshot(copiers, self.config.k(), &requests, &mut writer, limit, progress)?;
         let finished = writer.finish()?;
         if parent.is_none() {
@@ -236,12 +262,6 @@ impl SnapshotAttempt<'_> {
             newest.and_then(|(path, _)| Chain::open(path).ok()).iter().for_each(Chain::leave_cache);
         }
         Ok((finished, parent.is_none()))
-    }
-
-    /// Reads the allocation table. The memory is saved even if that fails.
-    fn allocations(&self) -> Option<Vec<SavedAllocation>> {
-        let log = |error: &Error| tracing::warn!(%error, "a snapshot without the allocations: no server returned them");
-        allocation_table::read(&self.config).inspect_err(log).ok()
     }
 
     fn meta(&self, cut: &CutCoordinator, number: u64, parent: Option<&Meta>) -> Meta {

@@ -87,10 +87,12 @@ impl Recovery {
             true => Ok(()),
             false => Err(unavailable("the automatic restore", "the servers no longer report a loss")),
         };
+        let missing = restore.plan().missing.clone();
         let restored = restore.run_if(is_still_lost, &mut |_, _| {})?;
         tracing::warn!(
             path = %path.display(),
             restore_epoch = restored.restore_epoch,
+            ?missing,
             "memory was lost, and is restored as of {time:.0} ({} s ago): all later writes to all servers are lost, and all \
              leases and locks have ended",
             Timestamp::now().duration_since(time).as_secs()

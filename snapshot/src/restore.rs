@@ -61,6 +61,8 @@ pub struct RestorePlan {
     /// Number of allocations in the newest file. None if it has no allocation table. Then there are no allocations
     /// after the restore.
     pub allocations: Option<u64>,
+    /// Names that the snapshot lacks; see [`SavedTable::missing`](crate::file::SavedTable::missing).
+    pub missing: Vec<String>,
     /// Address after the last allocated byte.
     pub allocations_end: u64,
     /// Size of the address space of the cluster.
@@ -119,6 +121,7 @@ impl Restore {
             space_bytes: meta.space_bytes(),
             non_zero_end: chain.non_zero_end()?,
             allocations: chain.newest().allocations(),
+            missing: chain.newest().missing().to_vec(),
             allocations_end: chain.newest().allocations_end(),
             target_bytes: config.space(),
             macs,

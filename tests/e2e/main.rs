@@ -21,6 +21,9 @@ mod files;
 /// Snapshots contain the allocations, and a restore brings them back.
 mod snapshot_allocations;
 
+/// A name in a snapshot has the bytes that it had at the cut, or is reported as missing.
+mod snapshot_changes;
+
 /// Calls through a name stay in its allocation.
 mod handles;
 

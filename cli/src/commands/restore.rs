@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 
 use super::allocations::check_fence;
 use super::interrupted::InterruptGuard;
-use super::snapshot::{locate, origin};
+use super::snapshot::{locate, missing_text, origin};
 use crate::exit::{CliError, Exit};
 use crate::flags::RestoreArgs;
 use crate::globals::Globals;
@@ -72,6 +72,9 @@ pub(crate) fn run(globals: &Globals, args: &RestoreArgs) -> anyhow::Result<Exit>
     if plan.allocations.is_none() {
         globals.note("there are no allocations now, because the snapshot has no allocation table");
     }
+    if let Some(missing) = missing(&plan) {
+        globals.note(format_args!("missing after the restore: {missing}"));
+    }
     Ok(Exit::DONE)
 }
 
@@ -106,7 +109,12 @@ fn plan_text(plan: &RestorePlan) -> String {
         ("allocated", allocations(plan)),
         ("cluster", format!("{}; bytes outside the snapshot become zero", format_size(plan.target_bytes))),
     ];
-    facts.map(|(name, fact)| format!("{name:<11}{fact}")).join("\n")
+    let facts = facts.into_iter().chain(missing(plan).map(|text| ("missing", text)));
+    facts.map(|(name, fact)| format!("{name:<11}{fact}")).collect::<Vec<_>>().join("\n")
+}
+
+fn missing(plan: &RestorePlan) -> Option<String> {
+    missing_text(&plan.missing, plan.missing.len())
 }
 
 fn created(plan: &RestorePlan) -> String {
@@ -135,6 +143,7 @@ fn restore_json(plan: &RestorePlan, restored: Option<Restored>) -> Value {
             "space_bytes": plan.space_bytes,
             "non_zero_end": plan.non_zero_end,
             "allocations": plan.allocations,
+            "missing": plan.missing,
             "allocations_end": plan.allocations_end,
             "target_bytes": plan.target_bytes,
             "signed": origin::weakest(&plan.macs).is_signed(),
@@ -164,6 +173,7 @@ mod tests {
             space_bytes: 3 * k_bytes,
             non_zero_end: 0x1000,
             allocations: Some(3),
+            missing: (0..22).map(|number| format!("n{number}")).collect(),
             allocations_end: 0x2000,
             target_bytes: 2 * k_bytes,
             macs: vec![Mac::Fits; 2],
@@ -178,6 +188,7 @@ mod tests {
         {
             assert!(text.contains(part), "{part} is missing: {text}");
         }
+        assert!(text.contains("missing    22 allocations") && text.contains("\"n19\", and 2 more"), "{text}");
     }
 
     #[test]

@@ -104,13 +104,31 @@ fn create(globals: &Globals, which: FolderFlag, args: &CreateArgs) -> anyhow::Re
         false => output::line(&created.path)?,
     }
     globals.note_on_terminal(created_note(&created, args.incremental));
-    // If the master is on another machine, the file cannot be opened here, and the log of the master has this warning.
-    if SnapshotFile::open(&created.path).is_ok_and(|snapshot| snapshot.allocations().is_none()) {
-        globals.note(
-            "the snapshot has no allocation table, because the metadata was unavailable: a restore leaves nothing allocated",
-        );
+    if let Some(warning) = created_warning(&created) {
+        globals.note(warning);
     }
     Ok(Exit::DONE)
+}
+
+/// Warning about the allocations that a new snapshot lacks, if there are any.
+pub(crate) fn created_warning(created: &SnapshotCreated) -> Option<String> {
+    if created.allocations.is_none() {
+        let text = "the snapshot has no allocation table, because the metadata was unavailable: a restore leaves nothing allocated";
+        return Some(text.to_owned());
+    }
+    let missing = missing_text(&created.missing, created.missing_count as usize)?;
+    Some(format!("missing in the snapshot: {missing}; make another snapshot if a restore needs them"))
+}
+
+/// Describes `count` missing allocations by the first of their names. `None` if there are none.
+pub(crate) fn missing_text(names: &[String], count: usize) -> Option<String> {
+    const MAX_SHOWN: usize = 20;
+    let mut shown: Vec<String> = names.iter().take(MAX_SHOWN).map(|name| format!("{name:?}")).collect();
+    if count > shown.len() {
+        shown.push(format!("and {} more, which `mcomp snapshot show --json` lists", count - shown.len()));
+    }
+    (count > 0)
+        .then(|| format!("{} that changed during the cut ({})", output::count(count, "allocation"), shown.join(", ")))
 }
 
 fn created_note(created: &SnapshotCreated, incremental: bool) -> String {

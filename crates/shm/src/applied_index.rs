@@ -26,8 +26,8 @@ impl Segment {
 
     /// Last entry of the log `log` for which memory with a new owner was zeroed, 0 if there is none.
     pub fn applied_index(&self, log: u64) -> u64 {
-        // One thread of the server writes these words.
-        if self.log_id() == log { self.header().applied_index.load(Relaxed) } else { 0 }
+        // One thread of the server writes these words. Acquire: the zeros precede the switch of a cut that notes the index.
+        if self.log_id() == log { self.header().applied_index.load(Acquire) } else { 0 }
     }
 
     /// Stores the applied index. Call it after the memory was zeroed: a server that is killed in between zeroes it again.

@@ -313,6 +313,19 @@ pub struct CutRelease {
 pub struct CutReleased {
     /// Duration of the hold in microseconds.
     pub held_us: u64,
+    /// Positions of the server in the log of the metadata.
+    pub log: CutLog,
+}
+
+/// Positions of a server in the log of the metadata during a cut. Each is the index of an entry.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CutLog {
+    /// The server had zeroed its memory up to this entry before its switch.
+    pub ready: u64,
+    /// The last applied entry at an instant after its switch, and before any server released.
+    pub first: u64,
+    /// The last applied entry at an instant after all servers had switched.
+    pub last: u64,
 }
 
 /// CUT_END: the copy has ended.
@@ -382,6 +395,12 @@ pub struct SnapshotCreated {
     pub hold_us: u64,
     /// Time from the request to the finished file in microseconds.
     pub took_us: u64,
+    /// Number of saved allocations; `None` if the metadata was unavailable.
+    pub allocations: Option<u64>,
+    /// Number of allocations that are missing, because they changed during the cut.
+    pub missing_count: u64,
+    /// Names of the first missing allocations, at most 64. An address stands for an allocation without a name.
+    pub missing: Vec<String>,
 }
 
 /// SNAPSHOT_COLLECT: copies the segment of this machine as of a cut.

@@ -4,7 +4,7 @@
 use std::collections::HashSet;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender};
 use std::time::{Duration, Instant};
 
@@ -52,7 +52,7 @@ pub(super) struct Driver {
     status: Arc<DriverStatus>,
 }
 
-/// State of the thread for health checks, and whether it must end. Relaxed: it guards nothing.
+/// State of the thread for health checks, and whether it must end. Relaxed, except for `index`: it guards nothing.
 #[derive(Debug)]
 pub(crate) struct DriverStatus {
     /// A [`LogStatus`].
@@ -61,6 +61,8 @@ pub(crate) struct DriverStatus {
     summary: Mutex<MetadataSummary>,
     /// See [`DriverStatus::stop`].
     is_stopping: AtomicBool,
+    /// The last applied entry, which a cut notes. SeqCst: it is stored before the entry has a reply or an effect.
+    pub(crate) index: Arc<AtomicU64>,
 }
 
 /// The metadata as of the last tick, for readers that must not wait for the thread.
@@ -128,6 +130,7 @@ impl Driver {
                 log: AtomicU8::new(LogStatus::Waiting as u8),
                 summary: Mutex::default(),
                 is_stopping: AtomicBool::new(false),
+                index: Arc::new(AtomicU64::new(node.state().index())),
             }),
             node,
         }
@@ -365,6 +368,7 @@ impl Driver {
 
     /// Sends messages, passes effects to the applier, and replies to commands and queries.
     fn distribute(&mut self, committed: CommittedBatch) {
+        self.status.index.store(self.node.state().index(), Ordering::SeqCst);
         self.transport.send(self.node.peer(), committed.send);
         let prepared = if self.is_leader() { ranges_to_prepare(&committed.effects) } else { HashSet::new() };
         // The effects come first, because the owners of new memory wait for them.

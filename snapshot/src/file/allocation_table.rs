@@ -1,8 +1,8 @@
 //! The allocation table of a cut: the allocated ranges, with their names and labels.
 //!
-//! The table has a count, one record for each allocation in address order, and a CRC-32. The length of a record depends
-//! on its name and labels. The table is read in parts, and each record is checked before the next one. So a wrong
-//! length or count cannot allocate much memory. The hash in the trailer covers the table.
+//! The table has a count, one record for each allocation in address order, the names that are missing, and a CRC-32. The
+//! length of a record depends on its name and labels. The table is read in parts, and each record is checked before the
+//! next one. So a wrong length or count cannot allocate much memory. The hash in the trailer covers the table.
 //!
 //! Leaves out: owners, leases and generations, because they end with a restore. Only one fact about them is saved:
 //! whether the allocation is an orphan then.
@@ -27,8 +27,20 @@ const COUNT_BYTES: usize = 8;
 const CRC_BYTES: usize = 4;
 /// Bytes of the two lengths before a label.
 const LABEL_HEAD_BYTES: usize = 4;
+/// Bytes of the length before a missing name.
+const MISSING_HEAD_BYTES: usize = 2;
 /// Maximum length of the name and labels of a record.
 const REST_BYTES_MAX: usize = limits::MAX_NAME + limits::MAX_LABELS * LABEL_HEAD_BYTES + limits::MAX_LABEL_BYTES;
+
+/// The allocations at the time of the cut.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct SavedTable {
+    /// The saved allocations, in address order.
+    pub allocations: Vec<SavedAllocation>,
+    /// Names of the allocations that are left out, because they changed during the cut. An address such as `0x1000`
+    /// stands for an allocation without a name.
+    pub missing: Vec<String>,
+}
 
 /// One allocation at the time of the cut.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -60,6 +72,8 @@ pub(super) struct AllocationTable {
     pub(super) count: u64,
     /// Address after the last allocation.
     pub(super) end: u64,
+    /// See [`SavedTable::missing`].
+    pub(super) missing: Vec<String>,
     /// Hash of the table.
     pub(super) hash: blake3::Hash,
 }
@@ -82,19 +96,28 @@ impl From<SavedAllocation> for Allocation {
 }
 
 /// Checks the allocations for a memory of `space_bytes`, and returns the size of their table.
-pub(super) fn check(allocations: &[SavedAllocation], space_bytes: u64) -> Result<u64, FormatError> {
+pub(super) fn check(table: &SavedTable, space_bytes: u64) -> Result<u64, FormatError> {
+    let SavedTable { allocations, missing } = table;
     let mut table_check = TableCheck::new(allocations.len() as u64, space_bytes)?;
     let mut bytes = (COUNT_BYTES + CRC_BYTES) as u64;
     for allocation in allocations {
         table_check.take(allocation)?;
         bytes += (ALLOCATION_BYTES + allocation.rest_bytes()) as u64;
     }
+    for name in missing {
+        check_missing(name)?;
+        bytes += (MISSING_HEAD_BYTES + name.len()) as u64;
+    }
     Ok(bytes)
+}
+
+fn check_missing(name: &str) -> Result<(), FormatError> {
+    ensure(is_name(name), FilePart::Allocations, || "the name of a missing allocation is invalid".into())
 }
 
 /// Writes the table of allocations that were checked.
 pub(super) fn write(
-    allocations: &[SavedAllocation],
+    SavedTable { allocations, missing }: &SavedTable,
     mut put: impl FnMut(&[u8]) -> Result<(), FileError>,
 ) -> Result<(), FileError> {
     let mut crc = crc32fast::Hasher::new();
@@ -106,6 +129,10 @@ pub(super) fn write(
             put(&part)?;
             part.clear();
         }
+    }
+    for name in missing {
+        part.extend_from_slice(&(name.len() as u16).to_le_bytes());
+        part.extend_from_slice(name.as_bytes());
     }
     crc.update(&part);
     part.extend_from_slice(&crc.finalize().to_le_bytes());
@@ -132,15 +159,17 @@ pub(super) fn read(
         table_check.take(&allocation).map_err(in_file)?;
         take(allocation);
     }
+    let mut missing = Vec::new();
+    while reader.unread_bytes() > CRC_BYTES as u64 {
+        missing.push(reader.next_missing()?);
+    }
     let expected = reader.crc.clone().finalize().to_le_bytes();
     let found: [u8; CRC_BYTES] = reader.next_array()?;
-    let is_last = reader.left == 0 && reader.processed == reader.part.len();
     ensure(found == expected, FilePart::Allocations, || {
         format!("its CRC is {found:02x?}, its bytes have {expected:02x?}")
     })
-    .and_then(|()| ensure(is_last, FilePart::Allocations, || "bytes follow its CRC".into()))
     .map_err(in_file)?;
-    Ok(AllocationTable { at, bytes, count, end: table_check.end, hash: reader.hasher.finalize() })
+    Ok(AllocationTable { at, bytes, count, end: table_check.end, missing, hash: reader.hasher.finalize() })
 }
 
 /// Checks the allocations of one table, one after another.
@@ -279,6 +308,18 @@ impl<H: FnMut(&[u8])> TableReader<'_, H> {
             return Err(invalid());
         }
         SavedAllocation::parse(head, self.next(rest_bytes)?).ok_or_else(invalid)
+    }
+
+    fn next_missing(&mut self) -> Result<String, FileError> {
+        let len = u16::from_le_bytes(self.next_array()?);
+        // Bytes that are not UTF-8 become the empty name, which is invalid.
+        let name = string(self.next(len.into())?).unwrap_or_default();
+        check_missing(&name).map_err(|fault| fault.read_from(&self.source.path))?;
+        Ok(name)
+    }
+
+    fn unread_bytes(&self) -> u64 {
+        self.left + (self.part.len() - self.processed) as u64
     }
 
     fn refill(&mut self) -> Result<(), FileError> {

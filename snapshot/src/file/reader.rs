@@ -89,6 +89,11 @@ impl SnapshotFile {
         self.allocations.as_ref().map_or(0, |allocations| allocations.end)
     }
 
+    /// Names of the allocations that are missing; see [`SavedTable::missing`](super::SavedTable::missing).
+    pub fn missing(&self) -> &[String] {
+        self.allocations.as_ref().map_or(&[], |allocations| &allocations.missing)
+    }
+
     /// Reads the allocation table, if there is one, in address order.
     ///
     /// # Errors

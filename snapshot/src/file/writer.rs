@@ -14,7 +14,7 @@ use super::footer::{self, ChunkEntry, ChunkTable};
 use super::header::encode_head;
 use super::mac::Signer;
 use super::out::SnapshotOutput;
-use super::{Dir, EncodedChunk, FileError, FileKeys, Meta, SavedAllocation, SnapshotName, allocation_table};
+use super::{Dir, EncodedChunk, FileError, FileKeys, Meta, SavedTable, SnapshotName, allocation_table};
 
 /// A snapshot file that is being written.
 ///
@@ -79,7 +79,7 @@ impl SnapshotWriter {
         dir: &Dir,
         meta: Meta,
         keys: Option<&FileKeys>,
-        allocations: Option<&[SavedAllocation]>,
+        allocations: Option<&SavedTable>,
     ) -> Result<SnapshotWriter, FileError> {
         meta.check()?;
         let no_key = || {

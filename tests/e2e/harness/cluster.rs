@@ -341,6 +341,22 @@ impl Cluster {
         self.snapshotters[id as usize] = Some(child);
     }
 
+    /// Starts all snapshot processes. The master reaches the servers through the returned network, in which its id is `n`.
+    pub(crate) fn start_snapshotters_behind_network(&mut self) -> Network {
+        let servers = (0..self.n).map(|id| self.address(id));
+        let network = Network::between(servers.chain([self.address(0)]).collect());
+        let mut text = fs::read_to_string(self.config_path()).expect("mcomp.cfg");
+        for id in 0..self.n {
+            let [direct, indirect] = [self.address(id), network.address(self.n, id)];
+            text = text.replace(&format!("\"{direct}\""), &format!("\"{indirect}\""));
+        }
+        let config = self.dir.path().join("master.cfg");
+        fs::write(&config, text).expect("mcomp.cfg is written");
+        self.snapshotters[0] = Some(self.start_process_with_config(&config, &[], "snapshotter", 0).0);
+        (1..self.n).for_each(|id| self.start_snapshotter(id));
+        network
+    }
+
     /// Kills server `id` with SIGKILL.
     pub(crate) fn kill_server(&mut self, id: u32) {
         end(&mut self.servers[id as usize], Signal::KILL);

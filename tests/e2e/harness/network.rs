@@ -22,6 +22,8 @@ pub(crate) enum Rule {
     Pass,
     /// They wait until the rule changes and arrive then, as with TCP when packets are lost for a while.
     Hold,
+    /// Those of this kind wait until the rule changes, and others arrive.
+    HoldKind(Kind),
     /// They are lost, and the connection stays open.
     Lose,
     /// Those about the metadata are lost, and others arrive.
@@ -58,6 +60,8 @@ struct NetworkState {
     rules: Vec<Vec<Rule>>,
     /// Both sockets of every connection, with the ids of the connecting server and of the other one.
     sockets: Vec<(usize, usize, TcpStream)>,
+    /// Number of messages that wait because of [`Rule::HoldKind`].
+    held: usize,
     stopped: bool,
 }
 
@@ -66,7 +70,7 @@ impl Network {
     pub(crate) fn between(servers: Vec<String>) -> Network {
         let n = servers.len();
         let rules = vec![vec![Rule::Pass; n]; n];
-        let state = Mutex::new(NetworkState { rules, sockets: Vec::new(), stopped: false });
+        let state = Mutex::new(NetworkState { rules, sockets: Vec::new(), held: 0, stopped: false });
         let shared = Arc::new(NetworkShared { servers, state, changed: Condvar::new() });
         let mut network = Network { shared, ports: Vec::new(), acceptors: Vec::new() };
         for from in 0..n {
@@ -107,6 +111,11 @@ impl Network {
         for (from, to) in (0..n).flat_map(|from| (0..n).map(move |to| (from, to))) {
             self.set_rule(from, to, if side_of(from) == side_of(to) { Rule::Pass } else { rule });
         }
+    }
+
+    /// Number of messages that wait because of [`Rule::HoldKind`].
+    pub(crate) fn held(&self) -> usize {
+        self.shared.lock().held
     }
 
     /// Removes all faults.
@@ -199,6 +208,7 @@ impl NetworkShared {
     fn forward(&self, from: usize, to: usize, mut frames: Frames<'_>, mut far: &TcpStream) {
         let mut before: Option<Vec<u8>> = None;
         while let Some(frame) = frames.next() {
+            self.hold_by_kind(from, to, &frame);
             let is_lost = match self.lock().rules[from][to] {
                 Rule::LoseMetadata => has_kind(&frame, Kind::Peer),
                 Rule::LoseBlocks => has_kind(&frame, Kind::Replicas),
@@ -222,6 +232,17 @@ impl NetworkShared {
         }
     }
 
+    /// Waits while the rule holds the kind of this frame.
+    fn hold_by_kind(&self, from: usize, to: usize, frame: &[u8]) {
+        let is_held = |state: &mut NetworkState| {
+            !state.stopped && matches!(state.rules[from][to], Rule::HoldKind(kind) if has_kind(frame, kind))
+        };
+        let mut state = self.lock();
+        state.held += 1;
+        state = self.changed.wait_while(state, is_held).expect("no thread has failed");
+        state.held -= 1;
+    }
+
     /// Waits as long as the rule requires. Returns false if the message is lost.
     fn arrives(&self, from: usize, to: usize) -> bool {
         self.wait_for_rule(from, to, |rule| rule == Rule::Lose)
@@ -242,6 +263,7 @@ impl NetworkShared {
             }
             let left = match rule {
                 Rule::Pass | Rule::Refuse | Rule::Repeat | Rule::LoseMetadata | Rule::LoseBlocks => Duration::ZERO,
+                Rule::HoldKind(_) => Duration::ZERO,
                 Rule::Hold | Rule::Lose => Duration::MAX,
                 Rule::Delay(delay) => delay.saturating_sub(begun.elapsed()),
             };

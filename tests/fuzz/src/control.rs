@@ -4,10 +4,10 @@
 use std::fmt::Debug;
 
 use mcomp_wire::control::{
-    Activity, ByteCounters, Challenge, Counters, CutEnd, CutPrepare, CutPrepared, CutRelease, CutReleased, CutSwitch,
-    CutSync, GetActivity, Hello, ListedSnapshot, Prove, RestoreAbort, RestoreBegin, RestoreEnd, ServerStatus,
-    SnapshotCollect, SnapshotCollected, SnapshotCounters, SnapshotCreate, SnapshotCreated, SnapshotProgress,
-    SnapshotterStatus, Welcome, decode, encode, features,
+    Activity, ByteCounters, Challenge, Counters, CutEnd, CutLog, CutPrepare, CutPrepared, CutRelease, CutReleased,
+    CutSwitch, CutSync, GetActivity, Hello, ListedSnapshot, Prove, RestoreAbort, RestoreBegin, RestoreEnd,
+    ServerStatus, SnapshotCollect, SnapshotCollected, SnapshotCounters, SnapshotCreate, SnapshotCreated,
+    SnapshotProgress, SnapshotterStatus, Welcome, decode, encode, features,
 };
 use mcomp_wire::mapping::{Attach, BusyBlock, MappingsReport};
 use mcomp_wire::{BLOCK_SIZE, Role, limits};
@@ -69,7 +69,7 @@ messages! {
     "cut_switch" CutSwitch = CutSwitch { cut: ID, epoch: 5 },
     "cut_settle" CutSync = CutSync { cut: ID, homes: vec![0, 300] },
     "cut_release" CutRelease = CutRelease { cut: ID },
-    "cut_released" CutReleased = CutReleased { held_us: 1234 },
+    "cut_released" CutReleased = CutReleased { held_us: 1234, log: CutLog { ready: 7, first: 8, last: 9 } },
     "cut_end" CutEnd = CutEnd { cut: ID, failure: Some("the disk is full".into()) },
     "restore_begin" RestoreBegin = RestoreBegin { restore: ID },
     "restore_end" RestoreEnd = RestoreEnd { restore: ID, restore_epoch: 300 },
@@ -160,5 +160,8 @@ fn a_snapshot() -> SnapshotCreated {
         file_bytes: 1 << 20,
         hold_us: 900,
         took_us: 3_000_000,
+        allocations: Some(20),
+        missing_count: 1,
+        missing: vec!["table".into()],
     }
 }

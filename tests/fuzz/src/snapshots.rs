@@ -6,7 +6,7 @@ use std::path::Path;
 use mcomp_net::auth::Keyring;
 use mcomp_snapshot::file::{
     BLOCK_BYTES, Chain, Decoded, Dir, EncodedChunk, FileError, FileKeys, MAX_CHAIN_FILES, Mac, Meta, Parent,
-    RunContents, SavedAllocation, ServerRecord, SnapshotFile, SnapshotWriter,
+    RunContents, SavedAllocation, SavedTable, ServerRecord, SnapshotFile, SnapshotWriter,
 };
 use tempfile::TempDir;
 use uuid::Uuid;
@@ -73,7 +73,8 @@ fn check_written_again(snapshot: &SnapshotFile, bytes: &[u8], folder: &Path) {
     }
     let allocations = snapshot.allocation_table().expect("it was read a moment ago");
     assert_eq!(allocations.as_ref().map(|allocations| allocations.len() as u64), snapshot.allocations());
-    let mut writer = begin(&dir, snapshot.meta(), mac.is_signed(), allocations.as_deref());
+    let table = allocations.map(|allocations| SavedTable { allocations, missing: snapshot.missing().to_vec() });
+    let mut writer = begin(&dir, snapshot.meta(), mac.is_signed(), table.as_ref());
     for chunk in chunks {
         let from = (chunk.offset + CHUNK_HEADER_BYTES) as usize;
         let stored = bytes[from..from + chunk.stored as usize].to_vec();
@@ -233,14 +234,14 @@ fn facts() -> (Meta, Meta) {
     (full, incremental)
 }
 
-/// An allocation without optional fields, and one with all of them.
-fn allocations() -> Vec<SavedAllocation> {
+/// An allocation without optional fields, one with all of them, and a missing one.
+fn allocations() -> SavedTable {
     let (labels, is_orphan) = (Vec::new(), false);
     let bare = SavedAllocation { addr: 0, size: 5, capacity: 16, created_ms: 7, name: None, labels, is_orphan };
     let labels = vec![("by".to_owned(), "me".to_owned()), ("empty".to_owned(), String::new())];
     let name = Some("table".to_owned());
     let whole = SavedAllocation { addr: 4096, size: 5000, capacity: 8192, created_ms: 8, name, labels, is_orphan };
-    vec![bare, whole]
+    SavedTable { allocations: vec![bare, whole], missing: vec!["gone".to_owned()] }
 }
 
 /// The key of these files.
@@ -248,7 +249,7 @@ fn keys() -> FileKeys {
     FileKeys::of(&Keyring::parse(&format!("node {}\n", "1".repeat(64))).expect("a secret"))
 }
 
-fn begin(dir: &Dir, meta: &Meta, is_signed: bool, allocations: Option<&[SavedAllocation]>) -> SnapshotWriter {
+fn begin(dir: &Dir, meta: &Meta, is_signed: bool, allocations: Option<&SavedTable>) -> SnapshotWriter {
     let keys = is_signed.then(keys);
     SnapshotWriter::begin(dir, meta.clone(), keys.as_ref(), allocations).expect("facts that are accepted")
 }
@@ -259,12 +260,7 @@ fn written(meta: &Meta, chunks: &[(u64, &[u8])], is_signed: bool) -> Vec<u8> {
 }
 
 /// Like `written`, with an allocation table.
-fn written_with(
-    meta: &Meta,
-    chunks: &[(u64, &[u8])],
-    is_signed: bool,
-    allocations: Option<&[SavedAllocation]>,
-) -> Vec<u8> {
+fn written_with(meta: &Meta, chunks: &[(u64, &[u8])], is_signed: bool, allocations: Option<&SavedTable>) -> Vec<u8> {
     let folder = scratch();
     let mut writer = begin(&Dir::open(folder.path()).expect("a scratch folder"), meta, is_signed, allocations);
     for (address, memory) in chunks {

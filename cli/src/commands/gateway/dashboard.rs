@@ -7,6 +7,7 @@ use mcomp_monitor::{Live, Monitor};
 use serde::Serialize;
 use serde_json::json;
 
+use crate::commands::snapshot::created_warning;
 use crate::exit::ErrorReport;
 use crate::flags::Buttons;
 use crate::globals::Globals;
@@ -53,7 +54,8 @@ impl ClusterDashboard {
         let request = match action {
             Action::Snapshot => {
                 let created = mcomp_snapshot::create(&self.globals.config()?, false, &mut |_| {})?;
-                return Ok(format!("created {}", created.name));
+                let warning = created_warning(&created).map(|warning| format!("; {warning}"));
+                return Ok(format!("created {}{}", created.name, warning.unwrap_or_default()));
             }
             Action::Kill(id) => ControlRequest::Kill(Role::Server(id)),
             Action::Freeze(id) => ControlRequest::Freeze(Role::Server(id)),

@@ -7,6 +7,7 @@ use mcomp_config::format_size;
 use mcomp_snapshot::file::{Chain, FileError, FileKeys, Mac, Meta, SnapshotEntry, SnapshotFile, SnapshotState};
 use serde_json::{Value, json};
 
+use super::missing_text;
 use crate::output::{count, table};
 
 /// Table of snapshots, with the newest at the end, next to the prompt.
@@ -42,6 +43,7 @@ pub(super) fn show_text(snapshot: &SnapshotFile, chain: &Result<Chain, FileError
         ("stored", format!("{}{}", BinaryBytes(snapshot.stored_bytes()), ratio_words(snapshot))),
         ("file size", BinaryBytes(snapshot.file_bytes()).to_string()),
     ];
+    facts.extend(missing_text(snapshot.missing(), snapshot.missing().len()).map(|text| ("missing", text)));
     facts.extend(meta.parent.map(|parent| ("builds on", format!("cut {} of epoch {}", parent.cut, parent.epoch))));
     let mut lines: Vec<String> = facts.into_iter().map(|(name, value)| format!("{name:<12}{value}")).collect();
     lines.push(String::new());
@@ -67,6 +69,7 @@ pub(super) fn show_json(snapshot: &SnapshotFile, chain: &Result<Chain, FileError
         "restore_epoch": meta.restore_epoch,
         "chunks": snapshot.chunks().len(),
         "allocations": snapshot.allocations(),
+        "missing": snapshot.missing(),
         "allocations_end": snapshot.allocations().map(|_| snapshot.allocations_end()),
         "bytes": snapshot.memory_bytes(),
         "stored_bytes": snapshot.stored_bytes(),

@@ -14,6 +14,7 @@ use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
 
+use mcomp_client::meta::Allocation;
 use mcomp_client::{Activity, Cluster, Error};
 use mcomp_config::Config;
 use parking_lot::{Condvar, Mutex};
@@ -89,10 +90,13 @@ impl Monitor {
         self.0.results.lock().history.clone()
     }
 
-    /// Reads memory with the monitor's own client. So it does not take the report of a restore from another client.
-    pub fn read(&self, addr: u64, len: u64) -> Result<Vec<u8>, Error> {
+    /// Reads at most `max` bytes from the start of an allocation. Fails if the allocation has ended since it was listed.
+    ///
+    /// Uses the monitor's own client. So it does not take the report of a restore from another client.
+    pub fn first_bytes(&self, allocation: &Allocation, max: u64) -> Result<Vec<u8>, Error> {
         let cluster = self.0.cluster();
-        cluster.read_vec(addr, len).inspect_err(|error| {
+        let bytes = cluster.open_allocation(allocation).and_then(|memory| memory.read_vec(0, max.min(allocation.size)));
+        bytes.inspect_err(|error| {
             if matches!(error, Error::StaleEpoch(_)) {
                 cluster.reconnect();
             }

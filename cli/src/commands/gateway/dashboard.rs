@@ -95,7 +95,7 @@ impl Dashboard for ClusterDashboard {
         let catalog = self.monitor.catalog();
         let allocation =
             catalog.overlapping(addr..addr.saturating_add(1)).first().filter(|found| found.addr == addr)?;
-        let bytes = self.monitor.read(addr, allocation.size.min(SHOWN_BYTES));
+        let bytes = self.monitor.first_bytes(allocation, SHOWN_BYTES);
         Some(to_json(&json!({
             "addr": addr,
             "labels": allocation.labels,

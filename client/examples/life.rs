@@ -33,28 +33,28 @@ fn main() -> Result<(), Box<dyn Error>> {
     };
     let config = Config::load(&Search::of_process(None))?;
     let session = Cluster::connect(&config)?.session()?;
-    let cluster = session.cluster();
     let all_are_here = || session.barrier("life", *parts as u32, Duration::from_secs(30));
 
     if *part == 0 {
         create_grid(&session)?;
     }
     all_are_here()?;
-    let memory = cluster.allocation_named("life")?.ok_or("the grid was freed")?.addr;
-    let copy = |step: u64| memory + GRID + step % 2 * SIZE * SIZE;
+    // The addresses of a handle begin at 0. Its calls fail if the grid is freed.
+    let memory = session.cluster().open("life")?;
+    let copy = |step: u64| GRID + step % 2 * SIZE * SIZE;
     let rows = SIZE * part / parts..SIZE * (part + 1) / parts;
 
-    for step in complete_steps(cluster, memory)?..*last_step {
-        let cells = cluster.read_vec(copy(step), SIZE * SIZE)?;
+    for step in complete_steps(&memory)?..*last_step {
+        let cells = memory.read_vec(copy(step), SIZE * SIZE)?;
         let next: Vec<u8> =
             rows.clone().flat_map(|y| (0..SIZE).map(move |x| (x, y))).map(|at| next(&cells, at)).collect();
-        cluster.write_at(copy(step + 1) + rows.start * SIZE, &next)?;
+        memory.write_at(copy(step + 1) + rows.start * SIZE, &next)?;
         all_are_here()?;
-        cluster.fetch_max(memory, step + 1)?;
+        memory.fetch_max(0, step + 1)?;
     }
     if *part == 0 {
-        let step = complete_steps(cluster, memory)?;
-        let living = cluster.read_vec(copy(step), SIZE * SIZE)?.iter().filter(|cell| **cell == 1).count();
+        let step = complete_steps(&memory)?;
+        let living = memory.read_vec(copy(step), SIZE * SIZE)?.iter().filter(|cell| **cell == 1).count();
         println!("step {step}: {living} living cells");
     }
     Ok(())
@@ -62,22 +62,23 @@ fn main() -> Result<(), Box<dyn Error>> {
 
 fn create_grid(session: &Session) -> Result<(), mcomp_client::Error> {
     let cluster = session.cluster();
-    let memory = match cluster.allocation_named("life")? {
-        Some(grid) => grid.addr,
+    let grid = match cluster.allocation_named("life")? {
+        Some(grid) => grid,
         None => {
             let size = GRID + 2 * SIZE * SIZE;
-            session.allocate(AllocationSpec { size, name: Some("life".to_owned()), ..AllocationSpec::default() })?.addr
+            session.allocate(AllocationSpec { size, name: Some("life".to_owned()), ..AllocationSpec::default() })?
         }
     };
-    if complete_steps(cluster, memory)? == 0 {
-        START.iter().try_for_each(|(x, y)| cluster.write_at(memory + GRID + y * SIZE + x, &[1]))?;
+    let memory = cluster.open_allocation(&grid)?;
+    if complete_steps(&memory)? == 0 {
+        START.iter().try_for_each(|(x, y)| memory.write_at(GRID + y * SIZE + x, &[1]))?;
     }
     Ok(())
 }
 
-fn complete_steps(cluster: &Cluster, memory: u64) -> Result<u64, mcomp_client::Error> {
+fn complete_steps(memory: &Cluster) -> Result<u64, mcomp_client::Error> {
     let mut steps = [0; 8];
-    cluster.read_at(memory, &mut steps)?;
+    memory.read_at(0, &mut steps)?;
     Ok(u64::from_le_bytes(steps))
 }
 

@@ -35,8 +35,9 @@ fn main() -> Result<(), Box<dyn Error>> {
         }
         allocated => allocated?,
     };
-    let barrier = cluster.barrier(allocation.addr, workers as u32)?;
-    let memory = cluster.map("matrices")?;
+    let matrices = cluster.open_allocation(&allocation)?;
+    let barrier = matrices.barrier(0, workers as u32)?;
+    let memory = matrices.map_range(0, size)?;
     let numbers = memory.view::<f64>()?;
 
     // Each worker has adjacent rows, so that two machines rarely store to one block.

@@ -7,7 +7,8 @@
 //!
 //! It reads ./mcomp.cfg, or the file that $MCOMP_CONFIG names.
 //!
-//! - The queue is an allocation with a name, so that no process has to know its address.
+//! - The queue is an allocation with a name, so that no process has to know its address. The addresses of its handle
+//!   begin at 0.
 //! - A lock lets one process at a time change the queue.
 //! - Every request carries the fencing token of the lock. A process that was paused and lost the lock meanwhile gets an
 //!   error, and changes nothing.
@@ -31,12 +32,11 @@ fn main() -> Result<(), Box<dyn Error>> {
     let session = Cluster::connect(&config)?.session()?;
     // The lock ends with this variable, or with the process.
     let lock = session.lock("jobs", Duration::from_secs(10))?;
-    let cluster = session.cluster().fenced(lock.fence());
-    let queue = address_of_queue(&session)?;
+    let queue = open_queue(&session)?.fenced(lock.fence());
     match args.next().as_deref() {
-        Some("put") => args.try_for_each(|job| put(&cluster, queue, &job)),
+        Some("put") => args.try_for_each(|job| put(&queue, &job)),
         Some("take") => {
-            println!("{}", take(&cluster, queue)?.ok_or("the queue is empty")?);
+            println!("{}", take(&queue)?.ok_or("the queue is empty")?);
             Ok(())
         }
         _ => Err("usage: queue put JOB..., or queue take".into()),
@@ -44,43 +44,46 @@ fn main() -> Result<(), Box<dyn Error>> {
 }
 
 /// Finds the queue, or makes an empty one: allocated memory is zero.
-fn address_of_queue(session: &Session) -> Result<u64, mcomp_client::Error> {
-    if let Some(queue) = session.cluster().allocation_named("jobs")? {
-        return Ok(queue.addr);
+fn open_queue(session: &Session) -> Result<Cluster, mcomp_client::Error> {
+    let cluster = session.cluster();
+    if let Some(queue) = cluster.allocation_named("jobs")? {
+        return cluster.open_allocation(&queue);
     }
     let size = RING + SLOTS * SLOT_LEN;
-    Ok(session.allocate(AllocationSpec { size, name: Some("jobs".to_owned()), ..AllocationSpec::default() })?.addr)
+    let queue =
+        session.allocate(AllocationSpec { size, name: Some("jobs".to_owned()), ..AllocationSpec::default() })?;
+    cluster.open_allocation(&queue)
 }
 
-fn put(cluster: &Cluster, queue: u64, job: &str) -> Result<(), Box<dyn Error>> {
-    let (taken, put) = counters(cluster, queue)?;
+fn put(queue: &Cluster, job: &str) -> Result<(), Box<dyn Error>> {
+    let (taken, put) = counters(queue)?;
     if put - taken == SLOTS {
         return Err("the queue is full".into());
     }
     let len = u8::try_from(job.len()).map_err(|_| "a job has at most 255 bytes")?;
-    cluster.write_at(slot(queue, put), &[&[len], job.as_bytes()].concat())?;
+    queue.write_at(slot(put), &[&[len], job.as_bytes()].concat())?;
     // The job is in the queue from here on. A process that dies earlier leaves the queue as it was.
-    cluster.fetch_add(queue + 8, 1)?;
+    queue.fetch_add(8, 1)?;
     Ok(())
 }
 
-fn take(cluster: &Cluster, queue: u64) -> Result<Option<String>, Box<dyn Error>> {
-    let (taken, put) = counters(cluster, queue)?;
+fn take(queue: &Cluster) -> Result<Option<String>, Box<dyn Error>> {
+    let (taken, put) = counters(queue)?;
     if taken == put {
         return Ok(None);
     }
-    let slot = cluster.read_vec(slot(queue, taken), SLOT_LEN)?;
+    let slot = queue.read_vec(slot(taken), SLOT_LEN)?;
     let job = String::from_utf8(slot[1..][..usize::from(slot[0])].to_vec())?;
-    cluster.fetch_add(queue, 1)?;
+    queue.fetch_add(0, 1)?;
     Ok(Some(job))
 }
 
-fn counters(cluster: &Cluster, queue: u64) -> Result<(u64, u64), mcomp_client::Error> {
+fn counters(queue: &Cluster) -> Result<(u64, u64), mcomp_client::Error> {
     let (mut taken, mut put) = ([0; 8], [0; 8]);
-    cluster.read_vectored(&mut [(queue, &mut taken), (queue + 8, &mut put)])?;
+    queue.read_vectored(&mut [(0, &mut taken), (8, &mut put)])?;
     Ok((u64::from_le_bytes(taken), u64::from_le_bytes(put)))
 }
 
-fn slot(queue: u64, number: u64) -> u64 {
-    queue + RING + number % SLOTS * SLOT_LEN
+fn slot(number: u64) -> u64 {
+    RING + number % SLOTS * SLOT_LEN
 }

@@ -11,7 +11,7 @@
 use std::fmt;
 use std::io;
 
-use mcomp_client::Outcome;
+use mcomp_client::{OpenPlace, Outcome};
 use mcomp_config::ConfigError;
 use mcomp_gateway::GatewayError;
 use mcomp_net::auth::SecretError;
@@ -90,9 +90,10 @@ impl CliError {
         CliError::new(Exit::USAGE, "usage", text)
     }
 
-    /// `name` has more bytes than the `room` available from `addr`.
-    pub(crate) fn too_long(name: &str, addr: u64, room: u64) -> CliError {
-        let text = format!("{name} is longer than the {room} bytes from address {addr}");
+    /// `name` has more bytes than the place.
+    pub(crate) fn too_long(name: &str, place: &OpenPlace) -> CliError {
+        let (addr, room) = (place.addr(), place.len);
+        let text = format!("{name} is longer than the {room} bytes from address {addr} to {}", addr + room);
         CliError::new(Exit::USAGE, "out_of_range", text)
     }
 

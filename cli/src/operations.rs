@@ -6,8 +6,8 @@
 
 use std::collections::BTreeMap;
 
-use mcomp_client::meta::{Allocation, AllocationSpec, Owner, SpaceReport};
-use mcomp_client::{Cluster, Error, Place, Session};
+use mcomp_client::meta::{Allocation, AllocationSpec, Fence, Owner, SpaceReport};
+use mcomp_client::{Cluster, Error, OpenPlace, Place, Session};
 use mcomp_wire::control::SnapshotCreated;
 use serde::Serialize;
 use uuid::Uuid;
@@ -54,7 +54,7 @@ pub(crate) struct AllocationDetails {
 /// Reply to `free`.
 #[derive(Debug, Serialize)]
 pub(crate) struct FreeReply {
-    addr: u64,
+    pub(crate) addr: u64,
     pub(crate) size: u64,
     /// Missing if another program made the allocation during the operation.
     #[serde(flatten)]
@@ -122,39 +122,44 @@ pub(crate) struct SnapshotReply {
     missing: Vec<String>,
 }
 
+/// An allocation that is to be freed or resized.
+#[derive(Debug)]
+pub(crate) struct WholeAllocation {
+    addr: u64,
+    /// Missing if no allocation began at an address. A name always has it, so a later owner of the memory is safe.
+    found: Option<Allocation>,
+}
+
 pub(crate) fn cas(cluster: &Cluster, place: &Place, old: u64, new: u64) -> Result<ExchangeReply, Error> {
-    let exchanged = cluster.compare_exchange(place.locate(cluster, 8)?, old, new)?;
+    let OpenPlace { memory, offset, .. } = place.open(cluster, Some(8))?;
+    let exchanged = memory.compare_exchange(offset, old, new)?;
     Ok(ExchangeReply { swapped: exchanged.swapped, value: exchanged.previous })
 }
 
 pub(crate) fn add(cluster: &Cluster, place: &Place, delta: u64) -> Result<ValueReply, Error> {
-    Ok(ValueReply { value: cluster.fetch_add(place.locate(cluster, 8)?, delta)? })
+    let OpenPlace { memory, offset, .. } = place.open(cluster, Some(8))?;
+    Ok(ValueReply { value: memory.fetch_add(offset, delta)? })
 }
 
 pub(crate) fn swap(cluster: &Cluster, place: &Place, new: u64) -> Result<ValueReply, Error> {
-    Ok(ValueReply { value: cluster.swap(place.locate(cluster, 8)?, new)? })
+    let OpenPlace { memory, offset, .. } = place.open(cluster, Some(8))?;
+    Ok(ValueReply { value: memory.swap(offset, new)? })
 }
 
 pub(crate) fn alloc(session: &Session, spec: AllocationSpec) -> Result<AllocationReply, Error> {
     Ok(AllocationReply::of(&session.allocate(spec)?))
 }
 
-pub(crate) fn realloc(
-    session: &Session,
-    addr: u64,
-    size: u64,
-    generation: Option<u64>,
-) -> Result<AllocationReply, Error> {
-    Ok(AllocationReply::of(&session.resize(addr, size, generation)?))
+pub(crate) fn realloc(session: &Session, target: &WholeAllocation, size: u64) -> Result<AllocationReply, Error> {
+    Ok(AllocationReply::of(&session.resize(target.addr, size, target.generation())?))
 }
 
-pub(crate) fn free(session: &Session, addr: u64, generation: Option<u64>) -> Result<FreeReply, Error> {
-    let found = session.cluster().peek_allocation_at(addr)?.filter(|found| found.addr == addr);
-    // The generation makes sure that the reply describes the allocation that was freed.
-    let generation = generation.or(found.as_ref().map(|found| found.generation));
-    let size = session.free(addr, generation)?;
-    let freed = found.filter(|found| Some(found.generation) == generation);
-    Ok(FreeReply { addr, size, details: freed.as_ref().map(AllocationDetails::of) })
+/// Frees the allocation. With a `generation`, frees only that one.
+pub(crate) fn free(session: &Session, target: WholeAllocation, generation: Option<u64>) -> Result<FreeReply, Error> {
+    let generation = generation.or(target.generation());
+    let size = session.free(target.addr, generation)?;
+    let freed = target.found.filter(|found| Some(found.generation) == generation);
+    Ok(FreeReply { addr: target.addr, size, details: freed.as_ref().map(AllocationDetails::of) })
 }
 
 pub(crate) fn renew(session: &Session, lease: Uuid, lease_ms: u64) -> Result<RenewReply, Error> {
@@ -164,6 +169,33 @@ pub(crate) fn renew(session: &Session, lease: Uuid, lease_ms: u64) -> Result<Ren
 
 pub(crate) fn release(session: &Session, lease: Uuid) -> Result<ReleaseReply, Error> {
     Ok(ReleaseReply { deadline_ms: 0, size: session.release(lease)? })
+}
+
+/// Fails if the lock or lease of `fence` is lost, because servers then reject a read of `addr`. `cluster` carries `fence`.
+pub(crate) fn check_fence(cluster: &Cluster, fence: Option<Fence>, addr: u64) -> Result<(), Error> {
+    if fence.is_some() { cluster.read_at(addr, &mut [0]) } else { Ok(()) }
+}
+
+impl WholeAllocation {
+    /// Looks the place up, and then checks `fence`. So the allocation existed while its lock or lease was held.
+    pub(crate) fn find(cluster: &Cluster, place: &Place, fence: Option<Fence>) -> Result<WholeAllocation, Error> {
+        let (addr, found) = match *place {
+            Place::Addr(addr) => (addr, cluster.peek_allocation_at(addr)?.filter(|found| found.addr == addr)),
+            Place::Named { from: 0, to: None, .. } => {
+                let found = place.allocation(cluster)?;
+                (found.addr, Some(found))
+            }
+            Place::Named { ref name, .. } => {
+                return Err(Error::Usage(format!("this changes whole allocations only: write {name} without a part")));
+            }
+        };
+        check_fence(cluster, fence, addr)?;
+        Ok(WholeAllocation { addr, found })
+    }
+
+    fn generation(&self) -> Option<u64> {
+        self.found.as_ref().map(|found| found.generation)
+    }
 }
 
 impl AllocationReply {

@@ -150,8 +150,8 @@ impl Cluster {
     /// - [`Error::Usage`]: the memory is replicated. Release mode works with replicas.
     /// - [`Error::Map`]: the system does not allow it; the message says what to do.
     pub fn map(&self, place: &str) -> Result<Mapping, Error> {
-        let (handle, offset, len) = Place::parse(place)?.open_part(self)?;
-        handle.map_range(offset, len)
+        let place = Place::parse(place)?.open_named(self)?;
+        place.memory.map_range(place.offset, place.len)
     }
 
     /// Maps the `len` bytes from `addr` on, like [`Cluster::map`]. A handle maps its own allocation, even if the name has

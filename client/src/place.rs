@@ -1,4 +1,7 @@
 //! Places in memory as text: an address, or bytes of a named allocation.
+//!
+//! [`Place::open`] looks a name up once, and returns a handle of its allocation. So all requests of an operation use that
+//! allocation or fail, however long the operation takes.
 
 use mcomp_config::{Quantity, QuantityError, parse_address, parse_size};
 use mcomp_wire::limits::MAX_NAME;
@@ -27,6 +30,17 @@ pub enum Place {
         /// End of the place, counted like `from`; without it, the end of the allocation.
         to: Option<u64>,
     },
+}
+
+/// Bytes of a place, ready for requests; made by [`Place::open`].
+#[derive(Clone, Debug)]
+pub struct OpenPlace {
+    /// Handle of the allocation. For an address it is the whole cluster, and servers check no allocation.
+    pub memory: Cluster,
+    /// First byte, as an address of `memory`.
+    pub offset: u64,
+    /// Number of bytes.
+    pub len: u64,
 }
 
 impl Place {
@@ -67,51 +81,64 @@ impl Place {
         }
     }
 
-    /// The address, and the number of bytes up to the end of the place. An address alone has no end.
-    pub fn span(&self, cluster: &Cluster) -> Result<(u64, Option<u64>), Error> {
-        match self {
-            Place::Addr(addr) => Ok((*addr, None)),
-            Place::Named { .. } => self.part_of_allocation(cluster).map(|(_, addr, len)| (addr, Some(len))),
-        }
-    }
-
-    /// The named allocation, and the address and the length of the place in it.
-    fn part_of_allocation(&self, cluster: &Cluster) -> Result<(Allocation, u64, u64), Error> {
-        let Place::Named { from, to, .. } = *self else { return Err(self.has_no_end()) };
-        let allocation = self.allocation(cluster)?;
-        let Allocation { addr, size, .. } = allocation;
-        let to = to.unwrap_or(size);
-        match from.max(to) {
-            last if last > size => Err(out_of_range(format!("byte {last} is outside {self}, which has {size} bytes"))),
-            _ => Ok((allocation, addr + from, to - from)),
-        }
-    }
-
-    /// A handle for the named allocation, and the offset and the length of the place in it.
-    pub(crate) fn open_part(&self, cluster: &Cluster) -> Result<(Cluster, u64, u64), Error> {
-        let (allocation, addr, len) = self.part_of_allocation(cluster)?;
-        Ok((cluster.open_allocation(&allocation)?, addr - allocation.addr, len))
-    }
-
-    fn has_no_end(&self) -> Error {
-        Error::Usage(format!("{self} has no end: give the number of bytes"))
-    }
-
-    /// The address and the length of `len` bytes at the place; without `len`, of all its bytes.
-    pub fn range(&self, cluster: &Cluster, len: Option<u64>) -> Result<(u64, u64), Error> {
-        let (addr, room) = self.span(cluster)?;
-        match (len, room) {
-            (Some(len), Some(room)) if len > room => {
-                Err(out_of_range(format!("{len} bytes do not fit into the {room} bytes of this place in {self}")))
+    /// Opens the first `len` bytes of the place. Without `len`, a name ends with its part, and an address with the memory.
+    ///
+    /// ```no_run
+    /// # fn f(cluster: &mcomp_client::Cluster) -> Result<(), mcomp_client::Error> {
+    /// let place = mcomp_client::Place::parse("results[8:16]")?.open(cluster, None)?;
+    /// let bytes = place.memory.read_vec(place.offset, place.len)?;
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// [`Status::NotFound`] if no allocation has the name, and [`Status::OutOfRange`] if the bytes are outside of it. An
+    /// address with `len` is checked by the call that uses it.
+    pub fn open(&self, cluster: &Cluster, len: Option<u64>) -> Result<OpenPlace, Error> {
+        match *self {
+            Place::Addr(addr) => {
+                let size = cluster.size();
+                let len = len.or(size.checked_sub(addr)).ok_or(Error::OutOfRange { addr, len: 0, size })?;
+                Ok(OpenPlace { memory: cluster.clone(), offset: addr, len })
             }
-            (Some(len), _) | (None, Some(len)) => Ok((addr, len)),
-            (None, None) => Err(self.has_no_end()),
+            Place::Named { ref name, from, to } => self.part_of(cluster.open(name)?, from, to, len),
         }
     }
 
-    /// The address of `len` bytes at the place.
-    pub fn locate(&self, cluster: &Cluster, len: u64) -> Result<u64, Error> {
-        self.range(cluster, Some(len)).map(|(addr, _)| addr)
+    /// Opens all bytes of a name or of its part. Rejects an address.
+    pub(crate) fn open_named(&self, cluster: &Cluster) -> Result<OpenPlace, Error> {
+        match self {
+            Place::Addr(_) => Err(Error::Usage(format!("{self} has no end: give the number of bytes"))),
+            Place::Named { .. } => self.open(cluster, None),
+        }
+    }
+
+    /// Opens `len` bytes at this place and at `other`, for a copy. Two parts of one name get the same allocation.
+    pub fn open_with(&self, other: &Place, cluster: &Cluster, len: u64) -> Result<(OpenPlace, OpenPlace), Error> {
+        let first = self.open(cluster, Some(len))?;
+        let second = match (self, other) {
+            (Place::Named { name, .. }, Place::Named { name: other_name, from, to }) if name == other_name => {
+                other.part_of(first.memory.clone(), *from, *to, Some(len))?
+            }
+            _ => other.open(cluster, Some(len))?,
+        };
+        Ok((first, second))
+    }
+
+    /// The first `len` bytes of the part between `from` and `to` of the handle `memory`.
+    fn part_of(&self, memory: Cluster, from: u64, to: Option<u64>, len: Option<u64>) -> Result<OpenPlace, Error> {
+        let size = memory.size();
+        let to = to.unwrap_or(size);
+        let last = from.max(to);
+        if last > size {
+            return Err(out_of_range(format!("byte {last} is outside {self}, which has {size} bytes")));
+        }
+        let room = to.saturating_sub(from);
+        let len = len.unwrap_or(room);
+        if len > room {
+            return Err(out_of_range(format!("{len} bytes do not fit into the {room} bytes of this place in {self}")));
+        }
+        Ok(OpenPlace { memory, offset: from, len })
     }
 
     /// The allocation that has the name, or contains the address.
@@ -124,19 +151,20 @@ impl Place {
         };
         found.ok_or(Error::Metadata { status: Status::NotFound, message: missing })
     }
+}
 
-    /// The address of a whole allocation that is to be freed or resized. A name also gives its generation, so that a new
-    /// allocation at the same address is not mistaken for it.
-    pub fn allocation_start(&self, cluster: &Cluster) -> Result<(u64, Option<u64>), Error> {
-        match self {
-            Place::Addr(addr) => Ok((*addr, None)),
-            Place::Named { from: 0, to: None, .. } => {
-                self.allocation(cluster).map(|allocation| (allocation.addr, Some(allocation.generation)))
-            }
-            Place::Named { name, .. } => {
-                Err(Error::Usage(format!("this changes whole allocations only: write {name} without a part")))
-            }
-        }
+impl OpenPlace {
+    /// Address of the first byte in the whole cluster, for output. Requests to this address would not stay in the allocation.
+    pub fn addr(&self) -> u64 {
+        self.memory.base() + self.offset
+    }
+
+    /// Returns `memory` with the padding of the allocation, for atomics and waits on a word that contains its last bytes.
+    ///
+    /// Every allocation begins and ends at a multiple of 16 bytes, if its padding is counted.
+    pub fn padded_memory(&self) -> Result<Cluster, Error> {
+        let Some(allocation) = self.memory.allocation() else { return Ok(self.memory.clone()) };
+        self.memory.open_allocation(&Allocation { size: allocation.capacity, ..allocation.clone() })
     }
 }
 

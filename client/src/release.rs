@@ -51,8 +51,8 @@ impl Cluster {
     /// # Ok(()) }
     /// ```
     pub fn map_release(&self, place: &str) -> Result<ReleaseMapping, Error> {
-        let (handle, offset, len) = Place::parse(place)?.open_part(self)?;
-        handle.map_release_range(offset, len)
+        let place = Place::parse(place)?.open_named(self)?;
+        place.memory.map_release_range(place.offset, place.len)
     }
 
     /// Maps the `len` bytes from `addr` on, like [`Cluster::map_release`]. Without a handle, the mapping ignores allocations.

@@ -1,6 +1,9 @@
 //! Requests to `/v1/memory`: bytes at a place, with ranges and conditions.
 //!
 //! Promises
+//! - A request for a name uses the allocation that has the name when the request has arrived completely, or fails. The
+//!   response begins after all bytes are read, so a successful one is complete.
+//! - `Mcomp-Generation` keeps a transfer of several requests in one allocation.
 //! - The ETag of a response is the BLAKE3 hash of the bytes in it. Equal tags mean equal bytes.
 //! - A conditional write inside 16 aligned bytes is one compare-and-swap. The condition holds at the instant of the write,
 //!   and the response has `mcomp-if-match: atomic`.
@@ -11,7 +14,7 @@
 
 use std::time::{Duration, Instant};
 
-use mcomp_client::{Cluster, Error, Place};
+use mcomp_client::{Cluster, OpenPlace, Place};
 use mcomp_net::http::HttpResponse;
 
 use crate::problem::Problem;
@@ -22,68 +25,83 @@ use crate::response::OCTETS;
 /// Length of the largest compare-and-swap in bytes.
 const WORD: usize = 16;
 
-/// The bytes that a path selects.
-struct Target {
-    addr: u64,
-    /// Number of bytes from `addr`.
-    size: u64,
-    /// Whether the path has a name. Otherwise the target ends with the memory.
-    is_named: bool,
+/// Header field with the generation of an allocation, in requests and responses.
+const GENERATION: &str = "mcomp-generation";
+
+/// Opens the bytes that a path selects. Fails if the request names another generation.
+fn open(cluster: &Cluster, place: &str, head: &RequestHead) -> Result<OpenPlace, Problem> {
+    let place = Place::parse(place)?;
+    let target = place.open(cluster, None)?;
+    let Some(field) = head.field(GENERATION) else { return Ok(target) };
+    let (Ok(wanted), Some(found)) = (field.parse::<u64>(), generation_of(&target)) else {
+        let detail =
+            format!("Mcomp-Generation {field:?} is invalid for {place}: send a decimal number, and only for a name");
+        return Err(Problem::usage(detail));
+    };
+    if wanted != found {
+        let detail = format!("{place} has generation {found}, not {wanted}: start the transfer again");
+        return Err(Problem::new(404, "not_found", detail));
+    }
+    Ok(target)
 }
 
-impl Target {
-    fn find(cluster: &Cluster, place: &str) -> Result<Target, Problem> {
-        let (addr, len) = Place::parse(place)?.span(cluster)?;
-        let rest = cluster.size().checked_sub(addr);
-        let rest = rest.ok_or(Error::OutOfRange { addr, len: 0, size: cluster.size() })?;
-        Ok(Target { addr, size: len.unwrap_or(rest), is_named: len.is_some() })
-    }
+/// Generation of the allocation, if the path has a name.
+fn generation_of(target: &OpenPlace) -> Option<u64> {
+    target.memory.allocation().map(|allocation| allocation.generation)
+}
 
-    /// The address of `len` bytes from byte `first` of the target.
-    fn part(&self, first: u64, len: u64) -> Result<u64, Problem> {
-        if first.checked_add(len).is_some_and(|end| end <= self.size) {
-            return Ok(self.addr + first);
-        }
-        let detail = format!("{len} bytes from byte {first} do not fit into the {} bytes at this place", self.size);
-        Err(Problem::new(400, "out_of_range", detail))
+/// Adds the generation of a named target to a response.
+fn with_generation(response: HttpResponse, target: &OpenPlace) -> HttpResponse {
+    match generation_of(target) {
+        Some(generation) => response.with(GENERATION, generation.to_string()),
+        None => response,
     }
+}
 
-    fn content_range(&self, first: u64, len: u64) -> String {
-        format!("bytes {first}-{}/{}", first + len - 1, self.size)
+/// The `len` bytes from byte `first` of the target.
+fn part(target: OpenPlace, first: u64, len: u64) -> Result<OpenPlace, Problem> {
+    if first.checked_add(len).is_some_and(|end| end <= target.len) {
+        return Ok(OpenPlace { offset: target.offset + first, len, ..target });
     }
+    let detail = format!("{len} bytes from byte {first} do not fit into the {} bytes at this place", target.len);
+    Err(Problem::new(400, "out_of_range", detail))
 }
 
 /// Handles GET and HEAD. A response has at most `max` bytes.
 pub(crate) fn get(cluster: &Cluster, place: &str, head: &RequestHead, max: u64) -> Result<HttpResponse, Problem> {
-    let target = Target::find(cluster, place)?;
+    let target = open(cluster, place, head)?;
     // HEAD ignores ranges. With `If-Range`, the whole target is returned, because its version is unknown.
     let has_range = head.method == "GET" && head.field("if-range").is_none();
     let field = head.field("range").filter(|_| has_range);
-    let (first, len, status) = match range::parse_range(field, target.size) {
+    let (first, len, status) = match range::parse_range(field, target.len) {
         RequestedRange::Part(first, len) => (first, len, 206),
-        RequestedRange::Whole if target.is_named => (0, target.size, 200),
+        RequestedRange::Whole if generation_of(&target).is_some() => (0, target.len, 200),
         RequestedRange::Whole => return Err(Problem::usage("an address has no end: send `Range: bytes=0-N`")),
         RequestedRange::Unsatisfiable => {
             let field = field.unwrap_or_default();
-            let detail = format!("{field:?} is not a range of the {} bytes at this place", target.size);
+            let detail = format!("{field:?} is not a range of the {} bytes at this place", target.len);
             let problem = Problem::new(416, "out_of_range", detail);
-            return Err(problem.with("content-range", format!("bytes */{}", target.size)));
+            return Err(problem.with("content-range", format!("bytes */{}", target.len)));
         }
     };
     if len > max {
         let detail = format!("a response has at most {max} bytes, not {len}: request smaller ranges");
         return Err(Problem::new(if status == 206 { 416 } else { 400 }, "too_large", detail));
     }
-    let bytes = cluster.read_vec(target.addr + first, len)?;
+    let bytes = target.memory.read_vec(target.offset + first, len)?;
     let tag = tag_of(&bytes);
     if head.field("if-match").is_some_and(|list| !range::has_tag(list, &tag)) {
         return Err(precondition_failed(&tag));
     }
     if head.field("if-none-match").is_some_and(|list| range::has_tag_weakly(list, &tag)) {
-        return Ok(HttpResponse::empty(304).with("etag", tag));
+        return Ok(with_generation(HttpResponse::empty(304), &target).with("etag", tag));
     }
     let response = HttpResponse::new(status, OCTETS, bytes).with("accept-ranges", "bytes").with("etag", tag);
-    Ok(if status == 206 { response.with("content-range", target.content_range(first, len)) } else { response })
+    let response = with_generation(response, &target);
+    if status == 200 {
+        return Ok(response);
+    }
+    Ok(response.with("content-range", format!("bytes {first}-{}/{}", first + len - 1, target.len)))
 }
 
 /// Writes the body to the beginning of a place.
@@ -97,8 +115,8 @@ pub(crate) fn put(
     if head.field("content-range").is_some() {
         return Err(Problem::usage("PUT does not support Content-Range: use PATCH"));
     }
-    let addr = Target::find(cluster, place)?.part(0, body.len() as u64)?;
-    write(cluster, addr, &Condition::of(head), body, timeout)
+    let target = part(open(cluster, place, head)?, 0, body.len() as u64)?;
+    write(&target, &Condition::of(head), body, timeout)
 }
 
 /// Writes the body to the part of a place that `Content-Range` selects.
@@ -116,8 +134,8 @@ pub(crate) fn patch(
         let detail = format!("Content-Range has {len} bytes, but the body has {}", body.len());
         return Err(Problem::usage(detail));
     }
-    let addr = Target::find(cluster, place)?.part(first, len)?;
-    write(cluster, addr, &Condition::of(head), body, timeout)
+    let target = part(open(cluster, place, head)?, first, len)?;
+    write(&target, &Condition::of(head), body, timeout)
 }
 
 /// Condition of a write on the bytes that it replaces.
@@ -144,32 +162,32 @@ impl<'a> Condition<'a> {
 }
 
 fn write(
-    cluster: &Cluster,
-    addr: u64,
+    target: &OpenPlace,
     condition: &Condition<'_>,
     body: &[u8],
     timeout: Duration,
 ) -> Result<HttpResponse, Problem> {
-    let written = HttpResponse::empty(204).with("etag", tag_of(body));
+    let OpenPlace { ref memory, offset, len } = *target;
+    let written = with_generation(HttpResponse::empty(204), target).with("etag", tag_of(body));
     if condition.is_none() {
-        cluster.write_at(addr, body)?;
+        memory.write_at(offset, body)?;
         return Ok(written);
     }
-    let at = (addr % WORD as u64) as usize;
+    let at = (offset % WORD as u64) as usize;
     if !body.is_empty() && at + body.len() <= WORD {
-        exchange(cluster, addr - at as u64, at, condition, body, timeout)?;
+        exchange(&target.padded_memory()?, offset - at as u64, at, condition, body, timeout)?;
         return Ok(written.with("mcomp-if-match", "atomic"));
     }
-    condition.check(&cluster.read_vec(addr, body.len() as u64)?)?;
-    cluster.write_at(addr, body)?;
+    condition.check(&memory.read_vec(offset, len)?)?;
+    memory.write_at(offset, body)?;
     Ok(written.with("mcomp-if-match", "checked"))
 }
 
-/// Writes the body at byte `at` of the word at `addr` if the condition holds. Repeats the compare-and-swap while other
+/// Writes the body at byte `at` of the word at `offset` if the condition holds. Repeats the compare-and-swap while other
 /// clients change the rest of the word.
 fn exchange(
-    cluster: &Cluster,
-    addr: u64,
+    memory: &Cluster,
+    offset: u64,
     at: usize,
     condition: &Condition<'_>,
     body: &[u8],
@@ -177,17 +195,18 @@ fn exchange(
 ) -> Result<(), Problem> {
     let start = Instant::now();
     let mut current = [0; WORD];
-    cluster.read_at(addr, &mut current)?;
+    memory.read_at(offset, &mut current)?;
     loop {
         condition.check(&current[at..at + body.len()])?;
         let mut new = current;
         new[at..at + body.len()].copy_from_slice(body);
         let (expected, new) = (u128::from_le_bytes(current), u128::from_le_bytes(new));
-        let exchanged = cluster.compare_exchange_16(addr, expected, new)?;
+        let exchanged = memory.compare_exchange_16(offset, expected, new)?;
         if exchanged.swapped {
             return Ok(());
         }
         if start.elapsed() >= timeout {
+            let addr = memory.base() + offset;
             let detail = format!("other clients constantly change the bytes around address {addr}: try again");
             return Err(Problem::new(503, "busy", detail));
         }
@@ -235,11 +254,12 @@ mod tests {
 
     #[test]
     fn parts_must_lie_inside_the_target() {
-        let target = Target { addr: 100, size: 10, is_named: true };
-        assert_eq!(target.part(2, 8).unwrap(), 102);
-        assert_eq!(target.content_range(2, 8), "bytes 2-9/10");
+        let text = "[cluster]\nname = \"demo\"\nk = \"4KiB\"\nn = 1\n[[server]]\naddress = \"127.0.0.1:7401\"\n";
+        let config = mcomp_config::Config::parse(text, "mcomp.cfg".as_ref(), &Default::default()).unwrap();
+        let target = OpenPlace { memory: Cluster::connect(&config).unwrap(), offset: 100, len: 10 };
+        assert_eq!(part(target.clone(), 2, 8).unwrap().offset, 102);
         for (first, len) in [(2, 9), (11, 0), (u64::MAX, 2)] {
-            assert_eq!(target.part(first, len).unwrap_err().kind, "out_of_range");
+            assert_eq!(part(target.clone(), first, len).unwrap_err().kind, "out_of_range");
         }
     }
 }

@@ -10,7 +10,7 @@
 use mcomp_net::http::{HttpHead, HttpHeadError};
 
 /// The header fields that the gateway reads, and whether each is a list that may be sent in several lines.
-const FIELDS: [(&str, bool); 13] = [
+const FIELDS: [(&str, bool); 14] = [
     ("authorization", false),
     ("connection", true),
     ("content-length", false),
@@ -21,6 +21,7 @@ const FIELDS: [(&str, bool); 13] = [
     ("if-match", true),
     ("if-none-match", true),
     ("if-range", false),
+    ("mcomp-generation", false),
     ("origin", false),
     ("range", false),
     ("sec-fetch-site", false),

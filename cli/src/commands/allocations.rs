@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use mcomp_client::meta::{Allocation, AllocationSpec, Owner};
-use mcomp_client::{Cluster, Error};
 use mcomp_config::{format_duration, format_size};
 use mcomp_monitor::{ClusterHealth, PresentServers};
 use mcomp_wire::ProblemKind::{MemoryLost, Restoring};
@@ -13,7 +12,7 @@ use serde_json::{Map, Value, json};
 use crate::exit::{CliError, Exit};
 use crate::flags::{AllocArgs, FreeArgs, GcArgs, ReallocArgs, StatArgs};
 use crate::globals::Globals;
-use crate::operations::{self, AllocationReply, ListReply, SpaceReply};
+use crate::operations::{self, AllocationReply, ListReply, SpaceReply, WholeAllocation};
 use crate::output::{self, table};
 
 /// Time for which `ls` waits for a server that does not reply.
@@ -43,30 +42,23 @@ pub(crate) fn alloc(globals: &Globals, args: AllocArgs) -> anyhow::Result<Exit> 
 
 pub(crate) fn free(globals: &Globals, args: &FreeArgs) -> anyhow::Result<Exit> {
     let cluster = globals.cluster()?;
-    let (addr, generation) = args.place.allocation_start(&cluster)?;
-    check_fence(globals, &cluster, addr)?;
+    let target = WholeAllocation::find(&cluster, &args.place, globals.fence)?;
     let session = globals.session(&cluster)?;
-    let freed = operations::free(&session, addr, args.generation.or(generation))?;
+    let freed = operations::free(&session, target, args.generation)?;
     session.close()?;
     if globals.json {
         output::ok(freed)?;
     } else {
-        globals.note_on_terminal(format_args!("freed {} bytes at address {addr}", freed.size));
+        globals.note_on_terminal(format_args!("freed {} bytes at address {}", freed.size, freed.addr));
     }
     Ok(Exit::DONE)
 }
 
-/// Fails if `--fence` is set and its lock or lease is lost: a fenced read is rejected then.
-pub(super) fn check_fence(globals: &Globals, cluster: &Cluster, addr: u64) -> Result<(), Error> {
-    if globals.fence.is_some() { cluster.read_at(addr, &mut [0]) } else { Ok(()) }
-}
-
 pub(crate) fn realloc(globals: &Globals, args: &ReallocArgs) -> anyhow::Result<Exit> {
     let cluster = globals.cluster()?;
-    let (addr, generation) = args.place.allocation_start(&cluster)?;
-    check_fence(globals, &cluster, addr)?;
+    let target = WholeAllocation::find(&cluster, &args.place, globals.fence)?;
     let session = globals.session(&cluster)?;
-    let allocation = operations::realloc(&session, addr, args.size, generation)?;
+    let allocation = operations::realloc(&session, &target, args.size)?;
     session.close()?;
     match globals.json {
         true => output::ok(&allocation)?,

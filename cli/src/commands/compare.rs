@@ -2,8 +2,9 @@
 
 use std::fs::File;
 use std::io::{self, Read};
+use std::path::Path;
 
-use mcomp_client::{Cluster, Error};
+use mcomp_client::OpenPlace;
 use serde_json::json;
 
 use super::write::UntilEnd;
@@ -16,10 +17,10 @@ use crate::output::{self, progress};
 const PART_LEN: u64 = 8 << 20;
 
 pub(crate) fn run(globals: &Globals, args: &CompareArgs) -> anyhow::Result<Exit> {
-    let cluster = globals.cluster()?;
+    let place = args.addr.open(&globals.cluster()?, None)?;
     let difference = match args.file.as_os_str() == "-" {
-        true => compare(&cluster, args.addr.locate(&cluster, 0)?, io::stdin().lock(), "stdin", |_| ())?,
-        false => compare_file(globals, &cluster, args)?,
+        true => compare(&place, io::stdin().lock(), "stdin", |_| ())?,
+        false => compare_file(globals, &place, &args.file)?,
     };
     match difference {
         _ if globals.json => {
@@ -32,29 +33,28 @@ pub(crate) fn run(globals: &Globals, args: &CompareArgs) -> anyhow::Result<Exit>
     Ok(if difference.is_none() { Exit::DONE } else { Exit::NEGATIVE })
 }
 
-fn compare_file(globals: &Globals, cluster: &Cluster, args: &CompareArgs) -> anyhow::Result<Option<u64>> {
-    let name = args.file.display().to_string();
+fn compare_file(globals: &Globals, place: &OpenPlace, path: &Path) -> anyhow::Result<Option<u64>> {
+    let name = path.display().to_string();
     let failed = |error| CliError::io(format!("open {name}"), &error);
-    let file = File::open(&args.file).map_err(failed)?;
+    let file = File::open(path).map_err(failed)?;
     let metadata = file.metadata().map_err(failed)?;
     let len = if metadata.is_file() { metadata.len() } else { 0 };
-    let addr = args.addr.locate(cluster, len)?;
-    check_room(cluster, addr, len)?;
+    if len > place.len {
+        return Err(CliError::too_long(&name, place).into());
+    }
     let mut bar = progress::bar("comparing", globals);
-    compare(cluster, addr, file, &name, |done| bar(done, len.max(done)))
+    compare(place, file, &name, |done| bar(done, len.max(done)))
 }
 
-/// Returns the address of the first difference between the memory from `addr` and the reader.
+/// Returns the address in the cluster of the first difference between the place and the reader.
 fn compare(
-    cluster: &Cluster,
-    addr: u64,
+    place: &OpenPlace,
     reader: impl Read,
     name: &str,
     mut progress: impl FnMut(u64),
 ) -> anyhow::Result<Option<u64>> {
-    check_room(cluster, addr, 0)?;
     let mut reader = UntilEnd::new(reader);
-    let (mut part, mut at) = (Vec::new(), addr);
+    let (mut part, mut done) = (Vec::new(), 0);
     loop {
         part.clear();
         let read = reader.by_ref().take(PART_LEN).read_to_end(&mut part);
@@ -62,22 +62,13 @@ fn compare(
         if part.is_empty() {
             return Ok(None);
         }
-        if part.len() as u64 > cluster.size() - at {
-            return Err(CliError::too_long(name, addr, cluster.size() - addr).into());
+        if part.len() as u64 > place.len - done {
+            return Err(CliError::too_long(name, place).into());
         }
-        if let Some(difference) = cluster.compare(at, &part)? {
-            return Ok(Some(difference));
+        if let Some(difference) = place.memory.compare(place.offset + done, &part)? {
+            return Ok(Some(place.memory.base() + difference));
         }
-        at += part.len() as u64;
-        progress(at - addr);
-    }
-}
-
-/// Fails if the file is longer than the memory from `addr`, before any request.
-fn check_room(cluster: &Cluster, addr: u64, len: u64) -> Result<(), Error> {
-    let size = cluster.size();
-    match addr.checked_add(len) {
-        Some(end) if end <= size => Ok(()),
-        _ => Err(Error::OutOfRange { addr, len, size }),
+        done += part.len() as u64;
+        progress(done);
     }
 }

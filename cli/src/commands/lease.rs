@@ -48,20 +48,20 @@ fn grant(globals: &Globals, size: u64, ttl: Duration) -> anyhow::Result<Exit> {
 fn get(globals: &Globals, id: Uuid) -> anyhow::Result<Exit> {
     let cluster = globals.cluster()?;
     let allocation = leased(&cluster, id)?;
+    let memory = cluster.open_allocation(&allocation)?;
+    let failed = |error| explain_end(&cluster, id, error);
     if globals.json {
         use base64::Engine;
-        let data = cluster.read_vec(allocation.addr, allocation.size)?;
+        let data = memory.read_vec(0, allocation.size).map_err(failed)?;
         let data = base64::engine::general_purpose::STANDARD.encode(data);
         let mut fields = json!(AllocationReply::of(&allocation));
         fields["data"] = data.into();
         output::ok(fields)?;
     } else {
         let mut stdout = Stdout::lock();
-        cluster.copy_to(allocation.addr, allocation.size, &mut stdout, |_| ())?;
+        memory.copy_to(0, allocation.size, &mut stdout, |_| ()).map_err(failed)?;
         stdout.flush()?;
     }
-    // If the lease expired during the read, the bytes may belong to another program.
-    leased(&cluster, id)?;
     Ok(Exit::DONE)
 }
 
@@ -74,7 +74,8 @@ fn set(globals: &Globals, id: Uuid, source: InputSource) -> anyhow::Result<Exit>
         return Err(CliError::new(Exit::USAGE, "too_large", text).into());
     }
     let number = allocation.lease.as_ref().expect("the allocation was found by its lease").fence;
-    cluster.fenced(Fence { id, number }).write_at(allocation.addr, &bytes)?;
+    let memory = cluster.open_allocation(&allocation)?.fenced(Fence { id, number });
+    memory.write_at(0, &bytes).map_err(|error| explain_end(&cluster, id, error))?;
     if globals.json {
         output::json(&json!({"outcome": "ok", "addr": allocation.addr, "len": bytes.len()}))?;
     }
@@ -117,6 +118,14 @@ fn release(globals: &Globals, id: Uuid) -> anyhow::Result<Exit> {
         output::ok(released)?;
     }
     Ok(Exit::DONE)
+}
+
+/// Replaces the error of an ended allocation with that of its ended lease. A lease outlasts the move of its allocation.
+fn explain_end(cluster: &Cluster, id: Uuid, error: Error) -> Error {
+    match error {
+        Error::Metadata { status: Status::NotFound, .. } => leased(cluster, id).err().unwrap_or(error),
+        _ => error,
+    }
 }
 
 fn leased(cluster: &Cluster, id: Uuid) -> Result<Allocation, Error> {

@@ -37,12 +37,12 @@ fn print_previous(globals: &Globals, previous: ValueReply) -> anyhow::Result<Exi
 pub(crate) fn fill(globals: &Globals, args: &FillArgs) -> anyhow::Result<Exit> {
     let FillArgs { ref addr, len, byte } = *args;
     let cluster = globals.cluster()?;
-    let addr = addr.locate(&cluster, len)?;
+    let place = addr.open(&cluster, Some(len))?;
     let guard = InterruptGuard::new(globals, || interrupted("fill"))?;
-    cluster.fill(addr, len, byte)?;
+    place.memory.fill(place.offset, len, byte)?;
     drop(guard);
     if globals.json {
-        output::json(&json!({"outcome": "ok", "addr": addr, "len": len}))?;
+        output::json(&json!({"outcome": "ok", "addr": place.addr(), "len": len}))?;
     }
     Ok(Exit::DONE)
 }
@@ -50,12 +50,12 @@ pub(crate) fn fill(globals: &Globals, args: &FillArgs) -> anyhow::Result<Exit> {
 pub(crate) fn copy(globals: &Globals, args: &CopyArgs) -> anyhow::Result<Exit> {
     let CopyArgs { ref from, ref to, len } = *args;
     let cluster = globals.cluster()?;
-    let (from, to) = (from.locate(&cluster, len)?, to.locate(&cluster, len)?);
+    let (from, to) = from.open_with(to, &cluster, len)?;
     let guard = InterruptGuard::new(globals, || interrupted("copy"))?;
-    cluster.copy(from, to, len)?;
+    from.memory.copy_into(from.offset, &to.memory, to.offset, len)?;
     drop(guard);
     if globals.json {
-        output::json(&json!({"outcome": "ok", "from": from, "to": to, "len": len}))?;
+        output::json(&json!({"outcome": "ok", "from": from.addr(), "to": to.addr(), "len": len}))?;
     }
     Ok(Exit::DONE)
 }

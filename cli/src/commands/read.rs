@@ -6,7 +6,7 @@ use std::path::Path;
 use anyhow::Context;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use mcomp_client::Cluster;
+use mcomp_client::OpenPlace;
 use serde_json::json;
 
 use crate::exit::{CliError, Exit};
@@ -23,10 +23,19 @@ pub(crate) fn run(globals: &Globals, args: &ReadArgs) -> anyhow::Result<Exit> {
         let text = "the number of bytes is missing: write `mcomp read ADDR LEN`";
         return Err(CliError::usage(text).into());
     }
-    let cluster = globals.cluster()?;
-    let (addr, len) = args.addr.range(&cluster, args.len)?;
-    let range = ReadRange { cluster, addr, len, format: args.format };
-    match &args.output {
+    let place = args.addr.open(&globals.cluster()?, args.len)?;
+    save(globals, place, args.output.as_deref(), args.format)
+}
+
+/// Copies the bytes to the file `path`, or to stdout.
+pub(crate) fn save(
+    globals: &Globals,
+    place: OpenPlace,
+    path: Option<&Path>,
+    format: Option<Format>,
+) -> anyhow::Result<Exit> {
+    let range = ReadRange { place, format };
+    match path {
         Some(path) if !output::is_stdout(path) => to_file(globals, &range, path)?,
         _ if globals.json => to_json(&range)?,
         _ => to_stdout(globals, &range)?,
@@ -36,17 +45,16 @@ pub(crate) fn run(globals: &Globals, args: &ReadArgs) -> anyhow::Result<Exit> {
 
 /// Bytes to read.
 struct ReadRange {
-    cluster: Cluster,
-    addr: u64,
-    len: u64,
+    place: OpenPlace,
     format: Option<Format>,
 }
 
 /// Prints bytes as in a terminal, and ends the last line.
-pub(crate) fn show(globals: &Globals, cluster: Cluster, addr: u64, len: u64, format: Format) -> anyhow::Result<Exit> {
+pub(crate) fn show(globals: &Globals, place: OpenPlace, format: Format) -> anyhow::Result<Exit> {
+    let range = ReadRange { place, format: None };
     match globals.json {
-        true => to_json(&ReadRange { cluster, addr, len, format: None })?,
-        false => stream(&ReadRange { cluster, addr, len, format: None }, format, true, &mut Stdout::lock(), |_| ())?,
+        true => to_json(&range)?,
+        false => stream(&range, format, true, &mut Stdout::lock(), |_| ())?,
     }
     Ok(Exit::DONE)
 }
@@ -56,18 +64,18 @@ fn to_file(globals: &Globals, range: &ReadRange, path: &Path) -> anyhow::Result<
     let mut file = Replacement::create(path).map_err(|error| failed("create", error))?;
     let format = range.format.unwrap_or(Format::Raw);
     let mut bar = progress::bar("reading", globals);
-    let copied = stream(range, format, false, &mut file, |done| bar(done, range.len));
+    let copied = stream(range, format, false, &mut file, |done| bar(done, range.place.len));
     copied.with_context(|| format!("reading to {}", path.display()))?;
     file.finish().map_err(|error| failed("write", error))?;
     if globals.json {
         let path = path.display().to_string();
-        output::json(&json!({"outcome": "ok", "addr": range.addr, "len": range.len, "path": path}))?;
+        output::json(&json!({"outcome": "ok", "addr": range.place.addr(), "len": range.place.len, "path": path}))?;
     }
     Ok(())
 }
 
 fn to_json(range: &ReadRange) -> anyhow::Result<()> {
-    let ReadRange { addr, len, .. } = *range;
+    let OpenPlace { ref memory, offset, len } = range.place;
     if range.format.is_some() {
         let text = "--json prints bytes as base64: remove --format, or write to a file with -o";
         return Err(CliError::usage(text).into());
@@ -76,9 +84,9 @@ fn to_json(range: &ReadRange) -> anyhow::Result<()> {
         let text = format!("{len} bytes do not fit into one JSON object (at most {JSON_LEN_MAX}): use a file with -o");
         return Err(CliError::new(Exit::USAGE, "too_large", text).into());
     }
-    let bytes = range.cluster.read_vec(addr, len)?;
+    let bytes = memory.read_vec(offset, len)?;
     let data = STANDARD.encode(bytes);
-    Ok(output::json(&json!({"outcome": "ok", "addr": addr, "len": len, "data": data}))?)
+    Ok(output::json(&json!({"outcome": "ok", "addr": range.place.addr(), "len": len, "data": data}))?)
 }
 
 fn to_stdout(globals: &Globals, range: &ReadRange) -> anyhow::Result<()> {
@@ -89,7 +97,7 @@ fn to_stdout(globals: &Globals, range: &ReadRange) -> anyhow::Result<()> {
         return stream(range, format, true, &mut stdout, |_| ());
     }
     let mut bar = progress::bar("reading", globals);
-    stream(range, format, false, &mut stdout, |done| bar(done, range.len))
+    stream(range, format, false, &mut stdout, |done| bar(done, range.place.len))
 }
 
 /// Copies the bytes to `out`. On a terminal, text ends with a newline.
@@ -100,20 +108,20 @@ fn stream(
     out: &mut impl Write,
     progress: impl FnMut(u64),
 ) -> anyhow::Result<()> {
-    let ReadRange { ref cluster, addr, len, .. } = *range;
+    let OpenPlace { ref memory, offset, len } = range.place;
     match format {
         Format::Raw => {
-            cluster.copy_to(addr, len, &mut *out, progress)?;
+            memory.copy_to(offset, len, &mut *out, progress)?;
             out.flush()?;
         }
         Format::Hex => {
-            let mut hexdump = Hexdump::new(BufWriter::new(out), addr);
-            cluster.copy_to(addr, len, &mut hexdump, progress)?;
+            let mut hexdump = Hexdump::new(BufWriter::new(out), range.place.addr());
+            memory.copy_to(offset, len, &mut hexdump, progress)?;
             hexdump.finish()?;
         }
         Format::Text => {
             let mut text = Text::new(BufWriter::new(out));
-            cluster.copy_to(addr, len, &mut text, progress)?;
+            memory.copy_to(offset, len, &mut text, progress)?;
             text.finish(is_terminal)?;
         }
     }

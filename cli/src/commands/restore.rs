@@ -10,12 +10,12 @@ use mcomp_config::format_size;
 use mcomp_snapshot::{Restore, RestorePlan, Restored};
 use serde_json::{Value, json};
 
-use super::allocations::check_fence;
 use super::interrupted::InterruptGuard;
 use super::snapshot::{locate, missing_text, origin};
 use crate::exit::{CliError, Exit};
 use crate::flags::RestoreArgs;
 use crate::globals::Globals;
+use crate::operations::check_fence;
 use crate::output::{self, progress};
 
 /// Checks the file, prints the plan, and restores unless `--dry-run` is set.
@@ -81,7 +81,7 @@ pub(crate) fn run(globals: &Globals, args: &RestoreArgs) -> anyhow::Result<Exit>
 /// Fails if `--fence` is set and its lock or lease is lost. Other errors are ignored, because the memory may be closed by an
 /// interrupted restore, which this one ends.
 fn check_lock(globals: &Globals) -> anyhow::Result<()> {
-    match check_fence(globals, &globals.cluster()?, 0) {
+    match check_fence(&globals.cluster()?, globals.fence, 0) {
         Err(error @ Error::Rejected(Status::Fenced, _)) => Err(error.into()),
         _ => Ok(()),
     }

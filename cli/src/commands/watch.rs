@@ -1,4 +1,4 @@
-//! `mcomp watch`: prints the words of a range that change.
+//! `mcomp watch`: prints the words of a range that change. It fails when the allocation of a name ends.
 
 use std::time::Duration;
 
@@ -17,20 +17,21 @@ const MAX_LEN: u64 = 16 << 20;
 pub(crate) fn run(globals: &Globals, args: &WatchArgs) -> anyhow::Result<Exit> {
     let cluster = globals.cluster()?;
     let one_word = matches!(args.addr, AddressArg::Addr(_)).then_some(8);
-    let (first, len) = args.addr.range(&cluster, args.len.or(one_word))?;
+    let place = args.addr.open(&cluster, args.len.or(one_word))?;
+    let (memory, offset, len) = (place.padded_memory()?, place.offset, place.len);
     if !(1..=MAX_LEN).contains(&len) {
         let text = format!("cannot watch {len} bytes: give a LEN of 1 to {MAX_LEN}");
         return Err(CliError::usage(text).into());
     }
     // Rejects an unaligned address before the first message.
-    cluster.wait(first, 0, Duration::ZERO)?;
-    let mut before = read_words(&cluster, first, len)?;
-    globals.note(format_args!("watching {} bytes at {first}", 8 * before.len()));
+    memory.wait(offset, 0, Duration::ZERO)?;
+    let mut before = read_words(&memory, offset, len)?;
+    globals.note(format_args!("watching {} bytes at {}", 8 * before.len(), place.addr()));
     let mut printed = 0;
     loop {
-        cluster.wait(first, before[0], args.interval)?;
-        let now = read_words(&cluster, first, len)?;
-        let words = (first..).step_by(8).zip(before.iter().zip(&now));
+        memory.wait(offset, before[0], args.interval)?;
+        let now = read_words(&memory, offset, len)?;
+        let words = (place.addr()..).step_by(8).zip(before.iter().zip(&now));
         for (addr, (previous, value)) in words.filter(|(_, (previous, value))| previous != value) {
             match globals.json {
                 true => output::json(&json!({"outcome": "ok", "addr": addr, "previous": previous, "value": value}))?,

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use anyhow::Context;
-use mcomp_client::{Cluster, Error};
+use mcomp_client::OpenPlace;
 use rustix::fs::{FileType, fstat, tell};
 use serde_json::json;
 
@@ -34,23 +34,26 @@ pub(crate) fn store(
     part: Option<u64>,
 ) -> anyhow::Result<Exit> {
     let cluster = globals.cluster()?;
-    let (addr, room) = place.span(&cluster)?;
-    let target = Destination { addr, room: room.or_else(|| cluster.size().checked_sub(addr)) };
+    let known_len = match &source {
+        InputSource::Bytes(bytes) => Some(bytes.len() as u64),
+        InputSource::File(_) | InputSource::Stdin => None,
+    };
+    let target = place.open(&cluster, known_len)?;
     let len = match source {
         InputSource::Bytes(bytes) => {
-            let len = bytes.len() as u64;
-            cluster.write_at(place.locate(&cluster, len)?, &bytes)?;
-            len
+            target.memory.write_at(target.offset, &bytes)?;
+            target.len
         }
-        InputSource::File(path) => from_file(globals, &cluster, target, &path, part)?,
+        InputSource::File(path) => from_file(globals, &target, &path, part)?,
         InputSource::Stdin => {
             let mut stdin = io::stdin().lock();
-            if let Some(room) = target.room.filter(|room| left_in(&mut stdin).is_some_and(|left| left > *room)) {
-                return Err(CliError::too_long("stdin", addr, room).into());
+            if left_in(&mut stdin).is_some_and(|left| left > target.len) {
+                return Err(CliError::too_long("stdin", &target).into());
             }
-            from_stream(globals, &cluster, target, stdin, "stdin")?
+            from_stream(globals, &target, stdin, "stdin")?
         }
     };
+    let addr = target.addr();
     if globals.json {
         output::json(&json!({"outcome": "ok", "addr": addr, "len": len}))?;
     } else {
@@ -59,20 +62,7 @@ pub(crate) fn store(
     Ok(Exit::DONE)
 }
 
-/// First address, and the number of bytes that fit. `room` is none if the address is outside the memory.
-#[derive(Clone, Copy)]
-struct Destination {
-    addr: u64,
-    room: Option<u64>,
-}
-
-fn from_file(
-    globals: &Globals,
-    cluster: &Cluster,
-    target: Destination,
-    path: &Path,
-    part: Option<u64>,
-) -> anyhow::Result<u64> {
+fn from_file(globals: &Globals, target: &OpenPlace, path: &Path, part: Option<u64>) -> anyhow::Result<u64> {
     let name = path.display().to_string();
     let failed = |error| CliError::io(format!("open {name}"), &error);
     let file = File::open(path).map_err(failed)?;
@@ -84,14 +74,13 @@ fn from_file(
     let len = part.unwrap_or(metadata.len());
     // Files in /proc have content although their length is 0, so empty files are read like pipes.
     if part.is_none() && (!metadata.is_file() || len == 0) {
-        return from_stream(globals, cluster, target, file, &name);
+        return from_stream(globals, target, file, &name);
     }
-    if let Some(room) = target.room.filter(|room| len > *room && *room < cluster.size().saturating_sub(target.addr)) {
-        return Err(CliError::too_long(&name, target.addr, room).into());
+    if len > target.len {
+        return Err(CliError::too_long(&name, target).into());
     }
     let mut bar = progress::bar("writing", globals);
-    let written =
-        copy_guarded(globals, cluster, file, target.addr, len, |done| bar(done, len)).context(name.clone())?;
+    let written = copy_guarded(globals, target, file, len, |done| bar(done, len)).context(name.clone())?;
     if written < len {
         let text = format!("{name} became shorter during the write: only {written} of {len} bytes were written");
         return Err(CliError::new(Exit::UNKNOWN, "io", text).into());
@@ -108,25 +97,18 @@ fn left_in(stdin: &mut StdinLock<'_>) -> Option<u64> {
 }
 
 /// Writes all bytes of `reader`.
-fn from_stream(
-    globals: &Globals,
-    cluster: &Cluster,
-    target: Destination,
-    reader: impl Read,
-    name: &str,
-) -> anyhow::Result<u64> {
+fn from_stream(globals: &Globals, target: &OpenPlace, reader: impl Read, name: &str) -> anyhow::Result<u64> {
     let mut reader = UntilEnd::new(reader);
-    let (addr, size) = (target.addr, cluster.size());
-    let room = target.room.ok_or(Error::OutOfRange { addr, len: 0, size })?;
+    let (addr, room) = (target.addr(), target.len);
     let mut ahead = Vec::new();
     let look_ahead = reader.by_ref().take(LOOK_AHEAD.min(room + 1)).read_to_end(&mut ahead);
     look_ahead.map_err(|error| CliError::io(format!("read {name}"), &error))?;
     let first_len = ahead.len() as u64;
     if first_len > room {
-        return Err(CliError::too_long(name, addr, room).into());
+        return Err(CliError::too_long(name, target).into());
     }
     let mut whole = ahead.as_slice().chain(reader);
-    let written = copy_guarded(globals, cluster, &mut whole, addr, room, |_| ()).context(name.to_owned())?;
+    let written = copy_guarded(globals, target, &mut whole, room, |_| ()).context(name.to_owned())?;
     if written == room && !is_at_end(&mut whole) {
         let text = format!(
             "{name} is longer than the {room} bytes from address {addr}: only its first {written} were written"
@@ -139,17 +121,17 @@ fn from_stream(
 /// Writes up to `len` bytes. If a signal interrupts the write, the message contains the number of written bytes.
 fn copy_guarded(
     globals: &Globals,
-    cluster: &Cluster,
+    target: &OpenPlace,
     reader: impl Read,
-    addr: u64,
     len: u64,
     mut progress: impl FnMut(u64),
 ) -> anyhow::Result<u64> {
+    let addr = target.addr();
     // Relaxed: the counter orders no other memory.
     let written = Arc::new(AtomicU64::new(0));
     let interrupted_at = Arc::clone(&written);
     let _guard = InterruptGuard::new(globals, move || interrupted(addr, interrupted_at.load(Ordering::Relaxed)))?;
-    Ok(cluster.copy_from(reader, addr, len, |done| {
+    Ok(target.memory.copy_from(reader, target.offset, len, |done| {
         written.store(done, Ordering::Relaxed);
         progress(done);
     })?)

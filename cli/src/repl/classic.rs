@@ -1,13 +1,13 @@
 //! Short commands of the REPL that are not only another name of a long command.
 
-use mcomp_client::{Cluster, ServerStatus};
+use mcomp_client::{Cluster, Error, OpenPlace, ServerStatus};
 use mcomp_monitor::{NoStatus, PresentServers, ProcessStatus, UNREACHABLE};
 use serde_json::{Value, json};
 
 use crate::commands::{read, write};
 use crate::exit::{CliError, Exit};
 use crate::flags::value::AddressArg;
-use crate::flags::{Format, InputSource, ReadArgs};
+use crate::flags::{Format, InputSource};
 use crate::globals::Globals;
 use crate::output::{self, table};
 
@@ -22,50 +22,46 @@ pub(super) fn run(globals: &Globals, command: ReplCommand) -> anyhow::Result<Exi
         ReplCommand::Write { place, data } => write::store(globals, &place, InputSource::Bytes(data), None),
         ReplCommand::WriteFile { place, path, len } => write::store(globals, &place, InputSource::File(path), len),
         ReplCommand::Read { place, len } => {
-            let cluster = globals.cluster()?;
-            let addr = place.locate(&cluster, len)?;
-            read::show(globals, cluster, addr, len, Format::Text)
+            read::show(globals, place.open(&globals.cluster()?, Some(len))?, Format::Text)
         }
         ReplCommand::ReadFile { place, path, len } => {
-            let len = len.map_or_else(|| len_from(&globals.cluster()?, &place), Ok)?;
-            let name = path.display().to_string();
-            let exit = read::run(globals, &ReadArgs { addr: place, len: Some(len), output: Some(path), format: None })?;
-            globals.note_on_terminal(format_args!("read {len} bytes to {name}"));
+            let place = open_for_file(&globals.cluster()?, &place, len)?;
+            let len = place.len;
+            let exit = read::save(globals, place, Some(&path), None)?;
+            globals.note_on_terminal(format_args!("read {len} bytes to {}", path.display()));
             Ok(exit)
         }
-        ReplCommand::Dump { place } => {
-            let cluster = globals.cluster()?;
-            let (addr, len) = dump_range(&cluster, &place)?;
-            read::show(globals, cluster, addr, len, Format::Hex)
-        }
+        ReplCommand::Dump { place } => read::show(globals, open_for_dump(&globals.cluster()?, &place)?, Format::Hex),
         ReplCommand::Net => net(globals),
         other => unreachable!("the main loop handles {other:?}"),
     }
 }
 
-/// Number of bytes from a place to its end, or to the end of the allocation.
-fn len_from(cluster: &Cluster, place: &AddressArg) -> anyhow::Result<u64> {
-    let (addr, room) = place.span(cluster)?;
-    if let Some(room) = room {
-        return Ok(room);
-    }
-    let allocation = cluster.allocation_at(addr)?;
-    let text = || format!("nothing is allocated at address {addr}, so add the SIZE");
-    Ok(allocation.map(|allocation| allocation.addr + allocation.size - addr).ok_or_else(|| CliError::usage(text()))?)
+/// Opens `len` bytes of a place. Without `len`, an address ends with its allocation.
+fn open_for_file(cluster: &Cluster, place: &AddressArg, len: Option<u64>) -> anyhow::Result<OpenPlace> {
+    let (&AddressArg::Addr(addr), None) = (place, len) else { return Ok(place.open(cluster, len)?) };
+    let Some(allocation) = cluster.allocation_at(addr)? else {
+        return Err(CliError::usage(format!("nothing is allocated at address {addr}, so add the SIZE")).into());
+    };
+    let offset = addr - allocation.addr;
+    // An address in the padding of an allocation is behind its end.
+    let len = allocation.size.saturating_sub(offset);
+    Ok(OpenPlace { memory: cluster.open_allocation(&allocation)?, offset, len })
 }
 
-/// First address and length of a dump.
-fn dump_range(cluster: &Cluster, place: &AddressArg) -> anyhow::Result<(u64, u64)> {
-    let (addr, room) = place.span(cluster)?;
-    if let Some(room) = room {
-        return Ok((addr, room));
+/// Opens the bytes of a dump. An address stands for the whole allocation that contains it.
+fn open_for_dump(cluster: &Cluster, place: &AddressArg) -> Result<OpenPlace, Error> {
+    let AddressArg::Addr(addr) = *place else { return place.open(cluster, None) };
+    if addr >= cluster.size() {
+        // The read returns the error.
+        return place.open(cluster, Some(DUMP_LEN));
     }
-    // For an address outside the memory, the read returns the error.
-    let left = cluster.size().checked_sub(addr).filter(|left| *left > 0);
-    Ok(match (left, left.map(|_| cluster.allocation_at(addr)).transpose()?.flatten()) {
-        (_, Some(allocation)) => (allocation.addr, allocation.size),
-        (left, None) => (addr, DUMP_LEN.min(left.unwrap_or(DUMP_LEN))),
-    })
+    match cluster.allocation_at(addr)? {
+        Some(allocation) => {
+            Ok(OpenPlace { memory: cluster.open_allocation(&allocation)?, offset: 0, len: allocation.size })
+        }
+        None => place.open(cluster, Some(DUMP_LEN.min(cluster.size() - addr))),
+    }
 }
 
 /// One line of `d net`.

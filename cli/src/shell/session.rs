@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use mcomp_client::meta::AllocationSpec;
-use mcomp_client::{Cluster, Error, Lock, RenewedSession, Session, Status};
+use mcomp_client::meta::{AllocationSpec, Fence};
+use mcomp_client::{Cluster, Error, Lock, OpenPlace, RenewedSession, Session, Status};
 use mcomp_config::Config;
 use mcomp_monitor::ClusterStatus;
 use serde::Serialize;
@@ -19,7 +19,7 @@ use crate::exit::{CliError, Exit};
 use crate::globals::Globals;
 use crate::operations::{
     self, AllocationReply, ExchangeReply, FreeReply, ListReply, ReleaseReply, RenewReply, SnapshotReply, SpaceReply,
-    ValueReply,
+    ValueReply, WholeAllocation,
 };
 
 /// Maximum length of one read in bytes.
@@ -51,6 +51,8 @@ pub(super) enum ShellReply {
 pub(super) struct ShellState {
     config: Config,
     cluster: Cluster,
+    /// Fencing token of `--fence`, which `cluster` carries.
+    fence: Option<Fence>,
     /// Locks that the shell holds, by name. Declared before the session, so that they are released first.
     locks: BTreeMap<String, Lock>,
     /// Id of the session that has taken the locks.
@@ -63,7 +65,7 @@ impl ShellState {
     pub(super) fn open(globals: &Globals) -> anyhow::Result<ShellState> {
         let (config, cluster) = (globals.config()?, globals.cluster()?);
         let session = RenewedSession::new(cluster.clone());
-        Ok(ShellState { config, cluster, locks: BTreeMap::new(), holder: Uuid::nil(), session })
+        Ok(ShellState { config, cluster, fence: globals.fence, locks: BTreeMap::new(), holder: Uuid::nil(), session })
     }
 
     /// Runs one request. If it fails because the memory was restored, later requests use the restored memory.
@@ -92,12 +94,12 @@ impl ShellState {
                 ShellReply::Allocation(operations::alloc(&*self.session()?, spec)?)
             }
             ShellRequest::Free { addr } => {
-                let (addr, generation) = addr.allocation_start(&self.cluster)?;
-                ShellReply::Freed(operations::free(&*self.session()?, addr, generation)?)
+                let target = WholeAllocation::find(&self.cluster, &addr, self.fence)?;
+                ShellReply::Freed(operations::free(&*self.session()?, target, None)?)
             }
             ShellRequest::Realloc { addr, size } => {
-                let (addr, generation) = addr.allocation_start(&self.cluster)?;
-                ShellReply::Allocation(operations::realloc(&*self.session()?, addr, size, generation)?)
+                let target = WholeAllocation::find(&self.cluster, &addr, self.fence)?;
+                ShellReply::Allocation(operations::realloc(&*self.session()?, &target, size)?)
             }
             ShellRequest::Renew { lease, lease_ms } => {
                 ShellReply::Renewed(operations::renew(&*self.session()?, lease, lease_ms)?)
@@ -125,16 +127,16 @@ impl ShellState {
         let cluster = &self.cluster;
         Ok(match request {
             ShellRequest::Read { addr, len } => {
-                let (addr, len) = addr.range(cluster, len)?;
+                let OpenPlace { memory, offset, len } = addr.open(cluster, len)?;
                 if len > READ_LEN_MAX {
                     let text = format!("one read returns at most {READ_LEN_MAX} bytes, not {len}: split the request");
                     return Err(CliError::new(Exit::USAGE, "too_large", text).into());
                 }
-                ShellReply::Data { data: STANDARD.encode(cluster.read_vec(addr, len)?) }
+                ShellReply::Data { data: STANDARD.encode(memory.read_vec(offset, len)?) }
             }
             ShellRequest::Checksum { addr, len } => {
-                let (addr, len) = addr.range(cluster, len)?;
-                ShellReply::Checksum { crc32: cluster.checksum(addr, len)? }
+                let OpenPlace { memory, offset, len } = addr.open(cluster, len)?;
+                ShellReply::Checksum { crc32: memory.checksum(offset, len)? }
             }
             ShellRequest::Change { change, fence: None } => change_memory(cluster, change)?,
             ShellRequest::Change { change, fence: Some(fence) } => change_memory(&cluster.fenced(fence), change)?,
@@ -156,10 +158,17 @@ impl ShellState {
 
 fn change_memory(cluster: &Cluster, change: MemoryChange) -> anyhow::Result<ShellReply> {
     match change {
-        MemoryChange::Write { addr, data } => cluster.write_at(addr.locate(cluster, data.len() as u64)?, &data)?,
-        MemoryChange::Fill { addr, len, byte } => cluster.fill(addr.locate(cluster, len)?, len, byte)?,
+        MemoryChange::Write { addr, data } => {
+            let place = addr.open(cluster, Some(data.len() as u64))?;
+            place.memory.write_at(place.offset, &data)?;
+        }
+        MemoryChange::Fill { addr, len, byte } => {
+            let place = addr.open(cluster, Some(len))?;
+            place.memory.fill(place.offset, len, byte)?;
+        }
         MemoryChange::Copy { from, to, len } => {
-            cluster.copy(from.locate(cluster, len)?, to.locate(cluster, len)?, len)?
+            let (from, to) = from.open_with(&to, cluster, len)?;
+            from.memory.copy_into(from.offset, &to.memory, to.offset, len)?;
         }
         MemoryChange::Cas { addr, old, new } => {
             return Ok(ShellReply::Exchanged(operations::cas(cluster, &addr, old, new)?));

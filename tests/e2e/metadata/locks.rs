@@ -171,6 +171,9 @@ fn a_command_writes_with_the_fence_of_its_lock() {
     {
         shell.rejection("fenced", request.clone());
     }
+    let kept: u64 = kept.parse().expect("an address");
+    shell.rejection("fenced", json!({"op": "free", "addr": kept}));
+    shell.rejection("fenced", json!({"op": "realloc", "addr": kept, "size": 50}));
     let held = json_of(&cluster, 0, &["lease", "64", "1h"]);
     let show = json!({"id": held["lease"], "number": held["fence"]});
     shell.ok(json!({"op": "write", "addr": held["addr"], "text": "own", "fence": show}));

@@ -43,7 +43,7 @@ impl Gateway {
         Gateway { address: address.to_owned(), child }
     }
 
-    fn connection(&self) -> HttpConnection {
+    pub(crate) fn connection(&self) -> HttpConnection {
         HttpConnection::to(&self.address)
     }
 
@@ -93,7 +93,7 @@ impl Drop for Gateway {
 /// A response.
 #[derive(Debug)]
 pub(crate) struct HttpResponse {
-    status: u16,
+    pub(crate) status: u16,
     head: String,
     body: Vec<u8>,
 }
@@ -103,7 +103,7 @@ impl HttpResponse {
         serde_json::from_slice(&self.body).unwrap_or_else(|error| panic!("{error}: {self:?}"))
     }
 
-    fn field(&self, name: &str) -> Option<&str> {
+    pub(crate) fn field(&self, name: &str) -> Option<&str> {
         self.head.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(": "))
     }
 
@@ -120,7 +120,7 @@ impl HttpResponse {
 }
 
 /// A persistent connection.
-struct HttpConnection {
+pub(crate) struct HttpConnection {
     stream: BufReader<TcpStream>,
     address: String,
 }
@@ -144,12 +144,12 @@ impl HttpConnection {
         response.json()["tag"].as_u64().expect("a tag")
     }
 
-    fn send(&mut self, bytes: &[u8]) {
+    pub(crate) fn send(&mut self, bytes: &[u8]) {
         self.stream.get_mut().write_all(bytes).expect("it reads");
     }
 
     /// The next response.
-    fn read_response(&mut self, head_only: bool) -> HttpResponse {
+    pub(crate) fn read_response(&mut self, head_only: bool) -> HttpResponse {
         let mut head = String::new();
         while !head.ends_with("\r\n\r\n") {
             assert_ne!(self.stream.read_line(&mut head).expect("a reply"), 0, "it ends after {head:?}");

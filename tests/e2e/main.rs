@@ -113,6 +113,9 @@ mod contract;
 /// `mcomp shell`: every operation, and every kind of invalid line.
 mod shell;
 
+/// Commands, the shell and the gateway stay in the allocation of a name, however slow they are.
+mod slow_commands;
+
 /// `mcomp repl`, at a terminal and with a script.
 mod repl;
 

@@ -4,7 +4,8 @@
 //! Frames are forwarded, delayed or lost as a whole. A rule applies to all messages from one server to another, on any
 //! connection, including replies. So the network can fail in one direction only.
 //!
-//! Leaves out TLS, because encrypted frames cannot be separated, and clients, which connect to the servers directly.
+//! Leaves out TLS, because encrypted frames cannot be separated. Clients connect to the servers directly, unless a test
+//! gives them the ports of a server.
 
 use std::io::{Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
@@ -24,6 +25,8 @@ pub(crate) enum Rule {
     Hold,
     /// Those of this kind wait until the rule changes, and others arrive.
     HoldKind(Kind),
+    /// Data requests of a client wait until the rule changes, and other messages arrive.
+    HoldData,
     /// They are lost, and the connection stays open.
     Lose,
     /// Those about the metadata are lost, and others arrive.
@@ -60,7 +63,7 @@ struct NetworkState {
     rules: Vec<Vec<Rule>>,
     /// Both sockets of every connection, with the ids of the connecting server and of the other one.
     sockets: Vec<(usize, usize, TcpStream)>,
-    /// Number of messages that wait because of [`Rule::HoldKind`].
+    /// Number of messages that wait because of [`Rule::HoldKind`] or [`Rule::HoldData`].
     held: usize,
     stopped: bool,
 }
@@ -113,7 +116,7 @@ impl Network {
         }
     }
 
-    /// Number of messages that wait because of [`Rule::HoldKind`].
+    /// Number of messages that wait because of [`Rule::HoldKind`] or [`Rule::HoldData`].
     pub(crate) fn held(&self) -> usize {
         self.shared.lock().held
     }
@@ -234,8 +237,10 @@ impl NetworkShared {
 
     /// Waits while the rule holds the kind of this frame.
     fn hold_by_kind(&self, from: usize, to: usize, frame: &[u8]) {
-        let is_held = |state: &mut NetworkState| {
-            !state.stopped && matches!(state.rules[from][to], Rule::HoldKind(kind) if has_kind(frame, kind))
+        let is_held = |state: &mut NetworkState| match state.rules[from][to] {
+            _ if state.stopped => false,
+            Rule::HoldKind(kind) => has_kind(frame, kind),
+            rule => rule == Rule::HoldData && is_data_request(frame),
         };
         let mut state = self.lock();
         state.held += 1;
@@ -263,7 +268,7 @@ impl NetworkShared {
             }
             let left = match rule {
                 Rule::Pass | Rule::Refuse | Rule::Repeat | Rule::LoseMetadata | Rule::LoseBlocks => Duration::ZERO,
-                Rule::HoldKind(_) => Duration::ZERO,
+                Rule::HoldKind(_) | Rule::HoldData => Duration::ZERO,
                 Rule::Hold | Rule::Lose => Duration::MAX,
                 Rule::Delay(delay) => delay.saturating_sub(begun.elapsed()),
             };
@@ -282,6 +287,13 @@ impl NetworkShared {
 /// Whether these are messages between replicas, which may arrive twice. Other messages rely on TCP.
 fn is_replica_message(frames: &[u8]) -> bool {
     has_kind(frames, Kind::Replicas)
+}
+
+/// Whether the first frame is a request that reads or changes memory.
+fn is_data_request(frames: &[u8]) -> bool {
+    let header = frames.first_chunk::<HEADER_LEN>().and_then(|bytes| Header::parse(bytes).ok());
+    let request = header.filter(|header| header.flags & flags::REPLY == 0);
+    request.and_then(|header| Kind::from_wire(header.kind)).is_some_and(Kind::is_data)
 }
 
 /// Whether the first frame has this kind and no MAC.

@@ -1,11 +1,16 @@
 //! The pager of this machine: its settings, and its start by the first program that needs it.
 
+use std::fs::File;
 use std::io::{self, Read, Write};
+use std::net::Shutdown;
+use std::os::fd::OwnedFd;
+use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
-use std::process::{Command, Stdio};
+use std::process::{Child, Command};
 use std::sync::mpsc::{Receiver, channel};
 
-use mcomp_pager::{MachinePager, MapError, PagerSettings, detach_process, host_name};
+use mcomp_pager::{MachinePager, MapError, PagerSettings, host_name};
+use mcomp_process::{Descriptor, spawn_detached, thread};
 use mcomp_wire::{Space, control};
 use serde::{Deserialize, Serialize};
 
@@ -57,23 +62,49 @@ impl Options {
 
     /// Starts a pager. The receiver gets a sentence if it ends with an error, and is disconnected when it has ended.
     pub(crate) fn start_pager(&self) -> Result<Receiver<String>, MapError> {
-        let program = &self.pager_program;
-        let failed = |error: io::Error| MapError::PagerStart(format!("{}: {error}", program.display()));
-        let mut command = Command::new(program);
-        command.args(["pager", "--on-demand"]).stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped());
-        let mut child = detach_process(&mut command).spawn().map_err(failed)?;
+        let failed = |error: io::Error| MapError::PagerStart(format!("{}: {error}", self.pager_program.display()));
+        let (child, socket) = self.spawn_pager().map_err(failed)?;
         let (options, (sender, receiver)) = (control::encode(&self.for_pager()), channel());
         let reap = move || {
-            // A pager that does not read its options ends with an error, which says more than this one.
-            let _ = child.stdin.take().expect("a pipe").write_all(&options);
-            if let Some(output) = child.wait_with_output().ok().filter(|output| !output.status.success()) {
-                let text = String::from_utf8_lossy(&output.stderr);
+            // A pager that does not read its options ends with an error, which says more than these.
+            let _ = (&*socket).write_all(&options);
+            let _ = socket.shutdown(Shutdown::Write);
+            if let Some(failure) = await_failure(child, &socket) {
                 // The caller has left if the pager has worked for it.
-                let _ = sender.send(format!("{}: {}", output.status, text.lines().last().unwrap_or_default()));
+                let _ = sender.send(failure);
             }
         };
-        mcomp_process::thread::spawn(c"mcomp-pager", reap).map_err(failed)?;
+        thread::spawn(c"mcomp-pager", reap).map_err(failed)?;
         Ok(receiver)
+    }
+
+    /// Returns the process, and a socket that leads to its stdin and stderr.
+    fn spawn_pager(&self) -> io::Result<(Child, Descriptor<UnixStream>)> {
+        let (near, far) = UnixStream::pair()?;
+        let (near, far) = (Descriptor::from(near), OwnedFd::from(far));
+        let mut command = Command::new(&self.pager_program);
+        command.args(["pager", "--on-demand"]);
+        command.stdin(far.try_clone()?).stderr(far);
+        // `Stdio::null` would leave the pager without stdout if the program has none.
+        command.stdout(File::options().write(true).open("/dev/null")?);
+        Ok((spawn_detached(command)?, near))
+    }
+}
+
+/// Waits for the end of a pager, and returns the reason if it has failed.
+fn await_failure(mut pager: Child, stderr: &Descriptor<UnixStream>) -> Option<String> {
+    let (mut output, mut part) = (Vec::new(), [0; 4096]);
+    // Each read checks the descriptor, because the program may close it meanwhile.
+    while let Ok(len @ 1..) = (&**stderr).read(&mut part) {
+        output.extend_from_slice(&part[..len]);
+    }
+    let output = String::from_utf8_lossy(&output);
+    let last_line = output.lines().last();
+    match pager.wait() {
+        Ok(status) if status.success() => None,
+        Ok(status) => Some(format!("{status}: {}", last_line.unwrap_or_default())),
+        // The program ignores SIGCHLD, or has reaped the process.
+        Err(_) => last_line.map(str::to_owned),
     }
 }
 

@@ -56,7 +56,7 @@ pub(crate) enum LocalRead {
 impl LocalSegment {
     /// Attaches the offered segment, if this process may read it and it is the one that the server uses.
     pub(crate) fn attach(offer: SegmentOffer, cluster: &str, server: u32, space: Space) -> Option<LocalSegment> {
-        let reader = SegmentReader::open(cluster, server).ok()?;
+        let reader = SegmentReader::open(cluster, server).ok()?.without_file();
         let is_served = Uuid::from_bytes(reader.segment_id()) == offer.segment_id;
         // Servers may have been added since mcomp.cfg was written.
         if !is_served || reader.k_bytes() != space.k() || reader.n() < space.n() {

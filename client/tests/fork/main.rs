@@ -2,10 +2,12 @@
 //!
 //! This is a binary of its own, because a forked process keeps copies of all sockets that other tests close.
 #![expect(unsafe_code)]
-// UNSAFETY: `fork` has no safe form.
+// UNSAFETY: `fork` has no safe form, and neither has the closing of descriptors that others own.
 
 /// Forked processes, and what they report.
 mod child;
+/// Children that close the descriptors of the library.
+mod daemon;
 /// Forks in the middle of another thread's calls.
 mod pause;
 #[path = "../real.rs"]

@@ -95,8 +95,6 @@ pub struct Connection {
     spin: Duration,
     next_id: u64,
     cancellation: Cancellation,
-    /// Process that opened the connection. A process that was forked from it only has a copy.
-    process: u32,
 }
 
 impl Connection {
@@ -137,7 +135,6 @@ impl Connection {
             spin: Duration::ZERO,
             next_id: 0,
             cancellation: cancellation.clone(),
-            process: std::process::id(),
         };
         connection.set_request_timeout(timeouts.connect)?;
         let mut welcome = connection.shake_hands(hello, credentials.keyring)?;
@@ -520,18 +517,10 @@ impl Connection {
 
     /// Sends BYE, so that the server can delete the session, and closes the connection.
     pub fn close(mut self) {
-        if self.is_copy() {
-            return;
-        }
         let header = self.header(Kind::Bye, 0).for_body(&[], self.encoder.checksum);
         // BYE is optional: without it, the server deletes the session a little later.
         let _ = self.set_request_timeout(Duration::from_millis(10));
         let _ = self.send(header, &[]);
-    }
-
-    /// Whether another process opened the connection and still uses it.
-    fn is_copy(&self) -> bool {
-        self.process != std::process::id()
     }
 
     /// Whether the thread may go on waiting after an error of the socket.
@@ -544,12 +533,10 @@ impl Connection {
 }
 
 impl Drop for Connection {
-    /// This shuts the socket down even if there are other handles, so the peer does not wait for them. After a fork, the
-    /// new process only closes its copy.
+    /// This shuts the socket down even if there are other handles, so the peer does not wait for them. The child of a
+    /// fork cannot use the socket, so it only closes its copy.
     fn drop(&mut self) {
-        if !self.is_copy() {
-            self.stream.shutdown();
-        }
+        self.stream.shutdown();
     }
 }
 

@@ -2,15 +2,15 @@
 
 use std::io;
 use std::net::{SocketAddr, TcpStream, ToSocketAddrs};
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 use std::sync::mpsc::{RecvTimeoutError, channel};
 use std::time::{Duration, Instant};
 
-use mcomp_process::thread;
+use mcomp_process::{Descriptor, thread};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
-use socket2::{Domain, SockAddr, Socket, Type};
+use socket2::{Domain, SockAddr, SockRef, Socket, Type};
 
 use crate::Cancellation;
 use crate::cancel::is_timeout;
@@ -43,7 +43,11 @@ pub fn resolve(address: &str, deadline: Instant, cancellation: &Cancellation) ->
 }
 
 /// Connects to one of the addresses of a name. All are tried, each a little after the one before it.
-pub(crate) fn tcp(addresses: Vec<SocketAddr>, deadline: Instant, cancellation: &Cancellation) -> io::Result<TcpStream> {
+pub(crate) fn tcp(
+    addresses: Vec<SocketAddr>,
+    deadline: Instant,
+    cancellation: &Cancellation,
+) -> io::Result<Descriptor<TcpStream>> {
     let mut addresses = addresses.into_iter();
     let mut last = io::Error::new(io::ErrorKind::NotFound, "the name has no address");
     let (mut pending, mut next_at) = (Vec::new(), Instant::now());
@@ -72,17 +76,17 @@ pub(crate) fn tcp(addresses: Vec<SocketAddr>, deadline: Instant, cancellation: &
 }
 
 /// Begins to connect. The socket is writable when the result is known.
-fn begin(address: &SocketAddr) -> io::Result<Socket> {
-    let socket = Socket::new(Domain::for_address(*address), Type::STREAM, None)?;
+fn begin(address: &SocketAddr) -> io::Result<Descriptor<TcpStream>> {
+    let socket = open::<TcpStream>(Domain::for_address(*address))?;
     socket.set_nonblocking(true)?;
-    match socket.connect(&SockAddr::from(*address)) {
+    match SockRef::from(&socket).connect(&SockAddr::from(*address)) {
         Err(error) if error.raw_os_error() != Some(Errno::INPROGRESS.raw_os_error()) => Err(error),
         _ => Ok(socket),
     }
 }
 
 /// Index of a socket whose result is known. Waits for it at most for `time`.
-fn first_ready(sockets: &[Socket], time: Duration) -> Option<usize> {
+fn first_ready(sockets: &[Descriptor<TcpStream>], time: Duration) -> Option<usize> {
     let mut events: Vec<_> = sockets.iter().map(|socket| PollFd::new(socket, PollFlags::OUT)).collect();
     let time = Timespec { tv_sec: time.as_secs().cast_signed(), tv_nsec: time.subsec_nanos().into() };
     // After an error, such as an interruption, the caller tries again.
@@ -90,12 +94,11 @@ fn first_ready(sockets: &[Socket], time: Duration) -> Option<usize> {
     events.iter().position(|event| !event.revents().is_empty())
 }
 
-fn finish(socket: Socket) -> io::Result<TcpStream> {
+fn finish(socket: Descriptor<TcpStream>) -> io::Result<Descriptor<TcpStream>> {
     if let Some(error) = socket.take_error()? {
         return Err(error);
     }
     socket.set_nonblocking(false)?;
-    let socket = TcpStream::from(socket);
     // On loopback, a socket without a listener can connect to itself: the kernel may choose the destination port as its
     // local one.
     if socket.local_addr()? == socket.peer_addr()? {
@@ -106,19 +109,26 @@ fn finish(socket: Socket) -> io::Result<TcpStream> {
 }
 
 /// Connects to a name in the abstract namespace.
-pub(crate) fn unix(name: &str, deadline: Instant, cancellation: &Cancellation) -> io::Result<UnixStream> {
-    let socket = Socket::new(Domain::UNIX, Type::STREAM, None)?;
+pub(crate) fn unix(name: &str, deadline: Instant, cancellation: &Cancellation) -> io::Result<Descriptor<UnixStream>> {
+    let socket = open::<UnixStream>(Domain::UNIX)?;
     let address = SockAddr::unix(format!("\0{name}"))?;
     // `connect` waits for space in the listener's queue, which a frozen process never makes. The write timeout limits
     // this wait: see unix(7), and SO_SNDTIMEO in socket(7).
     let connected = cancellation.wait(deadline, |time| {
-        let connected =
-            socket.set_write_timeout(Some(time.max(Duration::from_millis(1)))).and_then(|()| socket.connect(&address));
-        Some(connected).filter(|connected| !connected.as_ref().is_err_and(is_timeout))
+        let limited = socket.set_write_timeout(Some(time.max(Duration::from_millis(1))));
+        match limited.and_then(|()| SockRef::from(&socket).connect(&address)) {
+            Err(error) if is_timeout(&error) || error.kind() == io::ErrorKind::Interrupted => None,
+            connected => Some(connected),
+        }
     })?;
     connected.unwrap_or_else(|| Err(io::ErrorKind::WouldBlock.into()))?;
     socket.set_write_timeout(None)?;
-    Ok(OwnedFd::from(socket).into())
+    Ok(socket)
+}
+
+fn open<T: AsFd + From<OwnedFd>>(domain: Domain) -> io::Result<Descriptor<T>> {
+    let socket = OwnedFd::from(Socket::new(domain, Type::STREAM, None)?);
+    Ok(T::from(socket).into())
 }
 
 #[cfg(test)]
@@ -127,7 +137,7 @@ mod tests {
 
     use super::*;
 
-    fn connect(address: &str, timeout: Duration) -> io::Result<TcpStream> {
+    fn connect(address: &str, timeout: Duration) -> io::Result<Descriptor<TcpStream>> {
         let (deadline, cancellation) = (Instant::now() + timeout, Cancellation::default());
         tcp(resolve(address, deadline, &cancellation)?, deadline, &cancellation)
     }

@@ -10,7 +10,7 @@
 
 use std::io;
 use std::net::SocketAddr;
-use std::sync::OnceLock;
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use mcomp_wire::control::Hello;
@@ -116,7 +116,7 @@ impl<'a> Dialer<'a> {
 
     fn open_unix(&self, address: &PeerAddress, deadline: Instant) -> Result<Connection, ConnectError> {
         let name = unix_name(&self.hello.cluster, self.hello.server, &address.text);
-        let stream = dial::unix(&name, deadline, &self.cancellation).map(Stream::from);
+        let stream = dial::unix(&name, deadline, &self.cancellation).map(Arc::new).map(Stream::Unix);
         self.shake_hands(stream, &Endpoint::Unix(name), &self.hello, deadline)
     }
 
@@ -127,7 +127,7 @@ impl<'a> Dialer<'a> {
         deadline: Instant,
     ) -> Result<Connection, ConnectError> {
         let features = self.network_features.filter(|_| !address.is_loopback()).unwrap_or(self.hello.features);
-        let stream = dial::tcp(found, deadline, &self.cancellation).map(Stream::from);
+        let stream = dial::tcp(found, deadline, &self.cancellation).map(Arc::new).map(Stream::Tcp);
         self.shake_hands(stream, &address.tcp(), &Hello { features, ..self.hello.clone() }, deadline)
     }
 

@@ -49,6 +49,7 @@ pub use dialer::{Dialer, PeerAddress, Sockets};
 pub use frame::{FillResult, FrameEncoder, ReceiveBuffer, ReceivedFrame, begin_frame, error_frame, finish_frame};
 pub use listener::{ListenError, ListenScope, Listener, listen_advice};
 pub use local::{is_local, is_loopback, is_open_to_others, unix_name};
+pub use no_signal::receive_error;
 pub use origin::PeerOrigin;
 pub use peer::{PeerProcess, own_user};
 pub use rejections::{Rejection, RejectionCause, RejectionCounters};

@@ -122,7 +122,9 @@ impl Listener {
     pub fn accept(&self) -> io::Result<Stream> {
         match self {
             Listener::Tcp(socket) => accept_tcp(socket).map(Stream::from),
-            Listener::Tls(socket, tls) => tls.accept(Arc::new(accept_tcp(socket)?)).map(Box::new).map(Stream::Tls),
+            Listener::Tls(socket, tls) => {
+                tls.accept(Arc::new(accept_tcp(socket)?.into())).map(Box::new).map(Stream::Tls)
+            }
             Listener::Unix(socket) => socket.accept().map(|(stream, _)| stream.into()),
         }
     }

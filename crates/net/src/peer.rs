@@ -123,7 +123,7 @@ mod tests {
     #[test]
     fn a_socket_pair_has_this_process_at_both_ends() {
         let (near, _far) = UnixStream::pair().unwrap();
-        let peer = PeerProcess::of(&Stream::Unix(near.into())).unwrap();
+        let peer = PeerProcess::of(&Stream::from(near)).unwrap();
         assert_eq!(peer, PeerProcess { pid: std::process::id(), user: own_user() });
         assert!(peer.is_own_user());
         assert!(!PeerProcess { user: own_user() + 1, ..peer }.is_own_user());
@@ -188,6 +188,6 @@ mod tests {
     fn tcp_reports_no_peer_process() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let stream = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
-        assert_eq!(PeerProcess::of(&Stream::Tcp(stream.into())).unwrap_err().kind(), io::ErrorKind::Unsupported);
+        assert_eq!(PeerProcess::of(&Stream::from(stream)).unwrap_err().kind(), io::ErrorKind::Unsupported);
     }
 }

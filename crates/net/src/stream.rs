@@ -9,15 +9,16 @@ use std::os::unix::net::UnixStream;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use mcomp_process::Descriptor;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use rustix::io::{Errno, readv};
+use rustix::io::Errno;
 use rustix::net::{
     RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer, SendAncillaryMessage, SendFlags, recv,
     recvmsg, send, sendmsg,
 };
 use socket2::SockRef;
 
-use crate::no_signal::{MAX_PARTS, NoSignal};
+use crate::no_signal::{MAX_PARTS, NoSignal, receive_error};
 use crate::tls::{Tls, TlsStream};
 use crate::{CallError, Cancellation, dial};
 
@@ -46,22 +47,22 @@ const LINGER: Duration = Duration::from_millis(200);
 #[derive(Debug)]
 pub enum Stream {
     /// TCP, with TCP_NODELAY.
-    Tcp(Arc<TcpStream>),
+    Tcp(Arc<Descriptor<TcpStream>>),
     /// Unix socket.
-    Unix(Arc<UnixStream>),
+    Unix(Arc<Descriptor<UnixStream>>),
     /// TCP with TLS.
     Tls(Box<TlsStream>),
 }
 
 impl From<TcpStream> for Stream {
     fn from(socket: TcpStream) -> Stream {
-        Stream::Tcp(Arc::new(socket))
+        Stream::Tcp(Arc::new(socket.into()))
     }
 }
 
 impl From<UnixStream> for Stream {
     fn from(socket: UnixStream) -> Stream {
-        Stream::Unix(Arc::new(socket))
+        Stream::Unix(Arc::new(socket.into()))
     }
 }
 
@@ -97,9 +98,9 @@ impl Stream {
         match endpoint {
             Endpoint::Tcp(address) => {
                 let found = dial::resolve(address, deadline, &never)?;
-                dial::tcp(found, deadline, &never).map(Stream::from)
+                dial::tcp(found, deadline, &never).map(Arc::new).map(Stream::Tcp)
             }
-            Endpoint::Unix(name) => dial::unix(name, deadline, &never).map(Stream::from),
+            Endpoint::Unix(name) => dial::unix(name, deadline, &never).map(Arc::new).map(Stream::Unix),
         }
     }
 
@@ -180,8 +181,8 @@ impl Stream {
     /// Receives and discards bytes. Do not read frames after this.
     pub fn discard(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         match self {
-            Stream::Tcp(socket) => (&**socket).read(buffer),
-            Stream::Unix(socket) => (&**socket).read(buffer),
+            Stream::Tcp(socket) => NoSignal(socket).read(buffer),
+            Stream::Unix(socket) => NoSignal(socket).read(buffer),
             Stream::Tls(tls) => tls.discard(buffer),
         }
     }
@@ -246,7 +247,7 @@ impl Stream {
         let mut events = [on!(self, socket => PollFd::new(socket, flags))];
         // This does not block, so it is never interrupted. An error says nothing about the peer.
         poll(&mut events, Some(&Timespec::default())).is_ok()
-            && events[0].revents().intersects(flags | PollFlags::HUP | PollFlags::ERR)
+            && events[0].revents().intersects(flags | PollFlags::HUP | PollFlags::ERR | PollFlags::NVAL)
     }
 
     /// Whether the peer runs on this machine: over a Unix socket or a loopback address.
@@ -297,7 +298,8 @@ impl Stream {
         let Stream::Unix(socket) = self else { return Err(io::ErrorKind::Unsupported.into()) };
         let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
         let mut with = RecvAncillaryBuffer::new(&mut space);
-        let received = recvmsg(socket, &mut [IoSliceMut::new(buffer)], &mut with, RecvFlags::CMSG_CLOEXEC)?;
+        let received = recvmsg(socket, &mut [IoSliceMut::new(buffer)], &mut with, RecvFlags::CMSG_CLOEXEC);
+        let received = received.map_err(|errno| receive_error(socket, errno))?;
         for message in with.drain() {
             if let RecvAncillaryMessage::ScmRights(files) = message {
                 files.for_each(|received| *file = Some(received));
@@ -342,24 +344,21 @@ impl AsFd for Stream {
     }
 }
 
-/// These system calls bypass the standard library. It calls the C library, which checks for thread cancellation before
-/// and after each of them. That takes longer than everything else on the way into the kernel.
 impl Read for Stream {
     #[inline]
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let received = match self {
-            Stream::Tcp(socket) => recv(socket, buffer, RecvFlags::empty()),
-            Stream::Unix(socket) => recv(socket, buffer, RecvFlags::empty()),
-            Stream::Tls(tls) => return tls.read(buffer),
-        };
-        Ok(received?.0)
+        match self {
+            Stream::Tcp(socket) => NoSignal(socket).read(buffer),
+            Stream::Unix(socket) => NoSignal(socket).read(buffer),
+            Stream::Tls(tls) => tls.read(buffer),
+        }
     }
 
     #[inline]
     fn read_vectored(&mut self, buffers: &mut [IoSliceMut<'_>]) -> io::Result<usize> {
         match self {
-            Stream::Tcp(socket) => Ok(readv(socket, buffers)?),
-            Stream::Unix(socket) => Ok(readv(socket, buffers)?),
+            Stream::Tcp(socket) => NoSignal(socket).read_vectored(buffers),
+            Stream::Unix(socket) => NoSignal(socket).read_vectored(buffers),
             Stream::Tls(tls) => tls.read_vectored(buffers),
         }
     }

@@ -7,6 +7,7 @@ use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use mcomp_process::Descriptor;
 use mcomp_shm::DataFile;
 use mcomp_wire::mapping::{Claim, Grade};
 
@@ -17,7 +18,7 @@ use crate::message::{self, CacheId, Demand, Notice};
 const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Bytes of one server that a mapping contains.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Source {
     /// The file that the program maps.
     pub backing: Backing,
@@ -42,13 +43,13 @@ pub enum Backing {
 }
 
 impl Backing {
-    pub(crate) fn connect(&self) -> Result<UnixStream, MapError> {
+    pub(crate) fn connect(&self) -> Result<Descriptor<UnixStream>, MapError> {
         let (address, user) = match self {
             Backing::Segment { segment_id, owner, .. } => (message::server_address(*segment_id), *owner),
             Backing::Cache(pager, _) => (message::pager_address(pager), mcomp_net::own_user()),
         };
         let address = address.map_err(MapError::NoPager)?;
-        let stream = UnixStream::connect_addr(&address).map_err(MapError::NoPager)?;
+        let stream = Descriptor::from(UnixStream::connect_addr(&address).map_err(MapError::NoPager)?);
         if message::peer_user(&stream) != Some(user) {
             return Err(MapError::Rejected(format!("a process of another user has the socket {address:?}: end it")));
         }
@@ -68,14 +69,14 @@ impl Backing {
         stream: &UnixStream,
         claim: &Claim,
         grade: Grade,
-    ) -> Result<(DataFile, Option<OwnedFd>), MapError> {
+    ) -> Result<(DataFile, Option<Descriptor<OwnedFd>>), MapError> {
         let (demand, count) = match self {
             Backing::Segment { .. } => (Demand::Segment(claim.blocks(), grade), 1),
             Backing::Cache(_, id) => (Demand::Cache(*id), 2),
         };
         match reply(stream, demand.send(stream))? {
             (Notice::File { offset, number }, mut files) if files.len() == count => {
-                Ok((DataFile { file: files.remove(0).into(), offset, number }, files.pop()))
+                Ok((DataFile { file: files.remove(0).into(), offset, number }, files.pop().map(Descriptor::from)))
             }
             // The kernel drops descriptors for which the process has no room.
             _ => Err(MapError::io("receive the memory")(io::Error::from_raw_os_error(libc::EMFILE))),

@@ -46,8 +46,7 @@
 //! Leaves out: replicated blocks.
 #![expect(unsafe_code)]
 // UNSAFETY: a mapping of shared memory is raw memory by nature, and neither rustix nor nix has the ioctls of userfaultfd. The
-// unsafe code is in `userfault` (ioctls), `mapping`, `part` and `reservation` (mmap), `view` (access to the mapped bytes) and `machine` (steps
-// between fork and exec).
+// unsafe code is in `userfault` (ioctls), `mapping`, `part` and `reservation` (mmap), and `view` (access to the mapped bytes).
 
 mod backing;
 mod busy;
@@ -73,11 +72,12 @@ mod view;
 pub use backing::{Backing, Source};
 pub use directory::{LinkError, NotReturned, PagerLink, Pin};
 pub use error::MapError;
-pub use machine::{MachinePager, detach_process};
+pub use machine::MachinePager;
 pub use mapping::MappedMemory;
 pub use message::CacheId;
 pub use pager::{NotRevoked, Pager, host_name};
 pub use pinned::PinnedPages;
+pub use reservation::mapped_address;
 pub use uplink::{Connector, PagerSettings};
 pub use userfault::available_grade;
 pub use view::{Element, View};

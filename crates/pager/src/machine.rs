@@ -4,8 +4,6 @@ use std::collections::HashMap;
 use std::io;
 use std::os::fd::AsFd;
 use std::os::unix::net::{UnixListener, UnixStream};
-use std::os::unix::process::CommandExt;
-use std::process::Command;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Weak};
 use std::thread::{Builder, Scope};
@@ -143,19 +141,4 @@ impl MachinePager {
         *slot = Arc::downgrade(&entrance);
         Ok(entrance)
     }
-}
-
-/// Lets the process of a pager outlive the program that starts it. It gets a session of its own, so Ctrl-C does not
-/// reach it. It inherits no further descriptors, because it would keep the pipes and locks of the program open.
-pub fn detach_process(command: &mut Command) -> &mut Command {
-    let detach = || {
-        rustix::process::setsid()?;
-        // SAFETY: close_range(2) takes only numbers, and with this flag it closes nothing before the exec.
-        match unsafe { libc::syscall(libc::SYS_close_range, 3, u32::MAX, libc::CLOSE_RANGE_CLOEXEC) } {
-            0 => Ok(()),
-            _ => Err(io::Error::last_os_error()),
-        }
-    };
-    // SAFETY: the closure makes two system calls. It neither allocates nor takes a lock.
-    unsafe { command.pre_exec(detach) }
 }

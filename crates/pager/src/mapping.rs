@@ -1,7 +1,6 @@
 //! A mapping of the cluster's memory in this program.
 
 use std::io;
-use std::ptr;
 use std::sync::atomic::{Ordering, fence};
 
 use mcomp_net::Cancellation;
@@ -77,7 +76,7 @@ impl MappedMemory {
         let mut mapping = MappedMemory { parts: Vec::new(), pages, skip, len, grade: Grade::Full, cancellation };
         for source @ Source { claim, .. } in sources {
             // SAFETY: the space was reserved above, and each part has pages of its own.
-            let (part, grade) = unsafe { Part::attach(source, ptr::with_exposed_provenance_mut(at))? };
+            let (part, grade) = unsafe { Part::attach(source, at)? };
             mapping.parts.push(part);
             if grade != Grade::Full {
                 mapping.grade = grade;
@@ -91,6 +90,13 @@ impl MappedMemory {
     #[must_use]
     pub fn with_cancellation(mut self, cancellation: Cancellation) -> MappedMemory {
         self.cancellation = cancellation;
+        self
+    }
+
+    /// Notes the address of the first byte in the cluster, for [`mapped_address`](crate::mapped_address).
+    #[must_use]
+    pub fn with_address(self, addr: u64) -> MappedMemory {
+        self.pages.set_address(addr - self.skip as u64);
         self
     }
 

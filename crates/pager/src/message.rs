@@ -12,6 +12,7 @@ use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::{SocketAddr, UnixStream};
 use std::time::Duration;
 
+use mcomp_net::receive_error;
 use mcomp_wire::mapping::{Grade, MappingInfo};
 use mcomp_wire::{BLOCK_SIZE, control};
 use nix::sys::socket::getsockopt;
@@ -145,8 +146,13 @@ pub(crate) fn receive<T: DeserializeOwned>(mut stream: &UnixStream) -> io::Resul
     let mut len = [0; 2];
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(FILES_MAX))];
     let mut with = RecvAncillaryBuffer::new(&mut space);
-    let first =
-        retry_on_intr(|| recvmsg(stream, &mut [IoSliceMut::new(&mut len)], &mut with, RecvFlags::CMSG_CLOEXEC))?;
+    let first = loop {
+        let received = recvmsg(stream, &mut [IoSliceMut::new(&mut len)], &mut with, RecvFlags::CMSG_CLOEXEC);
+        match received.map_err(|errno| receive_error(stream, errno)) {
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+            received => break received?,
+        }
+    };
     let files = with.drain().filter_map(|message| match message {
         RecvAncillaryMessage::ScmRights(files) => Some(files),
         _ => None,

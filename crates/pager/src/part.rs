@@ -6,6 +6,8 @@
 //! A thread stays connected to the pager, and makes the memory inaccessible when the mapping is revoked. In place, it
 //! registers the mapping again with the next server. With a cache, it also watches the lease: a pager that is stopped or
 //! killed cannot take its pages back.
+//!
+//! All descriptors are in a [`DescriptorTable`], so the mapping continues when the child of a fork closes its descriptors.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -20,6 +22,7 @@ use std::time::{Duration, Instant};
 
 use mcomp_net::{Cancellation, Cancelled};
 use mcomp_process::thread::{self, Thread};
+use mcomp_process::{Descriptor, DescriptorTable, copy_stderr};
 use mcomp_shm::DataFile;
 use mcomp_wire::BLOCK_SIZE;
 use mcomp_wire::mapping::{Grade, MappingInfo};
@@ -43,6 +46,7 @@ const WAIT_STEP: Duration = Duration::from_secs(1);
 pub(crate) struct Part {
     shared: Arc<PartShared>,
     thread: Option<Thread>,
+    table: DescriptorTable,
 }
 
 /// State that the thread shares with the part.
@@ -55,8 +59,6 @@ struct PartShared {
     backing: Backing,
     /// Inode of the mapped file.
     inode: u64,
-    /// Set for a cache: a timer that expires shortly before the lease of the pager.
-    lease: Option<OwnedFd>,
     /// Taken alone, and never held during IO. It is no lock of `parking_lot`, whose table of waiting threads may stay
     /// locked in the child of a fork.
     state: Mutex<PartState>,
@@ -67,7 +69,7 @@ struct PartShared {
 #[derive(Debug)]
 struct PartState {
     is_ending: bool,
-    stream: Arc<UnixStream>,
+    stream: Arc<Descriptor<UnixStream>>,
     /// Reason why the memory is inaccessible.
     revoked: Option<String>,
     syncs_begun: u64,
@@ -82,7 +84,21 @@ impl Part {
     ///
     /// # Safety
     /// The pages from `at` on belong to the caller, and are not in use.
-    pub(crate) unsafe fn attach(Source { backing, claim }: &Source, at: *mut u8) -> Result<(Part, Grade), MapError> {
+    pub(crate) unsafe fn attach(source: &Source, at: usize) -> Result<(Part, Grade), MapError> {
+        let table = DescriptorTable::new().map_err(MapError::io("start a thread"))?;
+        let source = source.clone();
+        // SAFETY: the caller upholds the same contract, and waits here.
+        let (shared, thread) = table.run(move || unsafe { Part::map(&source, at) })?;
+        let grade = shared.registration.info.grade;
+        Ok((Part { shared, thread: Some(thread), table }, grade))
+    }
+
+    /// Maps and registers the blocks, and starts the thread.
+    ///
+    /// # Safety
+    /// As for [`Part::attach`].
+    unsafe fn map(Source { backing, claim }: &Source, at: usize) -> Result<(Arc<PartShared>, Thread), MapError> {
+        let at = ptr::with_exposed_provenance_mut::<u8>(at);
         let (userfault, grade) = match (Userfault::create(), backing) {
             (Err(error), Backing::Segment { .. }) if error.is_no_userfault() => (None, Grade::Plain),
             (created, _) => created.map(|(userfault, grade)| (Some(userfault), grade))?,
@@ -114,29 +130,26 @@ impl Part {
             pins: BTreeMap::new(),
         };
         let (registration, state, changed) = (Registration { number, base, info }, Mutex::new(state), Condvar::new());
-        let shared = Arc::new(PartShared {
-            userfault,
-            registration,
-            len,
-            backing: backing.clone(),
-            inode,
-            lease,
-            state,
-            changed,
-        });
+        let shared =
+            Arc::new(PartShared { userfault, registration, len, backing: backing.clone(), inode, state, changed });
         shared.register(&stream)?;
         // SAFETY: as for `madvise`. The pager knows the mapping, so from now on each first access is reported to it.
         unsafe { mm::mprotect(at.cast(), len as usize, MprotectFlags::READ | MprotectFlags::WRITE) }
             .map_err(|e| MapError::io("allow access to mapped memory")(e.into()))?;
         let of_thread = Arc::clone(&shared);
-        let thread = thread::spawn(c"mcomp-map", move || of_thread.run(stream));
+        let thread = thread::spawn(c"mcomp-map", move || of_thread.run(stream, lease));
         let thread = thread.map_err(MapError::io("start a thread"))?;
-        Ok((Part { shared, thread: Some(thread) }, grade))
+        Ok((shared, thread))
+    }
+
+    /// Sends a message on a connection of this part.
+    fn send(&self, demand: Demand, stream: Arc<Descriptor<UnixStream>>) -> io::Result<()> {
+        self.table.run(move || demand.send(&stream))
     }
 
     /// Asks the pager to send all earlier stores to the server. Returns the number for [`Part::await_sync`].
     pub(crate) fn begin_sync(&self) -> u64 {
-        if self.shared.lease.is_none() {
+        if !self.shared.is_cached() {
             return 0;
         }
         let mut state = self.shared.lock();
@@ -144,7 +157,7 @@ impl Part {
         let (number, stream) = (state.syncs_begun, Arc::clone(&state.stream));
         drop(state);
         // After an error the connection has ended, and the thread revokes the mapping.
-        let _ = Demand::Sync.send(&stream);
+        let _ = self.send(Demand::Sync, stream);
         number
     }
 
@@ -177,7 +190,7 @@ impl Part {
         let (number, stream) = (state.last_pin, Arc::clone(&state.stream));
         state.pins.insert(number, None);
         drop(state);
-        if Demand::Pin(number, blocks).send(&stream).is_err() {
+        if self.send(Demand::Pin(number, blocks), stream).is_err() {
             return (number, PinReply::Rejected);
         }
         let deadline = Instant::now() + timeout;
@@ -192,7 +205,7 @@ impl Part {
         let mut state = self.shared.lock();
         let (is_known, stream) = (state.pins.remove(&number).is_some(), Arc::clone(&state.stream));
         drop(state);
-        is_known && Demand::Unpin(number).send(&stream).is_ok()
+        is_known && self.send(Demand::Unpin(number), stream).is_ok()
     }
 
     /// Whether a pager takes pages from this part.
@@ -208,7 +221,8 @@ impl Part {
 
 impl Drop for Part {
     fn drop(&mut self) {
-        self.shared.end(|state| state.is_ending = true);
+        let shared = Arc::clone(&self.shared);
+        self.table.run(move || shared.end(|state| state.is_ending = true));
         if let Some(thread) = self.thread.take() {
             // A thread that panicked has printed the reason.
             thread.join();
@@ -217,6 +231,10 @@ impl Drop for Part {
 }
 
 impl PartShared {
+    fn is_cached(&self) -> bool {
+        matches!(self.backing, Backing::Cache(..))
+    }
+
     /// Ignores poison, because each field is valid by itself.
     fn lock(&self) -> MutexGuard<'_, PartState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
@@ -243,9 +261,10 @@ impl PartShared {
         reply(stream, message::send(stream, &demand, userfault.as_slice())).map(drop)
     }
 
-    fn run(&self, mut stream: Arc<UnixStream>) {
+    /// A cache has a `lease`: a timer that expires shortly before the lease of the pager.
+    fn run(&self, mut stream: Arc<Descriptor<UnixStream>>, lease: Option<Descriptor<OwnedFd>>) {
         loop {
-            let notice = self.next_notice(&stream);
+            let notice = next_notice(&stream, lease.as_deref());
             if self.lock().is_ending {
                 return;
             }
@@ -262,7 +281,10 @@ impl PartShared {
                 // After an error the connection has ended, and the next round notices that.
                 Ok(Notice::Ping) => drop(Demand::Pong.send(&stream)),
                 Ok(Notice::File { .. } | Notice::Registered) => {}
-                Err(_) if self.lease.is_some() => return self.revoke("the pager of this machine has ended".to_owned()),
+                Err(_) if self.userfault.as_ref().is_some_and(Userfault::is_closed) => {
+                    return self.revoke("the program has closed the descriptors of the library".to_owned());
+                }
+                Err(_) if self.is_cached() => return self.revoke("the pager of this machine has ended".to_owned()),
                 Err(_) => match self.find_next_server() {
                     Some(next) => stream = next,
                     None => return,
@@ -271,16 +293,8 @@ impl PartShared {
         }
     }
 
-    fn next_notice(&self, stream: &UnixStream) -> io::Result<Notice> {
-        let files = [stream.as_fd()].into_iter().chain(self.lease.as_ref().map(AsFd::as_fd));
-        match event::wait(files, None)?[..] {
-            [false, true] => Ok(Notice::Revoked("the pager of this machine has not renewed its lease".to_owned())),
-            _ => Ok(message::receive(stream)?.0),
-        }
-    }
-
     /// Registers the mapping with the next server, whenever that starts. `None`: the mapping has ended.
-    fn find_next_server(&self) -> Option<Arc<UnixStream>> {
+    fn find_next_server(&self) -> Option<Arc<Descriptor<UnixStream>>> {
         let mut delay = RETRY_MIN;
         loop {
             let registered = self.backing.connect().and_then(|stream| self.register(&stream).map(|()| stream));
@@ -339,12 +353,22 @@ impl PartShared {
     }
 }
 
+fn next_notice(stream: &UnixStream, lease: Option<&OwnedFd>) -> io::Result<Notice> {
+    let files = [stream.as_fd()].into_iter().chain(lease.map(AsFd::as_fd));
+    match event::wait(files, None)?[..] {
+        [false, true] => Ok(Notice::Revoked("the pager of this machine has not renewed its lease".to_owned())),
+        _ => Ok(message::receive(stream)?.0),
+    }
+}
+
 /// Writes a line to stderr if it has room. It takes no lock, because a thread that waits for a page may hold it.
 fn say(text: &str) {
     use rustix::event::{PollFd, PollFlags, Timespec, poll};
-    let stderr = io::stderr();
+    let own = io::stderr();
+    let copy = rustix::io::fcntl_getfd(&own).err().and_then(|_| copy_stderr().ok());
+    let stderr = copy.as_ref().map_or(own.as_fd(), AsFd::as_fd);
     if poll(&mut [PollFd::new(&stderr, PollFlags::OUT)], Some(&Timespec::default())) == Ok(1) {
-        let _ = rustix::io::write(&stderr, format!("mcomp: {text}\n").as_bytes());
+        let _ = rustix::io::write(stderr, format!("mcomp: {text}\n").as_bytes());
     }
 }
 

@@ -4,6 +4,7 @@ use std::ops::Range;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
+use mcomp_process::process_number;
 use mcomp_shm::BLOCK_BYTES;
 
 use crate::error::MapError;
@@ -28,6 +29,8 @@ pub struct PinnedPages<'a> {
     pins: Vec<(&'a Part, u64)>,
     /// `None` if no pager takes these pages.
     end: Option<Instant>,
+    /// The process that has the pins.
+    process: u32,
 }
 
 impl MappedMemory {
@@ -75,7 +78,7 @@ impl MappedMemory {
     }
 
     fn try_pin(&self, addresses: &Range<u64>) -> Result<PinnedPages<'_>, PinReply> {
-        let mut pinned = PinnedPages { pins: Vec::new(), end: None };
+        let mut pinned = PinnedPages { pins: Vec::new(), end: None, process: process_number() };
         for part in self.parts.iter().filter(|part| part.has_userfault()) {
             let own = addresses.start.max(part.addresses().start)..addresses.end.min(part.addresses().end);
             if own.is_empty() {
@@ -112,8 +115,11 @@ impl PinnedPages<'_> {
         self.end.is_some_and(|end| Instant::now() >= end)
     }
 
-    /// Returns whether all pagers still knew their pins.
+    /// Returns whether all pagers still knew their pins. The child of a fork leaves them to its parent.
     fn end_pins(&mut self) -> bool {
+        if self.process != process_number() {
+            return false;
+        }
         self.pins.drain(..).filter(|(part, number)| !part.unpin(*number)).count() == 0
     }
 }

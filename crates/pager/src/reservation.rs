@@ -3,17 +3,22 @@
 //! The child does not get the mapped pages. Its heap or the stack of a thread would soon take their place, and old pointers
 //! would lead there. So a handler of pthread_atfork(3) fills each hole with inaccessible pages. It finds the holes in a list
 //! without locks, because the thread that holds a lock does not exist in the child.
+//!
+//! The same list tells whether a buffer of the program lies in a mapping.
 
 use std::io;
 use std::ptr::{self, NonNull};
 use std::sync::atomic::Ordering::SeqCst;
-use std::sync::atomic::{AtomicBool, AtomicPtr, AtomicUsize};
+use std::sync::atomic::{AtomicBool, AtomicPtr, AtomicU64, AtomicUsize};
 
 use mcomp_process::process_number;
 use rustix::mm::{self, MapFlags, ProtFlags};
 
 /// First entry of the list. Entries are reused, and never freed.
 static ENTRIES: AtomicPtr<ReservedRange> = AtomicPtr::new(ptr::null_mut());
+/// Bounds of all ranges so far. They spare most buffers the search in the list.
+static LOWEST: AtomicUsize = AtomicUsize::new(usize::MAX);
+static HIGHEST: AtomicUsize = AtomicUsize::new(0);
 
 #[derive(Debug, Default)]
 struct ReservedRange {
@@ -21,6 +26,8 @@ struct ReservedRange {
     len: AtomicUsize,
     /// Stored after `len`, and cleared before it.
     start: AtomicUsize,
+    /// Address of the first page in the cluster.
+    addr: AtomicU64,
     /// Whether the handler has filled the range, and no mapping of this process has taken it yet.
     is_inherited: AtomicBool,
     next: AtomicPtr<ReservedRange>,
@@ -60,10 +67,17 @@ impl Reservation {
         self.process == process_number()
     }
 
+    /// Notes the address of the first page in the cluster.
+    pub(crate) fn set_address(&self, addr: u64) {
+        self.entry.addr.store(addr, SeqCst);
+    }
+
     fn listed(start: NonNull<u8>, len: usize, is_renewed: bool) -> Reservation {
         let unused = entries().find(|entry| entry.len.compare_exchange(0, len, SeqCst, SeqCst).is_ok());
         let entry = unused.unwrap_or_else(|| add_entry(len));
         entry.start.store(start.addr().get(), SeqCst);
+        LOWEST.fetch_min(start.addr().get(), SeqCst);
+        HIGHEST.fetch_max(start.addr().get() + len, SeqCst);
         Reservation { start, len, entry, process: process_number(), is_renewed }
     }
 }
@@ -84,6 +98,26 @@ impl Drop for Reservation {
             let unmapped = unsafe { mm::munmap(self.start.as_ptr().cast(), self.len) };
             debug_assert!(unmapped.is_ok(), "munmap of our own pages");
         }
+    }
+}
+
+/// Address in its cluster of the byte at `pointer`, if that lies in a mapping of this process.
+#[inline]
+pub fn mapped_address(pointer: *const u8) -> Option<u64> {
+    let at = pointer.addr();
+    if at >= HIGHEST.load(SeqCst) || at < LOWEST.load(SeqCst) {
+        return None;
+    }
+    entries().find_map(|entry| entry.address_of(at))
+}
+
+impl ReservedRange {
+    fn address_of(&self, at: usize) -> Option<u64> {
+        let start = self.start.load(SeqCst);
+        let offset = at.checked_sub(start).filter(|offset| *offset < self.len.load(SeqCst))?;
+        // Another thread may have reused the entry between the two loads.
+        let is_stable = start != 0 && start == self.start.load(SeqCst);
+        is_stable.then(|| self.addr.load(SeqCst) + offset as u64)
     }
 }
 

@@ -5,6 +5,7 @@ use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
 use std::os::unix::fs::OpenOptionsExt;
 
+use mcomp_process::Descriptor;
 use mcomp_wire::BLOCK_SIZE;
 use mcomp_wire::mapping::{Grade, Mode};
 
@@ -44,7 +45,7 @@ pub fn available_grade() -> Result<Grade, MapError> {
 
 /// Descriptor that reports the faults of registered memory.
 #[derive(Debug)]
-pub(crate) struct Userfault(OwnedFd);
+pub(crate) struct Userfault(Descriptor<OwnedFd>);
 
 /// A thread that waits for a page.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -93,14 +94,19 @@ impl Userfault {
             Some(libc::EPERM | libc::EACCES | libc::EINVAL) => MapError::NotPermitted(error),
             _ => MapError::io("create a userfaultfd")(error),
         })?;
-        let userfault = Userfault(file);
+        let userfault = Userfault(file.into());
         userfault.call(API, &mut [UFFD_API, FEATURES, 0]).map_err(MapError::Kernel)?;
         Ok((userfault, grade))
     }
 
     /// Descriptor of another process.
     pub(crate) fn of_program(file: OwnedFd) -> Userfault {
-        Userfault(file)
+        Userfault(file.into())
+    }
+
+    /// Whether the program has closed the descriptor.
+    pub(crate) fn is_closed(&self) -> bool {
+        !self.0.is_own()
     }
 
     /// Reports faults in this range of this process's memory from now on.

@@ -11,39 +11,51 @@ use std::sync::atomic::{AtomicPtr, AtomicU32, Ordering};
 
 use rustix::mm::{Advice, MapFlags, ProtFlags, madvise, mmap_anonymous};
 
-/// Word with the number of this process, in a page that the kernel zeroes in a forked process. Null until the first use.
-static NUMBER: AtomicPtr<AtomicU32> = AtomicPtr::new(ptr::null_mut());
+/// Number of the process that has used the library first.
+const FIRST: u32 = 1;
+
+/// Word with the number of this process, in a page that the kernel zeroes in a forked process.
+static NUMBER: AtomicPtr<AtomicU32> = AtomicPtr::new((&raw const UNUSED).cast_mut());
+/// Stands in for the page until the first use. Always zero.
+static UNUSED: AtomicU32 = AtomicU32::new(0);
 /// Stands in for the page if the kernel cannot zero one. Always zero.
 static NO_PAGE: AtomicU32 = AtomicU32::new(0);
 /// Greatest number so far. A forked process goes on counting, so it differs from all its ancestors.
-static LAST: AtomicU32 = AtomicU32::new(0);
+static LAST: AtomicU32 = AtomicU32::new(FIRST);
 
 /// Number of this process, which differs from that of each process from which it was forked.
 ///
 /// Costs two loads. Kernels without `MADV_WIPEONFORK` (before Linux 4.14, and gVisor) need a system call.
 #[inline]
 pub fn process_number() -> u32 {
-    // SAFETY: null, or a word that is never freed.
-    let number = unsafe { NUMBER.load(Ordering::Acquire).as_ref() };
+    // SAFETY: a word that is never freed.
+    let number = unsafe { &*NUMBER.load(Ordering::Acquire) };
     // Relaxed: the number orders nothing.
-    match number.map_or(0, |number| number.load(Ordering::Relaxed)) {
+    match number.load(Ordering::Relaxed) {
         0 => new_number(),
         number => number,
     }
 }
 
+/// Whether no fork lies between the first use of the library and this process. `false` if the kernel cannot tell.
+#[inline]
+pub(crate) fn is_first_process() -> bool {
+    process_number() == FIRST
+}
+
 #[cold]
 fn new_number() -> u32 {
-    if NUMBER.load(Ordering::Acquire).is_null() {
+    let unused = (&raw const UNUSED).cast_mut();
+    if NUMBER.load(Ordering::Acquire) == unused {
         let page = map_page().unwrap_or((&raw const NO_PAGE).cast_mut());
         // On failure another thread has mapped a page. The one of this thread stays unused.
-        let _ = NUMBER.compare_exchange(ptr::null_mut(), page, Ordering::AcqRel, Ordering::Relaxed);
+        let _ = NUMBER.compare_exchange(unused, page, Ordering::AcqRel, Ordering::Relaxed);
     }
     let page = NUMBER.load(Ordering::Acquire);
     if ptr::eq(page, &raw const NO_PAGE) {
-        return std::process::id();
+        return FIRST + std::process::id();
     }
-    // SAFETY: not null any more, and never freed.
+    // SAFETY: a page that is never freed.
     let number = unsafe { &*page };
     let new = LAST.fetch_add(1, Ordering::Relaxed) + 1;
     number.compare_exchange(0, new, Ordering::Relaxed, Ordering::Relaxed).map_or_else(|found| found, |_| new)
@@ -56,7 +68,10 @@ fn map_page() -> Option<*mut AtomicU32> {
     let page = page.ok()?;
     // SAFETY: the mapping above, which nothing uses yet.
     unsafe { madvise(page, PAGE, Advice::LinuxWipeOnFork) }.ok()?;
-    Some(page.cast())
+    let number = page.cast::<AtomicU32>();
+    // SAFETY: as above.
+    unsafe { number.write(AtomicU32::new(FIRST)) };
+    Some(number)
 }
 
 /// A value of which each process has its own.

@@ -4,7 +4,8 @@
 //! register its stack for the report of an overflow. After a fork in such a moment, no such thread can start in the child. So
 //! the library starts its threads with pthread_create(3). They neither hold that lock nor wait for it.
 //!
-//! A stack overflow in one of them is a plain SIGSEGV, as in a program in C or Python.
+//! They block all signals except those of their own faults. A stack overflow in one of them is a plain SIGSEGV, as in a
+//! program in C or Python.
 
 use std::cell::RefCell;
 use std::ffi::{CStr, c_int, c_void};
@@ -13,7 +14,7 @@ use std::mem::MaybeUninit;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::{io, ptr};
 
-use crate::process_number;
+use crate::{process_number, signals};
 
 /// The default of `std::thread`.
 const STACK_BYTES: usize = 2 << 20;
@@ -130,7 +131,7 @@ unsafe fn create(start: Start<'_>) -> io::Result<Thread> {
     // SAFETY: the attributes are initialized, and destroyed once. The new thread becomes the only owner of `start`.
     let created = unsafe {
         libc::pthread_attr_setstacksize(attributes, STACK_BYTES);
-        let code = libc::pthread_create(id.as_mut_ptr(), attributes, run, start.cast());
+        let code = signals::blocked(|| libc::pthread_create(id.as_mut_ptr(), attributes, run, start.cast()));
         libc::pthread_attr_destroy(attributes);
         check(code)
     };

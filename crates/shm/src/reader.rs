@@ -7,9 +7,10 @@
 //! Shadow pages are read with `pread` instead of the mapping. The reader may have been frozen beyond the end of its cut, and
 //! an access to a freed page would allocate it again, or cause a SIGBUS on a full machine.
 
+use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering::Relaxed;
 
 use crate::error::ShmError;
@@ -26,7 +27,9 @@ use crate::span::Span;
 /// * It makes only relaxed loads, ordered by fences. Read-only memory allows no other atomics.
 pub struct SegmentReader {
     pub(crate) map: Map,
-    pub(crate) file: SegmentFile,
+    /// `None` after [`SegmentReader::without_file`].
+    file: Option<File>,
+    path: PathBuf,
     n: u32,
     id: u32,
     pub(crate) mutant: Mutant,
@@ -34,7 +37,7 @@ pub struct SegmentReader {
 
 impl std::fmt::Debug for SegmentReader {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("SegmentReader").field("path", &self.file.path).finish_non_exhaustive()
+        f.debug_struct("SegmentReader").field("path", &self.path).finish_non_exhaustive()
     }
 }
 
@@ -61,7 +64,14 @@ impl SegmentReader {
             path: file.path.clone(),
             source,
         })?;
-        Ok(SegmentReader { map, file, n: header.n(), id: header.id(), mutant: mutant::active() })
+        let SegmentFile { file, path } = file;
+        Ok(SegmentReader { map, file: Some(file), path, n: header.n(), id: header.id(), mutant: mutant::active() })
+    }
+
+    /// Closes the descriptor, which only reads of a cut need. So a client keeps none that its program could close.
+    #[must_use]
+    pub fn without_file(self) -> SegmentReader {
+        SegmentReader { file: None, ..self }
     }
 
     pub(crate) fn header(&self) -> &SegmentHeader {
@@ -105,7 +115,7 @@ impl SegmentReader {
 
     /// Path of the segment's file.
     pub fn path(&self) -> &Path {
-        &self.file.path
+        &self.path
     }
 
     /// Random id of the segment, from its creation.
@@ -125,6 +135,7 @@ impl SegmentReader {
 
     /// Reads a block's shadow page with `pread`.
     pub(crate) fn pread_shadow(&self, block: u64, bytes: &mut [u8; BLOCK_BYTES]) -> io::Result<()> {
-        self.file.file.read_exact_at(bytes, self.map.shadow_offset(block))
+        let file = self.file.as_ref().ok_or(io::ErrorKind::Unsupported)?;
+        file.read_exact_at(bytes, self.map.shadow_offset(block))
     }
 }

@@ -69,7 +69,7 @@ mod tests {
 
     fn lines() -> (LineStream, UnixStream) {
         let (near, far) = UnixStream::pair().unwrap();
-        (LineStream::new(Stream::Unix(near.into())), far)
+        (LineStream::new(Stream::from(near)), far)
     }
 
     #[test]

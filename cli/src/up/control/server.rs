@@ -101,7 +101,7 @@ mod tests {
     fn replies(lines: &str) -> Vec<String> {
         let (near, mut far) = UnixStream::pair().unwrap();
         let (events, received) = channel();
-        let server = thread::spawn(move || serve(Stream::Unix(near.into()), &events));
+        let server = thread::spawn(move || serve(Stream::from(near), &events));
         let owner = thread::spawn(move || {
             for event in received {
                 let ProcessEvent::Control(pending) = event else { panic!("{event:?}") };

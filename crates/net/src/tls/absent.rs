@@ -6,6 +6,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use mcomp_process::Descriptor;
 use mcomp_wire::Status;
 
 use super::{CertificateProblem, TlsError};
@@ -47,7 +48,7 @@ impl Tls {
 
     pub(crate) fn connect(
         &self,
-        _: Arc<TcpStream>,
+        _: Arc<Descriptor<TcpStream>>,
         _: &str,
         _: Duration,
         _: &Cancellation,
@@ -55,13 +56,13 @@ impl Tls {
         match *self {}
     }
 
-    pub(crate) fn accept(&self, _: Arc<TcpStream>) -> io::Result<TlsStream> {
+    pub(crate) fn accept(&self, _: Arc<Descriptor<TcpStream>>) -> io::Result<TlsStream> {
         match *self {}
     }
 }
 
 impl TlsStream {
-    pub(crate) fn socket(&self) -> &Arc<TcpStream> {
+    pub(crate) fn socket(&self) -> &Arc<Descriptor<TcpStream>> {
         match *self {}
     }
 

@@ -12,8 +12,8 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use mcomp_process::Descriptor;
 use mcomp_wire::{Kind, MAGIC, Status, limits};
-use rustix::io::Errno;
 use rustix::net::{RecvFlags, recv};
 use rustls::{ClientConnection, Connection, ServerConnection};
 
@@ -22,13 +22,13 @@ use super::certificates::server_name;
 use crate::call_error::{closed, denied};
 use crate::cancel::is_timeout;
 use crate::frame::{ReceiveBuffer, error_frame};
-use crate::no_signal::NoSignal;
+use crate::no_signal::{NoSignal, receive_error};
 use crate::{CallError, Cancellation};
 
 /// A connected socket with its TLS session.
 #[derive(Debug)]
 pub struct TlsStream {
-    socket: Arc<TcpStream>,
+    socket: Arc<Descriptor<TcpStream>>,
     session: Connection,
     /// Decrypted bytes in the session that have not been read.
     waiting: usize,
@@ -52,7 +52,7 @@ const MAX_BYTES: usize = 33 << 10;
 
 impl Received {
     /// Receives once if there are no unread bytes. Returns the unread bytes, which are empty at the end of the stream.
-    fn fill(&mut self, mut socket: &TcpStream) -> io::Result<&[u8]> {
+    fn fill(&mut self, socket: &Descriptor<TcpStream>) -> io::Result<&[u8]> {
         while self.unread.is_empty() {
             // If the last receive filled the buffer, it may have been too small.
             let is_small = self.unread.end == self.buffer.len();
@@ -60,7 +60,7 @@ impl Received {
             if self.buffer.len() < len {
                 self.buffer.resize(len, 0);
             }
-            match socket.read(&mut self.buffer) {
+            match NoSignal(socket).read(&mut self.buffer) {
                 Ok(0) => break,
                 Ok(received) => self.unread = 0..received,
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
@@ -75,7 +75,7 @@ impl Tls {
     /// Performs the client's handshake within `timeout`. The server's certificate must be for the host of `address`.
     pub(crate) fn connect(
         &self,
-        socket: Arc<TcpStream>,
+        socket: Arc<Descriptor<TcpStream>>,
         address: &str,
         timeout: Duration,
         cancellation: &Cancellation,
@@ -102,14 +102,14 @@ impl Tls {
     }
 
     /// Creates the server's side. It neither sends nor receives anything yet.
-    pub(crate) fn accept(&self, socket: Arc<TcpStream>) -> io::Result<TlsStream> {
+    pub(crate) fn accept(&self, socket: Arc<Descriptor<TcpStream>>) -> io::Result<TlsStream> {
         let session = ServerConnection::new(self.server.clone()).map_err(tls_error)?;
         Ok(TlsStream { socket, session: session.into(), waiting: 0, received: Received::default() })
     }
 }
 
 impl TlsStream {
-    pub(crate) fn socket(&self) -> &Arc<TcpStream> {
+    pub(crate) fn socket(&self) -> &Arc<Descriptor<TcpStream>> {
         &self.socket
     }
 
@@ -121,7 +121,7 @@ impl TlsStream {
     /// Receives and discards bytes, without waiting for the rest of a record. Do not read anything after this.
     pub(crate) fn discard(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let thrown = std::mem::take(&mut self.waiting) + std::mem::take(&mut self.received.unread).len();
-        if thrown > 0 { Ok(thrown) } else { (&*self.socket).read(buffer) }
+        if thrown > 0 { Ok(thrown) } else { NoSignal(&self.socket).read(buffer) }
     }
 
     /// Performs the server's handshake. If it fails, the peer gets the reason. A peer without TLS gets it unencrypted.
@@ -141,7 +141,7 @@ impl TlsStream {
             let message =
                 "it requires TLS: name certificates in mcomp.cfg here too ([security] tls_ca, tls_cert, tls_key)";
             error_frame(&mut out, Kind::Hello as u8, 0, Status::Denied, message);
-            (&*self.socket).write_all(&out)?;
+            NoSignal(&self.socket).write_all(&out)?;
             return Err(tls_error(rustls::Error::General("the peer does not use TLS".into())));
         }
         while self.session.is_handshaking() {
@@ -279,7 +279,9 @@ impl TlsStream {
                 Err(_) => break None,
                 Ok(None) => {}
             }
-            if self.wait_at_most(deadline, timeout).is_err() || !matches!(input.fill(&mut &*self.socket), Ok(1..)) {
+            if self.wait_at_most(deadline, timeout).is_err()
+                || !matches!(input.fill(&mut NoSignal(&self.socket)), Ok(1..))
+            {
                 break None;
             }
         };
@@ -294,12 +296,12 @@ impl TlsStream {
 }
 
 /// Waits for the first bytes, and leaves them in the socket.
-fn peek(socket: &TcpStream, into: &mut [u8]) -> io::Result<usize> {
+fn peek(socket: &Descriptor<TcpStream>, into: &mut [u8]) -> io::Result<usize> {
     loop {
-        match recv(socket, &mut *into, RecvFlags::PEEK) {
+        match recv(socket, &mut *into, RecvFlags::PEEK).map_err(|errno| receive_error(socket, errno)) {
             Ok((_, received)) => return Ok(received),
-            Err(Errno::INTR) => {}
-            Err(errno) => return Err(errno.into()),
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+            Err(error) => return Err(error),
         }
     }
 }

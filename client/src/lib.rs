@@ -36,6 +36,8 @@
 //! uses a connection of its own, up to [`Options::max_connections`] for each server. Only a [`Session`] and a
 //! [`Mapping`] have background threads.
 //!
+//! The library installs no signal handler and raises no SIGPIPE. Its threads block all signals except their own faults.
+//!
 //! # Cancelling calls
 //!
 //! A program can end calls that wait, for example after Ctrl-C: see [`Options::cancellation`]. Such a call returns
@@ -48,6 +50,9 @@
 //! After a fork, both processes can use the same [`Cluster`]. The new process opens connections of its own. A [`Session`], its
 //! locks and a [`DedicatedConnection`] stay with the parent. In the new process, their methods fail with [`Error::Usage`], and
 //! dropping them has no effect on the parent. A [`Mapping`] stays with the parent too: an access in the new process is a SIGSEGV.
+//!
+//! The new process may close all descriptors between calls, as a daemon does. The library then opens new connections, and neither
+//! uses nor closes the files that have taken the numbers. For that, a request of a forked process has two more system calls.
 //!
 //! The new process never waits for a lock of the library that another thread held at the fork. It can wait for other locks: those
 //! of getaddrinfo(3), of the program's subscriber for `tracing`, and of `std::thread`. A thread of `std::thread::spawn` never
@@ -140,6 +145,7 @@ mod copy;
 mod dedicated;
 mod map;
 mod metadata;
+mod overlap;
 mod pager;
 mod range_io;
 mod read;

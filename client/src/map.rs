@@ -195,7 +195,7 @@ impl Cluster {
             sources.push(Source { backing: self.backing(CacheId { server, segment_id }), claim });
         }
         let reference = allocation.filter(|_| !is_leased).map(|allocation| self.retain(allocation)).transpose()?;
-        let memory = self.with_pager(&sources, map)?.with_cancellation(self.cancellation().clone());
+        let memory = self.with_pager(&sources, map)?.with_address(addr).with_cancellation(self.cancellation().clone());
         let mapping = Mapping { memory, reference, cluster: self.clone(), target };
         // The server ends the mapping if the memory gets another owner from now on. That may have happened before.
         match &mapping.reference {

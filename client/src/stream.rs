@@ -156,7 +156,7 @@ impl Cluster {
         Ok(())
     }
 
-    fn partly_done_at(&self, addr: u64, error: Error) -> Error {
+    pub(crate) fn partly_done_at(&self, addr: u64, error: Error) -> Error {
         self.pool(self.home_server(addr)).label().partly_done(error)
     }
 }

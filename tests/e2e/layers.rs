@@ -103,7 +103,7 @@ const MODULES: &[(&str, &str)] = &[
     ),
     ("crates/consensus", "clock voters | persist | message wal | log | node | voter_changes"),
     ("crates/coherence", "mutant | cache home"),
-    ("crates/process", "per_process | thread"),
+    ("crates/process", "per_process signals | descriptor detached thread | descriptor_table"),
     (
         "crates/shm",
         "background copy error mutant sync | identity layout preflight semaphore | map object span | image \
@@ -131,7 +131,7 @@ const MODULES: &[(&str, &str)] = &[
         "client",
         "error handle health lock reconnect_epoch retry_ids staging | options request segment | connection credentials | \
          metadata_pool pool | added_servers pipeline same_cluster | servers transfer | cluster | atomics copy dedicated \
-         metadata pager place range_io read replicated status stream vectored wait | barrier batch map | release",
+         metadata pager place range_io read replicated status stream vectored wait | barrier batch map overlap | release",
     ),
     (
         "snapshot",

@@ -21,10 +21,10 @@ static void check(int code) {
 }
 
 int main(void) {
-    mcomp *cluster;
-    uint64_t addr;
+    mcomp *cluster, *squares;
     check(mcomp_connect(NULL, &cluster));
-    check(mcomp_alloc(cluster, "squares", sizeof(struct shared), &addr));
+    check(mcomp_alloc(cluster, "squares", sizeof(struct shared), NULL));
+    check(mcomp_open(cluster, "squares", &squares));
 
     /* The children get the numbers from 3 down to 1, the parent gets 0. */
     uint64_t worker = WORKERS - 1;
@@ -32,10 +32,10 @@ int main(void) {
 
     mcomp_mapping *mapping;
     void *data;
-    check(mcomp_map(cluster, "squares", &mapping, &data, NULL));
+    check(mcomp_map(squares, NULL, &mapping, &data, NULL));
     struct shared *shared = data;
     for (uint64_t i = worker * EACH; i < (worker + 1) * EACH; i++) shared->squares[i] = i * i;
-    check(mcomp_barrier(cluster, addr + offsetof(struct shared, barrier), WORKERS, 60000));
+    check(mcomp_barrier(squares, offsetof(struct shared, barrier), WORKERS, 60000));
 
     uint64_t sum = 0;
     for (int i = 0; i < WORKERS * EACH; i++) sum += shared->squares[i];
@@ -44,8 +44,9 @@ int main(void) {
     if (worker == 0) {
         while (wait(NULL) > 0) {}
         printf("%" PRIu64 "\n", sum);
-        check(mcomp_free(cluster, "squares"));
+        check(mcomp_free(squares, NULL));
     }
+    mcomp_close(squares);
     mcomp_close(cluster);
     return 0;
 }

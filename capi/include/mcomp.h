@@ -5,6 +5,9 @@
  *
  * One `mcomp` serves all threads, and both processes after a fork. Addresses and lengths are in bytes. Times are in
  * milliseconds. A call inside one block of 4 KiB is atomic.
+ *
+ * The library installs no signal handler, raises no SIGPIPE, and its threads block all signals except faults. The child
+ * of a fork may close all descriptors at any time between calls, as with closefrom(3), and may go on using the library.
  */
 #ifndef MCOMP_H
 #define MCOMP_H
@@ -50,20 +53,29 @@ const char *mcomp_error_kind(void);
 
 /* Reads the file `config`; with NULL, $MCOMP_CONFIG, ./mcomp.cfg or /etc/mcomp/mcomp.cfg. Later calls connect. */
 int mcomp_connect(const char *config, mcomp **cluster);
-/* Frees the handle, which may be NULL. Allocations and mappings stay. */
+/* Makes a handle of the allocation `name`. All functions accept it in place of `cluster`. Their addresses are then offsets
+ * in the allocation, and they never reach other memory. They fail with the kind "out_of_range" beyond its end, and with
+ * "not_found" after it was freed, replaced, moved or shrunk. Functions for names still work on the whole cluster. */
+int mcomp_open(const mcomp *cluster, const char *name, mcomp **handle);
+/* Bytes of the handle's allocation, or of the whole cluster. 0 for NULL. */
+uint64_t mcomp_size(const mcomp *cluster);
+/* Frees a result of mcomp_connect or mcomp_open, or NULL. Allocations, mappings and other handles stay. */
 void mcomp_close(mcomp *cluster);
-/* Accepts the present memory after the failure "stale_epoch", which follows a restore. */
+/* Accepts the present memory after the failure "stale_epoch", which follows a restore. Open handles again. */
 int mcomp_reconnect(const mcomp *cluster);
 /* After mcomp_cancel(1), all calls of this process that wait fail within 200 ms, until mcomp_cancel(0). They return
  * MCOMP_CANCELLED or MCOMP_UNKNOWN. A signal handler may call this. mcomp_unmap still delivers its stores, and mcomp_map
  * may wait 10 s for a pager that is stopped. */
 void mcomp_cancel(int is_cancelled);
 
-/* Allocates zeros, which stay until mcomp_free. */
+/* Allocates zeros, which stay until mcomp_free. *addr is a raw address of the whole cluster, here and in mcomp_find. Calls
+ * with raw addresses are unchecked: after a free they reach the memory of its next owner. So prefer mcomp_open. */
 int mcomp_alloc(const mcomp *cluster, const char *name, uint64_t size, uint64_t *addr);
 int mcomp_find(const mcomp *cluster, const char *name, uint64_t *addr, uint64_t *size);
+/* With NULL for `name`, frees the allocation of a handle. The kind is "fenced" if a later one has its address. */
 int mcomp_free(const mcomp *cluster, const char *name);
 
+/* The buffer may lie in a mapping, also in one of the same bytes. The result is that of memmove(3). */
 int mcomp_read(const mcomp *cluster, uint64_t addr, void *into, size_t len);
 int mcomp_write(const mcomp *cluster, uint64_t addr, const void *data, size_t len);
 int mcomp_fill(const mcomp *cluster, uint64_t addr, uint64_t len, uint8_t byte);
@@ -79,7 +91,8 @@ int mcomp_notify(const mcomp *cluster, uint64_t addr);
 /* Waits until `parties` callers have arrived at the word, which is zero before its first use. */
 int mcomp_barrier(const mcomp *cluster, uint64_t addr, uint32_t parties, uint64_t timeout_ms);
 
-/* Maps `place`, which is NAME or NAME[FROM:TO], as *len bytes at *data. The child of a fork maps it again. */
+/* Maps `place`, which is NAME or NAME[FROM:TO], as *len bytes at *data. With NULL, maps the allocation of a handle. The
+ * child of a fork maps it again. */
 int mcomp_map(const mcomp *cluster, const char *place, mcomp_mapping **mapping, void **data, size_t *len);
 /* Waits until the servers have all earlier stores. */
 int mcomp_sync(const mcomp_mapping *mapping);

@@ -31,6 +31,14 @@ fn find(cluster: &Cluster, name: &Text) -> Result<Allocation, Error> {
     Place::Named { name: name.required("name")?.to_owned(), from: 0, to: None }.allocation(cluster)
 }
 
+/// The allocation that has the name, or else that of the handle.
+fn find_or_own(cluster: &Cluster, name: &Text) -> Result<Allocation, Error> {
+    match cluster.allocation() {
+        Some(own) if name.bytes().is_none() => Ok(own.clone()),
+        _ => find(cluster, name),
+    }
+}
+
 fn release<T>(handle: T) {
     code_of(|| {
         drop(handle);
@@ -53,6 +61,20 @@ extern "C" fn mcomp_connect(config: Text, cluster: Out<'_, Option<Box<Cluster>>>
         *handle = Some(Box::new(Cluster::with_options(Options { cancellation, ..Options::from_config(&config) })?));
         Ok(())
     })
+}
+
+#[unsafe(no_mangle)]
+extern "C" fn mcomp_open(cluster: Option<&Cluster>, name: Text, handle: Out<'_, Option<Box<Cluster>>>) -> c_int {
+    code_of(|| {
+        let handle = required(handle.0, "handle")?.write(None);
+        *handle = Some(Box::new(required(cluster, "cluster")?.open(name.required("name")?)?));
+        Ok(())
+    })
+}
+
+#[unsafe(no_mangle)]
+extern "C" fn mcomp_size(cluster: Option<&Cluster>) -> u64 {
+    cluster.map_or(0, Cluster::size)
 }
 
 #[unsafe(no_mangle)]
@@ -92,7 +114,7 @@ extern "C" fn mcomp_find(cluster: Option<&Cluster>, name: Text, addr: Out<'_, u6
 #[unsafe(no_mangle)]
 extern "C" fn mcomp_free(cluster: Option<&Cluster>, name: Text) -> c_int {
     with(cluster, |cluster| {
-        let allocation = find(cluster, &name)?;
+        let allocation = find_or_own(cluster, &name)?;
         cluster.session()?.free(allocation.addr, Some(allocation.generation)).map(drop)
     })
 }
@@ -100,13 +122,13 @@ extern "C" fn mcomp_free(cluster: Option<&Cluster>, name: Text) -> c_int {
 #[unsafe(no_mangle)]
 unsafe extern "C" fn mcomp_read(cluster: Option<&Cluster>, addr: u64, into: Option<NonNull<u8>>, len: usize) -> c_int {
     // SAFETY: the caller leaves `len` bytes at `into` to this call.
-    with(cluster, |cluster| cluster.read_at(addr, unsafe { buffer(into, len, "into")?.as_mut() }))
+    with(cluster, |cluster| cluster.read_overlapping(addr, unsafe { buffer(into, len, "into")?.as_mut() }))
 }
 
 #[unsafe(no_mangle)]
 unsafe extern "C" fn mcomp_write(cluster: Option<&Cluster>, addr: u64, data: Option<NonNull<u8>>, len: usize) -> c_int {
-    // SAFETY: the caller keeps `len` bytes at `data` unchanged during this call.
-    with(cluster, |cluster| cluster.write_at(addr, unsafe { buffer(data, len, "data")?.as_ref() }))
+    // SAFETY: the caller keeps `len` bytes at `data` during this call. Mapped bytes are copied before the call changes them.
+    with(cluster, |cluster| cluster.write_overlapping(addr, unsafe { buffer(data, len, "data")?.as_ref() }))
 }
 
 #[unsafe(no_mangle)]
@@ -166,7 +188,11 @@ extern "C" fn mcomp_map(
 ) -> c_int {
     with(cluster, |cluster| {
         let handle = required(mapping.0, "mapping")?.write(None);
-        let mapping = handle.insert(Box::new(cluster.map(place.required("place")?)?));
+        let mapping = match cluster.allocation() {
+            Some(_) if place.bytes().is_none() => cluster.map_range(0, cluster.size())?,
+            _ => cluster.map(place.required("place")?)?,
+        };
+        let mapping = handle.insert(Box::new(mapping));
         data.set(mapping.as_ptr());
         len.set(mapping.len());
         Ok(())

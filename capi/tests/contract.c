@@ -53,6 +53,39 @@ static void threads_share_the_handle(void) {
     assert(!mcomp_read(cluster, addr, &value, 8) && value == 7);
 }
 
+static void a_handle_stays_in_its_allocation(void) {
+    mcomp *old, *new = cluster;
+    mcomp_mapping *mapping;
+    uint64_t at, value, *words;
+    size_t len;
+    FAILS(mcomp_open(cluster, "pair", &new), MCOMP_NO, "not_found");
+    assert(!new && mcomp_size(NULL) == 0 && mcomp_size(cluster) == 1 << 20);
+    assert(!mcomp_alloc(cluster, "pair", 16, &at) && !mcomp_open(cluster, "pair", &old) && mcomp_size(old) == 16);
+    assert(!mcomp_fetch_add(old, 8, 5, NULL) && !mcomp_read(cluster, at + 8, &value, 8) && value == 5);
+    assert(!mcomp_wait(old, 8, 0, 0, &value) && value == 5 && !mcomp_notify(old, 8));
+    assert(!mcomp_map(old, NULL, &mapping, (void **)&words, &len) && len == 16 && words[1] == 5);
+    mcomp_unmap(mapping);
+    FAILS(mcomp_write(old, 9, &value, 8), MCOMP_USAGE, "out_of_range");
+    FAILS(mcomp_free(cluster, NULL), MCOMP_USAGE, "usage");
+    FAILS(mcomp_map(cluster, NULL, &mapping, NULL, NULL), MCOMP_USAGE, "usage");
+
+    assert(!mcomp_free(old, NULL) && !mcomp_alloc(old, "pair", 16, NULL) && !mcomp_open(old, "pair", &new));
+    assert(!mcomp_fill(new, 0, 16, 1));
+    FAILS(mcomp_read(old, 0, &value, 8), MCOMP_NO, "not_found");
+    assert(value == 0);
+    FAILS(mcomp_write(old, 0, &value, 8), MCOMP_NO, "not_found");
+    FAILS(mcomp_fill(old, 0, 8, 2), MCOMP_NO, "not_found");
+    FAILS(mcomp_fetch_add(old, 0, 1, NULL), MCOMP_NO, "not_found");
+    FAILS(mcomp_compare_exchange(old, 0, 0, 1, NULL), MCOMP_NO, "not_found");
+    FAILS(mcomp_wait(old, 0, 0, MCOMP_FOREVER, NULL), MCOMP_NO, "not_found");
+    FAILS(mcomp_barrier(old, 0, 1, MCOMP_FOREVER), MCOMP_NO, "not_found");
+    FAILS(mcomp_map(old, NULL, &mapping, NULL, NULL), MCOMP_NO, "not_found");
+    assert(mcomp_free(old, NULL) != MCOMP_OK);
+    mcomp_close(old);
+    assert(!mcomp_read(new, 0, &value, 8) && value == 0x0101010101010101);
+    mcomp_close(new);
+}
+
 static void cancel(int signal) {
     mcomp_cancel(signal == SIGINT);
 }
@@ -79,6 +112,7 @@ int main(int argc, char **argv) {
     assert(!mcomp_find(cluster, "words", &found, &size) && found == addr && size == sizeof large);
     wrong_arguments();
     threads_share_the_handle();
+    a_handle_stays_in_its_allocation();
     a_signal_handler_ends_waits();
     assert(!mcomp_write(cluster, addr, "hello", 6) && !mcomp_fill(cluster, addr + 2, 2, 'x'));
     assert(!mcomp_read(cluster, addr, large, 6) && !strcmp(large, "hexxo"));

@@ -2,11 +2,12 @@
 
 import os
 import shutil
+import sys
 
 import mcomp
 import numpy as np
 import pytest
-from support import ROOT, run
+from support import ROOT, TIMEOUT, run
 
 CAPI = ROOT / "capi"
 
@@ -31,9 +32,18 @@ def test_forked_processes_fill_an_array(build, is_static):
     assert int(run(build("cc", "examples/squares.c", is_static))) == sum(i * i for i in range(4000))
 
 
-def test_results_and_failures_are_those_of_the_header(build):
+@pytest.mark.parametrize("source", ["tests/contract.c", "tests/guest.c"])
+def test_the_promises_of_the_header_hold(build, source):
     with mcomp.scratch(1, "1MiB"):
-        run(build("cc", "tests/contract.c"), str(mcomp.status()[0]["pid"]))
+        run(build("cc", source), str(mcomp.status()[0]["pid"]), timeout=TIMEOUT)
+
+
+@pytest.mark.parametrize("machine", [{}, {"MCOMP_PAGER": "a"}], ids=["in place", "pager"])
+def test_source_and_target_may_overlap(build, machine):
+    with mcomp.scratch(2, "8MiB"):
+        # The library looks for the command in $PATH.
+        path = os.pathsep.join([os.path.dirname(sys.executable), os.environ["PATH"]])
+        run(build("cc", "tests/overlap.c"), env={**os.environ, "PATH": path, **machine}, timeout=TIMEOUT)
 
 
 @pytest.mark.skipif(not (shutil.which("gfortran") or os.getenv("MCOMP_TEST_ALL")), reason="gfortran is not installed")

@@ -86,4 +86,6 @@ def _bar(name: str, done: int, total: int) -> Any:
         from tqdm import tqdm
     except ImportError:
         return None
-    return tqdm(desc=name, initial=done, total=total, unit="B", unit_scale=True, unit_divisor=1024, leave=False)
+    # The monitor of tqdm is a thread, which would take signals of the program.
+    bar = type("Bar", (tqdm,), {"monitor_interval": 0})
+    return bar(desc=name, initial=done, total=total, unit="B", unit_scale=True, unit_divisor=1024, leave=False)

@@ -10,8 +10,17 @@ import tomllib
 from pathlib import Path
 
 
+def reset_signals() -> None:
+    """The parent may block or ignore any signal, and the servers would inherit that."""
+    for number in signal.valid_signals():
+        if signal.getsignal(number) is signal.SIG_IGN:
+            signal.signal(number, signal.SIG_DFL)
+    signal.pthread_sigmask(signal.SIG_SETMASK, ())
+
+
 def main(command: str, config: Path, parent: int) -> None:
     """Runs `mcomp up` as long as the process `parent` exists."""
+    reset_signals()
     name = tomllib.loads(config.read_text())["cluster"]["name"]
     try:
         with subprocess.Popen([command, "--config", config, "up"]) as up:

@@ -1,0 +1,100 @@
+"""The library leaves the signals and the descriptors of a program alone."""
+
+import os
+import sys
+
+import mcomp
+import pytest
+from support import TIMEOUT, run
+
+MACHINES = pytest.mark.parametrize("machine", [{}, {"MCOMP_PAGER": "a"}], ids=["in place", "pager"])
+
+
+def output_of(code, *arguments, **variables):
+    # The threads of OpenBLAS take signals.
+    variables = {**os.environ, "OPENBLAS_NUM_THREADS": "1", **variables}
+    line = sys.executable, "-uc", "import mcomp, os, signal, sys\n" + code, *arguments
+    return run(*line, env=variables, timeout=TIMEOUT)
+
+
+@MACHINES
+def test_a_daemon_keeps_its_files_and_its_arrays(name, machine, tmp_path):
+    array = mcomp.put(name, [1, 2, 3])
+    code = """
+array = mcomp.attach(sys.argv[1])
+with array.map() as memory:
+    if os.fork():
+        sys.exit(os.waitstatus_to_exitcode(os.wait()[1]))
+    os.closerange(3, 1024)
+    logs = [os.open(f"{sys.argv[2]}/{number}", os.O_WRONLY | os.O_CREAT) for number in range(40)]
+    memory[0] = 7
+    array[1] = array[0] + 1
+    memory[2] = memory[1] + 1
+    with mcomp.lock(sys.argv[1]):
+        pass
+del memory
+mcomp._default.close()
+for log in logs:
+    os.write(log, b"a line")
+"""
+    output_of(code, name, tmp_path, **machine)
+    assert array[...].tolist() == [7, 8, 9]
+    assert [log.read_text() for log in tmp_path.iterdir()] == ["a line"] * 40
+
+
+@MACHINES
+def test_no_thread_takes_a_signal_and_no_handler_changes(name, machine):
+    mcomp.create(name, 3)
+    code = """
+def status(thread, field):
+    lines = open(f"/proc/self/task/{thread}/status").read().splitlines()
+    return next(int(line.split()[1], 16) for line in lines if line.startswith(field))
+
+def dispositions():
+    # The C library uses the signals from 32 on for its threads.
+    return [status(os.getpid(), field) % 2**31 for field in ("SigBlk", "SigIgn", "SigCgt")]
+
+before = dispositions()
+with mcomp.lock(sys.argv[1]), mcomp.attach(sys.argv[1]).map():
+    assert dispositions() == before
+    signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
+    os.kill(os.getpid(), signal.SIGTERM)
+    print(signal.sigwait([signal.SIGTERM]).name)
+"""
+    assert output_of(code, name, **machine) == "SIGTERM"
+
+
+def test_a_scratch_cluster_ends_although_signals_are_blocked_and_ignored():
+    code = """
+signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
+signal.signal(signal.SIGCHLD, signal.SIG_IGN)
+os.close(0)
+with mcomp.scratch(1, "1MiB") as cluster:
+    mcomp.write(0, b"x")
+print(os.path.exists(cluster.config))
+"""
+    assert output_of(code) == "False"
+
+
+@pytest.mark.parametrize(("mode", "reason"), [(0o700, "blocked 0, ignored 0"), (0o600, "not executable")])
+def test_a_pager_inherits_no_signal_settings_and_its_failure_is_reported(name, mode, reason, tmp_path):
+    mcomp.alloc(8, name)
+    pager = tmp_path / "pager"
+    pager.write_text(f"""#!{sys.executable}
+import signal, sys
+ignored = [number for number in (signal.SIGTERM, signal.SIGCHLD) if signal.getsignal(number) is signal.SIG_IGN]
+sys.exit(f"blocked {{len(signal.pthread_sigmask(signal.SIG_BLOCK, []))}}, ignored {{len(ignored)}}")
+""")
+    pager.chmod(mode)
+    code = """
+import mcomp.shared_memory
+signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGINT])
+signal.signal(signal.SIGTERM, signal.SIG_IGN)
+signal.signal(signal.SIGCHLD, signal.SIG_IGN)
+signal.signal(signal.SIGPIPE, signal.SIG_DFL)
+try:
+    mcomp.shared_memory.SharedMemory(sys.argv[1])
+except mcomp.MapError as error:
+    print(error)
+"""
+    assert reason in output_of(code, name, MCOMP_PAGER="failing", MCOMP_PROGRAM=str(pager))

@@ -37,7 +37,7 @@ const FRESH_MS: u64 = 100;
 pub(crate) struct SessionConnection {
     socket: Connection,
     session: Uuid,
-    /// What all requests for memory carry.
+    /// Prefix of all requests for memory.
     prefix: RequestPrefix,
     /// Greatest clock that a replicated block has reported.
     block_clock: u64,

@@ -98,7 +98,7 @@ pub(crate) struct OpenedFiles {
     pub(crate) listed: u32,
 }
 
-/// What a request may use: the memory of its allocation, and fenced memory.
+/// Rights of a request to the memory of its allocation, and to fenced memory.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Rights {
     /// The generation and the fencing token in the request, if any. `known` is the last entry that this server had applied

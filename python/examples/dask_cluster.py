@@ -10,8 +10,7 @@ if __name__ == "__main__":
         temps = mcomp.put("temps", np.arange(1e6).reshape(1000, 1000))
         anomalies = mcomp.create("anomalies", temps.shape)
 
-        # A shared array can change, so `name=False` keeps Dask from reusing older results.
-        chunks = da.from_array(temps, chunks=(250, 1000), name=False)
+        chunks = da.from_array(temps, chunks=(250, 1000))
         da.store(chunks - chunks.mean(axis=0), anomalies, lock=False)
 
         print(anomalies[::333, 0].tolist())

@@ -9,11 +9,13 @@ use std::ptr;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, PoisonError};
 
-use pyo3::exceptions::PyBufferError;
+use pyo3::exceptions::{PyBufferError, PyTypeError};
 use pyo3::ffi;
 use pyo3::prelude::*;
+use pyo3::types::PyTuple;
 
 use crate::error::call;
+use crate::overlap::MappedRange;
 
 /// A contiguous buffer. The interpreter keeps its memory until it is dropped.
 pub(crate) struct Buffer(Box<ffi::Py_buffer>);
@@ -95,12 +97,25 @@ impl<T: Send> Drop for Detached<T> {
 /// Shared memory of the cluster, mapped into this process. `memoryview` and NumPy use it without a copy, and keep this object.
 #[pyclass(frozen, weakref, module = "mcomp._core")]
 pub(crate) struct Mapping {
-    pub(crate) mapping: Detached<mcomp_client::Mapping>,
-    pub(crate) is_writable: bool,
+    /// Dropped before the mapping.
+    _range: MappedRange,
+    mapping: Detached<mcomp_client::Mapping>,
     /// The same memory at the same address, in a child of a fork. A later fork adds to it.
-    pub(crate) of_children: Mutex<Vec<Arc<Detached<mcomp_client::Mapping>>>>,
+    of_children: Mutex<Vec<Arc<Detached<mcomp_client::Mapping>>>>,
     /// Number of buffers that are in use. Relaxed: it guards nothing.
-    pub(crate) views: AtomicUsize,
+    views: AtomicUsize,
+}
+
+impl Mapping {
+    /// `addr` is the address of the first byte in the cluster.
+    pub(crate) fn new(mapping: mcomp_client::Mapping, addr: u64) -> Mapping {
+        Mapping {
+            _range: MappedRange::new(mapping.as_ptr().addr(), addr, mapping.len()),
+            mapping: Detached::new(mapping),
+            of_children: Mutex::default(),
+            views: AtomicUsize::new(0),
+        }
+    }
 }
 
 #[pymethods]
@@ -134,11 +149,11 @@ impl Mapping {
     /// # Safety
     /// The interpreter gives a valid `view`.
     unsafe fn __getbuffer__(slf: &Bound<'_, Self>, view: *mut ffi::Py_buffer, flags: c_int) -> PyResult<()> {
-        let Mapping { mapping, is_writable, views, .. } = slf.get();
+        let Mapping { mapping, views, .. } = slf.get();
         let length = isize::try_from(mapping.len()).expect("mapped memory is in the address space");
-        let (pointer, is_read_only) = (mapping.as_ptr().cast(), c_int::from(!is_writable));
+        let pointer = mapping.as_ptr().cast();
         // SAFETY: the view gets a reference to this object, which keeps the memory.
-        match unsafe { ffi::PyBuffer_FillInfo(view, slf.as_ptr(), pointer, length, is_read_only, flags) } {
+        match unsafe { ffi::PyBuffer_FillInfo(view, slf.as_ptr(), pointer, length, 0, flags) } {
             0 => {
                 views.fetch_add(1, Relaxed);
                 Ok(())
@@ -168,5 +183,28 @@ impl ReleaseMapping {
             0 => Ok(()),
             _ => Err(PyErr::fetch(slf.py())),
         }
+    }
+}
+
+/// Base class of arrays. It rejects the buffer protocol, because `bytes` and `bytearray` would otherwise iterate over an array
+/// and take each element as one byte.
+#[pyclass(frozen, subclass, module = "mcomp._core")]
+pub(crate) struct Unbuffered;
+
+#[pymethods]
+impl Unbuffered {
+    /// The arguments are those of the subclass.
+    #[new]
+    #[pyo3(signature = (*_arguments))]
+    fn new(_arguments: &Bound<'_, PyTuple>) -> Unbuffered {
+        Unbuffered
+    }
+
+    /// # Safety
+    /// The interpreter gives a valid `view`.
+    unsafe fn __getbuffer__(_slf: &Bound<'_, Self>, view: *mut ffi::Py_buffer, _flags: c_int) -> PyResult<()> {
+        // SAFETY: `view` is valid. The protocol demands a null object after a failure.
+        unsafe { (*view).obj = ptr::null_mut() };
+        Err(PyTypeError::new_err("a shared array has no buffer: use that of read() or map()"))
     }
 }

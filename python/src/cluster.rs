@@ -2,7 +2,7 @@
 
 use std::ffi::CString;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use mcomp_client::meta::{self, AllocationSpec, Fence};
 use mcomp_client::{
@@ -14,15 +14,17 @@ use pyo3::exceptions::{PyRuntimeWarning, PyValueError};
 use pyo3::prelude::*;
 use pyo3::types::PyBytes;
 
-use crate::buffer::{Buffer, Detached, Mapping, ReleaseMapping};
+use crate::buffer::{Buffer, Mapping, ReleaseMapping};
 use crate::error::{call, cancellation, duration, exception, exception_of, time_limit};
+use crate::overlap::overlaps;
 
 mod lock;
 
 pub(crate) use lock::Lock;
 
-/// A client of one cluster. Addresses and lengths are in bytes.
-#[pyclass(frozen, module = "mcomp._core")]
+/// A client of one cluster, or a handle of one allocation. Addresses and lengths are in bytes.
+#[derive(Clone)]
+#[pyclass(frozen, weakref, module = "mcomp._core")]
 pub(crate) struct Cluster {
     client: Client,
     /// Name of the cluster.
@@ -31,40 +33,85 @@ pub(crate) struct Cluster {
     /// Path of its mcomp.cfg.
     #[pyo3(get)]
     config: PathBuf,
-    /// Shared with the handles of locks.
+    /// Number of the fencing token that requests carry, if any.
+    #[pyo3(get)]
+    fence: Option<u64>,
+    /// Shared with all handles.
     session: Arc<RenewedSession>,
 }
 
+/// An operation, the client or handle of its address, the address, and an operand.
+type BatchItem<'py> = (String, Bound<'py, Cluster>, u64, Bound<'py, PyAny>);
+
 /// An allocation at the time of the call.
-#[pyclass(frozen, get_all, module = "mcomp._core")]
-pub(crate) struct Allocation {
-    addr: u64,
-    size: u64,
-    /// Number that no other allocation has ever had.
-    generation: u64,
-    name: Option<String>,
-    labels: Vec<(String, String)>,
-}
+#[pyclass(frozen, module = "mcomp._core")]
+pub(crate) struct Allocation(meta::Allocation);
 
 #[pymethods]
 impl Allocation {
+    #[getter]
+    fn addr(&self) -> u64 {
+        self.0.addr
+    }
+
+    #[getter]
+    fn size(&self) -> u64 {
+        self.0.size
+    }
+
+    /// Number that no other allocation has ever had.
+    #[getter]
+    fn generation(&self) -> u64 {
+        self.0.generation
+    }
+
+    #[getter]
+    fn name(&self) -> Option<&str> {
+        self.0.name.as_deref()
+    }
+
+    #[getter]
+    fn labels(&self) -> Vec<(String, String)> {
+        self.0.labels.clone()
+    }
+
     fn __repr__(&self) -> String {
-        format!("<mcomp.Allocation of {} bytes at {}>", self.size, self.addr)
+        format!("<mcomp.Allocation of {} bytes at {}>", self.0.size, self.0.addr)
     }
 }
 
 impl From<meta::Allocation> for Allocation {
     fn from(allocation: meta::Allocation) -> Allocation {
-        let meta::Allocation { addr, size, generation, name, labels, .. } = allocation;
-        Allocation { addr, size, generation, name, labels }
+        Allocation(allocation)
     }
 }
 
 impl Cluster {
     /// A handle for the owner of a lock or a lease.
     pub(crate) fn fenced(&self, fence: Fence) -> Cluster {
-        let (name, config, session) = (self.name.clone(), self.config.clone(), Arc::clone(&self.session));
-        Cluster { client: self.client.fenced(fence), name, config, session }
+        Cluster { client: self.client.fenced(fence), fence: Some(fence.number), ..self.clone() }
+    }
+
+    /// Runs a call for memory.
+    fn access<T: Send>(&self, py: Python<'_>, run: impl FnOnce(&Client) -> Result<T, Error> + Send) -> PyResult<T> {
+        call(py, || run(&self.client).map_err(|error| self.with_name(error)))
+    }
+
+    /// Puts the name of a handle's allocation into the error that reports its end.
+    fn with_name(&self, error: Error) -> Error {
+        let name = self.client.allocation().and_then(|allocation| allocation.name.as_ref());
+        match (error, name) {
+            (Error::Metadata { status: status @ Status::NotFound, .. }, Some(name)) => {
+                let message = format!("{name:?} was removed or replaced after it was opened: attach it again");
+                Error::Metadata { status, message }
+            }
+            (error, _) => error,
+        }
+    }
+
+    /// Whether `bytes` are a mapping of memory that a transfer of them at `addr` uses.
+    fn is_overlap(&self, addr: u64, bytes: &[u8]) -> bool {
+        overlaps(bytes, self.client.base().saturating_add(addr))
     }
 
     /// Runs a command. If the session turns out to have ended, for example with a restore, a new one runs it.
@@ -93,10 +140,16 @@ impl Cluster {
         let client = call(py, || Client::with_options(options))?;
         let path = std::path::absolute(config.path())?;
         let session = Arc::new(RenewedSession::new(client.clone()));
-        Ok(Cluster { client, name: config.name().to_owned(), config: path, session })
+        Ok(Cluster { client, name: config.name().to_owned(), config: path, fence: None, session })
     }
 
-    /// Size of the address space.
+    /// A handle whose addresses are offsets in the allocation. Its calls fail after the allocation has ended.
+    fn open(&self, py: Python<'_>, allocation: &Allocation) -> PyResult<Cluster> {
+        let client = call(py, || self.client.open_allocation(&allocation.0))?;
+        Ok(Cluster { client, ..self.clone() })
+    }
+
+    /// Size of the address space, or of the allocation of a handle.
     #[getter]
     fn size(&self) -> u64 {
         self.client.size()
@@ -111,85 +164,107 @@ impl Cluster {
     fn read<'py>(&self, py: Python<'py>, addr: u64, length: usize) -> PyResult<Bound<'py, PyBytes>> {
         // Before memory is allocated for a length that cannot be right.
         call(py, || self.client.range(addr, length as u64))?;
-        PyBytes::new_with(py, length, |bytes| call(py, || self.client.read_at(addr, bytes)))
+        PyBytes::new_with(py, length, |bytes| self.access(py, |client| client.read_at(addr, bytes)))
     }
 
-    /// Reads as many bytes as `into` has.
+    /// Reads as many bytes as `into` has. It may be a mapping of the same bytes.
     fn read_into(&self, py: Python<'_>, addr: u64, into: &Bound<'_, PyAny>) -> PyResult<()> {
         let mut buffer = Buffer::writable(into)?;
         let bytes = buffer.bytes_mut();
-        call(py, || self.client.read_at(addr, bytes))
+        if self.is_overlap(addr, bytes) {
+            let private = self.read(py, addr, bytes.len())?;
+            copy(py, private.as_bytes(), bytes);
+            return Ok(());
+        }
+        self.access(py, |client| client.read_at(addr, bytes))
     }
 
+    /// Writes `data`. It may be a mapping of the same bytes.
     fn write(&self, py: Python<'_>, addr: u64, data: &Bound<'_, PyAny>) -> PyResult<()> {
         let buffer = Buffer::readable(data)?;
         let bytes = buffer.bytes();
-        call(py, || self.client.write_at(addr, bytes))
+        if self.is_overlap(addr, bytes) {
+            let private = PyBytes::new_with(py, bytes.len(), |private| {
+                copy(py, bytes, private);
+                Ok(())
+            })?;
+            return self.write(py, addr, &private);
+        }
+        self.access(py, |client| client.write_at(addr, bytes))
     }
 
-    /// Reads `length` bytes from each address into `into`, one after the other.
+    /// Whether `buffer` is a mapping of any of the bytes that it covers from `addr` on. Then it cannot be copied in parts.
+    fn overlaps(&self, addr: u64, buffer: &Bound<'_, PyAny>) -> PyResult<bool> {
+        Ok(self.is_overlap(addr, Buffer::readable(buffer)?.bytes()))
+    }
+
+    /// Reads `length` bytes from each address into `into`, one after the other. `into` is private memory.
     fn gather(&self, py: Python<'_>, addrs: Vec<u64>, length: usize, into: &Bound<'_, PyAny>) -> PyResult<()> {
         let mut buffer = Buffer::writable(into)?;
         let bytes = buffer.bytes_mut();
         check_total(addrs.len(), length, bytes.len())?;
         let mut ranges: Vec<(u64, &mut [u8])> = addrs.into_iter().zip(bytes.chunks_exact_mut(length)).collect();
-        call(py, || self.client.read_vectored(&mut ranges))
+        self.access(py, |client| client.read_vectored(&mut ranges))
     }
 
-    /// Writes `length` bytes of `data` to each address, one after the other.
+    /// Writes `length` bytes of `data` to each address, one after the other. `data` is private memory.
     fn scatter(&self, py: Python<'_>, addrs: Vec<u64>, length: usize, data: &Bound<'_, PyAny>) -> PyResult<()> {
         let buffer = Buffer::readable(data)?;
         let bytes = buffer.bytes();
         check_total(addrs.len(), length, bytes.len())?;
         let ranges: Vec<(u64, &[u8])> = addrs.into_iter().zip(bytes.chunks_exact(length)).collect();
-        call(py, || self.client.write_vectored(&ranges))
+        self.access(py, |client| client.write_vectored(&ranges))
     }
 
-    /// Maps the allocation with this name into the process.
-    fn map(&self, py: Python<'_>, name: &str, is_writable: bool) -> PyResult<Mapping> {
-        // The quotes allow names with any character.
-        let place = format!("\"{name}\"");
-        let mapping = call(py, || self.client.map(&place))?;
+    /// Maps the allocation of a handle into the process.
+    fn map(&self, py: Python<'_>) -> PyResult<Mapping> {
+        let mapping = self.access(py, |client| client.map_range(0, client.size()))?;
         if let (Grade::Plain, Some(limit)) = (mapping.grade(), mapping.grade().limit()) {
             let text = CString::new(format!("without userfaultfd, {limit}: see `mcomp doctor`"))?;
             PyErr::warn(py, &py.get_type::<PyRuntimeWarning>(), &text, 1)?;
         }
-        Ok(Mapping { mapping: Detached::new(mapping), is_writable, of_children: Mutex::default(), views: 0.into() })
+        Ok(Mapping::new(mapping, self.client.base()))
     }
 
-    /// Fetches the allocation with this name in release mode.
-    fn map_release(&self, py: Python<'_>, name: &str) -> PyResult<ReleaseMapping> {
-        call(py, || self.client.map_release(&format!("\"{name}\""))).map(ReleaseMapping)
+    /// Fetches the first `length` bytes in release mode.
+    fn map_release(&self, py: Python<'_>, length: u64) -> PyResult<ReleaseMapping> {
+        self.access(py, |client| client.map_release_range(0, length)).map(ReleaseMapping)
+    }
+
+    /// CRC-32 of the bytes. The servers compute it.
+    fn checksum(&self, py: Python<'_>, addr: u64, length: u64) -> PyResult<u32> {
+        self.access(py, |client| client.checksum(addr, length))
     }
 
     fn fill(&self, py: Python<'_>, addr: u64, length: u64, byte: u8) -> PyResult<()> {
-        call(py, || self.client.fill(addr, length, byte))
+        self.access(py, |client| client.fill(addr, length, byte))
     }
 
     /// Adds to 8 bytes, modulo 2^64, and returns the value before.
     fn add(&self, py: Python<'_>, addr: u64, delta: u64) -> PyResult<u64> {
-        call(py, || self.client.fetch_add(addr, delta))
+        self.access(py, |client| client.fetch_add(addr, delta))
     }
 
     /// Stores `new` in 8 bytes if they contain `expected`. Returns whether they did, and the value before.
     fn compare_exchange(&self, py: Python<'_>, addr: u64, expected: u64, new: u64) -> PyResult<(bool, u64)> {
-        call(py, || self.client.compare_exchange(addr, expected, new)).map(|done| (done.swapped, done.previous))
+        self.access(py, |client| client.compare_exchange(addr, expected, new)).map(|done| (done.swapped, done.previous))
     }
 
     /// Waits until 8 bytes differ from `seen`, and returns them; `None` after `timeout` seconds.
     fn wait(&self, py: Python<'_>, addr: u64, seen: u64, timeout: Option<f64>) -> PyResult<Option<u64>> {
         let timeout = time_limit(timeout)?;
-        call(py, || self.client.wait(addr, seen, timeout))
+        self.access(py, |client| client.wait(addr, seen, timeout))
     }
 
     fn notify(&self, py: Python<'_>, addr: u64) -> PyResult<bool> {
-        call(py, || self.client.notify(addr))
+        self.access(py, |client| client.notify(addr))
     }
 
-    /// Sends items of an operation, an address and an operand together. Returns the value or the exception of each.
-    fn batch(&self, py: Python<'_>, items: Vec<(String, u64, Bound<'_, PyAny>)>) -> PyResult<Vec<Py<PyAny>>> {
+    /// Sends items together. Returns the value or the exception of each.
+    fn batch(&self, py: Python<'_>, items: Vec<BatchItem<'_>>) -> PyResult<Vec<Py<PyAny>>> {
         let mut batch = self.client.batch();
-        for (operation, addr, operand) in &items {
+        for (operation, handle, addr, operand) in &items {
+            batch.on(&handle.get().client);
             match operation.as_str() {
                 "read" => batch.read(*addr, operand.extract()?),
                 "write" => batch.write(*addr, operand.extract::<&[u8]>()?),
@@ -197,13 +272,13 @@ impl Cluster {
                 _ => return Err(PyValueError::new_err(format!("a batch has no operation {operation:?}"))),
             };
         }
-        let to_python = |result| match result {
+        let to_python = |(result, (_, handle, ..)): (_, &BatchItem<'_>)| match result {
             Ok(BatchOutcome::Bytes(bytes)) => bytes.into_py_any(py),
             Ok(BatchOutcome::Previous(value)) => value.into_py_any(py),
             Ok(_) => Ok(py.None()),
-            Err(error) => exception_of(py, &error).into_py_any(py),
+            Err(error) => exception_of(py, &handle.get().with_name(error)).into_py_any(py),
         };
-        call(py, || Ok(batch.run()))?.into_iter().map(to_python).collect()
+        call(py, || Ok(batch.run()))?.into_iter().zip(&items).map(to_python).collect()
     }
 
     /// Allocates zeros. An ephemeral allocation ends with the session of this process, unless it is published.
@@ -217,7 +292,13 @@ impl Cluster {
     ) -> PyResult<Allocation> {
         labels.extend(is_ephemeral.then(|| (meta::EPHEMERAL.0.to_owned(), meta::EPHEMERAL.1.to_owned())));
         let spec = AllocationSpec { size, name, labels, ..AllocationSpec::default() };
-        self.command(py, |session| session.allocate(spec.clone())).map(Allocation::from)
+        let allocation = self.command(py, |session| session.allocate(spec.clone()))?;
+        // The interpreter would run a pending handler before the caller has the result.
+        if let Err(exception) = py.check_signals() {
+            drop(self.free(py, allocation.addr, allocation.generation));
+            return Err(exception);
+        }
+        Ok(Allocation(allocation))
     }
 
     /// Gives a name and labels to an allocation. With `replace`, an older allocation with the name is freed at the same
@@ -288,6 +369,11 @@ impl Cluster {
         // If this fails, the session expires.
         py.detach(|| drop(self.session.close()));
     }
+}
+
+/// Copies without the interpreter lock, because a page of a mapping may have to be fetched.
+fn copy(py: Python<'_>, source: &[u8], target: &mut [u8]) {
+    py.detach(|| target.copy_from_slice(source));
 }
 
 fn check_total(count: usize, length: usize, total: usize) -> PyResult<()> {

@@ -9,6 +9,7 @@
 mod buffer;
 mod cluster;
 mod error;
+mod overlap;
 
 use std::ffi::OsString;
 
@@ -18,7 +19,7 @@ use pyo3::prelude::*;
 #[pymodule]
 mod _core {
     #[pymodule_export]
-    use super::buffer::{Mapping, ReleaseMapping};
+    use super::buffer::{Mapping, ReleaseMapping, Unbuffered};
     #[pymodule_export]
     use super::cluster::{Allocation, Cluster, Lock};
     #[pymodule_export]

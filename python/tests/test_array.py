@@ -128,17 +128,6 @@ def test_atomic_operations_have_the_type_of_the_array(name):
         array.add(..., 1)
 
 
-def test_a_pickle_is_small_and_checked(name):
-    array = mcomp.put(name, np.zeros((100, 100)))
-    pickled = pickle.dumps(array)
-    assert len(pickled) < 64 + len(name)
-    pickle.loads(pickled)[1, 1] = 5
-    assert array[1, 1] == 5
-    mcomp.put(name, np.zeros(3), replace=True)
-    with pytest.raises(ValueError, match="shape"):
-        pickle.loads(pickled)
-
-
 def test_threads_share_a_cluster(name):
     array = mcomp.create(name, (16, 1000), "i4")
     errors = []

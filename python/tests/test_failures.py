@@ -4,7 +4,6 @@ import signal
 import subprocess
 import sys
 import threading
-import traceback
 from pathlib import Path
 
 import mcomp
@@ -57,27 +56,6 @@ def test_close_with_a_live_view(name):
     assert mcomp.read(name, 1) == b"\7"
     del view
     memory.close()
-
-
-def test_an_old_handle_leaves_the_next_array_alone(name):
-    old = mcomp.create(name, 10, "i8")
-    mcomp.remove(name)
-    new = mcomp.create(name, 10, "i8")
-    for use in (old.read, lambda: old.__setitem__(0, 1), lambda: old.add(0, 1), old.map().__enter__):
-        with pytest.raises(FileNotFoundError, match="attach it again"):
-            use()
-    assert not new[...].any()
-    command("free", name)
-    with pytest.raises(FileNotFoundError):
-        wait_until(lambda: new[0])
-
-
-def test_a_traceback_can_print_all_variables(name):
-    with pytest.raises(ValueError, match="broadcast") as caught:
-        mcomp.create(name, 1 << 22)[...] = [1, 2]
-    assert "view = <shadow" in "".join(
-        traceback.TracebackException.from_exception(caught.value, capture_locals=True).format()
-    )
 
 
 def test_a_full_memory_a_dead_server_and_a_restore():

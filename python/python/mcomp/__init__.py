@@ -19,6 +19,7 @@ import importlib
 import os
 from typing import TYPE_CHECKING, Any
 
+from mcomp import _mappings
 from mcomp._batch import Batch
 from mcomp._cluster import Cluster, Held
 from mcomp._core import Allocation
@@ -45,6 +46,7 @@ if TYPE_CHECKING:
 
 _default = Cluster.default()
 atexit.register(_default.close)
+os.register_at_fork(after_in_child=_mappings.renew_after_fork)
 
 
 def connect(config: str | os.PathLike[str] | None = None, *, timeout: float | None = None) -> Cluster:

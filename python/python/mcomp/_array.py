@@ -1,119 +1,95 @@
-"""`Array`: an array in the memory of a cluster."""
+"""`Array`: an array in the memory of a cluster.
+
+An array is a handle of one allocation and a `View` of its elements. It never looks up its name again: the servers reject
+its requests after the allocation has ended.
+"""
 
 from __future__ import annotations
 
-import json
 import operator
-import time
-import zlib
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, SupportsIndex
 
 import numpy as np
-from numpy.lib.stride_tricks import as_strided
 
-from mcomp import _display, _values
-from mcomp._cluster import Cluster, _default_cluster
-from mcomp._core import Mapping
-from mcomp._errors import MapError, UsageError, make
+from mcomp import _cluster, _core, _display, _label, _mappings, _transfer, _values
+from mcomp._conversion import exact_array
+from mcomp._errors import MapError, NotFoundError, make
+from mcomp._operators import Operators, read_only
+from mcomp._places import find, handle_of
+from mcomp._view import View, is_element
 
 if TYPE_CHECKING:
-    from numpy.typing import ArrayLike, DTypeLike
+    from numpy.typing import ArrayLike, DTypeLike, NDArray
 
-    from mcomp._core import Allocation
-
-_LABEL = "array"
-"""Label of an allocation with the dtype, the shape and the order of its array, as JSON."""
-
-_MANY_PARTS = 1 << 16
-"""Parts of one request to the extension. More are sent in several."""
-
-_CLOSE = 4
-"""Elements between which there are fewer bytes than their own size times this are read with what is between them."""
-
-_TRUST_SECONDS = 0.05
-"""Time after which a handle looks up its name again. By default, replaced memory stays unused for twice as long."""
+_JOBLIB_PROTOCOL = 3
+"""Protocol of the pickles that joblib hashes. It has no other hook for the key of a cache."""
 
 
-class Array:
+class Array(Operators):
     """An array in the memory of a cluster. Every process with the same name uses the same memory.
 
     `a[i]` returns a NumPy array of your own, and `a[i] = v` writes. Both take the basic indices of NumPy: integers, slices,
     `...`, `None` and names of fields. `a[i] += 1` is a read and a write, not an atomic operation: see `add`. A write is
-    atomic inside one block of 4 KiB, and not over a whole line. `a + 1` is a `TypeError`: compute with `a[...]` or `map`.
+    atomic inside one block of 4 KiB, and not over a whole line. `a + 1` and `a == 0` are a `TypeError`: compute with
+    `a[...]` or `map`. After the array was removed or replaced, each access raises `FileNotFoundError`.
     """
 
-    __slots__ = (
-        "_addr",
-        "_cluster",
-        "_core",
-        "_generation",
-        "_label",
-        "_mode",
-        "_origin",
-        "_shadow",
-        "_trusted",
-        "name",
-        "order",
-    )
+    __slots__ = ("_allocation", "_handle", "_mode", "_name", "_order", "_whole")
 
-    def __init__(self, cluster: Cluster, allocation: Allocation, mode: str) -> None:
-        label = dict(allocation.labels).get(_LABEL)
-        if label is None:
-            raise make("usage", f"{allocation.name!r} is no array: read() returns its bytes")
-        description = json.loads(label)
-        dtype = _dtype_of(description["dtype"])
-        shape = tuple(description["shape"])
-        self.name = allocation.name or ""
-        self.order = description["order"]
-        self._cluster, self._core, self._label = cluster, cluster._core, label
-        self._trusted = time.monotonic() + _TRUST_SECONDS, _values.removals
-        self._addr, self._generation = allocation.addr, allocation.generation
+    def __init__(self, core: _core.Cluster, allocation: _core.Allocation, mode: str) -> None:
+        self._whole, self._order = _label.decode(allocation)
+        self._handle = handle_of(core, allocation)
+        self._allocation = allocation
+        self._name = allocation.name or ""
         self._mode = mode
-        self._shadow: np.ndarray[Any, Any] = _shadow(dtype, shape, self.order)
-        self._origin = self._shadow.ctypes.data
-        if self._shadow.nbytes > allocation.size:
-            raise make("usage", f"{allocation.name!r} has {allocation.size} bytes, too few for its shape {shape}")
+
+    @property
+    def name(self) -> str:
+        """Name with which other processes attach."""
+        return self._name
+
+    @property
+    def order(self) -> str:
+        """Order of the elements in the memory: "C" or "F"."""
+        return self._order
 
     @property
     def dtype(self) -> np.dtype[Any]:
         """Type of the elements."""
-        return self._shadow.dtype
+        return self._whole.dtype
 
     @property
     def shape(self) -> tuple[int, ...]:
         """Number of elements in each dimension."""
-        return self._shadow.shape
+        return self._whole.shape
 
     @property
     def ndim(self) -> int:
         """Number of dimensions."""
-        return self._shadow.ndim
+        return len(self._whole.shape)
 
     @property
     def size(self) -> int:
         """Number of elements."""
-        return self._shadow.size
+        return self._whole.size
 
     @property
     def nbytes(self) -> int:
         """Size in bytes."""
-        return self._shadow.nbytes
+        return self._whole.nbytes
 
     @property
     def addr(self) -> int:
-        """First address of the array in the cluster."""
-        return self._addr
+        """First address of the array in the cluster. Calls with a plain address continue after the array has ended."""
+        return self._allocation.addr
 
     @property
     def servers(self) -> range:
         """Ids of the servers that hold the array."""
-        each = self._core.server_size
-        return range(self._addr // each, (self._addr + max(self.nbytes, 1) - 1) // each + 1)
-
-    def __len__(self) -> int:
-        return len(self._shadow)
+        each = self._handle.server_size
+        return range(self.addr // each, (self.addr + max(self.nbytes, 1) - 1) // each + 1)
 
     def _facts(self) -> dict[str, object]:
         servers = ",".join(map(str, self.servers))
@@ -125,231 +101,209 @@ class Array:
     def _repr_html_(self) -> str:
         return _display.table(("mcomp.Array", self.name), *self._facts().items())
 
-    def __reduce__(self) -> tuple[Any, ...]:
-        cluster = None if self._cluster._is_default else self._cluster
-        return _load, (self.name, self._mode, zlib.crc32(self._label.encode()), cluster)
+    # Pickles and caches
 
-    def __array__(self, dtype: DTypeLike | None = None, copy: bool | None = None) -> np.ndarray[Any, Any]:
-        if copy is not False:
+    def __reduce__(self) -> tuple[Any, ...]:
+        return _unpickle, (_cluster._identity(self._handle), self.name, self._allocation.generation, self._mode)
+
+    def __reduce_ex__(self, protocol: SupportsIndex) -> tuple[Any, ...]:
+        load, arguments = self.__reduce__()
+        return load, (*arguments, self._checksum()) if protocol == _JOBLIB_PROTOCOL else arguments
+
+    def __dask_tokenize__(self) -> tuple[object, ...]:
+        return "mcomp.Array", self._handle.name, self._allocation.generation, self._mode, self._checksum()
+
+    def _checksum(self) -> int:
+        return self._handle.checksum(0, self._allocation.size)
+
+    # Reads and writes
+
+    def __array__(self, dtype: DTypeLike | None = None, copy: bool | None = None) -> NDArray[Any]:
+        needs_cast = dtype is not None and np.dtype(dtype) != self.dtype
+        if copy or (needs_cast and copy is None):
             return np.asarray(self.read(), dtype)
-        if dtype is not None and np.dtype(dtype) != self.dtype:
+        if copy is None:
+            return read_only(self.read())
+        if needs_cast:
             raise make("usage", f"{self.name!r} has dtype {self.dtype}, so {dtype} needs a copy: leave out copy=False")
         try:
-            return self._map()
+            return self._map("r+")[0]
         except MapError as error:
             raise make("usage", f"{self.name!r} cannot be used without a copy: {error}") from error
 
-    def __iter__(self) -> Iterator[Any]:
-        return (self[i] for i in range(len(self)))
-
     def __getitem__(self, index: Any) -> Any:
-        view = self._view(index)
-        found = self._read(view, None)
-        self._check_name()
-        # Like NumPy, an index for one element returns a scalar.
-        return found[()] if view.ndim == 0 and not _has_ellipsis(index) else found
+        view = self._whole.select(index)
+        found = self._read(view, self._zeros(view))
+        return found[()] if is_element(index, view) else found
 
     def __setitem__(self, index: Any, value: ArrayLike) -> None:
-        self._write(*self._assignment(index, value))
+        _transfer.write(self._handle, *self._assignment(index, value), self._name)
 
-    def _assignment(self, index: Any, value: ArrayLike) -> tuple[np.ndarray[Any, Any], np.ndarray[Any, Any]]:
-        """The view of an index, and its new elements."""
-        view = self._view(index)
-        if isinstance(value, np.ndarray) and (value.dtype, value.shape) == (view.dtype, view.shape):
-            data = np.asarray(value)
+    def read(self, index: Any = ..., out: NDArray[Any] | None = None) -> NDArray[Any]:
+        """Returns the elements of an index. `out` is filled and returned if it is given."""
+        view = self._whole.select(index)
+        if out is None:
+            return self._read(view, self._zeros(view))
+        if not isinstance(out, np.ndarray):
+            raise TypeError(f"out is a {type(out).__name__}: it needs to be a NumPy array")
+        if out.shape != view.shape or out.dtype != view.dtype:
+            text = f"out has shape {out.shape} and dtype {out.dtype}: it needs {view.shape} and {view.dtype}"
+            raise make("usage", text)
+        self._read(view, np.asarray(out))
+        return out
+
+    def _read(self, view: View, out: NDArray[Any]) -> NDArray[Any]:
+        if self._order == "C":
+            _transfer.read(self._handle, view, out, self._name)
         else:
-            data = np.empty_like(view, subok=False)
-            data[...] = value
+            _transfer.read(self._handle, view.transposed(), out.T, self._name)
+        return out
+
+    def _zeros(self, view: View) -> NDArray[Any]:
+        """A private array for the elements of a view. NumPy never writes the padding of records, so it stays zero."""
+        return np.zeros(view.shape, view.dtype, self._order)  # type: ignore[call-overload]
+
+    def _assignment(self, index: Any, value: ArrayLike) -> tuple[View, NDArray[Any]]:
+        """The view of an index and its new elements, both in the order of the memory."""
         self._check_writable()
-        self._check_name()
-        return view, data
+        view = self._whole.select(index)
+        if type(value) is np.ndarray and value.dtype == view.dtype and value.shape == view.shape:
+            data = value
+        else:
+            data = self._zeros(view)
+            data[() if is_element(index, view) else ...] = value
+        return (view, data) if self._order == "C" else (view.transposed(), data.T)
 
     def _as_write(self, index: Any, value: ArrayLike) -> tuple[int, bytes]:
-        """The address and the bytes of an assignment to contiguous elements."""
+        """The offset and the bytes of an assignment to contiguous elements."""
         view, data = self._assignment(index, value)
-        if not _is_contiguous(view):
+        if view.nbytes == 0:
+            return 0, b""
+        if view.run_bytes() != view.nbytes:
             raise make("usage", f"the elements {index!r} of {self.name!r} are not contiguous: assign them directly")
-        return self._addr + self._offset(view), data.tobytes("C" if view.flags.c_contiguous else "F")
+        return view.offset, data.tobytes()
 
     def _check_writable(self) -> None:
         if self._mode == "r":
             raise make("usage", f"{self.name!r} was attached with mode='r': attach it with mode='r+' to write")
 
-    def _check_name(self, *, always: bool = False) -> None:
-        """Raises if the name has other memory now. This precedes a write, and follows a read."""
-        now, removals = time.monotonic(), _values.removals
-        if not always and now < self._trusted[0] and removals == self._trusted[1]:
-            return
-        present = self._core.find(self.name)
-        if present is None or present.generation != self._generation:
-            self._core.read(self._addr, 1)  # After a restore, this has the better error.
-            raise make("not_found", f"{self.name!r} was removed or replaced after it was attached: attach it again")
-        self._trusted = now + _TRUST_SECONDS, removals
-
-    def read(self, index: Any = ..., out: np.ndarray[Any, Any] | None = None) -> np.ndarray[Any, Any]:
-        """Returns the elements of an index. `out` is filled and returned if it is given."""
-        view = self._view(index)
-        if out is not None and (out.shape != view.shape or out.dtype != view.dtype):
-            text = f"out has shape {out.shape} and dtype {out.dtype}: it needs {view.shape} and {view.dtype}"
-            raise make("usage", text)
-        found = self._read(view, out)
-        self._check_name()
-        return found
+    # Mappings
 
     @contextmanager
-    def map(self, mode: str = "r+") -> Iterator[np.ndarray[Any, Any]]:
+    def map(self, mode: str = "r+") -> Iterator[NDArray[Any]]:
         """The shared memory itself as a NumPy array, for a `with` block. At its end, the servers have all stores.
 
         Mode "r" gives an array for reading only. The memory stays mapped while a part of the array is in use. That
         holds after `remove` too. After a restore, an access ends the process, as with a mapped file that was truncated.
         """
-        array = self._map(mode)
+        array, mapping = self._map(mode)
         yield array
-        if isinstance(array.base, Mapping):
-            array.base.sync()
+        if mapping is not None:
+            mapping.sync()
 
     @contextmanager
-    def map_release(self) -> Iterator[np.ndarray[Any, Any]]:
+    def map_release(self) -> Iterator[NDArray[Any]]:
         """A private copy for a `with` block. At its end, only the changed bytes are written; after an exception, none.
 
         So many processes can change different elements of one page, such as columns. This works with replicas too, and needs
         twice the size of the array in this process. Storing the value that an element had is no change.
         """
         self._check_writable()
-        memory = self._core.map_release(self.name)
-        self._check_name(always=True)
-        array = np.ndarray(self.shape, self.dtype, memory, 0, self._shadow.strides)
+        memory = self._handle.map_release(self._allocation.size)
+        array = self._in(memory)
         try:
             yield array
         finally:
             array.flags.writeable = False
-        memory.release()
+        try:
+            memory.release()
+        except NotFoundError as error:
+            raise make("not_found", f"{self.name!r} was removed or replaced during the block: attach it again") from error
 
-    def _map(self, mode: str = "r+") -> np.ndarray[Any, Any]:
+    def _map(self, mode: str) -> tuple[NDArray[Any], _core.Mapping | None]:
         _check_mode(mode)
         if self.size == 0:
-            return np.empty_like(self._shadow, subok=False)
-        is_writable = "+" in mode and "+" in self._mode
-        memory = self._cluster._map(self.name, is_writable)
-        self._check_name(always=True)
-        return np.ndarray(self.shape, self.dtype, memory, 0, self._shadow.strides)
+            return self._zeros(self._whole), None
+        mapping = _mappings.shared(self._handle, self._allocation.generation)
+        memory = memoryview(mapping)
+        if "r" in (mode, self._mode):
+            memory = memory.toreadonly()
+        # `frombuffer` keeps the view, so `setflags` cannot make a read-only array writable.
+        return self._in(np.frombuffer(memory, "u1")), mapping
+
+    def _in(self, memory: Any) -> NDArray[Any]:
+        return np.ndarray(self.shape, self.dtype, memory, 0, self._whole.strides)
+
+    # Atomic operations
 
     def add(self, index: Any, value: int) -> int:
         """Adds to one integer of 8 bytes, wraps around, and returns the value before. Atomic, and done exactly once."""
         self._check_writable()
-        return self._from_bits(index, self._core.add(self._integer(index), operator.index(value) % 2**64))
+        view = self._integer(index)
+        return _from_bits(view, self._handle.add(view.offset, operator.index(value) % 2**64))
 
     def compare_exchange(self, index: Any, expected: int, new: int) -> bool:
         """Stores `new` in one integer of 8 bytes if it is `expected`, and returns whether it was. Atomic, and done once."""
         self._check_writable()
-        addr = self._integer(index)
-        return self._core.compare_exchange(addr, operator.index(expected) % 2**64, operator.index(new) % 2**64)[0]
+        view = self._integer(index)
+        return self._handle.compare_exchange(view.offset, _to_bits(view, expected), _to_bits(view, new))[0]
 
     def wait(self, index: Any, seen: int, timeout: float | None = None) -> int:
         """Sleeps until one integer of 8 bytes differs from `seen`, and returns it. See `Cluster.wait`."""
-        value = self._cluster.wait(self._integer(index), seen, timeout)
-        self._check_name()
-        return self._from_bits(index, value)
+        view = self._integer(index)
+        bits = self._handle.wait(view.offset, _to_bits(view, seen), timeout)
+        if bits is None:
+            raise make("timeout", f"element {index!r} of {self.name!r} is still {seen} after {timeout} s")
+        return _from_bits(view, bits)
 
     def notify(self, index: Any) -> bool:
         """Lets all callers of `wait` for this integer read it again. Returns whether any of them was asleep."""
-        return self._core.notify(self._integer(index))
+        return self._handle.notify(self._integer(index).offset)
 
-    def _integer(self, index: Any) -> int:
-        view = self._view(index)
+    def _integer(self, index: Any) -> View:
+        view = self._whole.select(index)
         if view.size != 1 or view.dtype.str not in ("<i8", "<u8"):
             text = f"{index!r} selects {view.size} elements of {view.dtype}: atomic operations need one int64 or uint64"
             raise make("usage", text)
-        self._check_name()
-        return self._addr + self._offset(view)
-
-    def _from_bits(self, index: Any, value: int) -> int:
-        return value - 2**64 if value >= 2**63 and self._view(index).dtype.kind == "i" else value
-
-    # NumPy itself says which bytes an index means: `_shadow` has the shape and the strides of the array, but no memory.
-    # Nothing may read its elements.
-
-    def _view(self, index: Any) -> np.ndarray[Any, Any]:
-        parts = index if isinstance(index, tuple) else (index,)
-        for part in parts:
-            if not (part is None or part is ... or isinstance(part, (slice, str)) or _is_integer(part)):
-                raise IndexError(
-                    f"{part!r} is not an index of a shared array: use integers, slices, ..., None and names of fields, "
-                    "or read() the array first"
-                )
-        if isinstance(index, str) or _has_ellipsis(index):
-            return self._shadow[index]
-        return self._shadow[(*parts, ...)]
-
-    def _offset(self, view: np.ndarray[Any, Any]) -> int:
-        return view.ctypes.data - self._origin
-
-    def _read(self, view: np.ndarray[Any, Any], out: np.ndarray[Any, Any] | None) -> np.ndarray[Any, Any]:
-        core, addr = self._core, self._addr + self._offset(view)
-        if out is None:
-            out = np.empty_like(view, subok=False)
-        if out.size == 0:
-            return out
-        if view.strides == out.strides and _is_contiguous(out):
-            _display.transfer(core.read_into, addr, _bytes_of(out), self.name)
-            return out
-        first, end = _bounds(view)
-        if end - first <= _CLOSE * view.nbytes:
-            span = np.empty(end - first, "u1")
-            core.read_into(addr + first, span)
-            out[...] = np.ndarray(view.shape, view.dtype, span, -first, view.strides)
-            return out
-        for part, of_out in _parts(view, out):
-            starts, length = _runs(part)
-            found = np.empty(part.shape, part.dtype)
-            base = self._addr + self._offset(part)
-            core.gather([base + start for start in starts], length, _bytes_of(found))
-            of_out[...] = found
-        return out
-
-    def _write(self, view: np.ndarray[Any, Any], data: np.ndarray[Any, Any]) -> None:
-        core = self._core
-        if view.size == 0:
-            return
-        if _is_contiguous(view):
-            ordered = np.empty_like(view, subok=False)
-            if data.strides != ordered.strides or not _is_contiguous(data):
-                ordered[...] = data
-                data = ordered
-            _display.transfer(core.write, self._addr + self._offset(view), _bytes_of(data), self.name, writes=True)
-            return
-        for part, of_data in _parts(view, data):
-            starts, length = _runs(part)
-            base = self._addr + self._offset(part)
-            core.scatter([base + start for start in starts], length, _bytes_of(np.ascontiguousarray(of_data)))
+        return view
 
 
-def create(cluster: Cluster, name: str, shape: int | tuple[int, ...], dtype: DTypeLike, order: str, lifetime: str) -> Array:
+def create(core: _core.Cluster, name: str, shape: Any, dtype: DTypeLike, order: str, lifetime: str) -> Array:
     """See `Cluster.create`."""
-    dimensions = tuple(operator.index(length) for length in np.atleast_1d(shape))
-    if any(length < 0 for length in dimensions):
-        raise make("usage", f"{shape} is not a shape: lengths are at least 0")
-    shadow = _shadow(np.dtype(dtype), dimensions, order)
-    if lifetime == "process":
-        return Array(cluster, cluster._core.allocate(max(shadow.nbytes, 1), name, [_label(shadow, order)], True), "r+")
-    if lifetime != "forever":
+    view = View.dense(np.dtype(dtype), _lengths(shape), order)
+    label = _label.encode(view, order)
+    if lifetime == "forever":
+        allocation = _values.store(core, name, None, view.nbytes, (label,), False)
+    elif lifetime == "process":
+        allocation = core.allocate(max(view.nbytes, 1), name, [label], True)
+    else:
         raise make("usage", f"{lifetime!r} is not a lifetime: use 'forever' or 'process'")
-    return _publish(cluster, name, shadow, order, None, False)
+    return Array(core, allocation, "r+")
 
 
-def put(cluster: Cluster, name: str, array: ArrayLike, replace: bool) -> Array:
+def put(core: _core.Cluster, name: str, array: ArrayLike, replace: bool) -> Array:
     """See `Cluster.put`."""
-    if isinstance(array, np.ma.MaskedArray):
-        raise TypeError(f"cannot store the mask of {name!r}: put `array.data` and `array.mask` under two names")
-    data = np.asarray(array)
+    data = exact_array(array)
     order = "F" if data.flags.f_contiguous and not data.flags.c_contiguous else "C"
-    return _publish(cluster, name, _shadow(data.dtype, data.shape, order), order, data, replace)
+    label = _label.encode(View.dense(data.dtype, data.shape, order), order)
+    ordered = data if order == "C" else data.T
+    memory = _transfer.bytes_of(ordered if ordered.flags.c_contiguous else _transfer.copy_of(ordered))
+    return Array(core, _values.store(core, name, memory, data.nbytes, (label,), replace), "r+")
 
 
-def attach(cluster: Cluster, name: str, mode: str) -> Array:
+def attach(core: _core.Cluster, name: str, mode: str) -> Array:
     """See `Cluster.attach`."""
     _check_mode(mode)
-    return Array(cluster, cluster._find(name), mode)
+    return Array(core, find(core, name), mode)
+
+
+def _unpickle(identity: tuple[str, str], name: str, generation: int, mode: str, _checksum: int | None = None) -> Array:
+    """The array of a pickle. The checksum only serves the hash of the pickle."""
+    core = _cluster._unpickle(*identity)._core
+    allocation = find(core, name)
+    if allocation.generation != generation:
+        raise make("not_found", f"{name!r} was replaced or restored after it was pickled: attach it again")
+    return Array(core, allocation, mode)
 
 
 def _check_mode(mode: str) -> None:
@@ -357,126 +311,22 @@ def _check_mode(mode: str) -> None:
         raise make("usage", f"{mode!r} is not a mode: use 'r' or 'r+'")
 
 
-def _label(shadow: np.ndarray[Any, Any], order: str) -> tuple[str, str]:
-    return _LABEL, json.dumps({"dtype": _dtype_to_json(shadow.dtype), "shape": shadow.shape, "order": order})
+def _lengths(shape: Any) -> tuple[int, ...]:
+    """A shape as a tuple of Python's integers."""
+    lengths = tuple(shape) if np.iterable(shape) else (shape,)
+    is_unordered = isinstance(shape, (set, frozenset, dict))
+    if is_unordered or any(isinstance(length, (bool, np.bool_)) for length in lengths):
+        raise TypeError(f"{shape!r} is not a shape: use an integer, or a tuple of integers")
+    return tuple(map(operator.index, lengths))
 
 
-def _publish(
-    cluster: Cluster, name: str, shadow: np.ndarray[Any, Any], order: str, data: np.ndarray[Any, Any] | None, replace: bool
-) -> Array:
-    memory = None if data is None else _bytes_of(np.asarray(data, order=order))  # type: ignore[call-overload]
-    allocation = _values.store(cluster._core, name, memory, shadow.nbytes, (_label(shadow, order),), replace)
-    return Array(cluster, allocation, "r+")
+def _to_bits(view: View, value: int) -> int:
+    """A value of the view's integer type as an unsigned integer."""
+    bits = operator.index(value) % 2**64
+    if _from_bits(view, bits) != value:
+        raise OverflowError(f"{value} is out of bounds for {view.dtype}")
+    return bits
 
 
-def _load(name: str, mode: str, checksum: int, cluster: Cluster | None) -> Array:
-    """The array of a pickle. The checksum is that of its type and shape."""
-    array = (cluster or _default_cluster()).attach(name, mode=mode)
-    if zlib.crc32(array._label.encode()) != checksum:
-        raise make("usage", f"{array!r} had another dtype or shape when it was pickled: send it again")
-    return array
-
-
-class _Shadow(np.ndarray[Any, Any]):
-    """An array without memory. Debuggers and tracebacks print variables, so its text must not need the elements."""
-
-    def __repr__(self) -> str:
-        return f"<shadow shape={self.shape} dtype={self.dtype}>"
-
-    __str__ = __repr__
-
-
-def _shadow(dtype: np.dtype[Any], shape: tuple[int, ...], order: str) -> np.ndarray[Any, Any]:
-    """An array with this shape whose elements have no memory."""
-    if dtype.hasobject:
-        raise TypeError(f"dtype {dtype} contains Python objects, which exist in one process only: use a type of fixed size")
-    if dtype.itemsize == 0:
-        raise make("usage", f"elements of dtype {dtype} have no bytes: give the length, as in 'S16'")
-    if order not in ("C", "F"):
-        raise make("usage", f"{order!r} is not an order: use 'C' or 'F'")
-    strides, step = [], dtype.itemsize
-    for length in reversed(shape) if order == "C" else shape:
-        strides.append(step)
-        step *= max(length, 1)
-    return as_strided(np.empty(1, dtype), shape, strides[::-1] if order == "C" else strides, writeable=False).view(_Shadow)
-
-
-def _is_integer(value: Any) -> bool:
-    return hasattr(value, "__index__") and not isinstance(value, (bool, np.bool_)) and getattr(value, "ndim", 0) == 0
-
-
-def _has_ellipsis(index: Any) -> bool:
-    return index is ... or (isinstance(index, tuple) and any(part is ... for part in index))
-
-
-def _is_contiguous(array: np.ndarray[Any, Any]) -> bool:
-    return array.flags.c_contiguous or array.flags.f_contiguous
-
-
-def _bytes_of(array: np.ndarray[Any, Any]) -> np.ndarray[Any, Any]:
-    """The memory of a contiguous array. Some types, such as datetime64, have no buffer of their own."""
-    line = array if array.flags.c_contiguous else array.T
-    return line.reshape(-1).view("u1")
-
-
-def _bounds(view: np.ndarray[Any, Any]) -> tuple[int, int]:
-    """First byte and end of a view, counted from its element 0."""
-    steps = [(length - 1) * stride for length, stride in zip(view.shape, view.strides, strict=True)]
-    return sum(min(step, 0) for step in steps), sum(max(step, 0) for step in steps) + view.itemsize
-
-
-def _runs(view: np.ndarray[Any, Any]) -> tuple[list[int], int]:
-    """Where the contiguous parts of a view begin, counted from its element 0, and the bytes of each."""
-    length, inner = view.itemsize, view.ndim
-    while inner > 0 and (view.strides[inner - 1] == length or view.shape[inner - 1] == 1):
-        inner -= 1
-        length *= view.shape[inner]
-    starts = np.zeros((), "i8")
-    for count, stride in zip(view.shape[:inner], view.strides[:inner], strict=True):
-        starts = starts[..., None] + np.arange(count) * stride
-    return starts.reshape(-1).tolist(), length
-
-
-def _parts(view: np.ndarray[Any, Any], other: np.ndarray[Any, Any]) -> Iterator[tuple[np.ndarray[Any, Any], ...]]:
-    """Splits two arrays of the same shape into parts that one request can carry."""
-    if view.size <= _MANY_PARTS:
-        yield view, other
-        return
-    longest = max(range(view.ndim), key=lambda dimension: view.shape[dimension])
-    half = view.shape[longest] // 2
-    for part in (slice(None, half), slice(half, None)):
-        index = (slice(None),) * longest + (part,)
-        yield from _parts(view[index], other[index])
-
-
-def _dtype_to_json(dtype: np.dtype[Any]) -> Any:
-    described = np.lib.format.dtype_to_descr(dtype)
-    # Types of other packages, such as bfloat16, are only known by their name.
-    return described if dtype.names or np.dtype(described) == dtype else {"name": dtype.name}
-
-
-def _dtype_of(described: Any) -> np.dtype[Any]:
-    if isinstance(described, dict):
-        try:
-            import ml_dtypes  # noqa: F401  # registers its names
-        except ImportError as error:
-            raise UsageError(f"dtype {described['name']} needs the package ml_dtypes") from error
-        return np.dtype(described["name"])
-    return np.lib.format.descr_to_dtype(_with_tuples(described))
-
-
-def _with_tuples(described: Any) -> Any:
-    """JSON has no tuples, which the description of a field is."""
-    if isinstance(described, str):
-        return described
-    if described and isinstance(described[0], list):
-        return [tuple(_field(field)) for field in described]
-    return tuple(_field(described))
-
-
-def _field(field: list[Any]) -> Iterator[Any]:
-    """The name, the type and perhaps the shape of a field. A title and a name are a list of two strings."""
-    name, kind, *shape = field
-    yield tuple(name) if isinstance(name, list) else name
-    yield _with_tuples(kind)
-    yield from (tuple(part) for part in shape)
+def _from_bits(view: View, bits: int) -> int:
+    return bits - 2**64 if bits >= 2**63 and view.dtype.kind == "i" else bits

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import functools
+import operator
 from typing import TYPE_CHECKING, Any
 
 from mcomp._errors import Error, make
-from mcomp._places import Place, locate
+from mcomp._places import Place, find, handle_of, locate
 
 if TYPE_CHECKING:
     from mcomp import _core
@@ -23,7 +24,7 @@ class Batch:
     def __init__(self, cluster: Cluster) -> None:
         self.results: list[bytes | int | Error | None] = []
         self._core = cluster._core
-        self._find = functools.cache(cluster._find)
+        self._find = functools.cache(find)
         self._items: list[_core._BatchItem] = []
 
     def __enter__(self) -> Batch:
@@ -31,6 +32,7 @@ class Batch:
 
     def __exit__(self, exception: type[BaseException] | None, *_: object) -> None:
         items, self._items = self._items, []
+        self._find.cache_clear()
         if exception is not None:
             return
         self.results = self._core.batch(items)
@@ -43,19 +45,24 @@ class Batch:
 
     def read(self, place: Place, length: int | None = None) -> None:
         """Reads bytes, like `Cluster.read`."""
-        self._items.append(("read", *locate(self._find, place, length)))
+        self._items.append(("read", *locate(self._core, place, length, self._find)))
 
     def write(self, place: Place, data: Any) -> None:
         """Writes a copy of the bytes of a buffer."""
         data = memoryview(data).tobytes()
-        self._items.append(("write", locate(self._find, place, len(data))[0], data))
+        handle, addr, _ = locate(self._core, place, len(data), self._find)
+        self._items.append(("write", handle, addr, data))
 
     def add(self, place: Place, delta: int) -> None:
         """Adds atomically, like `Cluster.add`. The result is the value before."""
-        self._items.append(("add", locate(self._find, place, 8)[0], delta % 2**64))
+        handle, addr, _ = locate(self._core, place, 8, self._find)
+        self._items.append(("add", handle, addr, operator.index(delta) % 2**64))
 
     def set(self, array: Array, index: Any, value: Any) -> None:
         """Does `array[index] = value` for one element or for contiguous ones."""
-        if array._core.name != self._core.name:
-            raise make("usage", f"{array.name!r} belongs to cluster {array._core.name!r}: use a batch of that cluster")
-        self.write(*array._as_write(index, value))
+        if array._handle.name != self._core.name:
+            raise make("usage", f"{array.name!r} belongs to cluster {array._handle.name!r}: use a batch of that cluster")
+        if array._handle.fence not in (None, self._core.fence):
+            raise make("usage", f"{array.name!r} was attached under a lock: use a batch of the same holder")
+        offset, data = array._as_write(index, value)
+        self._items.append(("write", handle_of(self._core, array._allocation), offset, data))

@@ -5,19 +5,17 @@ from __future__ import annotations
 import functools
 import operator
 import os
-import sys
 import time
-import weakref
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Any
 
-from mcomp import _command, _core, _values
+from mcomp import _command, _core
 from mcomp._batch import Batch
-from mcomp._core import Allocation, Mapping
+from mcomp._core import Allocation
 from mcomp._display import Status
 from mcomp._errors import Error, NotFoundError, WaitError, make
-from mcomp._places import Place, locate
+from mcomp._places import Place, find, forget_handles, locate
 
 if TYPE_CHECKING:
     from numpy.typing import ArrayLike, DTypeLike
@@ -35,14 +33,12 @@ class Cluster:
 
     def __init__(self, config: str | os.PathLike[str] | None = None, *, timeout: float | None = None) -> None:
         self._opened: _core.Cluster | None = _open(config, timeout)
-        self._is_default = False
 
     @classmethod
     def default(cls) -> Cluster:
         """The cluster of the module's functions. It looks for mcomp.cfg when it is used first."""
         cluster = cls.__new__(cls)
         cluster._opened = None
-        cluster._is_default = True
         return cluster
 
     @property
@@ -58,12 +54,12 @@ class Cluster:
         self.close()
 
     def __repr__(self) -> str:
+        if self._opened is None:
+            return "<mcomp.Cluster, not used yet>"
         return f"<mcomp.Cluster {self.name!r} of {self.config}>"
 
     def __reduce__(self) -> tuple[Any, ...]:
-        if self._is_default:
-            return _default_cluster, ()
-        return _shared_client, (self.config,)
+        return _unpickle, _identity(self._core)
 
     @property
     def name(self) -> str:
@@ -86,9 +82,9 @@ class Cluster:
             self._opened.close()
 
     def reconnect(self) -> None:
-        """Accepts the present memory after a `RestoredError`."""
+        """Accepts the present memory after a `RestoredError`. Arrays must be attached again."""
         self._core.reconnect()
-        _values.note_removal()
+        forget_handles()
 
     def status(self) -> Status:
         """The status of each server; {"error": ...} for a server that does not reply."""
@@ -100,30 +96,36 @@ class Cluster:
 
     def read(self, place: Place, length: int | None = None) -> bytes:
         """Returns `length` bytes; without `length`, all up to the end of the allocation."""
-        addr, length = self._range(place, length)
-        return self._core.read(addr, length)
+        handle, addr, length = locate(self._core, place, length)
+        return handle.read(addr, length)
 
     def read_into(self, place: Place, into: Any) -> None:
         """Fills a contiguous buffer, such as a `bytearray` or a NumPy array."""
-        addr = place if type(place) is int else self._range(place, memoryview(into).nbytes)[0]
-        (self._opened or self._core).read_into(addr, into)
+        if type(place) is int:
+            (self._opened or self._core).read_into(place, into)
+            return
+        handle, addr, _ = locate(self._core, place, memoryview(into).nbytes)
+        handle.read_into(addr, into)
 
     def write(self, place: Place, data: Any) -> None:
         """Writes the bytes of a contiguous buffer."""
-        self._core.write(self._range(place, memoryview(data).nbytes)[0], data)
+        handle, addr, _ = locate(self._core, place, memoryview(data).nbytes)
+        handle.write(addr, data)
 
     def fill(self, place: Place, length: int | None = None, byte: int = 0) -> None:
         """Writes `byte` to each of `length` bytes."""
-        addr, length = self._range(place, length)
-        self._core.fill(addr, length, byte)
+        handle, addr, length = locate(self._core, place, length)
+        handle.fill(addr, length, byte)
 
     def add(self, place: Place, delta: int) -> int:
         """Adds to an unsigned integer of 8 bytes, and returns the value before. Atomic, and done exactly once."""
-        return self._core.add(self._range(place, 8)[0], delta % 2**64)
+        handle, addr, _ = locate(self._core, place, 8)
+        return handle.add(addr, operator.index(delta) % 2**64)
 
     def compare_exchange(self, place: Place, expected: int, new: int) -> bool:
         """Stores `new` in 8 bytes if they contain `expected`, and returns whether they did. Atomic, and done once."""
-        return self._core.compare_exchange(self._range(place, 8)[0], expected, new)[0]
+        handle, addr, _ = locate(self._core, place, 8)
+        return handle.compare_exchange(addr, expected, new)[0]
 
     def wait(self, place: Place, seen: int, timeout: float | None = None) -> int:
         """Sleeps until an unsigned integer of 8 bytes differs from `seen`, and returns it.
@@ -131,14 +133,16 @@ class Cluster:
         The writer calls `notify` after its change. Otherwise the change is found within a second. Raises `TimeoutError`
         after `timeout` seconds.
         """
-        value = self._core.wait(self._range(place, 8)[0], operator.index(seen) % 2**64, timeout)
+        handle, addr, _ = locate(self._core, place, 8)
+        value = handle.wait(addr, operator.index(seen) % 2**64, timeout)
         if value is None:
             raise make("timeout", f"the integer at {place!r} is still {seen} after {timeout} s")
         return value
 
     def notify(self, place: Place) -> bool:
         """Lets all callers of `wait` for this place read it again. Returns whether any of them was asleep."""
-        return self._core.notify(self._range(place, 8)[0])
+        handle, addr, _ = locate(self._core, place, 8)
+        return handle.notify(addr)
 
     def batch(self) -> Batch:
         """Collects small operations during a `with` block, and sends them together at its end."""
@@ -153,22 +157,9 @@ class Cluster:
         if isinstance(allocation, str):
             allocation = self._find(allocation)
         self._core.free(allocation.addr, allocation.generation)
-        _values.note_removal()
 
     def _find(self, name: str) -> Allocation:
-        found = self._core.find(name)
-        if found is None:
-            raise make("not_found", f"nothing is named {name!r}: ls() lists the names")
-        return found
-
-    def _range(self, place: Place, length: int | None) -> tuple[int, int]:
-        return locate(self._find, place, length)
-
-    def _map(self, name: str, is_writable: bool) -> Mapping:
-        """The memory of an allocation. It stays mapped while the result exists, also after a fork."""
-        mapping = self._core.map(name, is_writable)
-        _MAPPINGS.add(mapping)
-        return mapping
+        return find(self._core, name)
 
     # Arrays
 
@@ -187,17 +178,19 @@ class Cluster:
         """
         from mcomp import _array
 
-        return _array.create(self, name, shape, dtype, order, lifetime)
+        return _array.create(self._core, name, shape, dtype, order, lifetime)
 
     def put(self, name: str, array: ArrayLike, *, replace: bool = False) -> Array:
         """Stores a copy of an array. Other programs find all of it or nothing.
+
+        Raises `TypeError` or `ValueError` if one NumPy array cannot hold the values as they are.
 
         With `replace`, an array that has the name is freed at the same instant. Handles of the old array then raise
         `FileNotFoundError`: attach again.
         """
         from mcomp import _array
 
-        return _array.put(self, name, array, replace)
+        return _array.put(self._core, name, array, replace)
 
     def attach(self, name: str, *, mode: str = "r+", wait: float = 0) -> Array:
         """Returns the array with this name, and waits for it up to `wait` seconds. Mode "r" refuses writes."""
@@ -206,7 +199,7 @@ class Cluster:
         deadline = time.monotonic() + wait
         while True:
             try:
-                return _array.attach(self, name, mode)
+                return _array.attach(self._core, name, mode)
             except NotFoundError:
                 if time.monotonic() >= deadline:
                     raise
@@ -244,7 +237,7 @@ class Cluster:
                     raise
         try:
             held = Held.__new__(Held)
-            held._opened, held._is_default = lock.cluster, False
+            held._opened = lock.cluster
             yield held
         finally:
             lock.release()
@@ -260,26 +253,9 @@ _LONG_WAIT = 600.0
 class Held(Cluster):
     """A cluster as the holder of a lock uses it."""
 
-    def __reduce__(self) -> tuple[Any, ...]:
-        raise TypeError("the holder of a lock is one process: send the name of the lock, and lock it there")
-
-
-_MAPPINGS: weakref.WeakSet[Mapping] = weakref.WeakSet()
-
 
 def _open(config: str | os.PathLike[str] | None, timeout: float | None) -> _core.Cluster:
     return _core.Cluster(config, timeout, os.environ.get("MCOMP_PROGRAM") or _command.path())
-
-
-def _after_fork() -> None:
-    for mapping in list(_MAPPINGS):
-        try:
-            mapping.after_fork()
-        except Error as error:
-            print(f"mcomp: mapped memory is not available in this process: {error}", file=sys.stderr)
-
-
-os.register_at_fork(after_in_child=_after_fork)
 
 
 def _default_cluster() -> Cluster:
@@ -288,7 +264,32 @@ def _default_cluster() -> Cluster:
     return mcomp._default
 
 
+def _identity(core: _core.Cluster) -> tuple[str, str]:
+    """The name of a cluster and the path of its mcomp.cfg, for a pickle."""
+    if core.fence is not None:
+        raise TypeError("the holder of a lock is one process: send the name of the lock, and lock it there")
+    return core.name, str(core.config)
+
+
+def _unpickle(name: str, config: str) -> Cluster:
+    """The cluster of a pickle. Another machine may have its mcomp.cfg at another path, as that of the default cluster."""
+    default, default_name = _default_cluster(), None
+    with suppress(Error):
+        default_name = default.name
+    if default_name == name and default.config == config:
+        return default
+    try:
+        return _shared_client(name, config)
+    except Error as error:
+        if default_name == name:
+            return default
+        raise make("usage", f"the pickle belongs to cluster {name!r}: set $MCOMP_CONFIG to its mcomp.cfg") from error
+
+
 @functools.lru_cache(16)
-def _shared_client(config: str) -> Cluster:
-    """The cluster of a pickle. All pickles of one cluster use the same connections."""
-    return Cluster(config)
+def _shared_client(name: str, config: str) -> Cluster:
+    """All pickles of one cluster use the same connections."""
+    cluster = Cluster(config)
+    if cluster.name != name:
+        raise make("usage", f"{config} describes cluster {cluster.name!r}")
+    return cluster

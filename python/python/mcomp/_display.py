@@ -71,11 +71,16 @@ def transfer(copy: Callable[[int, Any], None], addr: int, buffer: Any, name: str
                 bar.update(len(part))
     except Error as error:
         if writes and done > 0:
-            raise make("unknown", f"{error}; {size(done)} of {name!r} were written before", True) from error
+            raise partly_written(error, done, name) from error
         raise
     finally:
         if bar is not None:
             bar.close()
+
+
+def partly_written(error: Error, done: int, name: str) -> Error:
+    """The exception for a write that has failed after `done` bytes."""
+    return make("unknown", f"{error}; {size(done)} of {name!r} were written before", True)
 
 
 def _bar(name: str, done: int, total: int) -> Any:

@@ -11,15 +11,6 @@ from mcomp._errors import Error, make
 _EMPTY = ("length", "0")
 """Label of a value without bytes, because an allocation has at least one."""
 
-removals = 0
-"""Number of names that this process has removed or replaced. Its arrays look up their names again after each."""
-
-
-def note_removal() -> None:
-    """Counts a removed or replaced name."""
-    global removals
-    removals += 1
-
 
 def store(
     core: _core.Cluster, name: str, data: Any, size: int, labels: tuple[tuple[str, str], ...] = (), replace: bool = False
@@ -33,7 +24,7 @@ def store(
     is_published = False
     try:
         if data is not None and size > 0:
-            _display.transfer(core.write, allocation.addr, data, name)
+            _display.transfer(core.open(allocation).write, 0, data, name)
         is_published = True
         return core.publish(allocation.addr, name, [*labels, *([_EMPTY] if size == 0 else [])], replace)
     except BaseException as error:
@@ -42,9 +33,6 @@ def store(
             with contextlib.suppress(Error):
                 core.free(allocation.addr, allocation.generation)
         raise
-    finally:
-        if replace:
-            note_removal()
 
 
 def size_of(allocation: _core.Allocation) -> int:

@@ -13,7 +13,7 @@ import weakref
 from collections.abc import Iterable, Sequence
 from typing import Any
 
-from mcomp import _core, _values
+from mcomp import _core, _mappings, _values
 from mcomp._cluster import _default_cluster
 from mcomp._errors import ExistsError
 
@@ -41,7 +41,7 @@ class SharedMemory:
                 if name is not None:
                     raise
         self._size = allocation.size
-        mapping = _default_cluster()._map(self._name, True)
+        mapping = _mappings.new(core.open(allocation))
         self._mapping: _core.Mapping | None = mapping
         self._buf: memoryview | None = memoryview(mapping)
         # An array on `buf` keeps only that object, and uses the memory even after its release.

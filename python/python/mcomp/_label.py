@@ -1,0 +1,149 @@
+"""The label of an allocation that holds an array: its dtype, its shape and its order, as JSON.
+
+A dtype is described as one of:
+
+    "<f4"                                                    a type of NumPy
+    {"name": "bfloat16", "byteorder": "<"}                   a type of another package
+    {"base": DTYPE, "shape": [3]}                            an array in a field
+    {"fields": [[NAME, DTYPE, OFFSET, TITLE], ...], "itemsize": 12, "aligned": true, "record": false}
+
+The title is optional. Any client can write a label, so `decode` trusts no part of it.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import importlib
+import json
+import math
+import sys
+from typing import Any
+
+import numpy as np
+
+from mcomp._core import Allocation
+from mcomp._errors import make
+from mcomp._view import View
+
+_KEY = "array"
+
+_MALFORMED = (ValueError, TypeError, LookupError, OverflowError, RecursionError, SyntaxError)
+"""The exceptions with which json and NumPy reject a description."""
+
+
+def encode(view: View, order: str) -> tuple[str, str]:
+    """The label of a whole array. Raises unless `decode` gives the same array."""
+    _check(view, order)
+    description = {"dtype": _describe(view.dtype), "shape": view.shape, "order": order}
+    with contextlib.suppress(*_MALFORMED):
+        text = json.dumps(description, separators=(",", ":"))
+        if _parse(text)[0] == view:
+            return _KEY, text
+    raise TypeError(f"{view.dtype!r} cannot be stored exactly: store a view() with another dtype")
+
+
+def decode(allocation: Allocation) -> tuple[View, str]:
+    """The whole array of an allocation, and its order. All elements are inside the allocation."""
+    text = dict(allocation.labels).get(_KEY)
+    if text is None:
+        raise make("usage", f"{allocation.name!r} is no array: read() returns its bytes")
+    try:
+        view, order = _parse(text)
+    except _MALFORMED as error:
+        raise make("usage", f"the label of {allocation.name!r} describes no array: {error}") from error
+    if view.nbytes > allocation.size:
+        raise make("usage", f"{allocation.name!r} has {allocation.size} bytes, too few for its shape {view.shape}")
+    return view, order
+
+
+def _parse(text: str) -> tuple[View, str]:
+    description = json.loads(text)
+    shape, order = _shape_of(description["shape"]), description["order"]
+    view = View.dense(_dtype_of(description["dtype"]), shape, order)
+    _check(view, order)
+    return view, order
+
+
+def _check(view: View, order: str) -> None:
+    """Raises unless NumPy can have such an array in shared memory."""
+    dtype, shape = view.dtype, view.shape
+    if dtype.hasobject:
+        raise TypeError(f"dtype {dtype} contains Python objects, which exist in one process only: use a type of fixed size")
+    if dtype.itemsize <= 0:
+        raise make("usage", f"elements of dtype {dtype} have no bytes: give the length, as in 'S16'")
+    if order not in ("C", "F"):
+        raise make("usage", f"{order!r} is not an order: use 'C' or 'F'")
+    if any(length < 0 for length in shape):
+        raise make("usage", f"{shape} is not a shape: lengths are at least 0")
+    if math.prod(max(length, 1) for length in shape) * dtype.itemsize > sys.maxsize:
+        raise make("usage", f"shape {shape} is too large for NumPy: use smaller lengths")
+    # The maximum number of dimensions depends on the version of NumPy.
+    np.empty((0,) * len(shape))
+
+
+def _describe(dtype: np.dtype[Any]) -> Any:
+    if dtype.metadata:
+        raise TypeError(f"the metadata {dict(dtype.metadata)} of dtype {dtype} cannot be stored: store a view() without it")
+    if dtype.subdtype is not None:
+        return {"base": _describe(dtype.subdtype[0]), "shape": dtype.subdtype[1]}
+    if dtype.fields is not None:
+        if dtype.type not in (np.void, np.record):
+            raise TypeError(f"{dtype!r} is a number with fields: store a view() as one of the two")
+        fields = [[name, _describe(dtype[name]), *dtype.fields[name][1:]] for name in dtype.names or ()]
+        is_record = dtype.type is np.record
+        return {"fields": fields, "itemsize": dtype.itemsize, "aligned": dtype.isalignedstruct, "record": is_record}
+    if dtype.type.__module__ != "numpy":
+        return {"name": dtype.name, "byteorder": dtype.str[0]}
+    return dtype.str
+
+
+def _dtype_of(described: Any) -> np.dtype[Any]:
+    match described:
+        case str():
+            return _single(described)
+        case {"name": str(name), "byteorder": "<" | ">" | "|" as byteorder}:
+            dtype = _registered(name)
+            return dtype if dtype.str[0] == byteorder else dtype.newbyteorder(byteorder)
+        case {"base": base, "shape": shape}:
+            return np.dtype((_dtype_of(base), _shape_of(shape)))
+        case {"fields": list(fields), "itemsize": int(itemsize), "aligned": bool(is_aligned), "record": bool(is_record)}:
+            dtype = _struct(fields, itemsize, is_aligned)
+            return np.dtype((np.record, dtype)) if is_record else dtype
+    raise ValueError(f"{described!r} is not a dtype")
+
+
+def _single(name: str) -> np.dtype[Any]:
+    dtype = np.dtype(name)
+    # NumPy lets the size of a record such as "V2147483647,V9" overflow.
+    if dtype.fields is not None or dtype.subdtype is not None or dtype.itemsize < 0:
+        raise ValueError(f"{name!r} is not a single type")
+    return dtype
+
+
+def _registered(name: str) -> np.dtype[Any]:
+    """A type that a package registers with NumPy at its import."""
+    with contextlib.suppress(ImportError):
+        importlib.import_module("ml_dtypes")
+    try:
+        return _single(name)
+    except TypeError as error:
+        raise ValueError(f"dtype {name} is unknown: install ml_dtypes, or import the package of that type") from error
+
+
+def _struct(fields: list[Any], itemsize: int, is_aligned: bool) -> np.dtype[Any]:
+    layout: Any = {"names": [], "formats": [], "offsets": [], "titles": [], "itemsize": itemsize}
+    for name, described, offset, *title in fields:
+        dtype = _dtype_of(described)
+        if not 0 <= offset <= itemsize - dtype.itemsize:
+            raise ValueError(f"field {name!r} is outside its record of {itemsize} bytes")
+        layout["names"].append(name)
+        layout["formats"].append(dtype)
+        layout["offsets"].append(offset)
+        layout["titles"].append(title[0] if title else None)
+    return np.dtype(layout, align=is_aligned)
+
+
+def _shape_of(described: Any) -> tuple[int, ...]:
+    if not isinstance(described, list) or any(type(length) is not int for length in described):
+        raise ValueError(f"{described!r} is not a shape")
+    return tuple(described)

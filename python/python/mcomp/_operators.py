@@ -1,0 +1,74 @@
+"""Special methods of an array for which the default of Python would be a wrong result.
+
+Other operators and conversions are missing, so Python raises `TypeError`. NumPy's functions read the array through
+`__array__`, and reject it as an output.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import TYPE_CHECKING, Any, NoReturn
+
+from numpy.typing import NDArray
+
+from mcomp._core import Unbuffered
+
+
+class Operators(Unbuffered):
+    """Each method gives the result of an ndarray, or raises."""
+
+    __slots__ = ()
+
+    if TYPE_CHECKING:
+
+        @property
+        def shape(self) -> tuple[int, ...]: ...
+        def read(self, index: Any = ...) -> NDArray[Any]: ...
+
+    def __len__(self) -> int:
+        if not self.shape:
+            raise TypeError("an array without dimensions has no length: a[()] is its value")
+        return self.shape[0]
+
+    def __iter__(self) -> Iterator[Any]:
+        return map(self._row, range(len(self)))
+
+    def __reversed__(self) -> Iterator[Any]:
+        return map(self._row, reversed(range(len(self))))
+
+    def _row(self, index: int) -> Any:
+        return read_only(self.read(index))[()]
+
+    def __contains__(self, value: object) -> bool:
+        return value in self.read()
+
+    def __bool__(self) -> bool:
+        if any(length != 1 for length in self.shape):
+            raise ValueError(f"the truth value of an array of shape {self.shape} is ambiguous: use a[...].any() or a.size")
+        return bool(self.read())
+
+    def __eq__(self, other: object) -> NoReturn:
+        raise TypeError("a shared array has no operators: compare a[...], or use `is`")
+
+    __ne__ = __eq__
+    __hash__ = None  # type: ignore[assignment]
+
+    # Without these methods, `a += ndarray` would bind `a` to a private sum.
+    def __iadd__(self, other: object) -> NoReturn:
+        raise TypeError("a shared array has no operators: write `a[...] += x`, which is not atomic, or use add() or map()")
+
+    __isub__ = __imul__ = __imatmul__ = __itruediv__ = __ifloordiv__ = __imod__ = __ipow__ = __iadd__
+    __ilshift__ = __irshift__ = __iand__ = __ior__ = __ixor__ = __iadd__
+
+    # Without these methods, a copy would be a second handle of the same memory.
+    def __copy__(self) -> NDArray[Any]:
+        return self.read()
+
+    def __deepcopy__(self, memo: object) -> NDArray[Any]:
+        return self.read()
+
+
+def read_only(copy: NDArray[Any]) -> NDArray[Any]:
+    """Protects a copy that stands where NumPy gives the array's own memory. A store to it would be lost."""
+    copy.flags.writeable = False
+    return copy

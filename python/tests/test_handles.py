@@ -1,0 +1,139 @@
+"""A handle, a pickle and a token stand for one allocation of one cluster."""
+
+import pickle
+import shutil
+from concurrent.futures import ThreadPoolExecutor
+
+import joblib
+import mcomp
+import numpy as np
+import pytest
+from dask.base import tokenize
+from support import TIMEOUT, command, wait_until
+
+SIZE = 100_000
+
+
+def in_batch(operation, *arguments):
+    with mcomp.batch() as batch:
+        getattr(batch, operation)(*arguments)
+
+
+@pytest.mark.parametrize("replicas", [1, 3])
+def test_old_handles_leave_the_next_array_alone(replicas):
+    with mcomp.scratch(replicas, "1MiB", replicas=replicas), mcomp.lock("lock") as held:
+        old = mcomp.create("grid", SIZE, "i8")
+        allocation, fenced = mcomp._default._find("grid"), held.attach("grid")
+        assert (old[0], mcomp.read(allocation, 1)) == (0, b"\0")
+        release, batch = old.map_release(), mcomp.batch()
+        release.__enter__()[5] = 1
+        batch.set(old, 5, 1)
+        batch.write("grid", b"\1")
+        command("free", "grid")
+        # One of the arrays has the same address.
+        successors = [mcomp.put(name, np.full(SIZE, 7)) for name in ["grid", "b", "c"][:replicas]]
+        assert old.addr in [array.addr for array in successors]
+
+        uses = [
+            old.read, lambda: old[0], lambda: old[::2], lambda: old[::100], lambda: old.__setitem__(0, 1),
+            lambda: old.__setitem__(slice(None, None, 100), 1), lambda: old.add(0, 1), lambda: old.compare_exchange(0, 7, 1),
+            lambda: old.wait(0, 7, TIMEOUT), old.map_release().__enter__, lambda: release.__exit__(None, None, None),
+            lambda: batch.__exit__(None), lambda: fenced[0], lambda: fenced.__setitem__(0, 1), lambda: tokenize(old),
+            lambda: mcomp.read(allocation), lambda: mcomp.read_into(allocation, np.ones(1)), lambda: mcomp.fill(allocation),
+            lambda: mcomp.write((allocation, 8), b"\1"), lambda: mcomp.add(allocation, 1), lambda: held.add(allocation, 1),
+            lambda: mcomp.wait(allocation, 7, TIMEOUT), lambda: in_batch("read", allocation, 8),
+            lambda: in_batch("add", allocation, 1), *([old.map().__enter__] if replicas == 1 else []),
+        ]  # fmt: skip
+        for use in uses:
+            with pytest.raises(FileNotFoundError, match="grid"):
+                use()
+        assert all((array[...] == 7).all() for array in successors)
+
+
+def test_a_removal_ends_a_wait_and_new_mappings(name):
+    array = mcomp.create(name, 1, "i8")
+    with ThreadPoolExecutor(1) as pool, array.map() as memory:
+        waiting = pool.submit(array.wait, 0, 0, TIMEOUT)
+        wait_until(lambda: array.notify(0))
+        mcomp.put(name, [5], replace=True)
+        assert isinstance(waiting.exception(), FileNotFoundError)
+        with pytest.raises(FileNotFoundError, match=name), array.map():
+            pass
+        assert memory[0] == 0
+
+
+def test_an_open_array_needs_no_majority():
+    with mcomp.scratch(3, "1MiB"):
+        array = mcomp.create("counts", 10, "i8")
+        for server in {0, 1, 2} - set(array.servers):
+            command("kill", str(server))
+        array[1] = 5
+        in_batch("set", array, 2, 6)
+        with array.map_release() as copy:
+            copy[3] = 7
+        assert (array.add(0, 4), array[:4].tolist()) == (0, [4, 5, 6, 7])
+
+
+def test_a_batch_keeps_the_token_of_a_lock(name):
+    mcomp.create(name, 1)
+    with mcomp.lock(name) as held:
+        fenced, batch = held.attach(name), held.batch()
+        fenced[0] = 1
+        batch.set(mcomp.attach(name), 0, 2)
+        with pytest.raises(ValueError, match="lock"):
+            in_batch("set", fenced, 0, 2)
+        with pytest.raises(TypeError, match="lock"):
+            pickle.dumps(fenced)
+    with mcomp.lock(name) as successor:
+        successor.attach(name)[0] = 3
+        with pytest.raises(mcomp.LockLostError), batch:
+            pass
+
+
+def test_names_work_after_a_reconnect(name):
+    with mcomp.connect() as client:
+        client.put(name, [1])
+        client.reconnect()
+        assert (client.attach(name)[0], client.read(name, 1)) == (1, b"\1")
+
+
+@pytest.mark.parametrize("token", [tokenize, joblib.hash])
+def test_a_token_changes_with_the_contents(name, token):
+    array = mcomp.put(name, [1, 2])
+    tokens = [token(array)]
+    assert token(mcomp.attach(name)) == tokens[0]
+    array[0] = 3
+    tokens.append(token(array))
+    with array.map() as memory:
+        memory[0] = 4
+    tokens.append(token(array))
+    tokens.append(token(mcomp.put(name, [7, 8], replace=True)))
+    assert len(set(tokens)) == 4
+
+
+@pytest.mark.parametrize("protocol", range(pickle.HIGHEST_PROTOCOL + 1))
+def test_a_pickle_is_small_and_ends_with_its_array(name, protocol):
+    array = mcomp.put(name, np.zeros((100, 100)))
+    pickled = pickle.dumps(array, protocol)
+    assert len(pickled) < 200 + len(name) + len(mcomp._default.config)
+    pickle.loads(pickled)[1, 1] = 5
+    assert array[1, 1] == 5
+    mcomp.put(name, array, replace=True)
+    with pytest.raises(FileNotFoundError, match="replaced"):
+        pickle.loads(pickled)
+
+
+def test_a_pickle_names_its_cluster(name, cluster, tmp_path):
+    outer = mcomp.put(name, [1])
+    pickles = pickle.dumps(outer), pickle.dumps(mcomp.attach)
+    with mcomp.scratch(1, "1MiB"):
+        inner = pickle.dumps(mcomp.put(name, [2]))
+        assert pickle.loads(pickles[0])[0] == pickle.loads(pickles[1])(name)[0] == pickle.loads(pickle.dumps(outer))[0] == 1
+    with pytest.raises(ValueError, match="belongs to cluster"):
+        pickle.loads(inner)
+
+    # The receiver does not have the sender's file.
+    config = shutil.copy(cluster.config, tmp_path / "sender.cfg")
+    moved = pickle.dumps(mcomp.connect(config).attach(name))
+    config.unlink()
+    assert pickle.loads(moved)[0] == 1

@@ -164,7 +164,9 @@ pub use dedicated::DedicatedConnection;
 pub use error::{Cause, Error, Outcome, ServerError};
 pub use map::Mapping;
 pub use mcomp_net::Cancellation;
-pub use mcomp_pager::{Element, MachinePager, MapError, MappedMemory, PinnedPages, View, available_grade};
+pub use mcomp_pager::{
+    Element, MachinePager, MapError, MappedMemory, PinnedPages, View, available_grade, mapped_address,
+};
 pub use mcomp_wire::control::{Activity, ServerStatus, Welcome};
 pub use mcomp_wire::mapping::{BusyBlock, Grade, MappingReport, MappingsReport};
 pub use mcomp_wire::{AtomicOp, Kind, Role, Space};

@@ -15,7 +15,6 @@ use pyo3::prelude::*;
 use pyo3::types::PyTuple;
 
 use crate::error::call;
-use crate::overlap::MappedRange;
 
 /// A contiguous buffer. The interpreter keeps its memory until it is dropped.
 pub(crate) struct Buffer(Box<ffi::Py_buffer>);
@@ -97,8 +96,6 @@ impl<T: Send> Drop for Detached<T> {
 /// Shared memory of the cluster, mapped into this process. `memoryview` and NumPy use it without a copy, and keep this object.
 #[pyclass(frozen, weakref, module = "mcomp._core")]
 pub(crate) struct Mapping {
-    /// Dropped before the mapping.
-    _range: MappedRange,
     mapping: Detached<mcomp_client::Mapping>,
     /// The same memory at the same address, in a child of a fork. A later fork adds to it.
     of_children: Mutex<Vec<Arc<Detached<mcomp_client::Mapping>>>>,
@@ -107,14 +104,8 @@ pub(crate) struct Mapping {
 }
 
 impl Mapping {
-    /// `addr` is the address of the first byte in the cluster.
-    pub(crate) fn new(mapping: mcomp_client::Mapping, addr: u64) -> Mapping {
-        Mapping {
-            _range: MappedRange::new(mapping.as_ptr().addr(), addr, mapping.len()),
-            mapping: Detached::new(mapping),
-            of_children: Mutex::default(),
-            views: AtomicUsize::new(0),
-        }
+    pub(crate) fn new(mapping: mcomp_client::Mapping) -> Mapping {
+        Mapping { mapping: Detached::new(mapping), of_children: Mutex::default(), views: AtomicUsize::new(0) }
     }
 }
 

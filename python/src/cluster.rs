@@ -16,7 +16,6 @@ use pyo3::types::PyBytes;
 
 use crate::buffer::{Buffer, Mapping, ReleaseMapping};
 use crate::error::{call, cancellation, duration, exception, exception_of, time_limit};
-use crate::overlap::overlaps;
 
 mod lock;
 
@@ -109,11 +108,6 @@ impl Cluster {
         }
     }
 
-    /// Whether `bytes` are a mapping of memory that a transfer of them at `addr` uses.
-    fn is_overlap(&self, addr: u64, bytes: &[u8]) -> bool {
-        overlaps(bytes, self.client.base().saturating_add(addr))
-    }
-
     /// Runs a command. If the session turns out to have ended, for example with a restore, a new one runs it.
     fn command<T: Send>(&self, py: Python<'_>, run: impl Fn(&Session) -> Result<T, Error> + Sync) -> PyResult<T> {
         call(py, || match run(&*self.session.current()?) {
@@ -171,31 +165,20 @@ impl Cluster {
     fn read_into(&self, py: Python<'_>, addr: u64, into: &Bound<'_, PyAny>) -> PyResult<()> {
         let mut buffer = Buffer::writable(into)?;
         let bytes = buffer.bytes_mut();
-        if self.is_overlap(addr, bytes) {
-            let private = self.read(py, addr, bytes.len())?;
-            copy(py, private.as_bytes(), bytes);
-            return Ok(());
-        }
-        self.access(py, |client| client.read_at(addr, bytes))
+        self.access(py, |client| client.read_overlapping(addr, bytes))
     }
 
     /// Writes `data`. It may be a mapping of the same bytes.
     fn write(&self, py: Python<'_>, addr: u64, data: &Bound<'_, PyAny>) -> PyResult<()> {
         let buffer = Buffer::readable(data)?;
         let bytes = buffer.bytes();
-        if self.is_overlap(addr, bytes) {
-            let private = PyBytes::new_with(py, bytes.len(), |private| {
-                copy(py, bytes, private);
-                Ok(())
-            })?;
-            return self.write(py, addr, &private);
-        }
-        self.access(py, |client| client.write_at(addr, bytes))
+        self.access(py, |client| client.write_overlapping(addr, bytes))
     }
 
-    /// Whether `buffer` is a mapping of any of the bytes that it covers from `addr` on. Then it cannot be copied in parts.
-    fn overlaps(&self, addr: u64, buffer: &Bound<'_, PyAny>) -> PyResult<bool> {
-        Ok(self.is_overlap(addr, Buffer::readable(buffer)?.bytes()))
+    /// Whether `buffer` lies in a mapping. It may then overlap the memory, and must be copied in one call.
+    #[staticmethod]
+    fn is_mapped(buffer: &Bound<'_, PyAny>) -> PyResult<bool> {
+        Ok(mcomp_client::mapped_address(Buffer::readable(buffer)?.bytes().as_ptr()).is_some())
     }
 
     /// Reads `length` bytes from each address into `into`, one after the other. `into` is private memory.
@@ -223,7 +206,7 @@ impl Cluster {
             let text = CString::new(format!("without userfaultfd, {limit}: see `mcomp doctor`"))?;
             PyErr::warn(py, &py.get_type::<PyRuntimeWarning>(), &text, 1)?;
         }
-        Ok(Mapping::new(mapping, self.client.base()))
+        Ok(Mapping::new(mapping))
     }
 
     /// Fetches the first `length` bytes in release mode.

@@ -9,7 +9,6 @@
 mod buffer;
 mod cluster;
 mod error;
-mod overlap;
 
 use std::ffi::OsString;
 

@@ -148,7 +148,7 @@ const MODULES: &[(&str, &str)] = &[
         "arguments flags hint operations repl_session | globals | output | exit | exposed report | up | bench commands demo doctor | \
          shell | repl",
     ),
-    ("python", "error overlap | buffer | cluster"),
+    ("python", "error | buffer | cluster"),
     ("capi", "arguments failure"),
     (
         "bench",

@@ -29,7 +29,7 @@ def read(handle: _core.Cluster, view: View, out: NDArray[Any], name: str) -> Non
         return
     if view.run_bytes() != nbytes or not out.flags.c_contiguous:
         out[...] = _fetch(handle, view)
-    elif nbytes <= _display.PART or handle.overlaps(view.offset, out):
+    elif nbytes <= _display.PART or handle.is_mapped(out):
         handle.read_into(view.offset, out)
     else:
         _display.transfer(handle.read_into, view.offset, bytes_of(out), name)
@@ -45,7 +45,7 @@ def write(handle: _core.Cluster, view: View, data: NDArray[Any], name: str) -> N
         return
     if not data.flags.c_contiguous:
         data = copy_of(data)
-    if nbytes <= _display.PART or handle.overlaps(view.offset, data):
+    if nbytes <= _display.PART or handle.is_mapped(data):
         handle.write(view.offset, data)
     else:
         _display.transfer(handle.write, view.offset, bytes_of(data), name, writes=True)

@@ -95,7 +95,7 @@ const MODULES: &[(&str, &str)] = &[
     (
         "crates/meta",
         "allocator entry mutant | records | history | state | leases members query references size | growth invariants \
-         sessions table | apply locks reset | image",
+         sessions table | apply locks names reset | image",
     ),
     (
         "crates/quorum",

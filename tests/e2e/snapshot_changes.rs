@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::process::Output;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use mcomp_client::meta::{Allocation, AllocationSpec};
+use mcomp_client::meta::{Allocation, AllocationSpec, Replaces};
 use mcomp_client::{Cluster as Client, Session};
 use mcomp_snapshot::file::SnapshotFile;
 use mcomp_wire::Kind;
@@ -79,7 +79,7 @@ fn filled(session: &Session, spec: AllocationSpec, byte: u8) -> Allocation {
 }
 
 fn publish(session: &Session, allocation: &Allocation, name: &str) {
-    session.publish(allocation.addr, name, Vec::new(), true).expect("it is published");
+    session.publish(allocation, name, Vec::new(), Replaces::Anything).expect("it is published");
 }
 
 fn free(session: &Session, allocation: &Allocation) {

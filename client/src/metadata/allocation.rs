@@ -4,7 +4,7 @@ use std::ops::RangeInclusive;
 use std::time::{Duration, Instant};
 
 use mcomp_wire::control::AwaitApplied;
-use mcomp_wire::meta::{Allocation, AllocationSpec, Command, Fence};
+use mcomp_wire::meta::{Allocation, AllocationSpec, Command, Fence, Replaces};
 use mcomp_wire::{AddressRange, Kind, Status, control};
 
 use super::{Session, TIMEOUT};
@@ -72,17 +72,37 @@ impl Session {
 
     /// Gives a name and labels to an allocation of this session. From then on it belongs to the cluster.
     ///
-    /// Allocate without a name, write the contents, and then publish them: other programs find all of them or none. With
-    /// `replace`, an allocation that has the name already is freed at the same instant.
+    /// Allocate without a name, write the contents, and then publish them: other programs find all of them or none. An
+    /// allocation that has the name already is freed at the same instant, if `replaces` allows that.
+    ///
+    /// # Errors
+    ///
+    /// - [`Status::Exists`]: the name belongs to an allocation that `replaces` does not allow.
+    /// - [`Status::NotFound`]: the name is free though `replaces` gives a generation, or `allocation` has ended.
+    /// - [`Status::Fenced`]: the name belongs to leased memory, or a later allocation has the address of `allocation`.
     pub fn publish(
         &self,
-        addr: u64,
+        allocation: &Allocation,
         name: &str,
         labels: Vec<(String, String)>,
-        replace: bool,
+        replaces: Replaces,
     ) -> Result<Allocation, Error> {
-        let command = Command::Publish { addr, name: name.to_owned(), labels, replace };
+        let Allocation { addr, generation, .. } = *allocation;
+        let command = Command::Publish { addr, generation, name: name.to_owned(), labels, replaces };
         self.allocation_command(command)
+    }
+
+    /// Gives the name `to` to the allocation that is named `from`. Its handles, mappings, labels and lifetime continue.
+    ///
+    /// Another allocation with the name `to` is freed at the same instant.
+    pub fn rename(&self, from: &str, to: &str) -> Result<Allocation, Error> {
+        let command = Command::Rename { from: from.to_owned(), to: to.to_owned() };
+        self.allocation_command(command)
+    }
+
+    /// Like [`Session::free`], for the allocation that has the name when the command is executed.
+    pub fn free_named(&self, name: &str) -> Result<u64, Error> {
+        self.free_command(Command::FreeNamed { name: name.to_owned() }).map(|(_, bytes)| bytes)
     }
 
     /// Frees the allocation that begins at `addr`, and returns its requested size in bytes.

@@ -45,6 +45,17 @@ impl RenewedSession {
         Ok(session)
     }
 
+    /// Frees the allocations of the present session that have this label, and neither a name nor a lease.
+    ///
+    /// This cleans up after [`Session::allocate`] or [`Session::publish`], also if their outcome is unknown. If the servers do
+    /// not reply soon, the call returns, and the session repeats the command in the background.
+    pub fn discard(&self, label: (String, String)) {
+        let session = living(&self.lock());
+        if let Some(session) = session {
+            session.discard(label);
+        }
+    }
+
     /// Ends the session of this process, like [`Session::close`]. A session that is in use ends after its last use.
     pub fn close(&self) -> Result<(), Error> {
         let session = self.lock().take();

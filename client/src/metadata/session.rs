@@ -24,6 +24,8 @@ use crate::{Cluster, Error, Outcome};
 pub(super) const DEFAULT_TTL: Duration = Duration::from_secs(10);
 /// Delay before a failed heartbeat is repeated.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
+/// Time for which the caller waits for a [`Command::Discard`]. The heartbeat thread repeats it afterwards.
+const DISCARD_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum time for which a command may wait for a lock or a barrier.
 const MAX_WAIT: Duration = Duration::from_millis(limits::MAX_WAIT_MS);
 
@@ -84,8 +86,8 @@ struct CommandNumbers {
     /// The same for commands that may wait, which have numbers from [`FIRST_WAIT`] on.
     last_wait: u64,
     waiting: usize,
-    /// Commands that end locks and references which this program may hold without knowing it. The heartbeat thread sends
-    /// them.
+    /// Commands that end locks, references and allocations which this program may hold without knowing it. The heartbeat
+    /// thread sends them.
     doubtful: Vec<Command>,
 }
 
@@ -302,6 +304,21 @@ impl Session {
     /// [`Role::Admin`]: crate::Role::Admin
     pub fn add_server(&self, server: u32, address: &str, replicas: u32, epoch: u64) -> Result<(), Error> {
         self.command(Command::AddServer { server, address: address.to_owned(), replicas, epoch }).map(drop)
+    }
+
+    /// See [`RenewedSession::discard`](super::RenewedSession::discard).
+    pub(super) fn discard(&self, label: (String, String)) {
+        Cancellation::begin_anew();
+        let (inner, command) = (&self.inner, Command::Discard { label });
+        inner.numbers.lock().doubtful.push(command.clone());
+        let is_pending = || inner.numbers.lock().doubtful.contains(&command);
+        let deadline = Instant::now() + DISCARD_TIMEOUT;
+        while is_pending() {
+            if Instant::now() >= deadline || inner.send_heartbeat(deadline).is_err() {
+                inner.wake.notify_all();
+                return;
+            }
+        }
     }
 
     /// Executes a command that frees memory. Returns the number of allocations and of bytes.

@@ -131,7 +131,9 @@ impl MetadataState {
             Command::Allocate(_) | Command::Resize { .. } | Command::Replace { .. } | Command::Publish { .. } => {
                 self.check_memory_for_allocation(origin)?
             }
-            Command::Acquire { .. } | Command::Arrive { .. } | Command::Retain { .. } => self.check_memory(origin)?,
+            Command::Acquire { .. } | Command::Arrive { .. } | Command::Retain { .. } | Command::Rename { .. } => {
+                self.check_memory(origin)?
+            }
             _ => {}
         }
         match command {
@@ -148,9 +150,12 @@ impl MetadataState {
             Command::Replace { from, to, generation } => {
                 self.replace(session, from, (to, generation), context).map(Some)
             }
-            Command::Publish { addr, name, labels, replace } => {
-                self.publish(session, addr, (name, labels), replace, context).map(Some)
+            Command::Publish { addr, generation, name, labels, replaces } => {
+                self.publish(session, (addr, generation), (name, labels), replaces, context).map(Some)
             }
+            Command::Rename { from, to } => self.rename(&from, to, context).map(Some),
+            Command::FreeNamed { name } => self.free_named(&name, context).map(Some),
+            Command::Discard { label } => Ok(Some(self.discard(session, &label, context))),
             Command::Retain { addr, generation, size } => self.retain(id, addr, generation, size).map(Some),
             Command::Unretain { taken_by } => self.unretain(CommandId { session, number: taken_by }).map(Some),
             Command::Renew { lease, lease_ms } => self.renew_lease(lease, lease_ms, context).map(Some),

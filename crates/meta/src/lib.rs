@@ -24,6 +24,7 @@ mod leases;
 mod locks;
 mod members;
 pub mod mutant;
+mod names;
 mod query;
 mod records;
 mod references;

@@ -224,40 +224,6 @@ impl MetadataState {
         Ok(CommandResult::Allocation(Box::new(self.allocation(to))))
     }
 
-    /// Gives a name and labels to an allocation of this session, and the allocation to the cluster.
-    pub(crate) fn publish(
-        &mut self,
-        session: Uuid,
-        addr: u64,
-        (name, labels): (String, Vec<(String, String)>),
-        replace: bool,
-        context: &mut ApplyContext,
-    ) -> Result<CommandResult, CommandError> {
-        check_name(&name)?;
-        check_labels(&labels)?;
-        let allocation = self.find(addr, None)?;
-        if allocation.name.is_some() || allocation.lease.is_some() || allocation.owner != Owner::Session(session) {
-            let message =
-                format!("the allocation at {addr} cannot be published: it has a name, a lease or another owner");
-            return Err(invalid(message));
-        }
-        match self.names.get(&name).copied() {
-            Some(old) if replace => {
-                self.check_unleased(old, None)?;
-                self.remove(old, context);
-            }
-            Some(old) => return Err(name_in_use(&name, old)),
-            None => {}
-        }
-        let allocation = self.allocations.get_mut(&addr).expect("the allocation was found");
-        self.text_bytes -= size::of_texts(None, &allocation.labels);
-        self.text_bytes += size::of_texts(Some(&name), &labels);
-        self.names.insert(name.clone(), addr);
-        (allocation.name, allocation.labels) = (Some(name), labels);
-        self.set_owner(addr, Owner::Cluster);
-        Ok(CommandResult::Allocation(Box::new(self.allocation(addr))))
-    }
-
     /// Frees the orphans that have no lease.
     pub(crate) fn free_orphans(&mut self, context: &mut ApplyContext) -> CommandResult {
         let is_orphan =
@@ -409,7 +375,7 @@ impl MetadataState {
     }
 }
 
-fn name_in_use(name: &str, addr: u64) -> CommandError {
+pub(crate) fn name_in_use(name: &str, addr: u64) -> CommandError {
     let message = format!("{name:?} is the name of the allocation at {addr}: free that one, or use another name");
     CommandError::new(Status::Exists, message)
 }

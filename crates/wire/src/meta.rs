@@ -218,12 +218,14 @@ pub enum Command {
     Publish {
         /// First address of the allocation.
         addr: u64,
+        /// Its generation.
+        generation: u64,
         /// Its name.
         name: String,
-        /// Keys and values for people.
+        /// Keys and values for people. They take the place of its earlier labels.
         labels: Vec<(String, String)>,
-        /// Whether to free an allocation that has the name already. Otherwise the command fails.
-        replace: bool,
+        /// Condition on the allocation that has the name already.
+        replaces: Replaces,
     },
     /// Takes a reference to an allocation, because the program maps it. While it has references, it neither moves nor
     /// shrinks, and its memory is not reused after a free.
@@ -243,6 +245,35 @@ pub enum Command {
     /// Reports that a copy of the client uses this session too. The session then accepts no commands, and expires. This
     /// command has no number.
     ReportCopy,
+    /// Gives another name to an allocation, and frees the one that had this name. Any session may do it.
+    Rename {
+        /// The present name.
+        from: String,
+        /// The new name.
+        to: String,
+    },
+    /// Frees the allocation that has a name at this instant. Any session may do it.
+    FreeNamed {
+        /// The name.
+        name: String,
+    },
+    /// Frees the allocations of this session that have a label, and neither a name nor a lease. So a client can clean up
+    /// without the reply to its [`Command::Allocate`] or [`Command::Publish`].
+    Discard {
+        /// Key and value of the label.
+        label: (String, String),
+    },
+}
+
+/// Allocation whose name a [`Command::Publish`] may take. That allocation is freed at the same instant.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Replaces {
+    /// The name must be free.
+    Nothing,
+    /// The name may be free, or belong to any allocation.
+    Anything,
+    /// The name must belong to the allocation with this generation.
+    Generation(u64),
 }
 
 /// Origin of a session, as the server knows it to which the client was connected. Sessions are shared out among origins.

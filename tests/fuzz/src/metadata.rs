@@ -13,7 +13,7 @@ use mcomp_meta::{Entry, MetadataState, Stamp};
 use mcomp_wire::control::{AwaitApplied, decode, encode};
 use mcomp_wire::meta::{
     Allocation, AllocationSpec, Command, CommandReply, CommandRequest, CommandResult, FIRST_WAIT, Fence, Owner,
-    PeerFragment, Query, QueryResult,
+    PeerFragment, Query, QueryResult, Replaces,
 };
 use mcomp_wire::{ClusterSize, Space};
 use uuid::Uuid;
@@ -179,7 +179,7 @@ fn a_conversation() -> Vec<(u32, u32, PeerMessage)> {
 pub fn metadata_entries(data: &[u8]) {
     let Ok(entries) = decode::<Vec<Entry>>(data) else { return };
     let mut state = MetadataState::new(space());
-    for (index, entry) in (1..).zip(entries.into_iter().take(32)) {
+    for (index, entry) in (1..).zip(entries.into_iter().take(40)) {
         state.apply(index, entry);
         state.assert_invariants();
     }
@@ -285,6 +285,8 @@ fn a_story() -> Vec<(&'static str, Entry)> {
         AllocationSpec { size: 5000, name: Some("table".into()), labels: labels.clone(), ..AllocationSpec::default() };
     let leased = AllocationSpec { size: 100, lease_ms: Some(900), shared: true, ..AllocationSpec::default() };
     let lock = |wait_ms| Command::Acquire { name: "lock".into(), permits: 1, wait_ms };
+    let replaces = Replaces::Anything;
+    let publish = Command::Publish { addr: 8192, generation: 6, name: "results".into(), labels: Vec::new(), replaces };
     let allocation = Allocation {
         addr: 4096,
         size: 100,
@@ -318,7 +320,10 @@ fn a_story() -> Vec<(&'static str, Entry)> {
         ("allocate_unnamed", 1, Command::Allocate(plain(9000))),
         ("retain", 1, Command::Retain { addr: 8192, generation: 2, size: 1 }),
         ("unretain", 2, Command::Unretain { taken_by: 1 }),
-        ("publish", 1, Command::Publish { addr: 8192, name: "results".into(), labels: Vec::new(), replace: true }),
+        ("publish", 1, publish),
+        ("rename", 2, Command::Rename { from: "results".into(), to: "table".into() }),
+        ("free_named", 2, Command::FreeNamed { name: "table".into() }),
+        ("discard", 1, Command::Discard { label: ("owner".into(), "fuzz".into()) }),
         ("unlock", 1, Command::Unlock { name: "lock".into(), taken_by: FIRST_WAIT + 7 }),
         ("release", 2, Command::Release { lease: id(4) }),
         ("close_session", 1, Command::CloseSession),
@@ -336,13 +341,13 @@ fn a_story() -> Vec<(&'static str, Entry)> {
         ),
         ("report_memory", 0, Command::ReportMemory { server: 1, memory: id(80), replaces: false }),
         ("open_again", 0, Command::OpenSession { token: id(10), ttl_ms: 60_000 }),
-        ("move", 23, Command::Move { server: 1, address: Some("10.0.0.9:7001".into()) }),
+        ("move", 31, Command::Move { server: 1, address: Some("10.0.0.9:7001".into()) }),
         (
             "join_moved",
             0,
             Command::Join { server: 1, memory: id(78), address_version: 1, address: "10.0.0.9:7001".into(), epoch: 0 },
         ),
-        ("add_server", 23, Command::AddServer { server: 3, address: "10.0.0.10:7001".into(), replicas: 3, epoch: 2 }),
+        ("add_server", 31, Command::AddServer { server: 3, address: "10.0.0.10:7001".into(), replicas: 3, epoch: 2 }),
         (
             "join_added",
             0,

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use mcomp_wire::meta::Replaces;
 use proptest::prelude::*;
 
 use super::*;
@@ -13,6 +14,8 @@ enum Step {
     Allocate { client: usize, size: u64, lease_ms: Option<u64>, name: Option<u8> },
     Free { nth: usize },
     Resize { nth: usize, size: u64 },
+    Publish { nth: usize, name: u8, replaces: Option<usize> },
+    Rename { from: u8, to: u8 },
     Renew { nth: usize, lease_ms: u64 },
     Release { nth: usize },
     Acquire { client: usize, name: u8, wait_ms: u64 },
@@ -32,6 +35,9 @@ fn step() -> impl Strategy<Value = Step> {
             .prop_map(|(client, size, lease_ms, name)| Step::Allocate { client, size, lease_ms, name }),
         3 => (0..9usize).prop_map(|nth| Step::Free { nth }),
         3 => (0..9usize, size).prop_map(|(nth, size)| Step::Resize { nth, size }),
+        3 => (0..9usize, 0u8..6, prop::option::of(0..9usize))
+            .prop_map(|(nth, name, replaces)| Step::Publish { nth, name, replaces }),
+        2 => (0u8..6, 0u8..6).prop_map(|(from, to)| Step::Rename { from, to }),
         2 => (0..9usize, 1u64..3000).prop_map(|(nth, lease_ms)| Step::Renew { nth, lease_ms }),
         1 => (0..9usize).prop_map(|nth| Step::Release { nth }),
         3 => (0..4usize, 0u8..3, 0u64..900).prop_map(|(client, name, wait_ms)| Step::Acquire { client, name, wait_ms }),
@@ -138,6 +144,12 @@ impl Model {
                     reply => assert_eq!(reply, Err(Status::Full)),
                 }
             }
+            Step::Publish { nth, name, replaces } => {
+                let Some(addr) = addr_of(&self.allocations, nth) else { return };
+                let old = replaces.and_then(|nth| addr_of(&self.allocations, nth));
+                self.publish(addr, format!("name-{name}"), old);
+            }
+            Step::Rename { from, to } => self.rename(format!("name-{from}"), format!("name-{to}")),
             Step::Renew { nth, lease_ms } => {
                 let Some(addr) = addr_of(&self.allocations, nth) else { return };
                 let Some(client) = (0..4).find(|client| self.is_alive(*client)) else { return };
@@ -195,6 +207,45 @@ impl Model {
         let generation = allocation.generation;
         let new = ModelAllocation { size, generation, lease, owner: Some(client), is_orphan: false, name };
         self.allocations.insert(allocation.addr, new);
+    }
+
+    fn addr_named(&self, name: &str) -> Option<u64> {
+        self.allocations.iter().find(|(_, allocation)| allocation.name.as_deref() == Some(name)).map(|(addr, _)| *addr)
+    }
+
+    /// Publishes on the condition that the allocation at `old` has the name, or without `old` that the name is free.
+    fn publish(&mut self, addr: u64, name: String, old: Option<u64>) {
+        let new = self.allocations[&addr].clone();
+        let Some(client) = new.owner else { return };
+        let replaces = old.map_or(Replaces::Nothing, |old| Replaces::Generation(self.allocations[&old].generation));
+        let expected = match self.addr_named(&name) {
+            _ if new.name.is_some() || new.lease.is_some() => Err(Status::Invalid),
+            None if old.is_some() => Err(Status::NotFound),
+            present if present != old => Err(Status::Exists),
+            Some(present) if self.allocations[&present].lease.is_some() => Err(Status::Fenced),
+            _ => Ok(()),
+        };
+        let (generation, labels) = (new.generation, Vec::new());
+        let reply = self.request(client, Command::Publish { addr, generation, name: name.clone(), labels, replaces });
+        assert_eq!(reply.unwrap().map(drop), expected);
+        if expected.is_ok() {
+            self.allocations.retain(|addr, _| Some(*addr) != old);
+            self.allocations.insert(addr, ModelAllocation { name: Some(name), owner: None, ..new });
+        }
+    }
+
+    fn rename(&mut self, from: String, to: String) {
+        let Some(client) = (0..4).find(|client| self.is_alive(*client)) else { return };
+        let source = self.addr_named(&from);
+        let target = self.addr_named(&to).filter(|_| from != to);
+        let reply = self.request(client, Command::Rename { from, to: to.clone() }).unwrap();
+        let Some(source) = source else { return assert_eq!(reply, Err(Status::NotFound)) };
+        if target.is_some_and(|target| self.allocations[&target].lease.is_some()) {
+            return assert_eq!(reply, Err(Status::Fenced));
+        }
+        assert!(reply.is_ok());
+        self.allocations.retain(|addr, _| Some(*addr) != target);
+        self.allocations.get_mut(&source).unwrap().name = Some(to);
     }
 
     fn acquire(&mut self, client: usize, name: u8, wait_ms: u64) {

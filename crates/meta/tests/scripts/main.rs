@@ -11,7 +11,8 @@
 //! | `CLIENT keep-alive`, `close`, `report-copy`, `free-orphans` | |
 //! | `CLIENT alloc SIZE` | options: `name=N lease=TIME shared avoid=0,1 label=KEY:VALUE` |
 //! | `CLIENT free ADDR`, `resize ADDR SIZE`, `replace FROM TO` | option: `generation=N`, for `replace` that of TO |
-//! | `CLIENT publish ADDR NAME` | option: `replace` |
+//! | `CLIENT publish ADDR GENERATION NAME` | option: `replace` or `replace-only=GENERATION` |
+//! | `CLIENT rename FROM TO`, `free-named NAME`, `discard KEY VALUE` | |
 //! | `CLIENT retain ADDR GENERATION`, `unretain NUMBER` | option: `size=N`; the number is that of the command `retain` |
 //! | `CLIENT renew LEASE TIME`, `release LEASE`, `transfer LEASE CLIENT` | leases are named L1, L2, … as they appear |
 //! | `CLIENT lock NAME`, `barrier NAME PARTIES` | options: `wait=TIME permits=N` |
@@ -31,7 +32,7 @@ use mcomp_meta::mutant::{self, Mutant};
 use mcomp_meta::{CommandError, CommandKey, Entry, MemoryEffect, MetadataState, Stamp};
 use mcomp_wire::meta::{
     Allocation, AllocationSpec, Command, CommandReply, CommandRequest, CommandResult, FIRST_WAIT, Lease, Owner, Query,
-    QueryResult,
+    QueryResult, Replaces,
 };
 use mcomp_wire::{ClusterSize, Space};
 use uuid::Uuid;
@@ -194,10 +195,18 @@ impl Runner {
             }
             "publish" => Command::Publish {
                 addr: number(words.at(2)),
-                name: words.at(3).into(),
+                generation: number(words.at(3)),
+                name: words.at(4).into(),
                 labels: Vec::new(),
-                replace: words.has("replace"),
+                replaces: match words.option("replace-only") {
+                    Some(generation) => Replaces::Generation(number(generation)),
+                    None if words.has("replace") => Replaces::Anything,
+                    None => Replaces::Nothing,
+                },
             },
+            "rename" => Command::Rename { from: words.at(2).into(), to: words.at(3).into() },
+            "free-named" => Command::FreeNamed { name: words.at(2).into() },
+            "discard" => Command::Discard { label: (words.at(2).into(), words.at(3).into()) },
             "retain" => Command::Retain {
                 addr: number(words.at(2)),
                 generation: number(words.at(3)),

@@ -8,8 +8,8 @@ use uuid::Uuid;
 
 use super::{
     Allocation, AllocationChange, AllocationSpec, ChangesReport, Command, CommandReply, CommandRequest, CommandResult,
-    ConsensusReport, Lease, LockReport, Member, MembersReport, Owner, Query, QueryResult, ServerAddress, SessionOrigin,
-    SessionReport, SpaceReport,
+    ConsensusReport, Lease, LockReport, Member, MembersReport, Owner, Query, QueryResult, Replaces, ServerAddress,
+    SessionOrigin, SessionReport, SpaceReport,
 };
 use crate::ClusterSize;
 use crate::control::{decode, encode};
@@ -91,14 +91,19 @@ fn golden_commands() {
         &[&[19], ID_BYTES, &[0xf4, 3], &[0, 0, 10, 0, 0, 9]],
     );
     same(&Command::EndSession { session: ID }, &[&[20], ID_BYTES]);
-    let labels = vec![("k".into(), "v".into())];
+    let (labels, replaces) = (vec![("k".into(), "v".into())], Replaces::Generation(7));
     same(
-        &Command::Publish { addr: 300, name: "ab".into(), labels, replace: true },
-        &[&[22], &[0xac, 2], &[2, b'a', b'b'], &[1, 1, b'k', 1, b'v'], &[1]],
+        &Command::Publish { addr: 300, generation: 9, name: "ab".into(), labels, replaces },
+        &[&[22], &[0xac, 2], &[9], &[2, b'a', b'b'], &[1, 1, b'k', 1, b'v'], &[2, 7]],
     );
+    same(&Replaces::Nothing, &[&[0]]);
+    same(&Replaces::Anything, &[&[1]]);
     same(&Command::Retain { addr: 300, generation: 9, size: 7 }, &[&[23], &[0xac, 2], &[9], &[7]]);
     same(&Command::Unretain { taken_by: 300 }, &[&[24], &[0xac, 2]]);
     same(&Command::ReportCopy, &[&[25]]);
+    same(&Command::Rename { from: "a".into(), to: "b".into() }, &[&[26], &[1, b'a'], &[1, b'b']]);
+    same(&Command::FreeNamed { name: "a".into() }, &[&[27], &[1, b'a']]);
+    same(&Command::Discard { label: ("k".into(), "v".into()) }, &[&[28], &[1, b'k'], &[1, b'v']]);
     let part = Command::ReplaceAllocations { part: 7, last: true, above: 300, allocations: vec![an_allocation()] };
     same(&part, &[&[14], &[7], &[1], &[0xac, 2], &[1], &allocation_bytes()]);
     let join = Command::Join { server: 2, memory: ID, address_version: 300, address: "h:1".into(), epoch: 5 };

@@ -1,0 +1,112 @@
+//! Commands that give, move and end the names of allocations.
+//!
+//! Each one looks up its names and changes them in one log entry. So two clients that race for a name never lose an
+//! allocation that neither of them meant.
+
+use mcomp_wire::Status;
+use mcomp_wire::meta::{CommandResult, Owner, Replaces};
+use uuid::Uuid;
+
+use crate::state::{ApplyContext, invalid};
+use crate::table::{check_labels, check_name, name_in_use};
+use crate::{CommandError, MetadataState, size};
+
+impl MetadataState {
+    /// Gives a name and labels to an allocation of this session, and the allocation to the cluster.
+    pub(crate) fn publish(
+        &mut self,
+        session: Uuid,
+        (addr, generation): (u64, u64),
+        (name, labels): (String, Vec<(String, String)>),
+        replaces: Replaces,
+        context: &mut ApplyContext,
+    ) -> Result<CommandResult, CommandError> {
+        check_name(&name)?;
+        check_labels(&labels)?;
+        let allocation = self.find(addr, Some(generation))?;
+        if allocation.name.is_some() || allocation.lease.is_some() || allocation.owner != Owner::Session(session) {
+            let message =
+                format!("the allocation at {addr} cannot be published: it has a name, a lease or another owner");
+            return Err(invalid(message));
+        }
+        self.vacate(&name, replaces, context)?;
+        self.set_name(addr, name);
+        let allocation = self.allocations.get_mut(&addr).expect("the allocation was found");
+        self.text_bytes -= size::of_texts(None, &allocation.labels);
+        self.text_bytes += size::of_texts(None, &labels);
+        allocation.labels = labels;
+        self.set_owner(addr, Owner::Cluster);
+        Ok(CommandResult::Allocation(Box::new(self.allocation(addr))))
+    }
+
+    /// Changes only the name of an allocation, so its handles, mappings, lease and lifetime continue.
+    pub(crate) fn rename(
+        &mut self,
+        from: &str,
+        to: String,
+        context: &mut ApplyContext,
+    ) -> Result<CommandResult, CommandError> {
+        check_name(&to)?;
+        let addr = self.addr_named(from)?;
+        if from != to {
+            self.vacate(&to, Replaces::Anything, context)?;
+            self.set_name(addr, to);
+        }
+        Ok(CommandResult::Allocation(Box::new(self.allocation(addr))))
+    }
+
+    pub(crate) fn free_named(&mut self, name: &str, context: &mut ApplyContext) -> Result<CommandResult, CommandError> {
+        self.free(self.addr_named(name)?, None, context)
+    }
+
+    /// Frees the allocations of a session that have the label, and neither a name nor a lease.
+    pub(crate) fn discard(
+        &mut self,
+        session: Uuid,
+        label: &(String, String),
+        context: &mut ApplyContext,
+    ) -> CommandResult {
+        let is_meant = |addr: &u64| {
+            let allocation = &self.allocations[addr];
+            allocation.name.is_none() && allocation.lease.is_none() && allocation.labels.contains(label)
+        };
+        let addrs: Vec<u64> = self.sessions[&session].owned.iter().copied().filter(is_meant).collect();
+        let bytes = addrs.iter().map(|addr| self.remove(*addr, context)).sum();
+        CommandResult::Freed { allocations: addrs.len() as u64, bytes }
+    }
+
+    /// Frees the allocation that has the name, if `replaces` allows that.
+    fn vacate(&mut self, name: &str, replaces: Replaces, context: &mut ApplyContext) -> Result<(), CommandError> {
+        let Some(addr) = self.names.get(name).copied() else {
+            return match replaces {
+                Replaces::Nothing | Replaces::Anything => Ok(()),
+                Replaces::Generation(_) => Err(no_such_name(name)),
+            };
+        };
+        let present = Replaces::Generation(self.allocations[&addr].generation);
+        if replaces != Replaces::Anything && replaces != present {
+            return Err(name_in_use(name, addr));
+        }
+        self.free(addr, None, context).map(drop)
+    }
+
+    /// Gives a free name to an allocation, in place of its present one.
+    fn set_name(&mut self, addr: u64, name: String) {
+        let allocation = self.allocations.get_mut(&addr).expect("the allocation was found");
+        self.text_bytes -= size::of_texts(allocation.name.as_ref(), &[]);
+        self.text_bytes += size::of_texts(Some(&name), &[]);
+        if let Some(old) = allocation.name.replace(name.clone()) {
+            self.names.remove(&old);
+        }
+        self.names.insert(name, addr);
+    }
+
+    fn addr_named(&self, name: &str) -> Result<u64, CommandError> {
+        check_name(name)?;
+        self.names.get(name).copied().ok_or_else(|| no_such_name(name))
+    }
+}
+
+fn no_such_name(name: &str) -> CommandError {
+    CommandError::new(Status::NotFound, format!("nothing is named {name:?}: it may have been freed or renamed"))
+}

@@ -4,7 +4,7 @@ use std::ffi::CString;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use mcomp_client::meta::{self, AllocationSpec, Fence};
+use mcomp_client::meta::{self, AllocationSpec, Fence, Replaces};
 use mcomp_client::{
     AtomicOp, BatchOutcome, Cluster as Client, Error, Grade, Options, Outcome, RenewedSession, Session, Status,
 };
@@ -284,17 +284,36 @@ impl Cluster {
         Ok(Allocation(allocation))
     }
 
-    /// Gives a name and labels to an allocation. With `replace`, an older allocation with the name is freed at the same
-    /// instant.
+    /// Gives a name and labels to an allocation. An allocation that `replace` allows loses the name at the same instant.
     fn publish(
         &self,
         py: Python<'_>,
-        addr: u64,
+        allocation: &Allocation,
         name: &str,
         labels: Vec<(String, String)>,
-        replace: bool,
+        replace: &Bound<'_, PyAny>,
     ) -> PyResult<Allocation> {
-        call(py, || self.session.current()?.publish(addr, name, labels, replace)).map(Allocation::from)
+        let replaces = match replace.cast::<Allocation>() {
+            Ok(old) => Replaces::Generation(old.get().0.generation),
+            Err(_) if replace.is_truthy()? => Replaces::Anything,
+            Err(_) => Replaces::Nothing,
+        };
+        call(py, || self.session.current()?.publish(&allocation.0, name, labels, replaces)).map(Allocation::from)
+    }
+
+    /// Frees the unpublished allocations of this process that have the label, now or as soon as the servers reply.
+    fn discard(&self, py: Python<'_>, label: (String, String)) {
+        py.detach(|| self.session.discard(label));
+    }
+
+    /// Moves an allocation to the name `target`, and frees the one that had this name.
+    fn rename(&self, py: Python<'_>, source: &str, target: &str) -> PyResult<()> {
+        self.command(py, |session| session.rename(source, target)).map(drop)
+    }
+
+    /// Frees the allocation that has the name.
+    fn free_named(&self, py: Python<'_>, name: &str) -> PyResult<()> {
+        self.command(py, |session| session.free_named(name)).map(drop)
     }
 
     /// Frees an allocation if it still has this generation.

@@ -23,7 +23,7 @@ def in_batch(operation, *arguments):
 def test_old_handles_leave_the_next_array_alone(replicas):
     with mcomp.scratch(replicas, "1MiB", replicas=replicas), mcomp.lock("lock") as held:
         old = mcomp.create("grid", SIZE, "i8")
-        allocation, fenced = mcomp._default._find("grid"), held.attach("grid")
+        allocation, fenced = mcomp._default._core.find("grid"), held.attach("grid")
         assert (old[0], mcomp.read(allocation, 1)) == (0, b"\0")
         release, batch = old.map_release(), mcomp.batch()
         release.__enter__()[5] = 1

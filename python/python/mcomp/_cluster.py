@@ -15,7 +15,7 @@ from mcomp._batch import Batch
 from mcomp._core import Allocation
 from mcomp._display import Status
 from mcomp._errors import Error, NotFoundError, WaitError, make
-from mcomp._places import Place, find, forget_handles, locate
+from mcomp._places import Place, forget_handles, locate
 
 if TYPE_CHECKING:
     from numpy.typing import ArrayLike, DTypeLike
@@ -155,11 +155,9 @@ class Cluster:
     def free(self, allocation: Allocation | str) -> None:
         """Frees an allocation or a name."""
         if isinstance(allocation, str):
-            allocation = self._find(allocation)
-        self._core.free(allocation.addr, allocation.generation)
-
-    def _find(self, name: str) -> Allocation:
-        return find(self._core, name)
+            self._core.free_named(allocation)
+        else:
+            self._core.free(allocation.addr, allocation.generation)
 
     # Arrays
 

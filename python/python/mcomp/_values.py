@@ -1,38 +1,48 @@
-"""Bytes under a name. Arrays, zarr and fsspec store their data with these functions."""
+"""Bytes under a name. Arrays, zarr and fsspec store their data with these functions.
+
+New contents are written to an allocation without a name, which then takes the name at one instant. So each allocation is
+one `Version` of its value, and a handle reads that version or raises.
+"""
 
 from __future__ import annotations
 
 import contextlib
+import os
+from collections.abc import Sequence
 from typing import Any
 
 from mcomp import _core, _display
-from mcomp._errors import Error, make
+from mcomp._errors import Error, ExistsError, NotFoundError, make
 
 _EMPTY = ("length", "0")
 """Label of a value without bytes, because an allocation has at least one."""
 
+_EPHEMERAL = ("lifetime", "session")
+"""Label of an allocation that ends with its process."""
 
-def store(
-    core: _core.Cluster, name: str, data: Any, size: int, labels: tuple[tuple[str, str], ...] = (), replace: bool = False
-) -> _core.Allocation:
-    """Gives a name to `size` bytes with the contents `data`; None for zeros. Others find all of them or none."""
-    if not replace and core.find(name) is not None:
-        text = f"{name!r} exists: attach() uses it, remove() frees it, and put(replace=True) replaces it"
-        raise make("exists", text)
-    # Until it has the name, the memory ends with this process.
-    allocation = core.allocate(max(size, 1), None, [], True)
-    is_published = False
-    try:
-        if data is not None and size > 0:
-            _display.transfer(core.open(allocation).write, 0, data, name)
-        is_published = True
-        return core.publish(allocation.addr, name, [*labels, *([_EMPTY] if size == 0 else [])], replace)
-    except BaseException as error:
-        # If it may have the name already, then it stays.
-        if not is_published or (isinstance(error, Error) and error.outcome == "fail"):
-            with contextlib.suppress(Error):
-                core.free(allocation.addr, allocation.generation)
-        raise
+WHOLE = slice(None)
+
+
+class Version:
+    """The contents that a name had at one lookup."""
+
+    def __init__(self, core: _core.Cluster, allocation: _core.Allocation) -> None:
+        self.allocation = allocation
+        self._handle = core.open(allocation)
+
+    @property
+    def labels(self) -> tuple[tuple[str, str], ...]:
+        """The labels that describe the contents, such as the dtype and the shape of an array."""
+        return tuple(label for label in self.allocation.labels if label not in (_EMPTY, _EPHEMERAL))
+
+    def read(self, part: slice) -> bytes:
+        """A slice of the bytes. Raises `NotFoundError` after this version was replaced or removed."""
+        start, end, _ = part.indices(size_of(self.allocation))
+        try:
+            return self._handle.read(start, max(end - start, 0))
+        except NotFoundError as error:
+            text = f"{self.allocation.name!r} was replaced or removed while it was read: read it again from the start"
+            raise make("not_found", text) from error
 
 
 def size_of(allocation: _core.Allocation) -> int:
@@ -40,15 +50,59 @@ def size_of(allocation: _core.Allocation) -> int:
     return 0 if _EMPTY in allocation.labels else allocation.size
 
 
-def load(core: _core.Cluster, name: str, start: int = 0, end: int | None = None) -> bytes | None:
-    """The bytes `start` to `end` of a value; None if there is no such value. Negative numbers count from its end."""
-    allocation = core.find(name)
-    while allocation is not None:
-        first, last, _ = slice(start, end).indices(size_of(allocation))
-        data = core.read(allocation.addr + first, max(last - first, 0))
-        # The value may have been replaced during the read. Then its memory may have had other contents already.
-        present = core.find(name)
-        if present is not None and present.generation == allocation.generation:
-            return data
-        allocation = present
+def load(core: _core.Cluster, name: str, parts: Sequence[slice] = (WHOLE,)) -> tuple[Version, list[bytes]] | None:
+    """One version of a value, with slices of its bytes; None if there is no such value."""
+    while (allocation := core.find(name)) is not None:
+        version = Version(core, allocation)
+        with contextlib.suppress(NotFoundError):
+            return version, [version.read(part) for part in parts]
     return None
+
+
+def store(
+    core: _core.Cluster,
+    name: str,
+    data: Any,
+    size: int,
+    labels: tuple[tuple[str, str], ...] = (),
+    replace: bool | _core.Allocation = False,
+) -> _core.Allocation:
+    """Gives a name to `size` bytes with the contents `data`; None for zeros. Others find all of them or none.
+
+    With an allocation as `replace`, the name must still belong to that allocation.
+    """
+    if not replace and core.find(name) is not None:
+        text = f"{name!r} exists: attach() uses it, remove() frees it, and put(replace=True) replaces it"
+        raise make("exists", text)
+    # Until it has the name, the memory ends with this process, and has this label.
+    draft = "draft", os.urandom(16).hex()
+    try:
+        allocation = core.allocate(max(size, 1), None, [draft], True)
+        if data is not None and size > 0:
+            _write(core.open(allocation), data, name)
+        return core.publish(allocation, name, [*labels, *([_EMPTY] if size == 0 else [])], replace)
+    except BaseException:
+        core.discard(draft)
+        raise
+
+
+def _write(handle: _core.Cluster, data: Any, name: str) -> None:
+    try:
+        _display.transfer(handle.write, 0, data, name)
+    except Error as error:
+        # A part may have been written, but no other program can see it.
+        kind = "unavailable" if error.kind == "unknown" else error.kind
+        raise make(kind, f"{name!r} was not stored: {error}") from error
+
+
+def append(core: _core.Cluster, name: str, data: bytes) -> None:
+    """Replaces a value by one that ends with `data`, or creates it. The call starts again if another writer was faster."""
+    while True:
+        found = load(core, name)
+        with contextlib.suppress(ExistsError, NotFoundError):
+            if found is None:
+                store(core, name, data, len(data))
+            elif data:
+                version, [old] = found
+                store(core, name, old + data, len(old) + len(data), version.labels, version.allocation)
+            return

@@ -2,155 +2,316 @@
 
     frame.to_parquet("mcomp://results/june.parquet")
 
-Each file is an allocation whose name is its path. A folder exists while there are files in it.
+Each file is an allocation whose name is its path. A folder exists while there are files in it. As in an object store, a
+file changes as a whole and at one instant. A call for several files handles them one after the other.
 """
 
 from __future__ import annotations
 
+import contextlib
+import graphlib
+import os
+from collections.abc import Sequence
+from glob import has_magic
 from typing import Any
 
-from fsspec.spec import AbstractBufferedFile, AbstractFileSystem
+from fsspec.callbacks import DEFAULT_CALLBACK
+from fsspec.compression import compr
+from fsspec.core import get_compression
+from fsspec.spec import AbstractFileSystem, make_instance
+from fsspec.utils import common_prefix
 
 from mcomp import _core, _values
 from mcomp._cluster import Cluster, _default_cluster
-from mcomp._errors import ExistsError, NotFoundError
+from mcomp._core import Allocation
+from mcomp._errors import ExistsError, NotFoundError, make
+from mcomp._files import CompressedWriter, Reader, Writer
 
 
 class FileSystem(AbstractFileSystem):  # type: ignore[misc]
-    """The files of one cluster. `config` is the path of its mcomp.cfg."""
+    """The files of one cluster: that of the file `config`, or `cluster`, or that of the module's functions."""
 
     protocol = "mcomp"
     root_marker = ""
 
-    def __init__(self, config: str | None = None, **options: Any) -> None:
+    def __init__(self, config: str | None = None, *, cluster: Cluster | None = None, **options: Any) -> None:
         super().__init__(**options)
-        self._cluster = _default_cluster() if config is None else Cluster(config)
+        self._cluster = cluster or (_default_cluster() if config is None else Cluster(config))
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return make_instance, (type(self), (), {**self.storage_options, "cluster": self._cluster})
+
+    @property
+    def _core(self) -> _core.Cluster:
+        return self._cluster._core
 
     @classmethod
     def _strip_protocol(cls, path: Any) -> Any:
         stripped = super()._strip_protocol(path)
         return stripped.lstrip("/") if isinstance(stripped, str) else stripped
 
+    # Names. In the base class, `exists`, `isfile`, `isdir` and `find` take each error for a missing file.
+
+    def info(self, path: str, **_: Any) -> dict[str, Any]:
+        """Name, size and type of a file or folder. A file also has a `version`, which changes when it is replaced."""
+        path = self._strip_protocol(path)
+        allocation = self._find(path)
+        if allocation is not None:
+            return self._describe(allocation)
+        if not path or self._below(path):
+            return _folder(path)
+        raise _missing(path)
+
+    def exists(self, path: str, **_: Any) -> bool:
+        """Whether there is such a file or folder."""
+        return self._type(path) is not None
+
+    def isfile(self, path: str) -> bool:
+        """Whether there is such a file."""
+        return self._find(self._strip_protocol(path)) is not None
+
+    def isdir(self, path: str) -> bool:
+        """Whether there is such a folder."""
+        return self._type(path) == "directory"
+
     def ls(self, path: str, detail: bool = True, **_: Any) -> list[Any]:
         """The files and folders in a folder."""
         path = self._strip_protocol(path)
-        folder = f"{path}/" if path else ""
-        found: dict[str, dict[str, Any]] = {}
-        for allocation in self._cluster._core.with_prefix(folder):
-            name = allocation.name or ""
-            child = name[len(folder) :].split("/", 1)[0]
-            if child:
-                found[folder + child] = _file(allocation) if folder + child == name else _folder(folder + child)
-        if not found and path:
-            info = self.info(path)
-            found = {} if info["type"] == "directory" else {path: info}
-        return [found[name] if detail else name for name in sorted(found)]
+        found = self._list(path, 1) or ([self.info(path)] if path else [])
+        return found if detail else [entry["name"] for entry in found]
 
-    def info(self, path: str, **_: Any) -> dict[str, Any]:
-        """Name, size and type of a file or folder."""
+    def find(self, path: str, maxdepth: int | None = None, withdirs: bool = False, detail: bool = False, **_: Any) -> Any:
+        """The files in a folder and its subfolders."""
+        if maxdepth is not None and maxdepth < 1:
+            raise ValueError(f"maxdepth must be at least 1, and is {maxdepth}")
         path = self._strip_protocol(path)
-        allocation = self._cluster._core.find(path) if path else None
-        if allocation is not None:
-            return _file(allocation)
-        if not path or self._cluster._core.with_prefix(f"{path}/"):
-            return _folder(path)
-        raise NotFoundError(f"there is no file or folder {path!r}")
+        entries = self._list(path, maxdepth)
+        if (allocation := self._find(path)) is not None:
+            entries.insert(0, self._describe(allocation))
+        elif path and entries:
+            entries.insert(0, _folder(path))
+        found = {entry["name"]: entry for entry in entries if withdirs or entry["type"] == "file"}
+        return found if detail else list(found)
 
-    def mkdir(self, path: str, create_parents: bool = True, **_: Any) -> None:
-        """Does nothing. A folder exists while there are files in it."""
+    def _list(self, folder: str, maxdepth: int | None) -> list[dict[str, Any]]:
+        """The entries below a folder, by name. A name can be a folder and a file at once; the file comes second."""
+        prefix = f"{folder}/" if folder else ""
+        folders: set[str] = set()
+        files = []
+        for allocation in self._below(folder):
+            parts = (allocation.name or "").removeprefix(prefix).split("/")
+            depth = min(maxdepth or len(parts), len(parts) - 1)
+            folders.update(prefix + "/".join(parts[: level + 1]) for level in range(depth))
+            if maxdepth is None or len(parts) <= maxdepth:
+                files.append(self._describe(allocation))
+        return sorted([*map(_folder, folders), *files], key=lambda entry: entry["name"])
 
-    def makedirs(self, path: str, exist_ok: bool = False) -> None:
-        """Does nothing, like `mkdir`."""
+    def _below(self, folder: str) -> list[Allocation]:
+        """The allocations below a folder, without those whose names are no paths, such as "/a" and "a//b"."""
+        found = self._core.with_prefix(f"{folder}/" if folder else "")
+        return [allocation for allocation in found if all((allocation.name or "").split("/"))]
 
-    def rmdir(self, path: str) -> None:
-        """Does nothing, like `mkdir`."""
+    def _find(self, path: str) -> Allocation | None:
+        return self._core.find(path) if path else None
+
+    def _type(self, path: str) -> str | None:
+        try:
+            return self.info(path)["type"]
+        except NotFoundError:
+            return None
+
+    def _describe(self, allocation: Allocation) -> dict[str, Any]:
+        version = f"{self._core.name}-{allocation.generation}"
+        return {"name": allocation.name, "size": _values.size_of(allocation), "type": "file", "version": version}
+
+    def _no_file(self, path: str) -> Exception:
+        """The error for a path that was not found as a file."""
+        if self.isdir(path):
+            return IsADirectoryError(f"{path!r} is a folder: name a file, or use recursive=True")
+        return _missing(path)
 
     def rm(self, path: Any, recursive: bool = False, maxdepth: int | None = None) -> None:
         """Removes files; with `recursive`, also folders."""
+        excused = (NotFoundError, IsADirectoryError) if recursive else ()
         for found in self.expand_path(path, recursive=recursive, maxdepth=maxdepth):
-            if found and not self._cluster._core.find(found) and not recursive:
-                raise IsADirectoryError(f"{found!r} is a folder: remove it with recursive=True")
-            self._cluster.remove(found, missing_ok=True)
+            with contextlib.suppress(*excused):
+                self.rm_file(found)
 
     def rm_file(self, path: str) -> None:
         """Removes one file."""
-        self._cluster.remove(self._strip_protocol(path))
+        path = self._strip_protocol(path)
+        if path:
+            with contextlib.suppress(NotFoundError):
+                return self._core.free_named(path)
+        raise self._no_file(path)
+
+    # Copies and moves
+
+    def mv(self, path1: Any, path2: Any, recursive: bool = False, maxdepth: int | None = None, **_: Any) -> None:
+        """Renames files without a copy, each at one instant. Files and arrays that are open continue."""
+        if not recursive or isinstance(path2, list):
+            for folder in filter(self.isdir, path1 if isinstance(path1, list) else [path1]):
+                raise IsADirectoryError(f"{folder!r} is a folder: move it to one target, with recursive=True")
+        for source, target in _in_safe_order(self._pairs(path1, path2, recursive, maxdepth)):
+            self._core.rename(source, target)
+
+    def copy(
+        self,
+        path1: Any,
+        path2: Any,
+        recursive: bool = False,
+        maxdepth: int | None = None,
+        on_error: str | None = None,
+        **_: Any,
+    ) -> None:
+        """Copies files. With `recursive` or `on_error="ignore"`, a file that is removed meanwhile is left out."""
+        excused = (NotFoundError,) if on_error == "ignore" or (recursive and on_error is None) else ()
+        for source, target in _in_safe_order(self._pairs(path1, path2, recursive, maxdepth)):
+            with contextlib.suppress(*excused):
+                self.cp_file(source, target)
 
     def cp_file(self, path1: str, path2: str, **_: Any) -> None:
-        """Copies one file."""
-        data = self._load(self._strip_protocol(path1))
-        if data is not None:
-            self._store(self._strip_protocol(path2), data)
+        """Copies one version of a file. The copy of an array is an array."""
+        source, target = self._strip_protocol(path1), self._strip_protocol(path2)
+        version, [data] = self._load(source, [_values.WHOLE])
+        if source != target:
+            _values.store(self._core, target, data, len(data), version.labels, True)
+
+    def _pairs(self, path1: Any, path2: Any, recursive: bool, maxdepth: int | None) -> list[tuple[str, str]]:
+        """The source and the target of each file, by the rules that fsspec has for `copy`."""
+        if isinstance(path2, list):
+            sources = path1 if isinstance(path1, list) else self.expand_path(path1, recursive, maxdepth)
+            pairs = zip(self._strip_protocol(sources), self._strip_protocol(path2), strict=True)
+            return [(source, target) for source, target in pairs if not self.isdir(source)]
+        source, target = self._strip_protocol(path1), self._strip_protocol(path2)
+        if isinstance(source, list):
+            return [pair for each in source for pair in self._pairs(each, f"{target}/", recursive, maxdepth)]
+        found = self.expand_path(source, recursive, maxdepth)
+        files = [path for path in found if not self.isdir(path)]
+        if source == target or not files:
+            return [(path, path) for path in files]
+        # The target takes the place of `root` in each path.
+        if has_magic(source):
+            matches = found if recursive and maxdepth is None else files
+            root = common_prefix(matches) if len(matches) > 1 else self._parent(matches[0])
+        elif _has_slash(path1) and source not in files:
+            root = source
+        else:
+            root = self._parent(source) if _has_slash(path2) or self.isdir(target) else source
+        if files != [root] and self.isfile(target):
+            raise NotADirectoryError(f"{target!r} is a file: name a folder as the target")
+        return [(path, f"{target}/{path.removeprefix(root).lstrip('/')}".strip("/")) for path in files]
+
+    # Contents
 
     def cat_file(self, path: str, start: int | None = None, end: int | None = None, **_: Any) -> bytes:
         """The bytes of a file."""
-        path = self._strip_protocol(path)
-        data = self._load(path, start or 0, end)
-        if data is None:
-            raise IsADirectoryError(f"{path!r} is a folder")
+        _version, [data] = self._load(self._strip_protocol(path), [slice(start, end)])
         return data
+
+    def cat_ranges(
+        self, paths: list[str], starts: Any, ends: Any, max_gap: int | None = None, on_error: str = "return", **_: Any
+    ) -> list[bytes | Exception]:
+        """Ranges of files. All ranges of one file are from one version."""
+        if not isinstance(paths, list):
+            raise TypeError(f"paths is a {type(paths).__name__}: give a list")
+        starts, ends = (bounds if isinstance(bounds, list) else [bounds] * len(paths) for bounds in (starts, ends))
+        paths = self._strip_protocol(paths)
+        parts: dict[str, list[slice]] = {}
+        for path, start, end in zip(paths, starts, ends, strict=True):
+            parts.setdefault(path, []).append(slice(start, end))
+        found = {path: iter(self._ranges(path, of_path, on_error)) for path, of_path in parts.items()}
+        return [next(found[path]) for path in paths]
+
+    def _ranges(self, path: str, parts: list[slice], on_error: str) -> Sequence[bytes | Exception]:
+        try:
+            return self._load(path, parts)[1]
+        except Exception as error:
+            if on_error != "return":
+                raise
+            return [error] * len(parts)
+
+    def _load(self, path: str, parts: list[slice]) -> tuple[_values.Version, list[bytes]]:
+        found = _values.load(self._core, path, parts) if path else None
+        if found is None:
+            raise self._no_file(path)
+        return found
 
     def pipe_file(self, path: str, value: Any, mode: str = "overwrite", **_: Any) -> None:
-        """Writes a whole file. Other programs see all of it or the old one."""
-        self._store(self._strip_protocol(path), value, mode != "create")
+        """Writes a whole file. Mode "create" raises if it exists."""
+        if self._intrans:
+            with self.open(path, "xb" if mode == "create" else "wb") as file:
+                file.write(value)
+        else:
+            _values.store(self._core, self._strip_protocol(path), value, memoryview(value).nbytes, (), mode != "create")
+
+    def put_file(self, lpath: str, rpath: str, callback: Any = DEFAULT_CALLBACK, mode: str = "overwrite", **_: Any) -> None:
+        """Copies a local file. Mode "create" raises if the target exists."""
+        if os.path.isdir(lpath):
+            return
+        with open(lpath, "rb") as local:
+            data = local.read()
+        callback.set_size(len(data))
+        self.pipe_file(rpath, data, mode)
+        callback.relative_update(len(data))
 
     def touch(self, path: str, truncate: bool = True, **_: Any) -> None:
-        """Creates an empty file, or empties it."""
-        if truncate or not self.exists(path):
-            self._store(self._strip_protocol(path), b"")
+        """Creates an empty file. With `truncate`, it replaces a file that exists."""
+        with contextlib.suppress(ExistsError):
+            self.pipe_file(path, b"", "overwrite" if truncate else "create")
 
-    def _load(self, path: str, start: int = 0, end: int | None = None) -> bytes | None:
-        """The bytes of a file; None for a folder."""
-        data = _values.load(self._cluster._core, path, start, end) if path else None
-        if data is None:
-            self.info(path)
-        return data
-
-    def _store(self, path: str, data: Any, replace: bool = True) -> None:
-        _values.store(self._cluster._core, path, data, memoryview(data).nbytes, (), replace)
-
-    def _open(
+    def open(
         self,
         path: str,
         mode: str = "rb",
-        block_size: Any = None,
-        autocommit: bool = True,
+        block_size: int | None = None,
         cache_options: Any = None,
+        compression: str | None = None,
         **options: Any,
-    ) -> File:
-        if "x" in mode and self.exists(path):
-            raise ExistsError(f"{path!r} exists: open it with mode 'wb' to replace it")
-        return File(self, path, mode, block_size or "default", autocommit, cache_options=cache_options, **options)
+    ) -> Any:
+        """Opens a file with mode "r", "w", "x" or "a". The option `version` demands this version of `info`."""
+        compression = get_compression(self._strip_protocol(path), compression)
+        if compression is None or "r" in mode or "b" not in mode:
+            return super().open(path, mode, block_size, cache_options, compression, **options)
+        file = super().open(path, mode, block_size, cache_options, **options)
+        return CompressedWriter(file, compr[compression](file, mode=mode[0]))
+
+    def _open(self, path: str, mode: str = "rb", version: str | None = None, **options: Any) -> Reader | Writer:
+        path = self._strip_protocol(path)
+        if mode != "rb":
+            if "x" in mode and self.exists(path):
+                raise make("exists", f"{path!r} exists: open it with mode 'wb' to replace it")
+            return Writer(self, path, mode, **options)
+        allocation = self._find(path)
+        if allocation is None:
+            raise self._no_file(path)
+        info = self._describe(allocation)
+        if version not in (None, info["version"]):
+            raise make("not_found", f"version {version} of {path!r} was replaced: open the file again")
+        return Reader(self, _values.Version(self._core, allocation), info, **options)
 
 
-class File(AbstractBufferedFile):  # type: ignore[misc]
-    """An open file. Other programs see its new contents when it is closed."""
-
-    def _fetch_range(self, start: int, end: int) -> bytes:
-        return self.fs.cat_file(self.path, start, end)
-
-    def _initiate_upload(self) -> None:
-        is_appended = "a" in self.mode and self.fs.exists(self.path)
-        self._written = bytearray(self.fs.cat_file(self.path) if is_appended else b"")
-
-    def _upload_chunk(self, final: bool = False) -> bool:
-        self._written += self.buffer.getbuffer()
-        if final and self.autocommit:
-            self.commit()
-        return True
-
-    def commit(self) -> None:
-        """Gives the file its new contents."""
-        self.fs._store(self.path, self._written, "x" not in self.mode)
-
-    def discard(self) -> None:
-        """Forgets the new contents."""
-        self._written = bytearray()
+def _in_safe_order(pairs: list[tuple[str, str]]) -> list[tuple[str, str]]:
+    """Orders pairs of a source and a target so that each file is used as a source before it is overwritten."""
+    sources: dict[str, str] = {}
+    order: graphlib.TopologicalSorter[str] = graphlib.TopologicalSorter()
+    for source, target in pairs:
+        if sources.setdefault(target, source) != source:
+            raise make("usage", f"{sources[target]!r} and {source!r} would both become {target!r}: use two targets")
+        order.add(source, *{target} - {source})
+    try:
+        return [(sources[path], path) for path in order.static_order() if path in sources]
+    except graphlib.CycleError as error:
+        raise make("usage", f"the files {error.args[1]} would overwrite each other: use a further name") from None
 
 
-def _file(allocation: _core.Allocation) -> dict[str, Any]:
-    return {"name": allocation.name, "size": _values.size_of(allocation), "type": "file"}
+def _has_slash(path: Any) -> bool:
+    return os.fspath(path).endswith("/")
 
 
 def _folder(path: str) -> dict[str, Any]:
     return {"name": path, "size": 0, "type": "directory"}
+
+
+def _missing(path: str) -> Exception:
+    return make("not_found", f"there is no file or folder {path!r}")

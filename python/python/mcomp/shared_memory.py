@@ -6,7 +6,7 @@ attach to it.
 
 from __future__ import annotations
 
-import functools
+import contextlib
 import struct
 import uuid
 import weakref
@@ -14,41 +14,67 @@ from collections.abc import Iterable, Sequence
 from typing import Any
 
 from mcomp import _core, _mappings, _values
-from mcomp._cluster import _default_cluster
-from mcomp._errors import ExistsError
+from mcomp._cluster import Cluster, _default_cluster, _identity, _unpickle
+from mcomp._errors import Error, ExistsError
+from mcomp._places import find
 
 
 def _make_filename() -> str:
     return f"psm_{uuid.uuid4().hex[:8]}"
 
 
+def _create(core: _core.Cluster, name: str | None, size: int) -> _core.Allocation:
+    """Allocates zeros under this name, or under a random one."""
+    while True:
+        try:
+            return _values.store(core, name or _make_filename(), None, size)
+        except ExistsError:
+            if name:
+                raise
+
+
+def _attach(kind: Any, name: str, cluster_name: str, config: str) -> Any:
+    """The memory or the list of a pickle."""
+    return kind(name=name, cluster=_unpickle(cluster_name, config))
+
+
 class SharedMemory:
     """Named memory, as a writable `memoryview` in `buf`."""
 
-    def __init__(self, name: str | None = None, create: bool = False, size: int = 0, *, track: bool = True) -> None:
-        """Creates memory, or attaches to that with this name. `track` has no effect."""
+    def __init__(
+        self,
+        name: str | None = None,
+        create: bool = False,
+        size: int = 0,
+        *,
+        track: bool = True,
+        cluster: Cluster | None = None,
+    ) -> None:
+        """Creates memory, or attaches to that with this name. `track` has no effect.
+
+        `cluster` is that of the module's functions by default.
+        """
         if size < 0 or (create and size == 0):
             raise ValueError("'size' must be a positive number different from zero")
         if name is None and not create:
             raise ValueError("'name' can only be None if create=True")
-        core = _default_cluster()._core
-        while True:
-            self._name = name or _make_filename()
-            try:
-                allocation = _values.store(core, self._name, None, size) if create else _default_cluster()._find(self._name)
-                break
-            except ExistsError:
-                if name is not None:
-                    raise
-        self._size = allocation.size
-        mapping = _mappings.new(core.open(allocation))
+        self._core = core = (cluster or _default_cluster())._core
+        allocation = find(core, name) if name is not None and not create else _create(core, name, size)
+        self._name, self._size = allocation.name or "", allocation.size
+        try:
+            mapping = _mappings.new(core.open(allocation))
+        except BaseException:
+            if create:
+                with contextlib.suppress(Error):
+                    core.free(allocation.addr, allocation.generation)
+            raise
         self._mapping: _core.Mapping | None = mapping
         self._buf: memoryview | None = memoryview(mapping)
         # An array on `buf` keeps only that object, and uses the memory even after its release.
         weakref.finalize(self._buf, lambda _: None, mapping).atexit = False
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return self.__class__, (self._name, False, self._size)
+        return _attach, (self.__class__, self._name, *_identity(self._core))
 
     def __repr__(self) -> str:
         return f"{self.__class__.__name__}({self._name!r}, size={self._size})"
@@ -82,7 +108,7 @@ class SharedMemory:
 
     def unlink(self) -> None:
         """Frees the memory."""
-        _default_cluster().remove(self._name)
+        self._core.free_named(self._name)
 
 
 _COUNT = struct.Struct("<Q")
@@ -101,10 +127,12 @@ class ShareableList(Sequence[Any]):
 
     # The memory has the number of items, their entries, and their bytes.
 
-    def __init__(self, sequence: Iterable[Any] | None = None, *, name: str | None = None) -> None:
+    def __init__(
+        self, sequence: Iterable[Any] | None = None, *, name: str | None = None, cluster: Cluster | None = None
+    ) -> None:
         """Creates a list. With a name alone, attaches to one."""
         if sequence is None and name is not None:
-            self.shm = SharedMemory(name)
+            self.shm = SharedMemory(name, cluster=cluster)
             return
         items = [] if sequence is None else list(sequence)
         memory = bytearray(_COUNT.pack(len(items)) + bytes(len(items) * _ENTRY.size))
@@ -113,7 +141,7 @@ class ShareableList(Sequence[Any]):
             room = 8 if _TYPES[kind] in _FORMATS else max(len(item), len(data) - 1) // 8 * 8 + 8
             _ENTRY.pack_into(memory, _COUNT.size + position * _ENTRY.size, len(memory), room, len(data), kind)
             memory += data.ljust(room, b"\0")
-        self.shm = SharedMemory(name, create=True, size=len(memory))
+        self.shm = SharedMemory(name, create=True, size=len(memory), cluster=cluster)
         self._buf[:] = memory
 
     @property
@@ -146,7 +174,7 @@ class ShareableList(Sequence[Any]):
         self._buf[entry : entry + _ENTRY.size] = _ENTRY.pack(offset, room, len(data), kind)
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return functools.partial(self.__class__, name=self.shm.name), ()
+        return _attach, (self.__class__, self.shm.name, *_identity(self.shm._core))
 
     def __repr__(self) -> str:
         return f"{self.__class__.__name__}({list(self)}, name={self.shm.name!r})"

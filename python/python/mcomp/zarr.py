@@ -3,14 +3,17 @@
     import zarr, mcomp.zarr
     array = zarr.create_array(mcomp.zarr.Store("weather"), shape=(1000, 1000), chunks=(100, 100), dtype="f4")
 
-Each key is an allocation with the name PREFIX/KEY.
+Each key is an allocation with the name PREFIX/KEY. zarr rewrites a whole chunk or shard for each change, so each one needs
+a single writer at a time.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Iterable
+from collections.abc import AsyncIterator, Iterable, Sequence
+from contextvars import ContextVar
+from typing import NamedTuple
 
 from zarr.abc.store import ByteRequest, OffsetByteRequest, RangeByteRequest, SuffixByteRequest
 from zarr.abc.store import Store as _Store
@@ -20,6 +23,19 @@ from zarr.core.buffer.core import default_buffer_prototype
 from mcomp import _values
 from mcomp._cluster import Cluster, _default_cluster
 from mcomp._errors import ExistsError, NotFoundError
+
+
+class _Index(NamedTuple):
+    """A read of the start or the end of a value, where a shard has its index."""
+
+    store: Store
+    key: str
+    request: ByteRequest
+    version: _values.Version
+
+
+_LAST_INDEX: ContextVar[_Index | None] = ContextVar("mcomp.zarr.index", default=None)
+"""zarr reads a shard in one task: first its index, and then ranges that are right only for the version of that index."""
 
 
 class Store(_Store):
@@ -58,22 +74,46 @@ class Store(_Store):
     async def get(
         self, key: str, prototype: BufferPrototype | None = None, byte_range: ByteRequest | None = None
     ) -> Buffer | None:
-        """See `zarr.abc.store.Store`."""
+        """See `zarr.abc.store.Store`. A range that follows an index is from the version of that index, or raises."""
         await self._ensure_open()
-        return await asyncio.to_thread(self.get_sync, key, prototype=prototype, byte_range=byte_range)
+        part, index = _slice_of(byte_range), _LAST_INDEX.get()
+        _LAST_INDEX.set(None)
+        is_range = isinstance(byte_range, RangeByteRequest)
+        if is_range and index is not None and index.store is self and index.key == key and index.request != byte_range:
+            data = await asyncio.to_thread(index.version.read, part)
+            _LAST_INDEX.set(index)
+            return _buffer(prototype, data)
+        found = await asyncio.to_thread(_values.load, self._cluster._core, self._name(key), [part])
+        if found is None:
+            return None
+        version, [data] = found
+        if isinstance(byte_range, SuffixByteRequest) or (byte_range is not None and is_range and part.start == 0):
+            _LAST_INDEX.set(_Index(self, key, byte_range, version))
+        return _buffer(prototype, data)
 
     def get_sync(
         self, key: str, *, prototype: BufferPrototype | None = None, byte_range: ByteRequest | None = None
     ) -> Buffer | None:
-        """Like `get`, in the calling thread."""
-        data = _values.load(self._cluster._core, self._name(key), *_slice_of(byte_range))
-        return None if data is None else (prototype or default_buffer_prototype()).buffer.from_bytes(data)
+        """Reads the present version of a value, in the calling thread."""
+        return self._get_parts(key, prototype, [byte_range])[0]
 
     async def get_partial_values(
         self, prototype: BufferPrototype, key_ranges: Iterable[tuple[str, ByteRequest | None]]
     ) -> list[Buffer | None]:
-        """See `zarr.abc.store.Store`."""
-        return list(await asyncio.gather(*(self.get(key, prototype, part) for key, part in key_ranges)))
+        """See `zarr.abc.store.Store`. All ranges of one key are from one version."""
+        key_ranges = [*key_ranges]
+        requests: dict[str, list[ByteRequest | None]] = {}
+        for key, request in key_ranges:
+            requests.setdefault(key, []).append(request)
+        reads = (asyncio.to_thread(self._get_parts, key, prototype, of_key) for key, of_key in requests.items())
+        found = dict(zip(requests, map(iter, await asyncio.gather(*reads)), strict=True))
+        return [next(found[key]) for key, _ in key_ranges]
+
+    def _get_parts(
+        self, key: str, prototype: BufferPrototype | None, requests: Sequence[ByteRequest | None]
+    ) -> Sequence[Buffer | None]:
+        found = _values.load(self._cluster._core, self._name(key), [_slice_of(request) for request in requests])
+        return [None] * len(requests) if found is None else [_buffer(prototype, data) for data in found[1]]
 
     async def exists(self, key: str) -> bool:
         """See `zarr.abc.store.Store`."""
@@ -82,6 +122,7 @@ class Store(_Store):
     async def set(self, key: str, value: Buffer) -> None:
         """See `zarr.abc.store.Store`."""
         await self._ensure_open()
+        _LAST_INDEX.set(None)
         await asyncio.to_thread(self.set_sync, key, value)
 
     def set_sync(self, key: str, value: Buffer) -> None:
@@ -102,6 +143,7 @@ class Store(_Store):
 
     async def delete(self, key: str) -> None:
         """See `zarr.abc.store.Store`."""
+        _LAST_INDEX.set(None)
         await asyncio.to_thread(self.delete_sync, key)
 
     def delete_sync(self, key: str) -> None:
@@ -139,14 +181,18 @@ class Store(_Store):
         return f"{self._prefix}/{key}"
 
 
-def _slice_of(part: ByteRequest | None) -> tuple[int, int | None]:
+def _buffer(prototype: BufferPrototype | None, data: bytes) -> Buffer:
+    return (prototype or default_buffer_prototype()).buffer.from_bytes(data)
+
+
+def _slice_of(part: ByteRequest | None) -> slice:
     match part:
         case None:
-            return 0, None
+            return _values.WHOLE
         case RangeByteRequest(start, end):
-            return start, end
+            return slice(start, end)
         case OffsetByteRequest(offset):
-            return offset, None
+            return slice(offset, None)
         case SuffixByteRequest(suffix):
-            return (-suffix, None) if suffix > 0 else (0, 0)
+            return slice(-suffix, None) if suffix > 0 else slice(0)
     raise ValueError(f"Unexpected byte_range, got {part!r}: use a ByteRequest of zarr")

@@ -373,11 +373,6 @@ impl Cluster {
     }
 }
 
-/// Copies without the interpreter lock, because a page of a mapping may have to be fetched.
-fn copy(py: Python<'_>, source: &[u8], target: &mut [u8]) {
-    py.detach(|| target.copy_from_slice(source));
-}
-
 fn check_total(count: usize, length: usize, total: usize) -> PyResult<()> {
     match count.checked_mul(length) {
         Some(wanted) if wanted == total && length > 0 => Ok(()),

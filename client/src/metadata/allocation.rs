@@ -89,7 +89,12 @@ impl Session {
     ) -> Result<Allocation, Error> {
         let Allocation { addr, generation, .. } = *allocation;
         let command = Command::Publish { addr, generation, name: name.to_owned(), labels, replaces };
-        self.allocation_command(command)
+        let mut published = self.allocation_command(command)?;
+        // The memory stays ready, unless it has grown meanwhile.
+        if published.size == allocation.size {
+            published.ready_at = allocation.ready_at;
+        }
+        Ok(published)
     }
 
     /// Gives the name `to` to the allocation that is named `from`. Its handles, mappings, labels and lifetime continue.

@@ -2,6 +2,7 @@
 //! servers, to clients and to the applier.
 
 use std::collections::HashSet;
+use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
@@ -370,7 +371,7 @@ impl Driver {
     fn distribute(&mut self, committed: CommittedBatch) {
         self.status.index.store(self.node.state().index(), Ordering::SeqCst);
         self.transport.send(self.node.peer(), committed.send);
-        let prepared = if self.is_leader() { ranges_to_prepare(&committed.effects) } else { HashSet::new() };
+        let prepared = ranges_to_prepare(&committed.effects);
         // The effects come first, because the owners of new memory wait for them.
         if committed.is_new_state {
             self.apply(ApplyBatch::whole(self.node.state()));
@@ -391,18 +392,21 @@ impl Driver {
         self.leader.0 == Some(self.node.peer().server)
     }
 
-    /// Replies to a command. The reply waits until servers have applied it, if this server will learn of that: for its own
-    /// memory, and as the leader for the allocations that have ended and the ranges in `prepared`.
+    /// Replies to a command. The reply waits until servers have applied it, for the allocations that it has ended and for the
+    /// ranges in `prepared`. This server learns of that for its own memory, and as the leader for all memory.
     fn reply(&self, target: ReplyTarget, result: Result<CommandReply, CommandError>, prepared: &HashSet<(u64, u64)>) {
         let Ok(reply) = result else { return target.reply(result) };
-        let own = self.node.peer().server..=self.node.peer().server;
+        let own = self.node.peer().server;
+        let reports_here = |servers: &RangeInclusive<u32>| self.is_leader() || *servers == (own..=own);
         let memory = match &reply.result {
-            CommandResult::Allocation(allocation) => Some(allocation.servers(self.node.state().space().k()))
-                .filter(|servers| *servers == own || prepared.contains(&(reply.index, allocation.addr))),
+            CommandResult::Allocation(allocation) if prepared.contains(&(reply.index, allocation.addr)) => {
+                Some(allocation.servers(self.node.state().space().k()))
+            }
             _ => None,
         };
-        let end = reply.ended_on.clone().filter(|servers| *servers == own || self.is_leader());
-        self.applied.reply_when_applied(AwaitedServers { memory, end }, reply, target, boot_time_ms());
+        let servers =
+            AwaitedServers { memory: memory.filter(reports_here), end: reply.ended_on.clone().filter(reports_here) };
+        self.applied.reply_when_applied(servers, reply, target, boot_time_ms());
     }
 
     /// Passes a batch to the applier. If the cluster has grown, asks for a restart of the server instead.

@@ -34,7 +34,8 @@ pub(crate) use mcomp_test_support::skip::{is_root_or_skip, skip};
 pub(crate) use mcomp_test_support::stop::StopOnDrop;
 pub(crate) use network::{Network, Rule};
 pub(crate) use process::{
-    copy_program, freeze, lines_of, mcomp, private_mounts, send_signal, wait_for_exit, with_prefix, without_root_access,
+    Process, copy_program, freeze, lines_of, mcomp, private_mounts, send_signal, wait_for_exit, with_prefix,
+    without_root_access,
 };
 
 /// The binary under test.

@@ -12,6 +12,17 @@ use rustix::process::{Pid, PidfdFlags, Signal, geteuid, kill_process, pidfd_open
 
 use super::{MCOMP, TIMEOUT, skip, wait_until};
 
+/// A child process that is killed when it is dropped.
+pub(crate) struct Process(pub(crate) Child);
+
+impl Drop for Process {
+    fn drop(&mut self) {
+        // It may have ended already.
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
 /// An `mcomp` command without a cluster. It does not inherit the `MCOMP_…` variables of the tests.
 pub(crate) fn mcomp(args: &[&str]) -> Command {
     let mut command = Command::new(MCOMP);

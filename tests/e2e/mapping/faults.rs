@@ -7,9 +7,10 @@ use std::time::Duration;
 use rustix::process::{Pid, Resource, Rlimit, Signal, getrlimit, prlimit};
 
 use super::machines::Machines;
-use super::program::Process;
 use super::{K, read_word, setup};
-use crate::harness::{Cluster, Setup, freeze, pause_between_polls, scaled, send_signal, wait_for_exit, wait_until};
+use crate::harness::{
+    Cluster, Process, Setup, freeze, pause_between_polls, scaled, send_signal, wait_for_exit, wait_until,
+};
 
 /// One server, with the default lease.
 fn short_lease() -> Setup {

@@ -8,8 +8,8 @@ use std::process::{Command, Stdio};
 use mcomp_net::auth::Keyring;
 use rustix::thread::move_into_link_name_space;
 
-use super::program::{Process, Program};
-use crate::harness::{Cluster, Setup, TIMEOUT, is_root_or_skip, lines_of, skip, with_prefix};
+use super::program::Program;
+use crate::harness::{Cluster, Process, Setup, TIMEOUT, is_root_or_skip, lines_of, skip, with_prefix};
 
 /// Address of machine `n` in the namespaces is this with `n + 1`. RFC 5737 reserves them.
 const NETWORK: &str = "192.0.2";

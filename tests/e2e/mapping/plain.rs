@@ -4,9 +4,9 @@ use rustix::process::Signal;
 
 use super::faults::{end_sessions, setup_of_one_server};
 use super::machines::Machines;
-use super::program::{NO_USERFAULT, Process, Program};
+use super::program::{NO_USERFAULT, Program};
 use super::{read_word, setup};
-use crate::harness::{freeze, send_signal, wait_for_exit};
+use crate::harness::{Process, freeze, send_signal, wait_for_exit};
 
 fn without_userfault(machines: &Machines, machine: usize) -> Program {
     Program::start(machines.on(machine, Program::command(&machines.cluster)).env(NO_USERFAULT, "1"))

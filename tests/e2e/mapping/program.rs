@@ -2,7 +2,7 @@
 
 use std::io::{Read, Write};
 use std::os::unix::process::ExitStatusExt;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::sync::atomic::Ordering::{Release, SeqCst};
 use std::sync::atomic::{AtomicBool, AtomicU64, fence};
 use std::sync::mpsc::Receiver;
@@ -12,24 +12,13 @@ use mcomp_client::{Cluster as Client, Mapping};
 use rustix::process::{DumpableBehavior, Signal, set_dumpable_behavior};
 
 use super::BLOCK;
-use crate::harness::{Cluster, MCOMP, TIMEOUT, config_at, lines_of, wait_for_exit};
+use crate::harness::{Cluster, MCOMP, Process, TIMEOUT, config_at, lines_of, wait_for_exit};
 
 /// Variable with the path of mcomp.cfg. It turns the test `ENTRY` into a program.
 pub(super) const CONFIG: &str = "MCOMP_TEST_PROGRAM";
 /// Variable that lets a program forbid userfaultfd(2) to itself.
 pub(super) const NO_USERFAULT: &str = "MCOMP_TEST_NO_USERFAULT";
 const ENTRY: &str = "mapping::all_machines_see_one_memory";
-
-/// A child process that is killed when it is dropped.
-pub(super) struct Process(pub(super) Child);
-
-impl Drop for Process {
-    fn drop(&mut self) {
-        // It may have ended already.
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-}
 
 pub(super) struct Program {
     process: Process,

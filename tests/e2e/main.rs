@@ -39,6 +39,9 @@ mod release_mode;
 /// Concurrent writes never tear a block, and no add is lost.
 mod torn_blocks;
 
+/// No paused program and no snapshot gets a byte of another array, while memory is reused and servers fail.
+mod reused_memory;
+
 /// Waiting for a word, barriers in memory, and `mcomp watch`.
 mod wait;
 

@@ -184,10 +184,16 @@ impl Cluster {
     pub(super) fn await_memory(&self, allocation: &mut Allocation, patience: Patience) -> Result<(), (u32, Error)> {
         let servers = allocation.servers(self.space().k());
         self.check_listed(allocation).map_err(|error| (*servers.end(), error))?;
-        for server in servers.filter(|_| allocation.ready_at != 0) {
+        if allocation.ready_at == 0 {
+            return Ok(());
+        }
+        for server in servers {
             self.await_server(allocation, server, patience).map_err(|error| (server, error))?;
         }
-        allocation.ready_at = 0;
+        // After a failure, the first call of a handle repeats both steps and returns the error.
+        if self.confirm_zeroing(allocation).is_ok() {
+            allocation.ready_at = 0;
+        }
         Ok(())
     }
 
@@ -196,9 +202,23 @@ impl Cluster {
     pub(crate) fn await_range(&self, handle: &Handle, range: AddressRange) -> Result<(), Error> {
         for part in range.pieces(self.space().k()).filter(|part| !handle.is_ready_on(part.server)) {
             self.await_server(handle.allocation(), part.server, Patience::Full)?;
+            self.confirm_zeroing(handle.allocation())?;
             handle.set_ready_on(part.server);
         }
         Ok(())
+    }
+
+    /// Checks that replicated memory still has its allocation after AWAIT.
+    ///
+    /// A server that knows of the allocation's end may reply to AWAIT without zeroing it. A late replica would then accept the
+    /// generation, and return the bytes of the previous owner.
+    fn confirm_zeroing(&self, allocation: &Allocation) -> Result<(), Error> {
+        let Allocation { addr, generation, .. } = *allocation;
+        if self.replicas() == 1 || self.peek_allocation_at(addr)?.is_some_and(|found| found.generation == generation) {
+            return Ok(());
+        }
+        let message = format!("the allocation at {addr} was freed, replaced or shrunk after its lookup: open it again");
+        Err(Error::Metadata { status: Status::NotFound, message })
     }
 
     /// Waits until the memory of one home server is ready. With replicas, another server can replace one that does not reply.

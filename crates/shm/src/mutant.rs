@@ -24,6 +24,8 @@ pub enum Mutant {
     Uncorrected,
     /// The server accepts requests for allocations that have ended. It has no effect in this crate.
     UncheckedGeneration,
+    /// A late coordinator reads replicated blocks that have a newer owner. It has no effect in this crate.
+    LateRead,
 }
 
 /// The mistake in `MCOMP_MUTANT` (its name in lower case, with hyphens). It is read once in each process.
@@ -39,6 +41,7 @@ pub fn active() -> Mutant {
         Ok("unsettled") => Mutant::Unsettled,
         Ok("uncorrected") => Mutant::Uncorrected,
         Ok("unchecked-generation") => Mutant::UncheckedGeneration,
+        Ok("late-read") => Mutant::LateRead,
         _ => Mutant::None,
     })
 }

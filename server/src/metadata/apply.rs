@@ -377,6 +377,36 @@ mod tests {
         assert_eq!(scratch.segment.applied_index(state.log_id()), 5);
     }
 
+    /// A state at entry 1, and one at entry 5.
+    fn early_and_late_state() -> [MetadataState; 2] {
+        let mut early = MetadataState::new(Space::new(K_BYTES, 1).unwrap());
+        let stamp = Stamp { now_ms: 1, random: Uuid::from_u128(7), ..Stamp::default() };
+        early.apply(1, Entry { stamp, request: None });
+        let mut late = early.clone();
+        late.skip(5);
+        [early, late]
+    }
+
+    #[test]
+    fn a_raft_snapshot_may_end_any_allocation() {
+        let (scratch, [early, late]) = (Scratch::new(), early_and_late_state());
+        apply(&scratch, vec![ApplyBatch::whole(&early), ApplyBatch::whole(&late)]);
+        assert_eq!(scratch.segment.ended_index(late.log_id()), 5);
+    }
+
+    #[test]
+    fn a_restart_accepts_no_generation_before_the_last_end() {
+        let (scratch, [early, late]) = (Scratch::new(), early_and_late_state());
+        let end = || ApplyBatch::of(&late, vec![(5, MemoryEffect::End { generation: late.serial(), addr: 0, len: 1 })]);
+        apply(&scratch, vec![ApplyBatch::whole(&early), end()]);
+        let (mut restarted, _) = applier(&scratch);
+        restarted.apply_entries(ApplyBatch::whole(&early));
+        assert_eq!(scratch.segment.ended_index(late.log_id()), 5, "a replay does not lower the word");
+        assert!(!restarted.fences.has_applied(late.serial()));
+        restarted.apply_entries(end());
+        assert!(restarted.fences.has_applied(late.serial()));
+    }
+
     /// On a busy server, a batch always waits. Each one may bring hundreds of new owners.
     #[test]
     fn small_ranges_do_not_take_turns_with_batches() {

@@ -7,6 +7,7 @@ use std::sync::atomic::Ordering;
 use std::time::SystemTime;
 
 use mcomp_quorum::{OpId, Replica, Results};
+use mcomp_shm::{Mutant, mutant};
 use mcomp_wire::replica::{BlockFence, RetryId};
 use mcomp_wire::{Request, Status, limits};
 
@@ -61,7 +62,7 @@ impl Requester {
     /// Whether the request may read a block that was zeroed last for this entry. If the server did not know the entry, the
     /// allocation may have ended, and the bytes may be those of the next owner.
     pub(super) fn may_read(self, zeroed_for: u64) -> bool {
-        !self.is_owned || is_known(self.known, zeroed_for)
+        !self.is_owned || is_known(self.known, zeroed_for) || mutant::active() == Mutant::LateRead
     }
 
     /// Makes the operation of this request on one of its blocks.

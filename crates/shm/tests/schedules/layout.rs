@@ -17,6 +17,7 @@ pub(crate) const SLOT_BYTES_OF_PAGE: u32 = 1;
 pub(crate) const SLOT_FILL: u32 = 2;
 pub(crate) const SLOT_REGISTER: u32 = 3;
 pub(crate) const REGISTER_BYTES: usize = 512;
+pub(crate) const LOG_PATH_MAX_BYTES: usize = 8;
 
 /// Epoch before the first cut.
 pub(crate) const FIRST_EPOCH: u64 = 1;
@@ -41,6 +42,9 @@ pub(crate) struct SegmentHeader {
     pub(crate) state: AtomicU32,
     pub(crate) gate: AtomicU32,
     pub(crate) restore_epoch: AtomicU64,
+    pub(crate) applied_log: AtomicU64,
+    pub(crate) applied_index: AtomicU64,
+    pub(crate) log_path: [AtomicU64; 2],
 }
 
 impl SegmentHeader {
@@ -52,6 +56,9 @@ impl SegmentHeader {
             state: AtomicU32::plain("state", 1),
             gate: AtomicU32::shared("gate", 0, GATE_OPEN),
             restore_epoch: AtomicU64::shared("restore_epoch", 0, 1),
+            applied_log: AtomicU64::plain("applied_log", 0),
+            applied_index: AtomicU64::plain("applied_index", 0),
+            log_path: std::array::from_fn(|_| AtomicU64::plain("log_path", 0)),
         }
     }
 }

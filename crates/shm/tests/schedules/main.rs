@@ -17,6 +17,8 @@
 // and only `copy` accesses.
 
 // The protocol.
+#[path = "../../src/applied_index.rs"]
+mod applied_index;
 #[path = "../../src/block.rs"]
 mod block;
 #[path = "../../src/change.rs"]
@@ -67,4 +69,5 @@ mod proof_death; // recovery repairs the writes of a server that died at any acc
 mod proof_export; // stores of programs are neither lost nor mixed, and cuts of them are exact
 mod proof_memory; // the memory allows exactly what the C++ memory model allows
 mod proof_orders; // the models find each weakened memory order and each known mistake
+mod proof_owners; // a client never accepts bytes of the next owner of its memory
 mod proof_semaphore; // a semaphore has one owner, and no wake is lost

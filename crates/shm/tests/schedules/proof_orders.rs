@@ -10,14 +10,14 @@ use std::sync::atomic::Ordering::{self, AcqRel, Acquire, Relaxed, Release};
 
 use crate::explore::fails;
 use crate::mistake::{Mistake, Site, mistaken, sites_of};
-use crate::{explore, proof_blocks, proof_cut, proof_death, proof_semaphore};
+use crate::{explore, proof_blocks, proof_cut, proof_death, proof_owners, proof_semaphore};
 
 /// Executions of each model in which a mistake must cause a failure. All models are tried with the first number, then all with
 /// the next one.
 const EXECUTIONS: [usize; 3] = [300, 3_000, 30_000];
 
 /// All models. Those that find most mistakes come first.
-const MODELS: [fn(); 16] = [
+const MODELS: [fn(); 17] = [
     proof_cut::one_block_is_cut,
     proof_blocks::mapped_block_is_read,
     proof_semaphore::two_threads_compete,
@@ -25,6 +25,7 @@ const MODELS: [fn(); 16] = [
     proof_cut::cut_ends_during_a_write,
     proof_cut::cut_ends_during_a_read,
     proof_cut::client_reads_during_a_restore,
+    proof_owners::client_reads_during_a_free,
     proof_death::block_is_read_during_recovery,
     proof_cut::cut_ends_early,
     proof_cut::client_reads_during_a_hold,
@@ -45,7 +46,7 @@ const NOT_NEEDED: [(&str, &str, usize, &str); 17] = [
         "a client reads nothing after the state that depends on it; for a cut, see `EITHER`",
     ),
     ("client_read.rs", "fence Acquire", 3, "the hold must be read after the bytes, but not after the epoch"),
-    ("client_read.rs", "fence Acquire", 4, "nothing is read after the hold"),
+    ("client_read.rs", "fence Acquire", 5, "`ended` must be read after the bytes, but not after the hold"),
     (
         "cut.rs",
         "hold.store SeqCst",
@@ -134,6 +135,11 @@ fn mistakes() -> Vec<(&'static str, Mistake, fn())> {
             "a client ignores the restore epoch",
             skipped("client_read.rs", "restore_epoch", 1),
             proof_cut::client_reads_during_a_restore,
+        ),
+        (
+            "a client ignores the end of allocations",
+            skipped("client_read.rs", "ended", 0),
+            proof_owners::client_reads_during_a_free,
         ),
         ("the record is written after the block is odd", late("slot.rs", "record", "seq"), proof_death::server_dies),
         ("the slot is named after the block is odd", late("change.rs", "writer", "seq"), proof_death::server_dies),

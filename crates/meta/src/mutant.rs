@@ -30,6 +30,8 @@ pub enum Mutant {
     LongMemory,
     /// Breaks "an added server is rebuilt before it votes": it votes with the memory that it brings.
     EmptyVoter,
+    /// Breaks "the memory of a generation never shrinks": an allocation keeps its generation when it shrinks.
+    ShrinkingKeepsGeneration,
 }
 
 #[cfg(feature = "mutants")]

@@ -7,6 +7,7 @@ use mcomp_wire::{BLOCK_SIZE, Status, limits};
 use uuid::Uuid;
 
 use crate::allocator::{AllocError, FitPolicy, Run};
+use crate::mutant::{self, Mutant};
 use crate::records::AllocationEntry;
 use crate::state::{ApplyContext, Expiry, invalid};
 use crate::{CommandError, MemoryEffect, MetadataState, size};
@@ -156,7 +157,7 @@ impl MetadataState {
             let message = format!("the allocation at {addr} cannot have {size} bytes at its present address");
             return Err(CommandError::new(Status::Full, message));
         };
-        if shrinks {
+        if shrinks && mutant::active() != Mutant::ShrinkingKeepsGeneration {
             self.renew_generation(addr, context);
         }
         let index = self.index;

@@ -18,5 +18,8 @@ mod block_mutants;
 /// Mapped memory is coherent under all orders of events.
 mod mapping;
 
+/// A call through a handle stays in its allocation under all orders of events.
+mod owners;
+
 /// No message of a peer makes the rules of replicated or mapped blocks panic.
 mod forged;

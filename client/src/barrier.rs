@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use mcomp_net::Cancellation;
 
-use crate::{Cluster, Error};
+use crate::{Cluster, Error, Status};
 
 /// Meeting point of a fixed number of threads on any machines; made by [`Cluster::barrier`]. It serves any number of rounds.
 ///
@@ -65,7 +65,7 @@ impl Barrier {
                 Ok(true) => Err(error),
                 Ok(false) => Ok(round),
                 // The arrival is gone with the old memory.
-                Err(restored @ Error::StaleEpoch(_)) => Err(restored),
+                Err(gone @ (Error::StaleEpoch(_) | Error::Metadata { status: Status::NotFound, .. })) => Err(gone),
                 Err(_) => Err(error.into_unknown(label)),
             };
         }

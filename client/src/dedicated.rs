@@ -45,7 +45,14 @@ struct InFlight {
 impl Cluster {
     /// Opens a connection to `server` that only the caller uses. It does not count towards
     /// [`Options::max_connections`](crate::Options::max_connections).
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Usage`] on a [handle](Cluster::open), because the connection uses the addresses of the whole cluster.
     pub fn dedicated(&self, server: u32) -> Result<DedicatedConnection, Error> {
+        if self.handle().is_some() {
+            return Err(Error::Usage("a handle has no dedicated connections: use the whole cluster".to_owned()));
+        }
         let pool = self.listed_pool(server)?;
         Ok(DedicatedConnection {
             label: pool.label().clone(),

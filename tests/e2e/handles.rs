@@ -126,6 +126,7 @@ fn addresses_of_a_handle_are_offsets() {
     for (addr, len) in [(size, 1), (1, size), (u64::MAX, 2)] {
         assert!(matches!(handle.fill(addr, len, 1), Err(Error::OutOfRange { size: found, .. }) if found == size));
     }
+    assert!(matches!(handle.dedicated(0), Err(Error::Usage(_))));
     // The mapping keeps the memory, but the handle has ended.
     free(&session, &handle);
     assert!(has_ended(&handle.map_range(0, 8)));
@@ -172,10 +173,10 @@ fn a_handle_survives_growth_and_its_neighbours_but_no_shrinking() {
         assert_eq!(session.resize(large.base(), 16384, None).expect("room behind it").addr, large.base());
         assert!(contains_only(&large, 1) && large.size() == 8192);
         session.resize(large.base(), 4096, None).expect("it shrinks");
-        assert!(has_ended(&large.read_vec(0, 1)));
+        wait_until("the handle has ended", || has_ended(&large.read_vec(0, 1)));
         assert!(contains_only(&small.open("large").expect("a handle"), 1));
         session.resize(small.base(), 100_000, None).expect("it moves");
-        assert!(has_ended(&small.read_vec(0, 1)));
+        wait_until("the handle has ended", || has_ended(&small.read_vec(0, 1)));
     }
 }
 

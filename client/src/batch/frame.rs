@@ -302,8 +302,10 @@ impl<'a> BatchFrame<'a> {
                 progress.take_reply(part, reply.body, self.server).map_err(malformed)?;
             } else {
                 let status = Status::from_wire(reply.status);
+                // An earlier replica may have executed the part before its allocation ended. The retry takes that into account.
+                let may_be_done = part.modifies && status == Status::NotFound;
                 if let Some(retries) = &mut retries
-                    && is_for_other_replica(status)
+                    && (is_for_other_replica(status) || may_be_done)
                 {
                     retries.push(RetryPart { index, status });
                     continue;

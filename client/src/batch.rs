@@ -80,8 +80,8 @@ impl<'a> Batch<'a> {
     /// Lets the next items use the addresses of `handle`, which may also be the whole cluster. So one round trip can serve
     /// many allocations. An item fails if its allocation has ended.
     ///
-    /// All items have the fencing token of the cluster that has made the batch. If that is a handle too, they all fail after
-    /// the end of its allocation.
+    /// All items have the fencing token of the cluster that has made the batch. If that is a handle too, they may all fail
+    /// after the end of its allocation.
     pub fn on(&mut self, handle: &Cluster) -> &mut Self {
         self.handles.select(handle);
         self
@@ -198,37 +198,8 @@ impl<'a> Batch<'a> {
         if let Err(error) = cluster.check_epoch(reconnect_epoch) {
             return progress.fail_all(&error);
         }
-        if let [frame] = &frames[..] {
-            // Most batches are one frame.
-            let result = cluster.call_into(frame.server(), frame.request(0), &mut |_, _, body: &[u8]| {
-                frame.take_reply(body, &mut progress, cluster.pool(frame.server()).label(), None)
-            });
-            if let Err(error) = result {
-                frame.fail(&mut progress, &error);
-            }
-            return progress.finish(cluster);
-        }
-        let (mut pipelines, mut shares) = (Vec::new(), Vec::new());
-        for share in frames.chunk_by(|a, b| a.server() == b.server()) {
-            match cluster.note_result(reconnect_epoch, cluster.checkout(share[0].server(), reconnect_epoch)) {
-                Ok(connection) => {
-                    let requests = share.iter().zip(0..).map(|(frame, tag)| frame.request(tag));
-                    pipelines.push(Pipeline::new(connection, requests));
-                    shares.push(share);
-                }
-                Err(error) => share.iter().for_each(|frame| frame.fail(&mut progress, &error)),
-            }
-        }
-        run_pipelines(&mut pipelines, OnFailure::Continue, &mut |pipeline: usize, tag: u64, body: &[u8]| {
-            let frame: &BatchFrame<'_> = &shares[pipeline][tag as usize];
-            frame.take_reply(body, &mut progress, cluster.pool(frame.server()).label(), None)
-        });
-        cluster.note_failures(reconnect_epoch, &pipelines);
-        for (pipeline, share) in pipelines.iter().zip(shares) {
-            for (frame, index) in share.iter().zip(0..).filter(|(frame, _)| !frame.has_reply()) {
-                frame.fail(&mut progress, &pipeline.failure_of(index, frame.modifies()));
-            }
-        }
+        send(cluster, reconnect_epoch, &frames, &mut progress);
+        frames.iter().for_each(|frame| frame.confirm_handles(&handles, &progress));
         progress.finish(cluster)
     }
 
@@ -306,6 +277,41 @@ fn read_local(handles: &BatchHandles<'_>, frames: &mut Vec<BatchFrame<'_>>, prog
         }
         waits_for == Some(server)
     });
+}
+
+/// Sends the frames to all their servers at once, and takes the replies.
+fn send(cluster: &Cluster, reconnect_epoch: u32, frames: &[BatchFrame<'_>], progress: &mut BatchProgress<'_>) {
+    if let [frame] = frames {
+        // Most batches are one frame.
+        let result = cluster.call_into(frame.server(), frame.request(0), &mut |_, _, body: &[u8]| {
+            frame.take_reply(body, progress, cluster.pool(frame.server()).label(), None)
+        });
+        if let Err(error) = result {
+            frame.fail(progress, &error);
+        }
+        return;
+    }
+    let (mut pipelines, mut shares) = (Vec::new(), Vec::new());
+    for share in frames.chunk_by(|a, b| a.server() == b.server()) {
+        match cluster.note_result(reconnect_epoch, cluster.checkout(share[0].server(), reconnect_epoch)) {
+            Ok(connection) => {
+                let requests = share.iter().zip(0..).map(|(frame, tag)| frame.request(tag));
+                pipelines.push(Pipeline::new(connection, requests));
+                shares.push(share);
+            }
+            Err(error) => share.iter().for_each(|frame| frame.fail(progress, &error)),
+        }
+    }
+    run_pipelines(&mut pipelines, OnFailure::Continue, &mut |pipeline: usize, tag: u64, body: &[u8]| {
+        let frame: &BatchFrame<'_> = &shares[pipeline][tag as usize];
+        frame.take_reply(body, progress, cluster.pool(frame.server()).label(), None)
+    });
+    cluster.note_failures(reconnect_epoch, &pipelines);
+    for (pipeline, share) in pipelines.iter().zip(shares) {
+        for (frame, index) in share.iter().zip(0..).filter(|(frame, _)| !frame.has_reply()) {
+            frame.fail(progress, &pipeline.failure_of(index, frame.modifies()));
+        }
+    }
 }
 
 /// Sends the frames to replicas, one after the other. Then sends the items that need another replica, each on its own.

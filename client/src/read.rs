@@ -67,15 +67,18 @@ impl Cluster {
 
     /// Fills `buffer` from the segment of `server`, if it is on this machine. Returns whether that worked.
     #[inline(always)]
-    pub(crate) fn read_segment(&self, server: u32, addr: u64, buffer: &mut [u8]) -> Result<bool, Error> {
-        if self.has_fence() {
-            return Ok(false);
-        }
-        let Some(ended) = self.pool(server).read_local(addr, buffer) else { return Ok(false) };
+    fn read_segment(&self, server: u32, addr: u64, buffer: &mut [u8]) -> Result<bool, Error> {
+        let Some(ended) = self.copy_from_segment(server, addr, buffer) else { return Ok(false) };
         if let Some(handle) = self.handle().filter(|handle| !handle.is_confirmed(server, ended)) {
             self.confirm_read(handle, server, addr, ended)?;
         }
         Ok(true)
+    }
+
+    /// Copies bytes of any owner from the segment of `server`, and returns its word `ended`. `None` if the server must be asked.
+    #[inline(always)]
+    pub(crate) fn copy_from_segment(&self, server: u32, addr: u64, buffer: &mut [u8]) -> Option<u64> {
+        if self.has_fence() { None } else { self.pool(server).read_local(addr, buffer) }
     }
 
     /// Asks the server whether the allocation has outlasted a read from its segment.

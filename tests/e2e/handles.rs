@@ -161,6 +161,33 @@ fn items_of_a_batch_and_both_sides_of_a_copy_are_checked() {
 }
 
 #[test]
+fn local_reads_need_one_request_after_each_free() {
+    let cluster = Setup::new(1, "1MiB").start_servers();
+    let client = cluster.client();
+    let session = client.session().expect("a session");
+    let handles: Vec<Client> = (0..20).map(|byte| filled(&session, &format!("n{byte}"), 8, byte)).collect();
+    let frames = |kind: Kind| {
+        let counters = client.status(0).expect("a status").counters;
+        counters.requests.iter().find(|(name, _)| *name == kind.to_string()).map_or(0, |(_, count)| *count)
+    };
+    let read_all = || {
+        let mut batch = client.batch();
+        handles.iter().for_each(|handle| _ = batch.on(handle).read(0, 1));
+        let bytes = batch.run().into_iter().map(|result| result.expect("a read"));
+        assert!(bytes.eq((0..20).map(|byte| BatchOutcome::Bytes(vec![byte]))));
+    };
+    for round in 1..=2 {
+        free(&session, &filled(&session, "other", 8, 0));
+        (0..3).for_each(|_| read_all());
+        assert!(contains_only(&handles[7], 7));
+        assert_eq!((frames(Kind::Batch), frames(Kind::Read)), (round, 20 * round));
+    }
+    free(&session, &filled(&session, "other", 8, 0));
+    assert!(contains_only(&handles[7], 7) && contains_only(&handles[7], 7));
+    assert_eq!(frames(Kind::Read), 41);
+}
+
+#[test]
 fn a_handle_survives_growth_and_its_neighbours_but_no_shrinking() {
     for replicas in [1, 3] {
         let cluster = servers(replicas);

@@ -13,10 +13,10 @@ use mcomp_wire::{
 
 use super::handles::{BatchHandles, HandleIndex};
 use super::{BatchProgress, INITIAL_CAPACITY};
-use crate::Error;
 use crate::error::ServerLabel;
 use crate::pipeline::is_for_other_replica;
 use crate::request::{BodyParts, MAX_COPIED, OutgoingRequest};
+use crate::{Cluster, Error};
 
 /// Frames of a batch, in the order in which they were begun.
 #[derive(Debug, Default)]
@@ -147,6 +147,8 @@ pub(super) struct BatchFrame<'a> {
     reply_len: usize,
     touched_len: u64,
     modifies: bool,
+    /// The word `ended` of the segment before the frame was sent, if a handle needs a confirmation.
+    ended: Option<u64>,
     /// Relaxed: one thread runs a batch. It is atomic only to make the batch `Sync`.
     has_reply: AtomicBool,
 }
@@ -162,6 +164,7 @@ impl<'a> BatchFrame<'a> {
             reply_len: 0,
             touched_len: 0,
             modifies: false,
+            ended: None,
             has_reply: AtomicBool::new(false),
         }
     }
@@ -236,11 +239,17 @@ impl<'a> BatchFrame<'a> {
     /// Executes the reads at the start of the frame with the segment of a server on this machine, as far as possible, and
     /// removes them. Returns whether the frame is empty then.
     ///
-    /// A read behind a change stays, because it must see the change. So does a read that fails: the server reports why.
+    /// A read behind a change stays, because it must see the change. So does a read whose handle needs a confirmation: the
+    /// frame then confirms all handles in one round trip.
     pub(super) fn read_local(&mut self, handles: &BatchHandles<'_>, progress: &mut BatchProgress<'_>) -> bool {
+        let mut read = |cluster: &Cluster, addr, buffer: &mut [u8]| {
+            let Some(ended) = cluster.copy_from_segment(self.server, addr, buffer) else { return false };
+            self.ended = cluster.handle().filter(|handle| !handle.is_confirmed(self.server, ended)).map(|_| ended);
+            self.ended.is_none()
+        };
         let is_read = |part: &&ItemPart| {
-            let read = |addr, buffer: &mut [u8]| handles.get(part.handle).read_segment(self.server, addr, buffer);
-            part.read_from.is_some_and(|addr| progress.read_part(part, |buffer| read(addr, buffer).unwrap_or(false)))
+            let cluster = handles.get(part.handle);
+            part.read_from.is_some_and(|addr| progress.read_part(part, |buffer| read(cluster, addr, buffer)))
         };
         let count = self.parts.iter().take_while(is_read).count();
         if count < self.parts.len() {
@@ -248,6 +257,15 @@ impl<'a> BatchFrame<'a> {
             return false;
         }
         true
+    }
+
+    /// Lets the handles of successful parts read from the segment again.
+    pub(super) fn confirm_handles(&self, handles: &BatchHandles<'_>, progress: &BatchProgress<'_>) {
+        let Some(ended) = self.ended else { return };
+        let accepted = self.parts.iter().filter(|part| progress.has_succeeded(part));
+        for handle in accepted.filter_map(|part| handles.get(part.handle).handle()) {
+            handle.set_confirmed(self.server, ended);
+        }
     }
 
     /// Removes the first `count` parts, which are reads.

@@ -66,6 +66,11 @@ impl<'a> BatchProgress<'a> {
         self.items[part.item].open_parts -= 1;
     }
 
+    /// Whether all parts of this part's item have succeeded.
+    pub(super) fn has_succeeded(&self, part: &ItemPart) -> bool {
+        self.items[part.item].open_parts == 0 && self.outcomes[part.item].is_ok()
+    }
+
     /// Lets `read` fill the buffer of an open part, and finishes the part if that worked.
     #[inline]
     pub(super) fn read_part(&mut self, part: &ItemPart, read: impl FnOnce(&mut [u8]) -> bool) -> bool {

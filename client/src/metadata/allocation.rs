@@ -1,6 +1,5 @@
 //! Allocating, freeing and resizing memory.
 
-use std::ops::RangeInclusive;
 use std::time::{Duration, Instant};
 
 use mcomp_wire::control::AwaitApplied;
@@ -250,9 +249,9 @@ impl Cluster {
     /// Waits briefly until `servers` have applied the entry at `index`, which has ended allocations there.
     ///
     /// A silent server is no error. It only serves old handles their own bytes, because the next owner waits for it.
-    pub(super) fn await_end(&self, servers: RangeInclusive<u32>, index: u64) {
+    pub(super) fn await_end(&self, servers: &[u32], index: u64) {
         let body = control::encode(&AwaitApplied { index, home: None });
-        for server in servers.take_while(|server| *server < self.space().n()) {
+        for &server in servers.iter().filter(|server| **server < self.space().n()) {
             if self.replicas() == 1 || self.seems_to_reply(server) {
                 let _ = self.call_outside_pool(server, Kind::Await, &body, self.short_timeout(server));
             }

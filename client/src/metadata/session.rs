@@ -399,9 +399,7 @@ impl Session {
     /// Executes a command. If it ends allocations, their servers then reject old handles, unless they are silent.
     pub(super) fn command(&self, command: Command) -> Result<CommandReply, Error> {
         let (_, reply) = self.inner.command(command, Duration::ZERO)?;
-        if let Some(servers) = reply.ended_on.clone() {
-            self.cluster().await_end(servers, reply.index);
-        }
+        self.cluster().await_end(&reply.ended_on, reply.index);
         Ok(reply)
     }
 

@@ -1,5 +1,7 @@
 //! Execution of one log entry: the time advances, deadlines pass, and the command runs unless it has run before.
 
+use std::collections::BTreeSet;
+
 use mcomp_wire::meta::{Command, CommandReply, CommandRequest, CommandResult, Owner, servers_of};
 use mcomp_wire::{Status, limits};
 use uuid::Uuid;
@@ -55,6 +57,8 @@ impl MetadataState {
         request: CommandRequest,
         context: &mut ApplyContext,
     ) -> Option<Result<CommandReply, CommandError>> {
+        // The effects so far are those of deadlines that have passed with this entry.
+        let earlier = context.result.effects.len();
         let opened = match request.command {
             Command::OpenSession { ttl_ms, .. } => Some(self.open_session(ttl_ms, None, context)),
             Command::OpenSessionFrom { ttl_ms, origin, .. } => Some(self.open_session(ttl_ms, Some(origin), context)),
@@ -69,7 +73,7 @@ impl MetadataState {
                 return Some(Err(CommandError::new(Status::NotFound, message)));
             }
             self.end_session(session, Owner::Orphaned, context);
-            return Some(Ok(self.reply_after(CommandResult::Done, context)));
+            return Some(Ok(self.reply_after(CommandResult::Done, &context.result.effects[earlier..])));
         }
         if let Command::Join { server, memory, address_version, address, epoch } = request.command {
             self.raise_epoch(epoch);
@@ -100,21 +104,21 @@ impl MetadataState {
         let outcome = self.run_command(key.session, key.number, request.command, context);
         let reply = match outcome {
             Ok(None) => None,
-            Ok(Some(result)) => Some(Ok(self.reply_after(result, context))),
+            Ok(Some(result)) => Some(Ok(self.reply_after(result, &context.result.effects[earlier..]))),
             Err(error) => Some(Err(error)),
         };
         self.store_reply(key, reply.clone());
         reply
     }
 
-    /// The reply to a command that may have ended allocations.
-    fn reply_after(&self, result: CommandResult, context: &ApplyContext) -> CommandReply {
-        let ended = context.result.effects.iter().filter_map(|effect| match *effect {
-            MemoryEffect::End { addr, len, .. } => Some(servers_of(addr, len, self.space.k()).into_inner()),
+    /// The reply to a command with these effects.
+    fn reply_after(&self, result: CommandResult, effects: &[MemoryEffect]) -> CommandReply {
+        let ended = effects.iter().filter_map(|effect| match *effect {
+            MemoryEffect::End { addr, len, .. } => Some(servers_of(addr, len, self.space.k())),
             _ => None,
         });
-        let ended_on = ended.reduce(|a, b| (a.0.min(b.0), a.1.max(b.1))).map(|(first, last)| first..=last);
-        CommandReply { ended_on, ..self.reply_with(result) }
+        let servers: BTreeSet<u32> = ended.flatten().collect();
+        CommandReply { ended_on: servers.into_iter().collect(), ..self.reply_with(result) }
     }
 
     fn run_command(

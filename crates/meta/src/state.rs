@@ -172,7 +172,7 @@ impl MetadataState {
     }
 
     pub(crate) fn reply_with(&self, result: CommandResult) -> CommandReply {
-        CommandReply { index: self.index, result, ended_on: None }
+        CommandReply { index: self.index, result, ended_on: Vec::new() }
     }
 
     /// The next serial number. Numbers are never repeated.

@@ -414,7 +414,7 @@ pub struct CommandReply {
     pub result: CommandResult,
     /// Servers with memory of allocations that the command has ended, unless they are known to have applied it. Until
     /// then, they accept requests for these allocations.
-    pub ended_on: Option<RangeInclusive<u32>>,
+    pub ended_on: Vec<u32>,
 }
 
 /// Result of a command.

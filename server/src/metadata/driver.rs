@@ -2,7 +2,6 @@
 //! servers, to clients and to the applier.
 
 use std::collections::HashSet;
-use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
@@ -397,15 +396,17 @@ impl Driver {
     fn reply(&self, target: ReplyTarget, result: Result<CommandReply, CommandError>, prepared: &HashSet<(u64, u64)>) {
         let Ok(reply) = result else { return target.reply(result) };
         let own = self.node.peer().server;
-        let reports_here = |servers: &RangeInclusive<u32>| self.is_leader() || *servers == (own..=own);
+        let reports_here = |server: &u32| self.is_leader() || *server == own;
         let memory = match &reply.result {
             CommandResult::Allocation(allocation) if prepared.contains(&(reply.index, allocation.addr)) => {
                 Some(allocation.servers(self.node.state().space().k()))
             }
             _ => None,
         };
-        let servers =
-            AwaitedServers { memory: memory.filter(reports_here), end: reply.ended_on.clone().filter(reports_here) };
+        let servers = AwaitedServers {
+            memory: memory.filter(|servers| reports_here(servers.start()) && reports_here(servers.end())),
+            end: reply.ended_on.iter().copied().filter(reports_here).collect(),
+        };
         self.applied.reply_when_applied(servers, reply, target, boot_time_ms());
     }
 

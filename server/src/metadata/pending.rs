@@ -156,7 +156,7 @@ pub(super) struct AwaitedServers {
     /// Those of the allocation in the reply.
     pub(super) memory: Option<RangeInclusive<u32>>,
     /// Those of the allocations that the command has ended.
-    pub(super) end: Option<RangeInclusive<u32>>,
+    pub(super) end: Vec<u32>,
 }
 
 #[derive(Debug)]
@@ -209,7 +209,7 @@ impl AppliedState {
     fn is_ready(&self, waiting: &WaitingReply) -> bool {
         let has_applied = |server| self.applied.get(&server).is_some_and(|index| *index >= waiting.reply.index);
         let AwaitedServers { memory, end } = &waiting.servers;
-        memory.iter().chain(end).cloned().flatten().all(has_applied)
+        memory.iter().cloned().flatten().chain(end.iter().copied()).all(has_applied)
     }
 
     /// Removes and returns the replies for which `is_over` holds.
@@ -227,7 +227,7 @@ impl WaitingReply {
         if let (Some(_), CommandResult::Allocation(allocation)) = (servers.memory, &mut reply.result) {
             allocation.ready_at = 0;
         }
-        reply.ended_on.take_if(|_| servers.end.is_some());
+        reply.ended_on.retain(|server| !servers.end.contains(server));
         target.reply(Ok(reply));
     }
 }
@@ -244,8 +244,8 @@ mod tests {
         index: u64,
     ) -> Receiver<Result<CommandReply, CommandError>> {
         let (sender, result) = sync_channel(1);
-        let reply = CommandReply { index, result: CommandResult::Done, ended_on: Some(servers.clone()) };
-        let servers = AwaitedServers { memory: None, end: Some(servers) };
+        let reply = CommandReply { index, result: CommandResult::Done, ended_on: servers.clone().collect() };
+        let servers = AwaitedServers { memory: None, end: servers.collect() };
         tracker.reply_when_applied(servers, reply, ReplyTarget::Thread(sender), 1000);
         result
     }
@@ -256,7 +256,7 @@ mod tests {
         tracker.set_applied(1, 7);
         // The entry that the client must await, if there is a reply.
         let index = |result: &Receiver<Result<CommandReply, CommandError>>| {
-            result.try_recv().ok().map(Result::unwrap).map(|reply| reply.ended_on.map_or(0, |_| reply.index))
+            result.try_recv().ok().map(Result::unwrap).map(|reply| reply.ended_on.first().map_or(0, |_| reply.index))
         };
         assert_eq!(index(&wait(&tracker, 1..=1, 7)), Some(0));
         let (later, both) = (wait(&tracker, 1..=1, 9), wait(&tracker, 1..=2, 7));

@@ -64,7 +64,7 @@ pub fn metadata_message_seeds() -> Vec<Seed> {
             encode(&CommandReply {
                 index: 300,
                 result: CommandResult::Locked { id: id(1), fence: 9 },
-                ended_on: Some(0..=1),
+                ended_on: vec![0, 1],
             }),
         ),
     ));

@@ -135,7 +135,7 @@ fn golden_example() {
     let (size, capacity, owner) = (300, 304, Owner::Session(ID));
     let allocation =
         Allocation { addr: 0, size, capacity, generation: 1, name, owner, lease, labels, created_ms: 100, ready_at: 3 };
-    let told = CommandReply { index: 3, result: CommandResult::Allocation(Box::new(allocation)), ended_on: None };
+    let told = CommandReply { index: 3, result: CommandResult::Allocation(Box::new(allocation)), ended_on: Vec::new() };
     same(&told, &[&[3, 2, 0, 0xac, 2, 0xb0, 2, 1], &[0, 0], ID_BYTES, &[0, 0, 0x64, 3, 0]]);
 }
 
@@ -149,8 +149,8 @@ fn golden_owners() {
 #[test]
 fn golden_replies() {
     same(
-        &CommandReply { index: 300, result: CommandResult::Done, ended_on: Some(1..=2) },
-        &[&[0xac, 2], &[0], &[1, 1, 2]],
+        &CommandReply { index: 300, result: CommandResult::Done, ended_on: vec![1, 4] },
+        &[&[0xac, 2], &[0], &[2, 1, 4]],
     );
     same(&CommandResult::Done, &[&[0]]);
     same(&CommandResult::Session { id: ID, ttl_ms: 500 }, &[&[1], ID_BYTES, &[0xf4, 3]]);

@@ -166,10 +166,7 @@ fn local_reads_need_one_request_after_each_free() {
     let client = cluster.client();
     let session = client.session().expect("a session");
     let handles: Vec<Client> = (0..20).map(|byte| filled(&session, &format!("n{byte}"), 8, byte)).collect();
-    let frames = |kind: Kind| {
-        let counters = client.status(0).expect("a status").counters;
-        counters.requests.iter().find(|(name, _)| *name == kind.to_string()).map_or(0, |(_, count)| *count)
-    };
+    let executed = |kind: &str| client.status(0).expect("a status").counters.ops.get(kind).copied().unwrap_or(0);
     let read_all = || {
         let mut batch = client.batch();
         handles.iter().for_each(|handle| _ = batch.on(handle).read(0, 1));
@@ -180,11 +177,11 @@ fn local_reads_need_one_request_after_each_free() {
         free(&session, &filled(&session, "other", 8, 0));
         (0..3).for_each(|_| read_all());
         assert!(contains_only(&handles[7], 7));
-        assert_eq!((frames(Kind::Batch), frames(Kind::Read)), (round, 20 * round));
+        assert_eq!((executed("batch"), executed("read")), (round, 20 * round));
     }
     free(&session, &filled(&session, "other", 8, 0));
     assert!(contains_only(&handles[7], 7) && contains_only(&handles[7], 7));
-    assert_eq!(frames(Kind::Read), 41);
+    assert_eq!(executed("read"), 41);
 }
 
 #[test]

@@ -90,4 +90,5 @@ pub(crate) fn of_reply(reply: &Result<CommandReply, CommandError>) -> usize {
             }
             Ok(_) => 0,
         }
+        + reply.as_ref().map_or(0, |reply| size_of_val(reply.ended_on.as_slice()))
 }

@@ -99,7 +99,7 @@ pub enum Error {
     StaleEpoch(Box<ServerError>),
     /// [`Cluster::reconnect`](crate::Cluster::reconnect) was called during the call, or after its handle was opened. Open the
     /// name again, and repeat the call if it still makes sense for the present memory.
-    #[error("the cluster was reconnected during this call, or after the allocation was opened: begin again")]
+    #[error("the cluster was reconnected during this call, or after its allocation was opened: open it again")]
     Reconnected,
     /// A limit of the server is reached. Retry a little later; the call had no effect.
     #[error("server {} at {} is busy: {}", .0.server, .0.address, .0.message)]

@@ -9,6 +9,9 @@ use mcomp_wire::meta::{Allocation, is_name, is_plain_name};
 
 use crate::{Cluster, Error, Status};
 
+/// Advice for a name that is no plain name.
+const QUOTES: &str = "put other names in double quotes, as in '\"2024.csv\"'";
+
 /// A place in memory.
 ///
 /// ```
@@ -76,7 +79,7 @@ impl Place {
             true => Ok(Place::Named { name: name.to_owned(), from, to }),
             false => Err(Error::Usage(format!(
                 "{name:?} is not a name: write a letter or _, then letters, digits and _ - . /, at most {MAX_NAME} \
-                 characters"
+                 characters; {QUOTES}"
             ))),
         }
     }
@@ -188,7 +191,9 @@ fn address(text: &str) -> Result<u64, Error> {
     parse_address(text).or_else(|_| parse_size(text)).map_err(|error| {
         Error::Usage(match error {
             QuantityError::TooLarge { text, .. } => QuantityError::TooLarge { quantity, text }.to_string(),
-            _ => format!("{text:?} is not an address: write a decimal or 0x number, or a whole size such as 64MiB"),
+            _ => format!(
+                "{text:?} is not an address: write a decimal or 0x number, or a whole size such as 64MiB; {QUOTES}"
+            ),
         })
     })
 }

@@ -69,9 +69,11 @@ impl RequestHandler {
             self.check_access(head)?;
         }
         let route = route.map_err(|error| match error {
-            RouteError::NotFound => {
-                Problem::new(404, "not_found", format!("no such endpoint: {} (see /openapi.json)", head.path))
-            }
+            RouteError::NotFound => Problem::new(
+                404,
+                "not_found",
+                format!("no such endpoint: {} (see /openapi.json; a / in a name is %2F)", head.path),
+            ),
             RouteError::Method { allowed } => {
                 let detail = format!("{} does not support {}: use {allowed}", head.path, head.method);
                 Problem::new(405, "usage", detail).with("allow", allowed)

@@ -13,7 +13,8 @@ use super::{SourceFlags, value};
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Prints the address. The memory is zeroed, and remains allocated until any program frees it or its lease expires. All \
-commands accept NAME, NAME+64 and NAME[0:64] in place of an address. Exits with 73 if there is no space.
+commands accept NAME, NAME+64 and NAME[0:64] in place of an address. A name that begins with a digit, or has other \
+characters than letters, digits and _ - . /, needs double quotes there: '\"2024\"'. Exits with 73 if there is no space.
 
 Examples:
   mcomp alloc 1MiB

@@ -216,7 +216,8 @@ impl Cluster {
         if self.replicas() == 1 || self.peek_allocation_at(addr)?.is_some_and(|found| found.generation == generation) {
             return Ok(());
         }
-        let message = format!("the allocation at {addr} was freed, replaced or shrunk after its lookup: open it again");
+        let message =
+            format!("the allocation at {addr} was freed, replaced, moved or shrunk after its lookup: open it again");
         Err(Error::Metadata { status: Status::NotFound, message })
     }
 

@@ -91,7 +91,7 @@ impl FenceTable {
         if self.table.read().generations.contains(&generation) || mutant::active() == Mutant::UncheckedGeneration {
             return Ok(());
         }
-        let message = "the allocation was freed, replaced or shrunk after it was opened: open it again";
+        let message = "the allocation was freed, replaced, moved or shrunk after it was opened: open it again";
         Err(RequestError::new(Status::NotFound, message))
     }
 

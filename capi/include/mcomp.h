@@ -6,8 +6,12 @@
  * One `mcomp` serves all threads, and both processes after a fork. Addresses and lengths are in bytes. Times are in
  * milliseconds. A call inside one block of 4 KiB is atomic.
  *
- * The library installs no signal handler, raises no SIGPIPE, and its threads block all signals except faults. The child
- * of a fork may close all descriptors at any time between calls, as with closefrom(3), and may go on using the library.
+ * The library installs no signal handler, raises no SIGPIPE, and its threads block all signals except faults.
+ *
+ * The child of a fork may close all descriptors at any time between calls, as with closefrom(3), and may go on using the
+ * library. That holds until it calls exec, also if the fork came before the first call. Any other process must leave the
+ * descriptors of the library open. It replaces a closed connection only if that was idle for 0.1 s. Otherwise a request
+ * goes to the file that has the number now.
  */
 #ifndef MCOMP_H
 #define MCOMP_H

@@ -1,20 +1,68 @@
 /* The library leaves signals and descriptors to the program. The argument is the process id of the only server. */
 #define _GNU_SOURCE
 #include <assert.h>
+#include <errno.h>
 #include <fcntl.h>
 #include <mcomp.h>
 #include <signal.h>
 #include <stdatomic.h>
 #include <stdlib.h>
+#include <sys/socket.h>
 #include <sys/time.h>
 #include <sys/wait.h>
 #include <unistd.h>
 
-enum { FILES = 40, TICKS_UNTIL_CANCEL = 20, MAX_TICKS = 6000 };
+enum { FILES = 40, TICKS_UNTIL_CANCEL = 20, MAX_TICKS = 6000, IDLE_US = 150000, MAX_SECONDS = 30 };
 
 static mcomp *cluster, *words;
 static mcomp_mapping *mapping;
 static atomic_int ticks;
+
+/* Gives the numbers of all descriptors to sockets of the program. Unlike files, they would accept requests. */
+static void open_own_sockets(void) {
+    int pair[2];
+    closefrom(3);
+    for (int i = 0; i < FILES; i += 2) assert(!socketpair(AF_UNIX, SOCK_STREAM, 0, pair) && pair[0] == 3 + i);
+}
+
+/* Each socket is open, was not shut down, and has received nothing. */
+static void check_own_sockets(void) {
+    char byte;
+    for (int i = 0; i < FILES; i++) assert(recv(3 + i, &byte, 1, MSG_DONTWAIT) < 0 && errno == EAGAIN);
+}
+
+/* Uses a connection for memory, the local segment, and a connection for the metadata. */
+static void work(mcomp *own) {
+    uint64_t word;
+    assert(!mcomp_fetch_add(own, 0, 0, NULL) && !mcomp_read(own, 0, &word, 8));
+    assert(mcomp_find(own, "absent", NULL, NULL) == MCOMP_NO);
+}
+
+/* The program closes the descriptors between two calls, and again right before the end. */
+static void the_sockets_of_the_program_stay_untouched(useconds_t pause) {
+    mcomp *own;
+    alarm(MAX_SECONDS);
+    assert(!mcomp_connect(NULL, &own));
+    work(own);
+    open_own_sockets();
+    assert(!usleep(pause));
+    work(own);
+    check_own_sockets();
+    open_own_sockets();
+    mcomp_close(own);
+    check_own_sockets();
+    closefrom(3);
+    alarm(0);
+}
+
+static void a_daemon_forks_before_its_first_call(void) {
+    int status;
+    if (fork() == 0) {
+        the_sockets_of_the_program_stay_untouched(0);
+        exit(0);
+    }
+    assert(wait(&status) > 0 && status == 0);
+}
 
 static void a_blocked_signal_waits_for_the_program(void) {
     sigset_t set;
@@ -67,6 +115,8 @@ static void a_wait_ends_under_the_signals_of_a_timer(pid_t server) {
 
 int main(int argc, char **argv) {
     uint64_t count;
+    a_daemon_forks_before_its_first_call();
+    the_sockets_of_the_program_stay_untouched(IDLE_US);
     assert(argc == 2 && !mcomp_connect(NULL, &cluster) && !mcomp_alloc(cluster, "words", 16, NULL));
     assert(!mcomp_open(cluster, "words", &words) && !mcomp_map(words, NULL, &mapping, NULL, NULL));
     a_blocked_signal_waits_for_the_program();

@@ -22,7 +22,7 @@ use crate::staging::{OPEN_AFTER, StagingBuffer};
 /// Bytes of small frames that are collected before they are sent.
 const SEND_BUFFER: usize = 64 << 10;
 
-/// A connection that was idle for less time is used without checking the socket, which costs a system call.
+/// A connection that was idle for less time is used without checking the socket, which costs system calls.
 const FRESH_MS: u64 = 100;
 
 /// A connection with its session and request ids.
@@ -381,18 +381,28 @@ impl SessionConnection {
         self.broken = true;
     }
 
+    /// Begins a call of the program, which lasts until [`SessionConnection::mark_idle`]. Returns whether it can use the
+    /// connection.
+    #[inline]
+    pub(crate) fn begin_call(&self) -> bool {
+        self.socket.stream().begin_call() && !self.is_stale()
+    }
+
     /// Notes that the connection is idle from now on.
+    #[inline]
     pub(crate) fn mark_idle(&mut self) {
+        self.socket.stream().end_call();
         self.idle_since_ms = now_ms();
     }
 
-    /// Whether the server closed the connection while it was idle.
+    /// Whether the server or the program closed the connection while it was idle.
     pub(crate) fn is_stale(&self) -> bool {
         if now_ms().saturating_sub(self.idle_since_ms) < FRESH_MS {
             return false;
         }
+        let stream = self.socket.stream();
         // Unrequested bytes are an error frame, after which the server closes the connection.
-        self.socket.stream().socket_state() != SocketState::Nothing
+        !stream.is_own() || stream.socket_state() != SocketState::Nothing
     }
 
     /// Closes the connection and lets the server forget the session.

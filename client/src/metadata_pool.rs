@@ -42,15 +42,20 @@ impl MetadataPool {
         self.idle.try_lock().into_iter().for_each(|mut idle| idle.clear());
     }
 
-    /// Takes an idle connection to `server`, if there is one.
+    /// Takes an idle connection to `server`, if there is one. Discards a stale one.
+    ///
+    /// Heartbeats use these connections between the calls of the program, so [`SessionConnection::begin_call`] does not apply.
     pub(crate) fn take(&self, server: u32) -> Option<SessionConnection> {
         let mut idle = self.idle.lock();
         let at = idle.iter().position(|(of, _)| *of == server)?;
-        Some(idle.swap_remove(at).1)
+        let (_, connection) = idle.swap_remove(at);
+        drop(idle);
+        (!connection.is_stale()).then_some(connection)
     }
 
     /// Returns a connection for later requests.
-    pub(crate) fn put(&self, server: u32, connection: SessionConnection) {
+    pub(crate) fn put(&self, server: u32, mut connection: SessionConnection) {
+        connection.mark_idle();
         let mut idle = self.idle.lock();
         if idle.len() < MAX_IDLE {
             idle.push((server, connection));

@@ -90,6 +90,6 @@ impl LocalSegment {
             return false;
         }
         self.checked_at_ms.store(now, Ordering::Relaxed);
-        self.connection.has_ended()
+        !self.connection.is_own() || self.connection.has_ended()
     }
 }

@@ -43,6 +43,28 @@ for log in logs:
 
 
 @MACHINES
+def test_a_daemon_imports_the_package_after_the_fork(name, machine):
+    array = mcomp.put(name, [1, 2, 3])
+    code = """
+import os, select, socket, sys
+if os.fork():
+    sys.exit(os.waitstatus_to_exitcode(os.wait()[1]))
+import mcomp
+array = mcomp.attach(sys.argv[1])
+with array.map() as memory:
+    array[0] = 7
+    os.closerange(3, 1024)
+    sockets = [end for _ in range(20) for end in socket.socketpair()]
+    array[1] = memory[0] + 1
+    memory[2] = memory[1] + 1
+del memory
+assert select.select(sockets, [], [], 0)[0] == []
+"""
+    run(sys.executable, "-c", code, name, env={**os.environ, **machine}, timeout=TIMEOUT)
+    assert array[...].tolist() == [7, 8, 9]
+
+
+@MACHINES
 def test_no_thread_takes_a_signal_and_no_handler_changes(name, machine):
     mcomp.create(name, 3)
     code = """

@@ -69,7 +69,7 @@ impl Pool {
             return None;
         }
         let mut connection = PooledConnection { pool: self, reconnect_epoch, inner: Some(idle) };
-        if connection.is_stale() {
+        if !connection.begin_call() {
             connection.mark_broken();
             return None;
         }

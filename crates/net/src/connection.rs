@@ -517,6 +517,9 @@ impl Connection {
 
     /// Sends BYE, so that the server can delete the session, and closes the connection.
     pub fn close(mut self) {
+        if !self.stream.is_own() {
+            return;
+        }
         let header = self.header(Kind::Bye, 0).for_body(&[], self.encoder.checksum);
         // BYE is optional: without it, the server deletes the session a little later.
         let _ = self.set_request_timeout(Duration::from_millis(10));

@@ -141,10 +141,29 @@ impl Stream {
         }
     }
 
+    /// Whether the descriptor still has this socket: see [`Descriptor::is_own`].
+    pub fn is_own(&self) -> bool {
+        on!(self, socket => socket.is_own())
+    }
+
+    /// Checks the descriptor once for a call of the program: see [`Descriptor::begin_call`].
+    #[inline]
+    pub fn begin_call(&self) -> bool {
+        on!(self, socket => socket.begin_call())
+    }
+
+    /// Ends the effect of [`Stream::begin_call`].
+    #[inline]
+    pub fn end_call(&self) {
+        on!(self, socket => socket.end_call());
+    }
+
     /// Ends both directions. A thread that blocks in reading or writing wakes up.
     pub fn shutdown(&self) {
-        // An error means that the peer has already closed the connection.
-        let _ = on!(self, socket => socket.shutdown(Shutdown::Both));
+        if self.is_own() {
+            // An error means that the peer has already closed the connection.
+            let _ = on!(self, socket => socket.shutdown(Shutdown::Both));
+        }
     }
 
     /// Ends the sending direction. The peer reads what was sent, and then the end of the stream.

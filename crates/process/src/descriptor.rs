@@ -5,7 +5,10 @@
 //!
 //! - No process closes a number that has another file.
 //! - The child of a fork never uses a descriptor of its parent. It compares before each use of its own ones, at the cost of a
-//!   system call. The first process does not, because that would slow each request of each program.
+//!   system call, or once for all uses between [`Descriptor::begin_call`] and [`Descriptor::end_call`]. A process is such a
+//!   child until it calls exec, also if the fork came before its first use of the library.
+//! - Any other process compares only in [`Descriptor::is_own`], because a system call would slow each request of each program.
+//!   Owners call that after a pause and before the last use. After it has found another file, each use fails.
 //! - The number is above 2, so a program without stdout prints nothing into a socket.
 //!
 //! Leaves out a program that replaces a descriptor while another thread uses it. Timers and event counters share one inode,
@@ -15,16 +18,19 @@ use std::fmt;
 use std::mem::ManuallyDrop;
 use std::ops::Deref;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
+use std::sync::atomic::{AtomicU32, Ordering};
 
 use rustix::fs::fstat;
 use rustix::io::fcntl_dupfd_cloexec;
 
-use crate::per_process::{is_first_process, process_number};
+use crate::per_process::{NOT_FORKED, is_forked, process_number};
 
 /// First number after stdin, stdout and stderr.
 const MIN_NUMBER: RawFd = 3;
 /// A number above each limit of the kernel.
 const NEVER_OPEN: RawFd = RawFd::MAX;
+/// A number that no process has.
+const NO_PROCESS: u32 = 0;
 
 /// Owner of a socket or another file. If the descriptor is no longer its own, each use fails with `EBADF`.
 pub struct Descriptor<T: AsFd> {
@@ -34,6 +40,8 @@ pub struct Descriptor<T: AsFd> {
     id: Option<FileId>,
     /// The process that has opened it.
     process: u32,
+    /// The process that uses the file without a comparison. Relaxed: it orders nothing.
+    trusted_by: AtomicU32,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -65,6 +73,7 @@ impl<T: AsFd + From<OwnedFd>> From<T> for Descriptor<T> {
             file: ManuallyDrop::new(file),
             closed: ManuallyDrop::new(closed.into()),
             process: process_number(),
+            trusted_by: AtomicU32::new(NOT_FORKED),
         }
     }
 }
@@ -73,7 +82,41 @@ impl<T: AsFd> Descriptor<T> {
     /// Whether this process has opened the file, and the number still has it. Costs a system call.
     #[cold]
     pub fn is_own(&self) -> bool {
-        self.process == process_number() && self.has_same_file()
+        let is_own = self.process == process_number() && self.has_same_file();
+        if !is_own {
+            self.trusted_by.store(NO_PROCESS, Ordering::Relaxed);
+        }
+        is_own
+    }
+
+    /// Compares once for all uses until [`Descriptor::end_call`], and returns whether they can succeed.
+    ///
+    /// The program must be inside a call of the library for all that time. So this is not for threads in the background.
+    #[inline]
+    pub fn begin_call(&self) -> bool {
+        self.is_trusted() || self.trust_if_own()
+    }
+
+    /// From now on, the child of a fork compares before each use again.
+    #[inline]
+    pub fn end_call(&self) {
+        if is_forked() {
+            self.trusted_by.store(NO_PROCESS, Ordering::Relaxed);
+        }
+    }
+
+    #[inline]
+    fn is_trusted(&self) -> bool {
+        self.trusted_by.load(Ordering::Relaxed) == process_number()
+    }
+
+    #[cold]
+    fn trust_if_own(&self) -> bool {
+        let is_own = self.is_own();
+        if is_own {
+            self.trusted_by.store(self.process, Ordering::Relaxed);
+        }
+        is_own
     }
 
     fn has_same_file(&self) -> bool {
@@ -86,7 +129,7 @@ impl<T: AsFd> Deref for Descriptor<T> {
 
     #[inline]
     fn deref(&self) -> &T {
-        if is_first_process() || self.is_own() { &self.file } else { &self.closed }
+        if self.is_trusted() || self.is_own() { &self.file } else { &self.closed }
     }
 }
 
@@ -136,6 +179,7 @@ mod tests {
         let mut replaced = unsafe { OwnedFd::from_raw_fd(descriptor.as_raw_fd()) };
         rustix::io::dup2(near, &mut replaced).unwrap();
         assert!(!descriptor.is_own());
+        assert!(!descriptor.begin_call() && (&*descriptor).write(b"y").is_err());
         drop(descriptor);
         UnixStream::from(replaced).write_all(b"x").unwrap();
         assert_eq!(far.read(&mut [0]).unwrap(), 1);

@@ -3,7 +3,7 @@
 //! A connection that the program has closed can be opened again. The descriptors of a mapping cannot: without them, its pager
 //! could no longer take pages away. Python maps its arrays again right after a fork, and a daemon then closes all descriptors.
 //! So in the child of a fork, such descriptors belong to a thread with a table of its own. Threads that it starts share that
-//! table. The first process uses the table of the program, and saves the thread.
+//! table. Any other process uses the table of the program, and saves the thread.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -12,7 +12,7 @@ use std::sync::mpsc::{Sender, channel};
 use rustix::fs::{Mode, OFlags, open};
 use rustix::process::{PidfdFlags, PidfdGetfdFlags, getpid, pidfd_getfd, pidfd_open};
 
-use crate::per_process::is_first_process;
+use crate::per_process::is_forked;
 use crate::thread;
 
 type Job = Box<dyn FnOnce() + Send>;
@@ -31,7 +31,7 @@ impl DescriptorTable {
     ///
     /// Those of [`thread::spawn`].
     pub fn new() -> io::Result<DescriptorTable> {
-        if is_first_process() {
+        if !is_forked() {
             return Ok(DescriptorTable { jobs: None });
         }
         let (sender, jobs) = channel::<Job>();

@@ -11,8 +11,8 @@ use std::sync::atomic::{AtomicPtr, AtomicU32, Ordering};
 
 use rustix::mm::{Advice, MapFlags, ProtFlags, madvise, mmap_anonymous};
 
-/// Number of the process that has used the library first.
-const FIRST: u32 = 1;
+/// Number of a process that is no child of a fork.
+pub(crate) const NOT_FORKED: u32 = 1;
 
 /// Word with the number of this process, in a page that the kernel zeroes in a forked process.
 static NUMBER: AtomicPtr<AtomicU32> = AtomicPtr::new((&raw const UNUSED).cast_mut());
@@ -21,7 +21,7 @@ static UNUSED: AtomicU32 = AtomicU32::new(0);
 /// Stands in for the page if the kernel cannot zero one. Always zero.
 static NO_PAGE: AtomicU32 = AtomicU32::new(0);
 /// Greatest number so far. A forked process goes on counting, so it differs from all its ancestors.
-static LAST: AtomicU32 = AtomicU32::new(FIRST);
+static LAST: AtomicU32 = AtomicU32::new(NOT_FORKED);
 
 /// Number of this process, which differs from that of each process from which it was forked.
 ///
@@ -37,10 +37,10 @@ pub fn process_number() -> u32 {
     }
 }
 
-/// Whether no fork lies between the first use of the library and this process. `false` if the kernel cannot tell.
+/// Whether this process is the child of a fork, and has not called exec since. `true` if the kernel cannot tell.
 #[inline]
-pub(crate) fn is_first_process() -> bool {
-    process_number() == FIRST
+pub(crate) fn is_forked() -> bool {
+    process_number() != NOT_FORKED
 }
 
 #[cold]
@@ -53,7 +53,7 @@ fn new_number() -> u32 {
     }
     let page = NUMBER.load(Ordering::Acquire);
     if ptr::eq(page, &raw const NO_PAGE) {
-        return FIRST + std::process::id();
+        return NOT_FORKED + std::process::id();
     }
     // SAFETY: a page that is never freed.
     let number = unsafe { &*page };
@@ -69,9 +69,22 @@ fn map_page() -> Option<*mut AtomicU32> {
     // SAFETY: the mapping above, which nothing uses yet.
     unsafe { madvise(page, PAGE, Advice::LinuxWipeOnFork) }.ok()?;
     let number = page.cast::<AtomicU32>();
-    // SAFETY: as above.
-    unsafe { number.write(AtomicU32::new(FIRST)) };
+    // The fork may have come before the first use of the library, and even before the library was loaded.
+    let stat = std::fs::read("/proc/self/stat").unwrap_or_default();
+    if has_fork_flag(&stat) == Some(false) {
+        // SAFETY: as above.
+        unsafe { number.write(AtomicU32::new(NOT_FORKED)) };
+    }
     Some(number)
+}
+
+/// Whether a line of proc_pid_stat(5) shows a fork without a later exec.
+fn has_fork_flag(stat: &[u8]) -> Option<bool> {
+    const PF_FORKNOEXEC: u32 = 0x40;
+    // The name is field 2, and may hold any bytes. The flags are field 9.
+    let after_name = stat.rsplit(|byte| *byte == b')').next()?;
+    let flags = str::from_utf8(after_name).ok()?.split_whitespace().nth(6)?;
+    Some(flags.parse::<u32>().ok()? & PF_FORKNOEXEC != 0)
 }
 
 /// A value of which each process has its own.
@@ -167,6 +180,13 @@ mod tests {
     /// Changes the number of this process, as a fork does.
     fn act_as_forked<T>(value: &mut PerProcess<T>) {
         value.first.process = u32::MAX;
+    }
+
+    #[test]
+    fn the_fork_flag_is_found_after_any_name() {
+        assert_eq!(has_fork_flag(b"7 (cat) R 1 7 7 0 -1 4194304 80 0"), Some(false));
+        assert_eq!(has_fork_flag(b"7 (a) 1 \xff) R 1 7 7 0 -1 4194368 80 0"), Some(true));
+        assert_eq!(has_fork_flag(b""), None);
     }
 
     #[test]

@@ -8,6 +8,7 @@ import operator
 import signal
 import sys
 
+import dask.array
 import mcomp
 import ml_dtypes
 import numpy as np
@@ -25,6 +26,14 @@ class Point(ctypes.Structure):
 
 class Metres(np.ndarray):
     pass
+
+
+class Lazy:
+    def __init__(self, array):
+        self._array = array
+
+    def __array__(self, dtype=None, copy=None):
+        return self._array
 
 
 def allocations():
@@ -101,6 +110,16 @@ def test_types_come_back_exactly(name):
             mcomp.remove(name)
 
 
+@pytest.mark.parametrize("empty", ["S0", "U0", "V0"])
+def test_a_field_can_have_no_bytes(name, empty):
+    local = np.zeros(3, [("none", empty), ("one", "u1")])
+    local["one"] = 7
+    array = mcomp.put(name, local)
+    assert array["none"].tolist() == local["none"].tolist()
+    array["none"] = local["none"].copy()
+    assert array[...].tobytes() == local.tobytes()
+
+
 def test_another_process_imports_the_package_of_a_type(name):
     mcomp.put(name, np.array([(1.5,)], [("weight", BFLOAT)]))
     assert run(sys.executable, "-c", f"import mcomp; print(mcomp.attach({name!r})['weight'])") == "[1.5]"
@@ -145,6 +164,9 @@ def test_put_rejects_values_that_would_change(name):
         pd.date_range("2020", periods=2, tz="UTC"), [2**53 + 1, 0.5], [[2**63 + 1], [-1]], 2**64, [1, "a"], [b"a", "b"],
         b"a\0", ["a\0"], [np.array([2**60 + 1]), np.array([0.5])], [np.uint64(2**63 + 1), np.int64(1)], masked, [masked],
         [np.datetime64("3000-01-01"), np.datetime64(1, "ns")], np.zeros(2).view(Metres), None, {1}, {1: 2}, [[1], [1, 2]],
+        Lazy(masked), [Lazy(masked)], Lazy(np.zeros(2).view(Metres)), dask.array.from_array(masked),
+        [dask.array.from_array(masked)], [np.datetime64("2020"), np.timedelta64(1, "D")], [np.timedelta64(1, "ns"), 5],
+        [np.timedelta64(1, "ns"), np.int64(5)],
     ]:  # fmt: skip
         with pytest.raises((TypeError, ValueError, OverflowError)):
             mcomp.put(name, value)
@@ -157,6 +179,7 @@ def test_put_accepts_values_that_stay(name):
         [np.arange(2), [0.5, 1]], [np.datetime64("2020-01-01"), np.datetime64("NaT", "s")], np.float32(1), other, [other],
         pd.DataFrame({"a": [1], "b": [2]}), pd.Series([0.5]), np.eye(2).view(np.matrix), np.rec.array([(1, 2.5)]),
         np.broadcast_to(np.arange(3), (2, 3)), np.array([0.5], BFLOAT), BFLOAT.type(1), memoryview(np.eye(2)),
+        Lazy(np.eye(2)), dask.array.ones(2), [np.timedelta64(1, "D"), np.timedelta64(1, "ns")],
     ]:  # fmt: skip
         found, expected = mcomp.put(name, value, replace=True)[...], np.asarray(value)
         assert (found.dtype, found.shape, found.tobytes()) == (expected.dtype, expected.shape, expected.tobytes())
@@ -171,7 +194,8 @@ def test_a_label_cannot_lead_outside_the_allocation(name):
     dtypes = [
         "O", "T", "S0", "V-8", "(9,)f8", "V2147483647,V9", "nothing", 8, None, {"name": "object", "byteorder": "|"},
         {"base": "f8", "shape": [9]}, {"base": "O", "shape": [1]}, record("f8", 1), record("f8", -8), record("O", 0),
-        record("f8", 2**32),
+        record("f8", 2**32), "M8[s/0]", "<m8[0s]", {"name": "M8[s/0]", "byteorder": "<"}, record("m8[D/0]", 0),
+        "U1073741825",
     ]  # fmt: skip
     valid = {"dtype": "<f8", "shape": [8], "order": "C"}
     changes = [{"shape": shape} for shape in shapes] + [{"dtype": dtype} for dtype in dtypes] + [{"order": "K"}]

@@ -18,12 +18,10 @@ _CURE = "convert it to a NumPy array yourself, with the dtype that you mean"
 
 def exact_array(value: Any) -> NDArray[Any]:
     """An array with the values of an array, a scalar, or nested sequences of them."""
-    array = np.asarray(value)
+    array = _plain_array(value) if _is_array(value) else np.asarray(value)
     if array.dtype.hasobject:
         raise TypeError(f"this {type(value).__name__} becomes an array of Python objects, which cannot be shared: {_CURE}")
-    if _is_array(value):
-        _check_type(value, array.dtype)
-    else:
+    if not _is_array(value):
         _check(value, array)
     return array
 
@@ -60,31 +58,35 @@ def _is_array(value: Any) -> bool:
 
 def _check_scalar(value: Any, kept: Any, dtype: np.dtype[Any]) -> None:
     is_nan = value != value and kept != kept
-    if value != kept and not is_nan:
+    if (value != kept and not is_nan) or dtype.kind in "mM":
         raise ValueError(f"{value!r} would become {kept!r} in an array of {dtype}: {_CURE}")
 
 
 def _check_array(value: Any, kept: NDArray[Any]) -> None:
-    original = np.asarray(value)
-    _check_type(value, original.dtype)
+    original = _plain_array(value)
     if original.dtype == kept.dtype:
         return
+    if original.dtype.kind not in "mM":
+        for item, kept_item in zip(original.ravel().tolist(), kept.ravel().tolist(), strict=True):
+            _check_scalar(item, kept_item, kept.dtype)
     # Python has no exact type for all units of time.
-    same_unit = kept.astype(original.dtype) if original.dtype.kind in "mM" else kept
-    for item, kept_item in zip(original.ravel().tolist(), same_unit.ravel().tolist(), strict=True):
-        _check_scalar(item, kept_item, kept.dtype)
+    elif kept.dtype.kind != original.dtype.kind or kept.astype(original.dtype).tobytes() != original.tobytes():
+        raise ValueError(f"{value!r} would become {kept!r}: {_CURE}")
 
 
-def _check_type(value: Any, dtype: np.dtype[Any]) -> None:
-    """Raises if an array or a table is more than elements of `dtype`."""
-    kind = type(value).__name__
-    if isinstance(value, np.ma.MaskedArray):
+def _plain_array(value: Any) -> NDArray[Any]:
+    """The elements of an array or a table. Raises if it is more than these."""
+    # The `__array__` of Dask drops a mask.
+    array = np.asanyarray(value.compute() if hasattr(value, "__dask_graph__") else value)
+    if isinstance(array, np.ma.MaskedArray):
         raise TypeError("a mask cannot be stored: put `array.data` and `array.mask` under two names")
-    if isinstance(value, np.ndarray) and type(value).__module__.partition(".")[0] != "numpy":
+    kind = type(value).__name__
+    if type(array).__module__.partition(".")[0] != "numpy":
         raise TypeError(f"a {kind} may have units or other additions, which cannot be stored: put np.asarray() of it")
     for declared in _declared_types(value):
-        if getattr(declared, "name", str(declared).removeprefix("torch.")) != dtype.name:
-            raise TypeError(f"a {kind} with values of type {declared} would become {dtype}: {_CURE}")
+        if getattr(declared, "name", str(declared).removeprefix("torch.")) != array.dtype.name:
+            raise TypeError(f"a {kind} with values of type {declared} would become {array.dtype}: {_CURE}")
+    return np.asarray(array)
 
 
 def _declared_types(value: Any) -> list[Any]:

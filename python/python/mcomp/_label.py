@@ -16,6 +16,7 @@ import contextlib
 import importlib
 import json
 import math
+import re
 import sys
 from typing import Any
 
@@ -27,7 +28,10 @@ from mcomp._view import View
 
 _KEY = "array"
 
-_MALFORMED = (ValueError, TypeError, LookupError, OverflowError, RecursionError, SyntaxError)
+_TYPE = re.compile(r"[<>|]?([biufcSUV][0-9]{1,10}|[mM]8(\[([1-9][0-9]{0,9})?[A-Za-z]{1,2}\])?)")
+"""The forms of `dtype.str`. NumPy's parser accepts more, and ends the process for some texts, such as "M8[s/0]"."""
+
+_MALFORMED = (ValueError, TypeError, LookupError, OverflowError, RecursionError)
 """The exceptions with which json and NumPy reject a description."""
 
 
@@ -99,9 +103,9 @@ def _describe(dtype: np.dtype[Any]) -> Any:
 
 def _dtype_of(described: Any) -> np.dtype[Any]:
     match described:
-        case str():
+        case str() if _TYPE.fullmatch(described):
             return _single(described)
-        case {"name": str(name), "byteorder": "<" | ">" | "|" as byteorder}:
+        case {"name": str(name), "byteorder": "<" | ">" | "|" as byteorder} if name.isidentifier():
             dtype = _registered(name)
             return dtype if dtype.str[0] == byteorder else dtype.newbyteorder(byteorder)
         case {"base": base, "shape": shape}:
@@ -114,9 +118,9 @@ def _dtype_of(described: Any) -> np.dtype[Any]:
 
 def _single(name: str) -> np.dtype[Any]:
     dtype = np.dtype(name)
-    # NumPy lets the size of a record such as "V2147483647,V9" overflow.
-    if dtype.fields is not None or dtype.subdtype is not None or dtype.itemsize < 0:
-        raise ValueError(f"{name!r} is not a single type")
+    # NumPy 1 lets the size of a type such as "U1073741825" overflow.
+    if dtype.itemsize < 0 or name.lstrip("<>|") not in (dtype.str[1:], dtype.name):
+        raise ValueError(f"{name!r} is not the exact name of a type")
     return dtype
 
 

@@ -24,7 +24,8 @@ _CLOSE = 4
 
 def read(handle: _core.Cluster, view: View, out: NDArray[Any], name: str) -> None:
     """Fills `out`. `name` is for the progress bar."""
-    nbytes = out.nbytes
+    # NumPy gives one byte to each element of an array of "S0".
+    nbytes = out.size * view.dtype.itemsize
     if nbytes == 0:
         return
     if view.run_bytes() != nbytes or not out.flags.c_contiguous:
@@ -37,7 +38,7 @@ def read(handle: _core.Cluster, view: View, out: NDArray[Any], name: str) -> Non
 
 def write(handle: _core.Cluster, view: View, data: NDArray[Any], name: str) -> None:
     """Writes `data`. `name` is for the progress bar and for errors."""
-    nbytes = data.nbytes
+    nbytes = data.size * view.dtype.itemsize
     if nbytes == 0:
         return
     if view.run_bytes() != nbytes:

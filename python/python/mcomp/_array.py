@@ -104,7 +104,7 @@ class Array(Operators):
     # Pickles and caches
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return _unpickle, (_cluster._identity(self._handle), self.name, self._allocation.generation, self._mode)
+        return _unpickle, (_cluster._identity(self._handle), self.name, self.addr, self._allocation.generation, self._mode)
 
     def __reduce_ex__(self, protocol: SupportsIndex) -> tuple[Any, ...]:
         load, arguments = self.__reduce__()
@@ -297,12 +297,14 @@ def attach(core: _core.Cluster, name: str, mode: str) -> Array:
     return Array(core, find(core, name), mode)
 
 
-def _unpickle(identity: tuple[str, str], name: str, generation: int, mode: str, _checksum: int | None = None) -> Array:
-    """The array of a pickle. The checksum only serves the hash of the pickle."""
+def _unpickle(
+    identity: tuple[str, str], name: str, addr: int, generation: int, mode: str, _checksum: int | None = None
+) -> Array:
+    """The array of a pickle, which may have another name by now. The checksum only serves the hash of the pickle."""
     core = _cluster._unpickle(*identity)._core
-    allocation = find(core, name)
-    if allocation.generation != generation:
-        raise make("not_found", f"{name!r} was replaced or restored after it was pickled: attach it again")
+    allocation = core.find_at(addr)
+    if allocation is None or allocation.generation != generation:
+        raise make("not_found", f"{name!r} was removed, replaced or restored after it was pickled: attach it again")
     return Array(core, allocation, mode)
 
 

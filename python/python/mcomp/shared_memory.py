@@ -62,7 +62,8 @@ class SharedMemory:
         allocation = find(core, name) if name is not None and not create else _create(core, name, size)
         self._name, self._size = allocation.name or "", allocation.size
         try:
-            mapping = _mappings.new(core.open(allocation))
+            self._handle = core.open(allocation)
+            mapping = _mappings.new(self._handle)
         except BaseException:
             if create:
                 with contextlib.suppress(Error):
@@ -133,6 +134,7 @@ class ShareableList(Sequence[Any]):
         """Creates a list. With a name alone, attaches to one."""
         if sequence is None and name is not None:
             self.shm = SharedMemory(name, cluster=cluster)
+            self._length: int = _COUNT.unpack_from(self._buf)[0]
             return
         items = [] if sequence is None else list(sequence)
         memory = bytearray(_COUNT.pack(len(items)) + bytes(len(items) * _ENTRY.size))
@@ -142,7 +144,7 @@ class ShareableList(Sequence[Any]):
             _ENTRY.pack_into(memory, _COUNT.size + position * _ENTRY.size, len(memory), room, len(data), kind)
             memory += data.ljust(room, b"\0")
         self.shm = SharedMemory(name, create=True, size=len(memory), cluster=cluster)
-        self._buf[:] = memory
+        self._buf[:], self._length = memory, len(items)
 
     @property
     def _buf(self) -> memoryview:
@@ -156,13 +158,20 @@ class ShareableList(Sequence[Any]):
         return _COUNT.size + position % len(self) * _ENTRY.size
 
     def __len__(self) -> int:
-        return _COUNT.unpack_from(self._buf)[0]
+        return self._length
 
     def __getitem__(self, position: int | slice) -> Any:
         if isinstance(position, slice):
             return list(self)[position]
-        offset, _, length, kind = _ENTRY.unpack_from(self._buf, self._entry_at(position))
-        return _decode(_TYPES[kind], bytes(self._buf[offset : offset + length]))
+        return self._item(self._buf, position)
+
+    def _item(self, memory: bytes | memoryview, position: int) -> Any:
+        offset, _, length, kind = _ENTRY.unpack_from(memory, self._entry_at(position))
+        return _decode(_TYPES[kind], bytes(memory[offset : offset + length]))
+
+    def _copy(self) -> bytes:
+        """The memory, for calls that a debugger makes. A request raises where a load would end the process."""
+        return self.shm._handle.read(0, self.shm.size)
 
     def __setitem__(self, position: int, value: Any) -> None:
         entry, (kind, data) = self._entry_at(position), _encode(value)
@@ -177,16 +186,21 @@ class ShareableList(Sequence[Any]):
         return _attach, (self.__class__, self.shm.name, *_identity(self.shm._core))
 
     def __repr__(self) -> str:
-        return f"{self.__class__.__name__}({list(self)}, name={self.shm.name!r})"
+        try:
+            memory = self._copy()
+        except Error as error:
+            return f"{self.__class__.__name__}(<{error.kind}>, name={self.shm.name!r})"
+        return f"{self.__class__.__name__}({[self._item(memory, at) for at in range(len(self))]}, name={self.shm.name!r})"
 
-    def _get_packing_format(self, position: int) -> str:
-        _, room, _, kind = _ENTRY.unpack_from(self._buf, self._entry_at(position))
+    def _get_packing_format(self, position: int, memory: bytes | None = None) -> str:
+        _, room, _, kind = _ENTRY.unpack_from(memory or self._buf, self._entry_at(position))
         return _FORMATS.get(_TYPES[kind], f"{room}s")
 
     @property
     def format(self) -> str:
         """The formats of all items, as for the module `struct`."""
-        return "".join(map(self._get_packing_format, range(len(self))))
+        memory = self._copy()
+        return "".join(self._get_packing_format(at, memory) for at in range(len(self)))
 
 
 def _encode(item: Any) -> tuple[int, bytes]:

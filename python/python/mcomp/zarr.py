@@ -13,14 +13,16 @@ import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Iterable, Sequence
 from contextvars import ContextVar
-from typing import NamedTuple
+from typing import Any, NamedTuple, SupportsIndex
 
 from zarr.abc.store import ByteRequest, OffsetByteRequest, RangeByteRequest, SuffixByteRequest
 from zarr.abc.store import Store as _Store
 from zarr.core.buffer import Buffer, BufferPrototype
 from zarr.core.buffer.core import default_buffer_prototype
+from zarr.storage import StorePath
 
 from mcomp import _values
+from mcomp._array import _JOBLIB_PROTOCOL
 from mcomp._cluster import Cluster, _default_cluster
 from mcomp._errors import ExistsError, NotFoundError
 
@@ -66,6 +68,19 @@ class Store(_Store):
         )
 
     __hash__ = None  # type: ignore[assignment]
+
+    def __reduce_ex__(self, protocol: SupportsIndex) -> tuple[Any, ...]:
+        hashed = {"_hashed": self._token("")} if protocol == _JOBLIB_PROTOCOL else {}
+        return object.__new__, (type(self),), self.__dict__ | hashed
+
+    def __dask_tokenize__(self) -> tuple[object, ...]:
+        return self._token("")
+
+    def _token(self, folder: str) -> tuple[object, ...]:
+        """A key for caches. It changes when a value in the folder is set or deleted."""
+        prefix = self._name(f"{folder}/" if folder else "")
+        versions = [(each.name, each.generation) for each in self._cluster._core.with_prefix(prefix)]
+        return "mcomp.zarr.Store", self._cluster.name, prefix, self.read_only, versions
 
     def with_read_only(self, read_only: bool = False) -> Store:
         """The same values with or without the right to change them."""
@@ -179,6 +194,18 @@ class Store(_Store):
 
     def _name(self, key: str) -> str:
         return f"{self._prefix}/{key}"
+
+
+with contextlib.suppress(ImportError):
+    from dask.base import normalize_token
+
+    _token_by_pickle = normalize_token.dispatch(StorePath)  # type: ignore[no-untyped-call]
+
+    def _token_of_path(path: StorePath) -> object:
+        """Dask would hash a pickle of an array's path, and would not call `Store.__dask_tokenize__`."""
+        return path.store._token(path.path) if isinstance(path.store, Store) else _token_by_pickle(path)
+
+    normalize_token.register(StorePath, _token_of_path)  # type: ignore[no-untyped-call]
 
 
 def _buffer(prototype: BufferPrototype | None, data: bytes) -> Buffer:

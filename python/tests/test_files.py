@@ -1,21 +1,28 @@
 """Files and zarr keys behave like objects of an object store: one version or an error, and nothing is lost."""
 
+import asyncio
 import contextlib
+import gc
 import gzip
+import io
 import pickle
+import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
 
+import dask.array
 import fsspec
+import joblib
 import mcomp
 import numpy as np
+import pandas as pd
 import pytest
 import zarr
 from fsspec.caching import caches
 from mcomp import _values
 from mcomp.shared_memory import ShareableList, SharedMemory
 from mcomp.zarr import Store
-from support import command, wait_until
+from support import command, run, wait_until
 from zarr.abc.store import RangeByteRequest
 from zarr.core.buffer import cpu, default_buffer_prototype
 from zarr.core.sync import sync
@@ -81,6 +88,14 @@ MOVES = [
     ("a1 a2 b", "a*", "d/", {"d/a1": "a1", "d/a2": "a2", "b": "b"}),
     ("a b", ["a", "b"], ["b", "c"], {"b": "a", "c": "b"}),
     ("a d/x", ["a", "d"], "e", {"e/a": "a", "e/d/x": "d/x"}),
+    ("d/s/y e/y", "d/*", "e/", {"e/s/y": "d/s/y", "e/y": "e/y"}),
+    ("d/s/y e/y", "d/s*", "e/", {"e/s/y": "d/s/y", "e/y": "e/y"}),
+    ("d/s/y", "d/**", "e", {"e/s/y": "d/s/y"}),
+    ("d/s/y d/s/z", "d/*", "d", {"d/s/y": "d/s/y", "d/s/z": "d/s/z"}),
+    ("d/x[1] d/x1", "d/x[1]", "e", {"e": "d/x[1]", "d/x1": "d/x1"}),
+    ("d[1]/x d1/x", "d[1]", "e", {"e/x": "d[1]/x", "d1/x": "d1/x"}),
+    ("x", "x", "d//x", {"d//x": "x"}),
+    ("d/x d//x d//s/y", "d", "e", {"e/x": "d/x", "e//x": "d//x", "e//s/y": "d//s/y"}),
 ]
 
 
@@ -126,13 +141,31 @@ def test_folders_need_recursive(fs):
     assert contents(fs) == {"e/x": "1", "d/s/y": "2"}
 
 
+def test_a_name_that_exists_is_no_pattern(fs):
+    fs.pipe({"x[1]": b"literal", "x1": b"match"})
+    assert fs.cat("x[1]") == b"literal"
+    fs.rm("x[1]")
+    assert fs.cat("x[1]") == {"x1": b"match"}
+
+
+def test_no_name_is_left_out_in_silence(fs):
+    for name in ("d//x", "d//s/y", "e/x/", "e/x"):
+        mcomp.put(name, [1])
+    assert fs.ls("d", detail=False) == ["d//s", "d//x"]
+    assert fs.ls("d//s", detail=False) == ["d//s/y"]
+    with pytest.warns(RuntimeWarning, match="e/x/"):
+        fs.rm(["d", "e"], recursive=True)
+    assert mcomp.ls() == ["e/x/"]
+
+
 @pytest.mark.parametrize("shape", [(2, 3), (0, 3)])
 def test_an_array_stays_an_array(fs, shape):
     array = mcomp.put("a", np.ones(shape, "f4"))
     fs.cp("a", "a")
     fs.cp("a", "copy")
     fs.mv("a", "moved")
-    array[...] = 2
+    pickle.loads(pickle.dumps(array))[:1] = 2
+    array[1:] = 2
     for name, value in (("copy", 1), ("moved", 2)):
         np.testing.assert_array_equal(mcomp.attach(name)[...], np.full(shape, value, "f4"), strict=True)
 
@@ -223,15 +256,58 @@ WRITERS = {
     "zip text": lambda fs: fs.open("file", "w", compression="zip"),
     "url": lambda fs: fsspec.open("mcomp://file", "wb"),
     "url gzip text": lambda fs: fsspec.open("mcomp://file", "w", compression="gzip"),
+    "closing": lambda fs: contextlib.closing(fs.open("file", "wb", compression="gzip")),
+    "own text": lambda fs: io.TextIOWrapper(fs.open("file", "wb")),
     "own gzip": lambda fs: gzip.open(fs.open("file", "wb"), "wb"),  # noqa: SIM115
 }
 
 
+def in_block(file, action):
+    with file as opened:
+        action(opened)
+
+
+def in_stack(file, action):
+    with contextlib.ExitStack() as stack:
+        action(stack.enter_context(file))
+
+
+def in_async_stack(file, action):
+    async def block():
+        async with contextlib.AsyncExitStack() as stack:
+            action(stack.enter_context(file))
+
+    asyncio.run(block())
+
+
+@pytest.mark.parametrize("block", [in_block, in_stack, in_async_stack])
 @pytest.mark.parametrize("writer", WRITERS)
-def test_an_exception_keeps_the_old_file(fs, writer):
+def test_an_exception_keeps_the_old_file(fs, writer, block, recwarn):
     def write(divisor):
-        with WRITERS[writer](fs) as file:
-            file.write("new" if "text" in writer else b"new")
+        block(WRITERS[writer](fs), lambda file: file.write("new" if "text" in writer else b"new") / divisor)
+
+    fs.pipe("file", b"old")
+    with pytest.raises(ZeroDivisionError):
+        write(0)
+    gc.collect(1)
+    assert fs.cat("file") == b"old"
+    is_guess = writer.startswith(("url", "own", "closing"))
+    assert any("not stored" in str(warning.message) for warning in recwarn) == is_guess
+    write(1)
+    assert fs.cat("file") != b"old"
+
+
+def close_after_failure(file):
+    with contextlib.suppress(KeyError), contextlib.closing(file):
+        raise KeyError
+
+
+@pytest.mark.parametrize("action", [io.TextIOWrapper, lambda file: file.flush(force=True), close_after_failure])
+def test_the_end_of_a_block_decides(fs, action):
+    def write(divisor):
+        with fs.open("file", "wb") as file:
+            file.write(b"new")
+            action(file)
             return 1 / divisor
 
     fs.pipe("file", b"old")
@@ -239,7 +315,89 @@ def test_an_exception_keeps_the_old_file(fs, writer):
         write(0)
     assert fs.cat("file") == b"old"
     write(1)
-    assert fs.cat("file") != b"old"
+    assert fs.cat("file") == b"new"
+
+
+def test_a_generator_that_is_closed_in_its_block_warns(fs):
+    def lines():
+        with fs.open("file", "w") as file:
+            yield file.write("half")
+
+    generator = lines()
+    next(generator)
+    with pytest.warns(RuntimeWarning, match="not stored"):
+        generator.close()
+    assert contents(fs) == {}
+
+
+@pytest.mark.filterwarnings("ignore:.*was not stored")
+def test_a_failed_write_of_pandas_or_a_failed_open_keeps_the_old_file(fs):
+    table = pd.DataFrame({"a": ["x", "ü"]})
+    fs.pipe("file", b"old")
+    for call in (
+        lambda: fs.open("file", "w", encoding="utf-9"),
+        lambda: fs.open("file", "w", newline="x", compression="gzip"),
+        lambda: fsspec.open("mcomp://file", "w", encoding="utf-9").open(),
+        lambda: table.to_csv("mcomp://file", compression={"method": "gzip", "unknown": 1}),
+        lambda: table.to_csv("mcomp://file", compression="gzip", encoding="ascii"),
+    ):
+        with pytest.raises((LookupError, TypeError, ValueError)):
+            call()
+        gc.collect(1)
+        assert fs.cat("file") == b"old"
+
+
+@pytest.mark.parametrize("compression", [None, "gzip"])
+@pytest.mark.parametrize(("mode", "data"), [("wb", b"new"), ("w", "new")])
+def test_a_dropped_file_is_stored_with_a_warning_unless_it_is_empty(fs, mode, data, compression):
+    fs.pipe("file", b"old")
+    with pytest.warns(RuntimeWarning, match="not stored"):
+        fs.open("file", mode, compression=compression)
+    assert fs.cat("file") == b"old"
+    with pytest.warns(RuntimeWarning, match="may be incomplete"):
+        fs.open("file", mode, compression=compression).write(data)
+    assert fs.read_text("file", compression=compression) == "new"
+
+
+def test_the_child_of_a_fork_stores_no_file_that_it_drops(fs):
+    code = """
+import fsspec, os
+fs, contents = fsspec.filesystem("mcomp"), {"w": "half", "wb": b"half"}
+files = {fs.open("file", mode, compression=kind): data for mode, data in contents.items() for kind in (None, "gzip")}
+[file.write(data) for file, data in files.items()]
+if os.fork() == 0:
+    files.clear()
+    os._exit(0)
+os._exit(os.wait()[1])
+"""
+    run(sys.executable, "-c", code)
+    assert contents(fs) == {}
+
+
+@pytest.mark.parametrize("block", [in_block, in_stack])
+def test_the_exit_of_a_program_can_complete_a_file(fs, block):
+    @contextlib.contextmanager
+    def job():
+        log = fs.open("log", "a")
+        try:
+            yield log
+        except KeyError:
+            log.write("failed,")
+        finally:
+            log.close()
+
+    class Job:
+        def __enter__(self):
+            self.log = fsspec.open("mcomp://log", "ab").open()
+
+        def __exit__(self, *_):
+            self.log.write(b"ended")
+            self.log.close()
+            return True
+
+    for each in (job(), Job()):
+        block(each, lambda _: {}["key"])
+    assert contents(fs) == {"log": "failed,ended"}
 
 
 def test_the_handler_of_an_exception_can_write_files(fs):
@@ -266,6 +424,16 @@ def test_a_transaction_stores_only_complete_files(fs):
             raise KeyError
         assert contents(fs) == {}
     assert contents(fs) == {"kept": "1"}
+
+
+def test_a_file_that_outlasts_its_transaction_is_stored_at_its_close(fs):
+    fs.pipe("file", b"old")
+    with fs.transaction:
+        file = fs.open("file", "w")
+        file.write("new")
+    assert fs.cat("file") == b"old"
+    file.close()
+    assert fs.cat("file") == b"new"
 
 
 def test_all_appends_are_kept(fs):
@@ -299,6 +467,47 @@ def test_caches_notice_new_contents(fs, tmp_path, cache):
         assert cached.cat("file") == cached.cat("file") == data
         keys += [fs.ukey("file"), fs.checksum("file")]
     assert len(set(keys)) == 4
+
+
+def test_a_block_cache_reads_a_longer_file_after_it_has_forgotten_the_old_one(fs, tmp_path):
+    cached = fsspec.filesystem("blockcache", fs=fs, cache_storage=str(tmp_path))
+    for data in (b"old", b"longer"):
+        fs.pipe("file", data)
+        cached.clear_cache()
+        with cached.open("file") as file:
+            assert file.read() == data
+
+
+def test_the_tokens_of_a_zarr_array_follow_its_values(fs):
+    def tokens():
+        return [dask.array.from_zarr(array).name, dask.base.tokenize(array.store), joblib.hash(array)]
+
+    seen = []
+    for value in (1, 2):
+        array = zarr.create_array(Store("z"), name="a", shape=(2,), dtype="i4", overwrite=True)
+        seen += tokens()
+        array[:] = value
+        seen += tokens()
+        assert tokens() == seen[-3:]
+    assert len(set(seen)) == len(seen)
+    assert dask.array.from_zarr(zarr.ones(2)).sum().compute() == 2
+
+
+def test_copies_of_a_file_system_are_equal(fs):
+    copy = pickle.loads(pickle.dumps(fs))
+    assert len({fs, copy, fs.from_json(copy.to_json())}) == 1
+
+
+def test_a_debugger_can_look_at_a_list_whose_memory_has_ended():
+    code = """
+import mcomp, mcomp.shared_memory
+with mcomp.scratch(1, "1MiB"):
+    items = mcomp.shared_memory.ShareableList([7])
+    assert "[7]" in repr(items)
+    items.shm.unlink()
+    print(repr(items), len(items))
+"""
+    assert "<not_found>" in run(sys.executable, "-c", code)
 
 
 def test_pickles_keep_their_cluster_and_version(fs):

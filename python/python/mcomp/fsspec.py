@@ -11,6 +11,8 @@ from __future__ import annotations
 import contextlib
 import graphlib
 import os
+import re
+import warnings
 from collections.abc import Sequence
 from glob import has_magic
 from typing import Any
@@ -22,10 +24,10 @@ from fsspec.spec import AbstractFileSystem, make_instance
 from fsspec.utils import common_prefix
 
 from mcomp import _core, _values
-from mcomp._cluster import Cluster, _default_cluster
+from mcomp._cluster import Cluster, _default_cluster, _identity
 from mcomp._core import Allocation
 from mcomp._errors import ExistsError, NotFoundError, make
-from mcomp._files import CompressedWriter, Reader, Writer
+from mcomp._files import CompressedWriter, Reader, TextWriter, Writer
 
 
 class FileSystem(AbstractFileSystem):  # type: ignore[misc]
@@ -39,7 +41,23 @@ class FileSystem(AbstractFileSystem):  # type: ignore[misc]
         self._cluster = cluster or (_default_cluster() if config is None else Cluster(config))
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return make_instance, (type(self), (), {**self.storage_options, "cluster": self._cluster})
+        # The cache of instances compares the `repr` of clusters, and could return one that follows the default cluster.
+        options = {**self.storage_options, "cluster": self._cluster, "skip_instance_cache": True}
+        return make_instance, (type(self), (), options)
+
+    def __eq__(self, other: object) -> bool:
+        if not isinstance(other, FileSystem):
+            return False
+        return self._cluster is other._cluster or self._cluster.config == other._cluster.config
+
+    def __hash__(self) -> int:
+        # The cluster of the module's functions can change.
+        return hash(self.protocol)
+
+    def to_dict(self, **_: Any) -> dict[str, Any]:
+        """The description for `to_json`. It names the cluster by the path of its mcomp.cfg."""
+        _name, config = _identity(self._core)
+        return {"cls": f"{type(self).__module__}:{type(self).__name__}", "protocol": self.protocol, "config": config}
 
     @property
     def _core(self) -> _core.Cluster:
@@ -93,13 +111,23 @@ class FileSystem(AbstractFileSystem):  # type: ignore[misc]
         found = {entry["name"]: entry for entry in entries if withdirs or entry["type"] == "file"}
         return found if detail else list(found)
 
+    def expand_path(self, path: Any, recursive: bool = False, maxdepth: int | None = None, **options: Any) -> list[str]:
+        """The paths that names and patterns stand for. A name that exists, such as "x[1]", is no pattern."""
+        paths = self._strip_protocol([path] if isinstance(path, (str, os.PathLike)) else list(path))
+        names = {each for each in paths if has_magic(each) and self.exists(each)}
+        found = names.union(*(self.find(name, maxdepth, withdirs=True) for name in names if recursive))
+        with contextlib.suppress(*([FileNotFoundError] if names else [])):
+            found.update(super().expand_path([each for each in paths if each not in names], recursive, maxdepth, **options))
+        return sorted(found)
+
     def _list(self, folder: str, maxdepth: int | None) -> list[dict[str, Any]]:
         """The entries below a folder, by name. A name can be a folder and a file at once; the file comes second."""
         prefix = f"{folder}/" if folder else ""
         folders: set[str] = set()
         files = []
         for allocation in self._below(folder):
-            parts = (allocation.name or "").removeprefix(prefix).split("/")
+            # The second slash of "a//b" belongs to the part "/b", because a folder "a/" would be the folder "a".
+            parts = re.findall("(/*[^/]+)/?", (allocation.name or "").removeprefix(prefix))
             depth = min(maxdepth or len(parts), len(parts) - 1)
             folders.update(prefix + "/".join(parts[: level + 1]) for level in range(depth))
             if maxdepth is None or len(parts) <= maxdepth:
@@ -107,9 +135,12 @@ class FileSystem(AbstractFileSystem):  # type: ignore[misc]
         return sorted([*map(_folder, folders), *files], key=lambda entry: entry["name"])
 
     def _below(self, folder: str) -> list[Allocation]:
-        """The allocations below a folder, without those whose names are no paths, such as "/a" and "a//b"."""
-        found = self._core.with_prefix(f"{folder}/" if folder else "")
-        return [allocation for allocation in found if all((allocation.name or "").split("/"))]
+        """The allocations below a folder. A warning lists the names that no path leads to, such as "/a" and "a/"."""
+        found = {each.name: each for each in self._core.with_prefix(f"{folder}/" if folder else "") if each.name}
+        if others := [name for name in found if self._strip_protocol(name) != name]:
+            text = f"the names {others} are no paths, and are left out: use mcomp.read() and mcomp.remove() for them"
+            warnings.warn(text, RuntimeWarning, stacklevel=1)
+        return [allocation for name, allocation in found.items() if name not in others]
 
     def _find(self, path: str) -> Allocation | None:
         return self._core.find(path) if path else None
@@ -191,16 +222,22 @@ class FileSystem(AbstractFileSystem):  # type: ignore[misc]
         if source == target or not files:
             return [(path, path) for path in files]
         # The target takes the place of `root` in each path.
-        if has_magic(source):
-            matches = found if recursive and maxdepth is None else files
-            root = common_prefix(matches) if len(matches) > 1 else self._parent(matches[0])
+        if has_magic(source) and source not in found:
+            root = self._root_of_matches(source, found, found if recursive and maxdepth is None else files, target)
         elif _has_slash(path1) and source not in files:
             root = source
         else:
             root = self._parent(source) if _has_slash(path2) or self.isdir(target) else source
         if files != [root] and self.isfile(target):
             raise NotADirectoryError(f"{target!r} is a file: name a folder as the target")
-        return [(path, f"{target}/{path.removeprefix(root).lstrip('/')}".strip("/")) for path in files]
+        return [(path, f"{target}/{path.removeprefix(root).removeprefix('/')}".strip("/")) for path in files]
+
+    def _root_of_matches(self, pattern: str, found: list[str], copied: list[str], target: str) -> str:
+        """The folder whose place the target takes. As in `cp -r`, a single folder that matches can become a new target."""
+        folder, _, last = pattern.rpartition("/")
+        if last in ("*", "**") or self.isdir(target):
+            return common_prefix([self._parent(path) for path in found if path != folder])
+        return common_prefix(copied) if len(copied) > 1 else self._parent(copied[0])
 
     # Contents
 
@@ -271,10 +308,16 @@ class FileSystem(AbstractFileSystem):  # type: ignore[misc]
     ) -> Any:
         """Opens a file with mode "r", "w", "x" or "a". The option `version` demands this version of `info`."""
         compression = get_compression(self._strip_protocol(path), compression)
-        if compression is None or "r" in mode or "b" not in mode:
+        if "r" in mode:
             return super().open(path, mode, block_size, cache_options, compression, **options)
-        file = super().open(path, mode, block_size, cache_options, **options)
-        return CompressedWriter(file, compr[compression](file, mode=mode[0]))
+        text_options = {key: options.pop(key) for key in ("encoding", "errors", "newline") if key in options}
+        file = super().open(path, mode.replace("t", "").replace("b", "") + "b", block_size, cache_options, **options)
+        try:
+            binary = file if compression is None else CompressedWriter(file, compr[compression](file, mode=mode[0]))
+            return binary if "b" in mode else TextWriter(file, binary, **text_options)
+        except BaseException:
+            file._abandon()
+            raise
 
     def _open(self, path: str, mode: str = "rb", version: str | None = None, **options: Any) -> Reader | Writer:
         path = self._strip_protocol(path)

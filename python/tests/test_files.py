@@ -426,6 +426,17 @@ def test_a_transaction_stores_only_complete_files(fs):
     assert contents(fs) == {"kept": "1"}
 
 
+def test_a_transaction_defers_a_copy(fs):
+    mcomp.put("a", [7])
+    with contextlib.suppress(KeyError), fs.transaction:
+        fs.cp("a", "dropped")
+        raise KeyError
+    with fs.transaction:
+        fs.cp("a", "kept")
+        assert mcomp.ls() == ["a"]
+    assert mcomp.attach("kept")[...].tolist() == [7]
+
+
 def test_a_file_that_outlasts_its_transaction_is_stored_at_its_close(fs):
     fs.pipe("file", b"old")
     with fs.transaction:
@@ -444,6 +455,29 @@ def test_all_appends_are_kept(fs):
 
     in_threads(8, append)
     assert sorted(fs.read_text("log").split()) == [f"{number}{line}" for number in range(8) for line in range(5)]
+
+
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
+def test_appends_write_one_byte_order_mark(fs, encoding):
+    for opener, path in ((fs.open, "log"), (fsspec.open, "mcomp://log"), (fs.open, "log")):
+        with opener(path, "a", encoding=encoding) as file:
+            file.write("x")
+    assert fs.cat("log") == "xxx".encode(encoding)
+
+
+def test_an_append_to_an_array_is_rejected(fs):
+    with fs.open("a", "ab") as early:
+        early.write(b"more")
+        mcomp.put("a", np.ones(1, "u1"))
+        for call in (early.close, lambda: fs.open("a", "ab")):
+            with pytest.raises(ValueError, match="is an array"):
+                call()
+    assert fs.cat("a") == b"\1"
+
+
+def test_files_have_no_times(fs):
+    with pytest.raises(NotImplementedError, match="ukey"):
+        fs.modified("file")
 
 
 @pytest.mark.parametrize("compression", [None, "gzip"])

@@ -53,12 +53,23 @@ class Reader(AbstractBufferedFile):  # type: ignore[misc]
 class Writer(AbstractBufferedFile):  # type: ignore[misc]
     """New contents of a file, or a new end. Other programs see them after `close`, or at the end of a transaction."""
 
-    def __init__(self, fs: Any, path: str, mode: str, **options: Any) -> None:
+    def __init__(
+        self, fs: Any, path: str, mode: str, old_size: int, labels: tuple[tuple[str, str], ...] = (), **options: Any
+    ) -> None:
+        self._old_size, self._labels = old_size, labels
         self._pid = os.getpid()
         self._is_pending = self._is_complete = self._is_dropped = self._is_in_block = False
         self._handled_before_block: BaseException | None = None
         super().__init__(fs, path, mode, **options)
         self._is_pending = True
+
+    def tell(self) -> int:
+        """The position in the file. An append starts at the size that the file had at `open`."""
+        return self._old_size + int(self.loc)
+
+    def seekable(self) -> bool:
+        """True for an append, although `seek` raises. Otherwise a text wrapper would write a second byte order mark."""
+        return bool(self.mode == "ab")
 
     def __enter__(self) -> Writer:
         self._is_in_block, self._handled_before_block = True, sys.exception()
@@ -133,7 +144,7 @@ class Writer(AbstractBufferedFile):  # type: ignore[misc]
         if self.mode == "ab":
             _values.append(core, self.path, data)
         else:
-            _values.store(core, self.path, data, len(data), (), self.mode == "wb")
+            _values.store(core, self.path, data, len(data), self._labels, self.mode == "wb")
 
     def discard(self) -> None:
         """Forgets the bytes, and rejects further ones."""

@@ -24,9 +24,8 @@ import numpy as np
 
 from mcomp._core import Allocation
 from mcomp._errors import make
+from mcomp._values import ARRAY
 from mcomp._view import View
-
-_KEY = "array"
 
 _TYPE = re.compile(r"[<>|]?([biufcSUV][0-9]{1,10}|[mM]8(\[([1-9][0-9]{0,9})?[A-Za-z]{1,2}\])?)")
 """The forms of `dtype.str`. NumPy's parser accepts more, and ends the process for some texts, such as "M8[s/0]"."""
@@ -42,13 +41,13 @@ def encode(view: View, order: str) -> tuple[str, str]:
     with contextlib.suppress(*_MALFORMED):
         text = json.dumps(description, separators=(",", ":"))
         if _parse(text)[0] == view:
-            return _KEY, text
+            return ARRAY, text
     raise TypeError(f"{view.dtype!r} cannot be stored exactly: store a view() with another dtype")
 
 
 def decode(allocation: Allocation) -> tuple[View, str]:
     """The whole array of an allocation, and its order. All elements are inside the allocation."""
-    text = dict(allocation.labels).get(_KEY)
+    text = dict(allocation.labels).get(ARRAY)
     if text is None:
         raise make("usage", f"{allocation.name!r} is no array: read() returns its bytes")
     try:
@@ -56,7 +55,8 @@ def decode(allocation: Allocation) -> tuple[View, str]:
     except _MALFORMED as error:
         raise make("usage", f"the label of {allocation.name!r} describes no array: {error}") from error
     if view.nbytes > allocation.size:
-        raise make("usage", f"{allocation.name!r} has {allocation.size} bytes, too few for its shape {view.shape}")
+        problem = f"{allocation.name!r} has {allocation.size} bytes, too few for its shape {view.shape}"
+        raise make("usage", f"{problem}: resize it to {view.nbytes} bytes, or get its bytes with read()")
     return view, order
 
 

@@ -20,6 +20,9 @@ _EMPTY = ("length", "0")
 _EPHEMERAL = ("lifetime", "session")
 """Label of an allocation that ends with its process."""
 
+ARRAY = "array"
+"""Key of the label that describes an array."""
+
 WHOLE = slice(None)
 
 
@@ -48,6 +51,13 @@ class Version:
 def size_of(allocation: _core.Allocation) -> int:
     """Number of bytes of a value."""
     return 0 if _EMPTY in allocation.labels else allocation.size
+
+
+def check_appendable(allocation: _core.Allocation) -> None:
+    """Raises for an array, because its shape would hide further bytes."""
+    if ARRAY in dict(allocation.labels):
+        text = f"{allocation.name!r} is an array, whose shape is fixed: store a longer one with put(replace=True)"
+        raise make("usage", text)
 
 
 def load(core: _core.Cluster, name: str, parts: Sequence[slice] = (WHOLE,)) -> tuple[Version, list[bytes]] | None:
@@ -104,5 +114,6 @@ def append(core: _core.Cluster, name: str, data: bytes) -> None:
                 store(core, name, data, len(data))
             elif data:
                 version, [old] = found
+                check_appendable(version.allocation)
                 store(core, name, old + data, len(old) + len(data), version.labels, version.allocation)
             return

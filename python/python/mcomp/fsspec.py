@@ -15,7 +15,7 @@ import re
 import warnings
 from collections.abc import Sequence
 from glob import has_magic
-from typing import Any
+from typing import Any, NoReturn
 
 from fsspec.callbacks import DEFAULT_CALLBACK
 from fsspec.compression import compr
@@ -91,6 +91,12 @@ class FileSystem(AbstractFileSystem):  # type: ignore[misc]
     def isdir(self, path: str) -> bool:
         """Whether there is such a folder."""
         return self._type(path) == "directory"
+
+    def modified(self, path: str) -> NoReturn:
+        """Raises, because files have no times."""
+        raise NotImplementedError(f"mcomp keeps no times for {path!r}: ukey() changes when the file is replaced")
+
+    created = modified
 
     def ls(self, path: str, detail: bool = True, **_: Any) -> list[Any]:
         """The files and folders in a folder."""
@@ -205,7 +211,12 @@ class FileSystem(AbstractFileSystem):  # type: ignore[misc]
         """Copies one version of a file. The copy of an array is an array."""
         source, target = self._strip_protocol(path1), self._strip_protocol(path2)
         version, [data] = self._load(source, [_values.WHOLE])
-        if source != target:
+        if source == target:
+            return
+        if self._intrans:
+            with self.open(target, "wb", labels=version.labels) as file:
+                file.write(data)
+        else:
             _values.store(self._core, target, data, len(data), version.labels, True)
 
     def _pairs(self, path1: Any, path2: Any, recursive: bool, maxdepth: int | None) -> list[tuple[str, str]]:
@@ -324,7 +335,7 @@ class FileSystem(AbstractFileSystem):  # type: ignore[misc]
         if mode != "rb":
             if "x" in mode and self.exists(path):
                 raise make("exists", f"{path!r} exists: open it with mode 'wb' to replace it")
-            return Writer(self, path, mode, **options)
+            return Writer(self, path, mode, self._size_before_append(path) if mode == "ab" else 0, **options)
         allocation = self._find(path)
         if allocation is None:
             raise self._no_file(path)
@@ -332,6 +343,13 @@ class FileSystem(AbstractFileSystem):  # type: ignore[misc]
         if version not in (None, info["version"]):
             raise make("not_found", f"version {version} of {path!r} was replaced: open the file again")
         return Reader(self, _values.Version(self._core, allocation), info, **options)
+
+    def _size_before_append(self, path: str) -> int:
+        allocation = self._find(path)
+        if allocation is None:
+            return 0
+        _values.check_appendable(allocation)
+        return _values.size_of(allocation)
 
 
 def _in_safe_order(pairs: list[tuple[str, str]]) -> list[tuple[str, str]]:

@@ -149,6 +149,11 @@ def test_threads_share_a_cluster(name):
     assert (array.read() == 19).all()
 
 
+def test_the_end_of_a_block_names_a_lost_lock(name):
+    with mcomp.connect() as client, pytest.raises(mcomp.LockLostError, match=name), client.lock(name):
+        client.close()
+
+
 def test_locks_exclude_others(name):
     with mcomp.lock(name) as held:
         with pytest.raises(TimeoutError), mcomp.lock(name, wait=0.1):

@@ -532,6 +532,14 @@ def test_copies_of_a_file_system_are_equal(fs):
     assert len({fs, copy, fs.from_json(copy.to_json())}) == 1
 
 
+def test_each_holder_of_a_lock_has_its_own_file_system(own_cluster):
+    systems = [fsspec.filesystem("mcomp", cluster=own_cluster)]
+    for _ in range(2):
+        with mcomp.lock("lock") as held:
+            systems.append(fsspec.filesystem("mcomp", cluster=held))
+    assert len(set(systems)) == 3
+
+
 def test_a_debugger_can_look_at_a_list_whose_memory_has_ended():
     code = """
 import mcomp, mcomp.shared_memory

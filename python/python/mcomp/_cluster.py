@@ -14,7 +14,7 @@ from mcomp import _command, _core
 from mcomp._batch import Batch
 from mcomp._core import Allocation
 from mcomp._display import Status
-from mcomp._errors import Error, NotFoundError, WaitError, make
+from mcomp._errors import Error, LockLostError, NotFoundError, WaitError, make
 from mcomp._places import Place, forget_handles, locate
 
 if TYPE_CHECKING:
@@ -238,7 +238,7 @@ class Cluster:
             held._opened = lock.cluster
             yield held
         finally:
-            lock.release()
+            _release(lock, name)
 
     def barrier(self, name: str, parties: int, *, wait: float = 3600) -> int:
         """Waits until `parties` threads or processes have called this. Returns the id of the round."""
@@ -250,6 +250,18 @@ _LONG_WAIT = 600.0
 
 class Held(Cluster):
     """A cluster as the holder of a lock uses it."""
+
+    def __repr__(self) -> str:
+        # fsspec finds its cached file systems by the `repr` of their arguments.
+        return f"<mcomp.Held {self.name!r} of {self.config} with token {self._core.fence}>"
+
+
+def _release(lock: _core.Lock, name: str) -> None:
+    try:
+        lock.release()
+    except LockLostError as error:
+        text = f"the lock {name!r} was lost before the end of its block: lock it again, and check the data that it protects"
+        raise make(error.kind, text) from error
 
 
 def _open(config: str | os.PathLike[str] | None, timeout: float | None) -> _core.Cluster:

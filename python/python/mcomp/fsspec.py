@@ -48,7 +48,9 @@ class FileSystem(AbstractFileSystem):  # type: ignore[misc]
     def __eq__(self, other: object) -> bool:
         if not isinstance(other, FileSystem):
             return False
-        return self._cluster is other._cluster or self._cluster.config == other._cluster.config
+        if self._cluster is other._cluster:
+            return True
+        return self._core.config == other._core.config and self._core.fence == other._core.fence
 
     def __hash__(self) -> int:
         # The cluster of the module's functions can change.

@@ -63,6 +63,16 @@ def test_operators_raise(name):
     assert (3 in array, 4 in array) == (True, False)
 
 
+def test_errors_say_how_to_compute(name):
+    array = mcomp.put(name, [1, 2])
+    for call in (lambda: array.sum(), lambda: array.T, lambda: array + 1, lambda: 2.0 * array, lambda: array < 1):
+        with pytest.raises((AttributeError, TypeError), match=r"a\[\.\.\.\].*map"):
+            call()
+    assert not hasattr(array, "astype")
+    for result in (array + np.ones(2), np.ones(2) + array, array + np.float64(1)):
+        assert result.tolist() == [2, 3]
+
+
 def test_the_truth_is_that_of_the_only_element(name):
     for value in (0, 1, [0], [[2]]):
         assert bool(mcomp.put(name, value, replace=True)) == bool(np.array(value))

@@ -101,7 +101,7 @@ _CLASSES = {
 _CURES = {
     "full": "remove() frees memory, and ls() lists the names",
     "unavailable": "status() shows the servers, and the command `mcomp up` starts them",
-    "stale_epoch": "Call reconnect(), and attach arrays again",
+    "stale_epoch": "Attach arrays again. If the memory was restored after the last reconnect(), call that first",
     "config": "mcomp.scratch() starts a temporary cluster without a file",
 }
 

@@ -1,7 +1,7 @@
 """Special methods of an array for which the default of Python would be a wrong result.
 
-Other operators and conversions are missing, so Python raises `TypeError`. NumPy's functions read the array through
-`__array__`, and reject it as an output.
+Other methods only add a cure to an error of Python. Conversions and unary operators are missing, so Python raises
+`TypeError`. NumPy's functions read the array through `__array__`, and reject it as an output.
 """
 
 from __future__ import annotations
@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any, NoReturn
 
+import numpy as np
 from numpy.typing import NDArray
 
 from mcomp._core import Unbuffered
@@ -24,6 +25,12 @@ class Operators(Unbuffered):
         @property
         def shape(self) -> tuple[int, ...]: ...
         def read(self, index: Any = ...) -> NDArray[Any]: ...
+
+    else:
+        # A type checker would accept each attribute if it saw this method.
+        def __getattr__(self, name: str) -> NoReturn:
+            cure = f": use a[...].{name} for a copy, or map()" if hasattr(np.ndarray, name) else ""
+            raise AttributeError(f"a shared array has no attribute {name!r}{cure}")
 
     def __len__(self) -> int:
         if not self.shape:
@@ -52,6 +59,16 @@ class Operators(Unbuffered):
 
     __ne__ = __eq__
     __hash__ = None  # type: ignore[assignment]
+
+    def __add__(self, other: object) -> Any:
+        if type(other) in (bool, int, float, complex) or isinstance(other, Operators):
+            raise TypeError("a shared array has no operators: compute with a[...], which is a copy, or use map()")
+        # An operand such as an ndarray computes the result itself.
+        return NotImplemented
+
+    __sub__ = __mul__ = __matmul__ = __truediv__ = __floordiv__ = __mod__ = __pow__ = __add__
+    __radd__ = __rsub__ = __rmul__ = __rtruediv__ = __rfloordiv__ = __rmod__ = __rpow__ = __add__
+    __lt__ = __le__ = __gt__ = __ge__ = __add__
 
     # Without these methods, `a += ndarray` would bind `a` to a private sum.
     def __iadd__(self, other: object) -> NoReturn:

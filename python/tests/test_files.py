@@ -24,6 +24,7 @@ from mcomp.shared_memory import ShareableList, SharedMemory
 from mcomp.zarr import Store
 from support import command, run, wait_until
 from zarr.abc.store import RangeByteRequest
+from zarr.core import codec_pipeline
 from zarr.core.buffer import cpu, default_buffer_prototype
 from zarr.core.sync import sync
 
@@ -217,10 +218,14 @@ def test_the_ranges_of_one_call_have_one_version(fs, monkeypatch):
     assert [part.to_bytes() for part in parts] == [b"n", b"w"]
 
 
+@pytest.mark.parametrize(
+    "pipeline", [name for name in ("BatchedCodecPipeline", "FusedCodecPipeline") if hasattr(codec_pipeline, name)]
+)
 @pytest.mark.parametrize("location", ["start", "end"])
-def test_a_shard_is_not_read_with_an_old_index(fs, monkeypatch, location):
+def test_a_shard_is_not_read_with_an_old_index(fs, monkeypatch, location, pipeline):
     shards = {"shape": (8,), "index_location": location}
-    array = zarr.create_array(Store("z"), shape=(8,), chunks=(2,), shards=shards, dtype="u1", compressors=None)
+    with zarr.config.set({"codec_pipeline.path": f"{codec_pipeline.__name__}.{pipeline}"}):
+        array = zarr.create_array(Store("z"), shape=(8,), chunks=(2,), shards=shards, dtype="u1", compressors=None)
     array[:2] = 1
     other = fs.cat("z/c/0")
     array[:] = [0, 0, 2, 2, 0, 0, 0, 0]

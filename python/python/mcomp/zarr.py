@@ -102,15 +102,50 @@ class Store(_Store):
         if found is None:
             return None
         version, [data] = found
-        if isinstance(byte_range, SuffixByteRequest) or (byte_range is not None and is_range and part.start == 0):
-            _LAST_INDEX.set(_Index(self, key, byte_range, version))
+        self._note_index(key, byte_range, version)
         return _buffer(prototype, data)
 
     def get_sync(
         self, key: str, *, prototype: BufferPrototype | None = None, byte_range: ByteRequest | None = None
     ) -> Buffer | None:
         """Reads the present version of a value, in the calling thread."""
-        return self._get_parts(key, prototype, [byte_range])[0]
+        _LAST_INDEX.set(None)
+        found = _values.load(self._cluster._core, self._name(key), [_slice_of(byte_range)])
+        if found is None:
+            return None
+        version, [data] = found
+        self._note_index(key, byte_range, version)
+        return _buffer(prototype, data)
+
+    def _note_index(self, key: str, request: ByteRequest | None, version: _values.Version) -> None:
+        if isinstance(request, SuffixByteRequest) or (isinstance(request, RangeByteRequest) and request.start == 0):
+            _LAST_INDEX.set(_Index(self, key, request, version))
+
+    async def get_ranges(
+        self, key: str, byte_ranges: Sequence[ByteRequest | None], *, prototype: BufferPrototype, **_: Any
+    ) -> AsyncIterator[Sequence[tuple[int, Buffer | None]]]:
+        """Like `get_ranges_sync`, as one batch."""
+        try:
+            found = await asyncio.to_thread(self.get_ranges_sync, key, byte_ranges, prototype=prototype)
+        finally:
+            # The thread has changed only a copy of the context.
+            _LAST_INDEX.set(None)
+        if found:
+            yield found
+
+    def get_ranges_sync(
+        self, key: str, byte_ranges: Sequence[ByteRequest | None], *, prototype: BufferPrototype, **_: Any
+    ) -> Sequence[tuple[int, Buffer | None]]:
+        """Numbered ranges of one version. After an index, they are from the version of that index, or the call raises."""
+        index = _LAST_INDEX.get()
+        _LAST_INDEX.set(None)
+        if index is not None and index.store is self and index.key == key:
+            # This error must stay outside a group. Otherwise zarr would return fill values for the shard.
+            return [*enumerate(_buffer(prototype, index.version.read(_slice_of(each))) for each in byte_ranges)]
+        parts = self._get_parts(key, prototype, byte_ranges)
+        if any(part is None for part in parts):
+            raise ExceptionGroup("a read of ranges has failed", [NotFoundError(f"{self} has no key {key!r}")])
+        return [*enumerate(parts)]
 
     async def get_partial_values(
         self, prototype: BufferPrototype, key_ranges: Iterable[tuple[str, ByteRequest | None]]

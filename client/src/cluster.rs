@@ -264,7 +264,7 @@ impl Cluster {
     }
 
     /// Like [`Cluster::check_range`], and returns the reconnect epoch for the call that begins.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn check_range_and_epoch(&self, addr: u64, len: u64) -> Result<(AddressRange, u32), Error> {
         let reconnect_epoch = self.reconnect_epoch()?;
         Ok((self.locate(addr, len)?, reconnect_epoch))

@@ -254,7 +254,9 @@ impl SessionConnection {
         }
         let at = begin_frame(&mut self.send_buffer);
         own.emit(&mut self.send_buffer);
-        self.send_buffer.extend_from_slice(retry_id);
+        if !retry_id.is_empty() {
+            self.send_buffer.extend_from_slice(retry_id);
+        }
         request.emit(&mut self.send_buffer);
         self.socket.finish_frame(&mut self.send_buffer, at, header);
         if self.send_buffer.len() >= SEND_BUFFER { self.flush() } else { Ok(()) }

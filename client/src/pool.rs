@@ -279,7 +279,9 @@ impl Pool {
     #[inline(always)]
     pub(crate) fn read_local(&self, addr: u64, buffer: &mut [u8]) -> Option<u64> {
         let segment = self.segment.load();
-        let Some(segment) = &*segment else { return self.attach_and_read(addr, buffer) };
+        let Some(segment) = &*segment else {
+            return if self.has_offer.load(Ordering::Relaxed) { self.attach_and_read(addr, buffer) } else { None };
+        };
         match segment.read(addr, buffer) {
             LocalRead::Done(ended) => Some(ended),
             LocalRead::AskServer => None,

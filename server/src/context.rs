@@ -291,7 +291,7 @@ impl ServerContext {
     /// restore, a new fencing token or the end of an allocation either is seen here or waits for the request.
     ///
     /// Items of a batch with a generation of their own are checked when they are executed.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn admit(
         &self,
         guard: &ConnectionGuard,

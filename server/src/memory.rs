@@ -117,7 +117,7 @@ impl Memory {
     }
 
     /// Executes a request that a batch may contain.
-    #[inline]
+    #[inline(always)]
     fn execute_item(&self, request: &Request<'_>, out: &mut Vec<u8>) -> Result<(), RequestError> {
         match *request {
             Request::Read { addr, len } => self.read(addr, len, out),
@@ -244,6 +244,7 @@ impl Memory {
     }
 
     /// Executes the items of a batch in order. Each is counted here, because a second pass would take longer.
+    #[inline(never)]
     fn batch(
         &self,
         batch: BatchItems<'_>,

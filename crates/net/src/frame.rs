@@ -339,7 +339,7 @@ impl ReceiveBuffer {
         let is_other = self.start == self.end || target_len > self.buffer.len();
         if self.start == self.end && self.buffer.len() < target_len {
             self.buffer = vec![0; target_len];
-        } else {
+        } else if self.buffer.len() != target_len {
             self.buffer.resize(target_len, 0);
         }
         if is_other || self.end == self.buffer.len() || self.start + wanted > self.buffer.len() {

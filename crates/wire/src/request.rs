@@ -171,7 +171,7 @@ const WRITE_STAGED: u8 = Kind::WriteStaged as u8;
 
 impl<'a> Request<'a> {
     /// Parses the body of a request of this kind.
-    #[inline]
+    #[inline(always)]
     pub fn parse(kind: u8, body: &'a [u8]) -> Result<Request<'a>, Malformed> {
         match kind {
             BATCH => BatchItems::parse(body).map(Request::Batch),

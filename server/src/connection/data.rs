@@ -153,7 +153,7 @@ fn wait_while_late(context: &ServerContext, number: u64, late_at: &mut Option<In
 
 /// Executes a request, counts it and appends the body of its reply. Returns the status, and whether the request was
 /// executed.
-#[inline]
+#[inline(always)]
 pub(super) fn execute(
     context: &ServerContext,
     guard: &ConnectionGuard,
@@ -227,7 +227,7 @@ pub(super) fn requester(
 
 /// Calls `execute` to append the body of a reply, if the request may be executed now. Returns the status, and whether
 /// the request was executed.
-#[inline]
+#[inline(always)]
 pub(super) fn execute_admitted(
     context: &ServerContext,
     guard: &ConnectionGuard,

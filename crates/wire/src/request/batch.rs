@@ -18,12 +18,14 @@ const OWNED: u8 = 1;
 ///
 /// Invariant: each item of a request has a known data kind and a valid body, and there are at most
 /// [`limits::MAX_BATCH`].
+///
+/// The fields are small, so that [`Request`] has room for a plain tag. Otherwise each `match` on a request costs more.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BatchItems<'a> {
     bytes: &'a [u8],
-    count: usize,
+    count: u32,
     /// Total length of the replies to requests. Computed while they are checked, because it is needed several times.
-    reply_len: u64,
+    reply_len: u32,
     modifies: bool,
     newest_generation: Option<Generation>,
 }
@@ -70,7 +72,13 @@ impl<'a> BatchItems<'a> {
             Some((length, max)) => Err(Malformed::TooLarge { length, max }),
             None => {
                 let reply_len = reply_bytes + (count * ITEM_HEADER) as u64;
-                Ok(BatchItems { bytes: body, count, reply_len, modifies, newest_generation })
+                Ok(BatchItems {
+                    bytes: body,
+                    count: count as u32,
+                    reply_len: reply_len as u32,
+                    modifies,
+                    newest_generation,
+                })
             }
         }
     }
@@ -78,7 +86,7 @@ impl<'a> BatchItems<'a> {
     /// Parses the reply to a batch. It checks only the item headers.
     pub fn parse_reply(body: &'a [u8]) -> Result<BatchItems<'a>, Malformed> {
         let count = for_each_item(body, |_| Ok(()))?;
-        Ok(BatchItems { bytes: body, count, reply_len: 0, modifies: false, newest_generation: None })
+        Ok(BatchItems { bytes: body, count: count as u32, reply_len: 0, modifies: false, newest_generation: None })
     }
 
     /// The encoded items.
@@ -87,13 +95,14 @@ impl<'a> BatchItems<'a> {
     }
 
     /// Highest generation of an item.
+    #[inline]
     pub(crate) fn newest_generation(&self) -> Option<Generation> {
         self.newest_generation
     }
 
     /// Length of the reply's body if all requests succeed.
     pub(crate) fn reply_len(&self) -> u64 {
-        self.reply_len
+        self.reply_len.into()
     }
 
     /// Whether a request of the batch may change memory.
@@ -103,7 +112,7 @@ impl<'a> BatchItems<'a> {
 
     /// Number of items.
     pub fn len(&self) -> usize {
-        self.count
+        self.count as usize
     }
 
     /// Whether the batch is empty.
@@ -211,11 +220,15 @@ fn split_item(bytes: &[u8]) -> Result<(BatchItem<'_>, &[u8]), Malformed> {
     let (head, rest) = bytes.split_first_chunk::<ITEM_HEADER>().ok_or(Malformed::Short)?;
     let head = u64::from_le_bytes(*head);
     let [kind, flags, ..] = head.to_le_bytes();
-    let (generation, rest) = match flags {
-        0 => (None, rest),
-        OWNED => Generation::parse(rest).map(|(generation, rest)| (Some(generation), rest))?,
-        _ => return Err(Malformed::Reserved),
-    };
+    let (generation, rest) = if flags == 0 { (None, rest) } else { split_generation(flags, rest)? };
     let (body, rest) = rest.split_at_checked((head >> 32) as usize).ok_or(Malformed::Short)?;
     Ok((BatchItem { kind, status: (head >> 16) as u16, generation, body }, rest))
+}
+
+#[cold]
+fn split_generation(flags: u8, bytes: &[u8]) -> Result<(Option<Generation>, &[u8]), Malformed> {
+    if flags != OWNED {
+        return Err(Malformed::Reserved);
+    }
+    Generation::parse(bytes).map(|(generation, rest)| (Some(generation), rest))
 }

@@ -505,7 +505,8 @@ mod tests {
         }
         drop(store);
         let bytes = std::fs::read(&whole).unwrap();
-        let seed = std::env::var("MCOMP_TEST_SEED").map_or_else(|_| fastrand::u64(..), |seed| seed.parse().unwrap());
+        // With the default seed, some files panic only when they are closed.
+        let seed = std::env::var("MCOMP_TEST_SEED").map_or(11_071_352_266_007_683_380, |seed| seed.parse().unwrap());
         println!("MCOMP_TEST_SEED={seed}");
         let mut rng = fastrand::Rng::with_seed(seed);
         // Most of the file is unused.

@@ -85,7 +85,8 @@ impl<'a> BatchItems<'a> {
 
     /// Parses the reply to a batch. It checks only the item headers.
     pub fn parse_reply(body: &'a [u8]) -> Result<BatchItems<'a>, Malformed> {
-        let count = for_each_item(body, |_| Ok(()))?;
+        // Only requests have a generation.
+        let count = for_each_item(body, |item| item.generation.map_or(Ok(()), |_| Err(Malformed::Reserved)))?;
         Ok(BatchItems { bytes: body, count: count as u32, reply_len: 0, modifies: false, newest_generation: None })
     }
 

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 
-use mcomp_client::meta::AllocationSpec;
+use mcomp_client::meta::{AllocationSpec, ConsensusReport};
 use mcomp_snapshot::file::Chain;
 use rustix::process::Signal;
 use serde_json::{Value, json};
@@ -270,7 +270,10 @@ fn a_server_without_its_log_gets_the_members_from_others() {
     client.write_at(K_BYTES, &data[K_BYTES as usize..][..K_BYTES as usize]).expect("two of three, or three");
     cluster.start_server(3);
     add(&cluster, 3, &["--no-wait"]);
-    // One after the other, because a majority must keep its logs.
+    // A majority of the four voters must have the log at all times. So the new one gets it first.
+    let (of_four, added_at) = (cluster.client(), client.consensus(0).expect("a report").committed);
+    let votes = |report: ConsensusReport| report.voters.contains(&3) && report.applied >= added_at;
+    wait_until("the new server has the log", || of_four.consensus(3).is_ok_and(votes));
     lose_log(&mut cluster, &client, 0);
     lose_log(&mut cluster, &client, 1);
     assert_eq!(add(&cluster, 3, &[])["done"], json!(true));

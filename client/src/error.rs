@@ -455,7 +455,8 @@ mod tests {
 
     #[test]
     fn errors_name_the_server_and_its_address() {
-        for &status in Status::ALL {
+        // An allocation ends for all servers.
+        for &status in Status::ALL.iter().filter(|status| **status != Status::NotFound) {
             let error = label().rejected(status, "because");
             let text = error.to_string();
             assert!(text.contains("server 3 at 10.0.0.3:7401"), "{status}: {text}");

@@ -163,6 +163,7 @@ impl SessionConnection {
     }
 
     /// Sends a request, or buffers it if it is small; see [`SessionConnection::flush`].
+    #[inline(always)]
     pub(crate) fn send(&mut self, id: u64, request: &OutgoingRequest<'_>) -> Result<(), CallError> {
         if let Some((addr, data)) = request.large_write()
             && let Some(at) = self.stage(id, addr, data)?
@@ -176,6 +177,7 @@ impl SessionConnection {
 
     /// Copies the data of a write into the staging buffer, and returns its position. `None` if there is no buffer or no
     /// space.
+    #[inline(never)]
     fn stage(&mut self, id: u64, addr: u64, data: &[u8]) -> Result<Option<usize>, CallError> {
         if let StagingState::After(bytes) = &mut self.staging {
             *bytes += data.len();
@@ -281,6 +283,7 @@ impl SessionConnection {
     }
 
     /// Like [`SessionConnection::receive`]. Returns `None` if the body went straight into the sink's buffer.
+    #[inline(always)]
     pub(crate) fn receive_into(
         &mut self,
         id: u64,

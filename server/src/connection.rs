@@ -196,7 +196,7 @@ impl ServedConnection {
     }
 
     /// Takes a received frame. An invalid frame ends the connection.
-    #[inline]
+    #[inline(always)]
     fn next_frame(&mut self) -> Result<Option<ReceivedFrame>, ConnectionEnd> {
         let frame = match self.input.take() {
             Ok(Some(frame)) => frame,

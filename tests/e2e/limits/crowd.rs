@@ -72,7 +72,8 @@ fn many_slow_peers_are_closed_without_affecting_others() {
             let status = client.status(0).expect("a status");
             expected.iter().all(|&(cause, count)| rejections(&status, cause) == count as u64)
         });
-        wait_until("their connections are closed", || client.status(0).expect("a status").connections <= before.1);
+        // The good client has two threads, and may have opened its second connection since.
+        wait_until("their connections are closed", || client.status(0).expect("a status").connections <= before.1 + 1);
         let after = cluster.resident_bytes_of_server(0);
         eprintln!("resident: {} KiB before, {} with the crowd, {} after", before.0 >> 10, max >> 10, after >> 10);
         assert!(after < before.0 + (64 << 20), "{} bytes before, {after} after", before.0);

@@ -99,15 +99,17 @@ fn allocate(caller: &Caller) -> Result<(), Error> {
 
 /// Small allocations share their blocks with neighbours that come and go.
 fn handle(caller: &Caller) -> Result<(), Error> {
-    let Allocation { addr, size, generation, name, .. } = caller.session.allocate(caller.spec(None))?;
-    let (handle, bytes) = (caller.cluster.open(&name.expect("it has one"))?, vec![caller.id as u8; size as usize]);
+    let Allocation { size, name, .. } = caller.session.allocate(caller.spec(None))?;
+    let renamed = format!("renamed-{}", caller.id);
+    caller.session.rename(&name.expect("it has one"), &renamed)?;
+    let (handle, bytes) = (caller.cluster.open(&renamed)?, vec![caller.id as u8; size as usize]);
     handle.write_at(0, &bytes)?;
     handle.copy(0, size / 2, size / 2)?;
     let mut batch = caller.cluster.batch();
     batch.on(&handle).write(0, &bytes[..1]).read(0, size);
     batch.run().into_iter().try_for_each(|result| result.map(drop))?;
     assert_eq!(handle.read_vec(0, size)?, bytes);
-    caller.session.free(addr, Some(generation)).map(drop)
+    caller.session.free_named(&renamed).map(drop)
 }
 
 fn lease(caller: &Caller) -> Result<(), Error> {

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use mcomp_consensus::{CommittedBatch, Node, PersistBatch, RaftPeer, ReceiveError, TICK_MS};
 use mcomp_meta::{CommandError, CommandKey, CorruptState, MemoryEffect, MetadataCounts};
-use mcomp_wire::meta::{CommandReply, CommandRequest, CommandResult, MembersReport, Query, QueryResult};
+use mcomp_wire::meta::{Allocation, CommandReply, CommandRequest, CommandResult, MembersReport, Query, QueryResult};
 use mcomp_wire::{ClusterSize, Status};
 use parking_lot::Mutex;
 
@@ -369,6 +369,9 @@ impl Driver {
     /// Sends messages, passes effects to the applier, and replies to commands and queries.
     fn distribute(&mut self, committed: CommittedBatch) {
         self.status.index.store(self.node.state().index(), Ordering::SeqCst);
+        // First, because the messages may contain a Raft snapshot without these allocations.
+        let ended = ended_generations(&committed.effects);
+        self.applied.stop_waiting_for(|generation| committed.is_new_state || ended.contains(&generation));
         self.transport.send(self.node.peer(), committed.send);
         let prepared = ranges_to_prepare(&committed.effects);
         // The effects come first, because the owners of new memory wait for them.
@@ -379,7 +382,9 @@ impl Driver {
         }
         for (key, result) in committed.replies {
             for target in self.pending.take_command(key) {
-                self.reply(target, result.clone(), &prepared);
+                self.reply(target, result.clone(), |index, allocation| {
+                    prepared.contains(&(index, allocation.addr)) && !ended.contains(&allocation.generation)
+                });
             }
         }
         for read in committed.readable {
@@ -392,13 +397,18 @@ impl Driver {
     }
 
     /// Replies to a command. The reply waits until servers have applied it, for the allocations that it has ended and for the
-    /// ranges in `prepared`. This server learns of that for its own memory, and as the leader for all memory.
-    fn reply(&self, target: ReplyTarget, result: Result<CommandReply, CommandError>, prepared: &HashSet<(u64, u64)>) {
+    /// memory that its entry prepares. This server learns of that for its own memory, and as the leader for all memory.
+    fn reply(
+        &self,
+        target: ReplyTarget,
+        result: Result<CommandReply, CommandError>,
+        is_prepared: impl Fn(u64, &Allocation) -> bool,
+    ) {
         let Ok(reply) = result else { return target.reply(result) };
         let own = self.node.peer().server;
         let reports_here = |server: &u32| self.is_leader() || *server == own;
         let memory = match &reply.result {
-            CommandResult::Allocation(allocation) if prepared.contains(&(reply.index, allocation.addr)) => {
+            CommandResult::Allocation(allocation) if is_prepared(reply.index, allocation) => {
                 Some(allocation.servers(self.node.state().space().k()))
             }
             _ => None,
@@ -449,6 +459,14 @@ fn ranges_to_prepare(effects: &[(u64, MemoryEffect)]) -> HashSet<(u64, u64)> {
         _ => None,
     };
     effects.iter().filter_map(range).collect()
+}
+
+fn ended_generations(effects: &[(u64, MemoryEffect)]) -> HashSet<u64> {
+    let ended = |(_, effect): &(u64, MemoryEffect)| match effect {
+        MemoryEffect::End { generation, .. } => Some(*generation),
+        _ => None,
+    };
+    effects.iter().filter_map(ended).collect()
 }
 
 fn cluster_size(members: &MembersReport) -> (ClusterSize, usize) {

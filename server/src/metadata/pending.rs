@@ -196,6 +196,15 @@ impl AppliedTracker {
         ready.into_iter().for_each(WaitingReply::send_ready);
     }
 
+    /// Sends the replies whose allocation may have ended, without the claim that its memory is ready. A server that starts
+    /// from a Raft snapshot does not zero such memory, and still reports the entry as applied.
+    pub(super) fn stop_waiting_for(&self, has_ended: impl Fn(u64) -> bool) {
+        let ended = self.state.lock().take(|_, waiting| {
+            matches!(&waiting.reply.result, CommandResult::Allocation(allocation) if has_ended(allocation.generation))
+        });
+        ended.into_iter().for_each(|WaitingReply { reply, target, .. }| target.reply(Ok(reply)));
+    }
+
     /// Sends the replies that have waited too long. They are unchanged, so the client sends AWAIT.
     pub(super) fn send_late_replies(&self, now_ms: u64) {
         let late = self.state.lock().take(|_, waiting| now_ms >= waiting.since_ms + READY_TIMEOUT_MS);

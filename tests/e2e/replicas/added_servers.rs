@@ -271,7 +271,11 @@ fn a_server_without_its_log_gets_the_members_from_others() {
     cluster.start_server(3);
     add(&cluster, 3, &["--no-wait"]);
     // A majority of the four voters must have the log at all times. So the new one gets it first.
-    let (of_four, added_at) = (cluster.client(), client.consensus(0).expect("a report").committed);
+    let (of_four, mut added_at) = (cluster.client(), 0);
+    wait_until("server 0 has restarted with four members", || {
+        let report = client.consensus(0).ok().filter(|report| report.voters.contains(&3));
+        report.map(|report| added_at = report.committed).is_some()
+    });
     let votes = |report: ConsensusReport| report.voters.contains(&3) && report.applied >= added_at;
     wait_until("the new server has the log", || of_four.consensus(3).is_ok_and(votes));
     lose_log(&mut cluster, &client, 0);

@@ -35,6 +35,30 @@ impl Segment {
         self.header().pagers[usize::from(pager)].store(token, Release);
     }
 
+    /// One bit for each pager that is silent. The caller has the lock under which they change.
+    pub fn silent_pagers(&self) -> u128 {
+        let [low, high] = &self.header().silent_pagers;
+        u128::from(low.load(Relaxed)) | u128::from(high.load(Relaxed)) << 64
+    }
+
+    /// Whether a block was taken from a silent pager.
+    pub fn is_overtaken(&self, pager: u8) -> bool {
+        self.header().overtaken_pagers[usize::from(pager / 64)].load(Relaxed) >> (pager % 64) & 1 == 1
+    }
+
+    /// Stores the standing of a pager. `is_overtaken` counts only for a silent one.
+    pub fn set_pager_standing(&self, pager: u8, is_silent: bool, is_overtaken: bool) {
+        let (word, bit) = (usize::from(pager / 64), 1 << (pager % 64));
+        for (words, is_set) in
+            [(&self.header().overtaken_pagers, is_overtaken), (&self.header().silent_pagers, is_silent)]
+        {
+            match is_set {
+                true => words[word].fetch_or(bit, Release),
+                false => words[word].fetch_and(!bit, Release),
+            };
+        }
+    }
+
     /// Longest lease that a pager may rely on.
     pub fn pager_lease(&self) -> Duration {
         Duration::from_millis(self.header().pager_lease_ms.load(Relaxed))
@@ -95,15 +119,20 @@ impl Segment {
         }
     }
 
-    /// Serves the older bytes of all lost blocks again. Returns the number of these blocks.
+    /// Serves the bytes of a lost block again. Returns whether it was lost.
+    pub fn unmark(&self, block: u64) -> bool {
+        let guard = self.is_lost(block).then(|| self.lock_block(block));
+        let is_lost = guard.is_some() && self.is_lost(block);
+        if is_lost {
+            self.map.entry(block).flags.fetch_and(!(FLAG_TORN | FLAG_LOST), Release);
+            self.torn.fetch_sub(1, Relaxed);
+        }
+        is_lost
+    }
+
+    /// Serves the older bytes of all lost blocks again, except those of silent pagers. Returns the number of these blocks.
     pub fn accept_lost_blocks(&self) -> u64 {
-        let accept = |block: &u64| {
-            let _guard = self.lock_block(*block);
-            self.map.entry(*block).flags.fetch_and(!(FLAG_TORN | FLAG_LOST), Relaxed) & FLAG_TORN != 0
-        };
-        let accepted = (0..self.blocks()).filter(|block| self.is_lost(*block)).filter(accept).count() as u64;
-        self.torn.fetch_sub(accepted, Relaxed);
-        accepted
+        (0..self.blocks()).filter(|block| !self.is_away(*block) && self.unmark(*block)).count() as u64
     }
 
     /// Removes a block from the page tables of all programs, so that their next load is a fault. The caller serves no

@@ -144,7 +144,11 @@ pub(crate) struct SegmentHeader {
     pub(crate) pagers: [AtomicU64; 128],
     /// Longest lease that one of them may rely on, in milliseconds.
     pub(crate) pager_lease_ms: AtomicU64,
-    reserved_3: [AtomicU64; 194],
+    /// One bit for each of them that is silent.
+    pub(crate) silent_pagers: [AtomicU64; 2],
+    /// One bit for each silent one from which a block was taken.
+    pub(crate) overtaken_pagers: [AtomicU64; 2],
+    reserved_3: [AtomicU64; 190],
 }
 
 /// Positions of the regions in the header. Each process that opens a segment computes them from k, and compares.

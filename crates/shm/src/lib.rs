@@ -85,7 +85,7 @@ pub use layout::{
 };
 pub use mapping_lock::{DataFile, LockedMapping};
 pub use mutant::Mutant;
-pub use preflight::{Capacity, Limiter, cgroups, rooms};
+pub use preflight::{Capacity, Limiter, cgroups, free_memory, rooms};
 pub use probe::{SegmentProbe, clusters, probe, segment_owner, segment_path};
 pub use purge::{PurgeOutcome, PurgeResult, SegmentInfo, list, purge, purge_those};
 pub use reader::SegmentReader;

@@ -9,6 +9,7 @@ use std::fs::{File, OpenOptions};
 use std::io;
 use std::ops::Range;
 use std::os::fd::{AsRawFd, RawFd};
+use std::sync::atomic::Ordering::Relaxed;
 
 use crate::error::ShmError;
 use crate::object::SegmentFile;
@@ -55,7 +56,8 @@ impl Segment {
         let take = |bytes, is_shared| {
             lock(file.as_raw_fd(), libc::F_OFD_SETLK, &mut request(regions.file_bytes, &bytes, is_shared))
         };
-        for number in 0..NUMBERS {
+        // Each attempt searches all locks, so it begins behind the last number.
+        for number in (0..NUMBERS).map(|_| self.next_mapping.fetch_add(1, Relaxed) % NUMBERS) {
             let first = window_of(number).start;
             if take(number.into()..u64::from(number) + 1, false).map_err(failed)?
                 && take(first + blocks.start..first + blocks.end, is_plain).map_err(failed)?

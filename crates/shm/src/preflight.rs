@@ -106,6 +106,14 @@ pub fn rooms() -> Vec<Capacity> {
     capacities
 }
 
+/// Bytes that this process can still take before its machine swaps, or a cgroup reaches its limit.
+pub fn free_memory() -> Option<u64> {
+    let meminfo = fs::read_to_string("/proc/meminfo").unwrap_or_default();
+    let of_machine = number_after(&meminfo, "MemAvailable:").map(|kib| kib.saturating_mul(1024));
+    let of_cgroups = cgroups("memory").into_iter().filter_map(|folder| cgroup_capacity(&folder));
+    of_cgroups.map(|capacity| capacity.free_bytes).chain(of_machine).min()
+}
+
 fn shm_capacity() -> Option<Capacity> {
     let stat = rustix::fs::statvfs("/dev/shm").ok()?;
     // A tmpfs with size=0 has no limit, and reports zero blocks.

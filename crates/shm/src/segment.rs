@@ -29,6 +29,8 @@ pub struct Segment {
     pub(crate) allowance: Allowance,
     /// Number of torn blocks. Relaxed, because it orders nothing.
     pub(crate) torn: AtomicU64,
+    /// Number that the next mapping tries first. Relaxed, because it is only a hint.
+    pub(crate) next_mapping: std::sync::atomic::AtomicU32,
     repaired: u64,
     pub(crate) mutant: Mutant,
     /// Set once, before programs may map the segment.
@@ -70,6 +72,7 @@ impl Segment {
             shadow: Mutex::new(Shadow { is_in_use: false }),
             allowance: Allowance::default(),
             torn: AtomicU64::new(torn),
+            next_mapping: 0.into(),
             repaired,
             mutant: mutant::active(),
             page_tables: OnceLock::new(),

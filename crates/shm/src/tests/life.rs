@@ -36,12 +36,10 @@ fn all_mappings_are_found() {
         let number = open.remove(closed).number;
         assert!(!segment.has_mapping(number).unwrap());
         open.push(segment.open_data(&(1..3), true).unwrap());
-        assert_eq!(open.last().unwrap().number, number, "the lowest free one");
-        assert_eq!(
-            segment.mappings().unwrap(),
-            [0, 1, 2, 3, 4].map(|number| crate::LockedMapping { number, blocks: 1..3, is_plain: true })
-        );
-        assert!((0..5).all(|number| segment.has_mapping(number).unwrap()));
+        let locked =
+            |file: &crate::DataFile| crate::LockedMapping { number: file.number, blocks: 1..3, is_plain: true };
+        assert_eq!(segment.mappings().unwrap(), Vec::from_iter(open.iter().map(locked)));
+        assert!(open.iter().all(|file| segment.has_mapping(file.number).unwrap()));
     }
 }
 

@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::time::{Duration, Instant};
 
 use mcomp_client::Cluster;
-use mcomp_pager::{Backing, MappedMemory, Pager, Source};
+use mcomp_pager::{Backing, LeaseRules, MapOptions, MappedMemory, Pager, Source};
 use mcomp_shm::{BLOCK_BYTES, Segment, SegmentSpec, Staging};
 use mcomp_wire::mapping::Claim;
 
@@ -61,7 +61,8 @@ fn with_own_segment(
     let spec = SegmentSpec { cluster: bench.scratch.unique("map"), id: 0, n: 1, k_bytes, registers: false };
     let segment = Arc::new(Segment::open(&spec)?.0);
     let measured = (|| {
-        let pager = Pager::start(&segment, Duration::from_secs(5), Vec::new())?;
+        let rules = LeaseRules { lease: Duration::from_secs(5), give_up: Duration::from_secs(5), accepts_loss: false };
+        let pager = Pager::start(&segment, rules, Vec::new())?;
         pager.set_check(|_| Ok(()));
         let backing = Backing::Segment {
             segment_id: segment.segment_id(),
@@ -69,7 +70,7 @@ fn with_own_segment(
             path: segment.path().to_owned(),
         };
         let claim = Claim { bytes: 0..k_bytes, fence: None, is_allocation: false };
-        measure(bench, &segment, &MappedMemory::new(&[Source { backing, claim }])?)
+        measure(bench, &segment, &MappedMemory::new(&[Source { backing, claim }], MapOptions::default())?)
     })();
     Arc::into_inner(segment).map(Segment::retire_and_unlink).transpose()?;
     measured

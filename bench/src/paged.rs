@@ -53,7 +53,8 @@ fn with_pager(
     bench.cores.enter_server(placement)?;
     let servers = Servers::start(&bench.scratch, 1, bytes)?;
     bench.cores.enter_client(placement)?;
-    let options = Options { pager: Some("bench".to_owned()), cache_bytes: bytes, ..servers.options(Transport::Tcp, 4) };
+    let options =
+        Options { pager: Some("bench".to_owned()), cache_bytes: Some(bytes), ..servers.options(Transport::Tcp, 4) };
     let cluster = Cluster::with_options(options)?;
     let pager = cluster.pager()?;
     std::thread::scope(|scope| {

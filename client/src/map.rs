@@ -7,7 +7,7 @@ use std::sync::mpsc::RecvTimeoutError;
 use std::time::{Duration, Instant};
 
 use mcomp_net::own_user;
-use mcomp_pager::{Backing, CacheId, MapError, MappedMemory, Source};
+use mcomp_pager::{Backing, CacheId, MapError, MapOptions, MappedMemory, Source};
 use mcomp_shm::{SegmentReader, segment_owner, segment_path};
 use mcomp_wire::ServerRange;
 use mcomp_wire::mapping::Claim;
@@ -120,7 +120,7 @@ impl Mapping {
         if let Some(allocation) = self.target.allocation.filter(|_| self.target.is_leased) {
             self.cluster.check_referent(allocation)?;
         }
-        self.cluster.map_with(self.target, |sources| self.memory.renew_after_fork(sources))
+        self.cluster.map_with(self.target, |sources, options| self.memory.renew_after_fork(sources, options))
     }
 }
 
@@ -175,7 +175,7 @@ impl Cluster {
     fn map_with(
         &self,
         target @ Target { addr, len, allocation, is_leased }: Target,
-        map: impl Fn(&[Source]) -> Result<MappedMemory, MapError>,
+        map: impl Fn(&[Source], MapOptions) -> Result<MappedMemory, MapError>,
     ) -> Result<Mapping, Error> {
         let (range, reconnect_epoch) = self.check_range_and_epoch(addr, len)?;
         if self.replicas() > 1 {
@@ -195,7 +195,9 @@ impl Cluster {
             sources.push(Source { backing: self.backing(CacheId { server, segment_id }), claim });
         }
         let reference = allocation.filter(|_| !is_leased).map(|allocation| self.retain(allocation)).transpose()?;
-        let memory = self.with_pager(&sources, map)?.with_address(addr).with_cancellation(self.cancellation().clone());
+        let (wait_max, cancellation) = (self.pool(0).options().wait_max, self.cancellation().clone());
+        let options = MapOptions { is_read_only: false, wait_max, session: None, cancellation };
+        let memory = self.with_pager(&sources, |sources| map(sources, options.clone()))?.with_address(addr);
         let mapping = Mapping { memory, reference, cluster: self.clone(), target };
         // The server ends the mapping if the memory gets another owner from now on. That may have happened before.
         match &mapping.reference {
@@ -224,7 +226,7 @@ impl Cluster {
             Some(owner) => {
                 Backing::Segment { segment_id: id.segment_id, owner, path: segment_path(&options.cluster, id.server) }
             }
-            None => Backing::Cache(options.pager_name(), id),
+            None => Backing::Cache(vec![options.pager_name()], id),
         }
     }
 

@@ -60,8 +60,10 @@ pub struct Options {
     pub pager: Option<String>,
     /// The command `mcomp`, which runs the pager of this machine. Default: `$MCOMP_PROGRAM`, or `mcomp` on the `PATH`.
     pub pager_program: PathBuf,
-    /// Maximum size of the cache of a pager that this client starts. Default: 1 GiB.
-    pub cache_bytes: u64,
+    /// Limit for the cache of a pager that this client starts. It never takes more than half of the free memory. Default: none.
+    pub cache_bytes: Option<u64>,
+    /// Time after which an access to mapped memory that still waits for its page is a SIGBUS. Default: none.
+    pub wait_max: Option<Duration>,
     /// Ids of the users that servers let map their segments in place. Default: none.
     pub mapping_users: Vec<u32>,
     /// Cancels calls that wait; see [`Cancellation`]. They end within 200 ms with [`Error::Cancelled`]. Default: never.
@@ -94,7 +96,8 @@ impl Options {
             server_user: None,
             pager: variable("MCOMP_PAGER").map(|name| name.to_string_lossy().into_owned()),
             pager_program: variable("MCOMP_PROGRAM").unwrap_or_else(|| "mcomp".into()).into(),
-            cache_bytes: 1 << 30,
+            cache_bytes: None,
+            wait_max: None,
             mapping_users: Vec::new(),
             cancellation: Cancellation::default(),
         }
@@ -117,6 +120,7 @@ impl Options {
             tls: config.tls().cloned(),
             server_user: config.server_user(),
             cache_bytes: config.mapping().cache_bytes,
+            wait_max: config.mapping().wait_max,
             mapping_users: config.mapping().users.clone(),
             ..Options::new(config.name(), space, config.servers().iter().map(|server| server.address.to_string()))
         }

@@ -28,7 +28,7 @@ struct InheritedOptions {
     tls: Option<[PathBuf; 3]>,
     server_user: Option<u32>,
     pager: Option<String>,
-    cache_bytes: u64,
+    cache_bytes: Option<u64>,
 }
 
 impl Options {
@@ -131,6 +131,7 @@ impl Cluster {
             k_bytes: options.space.k(),
             cache_bytes: options.cache_bytes,
             connect: Box::new(connect),
+            close_session: Box::new(drop),
         })
     }
 }

@@ -9,7 +9,7 @@ use mcomp_config::Config;
 use mcomp_net::auth::Keyring;
 use mcomp_net::tls::Tls;
 use mcomp_net::{AcceptError, Watchdog, WatchdogLimits};
-use mcomp_pager::Pager;
+use mcomp_pager::{LeaseRules, Pager};
 use mcomp_shm::{MemoryState, ReplicaState, Segment};
 use mcomp_wire::control::{Hello, address_checksum, features};
 use mcomp_wire::meta::Fence;
@@ -150,8 +150,8 @@ impl ServerContext {
         };
         // Before the memory is used: programs and pagers may hold blocks of the server before this one.
         let mapping = config.mapping();
-        let pager =
-            replicas.is_none().then(|| Pager::start(&segment, mapping.lease, mapping.users.clone()).map(Arc::new));
+        let rules = LeaseRules { lease: mapping.lease, give_up: mapping.give_up, accepts_loss: mapping.accepts_loss };
+        let pager = replicas.is_none().then(|| Pager::start(&segment, rules, mapping.users.clone()).map(Arc::new));
         let pager = pager.transpose().map_err(StartError::Pager)?;
         let context = MetadataContext {
             segment: Arc::clone(&segment),

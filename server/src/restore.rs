@@ -135,8 +135,7 @@ impl Restores {
             None => return Err(reason_if_closed(&self.segment).expect("the gate is closed")),
         };
         if is_first_write {
-            let revoke =
-                |pager: &Arc<Pager>| pager.revoke("it is being restored from a snapshot", 0..u64::MAX, |_| true);
+            let revoke = |pager: &Arc<Pager>| pager.revoke_all("it is being restored from a snapshot");
             self.pager
                 .iter()
                 .try_for_each(revoke)

@@ -102,7 +102,7 @@ const MODULES: &[(&str, &str)] = &[
         "ballot mutant op_id | acceptor dropped group one_round_read | rebuild register | coordinator | round",
     ),
     ("crates/consensus", "clock voters | persist | message wal | log | node | voter_changes"),
-    ("crates/coherence", "mutant | cache home"),
+    ("crates/coherence", "mutant | cache doubt home"),
     ("crates/process", "per_process signals | descriptor detached thread | descriptor_table"),
     (
         "crates/shm",
@@ -112,8 +112,8 @@ const MODULES: &[(&str, &str)] = &[
     ),
     (
         "crates/pager",
-        "busy error lease pins reservation | userfault | message | backing event | program | cache_file part programs | directory mapping uplink | \
-         machine pager view | pinned",
+        "areas busy channel error message pins reservation | backing event pages | eviction lease part userfault write_back \
+         | agent program | cache_file mapping programs | timers uplink view | directory machine pinned | pager",
     ),
     (
         "crates/net",
@@ -271,8 +271,15 @@ fn words(text: &str) -> impl Iterator<Item = &str> {
 }
 
 /// Code that runs inside a user's program, which may fork at any time.
-const IN_PROGRAMS: &[&str] =
-    &["client/src", "capi/src", "python/src", "crates/wire/src", "crates/net/src/dial.rs", "crates/pager/src/part.rs"];
+const IN_PROGRAMS: &[&str] = &[
+    "client/src",
+    "capi/src",
+    "python/src",
+    "crates/wire/src",
+    "crates/net/src/dial.rs",
+    "crates/pager/src/agent.rs",
+    "crates/pager/src/agent",
+];
 
 /// These have a global lock, for which the child of a fork could wait for ever. `crates/process` says what to use.
 const GLOBAL_LOCKS: &[&str] =

@@ -7,7 +7,7 @@ use mcomp_wire::limits::{MAX_PAGER_BLOCKS, MAX_PAGER_FETCHES};
 use mcomp_wire::mapping::{Fetch, Message, Mode, Recall, ToHome, Transfer};
 
 use crate::mutant::{self, Mutant};
-use crate::{Violation, check_run, overlap, run_while};
+use crate::{Violation, check_run, common, overlap, run_around, run_while};
 
 /// Pages of a cache, and the page tables of the programs that map them.
 pub trait Pages {
@@ -24,18 +24,18 @@ pub trait Pages {
 
 /// Rights of a pager to the blocks of one home, and its next exchange.
 ///
-/// The caller adds messages with [`Cache::reply_to_recalls`], [`Cache::give`] and [`Cache::fetch`], and sends
-/// [`Cache::exchange`]. It adds no more before [`Cache::confirm`] or [`Cache::disconnect`].
+/// The caller adds messages with [`Cache::reply_to_recalls`], [`Cache::give`], [`Cache::write_back`] and [`Cache::fetch`],
+/// or after a stop with [`Cache::give_saved`]. It sends [`Cache::exchange`], and adds no more before [`Cache::confirm`] or
+/// [`Cache::disconnect`].
 ///
 /// Invariants, asserted when a message is added and in [`Cache::exchange`]:
 /// - The reply to a recall follows the return of its blocks (rule 1).
-/// - A block leaves with its bytes exactly if programs could store to it.
+/// - A block leaves with its bytes exactly if programs could store to it since it last left.
 /// - A new fetch has no block of another fetch, and none whose return is unconfirmed (rule 3).
 /// - An exchange carries at most [`MAX_PAGER_BLOCKS`] blocks.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Cache {
-    /// Blocks in the cache. Each one with the right to store counts as changed.
-    held: BTreeMap<u64, Mode>,
+    held: BTreeMap<u64, Held>,
     /// Fetches without a reply. They have no block in common.
     fetches: Vec<Fetch>,
     /// Recalls without a reply, the oldest first.
@@ -43,12 +43,45 @@ pub struct Cache {
     messages: Vec<ToHome>,
     /// Contents of the blocks that `messages` carry.
     bytes: Vec<u8>,
+    /// Contents of the changed blocks from a stop until their return. `None` while the cache is in use.
+    saved: Option<BTreeMap<u64, Box<[u8]>>>,
+    /// Whether the home may list this pager as the writer of blocks that are not in `held`: after a lost grant, or a stop.
+    may_have_other_rights: bool,
 }
 
+/// A block in the cache.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+struct Held {
+    mode: Mode,
+    /// Whether programs could store to it since its bytes were last copied for the home.
+    is_changed: bool,
+    /// Whether it came for a load, and was not given since. Only such blocks are a sign of a scan. Otherwise the owner of one
+    /// half of a grid would take 1 MiB of the other half with each row of the border.
+    is_loaded: bool,
+}
+
+const NOT_HELD: Held = Held { mode: Mode::None, is_changed: false, is_loaded: false };
+
 impl Cache {
-    /// Access to a block that programs may have.
+    /// Right of this pager to a block.
     pub fn mode(&self, block: u64) -> Mode {
-        self.held.get(&block).copied().unwrap_or(Mode::None)
+        self.held(block).mode
+    }
+
+    /// Access to a block that programs may have. It is less than the right after a write-back, until [`Cache::allow_stores`].
+    pub fn access(&self, block: u64) -> Mode {
+        let Held { mode, is_changed, .. } = self.held(block);
+        if is_changed { mode } else { mode.min(Mode::Read) }
+    }
+
+    /// Whether any of these blocks has at least this right.
+    pub fn holds_any(&self, blocks: &Range<u64>, mode: Mode) -> bool {
+        self.held.range(blocks.clone()).any(|(_, held)| held.mode >= mode)
+    }
+
+    /// Whether any of these blocks may have stores that no exchange has.
+    pub fn is_any_changed(&self, blocks: &Range<u64>) -> bool {
+        self.held.range(blocks.clone()).any(|(_, held)| held.is_changed)
     }
 
     /// Number of blocks in the cache.
@@ -56,14 +89,20 @@ impl Cache {
         self.held.len() as u64
     }
 
-    /// First block in the cache from `block` on, or else the first one of all.
-    pub fn next_held(&self, block: u64) -> Option<u64> {
-        self.held.range(block..).chain(&self.held).next().map(|(block, _)| *block)
-    }
-
     /// Whether this pager may have stores that the home lacks.
     pub fn has_changes(&self) -> bool {
-        !self.bytes.is_empty() || self.held.values().any(|mode| *mode == Mode::Write)
+        let has_saved = self.saved.as_ref().is_some_and(|saved| !saved.is_empty());
+        has_saved || !self.bytes.is_empty() || self.is_any_changed(&(0..u64::MAX))
+    }
+
+    /// Whether the home may lose blocks if it gives this pager up.
+    pub fn may_be_writer(&self) -> bool {
+        self.may_have_other_rights || self.has_changes() || self.holds_any(&(0..u64::MAX), Mode::Write)
+    }
+
+    /// Whether a fetch waits for its reply.
+    pub fn has_fetches(&self) -> bool {
+        !self.fetches.is_empty()
     }
 
     /// Whether a recall waits for its reply.
@@ -71,27 +110,58 @@ impl Cache {
         !self.recalls.is_empty()
     }
 
-    /// Number of blocks to fetch from `block` on. It doubles with each fault of a program that moves upward, because
-    /// the cache then has the blocks before. This needs no state, so it works for any number of interleaved scans.
-    pub fn read_ahead(&self, block: u64, mode: Mode) -> u64 {
+    /// Whether the cache is between a stop and the confirmation of its return.
+    pub fn is_stopped(&self) -> bool {
+        self.saved.is_some()
+    }
+
+    /// Blocks to fetch for a fault at `block`, which is one of them.
+    ///
+    /// Suppose that a program has loaded blocks 10, 12, 14 and 15, and now loads block 16. Half of the 8 blocks below are
+    /// cached, and fewer than half of the 16. So the result is the 8 blocks from 16 up. For a store, all blocks of the window
+    /// must be writable. This needs no state, so it works for any number of interleaved scans, upward and downward.
+    pub fn read_ahead(&self, block: u64, mode: Mode) -> Range<u64> {
         // A recall waits behind the grants of all fetches, so they share two frames.
         let asked: u64 = self.fetches.iter().map(|fetch| fetch.blocks.end - fetch.blocks.start).sum();
         let max = (2 * MAX_PAGER_BLOCKS).saturating_sub(asked).min(MAX_PAGER_BLOCKS);
-        let before = self.held.range(..block).rev().zip(1..=max);
-        before.take_while(|((held, has), distance)| **held + distance == block && **has >= mode).count().max(1) as u64
+        match mode {
+            Mode::Write => self.window(block, max, 1, |held| held.mode == Mode::Write),
+            _ => self.window(block, max, 2, |held| held.is_loaded),
+        }
     }
 
-    /// Asks for the first of `blocks`, and for the others as far as possible. It does nothing if the block is on its
+    /// Counts a writable block as changed, and its neighbours in `within` if programs store in sequence. The caller lets
+    /// programs store to the returned blocks.
+    pub fn allow_stores(&mut self, block: u64, within: &Range<u64>) -> Range<u64> {
+        assert_eq!(self.mode(block), Mode::Write, "a store to block {block}");
+        let ahead = common(&self.window(block, MAX_PAGER_BLOCKS, 1, |held| held.is_changed), within);
+        let run = run_around(block, &ahead, |block| self.mode(block) == Mode::Write);
+        self.held.range_mut(run.clone()).for_each(|(_, held)| held.is_changed = true);
+        run
+    }
+
+    /// Whether a block lacks this right, and is not on its way in either direction.
+    pub fn may_fetch(&self, block: u64, mode: Mode) -> bool {
+        self.mode(block) < mode && !self.is_fetched(block) && !self.is_given(block) && !self.is_stopped()
+    }
+
+    /// Asks for the block `needed`, and for the others of `blocks` as far as possible. It does nothing if the block is on its
     /// way in either direction, so call it again after each exchange. `offset` is the accessed byte of the block.
-    pub fn fetch(&mut self, blocks: &Range<u64>, mode: Mode, offset: u16) {
-        let held = self.mode(blocks.start);
-        let is_idle = |block| !self.is_fetched(block) && !self.is_given(block);
-        if held < mode && is_idle(blocks.start) && self.fetches.len() < MAX_PAGER_FETCHES {
-            let blocks = run_while(blocks, |block| self.mode(block) == held && is_idle(block));
-            self.assert_may_fetch(&blocks);
-            let fetch = Fetch { blocks, mode, has_copy: held == Mode::Read, offset };
-            self.fetches.push(fetch.clone());
-            self.messages.push(ToHome::Fetch(fetch));
+    pub fn fetch(&mut self, needed: u64, blocks: &Range<u64>, mode: Mode, offset: u16) {
+        if !self.may_fetch(needed, mode) || self.fetches.len() >= MAX_PAGER_FETCHES {
+            return;
+        }
+        self.fetch_run(needed, blocks, Fetch { blocks: 0..0, mode, has_copy: false, offset, needed: Some(needed) });
+        let mut rest = blocks.clone();
+        // The other half of the fetches is for faults.
+        while self.fetches.len() < MAX_PAGER_FETCHES / 2
+            && let Some(first) = rest.find(|block| self.may_fetch(*block, mode))
+        {
+            self.fetch_run(
+                first,
+                &(first..rest.end),
+                Fetch { blocks: 0..0, mode, has_copy: false, offset, needed: None },
+            );
         }
     }
 
@@ -100,27 +170,34 @@ impl Cache {
         let fetch = self.end_fetch(grant.blocks.start)?;
         check_run(&grant.blocks, fetch.blocks.end)?;
         let held = if grant.has_bytes { Mode::None } else { Mode::Read };
-        if grant.mode != fetch.mode || grant.blocks.clone().any(|block| self.mode(block) != held) {
+        let has_needed = fetch.needed.is_none_or(|needed| grant.blocks.contains(&needed));
+        if grant.mode != fetch.mode || !has_needed || grant.blocks.clone().any(|block| self.mode(block) != held) {
             return Err(Violation("a grant does not fit its fetch"));
         }
-        self.held.extend(grant.blocks.clone().map(|block| (block, grant.mode)));
+        for block in grant.blocks.clone() {
+            let is_changed = grant.mode == Mode::Write;
+            let is_loaded = !is_changed || self.held(block).is_loaded;
+            self.held.insert(block, Held { mode: grant.mode, is_changed, is_loaded });
+        }
         Ok(fetch)
     }
 
-    /// Ends the fetch that begins at a block, because its reply has come.
+    /// Ends the fetch of a block, because its reply has come.
     pub fn end_fetch(&mut self, block: u64) -> Result<Fetch, Violation> {
-        let at = self.fetches.iter().position(|fetch| fetch.blocks.start == block);
-        Ok(self.fetches.remove(at.ok_or(Violation("an answer without a fetch"))?))
+        let at = self.fetches.iter().position(|fetch| fetch.blocks.contains(&block));
+        Ok(self.fetches.remove(at.ok_or(Violation("a reply without a fetch"))?))
     }
 
-    /// Takes a recall.
+    /// Takes a recall. A stopped cache ignores it, because its return replies to all recalls.
     pub fn recall(&mut self, recall: Recall) -> Result<(), Violation> {
         check_run(&recall.blocks, u64::MAX)?;
-        self.recalls.push_back(recall);
+        if !self.is_stopped() {
+            self.recalls.push_back(recall);
+        }
         Ok(())
     }
 
-    /// Answers recalls in their order, while `may_go` accepts their blocks and the exchange has room.
+    /// Replies to recalls in their order, while `may_go` accepts their blocks and the exchange has room.
     pub fn reply_to_recalls<P: Pages>(
         &mut self,
         may_go: impl Fn(&Range<u64>) -> bool,
@@ -128,12 +205,12 @@ impl Cache {
     ) -> Result<(), P::Error> {
         while let Some(mut recall) = self.recalls.pop_front_if(|recall| may_go(&recall.blocks)) {
             let recalled = recall.blocks.clone();
-            self.lower(&mut recall.blocks, recall.keeps, true, pages)?;
+            self.lower(&mut recall.blocks, |_| recall.keeps, true, pages)?;
             if !recall.blocks.is_empty() {
                 self.recalls.push_front(recall);
                 break;
             }
-            let kept = self.held.range(recalled).find(|(_, mode)| **mode > recall.keeps);
+            let kept = self.held.range(recalled).find(|(_, held)| held.mode > recall.keeps);
             assert_eq!(kept, None, "a block stays after a recall that leaves {:?}", recall.keeps);
             self.messages.push(ToHome::Recalled);
         }
@@ -142,7 +219,65 @@ impl Cache {
 
     /// Returns blocks without a recall, as far as the exchange has room. `blocks` becomes the rest.
     pub fn give<P: Pages>(&mut self, blocks: &mut Range<u64>, keeps: Mode, pages: &mut P) -> Result<(), P::Error> {
-        self.lower(blocks, keeps, mutant::active() == Mutant::EvictFetched, pages)
+        self.lower(blocks, |_| keeps, mutant::active() == Mutant::EvictFetched, pages)
+    }
+
+    /// Sends the bytes of changed blocks, and keeps the right to store to them. Writable blocks that are unchanged become
+    /// copies. This goes as far as the exchange has room, and `blocks` becomes the rest.
+    pub fn write_back<P: Pages>(&mut self, blocks: &mut Range<u64>, pages: &mut P) -> Result<(), P::Error> {
+        self.lower(blocks, |held| if held.is_changed { Mode::Write } else { Mode::Read }, false, pages)
+    }
+
+    /// Takes all blocks from the programs, and saves the changed ones for [`Cache::give_saved`].
+    ///
+    /// # Panics
+    /// If a fetch waits for its reply, or if a message is neither confirmed nor left by [`Cache::disconnect`].
+    pub fn stop<P: Pages>(&mut self, pages: &mut P) -> Result<(), P::Error> {
+        assert_eq!(self.fetches, [], "a grant could follow the stop");
+        // A silent pager must keep no right, and the home takes no newer bytes after a message that keeps none.
+        self.save_unconfirmed();
+        self.recalls.clear();
+        self.may_have_other_rights |= self.holds_any(&(0..u64::MAX), Mode::Write);
+        let (changed, unchanged): (Vec<_>, Vec<_>) =
+            self.runs().into_iter().partition(|run| self.held(run.start).is_changed);
+        changed.iter().for_each(|run| pages.protect(run));
+        // These come first, because copying the others takes long.
+        unchanged.iter().try_for_each(|run| pages.discard(run))?;
+        let mut bytes = Vec::new();
+        for run in changed {
+            bytes.clear();
+            pages.read(&run, &mut bytes)?;
+            pages.discard(&run)?;
+            self.save(run, &bytes);
+        }
+        self.held.clear();
+        Ok(())
+    }
+
+    /// Returns the blocks that a stop has saved, as far as the exchange has room. After all of them it adds `last`, which is
+    /// [`ToHome::Returned`] or [`ToHome::Detach`]. The confirmation of that message ends the stop.
+    pub fn give_saved(&mut self, last: ToHome) {
+        let mut room = self.room();
+        let Some(saved) = &mut self.saved else { return };
+        while room > 0
+            && let Some((&first, _)) = saved.first_key_value()
+        {
+            let blocks = run_while(&(first..first + room), |block| saved.contains_key(&block));
+            blocks
+                .clone()
+                .filter_map(|block| saved.remove(&block))
+                .for_each(|bytes| self.bytes.extend_from_slice(&bytes));
+            room -= blocks.end - blocks.start;
+            self.messages.push(ToHome::Give(Transfer { blocks, mode: Mode::None, has_bytes: true }));
+        }
+        if saved.is_empty() {
+            self.messages.push(last);
+        }
+    }
+
+    /// Number of blocks that the next exchange can still give.
+    pub fn room(&self) -> u64 {
+        MAX_PAGER_BLOCKS.saturating_sub(self.messages.iter().map(|message| message.carried_blocks().max(1)).sum())
     }
 
     /// Messages of the next exchange, and the bytes that they carry.
@@ -154,56 +289,117 @@ impl Cache {
 
     /// Ends an exchange whose reply has come.
     pub fn confirm(&mut self) {
+        if matches!(self.messages.last(), Some(ToHome::Returned | ToHome::Detach)) {
+            (self.saved, self.may_have_other_rights) = (None, false);
+        }
         self.messages.clear();
         self.bytes.clear();
     }
 
     /// Forgets the state of a broken connection. The next exchange gives the same blocks again. Returns the fetches that get no
-    /// answer.
+    /// reply.
     pub fn disconnect(&mut self) -> Vec<Fetch> {
         self.recalls.clear();
         self.messages.retain(|message| matches!(message, ToHome::Give(_)));
         if mutant::active() == Mutant::ForgetGiven {
             self.confirm();
         }
+        self.may_have_other_rights |= self.fetches.iter().any(|fetch| fetch.mode == Mode::Write);
         std::mem::take(&mut self.fetches)
     }
 
-    /// Discards all unchanged blocks without a message. No grant may follow on this connection.
-    pub fn discard_copies<P: Pages>(&mut self, pages: &mut P) -> Result<(), P::Error> {
-        let mut rest = 0..u64::MAX;
-        while let Some((&first, _)) = self.held.range(rest.clone()).find(|(_, mode)| **mode == Mode::Read) {
-            let run = run_while(&(first..rest.end), |block| self.mode(block) == Mode::Read);
-            pages.discard(&run)?;
-            rest.start = run.end;
-        }
-        self.held.retain(|_, mode| *mode == Mode::Write);
-        Ok(())
+    fn held(&self, block: u64) -> Held {
+        self.held.get(&block).copied().unwrap_or(NOT_HELD)
     }
 
-    /// Leaves at most `keeps` of the blocks. Without a recall, a copy stays while a fetch relies on it.
+    /// Finds the widest window of at most `max` blocks beside `block`, of which one in `share` counts. Returns as many blocks
+    /// from `block` on to the other side.
+    fn window(&self, block: u64, max: u64, share: u64, counts: impl Fn(&Held) -> bool) -> Range<u64> {
+        let distance = |(other, held): (&u64, &Held)| counts(held).then_some(other.abs_diff(block));
+        let below: Vec<u64> = self.held.range(block.saturating_sub(max)..block).rev().filter_map(distance).collect();
+        let above: Vec<u64> = self.held.range(block + 1..block + 1 + max).filter_map(distance).collect();
+        let is_dense = |side: &[u64], width| side.partition_point(|far| *far <= width) as u64 >= (width / share).max(2);
+        for width in (1..=max.max(1).ilog2()).rev().map(|bits| 1 << bits) {
+            if is_dense(&below, width) {
+                return block..block + width;
+            }
+            if is_dense(&above, width) {
+                return (block + 1).saturating_sub(width)..block + 1;
+            }
+        }
+        block..block + 1
+    }
+
+    /// Adds a fetch of `block`, and of its neighbours in `within` that are in the same state.
+    fn fetch_run(&mut self, block: u64, within: &Range<u64>, fetch: Fetch) {
+        let held = self.held(block);
+        let blocks = run_around(block, within, |block| self.held(block) == held && self.may_fetch(block, fetch.mode));
+        self.assert_may_fetch(&blocks);
+        let fetch = Fetch { blocks, has_copy: held.mode == Mode::Read, ..fetch };
+        self.fetches.push(fetch.clone());
+        self.messages.push(ToHome::Fetch(fetch));
+    }
+
+    /// All blocks in runs: changed ones of at most [`MAX_PAGER_BLOCKS`], and between them unchanged ones with their gaps.
+    fn runs(&self) -> Vec<Range<u64>> {
+        let (mut runs, mut was_changed) = (Vec::<Range<u64>>::new(), false);
+        for (&block, &Held { is_changed, .. }) in &self.held {
+            let has_room = |run: &Range<u64>| !is_changed || run.end == block && block - run.start < MAX_PAGER_BLOCKS;
+            match runs.last_mut().filter(|run| was_changed == is_changed && has_room(run)) {
+                Some(run) => run.end = block + 1,
+                None => runs.push(block..block + 1),
+            }
+            was_changed = is_changed;
+        }
+        runs
+    }
+
+    /// Takes the messages out of the next exchange, and saves the blocks that they carry.
+    fn save_unconfirmed(&mut self) {
+        self.saved.get_or_insert_default();
+        let (messages, bytes) = (std::mem::take(&mut self.messages), std::mem::take(&mut self.bytes));
+        let carried: u64 = messages.iter().map(Message::carried_blocks).sum();
+        let (block_bytes, mut rest) = (bytes.len() / carried.max(1) as usize, &bytes[..]);
+        for message in messages {
+            let own =
+                rest.split_off(..message.carried_blocks() as usize * block_bytes).expect("the bytes of a message");
+            let ToHome::Give(give) = message else { panic!("{message:?} is unconfirmed at a stop") };
+            self.may_have_other_rights = true;
+            self.save(give.blocks, own);
+        }
+    }
+
+    fn save(&mut self, blocks: Range<u64>, bytes: &[u8]) {
+        let block_bytes = bytes.len() / (blocks.end - blocks.start) as usize;
+        self.saved.get_or_insert_default().extend(blocks.zip(bytes.chunks(block_bytes.max(1)).map(Box::from)));
+    }
+
+    /// Sends the changes of the blocks, and leaves at most `keeps` of each. Without a recall, a copy stays while a fetch relies
+    /// on it.
     fn lower<P: Pages>(
         &mut self,
         blocks: &mut Range<u64>,
-        keeps: Mode,
+        keeps: impl Fn(Held) -> Mode,
         is_recall: bool,
         pages: &mut P,
     ) -> Result<(), P::Error> {
         loop {
             let may_go = |block| is_recall || !self.is_fetched(block);
-            let mut held = self.held.range(blocks.clone());
-            let Some((&first, &mode)) = held.find(|(block, mode)| **mode > keeps && may_go(**block)) else {
+            let must_go = |held: Held| held.is_changed || held.mode > keeps(held);
+            let mut all = self.held.range(blocks.clone());
+            let Some((&first, &held)) = all.find(|(block, held)| must_go(**held) && may_go(**block)) else {
                 blocks.start = blocks.end;
                 return Ok(());
             };
-            let used: u64 = self.messages.iter().map(|message| message.carried_blocks().max(1)).sum();
-            if used >= MAX_PAGER_BLOCKS {
+            let room = self.room();
+            if room == 0 {
                 return Ok(());
             }
-            let end = blocks.end.min(first + MAX_PAGER_BLOCKS - used);
-            let run = run_while(&(first..end), |block| self.mode(block) == mode && may_go(block));
+            let is_alike = |other: Held| (other.mode, other.is_changed) == (held.mode, held.is_changed);
+            let run =
+                run_while(&(first..blocks.end.min(first + room)), |block| is_alike(self.held(block)) && may_go(block));
             blocks.start = run.end;
-            self.give_run(Transfer { blocks: run, mode: keeps, has_bytes: mode == Mode::Write }, pages)?;
+            self.give_run(Transfer { blocks: run, mode: keeps(held), has_bytes: held.is_changed }, pages)?;
         }
     }
 
@@ -220,9 +416,9 @@ impl Cache {
         for block in give.blocks.clone() {
             let held = match give.mode {
                 Mode::None => self.held.remove(&block),
-                mode => self.held.insert(block, mode),
+                mode => self.held.insert(block, Held { mode, ..NOT_HELD }),
             };
-            assert_eq!(give.has_bytes, held == Some(Mode::Write), "{give:?} returns block {block} of mode {held:?}");
+            assert_eq!(held.map(|held| held.is_changed), Some(give.has_bytes), "{give:?} returns block {block}");
         }
         self.messages.push(ToHome::Give(give));
         Ok(())

@@ -4,10 +4,10 @@ use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 
 use mcomp_wire::limits::{MAX_PAGER_BLOCKS, MAX_PAGER_FETCHES, MAX_PAGER_MESSAGES};
-use mcomp_wire::mapping::{Fetch, Message, Mode, Recall, ToPager, Transfer};
+use mcomp_wire::mapping::{Fetch, Message, Mode, Recall, Standing, ToPager, Transfer};
 
 use crate::mutant::{self, Mutant};
-use crate::{Violation, check_run, overlap, run_while};
+use crate::{Violation, check_run, common, overlap, run_around, run_while};
 
 /// Maximum number of unanswered recalls of one pager. Further ones wait.
 const MAX_RECALLS: usize = 64;
@@ -58,8 +58,53 @@ pub trait Blocks {
     fn write(&mut self, block: u64, bytes: &[u8]);
     /// Marks the contents of a block as lost.
     fn lose(&mut self, block: u64);
+    /// Clears that mark, because the contents are right after all.
+    fn unmark(&mut self, block: u64);
     /// Whether the contents of a block are lost.
     fn is_lost(&self, block: u64) -> bool;
+    /// One bit for each pager that is not live.
+    fn silent(&self) -> u128;
+    /// Stores the standing of a pager.
+    fn set_standing(&mut self, pager: PagerId, standing: Standing);
+}
+
+/// Use that the server makes of pinned blocks.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum Need {
+    /// It reads them.
+    Read,
+    /// It changes parts of them.
+    Write,
+    /// It replaces each block as a whole. That takes the writable blocks of a silent pager.
+    Overwrite,
+    /// It reads them for a cut. That leaves out the writable blocks of a silent pager, which have a mark.
+    Save,
+}
+
+impl Need {
+    fn mode(self) -> Mode {
+        match self {
+            Need::Read | Need::Save => Mode::Read,
+            Need::Write | Need::Overwrite => Mode::Write,
+        }
+    }
+}
+
+impl From<Mode> for Need {
+    fn from(mode: Mode) -> Need {
+        if mode == Mode::Write { Need::Write } else { Need::Read }
+    }
+}
+
+/// Progress of a pin.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum PinState {
+    /// It waits for live pagers, or for earlier accesses.
+    Waiting,
+    /// It needs a block that this silent pager may have changed. Meanwhile it delays no other access.
+    Blocked(PagerId),
+    /// The server may use the blocks.
+    Ready,
 }
 
 /// State of a home that ends with its process. Call [`Home::advance`] after changes.
@@ -69,7 +114,7 @@ pub trait Blocks {
 /// - No two pins have the same id.
 /// - A grant has no block that the server uses in a conflicting way (rule 2).
 /// - A grant has no block of an unanswered recall to its pager (rule 6), and no withheld block.
-/// - No grant allows stores during a cut (rule 8).
+/// - No grant allows stores to a pager that is paused for a cut (rule 8).
 ///
 /// No assertion depends on the holders of a block, because they are in the segment, which may be damaged.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
@@ -77,8 +122,8 @@ pub struct Home {
     peers: BTreeMap<PagerId, Peer>,
     /// Pins and fetches in the order of their arrival. Those that conflict are served in this order.
     queue: Vec<Access>,
-    /// Whether grants for stores wait.
-    is_cutting: bool,
+    /// One bit for each pager whose grants for stores wait.
+    paused: u128,
     /// Blocks for which all grants wait.
     withheld: Vec<Range<u64>>,
 }
@@ -93,8 +138,17 @@ struct Peer {
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 enum Access {
-    Pin { id: u64, runs: Vec<(Range<u64>, Mode)>, is_ready: bool },
-    Fetch(PagerId, Fetch),
+    Pin {
+        id: u64,
+        runs: Vec<(Range<u64>, Need)>,
+        state: PinState,
+    },
+    /// A paused fetch delays no other access.
+    Fetch {
+        pager: PagerId,
+        fetch: Fetch,
+        is_paused: bool,
+    },
 }
 
 impl Home {
@@ -111,34 +165,59 @@ impl Home {
         self.queue.retain(|access| !access.is_fetch_of(pager));
     }
 
-    /// Removes a pager that has given all changed blocks. It holds none outside of `within`.
-    pub fn detach(&mut self, pager: PagerId, within: impl Iterator<Item = u64>, blocks: &mut impl Blocks) {
+    /// Takes all blocks from a pager that has given all changed ones, and makes it live. It holds none outside of `within`.
+    pub fn returned(&mut self, pager: PagerId, within: impl Iterator<Item = u64>, blocks: &mut impl Blocks) {
         self.disconnect(pager);
-        self.peers.remove(&pager);
-        lower(pager, within, Mode::None, blocks);
+        if let Some(peer) = self.peers.get_mut(&pager) {
+            peer.recalls.clear();
+            peer.outbox.retain(|message| matches!(message, ToPager::Mapped(_) | ToPager::Revoke(..)));
+        }
+        release(pager, within, Mode::None, blocks);
+        blocks.set_standing(pager, Standing::Live);
     }
 
-    /// Removes a pager whose lease has ended. Returns the number of blocks that are lost with it.
-    pub fn expire(
+    /// Removes a pager that has given all changed blocks.
+    pub fn detach(&mut self, pager: PagerId, within: impl Iterator<Item = u64>, blocks: &mut impl Blocks) {
+        self.returned(pager, within, blocks);
+        self.peers.remove(&pager);
+    }
+
+    /// Marks the writable blocks of a pager whose lease has ended, and ends its connection. Returns the number of these blocks.
+    /// A new server repeats this for each silent pager.
+    pub fn silence(&mut self, pager: PagerId, within: impl Iterator<Item = u64>, blocks: &mut impl Blocks) -> u64 {
+        self.disconnect(pager);
+        self.peers.remove(&pager);
+        if !is_silent(pager, blocks) {
+            blocks.set_standing(pager, Standing::Silent);
+        }
+        let mut marked = 0;
+        for block in within {
+            if blocks.holders(block).mode(pager) == Mode::Write && mutant::active() != Mutant::Revert {
+                blocks.lose(block);
+                marked += 1;
+            }
+        }
+        marked
+    }
+
+    /// Removes a pager whose programs have lost their pages. Returns the number of blocks that are lost with it. The caller
+    /// accepts its token no more.
+    pub fn give_up(
         &mut self,
         pager: PagerId,
         within: impl Iterator<Item = u64> + Clone,
         blocks: &mut impl Blocks,
     ) -> u64 {
-        let mut lost = 0;
-        for block in within.clone() {
-            if blocks.holders(block).mode(pager) == Mode::Write && mutant::active() != Mutant::Revert {
-                blocks.lose(block);
-                lost += 1;
-            }
-        }
-        self.detach(pager, within, blocks);
+        let lost = self.silence(pager, within.clone(), blocks);
+        // The server may be killed before the token is gone.
+        blocks.set_standing(pager, Standing::Overtaken);
+        within.for_each(|block| lower(pager, block, Mode::None, blocks));
         lost
     }
 
-    /// Lets fetches for stores wait, or serves them again.
-    pub fn set_cutting(&mut self, is_cutting: bool) {
-        self.is_cutting = is_cutting && mutant::active() != Mutant::GrantInCut;
+    /// Lets the fetches for stores wait of the pagers with these bits, and serves those of all others.
+    pub fn pause(&mut self, pagers: u128) {
+        self.paused = if mutant::active() == Mutant::GrantInCut { 0 } else { pagers };
     }
 
     /// Lets fetches of these blocks wait, and serves those of all others.
@@ -146,19 +225,22 @@ impl Home {
         self.withheld = blocks;
     }
 
-    /// Asks for blocks for the server itself. It may use them from [`Home::is_ready`] until [`Home::unpin`]. Pins do
-    /// not exclude each other.
-    pub fn pin(&mut self, id: u64, mut runs: Vec<(Range<u64>, Mode)>) {
+    /// Asks for blocks for the server itself. It may use them from [`PinState::Ready`] until [`Home::unpin`]. Pins do not
+    /// exclude each other.
+    pub fn pin(&mut self, id: u64, mut runs: Vec<(Range<u64>, Need)>) {
         assert!(!self.queue.iter().any(|access| access.is_pin(id)), "pin {id} exists already");
         if mutant::active() == Mutant::WriteKeepsCopies {
-            runs.iter_mut().for_each(|(_, mode)| *mode = Mode::Read);
+            runs.iter_mut().for_each(|(_, need)| *need = Need::Read);
         }
-        self.queue.push(Access::Pin { id, runs, is_ready: false });
+        self.queue.push(Access::Pin { id, runs, state: PinState::Waiting });
     }
 
-    /// Whether the blocks of a pin have come back.
-    pub fn is_ready(&self, pin: u64) -> bool {
-        self.queue.iter().any(|access| matches!(access, Access::Pin { id, is_ready: true, .. } if *id == pin))
+    /// Progress of a pin, if it exists.
+    pub fn pin_state(&self, pin: u64) -> Option<PinState> {
+        self.queue.iter().find_map(|access| match access {
+            Access::Pin { id, state, .. } if *id == pin => Some(*state),
+            _ => None,
+        })
     }
 
     /// Ends a pin, also one that is not ready.
@@ -169,21 +251,25 @@ impl Home {
     /// Takes a pager's request for blocks.
     pub fn fetch(&mut self, pager: PagerId, fetch: Fetch, blocks: &impl Blocks) -> Result<(), Violation> {
         check_run(&fetch.blocks, blocks.count())?;
-        if fetch.mode == Mode::None {
-            return Err(Violation("a fetch without a mode"));
+        if fetch.mode == Mode::None || fetch.needed.is_some_and(|needed| !fetch.blocks.contains(&needed)) {
+            return Err(Violation("a fetch without a mode, or without its needed block"));
+        }
+        if is_silent(pager, blocks) {
+            return Err(Violation("a fetch of a silent pager"));
         }
         if self.queue.iter().filter(|access| access.is_fetch_of(pager)).count() >= MAX_PAGER_FETCHES {
             return Err(Violation("too many fetches"));
         }
-        self.queue.push(Access::Fetch(pager, fetch));
+        self.queue.push(Access::Fetch { pager, fetch, is_paused: false });
         Ok(())
     }
 
     /// Takes blocks that a pager returns. `bytes` has their contents, or is empty.
     pub fn give(pager: PagerId, give: &Transfer, bytes: &[u8], blocks: &mut impl Blocks) -> Result<(), Violation> {
         check_run(&give.blocks, blocks.count())?;
-        if give.mode == Mode::Write {
-            return Err(Violation("a pager keeps the right to store to blocks that it gives"));
+        // The write would clear the marks of blocks that can still change.
+        if give.mode == Mode::Write && is_silent(pager, blocks) {
+            return Err(Violation("a silent pager keeps the right to store"));
         }
         let block_bytes = bytes.len() / (give.blocks.end - give.blocks.start) as usize;
         for (block, bytes) in give.blocks.clone().zip(bytes.chunks(block_bytes.max(1))) {
@@ -192,15 +278,15 @@ impl Home {
                 blocks.write(block, bytes);
             }
         }
-        lower(pager, give.blocks.clone(), give.mode, blocks);
+        release(pager, give.blocks.clone(), give.mode, blocks);
         Ok(())
     }
 
     /// Takes the reply to the oldest recall of a pager.
     pub fn recalled(&mut self, pager: PagerId, blocks: &mut impl Blocks) -> Result<(), Violation> {
         let recall = self.peers.get_mut(&pager).and_then(|peer| peer.recalls.pop_front());
-        let recall = recall.ok_or(Violation("an answer without a recall"))?;
-        lower(pager, recall.blocks, recall.keeps, blocks);
+        let recall = recall.ok_or(Violation("a reply without a recall"))?;
+        release(pager, recall.blocks, recall.keeps, blocks);
         Ok(())
     }
 
@@ -232,49 +318,76 @@ impl Home {
 
     /// Serves all accesses that are possible now, and recalls the blocks of the others.
     pub fn advance(&mut self, blocks: &mut impl Blocks) {
+        (0..self.queue.len()).for_each(|at| self.update_pause(at, blocks));
         let mut at = 0;
         while let Some(access) = self.queue.get(at) {
             match access {
-                Access::Pin { is_ready: false, .. } => self.advance_pin(at, blocks),
-                Access::Fetch(pager, fetch) if !self.is_paused(fetch) => {
-                    let (pager, fetch) = (*pager, fetch.clone());
-                    if let Some(reply) = self.reply(at, pager, &fetch, blocks) {
+                Access::Pin { state: PinState::Waiting, .. } => self.advance_pin(at, blocks),
+                Access::Fetch { pager, fetch, is_paused } => {
+                    let (pager, fetch, is_paused) = (*pager, fetch.clone(), *is_paused);
+                    let granted = if is_paused { None } else { self.reply(at, pager, &fetch, blocks) };
+                    let skipped = fetch.needed.is_none().then_some(ToPager::Skipped(fetch.blocks.start));
+                    if let Some(reply) = granted.or(skipped) {
                         self.send(pager, reply);
                         self.queue.remove(at);
                         continue;
                     }
                 }
-                Access::Pin { .. } | Access::Fetch(..) => {}
+                Access::Pin { .. } => {}
             }
             at += 1;
         }
     }
 
-    fn is_paused(&self, fetch: &Fetch) -> bool {
-        self.is_cutting && fetch.mode == Mode::Write || self.is_withheld(fetch.blocks.start)
+    /// Finds out whether the access at this place of the queue waits for a cut, a missing program or a silent pager.
+    fn update_pause(&mut self, at: usize, blocks: &impl Blocks) {
+        let Home { queue, paused, withheld, .. } = self;
+        match &mut queue[at] {
+            Access::Pin { state: PinState::Ready, .. } => {}
+            Access::Pin { runs, state, .. } => {
+                *state = blocking_pager(runs, blocks).map_or(PinState::Waiting, PinState::Blocked);
+            }
+            Access::Fetch { pager, fetch, is_paused } => {
+                let first = first_of(fetch);
+                *is_paused = fetch.mode == Mode::Write && *paused >> *pager & 1 == 1
+                    || withheld.iter().any(|blocks| blocks.contains(&first))
+                    || silent_writer(first, blocks).is_some();
+            }
+        }
     }
 
     fn is_withheld(&self, block: u64) -> bool {
         self.withheld.iter().any(|blocks| blocks.contains(&block))
     }
 
-    fn advance_pin(&mut self, at: usize, blocks: &impl Blocks) {
+    fn advance_pin(&mut self, at: usize, blocks: &mut impl Blocks) {
         let Access::Pin { runs, .. } = &self.queue[at] else { return };
-        let mut earlier = self.queue[..at].iter().filter(|access| self.is_active_fetch(access));
-        if earlier.any(|fetch| runs.iter().any(|(run, mode)| fetch.conflicts(run, *mode))) {
+        let mut earlier =
+            self.queue[..at].iter().filter(|access| matches!(access, Access::Fetch { is_paused: false, .. }));
+        if earlier.any(|fetch| runs.iter().any(|(run, need)| fetch.conflicts(run, need.mode()))) {
+            return;
+        }
+        if runs.iter().any(|(run, need)| *need != Need::Overwrite && self.is_being_repaired(run, blocks)) {
             return;
         }
         let mut is_home = true;
-        for (run, mode) in runs {
-            is_home &= recall(&mut self.peers, run.clone(), None, *mode, blocks);
+        for (run, need) in runs {
+            is_home &= recall(&mut self.peers, run.clone(), None, need.mode(), blocks);
         }
-        if let Access::Pin { is_ready, .. } = &mut self.queue[at] {
-            *is_ready = is_home;
+        if is_home && let Access::Pin { runs, state, .. } = &mut self.queue[at] {
+            let written = runs.iter().filter(|(_, need)| need.mode() == Mode::Write);
+            written.for_each(|(run, _)| overtake(run.clone(), blocks));
+            *state = PinState::Ready;
         }
     }
 
-    fn is_active_fetch(&self, access: &Access) -> bool {
-        matches!(access, Access::Fetch(_, fetch) if !self.is_paused(fetch))
+    /// Whether the server is about to overwrite a lost block of this run. An access before that would fail without need.
+    fn is_being_repaired(&self, run: &Range<u64>, blocks: &impl Blocks) -> bool {
+        let repairs = |(other, need): &(Range<u64>, Need)| {
+            *need == Need::Overwrite && common(run, other).any(|block| blocks.is_lost(block))
+        };
+        let is_repair = |access: &Access| matches!(access, Access::Pin { runs, state: PinState::Ready, .. } if runs.iter().any(repairs));
+        self.queue.iter().any(is_repair)
     }
 
     /// Whether the fetch at this place of the queue must leave a block to another access.
@@ -282,9 +395,9 @@ impl Home {
         self.queue.iter().enumerate().any(|(place, access)| {
             let precedes = match access {
                 // A later pin becomes ready while the fetch is paused, or if it has only blocks that are read ahead.
-                Access::Pin { is_ready: true, .. } => mutant::active() != Mutant::GrantPinned,
-                Access::Pin { .. } => place < at,
-                Access::Fetch(..) => place < at && self.is_active_fetch(access),
+                Access::Pin { state: PinState::Ready, .. } => mutant::active() != Mutant::GrantPinned,
+                Access::Pin { state, .. } => place < at && *state == PinState::Waiting,
+                Access::Fetch { is_paused, .. } => place < at && !is_paused,
             };
             precedes && access.conflicts(&(block..block + 1), mode)
         })
@@ -292,14 +405,15 @@ impl Home {
 
     /// Returns the reply to the fetch at this place of the queue, or `None` if it has to wait.
     fn reply(&mut self, at: usize, pager: PagerId, fetch: &Fetch, blocks: &mut impl Blocks) -> Option<ToPager> {
-        let (first, mode) = (fetch.blocks.start, fetch.mode);
+        let (first, mode) = (first_of(fetch), fetch.mode);
         let peer = self.peers.get(&pager)?;
         let is_recalled = |block| peer.is_recalled(block, Mode::Read) && mutant::active() != Mutant::GrantRecalled;
         let likeness = |block| (blocks.holders(block).rivals(Some(pager), mode), blocks.holders(block).mode(pager));
         let (rivals, held) = likeness(first);
+        let live_rivals = rivals & !blocks.silent();
         // Most waiting fetches end here, which keeps a long queue cheap.
-        let needs_recall = |(id, peer): (&PagerId, &Peer)| rivals >> id & 1 == 1 && peer.may_recall(first, mode);
-        if rivals != 0 && !self.peers.iter().any(needs_recall) {
+        let needs_recall = |(id, peer): (&PagerId, &Peer)| live_rivals >> id & 1 == 1 && peer.may_recall(first, mode);
+        if rivals != 0 && fetch.needed.is_none() || live_rivals != 0 && !self.peers.iter().any(needs_recall) {
             return None;
         }
         let is_free = |block| !self.must_yield(at, block, mode) && !is_recalled(block) && !self.is_withheld(block);
@@ -307,14 +421,17 @@ impl Home {
             return None;
         }
         if blocks.is_lost(first) {
-            return Some(ToPager::Lost(first));
+            return fetch.needed.map(ToPager::Lost);
         }
-        // Reading ahead disturbs only those pagers that the first block disturbs anyway.
+        // Reading ahead disturbs only those pagers that the needed block disturbs anyway.
         let is_alike = |block| likeness(block) == (rivals, held) && !blocks.is_lost(block);
-        let run = run_while(&fetch.blocks, |block| is_alike(block) && is_free(block));
-        if rivals != 0 {
+        let run = run_around(first, &fetch.blocks, |block| is_alike(block) && is_free(block));
+        if live_rivals != 0 {
             recall(&mut self.peers, run, Some(pager), mode, blocks);
             return None;
+        }
+        if rivals != 0 {
+            overtake(run.clone(), blocks);
         }
         let has_copy = match mutant::active() {
             Mutant::TrustHolders => held != Mode::None,
@@ -330,14 +447,15 @@ impl Home {
         if mutant::is_any_active() {
             return;
         }
-        let mut ready = self.queue.iter().filter(|access| matches!(access, Access::Pin { is_ready: true, .. }));
+        let mut ready = self.queue.iter().filter(|access| matches!(access, Access::Pin { state: PinState::Ready, .. }));
         let pin = ready.find(|pin| pin.conflicts(run, mode));
         assert_eq!(pin, None, "pager {pager} gets {mode:?} of the pinned blocks {run:?}");
         let recall = self.peers[&pager].recalls.iter().find(|recall| overlap(&recall.blocks, run));
         assert_eq!(recall, None, "pager {pager} gets the recalled blocks {run:?}");
         let withheld = self.withheld.iter().find(|blocks| overlap(blocks, run));
         assert_eq!(withheld, None, "pager {pager} gets the withheld blocks {run:?}");
-        assert!(!self.is_cutting || mode != Mode::Write, "pager {pager} may store to blocks {run:?} during a cut");
+        let is_paused = self.paused >> pager & 1 == 1;
+        assert!(!is_paused || mode != Mode::Write, "pager {pager} may store to blocks {run:?} during a cut");
     }
 }
 
@@ -359,15 +477,57 @@ impl Access {
     }
 
     fn is_fetch_of(&self, pager: PagerId) -> bool {
-        matches!(self, Access::Fetch(of, _) if *of == pager)
+        matches!(self, Access::Fetch { pager: of, .. } if *of == pager)
     }
 
     /// Whether this access needs one of the blocks in a way that excludes `mode`.
     fn conflicts(&self, blocks: &Range<u64>, mode: Mode) -> bool {
         let excludes = |own: Mode| own.max(mode) == Mode::Write;
         match self {
-            Access::Pin { runs, .. } => runs.iter().any(|(run, own)| excludes(*own) && overlap(run, blocks)),
-            Access::Fetch(_, fetch) => excludes(fetch.mode) && blocks.contains(&fetch.blocks.start),
+            Access::Pin { runs, .. } => runs.iter().any(|(run, need)| excludes(need.mode()) && overlap(run, blocks)),
+            Access::Fetch { fetch, .. } => {
+                excludes(fetch.mode) && fetch.needed.is_some_and(|block| blocks.contains(&block))
+            }
+        }
+    }
+}
+
+/// The block that decides about a fetch.
+fn first_of(fetch: &Fetch) -> u64 {
+    fetch.needed.unwrap_or(fetch.blocks.start)
+}
+
+fn is_silent(pager: PagerId, blocks: &impl Blocks) -> bool {
+    blocks.silent() >> pager & 1 == 1
+}
+
+/// The silent pager that may have changed a block.
+fn silent_writer(block: u64, blocks: &impl Blocks) -> Option<PagerId> {
+    let silent = blocks.holders(block).rivals(None, Mode::Read) & blocks.silent();
+    (silent != 0).then(|| silent.trailing_zeros() as PagerId)
+}
+
+/// A silent pager for which a pin has to wait.
+fn blocking_pager(runs: &[(Range<u64>, Need)], blocks: &impl Blocks) -> Option<PagerId> {
+    if blocks.silent() == 0 {
+        return None;
+    }
+    let with =
+        |needs: &'static [Need]| runs.iter().filter(|(_, need)| needs.contains(need)).flat_map(|(run, _)| run.clone());
+    // A request that fails at a lost block must not take others, because it does not overwrite them.
+    let fails = with(&[Need::Read, Need::Write]).any(|block| blocks.is_lost(block));
+    let needs: &[Need] = if fails { &[Need::Read, Need::Write, Need::Overwrite] } else { &[Need::Read, Need::Write] };
+    with(needs).find_map(|block| silent_writer(block, blocks))
+}
+
+/// Takes the blocks of `run` from all silent pagers. Marks stay until the blocks are written.
+fn overtake(run: Range<u64>, blocks: &mut impl Blocks) {
+    let silent = blocks.silent();
+    for block in run.take_while(|_| silent != 0) {
+        let holders = blocks.holders(block).pagers & silent;
+        for pager in (0..u128::BITS as PagerId).filter(|pager| holders >> pager & 1 == 1) {
+            blocks.set_standing(pager, Standing::Overtaken);
+            lower(pager, block, Mode::None, blocks);
         }
     }
 }
@@ -377,7 +537,7 @@ fn kept_beside(mode: Mode) -> Mode {
     if mode == Mode::Write { Mode::None } else { Mode::Read }
 }
 
-/// Recalls the blocks of `run` from the pagers that prevent an access. Returns whether there are no such pagers.
+/// Recalls the blocks of `run` from the live pagers that prevent an access. Returns whether there are no such pagers.
 fn recall(
     peers: &mut BTreeMap<PagerId, Peer>,
     mut run: Range<u64>,
@@ -385,7 +545,8 @@ fn recall(
     mode: Mode,
     blocks: &impl Blocks,
 ) -> bool {
-    let rivals = |block| blocks.holders(block).rivals(user, mode);
+    let live = !blocks.silent();
+    let rivals = |block| blocks.holders(block).rivals(user, mode) & live;
     let mut is_home = true;
     while let Some(first) = run.find(|block| rivals(*block) != 0) {
         let pagers = rivals(first);
@@ -402,12 +563,21 @@ fn recall(
     is_home
 }
 
-/// Leaves a pager at most `keeps` of the blocks of `run`.
-fn lower(pager: PagerId, run: impl Iterator<Item = u64>, keeps: Mode, blocks: &mut impl Blocks) {
+/// Lowers the right of a pager at its own word: it has given all changes of these blocks.
+fn release(pager: PagerId, run: impl Iterator<Item = u64>, keeps: Mode, blocks: &mut impl Blocks) {
     for block in run {
-        let holders = blocks.holders(block);
-        if holders.mode(pager) > keeps {
-            blocks.set_holders(block, holders.with(pager, keeps));
+        // The mark goes first. If the server is killed in between, the next one sets it again.
+        if is_silent(pager, blocks) && blocks.holders(block).mode(pager) == Mode::Write {
+            blocks.unmark(block);
         }
+        lower(pager, block, keeps, blocks);
+    }
+}
+
+/// Leaves a pager at most `keeps` of a block.
+fn lower(pager: PagerId, block: u64, keeps: Mode, blocks: &mut impl Blocks) {
+    let holders = blocks.holders(block);
+    if holders.mode(pager) > keeps {
+        blocks.set_holders(block, holders.with(pager, keeps));
     }
 }

@@ -1,4 +1,4 @@
-//! Coherence of mapped memory between machines, as two state machines without IO, clocks or threads.
+//! Coherence of mapped memory between machines, as state machines without IO, clocks or threads.
 //!
 //! A block has one writer or many readers. Its home server ([`Home`]) knows the pagers that hold it, and recalls it
 //! from them ([`Cache`]) before it allows a conflicting access. This is the fixed distributed manager of Li and Hudak,
@@ -25,8 +25,18 @@
 //! outdated. So a client's read after step 7 pins the block, and waits until B has answered `Recall(7, keeps Read)`.
 //!
 //! Suppose that the reply to the exchange of step 3 is lost. A connects again, and repeats its `Give`. The home ignores the
-//! bytes, because A is no longer the writer. Suppose that B dies after step 7. Its stores are gone, so the home marks the
-//! block as lost when the lease of B ends. A later fetch gets `Lost(7)`, and never the bytes of step 3.
+//! bytes, because A is no longer the writer.
+//!
+//! Suppose that B is cut off after step 7.
+//!
+//! | step | event | messages | holders afterwards |
+//! |---|---|---|---|
+//! | 8 | the lease of B is nearly over | B *stops*: it takes all pages from its programs, and saves the bytes of block 7 | B, away |
+//! | 9 | the lease ends, so B is *silent* | the home *marks* block 7 as lost; a `Fetch(7, Read)` of A waits | B, away |
+//! | 10 | B connects again | B sends `Give(7, None)` with the bytes, which clears the mark, and `Returned` | none |
+//! | 11 | the home serves A | A gets `Grant(7, Read)` with the stores of B | A |
+//!
+//! If B never returns, the home *gives it up*. The mark stays then. A gets `Lost(7)`, and never the bytes of step 3.
 //!
 //! # Rules
 //!
@@ -37,24 +47,26 @@
 //! 5. The holders of a block are stored in the segment before a grant leaves. They may include a pager that never got
 //!    its grant, but they lack none. So a new connection or a new server needs no further steps.
 //! 6. A home grants a pager no block that it has recalled from it, until the reply has come.
-//! 7. A block whose writer has expired is lost. Its older bytes are never served in silence.
-//! 8. For a cut, a home grants no stores, and recalls all writers. Then its segment has all bytes.
+//! 7. The writable blocks of a silent pager are marked, and keep their holder. Only a write of a whole block takes one. Its
+//!    copies are taken when a writer needs them. Taking any block makes the pager *overtaken*.
+//! 8. For a cut, a home grants no stores, and recalls all live writers. Then each block has all stores, or a mark.
+//! 9. A pager stops before its lease ends at a home. Crate `pager` has the clock for that.
+//! 10. A silent pager fetches nothing, and keeps no right to store. Only `Returned` makes it live, after all its changes.
+//! 11. A pager that has not stopped in time is in [`Doubt`]. It stops everywhere, and gives nothing to any home until each has
+//!     said that it is not overtaken.
 //!
-//! Crate `pager` adds the rules about time:
-//!
-//! 9. Programs lose their mappings before the lease of their pager ends at a home.
-//! 10. A pager that was suspended beyond a lease gives nothing to any home: its programs may have loaded old bytes.
-//!
-//! `tests/sim/tests/mapping.rs` runs both state machines under all orders of events, and without each rule.
+//! `tests/sim/tests/mapping.rs` runs the state machines under all orders of events, and without each rule.
 
 mod cache;
+mod doubt;
 mod home;
 pub mod mutant;
 
 use std::ops::Range;
 
 pub use cache::{Cache, Pages};
-pub use home::{Blocks, Holders, Home, PagerId};
+pub use doubt::Doubt;
+pub use home::{Blocks, Holders, Home, Need, PagerId, PinState};
 
 /// A message that no correct peer sends. The receiver closes the connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -63,12 +75,23 @@ pub struct Violation(pub &'static str);
 
 /// Whether two ranges have a block in common.
 pub fn overlap(one: &Range<u64>, other: &Range<u64>) -> bool {
-    one.start.max(other.start) < one.end.min(other.end)
+    !common(one, other).is_empty()
+}
+
+/// Blocks that are in both ranges.
+pub fn common(one: &Range<u64>, other: &Range<u64>) -> Range<u64> {
+    one.start.max(other.start)..one.end.min(other.end)
 }
 
 /// The first block of `blocks`, and those after it as long as `continues` is true.
 pub fn run_while(blocks: &Range<u64>, mut continues: impl FnMut(u64) -> bool) -> Range<u64> {
     blocks.start..(blocks.start + 1..blocks.end).find(|block| !continues(*block)).unwrap_or(blocks.end)
+}
+
+/// `block`, and its neighbours in `within` on both sides as long as `continues` is true.
+pub fn run_around(block: u64, within: &Range<u64>, mut continues: impl FnMut(u64) -> bool) -> Range<u64> {
+    let start = (within.start..block).rev().find(|block| !continues(*block)).map_or(within.start, |block| block + 1);
+    start..run_while(&(block..within.end), continues).end
 }
 
 /// Checks the blocks of a message about a memory of `count` blocks.

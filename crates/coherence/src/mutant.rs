@@ -28,7 +28,7 @@ pub enum Mutant {
     GrantRecalled,
     /// A pager evicts a copy while it asks for the right to store to it.
     EvictFetched,
-    /// A block whose writer has expired has its older bytes again.
+    /// The writable blocks of a silent pager get no mark.
     Revert,
     /// A home grants stores during a cut.
     GrantInCut,

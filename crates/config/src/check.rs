@@ -31,6 +31,8 @@ const SPIN: RangeInclusive<Duration> = Duration::from_micros(1)..=Duration::from
 const QUARANTINE: RangeInclusive<Duration> = Duration::from_millis(1)..=Duration::from_secs(86_400);
 const CACHE_BYTES_MIN: u64 = 4 << 20;
 const PAGER_LEASE: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_secs(3600);
+const GIVE_UP: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_secs(30 * 86_400);
+const WAIT_MAX: RangeInclusive<Duration> = Duration::from_millis(100)..=Duration::from_secs(30 * 86_400);
 const HOLD: RangeInclusive<Duration> = Duration::from_millis(1)..=Duration::from_secs(10);
 
 /// Checks all values, then their consistency. Relative paths begin in `folder`.
@@ -271,9 +273,15 @@ impl Checker {
 
     fn mapping(&mut self) -> Option<MappingConfig> {
         let lease = self.duration("mapping.lease", PAGER_LEASE);
-        let cache_bytes = self.read("mapping.cache", |typed| {
-            let bytes = typed.size_of_at_least(CACHE_BYTES_MIN)?;
-            Ok((bytes, Value::Size(bytes)))
+        let give_up = self.duration("mapping.give_up", GIVE_UP);
+        let accepts_loss = self.read("mapping.on_loss", |typed| match typed.text() {
+            Ok(text @ ("error" | "last_write_back")) => Ok((text != "error", Value::String(text.to_owned()))),
+            _ => Err(format!("{typed} is unknown: write \"error\" or \"last_write_back\"")),
+        });
+        let wait_max = self.duration_or_off("mapping.wait_max", WAIT_MAX);
+        let cache_bytes = self.read("mapping.cache", |typed| match typed.text() {
+            Ok("auto") => Ok((None, Value::String("auto".to_owned()))),
+            _ => typed.size_of_at_least(CACHE_BYTES_MIN).map(|bytes| (Some(bytes), Value::Size(bytes))),
         });
         let users = self.read("mapping.users", |typed| {
             let text = typed.text()?;
@@ -281,7 +289,14 @@ impl Checker {
             let ids = ids.map_err(|_| format!("{typed} is not a list of user ids: write them as in \"1000, 1001\""))?;
             Ok((ids, Value::String(text.to_owned())))
         });
-        Some(MappingConfig { lease: lease?, cache_bytes: cache_bytes?, users: users? })
+        Some(MappingConfig {
+            lease: lease?,
+            give_up: give_up?.max(lease?),
+            accepts_loss: accepts_loss?,
+            wait_max: wait_max?,
+            cache_bytes: cache_bytes?,
+            users: users?,
+        })
     }
 
     fn spin(&mut self) -> Option<Spin> {

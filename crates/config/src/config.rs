@@ -152,10 +152,16 @@ pub struct Spin {
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct MappingConfig {
-    /// Time after which a server gives up a silent pager.
+    /// Time without an exchange after which a pager is silent.
     pub lease: Duration,
-    /// Maximum size of a pager's cache.
-    pub cache_bytes: u64,
+    /// Time without an exchange after which a server gives a pager up. A shorter time than the lease counts as the lease.
+    pub give_up: Duration,
+    /// Whether the writable blocks of such a pager have the bytes of their last write-back. Otherwise they are lost.
+    pub accepts_loss: bool,
+    /// Time after which a page fault that still waits ends its mapping.
+    pub wait_max: Option<Duration>,
+    /// Limit for the cache of a pager.
+    pub cache_bytes: Option<u64>,
     /// Ids of the users that may map a segment in place, besides its owner.
     pub users: Vec<u32>,
 }

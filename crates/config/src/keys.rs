@@ -25,7 +25,7 @@ pub(crate) enum Fallback {
 use Fallback::{Absent, Required, Text};
 
 /// All keys, in the order of `mcomp config show`.
-pub(crate) const KEYS: [ConfigKey; 43] = [
+pub(crate) const KEYS: [ConfigKey; 46] = [
     key("cluster.name", Required),
     key("cluster.k", Required),
     key("cluster.n", Required),
@@ -57,7 +57,10 @@ pub(crate) const KEYS: [ConfigKey; 43] = [
     key("client.segment", Text("true")),
     key("client.checksum", Text("auto")),
     key("mapping.lease", Text("5s")),
-    key("mapping.cache", Text("1GiB")),
+    key("mapping.give_up", Text("10min")),
+    key("mapping.on_loss", Text("error")),
+    key("mapping.wait_max", Text("off")),
+    key("mapping.cache", Text("auto")),
     key("mapping.users", Text("")),
     key("spin.server", Text("off")),
     key("spin.client", Text("off")),

@@ -1,7 +1,7 @@
 //! The server as the home of blocks that other machines map: [`Home`] with a segment, threads and a clock.
 //!
-//! One lock guards all of it. It is held while at most 1 MiB is copied, and while the blocks of a pager that leaves are
-//! searched. A server without pagers does not take it for requests.
+//! One lock guards all of it. It is held while at most 1 MiB is copied, and while the blocks of a pager that is silent or
+//! leaves are searched. A server without pagers does not take it for requests.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -10,49 +10,56 @@ use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
-use mcomp_coherence::{Blocks, Holders, Home, PagerId, overlap};
+use mcomp_coherence::{Blocks, Holders, Home, Need, PagerId, PinState, common, overlap};
 use mcomp_net::PeerOrigin;
 use mcomp_shm::Segment;
 use mcomp_wire::BLOCK_SIZE;
-use mcomp_wire::mapping::{Claim, MappingInfo, MappingReport, MappingsReport, Mode, ToPager};
-use parking_lot::{Condvar, Mutex, RwLock};
+use mcomp_wire::mapping::{Claim, MappingInfo, MappingReport, MappingsReport, Mode, PagerReport, Standing, ToPager};
+use parking_lot::{Condvar, Mutex, MutexGuard, RwLock};
 
+use crate::areas::{self, AREA_BLOCKS};
 use crate::busy::BusyBlocks;
 use crate::event::Waker;
-use crate::program::Program;
+use crate::program::PageTable;
 use crate::programs::Programs;
+use crate::timers::Timers;
 
+mod leases;
 mod link;
 
+pub use leases::LeaseRules;
 pub use link::{LinkError, PagerLink};
 
-/// Ticks of the timer in one lease. Leases are counted in ticks, so a server that was suspended gives up no pager.
-const LEASE_TICKS: u32 = 20;
 /// Time for which a pin waits while no pager returns anything. Clients wait longer for their reply.
 const RECALL_TIMEOUT: Duration = Duration::from_secs(2);
-/// Blocks of one *area*. The server searches the blocks of a pager only in areas from which it has fetched.
-const AREA_BLOCKS: u64 = 256;
 /// Areas that a cut recalls at a time.
 const CUT_AREAS: usize = 4;
+/// Writable blocks that a pager may have at the beginning of a cut, 4 MiB. All machines wait for them.
+const CUT_BLOCKS_MAX: usize = 1024;
 
 /// Returns the reason if a program may not map memory.
 pub(crate) type Check = Box<dyn Fn(&Claim) -> Result<(), String> + Send + Sync>;
 
-/// Blocks have not come back in time.
+/// Blocks have not come back.
 #[derive(Clone, Debug, thiserror::Error)]
-#[error(
-    "the pager of machine {machine:?} has not returned mapped memory: try again in {lease:?}, when its lease has ended"
-)]
-pub struct NotReturned {
-    machine: Arc<str>,
-    lease: Duration,
+pub enum NotReturned {
+    /// A live pager has not replied in time.
+    #[error("the pager of machine {0:?} has not returned mapped memory: try again")]
+    Late(Arc<str>),
+    /// A silent pager may have changed a block.
+    #[error(
+        "the pager of machine {0:?} is silent, and has not returned mapped memory: wait for that machine, or give up its \
+         last stores with `mcomp map accept-loss`"
+    )]
+    Silent(Arc<str>),
 }
 
 /// The pagers of one server, and their blocks.
 pub(crate) struct Directory {
     segment: Arc<Segment>,
     programs: Arc<Programs>,
-    pub(crate) lease: Duration,
+    timers: Arc<Timers>,
+    rules: LeaseRules,
     /// Name of this machine.
     machine: Arc<str>,
     pub(crate) check: OnceLock<Check>,
@@ -60,7 +67,7 @@ pub(crate) struct Directory {
     pub(crate) faults: AtomicU64,
     /// SeqCst: a request either sees it, or the first pager waits for that request.
     has_pagers: AtomicBool,
-    /// Shared while grants are prepared. Exclusive while a link is replaced or given up, so that its thread hides no
+    /// Shared while grants are prepared. Exclusive while a link is replaced or its pager becomes silent, so that its thread hides no
     /// block that programs use again. Taken before `state`.
     granting: RwLock<()>,
     state: Mutex<DirectoryState>,
@@ -76,6 +83,8 @@ struct DirectoryState {
     pagers: BTreeMap<PagerId, RemotePager>,
     busy: BusyBlocks,
     last_pin: u64,
+    /// The pins of faults that are not ready, each with the waker of its thread and the state that this knows.
+    fault_pins: BTreeMap<u64, (Arc<Waker>, PinState)>,
     /// Number of answered recalls.
     returns: u64,
     is_stopping: bool,
@@ -90,14 +99,18 @@ struct RemotePager {
     origin: Option<PeerOrigin>,
     /// Wakes the thread of its connection, if it has one.
     waker: Option<Arc<Waker>>,
-    /// Unknown until its first exchange with this process.
-    mappings: Option<BTreeMap<u32, RemoteMapping>>,
+    /// Its claims by their numbers.
+    mappings: BTreeMap<u32, RemoteMapping>,
+    /// Whether it has announced all of them to this process.
+    is_announced: bool,
     /// It holds no block outside of the areas with these numbers.
     areas: BTreeSet<u64>,
     /// Ticks since its last exchange.
-    silent_ticks: u32,
+    quiet_ticks: u64,
     /// Ticks for which it has owed a reply. After a whole lease its exchanges are rejected, so the lease runs out.
-    owing_ticks: u32,
+    owing_ticks: u64,
+    /// Time of the oldest store that it has not sent, by its last report.
+    oldest_store: Option<Instant>,
 }
 
 struct RemoteMapping {
@@ -108,17 +121,18 @@ struct RemoteMapping {
 }
 
 impl RemotePager {
-    fn mappings(&self) -> impl Iterator<Item = &RemoteMapping> {
-        self.mappings.iter().flat_map(BTreeMap::values)
-    }
-
     /// Blocks that it may hold.
     fn blocks(&self, segment: &Segment) -> impl Iterator<Item = u64> + Clone {
         self.areas.iter().flat_map(|area| blocks_of(segment, *area))
     }
 
+    /// Blocks to which it may store, if it has this number.
+    fn writable(&self, id: PagerId, segment: &Segment) -> impl Iterator<Item = u64> {
+        self.blocks(segment).filter(move |block| is_writer(segment, 1 << id, *block))
+    }
+
     fn has_revoked(&self) -> bool {
-        self.mappings().any(|mapping| mapping.revoked.is_some())
+        self.mappings.values().any(|mapping| mapping.revoked.is_some())
     }
 }
 
@@ -129,15 +143,41 @@ pub struct Pin<'a> {
     id: u64,
 }
 
+impl Pin<'_> {
+    pub(crate) fn state(&self) -> PinState {
+        self.directory.state.lock().pin_state(self.id)
+    }
+}
+
+impl DirectoryState {
+    fn pin_state(&self, id: u64) -> PinState {
+        self.home.pin_state(id).expect("a pin that was not dropped")
+    }
+
+    fn machine_of(&self, pager: PagerId) -> Arc<str> {
+        self.pagers.get(&pager).map(|pager| Arc::clone(&pager.machine)).unwrap_or_default()
+    }
+}
+
 impl Drop for Pin<'_> {
     fn drop(&mut self) {
-        self.directory.change(|state| state.home.unpin(self.id));
+        self.directory.change(|state| {
+            state.fault_pins.remove(&self.id);
+            state.home.unpin(self.id);
+        });
     }
 }
 
 impl Directory {
-    /// The pagers of an earlier server get a new lease, in which they can connect again.
-    pub(crate) fn new(segment: &Arc<Segment>, programs: &Arc<Programs>, lease: Duration, machine: &str) -> Directory {
+    /// The live pagers of an earlier server get a new lease, in which they can connect again.
+    pub(crate) fn new(
+        segment: &Arc<Segment>,
+        programs: &Arc<Programs>,
+        timers: &Arc<Timers>,
+        rules: LeaseRules,
+        machine: &str,
+    ) -> Directory {
+        let lease = rules.lease;
         let earlier = (0..).zip(segment.pager_tokens()).filter(|(_, token)| *token != 0);
         let mut pagers: BTreeMap<_, _> = earlier
             .map(|(id, token)| (id, RemotePager { token, machine: "unknown".into(), ..RemotePager::default() }))
@@ -151,10 +191,11 @@ impl Directory {
                 .for_each(|(_, pager)| _ = pager.areas.insert(area));
         }
         segment.set_pager_lease(if pagers.is_empty() { lease } else { lease.max(segment.pager_lease()) });
-        Directory {
+        let directory = Directory {
             segment: Arc::clone(segment),
             programs: Arc::clone(programs),
-            lease,
+            timers: Arc::clone(timers),
+            rules,
             machine: machine.into(),
             check: OnceLock::new(),
             faults: AtomicU64::new(0),
@@ -163,7 +204,17 @@ impl Directory {
             state: Mutex::new(DirectoryState { pagers, ..DirectoryState::default() }),
             changed: Condvar::new(),
             stopping: Condvar::new(),
-        }
+        };
+        directory.change(|state| directory.repeat_marks(state));
+        directory
+    }
+
+    pub(crate) fn lease(&self) -> Duration {
+        self.rules.lease
+    }
+
+    pub(crate) fn machine_of(&self, pager: PagerId) -> Arc<str> {
+        self.state.lock().machine_of(pager)
     }
 
     #[inline]
@@ -182,68 +233,100 @@ impl Directory {
     }
 
     /// Recalls blocks for an access of this machine.
-    pub(crate) fn pin(&self, runs: Vec<(Range<u64>, Mode)>) -> Result<Pin<'_>, NotReturned> {
+    pub(crate) fn pin(&self, runs: Vec<(Range<u64>, Need)>) -> Result<Pin<'_>, NotReturned> {
         let mut state = self.state.lock();
-        state.last_pin += 1;
-        let id = state.last_pin;
-        state.home.pin(id, runs);
-        self.advance(&mut state, None);
-        let mut patience = Patience::new(state.returns, self.lease);
-        while !state.home.is_ready(id) && !state.is_stopping {
+        let pin = self.add_pin(&mut state, runs);
+        let mut patience = Patience::new(state.returns, self.lease());
+        while state.pin_state(pin.id) == PinState::Waiting && !state.is_stopping {
             let Some(deadline) = patience.deadline(state.returns) else { break };
             self.changed.wait_until(&mut state, deadline);
         }
-        let late = (!state.home.is_ready(id)).then(|| {
-            let owing = state.pagers.iter().filter(|(id, _)| state.home.awaits(**id)).map(|(_, pager)| pager);
-            owing.max_by_key(|pager| pager.owing_ticks).map(|pager| Arc::clone(&pager.machine)).unwrap_or_default()
-        });
+        let result = match state.pin_state(pin.id) {
+            PinState::Ready => Ok(()),
+            PinState::Blocked(pager) => Err(NotReturned::Silent(state.machine_of(pager))),
+            PinState::Waiting => {
+                let owing = state.pagers.iter().filter(|(id, _)| state.home.awaits(**id));
+                let longest = owing.max_by_key(|(_, pager)| pager.owing_ticks);
+                Err(NotReturned::Late(longest.map(|(id, _)| state.machine_of(*id)).unwrap_or_default()))
+            }
+        };
         drop(state);
-        let pin = Pin { directory: self, id };
-        late.map_or(Ok(pin), |machine| Err(NotReturned { machine, lease: self.lease }))
+        result.map(|()| pin)
     }
 
-    /// Brings the stores of all other machines into the segment, and allows no more until [`Directory::end_cut`].
-    ///
-    /// Programs continue during the first pass. They wait only for the blocks that they have changed meanwhile.
+    /// Like [`Directory::pin`], without a wait. `waker` announces each change of [`Pin::state`].
+    pub(crate) fn pin_for_fault(&self, run: (Range<u64>, Need), waker: &Arc<Waker>) -> Pin<'_> {
+        let mut state = self.state.lock();
+        let pin = self.add_pin(&mut state, vec![run]);
+        if let first @ (PinState::Waiting | PinState::Blocked(_)) = state.pin_state(pin.id) {
+            state.fault_pins.insert(pin.id, (Arc::clone(waker), first));
+        }
+        pin
+    }
+
+    fn add_pin(&self, state: &mut DirectoryState, runs: Vec<(Range<u64>, Need)>) -> Pin<'_> {
+        state.last_pin += 1;
+        state.home.pin(state.last_pin, runs);
+        self.advance(state, None);
+        Pin { directory: self, id: state.last_pin }
+    }
+
+    /// Recalls all changed blocks while programs continue. Then it pauses the pagers that have many again, and recalls those.
+    pub(crate) fn drain(&self) -> Result<(), NotReturned> {
+        self.recall_writers(u128::MAX)?;
+        let state = self.state.lock();
+        let is_busy =
+            |(id, pager): &(&PagerId, &RemotePager)| pager.writable(**id, &self.segment).nth(CUT_BLOCKS_MAX).is_some();
+        let busy = state.pagers.iter().filter(is_busy).fold(0, |bits, (id, _)| bits | 1 << id);
+        drop(state);
+        self.pause(busy)
+    }
+
+    /// Brings the stores of all live pagers into the segment, and allows no more until [`Directory::end_cut`].
     pub(crate) fn begin_cut(&self) -> Result<(), NotReturned> {
-        self.recall_writers()?;
-        self.change(|state| state.home.set_cutting(true));
-        self.recall_writers().inspect_err(|_| self.end_cut())
+        self.pause(u128::MAX)
     }
 
     pub(crate) fn end_cut(&self) {
-        self.change(|state| state.home.set_cutting(false));
+        self.change(|state| state.home.pause(0));
     }
 
-    fn recall_writers(&self) -> Result<(), NotReturned> {
+    fn pause(&self, pagers: u128) -> Result<(), NotReturned> {
+        self.change(|state| state.home.pause(pagers));
+        self.recall_writers(pagers).inspect_err(|_| self.end_cut())
+    }
+
+    /// Recalls the writable blocks of the pagers with these bits.
+    fn recall_writers(&self, pagers: u128) -> Result<(), NotReturned> {
         let areas: BTreeSet<u64> = self.state.lock().pagers.values().flat_map(|pager| &pager.areas).copied().collect();
-        let runs = areas.into_iter().map(|area| (blocks_of(&self.segment, area), Mode::Read));
-        let away: Vec<_> = runs.filter(|(run, _)| run.clone().any(|block| self.segment.is_away(block))).collect();
+        let runs = areas.into_iter().map(|area| (blocks_of(&self.segment, area), Need::Save));
+        let away: Vec<_> =
+            runs.filter(|(run, _)| run.clone().any(|block| is_writer(&self.segment, pagers, block))).collect();
         away.chunks(CUT_AREAS).try_for_each(|runs| self.pin(runs.to_vec()).map(drop))
     }
 
-    /// Waits until each pager of an earlier server has announced its mappings, or has expired.
+    /// Waits until each pager of an earlier server has announced its mappings, or is given up.
     pub(crate) fn await_mappings(&self) {
-        let has_unknown = |state: &DirectoryState| state.pagers.values().any(|pager| pager.mappings.is_none());
-        self.changed.wait_while(&mut self.state.lock(), |state| has_unknown(state) && !state.is_stopping);
+        let reason = "its mappings are unknown since the start of this server, and some may have to end";
+        self.await_pagers(self.state.lock(), reason, |pager| !pager.is_announced);
     }
 
     /// Rejects the blocks of a plain mapping to pagers from now on. Returns false if a pager maps one of them already.
-    pub(crate) fn keep_at_home(&self, program: &Program) -> bool {
+    pub(crate) fn keep_at_home(&self, plain: &PageTable) -> bool {
         self.await_mappings();
         let state = self.state.lock();
-        let mut mappings = state.pagers.values().flat_map(RemotePager::mappings);
-        let is_alone = !mappings.any(|mapping| overlap(&mapping.info.claim.blocks(), &program.blocks));
-        program.keeps_at_home.store(is_alone, Relaxed);
+        let mut mappings = state.pagers.values().flat_map(|pager| pager.mappings.values());
+        let is_alone = !mappings.any(|mapping| overlap(&mapping.info.claim.blocks(), &plain.blocks));
+        plain.keeps_at_home.store(is_alone, Relaxed);
         is_alone
     }
 
-    /// Ends known mappings of other machines, and waits until their pagers have confirmed that or have expired.
+    /// Ends known mappings of other machines, and waits until their pagers have confirmed that or are given up.
     pub(crate) fn revoke(&self, reason: &str, ends: &dyn Fn(&Claim) -> bool) {
         let mut state = self.state.lock();
         let DirectoryState { home, pagers, .. } = &mut *state;
         for (id, pager) in pagers {
-            for (number, mapping) in pager.mappings.iter_mut().flatten() {
+            for (number, mapping) in &mut pager.mappings {
                 if mapping.revoked.is_none() && ends(&mapping.info.claim) {
                     mapping.revoked = Some(reason.to_owned());
                     home.send(*id, ToPager::Revoke(*number, reason.to_owned()));
@@ -251,14 +334,28 @@ impl Directory {
             }
         }
         self.advance(&mut state, None);
-        self.changed
-            .wait_while(&mut state, |state| state.pagers.values().any(RemotePager::has_revoked) && !state.is_stopping);
+        self.await_pagers(state, &format!("memory that it maps is gone: {reason}"), RemotePager::has_revoked);
+    }
+
+    /// Waits until no pager is awaited. A silent one is given up for `reason` instead.
+    fn await_pagers(
+        &self,
+        mut state: MutexGuard<'_, DirectoryState>,
+        reason: &str,
+        is_awaited: impl Fn(&RemotePager) -> bool,
+    ) {
+        while !state.is_stopping && state.pagers.values().any(&is_awaited) {
+            match self.silent_pagers(&state).into_iter().find(|id| is_awaited(&state.pagers[id])) {
+                Some(id) => _ = self.give_up(&mut state, id, reason, self.rules.accepts_loss),
+                None => self.changed.wait(&mut state),
+            }
+        }
     }
 
     /// Grants no blocks of programs that have not registered with this server, because it cannot take their pages.
     pub(crate) fn withhold_missing(&self) {
-        let missing = self.programs.missing_blocks();
-        self.change(|state| state.home.withhold(missing));
+        // Under the lock, so that no older list replaces a newer one.
+        self.change(|state| state.home.withhold(self.programs.missing_blocks()));
     }
 
     /// Counts that a program of this machine takes a block from a pager.
@@ -271,17 +368,31 @@ impl Directory {
             let (addr, len) = (first_addr + claim.bytes.start, claim.bytes.end - claim.bytes.start);
             MappingReport { machine: machine.to_owned(), pid, grade, is_in_place, addr, len, faults }
         };
-        let in_place = self.programs.list().into_iter();
-        let mut mappings: Vec<_> = in_place.map(|(info, faults)| report(&self.machine, info, true, faults)).collect();
+        let in_place = self.programs.mappings(|mapping| mapping.is_admitted.load(Relaxed)).into_iter();
+        let mut mappings: Vec<_> =
+            in_place.map(|one| report(&self.machine, one.info(), true, one.faults.load(Relaxed))).collect();
         let state = self.state.lock();
         for pager in state.pagers.values() {
-            mappings.extend(pager.mappings().map(|one| report(&pager.machine, one.info.clone(), false, one.faults)));
+            mappings
+                .extend(pager.mappings.values().map(|one| report(&pager.machine, one.info.clone(), false, one.faults)));
         }
+        let pagers = state.pagers.iter().map(|(id, pager)| self.report_pager(*id, pager)).collect();
         let busy_blocks = state.busy.report(first_addr);
         drop(state);
         mappings.sort_by_key(|mapping| std::cmp::Reverse(mapping.faults));
         mappings.truncate(mcomp_wire::limits::MAX_REPORTED_MAPPINGS);
-        MappingsReport { mappings, busy_blocks, faults: self.faults.load(SeqCst) }
+        MappingsReport { mappings, busy_blocks, faults: self.faults.load(SeqCst), pagers }
+    }
+
+    fn report_pager(&self, id: PagerId, pager: &RemotePager) -> PagerReport {
+        let (is_silent, quiet) = (self.standing(id) != Standing::Live, self.rules.time_of(pager.quiet_ticks));
+        let marked_blocks = if is_silent { pager.writable(id, &self.segment).count() as u64 } else { 0 };
+        let reported = pager.oldest_store.map(|time| time.elapsed());
+        // A silent pager may have stored right after its last report.
+        let oldest_store = if is_silent { (marked_blocks > 0).then(|| reported.unwrap_or(quiet)) } else { reported };
+        let ms = |time: Duration| time.as_millis() as u64;
+        let machine = pager.machine.to_string();
+        PagerReport { machine, is_silent, quiet_ms: ms(quiet), oldest_store_ms: oldest_store.map(ms), marked_blocks }
     }
 
     /// Ends the timer, and all waits for pagers.
@@ -296,41 +407,6 @@ impl Directory {
         self.state.lock().is_stopping
     }
 
-    /// Main function of the thread that gives up silent pagers and ended programs.
-    pub(crate) fn run_timer(&self) {
-        // Pagers still rely on the lease of an earlier server, which may have been longer.
-        let excess = self.segment.pager_lease().saturating_sub(self.lease);
-        self.stopping.wait_while_for(&mut self.state.lock(), |state| !state.is_stopping, excess);
-        for tick in 1u64.. {
-            self.programs.close_ended();
-            let mut state = self.state.lock();
-            self.stopping.wait_while_for(&mut state, |state| !state.is_stopping, self.lease / LEASE_TICKS);
-            let DirectoryState { home, pagers, is_stopping: false, .. } = &mut *state else { return };
-            if tick == u64::from(LEASE_TICKS) {
-                self.segment.set_pager_lease(self.lease);
-            }
-            for (id, pager) in pagers.iter_mut() {
-                pager.silent_ticks += 1;
-                let owes = pager.waker.is_none() || home.awaits(*id) || pager.has_revoked();
-                pager.owing_ticks += u32::from(owes);
-            }
-            if pagers.values().any(|pager| pager.silent_ticks > LEASE_TICKS) {
-                drop(state);
-                let _granting = self.granting.write();
-                self.change(|state| self.expire(state));
-            }
-        }
-    }
-
-    fn expire(&self, DirectoryState { home, pagers, .. }: &mut DirectoryState) {
-        for (id, pager) in pagers.extract_if(.., |_, pager| pager.silent_ticks > LEASE_TICKS) {
-            let lost_blocks = home.expire(id, pager.blocks(&self.segment), &mut self.blocks());
-            self.segment.set_pager_token(id, 0);
-            pager.waker.iter().for_each(|waker| waker.wake());
-            tracing::warn!(machine = &*pager.machine, lost_blocks, "the lease of a pager has ended");
-        }
-    }
-
     fn change(&self, change: impl FnOnce(&mut DirectoryState)) {
         let mut state = self.state.lock();
         change(&mut state);
@@ -343,6 +419,12 @@ impl Directory {
         let has_messages = |id: PagerId| Some(id) != own && state.home.unsent(id) > 0;
         let waiting = state.pagers.iter().filter(|(id, _)| has_messages(**id));
         waiting.filter_map(|(_, pager)| pager.waker.as_deref()).for_each(Waker::wake);
+        for (id, (waker, known)) in &mut state.fault_pins {
+            if let Some(present) = state.home.pin_state(*id).filter(|present| present != known) {
+                *known = present;
+                waker.wake();
+            }
+        }
         // Each request reads this word, so it is written only if it changes.
         if self.has_pagers() == state.pagers.is_empty() {
             self.has_pagers.store(!state.pagers.is_empty(), SeqCst);
@@ -379,7 +461,12 @@ impl Patience {
 }
 
 fn blocks_of(segment: &Segment, area: u64) -> Range<u64> {
-    area * AREA_BLOCKS..segment.blocks().min((area + 1) * AREA_BLOCKS)
+    common(&areas::blocks_of(area), &(0..segment.blocks()))
+}
+
+/// Whether one of the pagers with these bits may store to a block.
+fn is_writer(segment: &Segment, pagers: u128, block: u64) -> bool {
+    segment.is_away(block) && segment.holders(block) & pagers != 0
 }
 
 struct SegmentBlocks<'a> {
@@ -416,7 +503,19 @@ impl Blocks for SegmentBlocks<'_> {
         self.segment.lose(block);
     }
 
+    fn unmark(&mut self, block: u64) {
+        self.segment.unmark(block);
+    }
+
     fn is_lost(&self, block: u64) -> bool {
         self.segment.is_torn(block)
+    }
+
+    fn silent(&self) -> u128 {
+        self.segment.silent_pagers()
+    }
+
+    fn set_standing(&mut self, pager: PagerId, standing: Standing) {
+        self.segment.set_pager_standing(pager, standing != Standing::Live, standing == Standing::Overtaken);
     }
 }

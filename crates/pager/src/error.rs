@@ -22,7 +22,7 @@ pub enum MapError {
     #[error(transparent)]
     Segment(#[from] ShmError),
     /// The pager of this machine, or a server on it, does not reply.
-    #[error("the pager does not answer: {0}; check that neither the server nor `mcomp pager` is stopped")]
+    #[error("the pager does not reply: {0}; check that neither the server nor `mcomp pager` is stopped")]
     NoPager(io::Error),
     /// The command `mcomp pager` could not be started.
     #[error("cannot start the pager of this machine ({0}): install `mcomp` on the PATH, or name it in MCOMP_PROGRAM")]

@@ -5,9 +5,11 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::time::Duration;
 
+use mcomp_process::Descriptor;
 use rustix::event::{EventfdFlags, PollFd, PollFlags, Timespec, eventfd, poll};
 use rustix::io::retry_on_intr;
 
+use crate::channel::Channel;
 use crate::message::{self, Notice};
 
 /// Delay after a connection could not be accepted, for example because there are too many open files.
@@ -15,11 +17,16 @@ const ACCEPT_DELAY: Duration = Duration::from_millis(100);
 
 /// An eventfd(2): readable from [`Waker::wake`] until [`Waker::reset`].
 #[derive(Debug)]
-pub(crate) struct Waker(OwnedFd);
+pub(crate) struct Waker(Descriptor<OwnedFd>);
 
 impl Waker {
     pub(crate) fn new() -> io::Result<Waker> {
-        Ok(Waker(eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?))
+        Ok(Waker(eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?.into()))
+    }
+
+    /// Whether the program has left the descriptor open.
+    pub(crate) fn is_own(&self) -> bool {
+        self.0.is_own()
     }
 
     pub(crate) fn wake(&self) {
@@ -39,12 +46,22 @@ impl AsFd for Waker {
     }
 }
 
-/// Waits until a descriptor is readable or has ended, and returns that for each of them.
+/// The event that a descriptor is readable or has ended.
+pub(crate) fn readable(file: &impl AsFd) -> PollFd<'_> {
+    PollFd::new(file, PollFlags::IN)
+}
+
+/// Whether a descriptor is readable or has ended now. One that cannot be asked counts as not readable.
+pub(crate) fn is_readable(file: &impl AsFd) -> bool {
+    wait([readable(file)], Some(Duration::ZERO)).is_ok_and(|ready| ready[0])
+}
+
+/// Waits for one of the events, and returns for each whether it has happened.
 pub(crate) fn wait<'a>(
-    files: impl IntoIterator<Item = BorrowedFd<'a>>,
+    events: impl IntoIterator<Item = PollFd<'a>>,
     timeout: Option<Duration>,
 ) -> io::Result<Vec<bool>> {
-    let mut events: Vec<_> = files.into_iter().map(|file| PollFd::from_borrowed_fd(file, PollFlags::IN)).collect();
+    let mut events: Vec<_> = events.into_iter().collect();
     let timeout = timeout.and_then(|timeout| Timespec::try_from(timeout).ok());
     retry_on_intr(|| poll(&mut events, timeout.as_ref()))?;
     Ok(events.iter().map(|event| !event.revents().is_empty()).collect())
@@ -55,13 +72,11 @@ pub(crate) fn accept_programs(listener: &UnixListener, others: &[u32], serve: im
     let is_allowed = |user| user == mcomp_net::own_user() || others.contains(&user);
     loop {
         let served = match listener.accept() {
-            Ok((stream, _)) if message::peer_user(&stream).is_some_and(is_allowed) => {
-                stream.set_read_timeout(Some(message::REGISTER_TIMEOUT)).and_then(|()| serve(stream))
-            }
+            Ok((stream, _)) if message::peer_user(&stream).is_some_and(is_allowed) => serve(stream),
             Err(error) if error.kind() == io::ErrorKind::InvalidInput => return,
             Ok((stream, _)) => {
-                // After an error the program has left.
-                let _ = Notice::Revoked("this user is not in `mapping.users` of the server".to_owned()).send(&stream);
+                let reason = "this user is not in `mapping.users` of the server";
+                Channel::new(stream).send(&Notice::Ended(reason.to_owned()));
                 Ok(())
             }
             Err(error) => Err(error),

@@ -1,74 +1,59 @@
 //! Leases of a machine's pager, by its own clock.
 //!
-//! A lease counts from the moment at which an exchange was sent, so it ends here no later than at the home. Programs
-//! stop a fifth of the lease earlier. They watch a timer of the kernel for that, which also works if the pager hangs.
+//! A lease counts from the moment at which an exchange was sent, so it ends here no later than at the home. The pager stops a
+//! fifth of the lease earlier. If it does not run then, its programs hide their pages themselves, and the servers of this
+//! machine stop their stores. For that they watch a timer of the kernel. It has expired while a stop is due, and in [`Doubt`].
 
 use std::collections::HashMap;
 use std::io;
 use std::os::fd::OwnedFd;
-use std::sync::Arc;
 use std::time::Duration;
 
+use mcomp_coherence::Doubt;
 use mcomp_net::boot_time;
+use mcomp_wire::mapping::Standing;
 use parking_lot::Mutex;
 use rustix::time::{
     Itimerspec, TimerfdClockId, TimerfdFlags, TimerfdTimerFlags, Timespec, timerfd_create, timerfd_settime,
 };
 
 /// Renewals in one lease.
-const HEARTBEATS: u32 = 20;
+pub(crate) const HEARTBEATS: u32 = 20;
 
-/// End of each lease under which programs may use pages, by the pager's token at that home.
-#[derive(Debug, Default)]
-pub(crate) struct Leases(Mutex<HashMap<u64, Duration>>);
-
-impl Leases {
-    /// Whether a lease has ended before its pages were taken from the programs, because the pager did not run. Their
-    /// later stores may depend on outdated bytes, so no home must get them. This stays true.
-    pub(crate) fn is_overrun(&self) -> bool {
-        let ends = self.0.lock();
-        ends.values().min().is_some_and(|end| *end <= boot_time())
-    }
-
-    fn set(&self, token: u64, end: Option<Duration>) {
-        let mut ends = self.0.lock();
-        match end {
-            _ if ends.get(&token).is_some_and(|end| *end <= boot_time()) => None,
-            Some(end) => ends.insert(token, end),
-            None => ends.remove(&token),
-        };
-    }
-}
-
-/// The lease at one home. Drop it after the programs have lost their pages.
-#[derive(Debug)]
+/// The lease at one home. Times are those of [`boot_time`].
+#[derive(Clone, Copy, Debug)]
 pub(crate) struct Lease {
-    leases: Arc<Leases>,
-    token: u64,
-    /// Becomes readable when programs must stop.
-    pub(crate) timer: Arc<OwnedFd>,
     renew_at: Duration,
     stop_at: Duration,
+    end: Duration,
+}
+
+/// The leases of all uplinks, each under its token.
+#[derive(Debug)]
+pub(crate) struct Leases {
+    pub(crate) timer: OwnedFd,
+    /// A leaf lock.
+    state: Mutex<LeasesState>,
+}
+
+#[derive(Debug, Default)]
+struct LeasesState {
+    /// Leases under which programs may have pages.
+    live: HashMap<u64, Lease>,
+    doubt: Doubt,
+    /// Time to which the timer is set.
+    expiry: Option<Duration>,
 }
 
 impl Lease {
-    /// A lease that begins with [`Lease::renew`].
-    pub(crate) fn new(leases: &Arc<Leases>, token: u64) -> io::Result<Lease> {
-        let timer = Arc::new(timerfd_create(TimerfdClockId::Boottime, TimerfdFlags::CLOEXEC)?);
-        Ok(Lease { leases: Arc::clone(leases), token, timer, renew_at: Duration::ZERO, stop_at: Duration::ZERO })
+    /// The lease after the reply to an exchange that was sent at `sent`.
+    pub(crate) fn new(sent: Duration, length: Duration) -> Lease {
+        Lease { renew_at: sent + length / HEARTBEATS, stop_at: sent + time_to_stop(length), end: sent + length }
     }
 
-    /// Notes that the home has replied to a request that was sent at `sent`.
-    pub(crate) fn renew(&mut self, sent: Duration, lease: Duration) -> io::Result<()> {
-        // The second case is a server that has started with a shorter lease.
-        if sent >= self.renew_at || sent + lease / HEARTBEATS < self.renew_at {
-            (self.renew_at, self.stop_at) = (sent + lease / HEARTBEATS, sent + lease - lease / 5);
-            self.leases.set(self.token, Some(sent + lease));
-            let it_value = Timespec::try_from(self.stop_at).map_err(io::Error::other)?;
-            let once = Itimerspec { it_interval: Timespec::default(), it_value };
-            timerfd_settime(&self.timer, TimerfdTimerFlags::ABSTIME, &once)?;
-        }
-        Ok(())
+    /// Whether a new lease is worth a system call. The second case is a server that has started with a shorter lease.
+    pub(crate) fn is_renewed_by(&self, new: &Lease) -> bool {
+        self.until_renewal().is_zero() || new.renew_at < self.renew_at
     }
 
     /// Time until the next heartbeat.
@@ -82,8 +67,121 @@ impl Lease {
     }
 }
 
-impl Drop for Lease {
-    fn drop(&mut self) {
-        self.leases.set(self.token, None);
+/// Time from the beginning of a lease to the stop.
+pub(crate) fn time_to_stop(lease: Duration) -> Duration {
+    lease - lease / 5
+}
+
+impl Leases {
+    pub(crate) fn new() -> io::Result<Leases> {
+        Ok(Leases { timer: timerfd_create(TimerfdClockId::Boottime, TimerfdFlags::CLOEXEC)?, state: Mutex::default() })
+    }
+
+    /// Notes the lease of an uplink before it shows pages under it.
+    pub(crate) fn renew(&self, token: u64, lease: Lease) {
+        self.change(|state| state.live.insert(token, lease));
+    }
+
+    /// Notes that the programs of an uplink have lost their pages. Returns whether it must attach again to ask its home.
+    pub(crate) fn note_stop(&self, token: u64) -> bool {
+        self.change(|state| {
+            let must_ask = state.doubt.must_stop(token);
+            state.live.remove(&token);
+            state.doubt.note_stop(token);
+            must_ask
+        })
+    }
+
+    /// Takes the reply to an attach. `None`: the home has given the pager up.
+    pub(crate) fn note_standing(&self, token: u64, standing: Option<Standing>) {
+        self.change(|state| {
+            // The lease has ended at the home and not here, so this clock has stood still.
+            if standing != Some(Standing::Live) && state.live.contains_key(&token) {
+                state.raise_doubt();
+            }
+            state.doubt.note_standing(token, standing);
+        });
+    }
+
+    /// Forgets an uplink whose programs have lost their pages. It can no longer end a doubt.
+    pub(crate) fn remove(&self, token: u64) {
+        self.note_stop(token);
+        self.note_standing(token, None);
+    }
+
+    /// Asks about the doubt as of now.
+    pub(crate) fn doubt(&self, ask: impl FnOnce(&Doubt) -> bool) -> bool {
+        self.change(|state| ask(&state.doubt))
+    }
+
+    /// Looks for a lease that has ended before its stop. Then it makes a change, and sets the timer.
+    fn change<T>(&self, change: impl FnOnce(&mut LeasesState) -> T) -> T {
+        let (mut state, now) = (self.state.lock(), boot_time());
+        if state.live.values().any(|lease| lease.end <= now) {
+            state.raise_doubt();
+        }
+        let result = change(&mut state);
+        let next_stop = state.live.values().map(|lease| lease.stop_at).min();
+        let expiry = if state.doubt.may_exchange() { next_stop } else { Some(now) };
+        // Setting the timer would make it unreadable for a moment.
+        let stays_expired = [expiry, state.expiry].iter().all(|time| time.is_some_and(|time| time <= now));
+        if expiry != state.expiry && !stays_expired {
+            let it_value = Timespec::try_from(expiry.unwrap_or_default()).expect("a time since the boot");
+            let once = Itimerspec { it_interval: Timespec::default(), it_value };
+            timerfd_settime(&self.timer, TimerfdTimerFlags::ABSTIME, &once).expect("a valid timer and time");
+            state.expiry = expiry;
+        }
+        result
+    }
+}
+
+impl LeasesState {
+    fn raise_doubt(&mut self) {
+        self.doubt.raise(self.live.keys().copied());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::event;
+
+    const HOUR: Duration = Duration::from_secs(3600);
+
+    fn expires(leases: &Leases) -> bool {
+        event::wait([event::readable(&leases.timer)], Some(Duration::from_secs(60))).unwrap()[0]
+    }
+
+    #[test]
+    fn the_timer_stays_expired_until_each_home_has_replied() {
+        let leases = Leases::new().unwrap();
+        leases.renew(1, Lease::new(boot_time(), HOUR));
+        assert!(leases.doubt(Doubt::may_exchange) && !event::is_readable(&leases.timer));
+        leases.renew(2, Lease::new(boot_time(), Duration::ZERO));
+        assert!(leases.note_stop(2) && leases.note_stop(1));
+        leases.note_standing(2, Some(Standing::Silent));
+        assert!(!leases.doubt(Doubt::may_exchange) && expires(&leases));
+        leases.note_standing(1, Some(Standing::Live));
+        assert!(leases.doubt(Doubt::may_exchange) && !event::is_readable(&leases.timer));
+    }
+
+    #[test]
+    fn a_clock_that_stood_still_raises_the_doubt() {
+        let leases = Leases::new().unwrap();
+        leases.renew(1, Lease::new(boot_time(), HOUR));
+        leases.note_standing(1, Some(Standing::Silent));
+        assert!(leases.doubt(|doubt| doubt.must_stop(1)) && expires(&leases));
+        leases.note_stop(1);
+        leases.note_standing(1, Some(Standing::Overtaken));
+        assert!(leases.doubt(Doubt::is_outdated));
+    }
+
+    #[test]
+    fn a_pager_that_stopped_in_time_may_be_overtaken() {
+        let leases = Leases::new().unwrap();
+        leases.renew(1, Lease::new(boot_time(), HOUR));
+        assert!(!leases.note_stop(1));
+        leases.note_standing(1, Some(Standing::Overtaken));
+        assert!(leases.doubt(Doubt::may_exchange));
     }
 }

@@ -13,18 +13,18 @@
 //! Each server has 64 MiB. A program on machine A maps the 8 KiB at address 64 MiB, which are blocks 0 and 1 of server 1.
 //! That server runs on another machine, and its lease for pagers is 5 s.
 //!
-//! 1. The program asks the pager of A for the file that caches server 1. It maps two pages of the file, and passes its
-//!    userfault descriptor to the pager. The pager sends `Map` to server 1, gets `Mapped`, and tells the program
-//!    `Registered`.
+//! 1. The program passes its userfault descriptor to the pager of its job, and asks for the file that caches server 1. It
+//!    maps two pages of the file. The pager sends `Map` to server 1, gets `Mapped`, and tells the program `Registered`.
 //! 2. A thread stores to byte 4,100. The kernel stops the thread, and reports the fault to the pager. The pager sends
 //!    `Fetch(1, Write)`. The server notes in its segment that block 1 is *away*, and replies `Grant(1, Write)` with the
 //!    bytes. The pager writes them into the file, and maps the page. The thread continues, and further stores cost nothing.
 //! 3. A client reads block 1 at server 1. The server pins it, and pushes `Recall(1, keeps Read)`. The pager protects
 //!    the page in the program, copies it, and sends `Give(1, Read)` and `Recalled`. The server stores the bytes, and replies
 //!    to the client. The program can still load from the page. Its next store repeats step 2, without the bytes.
-//! 4. An exchange renews the lease every 250 ms. Suppose that A is cut off while block 1 is away. After 4 s, a thread of the
-//!    program makes the mapping inaccessible. After 5 s, the server gives up the pager, and marks block 1 as lost. So no
-//!    program uses a page that the server has given to another machine.
+//! 4. An exchange renews the lease every 250 ms. Suppose that A is cut off while block 1 is away. After 4 s, the pager *stops*:
+//!    it takes both pages from the program, and keeps the bytes of block 1. The next access waits. After 5 s, the pager is
+//!    *silent* at the server, which marks block 1. So no program uses a page that the server has given to another machine.
+//! 5. The link is back after a minute. The pager sends `Give(1, None)` and `Returned`, and the program continues with step 2.
 //!
 //! A program on the machine of server 1 needs no messages between machines. The server takes the fault of step 2 itself, and
 //! marks the block as *exported*. In step 3, it protects the page, and reads the segment.
@@ -33,12 +33,13 @@
 //!
 //! | module | content |
 //! |---|---|
-//! | `userfault`, `event` | the system calls of `userfaultfd(2)`, and waits |
+//! | `userfault`, `event`, `channel` | the system calls of `userfaultfd(2)`, waits, and the socket to a program |
 //! | `message`, `program`, `pins` | messages between a program and its pager; a program as its pager sees it |
-//! | `mapping`, `part`, `backing`, `reservation`, `view`, `pinned` | in the program: [`MappedMemory`] |
-//! | `pager`, `programs` | in the server, for programs of its machine: [`Pager`] |
+//! | `mapping`, `view`, `pinned`, `part`, `pages`, `reservation` | in the program: [`MappedMemory`] |
+//! | `agent`, `backing` | in the program: the thread that speaks to the pagers |
+//! | `pager`, `programs`, `timers` | in the server, for programs of its machine: [`Pager`] |
 //! | `directory`, `busy` | in the server, for pagers of other machines |
-//! | `machine`, `uplink`, `cache_file`, `lease` | in `mcomp pager`: [`MachinePager`] |
+//! | `machine`, `uplink`, `cache_file`, `lease`, `write_back`, `eviction`, `areas` | in `mcomp pager`: [`MachinePager`] |
 //!
 //! `docs/mapping.md` describes what programs can rely on. `mcomp_shm` has the rules for exported blocks, and
 //! `mcomp_coherence` those between machines.
@@ -46,36 +47,46 @@
 //! Leaves out: replicated blocks.
 #![expect(unsafe_code)]
 // UNSAFETY: a mapping of shared memory is raw memory by nature, and neither rustix nor nix has the ioctls of userfaultfd. The
-// unsafe code is in `userfault` (ioctls), `mapping`, `part` and `reservation` (mmap), and `view` (access to the mapped bytes).
+// unsafe code is in `userfault` (ioctls), `pages` and `reservation` (mmap), `agent` (the destructor), and `mapping` and
+// `view` (access to the mapped bytes).
 
+mod agent;
+mod areas;
 mod backing;
 mod busy;
 mod cache_file;
+mod channel;
 mod directory;
 mod error;
 mod event;
+mod eviction;
 mod lease;
 mod machine;
 mod mapping;
 mod message;
 mod pager;
+mod pages;
 mod part;
 mod pinned;
 mod pins;
 mod program;
 mod programs;
 mod reservation;
+mod timers;
 mod uplink;
 mod userfault;
 mod view;
+mod write_back;
 
 pub use backing::{Backing, Source};
-pub use directory::{LinkError, NotReturned, PagerLink, Pin};
+pub use directory::{LeaseRules, LinkError, NotReturned, PagerLink, Pin};
 pub use error::MapError;
 pub use machine::MachinePager;
 pub use mapping::MappedMemory;
+pub use mcomp_coherence::Need;
 pub use message::CacheId;
-pub use pager::{NotRevoked, Pager, host_name};
+pub use pager::{NotRevoked, Pager, host_name, written_runs};
+pub use part::MapOptions;
 pub use pinned::PinnedPages;
 pub use reservation::mapped_address;
 pub use uplink::{Connector, PagerSettings};

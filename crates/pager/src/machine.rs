@@ -1,31 +1,34 @@
-//! The pager of a machine, `mcomp pager`: it accepts programs, and starts an uplink for each server that they map.
+//! `mcomp pager`: it accepts programs, and starts an uplink for each server that they map.
 
 use std::collections::HashMap;
 use std::io;
-use std::os::fd::AsFd;
 use std::os::unix::net::{UnixListener, UnixStream};
+use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Weak};
 use std::thread::{Builder, Scope};
 use std::time::Duration;
 
+use mcomp_coherence::Doubt;
 use parking_lot::{Condvar, Mutex};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use crate::event;
-use crate::message::{self, CacheId, Demand, Notice, Registration};
+use crate::eviction::CacheSizes;
+use crate::lease::Leases;
+use crate::message::{self, CacheId};
 use crate::program::Program;
-use crate::uplink::{Entrance, PagerSettings, Uplink, Uplinks};
+use crate::uplink::{Departure, Entrance, PagerSettings, Uplink, Uplinks};
 
-/// Pager for the programs of one user on one machine. It caches the blocks that they map of other machines.
+/// Pager for the programs of one job, or of one user. It caches the blocks that they map of other machines.
 pub struct MachinePager {
     listener: UnixListener,
     uplinks: Arc<Uplinks>,
     /// The last uplink for each server. The inner lock is held while one connects, which has a deadline.
     entrances: Mutex<HashMap<CacheId, Arc<Mutex<Weak<Entrance>>>>>,
-    /// Number of threads for programs and uplinks. Taken alone.
+    /// Number of threads for programs and uplinks. Taken before the lock of the leases.
     threads: Mutex<usize>,
-    /// Signalled when one of them ends, and at the stop.
+    /// Signalled when one of them ends, and when the pager is to end.
     changed: Condvar,
 }
 
@@ -36,24 +39,21 @@ impl MachinePager {
     /// `AddrInUse` if this user has a pager of the same name.
     pub fn bind(settings: PagerSettings) -> io::Result<MachinePager> {
         let listener = UnixListener::bind_addr(&message::pager_address(&settings.name)?)?;
-        // Each mapping needs three descriptors. With a lower limit, fewer mappings are possible.
+        // Each process needs three descriptors for each server. With a lower limit, fewer processes are possible.
         let maximum = getrlimit(Resource::Nofile).maximum;
         let _ = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum });
-        let (leases, count, is_stopping, has_lost_stores) = Default::default();
-        let uplinks = Arc::new(Uplinks { settings, leases, count, is_stopping, has_lost_stores });
-        Ok(MachinePager {
-            listener,
-            uplinks,
-            entrances: Mutex::default(),
-            threads: Mutex::new(0),
-            changed: Condvar::new(),
-        })
+        let (leases, sizes) = (Leases::new()?, CacheSizes::new(settings.cache_bytes));
+        let (is_draining, is_stopping, has_lost_stores) = Default::default();
+        let uplinks = Arc::new(Uplinks { settings, leases, sizes, is_draining, is_stopping, has_lost_stores });
+        let (entrances, threads, changed) = Default::default();
+        Ok(MachinePager { listener, uplinks, entrances, threads, changed })
     }
 
-    /// Serves programs until [`MachinePager::stop`], or until it has had no work for the time `idle`.
+    /// Serves programs until [`MachinePager::drain`] or [`MachinePager::stop`] ends it, or until it has had no work for the
+    /// time `idle`.
     ///
     /// # Errors
-    /// Stores were lost, or the process was suspended for longer than its lease.
+    /// Stores were lost, or programs may have loaded outdated bytes because the process was suspended.
     pub fn run(&self, idle: Option<Duration>) -> io::Result<()> {
         std::thread::scope(|scope| {
             let serve = move |stream| {
@@ -65,32 +65,49 @@ impl MachinePager {
             };
             let accept = move || event::accept_programs(&self.listener, &[], serve);
             Builder::new().name("pager-accept".to_owned()).spawn_scoped(scope, accept)?;
-            let mut threads = self.threads.lock();
-            while !self.uplinks.is_stopping.load(Relaxed) && !self.uplinks.leases.is_overrun() {
-                match idle {
-                    Some(idle) if self.changed.wait_for(&mut threads, idle).timed_out() && *threads == 0 => break,
-                    Some(_) => {}
-                    None => self.changed.wait(&mut threads),
-                }
-            }
-            drop(threads);
+            self.await_end(idle);
             // A program that has just connected is still served.
             io::Result::Ok(rustix::net::shutdown(&self.listener, rustix::net::Shutdown::Both)?)
         })?;
-        match (self.uplinks.has_lost_stores.load(Relaxed), self.uplinks.leases.is_overrun()) {
+        match (self.uplinks.has_lost_stores.load(Relaxed), self.is_outdated()) {
             (true, _) => Err(io::Error::other("stores of programs have not reached their server: run `mcomp health`")),
             (_, true) => Err(io::Error::other("the pager was suspended for longer than mapping.lease: start it again")),
             _ => Ok(()),
         }
     }
 
-    /// Ends all mappings. [`MachinePager::run`] returns when their stores are at the servers.
+    /// Sends all stores to the servers. [`MachinePager::run`] serves the programs on, and returns after the last one.
+    pub fn drain(&self) {
+        self.announce(&self.uplinks.is_draining);
+    }
+
+    /// Ends all mappings. [`MachinePager::run`] returns when their stores are at the servers, or after a lease without a reply.
     pub fn stop(&self) {
-        self.uplinks.is_stopping.store(true, Relaxed);
+        self.announce(&self.uplinks.is_stopping);
+    }
+
+    fn announce(&self, flag: &AtomicBool) {
+        flag.store(true, Relaxed);
         let slots: Vec<_> = self.entrances.lock().values().cloned().collect();
         slots.iter().filter_map(|slot| slot.lock().upgrade()).for_each(|entrance| entrance.waker.wake());
         let _threads = self.threads.lock();
         self.changed.notify_all();
+    }
+
+    fn is_outdated(&self) -> bool {
+        self.uplinks.leases.doubt(Doubt::is_outdated)
+    }
+
+    fn await_end(&self, idle: Option<Duration>) {
+        let Uplinks { is_draining, is_stopping, .. } = &*self.uplinks;
+        let mut threads = self.threads.lock();
+        while !(is_stopping.load(Relaxed) || is_draining.load(Relaxed) && *threads == 0 || self.is_outdated()) {
+            match idle {
+                Some(idle) if self.changed.wait_for(&mut threads, idle).timed_out() && *threads == 0 => break,
+                Some(_) => {}
+                None => self.changed.wait(&mut threads),
+            }
+        }
     }
 
     fn spawn<'a>(&'a self, scope: &'a Scope<'a, '_>, name: &str, main: impl FnOnce() + Send + 'a) -> io::Result<()> {
@@ -104,27 +121,18 @@ impl MachinePager {
         Ok(())
     }
 
-    /// Gives a program the cache that it asks for, and passes its mapping to the uplink.
+    /// Passes a program to the uplink of the server that it asks for.
     fn admit<'a>(&'a self, scope: &'a Scope<'a, '_>, stream: UnixStream) -> io::Result<()> {
-        let id = match message::receive(&stream)?.0 {
-            Demand::Cache(id) => id,
-            other => return Err(other.out_of_order()),
-        };
-        let entrance = match self.entrance(scope, id) {
-            Ok(entrance) => entrance,
-            Err(error) => return Notice::Revoked(error.to_string()).send(&stream),
-        };
-        message::send(
-            &stream,
-            &Notice::File { offset: 0, number: 0 },
-            &[entrance.file.as_fd(), entrance.timer.as_fd()],
-        )?;
-        let (registration, userfault) = Registration::of(message::receive(&stream)?, self.uplinks.settings.k_bytes)?;
-        let userfault = userfault.ok_or_else(|| io::Error::other("a cache cannot be mapped without userfaultfd"))?;
-        if let Some(programs) = &mut *entrance.programs.lock() {
-            programs.push(Program::new(Some(userfault), registration, stream));
+        let (program, cache) = Program::greet(stream)?;
+        let id = cache.filter(|_| !program.is_plain());
+        let id = id.ok_or_else(|| io::Error::other("a program needs the id of a cache, and userfaultfd"))?;
+        match self.entrance(scope, id) {
+            Ok(entrance) => {
+                entrance.programs.lock().iter_mut().zip([program]).for_each(|(programs, new)| programs.push(new));
+                entrance.waker.wake();
+            }
+            Err(error) => program.end(&error.to_string()),
         }
-        entrance.waker.wake();
         Ok(())
     }
 
@@ -137,8 +145,24 @@ impl MachinePager {
         }
         let uplink = Uplink::open(&self.uplinks, id)?;
         let entrance = Arc::clone(&uplink.entrance);
-        self.spawn(scope, "pager-uplink", move || uplink.run())?;
+        self.spawn(scope, "pager-uplink", move || uplink.run(|departure| self.close_sessions(scope, departure)))?;
         *slot = Arc::downgrade(&entrance);
         Ok(entrance)
+    }
+
+    /// Closes the sessions of a process that has ended, so that its allocations can be reused at once.
+    fn close_sessions<'a>(
+        &'a self,
+        scope: &'a Scope<'a, '_>,
+        Departure { program, sessions, is_announced }: Departure,
+    ) {
+        if !sessions.is_empty() {
+            // Without a thread, the sessions expire.
+            let _ = self.spawn(scope, "pager-session", move || {
+                if is_announced || program.await_exit() {
+                    sessions.into_iter().for_each(&self.uplinks.settings.close_session);
+                }
+            });
+        }
     }
 }

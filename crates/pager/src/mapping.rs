@@ -1,31 +1,43 @@
 //! A mapping of the cluster's memory in this program.
 
 use std::io;
+use std::sync::Arc;
 use std::sync::atomic::{Ordering, fence};
+use std::time::{Duration, Instant};
 
 use mcomp_net::Cancellation;
 use mcomp_shm::BLOCK_BYTES;
 use mcomp_wire::mapping::Grade;
 
+use crate::agent::{self, Order};
 use crate::backing::Source;
 use crate::error::MapError;
-use crate::part::Part;
+use crate::message::Demand;
+use crate::pages::PartPages;
+use crate::part::{MapOptions, Part};
 use crate::reservation::Reservation;
+
+/// Time in which a pager registers a mapping.
+const START_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Pages of servers or of caches, at consecutive addresses of this program.
 ///
 /// Others change the bytes at any time. So there are no references to them, but raw pointers, atomics and copies. After the
 /// memory was revoked, an access is a SIGBUS. The child of a fork does not have the memory: an access is a SIGSEGV.
+///
+/// The drop waits until the servers have all stores, for at most four fifths of a lease without progress. The pager keeps them
+/// after that. The exit of the process does the same for all mappings.
 #[derive(Debug)]
 pub struct MappedMemory {
-    /// Threads of the parts may replace pages, so they are dropped before the pages.
-    pub(crate) parts: Vec<Part>,
-    pages: Reservation,
+    pub(crate) parts: Vec<Arc<Part>>,
+    pages: Arc<Reservation>,
+    /// The first page, without the load through `pages`.
+    start: *mut u8,
     /// First mapped byte, counted from the first page.
     skip: usize,
     len: usize,
     grade: Grade,
-    pub(crate) cancellation: Cancellation,
+    pub(crate) options: MapOptions,
 }
 
 // SAFETY: the memory belongs to the process, not to a thread. It is only accessed by atomics and by copies that may race.
@@ -42,8 +54,8 @@ impl MappedMemory {
     ///
     /// # Panics
     /// If there are no bytes.
-    pub fn new(sources: &[Source]) -> Result<MappedMemory, MapError> {
-        MappedMemory::place(sources, Reservation::new)
+    pub fn new(sources: &[Source], options: MapOptions) -> Result<MappedMemory, MapError> {
+        MappedMemory::place(sources, options, Reservation::new)
     }
 
     /// Maps the memory again in the child of a fork, at the same address. So pointers from before the fork are valid.
@@ -53,14 +65,15 @@ impl MappedMemory {
     ///
     /// # Panics
     /// In the process that has made the mapping, and if the sources need other pages.
-    pub fn renew_after_fork(&self, sources: &[Source]) -> Result<MappedMemory, MapError> {
+    pub fn renew_after_fork(&self, sources: &[Source], options: MapOptions) -> Result<MappedMemory, MapError> {
         assert!(!self.pages.is_own(), "a child of a fork");
-        MappedMemory::place(sources, |_| self.pages.renew())
+        MappedMemory::place(sources, options, |_| self.pages.renew())
     }
 
     /// Maps into the pages that `reserve` returns for a number of bytes.
     fn place(
         sources: &[Source],
+        options: MapOptions,
         reserve: impl FnOnce(usize) -> io::Result<Reservation>,
     ) -> Result<MappedMemory, MapError> {
         let block = BLOCK_BYTES as u64;
@@ -68,29 +81,30 @@ impl MappedMemory {
         assert!(len > 0, "a mapping of no bytes");
         let skip = (sources[0].claim.bytes.start % block) as usize;
         let pages_len = (skip + len).next_multiple_of(BLOCK_BYTES);
-        let pages = reserve(pages_len).map_err(MapError::io("reserve addresses"))?;
+        let pages = Arc::new(reserve(pages_len).map_err(MapError::io("reserve addresses"))?);
         assert_eq!(pages.len, pages_len, "bytes of the reserved pages");
-        let mut at = pages.start.as_ptr().expose_provenance();
-        let cancellation = Cancellation::default();
+        let (start, mut at) = (pages.start.as_ptr(), 0);
         // From here on, a drop unmaps everything.
-        let mut mapping = MappedMemory { parts: Vec::new(), pages, skip, len, grade: Grade::Full, cancellation };
-        for source @ Source { claim, .. } in sources {
-            // SAFETY: the space was reserved above, and each part has pages of its own.
-            let (part, grade) = unsafe { Part::attach(source, at)? };
+        let mut mapping = MappedMemory { parts: Vec::new(), pages, start, skip, len, grade: Grade::Full, options };
+        for source in sources {
+            let end = at + source.claim.blocks().count() * BLOCK_BYTES;
+            let part = Arc::new(Part::new(source.clone(), PartPages::new(&mapping.pages, at..end), &mapping.options));
+            agent::order(Order::Map(Arc::clone(&part))).map_err(MapError::io("start a thread"))?;
             mapping.parts.push(part);
-            if grade != Grade::Full {
-                mapping.grade = grade;
-            }
-            at += (claim.bytes.end.next_multiple_of(block) - claim.bytes.start / block * block) as usize;
+            at = end;
         }
+        mapping.grade = mapping.await_start()?;
         Ok(mapping)
     }
 
-    /// Lets the program cancel the waits of [`MappedMemory::sync`] and [`MappedMemory::pin`].
-    #[must_use]
-    pub fn with_cancellation(mut self, cancellation: Cancellation) -> MappedMemory {
-        self.cancellation = cancellation;
-        self
+    /// Waits until all parts are registered, and returns the lowest grade.
+    fn await_start(&self) -> Result<Grade, MapError> {
+        let deadline = Instant::now() + START_TIMEOUT;
+        self.parts.iter().try_fold(Grade::Full, |lowest, part| {
+            part.wait_while(&self.options.cancellation, |state| state.started.is_none() && Instant::now() < deadline)?;
+            let grade = part.lock().started.take().unwrap_or(Err(MapError::NoPager(io::ErrorKind::TimedOut.into())))?;
+            Ok(if grade == Grade::Full { lowest } else { grade })
+        })
     }
 
     /// Notes the address of the first byte in the cluster, for [`mapped_address`](crate::mapped_address).
@@ -104,7 +118,7 @@ impl MappedMemory {
     #[inline]
     pub fn as_ptr(&self) -> *mut u8 {
         // SAFETY: the first byte is inside the first page.
-        unsafe { self.pages.start.as_ptr().add(self.skip) }
+        unsafe { self.start.add(self.skip) }
     }
 
     /// Number of bytes.
@@ -123,16 +137,39 @@ impl MappedMemory {
         self.grade
     }
 
+    /// Whether each store is a SIGSEGV.
+    pub fn is_read_only(&self) -> bool {
+        self.options.is_read_only
+    }
+
+    /// Bytes of the pager's cache at the start of the mapping, if it cannot hold all of the mapping that other machines have.
+    pub fn exceeded_cache(&self) -> Option<u64> {
+        let cached = self.parts.iter().filter(|part| part.is_cached() && self.pages.is_own());
+        let needed: u64 = cached.clone().map(|part| part.pages.len()).sum();
+        cached.filter_map(|part| part.lock().cache_bytes).min().filter(|bytes| *bytes < needed)
+    }
+
     /// Waits until all earlier stores of this thread are in the memory of the servers. On their own machine, that takes no
-    /// time.
+    /// time. It waits for a server that does not reply, until that returns or gives the pager up.
     ///
     /// # Errors
-    /// [`MapError::Ended`] if some of the memory is gone.
+    /// [`MapError::Ended`] if some of the memory is gone, and [`MapError::Cancelled`].
     pub fn sync(&self) -> Result<(), MapError> {
         fence(Ordering::SeqCst);
         self.check()?;
-        let numbers: Vec<u64> = self.parts.iter().map(Part::begin_sync).collect();
-        self.parts.iter().zip(numbers).try_for_each(|(part, number)| part.await_sync(number, &self.cancellation))
+        let mut syncs = Vec::new();
+        for part in self.parts.iter().filter(|part| part.is_cached()) {
+            let number = part.change(|state| {
+                state.syncs_begun += 1;
+                state.syncs_begun
+            });
+            send(part, Demand::Sync { base: part.pages.base() })?;
+            syncs.push((part, number));
+        }
+        for (part, number) in syncs {
+            part.wait_while(&self.options.cancellation, |state| state.syncs_done < number && state.revoked.is_none())?;
+        }
+        self.check()
     }
 
     /// Checks that the memory is still mapped, without any message.
@@ -143,18 +180,37 @@ impl MappedMemory {
         if !self.pages.is_own() {
             return Err(MapError::Ended("it belongs to the process that was forked".to_owned()));
         }
-        self.parts.iter().try_for_each(Part::check)
+        self.parts.iter().try_for_each(|part| part.check())
     }
+
+    pub(crate) fn check_writable(&self) -> Result<(), MapError> {
+        match self.is_read_only() {
+            true => Err(MapError::Place("the mapping is read-only: map the memory for writing".to_owned())),
+            false => Ok(()),
+        }
+    }
+}
+
+/// Sends a message to the pager of a part.
+pub(crate) fn send(part: &Arc<Part>, demand: Demand) -> Result<(), MapError> {
+    agent::order(Order::Send(Arc::clone(part), demand)).map_err(MapError::io("start a thread"))
 }
 
 impl Drop for MappedMemory {
     fn drop(&mut self) {
+        // The child of a fork has neither the pages nor the agent, and another thread may have held the lock of a part.
         if !self.pages.is_own() {
-            self.parts.drain(..).for_each(Part::forget);
             return;
         }
-        // The pager may end together with this program, as in a container. A mapping that has ended has said so.
-        self.cancellation = Cancellation::default();
-        let _ = self.sync();
+        self.parts.retain(|part| {
+            part.lock().is_dropped = true;
+            // After an error the pager must keep the mapping, because its pages are still there.
+            part.pages.remove().is_ok() && agent::order(Order::Unmap(Arc::clone(part))).is_ok()
+        });
+        // The pager may end together with this program, as in a container. Without a cancellation, there is no error.
+        let _ = self
+            .parts
+            .iter()
+            .try_for_each(|part| part.wait_while(&Cancellation::default(), |state| !state.is_released));
     }
 }

@@ -1,51 +1,39 @@
 //! The server as the pager of its segment: it registers mappings and serves their faults.
 //!
-//! One thread accepts programs, and each mapping has a thread for its messages and one for its faults. So a program whose address space is locked
-//! delays only requests for its blocks.
+//! One thread accepts programs, and each process has a thread for its messages and one for its faults. So a program whose
+//! address space is locked delays only requests for its blocks.
 
 use std::io;
 use std::ops::Range;
-use std::os::fd::AsFd;
-use std::os::unix::net::{UnixListener, UnixStream};
-use std::sync::Arc;
+use std::os::unix::net::UnixListener;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
-use std::sync::mpsc::channel;
+use std::sync::{Arc, OnceLock};
 use std::thread::{Builder, JoinHandle};
-use std::time::Duration;
 
-use mcomp_coherence::run_while;
+use mcomp_coherence::Need;
 use mcomp_net::PeerOrigin;
-use mcomp_shm::{DataFile, Segment};
+use mcomp_shm::Segment;
 use mcomp_wire::BLOCK_SIZE;
-use mcomp_wire::mapping::{Attach, Claim, Grade, MappingInfo, MappingsReport, Mode};
+use mcomp_wire::mapping::{Attach, Claim, MappingsReport};
 use parking_lot::Mutex;
 
-use crate::directory::{Directory, LinkError, NotReturned, PagerLink, Pin};
-use crate::event::{self, Waker};
-use crate::message::{self, Demand, Notice, PinReply, Registration};
-use crate::pins::pin_time;
-use crate::program::{Program, STAY_MIN, lost_reason};
+use crate::directory::{Directory, LeaseRules, LinkError, NotReturned, PagerLink, Pin};
 use crate::programs::Programs;
-use crate::userfault::Fault;
+use crate::timers::Timers;
+use crate::{event, message};
 
-/// Maximum number of mappings. Each has two threads.
-const MAPPINGS_MAX: usize = 1024;
-/// Blocks that a first load makes readable. Kernels map as many pages of a file at once.
-const LOAD_BLOCKS: u64 = 16;
-/// Maximum number of blocks of one fault, if a program accesses one block after the other.
-const RUN_BLOCKS_MAX: u64 = 256;
+mod demands;
+mod faults;
 
 /// A mapping may have escaped its revocation.
 #[derive(Clone, Copy, Debug, thiserror::Error)]
 pub enum NotRevoked {
     /// The mappings are not all known.
-    #[error(
-        "the server is stopping, or a program that maps its memory has not answered since its start: continue or end it"
-    )]
+    #[error("the server is stopping, or a program that maps its memory has not connected to it: continue or end it")]
     Unknown,
     /// Only its own program can stop the stores of a plain mapping.
-    #[error("process {0} maps the memory without userfaultfd, and does not answer: continue or end it")]
+    #[error("process {0} maps the memory without userfaultfd, and does not reply: continue or end it")]
     Plain(u32),
 }
 
@@ -62,11 +50,13 @@ struct Context {
     segment: Arc<Segment>,
     programs: Arc<Programs>,
     directory: Arc<Directory>,
+    timers: Arc<Timers>,
+    close_session: OnceLock<Box<dyn Fn(u64) + Send + Sync>>,
     /// Whether pins are rejected. SeqCst: a pin either sees it, or the cut waits for that pin.
     is_cutting: AtomicBool,
     /// Whether a pin waits for the end of the cut. Relaxed: it is only a reason to give a slow cut up.
     has_waiting_pin: AtomicBool,
-    /// Threads of mappings. Taken alone.
+    /// Threads of programs. Taken alone.
     threads: Mutex<Vec<JoinHandle<()>>>,
 }
 
@@ -75,30 +65,41 @@ pub fn host_name() -> String {
     rustix::system::uname().nodename().to_string_lossy().into_owned()
 }
 
+/// Blocks of a write of these bytes, for [`Pager::pin`]. Those that it replaces completely have the need `whole`.
+pub fn written_runs(bytes: Range<u64>, whole: Need) -> impl Iterator<Item = (Range<u64>, Need)> {
+    let (start, end) = (bytes.start / BLOCK_SIZE, bytes.end.div_ceil(BLOCK_SIZE));
+    let inner_start = bytes.start.div_ceil(BLOCK_SIZE);
+    let inner_end = inner_start.max(bytes.end / BLOCK_SIZE);
+    let runs = [(start..inner_start, Need::Write), (inner_start..inner_end, whole), (inner_end..end, Need::Write)];
+    runs.into_iter().filter(|(run, _)| !run.is_empty())
+}
+
 impl std::fmt::Debug for Context {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Context").field("programs", &self.programs.count()).finish_non_exhaustive()
+        f.debug_struct("Context").finish_non_exhaustive()
     }
 }
 
 impl Pager {
     /// Starts to serve mappings of a segment whose blocks are not replicated. Call it before the segment is used, because an
-    /// earlier server may have exported blocks. `lease` is the time after which a silent pager of another machine is given up.
-    /// Programs of this user and of `users` may map the segment.
+    /// earlier server may have exported blocks. Programs of this user and of `users` may map the segment.
     ///
     /// # Errors
     /// Those of the system calls. Without a pager, exported blocks cannot be used.
-    pub fn start(segment: &Arc<Segment>, lease: Duration, users: Vec<u32>) -> io::Result<Pager> {
+    pub fn start(segment: &Arc<Segment>, rules: LeaseRules, users: Vec<u32>) -> io::Result<Pager> {
         let programs = Programs::new(segment).map_err(io::Error::other)?;
         segment.set_page_tables(Arc::clone(&programs) as _);
         let listener = UnixListener::bind_addr(&message::server_address(segment.segment_id())?)?;
-        let directory = Arc::new(Directory::new(segment, &programs, lease, &host_name()));
+        let timers = Arc::new(Timers::new(&programs));
+        let directory = Arc::new(Directory::new(segment, &programs, &timers, rules, &host_name()));
         directory.withhold_missing();
         let context = Context {
             listener,
             segment: Arc::clone(segment),
             programs,
             directory,
+            timers,
+            close_session: OnceLock::new(),
             is_cutting: false.into(),
             has_waiting_pin: false.into(),
             threads: Mutex::default(),
@@ -124,8 +125,16 @@ impl Pager {
         assert!(self.context.directory.check.set(Box::new(check)).is_ok(), "a pager has one check");
     }
 
+    /// Sets the function that closes a session of a process that has ended. It may wait.
+    ///
+    /// # Panics
+    /// If it is set already.
+    pub fn set_session_closer(&self, close: impl Fn(u64) + Send + Sync + 'static) {
+        assert!(self.context.close_session.set(Box::new(close)).is_ok(), "a pager has one function for sessions");
+    }
+
     /// Ends each mapping that overlaps `bytes` and satisfies `ends`, on all machines. When it returns, they store nothing
-    /// more. That takes a lease if the pager of such a mapping is silent.
+    /// more. A pager that does not confirm that is given up, which takes up to a lease.
     ///
     /// # Errors
     /// Some mappings may remain.
@@ -136,10 +145,23 @@ impl Pager {
         directory.await_mappings();
         self.revoke_known(reason, |claim| claim.overlaps(&bytes) && ends(claim));
         let is_interrupted = directory.has_pagers() && directory.is_stopping();
-        if let Some(plain) = programs.plain(&blocks).iter().find(|program| *program.is_revoked.lock()) {
-            return Err(NotRevoked::Plain(plain.registration.info.pid));
+        if let Some(plain) = programs.plain(&blocks).iter().find(|mapping| mapping.revoked_at.lock().is_some()) {
+            return Err(NotRevoked::Plain(plain.program.pid));
         }
         if is_complete && !is_interrupted { Ok(()) } else { Err(NotRevoked::Unknown) }
+    }
+
+    /// Ends all mappings like [`Pager::revoke`], and gives up all silent pagers.
+    ///
+    /// # Errors
+    /// Some mappings may remain.
+    pub fn revoke_all(&self, reason: &str) -> Result<(), NotRevoked> {
+        self.revoke(reason, 0..u64::MAX, |_| true).inspect(|()| self.context.directory.give_up_silent(reason))
+    }
+
+    /// Gives up the silent pagers that have writable blocks, and serves the last bytes of these. Returns their number.
+    pub fn accept_loss(&self) -> u64 {
+        self.context.directory.accept_loss()
     }
 
     /// Checks that [`Pager::revoke`] could end all mappings of this machine now.
@@ -149,7 +171,7 @@ impl Pager {
     pub fn check_revocable(&self) -> Result<(), NotRevoked> {
         let programs = &self.context.programs;
         programs.await_missing(&(0..u64::MAX)).map_err(|_| NotRevoked::Unknown)?;
-        programs.find_silent().map_or(Ok(()), |program| Err(NotRevoked::Plain(program.registration.info.pid)))
+        programs.find_silent().map_or(Ok(()), |mapping| Err(NotRevoked::Plain(mapping.program.pid)))
     }
 
     /// A program for which requests, allocations or snapshots may wait without end.
@@ -157,7 +179,7 @@ impl Pager {
         let programs = &self.context.programs;
         programs
             .find_unrevoked()
-            .map(|program| NotRevoked::Plain(program.registration.info.pid))
+            .map(|mapping| NotRevoked::Plain(mapping.program.pid))
             .or(programs.has_overdue().then_some(NotRevoked::Unknown))
     }
 
@@ -178,12 +200,27 @@ impl Pager {
         self.context.directory.has_pagers()
     }
 
+    /// Stops the stores of programs that may have loaded outdated bytes. Call it before each request that changes the memory.
+    #[inline]
+    pub fn check_leases(&self) {
+        self.context.timers.check();
+    }
+
     /// Recalls runs of blocks from other machines, so that the server can read or write them.
-    pub fn pin(&self, runs: Vec<(Range<u64>, Mode)>) -> Result<Pin<'_>, NotReturned> {
+    ///
+    /// # Errors
+    /// At once if a silent pager may have changed a block that is needed.
+    pub fn pin(&self, runs: Vec<(Range<u64>, Need)>) -> Result<Pin<'_>, NotReturned> {
         self.context.directory.pin(runs)
     }
 
-    /// Brings the stores of all other machines into the segment. Further ones wait until [`Pager::end_cut`]. So do new
+    /// Fetches the stores of other machines while they continue. Pagers that have changed much meanwhile are emptied again, and
+    /// their stores wait until [`Pager::end_cut`]. So [`Pager::begin_cut`] has little to do, and the others wait only for that.
+    pub fn drain(&self) -> Result<(), NotReturned> {
+        self.context.directory.drain()
+    }
+
+    /// Brings the stores of all live pagers into the segment. Further ones wait until [`Pager::end_cut`]. So do new
     /// pins of programs, because the switch must not wait for one.
     pub fn begin_cut(&self) -> Result<(), NotReturned> {
         let Context { directory, programs, is_cutting, has_waiting_pin, .. } = &*self.context;
@@ -203,7 +240,7 @@ impl Pager {
         let Context { directory, programs, segment, is_cutting, .. } = &*self.context;
         is_cutting.store(false, SeqCst);
         directory.end_cut();
-        programs.plain(&(0..u64::MAX)).iter().for_each(|program| segment.mark_changed(program.blocks.clone()));
+        programs.plain(&(0..u64::MAX)).iter().for_each(|mapping| segment.mark_changed(mapping.blocks.clone()));
     }
 
     /// Lists the mappings of all machines.
@@ -260,222 +297,5 @@ impl Context {
     /// Address of a block in the cluster.
     fn addr_of(&self, block: u64) -> u64 {
         u64::from(self.segment.server()) * self.segment.k_bytes() + block * BLOCK_SIZE
-    }
-
-    /// Serves a program until its mapping ends.
-    fn serve(&self, stream: UnixStream) -> io::Result<()> {
-        let mut received = message::receive(&stream)?;
-        if let Demand::Segment(blocks, grade) = &received.0 {
-            self.send_segment(&stream, blocks, *grade)?;
-            received = message::receive(&stream)?;
-        }
-        let (registration, userfault) = Registration::of(received, self.segment.k_bytes())?;
-        let (program, end) = (Arc::new(Program::new(userfault, registration, stream)), Waker::new()?);
-        let served = std::thread::scope(|scope| {
-            // Faults have another thread, because one may wait for the end of a pin. It starts before the mapping is
-            // known: without threads, the program waits and tries again.
-            let (admit, admitted) = channel();
-            let (program, end) = (&program, &end);
-            Builder::new().name("map-faults".to_owned()).spawn_scoped(scope, move || {
-                if let Ok(Err(error)) = admitted.recv().map(|()| self.serve_faults(program, end)) {
-                    tracing::debug!(%error, "a fault was not served");
-                    // An error means that the program has left.
-                    let _ = program.stream.shutdown(std::net::Shutdown::Both);
-                }
-            })?;
-            // Known first: a change of the rules is then seen here, or revokes this mapping.
-            self.programs.add(Arc::clone(program));
-            if let Err(reason) = self.check(&program.registration).and_then(|()| self.admit_plain(program)) {
-                return Notice::Revoked(reason).send(&program.stream);
-            }
-            admit.send(()).expect("the thread waits for this");
-            let served = self.serve_demands(program);
-            program.pins.clear();
-            end.wake();
-            served
-        });
-        // The program of a server that stops goes on, as after a kill.
-        if self.programs.is_known(&program) && !self.programs.is_stopping() {
-            self.take_back(&program);
-        }
-        self.programs.remove(&program);
-        served
-    }
-
-    /// Gives a program the file of the segment, with the locks of a new mapping.
-    fn send_segment(&self, stream: &UnixStream, blocks: &Range<u64>, grade: Grade) -> io::Result<()> {
-        if blocks.is_empty() || blocks.end > self.segment.blocks() {
-            return Notice::Revoked(format!("blocks {blocks:?} are outside of the server's memory")).send(stream);
-        }
-        match self.segment.open_data(blocks, grade == Grade::Plain) {
-            Ok(DataFile { file, offset, number }) => {
-                message::send(stream, &Notice::File { offset, number }, &[file.as_fd()])
-            }
-            Err(error) => Notice::Revoked(error.to_string()).send(stream),
-        }
-    }
-
-    /// Returns the reason if the registration is not possible.
-    fn check(&self, Registration { number, info, .. }: &Registration) -> Result<(), String> {
-        if !self.segment.has_mapping(*number).unwrap_or(false) {
-            return Err(format!("the segment has no mapping {number}"));
-        }
-        if self.segment.is_restoring() {
-            return Err("a restore has begun and not ended".to_owned());
-        }
-        if self.programs.count() > MAPPINGS_MAX {
-            return Err(format!("the server has {MAPPINGS_MAX} mappings already: end some"));
-        }
-        self.directory.check(&info.claim)
-    }
-
-    /// Brings the blocks of a plain mapping home for good, or returns the reason against the mapping.
-    fn admit_plain(&self, program: &Program) -> Result<(), String> {
-        let (MappingInfo { pid, claim, .. }, blocks) = (&program.registration.info, &program.blocks);
-        if !program.is_plain() {
-            return Ok(());
-        }
-        let needs_userfault = |what| format!("{what}, and this program has no userfaultfd: see `mcomp doctor`");
-        if claim.fence.is_some() {
-            return Err(needs_userfault("the memory is mapped with a fence"));
-        }
-        if !self.directory.keep_at_home(program) {
-            return Err(needs_userfault("another machine or user maps the memory"));
-        }
-        drop(self.directory.pin(vec![(blocks.clone(), Mode::Write)]).map_err(|error| error.to_string())?);
-        if let Some(lost) = blocks.clone().find(|block| self.segment.is_torn(*block)) {
-            return Err(lost_reason(self.addr_of(lost)));
-        }
-        self.segment.mark_changed(blocks.clone());
-        let addr = self.addr_of(blocks.start);
-        tracing::warn!(
-            pid,
-            addr,
-            "a program maps memory without userfaultfd, so snapshots of that memory are not exact"
-        );
-        Ok(())
-    }
-
-    /// Confirms the registration, and serves the demands of a program until its connection ends.
-    fn serve_demands(&self, program: &Program) -> io::Result<()> {
-        Notice::Registered.send(&program.stream)?;
-        program.stream.set_read_timeout(None)?;
-        loop {
-            self.serve_demand(program)?;
-        }
-    }
-
-    fn serve_faults(&self, program: &Program, end: &Waker) -> io::Result<()> {
-        let (Some(userfault), mut run) = (program.userfault(), Run::default()) else { return Ok(()) };
-        while !event::wait([end.as_fd(), userfault.as_fd()], None)?[0] {
-            for fault in userfault.faults()? {
-                program.faults.fetch_add(1, Relaxed);
-                self.directory.faults.fetch_add(1, Relaxed);
-                match self.serve_fault(program, fault, &mut run) {
-                    // Linux before 6.4 shows no protected pages, so a load needs the right to store.
-                    Err(error) if error.kind() == io::ErrorKind::InvalidInput => {
-                        self.serve_fault(program, fault.with_mode(Mode::Write), &mut run)?;
-                    }
-                    served => served?,
-                }
-            }
-        }
-        Ok(())
-    }
-
-    fn serve_demand(&self, program: &Program) -> io::Result<()> {
-        match program.take_demand()? {
-            Demand::Sync => Notice::Synced.send(&program.stream),
-            Demand::Pin(number, mut blocks) => {
-                // Added first: a thread that takes a block back either waits for the pin, or makes the check fail.
-                let time = pin_time(self.directory.lease);
-                program.pins.add(number, blocks.clone(), time);
-                let is_granted = |block| self.directory.rivals(block, Mode::Write) != 0;
-                let own = program.registration.number;
-                let reply = if self.is_cutting.load(SeqCst) {
-                    self.has_waiting_pin.store(true, Relaxed);
-                    PinReply::AfterCut
-                } else if blocks.all(|block| self.segment.stays_exported(block, own) && !is_granted(block)) {
-                    return Notice::Pinned(number, PinReply::Granted(time)).send(&program.stream);
-                } else {
-                    PinReply::Rejected
-                };
-                program.pins.remove(number);
-                Notice::Pinned(number, reply).send(&program.stream)
-            }
-            Demand::Unpin(number) => {
-                program.pins.remove(number);
-                Ok(())
-            }
-            Demand::Pong => {
-                self.programs.note_reply(program);
-                Ok(())
-            }
-            other => Err(other.out_of_order()),
-        }
-    }
-
-    fn serve_fault(&self, program: &Program, fault: Fault, run: &mut Run) -> io::Result<()> {
-        let (first, mode) = (program.block_of(fault)?, fault.mode());
-        let rivals = self.directory.rivals(first, mode);
-        let alone = if fault.stores || rivals != 0 { 1 } else { LOAD_BLOCKS };
-        let ahead = first..program.blocks.end.min(first + run.next_len(first, alone));
-        // Reading ahead disturbs only those machines that the first block disturbs anyway.
-        let mut blocks = run_while(&ahead, |block| self.directory.rivals(block, mode) == rivals);
-        let _pin = loop {
-            match self.directory.pin(vec![(blocks.clone(), mode)]) {
-                Ok(pin) => break pin,
-                // The program repeats the fault for the next server.
-                Err(_) if self.directory.is_stopping() => return Ok(()),
-                Err(_) => {}
-            }
-        };
-        let mut is_revoked = program.is_revoked.lock();
-        if *is_revoked {
-            // The program is about to replace the page.
-            return Ok(());
-        }
-        if self.segment.torn_blocks() > 0 {
-            if self.segment.is_torn(first) {
-                *is_revoked = true;
-                return Notice::Revoked(lost_reason(self.addr_of(first))).send(&program.stream);
-            }
-            blocks = run_while(&blocks, |block| !self.segment.is_torn(block));
-        }
-        let (number, mut granted) = (program.registration.number, Ok(()));
-        self.segment.serve_fault(number, blocks, fault.stores, |blocks| granted = program.grant(fault, &blocks));
-        drop(is_revoked);
-        if rivals != 0 {
-            self.directory.count_move(first * BLOCK_SIZE + u64::from(fault.offset()));
-            std::thread::sleep(STAY_MIN);
-        }
-        granted
-    }
-
-    /// Takes back what a mapping that has ended has exported.
-    fn take_back(&self, program: &Program) {
-        if program.is_plain() {
-            return self.segment.mark_changed(program.blocks.clone());
-        }
-        if let Err(error) = self.segment.take_back_range(program.blocks.clone()) {
-            tracing::warn!(%error, "blocks of a program that has ended are still exported");
-        }
-    }
-}
-
-/// Length of the next run of blocks. It grows while faults follow each other.
-#[derive(Default)]
-struct Run {
-    blocks: Range<u64>,
-}
-
-impl Run {
-    /// `alone` is the length for a fault that follows no other.
-    fn next_len(&mut self, block: u64, alone: u64) -> u64 {
-        let last = self.blocks.end - self.blocks.start;
-        let is_next = last > 0 && (self.blocks.start + 1..=self.blocks.end).contains(&block);
-        let len = if is_next { (last * 2).min(RUN_BLOCKS_MAX) } else { alone };
-        self.blocks = block..block + len;
-        len
     }
 }

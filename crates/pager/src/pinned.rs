@@ -1,16 +1,19 @@
 //! Pinned pages in the program: buffers for io_uring(7) and O_DIRECT.
 
 use std::ops::Range;
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
 use mcomp_process::process_number;
 use mcomp_shm::BLOCK_BYTES;
+use mcomp_wire::mapping::Grade;
 
 use crate::error::MapError;
-use crate::mapping::MappedMemory;
-use crate::message::PinReply;
-use crate::part::Part;
+use crate::mapping::{MappedMemory, send};
+use crate::message::{Demand, PinReply};
+use crate::part::{Part, PartState};
 
 /// Time in which all pages must be writable at once.
 const PIN_TIMEOUT: Duration = Duration::from_secs(5);
@@ -21,12 +24,15 @@ const MAX_RETRY_DELAY: Duration = Duration::from_millis(25);
 /// Delay between two attempts during the cut of a snapshot.
 const CUT_DELAY: Duration = Duration::from_millis(5);
 
+/// Number of the last pin of this process. Relaxed: it orders nothing.
+static LAST_PIN: AtomicU64 = AtomicU64::new(0);
+
 /// Pages that stay with this program. Dropping it unpins them.
 #[derive(Debug)]
 #[must_use]
 pub struct PinnedPages<'a> {
     /// Number of the pin at each part.
-    pins: Vec<(&'a Part, u64)>,
+    pins: Vec<(&'a Arc<Part>, u64)>,
     /// `None` if no pager takes these pages.
     end: Option<Instant>,
     /// The process that has the pins.
@@ -43,9 +49,10 @@ impl MappedMemory {
     /// With [`Grade::UserCode`](mcomp_wire::mapping::Grade::UserCode), a pin also lets all system calls use the pages.
     ///
     /// # Errors
-    /// - [`MapError::Place`] if the bytes are not all inside the mapping.
+    /// - [`MapError::Place`] if the bytes are not all inside the mapping, or if it is read-only.
     /// - [`MapError::NotPinned`] if others take the pages away all the time.
     pub fn pin(&self, bytes: Range<usize>) -> Result<PinnedPages<'_>, MapError> {
+        self.check_writable()?;
         // The length of a reversed range is too large.
         let first = self.array::<u8>(bytes.start, bytes.end.wrapping_sub(bytes.start))?.addr();
         let (addresses, mut deadline) = (first as u64..(first + bytes.len()) as u64, None);
@@ -64,30 +71,31 @@ impl MappedMemory {
                 // The server limits the time of a cut.
                 Err(PinReply::AfterCut) => {
                     deadline = None;
-                    self.cancellation.sleep(CUT_DELAY)?;
+                    self.options.cancellation.sleep(CUT_DELAY)?;
                     continue;
                 }
                 Err(_) => {}
             }
             if Instant::now() >= *deadline.get_or_insert_with(|| Instant::now() + PIN_TIMEOUT) {
-                return Err(MapError::NotPinned("others need them all the time, or they exceed mapping.cache"));
+                return Err(MapError::NotPinned("others need them all the time, or they exceed the cache"));
             }
-            self.cancellation.sleep(delay)?;
+            self.options.cancellation.sleep(delay)?;
             delay = MAX_RETRY_DELAY.min(2 * delay);
         }
     }
 
     fn try_pin(&self, addresses: &Range<u64>) -> Result<PinnedPages<'_>, PinReply> {
         let mut pinned = PinnedPages { pins: Vec::new(), end: None, process: process_number() };
-        for part in self.parts.iter().filter(|part| part.has_userfault()) {
+        for part in self.parts.iter().filter(|_| self.grade() != Grade::Plain) {
             let own = addresses.start.max(part.addresses().start)..addresses.end.min(part.addresses().end);
             if own.is_empty() {
                 continue;
             }
             // The pager counts from a later instant.
             let asked = Instant::now();
-            let (number, reply) = part.pin(own, PIN_TIMEOUT, &self.cancellation);
-            pinned.pins.push((part, number));
+            let pin = LAST_PIN.fetch_add(1, Relaxed) + 1;
+            pinned.pins.push((part, pin));
+            let reply = self.ask_for_pin(part, pin, &own);
             let PinReply::Granted(time) = reply else { return Err(reply) };
             pinned.end = Some(pinned.end.map_or(asked + time, |end| end.min(asked + time)));
             if pinned.has_expired() {
@@ -96,6 +104,26 @@ impl MappedMemory {
         }
         Ok(pinned)
     }
+
+    /// Silence counts as a rejection, and so does a cancellation. Call [`unpin`] in any case.
+    fn ask_for_pin(&self, part: &Arc<Part>, pin: u64, addresses: &Range<u64>) -> PinReply {
+        part.lock().pins.insert(pin, None);
+        if send(part, Demand::Pin { base: part.pages.base(), pin, blocks: part.blocks_at(addresses) }).is_ok() {
+            let deadline = Instant::now() + PIN_TIMEOUT;
+            let is_waiting = |state: &mut PartState| {
+                state.pins.get(&pin) == Some(&None) && state.revoked.is_none() && Instant::now() < deadline
+            };
+            // The caller checks the cancellation too.
+            let _ = part.wait_while(&self.options.cancellation, is_waiting);
+        }
+        part.lock().pins.get(&pin).copied().flatten().unwrap_or(PinReply::Rejected)
+    }
+}
+
+/// Ends a pin. Returns whether its pager still knew it.
+fn unpin(part: &Arc<Part>, pin: u64) -> bool {
+    let is_known = part.lock().pins.remove(&pin).is_some();
+    is_known && send(part, Demand::Unpin(pin)).is_ok()
 }
 
 impl PinnedPages<'_> {
@@ -120,7 +148,7 @@ impl PinnedPages<'_> {
         if self.process != process_number() {
             return false;
         }
-        self.pins.drain(..).filter(|(part, number)| !part.unpin(*number)).count() == 0
+        self.pins.drain(..).filter(|(part, pin)| !unpin(part, *pin)).count() == 0
     }
 }
 

@@ -1,153 +1,258 @@
-//! The page table of one mapping, as its pager sees it.
+//! A process that maps memory, and the page tables of its mappings, as a pager sees them.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::net::Shutdown;
 use std::ops::Range;
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::{Duration, Instant};
 
-use mcomp_shm::BLOCK_BYTES;
-use nix::sys::socket::getsockopt;
-use nix::sys::socket::sockopt::PeerCredentials;
+use mcomp_coherence::common;
+use mcomp_wire::mapping::{Grade, MappingInfo, Mode};
+use mcomp_wire::{BLOCK_SIZE, limits};
 use parking_lot::Mutex;
-use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use rustix::process::{Pid, PidfdFlags, pidfd_open};
+use rustix::event::{PollFd, PollFlags};
 
+use crate::channel::Channel;
 use crate::event;
-use crate::message::{self, Demand, Notice, Registration};
+use crate::message::{CacheId, Demand, Notice, Registration};
 use crate::pins::Pins;
 use crate::userfault::{Fault, Userfault};
 
+/// Maximum number of processes of a server, or of one cache.
+pub(crate) const PROGRAMS_MAX: usize = 1024;
+/// Maximum number of mappings of one of them.
+const MAPPINGS_MAX: usize = 4 * limits::MAX_CLAIMS;
 /// Shortest time for which a block stays on a machine after a fault has brought it there. The thread has to wake up in it.
 pub(crate) const STAY_MIN: Duration = Duration::from_micros(50);
+/// Most bytes that one instruction accesses. So near to the border of a page, it may need the other page too.
+pub(crate) const ACCESS_BYTES_MAX: u64 = 64;
+/// Time for the first message of a program.
+const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
+/// Time between the end of a connection and that of its process.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A registered mapping.
+/// A connected process.
 #[derive(Debug)]
 pub(crate) struct Program {
-    /// `None` for a plain mapping, whose stores cannot be stopped.
-    userfault: Option<Userfault>,
+    pub(crate) channel: Channel,
+    /// `None` in the plain grade, whose stores cannot be stopped.
+    pub(crate) userfault: Option<Userfault>,
+    /// Readable when the process has ended. The child of a fork would keep the connection open.
+    process: Option<OwnedFd>,
+    pub(crate) pid: u32,
+    grade: Grade,
+    pub(crate) pins: Pins,
+    /// In place: time of the oldest ping to which the program has not replied. A leaf lock.
+    pub(crate) pinged_at: Mutex<Option<Instant>>,
+    /// In place: whether the process may have loaded outdated bytes from a cache. Held while a fault is served, so that none is
+    /// served after a revocation or in doubt. Taken before the locks of blocks.
+    pub(crate) is_in_doubt: Mutex<bool>,
+}
+
+/// A registered mapping. Its atomics are relaxed, because locks of its pager order them.
+#[derive(Debug)]
+pub(crate) struct PageTable {
+    pub(crate) program: Arc<Program>,
     pub(crate) registration: Registration,
     /// Blocks of the registration.
     pub(crate) blocks: Range<u64>,
-    pub(crate) stream: UnixStream,
-    /// Descriptor that is readable when the process has ended. `None` for a process in another namespace.
-    process: Option<OwnedFd>,
-    /// Time of the oldest ping or revocation to which the program has not reacted. A leaf lock.
-    pub(crate) silent_since: Mutex<Option<Instant>>,
-    /// Whether the mapping was revoked. Held while a fault is served, so that none is served afterwards.
-    pub(crate) is_revoked: Mutex<bool>,
-    pub(crate) pins: Pins,
-    /// Whether this is a plain mapping that was admitted. Relaxed: locks of the directory and of the programs order it.
+    /// Whether the program was told that it is registered.
+    pub(crate) is_admitted: AtomicBool,
+    /// Whether the program has removed the pages.
+    pub(crate) is_gone: AtomicBool,
+    /// In place: time of the revocation. A leaf lock.
+    pub(crate) revoked_at: Mutex<Option<Instant>>,
+    /// In place: whether this is a plain mapping that keeps its blocks from other machines.
     pub(crate) keeps_at_home: AtomicBool,
-    /// Faults that the server has served in place.
+    /// In place: faults that the server has served.
     pub(crate) faults: AtomicU64,
 }
 
+/// The mappings of one process, by their base.
+#[derive(Debug, Default)]
+pub(crate) struct Mappings(BTreeMap<u64, Arc<PageTable>>);
+
 impl Program {
-    pub(crate) fn new(userfault: Option<Userfault>, registration: Registration, stream: UnixStream) -> Program {
-        let blocks = registration.info.claim.blocks();
-        let pid = getsockopt(&stream, PeerCredentials).ok().and_then(|peer| Pid::from_raw(peer.pid()));
-        let process = pid.and_then(|pid| pidfd_open(pid, PidfdFlags::empty()).ok());
-        let (silent_since, is_revoked, pins, keeps_at_home, faults) = Default::default();
-        Program {
-            userfault,
-            registration,
-            blocks,
-            stream,
-            process,
-            silent_since,
-            is_revoked,
-            pins,
-            keeps_at_home,
-            faults,
-        }
-    }
-
-    /// Ends the connection if the process has ended. The child of a fork would keep it open.
-    pub(crate) fn close_if_ended(&self) {
-        let has_ended =
-            |process: &OwnedFd| event::wait([process.as_fd()], Some(Duration::ZERO)).is_ok_and(|ready| ready[0]);
-        if self.process.as_ref().is_some_and(has_ended) {
-            // An error means that the connection has ended.
-            let _ = self.stream.shutdown(Shutdown::Both);
-        }
-    }
-
-    /// Asks the program whether it runs, unless it owes a reaction already.
-    pub(crate) fn ping(&self) {
-        let mut since = self.silent_since.lock();
-        if since.is_none() {
-            *since = Some(Instant::now());
-            drop(since);
-            // After an error the program has left.
-            let _ = Notice::Ping.send(&self.stream);
-        }
+    /// Waits for the first message of a connection. Returns the cache that the program asks for, if any.
+    pub(crate) fn greet(stream: UnixStream) -> io::Result<(Program, Option<CacheId>)> {
+        let channel = Channel::new(stream);
+        event::wait([channel.event(PollFlags::IN)], Some(HELLO_TIMEOUT))?;
+        let (demand, files) = channel.receive::<Demand>()?.ok_or(io::ErrorKind::TimedOut)?;
+        let Demand::Hello { pid, grade, cache } = demand else { return Err(demand.out_of_order()) };
+        let mut files = files.into_iter();
+        let userfault = (grade != Grade::Plain).then(|| files.next().ok_or(io::Error::from_raw_os_error(libc::EMFILE)));
+        let (userfault, process) = (userfault.transpose()?.map(Userfault::of_program), files.next());
+        let (pins, pinged_at, is_in_doubt) = Default::default();
+        Ok((Program { channel, userfault, process, pid, grade, pins, pinged_at, is_in_doubt }, cache))
     }
 
     pub(crate) fn is_plain(&self) -> bool {
         self.userfault.is_none()
     }
 
-    pub(crate) fn userfault(&self) -> Option<&Userfault> {
-        self.userfault.as_ref()
+    pub(crate) fn notify(&self, notice: &Notice) {
+        self.channel.send(notice);
     }
 
-    /// Takes the next message. The blocks of a pin are inside of the mapping.
-    pub(crate) fn take_demand(&self) -> io::Result<Demand> {
-        Ok(match message::receive(&self.stream)?.0 {
-            Demand::Pin(number, blocks) => Demand::Pin(number, common(&blocks, &self.blocks)),
-            demand => demand,
-        })
+    /// Rejects or ends a mapping.
+    pub(crate) fn revoke(&self, base: u64, reason: &str) {
+        self.notify(&Notice::Revoked { base, reason: limits::cut_message(reason).to_owned() });
     }
 
-    /// Block that a fault is about.
-    pub(crate) fn block_of(&self, fault: Fault) -> io::Result<u64> {
-        let block = self.blocks.start + fault.address.wrapping_sub(self.registration.base) / BLOCK_BYTES as u64;
-        self.blocks.contains(&block).then_some(block).ok_or_else(|| io::Error::other("a fault outside of the mapping"))
+    /// Rejects or ends all mappings.
+    pub(crate) fn end(&self, reason: &str) {
+        self.notify(&Notice::Ended(limits::cut_message(reason).to_owned()));
+    }
+
+    /// The two events after which to call [`Program::take_demand`].
+    pub(crate) fn events(&self) -> [PollFd<'_>; 2] {
+        let of_channel = || self.channel.event(PollFlags::empty());
+        [of_channel(), self.process.as_ref().map_or_else(of_channel, event::readable)]
+    }
+
+    /// Takes the next message. A program that does not read its notices has to wait, so that their number is limited.
+    ///
+    /// # Errors
+    /// The connection or the process has ended.
+    pub(crate) fn take_demand(&self) -> io::Result<Option<(Demand, Vec<OwnedFd>)>> {
+        let demand = if self.channel.flush() { self.channel.receive()? } else { None };
+        if demand.is_none() && self.process.as_ref().is_some_and(event::is_readable) {
+            return Err(io::Error::other("the process has ended"));
+        }
+        Ok(demand)
+    }
+
+    /// Whether the process ends together with its connection. It may have closed only that.
+    pub(crate) fn await_exit(&self) -> bool {
+        let has_ended =
+            |process| event::wait([event::readable(process)], Some(EXIT_TIMEOUT)).is_ok_and(|ready| ready[0]);
+        self.process.as_ref().is_some_and(has_ended)
+    }
+
+    /// Asks the program whether it runs, unless it owes a reply already.
+    pub(crate) fn ping(&self) {
+        let mut pinged_at = self.pinged_at.lock();
+        if pinged_at.is_none() {
+            *pinged_at = Some(Instant::now());
+            drop(pinged_at);
+            self.notify(&Notice::Ping);
+        }
+    }
+}
+
+impl Mappings {
+    /// Adds a mapping of a memory with `k_bytes`, or returns the reason against it.
+    pub(crate) fn add(
+        &mut self,
+        program: &Arc<Program>,
+        registration: Registration,
+        k_bytes: u64,
+    ) -> Result<Arc<PageTable>, String> {
+        let (Range { start, end }, base) = (registration.claim.bytes.clone(), registration.base);
+        let fits = start < end && end <= k_bytes && base.checked_add(k_bytes).is_some();
+        if !fits || !base.is_multiple_of(BLOCK_SIZE) || self.0.contains_key(&base) {
+            return Err(format!("bytes {start} to {end} cannot be mapped at {base:#x}"));
+        }
+        if self.0.len() >= MAPPINGS_MAX {
+            return Err(format!("this process has {MAPPINGS_MAX} mappings of the server already: end some"));
+        }
+        let (is_admitted, is_gone, revoked_at, keeps_at_home, faults) = Default::default();
+        let (program, blocks) = (Arc::clone(program), registration.claim.blocks());
+        let mapping =
+            PageTable { program, registration, blocks, is_admitted, is_gone, revoked_at, keeps_at_home, faults };
+        Ok(Arc::clone(self.0.entry(base).or_insert(Arc::new(mapping))))
+    }
+
+    pub(crate) fn get(&self, base: u64) -> Option<&Arc<PageTable>> {
+        self.0.get(&base)
+    }
+
+    pub(crate) fn remove(&mut self, base: u64) -> Option<Arc<PageTable>> {
+        self.0.remove(&base)
+    }
+
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &Arc<PageTable>> {
+        self.0.values()
+    }
+
+    /// The mapping and the block of a fault. If there is none, the program repeats the fault after its registration or end.
+    pub(crate) fn find(&self, fault: Fault) -> Option<(Arc<PageTable>, u64)> {
+        let (base, mapping) = self.0.range(..=fault.address).next_back()?;
+        let block = mapping.blocks.start + (fault.address - base) / BLOCK_SIZE;
+        (mapping.blocks.contains(&block) && mapping.is_admitted.load(Relaxed)).then(|| (Arc::clone(mapping), block))
+    }
+
+    /// Sessions to close when the process ends.
+    pub(crate) fn sessions(&self) -> BTreeSet<u64> {
+        self.iter().filter_map(|mapping| mapping.registration.session).collect()
+    }
+}
+
+impl PageTable {
+    pub(crate) fn base(&self) -> u64 {
+        self.registration.base
+    }
+
+    pub(crate) fn info(&self) -> MappingInfo {
+        MappingInfo { pid: self.program.pid, grade: self.program.grade, claim: self.registration.claim.clone() }
+    }
+
+    /// Tells the program that it is registered, unless it knows that.
+    pub(crate) fn admit(&self) {
+        if !self.is_admitted.swap(true, Relaxed) {
+            self.program.notify(&Notice::Registered { base: self.base() });
+        }
     }
 
     /// Address and length of blocks in the program.
     fn pages(&self, blocks: &Range<u64>) -> (u64, u64) {
-        let first = blocks.start - self.blocks.start;
-        (self.registration.base + first * BLOCK_BYTES as u64, (blocks.end - blocks.start) * BLOCK_BYTES as u64)
+        (self.base() + (blocks.start - self.blocks.start) * BLOCK_SIZE, (blocks.end - blocks.start) * BLOCK_SIZE)
     }
 
     /// Protects those of the blocks that the program maps.
     pub(crate) fn protect(&self, blocks: &Range<u64>) {
         let own = common(blocks, &self.blocks);
-        let Some(userfault) = self.userfault.as_ref().filter(|_| !own.is_empty()) else { return };
+        let is_needed = !own.is_empty() && !self.is_gone.load(Relaxed);
+        let Some(userfault) = self.program.userfault.as_ref().filter(|_| is_needed) else { return };
         let (start, len) = self.pages(&own);
         match userfault.protect(start, len) {
-            // A part of the range has been unmapped. The kernel stops there, and the rest may still be writable.
-            Err(error) if error.raw_os_error() == Some(libc::ENOENT) && len > BLOCK_BYTES as u64 => {
-                own.take_while(|_| !self.has_left()).for_each(|block| self.protect(&(block..block + 1)));
+            // A part of the range has other memory. The kernel stops there, and the rest may still be writable.
+            Err(error) if is_outside_area(&error) && len > BLOCK_SIZE => {
+                own.for_each(|block| self.protect(&(block..block + 1)));
             }
             // Otherwise the memory or the program does not exist any more.
             _ => {}
         }
     }
 
-    /// Whether the program has closed its connection, as it does when it unmaps all of the memory.
-    fn has_left(&self) -> bool {
-        poll(&mut [PollFd::new(&self.stream, PollFlags::RDHUP)], Some(&Timespec::default())) == Ok(1)
-    }
-
-    /// Lets the program access the blocks, the first of which has caused the fault.
-    pub(crate) fn grant(&self, fault: Fault, blocks: &Range<u64>) -> io::Result<()> {
-        let Some(userfault) = &self.userfault else { return Ok(()) };
-        let (start, len) = self.pages(blocks);
-        if fault.is_protected {
-            return userfault.unprotect(start, len);
-        }
-        match userfault.show(start, len, !fault.stores) {
-            // Another thread of the program had the same fault.
-            Err(error) if error.kind() == io::ErrorKind::AlreadyExists && fault.stores => {
-                userfault.unprotect(start, BLOCK_BYTES as u64)
+    /// Lets the program access the first of `blocks`, and the others as far as one system call reaches. Threads that wait for
+    /// them continue. `are_present` says that the pages are probably in the page table, and protected.
+    ///
+    /// # Errors
+    /// `InvalidInput` for [`Mode::Read`] before Linux 6.4, which shows no protected pages.
+    pub(crate) fn allow(&self, blocks: &Range<u64>, mode: Mode, are_present: bool) -> io::Result<()> {
+        let Some(userfault) = self.program.userfault.as_ref().filter(|_| !blocks.is_empty()) else { return Ok(()) };
+        let ((start, len), stores) = (self.pages(blocks), mode == Mode::Write);
+        let first = blocks.start..blocks.start + 1;
+        let allowed =
+            if are_present && stores { userfault.unprotect(start, len) } else { userfault.show(start, len, !stores) };
+        match allowed {
+            // madvise(2), mlock(2) or mprotect(2) has split the mapping into several areas.
+            Err(error) if is_outside_area(&error) && len > BLOCK_SIZE => {
+                self.allow(&(blocks.start..blocks.start.midpoint(blocks.end)), mode, are_present)
             }
-            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => userfault.wake(start, BLOCK_BYTES as u64),
-            shown => shown,
+            Err(error) if error.kind() == io::ErrorKind::AlreadyExists && stores => self.allow(&first, mode, true),
+            // Another thread had the same fault, or the program has unmapped the page.
+            Err(error) if error.kind() == io::ErrorKind::AlreadyExists || is_outside_area(&error) => {
+                userfault.wake(start, BLOCK_SIZE)
+            }
+            // The process is gone, and its connection ends soon.
+            Err(error) if error.raw_os_error() == Some(libc::ESRCH) => Ok(()),
+            allowed => allowed,
         }
     }
 }
@@ -157,7 +262,12 @@ pub(crate) fn lost_reason(addr: u64) -> String {
     format!("the block at {addr} is lost, and `mcomp health` names the cure")
 }
 
-/// Blocks that are in both ranges.
-fn common(one: &Range<u64>, other: &Range<u64>) -> Range<u64> {
-    one.start.max(other.start)..one.end.min(other.end)
+/// Reason for the end of a mapping whose fault has failed.
+pub(crate) fn failure_reason(error: &io::Error) -> String {
+    format!("a page could not be mapped: {error}")
+}
+
+/// Whether a range does not lie in one registered area of the kernel.
+fn is_outside_area(error: &io::Error) -> bool {
+    error.raw_os_error() == Some(libc::ENOENT)
 }

@@ -1,5 +1,6 @@
 //! Page tables of the programs that map a segment, as their server sees them.
 
+use std::collections::HashMap;
 use std::ops::Range;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Weak};
@@ -7,17 +8,16 @@ use std::time::{Duration, Instant};
 
 use mcomp_coherence::overlap;
 use mcomp_shm::{LockedMapping, MissingProgram, PageTables, Segment};
-use mcomp_wire::mapping::{Claim, MappingInfo};
+use mcomp_wire::mapping::Claim;
 use parking_lot::{Condvar, Mutex, MutexGuard, RwLock};
 
-use crate::message::Notice;
-use crate::program::Program;
+use crate::program::{PROGRAMS_MAX, PageTable, Program};
 
-/// Time after its start in which a server waits for programs that were registered with the server before it.
+/// Time for which a server waits for a mapping that is missing.
 const RETURN_TIMEOUT: Duration = Duration::from_secs(5);
-/// Interval in which it checks whether such a program has ended. The kernel does not announce that.
+/// Interval in which it checks whether such a mapping has ended. The kernel does not announce that.
 const CHECK_INTERVAL: Duration = Duration::from_millis(20);
-/// Time in which a running program answers a ping, or makes revoked memory inaccessible.
+/// Time in which a running program replies to a ping, or makes revoked memory inaccessible.
 const REVOKE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// All mappings of a segment.
@@ -25,18 +25,29 @@ pub(crate) struct Programs {
     /// Weak, because the segment owns this.
     segment: Weak<Segment>,
     /// Taken after `missing`, and not held during system calls.
-    known: RwLock<Vec<Arc<Program>>>,
+    known: RwLock<Known>,
     missing: Mutex<Missing>,
-    /// Signalled when a program has come, answered or left, and at the end.
+    /// Signalled when a program has come, replied or left, and at the end.
     changed: Condvar,
 }
 
-/// Mappings from the time of an earlier server, which may store to blocks that this server does not know.
+#[derive(Default)]
+struct Known {
+    programs: Vec<Arc<Program>>,
+    mappings: Vec<Arc<PageTable>>,
+    /// Number of mappings of each claim.
+    claims: HashMap<Claim, usize>,
+}
+
+/// Mappings that exist, and whose program has no connection: they are from the time of an earlier server, or the connection has
+/// broken. The server cannot protect their pages.
 struct Missing {
     mappings: Vec<LockedMapping>,
     /// Whether blocks may be exported that no known program maps. Their program may have ended while there was no server.
     has_unknown_blocks: bool,
     wait_until: Instant,
+    /// Time of the next check whether they still exist.
+    check_due: Instant,
     is_stopping: bool,
 }
 
@@ -47,6 +58,7 @@ impl Programs {
             mappings: segment.mappings()?,
             has_unknown_blocks: true,
             wait_until: Instant::now() + RETURN_TIMEOUT,
+            check_due: Instant::now(),
             is_stopping: false,
         };
         Ok(Arc::new(Programs {
@@ -57,67 +69,91 @@ impl Programs {
         }))
     }
 
-    pub(crate) fn add(&self, program: Arc<Program>) {
-        let number = program.registration.number;
-        let mut missing = self.missing.lock();
+    /// Adds a process, or returns the reason against it.
+    pub(crate) fn connect(&self, program: &Arc<Program>) -> Result<(), String> {
+        let missing = self.missing.lock();
         if missing.is_stopping {
-            // It has missed `stop`. An error means that the program has left.
-            let _ = program.stream.shutdown(std::net::Shutdown::Both);
+            // It has missed `stop`, and tries the next server.
+            program.channel.close();
         }
-        let was_plain = missing.mappings.iter().any(|missing| missing.number == number && missing.is_plain);
-        program.keeps_at_home.store(was_plain, Relaxed);
-        self.known.write().push(program);
-        missing.mappings.retain(|missing| missing.number != number);
+        let mut known = self.known.write();
+        if known.programs.len() >= PROGRAMS_MAX {
+            return Err(format!("{PROGRAMS_MAX} processes map the memory of the server already: end some"));
+        }
+        known.programs.push(Arc::clone(program));
+        Ok(())
+    }
+
+    /// Removes a process. Its mappings are missing until their file locks are gone, because it may still load their pages.
+    pub(crate) fn disconnect(&self, program: &Arc<Program>) {
+        let is_own = |mapping: &PageTable| Arc::ptr_eq(&mapping.program, program);
+        let mut left = self.mappings(is_own);
+        left.retain(|mapping| !self.is_stopping() && self.exists(mapping.registration.number));
+        let mut missing = self.missing.lock();
+        for mapping in left {
+            let (number, is_plain) = (mapping.registration.number, mapping.keeps_at_home.load(Relaxed));
+            // The program may have registered it on a new connection.
+            if self.mappings(|other| other.registration.number == number && !is_own(other)).is_empty() {
+                missing.mappings.push(LockedMapping { number, blocks: mapping.blocks.clone(), is_plain });
+                missing.wait_until = Instant::now() + RETURN_TIMEOUT;
+            }
+        }
+        let mut known = self.known.write();
+        known.programs.retain(|other| !Arc::ptr_eq(other, program));
+        known.remove(is_own);
         self.changed.notify_all();
     }
 
-    pub(crate) fn remove(&self, program: &Arc<Program>) {
+    /// Adds a mapping. If its claim is new, returns the number of distinct claims.
+    pub(crate) fn add(&self, mapping: Arc<PageTable>) -> Option<usize> {
+        let number = mapping.registration.number;
+        let mut missing = self.missing.lock();
+        let was_plain = missing.mappings.iter().any(|missing| missing.number == number && missing.is_plain);
+        mapping.keeps_at_home.store(was_plain, Relaxed);
+        missing.mappings.retain(|missing| missing.number != number);
+        let Known { mappings, claims, .. } = &mut *self.known.write();
+        let count = *claims.entry(mapping.registration.claim.clone()).and_modify(|count| *count += 1).or_insert(1);
+        mappings.push(mapping);
+        self.changed.notify_all();
+        (count == 1).then_some(claims.len())
+    }
+
+    pub(crate) fn remove(&self, mapping: &PageTable) {
         // With this lock, a thread that waits for the end of the mapping cannot miss it.
         let _missing = self.missing.lock();
-        self.known.write().retain(|known| !Arc::ptr_eq(known, program));
+        self.known.write().remove(|known| std::ptr::eq(known, mapping));
         self.changed.notify_all();
     }
 
-    pub(crate) fn is_known(&self, program: &Arc<Program>) -> bool {
-        self.known.read().iter().any(|known| Arc::ptr_eq(known, program))
-    }
-
-    /// Ends the connections of processes that have ended.
-    pub(crate) fn close_ended(&self) {
-        let known = self.known.read().clone();
-        known.iter().for_each(|program| program.close_if_ended());
+    /// The known mappings for which `is_chosen` is true.
+    pub(crate) fn mappings(&self, is_chosen: impl Fn(&PageTable) -> bool) -> Vec<Arc<PageTable>> {
+        self.known.read().mappings.iter().filter(|mapping| is_chosen(mapping)).cloned().collect()
     }
 
     /// Waits until no program has a pin.
     pub(crate) fn await_pins(&self) {
-        let known = self.known.read().clone();
-        known.iter().for_each(|program| program.pins.await_end(&program.blocks));
-    }
-
-    pub(crate) fn count(&self) -> usize {
-        self.known.read().len()
+        let programs = self.known.read().programs.clone();
+        programs.iter().for_each(|program| program.pins.await_end(&(0..u64::MAX)));
     }
 
     /// Plain mappings of any of these blocks.
-    pub(crate) fn plain(&self, blocks: &Range<u64>) -> Vec<Arc<Program>> {
-        let known = self.known.read();
-        known.iter().filter(|program| program.is_plain() && overlap(&program.blocks, blocks)).cloned().collect()
+    pub(crate) fn plain(&self, blocks: &Range<u64>) -> Vec<Arc<PageTable>> {
+        self.mappings(|mapping| mapping.program.is_plain() && overlap(&mapping.blocks, blocks))
     }
 
-    /// Whether a plain mapping keeps any of these blocks from other machines. It may be from the time of an earlier server.
+    /// Whether a plain mapping keeps any of these blocks from other machines. It may be missing.
     pub(crate) fn keep_at_home(&self, blocks: &Range<u64>) -> bool {
         let missing = self.missing.lock();
         missing.mappings.iter().any(|mapping| mapping.is_plain && overlap(&mapping.blocks, blocks))
-            || self.plain(blocks).iter().any(|program| program.keeps_at_home.load(Relaxed))
+            || self.plain(blocks).iter().any(|mapping| mapping.keeps_at_home.load(Relaxed))
     }
 
-    /// Each mapping with the number of its faults.
-    pub(crate) fn list(&self) -> Vec<(MappingInfo, u64)> {
-        self.known
-            .read()
-            .iter()
-            .map(|program| (program.registration.info.clone(), program.faults.load(Relaxed)))
-            .collect()
+    /// Blocks of the mappings that overlap `blocks`, also of missing ones.
+    pub(crate) fn loadable(&self, blocks: &Range<u64>) -> Vec<Range<u64>> {
+        let (missing, known) = (self.missing.lock(), self.known.read());
+        let all = missing.mappings.iter().map(|mapping| &mapping.blocks);
+        let all = all.chain(known.mappings.iter().map(|mapping| &mapping.blocks));
+        merged(all.filter(|mapped| overlap(mapped, blocks)).cloned().collect())
     }
 
     /// Whether the server stops.
@@ -129,10 +165,8 @@ impl Programs {
     pub(crate) fn stop(&self) {
         self.missing.lock().is_stopping = true;
         self.changed.notify_all();
-        for program in self.known.read().iter() {
-            // An error means that the program has left.
-            let _ = program.stream.shutdown(std::net::Shutdown::Both);
-        }
+        let programs = self.known.read().programs.clone();
+        programs.iter().for_each(|program| program.channel.close());
     }
 
     /// Whether a mapping is still missing after the time for its return.
@@ -141,103 +175,110 @@ impl Programs {
         !missing.mappings.is_empty() && Instant::now() >= missing.wait_until
     }
 
-    /// Blocks of the mappings that are still missing.
+    /// Blocks of the mappings that are missing.
     pub(crate) fn missing_blocks(&self) -> Vec<Range<u64>> {
-        self.missing.lock().mappings.iter().map(|mapping| mapping.blocks.clone()).collect()
+        merged(self.missing.lock().mappings.iter().map(|mapping| mapping.blocks.clone()).collect())
     }
 
-    /// Waits until every mapping from the time of an earlier server is known or has ended, and takes all blocks back. After
-    /// that, only blocks of known programs are exported. Calls `on_change` whenever fewer mappings may be missing. Returns
-    /// early if the server stops.
+    /// Main function of the thread that waits for missing mappings. When each is known or has ended, it takes all blocks back.
+    /// After that, only blocks of known programs are exported. Calls `on_change` whenever fewer mappings may be missing.
     pub(crate) fn settle(&self, segment: &Segment, on_change: impl Fn()) {
-        let mut warn_at = Some(self.missing.lock().wait_until);
-        loop {
-            let mut missing = self.missing.lock();
+        let (mut missing, mut has_warned) = (self.missing.lock(), false);
+        while !missing.is_stopping {
             self.forget_ended(&mut missing);
             let is_complete = missing.mappings.is_empty();
             MutexGuard::unlocked(&mut missing, &on_change);
-            if missing.is_stopping {
-                return;
+            let has_unknown_blocks = missing.has_unknown_blocks;
+            if is_complete
+                && (!has_unknown_blocks || MutexGuard::unlocked(&mut missing, || segment.take_back_all()).is_ok())
+            {
+                (missing.has_unknown_blocks, has_warned) = (false, false);
+                let since = missing.wait_until;
+                let is_calm = |missing: &mut Missing| missing.mappings.is_empty() && missing.wait_until == since;
+                self.changed.wait_while(&mut missing, |missing| is_calm(missing) && !missing.is_stopping);
+                continue;
             }
-            if is_complete && MutexGuard::unlocked(&mut missing, || segment.take_back_all()).is_ok() {
-                missing.has_unknown_blocks = false;
-                return;
-            }
-            if warn_at.take_if(|at| Instant::now() >= *at).is_some() {
+            if Instant::now() >= missing.wait_until && !std::mem::replace(&mut has_warned, true) {
                 tracing::warn!(
-                    "a program that maps the memory has not answered since this server started, so snapshots and other \
-                     users of its blocks wait: continue or end it (`fuser {}` shows its process id)",
+                    "a program that maps the memory has not connected to this server, so snapshots and other users of its \
+                     blocks wait: continue or end it (`fuser {}` shows its process id)",
                     segment.path().display()
                 );
             }
-            self.changed.wait_for(&mut missing, CHECK_INTERVAL);
+            let is_waiting =
+                |missing: &mut Missing| !missing.is_stopping && (is_complete || !missing.mappings.is_empty());
+            self.changed.wait_while_for(&mut missing, is_waiting, CHECK_INTERVAL);
         }
     }
 
     /// Ends the mappings for which `ends` is true.
     pub(crate) fn revoke(&self, reason: &str, ends: &dyn Fn(&Claim) -> bool) {
-        let known = self.known.read();
-        let mut ending: Vec<_> =
-            known.iter().filter(|program| ends(&program.registration.info.claim)).cloned().collect();
-        drop(known);
         // A repeated call does not wait again for a stopped program.
-        ending.retain(|program| !(program.is_plain() && *program.is_revoked.lock()));
+        let is_repeated = |mapping: &PageTable| mapping.program.is_plain() && mapping.revoked_at.lock().is_some();
+        let ending = self.mappings(|mapping| ends(&mapping.registration.claim) && !is_repeated(mapping));
         let Some(segment) = self.segment.upgrade().filter(|_| !ending.is_empty()) else { return };
-        for program in &ending {
-            *program.is_revoked.lock() = true;
-            program.silent_since.lock().get_or_insert_with(Instant::now);
-            if let Err(error) = segment.take_back_range(program.blocks.clone()) {
+        for mapping in &ending {
+            // No fault is served afterwards.
+            let serving = mapping.program.is_in_doubt.lock();
+            mapping.revoked_at.lock().get_or_insert_with(Instant::now);
+            drop(serving);
+            if let Err(error) = segment.take_back_range(mapping.blocks.clone()) {
                 tracing::warn!(%error, "a mapping that has ended may still store to its memory");
             }
-            // After an error the program has left.
-            let _ = Notice::Revoked(reason.to_owned()).send(&program.stream);
+            mapping.program.revoke(mapping.base(), reason);
         }
         // Running programs leave at once. A stopped one loads nothing.
         self.await_all(&ending, |_| false);
     }
 
-    /// A plain mapping whose program does not answer a ping. Its state in /proc would not show a frozen container.
-    pub(crate) fn find_silent(&self) -> Option<Arc<Program>> {
+    /// A plain mapping whose program does not reply to a ping. Its state in /proc would not show a frozen container.
+    pub(crate) fn find_silent(&self) -> Option<Arc<PageTable>> {
         let plain = self.plain(&(0..u64::MAX));
-        plain.iter().for_each(|program| program.ping());
-        self.await_all(&plain, |program| program.silent_since.lock().is_none()).cloned()
+        plain.iter().for_each(|mapping| mapping.program.ping());
+        self.await_all(&plain, |mapping| mapping.program.pinged_at.lock().is_none()).cloned()
     }
 
     pub(crate) fn note_reply(&self, program: &Program) {
         let _missing = self.missing.lock();
-        *program.silent_since.lock() = None;
+        *program.pinged_at.lock() = None;
         self.changed.notify_all();
     }
 
     /// A plain mapping that has outlived its revocation.
-    pub(crate) fn find_unrevoked(&self) -> Option<Arc<Program>> {
-        self.plain(&(0..u64::MAX)).into_iter().find(|program| {
-            program.is_revoked.try_lock().is_some_and(|is_revoked| *is_revoked)
-                && program.silent_since.lock().is_some_and(|since| since.elapsed() >= REVOKE_TIMEOUT)
-        })
+    pub(crate) fn find_unrevoked(&self) -> Option<Arc<PageTable>> {
+        let is_late =
+            |mapping: &Arc<PageTable>| mapping.revoked_at.lock().is_some_and(|at| at.elapsed() >= REVOKE_TIMEOUT);
+        self.plain(&(0..u64::MAX)).into_iter().find(is_late)
     }
 
-    /// Waits until each program has left or is done. Returns one that is neither after [`REVOKE_TIMEOUT`].
+    /// Waits until each mapping has ended or is done. Returns one that is neither after [`REVOKE_TIMEOUT`].
     fn await_all<'a>(
         &self,
-        programs: &'a [Arc<Program>],
-        is_done: impl Fn(&Program) -> bool,
-    ) -> Option<&'a Arc<Program>> {
+        mut mappings: &'a [Arc<PageTable>],
+        is_done: impl Fn(&PageTable) -> bool,
+    ) -> Option<&'a Arc<PageTable>> {
         let wait_until = Instant::now() + REVOKE_TIMEOUT;
+        let is_known = |mapping| self.known.read().mappings.iter().any(|known| Arc::ptr_eq(known, mapping));
         let mut missing = self.missing.lock();
         loop {
-            let awaited = programs.iter().find(|program| self.is_known(program) && !is_done(program))?;
+            mappings = &mappings[mappings.iter().position(|mapping| is_known(mapping) && !is_done(mapping))?..];
             if missing.is_stopping || Instant::now() >= wait_until {
-                return Some(awaited);
+                return mappings.first();
             }
             self.changed.wait_until(&mut missing, wait_until);
         }
     }
 
-    /// Forgets missing mappings that have ended.
+    fn exists(&self, number: u32) -> bool {
+        self.segment.upgrade().is_some_and(|segment| segment.has_mapping(number).unwrap_or(true))
+    }
+
+    /// Forgets missing mappings that have ended. The kernel searches all locks for each, so this takes at most a fifth of the time.
     fn forget_ended(&self, missing: &mut Missing) {
-        if let Some(segment) = self.segment.upgrade() {
-            missing.mappings.retain(|mapping| segment.has_mapping(mapping.number).unwrap_or(true));
+        let began = Instant::now();
+        if began >= missing.check_due {
+            missing.mappings.retain(|mapping| self.exists(mapping.number));
+            missing.check_due = began + 5 * began.elapsed();
         }
     }
 
@@ -259,18 +300,26 @@ impl Programs {
     }
 }
 
+impl Known {
+    fn remove(&mut self, is_chosen: impl Fn(&PageTable) -> bool) {
+        for mapping in self.mappings.extract_if(.., |mapping| is_chosen(mapping)) {
+            let claim = &mapping.registration.claim;
+            match self.claims.get_mut(claim) {
+                Some(count @ 2..) => *count -= 1,
+                _ => _ = self.claims.remove(claim),
+            }
+        }
+    }
+}
+
 impl PageTables for Programs {
-    fn protect(&self, mapping: Option<u32>, blocks: Range<u64>) -> Result<(), MissingProgram> {
+    fn protect(&self, number: Option<u32>, blocks: Range<u64>) -> Result<(), MissingProgram> {
         self.await_missing(&blocks)?;
-        let known = self.known.read();
-        let of_mapping = |program: &&Arc<Program>| mapping.is_none_or(|number| program.registration.number == number);
-        let mut programs = known.iter().filter(of_mapping);
-        // Most blocks belong to one program. The list is free during the system call, which may wait for the program's kernel.
-        let (first, more) = (programs.next().cloned(), programs.cloned().collect::<Vec<_>>());
-        drop(known);
-        for program in first.into_iter().chain(more) {
-            program.pins.await_end(&blocks);
-            program.protect(&blocks);
+        let is_meant = |mapping: &PageTable| number.is_none_or(|number| mapping.registration.number == number);
+        // The list is free during the system call, which may wait for the program's kernel.
+        for mapping in self.mappings(|mapping| overlap(&mapping.blocks, &blocks) && is_meant(mapping)) {
+            mapping.program.pins.await_end(&blocks);
+            mapping.protect(&blocks);
         }
         Ok(())
     }
@@ -280,11 +329,18 @@ impl PageTables for Programs {
         let has_unknown_blocks = self.missing.lock().has_unknown_blocks;
         match self.segment.upgrade() {
             Some(segment) if has_unknown_blocks => Ok(std::iter::once(0..segment.blocks()).collect()),
-            _ => Ok(self.known.read().iter().map(|program| program.blocks.clone()).collect()),
+            _ => Ok(self.loadable(&(0..u64::MAX))),
         }
     }
 
     fn is_mapped(&self, block: u64) -> bool {
-        self.known.read().iter().any(|program| program.blocks.contains(&block))
+        self.known.read().mappings.iter().any(|mapping| mapping.blocks.contains(&block))
     }
+}
+
+/// The same blocks in ranges that do not overlap, in their order.
+fn merged(mut ranges: Vec<Range<u64>>) -> Vec<Range<u64>> {
+    ranges.sort_unstable_by_key(|blocks| blocks.start);
+    ranges.dedup_by(|next, last| (next.start <= last.end).then(|| last.end = last.end.max(next.end)).is_some());
+    ranges
 }

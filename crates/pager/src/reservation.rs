@@ -45,6 +45,11 @@ pub(crate) struct Reservation {
     is_renewed: bool,
 }
 
+// SAFETY: the pages belong to the process, not to a thread, and the type itself never accesses them.
+unsafe impl Send for Reservation {}
+// SAFETY: as for Send.
+unsafe impl Sync for Reservation {}
+
 impl Reservation {
     /// Reserves `len` bytes at a free address.
     pub(crate) fn new(len: usize) -> io::Result<Reservation> {

@@ -10,6 +10,7 @@ use mcomp_wire::BLOCK_SIZE;
 use mcomp_wire::mapping::{Grade, Mode};
 
 use crate::error::MapError;
+use crate::event;
 
 /// Requests of ioctl(2), from linux/userfaultfd.h.
 const IOC_NEW: u64 = 0xaa00;
@@ -107,6 +108,14 @@ impl Userfault {
     /// Whether the program has closed the descriptor.
     pub(crate) fn is_closed(&self) -> bool {
         !self.0.is_own()
+    }
+
+    /// Whether a thread of this process waits for a page. Without /proc, only faults count that the pager has not read.
+    pub(crate) fn has_waiting_threads(&self) -> bool {
+        let info =
+            std::fs::read_to_string(format!("/proc/thread-self/fdinfo/{}", self.0.as_raw_fd())).unwrap_or_default();
+        let total = info.lines().find_map(|line| line.strip_prefix("total:"));
+        total.map_or_else(|| event::is_readable(self), |total| total.trim() != "0")
     }
 
     /// Reports faults in this range of this process's memory from now on.

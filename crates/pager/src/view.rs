@@ -185,8 +185,9 @@ impl MappedMemory {
     /// Copies bytes into the mapping. Others may see a part of them.
     ///
     /// # Errors
-    /// [`MapError::Place`] if they do not all fit into the mapping.
+    /// [`MapError::Place`] if they do not all fit into the mapping, or if it is read-only.
     pub fn write_at(&self, at: usize, bytes: &[u8]) -> Result<(), MapError> {
+        self.check_writable()?;
         let to: *mut u8 = self.array(at, bytes.len())?;
         // SAFETY: as in `read_at`.
         unsafe { mcomp_shm::to_shared(bytes.as_ptr(), to, bytes.len()) };

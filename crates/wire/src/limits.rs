@@ -135,8 +135,8 @@ pub const MAX_PAGER_MESSAGES: usize = 2048;
 /// Unanswered fetches of a pager at one server.
 pub const MAX_PAGER_FETCHES: usize = 64;
 
-/// Mappings of a pager at one server.
-pub const MAX_PAGER_MAPPINGS: usize = 512;
+/// Distinct claims of a pager at one server, and of the programs that map its segment in place.
+pub const MAX_CLAIMS: usize = 4096;
 
 /// Bytes of the name of a pager's machine.
 pub const MAX_MACHINE_NAME: usize = 64;

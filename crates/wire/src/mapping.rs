@@ -27,8 +27,8 @@ pub enum Mode {
 pub enum Grade {
     /// The memory can be used like any other.
     Full,
-    /// System calls fail with `EFAULT` if they are the first to access a page, for example `read(2)` into the mapping.
-    /// Loads and stores work. The cure is `sudo setfacl -m u:$USER:rw /dev/userfaultfd`.
+    /// System calls such as `read(2)` fail with `EFAULT` if a page needs a fault: at its first access, and again after each
+    /// snapshot, write-back or recall. Loads and stores work. The cure is `sudo setfacl -m u:$USER:rw /dev/userfaultfd`.
     UserCode,
     /// A plain shared mapping of the segment, because the system forbids userfaultfd(2). The server cannot stop its stores.
     /// So snapshots and long requests are not exact in these blocks, and other machines cannot map them.
@@ -81,7 +81,7 @@ impl Claim {
 /// A mapping as its program describes it.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct MappingInfo {
-    /// Process id on the program's machine.
+    /// Process id on the program's machine. If several programs of a pager have this claim, that of one of them.
     pub pid: u32,
     /// Grade of access.
     pub grade: Grade,
@@ -89,28 +89,53 @@ pub struct MappingInfo {
     pub claim: Claim,
 }
 
-/// PAGER_ATTACH: makes this connection the link of a pager. The reply is the lease in milliseconds.
+/// PAGER_ATTACH: makes this connection the link of a pager. The reply is [`Attached`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Attach {
     /// Random number other than 0, by which the server recognizes the pager on a new connection.
     pub token: u64,
-    /// Whether the pager was attached before. It is rejected then if its lease has ended.
+    /// Whether the pager was attached before. It is rejected then if the server has given it up.
     pub resumes: bool,
     /// Name of the pager's machine, for reports.
     pub machine: String,
 }
 
-/// Request for blocks. The pager needs the first one; the others are read ahead.
+/// Reply to PAGER_ATTACH.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Attached {
+    /// Time without an exchange after which the pager is silent, in milliseconds.
+    pub lease_ms: u64,
+    /// Time without an exchange after which the server gives the pager up, in milliseconds.
+    pub give_up_ms: u64,
+    /// State of the pager. If it is not live, it may only give blocks until [`ToHome::Returned`].
+    pub standing: Standing,
+}
+
+/// State of a pager at a home that has not given it up.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub enum Standing {
+    /// It has a lease.
+    #[default]
+    Live,
+    /// Its lease has ended, and it still holds all its blocks.
+    Silent,
+    /// It is silent, and the home has taken a block from it.
+    Overtaken,
+}
+
+/// Request for blocks.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Fetch {
-    /// The blocks.
+    /// The blocks. All but the needed one are read ahead.
     pub blocks: Range<u64>,
     /// Right that the pager wants.
     pub mode: Mode,
     /// Whether the pager has copies of all of them.
     pub has_copy: bool,
-    /// Accessed byte of the first block, for reports.
+    /// Accessed byte of the needed block, for reports.
     pub offset: u16,
+    /// Block for which a program waits. Without one, the fetch neither waits nor recalls.
+    pub needed: Option<u64>,
 }
 
 /// Change of a pager's right to blocks.
@@ -136,33 +161,43 @@ pub struct Recall {
 /// Message of a pager.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum ToHome {
-    /// Asks for blocks. The reply is a grant, or [`ToPager::Lost`].
+    /// Asks for blocks. The reply is a grant, [`ToPager::Lost`] or [`ToPager::Skipped`].
     Fetch(Fetch),
-    /// Returns blocks. The reply to the frame confirms that.
+    /// Returns blocks, or only their bytes. The reply to the frame confirms that.
     Give(Transfer),
-    /// Answers the oldest recall. Changed blocks were given before this message.
+    /// Replies to the oldest recall. Changed blocks were given before this message.
     Recalled,
-    /// Announces a mapping under a number of the pager's choice. The first frame of a connection announces all.
+    /// Announces a claim under a number of the pager's choice, or changes its process id.
     Map(u32, MappingInfo),
-    /// The mapping with this number cannot store any more.
+    /// The mappings with this number cannot store any more.
     Unmap(u32),
     /// Last message of a pager that has given all changed blocks.
     Detach,
+    /// Says that this connection has announced all claims.
+    Announced,
+    /// Says that the pager has given all changed blocks, and holds none. It is live again.
+    Returned,
+    /// Last message of a pager whose changed blocks must not be used. The home gives it up.
+    Abandon,
+    /// Reports the age of the oldest store that the home lacks, in milliseconds.
+    OldestStore(Option<u64>),
 }
 
 /// Message of a home server.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum ToPager {
-    /// Grants the first blocks of a fetch.
+    /// Grants blocks of a fetch, with the needed one.
     Grant(Transfer),
-    /// This first block of a fetch is lost or torn.
+    /// This needed block of a fetch is lost or torn.
     Lost(u64),
     /// Demands blocks back.
     Recall(Recall),
-    /// Allows the mapping with this number.
+    /// Allows the claim with this number.
     Mapped(u32),
-    /// Rejects or ends the mapping with this number, for this reason.
+    /// Rejects or ends the claim with this number, for this reason.
     Revoke(u32, String),
+    /// Grants nothing of the fetch that begins at this block, and has no needed one.
+    Skipped(u64),
 }
 
 /// A message that may carry the contents of blocks.
@@ -214,6 +249,23 @@ pub struct MappingsReport {
     pub busy_blocks: Vec<BusyBlock>,
     /// Faults that the server has served since its start.
     pub faults: u64,
+    /// The pagers that the server has not given up.
+    pub pagers: Vec<PagerReport>,
+}
+
+/// A pager as one server sees it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PagerReport {
+    /// Name of its machine.
+    pub machine: String,
+    /// Whether its lease has ended.
+    pub is_silent: bool,
+    /// Time since its last exchange, or since the start of the server, in milliseconds.
+    pub quiet_ms: u64,
+    /// Age of its oldest store that the server lacks, in milliseconds.
+    pub oldest_store_ms: Option<u64>,
+    /// Blocks that a silent pager may have changed. They are lost if it is given up.
+    pub marked_blocks: u64,
 }
 
 /// The part of a mapping that belongs to one server.

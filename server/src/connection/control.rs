@@ -77,7 +77,8 @@ impl ServedConnection {
             }
             Kind::AcceptLostBlocks => {
                 let () = self.read_control(frame, Role::Admin)?;
-                encode(&self.context.segment.accept_lost_blocks())
+                let of_silent_pagers = self.context.pager.as_ref().map_or(0, |pager| pager.accept_loss());
+                encode(&(of_silent_pagers + self.context.segment.accept_lost_blocks()))
             }
             Kind::Command => encode(&self.context.metadata.command(self.command(frame)?)?),
             Kind::Query => encode(&self.context.metadata.query(decode(self.input.body(frame))?)?),

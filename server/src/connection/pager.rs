@@ -4,10 +4,10 @@ use std::ops::Range;
 use std::os::fd::AsFd;
 
 use mcomp_net::{ReceivedFrame, begin_frame};
-use mcomp_pager::{LinkError, PagerLink, Pin};
+use mcomp_pager::{LinkError, Need, PagerLink, Pin, written_runs};
 use mcomp_shm::Span;
 use mcomp_wire::control::encode;
-use mcomp_wire::mapping::{Attach, Mode};
+use mcomp_wire::mapping::Attach;
 use mcomp_wire::{Access, AccessRanges, BLOCK_SIZE, Header, Kind, Request, Status};
 
 use super::control::decode;
@@ -33,7 +33,7 @@ impl ServedConnection {
             // Requests that began on a server without pagers have not pinned their blocks.
             self.context.connections.wait_for_requests(self.guard.id);
         }
-        self.reply_to_control(frame.header, &encode(&link.lease_ms()));
+        self.reply_to_control(frame.header, &encode(&link.attached()));
         self.pager_link = Some(link);
         Ok(())
     }
@@ -89,7 +89,11 @@ impl ServerContext {
     /// Recalls the blocks of a request from pagers. The connection has begun its activity, see `attach_pager`.
     #[inline]
     pub(super) fn pin(&self, request: &Request<'_>) -> Result<Option<Pin<'_>>, DataError> {
-        let Some(pager) = self.pager.as_ref().filter(|pager| pager.has_pagers()) else { return Ok(None) };
+        let Some(pager) = &self.pager else { return Ok(None) };
+        pager.check_leases();
+        if !pager.has_pagers() {
+            return Ok(None);
+        }
         let pin = self.runs_to_pin(request).map(|runs| pager.pin(runs)).transpose();
         pin.map_err(|error| DataError::NotExecuted(RequestError::new(Status::Busy, error.to_string())))
     }
@@ -102,19 +106,25 @@ impl ServerContext {
 
     /// Blocks of a request. `None` for a read of one block that is here: it is correct also if the block leaves meanwhile.
     #[cold]
-    fn runs_to_pin(&self, request: &Request<'_>) -> Option<Vec<(Range<u64>, Mode)>> {
+    fn runs_to_pin(&self, request: &Request<'_>) -> Option<Vec<(Range<u64>, Need)>> {
         let Access { reads, writes } = request.access();
         let mut read = self.runs(reads).flatten();
         let is_simple = read.next().is_none_or(|block| !self.segment.is_away(block)) && read.next().is_none();
         (request.modifies() || !is_simple).then(|| {
-            let reads = self.runs(reads).map(|run| (run, Mode::Read));
-            reads.chain(self.runs(writes).map(|run| (run, Mode::Write))).collect()
+            // An item of a batch may still be rejected, so it must not take the stores of a silent pager.
+            let whole = if matches!(request, Request::Batch(_)) { Need::Write } else { Need::Overwrite };
+            let writes = self.spans(writes).flat_map(|span| written_runs(span.offset()..span.end(), whole));
+            self.runs(reads).map(|run| (run, Need::Read)).chain(writes).collect()
         })
     }
 
-    /// Blocks of each range. The execution rejects the ranges that are left out.
     fn runs(&self, ranges: AccessRanges<'_>) -> impl Iterator<Item = Range<u64>> {
-        ranges.iter().filter_map(|(addr, len)| self.memory.span(addr, len).ok()).map(blocks)
+        self.spans(ranges).map(blocks)
+    }
+
+    /// The execution rejects the ranges that are left out.
+    fn spans(&self, ranges: AccessRanges<'_>) -> impl Iterator<Item = Span> {
+        ranges.iter().filter_map(|(addr, len)| self.memory.span(addr, len).ok())
     }
 }
 

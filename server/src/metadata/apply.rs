@@ -16,10 +16,10 @@ use std::time::{Duration, Instant};
 
 use mcomp_consensus::{PeerMessage, RaftPeer};
 use mcomp_meta::{MemoryEffect, MetadataState};
-use mcomp_pager::Pager;
+use mcomp_pager::{Need, Pager, written_runs};
 use mcomp_shm::{BlockError, Segment};
 use mcomp_wire::BLOCK_SIZE;
-use mcomp_wire::mapping::{Claim, Mode};
+use mcomp_wire::mapping::Claim;
 
 use super::MetadataContext;
 use super::fences::FenceTable;
@@ -281,7 +281,7 @@ impl Applier {
         {
             return self.zero_later(&error);
         }
-        let blocks = vec![(from / BLOCK_SIZE..end.div_ceil(BLOCK_SIZE), Mode::Write)];
+        let blocks = written_runs(from..end, Need::Overwrite).collect();
         let _pin = match self.pager.as_ref().map(|pager| pager.pin(blocks)).transpose() {
             Ok(pin) => pin,
             Err(error) => return self.zero_later(&error),

@@ -1,14 +1,14 @@
 //! A pager that breaks the rules harms only the blocks that it has mapped, and only for a limited time.
 
 use mcomp_client::{DedicatedConnection, Error, Grade, Kind};
-use mcomp_wire::mapping::{Attach, Claim, Fetch, MappingInfo, Mode, ToHome, ToPager, Transfer};
+use mcomp_wire::mapping::{Attach, Attached, Claim, Fetch, MappingInfo, Mode, ToHome, ToPager, Transfer};
 
 use super::{BLOCK, read_word, setup};
 use crate::harness::{Cluster, Setup, seed, wait_until};
 
 fn attach(cluster: &Cluster, token: u64) -> Result<DedicatedConnection, Error> {
     let mut link = cluster.remote_client().dedicated(0)?;
-    let _: u64 = link.call(Kind::PagerAttach, &Attach { token, resumes: false, machine: "hostile".to_owned() })?;
+    let _: Attached = link.call(Kind::PagerAttach, &Attach { token, resumes: false, machine: "hostile".to_owned() })?;
     Ok(link)
 }
 
@@ -21,7 +21,7 @@ fn map(bytes: std::ops::Range<u64>) -> ToHome {
 fn one_address_has_a_share_of_the_pagers() {
     let cluster = setup().start_servers();
     let links: Vec<_> = (1..=128).map_while(|token| attach(&cluster, token).ok()).collect();
-    assert_eq!(links.len(), 16);
+    assert_eq!(links.len(), 64);
     // The pagers of these machines come over the Unix socket, which is another origin.
     super::Machines::named(cluster).program(1).ok("fill 512 1");
 }
@@ -35,13 +35,23 @@ fn random_messages_change_no_other_block() {
         let message = |_| {
             let mut number = || random.choice([0, 0, 1, 2, 4, 9, 256, 257, u64::MAX]).expect("a number");
             let (blocks, mode) = (number()..number(), [Mode::None, Mode::Read, Mode::Write][random.usize(..3)]);
-            match random.u8(..8) {
+            match random.u8(..12) {
                 0 => ToHome::Recalled,
                 1 => ToHome::Unmap(1),
                 2 => ToHome::Detach,
                 3 => map(blocks),
                 4 => ToHome::Give(Transfer { blocks, mode, has_bytes: random.bool() }),
-                _ => ToHome::Fetch(Fetch { blocks, mode, has_copy: random.bool(), offset: random.u16(..) }),
+                5 => ToHome::Returned,
+                6 => ToHome::Announced,
+                7 => ToHome::Abandon,
+                8 => ToHome::OldestStore(Some(blocks.end)),
+                _ => ToHome::Fetch(Fetch {
+                    needed: random.bool().then_some(blocks.start),
+                    blocks,
+                    mode,
+                    has_copy: random.bool(),
+                    offset: random.u16(..),
+                }),
             }
         };
         let messages: Vec<ToHome> = [map(0..4 * BLOCK)].into_iter().chain((0..3).map(message)).collect();

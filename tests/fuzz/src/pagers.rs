@@ -3,7 +3,7 @@
 use mcomp_coherence::{Blocks, Cache, Holders, Home, Violation};
 use mcomp_wire::BLOCK_SIZE;
 use mcomp_wire::control::encode;
-use mcomp_wire::mapping::{self, Claim, Fetch, Grade, MappingInfo, Mode, Recall, ToHome, ToPager, Transfer};
+use mcomp_wire::mapping::{self, Claim, Fetch, Grade, MappingInfo, Mode, Recall, Standing, ToHome, ToPager, Transfer};
 
 use crate::Seed;
 
@@ -28,6 +28,9 @@ pub fn pager_exchange_seeds() -> Vec<Seed> {
         ToHome::Fetch(fetch(2..7)),
         ToHome::Give(transfer(Mode::Read)),
         ToHome::Fetch(fetch(FOREIGN..FOREIGN + 1)),
+        ToHome::Announced,
+        ToHome::OldestStore(Some(300)),
+        ToHome::Returned,
         ToHome::Unmap(1),
         ToHome::Detach,
     ];
@@ -42,7 +45,7 @@ pub fn pager_exchange_seeds() -> Vec<Seed> {
 }
 
 fn fetch(blocks: std::ops::Range<u64>) -> Fetch {
-    Fetch { blocks, mode: Mode::Write, has_copy: false, offset: 0 }
+    Fetch { needed: Some(blocks.start), blocks, mode: Mode::Write, has_copy: false, offset: 0 }
 }
 
 fn to_home(messages: Vec<(ToHome, &[u8])>) -> Result<(), Violation> {
@@ -56,7 +59,9 @@ fn to_home(messages: Vec<(ToHome, &[u8])>) -> Result<(), Violation> {
             ToHome::Give(give) => Home::give(0, &give, bytes, &mut table)?,
             ToHome::Recalled => home.recalled(0, &mut table)?,
             ToHome::Detach => home.detach(0, 0..BLOCKS, &mut table),
-            ToHome::Map(..) | ToHome::Unmap(_) => {}
+            ToHome::Returned => home.returned(0, 0..BLOCKS, &mut table),
+            ToHome::Abandon => _ = home.give_up(0, 0..BLOCKS, &mut table),
+            ToHome::Map(..) | ToHome::Unmap(_) | ToHome::Announced | ToHome::OldestStore(_) => {}
         }
         home.advance(&mut table);
         assert_eq!(table.holders(FOREIGN), Holders { pagers: 1 << 1, is_away: true });
@@ -66,11 +71,11 @@ fn to_home(messages: Vec<(ToHome, &[u8])>) -> Result<(), Violation> {
 
 fn to_pager(messages: Vec<(ToPager, &[u8])>) -> Result<(), Violation> {
     let mut cache = Cache::default();
-    cache.fetch(&(2..7), Mode::Write, 0);
+    cache.fetch(2, &(2..7), Mode::Write, 0);
     for (message, _) in messages {
         match message {
             ToPager::Grant(grant) => _ = cache.granted(&grant)?,
-            ToPager::Lost(block) => _ = cache.end_fetch(block)?,
+            ToPager::Lost(block) | ToPager::Skipped(block) => _ = cache.end_fetch(block)?,
             ToPager::Recall(recall) => cache.recall(recall)?,
             ToPager::Mapped(_) | ToPager::Revoke(..) => {}
         }
@@ -100,7 +105,17 @@ impl Blocks for HolderTable {
     }
 
     fn lose(&mut self, block: u64) {
-        panic!("a message has lost block {block}");
+        assert_ne!(block, FOREIGN, "a message has lost the block of another pager");
+    }
+
+    fn unmark(&mut self, _: u64) {}
+
+    fn silent(&self) -> u128 {
+        0
+    }
+
+    fn set_standing(&mut self, pager: u8, _: Standing) {
+        assert_eq!(pager, 0, "a message has changed the standing of another pager");
     }
 
     fn is_lost(&self, _: u64) -> bool {

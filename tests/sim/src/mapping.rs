@@ -16,8 +16,8 @@ use std::hash::{BuildHasher, RandomState};
 use std::ops::Range;
 use std::rc::Rc;
 
-use mcomp_coherence::{Blocks, Cache, Holders, Home, PagerId, Pages};
-use mcomp_wire::mapping::{Message, Mode, ToHome, ToPager};
+use mcomp_coherence::{Blocks, Cache, Holders, Home, Need, PagerId, Pages, PinState};
+use mcomp_wire::mapping::{Message, Mode, Standing, ToHome, ToPager};
 
 /// Value that a program stores after its lease, when it may have loaded outdated bytes.
 const TAINTED: u8 = u8::MAX;
@@ -255,11 +255,11 @@ impl World {
         }
         for (home, server) in self.servers.iter().enumerate() {
             add(left.breaks > 0, Event::Kill { home });
-            add(server.home.is_ready(REQUEST), Event::EndRequest { home });
+            add(server.is_ready(REQUEST), Event::EndRequest { home });
             for (block, mode) in self.accesses([Mode::Read, Mode::Write]) {
                 add(left.requests > 0 && server.request.is_none(), Event::BeginRequest { home, block, mode });
             }
-            let may_continue = |stage| stage == CutStage::Prepared || server.home.is_ready(CUT);
+            let may_continue = |stage| stage == CutStage::Prepared || server.is_ready(CUT);
             add(server.cut.map_or(left.cuts > 0, may_continue), Event::CutStep { home });
         }
         events
@@ -307,7 +307,7 @@ impl World {
                 self.left.requests -= 1;
                 self.at_server(home, |server| {
                     server.request = Some((block, mode));
-                    server.home.pin(REQUEST, vec![(block..block + 1, mode)]);
+                    server.home.pin(REQUEST, vec![(block..block + 1, mode.into())]);
                 });
             }
             Event::EndRequest { home } => {
@@ -340,7 +340,7 @@ impl World {
         self.left.expiries -= u8::from(!self.is_overrun(&self.links[link]));
         self.overrun |= u8::from(self.left.mistake != Some(Mistake::OutliveLease)) << self.links[link].pager;
         self.at_both(link, |server, link| {
-            server.home.expire(link.pager, 0..server.memory.count(), &mut server.memory);
+            server.home.give_up(link.pager, 0..server.memory.count(), &mut server.memory);
             (link.is_expired, link.wire, link.cache) = (true, Wire::default(), Cache::default());
         });
     }
@@ -374,7 +374,7 @@ impl World {
                 link.is_idle() && !self.is_overrun(link) && server.home.unsent(link.pager) == 0
             };
             let may_continue =
-                server.home.is_ready(REQUEST) || server.home.is_ready(CUT) || server.cut == Some(CutStage::Prepared);
+                server.is_ready(REQUEST) || server.is_ready(CUT) || server.cut == Some(CutStage::Prepared);
             if !may_continue
                 && links.clone().all(is_idle)
                 && (server.request.is_some() || server.cut.is_some() || links.any(|link| link.wire.open_fetches > 0))
@@ -397,6 +397,10 @@ impl HomeBlock {
 }
 
 impl HomeServer {
+    fn is_ready(&self, pin: u64) -> bool {
+        self.home.pin_state(pin) == Some(PinState::Ready)
+    }
+
     fn change<T>(&mut self, act: impl FnOnce(&mut HomeServer) -> T) -> T {
         let result = act(self);
         self.home.advance(&mut self.memory);
@@ -451,8 +455,8 @@ impl HomeServer {
     fn continue_cut(&mut self, recalls: bool) -> Checked {
         self.cut = match self.cut {
             None => {
-                self.home.set_cutting(true);
-                self.home.pin(CUT, vec![(0..if recalls { self.memory.count() } else { 0 }, Mode::Read)]);
+                self.home.pause(u128::MAX);
+                self.home.pin(CUT, vec![(0..if recalls { self.memory.count() } else { 0 }, Need::Save)]);
                 Some(CutStage::Recalling)
             }
             Some(CutStage::Recalling) => {
@@ -461,7 +465,7 @@ impl HomeServer {
             }
             Some(CutStage::Prepared) => {
                 self.memory.0.iter().try_for_each(|block| block.check("a snapshot has"))?;
-                self.home.set_cutting(false);
+                self.home.pause(0);
                 None
             }
         };
@@ -480,7 +484,7 @@ impl PagerAtHome {
             let Ok(()) = self.cache.give(&mut (block..block + 2), keeps, &mut self.pages);
         }
         if let Some((block, mode)) = fetch {
-            self.cache.fetch(&(block..self.pages.0.len() as u64), mode, 0);
+            self.cache.fetch(block, &(block..self.pages.0.len() as u64), mode, 0);
         }
         let (messages, bytes) = self.cache.exchange();
         self.wire.open_fetches += messages.iter().filter(|message| matches!(message, ToHome::Fetch(_))).count();
@@ -500,7 +504,7 @@ impl PagerAtHome {
                         *page = (if grant.has_bytes { bytes.next().expect("a byte") } else { page.0 }, grant.mode);
                     }
                 }
-                ToPager::Lost(block) => _ = self.cache.end_fetch(block)?,
+                ToPager::Lost(block) | ToPager::Skipped(block) => _ = self.cache.end_fetch(block)?,
                 ToPager::Recall(recall) => self.cache.recall(recall)?,
                 other => unreachable!("a home has sent {other:?}"),
             }
@@ -559,6 +563,14 @@ impl Blocks for HomeMemory {
     fn lose(&mut self, block: u64) {
         self.0[block as usize].is_lost = true;
     }
+
+    fn unmark(&mut self, _: u64) {}
+
+    fn silent(&self) -> u128 {
+        0
+    }
+
+    fn set_standing(&mut self, _: PagerId, _: Standing) {}
 
     fn is_lost(&self, block: u64) -> bool {
         self.0[block as usize].is_lost

@@ -13,7 +13,7 @@ use mcomp_quorum::{
     Ballot, Coordinator, CoordinatorAction, InMemoryReplica, Incarnation, Object, OpId, Rebuild, RecentResults,
     Register, RegisterReply, RegisterRequest, Replica, ReplicaGroup, ReplicaReply, ReplicaRequest, Results, handle,
 };
-use mcomp_wire::mapping::{Fetch, Message, Mode, Recall, ToHome, ToPager, Transfer};
+use mcomp_wire::mapping::{Fetch, Message, Mode, Recall, Standing, ToHome, ToPager, Transfer};
 
 use crate::seeds;
 
@@ -152,10 +152,10 @@ fn home_history(rng: &mut Rng) -> usize {
         match rng.u8(..32) {
             0 => home.connect(pager),
             1 => home.detach(pager, 0..BLOCKS, &mut table),
-            2 => _ = home.expire(pager, 0..BLOCKS, &mut table),
-            3 => home.set_cutting(rng.bool()),
+            2 => _ = home.give_up(pager, 0..BLOCKS, &mut table),
+            3 => home.pause(rng.u128(..8)),
             4 => home.withhold(rng.bool().then(|| valid_blocks(rng)).into_iter().collect()),
-            5 => home.pin(pin, vec![(valid_blocks(rng), mode(rng))]),
+            5 => home.pin(pin, vec![(valid_blocks(rng), mode(rng).into())]),
             6 => (0..rng.u64(..=pin)).for_each(|earlier| home.unpin(earlier)),
             // The segment is damaged.
             7 => table.set_holders(rng.u64(..BLOCKS), Holders { pagers: rng.u128(..8), is_away: rng.bool() }),
@@ -166,7 +166,9 @@ fn home_history(rng: &mut Rng) -> usize {
                 _ = Home::give(pager, &give, &vec![0; carried as usize], &mut table);
             }
             _ => {
-                let fetch = Fetch { blocks: blocks(rng), mode: mode(rng), has_copy: rng.bool(), offset: rng.u16(..) };
+                let blocks = blocks(rng);
+                let needed = rng.bool().then_some(blocks.start);
+                let fetch = Fetch { blocks, needed, mode: mode(rng), has_copy: rng.bool(), offset: rng.u16(..) };
                 _ = home.fetch(pager, fetch, &table);
             }
         }
@@ -183,11 +185,14 @@ fn cache_history(rng: &mut Rng) -> usize {
     for _ in 0..STEPS {
         match rng.u8(..32) {
             0 => _ = cache.disconnect(),
-            1 => _ = cache.discard_copies(&mut NoPages),
+            1 => _ = cache.write_back(&mut valid_blocks(rng), &mut NoPages),
             2 => _ = cache.give(&mut valid_blocks(rng), mode(rng), &mut NoPages),
             3..6 => _ = cache.reply_to_recalls(|_| true, &mut NoPages),
             6..8 => cache.confirm(),
-            8..14 => cache.fetch(&valid_blocks(rng), mode(rng), 0),
+            8..14 => {
+                let blocks = valid_blocks(rng);
+                cache.fetch(blocks.start, &blocks, mode(rng), 0);
+            }
             14 => _ = cache.end_fetch(number(rng)),
             15..18 => _ = cache.recall(Recall { blocks: blocks(rng), keeps: mode(rng) }),
             18..24 => _ = cache.granted(&transfer(rng)),
@@ -248,6 +253,14 @@ impl Blocks for BlockTable {
     fn lose(&mut self, block: u64) {
         self.is_lost[block as usize] = true;
     }
+
+    fn unmark(&mut self, _: u64) {}
+
+    fn silent(&self) -> u128 {
+        0
+    }
+
+    fn set_standing(&mut self, _: u8, _: Standing) {}
 
     fn is_lost(&self, block: u64) -> bool {
         self.is_lost[block as usize]

@@ -3,24 +3,29 @@
 //! The server replies to each exchange at once. Messages that arise later leave in a *push*, which is small, and of
 //! which there is one between two exchanges. So the server never waits to send while the pager waits to send.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::os::fd::{AsFd, BorrowedFd};
+use std::os::fd::BorrowedFd;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
+use std::time::{Duration, Instant};
 
-use mcomp_coherence::{Blocks, Home, PagerId, Violation};
+use mcomp_coherence::{Blocks, Home, PagerId, Violation, common};
 use mcomp_net::PeerOrigin;
 use mcomp_shm::PageTables;
-use mcomp_wire::limits::{self, MAX_MACHINE_NAME, MAX_PAGER_BLOCKS, MAX_PAGER_MAPPINGS, MAX_PAGER_MESSAGES};
-use mcomp_wire::mapping::{self, Attach, Fetch, MappingInfo, Message, Mode, ToHome, ToPager, Transfer};
+use mcomp_wire::limits::{self, MAX_CLAIMS, MAX_MACHINE_NAME, MAX_PAGER_BLOCKS, MAX_PAGER_MESSAGES};
+use mcomp_wire::mapping::{
+    self, Attach, Attached, Fetch, MappingInfo, Message, Mode, Standing, ToHome, ToPager, Transfer,
+};
 use mcomp_wire::{BLOCK_SIZE, Status, control};
 
-use super::{AREA_BLOCKS, Directory, DirectoryState, LEASE_TICKS, RemoteMapping, RemotePager};
+use super::leases::LEASE_TICKS;
+use super::{Directory, DirectoryState, RemoteMapping, RemotePager};
+use crate::areas::areas_of;
 use crate::event::{self, Waker};
 
 /// Maximum number of pagers of one address, or of one user of this machine.
-const PAGERS_PER_ORIGIN: usize = 16;
+const PAGERS_PER_ORIGIN: usize = 64;
 /// Maximum numbers of messages and of carried blocks in a reply, and in a push.
 const REPLY_MAX: (usize, u64) = (128, MAX_PAGER_BLOCKS);
 const PUSH_MAX: (usize, u64) = (8, 1);
@@ -44,8 +49,8 @@ impl LinkError {
         LinkError::new(Status::Busy, message)
     }
 
-    fn expired() -> LinkError {
-        LinkError::new(Status::NotFound, "the server has ended the lease of this machine's pager")
+    fn given_up() -> LinkError {
+        LinkError::new(Status::NotFound, "the server has given up the pager of this machine")
     }
 }
 
@@ -55,13 +60,16 @@ impl From<Violation> for LinkError {
     }
 }
 
-/// The connection of a pager. After it is dropped, the pager keeps its blocks until its lease ends.
+/// The connection of a pager. After it is dropped, the pager keeps its blocks.
 pub struct PagerLink {
     directory: Arc<Directory>,
     id: PagerId,
     /// It also tells this connection from a later one of the same pager.
     waker: Arc<Waker>,
-    is_new: bool,
+    /// Standing of the pager at the attach.
+    standing: Standing,
+    /// Numbers of the claims on this connection, until it has announced all.
+    announced: Option<BTreeSet<u32>>,
     is_detached: bool,
     may_push: bool,
 }
@@ -76,7 +84,7 @@ impl PagerLink {
         let mut state = directory.state.lock();
         let id = match state.pagers.iter().find(|(_, pager)| pager.token == attach.token) {
             Some((id, _)) => *id,
-            None if attach.resumes => return Err(LinkError::expired()),
+            None if attach.resumes => return Err(LinkError::given_up()),
             None => add_pager(directory, &mut state, attach.token, origin)?,
         };
         let pager = state.pagers.get_mut(&id).expect("found or added");
@@ -84,37 +92,45 @@ impl PagerLink {
         pager.waker.replace(Arc::clone(&waker)).iter().for_each(|earlier| earlier.wake());
         state.home.connect(id);
         directory.advance(&mut state, Some(id));
-        Ok(PagerLink { directory: Arc::clone(directory), id, waker, is_new: true, is_detached: false, may_push: false })
+        let (standing, announced) = (directory.standing(id), Some(BTreeSet::new()));
+        Ok(PagerLink {
+            directory: Arc::clone(directory),
+            id,
+            waker,
+            standing,
+            announced,
+            is_detached: false,
+            may_push: false,
+        })
     }
 
-    /// The lease in milliseconds.
-    pub fn lease_ms(&self) -> u64 {
-        self.directory.lease.as_millis() as u64
+    /// The reply to the attach.
+    pub fn attached(&self) -> Attached {
+        let rules = &self.directory.rules;
+        let (lease_ms, give_up_ms) = (rules.lease.as_millis() as u64, rules.give_up.as_millis() as u64);
+        Attached { lease_ms, give_up_ms, standing: self.standing }
     }
 
     /// Takes the body of an exchange, and renews the lease.
     pub fn receive(&mut self, body: &[u8]) -> Result<(), LinkError> {
         let messages = mapping::parse::<ToHome>(body).map_err(|error| LinkError::new(Status::Malformed, error))?;
-        let mut guard = self.directory.state.lock();
+        let directory = Arc::clone(&self.directory);
+        directory.timers.check();
+        let mut guard = directory.state.lock();
         let state = &mut *guard;
         let (awaits, unsent) = (state.home.awaits(self.id), state.home.unsent(self.id));
         let pager = self.pager(&mut state.pagers)?;
         if unsent > MAX_PAGER_MESSAGES {
-            return Err(Violation("the pager asks faster than it takes the answers").into());
+            return Err(Violation("the pager asks faster than it takes the replies").into());
         }
-        pager.silent_ticks = 0;
-        if self.is_new {
-            let is_announced =
-                |number| messages.iter().any(|(message, _)| matches!(message, ToHome::Map(own, _) if *own == number));
-            pager.mappings.get_or_insert_default().retain(|number, _| is_announced(*number));
-        }
-        let is_reply = |(message, _): &(ToHome, _)| *message == ToHome::Recalled;
-        if !pager.has_revoked() && (!awaits || messages.iter().any(is_reply)) {
+        pager.quiet_ticks = 0;
+        let is_reply = |(message, _): &(ToHome, _)| matches!(message, ToHome::Recalled | ToHome::Returned);
+        if pager.is_announced && !pager.has_revoked() && (!awaits || messages.iter().any(is_reply)) {
             pager.owing_ticks = 0;
         }
         let taken = messages.into_iter().try_for_each(|(message, bytes)| self.take(state, message, bytes));
         self.directory.advance(state, Some(self.id));
-        (self.is_new, self.is_detached) = (false, !state.pagers.contains_key(&self.id));
+        self.is_detached = !state.pagers.contains_key(&self.id);
         self.may_push = !self.is_detached;
         taken
     }
@@ -129,7 +145,7 @@ impl PagerLink {
                 return Ok(true);
             }
             drop(state);
-            if event::wait([socket, self.waker.as_fd()], None)?[0] {
+            if event::wait([event::readable(&socket), event::readable(&*self.waker)], None)?[0] {
                 break;
             }
             self.waker.reset();
@@ -165,7 +181,7 @@ impl PagerLink {
         let Directory { segment, programs, .. } = &*self.directory;
         segment.take_back_range(blocks.clone()).map_err(LinkError::busy)?;
         if *mode == Mode::Write {
-            let mut mapped = blocks.clone().filter(|block| programs.is_mapped(*block));
+            let mut mapped = programs.loadable(blocks).into_iter().flat_map(|mapped| common(&mapped, blocks));
             mapped.try_for_each(|block| segment.hide(block)).map_err(LinkError::busy)?;
         }
         if *has_bytes {
@@ -180,12 +196,14 @@ impl PagerLink {
         let is_own = |pager: &RemotePager| pager.waker.as_ref().is_some_and(|waker| Arc::ptr_eq(waker, &self.waker));
         let pager = pagers.get_mut(&self.id).filter(|pager| is_own(pager));
         let pager = pager.ok_or_else(|| LinkError::busy("this connection is no longer the link of a pager"))?;
-        if pager.owing_ticks > LEASE_TICKS { Err(LinkError::expired()) } else { Ok(pager) }
+        let is_late = pager.owing_ticks > LEASE_TICKS;
+        if is_late { Err(LinkError::busy("this pager has owed a reply for a whole lease")) } else { Ok(pager) }
     }
 
-    fn take(&self, state: &mut DirectoryState, message: ToHome, bytes: &[u8]) -> Result<(), LinkError> {
+    fn take(&mut self, state: &mut DirectoryState, message: ToHome, bytes: &[u8]) -> Result<(), LinkError> {
         let pager = self.pager(&mut state.pagers)?;
-        let mut blocks = self.directory.blocks();
+        let directory = Arc::clone(&self.directory);
+        let mut blocks = directory.blocks();
         match message {
             ToHome::Fetch(fetch) => self.fetch(state, fetch)?,
             ToHome::Give(give) => Home::give(self.id, &give, bytes, &mut blocks)?,
@@ -195,52 +213,76 @@ impl PagerLink {
             }
             ToHome::Map(number, info) => {
                 let reject = |reason: String| ToPager::Revoke(number, limits::cut_message(&reason).to_owned());
-                state
-                    .home
-                    .send(self.id, self.map(pager, number, info).map_or_else(reject, |()| ToPager::Mapped(number)));
+                let reply = self.map(pager, number, info).map_or_else(reject, |()| ToPager::Mapped(number));
+                state.home.send(self.id, reply);
             }
-            ToHome::Unmap(number) => drop(pager.mappings.get_or_insert_default().remove(&number)),
+            ToHome::Unmap(number) => {
+                pager.mappings.remove(&number);
+                self.announced.iter_mut().for_each(|announced| _ = announced.remove(&number));
+            }
+            ToHome::Announced => {
+                let announced = self.announced.take().ok_or(Violation("a second end of the announcements"))?;
+                pager.mappings.retain(|number, _| announced.contains(number));
+                pager.is_announced = true;
+            }
+            ToHome::OldestStore(ms) => {
+                pager.oldest_store =
+                    ms.and_then(|ms| Instant::now().checked_sub(Duration::from_millis(ms.min(u32::MAX.into()))));
+            }
+            ToHome::Returned => {
+                if directory.standing(self.id) != Standing::Live {
+                    tracing::info!(machine = &*pager.machine, "a silent pager has returned with all its stores");
+                }
+                state.home.returned(self.id, pager.blocks(&directory.segment), &mut blocks);
+                (pager.areas, pager.oldest_store) = Default::default();
+                state.returns += 1;
+            }
             ToHome::Detach => {
-                state.home.detach(self.id, pager.blocks(&self.directory.segment), &mut blocks);
+                state.home.detach(self.id, pager.blocks(&directory.segment), &mut blocks);
                 state.pagers.remove(&self.id);
-                self.directory.segment.set_pager_token(self.id, 0);
+                directory.segment.set_pager_token(self.id, 0);
+            }
+            ToHome::Abandon => {
+                _ = directory.give_up(state, self.id, "it has asked for that", directory.rules.accepts_loss)
             }
         }
         Ok(())
     }
 
     fn fetch(&self, state: &mut DirectoryState, fetch: Fetch) -> Result<(), LinkError> {
-        let (pager, first) = (self.pager(&mut state.pagers)?, fetch.blocks.start);
-        let covers = |mapping: &&mut RemoteMapping| {
-            let mapped = mapping.info.claim.blocks();
-            mapped.contains(&first) && fetch.blocks.end <= mapped.end
-        };
-        let mapping = pager.mappings.iter_mut().flat_map(BTreeMap::values_mut).find(covers);
-        mapping.ok_or(Violation("a fetch outside of all mappings"))?.faults += 1;
-        self.directory.faults.fetch_add(1, Relaxed);
+        let pager = self.pager(&mut state.pagers)?;
+        let covers = |mapping: &&mut RemoteMapping| common(&mapping.info.claim.blocks(), &fetch.blocks) == fetch.blocks;
+        let mapping = pager.mappings.values_mut().find(covers).ok_or(Violation("a fetch outside of all mappings"))?;
         let blocks = self.directory.blocks();
-        let is_used_here = self.directory.segment.is_exported(first)
-            || fetch.mode == Mode::Write && self.directory.programs.is_mapped(first);
-        if is_used_here || blocks.holders(first).rivals(Some(self.id), fetch.mode) != 0 {
-            state.busy.count(&pager.machine, first * BLOCK_SIZE + u64::from(fetch.offset) % BLOCK_SIZE);
+        if let Some(needed) = fetch.needed.filter(|needed| fetch.blocks.contains(needed)) {
+            mapping.faults += 1;
+            self.directory.faults.fetch_add(1, Relaxed);
+            let is_used_here = self.directory.segment.is_exported(needed)
+                || fetch.mode == Mode::Write && self.directory.programs.is_mapped(needed);
+            if is_used_here || blocks.holders(needed).rivals(Some(self.id), fetch.mode) != 0 {
+                state.busy.count(&pager.machine, needed * BLOCK_SIZE + u64::from(fetch.offset) % BLOCK_SIZE);
+            }
         }
-        let areas = first / AREA_BLOCKS..fetch.blocks.end.div_ceil(AREA_BLOCKS);
+        let areas = areas_of(&fetch.blocks);
         state.home.fetch(self.id, fetch, &blocks)?;
         pager.areas.extend(areas);
         Ok(())
     }
 
-    /// Adds a mapping, or returns the reason against it.
-    fn map(&self, pager: &mut RemotePager, number: u32, info: MappingInfo) -> Result<(), String> {
-        let (mappings, bytes) = (pager.mappings.get_or_insert_default(), &info.claim.bytes);
-        if let Some(known) = mappings.get(&number) {
+    /// Adds a claim, or returns the reason against it.
+    fn map(&mut self, pager: &mut RemotePager, number: u32, info: MappingInfo) -> Result<(), String> {
+        let (mappings, bytes) = (&mut pager.mappings, &info.claim.bytes);
+        if let Some(known) = mappings.get_mut(&number) {
+            known.info.pid = info.pid;
+            self.announced.iter_mut().for_each(|announced| _ = announced.insert(number));
             return known.revoked.clone().map_or(Ok(()), Err);
         }
         if bytes.is_empty() || bytes.end > self.directory.segment.k_bytes() {
             return Err(format!("bytes {bytes:?} are outside of the server's memory"));
         }
-        if mappings.len() >= MAX_PAGER_MAPPINGS {
-            return Err(format!("this machine has {MAX_PAGER_MAPPINGS} mappings of the server already: end some"));
+        // Claims of the last connection stay until the end of the announcements.
+        if mappings.len() >= MAX_CLAIMS * if self.announced.is_some() { 2 } else { 1 } {
+            return Err(format!("this pager maps {MAX_CLAIMS} different ranges of the server already: end some"));
         }
         self.directory.check(&info.claim)?;
         if self.directory.programs.keep_at_home(&info.claim.blocks()) {
@@ -249,6 +291,7 @@ impl PagerLink {
             );
         }
         mappings.insert(number, RemoteMapping { info, faults: 0, revoked: None });
+        self.announced.iter_mut().for_each(|announced| _ = announced.insert(number));
         Ok(())
     }
 }
@@ -259,16 +302,28 @@ fn add_pager(
     token: u64,
     origin: PeerOrigin,
 ) -> Result<PagerId, LinkError> {
-    let of_origin = state.pagers.values().filter(|pager| pager.origin == Some(origin)).count();
-    let free = (0..).zip(directory.segment.pager_tokens()).find(|(_, token)| *token == 0);
-    let Some((id, _)) = free.filter(|_| of_origin < PAGERS_PER_ORIGIN) else {
-        let all = state.pagers.len();
+    let is_own = |pager: &RemotePager| pager.origin == Some(origin);
+    let count_own = |state: &DirectoryState| state.pagers.values().filter(|pager| is_own(pager)).count();
+    let free = || (0..).zip(directory.segment.pager_tokens()).find(|(_, token)| *token == 0).map(|(id, _)| id);
+    let is_origin_full = count_own(state) >= PAGERS_PER_ORIGIN;
+    if is_origin_full || free().is_none() {
+        let silent = directory.silent_pagers(state).into_iter().map(|id| (id, &state.pagers[&id]));
+        let rank = |(id, pager): &(PagerId, &RemotePager)| {
+            (pager.writable(*id, &directory.segment).next().is_none(), pager.quiet_ticks)
+        };
+        if let Some((id, _)) = silent.filter(|(_, pager)| !is_origin_full || is_own(pager)).max_by_key(rank) {
+            directory.give_up(state, id, "a new pager needs its number", directory.rules.accepts_loss);
+        }
+    }
+    let Some(id) = free().filter(|_| count_own(state) < PAGERS_PER_ORIGIN) else {
+        let (all, own) = (state.pagers.len(), count_own(state));
         return Err(LinkError::busy(format!(
-            "the server has {all} pagers, {of_origin} of them from this address: end some, or use release mode"
+            "the server has {all} pagers, {own} of them from this address: end some, or use release mode"
         )));
     };
+    directory.blocks().set_standing(id, Standing::Live);
     directory.segment.set_pager_token(id, token);
-    state.pagers.insert(id, RemotePager { token, mappings: Some(BTreeMap::new()), ..RemotePager::default() });
+    state.pagers.insert(id, RemotePager { token, is_announced: true, ..RemotePager::default() });
     Ok(id)
 }
 

@@ -1,28 +1,34 @@
-//! The connection of an uplink. No wait for the server lasts beyond the lease.
+//! The connection of an uplink. No wait for the server lasts beyond the time for the stop.
 
 use std::io;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use mcomp_coherence::Violation;
+use mcomp_coherence::{Doubt, Violation};
 use mcomp_net::{CallError, Connection};
-use mcomp_wire::mapping::{self, Mode, ToHome, ToPager};
-use mcomp_wire::{BLOCK_SIZE, Kind, Status, control, limits};
+use mcomp_wire::mapping::{self, Attached, Mode, ToHome, ToPager, Transfer};
+use mcomp_wire::{Kind, Status, control, limits};
 
-use super::{Uplink, WriteBack};
+use super::Uplink;
 use crate::lease::Lease;
 use crate::message::Notice;
-use crate::program::{STAY_MIN, lost_reason};
+use crate::program::{Program, STAY_MIN, lost_reason};
 
-/// Time for a reply while there is no lease.
-const REPLY_TIMEOUT: Duration = Duration::from_secs(4);
+/// Time for a new connection while there is no lease.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
 /// Longest time for which a block stays after its arrival.
 const STAY_MAX: Duration = Duration::from_millis(5);
+/// Announcements in one exchange. The reply has room for one message about each.
+const ANNOUNCEMENTS_MAX: usize = 100;
 
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ExchangeError {
     /// A new connection may continue.
     #[error("{0}")]
     Broken(String),
+    /// The server does not know this pager any more.
+    #[error("{0}")]
+    GivenUp(String),
     /// The cache is worthless.
     #[error(transparent)]
     Fatal(#[from] io::Error),
@@ -31,7 +37,7 @@ pub(super) enum ExchangeError {
 impl From<CallError> for ExchangeError {
     fn from(error: CallError) -> ExchangeError {
         match error {
-            CallError::Rejected { status: Status::NotFound, message } => io::Error::other(message).into(),
+            CallError::Rejected { status: Status::NotFound, message } => ExchangeError::GivenUp(message),
             error => ExchangeError::Broken(error.to_string()),
         }
     }
@@ -46,24 +52,44 @@ impl From<Violation> for ExchangeError {
 impl Uplink {
     /// Connects if necessary, or makes an exchange if one is due. Returns whether it did either.
     pub(super) fn communicate(&mut self) -> io::Result<bool> {
-        // After the changed pages were copied: their stores are from a time at which all leases were valid.
-        if self.shared.leases.is_overrun() {
-            return Err(io::Error::other("the pager of this machine did not run until its lease had ended"));
+        if self.connection.is_none() {
+            let connected = self.connect();
+            self.continue_with(connected)?;
+            return Ok(self.connection.is_some());
         }
-        let has_messages = !self.announcements.is_empty() || !self.cache.exchange().0.is_empty();
-        let is_heartbeat = self.lease.as_ref().is_some_and(|lease| lease.until_renewal().is_zero());
-        if is_heartbeat {
-            self.pages.users.values().for_each(|user| user.program.close_if_ended());
-        }
-        if self.connection.is_some() && !(has_messages || is_heartbeat || self.owes_exchange) {
+        if !self.shared.leases.doubt(Doubt::may_exchange) {
             return Ok(false);
         }
-        let result = match self.connection.take() {
+        let (began, mut has_write_back) = (Instant::now(), false);
+        match self.lease {
+            Some(lease) => {
+                has_write_back = self.gather()?;
+                if lease.until_renewal().is_zero() {
+                    self.add_heartbeat();
+                }
+            }
+            None if self.announcements.len() > ANNOUNCEMENTS_MAX => {}
+            None => self.cache.give_saved(if self.is_closed { ToHome::Detach } else { ToHome::Returned }),
+        }
+        if self.announcements.is_empty() && self.cache.exchange().0.is_empty() && !self.owes_exchange {
+            return Ok(false);
+        }
+        // After the changed pages were copied: their stores are from a time at which all leases were valid.
+        let result = match self.connection.take().filter(|_| self.shared.leases.doubt(Doubt::may_exchange)) {
             Some(mut connection) => self.exchange(&mut connection).map(|()| connection),
-            None => self.connect(),
+            None => Err(ExchangeError::Broken("the pager is in doubt".to_owned())),
         };
+        if has_write_back && result.is_ok() {
+            // A longer time is a pause of the server, and not the speed of the link.
+            self.write_back.pause(Instant::now(), began.elapsed().min(self.lease_time / 8));
+        }
         self.continue_with(result)?;
         Ok(self.connection.is_some())
+    }
+
+    fn add_heartbeat(&mut self) {
+        let age = self.write_back.oldest_store(&self.cache).map(|time| time.elapsed().as_millis() as u64);
+        self.announcements.push_front(ToHome::OldestStore(age));
     }
 
     pub(super) fn receive_push(&mut self) -> io::Result<()> {
@@ -73,24 +99,21 @@ impl Uplink {
         self.continue_with(result)
     }
 
-    /// Leaves the server. If the message is lost, the server waits for the end of the lease.
-    pub(super) fn detach(&mut self) -> io::Result<()> {
-        self.cache.discard_copies(&mut self.pages)?;
-        if let Some(mut connection) = self.connection.take() {
-            let body = control::encode(&vec![ToHome::Detach]);
-            let _ = connection.set_request_timeout(REPLY_TIMEOUT);
-            let _ = connection.start(Kind::PagerExchange, &body);
-            while connection.next_reply().is_ok_and(|(header, _)| header.kind == Kind::PagerPush as u8) {}
-            connection.close();
+    /// Asks the server to give this pager up. If the message is lost, that happens after `mapping.give_up`.
+    pub(super) fn abandon(&mut self) {
+        self.lease = None;
+        if let Ok(mut connection) = self.connect() {
+            // Its reply changes nothing.
+            let _ = connection.call::<_, Vec<ToPager>>(Kind::PagerExchange, &vec![ToHome::Abandon]);
         }
-        Ok(())
     }
 
     pub(super) fn disconnect(&mut self) {
         self.connection = None;
+        self.pages.claims.values_mut().for_each(|claim| claim.is_allowed = false);
         for fetch in self.cache.disconnect() {
             // After an error, the pages stay until they are fetched again.
-            let _ = self.pages.unreserve(&fetch, fetch.blocks.start);
+            let _ = self.pages.unreserve(&fetch, None);
         }
     }
 
@@ -101,39 +124,47 @@ impl Uplink {
                 tracing::debug!(server = self.id.server, error, "no connection");
                 self.disconnect();
             }
+            Err(ExchangeError::GivenUp(reason)) => {
+                self.shared.leases.note_standing(self.attach.token, None);
+                // The reply to its own last message may have been lost.
+                self.is_detached = self.is_closed && !self.cache.has_changes();
+                return if self.is_detached { Ok(()) } else { Err(io::Error::other(reason)) };
+            }
             Err(ExchangeError::Fatal(error)) => return Err(error),
         }
         Ok(())
     }
 
-    fn timeout(&self) -> Duration {
-        self.lease.as_ref().map_or(REPLY_TIMEOUT, Lease::left).max(Duration::from_millis(1))
+    /// Time for the next step: until the stop, or `stopped` after it.
+    fn timeout(&self, stopped: Duration) -> Duration {
+        self.lease.map_or(stopped, |lease| lease.left()).max(Duration::from_millis(1))
     }
 
     pub(super) fn connect(&mut self) -> Result<Connection, ExchangeError> {
         let server = self.id.server;
-        let mut connection =
-            (self.shared.settings.connect)(server, self.timeout() / 2).map_err(ExchangeError::Broken)?;
+        let connected = (self.shared.settings.connect)(server, self.timeout(CONNECT_TIMEOUT) / 2);
+        let mut connection = connected.map_err(ExchangeError::Broken)?;
         if *connection.handshake().welcome.segment.as_bytes() != self.id.segment_id {
             return Err(io::Error::other(format!("the memory of server {server} was replaced")).into());
         }
-        connection.set_request_timeout(self.timeout())?;
-        let lease_ms: u32 = connection.call(Kind::PagerAttach, &self.attach)?;
-        self.lease_time = Duration::from_millis(lease_ms.into());
+        connection.set_request_timeout(self.timeout(CONNECT_TIMEOUT))?;
+        let Attached { lease_ms, give_up_ms, standing } = connection.call(Kind::PagerAttach, &self.attach)?;
+        let duration = |ms: u64| Duration::from_millis(ms.clamp(1, u32::MAX.into()));
+        (self.lease_time, self.give_up_time) = (duration(lease_ms), duration(give_up_ms));
+        self.shared.leases.note_standing(self.attach.token, Some(standing));
         // A short timeout of the socket lets `receive` watch the lease, without a further system call for each fault.
         connection.set_request_timeout(self.lease_time / 10)?;
-        (self.attach.resumes, self.owes_exchange) = (true, true);
-        self.announcements.clear();
-        for (number, user) in &mut self.pages.users {
-            user.is_allowed = false;
-            self.announcements.push(ToHome::Map(*number, user.program.registration.info.clone()));
-        }
+        let claims = self.pages.claims.iter().map(|(number, claim)| ToHome::Map(*number, claim.info.clone()));
+        self.announcements = claims.chain([ToHome::Announced]).collect();
+        self.attach.resumes = true;
         Ok(connection)
     }
 
     fn exchange(&mut self, connection: &mut Connection) -> Result<(), ExchangeError> {
+        let announcements: Vec<_> =
+            self.announcements.drain(..self.announcements.len().min(ANNOUNCEMENTS_MAX)).collect();
         let (messages, bytes) = self.cache.exchange();
-        let head = control::encode(&self.announcements.iter().chain(messages).collect::<Vec<_>>());
+        let head = control::encode(&announcements.iter().chain(messages).collect::<Vec<_>>());
         let (parts, sent) = ([&head[..], bytes], mcomp_net::boot_time());
         let header = connection.header(Kind::PagerExchange, 0).for_parts(&parts, connection.handshake().checksum);
         connection.send(header, &parts)?;
@@ -142,29 +173,54 @@ impl Uplink {
                 self.pages.reserve(fetch);
             }
         }
-        self.announcements.clear();
+        let (has_bytes, detaches) = (!bytes.is_empty(), messages.last() == Some(&ToHome::Detach));
         self.owes_exchange = false;
         // A push may have crossed the request.
         while self.receive(connection)? == Kind::PagerPush {}
         self.cache.confirm();
+        (self.replied_at, self.is_detached) = (Instant::now(), detaches);
         self.round_trip = self.round_trip.min(mcomp_net::boot_time() - sent);
-        if let Some(lease) = &mut self.lease {
-            lease.renew(sent, self.lease_time)?;
+        let lease = Lease::new(sent, self.lease_time);
+        if !self.cache.is_stopped() && !detaches && self.lease.is_none_or(|old| old.is_renewed_by(&lease)) {
+            self.renew(lease)?;
+        }
+        if has_bytes {
+            self.report_progress();
         }
         Ok(())
     }
 
+    fn renew(&mut self, lease: Lease) -> io::Result<()> {
+        if self.lease.is_none() && lease.left().is_zero() {
+            // The return took too long. No page was shown, so this is no reason for doubt.
+            return self.stop();
+        }
+        self.shared.leases.renew(self.attach.token, lease);
+        self.lease = Some(lease);
+        Ok(())
+    }
+
+    /// Lets the programs wait on that drop a mapping or exit.
+    fn report_progress(&self) {
+        let waiting = self.flushes.iter().filter_map(|flush| flush.program.as_ref()).chain(&self.last_programs);
+        let mut waiting: Vec<&Arc<Program>> = waiting.collect();
+        waiting.sort_unstable_by_key(|program| Arc::as_ptr(program));
+        waiting.dedup_by_key(|program| Arc::as_ptr(program));
+        // A program that is stopped gets no more of them than its socket holds.
+        waiting.iter().filter(|program| program.channel.flush()).for_each(|program| program.notify(&Notice::Progress));
+    }
+
     /// Takes the messages of one frame, and returns its kind.
     fn receive(&mut self, connection: &mut Connection) -> Result<Kind, ExchangeError> {
-        let deadline = Instant::now() + self.timeout();
+        let deadline = Instant::now() + self.timeout(self.lease_time);
         let frame = loop {
             match connection.receive(deadline) {
-                Err(CallError::TimedOut(_)) if Instant::now() < deadline => {}
+                Err(CallError::TimedOut(_)) if Instant::now() < deadline && !self.must_stop() => {}
                 frame => break frame?,
             }
         };
-        if self.lease.as_ref().is_some_and(|lease| lease.left().is_zero()) {
-            return Err(ExchangeError::Broken("the reply came after the lease".to_owned()));
+        if self.lease.is_some_and(|lease| lease.left().is_zero()) {
+            return Err(ExchangeError::Broken("the reply came after the time for the stop".to_owned()));
         }
         let kind = frame.kind().filter(|kind| matches!(kind, Kind::PagerExchange | Kind::PagerPush));
         let kind = kind.ok_or(Violation("a frame of another kind"))?;
@@ -177,34 +233,45 @@ impl Uplink {
 
     fn take(&mut self, message: ToPager, bytes: &[u8]) -> Result<(), ExchangeError> {
         match message {
-            ToPager::Grant(grant) => {
-                let first = grant.blocks.start;
-                self.pages.unreserve(&self.cache.granted(&grant)?, grant.blocks.end)?;
-                self.pages.write(first, bytes)?;
-                // Long enough to fetch a second block, because one instruction may need two.
-                let stay = self.round_trip.saturating_mul(3).clamp(STAY_MIN, STAY_MAX);
-                self.fresh.push((first, Instant::now() + stay));
-                let covers = |mapped: &std::ops::Range<u64>| mapped.start <= first && grant.blocks.end <= mapped.end;
-                if grant.mode == Mode::Write && !self.pages.users.values().any(|user| covers(&user.program.blocks)) {
-                    // The program has left while it waited.
-                    self.write_backs.push_back(WriteBack { blocks: grant.blocks, sync_of: None });
-                }
-            }
+            ToPager::Grant(grant) => self.take_grant(&grant, bytes)?,
+            ToPager::Skipped(block) => self.pages.unreserve(&self.cache.end_fetch(block)?, None)?,
             ToPager::Lost(block) => {
-                self.pages.unreserve(&self.cache.end_fetch(block)?, block)?;
-                let addr = u64::from(self.id.server) * self.shared.settings.k_bytes + block * BLOCK_SIZE;
-                let users = self.pages.users.iter();
-                let waiting = users.filter(|(_, user)| user.faults.iter().any(|(wanted, _)| *wanted == block));
-                for number in waiting.map(|(number, _)| *number).collect::<Vec<_>>() {
-                    self.end_mapping(number, &lost_reason(addr));
-                }
+                self.pages.unreserve(&self.cache.end_fetch(block)?, None)?;
+                let reason = lost_reason(self.addr_of(block));
+                let waiting = self.faults.iter().filter(|waiting| waiting.block == block);
+                let mappings: Vec<_> = waiting.map(|waiting| Arc::clone(&waiting.mapping)).collect();
+                mappings.iter().for_each(|mapping| self.revoke(mapping, &reason));
             }
             ToPager::Recall(recall) => self.cache.recall(recall)?,
             ToPager::Mapped(number) => {
-                self.pages.users.entry(number).and_modify(|user| user.is_allowed = true);
-                self.notify(number, &Notice::Registered);
+                if let Some(claim) = self.pages.claims.get_mut(&number) {
+                    claim.is_allowed = true;
+                    claim.mappings.iter().for_each(|mapping| mapping.admit());
+                }
             }
-            ToPager::Revoke(number, reason) => self.end_mapping(number, &limits::sentence(reason.as_bytes())),
+            ToPager::Revoke(number, reason) => {
+                let reason = limits::sentence(reason.as_bytes());
+                let mappings = self.pages.claims.get(&number).map(|claim| claim.mappings.clone());
+                mappings.iter().flatten().for_each(|mapping| self.revoke(mapping, &reason));
+            }
+        }
+        Ok(())
+    }
+
+    fn take_grant(&mut self, grant: &Transfer, bytes: &[u8]) -> Result<(), ExchangeError> {
+        let (fetch, now) = (self.cache.granted(grant)?, Instant::now());
+        self.pages.unreserve(&fetch, Some(&grant.blocks))?;
+        self.pages.write(grant.blocks.start, bytes)?;
+        self.eviction.note_grant(&grant.blocks);
+        self.report_size();
+        if grant.mode == Mode::Write {
+            self.write_back.note_stores(&grant.blocks, now);
+        }
+        // Long enough to fetch a second block, because one instruction may need two.
+        let end = Instant::now() + self.round_trip.saturating_mul(3).clamp(STAY_MIN, STAY_MAX);
+        for waiting in self.faults.iter().filter(|waiting| Some(waiting.block) == fetch.needed) {
+            self.fresh.push((waiting.block, end));
+            self.fresh.extend(waiting.block_below().map(|(block, _)| (block, end)));
         }
         Ok(())
     }

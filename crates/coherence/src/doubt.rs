@@ -1,0 +1,52 @@
+//! A pager that may have run beyond a lease, as on a machine that was suspended.
+//!
+//! Its programs could still load a block that the home had given to a writer. They may have stored what they computed from
+//! those outdated bytes, also to the blocks of another home. So no home gets a block until that is ruled out.
+
+use std::collections::BTreeMap;
+
+use mcomp_wire::mapping::Standing;
+
+/// The homes that a pager must ask before it continues. Each has a number of the caller's choice.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub struct Doubt {
+    /// Each home that has not replied, and whether the pager has stopped there.
+    unasked: BTreeMap<u64, bool>,
+    is_outdated: bool,
+}
+
+impl Doubt {
+    /// Begins the doubt. `live` are all homes whose blocks programs may still access.
+    pub fn raise(&mut self, live: impl IntoIterator<Item = u64>) {
+        self.unasked.extend(live.into_iter().map(|home| (home, false)));
+    }
+
+    /// Whether the pager must stop at this home, and close its connection.
+    pub fn must_stop(&self, home: u64) -> bool {
+        self.unasked.get(&home) == Some(&false)
+    }
+
+    /// Notes that the pager has stopped at this home, and has no connection to it.
+    pub fn note_stop(&mut self, home: u64) {
+        self.unasked.entry(home).and_modify(|has_stopped| *has_stopped = true);
+    }
+
+    /// Takes the reply to an attach. `None`: the home has given the pager up, or can no longer be asked.
+    pub fn note_standing(&mut self, home: u64, standing: Option<Standing>) {
+        let is_whole = matches!(standing, Some(Standing::Live | Standing::Silent));
+        // Before the stop, the home can still take a block that programs load.
+        if !(is_whole && self.must_stop(home)) && self.unasked.remove(&home).is_some() {
+            self.is_outdated |= !is_whole;
+        }
+    }
+
+    /// Whether the pager may begin an exchange with a home. Ask after the changed blocks were copied.
+    pub fn may_exchange(&self) -> bool {
+        self.unasked.is_empty() && !self.is_outdated
+    }
+
+    /// Whether programs may have loaded outdated bytes. They must end, and the pager abandons all homes. This stays true.
+    pub fn is_outdated(&self) -> bool {
+        self.is_outdated
+    }
+}

@@ -1,0 +1,153 @@
+//! The time of a home: a pager without an exchange becomes silent after its lease, and is given up much later.
+//!
+//! Times are counted in ticks of a thread, so a server that was suspended harms no pager.
+
+use std::time::Duration;
+
+use mcomp_coherence::{Blocks, PagerId};
+use mcomp_wire::mapping::Standing;
+
+use super::{Directory, DirectoryState};
+
+/// Ticks of the timer in one lease.
+pub(super) const LEASE_TICKS: u64 = 20;
+
+/// The patience of a server with pagers that make no exchange.
+#[derive(Clone, Copy, Debug)]
+pub struct LeaseRules {
+    /// Time after which such a pager is silent.
+    pub lease: Duration,
+    /// Time after which it is given up.
+    pub give_up: Duration,
+    /// Whether its writable blocks then have the bytes of the last write-back. Otherwise they are lost.
+    pub accepts_loss: bool,
+}
+
+impl LeaseRules {
+    pub(super) fn time_of(&self, ticks: u64) -> Duration {
+        (self.lease / LEASE_TICKS as u32).saturating_mul(ticks.try_into().unwrap_or(u32::MAX))
+    }
+}
+
+impl Directory {
+    /// Main function of the thread that counts ticks.
+    pub(crate) fn run_timer(&self) {
+        // Pagers still rely on the lease of an earlier server, which may have been longer.
+        let excess = self.segment.pager_lease().saturating_sub(self.lease());
+        let excess_ticks = excess.div_duration_f64(self.rules.time_of(1)).ceil() as u64;
+        for tick in 1.. {
+            self.timers.check();
+            let mut state = self.state.lock();
+            self.stopping.wait_while_for(&mut state, |state| !state.is_stopping, self.rules.time_of(1));
+            if state.is_stopping {
+                return;
+            }
+            if tick == excess_ticks + LEASE_TICKS {
+                self.segment.set_pager_lease(self.lease());
+            }
+            if tick > excess_ticks && self.count_tick(&mut state) {
+                drop(state);
+                let _granting = self.granting.write();
+                self.change(|state| self.silence_quiet(state));
+            } else {
+                self.give_up_overdue(&mut state);
+            }
+        }
+    }
+
+    /// Returns whether the lease of a pager has ended.
+    fn count_tick(&self, DirectoryState { home, pagers, .. }: &mut DirectoryState) -> bool {
+        let mut has_ended = false;
+        for (id, pager) in pagers {
+            let is_live = self.standing(*id) == Standing::Live;
+            let owes = pager.waker.is_none() || !pager.is_announced || home.awaits(*id) || pager.has_revoked();
+            pager.quiet_ticks += 1;
+            pager.owing_ticks += u64::from(is_live && owes);
+            has_ended |= is_live && pager.quiet_ticks > LEASE_TICKS;
+        }
+        has_ended
+    }
+
+    fn silence_quiet(&self, state: &mut DirectoryState) {
+        for (id, pager) in &mut state.pagers {
+            if pager.quiet_ticks > LEASE_TICKS && self.standing(*id) == Standing::Live {
+                let marked_blocks = state.home.silence(*id, pager.blocks(&self.segment), &mut self.blocks());
+                // Its connection ends, so it learns its standing before its next exchange.
+                pager.waker.take().iter().for_each(|waker| waker.wake());
+                pager.owing_ticks = 0;
+                tracing::warn!(
+                    machine = &*pager.machine,
+                    marked_blocks,
+                    "the lease of a pager has ended, so it is silent"
+                );
+            }
+        }
+        self.give_up_overdue(state);
+    }
+
+    fn give_up_overdue(&self, state: &mut DirectoryState) {
+        for id in self.silent_pagers(state) {
+            if self.rules.time_of(state.pagers[&id].quiet_ticks) > self.rules.give_up {
+                self.give_up(state, id, "it was silent for mapping.give_up", self.rules.accepts_loss);
+            }
+        }
+    }
+
+    /// Marks the blocks of silent pagers again, because the last server may have been killed while it changed the marks.
+    pub(super) fn repeat_marks(&self, state: &mut DirectoryState) {
+        for id in self.silent_pagers(state) {
+            state.home.silence(id, state.pagers[&id].blocks(&self.segment), &mut self.blocks());
+        }
+    }
+
+    pub(crate) fn give_up_silent(&self, reason: &str) {
+        let mut state = self.state.lock();
+        for id in self.silent_pagers(&state) {
+            self.give_up(&mut state, id, reason, self.rules.accepts_loss);
+        }
+    }
+
+    /// Gives up the silent pagers that have writable blocks, and serves the last bytes of these. Returns their number.
+    pub(crate) fn accept_loss(&self) -> u64 {
+        let mut state = self.state.lock();
+        let mut writers = self.silent_pagers(&state);
+        writers.retain(|id| state.pagers[id].writable(*id, &self.segment).next().is_some());
+        writers.into_iter().map(|id| self.give_up(&mut state, id, "the loss of its stores was accepted", true)).sum()
+    }
+
+    /// Removes a pager that gets no grants any more. Returns the number of its writable blocks.
+    pub(super) fn give_up(&self, state: &mut DirectoryState, id: PagerId, reason: &str, accepts_loss: bool) -> u64 {
+        let pager = state.pagers.remove(&id).expect("a known pager");
+        let accepted: Vec<u64> = pager.writable(id, &self.segment).take_while(|_| accepts_loss).collect();
+        let blocks = state.home.give_up(id, pager.blocks(&self.segment), &mut self.blocks());
+        self.segment.set_pager_token(id, 0);
+        self.blocks().set_standing(id, Standing::Live);
+        accepted.into_iter().for_each(|block| _ = self.segment.unmark(block));
+        pager.waker.iter().for_each(|waker| waker.wake());
+        let machine = &*pager.machine;
+        match accepts_loss {
+            true => tracing::warn!(
+                machine,
+                reason,
+                blocks,
+                "a pager was given up, and its blocks have their last write-back"
+            ),
+            false => tracing::warn!(machine, reason, lost_blocks = blocks, "a pager was given up"),
+        }
+        self.advance(state, None);
+        blocks
+    }
+
+    pub(super) fn silent_pagers(&self, state: &DirectoryState) -> Vec<PagerId> {
+        state.pagers.keys().copied().filter(|id| self.standing(*id) != Standing::Live).collect()
+    }
+
+    /// The caller has the lock.
+    pub(super) fn standing(&self, id: PagerId) -> Standing {
+        match (self.segment.silent_pagers() >> id & 1, self.segment.is_overtaken(id)) {
+            (0, _) => Standing::Live,
+            (_, false) => Standing::Silent,
+            (_, true) => Standing::Overtaken,
+        }
+    }
+}

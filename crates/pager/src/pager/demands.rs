@@ -1,0 +1,217 @@
+//! The thread of the server for the messages of one process.
+
+use std::io;
+use std::ops::Range;
+use std::os::fd::{AsFd, OwnedFd};
+use std::os::unix::net::UnixStream;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::{Relaxed, SeqCst};
+use std::thread::Builder;
+use std::time::{Duration, Instant};
+
+use mcomp_coherence::{Need, common};
+use mcomp_shm::DataFile;
+use mcomp_wire::limits::MAX_CLAIMS;
+use mcomp_wire::mapping::Mode;
+
+use super::Context;
+use super::faults::LocalProgram;
+use crate::event;
+use crate::message::{Demand, Notice, PinReply, Registration};
+use crate::pins::pin_time;
+use crate::program::{PageTable, Program, lost_reason};
+
+/// Time for which the drop of a mapping waits for the server. That has all stores already.
+const PATIENCE: Duration = Duration::from_millis(100);
+/// Interval in which the thread looks for notices of other threads that found no room.
+const FLUSH_INTERVAL: Duration = Duration::from_secs(1);
+
+impl Context {
+    /// Serves a process until its connection ends.
+    pub(super) fn serve(&self, stream: UnixStream) -> io::Result<()> {
+        let local = LocalProgram::new(Program::greet(stream)?.0)?;
+        let program = &local.program;
+        if let Err(reason) = self.programs.connect(program) {
+            program.end(&reason);
+            return Ok(());
+        }
+        let served = std::thread::scope(|scope| {
+            // Faults have another thread, because one may wait for the end of a pin. It starts before a mapping is
+            // known: without threads, the program waits and tries again.
+            Builder::new().name("map-faults".to_owned()).spawn_scoped(scope, || {
+                if let Err(error) = self.serve_faults(&local) {
+                    tracing::debug!(%error, "faults cannot be read");
+                    program.channel.close();
+                }
+            })?;
+            let served = self.serve_demands(&local);
+            program.pins.clear();
+            local.end_faults();
+            served
+        });
+        let mappings = std::mem::take(&mut *local.mappings.lock());
+        // The program of a server that stops goes on, as after a kill.
+        let is_stopping = self.programs.is_stopping();
+        mappings.iter().filter(|_| !is_stopping).for_each(|mapping| self.take_back(mapping));
+        self.programs.disconnect(program);
+        self.directory.withhold_missing();
+        self.timers.forget(program, None);
+        program.channel.close();
+        let sessions = mappings.sessions();
+        if let Some(close) = self.close_session.get().filter(|_| !is_stopping && !sessions.is_empty())
+            && program.await_exit()
+        {
+            sessions.into_iter().for_each(close);
+        }
+        served
+    }
+
+    fn serve_demands(&self, local: &LocalProgram) -> io::Result<()> {
+        local.program.notify(&Notice::Welcome { patience: PATIENCE });
+        loop {
+            match local.program.take_demand()? {
+                Some((demand, mut files)) => self.serve_demand(local, demand, files.pop())?,
+                None if self.programs.is_stopping() => return Ok(()),
+                None => _ = event::wait(local.program.events(), Some(FLUSH_INTERVAL))?,
+            }
+        }
+    }
+
+    fn serve_demand(&self, local: &LocalProgram, demand: Demand, file: Option<OwnedFd>) -> io::Result<()> {
+        let program = &local.program;
+        match demand {
+            Demand::Open { base, blocks } => {
+                self.send_segment(program, base, &blocks).unwrap_or_else(|reason| program.revoke(base, &reason));
+            }
+            Demand::Register(registration @ Registration { base, .. }) => {
+                self.register(local, registration).unwrap_or_else(|reason| program.revoke(base, &reason));
+            }
+            Demand::Pin { base, pin, blocks } => {
+                let mapping = local.mappings.lock().get(base).cloned();
+                let reply = mapping.map_or(PinReply::Rejected, |mapping| self.pin_pages(&mapping, pin, &blocks));
+                program.notify(&Notice::Pinned { base, pin, reply });
+            }
+            Demand::Unpin(pin) => program.pins.remove(pin),
+            Demand::Unmap { base } => {
+                let mapping = local.mappings.lock().remove(base);
+                mapping.iter().for_each(|mapping| self.unmap(mapping));
+                program.notify(&Notice::Unmapped { base });
+            }
+            Demand::Watch(number) => {
+                let timer = file.ok_or_else(|| io::Error::from_raw_os_error(libc::EMFILE))?;
+                self.timers.watch(program, number, timer)?;
+            }
+            Demand::Unwatch(number) => self.timers.forget(program, Some(number)),
+            Demand::AskWait => program.notify(&Notice::Waits(local.oldest_wait())),
+            Demand::Pong => self.programs.note_reply(program),
+            other => return Err(other.out_of_order()),
+        }
+        Ok(())
+    }
+
+    /// Gives a program the file of the segment, with the locks of a new mapping.
+    fn send_segment(&self, program: &Program, base: u64, blocks: &Range<u64>) -> Result<(), String> {
+        if blocks.is_empty() || blocks.end > self.segment.blocks() {
+            return Err(format!("blocks {blocks:?} are outside of the server's memory"));
+        }
+        let opened = self.segment.open_data(blocks, program.is_plain());
+        let DataFile { file, offset, number } = opened.map_err(|error| error.to_string())?;
+        program.channel.send_with(&Notice::File { base, offset, number, cache_bytes: None }, &[file.as_fd()]);
+        Ok(())
+    }
+
+    /// Admits a mapping, or returns the reason against it. One that has pages stays known until its program has removed them.
+    fn register(&self, local: &LocalProgram, registration: Registration) -> Result<(), String> {
+        if !self.segment.has_mapping(registration.number).unwrap_or(false) {
+            return Err(format!("the segment has no mapping {}", registration.number));
+        }
+        let mapping = local.mappings.lock().add(&local.program, registration, self.segment.k_bytes())?;
+        // Known first: a change of the rules is then seen here, or revokes this mapping.
+        let claims = self.programs.add(Arc::clone(&mapping));
+        if *local.program.is_in_doubt.lock() {
+            mapping.protect(&mapping.blocks);
+        }
+        let checked = self.check(&mapping, claims).and_then(|()| self.admit_plain(&mapping));
+        checked.inspect_err(|_| *mapping.revoked_at.lock() = Some(Instant::now()))?;
+        mapping.admit();
+        Ok(())
+    }
+
+    /// Returns the reason if a mapping is not possible. `claims` is their number if the mapping has added one.
+    fn check(&self, mapping: &PageTable, claims: Option<usize>) -> Result<(), String> {
+        if self.segment.is_restoring() {
+            return Err("a restore has begun and not ended".to_owned());
+        }
+        if claims.is_some_and(|claims| claims > MAX_CLAIMS) {
+            return Err(format!("programs map {MAX_CLAIMS} different ranges of the server already: end some"));
+        }
+        self.directory.check(&mapping.registration.claim)
+    }
+
+    /// Brings the blocks of a plain mapping home for good, or returns the reason against the mapping.
+    fn admit_plain(&self, mapping: &PageTable) -> Result<(), String> {
+        let PageTable { program, registration, blocks, .. } = mapping;
+        if !program.is_plain() {
+            return Ok(());
+        }
+        let needs_userfault = |what| format!("{what}, and this program has no userfaultfd: see `mcomp doctor`");
+        if registration.claim.fence.is_some() {
+            return Err(needs_userfault("the memory is mapped with a fence"));
+        }
+        if !self.directory.keep_at_home(mapping) {
+            return Err(needs_userfault("another machine or user maps the memory"));
+        }
+        drop(self.directory.pin(vec![(blocks.clone(), Need::Write)]).map_err(|error| error.to_string())?);
+        if let Some(lost) = blocks.clone().find(|block| self.segment.is_torn(*block)) {
+            return Err(lost_reason(self.addr_of(lost)));
+        }
+        self.segment.mark_changed(blocks.clone());
+        let (pid, addr) = (program.pid, self.addr_of(blocks.start));
+        tracing::warn!(
+            pid,
+            addr,
+            "a program maps memory without userfaultfd, so snapshots of that memory are not exact"
+        );
+        Ok(())
+    }
+
+    fn pin_pages(&self, mapping: &PageTable, pin: u64, blocks: &Range<u64>) -> PinReply {
+        let (mut blocks, pins) = (common(blocks, &mapping.blocks), &mapping.program.pins);
+        // Added first: a thread that takes a block back either waits for the pin, or makes the check fail.
+        let time = pin_time(self.directory.lease());
+        pins.add(pin, blocks.clone(), time);
+        let is_granted = |block| self.directory.rivals(block, Mode::Write) != 0;
+        let reply = if self.is_cutting.load(SeqCst) {
+            self.has_waiting_pin.store(true, Relaxed);
+            PinReply::AfterCut
+        } else if blocks
+            .all(|block| self.segment.stays_exported(block, mapping.registration.number) && !is_granted(block))
+        {
+            return PinReply::Granted(time);
+        } else {
+            PinReply::Rejected
+        };
+        pins.remove(pin);
+        reply
+    }
+
+    /// Forgets a mapping whose pages are gone.
+    fn unmap(&self, mapping: &Arc<PageTable>) {
+        // No fault is served afterwards.
+        let serving = mapping.program.is_in_doubt.lock();
+        mapping.is_gone.store(true, Relaxed);
+        drop(serving);
+        self.take_back(mapping);
+        self.programs.remove(mapping);
+    }
+
+    /// Takes back what a mapping that has ended has exported.
+    fn take_back(&self, mapping: &PageTable) {
+        if mapping.program.is_plain() {
+            return self.segment.mark_changed(mapping.blocks.clone());
+        }
+        if let Err(error) = self.segment.take_back_range(mapping.blocks.clone()) {
+            tracing::warn!(%error, "blocks of a program that has ended are still exported");
+        }
+    }
+}

@@ -233,7 +233,7 @@ impl AgentThread {
         in_place.iter_mut().for_each(|link| link.share_timers(cached));
     }
 
-    /// Waits for an order, a message or a time. Then it takes one message of each pager.
+    /// Waits for an order, a message or a time. Then it takes the messages of each pager.
     fn wait(&mut self) {
         let due = self.links.iter().filter_map(Link::due).chain(self.exit_due).min();
         let timeout = due.map_or(TICK, |due| due.saturating_duration_since(Instant::now()).min(TICK));

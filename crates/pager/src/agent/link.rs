@@ -35,6 +35,8 @@ const RETRY_MIN: Duration = Duration::from_millis(1);
 const RETRY_MAX: Duration = Duration::from_millis(50);
 /// Interval in which the pages are hidden again while the timer has expired. A pager may have shown one just before it stopped.
 const HIDE_INTERVAL: Duration = Duration::from_millis(250);
+/// Messages of one pager that are taken before those of the next one.
+const MESSAGES_MAX: usize = 256;
 
 pub(super) struct Link {
     number: u64,
@@ -243,29 +245,46 @@ impl Link {
         }
     }
 
-    /// Takes one message, if there is one.
+    /// Takes the messages that have arrived.
     pub(super) fn receive(&mut self) {
         let is_closed = self.userfault.as_ref().is_some_and(Userfault::is_closed)
             || self.channel.as_ref().is_some_and(|channel| !channel.is_own());
         if is_closed {
             return self.end("the program has closed the descriptors of the library");
         }
-        let Some(channel) = &self.channel else { return };
-        channel.flush();
-        match channel.receive() {
-            Ok(Some((notice, mut files))) => self.take(notice, files.pop()),
-            Ok(None) => {}
-            // The faults of other threads wait until the process is gone.
-            Err(_) if self.is_leaving => self.channel = None,
-            Err(error) if self.is_cached() => {
-                let mapped = self.bases(|linked| linked.stage == Stage::Mapped);
-                self.revoke(&mapped, "the pager of this machine has ended");
-                // No pager is left to ask the servers.
-                self.is_outdated |= !self.parts.is_empty() && self.has_timer_expired();
-                self.disconnect(&error);
+        let mut replied = BTreeSet::new();
+        for _ in 0..MESSAGES_MAX {
+            let Some(channel) = &self.channel else { break };
+            channel.flush();
+            match channel.receive() {
+                // The servers get the timer before a mapping starts.
+                Ok(Some((welcome @ Notice::Welcome { .. }, mut files))) => return self.take(welcome, files.pop()),
+                Ok(Some((notice, mut files))) => {
+                    if let Notice::Synced { base } | Notice::Pinned { base, .. } = notice {
+                        replied.insert(base);
+                    }
+                    self.take(notice, files.pop());
+                }
+                Ok(None) => break,
+                Err(error) => self.lose_connection(&error),
             }
-            Err(error) => self.disconnect(&error),
         }
+        // Once for all replies, because each wakes all threads that wait at the part.
+        replied.into_iter().for_each(|base| self.with_part(base, |part| part.change(|_| ())));
+    }
+
+    fn lose_connection(&mut self, error: &io::Error) {
+        if self.is_leaving {
+            // The faults of other threads wait until the process is gone.
+            self.channel = None;
+            return;
+        }
+        if self.is_cached() {
+            self.revoke(&self.bases(|linked| linked.stage == Stage::Mapped), "the pager of this machine has ended");
+            // No pager is left to ask the servers.
+            self.is_outdated |= !self.parts.is_empty() && self.has_timer_expired();
+        }
+        self.disconnect(error);
     }
 
     fn take(&mut self, notice: Notice, file: Option<OwnedFd>) {
@@ -287,9 +306,9 @@ impl Link {
                 }
             }
             Notice::Registered { base } => self.allow(base),
-            Notice::Synced { base } => self.with_part(base, |part| part.change(|state| state.syncs_done += 1)),
+            Notice::Synced { base } => self.with_part(base, |part| part.lock().syncs_done += 1),
             Notice::Pinned { base, pin, reply } => self.with_part(base, |part| {
-                part.change(|state| _ = state.pins.entry(pin).and_modify(|known| *known = Some(reply)));
+                part.lock().pins.entry(pin).and_modify(|known| *known = Some(reply));
             }),
             Notice::Revoked { base, reason } => self.revoke(&[base], &reason),
             Notice::Unmapped { base } => {

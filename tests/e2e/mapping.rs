@@ -5,8 +5,12 @@ mod faults;
 /// Pagers that break the rules.
 mod hostile;
 mod machines;
+/// Servers and pagers are away for longer than a lease, and return.
+mod outages;
 /// Programs without userfaultfd.
 mod plain;
+/// One process with many mappings, and its end.
+mod processes;
 mod program;
 /// Snapshots beside stores on all machines.
 mod snapshots;
@@ -14,6 +18,7 @@ mod snapshots;
 use std::collections::BTreeSet;
 
 use mcomp_client::Cluster as Client;
+use mcomp_wire::mapping::PagerReport;
 use serde_json::{Value, json};
 
 use crate::harness::{Cluster, MCOMP, Setup, copy_program, is_root_or_skip, scaled, wait_until, with_prefix};
@@ -30,6 +35,14 @@ fn setup() -> Setup {
 
 fn read_word(client: &Client, addr: u64) -> Result<u64, mcomp_client::Error> {
     client.read_vec(addr, 8).map(|bytes| u64::from_le_bytes(bytes.try_into().expect("eight bytes")))
+}
+
+/// Waits until server 0 has such a pager.
+fn await_pager(cluster: &Cluster, what: &str, is_meant: impl Fn(&PagerReport) -> bool) {
+    let client = cluster.client();
+    wait_until(&format!("a pager {what}"), || {
+        client.mappings(0).is_ok_and(|report| report.pagers.iter().any(&is_meant))
+    });
 }
 
 fn report(cluster: &Cluster, command: &str) -> Value {

@@ -3,7 +3,7 @@
 use std::fs;
 use std::io::{BufRead, BufReader};
 use std::path::Path;
-use std::process::{Child, ChildStdout, Command, ExitStatus, Stdio};
+use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::mpsc::{Receiver, channel};
 use std::time::Instant;
 
@@ -81,8 +81,8 @@ pub(crate) fn without_root_access() -> Option<Vec<&'static str>> {
     None
 }
 
-/// The lines of a child's stdout as they arrive, each with its newline. The channel closes with stdout.
-pub(crate) fn lines_of(stdout: ChildStdout) -> Receiver<String> {
+/// The lines of a child's output as they arrive, each with its newline. The channel closes with the pipe.
+pub(crate) fn lines_of(stdout: impl std::io::Read + Send + 'static) -> Receiver<String> {
     let (sender, lines) = channel();
     std::thread::spawn(move || {
         let (mut stdout, mut line) = (BufReader::new(stdout), String::new());

@@ -7,14 +7,15 @@ use std::time::Duration;
 use rustix::process::{Pid, Resource, Rlimit, Signal, getrlimit, prlimit};
 
 use super::machines::Machines;
-use super::{K, read_word, setup};
+use super::program::Program;
+use super::{K, await_pager, read_word, setup};
 use crate::harness::{
     Cluster, Process, Setup, freeze, pause_between_polls, scaled, send_signal, wait_for_exit, wait_until,
 };
 
-/// One server, with the default lease.
+/// One server that gives a pager up when the default lease ends.
 fn short_lease() -> Setup {
-    Setup::new(1, "1MiB")
+    Setup::new(1, "1MiB").with("[mapping]\ngive_up = \"5s\"")
 }
 
 /// One server that reuses freed memory at once.
@@ -59,15 +60,17 @@ fn no_store_is_lost_while_servers_are_killed() {
     assert_eq!([0, 4096, K].map(|addr| read_word(&client, addr).expect("a read")), [total; 3]);
 }
 
-/// Machine 1 fails with a block that it has synced, and with one that it has changed since.
-fn lose_machine(machines: &mut Machines, fail: impl FnOnce(&mut Machines), reason: &str) {
+/// Machine 1 fails with a block that it has synced, and with one that it has changed since. Returns its program.
+fn lose_machine(machines: &mut Machines, fail: impl FnOnce(&mut Machines)) -> Program {
     let (mut victim, mut other) = (machines.program(1), machines.program(2));
-    ["store 0 1", "store 8192 2", "sync", "store 8192 3"].into_iter().for_each(|command| victim.ok(command));
+    ["store 0 1", "store 8192 2", "sync"].into_iter().for_each(|command| victim.ok(command));
+    // The stores go on until the failure, so no write-back makes the block a copy.
+    victim.tell("copy 8192 8192");
+    await_pager(&machines.cluster, "has a store", |pager| pager.oldest_store_ms.is_some());
     fail(machines);
     // This waits for the end of the lease, because machine 1 has a copy.
     other.ok("add 0 1 1");
     assert_eq!(other.ask("load 0"), "2");
-    victim.dies_of("load 0", reason);
     other.dies_of("load 8192", "the block at 8192 is lost");
     machines.program(0).dies_of("load 8192", "the block at 8192 is lost");
 
@@ -78,19 +81,22 @@ fn lose_machine(machines: &mut Machines, fail: impl FnOnce(&mut Machines), reaso
     assert!(String::from_utf8_lossy(&cluster.run(&["top", "--json"]).stdout).contains("Some blocks cannot be read"));
     assert_eq!(cluster.ok(&["map", "accept-loss"]), b"accepted the older bytes of 1 block\n");
     assert_eq!(machines.program(2).ask("load 8192"), "2");
+    victim
 }
 
 #[test]
 fn a_killed_pager_loses_only_stores_after_the_last_sync() {
     let kill = |machines: &mut Machines| machines.pager(1).kill().expect("a kill");
-    lose_machine(&mut Machines::named(short_lease().start_servers()), kill, "the pager of this machine has ended");
+    lose_machine(&mut Machines::named(short_lease().start_servers()), kill)
+        .is_killed_for("the pager of this machine has ended");
 }
 
 #[test]
 fn a_pager_that_thaws_after_its_lease_changes_nothing() {
     let mut machines = Machines::named(short_lease().start_servers());
-    lose_machine(&mut machines, |machines| freeze(machines.pager(1).id()), "has not renewed its lease");
+    let victim = lose_machine(&mut machines, |machines| freeze(machines.pager(1).id()));
     send_signal(machines.pager(1).id(), Signal::CONT);
+    victim.is_killed_for("did not run until");
     assert_eq!(wait_for_exit(machines.pager(1)).expect("it ends").code(), Some(69));
     assert_eq!(read_word(&machines.cluster.client(), 8192).expect("a read"), 2);
 }
@@ -98,30 +104,20 @@ fn a_pager_that_thaws_after_its_lease_changes_nothing() {
 #[test]
 fn a_machine_that_is_cut_off_stops_before_others_continue() {
     if let Some(mut machines) = Machines::in_namespaces(short_lease()) {
-        lose_machine(&mut machines, |machines| machines.cut_off(1), "has not renewed");
+        let victim = lose_machine(&mut machines, |machines| machines.cut_off(1));
+        assert!(victim.said().contains("this program waits for mapped memory, because server 0"));
     }
 }
 
 #[test]
-fn stores_reach_a_server_that_returns_after_the_lease() {
-    let mut machines = Machines::named(short_lease().start_servers());
-    let mut program = machines.program(1);
-    program.ok("fill 100 5");
-    machines.cluster.kill_server(0);
-    program.dies_of("load 1000000", "has not renewed");
-    machines.cluster.start_server(0);
-    machines.program(1).ok("check 100 5");
-}
-
-#[test]
-fn a_pager_returns_all_stores_at_sigterm() {
+fn a_pager_serves_until_its_last_program_after_sigterm() {
     let mut machines = Machines::named(setup().start_servers());
     let mut program = machines.program(1);
-    program.ok("fill 512 5");
+    program.ok("fill 512 4");
     send_signal(machines.pager(1).id(), Signal::TERM);
+    program.ok("fill 512 5");
+    drop(program);
     assert!(wait_for_exit(machines.pager(1)).expect("it ends").success());
-    assert!(program.ask("sync").contains("the mapping has ended"));
-    program.dies_of("load 0", "the pager of this machine was stopped");
     machines.client(0).ok("check 512 5");
 }
 

@@ -71,7 +71,7 @@ fn snapshots_have_the_earlier_stores_of_a_plain_mapping() {
         });
     freeze(program.pid());
     let rejection = cluster.run(&["restore", files[0].trim()]);
-    assert!(String::from_utf8_lossy(&rejection.stderr).contains("does not answer"), "{rejection:?}");
+    assert!(String::from_utf8_lossy(&rejection.stderr).contains("does not reply"), "{rejection:?}");
     machines.client(0).ok("check 512 3");
     send_signal(program.pid(), Signal::CONT);
     cluster.ok(&["restore", files[0].trim()]);

@@ -1,6 +1,8 @@
 //! A process that maps memory, and executes the commands that a test writes to it. It is this test binary again.
 
-use std::io::{Read, Write};
+use std::io::Write;
+use std::os::fd::OwnedFd;
+use std::os::unix::net::UnixStream;
 use std::os::unix::process::ExitStatusExt;
 use std::process::{Command, Stdio};
 use std::sync::atomic::Ordering::{Release, SeqCst};
@@ -8,8 +10,9 @@ use std::sync::atomic::{AtomicBool, AtomicU64, fence};
 use std::sync::mpsc::Receiver;
 use std::time::Duration;
 
-use mcomp_client::{Cluster as Client, Mapping};
-use rustix::process::{DumpableBehavior, Signal, set_dumpable_behavior};
+use mcomp_client::{Cluster as Client, Mapping, Options};
+use rustix::process::{DumpableBehavior, PidfdFlags, PidfdGetfdFlags, Signal, set_dumpable_behavior};
+use rustix::process::{getpid, pidfd_getfd, pidfd_open};
 
 use super::BLOCK;
 use crate::harness::{Cluster, MCOMP, Process, TIMEOUT, config_at, lines_of, wait_for_exit};
@@ -23,6 +26,7 @@ const ENTRY: &str = "mapping::all_machines_see_one_memory";
 pub(super) struct Program {
     process: Process,
     lines: Receiver<String>,
+    errors: Receiver<String>,
 }
 
 impl Program {
@@ -35,7 +39,8 @@ impl Program {
     pub(super) fn start(command: &mut Command) -> Program {
         let child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn();
         let mut child = child.expect("a program");
-        Program { lines: lines_of(child.stdout.take().expect("a pipe")), process: Process(child) }
+        let errors = lines_of(child.stderr.take().expect("a pipe"));
+        Program { lines: lines_of(child.stdout.take().expect("a pipe")), errors, process: Process(child) }
     }
 
     pub(super) fn pid(&self) -> u32 {
@@ -77,15 +82,31 @@ impl Program {
     #[track_caller]
     pub(super) fn dies_of(mut self, command: &str, reason: &str) {
         self.tell(command);
+        self.is_killed_for(reason);
+    }
+
+    /// The same for the command that is running.
+    #[track_caller]
+    pub(super) fn is_killed_for(mut self, reason: &str) {
         let (signal, said) = self.end();
         assert_eq!(signal, Some(Signal::BUS.as_raw()), "{said}");
         assert!(said.contains("memory that this program maps is gone") && said.contains(reason), "{said}");
     }
 
+    /// Waits for the next line on stderr.
+    pub(super) fn said(&self) -> String {
+        self.errors.recv_timeout(4 * TIMEOUT).expect("a line on stderr")
+    }
+
+    /// Lets the program call exit(3) with its mappings, and waits for its end.
+    pub(super) fn exit(mut self) {
+        drop(self.process.0.stdin.take());
+        assert!(wait_for_exit(&mut self.process.0).expect("the program ends").success());
+    }
+
     fn end(&mut self) -> (Option<i32>, String) {
-        let (status, mut said) = (wait_for_exit(&mut self.process.0).expect("the program ends"), String::new());
-        self.process.0.stderr.take().expect("a pipe").read_to_string(&mut said).expect("text");
-        (status.signal(), said)
+        let status = wait_for_exit(&mut self.process.0).expect("the program ends");
+        (status.signal(), std::iter::from_fn(|| self.errors.recv_timeout(TIMEOUT).ok()).collect::<Vec<_>>().join("\n"))
     }
 }
 
@@ -96,8 +117,9 @@ pub(super) fn run_if_program() {
     if std::env::var_os(NO_USERFAULT).is_some() {
         forbid_userfault();
     }
-    let client = Client::connect(&config_at(path.as_ref())).expect("a client");
-    let mut memory = Memory { client, mapping: None };
+    let options = Options::from_config(&config_at(path.as_ref()));
+    let client = Client::with_options(options.clone()).expect("a client");
+    let mut memory = Memory { options, client, mapping: None, others: Vec::new() };
     while let Some(line) = next_line() {
         println!("=> {}", memory.execute(&line).unwrap_or_else(|error| error.to_string()));
     }
@@ -115,14 +137,29 @@ fn forbid_userfault() {
     seccompiler::apply_filter(&seccompiler::BpfProgram::try_from(filter).expect("a program")).expect("seccomp");
 }
 
+/// Stops this process. Meanwhile its server gets an invalid message on the connection of the mappings.
+fn break_and_stop() -> anyhow::Result<()> {
+    let process = pidfd_open(getpid(), PidfdFlags::empty())?;
+    let files = (3..100).filter_map(|number| pidfd_getfd(&process, number, PidfdGetfdFlags::empty()).ok());
+    let leads_to_pager =
+        |socket: &UnixStream| socket.peer_addr().is_ok_and(|peer| format!("{peer:?}").contains("mcomp.map"));
+    let socket = files.map(UnixStream::from).find(leads_to_pager).expect("a mapping in place");
+    let script = "kill -STOP $PPID; until grep -q '^State:.T' /proc/$PPID/status; do :; done; printf invalid";
+    anyhow::ensure!(Command::new("sh").args(["-c", script]).stdout(OwnedFd::from(socket)).status()?.success());
+    Ok(())
+}
+
 fn next_line() -> Option<String> {
     std::io::stdin().lines().next().map(|line| line.expect("text"))
 }
 
 /// The memory through pointers once it is mapped, and through requests before.
 struct Memory {
+    options: Options,
     client: Client,
     mapping: Option<Mapping>,
+    /// Mappings that other commands do not use.
+    others: Vec<Mapping>,
 }
 
 impl Memory {
@@ -132,6 +169,32 @@ impl Memory {
         match (words[0], &numbers[..]) {
             ("map", []) => self.mapping = Some(self.client.map(words[1])?),
             ("map-all", []) => self.mapping = Some(self.client.map_range(0, self.client.size())?),
+            // One mapping for each block.
+            ("map-many", &[count]) => {
+                self.others = (0..count).map(|at| self.client.map_range(at * BLOCK, 8)).collect::<Result<_, _>>()?;
+            }
+            // Maps all memory once more, through the pager with this name.
+            ("map-through", []) => {
+                let client =
+                    Client::with_options(Options { pager: Some(words[1].to_owned()), ..self.options.clone() })?;
+                self.others.push(client.map_range(0, client.size())?);
+            }
+            // Adds 1 to the first word of each of these mappings, and returns the sum of their earlier values.
+            ("add-others", []) => {
+                let add = |mapping: &Mapping| mapping.atomic_u64(0).expect("a word").fetch_add(1, SeqCst);
+                return Ok(self.others.iter().map(add).sum::<u64>().to_string());
+            }
+            ("unmap-others", []) => self.others.clear(),
+            // Replies for the second word, while another thread may wait for the first one. Then it replies for that.
+            ("load-both", &[first, second]) => {
+                return Ok(std::thread::scope(|scope| {
+                    let waiting = scope.spawn(|| self.load(first));
+                    next_line();
+                    println!("=> {}", self.load(second));
+                    waiting.join().expect("no panic").to_string()
+                }));
+            }
+            ("break-and-stop", []) => break_and_stop()?,
             ("unmap", []) => self.mapping = None,
             ("sync", []) => self.mapping().sync()?,
             ("grade", []) => return Ok(format!("{:?}", self.mapping().grade())),

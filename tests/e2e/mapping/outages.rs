@@ -1,0 +1,164 @@
+//! An outage is a delay. Stores are lost only with a pager that is given up.
+
+use std::time::Duration;
+
+use rustix::process::Signal;
+
+use super::machines::Machines;
+use super::program::Program;
+use super::{BLOCK, await_pager, read_word};
+use crate::harness::{Setup, freeze, send_signal, wait_until};
+
+/// Time in which a program that does not wait would reply. A test passes wrongly if this is too short, and never fails for it.
+const MOMENT: Duration = Duration::from_millis(300);
+
+/// Position of the flags in an entry of the block table (docs/internals/segment.md).
+const FLAGS_OFFSET: usize = 56;
+
+/// One server with these keys of `[mapping]`.
+fn machines(keys: &str) -> Machines {
+    Machines::named(Setup::new(1, "1MiB").with(&format!("[mapping]\n{keys}")).start_servers())
+}
+
+/// Freezes the pager of machine 1, while its program stores to block 2 and has a copy of block 0. Waits until it is silent.
+fn silence_writer(machines: &mut Machines) -> Program {
+    let mut writer = machines.program(1);
+    ["store 0 1", "store 8192 2", "sync"].into_iter().for_each(|command| writer.ok(command));
+    writer.tell("count 8200");
+    await_pager(&machines.cluster, "has a store", |pager| pager.oldest_store_ms.is_some());
+    freeze(machines.pager(1).id());
+    await_pager(&machines.cluster, "is silent", |pager| pager.is_silent && pager.marked_blocks == 1);
+    writer
+}
+
+#[test]
+fn a_program_waits_for_a_server_that_is_stopped_or_killed() {
+    let mut machines = machines("lease = \"1s\"");
+    let mut program = machines.program(1);
+    program.ok("fill 100 5");
+    machines.cluster.freeze_server(0);
+    // The server grants this block when it continues, on a connection that has ended.
+    program.tell("store 819200 1");
+    let line = program.said();
+    assert!(line.contains("because server 0") && line.contains(&format!("kill -9 {}", program.pid())), "{line}");
+    machines.cluster.signal_server(0, Signal::CONT);
+    assert_eq!(program.reply(), "ok");
+    ["check 100 5", "fill 100 6"].into_iter().for_each(|command| program.ok(command));
+
+    machines.cluster.kill_server(0);
+    program.tell("store 901120 1");
+    assert!(program.said().contains("because server 0"));
+    machines.cluster.start_server(0);
+    assert_eq!(program.reply(), "ok");
+    program.ok("unmap");
+    let client = machines.cluster.client();
+    wait_until("no block is lost", || client.read_vec(0, client.size()).is_ok());
+    machines.client(0).ok("check 100 6");
+}
+
+#[test]
+fn a_silent_pager_keeps_its_stores_through_a_restart() {
+    let mut machines = machines("lease = \"2s\"");
+    let mut writer = silence_writer(&mut machines);
+    let error = read_word(&machines.cluster.client(), 8192).expect_err("the pager has the block").to_string();
+    assert!(error.contains("machine-1") && error.contains("is silent"), "{error}");
+    machines.cluster.kill_server(0);
+    machines.cluster.start_server(0);
+    let mut readers = [0, 2].map(|machine| machines.program(machine));
+    for reader in &mut readers {
+        reader.tell("load-both 8192 0");
+        assert_eq!(reader.reply_within(MOMENT), None);
+        assert_eq!(reader.ask("now"), "1", "another thread continues");
+        assert_eq!(reader.reply_within(MOMENT), None);
+    }
+    send_signal(machines.pager(1).id(), Signal::CONT);
+    readers.iter_mut().for_each(|reader| assert_eq!(reader.reply(), "2"));
+    let count = writer.ask("stop");
+    assert_eq!(readers[0].ask("load 8200"), count);
+}
+
+#[test]
+fn a_write_of_a_whole_block_ends_the_wait_and_a_suspended_pager() {
+    let mut machines = machines("lease = \"2s\"");
+    let (writer, client) = (silence_writer(&mut machines), machines.cluster.client());
+    let mut readers = [0, 2].map(|machine| machines.program(machine));
+    readers.iter_mut().for_each(|reader| reader.tell("load 8192"));
+    assert!(client.fill(2 * BLOCK, BLOCK - 1, 0).is_err());
+    client.fill(2 * BLOCK, BLOCK, 0).expect("a whole block");
+    readers.iter_mut().for_each(|reader| assert_eq!(reader.reply(), "0"));
+    send_signal(machines.pager(1).id(), Signal::CONT);
+    writer.is_killed_for("did not run until");
+    assert_eq!(client.read_vec(2 * BLOCK, BLOCK).expect("a read"), [0; BLOCK as usize]);
+}
+
+#[test]
+fn waiting_programs_continue_when_the_loss_is_accepted() {
+    let mut machines = machines("lease = \"2s\"");
+    let writer = silence_writer(&mut machines);
+    let mut readers = [0, 2].map(|machine| machines.program(machine));
+    readers.iter_mut().for_each(|reader| reader.tell("load 8192"));
+    machines.cluster.ok(&["map", "accept-loss"]);
+    readers.iter_mut().for_each(|reader| assert_eq!(reader.reply(), "2"));
+    readers[0].ok("store 8200 0");
+    send_signal(machines.pager(1).id(), Signal::CONT);
+    writer.is_killed_for("did not run until");
+    assert_eq!(readers[1].ask("load 8200"), "0");
+}
+
+#[test]
+fn the_cluster_can_accept_each_loss_by_itself() {
+    let mut machines = machines("lease = \"2s\"\ngive_up = \"4s\"\non_loss = \"last_write_back\"");
+    let mut writer = machines.program(1);
+    ["store 8192 2", "sync", "store 8200 3"].into_iter().for_each(|command| writer.ok(command));
+    machines.pager(1).kill().expect("a kill");
+    assert_eq!(machines.program(2).ask("load 8192"), "2");
+    wait_until("the log says so", || machines.cluster.log("server", 0).contains("have their last write-back"));
+}
+
+#[test]
+fn a_machine_that_dies_after_its_write_back_loses_nothing() {
+    let mut machines = machines("lease = \"2s\"\ngive_up = \"2s\"");
+    let mut writer = machines.program(1);
+    writer.ok("fill 256 1");
+    // A request would recall the blocks, so this reads the flag *away* from the block table.
+    let path = machines.cluster.segment_path(0);
+    let is_home = |segment: Vec<u8>| (0..256).all(|block| segment[4096 + 64 * block + FLAGS_OFFSET] & 4 == 0);
+    wait_until("the blocks are copies", || std::fs::read(&path).is_ok_and(is_home));
+    machines.pager(1).kill().expect("a kill");
+    machines.program(2).ok("check 256 1");
+}
+
+#[test]
+fn a_wait_can_have_a_limit() {
+    let mut machines = machines("wait_max = \"1s\"\nlease = \"60s\"");
+    // The limit is short for a machine with other load, so there is no access before.
+    let programs = [0, 1].map(|machine| machines.program(machine));
+    machines.cluster.kill_server(0);
+    programs.into_iter().for_each(|program| program.dies_of("load 0", "mapping.wait_max"));
+}
+
+/// The program maps the memory in place and through a pager. Its stores in place could carry outdated bytes of the cache.
+#[test]
+fn stores_in_place_wait_while_the_pager_is_in_doubt() {
+    let mut machines = machines("lease = \"2s\"");
+    let (mut program, client) = (machines.program(0), machines.cluster.client());
+    program.ok("map-through machine-1");
+    for (round, is_overtaken) in [(1, false), (2, true)] {
+        program.ask("add-others");
+        program.ok(&format!("store 8192 {round}"));
+        freeze(machines.pager(1).id());
+        await_pager(&machines.cluster, "is silent", |pager| pager.is_silent);
+        if is_overtaken {
+            client.fill(0, BLOCK, 0).expect("a whole block");
+        }
+        program.tell("store 8192 7");
+        assert_eq!(program.reply_within(MOMENT), None);
+        assert_eq!(read_word(&client, 8192).expect("a read"), round);
+        send_signal(machines.pager(1).id(), Signal::CONT);
+        if !is_overtaken {
+            assert_eq!(program.reply(), "ok");
+        }
+    }
+    program.is_killed_for("did not run until");
+    assert_eq!(read_word(&client, 8192).expect("a read"), 2);
+}

@@ -42,8 +42,7 @@
 //!
 //! A program can end calls that wait, for example after Ctrl-C: see [`Options::cancellation`]. Such a call returns
 //! [`Error::Cancelled`] within 200 ms. Its outcome tells whether the call may have had an effect. Calls that need not wait are
-//! not affected. There are two exceptions: the drop of a [`Mapping`] delivers its stores, and a new one may wait 10 s for a pager
-//! that is stopped.
+//! not affected. There are two exceptions: the drop of a [`Mapping`] delivers its stores, and an access to one waits for its page.
 //!
 //! # Forked processes
 //!
@@ -168,7 +167,7 @@ pub use mcomp_pager::{
     Element, MachinePager, MapError, MappedMemory, PinnedPages, View, available_grade, mapped_address,
 };
 pub use mcomp_wire::control::{Activity, ServerStatus, Welcome};
-pub use mcomp_wire::mapping::{BusyBlock, Grade, MappingReport, MappingsReport};
+pub use mcomp_wire::mapping::{BusyBlock, Grade, MappingReport, MappingsReport, PagerReport};
 pub use mcomp_wire::{AtomicOp, Kind, Role, Space};
 pub use mcomp_wire::{ClusterSize, Status, meta};
 pub use metadata::{AllocationHistory, AllocationRestore, Lock, RenewedSession, Session};

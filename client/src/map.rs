@@ -29,8 +29,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(5);
 /// - **Snapshots** contain all stores before one instant, and none after it. The exception is
 ///   [`Grade::Plain`](crate::Grade::Plain).
 /// - **Death.** Stores survive the program and the server. While there is no server, the first access to a page waits.
-/// - **Other machines.** Stores stay in the cache of this machine until they are needed, or until [`Mapping::sync`] or the
-///   drop. They are lost if this machine fails before. The mapping ends if the server is silent for most of `mapping.lease`.
+/// - **Other machines.** Stores stay in the cache of this machine for a second or more, at most until [`Mapping::sync`], the
+///   drop or the exit. They are lost if this machine fails before. Accesses wait while a server does not reply.
 /// - **Free.** An allocation that was mapped by name keeps its address and its memory until the drop, also after a free. That
 ///   does not hold with a lease, or while this program is stopped or cut off for more than ten seconds. The drop is a command
 ///   of the metadata, so it waits for [`Options::timeout`](crate::Options::timeout) if most servers are down.

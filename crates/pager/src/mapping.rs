@@ -93,7 +93,9 @@ impl MappedMemory {
             mapping.parts.push(part);
             at = end;
         }
-        mapping.grade = mapping.await_start()?;
+        // A mapping that has not started has no stores, so its drop need not wait for the pager.
+        let release = |_: &MapError| mapping.parts.iter().for_each(|part| part.lock().is_released = true);
+        mapping.grade = mapping.await_start().inspect_err(release)?;
         Ok(mapping)
     }
 

@@ -55,6 +55,7 @@ struct Target {
     allocation: Option<Referent>,
     /// A lease ends at its deadline, also under a mapping. So its allocation gets no reference.
     is_leased: bool,
+    is_read_only: bool,
 }
 
 impl Deref for Mapping {
@@ -120,7 +121,8 @@ impl Mapping {
         if let Some(allocation) = self.target.allocation.filter(|_| self.target.is_leased) {
             self.cluster.check_referent(allocation)?;
         }
-        self.cluster.map_with(self.target, |sources, options| self.memory.renew_after_fork(sources, options))
+        let target = Target { is_read_only: self.is_read_only(), ..self.target };
+        self.cluster.map_with(target, |sources, options| self.memory.renew_after_fork(sources, options))
     }
 }
 
@@ -161,7 +163,31 @@ impl Cluster {
     ///
     /// As for [`Cluster::map`].
     pub fn map_range(&self, addr: u64, len: u64) -> Result<Mapping, Error> {
-        let mut target = Target { addr: self.check_range(addr, len)?.addr(), len, allocation: None, is_leased: false };
+        self.map_bytes(addr, len, false)
+    }
+
+    /// Like [`Cluster::map`], for loads only. Each store is a SIGSEGV, also one through a [`View`](crate::View) or an atomic.
+    ///
+    /// # Errors
+    ///
+    /// As for [`Cluster::map`].
+    pub fn map_read_only(&self, place: &str) -> Result<Mapping, Error> {
+        let place = Place::parse(place)?.open_named(self)?;
+        place.memory.map_range_read_only(place.offset, place.len)
+    }
+
+    /// Like [`Cluster::map_range`], for loads only. See [`Cluster::map_read_only`].
+    ///
+    /// # Errors
+    ///
+    /// As for [`Cluster::map`].
+    pub fn map_range_read_only(&self, addr: u64, len: u64) -> Result<Mapping, Error> {
+        self.map_bytes(addr, len, true)
+    }
+
+    fn map_bytes(&self, addr: u64, len: u64, is_read_only: bool) -> Result<Mapping, Error> {
+        let first = self.check_range(addr, len)?.addr();
+        let mut target = Target { addr: first, len, allocation: None, is_leased: false, is_read_only };
         if let Some(allocation) = self.allocation().filter(|_| len > 0) {
             // A reference alone would also be given for a freed allocation that another program still maps.
             self.check_allocation(self.home_server(addr), target.addr)?;
@@ -174,7 +200,7 @@ impl Cluster {
 
     fn map_with(
         &self,
-        target @ Target { addr, len, allocation, is_leased }: Target,
+        target @ Target { addr, len, allocation, is_leased, is_read_only }: Target,
         map: impl Fn(&[Source], MapOptions) -> Result<MappedMemory, MapError>,
     ) -> Result<Mapping, Error> {
         let (range, reconnect_epoch) = self.check_range_and_epoch(addr, len)?;
@@ -196,7 +222,7 @@ impl Cluster {
         }
         let reference = allocation.filter(|_| !is_leased).map(|allocation| self.retain(allocation)).transpose()?;
         let (wait_max, cancellation) = (self.pool(0).options().wait_max, self.cancellation().clone());
-        let options = MapOptions { is_read_only: false, wait_max, session: None, cancellation };
+        let options = MapOptions { is_read_only, wait_max, session: None, cancellation };
         let memory = self.with_pager(&sources, |sources| map(sources, options.clone()))?.with_address(addr);
         let mapping = Mapping { memory, reference, cluster: self.clone(), target };
         // The server ends the mapping if the memory gets another owner from now on. That may have happened before.

@@ -83,6 +83,7 @@ impl MappedMemory {
         let pages_len = (skip + len).next_multiple_of(BLOCK_BYTES);
         let pages = Arc::new(reserve(pages_len).map_err(MapError::io("reserve addresses"))?);
         assert_eq!(pages.len, pages_len, "bytes of the reserved pages");
+        pages.set_read_only(options.is_read_only);
         let (start, mut at) = (pages.start.as_ptr(), 0);
         // From here on, a drop unmaps everything.
         let mut mapping = MappedMemory { parts: Vec::new(), pages, start, skip, len, grade: Grade::Full, options };
@@ -141,7 +142,20 @@ impl MappedMemory {
 
     /// Whether each store is a SIGSEGV.
     pub fn is_read_only(&self) -> bool {
-        self.options.is_read_only
+        self.pages.is_read_only()
+    }
+
+    /// Makes a read-only mapping writable, at the same address.
+    ///
+    /// # Errors
+    /// [`MapError::Ended`] if some of the memory is gone.
+    pub fn allow_stores(&self) -> Result<(), MapError> {
+        self.check()?;
+        if self.is_read_only() {
+            self.parts.iter().try_for_each(|part| part.pages.allow(false)).map_err(MapError::io("allow stores"))?;
+            self.pages.set_read_only(false);
+        }
+        Ok(())
     }
 
     /// Bytes of the pager's cache at the start of the mapping, if it cannot hold all of the mapping that other machines have.

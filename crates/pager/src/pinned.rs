@@ -7,7 +7,6 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
 use mcomp_process::process_number;
-use mcomp_shm::BLOCK_BYTES;
 use mcomp_wire::mapping::Grade;
 
 use crate::error::MapError;
@@ -27,12 +26,12 @@ const CUT_DELAY: Duration = Duration::from_millis(5);
 /// Number of the last pin of this process. Relaxed: it orders nothing.
 static LAST_PIN: AtomicU64 = AtomicU64::new(0);
 
-/// Pages that stay with this program. Dropping it unpins them.
+/// Pages that stay with this program, at most as long as their mapping. Dropping it unpins them.
 #[derive(Debug)]
 #[must_use]
-pub struct PinnedPages<'a> {
+pub struct PinnedPages {
     /// Number of the pin at each part.
-    pins: Vec<(&'a Arc<Part>, u64)>,
+    pins: Vec<(Arc<Part>, u64)>,
     /// `None` if no pager takes these pages.
     end: Option<Instant>,
     /// The process that has the pins.
@@ -51,7 +50,7 @@ impl MappedMemory {
     /// # Errors
     /// - [`MapError::Place`] if the bytes are not all inside the mapping, or if it is read-only.
     /// - [`MapError::NotPinned`] if others take the pages away all the time.
-    pub fn pin(&self, bytes: Range<usize>) -> Result<PinnedPages<'_>, MapError> {
+    pub fn pin(&self, bytes: Range<usize>) -> Result<PinnedPages, MapError> {
         self.check_writable()?;
         // The length of a reversed range is too large.
         let first = self.array::<u8>(bytes.start, bytes.end.wrapping_sub(bytes.start))?.addr();
@@ -59,10 +58,7 @@ impl MappedMemory {
         let mut delay = RETRY_DELAY;
         loop {
             self.check()?;
-            let pages =
-                (first / BLOCK_BYTES..(first + bytes.len()).div_ceil(BLOCK_BYTES)).filter(|_| !bytes.is_empty());
-            for page in pages {
-                let byte = self.atomic_u8(bytes.start + (page * BLOCK_BYTES).saturating_sub(first))?;
+            for byte in self.byte_of_each_page(bytes.clone())? {
                 // A store that changes nothing. The compiler would turn `fetch_or(0)` into a load.
                 let _ = byte.fetch_update(Relaxed, Relaxed, Some);
             }
@@ -84,7 +80,7 @@ impl MappedMemory {
         }
     }
 
-    fn try_pin(&self, addresses: &Range<u64>) -> Result<PinnedPages<'_>, PinReply> {
+    fn try_pin(&self, addresses: &Range<u64>) -> Result<PinnedPages, PinReply> {
         let mut pinned = PinnedPages { pins: Vec::new(), end: None, process: process_number() };
         for part in self.parts.iter().filter(|_| self.grade() != Grade::Plain) {
             let own = addresses.start.max(part.addresses().start)..addresses.end.min(part.addresses().end);
@@ -94,7 +90,7 @@ impl MappedMemory {
             // The pager counts from a later instant.
             let asked = Instant::now();
             let pin = LAST_PIN.fetch_add(1, Relaxed) + 1;
-            pinned.pins.push((part, pin));
+            pinned.pins.push((Arc::clone(part), pin));
             let reply = self.ask_for_pin(part, pin, &own);
             let PinReply::Granted(time) = reply else { return Err(reply) };
             pinned.end = Some(pinned.end.map_or(asked + time, |end| end.min(asked + time)));
@@ -122,11 +118,11 @@ impl MappedMemory {
 
 /// Ends a pin. Returns whether its pager still knew it.
 fn unpin(part: &Arc<Part>, pin: u64) -> bool {
-    let is_known = part.lock().pins.remove(&pin).is_some();
+    let is_known = part.change(|state| state.pins.remove(&pin).is_some() && !state.is_dropped);
     is_known && send(part, Demand::Unpin(pin)).is_ok()
 }
 
-impl PinnedPages<'_> {
+impl PinnedPages {
     /// Unpins the pages.
     ///
     /// # Errors
@@ -152,7 +148,7 @@ impl PinnedPages<'_> {
     }
 }
 
-impl Drop for PinnedPages<'_> {
+impl Drop for PinnedPages {
     fn drop(&mut self) {
         self.end_pins();
     }

@@ -28,6 +28,8 @@ struct ReservedRange {
     start: AtomicUsize,
     /// Address of the first page in the cluster.
     addr: AtomicU64,
+    /// Whether each store to the mapped pages is a SIGSEGV.
+    is_read_only: AtomicBool,
     /// Whether the handler has filled the range, and no mapping of this process has taken it yet.
     is_inherited: AtomicBool,
     next: AtomicPtr<ReservedRange>,
@@ -77,6 +79,15 @@ impl Reservation {
         self.entry.addr.store(addr, SeqCst);
     }
 
+    /// Notes the protection of the mapped pages.
+    pub(crate) fn set_read_only(&self, is_read_only: bool) {
+        self.entry.is_read_only.store(is_read_only, SeqCst);
+    }
+
+    pub(crate) fn is_read_only(&self) -> bool {
+        self.entry.is_read_only.load(SeqCst)
+    }
+
     fn listed(start: NonNull<u8>, len: usize, is_renewed: bool) -> Reservation {
         let unused = entries().find(|entry| entry.len.compare_exchange(0, len, SeqCst, SeqCst).is_ok());
         let entry = unused.unwrap_or_else(|| add_entry(len));
@@ -113,7 +124,17 @@ pub fn mapped_address(pointer: *const u8) -> Option<u64> {
     if at >= HIGHEST.load(SeqCst) || at < LOWEST.load(SeqCst) {
         return None;
     }
+    search(at)
+}
+
+#[inline(never)]
+fn search(at: usize) -> Option<u64> {
     entries().find_map(|entry| entry.address_of(at))
+}
+
+/// Whether the byte at `pointer` lies in a read-only mapping of this process.
+pub fn is_mapped_read_only(pointer: *const u8) -> bool {
+    entries().any(|entry| entry.address_of(pointer.addr()).is_some() && entry.is_read_only.load(SeqCst))
 }
 
 impl ReservedRange {

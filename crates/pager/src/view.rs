@@ -1,12 +1,20 @@
 //! Access to mapped memory that others change: atomics, typed views, and copies.
 
+use std::hint::black_box;
 use std::marker::PhantomData;
+use std::ops::Range;
 use std::sync::atomic::{
     AtomicI8, AtomicI16, AtomicI32, AtomicI64, AtomicU8, AtomicU16, AtomicU32, AtomicU64, Ordering::Relaxed,
 };
+use std::time::{Duration, Instant};
+
+use mcomp_shm::BLOCK_BYTES;
 
 use crate::error::MapError;
 use crate::mapping::MappedMemory;
+
+/// Interval in which a prefetch asks whether the program has cancelled it.
+const CANCEL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A type whose values can be loaded and stored in one step.
 pub trait Element: Copy + private::Sealed {
@@ -192,6 +200,37 @@ impl MappedMemory {
         // SAFETY: as in `read_at`.
         unsafe { mcomp_shm::to_shared(bytes.as_ptr(), to, bytes.len()) };
         Ok(())
+    }
+
+    /// Loads from the pages of these bytes in rising order, so that they arrive in large runs.
+    ///
+    /// That saves round trips before accesses in another order. The pages stay until a writer needs them, or until the cache is
+    /// full. Each load may wait or end the program like any other. The call can be cancelled between two of them.
+    ///
+    /// # Errors
+    /// - [`MapError::Place`] if the bytes are not all inside the mapping.
+    /// - [`MapError::Ended`] and [`MapError::Cancelled`].
+    pub fn prefetch(&self, bytes: Range<usize>) -> Result<(), MapError> {
+        let mut check_due = Instant::now();
+        for byte in self.byte_of_each_page(bytes)? {
+            if Instant::now() >= check_due {
+                self.options.cancellation.check()?;
+                self.check()?;
+                check_due = Instant::now() + CANCEL_INTERVAL;
+            }
+            black_box(byte.load(Relaxed));
+        }
+        Ok(())
+    }
+
+    /// The first of these bytes in each page.
+    pub(crate) fn byte_of_each_page(&self, bytes: Range<usize>) -> Result<impl Iterator<Item = &AtomicU8>, MapError> {
+        // The length of a reversed range is too large.
+        let first = self.array::<u8>(bytes.start, bytes.end.wrapping_sub(bytes.start))?;
+        let second_page = BLOCK_BYTES - first.addr() % BLOCK_BYTES;
+        let offsets = (0..bytes.len().min(1)).chain((second_page..bytes.len()).step_by(BLOCK_BYTES));
+        // SAFETY: as in `atomic_u64`.
+        Ok(offsets.map(move |offset| unsafe { AtomicU8::from_ptr(first.add(offset)) }))
     }
 
     /// Address of `len` values from byte `at` on: mapped and aligned.

@@ -122,13 +122,13 @@ extern "C" fn mcomp_free(cluster: Option<&Cluster>, name: Text) -> c_int {
 #[unsafe(no_mangle)]
 unsafe extern "C" fn mcomp_read(cluster: Option<&Cluster>, addr: u64, into: Option<NonNull<u8>>, len: usize) -> c_int {
     // SAFETY: the caller leaves `len` bytes at `into` to this call.
-    with(cluster, |cluster| cluster.read_overlapping(addr, unsafe { buffer(into, len, "into")?.as_mut() }))
+    with(cluster, |cluster| cluster.read_at(addr, unsafe { buffer(into, len, "into")?.as_mut() }))
 }
 
 #[unsafe(no_mangle)]
 unsafe extern "C" fn mcomp_write(cluster: Option<&Cluster>, addr: u64, data: Option<NonNull<u8>>, len: usize) -> c_int {
     // SAFETY: the caller keeps `len` bytes at `data` during this call. Mapped bytes are copied before the call changes them.
-    with(cluster, |cluster| cluster.write_overlapping(addr, unsafe { buffer(data, len, "data")?.as_ref() }))
+    with(cluster, |cluster| cluster.write_at(addr, unsafe { buffer(data, len, "data")?.as_ref() }))
 }
 
 #[unsafe(no_mangle)]

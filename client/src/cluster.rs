@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use mcomp_config::Config;
 use mcomp_net::Cancellation;
+use mcomp_pager::mapped_address;
 use mcomp_process::PerProcess;
 use mcomp_wire::control::Welcome;
 use mcomp_wire::meta::{Allocation, Fence};
@@ -191,7 +192,12 @@ impl Cluster {
     }
 
     /// Writes `data` to `addr`.
+    ///
+    /// The data may lie in a [`Mapping`](crate::Mapping), also in one of the same bytes. The result is that of memmove(3).
     pub fn write_at(&self, addr: u64, data: &[u8]) -> Result<(), Error> {
+        if let Some(source) = mapped_address(data.as_ptr()) {
+            return self.write_from_mapping(addr, data, source);
+        }
         let range = self.check_range(addr, data.len() as u64)?;
         let is_split = data.len() as u64 > MAX_PART || self.replicas() > 1;
         let max_len = if is_split { LONG_WRITE_PART } else { MAX_PART };

@@ -42,7 +42,8 @@
 //!
 //! A program can end calls that wait, for example after Ctrl-C: see [`Options::cancellation`]. Such a call returns
 //! [`Error::Cancelled`] within 200 ms. Its outcome tells whether the call may have had an effect. Calls that need not wait are
-//! not affected. There are two exceptions: the drop of a [`Mapping`] delivers its stores, and an access to one waits for its page.
+//! not affected. There are two exceptions: the drop of a [`Mapping`] delivers its stores, and an access to mapped memory waits
+//! for its page. That includes the accesses of a prefetch, of a pin, and of a call whose buffer is mapped.
 //!
 //! # Forked processes
 //!

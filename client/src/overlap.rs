@@ -1,12 +1,14 @@
-//! Reads and writes whose buffer may be a mapping of the same memory, with the result of memmove(3).
+//! Reads and writes whose buffer lies in a mapping, perhaps of the same memory. They have the result of memmove(3).
 //!
 //! A plain call sends its parts to several servers at once, and repeats them after a failure. So it could send bytes that it has
 //! overwritten already. These calls pass a mapped buffer through private memory, one part after the other. They begin at the
 //! end of the range if the bytes move to higher addresses.
+//!
+//! So no system call gets a mapped buffer. It would fail with EFAULT in [`Grade::UserCode`](crate::Grade::UserCode).
 
 use std::ops::Range;
 
-use mcomp_pager::mapped_address;
+use mcomp_pager::is_mapped_read_only;
 
 use crate::{Cluster, Error, Outcome};
 
@@ -14,27 +16,12 @@ use crate::{Cluster, Error, Outcome};
 const PART: u64 = 4 << 20;
 
 impl Cluster {
-    /// Like [`Cluster::read_at`], for a buffer of another language. It may lie in a [`Mapping`](crate::Mapping), also in one of
-    /// the bytes that are read.
-    #[inline]
-    pub fn read_overlapping(&self, addr: u64, buffer: &mut [u8]) -> Result<(), Error> {
-        match mapped_address(buffer.as_ptr()) {
-            None => self.read_at(addr, buffer),
-            Some(target) => self.read_to_mapping(addr, buffer, target),
+    /// `target` is the address of the buffer in its cluster.
+    #[cold]
+    pub(crate) fn read_to_mapping(&self, addr: u64, buffer: &mut [u8], target: u64) -> Result<(), Error> {
+        if !buffer.is_empty() && is_mapped_read_only(buffer.as_ptr()) {
+            return Err(Error::Usage("the buffer lies in a read-only mapping: map the memory for writing".to_owned()));
         }
-    }
-
-    /// Like [`Cluster::write_at`], for a buffer of another language. It may lie in a [`Mapping`](crate::Mapping), also in one of
-    /// the bytes that are written.
-    #[inline]
-    pub fn write_overlapping(&self, addr: u64, data: &[u8]) -> Result<(), Error> {
-        match mapped_address(data.as_ptr()) {
-            None => self.write_at(addr, data),
-            Some(source) => self.write_from_mapping(addr, data, source),
-        }
-    }
-
-    fn read_to_mapping(&self, addr: u64, buffer: &mut [u8], target: u64) -> Result<(), Error> {
         let pinned = self.pin_epoch()?;
         let source = pinned.check_range(addr, buffer.len() as u64)?.addr();
         let mut copy = Vec::new();
@@ -46,7 +33,9 @@ impl Cluster {
         Ok(())
     }
 
-    fn write_from_mapping(&self, addr: u64, data: &[u8], source: u64) -> Result<(), Error> {
+    /// `source` is the address of the data in its cluster.
+    #[cold]
+    pub(crate) fn write_from_mapping(&self, addr: u64, data: &[u8], source: u64) -> Result<(), Error> {
         let pinned = self.pin_epoch()?;
         let target = pinned.check_range(addr, data.len() as u64)?.addr();
         let mut copy = Vec::new();

@@ -1,5 +1,6 @@
 //! Reads, from segments on this machine if possible, and from servers otherwise.
 
+use mcomp_pager::mapped_address;
 use mcomp_wire::{AddressRange, Request, ServerRange};
 
 use crate::cluster::{MAX_PART, zeros};
@@ -10,7 +11,12 @@ use crate::{Cluster, Error};
 impl Cluster {
     /// Fills `buffer` with the bytes from `addr` on. After an error `buffer` may have changed, but a handle leaves no byte of
     /// another allocation there.
+    ///
+    /// The buffer may lie in a [`Mapping`](crate::Mapping), also in one of the same bytes. The result is that of memmove(3).
     pub fn read_at(&self, addr: u64, buffer: &mut [u8]) -> Result<(), Error> {
+        if let Some(target) = mapped_address(buffer.as_ptr()) {
+            return self.read_to_mapping(addr, buffer, target);
+        }
         let (range, reconnect_epoch) = self.check_range_and_epoch(addr, buffer.len() as u64)?;
         let mut parts = range.pieces(MAX_PART);
         let Some(first) = parts.next() else { return Ok(()) };

@@ -2,6 +2,7 @@
 
 use std::borrow::Cow;
 
+use mcomp_pager::mapped_address;
 use mcomp_wire::replica::RetryId;
 use mcomp_wire::{HEADER_LEN, Kind, Request, limits};
 
@@ -11,6 +12,13 @@ use crate::{Error, staging};
 pub(crate) const MAX_COPIED: usize = 4 << 10;
 /// Larger replies are received in two parts, the body straight into its buffer. Smaller ones are copied there.
 const MAX_COPIED_REPLY: usize = 8 << 10;
+
+/// Whether bytes are copied before they are sent.
+///
+/// Mapped bytes always are. A system call may fail for their pages, and they may change after their checksum.
+pub(crate) fn is_copied(bytes: &[u8]) -> bool {
+    bytes.len() <= MAX_COPIED || mapped_address(bytes.as_ptr()).is_some()
+}
 
 /// A request that can be sent repeatedly.
 #[derive(Debug)]
@@ -117,7 +125,7 @@ impl<'a> OutgoingRequest<'a> {
             RequestBody::Bytes(bytes) => (AddressPrefix(None), &**bytes),
             RequestBody::Request(_) | RequestBody::Parts(_) => return None,
         };
-        (bytes.len() > MAX_COPIED).then_some((prefix, bytes))
+        (!is_copied(bytes)).then_some((prefix, bytes))
     }
 
     /// Address and data of a write that is large enough for the staging buffer.

@@ -10,7 +10,9 @@ use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::time::{Duration, Instant};
 
 use mcomp_client::meta::AllocationSpec;
-use mcomp_client::{Cluster, DedicatedConnection, Kind, Mapping, Options, Role, available_grade};
+use mcomp_client::{
+    Cancellation, Cluster, DedicatedConnection, Kind, MapError, Mapping, Options, Role, available_grade,
+};
 use mcomp_config::Config;
 use mcomp_server::{Server, ServerOptions};
 use mcomp_shm::{PurgeOutcome, SegmentReader};
@@ -349,6 +351,75 @@ fn cut(servers: &TestCluster, places: &[usize]) -> Vec<u64> {
         master.call::<_, ()>(Kind::CutEnd, &CutEnd { cut, failure: None }).unwrap();
     }
     words
+}
+
+/// A system call of an ordinary user fails for the pages of a new mapping, and for those that a cut has protected.
+#[test]
+#[expect(unsafe_code, reason = "slices of mapped memory")]
+fn buffers_of_calls_may_be_mapped() {
+    type WriteCall<'a> = dyn Fn(&[u8]) + 'a;
+    type ReadCall<'a> = dyn Fn(&mut [u8]) + 'a;
+    const LEN: usize = 8 * BLOCK as usize;
+    let servers = TestCluster::start(16 * BLOCK, 2, "timeout = \"30s\"\n[snapshot]\nhold_max = \"5s\"");
+    let cluster = Cluster::with_options(Options { segment: false, ..Options::from_config(&servers.config) }).unwrap();
+    let other = 16 * BLOCK;
+    let writes: [&WriteCall<'_>; 5] = [
+        &|data| cluster.write_at(other, data).unwrap(),
+        &|data| cluster.write_vectored(&[(other, data)]).unwrap(),
+        &|data| {
+            let mut batch = cluster.batch();
+            batch.write(other, data);
+            batch.run().remove(0).unwrap();
+        },
+        &|data| {
+            let mut connection = cluster.dedicated(1).unwrap();
+            connection.write(other, data).unwrap();
+            connection.finish().unwrap();
+        },
+        &|data| {
+            cluster.write_at(other, &cluster.read_vec(0, LEN as u64).unwrap()).unwrap();
+            assert_eq!(cluster.compare(other, data).unwrap(), None);
+        },
+    ];
+    for (byte, write) in (1..).zip(writes) {
+        cluster.fill(0, LEN as u64, byte).unwrap();
+        let mapping = cluster.map_range_read_only(0, LEN as u64).unwrap();
+        // SAFETY: the bytes are mapped, and nothing changes them during the call.
+        write(unsafe { std::slice::from_raw_parts(mapping.as_ptr(), LEN) });
+        assert_eq!(cluster.read_vec(other, LEN as u64).unwrap(), [byte; LEN]);
+    }
+
+    let reads: [&ReadCall<'_>; 3] = [
+        &|buffer| cluster.read_at(other, buffer).unwrap(),
+        &|buffer| cluster.read_vectored(&mut [(other, buffer)]).unwrap(),
+        &|buffer| {
+            let mut batch = cluster.batch();
+            batch.read_into(other, buffer);
+            batch.run().remove(0).unwrap();
+        },
+    ];
+    let mapping = map_range(&cluster, 0, LEN as u64);
+    for (byte, read) in (10..).zip(reads) {
+        cluster.fill(other, LEN as u64, byte).unwrap();
+        // SAFETY: the bytes are mapped, and nothing else uses them during the call.
+        read(unsafe { std::slice::from_raw_parts_mut(mapping.as_ptr(), LEN) });
+        assert_eq!(cut(&servers, &[0, LEN - BLOCK as usize]), [u64::from_le_bytes([byte; 8]); 2]);
+    }
+}
+
+#[test]
+fn a_prefetch_is_checked_and_can_be_cancelled() {
+    static IS_CANCELLED: AtomicBool = AtomicBool::new(false);
+    let servers = TestCluster::start(K, 2, "timeout = \"30s\"");
+    let cancellation = Cancellation::when(|| IS_CANCELLED.load(SeqCst));
+    let cluster = Cluster::with_options(Options { cancellation, ..Options::from_config(&servers.config) }).unwrap();
+    let mapping = cluster.map_range_read_only(100, K).unwrap();
+    let len = mapping.len();
+    std::thread::scope(|scope| (0..8).for_each(|_| _ = scope.spawn(|| mapping.prefetch(0..len).unwrap())));
+    mapping.prefetch(len..len).unwrap();
+    assert!(matches!(mapping.prefetch(1..len + 1), Err(MapError::Place(_))));
+    IS_CANCELLED.store(true, SeqCst);
+    assert!(matches!(mapping.prefetch(0..len), Err(MapError::Cancelled(_))));
 }
 
 fn named(name: &str, size: u64) -> AllocationSpec {

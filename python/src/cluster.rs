@@ -165,14 +165,14 @@ impl Cluster {
     fn read_into(&self, py: Python<'_>, addr: u64, into: &Bound<'_, PyAny>) -> PyResult<()> {
         let mut buffer = Buffer::writable(into)?;
         let bytes = buffer.bytes_mut();
-        self.access(py, |client| client.read_overlapping(addr, bytes))
+        self.access(py, |client| client.read_at(addr, bytes))
     }
 
     /// Writes `data`. It may be a mapping of the same bytes.
     fn write(&self, py: Python<'_>, addr: u64, data: &Bound<'_, PyAny>) -> PyResult<()> {
         let buffer = Buffer::readable(data)?;
         let bytes = buffer.bytes();
-        self.access(py, |client| client.write_overlapping(addr, bytes))
+        self.access(py, |client| client.write_at(addr, bytes))
     }
 
     /// Whether `buffer` lies in a mapping. It may then overlap the memory, and must be copied in one call.

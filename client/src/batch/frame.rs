@@ -15,7 +15,7 @@ use super::handles::{BatchHandles, HandleIndex};
 use super::{BatchProgress, INITIAL_CAPACITY};
 use crate::error::ServerLabel;
 use crate::pipeline::is_for_other_replica;
-use crate::request::{BodyParts, MAX_COPIED, OutgoingRequest};
+use crate::request::{BodyParts, MAX_COPIED, OutgoingRequest, is_copied};
 use crate::{Cluster, Error};
 
 /// Frames of a batch, in the order in which they were begun.
@@ -291,7 +291,7 @@ impl<'a> BatchFrame<'a> {
             parts.copied.extend_from_slice(&self.body[from..head_end]);
             from = head_end;
             match write.bytes() {
-                bytes if bytes.len() <= MAX_COPIED => parts.copied.extend_from_slice(bytes),
+                bytes if is_copied(bytes) => parts.copied.extend_from_slice(bytes),
                 bytes => parts.borrowed.push((parts.copied.len(), bytes)),
             }
         }

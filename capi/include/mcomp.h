@@ -6,7 +6,8 @@
  * One `mcomp` serves all threads, and both processes after a fork. Addresses and lengths are in bytes. Times are in
  * milliseconds. A call inside one block of 4 KiB is atomic.
  *
- * The library installs no signal handler, raises no SIGPIPE, and its threads block all signals except faults.
+ * The library installs no signal handler, raises no SIGPIPE, and its threads block all signals except faults. It stays
+ * loaded after dlclose(3). Link a shared library that contains libmcomp.a with `-z nodelete`.
  *
  * The child of a fork may close all descriptors at any time between calls, as with closefrom(3), and may go on using the
  * library. That holds until it calls exec, also if the fork came before the first call. Any other process must leave the
@@ -46,6 +47,7 @@ enum {
 
 typedef struct mcomp mcomp;
 typedef struct mcomp_mapping mcomp_mapping;
+typedef struct mcomp_pinned mcomp_pinned;
 
 /* MCOMP_ABI_VERSION of the library. It changes when existing programs would break. */
 uint32_t mcomp_abi_version(void);
@@ -68,8 +70,8 @@ void mcomp_close(mcomp *cluster);
 /* Accepts the present memory after the failure "stale_epoch", which follows a restore. Open handles again. */
 int mcomp_reconnect(const mcomp *cluster);
 /* After mcomp_cancel(1), all calls of this process that wait fail within 200 ms, until mcomp_cancel(0). They return
- * MCOMP_CANCELLED or MCOMP_UNKNOWN. A signal handler may call this. mcomp_unmap still delivers its stores, and mcomp_map
- * may wait 10 s for a pager that is stopped. */
+ * MCOMP_CANCELLED or MCOMP_UNKNOWN. A signal handler may call this. mcomp_unmap still delivers its stores, and an access
+ * to mapped memory still waits for its page, also inside a call. */
 void mcomp_cancel(int is_cancelled);
 
 /* Allocates zeros, which stay until mcomp_free. *addr is a raw address of the whole cluster, here and in mcomp_find. Calls
@@ -79,7 +81,8 @@ int mcomp_find(const mcomp *cluster, const char *name, uint64_t *addr, uint64_t 
 /* With NULL for `name`, frees the allocation of a handle. The kind is "fenced" if a later one has its address. */
 int mcomp_free(const mcomp *cluster, const char *name);
 
-/* The buffer may lie in a mapping, also in one of the same bytes. The result is that of memmove(3). */
+/* The buffer may lie in a mapping, also in one of the same bytes. The result is that of memmove(3). A read
+ * into a read-only mapping returns MCOMP_USAGE. */
 int mcomp_read(const mcomp *cluster, uint64_t addr, void *into, size_t len);
 int mcomp_write(const mcomp *cluster, uint64_t addr, const void *data, size_t len);
 int mcomp_fill(const mcomp *cluster, uint64_t addr, uint64_t len, uint8_t byte);
@@ -96,11 +99,21 @@ int mcomp_notify(const mcomp *cluster, uint64_t addr);
 int mcomp_barrier(const mcomp *cluster, uint64_t addr, uint32_t parties, uint64_t timeout_ms);
 
 /* Maps `place`, which is NAME or NAME[FROM:TO], as *len bytes at *data. With NULL, maps the allocation of a handle. The
- * child of a fork maps it again. */
+ * child of a fork maps it again. An access waits while its server does not reply, at most for `mapping.wait_max`. */
 int mcomp_map(const mcomp *cluster, const char *place, mcomp_mapping **mapping, void **data, size_t *len);
-/* Waits until the servers have all earlier stores. */
+/* Like mcomp_map. Each store to the memory is a SIGSEGV. */
+int mcomp_map_read_only(const mcomp *cluster, const char *place, mcomp_mapping **mapping, const void **data, size_t *len);
+/* Fetches `len` bytes from `offset` on in large runs. That saves round trips before loads in another order. */
+int mcomp_prefetch(const mcomp_mapping *mapping, size_t offset, size_t len);
+/* Keeps the pages of these bytes with this process, so that read(2), O_DIRECT and io_uring can use them. Others that need
+ * them wait meanwhile. A pin lasts 1.5 s, or two fifths of `mapping.lease` if that is less. The mapping must be writable. */
+int mcomp_pin(const mcomp_mapping *mapping, size_t offset, size_t len, mcomp_pinned **pinned);
+/* Ends and frees the pin. Fails with the kind "map" if it had ended before: repeat the input or output then. */
+int mcomp_unpin(mcomp_pinned *pinned);
+/* Waits until the servers have all earlier stores, also through an outage. */
 int mcomp_sync(const mcomp_mapping *mapping);
-/* Ends the mapping, which may be NULL. */
+/* Ends the mapping, which may be NULL. Waits until the servers have its stores, for at most four fifths of `mapping.lease`
+ * without progress. The pager keeps them after that. exit(3) does the same for all mappings. */
 void mcomp_unmap(mcomp_mapping *mapping);
 
 #ifdef __cplusplus

@@ -8,13 +8,14 @@ mod arguments;
 mod failure;
 
 use std::ffi::{OsStr, c_int};
+use std::ops::Range;
 use std::os::unix::ffi::OsStrExt;
 use std::ptr::NonNull;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use mcomp_client::meta::{Allocation, AllocationSpec};
-use mcomp_client::{Cancellation, Cluster, Error, Mapping, Options, Place};
+use mcomp_client::{Cancellation, Cluster, Error, Mapping, Options, PinnedPages, Place};
 use mcomp_config::{Config, Search};
 
 use crate::arguments::{Out, Text, buffer, required};
@@ -37,6 +38,11 @@ fn find_or_own(cluster: &Cluster, name: &Text) -> Result<Allocation, Error> {
         Some(own) if name.bytes().is_none() => Ok(own.clone()),
         _ => find(cluster, name),
     }
+}
+
+/// The `len` bytes from `offset` on. A sum that is too large lies outside of each mapping.
+fn bytes(offset: usize, len: usize) -> Range<usize> {
+    offset..offset.saturating_add(len)
 }
 
 fn release<T>(handle: T) {
@@ -186,11 +192,34 @@ extern "C" fn mcomp_map(
     data: Out<'_, *mut u8>,
     len: Out<'_, usize>,
 ) -> c_int {
+    map_with(cluster, place, mapping, data, len, Cluster::map_range, Cluster::map)
+}
+
+#[unsafe(no_mangle)]
+extern "C" fn mcomp_map_read_only(
+    cluster: Option<&Cluster>,
+    place: Text,
+    mapping: Out<'_, Option<Box<Mapping>>>,
+    data: Out<'_, *mut u8>,
+    len: Out<'_, usize>,
+) -> c_int {
+    map_with(cluster, place, mapping, data, len, Cluster::map_range_read_only, Cluster::map_read_only)
+}
+
+fn map_with(
+    cluster: Option<&Cluster>,
+    place: Text,
+    mapping: Out<'_, Option<Box<Mapping>>>,
+    data: Out<'_, *mut u8>,
+    len: Out<'_, usize>,
+    map_range: fn(&Cluster, u64, u64) -> Result<Mapping, Error>,
+    map_place: fn(&Cluster, &str) -> Result<Mapping, Error>,
+) -> c_int {
     with(cluster, |cluster| {
         let handle = required(mapping.0, "mapping")?.write(None);
         let mapping = match cluster.allocation() {
-            Some(_) if place.bytes().is_none() => cluster.map_range(0, cluster.size())?,
-            _ => cluster.map(place.required("place")?)?,
+            Some(_) if place.bytes().is_none() => map_range(cluster, 0, cluster.size())?,
+            _ => map_place(cluster, place.required("place")?)?,
         };
         let mapping = handle.insert(Box::new(mapping));
         data.set(mapping.as_ptr());
@@ -202,6 +231,31 @@ extern "C" fn mcomp_map(
 #[unsafe(no_mangle)]
 extern "C" fn mcomp_sync(mapping: Option<&Mapping>) -> c_int {
     code_of(|| Ok(required(mapping, "mapping")?.sync().map_err(Error::from)?))
+}
+
+#[unsafe(no_mangle)]
+extern "C" fn mcomp_prefetch(mapping: Option<&Mapping>, offset: usize, len: usize) -> c_int {
+    code_of(|| Ok(required(mapping, "mapping")?.prefetch(bytes(offset, len)).map_err(Error::from)?))
+}
+
+#[unsafe(no_mangle)]
+extern "C" fn mcomp_pin(
+    mapping: Option<&Mapping>,
+    offset: usize,
+    len: usize,
+    pinned: Out<'_, Option<Box<PinnedPages>>>,
+) -> c_int {
+    code_of(|| {
+        let handle = required(pinned.0, "pinned")?.write(None);
+        let pages = required(mapping, "mapping")?.pin(bytes(offset, len)).map_err(Error::from)?;
+        *handle = Some(Box::new(pages));
+        Ok(())
+    })
+}
+
+#[unsafe(no_mangle)]
+extern "C" fn mcomp_unpin(pinned: Option<Box<PinnedPages>>) -> c_int {
+    code_of(|| Ok(required(pinned, "pinned")?.unpin().map_err(Error::from)?))
 }
 
 #[unsafe(no_mangle)]

@@ -31,7 +31,11 @@ static void wrong_arguments(void) {
     FAILS(mcomp_notify(cluster, 3), MCOMP_USAGE, "unaligned");
     FAILS(mcomp_find(cluster, "\xff", NULL, NULL), MCOMP_USAGE, "usage");
     FAILS(mcomp_map(cluster, "words", NULL, NULL, NULL), MCOMP_USAGE, "usage");
+    FAILS(mcomp_map_read_only(cluster, "words", NULL, NULL, NULL), MCOMP_USAGE, "usage");
     FAILS(mcomp_sync(NULL), MCOMP_USAGE, "usage");
+    FAILS(mcomp_prefetch(NULL, 0, 0), MCOMP_USAGE, "usage");
+    FAILS(mcomp_pin(NULL, 0, 0, NULL), MCOMP_USAGE, "usage");
+    FAILS(mcomp_unpin(NULL), MCOMP_USAGE, "usage");
     FAILS(mcomp_alloc(cluster, "words", 8, NULL), MCOMP_NO, "exists");
     FAILS(mcomp_alloc(cluster, "huge", 1ull << 40, NULL), MCOMP_FULL, "full");
     FAILS(mcomp_wait(cluster, addr, 0, 1, NULL), MCOMP_TIMED_OUT, "timeout");

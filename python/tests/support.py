@@ -1,13 +1,21 @@
 """Processes and waits for the tests."""
 
 import contextlib
+import os
+import signal
 import subprocess
 import sys
 import time
 from pathlib import Path
+from unittest import mock
+
+import mcomp._scratch
+import pytest
 
 ROOT = Path(__file__).parents[2]
 TIMEOUT = 60
+
+MACHINES = pytest.mark.parametrize("machine", [{}, {"MCOMP_PAGER": "a"}], ids=["in place", "pager"])
 
 
 def run(*command, **options):
@@ -38,3 +46,55 @@ def wait_until(event):
     while not event():
         assert time.monotonic() < deadline, "the event did not happen"
         time.sleep(0.01)
+
+
+def scratch(settings=""):
+    """A cluster of one server, with a lease that no test reaches. `settings` are further keys of `[mapping]`."""
+    text = mcomp._scratch._configuration(1, "16MiB", 1) + f'[client]\ntimeout = "30s"\n[mapping]\nlease = "60s"\n{settings}'
+    with mock.patch.object(mcomp._scratch, "_configuration", return_value=text):
+        return mcomp.scratch()
+
+
+def as_ordinary_user():
+    """Start of a command whose system calls fail for mapped pages that the process does not have."""
+    no_device = ["unshare", "--mount", "sh", "-c", 'mount --bind /dev/null /dev/userfaultfd; exec "$@"', "sh"]
+    prefix = [*no_device, "setpriv", "--bounding-set=-sys_ptrace"]
+    # Only a privileged user has these rights to give up.
+    is_privileged = os.geteuid() == 0 and subprocess.run([*prefix, "true"], capture_output=True, check=False).returncode == 0
+    return prefix if is_privileged else []
+
+
+@contextlib.contextmanager
+def pager():
+    """Runs a pager. The value of the block is its process, and the environment of its programs."""
+    variables = {**os.environ, "MCOMP_PAGER": "own"}
+    with subprocess.Popen([sys.executable, "-m", "mcomp", "pager"], stdout=subprocess.PIPE, env=variables) as process:
+        try:
+            assert b"ready" in process.stdout.readline()
+            yield process, variables
+        finally:
+            process.kill()
+
+
+def stop(process):
+    """Stops all threads of a child."""
+    process.send_signal(signal.SIGSTOP)
+    os.waitpid(process.pid, os.WUNTRACED)
+
+
+def check_exit_waits_for_the_pager(*line):
+    """`line` is a command that behaves like capi/tests/exit.c."""
+    with scratch(), pager() as (own_pager, variables):
+        mcomp.create("word", 1, "u1")
+        with subprocess.Popen(line, stdin=subprocess.PIPE, stdout=subprocess.PIPE, env=variables) as process:
+            assert process.stdout.readline() == b"stored\n"
+            stop(own_pager)
+            process.stdin.close()
+            try:
+                with pytest.raises(subprocess.TimeoutExpired):
+                    process.wait(0.5)
+            finally:
+                own_pager.send_signal(signal.SIGCONT)
+            assert process.wait(TIMEOUT) == 0
+        own_pager.kill()
+        assert mcomp.read("word") == b"\7"

@@ -5,9 +5,7 @@ import sys
 
 import mcomp
 import pytest
-from support import TIMEOUT, run
-
-MACHINES = pytest.mark.parametrize("machine", [{}, {"MCOMP_PAGER": "a"}], ids=["in place", "pager"])
+from support import MACHINES, TIMEOUT, run
 
 
 def output_of(code, *arguments, **variables):

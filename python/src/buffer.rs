@@ -4,11 +4,12 @@
 //! prevent that. A call only copies bytes, so a change leads to wrong bytes and to nothing else.
 
 use std::ffi::c_int;
-use std::ops::Deref;
+use std::ops::{Deref, Range};
 use std::ptr;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, PoisonError};
 
+use mcomp_client::{Error, PinnedPages};
 use pyo3::exceptions::{PyBufferError, PyTypeError};
 use pyo3::ffi;
 use pyo3::prelude::*;
@@ -28,6 +29,12 @@ impl Buffer {
     /// The memory of `object` for writing.
     pub(crate) fn writable(object: &Bound<'_, PyAny>) -> PyResult<Buffer> {
         Buffer::request(object, ffi::PyBUF_WRITABLE)
+    }
+
+    /// Addresses of the memory of `object`, which is contiguous in any order.
+    fn addresses(object: &Bound<'_, PyAny>) -> PyResult<Range<usize>> {
+        let (pointer, length) = Buffer::request(object, ffi::PyBUF_ANY_CONTIGUOUS)?.parts();
+        Ok(pointer.addr()..pointer.addr() + length)
     }
 
     fn request(object: &Bound<'_, PyAny>, flags: c_int) -> PyResult<Buffer> {
@@ -66,6 +73,13 @@ impl Drop for Buffer {
             unsafe { ffi::PyBuffer_Release(&raw mut *self.0) }
         });
     }
+}
+
+/// Address of the first element of a buffer with any strides; `None` without elements.
+#[pyfunction]
+pub(crate) fn address_of(buffer: &Bound<'_, PyAny>) -> PyResult<Option<usize>> {
+    let (pointer, length) = Buffer::request(buffer, ffi::PyBUF_STRIDES)?.parts();
+    Ok((length > 0).then(|| pointer.addr()))
 }
 
 /// A value whose drop waits for servers. Other threads of the interpreter run meanwhile.
@@ -107,13 +121,23 @@ impl Mapping {
     pub(crate) fn new(mapping: mcomp_client::Mapping) -> Mapping {
         Mapping { mapping: Detached::new(mapping), of_children: Mutex::default(), views: AtomicUsize::new(0) }
     }
+
+    /// Runs a call on the mapping of this process.
+    fn call<T: Send, E: Into<Error>>(
+        &self,
+        py: Python<'_>,
+        run: impl FnOnce(&mcomp_client::Mapping) -> Result<T, E> + Send,
+    ) -> PyResult<T> {
+        let renewed = self.of_children.lock().unwrap_or_else(PoisonError::into_inner).last().cloned();
+        call(py, || run(renewed.as_deref().unwrap_or(&self.mapping)).map_err(Into::into))
+    }
 }
 
 #[pymethods]
 impl Mapping {
     /// Makes the memory accessible in the child of a fork. Call this in the child.
     fn after_fork(&self, py: Python<'_>) -> PyResult<()> {
-        let mapping = call(py, || self.mapping.renew_after_fork())?;
+        let mapping = self.call(py, mcomp_client::Mapping::renew_after_fork)?;
         self.of_children.lock().unwrap_or_else(PoisonError::into_inner).push(Arc::new(Detached::new(mapping)));
         Ok(())
     }
@@ -125,8 +149,40 @@ impl Mapping {
 
     /// Waits until the servers have all stores of this process.
     fn sync(&self, py: Python<'_>) -> PyResult<()> {
-        let renewed = self.of_children.lock().unwrap_or_else(PoisonError::into_inner).last().cloned();
-        call(py, || Ok(renewed.as_deref().unwrap_or(&self.mapping).sync()?))
+        self.call(py, mcomp_client::Mapping::sync)
+    }
+
+    /// Whether each store is a SIGSEGV.
+    #[getter]
+    fn is_read_only(&self) -> bool {
+        self.mapping.is_read_only()
+    }
+
+    /// Bytes of the pager's cache, if the mapping is larger.
+    #[getter]
+    fn exceeded_cache(&self) -> Option<u64> {
+        self.mapping.exceeded_cache()
+    }
+
+    /// Whether the memory has this address of the process.
+    fn contains(&self, address: usize) -> bool {
+        address.wrapping_sub(self.mapping.as_ptr().addr()) < self.mapping.len()
+    }
+
+    fn allow_stores(&self, py: Python<'_>) -> PyResult<()> {
+        self.call(py, |mapping| mapping.allow_stores())
+    }
+
+    /// Fetches all pages.
+    fn prefetch(&self, py: Python<'_>) -> PyResult<()> {
+        self.call(py, |mapping| mapping.prefetch(0..mapping.len()))
+    }
+
+    /// Pins the pages of a contiguous part of the memory.
+    fn pin(&self, py: Python<'_>, part: &Bound<'_, PyAny>) -> PyResult<Pinned> {
+        let (addresses, first) = (Buffer::addresses(part)?, self.mapping.as_ptr().addr());
+        let bytes = addresses.start.wrapping_sub(first)..addresses.end.wrapping_sub(first);
+        self.call(py, |mapping| mapping.pin(bytes)).map(|pages| Pinned(Some(pages)))
     }
 
     /// # Safety
@@ -142,15 +198,27 @@ impl Mapping {
     unsafe fn __getbuffer__(slf: &Bound<'_, Self>, view: *mut ffi::Py_buffer, flags: c_int) -> PyResult<()> {
         let Mapping { mapping, views, .. } = slf.get();
         let length = isize::try_from(mapping.len()).expect("mapped memory is in the address space");
-        let pointer = mapping.as_ptr().cast();
+        let (pointer, is_read_only) = (mapping.as_ptr().cast(), mapping.is_read_only().into());
         // SAFETY: the view gets a reference to this object, which keeps the memory.
-        match unsafe { ffi::PyBuffer_FillInfo(view, slf.as_ptr(), pointer, length, 0, flags) } {
+        match unsafe { ffi::PyBuffer_FillInfo(view, slf.as_ptr(), pointer, length, is_read_only, flags) } {
             0 => {
                 views.fetch_add(1, Relaxed);
                 Ok(())
             }
             _ => Err(PyErr::fetch(slf.py())),
         }
+    }
+}
+
+/// Pinned pages of a [`Mapping`].
+#[pyclass(module = "mcomp._core")]
+pub(crate) struct Pinned(Option<PinnedPages>);
+
+#[pymethods]
+impl Pinned {
+    /// Raises if the pin has ended before. Later calls have no effect.
+    fn unpin(&mut self, py: Python<'_>) -> PyResult<()> {
+        self.0.take().map_or(Ok(()), |pages| call(py, || Ok(pages.unpin()?)))
     }
 }
 

@@ -200,13 +200,16 @@ impl Cluster {
     }
 
     /// Maps the allocation of a handle into the process.
-    fn map(&self, py: Python<'_>) -> PyResult<Mapping> {
-        let mapping = self.access(py, |client| client.map_range(0, client.size()))?;
-        if let (Grade::Plain, Some(limit)) = (mapping.grade(), mapping.grade().limit()) {
+    fn map(&self, py: Python<'_>, is_read_only: bool) -> PyResult<Mapping> {
+        let map_range = if is_read_only { Client::map_range_read_only } else { Client::map_range };
+        let mapping = self.access(py, |client| map_range(client, 0, client.size()))?;
+        // The warning may raise, and the drop must release the interpreter lock then.
+        let (grade, mapping) = (mapping.grade(), Mapping::new(mapping));
+        if let (Grade::Plain, Some(limit)) = (grade, grade.limit()) {
             let text = CString::new(format!("without userfaultfd, {limit}: see `mcomp doctor`"))?;
             PyErr::warn(py, &py.get_type::<PyRuntimeWarning>(), &text, 1)?;
         }
-        Ok(Mapping::new(mapping))
+        Ok(mapping)
     }
 
     /// Fetches the first `length` bytes in release mode.

@@ -18,7 +18,7 @@ use pyo3::prelude::*;
 #[pymodule]
 mod _core {
     #[pymodule_export]
-    use super::buffer::{Mapping, ReleaseMapping, Unbuffered};
+    use super::buffer::{Mapping, Pinned, ReleaseMapping, Unbuffered, address_of};
     #[pymodule_export]
     use super::cluster::{Allocation, Cluster, Lock};
     #[pymodule_export]

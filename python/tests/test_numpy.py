@@ -256,7 +256,7 @@ def look(value, depth):
 
 array = mcomp.create(sys.argv[1], (1000, 1000))
 with array.map() as memory, mcomp.lock(sys.argv[1]) as held:
-    values = [array, memory, held, mcomp.batch(), mcomp.connect(), *mcomp._mappings._all]
+    values = [array, memory, held, mcomp.batch(), mcomp.connect(), *mcomp._mappings._all.values()]
 try:
     array[...] = [1, 2]
 except ValueError as error:

@@ -25,6 +25,7 @@ from mcomp._cluster import Cluster, Held
 from mcomp._core import Allocation
 from mcomp._errors import (
     BusyError,
+    CacheWarning,
     DeniedError,
     Error,
     ExistsError,
@@ -33,6 +34,7 @@ from mcomp._errors import (
     MapError,
     MemoryLostError,
     NotFoundError,
+    OverlapWarning,
     RangeError,
     RestoredError,
     UnavailableError,
@@ -40,6 +42,7 @@ from mcomp._errors import (
     UsageError,
     WaitError,
 )
+from mcomp._mappings import pin, sync
 
 if TYPE_CHECKING:
     from mcomp._array import Array
@@ -101,9 +104,9 @@ status = _default.status
 reconnect = _default.reconnect
 
 __all__ = [
-    "Allocation", "Array", "Batch", "BusyError", "Cluster", "DeniedError", "Error", "ExistsError", "FullError", "Held",
-    "LockLostError", "MapError", "MemoryLostError", "NotFoundError", "RangeError", "RestoredError", "UnavailableError",
-    "UnknownOutcomeError", "UsageError", "WaitError", "add", "alloc", "attach", "barrier", "batch", "compare_exchange",
-    "connect", "create", "fill", "free", "lock", "ls", "notify", "put", "read", "read_into", "reconnect", "remove",
-    "scratch", "status", "wait", "write",
+    "Allocation", "Array", "Batch", "BusyError", "CacheWarning", "Cluster", "DeniedError", "Error", "ExistsError",
+    "FullError", "Held", "LockLostError", "MapError", "MemoryLostError", "NotFoundError", "OverlapWarning", "RangeError",
+    "RestoredError", "UnavailableError", "UnknownOutcomeError", "UsageError", "WaitError", "add", "alloc", "attach",
+    "barrier", "batch", "compare_exchange", "connect", "create", "fill", "free", "lock", "ls", "notify", "pin", "put",
+    "read", "read_into", "reconnect", "remove", "scratch", "status", "sync", "wait", "write",
 ]  # fmt: skip

@@ -127,7 +127,7 @@ class Array(Operators):
         if needs_cast:
             raise make("usage", f"{self.name!r} has dtype {self.dtype}, so {dtype} needs a copy: leave out copy=False")
         try:
-            return self._map("r+")[0]
+            return self.mapped()
         except MapError as error:
             raise make("usage", f"{self.name!r} cannot be used without a copy: {error}") from error
 
@@ -190,16 +190,33 @@ class Array(Operators):
     # Mappings
 
     @contextmanager
-    def map(self, mode: str = "r+") -> Iterator[NDArray[Any]]:
-        """The shared memory itself as a NumPy array, for a `with` block. At its end, the servers have all stores.
+    def map(self, mode: str = "r+", *, prefetch: bool = False) -> Iterator[NDArray[Any]]:
+        """Like `mapped`, for a `with` block. At its end, the servers have all stores."""
+        memory = self.mapped(mode, prefetch=prefetch)
+        yield memory
+        _mappings.sync(memory)
 
-        Mode "r" gives an array for reading only. The memory stays mapped while a part of the array is in use. That
-        holds after `remove` too. After a restore, an access ends the process, as with a mapped file that was truncated.
+    def mapped(self, mode: str = "r+", *, prefetch: bool = False) -> NDArray[Any]:
+        """The shared memory itself as a NumPy array. `mcomp.sync` waits until the servers have its stores.
+
+        The memory stays mapped while a part of the array is in use. That holds after `remove` too. After a restore, an
+        access ends the process, as with a mapped file that was truncated.
+
+        Mode "r" gives an array for reading only. A store that ignores NumPy's flag ends the process. For an array that was
+        attached with mode "r+", that protection ends when this process also maps it for writing.
+
+        `prefetch` fetches all pages now. That saves round trips if the accesses are random.
         """
-        array, mapping = self._map(mode)
-        yield array
-        if mapping is not None:
-            mapping.sync()
+        _check_mode(mode)
+        if self.size == 0:
+            return self._zeros(self._whole)
+        is_read_only = "r" in (mode, self._mode)
+        mapping = _mappings.shared(self._handle, self._allocation, is_reader=self._mode == "r", is_read_only=is_read_only)
+        if prefetch:
+            mapping.prefetch()
+        memory = memoryview(mapping)
+        # `frombuffer` keeps the view, so `setflags` cannot make a read-only array writable.
+        return self._in(np.frombuffer(memory.toreadonly() if is_read_only else memory, "u1"))
 
     @contextmanager
     def map_release(self) -> Iterator[NDArray[Any]]:
@@ -219,17 +236,6 @@ class Array(Operators):
             memory.release()
         except NotFoundError as error:
             raise make("not_found", f"{self.name!r} was removed or replaced during the block: attach it again") from error
-
-    def _map(self, mode: str) -> tuple[NDArray[Any], _core.Mapping | None]:
-        _check_mode(mode)
-        if self.size == 0:
-            return self._zeros(self._whole), None
-        mapping = _mappings.shared(self._handle, self._allocation.generation)
-        memory = memoryview(mapping)
-        if "r" in (mode, self._mode):
-            memory = memory.toreadonly()
-        # `frombuffer` keeps the view, so `setflags` cannot make a read-only array writable.
-        return self._in(np.frombuffer(memory, "u1")), mapping
 
     def _in(self, memory: Any) -> NDArray[Any]:
         return np.ndarray(self.shape, self.dtype, memory, 0, self._whole.strides)

@@ -73,6 +73,14 @@ class UnknownOutcomeError(Error, OSError):
     """
 
 
+class CacheWarning(RuntimeWarning):
+    """A mapping is larger than the cache of this machine, so each pass over it fetches pages again."""
+
+
+class OverlapWarning(RuntimeWarning):
+    """An array is mapped at two addresses of this process, so NumPy cannot see that the two overlap."""
+
+
 _CLASSES = {
     "not_found": NotFoundError,
     "exists": ExistsError,

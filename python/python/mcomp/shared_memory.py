@@ -63,7 +63,7 @@ class SharedMemory:
         self._name, self._size = allocation.name or "", allocation.size
         try:
             self._handle = core.open(allocation)
-            mapping = _mappings.new(self._handle)
+            mapping = _mappings.new(self._handle, self._name)
         except BaseException:
             if create:
                 with contextlib.suppress(Error):

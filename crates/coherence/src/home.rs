@@ -424,7 +424,10 @@ impl Home {
             return fetch.needed.map(ToPager::Lost);
         }
         // Reading ahead disturbs only those pagers that the needed block disturbs anyway.
-        let is_alike = |block| likeness(block) == (rivals, held) && !blocks.is_lost(block);
+        // It stops where copies end and writable blocks begin, because their pager would lose those with this one.
+        let writers = |block| blocks.holders(block).rivals(Some(pager), Mode::Read);
+        let is_alike =
+            |block| likeness(block) == (rivals, held) && writers(block) == writers(first) && !blocks.is_lost(block);
         let run = run_around(first, &fetch.blocks, |block| is_alike(block) && is_free(block));
         if live_rivals != 0 {
             recall(&mut self.peers, run, Some(pager), mode, blocks);

@@ -1,13 +1,18 @@
 //! References to mapped allocations. Those of one [`Cluster`] share a session, which ends with the last of them.
 //!
 //! The session expires if the program is stopped or cut off for long. A thread then takes its references again.
+//!
+//! The session holds nothing but references. So a pager may close it when the process has ended, and a drop need not wait for
+//! servers that are down.
 
+use std::any::Any;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use mcomp_net::HelperThreads;
 use mcomp_process::{process_number, thread};
 use mcomp_wire::meta::Command;
+use uuid::Uuid;
 
 use super::Session;
 use super::session::DEFAULT_TTL;
@@ -69,20 +74,32 @@ impl Cluster {
     }
 
     fn take_reference(&self, reference: &Arc<Reference>) -> Result<(), Error> {
-        let shared = &self.metadata_pool().reference_session;
-        let known = shared.lock().as_ref().and_then(|session| session.upgrade()?.downcast().ok());
+        let known = self.metadata_pool().reference_session.lock().as_ref().and_then(upgrade);
         match known.map(|session| reference.take_in(session)) {
             None | Some(Err(Error::Metadata { status: Status::NoSession, .. })) => {}
             Some(taken) => return taken,
         }
-        // Threads that get here together open a session each.
+        let opened = Arc::new(self.open_reference_session()?);
+        reference.take_in(self.share(opened))
+    }
+
+    fn open_reference_session(&self) -> Result<ReferenceSession, Error> {
         let references = Arc::<Mutex<Vec<Weak<Reference>>>>::default();
         let (cluster, lost) = (self.clone(), Arc::clone(&references));
         // This needs a thread of its own, because the drop of the lost session waits for the thread of that session.
         let renew = move || drop(thread::spawn(c"mcomp-reference", move || cluster.take_again(&lost)));
-        let session = Arc::new(ReferenceSession { session: self.open_session(DEFAULT_TTL, renew)?, references });
-        *shared.lock() = Some(Arc::downgrade(&session) as _);
-        reference.take_in(session)
+        Ok(ReferenceSession { session: self.open_session(DEFAULT_TTL, renew)?, references })
+    }
+
+    /// Returns the session for all further references. If several threads have opened one, all use the first.
+    fn share(&self, opened: Arc<ReferenceSession>) -> Arc<ReferenceSession> {
+        let mut shared = self.metadata_pool().reference_session.lock();
+        let first = shared.as_ref().and_then(upgrade);
+        let chosen = Arc::clone(first.as_ref().filter(|first| !first.session.is_lost()).unwrap_or(&opened));
+        *shared = Some(Arc::downgrade(&chosen) as _);
+        // The drop of a session is a command.
+        drop(shared);
+        chosen
     }
 
     fn take_again(&self, references: &Mutex<Vec<Weak<Reference>>>) {
@@ -102,6 +119,10 @@ impl Cluster {
     }
 }
 
+fn upgrade(session: &Weak<dyn Any + Send + Sync>) -> Option<Arc<ReferenceSession>> {
+    session.upgrade()?.downcast().ok()
+}
+
 /// Whether the servers have rejected a reference because its allocation has ended.
 fn has_ended(error: &Error) -> bool {
     let ended = [Status::NotFound, Status::Invalid, Status::Fenced, Status::OutOfRange];
@@ -116,6 +137,11 @@ impl Referent {
 }
 
 impl Reference {
+    /// Id of the session that holds the reference now.
+    pub(crate) fn session(&self) -> Option<Uuid> {
+        Some(self.taken.lock().as_ref()?.session.as_ref()?.session.id())
+    }
+
     /// Whether the allocation was freed, moved or shrunk while the reference had no session.
     pub(crate) fn is_lost(&self) -> bool {
         self.process == process_number() && self.taken.lock().is_none()
@@ -131,10 +157,7 @@ impl Reference {
     fn take_in(self: &Arc<Reference>, session: Arc<ReferenceSession>) -> Result<(), Error> {
         let Referent { addr, generation, size } = self.referent;
         // Listed first, because the session may be lost right after the command.
-        let mut references = session.references.lock();
-        references.retain(|reference| reference.strong_count() > 0);
-        references.push(Arc::downgrade(self));
-        drop(references);
+        session.list(self);
         let number = session.session.numbered_command(Command::Retain { addr, generation, size })?;
         self.replace(Some(TakenReference { session: Some(session), number }));
         Ok(())
@@ -149,9 +172,28 @@ impl Reference {
 
 impl Drop for TakenReference {
     fn drop(&mut self) {
+        // The last reference ends with the session.
         if let Some(Err(shared)) = self.session.take().map(Arc::try_unwrap) {
-            // After an unknown outcome, the session repeats it.
-            let _ = shared.session.command(Command::Unretain { taken_by: self.number });
+            shared.session.unretain(self.number);
         }
+    }
+}
+
+impl ReferenceSession {
+    fn list(&self, reference: &Arc<Reference>) {
+        let mut references = self.references.lock();
+        // Only a full list is searched for ended references, and half of it is free afterwards. So the cost of a call is constant.
+        if references.len() == references.capacity() {
+            references.retain(|reference| reference.strong_count() > 0);
+            let living = references.len();
+            references.reserve(living);
+        }
+        references.push(Arc::downgrade(reference));
+    }
+}
+
+impl Drop for ReferenceSession {
+    fn drop(&mut self) {
+        self.session.leave();
     }
 }

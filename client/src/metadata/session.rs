@@ -1,10 +1,10 @@
 //! Sessions: commands that are executed once, and locks that end with the session.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, VecDeque};
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::mpsc::{Receiver, channel};
+use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
 use std::time::{Duration, Instant};
 
 use mcomp_net::{Cancellation, HelperThreads, boot_time};
@@ -26,6 +26,8 @@ pub(super) const DEFAULT_TTL: Duration = Duration::from_secs(10);
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// Time for which the caller waits for a [`Command::Discard`]. The heartbeat thread repeats it afterwards.
 const DISCARD_TIMEOUT: Duration = Duration::from_secs(2);
+/// Time for which the caller waits for the end of a reference, or of its session. The heartbeat thread continues afterwards.
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum time for which a command may wait for a lock or a barrier.
 const MAX_WAIT: Duration = Duration::from_millis(limits::MAX_WAIT_MS);
 
@@ -74,6 +76,8 @@ struct SessionInner {
     alive_until_ms: AtomicU64,
     /// Whether this program ends the session. Never held together with `numbers`.
     ended: Mutex<bool>,
+    /// Whether the heartbeat thread closes the session. Relaxed: it is set before `ended`, whose lock orders it.
+    is_left: AtomicBool,
     /// Wakes the heartbeat thread.
     wake: Condvar,
 }
@@ -88,7 +92,7 @@ struct CommandNumbers {
     waiting: usize,
     /// Commands that end locks, references and allocations which this program may hold without knowing it. The heartbeat
     /// thread sends them.
-    doubtful: Vec<Command>,
+    doubtful: VecDeque<Command>,
 }
 
 impl CommandNumbers {
@@ -158,6 +162,7 @@ impl Cluster {
             lost: AtomicBool::new(false),
             alive_until_ms: AtomicU64::new((sent + ttl).as_millis() as u64),
             ended: Mutex::new(false),
+            is_left: AtomicBool::new(false),
             wake: Condvar::new(),
         });
         let of_thread = Arc::clone(&inner);
@@ -169,6 +174,8 @@ impl Cluster {
             of_thread.send_heartbeats();
             if of_thread.lost.load(Ordering::Relaxed) {
                 on_lost();
+            } else if of_thread.is_left.load(Ordering::Relaxed) {
+                of_thread.close_until_expiry();
             }
             drop(end);
         });
@@ -185,6 +192,14 @@ impl Cluster {
         let command = Command::EndSession { session: id };
         let request = CommandRequest::without_session(command);
         send_command(self, &request, Instant::now() + self.pool(0).timeout()).map(drop)
+    }
+
+    /// Closes the session of a process that has ended. Waits for at most [`Options::timeout`](crate::Options::timeout).
+    pub(crate) fn close_session_of_ended(&self, session: Uuid) {
+        let deadline = Instant::now() + self.pool(0).timeout();
+        if let Err(error) = send_command(self, &CommandRequest::closing(session), deadline) {
+            tracing::debug!(%session, %error, "the session of an ended program has ended already, or will expire");
+        }
     }
 }
 
@@ -248,7 +263,7 @@ impl Session {
 
     /// Whether the servers have heard of the session so recently that it cannot have expired.
     pub(super) fn is_confirmed(&self) -> bool {
-        !self.is_lost() && (boot_time().as_millis() as u64) < self.inner.alive_until_ms.load(Ordering::Relaxed)
+        !self.is_lost() && self.inner.silence() < self.inner.ttl
     }
 
     /// Extends a lease to `lease_ms` milliseconds from now. Any session that knows the id may do so.
@@ -310,7 +325,7 @@ impl Session {
     pub(super) fn discard(&self, label: (String, String)) {
         Cancellation::begin_anew();
         let (inner, command) = (&self.inner, Command::Discard { label });
-        inner.numbers.lock().doubtful.push(command.clone());
+        inner.numbers.lock().doubtful.push_back(command.clone());
         let is_pending = || inner.numbers.lock().doubtful.contains(&command);
         let deadline = Instant::now() + DISCARD_TIMEOUT;
         while is_pending() {
@@ -318,6 +333,36 @@ impl Session {
                 inner.wake.notify_all();
                 return;
             }
+        }
+    }
+
+    /// Ends the reference that the command `taken_by` has taken. Waits for at most [`LEAVE_TIMEOUT`], and not at all in a known outage.
+    pub(super) fn unretain(&self, taken_by: u64) {
+        if self.is_lost() {
+            return;
+        }
+        let (inner, command) = (&self.inner, Command::Unretain { taken_by });
+        if inner.is_stalled() {
+            return inner.send_later(command);
+        }
+        match inner.command_until(command.clone(), Instant::now() + LEAVE_TIMEOUT) {
+            Ok(_) | Err(Error::Metadata { .. }) => {}
+            // The session repeats it already.
+            Err(error) if error.outcome() == Outcome::Unknown => {}
+            Err(_) => inner.send_later(command),
+        }
+    }
+
+    /// Lets the heartbeat thread close the session. Waits like [`Session::unretain`].
+    pub(super) fn leave(&mut self) {
+        if self.inner.check_process().is_err() {
+            return;
+        }
+        let timeout = if self.inner.is_stalled() { Duration::ZERO } else { LEAVE_TIMEOUT };
+        self.inner.is_left.store(true, Ordering::Relaxed);
+        let Some(Heartbeat { thread, mut running, .. }) = self.end_heartbeats() else { return };
+        if running.get_mut().recv_timeout(timeout) == Err(RecvTimeoutError::Disconnected) {
+            thread.join();
         }
     }
 
@@ -384,9 +429,7 @@ impl Session {
             std::mem::forget(self.heartbeat.take());
             return Err(error);
         }
-        *self.inner.ended.lock() = true;
-        self.inner.wake.notify_all();
-        let Some(Heartbeat { thread, mut running, helpers }) = self.heartbeat.take() else { return Ok(()) };
+        let Some(Heartbeat { thread, mut running, helpers }) = self.end_heartbeats() else { return Ok(()) };
         // Waits for a heartbeat that is in progress.
         helpers.receive(running.get_mut());
         thread.join();
@@ -394,6 +437,13 @@ impl Session {
             Err(Error::Metadata { status: Status::NoSession, .. }) => Ok(()),
             closed => closed.map(drop),
         }
+    }
+
+    /// Returns the thread, unless an earlier call has.
+    fn end_heartbeats(&mut self) -> Option<Heartbeat> {
+        *self.inner.ended.lock() = true;
+        self.inner.wake.notify_all();
+        self.heartbeat.take()
     }
 
     /// Executes a command. If it ends allocations, their servers then reject old handles, unless they are silent.
@@ -437,9 +487,13 @@ impl SessionInner {
     /// Executes a command that may wait for the time `wait`. Returns its number and the reply.
     fn command(&self, command: Command, wait: Duration) -> Result<(u64, CommandReply), Error> {
         self.check_process()?;
+        self.command_until(command, Instant::now() + self.cluster.pool(0).timeout() + wait)
+    }
+
+    /// Executes a command in the process that began the session. Returns its number and the reply.
+    fn command_until(&self, command: Command, deadline: Instant) -> Result<(u64, CommandReply), Error> {
         // Gives back what a cancelled call has taken, if the servers reply at once.
         Cancellation::begin_anew();
-        let deadline = Instant::now() + self.cluster.pool(0).timeout() + wait;
         let number = self.next_number(command.may_wait(), deadline)?;
         let request = self.request(number, command);
         let result = self.send(&request, deadline);
@@ -463,6 +517,34 @@ impl SessionInner {
             self.wake.notify_all();
         }
         result.map(|reply| (number, reply))
+    }
+
+    /// Gives a command to the heartbeat thread, which repeats it until the servers reply.
+    fn send_later(&self, command: Command) {
+        self.numbers.lock().doubtful.push_back(command);
+        self.wake.notify_all();
+    }
+
+    /// Time since the last command that has got a reply was sent.
+    fn silence(&self) -> Duration {
+        let alive_until = Duration::from_millis(self.alive_until_ms.load(Ordering::Relaxed));
+        (boot_time() + self.ttl).saturating_sub(alive_until)
+    }
+
+    /// Whether an earlier command or a heartbeat has waited in vain, so that the next one probably would too.
+    fn is_stalled(&self) -> bool {
+        !self.numbers.lock().doubtful.is_empty() || self.silence() > self.ttl / 3 + LEAVE_TIMEOUT
+    }
+
+    /// Repeats [`Command::CloseSession`] until the servers reply, or until the session expires by itself.
+    fn close_until_expiry(&self) {
+        let deadline = Instant::now() + self.ttl;
+        while Instant::now() < deadline {
+            match self.command_until(Command::CloseSession, deadline) {
+                Ok(_) | Err(Error::Metadata { .. }) => return,
+                Err(_) => std::thread::sleep(RETRY_DELAY),
+            }
+        }
     }
 
     /// Adds a nonce from the operating system, which differs in the copies of a virtual machine.
@@ -534,7 +616,11 @@ impl SessionInner {
         while !self.has_ended_after(pause) && !self.lost.load(Ordering::Relaxed) {
             let result = self.send_heartbeat(Instant::now() + timeout);
             let has_more = !self.numbers.lock().doubtful.is_empty();
-            pause = if result.is_ok() && !has_more { self.ttl / 3 } else { RETRY_DELAY.min(self.ttl / 3) };
+            pause = match result {
+                Ok(()) if has_more => Duration::ZERO,
+                Ok(()) => self.ttl / 3,
+                Err(_) => RETRY_DELAY.min(self.ttl / 3),
+            };
         }
     }
 
@@ -551,7 +637,7 @@ impl SessionInner {
     /// A heartbeat has a number if one is free, so that it reveals a copy of this process as every other command does.
     fn send_heartbeat(&self, deadline: Instant) -> Result<(), Error> {
         let mut numbers = self.numbers.lock();
-        let (command, next) = (numbers.doubtful.first().cloned().unwrap_or(Command::KeepAlive), numbers.next(false));
+        let (command, next) = (numbers.doubtful.front().cloned().unwrap_or(Command::KeepAlive), numbers.next(false));
         drop(numbers);
         let Some(number) = next else {
             return self.send(&self.request(0, Command::KeepAlive), deadline).map(drop);
@@ -561,8 +647,9 @@ impl SessionInner {
         let mut numbers = self.numbers.lock();
         numbers.close(number);
         // The servers reject this if the program did not hold the lock.
-        if matches!(result, Ok(_) | Err(Error::Metadata { .. })) {
-            numbers.doubtful.retain(|command| *command != request.command);
+        let has_reply = matches!(result, Ok(_) | Err(Error::Metadata { .. }));
+        if has_reply && numbers.doubtful.front() == Some(&request.command) {
+            numbers.doubtful.pop_front();
         }
         drop(numbers);
         self.replied.notify_all();

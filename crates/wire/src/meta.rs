@@ -38,6 +38,12 @@ impl CommandRequest {
     pub fn without_session(command: Command) -> CommandRequest {
         CommandRequest { session: Uuid::nil(), number: 0, acked_up_to: 0, command, nonce: 0 }
     }
+
+    /// The request that closes the session of a process that has ended. It has the last number, which that process has not used.
+    pub fn closing(session: Uuid) -> CommandRequest {
+        let number = FIRST_WAIT - 1;
+        CommandRequest { session, number, acked_up_to: number - 1, command: Command::CloseSession, nonce: 0 }
+    }
 }
 
 /// First number of a command that may wait for other clients ([`Command::may_wait`]). `acked_up_to` does not cover these.

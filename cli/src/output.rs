@@ -3,6 +3,7 @@
 //! Nothing here panics when a stream is closed. Writing to a closed stdout returns an error that contains [`ReaderGone`].
 
 mod hexdump;
+mod log_file;
 pub(crate) mod logging;
 mod phrases;
 pub(crate) mod progress;
@@ -14,6 +15,7 @@ mod table;
 mod text;
 
 pub(crate) use hexdump::Hexdump;
+pub(crate) use log_file::LogFile;
 pub(crate) use phrases::{count, count_of, id_list, shell_quoted};
 pub(crate) use replacement::Replacement;
 pub(crate) use signal_cleanup::SignalCleanup;

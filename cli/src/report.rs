@@ -72,7 +72,10 @@ pub(crate) fn message(text: &str) {
 
 /// Prints a line on stderr, also with `--quiet`. Ignores a closed stderr.
 pub(crate) fn line(text: &str) {
-    let _ = writeln!(std::io::stderr(), "{text}");
+    let _ = match output::LogFile::current() {
+        Some(file) => file.append(format!("{text}\n").as_bytes()),
+        None => writeln!(std::io::stderr(), "{text}"),
+    };
 }
 
 #[cfg(test)]

@@ -173,6 +173,7 @@ pub use mcomp_wire::{AtomicOp, Kind, Role, Space};
 pub use mcomp_wire::{ClusterSize, Status, meta};
 pub use metadata::{AllocationHistory, AllocationRestore, Lock, RenewedSession, Session};
 pub use options::{Checksum, Options, TlsFiles};
+pub use pager::PagerRequest;
 pub use place::{OpenPlace, Place};
 pub use range_io::RangeIo;
 pub use release::{ReleaseGuard, ReleaseMapping};

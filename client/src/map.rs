@@ -3,7 +3,6 @@
 use std::ops::Deref;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::mpsc::RecvTimeoutError;
 use std::time::{Duration, Instant};
 
 use mcomp_net::own_user;
@@ -13,9 +12,10 @@ use mcomp_wire::ServerRange;
 use mcomp_wire::mapping::Claim;
 
 use crate::metadata::{Reference, Referent};
+use crate::pager::PagerStart;
 use crate::{Cluster, Error, Place};
 
-/// Delay between attempts to reach a pager that starts, and between checks of a doubtful reference.
+/// Delay between checks of a doubtful reference.
 const RETRY_DELAY: Duration = Duration::from_millis(5);
 
 /// Memory of the cluster, mapped into this program. [`MappedMemory`] has the methods for access.
@@ -33,7 +33,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(5);
 ///   drop or the exit. They are lost if this machine fails before. Accesses wait while a server does not reply.
 /// - **Free.** An allocation that was mapped by name keeps its address and its memory until the drop, also after a free. That
 ///   does not hold with a lease, or while this program is stopped or cut off for more than ten seconds. The drop is a command
-///   of the metadata, so it waits for [`Options::timeout`](crate::Options::timeout) if most servers are down.
+///   of the metadata. If most servers are down, it waits for a second, and a thread repeats the command.
 /// - **End of the memory.** The mapping ends if the memory is restored, or if it gets another owner. The next
 ///   access is then a SIGBUS, and a sentence on stderr says why.
 /// - **Fork.** A child does not have the memory: an access is a SIGSEGV. [`Mapping::renew_after_fork`] maps it again.
@@ -141,7 +141,7 @@ impl Cluster {
     /// # Ok(()) }
     /// ```
     ///
-    /// For memory of another machine or user, this starts the command `mcomp pager` unless it runs already; see
+    /// For memory of another machine or user, this starts the command `mcomp pager` unless this job can use one already; see
     /// [`Options::pager_program`](crate::Options::pager_program).
     ///
     /// See [`Mapping`] for what others may do to the memory. Leased memory can only be mapped with the fence of the lease, see
@@ -213,17 +213,19 @@ impl Cluster {
         if len == 0 {
             return Err(Error::Usage("an empty range cannot be mapped: give at least one byte".to_owned()));
         }
+        let job_pager = self.pool(0).options().job_pager_name();
         let mut sources = Vec::new();
         for ServerRange { server, addr, len, .. } in range.pieces(self.space().k()) {
             let offset = addr - u64::from(server) * self.space().k();
             let segment_id = self.checkout(server, reconnect_epoch)?.welcome().segment.into_bytes();
             let claim = Claim { bytes: offset..offset + len, fence: self.fence(), is_allocation: allocation.is_some() };
-            sources.push(Source { backing: self.backing(CacheId { server, segment_id }), claim });
+            sources.push(Source { backing: self.backing(CacheId { server, segment_id }, &job_pager), claim });
         }
         let reference = allocation.filter(|_| !is_leased).map(|allocation| self.retain(allocation)).transpose()?;
         let (wait_max, cancellation) = (self.pool(0).options().wait_max, self.cancellation().clone());
-        let options = MapOptions { is_read_only, wait_max, session: None, cancellation };
-        let memory = self.with_pager(&sources, |sources| map(sources, options.clone()))?.with_address(addr);
+        let session = reference.as_ref().and_then(|reference| reference.session()).map(|id| id.as_u128());
+        let options = MapOptions { is_read_only, wait_max, session, cancellation };
+        let memory = self.with_pager(&sources, &job_pager, |sources| map(sources, options.clone()))?.with_address(addr);
         let mapping = Mapping { memory, reference, cluster: self.clone(), target };
         // The server ends the mapping if the memory gets another owner from now on. That may have happened before.
         match &mapping.reference {
@@ -241,7 +243,7 @@ impl Cluster {
     }
 
     /// The segment itself if it is on this machine and open to this user, and otherwise the cache of a pager.
-    fn backing(&self, id: CacheId) -> Backing {
+    fn backing(&self, id: CacheId, job_pager: &str) -> Backing {
         let (pool, options) = (self.pool(id.server), self.pool(id.server).options());
         let is_local = options.pager.is_none() && pool.has_local_address();
         let is_open = |owner: &u32| match *owner == own_user() {
@@ -252,31 +254,23 @@ impl Cluster {
             Some(owner) => {
                 Backing::Segment { segment_id: id.segment_id, owner, path: segment_path(&options.cluster, id.server) }
             }
-            None => Backing::Cache(vec![options.pager_name()], id),
+            None => Backing::Cache(vec![options.service_name(), job_pager.to_owned()], id),
         }
     }
 
-    /// Calls `map` until a pager answers, and starts the pager of this machine if there is none.
+    /// Calls `map` until a pager replies, and starts the pager of this job if there is none.
     fn with_pager(
         &self,
         sources: &[Source],
+        job_pager: &str,
         map: impl Fn(&[Source]) -> Result<MappedMemory, MapError>,
     ) -> Result<MappedMemory, Error> {
-        let options = self.pool(0).options();
         let needs_pager = sources.iter().any(|source| matches!(source.backing, Backing::Cache(..)));
-        let (deadline, mut started) = (Instant::now() + options.timeout, None);
+        let mut start = PagerStart::new(self.pool(0).options(), job_pager);
         loop {
             match map(sources) {
-                Err(MapError::NoPager(_)) if needs_pager && Instant::now() < deadline => {}
+                Err(MapError::NoPager(_)) if needs_pager && start.has_time() => start.step()?,
                 mapped => return Ok(mapped?),
-            }
-            self.cancellation().check()?;
-            let pager = started.take().map_or_else(|| options.start_pager(), Ok)?;
-            match pager.recv_timeout(RETRY_DELAY) {
-                Ok(failure) => return Err(MapError::PagerStart(failure).into()),
-                Err(RecvTimeoutError::Timeout) => started = Some(pager),
-                // Another pager had the socket, and may be about to end.
-                Err(RecvTimeoutError::Disconnected) => {}
             }
         }
     }

@@ -58,7 +58,7 @@ pub struct Options {
     /// Name of a pager through which all memory is mapped, also that of servers on this machine. Programs with different
     /// names behave like programs of different machines. Default: `$MCOMP_PAGER`, or none.
     pub pager: Option<String>,
-    /// The command `mcomp`, which runs the pager of this machine. Default: `$MCOMP_PROGRAM`, or `mcomp` on the `PATH`.
+    /// The command `mcomp`, which runs the pager of a job. Default: `$MCOMP_PROGRAM`, or `mcomp` on the `PATH`.
     pub pager_program: PathBuf,
     /// Limit for the cache of a pager that this client starts. It never takes more than half of the free memory. Default: none.
     pub cache_bytes: Option<u64>,

@@ -30,6 +30,7 @@ use mcomp_shm::{MemoryState, ReplicaState, Segment};
 use mcomp_wire::meta::{CommandReply, CommandRequest, MembersReport, PeerFragment, Query, QueryResult};
 use mcomp_wire::{ReplicaPlacement, Space, Status, limits};
 use parking_lot::Mutex;
+use uuid::Uuid;
 
 use crate::connections::Connections;
 use crate::deferred_reply::{DeferredReply, METADATA_TIMEOUT, TIMEOUT};
@@ -300,6 +301,18 @@ impl Metadata {
         }
     }
 
+    /// Returns a function that closes the session of a process that has ended. It does not wait.
+    pub(crate) fn session_closer(&self) -> impl Fn(u128) + Send + Sync + use<> {
+        let events = self.events.clone();
+        move |id| {
+            let session = Uuid::from_u128(id);
+            let (sender, _) = sync_channel(1);
+            // If the command fails, the session expires.
+            let _ =
+                events.try_send(DriverEvent::Command(CommandRequest::closing(session), ReplyTarget::Thread(sender)));
+        }
+    }
+
     /// Submits a query and waits for its result, which is up to date.
     pub(crate) fn query(&self, query: Query) -> Result<QueryResult, RequestError> {
         let (sender, result) = sync_channel(1);
@@ -510,7 +523,6 @@ mod tests {
     use mcomp_consensus::{LogEntry, PersistBatch};
     use mcomp_meta::{Entry, Stamp};
     use mcomp_wire::control;
-    use uuid::Uuid;
 
     use super::*;
     use crate::test_support::Scratch;

@@ -125,6 +125,7 @@ impl Server {
             context.close_new_memory();
             if let Some(pager) = &context.pager {
                 let (fences, first) = (Arc::clone(&context.metadata.fences), u64::from(id) * config.k());
+                pager.set_session_closer(context.metadata.session_closer());
                 let memory = Arc::clone(&segment);
                 pager.set_check(move |Claim { bytes, fence, .. }| {
                     if let Some(reason) = reason_if_closed(&memory) {

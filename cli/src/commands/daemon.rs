@@ -154,7 +154,7 @@ fn log_rejection(error: &anyhow::Error) {
 }
 
 /// Sends a message to systemd, if it has started this process.
-fn notify(states: &[NotifyState<'_>]) {
+pub(super) fn notify(states: &[NotifyState<'_>]) {
     if let Err(error) = sd_notify::notify(states) {
         tracing::debug!(%error, "systemd cannot be notified");
     }

@@ -1,46 +1,98 @@
-//! `mcomp pager`: serves the mappings of this machine's programs until a signal arrives.
+//! `mcomp pager`: the service for all programs of a user, or with `--on-demand` the pager of one job.
+//!
+//! SIGTERM reaches all processes of a job at once, and its programs may still need their memory. So the first signal only
+//! makes the pager write back, and end after its last program. A second signal ends the mappings.
 
 use std::io;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use mcomp_client::{Cluster, Options};
+use mcomp_client::{Cluster, MachinePager, Options, PagerRequest};
+use sd_notify::NotifyState;
 use serde_json::json;
 
+use super::daemon::notify;
 use super::process::{StopSignals, Wakeup, say_ready};
 use crate::exit::{CliError, Exit};
 use crate::flags::{PagerArgs, ParentFlag};
 use crate::globals::Globals;
+use crate::output::LogFile;
 
-/// Time without work after which a pager ends that the library has started.
+/// Time without work after which the pager of a job ends.
 const IDLE_TIME: Duration = Duration::from_secs(1);
+/// Time after the first signal at which the service says why it still runs.
+const NOTICE_DELAY: Duration = Duration::from_secs(1);
 
 pub(crate) fn run(globals: &Globals, args: &PagerArgs) -> anyhow::Result<Exit> {
     let mut signals = StopSignals::catch(ParentFlag { die_with: None })?;
-    let options =
-        if args.on_demand { Options::inherit(io::stdin())? } else { Options::from_config(&globals.config()?) };
-    let cluster = options.cluster.clone();
-    let pager = match Cluster::with_options(options)?.pager() {
-        // Another program has started one at the same time.
-        Err(error) if error.kind() == io::ErrorKind::AddrInUse && args.on_demand => return Ok(Exit::DONE),
-        Err(error) if error.kind() == io::ErrorKind::AddrInUse => {
-            let text = format!("this user has a pager for cluster {cluster} already: use that one, or stop it first");
-            return Err(CliError::new(Exit::TRY_AGAIN, "busy", text).into());
-        }
-        pager => pager.map_err(|error| CliError::io("listen for programs", &error))?,
-    };
-    let fields = json!({"ready": "pager", "cluster": cluster, "pid": std::process::id()});
-    say_ready(globals, &format!("mcomp pager ready for cluster {cluster}"), &fields);
+    signals.outlive_terminal();
+    let pager = if args.on_demand { bind_for_job()? } else { Some(bind_service(globals)?) };
+    let Some(pager) = pager else { return Ok(Exit::DONE) };
     let waker = signals.waker();
     let served = std::thread::scope(|scope| {
-        scope.spawn(|| {
-            // A pager has nothing to reload: it reads its keys again when a server rejects them.
-            while matches!(signals.next(None), None | Some(Wakeup::Reload)) {}
-            pager.stop();
-        });
+        scope.spawn(|| obey_signals(&mut signals, &pager, args));
         let served = pager.run(args.on_demand.then_some(IDLE_TIME));
         waker.wake();
         served
     });
     served.map_err(|error| CliError::new(Exit::UNAVAILABLE, "unavailable", error.to_string()))?;
     Ok(Exit::DONE)
+}
+
+fn bind_service(globals: &Globals) -> anyhow::Result<MachinePager> {
+    let options = Options::from_config(&globals.config()?);
+    let cluster = options.cluster.clone();
+    let Some(pager) = unless_taken(Cluster::with_options(options)?.pager())? else {
+        let text = format!("this user has a pager for cluster {cluster} already: use that one, or stop it first");
+        return Err(CliError::new(Exit::TRY_AGAIN, "busy", text).into());
+    };
+    let fields = json!({"ready": "pager", "cluster": cluster, "pid": std::process::id()});
+    say_ready(globals, &format!("mcomp pager ready for cluster {cluster}"), &fields);
+    notify(&[NotifyState::Ready]);
+    Ok(pager)
+}
+
+/// Returns `None` if the job has a pager already.
+fn bind_for_job() -> anyhow::Result<Option<MachinePager>> {
+    let PagerRequest { options, name } = PagerRequest::read(io::stdin())?;
+    let prefix = format!("pager {} of {}: ", std::process::id(), options.cluster);
+    let pager = unless_taken(Cluster::with_options(options)?.pager_named(name))?;
+    std::env::set_current_dir("/").map_err(|error| CliError::io("leave the folder of the program", &error))?;
+    LogFile::replace_stderr(prefix);
+    // The other programs of the job need the pager also if its first program has left.
+    let _ = PagerRequest::confirm(io::stderr());
+    Ok(pager)
+}
+
+/// Turns a name that another pager has into `None`.
+fn unless_taken(bound: io::Result<MachinePager>) -> Result<Option<MachinePager>, CliError> {
+    match bound {
+        Err(error) if error.kind() == io::ErrorKind::AddrInUse => Ok(None),
+        bound => bound.map(Some).map_err(|error| CliError::io("listen for programs", &error)),
+    }
+}
+
+/// Returns after the second signal, or when the pager has ended.
+fn obey_signals(signals: &mut StopSignals, pager: &MachinePager, args: &PagerArgs) {
+    if next_wakeup(signals, None) == Some(Wakeup::Woken) {
+        return;
+    }
+    pager.drain();
+    // The end of a job is routine, so it leaves no log.
+    let notice_at = (!args.on_demand).then(|| Instant::now() + NOTICE_DELAY);
+    if next_wakeup(signals, notice_at).is_none() {
+        tracing::warn!("the pager serves until its last program has ended: a second signal ends their mappings");
+        next_wakeup(signals, None);
+    }
+    pager.stop();
+}
+
+/// Returns `None` at the deadline. Ignores SIGHUP, because a pager reads its keys again when a server rejects them.
+fn next_wakeup(signals: &mut StopSignals, deadline: Option<Instant>) -> Option<Wakeup> {
+    while deadline.is_none_or(|deadline| Instant::now() < deadline) {
+        match signals.next(deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()))) {
+            None | Some(Wakeup::Reload) => {}
+            wakeup => return wakeup,
+        }
+    }
+    None
 }

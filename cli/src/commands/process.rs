@@ -1,4 +1,4 @@
-//! Code shared by the commands that run until a signal arrives: `server`, `snapshotter` and `gateway`.
+//! Code shared by the commands that run until a signal arrives: `server`, `snapshotter`, `gateway` and `pager`.
 
 use std::io::{self, Write};
 use std::os::unix::net::UnixStream;
@@ -84,6 +84,11 @@ impl StopSignals {
         }
         let is_supervised = parent.die_with.is_some();
         Ok(StopSignals { signals, waker, wants_reload: false, is_supervised, ends_with_terminal })
+    }
+
+    /// Lets the process continue when its terminal is closed.
+    pub(crate) fn outlive_terminal(&mut self) {
+        self.ends_with_terminal = false;
     }
 
     pub(crate) fn waker(&self) -> Arc<Waker> {

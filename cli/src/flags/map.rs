@@ -46,8 +46,9 @@ Examples:
 /// `mcomp pager`.
 #[derive(Args, Debug)]
 #[command(after_help = "\
-The library starts a pager when a program needs one. Start it yourself to see its log, or to keep it outside of the \
-program's container or service. At SIGTERM it ends all mappings, and sends their stores to the servers.
+The library starts a pager for each job, with its log in $TMPDIR/mcomp-pager.UID.log. This command serves all jobs of \
+the user instead, and saves the stores of a job that is killed. After SIGTERM or SIGINT it sends all stores to the servers, \
+and serves until its last program has ended. A second signal ends the remaining mappings.
 
 Examples:
   mcomp pager

@@ -8,6 +8,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
+use super::log_file::LogFile;
+
 /// Bytes that a pipe accepts without a wait if it accepts any (PIPE_BUF).
 const PART_BYTES: usize = 4096;
 
@@ -20,6 +22,9 @@ pub(crate) struct LossyStderr;
 
 impl Write for LossyStderr {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
+        if let Some(file) = LogFile::current() {
+            return file.append(line).map(|()| line.len());
+        }
         // Held, so that no other thread of this process fills the pipe in between.
         let mut stderr = io::stderr().lock();
         let dropped = DROPPED.swap(0, Ordering::Relaxed);

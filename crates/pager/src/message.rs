@@ -44,7 +44,7 @@ pub(crate) struct Registration {
     pub(crate) number: u32,
     pub(crate) claim: Claim,
     /// Session to close when the process ends.
-    pub(crate) session: Option<u64>,
+    pub(crate) session: Option<u128>,
 }
 
 /// A message of a program.

@@ -51,7 +51,7 @@ struct Context {
     programs: Arc<Programs>,
     directory: Arc<Directory>,
     timers: Arc<Timers>,
-    close_session: OnceLock<Box<dyn Fn(u64) + Send + Sync>>,
+    close_session: OnceLock<Box<dyn Fn(u128) + Send + Sync>>,
     /// Whether pins are rejected. SeqCst: a pin either sees it, or the cut waits for that pin.
     is_cutting: AtomicBool,
     /// Whether a pin waits for the end of the cut. Relaxed: it is only a reason to give a slow cut up.
@@ -129,7 +129,7 @@ impl Pager {
     ///
     /// # Panics
     /// If it is set already.
-    pub fn set_session_closer(&self, close: impl Fn(u64) + Send + Sync + 'static) {
+    pub fn set_session_closer(&self, close: impl Fn(u128) + Send + Sync + 'static) {
         assert!(self.context.close_session.set(Box::new(close)).is_ok(), "a pager has one function for sessions");
     }
 

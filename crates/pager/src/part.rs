@@ -25,7 +25,7 @@ pub struct MapOptions {
     /// Time after which a fault that still waits ends the mapping. Default: none.
     pub wait_max: Option<Duration>,
     /// Session that the pager closes when this process ends.
-    pub session: Option<u64>,
+    pub session: Option<u128>,
     /// Cancels the start of the mapping, and the waits of `sync` and `pin`.
     pub cancellation: Cancellation,
 }
@@ -37,7 +37,7 @@ pub(crate) struct Part {
     pub(crate) pages: PartPages,
     pub(crate) is_read_only: bool,
     pub(crate) wait_max: Option<Duration>,
-    pub(crate) session: Option<u64>,
+    pub(crate) session: Option<u128>,
     /// A leaf lock, held while the agent changes the pages. It is not of `parking_lot`, whose table of waiting threads may
     /// stay locked in the child of a fork.
     state: Mutex<PartState>,

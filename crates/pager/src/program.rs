@@ -187,7 +187,7 @@ impl Mappings {
     }
 
     /// Sessions to close when the process ends.
-    pub(crate) fn sessions(&self) -> BTreeSet<u64> {
+    pub(crate) fn sessions(&self) -> BTreeSet<u128> {
         self.iter().filter_map(|mapping| mapping.registration.session).collect()
     }
 }

@@ -56,7 +56,7 @@ pub struct PagerSettings {
     /// Source of connections.
     pub connect: Connector,
     /// Closes a session of a program that has ended. It has a thread of its own, and the exit of the program waits for it.
-    pub close_session: Box<dyn Fn(u64) + Send + Sync>,
+    pub close_session: Box<dyn Fn(u128) + Send + Sync>,
 }
 
 /// State that all uplinks of a pager share. The atomics are relaxed, because they guard nothing.
@@ -82,7 +82,7 @@ pub(crate) struct Entrance {
 /// A process whose connection has ended, or that has announced its exit.
 pub(crate) struct Departure {
     pub(crate) program: Arc<Program>,
-    pub(crate) sessions: BTreeSet<u64>,
+    pub(crate) sessions: BTreeSet<u128>,
     pub(crate) is_announced: bool,
 }
 

@@ -8,7 +8,7 @@
 //! Leaves out the locks of the C library. It releases those of `malloc` in the child.
 #![expect(unsafe_code)]
 // UNSAFETY: the standard library has no safe form of a page that a fork zeroes, of a thread without its own
-// bookkeeping, of signal masks, of steps between fork and exec, and of a descriptor that another owner may have closed.
+// bookkeeping, of signal masks, of a process that is no child, and of a descriptor that another owner may have closed.
 
 mod descriptor;
 mod descriptor_table;

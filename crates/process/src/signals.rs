@@ -30,7 +30,7 @@ pub(crate) fn blocked<T>(start: impl FnOnce() -> T) -> T {
     start()
 }
 
-/// Gives all signals their default action, and unblocks them. A process may call this between fork and exec.
+/// Gives all signals their default action, and unblocks them. A process may call this before its exec.
 pub(crate) fn reset() {
     // SAFETY: zeros are the default action, without flags.
     let default: libc::sigaction = unsafe { MaybeUninit::zeroed().assume_init() };

@@ -1,0 +1,98 @@
+//! The log of the pagers that the library starts. Their stderr leads to their first program, which reads it only during the start.
+//!
+//! All pagers of a user append to one file in the folder for temporary files. The first line creates it, so quiet pagers leave
+//! nothing behind. A full file begins anew. Any user can take its name first, and the lines are dropped then.
+
+use std::fs::File;
+use std::io::{self, Write};
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
+
+use mcomp_net::own_user;
+use rustix::fs::{Mode, OFlags};
+
+/// Size at which the file begins anew.
+const MAX_BYTES: u64 = 1 << 20;
+
+static LOG_FILE: OnceLock<LogFile> = OnceLock::new();
+
+/// A file that takes the place of stderr.
+#[derive(Debug)]
+pub(crate) struct LogFile {
+    path: PathBuf,
+    /// Beginning of each line, which tells the processes apart.
+    prefix: String,
+}
+
+impl LogFile {
+    /// Sends all further log events and messages of this process to the file of its user.
+    pub(crate) fn replace_stderr(prefix: String) {
+        let folder = Some(std::env::temp_dir()).filter(|folder| folder.is_absolute());
+        let path = folder.unwrap_or_else(|| "/tmp".into()).join(format!("mcomp-pager.{}.log", own_user()));
+        LOG_FILE.get_or_init(|| LogFile { path, prefix });
+    }
+
+    /// The file, if it has replaced stderr.
+    pub(crate) fn current() -> Option<&'static LogFile> {
+        LOG_FILE.get()
+    }
+
+    /// Appends a line with its newline. It opens the file each time, because the system removes old temporary files.
+    pub(crate) fn append(&self, line: &[u8]) -> io::Result<()> {
+        let line = [self.prefix.as_bytes(), line].concat();
+        let mut file = open_private(&self.path)?;
+        if file.metadata()?.len() + line.len() as u64 > MAX_BYTES {
+            file.set_len(0)?;
+        }
+        file.write_all(&line)
+    }
+}
+
+/// Opens or creates a plain file that only this user can read, and that has no other name.
+fn open_private(path: &Path) -> io::Result<File> {
+    let for_strangers = OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::NOCTTY;
+    let flags = OFlags::WRONLY | OFlags::APPEND | OFlags::CREATE | OFlags::CLOEXEC | for_strangers;
+    let file = File::from(rustix::fs::open(path, flags, Mode::RUSR | Mode::WUSR)?);
+    let found = file.metadata()?;
+    let is_private = found.uid() == own_user() && found.mode() & 0o077 == 0;
+    if !(found.is_file() && is_private && found.nlink() == 1) {
+        return Err(io::ErrorKind::PermissionDenied.into());
+    }
+    Ok(file)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+    use std::os::unix::fs::{PermissionsExt, symlink};
+
+    use super::*;
+
+    fn log_at(path: PathBuf) -> LogFile {
+        LogFile { path, prefix: "pager: ".to_owned() }
+    }
+
+    #[test]
+    fn a_full_file_begins_anew() {
+        let folder = tempfile::tempdir().unwrap();
+        let log = log_at(folder.path().join("log"));
+        log.append(&vec![b'x'; MAX_BYTES as usize - 10]).unwrap();
+        log.append(b"one\n").unwrap();
+        log.append(b"two\n").unwrap();
+        assert_eq!(fs::read_to_string(&log.path).unwrap(), "pager: one\npager: two\n");
+    }
+
+    #[test]
+    fn links_and_public_files_get_no_line() {
+        let folder = tempfile::tempdir().unwrap();
+        let [target, soft, hard, public] = ["target", "soft", "hard", "public"].map(|name| folder.path().join(name));
+        open_private(&target).unwrap();
+        symlink(&target, &soft).unwrap();
+        assert!(log_at(soft).append(b"line\n").is_err());
+        fs::hard_link(&target, &hard).unwrap();
+        assert!(log_at(hard).append(b"line\n").is_err());
+        open_private(&public).unwrap().set_permissions(fs::Permissions::from_mode(0o644)).unwrap();
+        assert!(log_at(public).append(b"line\n").is_err());
+    }
+}

@@ -4,6 +4,8 @@
 mod faults;
 /// Pagers that break the rules.
 mod hostile;
+/// Pagers of jobs, their ends, and the service.
+mod jobs;
 mod machines;
 /// Servers and pagers are away for longer than a lease, and return.
 mod outages;
@@ -135,28 +137,6 @@ fn a_mapping_may_be_larger_than_the_cache() {
     assert!(cache.metadata().expect("its size").blocks() * 512 <= 6 << 20);
     let faults = report(&machines.cluster, "ls")["mappings"][0]["faults"].as_u64().expect("a number");
     assert!(faults < 1000, "{faults} faults: the pager does not read ahead");
-}
-
-#[test]
-fn the_library_starts_a_pager_that_ends_by_itself() {
-    let cluster = setup().start_servers();
-    cluster.wait_until_serving();
-    let mut command = Program::command(&cluster);
-    let mut programs = [(); 4].map(|()| Program::start(command.env("MCOMP_PAGER", "new")));
-    programs.iter_mut().for_each(|program| program.tell("map-all\nadd 0 10 1"));
-    programs.iter_mut().for_each(|program| assert_eq!([program.reply(), program.reply()], ["ok", "ok"]));
-    let name = format!(".{}.", cluster.name);
-    let has_pager = || {
-        let sockets = std::fs::read_to_string("/proc/thread-self/net/unix").expect("the sockets");
-        sockets.lines().any(|line| line.contains("@mcomp.pager") && line.contains(&name))
-    };
-    wait_until("the pager is listed", has_pager);
-    drop(programs);
-    wait_until("the pager has ended", || !has_pager());
-    assert_eq!(cluster.client().fetch_add(0, 0).expect("the stores of killed programs"), 40);
-
-    let rejection = Program::start(command.env("MCOMP_PAGER", "other").env("MCOMP_PROGRAM", "/nowhere")).ask("map-all");
-    assert!(rejection.contains("/nowhere") && rejection.contains("MCOMP_PROGRAM"), "{rejection}");
 }
 
 #[test]

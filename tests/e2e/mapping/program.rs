@@ -5,6 +5,7 @@ use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
 use std::os::unix::process::ExitStatusExt;
 use std::process::{Command, Stdio};
+use std::sync::Arc;
 use std::sync::atomic::Ordering::{Release, SeqCst};
 use std::sync::atomic::{AtomicBool, AtomicU64, fence};
 use std::sync::mpsc::Receiver;
@@ -33,6 +34,8 @@ impl Program {
     pub(super) fn command(cluster: &Cluster) -> Command {
         let mut command = Command::new(std::env::current_exe().expect("the test binary"));
         command.args(["--exact", ENTRY, "--nocapture"]).env(CONFIG, cluster.config_path()).env("MCOMP_PROGRAM", MCOMP);
+        // The log of a pager that the program starts ends with the cluster.
+        command.env("TMPDIR", cluster.dir.path());
         command
     }
 
@@ -119,7 +122,7 @@ pub(super) fn run_if_program() {
     }
     let options = Options::from_config(&config_at(path.as_ref()));
     let client = Client::with_options(options.clone()).expect("a client");
-    let mut memory = Memory { options, client, mapping: None, others: Vec::new() };
+    let mut memory = Memory { options, client, mapping: None, others: Vec::new(), has_sigchld: Arc::default() };
     while let Some(line) = next_line() {
         println!("=> {}", memory.execute(&line).unwrap_or_else(|error| error.to_string()));
     }
@@ -160,6 +163,7 @@ struct Memory {
     mapping: Option<Mapping>,
     /// Mappings that other commands do not use.
     others: Vec<Mapping>,
+    has_sigchld: Arc<AtomicBool>,
 }
 
 impl Memory {
@@ -196,6 +200,11 @@ impl Memory {
             }
             ("break-and-stop", []) => break_and_stop()?,
             ("unmap", []) => self.mapping = None,
+            ("map-often", &[each, threads]) => self.others.extend(self.map_often(words[1], each, threads)),
+            ("exit", []) => std::process::exit(0),
+            ("_exit", []) => signal_hook::low_level::exit(0),
+            ("watch-children", []) => _ = signal_hook::flag::register(libc::SIGCHLD, Arc::clone(&self.has_sigchld))?,
+            ("children", []) => return self.children(),
             ("sync", []) => self.mapping().sync()?,
             ("grade", []) => return Ok(format!("{:?}", self.mapping().grade())),
             ("load", &[at]) => return Ok(self.load(at).to_string()),
@@ -203,10 +212,14 @@ impl Memory {
             ("add", &[at, times, threads]) => std::thread::scope(|scope| {
                 (0..threads).for_each(|_| drop(scope.spawn(|| (0..times).for_each(|_| self.add(at)))));
             }),
-            // These two use the first word of each block.
+            // These use the first word of each block.
             ("fill", &[blocks, value]) => (0..blocks).for_each(|block| self.store(block * BLOCK, value + block)),
             ("check", &[blocks, value]) => {
                 (0..blocks).for_each(|block| assert_eq!(self.load(block * BLOCK), value + block));
+            }
+            ("fill", &[first, end, value]) => (first..end).for_each(|block| self.store(block * BLOCK, value + block)),
+            ("check", &[first, end, value]) => {
+                (first..end).for_each(|block| assert_eq!(self.load(block * BLOCK), value + block));
             }
             ("count", places) => return Ok(until_next_line(|| places.iter().for_each(|at| self.add(*at)))),
             ("copy", &[from, to]) => return Ok(until_next_line(|| self.store(to, self.load(from)))),
@@ -247,6 +260,23 @@ impl Memory {
 
     fn mapping(&self) -> &Mapping {
         self.mapping.as_ref().expect("a mapping")
+    }
+
+    fn map_often(&self, name: &str, each: u64, threads: u64) -> Vec<Mapping> {
+        let map = || (0..each).map(|_| self.client.map(name).expect("a mapping")).collect::<Vec<_>>();
+        std::thread::scope(|scope| {
+            let threads: Vec<_> = (0..threads).map(|_| scope.spawn(map)).collect();
+            threads.into_iter().flat_map(|thread| thread.join().expect("no panic")).collect()
+        })
+    }
+
+    /// Tells whether a child has ended since `watch-children`, and lists the present ones.
+    fn children(&self) -> anyhow::Result<String> {
+        let threads = std::fs::read_dir("/proc/self/task")?.flatten();
+        let children: String =
+            threads.flat_map(|thread| std::fs::read_to_string(thread.path().join("children"))).collect();
+        let signal = if self.has_sigchld.load(SeqCst) { "SIGCHLD" } else { "no SIGCHLD" };
+        Ok(format!("{signal}, [{children}]"))
     }
 
     /// Lets the kernel load a word. It returns at once, because the value differs.

@@ -19,7 +19,7 @@ fn executed(cluster: &Cluster, kind: &str) -> u64 {
     cluster.status(0).unwrap().counters.ops.get(kind).copied().unwrap_or(0)
 }
 
-fn wait_until(what: &str, mut event: impl FnMut() -> bool) {
+pub(crate) fn wait_until(what: &str, mut event: impl FnMut() -> bool) {
     let deadline = Instant::now() + Duration::from_secs(30);
     while !event() {
         assert!(Instant::now() < deadline, "timed out waiting until {what}");

@@ -22,6 +22,7 @@ use mcomp_test_support::stop::StopOnDrop;
 use mcomp_wire::control::{CutEnd, CutPrepare, CutPrepared, CutRelease, CutReleased, CutSwitch};
 use uuid::Uuid;
 
+use crate::local::wait_until;
 use crate::real::TestCluster;
 
 const K: u64 = 1 << 20;
@@ -442,6 +443,8 @@ fn freed_memory_stays_until_its_last_mapping_ends() {
     assert!(rejection.contains("last mapping"), "{rejection}");
     assert_eq!(second.atomic_u64(0).unwrap().load(SeqCst), 7);
     drop(second);
+    // A drop does not wait for slow servers.
+    wait_until("the references have ended", || cluster.space_report().unwrap().retained == 0);
     assert_eq!(session.allocate(named("freed", K / 2)).unwrap().addr, freed.addr);
     assert_eq!(by_address.atomic_u64(8).unwrap().load(SeqCst), 0);
 }
@@ -462,6 +465,7 @@ fn a_mapped_allocation_neither_moves_nor_shrinks() {
     }
     mapping.write_at(4, b" too").unwrap();
     drop(mapping);
+    wait_until("the session of the reference has ended", || cluster.sessions().unwrap().len() == 1);
     let moved = session.resize(addr, 16 * BLOCK, None).unwrap().addr;
     assert!(moved != addr && cluster.read_vec(moved, 8).unwrap() == b"kept too");
 
@@ -486,8 +490,10 @@ fn many_threads_map_and_free() {
         }
     };
     std::thread::scope(|scope| (0..64).for_each(|thread| drop(scope.spawn(move || run(format!("of-{thread}"))))));
-    let report = cluster.space_report().unwrap();
-    assert_eq!((report.allocated, report.retained, report.sessions), (0, 0, 1));
+    wait_until("nothing but the own session is left", || {
+        let report = cluster.space_report().unwrap();
+        (report.allocated, report.retained, report.sessions) == (0, 0, 1)
+    });
 }
 
 #[test]

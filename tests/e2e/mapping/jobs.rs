@@ -303,7 +303,7 @@ fn a_thousand_drops_wait_once_for_servers_that_are_down() {
     ["many", "kept"].iter().for_each(|name| drop(cluster.ok(&["alloc", "8KiB", "--name", name])));
     let mut program = Program::start(&mut Program::command(&cluster));
     program.ok("map-often many 40 25");
-    assert_eq!(sessions(&cluster).len(), 1, "all threads share it");
+    wait_until("all threads share one session", || sessions(&cluster).len() == 1);
     program.ok("map kept");
     // The first end leaves a reference in the session, and the second one closes the session.
     for (name, unmap) in [("many", "unmap-others"), ("kept", "unmap")] {

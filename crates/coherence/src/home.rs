@@ -62,6 +62,10 @@ pub trait Blocks {
     fn unmark(&mut self, block: u64);
     /// Whether the contents of a block are lost.
     fn is_lost(&self, block: u64) -> bool;
+    /// The last pager that could store to a block. It only limits reading ahead, so a memory need not know it.
+    fn last_writer(&self, _block: u64) -> Option<PagerId> {
+        None
+    }
     /// One bit for each pager that is not live.
     fn silent(&self) -> u128;
     /// Stores the standing of a pager.
@@ -424,10 +428,14 @@ impl Home {
             return fetch.needed.map(ToPager::Lost);
         }
         // Reading ahead disturbs only those pagers that the needed block disturbs anyway.
-        // It stops where copies end and writable blocks begin, because their pager would lose those with this one.
-        let writers = |block| blocks.holders(block).rivals(Some(pager), Mode::Read);
+        // For stores it ends where the part of another pager begins, because that one would lose its blocks with this one.
+        let other_writer = |block| blocks.last_writer(block).filter(|writer| *writer != pager && mode == Mode::Write);
+        let part = |block| (other_writer(block), blocks.holders(block).rivals(Some(pager), Mode::Read));
+        if fetch.needed.is_none() && other_writer(first).is_some() {
+            return None;
+        }
         let is_alike =
-            |block| likeness(block) == (rivals, held) && writers(block) == writers(first) && !blocks.is_lost(block);
+            |block| likeness(block) == (rivals, held) && part(block) == part(first) && !blocks.is_lost(block);
         let run = run_around(first, &fetch.blocks, |block| is_alike(block) && is_free(block));
         if live_rivals != 0 {
             recall(&mut self.peers, run, Some(pager), mode, blocks);

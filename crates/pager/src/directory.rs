@@ -511,6 +511,10 @@ impl Blocks for SegmentBlocks<'_> {
         self.segment.is_torn(block)
     }
 
+    fn last_writer(&self, block: u64) -> Option<PagerId> {
+        self.segment.last_pager(block)
+    }
+
     fn silent(&self) -> u128 {
         self.segment.silent_pagers()
     }

@@ -90,8 +90,14 @@ impl Segment {
         entry.promised.store(pagers as u64, Release);
         entry.accepted.store((pagers >> 64) as u64, Release);
         if is_away {
+            entry.last_pager.store(pagers.trailing_zeros() + 1, Relaxed);
             entry.flags.fetch_or(FLAG_AWAY, Release);
         }
+    }
+
+    /// The last pager that could store to the block. Its number may belong to another pager by now.
+    pub fn last_pager(&self, block: u64) -> Option<u8> {
+        self.map.entry(block).last_pager.load(Relaxed).checked_sub(1)?.try_into().ok()
     }
 
     /// Whether programs of this machine may store to the block.

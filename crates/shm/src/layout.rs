@@ -189,7 +189,8 @@ pub(crate) struct BlockEntry {
     pub(crate) promised: AtomicU64,
     pub(crate) accepted: AtomicU64,
     pub(crate) flags: AtomicU32,
-    reserved: AtomicU32,
+    /// Number + 1 of the last pager that could store to the block, or 0. It only limits reading ahead.
+    pub(crate) last_pager: AtomicU32,
 }
 
 /// Record of a redo slot: a complete description of the write in progress.

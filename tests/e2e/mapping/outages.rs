@@ -87,7 +87,7 @@ fn a_write_of_a_whole_block_ends_the_wait_and_a_suspended_pager() {
     client.fill(2 * BLOCK, BLOCK, 0).expect("a whole block");
     readers.iter_mut().for_each(|reader| assert_eq!(reader.reply(), "0"));
     send_signal(machines.pager(1).id(), Signal::CONT);
-    writer.is_killed_for("did not run until");
+    writer.ends_with_sigbus("did not run until");
     assert_eq!(client.read_vec(2 * BLOCK, BLOCK).expect("a read"), [0; BLOCK as usize]);
 }
 
@@ -101,7 +101,7 @@ fn waiting_programs_continue_when_the_loss_is_accepted() {
     readers.iter_mut().for_each(|reader| assert_eq!(reader.reply(), "2"));
     readers[0].ok("store 8200 0");
     send_signal(machines.pager(1).id(), Signal::CONT);
-    writer.is_killed_for("did not run until");
+    writer.ends_with_sigbus("did not run until");
     assert_eq!(readers[1].ask("load 8200"), "0");
 }
 
@@ -126,6 +126,19 @@ fn a_machine_that_dies_after_its_write_back_loses_nothing() {
     wait_until("the blocks are copies", || std::fs::read(&path).is_ok_and(is_home));
     machines.pager(1).kill().expect("a kill");
     machines.program(2).ok("check 256 1");
+}
+
+/// A sequential writer reads ahead. It must not take the part of another pager, even if that has only copies of all blocks.
+#[test]
+fn a_writer_that_dies_has_not_taken_the_part_of_its_neighbour() {
+    let mut machines = machines("lease = \"2s\"\ngive_up = \"2s\"");
+    let (mut victim, mut neighbour) = (machines.program(1), machines.program(2));
+    (100..110).for_each(|block| neighbour.ok(&format!("store {} 7", block * BLOCK)));
+    neighbour.ok("sync");
+    (0..100).for_each(|block| assert_eq!(neighbour.ask(&format!("load {}", block * BLOCK)), "0"));
+    victim.ok("fill 100 1");
+    machines.pager(1).kill().expect("a kill");
+    assert_eq!(neighbour.ask(&format!("load {}", 100 * BLOCK)), "7");
 }
 
 #[test]
@@ -159,6 +172,6 @@ fn stores_in_place_wait_while_the_pager_is_in_doubt() {
             assert_eq!(program.reply(), "ok");
         }
     }
-    program.is_killed_for("did not run until");
+    program.ends_with_sigbus("did not run until");
     assert_eq!(read_word(&client, 8192).expect("a read"), 2);
 }

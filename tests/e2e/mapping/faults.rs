@@ -88,7 +88,7 @@ fn lose_machine(machines: &mut Machines, fail: impl FnOnce(&mut Machines)) -> Pr
 fn a_killed_pager_loses_only_stores_after_the_last_sync() {
     let kill = |machines: &mut Machines| machines.pager(1).kill().expect("a kill");
     lose_machine(&mut Machines::named(short_lease().start_servers()), kill)
-        .is_killed_for("the pager of this machine has ended");
+        .ends_with_sigbus("the pager of this machine has ended");
 }
 
 #[test]
@@ -96,7 +96,7 @@ fn a_pager_that_thaws_after_its_lease_changes_nothing() {
     let mut machines = Machines::named(short_lease().start_servers());
     let victim = lose_machine(&mut machines, |machines| freeze(machines.pager(1).id()));
     send_signal(machines.pager(1).id(), Signal::CONT);
-    victim.is_killed_for("did not run until");
+    victim.ends_with_sigbus("did not run until");
     assert_eq!(wait_for_exit(machines.pager(1)).expect("it ends").code(), Some(69));
     assert_eq!(read_word(&machines.cluster.client(), 8192).expect("a read"), 2);
 }

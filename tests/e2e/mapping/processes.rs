@@ -41,7 +41,7 @@ fn a_thousand_mappings_cost_one_thread_and_outlive_a_restart() {
 }
 
 #[test]
-fn drops_and_the_exit_leave_their_stores_to_the_pager_of_a_dead_server() {
+fn drops_and_the_exit_do_not_wait_for_a_dead_server() {
     let mut machines = Machines::named(Setup::new(1, "1MiB").with("[mapping]\nlease = \"1s\"").start_servers());
     let mut program = machines.program(1);
     program.ok("map-many 256");

@@ -85,12 +85,12 @@ impl Program {
     #[track_caller]
     pub(super) fn dies_of(mut self, command: &str, reason: &str) {
         self.tell(command);
-        self.is_killed_for(reason);
+        self.ends_with_sigbus(reason);
     }
 
     /// The same for the command that is running.
     #[track_caller]
-    pub(super) fn is_killed_for(mut self, reason: &str) {
+    pub(super) fn ends_with_sigbus(mut self, reason: &str) {
         let (signal, said) = self.end();
         assert_eq!(signal, Some(Signal::BUS.as_raw()), "{said}");
         assert!(said.contains("memory that this program maps is gone") && said.contains(reason), "{said}");

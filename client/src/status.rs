@@ -48,13 +48,13 @@ impl Cluster {
         self.call_server(server, Kind::AcceptLoss)
     }
 
-    /// Lets a server serve the older bytes of blocks that were lost with a machine that mapped them. Returns the number of
-    /// these blocks. Needs [`Role::Admin`](crate::Role).
+    /// Lets a server serve the older bytes of blocks that were lost with a machine that mapped them. It also gives up the silent
+    /// pagers with writable blocks, which ends their mappings. Returns the number of blocks. Needs [`Role::Admin`](crate::Role).
     pub fn accept_lost_blocks(&self, server: u32) -> Result<u64, Error> {
         self.call_server(server, Kind::AcceptLostBlocks)
     }
 
-    /// Lists the mappings of one server's memory on all machines, and the blocks that they compete for.
+    /// Lists the mappings of one server's memory on all machines, its pagers, and the blocks that they compete for.
     pub fn mappings(&self, server: u32) -> Result<MappingsReport, Error> {
         self.call_server(server, Kind::Mappings)
     }

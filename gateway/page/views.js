@@ -81,6 +81,19 @@ function mappedOn({ servers }, from, to) {
   return ['Mapped on', machines.size > 0 && [...machines].map(line)]
 }
 
+function pagerLine({ machine, is_silent, quiet_ms, marked_blocks, oldest_store_ms }) {
+  const state = is_silent ? `silent for ${time(quiet_ms / 1000)}` : 'live'
+  const marks = marked_blocks > 0 && `, marked blocks: ${marked_blocks.toLocaleString('en')}`
+  const age = oldest_store_ms !== null && `, oldest unsent store: ${time(oldest_store_ms / 1000)}`
+  return html`<p>${machine}, ${state}${marks}${age}</p>`
+}
+
+function pagerNote({ silent_machines, oldest_store_ms }) {
+  const age = oldest_store_ms !== null && `The oldest store that no server has is ${time(oldest_store_ms / 1000)} old.`
+  const silent = silent_machines.length > 0 && `Silent pagers: ${silent_machines.join(', ')}.`
+  return [age, silent].filter(Boolean).join(' ')
+}
+
 export function allocationPanel(live, { addr, end, size, name, owner }, details) {
   const [first, last] = [addr, end - 1].map(byte => Math.floor(byte / live.k))
   const known = facts([
@@ -128,6 +141,7 @@ export function serverPanel(live, id) {
     ['First byte', address(id * live.k)],
     ['Copies on servers', live.replicas > 1 && server.copies.map(copy).join(', ')],
     mappedOn(live, id * live.k, (id + 1) * live.k),
+    ['Pagers', server.pagers.length > 0 && server.pagers.map(pagerLine)],
     ['Up for', server.uptime_s !== null && time(server.uptime_s)],
     ['Connections', server.connections],
     ...RATES.map(([name, key, format]) => [name, server.uptime_s !== null && format(server.rates[key]).join(' ')]),
@@ -147,7 +161,7 @@ export function servers(live) {
     return html`<tr class="${server.state !== 'serving' && 'trouble'}">${cells(values)}</tr>`
   }
   const heads = ['Server', 'State', 'Copies', 'Address', 'Up for', 'Connections', ...(hasButtons ? ['Actions'] : [])]
-  return table(heads, live.servers.map(row))
+  return table(heads, live.servers.map(row), pagerNote(live.pagers))
 }
 
 export function held({ held, held_total, revision }) {

@@ -5,6 +5,7 @@ use mcomp_wire::control::SnapshotterStatus;
 use mcomp_wire::{ClusterSize, Problem, ProblemKind, ReplicaPlacement};
 use serde::Serialize;
 
+use crate::pagers::PagerSummary;
 use crate::process::{NoStatus, ProcessStatus};
 
 /// Kind of the problem of a server that sent no status.
@@ -42,6 +43,8 @@ pub struct ClusterHealth {
     pub health: Level,
     /// Problems of all processes, without those that follow from others.
     pub problems: Vec<ClusterProblem>,
+    /// State of the pagers, also if it is no problem.
+    pub pagers: PagerSummary,
 }
 
 /// A problem, with the process that has it.
@@ -90,7 +93,7 @@ impl ClusterHealth {
             true => Level::Degraded,
             false => Level::Down,
         };
-        ClusterHealth { health, problems }
+        ClusterHealth { health, problems, pagers: PagerSummary::of(servers) }
     }
 
     /// Whether any server has a problem of this kind.

@@ -7,6 +7,7 @@ use mcomp_client::meta::{LockReport, Owner};
 use mcomp_config::{Config, format_size};
 use mcomp_wire::ProblemKind;
 use mcomp_wire::control::ListedSnapshot;
+use mcomp_wire::mapping::PagerReport;
 use serde::{Serialize, Serializer};
 
 use crate::catalog::Catalog;
@@ -81,6 +82,7 @@ pub struct LiveServer {
     pub heat: Vec<u8>,
     /// Mapped ranges of its part.
     pub mapped: Vec<MappedRange>,
+    pagers: Vec<PagerReport>,
 }
 
 /// A lock, semaphore, barrier or lease.
@@ -152,6 +154,7 @@ impl LiveServer {
             copies: copies.servers,
             heat,
             mapped: results.mapped.get(&id).cloned().unwrap_or_default(),
+            pagers: status.map(|status| status.pagers.clone()).unwrap_or_default(),
         }
     }
 }
@@ -190,6 +193,7 @@ fn summary(config: &Config, health: &ClusterHealth, servers: &[LiveServer]) -> S
         _ if unusable > 0 => format!("{} of {} cannot be used now.", size(unusable), size(servers.len())),
         Level::Down => "Allocations, leases and locks cannot be used now.".to_owned(),
         _ if is_torn => "Some blocks cannot be read.".to_owned(),
+        _ if health.has(ProblemKind::SilentPager) => "Some blocks wait for a silent machine.".to_owned(),
         _ if short > 0 => format!("Every byte can be used. {} have fewer than {replicas} copies.", size(short)),
         Level::Ok if replicas > 1 => format!("Every byte can be used and has {replicas} copies."),
         _ => "Every byte can be used.".to_owned(),

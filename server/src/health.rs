@@ -1,4 +1,4 @@
-//! Health of this server: the only place that decides which problems it has.
+//! Health of this server: the only list of its problems.
 //!
 //! `/readyz`, `/metrics`, the status reply and the ready line follow from this list, and so do the commands `status`,
 //! `health` and `doctor`. Each server tells the others whether it is whole, so its list also has their problems.
@@ -18,6 +18,7 @@ use mcomp_wire::{Problem, ProblemKind, is_ready};
 
 use crate::context::ServerContext;
 use crate::metadata::LogStatus;
+use crate::pager_health::PagerHealth;
 
 /// Interval at which the monitor looks for changes.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -27,10 +28,14 @@ const EXPIRY_NOTICE: Duration = Duration::from_secs(14 * 24 * 3600);
 impl ServerContext {
     /// Problems of this server, the most severe first.
     pub(crate) fn problems(&self) -> Vec<Problem> {
+        self.problems_with(&self.pager_health())
+    }
+
+    fn problems_with(&self, pager_health: &PagerHealth) -> Vec<Problem> {
         let mut problems = self.own_problems();
         problems.extend(self.problems_of_peers());
         problems.extend(self.certificate_problem());
-        problems.extend(self.torn_blocks());
+        problems.extend(pager_health.problems());
         problems.extend(self.snapshot_problem());
         problems.extend(self.silent_program());
         problems.sort_by_key(|problem| problem.kind);
@@ -140,14 +145,6 @@ impl ServerContext {
         })
     }
 
-    fn torn_blocks(&self) -> Option<Problem> {
-        let torn = self.segment.torn_blocks();
-        let text = || format!("{torn} blocks cannot be read: they are half written, or were lost with a pager");
-        let cure = "write each of them as a whole, or restore a snapshot; `mcomp map accept-loss` accepts the older \
-                    bytes of lost ones";
-        (torn > 0).then(|| problem(ProblemKind::TornBlocks, text(), cure))
-    }
-
     fn silent_program(&self) -> Option<Problem> {
         let text = match self.pager.as_ref()?.silent_program()? {
             NotRevoked::Plain(pid) => {
@@ -199,9 +196,10 @@ impl ServerContext {
     /// The status without `bytes_used`, which takes a pass over all blocks.
     pub(crate) fn quick_status(&self) -> ServerStatus {
         let mut counters = self.counters.report();
-        counters.torn_blocks = self.segment.torn_blocks();
+        let pager_health = self.pager_health();
+        counters.torn_blocks = pager_health.torn_blocks;
         counters.repaired_blocks = self.segment.repaired_blocks();
-        let problems = self.problems();
+        let problems = self.problems_with(&pager_health);
         ServerStatus {
             id: self.id,
             state: self.state(&problems),
@@ -216,6 +214,7 @@ impl ServerContext {
             max_connections: self.connections.max() as u64,
             counters,
             problems,
+            pagers: pager_health.pagers,
         }
     }
 

@@ -67,6 +67,7 @@ mod metadata;
 mod metrics;
 mod oplog;
 mod options;
+mod pager_health;
 mod peer_connect;
 mod preflight;
 mod replica;

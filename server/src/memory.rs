@@ -304,10 +304,15 @@ impl Memory {
     fn unusable(&self, error: impl Into<BlockError>) -> RequestError {
         let addr = |block: u64| self.first + block * mcomp_wire::BLOCK_SIZE;
         let addr = match error.into() {
+            // A read of one block has no pin, so the block may have left since the check.
+            BlockError::Torn(Torn { block }) if self.segment.is_away(block) => {
+                let message = format!("a silent pager holds the block at {}: see `mcomp health`", addr(block));
+                return RequestError::new(Status::Busy, message);
+            }
             BlockError::Torn(Torn { block }) if self.segment.is_lost(block) => {
                 let message = format!(
-                    "the last stores to the block at {} were lost with a machine that mapped it: write all of it, restore \
-                     a snapshot, or accept its older bytes with `mcomp map accept-loss`",
+                    "the block at {} is lost, because its pager was given up or a restored snapshot had it marked: write \
+                     all of it, restore a snapshot without marks, or accept its older bytes with `mcomp map accept-loss`",
                     addr(block)
                 );
                 return RequestError::new(Status::Torn, message);

@@ -86,7 +86,8 @@ fn memory(context: &ServerContext, page: &mut MetricsPage) {
         ("buffers", context.budget.taken() as u64),
     ];
     page.gauge("memory_reserved_bytes", "Memory of the machine that the server takes").by("purpose", purposes);
-    page.gauge("torn_blocks", "Half-written blocks, which cannot be read").value(segment.torn_blocks());
+    let torn = context.pager_health().torn_blocks;
+    page.gauge("torn_blocks", "Half-written or lost blocks, which cannot be read").value(torn);
     let repaired = segment.repaired_blocks();
     page.counter("repaired_blocks_total", "Half-written blocks that recovery has repaired").value(repaired);
 }
@@ -94,6 +95,15 @@ fn memory(context: &ServerContext, page: &mut MetricsPage) {
 fn mappings(context: &ServerContext, page: &mut MetricsPage) {
     let report = context.pager.as_ref().map(|pager| pager.report()).unwrap_or_default();
     page.counter("mapping_faults_total", "Page faults of mappings that the server has served").value(report.faults);
+    let pagers = &report.pagers;
+    let count = |is_silent| pagers.iter().filter(|pager| pager.is_silent == is_silent).count() as u64;
+    page.gauge("pagers", "Pagers that the server has not given up")
+        .by("state", [("live", count(false)), ("silent", count(true))]);
+    let marked: u64 = pagers.iter().map(|pager| pager.marked_blocks).sum();
+    page.gauge("marked_blocks", "Blocks that silent pagers may have changed").value(marked);
+    let age_ms = pagers.iter().filter_map(|pager| pager.oldest_store_ms).max().unwrap_or(0);
+    page.gauge("oldest_store_age_seconds", "Age of the oldest store that a pager has not sent")
+        .value(age_ms as f64 / 1000.0);
 }
 
 fn requests(context: &ServerContext, page: &mut MetricsPage) {

@@ -84,8 +84,8 @@ fn only_shared_memory_needs_unsafe_code() {
 const MODULES: &[(&str, &str)] = &[
     (
         "crates/wire",
-        "kind limits problem sentences space status | header placement request | chunk control corrections meta replica | \
-         mapping",
+        "kind limits problem sentences space status | header placement request | chunk corrections meta replica | \
+         mapping | control",
     ),
     (
         "crates/config",
@@ -124,7 +124,7 @@ const MODULES: &[(&str, &str)] = &[
     (
         "server",
         "buffers counters error options peer_connect reply_cache threads waiters | memory preflight | connections deferred_reply \
-         handover oplog replica | metadata restore | cut_participant | context | health memory_report | activity connection metrics \
+         handover oplog replica | metadata restore | cut_participant | context | pager_health | health memory_report | activity connection metrics \
          | accept http | server",
     ),
     (
@@ -138,7 +138,10 @@ const MODULES: &[(&str, &str)] = &[
         "s3 | file stats | allocation_table collect error | connect deadline | cut_coordinator members | backup gather \
          requests restore | master recovery | service | metrics | snapshotter",
     ),
-    ("monitor", "catalog history mapped process | health server | present_servers | status | results | live | monitor"),
+    (
+        "monitor",
+        "catalog history mapped process | pagers | health server | present_servers | status | results | live | monitor",
+    ),
     (
         "gateway",
         "error layout range request_head response route | problem | memory page register | handler | connection",

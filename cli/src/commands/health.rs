@@ -39,6 +39,9 @@ pub(crate) fn run(globals: &Globals) -> anyhow::Result<Exit> {
     for problem in &health.problems {
         text += &format!("\nserver {}, {}: {}\n  {}", problem.server, problem.kind, problem.text, problem.cure);
     }
+    if let Some(line) = health.pagers.line() {
+        text += &format!("\n{line}");
+    }
     output::line(text)?;
     Ok(exit(health.health))
 }

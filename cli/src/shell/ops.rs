@@ -346,6 +346,11 @@ pub(super) const OPERATIONS: &[Operation] = &[
             reply("snapshotters", "list", "state and counters of each snapshot process"),
             reply("health", "string", "`OK`, `DEGRADED` or `DOWN`, as in `mcomp health`"),
             reply("problems", "list", "reasons for the health, each with its cure"),
+            reply(
+                "pagers",
+                "object",
+                "`silent_machines`, and `oldest_store_ms`: age of the oldest store that no server has",
+            ),
         ],
         example: r#"{"op":"status"}"#,
     },

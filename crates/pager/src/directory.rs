@@ -105,6 +105,8 @@ struct RemotePager {
     is_announced: bool,
     /// It holds no block outside of the areas with these numbers.
     areas: BTreeSet<u64>,
+    /// Those with writable blocks when it became silent. Reports search only these, because a cache may be very large.
+    marked_areas: Vec<u64>,
     /// Ticks since its last exchange.
     quiet_ticks: u64,
     /// Ticks for which it has owed a reply. After a whole lease its exchanges are rejected, so the lease runs out.
@@ -129,6 +131,17 @@ impl RemotePager {
     /// Blocks to which it may store, if it has this number.
     fn writable(&self, id: PagerId, segment: &Segment) -> impl Iterator<Item = u64> {
         self.blocks(segment).filter(move |block| is_writer(segment, 1 << id, *block))
+    }
+
+    fn find_marked_areas(&mut self, id: PagerId, segment: &Segment) {
+        let is_marked = |area: &u64| blocks_of(segment, *area).any(|block| is_writer(segment, 1 << id, block));
+        self.marked_areas = self.areas.iter().copied().filter(is_marked).collect();
+    }
+
+    /// Number of its marked blocks, if it is silent and has this number.
+    fn marked_blocks(&self, id: PagerId, segment: &Segment) -> u64 {
+        let blocks = self.marked_areas.iter().flat_map(|area| blocks_of(segment, *area));
+        blocks.filter(|block| is_writer(segment, 1 << id, *block) && segment.is_torn(*block)).count() as u64
     }
 
     fn has_revoked(&self) -> bool {
@@ -384,15 +397,30 @@ impl Directory {
         MappingsReport { mappings, busy_blocks, faults: self.faults.load(SeqCst), pagers }
     }
 
+    /// See [`crate::Pager::report_pagers`].
+    pub(crate) fn report_pagers(&self) -> (Vec<PagerReport>, u64) {
+        // Marks are set and cleared under this lock.
+        let state = self.state.lock();
+        let pagers: Vec<_> = state.pagers.iter().map(|(id, pager)| self.report_pager(*id, pager)).collect();
+        let marked_blocks = pagers.iter().map(|pager| pager.marked_blocks).sum();
+        (pagers, self.segment.torn_blocks().saturating_sub(marked_blocks))
+    }
+
     fn report_pager(&self, id: PagerId, pager: &RemotePager) -> PagerReport {
         let (is_silent, quiet) = (self.standing(id) != Standing::Live, self.rules.time_of(pager.quiet_ticks));
-        let marked_blocks = if is_silent { pager.writable(id, &self.segment).count() as u64 } else { 0 };
+        let marked_blocks = if is_silent { pager.marked_blocks(id, &self.segment) } else { 0 };
         let reported = pager.oldest_store.map(|time| time.elapsed());
         // A silent pager may have stored right after its last report.
         let oldest_store = if is_silent { (marked_blocks > 0).then(|| reported.unwrap_or(quiet)) } else { reported };
         let ms = |time: Duration| time.as_millis() as u64;
-        let machine = pager.machine.to_string();
-        PagerReport { machine, is_silent, quiet_ms: ms(quiet), oldest_store_ms: oldest_store.map(ms), marked_blocks }
+        PagerReport {
+            machine: pager.machine.to_string(),
+            is_silent,
+            quiet_ms: ms(quiet),
+            give_up_in_ms: ms(self.rules.give_up.saturating_sub(quiet)),
+            oldest_store_ms: oldest_store.map(ms),
+            marked_blocks,
+        }
     }
 
     /// Ends the timer, and all waits for pagers.

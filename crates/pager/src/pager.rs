@@ -15,7 +15,7 @@ use mcomp_coherence::Need;
 use mcomp_net::PeerOrigin;
 use mcomp_shm::Segment;
 use mcomp_wire::BLOCK_SIZE;
-use mcomp_wire::mapping::{Attach, Claim, MappingsReport};
+use mcomp_wire::mapping::{Attach, Claim, MappingsReport, PagerReport};
 use parking_lot::Mutex;
 
 use crate::directory::{Directory, LeaseRules, LinkError, NotReturned, PagerLink, Pin};
@@ -246,6 +246,11 @@ impl Pager {
     /// Lists the mappings of all machines.
     pub fn report(&self) -> MappingsReport {
         self.context.directory.report(self.context.addr_of(0))
+    }
+
+    /// Lists the pagers. Also returns the number of torn and lost blocks at that instant, without those of silent pagers.
+    pub fn report_pagers(&self) -> (Vec<PagerReport>, u64) {
+        self.context.directory.report_pagers()
     }
 
     /// Ends all waits for other machines, because the server stops. They keep their blocks for the next server.

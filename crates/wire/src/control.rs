@@ -8,6 +8,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
+use crate::mapping::PagerReport;
 use crate::{Malformed, Problem, Role};
 
 /// Feature bits of [`Hello`] and [`Welcome`].
@@ -165,6 +166,8 @@ pub struct ServerStatus {
     pub counters: Counters,
     /// Problems of the server, the most severe first.
     pub problems: Vec<Problem>,
+    /// The pagers that the server has not given up.
+    pub pagers: Vec<PagerReport>,
 }
 
 impl ServerStatus {
@@ -210,7 +213,7 @@ pub struct Counters {
     pub snapshot: SnapshotCounters,
     /// Half-written blocks that the start of the server has repaired.
     pub repaired_blocks: u64,
-    /// Torn blocks. They cannot be read until they are written completely.
+    /// Torn and lost blocks, without those of silent pagers. They cannot be read until they are written completely.
     pub torn_blocks: u64,
 }
 

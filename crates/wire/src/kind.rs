@@ -139,7 +139,7 @@ numbered! {
         PagerPush = 0x72 "pager_push",
         /// Returns a [`crate::mapping::MappingsReport`].
         Mappings = 0x73 "mappings",
-        /// Serves the older bytes of blocks that were lost with a pager.
+        /// Gives up the silent pagers with writable blocks, and serves the older bytes of these and of lost blocks.
         AcceptLostBlocks = 0x74 "accept_lost_blocks",
     }
 }

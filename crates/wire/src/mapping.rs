@@ -254,14 +254,16 @@ pub struct MappingsReport {
 }
 
 /// A pager as one server sees it.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PagerReport {
-    /// Name of its machine.
+    /// Name of its machine; `unknown` if it has not connected since the start of the server.
     pub machine: String,
     /// Whether its lease has ended.
     pub is_silent: bool,
     /// Time since its last exchange, or since the start of the server, in milliseconds.
     pub quiet_ms: u64,
+    /// Time until it is given up if it makes no exchange, in milliseconds.
+    pub give_up_in_ms: u64,
     /// Age of its oldest store that the server lacks, in milliseconds.
     pub oldest_store_ms: Option<u64>,
     /// Blocks that a silent pager may have changed. They are lost if it is given up.

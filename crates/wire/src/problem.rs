@@ -88,11 +88,15 @@ pub enum ProblemKind {
     Snapshots,
     /// A program that maps memory does not reply, and others wait for it.
     SilentProgram,
+    /// A pager whose lease has ended holds blocks that it may have changed.
+    SilentPager,
+    /// A live pager has kept a store for much longer than write-back should take.
+    SlowWriteBack,
 }
 
 impl ProblemKind {
     /// All kinds.
-    pub const ALL: [ProblemKind; 15] = [
+    pub const ALL: [ProblemKind; 17] = [
         ProblemKind::Stopping,
         ProblemKind::Restoring,
         ProblemKind::MemoryLost,
@@ -108,6 +112,8 @@ impl ProblemKind {
         ProblemKind::CertificateExpires,
         ProblemKind::Snapshots,
         ProblemKind::SilentProgram,
+        ProblemKind::SilentPager,
+        ProblemKind::SlowWriteBack,
     ];
 
     /// The word in JSON and in metrics.
@@ -128,6 +134,8 @@ impl ProblemKind {
             ProblemKind::CertificateExpires => "certificate_expires",
             ProblemKind::Snapshots => "snapshots",
             ProblemKind::SilentProgram => "silent_program",
+            ProblemKind::SilentPager => "silent_pager",
+            ProblemKind::SlowWriteBack => "slow_write_back",
         }
     }
 

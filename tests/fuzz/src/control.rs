@@ -9,7 +9,7 @@ use mcomp_wire::control::{
     ServerStatus, SnapshotCollect, SnapshotCollected, SnapshotCounters, SnapshotCreate, SnapshotCreated,
     SnapshotProgress, SnapshotterStatus, Welcome, decode, encode, features,
 };
-use mcomp_wire::mapping::{Attach, BusyBlock, MappingsReport};
+use mcomp_wire::mapping::{Attach, Attached, BusyBlock, MappingsReport, PagerReport, Standing};
 use mcomp_wire::{BLOCK_SIZE, Role, limits};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -84,8 +84,10 @@ messages! {
     "activity" Activity = Activity { durations: vec![0, 300], changes: [(1, vec![7, 0])].into(), ..Default::default() },
     "snapshot_list" Vec<ListedSnapshot> = vec![ListedSnapshot { name: a_snapshot().name, ..Default::default() }],
     "pager_attach" Attach = Attach { token: 300, resumes: true, machine: "left".into() },
+    "pager_attached" Attached = Attached { lease_ms: 5000, give_up_ms: 600_000, standing: Standing::Overtaken },
     "mappings" MappingsReport = MappingsReport {
         busy_blocks: vec![BusyBlock { moves_per_second: 300, accesses: [("left".into(), 8), ("right".into(), 16)] }],
+        pagers: vec![a_pager(), PagerReport::default()],
         ..Default::default()
     },
 }
@@ -138,6 +140,17 @@ pub(crate) fn a_status() -> ServerStatus {
         torn_blocks: 1,
     };
     ServerStatus { id: 1, state: "serving".into(), pid: 4711, k: 64 << 20, counters, ..Default::default() }
+}
+
+fn a_pager() -> PagerReport {
+    PagerReport {
+        machine: "left".into(),
+        is_silent: true,
+        quiet_ms: 7000,
+        give_up_in_ms: 593_000,
+        oldest_store_ms: Some(8000),
+        marked_blocks: 300,
+    }
 }
 
 fn a_snapshotter() -> SnapshotterStatus {

@@ -77,6 +77,7 @@ impl<'a> Screen<'a> {
             lines.push(Line::new(Style::Plain, format!("server {}: {}", problem.server, problem.text)));
             lines.push(Line::new(Style::Plain, format!("  {}", problem.cure)));
         }
+        lines.extend(health.pagers.line().map(|line| Line::new(Style::Plain, line)));
         lines
     }
 

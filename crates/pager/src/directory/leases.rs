@@ -72,6 +72,7 @@ impl Directory {
         for (id, pager) in &mut state.pagers {
             if pager.quiet_ticks > LEASE_TICKS && self.standing(*id) == Standing::Live {
                 let marked_blocks = state.home.silence(*id, pager.blocks(&self.segment), &mut self.blocks());
+                pager.find_marked_areas(*id, &self.segment);
                 // Its connection ends, so it learns its standing before its next exchange.
                 pager.waker.take().iter().for_each(|waker| waker.wake());
                 pager.owing_ticks = 0;
@@ -96,7 +97,9 @@ impl Directory {
     /// Marks the blocks of silent pagers again, because the last server may have been killed while it changed the marks.
     pub(super) fn repeat_marks(&self, state: &mut DirectoryState) {
         for id in self.silent_pagers(state) {
-            state.home.silence(id, state.pagers[&id].blocks(&self.segment), &mut self.blocks());
+            let pager = state.pagers.get_mut(&id).expect("a known pager");
+            state.home.silence(id, pager.blocks(&self.segment), &mut self.blocks());
+            pager.find_marked_areas(id, &self.segment);
         }
     }
 

@@ -1,0 +1,123 @@
+//! Problems of a server with the pagers of other machines, and with blocks that cannot be read.
+//!
+//! The segment counts the marked blocks of a silent pager as torn. They are reported with their pager instead, because the
+//! cure for torn blocks would discard stores that can still return. A silent pager without marked blocks is no problem.
+
+use std::cmp::Reverse;
+
+use mcomp_wire::mapping::PagerReport;
+use mcomp_wire::{Problem, ProblemKind};
+
+use crate::context::ServerContext;
+
+/// Age of a store from which write-back counts as too slow. It is ten times the longest interval of write-back.
+const STORE_AGE_MAX_MS: u64 = 300_000;
+/// Number of silent pagers with a problem of their own. Further ones share one, so that the status stays small.
+const NAMED_PAGERS_MAX: usize = 8;
+
+/// The pagers and the torn blocks of a server, at one instant.
+pub(crate) struct PagerHealth {
+    pub(crate) pagers: Vec<PagerReport>,
+    /// Torn and lost blocks, without the marked blocks of silent pagers.
+    pub(crate) torn_blocks: u64,
+}
+
+impl ServerContext {
+    pub(crate) fn pager_health(&self) -> PagerHealth {
+        let (pagers, torn_blocks) = match &self.pager {
+            Some(pager) => pager.report_pagers(),
+            None => (Vec::new(), self.segment.torn_blocks()),
+        };
+        PagerHealth { pagers, torn_blocks }
+    }
+}
+
+impl PagerHealth {
+    pub(crate) fn problems(&self) -> Vec<Problem> {
+        let mut problems = self.silent_writers();
+        problems.extend(self.torn());
+        problems.extend(self.slow_write_back());
+        problems
+    }
+
+    fn torn(&self) -> Option<Problem> {
+        let count = self.torn_blocks;
+        let cure = "write each of them as a whole, or restore a snapshot; `mcomp map accept-loss` accepts the older \
+                    bytes of lost ones";
+        (count > 0).then(|| Problem {
+            kind: ProblemKind::TornBlocks,
+            text: format!("{count} blocks cannot be read: they are half written, or were lost with a pager"),
+            cure: cure.to_owned(),
+        })
+    }
+
+    fn silent_writers(&self) -> Vec<Problem> {
+        let mut writers: Vec<_> = self.pagers.iter().filter(|pager| pager.marked_blocks > 0).collect();
+        writers.sort_by_key(|pager| Reverse(pager.quiet_ms));
+        let (named, others) = writers.split_at(writers.len().min(NAMED_PAGERS_MAX));
+        let mut problems: Vec<_> = named.iter().map(|pager| silent_writer(pager)).collect();
+        if !others.is_empty() {
+            let marked = others.iter().map(|pager| pager.marked_blocks).sum();
+            problems.push(Problem {
+                kind: ProblemKind::SilentPager,
+                text: format!("further silent pagers have {}", marked_blocks(marked)),
+                cure: "run `mcomp map ls` for their machines".to_owned(),
+            });
+        }
+        problems
+    }
+
+    fn slow_write_back(&self) -> Option<Problem> {
+        let live = self.pagers.iter().filter(|pager| !pager.is_silent);
+        let (age_ms, machine) = live.filter_map(|pager| Some((pager.oldest_store_ms?, &pager.machine))).max()?;
+        let cure = "check the network of that machine, or let its programs store less or call sync";
+        (age_ms > STORE_AGE_MAX_MS).then(|| Problem {
+            kind: ProblemKind::SlowWriteBack,
+            text: format!("the pager of machine {machine:?} has not sent a store of {} s ago", age_ms / 1000),
+            cure: cure.to_owned(),
+        })
+    }
+}
+
+fn silent_writer(pager: &PagerReport) -> Problem {
+    let (machine, held) = (&pager.machine, marked_blocks(pager.marked_blocks));
+    let (quiet_s, left_s) = (pager.quiet_ms / 1000, pager.give_up_in_ms.div_ceil(1000));
+    let text = format!(
+        "the pager of machine {machine:?} has been silent for {quiet_s} s with {held}, and is given up in {left_s} s"
+    );
+    let cure =
+        "wait for that machine, or run `mcomp map accept-loss`, which gives up its last stores and ends its programs";
+    Problem { kind: ProblemKind::SilentPager, text, cure: cure.to_owned() }
+}
+
+fn marked_blocks(count: u64) -> String {
+    if count == 1 { "1 marked block".to_owned() } else { format!("{count} marked blocks") }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn pager(is_silent: bool, marked_blocks: u64, oldest_store_ms: Option<u64>) -> PagerReport {
+        PagerReport { machine: "left".into(), is_silent, marked_blocks, oldest_store_ms, ..PagerReport::default() }
+    }
+
+    fn kinds(pagers: Vec<PagerReport>) -> Vec<ProblemKind> {
+        PagerHealth { pagers, torn_blocks: 0 }.problems().iter().map(|problem| problem.kind).collect()
+    }
+
+    #[test]
+    fn an_old_store_is_a_problem_only_far_beyond_write_back() {
+        let late = Some(STORE_AGE_MAX_MS + 1);
+        assert_eq!(kinds(vec![pager(false, 0, Some(60_000)), pager(true, 0, None)]), []);
+        assert_eq!(kinds(vec![pager(false, 0, Some(1)), pager(false, 0, late)]), [ProblemKind::SlowWriteBack]);
+        assert_eq!(kinds(vec![pager(true, 1, late)]), [ProblemKind::SilentPager]);
+    }
+
+    #[test]
+    fn many_silent_pagers_share_a_problem() {
+        let problems = PagerHealth { pagers: vec![pager(true, 2, None); 128], torn_blocks: 0 }.problems();
+        assert_eq!(problems.len(), NAMED_PAGERS_MAX + 1);
+        assert_eq!(problems[NAMED_PAGERS_MAX].text, "further silent pagers have 240 marked blocks");
+    }
+}

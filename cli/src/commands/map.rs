@@ -1,9 +1,10 @@
-//! `mcomp map`: lists mappings and the blocks that they compete for, and accepts lost blocks.
+//! `mcomp map`: lists mappings, pagers and the blocks that they compete for, and accepts lost blocks.
 
 use std::cmp::Reverse;
+use std::collections::BTreeSet;
 
 use mcomp_client::meta::Allocation;
-use mcomp_client::{BusyBlock, Cluster, MappingsReport, Options, Role};
+use mcomp_client::{BusyBlock, Cluster, MappingsReport, Options, PagerReport, Role};
 use mcomp_config::format_size;
 use mcomp_monitor::PresentServers;
 use serde_json::json;
@@ -41,6 +42,15 @@ impl Survey {
         Ok(Survey { reports, allocations: cluster.allocations()? })
     }
 
+    /// Each pager with the server that reports it, by machine.
+    fn pagers(&self) -> Vec<(u32, &PagerReport)> {
+        let reports = (0..).zip(&self.reports);
+        let mut pagers: Vec<_> =
+            reports.flat_map(|(server, report)| report.pagers.iter().map(move |pager| (server, pager))).collect();
+        pagers.sort_by_key(|(server, pager)| (&pager.machine, *server));
+        pagers
+    }
+
     /// An address as other commands accept it, by name if it has one.
     fn place(&self, addr: u64) -> String {
         let found = self.allocations.iter().find(|found| (found.addr..found.addr + found.size).contains(&addr));
@@ -55,16 +65,24 @@ impl Survey {
 fn ls(globals: &Globals, survey: &Survey) -> anyhow::Result<()> {
     let mut mappings: Vec<_> = survey.reports.iter().flat_map(|report| &report.mappings).collect();
     mappings.sort_by_key(|mapping| (mapping.addr, &mapping.machine, mapping.pid));
+    let pagers = survey.pagers();
     if globals.json {
         let mappings = mappings.iter().map(|mapping| {
             let mut fields = json!(mapping);
             fields["place"] = json!(survey.place(mapping.addr));
             fields
         });
-        output::json(&json!({"outcome": "ok", "mappings": mappings.collect::<Vec<_>>()}))?;
-    } else if mappings.is_empty() {
-        globals.note("no program maps memory");
-    } else {
+        let pagers = pagers.iter().map(|(server, pager)| {
+            let mut fields = json!(pager);
+            fields["server"] = json!(server);
+            fields
+        });
+        let (mappings, pagers) = (Vec::from_iter(mappings), Vec::from_iter(pagers));
+        output::json(&json!({"outcome": "ok", "mappings": mappings, "pagers": pagers}))?;
+        return Ok(());
+    }
+    let mut tables = Vec::new();
+    if !mappings.is_empty() {
         let rows = mappings.iter().map(|mapping| {
             vec![
                 survey.place(mapping.addr),
@@ -76,9 +94,30 @@ fn ls(globals: &Globals, survey: &Survey) -> anyhow::Result<()> {
                 mapping.faults.to_string(),
             ]
         });
-        output::line(table(&["PLACE", "SIZE", "MACHINE", "PID", "THROUGH", "GRADE", "FAULTS"], rows))?;
+        tables.push(table(&["PLACE", "SIZE", "MACHINE", "PID", "THROUGH", "GRADE", "FAULTS"], rows));
+    }
+    if !pagers.is_empty() {
+        let rows = pagers.iter().map(|(server, pager)| pager_row(*server, pager));
+        tables.push(table(&["PAGER OF", "SERVER", "STATE", "OLDEST STORE", "MARKED BLOCKS", "GIVEN UP IN"], rows));
+    }
+    if tables.is_empty() {
+        globals.note("no program maps memory");
+    } else {
+        output::line(tables.join("\n\n"))?;
     }
     Ok(())
+}
+
+fn pager_row(server: u32, pager: &PagerReport) -> Vec<String> {
+    let seconds = |ms: Option<u64>| ms.map_or("-".to_owned(), |ms| format!("{}s", ms / 1000));
+    vec![
+        pager.machine.clone(),
+        server.to_string(),
+        if pager.is_silent { "silent" } else { "live" }.to_owned(),
+        seconds(pager.oldest_store_ms),
+        pager.marked_blocks.to_string(),
+        seconds(pager.is_silent.then_some(pager.give_up_in_ms)),
+    ]
 }
 
 fn is_false_sharing(block: &BusyBlock) -> bool {
@@ -123,9 +162,21 @@ fn top(globals: &Globals, survey: &Survey) -> anyhow::Result<()> {
 fn accept_loss(globals: &Globals) -> anyhow::Result<()> {
     let present = PresentServers::find(&globals.config()?)?;
     let cluster = Cluster::with_options(Options { role: Role::Admin, ..Options::from_config(present.config()) })?;
-    let blocks = (0..cluster.space().n()).map(|server| cluster.accept_lost_blocks(server)).sum::<Result<u64, _>>()?;
+    let (mut blocks, mut machines) = (0, BTreeSet::new());
+    for server in 0..cluster.space().n() {
+        let writers = cluster.mappings(server)?.pagers.into_iter().filter(|pager| pager.marked_blocks > 0);
+        let accepted = cluster.accept_lost_blocks(server)?;
+        blocks += accepted;
+        // Otherwise the pagers have returned in between.
+        if accepted > 0 {
+            machines.extend(writers.map(|pager| pager.machine));
+        }
+    }
+    for machine in machines.iter().filter(|_| !globals.json) {
+        globals.note(format_args!("gave up the silent pager of machine {machine:?}: its programs end with SIGBUS"));
+    }
     match globals.json {
-        true => output::json(&json!({"outcome": "ok", "blocks": blocks}))?,
+        true => output::json(&json!({"outcome": "ok", "blocks": blocks, "given_up_machines": machines}))?,
         false => output::line(format_args!("accepted the older bytes of {}", count(blocks as usize, "block")))?,
     }
     Ok(())

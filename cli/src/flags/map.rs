@@ -16,9 +16,13 @@ pub(crate) struct MapArgs {
 /// Subcommands of `mcomp map`.
 #[derive(Clone, Debug, Subcommand)]
 pub(crate) enum MapCommand {
-    /// List mappings with machine, process and grade
+    /// List mappings and pagers
     #[command(after_help = "\
-A mapping has one line for each server of its memory.
+A mapping has one line for each server of its memory. Equal mappings through one pager share a line, with the process id \
+of one of their programs.
+
+A pager has one line for each server that it uses. It is silent after mapping.lease without a message. Its marked blocks \
+then cannot be used until it returns or is given up. OLDEST STORE is the age of its oldest store that the server lacks.
 
 Examples:
   mcomp map ls
@@ -33,10 +37,13 @@ Examples:
   mcomp map top
   watch mcomp map top")]
     Top,
-    /// Serve the older bytes of blocks that were lost with a machine
+    /// Serve the older bytes of lost blocks, and of blocks that wait for a silent machine
     #[command(after_help = "\
-A block is lost if a machine fails while it may store to it. Afterwards the block has all stores up to the last sync or \
-snapshot, and may lack later ones.
+A block is lost if a pager is given up while it may store to it. After this command the block has all stores up to its \
+last write-back, and may lack later ones.
+
+The command also gives up all silent pagers that have writable blocks, although they might still return. Their last \
+stores are gone, and their programs end with SIGBUS. `mcomp map ls` shows these pagers with their marked blocks.
 
 Examples:
   mcomp map accept-loss")]

@@ -171,6 +171,38 @@ tests:
         exp_samples:
           - {labels: '{alertname="McompTornBlocks"}', value: 1}
 
+  - name: A silent pager with blocks of two servers
+    interval: 1m
+    input_series:
+      - {series: 'mcomp_marked_blocks{instance="a"}', values: 3x70}
+      - {series: 'mcomp_marked_blocks{instance="b"}', values: 1x70}
+      - {series: 'mcomp_oldest_store_age_seconds{instance="a"}', values: 0+60x70}
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 9m
+        exp_samples:
+          - {labels: '{alertname="McompSilentPager"}', value: 1}
+
+  - name: A silent pager without marked blocks, and a short outage, are no failure
+    interval: 1m
+    input_series:
+      - {series: 'mcomp_pagers{instance="a",state="silent"}', values: 1x70}
+      - {series: 'mcomp_marked_blocks{instance="a"}', values: 0 0 0 0 0 3 0x60}
+    promql_expr_test:
+      - expr: count by (alertname) (count_over_time(ALERTS{alertstate="firing"}[10m]))
+        eval_time: 9m
+        exp_samples: []
+
+  - name: Slow write-back
+    interval: 1m
+    input_series:
+      - {series: 'mcomp_problem{instance="a",kind="slow_write_back"}', values: 1x70}
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 5m
+        exp_samples:
+          - {labels: '{alertname="McompSlowWriteBack"}', value: 1}
+
   - name: The last server is not cut off
     interval: 1m
     input_series:

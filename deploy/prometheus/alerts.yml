@@ -131,5 +131,21 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: Server {{ $labels.instance }} has half-written blocks, which cannot be read.
+          summary: Server {{ $labels.instance }} has half-written or lost blocks, which cannot be read.
           runbook: docs/metrics.md#problems
+
+      - alert: McompSilentPager
+        expr: sum by (cluster) (mcomp_marked_blocks) > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: Silent pagers hold {{ $value }} blocks, whose last stores are lost after mapping.give_up.
+          runbook: docs/operations.md#silent-pager
+
+      - alert: McompSlowWriteBack
+        expr: mcomp_problem{kind="slow_write_back"} == 1
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: A pager has not sent stores to server {{ $labels.instance }} for more than 5 minutes.
+          runbook: docs/operations.md#slow-write-back

@@ -1,4 +1,4 @@
-//! The ten failures of docs/operations.md, in real clusters. The data of the web page must show each of them. The
+//! The failures of servers in docs/operations.md, in real clusters. The data of the web page must show each of them. The
 //! metrics of all processes then go to promtool, where they must fire the alert of the failure and no other.
 //!
 //! With `--nocapture`, each test prints the time until its failure was shown.

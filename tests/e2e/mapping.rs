@@ -14,6 +14,8 @@ mod plain;
 /// One process with many mappings, and its end.
 mod processes;
 mod program;
+/// Silent pagers in `health`, `map ls` and the metrics.
+mod reports;
 /// Snapshots beside stores on all machines.
 mod snapshots;
 

@@ -64,7 +64,7 @@ pub(crate) fn request(address: &str, method: &str, path: &str) -> (String, Strin
 }
 
 /// The metrics of a server: the value of each sample, by its name with labels.
-fn samples(address: &str) -> BTreeMap<String, f64> {
+pub(crate) fn samples(address: &str) -> BTreeMap<String, f64> {
     let (status, _, body) = request(address, "GET", "/metrics");
     assert_eq!(status, "HTTP/1.1 200 OK");
     let lines = body.lines().filter(|line| !line.starts_with('#'));

@@ -72,6 +72,8 @@ pub(crate) enum Demand {
     Unwatch(u64),
     /// Asks for the oldest fault that waits.
     AskWait,
+    /// Replies to [`Notice::Hide`].
+    Hidden,
     /// Replies to [`Notice::Ping`].
     Pong,
 }
@@ -98,6 +100,8 @@ pub(crate) enum Notice {
     Progress,
     /// Replies to [`Demand::AskWait`].
     Waits(Option<Wait>),
+    /// Asks to take all pages of the cache out of the page table.
+    Hide,
     /// Asks whether the program runs.
     Ping,
     /// No mapping of this connection may be used, for this reason.

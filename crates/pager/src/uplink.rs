@@ -39,6 +39,8 @@ const IDLE_TIME: Duration = Duration::from_secs(1);
 /// Bounds of the delay between attempts to connect.
 const RETRY_MIN: Duration = Duration::from_millis(20);
 const RETRY_MAX: Duration = Duration::from_millis(250);
+/// Size of a cache whose stop may outlast the lease, 64 MiB.
+const LARGE_CACHE_BLOCKS: u64 = 16_384;
 
 /// Opens a connection to the server with this id, within this time. The error is a sentence.
 pub type Connector = Box<dyn Fn(u32, Duration) -> Result<Connection, String> + Send + Sync>;
@@ -94,6 +96,8 @@ pub(crate) struct Uplink {
     connection: Option<Connection>,
     /// `None` while the uplink is stopped.
     lease: Option<Lease>,
+    /// Set while a stop waits for the programs to hide their pages.
+    hiding_until: Option<Instant>,
     /// Settings of the server.
     lease_time: Duration,
     give_up_time: Duration,
@@ -149,6 +153,7 @@ impl Uplink {
             attach: Attach { token, resumes: false, machine: shared.settings.machine.clone() },
             connection: None,
             lease: None,
+            hiding_until: None,
             lease_time: Duration::ZERO,
             give_up_time: Duration::ZERO,
             replied_at: Instant::now(),
@@ -212,6 +217,10 @@ impl Uplink {
             self.close_if_due();
             self.departures.drain(..).for_each(&depart);
             self.stop_if_due()?;
+            if let Some(end) = self.hiding_until {
+                self.wait(end.saturating_duration_since(Instant::now()))?;
+                continue;
+            }
             if self.has_waited_enough()? {
                 break;
             }
@@ -265,15 +274,36 @@ impl Uplink {
 
     fn stop_if_due(&mut self) -> io::Result<()> {
         let Some(lease) = self.lease else { return Ok(()) };
-        let is_late = lease.left().is_zero() || self.must_stop();
-        let is_done = self.is_closed && self.flushes.is_empty();
-        if is_late || is_done && (self.cache.has_fetches() || !self.cache.exchange().0.is_empty()) {
-            self.disconnect();
+        if self.hiding_until.is_none() {
+            if lease.left().is_zero() || self.must_stop() {
+                self.begin_stop();
+            } else if !self.is_closed || !self.flushes.is_empty() {
+                return Ok(());
+            } else if self.cache.has_fetches() || !self.cache.exchange().0.is_empty() {
+                self.disconnect();
+            }
         }
-        if is_late {
-            tracing::warn!(server = self.id.server, "the lease was not renewed, so programs wait for this server");
+        let are_pages_hidden = self.users.iter().all(|user| user.owed_hides == 0);
+        if !are_pages_hidden && self.hiding_until.is_some_and(|end| Instant::now() < end) {
+            return Ok(());
         }
-        if is_late || is_done { self.stop() } else { Ok(()) }
+        if are_pages_hidden {
+            self.end_lease();
+        }
+        self.stop()
+    }
+
+    /// Emptying a large cache takes seconds, which would end in doubt. Programs that run can hide their pages much faster. A
+    /// small cache does not wait for that, because a program may be stopped.
+    fn begin_stop(&mut self) {
+        tracing::warn!(server = self.id.server, "the lease was not renewed, so programs wait for this server");
+        self.disconnect();
+        for user in &mut self.users {
+            user.owed_hides += 1;
+            user.program.notify(&Notice::Hide);
+        }
+        let is_large = self.cache.held_blocks() >= LARGE_CACHE_BLOCKS;
+        self.hiding_until = is_large.then(|| Instant::now() + self.lease_time / 8);
     }
 
     fn must_stop(&self) -> bool {
@@ -283,12 +313,17 @@ impl Uplink {
     /// Takes all pages from the programs, and keeps their changes for the server.
     fn stop(&mut self) -> io::Result<()> {
         self.cache.stop(&mut self.pages)?;
-        (self.lease, self.write_back, self.eviction) = Default::default();
+        (self.lease, self.hiding_until, self.write_back, self.eviction) = Default::default();
         self.report_size();
+        self.end_lease();
+        Ok(())
+    }
+
+    /// Notes that no program has a page.
+    fn end_lease(&mut self) {
         if self.shared.leases.note_stop(self.attach.token) {
             self.disconnect();
         }
-        Ok(())
     }
 
     /// Whether a closed uplink leaves a server that does not reply. That is an error if the server may lose blocks by it.
@@ -299,7 +334,7 @@ impl Uplink {
         let is_needed = self.cache.may_be_writer() || !self.shared.leases.doubt(Doubt::may_exchange);
         let time =
             if is_needed && !self.shared.is_stopping.load(Relaxed) { self.give_up_time } else { self.lease_time };
-        match (self.replied_at.elapsed() >= time, is_needed) {
+        match (self.replied_at.max(self.used_at).elapsed() >= time, is_needed) {
             (true, true) => Err(io::Error::other(format!("server {} has not replied for {time:?}", self.id.server))),
             (has_passed, _) => Ok(has_passed),
         }

@@ -319,6 +319,10 @@ impl Link {
             }
             Notice::Progress => self.note_progress(),
             Notice::Waits(wait) => self.waits.take_reply(wait),
+            Notice::Hide => {
+                self.hide_pages();
+                self.tell(&Demand::Hidden);
+            }
             Notice::Ping => self.tell(&Demand::Pong),
             Notice::Ended(reason) => self.end(&reason),
             Notice::Outdated => self.is_outdated = true,

@@ -1,6 +1,7 @@
 //! The connection of an uplink. No wait for the server lasts beyond the time for the stop.
 
 use std::io;
+use std::os::fd::AsFd;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -10,6 +11,7 @@ use mcomp_wire::mapping::{self, Attached, Mode, ToHome, ToPager, Transfer};
 use mcomp_wire::{Kind, Status, control, limits};
 
 use super::Uplink;
+use crate::event;
 use crate::lease::Lease;
 use crate::message::Notice;
 use crate::program::{Program, STAY_MIN, lost_reason};
@@ -214,6 +216,12 @@ impl Uplink {
     fn receive(&mut self, connection: &mut Connection) -> Result<Kind, ExchangeError> {
         let deadline = Instant::now() + self.timeout(self.lease_time);
         let frame = loop {
+            // The timeout of the socket would last beyond the deadline.
+            let left = deadline.saturating_duration_since(Instant::now());
+            let is_near = left < self.lease_time / 10 && !connection.has_buffered();
+            if is_near && !event::wait([event::readable(&connection.stream().as_fd())], Some(left))?[0] {
+                return Err(ExchangeError::Broken("no reply has come in time".to_owned()));
+            }
             match connection.receive(deadline) {
                 Err(CallError::TimedOut(_)) if Instant::now() < deadline && !self.must_stop() => {}
                 frame => break frame?,

@@ -32,6 +32,8 @@ pub(super) struct CacheUser {
     pub(super) mappings: Mappings,
     /// Time of its last message.
     pub(super) used_at: Instant,
+    /// Number of [`Notice::Hide`] without a reply.
+    pub(super) owed_hides: u64,
 }
 
 /// A thread that waits for a block.
@@ -79,6 +81,7 @@ impl Uplink {
                 program: Arc::new(program),
                 mappings: Mappings::default(),
                 used_at: Instant::now(),
+                owed_hides: 0,
             });
         }
     }
@@ -109,7 +112,7 @@ impl Uplink {
     }
 
     fn take_demand(&mut self, at: usize, demand: Demand) -> io::Result<()> {
-        let CacheUser { program, mappings, used_at } = &mut self.users[at];
+        let CacheUser { program, mappings, used_at, owed_hides } = &mut self.users[at];
         let program = Arc::clone(program);
         *used_at = Instant::now();
         let blocks_of = |base| mappings.get(base).map_or(0..0, |mapping| mapping.blocks.clone());
@@ -144,6 +147,7 @@ impl Uplink {
                     done: Some(Notice::Unmapped { base }),
                 });
             }
+            Demand::Hidden => *owed_hides = owed_hides.saturating_sub(1),
             Demand::AskWait => program.notify(&Notice::Waits(self.oldest_wait(&program))),
             other => return Err(other.out_of_order()),
         }
@@ -176,7 +180,11 @@ impl Uplink {
         // A chain of pins must not keep recalls waiting.
         let is_wanted = self.cache.has_recalls() || self.flushes.iter().any(|flush| overlap(&flush.blocks, &blocks));
         let is_writable = !blocks.is_empty() && blocks.clone().all(|block| self.cache.access(block) == Mode::Write);
-        if is_wanted || !is_writable || self.lease.is_none_or(|lease| lease.left() <= time) {
+        if is_wanted
+            || !is_writable
+            || self.hiding_until.is_some()
+            || self.lease.is_none_or(|lease| lease.left() <= time)
+        {
             return PinReply::Rejected;
         }
         program.pins.add(pin, blocks, time);
@@ -251,7 +259,7 @@ impl Uplink {
                 at += 1;
                 continue;
             }
-            if self.lease.is_none_or(|lease| lease.left().is_zero()) {
+            if self.hiding_until.is_some() || self.lease.is_none_or(|lease| lease.left().is_zero()) {
                 return;
             }
             let mut waiting = self.faults.remove(at);

@@ -318,15 +318,16 @@ impl Directory {
         away.chunks(CUT_AREAS).try_for_each(|runs| self.pin(runs.to_vec()).map(drop))
     }
 
-    /// Waits until each pager of an earlier server has announced its mappings, or is given up.
-    pub(crate) fn await_mappings(&self) {
+    /// Waits until each pager of an earlier server that may map these blocks has announced its mappings, or is given up.
+    pub(crate) fn await_mappings(&self, blocks: &Range<u64>) {
         let reason = "its mappings are unknown since the start of this server, and some may have to end";
-        self.await_pagers(self.state.lock(), reason, |pager| !pager.is_announced);
+        let may_map = |id, pager: &RemotePager| !pager.is_announced && overlap(&self.segment.pager_span(id), blocks);
+        self.await_pagers(self.state.lock(), reason, may_map);
     }
 
     /// Rejects the blocks of a plain mapping to pagers from now on. Returns false if a pager maps one of them already.
     pub(crate) fn keep_at_home(&self, plain: &PageTable) -> bool {
-        self.await_mappings();
+        self.await_mappings(&plain.blocks);
         let state = self.state.lock();
         let mut mappings = state.pagers.values().flat_map(|pager| pager.mappings.values());
         let is_alone = !mappings.any(|mapping| overlap(&mapping.info.claim.blocks(), &plain.blocks));
@@ -347,7 +348,7 @@ impl Directory {
             }
         }
         self.advance(&mut state, None);
-        self.await_pagers(state, &format!("memory that it maps is gone: {reason}"), RemotePager::has_revoked);
+        self.await_pagers(state, &format!("memory that it maps is gone: {reason}"), |_, pager| pager.has_revoked());
     }
 
     /// Waits until no pager is awaited. A silent one is given up for `reason` instead.
@@ -355,10 +356,10 @@ impl Directory {
         &self,
         mut state: MutexGuard<'_, DirectoryState>,
         reason: &str,
-        is_awaited: impl Fn(&RemotePager) -> bool,
+        is_awaited: impl Fn(PagerId, &RemotePager) -> bool,
     ) {
-        while !state.is_stopping && state.pagers.values().any(&is_awaited) {
-            match self.silent_pagers(&state).into_iter().find(|id| is_awaited(&state.pagers[id])) {
+        while !state.is_stopping && state.pagers.iter().any(|(id, pager)| is_awaited(*id, pager)) {
+            match self.silent_pagers(&state).into_iter().find(|id| is_awaited(*id, &state.pagers[id])) {
                 Some(id) => _ = self.give_up(&mut state, id, reason, self.rules.accepts_loss),
                 None => self.changed.wait(&mut state),
             }

@@ -142,7 +142,7 @@ impl Pager {
         let Context { programs, directory, .. } = &*self.context;
         let blocks = bytes.start / BLOCK_SIZE..bytes.end.div_ceil(BLOCK_SIZE);
         let is_complete = programs.await_missing(&blocks).is_ok();
-        directory.await_mappings();
+        directory.await_mappings(&blocks);
         self.revoke_known(reason, |claim| claim.overlaps(&bytes) && ends(claim));
         let is_interrupted = directory.has_pagers() && directory.is_stopping();
         if let Some(plain) = programs.plain(&blocks).iter().find(|mapping| mapping.revoked_at.lock().is_some()) {

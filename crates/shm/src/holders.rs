@@ -6,6 +6,7 @@
 //! A reader needs no more than one look at the flag before it copies. If the block leaves meanwhile, the bytes here
 //! are still those of an instant during the read.
 
+use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
 use std::time::Duration;
@@ -23,6 +24,8 @@ use crate::span::BlockSpan;
 
 /// Delay between attempts to get a page back from a full /dev/shm.
 const REFILL_DELAY: Duration = Duration::from_millis(10);
+/// Greatest block of a stored span. As its end it means all further blocks.
+const SPAN_MAX: u64 = u32::MAX as u64;
 
 impl Segment {
     /// Token of each number that a pager can have; 0 if the number is free.
@@ -57,6 +60,18 @@ impl Segment {
                 false => words[word].fetch_and(!bit, Release),
             };
         }
+    }
+
+    /// Blocks outside of which a pager maps none. The next server needs that until the pager has announced its claims.
+    pub fn pager_span(&self, pager: u8) -> Range<u64> {
+        let word = self.header().pager_spans[usize::from(pager)].load(Relaxed);
+        word & SPAN_MAX..if word >> 32 == SPAN_MAX { u64::MAX } else { word >> 32 }
+    }
+
+    /// Stores that span before the pager learns that a claim is allowed. Beyond 16 TiB it becomes wider.
+    pub fn set_pager_span(&self, pager: u8, blocks: &Range<u64>) {
+        let word = blocks.start.min(SPAN_MAX) | blocks.end.min(SPAN_MAX) << 32;
+        self.header().pager_spans[usize::from(pager)].store(word, Release);
     }
 
     /// Longest lease that a pager may rely on.

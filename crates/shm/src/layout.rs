@@ -148,7 +148,9 @@ pub(crate) struct SegmentHeader {
     pub(crate) silent_pagers: [AtomicU64; 2],
     /// One bit for each silent one from which a block was taken.
     pub(crate) overtaken_pagers: [AtomicU64; 2],
-    reserved_3: [AtomicU64; 190],
+    /// Blocks around all claims of each pager: the first one in the lower half, the end in the upper one.
+    pub(crate) pager_spans: [AtomicU64; 128],
+    reserved_3: [AtomicU64; 62],
 }
 
 /// Positions of the regions in the header. Each process that opens a segment computes them from k, and compares.

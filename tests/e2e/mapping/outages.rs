@@ -78,6 +78,21 @@ fn a_silent_pager_keeps_its_stores_through_a_restart() {
 }
 
 #[test]
+fn a_new_allocation_after_a_restart_spares_a_silent_pager() {
+    let mut machines = machines("lease = \"2s\"");
+    machines.cluster.ok(&["alloc", "64KiB", "--name", "grid"]);
+    let mut writer = machines.client(1);
+    ["map grid", "store 0 7"].into_iter().for_each(|command| writer.ok(command));
+    freeze(machines.pager(1).id());
+    machines.cluster.kill_server(0);
+    machines.cluster.start_server(0);
+    await_pager(&machines.cluster, "is silent", |pager| pager.is_silent);
+    machines.cluster.ok(&["alloc", "64KiB"]);
+    send_signal(machines.pager(1).id(), Signal::CONT);
+    assert_eq!(writer.ask("load 0"), "7");
+}
+
+#[test]
 fn a_write_of_a_whole_block_ends_the_wait_and_a_suspended_pager() {
     let mut machines = machines("lease = \"2s\"");
     let (writer, client) = (silence_writer(&mut machines), machines.cluster.client());

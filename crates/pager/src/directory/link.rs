@@ -290,6 +290,12 @@ impl PagerLink {
                 "a program on the server's machine maps it without userfaultfd: `mcomp map ls` lists it".to_owned()
             );
         }
+        let (segment, new) = (&self.directory.segment, info.claim.blocks());
+        let span = Some(segment.pager_span(self.id)).filter(|_| !mappings.is_empty() || !pager.is_announced);
+        segment.set_pager_span(
+            self.id,
+            &span.map_or(new.clone(), |span| span.start.min(new.start)..span.end.max(new.end)),
+        );
         mappings.insert(number, RemoteMapping { info, faults: 0, revoked: None });
         self.announced.iter_mut().for_each(|announced| _ = announced.insert(number));
         Ok(())
@@ -322,6 +328,7 @@ fn add_pager(
         )));
     };
     directory.blocks().set_standing(id, Standing::Live);
+    directory.segment.set_pager_span(id, &(0..0));
     directory.segment.set_pager_token(id, token);
     state.pagers.insert(id, RemotePager { token, is_announced: true, ..RemotePager::default() });
     Ok(id)

@@ -111,6 +111,8 @@ struct RemotePager {
     quiet_ticks: u64,
     /// Ticks for which it has owed a reply. After a whole lease its exchanges are rejected, so the lease runs out.
     owing_ticks: u64,
+    /// Whether it has fetched while it owed that reply. Then it is not stopped.
+    has_fetched_in_debt: bool,
     /// Time of the oldest store that it has not sent, by its last report.
     oldest_store: Option<Instant>,
 }

@@ -123,11 +123,23 @@ impl PagerLink {
         if unsent > MAX_PAGER_MESSAGES {
             return Err(Violation("the pager asks faster than it takes the replies").into());
         }
-        pager.quiet_ticks = 0;
-        let is_reply = |(message, _): &(ToHome, _)| matches!(message, ToHome::Recalled | ToHome::Returned);
-        if pager.is_announced && !pager.has_revoked() && (!awaits || messages.iter().any(is_reply)) {
+        let blocks = directory.blocks();
+        let returns_stores = messages.iter().any(|(message, _)| {
+            matches!(message, ToHome::Give(Transfer { blocks: given, mode: Mode::None, .. })
+                if given.start < blocks.count() && blocks.holders(given.start).mode(self.id) == Mode::Write)
+        });
+        let replies = messages.iter().any(|(message, _)| matches!(message, ToHome::Recalled | ToHome::Returned));
+        // Only progress delays the end of a silent pager.
+        if directory.standing(self.id) == Standing::Live || replies || returns_stores {
+            pager.quiet_ticks = 0;
+        }
+        pager.has_fetched_in_debt &= awaits && !replies;
+        // A stopped pager replies to all recalls by its return, which may take longer than a lease.
+        let is_returning = returns_stores && !pager.has_fetched_in_debt;
+        if pager.is_announced && !pager.has_revoked() && (!awaits || replies || is_returning) {
             pager.owing_ticks = 0;
         }
+        state.returns += u64::from(is_returning);
         let taken = messages.into_iter().try_for_each(|(message, bytes)| self.take(state, message, bytes));
         self.directory.advance(state, Some(self.id));
         self.is_detached = !state.pagers.contains_key(&self.id);
@@ -263,6 +275,7 @@ impl PagerLink {
                 state.busy.count(&pager.machine, needed * BLOCK_SIZE + u64::from(fetch.offset) % BLOCK_SIZE);
             }
         }
+        pager.has_fetched_in_debt |= state.home.awaits(self.id);
         let areas = areas_of(&fetch.blocks);
         state.home.fetch(self.id, fetch, &blocks)?;
         pager.areas.extend(areas);

@@ -109,10 +109,12 @@ impl ServerContext {
     fn runs_to_pin(&self, request: &Request<'_>) -> Option<Vec<(Range<u64>, Need)>> {
         let Access { reads, writes } = request.access();
         let mut read = self.runs(reads).flatten();
-        let is_simple = read.next().is_none_or(|block| !self.segment.is_away(block)) && read.next().is_none();
+        let is_simple = read.next().is_none_or(|block| !self.segment.is_away(block) && !self.segment.is_torn(block))
+            && read.next().is_none();
         (request.modifies() || !is_simple).then(|| {
-            // An item of a batch may still be rejected, so it must not take the stores of a silent pager.
-            let whole = if matches!(request, Request::Batch(_)) { Need::Write } else { Need::Overwrite };
+            // A request that is then rejected must not take the stores of a silent pager. An item of a batch may be.
+            let is_valid = reads.iter().chain(writes.iter()).all(|(addr, len)| self.memory.span(addr, len).is_ok());
+            let whole = if is_valid && !matches!(request, Request::Batch(_)) { Need::Overwrite } else { Need::Write };
             let writes = self.spans(writes).flat_map(|span| written_runs(span.offset()..span.end(), whole));
             self.runs(reads).map(|run| (run, Need::Read)).chain(writes).collect()
         })

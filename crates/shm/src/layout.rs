@@ -432,7 +432,7 @@ mod tests {
             (offset_of!(BlockEntry, promised), 40),
             (offset_of!(BlockEntry, accepted), 48),
             (offset_of!(BlockEntry, flags), 56),
-            (offset_of!(BlockEntry, reserved), 60),
+            (offset_of!(BlockEntry, last_pager), 60),
         ];
         for (offset, documented) in offsets {
             assert_eq!(offset, documented);

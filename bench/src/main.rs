@@ -6,6 +6,8 @@
 //!
 //! It starts all servers itself, on loopback addresses of its own, and removes everything at the end, also after a
 //! failure or an interruption. It does not affect running clusters.
+//!
+//! It also provides the [`lab`]: machines with a delayed network, for the benchmarks in bench/lab.
 
 mod bench;
 mod buffer;
@@ -14,6 +16,7 @@ mod etcd;
 mod goals;
 mod hostile;
 mod idle;
+mod lab;
 mod limits;
 mod machine;
 mod mapped;
@@ -69,7 +72,8 @@ Examples:
   mcomp-bench peers
   mcomp-bench peers --quick --only trip/
   mcomp-bench peers --only trip/get-8B --system mcomp --rounds 1 --window-ms 20000   (for a profiler)
-  mcomp-bench snapshot --memory-mib 4096"
+  mcomp-bench snapshot --memory-mib 4096
+  mcomp-bench lab -- mcomp-bench on 1 -- ping m0"
 )]
 struct Cli {
     #[command(subcommand)]
@@ -82,6 +86,12 @@ enum Command {
     Peers(PeersArgs),
     /// Measure incremental snapshots beside a full one: time, processor time and memory
     Snapshot(SnapshotArgs),
+    /// Run a command beside machines that a network with a delay joins; needs root
+    Lab(lab::LabArgs),
+    /// Run a command on a machine of the lab
+    On(lab::OnArgs),
+    /// Print the bytes and round trips of a machine of the lab, or cut or mend its link
+    Link(lab::LinkArgs),
     /// The raw limit as a server of its own
     #[command(hide = true)]
     RawServer {
@@ -181,6 +191,9 @@ fn main() -> ExitCode {
             let (bytes, peers_args) = (args.memory_mib << 20, args.peers());
             peers(&peers_args, Settings { saved_bytes: bytes, large_bytes: bytes, ..peers_args.settings() })
         }
+        Command::Lab(args) => lab::run(&args),
+        Command::On(args) => lab::on(&args),
+        Command::Link(args) => lab::link(&args),
         Command::RawServer { tcp, unix, buffer_bytes, memory_bytes, loops } => {
             let addresses: Vec<Address> =
                 tcp.into_iter().map(Address::Tcp).chain(unix.into_iter().map(Address::Abstract)).collect();

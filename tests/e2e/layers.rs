@@ -68,8 +68,8 @@ fn only_shared_memory_needs_unsafe_code() {
         .filter(|(folder, _)| !["crates/process", "crates/shm", "crates/pager", "capi"].contains(folder))
     {
         for source in sources(&root().join(folder).join("src")) {
-            // The memory of Python's buffers belongs to the interpreter.
-            if source.ends_with("python/src/buffer.rs") {
+            // The memory of Python's buffers belongs to the interpreter, and a network device needs an ioctl.
+            if source.ends_with("python/src/buffer.rs") || source.ends_with("bench/src/lab/tun.rs") {
                 continue;
             }
             let text = fs::read_to_string(&source).expect("a source");
@@ -155,7 +155,7 @@ const MODULES: &[(&str, &str)] = &[
     ("capi", "arguments failure"),
     (
         "bench",
-        "buffer limits peer placement raw_request scratch target usage | measure socket | process raw_loops script \
+        "buffer lab limits peer placement raw_request scratch target usage | measure socket | process raw_loops script \
          | etcd machine memcached raw raw_server redis | case | result | bench | servers | hostile mcomp paged \
          release replicas | memory metadata start stream systems | idle mapped snapshot sockets | goals table | \
          report",

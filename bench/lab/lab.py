@@ -1,0 +1,175 @@
+"""Benchmarks in Python on the machines of `mcomp-bench lab`: functions on machines, their cost, and a table with targets.
+
+    def probe():                         # runs on machine 1
+        with lab.measured() as cost:
+            mcomp.read(0, 8)
+        return cost.round_trips
+
+    def case():                          # runs in the lab, outside of its machines
+        lab.start_cluster("1MiB")
+        return lab.on(1, probe).result()
+
+    if __name__ == "__main__":
+        print(lab.run(case))
+
+Each call is a new process, which imports the file of the function. Arguments and results are pickled. Nothing needs a
+cleanup, because all processes and files end with the lab. `mcomp-bench` must be on the PATH.
+"""
+
+import contextlib
+import dataclasses
+import importlib
+import json
+import os
+import pickle
+import socket
+import subprocess
+import sys
+import time
+from pathlib import Path
+
+FOLDER = Path("/run/lab")
+"""Shared by all machines, and in memory."""
+
+TIMEOUT_S = 300
+MCOMP = [os.environ["MCOMP_PROGRAM"]] if "MCOMP_PROGRAM" in os.environ else [sys.executable, "-m", "mcomp"]
+
+
+class Call:
+    """A function that runs in a process of its own, behind the words of `prefix`."""
+
+    def __init__(self, prefix, function, arguments):
+        self._name = function.__name__
+        line = [*prefix, sys.executable, __file__, function.__code__.co_filename, self._name]
+        # Threads of BLAS would compete with the other machines for the cores.
+        environment = os.environ | {"OPENBLAS_NUM_THREADS": "1"}
+        self._process = subprocess.Popen(line, stdin=subprocess.PIPE, stdout=subprocess.PIPE, env=environment)
+        pickle.dump(arguments, self._process.stdin)
+        self._process.stdin.flush()
+
+    def result(self):
+        """Waits for the result. Raises `ChildProcessError` after a failure, whose details are on stderr."""
+        try:
+            output, _ = self._process.communicate(timeout=TIMEOUT_S)
+        except subprocess.TimeoutExpired:
+            self._process.kill()
+            raise ChildProcessError(f"{self._name} has not ended within {TIMEOUT_S} s") from None
+        if self._process.returncode != 0:
+            raise ChildProcessError(f"{self._name} has ended with status {self._process.returncode}")
+        return pickle.loads(output)
+
+
+def _serve_call(path, name):
+    """The other side of `Call`. The result has stdout for itself, so all other output goes to stderr."""
+    with os.fdopen(os.dup(1), "wb") as results:
+        os.dup2(2, 1)
+        sys.path.insert(0, os.path.dirname(path))
+        function = getattr(importlib.import_module(Path(path).stem), name)
+        pickle.dump(function(*pickle.load(sys.stdin.buffer)), results)
+
+
+def run(function, *arguments, machines=3, round_trip_us=200):
+    """Calls a function in a new lab, and returns its result."""
+    prefix = ["mcomp-bench", "lab", f"--machines={machines}", f"--round-trip-us={round_trip_us}", "--"]
+    return Call(prefix, function, arguments).result()
+
+
+def command_on(machine, *words):
+    """The command line that runs a program on a machine, for `subprocess`."""
+    return ["mcomp-bench", "on", str(machine), "--", *words]
+
+
+def on(machine, function, *arguments):
+    """Starts a function on a machine."""
+    return Call(command_on(machine), function, arguments)
+
+
+def link(machine, change=None):
+    """Returns the counts of a machine's link. `change` is "cut" or "mend"."""
+    line = ["mcomp-bench", "link", str(machine), *([change] if change else [])]
+    return json.loads(subprocess.check_output(line))
+
+
+def announce(event):
+    """Tells all machines that an event has happened."""
+    (FOLDER / event).touch()
+
+
+def has_happened(event):
+    return (FOLDER / event).exists()
+
+
+def wait_for(event):
+    """Waits for `announce`. The time limit of the call ends the wait."""
+    while not has_happened(event):
+        time.sleep(0.01)
+
+
+def start_cluster(k, *, servers=1, sections=""):
+    """Starts a server with `k` of memory on each of the first machines. Later calls use that cluster, which has a secret."""
+    lines = ["[cluster]", 'name = "lab"', f'k = "{k}"', f"n = {servers}"]
+    for machine in range(servers):
+        address = socket.gethostbyname(f"m{machine}")
+        lines += ["[[server]]", f'address = "{address}:7401"', f'snapshot = "{address}:7501"']
+    lines += ["[snapshot]", 'every = "off"', "[security]", 'secret_file = "mcomp.secret"', sections]
+    config = FOLDER / "mcomp.cfg"
+    config.write_text("\n".join(lines))
+    os.environ["MCOMP_CONFIG"] = str(config)
+    command(0, "secret", "create", "--quiet")
+    started = [subprocess.Popen(command_on(machine, *MCOMP, "up"), stdout=subprocess.PIPE) for machine in range(servers)]
+    for machine, up in enumerate(started):
+        if not up.stdout.readline():
+            raise ChildProcessError(f"`mcomp up` has failed on machine {machine}")
+
+
+def command(machine, *words):
+    """Runs the command `mcomp` on a machine, and returns its output."""
+    return subprocess.check_output(command_on(machine, *MCOMP, *words), text=True)
+
+
+@dataclasses.dataclass
+class Cost:
+    seconds: float = 0
+    bytes: int = 0
+    round_trips: int = 0
+
+    def __str__(self):
+        return f"{self.seconds * 1e3:.1f} ms, {self.bytes / 2**20:.1f} MiB, {self.round_trips} round trips"
+
+
+@contextlib.contextmanager
+def measured():
+    """Measures a `with` block on a machine. The counts include all other programs of that machine."""
+    machine = socket.gethostname().removeprefix("m")
+    cost, before = Cost(), link(machine)
+    start = time.perf_counter()
+    yield cost
+    cost.seconds = time.perf_counter() - start
+    after = link(machine)
+    cost.bytes = after["bytes"] - before["bytes"]
+    cost.round_trips = after["round_trips"] - before["round_trips"]
+
+
+@dataclasses.dataclass
+class Row:
+    """A line of the table: a value, its target if it has one, and the measurements behind it."""
+
+    title: str
+    value: float
+    details: str = ""
+    at_least: float | None = None
+    at_most: float | None = None
+
+    HEAD = f"{'case':66} {'value':>8}  {'target':7} {'':6}  details"
+
+    def __str__(self):
+        target, verdict = "", ""
+        if self.at_least is not None:
+            target, verdict = f">= {self.at_least:g}", "met" if self.value >= self.at_least else "MISSED"
+        if self.at_most is not None:
+            target, verdict = f"<= {self.at_most:g}", "met" if self.value <= self.at_most else "MISSED"
+        return f"{self.title:66} {self.value:8.2f}  {target:7} {verdict:6}  {self.details}"
+
+
+if __name__ == "__main__":
+    _serve_call(*sys.argv[1:])

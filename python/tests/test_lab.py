@@ -1,0 +1,62 @@
+"""The network of `mcomp-bench lab`, and the benchmarks on it. No test here depends on speed."""
+
+import os
+import socket
+import sys
+import time
+
+import pytest
+from support import ROOT, TIMEOUT, run
+
+BENCHMARKS = ROOT / "bench/lab"
+sys.path.append(str(BENCHMARKS))
+import lab  # noqa: E402
+
+pytestmark = pytest.mark.skipif(os.geteuid() != 0 and not os.getenv("MCOMP_TEST_ALL"), reason="a lab needs root")
+
+
+@pytest.fixture(autouse=True)
+def _find_the_lab(monkeypatch):
+    built = os.environ.get("MCOMP_TEST_LIBRARIES", ROOT / "target/debug")
+    monkeypatch.setenv("PATH", str(built), prepend=os.pathsep)
+
+
+def echo():
+    with socket.create_server(("", 7)) as server:
+        lab.announce("listening")
+        connection, _ = server.accept()
+        while data := connection.recv(1000, socket.MSG_WAITALL):
+            connection.sendall(data)
+
+
+def talk():
+    with socket.create_connection(("m0", 7), TIMEOUT) as connection:
+        with lab.measured() as cost:
+            for _ in range(5):
+                connection.sendall(bytes(1000))
+                connection.recv(1000)
+        lab.link(0, "cut")
+        connection.sendall(b"x" * 1000)
+        time.sleep(0.1)
+        during_cut = lab.link(1)["round_trips"]
+        lab.link(0, "mend")
+        return cost, during_cut, connection.recv(1)
+
+
+def converse():
+    lab.on(0, echo)
+    lab.wait_for("listening")
+    return *lab.on(1, talk).result(), lab.link(2)
+
+
+def test_the_network_delays_counts_cuts_and_mends():
+    cost, during_cut, reply, bystander = lab.run(converse, round_trip_us=20_000)
+    assert cost.seconds >= 5 * 0.02
+    assert (cost.round_trips, during_cut, reply) == (5, 5, b"x")
+    assert cost.bytes >= 2 * 5 * 1000
+    assert bystander == {"bytes": 0, "round_trips": 0, "is_cut": False}
+
+
+def test_all_benchmarks_run():
+    table = run(sys.executable, BENCHMARKS / "mapping.py", "--quick")
+    assert "10 mappings through a pager: descriptors" in table

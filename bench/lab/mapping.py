@@ -13,6 +13,7 @@ import socket
 import statistics
 import sys
 import time
+from pathlib import Path
 
 import mcomp
 import numpy as np
@@ -214,9 +215,7 @@ def many(count, machine, way):
 
 def map_many(count, way):
     arrays = [create(f"a{number}", PAGE_BYTES) for number in range(count)]
-    # A mapping by name needs a session, as a lock does. The threads and connections of that session do not count.
-    with mcomp.lock("session"), contextlib.ExitStack() as mappings:
-        arrays[0].read()
+    with contextlib.ExitStack() as mappings:
         before = count_resources()
         with lab.measured() as cost:
             for array in arrays:
@@ -231,7 +230,13 @@ def map_many(count, way):
 
 
 def count_resources():
-    return np.array([len(os.listdir("/proc/self/task")), len(os.listdir("/proc/self/fd"))])
+    """Threads and descriptors. The thread of the session does not count, because it belongs to the names, as to a lock."""
+    names = []
+    for thread in os.listdir("/proc/self/task"):
+        # A thread may end meanwhile.
+        with contextlib.suppress(OSError):
+            names.append(Path(f"/proc/self/task/{thread}/comm").read_text().strip())
+    return np.array([len(names) - names.count("mcomp-session"), len(os.listdir("/proc/self/fd"))])
 
 
 CASES = {

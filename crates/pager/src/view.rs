@@ -129,6 +129,19 @@ impl<T: Element> View<'_, T> {
     }
 }
 
+impl<'a> View<'a, u64> {
+    /// The value at `index`, for atomic operations. In a loop, this is faster than [`MappedMemory::atomic_u64`], because only the
+    /// index is checked.
+    ///
+    /// # Panics
+    /// If there is no such value.
+    #[inline]
+    pub fn atomic(&self, index: usize) -> &'a AtomicU64 {
+        // SAFETY: as in `get`. The mapping is borrowed for `'a`.
+        unsafe { AtomicU64::from_ptr(self.at(index)) }
+    }
+}
+
 /// Out of line, because a message makes its caller store the arguments before each access.
 #[cold]
 #[inline(never)]

@@ -123,8 +123,8 @@ impl Bench {
         self.interleave_in(id, 1, systems)
     }
 
-    /// Like `interleave`, for round trips of one connection. A short window has thousands of them, so each round has
-    /// five windows.
+    /// Like `interleave`, for round trips of one connection, or shorter steps. A short window has thousands of them, so each
+    /// round has five windows.
     pub(crate) fn interleave_trips(&mut self, id: &str, systems: Vec<System<'_>>) -> anyhow::Result<Vec<Row>> {
         self.interleave_in(id, 5, systems)
     }

@@ -78,54 +78,41 @@ fn with_own_segment(
 
 /// Loads, stores and adds of eight bytes at random places. Both mappings have the same pages, because their place in a virtual
 /// machine changes these times by up to a factor of two.
+///
+/// Both sides have one check of the index, and are inlined. Each further instruction would count as a cost of the memory, because
+/// it leaves the processor room for fewer cache misses at a time.
 fn words(bench: &mut Bench, segment: &Segment, mapping: &MappedMemory) -> anyhow::Result<()> {
-    let (bytes, plain) = (mapping.len(), segment.raw_words());
+    let (plain, mapped) = (segment.raw_words(), mapping.view::<u64>()?);
     plain.iter().for_each(|word| word.store(1, Relaxed));
-    let mapped = mapping.view::<u64>()?;
     (0..mapped.len()).for_each(|index| mapped.set(index, 1));
-    type Act<'a> = Box<dyn Fn(usize) -> u64 + 'a>;
-    let cases: [(&str, &str, Act<'_>, Act<'_>); 3] = [
-        ("map/load", "load 8 B", Box::new(|index| plain[index].load(Relaxed)), Box::new(|index| mapped.get(index))),
-        (
-            "map/store",
-            "store 8 B",
-            Box::new(|index| {
-                plain[index].store(2, Relaxed);
-                2
-            }),
-            Box::new(|index| {
-                mapped.set(index, 2);
-                2
-            }),
-        ),
-        (
-            "map/add",
-            "atomic add",
-            Box::new(|index| plain[index].fetch_add(1, SeqCst)),
-            Box::new(|index| mapping.atomic_u64(index * 8).map_or(0, |word| word.fetch_add(1, SeqCst))),
-        ),
+    let loads = [at_random(PLAIN, move |at| plain[at].load(Relaxed)), at_random(MAPPED, move |at| mapped.get(at))];
+    let stores =
+        [at_random(PLAIN, move |at| plain[at].store(2, Relaxed)), at_random(MAPPED, move |at| mapped.set(at, 2))];
+    let adds = [
+        at_random(PLAIN, move |at| plain[at].fetch_add(1, SeqCst)),
+        at_random(MAPPED, move |at| mapped.atomic(at).fetch_add(1, SeqCst)),
     ];
-    for (id, title, of_plain, of_mapped) in cases {
-        if !bench.wants(id) {
-            continue;
+    for (id, title, systems) in
+        [("map/load", "load 8 B", loads), ("map/store", "store 8 B", stores), ("map/add", "atomic add", adds)]
+    {
+        if bench.wants(id) {
+            let rows = bench.interleave_trips(id, systems.into())?;
+            add(bench, id, format!("{title}, random over {}", size_word(WORDS_BYTES)), Unit::Nanoseconds, rows);
         }
-        let time = |act: &dyn Fn(usize) -> u64, window| {
-            let mut places = Places::new(8, bytes);
-            measure::mean_ns(window, || {
-                black_box(act(places.next() / 8));
-                Ok(())
-            })
-        };
-        let (of_plain, of_mapped) = (&of_plain, &of_mapped);
-        let systems: Vec<System<'_>> = vec![
-            (PLAIN.to_owned(), Box::new(move |window| time(of_plain, window))),
-            (MAPPED.to_owned(), Box::new(move |window| time(of_mapped, window))),
-        ];
-        let rows = bench.interleave(id, systems)?;
-        let title = format!("{title}, random over {}", size_word(bytes));
-        add(bench, id, title, Unit::Nanoseconds, rows);
     }
     Ok(())
+}
+
+/// A system that calls `access` with the indices of random words.
+fn at_random<'a, T>(name: &str, access: impl Fn(usize) -> T + Copy + 'a) -> System<'a> {
+    let time = move |window| {
+        let mut places = Places::new(8, WORDS_BYTES);
+        measure::mean_ns(window, move || {
+            black_box(access(places.next() / 8));
+            Ok(())
+        })
+    };
+    (name.to_owned(), Box::new(time))
 }
 
 /// Maps existing memory, and stores to each page.

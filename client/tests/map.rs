@@ -258,6 +258,8 @@ fn a_mapping_is_plain_memory() {
         (numbers.get(2), numbers.len(), numbers.iter().filter(|number| *number == 0.5).count()),
         (0.5, 32 << 13, 1)
     );
+    assert_eq!(whole.view::<u64>().unwrap().atomic(2).swap(7, SeqCst), 0.5f64.to_bits());
+    assert_eq!(cluster.read_vec(16, 8).unwrap(), 7u64.to_le_bytes());
     assert!(whole.atomic_u64(4).is_err_and(|error| error.to_string().contains("aligned")));
     assert!(whole.atomic_u64(2 * K as usize).is_err() && mapping.read_at(191, &mut bytes).is_err());
     assert_eq!(cluster.map("nothing").unwrap_err().kind(), "not_found");

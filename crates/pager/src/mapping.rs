@@ -19,6 +19,8 @@ use crate::reservation::Reservation;
 
 /// Time in which a pager registers a mapping.
 const START_TIMEOUT: Duration = Duration::from_secs(10);
+/// Time in which the agent forgets a mapping that has not started, unless its pager is stopped.
+const RELEASE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Pages of servers or of caches, at consecutive addresses of this program.
 ///
@@ -55,7 +57,7 @@ impl MappedMemory {
     /// # Panics
     /// If there are no bytes.
     pub fn new(sources: &[Source], options: MapOptions) -> Result<MappedMemory, MapError> {
-        MappedMemory::place(sources, options, Reservation::new)
+        MappedMemory::place(sources, options, |len| Reservation::new(len).map(Arc::new))
     }
 
     /// Maps the memory again in the child of a fork, at the same address. So pointers from before the fork are valid.
@@ -67,21 +69,28 @@ impl MappedMemory {
     /// In the process that has made the mapping, and if the sources need other pages.
     pub fn renew_after_fork(&self, sources: &[Source], options: MapOptions) -> Result<MappedMemory, MapError> {
         assert!(!self.pages.is_own(), "a child of a fork");
-        MappedMemory::place(sources, options, |_| self.pages.renew())
+        let pages = Arc::new(self.pages.renew().map_err(MapError::io("reserve addresses"))?);
+        MappedMemory::place(sources, options, |_| Ok(Arc::clone(&pages))).inspect_err(|_| {
+            // The next attempt needs the same addresses, and the agent lets go of them a moment later.
+            let deadline = Instant::now() + RELEASE_TIMEOUT;
+            while Arc::strong_count(&pages) > 1 && Instant::now() < deadline {
+                std::thread::sleep(Duration::from_micros(200));
+            }
+        })
     }
 
     /// Maps into the pages that `reserve` returns for a number of bytes.
     fn place(
         sources: &[Source],
         options: MapOptions,
-        reserve: impl FnOnce(usize) -> io::Result<Reservation>,
+        reserve: impl FnOnce(usize) -> io::Result<Arc<Reservation>>,
     ) -> Result<MappedMemory, MapError> {
         let block = BLOCK_BYTES as u64;
         let len = sources.iter().map(|Source { claim, .. }| claim.bytes.end - claim.bytes.start).sum::<u64>() as usize;
         assert!(len > 0, "a mapping of no bytes");
         let skip = (sources[0].claim.bytes.start % block) as usize;
         let pages_len = (skip + len).next_multiple_of(BLOCK_BYTES);
-        let pages = Arc::new(reserve(pages_len).map_err(MapError::io("reserve addresses"))?);
+        let pages = reserve(pages_len).map_err(MapError::io("reserve addresses"))?;
         assert_eq!(pages.len, pages_len, "bytes of the reserved pages");
         pages.set_read_only(options.is_read_only);
         let (start, mut at) = (pages.start.as_ptr(), 0);

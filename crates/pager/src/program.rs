@@ -120,10 +120,14 @@ impl Program {
     /// The connection or the process has ended.
     pub(crate) fn take_demand(&self) -> io::Result<Option<(Demand, Vec<OwnedFd>)>> {
         let demand = if self.channel.flush() { self.channel.receive()? } else { None };
-        if demand.is_none() && self.process.as_ref().is_some_and(event::is_readable) {
+        if demand.is_none() && self.has_ended() {
             return Err(io::Error::other("the process has ended"));
         }
         Ok(demand)
+    }
+
+    pub(crate) fn has_ended(&self) -> bool {
+        self.process.as_ref().is_some_and(event::is_readable)
     }
 
     /// Whether the process ends together with its connection. It may have closed only that.

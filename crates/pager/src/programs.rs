@@ -43,6 +43,8 @@ struct Known {
 /// broken. The server cannot protect their pages.
 struct Missing {
     mappings: Vec<LockedMapping>,
+    /// Process of each whose connection has broken. After its end, a lock may still be with the child of a fork.
+    programs: HashMap<u32, Arc<Program>>,
     /// Whether blocks may be exported that no known program maps. Their program may have ended while there was no server.
     has_unknown_blocks: bool,
     wait_until: Instant,
@@ -56,6 +58,7 @@ impl Programs {
     pub(crate) fn new(segment: &Arc<Segment>) -> Result<Arc<Programs>, mcomp_shm::ShmError> {
         let missing = Missing {
             mappings: segment.mappings()?,
+            programs: HashMap::new(),
             has_unknown_blocks: true,
             wait_until: Instant::now() + RETURN_TIMEOUT,
             check_due: Instant::now(),
@@ -95,6 +98,7 @@ impl Programs {
             // The program may have registered it on a new connection.
             if self.mappings(|other| other.registration.number == number && !is_own(other)).is_empty() {
                 missing.mappings.push(LockedMapping { number, blocks: mapping.blocks.clone(), is_plain });
+                missing.programs.insert(number, Arc::clone(program));
                 missing.wait_until = Instant::now() + RETURN_TIMEOUT;
             }
         }
@@ -111,6 +115,7 @@ impl Programs {
         let was_plain = missing.mappings.iter().any(|missing| missing.number == number && missing.is_plain);
         mapping.keeps_at_home.store(was_plain, Relaxed);
         missing.mappings.retain(|missing| missing.number != number);
+        missing.programs.remove(&number);
         let Known { mappings, claims, .. } = &mut *self.known.write();
         let count = *claims.entry(mapping.registration.claim.clone()).and_modify(|count| *count += 1).or_insert(1);
         mappings.push(mapping);
@@ -186,14 +191,13 @@ impl Programs {
         let (mut missing, mut has_warned) = (self.missing.lock(), false);
         while !missing.is_stopping {
             self.forget_ended(&mut missing);
-            let is_complete = missing.mappings.is_empty();
+            let (is_complete, since) = (missing.mappings.is_empty(), missing.wait_until);
             MutexGuard::unlocked(&mut missing, &on_change);
             let has_unknown_blocks = missing.has_unknown_blocks;
             if is_complete
                 && (!has_unknown_blocks || MutexGuard::unlocked(&mut missing, || segment.take_back_all()).is_ok())
             {
                 (missing.has_unknown_blocks, has_warned) = (false, false);
-                let since = missing.wait_until;
                 let is_calm = |missing: &mut Missing| missing.mappings.is_empty() && missing.wait_until == since;
                 self.changed.wait_while(&mut missing, |missing| is_calm(missing) && !missing.is_stopping);
                 continue;
@@ -277,7 +281,11 @@ impl Programs {
     fn forget_ended(&self, missing: &mut Missing) {
         let began = Instant::now();
         if began >= missing.check_due {
-            missing.mappings.retain(|mapping| self.exists(mapping.number));
+            let Missing { mappings, programs, .. } = missing;
+            let has_ended =
+                |number| programs.get(&number).is_some_and(|program| program.has_ended()) || !self.exists(number);
+            let ended: Vec<_> = mappings.extract_if(.., |mapping| has_ended(mapping.number)).collect();
+            ended.iter().for_each(|mapping| _ = programs.remove(&mapping.number));
             missing.check_due = began + 5 * began.elapsed();
         }
     }

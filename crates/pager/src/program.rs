@@ -70,6 +70,8 @@ pub(crate) struct PageTable {
     pub(crate) keeps_at_home: AtomicBool,
     /// In place: faults that the server has served.
     pub(crate) faults: AtomicU64,
+    /// In place: blocks that the last fault has asked for. A leaf lock.
+    pub(crate) last_run: Mutex<Range<u64>>,
 }
 
 /// The mappings of one process, by their base.
@@ -164,10 +166,19 @@ impl Mappings {
         if self.0.len() >= MAPPINGS_MAX {
             return Err(format!("this process has {MAPPINGS_MAX} mappings of the server already: end some"));
         }
-        let (is_admitted, is_gone, revoked_at, keeps_at_home, faults) = Default::default();
+        let (is_admitted, is_gone, revoked_at, keeps_at_home, faults, last_run) = Default::default();
         let (program, blocks) = (Arc::clone(program), registration.claim.blocks());
-        let mapping =
-            PageTable { program, registration, blocks, is_admitted, is_gone, revoked_at, keeps_at_home, faults };
+        let mapping = PageTable {
+            program,
+            registration,
+            blocks,
+            is_admitted,
+            is_gone,
+            revoked_at,
+            keeps_at_home,
+            faults,
+            last_run,
+        };
         Ok(Arc::clone(self.0.entry(base).or_insert(Arc::new(mapping))))
     }
 

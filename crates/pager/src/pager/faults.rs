@@ -78,7 +78,7 @@ impl LocalProgram {
 impl Context {
     pub(super) fn serve_faults(&self, local: &LocalProgram) -> io::Result<()> {
         let Some(userfault) = &local.program.userfault else { return Ok(()) };
-        let (mut waiting, mut last_run) = (Vec::<WaitingFault<'_>>::new(), 0..0);
+        let mut waiting: Vec<WaitingFault<'_>> = Vec::new();
         while !local.is_ending.load(Relaxed) {
             let timeout = (!waiting.is_empty()).then_some(LOOK_INTERVAL);
             if event::wait([event::readable(&*local.waker), event::readable(userfault)], timeout)?[0] {
@@ -86,10 +86,10 @@ impl Context {
             }
             self.timers.check();
             for fault in userfault.faults()? {
-                let found = local.mappings.lock().find(fault);
+                let Some((mapping, block)) = local.mappings.lock().find(fault) else { continue };
                 // A thread repeats its fault after each signal.
-                if let Some((mapping, block)) = found.filter(|_| waiting.iter().all(|known| known.fault != fault)) {
-                    waiting.push(self.plan(fault, mapping, block, &mut last_run));
+                if !waiting.iter().any(|known| known.fault == fault && Arc::ptr_eq(&known.mapping, &mapping)) {
+                    waiting.push(self.plan(fault, mapping, block));
                 }
             }
             let mut has_moved = false;
@@ -104,15 +104,17 @@ impl Context {
         Ok(())
     }
 
-    /// Chooses the blocks of a fault. `last_run` are those that the fault before has asked for.
-    fn plan(&self, fault: Fault, mapping: Arc<PageTable>, block: u64, last_run: &mut Range<u64>) -> WaitingFault<'_> {
+    /// Chooses the blocks of a fault.
+    fn plan(&self, fault: Fault, mapping: Arc<PageTable>, block: u64) -> WaitingFault<'_> {
         mapping.faults.fetch_add(1, Relaxed);
         self.directory.faults.fetch_add(1, Relaxed);
         let rivals = self.directory.rivals(block, fault.mode());
-        *last_run = read_ahead(last_run, block, if fault.stores || rivals != 0 { 1 } else { LOAD_BLOCKS });
+        let ahead =
+            read_ahead(&mapping.last_run.lock(), block, if fault.stores || rivals != 0 { 1 } else { LOAD_BLOCKS });
+        *mapping.last_run.lock() = ahead.clone();
         // Reading ahead disturbs only those machines that the first block disturbs anyway.
         let is_alike = |block| self.directory.rivals(block, fault.mode()) == rivals;
-        let mut blocks = run_around(block, &common(last_run, &mapping.blocks), is_alike);
+        let mut blocks = run_around(block, &common(&ahead, &mapping.blocks), is_alike);
         if rivals != 0 && may_cross(fault) {
             // One pin for both, because other machines could take each block while the thread waits for the other.
             blocks.end = blocks.end.max(mapping.blocks.end.min(block + 2));

@@ -16,42 +16,58 @@ pub(crate) fn pin_time(lease: Duration) -> Duration {
 
 #[derive(Debug, Default)]
 pub(crate) struct Pins {
-    /// Number, blocks and end of each pin. Taken alone.
-    pins: Mutex<Vec<(u64, Range<u64>, Instant)>>,
+    /// Taken alone.
+    pins: Mutex<Vec<PinnedBlocks>>,
     /// Signalled when a pin is removed.
     removed: Condvar,
 }
 
+#[derive(Debug)]
+struct PinnedBlocks {
+    number: u64,
+    /// Base of its mapping.
+    base: u64,
+    blocks: Range<u64>,
+    end: Instant,
+}
+
 impl Pins {
-    pub(crate) fn add(&self, number: u64, blocks: Range<u64>, time: Duration) {
+    pub(crate) fn add(&self, number: u64, base: u64, blocks: Range<u64>, time: Duration) {
         let (mut pins, now) = (self.pins.lock(), Instant::now());
-        pins.retain(|(_, _, end)| now < *end);
-        pins.push((number, blocks, now + time));
+        pins.retain(|pin| now < pin.end);
+        pins.push(PinnedBlocks { number, base, blocks, end: now + time });
     }
 
     pub(crate) fn remove(&self, number: u64) {
-        self.pins.lock().retain(|(own, ..)| *own != number);
-        self.removed.notify_all();
+        self.keep(|pin| pin.number != number);
+    }
+
+    pub(crate) fn remove_of_mapping(&self, base: u64) {
+        self.keep(|pin| pin.base != base);
     }
 
     pub(crate) fn clear(&self) {
-        self.pins.lock().clear();
-        self.removed.notify_all();
+        self.keep(|_| false);
     }
 
     /// Blocks and end of each pin that has not ended.
     pub(crate) fn list(&self) -> Vec<(Range<u64>, Instant)> {
-        let pins = self.pins.lock();
-        pins.iter().filter(|(_, _, end)| Instant::now() < *end).map(|(_, blocks, end)| (blocks.clone(), *end)).collect()
+        let (pins, now) = (self.pins.lock(), Instant::now());
+        pins.iter().filter(|pin| now < pin.end).map(|pin| (pin.blocks.clone(), pin.end)).collect()
     }
 
     /// Waits until none of these blocks is pinned.
     pub(crate) fn await_end(&self, blocks: &Range<u64>) {
         let mut pins = self.pins.lock();
-        while let Some(&(_, _, end)) =
-            pins.iter().find(|(_, pinned, end)| overlap(pinned, blocks) && Instant::now() < *end)
+        while let Some(&PinnedBlocks { end, .. }) =
+            pins.iter().find(|pin| overlap(&pin.blocks, blocks) && Instant::now() < pin.end)
         {
             self.removed.wait_until(&mut pins, end);
         }
+    }
+
+    fn keep(&self, stays: impl Fn(&PinnedBlocks) -> bool) {
+        self.pins.lock().retain(stays);
+        self.removed.notify_all();
     }
 }

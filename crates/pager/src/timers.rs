@@ -71,6 +71,11 @@ impl Timers {
         }
     }
 
+    /// Whether a program was in doubt at the last look. A later look sees all mappings that are known now.
+    pub(crate) fn has_expired(&self, program: &Arc<Program>) -> bool {
+        self.watched.lock().iter().any(|one| Arc::ptr_eq(&one.program, program) && one.has_expired)
+    }
+
     /// Looks at the timers, unless that was done a moment ago.
     #[inline]
     pub(crate) fn check(&self) {

@@ -128,7 +128,7 @@ impl Context {
         let mapping = local.mappings.lock().add(&local.program, registration, self.segment.k_bytes())?;
         // Known first: a change of the rules is then seen here, or revokes this mapping.
         let claims = self.programs.add(Arc::clone(&mapping));
-        if *local.program.is_in_doubt.lock() {
+        if self.timers.has_expired(&local.program) {
             mapping.protect(&mapping.blocks);
         }
         let checked = self.check(&mapping, claims).and_then(|()| self.admit_plain(&mapping));
@@ -179,7 +179,7 @@ impl Context {
         let (mut blocks, pins) = (common(blocks, &mapping.blocks), &mapping.program.pins);
         // Added first: a thread that takes a block back either waits for the pin, or makes the check fail.
         let time = pin_time(self.directory.lease());
-        pins.add(pin, blocks.clone(), time);
+        pins.add(pin, mapping.base(), blocks.clone(), time);
         let is_granted = |block| self.directory.rivals(block, Mode::Write) != 0;
         let reply = if self.is_cutting.load(SeqCst) {
             self.has_waiting_pin.store(true, Relaxed);
@@ -197,6 +197,7 @@ impl Context {
 
     /// Forgets a mapping whose pages are gone.
     fn unmap(&self, mapping: &Arc<PageTable>) {
+        mapping.program.pins.remove_of_mapping(mapping.base());
         // No fault is served afterwards.
         let serving = mapping.program.is_in_doubt.lock();
         mapping.is_gone.store(true, Relaxed);

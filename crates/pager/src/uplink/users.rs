@@ -133,7 +133,7 @@ impl Uplink {
             }
             Demand::Pin { base, pin, blocks } => {
                 let blocks = common(&blocks, &blocks_of(base));
-                program.notify(&Notice::Pinned { base, pin, reply: self.pin(&program, pin, blocks) });
+                program.notify(&Notice::Pinned { base, pin, reply: self.pin(&program, pin, base, blocks) });
             }
             Demand::Unpin(pin) => program.pins.remove(pin),
             Demand::Unmap { base } => {
@@ -175,7 +175,7 @@ impl Uplink {
         Ok(())
     }
 
-    fn pin(&self, program: &Program, pin: u64, blocks: Range<u64>) -> PinReply {
+    fn pin(&self, program: &Program, pin: u64, base: u64, blocks: Range<u64>) -> PinReply {
         let time = pin_time(self.lease_time);
         // A chain of pins must not keep recalls waiting.
         let is_wanted = self.cache.has_recalls() || self.flushes.iter().any(|flush| overlap(&flush.blocks, &blocks));
@@ -187,7 +187,7 @@ impl Uplink {
         {
             return PinReply::Rejected;
         }
-        program.pins.add(pin, blocks, time);
+        program.pins.add(pin, base, blocks, time);
         PinReply::Granted(time)
     }
 
@@ -232,6 +232,7 @@ impl Uplink {
     /// Stops the stores of a mapping that its user no longer lists, and begins to give them to the server.
     pub(super) fn end_mapping(&mut self, mapping: &Arc<PageTable>, waiter: Option<&Arc<Program>>) {
         mapping.protect(&mapping.blocks);
+        mapping.program.pins.remove_of_mapping(mapping.base());
         self.faults.retain(|waiting| !Arc::ptr_eq(&waiting.mapping, mapping));
         self.flushes.push_back(Flush { blocks: mapping.blocks.clone(), program: waiter.cloned(), done: None });
         let number = self.numbers[&mapping.registration.claim];

@@ -47,7 +47,7 @@ pub(crate) enum Order {
     Send(Arc<Part>, Demand),
     /// Tells the pager that the pages are gone, and sets `is_released`.
     Unmap(Arc<Part>),
-    /// Ends all mappings of caches, and drops the sender when their stores are at the servers.
+    /// Ends all mappings of caches, and drops the sender when their stores are at the servers. Until then it gets signs of life.
     Leave(Sender<()>),
 }
 
@@ -102,8 +102,8 @@ extern "C" fn leave() {
     let Some(posted) = mailbox.as_mut() else { return };
     posted.post(Order::Leave(sender));
     drop(mailbox);
-    // The end of the sender is the reply.
-    let _ = left.recv();
+    // The end of the sender is the reply. The agent is silent if it waits for another lock of this thread.
+    while left.recv_timeout(5 * TICK).is_ok() {}
 }
 
 impl Agent {
@@ -217,6 +217,8 @@ impl AgentThread {
 
     /// Lets the exit continue. If the process is still there a second later, one of its last steps waits for a page.
     fn follow_exit(&mut self) {
+        // After an error the exit has gone on.
+        self.leaving.iter().for_each(|sender| _ = sender.send(()));
         if self.leaving.is_some() && !self.links.iter().any(Link::delays_exit) {
             (self.leaving, self.exit_due) = (None, Some(Instant::now() + EXIT_TIME));
         }

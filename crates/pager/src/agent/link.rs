@@ -446,7 +446,7 @@ impl Link {
     fn hide_pages(&self) {
         for LinkedPart { part, .. } in self.parts.values().filter(|linked| linked.stage == Stage::Mapped) {
             part.change(|state| state.pins.clear());
-            // The program has unmapped some of the pages, and the others are hidden.
+            // It fails only if the program has unmapped pages, which it must not do.
             let _ = part.pages.hide();
         }
     }

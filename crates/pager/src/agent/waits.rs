@@ -85,10 +85,10 @@ impl Waits {
     /// Returns the base of the fault's mapping if the pager has named it, its time and its cause. Warns once of a long wait.
     /// `silence` is the cause if the pager has not replied.
     pub(super) fn longest(&mut self, silence: String) -> Option<(Option<u64>, Duration, String)> {
-        // A fault of an earlier reply may have ended since, unless the pager is silent now.
-        let (asked_at, known) = (self.asked_at?, self.reply.as_ref());
-        let is_silent = asked_at.elapsed() >= self.interval;
-        let until = known.filter(|_| !is_silent).map_or_else(Instant::now, |(_, replied_at)| *replied_at);
+        let asked_at = self.asked_at?;
+        // The fault of the last reply may have ended since, so a silent pager is the cause for all mappings.
+        let known = self.reply.as_ref().filter(|_| asked_at.elapsed() < self.interval);
+        let until = known.map_or_else(Instant::now, |(_, replied_at)| *replied_at);
         let time = until.saturating_duration_since(self.since.unwrap_or(asked_at));
         let (base, cause) = known.map_or((None, silence), |(wait, _)| (Some(wait.base), wait.cause.clone()));
         if time >= WARNING_TIME && !std::mem::replace(&mut self.has_warned, true) {

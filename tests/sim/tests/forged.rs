@@ -3,18 +3,18 @@
 //! Each history mixes valid calls of the own process with random messages. Most of their numbers are small, so that they
 //! fit the state and change it. The others are at the end of their range.
 
-use std::convert::Infallible;
 use std::ops::Range;
 use std::panic::catch_unwind;
 
 use fastrand::Rng;
-use mcomp_coherence::{Blocks, Cache, Holders, Home, Pages};
+use mcomp_coherence::{Blocks, Cache, Holders, Home, Need};
 use mcomp_quorum::{
     Ballot, Coordinator, CoordinatorAction, InMemoryReplica, Incarnation, Object, OpId, Rebuild, RecentResults,
     Register, RegisterReply, RegisterRequest, Replica, ReplicaGroup, ReplicaReply, ReplicaRequest, Results, handle,
 };
 use mcomp_wire::mapping::{Fetch, Message, Mode, Recall, Standing, ToHome, ToPager, Transfer};
 
+use crate::no_bytes::{BlockTable, NoPages};
 use crate::seeds;
 
 /// Steps of one history.
@@ -143,31 +143,38 @@ fn register(rng: &mut Rng) -> Register<Word> {
 // Mapped blocks.
 
 fn home_history(rng: &mut Rng) -> usize {
-    let (mut home, mut table) = (Home::default(), BlockTable::default());
+    let (mut home, mut table) = (Home::default(), BlockTable::new(BLOCKS));
     PAGERS.into_iter().for_each(|pager| home.connect(pager));
     let mut grants = 0;
     for pin in 0..STEPS {
         let pager = PAGERS[rng.usize(..PAGERS.len())];
         // A home must also survive the messages that follow a violation, because the pager may connect again.
-        match rng.u8(..32) {
+        match rng.u8(..40) {
             0 => home.connect(pager),
             1 => home.detach(pager, 0..BLOCKS, &mut table),
-            2 => _ = home.give_up(pager, 0..BLOCKS, &mut table),
+            2 => {
+                home.give_up(pager, 0..BLOCKS, &mut table);
+                // A new pager gets the number.
+                table.set_standing(pager, Standing::Live);
+                home.connect(pager);
+            }
             3 => home.pause(rng.u128(..8)),
             4 => home.withhold(rng.bool().then(|| valid_blocks(rng)).into_iter().collect()),
-            5 => home.pin(pin, vec![(valid_blocks(rng), mode(rng).into())]),
+            5 => home.pin(pin, (0..rng.u8(1..3)).map(|_| (valid_blocks(rng), need(rng))).collect()),
             6 => (0..rng.u64(..=pin)).for_each(|earlier| home.unpin(earlier)),
-            // The segment is damaged.
-            7 => table.set_holders(rng.u64(..BLOCKS), Holders { pagers: rng.u128(..8), is_away: rng.bool() }),
+            7 => damage(&mut table, rng),
             8..16 => _ = home.recalled(pager, &mut table),
             16..20 => {
                 let give = transfer(rng);
                 let carried = ToHome::Give(give.clone()).carried_blocks().min(BLOCKS);
                 _ = Home::give(pager, &give, &vec![0; carried as usize], &mut table);
             }
+            20 => _ = home.silence(pager, 0..BLOCKS, &mut table),
+            21..24 => home.returned(pager, 0..BLOCKS, &mut table),
+            24 => home.disconnect(pager),
             _ => {
                 let blocks = blocks(rng);
-                let needed = rng.bool().then_some(blocks.start);
+                let needed = [None, Some(blocks.start), Some(number(rng))][rng.usize(..3)];
                 let fetch = Fetch { blocks, needed, mode: mode(rng), has_copy: rng.bool(), offset: rng.u16(..) };
                 _ = home.fetch(pager, fetch, &table);
             }
@@ -179,23 +186,45 @@ fn home_history(rng: &mut Rng) -> usize {
     grants
 }
 
+/// Changes one word of the segment. It may then name pagers that do not exist.
+fn damage(table: &mut BlockTable, rng: &mut Rng) {
+    let block = rng.u64(..BLOCKS);
+    match rng.u8(..4) {
+        0 => table.set_holders(block, Holders { pagers: rng.u128(..8) | rng.u128(..2) << 127, is_away: rng.bool() }),
+        1 => table.set_standing([0, 1, 2, 127][rng.usize(..4)], standing(rng)),
+        2 => table.lose(block),
+        _ => table.unmark(block),
+    }
+}
+
 fn cache_history(rng: &mut Rng) -> usize {
     let mut cache = Cache::default();
     let mut grants = 0;
     for _ in 0..STEPS {
-        match rng.u8(..32) {
+        match rng.u8(..40) {
             0 => _ = cache.disconnect(),
             1 => _ = cache.write_back(&mut valid_blocks(rng), &mut NoPages),
             2 => _ = cache.give(&mut valid_blocks(rng), mode(rng), &mut NoPages),
             3..6 => _ = cache.reply_to_recalls(|_| true, &mut NoPages),
             6..8 => cache.confirm(),
             8..14 => {
-                let blocks = valid_blocks(rng);
-                cache.fetch(blocks.start, &blocks, mode(rng), 0);
+                let (needed, mode) = (rng.u64(..BLOCKS), mode(rng));
+                let blocks = if rng.bool() { cache.read_ahead(needed, mode) } else { rng.u64(..=needed)..BLOCKS };
+                cache.fetch(needed, &blocks, mode, 0);
             }
             14 => _ = cache.end_fetch(number(rng)),
             15..18 => _ = cache.recall(Recall { blocks: blocks(rng), keeps: mode(rng) }),
             18..24 => _ = cache.granted(&transfer(rng)),
+            24 => {
+                cache.disconnect();
+                let Ok(()) = cache.stop(&mut NoPages);
+            }
+            25..29 => cache.give_saved(if rng.bool() { ToHome::Returned } else { ToHome::Detach }),
+            29 => {
+                if let Some(block) = valid_blocks(rng).find(|block| cache.mode(*block) == Mode::Write) {
+                    cache.allow_stores(block, &(0..BLOCKS));
+                }
+            }
             _ => {
                 // A grant that fits the last fetch, whatever has happened to its blocks since.
                 if let Some(ToHome::Fetch(fetch)) = cache.exchange().0.last().cloned() {
@@ -206,6 +235,14 @@ fn cache_history(rng: &mut Rng) -> usize {
         }
     }
     grants
+}
+
+fn standing(rng: &mut Rng) -> Standing {
+    [Standing::Live, Standing::Silent, Standing::Overtaken][rng.usize(..3)]
+}
+
+fn need(rng: &mut Rng) -> Need {
+    [Need::Read, Need::Write, Need::Overwrite, Need::Save][rng.usize(..4)]
 }
 
 fn transfer(rng: &mut Rng) -> Transfer {
@@ -224,62 +261,4 @@ fn valid_blocks(rng: &mut Rng) -> Range<u64> {
 
 fn mode(rng: &mut Rng) -> Mode {
     [Mode::None, Mode::Read, Mode::Write][rng.usize(..3)]
-}
-
-/// Memory of a home without contents.
-#[derive(Default)]
-struct BlockTable {
-    holders: [Holders; BLOCKS as usize],
-    is_lost: [bool; BLOCKS as usize],
-}
-
-impl Blocks for BlockTable {
-    fn count(&self) -> u64 {
-        BLOCKS
-    }
-
-    fn holders(&self, block: u64) -> Holders {
-        self.holders[block as usize]
-    }
-
-    fn set_holders(&mut self, block: u64, holders: Holders) {
-        self.holders[block as usize] = holders;
-    }
-
-    fn write(&mut self, block: u64, _: &[u8]) {
-        self.is_lost[block as usize] = false;
-    }
-
-    fn lose(&mut self, block: u64) {
-        self.is_lost[block as usize] = true;
-    }
-
-    fn unmark(&mut self, _: u64) {}
-
-    fn silent(&self) -> u128 {
-        0
-    }
-
-    fn set_standing(&mut self, _: u8, _: Standing) {}
-
-    fn is_lost(&self, block: u64) -> bool {
-        self.is_lost[block as usize]
-    }
-}
-
-/// Pages of a cache without contents and programs.
-struct NoPages;
-
-impl Pages for NoPages {
-    type Error = Infallible;
-
-    fn protect(&mut self, _: &Range<u64>) {}
-
-    fn read(&mut self, _: &Range<u64>, _: &mut Vec<u8>) -> Result<(), Infallible> {
-        Ok(())
-    }
-
-    fn discard(&mut self, _: &Range<u64>) -> Result<(), Infallible> {
-        Ok(())
-    }
 }

@@ -3,6 +3,9 @@
 /// Runs a history of each seed, on all cores.
 mod seeds;
 
+/// Blocks and pages for the tests of mapped memory that need no contents.
+mod no_bytes;
+
 /// Random histories of the metadata keep what was committed.
 mod histories;
 
@@ -17,6 +20,9 @@ mod block_mutants;
 
 /// Mapped memory is coherent under all orders of events.
 mod mapping;
+
+/// A pager fetches many blocks at once for a scan, and few otherwise.
+mod read_ahead;
 
 /// A call through a handle stays in its allocation under all orders of events.
 mod owners;

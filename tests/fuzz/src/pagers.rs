@@ -1,6 +1,9 @@
 //! Target for the messages between pagers and their home server, with the state machines that take them.
 
-use mcomp_coherence::{Blocks, Cache, Holders, Home, Violation};
+use std::convert::Infallible;
+use std::ops::Range;
+
+use mcomp_coherence::{Blocks, Cache, Holders, Home, PagerId, Pages, Violation};
 use mcomp_wire::BLOCK_SIZE;
 use mcomp_wire::control::encode;
 use mcomp_wire::mapping::{self, Claim, Fetch, Grade, MappingInfo, Mode, Recall, Standing, ToHome, ToPager, Transfer};
@@ -9,24 +12,41 @@ use crate::Seed;
 
 /// Blocks of the home.
 const BLOCKS: u64 = 8;
-/// Block to which an honest pager may store. The fuzzed pager never gets it, because the honest one answers no recall.
+/// Numbers of the pagers.
+const FUZZED: PagerId = 0;
+const HONEST: PagerId = 1;
+/// Block to which the honest pager may store. The fuzzed pager never gets it, because the honest one replies to no recall.
 const FOREIGN: u64 = 5;
+/// Block to which the fuzzed pager may store at the start.
+const OWN: u64 = 2;
 
-/// A body of PAGER_EXCHANGE or PAGER_PUSH. It goes to a home and to a pager.
+/// A body of PAGER_EXCHANGE or PAGER_PUSH. It goes to a home with each standing of both pagers, and to a pager before and
+/// after a stop.
 pub fn pager_exchange(data: &[u8]) {
     // A violation closes the connection.
-    let _ = mapping::parse(data).map(to_home);
-    let _ = mapping::parse(data).map(to_pager);
+    if let Ok(messages) = mapping::parse(data) {
+        for fuzzed in [Standing::Live, Standing::Silent, Standing::Overtaken] {
+            for honest in [Standing::Live, Standing::Silent] {
+                let _ = to_home(&messages, [fuzzed, honest]);
+            }
+        }
+    }
+    if let Ok(messages) = mapping::parse(data) {
+        for is_stopped in [false, true] {
+            let _ = to_pager(&messages, is_stopped);
+        }
+    }
 }
 
 /// The seeds of [`pager_exchange`].
 pub fn pager_exchange_seeds() -> Vec<Seed> {
     let claim = Claim { bytes: 0..BLOCKS * BLOCK_SIZE, fence: None, is_allocation: true };
-    let transfer = |mode| Transfer { blocks: 2..3, mode, has_bytes: true };
+    let transfer = |mode| Transfer { blocks: OWN..OWN + 1, mode, has_bytes: true };
     let of_pager = vec![
         ToHome::Map(1, MappingInfo { pid: 300, grade: Grade::Full, claim }),
         ToHome::Fetch(fetch(2..7)),
-        ToHome::Give(transfer(Mode::Read)),
+        ToHome::Give(transfer(Mode::Write)),
+        ToHome::Fetch(Fetch { needed: None, ..fetch(0..2) }),
         ToHome::Fetch(fetch(FOREIGN..FOREIGN + 1)),
         ToHome::Announced,
         ToHome::OldestStore(Some(300)),
@@ -34,58 +54,97 @@ pub fn pager_exchange_seeds() -> Vec<Seed> {
         ToHome::Unmap(1),
         ToHome::Detach,
     ];
+    let returning =
+        vec![ToHome::Give(transfer(Mode::None)), ToHome::Returned, ToHome::Fetch(fetch(2..7)), ToHome::Abandon];
     let of_home = vec![
         ToPager::Mapped(1),
         ToPager::Grant(transfer(Mode::Write)),
         ToPager::Recall(Recall { blocks: 0..4, keeps: Mode::None }),
+        ToPager::Skipped(7),
         ToPager::Revoke(1, "it was freed".into()),
     ];
     let with_block = |head: Vec<u8>| [head, vec![7; BLOCK_SIZE as usize]].concat();
-    vec![("to_home", with_block(encode(&of_pager))), ("to_pager", with_block(encode(&of_home)))]
+    vec![
+        ("to_home", with_block(encode(&of_pager))),
+        ("returning", with_block(encode(&returning))),
+        ("to_pager", with_block(encode(&of_home))),
+    ]
 }
 
-fn fetch(blocks: std::ops::Range<u64>) -> Fetch {
+fn fetch(blocks: Range<u64>) -> Fetch {
     Fetch { needed: Some(blocks.start), blocks, mode: Mode::Write, has_copy: false, offset: 0 }
 }
 
-fn to_home(messages: Vec<(ToHome, &[u8])>) -> Result<(), Violation> {
+fn to_home(messages: &[(ToHome, &[u8])], standings: [Standing; 2]) -> Result<(), Violation> {
     let (mut home, mut table) = (Home::default(), HolderTable::default());
-    (0..2).for_each(|pager| home.connect(pager));
-    home.fetch(1, fetch(FOREIGN..FOREIGN + 1), &table).expect("a valid fetch");
-    home.advance(&mut table);
+    for (pager, block) in [(FUZZED, OWN), (HONEST, FOREIGN)] {
+        table.set_holders(block, Holders { pagers: 1 << pager, is_away: true });
+        if standings[usize::from(pager)] != Standing::Live {
+            home.silence(pager, 0..BLOCKS, &mut table);
+        }
+        home.connect(pager);
+    }
+    table.standings = standings;
     for (message, bytes) in messages {
         match message {
-            ToHome::Fetch(fetch) => home.fetch(0, fetch, &table)?,
-            ToHome::Give(give) => Home::give(0, &give, bytes, &mut table)?,
-            ToHome::Recalled => home.recalled(0, &mut table)?,
-            ToHome::Detach => home.detach(0, 0..BLOCKS, &mut table),
-            ToHome::Returned => home.returned(0, 0..BLOCKS, &mut table),
-            ToHome::Abandon => _ = home.give_up(0, 0..BLOCKS, &mut table),
+            ToHome::Fetch(fetch) => home.fetch(FUZZED, fetch.clone(), &table)?,
+            ToHome::Give(give) => Home::give(FUZZED, give, bytes, &mut table)?,
+            ToHome::Recalled => home.recalled(FUZZED, &mut table)?,
+            ToHome::Detach => home.detach(FUZZED, 0..BLOCKS, &mut table),
+            ToHome::Returned => home.returned(FUZZED, 0..BLOCKS, &mut table),
+            ToHome::Abandon => _ = home.give_up(FUZZED, 0..BLOCKS, &mut table),
             ToHome::Map(..) | ToHome::Unmap(_) | ToHome::Announced | ToHome::OldestStore(_) => {}
         }
         home.advance(&mut table);
-        assert_eq!(table.holders(FOREIGN), Holders { pagers: 1 << 1, is_away: true });
+        table.assert_harmless(standings[usize::from(HONEST)]);
     }
     Ok(())
 }
 
-fn to_pager(messages: Vec<(ToPager, &[u8])>) -> Result<(), Violation> {
+fn to_pager(messages: &[(ToPager, &[u8])], is_stopped: bool) -> Result<(), Violation> {
     let mut cache = Cache::default();
+    if is_stopped {
+        let Ok(()) = cache.stop(&mut NoPages);
+    }
     cache.fetch(2, &(2..7), Mode::Write, 0);
+    // This leaves a fetch of block 7 without a needed block.
+    cache.fetch(0, &(0..BLOCKS), Mode::Read, 0);
     for (message, _) in messages {
         match message {
-            ToPager::Grant(grant) => _ = cache.granted(&grant)?,
-            ToPager::Lost(block) | ToPager::Skipped(block) => _ = cache.end_fetch(block)?,
-            ToPager::Recall(recall) => cache.recall(recall)?,
+            ToPager::Grant(grant) => _ = cache.granted(grant)?,
+            ToPager::Lost(block) | ToPager::Skipped(block) => _ = cache.end_fetch(*block)?,
+            ToPager::Recall(recall) => cache.recall(recall.clone())?,
             ToPager::Mapped(_) | ToPager::Revoke(..) => {}
         }
-        assert!(cache.held_blocks() <= 5 && cache.mode(1) == Mode::None, "the pager has more than it has asked for");
+        let has_more = cache.holds_any(&(0..2), Mode::Write) || cache.holds_any(&(BLOCKS..u64::MAX), Mode::Read);
+        assert!(!has_more, "the pager has more than it has asked for");
+        assert!(
+            !is_stopped || cache.held_blocks() == 0 && !cache.has_recalls(),
+            "a stopped pager has taken {message:?}"
+        );
     }
     Ok(())
 }
 
 #[derive(Default)]
-struct HolderTable([Holders; BLOCKS as usize]);
+struct HolderTable {
+    holders: [Holders; BLOCKS as usize],
+    is_lost: [bool; BLOCKS as usize],
+    standings: [Standing; 2],
+}
+
+impl HolderTable {
+    /// Asserts that the honest pager has kept its block and its standing, and that each block of a silent writer has a mark.
+    fn assert_harmless(&self, honest: Standing) {
+        assert_eq!(self.holders(FOREIGN), Holders { pagers: 1 << HONEST, is_away: true });
+        assert_eq!(self.standings[usize::from(HONEST)], honest);
+        assert_eq!(self.is_lost(FOREIGN), honest != Standing::Live, "the mark of another pager's block");
+        for block in 0..BLOCKS {
+            let Holders { pagers, is_away } = self.holders(block);
+            assert!(!is_away || pagers & self.silent() == 0 || self.is_lost(block), "block {block} has no mark");
+        }
+    }
+}
 
 impl Blocks for HolderTable {
     fn count(&self) -> u64 {
@@ -93,32 +152,52 @@ impl Blocks for HolderTable {
     }
 
     fn holders(&self, block: u64) -> Holders {
-        self.0[block as usize]
+        self.holders[block as usize]
     }
 
     fn set_holders(&mut self, block: u64, holders: Holders) {
-        self.0[block as usize] = holders;
+        self.holders[block as usize] = holders;
     }
 
     fn write(&mut self, block: u64, bytes: &[u8]) {
         assert!(block != FOREIGN && bytes.len() as u64 == BLOCK_SIZE, "{} bytes for block {block}", bytes.len());
+        self.unmark(block);
     }
 
     fn lose(&mut self, block: u64) {
-        assert_ne!(block, FOREIGN, "a message has lost the block of another pager");
+        self.is_lost[block as usize] = true;
     }
 
-    fn unmark(&mut self, _: u64) {}
+    fn unmark(&mut self, block: u64) {
+        self.is_lost[block as usize] = false;
+    }
+
+    fn is_lost(&self, block: u64) -> bool {
+        self.is_lost[block as usize]
+    }
 
     fn silent(&self) -> u128 {
-        0
+        self.standings.iter().rev().fold(0, |bits, standing| bits << 1 | u128::from(*standing != Standing::Live))
     }
 
-    fn set_standing(&mut self, pager: u8, _: Standing) {
-        assert_eq!(pager, 0, "a message has changed the standing of another pager");
+    fn set_standing(&mut self, pager: PagerId, standing: Standing) {
+        self.standings[usize::from(pager)] = standing;
+    }
+}
+
+/// Pages of a cache without programs.
+struct NoPages;
+
+impl Pages for NoPages {
+    type Error = Infallible;
+
+    fn protect(&mut self, _: &Range<u64>) {}
+
+    fn read(&mut self, _: &Range<u64>, _: &mut Vec<u8>) -> Result<(), Infallible> {
+        Ok(())
     }
 
-    fn is_lost(&self, _: u64) -> bool {
-        false
+    fn discard(&mut self, _: &Range<u64>) -> Result<(), Infallible> {
+        Ok(())
     }
 }

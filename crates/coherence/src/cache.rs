@@ -191,7 +191,7 @@ impl Cache {
     /// Takes a recall. A stopped cache ignores it, because its return replies to all recalls.
     pub fn recall(&mut self, recall: Recall) -> Result<(), Violation> {
         check_run(&recall.blocks, u64::MAX)?;
-        if !self.is_stopped() {
+        if !self.is_stopped() || mutant::active() == Mutant::StoppedReplies {
             self.recalls.push_back(recall);
         }
         Ok(())
@@ -242,13 +242,17 @@ impl Cache {
             self.runs().into_iter().partition(|run| self.held(run.start).is_changed);
         changed.iter().for_each(|run| pages.protect(run));
         // These come first, because copying the others takes long.
-        unchanged.iter().try_for_each(|run| pages.discard(run))?;
+        if mutant::active() != Mutant::StopKeepsCopies {
+            unchanged.iter().try_for_each(|run| pages.discard(run))?;
+        }
         let mut bytes = Vec::new();
         for run in changed {
             bytes.clear();
             pages.read(&run, &mut bytes)?;
             pages.discard(&run)?;
-            self.save(run, &bytes);
+            if mutant::active() != Mutant::StopDropsChanges {
+                self.save(run, &bytes);
+            }
         }
         self.held.clear();
         Ok(())
@@ -259,6 +263,9 @@ impl Cache {
     pub fn give_saved(&mut self, last: ToHome) {
         let mut room = self.room();
         let Some(saved) = &mut self.saved else { return };
+        if mutant::active() == Mutant::ReturnFirst {
+            self.messages.push(last.clone());
+        }
         while room > 0
             && let Some((&first, _)) = saved.first_key_value()
         {
@@ -365,7 +372,16 @@ impl Cache {
                 rest.split_off(..message.carried_blocks() as usize * block_bytes).expect("the bytes of a message");
             let ToHome::Give(give) = message else { panic!("{message:?} is unconfirmed at a stop") };
             self.may_have_other_rights = true;
-            self.save(give.blocks, own);
+            let repeated = match mutant::active() {
+                Mutant::StopKeepsRight => give,
+                Mutant::StopGivesOlderFirst => Transfer { mode: Mode::None, ..give },
+                _ => {
+                    self.save(give.blocks, own);
+                    continue;
+                }
+            };
+            self.messages.push(ToHome::Give(repeated));
+            self.bytes.extend(own);
         }
     }
 

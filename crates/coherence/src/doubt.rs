@@ -7,6 +7,8 @@ use std::collections::BTreeMap;
 
 use mcomp_wire::mapping::Standing;
 
+use crate::mutant::{self, Mutant};
+
 /// The homes that a pager must ask before it continues. Each has a number of the caller's choice.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Doubt {
@@ -18,7 +20,9 @@ pub struct Doubt {
 impl Doubt {
     /// Begins the doubt. `live` are all homes whose blocks programs may still access.
     pub fn raise(&mut self, live: impl IntoIterator<Item = u64>) {
-        self.unasked.extend(live.into_iter().map(|home| (home, false)));
+        if mutant::active() != Mutant::NoDoubt {
+            self.unasked.extend(live.into_iter().map(|home| (home, false)));
+        }
     }
 
     /// Whether the pager must stop at this home, and close its connection.
@@ -35,8 +39,12 @@ impl Doubt {
     pub fn note_standing(&mut self, home: u64, standing: Option<Standing>) {
         let is_whole = matches!(standing, Some(Standing::Live | Standing::Silent));
         // Before the stop, the home can still take a block that programs load.
-        if !(is_whole && self.must_stop(home)) && self.unasked.remove(&home).is_some() {
-            self.is_outdated |= !is_whole;
+        let is_early = is_whole && self.must_stop(home) && mutant::active() != Mutant::AskBeforeStop;
+        if !is_early && self.unasked.remove(&home).is_some() {
+            self.is_outdated |= !is_whole || mutant::active() == Mutant::AlwaysOutdated;
+            if mutant::active() == Mutant::AskOneHome {
+                self.unasked.retain(|_, has_stopped| !*has_stopped);
+            }
         }
     }
 

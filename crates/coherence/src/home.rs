@@ -272,13 +272,18 @@ impl Home {
     pub fn give(pager: PagerId, give: &Transfer, bytes: &[u8], blocks: &mut impl Blocks) -> Result<(), Violation> {
         check_run(&give.blocks, blocks.count())?;
         // The write would clear the marks of blocks that can still change.
-        if give.mode == Mode::Write && is_silent(pager, blocks) {
+        if give.mode == Mode::Write && is_silent(pager, blocks) && mutant::active() != Mutant::SilentKeepsRight {
             return Err(Violation("a silent pager keeps the right to store"));
         }
         let block_bytes = bytes.len() / (give.blocks.end - give.blocks.start) as usize;
         for (block, bytes) in give.blocks.clone().zip(bytes.chunks(block_bytes.max(1))) {
-            // Otherwise this repeats a message whose confirmation was lost, and the block may have changed since.
-            if blocks.holders(block).mode(pager) == Mode::Write || mutant::active() == Mutant::BelieveAll {
+            let is_believed = match mutant::active() {
+                Mutant::BelieveAll => true,
+                Mutant::BelieveSilent if is_silent(pager, blocks) => true,
+                // Otherwise this repeats a message whose confirmation was lost, and the block may have changed since.
+                _ => blocks.holders(block).mode(pager) == Mode::Write,
+            };
+            if is_believed {
                 blocks.write(block, bytes);
             }
         }
@@ -355,7 +360,7 @@ impl Home {
                 let first = first_of(fetch);
                 *is_paused = fetch.mode == Mode::Write && *paused >> *pager & 1 == 1
                     || withheld.iter().any(|blocks| blocks.contains(&first))
-                    || silent_writer(first, blocks).is_some();
+                    || silent_writer(first, blocks).is_some() && mutant::active() != Mutant::GrantMarked;
             }
         }
     }
@@ -391,7 +396,7 @@ impl Home {
             *need == Need::Overwrite && common(run, other).any(|block| blocks.is_lost(block))
         };
         let is_repair = |access: &Access| matches!(access, Access::Pin { runs, state: PinState::Ready, .. } if runs.iter().any(repairs));
-        self.queue.iter().any(is_repair)
+        self.queue.iter().any(is_repair) && mutant::active() != Mutant::PinBeforeRepair
     }
 
     /// Whether the fetch at this place of the queue must leave a block to another access.
@@ -400,7 +405,8 @@ impl Home {
             let precedes = match access {
                 // A later pin becomes ready while the fetch is paused, or if it has only blocks that are read ahead.
                 Access::Pin { state: PinState::Ready, .. } => mutant::active() != Mutant::GrantPinned,
-                Access::Pin { state, .. } => place < at && *state == PinState::Waiting,
+                Access::Pin { state: PinState::Waiting, .. } => place < at,
+                Access::Pin { state: PinState::Blocked(_), .. } => mutant::active() == Mutant::BlockedPinDelays,
                 Access::Fetch { is_paused, .. } => place < at && !is_paused,
             };
             precedes && access.conflicts(&(block..block + 1), mode)
@@ -424,7 +430,7 @@ impl Home {
         if !is_free(first) {
             return None;
         }
-        if blocks.is_lost(first) {
+        if blocks.is_lost(first) && mutant::active() != Mutant::GrantMarked {
             return fetch.needed.map(ToPager::Lost);
         }
         // Reading ahead disturbs only those pagers that the needed block disturbs anyway.
@@ -527,7 +533,11 @@ fn blocking_pager(runs: &[(Range<u64>, Need)], blocks: &impl Blocks) -> Option<P
         |needs: &'static [Need]| runs.iter().filter(|(_, need)| needs.contains(need)).flat_map(|(run, _)| run.clone());
     // A request that fails at a lost block must not take others, because it does not overwrite them.
     let fails = with(&[Need::Read, Need::Write]).any(|block| blocks.is_lost(block));
-    let needs: &[Need] = if fails { &[Need::Read, Need::Write, Need::Overwrite] } else { &[Need::Read, Need::Write] };
+    let needs: &[Need] = match mutant::active() {
+        Mutant::CutWaitsForSilent => &[Need::Read, Need::Write, Need::Save],
+        active if fails && active != Mutant::TakeAndFail => &[Need::Read, Need::Write, Need::Overwrite],
+        _ => &[Need::Read, Need::Write],
+    };
     with(needs).find_map(|block| silent_writer(block, blocks))
 }
 
@@ -535,10 +545,15 @@ fn blocking_pager(runs: &[(Range<u64>, Need)], blocks: &impl Blocks) -> Option<P
 fn overtake(run: Range<u64>, blocks: &mut impl Blocks) {
     let silent = blocks.silent();
     for block in run.take_while(|_| silent != 0) {
-        let holders = blocks.holders(block).pagers & silent;
+        let Holders { pagers, is_away } = blocks.holders(block);
+        let holders = pagers & silent;
         for pager in (0..u128::BITS as PagerId).filter(|pager| holders >> pager & 1 == 1) {
-            blocks.set_standing(pager, Standing::Overtaken);
-            lower(pager, block, Mode::None, blocks);
+            if !(is_away && mutant::active() == Mutant::OverwriteUnnoted) {
+                blocks.set_standing(pager, Standing::Overtaken);
+            }
+            if !(is_away && mutant::active() == Mutant::OverwriteKeepsHolder) {
+                lower(pager, block, Mode::None, blocks);
+            }
         }
     }
 }
@@ -577,8 +592,13 @@ fn recall(
 /// Lowers the right of a pager at its own word: it has given all changes of these blocks.
 fn release(pager: PagerId, run: impl Iterator<Item = u64>, keeps: Mode, blocks: &mut impl Blocks) {
     for block in run {
+        let has_own_mark = match mutant::active() {
+            Mutant::ReturnKeepsMarks => false,
+            Mutant::ReturnClearsAllMarks => true,
+            _ => is_silent(pager, blocks) && blocks.holders(block).mode(pager) == Mode::Write,
+        };
         // The mark goes first. If the server is killed in between, the next one sets it again.
-        if is_silent(pager, blocks) && blocks.holders(block).mode(pager) == Mode::Write {
+        if has_own_mark {
             blocks.unmark(block);
         }
         lower(pager, block, keeps, blocks);

@@ -32,6 +32,48 @@ pub enum Mutant {
     Revert,
     /// A home grants stores during a cut.
     GrantInCut,
+    /// Programs keep their copies through a stop.
+    StopKeepsCopies,
+    /// A stop saves no changed blocks.
+    StopDropsChanges,
+    /// A stopped pager repeats an unconfirmed give that keeps the right to store.
+    StopKeepsRight,
+    /// A stopped pager returns the bytes of an unconfirmed give, and then the newer ones.
+    StopGivesOlderFirst,
+    /// A stopped pager takes recalls, and replies to them after its return.
+    StoppedReplies,
+    /// A pager says that it has returned before it gives its changed blocks.
+    ReturnFirst,
+    /// A pager continues after a lease has ended before its stop.
+    NoDoubt,
+    /// The reply of one home ends the doubt.
+    AskOneHome,
+    /// A reply from before the stop ends the doubt.
+    AskBeforeStop,
+    /// Each doubt ends the programs.
+    AlwaysOutdated,
+    /// A home takes bytes from any silent pager.
+    BelieveSilent,
+    /// A silent pager may give bytes, and keep the right to store.
+    SilentKeepsRight,
+    /// A home grants its own bytes of a block that a silent pager may have changed.
+    GrantMarked,
+    /// A silent pager stays the writer of a block that is overwritten.
+    OverwriteKeepsHolder,
+    /// A silent pager is not overtaken when its writable block is overwritten.
+    OverwriteUnnoted,
+    /// A request takes the block of a silent pager, and then fails at a lost one.
+    TakeAndFail,
+    /// A pin is served between the taking of a block and its overwriting.
+    PinBeforeRepair,
+    /// A pin that waits for a silent pager delays fetches.
+    BlockedPinDelays,
+    /// The unchanged blocks of a pager that has returned keep their marks.
+    ReturnKeepsMarks,
+    /// The return of a pager also clears the marks of other pagers' blocks.
+    ReturnClearsAllMarks,
+    /// A cut waits for silent pagers.
+    CutWaitsForSilent,
 }
 
 #[cfg(feature = "mutants")]

@@ -6,25 +6,75 @@ use mcomp_test_support::scale::doublings;
 
 use crate::seeds;
 
-/// Small scenarios, the cheapest first. Each factor of 16 in the scale adds a page fault to each.
-fn scenarios() -> [Scenario; 8] {
-    let more = (doublings() / 4) as u8;
-    let one = Scenario { homes: 1, blocks_per_home: 1, pagers: 1, faults: 3 + more, stores: 1, ..Scenario::default() };
-    [
-        Scenario { stores: 2, requests: 1, gives: 1, breaks: 1, ..one },
-        Scenario { requests: 1, cuts: 1, expiries: 1, ..one },
-        Scenario { homes: 2, gives: 1, expiries: 1, ..one },
-        Scenario { blocks_per_home: 2, requests: 1, gives: 1, ..one },
-        Scenario { pagers: 2, gives: 1, ..one },
-        Scenario { pagers: 2, requests: 1, breaks: 1, ..one },
-        Scenario { pagers: 2, cuts: 1, expiries: 1, ..one },
-        Scenario { pagers: 3, ..one },
-    ]
-}
+/// One home, one block and one pager, and no events.
+const ONE: Scenario = Scenario {
+    homes: 1,
+    blocks_per_home: 1,
+    pagers: 1,
+    faults: 0,
+    stores: 0,
+    requests: 0,
+    gives: 0,
+    breaks: 0,
+    crashes: 0,
+    stops: 0,
+    silences: 0,
+    freezes: 0,
+    deaths: 0,
+    verdicts: 0,
+    cuts: 0,
+    mistake: None,
+};
+/// The same with a lease that ends, after a stop or before.
+const OUTAGE: Scenario = Scenario { stops: 1, silences: 1, ..ONE };
 
+const BREAK: Scenario = Scenario { faults: 2, stores: 1, requests: 1, gives: 1, breaks: 1, ..ONE };
+const WRITE_BACK: Scenario = Scenario { faults: 1, stores: 2, gives: 2, breaks: 1, ..OUTAGE };
+const REQUESTS: Scenario = Scenario { requests: 2, ..OUTAGE };
+const CUT: Scenario = Scenario { faults: 1, stores: 1, deaths: 1, cuts: 1, ..OUTAGE };
+const VERDICT: Scenario = Scenario { faults: 1, stores: 1, gives: 1, deaths: 1, verdicts: 1, ..OUTAGE };
+const CRASH: Scenario = Scenario { requests: 1, crashes: 1, verdicts: 1, ..OUTAGE };
+const RIVAL: Scenario = Scenario { pagers: 2, faults: 1, stores: 1, ..OUTAGE };
+const SUSPEND: Scenario = Scenario { homes: 2, stores: 1, requests: 1, silences: 1, ..ONE };
+const FREEZE: Scenario = Scenario { homes: 2, stores: 1, requests: 1, freezes: 1, ..ONE };
+const RESTART: Scenario = Scenario { blocks_per_home: 2, stores: 1, requests: 1, silences: 1, breaks: 1, ..ONE };
+const READ_AHEAD: Scenario = Scenario { blocks_per_home: 3, faults: 2, stores: 1, silences: 1, ..ONE };
+const TWO_SILENT: Scenario = Scenario { blocks_per_home: 2, pagers: 2, requests: 1, silences: 2, verdicts: 1, ..ONE };
+const DEAD_RIVAL: Scenario = Scenario { blocks_per_home: 2, pagers: 2, faults: 1, requests: 1, deaths: 1, ..ONE };
+
+/// Scenarios of at most 100,000 states.
+const SMALL: [Scenario; 15] = [
+    BREAK,
+    WRITE_BACK,
+    REQUESTS,
+    CUT,
+    VERDICT,
+    CRASH,
+    RIVAL,
+    SUSPEND,
+    FREEZE,
+    RESTART,
+    READ_AHEAD,
+    Scenario { pagers: 2, faults: 2, stores: 1, gives: 1, ..ONE },
+    Scenario { pagers: 2, faults: 2, stores: 1, cuts: 1, ..ONE },
+    Scenario { pagers: 2, faults: 1, silences: 1, crashes: 1, ..ONE },
+    Scenario { pagers: 3, faults: 3, ..ONE },
+];
+
+/// Scenarios for a scale of 2 or more.
+const LARGE: [Scenario; 5] = [
+    TWO_SILENT,
+    DEAD_RIVAL,
+    Scenario { pagers: 2, faults: 2, requests: 1, breaks: 1, ..ONE },
+    Scenario { pagers: 2, faults: 1, deaths: 1, cuts: 1, ..OUTAGE },
+    Scenario { stops: 1, verdicts: 1, ..SUSPEND },
+];
+
+/// Each factor of 16 in the scale adds a page fault to each small scenario.
 #[test]
 fn all_orders_of_events_keep_the_memory_coherent() {
-    for scenario in scenarios() {
+    let small = SMALL.map(|scenario| Scenario { faults: scenario.faults + (doublings() / 4) as u8, ..scenario });
+    for scenario in small.into_iter().chain(LARGE.into_iter().filter(|_| doublings() > 0)) {
         let states = explore(scenario).unwrap_or_else(|error| panic!("{scenario:?}: {error}"));
         println!("{states} states: {scenario:?}");
     }
@@ -32,48 +82,61 @@ fn all_orders_of_events_keep_the_memory_coherent() {
 
 #[test]
 fn random_histories_keep_the_memory_coherent() {
-    let (homes, blocks_per_home, pagers) = (2, 3, 3);
-    let (faults, stores, requests, gives, breaks, expiries, cuts) = (16, 10, 4, 4, 2, 1, 1);
-    let scenario = Scenario {
-        homes,
-        blocks_per_home,
-        pagers,
-        faults,
-        stores,
-        requests,
-        gives,
-        breaks,
-        expiries,
-        cuts,
-        mistake: None,
-    };
-    let (count, stores) = seeds::each(|at, first| walk(scenario, first + at));
+    let quiet = Scenario { homes: 2, blocks_per_home: 3, pagers: 3, faults: 16, stores: 10, ..ONE };
+    let busy = Scenario { requests: 4, gives: 4, breaks: 2, cuts: 1, ..quiet };
+    let outages = Scenario { crashes: 1, stops: 3, silences: 3, ..busy };
+    let losses = Scenario { freezes: 1, deaths: 1, verdicts: 2, ..outages };
+    let (count, stores) = seeds::each(|at, first| {
+        let seed = first + at;
+        walk([busy, outages, losses, losses][seed as usize % 4], seed)
+    });
     assert!(count < 100 || stores.iter().sum::<u64>() > count, "programs hardly ever store");
-}
-
-fn is_found(mistake: Option<Mistake>) -> bool {
-    scenarios().into_iter().any(|scenario| explore(Scenario { mistake, ..scenario }).is_err())
 }
 
 #[test]
 fn each_mutant_of_the_state_machines_is_found() {
     use Mutant::*;
-    let of_pagers = [ReplyFirst, CopyUnprotected, ForgetGiven, AskEarly, EvictFetched];
-    let of_homes =
-        [WriteKeepsCopies, GrantPinned, BelieveAll, TrustHolders, TrustCopy, GrantRecalled, Revert, GrantInCut];
-    let is_missed = |bug: &Mutant| {
-        mutant::set(*bug);
-        !is_found(Option::None)
-    };
-    let missed: Vec<Mutant> = of_pagers.into_iter().chain(of_homes).filter(is_missed).collect();
+    let finders: [(Scenario, &[Mutant]); 11] = [
+        (BREAK, &[ReplyFirst, CopyUnprotected, ForgetGiven, AskEarly, EvictFetched]),
+        (BREAK, &[WriteKeepsCopies, GrantPinned, BelieveAll, TrustHolders, TrustCopy, GrantRecalled]),
+        (WRITE_BACK, &[StopDropsChanges, StopKeepsRight, StopGivesOlderFirst, ReturnFirst, AlwaysOutdated]),
+        (WRITE_BACK, &[Revert, SilentKeepsRight, ReturnKeepsMarks]),
+        (REQUESTS, &[StopKeepsCopies, StoppedReplies, BelieveSilent, OverwriteKeepsHolder, PinBeforeRepair]),
+        (CUT, &[GrantInCut, CutWaitsForSilent]),
+        (RIVAL, &[GrantMarked]),
+        (SUSPEND, &[NoDoubt, AskOneHome, OverwriteUnnoted]),
+        (FREEZE, &[AskBeforeStop]),
+        (TWO_SILENT, &[TakeAndFail, ReturnClearsAllMarks]),
+        (DEAD_RIVAL, &[BlockedPinDelays]),
+    ];
+    let mut missed = Vec::new();
+    for (scenario, bugs) in finders {
+        for bug in bugs {
+            mutant::set(*bug);
+            missed.extend(explore(scenario).is_ok().then_some(*bug));
+        }
+    }
     mutant::set(None);
     assert_eq!(missed, []);
 }
 
 #[test]
 fn each_mistake_around_the_state_machines_is_found() {
-    for mistake in [Mistake::ForgetHolders, Mistake::OutliveLease, Mistake::GiveAfterOverrun, Mistake::CutWithoutRecall]
-    {
-        assert!(is_found(Some(mistake)), "{mistake:?}");
+    use Mistake::*;
+    let finders: [(Scenario, &[Mistake]); 9] = [
+        (BREAK, &[ForgetHolders]),
+        (WRITE_BACK, &[StoreUncounted, GiveUpAtLease]),
+        (CUT, &[CutWithoutRecall, CutWithoutMarks]),
+        (VERDICT, &[AcceptKeepsToken, RestoreKeepsToken]),
+        (CRASH, &[TrustMarks]),
+        (SUSPEND, &[ExchangeRevives]),
+        (FREEZE, &[TrustClock]),
+        (RESTART, &[ForgetOvertaken]),
+        (READ_AHEAD, &[TrustReadAhead]),
+    ];
+    for (scenario, mistakes) in finders {
+        for mistake in mistakes {
+            assert!(explore(Scenario { mistake: Some(*mistake), ..scenario }).is_err(), "{mistake:?}");
+        }
     }
 }

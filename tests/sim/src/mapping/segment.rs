@@ -1,0 +1,106 @@
+//! The memory of a home, which outlives its server. A change takes the same stores as in crate `shm`, and the server may be
+//! killed after each.
+
+use std::ops::Range;
+
+use mcomp_coherence::{Blocks, Holders, PagerId};
+use mcomp_wire::mapping::{Mode, Standing};
+
+#[derive(Clone, Hash)]
+pub(super) struct Segment {
+    pub(super) blocks: Vec<Block>,
+    /// `None` for a pager whose token is gone.
+    standings: Vec<Option<Standing>>,
+    pub(super) fuse: Fuse,
+}
+
+#[derive(Clone, Copy, Default, Hash)]
+pub(super) struct Block {
+    pub(super) value: u8,
+    pub(super) holders: Holders,
+    pub(super) is_lost: bool,
+}
+
+/// Number of stores until the server is killed, if it is. Later stores have no effect.
+#[derive(Clone, Copy, Default, Hash)]
+pub(super) struct Fuse(pub(super) Option<u8>);
+
+impl Fuse {
+    fn store<T: PartialEq>(&mut self, place: &mut T, value: T) {
+        if *place != value && self.0 != Some(0) {
+            *place = value;
+            self.0 = self.0.map(|left| left - 1);
+        }
+    }
+}
+
+impl Segment {
+    pub(super) fn new(blocks: usize, pagers: usize) -> Segment {
+        let standings = vec![Some(Standing::Live); pagers];
+        Segment { blocks: vec![Block::default(); blocks], standings, fuse: Fuse::default() }
+    }
+
+    pub(super) fn all(&self) -> Range<u64> {
+        0..self.count()
+    }
+
+    pub(super) fn standing(&self, pager: PagerId) -> Option<Standing> {
+        self.standings[usize::from(pager)]
+    }
+
+    pub(super) fn silent_pagers(&self) -> Vec<PagerId> {
+        (0..self.standings.len() as PagerId).filter(|pager| self.silent() >> pager & 1 == 1).collect()
+    }
+
+    pub(super) fn is_writer(&self, pager: PagerId, block: u64) -> bool {
+        self.holders(block).mode(pager) == Mode::Write
+    }
+
+    pub(super) fn remove_token(&mut self, pager: PagerId) {
+        self.fuse.store(&mut self.standings[usize::from(pager)], None);
+    }
+}
+
+impl Blocks for Segment {
+    fn count(&self) -> u64 {
+        self.blocks.len() as u64
+    }
+
+    fn holders(&self, block: u64) -> Holders {
+        self.blocks[block as usize].holders
+    }
+
+    fn set_holders(&mut self, block: u64, Holders { pagers, is_away }: Holders) {
+        let holders = &mut self.blocks[block as usize].holders;
+        let stays_away = holders.is_away && is_away;
+        self.fuse.store(&mut holders.is_away, stays_away);
+        self.fuse.store(&mut holders.pagers, pagers);
+        self.fuse.store(&mut holders.is_away, is_away);
+    }
+
+    fn write(&mut self, block: u64, bytes: &[u8]) {
+        self.fuse.store(&mut self.blocks[block as usize].value, bytes[0]);
+        self.unmark(block);
+    }
+
+    fn lose(&mut self, block: u64) {
+        self.fuse.store(&mut self.blocks[block as usize].is_lost, true);
+    }
+
+    fn unmark(&mut self, block: u64) {
+        self.fuse.store(&mut self.blocks[block as usize].is_lost, false);
+    }
+
+    fn is_lost(&self, block: u64) -> bool {
+        self.blocks[block as usize].is_lost
+    }
+
+    fn silent(&self) -> u128 {
+        let is_silent = |standing: &Option<Standing>| standing.is_some_and(|standing| standing != Standing::Live);
+        self.standings.iter().rev().fold(0, |bits, standing| bits << 1 | u128::from(is_silent(standing)))
+    }
+
+    fn set_standing(&mut self, pager: PagerId, standing: Standing) {
+        self.fuse.store(&mut self.standings[usize::from(pager)], Some(standing));
+    }
+}

@@ -1,0 +1,326 @@
+//! The server of a home: its pagers, requests and cuts, and the facts that the checks keep about its blocks.
+
+use mcomp_coherence::{Blocks, Holders, Home, Need, PagerId, PinState};
+use mcomp_wire::mapping::{Message, Standing, ToHome, ToPager};
+
+use super::machine::{Frame, Wire, bit};
+use super::segment::{Fuse, Segment};
+use super::{Checked, Mistake};
+
+/// Requests at a time. The id of a request's pin is its slot.
+const SLOTS: usize = 2;
+/// Id of the pin of a cut.
+const CUT: u64 = SLOTS as u64;
+
+#[derive(Clone, Hash)]
+pub(super) struct Server {
+    pub(super) home: Home,
+    pub(super) segment: Segment,
+    pub(super) cut: Option<CutStage>,
+    slots: [Option<Request>; SLOTS],
+    mistake: Option<Mistake>,
+    /// With [`Mistake::TrustReadAhead`], one bit for each block that a fault has needed.
+    needed: u8,
+    /// The other fields outlive the server, and only the checks know them.
+    pub(super) facts: Vec<Facts>,
+    /// One bit for each pager from which the home has taken something.
+    pub(super) deprived: u128,
+    pub(super) is_restored: bool,
+}
+
+/// The history of a block. Later stores have higher values.
+#[derive(Clone, Copy, Default, Hash)]
+pub(super) struct Facts {
+    /// The last store on any machine.
+    pub(super) last: u8,
+    /// The last store that was acknowledged or synced.
+    pub(super) durable: u8,
+    /// The last store whose loss was accepted while its pager kept the token. That follows a write that has taken the block
+    /// and not replaced it, or a server that was killed while it gave the pager up.
+    pub(super) forfeited: u8,
+    /// Whether it had a reason to be lost.
+    pub(super) may_be_lost: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Hash)]
+pub(super) enum Request {
+    Read(u64),
+    /// It changes a part of the block.
+    Write(u64),
+    Overwrite(u64),
+    /// It changes a part of the block, and all of the next.
+    Straddle(u64),
+}
+
+#[derive(Clone, Copy, PartialEq, Hash)]
+pub(super) enum CutStage {
+    Draining,
+    Recalling,
+    Prepared,
+}
+
+impl Request {
+    fn needs(self) -> Vec<(u64, Need)> {
+        match self {
+            Request::Read(block) => vec![(block, Need::Read)],
+            Request::Write(block) => vec![(block, Need::Write)],
+            Request::Overwrite(block) => vec![(block, Need::Overwrite)],
+            Request::Straddle(block) => vec![(block, Need::Write), (block + 1, Need::Overwrite)],
+        }
+    }
+}
+
+impl Server {
+    /// A server to which all pagers are attached.
+    pub(super) fn new(blocks: usize, pagers: PagerId, mistake: Option<Mistake>) -> Server {
+        let mut home = Home::default();
+        (0..pagers).for_each(|pager| home.connect(pager));
+        Server {
+            home,
+            segment: Segment::new(blocks, pagers.into()),
+            cut: None,
+            slots: [None; SLOTS],
+            mistake,
+            needed: 0,
+            facts: vec![Facts::default(); blocks],
+            deprived: 0,
+            is_restored: false,
+        }
+    }
+
+    /// Serves what is possible after a change.
+    pub(super) fn advance(&mut self) {
+        let before = self.segment.blocks.clone();
+        self.home.advance(&mut self.segment);
+        for (before, after) in before.iter().zip(&self.segment.blocks) {
+            self.deprived |= before.holders.pagers & !after.holders.pagers;
+        }
+    }
+
+    /// Starts a new server with the segment of a killed one.
+    pub(super) fn restart(&mut self) {
+        (self.home, self.cut, self.slots) = Default::default();
+        self.segment.fuse = Fuse::default();
+        for (block, facts) in self.segment.blocks.iter_mut().zip(&mut self.facts) {
+            // A write may have taken the block, and not replaced it.
+            facts.may_be_lost |= block.is_lost && !block.holders.is_away;
+            if self.mistake == Some(Mistake::ForgetHolders) {
+                block.holders = Holders::default();
+            }
+        }
+        for pager in self.segment.silent_pagers() {
+            self.deprived |= u128::from(self.segment.standing(pager) == Some(Standing::Overtaken)) << pager;
+            if self.mistake == Some(Mistake::ForgetOvertaken) {
+                self.segment.set_standing(pager, Standing::Silent);
+            }
+            if self.mistake != Some(Mistake::TrustMarks) {
+                self.home.silence(pager, self.segment.all(), &mut self.segment);
+            }
+        }
+    }
+
+    // Pagers.
+
+    /// Returns the standing of the pager, if it has a token.
+    pub(super) fn attach(&mut self, pager: PagerId) -> Option<Standing> {
+        self.segment.standing(pager)?;
+        self.home.connect(pager);
+        self.advance();
+        self.segment.standing(pager)
+    }
+
+    /// Takes an exchange, and replies to it.
+    ///
+    /// The real server drops an exchange that the end of the lease has overtaken. Here [`Home`] gets it, and may reject it.
+    pub(super) fn receive(&mut self, pager: PagerId, wire: &mut Wire) -> Checked {
+        let (messages, bytes) = wire.request.take().expect("a request");
+        let is_late = !wire.is_open && self.segment.standing(pager) != Some(Standing::Live);
+        if self.mistake == Some(Mistake::ExchangeRevives) {
+            self.segment.set_standing(pager, Standing::Live);
+        }
+        let mut bytes = &bytes[..];
+        let taken = messages.into_iter().try_for_each(|message| {
+            let own = bytes.split_off(..message.carried_blocks() as usize).expect("the bytes of a message");
+            self.take(pager, message, own)
+        });
+        self.advance();
+        if wire.is_open {
+            self.send(pager, wire, true);
+        }
+        if is_late { Ok(()) } else { taken }
+    }
+
+    pub(super) fn send(&mut self, pager: PagerId, wire: &mut Wire, is_reply: bool) {
+        let messages = self.home.take_messages(pager, usize::MAX, if is_reply { u64::MAX } else { 1 });
+        let carried = messages.iter().flat_map(|message| match message {
+            ToPager::Grant(grant) if grant.has_bytes => grant.blocks.clone(),
+            _ => 0..0,
+        });
+        let bytes = carried.map(|block| self.segment.blocks[block as usize].value).collect();
+        wire.frames.push_back(Frame { is_reply, messages, bytes });
+        wire.may_push = is_reply;
+    }
+
+    pub(super) fn silence(&mut self, pager: PagerId) {
+        let trusts_read_ahead = self.mistake == Some(Mistake::TrustReadAhead);
+        let blocks = self.segment.all().filter(|block| !trusts_read_ahead || self.needed >> block & 1 == 1);
+        self.home.silence(pager, blocks, &mut self.segment);
+        if self.mistake == Some(Mistake::GiveUpAtLease) {
+            self.home.give_up(pager, self.segment.all(), &mut self.segment);
+            self.segment.remove_token(pager);
+        }
+    }
+
+    pub(super) fn give_up(&mut self, pager: PagerId) {
+        self.take_all(pager);
+        self.segment.remove_token(pager);
+    }
+
+    pub(super) fn detach(&mut self, pager: PagerId) {
+        self.home.detach(pager, self.segment.all(), &mut self.segment);
+        self.segment.remove_token(pager);
+    }
+
+    /// Gives up the silent pagers that have writable blocks, and serves the last bytes of all lost blocks.
+    pub(super) fn accept_loss(&mut self) {
+        for (block, facts) in self.segment.blocks.iter().zip(&mut self.facts) {
+            if block.is_lost && !block.holders.is_away {
+                (facts.forfeited, facts.durable) = (facts.last, facts.durable.min(block.value));
+            }
+        }
+        for pager in self.segment.silent_pagers() {
+            if self.segment.all().any(|block| self.segment.is_writer(pager, block)) {
+                self.give_up_unless(Mistake::AcceptKeepsToken, pager);
+            }
+        }
+        for (block, facts) in self.segment.blocks.iter_mut().zip(&mut self.facts).filter(|(block, _)| block.is_lost) {
+            (block.is_lost, facts.last) = (false, block.value);
+        }
+    }
+
+    /// Gives up the silent pagers, and fills all blocks with `value`. The others have left.
+    pub(super) fn restore(&mut self, value: u8) {
+        for pager in self.segment.silent_pagers() {
+            self.give_up_unless(Mistake::RestoreKeepsToken, pager);
+        }
+        self.segment.all().for_each(|block| self.write(block, value));
+        self.is_restored = true;
+    }
+
+    fn take(&mut self, pager: PagerId, message: ToHome, bytes: &[u8]) -> Checked {
+        match message {
+            ToHome::Fetch(fetch) => {
+                self.needed |= bit(fetch.needed.filter(|_| self.mistake == Some(Mistake::TrustReadAhead)));
+                self.home.fetch(pager, fetch, &self.segment)?;
+            }
+            ToHome::Give(give) => Home::give(pager, &give, bytes, &mut self.segment)?,
+            ToHome::Recalled => self.home.recalled(pager, &mut self.segment)?,
+            ToHome::Returned => self.home.returned(pager, self.segment.all(), &mut self.segment),
+            ToHome::Detach => self.detach(pager),
+            other => unreachable!("a cache has sent {other:?}"),
+        }
+        Ok(())
+    }
+
+    fn give_up_unless(&mut self, keeps_token: Mistake, pager: PagerId) {
+        if self.mistake == Some(keeps_token) { self.take_all(pager) } else { self.give_up(pager) }
+    }
+
+    fn take_all(&mut self, pager: PagerId) {
+        for (block, facts) in (0..).zip(&mut self.facts) {
+            facts.may_be_lost |= self.segment.is_writer(pager, block);
+        }
+        self.deprived |= 1 << pager;
+        self.home.give_up(pager, self.segment.all(), &mut self.segment);
+    }
+
+    // Requests.
+
+    /// Each request with its slot and the state of its pin.
+    pub(super) fn requests(&self) -> impl Iterator<Item = (usize, Request, PinState)> {
+        (0..SLOTS).filter_map(|slot| Some((slot, self.slots[slot]?, self.home.pin_state(slot as u64)?)))
+    }
+
+    pub(super) fn free_slot(&self) -> Option<usize> {
+        self.slots.iter().position(Option::is_none)
+    }
+
+    pub(super) fn pin(&mut self, request: Request) {
+        let slot = self.free_slot().expect("a free slot");
+        self.slots[slot] = Some(request);
+        let runs = request.needs().into_iter().map(|(block, need)| (block..block + 1, need));
+        self.home.pin(slot as u64, runs.collect());
+    }
+
+    pub(super) fn unpin(&mut self, slot: usize) {
+        self.slots[slot] = None;
+        self.home.unpin(slot as u64);
+    }
+
+    /// Ends a request whose pin is ready. It writes nothing if it needs the bytes of a lost block.
+    pub(super) fn serve(&mut self, slot: usize, value: u8) -> Checked {
+        let needs = self.slots[slot].expect("a request").needs();
+        self.unpin(slot);
+        for (block, _) in needs.iter().filter(|(_, need)| *need != Need::Overwrite) {
+            if self.segment.is_lost(*block) {
+                return self.check_loss(*block, "a request");
+            }
+            self.check_value(*block, "a request reads")?;
+        }
+        needs.iter().filter(|(_, need)| *need != Need::Read).for_each(|(block, _)| self.write(*block, value));
+        Ok(())
+    }
+
+    fn write(&mut self, block: u64, value: u8) {
+        self.segment.write(block, &[value]);
+        let facts = &mut self.facts[block as usize];
+        (facts.last, facts.durable) = (value, value);
+    }
+
+    // Cuts.
+
+    pub(super) fn begin_cut(&mut self, drained: Option<PagerId>) {
+        match drained {
+            Some(pager) => self.recall_for_cut(CutStage::Draining, 1 << pager),
+            None => self.recall_for_cut(CutStage::Recalling, u128::MAX),
+        }
+    }
+
+    pub(super) fn may_continue_cut(&self) -> bool {
+        self.cut == Some(CutStage::Prepared) || self.home.pin_state(CUT) == Some(PinState::Ready)
+    }
+
+    pub(super) fn continue_cut(&mut self) -> Checked {
+        self.home.unpin(CUT);
+        match self.cut.take().expect("a cut") {
+            CutStage::Draining => self.begin_cut(None),
+            CutStage::Recalling => self.cut = Some(CutStage::Prepared),
+            CutStage::Prepared => {
+                let has_mark = |block| self.segment.is_lost(block) && self.mistake != Some(Mistake::CutWithoutMarks);
+                let mut exact = self.segment.all().filter(|block| !has_mark(*block));
+                exact.try_for_each(|block| self.check_value(block, "a snapshot has"))?;
+                self.home.pause(0);
+            }
+        }
+        Ok(())
+    }
+
+    fn recall_for_cut(&mut self, stage: CutStage, paused: u128) {
+        let blocks = if self.mistake == Some(Mistake::CutWithoutRecall) { 0..0 } else { self.segment.all() };
+        self.home.pause(paused);
+        self.home.pin(CUT, vec![(blocks, Need::Save)]);
+        self.cut = Some(stage);
+    }
+
+    // Checks of single blocks.
+
+    pub(super) fn check_value(&self, block: u64, subject: &str) -> Checked {
+        let is_last = self.segment.blocks[block as usize].value == self.facts[block as usize].last;
+        if is_last { Ok(()) } else { Err(format!("{subject} outdated bytes without a mark").into()) }
+    }
+
+    pub(super) fn check_loss(&self, block: u64, subject: &str) -> Checked {
+        let has_reason = self.facts[block as usize].may_be_lost;
+        if has_reason { Ok(()) } else { Err(format!("{subject} finds a block lost without a reason").into()) }
+    }
+}

@@ -166,6 +166,12 @@ impl Allocator {
         Ok(())
     }
 
+    /// Whether no live run has a byte of the page of this address.
+    pub fn is_page_free(&self, addr: u64) -> bool {
+        let page = addr / PAGE_BYTES;
+        self.pages.end_of_free(page) > page
+    }
+
     /// Whether exactly this run is live.
     pub fn holds(&self, run: Run) -> bool {
         match run.kind(self.space_bytes) {

@@ -161,7 +161,7 @@ impl MetadataState {
             Command::FreeNamed { name } => self.free_named(&name, context).map(Some),
             Command::Discard { label } => Ok(Some(self.discard(session, &label, context))),
             Command::Retain { addr, generation, size } => self.retain(id, addr, generation, size).map(Some),
-            Command::Unretain { taken_by } => self.unretain(CommandId { session, number: taken_by }).map(Some),
+            Command::Unretain { taken_by } => self.unretain(CommandId { session, number: taken_by }, context).map(Some),
             Command::Renew { lease, lease_ms } => self.renew_lease(lease, lease_ms, context).map(Some),
             Command::Release { lease } => self.release_lease(lease, context).map(Some),
             Command::Transfer { lease, to } => self.transfer_lease(lease, to, context).map(Some),

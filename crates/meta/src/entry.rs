@@ -117,6 +117,13 @@ pub enum MemoryEffect {
         /// Length in bytes.
         len: u64,
     },
+    /// This range has lost its owner and its last reference. It includes the rest of a block whose last allocation it was.
+    Free {
+        /// First address.
+        addr: u64,
+        /// Length in bytes.
+        len: u64,
+    },
     /// This range has a new owner, and is zeroed.
     Zero {
         /// First address.

@@ -9,6 +9,7 @@ use mcomp_wire::meta::CommandResult;
 use crate::allocator::Run;
 use crate::entry::CommandId;
 use crate::records::Retained;
+use crate::state::ApplyContext;
 use crate::{CommandError, MetadataState};
 
 impl MetadataState {
@@ -33,20 +34,24 @@ impl MetadataState {
         Ok(CommandResult::Done)
     }
 
-    pub(crate) fn unretain(&mut self, id: CommandId) -> Result<CommandResult, CommandError> {
+    pub(crate) fn unretain(
+        &mut self,
+        id: CommandId,
+        context: &mut ApplyContext,
+    ) -> Result<CommandResult, CommandError> {
         let addr = self.change_session(id.session, |session| session.references.remove(&id.number)).flatten();
         let missing = || format!("command {} of this session holds no reference", id.number);
-        self.end_reference(addr.ok_or_else(|| CommandError::new(Status::NotFound, missing()))?);
+        self.end_reference(addr.ok_or_else(|| CommandError::new(Status::NotFound, missing()))?, context);
         Ok(CommandResult::Done)
     }
 
-    pub(crate) fn end_reference(&mut self, addr: u64) {
+    pub(crate) fn end_reference(&mut self, addr: u64, context: &mut ApplyContext) {
         let retained = self.retained.get_mut(&addr).expect("each reference is counted");
         retained.count -= 1;
         if retained.count == 0
             && let Some(Retained { freed: Some(capacity), .. }) = self.retained.remove(&addr)
         {
-            self.allocator.free(Run { addr, capacity });
+            self.free_memory(Run { addr, capacity }, context);
         }
     }
 

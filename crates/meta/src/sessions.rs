@@ -235,7 +235,7 @@ impl MetadataState {
         }
         self.drop_incoming(id);
         self.expiries.remove(&(session.deadline_ms, Expiry::Session(id)));
-        session.references.values().for_each(|addr| self.end_reference(*addr));
+        session.references.values().for_each(|addr| self.end_reference(*addr, context));
         self.leave_allocations(&session, owner, context);
         self.leave_all(id, &session.locks, context);
     }

@@ -160,6 +160,9 @@ impl MetadataState {
         if shrinks && mutant::active() != Mutant::ShrinkingKeepsGeneration {
             self.renew_generation(addr, context);
         }
+        if run.capacity < old.capacity {
+            context.effect(MemoryEffect::Free { addr: addr + run.capacity, len: old.capacity - run.capacity });
+        }
         let index = self.index;
         let allocation = self.allocations.get_mut(&addr).expect("the allocation was found");
         self.requested_bytes = self.requested_bytes - allocation.size + size;
@@ -255,9 +258,19 @@ impl MetadataState {
         let capacity = allocation.capacity;
         match self.retained.get_mut(&addr) {
             Some(retained) => retained.freed = Some(capacity),
-            None => self.allocator.free(Run { addr, capacity }),
+            None => self.free_memory(Run { addr, capacity }, context),
         }
         allocation.size
+    }
+
+    /// Returns memory without an owner and without references to the allocator.
+    pub(crate) fn free_memory(&mut self, run: Run, context: &mut ApplyContext) {
+        self.allocator.free(run);
+        let Run { addr, capacity } = run;
+        context.effect(match self.allocator.is_page_free(addr) {
+            true => MemoryEffect::Free { addr: addr - addr % BLOCK_SIZE, len: capacity.max(BLOCK_SIZE) },
+            false => MemoryEffect::Free { addr, len: capacity },
+        });
     }
 
     /// Changes the owner of an allocation.

@@ -225,7 +225,7 @@ impl Fences {
         match *effect {
             MemoryEffect::Begin(generation) => drop(self.generations.insert(generation)),
             MemoryEffect::End { generation, .. } => drop(self.generations.remove(&generation)),
-            MemoryEffect::Zero { .. } | MemoryEffect::Seal { .. } => {}
+            MemoryEffect::Free { .. } | MemoryEffect::Zero { .. } | MemoryEffect::Seal { .. } => {}
             MemoryEffect::Guard { addr, len, fence, shared, .. } => {
                 self.leases.insert(fence.id, fence.number);
                 self.ranges.insert(addr, GuardedRange { len, fence, shared });

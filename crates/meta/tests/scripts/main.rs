@@ -379,6 +379,7 @@ fn show_effect(effect: &MemoryEffect) -> String {
         MemoryEffect::End { generation, addr, len } => {
             format!("end generation {generation} at {}, {} bytes", show_number(*addr), show_number(*len))
         }
+        MemoryEffect::Free { addr, len } => format!("free {}, {} bytes", show_number(*addr), show_number(*len)),
         MemoryEffect::Zero { addr, len } => format!("zero {}, {} bytes", show_number(*addr), show_number(*len)),
         MemoryEffect::Seal { addr, len } => format!("seal {}, {} bytes", show_number(*addr), show_number(*len)),
         MemoryEffect::Guard { addr, len, fence, shared, .. } => {

@@ -120,6 +120,7 @@ pub(crate) struct SnapshotReply {
     allocations: Option<u64>,
     missing_count: u64,
     missing: Vec<String>,
+    marked_blocks: u64,
 }
 
 /// An allocation that is to be freed or resized.
@@ -273,6 +274,7 @@ impl SnapshotReply {
             allocations,
             missing_count,
             missing,
+            marked_blocks,
         } = created.clone();
         SnapshotReply {
             path,
@@ -286,6 +288,7 @@ impl SnapshotReply {
             allocations,
             missing_count,
             missing,
+            marked_blocks,
         }
     }
 }

@@ -80,6 +80,17 @@ impl DedicatedConnection {
         result.map_err(|error| self.error_after_change(error))
     }
 
+    /// Sends a control request with an empty reply. Returns after sending, and a later call may report the failure.
+    pub fn start<Q: Serialize>(&mut self, kind: Kind, request: &Q) -> Result<(), Error> {
+        self.send(&OutgoingRequest::from_bytes(0, kind, control::encode(request), 0, true))?;
+        self.flush()
+    }
+
+    /// Waits longer for each reply from now on.
+    pub fn extend_timeout(&mut self, more: Duration) {
+        self.timeout += more;
+    }
+
     /// Writes `data` to `addr`, which must all be on this server.
     ///
     /// Returns after sending. A later call may report the failure.

@@ -293,13 +293,13 @@ impl Cluster {
     }
 
     /// Sends a request that changes nothing and has an empty reply. It uses no connection that calls for memory need.
-    pub(crate) fn call_outside_pool(
+    pub(crate) fn call_outside_pool<A: DeserializeOwned>(
         &self,
         server: u32,
         kind: Kind,
         body: &[u8],
         timeout: Duration,
-    ) -> Result<(), Error> {
+    ) -> Result<A, Error> {
         self.ask_server(server, kind, body, timeout).map_err(|error| match error {
             MetadataCallError::Cancelled(_) => Error::Cancelled(Outcome::Fail),
             MetadataCallError::Unreachable(error) | MetadataCallError::NoReply(error) => error,
@@ -307,6 +307,17 @@ impl Cluster {
                 Error::Metadata { status, message }
             }
         })
+    }
+
+    /// Time for which `server` may wait for dead pagers before it gives memory to a new owner or a restore. It is zero for a
+    /// server without pagers.
+    pub fn revocation_time(&self, server: u32) -> Result<Duration, Error> {
+        self.revocation_time_within(server, self.listed_pool(server)?.timeout())
+    }
+
+    fn revocation_time_within(&self, server: u32, timeout: Duration) -> Result<Duration, Error> {
+        let ms: u64 = self.call_outside_pool(server, Kind::RevocationTime, &[], timeout)?;
+        Ok(Duration::from_millis(ms.min(mcomp_wire::limits::MAX_WAIT_MS)))
     }
 
     /// Sends a request to one server.

@@ -161,6 +161,19 @@ tests:
         exp_samples:
           - {labels: '{alertname="McompSnapshotsMissing"}', value: 1}
 
+  - name: Marked blocks in the snapshots of the master
+    interval: 1m
+    input_series:
+      - {series: 'mcomp_snapshotter_last_marked_blocks{instance="a"}', values: 3x70}
+      - {series: 'mcomp_snapshotter_master{instance="a"}', values: 1x70}
+      - {series: 'mcomp_snapshotter_last_marked_blocks{instance="b"}', values: 3x70}
+      - {series: 'mcomp_snapshotter_master{instance="b"}', values: 0x70}
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 20m
+        exp_samples:
+          - {labels: '{alertname="McompSnapshotMarked"}', value: 1}
+
   - name: Torn blocks
     interval: 1m
     input_series:

@@ -118,6 +118,14 @@ groups:
           summary: Snapshots have failed or been overdue for an hour.
           runbook: docs/metrics.md#problems
 
+      - alert: McompSnapshotMarked
+        expr: mcomp_snapshotter_last_marked_blocks > 0 and mcomp_snapshotter_master == 1
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: The newest snapshot has {{ $value }} marked blocks, which a restore cannot bring back.
+          runbook: docs/snapshot.md#marks
+
       - alert: McompBackupFailing
         expr: mcomp_snapshotter_failing{cause="backup"} == 1
         for: 15m

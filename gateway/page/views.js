@@ -173,8 +173,9 @@ export function held({ held, held_total, revision }) {
 export function snapshots(live) {
   const row = snapshot => {
     const kind = snapshot.complete ? (snapshot.full ? 'full' : 'incremental') : 'broken'
-    const values = [`${time(ageOf(live, snapshot))} ago`, kind, bytes(snapshot.file_bytes)]
-    return html`<tr title="${snapshot.name}" class="${!snapshot.complete && 'trouble'}">${cells(values)}</tr>`
+    const marks = snapshot.marked_blocks > 0 && html` <small>marked blocks: ${snapshot.marked_blocks.toLocaleString('en')}</small>`
+    const values = [`${time(ageOf(live, snapshot))} ago`, html`${kind}${marks}`, bytes(snapshot.file_bytes)]
+    return html`<tr title="${snapshot.name}" class="${(!snapshot.complete || marks) && 'trouble'}">${cells(values)}</tr>`
   }
   return table(['Taken', 'Kind', 'Size'], live.snapshots.map(row), !live.snapshots.length && 'None known.')
 }

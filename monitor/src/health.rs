@@ -12,6 +12,8 @@ use crate::process::{NoStatus, ProcessStatus};
 const UNREACHABLE: &str = "unreachable";
 /// Kind of the problems of snapshot processes.
 const SNAPSHOTS: &str = "snapshots";
+/// Kind of the problem of a snapshot with marked blocks.
+const MARKED_SNAPSHOT: &str = "marked_snapshot";
 
 /// Health of a cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
@@ -118,7 +120,7 @@ impl ClusterProblem {
     }
 }
 
-/// Snapshot processes that do not reply or whose last snapshot failed, and a second master.
+/// Snapshot processes that do not reply or whose last snapshot failed or has marks, and a second master.
 fn snapshot_problems(snapshotters: &[ProcessStatus<SnapshotterStatus>], is_scheduled: bool) -> Vec<ClusterProblem> {
     let problem =
         |server, text: String, cure: &str| ClusterProblem { server, kind: SNAPSHOTS, text, cure: cure.to_owned() };
@@ -132,7 +134,11 @@ fn snapshot_problems(snapshotters: &[ProcessStatus<SnapshotterStatus>], is_sched
             Err(_) => {}
             Ok(status) => {
                 // Other processes make snapshots only while the master is away.
-                if !status.last_error.is_empty() && (status.master || !has_master) {
+                let is_in_charge = status.master || !has_master;
+                if status.marked_blocks > 0 && is_in_charge {
+                    problems.push(marked_snapshot(process.id, status.marked_blocks));
+                }
+                if !status.last_error.is_empty() && is_in_charge {
                     let cure = "run `mcomp snapshot create`, and see the log of the snapshot process";
                     problems.push(problem(
                         process.id,
@@ -149,6 +155,14 @@ fn snapshot_problems(snapshotters: &[ProcessStatus<SnapshotterStatus>], is_sched
         problems.push(problem(snapshotters[0].id, text, "restart them with the same mcomp.cfg"));
     }
     problems
+}
+
+fn marked_snapshot(server: u32, blocks: u64) -> ClusterProblem {
+    let plural = if blocks == 1 { "" } else { "s" };
+    let text = format!("the newest snapshot has {blocks} marked block{plural}, torn or lost at the cut");
+    let cure =
+        "run `mcomp snapshot create` when all blocks can be read; `mcomp snapshot ls` shows older ones without marks";
+    ClusterProblem { server, kind: MARKED_SNAPSHOT, text, cure: cure.to_owned() }
 }
 
 /// Keeps one problem of those with the same text. Leaves out that other servers wait for one that has a problem itself.

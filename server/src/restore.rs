@@ -8,16 +8,23 @@
 //! opens again in its old epoch. This happens on request, and when the restoring connection closes.
 
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
-use mcomp_pager::Pager;
-use mcomp_shm::{MemoryState, Segment};
-use mcomp_wire::Status;
+use mcomp_pager::{Need, NotReturned, Pager};
+use mcomp_shm::{MemoryState, Segment, Span};
 use mcomp_wire::control::{RestoreAbort, RestoreBegin, RestoreEnd};
+use mcomp_wire::{BLOCK_SIZE, Status, limits};
 use parking_lot::Mutex;
 use uuid::Uuid;
 
 use crate::connections::Connections;
 use crate::memory::RequestError;
+
+/// Leases after which a pager no longer delays a revocation. It may owe its reply for one, and be silent for another.
+const REVOCATION_LEASES: u32 = 2;
+
+/// Blocks that are recalled at a time, 4 MiB.
+const RECALL_BLOCKS: u64 = 1024;
 
 /// State of restores on this server.
 #[derive(Debug)]
@@ -75,6 +82,48 @@ impl Restores {
     /// Fails if this restore is not in progress on this connection.
     pub(crate) fn check(&self, connection: u64, restore: Uuid) -> Result<(), RequestError> {
         find(&self.current.lock(), connection, restore).map(drop)
+    }
+
+    /// Longest time for which a revocation waits for pagers.
+    pub(crate) fn revocation_time(&self) -> Duration {
+        let has_pagers = self.pager.as_ref().is_some_and(|pager| pager.has_pagers());
+        if has_pagers { REVOCATION_LEASES * self.segment.pager_lease() } else { Duration::ZERO }
+    }
+
+    /// Ends all mappings, so that no write of the restore waits for a pager. The restore can still be aborted.
+    pub(crate) fn revoke(&self, connection: u64, request: &RestoreBegin) -> Result<(), RequestError> {
+        self.check(connection, request.restore)?;
+        let Some(pager) = &self.pager else { return Ok(()) };
+        let deadline = Instant::now() + self.revocation_time();
+        end_mappings(pager)?;
+        // A pager may have died with blocks after its last mapping has ended.
+        let mut blocks = 0..self.segment.blocks();
+        while pager.has_pagers() && !blocks.is_empty() {
+            let end = blocks.end.min(blocks.start + RECALL_BLOCKS);
+            match pager.pin(vec![(blocks.start..end, Need::Overwrite)]) {
+                Ok(_) => blocks.start = end,
+                Err(NotReturned::Late(_)) if Instant::now() < deadline && !pager.is_stopping() => {}
+                Err(error) => return Err(RequestError::new(Status::Busy, error.to_string())),
+            }
+        }
+        Ok(())
+    }
+
+    /// Makes the blocks of a span lost. The restore has written their saved bytes.
+    pub(crate) fn mark(&self, connection: u64, span: Span) -> Result<(), RequestError> {
+        let invalid = |message: &str| Err(RequestError::new(Status::Invalid, message));
+        if self.pager.is_none() {
+            return invalid("replicated blocks cannot be marked");
+        }
+        if !self.has_written(connection) {
+            return invalid("this restore has not written yet: write the blocks first");
+        }
+        let (start, end) = (span.offset(), span.end());
+        if !start.is_multiple_of(BLOCK_SIZE) || !end.is_multiple_of(BLOCK_SIZE) || end - start > limits::MAX_SPAN {
+            return invalid(&format!("a mark must cover whole blocks, and at most {} bytes", limits::MAX_SPAN));
+        }
+        (start / BLOCK_SIZE..end / BLOCK_SIZE).for_each(|block| self.segment.lose(block));
+        Ok(())
     }
 
     /// Opens the memory in a new restore epoch.
@@ -135,11 +184,7 @@ impl Restores {
             None => return Err(reason_if_closed(&self.segment).expect("the gate is closed")),
         };
         if is_first_write {
-            let revoke = |pager: &Arc<Pager>| pager.revoke_all("it is being restored from a snapshot");
-            self.pager
-                .iter()
-                .try_for_each(revoke)
-                .map_err(|error| RequestError::new(Status::Busy, error.to_string()))?;
+            self.pager.iter().try_for_each(|pager| end_mappings(pager))?;
             self.current.lock().iter_mut().for_each(|current| current.is_whole = false);
         }
         Ok(())
@@ -191,6 +236,11 @@ pub(crate) fn reason_if_closed(segment: &Segment) -> Option<RequestError> {
         }
     };
     Some(RequestError::new(status, message))
+}
+
+fn end_mappings(pager: &Pager) -> Result<(), RequestError> {
+    let revoked = pager.revoke_all("it is being restored from a snapshot");
+    revoked.map_err(|error| RequestError::new(Status::Busy, error.to_string()))
 }
 
 /// Returns the restore in progress, if it has this id and was begun on `connection`.
@@ -261,6 +311,15 @@ mod tests {
         assert_eq!(scene.scratch.segment.restore_epoch(), epoch);
         scene.restores.admit(Scene::OTHER, true).expect("the gate has opened since the request met it");
         assert_eq!(scene.abort(), Err(Status::Malformed), "the restore is over");
+    }
+
+    #[test]
+    fn a_restore_can_be_aborted_after_its_revocations() {
+        let (scene, request) = (Scene::new(), RestoreBegin { restore: RESTORE });
+        scene.begin().unwrap();
+        assert_eq!(scene.restores.revoke(Scene::OTHER, &request).unwrap_err().status, Status::Malformed);
+        scene.restores.revoke(Scene::RESTORER, &request).unwrap();
+        assert_eq!((scene.abort(), scene.is_open()), (Ok(()), true));
     }
 
     #[test]

@@ -2,7 +2,7 @@
 //!
 //! A few threads share the blocks in stripes. Each thread reads its stripe, skips blocks that need not be in the file,
 //! and compresses the others in chunks. A full snapshot skips blocks that are zero. An incremental one finds the changed
-//! blocks in the block table, and reads no others.
+//! blocks in the block table, and reads no others. Both report all blocks that were torn or lost at the cut.
 //!
 //! Servers never wait for a copy: it reads a read-only mapping. If the cut ends before the copy, the copy fails.
 
@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::time::{Duration, Instant};
 
-use mcomp_shm::{CutError, SegmentReader, ShmError, in_background};
+use mcomp_shm::{BlockMeta, CutError, SegmentReader, ShmError, in_background};
 use mcomp_wire::Space;
 use mcomp_wire::control::SnapshotCollect;
 use uuid::Uuid;
@@ -68,7 +68,7 @@ pub(crate) enum CollectError {
 
 /// A copy in progress. Its chunks come in any order.
 pub(crate) struct Collection {
-    chunks: Receiver<Result<EncodedChunk, CollectError>>,
+    parts: Receiver<CollectedItem>,
     progress: Arc<CollectProgress>,
 }
 
@@ -120,7 +120,7 @@ impl Collection {
         let base = u64::from(request.home) * space.k();
         let next = AtomicU64::new(0);
         let work = Arc::new(CollectWork { reader, request, base, first, next, progress: Arc::clone(&progress) });
-        let (sender, chunks) = sync_channel(QUEUE);
+        let (sender, parts) = sync_channel(QUEUE);
         for index in 0..workers() {
             let (work, sender) = (Arc::clone(&work), sender.clone());
             let name = format!("copy-{index}");
@@ -130,15 +130,14 @@ impl Collection {
             };
             std::thread::Builder::new().name(name).stack_size(512 << 10).spawn(copy)?;
         }
-        Ok(Collection { chunks, progress })
+        Ok(Collection { parts, progress })
     }
 
     /// Waits up to `timeout` for the next chunk.
     pub(crate) fn next(&self, timeout: Duration) -> CollectedItem {
         use std::sync::mpsc::RecvTimeoutError;
-        match self.chunks.recv_timeout(timeout) {
-            Ok(Ok(chunk)) => CollectedItem::Chunk(chunk),
-            Ok(Err(error)) => CollectedItem::Failed(error),
+        match self.parts.recv_timeout(timeout) {
+            Ok(item) => item,
             Err(RecvTimeoutError::Timeout) => CollectedItem::Nothing,
             Err(RecvTimeoutError::Disconnected) => {
                 // A thread that panics drops its sender like one that has finished, but its last blocks are missing.
@@ -161,6 +160,8 @@ impl Collection {
 pub(crate) enum CollectedItem {
     /// A chunk.
     Chunk(EncodedChunk),
+    /// Addresses of blocks that were torn or lost at the cut.
+    Marks(Vec<Range<u64>>),
     /// No chunk within the timeout.
     Nothing,
     /// The copy is complete.
@@ -175,18 +176,13 @@ fn workers() -> usize {
 
 impl CollectWork {
     /// Copies the next stripe. Ends if there is none left, or if the receiver has gone.
-    fn copy_next(
-        &self,
-        copied: &mut CopiedBlocks,
-        chunks: &SyncSender<Result<EncodedChunk, CollectError>>,
-    ) -> ControlFlow<()> {
+    fn copy_next(&self, copied: &mut CopiedBlocks, parts: &SyncSender<CollectedItem>) -> ControlFlow<()> {
         let Some(stripe) = self.next_stripe() else { return ControlFlow::Break(()) };
-        let copy = if self.request.since == 0 { CollectWork::copy_non_zero } else { CollectWork::copy_changed };
-        match copy(self, stripe, copied, chunks) {
+        match self.copy_stripe(stripe, copied, parts) {
             Ok(true) => ControlFlow::Continue(()),
             Ok(false) => ControlFlow::Break(()),
             Err(error) => {
-                let _ = chunks.send(Err(error));
+                let _ = parts.send(CollectedItem::Failed(error));
                 ControlFlow::Break(())
             }
         }
@@ -198,62 +194,93 @@ impl CollectWork {
         (first < end).then_some(first..end)
     }
 
-    /// Copies the blocks of a stripe that have changed since the parent's cut. False if the receiver has gone.
-    fn copy_changed(
+    /// Sends the marks and the chunks of a stripe. False if the receiver has gone.
+    fn copy_stripe(
         &self,
         stripe: Range<u64>,
         copied: &mut CopiedBlocks,
-        chunks: &SyncSender<Result<EncodedChunk, CollectError>>,
+        parts: &SyncSender<CollectedItem>,
+    ) -> Result<bool, CollectError> {
+        let blocks: Vec<_> =
+            stripe.map(|block| self.meta(block).map(|meta| (block, meta))).collect::<Result<_, _>>()?;
+        let marks = self.marks(&blocks);
+        if !marks.is_empty() && parts.send(CollectedItem::Marks(marks)).is_err() {
+            return Ok(false);
+        }
+        let copy = if self.request.since == 0 { CollectWork::copy_non_zero } else { CollectWork::copy_changed };
+        if !copy(self, &blocks, copied, parts)? {
+            return Ok(false);
+        }
+        self.progress.done.fetch_add(blocks.len() as u64, Ordering::Relaxed);
+        Ok(true)
+    }
+
+    /// Addresses of the runs of torn blocks.
+    fn marks(&self, blocks: &[(u64, BlockMeta)]) -> Vec<Range<u64>> {
+        let runs = blocks.chunk_by(|(_, one), (_, next)| one.is_torn == next.is_torn);
+        let addresses = |run: &[(u64, BlockMeta)]| {
+            let start = self.base + run[0].0 * BLOCK_BYTES;
+            start..start + run.len() as u64 * BLOCK_BYTES
+        };
+        runs.filter(|run| run[0].1.is_torn).map(addresses).collect()
+    }
+
+    /// Copies the blocks that have changed since the parent's cut. False if the receiver has gone.
+    fn copy_changed(
+        &self,
+        blocks: &[(u64, BlockMeta)],
+        copied: &mut CopiedBlocks,
+        parts: &SyncSender<CollectedItem>,
     ) -> Result<bool, CollectError> {
         let (mut chunker, mut ranges) = (Chunker::new(), Vec::new());
-        let blocks = stripe.end - stripe.start;
-        for block in stripe {
-            ranges.extend(chunker.push(block, self.change_epoch(block)? >= self.request.since));
+        for (block, meta) in blocks {
+            ranges.extend(chunker.push(*block, meta.change_epoch >= self.request.since));
         }
         ranges.extend(chunker.finish());
         for range in ranges {
             copied.keep_from(None);
             (range.first..range.first + range.blocks).try_for_each(|block| self.copy_block(block, copied).map(drop))?;
-            if chunks.send(self.encode(range, copied)).is_err() {
+            if parts.send(self.encode(range, copied)?).is_err() {
                 return Ok(false);
             }
         }
-        self.progress.done.fetch_add(blocks, Ordering::Relaxed);
         Ok(true)
     }
 
-    /// Copies the blocks of a stripe that are not zero. False if the receiver has gone.
+    /// Copies the blocks that are not zero. False if the receiver has gone.
     fn copy_non_zero(
         &self,
-        stripe: Range<u64>,
+        blocks: &[(u64, BlockMeta)],
         copied: &mut CopiedBlocks,
-        chunks: &SyncSender<Result<EncodedChunk, CollectError>>,
+        parts: &SyncSender<CollectedItem>,
     ) -> Result<bool, CollectError> {
         copied.keep_from(None);
         let mut chunker = Chunker::new();
-        let blocks = stripe.end - stripe.start;
-        for block in stripe {
-            let wanted = self.take_block(block, chunker.open_at().is_some(), copied)?;
+        for &(block, meta) in blocks {
+            let wanted = self.take_block(block, meta, chunker.open_at().is_some(), copied)?;
             if let Some(range) = chunker.push(block, wanted)
-                && chunks.send(self.encode(range, copied)).is_err()
+                && parts.send(self.encode(range, copied)?).is_err()
             {
                 return Ok(false);
             }
             copied.keep_from(chunker.open_at());
         }
-        if let Some(range) = chunker.finish()
-            && chunks.send(self.encode(range, copied)).is_err()
-        {
-            return Ok(false);
+        match chunker.finish() {
+            Some(range) => Ok(parts.send(self.encode(range, copied)?).is_ok()),
+            None => Ok(true),
         }
-        self.progress.done.fetch_add(blocks, Ordering::Relaxed);
-        Ok(true)
     }
 
     /// Whether the block must be in a full snapshot. It is copied if so, or if an open chunk may include it in a gap.
-    fn take_block(&self, block: u64, has_open_chunk: bool, copied: &mut CopiedBlocks) -> Result<bool, CollectError> {
+    fn take_block(
+        &self,
+        block: u64,
+        meta: BlockMeta,
+        has_open_chunk: bool,
+        copied: &mut CopiedBlocks,
+    ) -> Result<bool, CollectError> {
         // A block that was never written is zero.
-        if self.change_epoch(block)? == 0 && !has_open_chunk {
+        if meta.change_epoch == 0 && !has_open_chunk {
             return Ok(false);
         }
         let wanted = *self.copy_block(block, copied)? != [0; BLOCK];
@@ -263,9 +290,8 @@ impl CollectWork {
         Ok(wanted)
     }
 
-    /// Epoch of the last change of a block before the cut.
-    fn change_epoch(&self, block: u64) -> Result<u64, CutError> {
-        self.reader.cut_change(self.first + block, self.request.epoch, Instant::now() + BLOCK_TIMEOUT)
+    fn meta(&self, block: u64) -> Result<BlockMeta, CutError> {
+        self.reader.cut_meta(self.first + block, self.request.epoch, Instant::now() + BLOCK_TIMEOUT)
     }
 
     fn copy_block<'a>(&self, block: u64, copied: &'a mut CopiedBlocks) -> Result<&'a [u8; BLOCK], CutError> {
@@ -274,9 +300,10 @@ impl CollectWork {
         Ok(bytes)
     }
 
-    fn encode(&self, range: BlockRange, copied: &CopiedBlocks) -> Result<EncodedChunk, CollectError> {
+    fn encode(&self, range: BlockRange, copied: &CopiedBlocks) -> Result<CollectedItem, CollectError> {
         let addr = self.base + range.first * BLOCK_BYTES;
-        Ok(EncodedChunk::encode(self.request.cut, addr, copied.bytes(range), self.request.level)?)
+        let chunk = EncodedChunk::encode(self.request.cut, addr, copied.bytes(range), self.request.level)?;
+        Ok(CollectedItem::Chunk(chunk))
     }
 }
 
@@ -332,8 +359,8 @@ mod tests {
     use super::*;
 
     fn collection(done: u64) -> Collection {
-        let (_, chunks) = sync_channel(1);
-        Collection { chunks, progress: Arc::new(CollectProgress { done: AtomicU64::new(done), blocks: 8 }) }
+        let (_, parts) = sync_channel(1);
+        Collection { parts, progress: Arc::new(CollectProgress { done: AtomicU64::new(done), blocks: 8 }) }
     }
 
     /// A thread that panics drops its sender, like one that has finished.

@@ -88,7 +88,7 @@ pub enum SnapshotError {
          increase k or the number of servers"
     )]
     DoesNotFit {
-        /// Address after the last byte that is not zero.
+        /// Address after the last byte that is not zero, or is marked.
         end: u64,
         /// Bytes of the cluster.
         space: u64,
@@ -177,6 +177,7 @@ impl SnapshotError {
             SnapshotError::File(FileError::Unproved { .. }) => "denied",
             SnapshotError::File(FileError::NotFound { .. }) => "not_found",
             SnapshotError::File(FileError::Bad { .. } | FileError::Chain { .. }) => "bad_data",
+            SnapshotError::File(FileError::Marked { .. }) => Status::Torn.word(),
             SnapshotError::File(_) => "usage",
             SnapshotError::Cluster(error) => error.kind(),
             SnapshotError::DoesNotFit { .. } | SnapshotError::NoRoom { .. } => "full",
@@ -205,7 +206,7 @@ impl SnapshotError {
             SnapshotError::File(FileError::Io { .. }) => 74,
             SnapshotError::File(FileError::Unproved { .. }) => 77,
             SnapshotError::File(FileError::NotFound { .. }) => 1,
-            SnapshotError::File(FileError::Bad { .. } | FileError::Chain { .. }) => 65,
+            SnapshotError::File(FileError::Bad { .. } | FileError::Chain { .. } | FileError::Marked { .. }) => 65,
             SnapshotError::File(_) => 64,
             SnapshotError::Cluster(error) => error.exit_code(),
             SnapshotError::DoesNotFit { .. } | SnapshotError::NoRoom { .. } => 73,

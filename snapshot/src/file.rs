@@ -2,7 +2,8 @@
 //!
 //! A file contains the blocks of one cut in chunks of at most 1 MiB. A full file stands alone. An incremental one
 //! contains the blocks that have changed since its parent, which is the file with the parent's cut id in the same
-//! folder. Each file can also contain the allocation table of its cut. `docs/snapshot.md` describes every byte.
+//! folder. Each file can also contain the allocation table of its cut, and marks of blocks that were torn or lost.
+//! `docs/snapshot.md` describes every byte.
 //!
 //! Promises:
 //! - A file gets its final name when it is complete and synced, or never.
@@ -10,7 +11,7 @@
 //!   byte changed, removed or added.
 //! - Each length, count and name in a file is checked before memory is allocated for it or it is used.
 //! - Without the key, a signed file cannot be changed unnoticed.
-//! - Memory is limited to the chunk table, the names of the allocations, and 1 MiB for each file of a chain. The chunk
+//! - Memory is limited to the chunk table, the marks, the names of the allocations, and 1 MiB for each file of a chain. The chunk
 //!   table needs 64 bytes for each chunk. Chunks that are not full are at least [`GAP_BLOCKS`] blocks apart.
 //!
 //! Leaves out: sockets, shared memory, the lifetime of allocations, and the origin of keys. A user with write access to
@@ -31,6 +32,7 @@ mod folder;
 mod footer;
 mod header;
 mod mac;
+mod marks;
 mod meta;
 mod name;
 mod order;
@@ -52,6 +54,8 @@ mod folder_tests;
 #[cfg(test)]
 mod mac_tests;
 #[cfg(test)]
+mod marks_tests;
+#[cfg(test)]
 mod model_tests;
 
 pub use allocation_table::{SavedAllocation, SavedTable};
@@ -63,6 +67,7 @@ pub use error::{FileError, FilePart};
 pub use folder::{Folder, PruneScope, Pruned, SnapshotEntry, SnapshotState, newest_lost};
 pub use footer::ChunkEntry;
 pub use mac::{FileKeys, Mac, Unsigned};
+pub use marks::Marks;
 pub use meta::{MAX_NUMBER, MAX_SERVERS, Meta, Parent, ServerRecord};
 pub use name::{MAX_CLUSTER_BYTES, SnapshotName};
 pub(crate) use order::order_cuts;

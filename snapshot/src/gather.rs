@@ -3,7 +3,7 @@
 //! One thread per snapshot process receives, and one thread writes. A short queue between them limits the memory of the
 //! master. So a slow disk slows the copies down, but never the servers. All these threads run in the background.
 
-use std::ops::ControlFlow;
+use std::ops::{ControlFlow, Range};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
 use std::thread::Builder;
 use std::time::Duration;
@@ -11,14 +11,14 @@ use std::time::Duration;
 use mcomp_config::Config;
 use mcomp_net::{CallError, Connection, Stream};
 use mcomp_shm::{STEP_BYTES, in_background};
-use mcomp_wire::control::{self, SnapshotCollect, SnapshotCollected, SnapshotProgress};
+use mcomp_wire::control::{self, SnapshotCollect, SnapshotCollected, SnapshotMarks, SnapshotProgress};
 use mcomp_wire::{Chunk, Kind, Role};
 
 use crate::SnapshotError;
 use crate::connect::connect_snapshot_process;
 use crate::cut_coordinator::CopySource;
 use crate::deadline::Deadline;
-use crate::file::{Codec, EncodedChunk, SnapshotWriter};
+use crate::file::{BLOCK_BYTES, Codec, EncodedChunk, SnapshotWriter};
 
 /// Maximum number of chunks that wait for the disk, from all servers together.
 const QUEUE: usize = 16;
@@ -38,6 +38,7 @@ pub(crate) struct CopyStream {
 /// Message of a receiving thread to the writer.
 enum GatherEvent {
     Chunk(EncodedChunk),
+    Marks(Vec<Range<u64>>),
     Progress { server: usize, progress: SnapshotProgress },
     Failed(SnapshotError),
 }
@@ -96,18 +97,24 @@ impl CopyStream {
     ) -> Result<(), CallError> {
         self.connection.set_most_at_once(STEP_BYTES);
         self.connection.start(Kind::SnapshotCollect, &control::encode(request))?;
-        let mut chunks = 0;
+        let mut received = SnapshotCollected { chunks: 0, marked_blocks: 0 };
+        let first = u64::from(request.home) * k;
         // Receives the next frame. Returns whether another one is expected.
         let mut receive_next = || -> Result<bool, CallError> {
             let server = self.server;
             let (header, body) = self.connection.next_reply()?;
             let event = match Kind::from_wire(header.kind) {
                 Some(Kind::SnapshotChunk) => {
-                    chunks += 1;
+                    received.chunks += 1;
                     GatherEvent::Chunk(read_chunk(body)?)
                 }
+                Some(Kind::SnapshotMarks) => {
+                    let SnapshotMarks { runs } = control::decode(body)?;
+                    count_marks(&runs, first..first + k, &mut received.marked_blocks)?;
+                    GatherEvent::Marks(runs)
+                }
                 Some(Kind::SnapshotProgress) => GatherEvent::Progress { server, progress: control::decode(body)? },
-                Some(Kind::SnapshotCollect) => return check_count(chunks, &control::decode(body)?).map(|()| false),
+                Some(Kind::SnapshotCollect) => return check_counts(&received, &control::decode(body)?).map(|()| false),
                 _ => return Err(CallError::BadReply(format!("unexpected frame: {header}"))),
             };
             Ok(events.send(event).is_ok())
@@ -161,6 +168,7 @@ fn write_all(
     let mut write_next = move || -> Result<bool, SnapshotError> {
         match events.recv_timeout(POLL_INTERVAL) {
             Ok(GatherEvent::Chunk(chunk)) => writer.append(&chunk)?,
+            Ok(GatherEvent::Marks(runs)) => writer.mark(&runs),
             Ok(GatherEvent::Progress { server, progress: latest }) => {
                 by_server[server] = latest;
                 progress(sum(&by_server));
@@ -184,12 +192,29 @@ fn sum(by_server: &[SnapshotProgress]) -> SnapshotProgress {
     SnapshotProgress { done: sum(|server| server.done), total: sum(|server| server.total) }
 }
 
-/// Checks the number of chunks. If one were lost, a restore would set its memory to zero.
-fn check_count(received: u64, done: &SnapshotCollected) -> Result<(), CallError> {
-    match done.chunks {
-        sent if sent == received => Ok(()),
-        sent => Err(CallError::BadReply(format!("{received} chunks arrived, but {sent} were sent"))),
+/// Checks the numbers of chunks and marks. A restore would set the memory of a missing chunk to zero, and serve the outdated
+/// bytes of a missing mark.
+fn check_counts(received: &SnapshotCollected, sent: &SnapshotCollected) -> Result<(), CallError> {
+    let check = |received: u64, sent: u64, what: &str| match received == sent {
+        true => Ok(()),
+        false => Err(CallError::BadReply(format!("{received} {what} arrived, but {sent} were sent"))),
+    };
+    check(received.chunks, sent.chunks, "chunks")?;
+    check(received.marked_blocks, sent.marked_blocks, "marks")
+}
+
+/// Adds the blocks of `runs` to `count`. They must lie in `memory`, and all of them must fit into it. So a peer cannot make
+/// the master store more runs than there are blocks.
+fn count_marks(runs: &[Range<u64>], memory: Range<u64>, count: &mut u64) -> Result<(), CallError> {
+    for run in runs {
+        let blocks = run.end.saturating_sub(run.start) / BLOCK_BYTES;
+        *count += blocks;
+        let is_inside = memory.start <= run.start && run.end <= memory.end;
+        if blocks == 0 || !is_inside || *count > (memory.end - memory.start) / BLOCK_BYTES {
+            return Err(CallError::BadReply(format!("the marks {run:?} do not fit into the memory {memory:?}")));
+        }
     }
+    Ok(())
 }
 
 fn read_chunk(body: &[u8]) -> Result<EncodedChunk, CallError> {
@@ -218,7 +243,7 @@ mod tests {
             let body = Chunk::from(&chunk);
             let header = Header { kind: Kind::SnapshotChunk as u8, flags: mcomp_wire::flags::MORE, ..request };
             peer.reply(header, &[&body.emit_head(), body.stored].concat());
-            peer.reply(request, &control::encode(&SnapshotCollected { chunks: sent }));
+            peer.reply(request, &control::encode(&SnapshotCollected { chunks: sent, marked_blocks: 0 }));
         });
         let copier = CopyStream { name: "a copier".into(), server: 0, connection: peer.connect() };
         let (sender, events) = sync_channel(QUEUE);
@@ -262,6 +287,21 @@ mod tests {
         assert!(receive(1).is_none());
         let failed = receive(2).expect("one chunk is missing").to_string();
         assert!(failed.contains("1 chunks arrived, but 2 were sent"), "{failed}");
+    }
+
+    #[test]
+    fn the_marks_of_a_peer_are_not_believed() {
+        let count = |runs: &[(u64, u64)]| {
+            let (runs, mut count): (Vec<_>, _) = (runs.iter().map(|(start, end)| *start..*end).collect(), 0);
+            count_marks(&runs, 0x4000..0x8000, &mut count).ok().map(|()| count)
+        };
+        assert_eq!(count(&[(0x7000, 0x8000), (0x4000, 0x6000)]), Some(3));
+        for wrong in [(0x3000, 0x5000), (0x7000, u64::MAX), (0x5000, 0x5000), (0x6000, 0x5000)] {
+            assert_eq!(count(&[wrong]), None, "{wrong:x?}");
+        }
+        assert_eq!(count(&[(0x4000, 0x5000); 5]), None, "more marks than blocks");
+        let collected = |marked_blocks| SnapshotCollected { chunks: 0, marked_blocks };
+        assert!(check_counts(&collected(1), &collected(2)).is_err());
     }
 
     #[test]

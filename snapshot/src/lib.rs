@@ -19,7 +19,7 @@
 //! - Writers never wait for a snapshot process. It maps the segment read-only, and can be killed or frozen at any
 //!   moment.
 //! - A snapshot is exact and complete, or it fails. A failure is logged and counted with its reason, and leaves no
-//!   file.
+//!   file. Blocks that were torn or lost at the cut have no value, so they get a mark.
 //!
 //! If the master does not respond, the next snapshot process makes the scheduled snapshots (`members.rs`).
 //!
@@ -63,6 +63,6 @@ mod stats;
 pub use connect::file_keys;
 pub use error::SnapshotError;
 pub use requests::{create, list, snapshotter_status};
-pub use restore::{Restore, RestorePlan, Restored};
+pub use restore::{Restore, RestoreOptions, RestorePlan, Restored};
 pub use s3::is_in_object_store;
 pub use snapshotter::{MAX_CONNECTIONS, Snapshotter};

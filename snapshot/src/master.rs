@@ -85,6 +85,9 @@ impl Master {
                 if let SnapshotCreated { name, missing_count: count @ 1.., missing, .. } = created {
                     tracing::warn!(name, count, ?missing, "allocations changed during the cut, and are missing");
                 }
+                if let SnapshotCreated { name, marked_blocks: marked_blocks @ 1.., .. } = created {
+                    tracing::warn!(name, marked_blocks, "blocks were torn or lost at the cut, and are marked");
+                }
             }
             Err(error) => {
                 stats.aborted_because(&error.to_string(), matches!(error, SnapshotError::File(FileError::Io { .. })));
@@ -108,6 +111,7 @@ pub(crate) fn newest_snapshots(config: &Config) -> Result<Vec<ListedSnapshot>, S
             file_bytes: entry.size_bytes,
             full: meta.parent.is_none(),
             complete: entry.state == SnapshotState::Complete,
+            marked_blocks: entry.marked_blocks.unwrap_or(0),
         })
     };
     Ok(entries.into_iter().rev().filter_map(listed).take(MAX_LISTED).collect())
@@ -149,6 +153,7 @@ impl SnapshotAttempt<'_> {
                     allocations: table.as_ref().map(|table| table.allocations.len() as u64),
                     missing_count: missing.len() as u64,
                     missing: missing.iter().take(MAX_MISSING).cloned().collect(),
+                    marked_blocks: finished.marked_blocks,
                 })
             }
             Err(error) => Err(cut.end(Some(&error.to_string())).unwrap_or(error)),

@@ -8,7 +8,6 @@ use mcomp_net::http::{HttpResponse, MetricsPage, MonitorEndpoint};
 use mcomp_net::{ListenError, ListenScope};
 
 use crate::SnapshotError;
-use crate::master::newest_snapshots;
 use crate::service::Service;
 
 /// Starts the endpoint, if mcomp.cfg has an address for it.
@@ -27,10 +26,7 @@ pub(crate) fn serve(
         ListenError::Io(source) => SnapshotError::Listen { id, address: address.to_string(), source },
     })?;
 
-    // The next snapshot reports a folder that cannot be read.
-    if let Some(newest) = newest_snapshots(config).iter().flatten().find(|snapshot| snapshot.complete) {
-        service.stats.found(newest);
-    }
+    service.find_newest();
     let timeouts = [config.limits().handshake_timeout, config.limits().write_timeout];
     let service = Arc::clone(service);
     let respond = move |path: &str| match path {
@@ -60,6 +56,7 @@ fn page(service: &Service) -> MetricsPage {
     page.gauge("snapshotter_last_time_seconds", "Time of the last snapshot").value(time);
     page.gauge("snapshotter_last_duration_seconds", "Duration of the last snapshot").value(took);
     page.gauge("snapshotter_last_size_bytes", "File size of the last snapshot").value(counts.last_file_bytes);
+    page.gauge("snapshotter_last_marked_blocks", "Marked blocks of the last snapshot").value(counts.last_marked_blocks);
     let rejected = service.rejections.counts();
     page.counter("snapshotter_rejected_total", "Rejected requests and connections").by("cause", rejected);
     page

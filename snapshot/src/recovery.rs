@@ -15,7 +15,7 @@ use mcomp_wire::{ProblemKind, Role};
 use crate::SnapshotError;
 use crate::file::{Folder, SnapshotEntry, order_cuts};
 use crate::members::present;
-use crate::restore::{Restore, count_with};
+use crate::restore::{Restore, RestorePlan, count_with};
 
 /// Time between two checks. A server learns the state of the others at least this often.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -87,7 +87,7 @@ impl Recovery {
             true => Ok(()),
             false => Err(unavailable("the automatic restore", "the servers no longer report a loss")),
         };
-        let missing = restore.plan().missing.clone();
+        let RestorePlan { missing, marked_blocks, newest_unmarked, .. } = restore.plan().clone();
         let restored = restore.run_if(is_still_lost, &mut |_, _| {})?;
         tracing::warn!(
             path = %path.display(),
@@ -97,6 +97,13 @@ impl Recovery {
              leases and locks have ended",
             Timestamp::now().duration_since(time).as_secs()
         );
+        if marked_blocks > 0 {
+            tracing::warn!(
+                marked_blocks,
+                ?newest_unmarked,
+                "the restored snapshot has marked blocks, which are lost now"
+            );
+        }
         Ok(())
     }
 }

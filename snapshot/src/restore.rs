@@ -4,28 +4,29 @@
 //! 2. Connect to all servers. Then each of them closes its memory to other clients. If most replicas of some memory
 //!    are lost, the servers give up waiting for them.
 //! 3. Send the allocation table, which takes effect later.
-//! 4. Write the whole memory. Bytes that the snapshot does not contain become zero.
-//! 5. Activate the allocation table. All sessions, leases and locks end.
-//! 6. Open the memory with a new restore epoch. The servers reject clients of the old memory.
+//! 4. End all mappings. The servers wait for the leases of dead pagers, all at the same time.
+//! 5. Write the whole memory. Bytes that the snapshot does not contain become zero. Marked blocks become lost.
+//! 6. Activate the allocation table. All sessions, leases and locks end.
+//! 7. Open the memory with a new restore epoch. The servers reject clients of the old memory.
 //!
 //! An error before the first write makes the servers open their memory unchanged. After the first write, the memory
 //! stays closed until a restore succeeds. So clients never see a mixture of old and new memory.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::mpsc::sync_channel;
 use std::time::{Duration, Instant};
 
 use mcomp_client::{Cluster, DedicatedConnection, Error, Options};
 use mcomp_config::Config;
-use mcomp_wire::control::{RestoreAbort, RestoreBegin, RestoreEnd, ServerStatus};
+use mcomp_wire::control::{RestoreAbort, RestoreBegin, RestoreEnd, RestoreMark, ServerStatus};
 use mcomp_wire::meta::Allocation;
-use mcomp_wire::{Kind, ProblemKind, Role, Space};
+use mcomp_wire::{Kind, ProblemKind, Role, Space, limits};
 use uuid::Uuid;
 
 use crate::SnapshotError;
 use crate::connect::file_keys;
 use crate::cut_coordinator::next_epoch;
-use crate::file::{Chain, FileError, Mac, MemoryRun, RunContents, Unsigned};
+use crate::file::{Chain, FileError, Mac, Marks, MemoryRun, RunContents, Unsigned};
 
 /// Runs of memory that are read ahead of the one being sent. Each has at most 1 MiB.
 const AHEAD: usize = 2;
@@ -39,6 +40,15 @@ pub struct Restore {
     chain: Chain,
     plan: RestorePlan,
     config: Config,
+}
+
+/// Kinds of snapshots that a restore accepts only on request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct RestoreOptions {
+    /// Treatment of files that are not signed with the secret.
+    pub unsigned: Unsigned,
+    /// Whether marked blocks are restored as ordinary ones, with their saved bytes.
+    pub accepts_loss: bool,
 }
 
 /// Effect of a restore.
@@ -63,6 +73,10 @@ pub struct RestorePlan {
     pub allocations: Option<u64>,
     /// Names that the snapshot lacks; see [`SavedTable::missing`](crate::file::SavedTable::missing).
     pub missing: Vec<String>,
+    /// Number of blocks that are lost after the restore, because they were torn or lost at the cut.
+    pub marked_blocks: u64,
+    /// With marked blocks: the newest snapshot without any in the same folder, if one was found.
+    pub newest_unmarked: Option<PathBuf>,
     /// Address after the last allocated byte.
     pub allocations_end: u64,
     /// Size of the address space of the cluster.
@@ -89,14 +103,19 @@ impl Restore {
     ///
     /// # Errors
     ///
-    /// [`SnapshotError::File`] when a file is invalid or not signed. [`SnapshotError::DoesNotFit`] or
-    /// [`SnapshotError::NoRoom`] when the address space of the cluster is too small for a byte that is not zero, or for
-    /// an allocation.
+    /// [`SnapshotError::File`] when a file is invalid or not signed, or has marks for replicated memory.
+    /// [`SnapshotError::DoesNotFit`] or [`SnapshotError::NoRoom`] when the address space of the cluster is too small for
+    /// a byte that is not zero, a marked block, or an allocation.
     pub fn prepare(config: &Config, path: &Path, progress: &mut dyn FnMut(u64, u64)) -> Result<Restore, SnapshotError> {
-        Restore::prepare_with(config, path, Unsigned::Reject, progress)
+        Restore::prepare_with(
+            config,
+            path,
+            RestoreOptions { unsigned: Unsigned::Reject, accepts_loss: false },
+            progress,
+        )
     }
 
-    /// Like [`Restore::prepare`], but `unsigned` can accept files that are not signed with the secret.
+    /// Like [`Restore::prepare`], with options that accept more files.
     ///
     /// # Errors
     ///
@@ -104,14 +123,22 @@ impl Restore {
     pub fn prepare_with(
         config: &Config,
         path: &Path,
-        unsigned: Unsigned,
+        options: RestoreOptions,
         progress: &mut dyn FnMut(u64, u64),
     ) -> Result<Restore, SnapshotError> {
         let keys = file_keys(config)?;
-        let chain = Chain::open(path)?;
-        let macs = chain.authenticate(keys.as_ref(), unsigned)?;
+        let mut chain = Chain::open(path)?;
+        let macs = chain.authenticate(keys.as_ref(), options.unsigned)?;
+        if options.accepts_loss {
+            chain.accept_loss();
+        }
+        if config.replicas() > 1 {
+            chain.reject_marks("replicated memory")?;
+        }
         chain.verify(progress)?;
-        let meta = chain.meta();
+        let (meta, marked_blocks) = (chain.meta(), chain.marks().blocks());
+        // This is only advice, so a folder that cannot be listed is no error.
+        let newest_unmarked = if marked_blocks > 0 { chain.newest().newest_unmarked().ok().flatten() } else { None };
         let plan = RestorePlan {
             cluster: meta.cluster.clone(),
             cut: meta.cut,
@@ -122,12 +149,15 @@ impl Restore {
             non_zero_end: chain.non_zero_end()?,
             allocations: chain.newest().allocations(),
             missing: chain.newest().missing().to_vec(),
+            marked_blocks,
+            newest_unmarked,
             allocations_end: chain.newest().allocations_end(),
             target_bytes: config.space(),
             macs,
         };
-        if plan.non_zero_end > plan.target_bytes {
-            return Err(SnapshotError::DoesNotFit { end: plan.non_zero_end, space: plan.target_bytes });
+        let end = plan.non_zero_end.max(chain.marks().end());
+        if end > plan.target_bytes {
+            return Err(SnapshotError::DoesNotFit { end, space: plan.target_bytes });
         }
         if plan.allocations_end > plan.target_bytes {
             return Err(SnapshotError::NoRoom { end: plan.allocations_end, space: plan.target_bytes });
@@ -199,6 +229,9 @@ impl Restore {
             }
             Err(error) => return Err(target.open_again(target.links.len(), &restore, error.into())),
         };
+        if let Err(error) = target.revoke(&cluster, &restore) {
+            return Err(target.open_again(target.links.len(), &restore, error.into()));
+        }
         match target.write_all(&self.chain, progress) {
             // The file was readable a moment ago, and nothing of it was written yet.
             Err(error @ SnapshotError::File(_)) if target.is_unchanged => {
@@ -206,6 +239,7 @@ impl Restore {
             }
             written => written.map_err(failed_closed)?,
         }
+        target.mark(&restore, self.chain.marks()).map_err(|error| failed_closed(error.into()))?;
         let index = reset.commit().map_err(|error| failed_closed(error.into()))?;
         // The servers may have lost their epoch with their memory, while clients still have it. The index is at least as
         // high as every earlier epoch, because each restore adds entries to the log.
@@ -303,6 +337,30 @@ impl RestoreTarget {
             }
         }
         Ok(())
+    }
+
+    /// Ends all mappings on all servers. The memory stays unchanged.
+    fn revoke(&mut self, cluster: &Cluster, restore: &RestoreBegin) -> Result<(), Error> {
+        for (server, link) in (0..).zip(&mut self.links) {
+            link.extend_timeout(cluster.revocation_time(server)?);
+            link.start(Kind::RestoreRevoke, restore)?;
+        }
+        // All replies are received, so that the connections can be used to open the memory again.
+        let replies: Vec<_> = self.links.iter_mut().map(DedicatedConnection::finish).collect();
+        replies.into_iter().collect()
+    }
+
+    /// Makes the marked blocks lost. Their bytes are written already.
+    fn mark(&mut self, restore: &RestoreBegin, marks: &Marks) -> Result<(), Error> {
+        for run in marks.runs() {
+            for part in self.space.check(run.start, run.end - run.start)?.pieces(self.space.k()) {
+                for piece in self.space.check(part.addr, part.len)?.pieces(limits::MAX_SPAN) {
+                    let request = RestoreMark { restore: restore.restore, addr: piece.addr, len: piece.len };
+                    self.links[part.server as usize].start(Kind::RestoreMark, &request)?;
+                }
+            }
+        }
+        self.links.iter_mut().try_for_each(DedicatedConnection::finish)
     }
 
     /// Opens the memory of the first `closed` servers unchanged, because of `error`. If a later server has closed its

@@ -18,7 +18,7 @@ use mcomp_net::{
 };
 use mcomp_shm::{STEP_BYTES, in_background};
 use mcomp_wire::control::{
-    self, SnapshotCollect, SnapshotCollected, SnapshotCreate, SnapshotProgress, SnapshotterStatus,
+    self, SnapshotCollect, SnapshotCollected, SnapshotCreate, SnapshotMarks, SnapshotProgress, SnapshotterStatus,
 };
 use mcomp_wire::{Chunk, FrameError, Header, Kind, Role, Space, Status, flags, limits};
 use serde::Serialize;
@@ -27,7 +27,7 @@ use serde::de::DeserializeOwned;
 use crate::SnapshotError;
 use crate::backup::Backups;
 use crate::collect::{CollectedItem, Collection};
-use crate::file::EncodedChunk;
+use crate::file::{BLOCK_BYTES, EncodedChunk};
 use crate::master::{Master, SnapshotRequest, newest_snapshots};
 use crate::stats::{CopyLimiter, SnapshotStats};
 
@@ -211,21 +211,24 @@ impl PeerConnection {
         let space = Space::new(service.config.k(), self.n)
             .ok_or_else(|| Rejection::new(Status::Malformed, format!("a cluster cannot have {} servers", self.n)))?;
         let collection = Collection::start(service.config.name(), service.id, space, request).map_err(aborted)?;
-        let mut chunks = 0;
+        let mut sent = SnapshotCollected { chunks: 0, marked_blocks: 0 };
         let mut reported = Instant::now();
         // Sends the next chunk. Returns whether it was the last one.
         let mut send_next = move || -> Result<bool, RequestFailure> {
             match collection.next(REPORT_EVERY) {
                 CollectedItem::Chunk(chunk) => {
-                    chunks += 1;
+                    sent.chunks += 1;
                     self.send_chunk(header, &chunk)?;
+                }
+                CollectedItem::Marks(runs) => {
+                    sent.marked_blocks += runs.iter().map(|run| (run.end - run.start) / BLOCK_BYTES).sum::<u64>();
+                    self.reply(header, Kind::SnapshotMarks, flags::MORE, &SnapshotMarks { runs })?;
                 }
                 CollectedItem::Nothing => {}
                 CollectedItem::Failed(error) => return Err(aborted(error).into()),
                 CollectedItem::Done => {
                     self.send_progress(header, collection.progress())?;
-                    let done = SnapshotCollected { chunks };
-                    self.reply(header, Kind::SnapshotCollect, 0, &done)?;
+                    self.reply(header, Kind::SnapshotCollect, 0, &sent)?;
                     return Ok(true);
                 }
             }
@@ -325,7 +328,20 @@ impl PeerConnection {
 }
 
 impl Service {
+    /// Takes the facts of the newest snapshot from the folder, if it is that of an earlier process. Only the first call
+    /// reads the folder.
+    pub(crate) fn find_newest(&self) {
+        if !self.stats.begin_search() {
+            return;
+        }
+        // The next snapshot reports a folder that cannot be read.
+        if let Some(newest) = newest_snapshots(&self.config).iter().flatten().find(|snapshot| snapshot.complete) {
+            self.stats.found(newest);
+        }
+    }
+
     fn status(&self) -> SnapshotterStatus {
+        self.find_newest();
         let counts = self.stats.counts();
         SnapshotterStatus {
             id: self.id,
@@ -336,6 +352,7 @@ impl Service {
             last_error: if counts.last_error.is_empty() { self.backups.last_error() } else { counts.last_error },
             last: counts.last,
             rejected: self.rejections.report(),
+            marked_blocks: counts.last_marked_blocks,
         }
     }
 }

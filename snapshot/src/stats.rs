@@ -32,13 +32,25 @@ pub(crate) struct SnapshotCounts {
     pub(crate) last_time_us: i64,
     pub(crate) last_took_us: u64,
     pub(crate) last_file_bytes: u64,
+    pub(crate) last_marked_blocks: u64,
+    /// Whether the search for the snapshot of an earlier process has begun.
+    has_searched: bool,
 }
 
 impl SnapshotStats {
+    /// Whether the caller must search the folder for [`SnapshotStats::found`]. True at most once.
+    pub(crate) fn begin_search(&self) -> bool {
+        let mut counts = self.counts.lock();
+        !std::mem::replace(&mut counts.has_searched, true) && counts.ok == 0
+    }
+
     /// Records a snapshot of an earlier process, so that a restart does not reset the age.
     pub(crate) fn found(&self, snapshot: &ListedSnapshot) {
         let mut counts = self.counts.lock();
-        (counts.last_time_us, counts.last_file_bytes) = (snapshot.created_us, snapshot.file_bytes);
+        if counts.ok == 0 {
+            (counts.last_time_us, counts.last_file_bytes) = (snapshot.created_us, snapshot.file_bytes);
+            counts.last_marked_blocks = snapshot.marked_blocks;
+        }
     }
 
     pub(crate) fn published(&self, created: &SnapshotCreated) {
@@ -47,6 +59,7 @@ impl SnapshotStats {
         created.name.clone_into(&mut counts.last);
         counts.last_time_us = Timestamp::now().as_microsecond() - created.took_us.cast_signed();
         (counts.last_took_us, counts.last_file_bytes) = (created.took_us, created.file_bytes);
+        counts.last_marked_blocks = created.marked_blocks;
         counts.last_error.clear();
     }
 

@@ -208,12 +208,26 @@ fn a_restore_that_cannot_close_a_server_changes_nothing() {
 fn a_failed_copy_is_not_repeated() {
     let dir = tempfile::tempdir().unwrap();
     let cluster = Running::start(dir.path(), 1, 64 << 10, "");
+    // The server keeps its segment, but the snapshot process cannot open it.
+    std::fs::remove_file(cluster.scratch.segment_path(0)).unwrap();
+    let failed = mcomp_snapshot::create(&cluster.config, false, &mut |_| {}).unwrap_err();
+    assert!(failed.to_string().contains("cannot read the segment"), "{failed}");
+    assert_eq!(cluster.servers[0].status().counters.snapshot.aborted, 1);
+}
+
+#[test]
+fn a_torn_block_gets_a_mark_and_must_fit_like_data() {
+    let dir = tempfile::tempdir().unwrap();
+    let cluster = Running::start(dir.path(), 1, 64 << 10, "");
     // Mark block 3 as torn, as after a crash during a write: bit 0 of the flags in its entry.
     let segment = std::fs::File::options().write(true).open(cluster.scratch.segment_path(0)).unwrap();
     segment.write_all_at(&[1], 4096 + 3 * 64 + 56).unwrap();
-    let failed = mcomp_snapshot::create(&cluster.config, false, &mut |_| {}).unwrap_err();
-    assert!(failed.to_string().contains("block 3"), "{failed}");
-    assert_eq!(cluster.servers[0].status().counters.snapshot.aborted, 1);
+    let created = cluster.create(false);
+    assert_eq!((created.marked_blocks, created.memory_bytes), (1, 0));
+    let other_dir = tempfile::tempdir().unwrap();
+    let smaller = Running::start(other_dir.path(), 1, 8 << 10, "");
+    let error = Restore::prepare(&smaller.config, created.path.as_ref(), &mut |_, _| {}).unwrap_err();
+    assert!(error.to_string().contains("up to byte 16384"), "{error}");
 }
 
 #[test]

@@ -7,11 +7,11 @@ use std::time::Duration;
 
 use mcomp_client::{Error, Status};
 use mcomp_config::format_size;
-use mcomp_snapshot::{Restore, RestorePlan, Restored};
+use mcomp_snapshot::{Restore, RestoreOptions, RestorePlan, Restored};
 use serde_json::{Value, json};
 
 use super::interrupted::InterruptGuard;
-use super::snapshot::{locate, missing_text, origin};
+use super::snapshot::{locate, marked_text, missing_text, origin};
 use crate::exit::{CliError, Exit};
 use crate::flags::RestoreArgs;
 use crate::globals::Globals;
@@ -26,7 +26,8 @@ pub(crate) fn run(globals: &Globals, args: &RestoreArgs) -> anyhow::Result<Exit>
     }
     let path = locate(globals, args.folder, &args.file)?;
     let mut bar = progress::bar("Checking", globals);
-    let restore = Restore::prepare_with(&config, &path, origin::accepted(args.unsigned), &mut bar);
+    let options = RestoreOptions { unsigned: origin::accepted(args.unsigned), accepts_loss: args.marks.accept_loss };
+    let restore = Restore::prepare_with(&config, &path, options, &mut bar);
     drop(bar);
     let restore = restore?;
     let plan = restore.plan().clone();
@@ -75,6 +76,9 @@ pub(crate) fn run(globals: &Globals, args: &RestoreArgs) -> anyhow::Result<Exit>
     if let Some(missing) = missing(&plan) {
         globals.note(format_args!("missing after the restore: {missing}"));
     }
+    if let Some(marked) = marked(&plan) {
+        globals.note(format_args!("lost after the restore: {marked}"));
+    }
     Ok(Exit::DONE)
 }
 
@@ -110,11 +114,22 @@ fn plan_text(plan: &RestorePlan) -> String {
         ("cluster", format!("{}; bytes outside the snapshot become zero", format_size(plan.target_bytes))),
     ];
     let facts = facts.into_iter().chain(missing(plan).map(|text| ("missing", text)));
+    let facts = facts.chain(marked(plan).map(|text| ("lost", text)));
     facts.map(|(name, fact)| format!("{name:<11}{fact}")).collect::<Vec<_>>().join("\n")
 }
 
 fn missing(plan: &RestorePlan) -> Option<String> {
     missing_text(&plan.missing, plan.missing.len())
+}
+
+/// Describes the marked blocks with their cures, if there are any.
+fn marked(plan: &RestorePlan) -> Option<String> {
+    let marked = marked_text(plan.marked_blocks)?;
+    let other = match &plan.newest_unmarked {
+        Some(path) => format!("the newest snapshot without marks is {}", path.display()),
+        None => "the folder has no snapshot without marks".to_owned(),
+    };
+    Some(format!("{marked}; `mcomp map accept-loss` serves the saved bytes; {other}"))
 }
 
 fn created(plan: &RestorePlan) -> String {
@@ -144,6 +159,8 @@ fn restore_json(plan: &RestorePlan, restored: Option<Restored>) -> Value {
             "non_zero_end": plan.non_zero_end,
             "allocations": plan.allocations,
             "missing": plan.missing,
+            "marked_blocks": plan.marked_blocks,
+            "newest_unmarked": plan.newest_unmarked,
             "allocations_end": plan.allocations_end,
             "target_bytes": plan.target_bytes,
             "signed": origin::weakest(&plan.macs).is_signed(),
@@ -174,6 +191,8 @@ mod tests {
             non_zero_end: 0x1000,
             allocations: Some(3),
             missing: (0..22).map(|number| format!("n{number}")).collect(),
+            marked_blocks: 0,
+            newest_unmarked: None,
             allocations_end: 0x2000,
             target_bytes: 2 * k_bytes,
             macs: vec![Mac::Fits; 2],

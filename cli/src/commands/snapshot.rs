@@ -110,8 +110,20 @@ fn create(globals: &Globals, which: FolderFlag, args: &CreateArgs) -> anyhow::Re
     Ok(Exit::DONE)
 }
 
-/// Warning about the allocations that a new snapshot lacks, if there are any.
+/// Warning about the blocks and the allocations that a new snapshot lacks, if there are any.
 pub(crate) fn created_warning(created: &SnapshotCreated) -> Option<String> {
+    let marked =
+        marked_text(created.marked_blocks).map(|marked| format!("the snapshot has {marked}: see `mcomp health`"));
+    let warnings = marked.into_iter().chain(allocations_warning(created));
+    warnings.reduce(|first, second| format!("{first}; {second}"))
+}
+
+/// Describes the marked blocks of a snapshot. `None` if there are none.
+pub(crate) fn marked_text(blocks: u64) -> Option<String> {
+    (blocks > 0).then(|| format!("{}, torn or lost at the cut", output::count(blocks as usize, "marked block")))
+}
+
+fn allocations_warning(created: &SnapshotCreated) -> Option<String> {
     if created.allocations.is_none() {
         let text = "the snapshot has no allocation table, because the metadata was unavailable: a restore leaves nothing allocated";
         return Some(text.to_owned());
@@ -190,6 +202,7 @@ fn verify(globals: &Globals, which: FolderFlag, args: &VerifyArgs) -> anyhow::Re
             "cut": chain.meta().cut,
             "files": files,
             "file_bytes": file_bytes,
+            "marked_blocks": chain.marks().blocks(),
             "signed": mac.is_signed(),
             "mac": mac.word(),
         }))?,
@@ -199,6 +212,9 @@ fn verify(globals: &Globals, which: FolderFlag, args: &VerifyArgs) -> anyhow::Re
             output::count(files, "file"),
             BinaryBytes(file_bytes)
         ))?,
+    }
+    if let Some(marked) = marked_text(chain.marks().blocks()) {
+        globals.note(format_args!("the snapshot has {marked}"));
     }
     Ok(Exit::DONE)
 }
@@ -261,8 +277,11 @@ fn export(globals: &Globals, which: FolderFlag, args: &ExportArgs) -> anyhow::Re
     let to_stdout = output::is_stdout(&args.out);
     check_target(to_stdout, globals)?;
     let path = locate(globals, which, &args.file)?;
-    let chain = Chain::open(&path)?;
+    let mut chain = Chain::open(&path)?;
     origin::authenticate(globals, &chain, args.unsigned)?;
+    if args.marks.accept_loss {
+        chain.accept_loss();
+    }
     let mut bar = progress::bar("Exporting", globals);
     if to_stdout {
         return export_to_stdout(&chain, &mut bar);

@@ -36,7 +36,7 @@ pub(crate) enum SnapshotCommand {
     /// Take a snapshot now and print its path
     #[command(after_help = "\
 The file stays until you delete it, or run `mcomp snapshot prune --all`. With snapshot.backup in mcomp.cfg, the \
-command also waits for the copy, and exits with 69 if that fails.\n
+command also waits for the copy, and exits with 69 if that fails. Blocks that are torn or lost are saved with a mark.\n
 Examples:\n  mcomp snapshot create\n  mcomp snapshot create --incremental --json")]
     Create(CreateArgs),
     /// List the files of the snapshot folder
@@ -59,12 +59,12 @@ Examples:\n  mcomp snapshot verify FILE")]
     #[command(after_help = "\
 Prints the names of the deleted files. First checks every byte of the files to keep; damaged files do not count, stay, \
 and are named. Files that a kept snapshot builds on stay as well. So does the last snapshot of lost memory, for a week \
-or until a restore. Unfinished files of killed processes are deleted.\n
+or until a restore, and the last one without marked blocks. Unfinished files of killed processes are deleted.\n
 Examples:\n  mcomp snapshot prune\n  mcomp snapshot prune --all --keep 3")]
     Prune(PruneArgs),
     /// Write the saved memory to one flat image
     #[command(after_help = "\
-An existing file is replaced once the image is complete.\n
+An existing file is replaced once the image is complete. Exits with 65 if the snapshot has marked blocks.\n
 Examples:\n  mcomp snapshot export FILE -o memory.img\n  mcomp snapshot export FILE -o - | sha256sum")]
     Export(ExportArgs),
 }
@@ -103,6 +103,14 @@ pub(crate) struct UnsignedFlag {
     pub(crate) unsigned: bool,
 }
 
+/// Flag that ignores the marks of a snapshot.
+#[derive(Args, Clone, Copy, Debug)]
+pub(crate) struct AcceptLossFlag {
+    /// Use the saved bytes of marked blocks, although they are outdated or half written
+    #[arg(long)]
+    pub(crate) accept_loss: bool,
+}
+
 /// `mcomp snapshot prune`.
 #[derive(Args, Debug)]
 pub(crate) struct PruneArgs {
@@ -127,6 +135,8 @@ pub(crate) struct ExportArgs {
     #[arg(long = "force", hide = true)]
     _force: bool,
     #[command(flatten)]
+    pub(crate) marks: AcceptLossFlag,
+    #[command(flatten)]
     pub(crate) unsigned: UnsignedFlag,
 }
 
@@ -135,7 +145,7 @@ pub(crate) struct ExportArgs {
 #[command(after_help = "\
 Checks the whole file first. Then replaces all memory; the servers reject other requests until the restore is complete. \
 Needs all servers, also in a replicated cluster. Allocations are restored, but all leases and locks end: `mcomp gc` frees \
-the allocations that were leased.
+the allocations that were leased. Marked blocks of the snapshot become lost blocks.
 
 Examples:
   mcomp restore FILE --dry-run
@@ -150,6 +160,8 @@ pub(crate) struct RestoreArgs {
     /// Accept a snapshot of another cluster
     #[arg(long)]
     pub(crate) foreign: bool,
+    #[command(flatten)]
+    pub(crate) marks: AcceptLossFlag,
     #[command(flatten)]
     pub(crate) folder: FolderFlag,
     #[command(flatten)]

@@ -22,7 +22,7 @@ pub(super) const ZEROED_PER_SECOND: u64 = 32 << 20;
 pub(super) enum Patience {
     /// [`SERVER_TIMEOUT`], because the call can use another server.
     Short,
-    /// [`Options::timeout`](crate::Options::timeout).
+    /// [`Options::timeout`](crate::Options::timeout), and the [time for dead pagers](Cluster::revocation_time).
     Full,
 }
 
@@ -240,11 +240,18 @@ impl Cluster {
         let left = (self.pool(server).timeout() + zeroing).saturating_sub(began.elapsed());
         match ready {
             // A server that cannot be reached has had its time.
-            Err(Error::Timeout(_)) if patience == Patience::Full && !left.is_zero() => {
-                self.await_applied(server, AwaitApplied { index, home: None }, left)
-            }
+            Err(Error::Timeout(_)) if patience == Patience::Full => self.await_revocations(server, index, left),
             ready => ready,
         }
+    }
+
+    /// Like [`Cluster::await_applied`]. The time for which the server may wait for dead pagers is added to `timeout`.
+    pub(super) fn await_revocations(&self, server: u32, index: u64, timeout: Duration) -> Result<(), Error> {
+        let began = Instant::now();
+        // After an error, AWAIT finds the same one.
+        let revocation = self.revocation_time_within(server, timeout).unwrap_or_default();
+        let left = (timeout + revocation).saturating_sub(began.elapsed());
+        self.await_applied(server, AwaitApplied { index, home: None }, left)
     }
 
     /// Waits briefly until `servers` have applied the entry at `index`, which has ended allocations there.
@@ -254,7 +261,7 @@ impl Cluster {
         let body = control::encode(&AwaitApplied { index, home: None });
         for &server in servers.iter().filter(|server| **server < self.space().n()) {
             if self.replicas() == 1 || self.seems_to_reply(server) {
-                let _ = self.call_outside_pool(server, Kind::Await, &body, self.short_timeout(server));
+                let _ = self.call_outside_pool::<()>(server, Kind::Await, &body, self.short_timeout(server));
             }
         }
     }

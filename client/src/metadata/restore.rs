@@ -2,7 +2,6 @@
 
 use std::time::{Duration, SystemTime};
 
-use mcomp_wire::control::AwaitApplied;
 use mcomp_wire::meta::{Allocation, Command};
 use mcomp_wire::{control, limits};
 
@@ -85,9 +84,8 @@ impl AllocationRestore {
 
     fn await_all(&self, index: u64, zeroing: Duration) -> Result<(), Error> {
         let cluster = self.session.cluster();
-        (0..cluster.space().n()).try_for_each(|server| {
-            cluster.await_applied(server, AwaitApplied { index, home: None }, cluster.pool(server).timeout() + zeroing)
-        })
+        (0..cluster.space().n())
+            .try_for_each(|server| cluster.await_revocations(server, index, cluster.pool(server).timeout() + zeroing))
     }
 }
 

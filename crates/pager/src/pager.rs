@@ -258,6 +258,11 @@ impl Pager {
         self.context.directory.stop();
     }
 
+    /// Whether all waits for other machines fail at once.
+    pub fn is_stopping(&self) -> bool {
+        self.context.directory.is_stopping()
+    }
+
     /// Ends the threads. Programs go on with the pages that they have, and register with the next server.
     pub fn stop(&self) {
         self.stop_waiting();

@@ -15,7 +15,7 @@
 
 use crate::copy;
 use crate::error::{BlockError, Torn};
-use crate::layout::{BlockEntry, FLAG_LOST, FLAG_TORN, SHADOW_OF_TORN};
+use crate::layout::{BlockEntry, FLAG_LOST, FLAG_TORN, TORN_AT_CUT};
 use crate::mutant::{self, Mutant};
 use crate::segment::Segment;
 use crate::semaphore::{self, SemaphoreGuard};
@@ -148,7 +148,7 @@ impl Segment {
     #[cold]
     fn save_shadow_page(&self, block: u64, entry: &BlockEntry, epoch: u64) {
         let is_torn = entry.flags.load(Relaxed) & FLAG_TORN != 0;
-        let change = if is_torn { SHADOW_OF_TORN } else { entry.change_epoch.load(Relaxed) };
+        let change = entry.change_epoch.load(Relaxed) | if is_torn { TORN_AT_CUT } else { 0 };
         // `end_cut` frees the page only after the `seq` of this block, which is odd now, has changed.
         if !self.write_shadow_page(block) {
             // The write continues without a copy, so the cut is given up. A reader of the changed block sees that, because

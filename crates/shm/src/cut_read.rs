@@ -3,8 +3,8 @@
 use std::time::Instant;
 
 use crate::copy;
-use crate::error::{CutError, Torn};
-use crate::layout::{BLOCK_BYTES, FLAG_TORN, SHADOW_OF_TORN, SegmentState};
+use crate::error::CutError;
+use crate::layout::{BLOCK_BYTES, FLAG_TORN, SegmentState, TORN_AT_CUT};
 use crate::mutant::Mutant;
 use crate::reader::SegmentReader;
 use crate::sync::atomic::Ordering::{Acquire, Relaxed, SeqCst};
@@ -17,6 +17,8 @@ pub struct BlockMeta {
     /// Epoch of the block's last change before the cut, 0 if it was never written. The block has changed since the cut of
     /// epoch P if this is at least P.
     pub change_epoch: u64,
+    /// Whether the block was torn or lost at the cut. Its bytes are then the last ones of the segment, and not its value.
+    pub is_torn: bool,
 }
 
 impl SegmentReader {
@@ -35,11 +37,10 @@ impl SegmentReader {
         bytes: &mut [u8; BLOCK_BYTES],
         deadline: Instant,
     ) -> Result<BlockMeta, CutError> {
-        let change_epoch = self.cut_with(block, epoch, Some(bytes), deadline)?;
-        Ok(BlockMeta { change_epoch })
+        self.cut_with(block, epoch, Some(bytes), deadline)
     }
 
-    /// Change epoch of a block at the cut of `epoch`, without its bytes. An incremental snapshot copies only blocks whose
+    /// Metadata of a block at the cut of `epoch`, without its bytes. An incremental snapshot copies only blocks whose
     /// change epoch is at least the epoch of the parent's cut.
     ///
     /// # Errors
@@ -47,7 +48,7 @@ impl SegmentReader {
     ///
     /// # Panics
     /// If the segment has no such block.
-    pub fn cut_change(&self, block: u64, epoch: u64, deadline: Instant) -> Result<u64, CutError> {
+    pub fn cut_meta(&self, block: u64, epoch: u64, deadline: Instant) -> Result<BlockMeta, CutError> {
         self.cut_with(block, epoch, None, deadline)
     }
 
@@ -57,11 +58,11 @@ impl SegmentReader {
         epoch: u64,
         mut bytes: Option<&mut [u8; BLOCK_BYTES]>,
         deadline: Instant,
-    ) -> Result<u64, CutError> {
+    ) -> Result<BlockMeta, CutError> {
         let mut tries = 0;
         loop {
-            if let Some(change_epoch) = self.cut_attempt(block, epoch, bytes.as_deref_mut())? {
-                return Ok(change_epoch);
+            if let Some(change) = self.cut_attempt(block, epoch, bytes.as_deref_mut())? {
+                return Ok(BlockMeta { change_epoch: change & !TORN_AT_CUT, is_torn: change & TORN_AT_CUT != 0 });
             }
             tries += 1;
             if tries < CUT_SPINS {
@@ -74,7 +75,7 @@ impl SegmentReader {
         }
     }
 
-    /// Tries once. Returns `None` if a writer changed the block meanwhile.
+    /// Tries once. Returns the change epoch with the bit `TORN_AT_CUT`, or `None` if a writer changed the block meanwhile.
     ///
     /// `seq` is read before the shadow epoch. In the other order a whole write could fit between the two reads: the shadow
     /// epoch would say that no page was saved, and the changed block would pass for the old one.
@@ -93,19 +94,19 @@ impl SegmentReader {
         fence(SeqCst);
         let shadow_epoch = entry.shadow_epoch.load(Relaxed);
         fence(Acquire);
-        let change_epoch = if shadow_epoch == epoch && self.mutant != Mutant::NaiveCopy {
+        let change = if shadow_epoch == epoch && self.mutant != Mutant::NaiveCopy {
             self.read_shadow(block, bytes)?;
             entry.shadow_change.load(Relaxed)
         } else {
             match self.read_live(block, seq, bytes) {
-                Some(change_epoch) => change_epoch,
+                Some(change) => change,
                 None => return Ok(None),
             }
         };
         // The copy is valid only if the cut is still active after it.
         fence(Acquire);
         self.check_cut(epoch)?;
-        if change_epoch == SHADOW_OF_TORN { Err(Torn { block }.into()) } else { Ok(Some(change_epoch)) }
+        Ok(Some(change))
     }
 
     /// Reads a block that has not changed since the cut. Returns `None` if `seq` is odd, or no longer the block's `seq`.
@@ -124,7 +125,7 @@ impl SegmentReader {
         if entry.seq.load(Relaxed) != seq {
             return None;
         }
-        Some(if flags & FLAG_TORN == 0 { change_epoch } else { SHADOW_OF_TORN })
+        Some(if flags & FLAG_TORN == 0 { change_epoch } else { change_epoch | TORN_AT_CUT })
     }
 
     fn read_shadow(&self, block: u64, bytes: Option<&mut [u8; BLOCK_BYTES]>) -> Result<(), CutError> {

@@ -226,9 +226,6 @@ pub enum CutError {
         /// Whether a cut is active now.
         active: bool,
     },
-    /// The block was torn at the cut, and has no value to save.
-    #[error(transparent)]
-    Torn(#[from] Torn),
     /// A change of the block did not end before the deadline.
     #[error("a change of block {block} did not end before the deadline: its server is frozen or dead")]
     Contended {

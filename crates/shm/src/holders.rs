@@ -20,7 +20,7 @@ use crate::layout::{BLOCK_BYTES, FLAG_AWAY, FLAG_LOST, FLAG_TORN};
 use crate::reader::SegmentReader;
 use crate::segment::Segment;
 use crate::slot::RedoSlot;
-use crate::span::BlockSpan;
+use crate::span::{BlockSpan, Span};
 
 /// Delay between attempts to get a page back from a full /dev/shm.
 const REFILL_DELAY: Duration = Duration::from_millis(10);
@@ -132,28 +132,66 @@ impl Segment {
 
     /// Marks a block as lost with its pager. It counts as torn until it is written completely or accepted.
     pub fn lose(&self, block: u64) {
-        let guard = self.lock_block(block);
-        // An exported block has never left: its grant was not sent.
-        if !guard.is_exported() && self.map.entry(block).flags.fetch_or(FLAG_TORN | FLAG_LOST, Release) & FLAG_TORN == 0
-        {
-            self.torn.fetch_add(1, Relaxed);
-        }
+        self.set_lost(block, true);
     }
 
     /// Serves the bytes of a lost block again. Returns whether it was lost.
     pub fn unmark(&self, block: u64) -> bool {
-        let guard = self.is_lost(block).then(|| self.lock_block(block));
-        let is_lost = guard.is_some() && self.is_lost(block);
-        if is_lost {
-            self.map.entry(block).flags.fetch_and(!(FLAG_TORN | FLAG_LOST), Release);
-            self.torn.fetch_sub(1, Relaxed);
-        }
-        is_lost
+        self.is_lost(block) && self.set_lost(block, false)
     }
 
     /// Serves the older bytes of all lost blocks again, except those of silent pagers. Returns the number of these blocks.
     pub fn accept_lost_blocks(&self) -> u64 {
         (0..self.blocks()).filter(|block| !self.is_away(*block) && self.unmark(*block)).count() as u64
+    }
+
+    /// Sets or clears the mark of a lost block, and returns whether it has changed.
+    ///
+    /// A cut must have the marks of its own instant. So this is a change like any other, which saves the shadow page. Its
+    /// record writes the first byte again.
+    fn set_lost(&self, block: u64, is_lost: bool) -> bool {
+        let slot = RedoSlot::lock(&self.map);
+        let guard = self.lock_block(block);
+        // An exported block has never left: its grant was not sent.
+        if guard.is_exported() || self.is_lost(block) == is_lost {
+            return false;
+        }
+        let first_byte = self.map.word(block, 0).load(Relaxed).to_le_bytes()[0];
+        slot.record_fill(&BlockSpan { block, within: 0, len_bytes: 1, skip_bytes: 0 }, first_byte);
+        let (flags, was_torn) = (&self.map.entry(block).flags, self.is_torn(block));
+        self.change(block, &guard, &slot, false, || {
+            match is_lost {
+                true => flags.fetch_or(FLAG_TORN | FLAG_LOST, Release),
+                false => flags.fetch_and(!(FLAG_TORN | FLAG_LOST), Release),
+            };
+        });
+        match (was_torn, is_lost) {
+            (false, true) => _ = self.torn.fetch_add(1, Relaxed),
+            (true, false) => _ = self.torn.fetch_sub(1, Relaxed),
+            _ => {}
+        }
+        true
+    }
+
+    /// Zeroes a span for a new owner. Unlike [`Segment::fill`], it also zeroes a part of a torn block, which stays torn. So
+    /// the bytes of the old owner do not return if the block is accepted.
+    ///
+    /// # Errors
+    /// [`BlockError::Mapped`]; the blocks before that one have been zeroed then.
+    pub fn zero(&self, span: Span) -> Result<(), BlockError> {
+        let (slot, zeros) = (RedoSlot::lock(&self.map), [0; BLOCK_BYTES]);
+        for part in span.block_spans() {
+            slot.record_fill(&part, 0);
+            let mut guard = self.lock_block(part.block);
+            if guard.is_exported() {
+                self.take_back(part.block, &mut guard)?;
+            }
+            self.change(part.block, &guard, &slot, part.is_whole(), || {
+                // SAFETY: the part lies inside its block, which is mapped and writable. No part is longer than `zeros`.
+                unsafe { copy::to_shared(zeros.as_ptr(), self.map.block(part.block).add(part.within), part.len_bytes) };
+            });
+        }
+        Ok(())
     }
 
     /// Removes a block from the page tables of all programs, so that their next load is a fault. The caller serves no

@@ -94,8 +94,8 @@ pub(crate) const FLAG_AWAY: u32 = 4;
 /// Bit 3 of an entry's `flags`, only together with bit 0: the block is whole, but newer bytes were lost with a pager.
 pub(crate) const FLAG_LOST: u32 = 8;
 
-/// Value of an entry's `shadow_change` if the block was torn at the cut.
-pub(crate) const SHADOW_OF_TORN: u64 = u64::MAX;
+/// Bit of an entry's `shadow_change`: the block was torn at the cut. No epoch has this bit.
+pub(crate) const TORN_AT_CUT: u64 = 1 << 63;
 
 /// The header page.
 ///
@@ -177,7 +177,7 @@ pub(crate) struct RegionTable {
 /// * `shadow_epoch` = e means that the shadow page contains the block as it was at the cut of epoch e. It never decreases, and
 ///   it is written after the shadow page.
 /// * `change_epoch` is the epoch of the last change, 0 if the block was never written.
-/// * `shadow_change` is the value of `change_epoch` at that cut, or `SHADOW_OF_TORN`.
+/// * `shadow_change` is the value of `change_epoch` at that cut, plus `TORN_AT_CUT` if the block was torn.
 #[repr(C, align(64))]
 pub(crate) struct BlockEntry {
     pub(crate) sem: AtomicU32,

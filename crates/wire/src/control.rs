@@ -3,6 +3,7 @@
 //! Within a protocol version, no field is added, removed or moved.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -265,7 +266,7 @@ pub struct Activity {
     pub changes: BTreeMap<u32, Vec<u32>>,
 }
 
-/// CUT_PREPARE: joins a cut.
+/// CUT_DRAIN and CUT_PREPARE: joins a cut.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CutPrepare {
     /// Id of the cut in all later messages.
@@ -340,11 +341,22 @@ pub struct CutEnd {
     pub failure: Option<String>,
 }
 
-/// RESTORE_BEGIN: closes the memory to all other connections.
+/// RESTORE_BEGIN: closes the memory to all other connections. Also the body of RESTORE_REVOKE.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RestoreBegin {
     /// Id of the restore.
     pub restore: Uuid,
+}
+
+/// RESTORE_MARK: makes blocks lost, with the bytes that the restore has written to them.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RestoreMark {
+    /// Id of the restore.
+    pub restore: Uuid,
+    /// Address of the first block.
+    pub addr: u64,
+    /// Bytes of the blocks, at most [`crate::limits::MAX_SPAN`].
+    pub len: u64,
 }
 
 /// RESTORE_END: opens the memory.
@@ -404,6 +416,8 @@ pub struct SnapshotCreated {
     pub missing_count: u64,
     /// Names of the first missing allocations, at most 64. An address stands for an allocation without a name.
     pub missing: Vec<String>,
+    /// Number of blocks that were torn or lost at the cut.
+    pub marked_blocks: u64,
 }
 
 /// SNAPSHOT_COLLECT: copies the segment of this machine as of a cut.
@@ -423,11 +437,20 @@ pub struct SnapshotCollect {
     pub home: u32,
 }
 
+/// Blocks that were torn or lost at the cut, in a frame before the last one of the reply to [`SnapshotCollect`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SnapshotMarks {
+    /// Addresses of runs of whole blocks.
+    pub runs: Vec<Range<u64>>,
+}
+
 /// Last frame of the reply to [`SnapshotCollect`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SnapshotCollected {
     /// Number of chunks.
     pub chunks: u64,
+    /// Number of blocks in all [`SnapshotMarks`].
+    pub marked_blocks: u64,
 }
 
 /// Status of a snapshot process.
@@ -449,6 +472,8 @@ pub struct SnapshotterStatus {
     pub last: String,
     /// Rejections by cause.
     pub rejected: BTreeMap<String, u64>,
+    /// Number of marked blocks in the newest snapshot.
+    pub marked_blocks: u64,
 }
 
 /// WAIT: the server replies at once if the word differs from `seen`, and otherwise after a NOTIFY or the timeout.
@@ -486,6 +511,8 @@ pub struct ListedSnapshot {
     pub full: bool,
     /// Whether the snapshot can be restored, as far as known without reading its chunks.
     pub complete: bool,
+    /// Number of blocks that were torn or lost at the cut.
+    pub marked_blocks: u64,
 }
 
 /// AWAIT: the server replies when it has applied a log entry to its memory.

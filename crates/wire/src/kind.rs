@@ -99,6 +99,8 @@ numbered! {
         CutEnd = 0x33 "cut_end",
         /// Snapshot: all servers have switched, so replicated blocks are updated.
         CutSync = 0x34 "cut_sync",
+        /// Snapshot: fetches most stores of pagers before CUT_PREPARE.
+        CutDrain = 0x35 "cut_drain",
         /// Restore: closes the memory to all other connections.
         RestoreBegin = 0x38 "restore_begin",
         /// Restore: opens the memory under a new restore epoch.
@@ -107,6 +109,10 @@ numbered! {
         RestoreAbort = 0x3a "restore_abort",
         /// Serves the present memory of this server in place of lost memory.
         AcceptLoss = 0x3b "accept_loss",
+        /// Restore: ends all mappings, and leaves the memory unchanged.
+        RestoreRevoke = 0x3c "restore_revoke",
+        /// Restore: makes written blocks lost.
+        RestoreMark = 0x3d "restore_mark",
         /// To the master: creates a snapshot.
         SnapshotCreate = 0x40 "snapshot_create",
         /// To a snapshot process: copies its server's segment as of a cut.
@@ -117,12 +123,16 @@ numbered! {
         SnapshotProgress = 0x43 "snapshot_progress",
         /// A chunk, in the reply to SNAPSHOT_COLLECT.
         SnapshotChunk = 0x44 "snapshot_chunk",
+        /// Marked blocks, in the reply to SNAPSHOT_COLLECT.
+        SnapshotMarks = 0x45 "snapshot_marks",
         /// Changes the metadata: a [`crate::meta::CommandRequest`]. The reply is a [`crate::meta::CommandReply`].
         Command = 0x50 "command",
         /// Reads the metadata: a [`crate::meta::Query`]. The reply is a [`crate::meta::QueryResult`].
         Query = 0x51 "query",
         /// Waits until the server has applied a log entry to its memory.
         Await = 0x52 "await",
+        /// Returns the milliseconds for which the server may wait for a dead pager.
+        RevocationTime = 0x53 "revocation_time",
         /// Between servers: part of a message about the metadata. Has no reply.
         Peer = 0x60 "peer",
         /// Between servers: messages about replicated blocks. Has no reply.

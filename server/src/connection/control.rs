@@ -1,7 +1,7 @@
 //! Control requests, and messages of other servers. Each is checked against the role of the peer.
 
 use mcomp_net::{PeerOrigin, PeerProcess, ReceivedFrame, begin_frame};
-use mcomp_wire::control::{AwaitApplied, Identify, RestoreEnd, encode};
+use mcomp_wire::control::{AwaitApplied, Identify, RestoreEnd, RestoreMark, encode};
 use mcomp_wire::meta::{Command, CommandRequest, PeerFragment, SessionOrigin};
 use mcomp_wire::replica::Envelope;
 use mcomp_wire::{Header, Kind, Role, Status, control, limits};
@@ -56,6 +56,12 @@ impl ServedConnection {
                 self.context.wait_for_memory_report();
                 encode(&restores.begin(id, epoch, &request)?)
             }
+            Kind::RestoreRevoke => encode(&restores.revoke(id, &self.read_control(frame, Role::Admin)?)?),
+            Kind::RestoreMark => {
+                let RestoreMark { restore, addr, len } = self.read_control(frame, Role::Admin)?;
+                restores.check(id, restore)?;
+                encode(&restores.mark(id, self.context.memory.span(addr, len)?)?)
+            }
             Kind::RestoreEnd => {
                 let request: RestoreEnd = self.read_control(frame, Role::Admin)?;
                 restores.check(id, request.restore)?;
@@ -89,6 +95,10 @@ impl ServedConnection {
                     _ => self.context.metadata.await_index(index)?,
                 }
                 encode(&())
+            }
+            Kind::RevocationTime => {
+                decode::<()>(self.input.body(frame))?;
+                encode(&(restores.revocation_time().as_millis() as u64))
             }
             Kind::ConfirmIdentity => match self.context.connector.has_token(decode(self.input.body(frame))?) {
                 true => encode(&()),

@@ -2,7 +2,7 @@
 //!
 //! All fields are little-endian and unaligned, so the structures have the same bytes on every machine. Their sizes and
 //! offsets are asserted at compile time, as `docs/snapshot.md` describes them. The values of the fields are checked by
-//! the modules that parse them: `header`, `allocation_table`, `chunk` and `footer`.
+//! the modules that parse them: `header`, `allocation_table`, `chunk`, `marks` and `footer`.
 
 use std::mem::{offset_of, size_of};
 
@@ -36,6 +36,7 @@ pub(super) const ALLOCATION_BYTES: usize = size_of::<AllocationBytes>();
 const ENTRY_BYTES: usize = size_of::<EntryBytes>();
 /// Bytes of the hash of a chunk, which follows its entry in a signed file.
 pub(super) const DIGEST_BYTES: usize = blake3::OUT_LEN;
+pub(super) const MARK_BYTES: usize = size_of::<MarkBytes>();
 pub(super) const TOTALS_BYTES: usize = size_of::<TotalsBytes>();
 pub(super) const TRAILER_BYTES: usize = size_of::<TrailerBytes>();
 
@@ -113,6 +114,13 @@ pub(super) struct EntryBytes {
 
 #[derive(FromBytes, IntoBytes, Immutable, KnownLayout, Unaligned)]
 #[repr(C)]
+pub(super) struct MarkBytes {
+    pub(super) start: U64,
+    pub(super) end: U64,
+}
+
+#[derive(FromBytes, IntoBytes, Immutable, KnownLayout, Unaligned)]
+#[repr(C)]
 pub(super) struct TotalsBytes {
     pub(super) count: U64,
     pub(super) memory_bytes: U64,
@@ -154,6 +162,7 @@ const _: () = {
     assert!(ENTRY_BYTES == 32);
     assert!(DIGEST_BYTES == 32);
     assert!(offset_of!(EntryBytes, codec) == 24);
+    assert!(MARK_BYTES == 16);
     assert!(TOTALS_BYTES == 56);
     assert!(offset_of!(TotalsBytes, mac) == 24);
     assert!(TRAILER_BYTES == 56);

@@ -15,7 +15,7 @@ use super::error::{FilePart, FormatError, io_error};
 use super::name::SUFFIX;
 use super::reader::peek;
 use super::runs::{Runs, non_zero_end};
-use super::{Dir, FileError, FileKeys, Mac, Meta, ProgressFn, SnapshotFile, Unsigned};
+use super::{Dir, FileError, FileKeys, Mac, Marks, Meta, ProgressFn, SnapshotFile, Unsigned};
 use crate::s3::is_in_object_store;
 
 /// Maximum number of files in a chain. Each needs an open file, and up to 1 MiB while it is read. So writers of
@@ -29,6 +29,8 @@ pub const MAX_CHAIN_FILES: usize = 256;
 #[derive(Debug)]
 pub struct Chain {
     files: Vec<SnapshotFile>,
+    /// The marks of the newest file, unless they were accepted.
+    marks: Marks,
 }
 
 impl Chain {
@@ -48,8 +50,9 @@ impl Chain {
     ///
     /// The errors of [`Chain::open`].
     pub fn of(snapshot: SnapshotFile) -> Result<Chain, FileError> {
+        let marks = snapshot.marks().clone();
         if snapshot.meta().is_full() {
-            return Ok(Chain { files: vec![snapshot] });
+            return Ok(Chain { files: vec![snapshot], marks });
         }
         // The ancestors are in the folder of the file, not in that of a link to it.
         let path = match snapshot.path() {
@@ -61,7 +64,7 @@ impl Chain {
         while let Some(parent) = index.parent_of(&files)? {
             files.push(parent);
         }
-        Ok(Chain { files })
+        Ok(Chain { files, marks })
     }
 
     /// The newest snapshot.
@@ -72,6 +75,23 @@ impl Chain {
     /// The facts of the newest snapshot. All files have the same cluster, N and k.
     pub fn meta(&self) -> &Meta {
         self.newest().meta()
+    }
+
+    /// The blocks that have no value in this snapshot.
+    pub fn marks(&self) -> &Marks {
+        &self.marks
+    }
+
+    /// Lets the saved bytes of all marked blocks pass for their value.
+    pub fn accept_loss(&mut self) {
+        self.marks = Marks::default();
+    }
+
+    /// Fails if there are marks. `target` describes the destination that would lose them.
+    pub(crate) fn reject_marks(&self, target: &'static str) -> Result<(), FileError> {
+        let Some(first) = self.marks.runs().first() else { return Ok(()) };
+        let path = self.newest().path().to_owned();
+        Err(FileError::Marked { path, blocks: self.marks.blocks(), first: first.start, target })
     }
 
     /// All files, the newest first.
@@ -116,7 +136,7 @@ impl Chain {
     }
 
     /// The recorded memory in ascending order. For each byte, the newest file that contains it is right. Other memory
-    /// is zero. This needs at most 1 MiB for each file.
+    /// is zero. This needs at most 1 MiB for each file. The runs include the bytes of [marked blocks](Chain::marks).
     pub fn runs(&self) -> Runs<'_> {
         Runs::of(&self.files)
     }

@@ -3,6 +3,7 @@
 //! - [`FileError::Io`]: check the disk.
 //! - [`FileError::Bad`] and [`FileError::Chain`]: use another snapshot.
 //! - [`FileError::Unproved`]: decide whether to trust the file.
+//! - [`FileError::Marked`]: use another snapshot, or accept older bytes.
 //! - [`FileError::NotFound`] and [`FileError::Rejected`]: correct the request.
 //!
 //! Each error names the path and the value.
@@ -53,6 +54,21 @@ pub enum FileError {
         /// Description of what is missing.
         why: String,
     },
+    /// The snapshot has marked blocks, and the target cannot show that their bytes are outdated. Nothing was written.
+    #[error(
+        "{path} has marked blocks, which were torn or lost ({blocks}, the first at {first:#x}), and {target} cannot mark \
+         them: use a snapshot without marks (`mcomp snapshot ls`), or accept their older bytes with --accept-loss"
+    )]
+    Marked {
+        /// The file.
+        path: PathBuf,
+        /// Number of marked blocks.
+        blocks: u64,
+        /// Address of the first one.
+        first: u64,
+        /// Description of the target: "an image".
+        target: &'static str,
+    },
     /// There is no file with this name.
     #[error("there is no snapshot {name} in {folder}; `mcomp snapshot ls` lists the existing ones")]
     NotFound {
@@ -87,6 +103,8 @@ pub enum FilePart {
     Chunk(u64),
     /// The chunk table.
     Table,
+    /// The list of marked blocks.
+    Marks,
     /// The totals, the MAC or the trailer.
     Footer,
     /// The file's name.
@@ -102,6 +120,7 @@ impl fmt::Display for FilePart {
             FilePart::Allocations => f.write_str("allocation table"),
             FilePart::Chunk(address) => write!(f, "chunk at address {address:#x}"),
             FilePart::Table => f.write_str("chunk table"),
+            FilePart::Marks => f.write_str("marks"),
             FilePart::Footer => f.write_str("footer"),
             FilePart::Name => f.write_str("name"),
         }

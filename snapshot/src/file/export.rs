@@ -2,6 +2,7 @@
 //!
 //! Zeros become holes if the target supports them. An image gets its final name when it is complete, or never, like a
 //! snapshot. Unlike a snapshot, it replaces a file of the same name, as users expect of `-o`.
+//! An image has no place for marks, so a chain with marks needs [`Chain::accept_loss`] first.
 
 use std::fs::File;
 use std::io::{self, Write};
@@ -16,16 +17,20 @@ use super::runs::RunContents;
 use super::temp::{Publish, TempFile};
 use super::{BLOCK_BYTES, Chain, Dir, FileError, ProgressFn, calls};
 
+/// The target of an export, in errors.
+const IMAGE: &str = "an image";
+
 impl Chain {
     /// Writes the memory to a sparse file at `path`, and replaces an existing file when the image is complete. If
     /// `path` is a pipe or a device, the memory is written to it. Progress is in bytes of memory.
     ///
     /// # Errors
     ///
-    /// [`FileError::Bad`] when a chunk is damaged, [`FileError::Io`] when the image cannot be written. Then there is no
-    /// new file at `path`, with one exception. If only the sync of the folder fails, the image exists, but may be lost
-    /// in a power failure.
+    /// [`FileError::Marked`] when blocks are marked, [`FileError::Bad`] when a chunk is damaged, [`FileError::Io`] when
+    /// the image cannot be written. Then there is no new file at `path`, with one exception. If only the sync of the
+    /// folder fails, the image exists, but may be lost in a power failure.
     pub fn export(&self, path: impl AsRef<Path>, progress: ProgressFn<'_>) -> Result<(), FileError> {
+        self.reject_marks(IMAGE)?;
         let path = path.as_ref();
         match path.metadata() {
             Ok(facts) if !facts.is_file() => {
@@ -45,6 +50,7 @@ impl Chain {
     ///
     /// The errors of [`Chain::export`]. Bytes written before the error stay written.
     pub fn export_stream(&self, out: &mut dyn Write, path: &Path, progress: ProgressFn<'_>) -> Result<(), FileError> {
+        self.reject_marks(IMAGE)?;
         let total = self.meta().space_bytes();
         let mut at = 0;
         let mut runs = self.runs();

@@ -20,7 +20,7 @@ use std::path::{Path, PathBuf};
 use uuid::Uuid;
 
 use super::chain::{authenticate, is_snapshot_name};
-use super::dir::{A_LINK, not_a_file};
+use super::dir::{A_LINK, not_a_file, parent_of};
 use super::order::{is_plausible, order_cuts};
 use super::reader::peek;
 use super::{Dir, FileError, FileKeys, MAX_CHAIN_FILES, Meta, ProgressFn, SnapshotFile, Unsigned, temp};
@@ -54,6 +54,8 @@ pub struct SnapshotEntry {
     pub allocations: Option<u64>,
     /// Whether the snapshot contains any memory, by itself or in its ancestors.
     pub has_memory: bool,
+    /// Number of marked blocks. None if the file is damaged.
+    pub marked_blocks: Option<u64>,
 }
 
 /// Whether a snapshot can be restored, as far as known without reading chunks.
@@ -157,7 +159,8 @@ impl Folder {
     /// These are kept, with all their ancestors:
     /// - the newest `keep` complete ones, and at least one;
     /// - the last one of memory that was lost, for a week or until something was restored ([`Meta::replaces`]);
-    /// - the last one with an allocation table.
+    /// - the last one with an allocation table;
+    /// - the last one without marks.
     ///
     /// Broken files are reported and stay. Chunks are not verified, so use this only after writing a new snapshot.
     ///
@@ -299,7 +302,22 @@ impl Folder {
         let allocations = opened.as_ref().ok().and_then(SnapshotFile::allocations);
         let has_memory =
             opened.as_ref().is_ok_and(|snapshot| snapshot.memory_bytes() > 0 || !snapshot.meta().is_full());
-        SnapshotEntry { name, path, meta, size_bytes, state, allocations, has_memory }
+        let marked_blocks = opened.as_ref().ok().map(|snapshot| snapshot.marks().blocks());
+        SnapshotEntry { name, path, meta, size_bytes, state, allocations, has_memory, marked_blocks }
+    }
+}
+
+impl SnapshotFile {
+    /// Path of the newest complete snapshot without marks, of the same cluster and in the same folder as this one.
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`Folder::list`].
+    pub fn newest_unmarked(&self) -> Result<Option<PathBuf>, FileError> {
+        let is_ours = |meta: &Meta| meta.cluster == self.meta().cluster && !meta.is_foreign_to(self.meta().cluster_id);
+        let mut newest_first = Folder::open(parent_of(self.path()))?.list()?.into_iter().rev();
+        let found = newest_first.find(|entry| is_unmarked(entry) && entry.meta.as_ref().is_some_and(is_ours));
+        Ok(found.map(|entry| entry.path))
     }
 }
 
@@ -390,6 +408,7 @@ fn choose_kept(
 /// The cuts to keep, with all their ancestors:
 /// - the newest `keep` cuts, with copies of one cut counted once;
 /// - the newest cut with an allocation table;
+/// - the newest cut without marks, and the newest such one with an allocation table;
 /// - the last cuts of lost memory, at most `keep`;
 /// - the cuts of files that a person has made or renamed, which do not count for `keep`.
 fn cuts_to_keep(entries: &[SnapshotEntry], keep: usize, scope: PruneScope) -> HashSet<Uuid> {
@@ -406,9 +425,12 @@ fn cuts_to_keep(entries: &[SnapshotEntry], keep: usize, scope: PruneScope) -> Ha
             tips.push(cut);
         }
     }
-    tips.extend(
-        complete.iter().find(|entry| entry.allocations.is_some()).and_then(|entry| Some(entry.meta.as_ref()?.cut)),
-    );
+    let newest = |is_wanted: fn(&SnapshotEntry) -> bool| {
+        complete.iter().find(|entry| is_wanted(entry)).and_then(|entry| Some(entry.meta.as_ref()?.cut))
+    };
+    tips.extend(newest(|entry| entry.allocations.is_some()));
+    tips.extend(newest(is_unmarked));
+    tips.extend(newest(|entry| is_unmarked(entry) && entry.allocations.is_some()));
     tips.extend(last_of_lost_memory(&complete, keep));
     tips.extend(cuts(&of_persons));
     with_ancestors(tips, &metas)
@@ -472,6 +494,10 @@ fn cuts(entries: &[&SnapshotEntry]) -> impl Iterator<Item = Uuid> {
 
 fn is_complete(entry: &SnapshotEntry) -> bool {
     entry.state == SnapshotState::Complete
+}
+
+fn is_unmarked(entry: &SnapshotEntry) -> bool {
+    is_complete(entry) && entry.marked_blocks == Some(0)
 }
 
 fn is_kept(entry: &SnapshotEntry, kept: &HashSet<Uuid>) -> bool {

@@ -1,4 +1,4 @@
-//! The footer: the chunk table, the totals and the trailer.
+//! The footer: the chunk table, the marks, the totals and the trailer.
 //!
 //! The table is sorted by address. So a reader finds a byte by binary search, and merges the files of a chain. The
 //! table also shows that the file is complete. Its chunks are disjoint in memory, and leave no gap in the file between
@@ -10,7 +10,7 @@ use zerocopy::little_endian::{U32, U64};
 use zerocopy::{FromBytes, IntoBytes};
 
 use super::bytes::{
-    CHUNK_HEADER_BYTES, DIGEST_BYTES, EntryBytes, TOTALS_BYTES, TRAILER_BYTES, TRAILER_MAGIC, TotalsBytes,
+    CHUNK_HEADER_BYTES, DIGEST_BYTES, EntryBytes, MARK_BYTES, TOTALS_BYTES, TRAILER_BYTES, TRAILER_MAGIC, TotalsBytes,
     TrailerBytes, entry_bytes,
 };
 use super::chunk::{Codec, check_shape};
@@ -172,7 +172,7 @@ pub(super) fn hashed_totals(totals: &TotalsBytes) -> &[u8] {
     &totals.as_bytes()[..std::mem::offset_of!(TotalsBytes, mac)]
 }
 
-/// The trailer of a file whose chunk table has `table_bytes` and begins at `footer_offset`.
+/// The trailer of a file whose chunk table and marks have `table_bytes`, and begin at `footer_offset`.
 pub(super) fn trailer(footer_offset: u64, table_bytes: u64, hash: blake3::Hash) -> TrailerBytes {
     TrailerBytes {
         magic: TRAILER_MAGIC,
@@ -187,6 +187,8 @@ pub(super) fn trailer(footer_offset: u64, table_bytes: u64, hash: blake3::Hash) 
 pub(super) struct Tail {
     pub(super) totals: Totals,
     pub(super) footer_offset: u64,
+    /// Number of runs of marked blocks.
+    pub(super) mark_runs: u64,
     /// Zero if the file is not signed.
     pub(super) mac: blake3::Hash,
     pub(super) hash: blake3::Hash,
@@ -206,14 +208,16 @@ impl Tail {
         let count = totals.count.get();
         let (offset, bytes) = (trailer.footer_offset.get(), trailer.footer_bytes.get());
         let table = count.checked_mul(entry_bytes(is_signed) as u64);
-        let footer = table.and_then(|table| table.checked_add(TOTALS_BYTES as u64));
+        let mark_bytes = table.and_then(|table| bytes.checked_sub(table)?.checked_sub(TOTALS_BYTES as u64));
+        let mark_bytes = mark_bytes.filter(|bytes| bytes.is_multiple_of(MARK_BYTES as u64));
         let end = offset.checked_add(bytes).and_then(|end| end.checked_add(TRAILER_BYTES as u64));
-        ensure(footer == Some(bytes) && end == Some(file_bytes), FilePart::Footer, || {
+        ensure(mark_bytes.is_some() && end == Some(file_bytes), FilePart::Footer, || {
             format!("{count} chunks and a footer of {bytes} bytes at {offset} do not match the file size {file_bytes}")
         })?;
         let [mac, hash] = [totals.mac, trailer.hash].map(blake3::Hash::from_bytes);
         let totals = Totals { count, memory_bytes: totals.memory_bytes.get(), stored_bytes: totals.stored_bytes.get() };
-        Ok(Tail { totals, footer_offset: offset, mac, hash })
+        let mark_runs = mark_bytes.unwrap_or(0) / MARK_BYTES as u64;
+        Ok(Tail { totals, footer_offset: offset, mark_runs, mac, hash })
     }
 }
 

@@ -10,14 +10,14 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use zerocopy::{FromBytes, IntoBytes};
 
 use super::allocation_table::{self, AllocationTable, SavedAllocation};
-use super::bytes::{CHUNK_HEADER_BYTES, ChunkBytes, HEADER_BYTES, entry_bytes};
+use super::bytes::{CHUNK_HEADER_BYTES, ChunkBytes, HEADER_BYTES, MARK_BYTES, entry_bytes};
 use super::chunk::{Codec, Decoded, checksum, chunk_bytes, decode, digest};
 use super::error::{FilePart, FormatError, ensure};
 use super::footer::{self, ChunkEntry, ChunkTable, TAIL_BYTES, Tail};
 use super::header::{FileHeader, parse_header, parse_servers, server_section_bytes};
 use super::mac::Signature;
 use super::source::SnapshotSource;
-use super::{Dir, FileError, FileKeys, Mac, Meta, ProgressFn};
+use super::{Dir, FileError, FileKeys, Mac, Marks, Meta, ProgressFn};
 
 /// Number of table entries that are read at a time: 1 MiB, or 2 MiB in a signed file.
 const ENTRIES_AT_ONCE: usize = (1 << 20) / entry_bytes(false);
@@ -40,6 +40,7 @@ pub struct SnapshotFile {
     /// None if the file has no allocation table.
     allocations: Option<AllocationTable>,
     table: ChunkTable,
+    marks: Marks,
     /// Indexes of the chunks, in the order of the file.
     order: Vec<usize>,
 }
@@ -109,6 +110,11 @@ impl SnapshotFile {
             FormatError::new(FilePart::Allocations, "it has changed since the file was opened").read_from(self.path())
         };
         if found == *known { Ok(Some(allocations)) } else { Err(changed()) }
+    }
+
+    /// The blocks that were torn or lost at the cut. Their bytes in the chunks of a chain are not their value.
+    pub fn marks(&self) -> &Marks {
+        &self.marks
     }
 
     /// The chunks, sorted by address.
@@ -232,10 +238,10 @@ impl SnapshotFile {
         };
         let read_allocations = |bytes| allocation_table::read(&source, at, bytes, space_bytes, &mut hash, &mut drop);
         let allocations = allocations_bytes.map(read_allocations).transpose()?;
-        let table = read_table(&source, hasher, &tail, space_bytes, entry_bytes(key.is_some()))?;
+        let (table, marks) = read_footer(&source, hasher, &tail, space_bytes, entry_bytes(key.is_some()))?;
         let order = table.tiling(chunks_at, tail.footer_offset).map_err(in_file)?;
         let signature = key.map(|key| Signature { key, mac: tail.mac });
-        Ok(SnapshotFile { meta, signature, hash: tail.hash, allocations, table, order, source })
+        Ok(SnapshotFile { meta, signature, hash: tail.hash, allocations, table, marks, order, source })
     }
 
     /// Returns the stored bytes of a chunk, if it matches its table entry and belongs to this cut.
@@ -286,35 +292,53 @@ fn read_tail(source: &SnapshotSource, head_bytes: u64, is_signed: bool) -> Resul
     Tail::parse(&bytes, source.file_bytes, is_signed).map_err(in_file)
 }
 
-/// Reads the table in parts, and checks each entry before the next part is allocated. So a wrong count, or a hole in
-/// the file, cannot allocate much memory.
-fn read_table(
+/// Reads the chunk table and the marks, and checks the hash.
+fn read_footer(
     source: &SnapshotSource,
-    mut hasher: blake3::Hasher,
+    hasher: blake3::Hasher,
     tail: &Tail,
     space_bytes: u64,
     entry_bytes: usize,
-) -> Result<ChunkTable, FileError> {
-    let in_file = |fault: FormatError| fault.read_from(&source.path);
-    let mut table = ChunkTable::new(space_bytes);
-    let mut offset = tail.footer_offset;
-    let mut left = tail.totals.count;
-    let mut part_bytes = Vec::new();
-    while left > 0 {
-        let entries = left.min(ENTRIES_AT_ONCE as u64);
-        part_bytes.resize(entries as usize * entry_bytes, 0);
-        source.read(FilePart::Table, offset, &mut part_bytes)?;
-        hasher.update(&part_bytes);
-        for entry in part_bytes.chunks_exact(entry_bytes) {
-            ChunkEntry::parse(entry).and_then(|entry| table.push(entry)).map_err(in_file)?;
+) -> Result<(ChunkTable, Marks), FileError> {
+    let mut reader = FooterReader { source, hasher, offset: tail.footer_offset };
+    let (mut table, mut marks) = (ChunkTable::new(space_bytes), Marks::default());
+    reader.read(FilePart::Table, tail.totals.count, entry_bytes, |entry| table.push(ChunkEntry::parse(entry)?))?;
+    reader.read(FilePart::Marks, tail.mark_runs, MARK_BYTES, |entry| marks.parse_next(entry, space_bytes))?;
+    reader.hasher.update(footer::hashed_totals(&tail.totals.to_bytes()));
+    check_sums(&table, tail, reader.hasher.finalize()).map_err(|fault| fault.read_from(&source.path))?;
+    Ok((table, marks))
+}
+
+/// Position in the footer, and the hash up to it.
+struct FooterReader<'a> {
+    source: &'a SnapshotSource,
+    hasher: blake3::Hasher,
+    offset: u64,
+}
+
+impl FooterReader<'_> {
+    /// Reads a list in parts, and checks each entry before the next part is allocated. So a wrong count, or a hole in the
+    /// file, cannot allocate much memory.
+    fn read(
+        &mut self,
+        part: FilePart,
+        mut count: u64,
+        entry_bytes: usize,
+        mut take: impl FnMut(&[u8]) -> Result<(), FormatError>,
+    ) -> Result<(), FileError> {
+        let mut bytes = Vec::new();
+        while count > 0 {
+            let entries = count.min(ENTRIES_AT_ONCE as u64);
+            bytes.resize(entries as usize * entry_bytes, 0);
+            self.source.read(part, self.offset, &mut bytes)?;
+            self.hasher.update(&bytes);
+            let taken = bytes.chunks_exact(entry_bytes).try_for_each(&mut take);
+            taken.map_err(|fault| fault.read_from(&self.source.path))?;
+            self.offset += bytes.len() as u64;
+            count -= entries;
         }
-        offset += part_bytes.len() as u64;
-        left -= entries;
+        Ok(())
     }
-    let totals = tail.totals.to_bytes();
-    hasher.update(footer::hashed_totals(&totals));
-    check_sums(&table, tail, hasher.finalize()).map_err(in_file)?;
-    Ok(table)
 }
 
 fn check_sums(table: &ChunkTable, tail: &Tail, hash: blake3::Hash) -> Result<(), FormatError> {

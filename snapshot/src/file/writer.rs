@@ -4,6 +4,7 @@
 //! the table is sorted, and checked for overlaps. Any error ends the writer and removes the file, because an incomplete
 //! snapshot is useless.
 
+use std::ops::Range;
 use std::path::PathBuf;
 
 use zerocopy::IntoBytes;
@@ -14,7 +15,7 @@ use super::footer::{self, ChunkEntry, ChunkTable};
 use super::header::encode_head;
 use super::mac::Signer;
 use super::out::SnapshotOutput;
-use super::{Dir, EncodedChunk, FileError, FileKeys, Meta, SavedTable, SnapshotName, allocation_table};
+use super::{Dir, EncodedChunk, FileError, FileKeys, Marks, Meta, SavedTable, SnapshotName, allocation_table};
 
 /// A snapshot file that is being written.
 ///
@@ -31,6 +32,8 @@ pub struct SnapshotWriter {
     /// Hash of the bytes before the chunks.
     hasher: blake3::Hasher,
     entries: Vec<ChunkEntry>,
+    /// Runs of marked blocks, in any order.
+    marked: Vec<Range<u64>>,
 }
 
 /// A finished snapshot file.
@@ -48,6 +51,8 @@ pub struct FinishedSnapshot {
     pub stored_bytes: u64,
     /// Number of chunks.
     pub chunks: u64,
+    /// Number of marked blocks.
+    pub marked_blocks: u64,
 }
 
 impl SnapshotWriter {
@@ -99,7 +104,15 @@ impl SnapshotWriter {
         };
         put(&encode_head(&meta, signer.as_ref().map(Signer::id), allocations_bytes))?;
         allocations.map_or(Ok(()), |allocations| allocation_table::write(allocations, put))?;
-        Ok(SnapshotWriter { meta, dir: dir.clone(), out: Some(out), signer, hasher, entries: Vec::new() })
+        Ok(SnapshotWriter {
+            meta,
+            dir: dir.clone(),
+            out: Some(out),
+            signer,
+            hasher,
+            entries: Vec::new(),
+            marked: Vec::new(),
+        })
     }
 
     /// The facts of the snapshot.
@@ -139,17 +152,25 @@ impl SnapshotWriter {
         Ok(())
     }
 
+    /// Marks blocks as torn or lost. `runs` are addresses of whole blocks. They can come in any order, and are checked at
+    /// the end.
+    pub fn mark(&mut self, runs: &[Range<u64>]) {
+        self.marked.extend_from_slice(runs);
+    }
+
     /// Writes the footer, syncs the file, gives it its final name, and syncs the folder.
     ///
     /// # Errors
     ///
-    /// [`FileError::Rejected`] when chunks overlap. [`FileError::Io`] when the file cannot be made durable, or its name
-    /// exists. Both remove the file.
+    /// [`FileError::Rejected`] when chunks overlap, or marks are invalid. [`FileError::Io`] when the file cannot be made
+    /// durable, or its name exists. Both remove the file.
     pub fn finish(mut self) -> Result<FinishedSnapshot, FileError> {
         let mut out = self.take_out()?;
         let entries = std::mem::take(&mut self.entries);
         let table = ChunkTable::from_unsorted(entries, self.meta.space_bytes()).map_err(FormatError::given)?;
-        put_footer(&mut out, &mut self.hasher, &table, self.signer.as_ref())?;
+        let marked = std::mem::take(&mut self.marked);
+        let marks = Marks::from_unsorted(marked, self.meta.space_bytes()).map_err(FormatError::given)?;
+        put_footer(&mut out, &mut self.hasher, &table, &marks, self.signer.as_ref())?;
         let file_bytes = out.position();
         let name = self.meta.name();
         out.publish(name.as_str())?;
@@ -161,6 +182,7 @@ impl SnapshotWriter {
             memory_bytes: totals.memory_bytes,
             stored_bytes: totals.stored_bytes,
             chunks: totals.count,
+            marked_blocks: marks.blocks(),
         })
     }
 
@@ -176,11 +198,12 @@ fn put_footer(
     out: &mut SnapshotOutput,
     hasher: &mut blake3::Hasher,
     table: &ChunkTable,
+    marks: &Marks,
     signer: Option<&Signer>,
 ) -> Result<(), FileError> {
     let footer_offset = out.position();
-    for entry in table.entries() {
-        let bytes = entry.to_bytes();
+    let entries = table.entries().iter().map(|entry| entry.to_bytes());
+    for bytes in entries.chain([marks.to_bytes()]) {
         hasher.update(&bytes);
         out.put(&bytes)?;
     }

@@ -46,11 +46,13 @@ impl Attacker {
     fn step(&mut self) -> Frame {
         let values = &mut self.values;
         let (kind, body) = match values.random.u8(..24) {
+            0 if values.random.bool() => (Kind::CutDrain, encode(&values.any::<CutPrepare>())),
             0 => (Kind::CutPrepare, encode(&values.any::<CutPrepare>())),
             1 => (Kind::CutSwitch, encode(&values.any::<CutSwitch>())),
             2 => (Kind::CutSync, encode(&values.any::<CutSync>())),
             3 => (Kind::CutRelease, encode(&values.any::<CutRelease>())),
             4 => (Kind::CutEnd, encode(&values.any::<CutEnd>())),
+            5 if values.random.bool() => (Kind::RestoreMark, encode(&values.any::<RestoreMark>())),
             5 => (Kind::RestoreEnd, encode(&values.any::<RestoreEnd>())),
             6 => (Kind::ConfirmIdentity, encode(&values.any::<Uuid>())),
             7 | 8 => (Kind::Query, encode(&values.any::<Query>())),

@@ -5,8 +5,8 @@ use std::fmt::Debug;
 
 use mcomp_wire::control::{
     Activity, ByteCounters, Challenge, Counters, CutEnd, CutLog, CutPrepare, CutPrepared, CutRelease, CutReleased,
-    CutSwitch, CutSync, GetActivity, Hello, ListedSnapshot, Prove, RestoreAbort, RestoreBegin, RestoreEnd,
-    ServerStatus, SnapshotCollect, SnapshotCollected, SnapshotCounters, SnapshotCreate, SnapshotCreated,
+    CutSwitch, CutSync, GetActivity, Hello, ListedSnapshot, Prove, RestoreAbort, RestoreBegin, RestoreEnd, RestoreMark,
+    ServerStatus, SnapshotCollect, SnapshotCollected, SnapshotCounters, SnapshotCreate, SnapshotCreated, SnapshotMarks,
     SnapshotProgress, SnapshotterStatus, Welcome, decode, encode, features,
 };
 use mcomp_wire::mapping::{Attach, Attached, BusyBlock, MappingsReport, PagerReport, Standing};
@@ -73,12 +73,14 @@ messages! {
     "cut_end" CutEnd = CutEnd { cut: ID, failure: Some("the disk is full".into()) },
     "restore_begin" RestoreBegin = RestoreBegin { restore: ID },
     "restore_end" RestoreEnd = RestoreEnd { restore: ID, restore_epoch: 300 },
+    "restore_mark" RestoreMark = RestoreMark { restore: ID, addr: 4096, len: 8192 },
     "restore_abort" RestoreAbort = RestoreAbort { restore: ID },
     "snapshot_create" SnapshotCreate = SnapshotCreate { incremental: true },
     "snapshot_progress" SnapshotProgress = SnapshotProgress { done: 1 << 20, total: 1 << 30 },
     "snapshot_created" SnapshotCreated = a_snapshot(),
     "snapshot_collect" SnapshotCollect = SnapshotCollect { cut: ID, epoch: 5, segment: ID, since: 3, level: -7, home: 1 },
-    "snapshot_collected" SnapshotCollected = SnapshotCollected { chunks: 1000 },
+    "snapshot_collected" SnapshotCollected = SnapshotCollected { chunks: 1000, marked_blocks: 3 },
+    "snapshot_marks" SnapshotMarks = SnapshotMarks { runs: vec![0..4096, 8192..16384] },
     "snapshotter_status" SnapshotterStatus = a_snapshotter(),
     "get_activity" GetActivity = GetActivity { slices: 300 },
     "activity" Activity = Activity { durations: vec![0, 300], changes: [(1, vec![7, 0])].into(), ..Default::default() },
@@ -176,5 +178,6 @@ fn a_snapshot() -> SnapshotCreated {
         allocations: Some(20),
         missing_count: 1,
         missing: vec!["table".into()],
+        marked_blocks: 3,
     }
 }

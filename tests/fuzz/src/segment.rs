@@ -70,7 +70,7 @@ fn read(reader: &SegmentReader) {
         let span = reader.span(number * BLOCK_BYTES as u64, BLOCK_BYTES as u64).expect("a block of the segment");
         let _ = reader.read_into(span, &mut block);
         let _ = reader.read_as_client(span, &mut block, reader.restore_epoch());
-        let _ = reader.cut_change(number, epoch, Instant::now());
+        let _ = reader.cut_meta(number, epoch, Instant::now());
         let _ = reader.cut_block(number, epoch, &mut block, Instant::now());
     }
 }

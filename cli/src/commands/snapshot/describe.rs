@@ -7,7 +7,7 @@ use mcomp_config::format_size;
 use mcomp_snapshot::file::{Chain, FileError, FileKeys, Mac, Meta, SnapshotEntry, SnapshotFile, SnapshotState};
 use serde_json::{Value, json};
 
-use super::missing_text;
+use super::{marked_text, missing_text};
 use crate::output::{count, table};
 
 /// Table of snapshots, with the newest at the end, next to the prompt.
@@ -44,6 +44,7 @@ pub(super) fn show_text(snapshot: &SnapshotFile, chain: &Result<Chain, FileError
         ("file size", BinaryBytes(snapshot.file_bytes()).to_string()),
     ];
     facts.extend(missing_text(snapshot.missing(), snapshot.missing().len()).map(|text| ("missing", text)));
+    facts.extend(marked_text(snapshot.marks().blocks()).map(|text| ("marks", text)));
     facts.extend(meta.parent.map(|parent| ("builds on", format!("cut {} of epoch {}", parent.cut, parent.epoch))));
     let mut lines: Vec<String> = facts.into_iter().map(|(name, value)| format!("{name:<12}{value}")).collect();
     lines.push(String::new());
@@ -70,6 +71,8 @@ pub(super) fn show_json(snapshot: &SnapshotFile, chain: &Result<Chain, FileError
         "chunks": snapshot.chunks().len(),
         "allocations": snapshot.allocations(),
         "missing": snapshot.missing(),
+        "marked_blocks": snapshot.marks().blocks(),
+        "marks": marks_json(snapshot),
         "allocations_end": snapshot.allocations().map(|_| snapshot.allocations_end()),
         "bytes": snapshot.memory_bytes(),
         "stored_bytes": snapshot.stored_bytes(),
@@ -84,12 +87,17 @@ pub(super) fn show_json(snapshot: &SnapshotFile, chain: &Result<Chain, FileError
     value
 }
 
+fn marks_json(snapshot: &SnapshotFile) -> Vec<Value> {
+    snapshot.marks().runs().iter().map(|run| json!({ "addr": run.start, "len": run.end - run.start })).collect()
+}
+
 fn allocations(snapshot: &SnapshotFile) -> String {
     match snapshot.allocations() {
         None => "unknown: the metadata was unavailable".to_owned(),
         Some(number) => format!("{}, up to {:#x}", count(number as usize, "allocation"), snapshot.allocations_end()),
     }
 }
+
 fn row(entry: &SnapshotEntry, keys: Option<&FileKeys>) -> Vec<String> {
     let unknown = || "?".to_owned();
     let of_meta = |fact: fn(&Meta) -> String| entry.meta.as_ref().map_or_else(unknown, fact);
@@ -104,9 +112,10 @@ fn row(entry: &SnapshotEntry, keys: Option<&FileKeys>) -> Vec<String> {
         snapshot.as_ref().map_or_else(unknown, |snapshot| BinaryBytes(snapshot.memory_bytes()).to_string()),
         BinaryBytes(entry.size_bytes).to_string(),
         snapshot.map_or_else(unknown, |snapshot| signed(snapshot.mac(keys)).to_owned()),
-        match &entry.state {
-            SnapshotState::Complete => "complete".to_owned(),
-            SnapshotState::Broken(why) => format!("broken: {why}"),
+        match (&entry.state, entry.marked_blocks) {
+            (SnapshotState::Complete, Some(blocks @ 1..)) => count(blocks as usize, "marked block"),
+            (SnapshotState::Complete, _) => "complete".to_owned(),
+            (SnapshotState::Broken(why), _) => format!("broken: {why}"),
         },
     ]
 }
@@ -125,6 +134,7 @@ fn entry_json(entry: &SnapshotEntry, keys: Option<&FileKeys>) -> Value {
         "path": entry.path,
         "bytes": snapshot.as_ref().map(SnapshotFile::memory_bytes),
         "file_bytes": entry.size_bytes,
+        "marked_blocks": entry.marked_blocks,
         "signed": mac.map(Mac::is_signed),
         "mac": mac.map(Mac::word),
         "state": state,
@@ -280,6 +290,7 @@ mod tests {
             state,
             allocations: None,
             has_memory: false,
+            marked_blocks: None,
         };
         let text = list_table(std::slice::from_ref(&entry), None);
         assert!(text.lines().nth(1).is_some_and(|line| line.starts_with("demo.mcs  ?")), "{text}");

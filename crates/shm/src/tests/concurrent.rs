@@ -118,8 +118,8 @@ fn cut_pair(reader: &SegmentReader, block: u64, epoch: u64, deadline: Instant) -
     let mut bytes = [0; BLOCK as usize];
     let meta = reader.cut_block(block, epoch, &mut bytes, deadline).map_err(|error| error.to_string())?;
     // Writers continue. That must not change the block in the cut.
-    let again = reader.cut_change(block, epoch, deadline).map_err(|error| error.to_string())?;
-    assert!(reader.mutant != Mutant::None || again == meta.change_epoch, "block {block} has two change epochs");
+    let again = reader.cut_meta(block, epoch, deadline).map_err(|error| error.to_string())?;
+    assert!(reader.mutant != Mutant::None || again == meta, "block {block} has two change epochs");
     // Only without a mutant, because the bytes alone must reveal a mutant.
     assert!(reader.mutant != Mutant::None || meta.change_epoch < epoch, "block {block} is newer than the cut");
     let pairs = bytes.as_chunks::<16>().0;

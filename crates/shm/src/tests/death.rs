@@ -153,5 +153,5 @@ fn repeated_write_counts_as_a_change() {
     segment.switch(next).unwrap();
     let reader = SegmentReader::open(&scratch.cluster, 0).unwrap();
     let deadline = Instant::now() + Duration::from_secs(20);
-    assert!(reader.cut_change(0, next, deadline).unwrap() >= 5);
+    assert!(reader.cut_meta(0, next, deadline).unwrap().change_epoch >= 5);
 }

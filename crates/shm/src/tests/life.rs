@@ -215,20 +215,57 @@ fn a_cut_without_memory_is_given_up() {
     assert_eq!(bytes, [5; 4096], "the next cut has memory again");
 }
 
+#[test]
+fn a_cut_has_the_marks_of_its_instant() {
+    let scratch = Scratch::new();
+    let segment = scratch.segment(4);
+    let reader = SegmentReader::open(&scratch.cluster, 0).unwrap();
+    segment.fill(segment.span(0, 4 * 4096).unwrap(), 1).unwrap();
+    let check = |epoch, marks: [bool; 4]| {
+        for (block, is_torn) in (0..).zip(marks) {
+            let mut bytes = [0; 4096];
+            let meta = reader.cut_block(block, epoch, &mut bytes, deadline()).unwrap();
+            assert!(meta.is_torn == is_torn && meta.change_epoch < epoch && bytes == [1; 4096], "{block}: {meta:?}");
+        }
+    };
+    [0, 1].into_iter().for_each(|block| segment.lose(block));
+    segment.switch(2).unwrap();
+    assert!(segment.unmark(1) && !segment.unmark(3));
+    segment.lose(2);
+    check(2, [true, true, false, false]);
+    segment.end_cut().unwrap();
+    segment.switch(3).unwrap();
+    check(3, [true, false, true, false]);
+    assert_eq!(segment.torn_blocks(), 2);
+}
+
+#[test]
+fn zeroing_a_part_of_a_lost_block_keeps_its_mark() {
+    let scratch = Scratch::new();
+    let segment = scratch.segment(2);
+    segment.fill(segment.span(0, 8192).unwrap(), 1).unwrap();
+    [0, 1].into_iter().for_each(|block| segment.lose(block));
+    segment.zero(segment.span(16, 8192 - 16).unwrap()).unwrap();
+    assert!(segment.unmark(0) && !segment.is_torn(1));
+    let mut bytes = Vec::new();
+    segment.read_append(segment.span(0, 8192).unwrap(), &mut bytes).unwrap();
+    assert_eq!(bytes, [vec![1; 16], vec![0; 8192 - 16]].concat());
+}
+
 /// The block is overwritten after the cut, but was torn at the cut.
 #[test]
-fn torn_block_has_no_value_in_a_cut() {
+fn a_cut_has_the_last_bytes_of_a_torn_block() {
     let scratch = Scratch::new();
     drop(scratch.segment(2));
     make_odd(&scratch, 0);
     let segment = scratch.segment(2);
     let reader = SegmentReader::open(&scratch.cluster, 0).unwrap();
     segment.switch(2).unwrap();
-    let mut bytes = [0; 4096];
-    let assert_torn = |found| assert!(matches!(found, Err(CutError::Torn(Torn { block: 0 }))), "{found:?}");
-    assert_torn(reader.cut_block(0, 2, &mut bytes, deadline()).map(|_| ()));
+    let mut bytes = [1; 4096];
+    let before = reader.cut_block(0, 2, &mut bytes, deadline()).unwrap();
+    assert!(before.is_torn && bytes == [0; 4096]);
     segment.fill(segment.span(0, 4096).unwrap(), 3).unwrap();
-    assert_torn(reader.cut_block(0, 2, &mut bytes, deadline()).map(|_| ()));
+    assert_eq!((reader.cut_block(0, 2, &mut bytes, deadline()).unwrap(), bytes), (before, [0; 4096]));
     segment.end_cut().unwrap();
     segment.switch(3).unwrap();
     assert_eq!(reader.cut_block(0, 3, &mut bytes, deadline()).unwrap().change_epoch, 2);
@@ -243,7 +280,7 @@ fn readers_of_an_odd_block_give_up_at_the_deadline() {
     drop(segment);
     make_odd(&scratch, 0);
     let reader = SegmentReader::open(&scratch.cluster, 0).unwrap();
-    let found = reader.cut_change(0, 2, Instant::now());
+    let found = reader.cut_meta(0, 2, Instant::now());
     assert!(matches!(found, Err(CutError::Contended { block: 0 })), "{found:?}");
     let found = reader.read_into(reader.span(0, 8).unwrap(), &mut [0; 8]);
     assert_eq!(found, Err(ReadError::Contended { block: 0 }));
@@ -426,7 +463,7 @@ fn purge_removes_only_segments_without_a_server() {
     assert!(matches!(purged[1].outcome, PurgeOutcome::Removed), "{purged:?}");
     assert_eq!(reader.state(), SegmentState::Retired);
     assert_eq!(reader.read_into(reader.span(0, 1).unwrap(), &mut [0]), Err(ReadError::Retired));
-    assert!(matches!(reader.cut_change(0, 1, deadline()), Err(CutError::Retired)));
+    assert!(matches!(reader.cut_meta(0, 1, deadline()), Err(CutError::Retired)));
 
     served.retire_and_unlink().unwrap();
     assert!(list(&scratch.cluster).unwrap().is_empty());

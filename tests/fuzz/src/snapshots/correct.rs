@@ -22,11 +22,14 @@ pub(super) fn correct(file: &mut [u8], how: u8) {
     let (Some(head_end), Some(tail)) = (head_end, file.len().checked_sub(TOTALS + TRAILER)) else { return };
     let count = u64_at(file, tail) as usize;
     let entry_bytes = if u32_at(file, 20) & 1 == 1 { ENTRY + DIGEST } else { ENTRY };
-    let Some(table) = count.checked_mul(entry_bytes).and_then(|bytes| tail.checked_sub(bytes)) else { return };
+    let Some(table_bytes) = count.checked_mul(entry_bytes) else { return };
+    // The marks have the rest of the footer, unless its size is corrected.
+    let footer_bytes = if how & 2 == 0 { u64_at(file, tail + TOTALS + 16) as usize } else { 0 };
+    let Some(table) = tail.checked_sub(table_bytes.max(footer_bytes.saturating_sub(TOTALS))) else { return };
     if table < head_end {
         return;
     }
-    for entry in (table..tail).step_by(entry_bytes) {
+    for entry in (table..table + table_bytes).step_by(entry_bytes) {
         correct_chunk(file, entry, entry_bytes, head_end..table);
     }
     if how & 2 != 0 {

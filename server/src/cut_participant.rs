@@ -5,6 +5,9 @@
 //! *releases* them. So no client can see a write that is missing in the snapshot, and then make one that is in it. The
 //! snapshot is the memory at one instant of real time.
 //!
+//! Before that, the master may let every server *drain* its pagers. Pagers with many stores wait from then on, and all
+//! others only from the preparation.
+//!
 //! Writers never wait for a dead master. A hold ends by itself after `hold_max`. A cut ends when its connection closes
 //! or its time is up. In both cases the snapshot has failed. The master learns this from the reply to its next message.
 //!
@@ -15,7 +18,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use mcomp_pager::Pager;
+use mcomp_pager::{NotReturned, Pager};
 use mcomp_shm::{Mutant, Segment, ShmError, mutant};
 use mcomp_wire::Status;
 use mcomp_wire::control::{CutEnd, CutLog, CutPrepare, CutPrepared, CutRelease, CutReleased, CutSwitch, CutSync};
@@ -27,7 +30,7 @@ use crate::memory::RequestError;
 use crate::replica::Replicas;
 use crate::restore::reason_if_closed;
 
-/// Time from the preparation to the switch, if programs that map the memory wait meanwhile.
+/// Time from the drain or the preparation to the master's next message, if programs that map the memory wait meanwhile.
 const SWITCH_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Cuts of a server, one at a time.
@@ -36,7 +39,7 @@ pub(crate) struct CutParticipant {
     segment: Arc<Segment>,
     /// Set if blocks are replicated. A cut then quiesces them instead of withholding replies.
     replicas: Option<Arc<Replicas>>,
-    /// Set otherwise. Programs of other machines cannot store from the preparation until the release.
+    /// Set otherwise. Programs of other machines cannot store from the drain or the preparation until the release.
     pager: Option<Arc<Pager>>,
     counters: Arc<LiveCounters>,
     /// The last applied entry of the metadata.
@@ -48,6 +51,8 @@ pub(crate) struct CutParticipant {
     control: Mutex<Control>,
     /// Guards the hold. Taken before the locks of `Replicas`; never held across anything slow.
     hold: Mutex<Hold>,
+    /// Connection that has begun the last cut. Relaxed: only the thread of that connection must find its own number.
+    master: AtomicU64,
     /// Whether the server is stopping. No cut begins then. Relaxed: a flag that is read again soon.
     stopping: AtomicBool,
     /// Signalled when a hold ends.
@@ -68,6 +73,8 @@ struct Cut {
     id: Uuid,
     /// Connection of the master. Only messages over it continue the cut.
     connection: u64,
+    /// Whether all stores of pagers are here. False after the drain alone.
+    is_prepared: bool,
     /// Whether the switch was done. It is done once.
     switched: bool,
     /// Epoch that begins with the switch, or for replicated memory with the release.
@@ -87,7 +94,7 @@ struct Hold {
     timed_out: bool,
     /// The cut in progress and its deadline.
     cut_ends: Option<(Uuid, Instant)>,
-    /// Time at which a prepared cut ends if there are pagers.
+    /// Time at which a cut before its switch ends if there are pagers. Set as long as pagers may be paused.
     switch_due: Option<Instant>,
     stop: bool,
 }
@@ -115,6 +122,7 @@ impl CutParticipant {
             time_limit,
             control,
             hold,
+            master: AtomicU64::new(0),
             stopping,
             released,
             timer,
@@ -144,14 +152,66 @@ impl CutParticipant {
         }
     }
 
-    /// Joins the cut. Ends the cut in progress, if any: its master has restarted, or another one has taken over.
+    /// Joins the cut, and fetches most stores of pagers. A repetition only renews the time for the next message.
+    pub(crate) fn drain(&self, connection: u64, request: &CutPrepare) -> Result<(), RequestError> {
+        let mut control = self.control.lock();
+        if !control.is_drained(connection, request.cut) {
+            self.join(&mut control, connection, request.cut, || self.recall(Pager::drain))?;
+        }
+        self.await_master();
+        Ok(())
+    }
+
+    /// Joins the cut, and fetches all stores of programs.
     pub(crate) fn prepare(&self, connection: u64, request: &CutPrepare) -> Result<CutPrepared, RequestError> {
         // This sends requests to other servers and may take long, so it happens without the lock.
         if let Some(replicas) = &self.replicas {
             replicas.sync_before_cut(|| self.stopping.load(Ordering::Relaxed));
         }
         let mut control = self.control.lock();
-        self.end_current(&mut control, "another snapshot was started");
+        self.join(&mut control, connection, request.cut, || {
+            // Programs store to few of these blocks again before the switch, so that is short.
+            self.segment.take_back_all().map_err(|error| RequestError::new(Status::Busy, error.to_string()))?;
+            self.recall(Pager::begin_cut)
+        })?;
+        control.current.iter_mut().for_each(|cut| cut.is_prepared = true);
+        self.await_master();
+        Ok(CutPrepared {
+            epoch: self.segment.epoch(),
+            segment: Uuid::from_bytes(self.segment.segment_id()),
+            restore_epoch: self.segment.restore_epoch(),
+            is_whole: self.replicas.as_ref().is_none_or(|replicas| replicas.is_whole()),
+        })
+    }
+
+    /// Makes the cut `id` the current one, if `step` succeeds. Otherwise no cut is in progress, and no pager is paused.
+    ///
+    /// Any other cut ends first: its master has restarted, or another one has taken over.
+    fn join(
+        &self,
+        control: &mut Control,
+        connection: u64,
+        id: Uuid,
+        step: impl FnOnce() -> Result<(), RequestError>,
+    ) -> Result<(), RequestError> {
+        if control.is_drained(connection, id) {
+            // The master has sent its next message, however long the step takes.
+            self.hold.lock().switch_due = Some(Instant::now() + self.time_limit);
+        } else {
+            self.end_current(control, "another snapshot was started");
+        }
+        if let Err(error) = self.check_open().and_then(|()| step()) {
+            self.end_current(control, &error.message);
+            return Err(error);
+        }
+        control.current = Some(Cut { id, connection, ..Cut::default() });
+        self.master.store(connection, Ordering::Relaxed);
+        self.hold.lock().cut_ends = Some((id, Instant::now() + self.time_limit));
+        Ok(())
+    }
+
+    /// Fails if the memory cannot be saved now.
+    fn check_open(&self) -> Result<(), RequestError> {
         if self.segment.is_restoring() {
             return Err(RequestError::new(Status::Restoring, "a restore is running: the memory is incomplete"));
         }
@@ -159,21 +219,19 @@ impl CutParticipant {
         if self.stopping.load(Ordering::Relaxed) {
             return Err(RequestError::new(Status::Stopping, "this server is stopping: the snapshot was not started"));
         }
-        // Programs store to few of these blocks again before the switch, so that is short.
-        self.segment.take_back_all().map_err(|error| RequestError::new(Status::Busy, error.to_string()))?;
-        let returned = self.pager.iter().try_for_each(|pager| pager.begin_cut());
-        returned.map_err(|error| RequestError::new(Status::Busy, error.to_string()))?;
-        control.current = Some(Cut { id: request.cut, connection, ..Cut::default() });
-        let mut hold = self.hold.lock();
-        hold.cut_ends = Some((request.cut, Instant::now() + self.time_limit));
-        hold.switch_due = Some(Instant::now() + SWITCH_TIMEOUT);
+        Ok(())
+    }
+
+    /// Runs a step that may pause pagers. They continue after an error.
+    fn recall(&self, step: fn(&Pager) -> Result<(), NotReturned>) -> Result<(), RequestError> {
+        let Some(pager) = &self.pager else { return Ok(()) };
+        step(pager).inspect_err(|_| pager.end_cut()).map_err(|error| RequestError::new(Status::Busy, error.to_string()))
+    }
+
+    /// Limits the time for which pagers wait for the next message of the master.
+    fn await_master(&self) {
+        self.hold.lock().switch_due = Some(Instant::now() + SWITCH_TIMEOUT);
         self.timer.notify_all();
-        Ok(CutPrepared {
-            epoch: self.segment.epoch(),
-            segment: Uuid::from_bytes(self.segment.segment_id()),
-            restore_epoch: self.segment.restore_epoch(),
-            is_whole: self.replicas.as_ref().is_none_or(|replicas| replicas.is_whole()),
-        })
     }
 
     /// Begins the new epoch. From now on replies are withheld.
@@ -185,6 +243,9 @@ impl CutParticipant {
         let cut = control.current_mut(connection, request.cut)?;
         if cut.switched {
             return Err(RequestError::new(Status::CutAborted, "this cut has switched already"));
+        }
+        if !cut.is_prepared {
+            return Err(RequestError::new(Status::CutAborted, "this cut is not prepared"));
         }
         cut.epoch = request.epoch;
         cut.log.ready = self.segment.applied_index(self.segment.log_id());
@@ -297,6 +358,10 @@ impl CutParticipant {
 
     /// Ends the cut that was begun on a closed connection.
     pub(crate) fn connection_closed(&self, connection: u64) {
+        // Other connections must not wait for a drain, which may take minutes.
+        if self.master.load(Ordering::Relaxed) != connection {
+            return;
+        }
         let mut control = self.control.lock();
         if control.current.as_ref().is_some_and(|cut| cut.connection == connection) {
             self.end_current(&mut control, "the snapshot master's connection closed");
@@ -417,6 +482,11 @@ impl CutParticipant {
 }
 
 impl Control {
+    /// Whether this cut is in progress on this connection, and is not prepared yet.
+    fn is_drained(&self, connection: u64, id: Uuid) -> bool {
+        self.current.as_ref().is_some_and(|cut| (cut.id, cut.connection, cut.is_prepared) == (id, connection, false))
+    }
+
     /// Returns the cut in progress, if it has this id and was begun on this connection.
     fn current_mut(&mut self, connection: u64, id: Uuid) -> Result<&mut Cut, RequestError> {
         match (&mut self.current, &self.lost) {
@@ -486,6 +556,16 @@ mod tests {
         cuts.switch(MASTER, &second).unwrap();
         cuts.end_overdue(second.cut, "timed out");
         assert_eq!(cuts.release(MASTER, &CutRelease { cut: second.cut }).unwrap_err().status, Status::CutAborted);
+    }
+
+    #[test]
+    fn a_drained_cut_switches_only_after_its_preparation() {
+        let scratch = Scratch::new();
+        let (cuts, cut) = (cuts(&scratch), Uuid::from_u128(1));
+        (0..2).for_each(|_| cuts.drain(MASTER, &CutPrepare { cut }).unwrap());
+        assert_eq!(cuts.switch(MASTER, &CutSwitch { cut, epoch: 9 }).unwrap_err().status, Status::CutAborted);
+        cuts.switch(MASTER, &prepare(&cuts, 1)).unwrap();
+        assert_eq!(cuts.counters.cuts(), [("ok", 0), ("aborted", 0)], "all steps belong to one cut");
     }
 
     #[test]

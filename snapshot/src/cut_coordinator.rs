@@ -1,5 +1,6 @@
 //! The master's side of a cut: the instant at which all servers switch to a new snapshot epoch.
 //!
+//! 0. **Drain**, without replicas: each server fetches most stores of its pagers. Only pagers with many of them wait.
 //! 1. **Prepare**: each server reports its epoch and its segment.
 //! 2. **Switch**: each server begins the new epoch. From then on, it withholds its replies to data requests.
 //! 3. **Release**, when all servers have switched: each server sends the withheld replies.
@@ -18,8 +19,8 @@
 //! - Each server aborts the cut by itself if the release does not arrive within `hold_max` after the switch, or the
 //!   copy does not end within `time_limit`. It also does so if the master's connection closes, another cut begins, or
 //!   the server stops. Later messages of this cut are rejected with CUT_ABORTED.
-//! - The metadata is asked only before the first step and after the release. Without it, the cut has no [`LogWindow`].
-//! - The switch fails if a restore has begun since the first step.
+//! - The metadata is asked only before step 1 and after the release. Without it, the cut has no [`LogWindow`].
+//! - The switch fails if a restore has begun since step 1.
 //! - A coordinator that is dropped without [`CutCoordinator::end`] aborts the cut on all servers that it can reach.
 //!
 //! docs/protocol.md describes the messages. The server's side is in crate `server`.
@@ -41,9 +42,13 @@ use uuid::Uuid;
 use crate::SnapshotError;
 use crate::allocation_table::LogWindow;
 use crate::connect::{connect, connect_within};
+use crate::deadline::Deadline;
 
 /// Time for a server to update replicated blocks.
 const PREPARE_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Time between two signs of life during a drain. A server resumes its pagers after 10 s without one.
+const DRAIN_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Time for a server to accept the report of a failure. Short, because that server may be the reason.
 const REPORT_TIMEOUT: Duration = Duration::from_millis(500);
@@ -59,7 +64,7 @@ pub(crate) struct CutCoordinator {
     hold: Duration,
     window: Option<LogWindow>,
     open: bool,
-    /// Timeout for the replies of all servers together, except in the first step.
+    /// Timeout for the replies of all servers together, except in steps 0 and 1.
     timeout: Duration,
 }
 
@@ -76,6 +81,8 @@ struct CutServer {
     id: u32,
     name: String,
     connection: Connection,
+    /// Whether its reply to CUT_DRAIN is outstanding.
+    is_draining: bool,
 }
 
 impl CutCoordinator {
@@ -85,12 +92,13 @@ impl CutCoordinator {
         config: &Config,
         id: Uuid,
         metadata: &Cluster,
+        limit: &Deadline<'_>,
         can_copy: impl Fn(u32) -> bool,
     ) -> Result<CutCoordinator, SnapshotError> {
         let (servers, timeout) = (connect_all(config)?, config.client().timeout);
         let (sources, hold) = (Vec::new(), Duration::ZERO);
         let mut cut = CutCoordinator { id, epoch: 0, servers, sources, hold, window: None, open: true, timeout };
-        let result = cut.cut_all(config, metadata, can_copy);
+        let result = cut.cut_all(config, metadata, limit, can_copy);
         if let Err(error) = result {
             cut.end(Some(&error.to_string()));
             return Err(error);
@@ -102,6 +110,7 @@ impl CutCoordinator {
         &mut self,
         config: &Config,
         metadata: &Cluster,
+        limit: &Deadline<'_>,
         can_copy: impl Fn(u32) -> bool,
     ) -> Result<(), SnapshotError> {
         if self.cluster_ids().min() != self.cluster_ids().max() {
@@ -113,6 +122,9 @@ impl CutCoordinator {
         // A server that has restarted may not know yet which entries are committed. A later restart ends its connection.
         let committed = log_index(metadata);
         let window = committed.map(|index| self.begin_window(config, index, prepare_timeout)).transpose()?;
+        if config.replicas() == 1 {
+            self.drain(config, limit)?;
+        }
         let prepared: Vec<CutPrepared> = self.call_all(Kind::CutPrepare, &CutPrepare { cut: id }, prepare_timeout)?;
         self.epoch = next_epoch(prepared.iter().map(|prepared| prepared.epoch));
         let candidates: Vec<CopySource> =
@@ -130,6 +142,27 @@ impl CutCoordinator {
         tracing::debug!(cut = %id, epoch = self.epoch, held = ?self.hold, took = ?start.elapsed(), "cut");
         self.window = window.and_then(|window| self.end_window(window, &released, metadata));
         Ok(())
+    }
+
+    /// Waits until all servers have drained their pagers. Only the time limit of the snapshot bounds that, because a large
+    /// working set may cross a slow link.
+    ///
+    /// Meanwhile a server that has finished gets the request again, so its pagers stay drained. One that has not finished
+    /// must accept a connection, so a dead one does not pause the pagers of all others for long.
+    fn drain(&mut self, config: &Config, limit: &Deadline<'_>) -> Result<(), SnapshotError> {
+        let body = control::encode(&CutPrepare { cut: self.id });
+        loop {
+            self.servers.iter_mut().try_for_each(|server| server.start_drain(&body))?;
+            let deadline = Instant::now() + DRAIN_INTERVAL;
+            let replies: Vec<_> = self.servers.iter_mut().map(|server| server.await_drain(deadline)).collect();
+            replies.into_iter().collect::<Result<(), _>>()?;
+            let mut draining = self.servers.iter().filter(|server| server.is_draining).peekable();
+            if draining.peek().is_none() {
+                return Ok(());
+            }
+            limit.check()?;
+            draining.try_for_each(|server| server.check_alive(config))?;
+        }
     }
 
     /// The window at an entry that is committed before the cut. Replicated memory is made ready up to that entry,
@@ -250,7 +283,7 @@ impl CutCoordinator {
         let mut sent = Vec::new();
         for server in &mut self.servers {
             // A server that is not reached ends the cut when the connection closes, or when it starts again.
-            if server.connection.start(Kind::CutEnd, &body).is_ok() {
+            if !server.is_draining && server.connection.start(Kind::CutEnd, &body).is_ok() {
                 sent.push(server);
             }
         }
@@ -343,6 +376,33 @@ fn unavailable(home: u32, reason: &str) -> SnapshotError {
 }
 
 impl CutServer {
+    fn start_drain(&mut self, body: &[u8]) -> Result<(), SnapshotError> {
+        if !std::mem::replace(&mut self.is_draining, true) {
+            self.connection.start(Kind::CutDrain, body).map_err(|error| SnapshotError::call(&self.name, error))?;
+        }
+        Ok(())
+    }
+
+    /// Receives the reply to CUT_DRAIN, if it arrives in time.
+    fn await_drain(&mut self, deadline: Instant) -> Result<(), SnapshotError> {
+        match self.receive_reply(deadline) {
+            Err(CallError::TimedOut(_)) => Ok(()),
+            reply => {
+                self.is_draining = false;
+                reply.map_err(|error| SnapshotError::call(&self.name, error))
+            }
+        }
+    }
+
+    /// Fails if a new connection gets no reply. A rejection is a reply.
+    fn check_alive(&self, config: &Config) -> Result<(), SnapshotError> {
+        let address = config.servers()[self.id as usize].address.to_string();
+        match connect(config, address, self.id, Role::Node, &self.name) {
+            Err(error @ SnapshotError::Unavailable { .. }) => Err(error),
+            _ => Ok(()),
+        }
+    }
+
     fn receive_reply<A: DeserializeOwned>(&mut self, deadline: Instant) -> Result<A, CallError> {
         self.connection.set_request_timeout(deadline.saturating_duration_since(Instant::now()))?;
         let (_, body) = self.connection.next_reply()?;
@@ -404,7 +464,7 @@ fn connect_all(config: &Config) -> Result<Vec<CutServer>, SnapshotError> {
         let address = entry.address.to_string();
         let name = format!("server {id} ({address})");
         let connection = connect(config, address, id, Role::Node, &name)?;
-        Ok(CutServer { id, name, connection })
+        Ok(CutServer { id, name, connection, is_draining: false })
     };
     let opened = (0..).zip(config.servers()).map(connect_one);
     if config.replicas() == 1 {
@@ -425,8 +485,12 @@ mod tests {
     #[test]
     fn frozen_servers_share_one_deadline() {
         let mut peers: Vec<TestPeer> = (0..2).map(|_| TestPeer::start(|_, _| {})).collect();
-        let connect_one =
-            |peers: &mut TestPeer| CutServer { id: 0, name: "a server".to_owned(), connection: peers.connect() };
+        let connect_one = |peers: &mut TestPeer| CutServer {
+            id: 0,
+            name: "a server".to_owned(),
+            connection: peers.connect(),
+            is_draining: false,
+        };
         let mut servers: Vec<CutServer> = peers.iter_mut().map(connect_one).collect();
         for server in &mut servers {
             server.connection.start(Kind::CutEnd, &[]).unwrap();

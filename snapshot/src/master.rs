@@ -203,7 +203,7 @@ impl SnapshotAttempt<'_> {
         let can_copy = |server: u32| copiers.get(server as usize).is_some_and(Option::is_some);
         let mut attempts = 1;
         loop {
-            match CutCoordinator::make(&self.config, Uuid::new_v4(), metadata, can_copy) {
+            match CutCoordinator::make(&self.config, Uuid::new_v4(), metadata, limit, can_copy) {
                 Err(error) if is_worth_retrying(&error) && attempts < MAX_CUTS => attempts += 1,
                 made => return made,
             }

@@ -224,6 +224,7 @@ fn a_client_key_gives_no_other_role() {
 
     let cut = Uuid::from_bytes([7; 16]);
     let orders = [
+        (Kind::CutDrain, control::encode(&CutPrepare { cut })),
         (Kind::CutPrepare, control::encode(&CutPrepare { cut })),
         (Kind::RestoreBegin, control::encode(&RestoreBegin { restore: cut })),
     ];

@@ -41,6 +41,11 @@ impl ServedConnection {
                 encode(&self.context.status())
             }
             Kind::Activity => encode(&self.context.activity(&decode(self.input.body(frame))?)),
+            Kind::CutDrain => {
+                let request = self.read_control(frame, Role::Node)?;
+                self.check_servers()?;
+                encode(&cuts.drain(id, &request)?)
+            }
             Kind::CutPrepare => {
                 let request = self.read_control(frame, Role::Node)?;
                 self.check_servers()?;

@@ -12,11 +12,14 @@ pub(super) fn some_id() -> Uuid {
 pub(super) fn control_requests() -> Vec<(Kind, Role, Vec<u8>)> {
     let cut = some_id();
     vec![
+        (Kind::CutDrain, Role::Node, control::encode(&CutPrepare { cut })),
         (Kind::CutPrepare, Role::Node, control::encode(&CutPrepare { cut })),
         (Kind::CutSwitch, Role::Node, control::encode(&CutSwitch { cut, epoch: 9 })),
         (Kind::CutRelease, Role::Node, control::encode(&CutRelease { cut })),
         (Kind::CutEnd, Role::Node, control::encode(&CutEnd { cut, failure: Some("no reason".into()) })),
         (Kind::RestoreBegin, Role::Admin, control::encode(&RestoreBegin { restore: cut })),
+        (Kind::RestoreRevoke, Role::Admin, control::encode(&RestoreBegin { restore: cut })),
+        (Kind::RestoreMark, Role::Admin, control::encode(&RestoreMark { restore: cut, addr: 0, len: 4096 })),
         (Kind::RestoreEnd, Role::Admin, control::encode(&RestoreEnd { restore: cut, restore_epoch: 99 })),
         (Kind::RestoreAbort, Role::Admin, control::encode(&RestoreAbort { restore: cut })),
     ]
@@ -49,7 +52,7 @@ fn control_requests_need_their_role_and_their_shape() {
 fn control_requests_out_of_order_are_rejected() {
     check_unaffected(servers(), |cluster| {
         for (kind, role, body) in control_requests() {
-            if matches!(kind, Kind::CutPrepare | Kind::RestoreBegin) {
+            if matches!(kind, Kind::CutDrain | Kind::CutPrepare | Kind::RestoreBegin) {
                 continue;
             }
             let mut peer = Peer::open(&tcp(cluster, 0), &hello(cluster, 0, role));

@@ -9,6 +9,7 @@
 mod apply;
 mod driver;
 mod fences;
+mod freed;
 mod peers;
 mod pending;
 mod raft_transport;

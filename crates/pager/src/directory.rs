@@ -122,6 +122,8 @@ struct RemoteMapping {
     faults: u64,
     /// Reason of a revocation that the pager has not confirmed.
     revoked: Option<String>,
+    /// The same for a revocation that no thread waits for.
+    revoked_lazily: Option<String>,
 }
 
 impl RemotePager {
@@ -351,6 +353,25 @@ impl Directory {
         }
         self.advance(&mut state, None);
         self.await_pagers(state, &format!("memory that it maps is gone: {reason}"), |_, pager| pager.has_revoked());
+    }
+
+    /// Ends mappings of other machines without a wait. Returns false without a change if some are unknown.
+    pub(crate) fn revoke_lazily(&self, reason: &str, ends: &dyn Fn(&Claim) -> bool) -> bool {
+        let mut state = self.state.lock();
+        let DirectoryState { home, pagers, .. } = &mut *state;
+        if pagers.values().any(|pager| !pager.is_announced) {
+            return false;
+        }
+        for (id, pager) in pagers {
+            for (number, mapping) in &mut pager.mappings {
+                if mapping.revoked_lazily.is_none() && ends(&mapping.info.claim) {
+                    mapping.revoked_lazily = Some(reason.to_owned());
+                    home.send(*id, ToPager::Revoke(*number, reason.to_owned()));
+                }
+            }
+        }
+        self.advance(&mut state, None);
+        true
     }
 
     /// Waits until no pager is awaited. A silent one is given up for `reason` instead.

@@ -189,6 +189,16 @@ impl Pager {
         self.context.directory.revoke(reason, &ends);
     }
 
+    /// Like [`Pager::revoke_known`], but neither waits for a pager nor gives one up. A silent one learns of it before its
+    /// programs continue. Returns false without a change while the mappings of a pager are unknown.
+    pub fn revoke_lazily(&self, reason: &str, ends: impl Fn(&Claim) -> bool) -> bool {
+        let is_known = self.context.directory.revoke_lazily(reason, &ends);
+        if is_known {
+            self.context.programs.revoke(reason, &ends);
+        }
+        is_known
+    }
+
     /// Begins the connection of another machine's pager.
     pub fn attach(&self, attach: &Attach, origin: PeerOrigin) -> Result<PagerLink, LinkError> {
         PagerLink::attach(&self.context.directory, attach, origin)

@@ -17,12 +17,13 @@ use std::time::{Duration, Instant};
 use mcomp_consensus::{PeerMessage, RaftPeer};
 use mcomp_meta::{MemoryEffect, MetadataState};
 use mcomp_pager::{Need, Pager, written_runs};
-use mcomp_shm::{BlockError, Segment};
+use mcomp_shm::Segment;
 use mcomp_wire::BLOCK_SIZE;
 use mcomp_wire::mapping::Claim;
 
 use super::MetadataContext;
 use super::fences::FenceTable;
+use super::freed::FreedBlocks;
 use super::pending::AppliedTracker;
 use super::raft_transport::RaftTransport;
 use crate::connections::Connections;
@@ -81,6 +82,8 @@ pub(super) struct Applier {
     pending: VecDeque<NewOwner>,
     /// Time of the next attempt to prepare them.
     retry_at: Instant,
+    /// Set unless blocks are replicated.
+    freed: Option<FreedBlocks>,
 }
 
 /// Position in the log of the last batch.
@@ -105,6 +108,7 @@ impl Applier {
         let (sender, batches) = sync_channel(QUEUE);
         let MetadataContext { segment, connections, replicas, .. } = context;
         let (segment, connections, replicas) = (Arc::clone(segment), Arc::clone(connections), replicas.clone());
+        let freed = context.pager.clone().map(|pager| FreedBlocks::new(Arc::clone(&segment), pager));
         let applier = Applier {
             id,
             own,
@@ -120,6 +124,7 @@ impl Applier {
             last: AppliedLog::default(),
             pending: VecDeque::new(),
             retry_at: Instant::now(),
+            freed,
         };
         (applier, sender)
     }
@@ -127,10 +132,10 @@ impl Applier {
     /// Runs until the sender of batches is dropped.
     pub(super) fn run(mut self) {
         loop {
-            let batch = match (self.next.take(), self.pending.is_empty()) {
+            let batch = match (self.next.take(), self.due()) {
                 (Some(batch), _) => Ok(batch),
-                (None, true) => self.batches.recv().map_err(|_| RecvTimeoutError::Disconnected),
-                (None, false) => self.batches.recv_timeout(self.retry_at.saturating_duration_since(Instant::now())),
+                (None, None) => self.batches.recv().map_err(|_| RecvTimeoutError::Disconnected),
+                (None, Some(due)) => self.batches.recv_timeout(due.saturating_duration_since(Instant::now())),
             };
             match batch {
                 Ok(batch) => {
@@ -143,6 +148,12 @@ impl Applier {
         }
         self.fences.close();
         self.applied.send_late_replies(u64::MAX);
+    }
+
+    /// Time at which there is work without a batch.
+    fn due(&self) -> Option<Instant> {
+        let retry_at = (!self.pending.is_empty()).then_some(self.retry_at);
+        retry_at.into_iter().chain(self.freed.as_ref().and_then(FreedBlocks::due)).min()
     }
 
     /// Appends the batches that wait. Each batch waits for all requests in progress, so single ones could fall behind for ever.
@@ -185,10 +196,32 @@ impl Applier {
         }
         // After a restart, entries are applied again from the last Raft snapshot on. The memory already has those up to
         // `applied`.
-        let new = effects.into_iter().filter(|(index, _)| *index > applied);
-        self.pending.extend(new.filter_map(|effect| NewOwner::of(effect, &self.own)));
+        for (index, effect) in effects {
+            if index > applied || effect == MemoryEffect::Clear {
+                self.note_owner(index, effect);
+            }
+        }
         self.last = AppliedLog { log_id: batch.log_id, index: batch.index, report: batch.report };
         self.prepare_pending(has_ended);
+    }
+
+    /// Notes the work for memory that gets or loses an owner.
+    fn note_owner(&mut self, index: u64, effect: MemoryEffect) {
+        let Applier { own, pending, freed, .. } = self;
+        let Some(freed) = freed else { return pending.extend(NewOwner::of((index, effect), own)) };
+        match effect {
+            MemoryEffect::Clear => freed.clear(),
+            MemoryEffect::Free { addr, len } if addr < own.end && own.start < addr + len => {
+                // The ranges behind one that waits for a silent pager continue, when its owner has given up.
+                pending.retain(|range| range.addr < addr || addr + len < range.addr + range.len);
+                freed.free(addr.max(own.start) - own.start..(addr + len).min(own.end) - own.start);
+            }
+            _ => pending.extend(NewOwner::of((index, effect), own).map(|range| {
+                let start = range.addr - own.start;
+                let bytes = freed.allocate(start..start + range.len);
+                NewOwner { addr: own.start + bytes.start, len: bytes.end - bytes.start, ..range }
+            })),
+        }
     }
 
     /// Whether a batch may end allocations in this server's memory. A Raft snapshot may end any, and a new log ends all.
@@ -235,6 +268,7 @@ impl Applier {
     /// Prepares pending ranges until a batch has waited for [`STEP_TIME`], and publishes the applied index. The leader
     /// learns of it if a range has become ready, or if `is_awaited`.
     fn prepare_pending(&mut self, mut is_awaited: bool) {
+        self.freed.iter_mut().for_each(FreedBlocks::zero_marked);
         let began = Instant::now();
         while began >= self.retry_at
             && let Some(range) = self.pending.front()
@@ -281,35 +315,22 @@ impl Applier {
         {
             return self.zero_later(&error);
         }
-        let blocks = written_runs(from..end, Need::Overwrite).collect();
-        let _pin = match self.pager.as_ref().map(|pager| pager.pin(blocks)).transpose() {
-            Ok(pin) => pin,
-            Err(error) => return self.zero_later(&error),
-        };
-        let fill = |from: u64, end: u64| {
-            let span = self.segment.span(from, end - from).expect("this server's own part");
-            self.segment.fill(span, 0)
-        };
-        match fill(from, end) {
-            Ok(()) => return Some(left),
-            Err(error @ BlockError::Mapped { .. }) => return self.zero_later(&error),
-            Err(BlockError::Torn(_)) => {}
+        match self.zero(from..end) {
+            Ok(()) => Some(left),
+            Err(error) => self.zero_later(&*error),
         }
-        // The range has only a part of a torn block. Zero all others.
-        let mut from = from;
-        while from < end {
-            let next = end.min((from / BLOCK_SIZE + 1) * BLOCK_SIZE);
-            match fill(from, next) {
-                Ok(()) => {}
-                Err(error @ BlockError::Mapped { .. }) => return self.zero_later(&error),
-                Err(BlockError::Torn(torn)) => {
-                    let block = self.own.start + torn.block * BLOCK_SIZE;
-                    tracing::warn!(block, "memory with a new owner has a torn block, which cannot be zeroed");
-                }
-            }
-            from = next;
+    }
+
+    /// Zeroes bytes of the segment. Whole blocks are taken from a silent pager. A part of a block waits for it, because the
+    /// rest has other owners.
+    fn zero(&self, bytes: Range<u64>) -> Result<(), Box<dyn std::error::Error>> {
+        // Each run has a pin of its own, because a pin with a part of a lost block takes nothing from a silent pager.
+        for (blocks, need) in written_runs(bytes.clone(), Need::Overwrite) {
+            let part = bytes.start.max(blocks.start * BLOCK_SIZE)..bytes.end.min(blocks.end * BLOCK_SIZE);
+            let _pin = self.pager.as_ref().map(|pager| pager.pin(vec![(blocks, need)])).transpose()?;
+            self.segment.zero(self.segment.span(part.start, part.end - part.start).expect("this server's own part"))?;
         }
-        Some(left)
+        Ok(())
     }
 
     /// The new owner waits until the program of the old one has ended or answers.

@@ -288,7 +288,7 @@ impl PagerLink {
         if let Some(known) = mappings.get_mut(&number) {
             known.info.pid = info.pid;
             self.announced.iter_mut().for_each(|announced| _ = announced.insert(number));
-            return known.revoked.clone().map_or(Ok(()), Err);
+            return known.revoked.clone().or_else(|| known.revoked_lazily.clone()).map_or(Ok(()), Err);
         }
         if bytes.is_empty() || bytes.end > self.directory.segment.k_bytes() {
             return Err(format!("bytes {bytes:?} are outside of the server's memory"));
@@ -309,7 +309,7 @@ impl PagerLink {
             self.id,
             &span.map_or(new.clone(), |span| span.start.min(new.start)..span.end.max(new.end)),
         );
-        mappings.insert(number, RemoteMapping { info, faults: 0, revoked: None });
+        mappings.insert(number, RemoteMapping { info, faults: 0, revoked: None, revoked_lazily: None });
         self.announced.iter_mut().for_each(|announced| _ = announced.insert(number));
         Ok(())
     }

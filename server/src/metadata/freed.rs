@@ -1,0 +1,109 @@
+//! Marked blocks in freed memory. No program wants their bytes, so the server zeroes them, which clears their marks.
+//!
+//! A pager may die just before the free, and its blocks get their marks a lease later. So a block that is away at the free
+//! is watched until it is back or marked.
+//!
+//! Leaves out all other blocks, because a program may use plain addresses in free memory. A block that it loses there must
+//! stay an error. So does a block that is still watched when the server stops, until it has a new owner.
+
+use std::collections::BTreeSet;
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use mcomp_pager::{Need, Pager};
+use mcomp_shm::Segment;
+use mcomp_wire::BLOCK_SIZE;
+
+/// Time between two looks at the watched blocks.
+const INTERVAL: Duration = Duration::from_millis(100);
+/// Maximum number of blocks that are zeroed at a time, because log entries wait meanwhile.
+const STEP_BLOCKS: usize = 4096;
+
+/// Freed blocks of a segment that have a mark, or may get one. All ranges are offsets in the segment.
+pub(super) struct FreedBlocks {
+    segment: Arc<Segment>,
+    pager: Arc<Pager>,
+    /// No owner and no reference has a byte of these blocks.
+    watched: BTreeSet<u64>,
+    next_look: Instant,
+}
+
+impl FreedBlocks {
+    pub(super) fn new(segment: Arc<Segment>, pager: Arc<Pager>) -> FreedBlocks {
+        FreedBlocks { segment, pager, watched: BTreeSet::new(), next_look: Instant::now() }
+    }
+
+    /// Notes that memory has lost its owner and its last reference.
+    pub(super) fn free(&mut self, bytes: Range<u64>) {
+        if self.segment.torn_blocks() == 0 && !self.pager.has_pagers() {
+            return;
+        }
+        let whole = bytes.start.div_ceil(BLOCK_SIZE)..bytes.end / BLOCK_SIZE;
+        for block in whole.filter(|block| is_in_doubt(&self.segment, *block)) {
+            self.watched.insert(block);
+            self.next_look = Instant::now();
+        }
+    }
+
+    /// Notes that memory has a new owner. Returns `bytes` with the rest of each watched block, which is zeroed with them.
+    pub(super) fn allocate(&mut self, mut bytes: Range<u64>) -> Range<u64> {
+        let blocks = bytes.start / BLOCK_SIZE..bytes.end.div_ceil(BLOCK_SIZE);
+        for block in self.watched.extract_if(blocks, |_| true) {
+            bytes = bytes.start.min(block * BLOCK_SIZE)..bytes.end.max((block + 1) * BLOCK_SIZE);
+        }
+        bytes
+    }
+
+    /// Forgets all blocks, because any of them may have an owner now.
+    pub(super) fn clear(&mut self) {
+        self.watched.clear();
+    }
+
+    /// Time at which [`FreedBlocks::zero_marked`] has work.
+    pub(super) fn due(&self) -> Option<Instant> {
+        (!self.watched.is_empty()).then_some(self.next_look)
+    }
+
+    /// Zeroes watched blocks that have a mark, if that is due.
+    pub(super) fn zero_marked(&mut self) {
+        if self.due().is_none_or(|due| Instant::now() < due) {
+            return;
+        }
+        self.next_look = Instant::now() + INTERVAL;
+        // A restore waits for this thread before its first write, and its allocation table clears the list.
+        if self.segment.is_restoring() {
+            return;
+        }
+        self.watched.retain(|block| is_in_doubt(&self.segment, *block));
+        let marked = self.watched.iter().copied().filter(|block| self.segment.is_torn(*block));
+        let marked: Vec<u64> = marked.take(STEP_BLOCKS).collect();
+        for run in marked.chunk_by(|block, next| block + 1 == *next) {
+            if let Err(error) = self.zero(run[0]..run[0] + run.len() as u64) {
+                return tracing::warn!(%error, "marked blocks in freed memory cannot be zeroed yet");
+            }
+        }
+        if marked.len() == STEP_BLOCKS && !self.watched.contains(&marked[0]) {
+            self.next_look = Instant::now();
+        }
+    }
+
+    /// Zeroes a run of blocks. They stay watched while a pager has not announced its mappings to this server.
+    fn zero(&mut self, blocks: Range<u64>) -> Result<(), Box<dyn std::error::Error>> {
+        let bytes = blocks.start * BLOCK_SIZE..blocks.end * BLOCK_SIZE;
+        // A program of a silent pager may return after its reference has expired. It must not load the zeros.
+        if !self.pager.revoke_lazily("it was freed", |claim| claim.is_allocation && claim.overlaps(&bytes)) {
+            return Ok(());
+        }
+        let _pin = self.pager.pin(vec![(blocks.clone(), Need::Overwrite)])?;
+        self.segment.zero(self.segment.span(bytes.start, bytes.end - bytes.start).expect("blocks of the segment"))?;
+        blocks.for_each(|block| _ = self.watched.remove(&block));
+        Ok(())
+    }
+}
+
+/// Whether a block has a mark, or gets one if its pager falls silent. The flags are read in this order, because
+/// the mark is set first when a pager is given up.
+fn is_in_doubt(segment: &Segment, block: u64) -> bool {
+    segment.is_away(block) || segment.is_torn(block)
+}

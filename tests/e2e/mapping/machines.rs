@@ -85,6 +85,11 @@ impl Machines {
     pub(super) fn cut_off(&self, machine: usize) {
         self.namespaces.as_ref().expect("namespaces").ip(0, &format!("link set to{machine} down"));
     }
+
+    /// Ends [`Machines::cut_off`].
+    pub(super) fn reconnect(&self, machine: usize) {
+        self.namespaces.as_ref().expect("namespaces").ip(0, &format!("link set to{machine} up"));
+    }
 }
 
 /// Network namespaces. Each exists as long as its process, so none remains after a test.

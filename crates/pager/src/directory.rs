@@ -325,8 +325,20 @@ impl Directory {
     /// Waits until each pager of an earlier server that may map these blocks has announced its mappings, or is given up.
     pub(crate) fn await_mappings(&self, blocks: &Range<u64>) {
         let reason = "its mappings are unknown since the start of this server, and some may have to end";
-        let may_map = |id, pager: &RemotePager| !pager.is_announced && overlap(&self.segment.pager_span(id), blocks);
-        self.await_pagers(self.state.lock(), reason, may_map);
+        self.await_pagers(self.state.lock(), reason, |id, pager| self.may_map_unknown(id, pager, blocks));
+    }
+
+    fn may_map_unknown(&self, id: PagerId, pager: &RemotePager, blocks: &Range<u64>) -> bool {
+        !pager.is_announced && overlap(&self.segment.pager_span(id), blocks)
+    }
+
+    /// Blocks of the known claims, of all machines, that name no allocation.
+    pub(crate) fn mapped_by_address(&self) -> Vec<Range<u64>> {
+        let in_place = self.programs.mappings(|mapping| !mapping.registration.claim.is_allocation);
+        let state = self.state.lock();
+        let claims = state.pagers.values().flat_map(|pager| pager.mappings.values()).map(|mapping| &mapping.info.claim);
+        let remote = claims.filter(|claim| !claim.is_allocation).map(Claim::blocks);
+        in_place.iter().map(|mapping| mapping.blocks.clone()).chain(remote).collect()
     }
 
     /// Rejects the blocks of a plain mapping to pagers from now on. Returns false if a pager maps one of them already.
@@ -355,17 +367,18 @@ impl Directory {
         self.await_pagers(state, &format!("memory that it maps is gone: {reason}"), |_, pager| pager.has_revoked());
     }
 
-    /// Ends mappings of other machines without a wait. Returns false without a change if some are unknown.
-    pub(crate) fn revoke_lazily(&self, reason: &str, ends: &dyn Fn(&Claim) -> bool) -> bool {
+    /// Ends mappings of other machines without a wait. Returns false without a change if some of `blocks` may be unknown.
+    pub(crate) fn revoke_lazily(&self, reason: &str, blocks: &Range<u64>, ends: &dyn Fn(&Claim) -> bool) -> bool {
         let mut state = self.state.lock();
         let DirectoryState { home, pagers, .. } = &mut *state;
-        if pagers.values().any(|pager| !pager.is_announced) {
+        if pagers.iter().any(|(id, pager)| self.may_map_unknown(*id, pager, blocks)) {
             return false;
         }
         for (id, pager) in pagers {
             for (number, mapping) in &mut pager.mappings {
                 if mapping.revoked_lazily.is_none() && ends(&mapping.info.claim) {
                     mapping.revoked_lazily = Some(reason.to_owned());
+                    self.segment.set_uninformed(*id, true);
                     home.send(*id, ToPager::Revoke(*number, reason.to_owned()));
                 }
             }

@@ -190,13 +190,18 @@ impl Pager {
     }
 
     /// Like [`Pager::revoke_known`], but neither waits for a pager nor gives one up. A silent one learns of it before its
-    /// programs continue. Returns false without a change while the mappings of a pager are unknown.
-    pub fn revoke_lazily(&self, reason: &str, ends: impl Fn(&Claim) -> bool) -> bool {
-        let is_known = self.context.directory.revoke_lazily(reason, &ends);
+    /// programs continue. Returns false without a change while a pager with unknown mappings may map some of `blocks`.
+    pub fn revoke_lazily(&self, reason: &str, blocks: &Range<u64>, ends: impl Fn(&Claim) -> bool) -> bool {
+        let is_known = self.context.directory.revoke_lazily(reason, blocks, &ends);
         if is_known {
             self.context.programs.revoke(reason, &ends);
         }
         is_known
+    }
+
+    /// Blocks that programs map by plain addresses. The ranges may overlap.
+    pub fn mapped_by_address(&self) -> Vec<Range<u64>> {
+        self.context.directory.mapped_by_address()
     }
 
     /// Begins the connection of another machine's pager.

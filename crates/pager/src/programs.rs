@@ -218,7 +218,9 @@ impl Programs {
     /// Ends the mappings for which `ends` is true.
     pub(crate) fn revoke(&self, reason: &str, ends: &dyn Fn(&Claim) -> bool) {
         // A repeated call does not wait again for a stopped program.
-        let is_repeated = |mapping: &PageTable| mapping.program.is_plain() && mapping.revoked_at.lock().is_some();
+        let is_repeated = |mapping: &PageTable| {
+            mapping.revoked_at.lock().is_some_and(|at| mapping.program.is_plain() || at.elapsed() >= REVOKE_TIMEOUT)
+        };
         let ending = self.mappings(|mapping| ends(&mapping.registration.claim) && !is_repeated(mapping));
         let Some(segment) = self.segment.upgrade().filter(|_| !ending.is_empty()) else { return };
         for mapping in &ending {

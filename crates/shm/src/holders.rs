@@ -8,6 +8,7 @@
 
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
+use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
 use std::time::Duration;
 
@@ -46,20 +47,23 @@ impl Segment {
 
     /// Whether a block was taken from a silent pager.
     pub fn is_overtaken(&self, pager: u8) -> bool {
-        self.header().overtaken_pagers[usize::from(pager / 64)].load(Relaxed) >> (pager % 64) & 1 == 1
+        has_bit(&self.header().overtaken_pagers, pager)
     }
 
     /// Stores the standing of a pager. `is_overtaken` counts only for a silent one.
     pub fn set_pager_standing(&self, pager: u8, is_silent: bool, is_overtaken: bool) {
-        let (word, bit) = (usize::from(pager / 64), 1 << (pager % 64));
-        for (words, is_set) in
-            [(&self.header().overtaken_pagers, is_overtaken), (&self.header().silent_pagers, is_silent)]
-        {
-            match is_set {
-                true => words[word].fetch_or(bit, Release),
-                false => words[word].fetch_and(!bit, Release),
-            };
-        }
+        set_bit(&self.header().overtaken_pagers, pager, is_overtaken);
+        set_bit(&self.header().silent_pagers, pager, is_silent);
+    }
+
+    /// Whether a pager may still have a mapping of memory that was freed and zeroed.
+    pub fn is_uninformed(&self, pager: u8) -> bool {
+        has_bit(&self.header().uninformed_pagers, pager)
+    }
+
+    /// Stores that before the memory is zeroed, and clears it after the pager has ended the mapping.
+    pub fn set_uninformed(&self, pager: u8, is_uninformed: bool) {
+        set_bit(&self.header().uninformed_pagers, pager, is_uninformed);
     }
 
     /// Blocks outside of which a pager maps none. The next server needs that until the pager has announced its claims.
@@ -221,6 +225,19 @@ impl Segment {
         });
         Ok(())
     }
+}
+
+fn has_bit(words: &[AtomicU64; 2], pager: u8) -> bool {
+    words[usize::from(pager / 64)].load(Relaxed) >> (pager % 64) & 1 == 1
+}
+
+fn set_bit(words: &[AtomicU64; 2], pager: u8, is_set: bool) {
+    let (word, bit) = (&words[usize::from(pager / 64)], 1 << (pager % 64));
+    if is_set {
+        word.fetch_or(bit, Release)
+    } else {
+        word.fetch_and(!bit, Release)
+    };
 }
 
 impl SegmentReader {

@@ -150,7 +150,9 @@ pub(crate) struct SegmentHeader {
     pub(crate) overtaken_pagers: [AtomicU64; 2],
     /// Blocks around all claims of each pager: the first one in the lower half, the end in the upper one.
     pub(crate) pager_spans: [AtomicU64; 128],
-    reserved_3: [AtomicU64; 62],
+    /// One bit for each pager that has not confirmed the end of a mapping of freed memory.
+    pub(crate) uninformed_pagers: [AtomicU64; 2],
+    reserved_3: [AtomicU64; 60],
 }
 
 /// Positions of the regions in the header. Each process that opens a segment computes them from k, and compares.

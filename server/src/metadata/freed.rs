@@ -75,9 +75,15 @@ impl FreedBlocks {
         if self.segment.is_restoring() {
             return;
         }
-        self.watched.retain(|block| is_in_doubt(&self.segment, *block));
+        self.forget_others();
         let marked = self.watched.iter().copied().filter(|block| self.segment.is_torn(*block));
-        let marked: Vec<u64> = marked.take(STEP_BLOCKS).collect();
+        let mut marked: Vec<u64> = marked.take(STEP_BLOCKS).collect();
+        if !self.end_mappings(&marked) {
+            return;
+        }
+        // A pager may have announced its mappings meanwhile.
+        self.forget_others();
+        marked.retain(|block| self.watched.contains(block));
         for run in marked.chunk_by(|block, next| block + 1 == *next) {
             if let Err(error) = self.zero(run[0]..run[0] + run.len() as u64) {
                 return tracing::warn!(%error, "marked blocks in freed memory cannot be zeroed yet");
@@ -88,13 +94,26 @@ impl FreedBlocks {
         }
     }
 
-    /// Zeroes a run of blocks. They stay watched while a pager has not announced its mappings to this server.
+    /// Forgets the blocks that are back, and those that a program uses by plain addresses.
+    fn forget_others(&mut self) {
+        let used = self.pager.mapped_by_address();
+        self.watched
+            .retain(|block| is_in_doubt(&self.segment, *block) && !used.iter().any(|used| used.contains(block)));
+    }
+
+    /// A program of a silent pager may return after its reference has expired, and must not load the zeros. Returns `false` if
+    /// there are no blocks, and while a pager has not announced its mappings to this server. The blocks are in their order.
+    fn end_mappings(&self, blocks: &[u64]) -> bool {
+        let (Some(first), Some(last)) = (blocks.first(), blocks.last()) else { return false };
+        let has_one = |mapped: Range<u64>| {
+            blocks.get(blocks.partition_point(|block| *block < mapped.start)).is_some_and(|block| *block < mapped.end)
+        };
+        self.pager
+            .revoke_lazily("it was freed", &(*first..last + 1), |claim| claim.is_allocation && has_one(claim.blocks()))
+    }
+
     fn zero(&mut self, blocks: Range<u64>) -> Result<(), Box<dyn std::error::Error>> {
         let bytes = blocks.start * BLOCK_SIZE..blocks.end * BLOCK_SIZE;
-        // A program of a silent pager may return after its reference has expired. It must not load the zeros.
-        if !self.pager.revoke_lazily("it was freed", |claim| claim.is_allocation && claim.overlaps(&bytes)) {
-            return Ok(());
-        }
         let _pin = self.pager.pin(vec![(blocks.clone(), Need::Overwrite)])?;
         self.segment.zero(self.segment.span(bytes.start, bytes.end - bytes.start).expect("blocks of the segment"))?;
         blocks.for_each(|block| _ = self.watched.remove(&block));

@@ -93,6 +93,20 @@ fn a_new_allocation_after_a_restart_spares_a_silent_pager() {
 }
 
 #[test]
+fn a_free_zeroes_no_block_that_a_program_maps_by_address() {
+    let mut machines = machines("lease = \"2s\"");
+    machines.cluster.ok(&["alloc", "64KiB", "--name", "grid"]);
+    let mut writer = silence_writer(&mut machines);
+    machines.cluster.ok(&["free", "grid"]);
+    let mut reader = machines.program(2);
+    reader.tell("load 8192");
+    assert_eq!(reader.reply_within(MOMENT), None);
+    send_signal(machines.pager(1).id(), Signal::CONT);
+    assert_eq!(reader.reply(), "2");
+    writer.ask("stop");
+}
+
+#[test]
 fn a_write_of_a_whole_block_ends_the_wait_and_a_suspended_pager() {
     let mut machines = machines("lease = \"2s\"");
     let (writer, client) = (silence_writer(&mut machines), machines.cluster.client());

@@ -231,11 +231,13 @@ impl PagerLink {
             ToHome::Unmap(number) => {
                 pager.mappings.remove(&number);
                 self.announced.iter_mut().for_each(|announced| _ = announced.remove(&number));
+                self.note_if_informed(pager);
             }
             ToHome::Announced => {
                 let announced = self.announced.take().ok_or(Violation("a second end of the announcements"))?;
                 pager.mappings.retain(|number, _| announced.contains(number));
                 pager.is_announced = true;
+                self.note_if_informed(pager);
             }
             ToHome::OldestStore(ms) => {
                 pager.oldest_store =
@@ -309,9 +311,21 @@ impl PagerLink {
             self.id,
             &span.map_or(new.clone(), |span| span.start.min(new.start)..span.end.max(new.end)),
         );
-        mappings.insert(number, RemoteMapping { info, faults: 0, revoked: None, revoked_lazily: None });
+        // An earlier server has ended one of these claims, and this one does not know which.
+        let is_suspect = !pager.is_announced && info.claim.is_allocation && segment.is_uninformed(self.id);
+        let revoked_lazily = is_suspect.then(|| "an allocation was freed while this machine was away".to_owned());
+        mappings
+            .insert(number, RemoteMapping { info, faults: 0, revoked: None, revoked_lazily: revoked_lazily.clone() });
         self.announced.iter_mut().for_each(|announced| _ = announced.insert(number));
-        Ok(())
+        revoked_lazily.map_or(Ok(()), Err)
+    }
+
+    fn note_if_informed(&self, pager: &RemotePager) {
+        let segment = &self.directory.segment;
+        let has_confirmed = || pager.mappings.values().all(|mapping| mapping.revoked_lazily.is_none());
+        if segment.is_uninformed(self.id) && pager.is_announced && has_confirmed() {
+            segment.set_uninformed(self.id, false);
+        }
     }
 }
 
@@ -342,6 +356,7 @@ fn add_pager(
     };
     directory.blocks().set_standing(id, Standing::Live);
     directory.segment.set_pager_span(id, &(0..0));
+    directory.segment.set_uninformed(id, false);
     directory.segment.set_pager_token(id, token);
     state.pagers.insert(id, RemotePager { token, is_announced: true, ..RemotePager::default() });
     Ok(id)

@@ -10,7 +10,7 @@ use std::thread::{Builder, Scope};
 use std::time::Duration;
 
 use mcomp_coherence::Doubt;
-use parking_lot::{Condvar, Mutex};
+use parking_lot::{Condvar, Mutex, MutexGuard};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use crate::event;
@@ -30,6 +30,8 @@ pub struct MachinePager {
     threads: Mutex<usize>,
     /// Signalled when one of them ends, and when the pager is to end.
     changed: Condvar,
+    /// Whether no more programs are admitted. The lock of `threads` orders it.
+    is_ending: AtomicBool,
 }
 
 impl MachinePager {
@@ -45,8 +47,8 @@ impl MachinePager {
         let (leases, sizes) = (Leases::new()?, CacheSizes::new(settings.cache_bytes));
         let (is_draining, is_stopping, has_lost_stores) = Default::default();
         let uplinks = Arc::new(Uplinks { settings, leases, sizes, is_draining, is_stopping, has_lost_stores });
-        let (entrances, threads, changed) = Default::default();
-        Ok(MachinePager { listener, uplinks, entrances, threads, changed })
+        let (entrances, threads, changed, is_ending) = Default::default();
+        Ok(MachinePager { listener, uplinks, entrances, threads, changed, is_ending })
     }
 
     /// Serves programs until [`MachinePager::drain`] or [`MachinePager::stop`] ends it, or until it has had no work for the
@@ -57,7 +59,12 @@ impl MachinePager {
     pub fn run(&self, idle: Option<Duration>) -> io::Result<()> {
         std::thread::scope(|scope| {
             let serve = move |stream| {
-                self.spawn(scope, "pager-admit", move || {
+                // The program starts the next pager. This one would keep the name, and accept no other program of the job.
+                let threads = self.threads.lock();
+                if self.is_ending.load(Relaxed) {
+                    return Ok(());
+                }
+                self.spawn_locked(threads, scope, "pager-admit", move || {
                     if let Err(error) = self.admit(scope, stream) {
                         tracing::debug!(%error, "a program has left before it mapped memory");
                     }
@@ -66,7 +73,6 @@ impl MachinePager {
             let accept = move || event::accept_programs(&self.listener, &[], serve);
             Builder::new().name("pager-accept".to_owned()).spawn_scoped(scope, accept)?;
             self.await_end(idle);
-            // A program that has just connected is still served.
             io::Result::Ok(rustix::net::shutdown(&self.listener, rustix::net::Shutdown::Both)?)
         })?;
         match (self.uplinks.has_lost_stores.load(Relaxed), self.is_outdated()) {
@@ -108,10 +114,20 @@ impl MachinePager {
                 None => self.changed.wait(&mut threads),
             }
         }
+        self.is_ending.store(true, Relaxed);
     }
 
     fn spawn<'a>(&'a self, scope: &'a Scope<'a, '_>, name: &str, main: impl FnOnce() + Send + 'a) -> io::Result<()> {
-        let mut threads = self.threads.lock();
+        self.spawn_locked(self.threads.lock(), scope, name, main)
+    }
+
+    fn spawn_locked<'a>(
+        &'a self,
+        mut threads: MutexGuard<'_, usize>,
+        scope: &'a Scope<'a, '_>,
+        name: &str,
+        main: impl FnOnce() + Send + 'a,
+    ) -> io::Result<()> {
         Builder::new().name(name.to_owned()).spawn_scoped(scope, move || {
             main();
             *self.threads.lock() -= 1;

@@ -39,8 +39,8 @@ const IDLE_TIME: Duration = Duration::from_secs(1);
 /// Bounds of the delay between attempts to connect.
 const RETRY_MIN: Duration = Duration::from_millis(20);
 const RETRY_MAX: Duration = Duration::from_millis(250);
-/// Size of a cache whose stop may outlast the lease, 64 MiB.
-const LARGE_CACHE_BLOCKS: u64 = 16_384;
+/// Size of a cache whose stop may outlast the lease, 256 MiB.
+const LARGE_CACHE_BLOCKS: u64 = 65_536;
 
 /// Opens a connection to the server with this id, within this time. The error is a sentence.
 pub type Connector = Box<dyn Fn(u32, Duration) -> Result<Connection, String> + Send + Sync>;
@@ -303,7 +303,7 @@ impl Uplink {
             user.program.notify(&Notice::Hide);
         }
         let is_large = self.cache.held_blocks() >= LARGE_CACHE_BLOCKS;
-        self.hiding_until = is_large.then(|| Instant::now() + self.lease_time / 8);
+        self.hiding_until = is_large.then(|| Instant::now() + self.lease_time / 10);
     }
 
     fn must_stop(&self) -> bool {

@@ -7,6 +7,7 @@ use std::io;
 use std::time::{Duration, Instant};
 
 use mcomp_client::{Cluster, MachinePager, Options, PagerRequest};
+use rustix::thread::{CpuSet, sched_setaffinity};
 use sd_notify::NotifyState;
 use serde_json::json;
 
@@ -57,10 +58,19 @@ fn bind_for_job() -> anyhow::Result<Option<MachinePager>> {
     let prefix = format!("pager {} of {}: ", std::process::id(), options.cluster);
     let pager = unless_taken(Cluster::with_options(options)?.pager_named(name))?;
     std::env::set_current_dir("/").map_err(|error| CliError::io("leave the folder of the program", &error))?;
+    use_all_cores();
     LogFile::replace_stderr(prefix);
     // The other programs of the job need the pager also if its first program has left.
     let _ = PagerRequest::confirm(io::stderr());
     Ok(pager)
+}
+
+/// The first program may be bound to one core, as by `mpirun`. The kernel still keeps the pager to the cores of its job.
+fn use_all_cores() {
+    let mut cores = CpuSet::new();
+    (0..CpuSet::MAX_CPU).for_each(|core| cores.set(core));
+    // After an error the pager is only slower.
+    let _ = sched_setaffinity(None, &cores);
 }
 
 /// Turns a name that another pager has into `None`.

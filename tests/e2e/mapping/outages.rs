@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use rustix::process::Signal;
 
+use super::faults::end_sessions;
 use super::machines::Machines;
 use super::program::Program;
 use super::{BLOCK, await_pager, read_word};
@@ -90,6 +91,31 @@ fn a_new_allocation_after_a_restart_spares_a_silent_pager() {
     machines.cluster.ok(&["alloc", "64KiB"]);
     send_signal(machines.pager(1).id(), Signal::CONT);
     assert_eq!(writer.ask("load 0"), "7");
+}
+
+/// The server zeroes marked blocks in freed memory. A program that returns must not continue on these zeros.
+#[test]
+fn a_mapping_of_freed_memory_ends_also_after_a_restart() {
+    let mut machines = machines("lease = \"2s\"");
+    machines.cluster.ok(&["alloc", "64KiB", "--name", "grid"]);
+    let mut writer = machines.client(1);
+    writer.ok("map grid");
+    writer.tell("count 0");
+    await_pager(&machines.cluster, "has a store", |pager| pager.oldest_store_ms.is_some());
+    // So the pager stops in time, and is not in doubt later.
+    machines.cluster.freeze_server(0);
+    assert!(writer.said().contains("waits for mapped memory"));
+    let processes = [writer.pid(), machines.pager(1).id()];
+    processes.into_iter().for_each(freeze);
+    machines.cluster.signal_server(0, Signal::CONT);
+    await_pager(&machines.cluster, "is silent", |pager| pager.is_silent && pager.marked_blocks == 1);
+    machines.cluster.ok(&["free", "grid"]);
+    end_sessions(&machines.cluster);
+    wait_until("the block is zeroed", || read_word(&machines.cluster.client(), 0).is_ok_and(|word| word == 0));
+    machines.cluster.kill_server(0);
+    machines.cluster.start_server(0);
+    processes.into_iter().for_each(|pid| send_signal(pid, Signal::CONT));
+    writer.ends_with_sigbus("was freed");
 }
 
 #[test]

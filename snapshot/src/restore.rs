@@ -181,7 +181,7 @@ impl Restore {
     /// # Errors
     ///
     /// [`SnapshotError::CutOff`] when the memory was closed and could not be opened again. After any other error,
-    /// nothing was changed.
+    /// the memory is unchanged, but its mappings may have ended.
     pub fn run(self, progress: &mut dyn FnMut(u64, u64)) -> Result<Restored, SnapshotError> {
         self.run_if(|_| Ok(()), progress)
     }

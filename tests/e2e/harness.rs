@@ -72,8 +72,13 @@ pub(crate) fn seconds(variable: &str, default: u64) -> Duration {
 
 /// Seed of a random test. Prints it, so that `MCOMP_TEST_SEED` can repeat the test.
 pub(crate) fn seed() -> u64 {
+    seed_or(fastrand::u64(..))
+}
+
+/// Like [`seed`], for a test that is the same in each run unless the variable is set.
+pub(crate) fn seed_or(default: u64) -> u64 {
     let given = std::env::var("MCOMP_TEST_SEED").ok().map(|text| text.parse().expect("a number"));
-    let seed = given.unwrap_or_else(|| fastrand::u64(..));
+    let seed = given.unwrap_or(default);
     eprintln!("repeat with MCOMP_TEST_SEED={seed}");
     seed
 }

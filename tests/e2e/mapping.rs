@@ -18,6 +18,8 @@ mod program;
 mod reports;
 /// Snapshots beside stores on all machines.
 mod snapshots;
+/// A computation through random outages, and the death of a machine.
+mod stencil;
 
 use std::collections::BTreeSet;
 

@@ -48,9 +48,7 @@ impl Machines {
         let mut machines = Machines { pagers: [None, None, None], cluster, namespaces };
         for machine in 1..=2 {
             let mut command = machines.on(machine, machines.cluster.command(&["pager"]));
-            let mut pager = Process(command.stdout(Stdio::piped()).stderr(Stdio::null()).spawn().expect("a pager"));
-            lines_of(pager.0.stdout.take().expect("a pipe")).recv_timeout(TIMEOUT).expect("the pager is ready");
-            machines.pagers[machine] = Some(pager);
+            machines.pagers[machine] = Some(start_pager(&mut command));
         }
         machines
     }
@@ -81,6 +79,11 @@ impl Machines {
         &mut self.pagers[machine].as_mut().expect("machine 1 or 2").0
     }
 
+    /// Whether links can be cut.
+    pub(super) fn has_links(&self) -> bool {
+        self.namespaces.is_some()
+    }
+
     /// Takes a machine off the network, without a word to either side.
     pub(super) fn cut_off(&self, machine: usize) {
         self.namespaces.as_ref().expect("namespaces").ip(0, &format!("link set to{machine} down"));
@@ -90,6 +93,13 @@ impl Machines {
     pub(super) fn reconnect(&self, machine: usize) {
         self.namespaces.as_ref().expect("namespaces").ip(0, &format!("link set to{machine} up"));
     }
+}
+
+/// Starts a command `mcomp pager`, and waits until it is ready.
+pub(super) fn start_pager(command: &mut Command) -> Process {
+    let mut pager = Process(command.stdout(Stdio::piped()).stderr(Stdio::null()).spawn().expect("a pager"));
+    lines_of(pager.0.stdout.take().expect("a pipe")).recv_timeout(TIMEOUT).expect("the pager is ready");
+    pager
 }
 
 /// Network namespaces. Each exists as long as its process, so none remains after a test.

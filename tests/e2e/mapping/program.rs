@@ -15,7 +15,7 @@ use mcomp_client::{Cluster as Client, Mapping, Options};
 use rustix::process::{DumpableBehavior, PidfdFlags, PidfdGetfdFlags, Signal, set_dumpable_behavior};
 use rustix::process::{getpid, pidfd_getfd, pidfd_open};
 
-use super::BLOCK;
+use super::{BLOCK, stencil};
 use crate::harness::{Cluster, MCOMP, Process, TIMEOUT, config_at, lines_of, wait_for_exit};
 
 /// Variable with the path of mcomp.cfg. It turns the test `ENTRY` into a program.
@@ -79,6 +79,11 @@ impl Program {
     #[track_caller]
     pub(super) fn ok(&mut self, command: &str) {
         assert_eq!(self.ask(command), "ok", "{command}");
+    }
+
+    #[track_caller]
+    pub(super) fn assert_alive(&mut self) {
+        assert!(self.process.0.try_wait().expect("a child").is_none(), "the program has ended: {:?}", self.end());
     }
 
     /// Expects that a command ends the program with SIGBUS, after a sentence with this reason.
@@ -252,6 +257,10 @@ impl Memory {
                 (0..threads as usize).for_each(|at| drop(scope.spawn(move || (0..10).for_each(|_| pin(at * 5000)))));
             }),
             ("litmus", &[at, rounds, parties]) => return Ok(self.litmus(at, rounds, parties, &words[4..])),
+            ("stencil", &[worker, ref last @ ..]) => {
+                return Ok(stencil::work(self.mapping(), worker as usize, last.first().copied()).to_string());
+            }
+            ("disturb", []) => stencil::disturb(&self.client, words[1]),
             ("futex", &[at]) => self.futex(at)?,
             _ => panic!("unknown command {line:?}"),
         }
@@ -328,7 +337,7 @@ impl Memory {
 }
 
 /// Repeats a step until the test writes a line, and returns the number of steps. It pauses, because other tests run too.
-fn until_next_line(step: impl Fn()) -> String {
+pub(super) fn until_next_line(step: impl Fn()) -> String {
     let is_over = AtomicBool::new(false);
     std::thread::scope(|scope| {
         scope.spawn(|| {

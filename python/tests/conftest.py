@@ -6,6 +6,9 @@ import uuid
 import mcomp
 import pytest
 
+# scripts/test-ecosystem runs these tests, in an environment of their own.
+collect_ignore = ["ecosystem"]
+
 # A job in the background of a shell ignores Ctrl-C, and so would its children.
 signal.signal(signal.SIGINT, signal.default_int_handler)
 

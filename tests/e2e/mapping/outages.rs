@@ -133,6 +133,23 @@ fn a_free_zeroes_no_block_that_a_program_maps_by_address() {
 }
 
 #[test]
+fn reuse_of_its_memory_after_a_restart_ends_a_silent_pager() {
+    let mut machines = machines("lease = \"1s\"\n[client]\ntimeout = \"30s\"");
+    machines.cluster.ok(&["alloc", "1MiB", "--name", "old"]);
+    let mut writer = machines.client(1);
+    ["map old", "store 0 7"].into_iter().for_each(|command| writer.ok(command));
+    freeze(machines.pager(1).id());
+    machines.cluster.kill_server(0);
+    machines.cluster.start_server(0);
+    machines.cluster.ok(&["free", "old"]);
+    super::faults::end_sessions(&machines.cluster);
+    machines.cluster.ok(&["alloc", "1MiB", "--name", "new"]);
+    send_signal(machines.pager(1).id(), Signal::CONT);
+    writer.dies_of("spin 0", "pager");
+    assert_eq!(read_word(&machines.cluster.client(), 0).expect("a read"), 0);
+}
+
+#[test]
 fn a_write_of_a_whole_block_ends_the_wait_and_a_suspended_pager() {
     let mut machines = machines("lease = \"2s\"");
     let (writer, client) = (silence_writer(&mut machines), machines.cluster.client());

@@ -40,6 +40,10 @@ impl PartPages {
         self.bytes.len() as u64
     }
 
+    pub(crate) fn is_read_only(&self) -> bool {
+        self.reservation.is_read_only()
+    }
+
     /// Maps a file without access. The child of a fork does not get it, because the kernel would not report its faults.
     pub(crate) fn map(&self, file: impl AsFd, offset: u64) -> io::Result<()> {
         let (none, flags) = (ProtFlags::empty(), MapFlags::SHARED | MapFlags::FIXED);

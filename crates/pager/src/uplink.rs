@@ -39,6 +39,8 @@ const IDLE_TIME: Duration = Duration::from_secs(1);
 /// Bounds of the delay between attempts to connect.
 const RETRY_MIN: Duration = Duration::from_millis(20);
 const RETRY_MAX: Duration = Duration::from_millis(250);
+/// Time for which a closed uplink keeps stores. A server that is stopped or down gives no pager up, so it may still take them.
+const KEEP_TIME: Duration = Duration::from_secs(86_400);
 /// Size of a cache whose stop may outlast the lease, 256 MiB.
 const LARGE_CACHE_BLOCKS: u64 = 65_536;
 
@@ -332,8 +334,11 @@ impl Uplink {
             return Ok(false);
         }
         let is_needed = self.cache.may_be_writer() || !self.shared.leases.doubt(Doubt::may_exchange);
-        let time =
-            if is_needed && !self.shared.is_stopping.load(Relaxed) { self.give_up_time } else { self.lease_time };
+        let time = match is_needed && !self.shared.is_stopping.load(Relaxed) {
+            true if self.cache.has_changes() => self.give_up_time.max(KEEP_TIME),
+            true => self.give_up_time,
+            false => self.lease_time,
+        };
         match (self.replied_at.max(self.used_at).elapsed() >= time, is_needed) {
             (true, true) => Err(io::Error::other(format!("server {} has not replied for {time:?}", self.id.server))),
             (has_passed, _) => Ok(has_passed),

@@ -50,6 +50,7 @@ fn drops_and_the_exit_do_not_wait_for_a_dead_server() {
     machines.cluster.kill_server(0);
     // A lease for each would exceed the time of the test.
     program.ok("unmap-others");
+    assert!(program.said().contains("has not confirmed the last stores"));
     program.exit();
     machines.cluster.start_server(0);
     let client = machines.cluster.client();

@@ -237,6 +237,7 @@ impl Link {
         }
         if !self.is_overdue && self.owed_since.is_some_and(|since| now >= since + self.patience) {
             self.is_overdue = true;
+            self.warn_of_unsent_stores();
             let ending = self.parts.values().filter(|linked| linked.stage == Stage::Ending);
             ending.for_each(|linked| linked.part.change(|state| state.is_released = true));
         }
@@ -377,7 +378,7 @@ impl Link {
                 Stage::Mapped if !state.is_dropped => {
                     if !std::mem::replace(&mut has_said, true) {
                         say(&format!(
-                            "memory that this program maps is gone: {reason}. The next access to it ends the program."
+                            "memory that this program maps is gone: {reason}. An access to it ends the program with SIGBUS."
                         ));
                     }
                     part.pages.revoke().unwrap_or_else(|error| abort(&error));
@@ -404,6 +405,19 @@ impl Link {
 
     fn release(&mut self, base: u64) {
         self.parts.remove(&base).iter().for_each(|linked| linked.part.change(|state| state.is_released = true));
+    }
+
+    fn warn_of_unsent_stores(&self) {
+        let may_have_stores = |LinkedPart { part, stage, .. }: &LinkedPart| {
+            (self.is_leaving || *stage == Stage::Ending) && !part.pages.is_read_only() && part.check().is_ok()
+        };
+        if let Some(id) = self.backing.cache().filter(|_| self.parts.values().any(may_have_stores)) {
+            say(&format!(
+                "server {} has not confirmed the last stores to a mapping that has ended. The pager delivers them later, unless \
+                 it is killed. To wait for that, call `sync` before the end.",
+                id.server
+            ));
+        }
     }
 
     fn note_progress(&mut self) {

@@ -46,7 +46,7 @@ impl PagerHealth {
                     bytes of lost ones";
         (count > 0).then(|| Problem {
             kind: ProblemKind::TornBlocks,
-            text: format!("{count} blocks cannot be read: they are half written, or were lost with a pager"),
+            text: format!("blocks are half written, or were lost with a pager; {count} cannot be read"),
             cure: cure.to_owned(),
         })
     }
@@ -85,8 +85,8 @@ fn silent_writer(pager: &PagerReport) -> Problem {
     let text = format!(
         "the pager of machine {machine:?} has been silent for {quiet_s} s with {held}, and is given up in {left_s} s"
     );
-    let cure =
-        "wait for that machine, or run `mcomp map accept-loss`, which gives up its last stores and ends its programs";
+    let cure = "wait for that machine, or run `mcomp map accept-loss`, which gives up the last stores of all silent pagers, \
+         and ends their programs";
     Problem { kind: ProblemKind::SilentPager, text, cure: cure.to_owned() }
 }
 

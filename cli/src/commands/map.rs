@@ -175,6 +175,9 @@ fn accept_loss(globals: &Globals) -> anyhow::Result<()> {
     for machine in machines.iter().filter(|_| !globals.json) {
         globals.note(format_args!("gave up the silent pager of machine {machine:?}: its programs end with SIGBUS"));
     }
+    if blocks == 0 && !globals.json {
+        globals.note(format_args!("no block is marked; those of a killed pager get their mark after mapping.lease"));
+    }
     match globals.json {
         true => output::json(&json!({"outcome": "ok", "blocks": blocks, "given_up_machines": machines}))?,
         false => output::line(format_args!("accepted the older bytes of {}", count(blocks as usize, "block")))?,

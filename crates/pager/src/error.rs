@@ -42,7 +42,7 @@ pub enum MapError {
     #[error(transparent)]
     Cancelled(#[from] Cancelled),
     /// Pages were not pinned all the time.
-    #[error("the pages have not stayed with this program: {0}; try again with fewer bytes")]
+    #[error("the pages have not stayed with this program: {0}; try again with fewer bytes, and unpin them sooner")]
     NotPinned(&'static str),
     /// The place is outside of the mapping, or not aligned.
     #[error("{0}")]

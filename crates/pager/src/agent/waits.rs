@@ -93,7 +93,7 @@ impl Waits {
         let (base, cause) = known.map_or((None, silence), |(wait, _)| (Some(wait.base), wait.cause.clone()));
         if time >= WARNING_TIME && !std::mem::replace(&mut self.has_warned, true) {
             say(&format!(
-                "this program waits for mapped memory, because {cause}. It continues by itself; see `mcomp health`. If Ctrl-C \
+                "this program waits for mapped memory, because {cause}. It continues when that is over, and `mcomp health` tells more. If Ctrl-C \
                  does not end it, use Ctrl-\\ or `kill -9 {}`.",
                 std::process::id()
             ));

@@ -199,7 +199,7 @@ impl Uplink {
         } else if self.lease.is_none() || self.connection.is_none() {
             format!("server {server} does not reply")
         } else {
-            format!("another machine has the block at {addr}, or server {server} keeps it for a snapshot")
+            format!("another pager has not returned the block at {addr}, or server {server} keeps it for a snapshot")
         };
         Some(Wait { base: waiting.mapping.base(), time: waiting.since.elapsed(), cause })
     }

@@ -177,6 +177,7 @@ impl Memory {
         let numbers: Vec<u64> = words.iter().filter_map(|word| word.parse().ok()).collect();
         match (words[0], &numbers[..]) {
             ("map", []) => self.mapping = Some(self.client.map(words[1])?),
+            ("map-range", &[addr, len]) => self.mapping = Some(self.client.map_range(addr, len)?),
             ("map-all", []) => self.mapping = Some(self.client.map_range(0, self.client.size())?),
             // One mapping for each block.
             ("map-many", &[count]) => {

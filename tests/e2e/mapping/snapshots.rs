@@ -178,7 +178,9 @@ fn is_lost(cluster: &Cluster, addr: u64) -> bool {
 }
 
 fn torn_blocks(cluster: &Cluster) -> u64 {
-    cluster.client().statuses().into_iter().map(|status| status.expect("a status").counters.torn_blocks).sum()
+    let client = cluster.client();
+    let of_silent: u64 = client.mappings(0).expect("a report").pagers.iter().map(|pager| pager.marked_blocks).sum();
+    of_silent + client.statuses().into_iter().map(|status| status.expect("a status").counters.torn_blocks).sum()
 }
 
 /// Servers that mark the blocks of a dead pager after `lease`.
@@ -254,8 +256,9 @@ fn marked_blocks_are_zeroed_only_in_freed_memory() {
         (addr, program)
     };
     let ([(early, _early), (late, _late)], plain) = (["early", "late"].map(allocate), 100 * BLOCK);
-    let mut without_allocation = machines.program(1);
-    keep_changing(&mut without_allocation, &[plain]);
+    let mut without_allocation = machines.client(1);
+    without_allocation.ok(&format!("map-range {plain} 8"));
+    keep_changing(&mut without_allocation, &[0]);
     machines.pager(1).kill().expect("a kill");
     let cluster = &machines.cluster;
     let is_zero = |addr| read_word(&cluster.client(), addr + 8).is_ok_and(|word| word == 0);

@@ -47,8 +47,8 @@
 //! Leaves out: replicated blocks.
 #![expect(unsafe_code)]
 // UNSAFETY: a mapping of shared memory is raw memory by nature, and neither rustix nor nix has the ioctls of userfaultfd. The
-// unsafe code is in `userfault` (ioctls), `pages` and `reservation` (mmap), `agent` (the destructor), and `mapping` and
-// `view` (access to the mapped bytes).
+// unsafe code is in `userfault` (ioctls), `pages` and `reservation` (mmap), `agent` (the destructor), `program` (a clock),
+// and `mapping` and `view` (access to the mapped bytes).
 
 mod agent;
 mod areas;

@@ -13,6 +13,8 @@ use std::time::{Duration, Instant};
 use mcomp_coherence::common;
 use mcomp_wire::mapping::{Grade, MappingInfo, Mode};
 use mcomp_wire::{BLOCK_SIZE, limits};
+use nix::sys::socket::getsockopt;
+use nix::sys::socket::sockopt::PeerCredentials;
 use parking_lot::Mutex;
 use rustix::event::{PollFd, PollFlags};
 
@@ -43,7 +45,9 @@ pub(crate) struct Program {
     pub(crate) userfault: Option<Userfault>,
     /// Readable when the process has ended. The child of a fork would keep the connection open.
     process: Option<OwnedFd>,
+    /// Its id in its own namespace, and in that of the pager.
     pub(crate) pid: u32,
+    local_pid: Option<i32>,
     grade: Grade,
     pub(crate) pins: Pins,
     /// In place: time of the oldest ping to which the program has not replied. A leaf lock.
@@ -81,6 +85,7 @@ pub(crate) struct Mappings(BTreeMap<u64, Arc<PageTable>>);
 impl Program {
     /// Waits for the first message of a connection. Returns the cache that the program asks for, if any.
     pub(crate) fn greet(stream: UnixStream) -> io::Result<(Program, Option<CacheId>)> {
+        let local_pid = getsockopt(&stream, PeerCredentials).ok().map(|peer| peer.pid()).filter(|pid| *pid > 0);
         let channel = Channel::new(stream);
         event::wait([channel.event(PollFlags::IN)], Some(HELLO_TIMEOUT))?;
         let (demand, files) = channel.receive::<Demand>()?.ok_or(io::ErrorKind::TimedOut)?;
@@ -89,7 +94,7 @@ impl Program {
         let userfault = (grade != Grade::Plain).then(|| files.next().ok_or(io::Error::from_raw_os_error(libc::EMFILE)));
         let (userfault, process) = (userfault.transpose()?.map(Userfault::of_program), files.next());
         let (pins, pinged_at, is_in_doubt) = Default::default();
-        Ok((Program { channel, userfault, process, pid, grade, pins, pinged_at, is_in_doubt }, cache))
+        Ok((Program { channel, userfault, process, pid, local_pid, grade, pins, pinged_at, is_in_doubt }, cache))
     }
 
     pub(crate) fn is_plain(&self) -> bool {
@@ -130,6 +135,16 @@ impl Program {
 
     pub(crate) fn has_ended(&self) -> bool {
         self.process.as_ref().is_some_and(event::is_readable)
+    }
+
+    /// Processor time of all threads of the process. `None` if it has ended, or is not visible from this namespace.
+    pub(crate) fn processor_time(&self) -> Option<Duration> {
+        let (pid, mut clock) = (self.local_pid?, 0);
+        let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
+        // SAFETY: each call writes only the variable that it gets.
+        let is_read =
+            unsafe { libc::clock_getcpuclockid(pid, &mut clock) == 0 && libc::clock_gettime(clock, &mut time) == 0 };
+        is_read.then(|| Duration::new(time.tv_sec.cast_unsigned(), time.tv_nsec as u32))
     }
 
     /// Whether the process ends together with its connection. It may have closed only that.

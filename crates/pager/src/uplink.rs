@@ -18,7 +18,7 @@ use std::time::{Duration, Instant};
 use mcomp_coherence::{Cache, Doubt, Pages, common, overlap};
 use mcomp_net::Connection;
 use mcomp_wire::BLOCK_SIZE;
-use mcomp_wire::mapping::{Attach, Claim, Mode, ToHome};
+use mcomp_wire::mapping::{Attach, Claim, Mode, Standing, ToHome};
 use parking_lot::Mutex;
 
 use crate::cache_file::CacheFile;
@@ -41,8 +41,10 @@ const RETRY_MIN: Duration = Duration::from_millis(20);
 const RETRY_MAX: Duration = Duration::from_millis(250);
 /// Time for which a closed uplink keeps stores. A server that is stopped or down gives no pager up, so it may still take them.
 const KEEP_TIME: Duration = Duration::from_secs(86_400);
-/// Size of a cache whose stop may outlast the lease, 256 MiB.
-const LARGE_CACHE_BLOCKS: u64 = 65_536;
+/// Size of a cache whose stop may outlast the lease, 64 MiB.
+const LARGE_CACHE_BLOCKS: u64 = 16_384;
+/// Time after which the clock of a process shows that a thread runs: two ticks of the slowest kernel.
+const ACCOUNTING_TIME: Duration = Duration::from_millis(20);
 
 /// Opens a connection to the server with this id, within this time. The error is a sentence.
 pub type Connector = Box<dyn Fn(u32, Duration) -> Result<Connection, String> + Send + Sync>;
@@ -289,10 +291,28 @@ impl Uplink {
         if !are_pages_hidden && self.hiding_until.is_some_and(|end| Instant::now() < end) {
             return Ok(());
         }
-        if are_pages_hidden {
-            self.end_lease();
+        if !are_pages_hidden {
+            return self.stop_beside_stopped_programs();
         }
+        self.end_lease();
         self.stop()
+    }
+
+    /// Stops while some programs may still have pages. If that outlasts the lease, the pager is in doubt. But programs that
+    /// have not run meanwhile have loaded nothing, so it does not matter then what this server has taken.
+    fn stop_beside_stopped_programs(&mut self) -> io::Result<()> {
+        let times = |users: &[CacheUser]| -> Option<Vec<Duration>> {
+            users.iter().filter(|user| user.owed_hides > 0).map(|user| user.program.processor_time()).collect()
+        };
+        let before = times(&self.users).filter(|_| !self.must_stop());
+        self.stop()?;
+        if before.is_some() && !self.shared.leases.doubt(Doubt::may_exchange) {
+            std::thread::sleep(ACCOUNTING_TIME);
+            if times(&self.users) == before {
+                self.shared.leases.note_standing(self.attach.token, Some(Standing::Silent));
+            }
+        }
+        Ok(())
     }
 
     /// Emptying a large cache takes seconds, which would end in doubt. Programs that run can hide their pages much faster. A

@@ -4,12 +4,14 @@
 //! makes the pager write back, and end after its last program. A second signal ends the mappings.
 
 use std::io;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use mcomp_client::{Cluster, MachinePager, Options, PagerRequest};
 use rustix::thread::{CpuSet, sched_setaffinity};
 use sd_notify::NotifyState;
 use serde_json::json;
+use signal_hook::consts::{SIGALRM, SIGQUIT, SIGUSR1, SIGUSR2};
 
 use super::daemon::notify;
 use super::process::{StopSignals, Wakeup, say_ready};
@@ -26,6 +28,7 @@ const NOTICE_DELAY: Duration = Duration::from_secs(1);
 pub(crate) fn run(globals: &Globals, args: &PagerArgs) -> anyhow::Result<Exit> {
     let mut signals = StopSignals::catch(ParentFlag { die_with: None })?;
     signals.outlive_terminal();
+    ignore_signals_of_programs(args)?;
     let pager = if args.on_demand { bind_for_job()? } else { Some(bind_service(globals)?) };
     let Some(pager) = pager else { return Ok(Exit::DONE) };
     let waker = signals.waker();
@@ -50,6 +53,13 @@ fn bind_service(globals: &Globals) -> anyhow::Result<MachinePager> {
     say_ready(globals, &format!("mcomp pager ready for cluster {cluster}"), &fields);
     notify(&[NotifyState::Ready]);
     Ok(pager)
+}
+
+/// A scheduler may send these signals to all processes of a job, for example to ask for a checkpoint.
+fn ignore_signals_of_programs(args: &PagerArgs) -> Result<(), CliError> {
+    let mut signals = [SIGUSR1, SIGUSR2, SIGALRM].into_iter().chain(args.on_demand.then_some(SIGQUIT));
+    let ignore = |signal| signal_hook::flag::register(signal, Arc::default()).map(drop);
+    signals.try_for_each(ignore).map_err(|error| CliError::io("catch signals", &error))
 }
 
 /// Returns `None` if the job has a pager already.
@@ -81,15 +91,18 @@ fn unless_taken(bound: io::Result<MachinePager>) -> Result<Option<MachinePager>,
     }
 }
 
-/// Returns after the second signal, or when the pager has ended.
+/// Returns when the pager has ended, or after the second signal to the service.
 fn obey_signals(signals: &mut StopSignals, pager: &MachinePager, args: &PagerArgs) {
     if next_wakeup(signals, None) == Some(Wakeup::Woken) {
         return;
     }
     pager.drain();
-    // The end of a job is routine, so it leaves no log.
-    let notice_at = (!args.on_demand).then(|| Instant::now() + NOTICE_DELAY);
-    if next_wakeup(signals, notice_at).is_none() {
+    if args.on_demand {
+        // Programs may handle any number of signals to their job, and only SIGKILL ends it for certain.
+        while next_wakeup(signals, None) != Some(Wakeup::Woken) {}
+        return;
+    }
+    if next_wakeup(signals, Some(Instant::now() + NOTICE_DELAY)).is_none() {
         tracing::warn!("the pager serves until its last program has ended: a second signal ends their mappings");
         next_wakeup(signals, None);
     }

@@ -41,9 +41,12 @@ impl MachinePager {
     /// `AddrInUse` if this user has a pager of the same name.
     pub fn bind(settings: PagerSettings) -> io::Result<MachinePager> {
         let listener = UnixListener::bind_addr(&message::pager_address(&settings.name)?)?;
-        // Each process needs three descriptors for each server. With a lower limit, fewer processes are possible.
-        let maximum = getrlimit(Resource::Nofile).maximum;
-        let _ = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum });
+        // Each process needs three descriptors for each server, and a cache is a file as large as the server's memory. The
+        // limit of processor time may be that of one program. After an error the inherited limit stays.
+        for resource in [Resource::Nofile, Resource::Fsize, Resource::Cpu] {
+            let maximum = getrlimit(resource).maximum;
+            let _ = setrlimit(resource, Rlimit { current: maximum, maximum });
+        }
         let (leases, sizes) = (Leases::new()?, CacheSizes::new(settings.cache_bytes));
         let (is_draining, is_stopping, has_lost_stores) = Default::default();
         let uplinks = Arc::new(Uplinks { settings, leases, sizes, is_draining, is_stopping, has_lost_stores });

@@ -2,21 +2,31 @@
 
 use std::ops::Deref;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use mcomp_net::own_user;
+use mcomp_net::{boot_time, own_user};
 use mcomp_pager::{Backing, CacheId, MapError, MapOptions, MappedMemory, Source};
+use mcomp_process::process_number;
 use mcomp_shm::{SegmentReader, segment_owner, segment_path};
 use mcomp_wire::ServerRange;
 use mcomp_wire::mapping::Claim;
 
 use crate::metadata::{Reference, Referent};
 use crate::pager::PagerStart;
-use crate::{Cluster, Error, Place};
+use crate::{Cause, Cluster, Error, Place};
 
 /// Delay between checks of a doubtful reference.
 const RETRY_DELAY: Duration = Duration::from_millis(5);
+/// Times for which the child of a fork waits for a server that does not reply, and for one that does not run.
+const RENEWAL_WAIT_MAX: Duration = Duration::from_secs(600);
+const RESTART_TIME: Duration = Duration::from_secs(10);
+/// Delay between its attempts.
+const RENEWAL_DELAY: Duration = Duration::from_millis(200);
+
+/// Number of a process, and in the lower half the second since which its renewals fail. So a hundred mappings wait only once.
+/// Relaxed: it orders nothing.
+static RENEWAL_FAILS_SINCE: AtomicU64 = AtomicU64::new(0);
 
 /// Memory of the cluster, mapped into this program. [`MappedMemory`] has the methods for access.
 ///
@@ -109,6 +119,9 @@ impl Mapping {
 
     /// Maps the same memory in the child of a fork, at the same address. So pointers from before the fork are valid.
     ///
+    /// It waits for servers that do not reply, up to [`Options::wait_max`](crate::Options::wait_max) or ten minutes. It waits
+    /// ten seconds for one that does not run, because the cluster may have ended.
+    ///
     /// # Errors
     ///
     /// As for [`Cluster::map`].
@@ -117,6 +130,26 @@ impl Mapping {
     ///
     /// In the process that has made the mapping.
     pub fn renew_after_fork(&self) -> Result<Mapping, Error> {
+        let wait_max = self.cluster.pool(0).options().wait_max.unwrap_or(RENEWAL_WAIT_MAX);
+        loop {
+            let error = match self.renew_once() {
+                Err(error @ (Error::Unavailable(_) | Error::Timeout(_))) => error,
+                renewed => return renewed.inspect(|_| RENEWAL_FAILS_SINCE.store(0, Ordering::Relaxed)),
+            };
+            let now = u64::from(process_number()) << 32 | boot_time().as_secs();
+            let since = RENEWAL_FAILS_SINCE.load(Ordering::Relaxed);
+            let limit = if error.server_cause() == Cause::NoListener { wait_max.min(RESTART_TIME) } else { wait_max };
+            if since >> 32 != now >> 32 {
+                RENEWAL_FAILS_SINCE.store(now, Ordering::Relaxed);
+                mcomp_pager::say(&format!("the child of a fork waits for its mapped memory: {error}"));
+            } else if Duration::from_secs(now.saturating_sub(since)) >= limit {
+                return Err(error);
+            }
+            self.cluster.cancellation().sleep(RENEWAL_DELAY)?;
+        }
+    }
+
+    fn renew_once(&self) -> Result<Mapping, Error> {
         // Other threads may use their pointers as soon as the memory is mapped.
         if let Some(allocation) = self.target.allocation.filter(|_| self.target.is_leased) {
             self.cluster.check_referent(allocation)?;

@@ -2,6 +2,7 @@
 
 import os
 import signal
+import subprocess
 import sys
 import time
 import warnings
@@ -9,7 +10,18 @@ import warnings
 import mcomp
 import numpy as np
 import pytest
-from support import MACHINES, TIMEOUT, as_ordinary_user, check_exit_waits_for_the_pager, pager, program, run, scratch, stop
+from support import (
+    MACHINES,
+    TIMEOUT,
+    as_ordinary_user,
+    check_exit_waits_for_the_pager,
+    command,
+    pager,
+    program,
+    run,
+    scratch,
+    stop,
+)
 
 START = """
 import ctypes, mcomp, os, signal, sys, threading, warnings
@@ -186,6 +198,26 @@ print(dropper.is_alive() and time.monotonic() - began < 40)
         own_pager.send_signal(signal.SIGCONT)
         assert process.wait(TIMEOUT) == 0
         assert mcomp.attach("first")[0] == 7
+
+
+def test_the_child_of_a_fork_waits_for_a_stopped_server():
+    code = """
+memory = mcomp.create("word", 1).mapped()
+memory[0] = 7
+print("stored")
+input()
+if os.fork() == 0:
+    os._exit(int(memory[0]))
+print(os.waitstatus_to_exitcode(os.wait()[1]))
+"""
+    with scratch(), pager() as (_, variables), program(START + code, env=variables, stderr=subprocess.STDOUT) as process:
+        assert process.stdout.readline() == "stored\n"
+        command("freeze", "0")
+        print(file=process.stdin, flush=True)
+        line = process.stdout.readline()
+        command("thaw", "0")
+        assert "waits for its mapped memory" in line
+        assert process.stdout.readline() == "7\n"
 
 
 def test_the_exit_delivers_the_stores_of_an_array_that_is_never_freed():

@@ -24,6 +24,7 @@ mod link;
 mod waits;
 
 use link::Link;
+pub use waits::say;
 
 /// Longest sleep of the thread.
 const TICK: Duration = Duration::from_secs(1);

@@ -78,6 +78,7 @@ mod userfault;
 mod view;
 mod write_back;
 
+pub use agent::say;
 pub use backing::{Backing, Source};
 pub use directory::{LeaseRules, LinkError, NotReturned, PagerLink, Pin};
 pub use error::MapError;

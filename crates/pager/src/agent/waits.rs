@@ -103,7 +103,7 @@ impl Waits {
 }
 
 /// Writes a line to stderr if it has room. It takes no lock, because a thread that waits for a page may hold it.
-pub(super) fn say(text: &str) {
+pub fn say(text: &str) {
     let own = io::stderr();
     let copy = rustix::io::fcntl_getfd(&own).err().and_then(|_| copy_stderr().ok());
     let stderr = copy.as_ref().map_or(own.as_fd(), AsFd::as_fd);

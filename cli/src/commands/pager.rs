@@ -11,7 +11,7 @@ use mcomp_client::{Cluster, MachinePager, Options, PagerRequest};
 use rustix::thread::{CpuSet, sched_setaffinity};
 use sd_notify::NotifyState;
 use serde_json::json;
-use signal_hook::consts::{SIGALRM, SIGQUIT, SIGUSR1, SIGUSR2};
+use signal_hook::consts::{SIGALRM, SIGQUIT, SIGUSR1, SIGUSR2, SIGXFSZ};
 
 use super::daemon::notify;
 use super::process::{StopSignals, Wakeup, say_ready};
@@ -55,9 +55,10 @@ fn bind_service(globals: &Globals) -> anyhow::Result<MachinePager> {
     Ok(pager)
 }
 
-/// A scheduler may send these signals to all processes of a job, for example to ask for a checkpoint.
+/// A scheduler may send these signals to all processes of a job, for example to ask for a checkpoint. Without SIGXFSZ,
+/// a cache that exceeds `ulimit -f` is an error for the program.
 fn ignore_signals_of_programs(args: &PagerArgs) -> Result<(), CliError> {
-    let mut signals = [SIGUSR1, SIGUSR2, SIGALRM].into_iter().chain(args.on_demand.then_some(SIGQUIT));
+    let mut signals = [SIGUSR1, SIGUSR2, SIGALRM, SIGXFSZ].into_iter().chain(args.on_demand.then_some(SIGQUIT));
     let ignore = |signal| signal_hook::flag::register(signal, Arc::default()).map(drop);
     signals.try_for_each(ignore).map_err(|error| CliError::io("catch signals", &error))
 }

@@ -353,10 +353,12 @@ impl Uplink {
         if !self.is_closed || self.lease.is_some() {
             return Ok(false);
         }
-        let is_needed = self.cache.may_be_writer() || !self.shared.leases.doubt(Doubt::may_exchange);
+        let is_in_doubt = !self.shared.leases.doubt(Doubt::may_exchange);
+        let is_needed = is_in_doubt || self.cache.may_be_writer();
         let time = match is_needed && !self.shared.is_stopping.load(Relaxed) {
-            true if self.cache.has_changes() => self.give_up_time.max(KEEP_TIME),
-            true => self.give_up_time,
+            // The doubt holds up all other uplinks.
+            true if is_in_doubt => self.give_up_time,
+            true => self.give_up_time.max(KEEP_TIME),
             false => self.lease_time,
         };
         match (self.replied_at.max(self.used_at).elapsed() >= time, is_needed) {

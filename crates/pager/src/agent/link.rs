@@ -258,8 +258,11 @@ impl Link {
             let Some(channel) = &self.channel else { break };
             channel.flush();
             match channel.receive() {
-                // The servers get the timer before a mapping starts.
-                Ok(Some((welcome @ Notice::Welcome { .. }, mut files))) => return self.take(welcome, files.pop()),
+                // These concern other links too, which learn of them before the next message.
+                Ok(Some((notice @ (Notice::Welcome { .. } | Notice::Outdated), mut files))) => {
+                    self.take(notice, files.pop());
+                    break;
+                }
                 Ok(Some((notice, mut files))) => {
                     if let Notice::Synced { base } | Notice::Pinned { base, .. } = notice {
                         replied.insert(base);

@@ -7,7 +7,6 @@ use std::time::{Duration, Instant};
 
 use mcomp_net::{boot_time, own_user};
 use mcomp_pager::{Backing, CacheId, MapError, MapOptions, MappedMemory, Source};
-use mcomp_process::process_number;
 use mcomp_shm::{SegmentReader, segment_owner, segment_path};
 use mcomp_wire::ServerRange;
 use mcomp_wire::mapping::Claim;
@@ -24,9 +23,8 @@ const RESTART_TIME: Duration = Duration::from_secs(10);
 /// Delay between its attempts.
 const RENEWAL_DELAY: Duration = Duration::from_millis(200);
 
-/// Number of a process, and in the lower half the second since which its renewals fail. So a hundred mappings wait only once.
-/// Relaxed: it orders nothing.
-static RENEWAL_FAILS_SINCE: AtomicU64 = AtomicU64::new(0);
+/// Second since the boot. After one renewal has waited in vain, the next hundred do not wait too. Relaxed: it orders nothing.
+static NO_RENEWAL_WAIT_BEFORE: AtomicU64 = AtomicU64::new(0);
 
 /// Memory of the cluster, mapped into this program. [`MappedMemory`] has the methods for access.
 ///
@@ -131,19 +129,23 @@ impl Mapping {
     /// In the process that has made the mapping.
     pub fn renew_after_fork(&self) -> Result<Mapping, Error> {
         let wait_max = self.cluster.pool(0).options().wait_max.unwrap_or(RENEWAL_WAIT_MAX);
+        let (began, mut refused_since, mut has_warned) = (Instant::now(), None, false);
         loop {
             let error = match self.renew_once() {
-                Err(error @ (Error::Unavailable(_) | Error::Timeout(_))) => error,
-                renewed => return renewed.inspect(|_| RENEWAL_FAILS_SINCE.store(0, Ordering::Relaxed)),
+                Err(error) if is_outage(&error) => error,
+                renewed => return renewed,
             };
-            let now = u64::from(process_number()) << 32 | boot_time().as_secs();
-            let since = RENEWAL_FAILS_SINCE.load(Ordering::Relaxed);
-            let limit = if error.server_cause() == Cause::NoListener { wait_max.min(RESTART_TIME) } else { wait_max };
-            if since >> 32 != now >> 32 {
-                RENEWAL_FAILS_SINCE.store(now, Ordering::Relaxed);
-                mcomp_pager::say(&format!("the child of a fork waits for its mapped memory: {error}"));
-            } else if Duration::from_secs(now.saturating_sub(since)) >= limit {
+            // A pager that does not reply has had its own timeout.
+            let is_refused = error.server_cause() == Cause::NoListener || matches!(error, Error::Map(_));
+            refused_since = is_refused.then(|| refused_since.unwrap_or_else(Instant::now));
+            let is_over = began.elapsed() >= wait_max || refused_since.is_some_and(|at| at.elapsed() >= RESTART_TIME);
+            let now = boot_time().as_secs();
+            if is_over || now < NO_RENEWAL_WAIT_BEFORE.load(Ordering::Relaxed) {
+                NO_RENEWAL_WAIT_BEFORE.store(now + RESTART_TIME.as_secs(), Ordering::Relaxed);
                 return Err(error);
+            }
+            if !std::mem::replace(&mut has_warned, true) {
+                mcomp_pager::say(&format!("the child of a fork waits for its mapped memory: {error}"));
             }
             self.cluster.cancellation().sleep(RENEWAL_DELAY)?;
         }
@@ -306,6 +308,14 @@ impl Cluster {
                 mapped => return Ok(mapped?),
             }
         }
+    }
+}
+
+/// Whether a mapping has failed because a server or the pager does not reply.
+fn is_outage(error: &Error) -> bool {
+    match error {
+        Error::Map(error) => matches!(**error, MapError::NoPager(_) | MapError::Unconfirmed),
+        error => matches!(error, Error::Unavailable(_) | Error::Timeout(_)),
     }
 }
 

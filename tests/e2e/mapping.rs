@@ -51,6 +51,18 @@ fn await_pager(cluster: &Cluster, what: &str, is_meant: impl Fn(&PagerReport) ->
     });
 }
 
+/// Lets a program run a command that stores without end, so that no write-back makes its block a copy. Returns after its first
+/// store. The other pagers of server 0 have none.
+fn keep_storing(cluster: &Cluster, program: &mut Program, command: &str) {
+    let client = cluster.client();
+    let has_store =
+        || client.mappings(0).is_ok_and(|report| report.pagers.iter().any(|pager| pager.oldest_store_ms.is_some()));
+    program.ok("sync");
+    wait_until("no pager reports an earlier store", || !has_store());
+    program.tell(command);
+    wait_until("a pager has a store", has_store);
+}
+
 fn report(cluster: &Cluster, command: &str) -> Value {
     serde_json::from_slice(&cluster.ok(&["map", command, "--json"])).expect("JSON")
 }

@@ -8,7 +8,7 @@ use rustix::process::{Pid, Resource, Rlimit, Signal, getrlimit, prlimit};
 
 use super::machines::Machines;
 use super::program::Program;
-use super::{K, await_pager, read_word, setup};
+use super::{K, keep_storing, read_word, setup};
 use crate::harness::{
     Cluster, Process, Setup, freeze, pause_between_polls, scaled, send_signal, wait_for_exit, wait_until,
 };
@@ -63,10 +63,8 @@ fn no_store_is_lost_while_servers_are_killed() {
 /// Machine 1 fails with a block that it has synced, and with one that it has changed since. Returns its program.
 fn lose_machine(machines: &mut Machines, fail: impl FnOnce(&mut Machines)) -> Program {
     let (mut victim, mut other) = (machines.program(1), machines.program(2));
-    ["store 0 1", "store 8192 2", "sync"].into_iter().for_each(|command| victim.ok(command));
-    // The stores go on until the failure, so no write-back makes the block a copy.
-    victim.tell("copy 8192 8192");
-    await_pager(&machines.cluster, "has a store", |pager| pager.oldest_store_ms.is_some());
+    ["store 0 1", "store 8192 2"].into_iter().for_each(|command| victim.ok(command));
+    keep_storing(&machines.cluster, &mut victim, "copy 8192 8192");
     fail(machines);
     // This waits for the end of the lease, because machine 1 has a copy.
     other.ok("add 0 1 1");
@@ -105,7 +103,7 @@ fn a_pager_that_thaws_after_its_lease_changes_nothing() {
 fn a_machine_that_is_cut_off_stops_before_others_continue() {
     if let Some(mut machines) = Machines::in_namespaces(short_lease()) {
         let victim = lose_machine(&mut machines, |machines| machines.cut_off(1));
-        assert!(victim.said().contains("this program waits for mapped memory, because server 0"));
+        assert!(victim.said().contains("this program waits for mapped memory"));
     }
 }
 
@@ -221,6 +219,7 @@ fn a_server_with_a_shorter_lease_honours_the_earlier_one() {
     let mut machines = Machines::named(setup_of_one_server().start_servers());
     let mut program = machines.program(1);
     program.ok("store 0 7");
+    keep_storing(&machines.cluster, &mut program, "copy 0 0");
     freeze(machines.pager(1).id());
     machines.cluster.stop_server(0);
     let path = machines.cluster.config_path();

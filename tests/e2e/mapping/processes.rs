@@ -10,7 +10,7 @@ use rustix::process::Signal;
 
 use super::faults::setup_of_one_server;
 use super::machines::Machines;
-use super::{BLOCK, read_word};
+use super::{BLOCK, keep_storing, read_word};
 use crate::harness::{Setup, freeze, send_signal, wait_until};
 
 /// Threads and descriptors of a process of this user.
@@ -47,7 +47,10 @@ fn drops_and_the_exit_do_not_wait_for_a_dead_server() {
     program.ok("map-many 256");
     program.ask("add-others");
     program.ok("store 8 7");
+    let mut other = machines.program(1);
+    keep_storing(&machines.cluster, &mut other, "count 16");
     machines.cluster.kill_server(0);
+    drop(other);
     // A lease for each would exceed the time of the test.
     program.ok("unmap-others");
     assert!(program.said().contains("has not confirmed the last stores"));

@@ -179,7 +179,8 @@ fn is_lost(cluster: &Cluster, addr: u64) -> bool {
 
 fn torn_blocks(cluster: &Cluster) -> u64 {
     let client = cluster.client();
-    let of_silent: u64 = client.mappings(0).expect("a report").pagers.iter().map(|pager| pager.marked_blocks).sum();
+    let pagers = (0..cluster.n).flat_map(|server| client.mappings(server).expect("a report").pagers);
+    let of_silent: u64 = pagers.map(|pager| pager.marked_blocks).sum();
     of_silent + client.statuses().into_iter().map(|status| status.expect("a status").counters.torn_blocks).sum::<u64>()
 }
 

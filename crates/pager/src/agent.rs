@@ -50,6 +50,8 @@ pub(crate) enum Order {
     Unmap(Arc<Part>),
     /// Ends all mappings of caches, and drops the sender when their stores are at the servers. Until then it gets signs of life.
     Leave(Sender<()>),
+    /// Tells all pagers of a fork, and drops the sender.
+    NoteFork(Sender<()>),
 }
 
 struct Agent {
@@ -90,9 +92,19 @@ pub(crate) fn order(order: Order) -> io::Result<()> {
 
 /// Waits until the servers have the stores of this process. Its pager may be killed as soon as it has ended, as in a container.
 extern "C" fn leave() {
+    order_from_handler(Order::Leave);
+}
+
+/// The parent may end right after the fork. Its session must then stay until the child has references of its own.
+extern "C" fn note_fork() {
+    order_from_handler(Order::NoteFork);
+}
+
+/// Leaves an order for the thread if that runs, and waits for the end of the sender.
+fn order_from_handler(order: fn(Sender<()>) -> Order) {
     let Some(agent) = Agent::of_process() else { return };
     let (deadline, (sender, left)) = (Instant::now() + EXIT_TIME, channel());
-    // This thread has the lock itself if a signal handler has called exit.
+    // This thread has the lock itself if a signal handler has called exit or fork.
     let mut mailbox = loop {
         match agent.mailbox.try_lock() {
             Ok(mailbox) => break mailbox,
@@ -101,9 +113,9 @@ extern "C" fn leave() {
         }
     };
     let Some(posted) = mailbox.as_mut() else { return };
-    posted.post(Order::Leave(sender));
+    posted.post(order(sender));
     drop(mailbox);
-    // The end of the sender is the reply. The agent is silent if it waits for another lock of this thread.
+    // The agent is silent if it waits for another lock of this thread.
     while left.recv_timeout(5 * TICK).is_ok() {}
 }
 
@@ -116,7 +128,11 @@ impl Agent {
     fn create() -> &'static Agent {
         let new = Box::into_raw(Box::new(Agent { process: process_number(), mailbox: Mutex::new(None) }));
         // An error means that another thread was first. Its agent is used, and this one stays empty.
-        let _ = AGENT.fetch_update(AcqRel, Acquire, |_| Agent::of_process().is_none().then_some(new));
+        let earlier = AGENT.fetch_update(AcqRel, Acquire, |_| Agent::of_process().is_none().then_some(new));
+        if earlier.is_ok_and(|earlier| earlier.is_null()) {
+            // SAFETY: the handler runs in the parent, which may use all of the library. A child inherits it.
+            unsafe { libc::pthread_atfork(None, Some(note_fork), None) };
+        }
         // A linker may leave out the destructor of a static library if no code refers to it.
         std::hint::black_box(&AT_EXIT);
         Agent::of_process().expect("this process has an agent")
@@ -197,6 +213,7 @@ impl AgentThread {
                 self.links.iter_mut().for_each(Link::leave);
                 self.leaving = Some(sender);
             }
+            Order::NoteFork(_sender) => self.links.iter().for_each(|link| link.tell(&Demand::Forked)),
         }
     }
 

@@ -66,6 +66,8 @@ pub(crate) enum Demand {
     Unmap { base: u64 },
     /// Says that the process exits. `mcomp pager` closes the connection when the server has all stores.
     Leave,
+    /// Says that the process has forked.
+    Forked,
     /// Carries the timer of a pager that the process uses too, under a number of its choice. Only a server gets this.
     Watch(u64),
     /// Ends the watch with this number.

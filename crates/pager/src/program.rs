@@ -34,6 +34,8 @@ pub(crate) const STAY_MIN: Duration = Duration::from_micros(50);
 pub(crate) const ACCESS_BYTES_MAX: u64 = 64;
 /// Time for the first message of a program.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
+/// Time after a fork in which the child may still rely on the references of its parent. A session lasts as long by itself.
+const FORK_TIME: Duration = Duration::from_secs(10);
 /// Time between the end of a connection and that of its process.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -50,6 +52,8 @@ pub(crate) struct Program {
     local_pid: Option<i32>,
     grade: Grade,
     pub(crate) pins: Pins,
+    /// Time of its last fork. A leaf lock.
+    pub(crate) forked_at: Mutex<Option<Instant>>,
     /// In place: time of the oldest ping to which the program has not replied. A leaf lock.
     pub(crate) pinged_at: Mutex<Option<Instant>>,
     /// In place: whether the process may have loaded outdated bytes from a cache. Held while a fault is served, so that none is
@@ -93,8 +97,11 @@ impl Program {
         let mut files = files.into_iter();
         let userfault = (grade != Grade::Plain).then(|| files.next().ok_or(io::Error::from_raw_os_error(libc::EMFILE)));
         let (userfault, process) = (userfault.transpose()?.map(Userfault::of_program), files.next());
-        let (pins, pinged_at, is_in_doubt) = Default::default();
-        Ok((Program { channel, userfault, process, pid, local_pid, grade, pins, pinged_at, is_in_doubt }, cache))
+        let (pins, forked_at, pinged_at, is_in_doubt) = Default::default();
+        Ok((
+            Program { channel, userfault, process, pid, local_pid, grade, pins, forked_at, pinged_at, is_in_doubt },
+            cache,
+        ))
     }
 
     pub(crate) fn is_plain(&self) -> bool {
@@ -216,9 +223,13 @@ impl Mappings {
         (mapping.blocks.contains(&block) && mapping.is_admitted.load(Relaxed)).then(|| (Arc::clone(mapping), block))
     }
 
-    /// Sessions to close when the process ends.
+    /// Sessions to close now that the process ends.
     pub(crate) fn sessions(&self) -> BTreeSet<u128> {
-        self.iter().filter_map(|mapping| mapping.registration.session).collect()
+        let has_child = |program: &Program| program.forked_at.lock().is_some_and(|at| at.elapsed() < FORK_TIME);
+        self.iter()
+            .filter(|mapping| !has_child(&mapping.program))
+            .filter_map(|mapping| mapping.registration.session)
+            .collect()
     }
 }
 

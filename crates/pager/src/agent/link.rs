@@ -503,7 +503,7 @@ impl Link {
         }
     }
 
-    fn tell(&self, demand: &Demand) {
+    pub(super) fn tell(&self, demand: &Demand) {
         self.channel.iter().for_each(|channel| channel.send(demand));
     }
 }

@@ -102,6 +102,7 @@ impl Context {
                 self.timers.watch(program, number, timer)?;
             }
             Demand::Unwatch(number) => self.timers.forget(program, Some(number)),
+            Demand::Forked => *program.forked_at.lock() = Some(Instant::now()),
             Demand::AskWait => program.notify(&Notice::Waits(local.oldest_wait())),
             Demand::Pong => self.programs.note_reply(program),
             other => return Err(other.out_of_order()),

@@ -148,6 +148,7 @@ impl Uplink {
                 });
             }
             Demand::Hidden => *owed_hides = owed_hides.saturating_sub(1),
+            Demand::Forked => *program.forked_at.lock() = Some(Instant::now()),
             Demand::AskWait => program.notify(&Notice::Waits(self.oldest_wait(&program))),
             other => return Err(other.out_of_order()),
         }

@@ -14,10 +14,11 @@
 //! - **Bounded waste.** Up to 288 bytes, a run has at most 15 unused bytes; up to 1,024 bytes at most 21 %, up to 2,048
 //!   bytes at most 34 %, and above that less than a page. From 9 bytes on it is always less than half.
 //! - **Free memory is found.** `allocate` succeeds if there are enough contiguous free pages, even across servers. A
-//!   small run needs a slab of its class with room, or one free page.
-//! - **No history.** Each result depends only on the live runs. The buddies are derived from the set of free pages, and
+//!   small run needs an open slab of its class with room, or one free page.
+//! - **No history.** Each result depends only on the live runs and the closed slabs. The buddies are derived from the set of free pages, and
 //!   the slabs from the capacities of the live runs; an empty slab is freed at once. Among equal places the lowest
-//!   address wins. So a new allocator in which the same runs are reserved, in any order, returns the same results.
+//!   address wins. So a new allocator in which the same runs are reserved, in any order, and the same slabs are
+//!   closed, returns the same results.
 //! - **Logarithmic time.** An operation costs the logarithm of the address space. The memory use follows the live runs.
 //!
 //! Leaves out: owners, leases, requested sizes, and the contents of the memory.
@@ -164,6 +165,16 @@ impl Allocator {
             _ => return Err(ReserveError::Taken(run)),
         }
         Ok(())
+    }
+
+    /// Places no more runs into the slab at this address, until all its runs are freed. Does nothing for other pages.
+    pub fn close_slab(&mut self, addr: u64) {
+        self.slabs.close(addr / PAGE_BYTES);
+    }
+
+    /// Addresses of the closed slabs, in their order.
+    pub fn closed_slabs(&self) -> Vec<u64> {
+        self.slabs.closed().into_iter().map(|page| page * PAGE_BYTES).collect()
     }
 
     /// Whether no live run has a byte of the page of this address.

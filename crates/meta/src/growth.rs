@@ -87,11 +87,13 @@ impl MetadataState {
     fn enter_shape(&mut self, shape: ClusterSize) -> Result<CommandResult, CommandError> {
         if shape.n > self.space.n() {
             self.space = self.extended_space()?;
+            let closed_slabs = self.allocator.closed_slabs();
             self.allocator = Allocator::new(self.space.k(), self.space.n());
             let allocated = self.allocations.iter().map(|(&addr, entry)| Run { addr, capacity: entry.capacity });
             for run in allocated.chain(self.withheld()).collect::<Vec<_>>() {
                 self.allocator.reserve(run).expect("a larger space holds the same allocations");
             }
+            closed_slabs.into_iter().for_each(|addr| self.allocator.close_slab(addr));
         }
         self.members.shape = shape;
         self.members.epoch += 1;

@@ -68,6 +68,7 @@ struct StateSnapshot<'a> {
     last_incarnation: u16,
     log_was_lost: bool,
     memories: Cow<'a, BTreeMap<u32, Uuid>>,
+    closed_slabs: Vec<u64>,
 }
 
 impl MetadataState {
@@ -92,6 +93,7 @@ impl MetadataState {
             last_incarnation: self.last_incarnation,
             log_was_lost: self.log_was_lost,
             memories: Cow::Borrowed(&self.memories),
+            closed_slabs: self.allocator.closed_slabs(),
         })
     }
 
@@ -135,6 +137,10 @@ impl MetadataState {
         }
         state.check_members().map_err(CorruptState::Contradiction)?;
         state.derive().map_err(CorruptState::Contradiction)?;
+        stored.closed_slabs.iter().for_each(|addr| state.allocator.close_slab(*addr));
+        if state.allocator.closed_slabs() != stored.closed_slabs {
+            return Err(CorruptState::Contradiction("a closed slab has no allocation".into()));
+        }
         state.check_invariants().map_err(CorruptState::Contradiction)?;
         Ok(state)
     }

@@ -2,6 +2,9 @@
 //!
 //! A mapped allocation is like an open file. A free removes its name at once, and its memory stays until the last
 //! reference has ended. References belong to sessions, so those of a dead program end too.
+//!
+//! A small allocation shares its block with others. A pager may keep that block long after the last reference, if its machine
+//! is silent. A new allocation in the block would wait for that machine, so the first reference closes the slab.
 
 use mcomp_wire::Status;
 use mcomp_wire::meta::CommandResult;
@@ -31,6 +34,7 @@ impl MetadataState {
         }
         self.change_session(id.session, |session| session.references.insert(id.number, addr));
         self.retained.entry(addr).or_insert(Retained { generation, count: 0, freed: None }).count += 1;
+        self.allocator.close_slab(addr);
         Ok(CommandResult::Done)
     }
 

@@ -2,6 +2,7 @@
 //!
 //! The allocator finds a slab by class and page, without the tree of pages. It updates that tree when a page becomes a
 //! slab or stops being one. An empty slab is removed at once, so the slabs depend only on the live runs.
+//! A *closed* slab hands out no more slots.
 
 use std::collections::{BTreeSet, HashMap};
 use std::hash::{BuildHasherDefault, Hasher};
@@ -75,16 +76,29 @@ impl Slabs {
     pub(super) fn release(&mut self, page: u64, class: Class, slot: u32) -> Option<bool> {
         of!(mut self, class, slabs => slabs.release(page, slot))
     }
+
+    /// Closes the slab in a page, if there is one.
+    pub(super) fn close(&mut self, page: u64) {
+        self.many.iter_mut().for_each(|slabs| slabs.close(page));
+        self.few.iter_mut().for_each(|slabs| slabs.close(page));
+    }
+
+    /// Pages of the closed slabs.
+    pub(super) fn closed(&self) -> BTreeSet<u64> {
+        let many = self.many.iter().flat_map(|slabs| &slabs.closed);
+        many.chain(self.few.iter().flat_map(|slabs| &slabs.closed)).copied().collect()
+    }
 }
 
 /// The slabs of one class.
 ///
 /// Invariants: `used` contains the bitmap of the used slots of each slab, with at least one bit set. `with_room`
-/// contains the slabs with a free slot.
+/// contains the slabs with a free slot that are not `closed`.
 #[derive(Clone, Debug)]
 struct ClassSlabs<const WORDS: usize> {
     used: HashMap<u64, [u64; WORDS], BuildHasherDefault<PageHasher>>,
     with_room: BTreeSet<u64>,
+    closed: BTreeSet<u64>,
     full: [u64; WORDS],
 }
 
@@ -92,7 +106,7 @@ impl<const WORDS: usize> ClassSlabs<WORDS> {
     fn new(class: Class) -> ClassSlabs<WORDS> {
         let mut full = [0; WORDS];
         (0..class.slots()).for_each(|slot| full[slot as usize / 64] |= 1 << (slot % 64));
-        ClassSlabs { used: HashMap::default(), with_room: BTreeSet::new(), full }
+        ClassSlabs { used: HashMap::default(), with_room: BTreeSet::new(), closed: BTreeSet::new(), full }
     }
 
     fn holds(&self, page: u64, slot: u32) -> Option<bool> {
@@ -121,13 +135,21 @@ impl<const WORDS: usize> ClassSlabs<WORDS> {
         let is_empty = *used == [0; WORDS];
         if is_empty {
             self.used.remove(&page);
+            self.closed.remove(&page);
         }
-        if was_full && !is_empty {
+        if was_full && !is_empty && !self.closed.contains(&page) {
             self.with_room.insert(page);
         } else if is_empty && !was_full {
             self.with_room.remove(&page);
         }
         Some(is_empty)
+    }
+
+    fn close(&mut self, page: u64) {
+        if self.used.contains_key(&page) {
+            self.with_room.remove(&page);
+            self.closed.insert(page);
+        }
     }
 }
 

@@ -207,6 +207,7 @@ impl Memory {
             ("break-and-stop", []) => break_and_stop()?,
             ("unmap", []) => self.mapping = None,
             ("map-often", &[each, threads]) => self.others.extend(self.map_often(words[1], each, threads)),
+            ("prefetch-often", &[threads]) => return Ok(until_next_line(|| self.prefetch_all(threads))),
             ("exit", []) => std::process::exit(0),
             ("_exit", []) => signal_hook::low_level::exit(0),
             ("watch-children", []) => _ = signal_hook::flag::register(libc::SIGCHLD, Arc::clone(&self.has_sigchld))?,
@@ -270,6 +271,15 @@ impl Memory {
 
     fn mapping(&self) -> &Mapping {
         self.mapping.as_ref().expect("a mapping")
+    }
+
+    /// Lets each thread map all memory for loads, and prefetch it.
+    fn prefetch_all(&self, threads: u64) {
+        let prefetch = || {
+            let mapping = self.client.map_range_read_only(0, self.client.size()).expect("a mapping");
+            mapping.prefetch(0..self.client.size() as usize).expect("a prefetch");
+        };
+        std::thread::scope(|scope| (0..threads).for_each(|_| drop(scope.spawn(prefetch))));
     }
 
     fn map_often(&self, name: &str, each: u64, threads: u64) -> Vec<Mapping> {

@@ -102,6 +102,21 @@ fn cuts_beside_chained_stores_are_exact() {
 }
 
 #[test]
+fn many_threads_store_and_prefetch_beside_cuts() {
+    let machines = Machines::named(setup().with("[snapshot]\nhold_max = \"10s\"").start_servers());
+    let mut master = Master::new(&machines.cluster);
+    let [mut writer, mut readers @ ..] = [1, 0, 2].map(|machine| machines.program(machine));
+    for threads in [8, 100] {
+        writer.tell(&format!("add 0 2000 {}", 2 * threads));
+        readers.iter_mut().for_each(|reader| reader.tell(&format!("prefetch-often {threads}")));
+        (0..10).for_each(|_| master.cut(0..2, &mut [0; 5]));
+        assert_eq!(writer.reply(), "ok");
+        readers.iter_mut().for_each(|reader| _ = reader.ask("stop").parse::<u64>().expect("a number of rounds"));
+    }
+    assert_eq!(readers[1].ask("load 0"), (2000 * 216).to_string());
+}
+
+#[test]
 fn a_pin_waits_for_a_cut_and_ends_a_slow_one() {
     let machines = Machines::named(setup().with("[snapshot]\nhold_max = \"10s\"").start_servers());
     let (mut program, Master { servers: [mut server, _], .. }) = (machines.program(0), Master::new(&machines.cluster));

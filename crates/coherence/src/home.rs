@@ -7,7 +7,7 @@ use mcomp_wire::limits::{MAX_PAGER_BLOCKS, MAX_PAGER_FETCHES, MAX_PAGER_MESSAGES
 use mcomp_wire::mapping::{Fetch, Message, Mode, Recall, Standing, ToPager, Transfer};
 
 use crate::mutant::{self, Mutant};
-use crate::{Violation, check_run, common, overlap, run_around, run_while};
+use crate::{Violation, check_run, overlap, run_around, run_while};
 
 /// Maximum number of unanswered recalls of one pager. Further ones wait.
 const MAX_RECALLS: usize = 64;
@@ -79,7 +79,7 @@ pub enum Need {
     Read,
     /// It changes parts of them.
     Write,
-    /// It replaces each block as a whole. That takes the writable blocks of a silent pager.
+    /// It replaces each block as a whole. The write takes a writable block from a silent pager, by clearing its mark.
     Overwrite,
     /// It reads them for a cut. That leaves out the writable blocks of a silent pager, which have a mark.
     Save,
@@ -187,25 +187,42 @@ impl Home {
     }
 
     /// Marks the writable blocks of a pager whose lease has ended, and ends its connection. Returns the number of these blocks.
-    /// A new server repeats this for each silent pager.
     pub fn silence(&mut self, pager: PagerId, within: impl Iterator<Item = u64>, blocks: &mut impl Blocks) -> u64 {
         self.disconnect(pager);
         self.peers.remove(&pager);
+        // A block of a silent pager that lacks its mark has been overwritten. So the marks come first, and only once.
+        let needs_marks = !is_silent(pager, blocks) && mutant::active() != Mutant::Revert;
+        if mutant::active() == Mutant::SilentBeforeMarks {
+            blocks.set_standing(pager, Standing::Silent);
+        }
+        let mut writable = 0;
+        for block in within {
+            if blocks.holders(block).mode(pager) == Mode::Write {
+                writable += 1;
+                if needs_marks {
+                    blocks.lose(block);
+                }
+            }
+        }
         if !is_silent(pager, blocks) {
             blocks.set_standing(pager, Standing::Silent);
         }
-        let mut marked = 0;
+        writable
+    }
+
+    /// Repairs the blocks of a pager for a new server. The last one may have been killed between a mark and its reason.
+    pub fn recover(pager: PagerId, within: impl Iterator<Item = u64>, blocks: &mut impl Blocks) {
         for block in within {
-            if blocks.holders(block).mode(pager) == Mode::Write && mutant::active() != Mutant::Revert {
-                blocks.lose(block);
-                marked += 1;
+            match blocks.holders(block).mode(pager) {
+                Mode::Write if is_silent(pager, blocks) => take_if_overwritten(block, blocks),
+                Mode::Write => blocks.unmark(block),
+                Mode::Read | Mode::None => {}
             }
         }
-        marked
     }
 
     /// Removes a pager whose programs have lost their pages. Returns the number of blocks that are lost with it. The caller
-    /// accepts its token no more.
+    /// has revoked its token for good, and repeats this after a crash.
     pub fn give_up(
         &mut self,
         pager: PagerId,
@@ -213,8 +230,6 @@ impl Home {
         blocks: &mut impl Blocks,
     ) -> u64 {
         let lost = self.silence(pager, within.clone(), blocks);
-        // The server may be killed before the token is gone.
-        blocks.set_standing(pager, Standing::Overtaken);
         within.for_each(|block| lower(pager, block, Mode::None, blocks));
         lost
     }
@@ -248,8 +263,31 @@ impl Home {
     }
 
     /// Ends a pin, also one that is not ready.
-    pub fn unpin(&mut self, pin: u64) {
+    pub fn unpin(&mut self, pin: u64, blocks: &mut impl Blocks) {
+        self.take_overwritten(blocks);
         self.queue.retain(|access| !access.is_pin(pin));
+    }
+
+    /// Whether the messages of a pager must wait, because the server may be overwriting one of its writable blocks.
+    pub fn defers(&self, pager: PagerId, blocks: &impl Blocks) -> bool {
+        is_silent(pager, blocks)
+            && mutant::active() != Mutant::GiveDuringOverwrite
+            && self.overwritable().any(|block| silent_writer(block, blocks) == Some(pager))
+    }
+
+    /// Blocks that the server may replace now.
+    fn overwritable(&self) -> impl Iterator<Item = u64> {
+        let runs = self.queue.iter().flat_map(|access| match access {
+            Access::Pin { runs, state: PinState::Ready, .. } => &runs[..],
+            _ => &[],
+        });
+        runs.filter(|(_, need)| *need == Need::Overwrite).flat_map(|(run, _)| run.clone())
+    }
+
+    fn take_overwritten(&self, blocks: &mut impl Blocks) {
+        if blocks.silent() != 0 {
+            self.overwritable().for_each(|block| take_if_overwritten(block, blocks));
+        }
     }
 
     /// Takes a pager's request for blocks.
@@ -327,6 +365,7 @@ impl Home {
 
     /// Serves all accesses that are possible now, and recalls the blocks of the others.
     pub fn advance(&mut self, blocks: &mut impl Blocks) {
+        self.take_overwritten(blocks);
         (0..self.queue.len()).for_each(|at| self.update_pause(at, blocks));
         let mut at = 0;
         while let Some(access) = self.queue.get(at) {
@@ -376,27 +415,15 @@ impl Home {
         if earlier.any(|fetch| runs.iter().any(|(run, need)| fetch.conflicts(run, need.mode()))) {
             return;
         }
-        if runs.iter().any(|(run, need)| *need != Need::Overwrite && self.is_being_repaired(run, blocks)) {
-            return;
-        }
         let mut is_home = true;
         for (run, need) in runs {
             is_home &= recall(&mut self.peers, run.clone(), None, need.mode(), blocks);
         }
         if is_home && let Access::Pin { runs, state, .. } = &mut self.queue[at] {
             let written = runs.iter().filter(|(_, need)| need.mode() == Mode::Write);
-            written.for_each(|(run, _)| overtake(run.clone(), blocks));
+            written.for_each(|(run, _)| take_copies(run.clone(), blocks));
             *state = PinState::Ready;
         }
-    }
-
-    /// Whether the server is about to overwrite a lost block of this run. An access before that would fail without need.
-    fn is_being_repaired(&self, run: &Range<u64>, blocks: &impl Blocks) -> bool {
-        let repairs = |(other, need): &(Range<u64>, Need)| {
-            *need == Need::Overwrite && common(run, other).any(|block| blocks.is_lost(block))
-        };
-        let is_repair = |access: &Access| matches!(access, Access::Pin { runs, state: PinState::Ready, .. } if runs.iter().any(repairs));
-        self.queue.iter().any(is_repair) && mutant::active() != Mutant::PinBeforeRepair
     }
 
     /// Whether the fetch at this place of the queue must leave a block to another access.
@@ -448,7 +475,7 @@ impl Home {
             return None;
         }
         if rivals != 0 {
-            overtake(run.clone(), blocks);
+            take_copies(run.clone(), blocks);
         }
         let has_copy = match mutant::active() {
             Mutant::TrustHolders => held != Mode::None,
@@ -529,32 +556,38 @@ fn blocking_pager(runs: &[(Range<u64>, Need)], blocks: &impl Blocks) -> Option<P
     if blocks.silent() == 0 {
         return None;
     }
-    let with =
-        |needs: &'static [Need]| runs.iter().filter(|(_, need)| needs.contains(need)).flat_map(|(run, _)| run.clone());
-    // A request that fails at a lost block must not take others, because it does not overwrite them.
-    let fails = with(&[Need::Read, Need::Write]).any(|block| blocks.is_lost(block));
-    let needs: &[Need] = match mutant::active() {
-        Mutant::CutWaitsForSilent => &[Need::Read, Need::Write, Need::Save],
-        active if fails && active != Mutant::TakeAndFail => &[Need::Read, Need::Write, Need::Overwrite],
-        _ => &[Need::Read, Need::Write],
+    let waits = |need: Need| match need {
+        Need::Read | Need::Write => true,
+        Need::Overwrite => false,
+        Need::Save => mutant::active() == Mutant::CutWaitsForSilent,
     };
-    with(needs).find_map(|block| silent_writer(block, blocks))
+    let mut needed = runs.iter().filter(|(_, need)| waits(*need)).flat_map(|(run, _)| run.clone());
+    needed.find_map(|block| silent_writer(block, blocks))
 }
 
-/// Takes the blocks of `run` from all silent pagers. Marks stay until the blocks are written.
-fn overtake(run: Range<u64>, blocks: &mut impl Blocks) {
+/// Takes the copies of the blocks of `run` from all silent pagers.
+fn take_copies(run: Range<u64>, blocks: &mut impl Blocks) {
     let silent = blocks.silent();
     for block in run.take_while(|_| silent != 0) {
         let Holders { pagers, is_away } = blocks.holders(block);
-        let holders = pagers & silent;
-        for pager in (0..u128::BITS as PagerId).filter(|pager| holders >> pager & 1 == 1) {
-            if !(is_away && mutant::active() == Mutant::OverwriteUnnoted) {
-                blocks.set_standing(pager, Standing::Overtaken);
-            }
-            if !(is_away && mutant::active() == Mutant::OverwriteKeepsHolder) {
-                lower(pager, block, Mode::None, blocks);
-            }
+        if is_away && mutant::active() != Mutant::TakeBeforeWrite {
+            continue;
         }
+        for pager in (0..u128::BITS as PagerId).filter(|pager| (pagers & silent) >> pager & 1 == 1) {
+            blocks.set_standing(pager, Standing::Overtaken);
+            lower(pager, block, Mode::None, blocks);
+        }
+    }
+}
+
+/// Takes a writable block from a silent pager, if a write has cleared its mark.
+fn take_if_overwritten(block: u64, blocks: &mut impl Blocks) {
+    let Some(pager) = silent_writer(block, blocks).filter(|_| !blocks.is_lost(block)) else { return };
+    if mutant::active() != Mutant::OverwriteUnnoted {
+        blocks.set_standing(pager, Standing::Overtaken);
+    }
+    if mutant::active() != Mutant::OverwriteKeepsHolder {
+        lower(pager, block, Mode::None, blocks);
     }
 }
 
@@ -597,7 +630,7 @@ fn release(pager: PagerId, run: impl Iterator<Item = u64>, keeps: Mode, blocks: 
             Mutant::ReturnClearsAllMarks => true,
             _ => is_silent(pager, blocks) && blocks.holders(block).mode(pager) == Mode::Write,
         };
-        // The mark goes first. If the server is killed in between, the next one sets it again.
+        // The mark goes first. If the server is killed in between, the next one takes the block as overwritten.
         if has_own_mark {
             blocks.unmark(block);
         }

@@ -62,10 +62,12 @@ pub enum Mutant {
     OverwriteKeepsHolder,
     /// A silent pager is not overtaken when its writable block is overwritten.
     OverwriteUnnoted,
-    /// A request takes the block of a silent pager, and then fails at a lost one.
-    TakeAndFail,
-    /// A pin is served between the taking of a block and its overwriting.
-    PinBeforeRepair,
+    /// A pin takes the writable block of a silent pager before the write, which may never happen.
+    TakeBeforeWrite,
+    /// A silent pager may return a block while the server overwrites it.
+    GiveDuringOverwrite,
+    /// A pager is silent before its blocks have their marks.
+    SilentBeforeMarks,
     /// A pin that waits for a silent pager delays fetches.
     BlockedPinDelays,
     /// The unchanged blocks of a pager that has returned keep their marks.

@@ -37,6 +37,9 @@ const CUT_AREAS: usize = 4;
 /// Writable blocks that a pager may have at the beginning of a cut, 4 MiB. All machines wait for them.
 const CUT_BLOCKS_MAX: usize = 1024;
 
+/// Token of a pager while it is given up. No pager can attach with it.
+const REVOKED_TOKEN: u64 = u64::MAX;
+
 /// Returns the reason if a program may not map memory.
 pub(crate) type Check = Box<dyn Fn(&Claim) -> Result<(), String> + Send + Sync>;
 
@@ -180,7 +183,7 @@ impl Drop for Pin<'_> {
     fn drop(&mut self) {
         self.directory.change(|state| {
             state.fault_pins.remove(&self.id);
-            state.home.unpin(self.id);
+            state.home.unpin(self.id, &mut self.directory.blocks());
         });
     }
 }
@@ -222,7 +225,7 @@ impl Directory {
             changed: Condvar::new(),
             stopping: Condvar::new(),
         };
-        directory.change(|state| directory.repeat_marks(state));
+        directory.change(|state| directory.recover(state));
         directory
     }
 

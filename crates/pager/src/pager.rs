@@ -65,12 +65,13 @@ pub fn host_name() -> String {
     rustix::system::uname().nodename().to_string_lossy().into_owned()
 }
 
-/// Blocks of a write of these bytes, for [`Pager::pin`]. Those that it replaces completely have the need `whole`.
-pub fn written_runs(bytes: Range<u64>, whole: Need) -> impl Iterator<Item = (Range<u64>, Need)> {
+/// Blocks of a write of these bytes, for [`Pager::pin`].
+pub fn written_runs(bytes: Range<u64>) -> impl Iterator<Item = (Range<u64>, Need)> {
     let (start, end) = (bytes.start / BLOCK_SIZE, bytes.end.div_ceil(BLOCK_SIZE));
     let inner_start = bytes.start.div_ceil(BLOCK_SIZE);
     let inner_end = inner_start.max(bytes.end / BLOCK_SIZE);
-    let runs = [(start..inner_start, Need::Write), (inner_start..inner_end, whole), (inner_end..end, Need::Write)];
+    let runs =
+        [(start..inner_start, Need::Write), (inner_start..inner_end, Need::Overwrite), (inner_end..end, Need::Write)];
     runs.into_iter().filter(|(run, _)| !run.is_empty())
 }
 

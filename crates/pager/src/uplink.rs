@@ -149,7 +149,7 @@ struct Flush {
 impl Uplink {
     /// Connects to the server. The error is a sentence for the program.
     pub(crate) fn open(shared: &Arc<Uplinks>, id: CacheId) -> io::Result<Uplink> {
-        let token = getrandom::u64()?.max(1);
+        let token = getrandom::u64()?.clamp(1, u64::MAX - 1);
         let mut uplink = Uplink {
             shared: Arc::clone(shared),
             entrance: Arc::new(Entrance { programs: Mutex::new(Some(Vec::new())), waker: Arc::new(Waker::new()?) }),

@@ -112,10 +112,7 @@ impl ServerContext {
         let is_simple = read.next().is_none_or(|block| !self.segment.is_away(block) && !self.segment.is_torn(block))
             && read.next().is_none();
         (request.modifies() || !is_simple).then(|| {
-            // A request that is then rejected must not take the stores of a silent pager. An item of a batch may be.
-            let is_valid = reads.iter().chain(writes.iter()).all(|(addr, len)| self.memory.span(addr, len).is_ok());
-            let whole = if is_valid && !matches!(request, Request::Batch(_)) { Need::Overwrite } else { Need::Write };
-            let writes = self.spans(writes).flat_map(|span| written_runs(span.offset()..span.end(), whole));
+            let writes = self.spans(writes).flat_map(|span| written_runs(span.offset()..span.end()));
             self.runs(reads).map(|run| (run, Need::Read)).chain(writes).collect()
         })
     }

@@ -16,9 +16,8 @@ use std::time::{Duration, Instant};
 
 use mcomp_consensus::{PeerMessage, RaftPeer};
 use mcomp_meta::{MemoryEffect, MetadataState};
-use mcomp_pager::{Need, Pager, written_runs};
+use mcomp_pager::{Pager, written_runs};
 use mcomp_shm::Segment;
-use mcomp_wire::BLOCK_SIZE;
 use mcomp_wire::mapping::Claim;
 
 use super::MetadataContext;
@@ -322,14 +321,10 @@ impl Applier {
     }
 
     /// Zeroes bytes of the segment. Whole blocks are taken from a silent pager. A part of a block waits for it, because the
-    /// rest has other owners.
+    /// rest has other owners. The allocator avoids such blocks, unless they are mapped by plain addresses.
     fn zero(&self, bytes: Range<u64>) -> Result<(), Box<dyn std::error::Error>> {
-        // Each run has a pin of its own, because a pin with a part of a lost block takes nothing from a silent pager.
-        for (blocks, need) in written_runs(bytes.clone(), Need::Overwrite) {
-            let part = bytes.start.max(blocks.start * BLOCK_SIZE)..bytes.end.min(blocks.end * BLOCK_SIZE);
-            let _pin = self.pager.as_ref().map(|pager| pager.pin(vec![(blocks, need)])).transpose()?;
-            self.segment.zero(self.segment.span(part.start, part.end - part.start).expect("this server's own part"))?;
-        }
+        let _pin = self.pager.as_ref().map(|pager| pager.pin(written_runs(bytes.clone()).collect())).transpose()?;
+        self.segment.zero(self.segment.span(bytes.start, bytes.end - bytes.start).expect("this server's own part"))?;
         Ok(())
     }
 

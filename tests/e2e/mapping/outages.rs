@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use mcomp_wire::{Kind, Request, Role, Status};
 use rustix::process::Signal;
 
 use super::faults::end_sessions;
@@ -9,6 +10,7 @@ use super::machines::Machines;
 use super::program::Program;
 use super::{BLOCK, await_pager, keep_storing, read_word};
 use crate::harness::{Setup, freeze, send_signal, wait_until};
+use crate::raw::{Peer, body, hello, tcp};
 
 /// Time in which a program that does not wait would reply. A test passes wrongly if this is too short, and never fails for it.
 const MOMENT: Duration = Duration::from_millis(300);
@@ -92,6 +94,21 @@ fn a_new_allocation_after_a_restart_spares_a_silent_pager() {
     assert_eq!(writer.ask("load 0"), "7");
 }
 
+#[test]
+fn a_small_allocation_avoids_the_block_of_a_silent_pager() {
+    let mut machines = machines("lease = \"2s\"");
+    machines.cluster.ok(&["alloc", "64", "--name", "flags"]);
+    let mut writer = machines.client(1);
+    writer.ok("map flags");
+    keep_storing(&machines.cluster, &mut writer, "count 8");
+    freeze(machines.pager(1).id());
+    await_pager(&machines.cluster, "is silent", |pager| pager.is_silent && pager.marked_blocks == 1);
+    for size in ["64", "64KiB"] {
+        machines.cluster.ok(&["alloc", size]);
+    }
+    await_pager(&machines.cluster, "keeps its block", |pager| pager.is_silent && pager.marked_blocks == 1);
+}
+
 /// The server zeroes marked blocks in freed memory. A program that returns must not continue on these zeros.
 #[test]
 fn a_mapping_of_freed_memory_ends_also_after_a_restart() {
@@ -159,6 +176,18 @@ fn a_write_of_a_whole_block_ends_the_wait_and_a_suspended_pager() {
     send_signal(machines.pager(1).id(), Signal::CONT);
     writer.ends_with_sigbus("did not run until");
     assert_eq!(client.read_vec(2 * BLOCK, BLOCK).expect("a read"), [0; BLOCK as usize]);
+}
+
+#[test]
+fn a_write_that_fails_takes_nothing_from_a_silent_pager() {
+    let mut machines = machines("lease = \"2s\"");
+    let (_writer, client) = (silence_writer(&mut machines), machines.cluster.client());
+    let mut peer = Peer::open(&tcp(&machines.cluster, 0), &hello(&machines.cluster, 0, Role::Client));
+    let without_buffer = body(&Request::WriteStaged { addr: 2 * BLOCK, len: BLOCK, at: 0 });
+    assert_eq!(peer.call(Kind::WriteStaged as u8, 1, &without_buffer).status(), Status::Malformed);
+    send_signal(machines.pager(1).id(), Signal::CONT);
+    await_pager(&machines.cluster, "has returned", |pager| !pager.is_silent);
+    assert_eq!(client.read_vec(2 * BLOCK, 1).expect("a read"), [2]);
 }
 
 #[test]

@@ -79,8 +79,10 @@ pub enum Mistake {
     ForgetHolders,
     /// A new server takes an overtaken pager for a silent one.
     ForgetOvertaken,
-    /// A new server does not mark the blocks of silent pagers again.
+    /// A new server does not compare the marks with the standings of the pagers.
     TrustMarks,
+    /// A pager that is given up loses its token after its blocks.
+    RevokeTokenLast,
     /// A writable block that was read ahead counts as unchanged at the end of a lease.
     TrustReadAhead,
     /// A pager is given up at the end of its lease.

@@ -161,7 +161,7 @@ fn home_history(rng: &mut Rng) -> usize {
             3 => home.pause(rng.u128(..8)),
             4 => home.withhold(rng.bool().then(|| valid_blocks(rng)).into_iter().collect()),
             5 => home.pin(pin, (0..rng.u8(1..3)).map(|_| (valid_blocks(rng), need(rng))).collect()),
-            6 => (0..rng.u64(..=pin)).for_each(|earlier| home.unpin(earlier)),
+            6 => (0..rng.u64(..=pin)).for_each(|earlier| home.unpin(earlier, &mut table)),
             7 => damage(&mut table, rng),
             8..16 => _ = home.recalled(pager, &mut table),
             16..20 => {

@@ -33,7 +33,7 @@ const WRITE_BACK: Scenario = Scenario { faults: 1, stores: 2, gives: 2, breaks: 
 const REQUESTS: Scenario = Scenario { requests: 2, ..OUTAGE };
 const CUT: Scenario = Scenario { faults: 1, stores: 1, deaths: 1, cuts: 1, ..OUTAGE };
 const VERDICT: Scenario = Scenario { faults: 1, stores: 1, gives: 1, deaths: 1, verdicts: 1, ..OUTAGE };
-const CRASH: Scenario = Scenario { requests: 1, crashes: 1, verdicts: 1, ..OUTAGE };
+const CRASH: Scenario = Scenario { requests: 1, crashes: 1, verdicts: 2, ..OUTAGE };
 const RIVAL: Scenario = Scenario { pagers: 2, faults: 1, stores: 1, ..OUTAGE };
 const SUSPEND: Scenario = Scenario { homes: 2, stores: 1, requests: 1, silences: 1, ..ONE };
 const FREEZE: Scenario = Scenario { homes: 2, stores: 1, requests: 1, freezes: 1, ..ONE };
@@ -96,17 +96,19 @@ fn random_histories_keep_the_memory_coherent() {
 #[test]
 fn each_mutant_of_the_state_machines_is_found() {
     use Mutant::*;
-    let finders: [(Scenario, &[Mutant]); 11] = [
+    let finders: [(Scenario, &[Mutant]); 13] = [
         (BREAK, &[ReplyFirst, CopyUnprotected, ForgetGiven, AskEarly, EvictFetched]),
         (BREAK, &[WriteKeepsCopies, GrantPinned, BelieveAll, TrustHolders, TrustCopy, GrantRecalled]),
         (WRITE_BACK, &[StopDropsChanges, StopKeepsRight, StopGivesOlderFirst, ReturnFirst, AlwaysOutdated]),
         (WRITE_BACK, &[Revert, SilentKeepsRight, ReturnKeepsMarks]),
-        (REQUESTS, &[StopKeepsCopies, StoppedReplies, BelieveSilent, OverwriteKeepsHolder, PinBeforeRepair]),
+        (REQUESTS, &[StopKeepsCopies, StoppedReplies, BelieveSilent, OverwriteKeepsHolder]),
+        (REQUESTS, &[TakeBeforeWrite, GiveDuringOverwrite]),
+        (CRASH, &[SilentBeforeMarks]),
         (CUT, &[GrantInCut, CutWaitsForSilent]),
         (RIVAL, &[GrantMarked]),
         (SUSPEND, &[NoDoubt, AskOneHome, OverwriteUnnoted]),
         (FREEZE, &[AskBeforeStop]),
-        (TWO_SILENT, &[TakeAndFail, ReturnClearsAllMarks]),
+        (TWO_SILENT, &[ReturnClearsAllMarks]),
         (DEAD_RIVAL, &[BlockedPinDelays]),
     ];
     let mut missed = Vec::new();
@@ -128,7 +130,7 @@ fn each_mistake_around_the_state_machines_is_found() {
         (WRITE_BACK, &[StoreUncounted, GiveUpAtLease]),
         (CUT, &[CutWithoutRecall, CutWithoutMarks]),
         (VERDICT, &[AcceptKeepsToken, RestoreKeepsToken]),
-        (CRASH, &[TrustMarks]),
+        (CRASH, &[TrustMarks, RevokeTokenLast]),
         (SUSPEND, &[ExchangeRevives]),
         (FREEZE, &[TrustClock]),
         (RESTART, &[ForgetOvertaken]),

@@ -4,10 +4,10 @@
 
 use std::time::Duration;
 
-use mcomp_coherence::{Blocks, PagerId};
+use mcomp_coherence::{Blocks, Home, PagerId};
 use mcomp_wire::mapping::Standing;
 
-use super::{Directory, DirectoryState};
+use super::{Directory, DirectoryState, REVOKED_TOKEN};
 
 /// Ticks of the timer in one lease.
 pub(super) const LEASE_TICKS: u64 = 20;
@@ -94,12 +94,14 @@ impl Directory {
         }
     }
 
-    /// Marks the blocks of silent pagers again, because the last server may have been killed while it changed the marks.
-    pub(super) fn repeat_marks(&self, state: &mut DirectoryState) {
-        for id in self.silent_pagers(state) {
-            let pager = state.pagers.get_mut(&id).expect("a known pager");
-            state.home.silence(id, pager.blocks(&self.segment), &mut self.blocks());
-            pager.find_marked_areas(id, &self.segment);
+    /// Completes what the last server was doing to its pagers, because it may have been killed.
+    pub(super) fn recover(&self, state: &mut DirectoryState) {
+        for (id, pager) in &mut state.pagers {
+            Home::recover(*id, pager.blocks(&self.segment), &mut self.blocks());
+            pager.find_marked_areas(*id, &self.segment);
+        }
+        while let Some((&id, _)) = state.pagers.iter().find(|(_, pager)| pager.token == REVOKED_TOKEN) {
+            self.give_up(state, id, "the last server had begun to give it up", self.rules.accepts_loss);
         }
     }
 
@@ -121,6 +123,8 @@ impl Directory {
     /// Removes a pager that gets no grants any more. Returns the number of its writable blocks.
     pub(super) fn give_up(&self, state: &mut DirectoryState, id: PagerId, reason: &str, accepts_loss: bool) -> u64 {
         let pager = state.pagers.remove(&id).expect("a known pager");
+        // If the server is killed now, the pager must not return to a part of its blocks.
+        self.segment.set_pager_token(id, REVOKED_TOKEN);
         let accepted: Vec<u64> = pager.writable(id, &self.segment).take_while(|_| accepts_loss).collect();
         let blocks = state.home.give_up(id, pager.blocks(&self.segment), &mut self.blocks());
         self.segment.set_pager_token(id, 0);

@@ -20,7 +20,7 @@ use mcomp_wire::mapping::{
 use mcomp_wire::{BLOCK_SIZE, Status, control};
 
 use super::leases::LEASE_TICKS;
-use super::{Directory, DirectoryState, RemoteMapping, RemotePager};
+use super::{Directory, DirectoryState, RECALL_TIMEOUT, REVOKED_TOKEN, RemoteMapping, RemotePager};
 use crate::areas::areas_of;
 use crate::event::{self, Waker};
 
@@ -76,8 +76,9 @@ pub struct PagerLink {
 
 impl PagerLink {
     pub(crate) fn attach(directory: &Arc<Directory>, attach: &Attach, origin: PeerOrigin) -> Result<Self, LinkError> {
-        if attach.token == 0 || attach.machine.len() > MAX_MACHINE_NAME || attach.machine.contains(char::is_control) {
-            return Err(Violation("a token of 0, or an invalid name of a machine").into());
+        let is_reserved = [0, REVOKED_TOKEN].contains(&attach.token);
+        if is_reserved || attach.machine.len() > MAX_MACHINE_NAME || attach.machine.contains(char::is_control) {
+            return Err(Violation("a reserved token, or an invalid name of a machine").into());
         }
         let waker = Arc::new(Waker::new().map_err(LinkError::busy)?);
         let _granting = directory.granting.write();
@@ -117,6 +118,10 @@ impl PagerLink {
         let directory = Arc::clone(&self.directory);
         directory.timers.check();
         let mut guard = directory.state.lock();
+        let is_deferred = |state: &mut DirectoryState| state.home.defers(self.id, &directory.blocks());
+        if directory.changed.wait_while_for(&mut guard, is_deferred, RECALL_TIMEOUT).timed_out() {
+            return Err(LinkError::busy("the server is overwriting blocks of this pager"));
+        }
         let state = &mut *guard;
         let (awaits, unsent) = (state.home.awaits(self.id), state.home.unsent(self.id));
         let pager = self.pager(&mut state.pagers)?;

@@ -55,7 +55,7 @@ pub(super) enum HomeEvent {
     Pin(Request),
     /// The request in this slot uses its blocks.
     Serve(usize),
-    /// The request in this slot waits no longer. Without that, it waits like a fault of the server's machine.
+    /// The request in this slot waits no longer, or is rejected. Without that, it waits like a fault of the server's machine.
     Cancel(usize),
     /// A cut begins, with the drain of one pager or without.
     BeginCut(Option<PagerId>),
@@ -252,7 +252,8 @@ impl World {
         let (server, uplink) = (&self.servers[home], self.uplink(pager, home));
         let Some(standing) = server.segment.standing(pager) else { return };
         let at = |event| Event::AtHome(home, event);
-        choices.due(uplink.wire.request.is_some(), at(HomeEvent::Receive(pager)));
+        let is_heard = uplink.wire.request.is_some() && !server.home.defers(pager, &server.segment);
+        choices.due(is_heard, at(HomeEvent::Receive(pager)));
         choices.due(uplink.wire.may_push && server.home.unsent(pager) > 0, at(HomeEvent::Push(pager)));
         match standing {
             Standing::Live if uplink.has_ended => choices.due(true, at(HomeEvent::Miss(pager))),
@@ -266,7 +267,7 @@ impl World {
         choices.possible(true, Event::Kill(home));
         for (slot, _, state) in server.requests() {
             choices.due(state == PinState::Ready, at(HomeEvent::Serve(slot)));
-            choices.possible(state != PinState::Ready, at(HomeEvent::Cancel(slot)));
+            choices.possible(true, at(HomeEvent::Cancel(slot)));
         }
         for block in self.blocks().filter(|_| server.free_slot().is_some()) {
             for request in [Request::Read(block), Request::Write(block), Request::Overwrite(block)] {

@@ -11,10 +11,12 @@ pub(super) struct Segment {
     pub(super) blocks: Vec<Block>,
     /// `None` for a pager whose token is gone.
     standings: Vec<Option<Standing>>,
+    /// One bit for each pager that is being given up.
+    pub(super) revoked: u128,
     pub(super) fuse: Fuse,
 }
 
-#[derive(Clone, Copy, Default, Hash)]
+#[derive(Clone, Copy, Default, PartialEq, Hash)]
 pub(super) struct Block {
     pub(super) value: u8,
     pub(super) holders: Holders,
@@ -37,7 +39,7 @@ impl Fuse {
 impl Segment {
     pub(super) fn new(blocks: usize, pagers: usize) -> Segment {
         let standings = vec![Some(Standing::Live); pagers];
-        Segment { blocks: vec![Block::default(); blocks], standings, fuse: Fuse::default() }
+        Segment { blocks: vec![Block::default(); blocks], standings, revoked: 0, fuse: Fuse::default() }
     }
 
     pub(super) fn all(&self) -> Range<u64> {
@@ -48,12 +50,21 @@ impl Segment {
         self.standings[usize::from(pager)]
     }
 
+    pub(super) fn known_pagers(&self) -> Vec<PagerId> {
+        (0..self.standings.len() as PagerId).filter(|pager| self.standing(*pager).is_some()).collect()
+    }
+
     pub(super) fn silent_pagers(&self) -> Vec<PagerId> {
         (0..self.standings.len() as PagerId).filter(|pager| self.silent() >> pager & 1 == 1).collect()
     }
 
     pub(super) fn is_writer(&self, pager: PagerId, block: u64) -> bool {
         self.holders(block).mode(pager) == Mode::Write
+    }
+
+    pub(super) fn revoke_token(&mut self, pager: PagerId) {
+        let revoked = self.revoked | 1 << pager;
+        self.fuse.store(&mut self.revoked, revoked);
     }
 
     pub(super) fn remove_token(&mut self, pager: PagerId) {
@@ -79,8 +90,9 @@ impl Blocks for Segment {
     }
 
     fn write(&mut self, block: u64, bytes: &[u8]) {
-        self.fuse.store(&mut self.blocks[block as usize].value, bytes[0]);
-        self.unmark(block);
+        // The redo slot makes this one step.
+        let place = &mut self.blocks[block as usize];
+        self.fuse.store(place, Block { value: bytes[0], is_lost: false, ..*place });
     }
 
     fn lose(&mut self, block: u64) {

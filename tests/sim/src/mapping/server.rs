@@ -35,9 +35,6 @@ pub(super) struct Facts {
     pub(super) last: u8,
     /// The last store that was acknowledged or synced.
     pub(super) durable: u8,
-    /// The last store whose loss was accepted while its pager kept the token. That follows a write that has taken the block
-    /// and not replaced it, or a server that was killed while it gave the pager up.
-    pub(super) forfeited: u8,
     /// Whether it had a reason to be lost.
     pub(super) may_be_lost: bool,
 }
@@ -50,6 +47,8 @@ pub(super) enum Request {
     Overwrite(u64),
     /// It changes a part of the block, and all of the next.
     Straddle(u64),
+    /// It has overwritten a block of a silent pager, and still has its pin.
+    Written,
 }
 
 #[derive(Clone, Copy, PartialEq, Hash)]
@@ -66,6 +65,7 @@ impl Request {
             Request::Write(block) => vec![(block, Need::Write)],
             Request::Overwrite(block) => vec![(block, Need::Overwrite)],
             Request::Straddle(block) => vec![(block, Need::Write), (block + 1, Need::Overwrite)],
+            Request::Written => Vec::new(),
         }
     }
 }
@@ -90,8 +90,13 @@ impl Server {
 
     /// Serves what is possible after a change.
     pub(super) fn advance(&mut self) {
+        self.note_taken(|home, segment| home.advance(segment));
+    }
+
+    /// Makes a change, and notes the pagers that lose a block by it.
+    fn note_taken(&mut self, change: impl FnOnce(&mut Home, &mut Segment)) {
         let before = self.segment.blocks.clone();
-        self.home.advance(&mut self.segment);
+        change(&mut self.home, &mut self.segment);
         for (before, after) in before.iter().zip(&self.segment.blocks) {
             self.deprived |= before.holders.pagers & !after.holders.pagers;
         }
@@ -101,20 +106,21 @@ impl Server {
     pub(super) fn restart(&mut self) {
         (self.home, self.cut, self.slots) = Default::default();
         self.segment.fuse = Fuse::default();
-        for (block, facts) in self.segment.blocks.iter_mut().zip(&mut self.facts) {
-            // A write may have taken the block, and not replaced it.
-            facts.may_be_lost |= block.is_lost && !block.holders.is_away;
-            if self.mistake == Some(Mistake::ForgetHolders) {
-                block.holders = Holders::default();
-            }
+        if self.mistake == Some(Mistake::ForgetHolders) {
+            self.segment.blocks.iter_mut().for_each(|block| block.holders = Holders::default());
         }
-        for pager in self.segment.silent_pagers() {
-            self.deprived |= u128::from(self.segment.standing(pager) == Some(Standing::Overtaken)) << pager;
-            if self.mistake == Some(Mistake::ForgetOvertaken) {
-                self.segment.set_standing(pager, Standing::Silent);
+        for pager in self.segment.known_pagers() {
+            if self.segment.standing(pager) == Some(Standing::Overtaken) {
+                self.deprived |= 1 << pager;
+                if self.mistake == Some(Mistake::ForgetOvertaken) {
+                    self.segment.set_standing(pager, Standing::Silent);
+                }
             }
             if self.mistake != Some(Mistake::TrustMarks) {
-                self.home.silence(pager, self.segment.all(), &mut self.segment);
+                self.note_taken(|_, segment| Home::recover(pager, segment.all(), segment));
+            }
+            if self.segment.revoked >> pager & 1 == 1 {
+                self.give_up(pager);
             }
         }
     }
@@ -172,6 +178,9 @@ impl Server {
     }
 
     pub(super) fn give_up(&mut self, pager: PagerId) {
+        if self.mistake != Some(Mistake::RevokeTokenLast) {
+            self.segment.revoke_token(pager);
+        }
         self.take_all(pager);
         self.segment.remove_token(pager);
     }
@@ -183,11 +192,6 @@ impl Server {
 
     /// Gives up the silent pagers that have writable blocks, and serves the last bytes of all lost blocks.
     pub(super) fn accept_loss(&mut self) {
-        for (block, facts) in self.segment.blocks.iter().zip(&mut self.facts) {
-            if block.is_lost && !block.holders.is_away {
-                (facts.forfeited, facts.durable) = (facts.last, facts.durable.min(block.value));
-            }
-        }
         for pager in self.segment.silent_pagers() {
             if self.segment.all().any(|block| self.segment.is_writer(pager, block)) {
                 self.give_up_unless(Mistake::AcceptKeepsToken, pager);
@@ -254,13 +258,25 @@ impl Server {
 
     pub(super) fn unpin(&mut self, slot: usize) {
         self.slots[slot] = None;
-        self.home.unpin(slot as u64);
+        self.note_taken(|home, segment| home.unpin(slot as u64, segment));
     }
 
-    /// Ends a request whose pin is ready. It writes nothing if it needs the bytes of a lost block.
+    /// Takes the next step of a request whose pin is ready.
     pub(super) fn serve(&mut self, slot: usize, value: u8) -> Checked {
         let needs = self.slots[slot].expect("a request").needs();
-        self.unpin(slot);
+        self.execute(&needs, value)?;
+        if needs.iter().any(|(block, _)| self.segment.holders(*block).is_away) {
+            // The write needs no lock of the home, which learns of it later.
+            self.slots[slot] = Some(Request::Written);
+        } else {
+            self.unpin(slot);
+            self.advance();
+        }
+        Ok(())
+    }
+
+    /// Writes nothing if the request needs the bytes of a lost block.
+    fn execute(&mut self, needs: &[(u64, Need)], value: u8) -> Checked {
         for (block, _) in needs.iter().filter(|(_, need)| *need != Need::Overwrite) {
             if self.segment.is_lost(*block) {
                 return self.check_loss(*block, "a request");
@@ -291,7 +307,7 @@ impl Server {
     }
 
     pub(super) fn continue_cut(&mut self) -> Checked {
-        self.home.unpin(CUT);
+        self.home.unpin(CUT, &mut self.segment);
         match self.cut.take().expect("a cut") {
             CutStage::Draining => self.begin_cut(None),
             CutStage::Recalling => self.cut = Some(CutStage::Prepared),

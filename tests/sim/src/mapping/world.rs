@@ -3,7 +3,7 @@
 use std::ops::Range;
 use std::rc::Rc;
 
-use mcomp_coherence::PagerId;
+use mcomp_coherence::{Blocks, PagerId};
 use mcomp_wire::mapping::{Standing, ToPager};
 
 use super::events::{Event, HomeEvent, UplinkEvent};
@@ -125,9 +125,7 @@ impl World {
         }
         for (block, value) in self.machine(pager).uplinks[home].receive()? {
             let facts = &mut self.server(home).facts[block as usize];
-            if value > facts.forfeited {
-                facts.durable = facts.durable.max(value);
-            }
+            facts.durable = facts.durable.max(value);
         }
         Ok(())
     }
@@ -138,7 +136,8 @@ impl World {
         let (server, uplink) = self.link(pager, home);
         uplink.store(block, value, mistake);
         // Otherwise the page is outdated from now on.
-        if server.segment.is_writer(pager, block) {
+        let is_overwritten = server.segment.silent() >> pager & 1 == 1 && !server.segment.is_lost(block);
+        if server.segment.is_writer(pager, block) && !is_overwritten {
             server.facts[block as usize].last = value;
         }
     }
@@ -160,7 +159,7 @@ impl World {
             HomeEvent::Pin(request) => self.server(home).pin(request),
             HomeEvent::Serve(slot) => {
                 let value = self.next_value();
-                self.server(home).serve(slot, value)?;
+                return self.server(home).serve(slot, value);
             }
             HomeEvent::Cancel(slot) => self.server(home).unpin(slot),
             HomeEvent::BeginCut(drained) => self.server(home).begin_cut(drained),
@@ -192,8 +191,7 @@ impl World {
 
     /// Makes a change, and ends the connections of the pagers that lose their token by it.
     fn remove_pagers(&mut self, home: usize, change: impl FnOnce(&mut Server)) {
-        let known: Vec<_> =
-            self.pagers().filter(|pager| self.servers[home].segment.standing(*pager).is_some()).collect();
+        let known = self.servers[home].segment.known_pagers();
         change(self.server(home));
         for pager in known {
             if self.servers[home].segment.standing(pager).is_none() {

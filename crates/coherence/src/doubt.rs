@@ -30,6 +30,11 @@ impl Doubt {
         self.unasked.get(&home) == Some(&false)
     }
 
+    /// Whether the doubt lasts until this home replies.
+    pub fn awaits(&self, home: u64) -> bool {
+        self.unasked.contains_key(&home)
+    }
+
     /// Notes that the pager has stopped at this home, and has no connection to it.
     pub fn note_stop(&mut self, home: u64) {
         self.unasked.entry(home).and_modify(|has_stopped| *has_stopped = true);

@@ -353,11 +353,10 @@ impl Uplink {
         if !self.is_closed || self.lease.is_some() {
             return Ok(false);
         }
-        let is_in_doubt = !self.shared.leases.doubt(Doubt::may_exchange);
-        let is_needed = is_in_doubt || self.cache.may_be_writer();
+        let holds_up_others = self.shared.leases.doubt(|doubt| doubt.awaits(self.attach.token));
+        let is_needed = holds_up_others || self.cache.may_be_writer();
         let time = match is_needed && !self.shared.is_stopping.load(Relaxed) {
-            // The doubt holds up all other uplinks.
-            true if is_in_doubt => self.give_up_time,
+            true if holds_up_others => self.give_up_time,
             true => self.give_up_time.max(KEEP_TIME),
             false => self.lease_time,
         };

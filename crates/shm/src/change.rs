@@ -109,11 +109,12 @@ impl Segment {
     ) {
         let entry = self.map.entry(block);
         let seq = self.begin_change(block, guard.seq, slot.writer());
+        store();
+        // The flags go after the bytes, because a program gets the page without the lock as soon as they are clear.
         if is_whole && entry.flags.load(Relaxed) & FLAG_TORN != 0 {
-            entry.flags.fetch_and(!(FLAG_TORN | FLAG_LOST), Relaxed);
+            entry.flags.fetch_and(!(FLAG_TORN | FLAG_LOST), Release);
             self.torn.fetch_sub(1, Relaxed);
         }
-        store();
         entry.seq.store(seq.wrapping_add(1), Release);
     }
 

@@ -56,7 +56,7 @@ pub trait Blocks {
     fn set_holders(&mut self, block: u64, holders: Holders);
     /// Replaces the contents of a block.
     fn write(&mut self, block: u64, bytes: &[u8]);
-    /// Marks the contents of a block as lost.
+    /// Marks the contents of a block as lost, unless the memory knows that the grant has never left.
     fn lose(&mut self, block: u64);
     /// Clears that mark, because the contents are right after all.
     fn unmark(&mut self, block: u64);
@@ -197,12 +197,13 @@ impl Home {
         }
         let mut writable = 0;
         for block in within {
-            if blocks.holders(block).mode(pager) == Mode::Write {
-                writable += 1;
-                if needs_marks {
-                    blocks.lose(block);
+            if needs_marks && blocks.holders(block).mode(pager) == Mode::Write {
+                blocks.lose(block);
+                if !blocks.is_lost(block) {
+                    lower(pager, block, Mode::None, blocks);
                 }
             }
+            writable += u64::from(blocks.holders(block).mode(pager) == Mode::Write);
         }
         if !is_silent(pager, blocks) {
             blocks.set_standing(pager, Standing::Silent);

@@ -25,7 +25,7 @@ use nix::sys::socket::sockopt::PeerCredentials;
 use serde::{Deserialize, Serialize};
 
 /// Version of the messages. It is a part of each socket's name.
-const VERSION: u32 = 5;
+const VERSION: u32 = 6;
 
 /// The memory that a pager caches.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]

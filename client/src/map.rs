@@ -130,6 +130,7 @@ impl Mapping {
     pub fn renew_after_fork(&self) -> Result<Mapping, Error> {
         let wait_max = self.cluster.pool(0).options().wait_max.unwrap_or(RENEWAL_WAIT_MAX);
         let (began, mut refused_since, mut has_warned) = (Instant::now(), None, false);
+        let follows_failure = boot_time().as_secs() < NO_RENEWAL_WAIT_BEFORE.load(Ordering::Relaxed);
         loop {
             let error = match self.renew_once() {
                 Err(error) if is_outage(&error) => error,
@@ -139,9 +140,8 @@ impl Mapping {
             let is_refused = error.server_cause() == Cause::NoListener || matches!(error, Error::Map(_));
             refused_since = is_refused.then(|| refused_since.unwrap_or_else(Instant::now));
             let is_over = began.elapsed() >= wait_max || refused_since.is_some_and(|at| at.elapsed() >= RESTART_TIME);
-            let now = boot_time().as_secs();
-            if is_over || now < NO_RENEWAL_WAIT_BEFORE.load(Ordering::Relaxed) {
-                NO_RENEWAL_WAIT_BEFORE.store(now + RESTART_TIME.as_secs(), Ordering::Relaxed);
+            if is_over || follows_failure {
+                NO_RENEWAL_WAIT_BEFORE.store((boot_time() + RESTART_TIME).as_secs(), Ordering::Relaxed);
                 return Err(error);
             }
             if !std::mem::replace(&mut has_warned, true) {

@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 use mcomp_net::{boot_time, own_user};
 use mcomp_pager::{Backing, CacheId, MapError, MapOptions, MappedMemory, Source};
 use mcomp_shm::{SegmentReader, segment_owner, segment_path};
-use mcomp_wire::ServerRange;
 use mcomp_wire::mapping::Claim;
+use mcomp_wire::{BLOCK_SIZE, ServerRange};
 
 use crate::metadata::{Reference, Referent};
 use crate::pager::PagerStart;
@@ -256,7 +256,9 @@ impl Cluster {
             let claim = Claim { bytes: offset..offset + len, fence: self.fence(), is_allocation: allocation.is_some() };
             sources.push(Source { backing: self.backing(CacheId { server, segment_id }, &job_pager), claim });
         }
-        let reference = allocation.filter(|_| !is_leased).map(|allocation| self.retain(allocation)).transpose()?;
+        // Leased memory keeps no reference. A short one tells the allocator to add no neighbours to a small allocation.
+        let retained = allocation.filter(|allocation| !is_leased || allocation.size < BLOCK_SIZE);
+        let reference = retained.map(|allocation| self.retain(allocation)).transpose()?.filter(|_| !is_leased);
         let (wait_max, cancellation) = (self.pool(0).options().wait_max, self.cancellation().clone());
         let session = reference.as_ref().and_then(|reference| reference.session()).map(|id| id.as_u128());
         let options = MapOptions { is_read_only, wait_max, session, cancellation };

@@ -172,6 +172,11 @@ impl Allocator {
         self.slabs.close(addr / PAGE_BYTES);
     }
 
+    /// Whether this address is in a closed slab.
+    pub fn is_slab_closed(&self, addr: u64) -> bool {
+        self.slabs.is_closed(addr / PAGE_BYTES)
+    }
+
     /// Addresses of the closed slabs, in their order.
     pub fn closed_slabs(&self) -> Vec<u64> {
         self.slabs.closed().into_iter().map(|page| page * PAGE_BYTES).collect()

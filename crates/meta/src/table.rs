@@ -152,7 +152,9 @@ impl MetadataState {
         if shrinks {
             self.check_unmapped(addr)?;
         }
-        let Some(run) = self.resize_run(old, size) else {
+        // The end that is cut off must be zeroed, which would wait for a silent pager like a new allocation.
+        let must_move = shrinks && self.allocator.is_slab_closed(addr);
+        let Some(run) = (!must_move).then(|| self.resize_run(old, size)).flatten() else {
             self.check_unmapped(addr)?;
             let message = format!("the allocation at {addr} cannot have {size} bytes at its present address");
             return Err(CommandError::new(Status::Full, message));
@@ -180,7 +182,7 @@ impl MetadataState {
         allocation.generation = generation;
     }
 
-    /// The memory of a new size at the same address. An allocation that shrinks can always stay where it is.
+    /// The memory of a new size at the same address. An allocation that shrinks always has room.
     fn resize_run(&mut self, old: Run, size: u64) -> Option<Run> {
         let fits = (size <= old.capacity).then_some(old);
         let page = (size <= BLOCK_SIZE && old.capacity > BLOCK_SIZE).then_some(BLOCK_SIZE);

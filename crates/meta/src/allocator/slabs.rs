@@ -83,6 +83,12 @@ impl Slabs {
         self.few.iter_mut().for_each(|slabs| slabs.close(page));
     }
 
+    /// Whether a page is a closed slab.
+    pub(super) fn is_closed(&self, page: u64) -> bool {
+        let mut all = self.many.iter().map(|slabs| &slabs.closed).chain(self.few.iter().map(|slabs| &slabs.closed));
+        all.any(|closed| closed.contains(&page))
+    }
+
     /// Pages of the closed slabs.
     pub(super) fn closed(&self) -> BTreeSet<u64> {
         let many = self.many.iter().flat_map(|slabs| &slabs.closed);

@@ -306,12 +306,12 @@ Deletes the memory segments and the metadata files of the cluster on this machin
 back. The other servers send a purged server the metadata, as long as a majority of them has it.
 
 Deletes nothing while a server of the cluster runs on this machine. Add the ids of stopped servers to delete only their \
-files.
+files. Asks first if stdin is a terminal.
 
 Examples:
   mcomp purge
   mcomp purge 2
-  mcomp purge --json";
+  mcomp purge --yes --json";
 
 /// `mcomp purge`.
 #[derive(Args, Debug)]
@@ -319,6 +319,9 @@ pub(crate) struct PurgeArgs {
     /// Servers to purge [default: all that have files on this machine]
     #[arg(value_name = "ID")]
     pub(crate) ids: Vec<u32>,
+    /// Delete without the question on a terminal
+    #[arg(long, short)]
+    pub(crate) yes: bool,
 }
 
 /// `mcomp config`.

@@ -1,9 +1,12 @@
 //! `mcomp purge`: deletes the segments and metadata files of the cluster on this machine.
 //!
-//! Without ids, it deletes nothing while one of the servers runs, because the others may still be needed with it.
+//! Without ids, it deletes nothing while one of the servers runs, because the others may still be needed with it. On a
+//! terminal, it asks first.
 
 mod metadata;
 
+use std::collections::BTreeSet;
+use std::io::{self, IsTerminal, Write};
 use std::path::{Path, PathBuf};
 
 use mcomp_config::{Config, format_size};
@@ -25,7 +28,13 @@ pub(crate) fn run(globals: &Globals, args: &PurgeArgs) -> anyhow::Result<Exit> {
         [] if !running.is_empty() => {
             PurgeSummary { rejections: running.iter().map(Rejection::of_running).collect(), ..PurgeSummary::default() }
         }
-        ids => purge(&config, |id| ids.is_empty() || ids.contains(&id))?,
+        ids => {
+            let is_chosen = |id| ids.is_empty() || ids.contains(&id);
+            if !args.yes && io::stdin().is_terminal() {
+                confirm(&config, &idle, is_chosen)?;
+            }
+            purge(&config, is_chosen)?
+        }
     };
     if globals.json {
         output::json(&summary_json(&removed, &metadata, &rejections))?;
@@ -45,6 +54,26 @@ pub(crate) fn run(globals: &Globals, args: &PurgeArgs) -> anyhow::Result<Exit> {
         ));
     }
     Ok(rejections.first().map_or(Exit::DONE, |rejection| rejection.error.exit))
+}
+
+/// Asks the user, if one of the chosen servers has files.
+fn confirm(config: &Config, idle: &[SegmentInfo], is_chosen: impl Fn(u32) -> bool) -> Result<(), CliError> {
+    let mut ids: BTreeSet<u32> = idle.iter().map(|listed| listed.id).collect();
+    ids.extend(metadata::list(config)?.iter().map(|file| file.id));
+    let ids: Vec<u32> = ids.into_iter().filter(|&id| is_chosen(id)).collect();
+    if ids.is_empty() {
+        return Ok(());
+    }
+    let servers = output::id_list(&ids, "server", "servers");
+    let failed = |error| CliError::io("ask on the terminal", &error);
+    let question = format!("Delete the memory and the metadata of {servers} of cluster {}? [y/N] ", config.name());
+    io::stderr().write_all(question.as_bytes()).map_err(failed)?;
+    let mut reply = String::new();
+    io::stdin().read_line(&mut reply).map_err(failed)?;
+    match reply.trim().to_lowercase().as_str() {
+        "y" | "yes" => Ok(()),
+        _ => Err(CliError::new(Exit::NEGATIVE, "usage", "nothing was deleted: type y, or pass --yes")),
+    }
 }
 
 /// Result of a purge.

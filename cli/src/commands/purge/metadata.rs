@@ -36,7 +36,8 @@ pub(super) fn purge(config: &Config, is_chosen: impl Fn(u32) -> bool) -> Result<
     Ok((removed, rejected))
 }
 
-fn list(config: &Config) -> Result<Vec<MetadataFile>, CliError> {
+/// The files of all servers, by id.
+pub(super) fn list(config: &Config) -> Result<Vec<MetadataFile>, CliError> {
     let dir = &config.metadata().dir;
     let unreadable = |error| CliError::io(format_args!("list {}", dir.display()), &error);
     let entries = match dir.read_dir() {

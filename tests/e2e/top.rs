@@ -3,6 +3,7 @@
 
 use std::fs::{self, File};
 use std::io::{Read, Write};
+use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 
 use mcomp_client::meta::AllocationSpec;
@@ -11,7 +12,7 @@ use rustix::pty::{OpenptFlags, grantpt, ioctl_tiocgptpeer, openpt, unlockpt};
 use rustix::termios::{LocalModes, Winsize, tcgetattr, tcsetwinsize};
 
 use crate::gateway::Gateway;
-use crate::harness::{Cluster, Setup, TIMEOUT, freeze, mcomp, wait_for_exit, wait_until};
+use crate::harness::{Cluster, Setup, TIMEOUT, freeze, mcomp, send_signal, wait_for_exit, wait_until};
 
 #[test]
 fn a_pipe_gets_one_picture() {
@@ -40,7 +41,13 @@ fn a_terminal_follows_the_cluster_and_is_restored() {
     rustix::io::ioctl_fionbio(&terminal, true).expect("an option");
     let other_end = || ioctl_tiocgptpeer(&terminal, flags).expect("its other end");
     // After a panic, it ends with its terminal.
-    let mut top = cluster.command(&["top"]).stdin(other_end()).stdout(other_end()).spawn().expect("mcomp starts");
+    let mut top = cluster
+        .command(&["top"])
+        .process_group(0)
+        .stdin(other_end())
+        .stdout(other_end())
+        .spawn()
+        .expect("mcomp starts");
     let mut output = Vec::new();
     let mut has_printed = |text: &str| {
         // The error only marks the end of the present output.
@@ -51,10 +58,14 @@ fn a_terminal_follows_the_cluster_and_is_restored() {
     let client = cluster.client();
     wait_until("writes are shown", || client.write_at(0, &[1; 8192]).is_ok() && has_printed("███"));
     assert!(!has_echo());
+    (&terminal).write_all(b"\x1a").expect("Ctrl-Z");
+    let is_stopped = || fs::read_to_string(format!("/proc/{}/stat", top.id())).expect("a state").contains(") T ");
+    wait_until("it stops with a restored terminal", || has_printed("\x1b[?1049l") && is_stopped() && has_echo());
+    send_signal(top.id(), Signal::CONT);
     cluster.kill_server(0);
     wait_until("the memory is crossed out", || has_printed("╳╳╳"));
     (&terminal).write_all(b"j\x1b[300~\x1b[1;2Mkq").expect("keys");
-    wait_until("the former screen is back", || has_printed("\x1b[?1049l"));
+    wait_until("the former screen is back", || has_printed("\x1b[?1049l") && has_echo());
     assert_eq!(wait_for_exit(&mut top).and_then(|status| status.code()), Some(0));
     assert!(has_echo());
 }

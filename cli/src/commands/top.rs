@@ -9,6 +9,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use mcomp_monitor::{Live, Monitor};
+use rustix::process::{Signal, kill_current_process_group};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGQUIT, SIGTERM};
 use signal_hook::iterator::Signals;
 use termion::cursor::{Goto, HideCursor};
@@ -26,6 +27,7 @@ const MEASURING: Duration = Duration::from_secs(1);
 enum TopEvent {
     Frame(Box<Live>),
     Scroll(isize),
+    Suspend,
     Quit,
 }
 
@@ -47,11 +49,11 @@ pub(crate) fn run(globals: &Globals) -> anyhow::Result<Exit> {
     Ok(Exit::DONE)
 }
 
-/// Draws until a key or a signal ends it. The drop of the terminal restores its screen and its mode.
+/// Draws until a key or a signal ends it.
 fn watch(monitor: &Monitor, mut live: Live) -> io::Result<()> {
     let (sender, events) = sync_channel(0);
     let mut signals = Signals::new([SIGTERM, SIGINT, SIGQUIT, SIGHUP])?;
-    let mut terminal = HideCursor::from(io::stdout().into_raw_mode()?.into_alternate_screen()?);
+    let mut terminal = take_terminal()?;
     let (source, mut seen) = (monitor.clone(), live.version);
     forward(&sender, move || {
         signals.forever().next();
@@ -69,14 +71,27 @@ fn watch(monitor: &Monitor, mut live: Live) -> io::Result<()> {
         match events.recv() {
             Ok(TopEvent::Frame(next)) => live = *next,
             Ok(TopEvent::Scroll(rows)) => first = first.saturating_add_signed(rows).min(live.servers.len() - 1),
+            Ok(TopEvent::Suspend) => {
+                drop(terminal);
+                io::stdout().flush()?;
+                // A terminal in raw mode sends no signal. The call returns when the job continues.
+                kill_current_process_group(Signal::TSTP)?;
+                terminal = take_terminal()?;
+            }
             Ok(TopEvent::Quit) | Err(_) => return Ok(()),
         }
     }
 }
 
+/// The whole terminal. The drop restores its screen and its mode.
+fn take_terminal() -> io::Result<impl Write> {
+    Ok(HideCursor::from(io::stdout().into_raw_mode()?.into_alternate_screen()?))
+}
+
 /// Waits for keys. The parser of termion is not used, because it panics at some escape sequences.
 fn read_keys() -> TopEvent {
     const CTRL_C: u8 = 3;
+    const CTRL_Z: u8 = 0x1a;
     const ESCAPE: u8 = 0x1b;
     let mut buffer = [0; 256];
     let mut keys = match io::stdin().read(&mut buffer) {
@@ -90,6 +105,7 @@ fn read_keys() -> TopEvent {
         match keys {
             [] => return TopEvent::Scroll(rows),
             [b'q' | CTRL_C, ..] => return TopEvent::Quit,
+            [CTRL_Z, ..] => return TopEvent::Suspend,
             [b'k', ..] | [ESCAPE, b'[' | b'O', b'A', ..] => rows -= 1,
             [b'j', ..] | [ESCAPE, b'[' | b'O', b'B', ..] => rows += 1,
             _ => {}

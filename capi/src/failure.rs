@@ -4,7 +4,7 @@ use std::cell::RefCell;
 use std::ffi::{CString, c_char, c_int};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-use mcomp_client::Error;
+use mcomp_client::{Error, printable};
 
 /// A failed call. The code is the exit code of the command `mcomp`.
 #[derive(Default)]
@@ -20,7 +20,7 @@ thread_local! {
 
 impl Failure {
     fn new(code: u8, kind: &str, message: &str) -> Failure {
-        let text = |text: &str| CString::new(text.replace('\0', "\\0")).unwrap_or_default();
+        let text = |text: &str| CString::new(printable::line(text)).unwrap_or_default();
         Failure { code, kind: text(kind), message: text(message) }
     }
 

@@ -12,6 +12,7 @@ use anyhow::Context;
 use mcomp_client::meta::Fence;
 use mcomp_client::{Cluster, Error, RenewedSession};
 use mcomp_config::{Config, ConfigError, Search, format_duration};
+use mcomp_wire::printable;
 
 use crate::flags::{GlobalFlags, LogFormat};
 use crate::repl_session::CommandSession;
@@ -135,10 +136,10 @@ impl Globals {
         !self.quiet && !self.json && std::io::stderr().is_terminal()
     }
 
-    /// Prints a note on stderr, unless `--quiet` is set. Ignores a closed stderr.
+    /// Prints a note as one line on stderr, unless `--quiet` is set. Ignores a closed stderr.
     pub(crate) fn note(&self, text: impl Display) {
         if !self.quiet {
-            let _ = writeln!(std::io::stderr(), "{text}");
+            let _ = writeln!(std::io::stderr(), "{}", printable::line(&text.to_string()));
         }
     }
 

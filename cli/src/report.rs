@@ -4,6 +4,8 @@ use std::ffi::OsStr;
 use std::io::Write;
 
 use clap::error::ErrorKind;
+use mcomp_config::ConfigError;
+use mcomp_wire::printable;
 use serde_json::json;
 
 use crate::exit::{ErrorReport, Exit, is_reader_gone};
@@ -17,7 +19,12 @@ pub(crate) fn finish(json: bool, result: anyhow::Result<Exit>) -> Exit {
         Err(error) => error,
     };
     let report = ErrorReport::of(&error);
-    message(&report.sentence);
+    if error.is::<ConfigError>() {
+        // Each problem of mcomp.cfg has a line.
+        line(&format!("mcomp: {}", report.sentence));
+    } else {
+        message(&report.sentence);
+    }
     if json {
         json_error(report.outcome(), report.kind, &report.sentence);
     }
@@ -45,7 +52,7 @@ pub(crate) fn usage(error: &clap::Error, json: bool) -> Exit {
             let (error, advice) = text.split_once("\n\n").unwrap_or((text, ""));
             // clap lists missing arguments and possible values on separate lines.
             let sentence = error.lines().map(str::trim).collect::<Vec<_>>().join(" ");
-            message(format!("{sentence}\n\n{advice}").trim_end());
+            line(format!("mcomp: {sentence}\n\n{advice}").trim_end());
             sentence
         }
     };
@@ -65,13 +72,14 @@ pub(crate) fn json_error(outcome: &str, kind: &str, sentence: &str) {
     let _ = output::json(&json!({"outcome": outcome, "kind": kind, "error": sentence}));
 }
 
-/// Prints a message of `mcomp` on stderr.
+/// Prints a message of `mcomp` as one line on stderr.
 pub(crate) fn message(text: &str) {
-    line(&format!("mcomp: {text}"));
+    line(&format!("mcomp: {}", printable::line(text)));
 }
 
 /// Prints a line on stderr, also with `--quiet`. Ignores a closed stderr.
 pub(crate) fn line(text: &str) {
+    let text = printable::lines(text);
     let _ = match output::LogFile::current() {
         Some(file) => file.append(format!("{text}\n").as_bytes()),
         None => writeln!(std::io::stderr(), "{text}"),

@@ -17,13 +17,13 @@ mod ops;
 mod request;
 mod session;
 
-use std::io::{self, Write};
+use std::io;
 
 use serde::Serialize;
 
 use crate::exit::{CliError, ErrorReport, Exit};
 use crate::globals::Globals;
-use crate::output::Stdout;
+use crate::output;
 use line::{Line, LineReader};
 use request::{Id, RequestError, ShellRequest};
 use session::ShellState;
@@ -37,29 +37,24 @@ pub(crate) fn with_operations(command: clap::Command) -> clap::Command {
 pub(crate) fn run(globals: &Globals) -> anyhow::Result<Exit> {
     let mut state = ShellState::open(globals)?;
     let mut lines = LineReader::new(io::stdin().lock());
-    let mut stdout = Stdout::lock();
     while let Some(line) = lines.next().map_err(|error| CliError::io("read stdin", &error))? {
-        let mut reply = reply_to(&mut state, line);
-        reply.push(b'\n');
-        stdout.write_all(&reply)?;
-        stdout.flush()?;
+        reply_to(&mut state, line)?;
     }
     Ok(Exit::DONE)
 }
 
-/// Executes one line, and returns the reply without its newline.
-fn reply_to(state: &mut ShellState, line: Line<'_>) -> Vec<u8> {
+/// Executes one line, and prints the reply.
+fn reply_to(state: &mut ShellState, line: Line<'_>) -> io::Result<()> {
     let (id, request) = ShellRequest::parse(line);
     let result = request.map_err(|error| CliError::from(error).into()).and_then(|request| state.run(request));
-    let reply = match result {
-        Ok(fields) => serde_json::to_vec(&Reply { id: &id, outcome: "ok", fields }),
+    match result {
+        Ok(fields) => output::json(&Reply { id: &id, outcome: "ok", fields }),
         Err(error) => {
             let report = ErrorReport::of(&error);
             let fields = FailureReply { kind: report.kind, error: &report.sentence };
-            serde_json::to_vec(&Reply { id: &id, outcome: report.outcome(), fields })
+            output::json(&Reply { id: &id, outcome: report.outcome(), fields })
         }
-    };
-    reply.expect("a reply has a JSON form")
+    }
 }
 
 /// One line of output.

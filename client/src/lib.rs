@@ -170,7 +170,7 @@ pub use mcomp_pager::{
 pub use mcomp_wire::control::{Activity, ServerStatus, Welcome};
 pub use mcomp_wire::mapping::{BusyBlock, Grade, MappingReport, MappingsReport, PagerReport};
 pub use mcomp_wire::{AtomicOp, Kind, Role, Space};
-pub use mcomp_wire::{ClusterSize, Status, meta};
+pub use mcomp_wire::{ClusterSize, Status, meta, printable};
 pub use metadata::{AllocationHistory, AllocationRestore, Lock, RenewedSession, Session};
 pub use options::{Checksum, Options, TlsFiles};
 pub use pager::PagerRequest;

@@ -1,6 +1,6 @@
 // Requests to the gateway, and the list of allocations.
 
-import { address } from './text.js'
+import { address, printable } from './text.js'
 
 /** Time after which a gateway counts as gone. */
 const TIMEOUT_MS = 10_000
@@ -27,7 +27,7 @@ export class Allocations {
   get(index) {
     if (!(index >= 0 && index < this.length)) return undefined
     const [addr, size] = [this.addr[index], this.size[index]]
-    const [name, owner] = [this.name[index] || address(addr), this.owners[this.owner[index]]]
+    const [name, owner] = [printable(this.name[index]) || address(addr), this.owners[this.owner[index]]]
     return { index, addr, size, end: addr + size, name, owner, isLeased: this.leased.has(index) }
   }
 

@@ -27,6 +27,11 @@ export function time(seconds) {
 
 export const capital = text => text.charAt(0).toUpperCase() + text.slice(1)
 
+/** Characters that act on the text around them, as in crates/wire/src/printable.rs. */
+const UNSAFE = /[\p{Cc}\u061c\u200e\u200f\u2028-\u202e\u2066-\u206f]/gu
+
+export const printable = text => text.replace(UNSAFE, letter => `\\u{${letter.charCodeAt(0).toString(16)}}`)
+
 class Markup {
   constructor(text) {
     this.text = text
@@ -37,7 +42,7 @@ function escaped(value) {
   if (value instanceof Markup) return value.text
   if (Array.isArray(value)) return value.map(escaped).join('')
   if (value === false) return ''
-  return String(value ?? '').replace(/[&<>"']/g, letter => `&#${letter.charCodeAt(0)};`)
+  return printable(String(value ?? '')).replace(/[&<>"']/g, letter => `&#${letter.charCodeAt(0)};`)
 }
 
 /** Template tag that escapes every value, except its own results. */

@@ -1,5 +1,6 @@
 //! Content types of responses, and responses with JSON.
 
+use mcomp_client::printable;
 use mcomp_net::http::HttpResponse;
 use serde::Serialize;
 
@@ -15,7 +16,6 @@ pub(crate) fn json_response(value: &impl Serialize) -> HttpResponse {
 
 /// The value as JSON with a newline.
 pub(crate) fn json_line(value: &impl Serialize) -> Vec<u8> {
-    let mut bytes = serde_json::to_vec(value).expect("a value with text keys has a JSON form");
-    bytes.push(b'\n');
-    bytes
+    let text = serde_json::to_string(value).expect("a value with text keys has a JSON form");
+    (printable::json(&text) + "\n").into_bytes()
 }

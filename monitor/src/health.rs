@@ -2,6 +2,7 @@
 
 use mcomp_client::ServerStatus;
 use mcomp_wire::control::SnapshotterStatus;
+use mcomp_wire::printable;
 use mcomp_wire::{ClusterSize, Problem, ProblemKind, ReplicaPlacement};
 use serde::Serialize;
 
@@ -107,7 +108,7 @@ impl ClusterHealth {
     pub fn lines(&self) -> Vec<String> {
         let line = |problem: &ClusterProblem| {
             let ClusterProblem { server, kind, text, cure } = problem;
-            format!("server {server}, {kind}: {text}: {cure}")
+            printable::line(&format!("server {server}, {kind}: {text}: {cure}"))
         };
         self.problems.iter().map(line).collect()
     }

@@ -13,6 +13,7 @@ mod error;
 use std::ffi::OsString;
 
 use pyo3::prelude::*;
+use pyo3::types::PyString;
 
 /// The extension module.
 #[pymodule]
@@ -22,11 +23,17 @@ mod _core {
     #[pymodule_export]
     use super::cluster::{Allocation, Cluster, Lock};
     #[pymodule_export]
-    use super::main;
+    use super::{main, printable};
 }
 
 /// Runs the command `mcomp`, and returns its exit code. `arguments` begin with the path of the script.
 #[pyfunction]
 fn main(py: Python<'_>, arguments: Vec<OsString>) -> u8 {
     py.detach(|| mcomp_cli::exit_code_of(arguments))
+}
+
+/// The text as one line, with escapes for the characters that could drive a terminal or reverse the line.
+#[pyfunction]
+fn printable(text: &Bound<'_, PyString>) -> String {
+    mcomp_client::printable::line(&text.to_string_lossy())
 }

@@ -137,3 +137,14 @@ def test_a_pickle_names_its_cluster(name, cluster, tmp_path):
     moved = pickle.dumps(mcomp.connect(config).attach(name))
     config.unlink()
     assert pickle.loads(moved)[0] == 1
+
+
+def test_foreign_text_drives_no_terminal(name):
+    array = mcomp.create(f"{name}\u202e", 1, [("\x1b[2J\n\u202e", "i8")])
+    status = mcomp._display.Status([{"error": "\x1b[2J\u202e"}])
+    error = mcomp._errors.of_library("usage", "\x1b[2J\n\u202e", False)
+    for text in repr(array), array._repr_html_(), repr(status).split("\n")[1], status._repr_html_(), str(error):
+        assert text.isprintable(), text
+        assert "202e" in text, text
+    assert array.name == f"{name}\u202e"
+    mcomp.remove(array.name)

@@ -9,6 +9,7 @@ use std::sync::{Arc, OnceLock};
 
 use mcomp_config::LimitsConfig;
 use mcomp_net::http::{HttpResponse, MonitorEndpoint};
+use mcomp_wire::printable;
 use mcomp_wire::{Problem, is_ready};
 
 use crate::context::ServerContext;
@@ -56,7 +57,8 @@ fn readiness(problems: &[Problem]) -> HttpResponse {
         true => (200, "ready: this server and all others have their memory and metadata"),
         false => (503, "not ready"),
     };
-    let lines = problems.iter().map(|problem| format!("\n{}: {problem}", problem.kind.word()));
+    let lines =
+        problems.iter().map(|problem| format!("\n{}: {}", problem.kind.word(), printable::line(&problem.to_string())));
     HttpResponse::text(status, &(first.to_owned() + &lines.collect::<String>()))
 }
 

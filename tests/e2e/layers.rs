@@ -84,7 +84,7 @@ fn only_shared_memory_needs_unsafe_code() {
 const MODULES: &[(&str, &str)] = &[
     (
         "crates/wire",
-        "kind limits problem sentences space status | header placement request | chunk corrections meta replica | \
+        "printable | kind limits problem sentences space status | header placement request | chunk corrections meta replica | \
          mapping | control",
     ),
     (

@@ -7,6 +7,7 @@ use mcomp_client::meta::{Allocation, AllocationSpec, Owner};
 use mcomp_config::{format_duration, format_size};
 use mcomp_monitor::{ClusterHealth, PresentServers};
 use mcomp_wire::ProblemKind::{MemoryLost, Restoring};
+use mcomp_wire::printable;
 use serde_json::{Map, Value, json};
 
 use crate::exit::{CliError, Exit};
@@ -133,7 +134,8 @@ pub(crate) fn stat(globals: &Globals, args: &StatArgs) -> anyhow::Result<Exit> {
     }
     let fields: Map<String, Value> = serde_json::from_value(json!(allocation))?;
     let shown = fields.into_iter().filter(|(_, value)| !value.is_null());
-    let lines = shown.map(|(key, value)| vec![key, value.as_str().map_or(value.to_string(), str::to_owned)]);
+    let text = |value: &Value| value.as_str().map_or(printable::json(&value.to_string()), str::to_owned);
+    let lines = shown.map(|(key, value)| vec![key, text(&value)]);
     output::line(table(&["FIELD", "VALUE"], lines))?;
     Ok(Exit::DONE)
 }

@@ -9,6 +9,7 @@ use std::time::Duration;
 use mcomp_config::{Config, Reloaded};
 use mcomp_net::auth::Keyring;
 use mcomp_net::tls::Tls;
+use mcomp_wire::printable;
 use sd_notify::NotifyState;
 
 use super::process::{StopSignals, Wakeup};
@@ -102,7 +103,9 @@ impl Daemon {
         let interval = std::env::var_os("NOTIFY_SOCKET").map(|_| interval);
         loop {
             if interval.is_some() {
-                notify(&[NotifyState::Ready, NotifyState::Watchdog, NotifyState::Status(&service.state())]);
+                // A newline would begin another message.
+                let state = printable::line(&service.state());
+                notify(&[NotifyState::Ready, NotifyState::Watchdog, NotifyState::Status(&state)]);
             }
             match self.signals.next(interval) {
                 None => {}

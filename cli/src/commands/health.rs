@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use mcomp_client::Cluster;
 use mcomp_config::Config;
 use mcomp_monitor::{ClusterStatus, Level, PresentServers, unavailable};
+use mcomp_wire::printable;
 use serde_json::json;
 
 use super::process::StopSignals;
@@ -37,7 +38,8 @@ pub(crate) fn run(globals: &Globals) -> anyhow::Result<Exit> {
         level => format!("{}: cluster {cluster} has {}", level.word(), count(health.problems.len(), "problem")),
     };
     for problem in &health.problems {
-        text += &format!("\nserver {}, {}: {}\n  {}", problem.server, problem.kind, problem.text, problem.cure);
+        let [what, cure] = [&problem.text, &problem.cure].map(|text| printable::line(text));
+        text += &format!("\nserver {}, {}: {what}\n  {cure}", problem.server, problem.kind);
     }
     if let Some(line) = health.pagers.line() {
         text += &format!("\n{line}");

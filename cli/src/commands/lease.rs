@@ -13,7 +13,7 @@ use crate::exit::{CliError, Exit};
 use crate::flags::{InputSource, LeaseArgs, LeaseCommand};
 use crate::globals::Globals;
 use crate::operations::{self, AllocationReply};
-use crate::output::{self, Stdout};
+use crate::output::{self, Stdout, Text};
 
 pub(crate) fn run(globals: &Globals, args: LeaseArgs) -> anyhow::Result<Exit> {
     let LeaseArgs { command, size, ttl } = args;
@@ -57,6 +57,10 @@ fn get(globals: &Globals, id: Uuid) -> anyhow::Result<Exit> {
         let mut fields = json!(AllocationReply::of(&allocation));
         fields["data"] = data.into();
         output::ok(fields)?;
+    } else if Stdout::lock().is_terminal() {
+        let mut text = Text::new(Stdout::lock());
+        memory.copy_to(0, allocation.size, &mut text, |_| ()).map_err(failed)?;
+        text.finish(true)?;
     } else {
         let mut stdout = Stdout::lock();
         memory.copy_to(0, allocation.size, &mut stdout, |_| ()).map_err(failed)?;

@@ -8,6 +8,7 @@ use std::time::Duration;
 use mcomp_client::{Error, Status};
 use mcomp_config::format_size;
 use mcomp_snapshot::{Restore, RestoreOptions, RestorePlan, Restored};
+use mcomp_wire::printable;
 use serde_json::{Value, json};
 
 use super::interrupted::InterruptGuard;
@@ -115,7 +116,7 @@ fn plan_text(plan: &RestorePlan) -> String {
     ];
     let facts = facts.into_iter().chain(missing(plan).map(|text| ("missing", text)));
     let facts = facts.chain(marked(plan).map(|text| ("lost", text)));
-    facts.map(|(name, fact)| format!("{name:<11}{fact}")).collect::<Vec<_>>().join("\n")
+    facts.map(|(name, fact)| printable::line(&format!("{name:<11}{fact}"))).collect::<Vec<_>>().join("\n")
 }
 
 fn missing(plan: &RestorePlan) -> Option<String> {

@@ -69,10 +69,10 @@ fn create(globals: &Globals, target: &SecretPath) -> anyhow::Result<Exit> {
     print_path(globals, path)?;
     if !target.is_configured {
         let path = std::path::absolute(path)?;
-        globals.note(format_args!(
-            "add it to mcomp.cfg on every machine:\n\n[security]\nsecret_file = \"{}\"\n",
-            path.display()
-        ));
+        let entry = format!("secret_file = \"{}\"", path.display());
+        for line in ["add it to mcomp.cfg on every machine:", "", "[security]", &entry, ""] {
+            globals.note(line);
+        }
     }
     globals.note("copy the file to every machine of the cluster, and restart servers and snapshot processes");
     Ok(Exit::DONE)

@@ -104,7 +104,7 @@ pub(crate) fn run(globals: &Globals, args: &ServerArgs) -> anyhow::Result<Exit> 
 impl Service for Server {
     fn state(&self) -> String {
         let status = self.status();
-        status.problems.first().map_or(status.state, |problem| problem.to_string().replace('\n', " "))
+        status.problems.first().map_or(status.state, |problem| problem.to_string())
     }
 
     fn reload(&self, changed: &[&str]) -> anyhow::Result<bool> {

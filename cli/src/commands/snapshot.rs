@@ -16,6 +16,7 @@ use mcomp_config::{Config, ConfigError};
 use mcomp_snapshot::file::{Chain, FileError, Folder, PruneScope, SnapshotEntry, SnapshotFile, SnapshotState};
 use mcomp_snapshot::{create as create_snapshot, is_in_object_store};
 use mcomp_wire::control::{SnapshotCreated, SnapshotProgress};
+use mcomp_wire::printable;
 use serde_json::json;
 
 use crate::exit::{CliError, Exit};
@@ -255,7 +256,7 @@ fn prune(globals: &Globals, which: FolderFlag, args: &PruneArgs) -> anyhow::Resu
         }))?;
         return Ok(Exit::DONE);
     }
-    names(&removed).iter().try_for_each(output::line)?;
+    removed.iter().try_for_each(|entry| output::line(printable::line(&entry.name)))?;
     for entry in &broken {
         globals.note(format_args!("damaged file, not deleted: {}", reason(entry)));
     }

@@ -3,6 +3,7 @@
 use std::fmt::Display;
 use std::path::Path;
 
+use mcomp_wire::printable;
 use rustix::process::geteuid;
 use serde::Serialize;
 
@@ -125,10 +126,10 @@ impl DoctorReport {
         for finding in self.findings.iter().filter(|finding| !only_problems || finding.fix.is_some()) {
             let Finding { check, level, subject, what, fix } = finding;
             let level = level.word();
-            text += &escaped(&format!("{level:level_width$}  {check:check_width$}  {subject}: {what}"));
+            text += &printable::line(&format!("{level:level_width$}  {check:check_width$}  {subject}: {what}"));
             text.push('\n');
             if let Some(fix) = fix {
-                text += &escaped(&format!("{:level_width$}  fix: {fix}", ""));
+                text += &printable::line(&format!("{:level_width$}  fix: {fix}", ""));
                 text.push('\n');
             }
         }
@@ -144,11 +145,6 @@ impl DoctorReport {
         let warnings = count(number(Level::Warn), "warning");
         format!("{result}: {warnings}, {} ok, {} skipped", number(Level::Ok), number(Level::Skipped))
     }
-}
-
-/// Escapes control characters, because paths and names of processes may contain sequences that control a terminal.
-fn escaped(line: &str) -> String {
-    line.chars().map(|c| if c.is_control() { c.escape_default().to_string() } else { c.to_string() }).collect()
 }
 
 #[cfg(test)]

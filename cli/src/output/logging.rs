@@ -4,10 +4,14 @@
 //! ureq logs signed URLs.
 
 use std::env;
-use std::io::{self, IsTerminal};
+use std::fmt;
+use std::io::{self, IsTerminal, Write};
 use std::sync::OnceLock;
 
+use mcomp_wire::printable;
+use tracing_subscriber::field::RecordFields;
 use tracing_subscriber::filter::Targets;
+use tracing_subscriber::fmt::format::{DefaultFields, FormatFields, Writer};
 use tracing_subscriber::prelude::*;
 use tracing_subscriber::{Registry, reload};
 
@@ -42,8 +46,8 @@ pub(crate) fn start(globals: &Globals) {
     // By default, tracing prints failed writes with eprintln, which panics, for example if the disk of the log is full.
     let log = log.log_internal_errors(false);
     match globals.log_format {
-        LogFormat::Text => Registry::default().with(filter).with(log).init(),
-        LogFormat::Json => Registry::default().with(filter).with(log.json()).init(),
+        LogFormat::Text => Registry::default().with(filter).with(log.fmt_fields(PrintableFields)).init(),
+        LogFormat::Json => Registry::default().with(filter).with(log.json().with_writer(|| PrintableJson)).init(),
     }
 }
 
@@ -69,6 +73,31 @@ fn parse(filter: &str, level: &str) -> Option<Targets> {
 
 fn from_level(level: &str) -> Targets {
     Targets::new().with_default(level.parse::<tracing::Level>().expect("the name of a level"))
+}
+
+/// The message and the fields of an event as one line. The colours around them stay.
+struct PrintableFields;
+
+impl<'w> FormatFields<'w> for PrintableFields {
+    fn format_fields<R: RecordFields>(&self, mut writer: Writer<'w>, fields: R) -> fmt::Result {
+        let mut text = String::new();
+        DefaultFields::new().format_fields(Writer::new(&mut text), fields)?;
+        writer.write_str(&printable::line(&text))
+    }
+}
+
+/// Stderr for events as JSON. Each write is one event.
+struct PrintableJson;
+
+impl Write for PrintableJson {
+    fn write(&mut self, event: &[u8]) -> io::Result<usize> {
+        LossyStderr.write_all(printable::json(&String::from_utf8_lossy(event)).as_bytes())?;
+        Ok(event.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
 }
 
 #[cfg(test)]

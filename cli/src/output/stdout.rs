@@ -5,6 +5,7 @@ use std::io::{self, IsTerminal, StdoutLock, Write};
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use mcomp_wire::printable;
 use serde::Serialize;
 
 /// Whether output is suppressed. Relaxed: it orders no other memory.
@@ -86,9 +87,9 @@ impl<T: Serialize> OkReply<T> {
     }
 }
 
-/// Prints one line.
+/// Prints text and a newline. Its newlines stay, so foreign parts of it must come from [`printable::line`] or a table.
 pub(crate) fn line(text: impl fmt::Display) -> io::Result<()> {
-    Stdout::lock().write_all(format!("{text}\n").as_bytes())
+    Stdout::lock().write_all(printable::lines(&format!("{text}\n")).as_bytes())
 }
 
 /// Prints the reply of a successful command as one line of JSON.
@@ -98,7 +99,6 @@ pub(crate) fn ok(reply: impl Serialize) -> io::Result<()> {
 
 /// Prints one line of JSON.
 pub(crate) fn json(value: &impl Serialize) -> io::Result<()> {
-    let mut bytes = serde_json::to_vec(value)?;
-    bytes.push(b'\n');
-    Stdout::lock().write_all(&bytes)
+    let text = printable::json(&serde_json::to_string(value)?) + "\n";
+    Stdout::lock().write_all(text.as_bytes())
 }

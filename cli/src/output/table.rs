@@ -1,24 +1,18 @@
 //! Tables without lines between the columns, easy to read and to cut.
 
 use comfy_table::{ContentArrangement, Table, presets};
+use mcomp_wire::printable;
 
 /// A table without trailing spaces and without a newline at its end.
 pub(crate) fn table(headers: &[&str], rows: impl IntoIterator<Item = Vec<String>>) -> String {
     let mut table = Table::new();
     table.load_preset(presets::NOTHING).set_content_arrangement(ContentArrangement::Disabled);
     table.set_header(headers.iter().copied());
-    table.add_rows(rows.into_iter().map(|row| row.iter().map(|cell| printable(cell)).collect::<Vec<_>>()));
+    table.add_rows(rows.into_iter().map(|row| row.iter().map(|cell| printable::line(cell)).collect::<Vec<_>>()));
     for column in table.column_iter_mut() {
         column.set_padding((0, 2));
     }
     table.lines().map(|line| line.trim_end().to_owned()).collect::<Vec<_>>().join("\n")
-}
-
-/// Escapes control characters, because other clients choose labels and could change the user's terminal with them.
-fn printable(text: &str) -> String {
-    let escaped =
-        |letter: char| if letter.is_control() { letter.escape_debug().to_string() } else { letter.to_string() };
-    text.chars().map(escaped).collect()
 }
 
 #[cfg(test)]

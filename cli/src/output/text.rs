@@ -1,8 +1,10 @@
 //! Streaming conversion of bytes to text that is safe for a terminal.
 //!
-//! UTF-8 is unchanged, including newlines and tabs. Control characters and invalid bytes become `\xNN`.
+//! UTF-8 is unchanged, including newlines and tabs. Unsafe characters and invalid bytes become `\xNN`.
 
 use std::io::{self, Write};
+
+use mcomp_wire::printable;
 
 /// Converts written bytes to text. [`Text::finish`] prints the rest.
 #[derive(Debug)]
@@ -57,7 +59,7 @@ impl<W: Write> Write for Text<W> {
 fn push(text: &mut String, c: char) {
     match c {
         '\n' | '\t' => text.push(c),
-        c if c.is_control() => text.push_str(&escaped(c.encode_utf8(&mut [0; 4]).as_bytes())),
+        c if printable::is_unsafe(c) => text.push_str(&escaped(c.encode_utf8(&mut [0; 4]).as_bytes())),
         c => text.push(c),
     }
 }

@@ -15,6 +15,7 @@ pub mod limits;
 pub mod mapping;
 pub mod meta;
 mod placement;
+pub mod printable;
 mod problem;
 pub mod replica;
 mod request;

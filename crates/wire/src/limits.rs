@@ -149,11 +149,11 @@ pub fn cut_message(message: &str) -> &str {
     &message[..message.floor_char_boundary(MAX_MESSAGE)]
 }
 
-/// Returns the error message in the body of a reply, shortened to [`MAX_MESSAGE`]. Invalid characters and control
-/// characters become U+FFFD, because control characters could change the user's terminal.
+/// Returns the error message in the body of a reply, shortened to [`MAX_MESSAGE`]. Invalid and unsafe
+/// characters become U+FFFD, because programs print the errors of the library as they are.
 pub fn sentence(body: &[u8]) -> String {
     let text = String::from_utf8_lossy(&body[..body.len().min(MAX_MESSAGE)]);
-    text.chars().map(|c| if c.is_control() { char::REPLACEMENT_CHARACTER } else { c }).collect()
+    text.replace(crate::printable::is_unsafe, "\u{fffd}")
 }
 
 const _: () = assert!(MAX_RANGES * 16 + 8 <= MAX_OVERHEAD);

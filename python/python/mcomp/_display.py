@@ -7,6 +7,7 @@ import time
 from collections.abc import Callable, Iterable
 from typing import Any
 
+from mcomp._core import printable
 from mcomp._errors import Error, make
 
 PART = 64 << 20
@@ -29,7 +30,7 @@ class Status(list[dict[str, Any]]):
         return rows
 
     def __repr__(self) -> str:
-        return "\n".join("{:>6}  {:>9}  {:>11}  {}".format(*row) for row in self._rows())
+        return "\n".join(printable("{:>6}  {:>9}  {:>11}  {}".format(*row)) for row in self._rows())
 
     def _repr_html_(self) -> str:
         return table(*self._rows())
@@ -40,7 +41,7 @@ def table(head: Iterable[object], *rows: Iterable[object]) -> str:
     from html import escape
 
     def line(tag: str, cells: Iterable[object]) -> str:
-        return "<tr>" + "".join(f"<{tag}>{escape(str(cell))}</{tag}>" for cell in cells) + "</tr>"
+        return "<tr>" + "".join(f"<{tag}>{escape(printable(str(cell)))}</{tag}>" for cell in cells) + "</tr>"
 
     return f"<table>{line('th', head)}{''.join(line('td', row) for row in rows)}</table>"
 
@@ -93,4 +94,5 @@ def _bar(name: str, done: int, total: int) -> Any:
         return None
     # The monitor of tqdm is a thread, which would take signals of the program.
     bar = type("Bar", (tqdm,), {"monitor_interval": 0})
+    name = printable(name)
     return bar(desc=name, initial=done, total=total, unit="B", unit_scale=True, unit_divisor=1024, leave=False)

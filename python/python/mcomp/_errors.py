@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from mcomp._core import printable
+
 
 class Error(Exception):
     """An operation of mcomp has failed.
@@ -115,7 +117,9 @@ _CURES = {
 
 
 def make(kind: str, message: str, is_unknown: bool = False) -> Error:
-    """The exception for an error of this kind."""
+    """The exception for an error of this kind. Its message is safe to print."""
+    # Each problem of mcomp.cfg has a line.
+    message = "\n".join(map(printable, message.split("\n") if kind == "config" else [message]))
     error = (UnknownOutcomeError if is_unknown else _CLASSES.get(kind, Error))(message)
     error.kind = kind
     error.outcome = "unknown" if is_unknown else "fail"

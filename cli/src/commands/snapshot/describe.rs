@@ -5,6 +5,7 @@ use std::path::Path;
 use indicatif::BinaryBytes;
 use mcomp_config::format_size;
 use mcomp_snapshot::file::{Chain, FileError, FileKeys, Mac, Meta, SnapshotEntry, SnapshotFile, SnapshotState};
+use mcomp_wire::printable;
 use serde_json::{Value, json};
 
 use super::{marked_text, missing_text};
@@ -46,7 +47,8 @@ pub(super) fn show_text(snapshot: &SnapshotFile, chain: &Result<Chain, FileError
     facts.extend(missing_text(snapshot.missing(), snapshot.missing().len()).map(|text| ("missing", text)));
     facts.extend(marked_text(snapshot.marks().blocks()).map(|text| ("marks", text)));
     facts.extend(meta.parent.map(|parent| ("builds on", format!("cut {} of epoch {}", parent.cut, parent.epoch))));
-    let mut lines: Vec<String> = facts.into_iter().map(|(name, value)| format!("{name:<12}{value}")).collect();
+    let mut lines: Vec<String> =
+        facts.into_iter().map(|(name, value)| printable::line(&format!("{name:<12}{value}"))).collect();
     lines.push(String::new());
     lines.push(servers_table(meta));
     if let Ok(chain) = chain

@@ -1,9 +1,10 @@
 //! Lines of text for a terminal: columns of a fixed width, small charts, and one style for each line.
 //!
-//! Widths count the cells of a terminal. Control characters are left out, because clients choose the names that are shown.
+//! Widths count the cells of a terminal. Unsafe characters are escaped, because clients choose the names that are shown.
 
 use std::iter;
 
+use mcomp_wire::printable;
 use termion::style;
 use unicode_width::UnicodeWidthChar;
 
@@ -66,8 +67,8 @@ pub(super) fn sparkline(values: &[u64], width: usize) -> [String; 2] {
 
 /// Fills `text` with spaces, or cuts it and marks that, so that it takes `width` cells.
 fn fit(text: &str, width: usize) -> String {
-    // Control characters have no width.
-    let letters = || text.trim_end().chars().filter_map(|letter| Some((letter, letter.width()?)));
+    let text = printable::line(text.trim_end());
+    let letters = || text.chars().filter_map(|letter| Some((letter, letter.width()?)));
     let is_cut = width > 0 && letters().map(|(_, cells)| cells).sum::<usize>() > width;
     let mut fitted = String::new();
     let mut left = width - usize::from(is_cut);
@@ -90,7 +91,7 @@ mod tests {
 
     #[test]
     fn columns_keep_their_width() {
-        assert_eq!(columns(["a", "too long", "日本語", "\x1b[2J\n"], [2, 3, 5, 4]), "a  to… 日本… [2J ");
+        assert_eq!(columns(["a", "too long", "日本語", "\x1b[2J\n"], [2, 3, 5, 10]), r"a  to… 日本… \u{1b}[2J ");
     }
 
     #[test]

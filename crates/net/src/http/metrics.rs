@@ -2,6 +2,8 @@
 
 use std::fmt::Display;
 
+use mcomp_wire::printable;
+
 use super::HttpResponse;
 
 /// A response to `/metrics` that is being written. Each name gets the prefix `mcomp_`.
@@ -66,7 +68,7 @@ impl Metric<'_> {
     }
 
     fn sample(&mut self, suffix: &str, labels: &[(&str, &str)], value: impl Display) {
-        let escaped = |text: &str| text.replace('\\', r"\\").replace('"', "\\\"").replace('\n', r"\n");
+        let escaped = |text: &str| printable::line(text).replace('\\', r"\\").replace('"', "\\\"");
         let labels: Vec<String> = labels.iter().map(|(name, text)| format!("{name}=\"{}\"", escaped(text))).collect();
         let labels = if labels.is_empty() { String::new() } else { format!("{{{}}}", labels.join(",")) };
         *self.text += &format!("mcomp_{}{suffix}{labels} {value}\n", self.name);

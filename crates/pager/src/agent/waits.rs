@@ -8,6 +8,7 @@ use std::os::fd::AsFd;
 use std::time::{Duration, Instant};
 
 use mcomp_process::copy_stderr;
+use mcomp_wire::printable;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 use crate::message::Wait;
@@ -108,6 +109,6 @@ pub fn say(text: &str) {
     let copy = rustix::io::fcntl_getfd(&own).err().and_then(|_| copy_stderr().ok());
     let stderr = copy.as_ref().map_or(own.as_fd(), AsFd::as_fd);
     if poll(&mut [PollFd::new(&stderr, PollFlags::OUT)], Some(&Timespec::default())) == Ok(1) {
-        let _ = rustix::io::write(stderr, format!("mcomp: {text}\n").as_bytes());
+        let _ = rustix::io::write(stderr, format!("mcomp: {}\n", printable::line(text)).as_bytes());
     }
 }

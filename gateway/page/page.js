@@ -28,6 +28,8 @@ const state = {
   place: undefined,
   pointed: undefined,
   isPaused: false,
+  /** Whether the gateway has rejected the token of the last button. */
+  needsToken: false,
   theme: localStorage.getItem('theme'),
 }
 
@@ -67,7 +69,7 @@ function renderHead() {
   document.body.className = live ? (error ? 'old' : '') : 'empty'
   put(document.querySelector('title'), `${word === 'OK' ? '' : word} mcomp ${live?.cluster ?? ''}`)
   $('health').className = word
-  $('login').hidden = word !== 'LOCKED'
+  $('login').hidden = word !== 'LOCKED' && !state.needsToken
   $('pause').ariaPressed = isPaused
   put($('theme'), theme() === 'dark' ? 'Light' : 'Dark')
   put($('cluster'), html`<b>mcomp</b> ${live?.cluster}`)
@@ -124,10 +126,22 @@ function openServer(open) {
 }
 
 async function act(action, id) {
+  if (action === 'kill' && !confirm(`Kill server ${id}?`)) return
   put($('result'), `${capital(action)} …`)
   const server = id && Number(id)
-  const { result } = await request('actions', { action, server }).catch(error => ({ result: error.message }))
+  const failure = ({ message, status }) => ({ result: message, needsToken: status === 401 })
+  const { result, needsToken } = await request('actions', { action, server }).catch(failure)
   put($('result'), html`${capital(result)} <button data-dismiss>Dismiss</button>`)
+  update({ needsToken })
+  if (needsToken) $('token').focus()
+}
+
+/** Moves the token out of the address. Unlike a cookie, it then reaches no other port of the machine. */
+function takeToken() {
+  const token = new URLSearchParams(location.hash.slice(1)).get('token')
+  if (!token) return
+  sessionStorage.setItem('token', token)
+  history.replaceState(null, '', location.pathname)
 }
 
 document.addEventListener('click', event => {
@@ -204,6 +218,7 @@ $('login').addEventListener('submit', event => {
   event.preventDefault()
   sessionStorage.setItem('token', $('token').value.trim())
   $('login').reset()
+  update({ needsToken: false })
 })
 $('pause').addEventListener('click', () => update({ isPaused: !state.isPaused }))
 $('theme').addEventListener('click', () => {
@@ -211,6 +226,8 @@ $('theme').addEventListener('click', () => {
   localStorage.setItem('theme', state.theme)
 })
 systemIsDark.addEventListener('change', render)
+addEventListener('hashchange', takeToken)
 
+takeToken()
 render()
 follow()

@@ -2,6 +2,8 @@
 //!
 //! Promises: no state is kept between requests. A request without access learns nothing about the memory.
 //!
+//! The buttons of the page always need a token, because every user of the machine can reach a loopback address.
+//!
 //! Web pages in a browser can send requests to loopback addresses too. These rules protect a gateway without a token:
 //! - `Host` must be an IP address or `localhost`, so that a page cannot reach the gateway through a DNS name.
 //! - `Origin` and `Sec-Fetch-Site` must not be those of another site. Browsers set them, and pages cannot change them.
@@ -12,7 +14,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mcomp_client::Cluster;
+use mcomp_client::{Cluster, printable};
 use mcomp_config::{Config, parse_address};
 use mcomp_monitor::ClusterStatus;
 use mcomp_net::http::HttpResponse;
@@ -41,6 +43,8 @@ pub(crate) struct RequestHandler {
     pub(crate) timeout: Duration,
     /// Hash of the token that every request must send.
     pub(crate) token: Option<blake3::Hash>,
+    /// Hash of the token for the buttons of a gateway without `token`.
+    pub(crate) button_token: blake3::Hash,
     pub(crate) dashboard: Option<Arc<dyn Dashboard>>,
 }
 
@@ -79,6 +83,10 @@ impl RequestHandler {
                 Problem::new(405, "usage", detail).with("allow", allowed)
             }
         })?;
+        if route == Route::Dashboard(DashboardRoute::Action) {
+            let cure = "open the address that `mcomp gateway --allow` has printed, or send";
+            check_token(head, self.token.unwrap_or(self.button_token), cure)?;
+        }
         match head.body_len {
             None if !matches!(head.method.as_str(), "GET" | "HEAD") => Err(Problem::length_required()),
             Some(len) if len > self.max_body => Err(Problem::body_too_large(len, self.max_body)),
@@ -136,16 +144,23 @@ impl RequestHandler {
 
     /// Checks the token. A gateway without a token rejects requests of web pages instead.
     fn check_access(&self, head: &RequestHead) -> Result<(), Problem> {
-        let Some(expected) = self.token else { return check_host(head).and_then(|()| check_site(head)) };
-        let sent = head.field("authorization").and_then(|field| field.split_once(' '));
-        let sent = sent.filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer")).map(|(_, token)| token.trim());
-        // `blake3::Hash` compares in constant time.
-        if sent.is_some_and(|token| blake3::hash(token.as_bytes()) == expected) {
-            return Ok(());
+        match self.token {
+            Some(expected) => check_token(head, expected, "send"),
+            None => check_host(head).and_then(|()| check_site(head)),
         }
-        let problem = Problem::new(401, "denied", "the token is missing or wrong: send `Authorization: Bearer TOKEN`");
-        Err(problem.with("www-authenticate", "Bearer"))
     }
+}
+
+/// Checks the header `Authorization`. `cure` begins the advice of the error.
+fn check_token(head: &RequestHead, expected: blake3::Hash, cure: &str) -> Result<(), Problem> {
+    let sent = head.field("authorization").and_then(|field| field.split_once(' '));
+    let sent = sent.filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer")).map(|(_, token)| token.trim());
+    // `blake3::Hash` compares in constant time.
+    if sent.is_some_and(|token| blake3::hash(token.as_bytes()) == expected) {
+        return Ok(());
+    }
+    let detail = format!("the token is missing or wrong: {cure} `Authorization: Bearer TOKEN`");
+    Err(Problem::new(401, "denied", detail).with("www-authenticate", "Bearer"))
 }
 
 fn ask_dashboard(
@@ -168,7 +183,7 @@ fn ask_dashboard(
             json!({"result": dashboard.act(action)?}).to_string()
         }
     };
-    Ok(HttpResponse::new(200, JSON, json.into()))
+    Ok(HttpResponse::new(200, JSON, printable::json(&json).into()))
 }
 
 /// Parses the body of a POST, which has this form. A form of another site cannot send the content type of JSON.
@@ -221,6 +236,7 @@ mod tests {
             max_body: 10,
             timeout: Duration::from_secs(1),
             token: token.map(|token| blake3::hash(token.as_bytes())),
+            button_token: blake3::hash(b"for-the-buttons"),
             dashboard: None,
         }
     }

@@ -68,6 +68,8 @@ pub struct GatewayOptions {
     pub idle_timeout: Duration,
     /// File with the token that every request must send.
     pub token_file: Option<PathBuf>,
+    /// Token that only the buttons of the page need. `token_file` has precedence.
+    pub button_token: String,
     /// Source of the data of the web page. Without it, there is no page.
     pub dashboard: Option<Arc<dyn Dashboard>>,
 }
@@ -103,6 +105,7 @@ impl Gateway {
                 max_body: options.max_body,
                 timeout,
                 token,
+                button_token: blake3::hash(options.button_token.as_bytes()),
                 dashboard: options.dashboard,
             },
         });

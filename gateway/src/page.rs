@@ -1,7 +1,7 @@
 //! The web page: its files, the source of its data, and its buttons.
 //!
-//! The files contain nothing about a cluster, so every client gets them. Data and buttons have the access checks of all
-//! other routes.
+//! The files contain nothing about a cluster, so every client gets them. Data have the access checks of all other
+//! routes, and buttons always need a token.
 
 use std::fmt::Debug;
 

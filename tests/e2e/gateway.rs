@@ -23,16 +23,22 @@ use crate::harness::{Cluster, Setup, TIMEOUT, send_signal, wait_until};
 pub(crate) struct Gateway {
     child: Child,
     pub(crate) address: String,
+    /// Address of the page, as the gateway has printed it.
+    pub(crate) url: String,
 }
 
 impl Gateway {
     /// Starts a gateway on a free port. Must run on the thread of the test, because a child dies with the thread that
     /// started it.
     pub(crate) fn start(cluster: &Cluster, flags: &[&str]) -> Gateway {
+        Gateway::start_with_log(cluster, flags, Stdio::inherit())
+    }
+
+    pub(crate) fn start_with_log(cluster: &Cluster, flags: &[&str], log: Stdio) -> Gateway {
         let (ip, parent) = (ip(cluster), std::process::id().to_string());
         let listen = format!("{ip}:0");
         let args = [&["gateway", "--json", "--listen", &listen, "--die-with", &parent], flags].concat();
-        let mut child = cluster.command(&args).stdout(Stdio::piped()).spawn().expect("mcomp starts");
+        let mut child = cluster.command(&args).stdout(Stdio::piped()).stderr(log).spawn().expect("mcomp starts");
         let mut ready = String::new();
         let read = BufReader::new(child.stdout.take().expect("piped")).read_line(&mut ready);
         let response: Option<Value> = read.ok().and_then(|_| serde_json::from_str(&ready).ok());
@@ -40,7 +46,12 @@ impl Gateway {
             let _ = child.kill();
             panic!("the gateway did not start: {:?} {ready:?}", child.wait());
         };
-        Gateway { address: address.to_owned(), child }
+        let url = response.as_ref().and_then(|response| response["url"].as_str()).expect("a URL").to_owned();
+        Gateway { address: address.to_owned(), url, child }
+    }
+
+    pub(crate) fn reload(&self) {
+        send_signal(self.child.id(), Signal::HUP);
     }
 
     pub(crate) fn connection(&self) -> HttpConnection {
@@ -95,7 +106,7 @@ impl Drop for Gateway {
 pub(crate) struct HttpResponse {
     pub(crate) status: u16,
     head: String,
-    body: Vec<u8>,
+    pub(crate) body: Vec<u8>,
 }
 
 impl HttpResponse {
@@ -297,7 +308,7 @@ fn public_addresses_need_a_secret_and_a_token() {
 
     std::fs::write(&file, "another-word-of-some-length").expect("a file");
     let mut open = connect(&gateway.address);
-    send_signal(gateway.child.id(), Signal::HUP);
+    gateway.reload();
     // The reload closes all connections.
     let _ = open.read(&mut [0]);
     drop(open);

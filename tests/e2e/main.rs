@@ -113,6 +113,9 @@ mod readme;
 /// Exit codes, output and flags of all commands.
 mod contract;
 
+/// Text of clients drives no terminal, in any output.
+mod foreign_text;
+
 /// `mcomp shell`: every operation, and every kind of invalid line.
 mod shell;
 

@@ -36,7 +36,7 @@ fn allocations_are_found_by_mouse_and_by_keys() {
     let client = cluster.client();
     let session = client.session_with_ttl(4 * TIMEOUT).expect("a session");
     let spec = |name: &str| AllocationSpec { size: 256 << 10, name: Some(name.into()), ..AllocationSpec::default() };
-    let labels = vec![("unit".to_owned(), "kelvin".to_owned())];
+    let labels = vec![("unit".to_owned(), "kelvin\u{202e}".to_owned())];
     let grid = session.allocate(AllocationSpec { labels, ..spec("grid") }).expect("memory");
     let leased = session.allocate(AllocationSpec { lease_ms: Some(600_000), ..spec(MARKUP) }).expect("memory");
     let _lock = session.lock("nightly", TIMEOUT).expect("a lock");
@@ -53,7 +53,7 @@ fn allocations_are_found_by_mouse_and_by_keys() {
     }
 
     browser.click_inside(".sheet", 40);
-    for text in ["kelvin", "68 65 6c 6c 6f", &session.id().to_string()[..8]] {
+    for text in [r"kelvin\u{202e}", "68 65 6c 6c 6f", &session.id().to_string()[..8]] {
         browser.wait_for_text("#panel", text);
     }
     let mapping = client.map("grid").expect("a mapping");
@@ -90,8 +90,13 @@ fn buttons_kill_a_server_and_its_memory_lives_on() {
     let cluster = Setup::new(3, "256KiB").replicated(3).prepare();
     let _up = Up::start(&cluster);
     let gateway = Gateway::start(&cluster, &["--allow", "snapshots,faults"]);
-    browser.open(&url(&gateway));
+    browser.call("Page.navigate", json!({"url": gateway.url}));
     browser.wait_for_text("#sentence", "has 3 copies");
+    assert_eq!(browser.eval("location.href"), url(&gateway), "the token has left the address");
+    // The user declines the first question, and accepts the second one.
+    browser.eval("window.questions = []; window.confirm = question => questions.push(question) > 1");
+    browser.click("#servers [data-action=kill][data-id='2']");
+    assert_eq!(browser.eval("$('#result').innerText"), "");
     let press = |browser: &mut Browser, action: &str, id: u32, state: &str| {
         browser.click(&format!("#servers [data-action={action}][data-id='{id}']"));
         browser.wait_for_text("#result", "Dismiss");
@@ -111,6 +116,7 @@ fn buttons_kill_a_server_and_its_memory_lives_on() {
     press(&mut browser, "thaw", 1, "serving");
     press(&mut browser, "start", 0, "serving");
     browser.wait_for_text("#word", "OK");
+    assert_eq!(browser.eval("questions"), json!(["Kill server 2?", "Kill server 0?"]));
     assert!(gateway.get("/v1/history").json()["events"].to_string().contains("server 0: down"));
 }
 
@@ -123,10 +129,16 @@ fn buttons_need_permission_the_own_page_and_the_token() {
     let post =
         |gateway: &Gateway, fields: &str, body: &str| gateway.call("POST", "/v1/actions", fields, body.as_bytes());
     let snapshot = r#"{"action":"snapshot"}"#;
-    post(&gateway, JSON, r#"{"action":"kill","server":0}"#).assert_problem(403, "denied");
-    post(&gateway, JSON, r#"{"action":"kill"}"#).assert_problem(400, "usage");
-    post(&gateway, "Content-Type: text/plain\r\n", snapshot).assert_problem(415, "usage");
-    post(&gateway, &format!("{JSON}Origin: http://other.example\r\n"), snapshot).assert_problem(403, "denied");
+    let (_, token) = gateway.url.split_once("/#token=").expect("a token");
+    let bearer = format!("Authorization: Bearer {token}\r\n");
+    let fields = format!("{JSON}{bearer}");
+    post(&gateway, JSON, snapshot).assert_problem(401, "denied");
+    post(&Gateway::start(&cluster, &["--allow", "snapshots"]), &fields, snapshot).assert_problem(401, "denied");
+    assert!(!gateway.get("/v1/live/0").json().to_string().contains(token));
+    post(&gateway, &fields, r#"{"action":"kill","server":0}"#).assert_problem(403, "denied");
+    post(&gateway, &fields, r#"{"action":"kill"}"#).assert_problem(400, "usage");
+    post(&gateway, &format!("{bearer}Content-Type: text/plain\r\n"), snapshot).assert_problem(415, "usage");
+    post(&gateway, &format!("{fields}Origin: http://other.example\r\n"), snapshot).assert_problem(403, "denied");
     Gateway::start(&cluster, &["--no-page"]).get("/").assert_problem(404, "not_found");
     std::fs::write(cluster.dir.path().join("token"), "a-word-of-some-length").expect("a file");
     let locked = Gateway::start(&cluster, &["--allow", "snapshots", "--token-file", "token"]);
@@ -149,6 +161,12 @@ fn buttons_need_permission_the_own_page_and_the_token() {
     let frames = browser.call("Page.getFrameTree", json!({}));
     assert_eq!(frames["frameTree"]["childFrames"][0]["frame"]["unreachableUrl"], page, "{frames}");
 
+    browser.open(&page);
+    browser.click("#save");
+    browser.wait("$('#login').checkVisibility()");
+    assert!(!cluster.snapshot_dir().exists(), "the button has worked without the token");
+
+    assert!(!locked.url.contains("token"), "{}", locked.url);
     browser.open(&url(&locked));
     browser.wait_for_text("#word", "LOCKED");
     browser.eval("$('#token').focus()");

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use mcomp_config::Config;
 use mcomp_gateway::{Gateway, GatewayOptions};
 use serde_json::json;
+use uuid::Uuid;
 
 use super::daemon::{Daemon, Service};
 use super::process::{Wakeup, say_ready};
@@ -19,12 +20,15 @@ pub(crate) fn run(globals: &Globals, args: &GatewayArgs) -> anyhow::Result<Exit>
     let mut daemon = Daemon::new(globals, args.parent)?;
     // The page keeps its history during a reload.
     let dashboard = (!args.no_page).then(|| ClusterDashboard::start(globals, &args.allow)).transpose()?.map(Arc::new);
+    // The operating system provides the 122 random bits.
+    let button_token = Uuid::new_v4().simple().to_string();
     let options = |listen: &str| GatewayOptions {
         listen: listen.to_owned(),
         max_body: args.max_body,
         max_connections: args.max_connections as usize,
         idle_timeout: args.idle_timeout,
         token_file: args.token_file.clone(),
+        button_token: button_token.clone(),
         dashboard: dashboard.clone().map(|dashboard| dashboard as _),
     };
     let start = |config: &Config, listen: &str| {
@@ -32,8 +36,13 @@ pub(crate) fn run(globals: &Globals, args: &GatewayArgs) -> anyhow::Result<Exit>
     };
     let mut gateway = start(daemon.config(), &args.listen)?;
     let address = gateway.address();
-    let fields = json!({"ready": "gateway", "address": address, "pid": std::process::id()});
-    say_ready(globals, &format!("mcomp gateway ready on http://{address}"), &fields);
+    let mut url = format!("http://{address}");
+    if !args.allow.is_empty() && args.token_file.is_none() {
+        // A browser sends the fragment to no server.
+        url += &format!("/#token={button_token}");
+    }
+    let fields = json!({"ready": "gateway", "address": address, "url": url, "pid": std::process::id()});
+    say_ready(globals, &format!("mcomp gateway ready on {url}"), &fields);
     loop {
         let wakeup = daemon.wait(&gateway);
         if !gateway.stop() {

@@ -46,7 +46,7 @@ pub(crate) struct GatewayArgs {
     /// File with the token that every request must send
     #[arg(long, value_name = "FILE")]
     pub(crate) token_file: Option<PathBuf>,
-    /// Add buttons to the web page, for every client of the gateway
+    /// Add buttons to the web page; they need the token in the printed address, or that of --token-file
     #[arg(long, value_name = "BUTTONS", value_delimiter = ',')]
     pub(crate) allow: Vec<Buttons>,
     /// Leave out the web page, and the polling of servers for it

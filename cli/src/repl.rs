@@ -16,6 +16,7 @@ mod help;
 mod history;
 mod interrupt;
 mod request;
+mod type_ahead;
 mod words;
 
 use std::io::{self, IsTerminal};
@@ -78,6 +79,9 @@ impl Repl<'_> {
             let command = interrupts.command();
             let outcome = self.execute(&line);
             let was_suppressed = command.end();
+            if was_suppressed {
+                editor.drop_waiting();
+            }
             match outcome {
                 LineOutcome::End => break,
                 // Ctrl-C suppresses output by closing stdout for the command.

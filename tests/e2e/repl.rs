@@ -173,7 +173,7 @@ fn servers(repl: &mut Terminal) {
     assert!(net.contains("unreachable") && net.contains("server 1 at"), "{net}");
     // A client that reads the segment checks every few milliseconds whether the server is alive.
     wait_until("its memory is unavailable", || repl.run("r 65536 1").contains("server 1 at"));
-    assert!(repl.run("start 1").contains("is running again"));
+    assert!(repl.run("revive 1").contains("is running again"));
     assert_eq!(repl.run("r 65536 1"), r"\x00");
     // With two servers, a majority needs both.
     wait_until("there is a leader again", || repl.run("t").starts_with("ADDR"));

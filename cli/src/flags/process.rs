@@ -79,7 +79,7 @@ Each line is a command without the word mcomp, or one of the short commands that
 as in a shell, with quotes and # comments, but without variables, patterns and pipes. All lines share one session with \
 the servers.
 
-On a terminal, TAB completes commands, names and files. Ctrl-C clears the line; on an empty line, Ctrl-C, Ctrl-D and exit \
+On a terminal, TAB completes commands, names and files. Ctrl-C clears the line. Ctrl-D on an empty line and exit \
 end the REPL. While a command runs, Ctrl-C stops its output, and a second Ctrl-C ends the REPL with exit code 2. The \
 history is in $XDG_STATE_HOME/mcomp/history or ~/.local/state/mcomp/history; lines that start with a space are left out. \
 $NO_COLOR turns off colours and suggestions.

@@ -10,16 +10,18 @@ use std::borrow::Cow;
 
 use clap::{Arg, CommandFactory};
 use mcomp_client::Cluster;
+use mcomp_wire::{meta, printable};
 use rustyline::Context;
 use rustyline::completion::{Completer, FilenameCompleter, Pair};
 use rustyline::highlight::{CmdKind, Highlighter};
 use rustyline::hint::{Hint, Hinter, HistoryHinter};
-use rustyline::validate::Validator;
+use rustyline::validate::{ValidationContext, ValidationResult, Validator};
 
+use super::type_ahead::TypeAhead;
 use crate::flags::Cli;
 
 /// Short commands and their arguments.
-const SHORT: [(&str, &str); 8] = [
+const SHORT: [(&str, &str); 9] = [
     ("h", "[COMMAND]"),
     ("t", ""),
     ("m", "SIZE [--name NAME] [--lease DURATION]"),
@@ -27,6 +29,7 @@ const SHORT: [(&str, &str); 8] = [
     ("w", "ADDR SIZE DATA, or ADDR FILE [SIZE]"),
     ("r", "ADDR SIZE, or ADDR FILE [SIZE]"),
     ("d", "ADDR, or net"),
+    ("revive", "ID"),
     ("exit", ""),
 ];
 
@@ -36,14 +39,15 @@ pub(super) struct Assistant {
     parser: clap::Command,
     history: HistoryHinter,
     is_coloured: bool,
+    type_ahead: TypeAhead,
 }
 
 impl Assistant {
-    pub(super) fn new(cluster: &Cluster) -> Assistant {
+    pub(super) fn new(cluster: &Cluster, type_ahead: TypeAhead) -> Assistant {
         let mut parser = Cli::command();
         parser.build();
         let is_coloured = std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty());
-        Assistant { cluster: cluster.clone(), parser, history: HistoryHinter::new(), is_coloured }
+        Assistant { cluster: cluster.clone(), parser, history: HistoryHinter::new(), is_coloured, type_ahead }
     }
 
     /// Words that start with `begun` or not, for the position after the words `before`.
@@ -58,7 +62,9 @@ impl Assistant {
             return command.get_subcommands().map(|sub| sub.get_name().to_owned()).collect();
         }
         match *first {
-            "kill" | "freeze" | "thaw" | "start" => (0..self.cluster.space().n()).map(|id| id.to_string()).collect(),
+            "kill" | "freeze" | "thaw" | "start" | "revive" => {
+                (0..self.cluster.space().n()).map(|id| id.to_string()).collect()
+            }
             "d" => [vec!["net".to_owned()], self.names()].concat(),
             "f" | "w" | "r" if before.len() == 1 => self.names(),
             _ if command.is_some_and(has_address) => self.names(),
@@ -81,9 +87,14 @@ impl Assistant {
         ((depth > 0).then_some(command), depth)
     }
 
-    /// Names of all allocations; none if no server replies.
+    /// Names of allocations that need no quotes; none if no server replies. Other names could add words to the line.
     fn names(&self) -> Vec<String> {
-        self.cluster.allocations().unwrap_or_default().into_iter().filter_map(|allocation| allocation.name).collect()
+        let allocations = self.cluster.allocations().unwrap_or_default();
+        allocations
+            .into_iter()
+            .filter_map(|allocation| allocation.name)
+            .filter(|name| meta::is_plain_name(name))
+            .collect()
     }
 
     /// The arguments of a command.
@@ -126,7 +137,9 @@ impl Completer for Assistant {
             before.remove(0);
         }
         if is_file_next(&before) {
-            return FilenameCompleter::new().complete_path(line, pos);
+            let (start, mut files) = FilenameCompleter::new().complete_path(line, pos)?;
+            files.retain(|file| !file.replacement.contains(printable::is_unsafe));
+            return Ok((start, files));
         }
         let pair = |word: String| Pair { replacement: format!("{word} "), display: word };
         let fitting = self.candidates(&before, begun).into_iter().filter(|word| word.starts_with(begun));
@@ -182,7 +195,15 @@ impl Highlighter for Assistant {
     }
 }
 
-impl Validator for Assistant {}
+impl Validator for Assistant {
+    fn validate(&self, context: &mut ValidationContext<'_>) -> rustyline::Result<ValidationResult> {
+        if self.type_ahead.record_after(context.input()) {
+            // With an empty message, the editor continues and leaves the line as it is.
+            return Ok(ValidationResult::Invalid(Some(String::new())));
+        }
+        Ok(ValidationResult::Valid(None))
+    }
+}
 
 impl rustyline::Helper for Assistant {}
 
@@ -198,7 +219,7 @@ mod tests {
                 .map(|at| format!("[[server]]\naddress = \"{at}\"\n"))
                 .concat();
         let config = mcomp_config::Config::parse(&config, "mcomp.cfg".as_ref(), &Default::default()).unwrap();
-        Assistant { is_coloured: false, ..Assistant::new(&Cluster::connect(&config).unwrap()) }
+        Assistant { is_coloured: false, ..Assistant::new(&Cluster::connect(&config).unwrap(), TypeAhead::default()) }
     }
 
     fn completed(line: &str) -> Vec<String> {

@@ -14,7 +14,7 @@ r ADDR SIZE           read as text
 r ADDR FILE [SIZE]    read to a file; without SIZE, up to the end of the allocation
 d ADDR                hexdump of the allocation at ADDR, or of 256 bytes without an allocation
 d net                 list the servers with address, state and leader
-kill ID, start ID     kill a server of the running `mcomp up`, start it again
+kill ID, revive ID    kill a server of the running `mcomp up`, start it again
 exit                  end the REPL, like Ctrl-D
 
 ADDR is a number, NAME, NAME+64 or NAME[0:64]. SIZE is a number, also with K, M, G, KiB, MiB or GiB. For a file with such a

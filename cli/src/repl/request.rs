@@ -73,6 +73,7 @@ fn long(mut words: Vec<String>) -> Vec<String> {
             "t" => "ls",
             "m" => "alloc",
             "f" => "free",
+            "revive" => "start",
             _ => return words,
         };
         *first = name.to_owned();
@@ -172,6 +173,7 @@ mod tests {
             ("f 0x1000", command("free 0x1000")),
             ("h lease", command("help lease")),
             ("kill 1", command("kill 1")),
+            ("revive 1", command("start 1")),
             ("mcomp read 0 5", command("read 0 5")),
             ("frobnicate", command("frobnicate")),
         ] {

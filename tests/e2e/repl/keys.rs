@@ -26,7 +26,8 @@ fn the_history_is_kept_in_a_private_file() {
     second.press("\x03");
     second.wait_for_line("mcomp> ");
     assert_eq!(second.run("r 0 6"), "secret", "Ctrl-C cleared the line and ran nothing");
-    assert_eq!(second.end_with("\x03"), Some(0), "on an empty line it ends it");
+    second.press("\x03\x03");
+    assert_eq!(second.run("r 0 6"), "secret", "Ctrl-C on an empty line ends nothing");
 }
 
 #[test]
@@ -38,7 +39,36 @@ fn the_repl_works_without_a_history_file() {
     repl.run("w 0 5 hello");
     repl.press("\x1b[A");
     repl.wait_for_line("mcomp> w 0 5 hello");
-    assert_eq!(repl.end_with("\x03\x03"), Some(0));
+    assert_eq!(repl.end_with("\x03\x04"), Some(0));
+}
+
+#[test]
+fn lines_that_arrive_together_all_run() {
+    let cluster = setup().start_servers();
+    let mut repl = Terminal::start(repl(&cluster));
+    repl.press("add 0 1\radd 0 20\nadd 0 9\x03add 0 3009\x7f\radd 0");
+    repl.wait("the unfinished line", |screen| screen.has_line("21") && screen.starts_with("mcomp> add 0"));
+    repl.press(" 4000\r");
+    repl.wait("the rest of the line", |screen| screen.has_line("321") && screen.is_ready());
+    repl.press("\x1b[200~add 0 50000\nadd 0 600000\n\x1b[201~\r");
+    repl.wait("the bracketed paste", |screen| screen.has_line("54321") && screen.is_ready());
+    assert_eq!(repl.end_with("add 0 7000000\r\x04"), Some(0));
+    assert_eq!(cluster.ok(&["add", "0", "0"]), b"7654321\n");
+}
+
+#[test]
+fn purge_asks_on_a_terminal() {
+    let mut cluster = setup().start_servers();
+    (0..2).for_each(|id| cluster.kill_server(id));
+    let mut repl = Terminal::start(repl(&cluster));
+    for (reply, result) in [("\r", "mcomp: nothing was deleted"), ("y\r", "deleted /dev/shm/")] {
+        repl.press("purge 0\r");
+        repl.wait("the question", |screen| screen.starts_with("Delete the memory and the metadata of server 0 of"));
+        repl.press(reply);
+        repl.wait(result, |screen| screen.has_begun(result) && screen.is_ready());
+    }
+    assert!(repl.run("purge 0").contains("has no segments"), "nothing is left to ask about");
+    assert!(repl.run("purge --yes").contains("(server 1, "));
 }
 
 #[test]

@@ -3,6 +3,9 @@
 /// Snapshots in a second folder and in an object store.
 mod backups;
 
+/// The units of the package, and the steps for several machines on three hosts with systemd.
+mod hosts;
+
 /// Rolling reboots, and memory that comes back by itself.
 mod reboots;
 

@@ -231,7 +231,7 @@ fn the_configuration_of_the_guide_is_valid() {
 }
 
 /// The folder of the client's examples. A build of the end-to-end tests alone leaves them out.
-fn examples() -> PathBuf {
+pub(crate) fn examples() -> PathBuf {
     Path::new(MCOMP).with_file_name("examples")
 }
 

@@ -1,0 +1,48 @@
+//! The units of the package: their rating by systemd, and their work on three hosts. hosts.sh has the hosts and the steps.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+
+use crate::harness::{MCOMP, is_root_or_skip, skip};
+use crate::readme::{examples, has_examples};
+
+fn in_repository(path: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(path)
+}
+
+fn has_systemd() -> bool {
+    let is_installed = Command::new("systemd-analyze").arg("--version").output().is_ok();
+    if !is_installed {
+        skip("systemd is not installed");
+    }
+    is_installed
+}
+
+#[test]
+fn each_unit_has_an_exposure_below_2_5() {
+    if !has_systemd() {
+        return;
+    }
+    for unit in fs::read_dir(in_repository("deploy/systemd")).expect("the units") {
+        let mut command = Command::new("systemd-analyze");
+        command.args(["security", "--offline=true", "--threshold=24"]).arg(unit.expect("a unit").path());
+        let output = command.output().expect("it runs");
+        assert!(output.status.success(), "{command:?}: {}", String::from_utf8_lossy(&output.stdout));
+    }
+}
+
+#[test]
+fn the_steps_for_several_machines_work_under_systemd() {
+    if !(is_root_or_skip("only root can boot hosts") && has_systemd() && has_examples()) {
+        return;
+    }
+    if !cfg!(feature = "tls") {
+        return skip("the steps need a build with TLS");
+    }
+    let folder = tempfile::tempdir().expect("a scratch folder");
+    let mut command = Command::new(in_repository("tests/e2e/operations/hosts.sh"));
+    command.arg(MCOMP).arg(examples().join("sieve")).arg(folder.path());
+    let output = command.stdin(Stdio::null()).output().expect("it runs");
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stdout));
+}

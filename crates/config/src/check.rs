@@ -17,6 +17,7 @@ use crate::origin::{EffectiveValue, Origin, Value};
 use crate::raw::{RawConfig, RawEntry};
 use crate::scalar::Scalar;
 use crate::size::{BLOCK_BYTES, format_size};
+use crate::store::{StoreEndpoint, is_bucket_name, is_plain};
 
 const SERVERS_MAX: i64 = 256;
 const NAME_LEN_MAX: usize = 40;
@@ -191,6 +192,14 @@ impl Checker {
         let hold_max = self.duration("snapshot.hold_max", HOLD);
         let time_limit = self.duration("snapshot.time_limit", TIMEOUT);
         let backup = self.backup(dir.as_deref());
+        let s3_endpoint = self.optional("snapshot.s3_endpoint", |typed| {
+            let endpoint: StoreEndpoint = typed.text()?.parse()?;
+            Ok((endpoint.clone(), Value::String(endpoint.to_string())))
+        });
+        let s3_region = self.optional("snapshot.s3_region", |typed| match typed.text()? {
+            name if !name.is_empty() && is_plain(name, "-_") => Ok((name.to_owned(), Value::String(name.to_owned()))),
+            _ => Err(format!("{typed} is not a region such as \"eu-west-1\"")),
+        });
         let restore_on_loss = self.boolean("snapshot.restore_on_loss");
         Some(SnapshotConfig {
             master: master?,
@@ -202,20 +211,20 @@ impl Checker {
             hold_max: hold_max?,
             time_limit: time_limit?,
             backup,
+            s3_endpoint,
+            s3_region,
             restore_on_loss: restore_on_loss?,
         })
     }
 
     fn backup(&mut self, snapshots: Option<&Path>) -> Option<PathBuf> {
-        let (dotted, folder) = ("snapshot.backup", self.folder.clone());
-        if !self.raw.entries.contains_key(dotted) {
-            return self.optional_path(dotted);
-        }
-        self.read(dotted, |typed| {
+        let folder = self.folder.clone();
+        self.optional("snapshot.backup", |typed| {
             let place = match typed.text()?.split_once("://") {
                 None => folder.join(typed.path()?),
-                Some(("s3", rest)) if rest.starts_with(char::is_alphanumeric) => typed.text()?.into(),
-                Some(_) => return Err(format!("{typed} is not a folder or \"s3://BUCKET/PREFIX\"")),
+                Some(("s3", rest)) if rest.split('/').next().is_some_and(is_bucket_name) => typed.text()?.into(),
+                // The value may have a password.
+                Some(_) => return Err("is not a folder or \"s3://BUCKET/PREFIX\" without credentials".to_owned()),
             };
             if Some(place.as_path()) == snapshots {
                 return Err(format!("{typed} is the same as snapshot.dir: name a folder on another disk"));
@@ -370,6 +379,19 @@ impl Checker {
     fn optional_path(&mut self, dotted: &'static str) -> Option<PathBuf> {
         if self.raw.entries.contains_key(dotted) {
             return self.path(dotted);
+        }
+        self.show(dotted.into(), Value::Null, Origin::Default);
+        None
+    }
+
+    /// Like [`Self::read`], for a key that may be absent.
+    fn optional<T>(
+        &mut self,
+        dotted: &'static str,
+        reading: impl FnOnce(&Scalar) -> Result<(T, Value), String>,
+    ) -> Option<T> {
+        if self.raw.entries.contains_key(dotted) {
+            return self.read(dotted, reading);
         }
         self.show(dotted.into(), Value::Null, Origin::Default);
         None

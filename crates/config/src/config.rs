@@ -7,6 +7,7 @@ use std::time::Duration;
 use crate::endpoint::HostPort;
 use crate::error::ConfigError;
 use crate::origin::EffectiveValue;
+use crate::store::StoreEndpoint;
 
 /// A checked configuration.
 ///
@@ -75,8 +76,19 @@ pub struct SnapshotConfig {
     pub time_limit: Duration,
     /// Second place for snapshots: the absolute path of a folder, or `s3://BUCKET/PREFIX`.
     pub backup: Option<PathBuf>,
+    /// Address of the object store; `None` for that of `$AWS_ENDPOINT_URL`, or Amazon's.
+    pub s3_endpoint: Option<StoreEndpoint>,
+    /// Region of the bucket; `None` for that of `$AWS_REGION`.
+    pub s3_region: Option<String>,
     /// Whether the master restores the newest snapshot when memory is lost.
     pub restore_on_loss: bool,
+}
+
+impl SnapshotConfig {
+    /// Whether the snapshot processes have work without a request: a schedule, or copies that were missed.
+    pub fn needs_processes(&self) -> bool {
+        self.every.is_some() || self.backup.is_some()
+    }
 }
 
 /// Settings of the metadata.

@@ -25,7 +25,7 @@ pub(crate) enum Fallback {
 use Fallback::{Absent, Required, Text};
 
 /// All keys, in the order of `mcomp config show`.
-pub(crate) const KEYS: [ConfigKey; 46] = [
+pub(crate) const KEYS: [ConfigKey; 48] = [
     key("cluster.name", Required),
     key("cluster.k", Required),
     key("cluster.n", Required),
@@ -39,6 +39,8 @@ pub(crate) const KEYS: [ConfigKey; 46] = [
     key("snapshot.hold_max", Text("100ms")),
     key("snapshot.time_limit", Text("10min")),
     key("snapshot.backup", Absent),
+    key("snapshot.s3_endpoint", Absent),
+    key("snapshot.s3_region", Absent),
     key("snapshot.restore_on_loss", Text("false")),
     key("metadata.dir", Text("metadata")),
     key("metadata.quarantine", Text("off")),

@@ -28,6 +28,7 @@ mod reload;
 mod scalar;
 mod search;
 mod size;
+mod store;
 mod suggest;
 
 pub use config::{
@@ -42,3 +43,4 @@ pub use quantity::{Quantity, QuantityError};
 pub use reload::Reloaded;
 pub use search::{Overrides, Search};
 pub use size::{format_size, parse_address, parse_size};
+pub use store::{StoreEndpoint, is_bucket_name};

@@ -142,6 +142,9 @@ fn section_values_are_checked() {
         ("[trace]\nlog_level = \"loud\"", "is not one of error, warn"),
         ("[snapshot]\nbackup = \"ftp://host\"", "is not a folder or"),
         ("[snapshot]\nbackup = \"s3://\"", "is not a folder or"),
+        ("[snapshot]\nbackup = \"s3://id:key@bucket\"", "without credentials"),
+        ("[snapshot]\ns3_endpoint = \"https://id:key@host\"", "must not have a user"),
+        ("[snapshot]\ns3_region = \"eu/west\"", "is not a region"),
         ("[snapshot]\nbackup = \"snapshots\"", "is the same as snapshot.dir"),
         ("[trace]\nop_log = \"\"", "is not a path"),
     ] {

@@ -1,7 +1,7 @@
 //! `mcomp doctor`: finds problems on this machine before they cause errors, and prints the fix for each.
 //!
 //! Promises
-//! - Changes nothing: it creates, deletes and writes no files, and listens on no port.
+//! - Changes nothing, and listens on no port. It writes only a small file to the backup, and removes it again.
 //! - Works without a running cluster. It requests the status of a running one like `mcomp status`.
 //! - Each warning and each failure has a fix, as a command or an edit to copy.
 //! - Exits with 0 if nothing will fail, with 1 if something will, and with 78 if mcomp.cfg is wrong.
@@ -9,6 +9,7 @@
 //! Leaves out the speed of disks and networks, and resources that other programs may need later.
 
 mod addresses;
+mod backup;
 mod clock;
 mod cluster;
 mod environment;
@@ -34,7 +35,7 @@ use environment::Environment;
 use findings::{DoctorReport, Finding};
 
 /// All checks, in the order in which their problems should be solved.
-const CHECKS: [fn(&Environment) -> Vec<Finding>; 16] = [
+const CHECKS: [fn(&Environment) -> Vec<Finding>; 17] = [
     cluster::check_config,
     security::check_secret,
     memory::check,
@@ -50,6 +51,7 @@ const CHECKS: [fn(&Environment) -> Vec<Finding>; 16] = [
     mapping::check,
     metadata::check,
     snapshots::check,
+    backup::check,
     metadata::check_op_log,
 ];
 

@@ -279,7 +279,8 @@ pub(crate) struct OkToStopArgs {
 
 const DOCTOR_EXAMPLES: &str = "\
 Checks shared memory, segments, limits, addresses, other machines, clocks and the snapshot folder, and changes \
-nothing. Each line has a level (ok, warn: may fail, fail: will fail, skipped), the name of the check, its subject and \
+nothing. It tries the backup with a small file, which it removes again. \
+Each line has a level (ok, warn: may fail, fail: will fail, skipped), the name of the check, its subject and \
 the result. The fix is below the line. -q hides lines without a fix, -v adds the segments of other clusters. Run this \
 command as the user that runs the servers.
 

@@ -242,6 +242,22 @@ tests:
         exp_samples:
           - {labels: '{alertname="McompBackupFailing"}', value: 1}
 
+  - name: Old backup
+    interval: 1m
+    input_series:
+      - {series: 'mcomp_snapshotter_backup{instance="a"}', values: 1x90}
+      - {series: 'mcomp_snapshotter_interval_seconds{instance="a"}', values: 60x90}
+      - {series: 'mcomp_snapshotter_last_time_seconds{instance="a"}', values: 1+60x90}
+      - {series: 'mcomp_snapshotter_verified_copy_time_seconds{instance="a"}', values: 1x90}
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 60m
+        exp_samples: []
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 85m
+        exp_samples:
+          - {labels: '{alertname="McompBackupOld"}', value: 1}
+
   - name: A short restart is no failure
     interval: 1m
     input_series:

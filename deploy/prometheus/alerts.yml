@@ -134,6 +134,17 @@ groups:
           summary: Snapshot process {{ $labels.instance }} cannot copy its snapshots to the backup.
           runbook: docs/operations.md#backup-and-restore
 
+      - alert: McompBackupOld
+        expr: |
+          time() - max by (cluster) (mcomp_snapshotter_verified_copy_time_seconds)
+            > 2 * max by (cluster) (mcomp_snapshotter_interval_seconds) + 3600
+          and max by (cluster) (mcomp_snapshotter_backup * mcomp_snapshotter_interval_seconds * mcomp_snapshotter_last_time_seconds) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: The newest verified copy in the backup is {{ $value | humanizeDuration }} old, or there is none.
+          runbook: docs/operations.md#backup-and-restore
+
       - alert: McompTornBlocks
         expr: mcomp_torn_blocks > 0
         for: 1m

@@ -177,7 +177,10 @@ export function snapshots(live) {
     const values = [`${time(ageOf(live, snapshot))} ago`, html`${kind}${marks}`, bytes(snapshot.file_bytes)]
     return html`<tr title="${snapshot.name}" class="${(!snapshot.complete || marks) && 'trouble'}">${cells(values)}</tr>`
   }
-  return table(['Taken', 'Kind', 'Size'], live.snapshots.map(row), !live.snapshots.length && 'None known.')
+  const copy = live.backup?.verified_us
+  const age = copy ? `${time(ageOf(live, { created_us: copy }))} ago` : 'none'
+  const backup = live.backup && html`<p>Newest verified copy in the backup: ${age}</p>`
+  return [backup, table(['Taken', 'Kind', 'Size'], live.snapshots.map(row), !live.snapshots.length && 'None known.')]
 }
 
 /** The time axis grows with the history, up to an hour. `pointed` is a position on it from 0 to 1. */

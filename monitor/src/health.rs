@@ -6,6 +6,7 @@ use mcomp_wire::printable;
 use mcomp_wire::{ClusterSize, Problem, ProblemKind, ReplicaPlacement};
 use serde::Serialize;
 
+use crate::backup::{self, BackupSummary};
 use crate::pagers::PagerSummary;
 use crate::process::{NoStatus, ProcessStatus};
 
@@ -13,6 +14,8 @@ use crate::process::{NoStatus, ProcessStatus};
 const UNREACHABLE: &str = "unreachable";
 /// Kind of the problems of snapshot processes.
 const SNAPSHOTS: &str = "snapshots";
+/// Kind of the problem of missing copies in the backup.
+const BACKUP: &str = "backup";
 /// Kind of the problem of a snapshot with marked blocks.
 const MARKED_SNAPSHOT: &str = "marked_snapshot";
 
@@ -48,6 +51,9 @@ pub struct ClusterHealth {
     pub problems: Vec<ClusterProblem>,
     /// State of the pagers, also if it is no problem.
     pub pagers: PagerSummary,
+    /// State of the backup, also if it is no problem. None without a backup.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub backup: Option<BackupSummary>,
 }
 
 /// A problem, with the process that has it.
@@ -64,8 +70,8 @@ pub struct ClusterProblem {
 }
 
 impl ClusterHealth {
-    /// Health according to the status of all processes. `is_scheduled` tells whether mcomp.cfg schedules snapshots, which need
-    /// all snapshot processes.
+    /// Health according to the status of all processes. `is_scheduled` tells whether mcomp.cfg has a schedule or a backup,
+    /// which need all snapshot processes.
     pub fn of(
         replicas: u32,
         servers: &[ProcessStatus<ServerStatus>],
@@ -90,13 +96,20 @@ impl ClusterHealth {
             }
         }
         problems.extend(snapshot_problems(snapshotters, is_scheduled));
+        problems.extend(backup::failures(snapshotters).map(backup_problem));
         leave_out_effects(&mut problems);
         let health = match unavailable(replicas, servers, None).is_empty() {
             true if problems.is_empty() => Level::Ok,
             true => Level::Degraded,
             false => Level::Down,
         };
-        ClusterHealth { health, problems, pagers: PagerSummary::of(servers) }
+        ClusterHealth { health, problems, pagers: PagerSummary::of(servers), backup: BackupSummary::of(snapshotters) }
+    }
+
+    /// Whether the backup has a verified copy, and no problem.
+    pub fn has_working_backup(&self) -> bool {
+        let has_copy = self.backup.as_ref().is_some_and(|backup| backup.verified_us.is_some());
+        has_copy && self.problems.iter().all(|problem| problem.kind != BACKUP)
     }
 
     /// Whether any server has a problem of this kind.
@@ -156,6 +169,11 @@ fn snapshot_problems(snapshotters: &[ProcessStatus<SnapshotterStatus>], is_sched
         problems.push(problem(snapshotters[0].id, text, "restart them with the same mcomp.cfg"));
     }
     problems
+}
+
+fn backup_problem((server, text): (u32, String)) -> ClusterProblem {
+    let cure = "wait, because the snapshot process repeats its copies; on its machine, `mcomp doctor` tries the backup";
+    ClusterProblem { server, kind: BACKUP, text, cure: cure.to_owned() }
 }
 
 fn marked_snapshot(server: u32, blocks: u64) -> ClusterProblem {

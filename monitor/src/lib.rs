@@ -13,6 +13,7 @@
 //!
 //! Leaves out all output. The types have a JSON form, and the callers draw them.
 
+mod backup;
 mod catalog;
 mod health;
 mod history;
@@ -26,6 +27,7 @@ mod results;
 mod server;
 mod status;
 
+pub use backup::BackupSummary;
 pub use catalog::Catalog;
 pub use health::{ClusterHealth, ClusterProblem, Level, unavailable};
 pub use history::{History, Rates};

@@ -60,7 +60,7 @@ impl ClusterStatus {
         servers: Vec<ProcessStatus<ServerStatus>>,
         snapshotters: Vec<ProcessStatus<SnapshotterStatus>>,
     ) -> ClusterStatus {
-        let health = ClusterHealth::of(config.replicas(), &servers, &snapshotters, config.snapshot().every.is_some());
+        let health = ClusterHealth::of(config.replicas(), &servers, &snapshotters, config.snapshot().needs_processes());
         ClusterStatus {
             cluster: config.name().to_owned(),
             k: config.k(),

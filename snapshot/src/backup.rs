@@ -1,101 +1,236 @@
-//! Copies of snapshots in `snapshot.backup`, with the retention of [`Folder::prune_shared`].
+//! Copies of snapshots in `snapshot.backup`.
 //!
-//! A slow or failing backup never delays a snapshot. Each copy includes the ancestors that the backup lacks, so the first
-//! success after an outage makes it complete again.
+//! The goal is a state: each complete snapshot in the folder of this machine has a verified copy. One thread works towards
+//! it (`backup/copier.rs`), whichever process made the snapshot, and however long ago. This file has the state that the
+//! thread shares with the others.
+//!
+//! Promises:
+//! - A slow or failing backup never delays a snapshot, and delays a stop by at most [`STOP_TIMEOUT`].
+//! - A copy counts when it was read back (`file/copy.rs`). The record of that survives restarts (`file/receipts.rs`).
+//! - A missing copy is reported until it exists, or its snapshot is removed.
+//!
+//! Leaves out: reading old copies again, apart from the chains of the newest snapshot after a start and of manual ones.
 
+mod copier;
+
+use std::collections::HashMap;
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::mpsc::channel;
+use std::time::{Duration, Instant};
 
-use mcomp_config::Config;
+use jiff::Timestamp;
+use mcomp_config::{Config, format_duration};
+use mcomp_wire::control::{BackupStatus, SnapshotCreated};
 use mcomp_wire::limits;
-use parking_lot::Mutex;
+use parking_lot::{Condvar, Mutex};
 
 use crate::SnapshotError;
-use crate::cut_coordinator::report_failure;
-use crate::deadline::Deadline;
-use crate::file::{Chain, Folder};
-use crate::stats::SnapshotQueue;
+use crate::file::{Dir, FileError, Receipts};
+use crate::s3::{Store, is_in_object_store};
+use crate::stats::MAX_WAITING;
+use copier::Copier;
+
+/// Time without progress for which a request waits for its copy during an outage.
+pub(crate) const OUTAGE_TIMEOUT: Duration = Duration::from_secs(180);
+/// Time in which a stopped copy can remove its unfinished file.
+const STOP_TIMEOUT: Duration = Duration::from_millis(500);
+/// Interval at which a waiting request is asked whether it still waits.
+const WAIT_INTERVAL: Duration = Duration::from_secs(1);
+/// Time without a step after which a copy is reported.
+const STALL_TIMEOUT: Duration = Duration::from_secs(60);
+/// Number of missing copies that are counted while the thread hangs.
+const MAX_MISSING: usize = 1000;
+const PROBE_TIMEOUT: Duration = Duration::from_secs(15);
+/// A date that is this far ahead comes from a wrong clock.
+const FUTURE_US: i64 = 600 * 1_000_000;
 
 /// The copies that one snapshot process makes.
 #[derive(Debug)]
 pub(crate) struct Backups {
     config: Config,
-    queue: SnapshotQueue,
-    /// Whether a thread copies a scheduled snapshot. Relaxed, like `stopping`: it guards no data.
-    has_thread: AtomicBool,
-    stopping: AtomicBool,
-    /// Reason why the last copy failed, or empty. Taken alone, for a string copy.
-    last_error: Mutex<String>,
+    store: Arc<Store>,
+    /// Taken alone, for a copy of names.
+    state: Mutex<BackupState>,
+    /// Signalled when there is new work, a result for a request, or a stop.
+    changed: Condvar,
+}
+
+#[derive(Debug, Default)]
+struct BackupState {
+    is_stopped: bool,
+    has_thread: bool,
+    /// Whether this process has made a snapshot at all, and since the last round began.
+    has_made: bool,
+    has_work: bool,
+    receipts: Receipts,
+    /// The snapshots without a verified copy: the name of the copy, and the path of the original.
+    missing: Vec<(String, PathBuf)>,
+    /// Reason why a copy is missing or the backup cannot be used. None while the first attempts are in progress.
+    error: Option<String>,
+    /// Whether the error is one of the backup as a whole.
+    is_unusable: bool,
+    /// Time of the last step of a copy.
+    stepped: Option<Instant>,
+    /// Start of the present round, or the time of its last verified copy. None between rounds.
+    busy_since: Option<Instant>,
+    /// The snapshots for whose copy a request waits, with the result.
+    requests: HashMap<String, Option<Result<(), String>>>,
 }
 
 impl Backups {
-    pub(crate) fn new(config: Config) -> Arc<Backups> {
-        let (queue, has_thread, stopping, last_error) = Default::default();
-        Arc::new(Backups { config, queue, has_thread, stopping, last_error })
+    /// Makes the store of mcomp.cfg that of this process, and starts the thread if there is a backup.
+    pub(crate) fn start(config: Config, id: u32) -> io::Result<Arc<Backups>> {
+        let store = Store::install(config.snapshot());
+        let backups = Arc::new(Backups { config, store, state: Mutex::default(), changed: Condvar::new() });
+        if let Some(backup) = &backups.config.snapshot().backup {
+            let copier = Copier::new(Arc::clone(&backups), backup.clone(), backups.config.snapshot().master == id);
+            backups.state.lock().has_thread = true;
+            std::thread::Builder::new().name("backup".to_owned()).spawn(move || copier.run())?;
+        }
+        Ok(backups)
     }
 
-    /// Aborts the copy in progress.
+    /// Aborts the copy in progress, and all waits for the object store. A thread that hangs in a file server is left behind.
     pub(crate) fn stop(&self) {
-        self.stopping.store(true, Ordering::Relaxed);
+        self.store.stop();
+        let mut state = self.state.lock();
+        state.is_stopped = true;
+        self.changed.notify_all();
+        self.changed.wait_while_for(&mut state, |state| state.has_thread, STOP_TIMEOUT);
     }
 
-    pub(crate) fn last_error(&self) -> String {
-        self.last_error.lock().clone()
-    }
-
-    pub(crate) fn forget_error(&self) {
-        self.last_error.lock().clear();
-    }
-
-    /// Copies the snapshot at `path`, if there is a backup, and removes old copies. Logs and records an error.
-    pub(crate) fn copy(&self, path: &str) -> Result<(), SnapshotError> {
-        let Some(backup) = &self.config.snapshot().backup else { return Ok(()) };
-        let copied = self.copy_to(path, backup).map_err(|error| {
-            tracing::warn!(%error, path, "backup failed");
-            let reason = format!("{error}; the snapshot is only in {path}");
-            SnapshotError::Unavailable { name: "the backup".to_owned(), reason }
-        });
-        if let Err(error) = &copied
-            && !self.stopping.load(Ordering::Relaxed)
-        {
-            report_failure(&self.config, error);
+    /// Tells the thread that this process has made a snapshot.
+    pub(crate) fn copy_in_background(&self, created: &SnapshotCreated) {
+        let mut state = self.state.lock();
+        // The thread may hang, so the copy counts as missing from now on.
+        if state.has_thread && state.missing.iter().all(|(name, _)| *name != created.name) {
+            let excess = state.missing.len().saturating_sub(MAX_MISSING);
+            state.missing.drain(..excess);
+            state.missing.push((created.name.clone(), PathBuf::from(&created.path)));
         }
-        let error = copied.as_ref().err().map(ToString::to_string).unwrap_or_default();
-        limits::cut_message(&error).clone_into(&mut self.last_error.lock());
-        copied
+        (state.has_made, state.has_work) = (true, true);
+        self.changed.notify_all();
     }
 
-    /// Like [`Backups::copy`], on another thread. Skips the snapshot while an earlier one is being copied.
-    pub(crate) fn copy_in_background(self: &Arc<Self>, path: String) {
-        if self.config.snapshot().backup.is_none() || self.has_thread.swap(true, Ordering::Relaxed) {
-            return;
+    /// Waits for the copy of a new snapshot, if there is a backup. The wait ends with a failure that is no outage, after
+    /// `timeout` without progress, or when `is_wanted` returns false. The thread continues in any case.
+    pub(crate) fn copy(
+        &self,
+        created: &SnapshotCreated,
+        timeout: Duration,
+        is_wanted: &mut dyn FnMut() -> bool,
+    ) -> Result<(), SnapshotError> {
+        if self.config.snapshot().backup.is_none() {
+            return Ok(());
         }
-        let backups = Arc::clone(self);
-        let spawned = std::thread::Builder::new().name("backup".to_owned()).spawn(move || {
-            let _ = backups.copy(&path);
-            backups.has_thread.store(false, Ordering::Relaxed);
-        });
-        if let Err(error) = spawned {
-            *self.last_error.lock() = format!("the backup {}", SnapshotError::Thread(error));
-            self.has_thread.store(false, Ordering::Relaxed);
+        let waiting = {
+            let requests = &mut self.state.lock().requests;
+            requests.insert(created.name.clone(), None);
+            requests.len()
+        };
+        self.copy_in_background(created);
+        // Each waiting request holds a connection.
+        let timeout = if waiting > MAX_WAITING { Duration::ZERO } else { timeout };
+        let copied = self.wait_for(&created.name, timeout, is_wanted);
+        self.state.lock().requests.remove(&created.name);
+        copied.map_err(|why| SnapshotError::Unavailable {
+            name: "the backup".to_owned(),
+            reason: format!("{why}; the snapshot is only in {}, and will be copied later", created.path),
+        })
+    }
+
+    fn wait_for(&self, name: &str, timeout: Duration, is_wanted: &mut dyn FnMut() -> bool) -> Result<(), String> {
+        let began = Instant::now();
+        loop {
+            let mut state = self.state.lock();
+            let is_open = |state: &mut BackupState| state.requests[name].is_none() && !state.is_stopped;
+            self.changed.wait_while_for(&mut state, is_open, WAIT_INTERVAL);
+            if let Some(result) = state.requests[name].clone() {
+                return result;
+            }
+            if state.is_stopped {
+                return Err("the snapshot process was stopped".to_owned());
+            }
+            let is_stalled = state.idle_since(began) >= timeout;
+            let error = state.error.clone();
+            drop(state);
+            if is_stalled || began.elapsed() >= self.config.snapshot().time_limit || !is_wanted() {
+                return Err(self.store.trouble().or(error).unwrap_or_else(|| "the copy takes too long".to_owned()));
+            }
         }
     }
 
-    fn copy_to(&self, path: &str, backup: &Path) -> Result<(), SnapshotError> {
-        // Open files stay readable if the master removes them meanwhile.
-        let chain = Chain::open(path)?;
-        let _turn = self.queue.take().ok_or_else(SnapshotError::queue_full)?;
-        let limit = Deadline::new(&self.stopping, self.config.snapshot().time_limit);
-        let folder = Folder::open_or_create(backup)?.into_backup();
-        folder.sweep()?;
-        chain.copy_to(folder.dir(), &|| limit.check().map_err(io::Error::other))?;
-        tracing::info!(path, backup = %backup.display(), "backup");
-        // The credentials may allow no removal on purpose.
-        if let Err(error) = folder.prune_shared(chain.meta(), self.config.snapshot().keep as usize) {
-            tracing::warn!(%error, "old backups could not be removed");
+    /// State of the copies. None without a backup.
+    pub(crate) fn status(&self) -> Option<BackupStatus> {
+        self.config.snapshot().backup.as_ref()?;
+        let state = self.state.lock();
+        let (mut missing, is_unusable) = (state.missing.clone(), state.is_unusable);
+        let mut verified_us = newest(&state.receipts);
+        let error = state.error.clone().or_else(|| state.slowness(self.config.snapshot().time_limit));
+        drop(state);
+        if !missing.is_empty() {
+            // Another process with the same folder may have made the copies, and a person may have removed snapshots.
+            let saved = self.load_receipts().unwrap_or_default();
+            missing.retain(|(name, path)| !saved.verified.contains_key(name) && path.exists());
+            verified_us = verified_us.max(newest(&saved));
         }
-        Ok(())
+        let error = self.store.trouble().or(error).filter(|_| is_unusable || !missing.is_empty());
+        let error = limits::cut_message(&error.unwrap_or_default()).to_owned();
+        Some(BackupStatus { verified_us, missing: missing.len() as u64, error })
     }
+
+    fn load_receipts(&self) -> Result<Receipts, FileError> {
+        Receipts::load(&Dir::open(&self.config.snapshot().dir)?, &self.place())
+    }
+
+    /// Name of the backup in the receipts.
+    fn place(&self) -> String {
+        match &self.config.snapshot().backup {
+            Some(path) if is_in_object_store(path) => format!("{} {}", path.display(), self.store.url()),
+            path => path.as_deref().unwrap_or(Path::new("")).display().to_string(),
+        }
+    }
+}
+
+impl BackupState {
+    /// Description of a copy that hangs, or takes longer than a snapshot may.
+    fn slowness(&self, time_limit: Duration) -> Option<String> {
+        let since = self.busy_since?;
+        if self.idle_since(since) > STALL_TIMEOUT {
+            return Some(format!("the backup has not replied for over {}", format_duration(STALL_TIMEOUT)));
+        }
+        (since.elapsed() > time_limit).then(|| format!("a copy takes longer than {}", format_duration(time_limit)))
+    }
+
+    /// Time without a step of a copy, counted from `began` at the earliest.
+    fn idle_since(&self, began: Instant) -> Duration {
+        self.stepped.map_or(began, |stepped| stepped.max(began)).elapsed()
+    }
+}
+
+/// Time of the newest snapshot with a verified copy. Dates in the future count only if there is no other.
+fn newest(receipts: &Receipts) -> Option<i64> {
+    let latest_us = Timestamp::now().as_microsecond() + FUTURE_US;
+    receipts.verified.values().copied().max_by_key(|created_us| (*created_us <= latest_us, *created_us))
+}
+
+/// Tries a backup that exists: lists it, and writes, reads and removes a small file. Returns within 15 s. The inner result is
+/// that of the removal, without which only old copies stay.
+///
+/// # Errors
+///
+/// [`FileError::Io`] with the step that has failed.
+pub fn probe_backup(config: &Config, backup: &Path) -> Result<Result<(), FileError>, FileError> {
+    let store = Store::install(config.snapshot());
+    let failed = |source| FileError::Io { doing: "use", path: backup.to_owned(), source };
+    let (path, (sender, receiver)) = (backup.to_owned(), channel());
+    let probe = move || drop(sender.send(Dir::open(path).and_then(|dir| dir.probe())));
+    std::thread::Builder::new().name("probe".to_owned()).spawn(probe).map_err(failed)?;
+    receiver.recv_timeout(PROBE_TIMEOUT).unwrap_or_else(|_| {
+        let why = store.trouble().unwrap_or_else(|| format!("it does not reply within {PROBE_TIMEOUT:?}"));
+        store.stop();
+        Err(failed(io::Error::new(io::ErrorKind::TimedOut, why)))
+    })
 }

@@ -31,7 +31,8 @@
 //! |---|---|---|
 //! | `SnapshotQueue::tickets` | the order of waiting snapshots | nothing |
 //! | `SnapshotStats::counts` | counts and the last result | a string copy |
-//! | `Backups::last_error` | the result of the last copy | a string copy |
+//! | `Backups::state` | missing and verified copies, and the requests that wait for one | a copy of names |
+//! | `CURRENT`, `Store::retries` | the object store of the process; its stop and its last trouble | a string copy |
 //! | `Object::ahead` | bytes that were read ahead from an object store | a copy of at most 64 KiB |
 //! | `ConnectionLimiter::open` (crate `net`) | the number of connections by origin | a map operation |
 //! | `SnapshotterContext::pause` | nothing: threads wait on it for a time or for the stop | nothing |
@@ -60,9 +61,10 @@ mod service;
 mod snapshotter;
 mod stats;
 
+pub use backup::probe_backup;
 pub use connect::file_keys;
 pub use error::SnapshotError;
 pub use requests::{create, list, snapshotter_status};
 pub use restore::{Restore, RestoreOptions, RestorePlan, Restored};
-pub use s3::is_in_object_store;
+pub use s3::{has_store_credentials, is_in_object_store, use_object_store};
 pub use snapshotter::{MAX_CONNECTIONS, Snapshotter};

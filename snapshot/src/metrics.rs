@@ -49,7 +49,8 @@ fn page(service: &Service) -> MetricsPage {
     let outcomes = [("ok", counts.ok), ("aborted", counts.aborted)];
     page.counter("snapshotter_snapshots_total", "Snapshots that the process has made").by("outcome", outcomes);
     let has_failed = |is_disk_error| u64::from(!counts.last_error.is_empty() && counts.is_disk_error == is_disk_error);
-    let backup = u64::from(!service.backups.last_error().is_empty());
+    let copies = service.backups.status().unwrap_or_default();
+    let backup = u64::from(!copies.error.is_empty());
     let causes = [("disk", has_failed(true)), ("backup", backup), ("other", has_failed(false))];
     page.gauge("snapshotter_failing", "Whether the last attempt failed").by("cause", causes);
     let (time, took) = (counts.last_time_us as f64 / 1e6, counts.last_took_us as f64 / 1e6);
@@ -57,6 +58,12 @@ fn page(service: &Service) -> MetricsPage {
     page.gauge("snapshotter_last_duration_seconds", "Duration of the last snapshot").value(took);
     page.gauge("snapshotter_last_size_bytes", "File size of the last snapshot").value(counts.last_file_bytes);
     page.gauge("snapshotter_last_marked_blocks", "Marked blocks of the last snapshot").value(counts.last_marked_blocks);
+    let has_backup = config.snapshot().backup.is_some();
+    page.gauge("snapshotter_backup", "Whether mcomp.cfg has a backup").value(u8::from(has_backup));
+    let verified = copies.verified_us.unwrap_or(0) as f64 / 1e6;
+    page.gauge("snapshotter_verified_copy_time_seconds", "Time of the newest snapshot with a verified copy")
+        .value(verified);
+    page.gauge("snapshotter_missing_copies", "Snapshots without a verified copy").value(copies.missing);
     let rejected = service.rejections.counts();
     page.counter("snapshotter_rejected_total", "Rejected requests and connections").by("cause", rejected);
     page

@@ -25,7 +25,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::SnapshotError;
-use crate::backup::Backups;
+use crate::backup::{Backups, OUTAGE_TIMEOUT};
 use crate::collect::{CollectedItem, Collection};
 use crate::file::{BLOCK_BYTES, EncodedChunk};
 use crate::master::{Master, SnapshotRequest, newest_snapshots};
@@ -255,10 +255,11 @@ impl PeerConnection {
                 reported = Some(Instant::now());
             }
         });
-        match created.and_then(|created| service.backups.copy(&created.path).map(|()| created)) {
-            Ok(created) => Ok(self.reply(header, Kind::SnapshotCreate, 0, &created)?),
-            Err(error) => Err(error_for_peer(&error).into()),
-        }
+        let created = created.map_err(|error| error_for_peer(&error))?;
+        let mut is_peer_waiting =
+            || self.send_progress(header, (service.config.space(), service.config.space())).is_ok();
+        service.backups.copy(&created, OUTAGE_TIMEOUT, &mut is_peer_waiting).map_err(|error| error_for_peer(&error))?;
+        Ok(self.reply(header, Kind::SnapshotCreate, 0, &created)?)
     }
 
     fn send_progress(&mut self, header: Header, (done, total): (u64, u64)) -> io::Result<()> {
@@ -349,10 +350,11 @@ impl Service {
             pid: std::process::id(),
             ok: counts.ok,
             aborted: counts.aborted,
-            last_error: if counts.last_error.is_empty() { self.backups.last_error() } else { counts.last_error },
+            last_error: counts.last_error,
             last: counts.last,
             rejected: self.rejections.report(),
             marked_blocks: counts.last_marked_blocks,
+            backup: self.backups.status(),
         }
     }
 }

@@ -37,6 +37,9 @@ const MAX_OF_ONE: usize = MAX_CONNECTIONS / 2;
 /// Time that a stopping process waits for its connection threads.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// Time without progress after which the last snapshot before a stop is left for the next process to copy.
+const LAST_COPY_TIMEOUT: Duration = Duration::from_secs(3);
+
 /// A running snapshot process. Dropping it stops it.
 #[derive(Debug)]
 pub struct Snapshotter {
@@ -99,7 +102,7 @@ impl Snapshotter {
                 rejections: RejectionCounters::default(),
                 copies: CopyLimiter::new(max_copies(config.replicas())),
                 master: Master::new(config.clone()),
-                backups: Backups::new(config.clone()),
+                backups: Backups::start(config.clone(), id).map_err(SnapshotError::Thread)?,
             }),
             watchdog: Watchdog::start(watchdog_limits).map_err(SnapshotError::Thread)?,
             connections: ConnectionLimiter::new(MAX_CONNECTIONS, MAX_OF_ONE),
@@ -107,8 +110,8 @@ impl Snapshotter {
             pause: Mutex::default(),
             resume: Condvar::new(),
         });
-        let http = metrics::serve(&shared.service, spawn)?;
-        let mut snapshotter = Snapshotter { shared, listener, threads: Vec::new(), http };
+        let mut snapshotter = Snapshotter { shared, listener, threads: Vec::new(), http: None };
+        snapshotter.http = metrics::serve(&snapshotter.shared.service, spawn)?;
         snapshotter.spawn_threads(config).map_err(SnapshotError::Thread)?;
         Ok(snapshotter)
     }
@@ -128,7 +131,7 @@ impl Snapshotter {
         let Service { config, master, stats, backups, .. } = &*self.shared.service;
         if self.restores_on_loss() && config.replicas() == 1 {
             let created = master.create(SnapshotRequest::Scheduled, stats, &mut |_| {});
-            let _ = created.and_then(|created| backups.copy(&created.path));
+            let _ = created.and_then(|created| backups.copy(&created, LAST_COPY_TIMEOUT, &mut || true));
         }
     }
 
@@ -196,12 +199,11 @@ impl SnapshotterContext {
                 // The master counts and logs errors. The schedule continues.
                 let created = self.service.master.create(SnapshotRequest::Scheduled, &self.service.stats, &mut |_| {});
                 if let Ok(created) = created {
-                    self.service.backups.copy_in_background(created.path);
+                    self.service.backups.copy_in_background(&created);
                 }
             } else {
-                // No later snapshot of this process would replace them.
+                // No later snapshot of this process would replace it.
                 self.service.stats.forget_error();
-                self.service.backups.forget_error();
             }
         }
     }

@@ -89,7 +89,7 @@ const MODULES: &[(&str, &str)] = &[
     ),
     (
         "crates/config",
-        "quantity search suggest | duration keys size | origin | error | endpoint | config scalar | identity raw \
+        "quantity search store suggest | duration keys size | origin | error | endpoint | config scalar | identity raw \
          reload | consistency file | check | load",
     ),
     (
@@ -140,7 +140,7 @@ const MODULES: &[(&str, &str)] = &[
     ),
     (
         "monitor",
-        "catalog history mapped process | pagers | health server | present_servers | status | results | live | monitor",
+        "catalog history mapped process | backup pagers | health server | present_servers | status | results | live | monitor",
     ),
     (
         "gateway",

@@ -41,6 +41,9 @@ pub(crate) fn run(globals: &Globals) -> anyhow::Result<Exit> {
         let [what, cure] = [&problem.text, &problem.cure].map(|text| printable::line(text));
         text += &format!("\nserver {}, {}: {what}\n  {cure}", problem.server, problem.kind);
     }
+    if let Some(backup) = &health.backup {
+        text += &format!("\n{}", backup.line());
+    }
     if let Some(line) = health.pagers.line() {
         text += &format!("\n{line}");
     }

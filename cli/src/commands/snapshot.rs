@@ -7,14 +7,14 @@ pub(crate) mod origin;
 
 use std::io::IsTerminal;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::Context;
 use indicatif::BinaryBytes;
 use mcomp_client::Cluster;
 use mcomp_config::{Config, ConfigError};
 use mcomp_snapshot::file::{Chain, FileError, Folder, PruneScope, SnapshotEntry, SnapshotFile, SnapshotState};
-use mcomp_snapshot::{create as create_snapshot, is_in_object_store};
+use mcomp_snapshot::{create as create_snapshot, is_in_object_store, snapshotter_status, use_object_store};
 use mcomp_wire::control::{SnapshotCreated, SnapshotProgress};
 use mcomp_wire::printable;
 use serde_json::json;
@@ -26,6 +26,9 @@ use crate::flags::{
 use crate::globals::Globals;
 use crate::operations::SnapshotReply;
 use crate::output::{self, SignalCleanup, progress};
+
+/// Time after which `create` says why it waits for the backup.
+const NOTE_AFTER: Duration = Duration::from_secs(5);
 
 /// Runs a subcommand.
 pub(crate) fn run(globals: &Globals, args: &SnapshotArgs) -> anyhow::Result<Exit> {
@@ -46,7 +49,12 @@ pub(crate) fn locate(globals: &Globals, which: FolderFlag, file: &Path) -> anyho
     let file = file.file_name().filter(|_| which.backup).map_or(file, Path::new);
     match file.to_str() {
         Some(name) if !name.contains('/') => locate_name(globals, which, name),
-        _ if is_in_object_store(file) || file.exists() => Ok(file.to_owned()),
+        _ if is_in_object_store(file) => match globals.config() {
+            Ok(config) => Ok(in_store_of(&config, file).to_owned()),
+            Err(ConfigError::NotFound { .. }) => Ok(file.to_owned()),
+            Err(error) => Err(error.into()),
+        },
+        _ if file.exists() => Ok(file.to_owned()),
         _ => Err(not_found(file).into()),
     }
 }
@@ -78,7 +86,16 @@ fn folder_path(config: &Config, which: FolderFlag) -> Result<&Path, CliError> {
         let text = format!("--backup needs a backup: set backup in [snapshot] of {}", config.path().display());
         CliError::new(Exit::CONFIG, "config", text)
     };
-    if which.backup { config.snapshot().backup.as_deref().ok_or_else(missing) } else { Ok(&config.snapshot().dir) }
+    match which.backup {
+        true => Ok(in_store_of(config, config.snapshot().backup.as_deref().ok_or_else(missing)?)),
+        false => Ok(&config.snapshot().dir),
+    }
+}
+
+/// Returns `path`, which refers to the object store of `config` from now on.
+fn in_store_of<'a>(config: &Config, path: &'a Path) -> &'a Path {
+    use_object_store(config);
+    path
 }
 
 /// The snapshot folder or the backup, if it exists.
@@ -94,7 +111,13 @@ fn create(globals: &Globals, which: FolderFlag, args: &CreateArgs) -> anyhow::Re
     let config = globals.config()?;
     let folder = folder_path(&config, which)?;
     let mut bar = progress::bar("Saving", globals);
-    let created = create_snapshot(&config, args.incremental, &mut |SnapshotProgress { done, total }| bar(done, total));
+    let (began, mut has_noted) = (Instant::now(), false);
+    let created = create_snapshot(&config, args.incremental, &mut |SnapshotProgress { done, total }| {
+        bar(done, total);
+        if done == total && !has_noted && began.elapsed() > NOTE_AFTER {
+            has_noted = note_backup_error(globals, &config);
+        }
+    });
     drop(bar);
     let mut created = created?;
     if which.backup {
@@ -109,6 +132,17 @@ fn create(globals: &Globals, which: FolderFlag, args: &CreateArgs) -> anyhow::Re
         globals.note(warning);
     }
     Ok(Exit::DONE)
+}
+
+/// Prints the error of the master's backup. Returns whether there is one.
+fn note_backup_error(globals: &Globals, config: &Config) -> bool {
+    let status =
+        config.snapshot().backup.as_ref().and_then(|_| snapshotter_status(config, config.snapshot().master).ok());
+    let error = status.and_then(|status| status.backup).map(|backup| backup.error).unwrap_or_default();
+    if !error.is_empty() && !globals.json {
+        globals.note(format_args!("waiting for the backup: {error}"));
+    }
+    !error.is_empty()
 }
 
 /// Warning about the blocks and the allocations that a new snapshot lacks, if there are any.

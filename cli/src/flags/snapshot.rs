@@ -36,7 +36,8 @@ pub(crate) enum SnapshotCommand {
     /// Take a snapshot now and print its path
     #[command(after_help = "\
 The file stays until you delete it, or run `mcomp snapshot prune --all`. With snapshot.backup in mcomp.cfg, the \
-command also waits for the copy, and exits with 69 if that fails. Blocks that are torn or lost are saved with a mark.\n
+command also waits for a verified copy, in an outage for 3 minutes. It exits with 69 if that fails, and the copy is \
+made later. Blocks that are torn or lost are saved with a mark.\n
 Examples:\n  mcomp snapshot create\n  mcomp snapshot create --incremental --json")]
     Create(CreateArgs),
     /// List the files of the snapshot folder

@@ -474,6 +474,19 @@ pub struct SnapshotterStatus {
     pub rejected: BTreeMap<String, u64>,
     /// Number of marked blocks in the newest snapshot.
     pub marked_blocks: u64,
+    /// None without a backup.
+    pub backup: Option<BackupStatus>,
+}
+
+/// The copies in the backup of the snapshots in the folder of one snapshot process.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BackupStatus {
+    /// Time of the newest snapshot with a verified copy, in microseconds since 1970.
+    pub verified_us: Option<i64>,
+    /// Number of snapshots without a verified copy.
+    pub missing: u64,
+    /// Reason why copies are missing, or the backup cannot be used. Empty while the first attempts are in progress.
+    pub error: String,
 }
 
 /// WAIT: the server replies at once if the word differs from `seen`, and otherwise after a NOTIFY or the timeout.

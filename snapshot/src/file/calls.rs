@@ -108,7 +108,7 @@ pub(super) fn lock(file: &File) -> Result<(), Errno> {
 }
 
 /// Locks a file with a non-blocking operation.
-pub(super) fn lock_as(file: &File, how: FlockOperation) -> Result<(), Errno> {
+pub(super) fn lock_as(file: impl AsFd, how: FlockOperation) -> Result<(), Errno> {
     fault::check(Call::Lock)?;
     rustix::fs::flock(file, how)
 }

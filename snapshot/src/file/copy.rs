@@ -1,41 +1,181 @@
 //! Copies of snapshots in another folder. A copy has the same bytes, so its signature stays valid.
+//!
+//! A copy is *verified* when the original has passed all its checksums, and each byte of the copy was read back and found
+//! equal. An upload that fails this check is removed, because its header and footer may look complete.
 
-use std::io;
+use std::io::{self, ErrorKind};
+
+use uuid::Uuid;
 
 use super::error::io_error;
+use super::source::SnapshotSource;
 use super::temp::{Publish, TempFile};
-use super::{Chain, Dir, FileError, FilePart, MAX_CHUNK_BYTES, SnapshotFile, calls};
+use super::{Dir, FileError, FilePart, SnapshotFile, calls};
 use crate::s3::Location;
 
-impl Chain {
-    /// Copies the files that are missing or broken in `dir`. Parents come first, so that each copy can be restored at
-    /// once. An error of `go_on` aborts the copy in progress, which leaves no file.
-    pub(crate) fn copy_to(&self, dir: &Dir, go_on: &dyn Fn() -> io::Result<()>) -> Result<(), FileError> {
-        for file in self.files().iter().rev() {
-            let name = file.meta().name();
-            if !SnapshotFile::open_in(dir, name.as_str()).is_ok_and(|copy| copy.meta() == file.meta()) {
-                copy(file, dir, name.as_str(), go_on)?;
+/// Bytes that are copied or compared at a time.
+const STEP_BYTES: u64 = 8 << 20;
+
+/// Number of times that a copy is written while it arrives with other bytes.
+const MAX_WRITES: usize = 2;
+
+/// The caller's part in a copy.
+pub(crate) trait CopyObserver {
+    /// Called before each step. An error aborts the copy.
+    fn go_on(&self) -> io::Result<()>;
+
+    /// The folder has no valid copy with this name, so one will be written.
+    fn lacks(&self, name: &str);
+
+    /// The upload with this id has begun, or none is unfinished. After a failure, parts stay until [`Dir::abort_upload`].
+    fn uploads(&self, name: &str, id: Option<&str>);
+}
+
+impl SnapshotFile {
+    /// Makes sure that `dir` has a verified copy. A copy that exists is only read.
+    pub(crate) fn copy_to(&self, dir: &Dir, observer: &dyn CopyObserver) -> Result<(), FileError> {
+        let name = self.meta().name();
+        let name = name.as_str();
+        if let Err(damage) = self.verify(&mut |_, _| drop(observer.go_on())) {
+            // A damaged original must not replace a good copy.
+            let verified = self.open_copy(dir)?.map(|copy| copy.verify(&mut |_, _| drop(observer.go_on())));
+            if verified.map(unless_absent).transpose()?.flatten().is_some() {
+                return Ok(());
+            }
+            observer.lacks(name);
+            return Err(damage);
+        }
+        if self.equals(dir, name, observer)? {
+            return Ok(());
+        }
+        observer.lacks(name);
+        for _ in 0..MAX_WRITES {
+            let read = |buffer: &mut [u8], offset| {
+                observer.go_on()?;
+                self.source.read(FilePart::File, offset, buffer).map_err(io::Error::other)
+            };
+            dir.write(name, self.file_bytes(), read, |id| observer.uploads(name, Some(id)))?;
+            observer.uploads(name, None);
+            if self.equals(dir, name, observer)? {
+                return Ok(());
             }
         }
-        Ok(())
+        // The credentials may allow no removal.
+        let _ = dir.remove(name);
+        Err(differs(dir, name))
+    }
+
+    /// The copy in `dir`, if it is valid outside its chunks.
+    pub(crate) fn open_copy(&self, dir: &Dir) -> Result<Option<SnapshotFile>, FileError> {
+        let copy = unless_absent(SnapshotFile::open_in(dir, self.meta().name().as_str()))?;
+        Ok(copy.filter(|copy| copy.meta() == self.meta() && copy.file_bytes() == self.file_bytes()))
+    }
+
+    fn equals(&self, dir: &Dir, name: &str, observer: &dyn CopyObserver) -> Result<bool, FileError> {
+        let Some(copy) = unless_absent(SnapshotSource::open_in(dir, name))? else { return Ok(false) };
+        if copy.file_bytes != self.file_bytes() {
+            return Ok(false);
+        }
+        // The bytes must come from the disk or the file server.
+        copy.leave_cache();
+        let (mut ours, mut theirs) = (Vec::new(), Vec::new());
+        for (offset, len) in steps(self.file_bytes()) {
+            observer.go_on().map_err(io_error("read", &copy.path))?;
+            ours.resize(len, 0);
+            theirs.resize(len, 0);
+            self.source.read(FilePart::File, offset, &mut ours)?;
+            copy.read(FilePart::File, offset, &mut theirs)?;
+            if ours != theirs {
+                return Ok(false);
+            }
+        }
+        copy.leave_cache();
+        Ok(true)
     }
 }
 
-fn copy(file: &SnapshotFile, dir: &Dir, name: &str, go_on: &dyn Fn() -> io::Result<()>) -> Result<(), FileError> {
-    let (path, size) = (dir.path_of(name), file.file_bytes());
-    let read = |buffer: &mut [u8], offset| {
-        go_on()?;
-        file.source.read(FilePart::File, offset, buffer).map_err(io::Error::other)
-    };
-    if dir.is_remote() {
-        return Location::of(&path).and_then(|object| object.put(size, read)).map_err(io_error("write", &path));
+impl Dir {
+    /// Removes the parts of an unfinished upload to an object store.
+    pub(crate) fn abort_upload(&self, name: &str, id: &str) -> Result<(), FileError> {
+        let path = self.path_of(name);
+        Location::of(&path).and_then(|object| object.abort(id)).map_err(io_error("abort the upload of", &path))
     }
-    let temp = TempFile::create(dir)?;
-    let mut buffer = vec![0; MAX_CHUNK_BYTES as usize];
-    for offset in (0..size).step_by(buffer.len()) {
-        buffer.truncate((size - offset) as usize);
-        let copied = read(&mut buffer, offset).and_then(|()| calls::write_all(temp.file(), &buffer));
-        copied.map_err(io_error("write", &path))?;
+
+    /// Lists the folder, writes a small file, reads it, finds it in a listing, and removes it. The inner result is that of
+    /// the removal, without which a backup still works.
+    pub(crate) fn probe(&self) -> Result<Result<(), FileError>, FileError> {
+        self.names()?;
+        let name = format!(".mcomp-probe-{}", Uuid::new_v4().simple());
+        self.write_bytes(&name, name.as_bytes())?;
+        let found = self.find_probe(&name);
+        let removed = self.remove(&name);
+        found.map(|()| removed)
     }
-    temp.publish(name, Publish::Replace)
+
+    fn find_probe(&self, name: &str) -> Result<(), FileError> {
+        if self.read_bytes(name, STEP_BYTES)? != name.as_bytes() {
+            return Err(differs(self, name));
+        }
+        if !self.names()?.iter().any(|listed| listed == name) {
+            return Err(io_error("list", self.path())(io::Error::other("a new file is missing in the listing")));
+        }
+        Ok(())
+    }
+
+    /// Replaces a small file as a whole.
+    pub(super) fn write_bytes(&self, name: &str, bytes: &[u8]) -> Result<(), FileError> {
+        let read = |buffer: &mut [u8], offset: u64| {
+            buffer.copy_from_slice(&bytes[offset as usize..][..buffer.len()]);
+            Ok(())
+        };
+        self.write(name, bytes.len() as u64, read, |_| ())
+    }
+
+    /// The first `max` bytes of a file.
+    pub(super) fn read_bytes(&self, name: &str, max: u64) -> Result<Vec<u8>, FileError> {
+        let source = SnapshotSource::open_in(self, name)?;
+        let mut bytes = vec![0; source.file_bytes.min(max) as usize];
+        source.read(FilePart::File, 0, &mut bytes)?;
+        Ok(bytes)
+    }
+
+    fn write(
+        &self,
+        name: &str,
+        size: u64,
+        read_at: impl Fn(&mut [u8], u64) -> io::Result<()>,
+        on_upload: impl FnOnce(&str),
+    ) -> Result<(), FileError> {
+        let path = self.path_of(name);
+        if self.is_remote() {
+            let stored = Location::of(&path).and_then(|object| object.put(size, read_at, on_upload));
+            return stored.map_err(io_error("write", &path));
+        }
+        let (temp, mut buffer) = (TempFile::create(self)?, Vec::new());
+        for (offset, len) in steps(size) {
+            buffer.resize(len, 0);
+            let copied = read_at(&mut buffer, offset).and_then(|()| calls::write_all(temp.file(), &buffer));
+            copied.map_err(io_error("write", &path))?;
+        }
+        temp.publish(name, Publish::Replace)
+    }
+}
+
+/// Offsets and lengths of the steps through a file.
+fn steps(size: u64) -> impl Iterator<Item = (u64, usize)> {
+    (0..size).step_by(STEP_BYTES as usize).map(move |offset| (offset, STEP_BYTES.min(size - offset) as usize))
+}
+
+/// None if the file is missing or damaged. An error if that is unknown.
+fn unless_absent<T>(opened: Result<T, FileError>) -> Result<Option<T>, FileError> {
+    match opened {
+        Err(FileError::Io { source, .. }) if source.kind() == ErrorKind::NotFound => Ok(None),
+        Err(FileError::Bad { .. }) => Ok(None),
+        opened => opened.map(Some),
+    }
+}
+
+fn differs(dir: &Dir, name: &str) -> FileError {
+    let why = "it was accepted, but a read does not return its bytes: check the disk or the object store";
+    io_error("verify", &dir.path_of(name))(io::Error::other(why))
 }

@@ -11,7 +11,7 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use rustix::fs::{CWD, OFlags};
+use rustix::fs::{CWD, FlockOperation, OFlags};
 use rustix::io::Errno;
 
 use super::error::io_error;
@@ -102,7 +102,7 @@ impl Dir {
     }
 
     /// The names in the folder, sorted. Names that are not UTF-8 do not belong to mcomp, and are left out.
-    pub(super) fn names(&self) -> Result<Vec<String>, FileError> {
+    pub(crate) fn names(&self) -> Result<Vec<String>, FileError> {
         if self.is_remote() {
             return Location::of(&self.path).and_then(|prefix| prefix.list()).map_err(io_error("list", &self.path));
         }
@@ -116,8 +116,17 @@ impl Dir {
         Ok(names)
     }
 
+    /// Locks the folder until the result is dropped. None if another holder has the lock.
+    pub(crate) fn try_lock(self) -> Result<Option<Dir>, FileError> {
+        match calls::lock_as(self.fd()?, FlockOperation::NonBlockingLockExclusive) {
+            Ok(()) => Ok(Some(self)),
+            Err(Errno::WOULDBLOCK) => Ok(None),
+            Err(errno) => Err(io_error("lock", &self.path)(errno)),
+        }
+    }
+
     /// Whether the folder is in an object store.
-    pub(super) fn is_remote(&self) -> bool {
+    pub(crate) fn is_remote(&self) -> bool {
         self.fd.is_none()
     }
 

@@ -16,7 +16,7 @@ fn service() -> Arc<Service> {
     let config = Config::parse(&text, Path::new("/nowhere/mcomp.cfg"), &Overrides::default()).unwrap();
     Arc::new(Service {
         master: Master::new(config.clone()),
-        backups: Backups::new(config.clone()),
+        backups: Backups::start(config.clone(), 0).unwrap(),
         config,
         id: 0,
         keyring: None,

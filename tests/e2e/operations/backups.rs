@@ -1,14 +1,16 @@
-//! All commands work on a backup as on the snapshot folder. The object store is SeaweedFS.
+//! All commands work on a backup as on the snapshot folder.
+
+mod faults;
+mod faulty_store;
+mod real_stores;
 
 use std::fs;
-use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
 
 use mcomp_net::auth::Keyring;
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use super::{random_bytes, text};
-use crate::harness::{Cluster, Setup, TIMEOUT, skip, wait_until};
+use crate::harness::{Cluster, Setup, wait_until};
 
 fn setup(backup: &str) -> Setup {
     let setup = Setup::new(1, "10MiB").secret(&Keyring::random().expect("a secret"));
@@ -20,6 +22,14 @@ fn copies(cluster: &Cluster) -> Vec<String> {
     let listed: Value = serde_json::from_slice(&cluster.ok(&["snapshot", "ls", "--backup", "--json"])).expect("JSON");
     let complete = listed["snapshots"].as_array().expect("a list").iter().filter(|entry| entry["state"] == "complete");
     complete.map(|entry| entry["name"].as_str().expect("a name").to_owned()).collect()
+}
+
+/// Level and text of the doctor's finding about the backup.
+fn doctor(cluster: &Cluster) -> (String, String) {
+    let report: Value = serde_json::from_slice(&cluster.run(&["doctor", "--json"]).stdout).expect("JSON");
+    let mut findings = report["findings"].as_array().expect("a list").iter();
+    let finding = findings.find(|finding| finding["check"] == "backup").expect("a finding");
+    ["level", "what"].map(|field| finding[field].as_str().expect("a text").to_owned()).into()
 }
 
 fn survives_the_loss_of_the_master(cluster: &Cluster) {
@@ -62,13 +72,27 @@ fn a_failed_backup_is_reported_and_catches_up() {
     fs::write(&obstacle, "").expect("a file");
     let error = text(cluster.exits(69, &["snapshot", "create"]).stderr);
     assert!(error.contains("the snapshot is only in"), "{error}");
-    assert!(text(cluster.exits(1, &["health"]).stdout).contains("the backup is not available"));
-    let problems = cluster.client().status(0).expect("a status").problems;
-    assert!(problems.iter().any(|problem| problem.text.contains("the backup is not available")), "{problems:?}");
+    assert!(text(cluster.exits(1, &["health"]).stdout).contains("1 snapshot has no verified copy"));
+    assert_eq!(doctor(&cluster).0, "fail");
     fs::remove_file(obstacle).expect("a file");
-    cluster.ok(&["snapshot", "create", "--incremental"]);
-    assert_eq!(copies(&cluster).len(), 2, "with its parent");
-    cluster.ok(&["health"]);
+    wait_until("the copy is made up", || cluster.run(&["health"]).status.success());
+    assert_eq!(copies(&cluster).len(), 1);
+}
+
+#[test]
+fn a_deputy_makes_up_its_copy_after_the_master_has_returned() {
+    let mut cluster =
+        Setup::new(3, "64KiB").replicated(3).with("[snapshot]\nbackup = 'backup'\nhold_max = '5s'").start();
+    cluster.wait_until_ready();
+    let obstacle = cluster.dir.path().join("backup");
+    fs::write(&obstacle, "").expect("a file");
+    cluster.stop_snapshotter(0);
+    cluster.exits(69, &["snapshot", "create"]);
+    cluster.start_snapshotter(0);
+    assert!(text(cluster.exits(1, &["health"]).stdout).contains("no verified copy"));
+    fs::remove_file(obstacle).expect("a file");
+    wait_until("the copy is made up", || cluster.run(&["health"]).status.success());
+    assert_eq!(copies(&cluster).len(), 1);
 }
 
 #[test]
@@ -91,90 +115,4 @@ fn a_silent_store_delays_no_snapshot() {
     let config = cluster.config();
     wait_until("snapshots go on", || mcomp_snapshot::snapshotter_status(&config, 0).is_ok_and(|status| status.ok >= 3));
     cluster.stop_snapshotter(0);
-}
-
-/// The parts of SeaweedFS with their ports. Each has a socket in /tmp that is named after its port, so the ports must differ
-/// between test processes.
-fn ports() -> Vec<(&'static str, u32)> {
-    ["s3", "master", "volume", "filer"].into_iter().zip(10_000 + std::process::id() % 2500 * 4..).collect()
-}
-
-/// A running SeaweedFS.
-struct ObjectStore(Child);
-
-impl ObjectStore {
-    /// Starts it in the folder and on the address of `machine`, with the bucket `backups`. Returns its URL too.
-    fn start(machine: &Cluster) -> (ObjectStore, String) {
-        let (ip, dir) = (machine.config().servers()[0].address.host(), machine.dir.path());
-        let credentials = json!([{"accessKey": "operator", "secretKey": "password"}]);
-        let users = json!({"identities": [{"name": "operator", "credentials": credentials, "actions": ["Admin"]}]});
-        fs::write(dir.join("users.json"), users.to_string()).expect("a file");
-        let mut flags = format!(
-            "--pdeathsig KILL weed -logtostderr server -dir=. -ip={ip} -ip.bind={ip} -master.telemetry=false \
-             -master.peers=none -master.volumeSizeLimitMB=64 -volume.max=100 \
-             -volume.minFreeSpace=0 -filer.localSocket=filer.sock -s3 -s3.config=users.json -s3.localSocket=s3.sock \
-             -s3.port.iceberg=0"
-        );
-        flags.extend(ports().iter().map(|(part, port)| format!(" -{part}.port={port}")));
-        let mut url = format!("http://{ip}:{}", ports()[0].1);
-        if cfg!(feature = "tls") {
-            machine.ok(&["cert"]);
-            flags += &format!(" -s3.cert.file=certs/{ip}/cert.pem -s3.key.file=certs/{ip}/key.pem");
-            url = url.replace("http", "https");
-        }
-        // A failed test prints this log.
-        let log = fs::File::create(dir.join("server-0.log")).expect("a log");
-        let mut weed = Command::new("setpriv");
-        weed.args(flags.split(' ')).current_dir(dir).env("NO_PROXY", "*").stdout(Stdio::null()).stderr(log);
-        let store = ObjectStore(weed.spawn().expect("it starts"));
-        let mut create = Command::new("curl");
-        create.args("-fsk -m 30 --noproxy * -X PUT --aws-sigv4 aws:amz:us-east-1:s3 -u operator:password".split(' '));
-        create.arg(format!("{url}/backups"));
-        let deadline = Instant::now() + 4 * TIMEOUT;
-        while !create.output().expect("curl runs").status.success() {
-            assert!(Instant::now() < deadline, "SeaweedFS creates no bucket");
-            std::thread::sleep(Duration::from_millis(250));
-        }
-        (store, url)
-    }
-}
-
-impl Drop for ObjectStore {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-        for (part, port) in ports() {
-            let _ = fs::remove_file(format!("/tmp/seaweedfs-{part}-grpc-{}.sock", port + 10_000));
-        }
-    }
-}
-
-#[test]
-fn an_object_store_is_a_backup() {
-    if Command::new("weed").arg("version").output().is_err() {
-        return skip("SeaweedFS (weed) is not installed");
-    }
-    let machine = Setup::new(1, "4KiB").prepare();
-    let (store, url) = ObjectStore::start(&machine);
-    let cluster = setup("s3://backups/of a/cluster/")
-        .env("AWS_ENDPOINT_URL", &url)
-        .env("AWS_ACCESS_KEY_ID", "operator")
-        .env("AWS_SECRET_ACCESS_KEY", "password")
-        .env("SSL_CERT_FILE", &machine.dir.path().join("certs/ca.pem").to_string_lossy())
-        .env("NO_PROXY", "*")
-        .start();
-    survives_the_loss_of_the_master(&cluster);
-
-    let fails_with = |name: &str, value: &str, reason: &str| {
-        let output = cluster.command(&["snapshot", "ls", "--backup"]).env(name, value).output().expect("mcomp runs");
-        let error = text(output.stderr);
-        assert!(output.status.code() == Some(74) && error.contains(reason) && !error.contains("X-Amz"), "{error}");
-    };
-    fails_with("AWS_SECRET_ACCESS_KEY", "wrong", "403 SignatureDoesNotMatch");
-    fails_with("MCOMP_SNAPSHOT_BACKUP", "s3://missing", "create the bucket");
-    if cfg!(feature = "tls") {
-        fails_with("SSL_CERT_FILE", "/dev/null", "certificate");
-    }
-    drop(store);
-    fails_with("MCOMP_LOG", "trace", "no reply from");
 }

@@ -1,0 +1,72 @@
+//! The check of `snapshot.backup` on a machine with a snapshot process. It writes, reads, lists and removes a small file,
+//! with the user and the credentials of this command.
+
+use std::path::Path;
+
+use mcomp_snapshot::file::FileError;
+use mcomp_snapshot::{has_store_credentials, is_in_object_store, probe_backup};
+
+use super::environment::Environment;
+use super::findings::Finding;
+use super::folders::{check_writable, create_command, existing_parent, repair_command};
+use crate::output::shell_quoted;
+
+const BACKUP: &str = "backup";
+
+pub(super) fn check(environment: &Environment) -> Vec<Finding> {
+    let Some(backup) = &environment.config.snapshot().backup else { return Vec::new() };
+    let finding = if environment.locals.iter().all(|local| local.entry.snapshot.is_none()) {
+        Finding::skipped(BACKUP, backup.display(), "this machine has no snapshot process")
+    } else if is_in_object_store(backup) || backup.symlink_metadata().is_ok() {
+        existing(environment, backup)
+    } else {
+        missing(backup)
+    };
+    vec![finding]
+}
+
+/// The folder is not created, because it would belong to the user of this command.
+fn missing(backup: &Path) -> Finding {
+    let parent = existing_parent(backup);
+    match check_writable(parent) {
+        Ok(()) => Finding::ok(BACKUP, backup.display(), "it does not exist, and the first copy creates it"),
+        Err(error) => {
+            let what = format!("it cannot be created in {}: {error}", parent.display());
+            Finding::fail(BACKUP, backup.display(), what, create_command(backup))
+        }
+    }
+}
+
+fn existing(environment: &Environment, backup: &Path) -> Finding {
+    match probe_backup(&environment.config, backup) {
+        Ok(Ok(())) => Finding::ok(BACKUP, backup.display(), "a file was written, read, listed and removed"),
+        Ok(Err(error)) => {
+            let what = format!("copies can be made, but old ones and the file of this check stay: {error}");
+            Finding::warn(BACKUP, backup.display(), what, "permit removals, or let the bucket expire old objects")
+        }
+        Err(error) if is_in_object_store(backup) => failed_store(environment, backup, &error),
+        Err(error) => {
+            let fix = match check_writable(backup) {
+                Err(errno) if errno != rustix::io::Errno::NOENT => repair_command(backup, errno, &environment.flags),
+                _ => format!("df -h {}", shell_quoted(backup)),
+            };
+            Finding::fail(BACKUP, backup.display(), error, fix)
+        }
+    }
+}
+
+fn failed_store(environment: &Environment, backup: &Path, error: &FileError) -> Finding {
+    let keys =
+        format!("backup, s3_endpoint and s3_region in [snapshot] of {}", shell_quoted(environment.config.path()));
+    if has_store_credentials() {
+        return Finding::fail(BACKUP, backup.display(), error, format!("check the store, and {keys}"));
+    }
+    let what = format!("this command has no credentials: {error}");
+    let fix =
+        format!("set $AWS_ACCESS_KEY_ID and $AWS_SECRET_ACCESS_KEY as for the snapshot process, and check {keys}");
+    // A service has its credentials from a file that the shell of an operator does not read.
+    match environment.status.health.has_working_backup() {
+        true => Finding::warn(BACKUP, backup.display(), what, fix),
+        false => Finding::fail(BACKUP, backup.display(), what, fix),
+    }
+}

@@ -1,0 +1,376 @@
+//! The thread that copies snapshots to the backup, in rounds.
+//!
+//! A round lists the backup, and copies each snapshot of the folder that has no receipt. It begins after a new snapshot,
+//! with a back-off after a failure, and otherwise once a minute. Manual snapshots come first, because a person waits for
+//! them or keeps them. Then comes the newest scheduled one. A snapshot whose copy has failed comes last, so it blocks
+//! no other.
+//!
+//! Several snapshot processes may share a folder. A lock on it keeps them from making up the same copy.
+
+use std::cell::{Cell, RefCell};
+use std::cmp::Reverse;
+use std::collections::{HashMap, HashSet};
+use std::io::{self, ErrorKind};
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use super::{BackupState, Backups};
+use crate::file::{Chain, CopyObserver, Dir, FileError, Folder, Meta, Receipts, SnapshotState};
+use crate::s3::{Backoff, is_outage};
+
+/// Time between rounds without a failure.
+const CHECK_INTERVAL: Duration = Duration::from_secs(60);
+/// Longest delay after a failure that needs an operator.
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(30);
+/// Time between attempts to prune a backup that denies removals, perhaps on purpose. Each attempt opens all copies.
+const DENIED_INTERVAL: Duration = Duration::from_secs(3600);
+/// Reason for copies that were missed earlier, while no attempt fails.
+const CATCHING_UP: &str = "missed copies are being made";
+
+/// State of the thread.
+pub(super) struct Copier {
+    shared: Arc<Backups>,
+    backup: PathBuf,
+    is_master: bool,
+    /// Whether the receipts in memory are newer than their file, which could not be written.
+    is_unsaved: Cell<bool>,
+    /// Names of the copies that this process has read back.
+    compared: RefCell<HashSet<String>>,
+    /// Number of failed attempts for each missing copy.
+    failures: HashMap<String, u32>,
+    /// Time at which the backup last denied a removal.
+    removal_denied: Option<Instant>,
+}
+
+/// A complete snapshot in the folder of this machine.
+struct Original {
+    /// Name of its copy. A person may have renamed the original.
+    name: String,
+    path: PathBuf,
+    meta: Meta,
+}
+
+impl Copier {
+    /// Finds the missing copies, so that the first status of the process reports them.
+    pub(super) fn new(shared: Arc<Backups>, backup: PathBuf, is_master: bool) -> Copier {
+        let (is_unsaved, compared, failures) = Default::default();
+        let copier = Copier { shared, backup, is_master, is_unsaved, compared, failures, removal_denied: None };
+        // The first round reports a folder that cannot be read.
+        let _ = copier.scan();
+        copier.with_state(|state| state.error = state.missing.first().map(|_| CATCHING_UP.to_owned()));
+        copier
+    }
+
+    pub(super) fn run(mut self) {
+        let mut backoff = Backoff::default();
+        loop {
+            let delay = match self.round() {
+                Ok(()) => {
+                    backoff = Backoff::default();
+                    CHECK_INTERVAL
+                }
+                Err(error) => backoff.next_delay(if is_in_outage(&error) { Backoff::OUTAGE } else { MAX_RETRY_DELAY }),
+            };
+            let mut state = self.shared.state.lock();
+            state.busy_since = None;
+            self.shared.changed.wait_while_for(&mut state, |state| !state.has_work && !state.is_stopped, delay);
+            if state.is_stopped {
+                state.has_thread = false;
+                self.shared.changed.notify_all();
+                return;
+            }
+        }
+    }
+
+    fn round(&mut self) -> Result<(), FileError> {
+        let has_work = self.with_state(|state| std::mem::take(&mut state.has_work));
+        let requested: Vec<String> = self.with_state(|state| state.requests.keys().cloned().collect());
+        let originals = self.scan().inspect_err(|error| self.report(error, &requested))?;
+        let has_missing = self.with_state(|state| !state.missing.is_empty());
+        if originals.is_empty() || !(has_work || has_missing || self.is_master) {
+            self.report_success(&requested);
+            return Ok(());
+        }
+        let lock = Dir::open(&self.shared.config.snapshot().dir).and_then(Dir::try_lock);
+        let is_alone = !matches!(lock, Ok(None));
+        if !is_alone && !self.with_state(|state| state.has_made) {
+            return Ok(());
+        }
+        self.with_state(|state| state.busy_since = Some(Instant::now()));
+        let folder = self.open_backup(&originals).inspect_err(|error| {
+            self.with_state(|state| state.is_unusable = self.is_master);
+            self.report(error, &requested);
+        })?;
+        self.with_state(|state| state.is_unusable = false);
+        if is_alone {
+            self.abort_uploads(folder.dir());
+        }
+        let copied = self.copy_missing(&folder);
+        if is_alone && copied.as_ref().is_err_and(|error| !is_in_outage(error)) {
+            self.abort_uploads(folder.dir());
+        }
+        copied.inspect(|()| self.report_success(&requested))
+    }
+
+    /// The complete snapshots of the cluster in the folder, the oldest first. Records the ones without a receipt.
+    fn scan(&self) -> Result<Vec<Original>, FileError> {
+        let config = &self.shared.config;
+        let entries = match Folder::open(&config.snapshot().dir) {
+            // The first snapshot creates the folder.
+            Err(FileError::Io { source, .. }) if source.kind() == ErrorKind::NotFound => Vec::new(),
+            opened => opened?.list()?,
+        };
+        let mut originals = Vec::new();
+        for entry in entries.into_iter().filter(|entry| entry.state == SnapshotState::Complete) {
+            let meta = entry.meta.filter(|meta| meta.cluster == config.name());
+            originals.extend(meta.map(|meta| Original { name: meta.name().to_string(), path: entry.path, meta }));
+        }
+        self.reload_receipts();
+        self.with_state(|state| {
+            let missing = originals.iter().filter(|original| !state.receipts.verified.contains_key(&original.name));
+            state.missing = missing.map(|original| (original.name.clone(), original.path.clone())).collect();
+        });
+        Ok(originals)
+    }
+
+    /// Opens and lists the backup, and drops the receipts that it contradicts.
+    fn open_backup(&self, originals: &[Original]) -> Result<Folder, FileError> {
+        // A folder that had copies may be a disk that is not mounted yet. An empty one in its place would hide them.
+        let may_create = self.with_state(|state| state.has_made || state.receipts.verified.is_empty());
+        let folder = if may_create { Folder::open_or_create(&self.backup) } else { Folder::open(&self.backup) };
+        let folder = folder?.into_backup();
+        if !folder.dir().is_remote() {
+            folder.sweep()?;
+        }
+        let listed: HashSet<String> = folder.dir().names()?.into_iter().collect();
+        self.update_receipts(|receipts| reconcile(receipts, originals, &listed));
+        self.compared.borrow_mut().retain(|name| listed.contains(name));
+        Ok(folder)
+    }
+
+    /// Copies until no copy is missing, or the remaining ones would probably fail. The error is the last one.
+    fn copy_missing(&mut self, backup: &Folder) -> Result<(), FileError> {
+        let (mut result, mut tried) = (Ok(()), HashSet::new());
+        loop {
+            let originals = self.scan().inspect_err(|error| self.report(error, &[]))?;
+            let exists = |name: &String| originals.iter().any(|original| original.name == *name);
+            self.failures.retain(|name, _| exists(name));
+            tried.retain(exists);
+            let Some(next) = self.choose(&originals, &tried, backup.dir()) else { return result };
+            if result.is_err() && self.failures.contains_key(&next.name) {
+                return result;
+            }
+            tried.insert(next.name.clone());
+            match self.copy_chain(next, backup.dir()) {
+                Ok(is_new) => {
+                    self.failures.remove(&next.name);
+                    self.report_copy(&next.name);
+                    if is_new && originals.last().is_some_and(|newest| newest.name == next.name) {
+                        self.prune(backup, &next.meta);
+                    }
+                }
+                // The schedule has removed the snapshot meanwhile.
+                Err(_) if !next.path.exists() => {}
+                Err(error) => {
+                    *self.failures.entry(next.name.clone()).or_default() += 1;
+                    self.report(&error, std::slice::from_ref(&next.name));
+                    if is_in_outage(&error) || self.go_on().is_err() {
+                        return Err(error);
+                    }
+                    result = Err(error);
+                }
+            }
+        }
+    }
+
+    /// The next snapshot to copy. The master also checks the chain of its newest one, unless the backup has pruned it.
+    fn choose<'a>(&self, originals: &'a [Original], tried: &HashSet<String>, backup: &Dir) -> Option<&'a Original> {
+        let is_wanted = |state: &BackupState, name: &String| {
+            !state.receipts.verified.contains_key(name) || state.requests.get(name).is_some_and(Option::is_none)
+        };
+        let untried = originals.iter().enumerate().filter(|(_, original)| !tried.contains(&original.name));
+        let rank = |(age, original): &(usize, &Original)| {
+            (self.failures.get(&original.name).copied(), original.meta.is_scheduled, Reverse(*age))
+        };
+        let wanted = self.with_state(|state| untried.filter(|(_, one)| is_wanted(state, &one.name)).min_by_key(rank));
+        let is_listed = |newest: &&Original| backup.names().is_ok_and(|names| names.contains(&newest.name));
+        let to_check = || originals.last().filter(|_| self.is_master && tried.is_empty()).filter(is_listed);
+        wanted.map(|(_, original)| original).or_else(to_check)
+    }
+
+    /// Verifies or makes the copies of a snapshot and its ancestors. Parents come first, so that each copy can be restored
+    /// at once. Returns whether the snapshot had no receipt before.
+    fn copy_chain(&self, original: &Original, backup: &Dir) -> Result<bool, FileError> {
+        // Open files stay readable if the master removes them meanwhile.
+        let chain = Chain::open(&original.path)?;
+        let is_new = self.with_state(|state| !state.receipts.verified.contains_key(&original.name));
+        let observer = ChainCopy { copier: self, chain: &chain };
+        for file in chain.files().iter().rev() {
+            let name = file.meta().name().to_string();
+            // The schedule cannot read a whole chain again for each small snapshot.
+            let was_compared = original.meta.is_scheduled && self.compared.borrow().contains(&name);
+            if !was_compared || file.open_copy(backup)?.is_none() {
+                file.copy_to(backup, &observer)?;
+                tracing::info!(name, backup = %self.backup.display(), "a copy is verified");
+            }
+            self.update_receipts(|receipts| {
+                receipts.verified.insert(name.clone(), file.meta().created_us);
+            });
+            self.compared.borrow_mut().insert(name);
+        }
+        Ok(is_new)
+    }
+
+    /// Removes old copies after that of `newest` was verified. A process that only makes up old copies removes none.
+    fn prune(&mut self, backup: &Folder, newest: &Meta) {
+        let was_denied = self.removal_denied.is_some_and(|at| at.elapsed() < DENIED_INTERVAL);
+        if was_denied || !self.with_state(|state| state.has_made) {
+            return;
+        }
+        let Err(error) = backup.prune_shared(newest, self.shared.config.snapshot().keep as usize) else { return };
+        tracing::warn!(%error, "old backups could not be removed");
+        if matches!(error, FileError::Io { source, .. } if source.kind() == ErrorKind::PermissionDenied) {
+            self.removal_denied = Some(Instant::now());
+        }
+    }
+
+    /// Aborts the uploads that have failed, also those of a killed process.
+    fn abort_uploads(&self, backup: &Dir) {
+        for (name, id) in self.with_state(|state| state.receipts.uploads.clone()) {
+            match backup.abort_upload(&name, &id) {
+                Err(error) if is_in_outage(&error) || self.go_on().is_err() => return,
+                Err(FileError::Io { source, .. }) if source.kind() == ErrorKind::NotFound => {}
+                Err(error) => tracing::warn!(%error, "the parts of an upload stay until the bucket removes them"),
+                Ok(()) => {}
+            }
+            self.update_receipts(|receipts| drop(receipts.uploads.remove(&name)));
+        }
+    }
+
+    /// Fails when the process stops.
+    fn go_on(&self) -> io::Result<()> {
+        match self.with_state(|state| state.is_stopped) {
+            true => Err(io::Error::other("the snapshot process was stopped")),
+            false => Ok(()),
+        }
+    }
+
+    /// Records a failure. Unless it is an outage, it ends the requests for these snapshots.
+    fn report(&self, error: &FileError, names: &[String]) {
+        let text = error.to_string();
+        if self
+            .with_state(|state| state.error.replace(text.clone()).is_none_or(|last| last != text) && !state.is_stopped)
+        {
+            tracing::warn!(%error, "a copy to the backup has failed, and will be repeated");
+        }
+        if !is_in_outage(error) {
+            self.reply(names, &Err(text));
+        }
+    }
+
+    fn report_copy(&self, name: &str) {
+        self.with_state(|state| {
+            state.busy_since = Some(Instant::now());
+            state.missing.retain(|(missing, _)| !state.receipts.verified.contains_key(missing));
+            if state.missing.is_empty() {
+                state.error = None;
+            } else if state.error.is_some() && self.failures.is_empty() {
+                state.error = Some(CATCHING_UP.to_owned());
+            }
+        });
+        self.reply(&[name.to_owned()], &Ok(()));
+    }
+
+    /// Ends a round without a failure. A request from before it that is still open has lost its snapshot.
+    fn report_success(&self, requested: &[String]) {
+        self.with_state(|state| (state.error, state.is_unusable) = (None, false));
+        self.reply(requested, &Err("the snapshot was removed or damaged before its copy".to_owned()));
+    }
+
+    fn reply(&self, names: &[String], result: &Result<(), String>) {
+        self.with_state(|state| {
+            for (_, open) in state.requests.iter_mut().filter(|(name, _)| names.contains(name)) {
+                open.get_or_insert_with(|| result.clone());
+            }
+        });
+        self.shared.changed.notify_all();
+    }
+
+    /// Takes the receipts from their file, which another process with the same folder may have changed.
+    fn reload_receipts(&self) {
+        if !self.is_unsaved.get()
+            && let Ok(receipts) = self.shared.load_receipts()
+        {
+            self.with_state(|state| state.receipts = receipts);
+        }
+    }
+
+    fn update_receipts(&self, change: impl FnOnce(&mut Receipts)) {
+        self.reload_receipts();
+        let mut receipts = self.with_state(|state| state.receipts.clone());
+        change(&mut receipts);
+        if self.is_unsaved.get() || self.with_state(|state| state.receipts != receipts) {
+            let dir = Dir::open(&self.shared.config.snapshot().dir);
+            let saved = dir.and_then(|dir| receipts.save(&dir, &self.shared.place()));
+            let saved = saved.inspect_err(|error| tracing::warn!(%error, "the record of the copies cannot be saved"));
+            self.is_unsaved.set(saved.is_err());
+            self.with_state(|state| state.receipts = receipts);
+        }
+    }
+
+    /// Reads or changes the shared state.
+    fn with_state<T>(&self, access: impl FnOnce(&mut BackupState) -> T) -> T {
+        access(&mut self.shared.state.lock())
+    }
+}
+
+/// Observer of the copies of one chain.
+struct ChainCopy<'a> {
+    copier: &'a Copier,
+    chain: &'a Chain,
+}
+
+impl CopyObserver for ChainCopy<'_> {
+    fn go_on(&self) -> io::Result<()> {
+        self.copier.with_state(|state| state.stepped = Some(Instant::now()));
+        self.copier.go_on()
+    }
+
+    /// The snapshots that build on the file lose their receipts too.
+    fn lacks(&self, name: &str) {
+        let names = self.chain.files().iter().map(|file| file.meta().name().to_string());
+        let children: Vec<String> = names.take_while(|child| child != name).collect();
+        self.copier.compared.borrow_mut().remove(name);
+        self.copier.update_receipts(|receipts| {
+            receipts.verified.retain(|verified, _| verified != name && !children.contains(verified));
+        });
+        // A failure of the scan is reported by the next one.
+        let _ = self.copier.scan();
+    }
+
+    fn uploads(&self, name: &str, id: Option<&str>) {
+        self.copier.update_receipts(|receipts| match id {
+            Some(id) => drop(receipts.uploads.insert(name.to_owned(), id.to_owned())),
+            None => drop(receipts.uploads.remove(name)),
+        });
+    }
+}
+
+/// Drops the receipts of copies that the backup has lost, and of snapshots that exist nowhere.
+///
+/// A copy that was pruned keeps its receipt, because it must not be made again. Pruning leaves the newest copy, or a later
+/// one. Without either, the backup was emptied or replaced.
+fn reconcile(receipts: &mut Receipts, originals: &[Original], listed: &HashSet<String>) {
+    let newest = originals.iter().rev().find(|original| receipts.verified.contains_key(&original.name));
+    let is_intact = newest.is_some_and(|newest| {
+        let prefix = format!("{}-", newest.meta.cluster);
+        listed.iter().any(|name| name.starts_with(&prefix) && *name >= newest.name)
+    });
+    let local: HashSet<&String> = originals.iter().map(|original| &original.name).collect();
+    receipts.verified.retain(|name, _| listed.contains(name) || is_intact && local.contains(name));
+}
+
+fn is_in_outage(error: &FileError) -> bool {
+    matches!(error, FileError::Io { source, .. } if is_outage(source))
+}

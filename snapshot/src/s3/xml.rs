@@ -1,0 +1,85 @@
+//! The XML of replies, as the path and the text of each element.
+//!
+//! Leaves out: attributes and namespaces, about which stores disagree, and document types.
+
+use xmlparser::{ElementEnd, Reference, Stream, Token, Tokenizer};
+
+/// Maximum nesting of elements. A listing has four levels.
+const MAX_DEPTH: usize = 8;
+
+/// Calls `take` at the end of each element, with the names from the root to the element, and its text. Returns the name of
+/// the root. None if the document is malformed or incomplete: then the caller must discard what it took.
+pub(super) fn visit(body: &[u8], mut take: impl FnMut(&[&str], String)) -> Option<&str> {
+    // A store may send blanks while it works.
+    let document = str::from_utf8(body).ok()?.trim_start();
+    let (mut path, mut text, mut root) = (Vec::new(), String::new(), None);
+    for token in Tokenizer::from(document) {
+        match token.ok()? {
+            Token::ElementStart { local, .. } if path.len() < MAX_DEPTH => {
+                path.push(local.as_str());
+                text.clear();
+            }
+            Token::ElementEnd { end: ElementEnd::Open, .. } => {}
+            Token::ElementEnd { end: ElementEnd::Close(_, name), .. } if path.last() != Some(&name.as_str()) => {
+                return None;
+            }
+            Token::ElementEnd { .. } => {
+                take(&path, std::mem::take(&mut text));
+                root = path.pop();
+            }
+            Token::Text { text: escaped } => unescape(escaped.as_str(), &mut text)?,
+            Token::Cdata { text: plain, .. } => text.push_str(plain.as_str()),
+            Token::Declaration { .. } | Token::Attribute { .. } | Token::Comment { .. } => {}
+            _ => return None,
+        }
+    }
+    root.filter(|_| path.is_empty())
+}
+
+/// The text of the element `name` directly below the root, or an empty text. None unless the document has this root.
+pub(super) fn field(body: &[u8], root: &str, name: &str) -> Option<String> {
+    let mut found = String::new();
+    let take = |path: &[&str], text| {
+        if path == [root, name] {
+            found = text;
+        }
+    };
+    (visit(body, take)? == root).then_some(found)
+}
+
+pub(super) fn escape(text: &str) -> String {
+    text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;")
+}
+
+fn unescape(mut escaped: &str, text: &mut String) -> Option<()> {
+    while let Some(at) = escaped.find('&') {
+        text.push_str(&escaped[..at]);
+        let mut rest = Stream::from(&escaped[at..]);
+        let Reference::Char(character) = rest.try_consume_reference()? else { return None };
+        text.push(character);
+        escaped = &escaped[at + rest.pos()..];
+    }
+    text.push_str(escaped);
+    Some(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_field_is_unescaped() {
+        let body = b"\n <?xml version='1.0'?>\n<a xmlns='n'><c><b>no</b></c><b>x&amp;&#34;<![CDATA[<]]></b><d/></a>\n";
+        assert_eq!(field(body, "a", "b").as_deref(), Some("x&\"<"));
+        assert_eq!(field(body, "other", "b"), None);
+    }
+
+    #[test]
+    fn a_malformed_document_has_no_root() {
+        let deep = "<a>".repeat(100_000) + &"</a>".repeat(100_000);
+        let with_type = "<!DOCTYPE a [<!ENTITY e 'x'>]><a>&e;</a>";
+        for bad in ["", " \n", "<a>", "<a><b></b>", "<a><b></a></b>", "<a/><a/>", "<a>&e;</a>", with_type, &deep] {
+            assert_eq!(visit(bad.as_bytes(), |_, _| ()), None, "{bad:.50}");
+        }
+    }
+}

@@ -1,0 +1,193 @@
+//! Object stores that fail, throttle or lie. A copy counts only if it is valid, and a missed one is made up.
+
+use std::fs;
+use std::process::Stdio;
+
+use mcomp_wire::control::BackupStatus;
+
+use super::faulty_store::{FaultyStore, Request, error, ok};
+use super::{copies, doctor, setup};
+use crate::harness::{Cluster, wait_until};
+use crate::operations::{random_bytes, text};
+
+/// A cluster with some bytes of noise. Its backup is in a new store.
+fn start(noise_bytes: u64, more: &str) -> (FaultyStore, Cluster) {
+    let store = FaultyStore::start();
+    let cluster = setup("s3://bucket")
+        .with(&format!("s3_endpoint = '{}'\n{more}", store.url))
+        .env("AWS_ENDPOINT_URL", "http://127.0.0.1:1")
+        .env("AWS_ACCESS_KEY_ID", "id")
+        .env("AWS_SECRET_ACCESS_KEY", "key")
+        .env("NO_PROXY", "*")
+        .start();
+    cluster.wait_until_ready();
+    cluster.client().write_at(0, &random_bytes(noise_bytes)).expect("a write");
+    (store, cluster)
+}
+
+fn status(cluster: &Cluster) -> BackupStatus {
+    mcomp_snapshot::snapshotter_status(&cluster.config(), 0).expect("a status").backup.expect("a backup")
+}
+
+/// Makes a snapshot, and returns its name.
+fn create(cluster: &Cluster, flags: &[&str]) -> String {
+    let path = text(cluster.ok(&[&["snapshot", "create"], flags].concat()));
+    path.rsplit('/').next().expect("a name").to_owned()
+}
+
+fn assert_valid(cluster: &Cluster, name: &str) {
+    cluster.ok(&["snapshot", "verify", &format!("s3://bucket/{name}")]);
+}
+
+fn flip_a_bit(bytes: &mut [u8]) {
+    bytes[bytes.len() / 2] ^= 1;
+}
+
+fn is_end_of_upload(request: &Request) -> bool {
+    request.method == "POST" && request.query.contains_key("uploadId")
+}
+
+#[test]
+fn passing_faults_of_an_upload_in_parts_are_survived() {
+    let (store, cluster) = start(9 << 20, "");
+    // Each reply fails once, in another way.
+    let (mut count, mut ends) = (0, 0);
+    store.set_fault(move |request, bucket| {
+        if is_end_of_upload(request) {
+            ends += 1;
+            return match ends {
+                1 => Some(ok("\n  \n")),
+                2 => Some(error(200, "InternalError")),
+                3 => Some((500, String::new(), bucket.execute(request).2)),
+                _ => None,
+            };
+        }
+        count += 1;
+        let failures = [error(503, "SlowDown"), error(400, "BadDigest"), error(502, ""), error(429, "")];
+        failures.get(count / 2).filter(|_| count % 2 == 1).cloned()
+    });
+    let name = create(&cluster, &[]);
+    store.heal();
+    assert_valid(&cluster, &name);
+    assert!(store.bucket().uploads.is_empty());
+}
+
+#[test]
+fn a_store_that_changes_bytes_has_no_copy_and_loses_none() {
+    let (store, cluster) = start(100_000, "every = '200ms'\nkeep = 1\nfull_every = 1");
+    wait_until("a copy is verified", || status(&cluster).verified_us.is_some());
+    store.set_fault(|request, _| {
+        if request.method == "PUT" {
+            flip_a_bit(&mut request.body);
+        }
+        None
+    });
+    let failed = text(cluster.exits(69, &["snapshot", "create"]).stderr);
+    assert!(failed.contains("does not return its bytes"), "{failed}");
+    let verified_us = status(&cluster).verified_us;
+    let made = || mcomp_snapshot::snapshotter_status(&cluster.config(), 0).expect("a status").ok;
+    let before = made();
+    wait_until("further copies have failed", || made() > before + 3);
+    assert!(text(cluster.exits(1, &["health"]).stdout).contains("no verified copy"));
+    assert_eq!(status(&cluster).verified_us, verified_us);
+    let is_valid = |name: &String| cluster.run(&["snapshot", "verify", "--backup", name]).status.success();
+    assert!(copies(&cluster).iter().any(is_valid), "the last good copy was pruned");
+}
+
+#[test]
+fn a_missed_copy_and_the_age_survive_a_restart() {
+    let (store, mut cluster) = start(1000, "");
+    create(&cluster, &[]);
+    let verified_us = status(&cluster).verified_us;
+    store.set_fault(|_, _| Some(error(503, "SlowDown")));
+    let mut waiting = cluster.command(&["snapshot", "create"]).stderr(Stdio::null()).spawn().expect("mcomp runs");
+    wait_until("a copy is missing", || status(&cluster).missing == 1);
+    cluster.stop_snapshotter(0);
+    assert!(!waiting.wait().expect("it ends").success());
+
+    cluster.start_snapshotter(0);
+    assert_eq!((status(&cluster).verified_us, status(&cluster).missing), (verified_us, 1));
+    let health = text(cluster.exits(1, &["health"]).stdout);
+    assert!(health.contains("1 snapshot has no verified copy") && health.contains("newest verified copy"), "{health}");
+    store.heal();
+    wait_until("the copy is made up", || cluster.run(&["health"]).status.success());
+    assert!(copies(&cluster).len() == 2 && status(&cluster).verified_us > verified_us);
+}
+
+#[test]
+fn the_upload_of_a_killed_process_is_aborted() {
+    let (store, mut cluster) = start(9 << 20, "");
+    store.set_fault(|request, _| (request.method == "PUT").then(|| error(503, "SlowDown")));
+    let mut waiting = cluster.command(&["snapshot", "create"]).stderr(Stdio::null()).spawn().expect("mcomp runs");
+    let receipts = cluster.snapshot_dir().join(".copies");
+    wait_until("the upload is recorded", || fs::read_to_string(&receipts).is_ok_and(|text| text.contains("upload ")));
+    cluster.kill_snapshotter(0);
+    waiting.wait().expect("it ends");
+    let name = store.bucket().uploads.keys().next().expect("an upload").clone();
+    fs::remove_file(cluster.snapshot_dir().join(name)).expect("a snapshot");
+    store.heal();
+    cluster.start_snapshotter(0);
+    cluster.ok(&["fill", "0", "10MiB", "0"]);
+    create(&cluster, &[]);
+    assert!(store.bucket().uploads.is_empty());
+}
+
+#[test]
+fn damaged_and_lost_copies_are_replaced_and_pruned_ones_not() {
+    let (store, mut cluster) = start(100_000, "");
+    let full = create(&cluster, &[]);
+    flip_a_bit(store.bucket().objects.get_mut(&full).expect("a copy"));
+    assert_valid(&cluster, &create(&cluster, &["--incremental"]));
+
+    cluster.stop_snapshotter(0);
+    store.bucket().objects.clear();
+    cluster.start_snapshotter(0);
+    wait_until("the emptied backup is filled", || copies(&cluster).len() == 2);
+
+    let kept = create(&cluster, &[]);
+    cluster.ok(&["snapshot", "prune", "--backup", "--all", "--keep", "1"]);
+    let newest = create(&cluster, &[]);
+    assert_eq!((copies(&cluster), status(&cluster).missing), (vec![kept, newest], 0));
+}
+
+#[test]
+fn a_damaged_original_replaces_no_good_copy() {
+    let (_store, cluster) = start(100_000, "");
+    let original = cluster.snapshot_dir().join(create(&cluster, &[]));
+    let mut bytes = fs::read(&original).expect("a snapshot");
+    flip_a_bit(&mut bytes);
+    fs::write(original, bytes).expect("a file");
+    assert_valid(&cluster, &create(&cluster, &["--incremental"]));
+}
+
+#[test]
+fn an_endless_listing_is_an_error() {
+    let (store, cluster) = start(1, "");
+    let (filler, mut page) = (" ".repeat(4 << 20), 0);
+    store.set_fault(move |_, _| {
+        page += 1;
+        Some(ok(&format!(
+            "<ListBucketResult><NextContinuationToken>{page}</NextContinuationToken></ListBucketResult>{filler}"
+        )))
+    });
+    let failed = text(cluster.exits(74, &["snapshot", "ls", "--backup"]).stderr);
+    assert!(failed.contains("the listing exceeds"), "{failed}");
+}
+
+#[test]
+fn the_doctor_names_the_step_that_fails() {
+    let (store, cluster) = start(1, "");
+    assert_eq!(doctor(&cluster).0, "ok");
+    for (method, is_listing, level, step) in [
+        ("GET", true, "fail", "cannot list"),
+        ("PUT", false, "fail", "cannot write"),
+        ("GET", false, "fail", "cannot open"),
+        ("DELETE", false, "warn", "cannot remove"),
+    ] {
+        assert!(store.bucket().objects.is_empty(), "the file of the check stays");
+        let is_denied = move |request: &Request| request.method == method && request.key.is_empty() == is_listing;
+        store.set_fault(move |request, _| is_denied(request).then(|| error(403, "AccessDenied")));
+        let (found, what) = doctor(&cluster);
+        assert!(found == level && what.contains(step), "{found}: {what}");
+    }
+}

@@ -63,7 +63,8 @@ def _start(config: Path) -> subprocess.Popen[bytes]:
                 if guard.stdout.readline():
                     return guard
             messages.seek(0)
-            raise make("unavailable", f"the servers did not start: {messages.read().decode(errors='replace').strip()}")
+            said = messages.read().decode(errors="replace")
+            raise make("unavailable", f"the servers did not start: {' '.join(said.split())}")
         except BaseException:
             guard.terminate()
             guard.wait()

@@ -58,7 +58,7 @@ def echo():
 
 def ping(count):
     times = []
-    with socket.create_connection(("m0", 7)) as connection, lab.measured() as cost:
+    with socket.create_connection(("m0", 7), timeout=60) as connection, lab.measured() as cost:
         for _ in range(count):
             start = time.perf_counter()
             connection.send(b"x")

@@ -4,7 +4,7 @@
 //! failure of the run.
 
 use std::collections::VecDeque;
-use std::net::TcpStream;
+use std::net::{SocketAddr, TcpStream};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
@@ -37,7 +37,7 @@ type Attack = fn(&Servers) -> anyhow::Result<Box<dyn Send>>;
 
 const ATTACKS: [(&str, &str, Attack); 4] = [
     ("hostile/silent", "connections without a handshake", |servers| {
-        Ok(Box::new(TcpStream::connect(servers.address(0))?))
+        Ok(Box::new(crate::socket::connect::<TcpStream>(&servers.address(0).parse::<SocketAddr>()?.into())?))
     }),
     ("hostile/buffers", "large frames that never end", |servers| {
         let mut connection = connect(servers)?;

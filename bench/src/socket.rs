@@ -12,7 +12,7 @@ use std::os::unix::net::{SocketAddr as UnixAddr, UnixListener, UnixStream};
 use std::path::PathBuf;
 use std::time::Duration;
 
-use socket2::SockRef;
+use socket2::{SockAddr, SockRef};
 
 use crate::peer::Transport;
 
@@ -59,18 +59,26 @@ pub(crate) enum Socket {
     Unix(UnixStream),
 }
 
+/// Connects within [`TIMEOUT`].
+pub(crate) fn connect<T: From<socket2::Socket>>(address: &SockAddr) -> io::Result<T> {
+    let socket = socket2::Socket::new(address.domain(), socket2::Type::STREAM, None)?;
+    // It also limits `connect`: see SO_SNDTIMEO in socket(7).
+    socket.set_write_timeout(Some(TIMEOUT))?;
+    socket.connect(address)?;
+    Ok(socket.into())
+}
+
 impl Socket {
     /// Connects. `buffer_bytes` sets the size of both socket buffers.
     pub(crate) fn connect(address: &Address, buffer_bytes: Option<usize>) -> io::Result<Socket> {
         let socket = match address {
-            Address::Tcp(address) => Socket::Tcp(TcpStream::connect(address)?),
-            Address::Abstract(name) => Socket::Unix(UnixStream::connect_addr(&UnixAddr::from_abstract_name(name)?)?),
-            Address::Path(path) => Socket::Unix(UnixStream::connect(path)?),
+            Address::Tcp(address) => Socket::Tcp(connect(&(*address).into())?),
+            Address::Abstract(name) => Socket::Unix(connect(&SockAddr::unix(format!("\0{name}"))?)?),
+            Address::Path(path) => Socket::Unix(connect(&SockAddr::unix(path)?)?),
         };
         socket.tune(buffer_bytes)?;
         let raw = socket.as_ref();
         raw.set_read_timeout(Some(TIMEOUT))?;
-        raw.set_write_timeout(Some(TIMEOUT))?;
         Ok(socket)
     }
 

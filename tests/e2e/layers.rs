@@ -155,7 +155,7 @@ const MODULES: &[(&str, &str)] = &[
     ("capi", "arguments failure"),
     (
         "bench",
-        "buffer lab limits peer placement raw_request scratch target usage | measure socket | process raw_loops script \
+        "buffer limits peer placement raw_request scratch target usage | measure socket | lab process raw_loops script \
          | etcd machine memcached raw raw_server redis | case | result | bench | servers | hostile mcomp paged \
          release replicas | memory metadata start stream systems | idle mapped snapshot sockets | goals table | \
          report",

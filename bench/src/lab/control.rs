@@ -56,7 +56,8 @@ fn apply(wire: &Wire, request: &Request) -> Option<Link> {
 
 /// Returns the state of the link after the request.
 pub(super) fn call(request: &Request) -> anyhow::Result<Link> {
-    let stream = UnixStream::connect(socket_path()).context("cannot reach a lab: run this in `mcomp-bench lab`")?;
+    let connected = crate::socket::connect(&socket2::SockAddr::unix(socket_path())?);
+    let stream: UnixStream = connected.context("cannot reach a lab: run this in `mcomp-bench lab`")?;
     serde_json::to_writer(&stream, request)?;
     stream.shutdown(Shutdown::Write)?;
     let link: Option<Link> = serde_json::from_reader(&stream)?;

@@ -101,7 +101,7 @@ pub(super) struct Majority {
 impl Majority {
     fn connect(addresses: &[SocketAddr], op: Op, size_bytes: usize) -> anyhow::Result<Majority> {
         let connect = |address: &SocketAddr| {
-            let socket = TcpStream::connect(address)?;
+            let socket: TcpStream = crate::socket::connect(&(*address).into())?;
             socket.set_nodelay(true)?;
             socket.set_write_timeout(Some(TIMEOUT))?;
             Ok(socket)

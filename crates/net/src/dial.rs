@@ -15,7 +15,7 @@ use socket2::{Domain, SockAddr, SockRef, Socket, Type};
 use crate::Cancellation;
 use crate::cancel::is_timeout;
 
-/// Time after which the next address of a name is tried too, as in RFC 8305. So an address without a route costs little.
+/// Longest time before the next address of a name is tried too, as in RFC 8305. So an address without a route costs little.
 const NEXT_ADDRESS: Duration = Duration::from_millis(250);
 
 /// Finds the addresses of `host:port`.
@@ -59,7 +59,9 @@ pub(crate) fn tcp(
                 None if pending.is_empty() => return Err(last),
                 None => {}
             }
-            next_at = Instant::now() + NEXT_ADDRESS;
+            // Each remaining address gets its turn before the deadline.
+            let share = deadline.saturating_duration_since(Instant::now()) / (addresses.len() as u32 + 1);
+            next_at = Instant::now() + NEXT_ADDRESS.min(share);
             if pending.is_empty() {
                 continue;
             }
@@ -149,6 +151,21 @@ mod tests {
         let address = format!("localhost:{}", listener.local_addr().unwrap().port());
         let stream = connect(&address, Duration::from_secs(10)).unwrap();
         assert_eq!(stream.peer_addr().unwrap(), listener.local_addr().unwrap());
+    }
+
+    /// With the usual delay for each address, the last one would be tried after the deadline.
+    #[test]
+    fn silent_addresses_leave_time_for_the_others() {
+        let [silent, listener] = [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
+        let [silent_address, address] = [&silent, &listener].map(|listener| listener.local_addr().unwrap());
+        // The kernel drops the packets of further peers while the queue is full.
+        SockRef::from(&silent).listen(0).unwrap();
+        let _queued = TcpStream::connect(silent_address).unwrap();
+        let addresses = [vec![silent_address; 8], vec![address]].concat();
+        let attempt = |_| tcp(addresses.clone(), Instant::now() + 4 * NEXT_ADDRESS, &Cancellation::default()).ok();
+        // On a loaded machine, an attempt may get too little time.
+        let stream = (0..20).find_map(attempt).unwrap();
+        assert_eq!(stream.peer_addr().unwrap(), address);
     }
 
     #[test]

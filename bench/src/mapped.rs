@@ -62,7 +62,7 @@ fn with_own_segment(
     let segment = Arc::new(Segment::open(&spec)?.0);
     let measured = (|| {
         let rules = LeaseRules { lease: Duration::from_secs(5), give_up: Duration::from_secs(5), accepts_loss: false };
-        let pager = Pager::start(&segment, rules, Vec::new())?;
+        let pager = Pager::start(&segment, rules, Vec::new(), &mcomp_net::KeptListeners::default())?;
         pager.set_check(|_| Ok(()));
         let backing = Backing::Segment {
             segment_id: segment.segment_id(),

@@ -134,7 +134,7 @@ fn with_client<T>(
     call(ControlClient { globals, config: &config, timeout, start: &start }, &processes)
 }
 
-/// Opens the control socket. The cluster runs also without it, for example if another program uses its name.
+/// Opens the control socket. The cluster runs also without it, for example if another `mcomp up` of this user has it.
 fn open_control(config: &Config, events: &Events) -> Option<ControlServer> {
     let opened = ControlServer::open(config, events.sender());
     let report = |error: &std::io::Error| {

@@ -1,5 +1,6 @@
 //! Memory of the cluster through plain pointers.
 
+use std::io::ErrorKind;
 use std::ops::Deref;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -307,6 +308,10 @@ impl Cluster {
         loop {
             match map(sources) {
                 Err(MapError::NoPager(_)) if needs_pager && start.has_time() => start.step()?,
+                // Another user can fill the queue of a server's socket.
+                Err(MapError::NoPager(error)) if error.kind() == ErrorKind::WouldBlock && start.has_time() => {
+                    self.cancellation().sleep(RETRY_DELAY)?;
+                }
                 mapped => return Ok(mapped?),
             }
         }

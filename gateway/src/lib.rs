@@ -37,7 +37,9 @@ use std::time::Duration;
 
 use mcomp_client::Cluster;
 use mcomp_config::Config;
-use mcomp_net::{ConnectionLimiter, ListenError, ListenScope, Listener, Stream, Watchdog, WatchdogLimits};
+use mcomp_net::{
+    ConnectionLimiter, KeptListeners, ListenError, ListenScope, Listener, Stream, Watchdog, WatchdogLimits,
+};
 
 use connection::GatewayContext;
 pub use error::GatewayError;
@@ -60,6 +62,8 @@ const REJECTED_MAX: usize = 64;
 pub struct GatewayOptions {
     /// Address to listen on, as `host:port`. Port 0 selects a free port.
     pub listen: String,
+    /// Sockets of the gateway before this one in the same process. Without them, the gateway opens its own.
+    pub listeners: KeptListeners,
     /// Maximum length of a body in bytes, for requests and responses.
     pub max_body: u64,
     /// Maximum number of connections.
@@ -87,7 +91,8 @@ impl Gateway {
     /// Starts a gateway in threads of its own. The servers of the cluster may start later.
     pub fn start(config: Config, cluster: Cluster, options: GatewayOptions) -> Result<Gateway, GatewayError> {
         let token = options.token_file.as_deref().map(read_token).transpose()?;
-        let listener = Arc::new(listen(options.listen, config.secret_file().is_some(), token.is_some())?);
+        let listener =
+            Arc::new(listen(options.listen, &options.listeners, config.secret_file().is_some(), token.is_some())?);
         let (limits, timeout) = (config.limits(), config.client().timeout);
         let watchdog = Watchdog::start(WatchdogLimits {
             handshake: limits.handshake_timeout,
@@ -119,10 +124,12 @@ impl Gateway {
 
     /// Address of the gateway, with its actual port.
     pub fn address(&self) -> String {
-        match &*self.listener {
-            Listener::Tcp(socket) => socket.local_addr().map(|address| address.to_string()).unwrap_or_default(),
-            Listener::Unix(_) | Listener::Tls(..) => unreachable!("a gateway listens on TCP"),
-        }
+        self.listener.tcp_address().map(|address| address.to_string()).unwrap_or_default()
+    }
+
+    /// The sockets, for [`GatewayOptions::listeners`] of the next gateway. They stay open after [`Gateway::stop`].
+    pub fn keep_listeners(&self) -> KeptListeners {
+        KeptListeners::of([&*self.listener])
     }
 
     /// Reads the file of the token again, and returns whether it has another one by now.
@@ -147,9 +154,9 @@ impl Gateway {
 }
 
 /// Listens on the address if that is safe.
-fn listen(address: String, has_secret: bool, has_token: bool) -> Result<Listener, GatewayError> {
-    match ListenScope::new(has_secret && has_token).bind(&address) {
-        Ok(socket) => Ok(Listener::Tcp(socket)),
+fn listen(address: String, kept: &KeptListeners, has_secret: bool, has_token: bool) -> Result<Listener, GatewayError> {
+    match kept.open_tcp(&address, None, ListenScope::new(has_secret && has_token)) {
+        Ok(listener) => Ok(listener),
         Err(ListenError::Exposed) if has_secret => Err(GatewayError::NoToken { address }),
         Err(ListenError::Exposed) => Err(GatewayError::NoSecret { address }),
         Err(ListenError::Io(source)) => Err(GatewayError::Listen { address, source }),

@@ -3,12 +3,12 @@
 //! Rejected connections get an error message and are counted. Other connections are not affected.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use mcomp_net::{AcceptError, ConnectionHandler, Listener, PeerOrigin, Phase, Stream};
+use mcomp_net::{AcceptError, Accepted, ConnectionHandler, Listener, PeerOrigin, Phase, RejectionCause, Stream};
 
 use crate::connection::ServedConnection;
+use crate::connections::ConnectionGuard;
 use crate::context::ServerContext;
 use crate::threads::ThreadPool;
 
@@ -23,9 +23,15 @@ struct ServerHandler {
 }
 
 impl ConnectionHandler for ServerHandler {
-    fn serve(&self, stream: Stream, origin: PeerOrigin) -> Result<(), AcceptError> {
-        let guard = self.context.connections.enter(origin, &self.context.watchdog)?;
+    type Permit = ConnectionGuard;
+
+    fn admit(&self, stream: Stream, origin: PeerOrigin) -> Result<Accepted<ConnectionGuard>, AcceptError> {
+        let permit = self.context.connections.enter(origin, &self.context.watchdog)?;
         let watch = self.context.watchdog.watch(&stream, Phase::Handshake);
+        Ok(Accepted { stream, watch, permit })
+    }
+
+    fn serve(&self, Accepted { stream, watch, permit }: Accepted<ConnectionGuard>) -> Result<(), AcceptError> {
         // A stop shuts down all watched connections. This one may have been too late for that.
         if self.context.is_stopping() {
             return Ok(());
@@ -33,7 +39,7 @@ impl ConnectionHandler for ServerHandler {
         let context = Arc::clone(&self.context);
         // Made on its own thread: dropping a `ServedConnection` shuts the socket down, and without a thread the peer
         // could not get the reason.
-        let serve = move || ServedConnection::new(stream, guard, watch, context).run();
+        let serve = move || ServedConnection::new(stream, permit, watch, context).run();
         self.pool.serve(Box::new(serve)).map_err(AcceptError::Thread)
     }
 
@@ -41,8 +47,8 @@ impl ConnectionHandler for ServerHandler {
         self.context.reject_connection(error)
     }
 
-    fn is_stopping(&self) -> bool {
-        self.context.is_stopping() || !self.context.accepts.load(Ordering::SeqCst)
+    fn timed_out(&self) {
+        self.context.counters.count_cause(RejectionCause::HandshakeTimeout);
     }
 
     fn pause(&self, duration: Duration) {
@@ -71,7 +77,7 @@ mod tests {
         let context = Arc::clone(&running.server.context);
         let handler = ServerHandler { context, pool: ThreadPool::new(|_, _| panic!("it needs no thread")) };
         let (_peer, stream) = UnixStream::pair().unwrap();
-        handler.serve(stream.into(), PeerOrigin::User(0)).unwrap();
+        handler.serve(handler.admit(stream.into(), PeerOrigin::User(0)).unwrap()).unwrap();
         assert_eq!(handler.context.connections.count(), 0);
     }
 

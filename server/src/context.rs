@@ -81,8 +81,6 @@ pub(crate) struct ServerContext {
     pub(crate) started_unix: Duration,
     /// Relaxed: a hint to leave a loop whose socket was closed.
     pub(crate) stopping: AtomicBool,
-    /// False when new connections wait for the next server of this process.
-    pub(crate) accepts: AtomicBool,
     /// Guards no data; it only belongs to `resume`. Taken alone.
     pub(crate) pause: Mutex<()>,
     pub(crate) resume: Condvar,
@@ -151,7 +149,8 @@ impl ServerContext {
         // Before the memory is used: programs and pagers may hold blocks of the server before this one.
         let mapping = config.mapping();
         let rules = LeaseRules { lease: mapping.lease, give_up: mapping.give_up, accepts_loss: mapping.accepts_loss };
-        let pager = replicas.is_none().then(|| Pager::start(&segment, rules, mapping.users.clone()).map(Arc::new));
+        let start_pager = || Pager::start(&segment, rules, mapping.users.clone(), &options.listeners).map(Arc::new);
+        let pager = replicas.is_none().then(start_pager);
         let pager = pager.transpose().map_err(StartError::Pager)?;
         let context = MetadataContext {
             segment: Arc::clone(&segment),
@@ -202,7 +201,6 @@ impl ServerContext {
             has_caught_up: AtomicBool::new(false),
             started: Instant::now(),
             started_unix: SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default(),
-            accepts: AtomicBool::new(true),
             stopping: AtomicBool::new(false),
             pause: Mutex::default(),
             resume: Condvar::new(),

@@ -4,10 +4,10 @@
 //! - Requests change nothing.
 
 use std::io;
-use std::net::TcpListener;
 use std::sync::{Arc, OnceLock};
 
 use mcomp_config::LimitsConfig;
+use mcomp_net::Listener;
 use mcomp_net::http::{HttpResponse, MonitorEndpoint};
 use mcomp_wire::printable;
 use mcomp_wire::{Problem, is_ready};
@@ -19,19 +19,23 @@ use crate::threads::SpawnThread;
 /// The endpoint. It outlives the stop of the server, so that `/readyz` can report the stop.
 #[derive(Debug)]
 pub(crate) struct Http {
-    _endpoint: MonitorEndpoint,
+    endpoint: MonitorEndpoint,
     /// The server, once it has its memory.
     server: Arc<OnceLock<Arc<ServerContext>>>,
 }
 
 impl Http {
     /// Starts the thread. Until [`Http::attach`] it reports that the server is starting.
-    pub(crate) fn start(listener: TcpListener, limits: &LimitsConfig, spawn: SpawnThread) -> io::Result<Http> {
+    pub(crate) fn start(listener: Listener, limits: &LimitsConfig, spawn: SpawnThread) -> io::Result<Http> {
         let server = Arc::new(OnceLock::new());
         let attached = Arc::clone(&server);
         let timeouts = [limits.handshake_timeout, limits.write_timeout];
         let endpoint = MonitorEndpoint::start(listener, timeouts, spawn, move |path| respond(attached.get(), path))?;
-        Ok(Http { _endpoint: endpoint, server })
+        Ok(Http { endpoint, server })
+    }
+
+    pub(crate) fn listener(&self) -> &Listener {
+        self.endpoint.listener()
     }
 
     /// Reports the state of this server from now on.
@@ -73,8 +77,8 @@ mod tests {
 
     /// Starts an endpoint at a free port.
     fn start() -> (Http, String) {
-        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let address = listener.local_addr().unwrap().to_string();
+        let listener = Listener::bind(&mcomp_net::Endpoint::Tcp("127.0.0.1:0".to_owned())).unwrap();
+        let address = listener.tcp_address().unwrap().to_string();
         (Http::start(listener, one_server().config().limits(), spawn).unwrap(), address)
     }
 

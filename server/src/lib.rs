@@ -1,7 +1,7 @@
 //! The memory server: it contributes one segment of memory to the cluster.
 //!
-//! Each listening socket has an accept thread, each connection a thread of its own. That thread reads all requests that
-//! have arrived, executes them, and sends the replies in one write. Requests that need other servers are answered by
+//! Each listener has an accept thread, and each connection a thread of its own from its first byte. That thread reads all
+//! requests that have arrived, executes them, and sends the replies in one write. Requests that need other servers are answered by
 //! the thread that receives the last vote (`deferred_reply`). A few threads serve monitors over HTTP, if the
 //! configuration has an address for it.
 //!

@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use mcomp_config::{Config, HostPort};
 use mcomp_meta::CorruptState;
-use mcomp_net::Listener;
+use mcomp_net::KeptListeners;
 use mcomp_wire::meta::MembersReport;
 
 /// Options of one server.
@@ -27,7 +27,7 @@ pub struct ServerOptions {
     /// Whether this process served the segment before. It then starts even if it cannot listen for monitors.
     pub serves_again: bool,
     /// Sockets of the server before this one in the same process. Without them, the server opens its own.
-    pub listeners: Vec<Arc<Listener>>,
+    pub listeners: KeptListeners,
     /// Called for a handover to another process. Without it, the server refuses to hand over.
     pub on_handover: Option<OnHandover>,
     /// Called when another server has replaced this one. Without it, the server runs on and serves no clients.

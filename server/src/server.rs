@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use mcomp_config::Config;
 use mcomp_net::auth::Keyring;
 use mcomp_net::tls::Tls;
-use mcomp_net::{Endpoint, ListenScope, Listener, Phase, unix_name};
+use mcomp_net::{Endpoint, KeptListeners, ListenScope, Listener, Phase, unix_name};
 use mcomp_shm::{Opened, Segment, SegmentSpec, ShmError};
 use mcomp_wire::control::ServerStatus;
 use mcomp_wire::mapping::Claim;
@@ -72,7 +72,7 @@ impl Server {
         if let Some(address) = http.as_ref().filter(|http| !scope.allows(http)) {
             return Err(StartError::ExposedHttp { id, address: address.clone() });
         }
-        let start_http = |address: &str| start_http(id, address, scope, config, spawn);
+        let start_http = |address: &str| start_http(options, address, scope, config, spawn);
         // Monitors get a response while the memory is allocated. After an error there is another attempt below, because
         // a server that hands over still has the address.
         let early_http = http.as_deref().and_then(|address| start_http(address).ok());
@@ -94,19 +94,8 @@ impl Server {
         };
         let (segment, opened) = discard_if_torn(&spec, segment, opened)?;
         let segment = Arc::new(segment);
-        let endpoints = [Endpoint::Unix(unix_name(config.name(), id, &address)), Endpoint::Tcp(local)];
         let is_new = matches!(opened, Opened::Created);
-        let listeners = match options.listeners.as_slice() {
-            [] => listen(id, &endpoints, tls.as_ref(), scope),
-            kept => {
-                let reuse = |(kept, endpoint): (&Arc<Listener>, _)| {
-                    kept.duplicate(tls.as_ref(), scope)
-                        .map(Arc::new)
-                        .map_err(|error| StartError::listen(id, endpoint, error))
-                };
-                kept.iter().zip(&endpoints).map(reuse).collect()
-            }
-        };
+        let listeners = listen(options, &unix_name(config.name(), id, &address), &local, tls.as_ref(), scope);
         let server = listeners.and_then(|listeners| {
             let http = early_http.map_or_else(|| http.as_deref().map(start_http).transpose(), |http| Ok(Some(http)));
             let http = match http {
@@ -199,18 +188,18 @@ impl Server {
 
     /// Stops accepting, and returns the sockets for [`ServerOptions::listeners`] of the next server. Until that one starts,
     /// new clients wait and are not refused. Call [`Server::stop`] next.
-    pub fn take_listeners(&mut self) -> Vec<Arc<Listener>> {
-        self.context.accepts.store(false, Ordering::SeqCst);
-        if self.listeners.iter().any(|listener| listener.wake(LAST_HANDSHAKES_TIMEOUT).is_err()) {
-            return Vec::new();
-        }
+    pub fn take_listeners(&mut self) -> KeptListeners {
+        let of_frames = self.listeners.iter().map(|listener| &**listener);
+        let of_pager = self.context.pager.iter().map(|pager| pager.listener());
+        let kept = KeptListeners::of(of_frames.chain(of_pager).chain(self.http.iter().map(Http::listener)));
+        self.listeners.iter().for_each(|listener| listener.close());
         let deadline = Instant::now() + LAST_HANDSHAKES_TIMEOUT;
         // Each accept thread has a reference to its socket.
         let is_accepting = || self.listeners.iter().any(|listener| Arc::strong_count(listener) > 1);
         while (is_accepting() || self.context.watchdog.has_any_in(Phase::Handshake)) && Instant::now() < deadline {
             self.context.pause(Duration::from_millis(1));
         }
-        std::mem::take(&mut self.listeners)
+        kept
     }
 
     /// Stops the server: it accepts no new connections, executes the requests that it has received, replies to them,
@@ -288,27 +277,32 @@ fn open_log(path: &Path) -> Result<OpLog, StartError> {
     OpLog::open(path).map_err(|source| StartError::OpLog { path: path.to_owned(), source })
 }
 
+/// Listens for the name `unix`, and on the address `tcp`.
 fn listen(
-    id: u32,
-    endpoints: &[Endpoint],
+    options: &ServerOptions,
+    unix: &str,
+    tcp: &str,
     tls: Option<&Tls>,
     scope: ListenScope,
 ) -> Result<Vec<Arc<Listener>>, StartError> {
-    let open = |endpoint| Listener::open(endpoint, tls, scope).map_err(|error| StartError::listen(id, endpoint, error));
-    endpoints.iter().map(|endpoint| open(endpoint).map(Arc::new)).collect()
+    let (id, kept) = (options.id, &options.listeners);
+    let failed = |endpoint, error| StartError::listen(id, &endpoint, error);
+    let unix = kept.open_unix(unix).map_err(|error| failed(Endpoint::Unix(unix.to_owned()), error.into()))?;
+    let tcp = kept.open_tcp(tcp, tls, scope).map_err(|error| failed(Endpoint::Tcp(tcp.to_owned()), error))?;
+    Ok(vec![Arc::new(unix), Arc::new(tcp)])
 }
 
 /// Listens for monitors.
 fn start_http(
-    id: u32,
+    options: &ServerOptions,
     address: &str,
     scope: ListenScope,
     config: &Config,
     spawn: SpawnThread,
 ) -> Result<Http, StartError> {
-    let socket =
-        scope.bind(address).map_err(|error| StartError::listen(id, &Endpoint::Tcp(address.to_owned()), error))?;
-    Http::start(socket, config.limits(), spawn).map_err(StartError::Thread)
+    let failed = |error| StartError::listen(options.id, &Endpoint::Tcp(address.to_owned()), error);
+    let listener = options.listeners.open_tcp(address, None, scope).map_err(failed)?;
+    Http::start(listener, config.limits(), spawn).map_err(StartError::Thread)
 }
 
 #[cfg(test)]
@@ -318,9 +312,10 @@ mod tests {
 
     #[test]
     fn an_open_socket_without_a_secret_is_rejected() {
-        let open = [Endpoint::Tcp("0.0.0.0:0".into())];
-        assert!(matches!(listen(0, &open, None, ListenScope::Loopback), Err(StartError::Exposed { .. })));
-        listen(0, &open, None, ListenScope::Any).expect("there is a secret");
+        let unix = format!("mcomp-server-open.{}", std::process::id());
+        let open = |scope| listen(&ServerOptions::default(), &unix, "0.0.0.0:0", None, scope);
+        assert!(matches!(open(ListenScope::Loopback), Err(StartError::Exposed { .. })));
+        open(ListenScope::Any).expect("there is a secret");
     }
 
     /// The segment is free when the server is dropped, which is later. Its successor must then find the addresses free.
@@ -329,10 +324,10 @@ mod tests {
         let mut running = Running::start();
         let address = running.config.servers()[0].address.to_string();
         let unix = unix_name(running.config.name(), 0, &address);
-        let endpoints = [Endpoint::Unix(unix), Endpoint::Tcp(address)];
-        assert!(matches!(listen(0, &endpoints, None, ListenScope::Loopback), Err(StartError::Listen { .. })));
+        let open = || listen(&ServerOptions::default(), &unix, &address, None, ListenScope::Loopback);
+        assert!(matches!(open(), Err(StartError::Listen { .. })));
         assert!(running.server.stop());
-        listen(0, &endpoints, None, ListenScope::Loopback).expect("the addresses are free");
+        open().expect("the addresses are free");
     }
 
     /// The machine has no thread left when the last one is started.

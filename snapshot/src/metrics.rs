@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 
 use mcomp_net::http::{HttpResponse, MetricsPage, MonitorEndpoint};
-use mcomp_net::{ListenError, ListenScope};
+use mcomp_net::{KeptListeners, ListenError, ListenScope};
 
 use crate::SnapshotError;
 use crate::service::Service;
@@ -13,12 +13,13 @@ use crate::service::Service;
 /// Starts the endpoint, if mcomp.cfg has an address for it.
 pub(crate) fn serve(
     service: &Arc<Service>,
+    kept: &KeptListeners,
     spawn: impl FnOnce(&'static str, Box<dyn FnOnce() + Send>) -> io::Result<JoinHandle<()>>,
 ) -> Result<Option<MonitorEndpoint>, SnapshotError> {
     let (config, id) = (&service.config, service.id);
     let Some(address) = &config.servers()[id as usize].snapshot_http else { return Ok(None) };
     let scope = ListenScope::new(service.keyring.is_some());
-    let listener = scope.bind(address.as_str()).map_err(|error| match error {
+    let listener = kept.open_tcp(address.as_str(), None, scope).map_err(|error| match error {
         ListenError::Exposed => SnapshotError::Config(format!(
             "snapshot_http of server {id} is {address}, which is not a loopback address, and there is no secret: \
              write \"127.0.0.1:PORT\", or make a secret with `mcomp secret create`"

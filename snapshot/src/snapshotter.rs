@@ -11,8 +11,8 @@ use mcomp_config::Config;
 use mcomp_net::http::MonitorEndpoint;
 use mcomp_net::tls::Tls;
 use mcomp_net::{
-    AcceptError, ConnectionHandler, ConnectionLimiter, Endpoint, ListenError, ListenScope, Listener, PeerOrigin, Phase,
-    RejectionCounters, Stream, Watchdog, WatchdogLimits,
+    AcceptError, Accepted, ConnectionHandler, ConnectionLimiter, ConnectionPermit, KeptListeners, ListenError,
+    ListenScope, Listener, PeerOrigin, Phase, RejectionCause, RejectionCounters, Stream, Watchdog, WatchdogLimits,
 };
 use parking_lot::{Condvar, Mutex};
 
@@ -65,11 +65,16 @@ struct SnapshotterContext {
 impl Snapshotter {
     /// Listens on the snapshot address of server `id`, and serves from threads of its own.
     pub fn start(config: &Config, id: u32) -> Result<Snapshotter, SnapshotError> {
-        Snapshotter::start_on(config, id, None)
+        Snapshotter::start_on(config, id, None, &KeptListeners::default())
     }
 
     /// Like [`Snapshotter::start`]. `listen` is the local address, if others reach the process at a different one.
-    pub fn start_on(config: &Config, id: u32, listen: Option<SocketAddr>) -> Result<Snapshotter, SnapshotError> {
+    pub fn start_on(
+        config: &Config,
+        id: u32,
+        listen: Option<SocketAddr>,
+        kept: &KeptListeners,
+    ) -> Result<Snapshotter, SnapshotError> {
         let address = snapshot_address(config, id)?;
         let keyring = keyring(config)?;
         let scope = ListenScope::new(keyring.is_some());
@@ -79,7 +84,7 @@ impl Snapshotter {
         }
         let tls = config.tls().map(|files| Tls::load_for(&address, &files.ca, &files.cert, &files.key)).transpose()?;
         let address = listen.map_or(address, |local| local.to_string());
-        let listener = match Listener::open(&Endpoint::Tcp(address.clone()), tls.as_ref(), scope) {
+        let listener = match kept.open_tcp(&address, tls.as_ref(), scope) {
             Ok(listener) => Arc::new(listener),
             Err(ListenError::Exposed) => return Err(SnapshotError::exposed(id, &address)),
             Err(ListenError::Io(source)) => return Err(SnapshotError::Listen { id, address, source }),
@@ -111,9 +116,14 @@ impl Snapshotter {
             resume: Condvar::new(),
         });
         let mut snapshotter = Snapshotter { shared, listener, threads: Vec::new(), http: None };
-        snapshotter.http = metrics::serve(&snapshotter.shared.service, spawn)?;
+        snapshotter.http = metrics::serve(&snapshotter.shared.service, kept, spawn)?;
         snapshotter.spawn_threads(config).map_err(SnapshotError::Thread)?;
         Ok(snapshotter)
+    }
+
+    /// The sockets, for the next snapshot process in this process. They stay open after [`Snapshotter::stop`].
+    pub fn keep_listeners(&self) -> KeptListeners {
+        KeptListeners::of(self.http.iter().map(MonitorEndpoint::listener).chain([&*self.listener]))
     }
 
     /// Whether this process is the master of mcomp.cfg.
@@ -233,9 +243,15 @@ impl SnapshotterContext {
 }
 
 impl ConnectionHandler for SnapshotterContext {
-    fn serve(&self, stream: Stream, origin: PeerOrigin) -> Result<(), AcceptError> {
+    type Permit = ConnectionPermit;
+
+    fn admit(&self, stream: Stream, origin: PeerOrigin) -> Result<Accepted<ConnectionPermit>, AcceptError> {
         let permit = self.connections.take_or_evict(origin, &self.watchdog)?;
         let watch = self.watchdog.watch(&stream, Phase::Handshake);
+        Ok(Accepted { stream, watch, permit })
+    }
+
+    fn serve(&self, Accepted { stream, watch, permit }: Accepted<ConnectionPermit>) -> Result<(), AcceptError> {
         // A stop shuts down all watched connections. This one may have arrived a moment later.
         if self.is_stopping() {
             return Ok(());
@@ -255,8 +271,8 @@ impl ConnectionHandler for SnapshotterContext {
         why.to_string()
     }
 
-    fn is_stopping(&self) -> bool {
-        SnapshotterContext::is_stopping(self)
+    fn timed_out(&self) {
+        self.service.rejections.count_cause(RejectionCause::HandshakeTimeout);
     }
 
     fn pause(&self, duration: Duration) {

@@ -312,7 +312,6 @@ fn public_addresses_need_a_secret_and_a_token() {
     // The reload closes all connections.
     let _ = open.read(&mut [0]);
     drop(open);
-    wait_until("the gateway listens again", || std::net::TcpStream::connect(&gateway.address).is_ok());
     let with = |token: &str| gateway.call("GET", "/read/0", &format!("Authorization: Bearer {token}\r\n"), b"");
     with("a-word-of-some-length").assert_problem(401, "denied");
     assert_eq!(with("another-word-of-some-length").json()["tag"], 0);

@@ -117,9 +117,9 @@ const MODULES: &[(&str, &str)] = &[
     ),
     (
         "crates/net",
-        "cancel clock http local no_signal private socket_table | auth call_error dial | frame | tls | credentials \
-         stream | listener peer spinning | connection origin | dialer watchdog | connection_limit rejections | \
-         acceptor admission",
+        "cancel clock local no_signal private socket_table unix_table | auth call_error dial | frame | tls | credentials \
+         stream | peer spinning | connection origin socket_name | dialer listener watchdog | connection_limit http \
+         rejections waiting_room | acceptor admission",
     ),
     (
         "server",
@@ -280,6 +280,7 @@ const IN_PROGRAMS: &[&str] = &[
     "python/src",
     "crates/wire/src",
     "crates/net/src/dial.rs",
+    "crates/net/src/socket_name.rs",
     "crates/pager/src/agent.rs",
     "crates/pager/src/agent",
 ];

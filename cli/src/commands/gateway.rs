@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use mcomp_config::Config;
 use mcomp_gateway::{Gateway, GatewayOptions};
+use mcomp_net::KeptListeners;
 use serde_json::json;
 use uuid::Uuid;
 
@@ -22,8 +23,9 @@ pub(crate) fn run(globals: &Globals, args: &GatewayArgs) -> anyhow::Result<Exit>
     let dashboard = (!args.no_page).then(|| ClusterDashboard::start(globals, &args.allow)).transpose()?.map(Arc::new);
     // The operating system provides the 122 random bits.
     let button_token = Uuid::new_v4().simple().to_string();
-    let options = |listen: &str| GatewayOptions {
-        listen: listen.to_owned(),
+    let options = |kept: &KeptListeners| GatewayOptions {
+        listen: args.listen.clone(),
+        listeners: kept.clone(),
         max_body: args.max_body,
         max_connections: args.max_connections as usize,
         idle_timeout: args.idle_timeout,
@@ -31,10 +33,10 @@ pub(crate) fn run(globals: &Globals, args: &GatewayArgs) -> anyhow::Result<Exit>
         button_token: button_token.clone(),
         dashboard: dashboard.clone().map(|dashboard| dashboard as _),
     };
-    let start = |config: &Config, listen: &str| {
-        anyhow::Ok(Gateway::start(config.clone(), globals.cluster_of(config)?, options(listen))?)
+    let start = |config: &Config, kept: &KeptListeners| {
+        anyhow::Ok(Gateway::start(config.clone(), globals.cluster_of(config)?, options(kept))?)
     };
-    let mut gateway = start(daemon.config(), &args.listen)?;
+    let mut gateway = start(daemon.config(), &KeptListeners::default())?;
     let address = gateway.address();
     let mut url = format!("http://{address}");
     if !args.allow.is_empty() && args.token_file.is_none() {
@@ -45,13 +47,12 @@ pub(crate) fn run(globals: &Globals, args: &GatewayArgs) -> anyhow::Result<Exit>
     say_ready(globals, &format!("mcomp gateway ready on {url}"), &fields);
     loop {
         let wakeup = daemon.wait(&gateway);
+        let kept = (wakeup == Wakeup::Reload).then(|| gateway.keep_listeners());
         if !gateway.stop() {
             tracing::warn!("a connection did not end in time");
         }
-        if wakeup != Wakeup::Reload {
-            return Ok(Exit::DONE);
-        }
-        gateway = daemon.start(|config| start(config, &address))?;
+        let Some(kept) = kept else { return Ok(Exit::DONE) };
+        gateway = daemon.start(|config| start(config, &kept))?;
     }
 }
 

@@ -5,6 +5,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use mcomp_config::{Config, format_size};
+use mcomp_net::KeptListeners;
 use mcomp_server::{OnGrown, OnHandover, OnMoved, ReadyWait, Server, ServerOptions};
 use mcomp_shm::Opened;
 use mcomp_wire::{Problem, ProblemKind};
@@ -45,7 +46,7 @@ pub(crate) fn run(globals: &Globals, args: &ServerArgs) -> anyhow::Result<Exit> 
     }
     raise_open_files();
     let (mut is_first, mut is_announced) = (true, false);
-    let mut listeners = Vec::new();
+    let mut listeners = KeptListeners::default();
     loop {
         let (successor, moved_to) = (Arc::new(OnceLock::new()), Arc::new(OnceLock::new()));
         let options = ServerOptions {
@@ -71,7 +72,6 @@ pub(crate) fn run(globals: &Globals, args: &ServerArgs) -> anyhow::Result<Exit> 
         if wakeup == (Wakeup::Stop { may_linger: true }) && daemon.config().replicas() > 1 {
             linger(daemon.config().clone(), id, &mut daemon.signals);
         }
-        listeners = if wakeup == Wakeup::Reload { server.take_listeners() } else { Vec::new() };
         if let Some(pid) = successor.get() {
             tracing::warn!(server = id, successor = pid, "stopping: another process takes over");
             let text = HandoverLine { id, successor: *pid }.to_string();
@@ -82,6 +82,7 @@ pub(crate) fn run(globals: &Globals, args: &ServerArgs) -> anyhow::Result<Exit> 
             say_ready(globals, &text, &json!({"replaced": id, "address": to}));
         }
         let ends = matches!(wakeup, Wakeup::Stop { .. }) || successor.get().is_some() || moved_to.get().is_some();
+        listeners = if ends { KeptListeners::default() } else { server.take_listeners() };
         if !server.stop() {
             tracing::warn!("a connection did not end in time: the next start checks the segment");
             // The process keeps the memory until the connection ends.
@@ -93,9 +94,10 @@ pub(crate) fn run(globals: &Globals, args: &ServerArgs) -> anyhow::Result<Exit> 
         }
         // The thread keeps the segment open. It ends when the server stops.
         is_announced = announcer.join().unwrap_or(true);
-        drop(server);
         // `successor` is checked again, because a handover may have started since.
         if ends || successor.get().is_some() || daemon.signals.has_come() {
+            // A successor needs the addresses as soon as it has the segment.
+            drop(listeners);
             return Ok(Exit::DONE);
         }
     }

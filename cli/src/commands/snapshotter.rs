@@ -1,5 +1,6 @@
 //! `mcomp snapshotter`: runs a snapshot process until a signal arrives.
 
+use mcomp_net::KeptListeners;
 use mcomp_snapshot::Snapshotter;
 use serde_json::json;
 
@@ -17,7 +18,7 @@ pub(crate) fn run(globals: &Globals, args: &SnapshotterArgs) -> anyhow::Result<E
     if let (None, Some(address)) = (args.listen, &config.server(id)?.snapshot) {
         check_reachable(config, address)?;
     }
-    let mut snapshotter = Snapshotter::start_on(config, id, args.listen)?;
+    let mut snapshotter = Snapshotter::start_on(config, id, args.listen, &KeptListeners::default())?;
     let address = config.server(id)?.snapshot.as_ref().map(ToString::to_string).unwrap_or_default();
     let is_master = snapshotter.is_master();
     let text = format!("mcomp snapshotter {id} ready on {address}{}", if is_master { " (master)" } else { "" });
@@ -29,14 +30,13 @@ pub(crate) fn run(globals: &Globals, args: &SnapshotterArgs) -> anyhow::Result<E
         if wakeup == (Wakeup::Stop { may_linger: true }) {
             snapshotter.save_for_reboot();
         }
+        let kept = (wakeup == Wakeup::Reload).then(|| snapshotter.keep_listeners());
         if !snapshotter.stop() {
             tracing::warn!("a thread of the snapshot process did not end in time");
         }
-        if wakeup != Wakeup::Reload {
-            return Ok(Exit::DONE);
-        }
+        let Some(kept) = kept else { return Ok(Exit::DONE) };
         drop(snapshotter);
-        snapshotter = daemon.start(|config| Ok(Snapshotter::start_on(config, id, args.listen)?))?;
+        snapshotter = daemon.start(|config| Ok(Snapshotter::start_on(config, id, args.listen, &kept)?))?;
     }
 }
 

@@ -15,7 +15,7 @@ use std::fmt;
 use std::sync::mpsc::SyncSender;
 
 use mcomp_config::Config;
-use mcomp_net::{Endpoint, own_user};
+use mcomp_net::own_user;
 use serde::{Deserialize, Serialize};
 
 use super::Role;
@@ -133,9 +133,9 @@ impl PendingControl {
     }
 }
 
-/// Address of the control socket. The sockets of servers have a number in place of `up`.
-fn endpoint(config: &Config) -> Endpoint {
-    Endpoint::Unix(format!("mcomp.{}.up.{}", config.name(), own_user()))
+/// Name of the control socket. The sockets of servers have a number in place of `up`.
+fn socket_of(config: &Config) -> String {
+    format!("mcomp.{}.up.{}", config.name(), own_user())
 }
 
 impl fmt::Display for ControlResult {

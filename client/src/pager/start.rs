@@ -6,11 +6,10 @@
 use std::io::{self, ErrorKind, Read};
 use std::net::Shutdown;
 use std::os::fd::AsFd;
-use std::os::linux::net::SocketAddrExt;
-use std::os::unix::net::{SocketAddr, UnixDatagram, UnixStream};
+use std::os::unix::net::{UnixListener, UnixStream};
 use std::time::{Duration, Instant};
 
-use mcomp_net::own_user;
+use mcomp_net::{own_user, socket_name};
 use mcomp_pager::MapError;
 use mcomp_process::spawn_detached;
 use rustix::net::{SendFlags, send};
@@ -33,7 +32,7 @@ pub(crate) struct PagerStart<'a> {
     name: &'a str,
     deadline: Instant,
     /// Socket whose name makes the other programs of the job wait. The kernel frees the name if this process dies.
-    turn: Option<UnixDatagram>,
+    turn: Option<UnixListener>,
     /// Earliest time of the next start.
     next_start: Instant,
 }
@@ -53,7 +52,7 @@ impl<'a> PagerStart<'a> {
     pub(crate) fn step(&mut self) -> Result<(), MapError> {
         let now = Instant::now();
         let is_due = now >= self.next_start;
-        // The program that has the turn may be stopped, and any user can bind its name.
+        // The program that has the turn may be stopped.
         let is_late = now + self.options.timeout / 2 >= self.deadline;
         if is_due && (self.turn.is_some() || is_late) {
             self.start()?;
@@ -68,9 +67,8 @@ impl<'a> PagerStart<'a> {
         Ok(())
     }
 
-    fn take_turn(&self) -> io::Result<UnixDatagram> {
-        let address = SocketAddr::from_abstract_name(format!("mcomp.start.{}.{}", own_user(), self.name))?;
-        UnixDatagram::bind_addr(&address)
+    fn take_turn(&self) -> io::Result<UnixListener> {
+        socket_name::listen(&format!("mcomp.start.{}.{}", own_user(), self.name))
     }
 
     /// Starts a pager, and waits until programs can connect.

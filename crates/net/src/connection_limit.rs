@@ -1,6 +1,6 @@
 //! Connection limits: one for the process, and one for each origin.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -8,8 +8,9 @@ use parking_lot::{Condvar, Mutex};
 
 use crate::{PeerOrigin, Phase, Watchdog};
 
-/// Maximum time for the thread of an evicted connection to end.
-const EVICTION_TIMEOUT: Duration = Duration::from_secs(1);
+/// Time for which an origin evicts no connection after it has found none. The search visits all connections, so a flood would
+/// otherwise delay the peers behind it in the queue.
+const SEARCH_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Counts open connections, and limits them.
 #[derive(Debug)]
@@ -20,6 +21,8 @@ pub struct ConnectionLimiter {
     open: Mutex<PermitCounts>,
     /// Signalled when a permit is returned.
     freed: Condvar,
+    /// Guards the start of an interval, and the origins that have found no room in it. Taken before the lock of the watchdog.
+    without_room: Mutex<(Instant, HashSet<PeerOrigin>)>,
 }
 
 /// Invariant: `all` is the sum of `by_origin`, which has no zeros.
@@ -56,13 +59,22 @@ pub enum LimitReached {
 impl ConnectionLimiter {
     /// Allows `max` connections, and `max_per_origin` from each origin.
     pub fn new(max: usize, max_per_origin: usize) -> Arc<ConnectionLimiter> {
-        Arc::new(ConnectionLimiter { max, max_per_origin, open: Mutex::default(), freed: Condvar::new() })
+        let without_room = Mutex::new((Instant::now(), HashSet::new()));
+        Arc::new(ConnectionLimiter { max, max_per_origin, open: Mutex::default(), freed: Condvar::new(), without_room })
     }
 
     /// Takes a permit for a connection from `origin`.
     pub fn take(self: &Arc<ConnectionLimiter>, origin: PeerOrigin) -> Result<ConnectionPermit, LimitReached> {
+        self.take_within(self.max, origin)
+    }
+
+    fn take_within(
+        self: &Arc<ConnectionLimiter>,
+        max: usize,
+        origin: PeerOrigin,
+    ) -> Result<ConnectionPermit, LimitReached> {
         let mut open = self.open.lock();
-        if open.all >= self.max {
+        if open.all >= max {
             return Err(LimitReached::All { max: self.max });
         }
         let of_origin = open.by_origin.get(&origin).copied().unwrap_or(0);
@@ -75,22 +87,31 @@ impl ConnectionLimiter {
     }
 
     /// Like [`ConnectionLimiter::take`]. If the limit of the process is reached, the origin with most connections in the
-    /// handshake loses its oldest one.
+    /// handshake loses its oldest one. The count exceeds the limit until that one has returned its permit, because the
+    /// calling thread may have to close it.
     pub fn take_or_evict(
         self: &Arc<ConnectionLimiter>,
         origin: PeerOrigin,
         watchdog: &Watchdog,
     ) -> Result<ConnectionPermit, LimitReached> {
         let taken = self.take(origin);
-        if !matches!(taken, Err(LimitReached::All { .. })) || !watchdog.make_room(Phase::Handshake, origin) {
+        if !matches!(taken, Err(LimitReached::All { .. })) || !self.make_room(origin, watchdog) {
             return taken;
         }
-        // The thread of the other connection wakes up and ends.
-        let deadline = Instant::now() + EVICTION_TIMEOUT;
-        let mut open = self.open.lock();
-        while open.all >= self.max && !self.freed.wait_until(&mut open, deadline).timed_out() {}
-        drop(open);
-        self.take(origin)
+        self.take_within(usize::MAX, origin)
+    }
+
+    fn make_room(&self, origin: PeerOrigin, watchdog: &Watchdog) -> bool {
+        let (since, origins) = &mut *self.without_room.lock();
+        if since.elapsed() >= SEARCH_INTERVAL {
+            *since = Instant::now();
+            origins.clear();
+        }
+        let has_room = !origins.contains(&origin) && watchdog.make_room(Phase::Handshake, origin);
+        if !has_room {
+            origins.insert(origin);
+        }
+        has_room
     }
 
     /// Number of permits in use.

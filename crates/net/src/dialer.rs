@@ -3,12 +3,12 @@
 //! Promises:
 //! - The lookup, all attempts to connect and TLS share one deadline, which a slow lookup may postpone by a given time.
 //!   Each reply of the handshake may take the time that was left until then. The program can cancel every step.
-//! - TCP follows a Unix socket only if no server listens there, or the system forbids it. So a peer that has rejected a
-//!   HELLO does not get it again.
+//! - TCP follows a Unix socket only if no server listens there, its queue stays full, or the system forbids it. So a peer
+//!   that has rejected a HELLO does not get it again.
 //!
 //! Leaves out retries, and the check of the WELCOME, which differ between the callers.
 
-use std::io;
+use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
@@ -17,7 +17,11 @@ use mcomp_wire::control::Hello;
 
 use crate::connection::handshake_error;
 use crate::local::{is_local, unix_name};
-use crate::{Cancellation, ConnectError, Connection, Credentials, Endpoint, Stream, Timeouts, dial};
+use crate::peer::may_be_server;
+use crate::{Cancellation, ConnectError, Connection, Credentials, Endpoint, Stream, Timeouts, dial, socket_name};
+
+/// Longest wait for space in the queue of a Unix socket, if TCP can be tried instead.
+const FULL_QUEUE_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// Settings with which a connection is opened.
 #[derive(Clone, Debug)]
@@ -84,7 +88,8 @@ impl<'a> Dialer<'a> {
         let began = Instant::now();
         let mut deadline = began + self.timeouts.connect;
         if self.sockets == Sockets::Unix {
-            return self.open_unix(address, deadline);
+            let (stream, endpoint) = self.connect_unix(address, deadline);
+            return self.shake_hands(stream, &endpoint, &self.hello, deadline);
         }
         // A Unix socket needs no further lookup once the address is known to be local.
         let mut found = None;
@@ -93,11 +98,11 @@ impl<'a> Dialer<'a> {
             deadline += began.elapsed().min(self.extra_lookup_time);
         }
         if self.sockets == Sockets::UnixIfLocal && address.is_local() {
-            match self.open_unix(address, deadline) {
-                Err(error) if error.has_no_listener() => {}
-                // SELinux and AppArmor can forbid abstract sockets between containers.
-                Err(ConnectError::Unreachable { source, .. }) if source.kind() == io::ErrorKind::PermissionDenied => {}
-                opened => return opened,
+            let now = Instant::now();
+            let patience = FULL_QUEUE_TIMEOUT.min(deadline.saturating_duration_since(now) / 2);
+            let (stream, endpoint) = self.connect_unix(address, now + patience);
+            if !stream.as_ref().is_err_and(leaves_tcp) {
+                return self.shake_hands(stream, &endpoint, &self.hello, deadline);
             }
         }
         let found = found.map_or_else(|| self.look_up(address, deadline), Ok)?;
@@ -114,10 +119,10 @@ impl<'a> Dialer<'a> {
         Ok(found)
     }
 
-    fn open_unix(&self, address: &PeerAddress, deadline: Instant) -> Result<Connection, ConnectError> {
+    fn connect_unix(&self, address: &PeerAddress, deadline: Instant) -> (io::Result<Stream>, Endpoint) {
         let name = unix_name(&self.hello.cluster, self.hello.server, &address.text);
-        let stream = dial::unix(&name, deadline, &self.cancellation).map(Arc::new).map(Stream::Unix);
-        self.shake_hands(stream, &Endpoint::Unix(name), &self.hello, deadline)
+        let is_trusted = |user| may_be_server(user, self.credentials);
+        (socket_name::connect(&name, is_trusted, deadline, &self.cancellation), Endpoint::Unix(name))
     }
 
     fn open_tcp(
@@ -144,6 +149,11 @@ impl<'a> Dialer<'a> {
         let opened = Connection::over(stream, endpoint, hello, left, self.credentials, &self.cancellation);
         opened.map_err(failed)
     }
+}
+
+/// Whether TCP may work after this error of a Unix socket. SELinux and AppArmor can forbid abstract sockets between containers.
+fn leaves_tcp(error: &io::Error) -> bool {
+    [ErrorKind::ConnectionRefused, ErrorKind::WouldBlock, ErrorKind::PermissionDenied].contains(&error.kind())
 }
 
 impl PeerAddress {

@@ -7,6 +7,7 @@
 //!   to a request.
 //! - Every wait on the client's side has a deadline, and the program can cancel it.
 //! - A process that accepts connections survives too many of them, and a lack of file descriptors or threads.
+//! - Another user of the machine cannot take the name of a Unix socket away: see [`socket_name`].
 //!
 //! Leaves out: the meaning of messages, which servers, clients and snapshot processes define.
 
@@ -30,10 +31,13 @@ mod origin;
 mod peer;
 pub mod private;
 mod rejections;
+pub mod socket_name;
 mod socket_table;
 mod spinning;
 mod stream;
 pub mod tls;
+mod unix_table;
+mod waiting_room;
 mod watchdog;
 
 pub use acceptor::{AcceptError, ConnectionHandler, accept};
@@ -47,7 +51,7 @@ pub use credentials::Credentials;
 pub use dial::resolve;
 pub use dialer::{Dialer, PeerAddress, Sockets};
 pub use frame::{FillResult, FrameEncoder, ReceiveBuffer, ReceivedFrame, begin_frame, error_frame, finish_frame};
-pub use listener::{ListenError, ListenScope, Listener, listen_advice};
+pub use listener::{KeptListeners, ListenError, ListenScope, Listener, is_absent_address, listen_advice};
 pub use local::{is_local, is_loopback, is_open_to_others, unix_name};
 pub use no_signal::receive_error;
 pub use origin::PeerOrigin;
@@ -56,4 +60,5 @@ pub use rejections::{Rejection, RejectionCause, RejectionCounters};
 pub use socket_table::{SocketEntry, tcp_sockets};
 pub use spinning::BusyPollSocket;
 pub use stream::{Endpoint, SocketState, Stream};
+pub use waiting_room::Accepted;
 pub use watchdog::{Phase, Watch, Watchdog, WatchdogLimits};

@@ -6,6 +6,7 @@
 
 use std::io;
 use std::net::SocketAddr;
+use std::os::fd::AsFd;
 
 use mcomp_wire::Role;
 use nix::sys::socket::getsockopt;
@@ -30,6 +31,11 @@ impl PeerProcess {
     /// The process that connected or started to listen. Fails for TCP, which does not report it.
     pub fn of(stream: &Stream) -> io::Result<PeerProcess> {
         let Stream::Unix(socket) = stream else { return Err(io::ErrorKind::Unsupported.into()) };
+        PeerProcess::of_socket(socket)
+    }
+
+    /// Like [`PeerProcess::of`], for a Unix socket.
+    pub fn of_socket(socket: &impl AsFd) -> io::Result<PeerProcess> {
         let found = getsockopt(socket, PeerCredentials)?;
         Ok(PeerProcess { pid: found.pid().cast_unsigned(), user: found.uid() })
     }
@@ -90,7 +96,7 @@ pub(crate) fn check_server_user(stream: &Stream, credentials: Credentials<'_>) -
         Some(_) => None,
     };
     match found {
-        Some(user) if user != ROOT && user != own_user() && !credentials.server_users.contains(&user) => {
+        Some(user) if !may_be_server(user, credentials) => {
             let message = format!(
                 "the process that listens there belongs to user {user}, and not to the user of the server: set \
                  security.server_user if it is the server"
@@ -100,6 +106,11 @@ pub(crate) fn check_server_user(stream: &Stream, credentials: Credentials<'_>) -
         }
         _ => Ok(()),
     }
+}
+
+/// Whether a process of `user` on this machine may be a server.
+pub(crate) fn may_be_server(user: u32, credentials: Credentials<'_>) -> bool {
+    user == ROOT || user == own_user() || credentials.server_users.contains(&user)
 }
 
 /// Effective user id of this process.
@@ -148,10 +159,7 @@ mod tests {
         let unix = Endpoint::Unix(format!("mcomp-net-foreign.{}", std::process::id()));
         for endpoint in [unix, Endpoint::Tcp("127.0.0.1:0".into())] {
             let listener = listen_as(FOREIGN, &endpoint);
-            let endpoint = match &listener {
-                Listener::Tcp(socket) => Endpoint::Tcp(socket.local_addr().unwrap().to_string()),
-                _ => endpoint,
-            };
+            let endpoint = listener.tcp_address().map_or(endpoint, |address| Endpoint::Tcp(address.to_string()));
             let stream = Stream::connect(&endpoint, Duration::from_secs(10)).unwrap();
             let error = check_server_user(&stream, Credentials::default()).unwrap_err();
             assert!(error.to_string().contains("belongs to user 65534"), "{error}");

@@ -67,7 +67,7 @@ pub struct Watchdog {
 #[derive(Debug)]
 struct WatchdogState {
     limits: WatchdogLimits,
-    /// Guards the watched connections. Taken alone. The only socket call under it is `shutdown`, which does not block.
+    /// Guards the watched connections. Taken last. The only socket call under it is `shutdown`, which does not block.
     watched: Mutex<HashMap<u64, Watched>>,
     next: AtomicU64,
     /// Set once, under `watched`, to end the thread.

@@ -1,13 +1,11 @@
 //! The file behind a part of a mapping, and how a program finds its pager.
 
-use std::io;
-use std::os::linux::net::SocketAddrExt;
+use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt;
-use std::os::unix::net::{SocketAddr, UnixStream};
 use std::path::PathBuf;
 
+use mcomp_net::socket_name;
 use mcomp_wire::mapping::Claim;
-use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType, connect, socket_with};
 
 use crate::channel::Channel;
 use crate::error::MapError;
@@ -46,10 +44,10 @@ impl Backing {
     /// Connects without a wait.
     pub(crate) fn connect(&self) -> Result<Channel, MapError> {
         match self {
-            Backing::Segment { segment_id, owner, .. } => connect_to_user(message::server_address(*segment_id), *owner),
+            Backing::Segment { segment_id, owner, .. } => connect_to_user(&message::server_socket(*segment_id), *owner),
             Backing::Cache(names, _) => {
-                let connect = |name| connect_to_user(message::pager_address(name), mcomp_net::own_user());
-                let none = Err(MapError::NoPager(io::ErrorKind::NotFound.into()));
+                let connect = |name| connect_to_user(&message::pager_socket(name), mcomp_net::own_user());
+                let none = Err(MapError::NoPager(ErrorKind::NotFound.into()));
                 names.iter().fold(none, |found, name| found.or_else(|_| connect(name)))
             }
         }
@@ -58,19 +56,16 @@ impl Backing {
     /// Whether no server can open the segment with this inode again.
     pub(crate) fn is_replaced(&self, inode: u64) -> bool {
         let Backing::Segment { path, .. } = self else { return false };
-        path.metadata().map_or_else(|error| error.kind() == io::ErrorKind::NotFound, |file| file.ino() != inode)
+        path.metadata().map_or_else(|error| error.kind() == ErrorKind::NotFound, |file| file.ino() != inode)
     }
 }
 
-fn connect_to_user(address: io::Result<SocketAddr>, user: u32) -> Result<Channel, MapError> {
-    let address = address.map_err(MapError::NoPager)?;
-    let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
-    let socket = socket_with(AddressFamily::UNIX, SocketType::STREAM, flags, None);
-    let stream = UnixStream::from(socket.map_err(|errno| MapError::io("open a socket")(errno.into()))?);
-    let name = SocketAddrUnix::new_abstract_name(address.as_abstract_name().unwrap_or_default());
-    name.and_then(|name| connect(&stream, &name)).map_err(|errno| MapError::NoPager(errno.into()))?;
-    if message::peer_user(&stream) != Some(user) {
-        return Err(MapError::Rejected(format!("a process of another user has the socket {address:?}: end it")));
+fn connect_to_user(name: &str, user: u32) -> Result<Channel, MapError> {
+    match socket_name::try_connect(name, |found| found == user) {
+        Ok(stream) => Ok(Channel::new(stream)),
+        Err(error) if matches!(error.kind(), ErrorKind::ConnectionRefused | ErrorKind::WouldBlock) => {
+            Err(MapError::NoPager(error))
+        }
+        Err(error) => Err(MapError::io("connect to the pager")(error)),
     }
-    Ok(Channel::new(stream))
 }

@@ -2,15 +2,16 @@
 
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
-use std::os::unix::net::{UnixListener, UnixStream};
+use std::os::unix::net::UnixStream;
 use std::time::Duration;
 
+use mcomp_net::{Listener, PeerProcess};
 use mcomp_process::Descriptor;
 use rustix::event::{EventfdFlags, PollFd, PollFlags, Timespec, eventfd, poll};
 use rustix::io::retry_on_intr;
 
 use crate::channel::Channel;
-use crate::message::{self, Notice};
+use crate::message::Notice;
 
 /// Delay after a connection could not be accepted, for example because there are too many open files.
 const ACCEPT_DELAY: Duration = Duration::from_millis(100);
@@ -67,14 +68,14 @@ pub(crate) fn wait<'a>(
     Ok(events.iter().map(|event| !event.revents().is_empty()).collect())
 }
 
-/// Passes each program of this user or of `others` to `serve`, until the listener is shut down. Other users cost no thread.
-pub(crate) fn accept_programs(listener: &UnixListener, others: &[u32], serve: impl Fn(UnixStream) -> io::Result<()>) {
-    let is_allowed = |user| user == mcomp_net::own_user() || others.contains(&user);
+/// Passes each program of this user or of `others` to `serve`, until the listener is closed. Other users cost no thread.
+pub(crate) fn accept_programs(listener: &Listener, others: &[u32], serve: impl Fn(UnixStream) -> io::Result<()>) {
+    let is_allowed = |peer: PeerProcess| peer.is_own_user() || others.contains(&peer.user);
     loop {
-        let served = match listener.accept() {
-            Ok((stream, _)) if message::peer_user(&stream).is_some_and(is_allowed) => serve(stream),
-            Err(error) if error.kind() == io::ErrorKind::InvalidInput => return,
-            Ok((stream, _)) => {
+        let served = match listener.accept_socket().map(UnixStream::from) {
+            Ok(stream) if PeerProcess::of_socket(&stream).is_ok_and(is_allowed) => serve(stream),
+            Err(_) if listener.is_closed() => return,
+            Ok(stream) => {
                 let reason = "this user is not in `mapping.users` of the server";
                 Channel::new(stream).send(&Notice::Ended(reason.to_owned()));
                 Ok(())

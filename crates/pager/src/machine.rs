@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 use std::io;
-use std::os::unix::net::{UnixListener, UnixStream};
+use std::os::unix::net::UnixStream;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Weak};
@@ -10,6 +10,7 @@ use std::thread::{Builder, Scope};
 use std::time::Duration;
 
 use mcomp_coherence::Doubt;
+use mcomp_net::{Endpoint, Listener};
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
@@ -22,7 +23,7 @@ use crate::uplink::{Departure, Entrance, PagerSettings, Uplink, Uplinks};
 
 /// Pager for the programs of one job, or of one user. It caches the blocks that they map of other machines.
 pub struct MachinePager {
-    listener: UnixListener,
+    listener: Listener,
     uplinks: Arc<Uplinks>,
     /// The last uplink for each server. The inner lock is held while one connects, which has a deadline.
     entrances: Mutex<HashMap<CacheId, Arc<Mutex<Weak<Entrance>>>>>,
@@ -40,7 +41,7 @@ impl MachinePager {
     /// # Errors
     /// `AddrInUse` if this user has a pager of the same name.
     pub fn bind(settings: PagerSettings) -> io::Result<MachinePager> {
-        let listener = UnixListener::bind_addr(&message::pager_address(&settings.name)?)?;
+        let listener = Listener::bind(&Endpoint::Unix(message::pager_socket(&settings.name)))?;
         // Each process needs three descriptors for each server, and a cache is a file as large as the server's memory. The
         // limit of processor time may be that of one program. After an error the inherited limit stays.
         for resource in [Resource::Nofile, Resource::Fsize, Resource::Cpu] {
@@ -76,7 +77,8 @@ impl MachinePager {
             let accept = move || event::accept_programs(&self.listener, &[], serve);
             Builder::new().name("pager-accept".to_owned()).spawn_scoped(scope, accept)?;
             self.await_end(idle);
-            io::Result::Ok(rustix::net::shutdown(&self.listener, rustix::net::Shutdown::Both)?)
+            self.listener.close();
+            io::Result::Ok(())
         })?;
         match (self.uplinks.has_lost_stores.load(Relaxed), self.is_outdated()) {
             (true, _) => Err(io::Error::other("stores of programs have not reached their server: run `mcomp health`")),

@@ -1,4 +1,4 @@
-//! Messages between a program and a pager, and the addresses of their sockets.
+//! Messages between a program and a pager, and the names of their sockets.
 //!
 //! A process has one connection for each server, which serves all its mappings of that server. Messages name a mapping by its
 //! *base*, the address of its first page in the program.
@@ -15,13 +15,9 @@
 
 use std::io;
 use std::ops::Range;
-use std::os::linux::net::SocketAddrExt;
-use std::os::unix::net::{SocketAddr, UnixStream};
 use std::time::Duration;
 
 use mcomp_wire::mapping::{Claim, Grade};
-use nix::sys::socket::getsockopt;
-use nix::sys::socket::sockopt::PeerCredentials;
 use serde::{Deserialize, Serialize};
 
 /// Version of the messages. It is a part of each socket's name.
@@ -140,17 +136,12 @@ impl Demand {
     }
 }
 
-/// Address of a server's socket. The id of a segment is random, so no other segment has the same.
-pub(crate) fn server_address(segment_id: [u8; 16]) -> io::Result<SocketAddr> {
-    SocketAddr::from_abstract_name(format!("mcomp.map{VERSION}.{:032x}", u128::from_be_bytes(segment_id)))
+/// Name of a server's socket. The id of a segment is random, so no other segment has the same.
+pub(crate) fn server_socket(segment_id: [u8; 16]) -> String {
+    format!("mcomp.map{VERSION}.{:032x}", u128::from_be_bytes(segment_id))
 }
 
-/// Address of the socket of this user's pager with this name.
-pub(crate) fn pager_address(name: &str) -> io::Result<SocketAddr> {
-    SocketAddr::from_abstract_name(format!("mcomp.pager{VERSION}.{}.{name}", mcomp_net::own_user()))
-}
-
-/// User of the process at the other end. Any process can bind an abstract address, or connect to it.
-pub(crate) fn peer_user(stream: &UnixStream) -> Option<u32> {
-    getsockopt(stream, PeerCredentials).ok().map(|peer| peer.uid())
+/// Name of the socket of this user's pager with this name.
+pub(crate) fn pager_socket(name: &str) -> String {
+    format!("mcomp.pager{VERSION}.{}.{name}", mcomp_net::own_user())
 }

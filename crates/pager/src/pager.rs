@@ -5,14 +5,13 @@
 
 use std::io;
 use std::ops::Range;
-use std::os::unix::net::UnixListener;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::sync::{Arc, OnceLock};
 use std::thread::{Builder, JoinHandle};
 
 use mcomp_coherence::Need;
-use mcomp_net::PeerOrigin;
+use mcomp_net::{KeptListeners, Listener, PeerOrigin};
 use mcomp_shm::Segment;
 use mcomp_wire::BLOCK_SIZE;
 use mcomp_wire::mapping::{Attach, Claim, MappingsReport, PagerReport};
@@ -46,7 +45,7 @@ pub struct Pager {
 
 struct Context {
     /// Dropped first: the next server takes this address as soon as it has the segment.
-    listener: UnixListener,
+    listener: Listener,
     segment: Arc<Segment>,
     programs: Arc<Programs>,
     directory: Arc<Directory>,
@@ -87,10 +86,15 @@ impl Pager {
     ///
     /// # Errors
     /// Those of the system calls. Without a pager, exported blocks cannot be used.
-    pub fn start(segment: &Arc<Segment>, rules: LeaseRules, users: Vec<u32>) -> io::Result<Pager> {
+    pub fn start(
+        segment: &Arc<Segment>,
+        rules: LeaseRules,
+        users: Vec<u32>,
+        kept: &KeptListeners,
+    ) -> io::Result<Pager> {
         let programs = Programs::new(segment).map_err(io::Error::other)?;
         segment.set_page_tables(Arc::clone(&programs) as _);
-        let listener = UnixListener::bind_addr(&message::server_address(segment.segment_id())?)?;
+        let listener = kept.open_unix(&message::server_socket(segment.segment_id()))?;
         let timers = Arc::new(Timers::new(&programs));
         let directory = Arc::new(Directory::new(segment, &programs, &timers, rules, &host_name()));
         directory.withhold_missing();
@@ -115,6 +119,11 @@ impl Pager {
             Some(Builder::new().name("map-accept".to_owned()).spawn(move || accepting.accept(&users))?);
         pager.context.spawn("map-leases", |context| context.directory.run_timer())?;
         Ok(pager)
+    }
+
+    /// The socket for programs.
+    pub fn listener(&self) -> &Listener {
+        &self.context.listener
     }
 
     /// Sets the check for new mappings, which returns the reason if one is not allowed. Programs wait until it is set. After each
@@ -282,8 +291,8 @@ impl Pager {
     /// Ends the threads. Programs go on with the pages that they have, and register with the next server.
     pub fn stop(&self) {
         self.stop_waiting();
-        // The acceptor ends, so no thread starts afterwards. An error means that the socket no longer listens.
-        let _ = rustix::net::shutdown(&self.context.listener, rustix::net::Shutdown::Both);
+        // The acceptor ends, so no thread starts afterwards.
+        self.context.listener.close();
         if let Some(acceptor) = self.acceptor.lock().take() {
             // A thread that panicked has printed the reason.
             let _ = acceptor.join();

@@ -9,12 +9,13 @@ use std::os::unix::net::{SocketAddr, UnixStream};
 use std::path::Path;
 use std::process::{Command, Stdio};
 
+use mcomp_test_support::stranger::{Grip, hold_name};
 use rustix::process::{Signal, geteuid};
 use serde_json::{Value, json};
 
 use super::deaths::{ManualProcess, death_report};
 use super::{NO_PROCESSES, Up, pids, processes, setup, signal_pid};
-use crate::harness::{Cluster, MCOMP, Setup, copy_program, mcomp, wait_until};
+use crate::harness::{Cluster, MCOMP, Setup, copy_program, is_root_or_skip, mcomp, wait_until};
 
 /// Restarts one server, and returns the report.
 fn restart(cluster: &Cluster, id: &str) -> Value {
@@ -213,6 +214,22 @@ fn send_lines(cluster: &Cluster, text: &[u8]) -> Vec<String> {
     let _ = stream.write_all(text);
     let _ = stream.shutdown(std::net::Shutdown::Write);
     BufReader::new(stream).lines().map_while(Result::ok).collect()
+}
+
+#[test]
+fn control_works_while_a_stranger_has_its_name() {
+    if !is_root_or_skip("only root can act as another user") {
+        return;
+    }
+    for grip in [Grip::Silent, Grip::Full] {
+        let cluster = Setup::new(1, "64KiB").prepare();
+        let _held = hold_name(&format!("mcomp.{}.up.0", cluster.name), grip);
+        assert!(rejection(&cluster, 69, "unavailable", "0").contains("runs no `mcomp up`"));
+        let (up, ready) = Up::start(&cluster);
+        assert_eq!(restart(&cluster, "0")["was"], pids(&ready, "servers")[0]);
+        up.signal(Signal::INT);
+        assert_eq!(up.ended().code(), Some(0));
+    }
 }
 
 #[test]

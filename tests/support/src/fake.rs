@@ -5,12 +5,11 @@
 
 use std::collections::HashMap;
 use std::io::Write;
-use std::net::TcpListener;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread::JoinHandle;
 
-use mcomp_net::{Listener, ReceiveBuffer, Stream, begin_frame, error_frame, finish_frame};
+use mcomp_net::{Endpoint, Listener, ReceiveBuffer, Stream, begin_frame, error_frame, finish_frame};
 use mcomp_wire::control::{self, Hello, Welcome, features};
 use mcomp_wire::{AtomicReply, BLOCK_SIZE, Header, Kind, Request, Status, emit_reply_item, flags, limits};
 use parking_lot::Mutex;
@@ -90,11 +89,12 @@ impl FakeServer {
 
     /// Like [`FakeServer::start`], with a given address and handshake.
     pub fn start_at(address: &str, blocks: u64, handshake: Handshake) -> FakeServer {
-        let socket = TcpListener::bind(address).unwrap_or_else(|error| panic!("cannot listen on {address}: {error}"));
-        let address = socket.local_addr().unwrap().to_string();
+        let bound = Listener::bind(&Endpoint::Tcp(address.to_owned()));
+        let listener = bound.unwrap_or_else(|error| panic!("cannot listen on {address}: {error}"));
+        let address = listener.tcp_address().unwrap().to_string();
         let k = blocks * BLOCK_SIZE;
         let state = Arc::new(FakeState {
-            listener: Listener::Tcp(socket),
+            listener,
             address,
             k,
             incarnation: AtomicU64::new(1),

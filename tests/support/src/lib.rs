@@ -9,3 +9,4 @@ pub mod scale;
 pub mod scratch;
 pub mod skip;
 pub mod stop;
+pub mod stranger;

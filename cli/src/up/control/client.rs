@@ -4,10 +4,10 @@ use std::io;
 use std::time::{Duration, Instant};
 
 use mcomp_config::Config;
-use mcomp_net::{PeerProcess, Stream, own_user};
+use mcomp_net::{Cancellation, own_user, socket_name};
 
 use super::line::LineStream;
-use super::{ControlReply, ControlRequest, ControlResult, endpoint};
+use super::{ControlReply, ControlRequest, ControlResult, socket_of};
 use crate::exit::{CliError, Exit};
 use crate::globals::Globals;
 use crate::output;
@@ -80,26 +80,19 @@ impl ControlClient<'_> {
 }
 
 fn connect(config: &Config, start: &str) -> Result<LineStream, CliError> {
-    let endpoint = endpoint(config);
-    let stream = Stream::connect(&endpoint, CONNECT_TIMEOUT).map_err(|error| match error.kind() {
+    let (name, deadline) = (socket_of(config), Instant::now() + CONNECT_TIMEOUT);
+    let connected = socket_name::connect(&name, |user| user == own_user(), deadline, &Cancellation::default());
+    connected.map(LineStream::new).map_err(|error| match error.kind() {
         io::ErrorKind::ConnectionRefused => {
             let text = format!("this user runs no `mcomp up` of cluster {} here: {start} starts it", config.name());
             CliError::new(Exit::UNAVAILABLE, "unavailable", text)
         }
-        io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut => {
-            let text = format!("the `mcomp up` at {endpoint} does not accept connections: it may be frozen");
+        io::ErrorKind::WouldBlock => {
+            let text = format!("the `mcomp up` at @{name} does not accept connections: it may be frozen");
             CliError::new(Exit::TRY_AGAIN, "busy", text)
         }
-        _ => CliError::io(format_args!("connect to {endpoint}"), &error),
-    })?;
-    let peer = PeerProcess::of(&stream).map_err(|error| CliError::io("find the user of `mcomp up`", &error))?;
-    match peer.is_own_user() {
-        true => Ok(LineStream::new(stream)),
-        false => {
-            let text = format!("{endpoint} belongs to user {}, but this is user {}", peer.user, own_user());
-            Err(CliError::new(Exit::NOT_PERMITTED, "denied", text))
-        }
-    }
+        _ => CliError::io(format_args!("connect to @{name}"), &error),
+    })
 }
 
 /// Sends one request. Without a reply, its outcome is unknown.

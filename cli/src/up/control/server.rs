@@ -5,16 +5,15 @@
 
 use std::io;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Sender, sync_channel};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use mcomp_config::Config;
-use mcomp_net::{Listener, PeerProcess, Stream};
+use mcomp_net::{Endpoint, Listener, PeerProcess, Stream};
 
 use super::line::LineStream;
-use super::{ControlReply, ControlRequest, PendingControl, endpoint};
+use super::{ControlReply, ControlRequest, PendingControl, socket_of};
 use crate::exit::Exit;
 use crate::up::events::ProcessEvent;
 
@@ -28,18 +27,15 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 #[derive(Debug)]
 pub(in crate::up) struct ControlServer {
     listener: Arc<Listener>,
-    /// Relaxed: it orders no other memory.
-    is_closed: Arc<AtomicBool>,
 }
 
 impl ControlServer {
     /// Starts the thread. Requests become events.
     pub(in crate::up) fn open(config: &Config, events: Sender<ProcessEvent>) -> io::Result<ControlServer> {
-        let server =
-            ControlServer { listener: Arc::new(Listener::bind(&endpoint(config))?), is_closed: Arc::default() };
-        let (listener, is_closed) = (Arc::clone(&server.listener), Arc::clone(&server.is_closed));
+        let listener = Arc::new(Listener::bind(&Endpoint::Unix(socket_of(config)))?);
+        let server = ControlServer { listener: Arc::clone(&listener) };
         let accept = move || {
-            while !is_closed.load(Ordering::Relaxed) {
+            while !listener.is_closed() {
                 match listener.accept() {
                     // An error of one connection does not matter to the others.
                     Ok(stream) => drop(serve(stream, &events)),
@@ -54,7 +50,6 @@ impl ControlServer {
 
 impl Drop for ControlServer {
     fn drop(&mut self) {
-        self.is_closed.store(true, Ordering::Relaxed);
         self.listener.close();
     }
 }

@@ -1,11 +1,12 @@
 //! Frames that a connection sends by itself, received by a listener that plays the server.
 
+use std::sync::Arc;
+
+use mcomp_test_support::stranger::{Grip, try_hold_name};
 use mcomp_wire::sentences::SECRET_REQUIRED;
 
 use super::*;
-use crate::{
-    Credentials, Dialer, ListenScope, Listener, PeerAddress, Sockets, Stream, begin_frame, finish_frame, unix_name,
-};
+use crate::{Credentials, Dialer, Listener, PeerAddress, Sockets, Stream, begin_frame, finish_frame, unix_name};
 
 /// Receives one frame.
 fn receive(input: &mut ReceiveBuffer, stream: &mut Stream) -> ReceivedFrame {
@@ -58,14 +59,14 @@ fn bye_is_a_valid_request() {
 
 #[test]
 fn a_dialer_prefers_the_unix_socket_while_it_listens() {
-    let socket = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-    let address = PeerAddress::new(socket.local_addr().unwrap().to_string());
-    let tcp = (Listener::Tcp(socket), Endpoint::Tcp(address.as_str().to_owned()));
+    let tcp = Listener::bind(&Endpoint::Tcp("127.0.0.1:0".to_owned())).unwrap();
+    let address = PeerAddress::new(tcp.tcp_address().unwrap().to_string());
+    let tcp = (Arc::new(tcp), Endpoint::Tcp(address.as_str().to_owned()));
     let name = Endpoint::Unix(unix_name("demo", 0, address.as_str()));
-    let unix = (Listener::bind(&name).unwrap(), name);
+    let unix = (Arc::new(Listener::bind(&name).unwrap()), name);
     let dialer = |sockets| Dialer { sockets, ..Dialer::new(hello(0), Credentials::default(), TIMEOUTS) };
-    let check = |sockets, (listener, endpoint): &(Listener, Endpoint)| {
-        let listener = listener.duplicate(None, ListenScope::Any).unwrap();
+    let check = |sockets, (listener, endpoint): &(Arc<Listener>, Endpoint)| {
+        let listener = Arc::clone(listener);
         // The thread is not scoped, because it waits forever if the dialer chooses the other socket.
         let server = std::thread::spawn(move || accept_one(&listener));
         let connection = dialer(sockets).open(&address).unwrap();
@@ -78,6 +79,9 @@ fn a_dialer_prefers_the_unix_socket_while_it_listens() {
     unix.0.close();
     check(Sockets::UnixIfLocal, &tcp);
     assert!(dialer(Sockets::Unix).open(&address).unwrap_err().has_no_listener());
+    drop(unix);
+    let _flooded = try_hold_name(&unix_name("demo", 0, address.as_str()), Grip::Full);
+    check(Sockets::UnixIfLocal, &tcp);
 }
 
 /// The message of a connection without a secret whose HELLO is rejected with `status` and `body`.

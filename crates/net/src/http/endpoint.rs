@@ -8,16 +8,15 @@
 
 use std::collections::VecDeque;
 use std::io::{self, ErrorKind, Read, Write};
-use std::net::{IpAddr, Shutdown, TcpListener, TcpStream};
+use std::net::{IpAddr, Shutdown, TcpStream};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use rustix::net::{Shutdown as Direction, shutdown};
 
 use super::{HttpHead, HttpHeadError, HttpResponse, MAX_HEAD_BYTES};
+use crate::Listener;
 
 /// Maximum number of open connections.
 const MAX_CONNECTIONS: usize = 16;
@@ -29,15 +28,14 @@ const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// discard the response.
 const LINGER: Duration = Duration::from_secs(1);
 
-/// A running endpoint. Dropping it closes the address.
+/// A running endpoint. Dropping it closes the listener.
 pub struct MonitorEndpoint {
     shared: Arc<HttpState>,
     thread: Option<JoinHandle<()>>,
 }
 
 struct HttpState {
-    listener: TcpListener,
-    is_closed: AtomicBool,
+    listener: Listener,
     respond: Box<dyn Fn(&str) -> HttpResponse + Send + Sync>,
     timeouts: [Duration; 2],
 }
@@ -46,17 +44,21 @@ impl MonitorEndpoint {
     /// Starts the thread with `spawn`. `respond` returns the response for a path, and must not wait. `timeouts` are the
     /// time for a request head to arrive, and for the client to take the response.
     pub fn start(
-        listener: TcpListener,
+        listener: Listener,
         timeouts: [Duration; 2],
         spawn: impl FnOnce(&'static str, Box<dyn FnOnce() + Send>) -> io::Result<JoinHandle<()>>,
         respond: impl Fn(&str) -> HttpResponse + Send + Sync + 'static,
     ) -> io::Result<MonitorEndpoint> {
-        listener.set_nonblocking(true)?;
         let respond = Box::new(respond);
-        let shared = Arc::new(HttpState { listener, is_closed: AtomicBool::new(false), respond, timeouts });
+        let shared = Arc::new(HttpState { listener, respond, timeouts });
         let state = Arc::clone(&shared);
         let thread = spawn("http", Box::new(move || state.run()))?;
         Ok(MonitorEndpoint { shared, thread: Some(thread) })
+    }
+
+    /// The sockets of the endpoint.
+    pub fn listener(&self) -> &Listener {
+        &self.shared.listener
     }
 }
 
@@ -68,9 +70,7 @@ impl std::fmt::Debug for MonitorEndpoint {
 
 impl Drop for MonitorEndpoint {
     fn drop(&mut self) {
-        self.shared.is_closed.store(true, Ordering::SeqCst);
-        // This wakes the thread. An error means that the socket no longer listens.
-        let _ = shutdown(&self.shared.listener, Direction::Both);
+        self.shared.listener.close();
         if let Some(thread) = self.thread.take() {
             // A thread that panicked has printed the reason.
             let _ = thread.join();
@@ -81,24 +81,23 @@ impl Drop for MonitorEndpoint {
 impl HttpState {
     fn run(&self) {
         let mut exchanges = VecDeque::new();
-        while !self.is_closed.load(Ordering::SeqCst) {
+        while !self.listener.is_closed() {
             let ready = self.wait(&exchanges);
             let (now, mut ready) = (Instant::now(), ready.into_iter());
-            let has_new = ready.next().unwrap_or(false);
             exchanges.retain_mut(|exchange: &mut Exchange| {
                 let is_ready = ready.next().unwrap_or(false);
                 now < exchange.deadline && (!is_ready || exchange.advance(self))
             });
-            if has_new {
+            if ready.any(|has_new| has_new) {
                 self.accept(&mut exchanges);
             }
         }
     }
 
-    /// Waits for an event or a deadline. Returns whether the listener is ready, and then each connection.
+    /// Waits for an event or a deadline. Returns whether each connection is ready, and then each event of the listener.
     fn wait(&self, exchanges: &VecDeque<Exchange>) -> Vec<bool> {
-        let mut events = vec![PollFd::new(&self.listener, PollFlags::IN)];
-        events.extend(exchanges.iter().map(|exchange| PollFd::new(&exchange.stream, exchange.awaited())));
+        let of_exchanges = exchanges.iter().map(|exchange| PollFd::new(&exchange.stream, exchange.awaited()));
+        let mut events: Vec<_> = of_exchanges.chain(self.listener.events()).collect();
         let deadline = exchanges.iter().map(|exchange| exchange.deadline).min();
         let timeout = deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
         // One millisecond more, because the kernel may round down.
@@ -113,8 +112,10 @@ impl HttpState {
     /// Accepts as many connections as may be open. Those with a request get their response at once.
     fn accept(&self, exchanges: &mut VecDeque<Exchange>) {
         for _ in 0..MAX_CONNECTIONS {
-            match self.listener.accept() {
-                Ok((stream, peer)) => {
+            match self.listener.try_accept_socket().map(TcpStream::from) {
+                Ok(stream) => {
+                    // A peer that has left has no address.
+                    let Ok(peer) = stream.peer_addr() else { continue };
                     if exchanges.len() == MAX_CONNECTIONS {
                         make_room(exchanges);
                     }
@@ -125,7 +126,7 @@ impl HttpState {
                 }
                 Err(error) if error.kind() == ErrorKind::WouldBlock => return,
                 Err(error) if error.kind() == ErrorKind::ConnectionAborted => {}
-                Err(_) if self.is_closed.load(Ordering::SeqCst) => return,
+                Err(_) if self.listener.is_closed() => return,
                 // The process may have no free file descriptor.
                 Err(_) if make_room(exchanges) => {}
                 Err(_) => return std::thread::sleep(RETRY_DELAY),

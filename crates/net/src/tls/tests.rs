@@ -12,7 +12,7 @@ use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair};
 use tempfile::TempDir;
 
 use super::{CertificateProblem, Tls, TlsError, is_tls};
-use crate::{CallError, Cancellation, Endpoint, Listener, SocketState, Stream};
+use crate::{CallError, Cancellation, Endpoint, KeptListeners, ListenScope, Listener, SocketState, Stream};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 const HOST: &str = "127.0.0.1";
@@ -52,11 +52,16 @@ impl Authority {
     }
 }
 
+/// Listens on a free port.
+fn listen(tls: Option<&Tls>) -> (Listener, Endpoint) {
+    let listener = KeptListeners::default().open_tcp(&format!("{HOST}:0"), tls, ListenScope::Any).unwrap();
+    let endpoint = Endpoint::Tcp(listener.tcp_address().unwrap().to_string());
+    (listener, endpoint)
+}
+
 /// Connects a client and a server. Returns both ends, or their errors.
 fn connect_pair(client: &Tls, server: &Tls) -> (Result<Stream, CallError>, (Stream, std::io::Result<()>)) {
-    let socket = std::net::TcpListener::bind((HOST, 0)).unwrap();
-    let endpoint = Endpoint::Tcp(socket.local_addr().unwrap().to_string());
-    let listener = Listener::Tls(socket, server.clone());
+    let (listener, endpoint) = listen(Some(server));
     std::thread::scope(|scope| {
         let accepting = scope.spawn(move || {
             let mut stream = listener.accept().unwrap();
@@ -241,12 +246,11 @@ fn of_replies_without_tls_only_busy_is_accepted() {
     for (status, expected) in
         [(Status::Busy, Status::Busy), (Status::Ok, Status::Denied), (Status::StaleEpoch, Status::Denied)]
     {
-        let socket = std::net::TcpListener::bind((HOST, 0)).unwrap();
-        let endpoint = Endpoint::Tcp(socket.local_addr().unwrap().to_string());
+        let (listener, endpoint) = listen(None);
         let stream = Stream::connect(&endpoint, TIMEOUT).unwrap();
         let mut out = Vec::new();
         crate::error_frame(&mut out, mcomp_wire::Kind::Hello as u8, 0, status, "a sentence");
-        Listener::Tcp(socket).accept().unwrap().write_all(&out).unwrap();
+        listener.accept().unwrap().write_all(&out).unwrap();
         let (status, message) = client_error(stream.secure(Some(&tls), &endpoint, TIMEOUT, &Cancellation::default()));
         assert_eq!((status, message == "a sentence"), (expected, expected == Status::Busy), "{message}");
     }
@@ -268,19 +272,15 @@ fn bytes_without_tls_end_the_handshake() {
     let authority = Authority::new();
     let tls = authority.tls(HOST, &authority);
     for bytes in [&b""[..], b"GET / HTTP/1.1\r\n\r\n", &[0x16, 3, 1, 0, 5, 1, 2, 3, 4, 5], &[0xff; 70_000]] {
-        let socket = std::net::TcpListener::bind((HOST, 0)).unwrap();
-        let address = socket.local_addr().unwrap();
-        let listener = Listener::Tls(socket, tls.clone());
-        let mut peer = TcpStream::connect(address).unwrap();
+        let (listener, _) = listen(Some(&tls));
+        let mut peer = TcpStream::connect(listener.tcp_address().unwrap()).unwrap();
         let mut stream = listener.accept().unwrap();
         peer.write_all(bytes).unwrap();
         peer.shutdown(std::net::Shutdown::Write).unwrap();
         let error = stream.shake_hands().unwrap_err();
         assert_eq!(is_tls(&error), !bytes.is_empty(), "{error}");
     }
-    let silent = Listener::bind(&Endpoint::Tcp(format!("{HOST}:0"))).unwrap();
-    let Listener::Tcp(socket) = &silent else { unreachable!("as it was bound") };
-    let endpoint = Endpoint::Tcp(socket.local_addr().unwrap().to_string());
+    let (_silent, endpoint) = listen(None);
     let stream = Stream::connect(&endpoint, TIMEOUT).unwrap();
     let limit = Duration::from_millis(20);
     let error = stream.secure(Some(&tls), &endpoint, limit, &Cancellation::default()).unwrap_err();

@@ -447,7 +447,6 @@ impl Link {
             Err(_) if self.backing.is_replaced(self.inode) => {
                 self.end("the segment of its server was removed or replaced")
             }
-            Err(MapError::Rejected(reason)) => self.end(&reason),
             Err(_) => self.retry_after(delay),
         }
     }

@@ -7,7 +7,7 @@ use std::net::SocketAddr;
 
 use mcomp_config::HostPort;
 use mcomp_monitor::NoStatus;
-use mcomp_net::unix_name;
+use mcomp_net::{is_absent_address, own_user, unix_name};
 use rustix::io::Errno;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, bind, socket_with, sockopt};
 
@@ -103,11 +103,12 @@ impl<'a> LocalProcess<'a> {
             Ok(addresses) => addresses,
             Err(error) => return Finding::fail(ADDRESS, self.endpoint, error, format!("correct {}", self.key())),
         };
-        // A process listens on the first address that is free; a resolved name has at least one.
+        // A process listens on all addresses that this machine has, and needs one of them.
         let rejections: Vec<_> =
-            addresses.iter().map_while(|address| Some((*address, try_bind(*address).err()?))).collect();
-        match rejections.last() {
-            Some((address, errno)) if rejections.len() == addresses.len() => self.rejected(*address, *errno, error),
+            addresses.iter().filter_map(|address| Some((*address, try_bind(*address).err()?))).collect();
+        let all_rejected = rejections.last().filter(|_| rejections.len() == addresses.len());
+        match rejections.iter().find(|(_, errno)| !is_absent_address(*errno)).or(all_rejected) {
+            Some((address, errno)) => self.rejected(*address, *errno, error),
             _ if self.is_missed => {
                 let what = format!("{} does not run, so the scheduled snapshots fail", self.role);
                 Finding::warn(ADDRESS, self.endpoint, what, self.start())
@@ -222,33 +223,41 @@ fn try_bind(address: SocketAddr) -> Result<(), Errno> {
     bind(&socket, &address)
 }
 
-/// Checks the Unix sockets of servers that do not run. A server does not start if its name is in use.
+/// Checks that no other process has the name of a server's Unix socket.
 fn unix_sockets(environment: &Environment) -> Vec<Finding> {
     let names = abstract_names();
-    let name_of = |local: &Local| unix_name(environment.config.name(), local.id, local.entry.address.as_str());
-    let stopped = environment.locals.iter().filter(|local| local.server_pid.is_none());
-    let in_use = stopped.filter_map(|local| Some((local, name_of(local), *names.get(&name_of(local))?)));
-    let finding = |(local, name, inode): (&Local, String, u64)| {
-        let (subject, id) = (format!("@{name}"), local.id);
-        match holder_of(inode) {
-            // The check of its address reports that the server does not reply.
-            Some(holder) if local.holder == Some(holder.pid) => {
-                Finding::ok(UNIX_SOCKET, subject, format!("it is used by {holder}, which is server {id}"))
-            }
-            Some(holder) => {
-                let what = format!("it is used by {holder}, so server {id} cannot start");
-                Finding::fail(UNIX_SOCKET, subject, what, format!("kill {}", holder.pid))
-            }
-            None => {
-                let what = format!("it is used by a process that this user cannot see, so server {id} cannot start");
-                Finding::fail(UNIX_SOCKET, subject, what, as_root(format_args!("ss -xlp | grep -F {name}")))
-            }
-        }
+    let check = |local: &Local| {
+        let name = unix_name(environment.config.name(), local.id, local.entry.address.as_str());
+        name_in_use(local, &name, *names.get(&name)?)
     };
-    let found: Vec<Finding> = in_use.map(finding).collect();
+    let found: Vec<Finding> = environment.locals.iter().filter_map(check).collect();
     match found.is_empty() {
         true => vec![Finding::ok(UNIX_SOCKET, "abstract names", "each is free or used by its server")],
         false => found,
+    }
+}
+
+/// The finding for the socket that has the name of a server. `None` if that may be the server's own.
+fn name_in_use(local: &Local, name: &str, inode: u64) -> Option<Finding> {
+    let (subject, id) = (format!("@{name}"), local.id);
+    let server = local.server_pid.or(local.holder);
+    let substitute = format!("server {id} uses a substitute, which clients without mcomp's library may not find");
+    match holder_of(inode) {
+        // The process id in a segment may be that of another namespace.
+        Some(holder) if server.is_some_and(|pid| pid == holder.pid || holder.is_mcomp()) => None,
+        Some(holder) if server.is_none() && holder.user() == Some(own_user()) => {
+            let what = format!("it is used by {holder} of this user, so server {id} cannot start");
+            Some(Finding::fail(UNIX_SOCKET, subject, what, format!("kill {}", holder.pid)))
+        }
+        Some(holder) => {
+            let what = format!("it is used by {holder}, so {substitute}");
+            Some(Finding::warn(UNIX_SOCKET, subject, what, format!("kill {}", holder.pid)))
+        }
+        None if server.is_some() => None,
+        None => {
+            let what = format!("it is used by a process that this user cannot see, so {substitute}");
+            Some(Finding::warn(UNIX_SOCKET, subject, what, as_root(format_args!("ss -xap | grep -F {name}"))))
+        }
     }
 }
 

@@ -7,6 +7,7 @@ use std::collections::HashMap;
 use std::fmt;
 use std::fs;
 use std::net::SocketAddr;
+use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 
 use mcomp_net::{SocketEntry, tcp_sockets};
@@ -22,6 +23,11 @@ impl Holder {
     /// Returns whether the process is named mcomp.
     pub(super) fn is_mcomp(&self) -> bool {
         self.name == "mcomp"
+    }
+
+    /// User of the process. `None` if it has ended.
+    pub(super) fn user(&self) -> Option<u32> {
+        fs::metadata(format!("/proc/{}", self.pid)).ok().map(|folder| folder.uid())
     }
 
     /// The fix that frees an address. Another cluster should not be stopped for it.
@@ -55,7 +61,8 @@ pub(super) fn addresses_of(pid: u32) -> Vec<SocketAddr> {
 
 /// Sockets of the abstract namespace, by name, with their inodes.
 pub(super) fn abstract_names() -> HashMap<String, u64> {
-    parse_unix(&fs::read_to_string("/proc/net/unix").unwrap_or_default())
+    // A name may have any bytes.
+    parse_unix(&String::from_utf8_lossy(&fs::read("/proc/net/unix").unwrap_or_default()))
 }
 
 /// The process with this socket; the oldest of several, because the others inherited the socket.
@@ -87,9 +94,13 @@ fn open_tcp_sockets() -> impl Iterator<Item = SocketEntry> {
 
 /// Parses `Num: RefCount Protocol Flags Type St Inode Path`. A name in the abstract namespace starts with `@`.
 fn parse_unix(text: &str) -> HashMap<String, u64> {
+    const STREAM: &str = "0001";
+    const UNCONNECTED: &str = "01";
     let named = text.lines().filter_map(|line| {
         let mut fields = line.split_whitespace();
-        let inode = fields.nth(6)?.parse().ok()?;
+        // Connections have the name of their listener too, and each type of socket has names of its own.
+        let is_holder = (fields.nth(4)?, fields.next()?) == (STREAM, UNCONNECTED);
+        let inode = fields.next().filter(|_| is_holder)?.parse().ok()?;
         Some((fields.next()?.strip_prefix('@')?.to_owned(), inode))
     });
     named.collect()
@@ -105,7 +116,8 @@ mod tests {
 
     #[test]
     fn lines_of_the_kernel_are_parsed() {
-        let text = "Num RefCount Protocol Flags Type St Inode Path\nf0: 2 0 10000 1 01 77 @mcomp.demo.0.7401\nf1: 3 0 0 1 3 5\n";
+        let text = "Num RefCount Protocol Flags Type St Inode Path\nf0: 2 0 10000 0001 01 77 @mcomp.demo.0.7401\n\
+                    f1: 3 0 0 0001 03 5 @mcomp.demo.0.7401\nf2: 2 0 0 0002 01 6 @other\n";
         assert_eq!(parse_unix(text), HashMap::from([("mcomp.demo.0.7401".to_owned(), 77)]));
     }
 

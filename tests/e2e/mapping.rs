@@ -20,6 +20,8 @@ mod reports;
 mod snapshots;
 /// A computation through random outages, and the death of a machine.
 mod stencil;
+/// Names of sockets that another user takes or floods.
+mod strangers;
 
 use std::collections::BTreeSet;
 

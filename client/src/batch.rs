@@ -332,14 +332,9 @@ fn run_replicated(handles: &BatchHandles<'_>, frames: &[BatchFrame<'_>], progres
         });
         for RetryPart { index, status } in retries {
             // An item with an expired id gets a new one, unless an earlier replica may have executed the item.
-            let retry_id = (status != Status::RetryExpired).then_some(retry_id);
+            let retry_id = (status != Status::RetryExpired || may_be_done).then_some(retry_id);
             let mut reply = Vec::new();
             let request = frame.request_of_part(index, retry_id);
-            if retry_id.is_none() && may_be_done && request.modifies {
-                let message = "a replica may have executed it, and the stored result has expired";
-                frame.finish_part(index, Err(label.unknown(message)), progress, label);
-                continue;
-            }
             let may_be_done = may_be_done || status == Status::Unknown;
             let handle = handles.get(frame.handle_of(index));
             let result = handle.call_replicas(home, request, may_be_done, &mut |_, _, body: &[u8]| {

@@ -238,7 +238,7 @@ impl SessionConnection {
         header.flags |= own.flags;
         let retry_id = request.retry_id.filter(|_| request.kind.is_data()).map(RetryId::emit);
         if retry_id.is_some() {
-            header.flags |= flags::RETRY_ID;
+            header.flags |= if request.is_repeated { flags::RETRY_ID | flags::REPEATED } else { flags::RETRY_ID };
         }
         let retry_id = retry_id.as_ref().map_or(&[][..], |retry_id| retry_id);
         let checksum = self.socket.handshake().checksum;

@@ -18,6 +18,14 @@ use crate::{Cluster, Error};
 
 /// Random delay before all replicas are tried again.
 const RETRY_DELAY_MS: std::ops::RangeInclusive<u64> = 5..=25;
+/// Number of times that this delay doubles.
+const MAX_DOUBLINGS: u32 = 3;
+/// Timeout of one replica after all were tried. It exceeds that of an operation in a server. With the short one, the clients
+/// of an overloaded block would leave each replica before its reply, and so keep the block overloaded.
+const PATIENT_TIMEOUT: Duration = Duration::from_secs(2);
+/// Number of times that all replicas must report a repeated request as expired. The history of a replica may lack only
+/// messages that are about to arrive.
+const EXPIRED_ROUNDS: u32 = 3;
 
 /// Result of sending a request to one replica.
 enum Attempt {
@@ -94,18 +102,21 @@ impl Cluster {
         let timeout = self.pool(home).timeout();
         let deadline = Instant::now() + timeout;
         may_be_done &= request.modifies;
-        let mut unknown = None;
+        let (mut unknown, mut expired_rounds, mut rounds) = (None, 0, 0);
         loop {
-            let (mut last, mut has_expired) = (None, false);
+            let (mut last, mut has_expired, mut expired_at) = (None, false, 0);
             for server in self.replicas_to_try(home) {
                 let pool = self.pool(server);
                 let attempt = match self.checkout(server, reconnect_epoch) {
                     Ok(connection) => {
                         request.retry_id.get_or_insert_with(|| retry_ids.next());
-                        let timeout = timeout.min(replica_timeout(request.frame_lens()));
-                        try_replica(connection, &request, retry_ids, Instant::now() + timeout, sink)
+                        request.is_repeated = may_be_done;
+                        let now = Instant::now();
+                        let usual = now + timeout.min(replica_timeout(request.frame_lens()));
+                        let patient = usual.max(deadline.min(now + PATIENT_TIMEOUT));
+                        try_replica(connection, &request, retry_ids, if rounds == 0 { usual } else { patient }, sink)
                     }
-                    Err(error) if is_replica_down(&error) => {
+                    Err(error) if self.is_replica_down(server, &error) => {
                         pool.health().record_failure();
                         Attempt::NotDone(error)
                     }
@@ -122,15 +133,14 @@ impl Cluster {
                         may_be_done |= request.modifies;
                         unknown = Some(error);
                     }
-                    // The home server remembers more results, and may only have been slow.
+                    // Each replica has a history of its own, and another one may have the result.
                     Attempt::RetryExpired(error) if may_be_done => {
-                        let at_home = (server != home).then(|| self.checkout(home, reconnect_epoch).ok()).flatten();
-                        let Some(connection) = at_home else { return Err(error) };
-                        let deadline = Instant::now() + timeout.min(replica_timeout(request.frame_lens()));
-                        return match try_replica(connection, &request, retry_ids, deadline, sink) {
-                            Attempt::Done => Ok(true),
-                            _ => Err(error),
-                        };
+                        expired_at += 1;
+                        expired_rounds += u32::from(expired_at == self.replicas());
+                        if expired_rounds == EXPIRED_ROUNDS {
+                            return Err(error);
+                        }
+                        unknown = Some(error);
                     }
                     Attempt::RetryExpired(error) => {
                         request.retry_id = None;
@@ -144,7 +154,7 @@ impl Cluster {
                 }
             }
             self.refresh_addresses();
-            let pause = Duration::from_millis(fastrand::u64(RETRY_DELAY_MS));
+            let pause = retry_delay(rounds);
             // An expired id is retried without delay.
             if !has_expired || Instant::now() >= deadline {
                 if Instant::now() + pause >= deadline {
@@ -161,16 +171,28 @@ impl Cluster {
                         }
                     });
                 }
+                rounds += 1;
                 let paused = self.pool(home).cancellation().sleep(pause);
                 paused.map_err(|cancelled| self.pool(home).label().no_reply(cancelled.into(), may_be_done, timeout))?;
             }
         }
     }
+
+    /// Whether a connection failed in a way that suggests trying another replica.
+    fn is_replica_down(&self, server: u32, error: &Error) -> bool {
+        match error {
+            Error::Unavailable(_) | Error::Timeout(_) | Error::Busy(_) => true,
+            // An added server accepts the earlier mcomp.cfg only after it has received the log.
+            Error::WrongCluster(_) => server >= self.space().n(),
+            _ => false,
+        }
+    }
 }
 
-/// Whether a connection failed in a way that suggests trying another replica.
-fn is_replica_down(error: &Error) -> bool {
-    matches!(error, Error::Unavailable(_) | Error::Timeout(_) | Error::Busy(_))
+/// Delay after all replicas were tried in vain `rounds` times before. It grows, so that many waiting clients leave the
+/// processors to the servers that start.
+fn retry_delay(rounds: u32) -> Duration {
+    Duration::from_millis(fastrand::u64(RETRY_DELAY_MS) << rounds.min(MAX_DOUBLINGS))
 }
 
 /// Sends a request to one replica. `retry_ids` is the source of the request's id, and learns the clock of the block.
@@ -296,7 +318,7 @@ impl Cluster {
 
     /// Checks out a connection to the first replica that can be reached; `None` if this call already uses one to it.
     ///
-    /// Waits while replicas are reachable but not ready.
+    /// Waits until the timeout, because all replicas may restart at the same time.
     fn checkout_replica(
         &self,
         home: u32,
@@ -304,6 +326,7 @@ impl Cluster {
         is_in_use: impl Fn(u32) -> bool,
     ) -> Result<Option<PooledConnection<'_>>, Error> {
         let deadline = Instant::now() + self.pool(home).timeout();
+        let mut rounds = 0;
         loop {
             let mut failed = None;
             for server in self.replicas_to_try(home) {
@@ -311,19 +334,20 @@ impl Cluster {
                     return Ok(None);
                 }
                 match self.checkout(server, reconnect_epoch) {
-                    Err(error) if is_replica_down(&error) => {
+                    Err(error) if self.is_replica_down(server, &error) => {
                         self.pool(server).health().record_failure();
-                        // Keeps "busy", because such a replica is worth waiting for.
+                        // Keeps "busy", because it tells the caller that a later call may succeed.
                         failed = failed.filter(|failed| matches!(failed, Error::Busy(_))).or(Some(error));
                     }
                     result => return result.map(Some),
                 }
             }
             let failed = failed.expect("a block has at least one replica");
-            let pause = Duration::from_millis(fastrand::u64(RETRY_DELAY_MS));
-            if !matches!(failed, Error::Busy(_)) || Instant::now() + pause >= deadline {
+            let pause = retry_delay(rounds);
+            if Instant::now() + pause >= deadline {
                 return Err(failed);
             }
+            rounds += 1;
             self.pool(home).cancellation().sleep(pause)?;
         }
     }
@@ -378,7 +402,7 @@ impl Cluster {
         for server in servers {
             match self.checkout(server, reconnect_epoch) {
                 Ok(connection) => connections.push(connection),
-                Err(error) if is_replica_down(&error) => {
+                Err(error) if self.is_replica_down(server, &error) => {
                     self.pool(server).health().record_failure();
                     return Ok(false);
                 }

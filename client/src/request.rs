@@ -31,6 +31,8 @@ pub(crate) struct OutgoingRequest<'a> {
     pub(crate) modifies: bool,
     /// Id for replicas, set before the first attempt.
     pub(crate) retry_id: Option<RetryId>,
+    /// Whether a replica may have executed the request under `retry_id`.
+    pub(crate) is_repeated: bool,
     reply_len: usize,
     body: RequestBody<'a>,
 }
@@ -66,7 +68,7 @@ impl<'a> OutgoingRequest<'a> {
     pub(crate) fn new(tag: u64, request: Request<'a>) -> OutgoingRequest<'a> {
         let reply_len = request.reply_len() as usize;
         let (kind, modifies, body) = (request.kind(), request.modifies(), RequestBody::Request(request));
-        OutgoingRequest { tag, kind, modifies, retry_id: None, reply_len, body }
+        OutgoingRequest { tag, kind, modifies, retry_id: None, is_repeated: false, reply_len, body }
     }
 
     /// A request with an encoded body. The reply to a batch may exceed `reply_len` if items are rejected.
@@ -79,7 +81,15 @@ impl<'a> OutgoingRequest<'a> {
     ) -> OutgoingRequest<'a> {
         let body = body.into();
         debug_assert!(body.len() <= limits::MAX_BODY, "body of {} bytes", body.len());
-        OutgoingRequest { tag, kind, modifies, retry_id: None, reply_len, body: RequestBody::Bytes(body) }
+        OutgoingRequest {
+            tag,
+            kind,
+            modifies,
+            retry_id: None,
+            is_repeated: false,
+            reply_len,
+            body: RequestBody::Bytes(body),
+        }
     }
 
     /// Like [`OutgoingRequest::from_bytes`], with a body of which some parts are borrowed.
@@ -93,7 +103,15 @@ impl<'a> OutgoingRequest<'a> {
         if parts.borrowed.is_empty() {
             return OutgoingRequest::from_bytes(tag, kind, parts.copied, reply_len, modifies);
         }
-        OutgoingRequest { tag, kind, modifies, retry_id: None, reply_len, body: RequestBody::Parts(parts) }
+        OutgoingRequest {
+            tag,
+            kind,
+            modifies,
+            retry_id: None,
+            is_repeated: false,
+            reply_len,
+            body: RequestBody::Parts(parts),
+        }
     }
 
     /// Bytes of the request frame and of the reply frame.

@@ -302,7 +302,9 @@ impl ServedConnection {
             let message = format!("there is no request of kind {:#04x}", frame.header.kind);
             return Err(self.reject_and_end(frame.header, Status::UnknownKind, &message));
         };
-        if frame.header.flags & (flags::FENCED | flags::OWNED | flags::RETRY_ID) != 0 && !kind.is_data() {
+        if frame.header.flags & (flags::FENCED | flags::OWNED | flags::RETRY_ID | flags::REPEATED) != 0
+            && !kind.is_data()
+        {
             let message = "only a data request may have a fencing token, a generation or a retry id";
             self.reject(frame.header, Status::Malformed, message);
             return Ok(());

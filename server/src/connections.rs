@@ -55,9 +55,9 @@ impl Activity {
         Some(self.0.load(Ordering::SeqCst)).filter(|count| count % 2 == 1)
     }
 
-    /// Waits for the end of the request with this number.
-    fn wait(&self, request: u64) {
-        for tries in (0u64..).take_while(|_| self.0.load(Ordering::Acquire) == request) {
+    /// Waits for the end of the request with this number, while `may_wait` holds.
+    fn wait(&self, request: u64, may_wait: impl Fn() -> bool) {
+        for tries in (0u64..).take_while(|_| self.0.load(Ordering::Acquire) == request && may_wait()) {
             // Most requests take microseconds. One that waits for another machine may take seconds.
             if tries < 1000 { std::thread::yield_now() } else { std::thread::sleep(Duration::from_micros(200)) }
         }
@@ -136,15 +136,24 @@ impl Connections {
 
     /// Waits for the end of all requests that other connections than `own` are executing now.
     pub(crate) fn wait_for_requests(&self, own: u64) {
+        self.wait_for_running(Some(own), || true);
+    }
+
+    /// Waits for the end of all requests that are executed now, while `may_wait` holds.
+    pub(crate) fn wait_for_requests_while(&self, may_wait: impl Fn() -> bool) {
+        self.wait_for_running(None, may_wait);
+    }
+
+    fn wait_for_running(&self, except: Option<u64>, may_wait: impl Fn() -> bool) {
         // All are noted before the first wait. Otherwise later requests would count too, and the waits would add up.
         let running: Vec<_> = {
             let open = self.open.lock();
-            let others = open.iter().filter(|&(&id, _)| id != own);
+            let others = open.iter().filter(|&(&id, _)| Some(id) != except);
             others
                 .filter_map(|(_, activity)| activity.current().map(|request| (Arc::clone(activity), request)))
                 .collect()
         };
-        running.iter().for_each(|(activity, request)| activity.wait(*request));
+        running.iter().for_each(|(activity, request)| activity.wait(*request, &may_wait));
     }
 
     /// Waits until no connection is open. Returns false if there still are some after `timeout`.

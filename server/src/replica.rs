@@ -15,15 +15,17 @@
 //! | lock | guards | taken before |
 //! |---|---|---|
 //! | `Replicas::membership` | the current set of replicas | all others |
-//! | `Shard` | the blocks of a shard, and the operations on them | `Timer`, `ReplicaSender`, `PendingRequest`, `FreeList` |
+//! | `Shard` | the blocks of a shard, and the operations on them | `Timer`, `ReplicaSender`, `PendingRequest`, `FreeList`, `FullPages` |
 //! | `Timer::state`, `ReplicaSender::queue`, `PendingRequest::state` | deadlines; frames to send; results | nothing |
 //! | `Replicas::progress`, locks of `QuiesceGate`, `LocalPeers::segments` | progress of a rebuild; state of a cut; mapped segments | nothing |
-//! | `FreeList::items` | unused memory | nothing |
+//! | `FreeList::items`, `FullPages` | unused memory; the history of all shards | nothing |
 
 mod block_buffer;
 mod block_contents;
 mod execute;
 mod frame;
+mod history;
+mod history_file;
 mod local_peers;
 mod local_replica;
 mod new_owner;
@@ -37,6 +39,7 @@ mod retry_id;
 mod shard;
 mod timer;
 
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::JoinHandle;
@@ -65,6 +68,7 @@ pub(crate) use retry_id::Requester;
 use block_buffer::BlockBuffer;
 use block_contents::FencedOp;
 use frame::OutgoingFrame;
+use history::{FullPages, History};
 use local_peers::LocalPeers;
 use local_replica::LocalReplica;
 use operations::{BlockOpResult, PendingOp};
@@ -113,6 +117,9 @@ pub(crate) struct Replicas {
     segment: Arc<Segment>,
     membership: RwLock<Membership>,
     shards: Vec<Mutex<Shard>>,
+    full_pages: Arc<FullPages>,
+    /// File with the history while the server is stopped.
+    history_path: PathBuf,
     prepared: PreparedBlocks,
     transport: ReplicaTransport,
     local_peers: LocalPeers,
@@ -136,6 +143,8 @@ pub(crate) struct Replicas {
     has_given_up: AtomicBool,
     gate: quiesce::QuiesceGate,
     on_moved: Option<OnMoved>,
+    /// See [`Replicas::begin_drain`]. SeqCst, like the start of a request in [`crate::connections::Activity`].
+    is_draining: AtomicBool,
     /// Relaxed: a flag that is read again soon.
     stopping: AtomicBool,
     threads: Mutex<Vec<JoinHandle<()>>>,
@@ -207,6 +216,9 @@ impl Replicas {
         }
         let mut random = [0; 8];
         getrandom::fill(&mut random).expect("the operating system has random numbers");
+        let full_pages = Arc::default();
+        let shard = |_| Mutex::new(Shard { history: History::new(&full_pages), ..Shard::default() });
+        let shards = (0..SHARDS).map(shard).collect();
         let replicas = Arc::new(Replicas {
             id,
             cluster: config.name().to_owned(),
@@ -218,7 +230,9 @@ impl Replicas {
             prepared: PreparedBlocks::new(segment.blocks()),
             segment,
             membership: RwLock::default(),
-            shards: (0..SHARDS).map(|_| Mutex::default()).collect(),
+            shards,
+            full_pages,
+            history_path: config.history_file(id),
             transport: ReplicaTransport::new(config, id, connector),
             local_peers: LocalPeers::new(config.n()),
             timer: Timer::default(),
@@ -233,9 +247,11 @@ impl Replicas {
             has_given_up: AtomicBool::new(false),
             gate: quiesce::QuiesceGate::default(),
             on_moved: options.on_moved.clone(),
+            is_draining: AtomicBool::new(false),
             stopping: AtomicBool::new(false),
             threads: Mutex::default(),
         });
+        replicas.load_history();
         // A weak reference, because the transport belongs to `replicas`.
         let weak = Arc::downgrade(&replicas);
         let heartbeat = move |to| weak.upgrade().map(|replicas| replicas.heartbeat(to)).unwrap_or_default();
@@ -248,6 +264,21 @@ impl Replicas {
         threads.push(timer);
         *replicas.threads.lock() = threads;
         Ok(replicas)
+    }
+
+    /// Rejects further requests of clients. Those in progress continue, and the server still votes. Returns false if this
+    /// was done before.
+    pub(crate) fn begin_drain(&self) -> bool {
+        !self.is_draining.swap(true, Ordering::SeqCst)
+    }
+
+    pub(crate) fn is_draining(&self) -> bool {
+        self.is_draining.load(Ordering::SeqCst)
+    }
+
+    /// Whether so few servers are disconnected that each block has a majority, wherever its replicas are.
+    pub(crate) fn reaches_majority(&self) -> bool {
+        self.transport.disconnected() <= self.replicas as usize / 2
     }
 
     /// Ends the threads. Waiting operations end with what is known of them.
@@ -357,7 +388,7 @@ impl Replicas {
     /// This server's replica of a block, which has number `replica`.
     fn local_replica(&self, membership: &Membership, replica: u8, block: u64) -> LocalReplica<'_> {
         let is_member = membership.own.is_some();
-        LocalReplica { segment: &self.segment, block: self.segment_block(replica, block), is_member }
+        LocalReplica { segment: &self.segment, block: self.segment_block(replica, block), is_member, history: None }
     }
 
     /// Number in the segment of a block whose replica has number `replica`.

@@ -27,6 +27,8 @@ use crate::restore::reason_if_closed;
 use crate::threads::{SpawnThread, ThreadPool, spawn};
 use crate::{accept, preflight};
 
+/// Time in which requests to replicated memory can end before a stop. It is longer than the timeout of an operation.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time in which the clients of a stopping server can read its last replies.
 const LAST_REPLIES_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time in which accepted connections can end their handshakes before a new start.
@@ -189,6 +191,7 @@ impl Server {
     /// Stops accepting, and returns the sockets for [`ServerOptions::listeners`] of the next server. Until that one starts,
     /// new clients wait and are not refused. Call [`Server::stop`] next.
     pub fn take_listeners(&mut self) -> KeptListeners {
+        self.drain();
         let of_frames = self.listeners.iter().map(|listener| &**listener);
         let of_pager = self.context.pager.iter().map(|pager| pager.listener());
         let kept = KeptListeners::of(of_frames.chain(of_pager).chain(self.http.iter().map(Http::listener)));
@@ -206,6 +209,7 @@ impl Server {
     /// and tells every client that no other request was executed. The segment remains and is marked clean. Returns
     /// false if a connection thread did not end in time.
     pub fn stop(&mut self) -> bool {
+        self.drain();
         if self.context.stopping.swap(true, Ordering::Relaxed) {
             return true;
         }
@@ -231,12 +235,21 @@ impl Server {
         self.listeners.clear();
         // Until now, the endpoint has reported the stop.
         self.http = None;
+        self.context.replicas.iter().for_each(|replicas| replicas.save_history());
         // Until now, requests have needed blocks that programs map.
         self.context.pager.iter().for_each(|pager| pager.stop());
         if has_ended {
             self.context.segment.mark_clean();
         }
         has_ended
+    }
+
+    /// Sends new requests for replicated memory to other replicas, and completes those in progress. This comes first in a
+    /// stop, because their rounds need the connections of the other servers.
+    fn drain(&self) {
+        let Some(replicas) = self.context.replicas.as_ref().filter(|replicas| replicas.begin_drain()) else { return };
+        let deadline = Instant::now() + DRAIN_TIMEOUT;
+        self.context.connections.wait_for_requests_while(|| replicas.reaches_majority() && Instant::now() < deadline);
     }
 
     /// Waits for requests that were still running when [`Server::stop`] returned false. Returns false if they have not

@@ -99,7 +99,7 @@ const MODULES: &[(&str, &str)] = &[
     ),
     (
         "crates/quorum",
-        "ballot mutant op_id | acceptor dropped group one_round_read | rebuild register | coordinator | round",
+        "ballot mutant op_id | group history one_round_read | register | acceptor | rebuild | coordinator | round",
     ),
     ("crates/consensus", "clock voters | persist | message wal | log | node | voter_changes"),
     ("crates/coherence", "mutant | cache doubt home"),

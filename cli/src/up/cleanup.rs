@@ -63,6 +63,7 @@ impl ExistingSegments {
             for path in (0..self.config.n()).map(|id| self.config.metadata_file(id)) {
                 // A server may have failed before it created them.
                 let _ = fs::remove_file(path.with_extension("journal"));
+                let _ = fs::remove_file(path.with_extension("history"));
                 let _ = fs::remove_file(path);
             }
         }

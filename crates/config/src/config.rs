@@ -289,6 +289,11 @@ impl Config {
         self.metadata.dir.join(format!("{}.{id}.redb", self.name))
     }
 
+    /// Absolute path of the file in which a stopped server of replicated memory leaves the results of its last operations.
+    pub fn history_file(&self, id: u32) -> PathBuf {
+        self.metadata_file(id).with_extension("history")
+    }
+
     /// Limits of a memory server for its clients.
     pub fn limits(&self) -> &LimitsConfig {
         &self.limits

@@ -3,16 +3,18 @@
 //! It promises to reject ballots below the highest one that it has seen, and stores the value with the highest ballot
 //! that it has accepted. A replica that has lost either of them must not vote ([`Replica::votes`]).
 
-use std::fmt::Debug;
-use std::hash::Hash;
-
-use crate::Ballot;
+use crate::history::{Proposal, Recalled, Search, Steps};
 use crate::mutant::{self, Mutant};
+use crate::register::Value;
+use crate::{Ballot, OpId};
+
+/// Result of an operation on the value of a replica.
+type OutputOf<R> = <<R as Replica>::Value as Value>::Output;
 
 /// One replica of a block. Changes must be stored before the reply is sent.
 pub trait Replica {
     /// Value of the block.
-    type Value: Clone + Debug + Eq + Hash;
+    type Value: Value;
 
     /// Whether the replica may vote: its memory is complete. Otherwise it does not reply.
     fn votes(&self) -> bool;
@@ -32,6 +34,12 @@ pub trait Replica {
     fn fill(&mut self, promised: Ballot, accepted: Ballot, value: Self::Value);
     /// Stores a value, and rejects lower ballots than `promised` from now on.
     fn accept(&mut self, ballot: Ballot, promised: Ballot, value: &Self::Value);
+    /// Records a proposal in the history, if the replica has one.
+    fn witness(&mut self, _proposal: Proposal<impl ExactSizeIterator<Item = (OpId, OutputOf<Self>)>>) {}
+    /// Runs a search through the history.
+    fn search(&self, _search: Search<OutputOf<Self>>) -> Recalled<OutputOf<Self>> {
+        Recalled::Unknown
+    }
 }
 
 /// Request of a coordinator to a replica.
@@ -76,6 +84,8 @@ pub fn handle<R: Replica>(replica: &mut R, ask: ReplicaRequest<R::Value>) -> Opt
             ReplicaReply::Promise(replica.accepted(), replica.value())
         }
         ReplicaRequest::Accept(ballot, value) => {
+            // A rejected value may become an ancestor of the chosen one.
+            replica.witness(value.proposal(ballot));
             let hold = |replica: &mut R, promised| {
                 replica.accept(ballot, promised, &value);
                 true
@@ -88,7 +98,8 @@ pub fn handle<R: Replica>(replica: &mut R, ask: ReplicaRequest<R::Value>) -> Opt
 }
 
 /// Handles a [`ReplicaRequest::Accept`]. `hold` stores the value under the ballot, and promises the ballot that it
-/// gets. There is no reply if it returns false, or if the ballot has no successor.
+/// gets. There is no reply if it returns false, or if the ballot has no successor. The caller records the proposal in
+/// the history, whatever the reply is.
 pub fn accept<R: Replica>(
     replica: &mut R,
     ballot: Ballot,
@@ -114,26 +125,32 @@ pub fn accept<R: Replica>(
 
 /// A replica in normal memory, for simulations and tests.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct InMemoryReplica<V> {
+pub struct InMemoryReplica<V: Value> {
     votes: bool,
     promised: Ballot,
     accepted: Ballot,
     value: V,
+    history: Option<Steps<V::Output>>,
 }
 
-impl<V> InMemoryReplica<V> {
+impl<V: Value> InMemoryReplica<V> {
     /// A block of a new cluster. All replicas begin with the same value.
     pub fn new(value: V) -> InMemoryReplica<V> {
-        InMemoryReplica { votes: true, promised: Ballot::ZERO, accepted: Ballot::ZERO, value }
+        InMemoryReplica { votes: true, promised: Ballot::ZERO, accepted: Ballot::ZERO, value, history: None }
     }
 
     /// A replica that has lost its memory. It does not vote.
     pub fn lost(value: V) -> InMemoryReplica<V> {
         InMemoryReplica { votes: false, ..InMemoryReplica::new(value) }
     }
+
+    /// Begins an empty history without a bound, as a server does after a kill.
+    pub fn begin_history(&mut self) {
+        self.history = Some(Steps::default());
+    }
 }
 
-impl<V: Clone + Debug + Eq + Hash> Replica for InMemoryReplica<V> {
+impl<V: Value> Replica for InMemoryReplica<V> {
     type Value = V;
 
     fn votes(&self) -> bool {
@@ -157,10 +174,21 @@ impl<V: Clone + Debug + Eq + Hash> Replica for InMemoryReplica<V> {
     }
 
     fn fill(&mut self, promised: Ballot, accepted: Ballot, value: V) {
-        *self = InMemoryReplica { votes: true, promised, accepted, value };
+        (self.votes, self.promised, self.accepted, self.value) = (true, promised, accepted, value);
     }
 
     fn accept(&mut self, ballot: Ballot, promised: Ballot, value: &V) {
         (self.accepted, self.promised, self.value) = (ballot, promised, value.clone());
+    }
+
+    fn witness(&mut self, proposal: Proposal<impl ExactSizeIterator<Item = (OpId, V::Output)>>) {
+        if let Some(steps) = &mut self.history {
+            steps.push(0, proposal);
+        }
+    }
+
+    fn search(&self, mut search: Search<V::Output>) -> Recalled<V::Output> {
+        let found = self.history.as_ref().and_then(|steps| search.resume(0, steps));
+        found.unwrap_or(Recalled::Unknown)
     }
 }

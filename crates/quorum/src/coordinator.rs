@@ -16,10 +16,9 @@ use std::collections::VecDeque;
 use std::vec::Drain;
 
 use crate::acceptor::{Replica, ReplicaReply, ReplicaRequest};
-use crate::dropped::DroppedResults;
 use crate::group::{ReplicaGroup, ReplicaSet, Votes};
 use crate::mutant::{self, Mutant};
-use crate::register::{Applied, Object, RESULTS, Register};
+use crate::register::{Applied, Object, Register};
 use crate::{Ballot, OpId};
 
 /// Id of an operation between the coordinator and its caller.
@@ -152,7 +151,6 @@ pub(crate) struct AcceptRound<O: Object> {
 /// - A phase ends with the votes of a majority, and the own replica is among them.
 /// - No operation waits while there is no round, and no write waits during a query.
 /// - A round that changes the block has a ballot of this incarnation. It has used up `leads`.
-/// - A round has at most [`RESULTS`] writes, so none of them expires another one.
 ///
 /// No assertion depends on the contents of a message or of the replica, because those may be forged or damaged.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -162,7 +160,6 @@ pub struct Coordinator<O: Object> {
     /// Highest ballot in a rejection.
     pub(crate) heard: Ballot,
     pub(crate) leads: bool,
-    pub(crate) dropped: DroppedResults<O::Output>,
     pub(crate) work: Round<O>,
     pub(crate) writes: VecDeque<PendingWrite<O>>,
     /// Empty buffer that the next round reuses.
@@ -183,7 +180,6 @@ impl<O: Object> Coordinator<O> {
             attempt,
             heard: Ballot::ZERO,
             leads: false,
-            dropped: DroppedResults::default(),
             work: Round::Idle,
             writes: VecDeque::new(),
             room: Vec::new(),
@@ -199,13 +195,6 @@ impl<O: Object> Coordinator<O> {
         place.assert_valid();
         assert!(self.is_idle(), "{:?} is reused during attempt {}", self.place, self.attempt);
         (self.place, self.attempt, self.leads, self.heard) = (place, attempt, leads, Ballot::ZERO);
-        self.dropped = DroppedResults::default();
-    }
-
-    /// Results that the value does not have any more. The next coordinator of the block continues with them if it can skip
-    /// the prepare phase.
-    pub fn dropped_results(&mut self) -> &mut DroppedResults<O::Output> {
-        &mut self.dropped
     }
 
     /// Whether the next round can skip the prepare phase.
@@ -415,11 +404,7 @@ impl<O: Object> Coordinator<O> {
             Round::BackedOff => assert!(!leads, "{group:?} may skip the prepare phase after a lost round"),
             Round::Query(_) => assert!(writes == 0, "{group:?} lets {writes} writes wait for a query"),
             Round::Prepare(prepare) => assert_ballot(prepare.ballot),
-            Round::Accept(accept) => {
-                assert_ballot(accept.ballot);
-                let count = accept.writes.len();
-                assert!(count <= RESULTS, "{group:?} has {count} writes in one round");
-            }
+            Round::Accept(accept) => assert_ballot(accept.ballot),
         }
     }
 }

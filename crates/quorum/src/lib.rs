@@ -36,6 +36,7 @@
 //! Promises, whatever messages are lost, late, repeated or reordered, while a majority of the replicas replies:
 //! - Operations on a block are linearizable.
 //! - Each operation is executed at most once, also if it is sent again to another replica.
+//! - A repeated operation gets its first result from each replica that has seen all proposals since then ([`Steps`]).
 //!
 //! The rules, and the mutant that breaks each one:
 //!
@@ -48,6 +49,9 @@
 //! | A value is changed only after a majority has promised the ballot. | `PatchByAbd` |
 //! | The results of operations are part of the value. | `NoOpId` |
 //! | An operation is not executed if its result may have been dropped. | `ShortMemory` |
+//! | A dropped result counts only if an ancestor of the value has it. | `AnyBranch` |
+//! | An operation is new only if the history has every ancestor since its number. | `SkipGap` |
+//! | An operation stays expired on the parts of a block that have a new owner, even if it is new. | `PastExpiry` |
 //! | A rejected proposal may still become the value. | `NackIsFail` |
 //! | A replica counts once. | `CountTwice` |
 //! | Votes are valid in their membership epoch only. | `OldVotes` |
@@ -59,8 +63,8 @@
 mod acceptor;
 mod ballot;
 mod coordinator;
-mod dropped;
 mod group;
+mod history;
 pub mod mutant;
 mod one_round_read;
 mod op_id;
@@ -73,9 +77,9 @@ pub use ballot::{Ballot, Incarnation};
 pub use coordinator::{
     CancelOutcome, Coordinator, CoordinatorAction, OpOutcome, RegisterReply, RegisterRequest, Ticket,
 };
-pub use dropped::DroppedResults;
 pub use group::{MAX_REPLICAS, ReplicaGroup, ReplicaSet};
+pub use history::{Origin, Proposal, Recalled, Search, Steps};
 pub use one_round_read::{ReplicaVersion, is_chosen};
 pub use op_id::OpId;
 pub use rebuild::Rebuild;
-pub use register::{Applied, Object, RESULTS, RecentResults, Register, Results};
+pub use register::{Applied, Object, RESULTS, RecentResults, Register, Results, Value};

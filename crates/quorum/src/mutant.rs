@@ -30,8 +30,12 @@ pub enum Mutant {
     OthersFirst,
     /// A client accepts replies of different membership epochs.
     ReadOverEpochs,
-    /// A coordinator uses the results that it knows after another one has led the block.
-    TrustDropped,
+    /// The history returns the result of a proposal that is no ancestor of the value.
+    AnyBranch,
+    /// A search continues with an earlier step if the history lacks one.
+    SkipGap,
+    /// An operation that the history shows as new is executed, although a later one has expired it.
+    PastExpiry,
     /// An operation is executed on contents that do not admit it.
     AdmitAll,
     /// Messages of other membership epochs are accepted.

@@ -6,16 +6,16 @@
 //! Only the last results are stored. An operation whose result may have been dropped must not be executed again,
 //! however late a copy of its request arrives. Therefore the numbers of operations are a Lamport clock: each client
 //! continues from the highest number that a reply has shown. All dropped results have numbers up to
-//! [`Register::expired_up_to`], and operations with such numbers are rejected ([`Applied::RetryExpired`]). A client
-//! that uses a block for the first time is rejected once, and learns the clock from the reply.
+//! [`Register::expired_up_to`]. An operation with such a number is looked up in the replica's history ([`crate::Steps`]).
+//! If the history cannot tell, it is rejected ([`Applied::RetryExpired`]), and the client learns the clock from the reply.
 
 use std::collections::VecDeque;
 use std::fmt::Debug;
 use std::hash::Hash;
 
-use crate::OpId;
-use crate::dropped::DroppedResults;
+use crate::history::{Origin, Proposal, Recalled, Search};
 use crate::mutant::{self, Mutant};
+use crate::{Ballot, OpId};
 
 /// Number of stored results of a block.
 pub const RESULTS: usize = 12;
@@ -36,19 +36,28 @@ pub trait Object: Clone + Debug + Eq + Hash {
     }
     /// Executes an operation. It must be deterministic.
     fn apply(&mut self, op: &Self::Op) -> Self::Output;
-    /// Whether operations with lower numbers must not be executed after this one. Those executed before it keep their
-    /// results.
+    /// Whether operations with lower numbers must not be executed after this one, if they share one of its parts. Those
+    /// executed before it keep their results.
     fn expires_older(_op: &Self::Op, _reply: &Self::Output) -> bool {
         false
     }
-    /// Whether an operation with the number `late` may still be in progress when the one with the number `now` is executed.
-    fn overlaps(_late: u64, _now: u64) -> bool {
-        true
+    /// Parts of the block that an operation concerns, one bit for each.
+    fn parts(_op: &Self::Op) -> u64 {
+        u64::MAX
     }
     /// Whether the operation replaces everything that [`crate::Replica::value_without_contents`] omits.
     fn replaces(_op: &Self::Op) -> bool {
         false
     }
+}
+
+/// Value that a replica stores: a [`Register`].
+pub trait Value: Clone + Debug + Eq + Hash {
+    /// Result of an operation.
+    type Output: Clone + Debug + Eq + Hash;
+
+    /// The parts that a history records of this value, which has the ballot.
+    fn proposal(&self, ballot: Ballot) -> Proposal<impl ExactSizeIterator<Item = (OpId, Self::Output)>>;
 }
 
 /// Result of [`Register::apply`].
@@ -62,33 +71,44 @@ pub enum Applied<A> {
     Rejected,
 }
 
-/// Results of the last operations in order, at most [`RESULTS`].
+/// Results of the last operations in order.
 pub trait Results<A>: Clone + Debug + Default + Eq + Hash {
+    /// Maximum number of results, at most [`RESULTS`].
+    const MAX: usize = RESULTS;
+
+    /// All results, the oldest first.
+    fn iter(&self) -> impl ExactSizeIterator<Item = (OpId, A)>;
     /// Returns the result of an operation, if it is stored.
     fn find(&self, id: OpId) -> Option<A>;
-    /// Stores a result. If there are too many, the first one is dropped and returned.
-    fn keep(&mut self, id: OpId, reply: A) -> Option<(OpId, A)>;
+    /// Stores a result. If there are too many, the first one is dropped, and its id is returned.
+    fn keep(&mut self, id: OpId, reply: A) -> Option<OpId>;
 }
 
-/// Results in a queue.
+/// Results in a queue. Tests choose a small `MAX`, so that few operations fill it.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct RecentResults<A>(VecDeque<(OpId, A)>);
+pub struct RecentResults<A, const MAX: usize = RESULTS>(VecDeque<(OpId, A)>);
 
-impl<A> Default for RecentResults<A> {
-    fn default() -> RecentResults<A> {
+impl<A, const MAX: usize> Default for RecentResults<A, MAX> {
+    fn default() -> RecentResults<A, MAX> {
         RecentResults(VecDeque::new())
     }
 }
 
-impl<A: Clone + Debug + Eq + Hash> Results<A> for RecentResults<A> {
+impl<A: Clone + Debug + Eq + Hash, const MAX: usize> Results<A> for RecentResults<A, MAX> {
+    const MAX: usize = MAX;
+
+    fn iter(&self) -> impl ExactSizeIterator<Item = (OpId, A)> {
+        self.0.iter().cloned()
+    }
+
     fn find(&self, id: OpId) -> Option<A> {
         self.0.iter().rev().find(|(of, _)| *of == id).map(|(_, reply)| reply.clone())
     }
 
-    fn keep(&mut self, id: OpId, reply: A) -> Option<(OpId, A)> {
-        let dropped = if self.0.len() == RESULTS { self.0.pop_front() } else { None };
+    fn keep(&mut self, id: OpId, reply: A) -> Option<OpId> {
+        let dropped = if self.0.len() == MAX { self.0.pop_front() } else { None };
         self.0.push_back((id, reply));
-        dropped
+        dropped.map(|(id, _)| id)
     }
 }
 
@@ -97,18 +117,28 @@ impl<A: Clone + Debug + Eq + Hash> Results<A> for RecentResults<A> {
 /// - `results` has the results of the last operations in order, without repetitions.
 /// - No result with a number above `expired_up_to` was dropped.
 /// - No operation with a number above `clock` was executed.
+/// - Each executed operation is among the last `origin.added` results, or in the value of the ballot `origin.parent`.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Register<O: Object> {
     object: O,
     clock: u64,
     expired_up_to: u64,
     results: O::ResultWindow,
+    origin: Origin,
+}
+
+impl<O: Object> Value for Register<O> {
+    type Output = O::Output;
+
+    fn proposal(&self, ballot: Ballot) -> Proposal<impl ExactSizeIterator<Item = (OpId, O::Output)>> {
+        Proposal { ballot, origin: self.origin, expired_up_to: self.expired_up_to, results: self.results.iter() }
+    }
 }
 
 impl<O: Object> Register<O> {
     /// Value of a block that was never written.
     pub fn new(object: O) -> Register<O> {
-        Register { object, clock: 0, expired_up_to: 0, results: O::ResultWindow::default() }
+        Register::kept(object, 0, 0, O::ResultWindow::default())
     }
 
     /// The contents.
@@ -133,7 +163,17 @@ impl<O: Object> Register<O> {
 
     /// Restores a value from its parts.
     pub fn kept(object: O, clock: u64, forgotten: u64, results: O::ResultWindow) -> Register<O> {
-        Register { object, clock, expired_up_to: forgotten, results }
+        Register { object, clock, expired_up_to: forgotten, results, origin: Origin::NONE }
+    }
+
+    /// Relation to the value from which this one was made.
+    pub fn origin(&self) -> Origin {
+        self.origin
+    }
+
+    /// The same value with another origin.
+    pub fn with_origin(self, origin: Origin) -> Register<O> {
+        Register { origin, ..self }
     }
 
     /// Whether [`Register::apply`] would execute the operation.
@@ -141,45 +181,56 @@ impl<O: Object> Register<O> {
         id.number > self.expired_up_to && self.results.find(id).is_none()
     }
 
-    /// Executes an operation, unless it was or may have been executed before.
-    pub fn apply(&mut self, id: OpId, op: &O::Op) -> Applied<O::Output> {
-        self.apply_knowing(id, op, &mut DroppedResults::default())
+    /// Whether this value contains an operation on these [`Object::parts`]. `history` is asked only if the operation may
+    /// have expired.
+    pub fn recall(
+        &self,
+        id: OpId,
+        parts: u64,
+        history: impl FnOnce(Search<O::Output>) -> Recalled<O::Output>,
+    ) -> Recalled<O::Output> {
+        if let Some(reply) = self.results.find(id) {
+            return Recalled::Done(reply);
+        }
+        if id.number > self.expired_up_to || mutant::active() == Mutant::ShortMemory {
+            return Recalled::New;
+        }
+        if self.origin.parent == Ballot::ZERO {
+            return Recalled::Unknown;
+        }
+        history(Search::new(id, parts, self.origin))
     }
 
-    /// Like [`Register::apply`], by a coordinator that knows more results than the last ones.
+    /// Executes an operation, unless it was or may have been executed before.
+    pub fn apply(&mut self, id: OpId, op: &O::Op) -> Applied<O::Output> {
+        self.apply_knowing(id, op, |_| Recalled::Unknown)
+    }
+
+    /// Like [`Register::apply`], with a history as in [`Register::recall`].
     pub(crate) fn apply_knowing(
         &mut self,
         id: OpId,
         op: &O::Op,
-        known: &mut DroppedResults<O::Output>,
+        history: impl FnOnce(Search<O::Output>) -> Recalled<O::Output>,
     ) -> Applied<O::Output> {
-        if mutant::active() != Mutant::NoOpId {
-            if let Some(reply) = self.results.find(id) {
-                return Applied::Done(reply);
-            }
-            if id.number <= self.expired_up_to && mutant::active() != Mutant::ShortMemory {
-                match known.find(id) {
-                    Some(Some(reply)) => return Applied::Done(reply),
-                    Some(None) => {}
-                    None => return Applied::RetryExpired,
-                }
-            }
+        match self.recall(id, O::parts(op), history) {
+            _ if mutant::active() == Mutant::NoOpId => {}
+            Recalled::Done(reply) => return Applied::Done(reply),
+            Recalled::Unknown => return Applied::RetryExpired,
+            Recalled::New => {}
         }
         if !self.object.admits(op) && mutant::active() != Mutant::AdmitAll {
             return Applied::Rejected;
         }
         let reply = self.object.apply(op);
         self.clock = self.clock.max(id.number);
-        if let Some((dropped, reply)) = self.results.keep(id, reply.clone()) {
+        self.origin.added = self.origin.added.saturating_add(1).min(RESULTS as u8);
+        if let Some(dropped) = self.results.keep(id, reply.clone()) {
             self.expired_up_to = self.expired_up_to.max(dropped.number);
-            match O::overlaps(dropped.number, id.number) {
-                true => known.add(dropped, reply),
-                false => known.restart(self.expired_up_to),
-            }
         }
         if O::expires_older(op, &reply) {
             self.expired_up_to = self.expired_up_to.max(id.number);
-            known.restart(self.expired_up_to);
+            self.origin.expired_parts |= O::parts(op);
         }
         Applied::Done(reply)
     }

@@ -3,8 +3,9 @@
 use crate::acceptor::{self, Replica, ReplicaReply, ReplicaRequest};
 use crate::coordinator::{AcceptRound, CoordinatorAction, OpOutcome, PrepareRound, QueryRound, Round};
 use crate::group::{ReplicaSet, Votes};
+use crate::history::Origin;
 use crate::mutant::{self, Mutant};
-use crate::register::{Applied, Object, RESULTS, Register};
+use crate::register::{Applied, Object, Register, Results, Value};
 use crate::{Ballot, Coordinator};
 
 impl<O: Object> Coordinator<O> {
@@ -63,11 +64,8 @@ impl<O: Object> Coordinator<O> {
             && let Some(ballot) = local.accepted().next(self.place.incarnation)
             && local.promised() == ballot
         {
-            let value = self.value_for_writes(local);
-            return self.propose_value(local, ballot, value, reads);
-        }
-        if mutant::active() != Mutant::TrustDropped {
-            self.dropped.clear();
+            let newest = (local.accepted(), self.value_for_writes(local));
+            return self.propose_value(local, ballot, newest, reads);
         }
         let Some(ballot) = self.heard.max(local.promised()).next(self.place.incarnation) else {
             return self.give_up(reads);
@@ -121,7 +119,11 @@ impl<O: Object> Coordinator<O> {
             && let Round::Prepare(prepare) = std::mem::replace(&mut self.work, Round::Idle)
         {
             self.place.assert_majority(prepare.promised);
-            self.propose_value(local, prepare.ballot, prepare.newest.1, prepare.reads);
+            let (accepted, value) = &prepare.newest;
+            if *accepted > Ballot::ZERO {
+                local.witness(value.proposal(*accepted).with_all_results());
+            }
+            self.propose_value(local, prepare.ballot, prepare.newest, prepare.reads);
         }
     }
 
@@ -130,18 +132,20 @@ impl<O: Object> Coordinator<O> {
         &mut self,
         local: &mut impl Replica<Value = Register<O>>,
         ballot: Ballot,
-        mut register: Register<O>,
+        (parent, newest): (Ballot, Register<O>),
         mut reads: Vec<u64>,
     ) {
-        // Sorted by number, and at most as many as there are stored results. So no write of this round expires another
-        // one.
         self.writes.make_contiguous().sort_by_key(|write| write.id.number);
-        self.dropped.begin(register.expired_up_to());
+        let mut register = newest.with_origin(Origin { parent, ..Origin::NONE });
         let mut writes = std::mem::take(&mut self.room);
-        for write in self.writes.drain(..self.writes.len().min(RESULTS)) {
-            let told = register.apply_knowing(write.id, &write.op, &mut self.dropped);
+        // The value must have the results of this round. Repeated writes add none, so they delay no new ones.
+        while usize::from(register.origin().added) < O::ResultWindow::MAX
+            && let Some(write) = self.writes.pop_front()
+        {
+            let told = register.apply_knowing(write.id, &write.op, |search| local.search(search));
             writes.push((write, told));
         }
+        local.witness(register.proposal(ballot));
         reads.append(&mut self.reads);
         let is_first = mutant::active() != Mutant::OthersFirst;
         let is_accepted = !is_first

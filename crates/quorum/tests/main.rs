@@ -9,6 +9,9 @@ mod cut;
 /// A former owner never changes memory that has a new owner.
 mod owners;
 
+/// A repeated operation gets its first result from the history, under every order of proposals.
+mod history;
+
 /// Lost memory, reused ballots and cancelled operations.
 mod lives;
 

@@ -1,7 +1,7 @@
 //! Scripts for a replicated block that contains one number: operations, the messages that arrive, and the outcomes.
 //!
 //! `crates/meta/tests/scripts/format.rs` describes the format. Replicas are numbered from 0. A ballot is shown as
-//! `NUMBER.INCARNATION`. A message stays in the network until a command delivers it.
+//! `NUMBER.INCARNATION`. A message stays in the network until a command delivers it. The value stores two results.
 //!
 //! | command | |
 //! |---|---|
@@ -12,7 +12,7 @@
 //! | `drop` | loses all messages in the network |
 //! | `timeout REPLICA` | its coordinator repeats its request, or continues after a lost round |
 //! | `suspect REPLICA OTHERS` | its coordinator believes that the others are down |
-//! | `restart REPLICA` | its coordinator forgets everything, and the memory stays |
+//! | `restart REPLICA` | its coordinator forgets everything, and the memory and the history stay |
 //! | `lose REPLICA` | the replica loses its memory |
 //! | `rebuild REPLICA OTHERS` | the replica gets the states of the others |
 
@@ -27,7 +27,7 @@ use format::Words;
 #[path = "../../meta/tests/scripts/format.rs"]
 mod format;
 
-const MUTANTS: [Mutant; 7] = [
+const MUTANTS: [Mutant; 9] = [
     Mutant::OneRoundRead,
     Mutant::ShrunkQuorum,
     Mutant::AmnesiacVoter,
@@ -35,6 +35,8 @@ const MUTANTS: [Mutant; 7] = [
     Mutant::NackIsFail,
     Mutant::CountTwice,
     Mutant::FillFromOne,
+    Mutant::AnyBranch,
+    Mutant::SkipGap,
 ];
 
 #[test]
@@ -53,7 +55,7 @@ struct Counter(u64);
 impl Object for Counter {
     type Op = u64;
     type Output = u64;
-    type ResultWindow = RecentResults<u64>;
+    type ResultWindow = RecentResults<u64, 2>;
 
     fn apply(&mut self, amount: &u64) -> u64 {
         self.0 += amount;
@@ -91,7 +93,8 @@ impl Runner {
     fn new(replicas: u8) -> Runner {
         let server = |me| {
             let group = ReplicaGroup { me, replicas, incarnation: Incarnation(u16::from(me) + 1) };
-            let replica = InMemoryReplica::new(Register::new(Counter(0)));
+            let mut replica = InMemoryReplica::new(Register::new(Counter(0)));
+            replica.begin_history();
             Server { group, replica, coordinator: Coordinator::new(group, 0) }
         };
         Runner { servers: (0..replicas).map(server).collect(), network: Vec::new(), trace: Vec::new() }
@@ -132,6 +135,7 @@ impl Runner {
             "lose" => {
                 group.incarnation.0 += u16::from(group.replicas);
                 *replica = InMemoryReplica::lost(Register::new(Counter(0)));
+                replica.begin_history();
                 *coordinator = Coordinator::new(*group, coordinator.attempt() + 1);
                 // Messages and votes of the old membership epoch are invalid.
                 self.network.clear();

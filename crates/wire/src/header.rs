@@ -33,8 +33,10 @@ pub mod flags {
     pub const RETRY_ID: u16 = 1 << 5;
     /// The generation of an allocation precedes the body of the data request, after the fencing token. `length` includes it.
     pub const OWNED: u16 = 1 << 6;
+    /// A replica may have executed the data request before, under the same retry id.
+    pub const REPEATED: u16 = 1 << 7;
     /// All known flags. A frame with an unknown flag is rejected.
-    pub const KNOWN: u16 = REPLY | CHECKSUM | MORE | MAC | FENCED | RETRY_ID | OWNED;
+    pub const KNOWN: u16 = REPLY | CHECKSUM | MORE | MAC | FENCED | RETRY_ID | OWNED | REPEATED;
 }
 
 #[derive(FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]

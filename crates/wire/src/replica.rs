@@ -77,10 +77,10 @@ pub enum ReplicaMessage<'a> {
     /// Like [`ReplicaMessage::Accept`], but the reply may wait for further ones, because a majority was asked already.
     AcceptLazy(u64, BlockValue<'a>),
     /// Like [`ReplicaMessage::Accept`], for a receiver that can read the sender's segment: it takes the value from
-    /// there.
-    AcceptFromSegment(u64),
+    /// there. The message has the step, because the segment may have a later value by then.
+    AcceptFromSegment(u64, BlockStep<'a>),
     /// Like [`ReplicaMessage::AcceptFromSegment`], with a reply that may wait.
-    AcceptFromSegmentLazy(u64),
+    AcceptFromSegmentLazy(u64, BlockStep<'a>),
     /// Requests the complete state of the block.
     GetState,
     /// Reply: the ballot of the accepted value.
@@ -106,8 +106,8 @@ impl ReplicaMessage<'_> {
             ReplicaMessage::Prepare(ballot)
             | ReplicaMessage::Accept(ballot, _)
             | ReplicaMessage::AcceptLazy(ballot, _)
-            | ReplicaMessage::AcceptFromSegment(ballot)
-            | ReplicaMessage::AcceptFromSegmentLazy(ballot)
+            | ReplicaMessage::AcceptFromSegment(ballot, _)
+            | ReplicaMessage::AcceptFromSegmentLazy(ballot, _)
             | ReplicaMessage::Ballot(ballot)
             | ReplicaMessage::Promise(ballot, _)
             | ReplicaMessage::Nack(ballot) => Some(*ballot),
@@ -127,8 +127,8 @@ impl ReplicaMessage<'_> {
             ReplicaMessage::Prepare(_)
                 | ReplicaMessage::Accept(..)
                 | ReplicaMessage::AcceptLazy(..)
-                | ReplicaMessage::AcceptFromSegment(_)
-                | ReplicaMessage::AcceptFromSegmentLazy(_)
+                | ReplicaMessage::AcceptFromSegment(..)
+                | ReplicaMessage::AcceptFromSegmentLazy(..)
         )
     }
 }
@@ -147,10 +147,29 @@ pub struct BlockValue<'a> {
     pub generation: u64,
     /// The newest fencing tokens of writes to the block, newest first.
     pub fences: [BlockFence; MAX_FENCES],
+    /// Ballot of the value from which this one was made; 0 for none.
+    pub parent: u64,
+    /// Parts of the block that have got a new owner since the value of `parent`: a bit for each 64 bytes.
+    pub expired_parts: u64,
+    /// Number of results that the value of `parent` does not have. They are the last ones.
+    pub added: u8,
     /// Results of the last operations, encoded with [`OpResult::emit`], at most [`MAX_RESULTS`].
     pub results: &'a [u8],
     /// The contents; `None` for zeros.
     pub page: Option<&'a [u8; BLOCK_LEN]>,
+}
+
+/// The part of a [`BlockValue`] that the history of a replica records.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct BlockStep<'a> {
+    /// Ballot of the value from which this one was made; 0 for none.
+    pub parent: u64,
+    /// Parts of the block that have got a new owner since the value of `parent`: a bit for each 64 bytes.
+    pub expired_parts: u64,
+    /// Highest number of an executed operation that is not in `results`.
+    pub floor: u64,
+    /// The results that the value of `parent` does not have, as in [`BlockValue::results`].
+    pub results: &'a [u8],
 }
 
 /// Number of stored fencing tokens of a block.
@@ -194,6 +213,7 @@ impl OpResult {
     }
 
     /// Decodes a result.
+    #[inline]
     pub fn parse(bytes: &[u8; Self::LEN]) -> OpResult {
         let word = |at: usize| u64::from_le_bytes(bytes[at..at + 8].try_into().expect("eight bytes"));
         let previous = u128::from_le_bytes(bytes[16..32].try_into().expect("sixteen bytes"));
@@ -226,11 +246,11 @@ impl BlockMessage<'_> {
     /// Minimum length in bytes.
     pub const MIN: usize = 3 * 8;
     /// Maximum length in bytes.
-    pub const MAX: usize = 12 * 8 + MAX_RESULTS * OpResult::LEN + BLOCK_LEN;
+    pub const MAX: usize = 14 * 8 + MAX_RESULTS * OpResult::LEN + BLOCK_LEN;
 
     /// Length in bytes.
     pub fn size(&self) -> usize {
-        let value_len = |value: &BlockValue<'_>| 7 * 8 + value.results.len() + value.page.map_or(0, |page| page.len());
+        let value_len = |value: &BlockValue<'_>| 9 * 8 + value.results.len() + value.page.map_or(0, |page| page.len());
         Self::MIN
             + match &self.word {
                 ReplicaMessage::GetBallot
@@ -238,14 +258,15 @@ impl BlockMessage<'_> {
                 | ReplicaMessage::Accepted
                 | ReplicaMessage::GetDigest => 0,
                 ReplicaMessage::Prepare(_)
-                | ReplicaMessage::AcceptFromSegment(_)
-                | ReplicaMessage::AcceptFromSegmentLazy(_)
                 | ReplicaMessage::Ballot(_)
                 | ReplicaMessage::Nack(_)
                 | ReplicaMessage::DigestValue(_) => 8,
                 ReplicaMessage::Accept(_, value)
                 | ReplicaMessage::AcceptLazy(_, value)
                 | ReplicaMessage::Promise(_, value) => 8 + value_len(value),
+                ReplicaMessage::AcceptFromSegment(_, step) | ReplicaMessage::AcceptFromSegmentLazy(_, step) => {
+                    4 * 8 + step.results.len()
+                }
                 ReplicaMessage::State(_, _, value) => 16 + value_len(value),
             }
     }
@@ -258,13 +279,17 @@ impl BlockMessage<'_> {
 
     /// Appends the encoded message without the contents of the block, which are its end, and returns these.
     pub fn emit_head(&self, out: &mut Vec<u8>) -> Option<&[u8; BLOCK_LEN]> {
-        let (code, ballots, value): (u8, &[u64], Option<&BlockValue<'_>>) = match &self.word {
+        let (code, numbers, value): (u8, &[u64], Option<&BlockValue<'_>>) = match &self.word {
             ReplicaMessage::GetBallot => (GET_BALLOT, &[], None),
             ReplicaMessage::Prepare(ballot) => (PREPARE, &[*ballot], None),
             ReplicaMessage::Accept(ballot, value) => (ACCEPT, &[*ballot], Some(value)),
             ReplicaMessage::AcceptLazy(ballot, value) => (ACCEPT_LAZY, &[*ballot], Some(value)),
-            ReplicaMessage::AcceptFromSegment(ballot) => (ACCEPT_FROM_SEGMENT, &[*ballot], None),
-            ReplicaMessage::AcceptFromSegmentLazy(ballot) => (ACCEPT_FROM_SEGMENT_LAZY, &[*ballot], None),
+            ReplicaMessage::AcceptFromSegment(ballot, step) => {
+                (ACCEPT_FROM_SEGMENT, &[*ballot, step.parent, step.expired_parts, step.floor], None)
+            }
+            ReplicaMessage::AcceptFromSegmentLazy(ballot, step) => {
+                (ACCEPT_FROM_SEGMENT_LAZY, &[*ballot, step.parent, step.expired_parts, step.floor], None)
+            }
             ReplicaMessage::GetState => (GET_STATE, &[], None),
             ReplicaMessage::Ballot(ballot) => (BALLOT, &[*ballot], None),
             ReplicaMessage::Promise(ballot, value) => (PROMISE, &[*ballot], Some(value)),
@@ -274,22 +299,28 @@ impl BlockMessage<'_> {
             ReplicaMessage::GetDigest => (GET_DIGEST, &[], None),
             ReplicaMessage::DigestValue(digest) => (DIGEST_VALUE, &[*digest], None),
         };
-        let (results, has_page) =
-            value.map_or((0, false), |value| (value.results.len() / OpResult::LEN, value.page.is_some()));
+        let results = match &self.word {
+            ReplicaMessage::AcceptFromSegment(_, step) | ReplicaMessage::AcceptFromSegmentLazy(_, step) => step.results,
+            _ => value.map_or(&[][..], |value| value.results),
+        };
+        let count = (results.len() / OpResult::LEN) as u8;
+        let (has_page, added) = value.map_or((false, 0), |value| (value.page.is_some(), value.added));
         let mut head = BlockMessageHead::default();
         head.put(self.block);
         head.put(self.attempt);
-        head.put(u64::from_le_bytes([code, results as u8, has_page.into(), 0, 0, 0, 0, 0]));
-        ballots.iter().for_each(|ballot| head.put(*ballot));
+        head.put(u64::from_le_bytes([code, count, has_page.into(), added, 0, 0, 0, 0]));
+        numbers.iter().for_each(|number| head.put(*number));
         if let Some(value) = value {
             [value.clock, value.expired_up_to, value.generation].into_iter().for_each(|number| head.put(number));
             for BlockFence { id, number } in value.fences {
                 head.put(id);
                 head.put(number);
             }
+            head.put(value.parent);
+            head.put(value.expired_parts);
         }
         out.extend_from_slice(head.bytes());
-        out.extend_from_slice(value.map_or(&[], |value| value.results));
+        out.extend_from_slice(results);
         value.and_then(|value| value.page)
     }
 }
@@ -303,7 +334,7 @@ struct BlockMessageHead {
 
 impl BlockMessageHead {
     /// Three numbers of each message, two ballots, and a value without its results.
-    const MAX: usize = 3 + 2 + 3 + 2 * MAX_FENCES;
+    const MAX: usize = 3 + 2 + 5 + 2 * MAX_FENCES;
 
     #[inline]
     fn put(&mut self, number: u64) {
@@ -355,12 +386,19 @@ impl<'a> BodyReader<'a> {
         if ballot >> 63 == 0 { Ok(ballot) } else { Err(Malformed::Reserved) }
     }
 
+    fn step(&mut self, results: usize) -> Result<BlockStep<'a>, Malformed> {
+        let (parent, expired_parts, floor) = (self.ballot()?, self.u64()?, self.u64()?);
+        Ok(BlockStep { parent, expired_parts, floor, results: self.take(results * OpResult::LEN)? })
+    }
+
     fn item(&mut self) -> Result<BlockMessage<'a>, Malformed> {
         let (block, attempt) = (self.u64()?, self.u64()?);
         let head = self.take(8)?;
-        let (code, results, has_page) = (head[0], usize::from(head[1]), head[2]);
+        let (code, results, has_page, added) = (head[0], usize::from(head[1]), head[2], head[3]);
         let has_value = matches!(code, ACCEPT | ACCEPT_LAZY | PROMISE | STATE);
-        if head[3..] != [0; 5] || has_page > 1 || !has_value && (results > 0 || has_page > 0) {
+        let has_results = has_value || matches!(code, ACCEPT_FROM_SEGMENT | ACCEPT_FROM_SEGMENT_LAZY);
+        let is_unexpected = !has_results && results > 0 || !has_value && (has_page > 0 || added > 0);
+        if head[4..] != [0; 4] || has_page > 1 || usize::from(added) > results || is_unexpected {
             return Err(Malformed::Reserved);
         }
         if results > MAX_RESULTS {
@@ -373,20 +411,21 @@ impl<'a> BodyReader<'a> {
             for fence in &mut fences {
                 *fence = BlockFence { id: fields.u64()?, number: fields.u64()? };
             }
+            let (parent, expired_parts) = (fields.ballot()?, fields.u64()?);
             let results = fields.take(results * OpResult::LEN)?;
             let page = match has_page {
                 1 => Some(fields.take(BLOCK_LEN)?.try_into().expect("a page")),
                 _ => None,
             };
-            Ok(BlockValue { clock, expired_up_to, generation, fences, results, page })
+            Ok(BlockValue { clock, expired_up_to, generation, fences, parent, expired_parts, added, results, page })
         };
         let word = match code {
             GET_BALLOT => ReplicaMessage::GetBallot,
             PREPARE => ReplicaMessage::Prepare(self.ballot()?),
             ACCEPT => ReplicaMessage::Accept(self.ballot()?, value(self)?),
             ACCEPT_LAZY => ReplicaMessage::AcceptLazy(self.ballot()?, value(self)?),
-            ACCEPT_FROM_SEGMENT => ReplicaMessage::AcceptFromSegment(self.ballot()?),
-            ACCEPT_FROM_SEGMENT_LAZY => ReplicaMessage::AcceptFromSegmentLazy(self.ballot()?),
+            ACCEPT_FROM_SEGMENT => ReplicaMessage::AcceptFromSegment(self.ballot()?, self.step(results)?),
+            ACCEPT_FROM_SEGMENT_LAZY => ReplicaMessage::AcceptFromSegmentLazy(self.ballot()?, self.step(results)?),
             GET_STATE => ReplicaMessage::GetState,
             BALLOT => ReplicaMessage::Ballot(self.ballot()?),
             PROMISE => ReplicaMessage::Promise(self.ballot()?, value(self)?),
@@ -445,6 +484,9 @@ mod tests {
             expired_up_to: 3,
             generation: 2,
             fences: [BlockFence { id: 4, number: 9 }; 2],
+            parent: 6,
+            expired_parts: 8,
+            added: 1,
             results,
             page: Some(PAGE_OF_SEVENS),
         };
@@ -453,6 +495,9 @@ mod tests {
             expired_up_to: 0,
             generation: 0,
             fences: [BlockFence::default(); 2],
+            parent: 0,
+            expired_parts: 0,
+            added: 0,
             results: &[],
             page: None,
         };
@@ -461,8 +506,8 @@ mod tests {
             ReplicaMessage::Prepare(9),
             ReplicaMessage::Accept(9, value),
             ReplicaMessage::AcceptLazy(9, value),
-            ReplicaMessage::AcceptFromSegment(9),
-            ReplicaMessage::AcceptFromSegmentLazy(9),
+            ReplicaMessage::AcceptFromSegment(9, BlockStep { parent: 6, expired_parts: 8, floor: 3, results }),
+            ReplicaMessage::AcceptFromSegmentLazy(9, BlockStep { parent: 0, expired_parts: 0, floor: 0, results: &[] }),
             ReplicaMessage::GetState,
             ReplicaMessage::Ballot(8),
             ReplicaMessage::Promise(8, empty),

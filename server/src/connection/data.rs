@@ -28,7 +28,14 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(300);
 pub(super) struct Prefix {
     pub(super) fence: Option<Fence>,
     pub(super) generation: Option<Generation>,
-    pub(super) retry_id: Option<RetryId>,
+    pub(super) retry_id: Option<Attempt>,
+}
+
+/// Retry id of a request, and whether a replica may have executed the request before.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Attempt {
+    id: RetryId,
+    is_repeated: bool,
 }
 
 impl ServedConnection {
@@ -157,7 +164,7 @@ fn wait_while_late(context: &ServerContext, number: u64, late_at: &mut Option<In
 pub(super) fn execute(
     context: &ServerContext,
     guard: &ConnectionGuard,
-    (header, request, rights, retry_id): (&Header, &Request<'_>, Rights, Option<RetryId>),
+    (header, request, rights, retry_id): (&Header, &Request<'_>, Rights, Option<Attempt>),
     staging: Option<&Staging>,
     counters: &mut ConnectionCounters,
     out: &mut Vec<u8>,
@@ -186,7 +193,7 @@ pub(super) fn execute(
 fn execute_replicated(
     replicas: &Replicas,
     request: &Request<'_>,
-    (rights, retry_id): (Rights, Option<RetryId>),
+    (rights, retry_id): (Rights, Option<Attempt>),
     check_item: impl CheckItem,
     counters: &mut ConnectionCounters,
     out: &mut Vec<u8>,
@@ -209,12 +216,16 @@ fn execute_replicated(
 /// client sent none.
 pub(super) fn requester(
     rights: Rights,
-    retry_id: Option<RetryId>,
+    retry_id: Option<Attempt>,
     request: &Request<'_>,
     replicas: &Replicas,
 ) -> Result<Requester, RequestError> {
-    retry_id.map_or(Ok(()), |retry_id| replicas.check_retry_id(retry_id, request))?;
-    let retry_id = retry_id.unwrap_or_else(|| replicas.new_retry_id());
+    if replicas.is_draining() {
+        return Err(RequestError::new(Status::Unavailable, "this server is stopping: try another replica"));
+    }
+    retry_id.map_or(Ok(()), |attempt| replicas.check_retry_id(attempt.id, request))?;
+    let is_repeated = retry_id.is_some_and(|attempt| attempt.is_repeated);
+    let retry_id = retry_id.map_or_else(|| replicas.new_retry_id(), |attempt| attempt.id);
     let of_block =
         |fence: Fence| BlockFence { id: fence.id.as_u64_pair().1, number: replicas.log_number(fence.number) };
     let (generation, fence, known) = match rights {
@@ -222,7 +233,7 @@ pub(super) fn requester(
         Rights::Client { generation, fence, known } => (generation, fence, Some(replicas.log_number(known))),
     };
     let is_owned = generation.or(request.newest_generation()).is_some();
-    Ok(Requester { retry_id, fence: fence.map(of_block).unwrap_or_default(), known, is_owned })
+    Ok(Requester { retry_id, is_repeated, fence: fence.map(of_block).unwrap_or_default(), known, is_owned })
 }
 
 /// Calls `execute` to append the body of a reply, if the request may be executed now. Returns the status, and whether
@@ -302,8 +313,9 @@ pub(super) fn parse<'a>(header: &Header, mut body: &'a [u8]) -> Result<(Prefix, 
         (prefix.generation, body) = (Some(generation), rest);
     }
     if header.flags & flags::RETRY_ID != 0 {
-        let (retry_id, rest) = RetryId::parse(body)?;
-        (prefix.retry_id, body) = (Some(retry_id), rest);
+        let (id, rest) = RetryId::parse(body)?;
+        let is_repeated = header.flags & flags::REPEATED != 0;
+        (prefix.retry_id, body) = (Some(Attempt { id, is_repeated }), rest);
     }
     Ok((prefix, Request::parse(header.kind, body)?))
 }

@@ -6,11 +6,10 @@
 
 use std::sync::Arc;
 
-use mcomp_wire::replica::RetryId;
 use mcomp_wire::{Header, Request};
 
 use super::ServedConnection;
-use super::data::requester;
+use super::data::{Attempt, requester};
 use crate::context::Rights;
 use crate::counters::ConnectionCounters;
 use crate::deferred_reply::WRITE_UNKNOWN;
@@ -39,7 +38,7 @@ impl ServedConnection {
         header: &Header,
         request: &Request<'_>,
         rights: Rights,
-        retry_id: Option<RetryId>,
+        retry_id: Option<Attempt>,
     ) -> Option<Box<DeferredWrite>> {
         let replicas = self.context.replicas.as_ref()?;
         // Without a retry id, the write may have to be repeated with another one.

@@ -2,13 +2,12 @@
 
 use std::sync::Arc;
 
-use mcomp_quorum::{Ballot, Object, OpId, Register};
+use mcomp_quorum::{Ballot, Object, OpId, Origin, Proposal, Register};
 use mcomp_shm::REGISTER_BYTES;
 use mcomp_wire::AtomicOp;
-use mcomp_wire::replica::{BLOCK_LEN, BlockFence, BlockValue, MAX_FENCES, MAX_RESULTS, OpResult};
+use mcomp_wire::replica::{BLOCK_LEN, BlockFence, BlockStep, BlockValue, MAX_FENCES, MAX_RESULTS, OpResult};
 
 use super::block_buffer::{BlockBuffer, FreeList};
-use super::retry_id::MAX_DELAY;
 
 /// The contents of a block.
 #[derive(Clone, PartialEq, Eq, Hash)]
@@ -130,15 +129,17 @@ impl BlockContents {
     }
 }
 
+/// Parts of a block that contain a range: a bit for each 64 bytes.
+fn parts_of(within: usize, len: usize) -> u64 {
+    const PART_LEN: usize = BLOCK_LEN / u64::BITS as usize;
+    let from = |part: usize| u64::MAX.unbounded_shl(part as u32);
+    from(within / PART_LEN) & !from((within + len).div_ceil(PART_LEN))
+}
+
 impl Object for BlockContents {
     type Op = FencedOp;
     type Output = BlockOpReply;
     type ResultWindow = PackedResults;
-
-    /// On a block with fewer operations, a delayed one rarely expires. So their results need not be remembered.
-    fn overlaps(late: u64, now: u64) -> bool {
-        now.saturating_sub(late) < MAX_DELAY
-    }
 
     /// An operation with a fencing token may be rejected, and then the previous contents remain.
     fn replaces(FencedOp { op, fence, .. }: &FencedOp) -> bool {
@@ -150,10 +151,23 @@ impl Object for BlockContents {
         is_known(op.known, self.generation)
     }
 
-    /// A block with a new owner accepts no older operation. One of the previous owner may still arrive from a frozen
+    /// Memory with a new owner accepts no older operation. One of the previous owner may still arrive from a frozen
     /// server.
     fn expires_older(FencedOp { op, .. }: &FencedOp, reply: &BlockOpReply) -> bool {
         matches!(op, Op::Zero { .. }) && reply.applied
+    }
+
+    /// Small allocations share a block, and one with a new owner must not expire the operations on the others.
+    fn parts(FencedOp { op, .. }: &FencedOp) -> u64 {
+        match op {
+            // An owner that keeps the contents zeroes nothing, so its range is unknown.
+            Op::Whole(_) | Op::Touch | Op::Zero { len: 0, .. } => u64::MAX,
+            Op::Patch { within, bytes } => parts_of(*within, bytes.len()),
+            Op::Patches(patches) => patches.iter().fold(0, |all, (within, bytes)| all | parts_of(*within, bytes.len())),
+            Op::Fill { within, len, .. } | Op::Zero { within, len, .. } => parts_of(*within, *len),
+            Op::Atomic { within, .. } => parts_of(*within, 8),
+            Op::Cas16 { within, .. } => parts_of(*within, 16),
+        }
     }
 
     fn apply(&mut self, FencedOp { op, fence, .. }: &FencedOp) -> BlockOpReply {
@@ -208,7 +222,10 @@ pub(super) const GENERATION: usize = 32;
 const COUNT: usize = 40;
 const FENCES: usize = 48;
 const RESULTS: usize = FENCES + 16 * MAX_FENCES;
-const _: () = assert!(RESULTS + MAX_RESULTS * OpResult::LEN <= REGISTER_BYTES);
+const PARENT: usize = (RESULTS + MAX_RESULTS * OpResult::LEN).next_multiple_of(8);
+const ADDED: usize = PARENT + 8;
+const EXPIRED_PARTS: usize = ADDED + 8;
+const _: () = assert!(EXPIRED_PARTS + 8 <= REGISTER_BYTES);
 const _: () = assert!(MAX_RESULTS == mcomp_quorum::RESULTS);
 
 /// Makes the register that a segment stores beside the contents.
@@ -225,19 +242,34 @@ pub(super) fn to_segment(promised: Ballot, accepted: Ballot, value: &BlockValue<
         put(FENCES + 16 * index + 8, fence.number);
     }
     put(COUNT, (value.results.len() / OpResult::LEN) as u64);
+    put(PARENT, value.parent);
+    put(EXPIRED_PARTS, value.expired_parts);
+    put(ADDED, value.added.into());
     bytes[RESULTS..][..value.results.len()].copy_from_slice(value.results);
     bytes
 }
 
-/// Reads the register of [`to_segment`]. A number of results above the maximum is reduced to it.
-pub(super) fn from_segment(bytes: BlockBuffer, register: &[u8; REGISTER_BYTES]) -> Register<BlockContents> {
+/// Reads the register of [`to_segment`], without the contents. Numbers of results above the maximum are reduced to it.
+fn parse_register(register: &[u8; REGISTER_BYTES]) -> BlockValue<'_> {
     let number = |at: usize| u64::from_le_bytes(register[at..at + 8].try_into().expect("eight bytes"));
     let count = (number(COUNT) as usize).min(MAX_RESULTS);
     let fence = |index: usize| BlockFence { id: number(FENCES + 16 * index), number: number(FENCES + 16 * index + 8) };
-    let fences = std::array::from_fn(fence);
-    let contents = BlockContents { bytes, generation: number(GENERATION), fences };
-    let results = PackedResults::copied(&register[RESULTS..RESULTS + count * OpResult::LEN]);
-    Register::kept(contents, number(CLOCK), number(EXPIRED_UP_TO), results)
+    BlockValue {
+        clock: number(CLOCK),
+        expired_up_to: number(EXPIRED_UP_TO),
+        generation: number(GENERATION),
+        fences: std::array::from_fn(fence),
+        parent: number(PARENT),
+        expired_parts: number(EXPIRED_PARTS),
+        added: number(ADDED).min(count as u64) as u8,
+        results: &register[RESULTS..RESULTS + count * OpResult::LEN],
+        page: None,
+    }
+}
+
+/// Makes a register from the bytes of a segment.
+pub(super) fn from_segment(bytes: BlockBuffer, register: &[u8; REGISTER_BYTES]) -> Register<BlockContents> {
+    with_contents(bytes, &parse_register(register))
 }
 
 /// Calls `visit` with a register in the form of a frame.
@@ -250,6 +282,9 @@ pub(super) fn with_value<T>(register: &Register<BlockContents>, visit: impl FnOn
         expired_up_to: register.expired_up_to(),
         generation,
         fences,
+        parent: register.origin().parent.to_bits(),
+        expired_parts: register.origin().expired_parts,
+        added: register.origin().added,
         results: register.results().bytes(),
         page: (!is_new).then_some(&register.object().bytes),
     })
@@ -257,9 +292,52 @@ pub(super) fn with_value<T>(register: &Register<BlockContents>, visit: impl FnOn
 
 /// Makes a register from the form of a frame.
 pub(super) fn from_value(value: &BlockValue<'_>) -> Register<BlockContents> {
-    let bytes = BlockBuffer::copied(value.page.unwrap_or(&[0; BLOCK_LEN]));
+    with_contents(BlockBuffer::copied(value.page.unwrap_or(&[0; BLOCK_LEN])), value)
+}
+
+fn with_contents(bytes: BlockBuffer, value: &BlockValue<'_>) -> Register<BlockContents> {
     let contents = BlockContents { bytes, generation: value.generation, fences: value.fences };
-    Register::kept(contents, value.clock, value.expired_up_to, PackedResults::copied(value.results))
+    let register = Register::kept(contents, value.clock, value.expired_up_to, PackedResults::copied(value.results));
+    register.with_origin(origin_of(value))
+}
+
+fn origin_of(value: &BlockValue<'_>) -> Origin {
+    Origin { parent: Ballot::from_bits(value.parent), added: value.added, expired_parts: value.expired_parts }
+}
+
+/// The parts that the history records of a value with this ballot.
+pub(super) fn proposal_of<'a>(
+    ballot: Ballot,
+    value: &BlockValue<'a>,
+) -> Proposal<impl ExactSizeIterator<Item = (OpId, BlockOpReply)> + use<'a>> {
+    let results = unpacked_results(value.results);
+    Proposal { ballot, origin: origin_of(value), expired_up_to: value.expired_up_to, results }
+}
+
+/// The step of a value with this ballot, in the form of a frame.
+pub(super) fn to_step<'a>(ballot: Ballot, value: &BlockValue<'a>) -> BlockStep<'a> {
+    let new = proposal_of(ballot, value).with_new_results();
+    let older_len = value.results.len() - new.results.len() * OpResult::LEN;
+    BlockStep {
+        parent: value.parent,
+        expired_parts: value.expired_parts,
+        floor: new.expired_up_to,
+        results: &value.results[older_len..],
+    }
+}
+
+/// Makes a proposal from the form of [`to_step`].
+pub(super) fn from_step<'a>(
+    ballot: Ballot,
+    step: &BlockStep<'a>,
+) -> Proposal<impl ExactSizeIterator<Item = (OpId, BlockOpReply)> + use<'a>> {
+    let results = unpacked_results(step.results);
+    let origin = Origin {
+        parent: Ballot::from_bits(step.parent),
+        added: results.len() as u8,
+        expired_parts: step.expired_parts,
+    };
+    Proposal { ballot, origin, expired_up_to: step.floor, results }
 }
 
 /// Unused memory for results, at most half a MiB.
@@ -317,12 +395,28 @@ impl Drop for PackedResults {
     }
 }
 
+/// Encodes a result as segments and frames contain it.
+pub(super) fn packed(id: OpId, reply: BlockOpReply) -> [u8; OpResult::LEN] {
+    let BlockOpReply { previous, applied, is_fenced } = reply;
+    OpResult { session: id.session, number: id.number, previous, applied, is_fenced }.emit()
+}
+
+/// Decodes the results of [`packed`].
+pub(super) fn unpacked_results(bytes: &[u8]) -> impl ExactSizeIterator<Item = (OpId, BlockOpReply)> {
+    bytes.as_chunks().0.iter().map(unpacked)
+}
+
+#[inline]
 fn unpacked(bytes: &[u8; OpResult::LEN]) -> (OpId, BlockOpReply) {
     let OpResult { session, number, previous, applied, is_fenced } = OpResult::parse(bytes);
     (OpId { session, number }, BlockOpReply { previous, applied, is_fenced })
 }
 
 impl mcomp_quorum::Results<BlockOpReply> for PackedResults {
+    fn iter(&self) -> impl ExactSizeIterator<Item = (OpId, BlockOpReply)> {
+        unpacked_results(self.bytes())
+    }
+
     fn find(&self, id: OpId) -> Option<BlockOpReply> {
         let (session, number) = (id.session.to_le_bytes(), id.number.to_le_bytes());
         let (kept, _) = self.bytes().as_chunks::<{ OpResult::LEN }>();
@@ -331,18 +425,16 @@ impl mcomp_quorum::Results<BlockOpReply> for PackedResults {
         Some(unpacked(found).1)
     }
 
-    fn keep(&mut self, id: OpId, reply: BlockOpReply) -> Option<(OpId, BlockOpReply)> {
+    fn keep(&mut self, id: OpId, reply: BlockOpReply) -> Option<OpId> {
         let ResultBytes { len, all } = self.make_own();
         let mut dropped = None;
         if *len == all.len() {
             let (first, _) = all.split_first_chunk().expect("there is one");
-            dropped = Some(unpacked(first));
+            dropped = Some(unpacked(first).0);
             all.copy_within(OpResult::LEN.., 0);
             *len -= OpResult::LEN;
         }
-        let BlockOpReply { previous, applied, is_fenced } = reply;
-        let kept = OpResult { session: id.session, number: id.number, previous, applied, is_fenced };
-        all[*len..][..OpResult::LEN].copy_from_slice(&kept.emit());
+        all[*len..][..OpResult::LEN].copy_from_slice(&packed(id, reply));
         *len += OpResult::LEN;
         dropped
     }
@@ -407,7 +499,7 @@ mod tests {
 
     #[test]
     fn segments_and_frames_preserve_registers() {
-        let mut register = blank();
+        let mut register = blank().with_origin(Origin { parent: Ballot::from_bits(9), added: 0, expired_parts: 5 });
         for number in 1..=20 {
             let op = with_fence(Op::Atomic { within: 8, op: AtomicOp::Add, operand: number, expected: 0 }, number);
             register.apply(OpId { session: 7, number }, &op);
@@ -484,6 +576,12 @@ mod tests {
     }
 
     #[test]
+    fn a_range_has_each_part_that_it_touches() {
+        let ranges = [(0, 64), (63, 2), (128, 1), (BLOCK_LEN - 1, 1), (0, BLOCK_LEN)];
+        assert_eq!(ranges.map(|(within, len)| parts_of(within, len)), [1, 3, 4, 1 << 63, u64::MAX]);
+    }
+
+    #[test]
     fn atomics_return_the_previous_value() {
         let mut register = blank();
         let id = |number| OpId { session: 1, number };
@@ -498,7 +596,7 @@ mod tests {
 
     #[test]
     fn packed_results_behave_like_unpacked_ones() {
-        let (mut packed, mut unpacked) = (PackedResults::default(), RecentResults::default());
+        let (mut packed, mut unpacked) = (PackedResults::default(), RecentResults::<BlockOpReply>::default());
         for number in 0..3 * MAX_RESULTS as u64 {
             let id = OpId { session: number % 5, number: number * 7 };
             let reply = BlockOpReply {

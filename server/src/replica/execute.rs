@@ -87,9 +87,7 @@ impl Replicas {
         check_item: impl CheckItem,
         out: &mut Vec<u8>,
     ) -> Result<(), RequestError> {
-        if !writes_one_block(request) || !self.is_home_of(request) {
-            self.check_not_expired(request, requester)?;
-        }
+        self.check_not_expired(request, requester)?;
         if requester.fence.number != 0 {
             self.store_fence(request, requester)?;
         }
@@ -142,12 +140,6 @@ impl Replicas {
         }
     }
 
-    /// Whether this server is the home server of the written memory. Another one rejects an expired request before a
-    /// round, because the home server would lose its lead of the block, and with it the results that only it remembers.
-    fn is_home_of(&self, request: &Request<'_>) -> bool {
-        request.access().writes.iter().all(|(addr, _)| self.home(addr / BLOCK_SIZE) == Some(self.id))
-    }
-
     /// Begins a write of received bytes. Whole blocks stay in the buffer until they are stored.
     pub(crate) fn begin_write(
         &self,
@@ -178,9 +170,7 @@ impl Replicas {
 
     /// Checks a write and makes its operations. [`is_one_round`] must hold.
     pub(crate) fn prepare(&self, request: &Request<'_>, requester: Requester) -> Result<PreparedWrite, RequestError> {
-        if !writes_one_block(request) || !self.is_home_of(request) {
-            self.check_not_expired(request, requester)?;
-        }
+        self.check_not_expired(request, requester)?;
         Ok(PreparedWrite { kind: request.kind(), ops: self.block_ops(request, requester)? })
     }
 
@@ -450,17 +440,6 @@ fn write_op(request: &Request<'_>, part: &BlockPart, requester: Requester) -> (u
         _ => unreachable!("a {} has no operation of its own", request.kind()),
     };
     (block, requester.write(op))
-}
-
-/// Whether a request writes to at most one block. Then the block itself rejects an expired retry id.
-fn writes_one_block(request: &Request<'_>) -> bool {
-    match request.access().writes {
-        AccessRanges::None => true,
-        // An atomic never crosses a block, because its address is aligned.
-        AccessRanges::One(..) if matches!(request, Request::Atomic { .. } | Request::Cas16 { .. }) => true,
-        AccessRanges::One(addr, len) => len <= BLOCK_SIZE - addr % BLOCK_SIZE,
-        AccessRanges::Vector(_) | AccessRanges::Batch(..) => false,
-    }
 }
 
 /// Adds bytes to an operation that writes to a block. They are written after those that it has already.

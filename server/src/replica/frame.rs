@@ -6,11 +6,13 @@
 use std::io::IoSlice;
 
 use mcomp_net::{Connection, begin_frame};
+use mcomp_quorum::Ballot;
 use mcomp_wire::replica::{BLOCK_LEN, BlockMessage, Envelope, ReplicaMessage};
 use mcomp_wire::{HEADER_LEN, Kind};
 
 use super::FRAME_OVERHEAD;
 use super::block_buffer::BlockBuffer;
+use super::block_contents::to_step;
 
 /// A frame that may still grow.
 #[derive(Debug, Default)]
@@ -103,8 +105,12 @@ impl OutgoingFrame {
 /// Converts a message with a value into one that refers to the value in this server's segment.
 fn referring(message: BlockMessage<'_>) -> BlockMessage<'_> {
     let word = match message.word {
-        ReplicaMessage::Accept(ballot, _) => ReplicaMessage::AcceptFromSegment(ballot),
-        ReplicaMessage::AcceptLazy(ballot, _) => ReplicaMessage::AcceptFromSegmentLazy(ballot),
+        ReplicaMessage::Accept(ballot, value) => {
+            ReplicaMessage::AcceptFromSegment(ballot, to_step(Ballot::from_bits(ballot), &value))
+        }
+        ReplicaMessage::AcceptLazy(ballot, value) => {
+            ReplicaMessage::AcceptFromSegmentLazy(ballot, to_step(Ballot::from_bits(ballot), &value))
+        }
         word => word,
     };
     BlockMessage { word, ..message }
@@ -141,7 +147,17 @@ mod tests {
             let contents = BlockBuffer::copied(&[block as u8; BLOCK_LEN]);
             let fences = [BlockFence::default(); 2];
             let page = Some(&*contents);
-            let value = BlockValue { clock: 1, expired_up_to: 0, generation: 0, fences, results: &[7; 33], page };
+            let value = BlockValue {
+                clock: 1,
+                expired_up_to: 0,
+                generation: 0,
+                fences,
+                parent: 4,
+                expired_parts: 0,
+                added: 1,
+                results: &[7; 33],
+                page,
+            };
             let message = BlockMessage { block, attempt: 9, word: ReplicaMessage::Accept(5, value) };
             copied.push(&message);
             sharing.push_sharing(&message, &contents);

@@ -1,11 +1,12 @@
 //! This server's replica of one block, in its segment.
 
-use mcomp_quorum::{Ballot, Register, Replica};
+use mcomp_quorum::{Ballot, OpId, Proposal, Recalled, Register, Replica, Search};
 use mcomp_shm::{Accepted, REGISTER_BYTES, ReplicaState, Segment, SegmentReader};
 use mcomp_wire::replica::{BLOCK_LEN, BlockValue};
 
 use super::block_buffer::BlockBuffer;
-use super::block_contents::{self, BlockContents};
+use super::block_contents::{self, BlockContents, BlockOpReply};
+use super::history::History;
 
 /// A replica. The caller holds the lock of the block's shard.
 pub(super) struct LocalReplica<'a> {
@@ -14,9 +15,16 @@ pub(super) struct LocalReplica<'a> {
     pub(super) block: u64,
     /// Whether this server has joined the replicas. Otherwise it has no vote.
     pub(super) is_member: bool,
+    /// History of the shard, with the number of the block in the address space.
+    pub(super) history: Option<(&'a mut History, u64)>,
 }
 
-impl LocalReplica<'_> {
+impl<'a> LocalReplica<'a> {
+    /// The same replica with the history of its shard. `block` is its number in the address space.
+    pub(super) fn with_history(self, history: &'a mut History, block: u64) -> LocalReplica<'a> {
+        LocalReplica { history: Some((history, block)), ..self }
+    }
+
     /// Stores a value from a frame: see [`Replica::accept`].
     pub(super) fn store(&mut self, ballot: Ballot, promised: Ballot, value: &BlockValue<'_>) {
         let register = block_contents::to_segment(promised, ballot, value);
@@ -74,5 +82,16 @@ impl Replica for LocalReplica<'_> {
 
     fn accept(&mut self, ballot: Ballot, promised: Ballot, value: &Register<BlockContents>) {
         block_contents::with_value(value, |value| self.store(ballot, promised, &value));
+    }
+
+    fn witness(&mut self, proposal: Proposal<impl ExactSizeIterator<Item = (OpId, BlockOpReply)>>) {
+        if let Some((history, block)) = &mut self.history {
+            history.record(*block, proposal);
+        }
+    }
+
+    fn search(&self, search: Search<BlockOpReply>) -> Recalled<BlockOpReply> {
+        let Some((history, block)) = &self.history else { return Recalled::Unknown };
+        history.search(*block, search, usize::MAX)
     }
 }

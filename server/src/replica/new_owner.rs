@@ -61,8 +61,13 @@ impl Replicas {
             }
             from = first_end.max((end - 1) / STEP_BYTES * STEP_BYTES);
         }
-        let requester =
-            Requester { retry_id: self.new_retry_id(), fence: BlockFence::default(), known: None, is_owned: false };
+        let requester = Requester {
+            retry_id: self.new_retry_id(),
+            is_repeated: false,
+            fence: BlockFence::default(),
+            known: None,
+            is_owned: false,
+        };
         let generation = self.log_number(index);
         let prepare = |part: &BlockPart| {
             let len = if keeps_contents { 0 } else { part.len };

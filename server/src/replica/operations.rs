@@ -296,8 +296,8 @@ impl Replicas {
         step: impl FnOnce(&mut Coordinator<BlockContents>, &mut LocalReplica<'_>),
     ) {
         let (Some(home), Some(me)) = (self.home(block), self.replica_of(self.id, block)) else { return };
-        let mut replica = self.local_replica(membership, me, block);
-        let Shard { coordinators, idle, dropped, ops, in_flight, .. } = shard;
+        let Shard { coordinators, idle, history, ops, in_flight, .. } = shard;
+        let mut replica = self.local_replica(membership, me, block).with_history(history, block);
         let coordinator = coordinators.entry(block).or_insert_with(|| {
             let incarnation = membership.own.unwrap_or(rebuild::NO_INCARNATION);
             let group = ReplicaGroup { me, replicas: self.replicas as u8, incarnation };
@@ -306,9 +306,6 @@ impl Replicas {
             let mut coordinator = idle.pop().unwrap_or_else(|| Box::new(Coordinator::new(group, attempt)));
             let leads = self.prepared.take(replica.block);
             coordinator.begin(group, attempt, leads);
-            if let Some(results) = dropped.take(block).filter(|_| leads) {
-                *coordinator.dropped_results() = results;
-            }
             coordinator
         });
         let suspected = out.suspected(home, me);
@@ -359,12 +356,9 @@ impl Replicas {
                 self.timer.set_about(due, block, WakeReason::Resend);
             }
             in_flight.push_back((due, block, coordinator.attempt()));
-        } else if let Some(mut coordinator) = coordinators.remove(&block) {
+        } else if let Some(coordinator) = coordinators.remove(&block) {
             if coordinator.can_skip_prepare() {
                 self.prepared.insert(replica.block);
-                if !coordinator.dropped_results().is_empty() {
-                    dropped.put(block, std::mem::take(coordinator.dropped_results()));
-                }
             }
             if idle.len() < IDLE_COORDINATORS {
                 idle.push(coordinator);

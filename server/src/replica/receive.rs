@@ -2,7 +2,7 @@
 
 use mcomp_quorum::{Ballot, Register, Replica, ReplicaReply, ReplicaRequest, accept, handle};
 use mcomp_shm::{Accepted, SegmentReader};
-use mcomp_wire::replica::{BlockMessage, BlockValue, Envelope, ReplicaMessage};
+use mcomp_wire::replica::{BlockMessage, BlockStep, BlockValue, Envelope, ReplicaMessage};
 use mcomp_wire::{Malformed, Status};
 
 use super::block_contents::{self, BlockContents};
@@ -72,7 +72,8 @@ impl Replicas {
             }
             IncomingMessage::Digest(digest) => self.add_digest(from, block, message.attempt, digest),
             IncomingMessage::Accept(ballot, value, urgency) => {
-                let _shard = self.shard(block).lock();
+                let mut shard = self.shard(block).lock();
+                shard.history.record(block, block_contents::proposal_of(ballot, value));
                 let store = |replica: &mut LocalReplica<'_>, promised| {
                     replica.store(ballot, promised, value);
                     true
@@ -80,14 +81,15 @@ impl Replicas {
                 let reply = accept(&mut self.local_replica(membership, me, block), ballot, store);
                 out.reply_to_accept(envelope.from, message, reply, urgency);
             }
-            IncomingMessage::AcceptFromSegment(ballot, urgency) => {
+            IncomingMessage::AcceptFromSegment(ballot, step, urgency) => {
                 let wanted = Accepted {
                     block: self.segment_block(from, block),
                     ballot: ballot.to_bits(),
                     epoch: envelope.epoch,
                 };
                 let Some(segment) = out.segment_of(envelope.from) else { return };
-                let shard = self.shard(block).lock();
+                let mut shard = self.shard(block).lock();
+                shard.history.record(block, block_contents::from_step(ballot, step));
                 // If the segment has another value by now, there is no reply, and the coordinator sends the value
                 // again.
                 let copy = |replica: &mut LocalReplica<'_>, promised| replica.copy_from(segment, wanted, promised);
@@ -173,7 +175,7 @@ enum IncomingMessage<'a> {
     /// Store the value in the frame.
     Accept(Ballot, &'a BlockValue<'a>, ReplyUrgency),
     /// Copy the value from the segment of the sender.
-    AcceptFromSegment(Ballot, ReplyUrgency),
+    AcceptFromSegment(Ballot, &'a BlockStep<'a>, ReplyUrgency),
     Request(ReplicaRequest<Register<BlockContents>>),
     Reply(ReplicaReply<Register<BlockContents>>),
     GetDigest,
@@ -188,8 +190,8 @@ fn incoming<'a>(word: &'a ReplicaMessage<'a>) -> IncomingMessage<'a> {
         ReplicaMessage::Prepare(at) => Request(ReplicaRequest::Prepare(ballot(*at))),
         ReplicaMessage::Accept(at, value) => Accept(ballot(*at), value, ReplyUrgency::Urgent),
         ReplicaMessage::AcceptLazy(at, value) => Accept(ballot(*at), value, ReplyUrgency::Lazy),
-        ReplicaMessage::AcceptFromSegment(at) => AcceptFromSegment(ballot(*at), ReplyUrgency::Urgent),
-        ReplicaMessage::AcceptFromSegmentLazy(at) => AcceptFromSegment(ballot(*at), ReplyUrgency::Lazy),
+        ReplicaMessage::AcceptFromSegment(at, step) => AcceptFromSegment(ballot(*at), step, ReplyUrgency::Urgent),
+        ReplicaMessage::AcceptFromSegmentLazy(at, step) => AcceptFromSegment(ballot(*at), step, ReplyUrgency::Lazy),
         ReplicaMessage::GetState => Request(ReplicaRequest::GetState),
         ReplicaMessage::Ballot(at) => Reply(ReplicaReply::Ballot(ballot(*at))),
         ReplicaMessage::Promise(at, value) => {

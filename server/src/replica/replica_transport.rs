@@ -180,6 +180,11 @@ impl ReplicaTransport {
         })
     }
 
+    /// Number of other servers without a connection.
+    pub(super) fn disconnected(&self) -> usize {
+        self.senders.iter().flatten().filter(|sender| !sender.queue.lock().is_connected).count()
+    }
+
     /// Whether the connection to a server uses a Unix socket.
     pub(super) fn is_near(&self, server: u32) -> bool {
         self.sender(server).is_some_and(|sender| sender.queue.lock().is_near)

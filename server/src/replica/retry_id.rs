@@ -6,12 +6,13 @@
 use std::sync::atomic::Ordering;
 use std::time::SystemTime;
 
-use mcomp_quorum::{OpId, Replica, Results};
+use mcomp_quorum::{OpId, Recalled, Replica};
 use mcomp_shm::{Mutant, mutant};
 use mcomp_wire::replica::{BlockFence, RetryId};
-use mcomp_wire::{Request, Status, limits};
+use mcomp_wire::{BLOCK_SIZE, Request, Status, limits};
 
 use super::block_contents::{CLOCK, EXPIRED_UP_TO, FencedOp, Op, is_known, log_number};
+use super::history::RECENT_PAGES;
 use super::local_replica::LocalReplica;
 use super::{BlockOp, Replicas};
 use crate::memory::RequestError;
@@ -20,8 +21,6 @@ use crate::memory::RequestError;
 const STEP: u64 = limits::MAX_BATCH as u64;
 /// Numbers in a second.
 const SECOND: u64 = STEP * 1_000_000;
-/// Numbers in the time for which a server may delay a request on a busy machine.
-pub(super) const MAX_DELAY: u64 = SECOND / 10;
 /// Maximum difference between clocks: the numbers in a day.
 const MAX_AHEAD: u64 = SECOND * 86_400;
 
@@ -41,6 +40,8 @@ fn max_number(now: u64, clock: u64) -> u64 {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Requester {
     pub(crate) retry_id: RetryId,
+    /// Whether a replica may have executed the request before.
+    pub(crate) is_repeated: bool,
     pub(crate) fence: BlockFence,
     /// See [`FencedOp::known`].
     pub(crate) known: Option<u64>,
@@ -114,40 +115,49 @@ impl Replicas {
 
     /// Returns the highest clock that this server stores for a block that the request writes.
     fn clock_of(&self, request: &Request<'_>) -> u64 {
-        let parts = request.access().writes.iter().flat_map(|(addr, len)| self.parts(addr, len).unwrap_or_default());
-        let blocks =
-            parts.filter_map(|part| Some(self.segment_block(self.replica_of(self.id, part.block)?, part.block)));
-        blocks.map(|block| self.segment.register_word(block, CLOCK)).max().unwrap_or_default()
+        let writes = request.access().writes;
+        let blocks = writes.iter().flat_map(|(addr, len)| self.stored_blocks(addr, len));
+        blocks.map(|(_, local)| self.segment.register_word(local, CLOCK)).max().unwrap_or_default()
     }
 
-    /// Rejects a request with several changes as a whole if one of them has expired for its block. If only a part were
-    /// executed, the client could not repeat it with another retry id.
+    /// Rejects the first attempt of a request as a whole if its retry id is too old for one of its blocks. The client then
+    /// takes a new id, which it could not do after a part was executed. A repeated request must keep its id, so its rounds
+    /// search the whole history.
     pub(super) fn check_not_expired(&self, request: &Request<'_>, requester: Requester) -> Result<(), RequestError> {
+        if requester.is_repeated {
+            return Ok(());
+        }
         if let Request::Batch(batch) = request {
             let mut items = batch.requests().enumerate();
-            let checked = items.try_for_each(|(index, item)| self.check_not_expired(&item, requester.of_item(index)));
-            // Items with another error are rejected alone.
-            return checked.or_else(|error| if error.status == Status::RetryExpired { Err(error) } else { Ok(()) });
+            return items.try_for_each(|(index, item)| self.check_not_expired(&item, requester.of_item(index)));
         }
-        request.access().writes.iter().try_for_each(|(addr, len)| {
-            let parts = self.parts(addr, len)?;
-            let expired = parts.iter().filter_map(|part| self.clock_if_expired(part.block, requester.op_id()));
-            let Some(clock) = expired.max() else { return Ok(()) };
-            // Relaxed: see the field.
-            self.clock.fetch_max(clock, Ordering::Relaxed);
-            Err(retry_expired(clock))
-        })
+        let writes = request.access().writes;
+        let blocks = writes.iter().flat_map(|(addr, len)| self.stored_blocks(addr, len));
+        let expired = blocks.filter_map(|(block, local)| self.clock_if_expired(block, local, requester.op_id()));
+        let Some(clock) = expired.max() else { return Ok(()) };
+        // Relaxed: see the field.
+        self.clock.fetch_max(clock, Ordering::Relaxed);
+        Err(retry_expired(clock))
     }
 
-    /// Returns the clock of a block if the operation has expired there, as far as this server knows.
-    fn clock_if_expired(&self, block: u64, id: OpId) -> Option<u64> {
-        let local = self.segment_block(self.replica_of(self.id, block)?, block);
+    /// Blocks of an unchecked range, each with its number in the segment. They end before the first one without a replica
+    /// on this server.
+    fn stored_blocks(&self, addr: u64, len: u64) -> impl Iterator<Item = (u64, u64)> {
+        let blocks = addr / BLOCK_SIZE..addr.saturating_add(len).div_ceil(BLOCK_SIZE);
+        blocks.map_while(|block| Some((block, self.segment_block(self.replica_of(self.id, block)?, block))))
+    }
+
+    /// Returns the clock of a block if the recent history cannot tell whether it contains the operation. `local` is its
+    /// number in the segment.
+    fn clock_if_expired(&self, block: u64, local: u64, id: OpId) -> Option<u64> {
         if id.number > self.segment.register_word(local, EXPIRED_UP_TO) {
             return None;
         }
-        let register = LocalReplica { segment: &self.segment, block: local, is_member: true }.value_without_contents();
-        let is_known = register.results().find(id).is_some() || self.shard(block).lock().covers(block, id);
-        (!is_known).then(|| register.clock())
+        let shard = self.shard(block).lock();
+        let replica = LocalReplica { segment: &self.segment, block: local, is_member: true, history: None };
+        let register = replica.value_without_contents();
+        let recalled = register.recall(id, u64::MAX, |search| shard.history.search(block, search, RECENT_PAGES));
+        (recalled == Recalled::Unknown).then(|| register.clock())
     }
 }
 

@@ -5,14 +5,11 @@ use std::hash::{BuildHasherDefault, Hasher};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
-use mcomp_quorum::{Coordinator, DroppedResults, OpId, Rebuild, Register};
+use mcomp_quorum::{Coordinator, Rebuild, Register};
 
-use super::block_contents::{BlockContents, BlockOpReply};
+use super::block_contents::BlockContents;
+use super::history::History;
 use super::operations::PendingOp;
-
-/// Maximum number of busy blocks in a shard whose dropped results are kept between two coordinators. All shards together
-/// need at most 30 MiB for them.
-const MAX_BUSY: usize = 8;
 
 /// Blocks with a common lock.
 #[derive(Debug, Default)]
@@ -22,43 +19,13 @@ pub(super) struct Shard {
     /// Coordinators for reuse.
     #[expect(clippy::vec_box, reason = "the boxes move to `coordinators` and back")]
     pub(super) idle: Vec<Box<Coordinator<BlockContents>>>,
-    /// Results that the last coordinators of busy blocks knew, the newest last.
-    pub(super) dropped: BusyBlocks,
+    pub(super) history: History,
     /// Operations by their id.
     pub(super) ops: IdMap<PendingOp>,
     /// Messages without a reply, in the order of their deadlines: the deadline, the block and the attempt.
     pub(super) in_flight: VecDeque<(Instant, u64, u64)>,
     /// Blocks that this server is rebuilding from other replicas.
     pub(super) rebuilds: HashMap<u64, Rebuild<Register<BlockContents>>>,
-}
-
-/// Dropped results of blocks without a coordinator.
-#[derive(Debug, Default)]
-pub(super) struct BusyBlocks(VecDeque<(u64, DroppedResults<BlockOpReply>)>);
-
-impl BusyBlocks {
-    pub(super) fn take(&mut self, block: u64) -> Option<DroppedResults<BlockOpReply>> {
-        let at = self.0.iter().position(|(of, _)| *of == block)?;
-        self.0.remove(at).map(|(_, results)| results)
-    }
-
-    /// Adds those of a block that has none here.
-    pub(super) fn put(&mut self, block: u64, results: DroppedResults<BlockOpReply>) {
-        if self.0.len() == MAX_BUSY {
-            self.0.pop_front();
-        }
-        self.0.push_back((block, results));
-    }
-}
-
-impl Shard {
-    /// Whether the next round of a block will know if an operation was done that seems to have expired.
-    pub(super) fn covers(&mut self, block: u64, id: OpId) -> bool {
-        match self.coordinators.get_mut(&block) {
-            Some(coordinator) => coordinator.dropped_results().covers(id),
-            None => self.dropped.0.iter().any(|(of, results)| *of == block && results.covers(id)),
-        }
-    }
 }
 
 /// Blocks whose next write can skip the prepare phase: a majority of the replicas has accepted the value of this

@@ -60,17 +60,17 @@ fn a_retry_that_expired_for_one_block_changes_none() {
     let today = today(&cluster);
     let mut peer = peer(&cluster);
     let later = today + (60 << 32);
-    // A quarter of a second apart: on a busy block, a coordinator knows more results.
-    let number = |count: u8| later + (u64::from(count) << 30);
-    for count in 0..20 {
-        let write = Request::Write { addr: BLOCK, data: &[count] };
-        assert_eq!(call(&mut peer, &write, number(count)).status(), Status::Ok);
+    // A first attempt is looked up among the last 2,000 operations.
+    let last = 2500;
+    for count in 0..=last {
+        let write = Request::Write { addr: BLOCK, data: &[19] };
+        assert_eq!(call(&mut peer, &write, later + count).status(), Status::Ok);
     }
     let both = Request::Write { addr: BLOCK - 1, data: b"no" };
     let reply = call(&mut peer, &both, today);
     assert_eq!(reply.status(), Status::RetryExpired, "{reply:?}");
     let clock = u64::from_le_bytes(reply.body[..8].try_into().expect("a clock"));
-    assert_eq!(clock, number(19));
+    assert_eq!(clock, later + last);
     let client = cluster.client();
     assert_eq!(client.read_vec(BLOCK - 1, 2).expect("three of three"), [0, 19]);
     assert_eq!(call(&mut peer, &both, clock + 1).status(), Status::Ok);

@@ -31,6 +31,9 @@ pub fn replica_message_seeds() -> Vec<Seed> {
         expired_up_to: 3,
         generation: 2,
         fences: [BlockFence { id: 4, number: 9 }; 2],
+        parent: 6,
+        expired_parts: 8,
+        added: 1,
         results: &results,
         page: Some(&page),
     };
@@ -39,6 +42,9 @@ pub fn replica_message_seeds() -> Vec<Seed> {
         expired_up_to: 0,
         generation: 0,
         fences: [BlockFence::default(); 2],
+        parent: 0,
+        expired_parts: 0,
+        added: 0,
         results: &[],
         page: None,
     };

@@ -64,6 +64,16 @@ fn an_operation_that_was_forgotten_and_is_done_again_is_found() {
 }
 
 #[test]
+fn a_result_of_an_abandoned_proposal_is_found() {
+    is_found(Mutant::AnyBranch);
+}
+
+#[test]
+fn a_gap_in_the_history_that_is_skipped_is_found() {
+    is_found(Mutant::SkipGap);
+}
+
+#[test]
 fn a_rejection_that_is_taken_for_a_failure_is_found() {
     is_found(Mutant::NackIsFail);
 }

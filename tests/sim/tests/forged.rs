@@ -9,7 +9,7 @@ use std::panic::catch_unwind;
 use fastrand::Rng;
 use mcomp_coherence::{Blocks, Cache, Holders, Home, Need};
 use mcomp_quorum::{
-    Ballot, Coordinator, CoordinatorAction, InMemoryReplica, Incarnation, Object, OpId, Rebuild, RecentResults,
+    Ballot, Coordinator, CoordinatorAction, InMemoryReplica, Incarnation, Object, OpId, Origin, Rebuild, RecentResults,
     Register, RegisterReply, RegisterRequest, Replica, ReplicaGroup, ReplicaReply, ReplicaRequest, Results, handle,
 };
 use mcomp_wire::mapping::{Fetch, Message, Mode, Recall, Standing, ToHome, ToPager, Transfer};
@@ -137,7 +137,8 @@ fn register(rng: &mut Rng) -> Register<Word> {
     for _ in 0..rng.u8(..16) {
         results.keep(op_id(rng), number(rng));
     }
-    Register::kept(Word(number(rng)), number(rng), number(rng), results)
+    let origin = Origin { parent: Ballot::from_bits(number(rng)), added: rng.u8(..), expired_parts: number(rng) };
+    Register::kept(Word(number(rng)), number(rng), number(rng), results).with_origin(origin)
 }
 
 // Mapped blocks.

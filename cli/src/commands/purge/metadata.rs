@@ -75,8 +75,9 @@ fn remove(metadata: &MetadataFile) -> Result<(), CliError> {
     match file.try_lock() {
         Ok(()) => {
             std::fs::remove_file(&metadata.path).map_err(failed)?;
-            // The write-ahead log is useless without the database. A server may not have created it.
+            // The other files are useless without the database. A server may not have created them.
             let _ = std::fs::remove_file(metadata.path.with_extension("journal"));
+            let _ = std::fs::remove_file(metadata.path.with_extension("history"));
             Ok(())
         }
         Err(TryLockError::WouldBlock) => {

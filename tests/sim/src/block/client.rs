@@ -109,7 +109,8 @@ impl Client {
             OpOutcome::RetryExpired { was_tried, clock } => {
                 self.clock = self.clock.max(clock);
                 if was_tried || !was_asked_once {
-                    return Some(Err(Next::GiveUp));
+                    // The history of the next replica may have the result.
+                    return (asked.tries >= TRIES).then_some(Err(Next::GiveUp));
                 }
                 // The operation was not executed, so it is repeated with another number.
                 self.clock += 1;

@@ -22,6 +22,10 @@ impl World {
             server.copy = InMemoryReplica::lost(Register::new(Fields::default()));
             self.epoch += 1;
         }
+        // Every second restart is a planned one, which keeps the history.
+        if server.life % 2 == 1 || !server.copy.votes() {
+            server.copy.begin_history();
+        }
         let place = ReplicaGroup { me, replicas, incarnation: server.incarnation };
         server.coordinator = Coordinator::new(place, server.life << 32);
         server.refill = None;
@@ -54,13 +58,15 @@ impl World {
         (self.last_incarnation, self.epoch) = (self.last_incarnation + 1, self.epoch + 1);
         let (incarnation, life) = (Incarnation(self.last_incarnation), self.servers[at].life + 1);
         let place = ReplicaGroup { incarnation, ..place };
+        let mut copy = InMemoryReplica::lost(Register::new(Fields::default()));
+        copy.begin_history();
         let new = Server {
             me,
             is_up: true,
             life,
             epoch: self.epoch,
             incarnation,
-            copy: InMemoryReplica::lost(Register::new(Fields::default())),
+            copy,
             coordinator: Coordinator::new(place, life << 32),
             refill: Some(Rebuild::new(place)),
             is_mute: false,

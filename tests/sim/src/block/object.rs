@@ -33,7 +33,8 @@ pub(super) enum Told {
 impl Object for Fields {
     type Op = Wish;
     type Output = Told;
-    type ResultWindow = RecentResults<Told>;
+    /// Few results, so that retries need the history.
+    type ResultWindow = RecentResults<Told, 3>;
 
     fn apply(&mut self, wish: &Wish) -> Told {
         match *wish {

@@ -154,13 +154,15 @@ impl World {
         let server = |me: u8| {
             let incarnation = Incarnation(u16::from(me) + 1);
             let place = ReplicaGroup { me, replicas, incarnation };
+            let mut copy = InMemoryReplica::new(Register::new(Fields::default()));
+            copy.begin_history();
             Server {
                 me,
                 is_up: true,
                 life: 0,
                 epoch: 0,
                 incarnation,
-                copy: InMemoryReplica::new(Register::new(Fields::default())),
+                copy,
                 coordinator: Coordinator::new(place, 0),
                 refill: None,
                 is_mute: false,

@@ -1,0 +1,100 @@
+//! Steps of the last operations on all blocks, by which a coordinator recognizes a repeated operation.
+//!
+//! Each shard fills a page of steps under its own lock. Full pages belong to one queue for the whole server, which drops
+//! the oldest. So the memory is bounded, and one busy block can use all of it. `mcomp_quorum::Steps` has the rules.
+
+use std::collections::VecDeque;
+use std::sync::{Arc, Weak};
+
+use mcomp_quorum::{OpId, Proposal, RESULTS, Recalled, Search, Steps};
+use parking_lot::Mutex;
+
+use super::block_contents::BlockOpReply;
+
+/// Maximum number of steps and of results in a page. It then has 26 KiB.
+pub(super) const PAGE_SIZE: usize = 256;
+/// Number of full pages of a server: 26 MiB, for about 250,000 operations.
+pub(super) const MAX_PAGES: usize = 1024;
+/// Full pages of a shard that are searched for the first attempt of a request. A client with a slow clock would otherwise
+/// cause a long search with each request.
+pub(super) const RECENT_PAGES: usize = 8;
+
+pub(super) type Page = Steps<BlockOpReply>;
+
+/// Full pages of all shards, the oldest first. The lock is taken last.
+pub(super) type FullPages = Mutex<VecDeque<Arc<Page>>>;
+
+/// Steps of the blocks of one shard.
+#[derive(Debug, Default)]
+pub(super) struct History {
+    open: Page,
+    /// Full pages of this shard, the oldest first. The first ones may have been dropped.
+    full: VecDeque<Weak<Page>>,
+    all: Arc<FullPages>,
+}
+
+impl History {
+    pub(super) fn new(all: &Arc<FullPages>) -> History {
+        History { open: Page::default(), full: VecDeque::new(), all: Arc::clone(all) }
+    }
+
+    /// Records the step of a proposal.
+    #[inline]
+    pub(super) fn record(
+        &mut self,
+        block: u64,
+        proposal: Proposal<impl ExactSizeIterator<Item = (OpId, BlockOpReply)>>,
+    ) {
+        self.open.push(block, proposal);
+        if self.open.size() + RESULTS > PAGE_SIZE {
+            self.close_page();
+        }
+    }
+
+    /// Searches the open page, and at most `pages` full ones.
+    pub(super) fn search(&self, block: u64, mut search: Search<BlockOpReply>, pages: usize) -> Recalled<BlockOpReply> {
+        let mut full = self.full.iter().rev().take(pages).map_while(Weak::upgrade);
+        let in_open = search.resume(block, &self.open);
+        let found = in_open.or_else(|| full.find_map(|page| search.resume(block, &page)));
+        found.unwrap_or(Recalled::Unknown)
+    }
+
+    /// Adds the open page to the full ones. The next page reuses the memory of the one that is dropped.
+    #[cold]
+    pub(super) fn close_page(&mut self) {
+        if self.open.size() == 0 {
+            return;
+        }
+        let page = Arc::new(std::mem::take(&mut self.open));
+        self.full.push_back(Arc::downgrade(&page));
+        let oldest = {
+            let mut all = self.all.lock();
+            all.push_back(page);
+            if all.len() > MAX_PAGES { all.pop_front() } else { None }
+        };
+        self.open = oldest.and_then(Arc::into_inner).unwrap_or_default();
+        self.open.clear();
+        while self.full.pop_front_if(|page| page.strong_count() == 0).is_some() {}
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use mcomp_quorum::{Ballot, Origin};
+
+    use super::*;
+
+    #[test]
+    fn a_busy_shard_takes_the_pages_of_a_quiet_one() {
+        let all = Arc::default();
+        let mut shards = [History::new(&all), History::new(&all)];
+        for history in &mut shards {
+            for _ in 0..2 * MAX_PAGES * PAGE_SIZE {
+                let results = [].into_iter();
+                history.record(0, Proposal { ballot: Ballot::ZERO, origin: Origin::NONE, expired_up_to: 0, results });
+            }
+            assert_eq!((history.full.len(), all.lock().len()), (MAX_PAGES, MAX_PAGES));
+        }
+        assert!(shards[0].full.iter().all(|page| page.strong_count() == 0));
+    }
+}

@@ -39,6 +39,9 @@ mod late_servers;
 /// Clients of one busy block, without any fault.
 mod busy_blocks;
 
+/// Restarts and kills beside a busy block leave no outcome unknown.
+mod restarts;
+
 /// Faults of servers and their network.
 mod faults;
 

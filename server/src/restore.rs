@@ -5,7 +5,8 @@
 //! complete. The end of a restore raises the restore epoch, and requests with an earlier epoch are rejected.
 //!
 //! A restore that has not tried to change anything can be aborted, because the memory is unchanged. The memory then
-//! opens again in its old epoch. This happens on request, and when the restoring connection closes.
+//! opens again in its old epoch. This happens on request, when the restoring connection closes, and when the server
+//! starts again.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -42,12 +43,14 @@ struct Current {
     restore: Uuid,
     /// The restoring connection.
     owner: u64,
-    /// Whether the memory is unchanged: the gate was open before, and no modifying request was tried since.
-    is_whole: bool,
 }
 
 impl Restores {
     pub(crate) fn new(segment: Arc<Segment>, connections: Arc<Connections>, pager: Option<Arc<Pager>>) -> Restores {
+        if segment.is_closed_unchanged() {
+            segment.set_restoring(false);
+            tracing::warn!("a restore had written nothing when the last server ended: the memory is open again");
+        }
         Restores { segment, connections, pager, current: Mutex::default() }
     }
 
@@ -63,16 +66,14 @@ impl Restores {
         revocable.map_err(|error| RequestError::new(Status::Busy, error.to_string()))?;
         {
             let mut current = self.current.lock();
-            let is_whole = match *current {
-                Some(other) if other.owner != connection => {
-                    return Err(RequestError::new(Status::Busy, "another restore is running"));
-                }
-                Some(own) => own.is_whole,
-                None => !self.segment.is_restoring(),
-            };
+            if current.is_some_and(|other| other.owner != connection) {
+                return Err(RequestError::new(Status::Busy, "another restore is running"));
+            }
             self.check_epoch(restore_epoch)?;
-            *current = Some(Current { restore: request.restore, owner: connection, is_whole });
-            self.segment.set_restoring(true);
+            *current = Some(Current { restore: request.restore, owner: connection });
+            if !self.segment.is_restoring() {
+                self.segment.close_unchanged();
+            }
         }
         self.connections.wait_for_requests(connection);
         tracing::info!(restore = %request.restore, "restore begins");
@@ -144,7 +145,8 @@ impl Restores {
     /// Opens the unchanged memory in its old epoch. Fails if the memory was changed; it then stays closed.
     pub(crate) fn abort(&self, connection: u64, request: &RestoreAbort) -> Result<(), RequestError> {
         let mut current = self.current.lock();
-        if !find(&current, connection, request.restore)?.is_whole {
+        find(&current, connection, request.restore)?;
+        if !self.segment.is_closed_unchanged() {
             let message = "the memory is incomplete: this restore has written, or an earlier one was interrupted";
             return Err(RequestError::new(Status::Restoring, message));
         }
@@ -155,7 +157,7 @@ impl Restores {
 
     /// Whether `connection` runs a restore that can no longer be aborted.
     pub(crate) fn has_written(&self, connection: u64) -> bool {
-        self.current.lock().is_some_and(|current| current.owner == connection && !current.is_whole)
+        self.current.lock().is_some_and(|current| current.owner == connection) && !self.segment.is_closed_unchanged()
     }
 
     /// Whether a restore is running. After an interrupted one this is false, though the gate stays closed.
@@ -174,8 +176,8 @@ impl Restores {
     /// request may change the memory.
     #[cold]
     pub(crate) fn admit(&self, connection: u64, modifies: bool) -> Result<(), RequestError> {
-        let is_first_write = match &mut *self.current.lock() {
-            Some(current) if current.owner == connection => current.is_whole && modifies,
+        let is_first_write = match &*self.current.lock() {
+            Some(current) if current.owner == connection => modifies && self.segment.is_closed_unchanged(),
             // The gate has opened since. If it closes again, the closing thread waits for this request.
             None if !self.segment.is_closed() => false,
             Some(_) => {
@@ -185,7 +187,7 @@ impl Restores {
         };
         if is_first_write {
             self.pager.iter().try_for_each(|pager| end_mappings(pager))?;
-            self.current.lock().iter_mut().for_each(|current| current.is_whole = false);
+            self.current.lock().iter().for_each(|_| self.segment.set_restoring(true));
         }
         Ok(())
     }
@@ -194,7 +196,7 @@ impl Restores {
     pub(crate) fn connection_closed(&self, connection: u64) {
         let mut current = self.current.lock();
         match *current {
-            Some(Current { owner, is_whole: true, .. }) if owner == connection => {
+            Some(Current { owner, .. }) if owner == connection && self.segment.is_closed_unchanged() => {
                 self.reopen(&mut current);
                 tracing::warn!("a restore was interrupted before it wrote anything: the memory is open again");
             }
@@ -207,7 +209,7 @@ impl Restores {
     }
 
     fn reopen(&self, current: &mut Option<Current>) {
-        debug_assert!(current.is_some_and(|current| current.is_whole), "{current:?}");
+        debug_assert!(self.segment.is_closed_unchanged(), "{current:?}");
         self.segment.set_restoring(false);
         *current = None;
     }
@@ -344,6 +346,17 @@ mod tests {
         assert!(!scene.is_open());
         scene.restores.connection_closed(Scene::RESTORER);
         assert!(scene.is_open());
+    }
+
+    #[test]
+    fn the_next_server_opens_the_memory_only_if_it_is_unchanged() {
+        for has_written in [false, true] {
+            let scene = Scene::new();
+            scene.begin().unwrap();
+            scene.restores.admit(Scene::RESTORER, has_written).unwrap();
+            Restores::new(Arc::clone(&scene.scratch.segment), Connections::new(2, None, 0), None);
+            assert_eq!(scene.is_open(), !has_written);
+        }
     }
 
     #[test]

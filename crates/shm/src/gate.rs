@@ -4,7 +4,7 @@
 //! the segment directly checks both afterwards (`client_read`).
 
 use crate::cut::follows;
-use crate::layout::{GATE_LOST, GATE_NEW, GATE_OPEN, GATE_RESTORING};
+use crate::layout::{GATE_LOST, GATE_NEW, GATE_OPEN, GATE_RESTORING, GATE_UNCHANGED};
 use crate::segment::Segment;
 use crate::sync::atomic::Ordering::{Acquire, SeqCst};
 
@@ -47,9 +47,19 @@ impl Segment {
         self.gate() & GATE_RESTORING != 0
     }
 
-    /// Closes the gate when a restore begins, opens it when the restore has ended.
+    /// Closes the gate for a restore that has not written yet.
+    pub fn close_unchanged(&self) {
+        self.change_gate(GATE_RESTORING | GATE_UNCHANGED, GATE_RESTORING | GATE_UNCHANGED);
+    }
+
+    /// Whether a restore has closed the gate, and has not written yet.
+    pub fn is_closed_unchanged(&self) -> bool {
+        self.gate() & GATE_UNCHANGED != 0
+    }
+
+    /// Closes the gate before a restore writes, opens it when the restore has ended.
     pub fn set_restoring(&self, restoring: bool) {
-        self.change_gate(GATE_RESTORING, if restoring { GATE_RESTORING } else { 0 });
+        self.change_gate(GATE_RESTORING | GATE_UNCHANGED, if restoring { GATE_RESTORING } else { 0 });
     }
 
     /// Whether this is the memory of the server.

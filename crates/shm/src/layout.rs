@@ -81,6 +81,8 @@ pub(crate) const GATE_OPEN: u32 = 0;
 pub(crate) const GATE_RESTORING: u32 = 1;
 pub(crate) const GATE_NEW: u32 = 2;
 pub(crate) const GATE_LOST: u32 = 4;
+/// Only with [`GATE_RESTORING`]: the restore has not written yet.
+pub(crate) const GATE_UNCHANGED: u32 = 8;
 
 /// Bit 0 of an entry's `flags`: the block is torn.
 pub(crate) const FLAG_TORN: u32 = 1;

@@ -10,6 +10,7 @@ pub(crate) const GATE_OPEN: u32 = 0;
 pub(crate) const GATE_RESTORING: u32 = 1;
 pub(crate) const GATE_NEW: u32 = 2;
 pub(crate) const GATE_LOST: u32 = 4;
+pub(crate) const GATE_UNCHANGED: u32 = 8;
 pub(crate) const FLAG_TORN: u32 = 1;
 pub(crate) const FLAG_LOST: u32 = 8;
 pub(crate) const TORN_AT_CUT: u64 = 1 << 63;

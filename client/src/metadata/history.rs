@@ -2,6 +2,7 @@
 
 use std::ops::RangeInclusive;
 
+use mcomp_wire::lineage::SnapshotRecords;
 use mcomp_wire::meta::{Allocation, AllocationChange, ChangesReport, Query, QueryResult};
 
 use crate::{Cluster, Error};
@@ -19,6 +20,14 @@ impl Cluster {
     /// Returns the index of a committed log entry. No command that had a reply before this call has a higher one.
     pub fn log_index(&self) -> Result<u64, Error> {
         Ok(self.changes((u64::MAX, 0), 0)?.index)
+    }
+
+    /// Returns the records of snapshots and restores.
+    pub fn snapshot_records(&self) -> Result<SnapshotRecords, Error> {
+        match self.query(&Query::Snapshots)? {
+            QueryResult::Snapshots(records) => Ok(records),
+            _ => Err(self.unexpected_reply()),
+        }
     }
 
     /// Returns the allocations and their changes. Undoing the changes from the last one on yields the allocations after

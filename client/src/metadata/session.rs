@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use mcomp_net::{Cancellation, HelperThreads, boot_time};
 use mcomp_process::process_number;
 use mcomp_process::thread::{self, Thread};
+use mcomp_wire::lineage::SnapshotEvent;
 use mcomp_wire::meta::{
     Allocation, Command, CommandReply, CommandRequest, CommandResult, FIRST_WAIT, Fence, Lease, Query,
 };
@@ -191,6 +192,15 @@ impl Cluster {
     pub fn end_session(&self, id: Uuid) -> Result<(), Error> {
         let command = Command::EndSession { session: id };
         let request = CommandRequest::without_session(command);
+        send_command(self, &request, Instant::now() + self.pool(0).timeout()).map(drop)
+    }
+
+    /// Records a snapshot or a restore in the metadata. Needs [`Role::Node`](crate::Role::Node) or
+    /// [`Role::Admin`](crate::Role::Admin).
+    pub fn record(&self, event: SnapshotEvent) -> Result<(), Error> {
+        // The id leads the reply to this caller.
+        let request =
+            CommandRequest { session: Uuid::new_v4(), ..CommandRequest::without_session(Command::Record(event)) };
         send_command(self, &request, Instant::now() + self.pool(0).timeout()).map(drop)
     }
 

@@ -2,13 +2,14 @@
 
 use std::collections::BTreeSet;
 
+use mcomp_wire::lineage::SnapshotEvent;
 use mcomp_wire::meta::{Command, CommandReply, CommandRequest, CommandResult, Owner, servers_of};
 use mcomp_wire::{Status, limits};
 use uuid::Uuid;
 
 use crate::entry::CommandId;
 use crate::sessions::Known;
-use crate::state::{ApplyContext, CommandOutcome, Expiry};
+use crate::state::{ApplyContext, CommandOutcome, Expiry, invalid};
 use crate::{ApplyResult, CommandError, CommandKey, Entry, MemoryEffect, MetadataState};
 
 /// Serial numbers of a new log for each millisecond of its initial time, which is the time of day. No cluster uses more of
@@ -89,6 +90,9 @@ impl MetadataState {
         if let Command::ReportMemory { server, memory, replaces } = request.command {
             return Some(self.report_memory(server, memory, replaces).map(|result| self.reply_with(result)));
         }
+        if let Command::Record(event) = request.command {
+            return Some(self.record(event));
+        }
         if self.is_repeated_replacement(&request) {
             return Some(Ok(self.reply_with(CommandResult::Done)));
         }
@@ -109,6 +113,14 @@ impl MetadataState {
         };
         self.store_reply(key, reply.clone());
         reply
+    }
+
+    fn record(&mut self, event: SnapshotEvent) -> Result<CommandReply, CommandError> {
+        if !event.is_sound() {
+            return Err(invalid("the record has an invalid name, or too many ancestors"));
+        }
+        self.snapshots.apply(event);
+        Ok(self.reply_with(CommandResult::Done))
     }
 
     /// The reply to a command with these effects.
@@ -184,6 +196,7 @@ impl MetadataState {
             | Command::Join { .. }
             | Command::CopiesReceived { .. }
             | Command::ReportMemory { .. }
+            | Command::Record(_)
             | Command::ReportCopy => unreachable!("executed without a stored reply"),
         }
     }

@@ -6,6 +6,7 @@
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
+use mcomp_wire::lineage::SnapshotRecords;
 use mcomp_wire::meta::{MembersReport, Owner};
 use mcomp_wire::{Malformed, Space, control};
 use serde::{Deserialize, Serialize};
@@ -68,6 +69,7 @@ struct StateSnapshot<'a> {
     last_incarnation: u16,
     log_was_lost: bool,
     memories: Cow<'a, BTreeMap<u32, Uuid>>,
+    snapshots: Cow<'a, SnapshotRecords>,
     closed_slabs: Vec<u64>,
 }
 
@@ -93,6 +95,7 @@ impl MetadataState {
             last_incarnation: self.last_incarnation,
             log_was_lost: self.log_was_lost,
             memories: Cow::Borrowed(&self.memories),
+            snapshots: Cow::Borrowed(&self.snapshots),
             closed_slabs: self.allocator.closed_slabs(),
         })
     }
@@ -129,6 +132,7 @@ impl MetadataState {
             last_incarnation: stored.last_incarnation,
             log_was_lost: stored.log_was_lost,
             memories: stored.memories.into_owned(),
+            snapshots: stored.snapshots.into_owned(),
             ..MetadataState::new(space)
         };
         if let Some(table) = stored.incoming {

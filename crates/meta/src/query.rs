@@ -63,6 +63,7 @@ impl MetadataState {
             Query::Names { prefix, from } => self.named_allocations(prefix, from),
             Query::Changes { from, all_until } => QueryResult::Changes(self.changes(*from, *all_until)),
             Query::Members | Query::LocalMembers => QueryResult::Members(self.members.clone()),
+            Query::Snapshots => QueryResult::Snapshots(self.snapshots.clone()),
             Query::Consensus => {
                 let report = ConsensusReport { applied: self.index, now_ms: self.now_ms, ..ConsensusReport::default() };
                 QueryResult::Consensus(report)

@@ -79,6 +79,7 @@ impl MetadataState {
         // The servers and their memory stay the same.
         (table.members, table.last_incarnation) = (std::mem::take(&mut self.members), self.last_incarnation);
         (table.log_was_lost, table.memories) = (self.log_was_lost, std::mem::take(&mut self.memories));
+        table.snapshots = std::mem::take(&mut self.snapshots);
         *self = table;
     }
 

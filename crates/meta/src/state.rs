@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use mcomp_wire::lineage::SnapshotRecords;
 use mcomp_wire::meta::{CommandReply, CommandResult, MembersReport, SessionOrigin};
 use mcomp_wire::{ClusterSize, Space, Status};
 use uuid::Uuid;
@@ -57,6 +58,8 @@ pub struct MetadataState {
     pub(crate) log_was_lost: bool,
     /// The memory of each server without replicas, as a segment id.
     pub(crate) memories: BTreeMap<u32, Uuid>,
+    /// Facts about snapshots and restores.
+    pub(crate) snapshots: SnapshotRecords,
     /// Deadlines. Derived from the other fields.
     pub(crate) expiries: BTreeSet<(u64, Expiry)>,
     /// Free space. Derived from the other fields.
@@ -124,6 +127,7 @@ impl MetadataState {
             last_incarnation: 0,
             log_was_lost: false,
             memories: BTreeMap::new(),
+            snapshots: SnapshotRecords::default(),
             expiries: BTreeSet::new(),
             allocator: Allocator::new(space.k(), space.n()),
             requested_bytes: 0,

@@ -12,6 +12,7 @@ mod corrections;
 mod header;
 mod kind;
 pub mod limits;
+pub mod lineage;
 pub mod mapping;
 pub mod meta;
 mod placement;

@@ -11,6 +11,7 @@ use std::ops::RangeInclusive;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
+use crate::lineage::{SnapshotEvent, SnapshotRecords};
 use crate::{ClusterSize, Malformed, limits};
 
 #[cfg(test)]
@@ -269,6 +270,8 @@ pub enum Command {
         /// Key and value of the label.
         label: (String, String),
     },
+    /// Records a snapshot or a restore. The command needs no session.
+    Record(SnapshotEvent),
 }
 
 /// Allocation whose name a [`Command::Publish`] may take. That allocation is freed at the same instant.
@@ -522,6 +525,8 @@ pub enum Query {
         /// After this entry, the result may skip all changes of an address except the first one.
         all_until: u64,
     },
+    /// The records of snapshots and restores.
+    Snapshots,
 }
 
 /// Result of a query.
@@ -565,6 +570,8 @@ pub enum QueryResult {
     },
     /// Some changes of allocations.
     Changes(ChangesReport),
+    /// The records of snapshots and restores.
+    Snapshots(SnapshotRecords),
 }
 
 /// Recent changes of allocations.

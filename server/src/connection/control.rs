@@ -164,6 +164,7 @@ impl ServedConnection {
                 return Err(RequestError::new(Status::WrongCluster, message));
             }
             Command::ReplaceAllocations { .. } => "replacing the allocations",
+            Command::Record(_) if self.role != Role::Node => "recording a snapshot or a restore",
             Command::EndSession { .. } => "ending a session",
             Command::Move { .. } => "moving a server",
             Command::AddServer { .. } => "adding a server",

@@ -52,6 +52,7 @@ pub fn metadata_message_seeds() -> Vec<Seed> {
         ("locks", Query::Locks { from: String::new() }),
         ("consensus", Query::Consensus),
         ("members", Query::Members),
+        ("snapshots", Query::Snapshots),
         ("local_members", Query::LocalMembers),
     ];
     let mut seeds: Vec<Seed> =

@@ -99,6 +99,7 @@ fn golden_commands() {
     same(&Replaces::Nothing, &[&[0]]);
     same(&Replaces::Anything, &[&[1]]);
     same(&Command::Retain { addr: 300, generation: 9, size: 7 }, &[&[23], &[0xac, 2], &[9], &[7]]);
+    same(&Command::Record(crate::lineage::SnapshotEvent::Recovering(true)), &[&[29], &[2, 1]]);
     same(&Command::Unretain { taken_by: 300 }, &[&[24], &[0xac, 2]]);
     same(&Command::ReportCopy, &[&[25]]);
     same(&Command::Rename { from: "a".into(), to: "b".into() }, &[&[26], &[1, b'a'], &[1, b'b']]);
@@ -173,6 +174,7 @@ fn golden_queries() {
     same(&Query::Consensus, &[&[6]]);
     same(&Query::Members, &[&[7]]);
     same(&Query::LocalMembers, &[&[8]]);
+    same(&Query::Snapshots, &[&[12]]);
     same(&Query::Sessions { from: ID }, &[&[9], ID_BYTES]);
     same(&Query::Names { prefix: "a".into(), from: "ab".into() }, &[&[10], &[1, b'a'], &[2, b'a', b'b']]);
     same(&Query::Changes { from: (1, 300), all_until: 2 }, &[&[11], &[1, 0xac, 2], &[2]]);

@@ -258,6 +258,32 @@ tests:
         exp_samples:
           - {labels: '{alertname="McompBackupOld"}', value: 1}
 
+  - name: Waiting restore
+    interval: 1m
+    input_series:
+      - {series: 'mcomp_snapshotter_restore_waiting{instance="a"}', values: 1x70}
+      - {series: 'mcomp_snapshotter_rollback_time_seconds{instance="a"}', values: 0x70}
+      - {series: 'mcomp_snapshotter_rollback_age_seconds{instance="a"}', values: 0x70}
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 5m
+        exp_samples:
+          - {labels: '{alertname="McompRestoreWaits"}', value: 1}
+
+  - name: Rollback
+    interval: 1m
+    input_series:
+      - {series: 'mcomp_snapshotter_rollback_time_seconds{instance="a"}', values: 60x70}
+      - {series: 'mcomp_snapshotter_rollback_age_seconds{instance="a"}', values: 94x70}
+    alert_rule_test:
+      - alertname: McompRolledBack
+        eval_time: 5m
+        exp_alerts:
+          - exp_labels: {instance: a, severity: warning}
+            exp_annotations:
+              summary: Lost memory was restored from a snapshot with an age of 1m 34s. Later writes are lost.
+              runbook: docs/operations.md#rollback
+
   - name: A short restart is no failure
     interval: 1m
     input_series:

@@ -145,6 +145,24 @@ groups:
           summary: The newest verified copy in the backup is {{ $value | humanizeDuration }} old, or there is none.
           runbook: docs/operations.md#backup-and-restore
 
+      - alert: McompRestoreWaits
+        expr: mcomp_snapshotter_restore_waiting == 1
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: Lost memory is not restored yet. `mcomp health` says for what the restore waits.
+          runbook: docs/operations.md#waiting-restore
+
+      - alert: McompRolledBack
+        expr: |
+          mcomp_snapshotter_rollback_age_seconds
+          and mcomp_snapshotter_rollback_time_seconds > 0
+          and time() - mcomp_snapshotter_rollback_time_seconds < 86400
+        labels: {severity: warning}
+        annotations:
+          summary: Lost memory was restored from a snapshot with an age of {{ $value | humanizeDuration }}. Later writes are lost.
+          runbook: docs/operations.md#rollback
+
       - alert: McompTornBlocks
         expr: mcomp_torn_blocks > 0
         for: 1m

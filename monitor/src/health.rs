@@ -1,7 +1,9 @@
 //! Health of the cluster, and whether a server may be stopped. Both follow from the problems that the servers report.
 
 use mcomp_client::ServerStatus;
-use mcomp_wire::control::SnapshotterStatus;
+use mcomp_config::Config;
+use mcomp_wire::control::{RestoreObstacle, SnapshotterStatus};
+use mcomp_wire::lineage::Rollback;
 use mcomp_wire::printable;
 use mcomp_wire::{ClusterSize, Problem, ProblemKind, ReplicaPlacement};
 use serde::Serialize;
@@ -9,6 +11,7 @@ use serde::Serialize;
 use crate::backup::{self, BackupSummary};
 use crate::pagers::PagerSummary;
 use crate::process::{NoStatus, ProcessStatus};
+use crate::recovery::{obstacles, recent_rollback};
 
 /// Kind of the problem of a server that sent no status.
 const UNREACHABLE: &str = "unreachable";
@@ -16,6 +19,8 @@ const UNREACHABLE: &str = "unreachable";
 const SNAPSHOTS: &str = "snapshots";
 /// Kind of the problem of missing copies in the backup.
 const BACKUP: &str = "backup";
+/// Kind of the problem of an automatic restore that cannot begin yet.
+const RESTORE_WAITS: &str = "restore_waits";
 /// Kind of the problem of a snapshot with marked blocks.
 const MARKED_SNAPSHOT: &str = "marked_snapshot";
 
@@ -54,6 +59,9 @@ pub struct ClusterHealth {
     /// State of the backup, also if it is no problem. None without a backup.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub backup: Option<BackupSummary>,
+    /// The automatic restore of the last day. It is no problem, because the cluster works again.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub rollback: Option<Rollback>,
 }
 
 /// A problem, with the process that has it.
@@ -103,13 +111,28 @@ impl ClusterHealth {
             true => Level::Degraded,
             false => Level::Down,
         };
-        ClusterHealth { health, problems, pagers: PagerSummary::of(servers), backup: BackupSummary::of(snapshotters) }
+        ClusterHealth {
+            health,
+            problems,
+            pagers: PagerSummary::of(servers),
+            backup: BackupSummary::of(snapshotters),
+            rollback: recent_rollback(snapshotters),
+        }
     }
 
     /// Whether the backup has a verified copy, and no problem.
     pub fn has_working_backup(&self) -> bool {
         let has_copy = self.backup.as_ref().is_some_and(|backup| backup.verified_us.is_some());
         has_copy && self.problems.iter().all(|problem| problem.kind != BACKUP)
+    }
+
+    /// Adds the reasons why lost memory is not restored yet.
+    pub(crate) fn add_obstacles(&mut self, config: &Config, snapshotters: &[ProcessStatus<SnapshotterStatus>]) {
+        if self.has(ProblemKind::MemoryLost) || self.has(ProblemKind::Restoring) {
+            let problem =
+                |(server, RestoreObstacle { text, cure })| ClusterProblem { server, kind: RESTORE_WAITS, text, cure };
+            self.problems.extend(obstacles(config, snapshotters).into_iter().map(problem));
+        }
     }
 
     /// Whether any server has a problem of this kind.

@@ -60,7 +60,9 @@ impl ClusterStatus {
         servers: Vec<ProcessStatus<ServerStatus>>,
         snapshotters: Vec<ProcessStatus<SnapshotterStatus>>,
     ) -> ClusterStatus {
-        let health = ClusterHealth::of(config.replicas(), &servers, &snapshotters, config.snapshot().needs_processes());
+        let mut health =
+            ClusterHealth::of(config.replicas(), &servers, &snapshotters, config.snapshot().needs_processes());
+        health.add_obstacles(config, &snapshotters);
         ClusterStatus {
             cluster: config.name().to_owned(),
             k: config.k(),

@@ -63,6 +63,8 @@ pub(crate) struct CutCoordinator {
     sources: Vec<CopySource>,
     hold: Duration,
     window: Option<LogWindow>,
+    /// The last entry of the metadata log that a server had applied at the cut.
+    log_index: u64,
     open: bool,
     /// Timeout for the replies of all servers together, except in steps 0 and 1.
     timeout: Duration,
@@ -97,7 +99,8 @@ impl CutCoordinator {
     ) -> Result<CutCoordinator, SnapshotError> {
         let (servers, timeout) = (connect_all(config)?, config.client().timeout);
         let (sources, hold) = (Vec::new(), Duration::ZERO);
-        let mut cut = CutCoordinator { id, epoch: 0, servers, sources, hold, window: None, open: true, timeout };
+        let mut cut =
+            CutCoordinator { id, epoch: 0, servers, sources, hold, window: None, log_index: 0, open: true, timeout };
         let result = cut.cut_all(config, metadata, limit, can_copy);
         if let Err(error) = result {
             cut.end(Some(&error.to_string()));
@@ -140,6 +143,8 @@ impl CutCoordinator {
         let longest = released.iter().map(|released| released.held_us).max();
         self.hold = Duration::from_micros(longest.unwrap_or(0));
         tracing::debug!(cut = %id, epoch = self.epoch, held = ?self.hold, took = ?start.elapsed(), "cut");
+        let applied = released.iter().map(|released| released.log.ready.max(released.log.first));
+        self.log_index = applied.chain(committed).max().unwrap_or(0);
         self.window = window.and_then(|window| self.end_window(window, &released, metadata));
         Ok(())
     }
@@ -249,6 +254,11 @@ impl CutCoordinator {
     /// The epoch that began with the cut. The snapshot contains exactly the writes of earlier epochs.
     pub(crate) fn epoch(&self) -> u64 {
         self.epoch
+    }
+
+    /// Index of the metadata log at the cut. The servers know it also without a Raft leader.
+    pub(crate) fn log_index(&self) -> u64 {
+        self.log_index
     }
 
     /// The longest hold of a server.

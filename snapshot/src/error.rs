@@ -104,6 +104,21 @@ pub enum SnapshotError {
         /// Bytes of the cluster.
         space: u64,
     },
+    /// A place may have a newer snapshot than those that were found. Nothing was changed.
+    #[error(
+        "the newest snapshot is not known: {reason}; try again when all places reply, or restore the newest one that \
+         is available with --skip-unavailable"
+    )]
+    NewestUnknown {
+        /// The places, with their errors.
+        reason: String,
+    },
+    /// No snapshot can be called the newest one. Nothing was changed.
+    #[error("{reason}")]
+    NoLatest {
+        /// Description of the error, with the solution.
+        reason: String,
+    },
     /// The restore has failed, and could not open the memory again. The memory stays closed until a restore succeeds.
     #[error("the restore has failed: {reason}; the memory stays closed until `mcomp restore` succeeds: run it again")]
     CutOff {
@@ -181,6 +196,8 @@ impl SnapshotError {
             SnapshotError::File(_) => "usage",
             SnapshotError::Cluster(error) => error.kind(),
             SnapshotError::DoesNotFit { .. } | SnapshotError::NoRoom { .. } => "full",
+            SnapshotError::NewestUnknown { .. } => "unavailable",
+            SnapshotError::NoLatest { .. } => "not_found",
             SnapshotError::CutOff { .. } => "unknown",
         }
     }
@@ -210,6 +227,8 @@ impl SnapshotError {
             SnapshotError::File(_) => 64,
             SnapshotError::Cluster(error) => error.exit_code(),
             SnapshotError::DoesNotFit { .. } | SnapshotError::NoRoom { .. } => 73,
+            SnapshotError::NewestUnknown { .. } => 69,
+            SnapshotError::NoLatest { .. } => 1,
             SnapshotError::CutOff { .. } => 2,
         }
     }

@@ -25,6 +25,7 @@ mod chunk;
 mod chunker;
 mod copy;
 mod dir;
+mod entry;
 mod error;
 mod export;
 mod fault;
@@ -39,6 +40,7 @@ mod order;
 mod out;
 mod reader;
 mod receipts;
+mod retention;
 mod runs;
 mod source;
 mod temp;
@@ -60,22 +62,29 @@ mod marks_tests;
 mod model_tests;
 
 pub use allocation_table::{SavedAllocation, SavedTable};
+pub(crate) use chain::authenticate;
 pub use chain::{Chain, MAX_CHAIN_FILES};
 pub use chunk::{Codec, Decoded, EncodedChunk, MAX_CHUNK_BYTES};
 pub use chunker::{BlockRange, Chunker, GAP_BLOCKS, MAX_CHUNK_BLOCKS, chunk_runs};
 pub(crate) use copy::CopyObserver;
 pub use dir::Dir;
+#[cfg(test)]
+pub(crate) use entry::arrange;
+pub use entry::{SnapshotEntry, SnapshotState};
 pub use error::{FileError, FilePart};
-pub use folder::{Folder, PruneScope, Pruned, SnapshotEntry, SnapshotState, newest_lost};
+pub use folder::{Folder, Pruned};
 pub use footer::ChunkEntry;
 pub use mac::{FileKeys, Mac, Unsigned};
 pub use marks::Marks;
 pub use meta::{MAX_NUMBER, MAX_SERVERS, Meta, Parent, ServerRecord};
 pub use name::{MAX_CLUSTER_BYTES, SnapshotName};
-pub(crate) use order::order_cuts;
+pub use order::Lineage;
 pub use reader::SnapshotFile;
 pub(crate) use receipts::Receipts;
+pub(crate) use retention::Retention;
+pub use retention::{PruneScope, newest_lost};
 pub use runs::{ChunkSlice, MemoryRun, RunContents, Runs};
+pub(crate) use source::PeerFolder;
 pub use writer::{FinishedSnapshot, SnapshotWriter};
 
 /// Bytes of a block, the unit of memory in a snapshot.

@@ -270,6 +270,7 @@ mod tests {
             created_us: 0,
             number: 1,
             is_scheduled: false,
+            lineage: Default::default(),
             cluster_id: 0,
         };
         let mut writer = SnapshotWriter::create(folder.dir(), meta).unwrap();

@@ -11,9 +11,10 @@
 //!    into chunks.
 //! 4. **Send** (`service.rs`, `gather.rs`): the snapshot processes send the chunks to the master.
 //! 5. **Write** (`file/writer.rs`): the master writes one file, gives it its final name, and removes old ones
-//!    (`file/folder.rs`). It copies the file to a second folder or an object store (`backup.rs`, `s3.rs`).
+//!    (`file/retention.rs`). It copies the file to a second folder or an object store (`backup.rs`, `s3.rs`).
 //! 6. **Restore** (`restore.rs`): an operator writes the memory of a file back into a cluster, over the network.
-//!    The master can do so by itself when memory is lost (`recovery.rs`).
+//!    The master can do so by itself when memory is lost (`recovery.rs`). It looks for the newest snapshot in
+//!    all places (`latest.rs`, `peer_folder.rs`), by the rules of `newest.rs`.
 //!
 //! Promises:
 //! - Writers never wait for a snapshot process. It maps the segment read-only, and can be killed or frozen at any
@@ -33,6 +34,8 @@
 //! | `SnapshotStats::counts` | counts and the last result | a string copy |
 //! | `Backups::state` | missing and verified copies, and the requests that wait for one | a copy of names |
 //! | `CURRENT`, `Store::retries` | the object store of the process; its stop and its last trouble | a string copy |
+//! | `RecoveryReport::status` | the obstacles of the automatic restore, and the last one | a copy |
+//! | `Peer::idle` | connections to the folder of another process | a push or a pop |
 //! | `Object::ahead` | bytes that were read ahead from an object store | a copy of at most 64 KiB |
 //! | `ConnectionLimiter::open` (crate `net`) | the number of connections by origin | a map operation |
 //! | `SnapshotterContext::pause` | nothing: threads wait on it for a time or for the stop | nothing |
@@ -50,9 +53,12 @@ pub mod file;
 #[cfg(test)]
 mod fixture;
 mod gather;
+mod latest;
 mod master;
 mod members;
 mod metrics;
+mod newest;
+mod peer_folder;
 mod recovery;
 mod requests;
 mod restore;
@@ -64,6 +70,7 @@ mod stats;
 pub use backup::probe_backup;
 pub use connect::file_keys;
 pub use error::SnapshotError;
+pub use latest::{Latest, SKIP_UNAVAILABLE};
 pub use requests::{create, list, snapshotter_status};
 pub use restore::{Restore, RestoreOptions, RestorePlan, Restored};
 pub use s3::{has_store_credentials, is_in_object_store, use_object_store};

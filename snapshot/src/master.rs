@@ -12,6 +12,7 @@ use mcomp_client::{Cluster, Options};
 use mcomp_config::Config;
 use mcomp_wire::Role;
 use mcomp_wire::control::{ListedSnapshot, SnapshotCollect, SnapshotCreated, SnapshotProgress};
+use mcomp_wire::lineage::{MadeSnapshot, SnapshotEvent, SnapshotRecords};
 use uuid::Uuid;
 
 use crate::SnapshotError;
@@ -19,11 +20,12 @@ use crate::connect::file_keys;
 use crate::cut_coordinator::{CopySource, CutCoordinator, is_worth_retrying, report_failure, warn_without_allocations};
 use crate::deadline::Deadline;
 use crate::file::{
-    Chain, FileError, FileKeys, FinishedSnapshot, Folder, MAX_CHAIN_FILES, MAX_NUMBER, Mac, Meta, Parent, SavedTable,
-    ServerRecord, SnapshotEntry, SnapshotFile, SnapshotState, SnapshotWriter, newest_lost,
+    Chain, FileError, FileKeys, FinishedSnapshot, Folder, Lineage, MAX_CHAIN_FILES, MAX_NUMBER, Mac, Meta, Parent,
+    SavedTable, ServerRecord, SnapshotEntry, SnapshotFile, SnapshotState, SnapshotWriter, newest_lost,
 };
 use crate::gather::{CopyStream, write_snapshot};
 use crate::members::present;
+use crate::peer_folder::own_folder;
 use crate::stats::{SnapshotQueue, SnapshotStats};
 
 /// Maximum number of cuts for one snapshot, if servers are too slow or too many allocations change.
@@ -100,9 +102,7 @@ impl Master {
 
 /// The newest snapshots of the cluster in the folder of this machine, the newest first.
 pub(crate) fn newest_snapshots(config: &Config) -> Result<Vec<ListedSnapshot>, SnapshotError> {
-    let dir = &config.snapshot().dir;
-    // The first snapshot creates the folder.
-    let entries = if dir.exists() { Folder::open(dir)?.list()? } else { Vec::new() };
+    let entries = own_folder(config)?.as_ref().map_or(Ok(Vec::new()), Folder::list)?;
     let listed = |entry: SnapshotEntry| {
         let meta = entry.meta.filter(|meta| meta.cluster == config.name())?;
         Some(ListedSnapshot {
@@ -133,19 +133,27 @@ impl SnapshotAttempt<'_> {
             let folder = Folder::open_or_create(&self.config.snapshot().dir)?;
             folder.sweep()?;
             let copiers = CopyStream::connect_all(&self.config)?;
-            Ok((self.cut_with_allocations(&limit, &copiers)?, copiers, folder))
+            // The secret and the certificates are read again, as for all connections of a snapshot.
+            let options = Options { role: Role::Node, segment: false, ..Options::from_config(&self.config) };
+            let metadata = Cluster::with_options(options)?;
+            Ok((self.cut_with_allocations(&limit, &copiers, &metadata)?, copiers, folder, metadata))
         };
-        let ((cut, table), copiers, folder) = begin().inspect_err(|error| report_failure(&self.config, error))?;
+        let ((cut, table), copiers, folder, metadata) =
+            begin().inspect_err(|error| report_failure(&self.config, error))?;
+        let records = cut.window().and_then(|_| metadata.snapshot_records().ok());
         let (cut_id, hold_us) = (cut.id(), cut.hold().as_micros() as u64);
-        match self.save((&cut, table.as_ref()), copiers, &folder, &limit, progress) {
-            Ok((finished, full)) => {
+        match self.save((&cut, table.as_ref(), records.as_ref()), copiers, &folder, &limit, progress) {
+            Ok((finished, meta)) => {
+                if records.is_some() {
+                    record(&metadata, &meta);
+                }
                 self.end_and_prune(cut, &folder);
                 let missing = table.as_ref().map_or(&[][..], |table| &table.missing);
                 Ok(SnapshotCreated {
                     cut: cut_id,
                     name: finished.name.to_string(),
                     path: finished.path.display().to_string(),
-                    full,
+                    full: meta.is_full(),
                     memory_bytes: finished.memory_bytes,
                     file_bytes: finished.file_bytes,
                     hold_us,
@@ -166,14 +174,12 @@ impl SnapshotAttempt<'_> {
         &self,
         limit: &Deadline<'_>,
         copiers: &[Option<CopyStream>],
+        metadata: &Cluster,
     ) -> Result<(CutCoordinator, Option<SavedTable>), SnapshotError> {
         const TOO_MANY_CHANGES: &str = "too many allocations changed while their table was read";
-        // The secret and the certificates are read again, as for all connections of a snapshot.
-        let options = Options { role: Role::Node, segment: false, ..Options::from_config(&self.config) };
-        let metadata = Cluster::with_options(options)?;
         let mut attempts = 1;
         loop {
-            let cut = self.cut(limit, copiers, &metadata)?;
+            let cut = self.cut(limit, copiers, metadata)?;
             let Some(window) = cut.window() else { return Ok((cut, None)) };
             match metadata.allocation_history(window.first..=window.last) {
                 Ok(Some(history)) => {
@@ -214,12 +220,12 @@ impl SnapshotAttempt<'_> {
     /// Copies the memory, and writes the file. After `Ok` it is published.
     fn save(
         &self,
-        (cut, table): (&CutCoordinator, Option<&SavedTable>),
+        (cut, table, records): (&CutCoordinator, Option<&SavedTable>, Option<&SnapshotRecords>),
         copiers: Vec<Option<CopyStream>>,
         folder: &Folder,
         limit: &Deadline<'_>,
         progress: &mut (dyn FnMut(SnapshotProgress) + Send),
-    ) -> Result<(FinishedSnapshot, bool), SnapshotError> {
+    ) -> Result<(FinishedSnapshot, Meta), SnapshotError> {
         let entries = folder.list()?;
         let complete = |entry: &SnapshotEntry| {
             let meta = entry.meta.clone().filter(|meta| meta.cluster == self.config.name());
@@ -230,10 +236,14 @@ impl SnapshotAttempt<'_> {
         let keys = file_keys(&self.config)?;
         // A person may remove the other snapshots at any time, so the schedule builds only on its own.
         let is_parent = |(_, meta): &(PathBuf, Meta)| self.request != SnapshotRequest::Scheduled || meta.is_scheduled;
-        let parent = newest_first.find(is_parent);
+        // After another process was in charge, the backup may be about to lose the old chain of this one.
+        let is_elsewhere = |made: &MadeSnapshot| entries.iter().all(|entry| entry.name != made.name);
+        let was_away = records.and_then(|records| records.newest.as_ref()).is_some_and(is_elsewhere);
+        let parent = newest_first.find(is_parent).filter(|_| self.request != SnapshotRequest::Scheduled || !was_away);
         let parent = self.parent(cut, parent.as_ref().map(|(path, _)| path.as_path()), keys.as_ref())?;
         let number = newest.as_ref().map_or(0, |(_, meta)| meta.number.min(MAX_NUMBER - 1)) + 1;
-        let meta = self.meta(cut, number, parent.as_ref());
+        let lineage = lineage(cut, records, newest.as_ref().map(|(_, meta)| meta));
+        let meta = self.meta(cut, number, parent.as_ref(), lineage);
         // With replicated memory, losing one segment loses nothing.
         let is_lost = |before: &Meta| self.config.replicas() == 1 || !meta.shares_memory(before);
         // This is logged once, because the next snapshot has the same memory as this one. Memory that was lost earlier
@@ -258,7 +268,7 @@ impl SnapshotAttempt<'_> {
         let requests: Vec<SnapshotCollect> = (0..).zip(&meta.servers).map(collect).collect();
         let copiers = CopyStream::for_sources(&self.config, copiers, cut.sources())?;
         limit.check()?;
-        let mut writer = SnapshotWriter::begin(folder.dir(), meta, keys.as_ref(), table)?;
+        let mut writer = SnapshotWriter::begin(folder.dir(), meta.clone(), keys.as_ref(), table)?;
         write_snapshot(copiers, self.config.k(), &requests, &mut writer, limit, progress)?;
         let finished = writer.finish()?;
         if parent.is_none() {
@@ -266,10 +276,10 @@ impl SnapshotAttempt<'_> {
             // the earlier files.
             newest.and_then(|(path, _)| Chain::open(path).ok()).iter().for_each(Chain::leave_cache);
         }
-        Ok((finished, parent.is_none()))
+        Ok((finished, meta))
     }
 
-    fn meta(&self, cut: &CutCoordinator, number: u64, parent: Option<&Meta>) -> Meta {
+    fn meta(&self, cut: &CutCoordinator, number: u64, parent: Option<&Meta>, lineage: Lineage) -> Meta {
         let record = |source: &CopySource| ServerRecord {
             segment: source.prepared.segment,
             change_from_epoch: parent.map_or(0, |parent| parent.cut_epoch),
@@ -287,6 +297,7 @@ impl SnapshotAttempt<'_> {
             created_us: Timestamp::now().as_microsecond(),
             number,
             is_scheduled: self.request == SnapshotRequest::Scheduled,
+            lineage,
         }
     }
 
@@ -341,6 +352,29 @@ impl SnapshotAttempt<'_> {
             }
             Err(error) => tracing::warn!(%error, "old snapshots could not be removed"),
         }
+    }
+}
+
+/// Place of a cut in the history of its cluster. `newest` is the last snapshot of this folder.
+fn lineage(cut: &CutCoordinator, records: Option<&SnapshotRecords>, newest: Option<&Meta>) -> Lineage {
+    // An index has no meaning without the id of its log.
+    let Some(cluster_id) = cut.cluster_ids().next() else { return Lineage::default() };
+    // The log may be behind, if the files of all servers were put back.
+    let after = |newest: &Meta| newest.lineage.log_index.saturating_add(u64::from(cut.epoch() <= newest.cut_epoch));
+    let log_index = newest.filter(|newest| newest.cluster_id == cluster_id).map_or(0, after).max(cut.log_index());
+    // The records were read after the cut, so they may be those of a later restore.
+    match records.filter(|records| records.timeline <= cut.log_index()) {
+        Some(records) => Lineage { log_index, timeline: records.timeline, ancestors: records.ancestors.clone() },
+        // A cut of unknown descent begins a timeline of its own.
+        None => Lineage { log_index, timeline: log_index, ancestors: Vec::new() },
+    }
+}
+
+/// Records a published snapshot, so that a recovery notices when no place shows it.
+fn record(metadata: &Cluster, meta: &Meta) {
+    let made = MadeSnapshot { name: meta.name().to_string(), position: meta.position() };
+    if let Err(error) = metadata.record(SnapshotEvent::Made(made)) {
+        tracing::warn!(%error, "the snapshot is saved, but the metadata has no record of it");
     }
 }
 

@@ -65,6 +65,12 @@ fn page(service: &Service) -> MetricsPage {
     page.gauge("snapshotter_verified_copy_time_seconds", "Time of the newest snapshot with a verified copy")
         .value(verified);
     page.gauge("snapshotter_missing_copies", "Snapshots without a verified copy").value(copies.missing);
+    let recovery = service.recovery.status();
+    let is_waiting = u8::from(!recovery.obstacles.is_empty());
+    page.gauge("snapshotter_restore_waiting", "Whether the automatic restore of lost memory waits").value(is_waiting);
+    let (time_us, age) = recovery.rollback.map_or((0, 0), |rollback| (rollback.time_us, rollback.age_seconds));
+    page.gauge("snapshotter_rollback_time_seconds", "Time of the last automatic restore").value(time_us / 1_000_000);
+    page.gauge("snapshotter_rollback_age_seconds", "Age of the snapshot at the last automatic restore").value(age);
     let rejected = service.rejections.counts();
     page.counter("snapshotter_rejected_total", "Rejected requests and connections").by("cause", rejected);
     page

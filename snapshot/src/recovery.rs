@@ -3,99 +3,188 @@
 //! A restore takes back acknowledged writes, so it needs certainty. All servers must reply, and all replicas of the memory
 //! must report the loss. They must still do so after a pause, and again when the restore begins. A dead server, or one
 //! that the others can rebuild, never causes a restore.
+//!
+//! The snapshot must be the newest one, so all places must reply as well (`newest.rs`). Until then the memory stays
+//! closed, and the status of the master has the reasons.
 
-use std::time::Duration;
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
 
 use jiff::Timestamp;
 use mcomp_client::{Cluster, Options};
 use mcomp_config::Config;
-use mcomp_wire::control::ServerStatus;
-use mcomp_wire::{ProblemKind, Role};
+use mcomp_wire::control::{RecoveryStatus, RestoreObstacle, ServerStatus};
+use mcomp_wire::lineage::{Rollback, SnapshotEvent};
+use mcomp_wire::{ProblemKind, Role, limits};
+use parking_lot::Mutex;
 
 use crate::SnapshotError;
-use crate::file::{Folder, SnapshotEntry, order_cuts};
+use crate::latest::{Latest, Location, SKIP_UNAVAILABLE, Search};
 use crate::members::present;
-use crate::restore::{Restore, RestorePlan, count_with};
+use crate::newest::{DOUBT_TIME, NoChoice, Patience};
+use crate::restore::{RestoreOptions, RestorePlan, count_with};
 
 /// Time between two checks. A server learns the state of the others at least this often.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// Longest delay while a place is silent, or a choice is doubtful.
+const MAX_WAIT_DELAY: Duration = Duration::from_secs(4);
 /// Longest delay after a failed restore. Each attempt may read all snapshots.
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(60);
+/// Maximum number of obstacles in the status, which must fit into a control body.
+const MAX_OBSTACLES: usize = 32;
+
+/// The state of the recovery, as other threads see it.
+#[derive(Debug, Default)]
+pub(crate) struct RecoveryReport {
+    /// Taken alone, for a copy.
+    status: Mutex<RecoveryStatus>,
+}
+
+impl RecoveryReport {
+    pub(crate) fn status(&self) -> RecoveryStatus {
+        self.status.lock().clone()
+    }
+}
 
 /// State of the master's checks for lost memory.
-#[derive(Debug, Default)]
-pub(crate) struct Recovery {
+#[derive(Debug)]
+pub(crate) struct Recovery<'a> {
+    report: &'a RecoveryReport,
     cluster: Option<Cluster>,
     /// Whether the last check has found a loss.
     was_lost: bool,
-    /// Whether a restore of this process has failed and left the memory closed.
-    is_interrupted: bool,
+    /// Whether an automatic restore has begun and not ended, also in an earlier process.
+    is_recovering: bool,
+    /// The last reason of each silent place, by its name.
+    silent: BTreeMap<String, String>,
+    /// An obstacle other than silence.
+    obstacle: Option<RestoreObstacle>,
+    patience: Patience,
+    began: Instant,
     retry_delay: Duration,
 }
 
-impl Recovery {
+impl<'a> Recovery<'a> {
+    pub(crate) fn new(report: &'a RecoveryReport) -> Recovery<'a> {
+        Recovery {
+            report,
+            cluster: None,
+            was_lost: false,
+            is_recovering: false,
+            silent: BTreeMap::new(),
+            obstacle: None,
+            patience: Patience::default(),
+            began: Instant::now(),
+            retry_delay: Duration::ZERO,
+        }
+    }
+
     /// Checks the servers, and restores if that is due. Returns the time until the next check.
     pub(crate) fn check(&mut self, config: &Config) -> Duration {
-        match self.restore_if_lost(config) {
-            Ok(()) => self.retry_delay = CHECK_INTERVAL,
-            Err(error) => {
-                self.is_interrupted |= error.outcome_unknown();
-                self.retry_delay = (2 * self.retry_delay).clamp(CHECK_INTERVAL, MAX_RETRY_DELAY);
-                tracing::error!(%error, retry_in = ?self.retry_delay, "lost memory cannot be restored");
+        let config = present(config);
+        let max_delay = match self.lost_cluster(&config).map(|cluster| self.restore(&config, &cluster)) {
+            None | Some(Ok(true)) => {
+                self.silent.clear();
+                self.obstacle = None;
+                self.patience = Patience::default();
+                CHECK_INTERVAL
             }
-        }
+            Some(Ok(false)) => MAX_WAIT_DELAY,
+            Some(Err(error)) => {
+                self.note_failure(&error);
+                // After these errors, the next attempt is cheap or may succeed at any moment.
+                use SnapshotError::{NewestUnknown, NoLatest, Unavailable};
+                let is_outage = matches!(error, NewestUnknown { .. } | NoLatest { .. } | Unavailable { .. });
+                if is_outage { MAX_WAIT_DELAY } else { MAX_RETRY_DELAY }
+            }
+        };
+        self.publish();
+        self.retry_delay = (2 * self.retry_delay).clamp(CHECK_INTERVAL, max_delay);
         self.retry_delay
     }
 
-    fn restore_if_lost(&mut self, config: &Config) -> Result<(), SnapshotError> {
-        let config = present(config);
-        let cluster = match self.cluster.take().filter(|cluster| cluster.space().n() == config.n()) {
-            Some(cluster) => cluster,
-            None => Cluster::with_options(Options { role: Role::Admin, ..Options::from_config(&config) })?,
+    fn note_failure(&mut self, error: &SnapshotError) {
+        tracing::error!(%error, "lost memory cannot be restored");
+        let cure = match error {
+            SnapshotError::NewestUnknown { .. } => {
+                format!("wait, or restore an older snapshot with `{SKIP_UNAVAILABLE}`")
+            }
+            _ => "remove the cause; the master tries again within a minute".to_owned(),
         };
+        self.obstacle = Some(obstacle(&format!("lost memory cannot be restored: {error}"), &cure));
+    }
+
+    /// The cluster, if this check and the last one have found a loss.
+    fn lost_cluster(&mut self, config: &Config) -> Option<Cluster> {
         let was_lost = std::mem::take(&mut self.was_lost);
-        let Ok(statuses) = cluster.statuses().into_iter().collect::<Result<Vec<_>, _>>() else { return Ok(()) };
+        let known = self.cluster.take().filter(|cluster| cluster.space().n() == config.n());
+        let (cluster, statuses) = self.request_statuses(config, known).inspect_err(log_no_check).ok()?;
+        self.was_lost = self.is_lost(config, &statuses);
+        if !self.was_lost {
+            self.end_recovery(&cluster).inspect_err(log_no_check).ok()?;
+        }
         self.cluster = Some(cluster.clone());
-        self.was_lost = self.is_lost(&config, &statuses);
-        self.is_interrupted &= self.was_lost;
-        if was_lost && self.was_lost { self.restore(&config, &cluster) } else { Ok(()) }
+        (was_lost && self.was_lost).then_some(cluster)
+    }
+
+    /// A new client also reads the records, because an earlier process may have restored.
+    fn request_statuses(
+        &mut self,
+        config: &Config,
+        known: Option<Cluster>,
+    ) -> Result<(Cluster, Vec<ServerStatus>), mcomp_client::Error> {
+        let is_new = known.is_none();
+        let connect = || Cluster::with_options(Options { role: Role::Admin, ..Options::from_config(config) });
+        let cluster = known.map_or_else(connect, Ok)?;
+        let statuses = cluster.statuses().into_iter().collect::<Result<_, _>>()?;
+        if is_new {
+            let records = cluster.snapshot_records()?;
+            self.is_recovering = records.is_recovering;
+            self.report.status.lock().rollback = records.rollback;
+        }
+        Ok((cluster, statuses))
     }
 
     fn is_lost(&self, config: &Config, statuses: &[ServerStatus]) -> bool {
         count_with(statuses, ProblemKind::MemoryLost) >= config.replicas() as usize
-            || self.is_interrupted && count_with(statuses, ProblemKind::Restoring) > 0
+            || self.is_recovering && count_with(statuses, ProblemKind::Restoring) > 0
     }
 
-    fn restore(&self, config: &Config, cluster: &Cluster) -> Result<(), SnapshotError> {
-        // Only an operator restores a snapshot of another cluster with the same name, such as a purged one.
-        let cluster_id = cluster.dedicated(0)?.welcome().cluster_id();
-        let is_ours = |entry: &SnapshotEntry| {
-            entry.meta.as_ref().is_some_and(|meta| meta.cluster_id == 0 || Some(meta.cluster_id) == cluster_id)
+    /// Ensures that a later restore of an operator does not look like an interrupted automatic one.
+    fn end_recovery(&mut self, cluster: &Cluster) -> Result<(), mcomp_client::Error> {
+        if std::mem::take(&mut self.is_recovering) {
+            cluster.record(SnapshotEvent::Recovering(false))?;
+        }
+        Ok(())
+    }
+
+    /// Returns whether the memory was restored. Otherwise it waits for a place.
+    fn restore(&mut self, config: &Config, cluster: &Cluster) -> Result<bool, SnapshotError> {
+        let Some(Latest { restore, path, notes }) = self.find(config, cluster)? else { return Ok(false) };
+        let RestorePlan { created_us, missing, marked_blocks, newest_unmarked, .. } = restore.plan().clone();
+        let (time, now) = (Timestamp::from_microsecond(created_us).unwrap_or_default(), Timestamp::now());
+        let age_seconds = now.duration_since(time).as_secs().try_into().unwrap_or(0);
+        let rollback = Rollback { time_us: now.as_microsecond(), age_seconds };
+        let begin = |statuses: &[ServerStatus]| {
+            if !self.is_lost(config, statuses) {
+                let reason = "the servers no longer report a loss".to_owned();
+                return Err(SnapshotError::Unavailable { name: "the automatic restore".to_owned(), reason });
+            }
+            self.is_recovering = true;
+            Ok(cluster.record(SnapshotEvent::Recovering(true))?)
         };
-        let prepare = |entry: SnapshotEntry| {
-            let restore = Restore::prepare(config, &entry.path, &mut |_, _| {});
-            let restore = restore.inspect_err(|error| tracing::warn!(%error, "a snapshot is skipped"));
-            Some((entry.path, restore.ok()?))
-        };
-        let unavailable =
-            |name: &str, reason: &str| SnapshotError::Unavailable { name: name.into(), reason: reason.into() };
-        let (path, restore) = newest_first(config).into_iter().filter(is_ours).find_map(prepare).ok_or_else(|| {
-            unavailable("a valid snapshot", "put one into snapshot.dir, or see `mcomp health` for other cures")
-        })?;
-        let time = Timestamp::from_microsecond(restore.plan().created_us).unwrap_or_default();
-        let is_still_lost = |statuses: &[ServerStatus]| match self.is_lost(config, statuses) {
-            true => Ok(()),
-            false => Err(unavailable("the automatic restore", "the servers no longer report a loss")),
-        };
-        let RestorePlan { missing, marked_blocks, newest_unmarked, .. } = restore.plan().clone();
-        let restored = restore.run_if(is_still_lost, &mut |_, _| {})?;
+        let restored = restore.run_if(begin, Some(rollback), &mut |_, _| {})?;
+        self.report.status.lock().rollback = Some(rollback);
+        if self.end_recovery(cluster).inspect_err(log_no_check).is_err() {
+            self.cluster = None;
+        }
         tracing::warn!(
             path = %path.display(),
             restore_epoch = restored.restore_epoch,
             ?missing,
-            "memory was lost, and is restored as of {time:.0} ({} s ago): all later writes to all servers are lost, and all \
-             leases and locks have ended",
-            Timestamp::now().duration_since(time).as_secs()
+            ?notes,
+            "memory was lost, and is restored as of {time:.0} ({age_seconds} s ago): all later writes to all servers are \
+             lost, and all leases and locks have ended",
         );
         if marked_blocks > 0 {
             tracing::warn!(
@@ -104,31 +193,66 @@ impl Recovery {
                 "the restored snapshot has marked blocks, which are lost now"
             );
         }
-        Ok(())
+        Ok(true)
+    }
+
+    /// The snapshot to restore. None while a place is silent, or the choice is doubtful.
+    fn find(&mut self, config: &Config, cluster: &Cluster) -> Result<Option<Latest>, SnapshotError> {
+        let mut search = Search::begin(config, cluster, RestoreOptions::STRICT, false)?;
+        for location in Location::all(config) {
+            self.list(&mut search, location);
+        }
+        let chosen = search.choose(&mut |_, _| {});
+        let is_accepted = self.patience.accepts(&chosen, self.began.elapsed());
+        self.obstacle = None;
+        let choice = match chosen {
+            Err(NoChoice::Silence) => return Ok(None),
+            chosen => chosen.map_err(|reason| search.explain(reason))?,
+        };
+        if search.is_of_predecessor(&choice) {
+            let text = "lost memory is not restored, because only an earlier cluster with this name has saved any";
+            self.obstacle = Some(obstacle(text, "run `mcomp restore latest` to restore the memory of that cluster"));
+            return Ok(None);
+        }
+        if let Some(doubt) = choice.doubt.as_ref().filter(|_| !is_accepted) {
+            let cure = format!("wait for {DOUBT_TIME:?}, or restore an older snapshot now with `{SKIP_UNAVAILABLE}`");
+            self.obstacle = Some(obstacle(&format!("the restore of lost memory waits, because {doubt}"), &cure));
+            return Ok(None);
+        }
+        self.publish();
+        search.prepare(choice).map(Some)
+    }
+
+    /// Lists a place. A store may take minutes to fail, so the backup counts as silent until it has replied.
+    fn list(&mut self, search: &mut Search<'_>, location: Location<'_>) {
+        let name = location.name();
+        let before = self.silent.get(&name).cloned();
+        if matches!(location, Location::Backup(_)) && before.is_none() {
+            self.silent.insert(name.clone(), "it has not replied yet".to_owned());
+        }
+        self.publish();
+        let Some(reason) = search.list(location) else {
+            self.silent.remove(&name);
+            return self.publish();
+        };
+        if before.as_ref() != Some(&reason) {
+            tracing::warn!(reason, "the restore of lost memory waits for {name}");
+        }
+        self.silent.insert(name, reason);
+    }
+
+    fn publish(&self) {
+        let cure = format!("bring it back, or restore without its snapshots, which may be newer: `{SKIP_UNAVAILABLE}`");
+        let waits = |(name, reason)| obstacle(&format!("the restore of lost memory waits for {name}: {reason}"), &cure);
+        let obstacles = self.obstacle.clone().into_iter().chain(self.silent.iter().map(waits));
+        self.report.status.lock().obstacles = obstacles.take(MAX_OBSTACLES).collect();
     }
 }
 
-/// The snapshots of the cluster in the snapshot folder and in the backup. A local file comes before its copy.
-fn newest_first(config: &Config) -> Vec<SnapshotEntry> {
-    let list = |path| {
-        let entries = Folder::open(path).and_then(|folder| folder.list());
-        let entries = entries.inspect_err(|error| tracing::warn!(%error, "a folder of snapshots is skipped"));
-        let is_ours = |entry: &SnapshotEntry| entry.meta.as_ref().is_some_and(|meta| meta.cluster == config.name());
-        entries.unwrap_or_default().into_iter().rev().filter(is_ours)
-    };
-    // The local files keep their order, which does not depend on a clock.
-    let mut entries: Vec<SnapshotEntry> = list(&config.snapshot().dir).collect();
-    let copies: Vec<SnapshotEntry> = config.snapshot().backup.iter().flat_map(list).collect();
-    let cuts = order_cuts(entries.iter().chain(&copies).filter_map(|entry| entry.meta.as_ref()));
-    let time = |entry: &SnapshotEntry| entry.meta.as_ref().map(|meta| cuts[&meta.cut]);
-    // After a restore, the memory is newer whatever the clocks say.
-    let restores = |entry: &SnapshotEntry| entry.meta.as_ref().map(|meta| (meta.cluster_id, meta.restore_epoch));
-    let is_restored_since = |entry: &SnapshotEntry, copy: &SnapshotEntry| {
-        restores(entry).zip(restores(copy)).is_some_and(|(entry, copy)| entry.0 == copy.0 && entry.1 > copy.1)
-    };
-    for copy in copies {
-        let after = entries.iter().rposition(|entry| time(entry) >= time(&copy) || is_restored_since(entry, &copy));
-        entries.insert(after.map_or(0, |at| at + 1), copy);
-    }
-    entries
+fn obstacle(text: &str, cure: &str) -> RestoreObstacle {
+    RestoreObstacle { text: limits::cut_message(text).to_owned(), cure: cure.to_owned() }
+}
+
+fn log_no_check(error: &mcomp_client::Error) {
+    tracing::debug!(%error, "the servers cannot be checked for lost memory");
 }

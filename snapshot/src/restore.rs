@@ -6,7 +6,7 @@
 //! 3. Send the allocation table, which takes effect later.
 //! 4. End all mappings. The servers wait for the leases of dead pagers, all at the same time.
 //! 5. Write the whole memory. Bytes that the snapshot does not contain become zero. Marked blocks become lost.
-//! 6. Activate the allocation table. All sessions, leases and locks end.
+//! 6. Record the new timeline in the metadata, and activate the allocation table. All sessions, leases and locks end.
 //! 7. Open the memory with a new restore epoch. The servers reject clients of the old memory.
 //!
 //! An error before the first write makes the servers open their memory unchanged. After the first write, the memory
@@ -19,6 +19,7 @@ use std::time::{Duration, Instant};
 use mcomp_client::{Cluster, DedicatedConnection, Error, Options};
 use mcomp_config::Config;
 use mcomp_wire::control::{RestoreAbort, RestoreBegin, RestoreEnd, RestoreMark, ServerStatus};
+use mcomp_wire::lineage::{Rollback, SnapshotEvent};
 use mcomp_wire::meta::Allocation;
 use mcomp_wire::{Kind, ProblemKind, Role, Space, limits};
 use uuid::Uuid;
@@ -51,6 +52,11 @@ pub struct RestoreOptions {
     pub accepts_loss: bool,
 }
 
+impl RestoreOptions {
+    /// Accepts neither kind.
+    pub(crate) const STRICT: RestoreOptions = RestoreOptions { unsigned: Unsigned::Reject, accepts_loss: false };
+}
+
 /// Effect of a restore.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RestorePlan {
@@ -75,7 +81,7 @@ pub struct RestorePlan {
     pub missing: Vec<String>,
     /// Number of blocks that are lost after the restore, because they were torn or lost at the cut.
     pub marked_blocks: u64,
-    /// With marked blocks: the newest snapshot without any in the same folder, if one was found.
+    /// With marked blocks: the newest snapshot without any, if one was found.
     pub newest_unmarked: Option<PathBuf>,
     /// Address after the last allocated byte.
     pub allocations_end: u64,
@@ -107,12 +113,7 @@ impl Restore {
     /// [`SnapshotError::DoesNotFit`] or [`SnapshotError::NoRoom`] when the address space of the cluster is too small for
     /// a byte that is not zero, a marked block, or an allocation.
     pub fn prepare(config: &Config, path: &Path, progress: &mut dyn FnMut(u64, u64)) -> Result<Restore, SnapshotError> {
-        Restore::prepare_with(
-            config,
-            path,
-            RestoreOptions { unsigned: Unsigned::Reject, accepts_loss: false },
-            progress,
-        )
+        Restore::prepare_with(config, path, RestoreOptions::STRICT, progress)
     }
 
     /// Like [`Restore::prepare`], with options that accept more files.
@@ -126,19 +127,29 @@ impl Restore {
         options: RestoreOptions,
         progress: &mut dyn FnMut(u64, u64),
     ) -> Result<Restore, SnapshotError> {
-        let keys = file_keys(config)?;
-        let mut chain = Chain::open(path)?;
-        let macs = chain.authenticate(keys.as_ref(), options.unsigned)?;
+        let chain = Chain::open(path)?;
+        chain.authenticate(file_keys(config)?.as_ref(), options.unsigned)?;
+        chain.verify(progress)?;
+        // This is only advice, so a folder that cannot be listed is no error.
+        Restore::of_verified(config, chain, options, |chain| chain.newest().newest_unmarked().ok().flatten())
+    }
+
+    /// Like [`Restore::prepare_with`], for a chain whose chunks are verified. `find_unmarked` is called if it has marks.
+    pub(crate) fn of_verified(
+        config: &Config,
+        mut chain: Chain,
+        options: RestoreOptions,
+        find_unmarked: impl FnOnce(&Chain) -> Option<PathBuf>,
+    ) -> Result<Restore, SnapshotError> {
+        let macs = chain.authenticate(file_keys(config)?.as_ref(), options.unsigned)?;
         if options.accepts_loss {
             chain.accept_loss();
         }
         if config.replicas() > 1 {
             chain.reject_marks("replicated memory")?;
         }
-        chain.verify(progress)?;
         let (meta, marked_blocks) = (chain.meta(), chain.marks().blocks());
-        // This is only advice, so a folder that cannot be listed is no error.
-        let newest_unmarked = if marked_blocks > 0 { chain.newest().newest_unmarked().ok().flatten() } else { None };
+        let newest_unmarked = if marked_blocks > 0 { find_unmarked(&chain) } else { None };
         let plan = RestorePlan {
             cluster: meta.cluster.clone(),
             cut: meta.cut,
@@ -183,14 +194,16 @@ impl Restore {
     /// [`SnapshotError::CutOff`] when the memory was closed and could not be opened again. After any other error,
     /// the memory is unchanged, but its mappings may have ended.
     pub fn run(self, progress: &mut dyn FnMut(u64, u64)) -> Result<Restored, SnapshotError> {
-        self.run_if(|_| Ok(()), progress)
+        self.run_if(|_| Ok(()), None, progress)
     }
 
     /// Like [`Restore::run`], if `check` accepts the status of all servers. No other restore can complete between the
-    /// check and this one, because the servers would reject the restore epoch of the connections.
+    /// check and this one, because the servers would reject the restore epoch of the connections. `rollback` is
+    /// recorded for an automatic restore.
     pub(crate) fn run_if(
         self,
         check: impl FnOnce(&[ServerStatus]) -> Result<(), SnapshotError>,
+        rollback: Option<Rollback>,
         progress: &mut dyn FnMut(u64, u64),
     ) -> Result<Restored, SnapshotError> {
         let began = Instant::now();
@@ -205,9 +218,10 @@ impl Restore {
         let links: Vec<DedicatedConnection> = (0..self.config.n()).map(connect).collect::<Result<_, _>>()?;
         check_one_cluster(&links)?;
         // This also finds out whether a majority of the servers can accept another allocation table.
-        cluster.space_report().map_err(no_majority)?;
-        let mut target = RestoreTarget { space: cluster.space(), links, done: 0, is_unchanged: true };
+        cluster.snapshot_records().map_err(no_majority)?;
+        let mut target = RestoreTarget { space: cluster.space(), links, done: 0, is_unchanged: true, was_open: true };
         let statuses = target.statuses()?;
+        target.was_open = count_with(&statuses, ProblemKind::Restoring) == 0;
         check(&statuses)?;
         let is_lost = count_with(&statuses, ProblemKind::MemoryLost) > 0;
         target.begin(&restore)?;
@@ -240,6 +254,7 @@ impl Restore {
             written => written.map_err(failed_closed)?,
         }
         target.mark(&restore, self.chain.marks()).map_err(|error| failed_closed(error.into()))?;
+        begin_timeline(&cluster, &self.chain, rollback).map_err(|error| failed_closed(error.into()))?;
         let index = reset.commit().map_err(|error| failed_closed(error.into()))?;
         // The servers may have lost their epoch with their memory, while clients still have it. The index is at least as
         // high as every earlier epoch, because each restore adds entries to the log.
@@ -250,6 +265,12 @@ impl Restore {
         let took_us = began.elapsed().as_micros() as u64;
         Ok(Restored { memory_bytes: target.done, restore_epoch, took_us })
     }
+}
+
+/// Records from which snapshot the memory continues. The memory is still closed, so each later snapshot knows its descent.
+fn begin_timeline(cluster: &Cluster, chain: &Chain, rollback: Option<Rollback>) -> Result<(), Error> {
+    let (timeline, ancestors) = (cluster.log_index()?, chain.meta().ancestors_after_restore());
+    cluster.record(SnapshotEvent::Restored { timeline, ancestors, rollback })
 }
 
 /// Number of servers with a problem of this kind.
@@ -283,7 +304,7 @@ fn connect_when_joined(cluster: &Cluster, id: u32, deadline: Instant) -> Result<
 }
 
 /// Explains an error of the metadata when too few servers respond.
-fn no_majority(error: Error) -> SnapshotError {
+pub(crate) fn no_majority(error: Error) -> SnapshotError {
     match error {
         Error::Unavailable { .. } | Error::Timeout { .. } => {
             let reason = format!(
@@ -305,6 +326,8 @@ struct RestoreTarget {
     done: u64,
     /// Whether nothing was changed yet, so that the restore can be undone.
     is_unchanged: bool,
+    /// Whether no earlier restore had left the memory closed.
+    was_open: bool,
 }
 
 impl RestoreTarget {
@@ -363,8 +386,8 @@ impl RestoreTarget {
         self.links.iter_mut().try_for_each(DedicatedConnection::finish)
     }
 
-    /// Opens the memory of the first `closed` servers unchanged, because of `error`. If a later server has closed its
-    /// memory as well, it opens it when the connection closes.
+    /// Opens the memory of the first `closed` servers unchanged, because of `error`. A server that gets no such request
+    /// opens its memory when the connection closes, or when it starts again.
     fn open_again(&mut self, closed: usize, restore: &RestoreBegin, error: SnapshotError) -> SnapshotError {
         let abort = RestoreAbort { restore: restore.restore };
         let mut left_closed = None;
@@ -374,8 +397,10 @@ impl RestoreTarget {
             }
         }
         match left_closed {
-            None => error,
-            Some(failure) => SnapshotError::CutOff { reason: format!("{error}; and {failure}") },
+            Some(failure) if !(self.is_unchanged && self.was_open) => {
+                SnapshotError::CutOff { reason: format!("{error}; and {failure}") }
+            }
+            _ => error,
         }
     }
 

@@ -29,6 +29,8 @@ use crate::backup::{Backups, OUTAGE_TIMEOUT};
 use crate::collect::{CollectedItem, Collection};
 use crate::file::{BLOCK_BYTES, EncodedChunk};
 use crate::master::{Master, SnapshotRequest, newest_snapshots};
+use crate::peer_folder::{names_reply, read_reply};
+use crate::recovery::RecoveryReport;
 use crate::stats::{CopyLimiter, SnapshotStats};
 
 /// Maximum number of parallel copies of the segment. There is one for each server whose blocks can be copied here, and
@@ -54,6 +56,7 @@ pub(crate) struct Service {
     /// Makes snapshots here, if an operator asks for one or the schedule is up to this process.
     pub(crate) master: Master,
     pub(crate) backups: Arc<Backups>,
+    pub(crate) recovery: RecoveryReport,
 }
 
 /// State of a connection. It belongs to the connection's thread.
@@ -177,6 +180,15 @@ impl PeerConnection {
                 let () = self.decode_for(frame, Role::Admin)?;
                 let listed = newest_snapshots(&self.service.config).map_err(|error| error_for_peer(&error))?;
                 Ok(self.reply(frame.header, Kind::SnapshotList, 0, &listed)?)
+            }
+            Some(kind @ Kind::SnapshotNames) => {
+                let () = self.decode_for(frame, Role::Admin)?;
+                let body = names_reply(&self.service.config)?;
+                Ok(self.send(frame.header, kind, 0, |out| out.extend_from_slice(&body))?)
+            }
+            Some(kind @ Kind::SnapshotRead) => {
+                let body = read_reply(&self.service.config, &self.decode_for(frame, Role::Admin)?)?;
+                Ok(self.send(frame.header, kind, 0, |out| out.extend_from_slice(&body))?)
             }
             Some(Kind::SnapshotCollect) => {
                 let request = self.decode_for(frame, Role::Node)?;
@@ -355,6 +367,7 @@ impl Service {
             rejected: self.rejections.report(),
             marked_blocks: counts.last_marked_blocks,
             backup: self.backups.status(),
+            recovery: self.recovery.status(),
         }
     }
 }

@@ -22,7 +22,7 @@ use crate::connect::{keyring, snapshot_address};
 use crate::master::{Master, SnapshotRequest};
 use crate::members::is_in_charge;
 use crate::metrics;
-use crate::recovery::Recovery;
+use crate::recovery::{Recovery, RecoveryReport};
 use crate::service::{PeerConnection, Service, max_copies};
 use crate::stats::{CopyLimiter, SnapshotStats};
 
@@ -108,6 +108,7 @@ impl Snapshotter {
                 copies: CopyLimiter::new(max_copies(config.replicas())),
                 master: Master::new(config.clone()),
                 backups: Backups::start(config.clone(), id).map_err(SnapshotError::Thread)?,
+                recovery: RecoveryReport::default(),
             }),
             watchdog: Watchdog::start(watchdog_limits).map_err(SnapshotError::Thread)?,
             connections: ConnectionLimiter::new(MAX_CONNECTIONS, MAX_OF_ONE),
@@ -220,7 +221,7 @@ impl SnapshotterContext {
 
     /// Checks for lost memory until the process stops. A stop waits for a restore in progress.
     fn restore_on_loss(&self) {
-        let mut recovery = Recovery::default();
+        let mut recovery = Recovery::new(&self.service.recovery);
         while !self.is_stopping() {
             self.pause(recovery.check(&self.service.config));
         }

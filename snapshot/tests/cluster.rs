@@ -9,8 +9,8 @@ use std::path::Path;
 use mcomp_client::{Cluster, Options};
 use mcomp_config::{Config, Overrides};
 use mcomp_server::Server;
-use mcomp_snapshot::file::{Chain, Folder, Meta, SnapshotWriter};
-use mcomp_snapshot::{Restore, SnapshotError, Snapshotter};
+use mcomp_snapshot::file::{Chain, EncodedChunk, Folder, Lineage, Meta, SnapshotWriter, Unsigned};
+use mcomp_snapshot::{Latest, Restore, RestoreOptions, SnapshotError, Snapshotter};
 use mcomp_test_support::scratch::{ScratchCluster, Shape};
 use mcomp_test_support::skip::skip;
 use mcomp_wire::control::{RestoreBegin, RestoreEnd};
@@ -228,6 +228,45 @@ fn a_torn_block_gets_a_mark_and_must_fit_like_data() {
     let smaller = Running::start(other_dir.path(), 1, 8 << 10, "");
     let error = Restore::prepare(&smaller.config, created.path.as_ref(), &mut |_, _| {}).unwrap_err();
     assert!(error.to_string().contains("up to byte 16384"), "{error}");
+}
+
+fn latest(cluster: &Running) -> Result<Latest, SnapshotError> {
+    let options = RestoreOptions { unsigned: Unsigned::Reject, accepts_loss: false };
+    Latest::find(&cluster.config, options, false, &mut |_, _| {})
+}
+
+#[test]
+fn the_latest_snapshot_may_have_marks() {
+    let dir = tempfile::tempdir().unwrap();
+    let cluster = Running::start(dir.path(), 1, 64 << 10, "");
+    let unmarked = cluster.create(false).path;
+    let segment = File::options().write(true).open(cluster.scratch.segment_path(0)).unwrap();
+    segment.write_all_at(&[1], 4096 + 3 * 64 + 56).unwrap();
+    let marked = cluster.create(false).cut;
+    let plan = latest(&cluster).unwrap().restore.plan().clone();
+    assert_eq!((plan.cut, plan.marked_blocks, plan.newest_unmarked), (marked, 1, Some(unmarked.into())));
+}
+
+#[test]
+fn the_latest_of_unrelated_predecessors_is_not_guessed() {
+    let dir = tempfile::tempdir().unwrap();
+    let cluster = Running::start(dir.path(), 1, 64 << 10, "");
+    let own = Chain::open(cluster.create(false).path).unwrap().meta().clone();
+    let folder = Folder::open(dir.path().join("snapshots")).unwrap();
+    let save = |cluster_id: u64, ancestors| {
+        let lineage = Lineage { ancestors, ..Lineage::default() };
+        let meta =
+            Meta { cluster_id, cut: uuid::Uuid::from_u128(u128::from(cluster_id) << 96), lineage, ..own.clone() };
+        let mut writer = SnapshotWriter::create(folder.dir(), meta.clone()).unwrap();
+        writer.append(&EncodedChunk::encode(meta.cut, 0, &[1; 4096], 1).unwrap()).unwrap();
+        writer.finish().unwrap();
+        meta
+    };
+    let first = save(2, Vec::new());
+    let successor = save(1, vec![first.position()]);
+    assert_eq!(latest(&cluster).unwrap().restore.plan().cut, successor.cut);
+    save(3, Vec::new());
+    assert!(matches!(latest(&cluster), Err(SnapshotError::NoLatest { .. })));
 }
 
 #[test]

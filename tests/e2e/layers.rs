@@ -84,7 +84,7 @@ fn only_shared_memory_needs_unsafe_code() {
 const MODULES: &[(&str, &str)] = &[
     (
         "crates/wire",
-        "printable | kind limits problem sentences space status | header placement request | chunk corrections meta replica | \
+        "lineage printable | kind limits problem sentences space status | header placement request | chunk corrections meta replica | \
          mapping | control",
     ),
     (
@@ -135,12 +135,12 @@ const MODULES: &[(&str, &str)] = &[
     ),
     (
         "snapshot",
-        "s3 | file stats | allocation_table collect error | connect deadline | cut_coordinator members | backup gather \
-         requests restore | master recovery | service | metrics | snapshotter",
+        "s3 | file stats | allocation_table collect error newest | connect deadline | cut_coordinator members \
+         peer_folder | backup gather requests restore | latest | master recovery | service | metrics | snapshotter",
     ),
     (
         "monitor",
-        "catalog history mapped process | backup pagers | health server | present_servers | status | results | live | monitor",
+        "catalog history mapped process | backup pagers recovery | health server | present_servers | status | results | live | monitor",
     ),
     (
         "gateway",

@@ -9,6 +9,9 @@ mod hosts;
 /// Rolling reboots, and memory that comes back by itself.
 mod reboots;
 
+/// The newest snapshot of all places, and the wait for places that do not reply.
+mod recovery;
+
 /// SIGHUP, SIGTERM and the messages to systemd.
 mod signals;
 

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use mcomp_client::Cluster;
 use mcomp_config::Config;
-use mcomp_monitor::{ClusterStatus, Level, PresentServers, unavailable};
+use mcomp_monitor::{ClusterStatus, Level, PresentServers, rollback_line, unavailable};
 use mcomp_wire::printable;
 use serde_json::json;
 
@@ -43,6 +43,9 @@ pub(crate) fn run(globals: &Globals) -> anyhow::Result<Exit> {
     }
     if let Some(backup) = &health.backup {
         text += &format!("\n{}", backup.line());
+    }
+    if let Some(rollback) = &health.rollback {
+        text += &format!("\n{}", rollback_line(rollback));
     }
     if let Some(line) = health.pagers.line() {
         text += &format!("\n{line}");

@@ -3,11 +3,12 @@
 //! The file is checked before any memory changes. The servers then reject other requests until the restore is complete. An
 //! interrupted restore leaves them closed until another one succeeds, so no program sees mixed memory.
 
+use std::path::PathBuf;
 use std::time::Duration;
 
 use mcomp_client::{Error, Status};
-use mcomp_config::format_size;
-use mcomp_snapshot::{Restore, RestoreOptions, RestorePlan, Restored};
+use mcomp_config::{Config, format_size};
+use mcomp_snapshot::{Latest, Restore, RestoreOptions, RestorePlan, Restored};
 use mcomp_wire::printable;
 use serde_json::{Value, json};
 
@@ -19,18 +20,16 @@ use crate::globals::Globals;
 use crate::operations::check_fence;
 use crate::output::{self, progress};
 
+/// The word that stands for the newest snapshot of all places.
+const LATEST: &str = "latest";
+
 /// Checks the file, prints the plan, and restores unless `--dry-run` is set.
 pub(crate) fn run(globals: &Globals, args: &RestoreArgs) -> anyhow::Result<Exit> {
     let config = globals.config()?;
     if !args.dry_run {
         check_lock(globals)?;
     }
-    let path = locate(globals, args.folder, &args.file)?;
-    let mut bar = progress::bar("Checking", globals);
-    let options = RestoreOptions { unsigned: origin::accepted(args.unsigned), accepts_loss: args.marks.accept_loss };
-    let restore = Restore::prepare_with(&config, &path, options, &mut bar);
-    drop(bar);
-    let restore = restore?;
+    let (restore, path) = prepare(globals, &config, args)?;
     let plan = restore.plan().clone();
     origin::warn(globals, &plan.macs, config.secret_file().is_some());
     if plan.cluster != config.name() && !args.foreign {
@@ -83,6 +82,23 @@ pub(crate) fn run(globals: &Globals, args: &RestoreArgs) -> anyhow::Result<Exit>
     Ok(Exit::DONE)
 }
 
+/// Finds and checks the snapshot. Returns its path too.
+fn prepare(globals: &Globals, config: &Config, args: &RestoreArgs) -> anyhow::Result<(Restore, PathBuf)> {
+    let options = RestoreOptions { unsigned: origin::accepted(args.unsigned), accepts_loss: args.marks.accept_loss };
+    if args.file.as_os_str() == LATEST {
+        let latest = Latest::find(config, options, args.skip_unavailable, &mut progress::bar("Checking", globals))?;
+        globals.note(format_args!("the latest snapshot is {}", latest.path.display()));
+        latest.notes.iter().for_each(|note| globals.note(note));
+        return Ok((latest.restore, latest.path));
+    }
+    if args.skip_unavailable {
+        return Err(CliError::usage("--skip-unavailable is for `mcomp restore latest`: remove it").into());
+    }
+    let path = locate(globals, args.folder, &args.file)?;
+    let restore = Restore::prepare_with(config, &path, options, &mut progress::bar("Checking", globals))?;
+    Ok((restore, path))
+}
+
 /// Fails if `--fence` is set and its lock or lease is lost. Other errors are ignored, because the memory may be closed by an
 /// interrupted restore, which this one ends.
 fn check_lock(globals: &Globals) -> anyhow::Result<()> {
@@ -128,7 +144,7 @@ fn marked(plan: &RestorePlan) -> Option<String> {
     let marked = marked_text(plan.marked_blocks)?;
     let other = match &plan.newest_unmarked {
         Some(path) => format!("the newest snapshot without marks is {}", path.display()),
-        None => "the folder has no snapshot without marks".to_owned(),
+        None => "no snapshot without marks was found".to_owned(),
     };
     Some(format!("{marked}; `mcomp map accept-loss` serves the saved bytes; {other}"))
 }

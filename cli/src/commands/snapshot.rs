@@ -267,7 +267,11 @@ fn cluster_id(config: &Config) -> anyhow::Result<u64> {
 fn prune(globals: &Globals, which: FolderFlag, args: &PruneArgs) -> anyhow::Result<Exit> {
     let config = globals.config()?;
     let keep = args.keep.unwrap_or(config.snapshot().keep);
-    let scope = if args.all { PruneScope::All } else { PruneScope::Scheduled };
+    let scope = match (args.all, args.unreplaced) {
+        (_, true) => PruneScope::Unreplaced,
+        (true, _) => PruneScope::All,
+        _ => PruneScope::Scheduled,
+    };
     let (mut removed, mut broken, mut unfinished) = (Vec::new(), Vec::new(), Vec::new());
     if let Some(folder) = folder(&config, which)? {
         // Clusters with the same name may share a backup.

@@ -151,7 +151,13 @@ mod tests {
                 address: "127.0.0.1:3".into(),
                 status: Ok(SnapshotterStatus { master: true, ok: 2, last: "x.mcs".into(), ..Default::default() }),
             }],
-            health: ClusterHealth { health: Level::Ok, problems: Vec::new(), pagers: Default::default(), backup: None },
+            health: ClusterHealth {
+                health: Level::Ok,
+                problems: Vec::new(),
+                pagers: Default::default(),
+                backup: None,
+                rollback: None,
+            },
         }
     }
 

@@ -60,7 +60,8 @@ Examples:\n  mcomp snapshot verify FILE")]
     #[command(after_help = "\
 Prints the names of the deleted files. First checks every byte of the files to keep; damaged files do not count, stay, \
 and are named. Files that a kept snapshot builds on stay as well. So does the last snapshot of lost memory, for a week \
-or until a restore, and the last one without marked blocks. Unfinished files of killed processes are deleted.\n
+or until a restore, and the last one without marked blocks. Snapshots that a rollback has passed over stay, and so do \
+those of other clusters. Unfinished files of killed processes are deleted.\n
 Examples:\n  mcomp snapshot prune\n  mcomp snapshot prune --all --keep 3")]
     Prune(PruneArgs),
     /// Write the saved memory to one flat image
@@ -121,6 +122,9 @@ pub(crate) struct PruneArgs {
     /// Delete also snapshots that `mcomp snapshot create` made
     #[arg(long)]
     pub(crate) all: bool,
+    /// Delete also snapshots that a rollback has passed over, and those of other clusters with this name
+    #[arg(long, requires = "all")]
+    pub(crate) unreplaced: bool,
 }
 
 /// `mcomp snapshot export`.
@@ -148,13 +152,20 @@ Checks the whole file first. Then replaces all memory; the servers reject other 
 Needs all servers, also in a replicated cluster. Allocations are restored, but all leases and locks end: `mcomp gc` frees \
 the allocations that were leased. Marked blocks of the snapshot become lost blocks.
 
+`latest` is the newest complete snapshot in the folders of all snapshot processes and in the backup. Exits with 69 while \
+one of these places does not reply.
+
 Examples:
+  mcomp restore latest
   mcomp restore FILE --dry-run
   mcomp restore snapshots/FILE")]
 pub(crate) struct RestoreArgs {
-    /// Path, or name in the snapshot folder
+    /// Path, name in the snapshot folder, or `latest`
     #[arg(value_name = "FILE")]
     pub(crate) file: PathBuf,
+    /// Restore `latest` without the places that do not reply, although they may have a newer snapshot
+    #[arg(long)]
+    pub(crate) skip_unavailable: bool,
     /// Check the file and print the plan, but change nothing
     #[arg(long)]
     pub(crate) dry_run: bool,

@@ -9,6 +9,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
+use crate::lineage::Rollback;
 use crate::mapping::PagerReport;
 use crate::{Malformed, Problem, Role};
 
@@ -476,6 +477,37 @@ pub struct SnapshotterStatus {
     pub marked_blocks: u64,
     /// None without a backup.
     pub backup: Option<BackupStatus>,
+    /// State of the automatic restore.
+    pub recovery: RecoveryStatus,
+}
+
+/// State of `snapshot.restore_on_loss` in the master.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RecoveryStatus {
+    /// Reasons why lost memory is not restored yet.
+    pub obstacles: Vec<RestoreObstacle>,
+    /// The last automatic restore of the cluster.
+    pub rollback: Option<Rollback>,
+}
+
+/// A reason why lost memory is not restored yet.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RestoreObstacle {
+    /// Description, with the values.
+    pub text: String,
+    /// The next step of an operator.
+    pub cure: String,
+}
+
+/// SNAPSHOT_READ: reads bytes of a file. The reply has the size of the file in 8 bytes, and then the bytes that exist.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SnapshotRead {
+    /// Name of the file in the folder of the process.
+    pub name: String,
+    /// Offset of the first byte.
+    pub offset: u64,
+    /// Number of bytes, at most [`crate::limits::MAX_PAYLOAD`].
+    pub len: u32,
 }
 
 /// The copies in the backup of the snapshots in the folder of one snapshot process.

@@ -125,6 +125,10 @@ numbered! {
         SnapshotChunk = 0x44 "snapshot_chunk",
         /// Marked blocks, in the reply to SNAPSHOT_COLLECT.
         SnapshotMarks = 0x45 "snapshot_marks",
+        /// To a snapshot process: returns the names of all snapshot files in its folder.
+        SnapshotNames = 0x46 "snapshot_names",
+        /// To a snapshot process: reads bytes of a snapshot file in its folder.
+        SnapshotRead = 0x47 "snapshot_read",
         /// Changes the metadata: a [`crate::meta::CommandRequest`]. The reply is a [`crate::meta::CommandReply`].
         Command = 0x50 "command",
         /// Reads the metadata: a [`crate::meta::Query`]. The reply is a [`crate::meta::QueryResult`].

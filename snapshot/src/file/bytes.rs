@@ -6,6 +6,7 @@
 
 use std::mem::{offset_of, size_of};
 
+use mcomp_wire::lineage::MAX_ANCESTORS;
 use zerocopy::little_endian::{I64, U16, U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
@@ -63,8 +64,21 @@ pub(super) struct HeaderBytes {
     pub(super) allocations_bytes: U64,
     pub(super) number: U64,
     pub(super) cluster_id: U64,
-    pub(super) reserved: [u8; 315],
+    pub(super) log_index: U64,
+    pub(super) timeline: U64,
+    pub(super) ancestor_count: u8,
+    pub(super) ancestors: [PositionBytes; MAX_ANCESTORS],
+    pub(super) reserved: [u8; 42],
     pub(super) crc: U32,
+}
+
+#[derive(FromBytes, IntoBytes, Immutable, KnownLayout, Unaligned)]
+#[repr(C)]
+pub(super) struct PositionBytes {
+    pub(super) cluster_id: U64,
+    pub(super) timeline: U64,
+    pub(super) log_index: U64,
+    pub(super) cut_epoch: U64,
 }
 
 #[derive(FromBytes, IntoBytes, Immutable, KnownLayout, Unaligned)]
@@ -153,6 +167,8 @@ const _: () = {
     assert!(offset_of!(HeaderBytes, allocations_bytes) == 169);
     assert!(offset_of!(HeaderBytes, number) == 177);
     assert!(offset_of!(HeaderBytes, cluster_id) == 185);
+    assert!(offset_of!(HeaderBytes, log_index) == 193);
+    assert!(offset_of!(HeaderBytes, ancestors) == 210);
     assert!(offset_of!(HeaderBytes, crc) == 508);
     assert!(SERVER_BYTES == 32);
     assert!(ALLOCATION_BYTES == 40);

@@ -4,7 +4,7 @@
 //! the same folder, with any name. Parent and child must have the same cluster, N, k and segments, and no gap between
 //! their epochs. An open chain is complete. [`Chain::verify`] also checks its chunks.
 //!
-//! Leaves out: files that are still being written, and parents in other folders.
+//! Leaves out: files that are still being written, and the search for parents in other folders.
 
 use std::path::Path;
 
@@ -65,6 +65,16 @@ impl Chain {
             files.push(parent);
         }
         Ok(Chain { files, marks })
+    }
+
+    /// A chain of open files, which may be in several folders. The newest comes first, and the last is full.
+    pub(crate) fn of_files(files: Vec<SnapshotFile>) -> Result<Chain, FileError> {
+        assert!(files.last().is_some_and(|last| last.meta().is_full()), "a chain ends with a full file");
+        for (child, parent) in files.iter().zip(&files[1..]) {
+            let checked = child.meta().check_parent(parent.meta());
+            checked.map_err(|why| FileError::Chain { path: child.path().to_owned(), why })?;
+        }
+        Ok(Chain { marks: files[0].marks().clone(), files })
     }
 
     /// The newest snapshot.
@@ -208,7 +218,7 @@ impl FolderIndex {
 }
 
 /// Checks the MAC of one file. The errors are those of [`Chain::authenticate`].
-pub(super) fn authenticate(file: &SnapshotFile, keys: Option<&FileKeys>, unsigned: Unsigned) -> Result<Mac, FileError> {
+pub(crate) fn authenticate(file: &SnapshotFile, keys: Option<&FileKeys>, unsigned: Unsigned) -> Result<Mac, FileError> {
     match file.mac(keys) {
         Mac::Wrong => Err(FormatError::new(FilePart::Footer, Mac::Wrong.to_string()).read_from(file.path())),
         mac if mac == Mac::Fits || keys.is_none() || unsigned == Unsigned::Accept => Ok(mac),

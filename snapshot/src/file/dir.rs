@@ -15,7 +15,7 @@ use rustix::fs::{CWD, FlockOperation, OFlags};
 use rustix::io::Errno;
 
 use super::error::io_error;
-use super::{FileError, FilePart, calls};
+use super::{FileError, FilePart, PeerFolder, calls};
 use crate::s3::{Location, is_in_object_store};
 
 /// An open folder. Clones share it.
@@ -23,6 +23,8 @@ use crate::s3::{Location, is_in_object_store};
 pub struct Dir {
     /// None in an object store.
     fd: Option<Arc<OwnedFd>>,
+    /// Set for the folder of another process, which has no descriptor either.
+    peer: Option<Arc<dyn PeerFolder>>,
     path: PathBuf,
 }
 
@@ -35,11 +37,11 @@ impl Dir {
     pub fn open(path: impl AsRef<Path>) -> Result<Dir, FileError> {
         let path = path.as_ref();
         if is_in_object_store(path) {
-            return Ok(Dir { fd: None, path: path.to_owned() });
+            return Ok(Dir { fd: None, peer: None, path: path.to_owned() });
         }
         let flags = OFlags::RDONLY | OFlags::DIRECTORY;
         let fd = calls::open(CWD, path, flags).map_err(io_error("open the folder", path))?;
-        Ok(Dir { fd: Some(Arc::new(fd)), path: path.to_owned() })
+        Ok(Dir { fd: Some(Arc::new(fd)), peer: None, path: path.to_owned() })
     }
 
     /// Opens a folder. If it is missing, creates it with access for its owner only.
@@ -54,6 +56,15 @@ impl Dir {
             Dir::open(parent_of(path))?.sync()?;
         }
         Dir::open(path)
+    }
+
+    /// The folder of another process. `path` names it in messages.
+    pub(crate) fn of_peer(peer: Arc<dyn PeerFolder>, path: PathBuf) -> Dir {
+        Dir { fd: None, peer: Some(peer), path }
+    }
+
+    pub(super) fn peer(&self) -> Option<&Arc<dyn PeerFolder>> {
+        self.peer.as_ref()
     }
 
     /// Path by which the folder was opened.
@@ -103,6 +114,9 @@ impl Dir {
 
     /// The names in the folder, sorted. Names that are not UTF-8 do not belong to mcomp, and are left out.
     pub(crate) fn names(&self) -> Result<Vec<String>, FileError> {
+        if let Some(peer) = &self.peer {
+            return peer.names().map_err(io_error("list", &self.path));
+        }
         if self.is_remote() {
             return Location::of(&self.path).and_then(|prefix| prefix.list()).map_err(io_error("list", &self.path));
         }
@@ -127,7 +141,7 @@ impl Dir {
 
     /// Whether the folder is in an object store.
     pub(crate) fn is_remote(&self) -> bool {
-        self.fd.is_none()
+        self.fd.is_none() && self.peer.is_none()
     }
 
     fn fd(&self) -> Result<BorrowedFd<'_>, FileError> {

@@ -28,6 +28,7 @@ pub(super) fn full(number: u8, k_blocks: u64) -> Meta {
         number: number.into(),
         is_scheduled: true,
         cluster_id: 0,
+        lineage: Lineage::default(),
     }
 }
 

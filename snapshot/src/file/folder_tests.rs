@@ -415,70 +415,76 @@ fn lost_memory_is_replaced_after_a_week() {
 
 const DAY_US: i64 = 24 * 3600 * 1_000_000;
 
+/// A snapshot of memory of its own, as after a power failure, in the timeline that began with `restored`.
+fn in_timeline(number: u8, timeline: u64, restored: Option<&Meta>) -> Meta {
+    let mut meta = Meta { cluster_id: 1, restore_epoch: timeline + 1, ..full(number, 8) };
+    meta.servers.iter_mut().for_each(|server| server.segment = cut(0xa0 + timeline as u8));
+    let ancestors = restored.map(Meta::ancestors_after_restore).unwrap_or_default();
+    Meta { lineage: Lineage { log_index: number.into(), timeline, ancestors }, ..meta }
+}
+
 #[test]
 fn a_wrong_clock_does_not_change_the_order_of_a_backup() {
-    const HOUR_US: i64 = 3600 * 1_000_000;
-    // The last one is for a clock that was corrected by a reboot.
-    for (wrong_us, next_segment) in
-        [(HOUR_US, 0xa0), (-HOUR_US, 0xa0), (1_000_000 * HOUR_US, 0xa0), (1_000_000 * HOUR_US, 0xb0)]
-    {
-        let (_scratch, folder) = scratch();
-        let folder = folder.into_backup();
-        for number in 1..=5 {
-            let mut meta = full(number, 8);
-            meta.created_us += if (2..=3).contains(&number) { wrong_us } else { 0 };
-            if number > 3 {
-                meta.servers.iter_mut().zip(next_segment..).for_each(|(server, id)| server.segment = cut(id));
-            }
-            put(&folder, meta);
-        }
-        assert_eq!(remaining(&folder), [1, 2, 3, 4, 5], "{wrong_us}");
-        folder.prune("demo", 2).unwrap();
-        assert_eq!(remaining(&folder), [4, 5], "{wrong_us}");
-    }
-}
-
-#[test]
-fn a_wrong_clock_at_the_end_does_not_date_the_whole_memory() {
-    for wrong_us in [1 << 50, -(1 << 50)] {
-        let (_scratch, folder) = scratch();
-        let folder = folder.into_backup();
-        put(&folder, full(1, 8));
-        for number in 2..=4 {
-            let mut meta = full(number, 8);
-            meta.created_us += if number == 4 { wrong_us } else { 0 };
-            meta.servers.iter_mut().zip(0xb0..).for_each(|(server, id)| server.segment = cut(id));
-            put(&folder, meta);
-        }
-        assert_eq!(remaining(&folder), [1, 2, 3, 4], "{wrong_us}");
-    }
-}
-
-#[test]
-fn a_cluster_prunes_its_predecessor_and_not_its_twin() {
     let (_scratch, folder) = scratch();
-    let id = |began: u8| (full(began, 8).created_us as u64 / 1000) << mcomp_wire::control::CLUSTER_ID_RANDOM_BITS;
-    let (predecessor, twin, own) = (id(1), id(2), id(3));
-    for (number, cluster_id) in (1..).zip([predecessor, twin, own, twin, own, own]) {
-        put(&folder, Meta { cluster_id, ..full(number, 8) });
+    let (folder, mut last) = (folder.into_backup(), None);
+    for (number, days) in (1..).zip([0, 3650, -3650, 1, 0]) {
+        let meta = in_timeline(number, number.into(), last.as_ref());
+        last = Some(put(&folder, Meta { created_us: meta.created_us + days * DAY_US, ..meta }));
     }
+    assert_eq!(remaining(&folder), [1, 2, 3, 4, 5]);
+    assert_eq!(folder.list().unwrap()[4].meta, last, "the lineage is in the file");
+    folder.prune_shared(&last.unwrap(), 2).unwrap();
+    assert_eq!(remaining(&folder), [4, 5]);
+}
+
+#[test]
+fn snapshots_that_a_rollback_has_passed_over_stay() {
+    let (_scratch, folder) = scratch();
+    let [_, restored, _, _] = [1, 2, 3, 4].map(|number| put(&folder, in_timeline(number, 0, None)));
+    (5..=8).for_each(|number| drop(put(&folder, in_timeline(number, 5, Some(&restored)))));
+    folder.prune("demo", 2).unwrap();
+    assert_eq!(remaining(&folder), [3, 4, 7, 8]);
+    folder.prune_verified("demo", 1, PruneScope::All, None, &mut |_, _| ()).unwrap();
+    assert_eq!(remaining(&folder), [3, 4, 8]);
+    folder.prune_verified("demo", 1, PruneScope::Unreplaced, None, &mut |_, _| ()).unwrap();
+    assert_eq!(remaining(&folder), [8]);
+}
+
+#[test]
+fn the_descent_leads_through_more_restores_than_a_file_lists() {
+    let (_scratch, folder) = scratch();
+    (1..=20).fold(None, |last, number| Some(put(&folder, in_timeline(number, number.into(), last.as_ref()))));
     folder.prune("demo", 1).unwrap();
-    assert_eq!(remaining(&folder), [2, 4, 6]);
+    assert_eq!(remaining(&folder), [20]);
 }
 
-/// The other clusters make snapshots rarely, or have a clock that is far ahead. This one has restored one of their files.
 #[test]
-fn a_shared_place_keeps_other_clusters_for_a_week() {
+fn the_schedule_removes_nothing_on_the_word_of_a_damaged_file() {
     let (_scratch, folder) = scratch();
-    let (folder, mut newest) = (folder.into_backup(), full(1, 8));
-    let (gone, idle, ahead, own) = (1, 2, 3, 4);
-    let files = [(gone, -8), (idle, -9), (idle, -6), (own, 0), (own, 0), (ahead, 30), (own, 0)];
-    for (number, (cluster_id, days)) in (1..).zip(files) {
-        let (meta, restore_epoch) = (full(number, 8), if cluster_id == own { 2 } else { 1 });
-        newest = put(&folder, Meta { cluster_id, restore_epoch, created_us: meta.created_us + days * DAY_US, ..meta });
-    }
-    folder.prune_shared(&newest, 1).unwrap();
-    assert_eq!(BTreeSet::from_iter(remaining(&folder)), BTreeSet::from([2, 3, 6, 7]));
+    put(&folder, full(1, 8));
+    damage(&write_chunks(folder.dir(), &full(2, 8), &[(0, &noise(1, 4096))]).path);
+    assert_eq!(folder.prune("demo", 1).unwrap().removed, []);
+    assert_eq!(folder.prune_shared(&full(2, 8), 1).unwrap().removed, []);
+}
+
+#[test]
+fn a_listing_without_the_new_copy_removes_nothing() {
+    let (_scratch, folder) = scratch();
+    (1..=2).for_each(|number| drop(put(&folder, full(number, 8))));
+    assert_eq!(folder.prune_shared(&full(3, 8), 1).unwrap().removed, []);
+}
+
+/// This cluster has restored the last file of the other one, which may still run.
+#[test]
+fn the_files_of_another_cluster_stay_at_any_age() {
+    let (_scratch, folder) = scratch();
+    let [_, other] = [1, 2].map(|number| put(&folder, Meta { cluster_id: 2, ..in_timeline(number, 0, None) }));
+    let [_, newest] = [3, 4].map(|number| {
+        put(&folder, Meta { created_us: other.created_us + 100 * DAY_US, ..in_timeline(number, 3, Some(&other)) })
+    });
+    folder.prune("demo", 1).unwrap();
+    folder.clone().into_backup().prune_shared(&newest, 1).unwrap();
+    assert_eq!(remaining(&folder), [1, 2, 4]);
 }
 
 #[test]
@@ -490,5 +496,5 @@ fn an_owner_prunes_only_its_own_files() {
     }
     let folder = folder.into_backup().owned_by(own);
     folder.prune_verified("demo", 1, PruneScope::All, None, &mut |_, _| ()).unwrap();
-    assert_eq!(remaining(&folder), [1, 3, 4, 5]);
+    assert_eq!(remaining(&folder), [3, 1, 4, 5]);
 }

@@ -6,19 +6,20 @@
 //! The magic and the version are checked before the CRC, so that a file of another format gets a precise error. Then
 //! each field is checked. Fields with only one valid value are compared with it.
 
+use mcomp_wire::lineage::{MAX_ANCESTORS, Position};
 use uuid::Uuid;
 use zerocopy::little_endian::{I64, U32, U64};
 use zerocopy::{FromBytes, FromZeros, IntoBytes};
 
-use super::BLOCK_BYTES;
 use super::bytes::{
-    FLAG_ALLOCATIONS, FLAG_SCHEDULED, FLAG_SIGNED, HEADER_BYTES, HeaderBytes, KEY_ID_BYTES, MAGIC, SERVER_BYTES,
-    ServerBytes, VERSION,
+    FLAG_ALLOCATIONS, FLAG_SCHEDULED, FLAG_SIGNED, HEADER_BYTES, HeaderBytes, KEY_ID_BYTES, MAGIC, PositionBytes,
+    SERVER_BYTES, ServerBytes, VERSION,
 };
 use super::error::{FilePart, FormatError, ensure};
 use super::mac::KeyId;
 use super::meta::{MAX_SERVERS, Meta, Parent, ServerRecord};
 use super::name::MAX_CLUSTER_BYTES;
+use super::{BLOCK_BYTES, Lineage};
 
 const CRC_BYTES: usize = 4;
 
@@ -75,6 +76,7 @@ pub(super) fn parse_header(bytes: &[u8; HEADER_BYTES]) -> Result<FileHeader, For
         created_us: header.created_us.get(),
         number: header.number.get(),
         is_scheduled: flags & FLAG_SCHEDULED != 0,
+        lineage: parse_lineage(header)?,
     };
     meta.validate()?;
     ensure(is_signed || header.key == [0; KEY_ID_BYTES], FilePart::Header, || "it names a key, but has no MAC".into())?;
@@ -133,10 +135,25 @@ fn encode_header(meta: &Meta, key: Option<KeyId>, allocations_bytes: Option<u64>
     header.created_us = I64::new(meta.created_us);
     header.cluster_id = U64::new(meta.cluster_id);
     header.number = U64::new(meta.number);
+    encode_lineage(&meta.lineage, &mut header);
     header.cluster_bytes = meta.cluster.len() as u8;
     header.cluster[..meta.cluster.len()].copy_from_slice(meta.cluster.as_bytes());
     header.crc = U32::new(crc32fast::hash(&header.as_bytes()[..HEADER_BYTES - CRC_BYTES]));
     header
+}
+
+fn encode_lineage(lineage: &Lineage, header: &mut HeaderBytes) {
+    header.log_index = U64::new(lineage.log_index);
+    header.timeline = U64::new(lineage.timeline);
+    header.ancestor_count = lineage.ancestors.len() as u8;
+    for (bytes, ancestor) in header.ancestors.iter_mut().zip(&lineage.ancestors) {
+        *bytes = PositionBytes {
+            cluster_id: U64::new(ancestor.cluster_id),
+            timeline: U64::new(ancestor.timeline),
+            log_index: U64::new(ancestor.log_index),
+            cut_epoch: U64::new(ancestor.cut_epoch),
+        };
+    }
 }
 
 fn server_bytes(server: &ServerRecord) -> ServerBytes {
@@ -180,6 +197,23 @@ fn parse_cluster(header: &HeaderBytes) -> Result<String, FormatError> {
     ensure(rest.iter().all(|b| *b == 0), FilePart::Header, || "bytes follow the cluster name".into())?;
     // Invalid bytes become U+FFFD, which the check of the name rejects.
     Ok(String::from_utf8_lossy(name).into_owned())
+}
+
+fn parse_lineage(header: &HeaderBytes) -> Result<Lineage, FormatError> {
+    let count = usize::from(header.ancestor_count);
+    ensure(count <= MAX_ANCESTORS, FilePart::Header, || {
+        format!("it has {count} ancestors, but the maximum is {MAX_ANCESTORS}")
+    })?;
+    let (used, rest) = header.ancestors.split_at(count);
+    ensure(rest.as_bytes().iter().all(|b| *b == 0), FilePart::Header, || "bytes follow the ancestors".into())?;
+    let position = |bytes: &PositionBytes| Position {
+        cluster_id: bytes.cluster_id.get(),
+        timeline: bytes.timeline.get(),
+        log_index: bytes.log_index.get(),
+        cut_epoch: bytes.cut_epoch.get(),
+    };
+    let ancestors = used.iter().map(position).collect();
+    Ok(Lineage { log_index: header.log_index.get(), timeline: header.timeline.get(), ancestors })
 }
 
 fn parse_parent(header: &HeaderBytes) -> Result<Option<Parent>, FormatError> {

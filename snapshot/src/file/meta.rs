@@ -4,11 +4,12 @@
 //! [`Meta::check_parent`] together with a parent. Module `header` defines the bytes.
 
 use mcomp_wire::control::CLUSTER_ID_RANDOM_BITS;
+use mcomp_wire::lineage::MAX_ANCESTORS;
 use uuid::Uuid;
 
 use super::error::{FilePart, FormatError, ensure};
 use super::name::{MAX_CLUSTER_BYTES, SnapshotName, is_cluster};
-use super::{BLOCK_BYTES, FileError};
+use super::{BLOCK_BYTES, FileError, Lineage};
 
 /// Maximum number of servers.
 pub const MAX_SERVERS: usize = 256;
@@ -28,7 +29,7 @@ const YEAR_10000_US: i64 = 253_402_300_800_000_000;
 /// - In a full snapshot, `change_from_epoch` is 0 for every server. In an incremental one, it is at most the server's
 ///   own `cut_epoch`.
 /// - `created_us` is in the years 1970 to 9999.
-/// - `number` is at most [`MAX_NUMBER`].
+/// - `number` is at most [`MAX_NUMBER`], and there are at most [`MAX_ANCESTORS`] ancestors.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Meta {
     /// Name of the cluster.
@@ -54,6 +55,8 @@ pub struct Meta {
     pub number: u64,
     /// Whether the schedule made the snapshot. Otherwise it stays until a person removes it.
     pub is_scheduled: bool,
+    /// Place in the history of the cluster.
+    pub lineage: Lineage,
 }
 
 /// The parent of an incremental snapshot.
@@ -141,6 +144,8 @@ impl Meta {
         self.check_space()?;
         self.check_time()?;
         ensure(self.number <= MAX_NUMBER, FilePart::Header, || format!("its number is {}", self.number))?;
+        let ancestors = self.lineage.ancestors.len();
+        ensure(ancestors <= MAX_ANCESTORS, FilePart::Header, || format!("it has {ancestors} ancestors"))?;
         self.check_cut()?;
         self.servers.iter().enumerate().try_for_each(|(id, server)| self.check_server(id, server))
     }

@@ -1,48 +1,51 @@
-//! The order of snapshots that several machines have made, whose clocks may have been wrong.
+//! The order and the descent of snapshots. Neither depends on a clock, except between files without a log index.
+//!
+//! [`mcomp_wire::lineage`] has an example.
 
-use std::collections::HashMap;
-
-use uuid::Uuid;
+use mcomp_wire::lineage::{MAX_ANCESTORS, Position};
 
 use super::Meta;
 
-/// A date that is this far ahead comes from a wrong clock.
-const FUTURE_US: i64 = 24 * 3600 * 1_000_000;
-
-/// Position of a cut among others. A later cut is greater.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct CutOrder {
-    /// Median time of the cuts of the same memory: whether it is plausible, and its value.
-    memory: (bool, i64),
-    cut_epoch: u64,
+/// Place of a snapshot in the history of its cluster.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Lineage {
+    /// Index of the metadata log at the cut; 0 if unknown.
+    pub log_index: u64,
+    /// The timeline of the cut: see [`Position::timeline`].
+    pub timeline: u64,
+    /// The restored snapshots from which the memory descends, the last one first. At most [`MAX_ANCESTORS`].
+    pub ancestors: Vec<Position>,
 }
 
-/// Returns a test for dates that do not come from a clock that was far ahead.
-pub(super) fn is_plausible() -> impl Fn(&Meta) -> bool {
-    let latest_us = jiff::Timestamp::now().as_microsecond() + FUTURE_US;
-    move |meta| meta.created_us <= latest_us
-}
+impl Meta {
+    /// Position of the cut.
+    pub fn position(&self) -> Position {
+        let Lineage { log_index, timeline, .. } = self.lineage;
+        Position { cluster_id: self.cluster_id, timeline, log_index, cut_epoch: self.cut_epoch }
+    }
 
-/// Orders cuts. Those that share segments are of one memory, and are ordered by their epochs. Memories are ordered by time.
-pub(crate) fn order_cuts<'a>(metas: impl Iterator<Item = &'a Meta>) -> HashMap<Uuid, CutOrder> {
-    let mut metas: Vec<&Meta> = metas.collect();
-    metas.sort_by_key(|meta| meta.cut_epoch);
-    let (mut memories, mut memory_of) = (Vec::<Vec<&Meta>>::new(), HashMap::new());
-    for meta in metas {
-        let segments = || meta.servers.iter().map(|server| server.segment).filter(|segment| !segment.is_nil());
-        let memory = segments().find_map(|segment| memory_of.get(&segment).copied()).unwrap_or(memories.len());
-        memory_of.extend(segments().map(|segment| (segment, memory)));
-        memories.resize_with(memories.len().max(memory + 1), Vec::new);
-        memories[memory].push(meta);
+    /// Key that orders the snapshots of one cluster. A later one is greater.
+    pub(crate) fn order(&self) -> impl Ord + Copy + use<> {
+        (self.lineage.log_index, self.restore_epoch, self.cut_epoch, self.created_us)
     }
-    let (is_plausible, mut cuts) = (is_plausible(), HashMap::new());
-    for metas in memories {
-        let has_plausible = metas.iter().any(|meta| is_plausible(meta));
-        let dated = metas.iter().filter(|meta| is_plausible(meta) == has_plausible);
-        let mut times: Vec<i64> = dated.map(|meta| meta.created_us).collect();
-        times.sort_unstable();
-        let memory = (has_plausible, times[times.len() / 2]);
-        cuts.extend(metas.iter().map(|meta| (meta.cut, CutOrder { memory, cut_epoch: meta.cut_epoch })));
+
+    /// Whether the snapshot is of the cluster with this id. A snapshot without an id is of every cluster.
+    pub fn belongs_to(&self, cluster_id: u64) -> bool {
+        [0, cluster_id].contains(&self.cluster_id)
     }
-    cuts
+
+    /// Whether the memory went on from `older` to this snapshot, so that no rollback has passed `older` over.
+    pub fn descends_from(&self, older: &Meta) -> bool {
+        let includes = |position: &Position| position.includes(&older.position());
+        // This also holds if the metadata was unavailable at one of the cuts.
+        let is_same_memory =
+            self.restore_epoch == older.restore_epoch && self.cut_epoch > older.cut_epoch && self.shares_memory(older);
+        includes(&self.position()) || self.lineage.ancestors.iter().any(includes) || is_same_memory
+    }
+
+    /// The ancestors of the timeline that a restore of this snapshot begins.
+    pub(crate) fn ancestors_after_restore(&self) -> Vec<Position> {
+        let earlier = self.lineage.ancestors.iter().copied();
+        std::iter::once(self.position()).chain(earlier).take(MAX_ANCESTORS).collect()
+    }
 }

@@ -1,8 +1,9 @@
 //! An open snapshot file. It reads at given offsets, and does not check the contents.
 
 use std::fs::File;
-use std::io::ErrorKind;
+use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use rustix::fs::{CWD, OFlags};
 use rustix::io::Errno;
@@ -13,9 +14,22 @@ use super::error::{FilePart, FormatError, ensure, io_error};
 use super::{Dir, FileError, calls};
 use crate::s3::{Location, Object, is_in_object_store};
 
+const NOT_REGULAR: &str = "it is not a regular file";
+
+/// The folder of another process, which can only be read.
+pub(crate) trait PeerFolder: std::fmt::Debug + Send + Sync {
+    /// The names of its snapshots.
+    fn names(&self) -> io::Result<Vec<String>>;
+
+    /// Fills the whole buffer from `offset` of a file, and returns the size of the file. The error has the kind
+    /// `InvalidData` if the file is no regular one, and `UnexpectedEof` if it is too short.
+    fn read(&self, name: &str, buffer: &mut [u8], offset: u64) -> io::Result<u64>;
+}
+
 #[derive(Debug)]
 enum Contents {
     File(File),
+    Peer(Arc<dyn PeerFolder>, String),
     Object(Box<Object>),
 }
 
@@ -41,22 +55,34 @@ impl SnapshotSource {
     }
 
     pub(super) fn open_in(dir: &Dir, name: &str) -> Result<SnapshotSource, FileError> {
+        if let Some(peer) = dir.peer() {
+            return SnapshotSource::at_peer(peer, name, dir.path_of(name));
+        }
         if dir.is_remote() {
             return SnapshotSource::open(&dir.path_of(name));
         }
         SnapshotSource::of(dir.open_file(name)?, dir.path_of(name))
     }
 
+    fn at_peer(peer: &Arc<dyn PeerFolder>, name: &str, path: PathBuf) -> Result<SnapshotSource, FileError> {
+        let contents = Contents::Peer(Arc::clone(peer), name.to_owned());
+        match peer.read(name, &mut [], 0) {
+            Ok(file_bytes) => Ok(SnapshotSource { contents, path, file_bytes }),
+            Err(error) if error.kind() == ErrorKind::InvalidData => Err(not_a_file(&path, NOT_REGULAR)),
+            Err(error) => Err(io_error("open", &path)(error)),
+        }
+    }
+
     fn of(file: File, path: PathBuf) -> Result<SnapshotSource, FileError> {
         let facts = file.metadata().map_err(io_error("look at", &path))?;
-        ensure(facts.is_file(), FilePart::File, || "it is not a regular file".into())
-            .map_err(|f| f.read_from(&path))?;
+        ensure(facts.is_file(), FilePart::File, || NOT_REGULAR.into()).map_err(|f| f.read_from(&path))?;
         Ok(SnapshotSource { contents: Contents::File(file), path, file_bytes: facts.len() })
     }
 
     pub(super) fn read(&self, part: FilePart, offset: u64, buffer: &mut [u8]) -> Result<(), FileError> {
         let read = match &self.contents {
             Contents::File(file) => calls::read_exact_at(file, buffer, offset),
+            Contents::Peer(peer, name) => peer.read(name, buffer, offset).map(drop),
             Contents::Object(object) => object.read(buffer, offset),
         };
         match read {

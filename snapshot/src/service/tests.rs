@@ -15,6 +15,7 @@ fn service() -> Arc<Service> {
     let text = format!("[cluster]\nname = \"copies-{}\"\nk = 4096\nn = 1\n{server}", std::process::id());
     let config = Config::parse(&text, Path::new("/nowhere/mcomp.cfg"), &Overrides::default()).unwrap();
     Arc::new(Service {
+        recovery: RecoveryReport::default(),
         master: Master::new(config.clone()),
         backups: Backups::start(config.clone(), 0).unwrap(),
         config,

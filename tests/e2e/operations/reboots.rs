@@ -11,7 +11,7 @@ use crate::harness::{Cluster, MCOMP, Setup, TIMEOUT, lines_of, wait_until};
 const K: u64 = 128 << 10;
 const RESTORED: &str = "all later writes to all servers are lost";
 
-fn setup(n: u32, replicas: u32) -> Setup {
+pub(super) fn setup(n: u32, replicas: u32) -> Setup {
     Setup::new(n, &K.to_string())
         .replicated(replicas)
         .without_disk()
@@ -19,7 +19,7 @@ fn setup(n: u32, replicas: u32) -> Setup {
 }
 
 /// A power failure of these machines.
-fn reboot(cluster: &mut Cluster, ids: &[u32]) {
+pub(super) fn reboot(cluster: &mut Cluster, ids: &[u32]) {
     for &id in ids {
         cluster.kill_server(id);
         fs::remove_file(cluster.segment_path(id)).expect("it has a segment");
@@ -27,7 +27,7 @@ fn reboot(cluster: &mut Cluster, ids: &[u32]) {
     ids.iter().for_each(|&id| cluster.start_server(id));
 }
 
-fn wait_for_restores(cluster: &Cluster, count: usize) {
+pub(super) fn wait_for_restores(cluster: &Cluster, count: usize) {
     wait_until("the master has restored", || cluster.log("snapshotter", 0).matches(RESTORED).count() == count);
 }
 
@@ -132,7 +132,7 @@ fn the_newest_valid_snapshot_is_restored_and_never_zeros() {
     cluster.start_server(0);
     cluster.ok(&["alloc", "64"]);
     reboot(&mut cluster, &[0]);
-    wait_for_log(&cluster, "snapshotter", 0, "a valid snapshot is not available");
+    wait_for_log(&cluster, "snapshotter", 0, "no place has a valid snapshot");
     cluster.exits(69, &["read", "0", "3"]);
     cluster.ok(&["member", "accept-loss", "0"]);
 

@@ -7,7 +7,7 @@ use mcomp_wire::control::{
     Activity, ByteCounters, Challenge, Counters, CutEnd, CutLog, CutPrepare, CutPrepared, CutRelease, CutReleased,
     CutSwitch, CutSync, GetActivity, Hello, ListedSnapshot, Prove, RestoreAbort, RestoreBegin, RestoreEnd, RestoreMark,
     ServerStatus, SnapshotCollect, SnapshotCollected, SnapshotCounters, SnapshotCreate, SnapshotCreated, SnapshotMarks,
-    SnapshotProgress, SnapshotterStatus, Welcome, decode, encode, features,
+    SnapshotProgress, SnapshotRead, SnapshotterStatus, Welcome, decode, encode, features,
 };
 use mcomp_wire::mapping::{Attach, Attached, BusyBlock, MappingsReport, PagerReport, Standing};
 use mcomp_wire::{BLOCK_SIZE, Role, limits};
@@ -82,6 +82,7 @@ messages! {
     "snapshot_collected" SnapshotCollected = SnapshotCollected { chunks: 1000, marked_blocks: 3 },
     "snapshot_marks" SnapshotMarks = SnapshotMarks { runs: vec![0..4096, 8192..16384] },
     "snapshotter_status" SnapshotterStatus = a_snapshotter(),
+    "snapshot_read" SnapshotRead = SnapshotRead { name: a_snapshot().name, offset: 300, len: 512 },
     "get_activity" GetActivity = GetActivity { slices: 300 },
     "activity" Activity = Activity { durations: vec![0, 300], changes: [(1, vec![7, 0])].into(), ..Default::default() },
     "snapshot_list" Vec<ListedSnapshot> = vec![ListedSnapshot { name: a_snapshot().name, ..Default::default() }],

@@ -228,6 +228,7 @@ fn facts() -> (Meta, Meta) {
         created_us: 1_767_323_045_678_901,
         number: 1,
         is_scheduled: false,
+        lineage: Default::default(),
         cluster_id: 0,
     };
     let mut incremental = Meta { cut: id(2), cut_epoch: 2, ..full.clone() };

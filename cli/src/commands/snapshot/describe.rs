@@ -13,7 +13,19 @@ use crate::output::{count, table};
 
 /// Table of snapshots, with the newest at the end, next to the prompt.
 pub(super) fn list_table(entries: &[SnapshotEntry], keys: Option<&FileKeys>) -> String {
-    let headers = ["NAME", "KIND", "MADE BY", "TIME (UTC)", "CLUSTER", "N x K", "MEMORY", "FILE", "SIGNED", "STATE"];
+    let headers = [
+        "NAME",
+        "KIND",
+        "MADE BY",
+        "TIME (UTC)",
+        "CLUSTER",
+        "CLUSTER ID",
+        "N x K",
+        "MEMORY",
+        "FILE",
+        "SIGNED",
+        "STATE",
+    ];
     table(&headers, entries.iter().map(|entry| row(entry, keys)))
 }
 
@@ -35,7 +47,7 @@ pub(super) fn show_text(snapshot: &SnapshotFile, chain: &Result<Chain, FileError
         ("kind", kind(meta).to_owned()),
         ("made by", maker(meta).to_owned()),
         ("time (UTC)", time(meta)),
-        ("cluster", meta.cluster.clone()),
+        ("cluster", format!("{}, id {}", meta.cluster, cluster_id(meta))),
         ("memory", format!("{} = {}", n_by_k(meta), format_size(meta.space_bytes()))),
         ("cut", meta.cut.to_string()),
         ("epochs", format!("cut {}, restore {}", meta.cut_epoch, meta.restore_epoch)),
@@ -110,6 +122,7 @@ fn row(entry: &SnapshotEntry, keys: Option<&FileKeys>) -> Vec<String> {
         of_meta(|meta| maker(meta).to_owned()),
         of_meta(time),
         of_meta(|meta| meta.cluster.clone()),
+        of_meta(cluster_id),
         of_meta(n_by_k),
         snapshot.as_ref().map_or_else(unknown, |snapshot| BinaryBytes(snapshot.memory_bytes()).to_string()),
         BinaryBytes(entry.size_bytes).to_string(),
@@ -165,6 +178,9 @@ fn meta_json(meta: &Meta) -> Value {
         "created": meta.created().to_string(),
         "created_us": meta.created_us,
         "cluster": meta.cluster,
+        "cluster_id": cluster_id(meta),
+        "log_index": meta.lineage.log_index,
+        "timeline": meta.lineage.timeline,
         "n": meta.n(),
         "k": meta.k_bytes,
         "cut": meta.cut,
@@ -260,6 +276,11 @@ fn maker(meta: &Meta) -> &'static str {
 
 fn time(meta: &Meta) -> String {
     meta.created().strftime("%Y-%m-%d %H:%M:%S").to_string()
+}
+
+/// The id tells two clusters of one name apart. It is a text, because JSON numbers have only 53 bits in many readers.
+fn cluster_id(meta: &Meta) -> String {
+    format!("{:016x}", meta.cluster_id)
 }
 
 fn n_by_k(meta: &Meta) -> String {

@@ -1,0 +1,225 @@
+//! The search for the newest snapshot, for `mcomp restore latest` and for the automatic restore.
+//!
+//! It lists the folder of this machine, those of all snapshot processes and the backup, and verifies files. Module
+//! `newest` makes all decisions.
+
+use std::path::{Path, PathBuf};
+
+use mcomp_client::{Cluster, Options};
+use mcomp_config::Config;
+use mcomp_wire::Role;
+
+use crate::SnapshotError;
+use crate::connect::file_keys;
+use crate::file::{
+    Chain, FileError, FileKeys, Folder, Meta, ProgressFn, SnapshotEntry, SnapshotFile, Unsigned, authenticate,
+};
+use crate::newest::{Choice, NoChoice, Place, Survey};
+use crate::peer_folder::{folder_of_peer, own_folder};
+use crate::restore::{Restore, RestoreOptions, no_majority};
+use crate::s3::{is_in_object_store, use_object_store};
+
+/// The command that restores without the places that do not reply.
+pub const SKIP_UNAVAILABLE: &str = "mcomp restore latest --skip-unavailable";
+
+/// The newest snapshot of all places, ready to be restored.
+#[derive(Debug)]
+pub struct Latest {
+    /// Its restore.
+    pub restore: Restore,
+    /// Path of its file. In the folder of another process, it begins with `snapshotter-ID:`.
+    pub path: PathBuf,
+    /// Sentences about what was left aside: places, newer snapshots, and other clusters.
+    pub notes: Vec<String>,
+}
+
+impl Latest {
+    /// Finds the newest complete snapshot, and prepares it as [`Restore::prepare_with`] does. This needs a majority of
+    /// the servers. With `skips_unavailable`, places and files that cannot be read are left aside. `progress` gets the
+    /// bytes of one file after another.
+    ///
+    /// # Errors
+    ///
+    /// [`SnapshotError::NewestUnknown`] when a newer snapshot may exist. [`SnapshotError::NoLatest`] when there is no
+    /// valid snapshot, or several clusters have one. Otherwise the errors of [`Restore::prepare`].
+    pub fn find(
+        config: &Config,
+        options: RestoreOptions,
+        skips_unavailable: bool,
+        progress: ProgressFn<'_>,
+    ) -> Result<Latest, SnapshotError> {
+        use_object_store(config);
+        let cluster = Cluster::with_options(Options { role: Role::Admin, ..Options::from_config(config) })?;
+        let mut search = Search::begin(config, &cluster, options, skips_unavailable)?;
+        for location in Location::all(config) {
+            search.list(location);
+        }
+        let choice = search.choose(progress).map_err(|reason| search.explain(reason))?;
+        match choice.doubt {
+            Some(reason) => Err(SnapshotError::NewestUnknown { reason }),
+            None => search.prepare(choice),
+        }
+    }
+}
+
+/// A place that may have snapshots.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Location<'a> {
+    /// The snapshot folder of this machine.
+    Own,
+    /// The folder of the snapshot process with this id.
+    Process(u32),
+    Backup(&'a Path),
+}
+
+impl<'a> Location<'a> {
+    /// All places of a cluster, the nearest first.
+    pub(crate) fn all(config: &'a Config) -> Vec<Location<'a>> {
+        let with_process = (0..).zip(config.servers()).filter(|(_, server)| server.snapshot.is_some());
+        let processes = with_process.map(|(id, _)| Location::Process(id));
+        let backup = config.snapshot().backup.as_deref().map(Location::Backup);
+        [Location::Own].into_iter().chain(processes).chain(backup).collect()
+    }
+
+    /// Name for messages.
+    pub(crate) fn name(self) -> String {
+        match self {
+            Location::Own => "the folder of this machine".to_owned(),
+            Location::Process(id) => format!("snapshot process {id}"),
+            Location::Backup(_) => "the backup".to_owned(),
+        }
+    }
+
+    fn open(self, config: &Config) -> Result<Option<Folder>, FileError> {
+        match self {
+            // The user of a command may lack the right to read it. Its process is asked in any case.
+            Location::Own => Ok(own_folder(config).ok().flatten()),
+            Location::Process(id) => Ok(Some(folder_of_peer(config, id))),
+            // A missing folder is an error, because its disk may not be mounted.
+            Location::Backup(path) => Ok(Some(Folder::open(path)?.into_backup())),
+        }
+    }
+}
+
+/// A search in progress.
+#[derive(Debug)]
+pub(crate) struct Search<'a> {
+    config: &'a Config,
+    options: RestoreOptions,
+    keys: Option<FileKeys>,
+    survey: Survey,
+    /// The folder of each place of the survey, if it could be opened.
+    folders: Vec<Option<Folder>>,
+}
+
+impl<'a> Search<'a> {
+    /// Reads the records of the metadata. They come first, so that the listings are at least as new.
+    pub(crate) fn begin(
+        config: &'a Config,
+        cluster: &Cluster,
+        options: RestoreOptions,
+        skips_unavailable: bool,
+    ) -> Result<Search<'a>, SnapshotError> {
+        let recorded = cluster.snapshot_records().map_err(no_majority)?.newest;
+        let cluster_id = cluster.dedicated(0)?.welcome().cluster_id().ok_or_else(|| SnapshotError::Unavailable {
+            name: "server 0".to_owned(),
+            reason: "it does not have the metadata yet: try again".to_owned(),
+        })?;
+        let survey = Survey { cluster_id, recorded, places: Vec::new(), skips_unavailable };
+        Ok(Search { config, options, keys: file_keys(config)?, survey, folders: Vec::new() })
+    }
+
+    /// Lists a place. Returns the reason if its listing is missing or incomplete.
+    pub(crate) fn list(&mut self, location: Location<'_>) -> Option<String> {
+        let (mut folder, mut listing) = (None, Vec::new());
+        let listed = location.open(self.config).and_then(|opened| {
+            folder = opened;
+            let Some((entries, unread)) = folder.as_ref().map(Folder::scan).transpose()? else { return Ok(()) };
+            listing = entries;
+            unread.map_or(Ok(()), Err)
+        });
+        if matches!(location, Location::Own) && listed.is_err() {
+            return None;
+        }
+        listing.retain(|entry| entry.meta.as_ref().is_none_or(|meta| meta.cluster == self.config.name()));
+        // An empty folder may be the mount point of a missing disk.
+        let may_lie = matches!(location, Location::Backup(path) if is_in_object_store(path) || listing.is_empty());
+        let silence = listed.err().map(|error| error.to_string());
+        self.folders.push(folder);
+        self.survey.places.push(Place { name: location.name(), listing, silence: silence.clone(), may_lie });
+        silence
+    }
+
+    /// Chooses among the listed snapshots, and verifies the chain.
+    pub(crate) fn choose(&self, progress: ProgressFn<'_>) -> Result<Choice<SnapshotFile>, NoChoice> {
+        self.survey.choose(|place, entry| {
+            let folder = self.folders[place].as_ref().expect("a place with entries was opened");
+            verify(folder, entry, self.keys.as_ref(), self.options.unsigned, progress)
+        })
+    }
+
+    /// Whether the snapshot is of another cluster than the running one.
+    pub(crate) fn is_of_predecessor(&self, choice: &Choice<SnapshotFile>) -> bool {
+        !choice.meta.belongs_to(self.survey.cluster_id)
+    }
+
+    /// Prepares the restore of the chosen snapshot.
+    pub(crate) fn prepare(&self, choice: Choice<SnapshotFile>) -> Result<Latest, SnapshotError> {
+        let mut notes: Vec<String> = self.silences().map(|silence| format!("skipped {silence}")).collect();
+        notes.extend(choice.passed_over.iter().map(|name| format!("the newer snapshot {name} is damaged or missing")));
+        if self.is_of_predecessor(&choice) {
+            notes.push("this cluster has saved no memory, so the snapshot is of an earlier one".to_owned());
+        } else if self.survey.has_other_cluster() {
+            notes.push("another cluster with this name has snapshots too: see `mcomp snapshot ls`".to_owned());
+        }
+        let unmarked = self.survey.newest_unmarked(choice.meta.cluster_id).map(|entry| entry.path.clone());
+        let chain = Chain::of_files(choice.files)?;
+        let path = chain.newest().path().to_owned();
+        let restore = Restore::of_verified(self.config, chain, self.options, |_| unmarked)?;
+        Ok(Latest { restore, path, notes })
+    }
+
+    /// The error for a failed choice.
+    pub(crate) fn explain(&self, reason: NoChoice) -> SnapshotError {
+        let describe = |entry: &SnapshotEntry| entry.path.display().to_string();
+        match reason {
+            NoChoice::Silence => {
+                SnapshotError::NewestUnknown { reason: self.silences().collect::<Vec<_>>().join("; ") }
+            }
+            NoChoice::File(error @ FileError::Io { .. }) => SnapshotError::NewestUnknown { reason: error.to_string() },
+            NoChoice::File(error) => error.into(),
+            NoChoice::Nothing => SnapshotError::NoLatest {
+                reason: "no place has a valid snapshot of this cluster: put one into snapshot.dir".to_owned(),
+            },
+            NoChoice::Ambiguous(newest) => SnapshotError::NoLatest {
+                reason: format!(
+                    "several earlier clusters have this name: restore one of {}",
+                    newest.iter().map(describe).collect::<Vec<_>>().join(", ")
+                ),
+            },
+        }
+    }
+
+    fn silences(&self) -> impl Iterator<Item = String> {
+        let silence = |place: &Place| Some(format!("{}: {}", place.name, place.silence.as_ref()?));
+        self.survey.places.iter().filter_map(silence)
+    }
+}
+
+fn verify(
+    folder: &Folder,
+    entry: &SnapshotEntry,
+    keys: Option<&FileKeys>,
+    unsigned: Unsigned,
+    progress: ProgressFn<'_>,
+) -> Result<SnapshotFile, FileError> {
+    let file = SnapshotFile::open_in(folder.dir(), &entry.name)?;
+    let identity = |meta: &Meta| (meta.cut, meta.parent, meta.position());
+    if entry.meta.as_ref().map(identity) != Some(identity(file.meta())) {
+        let source = std::io::Error::other("it has changed since it was listed");
+        return Err(FileError::Io { doing: "read", path: entry.path.clone(), source });
+    }
+    authenticate(&file, keys, unsigned)?;
+    file.verify(progress)?;
+    Ok(file)
+}

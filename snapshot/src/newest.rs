@@ -1,0 +1,252 @@
+//! The choice of the newest snapshot among all places that may have one. It does no IO and reads no clock.
+//!
+//! An example: the master has made A, and a deputy B while the master was away. Both are in the backup. After a power
+//! failure, the disk of the deputy is gone, and the store is still starting:
+//!
+//! 1. The store does not reply. A place is [silent](Place::silence), so nothing is chosen.
+//! 2. The store lists only A. The metadata has recorded B, so A is chosen with a [doubt](Choice::doubt), and
+//!    [`Patience`] holds it back.
+//! 3. The store lists B too. B is verified and chosen without a doubt.
+//!
+//! Rules:
+//! - Snapshots are ordered by their position in the log of their cluster.
+//! - A snapshot is complete if each file of its chain has a valid copy in some place. Marks do not matter.
+//! - Only a damaged snapshot is passed over. Any other error ends the choice.
+//! - The snapshots of an earlier cluster count if those of this cluster are all empty. Only an operator restores them.
+
+use std::collections::{BTreeMap, HashMap};
+use std::time::Duration;
+
+use mcomp_wire::lineage::MadeSnapshot;
+use uuid::Uuid;
+
+use crate::file::{FileError, MAX_CHAIN_FILES, Meta, SnapshotEntry};
+
+/// Time for which all places must confirm a doubtful choice. A store that starts, or a disk that is being mounted, may
+/// show less than it has.
+pub(crate) const DOUBT_TIME: Duration = Duration::from_secs(60);
+
+/// A folder or a backup, with its reply.
+#[derive(Clone, Debug)]
+pub(crate) struct Place {
+    /// Name for messages.
+    pub(crate) name: String,
+    /// Its files with the name of the cluster, as far as they could be read.
+    pub(crate) listing: Vec<SnapshotEntry>,
+    /// Reason why the listing is missing or incomplete.
+    pub(crate) silence: Option<String>,
+    /// Whether it may omit or damage a file for a moment, without an error.
+    pub(crate) may_lie: bool,
+}
+
+/// All that is known about the snapshots of a cluster.
+#[derive(Clone, Debug)]
+pub(crate) struct Survey {
+    pub(crate) cluster_id: u64,
+    /// The newest snapshot that the metadata has recorded.
+    pub(crate) recorded: Option<MadeSnapshot>,
+    /// A file is read from the first place that has a valid copy.
+    pub(crate) places: Vec<Place>,
+    /// Whether an operator has chosen to do without the places and files that cannot be read.
+    pub(crate) skips_unavailable: bool,
+}
+
+/// The chosen snapshot.
+#[derive(Debug)]
+pub(crate) struct Choice<F> {
+    /// The verified files of its chain, the newest first.
+    pub(crate) files: Vec<F>,
+    pub(crate) meta: Meta,
+    /// Names of the newer snapshots, which are damaged or missing.
+    pub(crate) passed_over: Vec<String>,
+    /// Reason why a newer snapshot may still exist.
+    pub(crate) doubt: Option<String>,
+}
+
+/// Reason why no snapshot was chosen.
+#[derive(Debug)]
+pub(crate) enum NoChoice {
+    /// A place has not replied.
+    Silence,
+    /// A file that may be needed is not known to be damaged, and cannot be used.
+    File(FileError),
+    /// All snapshots are damaged, or there are none.
+    Nothing,
+    /// Several earlier clusters have snapshots. These are the newest of each.
+    Ambiguous(Vec<SnapshotEntry>),
+}
+
+impl Survey {
+    /// Chooses the newest complete snapshot. `verify` opens a file of the place with this index, and checks every byte.
+    pub(crate) fn choose<F>(
+        &self,
+        verify: impl FnMut(usize, &SnapshotEntry) -> Result<F, FileError>,
+    ) -> Result<Choice<F>, NoChoice> {
+        if !self.skips_unavailable && self.places.iter().any(|place| place.silence.is_some()) {
+            return Err(NoChoice::Silence);
+        }
+        let mut copies = Copies { survey: self, verify, valid: HashMap::new() };
+        let own = self.newest_first(|meta| meta.belongs_to(self.cluster_id));
+        if !own.is_empty() || self.recorded.is_some() {
+            let choice = self.choose_among(&own, self.recorded.as_ref(), &mut copies)?;
+            if !self.is_successor() || choice.doubt.is_some() {
+                return Ok(choice);
+            }
+        }
+        let predecessor = self.predecessor()?;
+        self.choose_among(&self.newest_first(|meta| meta.cluster_id == predecessor), None, &mut copies)
+    }
+
+    /// The newest complete snapshot without marks, of the cluster with this id.
+    pub(crate) fn newest_unmarked(&self, cluster_id: u64) -> Option<&SnapshotEntry> {
+        let mut snapshots = self.newest_first(|meta| meta.belongs_to(cluster_id)).into_iter();
+        snapshots.find_map(|(entry, _)| entry.is_unmarked().then_some(entry))
+    }
+
+    /// Whether another cluster of this name has a snapshot that is not empty.
+    pub(crate) fn has_other_cluster(&self) -> bool {
+        self.snapshots().any(|(entry, meta)| entry.has_memory && !meta.belongs_to(self.cluster_id))
+    }
+
+    /// Whether only other clusters have saved any memory, as on new machines after a disaster.
+    fn is_successor(&self) -> bool {
+        let has_memory = self.snapshots().any(|(entry, meta)| entry.has_memory && meta.belongs_to(self.cluster_id));
+        !has_memory && self.has_other_cluster()
+    }
+
+    /// Id of the only other cluster with memory that no further one continues.
+    fn predecessor(&self) -> Result<u64, NoChoice> {
+        let mut newest = BTreeMap::new();
+        for (entry, meta) in self.newest_first(|meta| !meta.belongs_to(self.cluster_id)) {
+            if entry.has_memory {
+                newest.entry(meta.cluster_id).or_insert((entry, meta));
+            }
+        }
+        let is_continued = |older: &Meta| newest.values().any(|(_, meta)| *meta != older && meta.descends_from(older));
+        let last: Vec<_> = newest.values().filter(|(_, meta)| !is_continued(meta)).collect();
+        match last[..] {
+            [] => Err(NoChoice::Nothing),
+            [(_, meta)] => Ok(meta.cluster_id),
+            _ => Err(NoChoice::Ambiguous(last.iter().map(|(entry, _)| (*entry).clone()).collect())),
+        }
+    }
+
+    fn choose_among<F>(
+        &self,
+        newest_first: &[(&SnapshotEntry, &Meta)],
+        recorded: Option<&MadeSnapshot>,
+        copies: &mut Copies<'_, F, impl FnMut(usize, &SnapshotEntry) -> Result<F, FileError>>,
+    ) -> Result<Choice<F>, NoChoice> {
+        let mut passed_over = Vec::new();
+        for &(entry, meta) in newest_first {
+            let Some(files) = copies.chain_of(meta.cut).map_err(NoChoice::File)? else {
+                passed_over.push(entry.name.clone());
+                continue;
+            };
+            let missed = recorded.filter(|recorded| recorded.position.is_after(&meta.position()));
+            passed_over.extend(missed.map(|missed| missed.name.clone()));
+            passed_over.sort();
+            passed_over.dedup();
+            let doubt = self.doubt(&passed_over, recorded.is_some());
+            return Ok(Choice { files, meta: meta.clone(), passed_over, doubt });
+        }
+        Err(NoChoice::Nothing)
+    }
+
+    fn doubt(&self, passed_over: &[String], has_record: bool) -> Option<String> {
+        if self.skips_unavailable {
+            return None;
+        }
+        let is_listed = |name: &String| self.entries().any(|(_, entry)| entry.name == *name);
+        if let Some(name) = passed_over.iter().find(|name| !is_listed(name)) {
+            return Some(format!("the newer snapshot {name} was made, but no place lists it"));
+        }
+        let place = self.places.iter().find(|place| place.may_lie)?;
+        // Without a record, a file whose header is damaged may be the newest one.
+        let unknown = place.listing.iter().find(|entry| entry.meta.is_none() && !has_record);
+        let name = passed_over.last().or(unknown.map(|entry| &entry.name))?;
+        Some(format!("the snapshot {name} is damaged, but {} may have a good copy", place.name))
+    }
+
+    fn newest_first(&self, is_wanted: impl Fn(&Meta) -> bool) -> Vec<(&SnapshotEntry, &Meta)> {
+        let mut snapshots: Vec<_> = self.snapshots().filter(|(_, meta)| is_wanted(meta)).collect();
+        snapshots.sort_by_key(|(_, meta)| std::cmp::Reverse(meta.order()));
+        snapshots
+    }
+
+    fn snapshots(&self) -> impl Iterator<Item = (&SnapshotEntry, &Meta)> {
+        self.entries().filter_map(|(_, entry)| Some((entry, entry.meta.as_ref()?)))
+    }
+
+    /// All entries, each with the index of its place.
+    fn entries(&self) -> impl Iterator<Item = (usize, &SnapshotEntry)> {
+        let places = self.places.iter().enumerate();
+        places.flat_map(|(index, place)| place.listing.iter().map(move |entry| (index, entry)))
+    }
+}
+
+/// The search for valid copies of files. Each cut is searched once.
+struct Copies<'a, F, V> {
+    survey: &'a Survey,
+    verify: V,
+    /// By cut: the valid file and the cut of its parent, or None if all copies are damaged.
+    valid: HashMap<Uuid, Option<(F, Option<Uuid>)>>,
+}
+
+impl<F, V: FnMut(usize, &SnapshotEntry) -> Result<F, FileError>> Copies<'_, F, V> {
+    /// The files of the chain of a cut. None if one of them has no valid copy.
+    fn chain_of(&mut self, cut: Uuid) -> Result<Option<Vec<F>>, FileError> {
+        let (mut cuts, mut next) = (Vec::new(), Some(cut));
+        while let Some(cut) = next {
+            if cuts.len() == MAX_CHAIN_FILES {
+                return Ok(None);
+            }
+            if !self.valid.contains_key(&cut) {
+                let found = self.find(cut)?;
+                self.valid.insert(cut, found);
+            }
+            let Some((_, parent)) = self.valid[&cut] else { return Ok(None) };
+            cuts.push(cut);
+            next = parent;
+        }
+        Ok(cuts.iter().map(|cut| self.valid.remove(cut)?.map(|(file, _)| file)).collect())
+    }
+
+    fn find(&mut self, cut: Uuid) -> Result<Option<(F, Option<Uuid>)>, FileError> {
+        let mut failure = None;
+        for (place, entry) in self.survey.entries() {
+            let Some(meta) = entry.meta.as_ref().filter(|meta| meta.cut == cut) else { continue };
+            match (self.verify)(place, entry) {
+                Ok(file) => return Ok(Some((file, meta.parent.map(|parent| parent.cut)))),
+                Err(error @ FileError::Bad { .. }) => tracing::warn!(%error, "a damaged file is skipped"),
+                Err(FileError::Io { .. }) if self.survey.skips_unavailable => {}
+                Err(error) => failure = Some(error),
+            }
+        }
+        failure.map_or(Ok(None), Err)
+    }
+}
+
+/// Holds a doubtful choice back until it has stayed the same for [`DOUBT_TIME`].
+#[derive(Debug, Default)]
+pub(crate) struct Patience {
+    /// The doubtful cut, and the time at which it was first chosen.
+    since: Option<(Uuid, Duration)>,
+}
+
+impl Patience {
+    /// Whether the result of [`Survey::choose`] may be restored. `now` is the time of a monotonic clock.
+    pub(crate) fn accepts<F>(&mut self, chosen: &Result<Choice<F>, NoChoice>, now: Duration) -> bool {
+        let before = self.since.take();
+        let Ok(choice) = chosen else { return false };
+        if choice.doubt.is_none() {
+            return true;
+        }
+        let same = before.filter(|(cut, _)| *cut == choice.meta.cut);
+        let (_, since) = *self.since.insert(same.unwrap_or((choice.meta.cut, now)));
+        now - since >= DOUBT_TIME
+    }
+}
+
+#[cfg(test)]
+mod histories;

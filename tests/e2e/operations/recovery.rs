@@ -1,0 +1,170 @@
+//! A restore takes the newest snapshot of all places, and waits for those that do not reply.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use serde_json::Value;
+
+use super::reboots::{reboot, setup, wait_for_restores};
+use super::{random_bytes, text, wait_for_log};
+use crate::harness::{Cluster, Setup, wait_until};
+
+/// The folder of a snapshot process that has a disk of its own.
+fn disk(cluster: &Cluster, id: u32) -> PathBuf {
+    cluster.dir.path().join(format!("disk{id}"))
+}
+
+fn start_on_own_disk(cluster: &mut Cluster, id: u32) {
+    let variable = format!("MCOMP_SNAPSHOT_DIR={}", disk(cluster, id).display());
+    cluster.start_snapshotter_with_prefix(&["env", &variable], id);
+}
+
+/// Returns the path of the snapshot.
+fn save(cluster: &Cluster, word: &str) -> String {
+    cluster.ok(&["write", "0", word]);
+    text(cluster.ok(&["snapshot", "create"]))
+}
+
+fn health(cluster: &Cluster) -> String {
+    text(cluster.run(&["health"]).stdout)
+}
+
+/// Waits until `health` has these words, and returns the command of the override.
+fn wait_for_obstacle(cluster: &Cluster, words: &str) -> String {
+    let mut command = None;
+    wait_until(words, || {
+        let health = health(cluster);
+        let cure = health.lines().skip_while(|line| !line.contains(words)).nth(1);
+        command = cure.and_then(|cure| cure.split('`').nth(1)).map(str::to_owned);
+        command.is_some()
+    });
+    command.expect("it was found")
+}
+
+fn run_as_printed(cluster: &Cluster, command: &str) {
+    cluster.ok(&command.split(' ').skip(1).collect::<Vec<_>>());
+}
+
+/// The master has saved "old", and process 1 "new" in its absence. All processes run.
+fn with_newest_at_a_deputy() -> (Cluster, String) {
+    let mut cluster = setup(3, 3).start_servers();
+    (0..3).for_each(|id| start_on_own_disk(&mut cluster, id));
+    cluster.wait_until_ready();
+    save(&cluster, "old");
+    cluster.kill_snapshotter(0);
+    let newest = save(&cluster, "new");
+    start_on_own_disk(&mut cluster, 0);
+    (cluster, newest)
+}
+
+#[test]
+fn the_restore_waits_for_the_deputy_with_the_newest_snapshot() {
+    let (mut cluster, _) = with_newest_at_a_deputy();
+    (0..2).for_each(|id| cluster.kill_snapshotter(id));
+    reboot(&mut cluster, &[0, 1, 2]);
+    wait_for_obstacle(&cluster, "waits for snapshot process 0");
+    start_on_own_disk(&mut cluster, 0);
+    wait_for_obstacle(&cluster, "waits for snapshot process 1");
+    let error = text(cluster.exits(69, &["restore", "latest"]).stderr);
+    assert!(error.contains("snapshot process 1") && error.contains("--skip-unavailable"), "{error}");
+    start_on_own_disk(&mut cluster, 1);
+    wait_for_restores(&cluster, 1);
+    assert_eq!(cluster.ok(&["read", "0", "3"]), b"new");
+
+    cluster.kill_snapshotter(0);
+    fs::remove_dir_all(disk(&cluster, 0)).expect("a folder");
+    start_on_own_disk(&mut cluster, 0);
+    wait_until("the new master knows the rollback", || health(&cluster).contains("rolled back"));
+    cluster.ok(&["write", "0", "bad"]);
+    cluster.ok(&["restore", "latest"]);
+    assert_eq!(cluster.ok(&["read", "0", "3"]), b"new");
+}
+
+#[test]
+fn a_snapshot_that_the_override_passes_over_is_kept() {
+    let (mut cluster, passed_over) = with_newest_at_a_deputy();
+    cluster.kill_snapshotter(1);
+    reboot(&mut cluster, &[0, 1, 2]);
+    run_as_printed(&cluster, &wait_for_obstacle(&cluster, "waits for snapshot process 1"));
+    assert_eq!(cluster.ok(&["read", "0", "3"]), b"old");
+
+    start_on_own_disk(&mut cluster, 1);
+    cluster.kill_snapshotter(0);
+    let [replaced, _] = ["one", "two"].map(|word| save(&cluster, word));
+    let prune = |more: &[&str]| {
+        let mut prune = cluster.command(&[&["snapshot", "prune", "--all", "--keep", "1"], more].concat());
+        assert!(prune.env("MCOMP_SNAPSHOT_DIR", disk(&cluster, 1)).output().expect("it runs").status.success());
+        [&replaced, &passed_over].map(|path| Path::new(path).exists())
+    };
+    assert_eq!(prune(&[]), [false, true]);
+    assert_eq!(prune(&["--unreplaced"]), [false, false]);
+}
+
+#[test]
+fn a_backup_on_a_missing_disk_is_not_an_empty_one() {
+    let mut cluster = setup(1, 1).with("backup = 'backup'").start();
+    cluster.wait_until_ready();
+    save(&cluster, "old");
+    fs::remove_file(save(&cluster, "new")).expect("a snapshot");
+    let [backup, unmounted] = ["backup", "unmounted"].map(|name| cluster.dir.path().join(name));
+    cluster.kill_snapshotter(0);
+    fs::rename(&backup, &unmounted).expect("a folder");
+    reboot(&mut cluster, &[0]);
+    cluster.start_snapshotter(0);
+    wait_for_obstacle(&cluster, "waits for the backup: cannot open");
+    fs::create_dir_all(&backup).expect("the mount point");
+    wait_for_obstacle(&cluster, "no place lists it");
+    cluster.exits(69, &["restore", "latest"]);
+    for file in fs::read_dir(&unmounted).expect("a folder").map(|entry| entry.expect("a file")) {
+        fs::rename(file.path(), backup.join(file.file_name())).expect("a file");
+    }
+    wait_for_restores(&cluster, 1);
+    assert_eq!(cluster.ok(&["read", "0", "3"]), b"new");
+}
+
+/// The file is larger than a reply of its process.
+#[test]
+fn a_chain_is_put_together_from_several_places() {
+    let mut cluster = Setup::new(1, "3MiB").with("[snapshot]\nhold_max = '5s'").start_servers();
+    start_on_own_disk(&mut cluster, 0);
+    cluster.wait_until_ready();
+    let data = random_bytes(3 << 20);
+    cluster.client().write_at(0, &data).expect("a write");
+    cluster.ok(&["snapshot", "create"]);
+    cluster.ok(&["write", "0", "new"]);
+    let child = PathBuf::from(text(cluster.ok(&["snapshot", "create", "--incremental"])));
+    fs::create_dir_all(cluster.snapshot_dir()).expect("a folder");
+    fs::rename(&child, cluster.snapshot_dir().join(child.file_name().expect("a name"))).expect("a file");
+    cluster.ok(&["fill", "0", "3MiB", "0"]);
+    cluster.ok(&["restore", "latest"]);
+    assert!(cluster.client().read_vec(0, 3 << 20).expect("a read") == [b"new", &data[3..]].concat(), "other bytes");
+}
+
+#[test]
+fn an_empty_cluster_does_not_hide_its_predecessor() {
+    let mut cluster = setup(1, 1).with("backup = 'backup'").start();
+    cluster.wait_until_ready();
+    save(&cluster, "old");
+    cluster.kill_snapshotter(0);
+    cluster.stop_server(0);
+    cluster.ok(&["purge"]);
+    fs::remove_dir_all(cluster.snapshot_dir()).expect("a folder");
+    cluster.start_server(0);
+    cluster.start_snapshotter(0);
+    cluster.wait_until_ready();
+    cluster.ok(&["snapshot", "create"]);
+    cluster.ok(&["snapshot", "create", "--incremental"]);
+    cluster.ok(&["snapshot", "prune", "--backup", "--all", "--keep", "1"]);
+    let listed: Value = serde_json::from_slice(&cluster.ok(&["snapshot", "ls", "--backup", "--json"])).expect("JSON");
+    let [old, new] = [0, 2].map(|index| listed["snapshots"][index]["cluster_id"].as_str().expect("an id"));
+    let table = text(cluster.ok(&["snapshot", "ls", "--backup"]));
+    assert!(old != new && table.contains(old) && table.contains(new), "{table}");
+
+    reboot(&mut cluster, &[0]);
+    run_as_printed(&cluster, &wait_for_obstacle(&cluster, "only an earlier cluster"));
+    assert_eq!(cluster.ok(&["read", "0", "3"]), b"old");
+    save(&cluster, "new");
+    reboot(&mut cluster, &[0]);
+    wait_for_log(&cluster, "snapshotter", 0, "is restored as of");
+    assert_eq!(cluster.ok(&["read", "0", "3"]), b"new");
+}

@@ -2,7 +2,7 @@
 
 use serde::Serialize;
 
-use crate::peer::{Op, Peer, Transport, WITH_SECRET_NAME, Work};
+use crate::peer::{NO_SECRET_NAME, Op, Peer, Transport, Work};
 use crate::placement::Placement;
 use crate::raw;
 
@@ -180,7 +180,7 @@ impl Case {
         if peer.name() == raw::LOOPS_NAME && self.group != Group::Many {
             return false;
         }
-        if peer.name() == WITH_SECRET_NAME && !both_ways {
+        if peer.name() == NO_SECRET_NAME && !both_ways {
             return false;
         }
         peer.does(self.work.op) && (peer.transport() == Transport::Tcp || both_ways) && (is_plain || both_ways)

@@ -7,7 +7,7 @@ use crate::limits::MAX_CONNECTIONS;
 use crate::mapped::{EXPORTED, MAPPED, PLAIN};
 use crate::mcomp;
 use crate::paged;
-use crate::peer::WITH_SECRET_NAME;
+use crate::peer::NO_SECRET_NAME;
 use crate::raw;
 use crate::release::{self, RELEASE};
 use crate::result::{CaseResult, Row, Unit};
@@ -108,8 +108,8 @@ impl Found<'_> {
 
     fn with_mac(&self) -> Target {
         let of_4_kib = self.cases("trip/").filter(|result| result.id.ends_with("-4KiB"));
-        let with_mac = format!("{WITH_SECRET_NAME} TCP");
-        let checks = of_4_kib.filter_map(|result| self.ratio(result, &with_mac, "mcomp TCP", Limit::AtMost(1.5)));
+        let without = format!("{NO_SECRET_NAME} TCP");
+        let checks = of_4_kib.filter_map(|result| self.ratio(result, "mcomp TCP", &without, Limit::AtMost(1.5)));
         let goal = "4 KiB with a secret: at most 1.5 x the round trip without".to_owned();
         Target { goal, checks: checks.collect() }
     }

@@ -12,7 +12,7 @@ use mcomp_client::meta::{Command, CommandRequest};
 use mcomp_client::{Cluster, Kind, Role};
 use mcomp_net::{Connection, Credentials, Endpoint, Timeouts};
 use mcomp_wire::control::{Hello, encode};
-use mcomp_wire::{Header, limits};
+use mcomp_wire::{Header, flags, limits};
 use uuid::Uuid;
 
 use crate::bench::{Bench, System};
@@ -41,7 +41,7 @@ const ATTACKS: [(&str, &str, Attack); 4] = [
     }),
     ("hostile/buffers", "large frames that never end", |servers| {
         let mut connection = connect(servers)?;
-        let header = Header { length: limits::MAX_BODY as u32, ..connection.header(Kind::Write, 2) };
+        let header = Header { length: limits::MAX_BODY as u32, flags: flags::MAC, ..connection.header(Kind::Write, 2) };
         connection.send_frames(&header.emit())?;
         Ok(Box::new(connection))
     }),
@@ -91,7 +91,9 @@ fn connect(servers: &Servers) -> anyhow::Result<Connection> {
     let hello =
         Hello { cluster, role: Role::Client, server: 0, k: K_BYTES, n: 1, session, features: 0, auth: Vec::new() };
     let timeouts = Timeouts { connect: Duration::from_secs(2), request: Duration::from_secs(2) };
-    Ok(Connection::open(&Endpoint::Tcp(servers.address(0)), &hello, timeouts, Credentials::default())?)
+    let keyring = servers.keyring()?;
+    let credentials = Credentials { keyring: keyring.as_ref(), ..Credentials::default() };
+    Ok(Connection::open(&Endpoint::Tcp(servers.address(0)), &hello, timeouts, credentials)?)
 }
 
 fn during<T>(attack: Attack, servers: &Servers, measure: impl FnOnce() -> T) -> T {

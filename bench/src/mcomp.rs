@@ -4,7 +4,7 @@ use std::rc::Rc;
 
 use mcomp_client::Cluster;
 
-use crate::peer::{Conn, Op, Peer, Transport, WITH_SECRET_NAME, Work};
+use crate::peer::{Conn, NO_SECRET_NAME, Op, Peer, Transport, Work};
 use crate::scratch::Scratch;
 use crate::servers::Servers;
 
@@ -23,17 +23,17 @@ pub(crate) struct Mcomp {
 }
 
 impl Mcomp {
-    /// Starts a server for both kinds of sockets, and another one with a secret.
+    /// Starts a server for both kinds of sockets, and another one without a secret.
     pub(crate) fn start(scratch: &Scratch) -> anyhow::Result<Vec<Box<dyn Peer>>> {
-        let open = Rc::new(Servers::start(scratch, 1, SMALL_K_BYTES)?);
-        let with_mac = Rc::new(Servers::start_with_secret(scratch, SMALL_K_BYTES)?);
+        let usual = Rc::new(Servers::start(scratch, 1, SMALL_K_BYTES)?);
+        let open = Rc::new(Servers::start_without_secret(scratch, SMALL_K_BYTES)?);
         let peer = |name, servers: &Rc<Servers>, transport| {
             Box::new(Mcomp { name, servers: Rc::clone(servers), transport }) as Box<dyn Peer>
         };
         Ok(vec![
-            peer(NAME, &open, Transport::Tcp),
-            peer(NAME, &open, Transport::Unix),
-            peer(WITH_SECRET_NAME, &with_mac, Transport::Tcp),
+            peer(NAME, &usual, Transport::Tcp),
+            peer(NAME, &usual, Transport::Unix),
+            peer(NO_SECRET_NAME, &open, Transport::Tcp),
         ])
     }
 }

@@ -7,8 +7,8 @@ use std::fmt;
 
 use serde::Serialize;
 
-/// Name of the rows of mcomp with a secret.
-pub(crate) const WITH_SECRET_NAME: &str = "mcomp, with secret,";
+/// Name of the rows of mcomp without a secret.
+pub(crate) const NO_SECRET_NAME: &str = "mcomp, no secret,";
 
 /// Transport between client and server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]

@@ -1,4 +1,5 @@
-//! Clusters of mcomp for a run. They are stopped, and their memory is deleted, when they are dropped.
+//! Clusters of mcomp for a run, with a secret as after `mcomp config init`. They are stopped, and their memory is
+//! deleted, when they are dropped.
 
 use std::fs::OpenOptions;
 use std::io::Write;
@@ -65,14 +66,9 @@ impl Servers {
         Ok(())
     }
 
-    /// Starts one server with `k_bytes` and a secret, so that frames have MACs.
-    pub(crate) fn start_with_secret(scratch: &Scratch, k_bytes: u64) -> anyhow::Result<Servers> {
-        let mut servers = Servers::prepare(scratch, 1, k_bytes)?;
-        let secret = servers.config.with_extension("secret");
-        Keyring::random()?.store(&secret, "", false)?;
-        let mut config = OpenOptions::new().append(true).open(&servers.config)?;
-        writeln!(config, "[security]\nsecret_file = \"{}\"", secret.display())?;
-        servers.secret = Some(secret);
+    /// Starts one server with `k_bytes` and without a secret, so that frames over TCP have no MACs.
+    pub(crate) fn start_without_secret(scratch: &Scratch, k_bytes: u64) -> anyhow::Result<Servers> {
+        let mut servers = Servers::configured_without_secret(Shape::new(1, k_bytes), scratch.folder())?;
         servers.start_one(scratch, 0)?;
         Ok(servers)
     }
@@ -89,8 +85,18 @@ impl Servers {
         Ok(servers)
     }
 
-    /// Writes the configuration to `folder`, because snapshots are written beside it.
+    /// Writes the configuration and its secret to `folder`, because snapshots are written beside them.
     fn configured(shape: Shape, folder: &Path) -> anyhow::Result<Servers> {
+        let mut servers = Servers::configured_without_secret(shape, folder)?;
+        let secret = servers.config.with_extension("secret");
+        Keyring::random()?.store(&secret, "", false)?;
+        let mut config = OpenOptions::new().append(true).open(&servers.config)?;
+        writeln!(config, "[security]\nsecret_file = \"{}\"", secret.display())?;
+        servers.secret = Some(secret);
+        Ok(servers)
+    }
+
+    fn configured_without_secret(shape: Shape, folder: &Path) -> anyhow::Result<Servers> {
         let cluster = ScratchCluster::create().context("cannot make a scratch cluster")?;
         let limits = format!("[limits]\nmax_connections = {ADMITTED_CONNECTIONS}");
         let shape = shape.with("[snapshot]\nevery = \"off\"").with(&limits);
@@ -139,6 +145,11 @@ impl Servers {
         options.segment = transport == Transport::Segment;
         options.secret_file = self.secret.clone();
         options
+    }
+
+    /// Keys of the cluster, if it has a secret.
+    pub(crate) fn keyring(&self) -> anyhow::Result<Option<Keyring>> {
+        Ok(self.secret.as_deref().map(Keyring::load).transpose()?)
     }
 
     /// Name of the cluster.

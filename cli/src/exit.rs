@@ -336,7 +336,10 @@ mod tests {
         assert_eq!(classified(chain), (65, "bad_data", "fail"));
         let unproved = FileError::Unproved { path: "x.mcs".into(), why: "it is not signed".into() };
         assert_eq!(classified(unproved), (77, "denied", "fail"));
-        assert_eq!(classified(ConfigError::NotFound { looked: Vec::new() }), (78, "config", "fail"));
+        assert_eq!(
+            classified(ConfigError::NotFound { looked: Vec::new(), passed: Vec::new() }),
+            (78, "config", "fail")
+        );
         assert_eq!(classified(io::Error::other("disk")), (74, "io", "fail"));
         assert_eq!(classified(CliError::usage("wrong")), (64, "usage", "fail"));
         assert_eq!(classified(anyhow::anyhow!("surprise")), (70, "bug", "fail"));

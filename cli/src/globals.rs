@@ -5,7 +5,7 @@ use std::fmt::Display;
 use std::fs;
 use std::io::{IsTerminal, Write};
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, Once};
 use std::time::Duration;
 
 use anyhow::Context;
@@ -60,7 +60,11 @@ impl Globals {
             let off = ["client.segment", "client.unix"].map(|key| (key.into(), "false".into()));
             search.overrides.flags.extend(off);
         }
-        Config::load(&search)
+        let config = Config::load(&search)?;
+        // A command may load the configuration several times.
+        static WARNED: Once = Once::new();
+        WARNED.call_once(|| config.distrusted().for_each(|file| self.note(format_args!("WARNING: {file}"))));
+        Ok(config)
     }
 
     /// Loads the configuration of a server or snapshot process, and creates the folder of `--base-dir`.

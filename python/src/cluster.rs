@@ -125,6 +125,9 @@ impl Cluster {
         let config = py
             .detach(|| Config::load(&Search::of_process(config)))
             .map_err(|error| exception(py, "config", Outcome::Fail, &error.to_string()))?;
+        for file in config.distrusted() {
+            PyErr::warn(py, &py.get_type::<PyRuntimeWarning>(), &CString::new(file.to_string())?, 1)?;
+        }
         let mut options = Options::from_config(&config);
         options.cancellation = cancellation();
         options.pager_program = pager_program;

@@ -36,9 +36,10 @@ const GIVE_UP: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::fro
 const WAIT_MAX: RangeInclusive<Duration> = Duration::from_millis(100)..=Duration::from_secs(30 * 86_400);
 const HOLD: RangeInclusive<Duration> = Duration::from_millis(1)..=Duration::from_secs(10);
 
-/// Checks all values, then their consistency. Relative paths begin in `folder`.
-pub(crate) fn check(raw: RawConfig, folder: PathBuf) -> Result<Config, Vec<ConfigProblem>> {
-    let mut checker = Checker { raw, folder, shown: Vec::new() };
+/// Checks all values, then their consistency. Relative paths begin in `folder`, and those of keys and certificates in
+/// `own_folder`, the folder of the file. So `--base-dir` moves only the data, and clients without it find the same keys.
+pub(crate) fn check(raw: RawConfig, folder: PathBuf, own_folder: PathBuf) -> Result<Config, Vec<ConfigProblem>> {
+    let mut checker = Checker { raw, folder, own_folder, shown: Vec::new() };
     match checker.config() {
         Some(config) if checker.raw.problems.is_empty() => Ok(config),
         _ => Err(checker.raw.problems),
@@ -49,6 +50,7 @@ pub(crate) fn check(raw: RawConfig, folder: PathBuf) -> Result<Config, Vec<Confi
 struct Checker {
     raw: RawConfig,
     folder: PathBuf,
+    own_folder: PathBuf,
     /// Valid values, in the order of the file.
     shown: Vec<EffectiveValue>,
 }
@@ -93,6 +95,7 @@ impl Checker {
             op_log,
             slow_request: slow_request?,
             shown: std::mem::take(&mut self.shown),
+            passed: Vec::new(),
         })
     }
 
@@ -359,7 +362,7 @@ impl Checker {
     }
 
     fn path(&mut self, dotted: &'static str) -> Option<PathBuf> {
-        let folder = self.folder.clone();
+        let folder = if dotted.starts_with("security.") { &self.own_folder } else { &self.folder }.clone();
         self.read(dotted, |typed| {
             let path = folder.join(typed.path()?);
             let shown = Value::String(path.display().to_string());

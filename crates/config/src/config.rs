@@ -7,6 +7,7 @@ use std::time::Duration;
 use crate::endpoint::HostPort;
 use crate::error::ConfigError;
 use crate::origin::EffectiveValue;
+use crate::ownership::{PassReason, PassedFile};
 use crate::store::StoreEndpoint;
 
 /// A checked configuration.
@@ -39,6 +40,7 @@ pub struct Config {
     pub(crate) op_log: Option<PathBuf>,
     pub(crate) slow_request: Option<Duration>,
     pub(crate) shown: Vec<EffectiveValue>,
+    pub(crate) passed: Vec<PassedFile>,
 }
 
 /// Addresses of a server and of the snapshot process on its machine.
@@ -345,6 +347,11 @@ impl Config {
         let mut path = self.op_log.clone()?.into_os_string();
         path.push(format!(".{id}"));
         Some(path.into())
+    }
+
+    /// Files that the search has found before this one, and does not trust. The user may have meant one of them.
+    pub fn distrusted(&self) -> impl Iterator<Item = &PassedFile> {
+        self.passed.iter().filter(|file| file.reason != PassReason::ClosedFolder)
     }
 
     /// All effective values with their origins, in the order of the file.

@@ -5,16 +5,19 @@ use std::io;
 use std::path::PathBuf;
 
 use crate::origin::Origin;
+use crate::ownership::PassedFile;
 
 /// Reason why there is no configuration, or why it has no answer.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ConfigError {
     /// No file was found.
-    #[error("no configuration: looked for {}; `mcomp config init` writes one, and --config names another", list(.looked))]
+    #[error("no configuration: looked for {}{}; `mcomp config init` writes one, and --config names another", list(.looked), reasons(.passed))]
     NotFound {
         /// The searched paths, in order.
         looked: Vec<PathBuf>,
+        /// Those of them that the search has passed over.
+        passed: Vec<PassedFile>,
     },
     /// The file exists and cannot be read.
     #[error("{}: cannot be read: {source}", .path.display())]
@@ -146,6 +149,10 @@ impl fmt::Display for SourceLocation {
 fn list(paths: &[PathBuf]) -> String {
     let paths: Vec<String> = paths.iter().map(|p| p.display().to_string()).collect();
     paths.join(", ")
+}
+
+fn reasons(passed: &[PassedFile]) -> String {
+    passed.iter().map(|file| format!("; {file}")).collect()
 }
 
 fn join(ids: &[u32]) -> String {

@@ -4,11 +4,14 @@ use std::fs::File;
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
+use rustix::fs::{Mode, OFlags};
+
 use crate::check::check;
 use crate::config::Config;
 use crate::error::ConfigError;
+use crate::ownership::{PassReason, PassedFile, check_file, check_owner};
 use crate::raw::{RawConfig, misspelled_variables};
-use crate::search::{Overrides, Search};
+use crate::search::{Overrides, SYSTEM_FILE, Search};
 
 /// Maximum length of the file: enough for hundreds of servers with many comments.
 const FILE_BYTES_MAX: u64 = 1 << 20;
@@ -17,17 +20,24 @@ impl Config {
     /// Finds, reads and checks the file.
     pub fn load(search: &Search) -> Result<Self, ConfigError> {
         search.overrides.base_dir.as_deref().map_or(Ok(()), check_folder)?;
-        let looked = search.candidates();
+        let named = search.named();
+        let looked = named.clone().map_or_else(|| search.places.clone(), |named| vec![named]);
+        let mut passed = Vec::new();
         for path in &looked {
-            match File::open(path) {
-                Ok(file) => return Self::parse(&read(file, path)?, path, &search.overrides),
+            let opened = if named.is_some() { File::open(path).map(Ok) } else { open_found(path) };
+            match opened {
+                Ok(Ok(file)) => {
+                    let config = Self::parse(&read(file, path)?, path, &search.overrides)?;
+                    return Ok(Config { passed, ..config });
+                }
+                Ok(Err(reason)) => passed.push(PassedFile { path: path.clone(), reason }),
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
                 Err(error) => return Err(unreadable(path, error)),
             }
         }
         // The variable with the path may be misspelled.
         match misspelled_variables(&search.overrides) {
-            problems if problems.is_empty() => Err(ConfigError::NotFound { looked }),
+            problems if problems.is_empty() => Err(ConfigError::NotFound { looked, passed }),
             problems => Err(ConfigError::Invalid(problems)),
         }
     }
@@ -36,13 +46,31 @@ impl Config {
     ///
     /// Reads no file. `path` is used in messages, and relative paths in the file begin in its folder.
     pub fn parse(text: &str, path: &Path, overrides: &Overrides) -> Result<Self, ConfigError> {
+        let own_folder = folder(path, None)?;
         let folder = folder(path, overrides.base_dir.as_deref())?;
         let raw = RawConfig::new(text, path, overrides).map_err(|problem| ConfigError::Invalid(vec![problem]))?;
-        check(raw, folder).map_err(|mut problems| {
+        check(raw, folder, own_folder).map_err(|mut problems| {
             problems.sort_by(|a, b| a.place.cmp(&b.place));
             ConfigError::Invalid(problems)
         })
     }
+}
+
+/// Opens a file that the user has not named, or returns the reason to pass it over.
+fn open_found(path: &Path) -> io::Result<Result<File, PassReason>> {
+    let entry = match path.symlink_metadata() {
+        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => return Ok(Err(PassReason::ClosedFolder)),
+        entry => entry?,
+    };
+    if path == Path::new(SYSTEM_FILE) {
+        return File::open(path).map(Ok);
+    }
+    if let Err(reason) = check_owner(&entry) {
+        return Ok(Err(reason));
+    }
+    // A link may lead to the pipe of another user, which must not block this call.
+    let file = File::from(rustix::fs::open(path, OFlags::RDONLY | OFlags::NONBLOCK | OFlags::CLOEXEC, Mode::empty())?);
+    Ok(check_file(&file.metadata()?, path).map(|()| file))
 }
 
 fn folder(path: &Path, data: Option<&Path>) -> Result<PathBuf, ConfigError> {
@@ -117,7 +145,7 @@ mod tests {
         by_variable.overrides.environment = vec![("MCOMP_CONFIG".into(), missing.clone().into())];
         for search in [by_flag, by_variable] {
             let error = Config::load(&search).unwrap_err();
-            assert!(matches!(&error, ConfigError::NotFound { looked } if *looked == [missing.clone()]));
+            assert!(matches!(&error, ConfigError::NotFound { looked, .. } if *looked == [missing.clone()]));
         }
     }
 

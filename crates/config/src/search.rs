@@ -1,11 +1,14 @@
-//! Search for the file, and the values that override it. The first file that exists is used. If a given file is
-//! missing, this is an error.
+//! Search for the file, and the values that override it. The first file that exists, and that no other user
+//! controls, is used. If a given file is missing, this is an error.
 
 use std::ffi::OsString;
 use std::path::PathBuf;
 
 /// Variable with the path of the file.
 const CONFIG_VARIABLE: &str = "MCOMP_CONFIG";
+
+/// The file of an installation.
+pub(crate) const SYSTEM_FILE: &str = "/etc/mcomp/mcomp.cfg";
 
 /// Values that override the file, and the folder of its relative paths.
 #[derive(Clone, Debug, Default)]
@@ -40,19 +43,12 @@ pub struct Search {
 impl Search {
     /// The normal search: `explicit`, `$MCOMP_CONFIG`, `./mcomp.cfg`, `/etc/mcomp/mcomp.cfg`.
     pub fn of_process(explicit: Option<PathBuf>) -> Self {
-        Self {
-            explicit,
-            places: vec!["mcomp.cfg".into(), "/etc/mcomp/mcomp.cfg".into()],
-            overrides: Overrides::of_process(),
-        }
+        Self { explicit, places: vec!["mcomp.cfg".into(), SYSTEM_FILE.into()], overrides: Overrides::of_process() }
     }
 
-    /// The paths to try, in order.
-    pub(crate) fn candidates(&self) -> Vec<PathBuf> {
-        match self.explicit.clone().or_else(|| self.named_by_variable()) {
-            Some(named) => vec![named],
-            None => self.places.clone(),
-        }
+    /// The file that the user has named, if any.
+    pub(crate) fn named(&self) -> Option<PathBuf> {
+        self.explicit.clone().or_else(|| self.named_by_variable())
     }
 
     fn named_by_variable(&self) -> Option<PathBuf> {

@@ -5,9 +5,11 @@ from __future__ import annotations
 import functools
 import operator
 import os
+import stat
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from mcomp import _command, _core
@@ -299,7 +301,18 @@ def _unpickle(name: str, config: str) -> Cluster:
 @functools.lru_cache(16)
 def _shared_client(name: str, config: str) -> Cluster:
     """All pickles of one cluster use the same connections."""
+    if _is_planted(Path(config)):
+        raise make("usage", f"another user has put {config} into a folder that all users may write to")
     cluster = Cluster(config)
     if cluster.name != name:
         raise make("usage", f"{config} describes cluster {cluster.name!r}")
     return cluster
+
+
+def _is_planted(path: Path) -> bool:
+    """Whether another user owns the part of `path` in a folder such as /tmp. The sender's file may not exist here."""
+    with suppress(OSError):
+        for entry in (path, *path.parents):
+            if entry.parent.stat().st_mode & stat.S_IWOTH and entry.lstat().st_uid not in (0, os.geteuid()):
+                return True
+    return False

@@ -250,6 +250,7 @@ fn relative_folders_begin_at_the_data_folder_if_there_is_one() {
     assert_eq!(config.folder(), Path::new("/data"));
     assert_eq!(config.snapshot().dir, Path::new("/data/snapshots"));
     assert_eq!(config.op_log(2).unwrap(), Path::new("/data/ops.2"));
+    assert_eq!(config.secret_file().unwrap(), std::path::absolute("mcomp.secret").unwrap());
 
     let beside = Config::parse(SAMPLE, Path::new("mcomp.cfg"), &Overrides::default()).unwrap();
     assert!(beside.snapshot().dir.is_absolute());

@@ -28,14 +28,16 @@ impl ClientCredentials {
         self.0.load_full()
     }
 
-    /// Reads the files again, and returns whether they differ from the `rejected` contents. Another thread may have
-    /// replaced those already. Files that cannot be used change nothing.
-    pub(crate) fn reload(&self, options: &Options, rejected: &Loaded) -> bool {
-        let Ok(new) = read(options) else { return false };
+    /// Reads the files again. `None` if they cannot be used, or still have the `rejected` contents.
+    pub(crate) fn read_changed(options: &Options, rejected: &Loaded) -> Option<Loaded> {
+        let new = read(options).ok()?;
         let has_same_certificates = rejected.tls.iter().zip(&new.tls).all(|(old, new)| old.is_same_as(new));
-        let has_changed = rejected.keyring != new.keyring || !has_same_certificates;
-        self.0.store(new.into());
-        has_changed
+        (rejected.keyring != new.keyring || !has_same_certificates).then_some(new)
+    }
+
+    /// Replaces the contents with those that a server has accepted.
+    pub(crate) fn replace(&self, accepted: Loaded) {
+        self.0.store(accepted.into());
     }
 }
 

@@ -76,6 +76,8 @@ pub(crate) struct ServerContext {
     /// Whether this server had all committed entries of the metadata after its start, and after each time without a
     /// leader. Relaxed: it guards nothing.
     pub(crate) has_caught_up: AtomicBool,
+    /// Whether the files of the settings are those of a rejected reload. Relaxed: it guards nothing.
+    pub(crate) has_rejected_reload: AtomicBool,
     pub(crate) started: Instant,
     /// Time since 1970.
     pub(crate) started_unix: Duration,
@@ -199,6 +201,7 @@ impl ServerContext {
             certificate,
             max_snapshot_age,
             has_caught_up: AtomicBool::new(false),
+            has_rejected_reload: AtomicBool::new(false),
             started: Instant::now(),
             started_unix: SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default(),
             stopping: AtomicBool::new(false),

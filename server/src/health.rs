@@ -38,6 +38,7 @@ impl ServerContext {
         problems.extend(pager_health.problems());
         problems.extend(self.snapshot_problem());
         problems.extend(self.silent_program());
+        problems.extend(self.rejected_reload());
         problems.sort_by_key(|problem| problem.kind);
         problems
     }
@@ -143,6 +144,12 @@ impl ServerContext {
             let text = "the certificate of this server expires within 14 days";
             expiry_at(now + EXPIRY_NOTICE).map(|_| problem(ProblemKind::CertificateExpires, text, cure))
         })
+    }
+
+    fn rejected_reload(&self) -> Option<Problem> {
+        let text = || format!("server {} has rejected a reload, and its next start would use those files", self.id);
+        let cure = "see its log for the reason; put the files from before back, or correct them and reload again";
+        self.has_rejected_reload.load(Ordering::Relaxed).then(|| problem(ProblemKind::ReloadRejected, text(), cure))
     }
 
     fn silent_program(&self) -> Option<Problem> {

@@ -8,9 +8,8 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use mcomp_config::Config;
-use mcomp_net::auth::Keyring;
 use mcomp_net::tls::Tls;
-use mcomp_net::{Endpoint, KeptListeners, ListenScope, Listener, Phase, unix_name};
+use mcomp_net::{Endpoint, KeptListeners, ListenScope, Listener, Phase, in_effect, unix_name};
 use mcomp_shm::{Opened, Segment, SegmentSpec, ShmError};
 use mcomp_wire::control::ServerStatus;
 use mcomp_wire::mapping::Claim;
@@ -61,7 +60,7 @@ impl Server {
         let id = options.id;
         let last = config.n() - 1;
         let entry = config.servers().get(id as usize).ok_or(StartError::NoSuchServer { id, last })?;
-        let keyring = config.secret_file().map(Keyring::load).transpose()?.map(Arc::new);
+        let keyring = config.secret_file().map(in_effect::keyring).transpose()?.map(Arc::new);
         let address = entry.address.to_string();
         let tls = config.tls().map(|files| Tls::load_for(&address, &files.ca, &files.cert, &files.key)).transpose()?;
         let local = options.listen.map_or_else(|| address.clone(), |local| local.to_string());
@@ -176,6 +175,11 @@ impl Server {
     pub fn reopen_op_log(&self) -> Result<(), StartError> {
         let reopen = |log: &OpLog| log.reopen().map_err(|source| StartError::OpLog { path: log.path.clone(), source });
         self.context.oplog.iter().try_for_each(reopen)
+    }
+
+    /// Sets whether the process has rejected the present files of its settings. The server reports that as a problem.
+    pub fn set_rejected_reload(&self, is_rejected: bool) {
+        self.context.has_rejected_reload.store(is_rejected, Ordering::Relaxed);
     }
 
     /// Whether a restore is running, which a stop would interrupt.

@@ -6,7 +6,7 @@ use std::time::Duration;
 use mcomp_config::Config;
 use mcomp_net::auth::Keyring;
 use mcomp_net::tls::Tls;
-use mcomp_net::{ConnectError, Connection, Credentials, Dialer, PeerAddress, Timeouts};
+use mcomp_net::{ConnectError, Connection, Credentials, Dialer, PeerAddress, Timeouts, in_effect};
 use mcomp_shm::segment_owner;
 use mcomp_wire::Role;
 use mcomp_wire::control::{Hello, features};
@@ -14,8 +14,7 @@ use mcomp_wire::control::{Hello, features};
 use crate::SnapshotError;
 use crate::file::FileKeys;
 
-/// Connects to a server or snapshot process. `name` names it in errors. The secret and the certificates are read again
-/// for each connection, so new ones are used without a restart.
+/// Connects to a server or snapshot process. `name` names it in errors.
 pub(crate) fn connect(
     config: &Config,
     address: String,
@@ -60,23 +59,27 @@ fn connect_with(
     opened.map_err(to_error)
 }
 
-/// Loads the secret of the cluster, if it has one.
+/// The secret in effect, if the cluster has one.
 pub(crate) fn keyring(config: &Config) -> Result<Option<Keyring>, SnapshotError> {
-    Ok(config.secret_file().map(Keyring::load).transpose()?)
+    Ok(config.secret_file().map(in_effect::keyring).transpose()?)
 }
 
-/// Loads the keys that sign snapshot files, if the cluster has a secret.
+/// Loads the keys that sign snapshot files, if the cluster has a secret. A rotated secret counts even before a reload,
+/// because a snapshot must stay valid when the old key is retired.
 ///
 /// # Errors
 ///
 /// [`SnapshotError::Secret`] when the secret that mcomp.cfg names cannot be loaded.
 pub fn file_keys(config: &Config) -> Result<Option<FileKeys>, SnapshotError> {
-    Ok(keyring(config)?.as_ref().map(FileKeys::of))
+    let Some(accepted) = keyring(config)? else { return Ok(None) };
+    let present = config.secret_file().and_then(|path| Keyring::load(path).ok());
+    let rotated = present.filter(|present| present.shares_key_with(&accepted, Role::Node));
+    Ok(Some(FileKeys::of(&rotated.unwrap_or(accepted))))
 }
 
-/// Loads the certificates of this machine, if mcomp.cfg names some.
+/// The certificates in effect, if mcomp.cfg names some.
 fn tls(config: &Config) -> Result<Option<Tls>, SnapshotError> {
-    Ok(config.tls().map(|files| Tls::load(&files.ca, &files.cert, &files.key)).transpose()?)
+    Ok(config.tls().map(|files| in_effect::tls(&files.ca, &files.cert, &files.key)).transpose()?)
 }
 
 fn timeouts(config: &Config) -> Timeouts {

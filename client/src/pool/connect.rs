@@ -9,6 +9,7 @@ use mcomp_wire::{BLOCK_SIZE, Status};
 use uuid::Uuid;
 
 use super::{Pool, REPLICA_TIMEOUT};
+use crate::credentials::{ClientCredentials, Loaded};
 use crate::{Checksum, Error};
 
 impl Pool {
@@ -25,22 +26,20 @@ impl Pool {
     /// Connects and performs the handshake within `timeout`.
     ///
     /// If the server rejects the keys or certificates, their files are read again, because they may have been replaced.
+    /// The new contents only count if the server accepts them. So wrong files cost no connection to other servers.
     pub(super) fn connect(&self, session: Uuid, timeout: Duration) -> Result<Connection, ConnectError> {
         let used = self.credentials.current();
-        let connected = self.connect_once(session, timeout);
-        match connected {
-            Err(ConnectError::Rejected { status: Status::Denied, .. })
-                if self.credentials.reload(&self.options, &used) =>
-            {
-                self.connect_once(session, timeout)
-            }
-            connected => connected,
+        let connected = self.connect_with(&used, session, timeout);
+        if matches!(connected, Err(ConnectError::Rejected { status: Status::Denied, .. }))
+            && let Some(new) = ClientCredentials::read_changed(&self.options, &used)
+        {
+            return self.connect_with(&new, session, timeout).inspect(|_| self.credentials.replace(new));
         }
+        connected
     }
 
-    fn connect_once(&self, session: Uuid, timeout: Duration) -> Result<Connection, ConnectError> {
+    fn connect_with(&self, loaded: &Loaded, session: Uuid, timeout: Duration) -> Result<Connection, ConnectError> {
         let (options, server) = (&*self.options, self.label.server);
-        let loaded = self.credentials.current();
         let owner = segment_owner(&options.cluster, server);
         let server_users: Vec<u32> = options.server_user.into_iter().chain(owner).collect();
         let dialer = Dialer {

@@ -6,7 +6,7 @@
 //! Promises, if the process has a secret:
 //! - The process gets the HELLO only after the proof. So it keeps no state for an unauthenticated peer.
 //! - Until then, [`UnprovenBytes`] limits its replies to the bytes that it has received, so it amplifies no attack.
-//! - From then on, the frames of both directions have a MAC.
+//! - From then on, the frames of both directions have a MAC, until the process agrees to omit it.
 //!
 //! Leaves out TLS, which comes before, and the deadline, which the watchdog enforces for the whole handshake.
 

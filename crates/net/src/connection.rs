@@ -19,6 +19,7 @@ use crate::call_error::{CallError, closed, denied};
 use crate::cancel::{is_cancelled, is_timeout};
 use crate::frame::{FillResult, FrameEncoder, ReceiveBuffer, ReceivedFrame};
 use crate::peer::check_server_user;
+use crate::socket_users::SocketUsers;
 use crate::{BusyPollSocket, Cancellation, Cancelled, Credentials, Endpoint, Stream, tls};
 
 /// Timeouts of a connection.
@@ -156,13 +157,31 @@ impl Connection {
                 ),
                 error => error,
             }),
-            Some(keyring) => self.prove(hello.clone(), keyring),
+            Some(keyring) => match SocketUsers::of_connected(&self.stream) {
+                Some(users) => self.prove_with_users(hello, keyring, users),
+                None => self.prove(hello.clone(), keyring, &[]),
+            },
         }
     }
 
+    /// Handshake with authentication over a Unix socket. Later frames have no MAC if the server sees the same users.
+    fn prove_with_users(&mut self, hello: &Hello, keyring: &Keyring, users: SocketUsers) -> Result<Welcome, CallError> {
+        let hello = Hello { features: hello.features | features::NO_MAC, ..hello.clone() };
+        let welcome = self.prove(hello, keyring, &users.emit())?;
+        if welcome.features & features::NO_MAC != 0 {
+            self.encoder.signer = None;
+            self.input.omit_macs();
+        } else if !users.is_listener_trusted() {
+            // A relay could read the frames. The error is that of a missing listener, so the caller tries TCP.
+            let message = "the process that listens there may be a relay: the server sees other users on its socket";
+            return Err(io::Error::new(io::ErrorKind::ConnectionRefused, message).into());
+        }
+        Ok(welcome)
+    }
+
     /// Handshake with authentication.
-    fn prove(&mut self, mut hello: Hello, keyring: &Keyring) -> Result<Welcome, CallError> {
-        let mut prover = ClientProof::new(keyring, &mut hello)?;
+    fn prove(&mut self, mut hello: Hello, keyring: &Keyring, nonce_prefix: &[u8]) -> Result<Welcome, CallError> {
+        let mut prover = ClientProof::with_prefix(keyring, &mut hello, nonce_prefix)?;
         let body = control::encode(&hello);
         let id = self.start(Kind::Hello, &body)?;
         prover.sent(&self.header(Kind::Hello, id).for_body(&body, false), &body);

@@ -102,7 +102,11 @@ impl<'a> Dialer<'a> {
             let patience = FULL_QUEUE_TIMEOUT.min(deadline.saturating_duration_since(now) / 2);
             let (stream, endpoint) = self.connect_unix(address, now + patience);
             if !stream.as_ref().is_err_and(leaves_tcp) {
-                return self.shake_hands(stream, &endpoint, &self.hello, deadline);
+                match self.shake_hands(stream, &endpoint, &self.hello, deadline) {
+                    // The proof has shown that the listener may be a relay.
+                    Err(error) if error.has_no_listener() => {}
+                    opened => return opened,
+                }
             }
         }
         let found = found.map_or_else(|| self.look_up(address, deadline), Ok)?;

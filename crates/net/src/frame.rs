@@ -106,6 +106,11 @@ impl ReceiveBuffer {
         self.verifier = Some(verifier);
     }
 
+    /// Requires frames without a MAC from now on.
+    pub fn omit_macs(&mut self) {
+        self.verifier = None;
+    }
+
     /// Whether frames must have a MAC.
     pub fn has_mac(&self) -> bool {
         self.verifier.is_some()

@@ -1,18 +1,26 @@
 //! Files that other users must not control: those with secrets, and those that a server writes.
 //!
-//! Every check is made on the open file, so a path that changes meanwhile has no effect.
+//! Checks are made on the open file, so a path that changes meanwhile has no effect. A file that replaces another one takes
+//! over its owner and mode.
 
 use std::fs::{File, Metadata};
 use std::io::{self, Read};
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{MetadataExt, fchown};
 use std::path::Path;
 
-use rustix::fs::{CWD, Mode, OFlags};
+use rustix::fs::{CWD, Mode, OFlags, XattrFlags};
 use rustix::io::Errno;
 
 /// Mode of the files in a volume that Kubernetes or systemd hands over: they belong to root, and the service reads them
 /// as a member of their group.
 const HANDED_OVER: u32 = 0o440;
+
+/// Mode bits of a folder such as /tmp: all users may add files, and remove only their own.
+const SHARED_FOLDER: u32 = 0o1002;
+
+/// Extended attribute with the access control list of a file, and the maximum size of an attribute: see xattr(7).
+const ACL: &str = "system.posix_acl_access";
+const MAX_ACL_BYTES: usize = 64 << 10;
 
 /// Reason not to trust a file.
 #[derive(Debug, thiserror::Error)]
@@ -60,10 +68,15 @@ impl From<UnsafeFile> for io::Error {
 /// Reads a file with a secret, which may have at most `max_bytes`. The path may be a link. The file must belong to this
 /// user or to root, and other users must have no access to it.
 pub(crate) fn read(path: &Path, max_bytes: u64) -> Result<Vec<u8>, UnsafeFile> {
+    read_as(rustix::process::geteuid().as_raw(), path, max_bytes)
+}
+
+/// Like [`read`], for a file that belongs to the user `ours` or to root.
+pub(crate) fn read_as(ours: u32, path: &Path, max_bytes: u64) -> Result<Vec<u8>, UnsafeFile> {
     let flags = OFlags::RDONLY | OFlags::CLOEXEC | OFlags::NONBLOCK;
     let file = File::from(rustix::fs::open(path, flags, Mode::empty()).map_err(|errno| UnsafeFile::Io(errno.into()))?);
     let metadata = file.metadata().map_err(UnsafeFile::Io)?;
-    let (owner, ours, mode) = (metadata.uid(), rustix::process::geteuid().as_raw(), metadata.mode() & 0o7777);
+    let (owner, mode) = (metadata.uid(), metadata.mode() & 0o7777);
     if !metadata.is_file() {
         return Err(UnsafeFile::NotAFile);
     }
@@ -111,6 +124,62 @@ pub fn check_own(metadata: &Metadata) -> Result<(), UnsafeFile> {
         () if metadata.nlink() > 1 => Err(UnsafeFile::Linked { links: metadata.nlink() }),
         () if mode & 0o022 != 0 => Err(UnsafeFile::Exposed { mode }),
         () => Ok(()),
+    }
+}
+
+/// Fails if another user has put `path`, or the target of that link, into a folder such as /tmp. The kernel has the same rule
+/// as `fs.protected_regular`. A missing file passes.
+///
+/// # Errors
+/// `PermissionDenied`, with the owner.
+pub fn check_not_planted(path: &Path) -> io::Result<()> {
+    let ours = rustix::process::geteuid().as_raw();
+    for path in [std::path::absolute(path), path.canonicalize()].into_iter().flatten() {
+        let (Ok(file), Some(Ok(folder))) = (path.symlink_metadata(), path.parent().map(Path::metadata)) else {
+            continue;
+        };
+        let owner = file.uid();
+        if folder.mode() & SHARED_FOLDER == SHARED_FOLDER && ![0, ours, folder.uid()].contains(&owner) {
+            let message =
+                format!("it belongs to user {owner}, and all users may write to its folder: use another path");
+            return Err(io::Error::new(io::ErrorKind::PermissionDenied, message));
+        }
+    }
+    Ok(())
+}
+
+/// Gives `new` the owner, group, mode and access control list of the file at `old`, which it will replace. Without such a
+/// file, nothing changes.
+///
+/// # Errors
+/// Those of [`check_not_planted`], and `PermissionDenied` if this user cannot give a file to that owner or group.
+pub fn inherit_access(new: &File, old: &Path) -> io::Result<()> {
+    let wanted = match old.metadata() {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+        found => found?,
+    };
+    check_not_planted(old)?;
+    let (owner, group, present) = (wanted.uid(), wanted.gid(), new.metadata()?);
+    if (present.uid(), present.gid()) != (owner, group) {
+        fchown(new, Some(owner), Some(group)).map_err(|error| {
+            io::Error::new(error.kind(), format!("its owner {owner}:{group} cannot be kept: {error}; run this as root"))
+        })?;
+    }
+    inherit_acl(new, old)?;
+    new.set_permissions(wanted.permissions())
+}
+
+fn inherit_acl(new: &File, old: &Path) -> io::Result<()> {
+    let mut acl = vec![0; MAX_ACL_BYTES];
+    let copied = match rustix::fs::getxattr(old, ACL, &mut acl[..]) {
+        Ok(len) => rustix::fs::fsetxattr(new, ACL, &acl[..len], XattrFlags::empty()),
+        // The new file may have got a list from its folder.
+        Err(Errno::NODATA) => rustix::fs::fremovexattr(new, ACL),
+        Err(errno) => Err(errno),
+    };
+    match copied {
+        Ok(()) | Err(Errno::NODATA | Errno::OPNOTSUPP) => Ok(()),
+        Err(errno) => Err(errno.into()),
     }
 }
 

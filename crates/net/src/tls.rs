@@ -10,8 +10,7 @@
 //! with and without TLS, and the types cost nothing.
 
 use std::io;
-use std::path::{Path, PathBuf};
-use std::time::SystemTime;
+use std::path::PathBuf;
 
 #[cfg(not(feature = "tls"))]
 mod absent;
@@ -25,13 +24,13 @@ mod session;
 mod tests;
 
 #[cfg(not(feature = "tls"))]
-pub(crate) use absent::objection;
-#[cfg(not(feature = "tls"))]
 pub use absent::{Tls, TlsStream};
+#[cfg(not(feature = "tls"))]
+pub(crate) use absent::{objection, problem_of_peer};
 #[cfg(feature = "tls")]
 pub use certificates::{Tls, crypto_provider};
 #[cfg(feature = "tls")]
-pub(crate) use objection::objection;
+pub(crate) use objection::{objection, problem_of_peer};
 #[cfg(feature = "tls")]
 pub use session::TlsStream;
 
@@ -86,18 +85,6 @@ pub enum CertificateProblem {
     /// The certificate is for another host or purpose, or breaks the rules.
     #[error("{0}")]
     Unfit(String),
-}
-
-impl Tls {
-    /// Like [`Tls::load`], for a process that listens on `address`. A certificate that peers will reject is only
-    /// logged. The clock of this machine may be wrong, and Unix sockets need no certificate.
-    pub fn load_for(address: &str, ca: &Path, cert: &Path, key: &Path) -> Result<Tls, TlsError> {
-        let tls = Tls::load(ca, cert, key)?;
-        if let Some(problem) = tls.doubt(Some(address), SystemTime::now()) {
-            tracing::warn!("the certificate {} {problem}", cert.display());
-        }
-        Ok(tls)
-    }
 }
 
 /// Whether `error` is a TLS error: the peer broke the protocol, or one side rejected a certificate.

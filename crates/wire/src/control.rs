@@ -23,6 +23,8 @@ pub mod features {
     pub const STAGING: u32 = 1 << 2;
     /// `Welcome` names the cluster.
     pub const CLUSTER_ID: u32 = 1 << 3;
+    /// Frames after the handshake have no MAC. Only over a Unix socket whose users are at the beginning of the nonce.
+    pub const NO_MAC: u32 = 1 << 4;
     /// Only in [`Hello`](super::Hello): position of the number of replicas in the sender's mcomp.cfg, in three bits. Zero if
     /// the sender does not tell.
     pub const REPLICAS_SHIFT: u32 = 8;

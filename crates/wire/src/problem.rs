@@ -92,11 +92,13 @@ pub enum ProblemKind {
     SilentPager,
     /// A live pager has kept a store for much longer than write-back should take.
     SlowWriteBack,
+    /// The server runs with other settings than those in its files, because it has rejected a reload.
+    ReloadRejected,
 }
 
 impl ProblemKind {
     /// All kinds.
-    pub const ALL: [ProblemKind; 17] = [
+    pub const ALL: [ProblemKind; 18] = [
         ProblemKind::Stopping,
         ProblemKind::Restoring,
         ProblemKind::MemoryLost,
@@ -114,6 +116,7 @@ impl ProblemKind {
         ProblemKind::SilentProgram,
         ProblemKind::SilentPager,
         ProblemKind::SlowWriteBack,
+        ProblemKind::ReloadRejected,
     ];
 
     /// The word in JSON and in metrics.
@@ -136,6 +139,7 @@ impl ProblemKind {
             ProblemKind::SilentProgram => "silent_program",
             ProblemKind::SilentPager => "silent_pager",
             ProblemKind::SlowWriteBack => "slow_write_back",
+            ProblemKind::ReloadRejected => "reload_rejected",
         }
     }
 

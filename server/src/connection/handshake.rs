@@ -24,6 +24,11 @@ impl ServedConnection {
         let welcome = welcome.map_err(|error| self.reject_and_end(last, error.status, &error.message))?;
         self.input.set_max_body(limits::MAX_BODY);
         self.reply_to_control(last, &encode(&welcome));
+        // The reply above has a MAC in any case, because that is the server's proof.
+        if welcome.features & features::NO_MAC != 0 {
+            self.encoder.signer = None;
+            self.input.omit_macs();
+        }
         self.encoder.checksum = welcome.features & features::CHECKSUM != 0;
         self.takes_corrections = welcome.features & features::CORRECTIONS != 0;
         self.may_stage = welcome.features & features::STAGING != 0;

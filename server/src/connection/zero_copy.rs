@@ -14,7 +14,7 @@
 use std::os::fd::{AsFd, OwnedFd};
 use std::time::Instant;
 
-use mcomp_net::{ReceivedFrame, Stream, begin_frame};
+use mcomp_net::{ReceivedFrame, Stream, begin_frame, may_omit_macs};
 use mcomp_shm::{Span, Staging};
 use mcomp_wire::control::{Hello, features};
 use mcomp_wire::{CORRECTION_HEAD_LEN, Header, Request, Status, flags, limits};
@@ -31,11 +31,13 @@ impl ServedConnection {
     /// Returns those features of `hello` that this connection will have.
     pub(super) fn agree_on(&self, hello: &Hello) -> u32 {
         let checksum = hello.features & features::CHECKSUM;
-        let is_plain = checksum == 0 && self.encoder.signer.is_none() && self.stream.open_socket().is_some();
+        let no_mac = if may_omit_macs(&self.stream, hello) { features::NO_MAC } else { 0 };
+        let has_macs = self.encoder.signer.is_some() && no_mac == 0;
+        let is_plain = checksum == 0 && !has_macs && self.stream.open_socket().is_some();
         let is_direct = is_plain && self.context.replicas.is_none();
         let corrections = if is_direct { features::CORRECTIONS } else { 0 };
         let staging = if is_direct && matches!(self.stream, Stream::Unix(_)) { features::STAGING } else { 0 };
-        checksum | hello.features & (corrections | staging | features::CLUSTER_ID)
+        checksum | no_mac | hello.features & (corrections | staging | features::CLUSTER_ID)
     }
 
     /// Returns the span to send, if this is a read in two parts. Returns `None` for a read with an error, or of

@@ -1,13 +1,14 @@
 //! Export of a chain as a flat image of the memory, which has N times k bytes.
 //!
 //! Zeros become holes if the target supports them. An image gets its final name when it is complete, or never, like a
-//! snapshot. Unlike a snapshot, it replaces a file of the same name, as users expect of `-o`.
+//! snapshot. Unlike a snapshot, it replaces a file of the same name, as users expect of `-o`, and keeps its owner and mode.
 //! An image has no place for marks, so a chain with marks needs [`Chain::accept_loss`] first.
 
 use std::fs::File;
 use std::io::{self, Write};
 use std::path::Path;
 
+use mcomp_net::private::{check_not_planted, inherit_access};
 use rustix::fs::{CWD, OFlags};
 
 use super::chunk::is_zero;
@@ -32,6 +33,7 @@ impl Chain {
     pub fn export(&self, path: impl AsRef<Path>, progress: ProgressFn<'_>) -> Result<(), FileError> {
         self.reject_marks(IMAGE)?;
         let path = path.as_ref();
+        check_not_planted(path).map_err(io_error("export to", path))?;
         match path.metadata() {
             Ok(facts) if !facts.is_file() => {
                 let out = calls::open(CWD, path, OFlags::WRONLY).map_err(io_error("open", path))?;
@@ -74,6 +76,7 @@ impl Chain {
         let no_name = || io_error("export to", path)(io::Error::from(io::ErrorKind::InvalidFilename));
         let name = name.ok_or_else(no_name)?;
         let temp = TempFile::create(&Dir::open(parent_of(path))?)?;
+        inherit_access(temp.file(), path).map_err(io_error("replace", path))?;
         self.export_into(temp.file(), path, progress)?;
         temp.publish(name, Publish::Replace)
     }

@@ -2,6 +2,7 @@
 
 use std::fs::File;
 use std::io::{self, Write};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{Mode, OFlags};
@@ -70,8 +71,22 @@ impl SecretError {
 impl Keyring {
     /// Reads a secret from a regular file of this user or root without access for others. The path may be a link.
     pub fn load(path: &Path) -> Result<Keyring, SecretError> {
+        Keyring::of_file(path, private::read(path, MAX_BYTES))
+    }
+
+    /// Like [`Keyring::load`], but root also reads the file of another user, such as that of a service. This is for commands
+    /// that maintain the file, and do not rely on its keys.
+    pub fn load_for_owner(path: &Path) -> Result<Keyring, SecretError> {
+        let Some(file) = path.metadata().ok().filter(|_| rustix::process::geteuid().is_root()) else {
+            return Keyring::load(path);
+        };
+        let checked = private::check_not_planted(path).map_err(UnsafeFile::Io);
+        Keyring::of_file(path, checked.and_then(|()| private::read_as(file.uid(), path, MAX_BYTES)))
+    }
+
+    fn of_file(path: &Path, read: Result<Vec<u8>, UnsafeFile>) -> Result<Keyring, SecretError> {
         let bad = |what: String| SecretError::Bad { path: path.into(), what };
-        let bytes = private::read(path, MAX_BYTES).map_err(|error| secret_error(path, error))?;
+        let bytes = read.map_err(|error| secret_error(path, error))?;
         let text = String::from_utf8(bytes).map_err(|_| bad("it is not text".into()))?;
         Keyring::parse(&text).map_err(|BadSecret { line, what }| match line {
             0 => bad(what),
@@ -80,22 +95,25 @@ impl Keyring {
     }
 
     /// Writes the secret to a new file of mode 0600, as a whole or not at all. An existing file is only replaced if
-    /// `replace` is set.
+    /// `replace` is set. It keeps its owner, group and mode, and a link to it stays a link.
     pub fn store(&self, path: &Path, head: &str, replace: bool) -> Result<(), SecretError> {
         let unwritable = |source: io::Error| SecretError::Io { path: path.into(), done: "written", source };
         if !replace && path.symlink_metadata().is_ok() {
             return Err(unwritable(io::ErrorKind::AlreadyExists.into()));
         }
-        let mut beside = path.as_os_str().to_owned();
+        let target = path.canonicalize().unwrap_or_else(|_| path.to_owned());
+        let mut beside = target.as_os_str().to_owned();
         beside.push(format!(".{}.new", std::process::id()));
         let beside = PathBuf::from(beside);
         let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         let opened = rustix::fs::open(&beside, flags, Mode::RUSR | Mode::WUSR);
         let mut file = File::from(opened.map_err(|errno| unwritable(errno.into()))?);
         let text: String = head.lines().map(|line| format!("# {line}\n")).collect();
-        let written = file.write_all((text + &self.to_text()).as_bytes()).and_then(|()| file.sync_all());
+        let prepared = if replace { private::inherit_access(&file, path) } else { Ok(()) };
+        let written = prepared.and_then(|()| file.write_all((text + &self.to_text()).as_bytes()));
+        let written = written.and_then(|()| file.sync_all());
         let published = written.and_then(|()| match replace {
-            true => std::fs::rename(&beside, path),
+            true => std::fs::rename(&beside, &target),
             // If another process was faster, its file stays.
             false => std::fs::hard_link(&beside, path).and_then(|()| std::fs::remove_file(&beside)),
         });
@@ -103,7 +121,7 @@ impl Keyring {
             let _ = std::fs::remove_file(&beside);
             unwritable(error)
         })?;
-        sync_folder_of(path).map_err(unwritable)
+        sync_folder_of(&target).map_err(unwritable)
     }
 }
 

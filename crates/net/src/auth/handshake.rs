@@ -70,7 +70,13 @@ pub struct ClientProof<'k> {
 impl<'k> ClientProof<'k> {
     /// Writes a new nonce into `hello`.
     pub fn new(keyring: &'k Keyring, hello: &mut Hello) -> io::Result<ClientProof<'k>> {
-        let nonce = nonce()?;
+        ClientProof::with_prefix(keyring, hello, &[])
+    }
+
+    /// Like [`ClientProof::new`], with a nonce that begins with the few bytes of `prefix`.
+    pub(crate) fn with_prefix(keyring: &'k Keyring, hello: &mut Hello, prefix: &[u8]) -> io::Result<ClientProof<'k>> {
+        let mut nonce = nonce()?;
+        nonce[..prefix.len()].copy_from_slice(prefix);
         hello.auth = nonce.to_vec();
         Ok(ClientProof { keyring, role: hello.role, nonce, transcript: Transcript::new() })
     }

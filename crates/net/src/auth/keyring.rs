@@ -145,6 +145,11 @@ impl Keyring {
         self.keys.iter().filter(move |(of, _)| *of == role).map(|(_, key)| key)
     }
 
+    /// Whether processes with these two secrets accept each other in `role`.
+    pub fn shares_key_with(&self, other: &Keyring, role: Role) -> bool {
+        self.of(role).any(|own| other.of(role).any(|key| key == own))
+    }
+
     /// Adds a new key before the current one of each role, and removes older ones.
     pub fn rotated(&self) -> std::io::Result<Keyring> {
         let mut keys = Vec::new();

@@ -25,6 +25,11 @@ pub(crate) fn objection(_: &io::Error) -> Option<(Status, String)> {
     None
 }
 
+/// There are no certificates.
+pub(crate) fn problem_of_peer(_: &io::Error) -> Option<CertificateProblem> {
+    None
+}
+
 impl Tls {
     /// Fails always, because this build cannot encrypt.
     pub fn load(_ca: &Path, _cert: &Path, _key: &Path) -> Result<Tls, TlsError> {
@@ -38,6 +43,11 @@ impl Tls {
 
     /// Never called.
     pub fn doubt(&self, _: Option<&str>, _: SystemTime) -> Option<CertificateProblem> {
+        match *self {}
+    }
+
+    /// Never called.
+    pub fn trusts_issuer_of(&self, _: &Tls) -> bool {
         match *self {}
     }
 

@@ -86,6 +86,14 @@ impl Tls {
         }
     }
 
+    /// Whether this side accepts the authority that has issued the certificate of `other`, also if that has expired.
+    pub fn trusts_issuer_of(&self, other: &Tls) -> bool {
+        let now = SystemTime::now();
+        let last_valid = other.expiry().map_or(now, |expiry| UNIX_EPOCH + Duration::from_secs(expiry));
+        let presented = Tls { chain: Arc::clone(&other.chain), ..self.clone() };
+        !matches!(presented.doubt(None, now.min(last_valid)), Some(CertificateProblem::Authority(_)))
+    }
+
     /// Time at which the certificate of this side expires, in seconds since 1970. None if it cannot be parsed.
     pub fn expiry(&self) -> Option<u64> {
         // rustls only tells the time in an error. Certificates have years of four digits, so this is after all of them.
@@ -143,6 +151,7 @@ pub(super) fn certificates(what: &'static str, path: &Path) -> Result<Vec<Certif
 }
 
 fn read(path: &Path) -> io::Result<Vec<u8>> {
+    private::check_not_planted(path)?;
     let mut pem = Vec::new();
     File::open(path)?.take(MAX_BYTES).read_to_end(&mut pem)?;
     Ok(pem)

@@ -26,6 +26,14 @@ pub(crate) fn objection(error: &io::Error) -> Option<(Status, String)> {
     })
 }
 
+/// The reason, if `error` says that this side has rejected the certificate of its peer.
+pub(crate) fn problem_of_peer(error: &io::Error) -> Option<CertificateProblem> {
+    match error.get_ref()?.downcast_ref::<Error>()? {
+        Error::InvalidCertificate(reason) => Some(doubt(reason)),
+        _ => None,
+    }
+}
+
 /// Explains why a certificate is rejected.
 pub(super) fn doubt(reason: &CertificateError) -> CertificateProblem {
     use CertificateError as Reason;

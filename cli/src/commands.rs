@@ -6,6 +6,7 @@ pub(crate) mod cert;
 pub(crate) mod compare;
 pub(crate) mod completion;
 pub(crate) mod config;
+mod cut_off;
 mod daemon;
 pub(crate) mod gateway;
 pub(crate) mod health;

@@ -39,7 +39,7 @@ pub(crate) use install::{CertArgs, ManArgs};
 pub(crate) use map::{MapArgs, MapCommand, PagerArgs};
 pub(crate) use member::{MemberArgs, MemberCommand};
 pub(crate) use process::{DemoArgs, ParentFlag, ProcessArgs, ServerArgs, SnapshotterArgs, UpArgs};
-pub(crate) use secret::{SecretArgs, SecretCommand, SecretRole};
+pub(crate) use secret::{SecretArgs, SecretCommand, SecretExport, SecretRole};
 pub(crate) use session::{SessionArgs, SessionCommand};
 pub(crate) use snapshot::{
     CreateArgs, ExportArgs, FileArgs, FolderFlag, PruneArgs, RestoreArgs, SnapshotArgs, SnapshotCommand, UnsignedFlag,
@@ -88,7 +88,7 @@ pub(crate) struct GlobalFlags {
     /// Configuration file [default: $MCOMP_CONFIG, ./mcomp.cfg or /etc/mcomp/mcomp.cfg]
     #[arg(long, global = true, value_name = "FILE")]
     pub(crate) config: Option<PathBuf>,
-    /// Base folder of relative paths in the configuration [default: folder of the file]
+    /// Base folder of the configuration's snapshots, metadata and logs [default: folder of the file]
     #[arg(long, global = true, value_name = "DIR")]
     pub(crate) base_dir: Option<PathBuf>,
     /// Print the result as JSON
@@ -341,16 +341,18 @@ pub(crate) struct ConfigArgs {
 /// Subcommands of `mcomp config`.
 #[derive(Clone, Copy, Debug, Subcommand)]
 pub(crate) enum ConfigCommand {
-    /// Create a configuration for three local servers, with all keys explained
+    /// Create a configuration for three local servers, with all keys explained, and its secret
     #[command(after_help = "\
-Creates ./mcomp.cfg, or the file of --config. Exits with 1 if the file exists.
+Creates ./mcomp.cfg, or the file of --config, and mcomp.secret beside it. Exits with 1 if the configuration exists. An \
+existing secret is kept.
 
 Examples:
   mcomp config init && mcomp up")]
     Init,
     /// Check the configuration and list all errors
     #[command(after_help = "\
-Exits with 78 if the configuration is wrong, and with 74 if a file that it names cannot be read.
+Also tries the secret and the certificates on the processes that run, so use it before a reload. Exits with 78 if the \
+configuration is wrong or would cut a process off, and with 74 if a file that it names cannot be read.
 
 Examples:
   mcomp config check --config new.cfg")]

@@ -21,6 +21,7 @@ mod output;
 mod repl;
 mod repl_session;
 mod report;
+mod secret_file;
 mod shell;
 mod up;
 

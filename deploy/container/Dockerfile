@@ -11,6 +11,8 @@ RUN useradd --uid 7401 --user-group mcomp && install -d -o mcomp -g mcomp /var/l
 COPY --from=build /etc/ssl/certs/ca-certificates.crt /etc/ssl/certs/
 COPY --from=build /src/target/dist/mcomp /usr/bin/
 COPY deploy/debian/mcomp.cfg /etc/mcomp/
+# An image has no keys: the first `mcomp up` creates them in the volume.
+RUN sed -i 's|/etc/mcomp/mcomp.secret|/var/lib/mcomp/mcomp.secret|' /etc/mcomp/mcomp.cfg
 USER 7401:7401
 VOLUME /var/lib/mcomp
 EXPOSE 7401 7501 9401

@@ -3,6 +3,7 @@
 import pickle
 import shutil
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 
 import joblib
 import mcomp
@@ -148,3 +149,15 @@ def test_foreign_text_drives_no_terminal(name):
         assert "202e" in text, text
     assert array.name == f"{name}\u202e"
     mcomp.remove(array.name)
+
+
+def test_a_scratch_cluster_has_a_private_secret(name, cluster, tmp_path):
+    config = Path(cluster.config)
+    secret = config.with_name("mcomp.secret")
+    assert secret.stat().st_mode & 0o777 == 0o600
+    pickled = pickle.dumps(mcomp.put(name, [1]))
+    assert not any(line.split()[1].encode() in pickled for line in secret.read_text().splitlines()[1:])
+    without = tmp_path / "mcomp.cfg"
+    without.write_text(config.read_text().replace("secret_file", "#secret_file"))
+    with pytest.raises(mcomp.DeniedError):
+        mcomp.connect(without).read(0, 1)

@@ -89,7 +89,7 @@ const MODULES: &[(&str, &str)] = &[
     ),
     (
         "crates/config",
-        "quantity search store suggest | duration keys size | origin | error | endpoint | config scalar | identity raw \
+        "ownership quantity search store suggest | duration keys size | origin | error | endpoint | config scalar | identity raw \
          reload | consistency file | check | load",
     ),
     (
@@ -118,8 +118,8 @@ const MODULES: &[(&str, &str)] = &[
     (
         "crates/net",
         "cancel clock local no_signal private socket_table unix_table | auth call_error dial | frame | tls | credentials \
-         stream | peer spinning | connection origin socket_name | dialer listener watchdog | connection_limit http \
-         rejections waiting_room | acceptor admission",
+         in_effect stream | peer spinning | socket_users | connection origin socket_name | dialer listener probe \
+         watchdog | connection_limit http rejections waiting_room | acceptor admission",
     ),
     (
         "server",
@@ -148,7 +148,7 @@ const MODULES: &[(&str, &str)] = &[
     ),
     (
         "cli",
-        "arguments flags hint operations repl_session | globals | output | exit | exposed report | up | bench commands demo doctor | \
+        "arguments flags hint operations repl_session secret_file | globals | output | exit | exposed report | up | bench commands demo doctor | \
          shell | repl",
     ),
     ("python", "error | buffer | cluster"),

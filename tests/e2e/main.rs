@@ -95,6 +95,12 @@ mod tls;
 #[cfg(not(feature = "tls"))]
 mod without_tls;
 
+/// With a secret, a Unix socket has no MACs, unless a relay stands between client and server.
+mod local_proof;
+
+/// Replaced files keep their owners, and the files of other users are not trusted.
+mod owners;
+
 /// The command `mcomp secret`.
 mod secret;
 

@@ -3,6 +3,9 @@
 /// Snapshots in a second folder and in an object store.
 mod backups;
 
+/// Reloads that would cut a process off, and those that must stay possible.
+mod cut_off;
+
 /// The units of the package, and the steps for several machines on three hosts with systemd.
 mod hosts;
 

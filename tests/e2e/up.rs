@@ -138,6 +138,17 @@ fn pids(ready: &Value, role: &str) -> Vec<u32> {
 }
 
 #[test]
+fn only_a_new_cluster_gets_its_missing_secret() {
+    let cluster = Setup::new(1, "64KiB").with("[security]\nsecret_file = 'mcomp.secret'").prepare();
+    let up = Up::spawn(&cluster, &[]);
+    wait_until("a client with the new secret is served", || cluster.run(&["write", "0", "x"]).status.success());
+    drop(up);
+    fs::remove_file(cluster.secret_path()).expect("a secret");
+    cluster.exits(74, &["up"]);
+    assert!(!cluster.secret_path().exists());
+}
+
+#[test]
 fn the_ready_line_is_printed_when_all_processes_serve() {
     let cluster = setup().prepare();
     let (up, ready) = Up::start(&cluster);

@@ -7,6 +7,7 @@ use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::Path;
 use std::time::{Duration, UNIX_EPOCH};
 
+use mcomp_net::private::check_not_planted;
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose,
 };
@@ -70,6 +71,7 @@ fn authority(folder: &Path) -> Result<(Issuer<'static, KeyPair>, String), CliErr
     let mut params = params(&name, Vec::new(), AUTHORITY_DAYS)?;
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
+    check_not_planted(&path).map_err(failed("use", &path))?;
     if !path.exists() {
         replace(&path, &format!("{name}\n{}", params.self_signed(&key).map_err(not_made)?.pem()))?;
     }
@@ -90,6 +92,9 @@ fn params(name: &str, hosts: Vec<String>, days: u32) -> Result<CertificateParams
 /// Reads a private key. Creates a missing one, and its folder, with access for the owner only.
 fn key(folder: &Path, name: &str) -> Result<KeyPair, CliError> {
     let path = folder.join(name);
+    for entry in [folder, &path] {
+        check_not_planted(entry).map_err(failed("use", entry))?;
+    }
     if !path.exists() {
         let pem = KeyPair::generate().map_err(not_made)?.serialize_pem();
         let written = DirBuilder::new().recursive(true).mode(0o700).create(folder).and_then(|()| {
@@ -104,8 +109,8 @@ fn key(folder: &Path, name: &str) -> Result<KeyPair, CliError> {
 }
 
 fn replace(path: &Path, text: &str) -> Result<(), CliError> {
-    let written =
-        Replacement::create(path).and_then(|mut file| file.write_all(text.as_bytes()).and_then(|()| file.finish()));
+    let written = Replacement::create(path)
+        .and_then(|mut file| file.write_all(text.as_bytes()).and_then(|()| file.finish_synced()));
     written.map_err(failed("write", path))
 }
 

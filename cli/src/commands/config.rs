@@ -2,21 +2,21 @@
 
 use std::fs::File;
 use std::io::{self, Write};
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
-use std::time::SystemTime;
 
-use mcomp_config::{Config, TlsFiles, Value, format_size};
+use mcomp_config::{Config, Value, format_size};
 use mcomp_net::auth::Keyring;
-use mcomp_net::tls::{CertificateProblem, Tls, TlsError};
 use mcomp_server::segment_spec;
 use serde_json::{Map, json};
 use uuid::Uuid;
 
+use super::cut_off::Settings;
 use crate::exit::{CliError, Exit};
 use crate::exposed::{EDIT, exposed};
 use crate::flags::{ConfigArgs, ConfigCommand};
 use crate::globals::Globals;
-use crate::output;
+use crate::{output, secret_file};
 
 /// Configuration with an explanation of every key.
 const SAMPLE: &str = include_str!("../../sample.cfg"); // a link, which source packages follow
@@ -46,11 +46,8 @@ fn show(globals: &Globals) -> anyhow::Result<Exit> {
 fn check(globals: &Globals) -> anyhow::Result<Exit> {
     let config = globals.config()?;
     segment_spec(&config, 0).sizes()?;
-    config.secret_file().map(Keyring::load).transpose()?;
-    if let Some(files) = config.tls() {
-        check_certificate(files)?;
-    }
-    let warning = warning(&exposed(&config), config.path());
+    let cut_off = Settings::load(config.clone())?.check_before_reload()?;
+    let warning = cut_off.or_else(|| warning(&exposed(&config), config.path()));
     match globals.json {
         true => output::json(&checked_json(&config, warning.as_deref()))?,
         false => output::line(checked_text(&config))?,
@@ -65,7 +62,9 @@ fn init(globals: &Globals) -> anyhow::Result<Exit> {
     let path = globals.config_path.clone().unwrap_or_else(|| PathBuf::from("mcomp.cfg"));
     let name = new_name(std::path::absolute(&path).unwrap_or_default().parent());
     let text = SAMPLE.replacen(SAMPLE_NAME, &format!("name = \"{name}\""), 1);
-    let written = File::create_new(&path).and_then(|mut file| file.write_all(text.as_bytes()));
+    // The search passes over a file that other users can write.
+    let created = File::options().write(true).create_new(true).mode(0o644).open(&path);
+    let written = created.and_then(|mut file| file.write_all(text.as_bytes()));
     written.map_err(|error| match error.kind() {
         io::ErrorKind::AlreadyExists => {
             let text = format!("{} exists and was not changed", path.display());
@@ -73,11 +72,23 @@ fn init(globals: &Globals) -> anyhow::Result<Exit> {
         }
         _ => CliError::io(format_args!("write {}", path.display()), &error),
     })?;
+    let secret = path.with_file_name(secret_file::NAME);
+    // Without the configuration, the command can be repeated.
+    keep_or_create_secret(&secret).inspect_err(|_| drop(std::fs::remove_file(&path)))?;
     match globals.json {
-        true => output::json(&json!({ "outcome": "ok", "path": path, "cluster": name }))?,
+        true => output::json(&json!({ "outcome": "ok", "path": path, "cluster": name, "secret": secret }))?,
         false => output::line(path.display())?,
     }
     Ok(Exit::DONE)
+}
+
+/// An existing secret may have signed snapshots. It must be valid and private.
+fn keep_or_create_secret(path: &Path) -> anyhow::Result<()> {
+    if path.symlink_metadata().is_err() {
+        return secret_file::create(path);
+    }
+    Keyring::load(path)?;
+    Ok(())
 }
 
 /// A name for a new cluster: that of its folder, and random letters. So clusters of one machine or one template do not mix.
@@ -101,16 +112,6 @@ fn warning(exposed: &[String], path: &Path) -> Option<String> {
          processes do not start at such an address. Run `mcomp secret create`, and write {EDIT} of {}",
         path.display()
     ))
-}
-
-/// Fails if the certificate cannot be read or is invalid for all peers. `mcomp doctor` checks host names and authorities,
-/// because they depend on this machine and its peers.
-fn check_certificate(files: &TlsFiles) -> Result<(), TlsError> {
-    let tls = Tls::load(&files.ca, &files.cert, &files.key)?;
-    match tls.doubt(None, SystemTime::now()) {
-        None | Some(CertificateProblem::Authority(_)) => Ok(()),
-        Some(doubt) => Err(TlsError::Bad { what: "certificate", path: files.cert.clone(), why: doubt.to_string() }),
-    }
 }
 
 fn checked_text(config: &Config) -> String {

@@ -1,24 +1,23 @@
 //! The main thread of a long-running process: reloads after SIGHUP, and messages to systemd.
 //!
-//! A reload checks mcomp.cfg, the secret and the certificates first. If one of them is invalid, nothing changes. The log
-//! level changes at once. For other changes the process starts its service again. That also ends the connections that old
-//! keys have opened. If this start fails, the service starts with the settings from before.
+//! A reload checks mcomp.cfg, the secret and the certificates first. If one of them is invalid or would cut the process off,
+//! nothing changes. The log level changes at once. For other changes the process starts its service again. That also ends
+//! the connections that old keys have opened. If this start fails, the service starts with the settings from before.
 
 use std::time::Duration;
 
-use mcomp_config::{Config, Reloaded};
-use mcomp_net::auth::Keyring;
-use mcomp_net::tls::Tls;
+use mcomp_config::{Config, HostPort, Reloaded};
 use mcomp_wire::printable;
 use sd_notify::NotifyState;
 
+use super::cut_off::Settings;
 use super::process::{StopSignals, Wakeup};
 use crate::exit::ErrorReport;
 use crate::flags::ParentFlag;
 use crate::globals::Globals;
 use crate::output::logging;
 
-/// Longest time between two messages to systemd.
+/// Longest time between two messages to systemd, and between two looks at the files of a rejected reload.
 const NOTIFY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The work of a process, which runs on other threads.
@@ -27,6 +26,9 @@ pub(crate) trait Service {
     fn state(&self) -> String {
         "serving".to_owned()
     }
+
+    /// Tells the service whether the files are still those of a rejected reload.
+    fn report_rejection(&self, _is_rejected: bool) {}
 
     /// Checks a file that only this service reads. Returns a word for it if it has changed.
     fn changed_file(&self) -> anyhow::Result<Option<&str>> {
@@ -40,25 +42,12 @@ pub(crate) trait Service {
     }
 }
 
-/// mcomp.cfg, and the contents of the files that it names.
-struct Settings {
-    config: Config,
-    keyring: Option<Keyring>,
-    tls: Option<Tls>,
-}
-
-impl Settings {
-    fn load(config: Config) -> anyhow::Result<Settings> {
-        let keyring = config.secret_file().map(Keyring::load).transpose()?;
-        let tls = config.tls().map(|files| Tls::load(&files.ca, &files.cert, &files.key)).transpose()?;
-        Ok(Settings { config, keyring, tls })
-    }
-}
-
 /// A reload that was checked, and is not in effect yet.
 struct Reload {
     settings: Settings,
-    report: String,
+    /// Keys of mcomp.cfg with new values, and words for changed files.
+    changed: Vec<String>,
+    needs_restart: Vec<String>,
 }
 
 /// Signals and settings of a process.
@@ -67,6 +56,10 @@ pub(crate) struct Daemon {
     globals: Globals,
     settings: Settings,
     pending: Option<Reload>,
+    /// Address of the process in mcomp.cfg. A gateway has none.
+    pub(crate) address: Option<HostPort>,
+    /// Whether the last reload was rejected, and the files still differ from the settings.
+    is_rejected: bool,
 }
 
 impl Daemon {
@@ -75,7 +68,8 @@ impl Daemon {
         let settings = Settings::load(globals.config_of_process()?)?;
         logging::set_level(settings.config.log_level());
         let globals = Globals { config_path: Some(settings.config.path().to_owned()), ..globals.clone() };
-        Ok(Daemon { signals, globals, settings, pending: None })
+        settings.put_into_effect();
+        Ok(Daemon { signals, globals, settings, pending: None, address: None, is_rejected: false })
     }
 
     /// The configuration in effect.
@@ -86,33 +80,37 @@ impl Daemon {
     /// Starts the service, with the settings of the pending reload if there is one.
     pub(crate) fn start<S>(&mut self, start: impl Fn(&Config) -> anyhow::Result<S>) -> anyhow::Result<S> {
         if let Some(reload) = self.pending.take() {
+            reload.settings.put_into_effect();
             match start(&reload.settings.config) {
                 Ok(service) => {
                     self.apply(reload);
                     return Ok(service);
                 }
-                Err(error) => log_rejection(&error),
+                Err(error) => self.reject(&error),
             }
         }
+        self.settings.put_into_effect();
         start(self.config())
     }
 
     /// Waits until the service must stop. After [`Wakeup::Reload`], the caller starts it again.
     pub(crate) fn wait(&mut self, service: &impl Service) -> Wakeup {
         let interval = sd_notify::watchdog_enabled().map_or(NOTIFY_INTERVAL, |limit| NOTIFY_INTERVAL.min(limit / 4));
-        let interval = std::env::var_os("NOTIFY_SOCKET").map(|_| interval);
+        let has_systemd = std::env::var_os("NOTIFY_SOCKET").is_some();
         loop {
-            if interval.is_some() {
+            self.is_rejected = self.is_rejected && !self.read(service).is_ok_and(|files| files.changed.is_empty());
+            service.report_rejection(self.is_rejected);
+            if has_systemd {
                 // A newline would begin another message.
                 let state = printable::line(&service.state());
                 notify(&[NotifyState::Ready, NotifyState::Watchdog, NotifyState::Status(&state)]);
             }
-            match self.signals.next(interval) {
+            match self.signals.next((has_systemd || self.is_rejected).then_some(interval)) {
                 None => {}
                 Some(Wakeup::Reload) => match self.reload(service) {
                     Ok(()) if self.pending.is_some() => return Wakeup::Reload,
                     Ok(()) => {}
-                    Err(error) => log_rejection(&error),
+                    Err(error) => self.reject(&error),
                 },
                 Some(Wakeup::Woken) => return Wakeup::Woken,
                 Some(stop) => {
@@ -125,35 +123,43 @@ impl Daemon {
 
     fn reload(&mut self, service: &impl Service) -> anyhow::Result<()> {
         notify(&[NotifyState::Reloading, NotifyState::monotonic_usec_now()?]);
-        let Reloaded { config, mut changed, needs_restart } = self.config().reloaded(self.globals.config()?);
-        let settings = Settings::load(config)?;
-        if settings.keyring != self.settings.keyring {
-            changed.push("secret".to_owned());
-        }
-        if settings.tls.iter().zip(&self.settings.tls).any(|(new, old)| !new.is_same_as(old)) {
-            changed.push("certificates".to_owned());
-        }
-        changed.extend(service.changed_file()?.map(str::to_owned));
-        let list = |keys: &[String]| if keys.is_empty() { "nothing".to_owned() } else { keys.join(", ") };
-        let report = format!("reloaded; applied: {}; needs a restart: {}", list(&changed), list(&needs_restart));
+        let reload = self.read(service)?;
+        self.settings.check_reload(&reload.settings, self.address.as_ref())?;
         let of_service: Vec<&str> =
-            changed.iter().map(String::as_str).filter(|key| *key != "trace.log_level").collect();
+            reload.changed.iter().map(String::as_str).filter(|key| *key != "trace.log_level").collect();
         match service.reload(&of_service)? {
-            true => self.pending = Some(Reload { settings, report }),
-            false => self.apply(Reload { settings, report }),
+            true => self.pending = Some(reload),
+            false => self.apply(reload),
         }
         Ok(())
     }
 
-    fn apply(&mut self, Reload { settings, report }: Reload) {
+    /// Reads the files, and compares them with the settings in effect.
+    fn read(&self, service: &impl Service) -> anyhow::Result<Reload> {
+        let Reloaded { config, mut changed, needs_restart } = self.config().reloaded(self.globals.config()?);
+        let settings = Settings::load(config)?;
+        if !settings.has_secret_of(&self.settings) {
+            changed.push("secret".to_owned());
+        }
+        if !settings.has_certificates_of(&self.settings) {
+            changed.push("certificates".to_owned());
+        }
+        changed.extend(service.changed_file()?.map(str::to_owned));
+        Ok(Reload { settings, changed, needs_restart })
+    }
+
+    fn apply(&mut self, Reload { settings, changed, needs_restart }: Reload) {
         logging::set_level(settings.config.log_level());
         self.settings = settings;
-        tracing::warn!("{report}");
+        self.is_rejected = false;
+        let list = |keys: &[String]| if keys.is_empty() { "nothing".to_owned() } else { keys.join(", ") };
+        tracing::warn!("reloaded; applied: {}; needs a restart: {}", list(&changed), list(&needs_restart));
     }
-}
 
-fn log_rejection(error: &anyhow::Error) {
-    tracing::error!("reload rejected, the settings from before stay: {}", ErrorReport::of(error).sentence);
+    fn reject(&mut self, error: &anyhow::Error) {
+        self.is_rejected = true;
+        tracing::error!("reload rejected, the settings from before stay: {}", ErrorReport::of(error).sentence);
+    }
 }
 
 /// Sends a message to systemd, if it has started this process.

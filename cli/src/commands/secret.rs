@@ -2,20 +2,14 @@
 
 use std::path::{Path, PathBuf};
 
-use mcomp_config::ConfigError;
 use mcomp_net::auth::{Key, Keyring};
 use mcomp_wire::Role;
 use serde_json::json;
 
 use crate::exit::{CliError, Exit};
-use crate::flags::{SecretArgs, SecretCommand, SecretRole};
+use crate::flags::{SecretArgs, SecretCommand, SecretExport, SecretRole};
 use crate::globals::Globals;
-use crate::output;
-
-/// Default name of the secret.
-const FILE: &str = "mcomp.secret";
-
-const HEAD: &str = "Keys of an mcomp cluster. With read access to this file, any user can use the cluster.";
+use crate::{output, secret_file};
 
 pub(crate) fn run(globals: &Globals, args: &SecretArgs) -> anyhow::Result<Exit> {
     match &args.command {
@@ -25,7 +19,7 @@ pub(crate) fn run(globals: &Globals, args: &SecretArgs) -> anyhow::Result<Exit> 
         SecretCommand::Show(target) => show(globals, &SecretPath::find(globals, target.file.as_deref())?),
         SecretCommand::Export(export) => {
             let from = SecretPath::find(globals, export.file.as_deref())?;
-            self::export(globals, &from, &export.roles, &export.output)
+            self::export(globals, &from, export)
         }
     }
 }
@@ -41,21 +35,21 @@ impl SecretPath {
         let config = match (globals.config(), typed) {
             (Ok(config), _) => Some(config),
             // Keys can be created before the configuration.
-            (Err(ConfigError::NotFound { .. }), Some(_)) => None,
-            (Err(error), _) => return Err(error.into()),
+            (Err(_), Some(_)) => None,
+            (Err(error), None) => return Err(error.into()),
         };
         let configured = config.as_ref().and_then(|config| config.secret_file());
         let path = match (typed, configured, &config) {
             (Some(typed), _, _) => typed.to_path_buf(),
             (None, Some(configured), _) => configured.to_path_buf(),
-            (None, None, Some(config)) => config.folder().join(FILE),
-            (None, None, None) => FILE.into(),
+            (None, None, Some(config)) => std::path::absolute(config.path())?.with_file_name(secret_file::NAME),
+            (None, None, None) => secret_file::NAME.into(),
         };
         Ok(SecretPath { path, is_configured: configured.is_some() })
     }
 
     fn load(&self) -> anyhow::Result<Keyring> {
-        Ok(Keyring::load(&self.path)?)
+        Ok(Keyring::load_for_owner(&self.path)?)
     }
 }
 
@@ -65,7 +59,7 @@ fn create(globals: &Globals, target: &SecretPath) -> anyhow::Result<Exit> {
         let text = format!("{} exists: use `mcomp secret rotate` to change its keys", path.display());
         return Err(CliError::usage(text).into());
     }
-    Keyring::random()?.store(path, HEAD, false)?;
+    secret_file::create(path)?;
     print_path(globals, path)?;
     if !target.is_configured {
         let path = std::path::absolute(path)?;
@@ -79,7 +73,7 @@ fn create(globals: &Globals, target: &SecretPath) -> anyhow::Result<Exit> {
 }
 
 fn rotate(globals: &Globals, target: &SecretPath) -> anyhow::Result<Exit> {
-    target.load()?.rotated()?.store(&target.path, HEAD, true)?;
+    secret_file::write(&target.load()?.rotated()?, &target.path, true)?;
     print_path(globals, &target.path)?;
     globals.note(
         "the old keys remain valid: copy the file to every machine, send SIGHUP to servers and snapshot processes, \
@@ -94,7 +88,7 @@ fn retire(globals: &Globals, target: &SecretPath) -> anyhow::Result<Exit> {
     if retired == keyring {
         globals.note("there are no old keys to remove");
     } else {
-        retired.store(&target.path, HEAD, true)?;
+        secret_file::write(&retired, &target.path, true)?;
         globals.note(
             "the old keys are removed: copy the file to every machine, and send SIGHUP to servers and snapshot processes",
         );
@@ -102,18 +96,23 @@ fn retire(globals: &Globals, target: &SecretPath) -> anyhow::Result<Exit> {
     print_path(globals, &target.path)
 }
 
-fn export(globals: &Globals, from: &SecretPath, roles: &[SecretRole], output: &Path) -> anyhow::Result<Exit> {
+fn export(globals: &Globals, from: &SecretPath, args: &SecretExport) -> anyhow::Result<Exit> {
+    let SecretExport { roles, output, replace, .. } = args;
     let keyring = from.load()?;
     let roles: Vec<Role> = roles.iter().map(|&role| role.into()).collect();
     if let Some(missing) = roles.iter().find(|&&role| keyring.of(role).next().is_none()) {
         let text = format!("{} has no key for the role {missing}", from.path.display());
         return Err(CliError::new(Exit::NEGATIVE, "not_found", text).into());
     }
-    if output.symlink_metadata().is_ok() {
-        return Err(CliError::usage(format!("{} exists: choose another file", output.display())).into());
+    if !replace && output.symlink_metadata().is_ok() {
+        let text = format!("{} exists: choose another file, or pass --replace", output.display());
+        return Err(CliError::usage(text).into());
+    }
+    if output.canonicalize().ok() == Some(from.path.canonicalize()?) {
+        return Err(CliError::usage(format!("{} is the secret itself: choose another file", output.display())).into());
     }
     let part = keyring.only(&roles).expect("each role has a key, as checked above");
-    part.store(output, HEAD, false)?;
+    secret_file::write(&part, output, *replace)?;
     print_path(globals, output)
 }
 

@@ -44,6 +44,7 @@ pub(crate) fn run(globals: &Globals, args: &ServerArgs) -> anyhow::Result<Exit> 
     if args.listen.is_none() {
         check_reachable(daemon.config(), &daemon.config().server(id)?.address)?;
     }
+    daemon.address = Some(daemon.config().server(id)?.address.clone());
     raise_open_files();
     let (mut is_first, mut is_announced) = (true, false);
     let mut listeners = KeptListeners::default();
@@ -107,6 +108,10 @@ impl Service for Server {
     fn state(&self) -> String {
         let status = self.status();
         status.problems.first().map_or(status.state, |problem| problem.to_string())
+    }
+
+    fn report_rejection(&self, is_rejected: bool) {
+        self.set_rejected_reload(is_rejected);
     }
 
     fn reload(&self, changed: &[&str]) -> anyhow::Result<bool> {

@@ -13,8 +13,9 @@ use crate::globals::Globals;
 
 pub(crate) fn run(globals: &Globals, args: &SnapshotterArgs) -> anyhow::Result<Exit> {
     let mut daemon = Daemon::new(globals, args.parent)?;
+    let id = own_id(daemon.config(), args.id)?;
+    daemon.address = daemon.config().server(id)?.snapshot.clone();
     let config = daemon.config();
-    let id = own_id(config, args.id)?;
     if let (None, Some(address)) = (args.listen, &config.server(id)?.snapshot) {
         check_reachable(config, address)?;
     }

@@ -1,4 +1,4 @@
-//! The temporary folder of the demo, with its configuration. Dropping [`Scratch`] removes the folder and the memory.
+//! The temporary folder of the demo, with its configuration and secret. Dropping [`Scratch`] removes the folder and the memory.
 
 use std::fmt::Write;
 use std::fs::{self, DirBuilder};
@@ -11,6 +11,7 @@ use mcomp_config::{Config, Overrides};
 use mcomp_shm::PurgeResult;
 
 use crate::exit::CliError;
+use crate::secret_file;
 
 /// Prefix of the folder's name; the name of the cluster follows.
 pub(super) const FOLDER_PREFIX: &str = "mcomp-";
@@ -25,14 +26,16 @@ pub(super) struct Scratch {
 }
 
 impl Scratch {
-    /// Creates the folder, which only its owner can open.
-    pub(super) fn create() -> Result<Scratch, CliError> {
+    /// Creates the folder, which only its owner can open, and the secret in it.
+    pub(super) fn create() -> anyhow::Result<Scratch> {
         let cluster = format!("demo-{}-{:08x}", std::process::id(), fastrand::u32(..));
         let folder = std::env::temp_dir().join(format!("{FOLDER_PREFIX}{cluster}"));
         // `create` fails if the path exists, even as a link of another user.
         let made = DirBuilder::new().mode(0o700).create(&folder);
         made.map_err(|error| CliError::io(format_args!("create the folder {}", folder.display()), &error))?;
-        Ok(Scratch { folder, cluster })
+        let scratch = Scratch { folder, cluster };
+        secret_file::create(&scratch.folder.join(secret_file::NAME))?;
+        Ok(scratch)
     }
 
     /// Writes the configuration of `n` servers on free ports.
@@ -93,6 +96,7 @@ fn configuration(cluster: &str, k_bytes: u64, ports: &[u16]) -> String {
         let (server, snapshot) = (pair[0], pair[1]);
         let _ = write!(text, "\n[[server]]\naddress = \"127.0.0.1:{server}\"\nsnapshot = \"127.0.0.1:{snapshot}\"\n");
     }
+    let _ = write!(text, "\n[security]\nsecret_file = \"{}\"\n", secret_file::NAME);
     text + "\n[snapshot]\nmaster = 0\nevery = \"off\"\ndir = \"snapshots\"\n"
 }
 
@@ -110,6 +114,7 @@ mod tests {
         let config = one.configure(3, 1 << 20).unwrap();
         assert_eq!((config.n(), config.k(), config.name()), (3, 1 << 20, one.cluster.as_str()));
         assert_eq!(config.snapshot().dir, one.folder().join("snapshots"));
+        assert!(config.secret_file().is_some_and(Path::exists));
         let folders = [one.folder.clone(), other.folder.clone()];
         drop((one, other));
         assert!(folders.iter().all(|folder| !folder.exists()));

@@ -71,6 +71,9 @@ pub(crate) struct SecretExport {
     /// New file for the copy
     #[arg(short, long, value_name = "FILE")]
     pub(crate) output: PathBuf,
+    /// Replace an earlier copy, and keep its owner and mode
+    #[arg(long)]
+    pub(crate) replace: bool,
     /// File with the keys
     pub(crate) file: Option<PathBuf>,
 }

@@ -1,11 +1,15 @@
 //! Replaces a file as a whole or not at all.
 //!
 //! Bytes go to a temporary file in the same folder, which is renamed at the end. After an error or a signal, the temporary
-//! file is deleted and an old file is unchanged. Devices and pipes, such as `/dev/null`, are written directly.
+//! file is deleted and an old file is unchanged. Devices and pipes, such as `/dev/null`, are written directly. The new file
+//! has the owner, group and mode of the old one.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
+
+use mcomp_net::private::{check_not_planted, inherit_access};
 
 use super::SignalCleanup;
 
@@ -30,21 +34,27 @@ struct Temporary {
 impl Replacement {
     /// Opens the temporary file for `target`. A symbolic link is followed.
     pub(crate) fn create(target: &Path) -> io::Result<Replacement> {
+        check_not_planted(target)?;
         let target = fs::canonicalize(target).unwrap_or_else(|_| target.to_owned());
         let old = fs::metadata(&target).ok();
         if old.as_ref().is_some_and(|old| !old.is_file()) {
             let file = File::options().write(true).open(&target)?;
             return Ok(Replacement { file, temporary: None });
         }
-        let (file, path) = create_new_beside(&target)?;
+        // Other users must not open the file before it has the mode of the old one.
+        let (file, path) = create_new_beside(&target, if old.is_some() { 0o600 } else { 0o666 })?;
         let unfinished = path.clone();
         let _signals = SignalCleanup::new(move || remove(&unfinished)).inspect_err(|_| remove(&path))?;
-        let temporary = Some(Temporary { path, target, _signals });
-        let replacement = Replacement { file, temporary };
-        if let Some(old) = old {
-            replacement.file.set_permissions(old.permissions())?;
-        }
-        Ok(replacement)
+        let temporary = Temporary { path, target, _signals };
+        inherit_access(&file, &temporary.target)?;
+        Ok(Replacement { file, temporary: Some(temporary) })
+    }
+
+    /// Like [`Replacement::finish`], but a power failure leaves the old or the new contents.
+    #[cfg(feature = "tls")]
+    pub(crate) fn finish_synced(self) -> io::Result<()> {
+        self.file.sync_all()?;
+        self.finish()
     }
 
     /// Renames the temporary file to the target.
@@ -74,12 +84,12 @@ impl Write for Replacement {
     }
 }
 
-fn create_new_beside(target: &Path) -> io::Result<(File, PathBuf)> {
+fn create_new_beside(target: &Path, mode: u32) -> io::Result<(File, PathBuf)> {
     let name = target.file_name().ok_or(io::ErrorKind::IsADirectory)?.to_string_lossy().into_owned();
     let mut tries = 0;
     loop {
         let path = target.with_file_name(format!(".{name}.{:08x}.part", fastrand::u32(..)));
-        match File::create_new(&path) {
+        match File::options().write(true).create_new(true).mode(mode).open(&path) {
             Ok(file) => return Ok((file, path)),
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists && tries < NAMES_MAX => tries += 1,
             Err(error) => return Err(error),

@@ -64,7 +64,8 @@ def scratch(servers: int = 3, size: str | int = "64MiB", *, replicas: int = 1) -
     """Starts a temporary cluster on this machine. `size` is the memory of each server.
 
     The functions of this module then use that cluster, also in processes that the program starts. The cluster and its memory
-    end with the `with` block, with `close()`, or with this process, even if it is killed.
+    end with the `with` block, with `close()`, or with this process, even if it is killed. It has a secret, so other users
+    of the machine have no access.
     """
     from mcomp._scratch import Scratch
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import atexit
+import json
 import os
 import socket
 import subprocess
@@ -21,7 +22,9 @@ class Scratch(Cluster):
     def __init__(self, servers: int, size: str | int, replicas: int) -> None:
         text = _configuration(servers, size, replicas)
         config = Path(tempfile.mkdtemp(prefix="mcomp-"), "mcomp.cfg")
-        config.write_text(text)
+        # `mcomp up` creates the secret. With its whole path, a copy of the configuration works too.
+        secret = json.dumps(str(config.absolute().with_name("mcomp.secret")), ensure_ascii=False)
+        config.write_text(f"{text}\n[security]\nsecret_file = {secret}\n", encoding="utf-8")
         self._owner = os.getpid()
         self._guard = _start(config)
         self._replaced = _default_cluster()._opened, os.environ.get("MCOMP_CONFIG")

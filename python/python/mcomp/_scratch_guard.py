@@ -21,7 +21,7 @@ def reset_signals() -> None:
 def main(command: str, config: Path, parent: int) -> None:
     """Runs `mcomp up` as long as the process `parent` exists."""
     reset_signals()
-    name = tomllib.loads(config.read_text())["cluster"]["name"]
+    name = tomllib.loads(config.read_text(encoding="utf-8"))["cluster"]["name"]
     try:
         with subprocess.Popen([command, "--config", config, "up"]) as up:
             signal.signal(signal.SIGTERM, lambda *_: up.terminate())

@@ -93,6 +93,7 @@ fn config_init_writes_a_valid_file_and_replaces_none() {
     assert_eq!(missing.status.code(), Some(78), "{missing:?}");
     assert!(String::from_utf8_lossy(&missing.stderr).contains("mcomp config init"), "{missing:?}");
     assert_eq!(run(&["config", "init"]).stdout, b"mcomp.cfg\n");
+    assert!(run(&["secret", "show"]).status.success(), "it has a secret");
     let checked = parsed(&run(&["config", "check", "--json"]).stdout);
     assert_eq!(checked["n"], 3, "{checked}");
     let again = run(&["config", "init", "--json"]);

@@ -11,7 +11,7 @@ use super::{UNSUPERVISED, add_one, text, wait_for_log, while_clients_write};
 use crate::harness::{Cluster, Setup, TIMEOUT, wait_until};
 
 /// Sends SIGHUP, and returns the line with the result.
-fn reload(cluster: &Cluster, role: &str, id: u32) -> String {
+pub(super) fn reload(cluster: &Cluster, role: &str, id: u32) -> String {
     let before = cluster.log(role, id).len();
     match role {
         "server" => cluster.signal_server(id, Signal::HUP),
@@ -29,11 +29,11 @@ fn reload(cluster: &Cluster, role: &str, id: u32) -> String {
 }
 
 #[track_caller]
-fn assert_has(text: &str, part: &str) {
+pub(super) fn assert_has(text: &str, part: &str) {
     assert!(text.contains(part), "{part:?} is missing: {text}");
 }
 
-fn edit(cluster: &Cluster, from: &str, to: &str) {
+pub(super) fn edit(cluster: &Cluster, from: &str, to: &str) {
     let config = fs::read_to_string(cluster.config_path()).expect("mcomp.cfg");
     assert_has(&config, from);
     fs::write(cluster.config_path(), config.replace(from, to)).expect("mcomp.cfg is written");

@@ -118,6 +118,19 @@ fn expired_certificates_are_rejected_and_reported() {
     assert!(is_untouched(&cluster), "the Unix socket needs no certificate");
 }
 
+/// The running server fails each handshake, and that must not prevent its cure.
+#[test]
+fn an_expired_certificate_is_renewed_by_a_reload() {
+    let mut cluster = Setup::new(1, K).with(SECURITY).prepare();
+    let authority = Authority::new("ours");
+    authority.issue(cluster.dir.path(), &host(&cluster), expire);
+    cluster.start_server_with_prefix(&[], 0);
+    authority.issue(cluster.dir.path(), &host(&cluster), |_| {});
+    cluster.ok(&["config", "check"]);
+    cluster.signal_server(0, rustix::process::Signal::HUP);
+    wait_until("TCP works", || cluster.run(&["--remote", "read", "0", "1"]).status.success());
+}
+
 #[test]
 fn the_doctor_finds_invalid_certificates() {
     let cluster = Setup::new(1, K).with(SECURITY).prepare();

@@ -1,0 +1,178 @@
+//! A reload that would cut a process off is rejected, and `config check` says so before. Rotations and cures stay possible.
+
+use std::fs;
+
+use mcomp_net::auth::Keyring;
+use mcomp_wire::{ProblemKind, Role};
+
+use super::signals::{assert_has, edit, reload};
+use super::text;
+use crate::harness::{Cluster, Setup, wait_until};
+
+fn keys() -> Keyring {
+    Keyring::random().expect("random numbers")
+}
+
+fn install(cluster: &Cluster, keyring: &Keyring) {
+    keyring.store(&cluster.secret_path(), "", true).expect("a secret is written");
+}
+
+/// Both the check and the server must reject the present files.
+#[track_caller]
+fn assert_rejected(cluster: &Cluster, words: &str) {
+    cluster.exits(78, &["config", "check"]);
+    let result = reload(cluster, "server", 0);
+    assert_has(&result, "reload rejected");
+    assert_has(&result, words);
+}
+
+#[test]
+fn a_wrong_secret_is_rejected_and_reported() {
+    let good = keys();
+    let cluster = Setup::new(1, "64KiB").secret(&good).start_servers();
+    let client = cluster.remote_client();
+    let is_reported = || {
+        let problems = client.status(0).expect("the old keys work").problems;
+        problems.iter().any(|problem| problem.kind == ProblemKind::ReloadRejected)
+    };
+    install(&cluster, &keys());
+    assert_rejected(&cluster, "no key of the role client from before");
+    install(&cluster, &good.only(&[Role::Client, Role::Node]).expect("keys"));
+    assert_rejected(&cluster, "no key for the role admin");
+    install(&cluster, &good);
+    edit(&cluster, "secret_file", "#secret_file");
+    assert_rejected(&cluster, "the secret would be switched off");
+    wait_until("the rejection is a problem", is_reported);
+    edit(&cluster, "#secret_file", "secret_file");
+    wait_until("the problem ends with its cause", || !is_reported());
+
+    cluster.ok(&["secret", "export", "--role", "client", "-o", "client.secret"]);
+    let check = cluster.command(&["config", "check"]).env("MCOMP_SECURITY_SECRET_FILE", "client.secret").output();
+    assert!(check.expect("mcomp runs").status.success(), "a client on the server's machine needs only its key");
+}
+
+#[test]
+fn a_key_is_retired_only_after_all_peers_have_the_new_one() {
+    let cluster = Setup::new(2, "64KiB").without_disk().secret(&keys()).start_servers();
+    cluster.wait_until_ready();
+    cluster.ok(&["secret", "rotate"]);
+    let both = Keyring::load(&cluster.secret_path()).expect("a secret");
+    assert_has(&reload(&cluster, "server", 0), "applied: secret");
+    cluster.wait_until_ready();
+    cluster.ok(&["secret", "retire"]);
+    assert_rejected(&cluster, "do not fit server 1");
+    install(&cluster, &both);
+    assert_has(&reload(&cluster, "server", 1), "applied: secret");
+    cluster.ok(&["secret", "retire"]);
+    cluster.ok(&["config", "check"]);
+    assert_has(&reload(&cluster, "server", 0), "applied: secret");
+}
+
+#[test]
+fn a_reload_cures_a_server_with_another_secret() {
+    let good = keys();
+    let mut cluster = Setup::new(2, "64KiB").without_disk().secret(&good).start_servers();
+    cluster.wait_until_ready();
+    cluster.stop_server(1);
+    install(&cluster, &keys());
+    cluster.start_server_with_prefix(&[], 1);
+    install(&cluster, &good);
+    wait_until("the check allows the cure", || cluster.run(&["config", "check"]).status.success());
+    assert_has(&reload(&cluster, "server", 1), "applied: secret");
+    cluster.wait_until_ready();
+}
+
+#[test]
+fn a_snapshot_process_keeps_its_keys_after_a_rejection() {
+    let good = keys();
+    let cluster = Setup::new(1, "64KiB").secret(&good).start();
+    good.store(&cluster.dir.path().join("good.secret"), "", false).expect("a copy");
+    install(&cluster, &keys());
+    assert_has(&reload(&cluster, "snapshotter", 0), "reload rejected");
+    let run = |args: &[&str]| {
+        let output =
+            cluster.command(args).env("MCOMP_SECURITY_SECRET_FILE", "good.secret").output().expect("mcomp runs");
+        assert!(output.status.success(), "{output:?}");
+        text(output.stdout)
+    };
+    run(&["snapshot", "verify", &run(&["snapshot", "create", "-q"])]);
+}
+
+#[test]
+fn a_failed_start_returns_to_the_keys_from_before() {
+    let cluster = Setup::new(1, "64KiB").secret(&keys()).with("[trace]\nop_log = 'ops'").start_servers();
+    let client = cluster.remote_client();
+    let moved = cluster.dir.path().join("moved.secret");
+    fs::rename(cluster.secret_path(), &moved).expect("a secret");
+    edit(&cluster, "mcomp.secret", "moved.secret");
+    edit(&cluster, "'ops'", "'nowhere/ops'");
+    assert_has(&reload(&cluster, "server", 0), "reload rejected");
+    wait_until("the server runs again", || client.status(0).is_ok());
+}
+
+#[cfg(feature = "tls")]
+mod certificates {
+    use super::*;
+    use crate::tls::{SECURITY, issue_expired};
+
+    /// A cluster that is not started, and folders with the files of two authorities for its host.
+    fn prepare() -> (Cluster, [String; 2]) {
+        let cluster = Setup::new(1, "64KiB").with(SECURITY).prepare();
+        let folders = ["old", "new"].map(|dir| text(cluster.ok(&["cert", "--dir", dir])));
+        copy(&cluster, &folders[0], ALL);
+        (cluster, folders)
+    }
+
+    const ALL: &[&str] = &["ca.pem", "cert.pem", "key.pem"];
+    const OWN: &[&str] = &["cert.pem", "key.pem"];
+
+    fn copy(cluster: &Cluster, folder: &str, names: &[&str]) {
+        let dir = cluster.dir.path();
+        for name in names {
+            fs::copy(dir.join(folder).join(name), dir.join(name)).expect("a file");
+        }
+    }
+
+    #[test]
+    fn wrong_ones_are_rejected() {
+        let (mut cluster, [old, new]) = prepare();
+        let laptop = text(cluster.ok(&["cert", "laptop", "--dir", "old"]));
+        cluster.start_all_servers();
+        for (folder, names, words) in [
+            (&new, OWN, "does not come from an authority"),
+            (&new, &["ca.pem"], "does not come from an authority"),
+            (&new, ALL, "another authority than those from before"),
+            (&new, &["key.pem"], "key.pem cannot be used"),
+            (&laptop, OWN, "is for laptop"),
+        ] {
+            copy(&cluster, folder, names);
+            assert_rejected(&cluster, words);
+            copy(&cluster, &old, ALL);
+        }
+        issue_expired(&cluster);
+        assert_rejected(&cluster, "expired");
+        copy(&cluster, &old, ALL);
+        edit(&cluster, "tls_", "#tls_");
+        assert_rejected(&cluster, "TLS would be switched off");
+        edit(&cluster, "#tls_", "tls_");
+        cluster.ok(&["--remote", "write", "0", "hello"]);
+    }
+
+    #[test]
+    fn an_authority_is_replaced_in_three_steps() {
+        let (mut cluster, [old, new]) = prepare();
+        cluster.start_all_servers();
+        let apply = || {
+            cluster.ok(&["config", "check"]);
+            assert_has(&reload(&cluster, "server", 0), "applied: certificates");
+        };
+        let authority = |folder: &String| fs::read(cluster.dir.path().join(folder).join("ca.pem")).expect("a file");
+        fs::write(cluster.dir.path().join("ca.pem"), [authority(&old), authority(&new)].concat()).expect("a file");
+        apply();
+        copy(&cluster, &new, OWN);
+        apply();
+        copy(&cluster, &new, ALL);
+        apply();
+        cluster.ok(&["--remote", "write", "0", "hello"]);
+    }
+}

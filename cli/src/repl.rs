@@ -16,7 +16,6 @@ mod help;
 mod history;
 mod interrupt;
 mod request;
-mod type_ahead;
 mod words;
 
 use std::io::{self, IsTerminal};
@@ -80,7 +79,7 @@ impl Repl<'_> {
             let outcome = self.execute(&line);
             let was_suppressed = command.end();
             if was_suppressed {
-                editor.drop_waiting();
+                editor.drop_waiting(session.cluster())?;
             }
             match outcome {
                 LineOutcome::End => break,

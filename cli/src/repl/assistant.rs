@@ -15,9 +15,8 @@ use rustyline::Context;
 use rustyline::completion::{Completer, FilenameCompleter, Pair};
 use rustyline::highlight::{CmdKind, Highlighter};
 use rustyline::hint::{Hint, Hinter, HistoryHinter};
-use rustyline::validate::{ValidationContext, ValidationResult, Validator};
+use rustyline::validate::Validator;
 
-use super::type_ahead::TypeAhead;
 use crate::flags::Cli;
 
 /// Short commands and their arguments.
@@ -39,15 +38,14 @@ pub(super) struct Assistant {
     parser: clap::Command,
     history: HistoryHinter,
     is_coloured: bool,
-    type_ahead: TypeAhead,
 }
 
 impl Assistant {
-    pub(super) fn new(cluster: &Cluster, type_ahead: TypeAhead) -> Assistant {
+    pub(super) fn new(cluster: &Cluster) -> Assistant {
         let mut parser = Cli::command();
         parser.build();
         let is_coloured = std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty());
-        Assistant { cluster: cluster.clone(), parser, history: HistoryHinter::new(), is_coloured, type_ahead }
+        Assistant { cluster: cluster.clone(), parser, history: HistoryHinter::new(), is_coloured }
     }
 
     /// Words that start with `begun` or not, for the position after the words `before`.
@@ -195,15 +193,7 @@ impl Highlighter for Assistant {
     }
 }
 
-impl Validator for Assistant {
-    fn validate(&self, context: &mut ValidationContext<'_>) -> rustyline::Result<ValidationResult> {
-        if self.type_ahead.record_after(context.input()) {
-            // With an empty message, the editor continues and leaves the line as it is.
-            return Ok(ValidationResult::Invalid(Some(String::new())));
-        }
-        Ok(ValidationResult::Valid(None))
-    }
-}
+impl Validator for Assistant {}
 
 impl rustyline::Helper for Assistant {}
 
@@ -219,7 +209,7 @@ mod tests {
                 .map(|at| format!("[[server]]\naddress = \"{at}\"\n"))
                 .concat();
         let config = mcomp_config::Config::parse(&config, "mcomp.cfg".as_ref(), &Default::default()).unwrap();
-        Assistant { is_coloured: false, ..Assistant::new(&Cluster::connect(&config).unwrap(), TypeAhead::default()) }
+        Assistant { is_coloured: false, ..Assistant::new(&Cluster::connect(&config).unwrap()) }
     }
 
     fn completed(line: &str) -> Vec<String> {

@@ -12,11 +12,13 @@ use std::path::PathBuf;
 use mcomp_client::Cluster;
 use rustyline::error::ReadlineError;
 use rustyline::history::{FileHistory, History};
-use rustyline::{CompletionType, Config, Event, EventHandler};
+use rustyline::{
+    Cmd, CompletionType, ConditionalEventHandler, Config, Event, EventContext, EventHandler, KeyEvent, Movement,
+    RepeatCount,
+};
 
 use super::assistant::Assistant;
 use super::history;
-use super::type_ahead::{TypeAhead, Typed};
 use crate::exit::CliError;
 use crate::output;
 
@@ -35,11 +37,8 @@ pub(super) struct Editor {
     editor: rustyline::Editor<Assistant, FileHistory>,
     /// Path of the history file, if it can be used.
     history: Option<PathBuf>,
-    type_ahead: TypeAhead,
-    /// Input that has arrived with an earlier line.
-    waiting: VecDeque<EditorInput>,
-    /// Beginning of the line after that input.
-    begun: String,
+    /// Further lines of a bracketed paste, which the editor takes for one line.
+    pasted: VecDeque<String>,
 }
 
 impl Editor {
@@ -55,17 +54,18 @@ impl Editor {
             .build();
         let history = FileHistory::with_config(&config);
         let mut editor = rustyline::Editor::with_history(config, history).map_err(|error| failure(&error))?;
-        let type_ahead = TypeAhead::default();
-        editor.set_helper(Some(Assistant::new(cluster, type_ahead.clone())));
-        editor.bind_sequence(Event::Any, EventHandler::Conditional(Box::new(type_ahead.clone())));
+        editor.set_helper(Some(Assistant::new(cluster)));
+        editor.bind_sequence(KeyEvent::ctrl('C'), EventHandler::Conditional(Box::new(Clear)));
+        // The terminal turns a Ctrl-D during a command into a zero byte.
+        editor.bind_sequence(KeyEvent::ctrl('@'), Cmd::EndOfFile);
         let history = history::file().filter(|path| is_usable(editor.load_history(path)));
-        Ok(Editor { editor, history, type_ahead, waiting: VecDeque::new(), begun: String::new() })
+        Ok(Editor { editor, history, pasted: VecDeque::new() })
     }
 
     /// Reads the next line.
     pub(super) fn line(&mut self) -> Result<EditorInput, CliError> {
-        let input = match self.waiting.pop_front() {
-            Some(input) => echo(input),
+        let input = match self.pasted.pop_front() {
+            Some(line) => echo(line),
             None => self.edit()?,
         };
         if let EditorInput::Line(line) = &input {
@@ -74,27 +74,22 @@ impl Editor {
         Ok(input)
     }
 
-    /// Drops the input that has arrived with an earlier line.
-    pub(super) fn drop_waiting(&mut self) {
-        self.waiting.clear();
-        self.begun.clear();
+    /// Drops the input that has arrived with an earlier line. Only a new editor has an empty buffer of keys.
+    pub(super) fn drop_waiting(&mut self, cluster: &Cluster) -> Result<(), CliError> {
+        let mut old = std::mem::replace(self, Editor::new(cluster)?);
+        std::mem::swap(self.editor.history_mut(), old.editor.history_mut());
+        Ok(())
     }
 
     fn edit(&mut self) -> Result<EditorInput, CliError> {
-        let result = self.editor.readline_with_initial(PROMPT, (&std::mem::take(&mut self.begun), ""));
-        let typed = match (self.type_ahead.take(), result) {
-            (Some(typed), Err(ReadlineError::Eof)) => typed,
-            (_, Ok(line)) => Typed::of(line),
-            (_, Err(ReadlineError::Interrupted)) => Typed::of(String::new()),
-            (_, Err(ReadlineError::Eof)) => return Ok(EditorInput::End),
-            (_, Err(error)) => return Err(failure(&error)),
+        let text = match self.editor.readline(PROMPT) {
+            Ok(text) => text,
+            Err(ReadlineError::Interrupted) => String::new(),
+            Err(ReadlineError::Eof) => return Ok(EditorInput::End),
+            Err(error) => return Err(failure(&error)),
         };
-        // The editor takes a bracketed paste for one line.
-        let lines = typed.lines.iter().flat_map(|text| text.trim_end_matches('\n').split('\n'));
-        self.waiting.extend(lines.map(|line| EditorInput::Line(line.to_owned())));
-        self.waiting.extend(typed.has_end.then_some(EditorInput::End));
-        self.begun = typed.begun;
-        Ok(self.waiting.pop_front().expect("the input has a line"))
+        self.pasted.extend(text.lines().map(str::to_owned));
+        Ok(EditorInput::Line(self.pasted.pop_front().unwrap_or_default()))
     }
 
     fn remember(&mut self, line: &str) {
@@ -119,11 +114,18 @@ fn failure(error: &ReadlineError) -> CliError {
     CliError::io("read a line from the terminal", &std::io::Error::other(error.to_string()))
 }
 
-/// Shows a line that has waited, as if it were typed now.
-fn echo(input: EditorInput) -> EditorInput {
-    if let EditorInput::Line(line) = &input {
-        // The command of the line reports a closed stdout.
-        let _ = output::line(format_args!("{PROMPT}{line}"));
+/// Shows a pasted line as if it were typed now.
+fn echo(line: String) -> EditorInput {
+    // The command of the line reports a closed stdout.
+    let _ = output::line(format_args!("{PROMPT}{line}"));
+    EditorInput::Line(line)
+}
+
+/// Ctrl-C: clears the line.
+struct Clear;
+
+impl ConditionalEventHandler for Clear {
+    fn handle(&self, _: &Event, _: RepeatCount, _: bool, context: &EventContext<'_>) -> Option<Cmd> {
+        Some(if context.line().is_empty() { Cmd::Repaint } else { Cmd::Kill(Movement::WholeBuffer) })
     }
-    input
 }

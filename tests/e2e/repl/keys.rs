@@ -52,8 +52,9 @@ fn lines_that_arrive_together_all_run() {
     repl.wait("the rest of the line", |screen| screen.has_line("321") && screen.is_ready());
     repl.press("\x1b[200~add 0 50000\nadd 0 600000\n\x1b[201~\r");
     repl.wait("the bracketed paste", |screen| screen.has_line("54321") && screen.is_ready());
-    assert_eq!(repl.end_with("add 0 7000000\r\x04"), Some(0));
-    assert_eq!(cluster.ok(&["add", "0", "0"]), b"7654321\n");
+    // The second line is completed with TAB, and gets its Enter with the cursor in the middle.
+    assert_eq!(repl.end_with("add 0 7000000\rad\t0 80000000\x1b[D\radd 0 900000000\r\x04"), Some(0));
+    assert_eq!(cluster.ok(&["add", "0", "0"]), b"987654321\n");
 }
 
 #[test]
@@ -118,14 +119,15 @@ fn ctrl_c_stops_a_long_dump_and_nothing_else() {
     let bytes: Vec<u8> = std::iter::repeat_with(|| fastrand::u8(..)).take(4 << 20).collect();
     cluster.client().write_at(0, &bytes).expect("written");
     let mut repl = Terminal::start(repl(&cluster));
-    repl.press("read 0 4MiB --format hex\r");
+    repl.press("read 0 4MiB --format hex\radd 0 1\r");
     repl.wait("the dump", |screen| screen.has_begun("00000010"));
     // Nothing reads the output now, so the command cannot end by itself.
     repl.interrupt();
     repl.wait("a prompt", super::terminal::Screen::is_ready);
     repl.wait("no end of the dump", |screen| !screen.has_line("00400000"));
     assert_eq!(repl.run("r 0 0"), "", "the next line is as any other");
-    assert_eq!(repl.run("add 0 0"), u64::from_le_bytes(bytes[..8].try_into().expect("8 bytes")).to_string());
+    let first = u64::from_le_bytes(bytes[..8].try_into().expect("8 bytes"));
+    assert_eq!(repl.run("add 0 0"), first.to_string(), "the line that was typed ahead has not run");
     assert_eq!(repl.end_with("\x04"), Some(0));
 }
 

@@ -16,7 +16,11 @@ HOSTS=(10.0.0.1 10.0.0.2 10.0.0.3)
 
 # Runs `run_test` as the first process of new namespaces, and removes the control groups of the hosts afterwards.
 isolate() {
-    groups=$(mktemp -d -p "$(findmnt -fn -t cgroup2 -o TARGET)" mcomp-test.XXXXXX)
+    local top
+    top=$(findmnt -fn -t cgroup2 -o TARGET)
+    # A run that was killed has left its groups. No run takes ten minutes.
+    find "$top" -maxdepth 1 -name 'mcomp-test.*' -mmin +10 -exec find {} -depth -type d -delete ';' || true
+    groups=$(mktemp -d -p "$top" mcomp-test.XXXXXX)
     trap 'find "$groups" -depth -type d -delete' EXIT
     env -i PATH=/usr/sbin:/usr/bin work="$work" groups="$groups" \
         timeout --foreground --signal KILL 240 unshare --mount --net --pid --fork --kill-child --mount-proc \

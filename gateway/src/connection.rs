@@ -3,6 +3,7 @@
 //! Promises
 //! - Five steps have deadlines: the first request, a request head, a body, taking a response, and the idle time between
 //!   requests. A client that misses a deadline is disconnected.
+//! - A client without access gets no idle time. It stays in the handshake, where it may lose its place to another origin.
 //! - Memory is bounded by one head and one body of maximum size. A `Content-Length` alone allocates nothing.
 
 use std::io::{self, Read, Write};
@@ -41,6 +42,8 @@ struct HttpConnection<'a> {
     context: &'a GatewayContext,
     /// Received bytes that belong to the next request.
     received: Vec<u8>,
+    /// Whether the last request had access.
+    has_access: bool,
 }
 
 struct PreparedResponse {
@@ -51,9 +54,8 @@ struct PreparedResponse {
 }
 
 /// Serves requests until the client leaves, a response ends the connection, or the gateway stops.
-pub(crate) fn run(stream: Stream, context: &GatewayContext) -> io::Result<()> {
-    let watch = context.watchdog.watch(&stream, Phase::Handshake);
-    let mut connection = HttpConnection { stream, watch, context, received: Vec::new() };
+pub(crate) fn run(stream: Stream, watch: Watch, context: &GatewayContext) -> io::Result<()> {
+    let mut connection = HttpConnection { stream, watch, context, received: Vec::new(), has_access: false };
     while !context.is_stopping() {
         let PreparedResponse { response, head_only, keep_alive } = match connection.receive_head()? {
             None => return Ok(()),
@@ -66,7 +68,8 @@ pub(crate) fn run(stream: Stream, context: &GatewayContext) -> io::Result<()> {
             connection.stream.linger();
             return Ok(());
         }
-        connection.watch.enter(if connection.received.is_empty() { Phase::Request } else { Phase::Handshake });
+        let is_idle = connection.has_access && connection.received.is_empty();
+        connection.watch.enter(if is_idle { Phase::Request } else { Phase::Handshake });
     }
     Ok(())
 }
@@ -105,6 +108,7 @@ impl HttpConnection<'_> {
         let handler = &self.context.handler;
         let (head_only, keep_alive) = (head.method == "HEAD", head.keep_alive);
         let len = head.body_len.unwrap_or(0);
+        self.has_access = handler.check_access(head).is_ok();
         let route = match handler.admit(head) {
             Ok(route) => route,
             Err(problem) if len == 0 => {

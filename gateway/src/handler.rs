@@ -143,7 +143,7 @@ impl RequestHandler {
     }
 
     /// Checks the token. A gateway without a token rejects requests of web pages instead.
-    fn check_access(&self, head: &RequestHead) -> Result<(), Problem> {
+    pub(crate) fn check_access(&self, head: &RequestHead) -> Result<(), Problem> {
         match self.token {
             Some(expected) => check_token(head, expected, "send"),
             None => check_host(head).and_then(|()| check_site(head)),

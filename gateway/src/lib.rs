@@ -37,8 +37,9 @@ use std::time::Duration;
 
 use mcomp_client::Cluster;
 use mcomp_config::Config;
+use mcomp_net::private::{self, UnsafeFile};
 use mcomp_net::{
-    ConnectionLimiter, KeptListeners, ListenError, ListenScope, Listener, Stream, Watchdog, WatchdogLimits,
+    ConnectionLimiter, KeptListeners, ListenError, ListenScope, Listener, Phase, Stream, Watchdog, WatchdogLimits,
 };
 
 use connection::GatewayContext;
@@ -91,6 +92,9 @@ impl Gateway {
     /// Starts a gateway in threads of its own. The servers of the cluster may start later.
     pub fn start(config: Config, cluster: Cluster, options: GatewayOptions) -> Result<Gateway, GatewayError> {
         let token = options.token_file.as_deref().map(read_token).transpose()?;
+        if let Some(path) = &options.token_file {
+            warn_if_exposed(path);
+        }
         let listener =
             Arc::new(listen(options.listen, &options.listeners, config.secret_file().is_some(), token.is_some())?);
         let (limits, timeout) = (config.limits(), config.client().timeout);
@@ -174,6 +178,13 @@ fn read_token(path: &Path) -> Result<blake3::Hash, GatewayError> {
     Ok(blake3::hash(token.as_bytes()))
 }
 
+/// Warns if other users can read or replace the token. It is no error, because containers get their secrets with such modes.
+fn warn_if_exposed(path: &Path) {
+    if let Err(why @ (UnsafeFile::Exposed { .. } | UnsafeFile::Foreign { .. })) = private::read(path, 0) {
+        tracing::warn!("the token file {} is not private: {why}", path.display());
+    }
+}
+
 fn accept(listener: &Listener, context: &Arc<GatewayContext>) {
     let mut rejected = VecDeque::new();
     while !context.is_stopping() {
@@ -195,12 +206,13 @@ fn serve_or_reject(stream: Stream, context: &Arc<GatewayContext>, rejected: &mut
     // The origin is missing if the client has left already.
     let Ok(origin) = stream.origin() else { return };
     let socket = stream.handle();
-    let served = match context.limiter.take(origin) {
+    let served = match context.limiter.take_or_evict(origin, &context.watchdog) {
         Err(_) => Err(format!("all {} connections of this gateway are in use: try again", context.limiter.max())),
         Ok(permit) => {
+            let watch = context.watchdog.watch(&stream, origin, Phase::Handshake);
             let context = Arc::clone(context);
             let serve = move || {
-                let result = connection::run(stream, &context);
+                let result = connection::run(stream, watch, &context);
                 tracing::debug!(?result, "a connection has ended");
                 drop(permit);
             };

@@ -27,7 +27,7 @@ impl ConnectionHandler for ServerHandler {
 
     fn admit(&self, stream: Stream, origin: PeerOrigin) -> Result<Accepted<ConnectionGuard>, AcceptError> {
         let permit = self.context.connections.enter(origin, &self.context.watchdog)?;
-        let watch = self.context.watchdog.watch(&stream, Phase::Handshake);
+        let watch = self.context.watchdog.watch(&stream, origin, Phase::Handshake);
         Ok(Accepted { stream, watch, permit })
     }
 

@@ -29,7 +29,7 @@ use crate::stats::{CopyLimiter, SnapshotStats};
 /// Maximum number of connections. Only the master and a few operators connect.
 pub const MAX_CONNECTIONS: usize = 64;
 
-/// Maximum number of connections from one address, so that none can block the master or an operator.
+/// Maximum number of connections from one origin, so that none can block the master or an operator.
 ///
 /// The master makes at most two copies here at once, and at most nine operators wait for a snapshot.
 const MAX_OF_ONE: usize = MAX_CONNECTIONS / 2;
@@ -248,7 +248,7 @@ impl ConnectionHandler for SnapshotterContext {
 
     fn admit(&self, stream: Stream, origin: PeerOrigin) -> Result<Accepted<ConnectionPermit>, AcceptError> {
         let permit = self.connections.take_or_evict(origin, &self.watchdog)?;
-        let watch = self.watchdog.watch(&stream, Phase::Handshake);
+        let watch = self.watchdog.watch(&stream, origin, Phase::Handshake);
         Ok(Accepted { stream, watch, permit })
     }
 

@@ -3,6 +3,7 @@
 
 use std::fs;
 use std::io::Write;
+use std::os::unix::fs::PermissionsExt;
 use std::process::{Output, Stdio};
 
 use mcomp_client::meta::AllocationSpec;
@@ -75,16 +76,18 @@ fn names_of_files_are_escaped_in_errors_and_logs() {
     for command in ["show", "verify"] {
         assert_harmless(&run(&cluster, &["snapshot", command, file.to_str().expect("text")], ""), "label");
     }
-    // A reload logs the path of a token that has disappeared.
+    // The log has the path of a token that others can read, and of one that has disappeared.
     let log = cluster.dir.path().join("log");
     for format in ["text", "json"] {
         fs::write(&file, "a-word-of-some-length").expect("a token");
+        fs::set_permissions(&file, fs::Permissions::from_mode(0o644)).expect("a mode");
         let flags = ["--log-format", format, "--token-file", file.to_str().expect("text")];
         let gateway = Gateway::start_with_log(&cluster, &flags, fs::File::create(&log).expect("a log").into());
         fs::remove_file(&file).expect("it exists");
         gateway.reload();
         let logged = || fs::read(&log).expect("a log");
-        wait_until("the rejection is logged", || String::from_utf8_lossy(&logged()).contains("FORGED"));
+        wait_until("the rejection is logged", || String::from_utf8_lossy(&logged()).contains("reload rejected"));
+        assert!(String::from_utf8_lossy(&logged()).contains("is not private: it has mode 0644"));
         assert_harmless(&Output { status: Default::default(), stdout: Vec::new(), stderr: logged() }, "label");
     }
 }

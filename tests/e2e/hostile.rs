@@ -9,6 +9,7 @@ use std::process::Stdio;
 use std::time::Instant;
 
 use mcomp_net::{Connection, Credentials, ReceiveBuffer, Stream, Timeouts};
+use mcomp_test_support::stranger::as_stranger;
 use mcomp_wire::control::{Hello, Identify, Welcome, encode, features};
 use mcomp_wire::meta::PeerFragment;
 use mcomp_wire::replica::Envelope;
@@ -16,7 +17,7 @@ use mcomp_wire::{HEADER_LEN, Header, Kind, Role, Status, flags, limits};
 use rustix::process::Signal;
 use uuid::Uuid;
 
-use crate::harness::{Setup, TIMEOUT, lines_of, send_signal, wait_for_exit, wait_until};
+use crate::harness::{Setup, TIMEOUT, is_root_or_skip, lines_of, send_signal, wait_for_exit, wait_until};
 use crate::limits::during_valid_requests;
 use crate::metrics::{http, request, with_http};
 use crate::raw::{Peer, hello, tcp, unix};
@@ -48,6 +49,21 @@ fn silent_strangers_make_room_for_others() {
         .collect();
     cluster.ok(&["snapshot", "create"]);
     drop((silent, at_snapshotter));
+}
+
+/// All users of the machine can connect from the master's address, and from each other one of loopback.
+#[test]
+fn a_local_user_has_one_share_on_all_addresses() {
+    if !is_root_or_skip("only root can act as another user") {
+        return;
+    }
+    let cluster = Setup::new(1, "1MiB").with("[limits]\nmax_connections = 20\nhandshake_timeout = \"1h\"").start();
+    let _silent = [cluster.address(0), cluster.snapshot_address(0)].map(|address| {
+        let hosts = std::iter::repeat_n(1, 32).chain(2..66);
+        as_stranger(|| Vec::from_iter(hosts.map(|host| Peer::connect_from(Ipv4Addr::new(127, 0, 0, host), &address))))
+    });
+    Peer::open(&tcp(&cluster, 0), &hello(&cluster, 0, Role::Client));
+    cluster.ok(&["snapshot", "create"]);
 }
 
 #[test]

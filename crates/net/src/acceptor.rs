@@ -274,9 +274,9 @@ mod tests {
     impl ConnectionHandler for Scripted {
         type Permit = ();
 
-        fn admit(&self, stream: Stream, _: PeerOrigin) -> Result<Accepted<()>, AcceptError> {
+        fn admit(&self, stream: Stream, origin: PeerOrigin) -> Result<Accepted<()>, AcceptError> {
             self.results.lock().unwrap().pop().unwrap_or(Ok(()))?;
-            Ok(Accepted { watch: self.watchdog.watch(&stream, Phase::Handshake), stream, permit: () })
+            Ok(Accepted { watch: self.watchdog.watch(&stream, origin, Phase::Handshake), stream, permit: () })
         }
 
         fn serve(&self, accepted: Accepted<()>) -> Result<(), AcceptError> {

@@ -1,9 +1,12 @@
 //! The origin of a connection is what the kernel knows about the peer: its network address, or its user on this machine.
 //! The peer cannot choose it.
+//!
+//! All users of a machine share its addresses. So other users than root and that of this process count as users over TCP too.
 
 use std::net::IpAddr;
 use std::{fmt, io};
 
+use crate::peer::foreign_user;
 use crate::{PeerProcess, Stream};
 
 /// Origin of a connection.
@@ -13,7 +16,7 @@ use crate::{PeerProcess, Stream};
 pub enum PeerOrigin {
     /// Network address. An IPv4 address is the same when it arrives over IPv6.
     Address(IpAddr),
-    /// User of this machine, over a Unix socket.
+    /// User of this machine.
     User(u32),
 }
 
@@ -36,9 +39,7 @@ impl fmt::Display for PeerOrigin {
 impl Stream {
     /// Origin of the connection, for limits. Fails when the peer has left.
     pub fn origin(&self) -> io::Result<PeerOrigin> {
-        match self {
-            Stream::Unix(_) => Ok(PeerOrigin::User(PeerProcess::of(self)?.user)),
-            Stream::Tcp(_) | Stream::Tls(_) => Ok(PeerOrigin::address(self.peer_addr()?.ip())),
-        }
+        let Some((local, peer)) = self.addresses()? else { return Ok(PeerOrigin::User(PeerProcess::of(self)?.user)) };
+        Ok(foreign_user(local, peer).map_or(PeerOrigin::address(peer.ip()), PeerOrigin::User))
     }
 }

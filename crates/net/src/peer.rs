@@ -78,6 +78,14 @@ fn peer_user(stream: &Stream) -> io::Result<Option<u32>> {
     user.map(Some).ok_or_else(|| io::Error::new(io::ErrorKind::NotFound, "no process of this machine has its socket"))
 }
 
+/// User of the peer of a TCP connection, if it is on this machine and is neither root nor the user of this process.
+pub(crate) fn foreign_user(local: SocketAddr, peer: SocketAddr) -> Option<u32> {
+    if !is_same_machine(local, peer) {
+        return None;
+    }
+    socket_table::quick_peer_user(local, peer).filter(|&user| user != ROOT && user != own_user())
+}
+
 fn is_same_machine(local: SocketAddr, peer: SocketAddr) -> bool {
     peer.ip().to_canonical().is_loopback() || peer.ip() == local.ip()
 }

@@ -67,7 +67,7 @@ impl From<UnsafeFile> for io::Error {
 
 /// Reads a file with a secret, which may have at most `max_bytes`. The path may be a link. The file must belong to this
 /// user or to root, and other users must have no access to it.
-pub(crate) fn read(path: &Path, max_bytes: u64) -> Result<Vec<u8>, UnsafeFile> {
+pub fn read(path: &Path, max_bytes: u64) -> Result<Vec<u8>, UnsafeFile> {
     read_as(rustix::process::geteuid().as_raw(), path, max_bytes)
 }
 

@@ -52,6 +52,11 @@ pub(crate) fn peer_user(local: SocketAddr, peer: SocketAddr) -> io::Result<Optio
     Ok(tcp_sockets()?.find(is_peer).and_then(|entry| entry.user))
 }
 
+/// Like [`peer_user`], without the slow fallback.
+pub(crate) fn quick_peer_user(local: SocketAddr, peer: SocketAddr) -> Option<u32> {
+    look_up(canonical(peer), canonical(local)).filter(|entry| !entry.is_listening)?.user
+}
+
 /// User of the process that listens on `address`. `None` if no process of this machine does.
 pub(crate) fn listener_user(address: SocketAddr) -> io::Result<Option<u32>> {
     let address = canonical(address);

@@ -79,8 +79,7 @@ struct WatchdogState {
 struct Watched {
     word: Arc<Word>,
     stream: Stream,
-    /// `None` if the peer has left already.
-    origin: Option<PeerOrigin>,
+    origin: PeerOrigin,
     /// Whether [`Watchdog::make_room`] has shut it down.
     is_evicted: bool,
     seen: u64,
@@ -120,8 +119,8 @@ impl Watchdog {
         Ok(Watchdog { shared, thread: Some(thread) })
     }
 
-    /// Watches a connection that begins in `phase`.
-    pub fn watch(&self, stream: &Stream, phase: Phase) -> Watch {
+    /// Watches a connection from `origin` that begins in `phase`.
+    pub fn watch(&self, stream: &Stream, origin: PeerOrigin, phase: Phase) -> Watch {
         // Relaxed: the number only has to be unique.
         let id = self.shared.next.fetch_add(1, Ordering::Relaxed);
         let word = Arc::new(Word::default());
@@ -130,7 +129,7 @@ impl Watchdog {
         let watched = Watched {
             word,
             stream: stream.handle(),
-            origin: stream.origin().ok(),
+            origin,
             is_evicted: false,
             seen: phase as u64,
             since: Instant::now(),
@@ -146,8 +145,8 @@ impl Watchdog {
         // The count and the oldest connection of each origin.
         let mut origins: HashMap<PeerOrigin, (usize, u64)> = HashMap::new();
         for (id, one) in &*watched {
-            if let Some(origin) = one.origin.filter(|_| !one.is_evicted && one.word.phase() == phase) {
-                let (count, oldest) = origins.entry(origin).or_insert((0, *id));
+            if !one.is_evicted && one.word.phase() == phase {
+                let (count, oldest) = origins.entry(one.origin).or_insert((0, *id));
                 (*count, *oldest) = (*count + 1, *id.min(oldest));
             }
         }
@@ -271,6 +270,8 @@ mod tests {
 
     use super::*;
 
+    const ORIGIN: PeerOrigin = PeerOrigin::User(1);
+
     #[test]
     fn only_overdue_connections_are_cut_off() {
         let limit = Duration::from_millis(40);
@@ -278,11 +279,11 @@ mod tests {
         let watchdog = Watchdog::start(limits).unwrap();
         let (_keep, idle) = UnixStream::pair().unwrap();
         let mut idle = Stream::from(idle);
-        let idle_watch = watchdog.watch(&idle, Phase::Idle);
+        let idle_watch = watchdog.watch(&idle, ORIGIN, Phase::Idle);
         for phase in Phase::ALL.into_iter().filter(|&phase| phase != Phase::Idle) {
             let (_keep, slow) = UnixStream::pair().unwrap();
             let mut slow = Stream::from(slow);
-            let mut watch = watchdog.watch(&slow, Phase::Idle);
+            let mut watch = watchdog.watch(&slow, ORIGIN, Phase::Idle);
             watch.enter(phase);
             assert_eq!(slow.read(&mut [0]).unwrap(), 0, "the blocked read sees the end of the stream");
             assert_eq!(watch.overdue(), Some(phase));
@@ -299,9 +300,10 @@ mod tests {
         let watchdog = Watchdog::start(limits).unwrap();
         let pairs: Vec<(UnixStream, UnixStream)> = (0..4).map(|_| UnixStream::pair().unwrap()).collect();
         let mut streams: Vec<Stream> = pairs.into_iter().map(|(_, stream)| stream.into()).collect();
-        let _watches: Vec<Watch> = streams.iter().map(|stream| watchdog.watch(stream, Phase::Handshake)).collect();
-        let (own, other) = (streams[0].origin().unwrap(), PeerOrigin::User(u32::MAX));
-        assert!(!watchdog.make_room(Phase::Handshake, own), "the newcomer itself has most");
+        let _watches: Vec<Watch> =
+            streams.iter().map(|stream| watchdog.watch(stream, ORIGIN, Phase::Handshake)).collect();
+        let other = PeerOrigin::User(2);
+        assert!(!watchdog.make_room(Phase::Handshake, ORIGIN), "the newcomer itself has most");
         assert!(!watchdog.make_room(Phase::Request, other), "none is in this phase");
         for stream in &mut streams[..3] {
             assert!(watchdog.make_room(Phase::Handshake, other));

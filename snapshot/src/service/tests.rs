@@ -34,7 +34,7 @@ fn parallel_copies_of_a_segment_are_limited() {
     let watchdog =
         Watchdog::start(WatchdogLimits { handshake: limit, frame: limit, write: limit, request: limit }).unwrap();
     let stream = Stream::from(UnixStream::pair().unwrap().0);
-    let watch = watchdog.watch(&stream, Phase::Idle);
+    let watch = watchdog.watch(&stream, stream.origin().unwrap(), Phase::Idle);
     let mut peer = PeerConnection::new(stream, watch, Arc::clone(&service));
     let request = SnapshotCollect { cut: Uuid::nil(), epoch: 1, segment: Uuid::nil(), since: 0, level: 0, home: 0 };
     let mut collect = || match peer.collect(Header::default(), request.clone()) {

@@ -3,8 +3,10 @@
 use std::io::{Read, Write};
 use std::net::Shutdown;
 
+use mcomp_test_support::stranger::as_stranger;
+
 use super::{Gateway, HttpConnection, connect};
-use crate::harness::{Setup, seed, wait_until};
+use crate::harness::{Setup, is_root_or_skip, seed, wait_until};
 
 /// Sends these bytes. Returns the status of the response, which must be the last one on the connection.
 fn final_status(gateway: &Gateway, bytes: &[u8]) -> String {
@@ -115,6 +117,20 @@ fn excess_connections_get_an_error() {
     wait_until("a connection is free", || {
         gateway.exchange(b"GET /read/0 HTTP/1.0\r\n\r\n").starts_with("HTTP/1.1 200 ")
     });
+}
+
+#[test]
+fn a_user_without_access_makes_room_for_others() {
+    if !is_root_or_skip("only root can act as another user") {
+        return;
+    }
+    let cluster = Setup::new(1, "64KiB").with("[limits]\nhandshake_timeout = \"1h\"").start_servers();
+    let gateway = Gateway::start(&cluster, &["--max-connections", "3", "--idle-timeout", "1h"]);
+    let mut held: Vec<HttpConnection> = as_stranger(|| (0..3).map(|_| gateway.connection()).collect());
+    for connection in &mut held {
+        assert_eq!(connection.call("GET", "/read/0", "Origin: null\r\n", b"").status, 403);
+    }
+    wait_until("there is room", || gateway.exchange(b"GET /read/0 HTTP/1.0\r\n\r\n").starts_with("HTTP/1.1 200 "));
 }
 
 #[test]

@@ -4,7 +4,8 @@
 //! - Changes nothing, and listens on no port. It writes only a small file to the backup, and removes it again.
 //! - Works without a running cluster. It requests the status of a running one like `mcomp status`.
 //! - Each warning and each failure has a fix, as a command or an edit to copy.
-//! - Exits with 0 if nothing will fail, with 1 if something will, and with 78 if mcomp.cfg is wrong.
+//! - No fix deletes memory that a server could use again, or takes a file from the user of the servers.
+//! - Exits with 0 if nothing will fail, with 1 if something will or the cluster is down, and with 78 if mcomp.cfg is wrong.
 //!
 //! Leaves out the speed of disks and networks, and resources that other programs may need later.
 
@@ -22,7 +23,6 @@ mod metadata;
 mod security;
 mod segments;
 mod snapshots;
-mod sockets;
 mod threads;
 
 use mcomp_net::is_local;
@@ -35,12 +35,13 @@ use environment::Environment;
 use findings::{DoctorReport, Finding};
 
 /// All checks, in the order in which their problems should be solved.
-const CHECKS: [fn(&Environment) -> Vec<Finding>; 17] = [
+const CHECKS: [fn(&Environment) -> Vec<Finding>; 18] = [
     cluster::check_config,
     security::check_secret,
     memory::check,
     segments::check,
     cluster::check_health,
+    cluster::check_down,
     segments::check_removal,
     limits::check,
     threads::check,
@@ -56,8 +57,7 @@ const CHECKS: [fn(&Environment) -> Vec<Finding>; 17] = [
 ];
 
 pub(crate) fn run(globals: &Globals) -> anyhow::Result<Exit> {
-    let base_dir = globals.base_dir.as_deref();
-    let environment = Environment::collect(globals.config()?, base_dir, globals.verbose > 0, is_local)?;
+    let environment = Environment::collect(globals.config()?, globals.verbose > 0, is_local)?;
     let report = DoctorReport::new(CHECKS.iter().flat_map(|check| check(&environment)).collect());
     match globals.json {
         true => output::json(&output::OkReply::with(&report))?,
@@ -89,11 +89,11 @@ mod tests {
     ";
 
     fn parse(text: &str) -> Config {
-        Config::parse(text, Path::new("mcomp.cfg"), &Overrides::default()).unwrap()
+        Config::parse(text, Path::new("/mcomp.cfg"), &Overrides::default()).unwrap()
     }
 
     fn findings(is_local: impl Fn(SocketAddr) -> bool) -> Vec<Finding> {
-        let environment = Environment::collect(parse(CONFIG), None, false, is_local).unwrap();
+        let environment = Environment::collect(parse(CONFIG), false, is_local).unwrap();
         CHECKS.iter().flat_map(|check| check(&environment)).collect()
     }
 
@@ -102,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_fails_on_a_machine_without_servers() {
+    fn a_machine_without_servers_needs_only_the_cluster() {
         let findings = findings(|_| false);
         let servers = findings.iter().find(|finding| finding.check == "servers").unwrap();
         assert_eq!(servers.level, Level::Warn);
@@ -113,20 +113,21 @@ mod tests {
             assert_eq!(levels(&findings, check), [Level::Skipped], "{check}");
         }
         assert_eq!(levels(&findings, "reach"), [Level::Warn; 4], "two servers and two snapshot processes");
-        assert!(findings.iter().all(|finding| finding.level != Level::Fail), "{findings:?}");
+        let failures = findings.iter().filter(|finding| finding.level == Level::Fail);
+        assert_eq!(failures.map(|finding| finding.check).collect::<Vec<_>>(), ["health"]);
     }
 
     /// 192.0.2.0/24 is reserved for documentation (RFC 5737), and nothing is sent there.
     #[test]
     fn reachable_address_without_a_secret_fails() {
-        let mut environment = Environment::collect(parse(CONFIG), None, false, |_| false).unwrap();
+        let mut environment = Environment::collect(parse(CONFIG), false, |_| false).unwrap();
         assert!(security::check_secret(&environment).iter().all(|finding| finding.level == Level::Ok));
         environment.config = parse(&CONFIG.replace("127.0.0.2:2", "192.0.2.1:2"));
         let findings = security::check_secret(&environment);
         assert_eq!((findings.len(), findings[0].level), (1, Level::Fail));
         assert!(findings[0].what.contains("server.1.snapshot = 192.0.2.1:2"), "{findings:?}");
         let fix = findings[0].fix.as_deref().unwrap();
-        assert!(fix.starts_with("mcomp secret create --config mcomp.cfg;"), "{fix}");
+        assert!(fix.starts_with("mcomp secret create --config /mcomp.cfg;"), "{fix}");
     }
 
     #[test]
@@ -134,7 +135,7 @@ mod tests {
         let findings = findings(|address| address.ip() == IpAddr::from([127, 0, 0, 1]));
         assert_eq!(levels(&findings, "reach"), [Level::Warn; 2]);
         let fix = findings.iter().find(|finding| finding.check == "reach").and_then(|finding| finding.fix.as_deref());
-        assert_eq!(fix, Some("on that machine: mcomp doctor --config mcomp.cfg"));
+        assert_eq!(fix, Some("on that machine: mcomp doctor --config /mcomp.cfg"));
         assert!(findings.iter().any(|finding| finding.check == "servers" && finding.what == "it has server 0"));
     }
 }

@@ -282,9 +282,10 @@ Checks shared memory, segments, limits, addresses, other machines, clocks and th
 nothing. It tries the backup with a small file, which it removes again. \
 Each line has a level (ok, warn: may fail, fail: will fail, skipped), the name of the check, its subject and \
 the result. The fix is below the line. -q hides lines without a fix, -v adds the segments of other clusters. Run this \
-command as the user that runs the servers.
+command as the user that runs the servers. For other users, and with the key of a client, it checks only the cluster.
 
-Exits with 0 if nothing will fail, with 1 if something will, and with 78 if the configuration is wrong.
+Exits with 0 if nothing will fail, with 1 if something will, and with 78 if the configuration is wrong. A cluster that is \
+DOWN is a failure, except before the servers of this machine are started.
 
 Examples:
   mcomp doctor

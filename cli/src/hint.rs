@@ -5,55 +5,74 @@ use std::io;
 use std::net::ToSocketAddrs;
 
 use mcomp_client::{Cause, Error as ClientError};
+use mcomp_config::Config;
+use mcomp_monitor::Installation;
 use mcomp_snapshot::SnapshotError;
-use mcomp_wire::Problem;
+use mcomp_wire::{ClusterProcess, Cure, Supervision};
 
 /// The hint for an error, if there is one.
-pub(crate) fn about(error: &anyhow::Error) -> Option<String> {
-    error.chain().find_map(about_cause)
+pub(crate) fn about(error: &anyhow::Error, config: &Config) -> Option<String> {
+    error.chain().find_map(|cause| about_cause(cause, config))
 }
 
 /// The hint for a server that is unavailable because of `cause`.
-pub(crate) fn about_server(server: u32, address: &str, cause: Cause) -> Option<String> {
+pub(crate) fn about_server(config: &Config, server: u32, address: &str, cause: Cause) -> Option<String> {
     match cause {
-        Cause::NoListener => start_command(address, &server.to_string(), &format!("server --id {server}")),
-        Cause::NewMemory => {
-            Some(format!("if this does not end, {}: {}", Problem::LOST_REPLICAS, Problem::RECOVERY_STEPS))
-        }
+        Cause::NoListener => about_absent(config, ClusterProcess::Server(server), address),
+        // One reply does not show whether the other replicas still have the memory.
+        Cause::NewMemory => Some(Installation::new(config, &[]).adapt(&Cure::Health.to_string(), server)),
         _ => None,
     }
 }
 
-fn about_cause(cause: &(dyn Error + 'static)) -> Option<String> {
+fn about_cause(cause: &(dyn Error + 'static), config: &Config) -> Option<String> {
     let in_io_error = cause.downcast_ref::<io::Error>().and_then(io::Error::get_ref);
     let client_error = cause.downcast_ref().or_else(|| in_io_error.and_then(|inner| inner.downcast_ref()));
     match (client_error, cause.downcast_ref()) {
         (Some(ClientError::Unavailable(error)), _)
         | (_, Some(SnapshotError::Cluster(ClientError::Unavailable(error)))) => {
-            about_server(error.server, &error.address, error.cause)
+            about_server(config, error.server, &error.address, error.cause)
         }
         (_, Some(SnapshotError::NotRunning { id, address, .. })) => {
-            start_command(address, &format!("{id} --snapshotter"), &format!("snapshotter --id {id}"))
+            about_absent(config, ClusterProcess::Snapshotter(*id), address)
         }
         _ => None,
     }
 }
 
-/// The hint for a process that is not running, if it belongs to this machine. `process` names it for `mcomp start`;
-/// `subcommand` runs it alone.
-fn start_command(address: &str, process: &str, subcommand: &str) -> Option<String> {
-    let is_local = address.to_socket_addrs().is_ok_and(|mut all| all.any(mcomp_net::is_local));
-    is_local.then(|| {
-        format!(
-            "it is not running: start it with `mcomp {subcommand}`, or all processes with `mcomp up`. If `mcomp up` runs, use \
-             `mcomp start {process}`"
-        )
-    })
+/// The hint for a process that is not running, if it belongs to this machine.
+fn about_absent(config: &Config, process: ClusterProcess, address: &str) -> Option<String> {
+    address.to_socket_addrs().ok()?.find(|address| mcomp_net::is_local(*address))?;
+    let installation = Installation::new(config, &[]);
+    let supervision = installation.supervision(process);
+    // `mcomp up` would take running servers over, and end them when it ends.
+    let may_start_all = supervision == Supervision::None && !has_listener(config);
+    let all = if may_start_all { ", or all processes with `mcomp up`" } else { "" };
+    let hint = format!("it is not running: {}{all}", Cure::Start(process, supervision));
+    Some(installation.adapt(&hint, process.id()))
+}
+
+/// Whether a process of this machine may listen on an address of mcomp.cfg.
+fn has_listener(config: &Config) -> bool {
+    let endpoints = config.servers().iter().flat_map(|server| server.snapshot.iter().chain([&server.address]));
+    let addresses: Vec<_> = endpoints.flat_map(|endpoint| endpoint.resolve().unwrap_or_default()).collect();
+    let Ok(mut sockets) = mcomp_net::tcp_sockets() else { return true };
+    sockets.any(|socket| socket.is_listening && addresses.iter().any(|address| socket.is_bound_to(*address)))
 }
 
 #[cfg(test)]
 mod tests {
+    use std::path::Path;
+
+    use mcomp_config::Overrides;
+
     use super::*;
+
+    fn hint(error: impl Into<anyhow::Error>) -> Option<String> {
+        let text = "cluster = { name = 'hint-test', k = 4096, n = 1 }\n[[server]]\naddress = '127.0.0.1:1'\n\
+                    snapshot = '127.0.0.1:2'";
+        about(&error.into(), &Config::parse(text, Path::new("/a.cfg"), &Overrides::default()).unwrap())
+    }
 
     fn unavailable(address: &str, cause: Cause) -> ClientError {
         let error = mcomp_client::ServerError { server: 0, address: address.into(), message: String::new(), cause };
@@ -62,28 +81,22 @@ mod tests {
 
     #[test]
     fn only_missing_local_processes_have_a_hint() {
-        let here = unavailable("127.0.0.1:7401", Cause::NoListener);
-        let by_io = io::Error::from(here.clone());
-        let by_snapshot = SnapshotError::Cluster(here.clone());
-        for error in [anyhow::Error::from(here), by_io.into(), by_snapshot.into()] {
-            let hint = about(&error).expect("a hint");
-            for command in ["`mcomp up`", "`mcomp start 0`", "`mcomp server --id 0`"] {
-                assert!(hint.contains(command), "{hint}");
+        let here = unavailable("127.0.0.1:1", Cause::NoListener);
+        for found in [hint(here.clone()), hint(io::Error::from(here.clone())), hint(SnapshotError::Cluster(here))] {
+            let found = found.expect("a hint");
+            for command in ["`mcomp up --config /a.cfg`", "`mcomp server --id 0 --config /a.cfg`"] {
+                assert!(found.contains(command), "{found}");
             }
         }
-        for error in [unavailable("192.0.2.1:7401", Cause::NoListener), unavailable("127.0.0.1:7401", Cause::Other)] {
-            assert_eq!(about(&error.into()), None);
-        }
-        let error = SnapshotError::NotRunning { id: 0, address: "127.0.0.1:7501".into(), reason: String::new() };
-        let hint = about(&error.into()).expect("a hint");
-        for command in ["`mcomp start 0 --snapshotter`", "`mcomp snapshotter --id 0`"] {
-            assert!(hint.contains(command), "{hint}");
-        }
+        assert_eq!(hint(unavailable("192.0.2.1:1", Cause::NoListener)), None);
+        assert_eq!(hint(unavailable("127.0.0.1:1", Cause::Other)), None);
+        let found = hint(SnapshotError::NotRunning { id: 0, address: "127.0.0.1:2".into(), reason: String::new() });
+        assert!(found.is_some_and(|found| found.contains("`mcomp snapshotter --id 0 --config /a.cfg`")));
     }
 
     #[test]
-    fn new_memory_has_the_steps_of_a_recovery() {
-        let hint = about(&unavailable("192.0.2.1:7401", Cause::NewMemory).into()).expect("a hint");
-        assert!(hint.ends_with(Problem::RECOVERY_STEPS), "{hint}");
+    fn new_memory_is_no_reason_for_a_restore() {
+        let found = hint(unavailable("192.0.2.1:1", Cause::NewMemory)).expect("a hint");
+        assert!(found.contains("`mcomp health --config /a.cfg`") && !found.contains("restore"), "{found}");
     }
 }

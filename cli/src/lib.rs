@@ -73,7 +73,7 @@ fn parse_and_run() -> Exit {
     };
     let globals = Globals::from(global);
     output::logging::start(&globals);
-    report::finish(globals.json, execute(&globals, command))
+    report::finish(&globals, execute(&globals, command))
 }
 
 /// Parses the command line. An empty `$MCOMP_FENCE` counts as unset, like the variables of mcomp.cfg.

@@ -103,7 +103,7 @@ impl Repl<'_> {
             drop(lines);
             let outcome = match line {
                 Ok(line) => self.execute(&line),
-                Err(error) => LineOutcome::Exit(report::finish(self.globals.json, Err(error.into()))),
+                Err(error) => LineOutcome::Exit(report::finish(self.globals, Err(error.into()))),
             };
             match outcome {
                 LineOutcome::Exit(exit) if first_failure == Exit::DONE => first_failure = exit,
@@ -123,7 +123,7 @@ impl Repl<'_> {
             Ok(command) => classic::run(self.globals, command),
             Err(error) => Err(error.into()),
         };
-        self.finish(self.globals.json, result)
+        self.finish(self.globals, result)
     }
 
     /// Parses and runs an `mcomp` command.
@@ -139,7 +139,7 @@ impl Repl<'_> {
             }
         };
         let globals = self.globals.with_line(global);
-        self.finish(globals.json, self.run(&globals, command))
+        self.finish(&globals, self.run(&globals, command))
     }
 
     fn run(&self, globals: &Globals, command: Command) -> anyhow::Result<Exit> {
@@ -155,7 +155,7 @@ impl Repl<'_> {
         Ok(exit)
     }
 
-    fn finish(&self, json: bool, result: anyhow::Result<Exit>) -> LineOutcome {
+    fn finish(&self, globals: &Globals, result: anyhow::Result<Exit>) -> LineOutcome {
         if let Err(error) = &result {
             if is_reader_gone(error) {
                 return LineOutcome::StdoutClosed;
@@ -168,7 +168,7 @@ impl Repl<'_> {
                 repl.cluster().reconnect();
             }
         }
-        LineOutcome::Exit(report::finish(json, result))
+        LineOutcome::Exit(report::finish(globals, result))
     }
 }
 

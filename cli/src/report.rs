@@ -4,21 +4,47 @@ use std::ffi::OsStr;
 use std::io::Write;
 
 use clap::error::ErrorKind;
-use mcomp_config::ConfigError;
+use mcomp_config::{Config, ConfigError};
+use mcomp_monitor::{Installation, map_commands};
 use mcomp_wire::printable;
 use serde_json::json;
 
 use crate::exit::{ErrorReport, Exit, is_reader_gone};
+use crate::globals::Globals;
 use crate::{hint, output};
 
 /// Reports the error of a command, if any, and returns the exit code. A closed stdout is not an error.
-pub(crate) fn finish(json: bool, result: anyhow::Result<Exit>) -> Exit {
+pub(crate) fn finish(globals: &Globals, result: anyhow::Result<Exit>) -> Exit {
+    let config = result.is_err().then(|| globals.config().ok()).flatten();
+    let flags = config.as_ref().and_then(|config| missing_flags(globals, config));
+    finish_with(globals.json, config.as_ref(), flags.as_deref(), result)
+}
+
+/// The flags without which a command in the same folder would find another configuration.
+fn missing_flags(globals: &Globals, config: &Config) -> Option<String> {
+    let plain = Globals { config_path: None, base_dir: None, ..globals.clone() };
+    let is_found = plain.config().is_ok_and(|found| found.location() == config.location());
+    (!is_found).then(|| Installation::new(config, &[]).flags())
+}
+
+/// Adds flags to the `mcomp` commands in an error. `mcomp up` without arguments is the name of a process.
+fn with_flags(sentence: &str, flags: &str) -> String {
+    map_commands(sentence, |command| {
+        let lacks_flags = command.starts_with("mcomp ") && command != "mcomp up" && !command.contains("--config");
+        if lacks_flags { format!("{command} {flags}") } else { command.to_owned() }
+    })
+}
+
+fn finish_with(json: bool, config: Option<&Config>, flags: Option<&str>, result: anyhow::Result<Exit>) -> Exit {
     let error = match result {
         Ok(exit) => return exit,
         Err(error) if is_reader_gone(&error) => return Exit::DONE,
         Err(error) => error,
     };
-    let report = ErrorReport::of(&error);
+    let mut report = ErrorReport::of(&error);
+    if let Some(flags) = flags {
+        report.sentence = with_flags(&report.sentence, flags);
+    }
     if error.is::<ConfigError>() {
         // Each problem of mcomp.cfg has a line.
         line(&format!("mcomp: {}", report.sentence));
@@ -28,7 +54,7 @@ pub(crate) fn finish(json: bool, result: anyhow::Result<Exit>) -> Exit {
     if json {
         json_error(report.outcome(), report.kind, &report.sentence);
     }
-    if let Some(hint) = hint::about(&error) {
+    if let Some(hint) = config.and_then(|config| hint::about(&error, config)) {
         line(&hint);
     }
     report.exit
@@ -40,7 +66,7 @@ pub(crate) fn usage(error: &clap::Error, json: bool) -> Exit {
     let sentence = match error.kind() {
         ErrorKind::DisplayHelp | ErrorKind::DisplayVersion => {
             let printed = output::Stdout::lock().write_all(text.as_bytes());
-            return finish(false, printed.map(|()| Exit::DONE).map_err(Into::into));
+            return finish_with(false, None, None, printed.map(|()| Exit::DONE).map_err(Into::into));
         }
         ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand => {
             line(text.trim_end());
@@ -89,6 +115,12 @@ pub(crate) fn line(text: &str) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn commands_in_an_error_get_the_flags_once() {
+        let found = with_flags("`mcomp up` says: `mcomp ls`, `kill 7`, `mcomp thaw 1 --config b`", "--config a");
+        assert_eq!(found, "`mcomp up` says: `mcomp ls --config a`, `kill 7`, `mcomp thaw 1 --config b`");
+    }
 
     #[test]
     fn json_flag_is_found_on_an_invalid_line() {

@@ -24,7 +24,7 @@ mod server_line;
 mod supervisor;
 mod wait_ready;
 
-pub(crate) use child::{LaunchError, Messages, Role, is_frozen, signal_name, wait_for_exit};
+pub(crate) use child::{LaunchError, Messages, Role, signal_name, wait_for_exit};
 pub(crate) use control::ControlRequest;
 pub(crate) use events::{Events, stop_signals};
 pub(crate) use local_processes::LocalProcesses;
@@ -37,6 +37,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use mcomp_config::{Config, format_size};
+use mcomp_monitor::Installation;
 use mcomp_net::{is_local, is_loopback};
 
 use crate::exit::{CliError, Exit};
@@ -44,7 +45,7 @@ use crate::exposed::endpoints;
 use crate::flags::value::WhichServer;
 use crate::flags::{ProcessArgs, UpArgs};
 use crate::globals::Globals;
-use crate::output::{self, count, shell_quoted};
+use crate::output::{self, count};
 use crate::report::line as print_line;
 use crate::secret_file;
 use cleanup::{CleanupReport, ExistingSegments};
@@ -77,7 +78,7 @@ pub(crate) fn run(globals: &Globals, args: &UpArgs) -> anyhow::Result<Exit> {
         false => Ok(wait_ready::readiness(&config, processes.server_ids())),
     });
     let problem = match started {
-        Ok(readiness) => report_readiness(globals, &config, &mut processes, readiness),
+        Ok(readiness) => report_readiness(&config, &mut processes, readiness),
         Err(LaunchError::Signal { signal }) => {
             report_killed(&supervisor);
             return Ok(stopped(globals, &config, signal));
@@ -150,7 +151,7 @@ fn with_client<T>(
     let processes = LocalProcesses::find(&config, is_local)?;
     // Twice the time for one request, because an earlier request may be in progress.
     let timeout = globals.timeout.unwrap_or(2 * (STOP_TIMEOUT + ready_timeout(&processes)));
-    let start = command("up", globals, &config);
+    let start = command("up", &config);
     call(ControlClient { globals, config: &config, timeout, start: &start }, &processes)
 }
 
@@ -179,7 +180,6 @@ fn ready_timeout(processes: &LocalProcesses<'_>) -> Duration {
 
 /// Reports differences between the cluster and mcomp.cfg. Returns the reason if the cluster is not ready.
 fn report_readiness(
-    globals: &Globals,
     config: &Config,
     processes: &mut LocalProcesses<'_>,
     readiness: ClusterReadiness,
@@ -189,7 +189,7 @@ fn report_readiness(
         ClusterReadiness::NotReady(problem) => return Some(problem),
         ClusterReadiness::Smaller(n) => {
             processes.keep_first(n);
-            let add = command(&format!("member add {}", config.servers()[n as usize].address), globals, config);
+            let add = command(&format!("member add {}", config.servers()[n as usize].address), config);
             print_line(&format!(
                 "mcomp up: {} lists {} servers, but the cluster has only the first {n}, with {}: {add} adds server {n}",
                 config.path().display(),
@@ -237,17 +237,12 @@ fn print_ready(
 }
 
 /// An `mcomp` command for the same cluster that works in any folder, in backquotes.
-fn command(subcommand: &str, globals: &Globals, config: &Config) -> String {
-    let path = std::path::absolute(config.path()).unwrap_or_else(|_| config.path().to_path_buf());
-    let mut words = vec![format!("mcomp {subcommand} --config {}", shell_quoted(&path))];
-    if globals.base_dir.is_some() {
-        words.push(format!("--base-dir {}", shell_quoted(config.folder())));
-    }
-    format!("`{}`", words.join(" "))
+fn command(subcommand: &str, config: &Config) -> String {
+    format!("`mcomp {subcommand} {}`", Installation::new(config, &[]).flags())
 }
 
 fn stopped(globals: &Globals, config: &Config, signal: i32) -> Exit {
-    let purge = command("purge", globals, config);
+    let purge = command("purge", config);
     globals
         .note(format_args!("mcomp up: stopped by {}; the memory stays until a reboot or {purge}", signal_name(signal)));
     Exit::DONE
@@ -267,7 +262,7 @@ fn report_cleanup(globals: &Globals, config: &Config, report: &CleanupReport) {
         globals.note(format_args!("mcomp up: deleted {} of this start", count(report.deleted, "new memory segment")));
     }
     for path in &report.left {
-        let purge = command("purge", globals, config);
+        let purge = command("purge", config);
         print_line(&format!("mcomp up: cannot delete {}, which this start created: run {purge}", path.display()));
     }
 }

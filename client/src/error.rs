@@ -174,7 +174,7 @@ pub struct ServerError {
 pub enum Cause {
     /// No process listens on the address. Start it.
     NoListener,
-    /// The memory of the server is new, and the other replicas have not rebuilt it. If that lasts, restore a snapshot.
+    /// The memory of the server is new, and the other replicas have not rebuilt it. `mcomp health` tells whether they can.
     NewMemory,
     /// Any other reason.
     Other,

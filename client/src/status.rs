@@ -22,9 +22,26 @@ impl Cluster {
         request_report(self.listed_pool(server)?, Kind::Status, Vec::new())
     }
 
-    /// Returns the status of one server, and counts of the changes in `slices` equal slices of each of its replicas.
-    pub fn activity(&self, server: u32, slices: u32) -> Result<Activity, Error> {
-        request_report(self.listed_pool(server)?, Kind::Activity, control::encode(&GetActivity { slices }))
+    /// Returns the status of one server, counts of the changes in `slices` equal slices of each of its replicas, and the id
+    /// of its cluster for [`Cluster::check_cluster_id`].
+    pub fn activity(&self, server: u32, slices: u32) -> Result<(Activity, Option<u64>), Error> {
+        request_with_cluster_id(self.listed_pool(server)?, Kind::Activity, control::encode(&GetActivity { slices }))
+    }
+
+    /// Fails with [`Error::WrongCluster`] if a server names another cluster than most servers do. `ids` has the cluster id
+    /// of each server, as far as it is known.
+    ///
+    /// # Panics
+    ///
+    /// If there is no such server.
+    pub fn check_cluster_id(&self, server: u32, ids: &[Option<u64>]) -> Result<(), Error> {
+        // The first server of the cluster that has most of them.
+        let count = |server: &usize| ids.iter().filter(|id| id.is_some() && **id == ids[*server]).count();
+        let own = (0..ids.len()).rev().max_by_key(count).expect("a cluster has servers");
+        match ids[server as usize] {
+            id @ Some(_) if id != ids[own] => Err(self.pool(server).other_cluster_than(self.pool(own as u32))),
+            _ => Ok(()),
+        }
     }
 
     /// Returns the status of every server, by id. All are asked at once, so several dead servers cost no more time than one.
@@ -71,12 +88,9 @@ impl Cluster {
     fn request_statuses(&self) -> Vec<Result<ServerStatus, Error>> {
         let replies = ask_all(self.listed_pools(), |pool| request_with_cluster_id(pool, Kind::Status, Vec::new()));
         let ids: Vec<Option<u64>> = replies.iter().map(|reply| reply.as_ref().ok()?.1).collect();
-        // The first server of the cluster that has most of them.
-        let count = |server: &usize| ids.iter().filter(|id| id.is_some() && **id == ids[*server]).count();
-        let own = (0..ids.len()).rev().max_by_key(count).expect("a cluster has servers");
-        let check = |(server, reply): (u32, Result<(ServerStatus, Option<u64>), Error>)| match reply? {
-            (_, id @ Some(_)) if id != ids[own] => Err(self.pool(server).other_cluster_than(self.pool(own as u32))),
-            (status, _) => Ok(status),
+        let check = |(server, reply): (u32, Result<(ServerStatus, Option<u64>), Error>)| {
+            self.check_cluster_id(server, &ids)?;
+            Ok(reply?.0)
         };
         (0..).zip(replies).map(check).collect()
     }

@@ -284,6 +284,51 @@ tests:
               summary: Lost memory was restored from a snapshot with an age of 1m 34s. Later writes are lost.
               runbook: docs/operations.md#rollback
 
+  - name: Overdue snapshot
+    interval: 1m
+    input_series:
+      - {series: 'mcomp_snapshotter_master{instance="a"}', values: 1x70}
+      - {series: 'mcomp_snapshotter_age_seconds{instance="a"}', values: 600+60x70}
+      - {series: 'mcomp_snapshotter_overdue{instance="a"}', values: 1x70}
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 20m
+        exp_samples:
+          - {labels: '{alertname="McompSnapshotOverdue"}', value: 1}
+
+  - name: A substitute without snapshots is no failure
+    interval: 1m
+    input_series:
+      - {series: 'mcomp_snapshotter_master{instance="a"}', values: 1x70}
+      - {series: 'mcomp_snapshotter_age_seconds{instance="a"}', values: 30x70}
+      - {series: 'mcomp_snapshotter_overdue{instance="a"}', values: 0x70}
+      - {series: 'mcomp_snapshotter_age_seconds{instance="b"}', values: 600+60x70}
+      - {series: 'mcomp_snapshotter_overdue{instance="b"}', values: 1x70}
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 20m
+        exp_samples: []
+
+  - name: Removed segment
+    interval: 1m
+    input_series:
+      - {series: 'mcomp_problem{instance="a",kind="segment_unlinked"}', values: 1x70}
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 20m
+        exp_samples:
+          - {labels: '{alertname="McompSegmentRemoved"}', value: 1}
+
+  - name: Nearly full
+    interval: 1m
+    input_series:
+      - {series: 'mcomp_problem{instance="a",kind="nearly_full"}', values: 1x70}
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 20m
+        exp_samples:
+          - {labels: '{alertname="McompNearlyFull"}', value: 1}
+
   - name: A short restart is no failure
     interval: 1m
     input_series:

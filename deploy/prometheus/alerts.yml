@@ -115,8 +115,35 @@ groups:
         for: 1h
         labels: {severity: warning}
         annotations:
-          summary: Snapshots have failed or been overdue for an hour.
+          summary: Snapshots have failed for an hour.
           runbook: docs/metrics.md#problems
+
+      # The folder of any process may have the newest snapshot. Without the master, its age is unknown.
+      - alert: McompSnapshotOverdue
+        expr: |
+          min by (cluster) (mcomp_snapshotter_age_seconds)
+          and on (cluster) min by (cluster) (mcomp_snapshotter_overdue) == 1
+          and on (cluster) mcomp_snapshotter_master == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: There was no snapshot for {{ $value | humanizeDuration }}.
+          runbook: docs/operations.md#overdue-snapshot
+
+      - alert: McompSegmentRemoved
+        expr: mcomp_problem{kind=~"segment_unlinked|segment_stranded"} == 1
+        labels: {severity: critical}
+        annotations:
+          summary: The segment of server {{ $labels.instance }} has lost its file. Do not kill the server.
+          runbook: docs/operations.md#removed-segment
+
+      - alert: McompNearlyFull
+        expr: count by (cluster) (mcomp_problem{kind="nearly_full"} == 1)
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: Allocations take 90 % of the memory or more.
+          runbook: docs/operations.md#nearly-full
 
       - alert: McompSnapshotMarked
         expr: mcomp_snapshotter_last_marked_blocks > 0 and mcomp_snapshotter_master == 1

@@ -42,12 +42,12 @@ export function reasons({ problems }) {
 
 export function numbers(live) {
   const total = live.k * live.servers.length
-  const last = live.snapshots.find(snapshot => snapshot.complete)
+  const age = live.snapshot_age_ms
   return [
     ['Memory', size(total)],
     ['Allocated', live.revision ? [((100 * live.allocated_bytes) / total).toFixed(1), '%'] : ['–']],
     ...RATES.map(([name, key, format]) => [name, format(live.rates[key])]),
-    ['Last snapshot', last ? `${time(ageOf(live, last))} ago`.split(' ') : ['–']],
+    ['Last snapshot', Number.isInteger(age) ? `${time(age / 1000)} ago`.split(' ') : ['–']],
   ].map(([name, [value, ...unit]]) => html`<div><dt>${name}</dt><dd>${value} <small>${unit.join(' ')}</small></dd></div>`)
 }
 

@@ -1,14 +1,17 @@
 //! Health of the cluster, and whether a server may be stopped. Both follow from the problems that the servers report.
 
-use mcomp_client::ServerStatus;
+use std::time::Duration;
+
+use mcomp_client::{Cause, ServerStatus};
 use mcomp_config::Config;
 use mcomp_wire::control::{RestoreObstacle, SnapshotterStatus};
 use mcomp_wire::lineage::Rollback;
 use mcomp_wire::printable;
-use mcomp_wire::{ClusterSize, Problem, ProblemKind, ReplicaPlacement};
+use mcomp_wire::{ClusterProcess, ClusterSize, Cure, Problem, ProblemKind, ReplicaPlacement};
 use serde::Serialize;
 
 use crate::backup::{self, BackupSummary};
+use crate::installation::Installation;
 use crate::pagers::PagerSummary;
 use crate::process::{NoStatus, ProcessStatus};
 use crate::recovery::{obstacles, recent_rollback};
@@ -23,6 +26,8 @@ const BACKUP: &str = "backup";
 const RESTORE_WAITS: &str = "restore_waits";
 /// Kind of the problem of a snapshot with marked blocks.
 const MARKED_SNAPSHOT: &str = "marked_snapshot";
+/// Kind of the problem of a schedule whose snapshot is missing.
+const OVERDUE_SNAPSHOT: &str = "overdue_snapshot";
 
 /// Health of a cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
@@ -56,6 +61,8 @@ pub struct ClusterHealth {
     pub problems: Vec<ClusterProblem>,
     /// State of the pagers, also if it is no problem.
     pub pagers: PagerSummary,
+    /// Age of the newest snapshot of the processes that have replied, in milliseconds.
+    pub snapshot_age_ms: Option<u64>,
     /// State of the backup, also if it is no problem. None without a backup.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub backup: Option<BackupSummary>,
@@ -75,6 +82,9 @@ pub struct ClusterProblem {
     pub text: String,
     /// The next step: a command, or an event to wait for.
     pub cure: String,
+    /// The process that has sent no status, and the reason. Its cure depends on the installation.
+    #[serde(skip)]
+    silence: Option<(ClusterProcess, Cause)>,
 }
 
 impl ClusterHealth {
@@ -92,18 +102,13 @@ impl ClusterHealth {
                 Ok(status) => {
                     problems.extend(status.problems.iter().map(|problem| ClusterProblem::of(server.id, problem)))
                 }
-                Err(no_status) => problems.push(ClusterProblem {
-                    server: server.id,
-                    kind: UNREACHABLE,
-                    text: no_status.error.clone(),
-                    cure: match no_status.kind {
-                        NoStatus::NOT_SENT | NoStatus::DENIED => "run `mcomp doctor`".to_owned(),
-                        _ => format!("start it with `mcomp server --id {}`, or check the network", server.id),
-                    },
-                }),
+                Err(no_status) => {
+                    problems.push(ClusterProblem::of_silence(ClusterProcess::Server(server.id), no_status))
+                }
             }
         }
         problems.extend(snapshot_problems(snapshotters, is_scheduled));
+        problems.extend(overdue_snapshot(snapshotters));
         problems.extend(backup::failures(snapshotters).map(backup_problem));
         leave_out_effects(&mut problems);
         let health = match unavailable(replicas, servers, None).is_empty() {
@@ -111,12 +116,32 @@ impl ClusterHealth {
             true => Level::Degraded,
             false => Level::Down,
         };
+        let snapshot_age_ms = replies(snapshotters).filter_map(|status| status.age_ms).min();
         ClusterHealth {
             health,
             problems,
             pagers: PagerSummary::of(servers),
-            backup: BackupSummary::of(snapshotters),
             rollback: recent_rollback(snapshotters),
+            snapshot_age_ms,
+            backup: BackupSummary::of(snapshotters),
+        }
+    }
+
+    /// Gives the cures the commands of an installation. Call it once.
+    pub fn adapt_cures(&mut self, installation: &Installation) {
+        for problem in &mut self.problems {
+            problem.cure = match problem.silence {
+                Some((process, cause)) => installation.cure_for_silence(process, cause),
+                None => installation.adapt(&problem.cure, problem.server),
+            };
+        }
+    }
+
+    /// A sentence with the age of the newest snapshot.
+    pub fn snapshot_line(&self) -> String {
+        match self.snapshot_age_ms {
+            Some(age_ms) => format!("the newest snapshot is {} old", rounded(Duration::from_millis(age_ms))),
+            None => "the age of the newest snapshot is unknown, or there is none".to_owned(),
         }
     }
 
@@ -129,8 +154,13 @@ impl ClusterHealth {
     /// Adds the reasons why lost memory is not restored yet.
     pub(crate) fn add_obstacles(&mut self, config: &Config, snapshotters: &[ProcessStatus<SnapshotterStatus>]) {
         if self.has(ProblemKind::MemoryLost) || self.has(ProblemKind::Restoring) {
-            let problem =
-                |(server, RestoreObstacle { text, cure })| ClusterProblem { server, kind: RESTORE_WAITS, text, cure };
+            let problem = |(server, RestoreObstacle { text, cure })| ClusterProblem {
+                server,
+                kind: RESTORE_WAITS,
+                text,
+                cure,
+                silence: None,
+            };
             self.problems.extend(obstacles(config, snapshotters).into_iter().map(problem));
         }
     }
@@ -143,7 +173,7 @@ impl ClusterHealth {
     /// One line for each problem.
     pub fn lines(&self) -> Vec<String> {
         let line = |problem: &ClusterProblem| {
-            let ClusterProblem { server, kind, text, cure } = problem;
+            let ClusterProblem { server, kind, text, cure, .. } = problem;
             printable::line(&format!("server {server}, {kind}: {text}: {cure}"))
         };
         self.problems.iter().map(line).collect()
@@ -153,21 +183,36 @@ impl ClusterHealth {
 impl ClusterProblem {
     fn of(server: u32, problem: &Problem) -> ClusterProblem {
         let Problem { kind, text, cure } = problem.clone();
-        ClusterProblem { server, kind: kind.word(), text, cure }
+        ClusterProblem { server, kind: kind.word(), text, cure, silence: None }
+    }
+
+    fn new(server: u32, kind: &'static str, text: String, cure: Cure) -> ClusterProblem {
+        ClusterProblem { server, kind, text, cure: cure.to_string(), silence: None }
+    }
+
+    fn of_silence(process: ClusterProcess, no_status: &NoStatus) -> ClusterProblem {
+        let kind = if matches!(process, ClusterProcess::Server(_)) { UNREACHABLE } else { SNAPSHOTS };
+        let problem = ClusterProblem::new(process.id(), kind, no_status.error.clone(), Cure::Doctor);
+        ClusterProblem { silence: Some((process, no_status.cause)), ..problem }
+    }
+
+    /// Whether the problem is that a process has sent no status.
+    pub fn is_silence(&self) -> bool {
+        self.silence.is_some()
     }
 }
 
 /// Snapshot processes that do not reply or whose last snapshot failed or has marks, and a second master.
 fn snapshot_problems(snapshotters: &[ProcessStatus<SnapshotterStatus>], is_scheduled: bool) -> Vec<ClusterProblem> {
-    let problem =
-        |server, text: String, cure: &str| ClusterProblem { server, kind: SNAPSHOTS, text, cure: cure.to_owned() };
+    let problem = |server, text, cure| ClusterProblem::new(server, SNAPSHOTS, text, cure);
     let mut problems = Vec::new();
     let mut masters = Vec::new();
     let has_master = snapshotters.iter().any(|process| process.status.as_ref().is_ok_and(|status| status.master));
     for process in snapshotters {
-        let start = format!("start it with `mcomp snapshotter --id {}`", process.id);
         match &process.status {
-            Err(no_status) if is_scheduled => problems.push(problem(process.id, no_status.error.clone(), &start)),
+            Err(no_status) if is_scheduled => {
+                problems.push(ClusterProblem::of_silence(ClusterProcess::Snapshotter(process.id), no_status));
+            }
             Err(_) => {}
             Ok(status) => {
                 // Other processes make snapshots only while the master is away.
@@ -176,12 +221,8 @@ fn snapshot_problems(snapshotters: &[ProcessStatus<SnapshotterStatus>], is_sched
                     problems.push(marked_snapshot(process.id, status.marked_blocks));
                 }
                 if !status.last_error.is_empty() && is_in_charge {
-                    let cure = "run `mcomp snapshot create`, and see the log of the snapshot process";
-                    problems.push(problem(
-                        process.id,
-                        format!("the last snapshot failed: {}", status.last_error),
-                        cure,
-                    ));
+                    let text = format!("the last snapshot failed: {}", status.last_error);
+                    problems.push(problem(process.id, text, Cure::CreateSnapshot));
                 }
                 masters.extend(status.master.then(|| process.id.to_string()));
             }
@@ -189,22 +230,42 @@ fn snapshot_problems(snapshotters: &[ProcessStatus<SnapshotterStatus>], is_sched
     }
     if masters.len() > 1 {
         let text = format!("snapshot processes {} are all masters", masters.join(" and "));
-        problems.push(problem(snapshotters[0].id, text, "restart them with the same mcomp.cfg"));
+        problems.push(problem(snapshotters[0].id, text, Cure::Plain("restart them with the same mcomp.cfg")));
     }
     problems
 }
 
 fn backup_problem((server, text): (u32, String)) -> ClusterProblem {
-    let cure = "wait, because the snapshot process repeats its copies; on its machine, `mcomp doctor` tries the backup";
-    ClusterProblem { server, kind: BACKUP, text, cure: cure.to_owned() }
+    ClusterProblem::new(server, BACKUP, text, Cure::AwaitCopies)
 }
 
 fn marked_snapshot(server: u32, blocks: u64) -> ClusterProblem {
     let plural = if blocks == 1 { "" } else { "s" };
     let text = format!("the newest snapshot has {blocks} marked block{plural}, torn or lost at the cut");
-    let cure =
-        "run `mcomp snapshot create` when all blocks can be read; `mcomp snapshot ls` shows older ones without marks";
-    ClusterProblem { server, kind: MARKED_SNAPSHOT, text, cure: cure.to_owned() }
+    ClusterProblem::new(server, MARKED_SNAPSHOT, text, Cure::ReplaceMarkedSnapshot)
+}
+
+/// A schedule for which no process has a recent snapshot. Without the master, the newest one is unknown.
+fn overdue_snapshot(snapshotters: &[ProcessStatus<SnapshotterStatus>]) -> Option<ClusterProblem> {
+    let master = replies(snapshotters).find(|status| status.master)?;
+    let unsaved_ms = replies(snapshotters).map(|status| status.unsaved_ms).min()?;
+    let text = format!("a snapshot is overdue: there was none for {}", rounded(Duration::from_millis(unsaved_ms)));
+    let is_overdue = replies(snapshotters).all(|status| status.is_overdue);
+    is_overdue.then(|| ClusterProblem::new(master.id, OVERDUE_SNAPSHOT, text, Cure::CreateSnapshot))
+}
+
+fn replies(snapshotters: &[ProcessStatus<SnapshotterStatus>]) -> impl Iterator<Item = &SnapshotterStatus> {
+    snapshotters.iter().flat_map(|process| &process.status)
+}
+
+/// A duration in the unit of the web page.
+fn rounded(duration: Duration) -> String {
+    match duration.as_secs() {
+        seconds @ ..100 => format!("{seconds} s"),
+        seconds @ 100..6000 => format!("{} min", seconds / 60),
+        seconds @ 6000..172_800 => format!("{} h", seconds / 3600),
+        seconds => format!("{} days", seconds / 86_400),
+    }
 }
 
 /// Keeps one problem of those with the same text. Leaves out that other servers wait for one that has a problem itself.
@@ -343,6 +404,21 @@ mod tests {
         assert_eq!(reasons(3, &[fine, fine, rebuilds], 2), 0, "the server that is not needed");
         // Of five servers, the blocks of servers 2, 3 and 4 are on server 4, and those of server 0 are not.
         assert_eq!(reasons(3, &[fine, fine, fine, fine, None], 2), 1);
+    }
+
+    #[test]
+    fn the_snapshot_of_a_substitute_counts() {
+        let process = |id, age_ms, is_overdue| {
+            let status = SnapshotterStatus { id, master: id == 0, age_ms, is_overdue, ..SnapshotterStatus::default() };
+            ProcessStatus { id, address: String::new(), status: Ok(status) }
+        };
+        let found = |snapshotters: &[_]| {
+            let health = ClusterHealth::of(1, &servers(&[Some(&[])]), snapshotters, true);
+            (health.snapshot_age_ms, health.problems.iter().map(|problem| problem.kind).collect::<Vec<_>>())
+        };
+        assert_eq!(found(&[process(0, Some(9), true), process(1, Some(2), false)]), (Some(2), vec![]));
+        assert_eq!(found(&[process(0, Some(9), true), process(1, None, true)]), (Some(9), vec![OVERDUE_SNAPSHOT]));
+        assert_eq!(found(&[process(1, None, true)]), (None, vec![]), "the master may have a newer one");
     }
 
     #[test]

@@ -5,6 +5,7 @@
 //! | request the status and the health once, as `mcomp status` does | [`ClusterStatus::request`] |
 //! | follow a cluster, as `mcomp top` and the web page do | [`Monitor::start`], [`Monitor::live`] |
 //! | find out whether a server may be stopped | [`unavailable`] |
+//! | print a cure whose commands run on this installation | [`Installation`] |
 //!
 //! Promises
 //! - One rule gives the verdict OK, DEGRADED or DOWN: [`ClusterHealth::of`].
@@ -17,6 +18,7 @@ mod backup;
 mod catalog;
 mod health;
 mod history;
+mod installation;
 mod live;
 mod mapped;
 mod monitor;
@@ -26,12 +28,15 @@ mod process;
 mod recovery;
 mod results;
 mod server;
+pub mod sockets;
 mod status;
+mod units;
 
 pub use backup::BackupSummary;
 pub use catalog::Catalog;
 pub use health::{ClusterHealth, ClusterProblem, Level, unavailable};
 pub use history::{History, Rates};
+pub use installation::{Installation, map_commands};
 pub use live::{Held, Live, LiveServer};
 pub use mapped::MappedRange;
 pub use monitor::Monitor;

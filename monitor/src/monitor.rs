@@ -17,11 +17,13 @@ use std::time::{Duration, Instant};
 use mcomp_client::meta::Allocation;
 use mcomp_client::{Activity, Cluster, Error};
 use mcomp_config::Config;
+use mcomp_wire::control::SnapshotterStatus;
 use parking_lot::{Condvar, Mutex};
 
 use crate::catalog::Catalog;
 use crate::health::votes;
 use crate::history::History;
+use crate::installation::Installation;
 use crate::live::Live;
 use crate::mapped::MappedRange;
 use crate::present_servers::PresentServers;
@@ -47,8 +49,6 @@ pub struct Monitor(Arc<MonitorContext>);
 
 #[derive(Debug)]
 struct MonitorContext {
-    /// mcomp.cfg as it was read.
-    config: Config,
     results: Mutex<PollResults>,
     /// Signalled after each poll.
     polled: Condvar,
@@ -62,7 +62,7 @@ impl Monitor {
         let present = PresentServers::listed(&config, POLL_TIMEOUT)?;
         let results = Mutex::new(PollResults::new(present, Cluster::connect(&config)?));
         let (polled, viewer_arrived) = Default::default();
-        let context = Arc::new(MonitorContext { config, results, polled, viewer_arrived });
+        let context = Arc::new(MonitorContext { results, polled, viewer_arrived });
         let started = context.start_threads();
         started.map_err(|source| Error::Io { what: "starting a thread of the monitor", source: Arc::new(source) })?;
         Ok(Monitor(context))
@@ -77,7 +77,29 @@ impl Monitor {
         results.viewed = Some(Instant::now());
         let has_no_news = |results: &mut PollResults| results.version == seen || results.is_outdated();
         self.0.polled.wait_while_for(&mut results, has_no_news, FRAME);
-        Live::of(&results)
+        let mut live = Live::of(&results);
+        if !live.health.problems.is_empty() {
+            let servers: Vec<_> = results.servers.iter().map(|server| server.process.clone()).collect();
+            let installation = Installation::new(results.present.config(), &servers);
+            drop(results);
+            live.health.adapt_cures(&installation);
+        }
+        live
+    }
+
+    /// Continues with the keys and settings of a reloaded mcomp.cfg, which lists the same servers. The history stays.
+    pub fn reload(&self, config: &Config) -> Result<(), Error> {
+        loop {
+            let known = self.0.present();
+            let present = known.reloaded(config)?;
+            let cluster = Cluster::connect(present.config())?;
+            let mut results = self.0.results.lock();
+            // Otherwise a server was added meanwhile.
+            if Arc::ptr_eq(&results.present, &known) {
+                results.set_present(present, cluster);
+                return Ok(());
+            }
+        }
     }
 
     /// Allocations and locks. They are kept up to date while [`Monitor::live`] is called.
@@ -106,8 +128,9 @@ impl Monitor {
 
 impl MonitorContext {
     fn start_threads(self: &Arc<Self>) -> io::Result<()> {
-        self.start_polling(0..self.config.n())?;
-        for (id, address) in snapshotters(&self.config) {
+        let present = self.present();
+        self.start_polling(0..present.config().n())?;
+        for (id, address) in snapshotters(present.config()) {
             let address = address.to_string();
             self.spawn(move |context| context.poll_snapshotter(id, &address))?;
         }
@@ -119,7 +142,7 @@ impl MonitorContext {
         for id in servers {
             self.spawn(move |context| context.poll_server(id))?;
             // Only servers without replicas have a pager.
-            if self.config.replicas() == 1 {
+            if self.present().config().replicas() == 1 {
                 self.spawn(move |context| context.poll_mappings(id))?;
             }
         }
@@ -156,6 +179,7 @@ impl MonitorContext {
         loop {
             let present = self.present();
             let reply = request_activity(&present, id);
+            let reply = self.results.lock().check_cluster(id, reply);
             // The list comes first, because a viewer waits only for the replies of known servers.
             if reply.as_ref().is_ok_and(|reply| votes(&reply.status)) && self.is_list_due() {
                 self.renew_list(&present, id);
@@ -221,18 +245,19 @@ impl MonitorContext {
         let mut listed: Option<(Instant, (u32, u64))> = None;
         loop {
             self.wait_for_viewer();
-            let status = mcomp_snapshot::snapshotter_status(&self.config, id).map_err(NoStatus::from);
+            let present = self.present();
+            let status = mcomp_snapshot::snapshotter_status(present.config(), id).map_err(NoStatus::from);
             let progress = status.as_ref().ok().map(|status| (status.pid, status.ok));
             let process = ProcessStatus { id, address: address.to_owned(), status };
             self.store(|results| {
                 let before = results.snapshotters.insert(id, process.clone());
-                before.is_none_or(|before| before.status.ok() != process.status.ok())
+                before.is_none_or(|before| without_ages(before) != without_ages(process))
             });
             if let Some(progress) = progress
                 && listed.is_none_or(|(at, before)| before != progress || at.elapsed() > LIST_MAX_AGE)
             {
                 listed = Some((Instant::now(), progress));
-                if let Ok(list) = mcomp_snapshot::list(&self.config, id) {
+                if let Ok(list) = mcomp_snapshot::list(present.config(), id) {
                     self.store(|results| results.snapshots.insert(id, list.clone()).unwrap_or_default() != list);
                 }
             }
@@ -275,7 +300,12 @@ impl MonitorContext {
     }
 }
 
-fn request_activity(present: &PresentServers, id: u32) -> Result<Activity, Error> {
+/// The part of a status that changes only with an event.
+fn without_ages(process: ProcessStatus<SnapshotterStatus>) -> Option<SnapshotterStatus> {
+    process.status.ok().map(|status| SnapshotterStatus { age_ms: None, unsaved_ms: 0, ..status })
+}
+
+fn request_activity(present: &PresentServers, id: u32) -> Result<(Activity, Option<u64>), Error> {
     let began = Instant::now();
     let request = || present.cluster().activity(id, slices(present));
     request().or_else(|error| match error {

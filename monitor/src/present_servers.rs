@@ -71,6 +71,12 @@ impl PresentServers {
         request_from_servers(&self.cluster)
     }
 
+    /// The same servers, with the keys and settings of a reloaded mcomp.cfg.
+    pub(crate) fn reloaded(&self, listed: &Config) -> Result<PresentServers, Error> {
+        let reloaded = PresentServers::listed(&listed.with_servers_of(&self.config), self.timeout)?;
+        Ok(PresentServers { listed: listed.clone(), ..reloaded })
+    }
+
     /// The list according to the report of a voter, if it has changed.
     pub(crate) fn renewed(&self, report: &MembersReport) -> Option<PresentServers> {
         let config = with_present_servers(&self.listed, report).ok()?;

@@ -3,7 +3,7 @@
 use std::time::{Duration, SystemTime};
 
 use mcomp_config::Config;
-use mcomp_snapshot::SKIP_UNAVAILABLE;
+use mcomp_wire::Cure;
 use mcomp_wire::control::{RestoreObstacle, SnapshotterStatus};
 use mcomp_wire::lineage::Rollback;
 
@@ -24,8 +24,7 @@ pub(crate) fn obstacles(
             Ok(status) => obstacles.extend(status.recovery.obstacles.iter().map(|obstacle| (id, obstacle.clone()))),
             Err(_) if config.snapshot().restore_on_loss && id == config.snapshot().master => {
                 let text = format!("the restore of lost memory waits for snapshot process {id}, which is the master");
-                let cure =
-                    format!("start it, or restore without its snapshots, which may be newer: `{SKIP_UNAVAILABLE}`");
+                let cure = Cure::SkipUnavailable("bring it back").to_string();
                 obstacles.push((id, RestoreObstacle { text, cure }));
             }
             Err(_) => {}

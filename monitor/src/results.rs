@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use mcomp_client::Cluster;
+use mcomp_client::{Activity, Cluster, Error};
 use mcomp_config::HostPort;
 use mcomp_wire::BLOCK_SIZE;
 use mcomp_wire::control::{GetActivity, ListedSnapshot, SnapshotterStatus};
@@ -80,6 +80,18 @@ impl PollResults {
             let address = self.present.cluster().address(id);
             self.servers.push(WatchedServer::new(id, address, slices(&self.present)));
         }
+    }
+
+    /// Records the cluster that a server has named. Its reply becomes an error if most servers belong to another one.
+    pub(crate) fn check_cluster(
+        &mut self,
+        server: u32,
+        reply: Result<(Activity, Option<u64>), Error>,
+    ) -> Result<Activity, Error> {
+        self.servers[server as usize].cluster_id = reply.as_ref().ok().and_then(|(_, cluster_id)| *cluster_id);
+        let ids: Vec<Option<u64>> = self.servers.iter().map(|server| server.cluster_id).collect();
+        self.present.cluster().check_cluster_id(server, &ids)?;
+        Ok(reply?.0)
     }
 
     pub(crate) fn has_viewer(&self) -> bool {

@@ -21,6 +21,8 @@ pub(crate) struct WatchedServer {
     /// Recent writes of each slice, by the home server of the replica: 0 for none, 255 for thousands a second.
     pub(crate) heat: BTreeMap<u32, Vec<u8>>,
     pub(crate) slices: usize,
+    /// The cluster that the server has named in its last reply.
+    pub(crate) cluster_id: Option<u64>,
     /// The reply to the last request.
     reply: Option<Activity>,
     polled: Option<Instant>,
@@ -30,7 +32,15 @@ impl WatchedServer {
     pub(crate) fn new(id: u32, address: String, slices: u32) -> WatchedServer {
         let status = Err(NoStatus::not_yet(&format!("server {id}")));
         let (process, slices) = (ProcessStatus { id, address, status }, slices as usize);
-        WatchedServer { process, rates: Rates::default(), heat: BTreeMap::new(), slices, reply: None, polled: None }
+        WatchedServer {
+            process,
+            rates: Rates::default(),
+            heat: BTreeMap::new(),
+            slices,
+            cluster_id: None,
+            reply: None,
+            polled: None,
+        }
     }
 
     /// Stores the reply to a request for this number of slices.

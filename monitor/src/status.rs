@@ -9,6 +9,7 @@ use mcomp_wire::control::SnapshotterStatus;
 use serde::Serialize;
 
 use crate::health::ClusterHealth;
+use crate::installation::Installation;
 use crate::present_servers::PresentServers;
 use crate::process::{NoStatus, ProcessStatus};
 
@@ -63,6 +64,7 @@ impl ClusterStatus {
         let mut health =
             ClusterHealth::of(config.replicas(), &servers, &snapshotters, config.snapshot().needs_processes());
         health.add_obstacles(config, &snapshotters);
+        health.adapt_cures(&Installation::new(config, &servers));
         ClusterStatus {
             cluster: config.name().to_owned(),
             k: config.k(),

@@ -11,7 +11,7 @@ use mcomp_net::tls::Tls;
 use mcomp_net::{AcceptError, Watchdog, WatchdogLimits};
 use mcomp_pager::{LeaseRules, Pager};
 use mcomp_shm::{MemoryState, ReplicaState, Segment};
-use mcomp_wire::control::{Hello, address_checksum, features};
+use mcomp_wire::control::{Hello, Launch, address_checksum, features};
 use mcomp_wire::meta::Fence;
 use mcomp_wire::sentences::{Mismatch, Sides};
 use mcomp_wire::{ClusterSize, Generation, Header, NewMemory, ReplicaPlacement, Request, Role, Space, Status, flags};
@@ -23,6 +23,7 @@ use crate::counters::LiveCounters;
 use crate::cut_participant::CutParticipant;
 use crate::error::StartError;
 use crate::handover::Handover;
+use crate::launch;
 use crate::memory::{DataError, Memory, RequestError};
 use crate::metadata::{Metadata, MetadataContext, OpenLog};
 use crate::oplog::OpLog;
@@ -71,8 +72,7 @@ pub(crate) struct ServerContext {
     servers: RangeInclusive<u32>,
     /// The certificate, and the address for which it must be valid.
     pub(crate) certificate: Option<(Tls, String)>,
-    /// Maximum age of the last scheduled snapshot.
-    pub(crate) max_snapshot_age: Option<Duration>,
+    pub(crate) launch: Launch,
     /// Whether this server had all committed entries of the metadata after its start, and after each time without a
     /// leader. Relaxed: it guards nothing.
     pub(crate) has_caught_up: AtomicBool,
@@ -138,8 +138,6 @@ impl ServerContext {
         let watchdog = Watchdog::start(watchdog_limits).map_err(StartError::Thread)?;
         let addresses: Vec<String> = config.servers().iter().map(|server| server.address.to_string()).collect();
         let certificate = tls.clone().map(|tls| (tls, addresses[id as usize].clone()));
-        // A snapshot that takes longer than its time limit is aborted.
-        let max_snapshot_age = snapshot.every.map(|every| 2 * every + snapshot.time_limit);
         let connector = PeerConnector::new(config, id, listed, keyring.clone(), tls, Arc::clone(&segment));
         let replicas = match config.replicas() {
             1 => None,
@@ -199,7 +197,7 @@ impl ServerContext {
             address_checksum: address_checksum(&addresses),
             servers: members.first_servers()..=members.shape.servers(),
             certificate,
-            max_snapshot_age,
+            launch: launch::describe(config),
             has_caught_up: AtomicBool::new(false),
             has_rejected_reload: AtomicBool::new(false),
             started: Instant::now(),

@@ -44,8 +44,6 @@ pub(crate) struct LiveCounters {
 /// The last snapshots that this server took part in.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct LastSnapshot {
-    /// Time of the last published one.
-    pub(crate) published: Option<Instant>,
     /// Whether the newest one was aborted.
     pub(crate) has_failed: bool,
     /// Reason for the last aborted one; empty if there was none.
@@ -208,10 +206,7 @@ impl LiveCounters {
         let mut last = self.last_snapshot.lock();
         last.has_failed = failure.is_some();
         match failure {
-            None => {
-                last.published = Some(Instant::now());
-                self.snapshots_ok.fetch_add(1, Ordering::Relaxed)
-            }
+            None => self.snapshots_ok.fetch_add(1, Ordering::Relaxed),
             Some(reason) => {
                 limits::cut_message(reason).clone_into(&mut last.error);
                 self.snapshots_aborted.fetch_add(1, Ordering::Relaxed)

@@ -8,13 +8,14 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant, SystemTime};
 
+use mcomp_config::format_size;
 use mcomp_consensus::PeerState;
 use mcomp_net::tls::CertificateProblem;
 use mcomp_pager::NotRevoked;
-use mcomp_shm::MemoryState;
+use mcomp_shm::{MemoryState, ShmError};
 use mcomp_wire::control::ServerStatus;
 use mcomp_wire::meta::Query;
-use mcomp_wire::{Problem, ProblemKind, is_ready};
+use mcomp_wire::{Cure, Problem, ProblemKind, is_ready};
 
 use crate::context::ServerContext;
 use crate::metadata::LogStatus;
@@ -24,6 +25,8 @@ use crate::pager_health::PagerHealth;
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Time before its expiry at which a certificate is reported.
 const EXPIRY_NOTICE: Duration = Duration::from_secs(14 * 24 * 3600);
+/// Share of the memory from which the cluster is nearly full.
+const NEARLY_FULL_PERCENT: u128 = 90;
 
 impl ServerContext {
     /// Problems of this server, the most severe first.
@@ -39,6 +42,8 @@ impl ServerContext {
         problems.extend(self.snapshot_problem());
         problems.extend(self.silent_program());
         problems.extend(self.rejected_reload());
+        problems.extend(self.lost_name());
+        problems.extend(self.shortage());
         problems.sort_by_key(|problem| problem.kind);
         problems
     }
@@ -46,16 +51,14 @@ impl ServerContext {
     /// Reasons why this server does not have all of its memory and metadata.
     fn own_problems(&self) -> Vec<Problem> {
         let mut problems = Vec::new();
-        let mut add = |kind, text: &str, cure: &str| problems.push(problem(kind, text, cure));
+        let mut add = |kind, text: &str, cure| problems.push(Problem::new(kind, text, cure));
         if self.is_stopping() {
-            add(ProblemKind::Stopping, "this server is stopping", "start it again");
+            add(ProblemKind::Stopping, "this server is stopping", Cure::Plain("wait for its end, and start it again"));
         }
-        if self.segment.is_restoring() {
-            add(
-                ProblemKind::Restoring,
-                "a restore is running, or was interrupted: the memory is incomplete",
-                "wait for its end, or run `mcomp restore` again",
-            );
+        if self.segment.is_restoring() && self.restores.is_running() {
+            add(ProblemKind::Restoring, "a restore is running", Cure::Plain("wait for its end"));
+        } else if self.segment.is_restoring() {
+            add(ProblemKind::Restoring, "a restore was interrupted: the memory is incomplete", Cure::RepeatRestore);
         }
         if self.replicas.is_none() {
             match self.memory_state() {
@@ -63,41 +66,37 @@ impl ServerContext {
                 MemoryState::New => add(
                     ProblemKind::Joining,
                     "the memory is empty, and the other servers must confirm that nothing was lost",
-                    "wait, and start the other servers",
+                    Cure::Plain("wait, and start the other servers"),
                 ),
                 MemoryState::Lost => {
-                    let cure = format!(
-                        "run `mcomp restore`, or accept the empty memory with `mcomp member accept-loss {}`",
-                        self.id
-                    );
                     let text = format!("the memory was lost, as after a restart of the machine of server {}", self.id);
-                    add(ProblemKind::MemoryLost, &text, &cure);
+                    add(ProblemKind::MemoryLost, &text, Cure::RestoreOrAcceptLoss(self.id));
                 }
             }
         }
         if let Some(replicas) = &self.replicas {
             if self.has_lost_replicas() {
-                add(ProblemKind::MemoryLost, Problem::LOST_REPLICAS, Problem::RECOVERY_STEPS);
+                let text = "most replicas of some memory are lost, as after a restart of their machines";
+                add(ProblemKind::MemoryLost, text, Cure::Restore);
             } else if !replicas.is_member() {
-                let cure = "wait, and start the other servers: a majority must accept it";
+                let cure = Cure::Plain("wait, and start the other servers: a majority must accept it");
                 add(ProblemKind::Joining, "this server has not joined the replicas yet", cure);
             } else if let Some(percent) = replicas.rebuilding_percent() {
                 let text = format!("{percent}% of this server's blocks are rebuilt from the other replicas");
-                add(ProblemKind::Rebuilding, &text, "wait for the rest");
+                add(ProblemKind::Rebuilding, &text, Cure::Plain("wait for the rest"));
             }
         }
         let driver = &self.metadata.status;
         let log = driver.log();
         if log == LogStatus::Lost {
             let text = "all servers have lost their metadata, and the cluster is not new";
-            let cure = "put the files of metadata.dir back; or begin without allocations: `mcomp member accept-loss ID` for \
-                        each server; or delete the memory with `mcomp purge`";
-            add(ProblemKind::LogFailed, text, cure);
+            add(ProblemKind::LogFailed, text, Cure::AcceptLostMetadata(self.id));
         } else if log == LogStatus::Stuck {
-            let cure = "see the log of this server, and make room on its disk";
+            let cure = Cure::Plain("see the log of this server, and make room on its disk");
             add(ProblemKind::LogFailed, "the metadata log of this server cannot be written", cure);
         } else if !driver.has_leader() {
-            let cure = "start the other servers, because a majority must run, and check the network between them";
+            let cure =
+                Cure::Plain("start the other servers, because a majority must run, and check the network between them");
             add(ProblemKind::NoLeader, "the metadata have no leader that this server can reach", cure);
         }
         if !matches!(log, LogStatus::Joined | LogStatus::Stuck)
@@ -107,7 +106,9 @@ impl ServerContext {
             add(
                 ProblemKind::LogBehind,
                 text,
-                "wait, and start the other servers; if most have lost their logs, see docs/internals/metadata.md",
+                Cure::Plain(
+                    "wait, and start the other servers; if most have lost their logs, see docs/internals/metadata.md",
+                ),
             );
         }
         problems
@@ -122,12 +123,12 @@ impl ServerContext {
         let mut problems = Vec::new();
         if let Some((first, _)) = gone.first() {
             let text = format!("no messages arrive from server {first}{}", and_others(gone.len()));
-            let cure = "start it, or check the network between the two";
-            problems.push(problem(ProblemKind::PeerGone, text, cure));
+            let cure = Cure::Plain("check that server, and the network between the two");
+            problems.push(Problem::new(ProblemKind::PeerGone, text, cure));
         }
         if let Some((first, _)) = incomplete.first() {
             let text = format!("memory or metadata are incomplete at server {first}{}", and_others(incomplete.len()));
-            problems.push(problem(ProblemKind::PeerIncomplete, text, "wait, or run `mcomp health` for the reason"));
+            problems.push(Problem::new(ProblemKind::PeerIncomplete, text, Cure::Health));
         }
         problems
     }
@@ -138,18 +139,21 @@ impl ServerContext {
             Some(CertificateProblem::Time(why)) => Some(format!("the certificate of this server {why}")),
             _ => None,
         };
-        let cure = "issue a new one with `mcomp cert`, and send SIGHUP to this server";
+        let cure = || Cure::RenewCertificate(self.launch.supervision(), std::process::id());
         let now = SystemTime::now();
-        expiry_at(now).map(|text| problem(ProblemKind::Certificate, text, cure)).or_else(|| {
+        expiry_at(now).map(|text| Problem::new(ProblemKind::Certificate, text, cure())).or_else(|| {
             let text = "the certificate of this server expires within 14 days";
-            expiry_at(now + EXPIRY_NOTICE).map(|_| problem(ProblemKind::CertificateExpires, text, cure))
+            expiry_at(now + EXPIRY_NOTICE).map(|_| Problem::new(ProblemKind::CertificateExpires, text, cure()))
         })
     }
 
     fn rejected_reload(&self) -> Option<Problem> {
         let text = || format!("server {} has rejected a reload, and its next start would use those files", self.id);
-        let cure = "see its log for the reason; put the files from before back, or correct them and reload again";
-        self.has_rejected_reload.load(Ordering::Relaxed).then(|| problem(ProblemKind::ReloadRejected, text(), cure))
+        let cure =
+            Cure::Plain("see its log for the reason; put the files from before back, or correct them and reload again");
+        self.has_rejected_reload
+            .load(Ordering::Relaxed)
+            .then(|| Problem::new(ProblemKind::ReloadRejected, text(), cure))
     }
 
     fn silent_program(&self) -> Option<Problem> {
@@ -161,23 +165,49 @@ impl ServerContext {
                 format!("a program that maps memory has not answered since the start of server {}", self.id)
             }
         };
-        let cure = format!("continue or end it; `fuser {}` lists the processes", self.segment.path().display());
-        Some(problem(ProblemKind::SilentProgram, text, cure))
+        Some(Problem::new(ProblemKind::SilentProgram, text, Cure::ListMappings))
     }
 
+    /// The snapshot processes know the age of the snapshots. A server knows only the attempts since its start.
     fn snapshot_problem(&self) -> Option<Problem> {
         let last = self.counters.last_snapshot();
-        let age = last.published.unwrap_or(self.started).elapsed();
-        let text = match self.max_snapshot_age {
-            _ if last.has_failed => format!("the last snapshot failed: {}", last.error),
-            Some(max) if age > max => format!("there was no snapshot for {} minutes", age.as_secs() / 60),
-            _ => return None,
-        };
-        Some(problem(
-            ProblemKind::Snapshots,
-            text,
-            "run `mcomp snapshot create`, and see the log of the snapshot master",
-        ))
+        let text = format!("the last snapshot failed: {}", last.error);
+        last.has_failed.then(|| Problem::new(ProblemKind::Snapshots, text, Cure::CreateSnapshot))
+    }
+
+    /// A segment whose file was removed or replaced.
+    pub(crate) fn lost_name(&self) -> Option<Problem> {
+        if !self.segment.has_lost_name() {
+            return None;
+        }
+        let path = self.segment.path().display();
+        let text = format!("the segment {path} was removed or replaced: snapshots fail, and a kill loses the memory");
+        Some(match self.segment.check_regain_name(&self.cluster) {
+            Ok(()) => {
+                let cure = Cure::NameSegment(self.launch.supervision(), std::process::id());
+                Problem::new(ProblemKind::SegmentUnlinked, text, cure)
+            }
+            Err(ShmError::Mapped { .. }) => {
+                let text = format!("{text}; a restart would end the mappings on the machine of this server");
+                Problem::new(ProblemKind::SegmentStranded, text, Cure::ListMappings)
+            }
+            Err(ShmError::Full { needed_bytes, what, .. }) => {
+                let text = format!("{text}; so does a restart, which needs {} in {what}", format_size(needed_bytes));
+                Problem::new(ProblemKind::SegmentStranded, text, Cure::Plain("keep this server running, and make room"))
+            }
+            Err(_) => {
+                let text = format!("{text}; so does a restart, because another user or server has taken the name");
+                let cure = Cure::Plain("keep this server running, and rename the other file");
+                Problem::new(ProblemKind::SegmentStranded, text, cure)
+            }
+        })
+    }
+
+    fn shortage(&self) -> Option<Problem> {
+        let (taken, size) = (self.metadata.status.summary().counts.taken_bytes, self.space.size());
+        let percent = u128::from(taken) * 100 / u128::from(size);
+        let text = format!("the cluster is nearly full: allocations take {percent}% of {}", format_size(size));
+        (percent >= NEARLY_FULL_PERCENT).then(|| Problem::new(ProblemKind::NearlyFull, text, Cure::FreeMemory))
     }
 
     /// State as `status` shows it in a word.
@@ -222,15 +252,21 @@ impl ServerContext {
             counters,
             problems,
             pagers: pager_health.pagers,
+            launch: self.launch.clone(),
         }
     }
 
     /// Main function of the monitor's thread. It keeps the state that the other servers get up to date, and logs when
-    /// one of them is gone or back. Returns when the server stops.
+    /// one of them is gone or back, or the segment has lost its name. Returns when the server stops.
     pub(crate) fn monitor_health(&self) {
         // Servers that have sent a message since the start of this one, and whether each is gone now.
         let mut gone = BTreeMap::new();
+        let mut is_loss_logged = false;
         while !self.is_stopping() {
+            if !is_loss_logged && let Some(problem) = self.lost_name() {
+                tracing::error!("{problem}");
+                is_loss_logged = true;
+            }
             self.check_metadata_log();
             let is_whole = !self.own_problems().iter().any(|problem| problem.kind.is_own());
             let has_memory = self.replicas.as_ref().is_none_or(|replicas| replicas.has_memory());
@@ -264,10 +300,6 @@ impl ServerContext {
 /// Continues a sentence about the first of `count` servers.
 fn and_others(count: usize) -> String {
     if count > 1 { format!(" and {} more", count - 1) } else { String::new() }
-}
-
-fn problem(kind: ProblemKind, text: impl Into<String>, cure: impl Into<String>) -> Problem {
-    Problem { kind, text: text.into(), cure: cure.into() }
 }
 
 /// Waits for a server to become ready. Drop it before the next server with the same segment starts.

@@ -104,7 +104,7 @@ mod tests {
         assert_eq!(running.server.ready_wait().until(None), []);
         assert!(get(&address, "/readyz").starts_with("HTTP/1.1 200 "));
         running.server.context.segment.set_restoring(true);
-        is_unready("a restore is running");
+        is_unready("a restore was interrupted");
         let metrics = get(&address, "/metrics");
         assert!(metrics.contains("\nmcomp_ready 0\n") && metrics.contains("{kind=\"restoring\"} 1\n"), "{metrics}");
         running.server.context.segment.set_restoring(false);

@@ -61,6 +61,7 @@ mod error;
 mod handover;
 mod health;
 mod http;
+mod launch;
 mod memory;
 mod memory_report;
 mod metadata;

@@ -15,8 +15,8 @@ use std::time::{Duration, Instant};
 use mcomp_config::Config;
 use mcomp_net::is_loopback;
 use mcomp_shm::{MemoryState, ReplicaState, SegmentReader, ShmError};
-use mcomp_wire::Status;
 use mcomp_wire::meta::{Command, CommandRequest, CommandResult};
+use mcomp_wire::{Cure, Status};
 use uuid::Uuid;
 
 use crate::context::ServerContext;
@@ -107,10 +107,9 @@ impl ServerContext {
 
     fn end_report(&self, is_lost: bool) {
         if is_lost {
+            let (id, cure) = (self.id, Cure::RestoreOrAcceptLoss(self.id));
             tracing::error!(
-                "the memory of server {id} was lost, for example because its machine was restarted: run `mcomp restore`, \
-                 or accept the empty memory with `mcomp member accept-loss {id}`",
-                id = self.id
+                "the memory of server {id} was lost, for example because its machine was restarted: {cure}"
             );
             return self.set_memory_state(MemoryState::Lost);
         }

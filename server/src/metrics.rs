@@ -69,6 +69,9 @@ fn metadata(context: &ServerContext, page: &mut MetricsPage) {
     page.gauge("sessions", "Sessions of the cluster").value(summary.counts.sessions);
     page.gauge("allocations", "Allocations of the cluster").value(summary.counts.allocations);
     page.gauge("allocated_bytes", "Size of all allocations of the cluster").value(summary.counts.requested_bytes);
+    page.gauge("taken_bytes", "Memory of the cluster that new allocations cannot get")
+        .value(summary.counts.taken_bytes);
+    page.gauge("space_bytes", "Size of the address space of the cluster").value(context.space.size());
     page.gauge("leases", "Leases of the cluster").value(summary.counts.leases);
     page.gauge("locks", "Locks and semaphores of the cluster").value(summary.counts.locks);
 }

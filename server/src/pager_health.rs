@@ -6,7 +6,7 @@
 use std::cmp::Reverse;
 
 use mcomp_wire::mapping::PagerReport;
-use mcomp_wire::{Problem, ProblemKind};
+use mcomp_wire::{Cure, Problem, ProblemKind};
 
 use crate::context::ServerContext;
 
@@ -42,13 +42,8 @@ impl PagerHealth {
 
     fn torn(&self) -> Option<Problem> {
         let count = self.torn_blocks;
-        let cure = "write each of them as a whole, or restore a snapshot; `mcomp map accept-loss` accepts the older \
-                    bytes of lost ones";
-        (count > 0).then(|| Problem {
-            kind: ProblemKind::TornBlocks,
-            text: format!("blocks are half written, or were lost with a pager; {count} cannot be read"),
-            cure: cure.to_owned(),
-        })
+        let text = format!("blocks are half written, or were lost with a pager; {count} cannot be read");
+        (count > 0).then(|| Problem::new(ProblemKind::TornBlocks, text, Cure::AcceptLostBlocks))
     }
 
     fn silent_writers(&self) -> Vec<Problem> {
@@ -58,11 +53,8 @@ impl PagerHealth {
         let mut problems: Vec<_> = named.iter().map(|pager| silent_writer(pager)).collect();
         if !others.is_empty() {
             let marked = others.iter().map(|pager| pager.marked_blocks).sum();
-            problems.push(Problem {
-                kind: ProblemKind::SilentPager,
-                text: format!("further silent pagers have {}", marked_blocks(marked)),
-                cure: "run `mcomp map ls` for their machines".to_owned(),
-            });
+            let text = format!("further silent pagers have {}", marked_blocks(marked));
+            problems.push(Problem::new(ProblemKind::SilentPager, text, Cure::ListMappings));
         }
         problems
     }
@@ -70,12 +62,9 @@ impl PagerHealth {
     fn slow_write_back(&self) -> Option<Problem> {
         let live = self.pagers.iter().filter(|pager| !pager.is_silent);
         let (age_ms, machine) = live.filter_map(|pager| Some((pager.oldest_store_ms?, &pager.machine))).max()?;
-        let cure = "check the network of that machine, or let its programs store less or call sync";
-        (age_ms > STORE_AGE_MAX_MS).then(|| Problem {
-            kind: ProblemKind::SlowWriteBack,
-            text: format!("the pager of machine {machine:?} has not sent a store of {} s ago", age_ms / 1000),
-            cure: cure.to_owned(),
-        })
+        let text = format!("the pager of machine {machine:?} has not sent a store of {} s ago", age_ms / 1000);
+        let cure = Cure::Plain("check the network of that machine, or let its programs store less or call sync");
+        (age_ms > STORE_AGE_MAX_MS).then(|| Problem::new(ProblemKind::SlowWriteBack, text, cure))
     }
 }
 
@@ -85,9 +74,7 @@ fn silent_writer(pager: &PagerReport) -> Problem {
     let text = format!(
         "the pager of machine {machine:?} has been silent for {quiet_s} s with {held}, and is given up in {left_s} s"
     );
-    let cure = "wait for that machine, or run `mcomp map accept-loss`, which gives up the last stores of all silent pagers, \
-         and ends their programs";
-    Problem { kind: ProblemKind::SilentPager, text, cure: cure.to_owned() }
+    Problem::new(ProblemKind::SilentPager, text, Cure::GiveUpPagers)
 }
 
 fn marked_blocks(count: u64) -> String {

@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 use mcomp_pager::{Need, NotReturned, Pager};
 use mcomp_shm::{MemoryState, Segment, Span};
 use mcomp_wire::control::{RestoreAbort, RestoreBegin, RestoreEnd};
-use mcomp_wire::{BLOCK_SIZE, Status, limits};
+use mcomp_wire::{BLOCK_SIZE, Cure, Status, limits};
 use parking_lot::Mutex;
 use uuid::Uuid;
 
@@ -219,9 +219,8 @@ impl Restores {
 pub(crate) fn reason_if_closed(segment: &Segment) -> Option<RequestError> {
     let (status, message) = match segment.memory_state() {
         _ if segment.is_restoring() => {
-            let message = "a restore was interrupted and the memory is incomplete: run `mcomp restore` again, or purge \
-                           all servers";
-            (Status::Restoring, message.to_owned())
+            let message = format!("a restore was interrupted and the memory is incomplete: {}", Cure::RepeatRestore);
+            (Status::Restoring, message)
         }
         MemoryState::Accepted => return None,
         MemoryState::New => {
@@ -229,12 +228,8 @@ pub(crate) fn reason_if_closed(segment: &Segment) -> Option<RequestError> {
             (Status::Unavailable, message.to_owned())
         }
         MemoryState::Lost => {
-            let server = segment.server();
-            let message = format!(
-                "its segment is not the one that clients have written to. Run `mcomp restore`, or accept the present \
-                 memory with `mcomp member accept-loss {server}`"
-            );
-            (Status::MemoryLost, message)
+            let cure = Cure::RestoreOrAcceptLoss(segment.server());
+            (Status::MemoryLost, format!("its segment is not the one that clients have written to: {cure}"))
         }
     };
     Some(RequestError::new(status, message))

@@ -11,6 +11,7 @@ use mcomp_config::Config;
 use mcomp_net::tls::Tls;
 use mcomp_net::{Endpoint, KeptListeners, ListenScope, Listener, Phase, in_effect, unix_name};
 use mcomp_shm::{Opened, Segment, SegmentSpec, ShmError};
+use mcomp_wire::Problem;
 use mcomp_wire::control::ServerStatus;
 use mcomp_wire::mapping::Claim;
 
@@ -240,12 +241,32 @@ impl Server {
         // Until now, the endpoint has reported the stop.
         self.http = None;
         self.context.replicas.iter().for_each(|replicas| replicas.save_history());
+        if self.context.segment.is_deleted() {
+            // The next server has another file, which the stores of these programs would not reach.
+            self.context.pager.iter().for_each(|pager| pager.revoke_in_place("the file of its segment was removed"));
+        }
         // Until now, requests have needed blocks that programs map.
         self.context.pager.iter().for_each(|pager| pager.stop());
         if has_ended {
             self.context.segment.mark_clean();
         }
         has_ended
+    }
+
+    /// The problem of a segment whose file was removed or replaced.
+    pub fn lost_name(&self) -> Option<Problem> {
+        self.context.lost_name()
+    }
+
+    /// Leaves the memory where the next server finds it, also if its file was removed or replaced. Call this after
+    /// [`Server::stop`], when all requests have ended.
+    pub fn keep_memory(&self) -> Result<(), ShmError> {
+        let segment = &self.context.segment;
+        if segment.has_lost_name() {
+            segment.regain_name(&self.context.cluster)?;
+            tracing::warn!(path = %segment.path().display(), "the memory has its file again");
+        }
+        Ok(())
     }
 
     /// Sends new requests for replicated memory to other replicas, and completes those in progress. This comes first in a

@@ -120,7 +120,7 @@ pub enum SnapshotError {
         reason: String,
     },
     /// The restore has failed, and could not open the memory again. The memory stays closed until a restore succeeds.
-    #[error("the restore has failed: {reason}; the memory stays closed until `mcomp restore` succeeds: run it again")]
+    #[error("the restore has failed: {reason}; the memory stays closed until a restore succeeds: repeat it")]
     CutOff {
         /// Description of the error.
         reason: String,

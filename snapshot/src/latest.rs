@@ -19,9 +19,6 @@ use crate::peer_folder::{folder_of_peer, own_folder};
 use crate::restore::{Restore, RestoreOptions, no_majority};
 use crate::s3::{is_in_object_store, use_object_store};
 
-/// The command that restores without the places that do not reply.
-pub const SKIP_UNAVAILABLE: &str = "mcomp restore latest --skip-unavailable";
-
 /// The newest snapshot of all places, ready to be restored.
 #[derive(Debug)]
 pub struct Latest {

@@ -78,6 +78,7 @@ impl Master {
         progress: &mut (dyn FnMut(SnapshotProgress) + Send),
     ) -> Result<SnapshotCreated, SnapshotError> {
         let _guard = self.queue.take().ok_or_else(SnapshotError::queue_full)?;
+        stats.began();
         let attempt = SnapshotAttempt { config: present(&self.config), request, stopping: &self.stopping };
         let created = attempt.run(progress);
         match &created {
@@ -244,8 +245,9 @@ impl SnapshotAttempt<'_> {
         let number = newest.as_ref().map_or(0, |(_, meta)| meta.number.min(MAX_NUMBER - 1)) + 1;
         let lineage = lineage(cut, records, newest.as_ref().map(|(_, meta)| meta));
         let meta = self.meta(cut, number, parent.as_ref(), lineage);
-        // With replicated memory, losing one segment loses nothing.
-        let is_lost = |before: &Meta| self.config.replicas() == 1 || !meta.shares_memory(before);
+        // Replicas pass their memory on, so after a rolling reboot all segments are new and nothing is lost.
+        let is_rebuilt = |before: &Meta| meta.shares_memory(before) || meta.cluster_id == before.cluster_id;
+        let is_lost = |before: &Meta| self.config.replicas() == 1 || !is_rebuilt(before);
         // This is logged once, because the next snapshot has the same memory as this one. Memory that was lost earlier
         // may be more valuable.
         if let Some((_, before)) = &newest
@@ -254,7 +256,7 @@ impl SnapshotAttempt<'_> {
             && let Some(lost) = newest_lost(&entries, &meta)
         {
             let path = lost.path.display();
-            tracing::warn!(%path, "memory was lost since this snapshot: restore it with `mcomp restore`");
+            tracing::warn!(%path, "memory was lost since this snapshot: a restore of it would discard all later writes");
         }
         let level = self.config.snapshot().level;
         let collect = |(home, server): (u32, &ServerRecord)| SnapshotCollect {

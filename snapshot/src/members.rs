@@ -51,9 +51,15 @@ pub(crate) fn order(config: &Config) -> impl Iterator<Item = u32> {
     (0..n).map(move |next| (master + next) % n)
 }
 
-/// Whether the process of server `id` makes the scheduled snapshots, because none before it responds.
-pub(crate) fn is_in_charge(config: &Config, id: u32) -> bool {
-    !order(config).take_while(|other| *other != id).any(|other| request_status(config, other).is_ok())
+/// Status of the first process that responds, of those before the process of server `id`. Without one, this process makes
+/// the scheduled snapshots.
+pub(crate) fn superior(config: &Config, id: u32) -> Option<SnapshotterStatus> {
+    order(config).take_while(|other| *other != id).find_map(|other| request_status(config, other).ok())
+}
+
+/// Id of the cluster, as server `id` names it.
+pub(crate) fn cluster_id(config: &Config, id: u32) -> Option<u64> {
+    connect_any_size(config, id).ok()?.handshake().welcome.cluster_id()
 }
 
 fn request_status(config: &Config, id: u32) -> Result<SnapshotterStatus, SnapshotError> {

@@ -27,7 +27,6 @@ pub(crate) fn serve(
         ListenError::Io(source) => SnapshotError::Listen { id, address: address.to_string(), source },
     })?;
 
-    service.find_newest();
     let timeouts = [config.limits().handshake_timeout, config.limits().write_timeout];
     let service = Arc::clone(service);
     let respond = move |path: &str| match path {
@@ -54,11 +53,16 @@ fn page(service: &Service) -> MetricsPage {
     let backup = u64::from(!copies.error.is_empty());
     let causes = [("disk", has_failed(true)), ("backup", backup), ("other", has_failed(false))];
     page.gauge("snapshotter_failing", "Whether the last attempt failed").by("cause", causes);
-    let (time, took) = (counts.last_time_us as f64 / 1e6, counts.last_took_us as f64 / 1e6);
+    let freshness = service.schedule.freshness();
+    let is_overdue = service.schedule.is_overdue(&freshness, &counts);
+    page.gauge("snapshotter_age_seconds", "Age of the newest snapshot").value(freshness.unsaved.as_secs_f64());
+    page.gauge("snapshotter_overdue", "Whether that age is too high for the schedule").value(u8::from(is_overdue));
+    let newest = freshness.newest.unwrap_or_default();
+    let (time, took) = (newest.created_us as f64 / 1e6, counts.last_took_us as f64 / 1e6);
     page.gauge("snapshotter_last_time_seconds", "Time of the last snapshot").value(time);
     page.gauge("snapshotter_last_duration_seconds", "Duration of the last snapshot").value(took);
-    page.gauge("snapshotter_last_size_bytes", "File size of the last snapshot").value(counts.last_file_bytes);
-    page.gauge("snapshotter_last_marked_blocks", "Marked blocks of the last snapshot").value(counts.last_marked_blocks);
+    page.gauge("snapshotter_last_size_bytes", "File size of the last snapshot").value(newest.file_bytes);
+    page.gauge("snapshotter_last_marked_blocks", "Marked blocks of the last snapshot").value(newest.marked_blocks);
     let has_backup = config.snapshot().backup.is_some();
     page.gauge("snapshotter_backup", "Whether mcomp.cfg has a backup").value(u8::from(has_backup));
     let verified = copies.verified_us.unwrap_or(0) as f64 / 1e6;

@@ -15,11 +15,11 @@ use mcomp_client::{Cluster, Options};
 use mcomp_config::Config;
 use mcomp_wire::control::{RecoveryStatus, RestoreObstacle, ServerStatus};
 use mcomp_wire::lineage::{Rollback, SnapshotEvent};
-use mcomp_wire::{ProblemKind, Role, limits};
+use mcomp_wire::{Cure, ProblemKind, Role, limits};
 use parking_lot::Mutex;
 
 use crate::SnapshotError;
-use crate::latest::{Latest, Location, SKIP_UNAVAILABLE, Search};
+use crate::latest::{Latest, Location, Search};
 use crate::members::present;
 use crate::newest::{DOUBT_TIME, NoChoice, Patience};
 use crate::restore::{RestoreOptions, RestorePlan, count_with};
@@ -106,10 +106,8 @@ impl<'a> Recovery<'a> {
     fn note_failure(&mut self, error: &SnapshotError) {
         tracing::error!(%error, "lost memory cannot be restored");
         let cure = match error {
-            SnapshotError::NewestUnknown { .. } => {
-                format!("wait, or restore an older snapshot with `{SKIP_UNAVAILABLE}`")
-            }
-            _ => "remove the cause; the master tries again within a minute".to_owned(),
+            SnapshotError::NewestUnknown { .. } => Cure::SkipUnavailable("wait"),
+            _ => Cure::Plain("remove the cause; the master tries again within a minute"),
         };
         self.obstacle = Some(obstacle(&format!("lost memory cannot be restored: {error}"), &cure));
     }
@@ -211,12 +209,12 @@ impl<'a> Recovery<'a> {
         };
         if search.is_of_predecessor(&choice) {
             let text = "lost memory is not restored, because only an earlier cluster with this name has saved any";
-            self.obstacle = Some(obstacle(text, "run `mcomp restore latest` to restore the memory of that cluster"));
+            self.obstacle = Some(obstacle(text, &Cure::RestorePredecessor));
             return Ok(None);
         }
         if let Some(doubt) = choice.doubt.as_ref().filter(|_| !is_accepted) {
-            let cure = format!("wait for {DOUBT_TIME:?}, or restore an older snapshot now with `{SKIP_UNAVAILABLE}`");
-            self.obstacle = Some(obstacle(&format!("the restore of lost memory waits, because {doubt}"), &cure));
+            let text = format!("the restore of lost memory waits for {DOUBT_TIME:?}, because {doubt}");
+            self.obstacle = Some(obstacle(&text, &Cure::SkipUnavailable("wait")));
             return Ok(None);
         }
         self.publish();
@@ -242,15 +240,15 @@ impl<'a> Recovery<'a> {
     }
 
     fn publish(&self) {
-        let cure = format!("bring it back, or restore without its snapshots, which may be newer: `{SKIP_UNAVAILABLE}`");
+        let cure = Cure::SkipUnavailable("bring it back");
         let waits = |(name, reason)| obstacle(&format!("the restore of lost memory waits for {name}: {reason}"), &cure);
         let obstacles = self.obstacle.clone().into_iter().chain(self.silent.iter().map(waits));
         self.report.status.lock().obstacles = obstacles.take(MAX_OBSTACLES).collect();
     }
 }
 
-fn obstacle(text: &str, cure: &str) -> RestoreObstacle {
-    RestoreObstacle { text: limits::cut_message(text).to_owned(), cure: cure.to_owned() }
+fn obstacle(text: &str, cure: &Cure) -> RestoreObstacle {
+    RestoreObstacle { text: limits::cut_message(text).to_owned(), cure: cure.to_string() }
 }
 
 fn log_no_check(error: &mcomp_client::Error) {

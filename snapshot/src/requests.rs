@@ -2,11 +2,12 @@
 
 use mcomp_config::Config;
 use mcomp_net::Connection;
+use mcomp_net::auth::Keyring;
 use mcomp_wire::control::{self, ListedSnapshot, SnapshotCreate, SnapshotCreated, SnapshotProgress, SnapshotterStatus};
 use mcomp_wire::{Kind, Role};
 
 use crate::SnapshotError;
-use crate::connect::connect_snapshot_process;
+use crate::connect::{connect_snapshot_process, keyring};
 use crate::members::order;
 
 /// Makes the master create a snapshot, and waits for it. If the master does not respond, the next snapshot process makes
@@ -59,7 +60,7 @@ fn connect_master(config: &Config) -> Result<(String, Connection), SnapshotError
 ///
 /// [`SnapshotError::NotRunning`], or [`SnapshotError::Unavailable`] when it does not respond in time.
 pub fn list(config: &Config, id: u32) -> Result<Vec<ListedSnapshot>, SnapshotError> {
-    let (name, mut connection) = connect_snapshot_process(config, id, Role::Admin)?;
+    let (name, mut connection) = connect_snapshot_process(config, id, viewer_role(config)?)?;
     connection.call(Kind::SnapshotList, &()).map_err(|error| SnapshotError::call(name, error))
 }
 
@@ -69,8 +70,12 @@ pub fn list(config: &Config, id: u32) -> Result<Vec<ListedSnapshot>, SnapshotErr
 ///
 /// [`SnapshotError::NotRunning`], or [`SnapshotError::Unavailable`] when it does not respond in time.
 pub fn snapshotter_status(config: &Config, id: u32) -> Result<SnapshotterStatus, SnapshotError> {
-    // Without a secret, other users of the machine can only be clients.
-    let role = if config.secret_file().is_some() { Role::Admin } else { Role::Client };
-    let (name, mut connection) = connect_snapshot_process(config, id, role)?;
+    let (name, mut connection) = connect_snapshot_process(config, id, viewer_role(config)?)?;
     connection.call(Kind::SnapshotStatus, &()).map_err(|error| SnapshotError::call(name, error))
+}
+
+/// The lowest role for which the secret has a key. Any role may ask for the status and the list.
+fn viewer_role(config: &Config) -> Result<Role, SnapshotError> {
+    let has_key = |keyring: Keyring| Role::ALL.iter().copied().find(|role| keyring.of(*role).next().is_some());
+    Ok(keyring(config)?.and_then(has_key).unwrap_or(Role::Client))
 }

@@ -28,9 +28,10 @@ use crate::SnapshotError;
 use crate::backup::{Backups, OUTAGE_TIMEOUT};
 use crate::collect::{CollectedItem, Collection};
 use crate::file::{BLOCK_BYTES, EncodedChunk};
-use crate::master::{Master, SnapshotRequest, newest_snapshots};
+use crate::master::{Master, SnapshotRequest};
 use crate::peer_folder::{names_reply, read_reply};
 use crate::recovery::RecoveryReport;
+use crate::schedule::Schedule;
 use crate::stats::{CopyLimiter, SnapshotStats};
 
 /// Maximum number of parallel copies of the segment. There is one for each server whose blocks can be copied here, and
@@ -50,6 +51,7 @@ pub(crate) struct Service {
     /// The keys that peers must prove, if there is a secret.
     pub(crate) keyring: Option<Keyring>,
     pub(crate) stats: SnapshotStats,
+    pub(crate) schedule: Schedule,
     pub(crate) rejections: RejectionCounters,
     /// Limits parallel copies of the segment: see [`max_copies`].
     pub(crate) copies: CopyLimiter,
@@ -177,9 +179,9 @@ impl PeerConnection {
                 Ok(self.reply(frame.header, Kind::SnapshotStatus, 0, &status)?)
             }
             Some(Kind::SnapshotList) => {
-                let () = self.decode_for(frame, Role::Admin)?;
-                let listed = newest_snapshots(&self.service.config).map_err(|error| error_for_peer(&error))?;
-                Ok(self.reply(frame.header, Kind::SnapshotList, 0, &listed)?)
+                let () = self.decode(frame)?;
+                let listed = self.service.schedule.snapshots().map_err(|error| error_for_peer(&error))?;
+                Ok(self.reply(frame.header, Kind::SnapshotList, 0, &&*listed)?)
             }
             Some(kind @ Kind::SnapshotNames) => {
                 let () = self.decode_for(frame, Role::Admin)?;
@@ -341,21 +343,10 @@ impl PeerConnection {
 }
 
 impl Service {
-    /// Takes the facts of the newest snapshot from the folder, if it is that of an earlier process. Only the first call
-    /// reads the folder.
-    pub(crate) fn find_newest(&self) {
-        if !self.stats.begin_search() {
-            return;
-        }
-        // The next snapshot reports a folder that cannot be read.
-        if let Some(newest) = newest_snapshots(&self.config).iter().flatten().find(|snapshot| snapshot.complete) {
-            self.stats.found(newest);
-        }
-    }
-
     fn status(&self) -> SnapshotterStatus {
-        self.find_newest();
         let counts = self.stats.counts();
+        let freshness = self.schedule.freshness();
+        let is_overdue = self.schedule.is_overdue(&freshness, &counts);
         SnapshotterStatus {
             id: self.id,
             master: self.config.snapshot().master == self.id,
@@ -365,7 +356,10 @@ impl Service {
             last_error: counts.last_error,
             last: counts.last,
             rejected: self.rejections.report(),
-            marked_blocks: counts.last_marked_blocks,
+            marked_blocks: freshness.newest.map_or(0, |newest| newest.marked_blocks),
+            age_ms: freshness.age.map(|age| age.as_millis() as u64),
+            unsaved_ms: freshness.unsaved.as_millis() as u64,
+            is_overdue,
             backup: self.backups.status(),
             recovery: self.recovery.status(),
         }

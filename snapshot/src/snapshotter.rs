@@ -20,9 +20,10 @@ use crate::SnapshotError;
 use crate::backup::Backups;
 use crate::connect::{keyring, snapshot_address};
 use crate::master::{Master, SnapshotRequest};
-use crate::members::is_in_charge;
+use crate::members::{cluster_id, superior};
 use crate::metrics;
 use crate::recovery::{Recovery, RecoveryReport};
+use crate::schedule::Schedule;
 use crate::service::{PeerConnection, Service, max_copies};
 use crate::stats::{CopyLimiter, SnapshotStats};
 
@@ -39,6 +40,15 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Time without progress after which the last snapshot before a stop is left for the next process to copy.
 const LAST_COPY_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Time in which the other processes can start before the first snapshot, and the first delay after a failed one.
+const FIRST_DELAY: Duration = Duration::from_secs(1);
+
+/// Longest delay after a failed snapshot, and between two looks at a schedule. The delay doubles with each failure.
+const MAX_DELAY: Duration = Duration::from_secs(300);
+
+/// Time after which a substitute asks again, if the snapshot of another process is due.
+const SUBSTITUTE_DELAY: Duration = Duration::from_secs(10);
 
 /// A running snapshot process. Dropping it stops it.
 #[derive(Debug)]
@@ -104,6 +114,7 @@ impl Snapshotter {
                 id,
                 keyring,
                 stats: SnapshotStats::default(),
+                schedule: Schedule::new(config.clone()),
                 rejections: RejectionCounters::default(),
                 copies: CopyLimiter::new(max_copies(config.replicas())),
                 master: Master::new(config.clone()),
@@ -195,28 +206,45 @@ impl SnapshotterContext {
 
     /// Makes a snapshot every `every`, from start to start, unless another process is in charge.
     fn keep_schedule(&self, every: Duration) {
-        let mut next = Instant::now() + every;
-        loop {
-            let mut guard = self.pause.lock();
-            while !self.is_stopping() && Instant::now() < next {
-                self.resume.wait_until(&mut guard, next);
-            }
-            drop(guard);
-            if self.is_stopping() {
-                return;
-            }
-            next = Instant::now() + every;
-            if is_in_charge(&self.service.config, self.service.id) {
-                // The master counts and logs errors. The schedule continues.
-                let created = self.service.master.create(SnapshotRequest::Scheduled, &self.service.stats, &mut |_| {});
-                if let Ok(created) = created {
-                    self.service.backups.copy_in_background(&created);
-                }
-            } else {
+        let Service { config, id, schedule, stats, .. } = &*self.service;
+        let mut retry_delay = FIRST_DELAY;
+        // Start of the last snapshot of this schedule.
+        let mut last: Option<Instant> = None;
+        let learn_cluster = || cluster_id(config, *id).map(|cluster_id| schedule.set_cluster_id(cluster_id)).is_some();
+        let mut knows_cluster = learn_cluster();
+        self.pause(FIRST_DELAY.min(every));
+        while !self.is_stopping() {
+            knows_cluster = knows_cluster || learn_cluster();
+            if let Some(status) = superior(config, *id) {
                 // No later snapshot of this process would replace it.
-                self.service.stats.forget_error();
+                stats.forget_error();
+                let due_in = every.saturating_sub(Duration::from_millis(status.unsaved_ms));
+                self.pause(due_in.max(SUBSTITUTE_DELAY).min(every));
+                continue;
+            }
+            let by_last = last.map(|last| every.saturating_sub(last.elapsed()));
+            let due_in = schedule.freshness().due_in(every).min(by_last.unwrap_or(every));
+            if !due_in.is_zero() {
+                // The id of the cluster may make the snapshot due earlier.
+                self.pause(due_in.min(if knows_cluster { MAX_DELAY } else { FIRST_DELAY }));
+                continue;
+            }
+            let began = Instant::now();
+            if self.make_scheduled() {
+                (last, retry_delay) = (Some(began), FIRST_DELAY);
+                self.pause(every.saturating_sub(began.elapsed()));
+            } else {
+                self.pause(retry_delay.min(every));
+                retry_delay = MAX_DELAY.min(2 * retry_delay);
             }
         }
+    }
+
+    /// Returns whether the snapshot was published. The master counts and logs errors.
+    fn make_scheduled(&self) -> bool {
+        let Service { master, stats, backups, .. } = &*self.service;
+        let created = master.create(SnapshotRequest::Scheduled, stats, &mut |_| {});
+        created.map(|created| backups.copy_in_background(&created)).is_ok()
     }
 
     /// Checks for lost memory until the process stops. A stop waits for a restore in progress.

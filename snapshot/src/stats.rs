@@ -2,8 +2,7 @@
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use jiff::Timestamp;
-use mcomp_wire::control::{ListedSnapshot, SnapshotCreated};
+use mcomp_wire::control::SnapshotCreated;
 use mcomp_wire::limits;
 use parking_lot::{Condvar, Mutex};
 
@@ -28,44 +27,30 @@ pub(crate) struct SnapshotCounts {
     /// Whether that reason is an error of the disk.
     pub(crate) is_disk_error: bool,
     pub(crate) last: String,
-    /// Time since 1970, duration and size of the last published snapshot.
-    pub(crate) last_time_us: i64,
+    /// Duration of the last published snapshot.
     pub(crate) last_took_us: u64,
-    pub(crate) last_file_bytes: u64,
-    pub(crate) last_marked_blocks: u64,
-    /// Whether the search for the snapshot of an earlier process has begun.
-    has_searched: bool,
+    /// Whether a snapshot is in progress.
+    pub(crate) is_running: bool,
 }
 
 impl SnapshotStats {
-    /// Whether the caller must search the folder for [`SnapshotStats::found`]. True at most once.
-    pub(crate) fn begin_search(&self) -> bool {
-        let mut counts = self.counts.lock();
-        !std::mem::replace(&mut counts.has_searched, true) && counts.ok == 0
-    }
-
-    /// Records a snapshot of an earlier process, so that a restart does not reset the age.
-    pub(crate) fn found(&self, snapshot: &ListedSnapshot) {
-        let mut counts = self.counts.lock();
-        if counts.ok == 0 {
-            (counts.last_time_us, counts.last_file_bytes) = (snapshot.created_us, snapshot.file_bytes);
-            counts.last_marked_blocks = snapshot.marked_blocks;
-        }
+    pub(crate) fn began(&self) {
+        self.counts.lock().is_running = true;
     }
 
     pub(crate) fn published(&self, created: &SnapshotCreated) {
         let mut counts = self.counts.lock();
         counts.ok += 1;
         created.name.clone_into(&mut counts.last);
-        counts.last_time_us = Timestamp::now().as_microsecond() - created.took_us.cast_signed();
-        (counts.last_took_us, counts.last_file_bytes) = (created.took_us, created.file_bytes);
-        counts.last_marked_blocks = created.marked_blocks;
+        counts.last_took_us = created.took_us;
+        counts.is_running = false;
         counts.last_error.clear();
     }
 
     pub(crate) fn aborted_because(&self, reason: &str, is_disk_error: bool) {
         let mut counts = self.counts.lock();
         counts.aborted += 1;
+        counts.is_running = false;
         counts.is_disk_error = is_disk_error;
         limits::cut_message(reason).clone_into(&mut counts.last_error);
     }

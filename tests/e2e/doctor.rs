@@ -183,7 +183,7 @@ fn text_output_has_a_line_for_each_finding_and_a_total() {
     assert!(lines[0].starts_with("ok       config"), "{text}");
     let at = lines.iter().position(|line| line.starts_with("fail     address")).expect("a failure");
     assert!(lines[at].contains(&cluster.address(1)), "{text}");
-    assert!(lines[at + 1].starts_with("         fix: kill "), "{text}");
+    assert!(lines[at + 1].starts_with("         fix: choose another address "), "{text}");
     assert!(lines.last().is_some_and(|line| line.starts_with("1 thing will fail: ")), "{text}");
     let quiet = cluster.exits(1, &["doctor", "-q", SHORT_TIMEOUT[0], SHORT_TIMEOUT[1]]);
     let quiet = String::from_utf8(quiet.stdout).expect("text");

@@ -82,6 +82,10 @@ impl Gateway {
         String::from_utf8_lossy(&reply).into_owned()
     }
 
+    pub(crate) fn signal(&self, signal: Signal) {
+        send_signal(self.child.id(), signal);
+    }
+
     /// Sends SIGTERM, and returns the exit code.
     fn end(&mut self) -> Option<i32> {
         send_signal(self.child.id(), Signal::TERM);

@@ -1,5 +1,14 @@
 //! Health of real clusters: what servers report about themselves, and that a ready server is one whose neighbour may stop.
 
+/// The age of snapshots, and their schedule.
+mod schedule;
+
+/// Segments that lose their file.
+mod segments;
+
+/// The key of a client, another user, and the web page.
+mod viewers;
+
 use std::fs;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -98,7 +107,7 @@ fn health_and_ok_to_stop_name_the_reasons() {
     wait_until("the others notice it", || !is_ready(0) && !is_ready(2));
     let found = text(cluster.exits(1, &["health"]));
     assert!(found.starts_with("DEGRADED: ") && found.contains("server 1, unreachable: "), "{found}");
-    assert!(found.contains("`mcomp server --id 1`"), "{found}");
+    assert!(found.contains("`mcomp server --id 1 --config /"), "{found}");
     let found = text(cluster.exits(75, &["ok-to-stop", "0"]));
     assert!(found.contains("the memory of server 0 has 1 of 3 copies"), "{found}");
     assert!(found.contains("the metadata have 1 of 3 servers"), "{found}");

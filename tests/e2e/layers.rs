@@ -24,7 +24,7 @@ const MAY_IMPORT: &[(&str, &[&str])] = &[
     ("server", &["wire", "config", "quorum", "meta", "consensus", "shm", "pager", "net"]),
     ("client", &["wire", "config", "quorum", "process", "shm", "pager", "net"]),
     ("snapshot", &["wire", "config", "shm", "net", "client"]),
-    ("monitor", &["wire", "config", "client", "snapshot"]),
+    ("monitor", &["wire", "config", "shm", "net", "client", "snapshot"]),
     ("gateway", &["wire", "config", "net", "client", "monitor"]),
     ("cli", &["wire", "config", "shm", "net", "server", "client", "snapshot", "monitor", "gateway"]),
     ("python", &["config", "client", "cli"]),
@@ -84,7 +84,7 @@ fn only_shared_memory_needs_unsafe_code() {
 const MODULES: &[(&str, &str)] = &[
     (
         "crates/wire",
-        "lineage printable | kind limits problem sentences space status | header placement request | chunk corrections meta replica | \
+        "lineage printable | cure kind limits sentences space status | header placement problem request | chunk corrections meta replica | \
          mapping | control",
     ),
     (
@@ -108,7 +108,7 @@ const MODULES: &[(&str, &str)] = &[
         "crates/shm",
         "background copy error mutant sync | identity layout preflight semaphore | map object span | image \
          | change export reader register segment shadow slot | applied_index block cut cut_read holders \
-         mapping_lock recovery replica_read send staging | client_read gate open purge | probe",
+         mapping_lock recovery replica_read send staging | client_read gate open purge | name probe",
     ),
     (
         "crates/pager",
@@ -123,7 +123,7 @@ const MODULES: &[(&str, &str)] = &[
     ),
     (
         "server",
-        "buffers counters error options peer_connect reply_cache threads waiters | memory preflight | connections deferred_reply \
+        "buffers counters error launch options peer_connect reply_cache threads waiters | memory preflight | connections deferred_reply \
          handover oplog replica | metadata restore | cut_participant | context | pager_health | health memory_report | activity connection metrics \
          | accept http | server",
     ),
@@ -136,11 +136,11 @@ const MODULES: &[(&str, &str)] = &[
     (
         "snapshot",
         "s3 | file stats | allocation_table collect error newest | connect deadline | cut_coordinator members \
-         peer_folder | backup gather requests restore | latest | master recovery | service | metrics | snapshotter",
+         peer_folder | backup gather requests restore | latest | master recovery | schedule | service | metrics | snapshotter",
     ),
     (
         "monitor",
-        "catalog history mapped process | backup pagers recovery | health server | present_servers | status | results | live | monitor",
+        "catalog history mapped process sockets units | backup installation pagers recovery | health server | present_servers | status | results | live | monitor",
     ),
     (
         "gateway",

@@ -294,6 +294,8 @@ fn clusters_with_the_same_name_do_not_mix() {
     assert_eq!(twin.read_vec(SECOND, 1).expect("its own server"), [0]);
     let health = run(&["health"]);
     assert!(String::from_utf8_lossy(&health.stdout).contains("same name"), "{health:?}");
+    let top = || run(&["top", "--json"]);
+    wait_until("the live picture says the same", || String::from_utf8_lossy(&top().stdout).contains("same name"));
     let source = Setup::new(1, "64KiB").start();
     source.wait_until_serving();
     let snapshot = String::from_utf8(source.ok(&["snapshot", "create"])).expect("a path");

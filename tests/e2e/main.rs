@@ -57,6 +57,9 @@ mod crash;
 /// Memory through pointers is coherent between machines, also beside faults and snapshots.
 mod mapping;
 
+/// Each command of a cure runs as printed, also under `mcomp up` and systemd.
+mod cures;
+
 /// Imports between crates, and the place of `unsafe` code.
 mod layers;
 

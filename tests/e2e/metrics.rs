@@ -189,11 +189,11 @@ fn many_monitors_get_the_changes_of_each_slice() {
     (0..5).for_each(|_| client.write_at((64 + 36) << 10, b"x").expect("a write"));
     let monitor = || {
         for _ in 0..10 {
-            assert_eq!(client.activity(1, 4).expect("a reply").changes, [(1, vec![0, 0, 5, 0])].into());
+            assert_eq!(client.activity(1, 4).expect("a reply").0.changes, [(1, vec![0, 0, 5, 0])].into());
         }
     };
     std::thread::scope(|scope| (0..16).for_each(|_| drop(scope.spawn(monitor))));
-    let slices = |wanted| client.activity(0, wanted).expect("a reply").changes[&0].len();
+    let slices = |wanted| client.activity(0, wanted).expect("a reply").0.changes[&0].len();
     assert_eq!([0, 3, u32::MAX].map(slices), [0, 3, 16]);
 }
 

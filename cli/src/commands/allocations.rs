@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use mcomp_client::meta::{Allocation, AllocationSpec, Owner};
 use mcomp_config::{format_duration, format_size};
-use mcomp_monitor::{ClusterHealth, PresentServers};
+use mcomp_monitor::{ClusterHealth, Installation, PresentServers};
 use mcomp_wire::ProblemKind::{MemoryLost, Restoring};
 use mcomp_wire::printable;
 use serde_json::{Map, Value, json};
@@ -80,6 +80,7 @@ fn note_lost_memory(globals: &Globals) -> anyhow::Result<()> {
     let servers = PresentServers::listed(&config, STATUS_TIMEOUT)?.request_statuses();
     let mut health = ClusterHealth::of(config.replicas(), &servers, &[], false);
     health.problems.retain(|problem| [MemoryLost.word(), Restoring.word()].contains(&problem.kind));
+    health.adapt_cures(&Installation::new(&config, &servers));
     health.lines().into_iter().for_each(|line| globals.note(line));
     Ok(())
 }

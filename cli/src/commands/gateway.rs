@@ -52,7 +52,10 @@ pub(crate) fn run(globals: &Globals, args: &GatewayArgs) -> anyhow::Result<Exit>
             tracing::warn!("a connection did not end in time");
         }
         let Some(kept) = kept else { return Ok(Exit::DONE) };
-        gateway = daemon.start(|config| start(config, &kept))?;
+        gateway = daemon.start(|config| {
+            dashboard.iter().try_for_each(|dashboard| dashboard.reload(config))?;
+            start(config, &kept)
+        })?;
     }
 }
 

@@ -47,6 +47,9 @@ pub(crate) fn run(globals: &Globals) -> anyhow::Result<Exit> {
     if let Some(rollback) = &health.rollback {
         text += &format!("\n{}", rollback_line(rollback));
     }
+    if status.snapshotters.iter().any(|process| process.status.is_ok()) {
+        text += &format!("\n{}", health.snapshot_line());
+    }
     if let Some(line) = health.pagers.line() {
         text += &format!("\n{line}");
     }

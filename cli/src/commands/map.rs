@@ -13,6 +13,7 @@ use crate::exit::Exit;
 use crate::flags::{MapArgs, MapCommand};
 use crate::globals::Globals;
 use crate::output::{self, count, table};
+use crate::report;
 
 const FALSE_SHARING_CURE: &str = "false sharing: the machines use different bytes of one block. Give each machine \
                                   blocks of 4 KiB of its own, or map the memory in release mode.";
@@ -20,26 +21,57 @@ const TRUE_SHARING_CURE: &str = "true sharing: the machines use the same word. U
                                  atomics of the client, which do not move it.";
 
 pub(crate) fn run(globals: &Globals, args: &MapArgs) -> anyhow::Result<Exit> {
-    match args.command {
-        MapCommand::Ls => ls(globals, &Survey::take(globals)?)?,
-        MapCommand::Top => top(globals, &Survey::take(globals)?)?,
-        MapCommand::AcceptLoss => accept_loss(globals)?,
+    let show = match args.command {
+        MapCommand::Ls => ls,
+        MapCommand::Top => top,
+        MapCommand::AcceptLoss => return accept_loss(globals).map(|()| Exit::DONE),
+    };
+    let survey = Survey::take(globals)?;
+    show(globals, &survey)?;
+    for (server, error) in &survey.missing {
+        report::message(&format!("the mappings of server {server} are not listed: {error}"));
     }
-    Ok(Exit::DONE)
+    Ok(if survey.missing.is_empty() { Exit::DONE } else { Exit::UNAVAILABLE })
 }
 
-/// Reports of all servers, and the names of their addresses.
+/// Reports of the servers, and the names of their addresses.
 struct Survey {
+    /// By server. A server that did not reply has an empty one.
     reports: Vec<MappingsReport>,
+    /// The servers that did not reply.
+    missing: Vec<(u32, String)>,
     allocations: Vec<Allocation>,
 }
 
 impl Survey {
+    /// Fails if no server replies.
     fn take(globals: &Globals) -> anyhow::Result<Survey> {
-        let present = PresentServers::find(&globals.config()?)?;
+        let config = globals.config()?;
+        let mut present = PresentServers::listed(&config, config.client().timeout)?;
+        let servers = present.request_statuses();
         let cluster = present.cluster();
-        let reports = (0..cluster.space().n()).map(|server| cluster.mappings(server)).collect::<Result<_, _>>()?;
-        Ok(Survey { reports, allocations: cluster.allocations()? })
+        let mut survey = Survey { reports: Vec::new(), missing: Vec::new(), allocations: Vec::new() };
+        let has_reply = servers.iter().any(|server| server.status.is_ok());
+        for server in servers {
+            match server.status {
+                // A second request would wait as long again.
+                Err(no_status) if has_reply => {
+                    survey.missing.push((server.id, no_status.error));
+                    survey.reports.push(MappingsReport::default());
+                }
+                _ => survey.reports.push(cluster.mappings(server.id)?),
+            }
+        }
+        survey.allocations = match cluster.allocations() {
+            // Places are shown as addresses then.
+            Err(_) if !survey.missing.is_empty() => Vec::new(),
+            allocations => allocations?,
+        };
+        Ok(survey)
+    }
+
+    fn missing_ids(&self) -> Vec<u32> {
+        self.missing.iter().map(|(server, _)| *server).collect()
     }
 
     /// Each pager with the server that reports it, by machine.
@@ -78,7 +110,9 @@ fn ls(globals: &Globals, survey: &Survey) -> anyhow::Result<()> {
             fields
         });
         let (mappings, pagers) = (Vec::from_iter(mappings), Vec::from_iter(pagers));
-        output::json(&json!({"outcome": "ok", "mappings": mappings, "pagers": pagers}))?;
+        output::json(
+            &json!({"outcome": "ok", "mappings": mappings, "pagers": pagers, "missing_servers": survey.missing_ids()}),
+        )?;
         return Ok(());
     }
     let mut tables = Vec::new();
@@ -101,7 +135,8 @@ fn ls(globals: &Globals, survey: &Survey) -> anyhow::Result<()> {
         tables.push(table(&["PAGER OF", "SERVER", "STATE", "OLDEST STORE", "MARKED BLOCKS", "GIVEN UP IN"], rows));
     }
     if tables.is_empty() {
-        globals.note("no program maps memory");
+        let scope = if survey.missing.is_empty() { "" } else { " of the servers that have replied" };
+        globals.note(format_args!("no program maps memory{scope}"));
     } else {
         output::line(tables.join("\n\n"))?;
     }
@@ -138,7 +173,9 @@ fn top(globals: &Globals, survey: &Survey) -> anyhow::Result<()> {
                 "accesses": block.accesses.each_ref().map(access),
             })
         });
-        output::json(&json!({"outcome": "ok", "blocks": blocks.collect::<Vec<_>>()}))?;
+        output::json(
+            &json!({"outcome": "ok", "blocks": blocks.collect::<Vec<_>>(), "missing_servers": survey.missing_ids()}),
+        )?;
     } else if blocks.is_empty() {
         globals.note("no block has moved back and forth between machines in the last 10 seconds");
     } else {

@@ -4,7 +4,9 @@
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
+use anyhow::Context;
 use mcomp_config::{Config, format_size};
+use mcomp_monitor::Installation;
 use mcomp_net::KeptListeners;
 use mcomp_server::{OnGrown, OnHandover, OnMoved, ReadyWait, Server, ServerOptions};
 use mcomp_shm::Opened;
@@ -87,12 +89,13 @@ pub(crate) fn run(globals: &Globals, args: &ServerArgs) -> anyhow::Result<Exit> 
         if !server.stop() {
             tracing::warn!("a connection did not end in time: the next start checks the segment");
             // The process keeps the memory until the connection ends.
-            while !ends && !server.wait_for_requests(POLL_INTERVAL) {
+            while (!ends || server.lost_name().is_some()) && !server.wait_for_requests(POLL_INTERVAL) {
                 if daemon.signals.has_come() {
                     return Ok(Exit::DONE);
                 }
             }
         }
+        server.keep_memory().context("the memory is lost, because its file was removed and cannot be made again")?;
         // The thread keeps the segment open. It ends when the server stops.
         is_announced = announcer.join().unwrap_or(true);
         // `successor` is checked again, because a handover may have started since.
@@ -115,10 +118,14 @@ impl Service for Server {
     }
 
     fn reload(&self, changed: &[&str]) -> anyhow::Result<bool> {
-        let concerns_server = |key: &&str| {
-            key.strip_prefix("snapshot.").is_none_or(|name| ["every", "hold_max", "time_limit"].contains(&name))
-        };
-        let must_restart = changed.iter().any(concerns_server);
+        let concerns_server =
+            |key: &&str| key.strip_prefix("snapshot.").is_none_or(|name| ["hold_max", "time_limit"].contains(&name));
+        let lost_name = self.lost_name();
+        // A new start gives the segment its name again.
+        let must_restart = changed.iter().any(concerns_server) || lost_name.is_some();
+        if let Some(problem) = lost_name.filter(|problem| problem.kind == ProblemKind::SegmentStranded) {
+            return Err(CliError::new(Exit::TRY_AGAIN, "busy", problem.to_string()).into());
+        }
         if must_restart && self.is_being_restored() {
             return Err(CliError::new(Exit::TRY_AGAIN, "busy", "a restore is running: reload when it is done").into());
         }
@@ -133,6 +140,7 @@ impl Service for Server {
 /// The first lines of a server on stdout.
 struct Announcement {
     globals: Globals,
+    installation: Installation,
     line: ReadyLine,
     /// Bytes of its memory.
     k: u64,
@@ -146,7 +154,7 @@ impl Announcement {
             Opened::TakenOver { .. } => SegmentOrigin::TakenOver,
         };
         let line = ReadyLine { id, address, size: format_size(config.k()), segment, problem: None };
-        Ok(Announcement { globals: globals.clone(), line, k: config.k() })
+        Ok(Announcement { globals: globals.clone(), installation: Installation::new(config, &[]), line, k: config.k() })
     }
 
     /// Prints the ready line when the server is ready. If that takes long, first prints the reason, so that scripts which
@@ -176,7 +184,9 @@ impl Announcement {
 
     fn say(&self, problem: Option<&Problem>) {
         let state = if problem.is_none() { "ready" } else { "not_ready" };
-        let line = ReadyLine { problem: problem.map(ToString::to_string), ..self.line.clone() };
+        let text =
+            |problem: &Problem| format!("{}: {}", problem.text, self.installation.adapt(&problem.cure, self.line.id));
+        let line = ReadyLine { problem: problem.map(text), ..self.line.clone() };
         let fields = json!({
             state: "server", "id": line.id, "address": line.address, "k": self.k, "segment": line.segment.word(),
             "pid": std::process::id(),

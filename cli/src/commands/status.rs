@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use indicatif::FormattedDuration;
 use mcomp_client::{Cluster, ServerStatus};
-use mcomp_config::format_size;
+use mcomp_config::{Config, format_size};
 use mcomp_monitor::{ClusterStatus, Level, NoStatus, ProcessStatus, UNREACHABLE};
 use mcomp_wire::ProblemKind;
 use mcomp_wire::control::SnapshotterStatus;
@@ -25,7 +25,7 @@ pub(crate) fn run(globals: &Globals) -> anyhow::Result<Exit> {
         true => output::ok(&status)?,
         false => output::line(text(&status))?,
     }
-    if let Some(hint) = hint_without_servers(&status) {
+    if let Some(hint) = hint_without_servers(&config, &status) {
         globals.note(hint);
     }
     Ok(exit(&status))
@@ -51,10 +51,12 @@ fn exit(status: &ClusterStatus) -> Exit {
 }
 
 /// Command that starts the cluster, if no server replies.
-fn hint_without_servers(status: &ClusterStatus) -> Option<String> {
+fn hint_without_servers(config: &Config, status: &ClusterStatus) -> Option<String> {
     let errors = status.servers.iter().map(|server| Some((server, server.status.as_ref().err()?)));
     let all_failed: Option<Vec<_>> = errors.collect();
-    all_failed?.into_iter().find_map(|(server, error)| hint::about_server(server.id, &server.address, error.cause))
+    all_failed?
+        .into_iter()
+        .find_map(|(server, error)| hint::about_server(config, server.id, &server.address, error.cause))
 }
 
 fn text(status: &ClusterStatus) -> String {
@@ -151,13 +153,7 @@ mod tests {
                 address: "127.0.0.1:3".into(),
                 status: Ok(SnapshotterStatus { master: true, ok: 2, last: "x.mcs".into(), ..Default::default() }),
             }],
-            health: ClusterHealth {
-                health: Level::Ok,
-                problems: Vec::new(),
-                pagers: Default::default(),
-                backup: None,
-                rollback: None,
-            },
+            health: ClusterHealth::of(1, &[], &[], false),
         }
     }
 
@@ -175,6 +171,7 @@ mod tests {
         assert_eq!(exit_with(&["denied", "timeout"]), 69);
         let mut status = status();
         status.servers.truncate(1);
+        status.health = ClusterHealth::of(1, &status.servers, &[], false);
         assert_eq!(exit(&status).code(), 0);
     }
 

@@ -6,16 +6,17 @@
 use std::net::SocketAddr;
 
 use mcomp_config::HostPort;
-use mcomp_monitor::NoStatus;
+use mcomp_monitor::sockets::{Holder, abstract_names, holder_of, holder_of_tcp, is_frozen};
+use mcomp_monitor::{Installation, NoStatus};
 use mcomp_net::{is_absent_address, own_user, unix_name};
+use mcomp_wire::ClusterProcess;
 use rustix::io::Errno;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, bind, socket_with, sockopt};
 
 use super::cluster::ConfigDifference;
 use super::environment::{Environment, Local};
 use super::findings::{Finding, NO_LOCAL_SERVER, as_root};
-use super::sockets::{Holder, abstract_names, holder_of, holder_of_tcp};
-use crate::up::{Role, is_frozen};
+use crate::up::Role;
 
 const ADDRESS: &str = "address";
 const UNIX_SOCKET: &str = "unix_socket";
@@ -60,18 +61,17 @@ struct LocalProcess<'a> {
     is_missed: bool,
     /// Whether mcomp.cfg names a secret.
     has_secret: bool,
-    /// Flags that find the configuration.
-    flags: &'a str,
+    installation: &'a Installation,
 }
 
 impl<'a> LocalProcess<'a> {
     fn server(environment: &'a Environment, local: &'a Local) -> LocalProcess<'a> {
         let status = environment.status.servers[local.id as usize].status.as_ref().map(|status| status.pid);
-        let (endpoint, holder, flags) = (&local.entry.address, local.holder, &environment.flags);
+        let (endpoint, holder, installation) = (&local.entry.address, local.holder, &environment.installation);
         let (role, key) = (Role::Server(local.id), "address");
         let difference = status.err().and_then(|error| ConfigDifference::from_error(environment, role, error));
         let has_secret = environment.config.secret_file().is_some();
-        LocalProcess { role, key, endpoint, status, difference, holder, is_missed: false, has_secret, flags }
+        LocalProcess { role, key, endpoint, status, difference, holder, is_missed: false, has_secret, installation }
     }
 
     /// The HTTP address of a server that does not run. A running server listens there, or would not have started.
@@ -84,12 +84,22 @@ impl<'a> LocalProcess<'a> {
     fn snapshotter(environment: &'a Environment, local: &'a Local) -> Option<LocalProcess<'a>> {
         let process = environment.status.snapshotters.iter().find(|process| process.id == local.id)?;
         let status = process.status.as_ref().map(|status| status.pid);
-        let (endpoint, flags) = (local.entry.snapshot.as_ref()?, &environment.flags);
+        let (endpoint, installation) = (local.entry.snapshot.as_ref()?, &environment.installation);
         let is_missed = environment.is_scheduled() && local.server_pid.is_some();
         let (role, key) = (Role::Snapshotter(local.id), "snapshot");
         let difference = status.err().and_then(|error| ConfigDifference::from_error(environment, role, error));
         let has_secret = environment.config.secret_file().is_some();
-        Some(LocalProcess { role, key, endpoint, status, difference, holder: None, is_missed, has_secret, flags })
+        Some(LocalProcess {
+            role,
+            key,
+            endpoint,
+            status,
+            difference,
+            holder: None,
+            is_missed,
+            has_secret,
+            installation,
+        })
     }
 
     fn check(&self) -> Finding {
@@ -137,7 +147,7 @@ impl<'a> LocalProcess<'a> {
 
     /// The fix if a running process has another secret than mcomp.cfg.
     fn share_secret(&self) -> String {
-        let (role, flags) = (self.role, self.flags);
+        let (role, flags) = (self.role, self.installation.flags());
         match self.has_secret {
             true => {
                 format!("mcomp secret show {flags}; compare the keys with those of the secret with which {role} runs")
@@ -146,8 +156,21 @@ impl<'a> LocalProcess<'a> {
         }
     }
 
+    fn process(&self) -> ClusterProcess {
+        match self.role {
+            Role::Server(id) => ClusterProcess::Server(id),
+            Role::Snapshotter(id) => ClusterProcess::Snapshotter(id),
+        }
+    }
+
     fn start(&self) -> String {
-        format!("mcomp {} --id {} {}", self.role.subcommand(), self.role.id(), self.flags)
+        let command = self.installation.supervision(self.process()).start_command(self.process());
+        self.installation.command(&command, self.role.id())
+    }
+
+    fn thaw(&self, pid: u32) -> String {
+        let command = self.installation.supervision(self.process()).continue_command(self.process(), pid);
+        self.installation.command(&command, self.role.id())
     }
 
     /// The operating system does not allow to bind `address`.
@@ -181,7 +204,8 @@ impl<'a> LocalProcess<'a> {
         }
         match &holder {
             _ if error.kind == "busy" => {
-                let fix = format!("mcomp status {}; or raise max_connections in [limits] there", self.flags);
+                let fix =
+                    format!("mcomp status {}; or raise max_connections in [limits] there", self.installation.flags());
                 Finding::warn(ADDRESS, address, format!("{role} runs there, but rejects clients: {text}"), fix)
             }
             _ if error.kind == NoStatus::NOT_SENT => {
@@ -195,9 +219,9 @@ impl<'a> LocalProcess<'a> {
                 Finding::fail(ADDRESS, address, what, self.share_secret())
             }
             Some(holder) if is_frozen(holder.pid) && (self.holder == Some(holder.pid) || holder.is_mcomp()) => {
-                let (pid, thaw) = (holder.pid, format!("mcomp thaw {} {}", role.argument(), self.flags));
+                let pid = holder.pid;
                 let what = format!("{role} (process {pid}) uses it, but is frozen and does not reply");
-                Finding::fail(ADDRESS, address, what, format!("{thaw}; without `mcomp up`: kill -CONT {pid}"))
+                Finding::fail(ADDRESS, address, what, self.thaw(pid))
             }
             Some(Holder { pid, .. }) if self.holder == Some(*pid) => {
                 let what = format!("{role} (process {pid}) uses it, but does not reply: {text}");
@@ -205,7 +229,7 @@ impl<'a> LocalProcess<'a> {
             }
             Some(holder) => {
                 let what = format!("it is used by {holder}, which is not {role}: {text}");
-                Finding::fail(ADDRESS, address, what, holder.free_address())
+                Finding::fail(ADDRESS, address, what, format!("choose another {}", self.key()))
             }
             None => {
                 let what = format!("it is used by a process that this user cannot see, and that is not {role}: {text}");
@@ -263,14 +287,32 @@ fn name_in_use(local: &Local, name: &str, inode: u64) -> Option<Finding> {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::LazyLock;
+
+    use mcomp_config::{Config, Overrides};
+
     use super::super::findings::Level;
     use super::*;
 
     fn process<'a>(role: Role, endpoint: &'a HostPort, error: &'a NoStatus) -> LocalProcess<'a> {
-        let (status, flags) = (Err(error), "--config mcomp.cfg");
+        static INSTALLATION: LazyLock<Installation> = LazyLock::new(|| {
+            let text = "cluster = { name = 'a', k = 4096, n = 1 }\n[[server]]\naddress = '192.0.2.1:1'\nsnapshot = '192.0.2.1:2'";
+            Installation::new(&Config::parse(text, "mcomp.cfg".as_ref(), &Overrides::default()).unwrap(), &[])
+        });
+        let (status, installation) = (Err(error), &*INSTALLATION);
         let key = if role.is_server() { "address" } else { "snapshot" };
         let (difference, holder) = (None, None);
-        LocalProcess { role, key, endpoint, status, difference, holder, is_missed: false, has_secret: false, flags }
+        LocalProcess {
+            role,
+            key,
+            endpoint,
+            status,
+            difference,
+            holder,
+            is_missed: false,
+            has_secret: false,
+            installation,
+        }
     }
 
     fn rejected(errno: Errno) -> Finding {

@@ -3,11 +3,12 @@
 use std::net::IpAddr;
 
 use mcomp_config::{Config, HostPort, format_size};
-use mcomp_monitor::NoStatus;
+use mcomp_monitor::{ClusterProblem, NoStatus, unavailable};
+use mcomp_shm::SegmentProbe;
 use mcomp_wire::sentences::Mismatch;
-use mcomp_wire::{Problem, ProblemKind};
+use mcomp_wire::{ClusterProcess, ProblemKind};
 
-use super::environment::Environment;
+use super::environment::{Environment, Local};
 use super::findings::Finding;
 use crate::exposed::endpoints;
 use crate::output::{count, id_list, shell_quoted};
@@ -40,6 +41,16 @@ fn local_servers(environment: &Environment) -> Finding {
     let (ids, config) = (environment.local_ids(), &environment.config);
     let subject = "this machine";
     match ids[..] {
+        [] if environment.is_guest => {
+            let server = config.server_ids_local(mcomp_net::is_local).first().copied().unwrap_or(0);
+            let doctor = environment.installation.adapt("`mcomp doctor`", server);
+            Finding::ok(
+                SERVERS,
+                subject,
+                format!("this user or this secret is a client of its servers; {doctor} checks them"),
+            )
+        }
+        [] if environment.has_reply() => Finding::ok(SERVERS, subject, "it has only clients"),
         [] => {
             let addresses: Vec<&str> = config.servers().iter().map(|server| server.address.as_str()).collect();
             let what = format!("no server address belongs to it: {}", addresses.join(", "));
@@ -75,25 +86,43 @@ fn mixed_loopback(config: &Config) -> Option<Finding> {
     Some(Finding::warn(SERVERS, key, what, format!("give {key} an address that all machines can reach")))
 }
 
-/// Problems that the servers report. Those of certificates and snapshots have checks of their own, which also work without
-/// a server.
+/// The problems of `mcomp health`. Certificates and missing replies have checks of their own, which know more.
 pub(super) fn check_health(environment: &Environment) -> Vec<Finding> {
-    use ProblemKind::{Certificate, CertificateExpires, LogFailed, MemoryLost, Restoring, Snapshots};
-    let servers = environment.status.servers.iter();
-    let problems = servers.flat_map(|server| {
-        server.status.iter().flat_map(|status| &status.problems).map(|problem| (server.id, problem))
-    });
+    use ProblemKind::{
+        Certificate, CertificateExpires, LogFailed, MemoryLost, Restoring, SegmentStranded, SegmentUnlinked,
+    };
+    let is_one_of =
+        |problem: &ClusterProblem, kinds: &[ProblemKind]| kinds.iter().any(|kind| kind.word() == problem.kind);
+    let problems = environment.status.health.problems.iter();
     let problems =
-        problems.filter(|(_, problem)| !matches!(problem.kind, Certificate | CertificateExpires | Snapshots));
-    let finding = |(id, problem): (u32, &Problem)| {
-        let (subject, what) = (format!("server {id}"), format!("{}: {}", problem.kind.word(), problem.text));
-        match problem.kind {
-            Restoring | MemoryLost | LogFailed => Finding::fail(HEALTH, subject, what, &problem.cure),
-            // The others end when the other servers run.
-            _ => Finding::warn(HEALTH, subject, what, &problem.cure),
+        problems.filter(|problem| !problem.is_silence() && !is_one_of(problem, &[Certificate, CertificateExpires]));
+    let finding = |problem: &ClusterProblem| {
+        let (subject, what) = (format!("server {}", problem.server), format!("{}: {}", problem.kind, problem.text));
+        if is_one_of(problem, &[Restoring, MemoryLost, LogFailed, SegmentUnlinked, SegmentStranded]) {
+            Finding::fail(HEALTH, subject, what, &problem.cure)
+        } else {
+            Finding::warn(HEALTH, subject, what, &problem.cure)
         }
     };
     problems.map(finding).collect()
+}
+
+/// A cluster that is down is a failure, except before the start of this machine's servers.
+pub(super) fn check_down(environment: &Environment) -> Vec<Finding> {
+    let status = &environment.status;
+    let is_stopped = |local: &Local| {
+        let has_run = matches!(local.found, Ok(SegmentProbe::Served { .. } | SegmentProbe::Left { clean: false }));
+        local.server_pid.is_none() && !has_run
+    };
+    let awaits_start = !environment.locals.is_empty() && environment.locals.iter().all(is_stopped);
+    let was_asked = status
+        .servers
+        .iter()
+        .all(|server| !server.status.as_ref().is_err_and(|error| error.kind == NoStatus::NOT_SENT));
+    let reasons = unavailable(status.replicas, &status.servers, None);
+    let Some(reason) = reasons.first().filter(|_| was_asked && !awaits_start) else { return Vec::new() };
+    let fix = status.health.problems.first().map_or("", |problem| &problem.cure);
+    vec![Finding::fail(HEALTH, "the cluster", format!("it is DOWN: {reason}"), fix)]
 }
 
 /// Checks the processes on other machines. A missing reply is a warning, because the fault is not on this machine. A
@@ -103,6 +132,9 @@ pub(super) fn check_reach(environment: &Environment) -> Vec<Finding> {
     let servers = status.servers.iter().map(|one| ("server", one.id, &one.address, one.status.as_ref().err()));
     let snapshotters =
         status.snapshotters.iter().map(|one| ("snapshot process", one.id, &one.address, one.status.as_ref().err()));
+    // Without a schedule, a snapshot process may be absent.
+    let snapshotters =
+        snapshotters.filter(|(.., error)| environment.is_scheduled() || !environment.has_reply() || error.is_none());
     let remote: Vec<_> = servers.chain(snapshotters).filter(|(_, id, ..)| environment.local(*id).is_none()).collect();
     if remote.is_empty() {
         return vec![Finding::skipped(REACH, OTHER_MACHINES, "all servers belong to this machine")];
@@ -113,7 +145,10 @@ pub(super) fn check_reach(environment: &Environment) -> Vec<Finding> {
     }
     let failed = remote.iter().filter_map(|(role, id, address, error)| Some((role, id, address, (*error)?)));
     let findings: Vec<Finding> = failed
-        .map(|(role, id, address, error)| reach_finding(&environment.flags, &format!("{role} {id} ({address})"), error))
+        .map(|(role, id, address, error)| {
+            let doctor = environment.installation.command("mcomp doctor", *id);
+            reach_finding(&environment.flags, &doctor, &format!("{role} {id} ({address})"), error)
+        })
         .collect();
     match findings.is_empty() {
         true => vec![Finding::ok(REACH, OTHER_MACHINES, format!("all {} processes there reply", remote.len()))],
@@ -121,13 +156,13 @@ pub(super) fn check_reach(environment: &Environment) -> Vec<Finding> {
     }
 }
 
-fn reach_finding(flags: &str, process: &str, error: &NoStatus) -> Finding {
+fn reach_finding(flags: &str, doctor: &str, process: &str, error: &NoStatus) -> Finding {
     match REJECTIONS.contains(&error.kind) {
         true => {
             let fix = format!("compare `mcomp config show {flags}` with its output on that machine");
             Finding::fail(REACH, process, &error.error, fix)
         }
-        false => Finding::warn(REACH, process, &error.error, format!("on that machine: mcomp doctor {flags}")),
+        false => Finding::warn(REACH, process, &error.error, format!("on that machine: {doctor}")),
     }
 }
 
@@ -186,10 +221,9 @@ fn difference_fix(environment: &Environment, role: Role, mismatch: &Mismatch) ->
             let (new, address) = (n.process, &config.servers()[n.process as usize].address);
             format!("start server {new}; then run `mcomp member add {address} {flags}`")
         }
-        (Role::Snapshotter(id), Mismatch::Snapshotter { id: ids, .. }) if !ids.differ() && !servers_reject => format!(
-            "stop that process; then run `mcomp snapshotter --id {id} {flags}`, or `mcomp start {id} --snapshotter {flags}` \
-             if `mcomp up` runs"
-        ),
+        (Role::Snapshotter(id), Mismatch::Snapshotter { id: ids, .. }) if !ids.differ() && !servers_reject => {
+            format!("stop that process; then run `{}`", environment.start_command(ClusterProcess::Snapshotter(id)))
+        }
         _ => format!("undo the changes in {}, or copy the newest mcomp.cfg there", shell_quoted(config.path())),
     }
 }
@@ -222,7 +256,7 @@ mod tests {
 
     #[test]
     fn missing_reply_warns_and_rejection_fails() {
-        let level = |kind| reach_finding("", "server 1", &NoStatus::new(kind, "no reply")).level;
+        let level = |kind| reach_finding("", "", "server 1", &NoStatus::new(kind, "no reply")).level;
         assert_eq!([level("unavailable"), level("timeout"), level("busy")], [Level::Warn; 3]);
         assert_eq!([level("wrong_cluster"), level("denied")], [Level::Fail; 2]);
     }

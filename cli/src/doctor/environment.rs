@@ -1,24 +1,26 @@
 //! Input of all checks: the configuration, and the state of this machine and of the cluster at one time.
 
 use std::net::SocketAddr;
-use std::path::Path;
 
 use mcomp_client::Cluster;
 use mcomp_config::{Config, ServerEntry};
-use mcomp_monitor::ClusterStatus;
+use mcomp_monitor::{ClusterStatus, Installation};
 use mcomp_net::auth::{Keyring, SecretError};
 use mcomp_server::segment_spec;
 use mcomp_shm::{SegmentInfo, SegmentProbe, ShmError, Sizes, list, probe};
 use mcomp_snapshot::file::{FileError, Folder, SnapshotEntry};
-
-use crate::output::shell_quoted;
+use mcomp_wire::{ClusterProcess, Role};
 
 /// Input of all checks.
 #[derive(Debug)]
 pub(super) struct Environment {
     pub(super) config: Config,
-    /// Servers of the configuration that belong to this machine, sorted by id.
+    /// Servers of the configuration that belong to this machine, sorted by id. Empty for a guest.
     pub(super) locals: Vec<Local>,
+    /// Whether servers of this machine run with another user or with more keys. Then this process is only their client, and
+    /// its rights say nothing about their start.
+    pub(super) is_guest: bool,
+    pub(super) installation: Installation,
     /// The secret of the configuration, or the reason why it cannot be loaded.
     pub(super) secret: Result<Option<Keyring>, SecretError>,
     /// Status of all processes of the cluster.
@@ -64,7 +66,6 @@ impl Environment {
     /// [`mcomp_net::is_local`], except in tests.
     pub(super) fn collect(
         config: Config,
-        base_dir: Option<&Path>,
         verbose: bool,
         is_local: impl Fn(SocketAddr) -> bool,
     ) -> anyhow::Result<Environment> {
@@ -75,8 +76,13 @@ impl Environment {
             Err(error) => ClusterStatus::not_sent(&config, &error.to_string()),
         };
         let segments = list(config.name()).map_err(|error| error.to_string());
+        let installation = Installation::new(&config, &status.servers);
+        let local_ids = config.server_ids_local(is_local);
+        let runs_here = local_ids.iter().any(|id| status.servers[*id as usize].status.is_ok());
+        let is_client = secret.iter().flatten().any(|keyring| keyring.of(Role::Node).next().is_none());
+        let is_guest = runs_here && (is_client || installation.other_user().is_some());
         let mut locals = Vec::new();
-        for id in config.server_ids_local(is_local) {
+        for id in local_ids.into_iter().filter(|_| !is_guest) {
             let spec = segment_spec(&config, id);
             let listed = segments.iter().flatten().find(|listed| listed.id == id);
             let snapshotter = status.snapshotters.iter().find(|process| process.id == id);
@@ -95,14 +101,23 @@ impl Environment {
             let entries = folder.list()?;
             Ok((folder, entries))
         });
-        let base_dir = base_dir.map_or(String::new(), |dir| format!(" --base-dir {}", shell_quoted(dir)));
-        let flags = format!("--config {}{base_dir}", shell_quoted(config.path()));
-        Ok(Environment { config, locals, secret, status, segments, snapshots, flags, verbose })
+        let flags = installation.flags();
+        Ok(Environment { config, locals, is_guest, installation, secret, status, segments, snapshots, flags, verbose })
     }
 
     /// The server with this id, if it belongs to this machine.
     pub(super) fn local(&self, id: u32) -> Option<&Local> {
         self.locals.iter().find(|local| local.id == id)
+    }
+
+    /// The command that starts a process of this machine.
+    pub(super) fn start_command(&self, process: ClusterProcess) -> String {
+        self.installation.command(&self.installation.supervision(process).start_command(process), process.id())
+    }
+
+    /// Whether any server has replied.
+    pub(super) fn has_reply(&self) -> bool {
+        self.status.servers.iter().any(|server| server.status.is_ok())
     }
 
     /// Ids of the servers of this machine.

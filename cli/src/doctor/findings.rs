@@ -10,7 +10,7 @@ use serde::Serialize;
 use crate::output::{count, shell_quoted};
 
 /// Result of a check without local servers.
-pub(super) const NO_LOCAL_SERVER: &str = "no server of mcomp.cfg belongs to this machine";
+pub(super) const NO_LOCAL_SERVER: &str = "no server of mcomp.cfg belongs to this machine and to this user";
 
 /// Severity of a finding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]

@@ -15,7 +15,7 @@ use rustix::io::Errno;
 use rustix::process::geteuid;
 
 use super::environment::Environment;
-use super::findings::{Finding, NO_LOCAL_SERVER, as_root};
+use super::findings::{Finding, NO_LOCAL_SERVER};
 use super::folders::{Disk, OTHERS_WRITE, check_writable, create_command, existing_parent, repair_command};
 use crate::output::shell_quoted;
 
@@ -78,12 +78,7 @@ fn existing(dir: &Path, other_disk: &str, flags: &str) -> Vec<Finding> {
         let what = format!(
             "it belongs to user {owner}, and servers run as user {user}: processes of user {owner} can delete the metadata"
         );
-        return vec![Finding::warn(
-            METADATA,
-            dir.display(),
-            what,
-            as_root(format_args!("chown {user} {}", shell_quoted(dir))),
-        )];
+        return vec![Finding::warn(METADATA, dir.display(), what, repair_command(dir, Errno::ACCESS, flags))];
     }
     if mode & OTHERS_WRITE != 0 {
         let what = format!("its mode is {mode:04o}: any user can delete the metadata");

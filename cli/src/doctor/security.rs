@@ -9,10 +9,10 @@ use std::time::{Duration, SystemTime};
 use mcomp_net::auth::{Keyring, SecretError};
 use mcomp_net::tls::{CertificateProblem, Tls};
 use mcomp_wire::Role;
-use rustix::process::geteuid;
 
 use super::environment::Environment;
-use super::findings::{Finding, as_root};
+use super::findings::Finding;
+use super::folders::doctor_as;
 use crate::exposed::{EDIT, exposed};
 use crate::output::{id_list, shell_quoted};
 
@@ -72,19 +72,30 @@ fn words(roles: &[Role]) -> String {
 
 /// The fix for a secret that cannot be loaded.
 fn secret_fix(environment: &Environment, path: &Path, error: &SecretError) -> String {
-    let (file, flags, user) = (shell_quoted(path), &environment.flags, geteuid().as_raw());
+    let (file, flags) = (shell_quoted(path), &environment.flags);
+    // The servers may need the file as it is.
+    let not_owned = || match environment.installation.other_user() {
+        Some(user) => doctor_as(user, flags),
+        None => format!("ls -l {file}; then run as a user that may read it, or get a secret of your own from an admin"),
+    };
+    // A new secret would cut this machine off.
+    let is_in_use = environment.locals.len() < environment.config.n() as usize
+        || environment.locals.iter().any(|local| local.holder.is_some());
+    let copy = format!("copy the secret of the cluster to {file}");
     match error {
         SecretError::Exposed { .. } => {
             format!("chmod 600 {file}; if other users may have read it, also mcomp secret rotate {flags}")
         }
-        SecretError::Foreign { .. } => as_root(format_args!("chown {user} {file}")),
+        SecretError::Foreign { .. } => not_owned(),
         SecretError::Io { source, .. } => match source.kind() {
+            io::ErrorKind::NotFound if is_in_use => copy,
             io::ErrorKind::NotFound => {
                 format!("mcomp secret create {flags}; or copy the secret from another machine to {file}")
             }
-            io::ErrorKind::PermissionDenied => as_root(format_args!("chown {user} {file}")),
+            io::ErrorKind::PermissionDenied => not_owned(),
             _ => format!("ls -l {file}"),
         },
+        _ if is_in_use => copy,
         _ => format!("mv {file} {file}.old; mcomp secret create {flags}"),
     }
 }

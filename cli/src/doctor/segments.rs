@@ -6,13 +6,14 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use indicatif::BinaryBytes;
+use mcomp_monitor::sockets::{addresses_of, holder_of_tcp};
 use mcomp_shm::{SegmentInfo, SegmentProbe, ShmError, list};
+use mcomp_wire::ClusterProcess;
 use rustix::process::geteuid;
 
 use super::environment::{Environment, Local};
 use super::findings::{Finding, NO_LOCAL_SERVER};
 use super::folders::doctor_as;
-use super::sockets::{addresses_of, holder_of_tcp};
 use crate::output::shell_quoted;
 
 const SEGMENT: &str = "segment";
@@ -25,6 +26,9 @@ const SYSTEM_USER_MAX: u32 = 999;
 const LOGIND_FOLDERS: [&str; 4] = ["usr/lib/systemd", "usr/local/lib/systemd", "run/systemd", "etc/systemd"];
 
 pub(super) fn check(environment: &Environment) -> Vec<Finding> {
+    if environment.is_guest {
+        return vec![Finding::skipped(SEGMENT, "/dev/shm", NO_LOCAL_SERVER)];
+    }
     let segments = match &environment.segments {
         Ok(segments) => segments,
         Err(error) => return vec![Finding::fail(SEGMENT, "/dev/shm", error, "ls -ld /dev/shm")],
@@ -60,17 +64,12 @@ fn segment(environment: &Environment, listed: &SegmentInfo) -> Finding {
             Finding::ok(SEGMENT, path, format!("{size} of a stopped server; its next start uses the memory again"))
         }
         Ok(SegmentProbe::Left { clean: false }) => {
-            let what = format!("{size} of a server that died");
-            let start = format!("`mcomp server --id {} {}`", local.id, environment.flags);
-            let fix = format!("{start} recovers the memory; `{}` deletes it", remove_command(environment, listed));
-            Finding::warn(SEGMENT, path, what, fix)
+            let what = format!("{size} of a server that died; its next start recovers the memory");
+            Finding::warn(SEGMENT, path, what, environment.start_command(ClusterProcess::Server(local.id)))
         }
         Ok(SegmentProbe::Unfinished) => {
             let what = "its creation or deletion was interrupted; the next start creates it again";
-            Finding::warn(SEGMENT, path, what, remove_command(environment, listed))
-        }
-        Err(ShmError::Foreign { owner, .. }) if local.server_pid.is_some() => {
-            Finding::ok(SEGMENT, path, format!("{size}, served by a process of user {owner}"))
+            Finding::warn(SEGMENT, path, what, environment.start_command(ClusterProcess::Server(local.id)))
         }
         Err(error) => Finding::fail(SEGMENT, path, error, fix_for(environment, listed, error)),
     }
@@ -85,7 +84,7 @@ fn served_elsewhere(local: &Local) -> Option<(u32, SocketAddr)> {
     addresses_of(pid).into_iter().next().filter(|_| !is_expected).map(|address| (pid, address))
 }
 
-/// A segment of a server that mcomp.cfg does not list on this machine. The file may be old, so the first fix keeps the
+/// A segment of a server that mcomp.cfg does not list on this machine. The file may be old, so the segment may be the only
 /// memory of a server that was added or moved.
 fn unexpected(environment: &Environment, listed: &SegmentInfo) -> Finding {
     let SegmentInfo { id, path, allocated_bytes, served_by, .. } = listed;
@@ -94,11 +93,8 @@ fn unexpected(environment: &Environment, listed: &SegmentInfo) -> Finding {
         false => "which mcomp.cfg does not list",
     };
     let config = shell_quoted(environment.config.path());
-    let copy = format!("if the server was added or moved here, copy the newest mcomp.cfg to {config}");
-    let (served, fix) = match served_by {
-        Some(pid) => (format!(", served by process {pid}"), copy),
-        None => (String::new(), format!("{copy}; otherwise {}", remove_command(environment, listed))),
-    };
+    let fix = format!("if the server was added or moved here, copy the newest mcomp.cfg to {config}");
+    let served = served_by.map(|pid| format!(", served by process {pid}")).unwrap_or_default();
     let what = format!("{} of server {id}, {reason}{served}", BinaryBytes(*allocated_bytes));
     Finding::warn(SEGMENT, path.display(), what, fix)
 }
@@ -106,26 +102,17 @@ fn unexpected(environment: &Environment, listed: &SegmentInfo) -> Finding {
 /// The fix for a segment that prevents the start of its server.
 fn fix_for(environment: &Environment, listed: &SegmentInfo, error: &ShmError) -> String {
     match error {
-        ShmError::NotAFile { path } => format!("rm -r {}", shell_quoted(path)),
+        ShmError::NotAFile { path } => format!("mv {0} {0}.displaced", shell_quoted(path)),
         // The segment is fine, but this is the wrong user.
         ShmError::Foreign { owner, .. } => doctor_as(*owner, &environment.flags),
+        ShmError::Exposed { path, .. } => format!("chmod 600 {}", shell_quoted(path)),
         ShmError::Mismatch { .. } => format!(
-            "undo the changes in {}; or delete all memory of the cluster on this machine: mcomp purge {}",
+            "undo the changes in {}; or delete the memory of this server on this machine: mcomp purge {} {}",
             shell_quoted(environment.config.path()),
+            listed.id,
             environment.flags
         ),
-        _ => remove_command(environment, listed),
-    }
-}
-
-/// The command that deletes only this segment; `mcomp purge` deletes all of the cluster.
-fn remove_command(environment: &Environment, listed: &SegmentInfo) -> String {
-    let path = shell_quoted(&listed.path);
-    match listed.served_by {
-        // Only the owner can see whether a segment is served.
-        _ if listed.owner != geteuid().as_raw() => doctor_as(listed.owner, &environment.flags),
-        Some(pid) => format!("stop process {pid}; then rm {path}"),
-        None => format!("rm {path}"),
+        _ => format!("ls -l {}", shell_quoted(&listed.path)),
     }
 }
 

@@ -8,10 +8,11 @@ use std::path::Path;
 
 use indicatif::BinaryBytes;
 use mcomp_snapshot::file::{Folder, SnapshotEntry, SnapshotState};
+use rustix::io::Errno;
 use rustix::process::geteuid;
 
 use super::environment::Environment;
-use super::findings::{Finding, as_root};
+use super::findings::{Finding, NO_LOCAL_SERVER};
 use super::folders::{Disk, OTHERS_WRITE, check_writable, create_command, existing_parent, repair_command};
 use crate::output::shell_quoted;
 
@@ -22,6 +23,7 @@ pub(super) fn check(environment: &Environment) -> Vec<Finding> {
     let snapshot = environment.config.snapshot();
     let (dir, master) = (&snapshot.dir, snapshot.master);
     let reason = match environment.local(master) {
+        None if environment.is_guest => NO_LOCAL_SERVER.to_owned(),
         None => format!("the machine of server {master} writes the snapshots"),
         Some(local) if local.entry.snapshot.is_none() => {
             format!("the master, server {master}, has no snapshot process in mcomp.cfg")
@@ -59,7 +61,7 @@ fn existing(environment: &Environment, dir: &Path) -> Vec<Finding> {
     };
     let ours: Vec<&SnapshotEntry> =
         entries.iter().filter(|entry| may_belong_to(entry, environment.config.name())).collect();
-    let mut findings = permissions(dir);
+    let mut findings = permissions(dir, &environment.flags);
     findings.push(space(environment, dir, &ours));
     findings.extend(contents(environment, folder, &ours));
     findings
@@ -71,7 +73,7 @@ fn may_belong_to(entry: &SnapshotEntry, cluster: &str) -> bool {
 }
 
 /// Finds other users with write access to the folder. They can delete snapshots, and without a secret also forge them.
-fn permissions(dir: &Path) -> Vec<Finding> {
+fn permissions(dir: &Path, flags: &str) -> Vec<Finding> {
     let facts = match dir.metadata() {
         Ok(facts) => facts,
         Err(error) => return vec![Finding::fail(SNAPSHOT_DIR, dir.display(), error, create_command(dir))],
@@ -84,7 +86,7 @@ fn permissions(dir: &Path) -> Vec<Finding> {
     }
     if owner != user && user != 0 {
         let what = format!("its owner {owner} can add and delete snapshots");
-        let fix = as_root(format_args!("chown {user} {}", shell_quoted(dir)));
+        let fix = repair_command(dir, Errno::ACCESS, flags);
         findings.push(Finding::warn(SNAPSHOT_DIR, dir.display(), what, fix));
     }
     if findings.is_empty() {
@@ -192,8 +194,11 @@ fn contents(environment: &Environment, folder: &Folder, ours: &[&SnapshotEntry])
         Ok(unfinished) => {
             let sizes = unfinished.iter().filter_map(|name| dir.join(name).symlink_metadata().ok());
             let bytes = BinaryBytes(sizes.map(|facts| facts.len()).sum());
-            let what = format!("{bytes} in {} unfinished files of killed processes", unfinished.len());
-            let fix = format!("mcomp snapshot create {flags} deletes them");
+            let what = format!(
+                "{bytes} in {} unfinished files of killed processes, which the next snapshot deletes",
+                unfinished.len()
+            );
+            let fix = format!("mcomp snapshot create {flags}");
             findings.push(Finding::warn(SNAPSHOTS, dir.display(), what, fix));
         }
         Err(error) => findings.push(Finding::fail(SNAPSHOTS, dir.display(), error, create_command(dir))),

@@ -20,12 +20,7 @@ pub(crate) fn id_list(ids: &[u32], singular: &str, plural: &str) -> String {
 
 /// A path as an argument for a shell.
 pub(crate) fn shell_quoted(path: &Path) -> String {
-    let text = path.to_string_lossy();
-    let is_plain = |c: char| c.is_ascii_alphanumeric() || "/._-+:@%,=".contains(c);
-    match !text.is_empty() && text.chars().all(is_plain) {
-        true => text.into_owned(),
-        false => format!("'{}'", text.replace('\'', r"'\''")),
-    }
+    mcomp_wire::shell_word(&path.to_string_lossy())
 }
 
 #[cfg(test)]

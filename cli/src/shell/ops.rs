@@ -352,6 +352,7 @@ pub(super) const OPERATIONS: &[Operation] = &[
                 "object",
                 "`silent_machines`, and `oldest_store_ms`: age of the oldest store that no server has",
             ),
+            reply("snapshot_age_ms", "number or null", "age of the newest snapshot in milliseconds, if one is known"),
         ],
         example: r#"{"op":"status"}"#,
     },

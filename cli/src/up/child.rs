@@ -10,7 +10,6 @@
 //! ends.
 
 use std::fmt;
-use std::fs;
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::path::PathBuf;
@@ -163,17 +162,6 @@ impl Child {
             let _ = kill_process(pid_of(self.pid), signal);
         }
     }
-}
-
-/// Returns whether all threads of a process are stopped by a signal.
-pub(crate) fn is_frozen(pid: u32) -> bool {
-    let Ok(mut threads) = fs::read_dir(format!("/proc/{pid}/task")) else { return false };
-    threads.all(|thread| {
-        let stat = thread.and_then(|thread| fs::read_to_string(thread.path().join("stat"))).unwrap_or_default();
-        // The name before the state may contain spaces and brackets. It ends with the last bracket.
-        let state = stat.rsplit(')').next().and_then(|rest| rest.trim_start().chars().next());
-        matches!(state, Some('T' | 't'))
-    })
 }
 
 /// Waits until a child has ended, without reaping it, so that its id is not used again.

@@ -7,9 +7,10 @@
 
 use std::time::{Duration, Instant};
 
+use mcomp_monitor::sockets::is_frozen;
 use rustix::process::Signal;
 
-use super::child::{Child, ChildExit, LaunchError, Role, is_frozen};
+use super::child::{Child, ChildExit, LaunchError, Role};
 use super::control::{ControlError, Restarted};
 use super::program;
 use super::supervisor::{ChildState, STOP_TIMEOUT, Supervisor, SupervisorEvent};

@@ -125,7 +125,7 @@ impl RunLoop<'_> {
     }
 
     fn command(&self, subcommand: &str) -> String {
-        command(subcommand, self.globals, self.config)
+        command(subcommand, self.config)
     }
 
     /// Message about the end of a child, with its effect and the command that starts it again.

@@ -7,7 +7,8 @@ use std::time::{Duration, Instant};
 
 use mcomp_client::{Cluster, Error, Options};
 use mcomp_config::Config;
-use mcomp_wire::ProblemKind;
+use mcomp_monitor::Installation;
+use mcomp_wire::{Problem, ProblemKind};
 
 use super::LaunchError;
 use super::supervisor::{Supervisor, SupervisorEvent};
@@ -73,6 +74,12 @@ pub(super) fn wait_for_server(config: &Config, id: u32) -> Result<(), String> {
     }
 }
 
+/// The problem of a running server whose restart would lose memory or end mappings.
+pub(super) fn stranded_segment(config: &Config, id: u32) -> Option<Problem> {
+    let status = client(config).and_then(|cluster| cluster.status(id)).ok()?;
+    status.problems.into_iter().find(|problem| problem.kind == ProblemKind::SegmentStranded)
+}
+
 /// Returns the present state of these servers.
 pub(super) fn readiness(config: &Config, servers: &[u32]) -> ClusterReadiness {
     check(config, servers).unwrap_or_else(ClusterReadiness::NotReady)
@@ -111,7 +118,8 @@ fn check(config: &Config, servers: &[u32]) -> Result<ClusterReadiness, String> {
             Err(error) => return Err(error.to_string()),
         };
         if let Some(problem) = status.problems.iter().find(|problem| problem.kind.prevents_ready()) {
-            let text = format!("server {id}, {}: {problem}", problem.kind.word());
+            let cure = Installation::new(config, &[]).adapt(&problem.cure, id);
+            let text = format!("server {id}, {}: {}: {cure}", problem.kind.word(), problem.text);
             return match problem.kind {
                 // These end only with another command.
                 ProblemKind::Restoring | ProblemKind::MemoryLost | ProblemKind::LogFailed => {

@@ -213,6 +213,14 @@ impl Config {
         &self.folder
     }
 
+    /// The absolute values of `--config` and `--base-dir` that give this configuration in any folder.
+    pub fn location(&self) -> (PathBuf, Option<PathBuf>) {
+        let absolute = |path: &Path| std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
+        let (file, folder) = (absolute(self.path()), absolute(self.folder()));
+        let base_dir = (file.parent() != Some(&folder)).then_some(folder);
+        (file, base_dir)
+    }
+
     /// Name of the cluster.
     pub fn name(&self) -> &str {
         &self.name

@@ -31,6 +31,8 @@ pub struct MetadataCounts {
     pub allocations: usize,
     /// Bytes that they have requested.
     pub requested_bytes: u64,
+    /// Bytes that new allocations cannot get: those of all allocations, as the allocator has rounded them.
+    pub taken_bytes: u64,
     /// Leases.
     pub leases: usize,
     /// Locks and semaphores.
@@ -44,6 +46,7 @@ impl MetadataState {
             sessions: self.sessions.len(),
             allocations: self.allocations.len(),
             requested_bytes: self.requested_bytes,
+            taken_bytes: self.allocator.taken_bytes(),
             leases: self.leases.len(),
             locks: self.locks.len(),
         }

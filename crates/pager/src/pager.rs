@@ -199,6 +199,11 @@ impl Pager {
         self.context.directory.revoke(reason, &ends);
     }
 
+    /// Ends the mappings in place. The pagers of other machines continue.
+    pub fn revoke_in_place(&self, reason: &str) {
+        self.context.programs.revoke(reason, &|_| true);
+    }
+
     /// Like [`Pager::revoke_known`], but neither waits for a pager nor gives one up. A silent one learns of it before its
     /// programs continue. Returns false without a change while a pager with unknown mappings may map some of `blocks`.
     pub fn revoke_lazily(&self, reason: &str, blocks: &Range<u64>, ends: impl Fn(&Claim) -> bool) -> bool {

@@ -28,7 +28,7 @@ pub enum ShmError {
     },
 
     /// Other users have access to the file, so they may have changed the memory.
-    #[error("{path} has mode {mode:04o} instead of 0600, so other users have access: find the cause, then run `mcomp purge`", path = .path.display())]
+    #[error("{path} has mode {mode:04o} instead of 0600, so other users have access: find the cause, then run `chmod 600 {path}`", path = .path.display())]
     Exposed {
         /// Path of the segment's file.
         path: PathBuf,
@@ -64,7 +64,7 @@ pub enum ShmError {
     },
 
     /// A field of the header has an unexpected value: the segment has another size, cluster or boot, or is damaged.
-    #[error("{path} has {what} {found}, and {expected} is expected: run `mcomp purge` to delete the old memory, or use the configuration that made it", path = .path.display())]
+    #[error("{path} has {what} {found}, and {expected} is expected: use the configuration that made it, or delete the old memory with `mcomp purge`", path = .path.display())]
     Mismatch {
         /// Path of the segment's file.
         path: PathBuf,
@@ -92,7 +92,7 @@ pub enum ShmError {
     },
 
     /// The segment does not exist. No server has created it since the last boot.
-    #[error("{path} does not exist: start its server on this machine", path = .path.display())]
+    #[error("{path} does not exist: its server has not started on this machine, or the file was removed; see `mcomp health`", path = .path.display())]
     Missing {
         /// Path of the segment's file.
         path: PathBuf,

@@ -52,6 +52,7 @@ mod layout;
 mod map;
 mod mapping_lock;
 pub mod mutant;
+mod name;
 mod object;
 mod open;
 mod preflight;

@@ -10,6 +10,7 @@
 use std::fs::File;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
 
 use rustix::fs::{FlockOperation, Mode, OFlags};
 use rustix::io::Errno;
@@ -19,6 +20,12 @@ use crate::identity;
 
 /// Folder of POSIX shared memory objects on Linux.
 pub(crate) const FOLDER: &str = "/dev/shm";
+
+/// Maximum wait for the file lock. A server that was just killed holds it until the kernel has freed its memory, and `list`
+/// and `probe` hold it for an instant.
+pub(crate) const LOCK_TIMEOUT: Duration = Duration::from_millis(250);
+/// Interval between two tries to lock the file. flock(2) has no timeout.
+pub(crate) const LOCK_RETRY_DELAY: Duration = Duration::from_millis(5);
 
 /// An open segment file of this user.
 ///
@@ -109,6 +116,18 @@ impl SegmentFile {
             Err(Errno::WOULDBLOCK) => Ok(false),
             Err(errno) => Err(ShmError::io("lock", &self.path, errno)),
         }
+    }
+
+    /// Takes the server's lock of a new file, which other processes hold only for an instant.
+    pub(crate) fn wait_for_lock(&self) -> Result<(), ShmError> {
+        let give_up = Instant::now() + LOCK_TIMEOUT;
+        while !self.lock()? {
+            if Instant::now() >= give_up {
+                return Err(ShmError::io("lock", &self.path, Errno::WOULDBLOCK));
+            }
+            std::thread::sleep(LOCK_RETRY_DELAY);
+        }
+        Ok(())
     }
 
     /// Whether the path still leads to this file. Another process may have replaced the file between its open and its lock.

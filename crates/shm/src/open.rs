@@ -3,7 +3,7 @@
 //! The server is the process that has locked the file to which the path leads. A step that loses a race with another server
 //! or with a purge returns `None`, and [`Segment::open`] starts again.
 
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use rustix::fs::{FallocateFlags, fallocate, ftruncate};
 use rustix::io::Errno;
@@ -15,16 +15,10 @@ use crate::identity;
 use crate::image::HeaderCopy;
 use crate::layout::{BLOCK_BYTES, LAYOUT_VERSION, MAGIC, Regions, SegmentHeader, SegmentSpec, SegmentState};
 use crate::map::{Access, Map};
-use crate::object::{OpenMode, SegmentFile};
+use crate::object::{LOCK_RETRY_DELAY, LOCK_TIMEOUT, OpenMode, SegmentFile};
 use crate::preflight;
 use crate::recovery::{RecoveryReport, end_old_cut, recover_blocks};
 use crate::segment::{Opened, Segment};
-
-/// Maximum wait for the file lock. A server that was just killed holds it until the kernel has freed its memory, and `list`
-/// and `probe` hold it for an instant.
-const LOCK_TIMEOUT: Duration = Duration::from_millis(250);
-/// Interval between two tries to lock the file. flock(2) has no timeout.
-const LOCK_RETRY_DELAY: Duration = Duration::from_millis(5);
 
 /// First epoch of a new segment. 0 means "never written" in the block table.
 const FIRST_EPOCH: u64 = 1;

@@ -11,7 +11,7 @@ use uuid::Uuid;
 
 use crate::lineage::Rollback;
 use crate::mapping::PagerReport;
-use crate::{Malformed, Problem, Role};
+use crate::{Malformed, Problem, Role, Supervision};
 
 /// Feature bits of [`Hello`] and [`Welcome`].
 pub mod features {
@@ -172,6 +172,28 @@ pub struct ServerStatus {
     pub problems: Vec<Problem>,
     /// The pagers that the server has not given up.
     pub pagers: Vec<PagerReport>,
+    /// The way in which it was started.
+    pub launch: Launch,
+}
+
+/// The way in which a server was started. The commands of cures follow it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Launch {
+    /// Name of its systemd unit, if it has one.
+    pub unit: Option<String>,
+    /// Id of its user.
+    pub user: u32,
+    /// Absolute path of its mcomp.cfg.
+    pub config: String,
+    /// Folder of its relative paths, if that is not the folder of mcomp.cfg.
+    pub base_dir: Option<String>,
+}
+
+impl Launch {
+    /// The program that supervises the server. A server does not know of `mcomp up`.
+    pub fn supervision(&self) -> Supervision {
+        self.unit.clone().map_or(Supervision::None, Supervision::Systemd)
+    }
 }
 
 impl ServerStatus {
@@ -477,6 +499,12 @@ pub struct SnapshotterStatus {
     pub rejected: BTreeMap<String, u64>,
     /// Number of marked blocks in the newest snapshot.
     pub marked_blocks: u64,
+    /// Age of the newest complete snapshot in its folder, in milliseconds. `None` without one, or if its date is in the future.
+    pub age_ms: Option<u64>,
+    /// Time whose writes may be in no snapshot of its folder, in milliseconds. It is at most the age of the cluster.
+    pub unsaved_ms: u64,
+    /// Whether that time is too long for its schedule.
+    pub is_overdue: bool,
     /// None without a backup.
     pub backup: Option<BackupStatus>,
     /// State of the automatic restore.

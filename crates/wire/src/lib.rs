@@ -9,6 +9,7 @@
 mod chunk;
 pub mod control;
 mod corrections;
+mod cure;
 mod header;
 mod kind;
 pub mod limits;
@@ -26,6 +27,7 @@ mod status;
 
 pub use chunk::Chunk;
 pub use corrections::{CORRECTION_HEAD_LEN, Corrections};
+pub use cure::{ClusterProcess, Cure, Supervision, shell_word};
 pub use header::{FrameError, HEADER_LEN, Header, MAGIC, VERSION, body_checksum, flags};
 pub use kind::{AtomicOp, Kind, Role};
 pub use placement::{ClusterSize, ReplicaPlacement};

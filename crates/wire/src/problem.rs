@@ -4,6 +4,8 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
+use crate::Cure;
+
 /// A problem of a server, or of the cluster as that server sees it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Problem {
@@ -11,17 +13,15 @@ pub struct Problem {
     pub kind: ProblemKind,
     /// Description, with the values.
     pub text: String,
-    /// The next step: a command, or an event to wait for.
+    /// Text of a [`Cure`].
     pub cure: String,
 }
 
 impl Problem {
-    /// Description of memory whose replicas wait for each other.
-    pub const LOST_REPLICAS: &str = "most replicas of some memory are lost, as after a restart of their machines";
-
-    /// Cure for [`Problem::LOST_REPLICAS`].
-    pub const RECOVERY_STEPS: &str =
-        "start all servers, and `mcomp restore` the last snapshot (see `mcomp snapshot ls`)";
+    /// A problem with the text of its cure.
+    pub fn new(kind: ProblemKind, text: impl Into<String>, cure: Cure) -> Problem {
+        Problem { kind, text: text.into(), cure: cure.to_string() }
+    }
 }
 
 /// Reason why a server with new memory rejects a request. Only the message is on the wire, so this type writes and reads it.
@@ -84,7 +84,7 @@ pub enum ProblemKind {
     TornBlocks,
     /// The certificate will expire soon.
     CertificateExpires,
-    /// Snapshots fail, or the last one is too old.
+    /// Snapshots fail, or the next one is overdue.
     Snapshots,
     /// A program that maps memory does not reply, and others wait for it.
     SilentProgram,
@@ -94,11 +94,17 @@ pub enum ProblemKind {
     SlowWriteBack,
     /// The server runs with other settings than those in its files, because it has rejected a reload.
     ReloadRejected,
+    /// The file of the segment was removed or replaced. A planned restart keeps the memory, and a kill loses it.
+    SegmentUnlinked,
+    /// As [`ProblemKind::SegmentUnlinked`], but a planned restart would lose the memory or end mappings.
+    SegmentStranded,
+    /// Allocations take most of the memory.
+    NearlyFull,
 }
 
 impl ProblemKind {
     /// All kinds.
-    pub const ALL: [ProblemKind; 18] = [
+    pub const ALL: [ProblemKind; 21] = [
         ProblemKind::Stopping,
         ProblemKind::Restoring,
         ProblemKind::MemoryLost,
@@ -117,6 +123,9 @@ impl ProblemKind {
         ProblemKind::SilentPager,
         ProblemKind::SlowWriteBack,
         ProblemKind::ReloadRejected,
+        ProblemKind::SegmentUnlinked,
+        ProblemKind::SegmentStranded,
+        ProblemKind::NearlyFull,
     ];
 
     /// The word in JSON and in metrics.
@@ -140,6 +149,9 @@ impl ProblemKind {
             ProblemKind::SilentPager => "silent_pager",
             ProblemKind::SlowWriteBack => "slow_write_back",
             ProblemKind::ReloadRejected => "reload_rejected",
+            ProblemKind::SegmentUnlinked => "segment_unlinked",
+            ProblemKind::SegmentStranded => "segment_stranded",
+            ProblemKind::NearlyFull => "nearly_full",
         }
     }
 

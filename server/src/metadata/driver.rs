@@ -444,7 +444,7 @@ impl Driver {
 
 fn log_is_lost() -> CommandError {
     let message = "all servers have lost their metadata, and the cluster is not new: put the files of the folder `metadata.dir` \
-                   back, or begin without allocations with `mcomp member accept-loss ID` for each server";
+                   back, or begin without allocations: `mcomp health` has the accept-loss command";
     CommandError { status: Status::MemoryLost, message: message.to_owned() }
 }
 

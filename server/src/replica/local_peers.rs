@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use mcomp_shm::{Segment, SegmentReader};
+use mcomp_shm::{Segment, SegmentReader, SegmentState};
 use mcomp_wire::meta::MembersReport;
 use parking_lot::RwLock;
 
@@ -31,7 +31,9 @@ impl LocalPeers {
     pub(super) fn follow(&self, cluster: &str, own: &Segment, members: &MembersReport, is_alive: impl Fn(u32) -> bool) {
         let others = members.members.iter().filter(|(_, member)| member.memory.as_bytes() != &own.segment_id());
         let opened = others.filter(|(server, _)| is_alive(**server)).filter_map(|(server, member)| {
-            if let Some(known) = self.segment(*server).filter(|known| &known.segment_id() == member.memory.as_bytes()) {
+            // The memory of a retired file may continue in a new one.
+            let known = self.segment(*server).filter(|known| known.state() != SegmentState::Retired);
+            if let Some(known) = known.filter(|known| &known.segment_id() == member.memory.as_bytes()) {
                 return Some((*server, known));
             }
             let reader = SegmentReader::open(cluster, *server).ok()?;

@@ -16,6 +16,7 @@ fn service() -> Arc<Service> {
     let config = Config::parse(&text, Path::new("/nowhere/mcomp.cfg"), &Overrides::default()).unwrap();
     Arc::new(Service {
         recovery: RecoveryReport::default(),
+        schedule: Schedule::new(config.clone()),
         master: Master::new(config.clone()),
         backups: Backups::start(config.clone(), 0).unwrap(),
         config,

@@ -57,7 +57,7 @@ fn code_69_names_the_process_that_does_not_reply() {
         assert!(message.contains(&down), "{message}");
     }
     let output = cluster.exits(69, &["read", "65536", "1"]);
-    let solution = "it is not running: start it with `mcomp server --id 1`";
+    let solution = "it is not running: start it with `mcomp server --id 1 --config /";
     assert!(
         String::from_utf8_lossy(&output.stderr).lines().nth(1).is_some_and(|line| line.contains(solution)),
         "{output:?}"

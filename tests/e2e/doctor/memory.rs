@@ -10,27 +10,25 @@ use super::{apply, doctor, doctor_with_prefix, file_states, finding_of, fix, rep
 use crate::harness::{Setup, is_root_or_skip, mcomp, private_mounts};
 
 #[test]
-fn a_segment_of_a_dead_server_can_be_reused_or_purged() {
+fn the_fix_for_a_dead_server_keeps_its_segment() {
     let mut cluster = setup().start_servers();
     cluster.client().write_at(0, b"kept").expect("a write");
     cluster.kill_server(0);
     cluster.stop_server(1);
     let before = file_states(&cluster);
-    let found = doctor(&cluster, 0);
+    let found = doctor(&cluster, 1);
     assert_eq!(file_states(&cluster), before);
+    finding_of(&found, "health", "fail", "the cluster");
     let fix = fix(finding_of(&found, "segment", "warn", &format!("/dev/shm/mcomp.{}.0", cluster.name))).to_owned();
-    let purge = fix.split('`').nth(3).expect("two commands");
+    assert_eq!(fix, format!("mcomp server --id 0 --config {}", cluster.config_path().display()));
     cluster.start_server(0);
     assert_eq!(cluster.client().read_vec(0, 4).expect("a read"), b"kept", "the doctor changes no memory");
-    cluster.kill_server(0);
-    apply(&cluster, purge);
-    finding_of(&doctor(&cluster, 0), "segment", "ok", "/dev/shm");
 }
 
 #[test]
-fn unusable_segments_are_failures_until_purged() {
+fn unusable_segments_are_failures_until_fixed() {
     let mut cluster = setup().start_servers();
-    cluster.kill_server(0);
+    cluster.stop_server(0);
     cluster.stop_server(1);
     let path = |id: u32| format!("/dev/shm/mcomp.{}.{id}", cluster.name);
     fs::set_permissions(path(0), Permissions::from_mode(0o644)).expect("our own");
@@ -43,18 +41,16 @@ fn unusable_segments_are_failures_until_purged() {
     assert!(finding_of(&found, "segment", "fail", &path(0))["what"].as_str().unwrap().contains("mode 0644"));
     assert!(finding_of(&found, "segment", "fail", &path(1))["what"].as_str().unwrap().contains("boot id"));
     let left = |found: &Value, level, id| last_command(fix(finding_of(found, "segment", level, &path(id))));
-    apply(&cluster, &left(&found, "warn", 7));
-    assert!(Path::new(&path(0)).exists() && !Path::new(&path(7)).exists(), "no other segment is removed");
+    assert!(!left(&found, "warn", 7).contains("rm "));
     apply(&cluster, &left(&found, "fail", 0));
-    assert!(Path::new(&path(1)).exists() && !Path::new(&path(0)).exists(), "no other segment is removed");
     apply(&cluster, &left(&found, "fail", 1));
+    assert_eq!([0, 1, 7].map(|id| Path::new(&path(id)).exists()), [true, false, true]);
     doctor(&cluster, 0);
 }
 
 /// The last command of a fix, for the case that none of its conditions applies.
 fn last_command(fix: &str) -> String {
-    let last = |text: &str, mark: &str| text.rsplit(mark).next().expect("rsplit gives one part").to_owned();
-    last(&last(fix, "otherwise "), "on this machine: ")
+    fix.rsplit("on this machine: ").next().expect("rsplit gives one part").to_owned()
 }
 
 #[test]
@@ -78,7 +74,7 @@ fn an_old_mcomp_cfg_does_not_suggest_removing_used_segments() {
     (0..2).for_each(|id| cluster.stop_server(id));
     let found = doctor_by_old();
     let left = fix(finding_of(&found, "segment", "warn", &path));
-    assert!(left.contains("newest mcomp.cfg") && left.ends_with(&format!("otherwise rm {path}")), "{left}");
+    assert!(left.contains("newest mcomp.cfg") && !left.contains("rm "), "{left}");
 }
 
 #[test]

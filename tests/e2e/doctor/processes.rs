@@ -6,7 +6,7 @@ use std::net::TcpListener;
 use serde_json::Value;
 
 use super::{apply, command_in, doctor, doctor_with_foreign_listeners, doctor_with_prefix, finding_of, fix, setup};
-use crate::harness::{Setup, mcomp, with_prefix};
+use crate::harness::{Setup, mcomp, wait_until, with_prefix};
 
 #[test]
 fn a_missing_snapshot_process_is_a_warning() {
@@ -72,7 +72,8 @@ fn an_occupied_address_is_reported_with_the_process() {
     let found = doctor_with_foreign_listeners(&cluster);
     for address in [cluster.address(0), cluster.snapshot_address(1)] {
         let finding = finding_of(&found, "address", "fail", &address);
-        assert_eq!(fix(finding), format!("kill {}", std::process::id()));
+        assert!(finding["what"].as_str().unwrap().contains(&format!("process {}", std::process::id())), "{finding}");
+        assert!(fix(finding).starts_with("choose another "), "{finding}");
     }
     finding_of(&found, "address", "ok", &cluster.address(1));
 }
@@ -116,13 +117,11 @@ fn other_configurations_and_frozen_servers_are_failures() {
     cluster.freeze_server(1);
     let found = doctor(&cluster, 1);
     let frozen = fix(finding_of(&found, "address", "fail", &cluster.address(1))).to_owned();
-    let (thaw, wake) = frozen.split_once("; without `mcomp up`: ").expect("two ways out");
-    assert!(thaw.starts_with("mcomp thaw 1 --config "), "{thaw}");
-    apply(&cluster, wake);
-    doctor(&cluster, 0);
-    assert_eq!(wake, format!("kill -CONT {}", cluster.server_pid(1)));
+    assert_eq!(frozen, format!("kill -CONT {}", cluster.server_pid(1)));
+    apply(&cluster, &frozen);
+    wait_until("the cluster works again", || cluster.run(&["doctor"]).status.success());
     cluster.stop_server(0);
-    let found = doctor(&cluster, 0);
+    let found = doctor(&cluster, 1);
     assert!(finding_of(&found, "segment", "ok", ".0")["what"].as_str().unwrap().contains("stopped"));
 }
 
@@ -148,7 +147,7 @@ fn growth_is_explained_without_killing_a_process() {
     check_that_no_fix_kills(&found);
     let add = fix(finding_of(&found, "address", "fail", &cluster.address(0)));
     apply(&cluster, command_in(add.strip_prefix("start server 1; then run ").expect("the command comes last")));
-    crate::harness::wait_until("the servers have restarted", || cluster.run(&["doctor"]).status.success());
+    wait_until("the servers have restarted", || cluster.run(&["doctor"]).status.success());
     let found = doctor(&cluster, 0);
     // Snapshot processes notice the growth themselves.
     for address in [cluster.address(0), cluster.snapshot_address(0)] {

@@ -68,7 +68,7 @@ fn broken_and_unfinished_files_are_reported_and_kept() {
     fs::remove_file(&broken).expect("our own");
     let found = doctor(&cluster, 0);
     let fix = fix(finding_of(&found, "snapshots", "warn", "snapshots"));
-    apply(&cluster, fix.strip_suffix(" deletes them").expect("a command"));
+    apply(&cluster, fix);
     assert!(!left.exists() && dir.join(&created.name).exists());
     finding_of(&doctor(&cluster, 0), "snapshots", "ok", "snapshots");
 }
@@ -111,7 +111,7 @@ fn an_interrupted_restore_is_reported_until_one_succeeds() {
     cluster.exits(75, &["read", "0", "4"]);
     let found = doctor(&cluster, 1);
     let solution = fix(finding_of(&found, "health", "fail", "server 0"));
-    assert!(solution.contains("`mcomp restore`"), "{solution}");
+    assert!(solution.contains("`mcomp restore latest --config /"), "{solution}");
     cluster.ok(&["restore", path.trim()]);
     doctor(&cluster, 0);
 }

@@ -215,8 +215,13 @@ impl Cluster {
     fn command_with_config(&self, config: &Path, args: &[&str]) -> Command {
         let mut command = mcomp(args);
         command.arg("--config").arg(config).current_dir(self.dir.path());
-        command.envs(self.env.iter().map(|(name, value)| (name, value)));
+        command.envs(self.variables());
         command
+    }
+
+    /// The environment variables of all processes of the cluster.
+    pub(crate) fn variables(&self) -> impl Iterator<Item = (&String, &String)> {
+        self.env.iter().map(|(name, value)| (name, value))
     }
 
     /// Runs an `mcomp` command.

@@ -23,6 +23,24 @@ pub(super) fn setup_of_one_server() -> Setup {
     Setup::new(1, "1MiB").with("[mapping]\nlease = \"60s\"")
 }
 
+/// The stores of a mapping in place would go to the removed file. Those of other machines reach the new one.
+#[test]
+fn a_removed_segment_ends_only_the_mappings_in_place() {
+    let mut machines = Machines::named(setup_of_one_server().start_servers());
+    let (mut near, mut far) = (machines.program(0), machines.program(1));
+    near.ok("fill 256 1");
+    far.ok("fill 128 2");
+    std::fs::remove_file(machines.cluster.segment_path(0)).expect("a segment");
+    let health = machines.cluster.exits(1, &["health"]);
+    assert!(String::from_utf8_lossy(&health.stdout).contains("segment_stranded"), "{health:?}");
+    machines.cluster.stop_server(0);
+    machines.cluster.start_server(0);
+    far.ok("check 128 2");
+    far.ok("fill 128 3");
+    machines.client(0).ok("check 128 3");
+    near.dies_of("fill 256 4", "the file of its segment was removed");
+}
+
 #[test]
 fn a_stopped_or_killed_program_loses_and_delays_nothing() {
     let machines = Machines::named(setup().start_servers());

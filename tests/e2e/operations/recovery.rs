@@ -42,7 +42,9 @@ fn wait_for_obstacle(cluster: &Cluster, words: &str) -> String {
 }
 
 fn run_as_printed(cluster: &Cluster, command: &str) {
-    cluster.ok(&command.split(' ').skip(1).collect::<Vec<_>>());
+    let output =
+        crate::harness::mcomp(&command.split(' ').skip(1).collect::<Vec<_>>()).envs(cluster.variables()).output();
+    assert!(output.as_ref().is_ok_and(|output| output.status.success()), "{command}: {output:?}");
 }
 
 /// The master has saved "old", and process 1 "new" in its absence. All processes run.

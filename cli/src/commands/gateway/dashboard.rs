@@ -2,6 +2,7 @@
 
 use std::collections::HashMap;
 
+use mcomp_config::Config;
 use mcomp_gateway::{Action, ActionError, Dashboard};
 use mcomp_monitor::{Live, Monitor};
 use serde::Serialize;
@@ -48,6 +49,11 @@ impl ClusterDashboard {
     pub(super) fn start(globals: &Globals, allowed: &[Buttons]) -> anyhow::Result<ClusterDashboard> {
         let monitor = Monitor::start(globals.config()?)?;
         Ok(ClusterDashboard { monitor, globals: globals.clone(), allowed: allowed.to_vec() })
+    }
+
+    /// Continues with the keys and settings of a reloaded mcomp.cfg.
+    pub(super) fn reload(&self, config: &Config) -> anyhow::Result<()> {
+        Ok(self.monitor.reload(config)?)
     }
 
     fn execute(&self, action: Action) -> anyhow::Result<String> {

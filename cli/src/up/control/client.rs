@@ -11,7 +11,7 @@ use super::{ControlReply, ControlRequest, ControlResult, socket_of};
 use crate::exit::{CliError, Exit};
 use crate::globals::Globals;
 use crate::output;
-use crate::up::wait_ready::wait_for_server;
+use crate::up::wait_ready::{stranded_segment, wait_for_server};
 
 /// Time limit for the connection, which is on this machine.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -41,6 +41,12 @@ impl ControlClient<'_> {
     pub(in crate::up) fn send(&self, commands: &[ControlCommand]) -> anyhow::Result<Exit> {
         let mut lines = connect(self.config, self.start)?;
         for ControlCommand { request, is_named } in commands {
+            if let ControlRequest::Restart { id } = request
+                && let Some(problem) = stranded_segment(self.config, *id)
+            {
+                let text = format!("server {id} was not restarted: {problem}");
+                return Err(CliError::new(Exit::TRY_AGAIN, "busy", text).into());
+            }
             match send_one(&mut lines, request, self.timeout)? {
                 ControlReply::Ok(result) => {
                     print(self.globals, &result)?;

@@ -51,6 +51,11 @@ impl Allocator {
         }
     }
 
+    /// Bytes of all runs that are taken, in constant time.
+    pub fn taken_bytes(&self) -> u64 {
+        self.taken_bytes
+    }
+
     /// Bytes of the longest run of free pages.
     pub fn largest_free_run(&self) -> u64 {
         self.pages.longest() * PAGE_BYTES

@@ -14,28 +14,21 @@ use mcomp_net::{SocketEntry, tcp_sockets};
 
 /// A process that holds a socket.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Holder {
-    pub(super) pid: u32,
+pub struct Holder {
+    /// Its id.
+    pub pid: u32,
     name: String,
 }
 
 impl Holder {
     /// Returns whether the process is named mcomp.
-    pub(super) fn is_mcomp(&self) -> bool {
+    pub fn is_mcomp(&self) -> bool {
         self.name == "mcomp"
     }
 
     /// User of the process. `None` if it has ended.
-    pub(super) fn user(&self) -> Option<u32> {
+    pub fn user(&self) -> Option<u32> {
         fs::metadata(format!("/proc/{}", self.pid)).ok().map(|folder| folder.uid())
-    }
-
-    /// The fix that frees an address. Another cluster should not be stopped for it.
-    pub(super) fn free_address(&self) -> String {
-        match self.is_mcomp() {
-            true => format!("choose another address in mcomp.cfg; or stop the other cluster: kill {}", self.pid),
-            false => format!("kill {}", self.pid),
-        }
     }
 }
 
@@ -46,27 +39,27 @@ impl fmt::Display for Holder {
 }
 
 /// The process that listens on `address`, or on all addresses of its port.
-pub(super) fn holder_of_tcp(address: SocketAddr) -> Option<Holder> {
+pub fn holder_of_tcp(address: SocketAddr) -> Option<Holder> {
     let mut matching: Vec<SocketEntry> = open_tcp_sockets().filter(|socket| socket.is_bound_to(address)).collect();
     matching.sort_by_key(|socket| !socket.is_listening);
     matching.into_iter().find_map(|socket| holder_of(socket.inode))
 }
 
 /// Addresses on which a process listens; none without permission to see them.
-pub(super) fn addresses_of(pid: u32) -> Vec<SocketAddr> {
+pub fn addresses_of(pid: u32) -> Vec<SocketAddr> {
     let files: Vec<PathBuf> = open_files(pid).collect();
     let is_open = |socket: &SocketEntry| socket.is_listening && files.contains(&link_to(socket.inode));
     open_tcp_sockets().filter(is_open).map(|socket| socket.local).collect()
 }
 
 /// Sockets of the abstract namespace, by name, with their inodes.
-pub(super) fn abstract_names() -> HashMap<String, u64> {
+pub fn abstract_names() -> HashMap<String, u64> {
     // A name may have any bytes.
     parse_unix(&String::from_utf8_lossy(&fs::read("/proc/net/unix").unwrap_or_default()))
 }
 
 /// The process with this socket; the oldest of several, because the others inherited the socket.
-pub(super) fn holder_of(inode: u64) -> Option<Holder> {
+pub fn holder_of(inode: u64) -> Option<Holder> {
     let link = link_to(inode);
     let processes = fs::read_dir("/proc").ok()?.flatten();
     let mut pids: Vec<u32> = processes.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).collect();
@@ -74,6 +67,17 @@ pub(super) fn holder_of(inode: u64) -> Option<Holder> {
     let pid = pids.into_iter().find(|pid| open_files(*pid).any(|file| file == link))?;
     let name = fs::read_to_string(format!("/proc/{pid}/comm")).unwrap_or_default();
     Some(Holder { pid, name: name.trim_end().to_owned() })
+}
+
+/// Returns whether all threads of a process are stopped by a signal.
+pub fn is_frozen(pid: u32) -> bool {
+    let Ok(mut threads) = fs::read_dir(format!("/proc/{pid}/task")) else { return false };
+    threads.all(|thread| {
+        let stat = thread.and_then(|thread| fs::read_to_string(thread.path().join("stat"))).unwrap_or_default();
+        // The name before the state may contain spaces and brackets. It ends with the last bracket.
+        let state = stat.rsplit(')').next().and_then(|rest| rest.trim_start().chars().next());
+        matches!(state, Some('T' | 't'))
+    })
 }
 
 /// Open files of a process, as links in /proc.

@@ -1,0 +1,234 @@
+//! Executes every command of every cure as it is printed, from another folder, with an mcomp.cfg whose name needs quotes.
+
+/// The cures of processes that the real systemd runs.
+mod systemd;
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+
+use mcomp_config::{Config, Search};
+use mcomp_monitor::Installation;
+use mcomp_wire::{Cure, Supervision};
+use serde_json::Value;
+
+use crate::harness::{Cluster, MCOMP, Process, Setup, freeze, mcomp, wait_until};
+use crate::up::Up;
+
+/// Defines the situations in which the cures are tried. The compiler rejects a list that lacks a cure.
+macro_rules! situations {
+    ($($cures:pat => $situation:expr,)*) => {
+        const SITUATIONS: &[(&str, fn())] = &[$((stringify!($cures), $situation)),*];
+        const _: fn(Cure) = |cure| match cure { $($cures => {})* };
+    };
+}
+
+situations! {
+    Cure::Plain(_) => plain_cures_have_no_command,
+    Cure::Start(..) | Cure::Continue(..) => dead_and_frozen_processes,
+    Cure::NameSegment(..) => a_removed_segment,
+    Cure::RestoreOrAcceptLoss(_) => lost_memory,
+    Cure::Restore => lost_replicas,
+    Cure::AcceptLostMetadata(_) => lost_metadata,
+    Cure::FreeMemory => a_full_cluster,
+    Cure::RenewCertificate(..) => || harms_nothing(|cluster| Cure::RenewCertificate(Supervision::None, cluster.server_pid(0))),
+    Cure::Doctor => || harms_nothing(|_| Cure::Doctor),
+    Cure::AwaitCopies => || harms_nothing(|_| Cure::AwaitCopies),
+    Cure::SkipUnavailable(_) => || harms_nothing(|_| Cure::SkipUnavailable("wait")),
+    Cure::RestorePredecessor => || harms_nothing(|_| Cure::RestorePredecessor),
+    Cure::Health => || harms_nothing(|_| Cure::Health),
+    Cure::RepeatRestore => || harms_nothing(|_| Cure::RepeatRestore),
+    Cure::AcceptLostBlocks => || harms_nothing(|_| Cure::AcceptLostBlocks),
+    Cure::GiveUpPagers => || harms_nothing(|_| Cure::GiveUpPagers),
+    Cure::ListMappings => || harms_nothing(|_| Cure::ListMappings),
+    Cure::CreateSnapshot => || harms_nothing(|_| Cure::CreateSnapshot),
+    Cure::ReplaceMarkedSnapshot => || harms_nothing(|_| Cure::ReplaceMarkedSnapshot),
+}
+
+#[test]
+fn every_command_of_every_cure_runs_as_printed() {
+    for (cures, situation) in SITUATIONS {
+        eprintln!("{cures}");
+        situation();
+    }
+}
+
+fn setup(n: u32) -> Setup {
+    Setup::new(n, "64KiB").with("[snapshot]\nevery = \"1h\"")
+}
+
+/// A cluster whose memory and newest snapshot begin with `kept`.
+fn saved(setup: Setup) -> Cluster {
+    let cluster = setup.start();
+    cluster.ok(&["write", "0", "kept"]);
+    cluster.ok(&["snapshot", "create"]);
+    cluster
+}
+
+fn assert_healthy_and_kept(cluster: &Cluster) {
+    wait_until("the cluster is healthy", || cluster.run(&["health"]).status.success());
+    assert_eq!(cluster.ok(&["read", "0", "4"]), b"kept");
+}
+
+/// A copy of mcomp.cfg that no command finds by itself.
+fn odd_config(cluster: &Cluster) -> PathBuf {
+    let path = cluster.dir.path().join("it's here.cfg");
+    fs::copy(cluster.config_path(), &path).expect("a copy");
+    path
+}
+
+/// The commands in a cure.
+fn commands_in(cure: &str) -> Vec<String> {
+    cure.split('`').skip(1).step_by(2).map(str::to_owned).collect()
+}
+
+/// Waits until the JSON of `health` has a problem of this kind whose cure contains `part`, and returns its commands.
+fn await_cure(health: impl Fn() -> Command, kind: &str, part: &str) -> Vec<String> {
+    let mut found = None;
+    wait_until(&format!("health has a cure for {kind} with {part:?}"), || {
+        let output = health().args(["--json", "--timeout", "1s"]).output().expect("mcomp runs");
+        let report: Value = serde_json::from_slice(&output.stdout).expect("JSON");
+        let problems = report["problems"].as_array().expect("problems").iter();
+        let mut cures =
+            problems.filter(|problem| problem["kind"] == kind).filter_map(|problem| problem["cure"].as_str());
+        found = cures.find(|cure| cure.contains(part)).map(commands_in);
+        found.is_some()
+    });
+    found.expect("it was waited for")
+}
+
+fn cure(cluster: &Cluster, kind: &str, part: &str) -> Vec<String> {
+    let health = || {
+        let mut command = mcomp(&["health", "--config"]);
+        command.arg(odd_config(cluster));
+        command
+    };
+    await_cure(health, kind, part)
+}
+
+fn shell(command: &str) -> Command {
+    let folder = Path::new(MCOMP).parent().expect("a folder").display();
+    let path = format!("{folder}:{}", std::env::var("PATH").unwrap_or_default());
+    let mut shell = Command::new("bash");
+    shell.args(["-c", command]).current_dir("/").env("PATH", path).stdin(Stdio::null());
+    shell
+}
+
+fn run(command: &str) {
+    let output = shell(command).output().expect("bash runs");
+    assert!(output.status.success(), "{command}: {output:?}");
+}
+
+/// Runs a command that does not end.
+fn spawn(command: &str) -> Process {
+    Process(shell(&format!("exec {command}")).stdout(Stdio::null()).spawn().expect("bash runs"))
+}
+
+/// Runs the commands of a cure whose situation other tests provoke.
+fn harms_nothing(cure: fn(&Cluster) -> Cure) {
+    let cluster = saved(setup(1));
+    let config = Config::load(&Search::of_process(Some(odd_config(&cluster)))).expect("a configuration");
+    let commands = commands_in(&Installation::new(&config, &[]).adapt(&cure(&cluster).to_string(), 0));
+    assert!(!commands.is_empty());
+    commands.iter().for_each(|command| run(command));
+    assert_healthy_and_kept(&cluster);
+}
+
+/// A command in a plain cure would escape this test, and so would a cure that is only a text.
+fn plain_cures_have_no_command() {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
+    for file in [
+        "server/src/health.rs",
+        "server/src/pager_health.rs",
+        "monitor/src/health.rs",
+        "monitor/src/recovery.rs",
+        "snapshot/src/recovery.rs",
+    ] {
+        let text = fs::read_to_string(root.join(file)).expect(file);
+        let code = text.split("#[cfg(test)]").next().expect("a part").lines();
+        let with_command = code.filter(|line| !line.trim_start().starts_with("//") && line.contains('`'));
+        assert_eq!(with_command.collect::<Vec<_>>(), [""; 0], "{file}");
+    }
+}
+
+fn dead_and_frozen_processes() {
+    let mut cluster = saved(setup(1));
+    cluster.freeze_server(0);
+    run(&cure(&cluster, "unreachable", "kill -CONT")[0]);
+    freeze(cluster.snapshotter_pid(0));
+    run(&cure(&cluster, "snapshots", "kill -CONT")[0]);
+    cluster.kill_server(0);
+    cluster.kill_snapshotter(0);
+    let server = spawn(&cure(&cluster, "unreachable", "`mcomp server")[0]);
+    let snapshotter = spawn(&cure(&cluster, "snapshots", "`mcomp snapshotter")[0]);
+    assert_healthy_and_kept(&cluster);
+    drop((server, snapshotter));
+
+    let _up = Up::start(&cluster);
+    for (kind, process) in [("unreachable", &["0"][..]), ("snapshots", &["0", "--snapshotter"])] {
+        for (fault, remedy) in [("kill", "`mcomp start"), ("freeze", "`mcomp thaw")] {
+            cluster.ok(&[&[fault], process].concat());
+            run(&cure(&cluster, kind, remedy)[0]);
+            assert_healthy_and_kept(&cluster);
+        }
+    }
+}
+
+fn a_removed_segment() {
+    let mut cluster = saved(setup(1));
+    fs::remove_file(cluster.segment_path(0)).expect("a segment");
+    run(&cure(&cluster, "segment_unlinked", "")[0]);
+    assert_healthy_and_kept(&cluster);
+    cluster.kill_server(0);
+    cluster.start_server(0);
+    assert_healthy_and_kept(&cluster);
+}
+
+fn reboot(cluster: &mut Cluster) {
+    for id in 0..cluster.n {
+        cluster.kill_server(id);
+        fs::remove_file(cluster.segment_path(id)).expect("a segment");
+    }
+    (0..cluster.n).for_each(|id| cluster.start_server(id));
+}
+
+fn lost_memory() {
+    let mut cluster = saved(setup(1));
+    reboot(&mut cluster);
+    let [restore, accept] = &cure(&cluster, "memory_lost", "")[..] else { panic!("two commands") };
+    run(restore);
+    assert_healthy_and_kept(&cluster);
+    reboot(&mut cluster);
+    cure(&cluster, "memory_lost", "");
+    run(accept);
+    assert_eq!(cluster.ok(&["read", "0", "4"]), [0; 4]);
+}
+
+fn lost_replicas() {
+    let mut cluster = saved(setup(3).replicated(3));
+    reboot(&mut cluster);
+    let client = cluster.client();
+    let is_lost = |id| client.status(id).is_ok_and(|status| status.state == mcomp_client::ServerStatus::MEMORY_LOST);
+    wait_until("all servers know of the loss", || (0..3).all(is_lost));
+    run(&cure(&cluster, "memory_lost", "")[0]);
+    assert_healthy_and_kept(&cluster);
+}
+
+fn lost_metadata() {
+    let mut cluster = saved(setup(1));
+    cluster.kill_server(0);
+    fs::remove_dir_all(cluster.metadata_dir()).expect("a folder");
+    cluster.start_server(0);
+    cure(&cluster, "log_failed", "").iter().for_each(|command| run(command));
+    assert_healthy_and_kept(&cluster);
+}
+
+fn a_full_cluster() {
+    let cluster = saved(setup(1));
+    cluster.ok(&["alloc", "56KiB", "--name", "most"]);
+    cluster.ok(&["health"]);
+    cluster.ok(&["alloc", "4KiB", "--name", "more"]);
+    cure(&cluster, "nearly_full", "").iter().for_each(|command| run(command));
+    cluster.ok(&["free", "more"]);
+    wait_until("the cluster is healthy", || cluster.run(&["health"]).status.success());
+}

@@ -79,6 +79,10 @@ fn metrics_are_valid_and_have_all_that_alerts_and_board_use() {
     }
     let board: Value = serde_json::from_str(&files[0].replace("$__rate_interval", "1m")).expect("JSON");
     let panels = board["panels"].as_array().expect("panels");
+    for panel in panels {
+        let has_thresholds = panel["fieldConfig"]["defaults"]["thresholds"]["steps"][1].is_object();
+        assert!(panel["description"].is_string() && (has_thresholds || panel["type"] != "stat"), "{}", panel["title"]);
+    }
     let queries = panels.iter().flat_map(|panel| panel["targets"].as_array().expect("queries")).enumerate();
     let rules: Vec<Value> =
         queries.map(|(at, query)| json!({"record": format!("q{at}"), "expr": query["expr"]})).collect();

@@ -32,16 +32,13 @@ pub(crate) use server_line::{HandoverLine, ReadyLine, SegmentOrigin};
 pub(crate) use supervisor::{Launch, Supervisor, SupervisorEvent};
 
 use std::collections::BTreeMap;
-use std::io;
-use std::path::Path;
 use std::time::Duration;
 
 use mcomp_config::{Config, format_size};
 use mcomp_monitor::Installation;
-use mcomp_net::{is_local, is_loopback};
+use mcomp_net::is_local;
 
 use crate::exit::{CliError, Exit};
-use crate::exposed::endpoints;
 use crate::flags::value::WhichServer;
 use crate::flags::{ProcessArgs, UpArgs};
 use crate::globals::Globals;
@@ -68,9 +65,7 @@ pub(crate) fn run(globals: &Globals, args: &UpArgs) -> anyhow::Result<Exit> {
     let timeout = ready_timeout(&processes);
     let events = Events::listen(&stop_signals()).map_err(|error| CliError::io("listen for signals", &error))?;
     let existing = ExistingSegments::find(&config)?;
-    if existing.is_empty() {
-        create_first_secret(&config)?;
-    }
+    secret_file::create_pending(&config)?;
     let mut supervisor = Supervisor::new(&events, launch(globals, &config)?);
     let started = supervisor.start(&processes.roles(), timeout).and_then(|()| match processes.is_whole_cluster() {
         true => supervisor.wait_for_cluster(&config, processes.server_ids()),
@@ -97,19 +92,6 @@ pub(crate) fn run(globals: &Globals, args: &UpArgs) -> anyhow::Result<Exit> {
     supervisor.stop();
     report_killed(&supervisor);
     Ok(stopped(globals, &config, result?))
-}
-
-/// Creates the missing secret of a new cluster on loopback addresses. So a configuration can be published without its keys.
-///
-/// Other machines and existing snapshots need the keys that they know. For them, a missing secret stays an error.
-fn create_first_secret(config: &Config) -> anyhow::Result<()> {
-    let is_missing = |path: &Path| path.symlink_metadata().is_err_and(|error| error.kind() == io::ErrorKind::NotFound);
-    let Some(path) = config.secret_file().filter(|path| is_missing(path)) else { return Ok(()) };
-    let has_snapshots = config.snapshot().dir.read_dir().is_ok_and(|mut files| files.next().is_some());
-    if !has_snapshots && endpoints(config).all(|(_, endpoint)| is_loopback(endpoint.as_str())) {
-        secret_file::create(path)?;
-    }
-    Ok(())
 }
 
 /// Asks the running `mcomp up` to restart servers.

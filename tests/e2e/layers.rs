@@ -148,7 +148,7 @@ const MODULES: &[(&str, &str)] = &[
     ),
     (
         "cli",
-        "arguments flags hint operations repl_session secret_file | globals | output | exit | exposed report | up | bench commands demo doctor | \
+        "arguments flags hint operations repl_session | globals | output | exit | exposed report | secret_file | up | bench commands demo doctor | \
          shell | repl",
     ),
     ("python", "error | buffer | cluster"),

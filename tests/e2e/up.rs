@@ -140,12 +140,28 @@ fn pids(ready: &Value, role: &str) -> Vec<u32> {
 #[test]
 fn only_a_new_cluster_gets_its_missing_secret() {
     let cluster = Setup::new(1, "64KiB").with("[security]\nsecret_file = 'mcomp.secret'").prepare();
+    cluster.ok(&["config", "check"]);
+    assert!(!cluster.secret_path().exists(), "a check changes nothing");
     let up = Up::spawn(&cluster, &[]);
     wait_until("a client with the new secret is served", || cluster.run(&["write", "0", "x"]).status.success());
     drop(up);
     fs::remove_file(cluster.secret_path()).expect("a secret");
-    cluster.exits(74, &["up"]);
+    for command in [&["up"][..], &["server", "--id", "0"], &["config", "check"]] {
+        cluster.exits(74, command);
+    }
     assert!(!cluster.secret_path().exists());
+}
+
+#[test]
+fn processes_that_start_together_create_one_secret() {
+    let cluster = setup().with("[security]\nsecret_file = 'mcomp.secret'").prepare();
+    let parent = std::process::id().to_string();
+    let start = |role, id| Up::run(&cluster, cluster.command(&[role, "--id", id, "--die-with", &parent]));
+    let processes = ["0", "1"].map(|id| [start("server", id), start("snapshotter", id)]);
+    for process in processes.as_flattened() {
+        process.line();
+    }
+    wait_until("all processes accept each other", || cluster.run(&["snapshot", "create"]).status.success());
 }
 
 #[test]

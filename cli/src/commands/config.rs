@@ -46,7 +46,11 @@ fn show(globals: &Globals) -> anyhow::Result<Exit> {
 fn check(globals: &Globals) -> anyhow::Result<Exit> {
     let config = globals.config()?;
     segment_spec(&config, 0).sizes()?;
-    let cut_off = Settings::load(config.clone())?.check_before_reload()?;
+    let settings = match secret_file::pending(&config) {
+        Some(_) => Settings::with_keyring(config.clone(), None)?,
+        None => Settings::load(config.clone())?,
+    };
+    let cut_off = settings.check_before_reload()?;
     let warning = cut_off.or_else(|| warning(&exposed(&config), config.path()));
     match globals.json {
         true => output::json(&checked_json(&config, warning.as_deref()))?,

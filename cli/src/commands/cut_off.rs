@@ -46,6 +46,11 @@ struct Peer<'a> {
 impl Settings {
     pub(super) fn load(config: Config) -> anyhow::Result<Settings> {
         let keyring = config.secret_file().map(Keyring::load).transpose()?;
+        Settings::with_keyring(config, keyring)
+    }
+
+    /// Like [`Settings::load`], but does not read the secret.
+    pub(super) fn with_keyring(config: Config, keyring: Option<Keyring>) -> anyhow::Result<Settings> {
         let tls = config.tls().map(|files| Tls::load(&files.ca, &files.cert, &files.key)).transpose()?;
         Ok(Settings { config, keyring, tls })
     }

@@ -16,6 +16,7 @@ use crate::exit::ErrorReport;
 use crate::flags::ParentFlag;
 use crate::globals::Globals;
 use crate::output::logging;
+use crate::secret_file;
 
 /// Longest time between two messages to systemd, and between two looks at the files of a rejected reload.
 const NOTIFY_INTERVAL: Duration = Duration::from_secs(1);
@@ -65,7 +66,9 @@ pub(crate) struct Daemon {
 impl Daemon {
     pub(crate) fn new(globals: &Globals, parent: ParentFlag) -> anyhow::Result<Daemon> {
         let signals = StopSignals::catch(parent)?;
-        let settings = Settings::load(globals.config_of_process()?)?;
+        let config = globals.config_of_process()?;
+        secret_file::create_pending(&config)?;
+        let settings = Settings::load(config)?;
         logging::set_level(settings.config.log_level());
         let globals = Globals { config_path: Some(settings.config.path().to_owned()), ..globals.clone() };
         settings.put_into_effect();

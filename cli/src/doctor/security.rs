@@ -15,6 +15,7 @@ use super::findings::Finding;
 use super::folders::doctor_as;
 use crate::exposed::{EDIT, exposed};
 use crate::output::{id_list, shell_quoted};
+use crate::secret_file;
 
 const SECRET: &str = "secret";
 const CERTIFICATES: &str = "certificates";
@@ -25,6 +26,9 @@ const EXPIRY_NOTICE: Duration = Duration::from_secs(14 * 24 * 3600);
 pub(super) fn check_secret(environment: &Environment) -> Vec<Finding> {
     let finding = match (environment.config.secret_file(), &environment.secret) {
         (Some(path), Ok(Some(keyring))) => keys(environment, path, keyring),
+        (Some(path), Err(_)) if secret_file::pending(&environment.config).is_some() => {
+            Finding::ok(SECRET, path.display(), "the first process of the cluster will create it")
+        }
         (Some(path), Err(error)) => Finding::fail(SECRET, path.display(), error, secret_fix(environment, path, error)),
         _ => no_secret(environment),
     };

@@ -39,11 +39,6 @@ impl ExistingSegments {
         Ok(ExistingSegments { config: config.clone(), ids, has_metadata })
     }
 
-    /// Whether the cluster has left neither memory nor metadata on this machine.
-    pub(super) fn is_empty(&self) -> bool {
-        self.ids.is_empty() && !self.has_metadata
-    }
-
     /// Deletes the segments that the servers of `roles` have created. Call this after the end of these servers.
     pub(super) fn delete_new(&self, roles: &[Role], supervisor: &Supervisor<'_>) -> CleanupReport {
         let cluster = self.config.name();

@@ -39,9 +39,8 @@ fn an_invalid_secret_is_reported_with_its_fix() {
     what(&doctor(&cluster, 0));
 
     fs::remove_file(&path).expect("it was there");
-    let report = doctor(&cluster, 1);
-    apply(&cluster, command(fix(finding_of(&report, "secret", "fail", "mcomp.secret"))));
-    what(&doctor(&cluster, 0));
+    assert!(what(&doctor(&cluster, 0)).contains("will create it"));
+    cluster.ok(&["secret", "create"]);
     apply(&cluster, &format!("mcomp secret rotate --config '{}'", cluster.config_path().display()));
     let found = what(&doctor(&cluster, 0));
     assert!(found.contains("mcomp secret retire"), "{found}");

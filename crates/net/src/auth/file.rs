@@ -18,7 +18,7 @@ const MAX_BYTES: u64 = 64 << 10;
 #[non_exhaustive]
 pub enum SecretError {
     /// The file cannot be read or written.
-    #[error("the secret {path} cannot be {done}: {source}", path = path.display())]
+    #[error("the secret {path} cannot be {done}: {source}{}", advice(.done, .source), path = path.display())]
     Io {
         /// Path of the file.
         path: PathBuf,
@@ -68,6 +68,15 @@ impl SecretError {
     }
 }
 
+fn advice(done: &str, error: &io::Error) -> &'static str {
+    match (done, error.kind()) {
+        ("read", io::ErrorKind::NotFound) => {
+            "; copy that of the cluster there, or run `mcomp secret create` if it has none yet"
+        }
+        _ => "",
+    }
+}
+
 impl Keyring {
     /// Reads a secret from a regular file of this user or root without access for others. The path may be a link.
     pub fn load(path: &Path) -> Result<Keyring, SecretError> {
@@ -103,7 +112,9 @@ impl Keyring {
         }
         let target = path.canonicalize().unwrap_or_else(|_| path.to_owned());
         let mut beside = target.as_os_str().to_owned();
-        beside.push(format!(".{}.new", std::process::id()));
+        // Processes in different containers may have the same id.
+        let random = getrandom::u64().map_err(|error| unwritable(io::Error::other(error)))?;
+        beside.push(format!(".{random:016x}.tmp"));
         let beside = PathBuf::from(beside);
         let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         let opened = rustix::fs::open(&beside, flags, Mode::RUSR | Mode::WUSR);

@@ -1,10 +1,12 @@
 //! Keys and certificates with which the client authenticates itself.
 
+use std::path::Path;
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
-use mcomp_net::auth::Keyring;
-use mcomp_net::tls::Tls;
+use mcomp_net::auth::{Keyring, SecretError};
+use mcomp_net::in_effect;
+use mcomp_net::tls::{Tls, TlsError};
 
 use crate::{Error, Options};
 
@@ -20,8 +22,10 @@ pub(crate) struct Loaded {
 }
 
 impl ClientCredentials {
+    /// Reads the files. Inside a snapshot process or a gateway, it takes the contents that this process has accepted.
     pub(crate) fn load(options: &Options) -> Result<ClientCredentials, Error> {
-        Ok(ClientCredentials(ArcSwap::from_pointee(read(options)?)))
+        let loaded = read(options, in_effect::keyring, in_effect::tls)?;
+        Ok(ClientCredentials(ArcSwap::from_pointee(loaded)))
     }
 
     pub(crate) fn current(&self) -> Arc<Loaded> {
@@ -30,7 +34,7 @@ impl ClientCredentials {
 
     /// Reads the files again. `None` if they cannot be used, or still have the `rejected` contents.
     pub(crate) fn read_changed(options: &Options, rejected: &Loaded) -> Option<Loaded> {
-        let new = read(options).ok()?;
+        let new = read(options, Keyring::load, Tls::load).ok()?;
         let has_same_certificates = rejected.tls.iter().zip(&new.tls).all(|(old, new)| old.is_same_as(new));
         (rejected.keyring != new.keyring || !has_same_certificates).then_some(new)
     }
@@ -41,10 +45,14 @@ impl ClientCredentials {
     }
 }
 
-fn read(options: &Options) -> Result<Loaded, Error> {
-    let keyring = options.secret_file.as_deref().map(Keyring::load).transpose();
+fn read(
+    options: &Options,
+    read_secret: fn(&Path) -> Result<Keyring, SecretError>,
+    read_tls: fn(&Path, &Path, &Path) -> Result<Tls, TlsError>,
+) -> Result<Loaded, Error> {
+    let keyring = options.secret_file.as_deref().map(read_secret).transpose();
     let keyring = keyring.map_err(|error| unusable(&error, error.is_io()))?;
-    let tls = options.tls.as_ref().map(|files| Tls::load(&files.ca, &files.cert, &files.key)).transpose();
+    let tls = options.tls.as_ref().map(|files| read_tls(&files.ca, &files.cert, &files.key)).transpose();
     let tls = tls.map_err(|error| unusable(&error, error.is_io()))?;
     Ok(Loaded { keyring, tls })
 }

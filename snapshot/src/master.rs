@@ -134,7 +134,6 @@ impl SnapshotAttempt<'_> {
             let folder = Folder::open_or_create(&self.config.snapshot().dir)?;
             folder.sweep()?;
             let copiers = CopyStream::connect_all(&self.config)?;
-            // The secret and the certificates are read again, as for all connections of a snapshot.
             let options = Options { role: Role::Node, segment: false, ..Options::from_config(&self.config) };
             let metadata = Cluster::with_options(options)?;
             Ok((self.cut_with_allocations(&limit, &copiers, &metadata)?, copiers, folder, metadata))

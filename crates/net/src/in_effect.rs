@@ -4,20 +4,20 @@
 //! its process. The files may be wrong by then. So the process [`set`]s their contents at its start and after each
 //! accepted reload. A process that has set nothing reads the files.
 //!
-//! Leaves out the client library, which keeps its own copy because its program may fork.
+//! A user's program sets nothing, so it takes no lock that a fork could inherit.
 
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::SystemTime;
 
 use crate::auth::{Keyring, SecretError};
 use crate::tls::{Tls, TlsError};
 
 /// Guards the contents. Taken alone, and never held during IO.
-static IN_EFFECT: Mutex<Contents> = Mutex::new(Contents { secret: None, tls: None });
+static IN_EFFECT: OnceLock<Mutex<Contents>> = OnceLock::new();
 
 /// Contents of files, with their paths.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct Contents {
     /// The secret.
     pub secret: Option<(PathBuf, Keyring)>,
@@ -27,7 +27,7 @@ pub struct Contents {
 
 /// Makes this process use `contents` in place of their files.
 pub fn set(contents: Contents) {
-    *lock() = contents;
+    *lock(IN_EFFECT.get_or_init(Mutex::default)) = contents;
 }
 
 /// The secret in effect for `path`.
@@ -35,7 +35,7 @@ pub fn set(contents: Contents) {
 /// # Errors
 /// Those of [`Keyring::load`], if none is set.
 pub fn keyring(path: &Path) -> Result<Keyring, SecretError> {
-    let found = lock().secret.clone().filter(|(of, _)| of == path);
+    let found = IN_EFFECT.get().and_then(|set| lock(set).secret.clone()).filter(|(of, _)| of == path);
     found.map_or_else(|| Keyring::load(path), |(_, keyring)| Ok(keyring))
 }
 
@@ -44,7 +44,7 @@ pub fn keyring(path: &Path) -> Result<Keyring, SecretError> {
 /// # Errors
 /// Those of [`Tls::load`], if none are set.
 pub fn tls(ca: &Path, cert: &Path, key: &Path) -> Result<Tls, TlsError> {
-    let found = lock().tls.clone().filter(|(of, _)| of == cert);
+    let found = IN_EFFECT.get().and_then(|set| lock(set).tls.clone()).filter(|(of, _)| of == cert);
     found.map_or_else(|| Tls::load(ca, cert, key), |(_, tls)| Ok(tls))
 }
 
@@ -60,6 +60,6 @@ impl Tls {
     }
 }
 
-fn lock() -> MutexGuard<'static, Contents> {
-    IN_EFFECT.lock().unwrap_or_else(PoisonError::into_inner)
+fn lock(contents: &Mutex<Contents>) -> MutexGuard<'_, Contents> {
+    contents.lock().unwrap_or_else(PoisonError::into_inner)
 }

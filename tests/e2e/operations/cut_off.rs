@@ -7,6 +7,7 @@ use mcomp_wire::{ProblemKind, Role};
 
 use super::signals::{assert_has, edit, reload};
 use super::text;
+use crate::gateway::Gateway;
 use crate::harness::{Cluster, Setup, wait_until};
 
 fn keys() -> Keyring {
@@ -87,15 +88,32 @@ fn a_snapshot_process_keeps_its_keys_after_a_rejection() {
     let good = keys();
     let cluster = Setup::new(1, "64KiB").secret(&good).start();
     good.store(&cluster.dir.path().join("good.secret"), "", false).expect("a copy");
-    install(&cluster, &keys());
-    assert_has(&reload(&cluster, "snapshotter", 0), "reload rejected");
     let run = |args: &[&str]| {
         let output =
             cluster.command(args).env("MCOMP_SECURITY_SECRET_FILE", "good.secret").output().expect("mcomp runs");
         assert!(output.status.success(), "{output:?}");
         text(output.stdout)
     };
-    run(&["snapshot", "verify", &run(&["snapshot", "create", "-q"])]);
+    run(&["alloc", "4KiB", "--name", "saved"]);
+    for wrong in [keys().to_text(), "no secret".to_owned()] {
+        fs::write(cluster.secret_path(), wrong).expect("a file");
+        assert_has(&reload(&cluster, "snapshotter", 0), "reload rejected");
+        let snapshot = run(&["snapshot", "create", "-q"]);
+        run(&["free", "saved"]);
+        run(&["restore", &snapshot]);
+        run(&["read", "saved", "1", "--format", "hex"]);
+    }
+}
+
+#[test]
+fn a_gateway_keeps_its_keys_after_a_rejection() {
+    let cluster = Setup::new(1, "64KiB").secret(&keys()).start_servers();
+    let log = cluster.dir.path().join("gateway.log");
+    let gateway = Gateway::start_with_log(&cluster, &[], fs::File::create(&log).expect("a log").into());
+    install(&cluster, &keys());
+    gateway.reload();
+    wait_until("the rejection", || fs::read_to_string(&log).expect("a log").contains("reload rejected"));
+    assert_eq!(gateway.get("/read/0").status, 200);
 }
 
 #[test]

@@ -7,6 +7,7 @@ use std::path::Path;
 
 use mcomp_config::{Config, Overrides, PassReason, Search};
 use mcomp_net::auth::Keyring;
+use mcomp_test_support::stranger;
 
 use crate::harness::{Setup, is_root_or_skip, mcomp};
 
@@ -52,6 +53,39 @@ fn replaced_files_keep_owner_and_mode_behind_a_link() {
         check("certs/laptop/cert.pem", &["cert", "laptop"]);
     }
     cluster.exits(64, &["secret", "export", "--role", "client", "--replace", "-o", "mcomp.secret"]);
+}
+
+#[test]
+fn an_owner_outside_of_the_group_replaces_its_private_secret() {
+    if !is_root_or_skip("only root can act as another user") {
+        return;
+    }
+    let folder = tempfile::tempdir().expect("a folder");
+    let (path, keyring) = (folder.path().join("mcomp.secret"), Keyring::random().expect("random numbers"));
+    keyring.store(&path, "", false).expect("a secret");
+    chown(folder.path(), Some(stranger::STRANGER), None).expect("an owner");
+    for (mode, is_replaced) in [(0o600, true), (0o640, false)] {
+        chown(&path, Some(stranger::STRANGER), Some(STRANGER)).expect("an owner");
+        chmod(&path, mode);
+        assert_eq!(stranger::as_stranger(|| keyring.store(&path, "", true)).is_ok(), is_replaced, "{mode:o}");
+    }
+}
+
+#[test]
+fn a_replaced_file_keeps_its_access_control_list() {
+    const ACL: &str = "system.posix_acl_access";
+    // Tag, rights and id of the owner, a named user, the group, the mask and all others: see linux/posix_acl_xattr.h.
+    let entries = [(1u16, 6u16, !0), (2, 4, STRANGER), (4, 0, !0), (16, 4, !0), (32, 0, !0)];
+    let mut acl = 2u32.to_le_bytes().to_vec();
+    for (tag, rights, id) in entries {
+        acl.extend([&tag.to_le_bytes()[..], &rights.to_le_bytes(), &id.to_le_bytes()].concat());
+    }
+    let file = tempfile::NamedTempFile::new().expect("a file");
+    rustix::fs::setxattr(file.path(), ACL, &acl, rustix::fs::XattrFlags::empty()).expect("a file system with lists");
+    Keyring::random().expect("random numbers").store(file.path(), "", true).expect("a secret");
+    let mut kept = [0; 64];
+    let len = rustix::fs::getxattr(file.path(), ACL, &mut kept[..]).expect("a list");
+    assert_eq!(kept[..len], acl);
 }
 
 #[test]
@@ -119,6 +153,10 @@ fn the_search_passes_over_files_that_others_control() {
     chown(&path, Some(STRANGER), None).expect("an owner");
     let named = mcomp(&["config", "show", "--config", "mcomp.cfg"]).current_dir(&shared).output().expect("mcomp runs");
     assert!(named.status.success(), "{named:?}");
+    for (caller, is_used) in [(STRANGER, true), (STRANGER + 1, false)] {
+        let shown = mcomp(&["config", "show"]).env("SUDO_UID", caller.to_string()).current_dir(&shared).output();
+        assert_eq!(String::from_utf8_lossy(&shown.expect("mcomp runs").stdout).contains(&cluster.name), is_used);
+    }
     assert_eq!(take_reason(), Some(PassReason::Foreign(STRANGER)));
 }
 

@@ -62,7 +62,7 @@ fn open_found(path: &Path) -> io::Result<Result<File, PassReason>> {
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => return Ok(Err(PassReason::ClosedFolder)),
         entry => entry?,
     };
-    if path == Path::new(SYSTEM_FILE) {
+    if std::path::absolute(path)? == Path::new(SYSTEM_FILE) {
         return File::open(path).map(Ok);
     }
     if let Err(reason) = check_owner(&entry) {

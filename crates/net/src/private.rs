@@ -152,7 +152,8 @@ pub fn check_not_planted(path: &Path) -> io::Result<()> {
 /// file, nothing changes.
 ///
 /// # Errors
-/// Those of [`check_not_planted`], and `PermissionDenied` if this user cannot give a file to that owner or group.
+/// Those of [`check_not_planted`], and `PermissionDenied` if this user cannot give a file to that owner, or
+/// to a group with other rights than all users.
 pub fn inherit_access(new: &File, old: &Path) -> io::Result<()> {
     let wanted = match old.metadata() {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
@@ -160,10 +161,14 @@ pub fn inherit_access(new: &File, old: &Path) -> io::Result<()> {
     };
     check_not_planted(old)?;
     let (owner, group, present) = (wanted.uid(), wanted.gid(), new.metadata()?);
-    if (present.uid(), present.gid()) != (owner, group) {
-        fchown(new, Some(owner), Some(group)).map_err(|error| {
-            io::Error::new(error.kind(), format!("its owner {owner}:{group} cannot be kept: {error}; run this as root"))
-        })?;
+    // After `chown USER FILE`, the owner is not in the group of the file. That matters only if the group has its own rights.
+    let needs_chown = present.uid() != owner || (wanted.mode() >> 3) & 0o7 != wanted.mode() & 0o7;
+    if (present.uid(), present.gid()) != (owner, group)
+        && let Err(error) = fchown(new, Some(owner), Some(group))
+        && needs_chown
+    {
+        let message = format!("its owner {owner}:{group} cannot be kept: {error}; run this as root");
+        return Err(io::Error::new(error.kind(), message));
     }
     inherit_acl(new, old)?;
     new.set_permissions(wanted.permissions())

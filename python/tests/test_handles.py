@@ -1,5 +1,6 @@
 """A handle, a pickle and a token stand for one allocation of one cluster."""
 
+import os
 import pickle
 import shutil
 from concurrent.futures import ThreadPoolExecutor
@@ -161,3 +162,16 @@ def test_a_scratch_cluster_has_a_private_secret(name, cluster, tmp_path):
     without.write_text(config.read_text().replace("secret_file", "#secret_file"))
     with pytest.raises(mcomp.DeniedError):
         mcomp.connect(without).read(0, 1)
+
+
+def test_a_pickle_obeys_no_file_that_another_user_has_planted(cluster, tmp_path, monkeypatch):
+    shared = tmp_path / "tmp"
+    shared.mkdir()
+    shared.chmod(0o1777)
+    config = shutil.copy(cluster.config, shared)
+    pickled = pickle.dumps(mcomp.connect(config))
+    if os.geteuid() == 0:
+        os.chown(config, 54321, -1)
+    else:
+        monkeypatch.setattr(os, "geteuid", lambda: 54321)
+    assert pickle.loads(pickled).config != config

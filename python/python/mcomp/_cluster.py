@@ -302,7 +302,7 @@ def _unpickle(name: str, config: str) -> Cluster:
 def _shared_client(name: str, config: str) -> Cluster:
     """All pickles of one cluster use the same connections."""
     if _is_planted(Path(config)):
-        raise make("usage", f"another user has put {config} into a folder that all users may write to")
+        raise make("usage", f"{config} is missing, or another user has put it into a shared folder")
     cluster = Cluster(config)
     if cluster.name != name:
         raise make("usage", f"{config} describes cluster {cluster.name!r}")
@@ -310,9 +310,9 @@ def _shared_client(name: str, config: str) -> Cluster:
 
 
 def _is_planted(path: Path) -> bool:
-    """Whether another user owns the part of `path` in a folder such as /tmp. The sender's file may not exist here."""
-    with suppress(OSError):
-        for entry in (path, *path.parents):
-            if entry.parent.stat().st_mode & stat.S_IWOTH and entry.lstat().st_uid not in (0, os.geteuid()):
-                return True
-    return False
+    """Whether another user owns the part of `path` in a folder such as /tmp, or could create it before the file is read."""
+    try:
+        shared = (entry for entry in (path, *path.parents) if entry.parent.stat().st_mode & stat.S_IWOTH)
+        return any(entry.lstat().st_uid not in (0, os.geteuid()) for entry in shared)
+    except OSError:
+        return True

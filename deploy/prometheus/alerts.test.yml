@@ -329,6 +329,16 @@ tests:
         exp_samples:
           - {labels: '{alertname="McompNearlyFull"}', value: 1}
 
+  - name: Rejected reload
+    interval: 1m
+    input_series:
+      - {series: 'mcomp_problem{instance="a",kind="reload_rejected"}', values: 1x70}
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 5m
+        exp_samples:
+          - {labels: '{alertname="McompReloadRejected"}', value: 1}
+
   - name: A short restart is no failure
     interval: 1m
     input_series:

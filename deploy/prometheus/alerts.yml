@@ -213,3 +213,11 @@ groups:
         annotations:
           summary: A pager has not sent stores to server {{ $labels.instance }} for more than 5 minutes.
           runbook: docs/operations.md#slow-write-back
+
+      - alert: McompReloadRejected
+        expr: mcomp_problem{kind="reload_rejected"} == 1
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: Server {{ $labels.instance }} has rejected a reload. A restart would use the rejected files.
+          runbook: docs/operations.md#rejected-reload

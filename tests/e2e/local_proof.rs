@@ -5,7 +5,10 @@ use std::io;
 use std::thread;
 
 use mcomp_net::auth::Keyring;
-use mcomp_net::{ConnectError, Connection, Credentials, Endpoint, Listener, Stream, Timeouts};
+use mcomp_net::{
+    ConnectError, Connection, Credentials, Dialer, Endpoint, Listener, PeerAddress, Sockets, Stream, Timeouts,
+};
+use mcomp_test_support::stranger;
 use mcomp_wire::control::{Hello, features};
 use mcomp_wire::{Kind, Role};
 use rustix::process::Uid;
@@ -15,6 +18,7 @@ use crate::harness::{Cluster, Setup, TIMEOUT, is_root_or_skip};
 use crate::raw::{hello, tcp, unix};
 
 const STRANGER: u32 = 54321;
+const TIMEOUTS: Timeouts = Timeouts { connect: TIMEOUT, request: TIMEOUT };
 const FAST: u32 = features::STAGING | features::CORRECTIONS;
 
 fn start() -> Cluster {
@@ -26,7 +30,7 @@ fn open(cluster: &Cluster, endpoint: &Endpoint) -> Result<Connection, ConnectErr
     let keyring = Keyring::load(&cluster.secret_path()).expect("a secret");
     let hello = Hello { features: FAST | features::NO_MAC, ..hello(cluster, 0, Role::Client) };
     let credentials = Credentials { keyring: Some(&keyring), tls: None, server_users: &[STRANGER] };
-    Connection::open(endpoint, &hello, Timeouts { connect: TIMEOUT, request: TIMEOUT }, credentials)
+    Connection::open(endpoint, &hello, TIMEOUTS, credentials)
 }
 
 fn has_macs(mut connection: Connection) -> bool {
@@ -44,18 +48,25 @@ fn has_macs_through_relay(cluster: &Cluster, user: Option<u32>, target: &Endpoin
         (Listener::bind(&name).expect("a free name"), Stream::connect(target, TIMEOUT).expect("the server listens"))
     };
     let (listener, far) = thread::scope(|scope| scope.spawn(sockets).join().expect("two sockets"));
+    thread::scope(|scope| {
+        let client = scope.spawn(|| open(cluster, &name).map(has_macs));
+        relay(&listener, far);
+        client.join().expect("the client ends")
+    })
+}
+
+/// Passes the bytes of one connection to `far` and back.
+fn relay(listener: &Listener, far: Stream) {
     let copy = |mut from: Stream, mut to: Stream| {
         let _ = io::copy(&mut from, &mut to);
         to.shutdown();
     };
+    let near = listener.accept().expect("the client connects");
+    let (from, to) = (near.handle(), far.handle());
     thread::scope(|scope| {
-        let client = scope.spawn(|| open(cluster, &name).map(has_macs));
-        let near = listener.accept().expect("the client connects");
-        let (from, to) = (near.handle(), far.handle());
         scope.spawn(move || copy(from, to));
         copy(far, near);
-        client.join().expect("the client ends")
-    })
+    });
 }
 
 #[test]
@@ -87,4 +98,25 @@ fn a_relay_gets_no_connection_without_macs() {
             assert!(error.has_no_listener() && error.to_string().contains("relay"), "{error}");
         }
     }
+}
+
+#[test]
+fn a_client_passes_a_relay_on_the_name_of_the_server() {
+    if !is_root_or_skip("only root can act as another user") {
+        return;
+    }
+    let mut cluster = Setup::new(1, "64KiB").secret(&Keyring::random().expect("random numbers")).prepare();
+    let listener = stranger::as_stranger(|| Listener::bind(&unix(&cluster, 0))).expect("a free name");
+    cluster.start_all_servers();
+    let keyring = Keyring::load(&cluster.secret_path()).expect("a secret");
+    let credentials = Credentials { keyring: Some(&keyring), tls: None, server_users: &[stranger::STRANGER] };
+    let dialer = Dialer::new(hello(&cluster, 0, Role::Client), credentials, TIMEOUTS);
+    let dialer = Dialer { sockets: Sockets::UnixIfLocal, ..dialer };
+    let far = Stream::connect(&tcp(&cluster, 0), TIMEOUT).expect("the server listens");
+    thread::scope(|scope| {
+        scope.spawn(|| relay(&listener, far));
+        let opened = dialer.open(&PeerAddress::new(cluster.address(0)));
+        listener.close();
+        assert!(has_macs(opened.expect("TCP works")));
+    });
 }

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use serde_json::Value;
 
 use super::reboots::{reboot, setup, wait_for_restores};
+use super::signals::edit;
 use super::{random_bytes, text, wait_for_log};
 use crate::harness::{Cluster, Setup, wait_until};
 
@@ -100,6 +101,25 @@ fn a_snapshot_that_the_override_passes_over_is_kept() {
     };
     assert_eq!(prune(&[]), [false, true]);
     assert_eq!(prune(&["--unreplaced"]), [false, false]);
+}
+
+#[test]
+fn a_snapshot_from_before_the_secret_keeps_the_memory_closed() {
+    let mut cluster = setup(1, 1).with("keep = 1").start();
+    cluster.wait_until_ready();
+    let unsigned = save(&cluster, "old");
+    cluster.kill_snapshotter(0);
+    cluster.ok(&["secret", "create"]);
+    edit(&cluster, "[snapshot]", "[security]\nsecret_file = 'mcomp.secret'\n[snapshot]");
+    reboot(&mut cluster, &[0]);
+    cluster.start_snapshotter(0);
+    wait_until("health gives the reason", || health(&cluster).contains("it is not signed"));
+    assert!(!cluster.run(&["read", "0", "3"]).status.success());
+    cluster.run(&["snapshot", "create"]);
+    cluster.ok(&["snapshot", "prune", "--all", "--keep", "1"]);
+    assert!(Path::new(&unsigned).exists());
+    cluster.ok(&["restore", "latest", "--unsigned"]);
+    assert_eq!(cluster.ok(&["read", "0", "3"]), b"old");
 }
 
 #[test]

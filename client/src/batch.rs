@@ -319,11 +319,9 @@ fn run_replicated(handles: &BatchHandles<'_>, frames: &[BatchFrame<'_>], progres
     let cluster = handles.of_batch();
     for frame in frames {
         let (home, label) = (frame.server(), cluster.pool(frame.server()).label());
-        let mut request = frame.request(0);
-        let retry_id = cluster.pool(home).retry_ids().next();
-        request.retry_id = Some(retry_id);
+        let mut whole = frame.request(0);
         let mut retries = Vec::new();
-        let result = cluster.call_replicas(home, request, false, &mut |_, _, body: &[u8]| {
+        let result = cluster.call_replicas(home, &mut whole, false, &mut |_, _, body: &[u8]| {
             frame.take_reply(body, progress, label, Some(&mut retries))
         });
         let may_be_done = result.unwrap_or_else(|error| {
@@ -332,12 +330,12 @@ fn run_replicated(handles: &BatchHandles<'_>, frames: &[BatchFrame<'_>], progres
         });
         for RetryPart { index, status } in retries {
             // An item with an expired id gets a new one, unless an earlier replica may have executed the item.
-            let retry_id = (status != Status::RetryExpired || may_be_done).then_some(retry_id);
+            let retry_id = whole.retry_id.filter(|_| status != Status::RetryExpired || may_be_done);
             let mut reply = Vec::new();
-            let request = frame.request_of_part(index, retry_id);
+            let mut request = frame.request_of_part(index, retry_id);
             let may_be_done = may_be_done || status == Status::Unknown;
             let handle = handles.get(frame.handle_of(index));
-            let result = handle.call_replicas(home, request, may_be_done, &mut |_, _, body: &[u8]| {
+            let result = handle.call_replicas(home, &mut request, may_be_done, &mut |_, _, body: &[u8]| {
                 reply.extend_from_slice(body);
                 Ok(())
             });

@@ -410,11 +410,11 @@ impl Cluster {
     pub(crate) fn call_into(
         &self,
         server: u32,
-        request: OutgoingRequest<'_>,
+        mut request: OutgoingRequest<'_>,
         sink: &mut impl ReplySink,
     ) -> Result<(), Error> {
         if self.replicas() > 1 {
-            return self.call_replicas(server, request, false, sink).map(drop);
+            return self.call_replicas(server, &mut request, false, sink).map(drop);
         }
         let reconnect_epoch = self.reconnect_epoch()?;
         let result =

@@ -89,11 +89,11 @@ impl Cluster {
     /// Sends a request to the replicas of `home`, one after the other, until one has executed it.
     ///
     /// `may_be_done`: the request was already sent to one of them. Returns whether a replica may have executed the request
-    /// before the one that replied.
+    /// before the one that replied. An expired retry id is replaced, so `request` then has the id of the last attempt.
     pub(crate) fn call_replicas(
         &self,
         home: u32,
-        mut request: OutgoingRequest<'_>,
+        request: &mut OutgoingRequest<'_>,
         mut may_be_done: bool,
         sink: &mut impl ReplySink,
     ) -> Result<bool, Error> {
@@ -114,7 +114,7 @@ impl Cluster {
                         let now = Instant::now();
                         let usual = now + timeout.min(replica_timeout(request.frame_lens()));
                         let patient = usual.max(deadline.min(now + PATIENT_TIMEOUT));
-                        try_replica(connection, &request, retry_ids, if rounds == 0 { usual } else { patient }, sink)
+                        try_replica(connection, request, retry_ids, if rounds == 0 { usual } else { patient }, sink)
                     }
                     Err(error) if self.is_replica_down(server, &error) => {
                         pool.health().record_failure();
@@ -306,10 +306,10 @@ impl Cluster {
         // Returns all connections before the next ones are checked out.
         let unfinished: Vec<_> = pipelines.into_iter().map(Pipeline::into_unfinished).collect();
         for (unfinished, (index, home)) in unfinished.into_iter().zip(started) {
-            for (request, may_be_done) in unfinished {
+            for (mut request, may_be_done) in unfinished {
                 let modifies = request.modifies;
                 let mut sink = IndexedSink { indexes: &[index], sink: &mut *sink };
-                self.call_replicas(home, request, may_be_done, &mut sink)?;
+                self.call_replicas(home, &mut request, may_be_done, &mut sink)?;
                 *is_partly_done |= modifies;
             }
         }

@@ -6,7 +6,8 @@ use std::time::{Duration, Instant};
 
 use mcomp_client::{AtomicOp, BatchOutcome, Cluster, Error, Options, Outcome, Space};
 use mcomp_test_support::scratch::ScratchCluster;
-use mcomp_wire::Status;
+use mcomp_wire::replica::RetryId;
+use mcomp_wire::{Kind, Status};
 
 use crate::fake::{Act, Connect, FakeServer};
 
@@ -420,6 +421,33 @@ fn a_copy_whose_reader_fails_midway_is_unknown() {
     assert!(error.to_string().contains("torn"), "{error}");
     let error = cluster.copy_from(FailingReader(100), 0, 8 << 20, |_| {}).unwrap_err();
     assert_eq!((error.kind(), error.outcome()), ("io", Outcome::Fail), "{error}");
+}
+
+/// Under the first id of the batch, the replicas would take the items for new ones, and execute them again.
+#[test]
+fn items_in_doubt_keep_the_last_retry_id_of_their_batch() {
+    let fakes = [1; 3].map(FakeServer::start);
+    for fake in &fakes {
+        let mut acts = [Act::Reject(Status::RetryExpired), Act::RejectItems(Status::Unknown)].into_iter();
+        fake.script(move |header| match Kind::from_wire(header.kind) {
+            Some(Kind::Batch) => acts.next().unwrap_or(Act::Serve),
+            Some(Kind::Atomic) => Act::Serve,
+            _ => Act::Reject(Status::Unavailable),
+        });
+    }
+    let space = Space::new(fakes[0].state.k, 3).unwrap();
+    let options = Options::new("fake", space, fakes.each_ref().map(|fake| fake.state.address.clone()));
+    let cluster = Cluster::with_options(Options { replicas: 3, unix: false, ..options }).unwrap();
+    let mut batch = cluster.batch();
+    batch.atomic(0, AtomicOp::Add, 1);
+    batch.atomic(8, AtomicOp::Add, 1);
+    assert!(batch.run().iter().all(Result::is_ok));
+
+    // On a loaded machine, the client may pass over a slow replica.
+    let ids: Vec<RetryId> = fakes.iter().flat_map(|fake| fake.state.retry_ids.lock().clone()).collect();
+    let second_item = ids.iter().max_by_key(|id| id.number).unwrap();
+    let of_batch = RetryId { number: second_item.number - 1, ..*second_item };
+    assert!(ids.iter().filter(|id| **id == of_batch).count() >= 2, "the batch and its first item: {ids:?}");
 }
 
 #[test]

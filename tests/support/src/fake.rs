@@ -11,6 +11,7 @@ use std::thread::JoinHandle;
 
 use mcomp_net::{Endpoint, Listener, ReceiveBuffer, Stream, begin_frame, error_frame, finish_frame};
 use mcomp_wire::control::{self, Hello, Welcome, features};
+use mcomp_wire::replica::RetryId;
 use mcomp_wire::{AtomicReply, BLOCK_SIZE, Header, Kind, Request, Status, emit_reply_item, flags, limits};
 use parking_lot::Mutex;
 use uuid::Uuid;
@@ -30,6 +31,8 @@ pub enum Act {
     NoReply,
     /// Reject it.
     Reject(Status),
+    /// Reject each item of a batch.
+    RejectItems(Status),
     /// Execute it, and reply with another request id.
     WrongId,
     /// Execute it, and omit the last byte of the reply.
@@ -74,6 +77,8 @@ pub struct FakeState {
     pub handshakes: AtomicU64,
     handshake: Handshake,
     // No thread holds two of these locks.
+    /// Retry ids of all requests, in order. They have no effect.
+    pub retry_ids: Mutex<Vec<RetryId>>,
     memory: Mutex<Vec<u8>>,
     sessions: Mutex<HashMap<Uuid, HashMap<u64, Vec<u8>>>>,
     script: Mutex<Script>,
@@ -101,6 +106,7 @@ impl FakeServer {
             restore_epoch: AtomicU64::new(1),
             handshakes: AtomicU64::new(0),
             handshake,
+            retry_ids: Mutex::default(),
             memory: Mutex::new(vec![0; k as usize]),
             sessions: Mutex::default(),
             script: Mutex::new(Box::new(|_| Act::Serve)),
@@ -205,7 +211,12 @@ impl FakeState {
     }
 
     /// Returns the bytes to send, or `None` to close the connection.
-    fn reply(&self, header: Header, body: &[u8], session: Uuid) -> Option<Vec<u8>> {
+    fn reply(&self, header: Header, mut body: &[u8], session: Uuid) -> Option<Vec<u8>> {
+        if header.flags & flags::RETRY_ID != 0 {
+            let (retry_id, rest) = RetryId::parse(body).unwrap();
+            self.retry_ids.lock().push(retry_id);
+            body = rest;
+        }
         let restore_epoch = self.restore_epoch.load(Ordering::Relaxed);
         let act = (self.script.lock())(&header);
         if header.restore_epoch != restore_epoch {
@@ -223,6 +234,11 @@ impl FakeState {
             _ => {}
         }
         let request = Request::parse(header.kind, body).unwrap();
+        if let (Act::RejectItems(status), Request::Batch(batch)) = (act, &request) {
+            let mut items = Vec::new();
+            batch.requests().for_each(|item| emit_reply_item(item.kind(), &mut items, |_| status));
+            return Some(frame(header, &items));
+        }
         let reply = known.unwrap_or_else(|| self.execute(&request));
         if request.modifies() {
             self.sessions.lock().entry(session).or_default().insert(header.request_id, reply.clone());

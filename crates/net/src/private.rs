@@ -106,9 +106,19 @@ pub fn open_own(path: &Path, flags: OFlags) -> Result<File, UnsafeFile> {
     let name = path.file_name().ok_or(UnsafeFile::NotAFile)?;
     let folder_flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
     let folder = rustix::fs::openat(CWD, folder, folder_flags, Mode::empty()).map_err(failed)?;
-    let flags = flags | OFlags::RDWR | OFlags::CREATE | OFlags::NOFOLLOW | OFlags::CLOEXEC | OFlags::NONBLOCK;
+    let truncates = flags.contains(OFlags::TRUNC);
+    let flags = flags.difference(OFlags::TRUNC)
+        | OFlags::RDWR
+        | OFlags::CREATE
+        | OFlags::NOFOLLOW
+        | OFlags::CLOEXEC
+        | OFlags::NONBLOCK;
     let file = File::from(rustix::fs::openat(&folder, name, flags, Mode::RUSR | Mode::WUSR).map_err(failed)?);
     check_own(&file.metadata().map_err(UnsafeFile::Io)?)?;
+    // Only now, because the name may be a hard link to another file.
+    if truncates {
+        file.set_len(0).map_err(UnsafeFile::Io)?;
+    }
     Ok(file)
 }
 
@@ -211,7 +221,11 @@ mod tests {
         assert!(matches!(open(&pipe), Err(UnsafeFile::NotAFile)), "a pipe");
         hard_link(&own, &other).unwrap();
         assert!(matches!(open(&own), Err(UnsafeFile::Linked { links: 2 })));
+        std::fs::write(&own, "data").unwrap();
+        assert!(open_own(&other, OFlags::TRUNC).is_err());
+        assert_eq!(own.metadata().unwrap().len(), 4, "a rejected file keeps its bytes");
         std::fs::remove_file(&other).unwrap();
+        assert_eq!(open_own(&own, OFlags::TRUNC).unwrap().metadata().unwrap().len(), 0);
         set_permissions(&own, Permissions::from_mode(0o620)).unwrap();
         assert!(matches!(open(&own), Err(UnsafeFile::Exposed { mode: 0o620 })));
         set_permissions(&own, Permissions::from_mode(0o640)).unwrap();

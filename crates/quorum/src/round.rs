@@ -8,6 +8,10 @@ use crate::mutant::{self, Mutant};
 use crate::register::{Applied, Object, Register, Results, Value};
 use crate::{Ballot, Coordinator};
 
+/// Maximum number of writes in a round, including repeated ones. Each of those may search the whole history, and the caller
+/// can cancel overdue ones only between rounds.
+const MAX_WRITES: usize = 256;
+
 impl<O: Object> Coordinator<O> {
     /// Asks other replicas for their ballots: as few as a majority needs, and suspected ones last.
     pub(crate) fn query(&mut self, local: &mut impl Replica<Value = Register<O>>) {
@@ -140,6 +144,7 @@ impl<O: Object> Coordinator<O> {
         let mut writes = std::mem::take(&mut self.room);
         // The value must have the results of this round. Repeated writes add none, so they delay no new ones.
         while usize::from(register.origin().added) < O::ResultWindow::MAX
+            && writes.len() < MAX_WRITES
             && let Some(write) = self.writes.pop_front()
         {
             let told = register.apply_knowing(write.id, &write.op, |search| local.search(search));

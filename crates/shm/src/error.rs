@@ -53,7 +53,7 @@ pub enum ShmError {
     },
 
     /// The segment has another layout version. It was not changed.
-    #[error("{path} has layout version {found}, and this mcomp knows version {ours}: start the version of mcomp that made it, save the memory with `mcomp snapshot create`, stop that one, run `mcomp purge`, start this version and `mcomp restore` the snapshot", path = .path.display())]
+    #[error("{path} has layout version {found}, and this mcomp knows version {ours}: start the version of mcomp that made it, save the memory with `mcomp snapshot create`, stop that one, run `mcomp purge`, start this version, and run `mcomp restore latest`", path = .path.display())]
     Layout {
         /// Path of the segment's file.
         path: PathBuf,

@@ -76,7 +76,7 @@ fn a_segment_of_another_version_is_rejected_and_kept() {
         let message = String::from_utf8_lossy(&output.stderr).into_owned();
         assert_eq!(output.status.code(), Some(76), "{message}");
         for part in
-            [&format!("layout version {version}, "), "`mcomp snapshot create`", "`mcomp purge`", "`mcomp restore`"]
+            [&format!("layout version {version}, "), "`mcomp snapshot create", "`mcomp purge", "`mcomp restore latest"]
         {
             assert!(message.contains(part), "{part:?} is not in {message}");
         }
@@ -104,7 +104,7 @@ fn a_server_does_not_start_without_the_log_of_its_segment() {
     let message = String::from_utf8_lossy(&output.stderr).into_owned();
     let log = cluster.config().metadata_file(0).display().to_string();
     assert_eq!(output.status.code(), Some(78), "{message}");
-    assert!(message.contains(&log) && message.contains("`mcomp purge`"), "{message}");
+    assert!(message.contains(&log) && message.contains("`mcomp purge --config /"), "{message}");
     let doctor = mcomp(&["doctor", "--config", config]).output().expect("mcomp runs");
     assert_eq!(doctor.status.code(), Some(1));
     assert!(String::from_utf8_lossy(&doctor.stdout).contains(&log), "{doctor:?}");

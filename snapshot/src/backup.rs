@@ -9,7 +9,8 @@
 //! - A copy counts when it was read back (`file/copy.rs`). The record of that survives restarts (`file/receipts.rs`).
 //! - A missing copy is reported until it exists, or its snapshot is removed.
 //!
-//! Leaves out: reading old copies again, apart from the chains of the newest snapshot after a start and of manual ones.
+//! Leaves out: reading old copies again, apart from the chain of a new manual snapshot, and that of the newest one after
+//! a start and once a day.
 
 mod copier;
 

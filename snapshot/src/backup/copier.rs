@@ -21,6 +21,8 @@ use crate::s3::{Backoff, is_outage};
 
 /// Time between rounds without a failure.
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
+/// Time after which the chain of the newest snapshot is read back again.
+const REREAD_INTERVAL: Duration = Duration::from_secs(24 * 3600);
 /// Longest delay after a failure that needs an operator.
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(30);
 /// Time between attempts to prune a backup that denies removals, perhaps on purpose. Each attempt opens all copies.
@@ -35,8 +37,8 @@ pub(super) struct Copier {
     is_master: bool,
     /// Whether the receipts in memory are newer than their file, which could not be written.
     is_unsaved: Cell<bool>,
-    /// Names of the copies that this process has read back.
-    compared: RefCell<HashSet<String>>,
+    /// Names of the copies that need not be read back, with the time at which this process has read them.
+    compared: RefCell<HashMap<String, Instant>>,
     /// Number of failed attempts for each missing copy.
     failures: HashMap<String, u32>,
     /// Time at which the backup last denied a removal.
@@ -145,7 +147,7 @@ impl Copier {
         }
         let listed: HashSet<String> = folder.dir().names()?.into_iter().collect();
         self.update_receipts(|receipts| reconcile(receipts, originals, &listed));
-        self.compared.borrow_mut().retain(|name| listed.contains(name));
+        self.compared.borrow_mut().retain(|name, at| listed.contains(name) && at.elapsed() < REREAD_INTERVAL);
         Ok(folder)
     }
 
@@ -206,18 +208,23 @@ impl Copier {
         let chain = Chain::open(&original.path)?;
         let is_new = self.with_state(|state| !state.receipts.verified.contains_key(&original.name));
         let observer = ChainCopy { copier: self, chain: &chain };
+        // A person gets a proof of the whole chain. The schedule cannot afford that for each small snapshot.
+        if is_new && !original.meta.is_scheduled && !self.failures.contains_key(&original.name) {
+            for file in chain.files() {
+                self.compared.borrow_mut().remove(file.meta().name().as_str());
+            }
+        }
         for file in chain.files().iter().rev() {
             let name = file.meta().name().to_string();
-            // The schedule cannot read a whole chain again for each small snapshot.
-            let was_compared = original.meta.is_scheduled && self.compared.borrow().contains(&name);
+            let was_compared = self.compared.borrow().contains_key(&name);
             if !was_compared || file.open_copy(backup)?.is_none() {
                 file.copy_to(backup, &observer)?;
                 tracing::info!(name, backup = %self.backup.display(), "a copy is verified");
+                self.compared.borrow_mut().insert(name.clone(), Instant::now());
             }
             self.update_receipts(|receipts| {
-                receipts.verified.insert(name.clone(), file.meta().created_us);
+                receipts.verified.insert(name, file.meta().created_us);
             });
-            self.compared.borrow_mut().insert(name);
         }
         Ok(is_new)
     }

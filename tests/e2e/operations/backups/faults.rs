@@ -2,12 +2,13 @@
 
 use std::fs;
 use std::process::Stdio;
+use std::sync::mpsc::channel;
 
 use mcomp_wire::control::BackupStatus;
 
 use super::faulty_store::{FaultyStore, Request, error, ok};
 use super::{copies, doctor, setup};
-use crate::harness::{Cluster, wait_until};
+use crate::harness::{Cluster, TIMEOUT, wait_until};
 use crate::operations::{random_bytes, text};
 
 /// A cluster with some bytes of noise. Its backup is in a new store.
@@ -148,6 +149,31 @@ fn damaged_and_lost_copies_are_replaced_and_pruned_ones_not() {
     cluster.ok(&["snapshot", "prune", "--backup", "--all", "--keep", "1"]);
     let newest = create(&cluster, &[]);
     assert_eq!((copies(&cluster), status(&cluster).missing), (vec![kept, newest], 0));
+}
+
+#[test]
+fn a_round_without_work_downloads_no_copy() {
+    let (store, cluster) = start(1 << 20, "");
+    let first = create(&cluster, &[]);
+    // A failure makes the next round come early.
+    store.set_fault(|_, _| Some(error(403, "AccessDenied")));
+    cluster.exits(69, &["snapshot", "create"]);
+    for entry in fs::read_dir(cluster.snapshot_dir()).expect("a folder").flatten() {
+        if entry.path().extension().is_some_and(|extension| extension == "mcs") && entry.file_name() != *first {
+            fs::remove_file(entry.path()).expect("a snapshot");
+        }
+    }
+    let (sender, reads) = channel();
+    store.set_fault(move |request, bucket| {
+        let reply = bucket.execute(request);
+        if request.key == first {
+            let _ = sender.send(reply.2.len());
+        }
+        Some(reply)
+    });
+    reads.recv_timeout(4 * TIMEOUT).expect("the master checks the copy");
+    create(&cluster, &[]);
+    assert!(reads.try_iter().all(|bytes| bytes < 1 << 19), "the copy was read again");
 }
 
 #[test]

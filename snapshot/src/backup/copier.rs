@@ -196,7 +196,7 @@ impl Copier {
             (self.failures.get(&original.name).copied(), original.meta.is_scheduled, Reverse(*age))
         };
         let wanted = self.with_state(|state| untried.filter(|(_, one)| is_wanted(state, &one.name)).min_by_key(rank));
-        let is_listed = |newest: &&Original| backup.names().is_ok_and(|names| names.contains(&newest.name));
+        let is_listed = |newest: &&Original| backup.has(&newest.name).unwrap_or(false);
         let to_check = || originals.last().filter(|_| self.is_master && tried.is_empty()).filter(is_listed);
         wanted.map(|(_, original)| original).or_else(to_check)
     }
@@ -237,7 +237,7 @@ impl Copier {
         }
         let Err(error) = backup.prune_shared(newest, self.shared.config.snapshot().keep as usize) else { return };
         tracing::warn!(%error, "old backups could not be removed");
-        if matches!(error, FileError::Io { source, .. } if source.kind() == ErrorKind::PermissionDenied) {
+        if error.is_denied() {
             self.removal_denied = Some(Instant::now());
         }
     }

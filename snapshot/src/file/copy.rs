@@ -45,8 +45,12 @@ impl SnapshotFile {
             observer.lacks(name);
             return Err(damage);
         }
-        if self.equals(dir, name, observer)? {
-            return Ok(());
+        match self.equals(dir, name, observer) {
+            Ok(true) => return Ok(()),
+            Ok(false) => {}
+            // With narrow permissions, a store denies the read of a missing object.
+            Err(error) if error.is_denied() && !dir.has(name)? => {}
+            Err(error) => return Err(error),
         }
         observer.lacks(name);
         for _ in 0..MAX_WRITES {
@@ -116,10 +120,15 @@ impl Dir {
         if self.read_bytes(name, STEP_BYTES)? != name.as_bytes() {
             return Err(differs(self, name));
         }
-        if !self.names()?.iter().any(|listed| listed == name) {
+        if !self.has(name)? {
             return Err(io_error("list", self.path())(io::Error::other("a new file is missing in the listing")));
         }
         Ok(())
+    }
+
+    /// Whether the listing has this name.
+    pub(crate) fn has(&self, name: &str) -> Result<bool, FileError> {
+        Ok(self.names()?.iter().any(|listed| listed == name))
     }
 
     /// Replaces a small file as a whole.

@@ -87,6 +87,13 @@ pub enum FileError {
     },
 }
 
+impl FileError {
+    /// Whether the user or the credentials lack a permission.
+    pub(crate) fn is_denied(&self) -> bool {
+        matches!(self, FileError::Io { source, .. } if source.kind() == io::ErrorKind::PermissionDenied)
+    }
+}
+
 /// Part of a snapshot file, for errors.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]

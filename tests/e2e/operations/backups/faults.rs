@@ -187,6 +187,21 @@ fn a_damaged_original_replaces_no_good_copy() {
 }
 
 #[test]
+fn a_copy_is_uploaded_if_its_read_is_denied() {
+    let (store, cluster) = start(1000, "");
+    let is_read = |request: &Request| request.method == "GET" && !request.key.is_empty();
+    store.set_fault(move |request, _| is_read(request).then(|| error(403, "AccessDenied")));
+    cluster.exits(69, &["snapshot", "create"]);
+    assert_eq!(store.bucket().objects.len(), 1);
+    assert_eq!(status(&cluster).verified_us, None);
+
+    store.set_fault(move |request, bucket| {
+        (is_read(request) && !bucket.objects.contains_key(&request.key)).then(|| error(403, "AccessDenied"))
+    });
+    assert_valid(&cluster, &create(&cluster, &[]));
+}
+
+#[test]
 fn an_endless_listing_is_an_error() {
     let (store, cluster) = start(1, "");
     let (filler, mut page) = (" ".repeat(4 << 20), 0);

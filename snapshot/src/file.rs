@@ -80,7 +80,7 @@ pub use meta::{MAX_NUMBER, MAX_SERVERS, Meta, Parent, ServerRecord};
 pub use name::{MAX_CLUSTER_BYTES, SnapshotName};
 pub use order::Lineage;
 pub use reader::SnapshotFile;
-pub(crate) use receipts::Receipts;
+pub(crate) use receipts::{RECEIPTS_FILE, Receipts};
 pub(crate) use retention::Retention;
 pub use retention::{PruneScope, newest_lost};
 pub use runs::{ChunkSlice, MemoryRun, RunContents, Runs};

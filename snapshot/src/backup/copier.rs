@@ -11,13 +11,14 @@ use std::cell::{Cell, RefCell};
 use std::cmp::Reverse;
 use std::collections::{HashMap, HashSet};
 use std::io::{self, ErrorKind};
-use std::path::PathBuf;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::{BackupState, Backups};
-use crate::file::{Chain, CopyObserver, Dir, FileError, Folder, Meta, Receipts, SnapshotState};
-use crate::s3::{Backoff, is_outage};
+use crate::file::{Chain, CopyObserver, Dir, FileError, Folder, Meta, RECEIPTS_FILE, Receipts, SnapshotState};
+use crate::s3::{Backoff, is_in_object_store, is_outage};
 
 /// Time between rounds without a failure.
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
@@ -138,7 +139,9 @@ impl Copier {
 
     /// Opens and lists the backup, and drops the receipts that it contradicts.
     fn open_backup(&self, originals: &[Original]) -> Result<Folder, FileError> {
-        // A folder that had copies may be a disk that is not mounted yet. An empty one in its place would hide them.
+        let mount = mount_point(&self.backup);
+        self.check_disk(mount.as_deref())?;
+        // A folder that had copies may be on its way back. An empty one in its place would hide them from a restore.
         let may_create = self.with_state(|state| state.has_made || state.receipts.verified.is_empty());
         let folder = if may_create { Folder::open_or_create(&self.backup) } else { Folder::open(&self.backup) };
         let folder = folder?.into_backup();
@@ -146,9 +149,25 @@ impl Copier {
             folder.sweep()?;
         }
         let listed: HashSet<String> = folder.dir().names()?.into_iter().collect();
-        self.update_receipts(|receipts| reconcile(receipts, originals, &listed));
+        self.update_receipts(|receipts| {
+            reconcile(receipts, originals, &listed);
+            receipts.mount = mount.or(receipts.mount.take());
+        });
         self.compared.borrow_mut().retain(|name, at| listed.contains(name) && at.elapsed() < REREAD_INTERVAL);
         Ok(folder)
+    }
+
+    /// Fails if the backup, which is now below the mount point `present`, was on a disk that is no longer mounted. New
+    /// copies would fill the disk underneath, and would disappear at the next mount.
+    fn check_disk(&self, present: Option<&Path>) -> Result<(), FileError> {
+        let is_gone = |mount: &PathBuf| present.is_some_and(|present| mount != present && mount.starts_with(present));
+        let Some(mount) = self.with_state(|state| state.receipts.mount.clone()).filter(is_gone) else { return Ok(()) };
+        let why = format!(
+            "its disk is no longer mounted at {}: mount it, or remove {} and restart the snapshot process",
+            mount.display(),
+            self.shared.config.snapshot().dir.join(RECEIPTS_FILE).display()
+        );
+        Err(FileError::Io { doing: "use", path: self.backup.clone(), source: io::Error::other(why) })
     }
 
     /// Copies until no copy is missing, or the remaining ones would probably fail. The error is the last one.
@@ -376,6 +395,18 @@ fn reconcile(receipts: &mut Receipts, originals: &[Original], listed: &HashSet<S
     });
     let local: HashSet<&String> = originals.iter().map(|original| &original.name).collect();
     receipts.verified.retain(|name, _| listed.contains(name) || is_intact && local.contains(name));
+}
+
+/// Mount point of the file system on which a folder is, or would be created. None in an object store.
+fn mount_point(folder: &Path) -> Option<PathBuf> {
+    if is_in_object_store(folder) {
+        return None;
+    }
+    // The folder is read, because that makes an automounter mount it.
+    let is_missing = |path: &&Path| path.read_dir().is_err_and(|error| error.kind() == ErrorKind::NotFound);
+    let existing = folder.ancestors().find(|path| !is_missing(path))?.canonicalize().ok()?;
+    let device = |path: &Path| path.metadata().map(|facts| facts.dev()).ok();
+    existing.ancestors().take_while(|path| device(path) == device(&existing)).last().map(Path::to_owned)
 }
 
 fn is_in_outage(error: &FileError) -> bool {

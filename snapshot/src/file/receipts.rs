@@ -7,13 +7,16 @@
 //! ```
 //!
 //! The first line names the backup. The file is replaced as a whole. A lost record only makes the snapshot process read
-//! the copies again, so a file that is damaged or names another backup counts as empty.
+//! the copies again, so a file that is damaged or names another backup counts as empty. A backup in a folder also has a
+//! line such as `mount /mnt/backup`.
 
 use std::collections::BTreeMap;
+use std::path::PathBuf;
 
 use super::{Dir, FileError, SnapshotName};
 
-const FILE_NAME: &str = ".copies";
+/// Name of the file in the snapshot folder.
+pub(crate) const RECEIPTS_FILE: &str = ".copies";
 
 /// Limit for the file. It is enough for 100,000 snapshots.
 const MAX_BYTES: u64 = 16 << 20;
@@ -25,12 +28,14 @@ pub(crate) struct Receipts {
     pub(crate) verified: BTreeMap<String, i64>,
     /// Names of the snapshots with an unfinished upload, with its id.
     pub(crate) uploads: BTreeMap<String, String>,
+    /// Mount point of the file system that has the copies. None in an object store.
+    pub(crate) mount: Option<PathBuf>,
 }
 
 impl Receipts {
     /// Reads the record about the backup `place`.
     pub(crate) fn load(dir: &Dir, place: &str) -> Result<Receipts, FileError> {
-        let bytes = dir.read_bytes(FILE_NAME, MAX_BYTES)?;
+        let bytes = dir.read_bytes(RECEIPTS_FILE, MAX_BYTES)?;
         Ok(str::from_utf8(&bytes).ok().and_then(|text| Receipts::parse(text, place)).unwrap_or_default())
     }
 
@@ -38,13 +43,18 @@ impl Receipts {
         let mut text = format!("{place}\n");
         text.extend(self.verified.iter().map(|(name, created_us)| format!("verified {name} {created_us}\n")));
         text.extend(self.uploads.iter().map(|(name, id)| format!("upload {name} {id}\n")));
-        dir.write_bytes(FILE_NAME, text.as_bytes())
+        text.extend(self.mount.iter().map(|mount| format!("mount {}\n", mount.display())));
+        dir.write_bytes(RECEIPTS_FILE, text.as_bytes())
     }
 
     fn parse(text: &str, place: &str) -> Option<Receipts> {
         let mut receipts = Receipts::default();
         for line in text.strip_prefix(place)?.strip_prefix('\n')?.lines() {
             let (kind, rest) = line.split_once(' ')?;
+            if kind == "mount" {
+                receipts.mount = Some(rest.into());
+                continue;
+            }
             let (name, value) = rest.split_once(' ')?;
             let name = name.parse::<SnapshotName>().ok()?.to_string();
             match kind {
@@ -66,7 +76,8 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let dir = Dir::open(folder.path()).unwrap();
         let name = "demo-20260102T030405.678Z-full-0123abcd.mcs".to_owned();
-        let receipts = Receipts { verified: [(name.clone(), 7)].into(), uploads: [(name, "an id".to_owned())].into() };
+        let (verified, uploads) = ([(name.clone(), 7)].into(), [(name, "an id".to_owned())].into());
+        let receipts = Receipts { verified, uploads, mount: Some("/mnt/a disk".into()) };
         receipts.save(&dir, "/mnt/backup").unwrap();
         assert_eq!(Receipts::load(&dir, "/mnt/backup").unwrap(), receipts);
         assert_eq!(Receipts::load(&dir, "/mnt/back").unwrap(), Receipts::default());

@@ -80,6 +80,29 @@ fn a_failed_backup_is_reported_and_catches_up() {
 }
 
 #[test]
+fn an_empty_mount_point_gets_no_copies() {
+    let mut cluster = setup("backup").start();
+    cluster.ok(&["snapshot", "create"]);
+    cluster.stop_snapshotter(0);
+    // A mount needs privileges, so the record says that there was one.
+    let (backup, receipts) = (cluster.dir.path().join("backup"), cluster.snapshot_dir().join(".copies"));
+    let recorded = fs::read_to_string(&receipts).expect("a record");
+    let (before, _) = recorded.split_once("\nmount /").expect("a mount point");
+    let mount = backup.canonicalize().expect("a folder");
+    fs::write(&receipts, format!("{before}\nmount {}\n", mount.display())).expect("a record");
+    fs::remove_dir_all(&backup).and_then(|()| fs::create_dir(&backup)).expect("an empty folder");
+
+    cluster.start_snapshotter(0);
+    cluster.exits(69, &["snapshot", "create"]);
+    assert!(text(cluster.exits(1, &["health"]).stdout).contains("no longer mounted"));
+    assert_eq!(copies(&cluster), [""; 0]);
+    cluster.stop_snapshotter(0);
+    fs::remove_file(receipts).expect("a record");
+    cluster.start_snapshotter(0);
+    wait_until("the cure works", || copies(&cluster).len() == 2);
+}
+
+#[test]
 fn a_deputy_makes_up_its_copy_after_the_master_has_returned() {
     let mut cluster =
         Setup::new(3, "64KiB").replicated(3).with("[snapshot]\nbackup = 'backup'\nhold_max = '5s'").start();

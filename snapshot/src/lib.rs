@@ -74,5 +74,5 @@ pub use error::SnapshotError;
 pub use latest::Latest;
 pub use requests::{create, list, snapshotter_status};
 pub use restore::{Restore, RestoreOptions, RestorePlan, Restored};
-pub use s3::{has_store_credentials, is_in_object_store, use_object_store};
+pub use s3::{has_store_credentials, is_in_object_store, use_object_store, wait_for_object_store};
 pub use snapshotter::{MAX_CONNECTIONS, Snapshotter};

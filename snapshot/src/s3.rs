@@ -29,6 +29,7 @@ use ureq::http::Method;
 pub(crate) use reply::is_outage;
 use reply::{ListPage, ObjectPart, StoreError};
 pub use signature::has_store_credentials;
+pub use store::wait_for_object_store;
 pub(crate) use store::{Backoff, Store};
 use store::{Call, Patience};
 

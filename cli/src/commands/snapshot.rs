@@ -14,7 +14,9 @@ use indicatif::BinaryBytes;
 use mcomp_client::Cluster;
 use mcomp_config::{Config, ConfigError};
 use mcomp_snapshot::file::{Chain, FileError, Folder, PruneScope, SnapshotEntry, SnapshotFile, SnapshotState};
-use mcomp_snapshot::{create as create_snapshot, is_in_object_store, snapshotter_status, use_object_store};
+use mcomp_snapshot::{
+    create as create_snapshot, is_in_object_store, snapshotter_status, use_object_store, wait_for_object_store,
+};
 use mcomp_wire::control::{SnapshotCreated, SnapshotProgress};
 use mcomp_wire::printable;
 use serde_json::json;
@@ -45,6 +47,8 @@ pub(crate) fn run(globals: &Globals, args: &SnapshotArgs) -> anyhow::Result<Exit
 
 /// Returns the path of a file: `file` itself, or the file with this name in the snapshot folder.
 pub(crate) fn locate(globals: &Globals, which: FolderFlag, file: &Path) -> anyhow::Result<PathBuf> {
+    // No other place can replace a file that was named.
+    wait_for_object_store();
     // With --backup, the path of a snapshot stands for its copy.
     let file = file.file_name().filter(|_| which.backup).map_or(file, Path::new);
     match file.to_str() {

@@ -1,7 +1,7 @@
 //! Log events on stderr, one on each line.
 //!
 //! Leaves out the messages of libraries that use the crate `log`. Strangers can make rustls log as often as they like, and
-//! ureq logs signed URLs.
+//! ureq logs the headers of requests.
 
 use std::env;
 use std::fmt;

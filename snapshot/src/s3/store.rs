@@ -5,6 +5,7 @@
 
 use std::io::ErrorKind;
 use std::ops::Range;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{RecvTimeoutError, channel};
 use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
@@ -34,6 +35,9 @@ const MAX_REPLY_BYTES: u64 = 16 << 20;
 
 /// The store of this process. Taken alone, for a clone.
 static CURRENT: LazyLock<Mutex<Arc<Store>>> = LazyLock::new(|| Mutex::new(Store::new(None, None)));
+
+/// Whether each request of this process has the patience of a transfer.
+static IS_PATIENT: AtomicBool = AtomicBool::new(false);
 
 /// The connections of this process.
 static AGENT: LazyLock<Agent> = LazyLock::new(|| {
@@ -97,6 +101,11 @@ impl Patience {
     }
 }
 
+/// Makes this process wait for minutes if the store is throttled or down, also at its first request.
+pub fn wait_for_object_store() {
+    IS_PATIENT.store(true, Ordering::Relaxed);
+}
+
 impl Store {
     /// Makes the store of mcomp.cfg that of this process.
     pub(crate) fn install(config: &SnapshotConfig) -> Arc<Store> {
@@ -144,15 +153,22 @@ impl Store {
     ) -> Result<T, StoreError> {
         let endpoint =
             self.endpoint.as_ref().map_err(|text| StoreError { cause: Cause::Rejected, text: text.clone() })?;
+        let patience = if IS_PATIENT.load(Ordering::Relaxed) { Patience::Transfer } else { patience };
         let head = head_of(call, endpoint);
         let attempt = || {
             let reply = self.exchange(endpoint, head.clone(), &call.body)?;
             reject_error(&reply, call.range.is_some())?;
             parse(reply)
         };
-        let (began, mut backoff) = (Instant::now(), Backoff::default());
+        let (began, mut backoff, mut has_warned) = (Instant::now(), Backoff::default(), false);
         loop {
             let result = attempt();
+            if let Err(error) = &result
+                && (BRIEF..patience.limit(error.cause)).contains(&began.elapsed())
+                && !std::mem::replace(&mut has_warned, true)
+            {
+                tracing::warn!(%error, "waiting for the object store");
+            }
             let mut retries = self.retries.lock();
             match result {
                 Err(error) if began.elapsed() < patience.limit(error.cause) && !retries.is_stopped => {

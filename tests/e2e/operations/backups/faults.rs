@@ -1,6 +1,7 @@
 //! Object stores that fail, throttle or lie. A copy counts only if it is valid, and a missed one is made up.
 
 use std::fs;
+use std::io::{BufRead, BufReader};
 use std::process::Stdio;
 use std::sync::mpsc::channel;
 
@@ -113,6 +114,19 @@ fn a_missed_copy_and_the_age_survive_a_restart() {
     store.heal();
     wait_until("the copy is made up", || cluster.run(&["health"]).status.success());
     assert!(copies(&cluster).len() == 2 && status(&cluster).verified_us > verified_us);
+}
+
+#[test]
+fn a_restore_waits_for_the_end_of_an_outage() {
+    let (store, cluster) = start(1000, "");
+    let name = create(&cluster, &[]);
+    store.set_fault(|_, _| Some(error(503, "")));
+    let mut restore = cluster.command(&["restore", "--backup", &name]);
+    let mut restore = restore.stderr(Stdio::piped()).spawn().expect("mcomp runs");
+    let mut lines = BufReader::new(restore.stderr.take().expect("a pipe")).lines().map_while(Result::ok);
+    let has_waited = lines.any(|line| line.contains("waiting for the object store"));
+    store.heal();
+    assert!(restore.wait().expect("it ends").success() && has_waited);
 }
 
 #[test]

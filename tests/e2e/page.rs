@@ -85,6 +85,17 @@ fn allocations_are_found_by_mouse_and_by_keys() {
 }
 
 #[test]
+fn the_age_of_the_newest_verified_copy_is_shown() {
+    let Some(mut browser) = Browser::start_or_skip() else { return };
+    let cluster = Setup::new(1, "64KiB").with("[snapshot]\nbackup = 'backup'\nhold_max = '5s'").start();
+    let gateway = Gateway::start(&cluster, &[]);
+    browser.open(&url(&gateway));
+    browser.wait_for_text("#snapshots", "Newest verified copy in the backup: none");
+    cluster.ok(&["snapshot", "create"]);
+    browser.wait("/Newest verified copy in the backup: \\d.* ago/.test($('#snapshots').innerText)");
+}
+
+#[test]
 fn buttons_kill_a_server_and_its_memory_lives_on() {
     let Some(mut browser) = Browser::start_or_skip() else { return };
     let cluster = Setup::new(3, "256KiB").replicated(3).prepare();

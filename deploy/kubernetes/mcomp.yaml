@@ -62,6 +62,7 @@ spec:
     - {name: memory, port: 7401}
     - {name: snapshot, port: 7501}
     - {name: http, port: 9401}
+    - {name: snapshot-http, port: 9501}
 ---
 apiVersion: policy/v1
 kind: PodDisruptionBudget

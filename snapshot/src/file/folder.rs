@@ -9,6 +9,8 @@ use std::collections::HashSet;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
+use uuid::Uuid;
+
 use super::chain::{authenticate, is_snapshot_name};
 use super::dir::{A_LINK, not_a_file, parent_of};
 use super::entry::arrange;
@@ -137,14 +139,14 @@ impl Folder {
     ///
     /// [`FileError::Io`] when the folder or a file cannot be read, or a file cannot be removed. A file that cannot be
     /// read may build on any other one, so nothing is removed then. Children are removed before their parents, so the
-    /// remaining files stay as complete as before.
+    /// remaining files stay as complete as before. After a denied removal, the files of other chains are still removed.
     pub fn prune(&self, cluster: &str, keep: usize) -> Result<Pruned, FileError> {
         let rules = Retention { keep, scope: PruneScope::Scheduled, owner: None, head: None, verifies_all: false };
         self.retain(cluster, rules, None, &mut |_, _| {})
     }
 
-    /// Like [`Folder::prune`] for a place that several processes use, after `newest` was copied there. Removes nothing
-    /// unless the place shows that file as the newest of its cluster.
+    /// Like [`Folder::prune`] for a place that several processes use, just after the copy of `newest` was verified.
+    /// That file is not read again. Removes nothing unless the place shows it as the newest of its cluster.
     ///
     /// # Errors
     ///
@@ -187,19 +189,14 @@ impl Folder {
         let verify = |name: &str| {
             let snapshot = SnapshotFile::open_in(&self.dir, name)?;
             authenticate(&snapshot, keys, Unsigned::Accept)?;
-            snapshot.verify(progress)
+            let is_verified = rules.head == Some(snapshot.meta().cut) && snapshot.meta().name().as_str() == name;
+            if is_verified { Ok(()) } else { snapshot.verify(progress) }
         };
         let spent = rules.choose_spent(&mut entries, verify)?;
         entries.retain(|entry| !entry.is_complete());
-        let mut pruned = Pruned { removed: Vec::new(), broken: entries };
-        for entry in spent {
-            match self.dir.remove(&entry.name) {
-                Err(error) if was_removed(&error) => {}
-                removed => removed.map(|()| pruned.removed.push(entry))?,
-            }
-        }
+        let removed = remove_children_first(spent, |name| self.dir.remove(name))?;
         self.dir.sync()?;
-        Ok(pruned)
+        Ok(Pruned { removed, broken: entries })
     }
 
     /// Removes the temporary files of dead writers, and returns their names. Those of running writers stay, in any
@@ -287,6 +284,37 @@ impl SnapshotFile {
         let found = newest_first.find(|entry| entry.is_unmarked() && entry.meta.as_ref().is_some_and(is_ours));
         Ok(found.map(|entry| entry.path))
     }
+}
+
+/// Removes files in this order, and returns them. A store may protect only its young files, so a denial ends nothing: that
+/// file stays with its ancestors, and the first denial is returned at the end.
+pub(super) fn remove_children_first(
+    spent: Vec<SnapshotEntry>,
+    mut remove: impl FnMut(&str) -> Result<(), FileError>,
+) -> Result<Vec<SnapshotEntry>, FileError> {
+    let (mut removed, mut denial, mut needed) = (Vec::new(), None, HashSet::<Uuid>::new());
+    for entry in spent {
+        let Some(meta) = &entry.meta else { continue };
+        let parent = meta.parent.map(|parent| parent.cut);
+        if needed.contains(&meta.cut) {
+            needed.extend(parent);
+            continue;
+        }
+        match remove(&entry.name) {
+            Ok(()) => removed.push(entry),
+            Err(error) if was_removed(&error) => {}
+            Err(error) if was_denied(&error) => {
+                needed.extend(parent);
+                denial.get_or_insert(error);
+            }
+            Err(error) => return Err(error),
+        }
+    }
+    denial.map_or(Ok(removed), Err)
+}
+
+fn was_denied(error: &FileError) -> bool {
+    matches!(error, FileError::Io { source, .. } if source.kind() == ErrorKind::PermissionDenied)
 }
 
 /// Whether the file was removed since its name was listed.

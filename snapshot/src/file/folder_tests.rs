@@ -464,7 +464,29 @@ fn the_schedule_removes_nothing_on_the_word_of_a_damaged_file() {
     put(&folder, full(1, 8));
     damage(&write_chunks(folder.dir(), &full(2, 8), &[(0, &noise(1, 4096))]).path);
     assert_eq!(folder.prune("demo", 1).unwrap().removed, []);
-    assert_eq!(folder.prune_shared(&full(2, 8), 1).unwrap().removed, []);
+    let child = put(&folder, incremental(3, &full(2, 8)));
+    assert_eq!(folder.prune_shared(&child, 1).unwrap().removed, []);
+}
+
+/// A bucket protects the files from 5 on, because they are young.
+#[test]
+fn a_denied_removal_keeps_only_its_chain() {
+    let (_scratch, folder) = scratch();
+    let [first, third] = [1, 3].map(|number| put(&folder, full(number, 8)));
+    let second = put(&folder, incremental(2, &first));
+    let young = put(&folder, incremental(5, &put(&folder, incremental(4, &third))));
+    let mut removed = Vec::new();
+    let remove = |name: &str| {
+        if name == young.name().as_str() {
+            let source = std::io::ErrorKind::PermissionDenied.into();
+            return Err(FileError::Io { doing: "remove", path: name.into(), source });
+        }
+        removed.push(name.to_owned());
+        Ok(())
+    };
+    let spent = folder.list().unwrap().into_iter().rev().collect();
+    super::folder::remove_children_first(spent, remove).expect_err("the denial is reported");
+    assert_eq!(removed, [second, first].map(|meta| meta.name().to_string()));
 }
 
 #[test]

@@ -36,7 +36,8 @@ pub(crate) struct Retention {
     pub(crate) scope: PruneScope,
     /// Id of the cluster. Without it, the cluster is that of the last complete entry.
     pub(crate) owner: Option<u64>,
-    /// The cut that must be the head. A listing with another head may be incomplete, so nothing is removed then.
+    /// The cut that must be the head; the caller has verified its file. A listing with another head may be incomplete,
+    /// so nothing is removed then.
     pub(crate) head: Option<Uuid>,
     /// Whether all files that stay are verified, and not only the chain of the head.
     pub(crate) verifies_all: bool,

@@ -247,8 +247,7 @@ impl Restore {
             return Err(target.open_again(target.links.len(), &restore, error.into()));
         }
         match target.write_all(&self.chain, progress) {
-            // The file was readable a moment ago, and nothing of it was written yet.
-            Err(error @ SnapshotError::File(_)) if target.is_unchanged => {
+            Err(error) if target.is_unchanged => {
                 return Err(target.open_again(target.links.len(), &restore, error));
             }
             written => written.map_err(failed_closed)?,
@@ -469,7 +468,10 @@ impl RestoreTarget {
 
     /// Writes zeros up to `end`. This comes before every other write, and after the last one.
     fn zero_until(&mut self, end: u64) -> Result<(), Error> {
-        if std::mem::take(&mut self.is_unchanged) {
+        if self.is_unchanged {
+            // A server may have died during the wait for pagers and for the file. The others can still open again.
+            self.statuses()?;
+            self.is_unchanged = false;
             self.announce()?;
         }
         let len = end.saturating_sub(self.done);

@@ -12,7 +12,7 @@ use mcomp_client::{Cluster, Options};
 use mcomp_config::Config;
 use mcomp_wire::Role;
 use mcomp_wire::control::{ListedSnapshot, SnapshotCollect, SnapshotCreated, SnapshotProgress};
-use mcomp_wire::lineage::{MadeSnapshot, SnapshotEvent, SnapshotRecords};
+use mcomp_wire::lineage::{MadeSnapshot, Position, SnapshotEvent, SnapshotRecords};
 use uuid::Uuid;
 
 use crate::SnapshotError;
@@ -360,11 +360,17 @@ impl SnapshotAttempt<'_> {
 fn lineage(cut: &CutCoordinator, records: Option<&SnapshotRecords>, newest: Option<&Meta>) -> Lineage {
     // An index has no meaning without the id of its log.
     let Some(cluster_id) = cut.cluster_ids().next() else { return Lineage::default() };
-    // The log may be behind, if the files of all servers were put back.
-    let after = |newest: &Meta| newest.lineage.log_index.saturating_add(u64::from(cut.epoch() <= newest.cut_epoch));
-    let log_index = newest.filter(|newest| newest.cluster_id == cluster_id).map_or(0, after).max(cut.log_index());
     // The records were read after the cut, so they may be those of a later restore.
-    match records.filter(|records| records.timeline <= cut.log_index()) {
+    let records = records.filter(|records| records.timeline <= cut.log_index());
+    // The log may be behind, if the files of all servers were put back. The cut must still follow all known ones.
+    let recorded = records.and_then(|records| Some(records.newest.as_ref()?.position));
+    let made = newest.map(Meta::position).into_iter().chain(recorded);
+    let restored = records.and_then(|records| records.ancestors.first().copied());
+    let is_ours = |earlier: &Position| earlier.cluster_id == cluster_id;
+    let after = |earlier: Position| earlier.log_index.saturating_add(u64::from(cut.epoch() <= earlier.cut_epoch));
+    let after_restored = restored.filter(is_ours).map(|restored| restored.log_index.saturating_add(1));
+    let log_index = made.filter(is_ours).map(after).chain(after_restored).fold(cut.log_index(), u64::max);
+    match records {
         Some(records) => Lineage { log_index, timeline: records.timeline, ancestors: records.ancestors.clone() },
         // A cut of unknown descent begins a timeline of its own.
         None => Lineage { log_index, timeline: log_index, ancestors: Vec::new() },

@@ -3,6 +3,7 @@
 //! It lists the folder of this machine, those of all snapshot processes and the backup, and verifies files. Module
 //! `newest` makes all decisions.
 
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use mcomp_client::{Cluster, Options};
@@ -14,10 +15,13 @@ use crate::connect::file_keys;
 use crate::file::{
     Chain, FileError, FileKeys, Folder, Meta, ProgressFn, SnapshotEntry, SnapshotFile, Unsigned, authenticate,
 };
-use crate::newest::{Choice, NoChoice, Place, Survey};
+use crate::newest::{Choice, Mandate, NoChoice, Place, Survey};
 use crate::peer_folder::{folder_of_peer, own_folder};
 use crate::restore::{Restore, RestoreOptions, no_majority};
 use crate::s3::{is_in_object_store, use_object_store};
+
+/// Maximum number of searches of a command. The schedule may replace a file after it was listed.
+const MAX_SEARCHES: u32 = 4;
 
 /// The newest snapshot of all places, ready to be restored.
 #[derive(Debug)]
@@ -47,14 +51,19 @@ impl Latest {
     ) -> Result<Latest, SnapshotError> {
         use_object_store(config);
         let cluster = Cluster::with_options(Options { role: Role::Admin, ..Options::from_config(config) })?;
-        let mut search = Search::begin(config, &cluster, options, skips_unavailable)?;
-        for location in Location::all(config) {
-            search.list(location);
-        }
-        let choice = search.choose(progress).map_err(|reason| search.explain(reason))?;
-        match choice.doubt {
-            Some(reason) => Err(SnapshotError::NewestUnknown { reason }),
-            None => search.prepare(choice),
+        let mandate = if skips_unavailable { Mandate::SkipUnavailable } else { Mandate::Operator };
+        let mut searches = 1;
+        loop {
+            let mut search = Search::begin(config, &cluster, options, mandate)?;
+            for location in Location::all(config) {
+                search.list(location);
+            }
+            match search.choose(progress) {
+                Err(reason) if is_file_gone(&reason) && searches < MAX_SEARCHES => searches += 1,
+                Err(reason) => return Err(search.explain(reason)),
+                Ok(Choice { doubt: Some(reason), .. }) => return Err(SnapshotError::NewestUnknown { reason }),
+                Ok(choice) => return search.prepare(choice),
+            }
         }
     }
 }
@@ -115,14 +124,15 @@ impl<'a> Search<'a> {
         config: &'a Config,
         cluster: &Cluster,
         options: RestoreOptions,
-        skips_unavailable: bool,
+        mandate: Mandate,
     ) -> Result<Search<'a>, SnapshotError> {
-        let recorded = cluster.snapshot_records().map_err(no_majority)?.newest;
+        let records = cluster.snapshot_records().map_err(no_majority)?;
+        let (recorded, restored) = (records.newest, records.ancestors.first().copied());
         let cluster_id = cluster.dedicated(0)?.welcome().cluster_id().ok_or_else(|| SnapshotError::Unavailable {
             name: "server 0".to_owned(),
             reason: "it does not have the metadata yet: try again".to_owned(),
         })?;
-        let survey = Survey { cluster_id, recorded, places: Vec::new(), skips_unavailable };
+        let survey = Survey { cluster_id, recorded, restored, places: Vec::new(), mandate };
         Ok(Search { config, options, keys: file_keys(config)?, survey, folders: Vec::new() })
     }
 
@@ -139,11 +149,12 @@ impl<'a> Search<'a> {
             return None;
         }
         listing.retain(|entry| entry.meta.as_ref().is_none_or(|meta| meta.cluster == self.config.name()));
-        // An empty folder may be the mount point of a missing disk.
+        // An empty folder may be the mount point of a missing disk. That of a backup may have got copies since.
+        let may_omit = listing.is_empty() || matches!(location, Location::Backup(_));
         let may_lie = matches!(location, Location::Backup(path) if is_in_object_store(path) || listing.is_empty());
         let silence = listed.err().map(|error| error.to_string());
         self.folders.push(folder);
-        self.survey.places.push(Place { name: location.name(), listing, silence: silence.clone(), may_lie });
+        self.survey.places.push(Place { name: location.name(), listing, silence: silence.clone(), may_omit, may_lie });
         silence
     }
 
@@ -155,16 +166,11 @@ impl<'a> Search<'a> {
         })
     }
 
-    /// Whether the snapshot is of another cluster than the running one.
-    pub(crate) fn is_of_predecessor(&self, choice: &Choice<SnapshotFile>) -> bool {
-        !choice.meta.belongs_to(self.survey.cluster_id)
-    }
-
     /// Prepares the restore of the chosen snapshot.
     pub(crate) fn prepare(&self, choice: Choice<SnapshotFile>) -> Result<Latest, SnapshotError> {
         let mut notes: Vec<String> = self.silences().map(|silence| format!("skipped {silence}")).collect();
         notes.extend(choice.passed_over.iter().map(|name| format!("the newer snapshot {name} is damaged or missing")));
-        if self.is_of_predecessor(&choice) {
+        if !choice.meta.belongs_to(self.survey.cluster_id) {
             notes.push("this cluster has saved no memory, so the snapshot is of an earlier one".to_owned());
         } else if self.survey.has_other_cluster() {
             notes.push("another cluster with this name has snapshots too: see `mcomp snapshot ls`".to_owned());
@@ -188,6 +194,9 @@ impl<'a> Search<'a> {
             NoChoice::Nothing => SnapshotError::NoLatest {
                 reason: "no place has a valid snapshot of this cluster: put one into snapshot.dir".to_owned(),
             },
+            NoChoice::Predecessor => {
+                SnapshotError::NoLatest { reason: "only an earlier cluster with this name has saved memory".to_owned() }
+            }
             NoChoice::Ambiguous(newest) => SnapshotError::NoLatest {
                 reason: format!(
                     "several earlier clusters have this name: restore one of {}",
@@ -201,6 +210,10 @@ impl<'a> Search<'a> {
         let silence = |place: &Place| Some(format!("{}: {}", place.name, place.silence.as_ref()?));
         self.survey.places.iter().filter_map(silence)
     }
+}
+
+fn is_file_gone(reason: &NoChoice) -> bool {
+    matches!(reason, NoChoice::File(FileError::Io { source, .. }) if source.kind() == ErrorKind::NotFound)
 }
 
 fn verify(

@@ -12,12 +12,13 @@
 //! - Snapshots are ordered by their position in the log of their cluster.
 //! - A snapshot is complete if each file of its chain has a valid copy in some place. Marks do not matter.
 //! - Only a damaged snapshot is passed over. Any other error ends the choice.
-//! - The snapshots of an earlier cluster count if those of this cluster are all empty. Only an operator restores them.
+//! - The snapshots of an earlier cluster count if those of this cluster are all empty. An operator must restore them
+//!   the first time.
 
 use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
 
-use mcomp_wire::lineage::MadeSnapshot;
+use mcomp_wire::lineage::{MadeSnapshot, Position};
 use uuid::Uuid;
 
 use crate::file::{FileError, MAX_CHAIN_FILES, Meta, SnapshotEntry};
@@ -35,8 +36,21 @@ pub(crate) struct Place {
     pub(crate) listing: Vec<SnapshotEntry>,
     /// Reason why the listing is missing or incomplete.
     pub(crate) silence: Option<String>,
-    /// Whether it may omit or damage a file for a moment, without an error.
+    /// Whether it may omit a file for a moment, without an error.
+    pub(crate) may_omit: bool,
+    /// Whether it may still have a good copy of a file that is damaged in all places.
     pub(crate) may_lie: bool,
+}
+
+/// The origin of a restore. It determines what a choice may leave aside.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Mandate {
+    /// The master, after a loss.
+    Automatic,
+    /// An operator, so the snapshot may be of an earlier cluster.
+    Operator,
+    /// An operator who also does without the places and files that cannot be read.
+    SkipUnavailable,
 }
 
 /// All that is known about the snapshots of a cluster.
@@ -45,10 +59,11 @@ pub(crate) struct Survey {
     pub(crate) cluster_id: u64,
     /// The newest snapshot that the metadata has recorded.
     pub(crate) recorded: Option<MadeSnapshot>,
+    /// The snapshot that was restored last.
+    pub(crate) restored: Option<Position>,
     /// A file is read from the first place that has a valid copy.
     pub(crate) places: Vec<Place>,
-    /// Whether an operator has chosen to do without the places and files that cannot be read.
-    pub(crate) skips_unavailable: bool,
+    pub(crate) mandate: Mandate,
 }
 
 /// The chosen snapshot.
@@ -72,6 +87,8 @@ pub(crate) enum NoChoice {
     File(FileError),
     /// All snapshots are damaged, or there are none.
     Nothing,
+    /// Only an earlier cluster has saved memory, and no operator has restored its newest snapshot.
+    Predecessor,
     /// Several earlier clusters have snapshots. These are the newest of each.
     Ambiguous(Vec<SnapshotEntry>),
 }
@@ -82,19 +99,22 @@ impl Survey {
         &self,
         verify: impl FnMut(usize, &SnapshotEntry) -> Result<F, FileError>,
     ) -> Result<Choice<F>, NoChoice> {
-        if !self.skips_unavailable && self.places.iter().any(|place| place.silence.is_some()) {
+        if self.mandate != Mandate::SkipUnavailable && self.places.iter().any(|place| place.silence.is_some()) {
             return Err(NoChoice::Silence);
         }
         let mut copies = Copies { survey: self, verify, valid: HashMap::new() };
         let own = self.newest_first(|meta| meta.belongs_to(self.cluster_id));
-        if !own.is_empty() || self.recorded.is_some() {
-            let choice = self.choose_among(&own, self.recorded.as_ref(), &mut copies)?;
-            if !self.is_successor() || choice.doubt.is_some() {
-                return Ok(choice);
-            }
+        if own.is_empty() && self.recorded.is_none() {
+            return self.choose_of_predecessor(&mut copies);
         }
-        let predecessor = self.predecessor()?;
-        self.choose_among(&self.newest_first(|meta| meta.cluster_id == predecessor), None, &mut copies)
+        let own = self.choose_among(&own, self.recorded.as_ref(), &mut copies)?;
+        if !self.is_successor() {
+            return Ok(own);
+        }
+        let mut choice = self.choose_of_predecessor(&mut copies)?;
+        choice.passed_over.extend(own.passed_over);
+        choice.doubt = own.doubt.or(choice.doubt);
+        Ok(choice)
     }
 
     /// The newest complete snapshot without marks, of the cluster with this id.
@@ -131,6 +151,19 @@ impl Survey {
         }
     }
 
+    fn choose_of_predecessor<F>(
+        &self,
+        copies: &mut Copies<'_, F, impl FnMut(usize, &SnapshotEntry) -> Result<F, FileError>>,
+    ) -> Result<Choice<F>, NoChoice> {
+        let predecessor = self.predecessor()?;
+        let snapshots = self.newest_first(|meta| meta.cluster_id == predecessor);
+        let newest = snapshots.first().map(|(_, meta)| meta.position());
+        if self.mandate == Mandate::Automatic && newest != self.restored {
+            return Err(NoChoice::Predecessor);
+        }
+        self.choose_among(&snapshots, None, copies)
+    }
+
     fn choose_among<F>(
         &self,
         newest_first: &[(&SnapshotEntry, &Meta)],
@@ -154,11 +187,12 @@ impl Survey {
     }
 
     fn doubt(&self, passed_over: &[String], has_record: bool) -> Option<String> {
-        if self.skips_unavailable {
+        if self.mandate == Mandate::SkipUnavailable {
             return None;
         }
         let is_listed = |name: &String| self.entries().any(|(_, entry)| entry.name == *name);
-        if let Some(name) = passed_over.iter().find(|name| !is_listed(name)) {
+        let may_omit = self.places.iter().any(|place| place.may_omit);
+        if let Some(name) = passed_over.iter().find(|name| may_omit && !is_listed(name)) {
             return Some(format!("the newer snapshot {name} was made, but no place lists it"));
         }
         let place = self.places.iter().find(|place| place.may_lie)?;
@@ -219,7 +253,7 @@ impl<F, V: FnMut(usize, &SnapshotEntry) -> Result<F, FileError>> Copies<'_, F, V
             match (self.verify)(place, entry) {
                 Ok(file) => return Ok(Some((file, meta.parent.map(|parent| parent.cut)))),
                 Err(error @ FileError::Bad { .. }) => tracing::warn!(%error, "a damaged file is skipped"),
-                Err(FileError::Io { .. }) if self.survey.skips_unavailable => {}
+                Err(FileError::Io { .. }) if self.survey.mandate == Mandate::SkipUnavailable => {}
                 Err(error) => failure = Some(error),
             }
         }

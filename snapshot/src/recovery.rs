@@ -21,7 +21,7 @@ use parking_lot::Mutex;
 use crate::SnapshotError;
 use crate::latest::{Latest, Location, Search};
 use crate::members::present;
-use crate::newest::{DOUBT_TIME, NoChoice, Patience};
+use crate::newest::{DOUBT_TIME, Mandate, NoChoice, Patience};
 use crate::restore::{RestoreOptions, RestorePlan, count_with};
 
 /// Time between two checks. A server learns the state of the others at least this often.
@@ -196,7 +196,7 @@ impl<'a> Recovery<'a> {
 
     /// The snapshot to restore. None while a place is silent, or the choice is doubtful.
     fn find(&mut self, config: &Config, cluster: &Cluster) -> Result<Option<Latest>, SnapshotError> {
-        let mut search = Search::begin(config, cluster, RestoreOptions::STRICT, false)?;
+        let mut search = Search::begin(config, cluster, RestoreOptions::STRICT, Mandate::Automatic)?;
         for location in Location::all(config) {
             self.list(&mut search, location);
         }
@@ -205,13 +205,13 @@ impl<'a> Recovery<'a> {
         self.obstacle = None;
         let choice = match chosen {
             Err(NoChoice::Silence) => return Ok(None),
+            Err(NoChoice::Predecessor) => {
+                let text = "lost memory is not restored, because only an earlier cluster with this name has saved any";
+                self.obstacle = Some(obstacle(text, &Cure::RestorePredecessor));
+                return Ok(None);
+            }
             chosen => chosen.map_err(|reason| search.explain(reason))?,
         };
-        if search.is_of_predecessor(&choice) {
-            let text = "lost memory is not restored, because only an earlier cluster with this name has saved any";
-            self.obstacle = Some(obstacle(text, &Cure::RestorePredecessor));
-            return Ok(None);
-        }
         if let Some(doubt) = choice.doubt.as_ref().filter(|_| !is_accepted) {
             let text = format!("the restore of lost memory waits for {DOUBT_TIME:?}, because {doubt}");
             self.obstacle = Some(obstacle(&text, &Cure::SkipUnavailable("wait")));

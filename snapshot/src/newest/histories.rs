@@ -10,7 +10,7 @@ use std::io;
 
 use fastrand::Rng;
 use mcomp_test_support::scale::scaled;
-use mcomp_wire::lineage::{Position, SnapshotEvent, SnapshotRecords};
+use mcomp_wire::lineage::{SnapshotEvent, SnapshotRecords};
 
 use super::*;
 use crate::file::{FilePart, Lineage, Parent, PruneScope, Retention, ServerRecord, SnapshotState, arrange};
@@ -309,11 +309,13 @@ impl World<'_> {
                 name: format!("place {place}"),
                 listing: if is_silent { Vec::new() } else { self.list(place) },
                 silence: (is_silent && self.mutant != Some(Mutant::SilenceIsEmptiness)).then(|| "down".to_owned()),
+                may_omit: place == STORE,
                 may_lie: place == STORE && self.mutant != Some(Mutant::StoreNeverLies),
             }
         };
         let recorded = self.records.newest.clone().filter(|_| self.mutant != Some(Mutant::NoRecordOfTheNewest));
-        Survey { cluster_id: CLUSTER_ID, recorded, places: (0..=STORE).map(place).collect(), skips_unavailable: false }
+        let (restored, places) = (self.records.ancestors.first().copied(), (0..=STORE).map(place).collect());
+        Survey { cluster_id: CLUSTER_ID, recorded, restored, places, mandate: Mandate::Automatic }
     }
 
     fn list(&self, place: usize) -> Vec<SnapshotEntry> {

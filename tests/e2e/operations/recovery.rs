@@ -2,12 +2,18 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
+use mcomp_client::{Cluster as Client, Options};
+use mcomp_wire::control::RestoreBegin;
+use mcomp_wire::lineage::SnapshotEvent;
+use mcomp_wire::{Kind, Role};
 use serde_json::Value;
+use uuid::Uuid;
 
 use super::reboots::{reboot, setup, wait_for_restores};
 use super::signals::edit;
-use super::{random_bytes, text, wait_for_log};
+use super::{random_bytes, text};
 use crate::harness::{Cluster, Setup, wait_until};
 
 /// The folder of a snapshot process that has a disk of its own.
@@ -185,8 +191,68 @@ fn an_empty_cluster_does_not_hide_its_predecessor() {
     reboot(&mut cluster, &[0]);
     run_as_printed(&cluster, &wait_for_obstacle(&cluster, "only an earlier cluster"));
     assert_eq!(cluster.ok(&["read", "0", "3"]), b"old");
+    // The operator has chosen that snapshot, so the next loss needs none.
+    reboot(&mut cluster, &[0]);
+    wait_for_restores(&cluster, 1);
+    assert_eq!(cluster.ok(&["read", "0", "3"]), b"old");
     save(&cluster, "new");
     reboot(&mut cluster, &[0]);
-    wait_for_log(&cluster, "snapshotter", 0, "is restored as of");
+    wait_for_restores(&cluster, 2);
+    assert_eq!(cluster.ok(&["read", "0", "3"]), b"new");
+}
+
+#[test]
+fn a_removed_snapshot_delays_no_restore() {
+    let cluster = setup(1, 1).start();
+    cluster.wait_until_ready();
+    save(&cluster, "old");
+    fs::remove_file(save(&cluster, "new")).expect("a snapshot");
+    let notes = text(cluster.exits(0, &["restore", "latest"]).stderr);
+    assert!(notes.contains("is damaged or missing"), "{notes}");
+    assert_eq!(cluster.ok(&["read", "0", "3"]), b"old");
+}
+
+/// The test acts as the master that dies after its first write.
+#[test]
+fn the_next_master_completes_an_automatic_restore() {
+    let mut cluster = setup(1, 1).start();
+    cluster.wait_until_ready();
+    save(&cluster, "old");
+    cluster.kill_snapshotter(0);
+    let options = Options { role: Role::Admin, ..Options::from_config(&cluster.config()) };
+    let master = Client::with_options(options).expect("a client");
+    master.record(SnapshotEvent::Recovering(true)).expect("a record");
+    let mut link = master.dedicated(0).expect("a connection");
+    link.call::<_, ()>(Kind::RestoreBegin, &RestoreBegin { restore: Uuid::from_u128(1) }).expect("a restore");
+    link.write(0, b"bad").and_then(|()| link.finish()).expect("a write");
+    drop(link);
+    cluster.start_snapshotter(0);
+    wait_for_restores(&cluster, 1);
+    assert_eq!(cluster.ok(&["read", "0", "3"]), b"old");
+}
+
+/// The disk of the machine is put back to an earlier state. Only the backup has the later snapshots.
+#[test]
+fn a_rewound_log_does_not_make_new_snapshots_old() {
+    let mut cluster = setup(1, 1).with("backup = 'backup'").start();
+    cluster.wait_until_ready();
+    save(&cluster, "one");
+    let (metadata, image) = (cluster.metadata_dir(), cluster.dir.path().join("image"));
+    cluster.stop_server(0);
+    assert!(Command::new("cp").arg("-a").args([&metadata, &image]).status().expect("it runs").success());
+    cluster.start_server(0);
+    (0..20).for_each(|_| drop(cluster.ok(&["alloc", "64"])));
+    save(&cluster, "two");
+    cluster.kill_snapshotter(0);
+    cluster.kill_server(0);
+    fs::remove_dir_all(&metadata).and_then(|()| fs::rename(&image, &metadata)).expect("a folder");
+    fs::remove_dir_all(cluster.snapshot_dir()).expect("a folder");
+    fs::remove_file(cluster.segment_path(0)).expect("it has a segment");
+    cluster.start_server(0);
+    cluster.start_snapshotter(0);
+    wait_for_restores(&cluster, 1);
+    assert_eq!(cluster.ok(&["read", "0", "3"]), b"two");
+    save(&cluster, "new");
+    cluster.ok(&["restore", "latest"]);
     assert_eq!(cluster.ok(&["read", "0", "3"]), b"new");
 }

@@ -303,7 +303,7 @@ pub(super) fn remove_children_first(
         match remove(&entry.name) {
             Ok(()) => removed.push(entry),
             Err(error) if was_removed(&error) => {}
-            Err(error) if was_denied(&error) => {
+            Err(error) if error.is_denied() => {
                 needed.extend(parent);
                 denial.get_or_insert(error);
             }
@@ -311,10 +311,6 @@ pub(super) fn remove_children_first(
         }
     }
     denial.map_or(Ok(removed), Err)
-}
-
-fn was_denied(error: &FileError) -> bool {
-    matches!(error, FileError::Io { source, .. } if source.kind() == ErrorKind::PermissionDenied)
 }
 
 /// Whether the file was removed since its name was listed.

@@ -152,7 +152,8 @@ fn open_control(config: &Config, events: &Events) -> Option<ControlServer> {
 fn launch(globals: &Globals, config: &Config) -> Result<Launch, CliError> {
     let program = program::path().map_err(|error| CliError::io("find this executable", &error))?;
     let flags = globals.child_flags(config);
-    Ok(Launch { program, flags, hidden_variables: Vec::new(), messages: Messages::Shown })
+    let cluster = config.name().to_owned();
+    Ok(Launch { cluster, program, flags, hidden_variables: Vec::new(), messages: Messages::Shown })
 }
 
 fn ready_timeout(processes: &LocalProcesses<'_>) -> Duration {

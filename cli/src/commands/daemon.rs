@@ -4,6 +4,7 @@
 //! nothing changes. The log level changes at once. For other changes the process starts its service again. That also ends
 //! the connections that old keys have opened. If this start fails, the service starts with the settings from before.
 
+use std::sync::mpsc::{RecvTimeoutError, channel};
 use std::time::Duration;
 
 use mcomp_config::{Config, HostPort, Reloaded};
@@ -20,6 +21,8 @@ use crate::secret_file;
 
 /// Longest time between two messages to systemd, and between two looks at the files of a rejected reload.
 const NOTIFY_INTERVAL: Duration = Duration::from_secs(1);
+/// Time for which one message delays the time limit of a stop or a reload, in microseconds.
+const EXTENSION_US: u32 = 30_000_000;
 
 /// The work of a process, which runs on other threads.
 pub(crate) trait Service {
@@ -163,6 +166,23 @@ impl Daemon {
         self.is_rejected = true;
         tracing::error!("reload rejected, the settings from before stay: {}", ErrorReport::of(error).sentence);
     }
+}
+
+/// Keeps the watchdog and the time limits of systemd from killing the process during `work`, which must not be able to hang.
+pub(super) fn keep_alive<T>(work: impl FnOnce() -> T) -> T {
+    let (is_working, end) = channel::<()>();
+    let repeat = move || {
+        while end.recv_timeout(NOTIFY_INTERVAL) == Err(RecvTimeoutError::Timeout) {
+            notify(&[NotifyState::Watchdog, NotifyState::ExtendTimeoutUsec(EXTENSION_US)]);
+        }
+    };
+    std::thread::scope(|scope| {
+        // Without the thread, short work still succeeds.
+        let _ = std::thread::Builder::new().name("keep-alive".into()).spawn_scoped(scope, repeat);
+        let result = work();
+        drop(is_working);
+        result
+    })
 }
 
 /// Sends a message to systemd, if it has started this process.

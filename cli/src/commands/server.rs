@@ -14,7 +14,7 @@ use mcomp_wire::{Problem, ProblemKind};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serde_json::json;
 
-use super::daemon::{Daemon, Service};
+use super::daemon::{Daemon, Service, keep_alive};
 use super::health::linger;
 use super::process::{StopSignals, Wakeup, own_id, say_ready};
 use crate::exit::{CliError, Exit};
@@ -95,7 +95,8 @@ pub(crate) fn run(globals: &Globals, args: &ServerArgs) -> anyhow::Result<Exit> 
                 }
             }
         }
-        server.keep_memory().context("the memory is lost, because its file was removed and cannot be made again")?;
+        let kept = keep_alive(|| server.keep_memory());
+        kept.context("the memory is lost, because its file was removed and cannot be made again")?;
         // The thread keeps the segment open. It ends when the server stops.
         is_announced = announcer.join().unwrap_or(true);
         // `successor` is checked again, because a handover may have started since.

@@ -13,7 +13,7 @@ use rustix::process::Signal;
 use super::child::{Child, ChildExit, LaunchError, Role};
 use super::control::{ControlError, Restarted};
 use super::program;
-use super::supervisor::{ChildState, STOP_TIMEOUT, Supervisor, SupervisorEvent};
+use super::supervisor::{ChildState, StopDeadline, Supervisor, SupervisorEvent};
 
 impl Supervisor<'_> {
     /// Restarts server `id`, or starts it if it is dead. `timeout` limits the time until it is ready. Call this from the main
@@ -68,10 +68,12 @@ impl Supervisor<'_> {
 
     /// Sends a signal that ends a child, and waits for its end.
     pub(super) fn end(&mut self, pid: u32, signal: Signal) -> Result<(), ControlError> {
+        let mut deadline = StopDeadline::new(&self.launch.cluster);
         self.send(pid, signal);
-        let deadline = Instant::now() + STOP_TIMEOUT;
         while self.state_of(pid) != Some(ChildState::Gone) {
-            self.step(pid, deadline)?.ok_or(ControlError::NoReaction { pid, signal })?;
+            if self.step(pid, deadline.at)?.is_none() && !deadline.extend() {
+                return Err(ControlError::NoReaction { pid, signal });
+            }
         }
         Ok(())
     }

@@ -2,6 +2,7 @@
 //!
 //! Promises
 //! - If one child does not become ready, all of them are stopped.
+//! - A server that moves its memory to a new file gets as much time for its stop as that needs.
 //! - Dropping a [`Supervisor`] kills its children, also during a panic.
 //! - Servers start before the snapshot processes, which map their memory, and stop after them.
 //!
@@ -26,6 +27,8 @@ pub(super) const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 /// Settings for the start of children.
 #[derive(Debug)]
 pub(crate) struct Launch {
+    /// Name of the cluster.
+    pub(crate) cluster: String,
     /// Path of the executable.
     pub(crate) program: PathBuf,
     /// Flags of all children, after the subcommand and the id.
@@ -54,6 +57,31 @@ impl Launch {
             command.env_remove(name);
         }
         command
+    }
+}
+
+/// Time limit of a stop. It begins again while a segment grows, because a kill would lose memory that is being moved.
+pub(super) struct StopDeadline {
+    pub(super) at: Instant,
+    cluster: String,
+    /// Bytes of all segments at the last look.
+    file_bytes: u64,
+}
+
+impl StopDeadline {
+    pub(super) fn new(cluster: &str) -> StopDeadline {
+        let segments = mcomp_shm::list(cluster).unwrap_or_default();
+        // The file of another user must not delay the stop.
+        let own = segments.iter().filter(|segment| segment.owner == mcomp_net::own_user());
+        let file_bytes = own.map(|segment| segment.file_bytes).sum();
+        StopDeadline { at: Instant::now() + STOP_TIMEOUT, cluster: cluster.to_owned(), file_bytes }
+    }
+
+    /// Begins again after the limit has passed. Returns false if the segments have not changed meanwhile.
+    pub(super) fn extend(&mut self) -> bool {
+        let before = self.file_bytes;
+        *self = StopDeadline::new(&self.cluster);
+        self.file_bytes != before
     }
 }
 
@@ -257,9 +285,10 @@ impl<'e> Supervisor<'e> {
 
     /// Waits until the children have stopped. Returns false after the time limit or a signal.
     fn wait_gone(&mut self, is_server: bool) -> bool {
-        let deadline = Instant::now() + STOP_TIMEOUT;
+        let mut deadline = StopDeadline::new(&self.launch.cluster);
         while self.is_left(is_server) {
-            match self.next_before(deadline) {
+            match self.next_before(deadline.at) {
+                None if deadline.extend() => {}
                 // Dropping a control request sends an error to its client.
                 Some(SupervisorEvent::Exited(_) | SupervisorEvent::Control(_)) => {}
                 Some(SupervisorEvent::Signal { .. }) | None => return false,

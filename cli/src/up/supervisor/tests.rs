@@ -16,6 +16,7 @@ fn events() -> Events {
 /// A supervisor whose children are shell scripts, one for each role.
 fn supervisor<'e>(events: &'e Events, scripts: &[(Role, &str)]) -> Supervisor<'e> {
     let launch = Launch {
+        cluster: "supervisor-test".to_owned(),
         program: "/bin/sh".into(),
         flags: Vec::new(),
         hidden_variables: Vec::new(),
@@ -96,6 +97,21 @@ fn second_signal_kills_stubborn_children() {
     supervisor.stop();
     assert_eq!(supervisor.killed(), [(Role::Server(0), pids[0])], "killed children are reported");
     assert!(pids.into_iter().all(is_gone));
+}
+
+#[test]
+fn a_server_is_not_killed_while_its_segment_grows() {
+    let cluster = format!("supervisor-{}", std::process::id());
+    let (file, seconds) = (format!("/dev/shm/mcomp.{cluster}.0"), STOP_TIMEOUT.as_secs() + 1);
+    let slow_move = format!("for step in $(seq {seconds}); do echo >> {file}; sleep 1; done; exit 0");
+    let script = format!("trap '{slow_move}' TERM; echo ready; while :; do sleep 0.1; done");
+    let events = events();
+    let mut supervisor = supervisor(&events, &[(Role::Server(0), &script)]);
+    supervisor.launch.cluster = cluster;
+    supervisor.wait_ready(TIMEOUT).unwrap();
+    supervisor.stop();
+    std::fs::remove_file(file).unwrap();
+    assert!(supervisor.killed().is_empty());
 }
 
 #[test]

@@ -1,9 +1,12 @@
 //! State of the backup, from the status of all snapshot processes. Each one reports on the snapshots in its own folder.
 
+use std::time::Duration;
+
 use jiff::Timestamp;
 use mcomp_wire::control::{BackupStatus, SnapshotterStatus};
 use serde::Serialize;
 
+use crate::age::rounded;
 use crate::process::ProcessStatus;
 
 /// The copies of snapshots in the backup.
@@ -23,11 +26,8 @@ impl BackupSummary {
     /// A sentence with the age of the newest verified copy.
     pub fn line(&self) -> String {
         let Some(verified_us) = self.verified_us else { return "the backup has no verified copy yet".to_owned() };
-        let age = match Timestamp::now().as_microsecond().saturating_sub(verified_us).max(0) / 1_000_000 {
-            seconds @ ..120 => format!("{seconds} s"),
-            seconds @ ..7200 => format!("{} min", seconds / 60),
-            seconds => format!("{} h", seconds / 3600),
-        };
+        let age_us = Timestamp::now().as_microsecond().saturating_sub(verified_us);
+        let age = rounded(Duration::from_micros(age_us.try_into().unwrap_or(0)));
         format!("the newest verified copy in the backup is {age} old")
     }
 }

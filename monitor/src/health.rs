@@ -10,6 +10,7 @@ use mcomp_wire::printable;
 use mcomp_wire::{ClusterProcess, ClusterSize, Cure, Problem, ProblemKind, ReplicaPlacement};
 use serde::Serialize;
 
+use crate::age::rounded;
 use crate::backup::{self, BackupSummary};
 use crate::installation::Installation;
 use crate::pagers::PagerSummary;
@@ -82,9 +83,18 @@ pub struct ClusterProblem {
     pub text: String,
     /// The next step: a command, or an event to wait for.
     pub cure: String,
-    /// The process that has sent no status, and the reason. Its cure depends on the installation.
+    /// Set if a process has sent no status. Its cure depends on the installation.
     #[serde(skip)]
-    silence: Option<(ClusterProcess, Cause)>,
+    silence: Option<Silence>,
+}
+
+/// The reason why a process has sent no status.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Silence {
+    /// The credentials of this process cannot be loaded, or were rejected.
+    Credentials,
+    /// The process does not reply.
+    NoReply(ClusterProcess, Cause),
 }
 
 impl ClusterHealth {
@@ -131,7 +141,8 @@ impl ClusterHealth {
     pub fn adapt_cures(&mut self, installation: &Installation) {
         for problem in &mut self.problems {
             problem.cure = match problem.silence {
-                Some((process, cause)) => installation.cure_for_silence(process, cause),
+                Some(Silence::Credentials) => installation.cure_for_credentials(),
+                Some(Silence::NoReply(process, cause)) => installation.cure_for_silence(process, cause),
                 None => installation.adapt(&problem.cure, problem.server),
             };
         }
@@ -193,7 +204,11 @@ impl ClusterProblem {
     fn of_silence(process: ClusterProcess, no_status: &NoStatus) -> ClusterProblem {
         let kind = if matches!(process, ClusterProcess::Server(_)) { UNREACHABLE } else { SNAPSHOTS };
         let problem = ClusterProblem::new(process.id(), kind, no_status.error.clone(), Cure::Doctor);
-        ClusterProblem { silence: Some((process, no_status.cause)), ..problem }
+        let silence = match no_status.kind {
+            NoStatus::NOT_SENT | NoStatus::DENIED => Silence::Credentials,
+            _ => Silence::NoReply(process, no_status.cause),
+        };
+        ClusterProblem { silence: Some(silence), ..problem }
     }
 
     /// Whether the problem is that a process has sent no status.
@@ -258,26 +273,20 @@ fn replies(snapshotters: &[ProcessStatus<SnapshotterStatus>]) -> impl Iterator<I
     snapshotters.iter().flat_map(|process| &process.status)
 }
 
-/// A duration in the unit of the web page.
-fn rounded(duration: Duration) -> String {
-    match duration.as_secs() {
-        seconds @ ..100 => format!("{seconds} s"),
-        seconds @ 100..6000 => format!("{} min", seconds / 60),
-        seconds @ 6000..172_800 => format!("{} h", seconds / 3600),
-        seconds => format!("{} days", seconds / 86_400),
-    }
-}
-
-/// Keeps one problem of those with the same text. Leaves out that other servers wait for one that has a problem itself.
+/// Keeps one problem of those with the same text. Leaves out that other servers wait for one that has a problem itself, and
+/// that closed memory has no new snapshot.
 fn leave_out_effects(problems: &mut Vec<ClusterProblem>) {
     let has = |kind: &str| problems.iter().any(|problem| problem.kind == kind);
     let own: Vec<&str> = ProblemKind::ALL.iter().filter(|kind| kind.is_own()).map(|kind| kind.word()).collect();
     let is_gone_known = has(UNREACHABLE);
     let is_incomplete_known = own.iter().any(|kind| has(kind));
+    let is_closed = has(ProblemKind::MemoryLost.word()) || has(ProblemKind::Restoring.word());
+    let new_snapshot = Cure::CreateSnapshot.to_string();
     let mut seen: Vec<(&str, String)> = Vec::new();
     problems.retain(|problem| {
         let is_effect = problem.kind == ProblemKind::PeerGone.word() && is_gone_known
-            || problem.kind == ProblemKind::PeerIncomplete.word() && is_incomplete_known;
+            || problem.kind == ProblemKind::PeerIncomplete.word() && is_incomplete_known
+            || problem.cure == new_snapshot && is_closed;
         let is_new = !seen.iter().any(|(kind, text)| *kind == problem.kind && *text == problem.text);
         seen.push((problem.kind, problem.text.clone()));
         !is_effect && is_new
@@ -419,6 +428,19 @@ mod tests {
         assert_eq!(found(&[process(0, Some(9), true), process(1, Some(2), false)]), (Some(2), vec![]));
         assert_eq!(found(&[process(0, Some(9), true), process(1, None, true)]), (Some(9), vec![OVERDUE_SNAPSHOT]));
         assert_eq!(found(&[process(1, None, true)]), (None, vec![]), "the master may have a newer one");
+    }
+
+    #[test]
+    fn lost_memory_needs_no_snapshot() {
+        let status =
+            SnapshotterStatus { master: true, is_overdue: true, last_error: "closed".into(), ..Default::default() };
+        let snapshotters = [ProcessStatus { id: 0, address: String::new(), status: Ok(status) }];
+        let kinds = |problems: &[ProblemKind]| {
+            let health = ClusterHealth::of(1, &servers(&[Some(problems)]), &snapshotters, true);
+            health.problems.iter().map(|problem| problem.kind).collect::<Vec<_>>()
+        };
+        assert_eq!(kinds(&[]), [SNAPSHOTS, OVERDUE_SNAPSHOT]);
+        assert_eq!(kinds(&[ProblemKind::MemoryLost]), ["memory_lost"]);
     }
 
     #[test]

@@ -6,7 +6,10 @@
 //!
 //! The functions read /proc and unit files, so call them without a lock.
 
+use std::fs;
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
+use std::sync::OnceLock;
 
 use mcomp_client::{Cause, ServerStatus};
 use mcomp_config::{Config, HostPort};
@@ -33,6 +36,8 @@ pub struct Installation {
     config: Config,
     /// The servers that have replied, with their ids.
     launches: Vec<(u32, Launch)>,
+    /// Whether each server belongs to this machine. A name is resolved only once, because DNS may be down as well.
+    are_here: Vec<OnceLock<bool>>,
 }
 
 impl Installation {
@@ -40,7 +45,8 @@ impl Installation {
     pub fn new(config: &Config, servers: &[ProcessStatus<ServerStatus>]) -> Installation {
         let launch =
             |server: &ProcessStatus<ServerStatus>| Some((server.id, server.status.as_ref().ok()?.launch.clone()));
-        Installation { config: config.clone(), launches: servers.iter().filter_map(launch).collect() }
+        let are_here = vec![OnceLock::new(); config.servers().len()];
+        Installation { config: config.clone(), launches: servers.iter().filter_map(launch).collect(), are_here }
     }
 
     /// The flags that give a command the configuration of this process.
@@ -58,6 +64,11 @@ impl Installation {
         };
         let place = if self.is_here(process.id()) { "" } else { " on its machine" };
         self.adapt(&format!("{cure}{place}"), process.id())
+    }
+
+    /// The cure for a process that was not asked, or has rejected the credentials. Its command checks those of this process.
+    pub(crate) fn cure_for_credentials(&self) -> String {
+        map_commands(&Cure::CheckCredentials.to_string(), |command| format!("{command} {}", self.flags()))
     }
 
     /// Completes the commands in backquotes, in a text about server `server` or its snapshot process.
@@ -86,9 +97,9 @@ impl Installation {
             return format!("{command} {}", self.flags());
         }
         let user = self.other_user().filter(|_| self.is_here(server));
-        let sudo = user.map(|user| format!("sudo -u '#{user}' ")).unwrap_or_default();
         let flags = self.flags_of_servers(server).map(|flags| format!(" {flags}")).unwrap_or_default();
-        format!("{sudo}{command}{flags}")
+        let command = format!("{command}{flags}");
+        user.map(|user| as_user(user, &command)).unwrap_or(command)
     }
 
     /// The program that starts a process.
@@ -108,7 +119,11 @@ impl Installation {
     /// The user of the servers on this machine, if it is not the user of this process.
     pub fn other_user(&self) -> Option<u32> {
         let running = self.launches.iter().find(|(id, _)| self.is_here(*id)).map(|(_, launch)| launch.user);
-        let user = running.or_else(|| (0..self.config.n()).find_map(|id| segment_owner(self.config.name(), id)));
+        let of_segment = || (0..self.config.n()).find_map(|id| segment_owner(self.config.name(), id));
+        // Only this file is left after a reboot.
+        let of_metadata =
+            || (0..self.config.n()).find_map(|id| Some(self.config.metadata_file(id).metadata().ok()?.uid()));
+        let user = running.or_else(of_segment).or_else(of_metadata);
         user.filter(|user| *user != own_user())
     }
 
@@ -154,11 +169,15 @@ impl Installation {
     }
 
     fn is_here(&self, server: u32) -> bool {
-        self.local_addresses(ClusterProcess::Server(server)).next().is_some()
+        let find = || self.local_addresses(ClusterProcess::Server(server)).next().is_some();
+        self.are_here.get(server as usize).is_some_and(|is_here| *is_here.get_or_init(find))
     }
 
     /// The process that listens on the address of `process`, if a signal has stopped it.
     fn frozen_pid(&self, process: ClusterProcess) -> Option<u32> {
+        if !self.is_here(process.id()) {
+            return None;
+        }
         let holder = self.local_addresses(process).find_map(holder_of_tcp)?;
         is_frozen(holder.pid).then_some(holder.pid)
     }
@@ -171,6 +190,23 @@ impl Installation {
         let resolved = address.and_then(|address| address.resolve().ok()).unwrap_or_default();
         resolved.into_iter().filter(|address| is_local(*address))
     }
+}
+
+/// A command that runs as another user. Root needs no `sudo`, which may not be installed.
+pub fn as_user(user: u32, command: &str) -> String {
+    if own_user() != ROOT {
+        return format!("sudo -u '#{user}' {command}");
+    }
+    match name_in(&fs::read_to_string("/etc/passwd").unwrap_or_default(), user) {
+        Some(name) => format!("runuser -u {} -- {command}", shell_word(name)),
+        None => format!("setpriv --reuid {user} --regid {user} --clear-groups {command}"),
+    }
+}
+
+/// The name of a user in the text of /etc/passwd.
+fn name_in(passwd: &str, user: u32) -> Option<&str> {
+    let has_id = |line: &&str| line.split(':').nth(2).is_some_and(|id| id.parse() == Ok(user));
+    passwd.lines().find(has_id)?.split(':').next()
 }
 
 /// Replaces each part of a text that stands in backquotes.
@@ -198,7 +234,7 @@ mod tests {
                     snapshot = { every = 'off' }\n[[server]]\naddress = '192.0.2.1:1'\n[[server]]\naddress = '192.0.2.2:1'";
         let config = Config::parse(text, Path::new("/a b/mcomp.cfg"), &Overrides::default()).unwrap();
         let launch = Launch { unit: unit.map(str::to_owned), config: "/srv/mcomp.cfg".into(), ..Launch::default() };
-        Installation { config, launches: vec![(0, launch)] }
+        Installation { launches: vec![(0, launch)], ..Installation::new(&config, &[]) }
     }
 
     #[test]
@@ -206,6 +242,12 @@ mod tests {
         let start = |unit| seen_by_a_client(unit).cure_for_silence(ClusterProcess::Server(1), Cause::NoListener);
         assert_eq!(start(None), "start it with `mcomp server --id 1 --config /srv/mcomp.cfg` on its machine");
         assert!(start(Some("mcomp-server")).ends_with("systemctl start mcomp-server` on its machine"));
+    }
+
+    #[test]
+    fn a_user_is_found_by_its_id() {
+        let passwd = "root:x:0:7::/:/bin/sh\nmcomp:x:7:9::/:/bin/false";
+        assert_eq!([0, 7, 9].map(|user| name_in(passwd, user)), [Some("root"), Some("mcomp"), None]);
     }
 
     #[test]

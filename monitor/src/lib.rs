@@ -14,6 +14,7 @@
 //!
 //! Leaves out all output. The types have a JSON form, and the callers draw them.
 
+mod age;
 mod backup;
 mod catalog;
 mod health;
@@ -36,7 +37,7 @@ pub use backup::BackupSummary;
 pub use catalog::Catalog;
 pub use health::{ClusterHealth, ClusterProblem, Level, unavailable};
 pub use history::{History, Rates};
-pub use installation::{Installation, map_commands};
+pub use installation::{Installation, as_user, map_commands};
 pub use live::{Held, Live, LiveServer};
 pub use mapped::MappedRange;
 pub use monitor::Monitor;

@@ -12,7 +12,7 @@ use mcomp_monitor::Installation;
 use mcomp_wire::{Cure, Supervision};
 use serde_json::Value;
 
-use crate::harness::{Cluster, MCOMP, Process, Setup, freeze, mcomp, wait_until};
+use crate::harness::{Cluster, MCOMP, Process, Setup, freeze, is_root_or_skip, mcomp, wait_until};
 use crate::up::Up;
 
 /// Defines the situations in which the cures are tried. The compiler rejects a list that lacks a cure.
@@ -33,6 +33,7 @@ situations! {
     Cure::FreeMemory => a_full_cluster,
     Cure::RenewCertificate(..) => || harms_nothing(|cluster| Cure::RenewCertificate(Supervision::None, cluster.server_pid(0))),
     Cure::Doctor => || harms_nothing(|_| Cure::Doctor),
+    Cure::CheckCredentials => || harms_nothing(|_| Cure::CheckCredentials),
     Cure::AwaitCopies => || harms_nothing(|_| Cure::AwaitCopies),
     Cure::SkipUnavailable(_) => || harms_nothing(|_| Cure::SkipUnavailable("wait")),
     Cure::RestorePredecessor => || harms_nothing(|_| Cure::RestorePredecessor),
@@ -51,6 +52,21 @@ fn every_command_of_every_cure_runs_as_printed() {
         eprintln!("{cures}");
         situation();
     }
+}
+
+/// A server of root would take the memory from the user of the cluster.
+#[test]
+fn after_a_reboot_root_starts_a_server_as_its_user() {
+    if !is_root_or_skip("only root can give a file to another user") {
+        return;
+    }
+    let mut cluster = setup(1).start_servers();
+    cluster.kill_server(0);
+    fs::remove_file(cluster.segment_path(0)).expect("a segment");
+    std::os::unix::fs::chown(cluster.config().metadata_file(0), Some(54321), None).expect("a file");
+    let start = cure(&cluster, "unreachable", "mcomp server --id 0").remove(0);
+    let (as_user, _) = start.split_once("mcomp server").expect("a command");
+    run(&format!("test \"$({as_user} id -u)\" = 54321"));
 }
 
 fn setup(n: u32) -> Setup {

@@ -140,7 +140,7 @@ const MODULES: &[(&str, &str)] = &[
     ),
     (
         "monitor",
-        "catalog history mapped process sockets units | backup installation pagers recovery | health server | present_servers | status | results | live | monitor",
+        "age catalog history mapped process sockets units | backup installation pagers recovery | health server | present_servers | status | results | live | monitor",
     ),
     (
         "gateway",

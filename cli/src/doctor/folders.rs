@@ -66,7 +66,7 @@ pub(super) fn repair_command(dir: &Path, error: Errno, flags: &str) -> String {
 
 /// The command that runs these checks as another user. That user may own the cluster.
 pub(super) fn doctor_as(user: u32, flags: &str) -> String {
-    format!("sudo -u '#{user}' mcomp doctor {flags}")
+    mcomp_monitor::as_user(user, &format!("mcomp doctor {flags}"))
 }
 
 /// The owner of a folder that another user may be using. Taking it away could stop the servers of that user.

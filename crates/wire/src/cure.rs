@@ -22,6 +22,8 @@ pub enum Cure {
     RenewCertificate(Supervision, u32),
     /// Searches for the cause on the machine of a process.
     Doctor,
+    /// Searches for the cause in the secret and the certificates of the program that asks.
+    CheckCredentials,
     /// Shows the cause of a problem that is only an effect.
     Health,
     /// Replaces the lost memory of this server, which has no replicas.
@@ -140,6 +142,7 @@ impl fmt::Display for Cure {
                 write!(f, "install a new one of the same authority, and run `{}` on its machine", by.reload_command(*pid))
             }
             Cure::Doctor => f.write_str("check its machine and the network, and run `mcomp doctor` there"),
+            Cure::CheckCredentials => f.write_str("it may be healthy: check the credentials here with `mcomp doctor`"),
             Cure::Health => f.write_str("wait, or run `mcomp health` for the reason"),
             Cure::RestoreOrAcceptLoss(id) => {
                 write!(f, "{RESTORE}; or accept the empty memory with `mcomp member accept-loss {id}`")
@@ -170,8 +173,8 @@ impl fmt::Display for Cure {
                 "run `mcomp snapshot create` when all blocks can be read; `mcomp snapshot ls` shows older ones without marks",
             ),
             Cure::AwaitCopies => f.write_str(
-"wait, because the snapshot process repeats its copies; on its machine, `mcomp doctor` tries the backup",
-),
+                "wait, because the snapshot process repeats its copies; on its machine, `mcomp doctor` tries the backup",
+            ),
             Cure::FreeMemory => f.write_str(
                 "free allocations, or add a server: `mcomp ls` lists them, and `mcomp gc --dry-run` those without an owner",
             ),

@@ -40,7 +40,7 @@ pub enum SecretError {
     },
     /// The file belongs to another user.
     #[error(
-        "the secret {path} belongs to user {owner}, but this process runs as user {ours}: change the owner of the file",
+        "the secret {path} belongs to user {owner}, but this process runs as user {ours}: run it as that user, or give it a copy of its own",
         path = path.display()
     )]
     Foreign {

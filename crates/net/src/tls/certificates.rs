@@ -163,7 +163,7 @@ fn private_key(path: &Path) -> Result<PrivateKeyDer<'static>, TlsError> {
         UnsafeFile::Io(source) => TlsError::Io { what: "key", path: path.into(), source },
         UnsafeFile::NotAFile | UnsafeFile::Linked { .. } => bad("is not a regular file".into()),
         UnsafeFile::Foreign { owner, ours } => {
-            bad(format!("belongs to user {owner}, but this process runs as user {ours}: change the owner of the file"))
+            bad(format!("belongs to user {owner}, but this process runs as user {ours}: run it as that user, or give it a copy of its own"))
         }
         UnsafeFile::Exposed { mode } => bad(format!(
             "has mode {mode:04o}, so other users have access: create a new one, or run `chmod 600 {}` if no other user \

@@ -231,7 +231,7 @@ mod tests {
     /// Two servers on other machines (RFC 5737), of which the first has replied. The secret cannot be read.
     fn seen_by_a_client(unit: Option<&str>) -> Installation {
         let text = "cluster = { name = 'far', k = 4096, n = 2 }\nsecurity = { secret_file = 'none' }\n\
-                    snapshot = { every = 'off' }\n[[server]]\naddress = '192.0.2.1:1'\n[[server]]\naddress = '192.0.2.2:1'";
+                    snapshot = { every = 'off' }\n[[server]]\naddress = '203.0.113.1:1'\n[[server]]\naddress = '203.0.113.2:1'";
         let config = Config::parse(text, Path::new("/a b/mcomp.cfg"), &Overrides::default()).unwrap();
         let launch = Launch { unit: unit.map(str::to_owned), config: "/srv/mcomp.cfg".into(), ..Launch::default() };
         Installation { launches: vec![(0, launch)], ..Installation::new(&config, &[]) }

@@ -49,7 +49,7 @@ pub(crate) enum Mandate {
     Automatic,
     /// An operator, so the snapshot may be of an earlier cluster.
     Operator,
-    /// An operator who also does without the places and files that cannot be read.
+    /// An operator. Places and files that cannot be read are left aside.
     SkipUnavailable,
 }
 

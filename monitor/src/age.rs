@@ -1,0 +1,13 @@
+//! Ages as text.
+
+use std::time::Duration;
+
+/// A duration in the unit of the web page.
+pub(crate) fn rounded(duration: Duration) -> String {
+    match duration.as_secs() {
+        seconds @ ..100 => format!("{seconds} s"),
+        seconds @ 100..6000 => format!("{} min", seconds / 60),
+        seconds @ 6000..172_800 => format!("{} h", seconds / 3600),
+        seconds => format!("{} days", seconds / 86_400),
+    }
+}

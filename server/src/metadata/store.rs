@@ -589,7 +589,7 @@ mod tests {
         std::fs::remove_file(&path).unwrap();
         let (store, _) = LogStore::open(&path, 5).unwrap();
         let transaction = store.database.begin_write().unwrap();
-        transaction.open_table(REST).unwrap().insert(FORMAT, [9].as_slice()).unwrap();
+        transaction.open_table(REST).unwrap().insert(FORMAT, [FORMAT_VERSION[0] + 1].as_slice()).unwrap();
         transaction.commit().unwrap();
         drop(store);
         assert!(matches!(LogStore::open(&path, 5), Err(MetadataError::Corrupt { .. })));

@@ -385,12 +385,15 @@ fn record(metadata: &Cluster, meta: &Meta) {
     }
 }
 
-/// Whether an incremental snapshot on this chain can be restored without `--unsigned`. If not, this logs the reason.
+/// Whether an incremental snapshot on this chain can be restored without `--unsigned`, also after the old key is retired. If
+/// not, this logs the reason.
 fn is_proved(chain: &Chain, keys: Option<&FileKeys>) -> bool {
+    let current = keys.map(FileKeys::current);
+    let keys = current.as_ref();
     let unproved = chain.files().iter().find(|file| keys.is_some() && file.mac(keys) != Mac::Fits);
     if let Some(file) = unproved {
-        let (path, mac) = (file.path().display(), file.mac(keys));
-        tracing::warn!(%path, %mac, "a full snapshot instead of an incremental one: its parent is not signed");
+        let path = file.path().display();
+        tracing::warn!(%path, "a full snapshot instead of an incremental one: the present key has not signed its parent");
     }
     unproved.is_none()
 }

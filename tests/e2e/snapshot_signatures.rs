@@ -143,11 +143,11 @@ fn a_file_is_valid_until_its_key_is_retired() {
     let file = create(&cluster, &[]);
     cluster.ok(&["secret", "rotate"]);
     assert_eq!(json_of(&cluster, &["snapshot", "verify", &file])["mac"], "fits");
-    let child = create(&cluster, &["--incremental"]);
-    assert!(child.contains("-incr-"), "the old key is still known: {child}");
+    let next = create(&cluster, &["--incremental"]);
+    assert!(next.contains("-full-"), "it would be lost with the old key: {next}");
     cluster.ok(&["secret", "retire"]);
-    let verified = cluster.exits(77, &["snapshot", "verify", &child]);
-    assert!(stderr_of(&verified).contains(&file), "the parent is named, which has the old key: {verified:?}");
-    let verified = cluster.exits(0, &["snapshot", "verify", &child, "--unsigned"]);
-    assert!(stderr_of(&verified).contains("WARNING: 1 of 2 files"), "{verified:?}");
+    cluster.ok(&["snapshot", "verify", &next]);
+    cluster.exits(77, &["snapshot", "verify", &file]);
+    let verified = cluster.exits(0, &["snapshot", "verify", &file, "--unsigned"]);
+    assert!(stderr_of(&verified).contains("WARNING"), "{verified:?}");
 }

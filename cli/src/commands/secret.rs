@@ -92,6 +92,7 @@ fn retire(globals: &Globals, target: &SecretPath) -> anyhow::Result<Exit> {
         globals.note(
             "the old keys are removed: copy the file to every machine, and send SIGHUP to servers and snapshot processes",
         );
+        globals.note("snapshots from before the rotation now need --unsigned: run `mcomp snapshot create` if there is no newer one");
     }
     print_path(globals, &target.path)
 }

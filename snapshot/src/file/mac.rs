@@ -80,6 +80,11 @@ impl FileKeys {
         self.0.is_empty()
     }
 
+    /// Only the key that signs new files.
+    pub(crate) fn current(&self) -> FileKeys {
+        FileKeys(self.0.iter().take(1).cloned().collect())
+    }
+
     /// The keys for a new file.
     pub(super) fn signer(&self, meta: &Meta) -> Option<Signer> {
         self.0.first().map(|key| Signer::of(key, meta))

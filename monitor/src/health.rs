@@ -165,14 +165,21 @@ impl ClusterHealth {
     /// Adds the reasons why lost memory is not restored yet.
     pub(crate) fn add_obstacles(&mut self, config: &Config, snapshotters: &[ProcessStatus<SnapshotterStatus>]) {
         if self.has(ProblemKind::MemoryLost) || self.has(ProblemKind::Restoring) {
-            let problem = |(server, RestoreObstacle { text, cure })| ClusterProblem {
+            let obstacles = obstacles(config, snapshotters);
+            if obstacles.iter().any(|(_, obstacle)| obstacle.is_waiting) {
+                // A plain restore would fail too, and an accepted loss would end the automatic one.
+                for lost in self.problems.iter_mut().filter(|problem| problem.kind == ProblemKind::MemoryLost.word()) {
+                    lost.cure = format!("see {RESTORE_WAITS}");
+                }
+            }
+            let problem = |(server, RestoreObstacle { text, cure, .. })| ClusterProblem {
                 server,
                 kind: RESTORE_WAITS,
                 text,
                 cure,
                 silence: None,
             };
-            self.problems.extend(obstacles(config, snapshotters).into_iter().map(problem));
+            self.problems.extend(obstacles.into_iter().map(problem));
         }
     }
 

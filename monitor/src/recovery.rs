@@ -25,7 +25,7 @@ pub(crate) fn obstacles(
             Err(_) if config.snapshot().restore_on_loss && id == config.snapshot().master => {
                 let text = format!("the restore of lost memory waits for snapshot process {id}, which is the master");
                 let cure = Cure::SkipUnavailable("bring it back").to_string();
-                obstacles.push((id, RestoreObstacle { text, cure }));
+                obstacles.push((id, RestoreObstacle { text, cure, is_waiting: true }));
             }
             Err(_) => {}
         }

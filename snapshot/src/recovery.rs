@@ -248,7 +248,8 @@ impl<'a> Recovery<'a> {
 }
 
 fn obstacle(text: &str, cure: &Cure) -> RestoreObstacle {
-    RestoreObstacle { text: limits::cut_message(text).to_owned(), cure: cure.to_string() }
+    let is_waiting = matches!(cure, Cure::SkipUnavailable(_));
+    RestoreObstacle { text: limits::cut_message(text).to_owned(), cure: cure.to_string(), is_waiting }
 }
 
 fn log_no_check(error: &mcomp_client::Error) {

@@ -527,6 +527,8 @@ pub struct RestoreObstacle {
     pub text: String,
     /// The next step of an operator.
     pub cure: String,
+    /// Whether the restore only waits for a reply. Otherwise it has failed.
+    pub is_waiting: bool,
 }
 
 /// SNAPSHOT_READ: reads bytes of a file. The reply has the size of the file in 8 bytes, and then the bytes that exist.

@@ -74,6 +74,7 @@ fn the_restore_waits_for_the_deputy_with_the_newest_snapshot() {
     wait_for_obstacle(&cluster, "waits for snapshot process 0");
     start_on_own_disk(&mut cluster, 0);
     wait_for_obstacle(&cluster, "waits for snapshot process 1");
+    assert!(!health(&cluster).contains("accept-loss"), "the memory is about to come back");
     let error = text(cluster.exits(69, &["restore", "latest"]).stderr);
     assert!(error.contains("snapshot process 1") && error.contains("--skip-unavailable"), "{error}");
     start_on_own_disk(&mut cluster, 1);

@@ -200,7 +200,11 @@ fn created_note(created: &SnapshotCreated, incremental: bool) -> String {
 fn list(globals: &Globals, which: FolderFlag) -> anyhow::Result<Exit> {
     let config = globals.config()?;
     let path = folder_path(&config, which)?;
-    let entries = folder(&config, which)?.map_or_else(|| Ok(Vec::new()), |folder| folder.list())?;
+    let folder = folder(&config, which)?;
+    if folder.is_none() && which.backup {
+        globals.note(format_args!("the backup {} does not exist: its disk may not be mounted", path.display()));
+    }
+    let entries = folder.map_or_else(|| Ok(Vec::new()), |folder| folder.list())?;
     let keys = origin::keys_if_any(globals);
     match globals.json {
         true => output::json(&describe::list_json(path, &entries, keys.as_ref()))?,

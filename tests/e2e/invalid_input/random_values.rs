@@ -60,6 +60,7 @@ impl<'de> Deserializer<'de> for &mut Values {
         deserialize_u8() => |values, to| to.visit_u8(values.number() as u8);
         deserialize_u16() => |values, to| to.visit_u16(values.number() as u16);
         deserialize_u32() => |values, to| to.visit_u32(values.number() as u32);
+        deserialize_i64() => |values, to| to.visit_i64(values.number().cast_signed());
         deserialize_bytes() => |values, to| to.visit_bytes(recent(&values.ids, &mut values.random).as_bytes());
         deserialize_string() => |values, to| {
             let len = [0, 1, 1, 1, 1, 256, 512, 513][values.random.usize(..8)];
@@ -73,7 +74,7 @@ impl<'de> Deserializer<'de> for &mut Values {
     }
 
     serde::forward_to_deserialize_any! {
-        i8 i16 i32 i64 u64 u128 f32 f64 char str byte_buf unit unit_struct newtype_struct tuple_struct map identifier
+        i8 i16 i32 u64 u128 f32 f64 char str byte_buf unit unit_struct newtype_struct tuple_struct map identifier
         ignored_any
     }
 

@@ -4,7 +4,18 @@ from typing import Any, Literal, Self, TypeAlias, final
 
 from mcomp._errors import Error
 
-__all__ = ["Allocation", "Cluster", "Lock", "Mapping", "Pinned", "ReleaseMapping", "Unbuffered", "address_of", "main"]
+__all__ = [
+    "Allocation",
+    "Cluster",
+    "Lock",
+    "Mapping",
+    "Pinned",
+    "ReleaseMapping",
+    "Unbuffered",
+    "address_of",
+    "main",
+    "printable",
+]
 
 _BatchItem: TypeAlias = tuple[Literal["read", "add"], Cluster, int, int] | tuple[Literal["write"], Cluster, int, bytes]
 

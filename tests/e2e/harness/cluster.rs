@@ -6,6 +6,7 @@ use std::io::{BufRead, BufReader};
 use std::ops::Deref;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
+use std::time::{Duration, Instant};
 
 use mcomp_client::{Cluster as Client, Error};
 use mcomp_net::auth::Keyring;
@@ -13,7 +14,7 @@ use mcomp_test_support::scratch::{SHM, ScratchCluster, Shape};
 use rustix::process::Signal;
 
 use super::process::{freeze, mcomp, send_signal, wait_for_exit, with_prefix};
-use super::{Network, TIMEOUT, wait_until};
+use super::{Network, TIMEOUT, pause_between_polls, wait_until};
 
 /// The configuration of a cluster.
 #[derive(Clone, Debug)]
@@ -442,6 +443,16 @@ impl Cluster {
             end(child, Signal::KILL);
         }
     }
+
+    /// Gives the servers of a killed `mcomp up` time to stop. They would create a removed segment again.
+    fn await_unlocked_segments(&self) {
+        let deadline = Instant::now() + Duration::from_secs(5);
+        for segment in (0..self.n).filter_map(|id| File::open(self.segment_path(id)).ok()) {
+            while segment.try_lock_shared().is_err() && Instant::now() < deadline {
+                pause_between_polls();
+            }
+        }
+    }
 }
 
 impl Drop for Cluster {
@@ -455,6 +466,7 @@ impl Drop for Cluster {
             }
         }
         self.kill_processes();
+        self.await_unlocked_segments();
     }
 }
 

@@ -68,7 +68,7 @@ impl<'a> OutgoingRequest<'a> {
     pub(crate) fn new(tag: u64, request: Request<'a>) -> OutgoingRequest<'a> {
         let reply_len = request.reply_len() as usize;
         let (kind, modifies, body) = (request.kind(), request.modifies(), RequestBody::Request(request));
-        OutgoingRequest { tag, kind, modifies, retry_id: None, is_repeated: false, reply_len, body }
+        OutgoingRequest::with_body(tag, kind, body, reply_len, modifies)
     }
 
     /// A request with an encoded body. The reply to a batch may exceed `reply_len` if items are rejected.
@@ -81,15 +81,7 @@ impl<'a> OutgoingRequest<'a> {
     ) -> OutgoingRequest<'a> {
         let body = body.into();
         debug_assert!(body.len() <= limits::MAX_BODY, "body of {} bytes", body.len());
-        OutgoingRequest {
-            tag,
-            kind,
-            modifies,
-            retry_id: None,
-            is_repeated: false,
-            reply_len,
-            body: RequestBody::Bytes(body),
-        }
+        OutgoingRequest::with_body(tag, kind, RequestBody::Bytes(body), reply_len, modifies)
     }
 
     /// Like [`OutgoingRequest::from_bytes`], with a body of which some parts are borrowed.
@@ -103,15 +95,11 @@ impl<'a> OutgoingRequest<'a> {
         if parts.borrowed.is_empty() {
             return OutgoingRequest::from_bytes(tag, kind, parts.copied, reply_len, modifies);
         }
-        OutgoingRequest {
-            tag,
-            kind,
-            modifies,
-            retry_id: None,
-            is_repeated: false,
-            reply_len,
-            body: RequestBody::Parts(parts),
-        }
+        OutgoingRequest::with_body(tag, kind, RequestBody::Parts(parts), reply_len, modifies)
+    }
+
+    fn with_body(tag: u64, kind: Kind, body: RequestBody<'a>, reply_len: usize, modifies: bool) -> OutgoingRequest<'a> {
+        OutgoingRequest { tag, kind, modifies, retry_id: None, is_repeated: false, reply_len, body }
     }
 
     /// Bytes of the request frame and of the reply frame.

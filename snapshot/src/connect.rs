@@ -1,18 +1,22 @@
 //! Connections to servers and snapshot processes, with the secret and certificates of mcomp.cfg.
 
 use std::io;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use mcomp_config::Config;
 use mcomp_net::auth::Keyring;
 use mcomp_net::tls::Tls;
 use mcomp_net::{ConnectError, Connection, Credentials, Dialer, PeerAddress, Timeouts, in_effect};
 use mcomp_shm::segment_owner;
-use mcomp_wire::Role;
 use mcomp_wire::control::{Hello, features};
+use mcomp_wire::{Role, Status};
 
 use crate::SnapshotError;
 use crate::file::FileKeys;
+
+/// First and longest delay after a snapshot process had no room for a connection.
+const MIN_BUSY_DELAY: Duration = Duration::from_millis(5);
+const MAX_BUSY_DELAY: Duration = Duration::from_millis(200);
 
 /// Connects to a server or snapshot process. `name` names it in errors.
 pub(crate) fn connect(
@@ -98,7 +102,8 @@ pub(crate) fn snapshot_address(config: &Config, id: u32) -> Result<String, Snaps
     }
 }
 
-/// Connects to the snapshot process of server `id`, and returns its name for errors as well.
+/// Connects to the snapshot process of server `id`, and returns its name for errors as well. The process has few
+/// connections, so this waits for a free one, up to the timeout of a request.
 pub(crate) fn connect_snapshot_process(
     config: &Config,
     id: u32,
@@ -112,6 +117,14 @@ pub(crate) fn connect_snapshot_process(
         }
         _ => SnapshotError::connect(&name, error),
     };
-    let connection = connect_with(config, address.clone(), (id, config.n()), role, timeouts(config), to_error)?;
-    Ok((name, connection))
+    let (began, mut delay) = (Instant::now(), MIN_BUSY_DELAY);
+    loop {
+        match connect_with(config, address.clone(), (id, config.n()), role, timeouts(config), to_error) {
+            Err(SnapshotError::Rejected { status: Status::Busy, .. }) if began.elapsed() < config.client().timeout => {
+                std::thread::sleep(delay);
+                delay = MAX_BUSY_DELAY.min(2 * delay);
+            }
+            connected => return Ok((name, connected?)),
+        }
+    }
 }

@@ -4,16 +4,19 @@
 use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::io::{Read, Seek, SeekFrom, Write};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Barrier};
 use std::time::{Duration, Instant};
 
 use mcomp_client::meta::{Allocation, AllocationSpec};
 use mcomp_client::{AtomicOp, Cluster, Error, Options, Session};
+use mcomp_config::{Config, Overrides};
+use mcomp_snapshot::file::{Folder, Unsigned};
+use mcomp_snapshot::{Latest, RestoreOptions, list, snapshotter_status};
 
 use crate::harness::{Rule, Setup, TIMEOUT, seconds};
 
-const THREADS: [usize; 4] = [8, 32, 100, 200];
+pub(crate) const THREADS: [usize; 4] = [8, 32, 100, 200];
 const BLOCK: u64 = 4096;
 /// Memory for data operations, on all three servers. The rest is for allocations.
 const AREA: u64 = 5 << 20;
@@ -287,4 +290,38 @@ fn other_addresses_of_the_same_servers_cause_no_errors() {
             }
         });
     }
+}
+
+/// A snapshot process has fewer connections than there are threads.
+#[test]
+fn many_readers_of_snapshots_get_no_errors() {
+    let cluster = Setup::new(1, "64KiB").with("[client]\ntimeout = '30s'\nconnect_timeout = '30s'").start();
+    cluster.ok(&["write", "0", "kept"]);
+    cluster.ok(&["snapshot", "create"]);
+    // Without a folder of its own, a search reads each byte with SNAPSHOT_READ.
+    let text = std::fs::read_to_string(cluster.config_path()).expect("mcomp.cfg");
+    let path = cluster.dir.path().join("elsewhere/mcomp.cfg");
+    let config = Config::parse(&text, &path, &Overrides::default()).expect("a configuration");
+    let (folder, options) =
+        (cluster.snapshot_dir(), RestoreOptions { unsigned: Unsigned::Reject, accepts_loss: false });
+    let read = |id: usize| match id % 4 {
+        0 => assert!(Latest::find(&config, options, false, &mut |_, _| {}).expect("a search").path.is_relative()),
+        1 => assert_eq!(list(&config, 0).expect("a list").len(), 1),
+        2 => assert_eq!(snapshotter_status(&config, 0).expect("a status").ok, 1),
+        _ => assert_eq!(Folder::open(&folder).and_then(|folder| folder.list()).expect("a list").len(), 1),
+    };
+    THREADS.into_iter().for_each(|threads| at_once(threads, read));
+}
+
+/// Calls `work` on this many threads at the same time, with the number of each.
+pub(crate) fn at_once(threads: usize, work: impl Fn(usize) + Sync) {
+    let (start, work) = (&Barrier::new(threads), &work);
+    std::thread::scope(|scope| {
+        for id in 0..threads {
+            scope.spawn(move || {
+                start.wait();
+                work(id);
+            });
+        }
+    });
 }

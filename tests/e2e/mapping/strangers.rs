@@ -3,7 +3,9 @@
 use std::collections::BTreeMap;
 use std::fs;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::time::Instant;
 
+use mcomp_net::{Cancellation, own_user, socket_name};
 use mcomp_test_support::stop::StopOnDrop;
 use mcomp_test_support::stranger::{Grip, as_stranger, hold_name, try_connect};
 use rustix::process::Signal;
@@ -11,8 +13,9 @@ use rustix::process::Signal;
 use super::machines::start_pager;
 use super::program::Program;
 use super::report;
-use crate::harness::{Cluster, Setup, is_root_or_skip, wait_until};
+use crate::harness::{Cluster, Setup, TIMEOUT, is_root_or_skip, wait_until};
 use crate::metrics::with_http;
+use crate::quiet::{THREADS, at_once};
 
 /// A program that waits for a part of this timeout fails its test.
 fn setup() -> Setup {
@@ -101,6 +104,28 @@ fn a_reload_keeps_all_sockets() {
     assert_eq!(sockets(), before);
     program.ok("fill 256 7");
     cluster.ok(&["snapshot", "create"]);
+}
+
+#[test]
+fn many_threads_find_a_substitute_without_errors() {
+    if !is_root_or_skip("only root can act as another user") {
+        return;
+    }
+    let mut cluster = Setup::new(1, "64KiB").start_servers();
+    let names = server_names(&cluster);
+    cluster.stop_server(0);
+    names.iter().for_each(|name| await_free(name));
+    let _held: Vec<_> = names.iter().map(|name| hold_name(name, Grip::Silent)).collect();
+    cluster.start_server(0);
+    cluster.wait_until_serving();
+    let connect = |id: usize| {
+        // A client would hide a failure, because it continues with TCP.
+        let (name, deadline) = (&names[id % names.len()], Instant::now() + TIMEOUT);
+        socket_name::connect(name, |user| user == own_user(), deadline, &Cancellation::default()).expect(name);
+        cluster.client().fetch_add(0, 1).expect("an addition");
+    };
+    THREADS.into_iter().for_each(|threads| at_once(threads, connect));
+    assert_eq!(cluster.client().fetch_add(0, 0).expect("the counter"), THREADS.iter().sum::<usize>() as u64);
 }
 
 #[test]

@@ -8,7 +8,7 @@ use mcomp_client::{Cause, Error as ClientError};
 use mcomp_config::Config;
 use mcomp_monitor::Installation;
 use mcomp_snapshot::SnapshotError;
-use mcomp_wire::{ClusterProcess, Cure, Supervision};
+use mcomp_wire::{ClusterProcess, Cure};
 
 /// The hint for an error, if there is one.
 pub(crate) fn about(error: &anyhow::Error, config: &Config) -> Option<String> {
@@ -44,20 +44,8 @@ fn about_cause(cause: &(dyn Error + 'static), config: &Config) -> Option<String>
 fn about_absent(config: &Config, process: ClusterProcess, address: &str) -> Option<String> {
     address.to_socket_addrs().ok()?.find(|address| mcomp_net::is_local(*address))?;
     let installation = Installation::new(config, &[]);
-    let supervision = installation.supervision(process);
-    // `mcomp up` would take running servers over, and end them when it ends.
-    let may_start_all = supervision == Supervision::None && !has_listener(config);
-    let all = if may_start_all { ", or all processes with `mcomp up`" } else { "" };
-    let hint = format!("it is not running: {}{all}", Cure::Start(process, supervision));
+    let hint = format!("it is not running: {}", installation.cure_for_absence(process));
     Some(installation.adapt(&hint, process.id()))
-}
-
-/// Whether a process of this machine may listen on an address of mcomp.cfg.
-fn has_listener(config: &Config) -> bool {
-    let endpoints = config.servers().iter().flat_map(|server| server.snapshot.iter().chain([&server.address]));
-    let addresses: Vec<_> = endpoints.flat_map(|endpoint| endpoint.resolve().unwrap_or_default()).collect();
-    let Ok(mut sockets) = mcomp_net::tcp_sockets() else { return true };
-    sockets.any(|socket| socket.is_listening && addresses.iter().any(|address| socket.is_bound_to(*address)))
 }
 
 #[cfg(test)]

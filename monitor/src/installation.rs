@@ -59,11 +59,22 @@ impl Installation {
     pub fn cure_for_silence(&self, process: ClusterProcess, cause: Cause) -> String {
         let cure = match self.frozen_pid(process) {
             Some(pid) => Cure::Continue(process, self.supervision(process), pid),
-            None if cause == Cause::NoListener => Cure::Start(process, self.supervision(process)),
+            None if cause == Cause::NoListener => self.cure_for_absence(process),
             None => return self.adapt(&Cure::Doctor.to_string(), process.id()),
         };
         let place = if self.is_here(process.id()) { "" } else { " on its machine" };
         self.adapt(&format!("{cure}{place}"), process.id())
+    }
+
+    /// The cure for a process that does not run. Its commands still need [`Installation::adapt`].
+    pub fn cure_for_absence(&self, process: ClusterProcess) -> Cure {
+        match self.supervision(process) {
+            // `mcomp up` would take running servers over, and end them when it ends.
+            Supervision::None if self.is_here(process.id()) && !has_listener(&self.config) => {
+                Cure::StartOneOrAll(process)
+            }
+            supervision => Cure::Start(process, supervision),
+        }
     }
 
     /// The cure for a process that was not asked, or has rejected the credentials. Its command checks those of this process.
@@ -190,6 +201,14 @@ impl Installation {
         let resolved = address.and_then(|address| address.resolve().ok()).unwrap_or_default();
         resolved.into_iter().filter(|address| is_local(*address))
     }
+}
+
+/// Whether a process of this machine may listen on an address of mcomp.cfg.
+fn has_listener(config: &Config) -> bool {
+    let endpoints = config.servers().iter().flat_map(|server| server.snapshot.iter().chain([&server.address]));
+    let addresses: Vec<_> = endpoints.flat_map(|endpoint| endpoint.resolve().unwrap_or_default()).collect();
+    let Ok(mut sockets) = mcomp_net::tcp_sockets() else { return true };
+    sockets.any(|socket| socket.is_listening && addresses.iter().any(|address| socket.is_bound_to(*address)))
 }
 
 /// A command that runs as another user. Root needs no `sudo`, which may not be installed.

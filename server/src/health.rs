@@ -128,7 +128,8 @@ impl ServerContext {
         }
         if let Some((first, _)) = incomplete.first() {
             let text = format!("memory or metadata are incomplete at server {first}{}", and_others(incomplete.len()));
-            problems.push(Problem::new(ProblemKind::PeerIncomplete, text, Cure::Health));
+            let cure = Cure::Plain("wait until that server is ready; its own problems and its log have the reason");
+            problems.push(Problem::new(ProblemKind::PeerIncomplete, text, cure));
         }
         problems
     }

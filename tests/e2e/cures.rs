@@ -26,6 +26,7 @@ macro_rules! situations {
 situations! {
     Cure::Plain(_) => plain_cures_have_no_command,
     Cure::Start(..) | Cure::Continue(..) => dead_and_frozen_processes,
+    Cure::StartOneOrAll(_) => a_stopped_cluster,
     Cure::NameSegment(..) => a_removed_segment,
     Cure::RestoreOrAcceptLoss(_) => lost_memory,
     Cure::Restore => lost_replicas,
@@ -188,6 +189,17 @@ fn dead_and_frozen_processes() {
             assert_healthy_and_kept(&cluster);
         }
     }
+}
+
+fn a_stopped_cluster() {
+    let mut cluster = saved(setup(1));
+    cluster.kill_server(0);
+    assert_eq!(cure(&cluster, "unreachable", "").len(), 1, "`mcomp up` is no advice while a process runs");
+    cluster.kill_snapshotter(0);
+    let mut up = spawn(&cure(&cluster, "unreachable", "`mcomp up")[1]);
+    assert_healthy_and_kept(&cluster);
+    run(&format!("kill {}", up.0.id()));
+    wait_until("the cluster has stopped", || up.0.try_wait().expect("a child").is_some());
 }
 
 fn a_removed_segment() {

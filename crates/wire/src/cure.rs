@@ -14,6 +14,8 @@ pub enum Cure {
     Plain(&'static str),
     /// Starts a process that does not run.
     Start(ClusterProcess, Supervision),
+    /// Starts a process on a machine that runs no process of the cluster, and has no supervisor for it.
+    StartOneOrAll(ClusterProcess),
     /// Continues a process that a signal has stopped.
     Continue(ClusterProcess, Supervision, u32),
     /// Reloads the server with this process id, which gives its segment a name again.
@@ -132,6 +134,9 @@ impl fmt::Display for Cure {
         match self {
             Cure::Plain(text) => f.write_str(text),
             Cure::Start(process, by) => write!(f, "start it with `{}`", by.start_command(*process)),
+            Cure::StartOneOrAll(process) => {
+                write!(f, "{}, or all processes with `mcomp up`", Cure::Start(*process, Supervision::None))
+            }
             Cure::Continue(process, by, pid) => {
                 write!(f, "a signal has stopped process {pid}: continue it with `{}`", by.continue_command(*process, *pid))
             }

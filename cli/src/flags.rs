@@ -256,7 +256,7 @@ Examples:
 
 const HEALTH_EXAMPLES: &str = "\
 Exits with 0 if the cluster has no problem (OK), with 1 if it works with a problem (DEGRADED), and with 69 if some \
-memory or the metadata cannot be used (DOWN).
+memory or the metadata cannot be used (DOWN). Exits with 77 and without a verdict if the servers reject this user.
 
 Examples:
   mcomp health

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use mcomp_client::Cluster;
 use mcomp_config::Config;
-use mcomp_monitor::{ClusterStatus, Level, PresentServers, rollback_line, unavailable};
+use mcomp_monitor::{ClusterStatus, Level, NoStatus, PresentServers, rollback_line, unavailable};
 use mcomp_wire::printable;
 use serde_json::json;
 
@@ -116,7 +116,17 @@ pub(super) fn linger(config: Config, id: u32, signals: &mut StopSignals) {
     }
 }
 
+/// Fails if the only replies are rejections of the credentials, because the cluster may be healthy then.
 fn request(globals: &Globals) -> anyhow::Result<ClusterStatus> {
     let config = globals.config()?;
-    Ok(ClusterStatus::request(&config, &Cluster::connect(&config)?))
+    let cluster = Cluster::connect(&config)?;
+    let status = ClusterStatus::request(&config, &cluster);
+    let has_reply = status.servers.iter().any(|server| server.status.is_ok());
+    let is_denied = |no_status: &NoStatus| no_status.kind == NoStatus::DENIED;
+    let rejecting = status.servers.iter().find(|server| server.status.as_ref().is_err_and(is_denied));
+    if let Some(server) = rejecting.filter(|_| !has_reply) {
+        // The status has only the text of the error.
+        cluster.status(server.id)?;
+    }
+    Ok(status)
 }

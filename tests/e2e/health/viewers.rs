@@ -46,6 +46,16 @@ fn the_key_of_a_client_gives_no_false_alarm() {
 }
 
 #[test]
+fn a_rejected_key_gives_no_verdict() {
+    let cluster = setup(1).secret(&Keyring::random().expect("random numbers")).start();
+    let other = Keyring::random().expect("random numbers").only(&[Role::Client]).expect("a key");
+    other.store(&cluster.secret_path(), "", true).expect("a file");
+    for command in [&["health"][..], &["ok-to-stop", "0"]] {
+        assert_eq!(cluster.exits(77, command).stdout, b"");
+    }
+}
+
+#[test]
 fn doctor_of_another_user_sees_only_the_cluster() {
     if !is_root_or_skip("only root can be another user") {
         return;

@@ -7,6 +7,7 @@ use mcomp_wire::Cure;
 use mcomp_wire::control::{RestoreObstacle, SnapshotterStatus};
 use mcomp_wire::lineage::Rollback;
 
+use crate::age::rounded;
 use crate::process::ProcessStatus;
 
 /// Time for which a rollback is shown, as in the alert `McompRolledBack`.
@@ -42,8 +43,8 @@ pub(crate) fn recent_rollback(snapshotters: &[ProcessStatus<SnapshotterStatus>])
 /// One line about a rollback.
 pub fn rollback_line(rollback: &Rollback) -> String {
     format!(
-        "lost memory was rolled back {} s ago, to a snapshot with an age of {} s: the writes of that time are lost",
-        time_since(rollback).as_secs(),
+        "lost memory was rolled back {} ago, to a snapshot with an age of {} s: the writes of that time are lost",
+        rounded(time_since(rollback)),
         rollback.age_seconds
     )
 }

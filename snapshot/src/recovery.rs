@@ -139,6 +139,11 @@ impl<'a> Recovery<'a> {
             let records = cluster.snapshot_records()?;
             self.is_recovering = records.is_recovering;
             self.report.status.lock().rollback = records.rollback;
+        } else if self.report.status().rollback.is_some()
+            && let Ok(records) = cluster.snapshot_records()
+        {
+            // A restore of an operator ends the report of a rollback.
+            self.report.status.lock().rollback = records.rollback;
         }
         Ok((cluster, statuses))
     }

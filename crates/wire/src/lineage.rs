@@ -70,7 +70,7 @@ pub struct SnapshotRecords {
     pub timeline: u64,
     /// The snapshot that began this timeline, then the one that began the timeline of that snapshot, and so on.
     pub ancestors: Vec<Position>,
-    /// The last automatic restore.
+    /// The last restore, if it was an automatic one.
     pub rollback: Option<Rollback>,
     /// Whether an automatic restore has begun and not ended.
     pub is_recovering: bool,
@@ -120,7 +120,7 @@ impl SnapshotRecords {
                 if timeline > self.timeline {
                     self.timeline = timeline;
                     self.ancestors = ancestors;
-                    self.rollback = rollback.or(self.rollback);
+                    self.rollback = rollback;
                 }
             }
             SnapshotEvent::Recovering(is_recovering) => self.is_recovering = is_recovering,

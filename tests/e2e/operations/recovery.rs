@@ -88,6 +88,7 @@ fn the_restore_waits_for_the_deputy_with_the_newest_snapshot() {
     cluster.ok(&["write", "0", "bad"]);
     cluster.ok(&["restore", "latest"]);
     assert_eq!(cluster.ok(&["read", "0", "3"]), b"new");
+    wait_until("the rollback is no longer reported", || !health(&cluster).contains("rolled back"));
 }
 
 #[test]

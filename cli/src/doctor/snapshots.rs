@@ -175,7 +175,7 @@ impl SpaceEstimate {
             Some(largest) => format!("about {} each, like the largest", BinaryBytes(largest)),
             None => format!("up to {} each", BinaryBytes(self.memory_bytes)),
         };
-        format!("{} free; {existing} of {keep} snapshots to keep exist, {each}", BinaryBytes(*free_bytes))
+        format!("{} free; snapshots: {existing} now, keep = {keep}, {each}", BinaryBytes(*free_bytes))
     }
 }
 

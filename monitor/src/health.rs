@@ -27,6 +27,8 @@ const BACKUP: &str = "backup";
 const RESTORE_WAITS: &str = "restore_waits";
 /// Kind of the problem of a snapshot with marked blocks.
 const MARKED_SNAPSHOT: &str = "marked_snapshot";
+/// Kind of the problem of a snapshot file that cannot be read.
+const UNREADABLE_SNAPSHOT: &str = "unreadable_snapshot";
 /// Kind of the problem of a schedule whose snapshot is missing.
 const OVERDUE_SNAPSHOT: &str = "overdue_snapshot";
 
@@ -119,6 +121,7 @@ impl ClusterHealth {
         }
         problems.extend(snapshot_problems(snapshotters, is_scheduled));
         problems.extend(overdue_snapshot(snapshotters));
+        problems.extend(replies(snapshotters).filter_map(unreadable_snapshot));
         problems.extend(backup::failures(snapshotters).map(backup_problem));
         leave_out_effects(&mut problems);
         let health = match unavailable(replicas, servers, None).is_empty() {
@@ -265,6 +268,12 @@ fn marked_snapshot(server: u32, blocks: u64) -> ClusterProblem {
     let plural = if blocks == 1 { "" } else { "s" };
     let text = format!("the newest snapshot has {blocks} marked block{plural}, torn or lost at the cut");
     ClusterProblem::new(server, MARKED_SNAPSHOT, text, Cure::ReplaceMarkedSnapshot)
+}
+
+fn unreadable_snapshot(status: &SnapshotterStatus) -> Option<ClusterProblem> {
+    let text = format!("old snapshots cannot be removed: {}", status.unreadable);
+    let cure = Cure::Plain("make that file readable for the snapshot process, or move it to another folder");
+    (!status.unreadable.is_empty()).then(|| ClusterProblem::new(status.id, UNREADABLE_SNAPSHOT, text, cure))
 }
 
 /// A schedule for which no process has a recent snapshot. Without the master, the newest one is unknown.

@@ -72,6 +72,8 @@ struct BackupState {
     error: Option<String>,
     /// Whether the error is one of the backup as a whole.
     is_unusable: bool,
+    /// Error of a file in the backup that cannot be read, and has stopped the removal of old copies.
+    unreadable: Option<String>,
     /// Time of the last step of a copy.
     stepped: Option<Instant>,
     /// Start of the present round, or the time of its last verified copy. None between rounds.
@@ -182,6 +184,11 @@ impl Backups {
         Some(BackupStatus { verified_us, missing: missing.len() as u64, error })
     }
 
+    /// Error of a file in the backup that stops the removal of old copies.
+    pub(crate) fn unreadable(&self) -> Option<String> {
+        self.state.lock().unreadable.clone()
+    }
+
     fn load_receipts(&self) -> Result<Receipts, FileError> {
         Receipts::load(&Dir::open(&self.config.snapshot().dir)?, &self.place())
     }
@@ -215,6 +222,13 @@ impl BackupState {
 fn newest(receipts: &Receipts) -> Option<i64> {
     let latest_us = Timestamp::now().as_microsecond() + FUTURE_US;
     receipts.verified.values().copied().max_by_key(|created_us| (*created_us <= latest_us, *created_us))
+}
+
+/// Whether this machine has a record of verified copies in the folder `backup`. If so, no process creates that folder again.
+pub fn had_copies(config: &Config, backup: &Path) -> bool {
+    let place = backup.display().to_string();
+    let receipts = Dir::open(&config.snapshot().dir).and_then(|dir| Receipts::load(&dir, &place));
+    receipts.is_ok_and(|receipts| !receipts.verified.is_empty())
 }
 
 /// Tries a backup that exists: lists it, and writes, reads and removes a small file. Returns within 15 s. The inner result is

@@ -68,7 +68,7 @@ mod service;
 mod snapshotter;
 mod stats;
 
-pub use backup::probe_backup;
+pub use backup::{had_copies, probe_backup};
 pub use connect::file_keys;
 pub use error::SnapshotError;
 pub use latest::Latest;

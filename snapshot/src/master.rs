@@ -101,9 +101,10 @@ impl Master {
     }
 }
 
-/// The newest snapshots of the cluster in the folder of this machine, the newest first.
-pub(crate) fn newest_snapshots(config: &Config) -> Result<Vec<ListedSnapshot>, SnapshotError> {
-    let entries = own_folder(config)?.as_ref().map_or(Ok(Vec::new()), Folder::list)?;
+/// The newest snapshots of the cluster in the folder of this machine, the newest first, and the error of a file that
+/// cannot be read.
+pub(crate) fn newest_snapshots(config: &Config) -> Result<(Vec<ListedSnapshot>, Option<FileError>), SnapshotError> {
+    let (entries, unread) = own_folder(config)?.as_ref().map(Folder::scan).transpose()?.unwrap_or_default();
     let listed = |entry: SnapshotEntry| {
         let meta = entry.meta.filter(|meta| meta.cluster == config.name())?;
         Some(ListedSnapshot {
@@ -115,7 +116,7 @@ pub(crate) fn newest_snapshots(config: &Config) -> Result<Vec<ListedSnapshot>, S
             marked_blocks: entry.marked_blocks.unwrap_or(0),
         })
     };
-    Ok(entries.into_iter().rev().filter_map(listed).take(MAX_LISTED).collect())
+    Ok((entries.into_iter().rev().filter_map(listed).take(MAX_LISTED).collect(), unread))
 }
 
 /// One snapshot of the servers that the cluster has now.

@@ -50,6 +50,8 @@ struct Known {
 #[derive(Clone, Debug)]
 struct Listing {
     snapshots: Arc<[ListedSnapshot]>,
+    /// Error of a file that cannot be read.
+    unreadable: Option<String>,
     read_at: Instant,
     /// Time of the last change of the folder.
     changed: Option<SystemTime>,
@@ -84,16 +86,26 @@ impl Schedule {
 
     /// The newest snapshots in the folder, the newest first.
     pub(crate) fn snapshots(&self) -> Result<Arc<[ListedSnapshot]>, SnapshotError> {
+        Ok(self.listing()?.snapshots)
+    }
+
+    /// Error of a file in the folder that cannot be read. Such a file stops the removal of old snapshots.
+    pub(crate) fn unreadable(&self) -> Option<String> {
+        self.listing().ok()?.unreadable
+    }
+
+    fn listing(&self) -> Result<Listing, SnapshotError> {
         let changed = self.config.snapshot().dir.metadata().and_then(|stat| stat.modified()).ok();
         let is_current = |listing: &Listing| listing.changed == changed && listing.read_at.elapsed() < LIST_MAX_AGE;
         if let Some(listing) = self.known.lock().listing.clone().filter(is_current) {
-            return Ok(listing.snapshots);
+            return Ok(listing);
         }
         let is_settled = changed.is_none_or(|at| !at.elapsed().is_ok_and(|since| since < FOLDER_DATE_STEP));
-        let snapshots: Arc<[_]> = newest_snapshots(&self.config)?.into();
-        let listing = Listing { snapshots: Arc::clone(&snapshots), read_at: Instant::now(), changed };
-        self.known.lock().listing = is_settled.then_some(listing);
-        Ok(snapshots)
+        let (snapshots, unread) = newest_snapshots(&self.config)?;
+        let unreadable = unread.map(|error| error.to_string());
+        let listing = Listing { snapshots: snapshots.into(), unreadable, read_at: Instant::now(), changed };
+        self.known.lock().listing = is_settled.then(|| listing.clone());
+        Ok(listing)
     }
 
     /// Records the id of the cluster, as a server has named it.

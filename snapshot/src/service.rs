@@ -347,6 +347,7 @@ impl Service {
         let counts = self.stats.counts();
         let freshness = self.schedule.freshness();
         let is_overdue = self.schedule.is_overdue(&freshness, &counts);
+        let unreadable = self.schedule.unreadable().or_else(|| self.backups.unreadable()).unwrap_or_default();
         SnapshotterStatus {
             id: self.id,
             master: self.config.snapshot().master == self.id,
@@ -362,6 +363,7 @@ impl Service {
             is_overdue,
             backup: self.backups.status(),
             recovery: self.recovery.status(),
+            unreadable: mcomp_wire::limits::cut_message(&unreadable).to_owned(),
         }
     }
 }

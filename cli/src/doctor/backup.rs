@@ -4,7 +4,7 @@
 use std::path::Path;
 
 use mcomp_snapshot::file::FileError;
-use mcomp_snapshot::{has_store_credentials, is_in_object_store, probe_backup};
+use mcomp_snapshot::{had_copies, has_store_credentials, is_in_object_store, probe_backup};
 
 use super::environment::Environment;
 use super::findings::Finding;
@@ -19,6 +19,9 @@ pub(super) fn check(environment: &Environment) -> Vec<Finding> {
         Finding::skipped(BACKUP, backup.display(), "this machine has no snapshot process")
     } else if is_in_object_store(backup) || backup.symlink_metadata().is_ok() {
         existing(environment, backup)
+    } else if had_copies(&environment.config, backup) {
+        let fix = format!("mount its disk; or begin a new backup: {}", create_command(backup));
+        Finding::fail(BACKUP, backup.display(), "it had copies, and is gone", fix)
     } else {
         missing(backup)
     };

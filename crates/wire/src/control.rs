@@ -509,6 +509,8 @@ pub struct SnapshotterStatus {
     pub backup: Option<BackupStatus>,
     /// State of the automatic restore.
     pub recovery: RecoveryStatus,
+    /// Error of a snapshot file in its folder or in the backup that cannot be read; empty if there is none.
+    pub unreadable: String,
 }
 
 /// State of `snapshot.restore_on_loss` in the master.
@@ -516,7 +518,7 @@ pub struct SnapshotterStatus {
 pub struct RecoveryStatus {
     /// Reasons why lost memory is not restored yet.
     pub obstacles: Vec<RestoreObstacle>,
-    /// The last automatic restore of the cluster.
+    /// The last restore of the cluster, if it was an automatic one.
     pub rollback: Option<Rollback>,
 }
 

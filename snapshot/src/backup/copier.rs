@@ -91,7 +91,8 @@ impl Copier {
         let requested: Vec<String> = self.with_state(|state| state.requests.keys().cloned().collect());
         let originals = self.scan().inspect_err(|error| self.report(error, &requested))?;
         let has_missing = self.with_state(|state| !state.missing.is_empty());
-        if originals.is_empty() || !(has_work || has_missing || self.is_master) {
+        let has_unreadable = self.with_state(|state| state.unreadable.is_some());
+        if !has_unreadable && (originals.is_empty() || !(has_work || has_missing || self.is_master)) {
             self.report_success(&requested);
             return Ok(());
         }
@@ -106,6 +107,9 @@ impl Copier {
             self.report(error, &requested);
         })?;
         self.with_state(|state| state.is_unusable = false);
+        if has_unreadable {
+            self.find_unreadable(&folder);
+        }
         if is_alone {
             self.abort_uploads(folder.dir());
         }
@@ -141,10 +145,8 @@ impl Copier {
     fn open_backup(&self, originals: &[Original]) -> Result<Folder, FileError> {
         let mount = mount_point(&self.backup);
         self.check_disk(mount.as_deref())?;
-        // A folder that had copies may be on its way back. An empty one in its place would hide them from a restore.
-        let may_create = self.with_state(|state| state.has_made || state.receipts.verified.is_empty());
-        let folder = if may_create { Folder::open_or_create(&self.backup) } else { Folder::open(&self.backup) };
-        let folder = folder?.into_backup();
+        self.check_folder()?;
+        let folder = Folder::open_or_create(&self.backup)?.into_backup();
         if !folder.dir().is_remote() {
             folder.sweep()?;
         }
@@ -167,6 +169,16 @@ impl Copier {
             mount.display(),
             self.shared.config.snapshot().dir.join(RECEIPTS_FILE).display()
         );
+        Err(FileError::Io { doing: "use", path: self.backup.clone(), source: io::Error::other(why) })
+    }
+
+    /// Fails if a folder that had copies is gone. It may be on its way back, and a new one would hide them from a restore.
+    fn check_folder(&self) -> Result<(), FileError> {
+        let is_gone = !is_in_object_store(&self.backup) && self.backup.try_exists().is_ok_and(|exists| !exists);
+        if !is_gone || self.with_state(|state| state.receipts.verified.is_empty()) {
+            return Ok(());
+        }
+        let why = "the folder had copies, and is gone: mount its disk, or create the folder for new copies";
         Err(FileError::Io { doing: "use", path: self.backup.clone(), source: io::Error::other(why) })
     }
 
@@ -256,9 +268,18 @@ impl Copier {
         }
         let Err(error) = backup.prune_shared(newest, self.shared.config.snapshot().keep as usize) else { return };
         tracing::warn!(%error, "old backups could not be removed");
-        if error.is_denied() {
+        let has_unreadable = !is_in_outage(&error) && self.find_unreadable(backup);
+        if error.is_denied() && !has_unreadable {
             self.removal_denied = Some(Instant::now());
         }
+    }
+
+    /// Records a file of the backup that cannot be read, and returns whether there is one.
+    fn find_unreadable(&self, backup: &Folder) -> bool {
+        let Ok((_, unread)) = backup.scan() else { return false };
+        let unreadable = unread.filter(|error| !is_in_outage(error)).map(|error| error.to_string());
+        self.with_state(|state| state.unreadable.clone_from(&unreadable));
+        unreadable.is_some()
     }
 
     /// Aborts the uploads that have failed, also those of a killed process.

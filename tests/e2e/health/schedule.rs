@@ -1,7 +1,8 @@
 //! The age of the newest snapshot, and the schedule, across restarts and faults.
 
 use std::fs;
-use std::time::Duration;
+use std::os::unix::fs::PermissionsExt;
+use std::time::{Duration, Instant};
 
 use mcomp_snapshot::snapshotter_status;
 use serde_json::Value;
@@ -33,6 +34,20 @@ fn the_age_is_that_of_the_files() {
     assert_eq!(age_ms(&cluster), None);
 }
 
+#[test]
+fn an_unreadable_snapshot_is_reported() {
+    let mut cluster = Setup::new(1, "64KiB").with("[snapshot]\nevery = \"1h\"").start();
+    let path = String::from_utf8(cluster.ok(&["snapshot", "create"])).expect("a path");
+    cluster.stop_snapshotter(0);
+    fs::set_permissions(path.trim(), fs::Permissions::from_mode(0o000)).expect("a mode");
+    // Root reads any file while it has these capabilities.
+    let restricted = ["setpriv", "--bounding-set=-dac_override,-dac_read_search"];
+    cluster.start_snapshotter_with_prefix(if mcomp_net::own_user() == 0 { &restricted } else { &[] }, 0);
+    assert!(health(&cluster).to_string().contains("unreadable_snapshot"));
+    fs::remove_file(path.trim()).expect("a file");
+    wait_until("the cluster is healthy", || health(&cluster)["health"] == "OK");
+}
+
 /// Process 1 is a substitute, because process 0 never runs.
 #[test]
 fn a_short_lived_substitute_keeps_the_schedule() {
@@ -42,9 +57,11 @@ fn a_short_lived_substitute_keeps_the_schedule() {
     let mut made = 0;
     for _ in 0..12 {
         cluster.start_snapshotter(1);
-        // The length of its life is the subject of the test.
-        std::thread::sleep(LIFE);
-        made += snapshotter_status(&cluster.config(), 1).expect("a status").ok;
+        // Its life is shorter than the interval.
+        let end = Instant::now() + LIFE;
+        let own = || snapshotter_status(&cluster.config(), 1).expect("a status").ok;
+        wait_until("it has made a snapshot, or its life is over", || own() > 0 || Instant::now() >= end);
+        made += own();
         cluster.kill_snapshotter(1);
         if made >= 2 {
             return;
@@ -60,10 +77,7 @@ fn a_failing_schedule_is_overdue_also_after_a_restart() {
     cluster.start_server(0);
     cluster.start_snapshotter(0);
     let unsaved_ms = |cluster: &Cluster| snapshotter_status(&cluster.config(), 0).expect("a status").unsaved_ms;
-    wait_until("the snapshot is overdue", || {
-        std::thread::sleep(Duration::from_millis(100));
-        unsaved_ms(&cluster) > 6000
-    });
+    wait_until("the snapshot is overdue", || unsaved_ms(&cluster) > 6000);
     cluster.kill_snapshotter(0);
     cluster.start_snapshotter(0);
     wait_until("the process knows the cluster", || unsaved_ms(&cluster) > 6000);

@@ -103,6 +103,21 @@ fn an_empty_mount_point_gets_no_copies() {
 }
 
 #[test]
+fn a_vanished_folder_is_not_created_again() {
+    let cluster = setup("backup").start();
+    cluster.ok(&["snapshot", "create"]);
+    let [backup, away] = ["backup", "away"].map(|name| cluster.dir.path().join(name));
+    fs::rename(&backup, &away).expect("a folder");
+    cluster.exits(69, &["snapshot", "create"]);
+    assert!(text(cluster.exits(1, &["health"]).stdout).contains("had copies, and is gone"));
+    assert_eq!(doctor(&cluster).0, "fail");
+    assert!(!backup.exists());
+    fs::rename(&away, &backup).expect("a folder");
+    wait_until("the copy is made up", || cluster.run(&["health"]).status.success());
+    assert_eq!(copies(&cluster).len(), 2);
+}
+
+#[test]
 fn a_deputy_makes_up_its_copy_after_the_master_has_returned() {
     let mut cluster =
         Setup::new(3, "64KiB").replicated(3).with("[snapshot]\nbackup = 'backup'\nhold_max = '5s'").start();

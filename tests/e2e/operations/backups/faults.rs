@@ -216,6 +216,18 @@ fn a_copy_is_uploaded_if_its_read_is_denied() {
 }
 
 #[test]
+fn an_unreadable_copy_is_reported() {
+    let (store, cluster) = start(1000, "");
+    let first = create(&cluster, &[]);
+    store.set_fault(move |request, _| (request.key == first).then(|| error(403, "AccessDenied")));
+    create(&cluster, &[]);
+    wait_until("health reports it", || text(cluster.run(&["health"]).stdout).contains("unreadable_snapshot"));
+    store.heal();
+    create(&cluster, &[]);
+    cluster.ok(&["health"]);
+}
+
+#[test]
 fn an_endless_listing_is_an_error() {
     let (store, cluster) = start(1, "");
     let (filler, mut page) = (" ".repeat(4 << 20), 0);

@@ -23,9 +23,9 @@ const MAX_DOUBLINGS: u32 = 3;
 /// Timeout of one replica after all were tried. It exceeds that of an operation in a server. With the short one, the clients
 /// of an overloaded block would leave each replica before its reply, and so keep the block overloaded.
 const PATIENT_TIMEOUT: Duration = Duration::from_secs(2);
-/// Number of times that all replicas must report a repeated request as expired. The history of a replica may lack only
-/// messages that are about to arrive.
-const EXPIRED_ROUNDS: u32 = 3;
+/// Number of times that all replicas must report a repeated request as expired. Each time, a replica asks the others
+/// for the next part that its history lacks.
+const EXPIRED_ROUNDS: u32 = 16;
 
 /// Result of sending a request to one replica.
 enum Attempt {

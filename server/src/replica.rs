@@ -37,6 +37,7 @@ mod relocate;
 mod replica_transport;
 mod retry_id;
 mod shard;
+mod shortcut;
 mod timer;
 
 use std::path::PathBuf;
@@ -388,7 +389,7 @@ impl Replicas {
     /// This server's replica of a block, which has number `replica`.
     fn local_replica(&self, membership: &Membership, replica: u8, block: u64) -> LocalReplica<'_> {
         let is_member = membership.own.is_some();
-        LocalReplica { segment: &self.segment, block: self.segment_block(replica, block), is_member, history: None }
+        LocalReplica::new(&self.segment, self.segment_block(replica, block), is_member)
     }
 
     /// Number in the segment of a block whose replica has number `replica`.

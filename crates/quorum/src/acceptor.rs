@@ -37,7 +37,7 @@ pub trait Replica {
     /// Records a proposal in the history, if the replica has one.
     fn witness(&mut self, _proposal: Proposal<impl ExactSizeIterator<Item = (OpId, OutputOf<Self>)>>) {}
     /// Runs a search through the history.
-    fn search(&self, _search: Search<OutputOf<Self>>) -> Recalled<OutputOf<Self>> {
+    fn search(&mut self, _search: Search<OutputOf<Self>>) -> Recalled<OutputOf<Self>> {
         Recalled::Unknown
     }
 }
@@ -187,7 +187,7 @@ impl<V: Value> Replica for InMemoryReplica<V> {
         }
     }
 
-    fn search(&self, mut search: Search<V::Output>) -> Recalled<V::Output> {
+    fn search(&mut self, mut search: Search<V::Output>) -> Recalled<V::Output> {
         let found = self.history.as_ref().and_then(|steps| search.resume(0, steps));
         found.unwrap_or(Recalled::Unknown)
     }

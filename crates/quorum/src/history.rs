@@ -13,7 +13,8 @@
 //! | 2.2 | 1.1 | operation 9 | |
 //!
 //! A [`Search`] from 2.2 follows the parents. It finds the result of operation 7. It finds that operation 8 is new, because
-//! 2.1 is no ancestor. Without the step of 1.1, both outcomes are unknown at this replica.
+//! 2.1 is no ancestor. Without the step of 1.1, the search ends at a [`Gap`]. Another replica may have that step. It searches
+//! from there as far as it can, and reports a [`Shortcut`], with which the next search passes the gap.
 //!
 //! Steps may be missing, repeated and out of order. Leaves out how long they are kept.
 
@@ -157,6 +158,26 @@ impl<A: Clone> Steps<A> {
     }
 }
 
+/// Place at which a search has ended without an outcome.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Gap {
+    /// The operation.
+    pub id: OpId,
+    /// Ballot of the ancestor whose step is needed next.
+    pub ballot: Ballot,
+}
+
+/// Summary of the steps from a [`Gap`] on, for the operation of that gap. It is as true as the steps.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Shortcut<A> {
+    /// Result of the operation, if one of the steps has it.
+    pub result: Option<A>,
+    /// Ballot of the ancestor before the steps. [`Ballot::ZERO`] if no ancestor can have the operation.
+    pub parent: Ballot,
+    /// Parts of the block on which the steps have expired the operation.
+    pub expired_parts: u64,
+}
+
 /// Search for an operation in a value and its ancestors.
 #[derive(Debug)]
 pub struct Search<A> {
@@ -180,6 +201,36 @@ impl<A: Clone> Search<A> {
     /// Begins at the parent of a value.
     pub(crate) fn new(id: OpId, parts: u64, from: Origin) -> Search<A> {
         Search { id, parts, expired_parts: from.expired_parts, wanted: from.parent, early: BTreeMap::new() }
+    }
+
+    /// Makes the shortcut for the gap of another replica. Returns `None` if `history` does not get any further.
+    pub fn shortcut(gap: Gap, history: impl FnOnce(&mut Search<A>) -> Recalled<A>) -> Option<Shortcut<A>> {
+        // Without parts, the operation does not expire here. The other replica decides that.
+        let mut search = Search::new(gap.id, 0, Origin { parent: gap.ballot, ..Origin::NONE });
+        let (result, parent) = match history(&mut search) {
+            Recalled::Done(result) => (Some(result), Ballot::ZERO),
+            Recalled::New => (None, Ballot::ZERO),
+            Recalled::Unknown if search.wanted < gap.ballot => (None, search.wanted),
+            Recalled::Unknown => return None,
+        };
+        Some(Shortcut { result, parent, expired_parts: search.expired_parts })
+    }
+
+    /// The place that the search has reached.
+    pub fn gap(&self) -> Gap {
+        Gap { id: self.id, ballot: self.wanted }
+    }
+
+    /// Passes the present gap. Returns `None` if the search must continue, again from the last recorded step.
+    pub fn skip(&mut self, shortcut: &Shortcut<A>) -> Option<Recalled<A>> {
+        let Shortcut { result, parent, expired_parts } = shortcut.clone();
+        self.early.clear();
+        self.expired_parts |= expired_parts;
+        self.follow(match result {
+            Some(result) => Finding::End(Recalled::Done(result)),
+            None if parent == Ballot::ZERO => Finding::End(Recalled::New),
+            None => Finding::Parent { parent, expired_parts },
+        })
     }
 
     /// Continues with steps that were recorded before all that it has seen. Returns `None` if it needs earlier ones.
@@ -234,16 +285,44 @@ mod tests {
         OpId { session: 1, number }
     }
 
-    /// Searches steps of block 0. Each has a ballot, a parent, and the number of its operation, which is also the result.
-    fn search(from: u64, number: u64, steps: &[(u64, u64, u64)]) -> Option<Recalled<u64>> {
+    /// Steps of block 0. Each has a ballot, a parent, and the number of its operation, which is also the result. The step
+    /// with ballot 7 expires older operations.
+    fn recorded(steps: &[(u64, u64, u64)]) -> Steps<u64> {
         let mut recorded = Steps::default();
         for &(ballot, parent, number) in steps {
-            let origin = Origin { parent: Ballot::from_bits(parent), added: 1, expired_parts: 0 };
+            let origin = Origin { parent: Ballot::from_bits(parent), added: 1, expired_parts: u64::from(ballot == 7) };
             let (ballot, results) = (Ballot::from_bits(ballot), [(id(number), number)].into_iter());
             recorded.push(0, Proposal { ballot, origin, expired_up_to: 10 * parent, results });
             recorded.push(1, Proposal { ballot, origin, expired_up_to: 0, results: [].into_iter() });
         }
-        Search::new(id(number), 1, Origin { parent: Ballot::from_bits(from), ..Origin::NONE }).resume(0, &recorded)
+        recorded
+    }
+
+    fn begin(from: u64, number: u64) -> Search<u64> {
+        Search::new(id(number), 1, Origin { parent: Ballot::from_bits(from), ..Origin::NONE })
+    }
+
+    fn search(from: u64, number: u64, steps: &[(u64, u64, u64)]) -> Option<Recalled<u64>> {
+        begin(from, number).resume(0, &recorded(steps))
+    }
+
+    #[test]
+    fn shortcuts_give_the_outcome_of_a_complete_history() {
+        let steps = [(2, 1, 20), (3, 2, 15), (4, 2, 40), (5, 4, 50), (7, 5, 70), (8, 7, 80)];
+        for split in 0..1 << steps.len() {
+            let [own, other] = [0, 1].map(|side| {
+                let indexes = (0..steps.len()).filter(|index| split >> index & 1 == side);
+                recorded(&indexes.map(|index| steps[index]).collect::<Vec<_>>())
+            });
+            let in_other = |search: &mut Search<u64>| search.resume(0, &other).unwrap_or(Recalled::Unknown);
+            for (from, number) in [5, 8].into_iter().flat_map(|from| (5..90).step_by(5).map(move |n| (from, n))) {
+                let mut joint = begin(from, number);
+                let found = (0..steps.len()).find_map(|_| {
+                    joint.resume(0, &own).or_else(|| joint.skip(&Search::shortcut(joint.gap(), in_other)?))
+                });
+                assert_eq!(found, search(from, number, &steps), "operation {number} from {from}, split {split:b}");
+            }
+        }
     }
 
     #[test]

@@ -78,7 +78,7 @@ pub use coordinator::{
     CancelOutcome, Coordinator, CoordinatorAction, OpOutcome, RegisterReply, RegisterRequest, Ticket,
 };
 pub use group::{MAX_REPLICAS, ReplicaGroup, ReplicaSet};
-pub use history::{Origin, Proposal, Recalled, Search, Steps};
+pub use history::{Gap, Origin, Proposal, Recalled, Search, Shortcut, Steps};
 pub use one_round_read::{ReplicaVersion, is_chosen};
 pub use op_id::OpId;
 pub use rebuild::Rebuild;

@@ -97,6 +97,10 @@ pub enum ReplicaMessage<'a> {
     GetDigest,
     /// Reply: the digest. Blocks that may not vote are left out.
     DigestValue(u64),
+    /// Requests a search for an operation in the history, from the value with this ballot back.
+    GetShortcut(u64, RetryId),
+    /// Reply: the same ballot and operation, and what the search has found.
+    Shortcut(u64, RetryId, BlockShortcut<'a>),
 }
 
 impl ReplicaMessage<'_> {
@@ -116,7 +120,10 @@ impl ReplicaMessage<'_> {
             | ReplicaMessage::GetState
             | ReplicaMessage::Accepted
             | ReplicaMessage::GetDigest
-            | ReplicaMessage::DigestValue(_) => None,
+            | ReplicaMessage::DigestValue(_)
+            // No replica stores these ballots.
+            | ReplicaMessage::GetShortcut(..)
+            | ReplicaMessage::Shortcut(..) => None,
         }
     }
 
@@ -169,6 +176,17 @@ pub struct BlockStep<'a> {
     /// Highest number of an executed operation that is not in `results`.
     pub floor: u64,
     /// The results that the value of `parent` does not have, as in [`BlockValue::results`].
+    pub results: &'a [u8],
+}
+
+/// Summary of consecutive steps of a history, for one operation.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct BlockShortcut<'a> {
+    /// Ballot of the value before the steps; 0 if no earlier value can have the operation.
+    pub parent: u64,
+    /// Parts of the block that have got a new owner in the steps: a bit for each 64 bytes.
+    pub expired_parts: u64,
+    /// The result of the operation if a step has it, as in [`BlockValue::results`].
     pub results: &'a [u8],
 }
 
@@ -241,6 +259,8 @@ const DIGEST_VALUE: u8 = 11;
 const ACCEPT_LAZY: u8 = 12;
 const ACCEPT_FROM_SEGMENT: u8 = 13;
 const ACCEPT_FROM_SEGMENT_LAZY: u8 = 14;
+const GET_SHORTCUT: u8 = 15;
+const SHORTCUT: u8 = 16;
 
 impl BlockMessage<'_> {
     /// Minimum length in bytes.
@@ -268,6 +288,8 @@ impl BlockMessage<'_> {
                     4 * 8 + step.results.len()
                 }
                 ReplicaMessage::State(_, _, value) => 16 + value_len(value),
+                ReplicaMessage::GetShortcut(..) => 3 * 8,
+                ReplicaMessage::Shortcut(_, _, shortcut) => 5 * 8 + shortcut.results.len(),
             }
     }
 
@@ -298,9 +320,14 @@ impl BlockMessage<'_> {
             ReplicaMessage::Nack(ballot) => (NACK, &[*ballot], None),
             ReplicaMessage::GetDigest => (GET_DIGEST, &[], None),
             ReplicaMessage::DigestValue(digest) => (DIGEST_VALUE, &[*digest], None),
+            ReplicaMessage::GetShortcut(ballot, id) => (GET_SHORTCUT, &[*ballot, id.session, id.number], None),
+            ReplicaMessage::Shortcut(ballot, id, shortcut) => {
+                (SHORTCUT, &[*ballot, id.session, id.number, shortcut.parent, shortcut.expired_parts], None)
+            }
         };
         let results = match &self.word {
             ReplicaMessage::AcceptFromSegment(_, step) | ReplicaMessage::AcceptFromSegmentLazy(_, step) => step.results,
+            ReplicaMessage::Shortcut(_, _, shortcut) => shortcut.results,
             _ => value.map_or(&[][..], |value| value.results),
         };
         let count = (results.len() / OpResult::LEN) as u8;
@@ -391,12 +418,21 @@ impl<'a> BodyReader<'a> {
         Ok(BlockStep { parent, expired_parts, floor, results: self.take(results * OpResult::LEN)? })
     }
 
+    fn retry_id(&mut self) -> Result<RetryId, Malformed> {
+        Ok(RetryId { session: self.u64()?, number: self.u64()? })
+    }
+
+    fn shortcut(&mut self, results: usize) -> Result<BlockShortcut<'a>, Malformed> {
+        let (parent, expired_parts) = (self.ballot()?, self.u64()?);
+        Ok(BlockShortcut { parent, expired_parts, results: self.take(results * OpResult::LEN)? })
+    }
+
     fn item(&mut self) -> Result<BlockMessage<'a>, Malformed> {
         let (block, attempt) = (self.u64()?, self.u64()?);
         let head = self.take(8)?;
         let (code, results, has_page, added) = (head[0], usize::from(head[1]), head[2], head[3]);
         let has_value = matches!(code, ACCEPT | ACCEPT_LAZY | PROMISE | STATE);
-        let has_results = has_value || matches!(code, ACCEPT_FROM_SEGMENT | ACCEPT_FROM_SEGMENT_LAZY);
+        let has_results = has_value || matches!(code, ACCEPT_FROM_SEGMENT | ACCEPT_FROM_SEGMENT_LAZY | SHORTCUT);
         let is_unexpected = !has_results && results > 0 || !has_value && (has_page > 0 || added > 0);
         if head[4..] != [0; 4] || has_page > 1 || usize::from(added) > results || is_unexpected {
             return Err(Malformed::Reserved);
@@ -434,6 +470,8 @@ impl<'a> BodyReader<'a> {
             NACK => ReplicaMessage::Nack(self.ballot()?),
             GET_DIGEST => ReplicaMessage::GetDigest,
             DIGEST_VALUE => ReplicaMessage::DigestValue(self.u64()?),
+            GET_SHORTCUT => ReplicaMessage::GetShortcut(self.ballot()?, self.retry_id()?),
+            SHORTCUT => ReplicaMessage::Shortcut(self.ballot()?, self.retry_id()?, self.shortcut(results)?),
             _ => return Err(Malformed::Kind(code)),
         };
         Ok(BlockMessage { block, attempt, word })
@@ -469,7 +507,7 @@ impl RetryId {
     /// Splits a body into the retry id and the rest.
     pub fn parse(body: &[u8]) -> Result<(RetryId, &[u8]), Malformed> {
         let mut fields = BodyReader(body);
-        Ok((RetryId { session: fields.u64()?, number: fields.u64()? }, fields.0))
+        Ok((fields.retry_id()?, fields.0))
     }
 }
 
@@ -501,7 +539,10 @@ mod tests {
             results: &[],
             page: None,
         };
+        let id = RetryId { session: 1, number: 2 };
         vec![
+            ReplicaMessage::GetShortcut(9, id),
+            ReplicaMessage::Shortcut(9, id, BlockShortcut { parent: 6, expired_parts: 8, results }),
             ReplicaMessage::GetBallot,
             ReplicaMessage::Prepare(9),
             ReplicaMessage::Accept(9, value),
@@ -555,7 +596,7 @@ mod tests {
         // The damaged last message is missing, and all others are complete.
         let whole: Vec<BlockMessage<'_>> =
             Envelope::parse(&body[..body.len() - 1]).unwrap().1.filter_map(Result::ok).collect();
-        assert_eq!(whole.len(), 13);
+        assert_eq!(whole.len(), 15);
     }
 
     #[test]
@@ -570,7 +611,7 @@ mod tests {
         assert_eq!(item(ACCEPT, 13, 1), Err(Malformed::TooMany { count: 13, max: MAX_RESULTS }));
         assert_eq!(item(PREPARE, 1, 0), Err(Malformed::Reserved));
         assert_eq!(item(ACCEPT, 0, 2), Err(Malformed::Reserved));
-        assert_eq!(item(15, 0, 0), Err(Malformed::Kind(15)));
+        assert_eq!(item(17, 0, 0), Err(Malformed::Kind(17)));
         assert_eq!(Envelope::parse(&[0; 31]).map(drop), Err(Malformed::Short));
     }
 }

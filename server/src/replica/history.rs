@@ -2,11 +2,13 @@
 //!
 //! Each shard fills a page of steps under its own lock. Full pages belong to one queue for the whole server, which drops
 //! the oldest. So the memory is bounded, and one busy block can use all of it. `mcomp_quorum::Steps` has the rules.
+//!
+//! A history has gaps, for example from the time of a restart. Shortcuts of other replicas lead across them.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Weak};
 
-use mcomp_quorum::{OpId, Proposal, RESULTS, Recalled, Search, Steps};
+use mcomp_quorum::{Gap, OpId, Proposal, RESULTS, Recalled, Search, Shortcut, Steps};
 use parking_lot::Mutex;
 
 use super::block_contents::BlockOpReply;
@@ -18,6 +20,8 @@ pub(super) const MAX_PAGES: usize = 1024;
 /// Full pages of a shard that are searched for the first attempt of a request. A client with a slow clock would otherwise
 /// cause a long search with each request.
 pub(super) const RECENT_PAGES: usize = 8;
+/// Maximum number of shortcuts of a shard: about 256 KiB. All are dropped at once, because each is needed only for a moment.
+const MAX_SHORTCUTS: usize = 2048;
 
 pub(super) type Page = Steps<BlockOpReply>;
 
@@ -31,11 +35,13 @@ pub(super) struct History {
     /// Full pages of this shard, the oldest first. The first ones may have been dropped.
     full: VecDeque<Weak<Page>>,
     all: Arc<FullPages>,
+    /// Shortcuts of other replicas, by block and gap.
+    shortcuts: BTreeMap<(u64, Gap), Shortcut<BlockOpReply>>,
 }
 
 impl History {
     pub(super) fn new(all: &Arc<FullPages>) -> History {
-        History { open: Page::default(), full: VecDeque::new(), all: Arc::clone(all) }
+        History { all: Arc::clone(all), ..History::default() }
     }
 
     /// Records the step of a proposal.
@@ -51,8 +57,42 @@ impl History {
         }
     }
 
+    /// Keeps the shortcut of another replica, unless it leads less far than a known one. It must lead to a lower ballot, so
+    /// that each search ends.
+    pub(super) fn add_shortcut(&mut self, block: u64, gap: Gap, shortcut: Shortcut<BlockOpReply>) {
+        let reached = self.shortcuts.get(&(block, gap)).map_or(gap.ballot, |known| known.parent);
+        if shortcut.parent >= reached {
+            return;
+        }
+        if self.shortcuts.len() == MAX_SHORTCUTS {
+            self.shortcuts.clear();
+        }
+        self.shortcuts.insert((block, gap), shortcut);
+    }
+
+    /// Searches all pages, and takes the shortcuts across their gaps.
+    pub(super) fn search(&self, block: u64, search: &mut Search<BlockOpReply>) -> Recalled<BlockOpReply> {
+        let mut last_gap = None;
+        loop {
+            let recalled = self.search_pages(block, search, usize::MAX);
+            let gap = search.gap();
+            // A forged step may lead back to a gap.
+            let is_earlier = last_gap.replace(gap).is_none_or(|last| gap < last);
+            let shortcut = self.shortcuts.get(&(block, gap)).filter(|_| recalled == Recalled::Unknown && is_earlier);
+            let Some(shortcut) = shortcut else { return recalled };
+            if let Some(recalled) = search.skip(shortcut) {
+                return recalled;
+            }
+        }
+    }
+
     /// Searches the open page, and at most `pages` full ones.
-    pub(super) fn search(&self, block: u64, mut search: Search<BlockOpReply>, pages: usize) -> Recalled<BlockOpReply> {
+    pub(super) fn search_pages(
+        &self,
+        block: u64,
+        search: &mut Search<BlockOpReply>,
+        pages: usize,
+    ) -> Recalled<BlockOpReply> {
         let mut full = self.full.iter().rev().take(pages).map_while(Weak::upgrade);
         let in_open = search.resume(block, &self.open);
         let found = in_open.or_else(|| full.find_map(|page| search.resume(block, &page)));

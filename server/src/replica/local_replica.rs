@@ -1,6 +1,6 @@
 //! This server's replica of one block, in its segment.
 
-use mcomp_quorum::{Ballot, OpId, Proposal, Recalled, Register, Replica, Search};
+use mcomp_quorum::{Ballot, Gap, OpId, Proposal, Recalled, Register, Replica, Search};
 use mcomp_shm::{Accepted, REGISTER_BYTES, ReplicaState, Segment, SegmentReader};
 use mcomp_wire::replica::{BLOCK_LEN, BlockValue};
 
@@ -16,10 +16,17 @@ pub(super) struct LocalReplica<'a> {
     /// Whether this server has joined the replicas. Otherwise it has no vote.
     pub(super) is_member: bool,
     /// History of the shard, with the number of the block in the address space.
-    pub(super) history: Option<(&'a mut History, u64)>,
+    history: Option<(&'a mut History, u64)>,
+    /// Places at which searches in the history have ended without an outcome.
+    pub(super) gaps: Vec<Gap>,
 }
 
 impl<'a> LocalReplica<'a> {
+    /// A replica without a history. `block` is its number in the segment.
+    pub(super) fn new(segment: &'a Segment, block: u64, is_member: bool) -> LocalReplica<'a> {
+        LocalReplica { segment, block, is_member, history: None, gaps: Vec::new() }
+    }
+
     /// The same replica with the history of its shard. `block` is its number in the address space.
     pub(super) fn with_history(self, history: &'a mut History, block: u64) -> LocalReplica<'a> {
         LocalReplica { history: Some((history, block)), ..self }
@@ -90,8 +97,12 @@ impl Replica for LocalReplica<'_> {
         }
     }
 
-    fn search(&self, search: Search<BlockOpReply>) -> Recalled<BlockOpReply> {
+    fn search(&mut self, mut search: Search<BlockOpReply>) -> Recalled<BlockOpReply> {
         let Some((history, block)) = &self.history else { return Recalled::Unknown };
-        history.search(*block, search, usize::MAX)
+        let recalled = history.search(*block, &mut search);
+        if recalled == Recalled::Unknown {
+            self.gaps.push(search.gap());
+        }
+        recalled
     }
 }

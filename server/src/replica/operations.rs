@@ -311,6 +311,7 @@ impl Replicas {
         let suspected = out.suspected(home, me);
         coordinator.suspect(suspected);
         step(coordinator, &mut replica);
+        replica.gaps.iter().for_each(|gap| self.request_shortcut(home, block, *gap, out));
         for action in coordinator.take_effects() {
             match action {
                 CoordinatorAction::Send { to, attempt, ask } => {

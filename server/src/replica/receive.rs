@@ -1,14 +1,14 @@
 //! Messages of other replicas.
 
-use mcomp_quorum::{Ballot, Register, Replica, ReplicaReply, ReplicaRequest, accept, handle};
+use mcomp_quorum::{Ballot, Gap, Register, Replica, ReplicaReply, ReplicaRequest, accept, handle};
 use mcomp_shm::{Accepted, SegmentReader};
-use mcomp_wire::replica::{BlockMessage, BlockStep, BlockValue, Envelope, ReplicaMessage};
+use mcomp_wire::replica::{BlockMessage, BlockShortcut, BlockStep, BlockValue, Envelope, ReplicaMessage};
 use mcomp_wire::{Malformed, Status};
 
 use super::block_contents::{self, BlockContents};
 use super::frame::OutgoingFrame;
 use super::local_replica::LocalReplica;
-use super::{Membership, OutgoingBatch, Replicas};
+use super::{Membership, OutgoingBatch, Replicas, shortcut};
 use crate::memory::RequestError;
 
 impl Replicas {
@@ -71,6 +71,10 @@ impl Replicas {
                 }
             }
             IncomingMessage::Digest(digest) => self.add_digest(from, block, message.attempt, digest),
+            IncomingMessage::GetShortcut(gap) => self.send_shortcut(envelope.from, message, gap, out),
+            IncomingMessage::Shortcut(gap, found) => {
+                self.shard(block).lock().history.add_shortcut(block, gap, shortcut::from_frame(found));
+            }
             IncomingMessage::Accept(ballot, value, urgency) => {
                 let mut shard = self.shard(block).lock();
                 shard.history.record(block, block_contents::proposal_of(ballot, value));
@@ -180,10 +184,12 @@ enum IncomingMessage<'a> {
     Reply(ReplicaReply<Register<BlockContents>>),
     GetDigest,
     Digest(u64),
+    GetShortcut(Gap),
+    Shortcut(Gap, &'a BlockShortcut<'a>),
 }
 
 fn incoming<'a>(word: &'a ReplicaMessage<'a>) -> IncomingMessage<'a> {
-    use IncomingMessage::{Accept, AcceptFromSegment, Digest, GetDigest, Reply, Request};
+    use IncomingMessage::{Accept, AcceptFromSegment, Digest, GetDigest, GetShortcut, Reply, Request, Shortcut};
     let ballot = |bits: u64| Ballot::from_bits(bits);
     match word {
         ReplicaMessage::GetBallot => Request(ReplicaRequest::GetBallot),
@@ -204,6 +210,8 @@ fn incoming<'a>(word: &'a ReplicaMessage<'a>) -> IncomingMessage<'a> {
         ReplicaMessage::Nack(at) => Reply(ReplicaReply::Nack(ballot(*at))),
         ReplicaMessage::GetDigest => GetDigest,
         ReplicaMessage::DigestValue(digest) => Digest(*digest),
+        ReplicaMessage::GetShortcut(at, id) => GetShortcut(shortcut::gap_at(*at, *id)),
+        ReplicaMessage::Shortcut(at, id, found) => Shortcut(shortcut::gap_at(*at, *id), found),
     }
 }
 

@@ -154,9 +154,10 @@ impl Replicas {
             return None;
         }
         let shard = self.shard(block).lock();
-        let replica = LocalReplica { segment: &self.segment, block: local, is_member: true, history: None };
+        let replica = LocalReplica::new(&self.segment, local, true);
         let register = replica.value_without_contents();
-        let recalled = register.recall(id, u64::MAX, |search| shard.history.search(block, search, RECENT_PAGES));
+        let recalled =
+            register.recall(id, u64::MAX, |mut search| shard.history.search_pages(block, &mut search, RECENT_PAGES));
         (recalled == Recalled::Unknown).then(|| register.clock())
     }
 }

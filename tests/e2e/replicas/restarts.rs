@@ -72,7 +72,6 @@ fn beside_a_busy_block(steps: &[&dyn Fn(&mut Cluster)]) {
         }
         seen
     };
-    // No call spans two steps, because each replica that restarts misses proposals.
     let wait_for_calls = || {
         for (calls, enough) in calls.each_ref().map(|calls| (calls, calls.load(Relaxed) + 10)) {
             wait_until("each thread makes calls", || calls.load(Relaxed) >= enough || stop.load(Relaxed));
@@ -139,31 +138,49 @@ fn result_from(cluster: &Cluster, servers: &[u32], id: RetryId) -> u64 {
     result.expect("the wait has ended")
 }
 
-/// Two additions are overtaken by 3,000 others. Only the first was executed before `fault`, at server 0.
-fn overtaken_additions_are_made_once(fault: impl FnOnce(&mut Cluster), survivors: &[u32]) {
-    const OTHERS: u64 = 3000;
-    let mut cluster = setup().start_servers();
-    cluster.wait_until_serving();
-    let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).expect("after 1970");
-    let [executed, lost] = [1, 2].map(|session| RetryId { session, number: now.as_micros() as u64 * 4096 });
-    assert_eq!(result_from(&cluster, &[0], executed), 0);
-    let client = patient_client(&cluster);
-    for _ in 0..OTHERS / 100 {
+fn add_hundreds(client: &Client, hundreds: u64) {
+    for _ in 0..hundreds {
         let mut batch = client.batch();
         for _ in 0..100 {
             batch.atomic(COUNTER, AtomicOp::Add, 1);
         }
         assert!(batch.run().iter().all(Result::is_ok));
     }
+}
+
+/// Two additions are overtaken by 3,000 others. Only the first was executed before `fault`, at server 0.
+fn overtaken_additions_are_made_once(fault: impl FnOnce(&mut Cluster), survivors: &[u32]) {
+    let mut cluster = setup().start_servers();
+    cluster.wait_until_serving();
+    let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).expect("after 1970");
+    let [executed, lost] = [1, 2].map(|session| RetryId { session, number: now.as_micros() as u64 * 4096 });
+    assert_eq!(result_from(&cluster, &[0], executed), 0);
+    let client = patient_client(&cluster);
+    add_hundreds(&client, 30);
     fault(&mut cluster);
+    let before = client.fetch_add(COUNTER, 0).expect("a majority");
     assert_eq!(result_from(&cluster, survivors, executed), 0);
-    assert_eq!(result_from(&cluster, survivors, lost), OTHERS + 1);
-    assert_eq!(client.fetch_add(COUNTER, 0).expect("a majority"), OTHERS + 2);
+    assert_eq!(result_from(&cluster, survivors, lost), before);
+    assert_eq!(client.fetch_add(COUNTER, 0).expect("a majority"), before + 1);
 }
 
 #[test]
 fn other_replicas_have_the_results_of_a_killed_server() {
     overtaken_additions_are_made_once(|cluster| cluster.kill_server(0), &[1, 2]);
+}
+
+/// Each server misses additions twice, so none has a complete history.
+#[test]
+fn results_outlive_restarts_in_turn() {
+    let restart_in_turn = |cluster: &mut Cluster| {
+        for id in (0..SERVERS).chain(0..SERVERS) {
+            cluster.stop_server(id);
+            add_hundreds(&patient_client(cluster), 1);
+            cluster.start_server(id);
+            cluster.wait_until_serving();
+        }
+    };
+    overtaken_additions_are_made_once(restart_in_turn, &[0]);
 }
 
 #[test]

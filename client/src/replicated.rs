@@ -20,8 +20,11 @@ use crate::{Cluster, Error};
 const RETRY_DELAY_MS: std::ops::RangeInclusive<u64> = 5..=25;
 /// Number of times that this delay doubles.
 const MAX_DOUBLINGS: u32 = 3;
-/// Timeout of one replica after all were tried. It exceeds that of an operation in a server. With the short one, the clients
-/// of an overloaded block would leave each replica before its reply, and so keep the block overloaded.
+/// Timeout of a replica that was too slow for the request before. It exceeds that of an operation in a server. With the short
+/// one, the clients of an overloaded block would leave each replica before its reply, and so keep the block overloaded.
+///
+/// Other replicas get the short one, also after many failures. The first one that is back from a restart may lose each
+/// round against a busy home server.
 const PATIENT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Number of times that all replicas must report a repeated request as expired. Each time, a replica asks the others
 /// for the next part that its history lacks.
@@ -103,6 +106,7 @@ impl Cluster {
         let deadline = Instant::now() + timeout;
         may_be_done &= request.modifies;
         let (mut unknown, mut expired_rounds, mut rounds) = (None, 0, 0);
+        let mut slow_servers = Vec::new();
         loop {
             let (mut last, mut has_expired, mut expired_at) = (None, false, 0);
             for server in self.replicas_to_try(home) {
@@ -114,7 +118,13 @@ impl Cluster {
                         let now = Instant::now();
                         let usual = now + timeout.min(replica_timeout(request.frame_lens()));
                         let patient = usual.max(deadline.min(now + PATIENT_TIMEOUT));
-                        try_replica(connection, request, retry_ids, if rounds == 0 { usual } else { patient }, sink)
+                        let was_slow = slow_servers.contains(&server);
+                        let attempt =
+                            try_replica(connection, request, retry_ids, if was_slow { patient } else { usual }, sink);
+                        if !was_slow && !matches!(attempt, Attempt::Done) && Instant::now() >= usual {
+                            slow_servers.push(server);
+                        }
+                        attempt
                     }
                     Err(error) if self.is_replica_down(server, &error) => {
                         pool.health().record_failure();

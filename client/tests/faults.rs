@@ -450,6 +450,24 @@ fn items_in_doubt_keep_the_last_retry_id_of_their_batch() {
     assert!(ids.iter().filter(|id| **id == of_batch).count() >= 2, "the batch and its first item: {ids:?}");
 }
 
+/// The home server was not slow in the first round, so it gets only the short timeout in the second.
+#[test]
+fn a_silent_replica_is_left_soon_after_all_were_unavailable() {
+    let fakes = [1; 3].map(FakeServer::start);
+    for (fake, later) in fakes.iter().zip([Act::NoReply, Act::Serve, Act::Serve]) {
+        let mut is_first = true;
+        fake.script(move |header| match Kind::from_wire(header.kind) {
+            Some(Kind::Atomic) if !std::mem::take(&mut is_first) => later,
+            _ => Act::Reject(Status::Unavailable),
+        });
+    }
+    let space = Space::new(fakes[0].state.k, 3).unwrap();
+    let options = Options::new("fake", space, fakes.each_ref().map(|fake| fake.state.address.clone()));
+    let timeout = Duration::from_secs(2);
+    let cluster = Cluster::with_options(Options { replicas: 3, unix: false, timeout, ..options }).unwrap();
+    cluster.fetch_add(0, 1).unwrap();
+}
+
 #[test]
 fn an_endless_timeout_is_rejected() {
     let fake = FakeServer::start(1);

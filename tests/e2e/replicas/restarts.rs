@@ -102,18 +102,25 @@ fn restart(cluster: &mut Cluster, id: u32) {
     cluster.start_server(id);
 }
 
-/// Changes a limit, so that the home server of the block starts again inside its process.
-fn reload(cluster: &mut Cluster) {
+/// Changes a limit, so that the servers start again inside their processes.
+fn reload(cluster: &mut Cluster, ids: &[u32]) {
     let config = fs::read_to_string(cluster.config_path()).expect("mcomp.cfg is there");
     fs::write(cluster.config_path(), config + "\n[limits]\nmax_connections = 900\n").expect("mcomp.cfg is writable");
-    cluster.signal_server(0, Signal::HUP);
-    wait_until("the server has reloaded", || cluster.log("server", 0).contains("reloaded"));
+    ids.iter().for_each(|id| cluster.signal_server(*id, Signal::HUP));
+    wait_until("the servers have reloaded", || ids.iter().all(|id| cluster.log("server", *id).contains("reloaded")));
 }
 
 #[test]
 fn planned_restarts_leave_no_outcome_unknown() {
     let hand_over = |cluster: &mut Cluster| drop(cluster.hand_over_server(0));
+    let reload = |cluster: &mut Cluster| reload(cluster, &[0]);
     beside_a_busy_block(&[&|cluster| restart(cluster, 0), &|cluster| restart(cluster, 1), &hand_over, &reload]);
+}
+
+#[test]
+fn restarts_of_all_servers_leave_no_outcome_unknown() {
+    let restart_in_turn = |cluster: &mut Cluster| (0..SERVERS).for_each(|id| restart(cluster, id));
+    beside_a_busy_block(&[&restart_in_turn, &|cluster| reload(cluster, &[0, 1, 2])]);
 }
 
 /// Sends an addition that a replica may have executed before. Returns the previous value, or the status of a rejection.

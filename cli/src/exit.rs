@@ -271,7 +271,7 @@ fn of_gateway(error: &GatewayError) -> (Exit, &'static str) {
 fn of_shm(error: &ShmError) -> (Exit, &'static str) {
     match error {
         ShmError::Full { .. } => (Exit::FULL, "full"),
-        ShmError::Busy { .. } | ShmError::Unfinished { .. } => (Exit::TRY_AGAIN, "busy"),
+        ShmError::Busy { .. } | ShmError::Unfinished { .. } | ShmError::Saving { .. } => (Exit::TRY_AGAIN, "busy"),
         ShmError::Foreign { .. } => (Exit::NOT_PERMITTED, "denied"),
         ShmError::Layout { .. } => (Exit::VERSION, "version"),
         ShmError::Mismatch { .. } | ShmError::Spec(_) => (Exit::CONFIG, "config"),

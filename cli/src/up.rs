@@ -153,7 +153,8 @@ fn launch(globals: &Globals, config: &Config) -> Result<Launch, CliError> {
     let program = program::path().map_err(|error| CliError::io("find this executable", &error))?;
     let flags = globals.child_flags(config);
     let cluster = config.name().to_owned();
-    Ok(Launch { cluster, program, flags, hidden_variables: Vec::new(), messages: Messages::Shown })
+    let metadata_dir = config.metadata().dir.clone();
+    Ok(Launch { cluster, metadata_dir, program, flags, hidden_variables: Vec::new(), messages: Messages::Shown })
 }
 
 fn ready_timeout(processes: &LocalProcesses<'_>) -> Duration {

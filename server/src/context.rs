@@ -10,7 +10,7 @@ use mcomp_net::auth::Keyring;
 use mcomp_net::tls::Tls;
 use mcomp_net::{AcceptError, Watchdog, WatchdogLimits};
 use mcomp_pager::{LeaseRules, Pager};
-use mcomp_shm::{MemoryState, ReplicaState, Segment};
+use mcomp_shm::{MemoryState, ReplicaState, SavedMemory, Segment};
 use mcomp_wire::control::{Hello, Launch, address_checksum, features};
 use mcomp_wire::meta::Fence;
 use mcomp_wire::sentences::{Mismatch, Sides};
@@ -62,6 +62,8 @@ pub(crate) struct ServerContext {
     /// Time for which a connection polls for the next request before its thread sleeps.
     pub(crate) spin: Duration,
     pub(crate) cluster: String,
+    /// Place of the memory after a stop, if the segment cannot get its name again.
+    pub(crate) saved: SavedMemory,
     /// The address space. It excludes a server that is still being added.
     pub(crate) space: Space,
     /// Number of replicas of each block.
@@ -192,6 +194,7 @@ impl ServerContext {
             spin: config.spin().server,
             segment,
             cluster: config.name().to_owned(),
+            saved: SavedMemory::beside(&config.metadata_file(options.id)),
             space,
             replica_count: config.replicas(),
             address_checksum: address_checksum(&addresses),

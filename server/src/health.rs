@@ -183,6 +183,14 @@ impl ServerContext {
         }
         let path = self.segment.path().display();
         let text = format!("the segment {path} was removed or replaced: snapshots fail, and a kill loses the memory");
+        let stranded = |reason: &str, cure| {
+            let effect = if self.saved.has_room_for(&self.segment) {
+                "a stop saves it on disk, but the next start may fail"
+            } else {
+                "so does a stop, because the disk of metadata.dir has no room for it"
+            };
+            Problem::new(ProblemKind::SegmentStranded, format!("{text}; {effect}; {reason}"), Cure::Plain(cure))
+        };
         Some(match self.segment.check_regain_name(&self.cluster) {
             Ok(()) => {
                 let cure = Cure::NameSegment(self.launch.supervision(), std::process::id());
@@ -193,13 +201,12 @@ impl ServerContext {
                 Problem::new(ProblemKind::SegmentStranded, text, Cure::ListMappings)
             }
             Err(ShmError::Full { needed_bytes, what, .. }) => {
-                let text = format!("{text}; so does a restart, which needs {} in {what}", format_size(needed_bytes));
-                Problem::new(ProblemKind::SegmentStranded, text, Cure::Plain("keep this server running, and make room"))
+                let reason = format!("a new segment needs {} in {what}", format_size(needed_bytes));
+                stranded(&reason, "keep this server running, and make room")
             }
             Err(_) => {
-                let text = format!("{text}; so does a restart, because another user or server has taken the name");
-                let cure = Cure::Plain("keep this server running, and rename the other file");
-                Problem::new(ProblemKind::SegmentStranded, text, cure)
+                let reason = "another user or server has taken the name";
+                stranded(reason, "keep this server running, and rename the other file")
             }
         })
     }

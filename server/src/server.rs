@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use mcomp_config::Config;
 use mcomp_net::tls::Tls;
 use mcomp_net::{Endpoint, KeptListeners, ListenScope, Listener, Phase, in_effect, unix_name};
-use mcomp_shm::{Opened, Segment, SegmentSpec, ShmError};
+use mcomp_shm::{Kept, Opened, SavedMemory, Segment, SegmentSpec, ShmError};
 use mcomp_wire::Problem;
 use mcomp_wire::control::ServerStatus;
 use mcomp_wire::mapping::Claim;
@@ -82,6 +82,7 @@ impl Server {
         preflight::check_file_size(&spec)?;
         let log_path = options.op_log.clone().or_else(|| config.op_log(id));
         let oplog = log_path.as_deref().map(open_log).transpose()?;
+        SavedMemory::beside(&config.metadata_file(id)).load(&spec)?;
         let mut has_predecessor = options.serves_again;
         let (segment, opened) = match Segment::open(&spec) {
             Err(ShmError::Busy { path, pid }) if options.takes_over => {
@@ -241,7 +242,7 @@ impl Server {
         // Until now, the endpoint has reported the stop.
         self.http = None;
         self.context.replicas.iter().for_each(|replicas| replicas.save_history());
-        if self.context.segment.is_deleted() {
+        if self.context.segment.must_move(&self.context.cluster) {
             // The next server has another file, which the stores of these programs would not reach.
             self.context.pager.iter().for_each(|pager| pager.revoke_in_place("the file of its segment was removed"));
         }
@@ -261,10 +262,13 @@ impl Server {
     /// Leaves the memory where the next server finds it, also if its file was removed or replaced. Call this after
     /// [`Server::stop`], when all requests have ended.
     pub fn keep_memory(&self) -> Result<(), ShmError> {
-        let segment = &self.context.segment;
-        if segment.has_lost_name() {
-            segment.regain_name(&self.context.cluster)?;
-            tracing::warn!(path = %segment.path().display(), "the memory has its file again");
+        let ServerContext { segment, cluster, saved, .. } = &*self.context;
+        if !segment.has_lost_name() {
+            return Ok(());
+        }
+        match segment.keep(cluster, saved)? {
+            Kept::Named => tracing::warn!(path = %segment.path().display(), "the memory has its file again"),
+            Kept::Saved => tracing::warn!(path = %saved.path().display(), "the memory is saved for the next start"),
         }
         Ok(())
     }

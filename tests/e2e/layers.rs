@@ -108,7 +108,7 @@ const MODULES: &[(&str, &str)] = &[
         "crates/shm",
         "background copy error mutant sync | identity layout preflight semaphore | map object span | image \
          | change export reader register segment shadow slot | applied_index block cut cut_read holders \
-         mapping_lock recovery replica_read send staging | client_read gate open purge | name probe",
+         mapping_lock recovery replica_read send staging | client_read gate open purge | saved | name probe",
     ),
     (
         "crates/pager",

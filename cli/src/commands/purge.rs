@@ -121,7 +121,8 @@ fn removed_line(segment: &PurgeResult) -> String {
 }
 
 fn removed_metadata_line(file: &MetadataFile) -> String {
-    format!("deleted {} (metadata of server {}, {})", file.path.display(), file.id, format_size(file.bytes))
+    let what = if file.is_memory() { "saved memory" } else { "metadata" };
+    format!("deleted {} ({what} of server {}, {})", file.path.display(), file.id, format_size(file.bytes))
 }
 
 /// Reason why a segment was not deleted.

@@ -9,7 +9,7 @@ use mcomp_config::{Config, format_size};
 use mcomp_monitor::Installation;
 use mcomp_net::KeptListeners;
 use mcomp_server::{OnGrown, OnHandover, OnMoved, ReadyWait, Server, ServerOptions};
-use mcomp_shm::Opened;
+use mcomp_shm::{Opened, SavedMemory};
 use mcomp_wire::{Problem, ProblemKind};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serde_json::json;
@@ -65,7 +65,7 @@ pub(crate) fn run(globals: &Globals, args: &ServerArgs) -> anyhow::Result<Exit> 
         };
         // Calls of the server before this one are outdated.
         daemon.signals.waker().reset();
-        let mut server = daemon.start(move |config| Ok(Server::start(config, &options)?))?;
+        let mut server = daemon.start(move |config| start(config, &options))?;
         is_first = false;
         let announcement = Announcement::new(globals, daemon.config(), id, &server)?;
         let ready = server.ready_wait();
@@ -96,7 +96,9 @@ pub(crate) fn run(globals: &Globals, args: &ServerArgs) -> anyhow::Result<Exit> 
             }
         }
         let kept = keep_alive(|| server.keep_memory());
-        kept.context("the memory is lost, because its file was removed and cannot be made again")?;
+        kept.context(
+            "the memory is lost, because its file was removed, and neither /dev/shm nor the disk can take it",
+        )?;
         // The thread keeps the segment open. It ends when the server stops.
         is_announced = announcer.join().unwrap_or(true);
         // `successor` is checked again, because a handover may have started since.
@@ -106,6 +108,13 @@ pub(crate) fn run(globals: &Globals, args: &ServerArgs) -> anyhow::Result<Exit> 
             return Ok(Exit::DONE);
         }
     }
+}
+
+/// Starts the server. The time limits of systemd do not count while saved memory is loaded.
+fn start(config: &Config, options: &ServerOptions) -> anyhow::Result<Server> {
+    let is_saved = SavedMemory::beside(&config.metadata_file(options.id)).path().exists();
+    let start = || Server::start(config, options);
+    Ok(if is_saved { keep_alive(start) } else { start() }?)
 }
 
 impl Service for Server {

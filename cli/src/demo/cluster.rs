@@ -77,6 +77,7 @@ impl<'e> DemoContext<'e> {
     fn launch(&self, config: &Config) -> Launch {
         let is_hidden = |name: &OsString| name.to_string_lossy().starts_with(OUR_VARIABLES) && name != LOG_VARIABLE;
         Launch {
+            metadata_dir: config.metadata().dir.clone(),
             cluster: config.name().to_owned(),
             program: self.program.clone(),
             flags: vec!["--config".into(), config.path().into()],

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use indicatif::BinaryBytes;
 use mcomp_monitor::sockets::{addresses_of, holder_of_tcp};
-use mcomp_shm::{SegmentInfo, SegmentProbe, ShmError, list};
+use mcomp_shm::{SavedMemory, SegmentInfo, SegmentProbe, ShmError, list};
 use mcomp_wire::ClusterProcess;
 use rustix::process::geteuid;
 
@@ -34,6 +34,7 @@ pub(super) fn check(environment: &Environment) -> Vec<Finding> {
         Err(error) => return vec![Finding::fail(SEGMENT, "/dev/shm", error, "ls -ld /dev/shm")],
     };
     let mut findings: Vec<Finding> = segments.iter().map(|listed| segment(environment, listed)).collect();
+    findings.extend((0..environment.config.n()).filter_map(|id| saved_memory(environment, id)));
     if findings.is_empty() {
         let what = format!("it has no segment of cluster {} yet", environment.config.name());
         findings.push(Finding::ok(SEGMENT, "/dev/shm", what));
@@ -42,6 +43,13 @@ pub(super) fn check(environment: &Environment) -> Vec<Finding> {
         findings.extend(other_clusters(environment));
     }
     findings
+}
+
+fn saved_memory(environment: &Environment, id: u32) -> Option<Finding> {
+    let saved = SavedMemory::beside(&environment.config.metadata_file(id));
+    let what = format!("it has the memory of server {id}, whose next start loads it: keep this file");
+    let fix = || environment.start_command(ClusterProcess::Server(id));
+    saved.path().exists().then(|| Finding::warn(SEGMENT, saved.path().display(), what, fix()))
 }
 
 fn segment(environment: &Environment, listed: &SegmentInfo) -> Finding {
@@ -101,8 +109,11 @@ fn unexpected(environment: &Environment, listed: &SegmentInfo) -> Finding {
 
 /// The fix for a segment that prevents the start of its server.
 fn fix_for(environment: &Environment, listed: &SegmentInfo, error: &ShmError) -> String {
+    let displace = |path| format!("mv {0} {0}.displaced", shell_quoted(path));
+    let is_saved = SavedMemory::beside(&environment.config.metadata_file(listed.id)).path().exists();
     match error {
-        ShmError::NotAFile { path } => format!("mv {0} {0}.displaced", shell_quoted(path)),
+        _ if is_saved => format!("as its owner or as root: {}", displace(&listed.path)),
+        ShmError::NotAFile { path } => displace(path),
         // The segment is fine, but this is the wrong user.
         ShmError::Foreign { owner, .. } => doctor_as(*owner, &environment.flags),
         ShmError::Exposed { path, .. } => format!("chmod 600 {}", shell_quoted(path)),

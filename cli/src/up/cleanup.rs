@@ -9,7 +9,7 @@ use std::fs;
 use std::path::PathBuf;
 
 use mcomp_config::Config;
-use mcomp_shm::{PurgeOutcome, SegmentReader, ShmError, list, purge_those};
+use mcomp_shm::{PurgeOutcome, SavedMemory, SegmentReader, ShmError, list, purge_those};
 
 use super::{ReadyLine, Role, SegmentOrigin, Supervisor};
 
@@ -17,7 +17,7 @@ use super::{ReadyLine, Role, SegmentOrigin, Supervisor};
 #[derive(Debug)]
 pub(super) struct ExistingSegments {
     config: Config,
-    /// Ids of the servers with a segment.
+    /// Ids of the servers with a segment or with saved memory.
     ids: Vec<u32>,
     /// Whether any server has metadata.
     has_metadata: bool,
@@ -34,7 +34,8 @@ pub(super) struct CleanupReport {
 
 impl ExistingSegments {
     pub(super) fn find(config: &Config) -> Result<ExistingSegments, ShmError> {
-        let ids = list(config.name())?.into_iter().map(|listed| listed.id).collect();
+        let saved = (0..config.n()).filter(|id| SavedMemory::beside(&config.metadata_file(*id)).path().exists());
+        let ids = list(config.name())?.into_iter().map(|listed| listed.id).chain(saved).collect();
         let has_metadata = (0..config.n()).any(|id| config.metadata_file(id).exists());
         Ok(ExistingSegments { config: config.clone(), ids, has_metadata })
     }

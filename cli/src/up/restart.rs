@@ -68,10 +68,10 @@ impl Supervisor<'_> {
 
     /// Sends a signal that ends a child, and waits for its end.
     pub(super) fn end(&mut self, pid: u32, signal: Signal) -> Result<(), ControlError> {
-        let mut deadline = StopDeadline::new(&self.launch.cluster);
+        let mut deadline = StopDeadline::new(&self.launch);
         self.send(pid, signal);
         while self.state_of(pid) != Some(ChildState::Gone) {
-            if self.step(pid, deadline.at)?.is_none() && !deadline.extend() {
+            if self.step(pid, deadline.at)?.is_none() && !deadline.extend(&self.launch) {
                 return Err(ControlError::NoReaction { pid, signal });
             }
         }

@@ -17,18 +17,24 @@ use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
 
+use mcomp_shm::SavedMemory;
+
 use super::child::{Child, ChildExit, LaunchError, Messages, Role};
 use super::control::PendingControl;
 use super::events::{Events, ProcessEvent};
 
 /// Time for snapshot processes to stop, and then for servers, before they are killed.
 pub(super) const STOP_TIMEOUT: Duration = Duration::from_secs(5);
+/// Time in which a server that saves its memory must make progress. A sync of a busy disk can take long.
+const SAVE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Settings for the start of children.
 #[derive(Debug)]
 pub(crate) struct Launch {
     /// Name of the cluster.
     pub(crate) cluster: String,
+    /// Folder in which servers may save their memory.
+    pub(crate) metadata_dir: PathBuf,
     /// Path of the executable.
     pub(crate) program: PathBuf,
     /// Flags of all children, after the subcommand and the id.
@@ -60,28 +66,32 @@ impl Launch {
     }
 }
 
-/// Time limit of a stop. It begins again while a segment grows, because a kill would lose memory that is being moved.
+/// Time limit of a stop. It begins again while a segment or saved memory grows, because a kill would lose memory that is being
+/// moved.
 pub(super) struct StopDeadline {
     pub(super) at: Instant,
-    cluster: String,
-    /// Bytes of all segments at the last look.
-    file_bytes: u64,
+    /// Bytes of all segments, and of the memory that is being saved, at the last look.
+    bytes: (u64, u64),
 }
 
 impl StopDeadline {
-    pub(super) fn new(cluster: &str) -> StopDeadline {
-        let segments = mcomp_shm::list(cluster).unwrap_or_default();
+    pub(super) fn new(launch: &Launch) -> StopDeadline {
+        let segments = mcomp_shm::list(&launch.cluster).unwrap_or_default();
         // The file of another user must not delay the stop.
         let own = segments.iter().filter(|segment| segment.owner == mcomp_net::own_user());
-        let file_bytes = own.map(|segment| segment.file_bytes).sum();
-        StopDeadline { at: Instant::now() + STOP_TIMEOUT, cluster: cluster.to_owned(), file_bytes }
+        let segment_bytes = own.map(|segment| segment.file_bytes).sum();
+        let files = launch.metadata_dir.read_dir().into_iter().flatten().flatten();
+        let parts = files.filter(|file| file.path().extension() == Some(SavedMemory::PART_EXTENSION.as_ref()));
+        let saved_bytes = parts.filter_map(|part| part.metadata().ok()).map(|stat| stat.len()).sum();
+        let timeout = if saved_bytes > 0 { SAVE_TIMEOUT } else { STOP_TIMEOUT };
+        StopDeadline { at: Instant::now() + timeout, bytes: (segment_bytes, saved_bytes) }
     }
 
-    /// Begins again after the limit has passed. Returns false if the segments have not changed meanwhile.
-    pub(super) fn extend(&mut self) -> bool {
-        let before = self.file_bytes;
-        *self = StopDeadline::new(&self.cluster);
-        self.file_bytes != before
+    /// Begins again after the limit has passed. Returns false if the files have not changed meanwhile.
+    pub(super) fn extend(&mut self, launch: &Launch) -> bool {
+        let before = self.bytes;
+        *self = StopDeadline::new(launch);
+        self.bytes != before
     }
 }
 
@@ -285,10 +295,10 @@ impl<'e> Supervisor<'e> {
 
     /// Waits until the children have stopped. Returns false after the time limit or a signal.
     fn wait_gone(&mut self, is_server: bool) -> bool {
-        let mut deadline = StopDeadline::new(&self.launch.cluster);
+        let mut deadline = StopDeadline::new(&self.launch);
         while self.is_left(is_server) {
             match self.next_before(deadline.at) {
-                None if deadline.extend() => {}
+                None if deadline.extend(&self.launch) => {}
                 // Dropping a control request sends an error to its client.
                 Some(SupervisorEvent::Exited(_) | SupervisorEvent::Control(_)) => {}
                 Some(SupervisorEvent::Signal { .. }) | None => return false,

@@ -74,7 +74,7 @@ pub(super) fn wait_for_server(config: &Config, id: u32) -> Result<(), String> {
     }
 }
 
-/// The problem of a running server whose restart would lose memory or end mappings.
+/// The problem of a running server whose restart could fail, or would end mappings.
 pub(super) fn stranded_segment(config: &Config, id: u32) -> Option<Problem> {
     let status = client(config).and_then(|cluster| cluster.status(id)).ok()?;
     status.problems.into_iter().find(|problem| problem.kind == ProblemKind::SegmentStranded)

@@ -145,6 +145,29 @@ pub enum ShmError {
         path: PathBuf,
     },
 
+    /// The saved memory cannot be loaded, because another file has the name of the segment. Neither file was changed.
+    #[error("the memory is saved in {saved}, and another file has the name of its segment: stop any server that uses that file, run `mv {path} {path}.displaced` as its owner or as root, and start again; if that file has newer memory of this server, move the saved memory away instead", saved = .saved.display(), path = .path.display())]
+    NameTaken {
+        /// Path of the segment's file.
+        path: PathBuf,
+        /// Path of the saved memory.
+        saved: PathBuf,
+    },
+
+    /// The previous server is still saving the memory.
+    #[error("a server that stops is writing {path}: wait for its end, and start again", path = .path.display())]
+    Saving {
+        /// Path of the incomplete file.
+        path: PathBuf,
+    },
+
+    /// The saved memory has a wrong size or checksum.
+    #[error("the saved memory {path} is damaged: move it to another folder to start without this memory", path = .path.display())]
+    Damaged {
+        /// Path of the saved memory.
+        path: PathBuf,
+    },
+
     /// A system call failed.
     #[error("cannot {action} {path}: {source}", path = .path.display())]
     Io {

@@ -43,6 +43,26 @@ impl HeaderCopy {
         HeaderCopy::read(&file.file).map_err(|source| ShmError::Io { action: "read", path: file.path.clone(), source })
     }
 
+    pub(crate) fn bytes(&self) -> &[u8; HEADER_BYTES] {
+        &self.bytes
+    }
+
+    /// This header with the id of the current boot.
+    pub(crate) fn in_this_boot(mut self) -> Result<HeaderCopy, ShmError> {
+        let boot_id = identity::boot_id()?;
+        self.bytes[offset_of!(SegmentHeader, boot_id)..][..boot_id.len()].copy_from_slice(&boot_id);
+        Ok(self)
+    }
+
+    /// Completes a copy of the segment: sets the size of `target`, and writes this header. The magic comes last.
+    pub(crate) fn finish(&self, target: &SegmentFile, regions: &Regions) -> Result<(), ShmError> {
+        let failure = |source| ShmError::Io { action: "write", path: target.path.clone(), source };
+        let (magic, rest) = self.bytes.split_at(size_of_val(&MAGIC));
+        target.file.set_len(regions.file_bytes).map_err(failure)?;
+        target.file.write_all_at(rest, magic.len() as u64).map_err(failure)?;
+        target.file.write_all_at(magic, 0).map_err(failure)
+    }
+
     /// Whether the segment is being created, or its creation was interrupted.
     pub(crate) fn is_unfinished(&self) -> bool {
         self.u64_at(offset_of!(SegmentHeader, magic)) == 0
@@ -73,10 +93,20 @@ impl HeaderCopy {
     /// Checks the header for a server of this specification, and returns the regions. The number of servers may differ,
     /// because the cluster may have grown.
     pub(crate) fn verify_for(&self, spec: &SegmentSpec, file: &SegmentFile) -> Result<Regions, ShmError> {
-        let regions = self.verify(&file.path, file.file_bytes()?, &spec.cluster, spec.id)?;
-        same(&file.path, "k times replicas", self.k_bytes(), spec.k_bytes)?;
+        self.verify_spec(spec, &file.path, file.file_bytes()?)
+    }
+
+    /// Like [`HeaderCopy::verify_for`], for saved memory. Its file has another size than the segment.
+    pub(crate) fn verify_saved(&self, spec: &SegmentSpec, path: &Path) -> Result<Regions, ShmError> {
+        let file_bytes = self.u64_at(offset_of!(SegmentHeader, region_table) + offset_of!(RegionTable, file_bytes));
+        self.verify_spec(spec, path, file_bytes)
+    }
+
+    fn verify_spec(&self, spec: &SegmentSpec, path: &Path, file_bytes: u64) -> Result<Regions, ShmError> {
+        let regions = self.verify(path, file_bytes, &spec.cluster, spec.id)?;
+        same(path, "k times replicas", self.k_bytes(), spec.k_bytes)?;
         let kind = |registers| if registers { "replicated" } else { "not replicated" };
-        same(&file.path, "blocks that are", kind(regions.has_registers()), kind(spec.registers))?;
+        same(path, "blocks that are", kind(regions.has_registers()), kind(spec.registers))?;
         Ok(regions)
     }
 

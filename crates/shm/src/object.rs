@@ -85,6 +85,18 @@ impl SegmentFile {
         }
     }
 
+    /// Opens a file outside of /dev/shm to read it, with the same checks. Returns `None` if it does not exist.
+    pub(crate) fn open_path(path: &Path) -> Result<Option<SegmentFile>, ShmError> {
+        let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
+        let file = match rustix::fs::open(path, flags, Mode::empty()) {
+            Ok(fd) => SegmentFile { file: fd.into(), path: path.into() },
+            Err(Errno::NOENT | Errno::NOTDIR) => return Ok(None),
+            Err(errno) => return Err(ShmError::io("open", path, errno)),
+        };
+        file.check_owner()?;
+        Ok(Some(file))
+    }
+
     fn check_owner(&self) -> Result<(), ShmError> {
         let stat = self.stat()?;
         let path = || self.path.clone();

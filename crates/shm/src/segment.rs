@@ -176,8 +176,13 @@ impl Segment {
     /// Deletes the segment. Processes that still map it see the state retired, and the memory is freed when the last of them
     /// has unmapped it.
     pub fn retire_and_unlink(self) -> Result<(), ShmError> {
-        self.header().state.store(SegmentState::RETIRED, SeqCst);
+        self.retire();
         self.file.unlink()
+    }
+
+    /// Tells the processes that map the segment to stop using it.
+    pub(crate) fn retire(&self) {
+        self.header().state.store(SegmentState::RETIRED, SeqCst);
     }
 }
 

@@ -96,7 +96,7 @@ pub enum ProblemKind {
     ReloadRejected,
     /// The file of the segment was removed or replaced. A planned restart keeps the memory, and a kill loses it.
     SegmentUnlinked,
-    /// As [`ProblemKind::SegmentUnlinked`], but a planned restart would lose the memory or end mappings.
+    /// As [`ProblemKind::SegmentUnlinked`], but a planned restart could fail, or would end mappings.
     SegmentStranded,
     /// Allocations take most of the memory.
     NearlyFull,

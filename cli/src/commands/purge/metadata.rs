@@ -1,4 +1,5 @@
-//! Deletes the metadata files of a cluster on this machine, except those that a running server has open.
+//! Deletes the metadata files of a cluster on this machine, except those that a running server has open. Saved memory
+//! counts as such a file.
 //!
 //! The whole file name must match, so a purge of `demo` leaves the files of `demo2`. A running server holds a lock on its
 //! file, and the purge takes that lock before it deletes the file.
@@ -8,9 +9,13 @@ use std::io;
 use std::path::PathBuf;
 
 use mcomp_config::Config;
+use mcomp_shm::SavedMemory;
 use serde::Serialize;
 
 use crate::exit::{CliError, ErrorReport, Exit};
+
+/// Extensions of the files with saved memory.
+const SAVED: [&str; 2] = [SavedMemory::EXTENSION, SavedMemory::PART_EXTENSION];
 
 /// A metadata file.
 #[derive(Debug, Serialize)]
@@ -21,13 +26,24 @@ pub(super) struct MetadataFile {
     pub(super) bytes: u64,
 }
 
+impl MetadataFile {
+    /// Whether the file has saved memory.
+    pub(super) fn is_memory(&self) -> bool {
+        self.path.extension().is_some_and(|extension| SAVED.iter().any(|saved| extension == *saved))
+    }
+}
+
 /// Deleted files, and the others with the reasons.
 type Purged = (Vec<MetadataFile>, Vec<(MetadataFile, ErrorReport)>);
 
 /// Deletes the files of the chosen servers.
 pub(super) fn purge(config: &Config, is_chosen: impl Fn(u32) -> bool) -> Result<Purged, CliError> {
-    let (mut removed, mut rejected) = (Vec::new(), Vec::new());
+    let (mut removed, mut rejected): Purged = (Vec::new(), Vec::new());
     for file in list(config)?.into_iter().filter(|file| is_chosen(file.id)) {
+        // A server that keeps its memory also keeps its metadata.
+        if rejected.iter().any(|(left, _)| left.id == file.id) {
+            continue;
+        }
         match remove(&file) {
             Ok(()) => removed.push(file),
             Err(error) => rejected.push((file, ErrorReport::of(&error.into()))),
@@ -36,7 +52,7 @@ pub(super) fn purge(config: &Config, is_chosen: impl Fn(u32) -> bool) -> Result<
     Ok((removed, rejected))
 }
 
-/// The files of all servers, by id.
+/// The files of all servers, by id. Saved memory comes before the database.
 pub(super) fn list(config: &Config) -> Result<Vec<MetadataFile>, CliError> {
     let dir = &config.metadata().dir;
     let unreadable = |error| CliError::io(format_args!("list {}", dir.display()), &error);
@@ -58,14 +74,15 @@ pub(super) fn list(config: &Config) -> Result<Vec<MetadataFile>, CliError> {
             found.push(MetadataFile { id, path, bytes: facts.len() });
         }
     }
-    found.sort_by_key(|file| file.id);
+    found.sort_by_key(|file| (file.id, !file.is_memory()));
     Ok(found)
 }
 
 /// Id of the server in a file name. mcomp.cfg may not list that server any more.
 fn id_of(name: &str, cluster: &str) -> Option<u32> {
-    let id = name.strip_prefix(cluster)?.strip_prefix('.')?.strip_suffix(".redb")?;
-    id.parse().ok().filter(|number: &u32| number.to_string() == id)
+    let (id, extension) = name.strip_prefix(cluster)?.strip_prefix('.')?.split_once('.')?;
+    let is_known = extension == "redb" || SAVED.contains(&extension);
+    id.parse().ok().filter(|number: &u32| is_known && number.to_string() == id)
 }
 
 fn remove(metadata: &MetadataFile) -> Result<(), CliError> {
@@ -73,6 +90,7 @@ fn remove(metadata: &MetadataFile) -> Result<(), CliError> {
     let failed = |error| CliError::io(format_args!("delete {path}"), &error);
     let file = File::options().read(true).write(true).open(&metadata.path).map_err(failed)?;
     match file.try_lock() {
+        Ok(()) if metadata.is_memory() => std::fs::remove_file(&metadata.path).map_err(failed),
         Ok(()) => {
             std::fs::remove_file(&metadata.path).map_err(failed)?;
             // The other files are useless without the database. A server may not have created them.

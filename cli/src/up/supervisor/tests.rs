@@ -16,6 +16,7 @@ fn events() -> Events {
 /// A supervisor whose children are shell scripts, one for each role.
 fn supervisor<'e>(events: &'e Events, scripts: &[(Role, &str)]) -> Supervisor<'e> {
     let launch = Launch {
+        metadata_dir: "/nonexistent".into(),
         cluster: "supervisor-test".to_owned(),
         program: "/bin/sh".into(),
         flags: Vec::new(),
@@ -112,6 +113,17 @@ fn a_server_is_not_killed_while_its_segment_grows() {
     supervisor.stop();
     std::fs::remove_file(file).unwrap();
     assert!(supervisor.killed().is_empty());
+}
+
+#[test]
+fn a_stop_waits_while_saved_memory_grows() {
+    let (events, folder) = (events(), tempfile::tempdir().unwrap());
+    let mut supervisor = supervisor(&events, &[]);
+    supervisor.launch.metadata_dir = folder.path().into();
+    let mut deadline = StopDeadline::new(&supervisor.launch);
+    std::fs::write(folder.path().join("demo.0.memory-part"), "bytes").unwrap();
+    assert!(deadline.extend(&supervisor.launch));
+    assert!(!deadline.extend(&supervisor.launch));
 }
 
 #[test]

@@ -261,6 +261,7 @@ impl ServerContext {
             problems,
             pagers: pager_health.pagers,
             launch: self.launch.clone(),
+            cluster_size: self.placement().shape(),
         }
     }
 

@@ -11,7 +11,7 @@ use uuid::Uuid;
 
 use crate::lineage::Rollback;
 use crate::mapping::PagerReport;
-use crate::{Malformed, Problem, Role, Supervision};
+use crate::{ClusterSize, Malformed, Problem, Role, Supervision};
 
 /// Feature bits of [`Hello`] and [`Welcome`].
 pub mod features {
@@ -174,6 +174,8 @@ pub struct ServerStatus {
     pub pagers: Vec<PagerReport>,
     /// The way in which it was started.
     pub launch: Launch,
+    /// Size of the cluster by which it places blocks. When the metadata has a later one, the server restarts.
+    pub cluster_size: ClusterSize,
 }
 
 /// The way in which a server was started. The commands of cures follow it.

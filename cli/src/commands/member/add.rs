@@ -134,7 +134,9 @@ fn wait(globals: &Globals, cluster: &Cluster, grown: &Cluster, id: u32) -> anyho
     loop {
         let shape = members_of(cluster)?.shape;
         let statuses = grown.statuses();
-        let is_ready = statuses.iter().all(|status| status.as_ref().is_ok_and(|status| status.is_ready()));
+        // A late server is ready with the size of an earlier step, and has another restart ahead.
+        let has_grown = |status: &ServerStatus| status.is_ready() && status.cluster_size.n > id;
+        let is_ready = statuses.iter().all(|status| status.as_ref().is_ok_and(has_grown));
         let states: Vec<String> = statuses.into_iter().map(|status| state(status.ok())).collect();
         // A server that is not a voter yet does not know the latest metadata.
         let votes = || grown.consensus(id).is_ok_and(|report| report.voters.contains(&id));

@@ -87,6 +87,12 @@ int mcomp_read(const mcomp *cluster, uint64_t addr, void *into, size_t len);
 int mcomp_write(const mcomp *cluster, uint64_t addr, const void *data, size_t len);
 int mcomp_fill(const mcomp *cluster, uint64_t addr, uint64_t len, uint8_t byte);
 
+/* Reads or writes a run of `len` bytes at each of `count` offsets. The buffer has the runs one after the other, and may lie in
+ * a mapping. Up to 4,096 runs and 1 MiB for each server take one round trip. All offsets are checked first. The part of a run
+ * in one block is atomic. The last of several runs for the same bytes wins. */
+int mcomp_gather(const mcomp *cluster, const uint64_t *offsets, size_t count, size_t len, void *into);
+int mcomp_scatter(const mcomp *cluster, const uint64_t *offsets, size_t count, size_t len, const void *data);
+
 /* Atomic operations on a word of 8 aligned bytes. The exchange has happened if *previous == expected. */
 int mcomp_fetch_add(const mcomp *cluster, uint64_t addr, uint64_t delta, uint64_t *previous);
 int mcomp_compare_exchange(const mcomp *cluster, uint64_t addr, uint64_t expected, uint64_t desired, uint64_t *previous);

@@ -39,10 +39,11 @@ impl<T> Out<'_, T> {
     }
 }
 
-/// The `len` bytes at `first`, which may be NULL for no bytes.
-pub(crate) fn buffer(first: Option<NonNull<u8>>, len: usize, name: &str) -> Result<NonNull<[u8]>, Error> {
-    if isize::try_from(len).is_err() {
-        return Err(Error::TooLarge { len: len as u64, max: isize::MAX as u64 });
+/// The `len` elements at `first`, which may be NULL for no elements.
+pub(crate) fn buffer<T>(first: Option<NonNull<T>>, len: usize, name: &str) -> Result<NonNull<[T]>, Error> {
+    let bytes = len.saturating_mul(size_of::<T>());
+    if isize::try_from(bytes).is_err() {
+        return Err(Error::TooLarge { len: bytes as u64, max: isize::MAX as u64 });
     }
     let first = if len == 0 { NonNull::dangling() } else { required(first, name)? };
     Ok(NonNull::slice_from_raw_parts(first, len))

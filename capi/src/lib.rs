@@ -138,6 +138,37 @@ unsafe extern "C" fn mcomp_write(cluster: Option<&Cluster>, addr: u64, data: Opt
 }
 
 #[unsafe(no_mangle)]
+unsafe extern "C" fn mcomp_gather(
+    cluster: Option<&Cluster>,
+    offsets: Option<NonNull<u64>>,
+    count: usize,
+    len: usize,
+    into: Option<NonNull<u8>>,
+) -> c_int {
+    with(cluster, |cluster| {
+        // SAFETY: the caller keeps `count` offsets during this call. They are copied, because `into` may contain them.
+        let offsets = unsafe { buffer(offsets, count, "offsets")?.as_ref() }.to_vec();
+        // SAFETY: the caller leaves `count * len` bytes at `into` to this call.
+        cluster.gather(&offsets, len, unsafe { buffer(into, count.saturating_mul(len), "into")?.as_mut() })
+    })
+}
+
+#[unsafe(no_mangle)]
+unsafe extern "C" fn mcomp_scatter(
+    cluster: Option<&Cluster>,
+    offsets: Option<NonNull<u64>>,
+    count: usize,
+    len: usize,
+    data: Option<NonNull<u8>>,
+) -> c_int {
+    with(cluster, |cluster| {
+        let (offsets, data) = (buffer(offsets, count, "offsets")?, buffer(data, count.saturating_mul(len), "data")?);
+        // SAFETY: the caller keeps both buffers during this call. Mapped ones are read before the call changes them.
+        unsafe { cluster.scatter(offsets.as_ref(), len, data.as_ref()) }
+    })
+}
+
+#[unsafe(no_mangle)]
 extern "C" fn mcomp_fill(cluster: Option<&Cluster>, addr: u64, len: u64, byte: u8) -> c_int {
     with(cluster, |cluster| cluster.fill(addr, len, byte))
 }

@@ -90,6 +90,19 @@ static void a_handle_stays_in_its_allocation(void) {
     mcomp_close(new);
 }
 
+static void runs_are_gathered_and_scattered(void) {
+    mcomp *rows;
+    char found[7] = "";
+    const uint64_t offsets[] = {4, 0, 4}, outside[] = {0, 5};
+    assert(!mcomp_alloc(cluster, "rows", 6, NULL) && !mcomp_open(cluster, "rows", &rows));
+    assert(!mcomp_scatter(rows, offsets, 3, 2, "aabbcc") && !mcomp_scatter(rows, NULL, 0, 2, NULL));
+    FAILS(mcomp_scatter(rows, outside, 2, 2, "xxxx"), MCOMP_USAGE, "out_of_range");
+    FAILS(mcomp_gather(rows, NULL, 3, 2, found), MCOMP_USAGE, "usage");
+    FAILS(mcomp_gather(rows, offsets, 2, SIZE_MAX / 2 + 1, found), MCOMP_USAGE, "too_large");
+    assert(!mcomp_gather(rows, offsets, 3, 2, found) && !strcmp(found, "ccbbcc"));
+    mcomp_close(rows);
+}
+
 static void cancel(int signal) {
     mcomp_cancel(signal == SIGINT);
 }
@@ -117,6 +130,7 @@ int main(int argc, char **argv) {
     wrong_arguments();
     threads_share_the_handle();
     a_handle_stays_in_its_allocation();
+    runs_are_gathered_and_scattered();
     a_signal_handler_ends_waits();
     assert(!mcomp_write(cluster, addr, "hello", 6) && !mcomp_fill(cluster, addr + 2, 2, 'x'));
     assert(!mcomp_read(cluster, addr, large, 6) && !strcmp(large, "hexxo"));

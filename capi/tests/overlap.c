@@ -3,7 +3,7 @@
 #include <mcomp.h>
 #include <string.h>
 
-enum { SIZE = 9 << 20, SKIP = 100 };
+enum { SIZE = 9 << 20, SKIP = 100, RUN = 3 << 20 };
 
 static const struct {
     size_t to, from, len;
@@ -35,6 +35,12 @@ int main(void) {
         memmove(expected + to, expected + from, len);
         assert(!memcmp(memory, expected, to + len));
     }
+    /* Each call swaps two runs, which need several requests. */
+    const uint64_t swapped[] = {SKIP + RUN, SKIP};
+    assert(!mcomp_gather(bytes, swapped, 2, RUN, memory));
+    assert(!memcmp(memory, expected + RUN, RUN) && !memcmp(memory + RUN, expected, RUN));
+    assert(!mcomp_scatter(bytes, swapped, 2, RUN, memory));
+
     assert(mcomp_write(bytes, SKIP + 1, memory, sizeof expected) == MCOMP_USAGE);
     assert(!memcmp(memory, expected, sizeof expected));
     mcomp_unmap(mapping);

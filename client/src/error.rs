@@ -193,6 +193,11 @@ pub enum Outcome {
 const _: () = assert!(size_of::<Error>() <= 32);
 
 impl Error {
+    /// Error of a read into a read-only mapping.
+    pub(crate) fn read_only_buffer() -> Error {
+        Error::Usage("the buffer lies in a read-only mapping: map the memory for writing".to_owned())
+    }
+
     /// Stable name of the error, for JSON and logs.
     pub fn kind(&self) -> &'static str {
         match self {

@@ -78,6 +78,7 @@
 //! | task | start with |
 //! |---|---|
 //! | read and write | [`Cluster::read_at`], [`Cluster::write_at`], [`Cluster::read_vectored`] |
+//! | many rows of a table in one round trip | [`Cluster::gather`], [`Cluster::scatter`] |
 //! | counters, flags, compare-exchange | [`Cluster::fetch_add`], [`Cluster::compare_exchange`] |
 //! | plain pointers to the memory, on a server's machine | [`Cluster::map`] |
 //! | a plain slice with many writers, exchanged at locks and barriers | [`Cluster::map_release`] |

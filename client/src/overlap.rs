@@ -20,7 +20,7 @@ impl Cluster {
     #[cold]
     pub(crate) fn read_to_mapping(&self, addr: u64, buffer: &mut [u8], target: u64) -> Result<(), Error> {
         if !buffer.is_empty() && is_mapped_read_only(buffer.as_ptr()) {
-            return Err(Error::Usage("the buffer lies in a read-only mapping: map the memory for writing".to_owned()));
+            return Err(Error::read_only_buffer());
         }
         let pinned = self.pin_epoch()?;
         let source = pinned.check_range(addr, buffer.len() as u64)?.addr();

@@ -73,7 +73,7 @@ impl Cluster {
 
     /// Fills `buffer` from the segment of `server`, if it is on this machine. Returns whether that worked.
     #[inline(always)]
-    fn read_segment(&self, server: u32, addr: u64, buffer: &mut [u8]) -> Result<bool, Error> {
+    pub(crate) fn read_segment(&self, server: u32, addr: u64, buffer: &mut [u8]) -> Result<bool, Error> {
         let Some(ended) = self.copy_from_segment(server, addr, buffer) else { return Ok(false) };
         if let Some(handle) = self.handle().filter(|handle| !handle.is_confirmed(server, ended)) {
             self.confirm_read(handle, server, addr, ended)?;

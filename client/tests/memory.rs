@@ -2,7 +2,7 @@
 
 use std::io::{Read, Seek, SeekFrom, Write};
 
-use mcomp_client::{AtomicOp, BatchOutcome, Cluster, Exchanged, Exchanged16, Outcome};
+use mcomp_client::{AtomicOp, BatchOutcome, Cluster, Exchanged, Exchanged16, Options, Outcome};
 use proptest::prelude::*;
 use proptest::test_runner::{Config, TestRunner};
 
@@ -290,6 +290,33 @@ fn many_threads_share_few_connections() {
     });
     assert_eq!(cluster.fetch_add(0, 0).unwrap(), 800);
     assert_eq!(cluster.fetch_add(2 * BLOCK + 64, 0).unwrap(), 8 * 4950);
+}
+
+#[test]
+fn runs_keep_their_order_across_frames_and_servers() {
+    const K: u64 = 2 << 20;
+    let servers = TestCluster::start(K, 2, "");
+    let remote = Options { segment: false, ..Options::from_config(&servers.config) };
+    let clients = [servers.client(), Cluster::with_options(remote).unwrap()];
+    let (mut model, mut random) = (vec![0; 2 * K as usize], fastrand::Rng::with_seed(1));
+    for (count, len) in [(0, 8), (3, 0), (20_000, 1), (20_000, 400), (4, (1 << 20) + 1)] {
+        let mut offsets: Vec<u64> = (0..count).map(|_| random.u64(..=2 * K - len as u64)).collect();
+        offsets.extend([K - 1, K - 1, 0, len as u64]);
+        let data = pattern(offsets.len() * len, count);
+        clients[0].scatter(&offsets, len, &data).unwrap();
+        for (run, offset) in offsets.iter().enumerate() {
+            model[span(*offset, len as u64)].copy_from_slice(&data[run * len..][..len]);
+        }
+        let expected = offsets.iter().map(|offset| &model[span(*offset, len as u64)]).collect::<Vec<_>>().concat();
+        for client in &clients {
+            let mut found = vec![0; data.len()];
+            client.gather(&offsets, len, &mut found).unwrap();
+            assert!(found == expected, "{count} runs of {len} bytes");
+        }
+    }
+    assert_eq!(clients[0].scatter(&[0, 2 * K - 1], 2, b"abcd").unwrap_err().kind(), "out_of_range");
+    assert_eq!(clients[0].scatter(&[0, 2], 2, b"abc").unwrap_err().kind(), "usage");
+    assert!(clients[0].read_vec(0, 2 * K).unwrap() == model);
 }
 
 #[test]

@@ -75,6 +75,23 @@ impl Drop for Buffer {
     }
 }
 
+/// A copy of a contiguous buffer of uint64, as the argument of a call.
+pub(crate) struct Offsets(pub(crate) Vec<u64>);
+
+impl FromPyObject<'_, '_> for Offsets {
+    type Error = PyErr;
+
+    fn extract(object: Borrowed<'_, '_, PyAny>) -> PyResult<Offsets> {
+        let buffer = Buffer::readable(&object)?;
+        let size = buffer.0.itemsize;
+        if size != 8 {
+            return Err(PyTypeError::new_err(format!("each offset has {size} bytes: use an array of uint64")));
+        }
+        let (words, _) = buffer.bytes().as_chunks();
+        Ok(Offsets(words.iter().copied().map(u64::from_le_bytes).collect()))
+    }
+}
+
 /// Address of the first element of a buffer with any strides; `None` without elements.
 #[pyfunction]
 pub(crate) fn address_of(buffer: &Bound<'_, PyAny>) -> PyResult<Option<usize>> {

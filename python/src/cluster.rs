@@ -14,7 +14,7 @@ use pyo3::exceptions::{PyRuntimeWarning, PyValueError};
 use pyo3::prelude::*;
 use pyo3::types::PyBytes;
 
-use crate::buffer::{Buffer, Mapping, ReleaseMapping};
+use crate::buffer::{Buffer, Mapping, Offsets, ReleaseMapping};
 use crate::error::{call, cancellation, duration, exception, exception_of, time_limit};
 
 mod lock;
@@ -184,22 +184,18 @@ impl Cluster {
         Ok(mcomp_client::mapped_address(Buffer::readable(buffer)?.bytes().as_ptr()).is_some())
     }
 
-    /// Reads `length` bytes from each address into `into`, one after the other. `into` is private memory.
-    fn gather(&self, py: Python<'_>, addrs: Vec<u64>, length: usize, into: &Bound<'_, PyAny>) -> PyResult<()> {
+    /// Reads `length` bytes from each offset into `into`, one run after the other. `offsets` is a buffer of uint64.
+    fn gather(&self, py: Python<'_>, offsets: Offsets, length: usize, into: &Bound<'_, PyAny>) -> PyResult<()> {
         let mut buffer = Buffer::writable(into)?;
         let bytes = buffer.bytes_mut();
-        check_total(addrs.len(), length, bytes.len())?;
-        let mut ranges: Vec<(u64, &mut [u8])> = addrs.into_iter().zip(bytes.chunks_exact_mut(length)).collect();
-        self.access(py, |client| client.read_vectored(&mut ranges))
+        self.access(py, |client| client.gather(&offsets.0, length, bytes))
     }
 
-    /// Writes `length` bytes of `data` to each address, one after the other. `data` is private memory.
-    fn scatter(&self, py: Python<'_>, addrs: Vec<u64>, length: usize, data: &Bound<'_, PyAny>) -> PyResult<()> {
+    /// Writes `length` bytes of `data` to each offset, one run after the other. `offsets` is a buffer of uint64.
+    fn scatter(&self, py: Python<'_>, offsets: Offsets, length: usize, data: &Bound<'_, PyAny>) -> PyResult<()> {
         let buffer = Buffer::readable(data)?;
         let bytes = buffer.bytes();
-        check_total(addrs.len(), length, bytes.len())?;
-        let ranges: Vec<(u64, &[u8])> = addrs.into_iter().zip(bytes.chunks_exact(length)).collect();
-        self.access(py, |client| client.write_vectored(&ranges))
+        self.access(py, |client| client.scatter(&offsets.0, length, bytes))
     }
 
     /// Maps the allocation of a handle into the process.
@@ -376,12 +372,5 @@ impl Cluster {
     fn close(&self, py: Python<'_>) {
         // If this fails, the session expires.
         py.detach(|| drop(self.session.close()));
-    }
-}
-
-fn check_total(count: usize, length: usize, total: usize) -> PyResult<()> {
-    match count.checked_mul(length) {
-        Some(wanted) if wanted == total && length > 0 => Ok(()),
-        _ => Err(PyValueError::new_err(format!("{count} parts of {length} bytes do not make up {total} bytes"))),
     }
 }

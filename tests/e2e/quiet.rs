@@ -146,6 +146,8 @@ fn vectored(caller: &Caller) -> Result<(), Error> {
     let (mut one, mut other) = ([0; 100], [0; 5000]);
     let (first, second) = (caller.addr(), caller.addr());
     caller.cluster.read_vectored(&mut [(first, &mut one), (second, &mut other)])?;
+    caller.cluster.gather(&[first, second], 50, &mut one)?;
+    caller.cluster.scatter(&[first, second], 50, &one)?;
     caller.cluster.write_vectored(&[(first, &one), (second, &other)])
 }
 

@@ -104,13 +104,13 @@ class View:
             length *= self.shape[axis]
         return length
 
-    def run_offsets(self, max_runs: int) -> Iterator[list[int]]:
+    def run_offsets(self, max_runs: int) -> Iterator[Any]:
         """The offsets of all runs in C order, in lists of at most `max_runs`."""
         step = self.run_bytes() // self.dtype.itemsize
         for first in range(0, self.size, max_runs * step):
             numbers = np.arange(first, min(first + max_runs * step, self.size), step)
             positions = np.unravel_index(numbers, self.shape)
-            yield (self.offset + np.dot(self.strides, positions)).tolist()
+            yield self.offset + np.dot(self.strides, positions)
 
 
 def is_element(index: Any, view: View) -> bool:

@@ -118,7 +118,7 @@ impl Cluster {
 
     /// Rejects memory of a server that was added after mcomp.cfg was written.
     pub(crate) fn check_listed(&self, allocation: &Allocation) -> Result<(), Error> {
-        let (server, addr) = (*allocation.servers(self.space().k()).end(), allocation.addr);
+        let (server, addr) = (allocation.servers(self.space().k()).pop().unwrap_or_default(), allocation.addr);
         if server < self.space().n() {
             return Ok(());
         }

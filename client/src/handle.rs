@@ -42,8 +42,13 @@ impl Handle {
     pub(crate) fn new(allocation: Allocation, k: u64) -> Handle {
         let (servers, is_ready) = (allocation.servers(k), allocation.ready_at == 0);
         let part = |_| Part { is_ready: is_ready.into(), confirmed: UNCONFIRMED.into() };
-        let first_server = *servers.start();
-        Handle { allocation, is_ready: is_ready.into(), first_server, parts: servers.map(part).collect() }
+        let (first_server, last_server) = (servers[0], servers[servers.len() - 1]);
+        Handle {
+            allocation,
+            is_ready: is_ready.into(),
+            first_server,
+            parts: (first_server..=last_server).map(part).collect(),
+        }
     }
 
     pub(crate) fn allocation(&self) -> &Allocation {

@@ -61,8 +61,8 @@ impl LogWindow {
     }
 
     fn is_ready(&self, allocation: &Allocation) -> bool {
-        let mut homes = allocation.addr / self.k..=(allocation.addr + allocation.capacity - 1) / self.k;
-        homes.all(|home| self.ready.get(home as usize).is_some_and(|ready| *ready >= allocation.ready_at))
+        let is_zeroed = |home: u32| self.ready.get(home as usize).is_some_and(|ready| *ready >= allocation.ready_at);
+        allocation.servers(self.k).into_iter().all(is_zeroed)
     }
 }
 
@@ -103,7 +103,16 @@ mod tests {
     /// The allocation that entry `index` makes. Its time of creation tells it from others in a saved table.
     fn allocated(addr: u64, index: u64) -> Allocation {
         let (name, labels) = (None, Vec::new());
-        let saved = SavedAllocation { addr, size: 1, capacity: K, created_ms: index, name, labels, is_orphan: false };
+        let saved = SavedAllocation {
+            addr,
+            size: 1,
+            capacity: K,
+            created_ms: index,
+            name,
+            labels,
+            is_orphan: false,
+            extents: Vec::new(),
+        };
         Allocation { generation: index, ready_at: index, ..saved.into() }
     }
 
@@ -230,5 +239,18 @@ mod tests {
         assert_eq!(missing(&[0, 5, 5]), [""; 0]);
         assert_eq!(missing(&[5, 5, 4]), ["0x10"]);
         assert_eq!(missing(&[5, 5]), ["0x10"], "the last server was added after the cut");
+    }
+
+    #[test]
+    fn a_split_allocation_needs_only_the_servers_of_its_extents() {
+        let k = mcomp_wire::BLOCK_SIZE;
+        let extents = [2 * k, 0].map(|addr| mcomp_wire::meta::Extent { addr, size: k }).to_vec();
+        let allocations = vec![Allocation { size: 2 * k, capacity: 2 * k, extents, ..allocated(2 * k, 5) }];
+        let missing = |ready: &[u64]| {
+            let window = LogWindow { first: 5, last: 5, ready: ready.to_vec(), k };
+            window.table(AllocationHistory { allocations: allocations.clone(), changes: Vec::new() }).missing
+        };
+        assert_eq!(missing(&[5, 0, 5]), [""; 0]);
+        assert_eq!(missing(&[4, 5, 5]), ["0x2000"]);
     }
 }

@@ -94,7 +94,7 @@ const MODULES: &[(&str, &str)] = &[
     ),
     (
         "crates/meta",
-        "allocator entry mutant | records | history | state | leases members query references size | growth invariants \
+        "allocator entry mutant | records | history | state | leases members placement query references size | growth invariants \
          sessions table | apply locks names reset | image",
     ),
     (

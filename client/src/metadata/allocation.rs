@@ -31,7 +31,21 @@ impl Session {
     ///
     /// Avoids servers that do not reply, if others have space. Otherwise fails with [`Error::Unavailable`] or
     /// [`Error::Timeout`], and allocates nothing.
-    pub fn allocate(&self, mut spec: AllocationSpec) -> Result<Allocation, Error> {
+    ///
+    /// [`AllocationSpec::parts`] are a demand, so no other server is tried. The call fails with [`Status::Full`] if one of
+    /// their servers has no room, and with [`Status::Invalid`] if one does not exist.
+    pub fn allocate(&self, spec: AllocationSpec) -> Result<Allocation, Error> {
+        if spec.parts.is_empty() {
+            return self.allocate_anywhere(spec);
+        }
+        let mut allocation = self.allocation_command(Command::Allocate(spec))?;
+        let Err((server, error)) = self.cluster().await_memory(&mut allocation, Patience::Full) else {
+            return Ok(allocation);
+        };
+        Err(self.take_back(&allocation, server, error)?)
+    }
+
+    fn allocate_anywhere(&self, mut spec: AllocationSpec) -> Result<Allocation, Error> {
         let (mut patience, mut slow) = (Patience::Short, Vec::new());
         loop {
             let result = self.allocation_command(Command::Allocate(spec.clone()));
@@ -52,20 +66,25 @@ impl Session {
             let Err((server, error)) = self.cluster().await_memory(&mut allocation, patience) else {
                 return Ok(allocation);
             };
-            let freed = self.numbered_command(match &allocation.lease {
-                Some(lease) => Command::Release { lease: lease.id },
-                None => Command::Free { addr: allocation.addr, generation: Some(allocation.generation) },
-            });
-            if freed.is_err()
-                && let Ok(pool) = self.cluster().listed_pool(server)
-            {
-                return Err(pool.label().partly_done(error));
-            }
+            let error = self.take_back(&allocation, server, error)?;
             slow.extend(matches!(error, Error::Timeout(_)).then_some(server));
             match error {
                 Error::Unavailable(_) | Error::Timeout(_) if !spec.avoid.contains(&server) => spec.avoid.push(server),
                 error => return Err(error),
             }
+        }
+    }
+
+    /// Frees a new allocation whose memory `server` has not made ready, and returns the `error` of that server. Fails
+    /// with an unknown outcome if the allocation may remain.
+    fn take_back(&self, allocation: &Allocation, server: u32, error: Error) -> Result<Error, Error> {
+        let freed = self.numbered_command(match &allocation.lease {
+            Some(lease) => Command::Release { lease: lease.id },
+            None => Command::Free { addr: allocation.addr, generation: Some(allocation.generation) },
+        });
+        match (freed, self.cluster().listed_pool(server)) {
+            (Err(_), Ok(pool)) => Err(pool.label().partly_done(error)),
+            _ => Ok(error),
         }
     }
 
@@ -124,6 +143,7 @@ impl Session {
     /// Handles fail after a move, and after the allocation has shrunk.
     /// Writes by others during the move may be lost. New bytes are zero, unless a program has written behind the end of the
     /// allocation. An allocation that a program maps neither moves nor shrinks: that fails with [`Status::Locked`].
+    /// The size of a split allocation is fixed: a change fails with [`Status::Invalid`].
     pub fn resize(&self, addr: u64, size: u64, generation: Option<u64>) -> Result<Allocation, Error> {
         match self.allocation_command(Command::Resize { addr, size, generation }) {
             Ok(allocation) => self.cluster().await_ready(allocation),
@@ -182,7 +202,7 @@ impl Cluster {
     /// server that failed.
     pub(super) fn await_memory(&self, allocation: &mut Allocation, patience: Patience) -> Result<(), (u32, Error)> {
         let servers = allocation.servers(self.space().k());
-        self.check_listed(allocation).map_err(|error| (*servers.end(), error))?;
+        self.check_listed(allocation).map_err(|error| (servers[servers.len() - 1], error))?;
         if allocation.ready_at == 0 {
             return Ok(());
         }

@@ -8,7 +8,7 @@ use mcomp_wire::meta::CommandResult;
 use mcomp_wire::{ClusterSize, ReplicaPlacement, Space, Status, limits};
 use uuid::Uuid;
 
-use crate::allocator::{Allocator, MAX_SPACE_BYTES, Run};
+use crate::allocator::{Allocator, MAX_SPACE_BYTES};
 use crate::members::{being_replaced, check_address, is_address};
 use crate::state::invalid;
 use crate::{CommandError, MetadataState};
@@ -89,8 +89,7 @@ impl MetadataState {
             self.space = self.extended_space()?;
             let closed_slabs = self.allocator.closed_slabs();
             self.allocator = Allocator::new(self.space.k(), self.space.n());
-            let allocated = self.allocations.iter().map(|(&addr, entry)| Run { addr, capacity: entry.capacity });
-            for run in allocated.chain(self.withheld()).collect::<Vec<_>>() {
+            for run in self.taken_runs() {
                 self.allocator.reserve(run).expect("a larger space holds the same allocations");
             }
             closed_slabs.into_iter().for_each(|addr| self.allocator.close_slab(addr));

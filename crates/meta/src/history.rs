@@ -127,17 +127,18 @@ impl Change {
     fn bytes(&self) -> usize {
         let Some(entry) = &self.before else { return CHANGE_BYTES };
         let labels: usize = entry.labels.iter().map(|(key, value)| LABEL_BYTES + key.len() + value.len()).sum();
-        let zeroed = size_of_val(entry.zeroed.as_slice());
-        CHANGE_BYTES + ENTRY_BYTES + entry.name.as_ref().map_or(0, String::len) + labels + zeroed
+        let ranges = size_of_val(entry.zeroed.as_slice()) + size_of_val(entry.extents.as_slice());
+        CHANGE_BYTES + ENTRY_BYTES + entry.name.as_ref().map_or(0, String::len) + labels + ranges
     }
 }
 
 /// An earlier state of an allocation. Its lease is no longer known, so a leased one is an orphan, as after a restore.
 fn without_lease(addr: u64, entry: &AllocationEntry) -> Allocation {
-    let AllocationEntry { size, capacity, generation, name, owner, lease, labels, created_ms, zeroed } = entry.clone();
+    let AllocationEntry { size, capacity, generation, name, owner, lease, labels, created_ms, zeroed, extents } =
+        entry.clone();
     let owner = if lease.is_some() { Owner::Orphaned } else { owner };
     let ready_at = zeroed.iter().map(|(_, index)| *index).max().unwrap_or_default();
-    Allocation { addr, size, capacity, generation, name, owner, lease: None, labels, created_ms, ready_at }
+    Allocation { addr, size, capacity, generation, name, owner, lease: None, labels, created_ms, ready_at, extents }
 }
 
 #[cfg(test)]
@@ -156,6 +157,7 @@ mod tests {
             labels,
             created_ms: 0,
             zeroed,
+            extents: Vec::new(),
         })
     }
 

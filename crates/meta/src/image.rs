@@ -7,12 +7,12 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
 use mcomp_wire::lineage::SnapshotRecords;
-use mcomp_wire::meta::{MembersReport, Owner};
+use mcomp_wire::meta::{MembersReport, Owner, are_extents};
 use mcomp_wire::{Malformed, Space, control};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use crate::allocator::{MAX_SPACE_BYTES, Run};
+use crate::allocator::MAX_SPACE_BYTES;
 use crate::entry::CommandId;
 use crate::history::{AllocationMap, Entries};
 use crate::records::{BarrierEntry, LeaseState, LockEntry, Retained, SessionEntry};
@@ -165,6 +165,11 @@ impl MetadataState {
     pub fn new_owners_since(&self, index: u64) -> Vec<(u64, MemoryEffect)> {
         let mut effects = Vec::new();
         for (&addr, allocation) in self.allocations.iter() {
+            if !allocation.extents.is_empty() {
+                let (_, zeroed_at) = allocation.zeroed[0];
+                effects.extend(allocation.zero_all(addr).map(|effect| (zeroed_at, effect)));
+                continue;
+            }
             let end = addr + allocation.capacity;
             for (at, &(from, zeroed_at)) in allocation.zeroed.iter().enumerate() {
                 let end = allocation.zeroed.get(at + 1).map_or(end, |(next, _)| *next);
@@ -180,9 +185,14 @@ impl MetadataState {
 
     /// Computes the derived fields.
     pub(crate) fn derive(&mut self) -> Result<(), String> {
-        for (addr, allocation) in self.allocations.iter() {
-            let (addr, capacity) = (*addr, allocation.capacity);
-            self.allocator.reserve(Run { addr, capacity }).map_err(|_| format!("the allocation at {addr} overlaps"))?;
+        for (&addr, allocation) in self.allocations.iter() {
+            if !are_extents(&allocation.extents, addr, allocation.size, allocation.capacity) {
+                return Err(format!("the allocation at {addr} has invalid extents"));
+            }
+            for run in allocation.runs(addr) {
+                self.allocator.reserve(run).map_err(|_| format!("the allocation at {addr} overlaps"))?;
+            }
+            self.extents.extend(allocation.extents.iter().map(|extent| (extent.addr, addr)));
             self.requested_bytes =
                 self.requested_bytes.checked_add(allocation.size).ok_or("the sum of the sizes is too large")?;
             self.text_bytes += size::of_texts(allocation.name.as_ref(), &allocation.labels);

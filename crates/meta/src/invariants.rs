@@ -2,8 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use mcomp_wire::meta::{Owner, is_name};
+use mcomp_wire::meta::{Owner, are_extents, is_name};
 
+use crate::allocator::Run;
 use crate::entry::CommandId;
 use crate::records::AllocationEntry;
 use crate::state::Expiry;
@@ -43,8 +44,7 @@ impl MetadataState {
     }
 
     fn check_table(&self) -> Result<(), String> {
-        let mut runs: Vec<(u64, u64)> = self.allocations.iter().map(|(addr, a)| (*addr, a.capacity)).collect();
-        runs.extend(self.withheld().map(|run| (run.addr, run.capacity)));
+        let mut runs: Vec<(u64, u64)> = self.taken_runs().iter().map(|run| (run.addr, run.capacity)).collect();
         runs.sort_unstable();
         let overlap = runs.windows(2).find(|pair| pair[0].0.checked_add(pair[0].1).is_none_or(|end| end > pair[1].0));
         if let Some(pair) = overlap {
@@ -75,7 +75,22 @@ impl MetadataState {
             })?;
         }
         let names = self.allocations.values().filter(|a| a.name.is_some()).count();
-        ensure(names == self.names.len(), || format!("{} names for {names} allocations", self.names.len()))
+        ensure(names == self.names.len(), || format!("{} names for {names} allocations", self.names.len()))?;
+        self.check_extents()
+    }
+
+    fn check_extents(&self) -> Result<(), String> {
+        let mut extents = BTreeMap::new();
+        for (&addr, allocation) in self.allocations.iter().filter(|(_, allocation)| !allocation.extents.is_empty()) {
+            ensure(are_extents(&allocation.extents, addr, allocation.size, allocation.capacity), || {
+                format!("{addr} has invalid extents")
+            })?;
+            ensure(allocation.lease.is_none() && allocation.zeroed.len() == 1, || {
+                format!("{addr} is split, but has a lease or was resized")
+            })?;
+            extents.extend(allocation.extents.iter().map(|extent| (extent.addr, addr)));
+        }
+        ensure(extents == self.extents, || format!("the extents are {extents:?}, not {:?}", self.extents))
     }
 
     fn check_leases(&self) -> Result<(), String> {
@@ -119,6 +134,8 @@ impl MetadataState {
             ensure(live == retained.freed.is_none().then_some(retained.generation), || {
                 format!("the references to {addr} belong to another allocation")
             })?;
+            let begins_here = |runs: &Vec<Run>| runs.first().is_some_and(|run| run.addr == *addr);
+            ensure(retained.freed.as_ref().is_none_or(begins_here), || format!("{addr} withholds other memory"))?;
         }
         Ok(())
     }

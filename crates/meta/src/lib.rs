@@ -25,6 +25,7 @@ mod locks;
 mod members;
 pub mod mutant;
 mod names;
+mod placement;
 mod query;
 mod records;
 mod references;

@@ -12,9 +12,11 @@ use uuid::Uuid;
 use crate::MetadataState;
 
 /// Bytes after which a list ends. With one more item of the largest size, it still fits into a control body.
-const LIST_BYTES: usize = limits::MAX_CONTROL - limits::MAX_LABEL_BYTES - 1024;
-/// Maximum size of an allocation in a list, without its name and labels.
-const ALLOCATION_BYTES: usize = 170;
+const LIST_BYTES: usize = limits::MAX_CONTROL - limits::MAX_LABEL_BYTES - limits::MAX_EXTENTS * EXTENT_BYTES - 1024;
+/// Maximum size of an allocation in a list, without its name, labels and extents.
+const ALLOCATION_BYTES: usize = 172;
+/// Maximum size of an extent in a list.
+const EXTENT_BYTES: usize = 18;
 /// Maximum size of a change in a list, without its allocation.
 const CHANGE_BYTES: usize = 21;
 /// Maximum size of a session in a list.
@@ -177,7 +179,10 @@ impl MetadataState {
 
 fn bytes_in_list(allocation: &Allocation) -> usize {
     let labels: usize = allocation.labels.iter().map(|(key, value)| key.len() + value.len() + 4).sum();
-    ALLOCATION_BYTES + allocation.name.as_ref().map_or(0, String::len) + labels
+    ALLOCATION_BYTES
+        + allocation.name.as_ref().map_or(0, String::len)
+        + labels
+        + EXTENT_BYTES * allocation.extents.len()
 }
 
 /// Drops the holders that do not fit into a reply.

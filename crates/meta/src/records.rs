@@ -4,10 +4,11 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use mcomp_wire::meta::{CommandReply, Owner, SessionOrigin};
+use mcomp_wire::meta::{CommandReply, Extent, Owner, SessionOrigin, reserved_ranges};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
+use crate::allocator::Run;
 use crate::entry::{CommandError, CommandId};
 
 /// An allocation.
@@ -23,7 +24,17 @@ pub(crate) struct AllocationEntry {
     pub(crate) created_ms: u64,
     /// Addresses from which the memory was last zeroed, with the index of the entry that did it. The first one is the
     /// start of the allocation. Each later growth or cut adds one, until a further cut makes it obsolete.
+    /// A split allocation has only one, which applies to all extents.
     pub(crate) zeroed: Vec<(u64, u64)>,
+    /// The memory of a split allocation. Empty for all others.
+    pub(crate) extents: Vec<Extent>,
+}
+
+impl AllocationEntry {
+    /// The memory of the allocation at `addr`, in the order of its contents.
+    pub(crate) fn runs(&self, addr: u64) -> impl Iterator<Item = Run> {
+        reserved_ranges(addr, self.capacity, &self.extents).map(|(addr, capacity)| Run { addr, capacity })
+    }
 }
 
 /// A lease.
@@ -38,13 +49,13 @@ pub(crate) struct LeaseState {
 }
 
 /// Memory with references. Its allocation may be freed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Retained {
     pub(crate) generation: u64,
     /// Number of references; at least 1.
     pub(crate) count: u64,
-    /// Capacity of the allocation, once it is freed.
-    pub(crate) freed: Option<u64>,
+    /// Memory of the allocation, once it is freed.
+    pub(crate) freed: Option<Vec<Run>>,
 }
 
 /// A lock or a semaphore. It exists only while a session holds it.

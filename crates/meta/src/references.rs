@@ -24,8 +24,8 @@ impl MetadataState {
         size: u64,
     ) -> Result<CommandResult, CommandError> {
         let own = self.retained.get(&addr).filter(|retained| retained.generation == generation);
-        let present = match own.and_then(|retained| retained.freed) {
-            Some(capacity) => capacity,
+        let present = match own.and_then(|retained| retained.freed.as_ref()) {
+            Some(runs) => runs.iter().map(|run| run.capacity).sum(),
             None => self.find(addr, Some(generation))?.size,
         };
         if present < size {
@@ -53,9 +53,9 @@ impl MetadataState {
         let retained = self.retained.get_mut(&addr).expect("each reference is counted");
         retained.count -= 1;
         if retained.count == 0
-            && let Some(Retained { freed: Some(capacity), .. }) = self.retained.remove(&addr)
+            && let Some(Retained { freed: Some(runs), .. }) = self.retained.remove(&addr)
         {
-            self.free_memory(Run { addr, capacity }, context);
+            runs.into_iter().for_each(|run| self.free_memory(run, context));
         }
     }
 
@@ -72,6 +72,6 @@ impl MetadataState {
 
     /// Memory that is neither allocated nor free, because it still has references.
     pub(crate) fn withheld(&self) -> impl Iterator<Item = Run> {
-        self.retained.iter().filter_map(|(&addr, retained)| Some(Run { addr, capacity: retained.freed? }))
+        self.retained.values().flat_map(|retained| retained.freed.iter().flatten().copied())
     }
 }

@@ -7,7 +7,7 @@
 //! The parts belong to a session and are dropped with it. The last part ends all sessions, including that one, so
 //! commands from before the restore have no effect after it.
 
-use mcomp_wire::meta::{Allocation, Command, CommandRequest, CommandResult};
+use mcomp_wire::meta::{Allocation, Command, CommandRequest, CommandResult, are_extents, reserved_ranges};
 use mcomp_wire::{Space, Status, limits};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
@@ -109,7 +109,7 @@ impl MetadataState {
 
     fn add_restored(&mut self, allocation: Allocation) -> Result<(), CommandError> {
         let owner = allocation.owner_after_restore();
-        let Allocation { addr, size, capacity, name, labels, created_ms, .. } = allocation;
+        let Allocation { addr, size, capacity, name, labels, created_ms, extents, .. } = allocation;
         let bad = |problem: &str| {
             CommandError::new(Status::BadData, format!("the allocation at {addr}, {size} bytes, {problem}"))
         };
@@ -117,7 +117,13 @@ impl MetadataState {
             return Err(bad("is empty or larger than its capacity"));
         }
         check_labels(&labels)?;
-        self.allocator.reserve(Run { addr, capacity }).map_err(|_| bad("overlaps another one, or does not fit"))?;
+        if !are_extents(&extents, addr, size, capacity) {
+            return Err(bad("has invalid extents"));
+        }
+        for (addr, capacity) in reserved_ranges(addr, capacity, &extents) {
+            self.allocator.reserve(Run { addr, capacity }).map_err(|_| bad("overlaps another one, or does not fit"))?;
+        }
+        self.extents.extend(extents.iter().map(|extent| (extent.addr, addr)));
         if let Some(name) = &name {
             check_name(name)?;
             if self.names.insert(name.clone(), addr).is_some() {
@@ -128,7 +134,7 @@ impl MetadataState {
         self.text_bytes += crate::size::of_texts(name.as_ref(), &labels);
         let (lease, zeroed) = (None, vec![(addr, 0)]);
         let allocation =
-            AllocationEntry { size, capacity, generation: 0, name, owner, lease, labels, created_ms, zeroed };
+            AllocationEntry { size, capacity, generation: 0, name, owner, lease, labels, created_ms, zeroed, extents };
         self.allocations.insert(addr, Box::new(allocation));
         Ok(())
     }

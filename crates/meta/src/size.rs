@@ -8,6 +8,7 @@ use crate::{CommandError, MetadataState};
 
 /// Bytes of one item with its places in the indexes, without texts.
 const ALLOCATION: usize = 300;
+const EXTENT: usize = 60;
 const LEASE: usize = 100;
 const SESSION: usize = 500;
 const LOCK: usize = 300;
@@ -51,6 +52,7 @@ impl MetadataState {
     /// Estimated bytes of the state.
     pub fn bytes(&self) -> usize {
         ALLOCATION * self.allocations.len()
+            + EXTENT * self.extents.len()
             + LEASE * self.leases.len()
             + SESSION * self.sessions.len()
             + LOCK * (self.locks.len() + self.barriers.len())
@@ -86,7 +88,9 @@ pub(crate) fn of_reply(reply: &Result<CommandReply, CommandError>) -> usize {
         + match reply {
             Err(error) => error.message.len(),
             Ok(CommandReply { result: CommandResult::Allocation(allocation), .. }) => {
-                size_of_val(&**allocation) + of_texts(allocation.name.as_ref(), &allocation.labels)
+                size_of_val(&**allocation)
+                    + size_of_val(allocation.extents.as_slice())
+                    + of_texts(allocation.name.as_ref(), &allocation.labels)
             }
             Ok(_) => 0,
         }

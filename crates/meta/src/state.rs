@@ -19,6 +19,7 @@ use crate::{ApplyResult, CommandError, MemoryEffect, Stamp};
 /// - `index` and `now_ms` never decrease. `serial` is at least as high as every generation and fence.
 /// - Allocations and freed ranges with references do not overlap. Together they are exactly what the
 ///   allocator has handed out.
+/// - A split allocation is one entry of `allocations`, at its first extent. It has no lease.
 /// - `retained` counts the references of all sessions.
 /// - Each name and each lease belongs to one allocation, which refers back to it.
 /// - Each session, lease and waiting command has one entry in `expiries`, at its deadline, which is later
@@ -64,6 +65,8 @@ pub struct MetadataState {
     pub(crate) expiries: BTreeSet<(u64, Expiry)>,
     /// Free space. Derived from the other fields.
     pub(crate) allocator: Allocator,
+    /// First address of the allocation of each extent, by the address of the extent. Derived from the other fields.
+    pub(crate) extents: BTreeMap<u64, u64>,
     /// Sum of the sizes of all allocations. Derived from the other fields.
     pub(crate) requested_bytes: u64,
     /// Usage by origin. Derived from the other fields.
@@ -130,6 +133,7 @@ impl MetadataState {
             snapshots: SnapshotRecords::default(),
             expiries: BTreeSet::new(),
             allocator: Allocator::new(space.k(), space.n()),
+            extents: BTreeMap::new(),
             requested_bytes: 0,
             origins: BTreeMap::new(),
             lock_links: 0,

@@ -1,21 +1,29 @@
 //! The allocation table.
 //!
 //! The memory of a generation never shrinks. So a server can check a request by its generation alone, without ranges.
+//!
+//! A split allocation is one entry, at the address of its first extent. So each command acts on all extents or on none.
 
 use mcomp_wire::meta::{Allocation, AllocationSpec, CommandResult, Lease, Owner, is_name};
 use mcomp_wire::{BLOCK_SIZE, Status, limits};
 use uuid::Uuid;
 
-use crate::allocator::{AllocError, FitPolicy, Run};
+use crate::allocator::Run;
 use crate::mutant::{self, Mutant};
+use crate::placement::Placement;
 use crate::records::AllocationEntry;
 use crate::state::{ApplyContext, Expiry, invalid};
 use crate::{CommandError, MemoryEffect, MetadataState, size};
 
 impl AllocationEntry {
-    /// The effect that ends the present generation.
-    fn end(&self, addr: u64) -> MemoryEffect {
-        MemoryEffect::End { generation: self.generation, addr, len: self.capacity }
+    /// The effects that end the present generation.
+    fn end(&self, addr: u64) -> impl Iterator<Item = MemoryEffect> {
+        self.runs(addr).map(|run| MemoryEffect::End { generation: self.generation, addr: run.addr, len: run.capacity })
+    }
+
+    /// The effects that zero all of its memory.
+    pub(crate) fn zero_all(&self, addr: u64) -> impl Iterator<Item = MemoryEffect> {
+        self.runs(addr).map(|run| MemoryEffect::Zero { addr: run.addr, len: run.capacity })
     }
 
     /// Changes the size, and returns what the entry at `index` zeroes: new memory, or memory that was cut off but
@@ -45,45 +53,33 @@ impl MetadataState {
         context: &mut ApplyContext,
     ) -> Result<CommandResult, CommandError> {
         self.check_spec(&spec, context)?;
-        let run = self.find_space(&spec, context.fit_policy()).map_err(|error| self.alloc_error(error))?;
+        let Placement { addr, capacity, extents } = self.place(&spec, context.fit_policy())?;
         let generation = self.next_serial();
-        let lease = spec.lease_ms.map(|lease_ms| self.grant_lease(run.addr, lease_ms, spec.shared, context));
+        let lease = spec.lease_ms.map(|lease_ms| self.grant_lease(addr, lease_ms, spec.shared, context));
         if let Some(name) = &spec.name {
-            self.names.insert(name.clone(), run.addr);
+            self.names.insert(name.clone(), addr);
         }
-        self.sessions.get_mut(&session).expect("the session was checked").owned.insert(run.addr);
+        self.sessions.get_mut(&session).expect("the session was checked").owned.insert(addr);
+        self.extents.extend(extents.iter().map(|extent| (extent.addr, addr)));
         self.requested_bytes += spec.size;
         self.text_bytes += size::of_texts(spec.name.as_ref(), &spec.labels);
         let allocation = AllocationEntry {
             size: spec.size,
-            capacity: run.capacity,
+            capacity,
             generation,
             name: spec.name,
             owner: Owner::Session(session),
             lease,
             labels: spec.labels,
             created_ms: self.now_ms,
-            zeroed: vec![(run.addr, self.index)],
+            zeroed: vec![(addr, self.index)],
+            extents,
         };
-        self.allocations.insert(run.addr, Box::new(allocation));
         context.effect(MemoryEffect::Begin(generation));
-        context.effect(MemoryEffect::Zero { addr: run.addr, len: run.capacity });
-        self.emit_guard(run.addr, context);
-        Ok(CommandResult::Allocation(Box::new(self.allocation(run.addr))))
-    }
-
-    /// Free memory on any server, or on one that is not avoided.
-    fn find_space(&mut self, spec: &AllocationSpec, policy: FitPolicy) -> Result<Run, AllocError> {
-        if spec.avoid.is_empty() {
-            return self.allocator.allocate(spec.size, policy);
-        }
-        let mut servers = (0..self.space.n()).filter(|server| !spec.avoid.contains(server));
-        let found = servers.find_map(|server| self.allocator.allocate(spec.size, FitPolicy::On(server)).ok());
-        found.ok_or(AllocError::Full {
-            size: spec.size,
-            free: self.allocator.stats().free_bytes,
-            largest: self.allocator.largest_free_run(),
-        })
+        context.result.effects.extend(allocation.zero_all(addr));
+        self.allocations.insert(addr, Box::new(allocation));
+        self.emit_guard(addr, context);
+        Ok(CommandResult::Allocation(Box::new(self.allocation(addr))))
     }
 
     fn check_spec(&self, spec: &AllocationSpec, context: &ApplyContext) -> Result<(), CommandError> {
@@ -107,21 +103,6 @@ impl MetadataState {
             return Err(invalid(format!("more than {} servers to avoid", limits::MAX_SERVERS)));
         }
         check_labels(&spec.labels)
-    }
-
-    fn alloc_error(&self, error: AllocError) -> CommandError {
-        let status = match error {
-            AllocError::Zero => Status::Invalid,
-            AllocError::TooLarge { .. } | AllocError::Full { .. } => Status::Full,
-        };
-        let withheld: u64 = self.withheld().map(|run| run.capacity).sum();
-        match (status, withheld) {
-            (Status::Full, 1..) => CommandError::new(
-                status,
-                format!("{error}; {withheld} more bytes are free when their last mapping ends"),
-            ),
-            _ => CommandError::new(status, error.to_string()),
-        }
     }
 
     pub(crate) fn free(
@@ -177,7 +158,7 @@ impl MetadataState {
     fn renew_generation(&mut self, addr: u64, context: &mut ApplyContext) {
         let generation = self.next_serial();
         let allocation = self.allocations.get_mut(&addr).expect("the allocation was found");
-        context.effect(allocation.end(addr));
+        context.result.effects.extend(allocation.end(addr));
         context.effect(MemoryEffect::Begin(generation));
         allocation.generation = generation;
     }
@@ -200,6 +181,7 @@ impl MetadataState {
         self.check_changeable(session, from, None)?;
         self.check_unmapped(from)?;
         let (old, new) = (self.find(from, None)?, self.find(to, Some(generation))?);
+        check_not_split(to, new)?;
         if old.generation > new.generation {
             let message = format!("the allocation at {from} is newer than its copy: another one was copied");
             return Err(CommandError::new(Status::Fenced, message));
@@ -243,7 +225,10 @@ impl MetadataState {
     /// Removes an allocation with its name and lease. Its memory is free after its references.
     pub(crate) fn remove(&mut self, addr: u64, context: &mut ApplyContext) -> u64 {
         let allocation = self.allocations.remove(&addr).expect("the allocation was found");
-        context.effect(allocation.end(addr));
+        context.result.effects.extend(allocation.end(addr));
+        for extent in &allocation.extents {
+            self.extents.remove(&extent.addr);
+        }
         if let Some(name) = &allocation.name {
             self.names.remove(name);
         }
@@ -257,10 +242,9 @@ impl MetadataState {
         }
         self.requested_bytes -= allocation.size;
         self.text_bytes -= size::of_texts(allocation.name.as_ref(), &allocation.labels);
-        let capacity = allocation.capacity;
         match self.retained.get_mut(&addr) {
-            Some(retained) => retained.freed = Some(capacity),
-            None => self.free_memory(Run { addr, capacity }, context),
+            Some(retained) => retained.freed = Some(allocation.runs(addr).collect()),
+            None => allocation.runs(addr).for_each(|run| self.free_memory(run, context)),
         }
         allocation.size
     }
@@ -318,10 +302,11 @@ impl MetadataState {
         }
     }
 
-    /// Like [`MetadataState::find`], but rejects an allocation under an exclusive lease of another session. Its holder
-    /// would lose writes while the memory is resized or moved.
+    /// Like [`MetadataState::find`], but rejects a split allocation, and one under an exclusive lease of another session.
+    /// The holder would lose writes while the memory is resized or moved.
     fn check_changeable(&self, session: Uuid, addr: u64, generation: Option<u64>) -> Result<(), CommandError> {
         let allocation = self.find(addr, generation)?;
+        check_not_split(addr, allocation)?;
         let is_foreign = |lease: Uuid| !self.leases[&lease].shared && allocation.owner != Owner::Session(session);
         if allocation.lease.is_some_and(is_foreign) {
             let message =
@@ -347,8 +332,16 @@ impl MetadataState {
 
     /// The start of the allocation that contains `addr`.
     pub(crate) fn base_of(&self, addr: u64) -> Option<u64> {
-        let (base, allocation) = self.allocations.range(..=addr).next_back()?;
-        (addr - base < allocation.capacity).then_some(*base)
+        let nearest = self.allocations.range(..=addr).next_back().map(|(base, _)| *base);
+        let of_nearest_extent = self.extents.range(..=addr).next_back().map(|(_, base)| *base);
+        let contains = |run: Run| (run.addr..run.addr + run.capacity).contains(&addr);
+        nearest.into_iter().chain(of_nearest_extent).find(|base| self.allocations[base].runs(*base).any(contains))
+    }
+
+    /// The memory of all allocations, and freed memory that has references.
+    pub(crate) fn taken_runs(&self) -> Vec<Run> {
+        let allocated = self.allocations.iter().flat_map(|(addr, allocation)| allocation.runs(*addr));
+        allocated.chain(self.withheld()).collect()
     }
 
     /// The allocation as clients see it.
@@ -368,6 +361,7 @@ impl MetadataState {
             labels,
             created_ms,
             ready_at: self.owned_since(addr),
+            extents: allocation.extents.clone(),
         }
     }
 
@@ -389,6 +383,13 @@ impl MetadataState {
         let fence = mcomp_wire::meta::Fence { id, number: fence };
         Some(MemoryEffect::Guard { addr, len: allocation.capacity, fence, deadline_ms, shared })
     }
+}
+
+fn check_not_split(addr: u64, allocation: &AllocationEntry) -> Result<(), CommandError> {
+    if allocation.extents.is_empty() {
+        return Ok(());
+    }
+    Err(invalid(format!("the allocation at {addr} is split, so its size is fixed: copy it into a new allocation")))
 }
 
 pub(crate) fn name_in_use(name: &str, addr: u64) -> CommandError {

@@ -107,6 +107,9 @@ pub const MAX_LEASES: usize = 1 << 20;
 /// Maximum number of allocations.
 pub const MAX_ALLOCATIONS: usize = 1 << 24;
 
+/// Maximum number of extents of a split allocation.
+pub const MAX_EXTENTS: usize = MAX_SERVERS as usize;
+
 /// Maximum number of locks, semaphores and barriers.
 pub const MAX_LOCKS: usize = 1 << 16;
 

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use crate::lineage::{SnapshotEvent, SnapshotRecords};
-use crate::{ClusterSize, Malformed, limits};
+use crate::{BLOCK_SIZE, ClusterSize, Malformed, limits};
 
 #[cfg(test)]
 mod golden;
@@ -330,6 +330,12 @@ pub struct AllocationSpec {
     pub labels: Vec<(String, String)>,
     /// Servers that must not contain it, because they do not reply.
     pub avoid: Vec<u32>,
+    /// Home server and bytes of each part, in the order of the contents. The bytes add up to `size`.
+    ///
+    /// Without parts, the allocation may be anywhere. One part makes an ordinary allocation on that server. Two to
+    /// [`limits::MAX_EXTENTS`] parts make a split one, with an [`Extent`] for each. Then each part except the last one
+    /// is a positive multiple of [`BLOCK_SIZE`]. `avoid` has no effect on parts.
+    pub parts: Vec<(u32, u64)>,
 }
 
 /// Key and value of the label of an ephemeral allocation, which is freed at the end of the session that owns it.
@@ -343,9 +349,9 @@ pub fn is_ephemeral(labels: &[(String, String)]) -> bool {
 /// One allocation.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Allocation {
-    /// Its first address.
+    /// Its first address, which identifies it in commands. Only the first extent of a split allocation is there.
     pub addr: u64,
-    /// Requested size in bytes.
+    /// Requested size in bytes, of all extents together.
     pub size: u64,
     /// Reserved bytes, at least `size`.
     pub capacity: u64,
@@ -363,12 +369,75 @@ pub struct Allocation {
     pub created_ms: u64,
     /// Log entry that its servers must apply before the memory is used; 0 if they are known to have applied it.
     pub ready_at: u64,
+    /// The memory of a split allocation, in the order of its contents. Empty for all others.
+    pub extents: Vec<Extent>,
+}
+
+/// Contiguous part of a split allocation. It reserves whole blocks, and only the last extent may leave bytes of them unused.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Extent {
+    /// Its first address, a multiple of [`BLOCK_SIZE`].
+    pub addr: u64,
+    /// Bytes of the contents in it, at least 1.
+    pub size: u64,
+}
+
+impl Extent {
+    /// Reserved bytes.
+    pub fn capacity(self) -> u64 {
+        self.size.checked_next_multiple_of(BLOCK_SIZE).unwrap_or(u64::MAX)
+    }
+}
+
+/// Whether `extents` are valid for an allocation with this address, size and capacity. Overlaps are not checked.
+pub fn are_extents(extents: &[Extent], addr: u64, size: u64, capacity: u64) -> bool {
+    let Some((last, others)) = extents.split_last() else { return true };
+    let is_placed = |extent: &Extent| {
+        extent.size > 0
+            && extent.addr.is_multiple_of(BLOCK_SIZE)
+            && extent.addr.checked_add(extent.capacity()).is_some()
+    };
+    let before_last: u128 = others.iter().map(|extent| u128::from(extent.size)).sum();
+    (2..=limits::MAX_EXTENTS).contains(&extents.len())
+        && extents[0].addr == addr
+        && extents.iter().all(is_placed)
+        && others.iter().all(|extent| extent.size.is_multiple_of(BLOCK_SIZE))
+        && before_last + u128::from(last.size) == u128::from(size)
+        && before_last + u128::from(last.capacity()) == u128::from(capacity)
+}
+
+/// Address and length of each range that an allocation with this address, capacity and `extents` reserves.
+pub fn reserved_ranges(addr: u64, capacity: u64, extents: &[Extent]) -> impl Iterator<Item = (u64, u64)> + Clone {
+    let whole = extents.is_empty().then_some((addr, capacity));
+    whole.into_iter().chain(extents.iter().map(|extent| (extent.addr, extent.capacity())))
 }
 
 impl Allocation {
-    /// Home servers of its memory, in a cluster with `k` bytes on each.
-    pub fn servers(&self, k: u64) -> RangeInclusive<u32> {
-        servers_of(self.addr, self.capacity, k)
+    /// Whether it consists of extents. Then the bytes after its first extent are not at `addr` plus their offset.
+    pub fn is_split(&self) -> bool {
+        !self.extents.is_empty()
+    }
+
+    /// Address and size of each contiguous part, in the order of the contents. The sizes add up to `size`.
+    pub fn ranges(&self) -> impl Iterator<Item = (u64, u64)> + Clone {
+        let whole = self.extents.is_empty().then_some((self.addr, self.size));
+        whole.into_iter().chain(self.extents.iter().map(|extent| (extent.addr, extent.size)))
+    }
+
+    /// Like [`Allocation::ranges`], with the unused bytes at the end. The lengths add up to `capacity`.
+    pub fn reserved_ranges(&self) -> impl Iterator<Item = (u64, u64)> + Clone {
+        reserved_ranges(self.addr, self.capacity, &self.extents)
+    }
+
+    /// Home servers of its memory in ascending order, in a cluster with `k` bytes on each.
+    pub fn servers(&self, k: u64) -> Vec<u32> {
+        // The first of the servers that cannot exist stands for all of them.
+        let possible = |servers: RangeInclusive<u32>| servers.take(limits::MAX_SERVERS as usize + 1);
+        let of_ranges = self.reserved_ranges().map(|(addr, len)| servers_of(addr, len, k));
+        let mut servers: Vec<u32> = of_ranges.flat_map(possible).collect();
+        servers.sort_unstable();
+        servers.dedup();
+        servers
     }
 
     /// Returns the owner after a restore, which ends all sessions and leases. Orphans, and leased and ephemeral

@@ -414,7 +414,7 @@ impl Driver {
             _ => None,
         };
         let servers = AwaitedServers {
-            memory: memory.filter(|servers| reports_here(servers.start()) && reports_here(servers.end())),
+            memory: memory.filter(|servers| servers.iter().all(reports_here)),
             end: reply.ended_on.iter().copied().filter(reports_here).collect(),
         };
         self.applied.reply_when_applied(servers, reply, target, boot_time_ms());

@@ -8,7 +8,6 @@
 //! A command that ends an allocation waits in the same way, so that old handles fail as soon as it has returned.
 
 use std::collections::{BTreeMap, HashMap};
-use std::ops::RangeInclusive;
 use std::sync::mpsc::SyncSender;
 
 use mcomp_meta::{CommandError, CommandKey};
@@ -154,7 +153,7 @@ struct AppliedState {
 #[derive(Debug)]
 pub(super) struct AwaitedServers {
     /// Those of the allocation in the reply.
-    pub(super) memory: Option<RangeInclusive<u32>>,
+    pub(super) memory: Option<Vec<u32>>,
     /// Those of the allocations that the command has ended.
     pub(super) end: Vec<u32>,
 }
@@ -218,7 +217,7 @@ impl AppliedState {
     fn is_ready(&self, waiting: &WaitingReply) -> bool {
         let has_applied = |server| self.applied.get(&server).is_some_and(|index| *index >= waiting.reply.index);
         let AwaitedServers { memory, end } = &waiting.servers;
-        memory.iter().cloned().flatten().chain(end.iter().copied()).all(has_applied)
+        memory.iter().flatten().chain(end).copied().all(has_applied)
     }
 
     /// Removes and returns the replies for which `is_over` holds.
@@ -243,6 +242,7 @@ impl WaitingReply {
 
 #[cfg(test)]
 mod tests {
+    use std::ops::RangeInclusive;
     use std::sync::mpsc::{Receiver, sync_channel};
 
     use super::*;

@@ -43,7 +43,7 @@ const SERVERS: &str = "servers";
 /// Lap of the write-ahead log with the records that the database does not have yet.
 const LAP: &str = "lap";
 /// Format that this version reads and writes.
-const FORMAT_VERSION: &[u8] = &[9];
+const FORMAT_VERSION: &[u8] = &[10];
 /// Cache of redb. It has room for the log between two Raft snapshots, so that entries are not read again to be deleted.
 const CACHE_BYTES: usize = 8 << 20;
 

@@ -1,7 +1,7 @@
 //! The allocation table of a cut: the allocated ranges, with their names and labels.
 //!
 //! The table has a count, one record for each allocation in address order, the names that are missing, and a CRC-32. The
-//! length of a record depends on its name and labels. The table is read in parts, and each record is checked before the
+//! length of a record depends on its name, labels and extents. The table is read in parts, and each record is checked before the
 //! next one. So a wrong length or count cannot allocate much memory. The hash in the trailer covers the table.
 //!
 //! Leaves out: owners, leases and generations, because they end with a restore. Only one fact about them is saved:
@@ -10,7 +10,7 @@
 use std::collections::HashSet;
 
 use mcomp_wire::limits;
-use mcomp_wire::meta::{Allocation, Owner, is_name};
+use mcomp_wire::meta::{Allocation, Extent, Owner, are_extents, is_name, reserved_ranges};
 use zerocopy::little_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, IntoBytes};
 
@@ -29,8 +29,13 @@ const CRC_BYTES: usize = 4;
 const LABEL_HEAD_BYTES: usize = 4;
 /// Bytes of the length before a missing name.
 const MISSING_HEAD_BYTES: usize = 2;
-/// Maximum length of the name and labels of a record.
-const REST_BYTES_MAX: usize = limits::MAX_NAME + limits::MAX_LABELS * LABEL_HEAD_BYTES + limits::MAX_LABEL_BYTES;
+/// Bytes of an extent: its address and its size.
+const EXTENT_BYTES: usize = 16;
+/// Maximum length of the name, labels and extents of a record.
+const REST_BYTES_MAX: usize = limits::MAX_NAME
+    + limits::MAX_LABELS * LABEL_HEAD_BYTES
+    + limits::MAX_LABEL_BYTES
+    + limits::MAX_EXTENTS * EXTENT_BYTES;
 
 /// The allocations at the time of the cut.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -45,7 +50,7 @@ pub struct SavedTable {
 /// One allocation at the time of the cut.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SavedAllocation {
-    /// Its first address.
+    /// Its first address. Only the first extent of a split allocation is there.
     pub addr: u64,
     /// Requested bytes.
     pub size: u64,
@@ -59,6 +64,8 @@ pub struct SavedAllocation {
     pub labels: Vec<(String, String)>,
     /// Whether it is an orphan after a restore, because it had a lease or its session had died.
     pub is_orphan: bool,
+    /// The memory of a split allocation, in the order of its contents. Empty for all others.
+    pub extents: Vec<Extent>,
 }
 
 /// Facts about the allocation table of an open file.
@@ -70,7 +77,7 @@ pub(super) struct AllocationTable {
     pub(super) bytes: u64,
     /// Number of allocations.
     pub(super) count: u64,
-    /// Address after the last allocation.
+    /// Address after the last allocated byte.
     pub(super) end: u64,
     /// See [`SavedTable::missing`].
     pub(super) missing: Vec<String>,
@@ -81,17 +88,29 @@ pub(super) struct AllocationTable {
 impl From<Allocation> for SavedAllocation {
     fn from(allocation: Allocation) -> SavedAllocation {
         let is_orphan = allocation.owner_after_restore() == Owner::Orphaned;
-        let Allocation { addr, size, capacity, created_ms, name, labels, .. } = allocation;
-        SavedAllocation { addr, size, capacity, created_ms, name, labels, is_orphan }
+        let Allocation { addr, size, capacity, created_ms, name, labels, extents, .. } = allocation;
+        SavedAllocation { addr, size, capacity, created_ms, name, labels, is_orphan, extents }
     }
 }
 
 impl From<SavedAllocation> for Allocation {
     /// The allocation belongs to the whole cluster, or is an orphan.
     fn from(saved: SavedAllocation) -> Allocation {
-        let SavedAllocation { addr, size, capacity, created_ms, name, labels, is_orphan } = saved;
+        let SavedAllocation { addr, size, capacity, created_ms, name, labels, is_orphan, extents } = saved;
         let owner = if is_orphan { Owner::Orphaned } else { Owner::Cluster };
-        Allocation { addr, size, capacity, generation: 0, name, owner, lease: None, labels, created_ms, ready_at: 0 }
+        Allocation {
+            addr,
+            size,
+            capacity,
+            generation: 0,
+            name,
+            owner,
+            lease: None,
+            labels,
+            created_ms,
+            ready_at: 0,
+            extents,
+        }
     }
 }
 
@@ -104,6 +123,7 @@ pub(super) fn check(table: &SavedTable, space_bytes: u64) -> Result<u64, FormatE
         table_check.take(allocation)?;
         bytes += (ALLOCATION_BYTES + allocation.rest_bytes()) as u64;
     }
+    table_check.finish()?;
     for name in missing {
         check_missing(name)?;
         bytes += (MISSING_HEAD_BYTES + name.len()) as u64;
@@ -159,6 +179,7 @@ pub(super) fn read(
         table_check.take(&allocation).map_err(in_file)?;
         take(allocation);
     }
+    let end = table_check.finish().map_err(in_file)?;
     let mut missing = Vec::new();
     while reader.unread_bytes() > CRC_BYTES as u64 {
         missing.push(reader.next_missing()?);
@@ -169,13 +190,16 @@ pub(super) fn read(
         format!("its CRC is {found:02x?}, its bytes have {expected:02x?}")
     })
     .map_err(in_file)?;
-    Ok(AllocationTable { at, bytes, count, end: table_check.end, missing, hash: reader.hasher.finalize() })
+    Ok(AllocationTable { at, bytes, count, end, missing, hash: reader.hasher.finalize() })
 }
 
 /// Checks the allocations of one table, one after another.
 struct TableCheck {
     space_bytes: u64,
+    /// Address after the first range of the previous allocation.
     end: u64,
+    /// Start and end of all ranges so far. Extents are in any order, so they are compared at the end.
+    ranges: Vec<(u64, u64)>,
     names: HashSet<String>,
 }
 
@@ -184,29 +208,46 @@ impl TableCheck {
         ensure(count <= limits::MAX_ALLOCATIONS as u64, FilePart::Allocations, || {
             format!("{count} allocations, but the maximum is {}", limits::MAX_ALLOCATIONS)
         })?;
-        Ok(TableCheck { space_bytes, end: 0, names: HashSet::new() })
+        Ok(TableCheck { space_bytes, end: 0, ranges: Vec::new(), names: HashSet::new() })
     }
 
     fn take(&mut self, allocation: &SavedAllocation) -> Result<(), FormatError> {
-        let SavedAllocation { addr, size, capacity, name, .. } = allocation;
+        let SavedAllocation { addr, size, capacity, name, extents, .. } = allocation;
         let is = |holds: bool, what: &str| {
             ensure(holds, FilePart::Allocations, || format!("the allocation of {size} bytes at {addr} {what}"))
         };
         is((1..=*capacity).contains(size), "has the size 0, or more than its capacity")?;
         is(*addr >= self.end, "begins before its predecessor ends")?;
-        let end = addr.checked_add(*capacity).filter(|end| *end <= self.space_bytes);
-        is(end.is_some(), "exceeds the memory")?;
-        self.end = end.expect("it was checked");
+        is(are_extents(extents, *addr, *size, *capacity), "has invalid extents")?;
+        let first = self.ranges.len();
+        for (start, len) in reserved_ranges(*addr, *capacity, extents) {
+            is(start.checked_add(len).is_some_and(|end| end <= self.space_bytes), "exceeds the memory")?;
+            self.ranges.push((start, start + len));
+        }
+        (_, self.end) = self.ranges[first];
         is(name.as_ref().is_none_or(|name| is_name(name)), "has an invalid name")?;
         is(name.as_ref().is_none_or(|name| self.names.insert(name.clone())), "has the same name as another one")?;
         is(limits::are_labels(&allocation.labels), "has invalid labels")
+    }
+
+    /// Rejects extents that overlap. Returns the address after the last allocated byte.
+    fn finish(mut self) -> Result<u64, FormatError> {
+        self.ranges.sort_unstable();
+        let mut end = 0;
+        for (start, next_end) in self.ranges {
+            ensure(start >= end, FilePart::Allocations, || format!("two ranges overlap at {start}"))?;
+            end = next_end;
+        }
+        Ok(end)
     }
 }
 
 impl SavedAllocation {
     fn rest_bytes(&self) -> usize {
         let label_bytes = |(key, value): &(String, String)| LABEL_HEAD_BYTES + key.len() + value.len();
-        self.name.as_ref().map_or(0, String::len) + self.labels.iter().map(label_bytes).sum::<usize>()
+        self.name.as_ref().map_or(0, String::len)
+            + self.labels.iter().map(label_bytes).sum::<usize>()
+            + EXTENT_BYTES * self.extents.len()
     }
 
     fn emit(&self, out: &mut Vec<u8>) {
@@ -229,6 +270,10 @@ impl SavedAllocation {
             out.extend_from_slice(key.as_bytes());
             out.extend_from_slice(value.as_bytes());
         }
+        for Extent { addr, size } in &self.extents {
+            out.extend_from_slice(&addr.to_le_bytes());
+            out.extend_from_slice(&size.to_le_bytes());
+        }
     }
 
     /// Parses a record. None if its lengths do not match, or a text is not UTF-8.
@@ -245,7 +290,8 @@ impl SavedAllocation {
             let key = string(text(u16::from_le_bytes([k0, k1]).into())?)?;
             labels.push((key, string(text(u16::from_le_bytes([v0, v1]).into())?)?));
         }
-        (rest.is_empty() && head.is_orphan <= 1).then(|| SavedAllocation {
+        let extents = <[[U64; 2]]>::ref_from_bytes(rest).ok()?;
+        (head.is_orphan <= 1).then(|| SavedAllocation {
             addr: head.addr.get(),
             size: head.size.get(),
             capacity: head.capacity.get(),
@@ -253,6 +299,7 @@ impl SavedAllocation {
             name: (!name.is_empty()).then_some(name),
             labels,
             is_orphan: head.is_orphan == 1,
+            extents: extents.iter().map(|[addr, size]| Extent { addr: addr.get(), size: size.get() }).collect(),
         })
     }
 }

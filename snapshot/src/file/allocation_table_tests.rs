@@ -6,7 +6,16 @@ use super::fixture::{full, incremental};
 use super::*;
 
 fn allocation(addr: u64, size: u64) -> SavedAllocation {
-    SavedAllocation { addr, size, capacity: size, created_ms: 7, name: None, labels: Vec::new(), is_orphan: false }
+    SavedAllocation {
+        addr,
+        size,
+        capacity: size,
+        created_ms: 7,
+        name: None,
+        labels: Vec::new(),
+        is_orphan: false,
+        extents: Vec::new(),
+    }
 }
 
 fn table() -> Vec<SavedAllocation> {

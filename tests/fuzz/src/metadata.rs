@@ -299,6 +299,7 @@ fn a_story() -> Vec<(&'static str, Entry)> {
         labels,
         created_ms: 3,
         ready_at: 0,
+        extents: Vec::new(),
     };
     // The first two entries open sessions 1 and 2. Entry 4 grants the lease, and entry 5 makes an allocation without
     // one.

@@ -240,10 +240,28 @@ fn facts() -> (Meta, Meta) {
 /// An allocation without optional fields, one with all of them, and a missing one.
 fn allocations() -> SavedTable {
     let (labels, is_orphan) = (Vec::new(), false);
-    let bare = SavedAllocation { addr: 0, size: 5, capacity: 16, created_ms: 7, name: None, labels, is_orphan };
+    let bare = SavedAllocation {
+        addr: 0,
+        size: 5,
+        capacity: 16,
+        created_ms: 7,
+        name: None,
+        labels,
+        is_orphan,
+        extents: Vec::new(),
+    };
     let labels = vec![("by".to_owned(), "me".to_owned()), ("empty".to_owned(), String::new())];
     let name = Some("table".to_owned());
-    let whole = SavedAllocation { addr: 4096, size: 5000, capacity: 8192, created_ms: 8, name, labels, is_orphan };
+    let whole = SavedAllocation {
+        addr: 4096,
+        size: 5000,
+        capacity: 8192,
+        created_ms: 8,
+        name,
+        labels,
+        is_orphan,
+        extents: Vec::new(),
+    };
     SavedTable { allocations: vec![bare, whole], missing: vec!["gone".to_owned()] }
 }
 

@@ -114,7 +114,7 @@ impl Client {
             (1..=3, Some((_, Some(lease)))) => Command::Renew { lease, lease_ms: lease_ms_of(rng) },
             (4 | 5, _) => self.lock.map_or_else(lock, unlock),
             (6, _) => Command::KeepAlive,
-            (7, _) => Command::Allocate(AllocationSpec { size: rng.u64(1..20_000), ..AllocationSpec::default() }),
+            (7, _) => Command::Allocate(unleased(rng.u64(1..20_000))),
             _ => {
                 let lease_ms = Some(lease_ms_of(rng));
                 Command::Allocate(AllocationSpec { size: rng.u64(1..9000), lease_ms, ..AllocationSpec::default() })
@@ -237,7 +237,15 @@ fn restored(page: u64, rng: &mut Rng) -> Allocation {
         labels: Vec::new(),
         created_ms: rng.u64(..),
         ready_at: 0,
+        extents: Vec::new(),
     }
+}
+
+/// An allocation without a lease. Each second one that is larger than a page is split. Every cluster has server 0.
+fn unleased(size: u64) -> AllocationSpec {
+    let is_split = size > PAGE_BYTES && size.is_multiple_of(2);
+    let parts = if is_split { vec![(0, PAGE_BYTES), (0, size - PAGE_BYTES)] } else { Vec::new() };
+    AllocationSpec { size, parts, ..AllocationSpec::default() }
 }
 
 fn unlock(taken_by: u64) -> Command {

@@ -2,13 +2,15 @@
 
 use std::fmt;
 
+use serde::{Deserialize, Serialize};
+
 use super::class::{Class, PAGE_BYTES};
 
 /// A contiguous range of the address space.
 ///
 /// An allocated run starts at a multiple of 16. If its capacity is at most half a page, it is that of a size class, and
 /// the run lies at a multiple of it inside one page. Any other capacity is a number of whole pages.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Run {
     /// First address.
     pub addr: u64,

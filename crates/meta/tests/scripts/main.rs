@@ -9,7 +9,7 @@
 //! | `wait TIME` | lets time pass; what ends meanwhile is listed with its time |
 //! | `CLIENT open TIME` | opens a session that expires after TIME without heartbeats |
 //! | `CLIENT keep-alive`, `close`, `report-copy`, `free-orphans` | |
-//! | `CLIENT alloc SIZE` | options: `name=N lease=TIME shared avoid=0,1 label=KEY:VALUE` |
+//! | `CLIENT alloc SIZE` | options: `name=N lease=TIME shared avoid=0,1 label=KEY:VALUE parts=SERVER:SIZE,…` |
 //! | `CLIENT free ADDR`, `resize ADDR SIZE`, `replace FROM TO` | option: `generation=N`, for `replace` that of TO |
 //! | `CLIENT publish ADDR GENERATION NAME` | option: `replace` or `replace-only=GENERATION` |
 //! | `CLIENT rename FROM TO`, `free-named NAME`, `discard KEY VALUE` | |
@@ -17,13 +17,13 @@
 //! | `CLIENT renew LEASE TIME`, `release LEASE`, `transfer LEASE CLIENT` | leases are named L1, L2, … as they appear |
 //! | `CLIENT lock NAME`, `barrier NAME PARTIES` | options: `wait=TIME permits=N` |
 //! | `CLIENT unlock NAME` | of its last `lock` or `barrier`, or of the one with number `taken-by=N` |
-//! | `CLIENT restore PART` | a part of an allocation table: `alloc=ADDR,SIZE,CAPACITY[,NAME] last above=N` |
+//! | `CLIENT restore PART` | a part of an allocation table: `alloc=ADDR,SIZE,CAPACITY[,NAME] split=ADDR:SIZE,… last above=N` |
 //! | `CLIENT move SERVER ADDRESS`, `add-server SERVER ADDRESS` | the address `-` cancels a move; `replicas=N epoch=N` |
 //! | `CLIENT retry` | sends the last request again; all requests may have `number=N acked=N nonce=N` |
 //! | `join SERVER MEMORY` | a server has started: `version=N address=A epoch=N`; memories are named by numbers |
 //! | `received SERVER MEMORY STEP` | a server has received its copies in this step: `replicas=N epoch=N` |
 //! | `report SERVER MEMORY` | a server without replicas reports its memory: `replaces` |
-//! | `allocations`, `locks`, `members` | queries |
+//! | `allocations`, `at ADDR`, `locks`, `members` | queries |
 //! | `stop`, `start` | a server stops; later it starts, and zeroes what it missed |
 
 use std::collections::BTreeMap;
@@ -31,8 +31,8 @@ use std::collections::BTreeMap;
 use mcomp_meta::mutant::{self, Mutant};
 use mcomp_meta::{CommandError, CommandKey, Entry, MemoryEffect, MetadataState, Stamp};
 use mcomp_wire::meta::{
-    Allocation, AllocationSpec, Command, CommandReply, CommandRequest, CommandResult, FIRST_WAIT, Lease, Owner, Query,
-    QueryResult, Replaces,
+    Allocation, AllocationSpec, Command, CommandReply, CommandRequest, CommandResult, Extent, FIRST_WAIT, Lease, Owner,
+    Query, QueryResult, Replaces,
 };
 use mcomp_wire::{ClusterSize, Space};
 use uuid::Uuid;
@@ -95,6 +95,7 @@ impl Runner {
             }
             "wait" => self.wait(time(words.at(1))),
             "allocations" => self.state.all_allocations().map(|allocation| self.show_allocation(&allocation)).collect(),
+            "at" => self.show_allocation_at(number(words.at(1))),
             "locks" => self.show_locks(),
             "members" => self.show_members(),
             "join" => self.join(&words),
@@ -230,7 +231,13 @@ impl Runner {
                 part: number(words.at(2)) as u32,
                 last: words.has("last"),
                 above: words.option("above").map_or(0, number),
-                allocations: words.0.iter().filter_map(|word| word.strip_prefix("alloc=")).map(restored).collect(),
+                allocations: words
+                    .0
+                    .iter()
+                    .filter_map(|word| word.strip_prefix("alloc="))
+                    .map(restored)
+                    .chain(words.option("split").map(restored_split))
+                    .collect(),
             },
             "move" => {
                 let address = Some(words.at(3).to_owned()).filter(|address| address != "-");
@@ -340,7 +347,17 @@ impl Runner {
         shown += &allocation.name.as_ref().map_or(String::new(), |name| format!(", name {name}"));
         shown += &allocation.lease.as_ref().map_or(String::new(), |lease| format!(", {}", self.show_lease(lease)));
         allocation.labels.iter().for_each(|(key, value)| shown += &format!(", {key}={value}"));
+        for Extent { addr, size } in &allocation.extents {
+            shown += &format!(", {} at {}", show_number(*size), show_number(*addr));
+        }
         shown
+    }
+
+    fn show_allocation_at(&self, addr: u64) -> Vec<String> {
+        let QueryResult::Allocation(found) = self.state.query(&Query::At { addr }) else {
+            panic!("the query was for an allocation")
+        };
+        vec![found.map_or("nothing".to_owned(), |allocation| self.show_allocation(&allocation))]
     }
 
     fn show_lease(&self, lease: &Lease) -> String {
@@ -402,7 +419,21 @@ fn spec(words: &Words<'_>) -> AllocationSpec {
         shared: words.has("shared"),
         labels: label.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect(),
         avoid: words.option("avoid").map_or(Vec::new(), |list| list.split(',').map(|n| number(n) as u32).collect()),
+        parts: pairs(words.option("parts").unwrap_or_default()).map(|(server, size)| (server as u32, size)).collect(),
     }
+}
+
+/// A list such as `0:4K,1:100`.
+fn pairs(text: &str) -> impl Iterator<Item = (u64, u64)> {
+    text.split(',').filter_map(|pair| pair.split_once(':')).map(|(first, second)| (number(first), number(second)))
+}
+
+/// A split allocation of a snapshot: `ADDR:SIZE,…`.
+fn restored_split(text: &str) -> Allocation {
+    let extents: Vec<Extent> = pairs(text).map(|(addr, size)| Extent { addr, size }).collect();
+    let size = extents.iter().map(|extent| extent.size).sum();
+    let capacity = extents.iter().map(|extent| extent.capacity()).sum();
+    Allocation { addr: extents[0].addr, size, capacity, extents, ..restored("0,0,0") }
 }
 
 /// An allocation of a snapshot: `ADDR,SIZE,CAPACITY[,NAME]`.
@@ -422,6 +453,7 @@ fn restored(text: &str) -> Allocation {
         labels,
         created_ms: 0,
         ready_at: 0,
+        extents: Vec::new(),
     }
 }
 

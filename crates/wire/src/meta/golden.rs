@@ -8,8 +8,8 @@ use uuid::Uuid;
 
 use super::{
     Allocation, AllocationChange, AllocationSpec, ChangesReport, Command, CommandReply, CommandRequest, CommandResult,
-    ConsensusReport, Lease, LockReport, Member, MembersReport, Owner, Query, QueryResult, Replaces, ServerAddress,
-    SessionOrigin, SessionReport, SpaceReport,
+    ConsensusReport, Extent, Lease, LockReport, Member, MembersReport, Owner, Query, QueryResult, Replaces,
+    ServerAddress, SessionOrigin, SessionReport, SpaceReport,
 };
 use crate::ClusterSize;
 use crate::control::{decode, encode};
@@ -43,12 +43,13 @@ fn an_allocation() -> Allocation {
         labels: vec![("k".into(), "v".into())],
         created_ms: 3,
         ready_at: 4,
+        extents: vec![Extent { addr: 5, size: 300 }],
     }
 }
 
 fn allocation_bytes() -> Vec<u8> {
     let head: &[&[u8]] = &[&[0x80, 0x20], &[100], &[112], &[9], &[1, 1, b'a'], &[0], ID_BYTES, &[1]];
-    let tail: &[&[u8]] = &[&[1, 1, b'k', 1, b'v'], &[3], &[4]];
+    let tail: &[&[u8]] = &[&[1, 1, b'k', 1, b'v'], &[3], &[4], &[1, 5, 0xac, 2]];
     [head.concat(), LEASE_BYTES.concat(), tail.concat()].concat()
 }
 
@@ -65,14 +66,14 @@ fn golden_commands() {
     same(&Command::CloseSession, &[&[2]]);
     same(
         &Command::Allocate(AllocationSpec { size: 300, ..AllocationSpec::default() }),
-        &[&[3], &[0xac, 2], &[0], &[0], &[0], &[0], &[0]],
+        &[&[3], &[0xac, 2], &[0], &[0], &[0], &[0], &[0], &[0]],
     );
     let labels = vec![("k".into(), "v".into())];
     let (name, avoid) = (Some("ab".into()), vec![1, 300]);
-    let full = AllocationSpec { size: 1, name, lease_ms: Some(500), shared: true, labels, avoid };
+    let full = AllocationSpec { size: 1, name, lease_ms: Some(500), shared: true, labels, avoid, parts: vec![(2, 1)] };
     same(
         &Command::Allocate(full),
-        &[&[3], &[1], &[1, 2, b'a', b'b'], &[1, 0xf4, 3], &[1], &[1, 1, b'k', 1, b'v'], &[2, 1, 0xac, 2]],
+        &[&[3], &[1], &[1, 2, b'a', b'b'], &[1, 0xf4, 3], &[1], &[1, 1, b'k', 1, b'v'], &[2, 1, 0xac, 2], &[1, 2, 1]],
     );
     same(&Command::Free { addr: 4096, generation: None }, &[&[4], &[0x80, 0x20], &[0]]);
     same(&Command::Free { addr: 16, generation: Some(9) }, &[&[4], &[16], &[1, 9]]);
@@ -131,13 +132,24 @@ fn golden_commands() {
 fn golden_example() {
     let command = Command::Allocate(AllocationSpec { size: 300, ..AllocationSpec::default() });
     let ask = CommandRequest { session: ID, number: 1, acked_up_to: 0, command, nonce: 0 };
-    same(&ask, &[ID_BYTES, &[1, 0, 3, 0xac, 2, 0, 0, 0, 0, 0, 0]]);
+    same(&ask, &[ID_BYTES, &[1, 0, 3, 0xac, 2, 0, 0, 0, 0, 0, 0, 0]]);
     let (name, lease, labels) = (None, None, Vec::new());
     let (size, capacity, owner) = (300, 304, Owner::Session(ID));
-    let allocation =
-        Allocation { addr: 0, size, capacity, generation: 1, name, owner, lease, labels, created_ms: 100, ready_at: 3 };
+    let allocation = Allocation {
+        addr: 0,
+        size,
+        capacity,
+        generation: 1,
+        name,
+        owner,
+        lease,
+        labels,
+        created_ms: 100,
+        ready_at: 3,
+        extents: Vec::new(),
+    };
     let told = CommandReply { index: 3, result: CommandResult::Allocation(Box::new(allocation)), ended_on: Vec::new() };
-    same(&told, &[&[3, 2, 0, 0xac, 2, 0xb0, 2, 1], &[0, 0], ID_BYTES, &[0, 0, 0x64, 3, 0]]);
+    same(&told, &[&[3, 2, 0, 0xac, 2, 0xb0, 2, 1], &[0, 0], ID_BYTES, &[0, 0, 0x64, 3, 0, 0]]);
 }
 
 #[test]

@@ -4,6 +4,7 @@ import os
 import sys
 
 import mcomp
+import numpy as np
 import pytest
 from support import MACHINES, TIMEOUT, run
 
@@ -17,7 +18,7 @@ def output_of(code, *arguments, **variables):
 
 @MACHINES
 def test_a_daemon_keeps_its_files_and_its_arrays(name, machine, tmp_path):
-    array = mcomp.put(name, [1, 2, 3])
+    array = mcomp.put(name, np.array([1, 2, 3]))
     code = """
 array = mcomp.attach(sys.argv[1])
 with array.map() as memory:
@@ -42,7 +43,7 @@ for log in logs:
 
 @MACHINES
 def test_a_daemon_imports_the_package_after_the_fork(name, machine):
-    array = mcomp.put(name, [1, 2, 3])
+    array = mcomp.put(name, np.array([1, 2, 3]))
     code = """
 import os, select, socket, sys
 if os.fork():

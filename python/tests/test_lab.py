@@ -5,6 +5,8 @@ import socket
 import sys
 import time
 
+import mcomp
+import numpy as np
 import pytest
 from support import ROOT, TIMEOUT, run
 
@@ -55,6 +57,39 @@ def test_the_network_delays_counts_cuts_and_mends():
     assert (cost.round_trips, during_cut, reply) == (5, 5, b"x")
     assert cost.bytes >= 2 * 5 * 1000
     assert bystander == {"bytes": 0, "round_trips": 0, "is_cut": False}
+
+
+def put_model():
+    mcomp.put("first", {})
+    with lab.measured() as cost:
+        mcomp.put("model", {layer: np.full(20_000, layer, "f4") for layer in range(100)})
+    return cost
+
+
+def get_model(is_first):
+    with lab.measured() as cost:
+        model = mcomp.get("model")
+    assert [array[-1] for array in model.values()] == list(range(100))
+    lab.announce("first" if is_first else "second")
+    lab.wait_for("second")
+    return cost
+
+
+def share_model():
+    lab.start_cluster("16MiB")
+    stored = lab.on(1, put_model).result()
+    first = lab.on(1, get_model, True)
+    lab.wait_for("first")
+    second = lab.on(1, get_model, False).result()
+    return stored, first.result(), second
+
+
+def test_a_model_crosses_the_network_once_for_each_machine():
+    stored, first, second = lab.run(share_model, machines=2)
+    print(stored, first, second)
+    assert 8e6 < first.bytes < 9e6
+    assert second.bytes < 20_000
+    assert second.round_trips <= 30
 
 
 def test_all_benchmarks_run():

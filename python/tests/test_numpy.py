@@ -169,27 +169,18 @@ def test_an_interrupted_allocation_is_freed(name):
 def test_put_rejects_values_that_would_change(name):
     masked = np.ma.array([1, 2], mask=[0, 1])
     for value in [
-        pd.DataFrame({"id": [2**53 + 1], "x": [0.5]}), pd.DataFrame({"id": [1], "x": [0.5]}), pd.DataFrame({"a": ["x"]}),
-        pd.Series([1, None], dtype="Int64"), pd.Series([1, None], dtype="category"), pd.array([1, None]),
-        pd.date_range("2020", periods=2, tz="UTC"), [2**53 + 1, 0.5], [[2**63 + 1], [-1]], 2**64, [1, "a"], [b"a", "b"],
-        b"a\0", ["a\0"], [np.array([2**60 + 1]), np.array([0.5])], [np.uint64(2**63 + 1), np.int64(1)], masked, [masked],
-        [np.datetime64("3000-01-01"), np.datetime64(1, "ns")], np.zeros(2).view(Metres), None, {1}, {1: 2}, [[1], [1, 2]],
-        Lazy(masked), [Lazy(masked)], Lazy(np.zeros(2).view(Metres)), dask.array.from_array(masked),
-        [dask.array.from_array(masked)], [np.datetime64("2020"), np.timedelta64(1, "D")], [np.timedelta64(1, "ns"), 5],
-        [np.timedelta64(1, "ns"), np.int64(5)],
+        masked, [masked], np.zeros(2).view(Metres), [np.zeros(2).view(Metres)], np.array([None]), [np.array([None])],
+        pd.Series([1, None], dtype="Int64"), pd.date_range("2020", periods=2, tz="UTC"), dask.array.from_array(masked),
     ]:  # fmt: skip
-        with pytest.raises((TypeError, ValueError, OverflowError)):
+        with pytest.raises(TypeError):
             mcomp.put(name, value)
 
 
 def test_put_accepts_values_that_stay(name):
-    other = mcomp.put(name + "/other", [1, 2])
+    other = mcomp.put(name + "/other", np.arange(2))
     for value in [
-        5, "text", b"bytes", [], [[], []], [1, 2.5, True, float("nan")], range(3), [np.float32(0.1), 1.0], bytearray(b"ab"),
-        [np.arange(2), [0.5, 1]], [np.datetime64("2020-01-01"), np.datetime64("NaT", "s")], np.float32(1), other, [other],
-        pd.DataFrame({"a": [1], "b": [2]}), pd.Series([0.5]), np.eye(2).view(np.matrix), np.rec.array([(1, 2.5)]),
-        np.broadcast_to(np.arange(3), (2, 3)), np.array([0.5], BFLOAT), BFLOAT.type(1), memoryview(np.eye(2)),
-        Lazy(np.eye(2)), dask.array.ones(2), [np.timedelta64(1, "D"), np.timedelta64(1, "ns")],
+        other, other.mapped(), np.eye(2).view(np.matrix), np.rec.array([(1, 2.5)]), np.array(5), np.array([0.5], BFLOAT),
+        np.broadcast_to(np.arange(3), (2, 3)), [[1, 2], [3, 2**63 - 1]], [0.5, float("nan")], [True],
     ]:  # fmt: skip
         found, expected = mcomp.put(name, value, replace=True)[...], np.asarray(value)
         assert (found.dtype, found.shape, found.tobytes()) == (expected.dtype, expected.shape, expected.tobytes())

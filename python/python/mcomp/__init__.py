@@ -19,13 +19,14 @@ import importlib
 import os
 from typing import TYPE_CHECKING, Any
 
-from mcomp import _mappings
+from mcomp import _copies, _mappings
 from mcomp._batch import Batch
 from mcomp._cluster import Cluster, Held
 from mcomp._core import Allocation
 from mcomp._errors import (
     BusyError,
     CacheWarning,
+    CopyWarning,
     DeniedError,
     Error,
     ExistsError,
@@ -49,6 +50,7 @@ if TYPE_CHECKING:
 
 _default = Cluster.default()
 atexit.register(_default.close)
+atexit.register(_copies.release)
 os.register_at_fork(after_in_child=_mappings.renew_after_fork)
 
 
@@ -83,6 +85,7 @@ def __getattr__(name: str) -> Any:
 
 create = _default.create
 put = _default.put
+get = _default.get
 attach = _default.attach
 remove = _default.remove
 ls = _default.ls
@@ -110,4 +113,5 @@ __all__ = [
     "RestoredError", "UnavailableError", "UnknownOutcomeError", "UsageError", "WaitError", "add", "alloc", "attach",
     "barrier", "batch", "compare_exchange", "connect", "create", "fill", "free", "lock", "ls", "notify", "pin", "put",
     "read", "read_into", "reconnect", "remove", "scratch", "status", "sync", "wait", "write",
+    "CopyWarning", "get",
 ]  # fmt: skip

@@ -13,8 +13,7 @@ from typing import TYPE_CHECKING, Any, SupportsIndex
 
 import numpy as np
 
-from mcomp import _cluster, _core, _display, _label, _mappings, _transfer, _values
-from mcomp._conversion import exact_array
+from mcomp import _cluster, _core, _display, _label, _mappings, _ndarrays, _transfer, _values
 from mcomp._errors import MapError, NotFoundError, make
 from mcomp._operators import Operators, read_only
 from mcomp._places import find, handle_of
@@ -43,7 +42,7 @@ class Array(Operators):
         self._handle = handle_of(core, allocation)
         self._allocation = allocation
         self._name = allocation.name or ""
-        self._mode = mode
+        self._mode = "r" if _values.IMMUTABLE in allocation.labels else mode
 
     @property
     def name(self) -> str:
@@ -185,6 +184,7 @@ class Array(Operators):
 
     def _check_writable(self) -> None:
         if self._mode == "r":
+            _values.check_mutable(self._allocation)
             raise make("usage", f"{self.name!r} was attached with mode='r': attach it with mode='r+' to write")
 
     # Mappings
@@ -287,20 +287,19 @@ def create(core: _core.Cluster, name: str, shape: Any, dtype: DTypeLike, order: 
     return Array(core, allocation, "r+")
 
 
-def put(core: _core.Cluster, name: str, array: ArrayLike, replace: bool) -> Array:
+def put(core: _core.Cluster, name: str, array: ArrayLike, replace: bool, labels: tuple[tuple[str, str], ...]) -> Array:
     """See `Cluster.put`."""
-    data = exact_array(array)
-    order = "F" if data.flags.f_contiguous and not data.flags.c_contiguous else "C"
+    data = np.asarray(array)
+    order = _ndarrays.order_of(data)
     label = _label.encode(View.dense(data.dtype, data.shape, order), order)
-    ordered = data if order == "C" else data.T
-    memory = _transfer.bytes_of(ordered if ordered.flags.c_contiguous else _transfer.copy_of(ordered))
-    return Array(core, _values.store(core, name, memory, data.nbytes, (label,), replace), "r+")
+    allocation = _values.store(core, name, _ndarrays.memory_of(data), data.nbytes, (label, *labels), replace)
+    return Array(core, allocation, "r+")
 
 
-def attach(core: _core.Cluster, name: str, mode: str) -> Array:
+def attach(core: _core.Cluster, name: str, mode: str, wait: float) -> Array:
     """See `Cluster.attach`."""
     _check_mode(mode)
-    return Array(core, find(core, name), mode)
+    return Array(core, find(core, name, wait), mode)
 
 
 def _unpickle(

@@ -10,7 +10,7 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, overload
 
 from mcomp import _command, _core
 from mcomp._batch import Batch
@@ -20,11 +20,9 @@ from mcomp._errors import Error, LockLostError, NotFoundError, WaitError, make
 from mcomp._places import Place, forget_handles, locate
 
 if TYPE_CHECKING:
-    from numpy.typing import ArrayLike, DTypeLike
+    from numpy.typing import DTypeLike, NDArray
 
     from mcomp._array import Array
-
-_POLL = 0.05
 
 
 class Cluster:
@@ -180,30 +178,42 @@ class Cluster:
 
         return _array.create(self._core, name, shape, dtype, order, lifetime)
 
-    def put(self, name: str, array: ArrayLike, *, replace: bool = False) -> Array:
-        """Stores a copy of an array. Other programs find all of it or nothing.
+    @overload
+    def put(self, name: str, value: NDArray[Any], *, replace: bool = False) -> Array: ...
 
-        Raises `TypeError` or `ValueError` if one NumPy array cannot hold the values as they are.
+    @overload
+    def put(self, name: str, value: Any, *, replace: bool = False, allow_pickle: bool = False) -> Array | None: ...
 
-        With `replace`, an array that has the name is freed at the same instant. Handles of the old array then raise
-        `FileNotFoundError`: attach again.
+    def put(self, name: str, value: Any, *, replace: bool = False, allow_pickle: bool = False) -> Array | None:
+        """Stores a copy of a value. Other programs find all of it or nothing. Returns an `Array` for an array.
+
+        A value is an ndarray, a CPU tensor, an Arrow table, a DataFrame, bytes, a scalar of JSON or NumPy, or dicts, lists
+        and tuples of these. Anything else raises `TypeError`, or is pickled with `allow_pickle`. Only a bare ndarray is
+        mutable. A list of numbers of one type is a read-only array.
+
+        With `replace`, a value that has the name is freed at the same instant, so the cluster needs space for both. Handles
+        of an old array then raise `FileNotFoundError`: attach again.
         """
-        from mcomp import _array
+        from mcomp import _store
 
-        return _array.put(self._core, name, array, replace)
+        return _store.put(self._core, name, value, replace, allow_pickle)
+
+    def get(self, name: str, *, allow_pickle: bool = False, wait: float = 0) -> Any:
+        """Returns one version of a value, and waits for the name up to `wait` seconds.
+
+        The arrays, tensors and tables of an immutable value are read-only views of one copy for this machine. They stay
+        valid whatever happens to the name or the cluster. For a mutable array, the result is that of `Array.read`, and for
+        a file it is its bytes. A pickle raises `ValueError` without `allow_pickle`, because it can run code.
+        """
+        from mcomp import _store
+
+        return _store.get(self._core, name, allow_pickle, wait)
 
     def attach(self, name: str, *, mode: str = "r+", wait: float = 0) -> Array:
         """Returns the array with this name, and waits for it up to `wait` seconds. Mode "r" refuses writes."""
         from mcomp import _array
 
-        deadline = time.monotonic() + wait
-        while True:
-            try:
-                return _array.attach(self._core, name, mode)
-            except NotFoundError:
-                if time.monotonic() >= deadline:
-                    raise
-                time.sleep(_POLL)
+        return _array.attach(self._core, name, mode, wait)
 
     def remove(self, name: str, *, missing_ok: bool = False) -> None:
         """Frees what has this name. Its handles then raise `FileNotFoundError`."""

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import sys
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
 from typing import Any
 
 from mcomp._core import printable
@@ -59,21 +60,36 @@ def size(count: int) -> str:
 def transfer(copy: Callable[[int, Any], None], addr: int, buffer: Any, name: str, *, writes: bool = False) -> None:
     """Calls `copy(address, part)` for the parts of a contiguous buffer. A long transfer gets a progress bar."""
     memory = memoryview(buffer).cast("B")
-    began, done, bar = time.monotonic(), 0, None
+    done = 0
     try:
-        while done < len(memory):
-            if bar is None and time.monotonic() - began >= QUIET_SECONDS:
-                bar = _bar(name, done, len(memory))
-            # Parts end at the borders of blocks, so each block is still copied at one instant.
-            part = memory[done : done + PART - (addr + done) % PART]
-            copy(addr + done, part)
-            done += len(part)
-            if bar is not None:
-                bar.update(len(part))
+        with progress(name, len(memory)) as advance:
+            while done < len(memory):
+                # Parts end at the borders of blocks, so each block is still copied at one instant.
+                part = memory[done : done + PART - (addr + done) % PART]
+                copy(addr + done, part)
+                done += len(part)
+                advance(len(part))
     except Error as error:
         if writes and done > 0:
             raise partly_written(error, done, name) from error
         raise
+
+
+@contextmanager
+def progress(name: str, total: int) -> Iterator[Callable[[int], None]]:
+    """A function that counts the bytes of a transfer. It shows a bar if the transfer is long."""
+    began, done, bar = time.monotonic(), 0, None
+
+    def advance(count: int) -> None:
+        nonlocal done, bar
+        done += count
+        if bar is not None:
+            bar.update(count)
+        elif done < total and time.monotonic() - began >= QUIET_SECONDS:
+            bar = _bar(name, done, total)
+
+    try:
+        yield advance
     finally:
         if bar is not None:
             bar.close()

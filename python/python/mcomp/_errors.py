@@ -79,6 +79,10 @@ class CacheWarning(RuntimeWarning):
     """A mapping is larger than the cache of this machine, so each pass over it fetches pages again."""
 
 
+class CopyWarning(RuntimeWarning):
+    """An object is in the memory of this process alone, because the machine cannot have a shared copy of it."""
+
+
 class OverlapWarning(RuntimeWarning):
     """An array is mapped at two addresses of this process, so NumPy cannot see that the two overlap."""
 

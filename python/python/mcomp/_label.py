@@ -24,7 +24,7 @@ import numpy as np
 
 from mcomp._core import Allocation
 from mcomp._errors import make
-from mcomp._values import ARRAY
+from mcomp._values import ARRAY, OBJECT
 from mcomp._view import View
 
 _TYPE = re.compile(r"[<>|]?([biufcSUV][0-9]{1,10}|[mM]8(\[([1-9][0-9]{0,9})?[A-Za-z]{1,2}\])?)")
@@ -40,7 +40,7 @@ def encode(view: View, order: str) -> tuple[str, str]:
     description = {"dtype": _describe(view.dtype), "shape": view.shape, "order": order}
     with contextlib.suppress(*_MALFORMED):
         text = json.dumps(description, separators=(",", ":"))
-        if _parse(text)[0] == view:
+        if parse(text)[0] == view:
             return ARRAY, text
     raise TypeError(f"{view.dtype!r} cannot be stored exactly: store a view() with another dtype")
 
@@ -48,10 +48,12 @@ def encode(view: View, order: str) -> tuple[str, str]:
 def decode(allocation: Allocation) -> tuple[View, str]:
     """The whole array of an allocation, and its order. All elements are inside the allocation."""
     text = dict(allocation.labels).get(ARRAY)
+    if OBJECT in dict(allocation.labels):
+        raise make("usage", f"{allocation.name!r} is an immutable object and no array: get() returns it")
     if text is None:
         raise make("usage", f"{allocation.name!r} is no array: read() returns its bytes")
     try:
-        view, order = _parse(text)
+        view, order = parse(text)
     except _MALFORMED as error:
         raise make("usage", f"the label of {allocation.name!r} describes no array: {error}") from error
     if view.nbytes > allocation.size:
@@ -60,7 +62,8 @@ def decode(allocation: Allocation) -> tuple[View, str]:
     return view, order
 
 
-def _parse(text: str) -> tuple[View, str]:
+def parse(text: str) -> tuple[View, str]:
+    """The array and the order that the text of a label describes."""
     description = json.loads(text)
     shape, order = _shape_of(description["shape"]), description["order"]
     view = View.dense(_dtype_of(description["dtype"]), shape, order)

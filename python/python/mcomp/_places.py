@@ -6,6 +6,7 @@ A name or an allocation leads to a handle, whose requests stay in that allocatio
 from __future__ import annotations
 
 import operator
+import time
 import weakref
 from collections.abc import Callable
 
@@ -17,16 +18,19 @@ Place = int | str | Allocation | tuple[str | Allocation, int]
 """An address, an allocation or its name, or one of these two with an offset in bytes."""
 
 _MAX_HANDLES = 256
+_POLL = 0.05
 
 _handles: weakref.WeakKeyDictionary[_core.Cluster, dict[tuple[object, ...], _core.Cluster]] = weakref.WeakKeyDictionary()
 """Recent handles of each client. They are kept because the first call of a handle needs an additional request."""
 
 
-def find(core: _core.Cluster, name: str) -> Allocation:
-    """The allocation that has the name."""
-    found = core.find(name)
-    if found is None:
-        raise make("not_found", f"nothing is named {name!r}: ls() lists the names")
+def find(core: _core.Cluster, name: str, wait: float = 0) -> Allocation:
+    """The allocation that has the name, or gets it within `wait` seconds."""
+    deadline = time.monotonic() + wait
+    while (found := core.find(name)) is None:
+        if time.monotonic() >= deadline:
+            raise make("not_found", f"nothing is named {name!r}: ls() lists the names")
+        time.sleep(_POLL)
     return found
 
 

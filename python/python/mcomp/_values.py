@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import os
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import Any
 
 from mcomp import _core, _display
@@ -22,6 +22,15 @@ _EPHEMERAL = ("lifetime", "session")
 
 ARRAY = "array"
 """Key of the label that describes an array."""
+
+OBJECT = "object"
+"""Key of the label of an object. Its value is random."""
+
+IMMUTABLE = ("access", "immutable")
+"""Label of an object, and of an array that holds a list of numbers. The client library rejects writes to them."""
+
+_STAGED = 4 << 20
+"""Pieces below this number of bytes are sent together, because their copy costs less than a round trip for each."""
 
 WHOLE = slice(None)
 
@@ -53,8 +62,15 @@ def size_of(allocation: _core.Allocation) -> int:
     return 0 if _EMPTY in allocation.labels else allocation.size
 
 
+def check_mutable(allocation: _core.Allocation) -> None:
+    """Raises for an immutable value."""
+    if IMMUTABLE in allocation.labels:
+        raise make("usage", f"{allocation.name!r} is immutable: replace it with put(replace=True), or put() an ndarray")
+
+
 def check_appendable(allocation: _core.Allocation) -> None:
-    """Raises for an array, because its shape would hide further bytes."""
+    """Raises for an immutable value, and for an array, because its shape would hide further bytes."""
+    check_mutable(allocation)
     if ARRAY in dict(allocation.labels):
         text = f"{allocation.name!r} is an array, whose shape is fixed: store a longer one with put(replace=True)"
         raise make("usage", text)
@@ -79,7 +95,8 @@ def store(
 ) -> _core.Allocation:
     """Gives a name to `size` bytes with the contents `data`; None for zeros. Others find all of them or none.
 
-    With an allocation as `replace`, the name must still belong to that allocation.
+    `data` is a contiguous buffer, or a list of pieces. With an allocation as `replace`, the name must still belong to
+    that allocation.
     """
     if not replace and core.find(name) is not None:
         text = f"{name!r} exists: attach() uses it, remove() frees it, and put(replace=True) replaces it"
@@ -97,12 +114,35 @@ def store(
 
 
 def _write(handle: _core.Cluster, data: Any, name: str) -> None:
+    pieces = data if isinstance(data, list) else [memoryview(data).cast("B")]
     try:
-        _display.transfer(handle.write, 0, data, name)
+        with _display.progress(name, sum(map(len, pieces))) as advance:
+            offset = 0
+            for part in _parts_of(pieces):
+                handle.write(offset, part)
+                offset += len(part)
+                advance(len(part))
     except Error as error:
         # A part may have been written, but no other program can see it.
         kind = "unavailable" if error.kind == "unknown" else error.kind
         raise make(kind, f"{name!r} was not stored: {error}") from error
+
+
+def _parts_of(pieces: list[memoryview]) -> Iterator[bytes | memoryview]:
+    """The same bytes in parts for one write each."""
+    small, size = list[memoryview](), 0
+    for piece in pieces:
+        is_direct = len(piece) >= _STAGED or len(pieces) == 1
+        if small and (is_direct or size >= _STAGED):
+            yield b"".join(small)
+            small, size = [], 0
+        if is_direct:
+            yield from (piece[at : at + _display.PART] for at in range(0, len(piece), _display.PART))
+        else:
+            small.append(piece)
+            size += len(piece)
+    if small:
+        yield b"".join(small)
 
 
 def append(core: _core.Cluster, name: str, data: bytes) -> None:

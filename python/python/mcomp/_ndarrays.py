@@ -1,0 +1,60 @@
+"""Arrays and scalars of NumPy as leaves of an object. A leaf has the same description as the label of an `Array`."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from mcomp import _label, _transfer
+from mcomp._buffers import Buffers, Leaf, UnsupportedError
+from mcomp._view import View
+
+
+def is_plain(value: Any) -> bool:
+    """Whether a value is an array that consists of its elements only. Other subclasses may have masks or units."""
+    kind = type(value)
+    is_mapped = kind is np.memmap or kind.__module__.startswith("mcomp.")
+    return isinstance(value, np.ndarray) and (kind is np.ndarray or is_mapped)
+
+
+def order_of(array: NDArray[Any]) -> str:
+    """The order in which an array needs no copy, if there is one."""
+    return "F" if array.flags.f_contiguous and not array.flags.c_contiguous else "C"
+
+
+def memory_of(array: NDArray[Any]) -> NDArray[np.uint8]:
+    """The bytes of all elements, in the order of `order_of`."""
+    ordered = array if order_of(array) == "C" else array.T
+    return _transfer.bytes_of(ordered if ordered.flags.c_contiguous else _transfer.copy_of(ordered))
+
+
+def describe(value: Any, buffers: Buffers) -> Leaf:
+    """The leaf of an array or a scalar."""
+    array, is_scalar = np.asarray(value), isinstance(value, np.generic)
+    if not (_is_same_scalar(value, array[()]) if is_scalar else is_plain(value)):
+        raise UnsupportedError(f"a {type(value).__name__} may be more than its elements: store np.asarray() of it")
+    order = order_of(array)
+    try:
+        _, layout = _label.encode(View.dense(array.dtype, array.shape, order), order)
+    except (TypeError, ValueError) as error:
+        raise UnsupportedError(str(error)) from error
+    return {"kind": "scalar" if is_scalar else "array", "layout": layout, "buffer": buffers.add(memory_of(array))}
+
+
+def _is_same_scalar(value: Any, kept: Any) -> bool:
+    # An array drops the zeros at the end of a text.
+    return type(kept) is type(value) and (not isinstance(value, (str, bytes)) or len(kept) == len(value))
+
+
+def load(leaf: Leaf, buffers: Buffers) -> Any:
+    """A read-only array, or a scalar."""
+    view, _ = _label.parse(leaf["layout"])
+    memory = buffers.take(leaf["buffer"])
+    first, end = view.bounds() if view.size > 0 else (0, 0)
+    if (first, end) != (0, len(memory)):
+        raise ValueError(f"an array of shape {view.shape} and dtype {view.dtype} has {len(memory)} bytes")
+    # `frombuffer` keeps the view, so `setflags` cannot make the array writable.
+    array = np.ndarray(view.shape, view.dtype, np.frombuffer(memory, "u1"), 0, view.strides)
+    return array[()] if leaf["kind"] == "scalar" else array

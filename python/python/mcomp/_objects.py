@@ -1,0 +1,233 @@
+"""The bytes of an object: an immutable value of containers, scalars, arrays, tensors and tables.
+
+    "mcomp.o1" | length of the tree, 8 bytes, little-endian | the tree, as JSON | the buffers, each at a multiple of 64
+
+The tree is {"buffers": [SIZE, ...], "leaves": [LEAF, ...], "value": NODE}. A node is one of:
+
+    null, true, 7, 0.5, "text"
+    ["int", "ffffffffffffffffff"], ["float", "7ff8000000000000"]     numbers that JSON may change, in hexadecimal
+    ["list", NODE, ...], ["tuple", NODE, ...], ["dict", KEY, NODE, ...]
+    ["ordered", DICT, DICT]                                          an OrderedDict, and its attribute `_metadata`
+    ["leaf", INDEX]                                                  several nodes may have the same leaf
+    ["pickle", BUFFER, BUFFER, ...]                                  only as the root: a pickle and its buffers
+
+A leaf has a "kind" and the index of a "buffer". Any client can write an object, so `decode` trusts no part of it. The tree
+names no code, and only tensors can share a buffer. NumPy, PyTorch and Arrow are imported for their own leaves only.
+"""
+
+from __future__ import annotations
+
+import io
+import json
+import math
+import pickle
+import struct
+import sys
+from collections import OrderedDict
+from typing import Any
+
+from mcomp import _tables, _tensors
+from mcomp._buffers import Buffers, Leaf, UnsupportedError, aligned
+from mcomp._errors import Error, make
+from mcomp._values import OBJECT
+
+__all__ = ["OBJECT", "decode", "encode"]
+
+_MAGIC = b"mcomp.o1"
+_HEAD = struct.Struct("<8sQ")
+_FLOAT = struct.Struct(">d")
+
+_MAX_DEPTH = 100
+"""Containers inside each other. Every reader has enough stack for these."""
+
+_MALFORMED = (ValueError, TypeError, LookupError, ArithmeticError, RuntimeError, struct.error)
+"""The exceptions with which Python, NumPy and PyTorch reject a description."""
+
+
+def encode(value: Any, allow_pickle: bool) -> list[memoryview]:
+    """The pieces of an object, in order. Those of contiguous arrays and tensors are their own memory.
+
+    Raises `TypeError` unless `decode` gives the same value.
+    """
+    try:
+        encoder = _Encoder()
+        return encoder.pieces(encoder.node(value, 0))
+    except UnsupportedError as error:
+        if not allow_pickle:
+            raise TypeError(f"{error}; or pass allow_pickle=True to put() and get()") from None
+    encoder = _Encoder()
+    return encoder.pieces(encoder.pickled(value))
+
+
+def decode(memory: Any, allow_pickle: bool) -> Any:
+    """The value of an object. Its arrays are read-only views of the buffer `memory`.
+
+    PyTorch has no read-only tensors. They are views of a writable `memory`, which must be private, and otherwise copies.
+    """
+    try:
+        tree, buffers = _split(memoryview(memory).cast("B"))
+        leaves = [_load_leaf(leaf, buffers) for leaf in tree["leaves"]]
+        match tree["value"]:
+            case ["pickle", first, *others]:
+                pickled, outside = buffers.take(first), [buffers.take(index) for index in others]
+            case root:
+                return _value_of(root, leaves)
+    except Error:
+        raise
+    except _MALFORMED as error:
+        raise make("usage", f"the object is damaged ({error!s:.200}): put() it again") from error
+    if not allow_pickle:
+        raise make("usage", "the object is a pickle, which can run code: pass allow_pickle=True if you trust all clients")
+    return _Unpickler(pickled, outside, leaves).load()
+
+
+class _Encoder:
+    """The leaves and the buffers of one object."""
+
+    def __init__(self) -> None:
+        self._buffers = Buffers()
+        self._leaves: list[Leaf] = []
+        self._tensors: list[tuple[Leaf, Any]] = []
+        # Each entry keeps its value, because the id of a freed one is used again.
+        self._seen: dict[int, tuple[int, Any]] = {}
+
+    def node(self, value: Any, depth: int) -> Any:
+        """The node of a value. Types must match exactly, because a subclass would return as its base."""
+        kind = type(value)
+        if value is None or kind in (bool, str):
+            return value
+        if kind is int:
+            return value if abs(value) <= 2**53 else ["int", f"{value:x}"]
+        if kind is float:
+            return value if math.isfinite(value) else ["float", _FLOAT.pack(value).hex()]
+        if kind not in (list, tuple, dict, OrderedDict):
+            return ["leaf", self.leaf(value)]
+        if depth >= _MAX_DEPTH:
+            raise UnsupportedError(f"a {kind.__name__} contains itself or has more than {_MAX_DEPTH} levels: flatten it")
+        if kind is OrderedDict:
+            return self._ordered(value, depth)
+        items = [part for item in value.items() for part in item] if kind is dict else value
+        return [kind.__name__, *[self.node(item, depth + 1) for item in items]]
+
+    def _ordered(self, value: OrderedDict[Any, Any], depth: int) -> Any:
+        if others := vars(value).keys() - {"_metadata"}:
+            raise UnsupportedError(f"the attributes {sorted(others)} of an OrderedDict cannot be stored: delete them")
+        return ["ordered", self.node(dict(value), depth), self.node(vars(value), depth)]
+
+    def leaf(self, value: Any) -> int:
+        """The index of a value's leaf."""
+        if id(value) not in self._seen:
+            self._leaves.append(self._describe(value))
+            self._seen[id(value)] = len(self._leaves) - 1, value
+        return self._seen[id(value)][0]
+
+    def _describe(self, value: Any) -> Leaf:
+        if type(value) is bytes:
+            return {"kind": "bytes", "buffer": self._buffers.add(value)}
+        if _is_instance(value, "numpy", "ndarray") or _is_instance(value, "numpy", "generic"):
+            from mcomp import _ndarrays
+
+            return _ndarrays.describe(value, self._buffers)
+        if _is_instance(value, "torch", "Tensor"):
+            leaf = _tensors.describe(value)
+            self._tensors.append((leaf, value))
+            return leaf
+        if _is_instance(value, "pyarrow", "Table"):
+            return _tables.describe_table(value, self._buffers)
+        if _is_instance(value, "pandas", "DataFrame"):
+            return _tables.describe_frame(value, self._buffers)
+        raise UnsupportedError(f"a {type(value).__name__} cannot be stored: convert it, for example to an array or a dict")
+
+    def pickled(self, value: Any) -> Any:
+        """The node of a pickle. It covers the whole value, so that shared parts and cycles stay."""
+        file, outside = io.BytesIO(), list[pickle.PickleBuffer]()
+        pickler = _TensorPickler if sys.modules.get("torch") else _Pickler
+        try:
+            pickler(file, outside, self).dump(value)
+        except (pickle.PicklingError, AttributeError, RecursionError) as error:
+            raise TypeError(f"this {type(value).__name__} cannot be pickled: {error}") from error
+        return ["pickle", self._buffers.add(file.getbuffer()), *[self._buffers.add(each.raw()) for each in outside]]
+
+    def pieces(self, root: Any) -> list[memoryview]:
+        """All bytes of the object."""
+        _tensors.place(self._tensors, self._buffers)
+        tree = {"buffers": self._buffers.sizes(), "leaves": self._leaves, "value": root}
+        # With escapes, two lone surrogates would return as one character.
+        text = json.dumps(tree, ensure_ascii=False, separators=(",", ":")).encode(errors="surrogatepass")
+        return self._buffers.behind(_HEAD.pack(_MAGIC, len(text)) + text)
+
+
+class _Pickler(pickle.Pickler):
+    """Leaves the memory of arrays outside the pickle."""
+
+    def __init__(self, file: io.BytesIO, outside: list[pickle.PickleBuffer], encoder: _Encoder) -> None:
+        super().__init__(file, 5, buffer_callback=outside.append)
+        self._encoder = encoder
+
+
+class _TensorPickler(_Pickler):
+    """Also turns tensors into leaves, because PyTorch would copy them into the pickle."""
+
+    def persistent_id(self, value: Any) -> int | None:
+        return self._encoder.leaf(value) if _tensors.is_plain(value) and not vars(value) else None
+
+
+class _Unpickler(pickle.Unpickler):
+    def __init__(self, pickled: memoryview, outside: list[memoryview], leaves: list[Any]) -> None:
+        super().__init__(io.BytesIO(pickled), buffers=outside)
+        self._leaves = leaves
+
+    def persistent_load(self, index: int) -> Any:
+        return self._leaves[index]
+
+
+def _is_instance(value: Any, package: str, name: str) -> bool:
+    """Like `isinstance`, without an import. A package that is not imported has no instances."""
+    return isinstance(value, getattr(sys.modules.get(package), name, ()))
+
+
+def _split(memory: memoryview) -> tuple[Any, Buffers]:
+    """The tree and the buffers of an object."""
+    magic, length = _HEAD.unpack_from(memory)
+    end = _HEAD.size + length
+    if magic != _MAGIC or end > len(memory):
+        raise ValueError(f"it begins with {magic!r} and a tree of {length} bytes")
+    tree = json.loads(str(memory[_HEAD.size : end], "utf-8", "surrogatepass"))
+    return tree, Buffers.of(memory, aligned(end), tree["buffers"])
+
+
+def _load_leaf(leaf: Leaf, buffers: Buffers) -> Any:
+    match leaf["kind"]:
+        case "bytes":
+            return bytes(buffers.take(leaf["buffer"]))
+        case "array" | "scalar":
+            from mcomp import _ndarrays
+
+            return _ndarrays.load(leaf, buffers)
+        case "tensor":
+            return _tensors.load(leaf, buffers)
+        case "table" | "frame":
+            return _tables.load(leaf, buffers)
+    raise ValueError(f"{leaf['kind']!r} is no kind of leaf")
+
+
+def _value_of(node: Any, leaves: list[Any]) -> Any:
+    if type(node) not in (list, dict):
+        return node
+    match node:
+        case ["leaf", int(index)] if index >= 0:
+            return leaves[index]
+        case ["int", str(digits)]:
+            return int(digits, 16)
+        case ["float", str(digits)]:
+            return _FLOAT.unpack(bytes.fromhex(digits))[0]
+        case ["list" | "tuple" | "dict" as kind, *nodes]:
+            items = [_value_of(each, leaves) for each in nodes]
+            if kind == "dict":
+                return dict(zip(items[::2], items[1::2], strict=True))
+            return items if kind == "list" else tuple(items)
+        case ["ordered", ["dict", *_] as entries, ["dict"] | ["dict", "_metadata", _] as attributes]:
+            ordered = OrderedDict(_value_of(entries, leaves))
+            vars(ordered).update(_value_of(attributes, leaves))
+            return ordered
+    raise ValueError(f"{node!r:.80} is no node")

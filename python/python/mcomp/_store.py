@@ -1,0 +1,92 @@
+"""`put` and `get`: the choice among the three forms in which a name holds a value.
+
+- An ndarray becomes a mutable `Array`.
+- A list of numbers of one type becomes an immutable `Array`, which `get` turns into the list again.
+- Every other value becomes an immutable object (`_objects`), of which each machine has one copy (`_copies`).
+"""
+
+from __future__ import annotations
+
+import contextlib
+import importlib.util
+import os
+import sys
+from typing import TYPE_CHECKING, Any
+
+from mcomp import _copies, _core, _objects, _values
+from mcomp._errors import NotFoundError, UsageError, make
+from mcomp._places import find, handle_of
+
+if TYPE_CHECKING:
+    from mcomp._array import Array
+
+_MAX_DIMENSIONS = 32
+
+
+def put(core: _core.Cluster, name: str, value: Any, replace: bool, allow_pickle: bool) -> Array | None:
+    """See `Cluster.put`."""
+    is_list = _is_list_of_numbers(value)
+    if is_list or _is_array(value, allow_pickle):
+        from mcomp import _array
+
+        return _array.put(core, name, value, replace, (_values.IMMUTABLE,) if is_list else ())
+    pieces = _objects.encode(value, allow_pickle)
+    label = _values.OBJECT, os.urandom(16).hex()
+    _values.store(core, name, pieces, sum(map(len, pieces)), (label, _values.IMMUTABLE), replace)
+    return None
+
+
+def get(core: _core.Cluster, name: str, allow_pickle: bool, wait: float) -> Any:
+    """One version of a value. The call starts again if that version ends before it was read."""
+    while True:
+        allocation = find(core, name, wait)
+        with contextlib.suppress(NotFoundError):
+            if _values.OBJECT not in dict(allocation.labels):
+                return _read(core, allocation)
+            memory = _copies.memory_of(handle_of(core, allocation), allocation)
+            break
+    try:
+        return _objects.decode(memory, allow_pickle)
+    except UsageError as error:
+        raise make(error.kind, f"{name!r} was not loaded: {error}") from error
+
+
+def _read(core: _core.Cluster, allocation: _core.Allocation) -> Any:
+    """A private copy of an array, a list of numbers, or plain bytes."""
+    _copies.remove_unused()
+    if _values.ARRAY not in dict(allocation.labels):
+        return _values.Version(core, allocation).read(_values.WHOLE)
+    from mcomp._array import Array
+
+    array = Array(core, allocation, "r").read()
+    return array.tolist() if _values.IMMUTABLE in allocation.labels else array
+
+
+def _is_array(value: Any, allow_pickle: bool) -> bool:
+    """Whether a value becomes a mutable array. An array of Python objects can only be pickled."""
+    if sys.modules.get("numpy") is None:
+        return False
+    import numpy as np
+
+    from mcomp import _array, _ndarrays
+
+    is_array = _ndarrays.is_plain(value) or type(value) in (np.matrix, np.recarray) or isinstance(value, _array.Array)
+    return is_array and not (allow_pickle and value.dtype.hasobject)
+
+
+def _is_list_of_numbers(value: Any) -> bool:
+    """Whether an array returns these nested lists exactly."""
+    if type(value) is not list:
+        return False
+    rows = [value]
+    for _ in range(_MAX_DIMENSIONS):
+        # A row that occurs twice may contain itself.
+        items = [item for row in {id(row): row for row in rows}.values() for item in row]
+        kinds = set(map(type, items))
+        if len(set(map(len, rows))) > 1 or kinds not in ({list}, {bool}, {int}, {float}):
+            return False
+        if kinds != {list}:
+            fits = kinds != {int} or -(2**63) <= min(items) <= max(items) < 2**63
+            return fits and importlib.util.find_spec("numpy") is not None
+        rows = items
+    return False

@@ -1,0 +1,108 @@
+"""Arrow tables and DataFrames as leaves of an object. Their buffer is a stream of Arrow's IPC format.
+
+A DataFrame passes through Arrow, which changes some values in silence. So `describe_frame` reads its result back, and
+compares it. The leaf has two things that Arrow forgets: the columns of Python objects, and the frequency of the index.
+"""
+
+from __future__ import annotations
+
+import re
+import sys
+from typing import Any
+
+from mcomp._buffers import Buffers, Leaf, UnsupportedError
+
+_OLDEST_ARROW = 15
+"""Major version. Arrow before 14.0.1 loads pickles that it finds in a schema."""
+
+_DIVIDED_UNIT = re.compile(r"/\W*\d")
+"""NumPy ends the process for a type such as "M8[s/0]"."""
+
+
+class _Sink(list[Any]):
+    """A file that keeps the buffers of Arrow, without a copy."""
+
+    closed = False
+    write = list.append
+
+
+def describe_table(table: Any, buffers: Buffers) -> Leaf:
+    """The leaf of an Arrow table."""
+    arrow, sink = _arrow(), _Sink()
+    with arrow.ipc.new_stream(sink, table.schema) as writer:
+        writer.write_table(table)
+    return {"kind": "table", "buffer": buffers.add(*sink)}
+
+
+def describe_frame(frame: Any, buffers: Buffers) -> Leaf:
+    """The leaf of a DataFrame."""
+    if type(frame) is not sys.modules["pandas"].DataFrame:
+        raise UnsupportedError(f"a {type(frame).__name__} may be more than its columns: store pandas.DataFrame() of it")
+    objects = [at for at, (_, column) in enumerate(frame.items()) if _has_python_objects(column)]
+    leaf = {"kind": "frame", "objects": objects, "frequency": getattr(frame.index, "freqstr", None)}
+    try:
+        arrow = _arrow()
+    except ImportError as error:
+        raise UnsupportedError(f"a DataFrame needs Arrow ({error}): install pyarrow") from error
+    try:
+        table = arrow.Table.from_pandas(frame, nthreads=1)
+        change = _first_change(frame, _frame_of(table, leaf))
+    except (arrow.ArrowException, ValueError, TypeError, OverflowError) as error:
+        raise UnsupportedError(f"Arrow cannot hold this DataFrame ({error}): convert that part") from error
+    if change is not None:
+        raise UnsupportedError(f"Arrow would change {change} of this DataFrame: convert that part")
+    return describe_table(table, buffers) | leaf
+
+
+def _has_python_objects(column: Any) -> bool:
+    """Whether a column has objects other than arrays. Arrow would turn lists into arrays, and integers into floats."""
+    return column.dtype == object and not any(type(cell) is sys.modules["numpy"].ndarray for cell in column)
+
+
+def _first_change(frame: Any, kept: Any) -> str | None:
+    for what, labels, kept_labels in ("the index", frame.index, kept.index), ("the labels", frame.columns, kept.columns):
+        if not labels.equals(kept_labels) or list(labels.names) != list(kept_labels.names):
+            return what
+    for (name, column), (_, kept_column) in zip(frame.items(), kept.items(), strict=True):
+        if column.dtype == object:
+            # Arrow has one kind of missing value.
+            column, kept_column = column.dropna(), kept_column.dropna()
+        if column.dtype != kept_column.dtype or not column.equals(kept_column):
+            return f"column {name!r}"
+    return None
+
+
+def load(leaf: Leaf, buffers: Buffers) -> Any:
+    """A table or a DataFrame. Columns stay in their buffer where their type allows that."""
+    arrow, memory = _arrow(), buffers.take(leaf["buffer"])
+    try:
+        options = arrow.ipc.IpcReadOptions(use_threads=False)
+        table = arrow.ipc.open_stream(arrow.py_buffer(memory), options=options).read_all()
+        # Arrow follows the offsets of strings and lists without a check.
+        table.validate(full=True)
+        return table if leaf["kind"] == "table" else _frame_of(table, leaf)
+    except (arrow.ArrowException, OSError, AttributeError, AssertionError, SyntaxError) as error:
+        raise ValueError(str(error)) from error
+
+
+def _frame_of(table: Any, leaf: Leaf) -> Any:
+    import pandas
+
+    described = table.schema.pandas_metadata
+    for column in (*described["columns"], *described["column_indexes"]):
+        if _DIVIDED_UNIT.search(f"{column['numpy_type']} {column['pandas_type']}"):
+            raise ValueError(f"{column!r} is not a column")
+    frame = table.to_pandas(split_blocks=True, use_threads=False)
+    for at in set(leaf["objects"]):
+        frame.isetitem(at, pandas.Series(table.column(at).to_pylist(), frame.index, object))
+    if leaf["frequency"] is not None and isinstance(frame.index, (pandas.DatetimeIndex, pandas.TimedeltaIndex)):
+        frame.index.freq = leaf["frequency"]
+    return frame
+
+
+def _arrow() -> Any:
+    import pyarrow
+
+    if int(pyarrow.__version__.partition(".")[0]) < _OLDEST_ARROW:
+        raise ImportError(f"pyarrow {pyarrow.__version__} can run code from a table: install {_OLDEST_ARROW} or newer")
+    return pyarrow

@@ -1,0 +1,103 @@
+"""Tensors of PyTorch in objects."""
+
+import json
+import struct
+
+import mcomp
+import pytest
+import torch
+from mcomp import _objects
+
+pytestmark = pytest.mark.filterwarnings("error")
+
+
+def returned(name, value, **options):
+    assert mcomp.put(name, value, replace=True, **options) is None
+    return mcomp.get(name, **options)
+
+
+def tied_model():
+    model = torch.nn.Sequential(torch.nn.Embedding(999, 64), torch.nn.BatchNorm1d(64), torch.nn.Linear(64, 999))
+    model[2].weight = model[0].weight
+    return model.eval()
+
+
+def test_a_checkpoint_keeps_ties_metadata_and_integer_keys(name):
+    model, words = tied_model(), torch.arange(5)
+    optimizer = torch.optim.Adam(model[1].parameters())
+    model(words).sum().backward()
+    optimizer.step()
+    weights, state = returned(name, (model.state_dict(), optimizer.state_dict()))
+    assert weights._metadata == model.state_dict()._metadata
+    assert weights["0.weight"].data_ptr() == weights["2.weight"].data_ptr()
+    assert len(mcomp.read(name)) < 1.1 * model[0].weight.nbytes
+    torch.testing.assert_close(state["state"], optimizer.state_dict()["state"], rtol=0, atol=0)
+    other = tied_model()
+    other.load_state_dict(weights, assign=True)
+    assert torch.equal(other(words), model(words))
+
+
+def test_types_and_views_return_exactly(name):
+    matrix, waves = torch.rand(40, 40), torch.rand(3, dtype=torch.complex64)
+    dtypes = torch.bfloat16, torch.float16, torch.float8_e4m3fn, torch.bool, torch.uint16, torch.complex128
+    tensors = [
+        *(matrix.to(dtype) for dtype in dtypes), matrix[3:], matrix.T, matrix[:, 5], matrix[2].expand(7, 40), matrix[:0],
+        matrix.view(torch.uint8)[0, 1:], waves.conj(), waves.conj().imag, torch.tensor(7), torch.empty(0, 3),
+        torch.nn.Parameter(matrix), torch.nn.Parameter(matrix, False), torch.ones(2, requires_grad=True) * 2,
+    ]  # fmt: skip
+    for group in [tensors, tensors[6:12:5] + [matrix[0, 1:]], *([tensor] for tensor in tensors)]:
+        for found, tensor in zip(returned(name, group), group, strict=True):
+            assert (type(found), found.dtype, found.shape) == (type(tensor), tensor.dtype, tensor.shape)
+            assert (found.tolist(), found.requires_grad) == (tensor.tolist(), tensor.requires_grad)
+    assert matrix.untyped_storage().resizable()
+
+
+def test_a_view_costs_only_its_elements(name):
+    matrix = torch.rand(1000, 1000)
+    for view in matrix[500], matrix[:, 500], matrix[0].expand(1000, 1000):
+        assert torch.equal(returned(name, view), view)
+        assert len(mcomp.read(name)) < 5000
+
+
+def test_a_store_changes_only_its_own_result(name):
+    first = returned(name, torch.ones(9))
+    first += 1
+    assert (first.sum(), mcomp.get(name).sum()) == (18, 9)
+    memory = mcomp.read(name)
+    _objects.decode(memory, False).zero_()
+    assert memory == mcomp.read(name)
+
+
+def test_a_pickled_module_has_its_tensors_in_the_shared_copy(name):
+    model = tied_model()
+    found = returned(name, model, allow_pickle=True)
+    assert found[0].weight is found[2].weight
+    assert not found[0].weight.untyped_storage().resizable()
+    assert torch.equal(found(torch.arange(5)), model(torch.arange(5)))
+
+
+@pytest.mark.filterwarnings("ignore")
+def test_other_tensors_are_rejected(name):
+    for tensor in torch.eye(2).to_sparse(), torch.empty(2, device="meta"), torch.nested.nested_tensor([torch.ones(1)]):
+        with pytest.raises(TypeError, match="allow_pickle"):
+            mcomp.put(name, {"a": tensor})
+    freed = torch.ones(9)
+    freed.untyped_storage().resize_(0)
+    with pytest.raises(ValueError, match="storage"):
+        mcomp.put(name, freed)
+
+
+def test_a_forged_tensor_is_rejected():
+    def decode(**changes):
+        leaf = {"kind": "tensor", "dtype": "int64", "shape": [8], "strides": [1], "offset": 0, "buffer": 0}
+        leaf |= {"requires_grad": False, "is_parameter": False} | changes
+        tree = json.dumps({"buffers": [64], "leaves": [leaf], "value": ["leaf", 0]}).encode()
+        return _objects.decode(b"mcomp.o1" + struct.pack("<Q", len(tree)) + tree + bytes(128), False)
+
+    assert decode().tolist() == [0] * 8
+    for changes in [
+        {"shape": [9]}, {"offset": 1}, {"offset": -1}, {"strides": [-1]}, {"strides": [2**61]}, {"strides": []},
+        {"dtype": "load"}, {"dtype": "qint8"}, {"shape": [2**62] * 2, "strides": [0, 0]}, {"requires_grad": True},
+    ]:  # fmt: skip
+        with pytest.raises(mcomp.UsageError):
+            decode(**changes)

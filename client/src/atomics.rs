@@ -3,6 +3,8 @@
 use mcomp_net::CallError;
 use mcomp_wire::{AtomicOp, AtomicReply, Cas16Reply, Malformed, Request, ServerRange};
 
+use crate::cluster::MAX_PART;
+use crate::layout::Located;
 use crate::request::OutgoingRequest;
 use crate::{Cluster, Error};
 
@@ -89,16 +91,22 @@ impl Cluster {
         self.call(server, request, |body| AtomicReply::parse(body).map_err(|error| self.malformed_reply(server, error)))
     }
 
-    /// Home server and address of an aligned integer. Servers hold whole blocks, so no integer spans two.
+    /// Home server and address of an aligned integer.
     pub(crate) fn locate_atomic(&self, addr: u64, align: u64) -> Result<ServerRange, Error> {
-        let range = self.check_range(addr, align)?;
-        if !range.addr().is_multiple_of(align) {
-            return Err(Error::Unaligned { addr, align });
-        }
-        Ok(ServerRange { server: (range.addr() / self.space().k()) as u32, addr: range.addr(), len: align })
+        aligned_word(self.check_range(addr, align)?, addr)
     }
 
     fn malformed_reply(&self, server: u32, error: Malformed) -> Error {
         self.pool(server).label().protocol(CallError::from(error).to_string())
+    }
+}
+
+/// Checks the alignment of an integer at the address `addr` of a call. Extents are whole blocks, so it then has one piece.
+#[inline]
+pub(crate) fn aligned_word(word: Located<'_>, addr: u64) -> Result<ServerRange, Error> {
+    let align = word.len();
+    match word.single_piece(MAX_PART) {
+        Some(piece) if piece.addr.is_multiple_of(align) => Ok(piece),
+        _ => Err(Error::Unaligned { addr, align }),
     }
 }

@@ -6,9 +6,10 @@
 
 use std::borrow::Cow;
 
-use mcomp_wire::{AddressRange, AtomicOp, Request, ServerRange, Status, limits};
+use mcomp_wire::{AtomicOp, Request, ServerRange, Status, limits};
 
-use crate::cluster::{MAX_PART, zeros};
+use crate::atomics::aligned_word;
+use crate::cluster::{MAX_PART, bytes_of, zeros};
 use crate::pipeline::Pipeline;
 use crate::transfer::{OnFailure, run_pipelines};
 use crate::{Cluster, Error, Exchanged, Exchanged16};
@@ -89,21 +90,22 @@ impl<'a> Batch<'a> {
 
     /// Adds a read. Its result is [`BatchOutcome::Bytes`].
     pub fn read(&mut self, addr: u64, len: u64) -> &mut Self {
-        let range = self.check_range(addr, len);
+        let mut bytes = Vec::new();
         // A read of one part allocates when its bytes arrive. A longer one allocates now, so that it fails before it is sent.
-        let bytes = if range.is_ok() && len > MAX_PART { zeros(len) } else { Ok(Vec::new()) };
-        match bytes {
-            Ok(bytes) => self.add(range, BatchOutcome::Bytes(bytes), &mut [], MAX_PART, read_of),
-            Err(error) => self.add(Err(error), BatchOutcome::Done, &mut [], MAX_PART, read_of),
+        if len > MAX_PART {
+            match self.handles.locate(addr, len).and_then(|_| zeros(len)) {
+                Ok(zeros) => bytes = zeros,
+                Err(error) => return self.add_failed(error),
+            }
         }
+        self.add((addr, len), BatchOutcome::Bytes(bytes), &mut [], MAX_PART, read_of)
     }
 
     /// Adds a read into `buffer`. Its result is [`BatchOutcome::Done`]. After an error `buffer` may have changed.
     ///
     /// For many small reads this is faster than [`Batch::read`], because it allocates nothing.
     pub fn read_into(&mut self, addr: u64, buffer: &'a mut [u8]) -> &mut Self {
-        let range = self.check_range(addr, buffer.len() as u64);
-        self.add(range, BatchOutcome::Done, buffer, MAX_PART, read_of)
+        self.add((addr, buffer.len() as u64), BatchOutcome::Done, buffer, MAX_PART, read_of)
     }
 
     /// Adds a write of borrowed or owned bytes.
@@ -112,20 +114,14 @@ impl<'a> Batch<'a> {
         if data.len() > MAX_COPIED_WRITE {
             return self.add_large_write(addr, data.into());
         }
-        let range = self.check_range(addr, data.len() as u64);
-        let first = range.as_ref().map_or(0, |range| range.addr());
-        self.add(range, BatchOutcome::Done, &mut [], MAX_PART, |part| {
-            let at = (part.addr - first) as usize;
-            Request::Write { addr: part.addr, data: &data[at..][..part.len as usize] }
-        })
+        let write = |at, part: ServerRange| Request::Write { addr: part.addr, data: bytes_of(part, at, &data) };
+        self.add((addr, data.len() as u64), BatchOutcome::Done, &mut [], MAX_PART, write)
     }
 
     fn add_large_write(&mut self, addr: u64, data: WriteData<'a>) -> &mut Self {
-        let range = self.check_range(addr, data.as_slice().len() as u64);
-        let first = range.as_ref().map_or(0, |range| range.addr());
-        self.add_parts(range, BatchOutcome::Done, &mut [], MAX_PART, |frames, item, part| {
-            let at = (part.addr - first) as usize;
-            let write = LargeWrite::new(part.addr, &data, at..at + part.len as usize);
+        let range = (addr, data.as_slice().len() as u64);
+        self.add_parts(range, BatchOutcome::Done, &mut [], MAX_PART, |frames, item, at, part| {
+            let write = LargeWrite::new(part.addr, &data, at as usize..(at + part.len) as usize);
             let frame = frames.frame_for(part.server, &write.request());
             frame.push_large(item, write);
             frame
@@ -134,9 +130,8 @@ impl<'a> Batch<'a> {
 
     /// Adds a write of `byte` to each of the `len` bytes from `addr` on.
     pub fn fill(&mut self, addr: u64, len: u64, byte: u8) -> &mut Self {
-        let range = self.check_range(addr, len);
-        let fill = |part: ServerRange| Request::Fill { addr: part.addr, len: part.len, byte };
-        self.add(range, BatchOutcome::Done, &mut [], limits::MAX_SPAN, fill)
+        let fill = |_, part: ServerRange| Request::Fill { addr: part.addr, len: part.len, byte };
+        self.add((addr, len), BatchOutcome::Done, &mut [], limits::MAX_SPAN, fill)
     }
 
     /// Adds an atomic operation. Its result is [`BatchOutcome::Previous`].
@@ -146,29 +141,20 @@ impl<'a> Batch<'a> {
         if op == AtomicOp::CompareExchange {
             return self.compare_exchange(addr, 0, operand);
         }
-        let range = self.check_aligned(addr, 8);
-        let atomic = |ServerRange { addr, .. }| Request::Atomic { addr, op, operand, expected: 0 };
-        self.add(range, BatchOutcome::Previous(0), &mut [], MAX_PART, atomic)
+        self.add_atomic(addr, 8, BatchOutcome::Previous(0), |addr| Request::Atomic { addr, op, operand, expected: 0 })
     }
 
     /// Adds a compare-exchange. Its result is [`BatchOutcome::Exchanged`].
     pub fn compare_exchange(&mut self, addr: u64, expected: u64, new: u64) -> &mut Self {
-        let range = self.check_aligned(addr, 8);
         let exchanged = BatchOutcome::Exchanged(Exchanged { swapped: false, previous: 0 });
         let op = AtomicOp::CompareExchange;
-        self.add(range, exchanged, &mut [], MAX_PART, |ServerRange { addr, .. }| Request::Atomic {
-            addr,
-            op,
-            operand: new,
-            expected,
-        })
+        self.add_atomic(addr, 8, exchanged, |addr| Request::Atomic { addr, op, operand: new, expected })
     }
 
     /// Adds a compare-exchange of 16 bytes. Its result is [`BatchOutcome::Exchanged16`].
     pub fn compare_exchange_16(&mut self, addr: u64, expected: u128, new: u128) -> &mut Self {
-        let range = self.check_aligned(addr, 16);
         let exchanged = BatchOutcome::Exchanged16(Exchanged16 { swapped: false, previous: 0 });
-        self.add(range, exchanged, &mut [], MAX_PART, |ServerRange { addr, .. }| Request::Cas16 { addr, expected, new })
+        self.add_atomic(addr, 16, exchanged, |addr| Request::Cas16 { addr, expected, new })
     }
 
     /// Number of items.
@@ -203,52 +189,55 @@ impl<'a> Batch<'a> {
         progress.finish(cluster)
     }
 
-    #[inline]
-    fn check_range(&self, addr: u64, len: u64) -> Result<AddressRange, Error> {
-        self.handles.locate(addr, len)
+    /// Adds an atomic of `len` bytes. `request` gets its address in the cluster.
+    #[inline(always)]
+    fn add_atomic(
+        &mut self,
+        addr: u64,
+        len: u64,
+        outcome: BatchOutcome,
+        request: impl Fn(u64) -> Request<'static>,
+    ) -> &mut Self {
+        match self.handles.locate(addr, len).and_then(|word| aligned_word(word, addr)) {
+            Ok(_) => self.add((addr, len), outcome, &mut [], MAX_PART, |_, word| request(word.addr)),
+            Err(error) => self.add_failed(error),
+        }
     }
 
-    /// Checks the address of an atomic of `align` bytes.
-    fn check_aligned(&self, addr: u64, align: u64) -> Result<AddressRange, Error> {
-        let range = self.check_range(addr, align)?;
-        if range.addr().is_multiple_of(align) { Ok(range) } else { Err(Error::Unaligned { addr, align }) }
-    }
-
-    /// Adds an item, split into requests for at most `max_len` bytes each. `outcome` is the result of a successful item;
-    /// replies fill in its values.
+    /// Adds an item for an address and a length, split into requests for at most `max_len` bytes each. `request` gets the
+    /// position of a part in the item. `outcome` is the result of a successful item; replies fill in its values.
     #[inline(always)]
     fn add<'r>(
         &mut self,
-        range: Result<AddressRange, Error>,
+        range: (u64, u64),
         outcome: BatchOutcome,
         buffer: &'a mut [u8],
         max_len: u64,
-        request: impl Fn(ServerRange) -> Request<'r>,
+        request: impl Fn(u64, ServerRange) -> Request<'r>,
     ) -> &mut Self {
-        let first = range.as_ref().map_or(0, |range| range.addr());
-        self.add_parts(range, outcome, buffer, max_len, |frames, item, part| {
-            let request = request(part);
+        self.add_parts(range, outcome, buffer, max_len, |frames, item, at, part| {
+            let request = request(at, part);
             let frame = frames.frame_for(part.server, &request);
-            frame.push(item, (part.addr - first) as usize, &request);
+            frame.push(item, at as usize, &request);
             frame
         })
     }
 
-    /// Adds an item whose parts are put into frames by `push`, which returns the frame. An item with an error is not sent.
+    /// Adds an item whose parts are put into frames by `push`, which returns the frame.
     #[inline(always)]
     fn add_parts(
         &mut self,
-        range: Result<AddressRange, Error>,
+        (addr, len): (u64, u64),
         outcome: BatchOutcome,
         buffer: &'a mut [u8],
         max_len: u64,
-        push: impl for<'f> Fn(&'f mut Frames<'a>, usize, ServerRange) -> &'f mut BatchFrame<'a>,
+        push: impl for<'f> Fn(&'f mut Frames<'a>, usize, u64, ServerRange) -> &'f mut BatchFrame<'a>,
     ) -> &mut Self {
-        match range {
+        match self.handles.locate(addr, len) {
             Ok(range) => {
-                let item = self.progress.add(outcome, range.len(), buffer);
-                for part in range.pieces(max_len) {
-                    let frame = push(&mut self.frames, item, part);
+                let item = self.progress.add(outcome, len, buffer);
+                for (at, part) in range.placed_pieces(max_len) {
+                    let frame = push(&mut self.frames, item, at, part);
                     if let Some((index, generation)) = self.handles.selected() {
                         frame.set_handle_of_last(index, generation);
                     }
@@ -259,10 +248,16 @@ impl<'a> Batch<'a> {
         }
         self
     }
+
+    /// Adds an item that is not sent.
+    fn add_failed(&mut self, error: Error) -> &mut Self {
+        self.progress.add_failed(error);
+        self
+    }
 }
 
 #[inline]
-fn read_of(part: ServerRange) -> Request<'static> {
+fn read_of(_at: u64, part: ServerRange) -> Request<'static> {
     Request::Read { addr: part.addr, len: part.len }
 }
 

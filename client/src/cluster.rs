@@ -11,11 +11,12 @@ use mcomp_pager::mapped_address;
 use mcomp_process::PerProcess;
 use mcomp_wire::control::Welcome;
 use mcomp_wire::meta::{Allocation, Fence};
-use mcomp_wire::{AddressRange, Generation, Request, ServerRange, Space, limits};
+use mcomp_wire::{Generation, Request, ServerRange, Space, limits};
 
 use crate::added_servers::{AddedServers, RefreshLimiter};
 use crate::connection::{RequestPrefix, SessionConnection};
 use crate::handle::Handle;
+use crate::layout::{Layout, Located};
 use crate::metadata_pool::MetadataPool;
 use crate::pipeline::Pipeline;
 use crate::pool::{Pool, PooledConnection};
@@ -38,7 +39,8 @@ const LONG_WRITE_PART: u64 = 512 << 10;
 /// Clones share their connections. All methods may be called from many threads at once. Addresses and lengths are in bytes;
 /// the first address is 0, the last one [`Cluster::size`] - 1. Calls for zero bytes do nothing.
 ///
-/// A *handle* from [`Cluster::open`] is a `Cluster` too. Its addresses are offsets in one allocation.
+/// A *handle* from [`Cluster::open`] is a `Cluster` too. Its addresses are offsets in one allocation, also if that is split
+/// over several servers.
 ///
 /// # Errors
 ///
@@ -58,7 +60,7 @@ pub struct Cluster {
     /// The allocation to which all requests for memory belong.
     handle: Option<Arc<Handle>>,
     /// The memory in which the addresses of calls are counted.
-    bounds: AddressRange,
+    layout: Layout,
     /// `fence` and the generation of `handle`, as requests carry them.
     prefix: RequestPrefix,
 }
@@ -96,8 +98,8 @@ impl Cluster {
     }
 
     fn of(inner: Arc<Inner>) -> Cluster {
-        let (bounds, prefix) = (inner.space.whole(), RequestPrefix::default());
-        Cluster { inner, pinned_epoch: None, fence: None, handle: None, bounds, prefix }
+        let (layout, prefix) = (Layout::whole(inner.space), RequestPrefix::default());
+        Cluster { inner, pinned_epoch: None, fence: None, handle: None, layout, prefix }
     }
 
     /// Returns a handle for an allocation, as [`Cluster::open`] does for a name. It sends no message.
@@ -107,13 +109,10 @@ impl Cluster {
     /// [`Error::Options`]: the allocation is on a server that mcomp.cfg does not list.
     pub fn open_allocation(&self, allocation: &Allocation) -> Result<Cluster, Error> {
         let whole = self.whole();
-        if allocation.generation == 0 || allocation.size > allocation.capacity {
-            return Err(Error::Usage(format!("no server has returned this allocation: {allocation:?}")));
-        }
         self.check_listed(allocation)?;
-        let bounds = self.space().check(allocation.addr, allocation.size)?;
+        let layout = Layout::of(allocation, self.space())?;
         let handle = Some(Arc::new(Handle::new(allocation.clone(), self.space().k())));
-        Ok(Cluster { handle, bounds, ..whole.pin_epoch()? }.with_fence(self.fence))
+        Ok(Cluster { handle, layout, ..whole.pin_epoch()? }.with_fence(self.fence))
     }
 
     /// Rejects memory of a server that was added after mcomp.cfg was written.
@@ -132,9 +131,18 @@ impl Cluster {
         self.handle.as_deref().map(Handle::allocation)
     }
 
-    /// Address in the cluster of this handle's address 0. Without an allocation it is 0.
-    pub fn base(&self) -> u64 {
-        self.bounds.addr()
+    /// Address in the cluster of this handle's address `addr`, for output. In a split allocation, the next byte may be elsewhere.
+    pub fn address_of(&self, addr: u64) -> u64 {
+        self.layout.address_of(addr)
+    }
+
+    /// Home server of an address of this handle.
+    pub(crate) fn home_server(&self, addr: u64) -> u32 {
+        (self.address_of(addr) / self.space().k()) as u32
+    }
+
+    pub(crate) fn layout(&self) -> &Layout {
+        &self.layout
     }
 
     /// The whole address space. It keeps the fencing token of this handle.
@@ -188,7 +196,7 @@ impl Cluster {
 
     /// Size of the address space in bytes, or of the allocation of a handle.
     pub fn size(&self) -> u64 {
-        self.bounds.len()
+        self.layout.size()
     }
 
     /// Writes `data` to `addr`.
@@ -201,18 +209,16 @@ impl Cluster {
         let range = self.check_range(addr, data.len() as u64)?;
         let is_split = data.len() as u64 > MAX_PART || self.replicas() > 1;
         let max_len = if is_split { LONG_WRITE_PART } else { MAX_PART };
-        self.call_parts(
-            range,
-            max_len,
-            |part| OutgoingRequest::new(0, write_of(part, range.addr(), data)),
-            |_, _| Ok(()),
-        )
+        let make = |at, part: ServerRange| {
+            OutgoingRequest::new(0, Request::Write { addr: part.addr, data: bytes_of(part, at, data) })
+        };
+        self.call_parts(range, max_len, make, |_, _| Ok(()))
     }
 
     /// Writes `byte` to each of the `len` bytes from `addr` on.
     pub fn fill(&self, addr: u64, len: u64, byte: u8) -> Result<(), Error> {
         let range = self.check_range(addr, len)?;
-        let make = |ServerRange { addr, len, .. }| OutgoingRequest::new(0, Request::Fill { addr, len, byte });
+        let make = |_, ServerRange { addr, len, .. }| OutgoingRequest::new(0, Request::Fill { addr, len, byte });
         self.call_parts(range, self.max_change_len(), make, |_, _| Ok(()))
     }
 
@@ -229,10 +235,8 @@ impl Cluster {
     pub fn compare(&self, addr: u64, data: &[u8]) -> Result<Option<u64>, Error> {
         let range = self.check_range(addr, data.len() as u64)?;
         let mut first = None;
-        let make = |part: ServerRange| {
-            let at = (part.addr - range.addr()) as usize;
-            let data = &data[at..at + part.len as usize];
-            OutgoingRequest::new(addr + at as u64, Request::Compare { addr: part.addr, data })
+        let make = |at, part: ServerRange| {
+            OutgoingRequest::new(addr + at, Request::Compare { addr: part.addr, data: bytes_of(part, at, data) })
         };
         self.call_parts(range, MAX_PART, make, |tag, body| {
             let index = u64_of(body);
@@ -249,12 +253,12 @@ impl Cluster {
     pub fn checksum(&self, addr: u64, len: u64) -> Result<u32, Error> {
         let range = self.check_range(addr, len)?;
         let mut sums = Vec::new();
-        let make = |ServerRange { addr, len, .. }| OutgoingRequest::new(addr, Request::Checksum { addr, len });
+        let make = |at, ServerRange { addr, len, .. }| OutgoingRequest::new(at, Request::Checksum { addr, len });
         self.call_parts(range, limits::MAX_SPAN, make, |tag, body| {
             sums.push((tag, u32_of(body)));
             Ok(())
         })?;
-        // Replies of several servers arrive in any order; the checksums are combined by address.
+        // Replies of several servers arrive in any order; the checksums are combined by position.
         sums.sort_unstable();
         let lens = range.pieces(limits::MAX_SPAN).map(|part| part.len);
         let mut whole = crc32fast::Hasher::new();
@@ -265,21 +269,21 @@ impl Cluster {
     }
 
     /// Checks the range of a call, and that the memory was not restored. Returns its addresses in the cluster.
-    pub(crate) fn check_range(&self, addr: u64, len: u64) -> Result<AddressRange, Error> {
+    pub(crate) fn check_range(&self, addr: u64, len: u64) -> Result<Located<'_>, Error> {
         Ok(self.check_range_and_epoch(addr, len)?.0)
     }
 
     /// Like [`Cluster::check_range`], and returns the reconnect epoch for the call that begins.
     #[inline(always)]
-    pub(crate) fn check_range_and_epoch(&self, addr: u64, len: u64) -> Result<(AddressRange, u32), Error> {
+    pub(crate) fn check_range_and_epoch(&self, addr: u64, len: u64) -> Result<(Located<'_>, u32), Error> {
         let reconnect_epoch = self.reconnect_epoch()?;
         Ok((self.locate(addr, len)?, reconnect_epoch))
     }
 
     /// Converts the range of a call to addresses in the cluster. A handle first waits until that memory is ready.
     #[inline(always)]
-    pub(crate) fn locate(&self, addr: u64, len: u64) -> Result<AddressRange, Error> {
-        let range = self.bounds.part(addr, len)?;
+    pub(crate) fn locate(&self, addr: u64, len: u64) -> Result<Located<'_>, Error> {
+        let range = self.layout.locate(addr, len)?;
         if let Some(handle) = self.handle().filter(|handle| !handle.is_ready()) {
             self.await_range(handle, range)?;
         }
@@ -422,26 +426,21 @@ impl Cluster {
         self.note_result(reconnect_epoch, result)
     }
 
-    /// Sends one request for each part of a range, to all servers at once.
+    /// Sends one request for each part of a range, to all servers at once. `make` also gets the position in the range.
     fn call_parts<'a>(
         &self,
-        range: AddressRange,
+        range: Located<'_>,
         max_len: u64,
-        make: impl Fn(ServerRange) -> OutgoingRequest<'a>,
+        make: impl Fn(u64, ServerRange) -> OutgoingRequest<'a>,
         mut deliver: impl FnMut(u64, &[u8]) -> Result<(), Error>,
     ) -> Result<(), Error> {
-        let mut parts = range.pieces(max_len);
-        let Some(first) = parts.next() else { return Ok(()) };
-        if parts.next().is_none() {
-            let request = make(first);
+        if let Some(part) = range.single_piece(max_len) {
+            let request = make(0, part);
             let tag = request.tag;
-            return self.call(first.server, request, |body| deliver(tag, body));
+            return self.call(part.server, request, |body| deliver(tag, body));
         }
-        let space = self.inner.space;
-        let shares = range.pieces(space.k()).map(|share| {
-            let of_server = space.check(share.addr, share.len).expect("a part of a valid range");
-            (share.server, of_server.pieces(max_len).map(&make))
-        });
+        let shares = range.shares(self.space(), max_len);
+        let shares = shares.map(|(server, parts)| (server, parts.map(|(at, part)| make(at, part))));
         self.call_many(shares, &mut |_, tag, body: &[u8]| deliver(tag, body))
     }
 
@@ -487,10 +486,10 @@ impl Cluster {
     }
 }
 
-/// Request that writes one server's part of `data`, which begins at `addr`.
-fn write_of(part: ServerRange, addr: u64, data: &[u8]) -> Request<'_> {
-    let at = (part.addr - addr) as usize;
-    Request::Write { addr: part.addr, data: &data[at..at + part.len as usize] }
+/// The bytes of `data` for the part at position `at`.
+#[inline(always)]
+pub(crate) fn bytes_of(part: ServerRange, at: u64, data: &[u8]) -> &[u8] {
+    &data[at as usize..][..part.len as usize]
 }
 
 /// Allocates `len` zero bytes. Returns [`Error::TooLarge`] if this machine has too little memory.

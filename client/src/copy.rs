@@ -24,29 +24,60 @@ impl Cluster {
     ///
     /// # Errors
     ///
-    /// [`Error::Usage`] unless both come from the same [`Cluster::connect`].
+    /// [`Error::Usage`] unless both come from the same [`Cluster::connect`], and if plain addresses overlap the bytes of a
+    /// split allocation.
     pub fn copy_into(&self, from: u64, target: &Cluster, to: u64, len: u64) -> Result<(), Error> {
         self.check_same_client(target)?;
         let (source, target) = (self.pin_epoch()?, target.pin_epoch()?);
-        let (from, to) = (source.check_range(from, len)?.addr(), target.check_range(to, len)?.addr());
-        // Equal addresses need no copy, unless one of two allocations there has ended.
-        if from == to && len > 0 && (source.handle().is_some() || target.handle().is_some()) {
-            let server = (from / self.space().k()) as u32;
-            return source.check_allocation(server, from).and_then(|()| target.check_allocation(server, to));
-        }
         let mut is_partly_done = false;
-        for step in copy_steps(self.space().k(), self.max_change_len(), from, to, len) {
-            source.copy_step(&target, step).map_err(|error| match is_partly_done {
-                true => self.pool(target.home_server(step.to - target.base())).label().partly_done(error),
-                false => error,
-            })?;
-            is_partly_done = true;
+        for Stretch { at, addresses } in source.stretches(from, &target, to, len)? {
+            // Equal addresses need no copy, unless one of two allocations there has ended.
+            if addresses.from == addresses.to && (source.handle().is_some() || target.handle().is_some()) {
+                let server = source.home_server(from + at);
+                source.check_allocation(server, addresses.from)?;
+                target.check_allocation(server, addresses.to)?;
+            }
+            for step in copy_steps(self.space().k(), self.max_change_len(), addresses) {
+                let at = at + (step.from - addresses.from);
+                source.copy_step(from + at, &target, to + at, step).map_err(|error| match is_partly_done {
+                    true => target.pool(target.home_server(to + at)).label().partly_done(error),
+                    false => error,
+                })?;
+                is_partly_done = true;
+            }
         }
         Ok(())
     }
 
-    fn copy_step(&self, target: &Cluster, CopyStep { from, to, len }: CopyStep) -> Result<(), Error> {
-        let (from_offset, to_offset) = (from - self.base(), to - target.base());
+    /// Checks a copy, and splits it where an extent ends. No stretch overwrites the source of a later one.
+    fn stretches(&self, from: u64, target: &Cluster, to: u64, len: u64) -> Result<Vec<Stretch>, Error> {
+        let (read, written) = (self.check_range(from, len)?, target.check_range(to, len)?);
+        // Ranks cannot order the bytes of a split allocation and plain addresses.
+        let is_mixed = self.layout().is_split() != target.layout().is_split();
+        let has_plain_addresses = self.handle().is_none() || target.handle().is_none();
+        if is_mixed && has_plain_addresses && read.ranges().any(|range| written.overlaps(range.addr(), range.len())) {
+            let message = "the addresses overlap the bytes of a split allocation: use its handle for both sides";
+            return Err(Error::Usage(message.to_owned()));
+        }
+        let (mut stretches, mut at) = (Vec::new(), 0);
+        for source in read.ranges().filter(|range| !range.is_empty()) {
+            let mut addr = source.addr();
+            for range in target.locate(to + at, source.len())?.ranges() {
+                stretches.push(Stretch { at, addresses: CopyStep { from: addr, to: range.addr(), len: range.len() } });
+                addr += range.len();
+                at += range.len();
+            }
+        }
+        let (from, to) = (self.layout().rank_of(from), target.layout().rank_of(to));
+        if to > from && to - from < len {
+            stretches.reverse();
+        }
+        Ok(stretches)
+    }
+
+    /// `from_offset` and `to_offset` are the addresses of the step in the two handles.
+    fn copy_step(&self, from_offset: u64, target: &Cluster, to_offset: u64, step: CopyStep) -> Result<(), Error> {
+        let CopyStep { from, to, len } = step;
         let server = self.home_server(from_offset);
         // A second replica that repeats such a copy would read bytes that the first one has already written.
         let is_unsafe_to_repeat = self.replicas() > 1 && from.abs_diff(to) < len;
@@ -58,14 +89,17 @@ impl Cluster {
         self.read_at(from_offset, &mut buffer)?;
         target.write_at(to_offset, &buffer)
     }
-
-    /// Home server of an address of this handle.
-    pub(crate) fn home_server(&self, addr: u64) -> u32 {
-        ((self.base() + addr) / self.space().k()) as u32
-    }
 }
 
-/// A part of a copy with one source server and one target server.
+/// A part of a copy whose source and target are both contiguous.
+#[derive(Clone, Copy, Debug)]
+struct Stretch {
+    /// Position in the copy.
+    at: u64,
+    addresses: CopyStep,
+}
+
+/// A copy between addresses of the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct CopyStep {
     from: u64,
@@ -73,10 +107,10 @@ struct CopyStep {
     len: u64,
 }
 
-/// Splits a copy into steps, in an order in which no step overwrites the source of a later one.
+/// Splits a copy into steps with one source server and one target server. No step overwrites the source of a later one.
 ///
 /// `max_len` limits the steps inside one server.
-fn copy_steps(k: u64, max_len: u64, from: u64, to: u64, len: u64) -> impl Iterator<Item = CopyStep> {
+fn copy_steps(k: u64, max_len: u64, CopyStep { from, to, len }: CopyStep) -> impl Iterator<Item = CopyStep> {
     // If the target begins inside the source, the copy has to start at the end, like memmove.
     let backward = to > from && to - from < len;
     let mut left = if from == to { 0 } else { len };
@@ -111,7 +145,7 @@ mod tests {
             let mut memory: Vec<u16> = (0..400).collect();
             let mut expected = memory.clone();
             expected.copy_within(from as usize..(from + len) as usize, to as usize);
-            for CopyStep { from, to, len } in copy_steps(k, limits::MAX_SPAN, from, to, len) {
+            for CopyStep { from, to, len } in copy_steps(k, limits::MAX_SPAN, CopyStep { from, to, len }) {
                 prop_assert!(len > 0);
                 prop_assert_eq!(from / k, (from + len - 1) / k);
                 prop_assert_eq!(to / k, (to + len - 1) / k);

@@ -41,7 +41,9 @@ impl Handle {
     /// `k` is the number of bytes on each server.
     pub(crate) fn new(allocation: Allocation, k: u64) -> Handle {
         let (servers, is_ready) = (allocation.servers(k), allocation.ready_at == 0);
-        let part = |_| Part { is_ready: is_ready.into(), confirmed: UNCONFIRMED.into() };
+        // A split allocation may leave out servers, for which no call waits.
+        let is_ready_on = |server| is_ready || servers.binary_search(&server).is_err();
+        let part = |server| Part { is_ready: is_ready_on(server).into(), confirmed: UNCONFIRMED.into() };
         let (first_server, last_server) = (servers[0], servers[servers.len() - 1]);
         Handle {
             allocation,

@@ -85,6 +85,7 @@
 //! | many small requests at once | [`Cluster::batch`] |
 //! | sleep until another program has changed a word | [`Cluster::wait`], [`Cluster::notify`], [`Cluster::barrier`] |
 //! | more data than fits into memory | [`Cluster::chunks`], [`Cluster::copy_from`], [`Cluster::range`] |
+//! | memory on chosen servers, or split over several | [`split_rows`], [`Cluster::shards`], [`Cluster::local_server`] |
 //! | memory by name, leases, locks, barriers | [`Cluster::session`], [`Session::allocate`], [`Cluster::open`], [`Session::lock`] |
 //!
 //! The examples in `client/examples` are complete programs: a counter, a job queue, and a simulation on several processes.
@@ -115,6 +116,7 @@
 mod error;
 mod handle;
 mod health;
+mod layout;
 mod lock;
 mod options;
 mod place;
@@ -148,6 +150,7 @@ mod map;
 mod metadata;
 mod overlap;
 mod pager;
+mod placement;
 mod range_io;
 mod read;
 mod release;
@@ -176,6 +179,7 @@ pub use metadata::{AllocationHistory, AllocationRestore, Lock, RenewedSession, S
 pub use options::{Checksum, Options, TlsFiles};
 pub use pager::PagerRequest;
 pub use place::{OpenPlace, Place};
+pub use placement::{Shard, split_rows};
 pub use range_io::RangeIo;
 pub use release::{ReleaseGuard, ReleaseMapping};
 pub use stream::Chunks;

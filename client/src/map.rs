@@ -12,6 +12,7 @@ use mcomp_shm::{SegmentReader, segment_owner, segment_path};
 use mcomp_wire::mapping::Claim;
 use mcomp_wire::{BLOCK_SIZE, ServerRange};
 
+use crate::layout::Layout;
 use crate::metadata::{Reference, Referent};
 use crate::pager::PagerStart;
 use crate::{Cause, Cluster, Error, Place};
@@ -45,6 +46,7 @@ static NO_RENEWAL_WAIT_BEFORE: AtomicU64 = AtomicU64::new(0);
 ///   of the metadata. If most servers are down, it waits for a second, and a thread repeats the command.
 /// - **End of the memory.** The mapping ends if the memory is restored, or if it gets another owner. The next
 ///   access is then a SIGBUS, and a sentence on stderr says why.
+/// - **Split allocations** have one pointer too. The shards of this machine are in place, and the others pass through the cache.
 /// - **Fork.** A child does not have the memory: an access is a SIGSEGV. [`Mapping::renew_after_fork`] maps it again.
 #[derive(Debug)]
 pub struct Mapping {
@@ -56,8 +58,10 @@ pub struct Mapping {
 }
 
 /// Bytes of the cluster that a program maps.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 struct Target {
+    layout: Layout,
+    /// First byte, as an offset in `layout`.
     addr: u64,
     len: u64,
     /// Set if the bytes were named as a part of an allocation.
@@ -157,7 +161,7 @@ impl Mapping {
         if let Some(allocation) = self.target.allocation.filter(|_| self.target.is_leased) {
             self.cluster.check_referent(allocation)?;
         }
-        let target = Target { is_read_only: self.is_read_only(), ..self.target };
+        let target = Target { is_read_only: self.is_read_only(), ..self.target.clone() };
         self.cluster.map_with(target, |sources, options| self.memory.renew_after_fork(sources, options))
     }
 }
@@ -222,11 +226,12 @@ impl Cluster {
     }
 
     fn map_bytes(&self, addr: u64, len: u64, is_read_only: bool) -> Result<Mapping, Error> {
-        let first = self.check_range(addr, len)?.addr();
-        let mut target = Target { addr: first, len, allocation: None, is_leased: false, is_read_only };
+        self.check_range(addr, len)?;
+        let layout = self.layout().clone();
+        let mut target = Target { layout, addr, len, allocation: None, is_leased: false, is_read_only };
         if let Some(allocation) = self.allocation().filter(|_| len > 0) {
             // A reference alone would also be given for a freed allocation that another program still maps.
-            self.check_allocation(self.home_server(addr), target.addr)?;
+            self.check_allocation(self.home_server(addr), self.address_of(addr))?;
             target.allocation =
                 Some(Referent { addr: allocation.addr, generation: allocation.generation, size: addr + len });
             target.is_leased = allocation.lease.is_some();
@@ -236,10 +241,11 @@ impl Cluster {
 
     fn map_with(
         &self,
-        target @ Target { addr, len, allocation, is_leased, is_read_only }: Target,
+        target: Target,
         map: impl Fn(&[Source], MapOptions) -> Result<MappedMemory, MapError>,
     ) -> Result<Mapping, Error> {
-        let (range, reconnect_epoch) = self.check_range_and_epoch(addr, len)?;
+        let Target { ref layout, addr, len, allocation, is_leased, is_read_only } = target;
+        let (range, reconnect_epoch) = (layout.locate(addr, len)?, self.reconnect_epoch()?);
         if self.replicas() > 1 {
             let replicas = self.replicas();
             let message =
@@ -263,7 +269,8 @@ impl Cluster {
         let (wait_max, cancellation) = (self.pool(0).options().wait_max, self.cancellation().clone());
         let session = reference.as_ref().and_then(|reference| reference.session()).map(|id| id.as_u128());
         let options = MapOptions { is_read_only, wait_max, session, cancellation };
-        let memory = self.with_pager(&sources, &job_pager, |sources| map(sources, options.clone()))?.with_address(addr);
+        let memory = self.with_pager(&sources, &job_pager, |sources| map(sources, options.clone()))?;
+        let memory = memory.with_address(layout.rank_of(addr), layout.is_split());
         let mapping = Mapping { memory, reference, cluster: self.clone(), target };
         // The server ends the mapping if the memory gets another owner from now on. That may have happened before.
         match &mapping.reference {

@@ -2,13 +2,14 @@
 //!
 //! A plain call sends its parts to several servers at once, and repeats them after a failure. So it could send bytes that it has
 //! overwritten already. These calls pass a mapped buffer through private memory, one part after the other. They begin at the
-//! end of the range if the bytes move to higher addresses.
+//! end of the range if the bytes move to higher addresses. In a split allocation, [ranks](crate::layout::Layout::rank_of) stand
+//! for addresses. Ranks and addresses cannot be compared, so a call that may overlap with both has a single part.
 //!
 //! So no system call gets a mapped buffer. It would fail with EFAULT in [`Grade::UserCode`](crate::Grade::UserCode).
 
 use std::ops::Range;
 
-use mcomp_pager::is_mapped_read_only;
+use mcomp_pager::{is_mapped_read_only, is_mapped_split};
 
 use crate::{Cluster, Error, Outcome};
 
@@ -23,9 +24,9 @@ impl Cluster {
             return Err(Error::read_only_buffer());
         }
         let pinned = self.pin_epoch()?;
-        let source = pinned.check_range(addr, buffer.len() as u64)?.addr();
+        let is_last_first = target > self.layout().rank_of(addr);
         let mut copy = Vec::new();
-        for part in parts(source, buffer.len(), target > source) {
+        for part in pinned.ordered_parts(addr, buffer, target, is_last_first)? {
             copy.resize(part.len(), 0);
             pinned.read_at(addr + part.start as u64, &mut copy)?;
             buffer[part].copy_from_slice(&copy);
@@ -37,9 +38,9 @@ impl Cluster {
     #[cold]
     pub(crate) fn write_from_mapping(&self, addr: u64, data: &[u8], source: u64) -> Result<(), Error> {
         let pinned = self.pin_epoch()?;
-        let target = pinned.check_range(addr, data.len() as u64)?.addr();
+        let is_last_first = self.layout().rank_of(addr) > source;
         let mut copy = Vec::new();
-        for (done, part) in parts(target, data.len(), target > source).into_iter().enumerate() {
+        for (done, part) in pinned.ordered_parts(addr, data, source, is_last_first)?.into_iter().enumerate() {
             let at = addr + part.start as u64;
             data[part].clone_into(&mut copy);
             pinned.write_at(at, &copy).map_err(|error| match error.outcome() {
@@ -48,6 +49,26 @@ impl Cluster {
             })?;
         }
         Ok(())
+    }
+
+    /// Checks a call, and splits the positions of its buffer. `mapped` is the address of the buffer in its cluster.
+    fn ordered_parts(
+        &self,
+        addr: u64,
+        buffer: &[u8],
+        mapped: u64,
+        is_last_first: bool,
+    ) -> Result<Vec<Range<usize>>, Error> {
+        let range = self.check_range(addr, buffer.len() as u64)?;
+        let has_no_order = match (self.layout().is_split(), is_mapped_split(buffer.as_ptr())) {
+            (true, false) => range.overlaps(mapped, range.len()),
+            (false, true) => self.handle().is_none(),
+            _ => false,
+        };
+        if has_no_order {
+            return Ok(std::iter::once(0..buffer.len()).collect());
+        }
+        Ok(parts(self.layout().rank_of(addr), buffer.len(), is_last_first))
     }
 }
 

@@ -159,7 +159,7 @@ impl Place {
 impl OpenPlace {
     /// Address of the first byte in the whole cluster, for output. Requests to this address would not stay in the allocation.
     pub fn addr(&self) -> u64 {
-        self.memory.base() + self.offset
+        self.memory.address_of(self.offset)
     }
 
     /// Returns `memory` with the padding of the allocation, for atomics and waits on a word that contains its last bytes.
@@ -167,7 +167,9 @@ impl OpenPlace {
     /// Every allocation begins and ends at a multiple of 16 bytes, if its padding is counted.
     pub fn padded_memory(&self) -> Result<Cluster, Error> {
         let Some(allocation) = self.memory.allocation() else { return Ok(self.memory.clone()) };
-        self.memory.open_allocation(&Allocation { size: allocation.capacity, ..allocation.clone() })
+        let mut padded = Allocation { size: allocation.capacity, ..allocation.clone() };
+        padded.extents.iter_mut().for_each(|extent| extent.size = extent.capacity());
+        self.memory.open_allocation(&padded)
     }
 }
 

@@ -1,10 +1,11 @@
 //! Reads, from segments on this machine if possible, and from servers otherwise.
 
 use mcomp_pager::mapped_address;
-use mcomp_wire::{AddressRange, Request, ServerRange};
+use mcomp_wire::{Request, ServerRange};
 
 use crate::cluster::{MAX_PART, zeros};
 use crate::handle::Handle;
+use crate::layout::Located;
 use crate::request::{OutgoingRequest, ReadTarget};
 use crate::{Cluster, Error};
 
@@ -18,11 +19,10 @@ impl Cluster {
             return self.read_to_mapping(addr, buffer, target);
         }
         let (range, reconnect_epoch) = self.check_range_and_epoch(addr, buffer.len() as u64)?;
-        let mut parts = range.pieces(MAX_PART);
-        let Some(first) = parts.next() else { return Ok(()) };
-        let read = match parts.next() {
-            None => self.read_part(first, buffer, reconnect_epoch),
-            Some(_) => self.read_parts(range, buffer, reconnect_epoch),
+        let read = match range.single_piece(MAX_PART) {
+            Some(part) => self.read_part(part, buffer, reconnect_epoch),
+            None if buffer.is_empty() => Ok(()),
+            None => self.read_parts(range, buffer, reconnect_epoch),
         };
         read.inspect_err(|_| self.discard_read(buffer))
     }
@@ -35,11 +35,12 @@ impl Cluster {
         }
     }
 
-    fn read_parts(&self, range: AddressRange, buffer: &mut [u8], reconnect_epoch: u32) -> Result<(), Error> {
-        let missing = self.read_local(range, buffer)?;
-        let shares = missing.chunk_by(|a, b| a.server == b.server).map(|share| {
-            let requests = share.iter().map(|part| OutgoingRequest::new(part.addr - range.addr(), read_of(*part)));
-            (share[0].server, requests)
+    fn read_parts(&self, range: Located<'_>, buffer: &mut [u8], reconnect_epoch: u32) -> Result<(), Error> {
+        let mut missing = self.read_local(range, buffer)?;
+        missing.sort_by_key(|(_, part)| part.server);
+        let shares = missing.chunk_by(|(_, a), (_, b)| a.server == b.server).map(|share| {
+            let requests = share.iter().map(|(at, part)| OutgoingRequest::new(*at, read_of(*part)));
+            (share[0].1.server, requests)
         });
         self.call_many(shares, &mut ReadTarget(buffer))?;
         self.check_epoch(reconnect_epoch)
@@ -59,13 +60,12 @@ impl Cluster {
         Ok(self.listed_pool(server)?.is_local())
     }
 
-    /// Reads what segments on this machine hold, and returns the parts that servers must be asked for, by address.
-    pub(crate) fn read_local(&self, range: AddressRange, buffer: &mut [u8]) -> Result<Vec<ServerRange>, Error> {
+    /// Reads what segments on this machine hold, and returns the parts that servers must be asked for, with positions.
+    pub(crate) fn read_local(&self, range: Located<'_>, buffer: &mut [u8]) -> Result<Vec<(u64, ServerRange)>, Error> {
         let mut missing = Vec::new();
-        for part in range.pieces(MAX_PART) {
-            let at = (part.addr - range.addr()) as usize;
-            if !self.read_segment(part.server, part.addr, &mut buffer[at..at + part.len as usize])? {
-                missing.push(part);
+        for (at, part) in range.placed_pieces(MAX_PART) {
+            if !self.read_segment(part.server, part.addr, &mut buffer[at as usize..][..part.len as usize])? {
+                missing.push((at, part));
             }
         }
         Ok(missing)

@@ -18,3 +18,5 @@ mod real;
 mod restarts;
 /// Many threads that share one cluster and its connections.
 mod sharing;
+/// Allocations that are split over several servers.
+mod split;

@@ -10,12 +10,12 @@ use crate::real::TestCluster;
 
 const BLOCK: u64 = 4096;
 
-fn pattern(len: usize, seed: u64) -> Vec<u8> {
+pub(crate) fn pattern(len: usize, seed: u64) -> Vec<u8> {
     (0..len as u64).map(|at| (at.wrapping_mul(0x9e37_79b9).wrapping_add(seed) >> 7) as u8).collect()
 }
 
 #[derive(Clone, Debug)]
-enum Op {
+pub(crate) enum Op {
     Write(u64, u64),
     Read(u64, u64),
     Fill(u64, u64, u8),
@@ -27,7 +27,7 @@ enum Op {
     Batch(Vec<(u64, u64)>),
 }
 
-fn ops(size: u64) -> impl Strategy<Value = Vec<Op>> {
+pub(crate) fn ops(size: u64) -> impl Strategy<Value = Vec<Op>> {
     let len = prop_oneof![0..64u64, 0..size];
     let addr = 0..size;
     let range = (addr.clone(), len).prop_map(move |(addr, len)| (addr, len.min(size - addr)));
@@ -51,7 +51,7 @@ fn span(addr: u64, len: u64) -> std::ops::Range<usize> {
     addr as usize..(addr + len) as usize
 }
 
-fn apply(cluster: &Cluster, model: &mut [u8], op: &Op, seed: u64) {
+pub(crate) fn apply(cluster: &Cluster, model: &mut [u8], op: &Op, seed: u64) {
     match *op {
         Op::Write(addr, len) => {
             let data = pattern(len as usize, seed);

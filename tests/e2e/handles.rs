@@ -70,7 +70,7 @@ fn filled(session: &Session, name: &str, size: u64, byte: u8) -> Client {
 }
 
 fn free(session: &Session, handle: &Client) {
-    session.free(handle.base(), handle.allocation().map(|allocation| allocation.generation)).expect("it exists");
+    session.free(handle.address_of(0), handle.allocation().map(|allocation| allocation.generation)).expect("it exists");
 }
 
 fn has_ended<T>(result: &Result<T, Error>) -> bool {
@@ -87,6 +87,30 @@ fn contains_only(handle: &Client, byte: u8) -> bool {
 }
 
 #[test]
+fn no_call_of_a_split_handle_reaches_the_next_owner() {
+    for replicas in [1, 3] {
+        let cluster = servers(replicas);
+        let session = cluster.client().session().expect("a session");
+        let parts = vec![(2, 8192), (0, 4104)];
+        let spec = AllocationSpec { size: 12_296, parts, ..AllocationSpec::default() };
+        for client in [cluster.client(), cluster.remote_client()] {
+            let open = || client.open_allocation(&session.allocate(spec.clone()).expect("room")).expect("a handle");
+            let old = open();
+            CALLS.iter().for_each(|(name, call)| call(&old).unwrap_or_else(|error| panic!("{name}: {error}")));
+            free(&session, &old);
+            let next = open();
+            assert!(contains_only(&next, 0));
+            for (name, call) in CALLS {
+                assert!(has_failed(&call(&old), replicas), "{name}");
+            }
+            assert!(has_ended(&old.read_vec(8192, 8)) && has_failed(&old.fill(8192, 8, 1), replicas));
+            assert!(contains_only(&next, 0));
+            free(&session, &next);
+        }
+    }
+}
+
+#[test]
 fn no_call_of_an_old_handle_reaches_the_next_owner() {
     for replicas in [1, 3] {
         let cluster = servers(replicas);
@@ -99,7 +123,7 @@ fn no_call_of_an_old_handle_reaches_the_next_owner() {
             CALLS.iter().for_each(|(name, call)| call(&old).unwrap_or_else(|error| panic!("{name}: {error}")));
             free(&session, &old);
             let next = filled(&session, "next", size, 7);
-            assert_eq!(next.base(), old.base());
+            assert_eq!(next.address_of(0), old.address_of(0));
             for (name, call) in CALLS {
                 let result = call(&old);
                 assert!(has_failed(&result, replicas), "{name}, {size} bytes, {replicas} replicas: {result:?}");
@@ -119,9 +143,9 @@ fn addresses_of_a_handle_are_offsets() {
     let (client, size) = (cluster.client(), K + 8);
     let session = client.session().expect("a session");
     let [_, handle] = ["first", "second"].map(|name| filled(&session, name, size, 0));
-    assert_eq!((handle.size(), handle.base() > 0), (size, true));
+    assert_eq!((handle.size(), handle.address_of(0) > 0), (size, true));
     handle.write_at(size - 8, b"the last").expect("a write");
-    assert_eq!(client.read_vec(handle.base() + size - 8, 8).expect("a read"), b"the last");
+    assert_eq!(client.read_vec(handle.address_of(0) + size - 8, 8).expect("a read"), b"the last");
     assert_eq!(handle.compare(size - 8, b"the lost").expect("a comparison"), Some(size - 3));
     let last = handle.chunks(8, size - 8, K - 8).expect("a range").last().expect("two chunks");
     assert_eq!(last.expect("a read"), (size - 8, b"the last".to_vec()));
@@ -150,7 +174,7 @@ fn items_of_a_batch_and_both_sides_of_a_copy_are_checked() {
         assert_eq!(kept.read_vec(7, 2).expect("a read"), [2, 1]);
         free(&session, &old);
         let next = filled(&session, "next", 8192, 7);
-        assert_eq!(next.base(), old.base());
+        assert_eq!(next.address_of(0), old.address_of(0));
         assert!(
             [(&old, &kept), (&kept, &old)].iter().all(|(from, to)| has_failed(&from.copy_into(0, to, 0, 8), replicas))
         );
@@ -158,7 +182,7 @@ fn items_of_a_batch_and_both_sides_of_a_copy_are_checked() {
 
         let (mut batch, mut buffer, large) = (client.batch(), [9; 8], vec![3; 5000]);
         batch.on(&kept).read(0, 1).on(&old).read_into(0, &mut buffer).write(0, &large[..]).atomic(0, AtomicOp::Add, 1);
-        batch.on(&kept).write(16, &large[..]).read(5015, 2).on(&client).read(next.base(), 1);
+        batch.on(&kept).write(16, &large[..]).read(5015, 2).on(&client).read(next.address_of(0), 1);
         batch.on(&cluster.client()).read(0, 1);
         let results = batch.run();
         let bytes = |bytes: &[u8]| Some(BatchOutcome::Bytes(bytes.to_vec()));
@@ -204,12 +228,12 @@ fn a_handle_survives_growth_and_its_neighbours_but_no_shrinking() {
             free(&session, &filled(&session, "neighbour", 16, 2));
             assert!(contains_only(&small, 1));
         }
-        assert_eq!(session.resize(large.base(), 16384, None).expect("room behind it").addr, large.base());
+        assert_eq!(session.resize(large.address_of(0), 16384, None).expect("room behind it").addr, large.address_of(0));
         assert!(contains_only(&large, 1) && large.size() == 8192);
-        session.resize(large.base(), 4096, None).expect("it shrinks");
+        session.resize(large.address_of(0), 4096, None).expect("it shrinks");
         wait_until("the handle has ended", || has_ended(&large.read_vec(0, 1)));
         assert!(contains_only(&small.open("large").expect("a handle"), 1));
-        session.resize(small.base(), 100_000, None).expect("it moves");
+        session.resize(small.address_of(0), 100_000, None).expect("it moves");
         wait_until("the handle has ended", || has_ended(&small.read_vec(0, 1)));
     }
 }
@@ -244,7 +268,7 @@ fn a_restarted_server_needs_no_majority_to_judge_handles() {
     free(&session, &old);
     session.close().expect("a majority");
     (0..3).for_each(|id| cluster.kill_server(id));
-    cluster.start_server((old.base() / K) as u32);
+    cluster.start_server((old.address_of(0) / K) as u32);
     for handle in kept_handles.iter().chain([&listed]) {
         wait_until("the client has connected again", || handle.read_vec(0, 1).is_ok());
         handle.write_at(0, &[1]).expect("a write");

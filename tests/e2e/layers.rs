@@ -129,9 +129,9 @@ const MODULES: &[(&str, &str)] = &[
     ),
     (
         "client",
-        "error handle health lock reconnect_epoch retry_ids staging | options request segment | connection credentials | \
+        "error handle health lock reconnect_epoch retry_ids staging | layout options request segment | connection credentials | \
          metadata_pool pool | added_servers pipeline same_cluster | servers transfer | cluster | atomics copy dedicated \
-         metadata pager place range_io read replicated status stream vectored wait | barrier batch map overlap | release",
+         metadata pager place placement range_io read replicated status stream vectored wait | barrier batch map overlap | release",
     ),
     (
         "snapshot",
@@ -152,7 +152,7 @@ const MODULES: &[(&str, &str)] = &[
          shell | repl",
     ),
     ("python", "error | buffer | cluster"),
-    ("capi", "arguments failure"),
+    ("capi", "arguments failure | placement"),
     (
         "bench",
         "buffer limits peer placement raw_request scratch target usage | measure socket | lab process raw_loops script \

@@ -66,7 +66,7 @@ fn compare(
             return Err(CliError::too_long(name, place).into());
         }
         if let Some(difference) = place.memory.compare(place.offset + done, &part)? {
-            return Ok(Some(place.memory.base() + difference));
+            return Ok(Some(place.memory.address_of(difference)));
         }
         done += part.len() as u64;
         progress(done);

@@ -115,7 +115,9 @@ fn stream(
             out.flush()?;
         }
         Format::Hex => {
-            let mut hexdump = Hexdump::new(BufWriter::new(out), range.place.addr());
+            // The addresses of a split allocation are not consecutive, so its lines have offsets.
+            let is_split = memory.allocation().is_some_and(|allocation| allocation.is_split());
+            let mut hexdump = Hexdump::new(BufWriter::new(out), if is_split { offset } else { range.place.addr() });
             memory.copy_to(offset, len, &mut hexdump, progress)?;
             hexdump.finish()?;
         }

@@ -31,7 +31,8 @@ pub(crate) fn run(globals: &Globals, args: &WatchArgs) -> anyhow::Result<Exit> {
     loop {
         memory.wait(offset, before[0], args.interval)?;
         let now = read_words(&memory, offset, len)?;
-        let words = (place.addr()..).step_by(8).zip(before.iter().zip(&now));
+        let addresses = (offset..).step_by(8).map(|offset| memory.address_of(offset));
+        let words = addresses.zip(before.iter().zip(&now));
         for (addr, (previous, value)) in words.filter(|(_, (previous, value))| previous != value) {
             match globals.json {
                 true => output::json(&json!({"outcome": "ok", "addr": addr, "previous": previous, "value": value}))?,

@@ -43,7 +43,14 @@ fn open_for_file(cluster: &Cluster, place: &AddressArg, len: Option<u64>) -> any
     let Some(allocation) = cluster.allocation_at(addr)? else {
         return Err(CliError::usage(format!("nothing is allocated at address {addr}, so add the SIZE")).into());
     };
-    let offset = addr - allocation.addr;
+    let mut offset = 0;
+    for (first, len) in allocation.reserved_ranges() {
+        if (first..first + len).contains(&addr) {
+            offset += addr - first;
+            break;
+        }
+        offset += len;
+    }
     // An address in the padding of an allocation is behind its end.
     let len = allocation.size.saturating_sub(offset);
     Ok(OpenPlace { memory: cluster.open_allocation(&allocation)?, offset, len })

@@ -3,8 +3,9 @@
 //! Frames carry the generation of the cluster that has made the batch, if it is a handle. An item of another handle carries
 //! its own.
 
-use mcomp_wire::{AddressRange, Generation};
+use mcomp_wire::Generation;
 
+use crate::layout::Located;
 use crate::{Cluster, Error};
 
 /// Number of a handle in its batch. The cluster that has made the batch has 0.
@@ -47,7 +48,7 @@ impl<'a> BatchHandles<'a> {
 
     /// Checks the range of a new item, and returns its addresses in the cluster.
     #[inline(always)]
-    pub(super) fn locate(&self, addr: u64, len: u64) -> Result<AddressRange, Error> {
+    pub(super) fn locate(&self, addr: u64, len: u64) -> Result<Located<'_>, Error> {
         match self.others.last() {
             None => self.of_batch.locate(addr, len),
             Some(handle) => self.locate_in(handle, addr, len),
@@ -55,7 +56,7 @@ impl<'a> BatchHandles<'a> {
     }
 
     #[inline(never)]
-    fn locate_in(&self, handle: &Cluster, addr: u64, len: u64) -> Result<AddressRange, Error> {
+    fn locate_in<'h>(&self, handle: &'h Cluster, addr: u64, len: u64) -> Result<Located<'h>, Error> {
         self.unusable.clone().map_or_else(|| handle.locate(addr, len), Err)
     }
 }

@@ -4,10 +4,11 @@ use std::time::{Duration, Instant};
 
 use mcomp_wire::control::AwaitApplied;
 use mcomp_wire::meta::{Allocation, AllocationSpec, Command, Fence, Replaces};
-use mcomp_wire::{AddressRange, Kind, Status, control};
+use mcomp_wire::{Kind, Status, control};
 
 use super::{Session, TIMEOUT};
 use crate::handle::Handle;
+use crate::layout::Located;
 use crate::{Cluster, Error, Outcome};
 
 /// Time in which a server must make allocated memory ready before the allocation avoids the server. Zeroing has its own time.
@@ -218,7 +219,7 @@ impl Cluster {
 
     /// Waits until a range of a handle is ready. The other servers of its allocation may be down.
     #[cold]
-    pub(crate) fn await_range(&self, handle: &Handle, range: AddressRange) -> Result<(), Error> {
+    pub(crate) fn await_range(&self, handle: &Handle, range: Located<'_>) -> Result<(), Error> {
         for part in range.pieces(self.space().k()).filter(|part| !handle.is_ready_on(part.server)) {
             self.await_server(handle.allocation(), part.server, Patience::Full)?;
             self.confirm_zeroing(handle.allocation())?;

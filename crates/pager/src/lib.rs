@@ -89,7 +89,7 @@ pub use message::CacheId;
 pub use pager::{NotRevoked, Pager, host_name, written_runs};
 pub use part::MapOptions;
 pub use pinned::PinnedPages;
-pub use reservation::{is_mapped_read_only, mapped_address};
+pub use reservation::{is_mapped_read_only, is_mapped_split, mapped_address};
 pub use uplink::{Connector, PagerSettings};
 pub use userfault::available_grade;
 pub use view::{Element, View};

@@ -119,10 +119,11 @@ impl MappedMemory {
         })
     }
 
-    /// Notes the address of the first byte in the cluster, for [`mapped_address`](crate::mapped_address).
+    /// Notes the address of the first byte in the cluster, for [`mapped_address`](crate::mapped_address). `is_split` says
+    /// that the addresses of the further bytes may not follow it.
     #[must_use]
-    pub fn with_address(self, addr: u64) -> MappedMemory {
-        self.pages.set_address(addr - self.skip as u64);
+    pub fn with_address(self, addr: u64, is_split: bool) -> MappedMemory {
+        self.pages.set_address(addr - self.skip as u64, is_split);
         self
     }
 

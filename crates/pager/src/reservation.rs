@@ -28,6 +28,8 @@ struct ReservedRange {
     start: AtomicUsize,
     /// Address of the first page in the cluster.
     addr: AtomicU64,
+    /// Whether the pages are those of a split allocation.
+    is_split: AtomicBool,
     /// Whether each store to the mapped pages is a SIGSEGV.
     is_read_only: AtomicBool,
     /// Whether the handler has filled the range, and no mapping of this process has taken it yet.
@@ -75,8 +77,9 @@ impl Reservation {
     }
 
     /// Notes the address of the first page in the cluster.
-    pub(crate) fn set_address(&self, addr: u64) {
+    pub(crate) fn set_address(&self, addr: u64, is_split: bool) {
         self.entry.addr.store(addr, SeqCst);
+        self.entry.is_split.store(is_split, SeqCst);
     }
 
     /// Notes the protection of the mapped pages.
@@ -118,6 +121,8 @@ impl Drop for Reservation {
 }
 
 /// Address in its cluster of the byte at `pointer`, if that lies in a mapping of this process.
+///
+/// For a split allocation, it is the first address plus the offset of the byte.
 #[inline]
 pub fn mapped_address(pointer: *const u8) -> Option<u64> {
     let at = pointer.addr();
@@ -135,6 +140,11 @@ fn search(at: usize) -> Option<u64> {
 /// Whether the byte at `pointer` lies in a read-only mapping of this process.
 pub fn is_mapped_read_only(pointer: *const u8) -> bool {
     entries().any(|entry| entry.address_of(pointer.addr()).is_some() && entry.is_read_only.load(SeqCst))
+}
+
+/// Whether the byte at `pointer` lies in a mapping of a split allocation.
+pub fn is_mapped_split(pointer: *const u8) -> bool {
+    entries().any(|entry| entry.address_of(pointer.addr()).is_some() && entry.is_split.load(SeqCst))
 }
 
 impl ReservedRange {

@@ -81,6 +81,18 @@ int mcomp_find(const mcomp *cluster, const char *name, uint64_t *addr, uint64_t 
 /* With NULL for `name`, frees the allocation of a handle. The kind is "fenced" if a later one has its address. */
 int mcomp_free(const mcomp *cluster, const char *name);
 
+/* Like mcomp_alloc for `rows` rows of `row_bytes` bytes, divided equally among `count` servers in the given order. A count of
+ * 0 means all servers. MCOMP_FULL names the server that has no room. Servers meet at the border of a block, and at that of a
+ * row if one is near. With fewer rows or blocks than servers, the last servers get nothing. An allocation on several servers
+ * is split: it has no raw address, so mcomp_find needs NULL for `addr`. Its handles and mappings work as usual. */
+int mcomp_alloc_on(const mcomp *cluster, const char *name, uint64_t rows, uint64_t row_bytes, const uint32_t *servers,
+                   size_t count);
+/* A shard is the *len bytes from *offset on, whose home is *server. The shards of a handle are in the order of its bytes. */
+size_t mcomp_shard_count(const mcomp *handle);
+int mcomp_shard(const mcomp *handle, size_t index, uint32_t *server, uint64_t *offset, uint64_t *len);
+/* Finds the first server on this machine, or returns MCOMP_NO. */
+int mcomp_local_server(const mcomp *cluster, uint32_t *server);
+
 /* The buffer may lie in a mapping, also in one of the same bytes. The result is that of memmove(3). A read
  * into a read-only mapping returns MCOMP_USAGE. */
 int mcomp_read(const mcomp *cluster, uint64_t addr, void *into, size_t len);

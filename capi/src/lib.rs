@@ -6,6 +6,7 @@
 
 mod arguments;
 mod failure;
+mod placement;
 
 use std::ffi::{OsStr, c_int};
 use std::ops::Range;
@@ -111,6 +112,9 @@ extern "C" fn mcomp_alloc(cluster: Option<&Cluster>, name: Text, size: u64, addr
 extern "C" fn mcomp_find(cluster: Option<&Cluster>, name: Text, addr: Out<'_, u64>, size: Out<'_, u64>) -> c_int {
     with(cluster, |cluster| {
         let allocation = find(cluster, &name)?;
+        if allocation.is_split() && addr.0.is_some() {
+            return Err(Error::Usage("a split allocation has no address: use mcomp_open".to_owned()));
+        }
         addr.set(allocation.addr);
         size.set(allocation.size);
         Ok(())

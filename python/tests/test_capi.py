@@ -39,6 +39,11 @@ def test_the_promises_of_the_header_hold(build, source):
         run(build("cc", source), str(mcomp.status()[0]["pid"]), timeout=TIMEOUT)
 
 
+def test_rows_are_split_over_servers(build):
+    with mcomp.scratch(3, "1MiB"):
+        run(build("cc", "tests/placement.c"), timeout=TIMEOUT)
+
+
 def environment(machine):
     """The library looks for the command in $PATH."""
     return {**os.environ, "PATH": os.pathsep.join([os.path.dirname(sys.executable), os.environ["PATH"]]), **machine}

@@ -52,9 +52,9 @@ def test_sparse_parts_are_read_and_written(name):
     assert shared.read().sum() == 299 * 150
 
 
-def test_other_indices_are_refused(name):
+def test_wrong_indices_are_rejected(name):
     shared = mcomp.create(name, (3, 3))
-    for index in ([0, 1], np.array([True, False, True]), True, (0, 0, 0), 3, 1.5):
+    for index in ([0, 3], np.array([True, False]), [0.5], (0, 0, 0), 3, 1.5):
         with pytest.raises(IndexError):
             shared[index]
         with pytest.raises(IndexError):

@@ -95,3 +95,35 @@ def test_a_model_crosses_the_network_once_for_each_machine():
 def test_all_benchmarks_run():
     table = run(sys.executable, BENCHMARKS / "mapping.py", "--quick")
     assert "10 mappings through a pager: descriptors" in table
+
+
+def use_rows():
+    table = mcomp.create("table", (24_000, 64), "f4", split=True)
+    ids = np.random.default_rng(1).integers(len(table), size=1024)
+    calls = [
+        lambda: table[ids],
+        lambda: table.__getitems__(ids.tolist()),
+        lambda: table[ids, 2:50:2],
+        lambda: table.__setitem__(ids, 1),
+        lambda: table.add_at(ids, 1),
+    ]
+    # Without its session, the process sends no heartbeats.
+    mcomp._default.close()
+    costs = []
+    for call in calls:
+        call()
+        with lab.measured() as cost:
+            call()
+        costs.append(cost)
+    return costs
+
+
+def serve_rows():
+    lab.start_cluster("16MiB", servers=2)
+    return lab.on(2, use_rows).result()
+
+
+def test_rows_take_one_round_trip_for_each_server():
+    costs = lab.run(serve_rows)
+    assert [cost.round_trips for cost in costs] == [2] * 5
+    assert max(cost.bytes for cost in costs) < 1.3 * 1024 * 256

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, SupportsIndex
 
 import numpy as np
 
-from mcomp import _cluster, _core, _display, _label, _mappings, _ndarrays, _transfer, _values
+from mcomp import _accumulate, _assignment, _cluster, _core, _display, _label, _mappings, _ndarrays, _transfer, _values
 from mcomp._errors import MapError, NotFoundError, make
 from mcomp._operators import Operators, read_only
 from mcomp._places import find, handle_of
@@ -29,10 +29,11 @@ _JOBLIB_PROTOCOL = 3
 class Array(Operators):
     """An array in the memory of a cluster. Every process with the same name uses the same memory.
 
-    `a[i]` returns a NumPy array of your own, and `a[i] = v` writes. Both take the basic indices of NumPy: integers, slices,
-    `...`, `None` and names of fields. `a[i] += 1` is a read and a write, not an atomic operation: see `add`. A write is
-    atomic inside one block of 4 KiB, and not over a whole line. `a + 1` and `a == 0` are a `TypeError`: compute with
-    `a[...]` or `map`. After the array was removed or replaced, each access raises `FileNotFoundError`.
+    `a[i]` returns a NumPy array of your own, and `a[i] = v` writes. Both take all indices of NumPy, and the last duplicate
+    wins. `a[i] += 1` is a read and a write, not an atomic operation: see `add_at`. An access is atomic inside one block of
+    4 KiB, so rows of 2**n bytes up to that size never tear: see `align_rows` of `create`. `a + 1` and `a == 0` are a
+    `TypeError`: compute with `a[...]` or `map`. After the array was removed or replaced, each access raises
+    `FileNotFoundError`.
     """
 
     __slots__ = ("_allocation", "_handle", "_mode", "_name", "_order", "_whole")
@@ -76,7 +77,7 @@ class Array(Operators):
 
     @property
     def nbytes(self) -> int:
-        """Size in bytes."""
+        """Bytes of the elements, without the padding of aligned rows."""
         return self._whole.nbytes
 
     @property
@@ -88,7 +89,7 @@ class Array(Operators):
     def servers(self) -> range:
         """Ids of the servers that hold the array."""
         each = self._handle.server_size
-        return range(self.addr // each, (self.addr + max(self.nbytes, 1) - 1) // each + 1)
+        return range(self.addr // each, (self.addr + max(self._whole.padded_bytes, 1) - 1) // each + 1)
 
     def _facts(self) -> dict[str, object]:
         servers = ",".join(map(str, self.servers))
@@ -135,6 +136,11 @@ class Array(Operators):
         found = self._read(view, self._zeros(view))
         return found[()] if is_element(index, view) else found
 
+    def __getitems__(self, ids: ArrayLike) -> list[NDArray[Any]]:
+        """Returns `[a[i] for i in ids]`, in one round trip. A `DataLoader` of PyTorch calls this for each batch."""
+        positions = np.asarray(ids)
+        return list(self[positions]) if positions.size > 0 else []
+
     def __setitem__(self, index: Any, value: ArrayLike) -> None:
         _transfer.write(self._handle, *self._assignment(index, value), self._name)
 
@@ -152,10 +158,7 @@ class Array(Operators):
         return out
 
     def _read(self, view: View, out: NDArray[Any]) -> NDArray[Any]:
-        if self._order == "C":
-            _transfer.read(self._handle, view, out, self._name)
-        else:
-            _transfer.read(self._handle, view.transposed(), out.T, self._name)
+        _transfer.read(self._handle, *view.in_memory_order(out, self._order), self._name)
         return out
 
     def _zeros(self, view: View) -> NDArray[Any]:
@@ -166,21 +169,18 @@ class Array(Operators):
         """The view of an index and its new elements, both in the order of the memory."""
         self._check_writable()
         view = self._whole.select(index)
-        if type(value) is np.ndarray and value.dtype == view.dtype and value.shape == view.shape:
-            data = value
-        else:
-            data = self._zeros(view)
-            data[() if is_element(index, view) else ...] = value
-        return (view, data) if self._order == "C" else (view.transposed(), data.T)
+        return view.in_memory_order(_assignment.elements(view, index, value), self._order)
 
     def _as_write(self, index: Any, value: ArrayLike) -> tuple[int, bytes]:
-        """The offset and the bytes of an assignment to contiguous elements."""
+        """The offset and the bytes of an assignment to contiguous elements, or to adjacent rows with their padding."""
         view, data = self._assignment(index, value)
         if view.nbytes == 0:
             return 0, b""
-        if view.run_bytes() != view.nbytes:
+        if view.is_contiguous():
+            return view.offset, data.tobytes()
+        if not view.is_rows_of(self._whole):
             raise make("usage", f"the elements {index!r} of {self.name!r} are not contiguous: assign them directly")
-        return view.offset, data.tobytes()
+        return view.offset, _transfer.padded(view, data).tobytes()
 
     def _check_writable(self) -> None:
         if self._mode == "r":
@@ -242,6 +242,27 @@ class Array(Operators):
 
     # Atomic operations
 
+    def add_at(self, index: Any, values: ArrayLike) -> None:
+        """Like `np.add.at`, computed by the servers. Every duplicate counts, and no concurrent addition is lost.
+
+        The elements are native integers, which wrap around, float32 or float64. `values` broadcast, and are cast by
+        "same_kind". Each element changes atomically and exactly once, and the whole call is not atomic. A task that Dask or
+        Ray runs again adds again.
+        """
+        self._accumulate("add", index, values)
+
+    def min_at(self, index: Any, values: ArrayLike) -> None:
+        """Like `np.minimum.at`, with the rules of `add_at`. NaN propagates. A repetition is harmless."""
+        self._accumulate("min", index, values)
+
+    def max_at(self, index: Any, values: ArrayLike) -> None:
+        """Like `np.maximum.at`, with the rules of `add_at`. NaN propagates. A repetition is harmless."""
+        self._accumulate("max", index, values)
+
+    def _accumulate(self, operation: _accumulate.Operation, index: Any, values: ArrayLike) -> None:
+        self._check_writable()
+        _accumulate.accumulate(self._handle, operation, self._whole.select(index), self._order, values, self._name)
+
     def add(self, index: Any, value: int) -> int:
         """Adds to one integer of 8 bytes, wraps around, and returns the value before. Atomic, and done exactly once."""
         self._check_writable()
@@ -274,25 +295,35 @@ class Array(Operators):
         return view
 
 
-def create(core: _core.Cluster, name: str, shape: Any, dtype: DTypeLike, order: str, lifetime: str) -> Array:
+def create(
+    core: _core.Cluster, name: str, shape: Any, dtype: DTypeLike, order: str, lifetime: str, align_rows: bool
+) -> Array:
     """See `Cluster.create`."""
     view = View.dense(np.dtype(dtype), _lengths(shape), order)
+    if align_rows:
+        view = view.with_aligned_rows(order)
     label = _label.encode(view, order)
     if lifetime == "forever":
-        allocation = _values.store(core, name, None, view.nbytes, (label,), False)
+        allocation = _values.store(core, name, None, view.padded_bytes, (label,), False)
     elif lifetime == "process":
-        allocation = core.allocate(max(view.nbytes, 1), name, [label], True)
+        allocation = core.allocate(max(view.padded_bytes, 1), name, [label], True)
     else:
         raise make("usage", f"{lifetime!r} is not a lifetime: use 'forever' or 'process'")
     return Array(core, allocation, "r+")
 
 
-def put(core: _core.Cluster, name: str, array: ArrayLike, replace: bool, labels: tuple[tuple[str, str], ...]) -> Array:
+def put(
+    core: _core.Cluster, name: str, array: ArrayLike, replace: bool, labels: tuple[tuple[str, str], ...], align_rows: bool
+) -> Array:
     """See `Cluster.put`."""
     data = np.asarray(array)
-    order = _ndarrays.order_of(data)
-    label = _label.encode(View.dense(data.dtype, data.shape, order), order)
-    allocation = _values.store(core, name, _ndarrays.memory_of(data), data.nbytes, (label, *labels), replace)
+    order = "C" if align_rows else _ndarrays.order_of(data)
+    view = View.dense(data.dtype, data.shape, order)
+    if align_rows:
+        view = view.with_aligned_rows(order)
+    label = _label.encode(view, order)
+    memory = _transfer.padded(*view.in_memory_order(data, order))
+    allocation = _values.store(core, name, memory, view.padded_bytes, (label, *labels), replace)
     return Array(core, allocation, "r+")
 
 

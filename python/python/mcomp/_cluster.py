@@ -169,34 +169,42 @@ class Cluster:
         *,
         order: str = "C",
         lifetime: str = "forever",
+        align_rows: bool = False,
     ) -> Array:
         """Creates an array of zeros. Raises `FileExistsError` if the name is taken.
 
         With lifetime "process", the array is freed at `close`, or 10 seconds after this process was killed or stopped.
+
+        `align_rows` pads each row to a power of two, so that no read sees half of a row's write. It needs order "C" and rows
+        of at most 4 KiB.
         """
         from mcomp import _array
 
-        return _array.create(self._core, name, shape, dtype, order, lifetime)
+        return _array.create(self._core, name, shape, dtype, order, lifetime, align_rows)
 
     @overload
-    def put(self, name: str, value: NDArray[Any], *, replace: bool = False) -> Array: ...
+    def put(self, name: str, value: NDArray[Any], *, replace: bool = False, align_rows: bool = False) -> Array: ...
 
     @overload
-    def put(self, name: str, value: Any, *, replace: bool = False, allow_pickle: bool = False) -> Array | None: ...
+    def put(
+        self, name: str, value: Any, *, replace: bool = False, allow_pickle: bool = False, align_rows: bool = False
+    ) -> Array | None: ...
 
-    def put(self, name: str, value: Any, *, replace: bool = False, allow_pickle: bool = False) -> Array | None:
+    def put(
+        self, name: str, value: Any, *, replace: bool = False, allow_pickle: bool = False, align_rows: bool = False
+    ) -> Array | None:
         """Stores a copy of a value. Other programs find all of it or nothing. Returns an `Array` for an array.
 
         A value is an ndarray, a CPU tensor, an Arrow table, a DataFrame, bytes, a scalar of JSON or NumPy, or dicts, lists
         and tuples of these. Anything else raises `TypeError`, or is pickled with `allow_pickle`. Only a bare ndarray is
-        mutable. A list of numbers of one type is a read-only array.
+        mutable. A list of numbers of one type is a read-only array. `align_rows` is that of `create`, and needs an array.
 
         With `replace`, a value that has the name is freed at the same instant, so the cluster needs space for both. Handles
         of an old array then raise `FileNotFoundError`: attach again.
         """
         from mcomp import _store
 
-        return _store.put(self._core, name, value, replace, allow_pickle)
+        return _store.put(self._core, name, value, replace, allow_pickle, align_rows)
 
     def get(self, name: str, *, allow_pickle: bool = False, wait: float = 0) -> Any:
         """Returns one version of a value, and waits for the name up to `wait` seconds.

@@ -61,23 +61,21 @@ def transfer(copy: Callable[[int, Any], None], addr: int, buffer: Any, name: str
     """Calls `copy(address, part)` for the parts of a contiguous buffer. A long transfer gets a progress bar."""
     memory = memoryview(buffer).cast("B")
     done = 0
-    try:
-        with progress(name, len(memory)) as advance:
-            while done < len(memory):
-                # Parts end at the borders of blocks, so each block is still copied at one instant.
-                part = memory[done : done + PART - (addr + done) % PART]
-                copy(addr + done, part)
-                done += len(part)
-                advance(len(part))
-    except Error as error:
-        if writes and done > 0:
-            raise partly_written(error, done, name) from error
-        raise
+    with progress(name, len(memory), writes=writes) as advance:
+        while done < len(memory):
+            # Parts end at the borders of blocks, so each block is still copied at one instant.
+            part = memory[done : done + PART - (addr + done) % PART]
+            copy(addr + done, part)
+            done += len(part)
+            advance(len(part))
 
 
 @contextmanager
-def progress(name: str, total: int) -> Iterator[Callable[[int], None]]:
-    """A function that counts the bytes of a transfer. It shows a bar if the transfer is long."""
+def progress(name: str, total: int, *, writes: bool = False) -> Iterator[Callable[[int], None]]:
+    """A function that counts the bytes of a transfer. It shows a bar if the transfer is long.
+
+    With `writes`, an error after the first bytes has the outcome "unknown".
+    """
     began, done, bar = time.monotonic(), 0, None
 
     def advance(count: int) -> None:
@@ -90,6 +88,10 @@ def progress(name: str, total: int) -> Iterator[Callable[[int], None]]:
 
     try:
         yield advance
+    except Error as error:
+        if writes and done > 0:
+            raise partly_written(error, done, name) from error
+        raise
     finally:
         if bar is not None:
             bar.close()

@@ -1,5 +1,7 @@
 """The label of an allocation that holds an array: its dtype, its shape and its order, as JSON.
 
+An array with padded rows also has "row_stride": the smallest power of two that holds the bytes of a row.
+
 A dtype is described as one of:
 
     "<f4"                                                    a type of NumPy
@@ -38,6 +40,8 @@ def encode(view: View, order: str) -> tuple[str, str]:
     """The label of a whole array. Raises unless `decode` gives the same array."""
     _check(view, order)
     description = {"dtype": _describe(view.dtype), "shape": view.shape, "order": order}
+    if view != View.dense(view.dtype, view.shape, order):
+        description["row_stride"] = view.strides[0]
     with contextlib.suppress(*_MALFORMED):
         text = json.dumps(description, separators=(",", ":"))
         if parse(text)[0] == view:
@@ -56,9 +60,9 @@ def decode(allocation: Allocation) -> tuple[View, str]:
         view, order = parse(text)
     except _MALFORMED as error:
         raise make("usage", f"the label of {allocation.name!r} describes no array: {error}") from error
-    if view.nbytes > allocation.size:
+    if view.padded_bytes > allocation.size:
         problem = f"{allocation.name!r} has {allocation.size} bytes, too few for its shape {view.shape}"
-        raise make("usage", f"{problem}: resize it to {view.nbytes} bytes, or get its bytes with read()")
+        raise make("usage", f"{problem}: resize it to {view.padded_bytes} bytes, or get its bytes with read()")
     return view, order
 
 
@@ -68,6 +72,10 @@ def parse(text: str) -> tuple[View, str]:
     shape, order = _shape_of(description["shape"]), description["order"]
     view = View.dense(_dtype_of(description["dtype"]), shape, order)
     _check(view, order)
+    if "row_stride" in description:
+        view = view.with_aligned_rows(order)
+        if description["row_stride"] != view.strides[0]:
+            raise ValueError(f"row_stride is {description['row_stride']!r}, and these rows need {view.strides[0]}")
     return view, order
 
 

@@ -72,7 +72,7 @@ class Operators(Unbuffered):
 
     # Without these methods, `a += ndarray` would bind `a` to a private sum.
     def __iadd__(self, other: object) -> NoReturn:
-        raise TypeError("a shared array has no operators: write `a[...] += x`, which is not atomic, or use add() or map()")
+        raise TypeError("a shared array has no operators: use add_at(), map(), or `a[...] += x`, which is not atomic")
 
     __isub__ = __imul__ = __imatmul__ = __itruediv__ = __ifloordiv__ = __imod__ = __ipow__ = __iadd__
     __ilshift__ = __irshift__ = __iand__ = __ior__ = __ixor__ = __iadd__

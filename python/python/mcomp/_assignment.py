@@ -1,0 +1,36 @@
+"""Values for the elements of a `View`, converted and broadcast by the rules of NumPy. All errors come before a request."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from mcomp._index import Kind
+from mcomp._view import View, is_element
+
+
+def elements(view: View, index: Any, value: Any) -> NDArray[Any]:
+    """The elements that `array[index] = value` stores. `view` is that of the index."""
+    if type(value) is np.ndarray and value.dtype == view.dtype and value.shape == view.shape:
+        return value
+    if view.kind is Kind.MASK or (view.kind is Kind.ARRAYS and view.dtype.names is None):
+        value = _fitted(view, np.asarray(value, view.dtype))
+        # The padding of converted records has old bytes of the heap.
+        if view.dtype.names is None:
+            return value
+    data = np.zeros(view.shape, view.dtype)
+    data[() if is_element(index, view) else ...] = value
+    return data
+
+
+def _fitted(view: View, value: NDArray[Any]) -> NDArray[Any]:
+    """Broadcasts a value for an index with arrays. It may have further leading dimensions of length 1."""
+    if view.kind is Kind.MASK and value.ndim > 1:
+        raise TypeError(f"an assignment through a mask needs a value of 0 or 1 dimensions, and this one has {value.ndim}")
+    try:
+        return np.broadcast_to(value.reshape(value.shape[-len(view.shape) :]), view.shape)
+    except ValueError:
+        text = f"value array of shape {value.shape} could not be broadcast to indexing result of shape {view.shape}"
+        raise ValueError(f"shape mismatch: {text}") from None

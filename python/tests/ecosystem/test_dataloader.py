@@ -1,0 +1,39 @@
+"""An array is a dataset for the DataLoader of PyTorch."""
+
+import sys
+
+import mcomp
+import numpy as np
+import pytest
+import torch
+from support import ROOT, TIMEOUT, run
+from torch.utils.data import DataLoader, Subset
+
+
+def test_the_example():
+    assert run(sys.executable, ROOT / "python/examples/dataloader.py") == "weights: [2.0, -1.0, 0.5]"
+
+
+@pytest.mark.parametrize("start", ["fork", "spawn"])
+def test_workers_load_each_row_once(name, start):
+    local = np.arange(3000, dtype="f4").reshape(1000, 3)
+    table = mcomp.put(name, local, align_rows=True)
+    # The last batch has one row.
+    loader = DataLoader(table, 333, shuffle=True, num_workers=2, multiprocessing_context=start, timeout=TIMEOUT)
+    assert sorted(torch.cat(list(loader)).tolist()) == local.tolist()
+
+
+def test_a_batch_is_one_call(name, monkeypatch):
+    table = mcomp.put(name, np.arange(20).reshape(10, 2))
+    calls, read = [], mcomp._transfer.read
+    monkeypatch.setattr(mcomp._transfer, "read", lambda *arguments: calls.append(read(*arguments)))
+    batches = [batch.tolist() for batch in DataLoader(Subset(table, [9, 0, 4]), 2)]
+    assert (batches, len(calls)) == ([[[18, 19], [0, 1]], [[8, 9]]], 2)
+
+
+def test_tensors_are_indices(name):
+    local = np.arange(20).reshape(10, 2)
+    table = mcomp.put(name, local)
+    for index in (torch.tensor([3, -1]), torch.tensor([3]), torch.arange(10) > 6):
+        assert np.array_equal(table[index], local[index])
+    assert np.array_equal(table.__getitems__(torch.tensor([3])), [[6, 7]])

@@ -1,0 +1,194 @@
+"""All kinds of index give the results and the errors of NumPy, for reads, writes and `add_at`.
+
+$MCOMP_TEST_SEED selects other random cases.
+"""
+
+import math
+import os
+import random
+import warnings
+
+import mcomp
+import numpy as np
+import pytest
+
+SCALE = float(os.environ.get("MCOMP_TEST_SCALE", "1"))
+SEED = int(os.environ.get("MCOMP_TEST_SEED", "1"))
+
+RECORD = np.dtype([("x", "u1"), ("y", "f4", (2,)), ("z", "i2")], align=True)
+DTYPES = ["i1", "u1", "i2", "u2", "i4", "u4", "i8", "u8", "f4", "f8", ">i4", "S3", "M8[s]", RECORD]
+SHAPES = [(), (1,), (7,), (3, 0), (5, 4), (4, 1, 3), (3, 4, 2, 3), (5000,), (130, 25), (40, 9, 11), (3, 1500)]
+INTEGERS = ["i1", "u1", ">i2", "u2", "i4", "u4", "i8", "u8", ">u8"]
+WILD_PARTS = [
+    0.5, "x", ["x"], [0.5], [None], [[0], [0, 0]], [], [[]], np.array([]), np.array([], bool), 2**63, [2**70], ..., 10**6,
+    [10**6], [-(10**6)], np.array([2**64 - 1], "u8"), np.array([2**63], "u8"), slice(None, None, 0), slice(0.5),
+    [True, False], [True, 0], range(2), {0}, np.array(0.5), np.zeros((2, 2), bool),
+]  # fmt: skip
+FIELDS = ["x", "y", "z", ["z", "x"], ["y"], ["x", "x"], ["x", "w"], "w"]
+UFUNCS = {"add_at": np.add, "min_at": np.minimum, "max_at": np.maximum}
+
+
+class Cases(random.Random):
+    """Random indices and values. Most of them are valid."""
+
+    def numbers(self, shape, low, high):
+        return np.random.default_rng(self.getrandbits(32)).integers(low, high, shape)
+
+    def array(self, shape, dtype):
+        array = np.zeros(shape, dtype, self.choice("CF"))
+        for field in [array[name] for name in array.dtype.names] if array.dtype.names else [array]:
+            field[...] = self.numbers(field.shape, 0, 100)
+        return array
+
+    def index(self, array):
+        if array.dtype.names and self.random() < 0.3:
+            return self.choice(FIELDS)
+        common = self.choice([(), (1,), (3,), (3,), (40,), (2, 3), (0,)])
+        parts, rest = [], list(array.shape)
+        while rest and self.random() < 0.85:
+            parts.append(self.part(rest, common))
+        if self.random() < 0.3:
+            at = self.randint(0, len(parts))
+            parts.insert(at if not rest else len(parts), ...)
+        elif self.random() < 0.1:
+            parts.insert(0, ...)
+        for extra in (None, self.choice([True, True, np.True_, False]), self.choice(WILD_PARTS)):
+            if self.random() < 0.12:
+                parts.insert(self.randint(0, len(parts)), extra)
+        return parts[0] if len(parts) == 1 and self.random() < 0.7 else tuple(parts)
+
+    def part(self, rest, common):
+        """A part for the first lengths of `rest`, which it removes."""
+        kind = self.choice(["integer", "slice", "slice", "array", "array", "array", "mask"])
+        if kind == "mask":
+            shape = [rest.pop(0) for _ in range(self.randint(1, len(rest)))]
+            return self.as_any(self.numbers(shape, 0, self.choice([2, 30])) == 0)
+        length = max(rest.pop(0), 1)
+        if kind == "integer":
+            return self.choice([int, np.int64, np.array])(self.randrange(-length, length))
+        if kind == "slice":
+            ends = [self.choice([None, self.randint(-length, length)]) for _ in range(2)]
+            return slice(*ends, self.choice([None, None, 2, -1, -3, 9]))
+        shape = [self.choice([each, each, 1]) for each in common[self.choice([0, 0, 1]) :]]
+        dtype = np.iinfo(self.choice(INTEGERS))
+        positions = self.numbers(shape, max(-length, dtype.min), min(length, dtype.max))
+        return self.as_any(np.asarray(positions).astype(dtype.dtype))
+
+    def as_any(self, array):
+        return self.choice([array, array, np.flip(array), array.tolist()])
+
+    def value(self, shape, dtype):
+        """A value that mostly broadcasts to `shape`."""
+        lengths = [self.choice([each, each, each, 1]) for each in shape[self.choice([0, 0, 1, 9]) :]]
+        lengths = self.choice([[]] * 8 + [[1], [2]]) + lengths
+        array = self.array(lengths, dtype)
+        return self.choice([array, array, array, array.tolist() if array.size < 100 and dtype.kind in "if" else array])
+
+
+def outcome(operation, *arguments):
+    """The result, or the type of the exception."""
+    try:
+        return operation(*arguments)
+    except Exception as error:
+        return type(error)
+
+
+def contents(array):
+    """The bytes without padding."""
+    return [contents(array[name]) for name in array.dtype.names] if array.dtype.names else array.tobytes()
+
+
+def assert_same(found, expected):
+    assert type(found) is type(expected), (found, expected)
+    if isinstance(expected, (np.ndarray, np.generic)):
+        assert (found.dtype, found.shape, contents(found)) == (expected.dtype, expected.shape, contents(expected))
+    else:
+        assert found == expected
+
+
+def compare_reads(shared, local, index, cases):
+    expected = outcome(local.__getitem__, index)
+    assert_same(outcome(shared.__getitem__, index), expected)
+    if isinstance(expected, np.ndarray):
+        out = np.zeros((*expected.shape, cases.choice([1, 2])), expected.dtype, cases.choice("CF"))[..., 0]
+        assert_same(shared.read(index, out=out), expected)
+
+
+def compare_writes(shared, local, index, cases):
+    target = outcome(local.__getitem__, index)
+    if isinstance(target, type):
+        assert outcome(shared.__setitem__, index, np.zeros((), local.dtype)) is target
+        return
+    value = cases.value(target.shape, target.dtype if isinstance(target, np.ndarray) else local.dtype)
+    expected = outcome(local.__setitem__, index, value)
+    assert outcome(shared.__setitem__, index, value) is expected
+    if expected is None and isinstance(target, np.ndarray) and target.size and not np.may_share_memory(target, local):
+        assign_in_order(local, index, value)
+
+
+def assign_in_order(local, index, value):
+    """Lets the last duplicate win. NumPy itself follows the strides of the index and the value."""
+    numbers = np.arange(local.size).reshape(local.shape)[index]
+    elements = np.zeros(numbers.shape, local.dtype)
+    elements[...] = np.asarray(value, local.dtype)
+    local.flat[numbers.ravel()] = elements.ravel()
+
+
+def compare_accumulation(shared, local, index, cases):
+    method, ufunc = cases.choice(list(UFUNCS.items()))
+    target = outcome(local.__getitem__, index)
+    if isinstance(target, type):
+        assert outcome(getattr(shared, method), index, 1) is target
+    elif local.dtype.kind in "iuf" and local.dtype.isnative:
+        value = cases.value(target.shape, local.dtype)
+        numbers = np.arange(local.size).reshape(local.shape)[index]
+        values = outcome(np.broadcast_to, np.asarray(value, local.dtype), numbers.shape)
+        assert outcome(getattr(shared, method), index, value) is (values if isinstance(values, type) else None)
+        if not isinstance(values, type):
+            flat = local.flatten()
+            ufunc.at(flat, numbers.ravel(), values.ravel())
+            local[...] = flat.reshape(local.shape)
+
+
+@pytest.fixture(scope="module", params=[1, 3], ids=["one replica", "three replicas"])
+def servers(request):
+    with mcomp.scratch(servers=3, size="16MiB", replicas=request.param) as cluster:
+        yield cluster
+
+
+@pytest.mark.parametrize("split", [False, True], ids=["plain", "split"])
+def test_random_indices(servers, split, monkeypatch):
+    for number in range(math.ceil(50 * SCALE)):
+        cases = Cases(f"{SEED} {number} {split}")
+        local = cases.array(cases.choice(SHAPES[7:] if split else SHAPES), cases.choice(DTYPES))
+        options = {"align_rows": local.ndim > 0 and local[:1].nbytes <= 4096 and cases.random() < 0.3}
+        if split:
+            local, options["split"] = np.ascontiguousarray(local), True
+        shared = servers.put("indexed", local, replace=True, **options)
+        # Small arrays get several pieces too.
+        monkeypatch.setattr(mcomp._transfer, "_MAX_RUNS", cases.choice([max(local.size // 8, 2), 1 << 16]))
+        for _ in range(20):
+            index, compare = cases.index(local), cases.choice([compare_reads, compare_writes, compare_accumulation])
+            try:
+                with warnings.catch_warnings(action="ignore"):
+                    compare(shared, local, index, cases)
+                assert_same(shared[...], local)
+            except Exception as error:
+                error.add_note(f"seed {SEED}, array {number}, {compare.__name__} of {shared!r} with {options}: {index!r}")
+                raise
+
+
+def test_the_last_duplicate_wins_across_requests_and_pieces(servers):
+    array = servers.put("duplicates", np.zeros((300, 2), "i4"), replace=True)
+    ids = np.random.default_rng(SEED).integers(-300, 300, 30_000)
+    expected = np.zeros(300, "i4")
+    np.maximum.at(expected, ids, np.arange(len(ids)))
+    array[ids, 1] = np.arange(len(ids))
+    assert np.array_equal(array[:, 1], expected)
+
+
+def test_every_duplicate_counts_across_requests_and_pieces(servers):
+    array = servers.put("duplicates", np.zeros(3), replace=True)
+    values = np.arange(20_000)
+    array.add_at(np.full(len(values), -1, "i2"), values)
+    assert array[...].tolist() == [0, 0, values.sum()]

@@ -15,10 +15,13 @@ def elements(view: View, index: Any, value: Any) -> NDArray[Any]:
     """The elements that `array[index] = value` stores. `view` is that of the index."""
     if type(value) is np.ndarray and value.dtype == view.dtype and value.shape == view.shape:
         return value
-    if view.kind is Kind.MASK or (view.kind is Kind.ARRAYS and view.dtype.names is None):
+    is_record = view.dtype.names is not None
+    # Only the shape of the target tells a sequence of records from one of fields.
+    is_ambiguous = is_record and not isinstance(value, np.ndarray)
+    if view.kind is Kind.MASK or (view.kind is Kind.ARRAYS and not is_ambiguous):
         value = _fitted(view, np.asarray(value, view.dtype))
         # The padding of converted records has old bytes of the heap.
-        if view.dtype.names is None:
+        if not is_record:
             return value
     data = np.zeros(view.shape, view.dtype)
     data[() if is_element(index, view) else ...] = value

@@ -9,7 +9,6 @@ a rejected index is tried on an ndarray whose elements have no bytes.
 
 from __future__ import annotations
 
-import contextlib
 import enum
 import operator
 from dataclasses import dataclass
@@ -59,8 +58,10 @@ def select(shape: tuple[int, ...], strides: tuple[int, ...], index: Any) -> Sele
     """The elements of an index in an array. Raises as NumPy does."""
     if type(index) is int and shape and 0 <= index < shape[0]:
         return shape[1:], strides[1:], index * strides[0], (), Kind.BASIC
-    with contextlib.suppress(IndexError, TypeError, ValueError):
+    try:
         return _select(shape, strides, index)
+    except (IndexError, TypeError, ValueError):
+        pass
     np.empty(shape, "V0")[index]
     # Old versions of NumPy accept a few more indices, with a warning.
     return _select(shape, strides, index)
@@ -68,22 +69,102 @@ def select(shape: tuple[int, ...], strides: tuple[int, ...], index: Any) -> Sele
 
 def _select(shape: tuple[int, ...], strides: tuple[int, ...], index: Any) -> Selection:
     parts = [_part(part) for part in index] if isinstance(index, tuple) else [_part(index)]
-    unused = len(shape) - sum(map(_dimensions, parts))
-    if unused < 0 or sum(part is ... for part in parts) > 1:
-        raise IndexError(f"{index!r} has too many indices for the shape {shape}")
-    walk = _Walk(shape, strides)
+    lengths: list[int] = []
+    steps: list[int] = []
+    arrays: list[_IndexArray] = []
+    offset = axis = 0
     for part in parts:
-        walk.take(part, unused)
-    walk.keep(len(shape) - walk.axis)
-    if not walk.array_shapes:
-        return tuple(walk.lengths), tuple(walk.steps), walk.offset, (), Kind.BASIC
+        if type(part) is int:
+            _check(part, axis, shape[axis])
+            offset += part % shape[axis] * strides[axis]
+            axis += 1
+        elif type(part) is slice:
+            start, stop, step = part.indices(shape[axis])
+            count = len(range(start, stop, step))
+            lengths.append(count)
+            steps.append(strides[axis] * step if count > 1 else strides[axis])
+            offset += start * strides[axis] if count > 0 else 0
+            axis += 1
+        elif part is None:
+            lengths.append(1)
+            steps.append(0)
+        elif part is ...:
+            end = axis + _unused_dimensions(parts, len(shape))
+            lengths += shape[axis:end]
+            steps += strides[axis:end]
+            axis = end
+        else:
+            end = axis + _dimensions(part)
+            arrays.append(_IndexArray(part, axis, shape[axis:end], strides[axis:end], len(lengths)))
+            axis = end
+    basic: Selection = (*lengths, *shape[axis:]), (*steps, *strides[axis:]), offset, (), Kind.BASIC
+    if not arrays:
+        return basic
     is_mask = len(parts) == 1 and parts[0].dtype == bool and parts[0].shape == shape
-    return walk.with_arrays(Kind.MASK if is_mask else Kind.ARRAYS)
+    return _with_arrays(basic, arrays, _are_adjacent(parts), Kind.MASK if is_mask else Kind.ARRAYS)
+
+
+@dataclass(slots=True)
+class _IndexArray:
+    """An array of integers or a mask, with the dimensions to which it applies."""
+
+    array: NDArray[Any]
+    axis: int
+    lengths: tuple[int, ...]
+    strides: tuple[int, ...]
+    at: int
+    """Number of the result's dimensions that the earlier parts of the index give."""
+
+    def positions(self) -> tuple[tuple[int, ...], tuple[NDArray[Any], ...]]:
+        """The shape of the positions, and the positions in each dimension."""
+        array = self.array
+        if len(self.lengths) != _dimensions(array):
+            raise IndexError(f"the index has too many dimensions from axis {self.axis} on")
+        if array.dtype != bool:
+            # NumPy takes 2**64 - 1 as -1.
+            is_wide = array.dtype.kind == "u" and array.itemsize == 8
+            return array.shape, (array.view(array.dtype.str.replace("u", "i")) if is_wide else array,)
+        if any(own not in (0, length) for own, length in zip(array.shape, self.lengths, strict=True)):
+            raise IndexError(f"a mask of shape {array.shape} does not fit the lengths {self.lengths}")
+        if array.ndim == 0:
+            return (int(array),), ()
+        positions = array.nonzero()
+        return positions[0].shape, positions
+
+    def lookup(self, dimension: int, positions: NDArray[Any]) -> Lookup:
+        """Checks the positions in one of the dimensions."""
+        length, stride = self.lengths[dimension], self.strides[dimension]
+        lowest = int(positions.min())
+        _check(lowest, self.axis + dimension, length)
+        _check(int(positions.max()), self.axis + dimension, length)
+        return Lookup(positions, stride, length * stride if lowest < 0 else 0)
+
+
+def _with_arrays(basic: Selection, arrays: list[_IndexArray], are_adjacent: bool, kind: Kind) -> Selection:
+    """Inserts the dimensions of the arrays: in their place if they are adjacent, and otherwise in front."""
+    lengths, steps, offset, _, _ = basic
+    shapes, positions = zip(*(array.positions() for array in arrays), strict=True)
+    common = shapes[0] if len(shapes) == 1 else np.broadcast_shapes(*shapes)
+    at = arrays[0].at if are_adjacent else 0
+    shape = (*lengths[:at], *common, *lengths[at:])
+    strides = (*steps[:at], *[0] * len(common), *steps[at:])
+    if 0 in common:
+        return shape, strides, offset, (), kind
+    lookups = []
+    for array, of_array in zip(arrays, positions, strict=True):
+        for dimension, each in enumerate(of_array):
+            before, after = at + len(common) - each.ndim, len(lengths) - at
+            lookup = array.lookup(dimension, each.reshape((1,) * before + each.shape + (1,) * after))
+            if each.size == 1:
+                offset += lookup.offsets().item()
+            else:
+                lookups.append(lookup)
+    return shape, strides, offset, tuple(lookups), kind
 
 
 def _part(part: Any) -> Any:
     """A part of an index as None, `...`, a slice, an int, a mask, or an array of integers with dimensions."""
-    if part is None or part is ... or type(part) in (int, slice):
+    if type(part) is int or type(part) is slice or part is None or part is ...:
         return part
     if isinstance(part, (np.ndarray, bool, np.bool_)):
         array = np.asarray(part)
@@ -106,101 +187,20 @@ def _dimensions(part: Any) -> int:
     return part.ndim if isinstance(part, np.ndarray) and part.dtype == bool else 1
 
 
-class _Walk:
-    """Applies the parts of an index to the dimensions of an array, from left to right."""
+def _unused_dimensions(parts: list[Any], ndim: int) -> int:
+    """Number of dimensions for which `...` stands."""
+    unused = ndim - sum(map(_dimensions, parts))
+    if unused < 0 or sum(part is ... for part in parts) > 1:
+        raise IndexError(f"the index has several ellipses, or more than {ndim} dimensions")
+    return unused
 
-    def __init__(self, shape: tuple[int, ...], strides: tuple[int, ...]) -> None:
-        self.shape, self.strides = shape, strides
-        self.axis = 0
-        self.offset = 0
-        # Dimensions of the result, without those of the arrays.
-        self.lengths: list[int] = []
-        self.steps: list[int] = []
-        # Arrays of positions, each with its axis. A mask without dimensions has only a shape.
-        self.arrays: list[tuple[NDArray[Any], int]] = []
-        self.array_shapes: list[tuple[int, ...]] = []
-        # For each group of adjacent arrays and integers, the number of dimensions before it.
-        self.groups: list[int] = []
-        self.is_in_group = False
 
-    def take(self, part: Any, unused: int) -> None:
-        """Applies the next part. `...` stands for `unused` dimensions."""
-        was_in_group, self.is_in_group = self.is_in_group, isinstance(part, (int, np.ndarray))
-        if self.is_in_group and not was_in_group:
-            self.groups.append(len(self.lengths))
-        if part is None:
-            self.lengths.append(1)
-            self.steps.append(0)
-        elif part is ...:
-            self.keep(unused)
-        elif isinstance(part, slice):
-            self._take_slice(part)
-        elif isinstance(part, int):
-            self.offset += self._offset_of(part, self.axis)
-            self.axis += 1
-        elif part.dtype == bool:
-            self._take_mask(part)
-        else:
-            self._take_positions(part)
+def _are_adjacent(parts: list[Any]) -> bool:
+    """Whether no slice, None or `...` separates the arrays and the integers."""
+    places = [at for at, part in enumerate(parts) if isinstance(part, (int, np.ndarray))]
+    return places[-1] - places[0] + 1 == len(places)
 
-    def keep(self, count: int) -> None:
-        """Takes the next dimensions as they are."""
-        self.lengths += self.shape[self.axis : self.axis + count]
-        self.steps += self.strides[self.axis : self.axis + count]
-        self.axis += count
 
-    def with_arrays(self, kind: Kind) -> Selection:
-        """The result. The dimensions of the arrays replace their group, or come first if there are several groups."""
-        common = self.array_shapes[0] if len(self.array_shapes) == 1 else np.broadcast_shapes(*self.array_shapes)
-        at = self.groups[0] if len(self.groups) == 1 else 0
-        shape = (*self.lengths[:at], *common, *self.lengths[at:])
-        strides = (*self.steps[:at], *[0] * len(common), *self.steps[at:])
-        offset, lookups = self.offset, []
-        for positions, axis in self.arrays if all(common) else ():
-            before, after = at + len(common) - positions.ndim, len(self.lengths) - at
-            lookup = self._lookup(positions.reshape((1,) * before + positions.shape + (1,) * after), axis)
-            if positions.size == 1:
-                offset += lookup.offsets().item() if all(shape) else 0
-            else:
-                lookups.append(lookup)
-        return shape, strides, offset, tuple(lookups), kind
-
-    def _take_slice(self, part: slice) -> None:
-        start, stop, step = part.indices(self.shape[self.axis])
-        count, stride = len(range(start, stop, step)), self.strides[self.axis]
-        self.lengths.append(count)
-        self.steps.append(stride * step if count > 1 else stride)
-        self.offset += start * stride if count > 0 else 0
-        self.axis += 1
-
-    def _take_mask(self, mask: NDArray[np.bool_]) -> None:
-        if mask.ndim == 0:
-            self.array_shapes.append((int(mask),))
-            return
-        if any(length not in (0, self.shape[axis]) for axis, length in enumerate(mask.shape, self.axis)):
-            raise IndexError(f"a mask of shape {mask.shape} does not fit axis {self.axis} of the shape {self.shape}")
-        for positions in mask.nonzero():
-            self._take_positions(positions)
-
-    def _take_positions(self, positions: NDArray[Any]) -> None:
-        if positions.dtype.kind == "u" and positions.itemsize == 8:
-            # NumPy takes 2**64 - 1 as -1.
-            positions = positions.view(positions.dtype.str.replace("u", "i"))
-        self.arrays.append((positions, self.axis))
-        self.array_shapes.append(positions.shape)
-        self.axis += 1
-
-    def _lookup(self, positions: NDArray[Any], axis: int) -> Lookup:
-        lowest = int(positions.min())
-        self._check(lowest, axis)
-        self._check(int(positions.max()), axis)
-        stride = self.strides[axis]
-        return Lookup(positions, stride, self.shape[axis] * stride if lowest < 0 else 0)
-
-    def _offset_of(self, position: int, axis: int) -> int:
-        self._check(position, axis)
-        return position % self.shape[axis] * self.strides[axis]
-
-    def _check(self, position: int, axis: int) -> None:
-        if not -self.shape[axis] <= position < self.shape[axis]:
-            raise IndexError(f"index {position} is out of bounds for axis {axis} with size {self.shape[axis]}")
+def _check(position: int, axis: int, length: int) -> None:
+    if not -length <= position < length:
+        raise IndexError(f"index {position} is out of bounds for axis {axis} with size {length}")

@@ -190,9 +190,9 @@ impl Mapping {
         self.call(py, |mapping| mapping.allow_stores())
     }
 
-    /// Fetches all pages.
-    fn prefetch(&self, py: Python<'_>) -> PyResult<()> {
-        self.call(py, |mapping| mapping.prefetch(0..mapping.len()))
+    /// Fetches the pages of the bytes from `start` to `end`.
+    fn prefetch(&self, py: Python<'_>, start: usize, end: usize) -> PyResult<()> {
+        self.call(py, |mapping| mapping.prefetch(start..end))
     }
 
     /// Pins the pages of a contiguous part of the memory.

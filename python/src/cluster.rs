@@ -74,6 +74,12 @@ impl Allocation {
         self.0.labels.clone()
     }
 
+    /// Whether it has extents on several servers. `addr` then only identifies it.
+    #[getter]
+    fn is_split(&self) -> bool {
+        self.0.is_split()
+    }
+
     fn __repr__(&self) -> String {
         format!("<mcomp.Allocation of {} bytes at {}>", self.0.size, self.0.addr)
     }
@@ -152,10 +158,27 @@ impl Cluster {
         self.client.size()
     }
 
-    /// Size of the memory of one server.
-    #[getter]
-    fn server_size(&self) -> u64 {
-        self.client.space().k()
+    /// The server and the bytes of each part, for rows that are divided among `servers`; none stands for all.
+    fn split_rows(&self, py: Python<'_>, rows: u64, row_bytes: u64, servers: Vec<u32>) -> PyResult<Vec<(u32, u64)>> {
+        call(py, || mcomp_client::split_rows(self.client.space(), rows, row_bytes, &servers))
+    }
+
+    /// The home server of each shard, and the offset at which it ends.
+    fn shard_ends(&self) -> Vec<(u32, u64)> {
+        self.client.shards().into_iter().map(|shard| (shard.server, shard.bytes.end)).collect()
+    }
+
+    /// IP address of a server.
+    fn host(&self, py: Python<'_>, server: u32) -> PyResult<String> {
+        call(py, || self.client.host(server)).map(|address| address.to_string())
+    }
+
+    fn is_on_this_machine(&self, py: Python<'_>, server: u32) -> PyResult<bool> {
+        call(py, || self.client.is_on_this_machine(server))
+    }
+
+    fn local_server(&self, py: Python<'_>) -> PyResult<Option<u32>> {
+        call(py, || self.client.local_server())
     }
 
     fn read<'py>(&self, py: Python<'py>, addr: u64, length: usize) -> PyResult<Bound<'py, PyBytes>> {
@@ -211,9 +234,9 @@ impl Cluster {
         Ok(mapping)
     }
 
-    /// Fetches the first `length` bytes in release mode.
-    fn map_release(&self, py: Python<'_>, length: u64) -> PyResult<ReleaseMapping> {
-        self.access(py, |client| client.map_release_range(0, length)).map(ReleaseMapping)
+    /// Fetches bytes in release mode.
+    fn map_release(&self, py: Python<'_>, addr: u64, length: u64) -> PyResult<ReleaseMapping> {
+        self.access(py, |client| client.map_release_range(addr, length)).map(ReleaseMapping)
     }
 
     /// CRC-32 of the bytes. The servers compute it.
@@ -267,6 +290,7 @@ impl Cluster {
     }
 
     /// Allocates zeros. An ephemeral allocation ends with the session of this process, unless it is published.
+    #[pyo3(signature = (size, name, labels, is_ephemeral, parts = Vec::new()))]
     fn allocate(
         &self,
         py: Python<'_>,
@@ -274,9 +298,10 @@ impl Cluster {
         name: Option<String>,
         mut labels: Vec<(String, String)>,
         is_ephemeral: bool,
+        parts: Vec<(u32, u64)>,
     ) -> PyResult<Allocation> {
         labels.extend(is_ephemeral.then(|| (meta::EPHEMERAL.0.to_owned(), meta::EPHEMERAL.1.to_owned())));
-        let spec = AllocationSpec { size, name, labels, ..AllocationSpec::default() };
+        let spec = AllocationSpec { size, name, labels, parts, ..AllocationSpec::default() };
         let allocation = self.command(py, |session| session.allocate(spec.clone()))?;
         // The interpreter would run a pending handler before the caller has the result.
         if let Err(exception) = py.check_signals() {

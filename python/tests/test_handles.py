@@ -67,7 +67,7 @@ def test_a_removal_ends_a_wait_and_new_mappings(name):
 def test_an_open_array_needs_no_majority():
     with mcomp.scratch(3, "1MiB"):
         array = mcomp.create("counts", 10, "i8")
-        for server in {0, 1, 2} - set(array.servers):
+        for server in {0, 1, 2} - {shard.server for shard in array.shards}:
             command("kill", str(server))
         array[1] = 5
         in_batch("set", array, 2, 6)

@@ -47,6 +47,7 @@ from mcomp._mappings import pin, sync
 
 if TYPE_CHECKING:
     from mcomp._array import Array
+    from mcomp._shards import Shard
 
 _default = Cluster.default()
 atexit.register(_default.close)
@@ -78,6 +79,8 @@ def __getattr__(name: str) -> Any:
     """Imports the parts that need NumPy or other packages at their first use."""
     if name == "Array":
         return importlib.import_module("mcomp._array").Array
+    if name == "Shard":
+        return importlib.import_module("mcomp._shards").Shard
     if name in ("fsspec", "shared_memory", "zarr"):
         return importlib.import_module(f"mcomp.{name}")
     raise AttributeError(f"module 'mcomp' has no attribute {name!r}")
@@ -105,6 +108,7 @@ free = _default.free
 lock = _default.lock
 barrier = _default.barrier
 status = _default.status
+local_server = _default.local_server
 reconnect = _default.reconnect
 
 __all__ = [
@@ -113,5 +117,5 @@ __all__ = [
     "RestoredError", "UnavailableError", "UnknownOutcomeError", "UsageError", "WaitError", "add", "alloc", "attach",
     "barrier", "batch", "compare_exchange", "connect", "create", "fill", "free", "lock", "ls", "notify", "pin", "put",
     "read", "read_into", "reconnect", "remove", "scratch", "status", "sync", "wait", "write",
-    "CopyWarning", "get",
+    "CopyWarning", "Shard", "get", "local_server",
 ]  # fmt: skip

@@ -1,7 +1,7 @@
 """`Array`: an array in the memory of a cluster.
 
 An array is a handle of one allocation and a `View` of its elements. It never looks up its name again: the servers reject
-its requests after the allocation has ended.
+its requests after the allocation has ended. The array of a shard has the same handle, and a view of some rows.
 """
 
 from __future__ import annotations
@@ -13,13 +13,26 @@ from typing import TYPE_CHECKING, Any, SupportsIndex
 
 import numpy as np
 
-from mcomp import _accumulate, _assignment, _cluster, _core, _display, _label, _mappings, _ndarrays, _transfer, _values
+from mcomp import (
+    _accumulate,
+    _assignment,
+    _cluster,
+    _core,
+    _display,
+    _label,
+    _mappings,
+    _ndarrays,
+    _shards,
+    _transfer,
+    _values,
+)
 from mcomp._errors import MapError, NotFoundError, make
 from mcomp._operators import Operators, read_only
 from mcomp._places import find, handle_of
 from mcomp._view import View, is_element
 
 if TYPE_CHECKING:
+    import dask.array
     from numpy.typing import ArrayLike, DTypeLike, NDArray
 
 _JOBLIB_PROTOCOL = 3
@@ -36,7 +49,7 @@ class Array(Operators):
     `FileNotFoundError`.
     """
 
-    __slots__ = ("_allocation", "_handle", "_mode", "_name", "_order", "_whole")
+    __slots__ = ("_allocation", "_handle", "_mode", "_name", "_order", "_rows", "_whole")
 
     def __init__(self, core: _core.Cluster, allocation: _core.Allocation, mode: str) -> None:
         self._whole, self._order = _label.decode(allocation)
@@ -44,6 +57,25 @@ class Array(Operators):
         self._allocation = allocation
         self._name = allocation.name or ""
         self._mode = "r" if _values.IMMUTABLE in allocation.labels else mode
+        self._rows: tuple[int, int] | None = None
+
+    def _with_rows(self, rows: slice) -> Array:
+        """A view of consecutive rows. `_rows` has their start and their end in the stored array."""
+        if (rows.start, rows.stop) == (0, self.shape[0] if self.shape else 1):
+            return self
+        part = Array.__new__(Array)
+        for slot in Array.__slots__:
+            setattr(part, slot, getattr(self, slot))
+        first = self._rows[0] if self._rows else 0
+        part._rows = first + rows.start, first + rows.stop
+        part._whole = (self._whole if self.shape else self._whole.select(None)).select(rows)
+        return part
+
+    def _bytes(self) -> tuple[int, int]:
+        """Start and end of the bytes that the array uses in its allocation."""
+        if self._rows is None:
+            return 0, self._allocation.size
+        return self._whole.bounds() if self.size else (0, 0)
 
     @property
     def name(self) -> str:
@@ -82,18 +114,36 @@ class Array(Operators):
 
     @property
     def addr(self) -> int:
-        """First address of the array in the cluster. Calls with a plain address continue after the array has ended."""
-        return self._allocation.addr
+        """First address in the cluster; a split array has none. Calls with it continue after the array has ended."""
+        if self._allocation.is_split:
+            raise AttributeError("addr")
+        return self._allocation.addr + self._whole.offset
 
     @property
-    def servers(self) -> range:
-        """Ids of the servers that hold the array."""
-        each = self._handle.server_size
-        return range(self.addr // each, (self.addr + max(self._whole.padded_bytes, 1) - 1) // each + 1)
+    def shards(self) -> tuple[_shards.Shard, ...]:
+        """The rows of each server, in their order. A row that spans two servers belongs to that of its first byte."""
+        found = _shards.rows_by_server(self._handle, self._whole)
+        return tuple(_shards.Shard(server, rows, self._with_rows(rows)) for server, rows in found)
+
+    @property
+    def local(self) -> Array:
+        """The rows on this machine, perhaps none, as a view. Raises `ValueError` unless they are adjacent."""
+        return self._with_rows(_shards.local_rows(self._handle, self._whole, self._name))
+
+    def to_dask(self, chunks: Any = "auto") -> dask.array.Array:
+        """A Dask array that reads this one when it is computed. `chunks` is Dask's, but no chunk crosses a shard.
+
+        With a `Client`, each chunk is read on the machine of its shard, and the result can only be computed by that client.
+        Each call gives a new token, so Dask reuses no result of an earlier call.
+        """
+        from mcomp import _dask
+
+        return _dask.to_dask(self, chunks)
 
     def _facts(self) -> dict[str, object]:
-        servers = ",".join(map(str, self.servers))
-        return {"shape": self.shape, "dtype": self.dtype, "server": servers, "size": _display.size(self.nbytes)}
+        servers = ",".join(str(server) for server, _ in _shards.rows_by_server(self._handle, self._whole))
+        rows = {"rows": "{}:{}".format(*self._rows)} if self._rows else {}
+        return {**rows, "shape": self.shape, "dtype": self.dtype, "server": servers, "size": _display.size(self.nbytes)}
 
     def __repr__(self) -> str:
         return f"<mcomp.Array {self.name!r} {' '.join(f'{key}={value}' for key, value in self._facts().items())}>"
@@ -104,17 +154,19 @@ class Array(Operators):
     # Pickles and caches
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return _unpickle, (_cluster._identity(self._handle), self.name, self.addr, self._allocation.generation, self._mode)
+        identity, allocation = _cluster._identity(self._handle), self._allocation
+        return _unpickle, (identity, self.name, allocation.addr, allocation.generation, self._mode, self._rows)
 
     def __reduce_ex__(self, protocol: SupportsIndex) -> tuple[Any, ...]:
         load, arguments = self.__reduce__()
         return load, (*arguments, self._checksum()) if protocol == _JOBLIB_PROTOCOL else arguments
 
     def __dask_tokenize__(self) -> tuple[object, ...]:
-        return "mcomp.Array", self._handle.name, self._allocation.generation, self._mode, self._checksum()
+        return "mcomp.Array", self._handle.name, self._allocation.generation, self._mode, self._rows, self._checksum()
 
     def _checksum(self) -> int:
-        return self._handle.checksum(0, self._allocation.size)
+        start, end = self._bytes()
+        return self._handle.checksum(start, end - start)
 
     # Reads and writes
 
@@ -211,12 +263,14 @@ class Array(Operators):
         if self.size == 0:
             return self._zeros(self._whole)
         is_read_only = "r" in (mode, self._mode)
-        mapping = _mappings.shared(self._handle, self._allocation, is_reader=self._mode == "r", is_read_only=is_read_only)
+        mapping = _mappings.shared(
+            self._handle, self._allocation, is_reader=self._mode == "r", is_read_only=is_read_only, uses_all=not self._rows
+        )
         if prefetch:
-            mapping.prefetch()
+            mapping.prefetch(*self._bytes())
         memory = memoryview(mapping)
         # `frombuffer` keeps the view, so `setflags` cannot make a read-only array writable.
-        return self._in(np.frombuffer(memory.toreadonly() if is_read_only else memory, "u1"))
+        return self._in(np.frombuffer(memory.toreadonly() if is_read_only else memory, "u1"), self._whole.offset)
 
     @contextmanager
     def map_release(self) -> Iterator[NDArray[Any]]:
@@ -226,8 +280,9 @@ class Array(Operators):
         twice the size of the array in this process. Storing the value that an element had is no change.
         """
         self._check_writable()
-        memory = self._handle.map_release(self._allocation.size)
-        array = self._in(memory)
+        start, end = self._bytes()
+        memory = self._handle.map_release(start, end - start)
+        array = self._in(memory, 0)
         try:
             yield array
         finally:
@@ -237,8 +292,8 @@ class Array(Operators):
         except NotFoundError as error:
             raise make("not_found", f"{self.name!r} was removed or replaced during the block: attach it again") from error
 
-    def _in(self, memory: Any) -> NDArray[Any]:
-        return np.ndarray(self.shape, self.dtype, memory, 0, self._whole.strides)
+    def _in(self, memory: Any, offset: int) -> NDArray[Any]:
+        return np.ndarray(self.shape, self.dtype, memory, offset, self._whole.strides)
 
     # Atomic operations
 
@@ -296,24 +351,38 @@ class Array(Operators):
 
 
 def create(
-    core: _core.Cluster, name: str, shape: Any, dtype: DTypeLike, order: str, lifetime: str, align_rows: bool
+    core: _core.Cluster,
+    name: str,
+    shape: Any,
+    dtype: DTypeLike,
+    order: str,
+    lifetime: str,
+    align_rows: bool,
+    placement: _shards.Placement,
 ) -> Array:
     """See `Cluster.create`."""
     view = View.dense(np.dtype(dtype), _lengths(shape), order)
     if align_rows:
         view = view.with_aligned_rows(order)
     label = _label.encode(view, order)
+    parts = placement.parts_of_array(core, view, order)
     if lifetime == "forever":
-        allocation = _values.store(core, name, None, view.padded_bytes, (label,), False)
+        allocation = _values.store(core, name, None, view.padded_bytes, (label,), False, parts)
     elif lifetime == "process":
-        allocation = core.allocate(max(view.padded_bytes, 1), name, [label], True)
+        allocation = core.allocate(max(view.padded_bytes, 1), name, [label], True, parts)
     else:
         raise make("usage", f"{lifetime!r} is not a lifetime: use 'forever' or 'process'")
     return Array(core, allocation, "r+")
 
 
 def put(
-    core: _core.Cluster, name: str, array: ArrayLike, replace: bool, labels: tuple[tuple[str, str], ...], align_rows: bool
+    core: _core.Cluster,
+    name: str,
+    array: ArrayLike,
+    replace: bool,
+    labels: tuple[tuple[str, str], ...],
+    align_rows: bool,
+    placement: _shards.Placement,
 ) -> Array:
     """See `Cluster.put`."""
     data = np.asarray(array)
@@ -322,8 +391,9 @@ def put(
     if align_rows:
         view = view.with_aligned_rows(order)
     label = _label.encode(view, order)
+    parts = placement.parts_of_array(core, view, order)
     memory = _transfer.padded(*view.in_memory_order(data, order))
-    allocation = _values.store(core, name, memory, view.padded_bytes, (label, *labels), replace)
+    allocation = _values.store(core, name, memory, view.padded_bytes, (label, *labels), replace, parts)
     return Array(core, allocation, "r+")
 
 
@@ -334,14 +404,21 @@ def attach(core: _core.Cluster, name: str, mode: str, wait: float) -> Array:
 
 
 def _unpickle(
-    identity: tuple[str, str], name: str, addr: int, generation: int, mode: str, _checksum: int | None = None
+    identity: tuple[str, str],
+    name: str,
+    addr: int,
+    generation: int,
+    mode: str,
+    rows: tuple[int, int] | None,
+    _checksum: int | None = None,
 ) -> Array:
     """The array of a pickle, which may have another name by now. The checksum only serves the hash of the pickle."""
     core = _cluster._unpickle(*identity)._core
     allocation = core.find_at(addr)
     if allocation is None or allocation.generation != generation:
         raise make("not_found", f"{name!r} was removed, replaced or restored after it was pickled: attach it again")
-    return Array(core, allocation, mode)
+    array = Array(core, allocation, mode)
+    return array if rows is None else array._with_rows(slice(*rows))
 
 
 def _check_mode(mode: str) -> None:

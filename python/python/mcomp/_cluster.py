@@ -7,7 +7,7 @@ import operator
 import os
 import stat
 import time
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, overload
@@ -92,6 +92,10 @@ class Cluster:
 
         return Status(json.loads(text) if is_ok else {"error": text} for is_ok, text in self._core.status())
 
+    def local_server(self) -> int | None:
+        """Id of the server on this machine; the first of several, or None. It need not run."""
+        return self._core.local_server()
+
     # Bytes
 
     def read(self, place: Place, length: int | None = None) -> bytes:
@@ -170,6 +174,8 @@ class Cluster:
         order: str = "C",
         lifetime: str = "forever",
         align_rows: bool = False,
+        server: int | None = None,
+        split: bool | Iterable[int] = False,
     ) -> Array:
         """Creates an array of zeros. Raises `FileExistsError` if the name is taken.
 
@@ -177,21 +183,50 @@ class Cluster:
 
         `align_rows` pads each row to a power of two, so that no read sees half of a row's write. It needs order "C" and rows
         of at most 4 KiB.
+
+        `server` puts the array on that server. `split=True` divides axis 0 equally among all servers, and a list of ids
+        among those; it needs order "C". Both are demands: `MemoryError` names the full server. See `Array.shards`.
         """
-        from mcomp import _array
+        from mcomp import _array, _shards
 
-        return _array.create(self._core, name, shape, dtype, order, lifetime, align_rows)
-
-    @overload
-    def put(self, name: str, value: NDArray[Any], *, replace: bool = False, align_rows: bool = False) -> Array: ...
+        placement = _shards.Placement.of(server, split)
+        return _array.create(self._core, name, shape, dtype, order, lifetime, align_rows, placement)
 
     @overload
     def put(
-        self, name: str, value: Any, *, replace: bool = False, allow_pickle: bool = False, align_rows: bool = False
+        self,
+        name: str,
+        value: NDArray[Any],
+        *,
+        replace: bool = False,
+        align_rows: bool = False,
+        server: int | None = None,
+        split: bool | Iterable[int] = False,
+    ) -> Array: ...
+
+    @overload
+    def put(
+        self,
+        name: str,
+        value: Any,
+        *,
+        replace: bool = False,
+        allow_pickle: bool = False,
+        align_rows: bool = False,
+        server: int | None = None,
+        split: bool | Iterable[int] = False,
     ) -> Array | None: ...
 
     def put(
-        self, name: str, value: Any, *, replace: bool = False, allow_pickle: bool = False, align_rows: bool = False
+        self,
+        name: str,
+        value: Any,
+        *,
+        replace: bool = False,
+        allow_pickle: bool = False,
+        align_rows: bool = False,
+        server: int | None = None,
+        split: bool | Iterable[int] = False,
     ) -> Array | None:
         """Stores a copy of a value. Other programs find all of it or nothing. Returns an `Array` for an array.
 
@@ -201,10 +236,12 @@ class Cluster:
 
         With `replace`, a value that has the name is freed at the same instant, so the cluster needs space for both. Handles
         of an old array then raise `FileNotFoundError`: attach again.
-        """
-        from mcomp import _store
 
-        return _store.put(self._core, name, value, replace, allow_pickle, align_rows)
+        `align_rows`, `server` and `split` are those of `create`. `split` divides the bytes of a value that is no array.
+        """
+        from mcomp import _shards, _store
+
+        return _store.put(self._core, name, value, replace, allow_pickle, align_rows, _shards.Placement.of(server, split))
 
     def get(self, name: str, *, allow_pickle: bool = False, wait: float = 0) -> Any:
         """Returns one version of a value, and waits for the name up to `wait` seconds.

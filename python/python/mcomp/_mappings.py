@@ -58,21 +58,23 @@ def pin(memory: Any) -> Iterator[None]:
             pinned.unpin()
 
 
-def new(handle: _core.Cluster, name: str, is_read_only: bool = False) -> _core.Mapping:
-    """Maps the allocation of a handle. `name` is for warnings."""
+def new(handle: _core.Cluster, name: str, is_read_only: bool = False, uses_all: bool = True) -> _core.Mapping:
+    """Maps the allocation of a handle. `name` is for warnings, and `uses_all` is false if only some rows are needed."""
     mapping = handle.map(is_read_only)
     _all[id(mapping)] = mapping
-    if (cache := mapping.exceeded_cache) is not None:
+    if uses_all and (cache := mapping.exceeded_cache) is not None:
         sizes = f"{name!r} has {_display.size(handle.size)}, and the cache of this machine {_display.size(cache)}"
         _warn(CacheWarning(f"{sizes}, so each pass fetches pages again: work on one part at a time, or see mapping.cache"))
     return mapping
 
 
-def shared(handle: _core.Cluster, allocation: _core.Allocation, *, is_reader: bool, is_read_only: bool) -> _core.Mapping:
+def shared(
+    handle: _core.Cluster, allocation: _core.Allocation, *, is_reader: bool, is_read_only: bool, uses_all: bool = True
+) -> _core.Mapping:
     """Like `new`, but returns the mapping of other arrays if there is one."""
     memory, name = (handle.name, allocation.generation, handle.fence), allocation.name or ""
     key = *memory, is_reader
-    mapping = _existing(handle, key) or _shared.setdefault(key, new(handle, name, is_read_only))
+    mapping = _existing(handle, key) or _shared.setdefault(key, new(handle, name, is_read_only, uses_all))
     if not is_read_only:
         mapping.allow_stores()
     other = _shared.get((*memory, not is_reader))

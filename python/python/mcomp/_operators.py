@@ -29,6 +29,8 @@ class Operators(Unbuffered):
     else:
         # A type checker would accept each attribute if it saw this method.
         def __getattr__(self, name: str) -> NoReturn:
+            if name == "addr":
+                raise AttributeError("a split array has no address: use its name, or an index")
             cure = f": use a[...].{name} for a copy, or map()" if hasattr(np.ndarray, name) else ""
             raise AttributeError(f"a shared array has no attribute {name!r}{cure}")
 

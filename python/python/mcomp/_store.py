@@ -19,22 +19,26 @@ from mcomp._places import find, handle_of
 
 if TYPE_CHECKING:
     from mcomp._array import Array
+    from mcomp._shards import Placement
 
 _MAX_DIMENSIONS = 32
 
 
-def put(core: _core.Cluster, name: str, value: Any, replace: bool, allow_pickle: bool, align_rows: bool) -> Array | None:
+def put(
+    core: _core.Cluster, name: str, value: Any, replace: bool, allow_pickle: bool, align_rows: bool, placement: Placement
+) -> Array | None:
     """See `Cluster.put`."""
     is_list = _is_list_of_numbers(value)
     if is_list or _is_array(value, allow_pickle):
         from mcomp import _array
 
-        return _array.put(core, name, value, replace, (_values.IMMUTABLE,) if is_list else (), align_rows)
+        return _array.put(core, name, value, replace, (_values.IMMUTABLE,) if is_list else (), align_rows, placement)
     if align_rows:
         raise make("usage", f"a {type(value).__name__} has no rows to align: leave out align_rows, or put an ndarray")
     pieces = _objects.encode(value, allow_pickle)
     label = _values.OBJECT, os.urandom(16).hex()
-    _values.store(core, name, pieces, sum(map(len, pieces)), (label, _values.IMMUTABLE), replace)
+    size = sum(map(len, pieces))
+    _values.store(core, name, pieces, size, (label, _values.IMMUTABLE), replace, placement.parts(core, size, 1))
     return None
 
 

@@ -92,11 +92,12 @@ def store(
     size: int,
     labels: tuple[tuple[str, str], ...] = (),
     replace: bool | _core.Allocation = False,
+    parts: Sequence[tuple[int, int]] = (),
 ) -> _core.Allocation:
     """Gives a name to `size` bytes with the contents `data`; None for zeros. Others find all of them or none.
 
     `data` is a contiguous buffer, or a list of pieces. With an allocation as `replace`, the name must still belong to
-    that allocation.
+    that allocation. `parts` are servers with their bytes; without them, the value may be anywhere.
     """
     if not replace and core.find(name) is not None:
         text = f"{name!r} exists: attach() uses it, remove() frees it, and put(replace=True) replaces it"
@@ -104,7 +105,7 @@ def store(
     # Until it has the name, the memory ends with this process, and has this label.
     draft = "draft", os.urandom(16).hex()
     try:
-        allocation = core.allocate(max(size, 1), None, [draft], True)
+        allocation = core.allocate(max(size, 1), None, [draft], True, parts)
         if data is not None and size > 0:
             _write(core.open(allocation), data, name)
         return core.publish(allocation, name, [*labels, *([_EMPTY] if size == 0 else [])], replace)

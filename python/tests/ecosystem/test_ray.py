@@ -3,7 +3,10 @@
 import contextlib
 import ctypes
 import os
+import runpy
 import signal
+import subprocess
+import sys
 import tempfile
 import uuid
 from pathlib import Path
@@ -11,7 +14,7 @@ from pathlib import Path
 import mcomp
 import numpy as np
 import pytest
-from support import TIMEOUT, wait_until
+from support import ROOT, TIMEOUT, wait_until
 
 # Ray reads some of them when it is imported. Without the first one, it listens on all addresses of the machine.
 os.environ |= {"RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0", "RAY_USAGE_STATS_ENABLED": "0"}
@@ -135,3 +138,25 @@ def test_an_actor_outlives_the_other(name, is_remote, leaver, end):
     end_actor(actors, survivor, end)
     assert (array[leaver] == 2).all()
     assert (array[survivor] == 4).all()
+
+
+def test_tasks_run_on_the_node_of_their_shard(name):
+    example = runpy.run_path(ROOT / "python/examples/ray_shards.py")
+    table = mcomp.create(name, (3000, 128), "f4", split=True)
+
+    def used_nodes():
+        table[...] = 0
+        used = set(result(list(example["start_beside_shards"](example["number_rows"], table))))
+        assert (table[...] == np.arange(3000)[:, None]).all()
+        return used
+
+    # The servers have a loopback address of their own. At first, no node has it.
+    [head] = used_nodes()
+    options = f"--address={ray.get_runtime_context().gcs_address}", f"--node-ip-address={table.shards[0].host}"
+    line = sys.executable, "-m", "ray.scripts.scripts", "start", "--block", "--num-cpus=1", "--object-store-memory=80000000"
+    with subprocess.Popen([*line, *options], stdout=subprocess.DEVNULL) as node:
+        try:
+            wait_until(lambda: len(ray.nodes()) == 2)
+            assert used_nodes() == {each["NodeID"] for each in ray.nodes()} - {head}
+        finally:
+            node.terminate()

@@ -1,0 +1,113 @@
+"""An array as a Dask array whose chunks are read on the machines that hold them.
+
+Dask's optimization drops annotations, but its scheduler runs a task where its input is. So with a `Client`, each chunk
+depends on an *anchor*: a future on the host of its shard, whose value is the pickle of the array. Chunks that shared an
+anchor would count as root tasks, which the scheduler hands to any worker. Anchors may run elsewhere, so a computation
+outlasts the workers of a machine.
+"""
+
+from __future__ import annotations
+
+import bisect
+import itertools
+import os
+import pickle
+import socket
+import sys
+from typing import TYPE_CHECKING, Any
+
+import dask.array
+from dask.array.core import normalize_chunks, slices_from_chunks
+from numpy.typing import NDArray
+
+if TYPE_CHECKING:
+    from mcomp._array import Array
+    from mcomp._shards import Shard
+
+
+def to_dask(array: Array, chunks: Any) -> dask.array.Array:
+    """See `Array.to_dask`."""
+    shards = array.shards
+    lengths = _chunk_lengths(array, shards, chunks)
+    indices = slices_from_chunks(lengths)
+    # A token of the contents would cover no later write.
+    name = f"mcomp-{os.urandom(16).hex()}"
+    keys = itertools.product([name], *(range(len(axis)) for axis in lengths))
+    tasks: list[tuple[Any, ...]]
+    if (client := _present_client()) is None:
+        tasks = [(_Chunk(index, array),) for index in indices]
+    else:
+        anchors = _anchors(client, array, shards, indices)
+        tasks = [(_Chunk(index), anchor) for index, anchor in zip(indices, anchors, strict=True)]
+    return dask.array.Array(dict(zip(keys, tasks, strict=True)), name, lengths, array.dtype)
+
+
+class _Chunk:
+    """The task that reads one chunk, from its own array or from the value of its anchor."""
+
+    def __init__(self, index: tuple[slice, ...], array: Array | None = None) -> None:
+        self._index = index
+        self._array = array
+
+    def __call__(self, anchor: bytes = b"") -> NDArray[Any]:
+        array = pickle.loads(anchor) if self._array is None else self._array
+        return array.read(self._index)
+
+
+def _chunk_lengths(array: Array, shards: tuple[Shard, ...], chunks: Any) -> tuple[tuple[int, ...], ...]:
+    """The lengths that Dask gives the chunks in each dimension, with a further border between any two shards."""
+    if array.size == 0 or array.ndim == 0:
+        return tuple((length,) for length in array.shape)
+    # Dask grows automatic chunks from this shape, which is contiguous in the memory.
+    seed = (1, *array.shape[1:]) if array.order == "C" else (*array.shape[:-1], 1)
+    rows, *others = normalize_chunks(chunks, array.shape, dtype=array.dtype, previous_chunks=seed)  # type: ignore[no-untyped-call]
+    borders = sorted({0, *itertools.accumulate(rows), *(shard.rows.stop for shard in shards)})
+    return tuple(stop - start for start, stop in itertools.pairwise(borders)), *others
+
+
+def _present_client() -> Any:
+    """The `Client` that `compute()` would use, or None."""
+    if "distributed" not in sys.modules:
+        return None
+    client = getattr(dask.base.get_scheduler(), "__self__", None)  # type: ignore[no-untyped-call]
+    return client if isinstance(client, sys.modules["distributed"].Client) else None
+
+
+def _anchors(client: Any, array: Array, shards: tuple[Shard, ...], indices: list[tuple[slice, ...]]) -> list[Any]:
+    """A future for each chunk, on a worker beside its shard if there is one."""
+    pickled, starts = pickle.dumps(array), [shard.rows.start for shard in shards]
+    hosts = [shard.host for shard in shards]
+    workers = _workers_on(client, set(hosts))
+    anchors = []
+    numbers = (bisect.bisect(starts, index[0].start) - 1 if index else 0 for index in indices)
+    for number, chunks in itertools.groupby(numbers):
+        # `bytes` needs no import, so the task ends before an idle worker can steal it.
+        values, beside = [pickled for _ in chunks], workers[hosts[number]]
+        anchors += client.map(bytes, values, workers=beside, allow_other_workers=True, pure=False)
+    return anchors
+
+
+def _workers_on(client: Any, hosts: set[str]) -> dict[str, list[str]]:
+    """Names that Dask knows for the workers of each host. Dask may use another network than mcomp, so workers are asked."""
+    workers = {host: [host] for host in hosts}
+    if client.asynchronous:
+        return workers
+    known = {worker["host"] for worker in client.scheduler_info(n_workers=-1)["workers"].values()}
+    if unknown := hosts - known:
+        for worker, own in client.run(_own_addresses, unknown, on_error="ignore").items():
+            for host in own:
+                workers[host].append(worker)
+    return workers
+
+
+def _own_addresses(hosts: set[str]) -> list[str]:
+    """The addresses that belong to this machine. The kernel binds a socket only to those."""
+    own = []
+    for host in hosts:
+        try:
+            with socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET, socket.SOCK_DGRAM) as probe:
+                probe.bind((host, 0))
+        except OSError:
+            continue
+        own.append(host)
+    return own

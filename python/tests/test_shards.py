@@ -1,0 +1,206 @@
+"""Arrays on chosen servers, split arrays, and their shards."""
+
+import os
+import pickle
+
+import dask
+import dask.array as da
+import mcomp
+import numpy as np
+import pytest
+from support import MACHINES, TIMEOUT, command, program
+
+
+def placement(array):
+    return [(shard.server, shard.rows.start, shard.rows.stop) for shard in array.shards]
+
+
+def numbers(*shape):
+    return np.arange(np.prod(shape), dtype="i8").reshape(shape)
+
+
+@pytest.mark.parametrize(
+    ("shape", "options", "expected"),
+    [
+        ((3000, 50), {"split": True}, [(0, 0, 1024), (1, 1024, 2048), (2, 2048, 3000)]),
+        ((300, 50), {"split": True}, [(0, 0, 103), (1, 103, 205), (2, 205, 300)]),
+        ((4, 512), {"split": np.array([2, 0])}, [(2, 0, 2), (0, 2, 4)]),
+        ((2, 1250), {"split": True}, [(0, 0, 1), (1, 1, 2)]),
+        ((513,), {"split": range(1, 3)}, [(1, 0, 512), (2, 512, 513)]),
+        ((24, 50), {"split": True, "align_rows": True}, [(0, 0, 8), (1, 8, 16), (2, 16, 24)]),
+        ((10,), {"split": [2, 1]}, [(2, 0, 10)]),
+        ((0, 5), {"split": True}, [(0, 0, 0)]),
+        ((5, 0), {"split": [1, 2]}, [(1, 0, 5)]),
+        ((0, 5), {"server": 2}, [(2, 0, 0)]),
+        ((700, 3), {"server": 1}, [(1, 0, 700)]),
+    ],
+)
+def test_shards_tile_the_rows(name, shape, options, expected):
+    data = numbers(*shape)
+    assert placement(mcomp.create(name, shape, "i8", lifetime="process", **options)) == expected
+    array = mcomp.put(name, data, replace=True, **options)
+    assert placement(array) == expected
+    assert mcomp.attach(name).shards == array.shards
+    for shard in array.shards:
+        np.testing.assert_array_equal(shard.array[...], data[shard.rows])
+        assert placement(shard.array) == [(shard.server, 0, len(shard.array))]
+        assert shard.is_local
+    np.testing.assert_array_equal(array.local[...], data)
+    np.testing.assert_array_equal(array.to_dask().compute(), data)
+    assert data.size == 0 or "align_rows" in options or mcomp.read(name) == data.tobytes()
+
+
+def test_an_array_without_dimensions_has_one_shard(name):
+    array = mcomp.put(name, np.array(7), server=2)
+    [shard] = array.shards
+    assert (shard.server, shard.array[()], array.local[()], array.to_dask().compute()) == (2, 7, 7, 7)
+
+
+@pytest.mark.parametrize(
+    ("shape", "options", "error"),
+    [
+        (8, {"server": 3}, ValueError),
+        (8, {"server": -1}, ValueError),
+        (8, {"server": True}, TypeError),
+        (8, {"server": 0, "split": True}, ValueError),
+        (8, {"split": [0, 3]}, ValueError),
+        (8, {"split": [1, 1]}, ValueError),
+        (8, {"split": []}, ValueError),
+        (8, {"split": [0.0]}, TypeError),
+        (8, {"split": 2}, TypeError),
+        ((), {"split": True}, ValueError),
+        ((8, 8), {"split": True, "order": "F"}, ValueError),
+    ],
+)
+def test_a_bad_placement_creates_nothing(name, shape, options, error):
+    with pytest.raises(error):
+        mcomp.create(name, shape, **options)
+    assert mcomp.ls(name) == []
+
+
+def test_placement_is_a_demand():
+    with mcomp.scratch(3, "1MiB"):
+        mcomp.create("filler", 900 << 10, "u1", server=1)
+        for options in {"server": 1}, {"split": True}:
+            with pytest.raises(MemoryError, match="server 1"):
+                mcomp.create("array", 600 << 10, "u1", **options)
+        # The failed calls have left nothing.
+        mcomp.create("array", 2 << 20, "u1", split=[0, 2])
+
+
+def test_an_object_is_placed_by_its_bytes():
+    with mcomp.scratch(2, "1MiB"):
+        value = {"bytes": os.urandom(1500 << 10)}
+        with pytest.raises(MemoryError, match="server 1"):
+            mcomp.put("object", value, server=1)
+        mcomp.put("object", value, split=[1, 0])
+        assert mcomp.get("object") == value
+
+
+def test_a_split_array_has_no_address(name):
+    with pytest.raises(AttributeError, match="split"):
+        _ = mcomp.create(name, 3 * 512, split=True).addr
+
+
+def test_a_shard_is_an_array_of_the_same_memory(name):
+    model = numbers(300, 50)
+    array = mcomp.put(name, model, split=[2, 0, 1])
+    shard = array.shards[1]
+    part, rows = pickle.loads(pickle.dumps(shard)).array, model[shard.rows]
+
+    # The last row of this shard ends on the next server.
+    part[-1] = rows[-1] = -1
+    part[::7, 3] = rows[::7, 3] = -2
+    part[[5, -1], 1:] = rows[[5, -1], 1:] = -1
+    assert (part[[-1, 0]] == rows[[-1, 0]]).all()
+    assert part.add((-1, -1), 5) == -1
+    rows[-1, -1] += 5
+    with mcomp.batch() as batch:
+        batch.set(part, (0, 0), -3)
+        rows[0, 0] = -3
+    with part.map_release() as copy:
+        copy[1] = rows[1] = -4
+    with part.map(prefetch=True) as memory:
+        memory[2] = rows[2] = -5
+        assert np.shares_memory(memory, array.mapped())
+    np.testing.assert_array_equal(array[...], model)
+
+    with pytest.raises(IndexError):
+        part[len(rows)] = 0
+    with pytest.raises(ValueError, match="mode='r'"):
+        mcomp.attach(name, mode="r").shards[1].array[0] = 0
+    array[...] = 0
+    assert len({dask.base.tokenize(shard.array) for shard in array.shards}) == 3
+    mcomp.remove(name)
+    with pytest.raises(FileNotFoundError):
+        part[0]
+
+
+FORKED = """
+import os
+memory = mcomp.attach(sys.argv[1]).mapped()
+mcomp.remove(sys.argv[1])
+memory += 1
+if os.fork() == 0:
+    memory += 1
+    mcomp.sync(memory)
+    os._exit(0)
+print(os.wait()[1], (memory.ravel() - range(memory.size) == 2).all())
+"""
+
+
+@MACHINES
+def test_one_pointer_outlasts_a_removal_and_a_fork(name, machine):
+    mcomp.put(name, numbers(300, 50), split=[2, 0, 1])
+    with program(FORKED, name, env=os.environ | machine) as process:
+        assert process.communicate(timeout=TIMEOUT)[0] == "0 True\n"
+
+
+def test_a_mapped_buffer_may_overlap_the_extents():
+    with mcomp.scratch(2, "5MiB"):
+        # The second extent has the lower addresses, and a call with a mapped buffer has parts of 4 MiB.
+        model = numbers(10 << 17)
+        array = mcomp.put("array", model, split=[1, 0])
+        memory, half = array.mapped(), len(model) // 2
+        for early, late in [(slice(-9), slice(9, None)), (slice(9, None), slice(-9))]:
+            array[early] = memory[late]
+            model[early] = model[late].copy()
+            array.read(early, out=memory[late])
+            model[late] = model[early].copy()
+            assert (memory == model).all()
+        # As plain addresses, the two extents have changed places.
+        memory[:] = model = numbers(10 << 17)
+        mcomp.write(0, memory)
+        assert (array[...] == np.roll(model, half)).all()
+
+
+def test_shards_return_with_a_restore():
+    with mcomp.scratch(2, "1MiB"):
+        data = numbers(300, 50)
+        before = placement(mcomp.put("array", data, split=[1, 0]))
+        snapshot = command("snapshot", "create")
+        mcomp.remove("array")
+        command("restore", snapshot)
+        mcomp.reconnect()
+        assert placement(mcomp.attach("array")) == before
+        assert (mcomp.attach("array")[...] == data).all()
+
+
+def test_an_array_in_order_f_may_span_servers():
+    with mcomp.scratch(2, "64KiB"):
+        data = np.asfortranarray(numbers(100, 100))
+        array = mcomp.put("array", data)
+        assert placement(array) == [(0, 0, 100)]
+        assert (array.to_dask((30, 70)).compute() == data).all()
+
+
+@pytest.mark.parametrize("chunks", ["auto", "20kB", 40, (-1, 7), {0: 150}, ((100, 200), (50,))])
+def test_no_chunk_of_dask_crosses_a_shard(name, chunks):
+    data = numbers(300, 50)
+    array = mcomp.put(name, data, split=True)
+    lazy = array.to_dask(chunks)
+    assert {shard.rows.stop for shard in array.shards} <= set(np.cumsum(lazy.chunks[0]))
+    assert not isinstance(chunks, str) or lazy.chunks[1] == (50,)
+    assert lazy.name != array.to_dask(chunks).name
+    da.store(lazy + 1, array, lock=False)
+    assert (lazy[5::3, 1:].compute() == data[5::3, 1:] + 1).all()

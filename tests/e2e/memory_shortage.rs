@@ -17,7 +17,7 @@ use crate::harness::{Cluster, MCOMP, Setup, StopOnDrop, skip, wait_until, with_p
 /// Memory of a server in these tests: 256 blocks.
 const K: u64 = 1 << 20;
 /// Size of its segment without the shadow area: header, block table, data and redo slots.
-const SEGMENT: u64 = 4096 + K / 64 + K + 532_480;
+const SEGMENT: u64 = 4096 + K / 64 + K + 532_480 + 524_288;
 
 /// A /dev/shm that exists as long as the process `holder`. That ends when its stdin is closed, so also when the test is
 /// killed.

@@ -99,7 +99,7 @@ impl Segment {
     /// If the lengths differ, or a span is of a larger segment.
     pub fn copy(&self, from: Span, to: Span) -> Result<(), BlockError> {
         assert_eq!(from.len_bytes(), to.len_bytes(), "lengths of a copy");
-        from.block_spans().try_for_each(|part| self.reject_torn_block(part.block))?;
+        self.reject_torn(from)?;
         self.reject_torn_edges(to)?;
         let slot = RedoSlot::lock(&self.map);
         let copy_part = |part: BlockSpan| {
@@ -250,6 +250,15 @@ impl Segment {
         // SAFETY: the part lies inside its block, which is mapped. `bytes` is the caller's promise.
         unsafe { copy::from_shared(self.map.block(part.block).add(part.within), bytes, part.len_bytes) };
         Ok(())
+    }
+
+    /// Rejects a span that touches a torn block.
+    ///
+    /// # Errors
+    /// As for [`Segment::reject_torn_edges`].
+    #[inline]
+    pub fn reject_torn(&self, span: Span) -> Result<(), Torn> {
+        span.block_spans().try_for_each(|part| self.reject_torn_block(part.block))
     }
 
     /// Rejects a span that covers a part of a torn block, because only a write of the whole block repairs it. A request of

@@ -64,17 +64,25 @@ impl Segment {
         if !part.is_whole() {
             self.reject_torn_block(part.block)?;
         }
+        // SAFETY: the caller's promise.
+        self.change(part.block, &guard, slot, part.is_whole(), || unsafe { self.store_part(part, from) });
+        Ok(())
+    }
+
+    /// Copies the new bytes of `part` into its block, during a change.
+    ///
+    /// # Safety
+    /// As for [`Segment::write_part`].
+    #[inline]
+    pub(crate) unsafe fn store_part(&self, part: BlockSpan, from: *const u8) {
         // SAFETY: the part lies inside its block by its invariant.
         let to = unsafe { self.map.block(part.block).add(part.within) };
-        self.change(part.block, &guard, slot, part.is_whole(), || {
-            let done = mutant::pause_in_copy(part.len_bytes, |half| {
-                // SAFETY: `half` is at most the part's length; the rest as below.
-                unsafe { copy::to_shared(from, to, half) }
-            });
-            // SAFETY: the part lies inside its block, which is mapped and writable. `from` is the caller's promise.
-            unsafe { copy::to_shared(from.add(done), to.add(done), part.len_bytes - done) };
+        let done = mutant::pause_in_copy(part.len_bytes, |half| {
+            // SAFETY: `half` is at most the part's length; the rest as below.
+            unsafe { copy::to_shared(from, to, half) }
         });
-        Ok(())
+        // SAFETY: the part lies inside its block, which is mapped and writable. `from` is the caller's promise.
+        unsafe { copy::to_shared(from.add(done), to.add(done), part.len_bytes - done) };
     }
 
     /// Locks a block: no other thread changes it until the guard is dropped.

@@ -1,4 +1,4 @@
-//! Layout of a segment, version 3: header, block table, redo slots, and the position of each region.
+//! Layout of a segment, version 4: header, block table, redo slots, progress records, and the position of each region.
 //!
 //! `docs/internals/segment.md` describes the same bytes; change both together. All words are little-endian and naturally aligned. They
 //! are atomics, because other processes may access them at any time, and Rust allows that only for atomics.
@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicU32, AtomicU64};
 use crate::error::ShmError;
 
 /// Layout version of this crate. Segments of other versions are rejected.
-pub const LAYOUT_VERSION: u32 = 3;
+pub const LAYOUT_VERSION: u32 = 4;
 
 /// Bytes of a block, the unit of locking and atomicity. Also the page size.
 pub const BLOCK_BYTES: usize = 4096;
@@ -41,6 +41,12 @@ const SLOT_COUNT_MAX: u32 = 1 << 16;
 
 /// Bytes of a redo slot's record. The pages are in a separate array, so that they are aligned.
 pub(crate) const SLOT_RECORD_BYTES: usize = 64;
+
+/// Progress records of a segment without replicas: twice as many as the default limit of connections.
+pub(crate) const PROGRESS_COUNT: u32 = 8192;
+
+/// Bytes of a progress record: one cache line, because each part of a request changes it.
+pub(crate) const PROGRESS_BYTES: usize = 64;
 
 /// Bytes of the register of a replicated block: its ballots and the results of its last operations.
 pub const REGISTER_BYTES: usize = 512;
@@ -206,7 +212,7 @@ pub(crate) struct BlockEntry {
 #[repr(C, align(64))]
 pub(crate) struct RedoRecord {
     pub(crate) sem: AtomicU32,
-    /// `SLOT_BYTES_OF_PAGE`, `SLOT_FILL` or `SLOT_REGISTER`; 0 if the slot was never used.
+    /// `SLOT_BYTES_OF_PAGE`, `SLOT_FILL`, `SLOT_REGISTER` or `SLOT_PROGRESS`; 0 if the slot was never used.
     pub(crate) kind: AtomicU32,
     pub(crate) block: AtomicU64,
     /// First byte of the change, counted from the start of the block. The bytes have the same position in the slot's page.
@@ -214,7 +220,21 @@ pub(crate) struct RedoRecord {
     pub(crate) len_bytes: AtomicU32,
     /// Byte of a fill.
     pub(crate) byte: AtomicU32,
-    reserved: [AtomicU32; 9],
+    /// With `SLOT_PROGRESS`: the number of a progress record, and the value of its word after the change.
+    pub(crate) progress_record: AtomicU32,
+    pub(crate) progress_word: AtomicU64,
+    reserved: [AtomicU64; 3],
+}
+
+/// Progress record of a session; see `accumulate` for `word`, and `progress` for the other fields.
+#[repr(C, align(64))]
+pub(crate) struct ProgressRecord {
+    /// 0 if the record is free.
+    pub(crate) session: [AtomicU64; 2],
+    pub(crate) origin: [AtomicU64; 2],
+    pub(crate) left_at: AtomicU64,
+    pub(crate) word: AtomicU64,
+    reserved: [AtomicU64; 2],
 }
 
 /// Kinds of a [`RedoRecord`]: the new bytes are in the slot's page.
@@ -223,7 +243,10 @@ pub(crate) const SLOT_BYTES_OF_PAGE: u32 = 1;
 pub(crate) const SLOT_FILL: u32 = 2;
 /// A whole replicated block with its register.
 pub(crate) const SLOT_REGISTER: u32 = 3;
+/// Bytes in the slot's page, and the word of a progress record.
+pub(crate) const SLOT_PROGRESS: u32 = 4;
 
+const _: () = assert!(size_of::<ProgressRecord>() == PROGRESS_BYTES);
 const _: () = assert!(size_of::<RedoRecord>() == SLOT_RECORD_BYTES);
 const _: () = assert!(size_of::<SegmentHeader>() == HEADER_BYTES);
 const _: () = assert!(size_of::<BlockEntry>() == ENTRY_BYTES);
@@ -301,7 +324,7 @@ pub(crate) fn check_cluster(cluster: &str) -> Result<(), ShmError> {
 }
 
 /// Positions of the regions in a segment. Their order is: header, block table, data, redo slots, registers if the blocks are
-/// replicated, shadow area.
+/// replicated and otherwise progress records, shadow area.
 ///
 /// * Every offset and size is a multiple of the page size.
 /// * The regions are contiguous, and the shadow area ends the file.
@@ -321,6 +344,9 @@ pub(crate) struct Regions {
     pub(crate) slot_registers_offset: u64,
     /// Registers of the blocks. The region is empty if the blocks are not replicated.
     pub(crate) registers_offset: u64,
+    pub(crate) progress_offset: u64,
+    /// Number of progress records; 0 if the blocks are replicated.
+    pub(crate) progress_count: u32,
     pub(crate) shadow_offset: u64,
     pub(crate) file_bytes: u64,
 }
@@ -347,7 +373,9 @@ impl Regions {
         let data_offset = HEADER_BYTES as u64 + table_bytes;
         let slots_offset = data_offset + k_bytes;
         let registers_offset = slots_offset + slots_bytes;
-        let shadow_offset = registers_offset + registers(k_bytes / page);
+        let progress_offset = registers_offset + registers(k_bytes / page);
+        let progress_count = if has_registers { 0 } else { PROGRESS_COUNT };
+        let shadow_offset = progress_offset + u64::from(progress_count) * PROGRESS_BYTES as u64;
         Some(Regions {
             k_bytes,
             table_offset: HEADER_BYTES as u64,
@@ -360,6 +388,8 @@ impl Regions {
             slot_bytes,
             slot_registers_offset: slots_offset + slot_registers_offset,
             registers_offset,
+            progress_offset,
+            progress_count,
             shadow_offset,
             file_bytes: shadow_offset + k_bytes,
         })
@@ -444,7 +474,7 @@ mod tests {
     }
 
     #[test]
-    fn redo_record_offsets_are_as_documented() {
+    fn record_offsets_are_as_documented() {
         let offsets = [
             (offset_of!(RedoRecord, sem), 0),
             (offset_of!(RedoRecord, kind), 4),
@@ -452,7 +482,13 @@ mod tests {
             (offset_of!(RedoRecord, within), 16),
             (offset_of!(RedoRecord, len_bytes), 20),
             (offset_of!(RedoRecord, byte), 24),
-            (offset_of!(RedoRecord, reserved), 28),
+            (offset_of!(RedoRecord, progress_record), 28),
+            (offset_of!(RedoRecord, progress_word), 32),
+            (offset_of!(RedoRecord, reserved), 40),
+            (offset_of!(ProgressRecord, session), 0),
+            (offset_of!(ProgressRecord, origin), 16),
+            (offset_of!(ProgressRecord, left_at), 32),
+            (offset_of!(ProgressRecord, word), 40),
         ];
         for (offset, documented) in offsets {
             assert_eq!(offset, documented);
@@ -467,12 +503,13 @@ mod tests {
         assert_eq!(regions.data_offset, 0x101000);
         assert_eq!(regions.slots_offset, 0x4101000);
         assert_eq!(regions.slot_pages_offset, 0x4103000);
-        assert_eq!(regions.shadow_offset, 0x4183000);
-        assert_eq!(regions.file_bytes, 0x8183000);
+        assert_eq!(regions.progress_offset, 0x4183000);
+        assert_eq!(regions.shadow_offset, 0x4203000);
+        assert_eq!(regions.file_bytes, 0x8203000);
     }
 
     #[test]
-    fn more_redo_slots_move_only_the_shadow_area() {
+    fn more_redo_slots_move_only_later_regions() {
         let one = Regions::new(1 << 20, 1, 4096).unwrap();
         let more = Regions::new(1 << 20, 65, 4096).unwrap();
         assert_eq!(more.data_offset, one.data_offset);

@@ -34,6 +34,7 @@ compile_error!("segments are mapped completely, which needs a 64-bit address spa
 #[cfg(not(target_os = "linux"))]
 compile_error!("segments use futexes, hole punching and /dev/shm of Linux");
 
+mod accumulate;
 mod applied_index;
 mod background;
 mod block;
@@ -57,6 +58,7 @@ mod object;
 mod open;
 mod preflight;
 mod probe;
+mod progress;
 mod purge;
 mod reader;
 mod recovery;
@@ -75,6 +77,7 @@ mod sync;
 #[cfg(test)]
 mod tests;
 
+pub use accumulate::Progress;
 pub use background::{STEP_BYTES, in_background, step_back};
 pub use block::SegmentWriter;
 pub use copy::{from_shared, to_shared};
@@ -90,6 +93,7 @@ pub use mutant::Mutant;
 pub use name::Kept;
 pub use preflight::{Capacity, Limiter, cgroups, free_memory, rooms};
 pub use probe::{SegmentProbe, clusters, probe, segment_owner, segment_path};
+pub use progress::ProgressOwner;
 pub use purge::{PurgeOutcome, PurgeResult, SegmentInfo, list, purge, purge_those};
 pub use reader::SegmentReader;
 pub use register::{ReplicaLayout, ReplicaState};

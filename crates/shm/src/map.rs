@@ -16,7 +16,8 @@ use rustix::io::Errno;
 use rustix::mm::{self, Advice, MapFlags, ProtFlags};
 
 use crate::layout::{
-    BLOCK_BYTES, BlockEntry, ENTRY_BYTES, REGISTER_BYTES, RedoRecord, Regions, SLOT_RECORD_BYTES, SegmentHeader,
+    BLOCK_BYTES, BlockEntry, ENTRY_BYTES, PROGRESS_BYTES, ProgressRecord, REGISTER_BYTES, RedoRecord, Regions,
+    SLOT_RECORD_BYTES, SegmentHeader,
 };
 
 /// Whether a process may write through its mapping.
@@ -132,6 +133,16 @@ impl Map {
         let offset = self.regions.slot_registers_offset + self.checked_slot(slot) * REGISTER_BYTES as u64;
         // SAFETY: a register for each slot follows the pages, inside the mapping.
         unsafe { self.base.as_ptr().add(offset as usize) }
+    }
+
+    /// A progress record.
+    #[inline]
+    pub(crate) fn progress(&self, record: u32) -> &ProgressRecord {
+        assert!(record < self.regions.progress_count, "progress record {record} of {}", self.regions.progress_count);
+        let offset = self.regions.progress_offset + u64::from(record) * PROGRESS_BYTES as u64;
+        // SAFETY: the region is inside the mapping, and has this record by the assertion. Records are 64-byte aligned, because
+        // the region is page-aligned. `ProgressRecord` consists of atomics.
+        unsafe { self.base.add(offset as usize).cast::<ProgressRecord>().as_ref() }
     }
 
     #[inline]

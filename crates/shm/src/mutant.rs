@@ -18,6 +18,8 @@ pub enum Mutant {
     RedoEven,
     /// Writers do not record their changes in redo slots.
     NoRecord,
+    /// Recovery completes a part of an accumulation, and does not count it in the progress record.
+    NoProgress,
     /// Snapshots copy replicated blocks without a comparison with the other replicas. It has no effect in this crate.
     Unsettled,
     /// A zero-copy send does not report the blocks that changed meanwhile.
@@ -38,6 +40,7 @@ pub fn active() -> Mutant {
         Ok("held-read") => Mutant::HeldRead,
         Ok("redo-even") => Mutant::RedoEven,
         Ok("no-record") => Mutant::NoRecord,
+        Ok("no-progress") => Mutant::NoProgress,
         Ok("unsettled") => Mutant::Unsettled,
         Ok("uncorrected") => Mutant::Uncorrected,
         Ok("unchecked-generation") => Mutant::UncheckedGeneration,

@@ -162,7 +162,7 @@ impl Segment {
         self.map.entry(block).seq.load(Relaxed).div_ceil(2)
     }
 
-    /// Memory for the header, the block table, redo slots and registers, in bytes.
+    /// Memory for the header, the block table, redo slots, registers and progress records, in bytes.
     pub fn table_bytes(&self) -> u64 {
         self.map.regions().shadow_offset - self.k_bytes()
     }

@@ -14,7 +14,9 @@
 
 use crate::copy;
 use crate::export;
-use crate::layout::{BLOCK_BYTES, FLAG_LOST, FLAG_TORN, REGISTER_BYTES, SLOT_BYTES_OF_PAGE, SLOT_FILL, SLOT_REGISTER};
+use crate::layout::{
+    BLOCK_BYTES, FLAG_LOST, FLAG_TORN, REGISTER_BYTES, SLOT_BYTES_OF_PAGE, SLOT_FILL, SLOT_PROGRESS, SLOT_REGISTER,
+};
 use crate::map::Map;
 use crate::mutant::{self, Mutant};
 use crate::register;
@@ -59,11 +61,26 @@ impl<'a> RedoSlot<'a> {
     /// Records that `part` will contain `bytes`.
     #[inline]
     pub(crate) fn record(&self, part: &BlockSpan, bytes: &[u8]) {
+        self.place(part, bytes);
+        self.record_placed(part);
+    }
+
+    /// Records that `part` will contain `bytes`, and that the progress record with this number will contain `word`.
+    #[inline]
+    pub(crate) fn record_with_progress(&self, part: &BlockSpan, bytes: &[u8], number: u32, word: u64) {
+        self.place(part, bytes);
+        let record = self.map.slot(self.index);
+        record.progress_record.store(number, Relaxed);
+        record.progress_word.store(word, Relaxed);
+        self.describe(part, SLOT_PROGRESS, 0);
+    }
+
+    #[inline]
+    fn place(&self, part: &BlockSpan, bytes: &[u8]) {
         assert_eq!(part.len_bytes, bytes.len(), "bytes of a part");
         // SAFETY: the page has room for the part at this address. While the slot is locked, no other thread uses the page;
         // the next server reads it only after this process has ended.
         unsafe { std::ptr::copy_nonoverlapping(bytes.as_ptr(), self.page_at(part), bytes.len()) };
-        self.record_placed(part);
     }
 
     /// Records that `part` will contain the bytes that are at [`RedoSlot::page_at`] already.
@@ -165,6 +182,7 @@ struct CheckedRecord {
 
 enum RedoSource {
     Page { slot: u32 },
+    PageWithProgress { slot: u32, number: u32, word: u64 },
     Byte(u8),
     Register { slot: u32 },
 }
@@ -190,6 +208,14 @@ impl CheckedRecord {
         }
         let from = match (record.kind.load(Relaxed), u8::try_from(record.byte.load(Relaxed))) {
             (SLOT_BYTES_OF_PAGE, _) => RedoSource::Page { slot },
+            (SLOT_PROGRESS, _) => {
+                let (number, word) = (record.progress_record.load(Relaxed), record.progress_word.load(Relaxed));
+                (number < map.regions().progress_count).then_some(RedoSource::PageWithProgress {
+                    slot,
+                    number,
+                    word,
+                })?
+            }
             (SLOT_FILL, Ok(byte)) => RedoSource::Byte(byte),
             (SLOT_REGISTER, _) if map.regions().has_registers() && len_bytes == BLOCK_BYTES => {
                 RedoSource::Register { slot }
@@ -205,7 +231,7 @@ impl CheckedRecord {
         let bytes = &mut page[..len_bytes];
         match self.from {
             // SAFETY: `in_slot` has checked that the part lies inside a page, and the slot's page is one.
-            RedoSource::Page { slot } => unsafe {
+            RedoSource::Page { slot } | RedoSource::PageWithProgress { slot, .. } => unsafe {
                 copy::from_shared(map.slot_page(slot).add(within), bytes.as_mut_ptr(), len_bytes);
             },
             RedoSource::Byte(byte) => bytes.fill(byte),
@@ -221,5 +247,10 @@ impl CheckedRecord {
         }
         // SAFETY: the part lies inside its block, which is mapped and writable; `bytes` has its length.
         unsafe { copy::to_shared(bytes.as_ptr(), map.block(block).add(within), len_bytes) };
+        if let RedoSource::PageWithProgress { number, word, .. } = self.from
+            && mutant::active() != Mutant::NoProgress
+        {
+            map.progress(number).word.store(word, Relaxed);
+        }
     }
 }

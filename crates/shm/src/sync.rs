@@ -1,8 +1,8 @@
 //! Atomics, the futex and thread ids, as the protocol of blocks and cuts uses them.
 //!
-//! The files of the protocol (`block`, `change`, `client_read`, `cut`, `cut_read`, `gate`, `recovery`, `semaphore`, `slot`) use
-//! the machine only through this module. `tests/schedules` compiles these files a second time, with a model of the machine
-//! in place of this module.
+//! The files of the protocol (`accumulate`, `block`, `change`, `client_read`, `cut`, `cut_read`, `gate`, `recovery`,
+//! `semaphore`, `slot`) use the machine only through this module. `tests/schedules` compiles these files a second time, with
+//! a model of the machine in place of this module.
 
 pub(crate) use std::hint::spin_loop;
 pub(crate) use std::sync::atomic;

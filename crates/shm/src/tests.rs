@@ -15,8 +15,8 @@ mod probe; // `probe` and `sizes` agree with `Segment::open`
 mod semaphore; // semaphores with real threads and futexes
 mod span; // checked addresses, and the blocks of a span
 
-/// Bytes of the redo slots: 128 records of 64 bytes, and a page for each.
-const SLOTS_BYTES: u64 = 128 * (64 + 4096);
+/// Bytes of 128 redo slots with their pages, and of the progress records.
+const SLOTS_BYTES: u64 = 128 * (64 + 4096) + 8192 * 64;
 
 /// The cluster of one test. Dropping it removes its segments.
 pub(crate) struct Scratch {

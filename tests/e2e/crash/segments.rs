@@ -70,7 +70,7 @@ fn a_segment_of_another_version_is_rejected_and_kept() {
     let file = File::options().write(true).open(segment(&cluster, 0)).expect("it is there");
     let write_version = |version: u32| file.write_all_at(&version.to_le_bytes(), 8).expect("a number");
     let config = cluster.config_path().to_str().expect("a plain path");
-    for version in [1, 2, 77] {
+    for version in [1, 3, 77] {
         write_version(version);
         let output = run_rejected_server(&["server", "--id", "0", "--config", config]);
         let message = String::from_utf8_lossy(&output.stderr).into_owned();

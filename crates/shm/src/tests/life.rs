@@ -329,7 +329,7 @@ fn other_layout_versions_are_rejected_and_kept() {
     let scratch = Scratch::new();
     drop(scratch.segment(2));
     let store = |at: usize, word: u32| file(&scratch).write_all_at(&word.to_le_bytes(), at as u64).unwrap();
-    for (found, state) in [(1, SegmentState::CLEAN), (4, SegmentState::SERVING), (4, SegmentState::RETIRED)] {
+    for (found, state) in [(1, SegmentState::CLEAN), (3, SegmentState::SERVING), (5, SegmentState::RETIRED)] {
         store(offset_of!(SegmentHeader, layout), found);
         store(offset_of!(SegmentHeader, state), state);
         for error in [
@@ -337,12 +337,12 @@ fn other_layout_versions_are_rejected_and_kept() {
             SegmentReader::open(&scratch.cluster, 0).map(|_| ()).unwrap_err(),
         ] {
             let message = error.to_string();
-            assert!(message.contains(&format!("layout version {found}, and this mcomp knows version 3")), "{message}");
+            assert!(message.contains(&format!("layout version {found}, and this mcomp knows version 4")), "{message}");
             let steps = ["snapshot create", "mcomp purge", "mcomp restore"].map(|step| message.find(step));
             assert!(steps.is_sorted() && steps[0].is_some(), "the steps are missing or in another order: {message}");
         }
     }
-    store(offset_of!(SegmentHeader, layout), 3);
+    store(offset_of!(SegmentHeader, layout), 4);
     store(offset_of!(SegmentHeader, state), SegmentState::CLEAN);
     assert!(matches!(scratch.reopen(2).1, Opened::TakenOver { clean: true, .. }));
 }

@@ -17,6 +17,7 @@ pub(crate) const TORN_AT_CUT: u64 = 1 << 63;
 pub(crate) const SLOT_BYTES_OF_PAGE: u32 = 1;
 pub(crate) const SLOT_FILL: u32 = 2;
 pub(crate) const SLOT_REGISTER: u32 = 3;
+pub(crate) const SLOT_PROGRESS: u32 = 4;
 pub(crate) const REGISTER_BYTES: usize = 512;
 pub(crate) const LOG_PATH_MAX_BYTES: usize = 8;
 
@@ -95,6 +96,12 @@ pub(crate) struct RedoRecord {
     pub(crate) within: AtomicU32,
     pub(crate) len_bytes: AtomicU32,
     pub(crate) byte: AtomicU32,
+    pub(crate) progress_record: AtomicU32,
+    pub(crate) progress_word: AtomicU64,
+}
+
+pub(crate) struct ProgressRecord {
+    pub(crate) word: AtomicU64,
 }
 
 impl RedoRecord {
@@ -106,6 +113,8 @@ impl RedoRecord {
             within: AtomicU32::plain("record", 0),
             len_bytes: AtomicU32::plain("record", 0),
             byte: AtomicU32::plain("record", 0),
+            progress_record: AtomicU32::plain("record", 0),
+            progress_word: AtomicU64::plain("next_progress", 0),
         }
     }
 }

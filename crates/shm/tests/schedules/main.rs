@@ -17,6 +17,8 @@
 // and only `copy` accesses.
 
 // The protocol.
+#[path = "../../src/accumulate.rs"]
+mod accumulate;
 #[path = "../../src/applied_index.rs"]
 mod applied_index;
 #[path = "../../src/block.rs"]
@@ -63,6 +65,7 @@ mod memory; // values that a load may return
 mod mistake; // deliberate mistakes of the machine
 
 // The tests.
+mod proof_accumulate; // a repeated accumulation counts once, wherever its servers die
 mod proof_blocks; // reads are never mixed, and no update is lost
 mod proof_cut; // cuts are exact, and shadow pages are freed after their last use
 mod proof_death; // recovery repairs the writes of a server that died at any access

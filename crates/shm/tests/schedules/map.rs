@@ -3,7 +3,7 @@
 use std::cell::UnsafeCell;
 
 use crate::copy;
-use crate::layout::{BLOCK_BYTES, BlockEntry, RedoRecord, SegmentHeader};
+use crate::layout::{BLOCK_BYTES, BlockEntry, ProgressRecord, RedoRecord, SegmentHeader};
 use crate::machine;
 use crate::sync::atomic::AtomicU64;
 
@@ -14,6 +14,7 @@ const WORDS: usize = BLOCK_BYTES / 8;
 pub(crate) struct Regions {
     pub(crate) k_bytes: u64,
     pub(crate) slot_count: u32,
+    pub(crate) progress_count: u32,
     /// Whether threads may compete for a semaphore. Otherwise semaphores are plain words, and no steps of the schedule.
     pub(crate) has_rivals: bool,
 }
@@ -38,6 +39,7 @@ pub(crate) struct Map {
     header: SegmentHeader,
     entries: Vec<BlockEntry>,
     slots: Vec<RedoRecord>,
+    progress: Vec<ProgressRecord>,
     words: Vec<AtomicU64>,
     array: Box<[UnsafeCell<u64>]>,
 }
@@ -63,6 +65,9 @@ impl Map {
             header: SegmentHeader::new(),
             entries: (0..regions.blocks()).map(|block| BlockEntry::new(block, regions.has_rivals)).collect(),
             slots: (0..regions.slot_count).map(|slot| RedoRecord::new(slot.into(), regions.has_rivals)).collect(),
+            progress: (0..regions.progress_count)
+                .map(|_| ProgressRecord { word: AtomicU64::plain("progress", 0) })
+                .collect(),
             words,
             array,
         }
@@ -82,6 +87,10 @@ impl Map {
 
     pub(crate) fn slot(&self, slot: u32) -> &RedoRecord {
         &self.slots[slot as usize]
+    }
+
+    pub(crate) fn progress(&self, record: u32) -> &ProgressRecord {
+        &self.progress[record as usize]
     }
 
     pub(crate) fn block(&self, block: u64) -> *mut u8 {

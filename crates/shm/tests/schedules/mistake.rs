@@ -103,10 +103,18 @@ pub(crate) fn mistaken_load(at: &'static Location<'static>, name: &str, of: u64)
         point();
     }
     mistake_at(at, |mistake, in_file| match mistake {
-        Mistake::Skipped { file, what, value } if *file == in_file && *what == name => Some(*value),
         Mistake::Early { file, what, .. } if *file == in_file && *what == name => {
             thread_state(me(), |state| state.early.take())
         }
+        _ => None,
+    })
+    .or_else(|| skipped_load(at, name))
+}
+
+/// Result of a load that a mistake skips.
+pub(crate) fn skipped_load(at: &'static Location<'static>, name: &str) -> Option<u64> {
+    mistake_at(at, |mistake, in_file| match mistake {
+        Mistake::Skipped { file, what, value } if *file == in_file && *what == name => Some(*value),
         _ => None,
     })
 }

@@ -34,7 +34,8 @@ impl Segment {
 
     fn new(blocks: u64, slot_count: u32, has_rivals: bool) -> Arc<Segment> {
         Arc::new(Segment::over(
-            Map::new(Regions { k_bytes: blocks * BLOCK_BYTES as u64, slot_count, has_rivals }).into(),
+            Map::new(Regions { k_bytes: blocks * BLOCK_BYTES as u64, slot_count, progress_count: 2, has_rivals })
+                .into(),
         ))
     }
 

@@ -132,7 +132,9 @@ pub(crate) mod atomic {
                     let mistaken = mistake::mistaken_load(at, name, *of);
                     mistaken.unwrap_or_else(|| memory::load(machine::me(), *word, order))
                 }
-                Cell::Plain(_, word) => word.load(Ordering::SeqCst),
+                Cell::Plain(name, word) => {
+                    mistake::skipped_load(at, name).unwrap_or_else(|| word.load(Ordering::SeqCst))
+                }
             }
         }
 

@@ -75,6 +75,8 @@ pub(crate) struct ServedConnection {
     share: BudgetShare,
     session_id: Option<Uuid>,
     replies: ReplyCache,
+    /// Number of the session's progress record.
+    progress_record: Option<u32>,
     said_goodbye: bool,
     /// Time at which the wait for a generation or a fencing token has failed, because this server could not catch up.
     late_at: Option<Instant>,
@@ -127,6 +129,7 @@ impl ServedConnection {
             share,
             session_id: None,
             replies: ReplyCache::default(),
+            progress_record: None,
             said_goodbye: false,
             late_at: None,
             identified: None,
@@ -489,6 +492,10 @@ impl Drop for ServedConnection {
     fn drop(&mut self) {
         self.context.restores.connection_closed(self.guard.id);
         if let Some(id) = self.session_id {
+            // First, because the next connection of the session waits only for the replies.
+            if self.progress_record.is_some() {
+                self.context.progress_records.give_back(id, self.said_goodbye);
+            }
             let replies = std::mem::take(&mut self.replies);
             self.context.reply_caches.give_back(id, replies, self.guard.origin, self.said_goodbye);
         }

@@ -29,6 +29,7 @@ use crate::metadata::{Metadata, MetadataContext, OpenLog};
 use crate::oplog::OpLog;
 use crate::options::ServerOptions;
 use crate::peer_connect::PeerConnector;
+use crate::progress_records::ProgressRecords;
 use crate::replica::Replicas;
 use crate::reply_cache::ReplyCaches;
 use crate::restore::Restores;
@@ -44,6 +45,7 @@ pub(crate) struct ServerContext {
     pub(crate) cuts: Arc<CutParticipant>,
     pub(crate) restores: Restores,
     pub(crate) reply_caches: ReplyCaches,
+    pub(crate) progress_records: ProgressRecords,
     pub(crate) waiters: Waiters,
     pub(crate) connections: Arc<Connections>,
     pub(crate) metadata: Metadata,
@@ -183,6 +185,7 @@ impl ServerContext {
             restores: Restores::new(Arc::clone(&segment), Arc::clone(&connections), pager.clone()),
             pager,
             reply_caches: ReplyCaches::new(limits.retry_window),
+            progress_records: ProgressRecords::load(Arc::clone(&segment)),
             waiters: Waiters::default(),
             connections,
             counters,

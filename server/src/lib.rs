@@ -28,6 +28,7 @@
 //! | `CutParticipant::hold` | the start of the hold | `Replicas::membership`, `Directory::state` | nothing |
 //! | `Restores::current` | the restore in progress | nothing | nothing |
 //! | `ReplyCaches::table` | sessions, and stored replies of those without a connection | nothing | nothing |
+//! | `ProgressRecords::table` | the sessions that have a progress record | nothing | nothing |
 //! | `FenceTable::table` | fencing tokens | nothing | nothing |
 //! | `FenceTable::progress` | the last applied entry | nothing | nothing |
 //! | `AppliedTracker::state` | the last applied entry of each server, and replies that wait for one | nothing | nothing |
@@ -71,6 +72,7 @@ mod options;
 mod pager_health;
 mod peer_connect;
 mod preflight;
+mod progress_records;
 mod replica;
 mod reply_cache;
 mod restore;

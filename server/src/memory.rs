@@ -6,10 +6,10 @@
 
 use std::sync::Arc;
 
-use mcomp_shm::{BlockError, Segment, SegmentWriter, Span, Staging, Torn};
+use mcomp_shm::{BlockError, Progress, Segment, SegmentWriter, Span, Staging, Torn};
 use mcomp_wire::{
-    Access, AtomicReply, BatchItems, Cas16Reply, Corrections, Generation, Kind, OutOfRange, Ranges, Request, Space,
-    Status, emit_reply_item, limits,
+    Access, Accumulation, AtomicReply, BatchItems, Cas16Reply, Corrections, Generation, Kind, OutOfRange, Ranges,
+    Request, Space, Status, emit_reply_item, limits,
 };
 
 use crate::counters::{ConnectionCounters, LiveCounters};
@@ -22,6 +22,17 @@ pub(crate) struct Memory {
     /// First address in the segment.
     first: u64,
 }
+
+/// Shared memory that belongs to the connection of a request.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct ConnectionMemory<'a> {
+    pub(crate) staging: Option<&'a Staging>,
+    pub(crate) progress: Option<Progress>,
+}
+
+// A range has at most two parts that are less than a block.
+const _: () =
+    assert!(2 * limits::MAX_ACCUMULATE_RANGES + limits::MAX_PAYLOAD / mcomp_shm::BLOCK_BYTES <= Progress::MAX_PARTS);
 
 /// Error reply to a request. The request had no effect, unless the status is [`Status::Unknown`].
 #[derive(Debug)]
@@ -97,7 +108,7 @@ impl Memory {
     pub(crate) fn execute(
         &self,
         request: &Request<'_>,
-        staging: Option<&Staging>,
+        own: ConnectionMemory<'_>,
         check_item: impl CheckItem,
         counters: &mut ConnectionCounters,
         out: &mut Vec<u8>,
@@ -108,7 +119,11 @@ impl Memory {
                 return Ok(());
             }
             Request::WriteStaged { addr, len, at } => {
-                self.write_staged(addr, len, at, staging).map_err(|error| maybe_partial(error, request))?;
+                self.write_staged(addr, len, at, own.staging).map_err(|error| maybe_partial(error, request))?;
+            }
+            Request::Accumulate(accumulation, ranges, operands) => {
+                let accumulated = self.accumulate(accumulation, ranges, operands, own.progress);
+                accumulated.map_err(|error| maybe_partial(error, request))?;
             }
             _ => self.execute_item(request, out).map_err(|error| maybe_partial(error, request))?,
         }
@@ -149,8 +164,12 @@ impl Memory {
             Request::Cas16 { addr, expected, new } => self.cas16(addr, expected, new, out),
             Request::ReadV(ranges) => self.read_vectored(ranges, out),
             Request::WriteV(ranges, data) => self.write_vectored(ranges, data),
-            Request::Read { .. } | Request::Write { .. } | Request::Batch(_) | Request::WriteStaged { .. } => {
-                unreachable!("executed by the callers; a batch contains neither a batch nor a staged write")
+            Request::Read { .. }
+            | Request::Write { .. }
+            | Request::Batch(_)
+            | Request::WriteStaged { .. }
+            | Request::Accumulate(..) => {
+                unreachable!("executed by the callers; a batch contains only the first two")
             }
             Request::ReadReplica { .. } => Err(RequestError::new(
                 Status::UnknownKind,
@@ -241,6 +260,34 @@ impl Memory {
             rest = tail;
         }
         Ok(())
+    }
+
+    /// Executes the parts of an accumulation that `progress` does not count as finished.
+    #[inline(never)]
+    fn accumulate(
+        &self,
+        accumulation: Accumulation,
+        ranges: Ranges<'_>,
+        operands: &[u8],
+        progress: Option<Progress>,
+    ) -> Result<(), RequestError> {
+        progress.map_or(Ok(()), |progress| self.check_progress(progress))?;
+        let spans = ranges.iter().map(|(addr, len)| self.span(addr, len)).collect::<Result<Vec<_>, _>>()?;
+        check_elements(accumulation, ranges)?;
+        spans.iter().try_for_each(|span| self.segment.reject_torn(*span)).map_err(|error| self.unusable(error))?;
+        let combine = |elements: &mut [u8], operands: &[u8]| accumulation.apply(elements, operands);
+        self.segment.accumulate(&spans, operands, progress, combine).map_err(|error| self.unusable(error))
+    }
+
+    /// Rejects a request whose parts the progress record cannot count.
+    fn check_progress(&self, progress: Progress) -> Result<(), RequestError> {
+        if progress.request > Progress::MAX_REQUEST {
+            let message =
+                format!("request id {} is above {}: open a new session", progress.request, Progress::MAX_REQUEST);
+            return Err(RequestError::new(Status::Malformed, message));
+        }
+        let lost = || RequestError::new(Status::ResultLost, "a later accumulation of this session was executed");
+        self.segment.finished_parts(progress).map(drop).ok_or_else(lost)
     }
 
     /// Executes the items of a batch in order. Each is counted here, because a second pass would take longer.
@@ -360,17 +407,27 @@ pub(crate) fn emit_item_result(
 /// Error of a request that met a block of a program that does not reply. Blocks before that one may have changed.
 #[cold]
 fn maybe_partial(error: RequestError, request: &Request<'_>) -> RequestError {
-    let writes = request.access().writes;
-    let is_in_one_block = writes.total() <= mcomp_wire::BLOCK_SIZE
-        && writes.iter().all(|(addr, len)| addr % mcomp_wire::BLOCK_SIZE + len <= mcomp_wire::BLOCK_SIZE);
+    let mut writes = request.access().writes.iter();
+    let is_in_one_block = |(addr, len): (u64, u64)| addr % mcomp_wire::BLOCK_SIZE + len <= mcomp_wire::BLOCK_SIZE;
+    let has_one_part = writes.next().is_none_or(is_in_one_block) && writes.next().is_none();
     match error.status {
-        Status::Busy if !is_in_one_block => RequestError { status: Status::Unknown, ..error },
+        Status::Busy if !has_one_part => RequestError { status: Status::Unknown, ..error },
         _ => error,
     }
 }
 
 pub(crate) fn unaligned(addr: u64, size: u64) -> RequestError {
     RequestError::new(Status::Unaligned, format!("address {addr} is not a multiple of {size}, as this atomic needs"))
+}
+
+/// Rejects an accumulation unless all its ranges consist of whole, aligned elements.
+pub(crate) fn check_elements(accumulation: Accumulation, ranges: Ranges<'_>) -> Result<(), RequestError> {
+    let Some((addr, len)) = ranges.iter().find(|(addr, len)| !accumulation.is_aligned(*addr, *len)) else {
+        return Ok(());
+    };
+    let (element, size) = (accumulation.element, accumulation.element.size());
+    let message = format!("address {addr} and length {len} must be multiples of {size} for elements of type {element}");
+    Err(RequestError::new(Status::Unaligned, message))
 }
 
 /// Returns the bytes of memory that a request transfers to the client, and those that it writes.

@@ -12,7 +12,7 @@
 //! cannot displace the replies of others.
 //!
 //! Leaves out sessions that outlive the server, and clients without a session. After a restart the server knows no
-//! sessions, and says so in the handshake.
+//! sessions, and says so in the handshake. Only their [progress records](crate::progress_records) remain.
 
 use std::collections::{HashMap, VecDeque};
 use std::time::{Duration, Instant};

@@ -25,6 +25,11 @@ pub mod features {
     pub const CLUSTER_ID: u32 = 1 << 3;
     /// Frames after the handshake have no MAC. Only over a Unix socket whose users are at the beginning of the nonce.
     pub const NO_MAC: u32 = 1 << 4;
+    /// The session has a progress record, so an ACCUMULATE can be repeated after a restart of the server.
+    pub const PROGRESS: u32 = 1 << 5;
+    /// Only in the first [`Hello`](super::Hello) of a session: the server makes its progress record. A later record would
+    /// hide the parts that were finished before.
+    pub const NEW_PROGRESS: u32 = 1 << 6;
     /// Only in [`Hello`](super::Hello): position of the number of replicas in the sender's mcomp.cfg, in three bits. Zero if
     /// the sender does not tell.
     pub const REPLICAS_SHIFT: u32 = 8;

@@ -1,4 +1,4 @@
-//! Kinds of frames, roles of clients, and atomic operations.
+//! Kinds of frames, roles of clients, and operations on numbers.
 //!
 //! A number never changes its meaning after a release.
 
@@ -74,6 +74,8 @@ numbered! {
         ReadReplica = 0x1b "read_replica",
         /// Writes bytes of the connection's staging buffer.
         WriteStaged = 0x1c "write_staged",
+        /// Combines the elements of several ranges with operands; see [`crate::Accumulation`].
+        Accumulate = 0x1d "accumulate",
         /// Returns the status of a server.
         Status = 0x20 "status",
         /// Stops the server and hands its segment to the requesting process, which belongs to the same user and
@@ -196,6 +198,56 @@ numbered! {
         Min = 7 "min",
         /// Maximum.
         Max = 8 "max",
+    }
+}
+
+numbered! {
+    /// Operation that combines an element of the memory with an operand. Integers wrap around, and NaN propagates.
+    AccumulateOp {
+        /// Sum.
+        Add = 1 "add",
+        /// Minimum.
+        Min = 2 "min",
+        /// Maximum.
+        Max = 3 "max",
+    }
+}
+
+numbered! {
+    /// Type of a little-endian number in the memory. Its name is that of NumPy, which counts bytes.
+    ElementType {
+        /// `i8`.
+        I8 = 1 "i1",
+        /// `i16`.
+        I16 = 2 "i2",
+        /// `i32`.
+        I32 = 3 "i4",
+        /// `i64`.
+        I64 = 4 "i8",
+        /// `u8`.
+        U8 = 5 "u1",
+        /// `u16`.
+        U16 = 6 "u2",
+        /// `u32`.
+        U32 = 7 "u4",
+        /// `u64`.
+        U64 = 8 "u8",
+        /// `f32`.
+        F32 = 9 "f4",
+        /// `f64`.
+        F64 = 10 "f8",
+    }
+}
+
+impl ElementType {
+    /// Size of an element in bytes. Its address must be a multiple of it.
+    pub fn size(self) -> u64 {
+        match self {
+            ElementType::I8 | ElementType::U8 => 1,
+            ElementType::I16 | ElementType::U16 => 2,
+            ElementType::I32 | ElementType::U32 | ElementType::F32 => 4,
+            ElementType::I64 | ElementType::U64 | ElementType::F64 => 8,
+        }
     }
 }
 

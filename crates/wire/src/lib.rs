@@ -29,12 +29,12 @@ pub use chunk::Chunk;
 pub use corrections::{CORRECTION_HEAD_LEN, Corrections};
 pub use cure::{ClusterProcess, Cure, Supervision, shell_word};
 pub use header::{FrameError, HEADER_LEN, Header, MAGIC, VERSION, body_checksum, flags};
-pub use kind::{AtomicOp, Kind, Role};
+pub use kind::{AccumulateOp, AtomicOp, ElementType, Kind, Role};
 pub use placement::{ClusterSize, ReplicaPlacement};
 pub use problem::{NewMemory, Problem, ProblemKind, is_ready};
 pub use request::{
-    Access, AccessRanges, AtomicReply, BatchItem, BatchItems, Cas16Reply, Generation, ITEM_HEADER, Malformed, Ranges,
-    ReadReplicaReply, Request, emit_item, emit_item_generation, emit_reply_item, emit_write_head,
+    Access, AccessRanges, Accumulation, AtomicReply, BatchItem, BatchItems, Cas16Reply, Generation, ITEM_HEADER,
+    Malformed, Ranges, ReadReplicaReply, Request, emit_item, emit_item_generation, emit_reply_item, emit_write_head,
 };
 pub use space::{AddressRange, OutOfRange, ServerRange, ServerRanges, Space};
 pub use status::Status;

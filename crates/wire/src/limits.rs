@@ -28,6 +28,10 @@ pub const MAX_CONTROL: usize = 64 << 10;
 /// Maximum number of ranges in a vectored request.
 pub const MAX_RANGES: usize = 4096;
 
+/// Maximum number of ranges in an ACCUMULATE. It exceeds [`MAX_RANGES`], because each such request costs a round trip.
+/// The whole body must still fit into [`MAX_BODY`].
+pub const MAX_ACCUMULATE_RANGES: usize = 16_384;
+
 /// Maximum number of items in a batch.
 pub const MAX_BATCH: usize = 4096;
 

@@ -3,13 +3,15 @@
 //! [`Request::parse`] checks the form and the limits. Each server checks whether the addresses are in its memory.
 
 mod access;
+mod accumulation;
 mod batch;
 mod generation;
 mod ranges;
 
-use crate::{AtomicOp, BLOCK_SIZE, Kind, limits};
+use crate::{AccumulateOp, AtomicOp, BLOCK_SIZE, ElementType, Kind, limits};
 
 pub use access::{Access, AccessRanges};
+pub use accumulation::Accumulation;
 pub use batch::{
     BatchItem, BatchItems, ITEM_HEADER, emit_item, emit_item_generation, emit_reply_item, emit_write_head,
 };
@@ -38,6 +40,9 @@ pub enum Malformed {
     /// The atomic operation does not exist.
     #[error("atomic operation {0} does not exist")]
     AtomicOp(u8),
+    /// The operation or the element type of an ACCUMULATE does not exist.
+    #[error("operation {0} or element type {1} does not exist")]
+    Accumulation(u8, u8),
     /// There are too many entries.
     #[error("{count} entries; at most {max} are allowed")]
     TooMany {
@@ -139,6 +144,9 @@ pub enum Request<'a> {
     ReadV(Ranges<'a>),
     /// Writes several ranges, with their bytes in sequence. The reply is empty.
     WriteV(Ranges<'a>, &'a [u8]),
+    /// Combines the elements of several ranges with operands, which follow in sequence. The reply is empty. Not allowed in a
+    /// batch.
+    Accumulate(Accumulation, Ranges<'a>, &'a [u8]),
     /// Executes several requests. The reply has their replies.
     Batch(BatchItems<'a>),
     /// Reads a range of one replica. The reply is a [`ReadReplicaReply`].
@@ -168,6 +176,7 @@ const COPY: u8 = Kind::Copy as u8;
 const BATCH: u8 = Kind::Batch as u8;
 const READ_REPLICA: u8 = Kind::ReadReplica as u8;
 const WRITE_STAGED: u8 = Kind::WriteStaged as u8;
+const ACCUMULATE: u8 = Kind::Accumulate as u8;
 
 impl<'a> Request<'a> {
     /// Parses the body of a request of this kind.
@@ -178,6 +187,7 @@ impl<'a> Request<'a> {
             COPY => FieldReader(body).copy(),
             READ_REPLICA => FieldReader(body).read_replica(),
             WRITE_STAGED => FieldReader(body).write_staged(),
+            ACCUMULATE => FieldReader(body).accumulate(),
             _ => Request::parse_single(kind, body),
         }
     }
@@ -219,14 +229,10 @@ impl<'a> Request<'a> {
             Some(Kind::Checksum) => Request::Checksum { addr: fields.u64()?, len: fields.length(limits::MAX_SPAN)? },
             Some(Kind::Atomic) => fields.atomic()?,
             Some(Kind::Cas16) => Request::Cas16 { addr: fields.u64()?, expected: fields.u128()?, new: fields.u128()? },
-            Some(Kind::ReadV) => Request::ReadV(fields.ranges()?),
+            Some(Kind::ReadV) => Request::ReadV(fields.ranges(limits::MAX_RANGES)?),
             Some(Kind::WriteV) => {
-                let ranges = fields.ranges()?;
-                let data = fields.payload()?;
-                if data.len() != ranges.total() {
-                    return Err(Malformed::LengthMismatch { ranges: ranges.total(), data: data.len() });
-                }
-                Request::WriteV(ranges, data)
+                let ranges = fields.ranges(limits::MAX_RANGES)?;
+                Request::WriteV(ranges, fields.payload_of(ranges)?)
             }
             _ => return Err(Malformed::Kind(kind)),
         };
@@ -274,6 +280,10 @@ impl<'a> Request<'a> {
                 Ranges::emit(&ranges.iter().collect::<Vec<_>>(), out);
                 out.extend_from_slice(data);
             }
+            Request::Accumulate(accumulation, ranges, operands) => {
+                accumulation.emit(&ranges.iter().collect::<Vec<_>>(), out);
+                out.extend_from_slice(operands);
+            }
             Request::Batch(batch) => {
                 out.extend_from_slice(batch.bytes());
             }
@@ -304,6 +314,7 @@ impl<'a> Request<'a> {
             Request::Cas16 { .. } => Kind::Cas16,
             Request::ReadV(_) => Kind::ReadV,
             Request::WriteV(..) => Kind::WriteV,
+            Request::Accumulate(..) => Kind::Accumulate,
             Request::Batch(_) => Kind::Batch,
             Request::ReadReplica { .. } => Kind::ReadReplica,
             Request::WriteStaged { .. } => Kind::WriteStaged,
@@ -356,6 +367,7 @@ impl<'a> Request<'a> {
             Request::Cas16 { .. } => 40,
             Request::ReadV(ranges) => ranges.body_len(),
             Request::WriteV(ranges, data) => ranges.body_len() + data.len(),
+            Request::Accumulate(_, ranges, operands) => 8 + ranges.body_len() + operands.len(),
             Request::Batch(batch) => batch.bytes().len(),
         }
     }
@@ -528,10 +540,27 @@ impl<'a> FieldReader<'a> {
         if length > max { Err(Malformed::TooLarge { length, max }) } else { Ok(payload) }
     }
 
-    fn ranges(&mut self) -> Result<Ranges<'a>, Malformed> {
-        let (ranges, rest) = Ranges::parse(self.0)?;
+    /// Reads the bytes of all `ranges`.
+    fn payload_of(&mut self, ranges: Ranges<'_>) -> Result<&'a [u8], Malformed> {
+        let data = self.payload()?;
+        if data.len() != ranges.total() {
+            return Err(Malformed::LengthMismatch { ranges: ranges.total(), data: data.len() });
+        }
+        Ok(data)
+    }
+
+    fn ranges(&mut self, max_count: usize) -> Result<Ranges<'a>, Malformed> {
+        let (ranges, rest) = Ranges::parse_up_to(max_count, self.0)?;
         self.0 = rest;
         Ok(ranges)
+    }
+
+    fn accumulate(mut self) -> Result<Request<'a>, Malformed> {
+        let [op, element, 0, 0, 0, 0, 0, 0] = self.bytes()? else { return Err(Malformed::Reserved) };
+        let known = AccumulateOp::from_wire(op).zip(ElementType::from_wire(element));
+        let (op, element) = known.ok_or(Malformed::Accumulation(op, element))?;
+        let ranges = self.ranges(limits::MAX_ACCUMULATE_RANGES)?;
+        Ok(Request::Accumulate(Accumulation { op, element }, ranges, self.payload_of(ranges)?))
     }
 
     fn atomic(&mut self) -> Result<Request<'a>, Malformed> {

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use mcomp_net::{ReceivedFrame, begin_frame};
-use mcomp_shm::Staging;
+use mcomp_shm::Progress;
 use mcomp_wire::meta::Fence;
 use mcomp_wire::replica::{BlockFence, RetryId};
 use mcomp_wire::{Generation, HEADER_LEN, Header, Malformed, Request, Role, Status, flags, limits};
@@ -12,7 +12,7 @@ use super::{ConnectionEnd, ServedConnection};
 use crate::connections::ConnectionGuard;
 use crate::context::{Rights, ServerContext};
 use crate::counters::ConnectionCounters;
-use crate::memory::{self, CheckItem, DataError, RequestError};
+use crate::memory::{self, CheckItem, ConnectionMemory, DataError, RequestError};
 use crate::replica::{Replicas, Requester};
 use crate::reply_cache::CachedReply;
 
@@ -86,13 +86,14 @@ impl ServedConnection {
             return Ok(());
         }
         let started = self.context.oplog.is_some().then(Instant::now);
+        let progress = self.progress_record.map(|record| Progress { record, request: header.request_id });
         let out = &mut self.out.bytes;
         let at = begin_frame(out);
         let (status, was_executed) = execute(
             &self.context,
             &self.guard,
             (&header, &request, rights, retry_id),
-            self.staging.as_deref(),
+            ConnectionMemory { staging: self.staging.as_deref(), progress },
             &mut self.counters,
             out,
         );
@@ -165,7 +166,7 @@ pub(super) fn execute(
     context: &ServerContext,
     guard: &ConnectionGuard,
     (header, request, rights, retry_id): (&Header, &Request<'_>, Rights, Option<Attempt>),
-    staging: Option<&Staging>,
+    own: ConnectionMemory<'_>,
     counters: &mut ConnectionCounters,
     out: &mut Vec<u8>,
 ) -> (Status, bool) {
@@ -173,14 +174,15 @@ pub(super) fn execute(
         let _pin = context.pin(request)?;
         let check_item = |generation| context.metadata.fences.check_generation(generation, guard);
         let executed = match &context.replicas {
-            None => context.memory.execute(request, staging, check_item, counters, out),
+            None => context.memory.execute(request, own, check_item, counters, out),
             Some(replicas) => {
                 return execute_replicated(replicas, request, (rights, retry_id), check_item, counters, out);
             }
         };
         // A malformed staged write counts as not executed: the client may send the same write with its bytes instead.
+        // A client also repeats an accumulation that has met a busy block before its first change.
         executed.map_err(|error| match error.status {
-            Status::Malformed => DataError::NotExecuted(error),
+            Status::Malformed | Status::Busy => DataError::NotExecuted(error),
             _ => DataError::Executed(error),
         })
     })

@@ -10,6 +10,7 @@ use uuid::Uuid;
 
 use super::{ConnectionEnd, ServedConnection};
 use crate::memory::RequestError;
+use crate::progress_records::InUse;
 
 impl ServedConnection {
     /// Performs the TLS handshake, if the connection has TLS.
@@ -102,6 +103,11 @@ impl ServedConnection {
             let busy = || RequestError::new(Status::Busy, "this session is still in use by another connection");
             (self.replies, resumed) = taken.ok_or_else(busy)?;
             self.session_id = Some(hello.session);
+            if hello.features & features::PROGRESS != 0 {
+                let is_new = hello.features & features::NEW_PROGRESS != 0;
+                let taken = self.context.progress_records.take(hello.session, self.guard.origin, is_new);
+                self.progress_record = taken.map_err(|InUse| busy())?;
+            }
         }
         self.role = hello.role;
         self.listed = hello.n;

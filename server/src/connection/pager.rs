@@ -108,6 +108,10 @@ impl ServerContext {
     #[cold]
     fn runs_to_pin(&self, request: &Request<'_>) -> Option<Vec<(Range<u64>, Need)>> {
         let Access { reads, writes } = request.access();
+        if let Request::Accumulate(..) = request {
+            // The result depends on the old bytes, also in a block that is covered as a whole.
+            return Some(self.runs(writes).filter(|run| !run.is_empty()).map(|run| (run, Need::Write)).collect());
+        }
         let mut read = self.runs(reads).flatten();
         let is_simple = read.next().is_none_or(|block| !self.segment.is_away(block) && !self.segment.is_torn(block))
             && read.next().is_none();

@@ -8,7 +8,7 @@ use mcomp_wire::{Header, Request, Status, limits};
 
 use super::control::decode;
 use super::{ConnectionEnd, ServedConnection, data};
-use crate::memory::RequestError;
+use crate::memory::{ConnectionMemory, RequestError};
 
 impl ServedConnection {
     /// Wakes the connections that wait for a word, and appends the reply.
@@ -51,7 +51,8 @@ impl ServedConnection {
         let header = Header { restore_epoch: self.context.segment.restore_epoch(), ..Header::default() };
         let read = (&header, &Request::Read { addr, len: 8 }, self.rights(generation, None), None);
         let mut body = Vec::new();
-        let (status, _) = data::execute(&self.context, &self.guard, read, None, &mut self.counters, &mut body);
+        let (status, _) =
+            data::execute(&self.context, &self.guard, read, ConnectionMemory::default(), &mut self.counters, &mut body);
         if status != Status::Ok {
             return Err((status, limits::sentence(&body)));
         }

@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use mcomp_quorum::{Ballot, Object, OpId, Origin, Proposal, Register};
 use mcomp_shm::REGISTER_BYTES;
-use mcomp_wire::AtomicOp;
 use mcomp_wire::replica::{BLOCK_LEN, BlockFence, BlockStep, BlockValue, MAX_FENCES, MAX_RESULTS, OpResult};
+use mcomp_wire::{Accumulation, AtomicOp};
 
 use super::block_buffer::{BlockBuffer, FreeList};
 
@@ -55,6 +55,7 @@ pub(super) enum Op {
     },
     /// Writes several patches in order.
     Patches(Vec<(usize, Box<[u8]>)>),
+    Accumulate(Box<AccumulatedParts>),
     Fill {
         within: usize,
         len: usize,
@@ -80,6 +81,35 @@ pub(super) enum Op {
         len: usize,
         generation: u64,
     },
+}
+
+/// All parts of an accumulation that lie in one block, in the order of the request. They may overlap.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(super) struct AccumulatedParts {
+    accumulation: Accumulation,
+    /// Offset in the block and length of each part.
+    parts: Vec<(usize, usize)>,
+    /// The operands of all parts in sequence.
+    operands: Vec<u8>,
+}
+
+impl AccumulatedParts {
+    pub(super) fn new(accumulation: Accumulation) -> AccumulatedParts {
+        AccumulatedParts { accumulation, parts: Vec::new(), operands: Vec::new() }
+    }
+
+    pub(super) fn push(&mut self, within: usize, operands: &[u8]) {
+        self.parts.push((within, operands.len()));
+        self.operands.extend_from_slice(operands);
+    }
+
+    fn apply(&self, block: &mut [u8]) {
+        let mut at = 0;
+        for &(within, len) in &self.parts {
+            self.accumulation.apply(&mut block[within..][..len], &self.operands[at..][..len]);
+            at += len;
+        }
+    }
 }
 
 /// Result of an operation.
@@ -164,6 +194,7 @@ impl Object for BlockContents {
             Op::Whole(_) | Op::Touch | Op::Zero { len: 0, .. } => u64::MAX,
             Op::Patch { within, bytes } => parts_of(*within, bytes.len()),
             Op::Patches(patches) => patches.iter().fold(0, |all, (within, bytes)| all | parts_of(*within, bytes.len())),
+            Op::Accumulate(own) => own.parts.iter().fold(0, |all, (within, len)| all | parts_of(*within, *len)),
             Op::Fill { within, len, .. } | Op::Zero { within, len, .. } => parts_of(*within, *len),
             Op::Atomic { within, .. } => parts_of(*within, 8),
             Op::Cas16 { within, .. } => parts_of(*within, 16),
@@ -185,6 +216,7 @@ impl Object for BlockContents {
             Op::Patches(patches) => {
                 patches.iter().for_each(|(within, new)| bytes[*within..][..new.len()].copy_from_slice(new));
             }
+            Op::Accumulate(parts) => parts.apply(bytes),
             Op::Touch => {}
             Op::Fill { within, len, byte } => bytes[*within..][..*len].fill(*byte),
             Op::Zero { within, len, generation } => {

@@ -3,8 +3,8 @@
 //! Each block of a request is changed atomically, and independently of the others, as without replicas. Operations that
 //! do not depend on each other go through the same rounds.
 
-use std::collections::HashMap;
 use std::collections::hash_map::Entry;
+use std::collections::{BTreeMap, HashMap};
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Instant;
@@ -12,12 +12,12 @@ use std::time::Instant;
 use mcomp_quorum::Replica;
 use mcomp_wire::replica::BLOCK_LEN;
 use mcomp_wire::{
-    AccessRanges, AtomicReply, BLOCK_SIZE, BatchItems, Cas16Reply, Kind, ReadReplicaReply, Request, Space, Status,
-    emit_reply_item, limits,
+    AccessRanges, Accumulation, AtomicReply, BLOCK_SIZE, BatchItems, Cas16Reply, Kind, Ranges, ReadReplicaReply,
+    Request, Space, Status, emit_reply_item, limits,
 };
 
 use super::block_buffer::BlockBuffer;
-use super::block_contents::{BlockContents, BlockOpReply, FencedOp, GENERATION, Op};
+use super::block_contents::{AccumulatedParts, BlockContents, BlockOpReply, FencedOp, GENERATION, Op};
 use super::operations::{BlockOpResult, StartedOps};
 use super::retry_id::{Requester, retry_expired};
 use super::{BlockOp, OP_TIMEOUT, Replicas};
@@ -65,6 +65,7 @@ pub(crate) fn is_one_round(request: &Request<'_>) -> bool {
         Request::Read { .. }
         | Request::Write { .. }
         | Request::WriteV(..)
+        | Request::Accumulate(..)
         | Request::Fill { .. }
         | Request::Atomic { .. }
         | Request::Cas16 { .. } => true,
@@ -133,7 +134,7 @@ impl Replicas {
                 let ops = parts.iter().map(|part| write_op(request, part, requester));
                 write_result(&self.run(ops, OP_TIMEOUT)).map(drop)
             }
-            Request::WriteV(..) | Request::Atomic { .. } | Request::Cas16 { .. } => {
+            Request::WriteV(..) | Request::Accumulate(..) | Request::Atomic { .. } | Request::Cas16 { .. } => {
                 let ops = self.block_ops(request, requester)?;
                 emit_result(request, requester, &self.run(ops, OP_TIMEOUT), out)
             }
@@ -224,6 +225,10 @@ impl Replicas {
                 }
                 Ok(ops)
             }
+            Request::Accumulate(accumulation, ranges, operands) => {
+                let blocks = self.accumulated_parts(accumulation, ranges, operands)?.into_iter();
+                Ok(blocks.map(|(block, parts)| (block, requester.write(Op::Accumulate(parts.into())))).collect())
+            }
             _ => {
                 let AccessRanges::One(addr, len) = request.access().writes else {
                     unreachable!("the parts of a {} depend on each other", request.kind())
@@ -234,6 +239,29 @@ impl Replicas {
                 Ok(self.parts(addr, len)?.iter().map(|part| write_op(request, part, requester)).collect())
             }
         }
+    }
+
+    /// Sorts the parts of an accumulation by block. Those of one block are one operation, because they share a retry id.
+    fn accumulated_parts(
+        &self,
+        accumulation: Accumulation,
+        ranges: Ranges<'_>,
+        mut operands: &[u8],
+    ) -> Result<BTreeMap<u64, AccumulatedParts>, RequestError> {
+        let mut blocks = BTreeMap::new();
+        for (addr, len) in ranges.iter() {
+            for part in self.parts(addr, len)? {
+                let own = operands.split_off(..part.len).expect("operands for each range");
+                blocks.entry(part.block).or_insert_with(|| AccumulatedParts::new(accumulation)).push(part.within, own);
+            }
+        }
+        memory::check_elements(accumulation, ranges)?;
+        if blocks.len() > limits::MAX_RANGES {
+            let (count, max) = (blocks.len(), limits::MAX_RANGES);
+            let message = format!("the ranges lie in {count} replicated blocks: send at most {max} in one request");
+            return Err(RequestError::new(Status::TooLarge, message));
+        }
+        Ok(blocks)
     }
 
     /// Appends the bytes of some parts.

@@ -2,8 +2,8 @@
 
 use mcomp_snapshot::file::{Codec, EncodedChunk, MAX_CHUNK_BYTES};
 use mcomp_wire::{
-    AtomicOp, AtomicReply, BatchItems, Cas16Reply, Chunk, Corrections, Kind, Malformed, Ranges, ReadReplicaReply,
-    Request, Status, emit_item, emit_reply_item, limits,
+    AccumulateOp, Accumulation, AtomicOp, AtomicReply, BatchItems, Cas16Reply, Chunk, Corrections, ElementType, Kind,
+    Malformed, Ranges, ReadReplicaReply, Request, Status, emit_item, emit_reply_item, limits,
 };
 use uuid::Uuid;
 
@@ -35,17 +35,24 @@ fn check_sizes(request: &Request<'_>) {
     assert!(request.touched_len() <= limits::MAX_SPAN, "{} bytes touched", request.touched_len());
     match request {
         Request::Write { data, .. } | Request::Compare { data, .. } => assert!(data.len() <= limits::MAX_PAYLOAD),
-        Request::ReadV(ranges) => check_ranges(ranges),
+        Request::ReadV(ranges) => check_ranges(ranges, limits::MAX_RANGES),
         Request::WriteV(ranges, data) => {
-            check_ranges(ranges);
+            check_ranges(ranges, limits::MAX_RANGES);
             assert_eq!(ranges.total(), data.len());
+        }
+        Request::Accumulate(accumulation, ranges, operands) => {
+            check_ranges(ranges, limits::MAX_ACCUMULATE_RANGES);
+            assert_eq!(ranges.total(), operands.len());
+            if accumulation.is_aligned(0, operands.len() as u64) {
+                accumulation.apply(&mut operands.to_vec(), operands);
+            }
         }
         _ => {}
     }
 }
 
-fn check_ranges(ranges: &Ranges<'_>) {
-    assert!(ranges.iter().len() <= limits::MAX_RANGES && ranges.total() <= limits::MAX_PAYLOAD);
+fn check_ranges(ranges: &Ranges<'_>, max_count: usize) {
+    assert!(ranges.iter().len() <= max_count && ranges.total() <= limits::MAX_PAYLOAD);
     assert_eq!(ranges.iter().map(|(_, len)| len).sum::<u64>(), ranges.total() as u64);
 }
 
@@ -61,6 +68,7 @@ pub fn request_seeds() -> Vec<Seed> {
     }
     let mut largest = Vec::new();
     emit_item(&Request::Read { addr: 0, len: limits::MAX_PAYLOAD as u64 }, &mut largest);
+    let sum = Accumulation { op: AccumulateOp::Add, element: ElementType::I8 };
     let requests = [
         ("read", Request::Read { addr: 4096, len: limits::MAX_PAYLOAD as u64 }),
         ("write", Request::Write { addr: 1, data: b"text" }),
@@ -74,6 +82,7 @@ pub fn request_seeds() -> Vec<Seed> {
         ("write_staged", Request::WriteStaged { addr: 4097, len: limits::MAX_PAYLOAD as u64, at: 1 }),
         ("readv", Request::ReadV(ranges)),
         ("writev", Request::WriteV(ranges, b"abcde")),
+        ("accumulate", Request::Accumulate(sum, ranges, b"abcde")),
         ("batch", Request::Batch(BatchItems::parse(&items).expect("a batch"))),
         ("batch_of_the_largest", Request::Batch(BatchItems::parse(&largest).expect("a batch"))),
     ];

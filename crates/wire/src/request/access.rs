@@ -2,7 +2,7 @@
 
 use crate::{BatchItems, Ranges, Request};
 
-/// Memory that a request reads and writes. An atomic counts as a write only.
+/// Memory that a request reads and writes. An atomic or an accumulation counts as a write only.
 #[derive(Clone, Copy, Debug)]
 pub struct Access<'a> {
     /// Ranges that the request reads and does not write.
@@ -41,7 +41,7 @@ impl<'a> Request<'a> {
             Request::Copy { from, to, len, .. } => (One(from, len), One(to, len)),
             Request::Atomic { addr, .. } => (None, One(addr, 8)),
             Request::Cas16 { addr, .. } => (None, One(addr, 16)),
-            Request::WriteV(ranges, _) => (None, Vector(ranges)),
+            Request::WriteV(ranges, _) | Request::Accumulate(_, ranges, _) => (None, Vector(ranges)),
             Request::Batch(batch) => {
                 (Batch(batch, |item| item.access().reads), Batch(batch, |item| item.access().writes))
             }
@@ -85,7 +85,7 @@ impl<'a> AccessRanges<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{AtomicOp, Kind, emit_item};
+    use crate::{AccumulateOp, Accumulation, AtomicOp, ElementType, Kind, emit_item};
 
     /// Address and length of each range.
     type Spans = &'static [(u64, u64)];
@@ -95,7 +95,8 @@ mod tests {
         let mut list = Vec::new();
         Ranges::emit(&[(1, 2), (9, 1)], &mut list);
         let ranges = Ranges::parse(&list).unwrap().0;
-        let requests: [(Request<'_>, Spans, Spans); 12] = [
+        let sum = Accumulation { op: AccumulateOp::Add, element: ElementType::U8 };
+        let requests: [(Request<'_>, Spans, Spans); 13] = [
             (Request::Read { addr: 1, len: 2 }, &[(1, 2)], &[]),
             (Request::ReadReplica { addr: 1, len: 2, bytes: false }, &[(1, 2)], &[]),
             (Request::Checksum { addr: 1, len: 2 }, &[(1, 2)], &[]),
@@ -108,6 +109,7 @@ mod tests {
             (Request::Atomic { addr: 8, op: AtomicOp::Add, operand: 1, expected: 0 }, &[], &[(8, 8)]),
             (Request::Cas16 { addr: 16, expected: 0, new: 1 }, &[], &[(16, 16)]),
             (Request::WriteV(ranges, b"abc"), &[], &[(1, 2), (9, 1)]),
+            (Request::Accumulate(sum, ranges, b"abc"), &[], &[(1, 2), (9, 1)]),
         ];
         let mut data_kinds = Kind::ALL.iter().filter(|kind| kind.is_data() && **kind != Kind::Batch);
         let tested = |kind: &&Kind| requests.iter().any(|(request, ..)| request.kind() == **kind);
@@ -123,7 +125,7 @@ mod tests {
         };
         for (request, read, written) in &requests {
             check(request, read, written);
-            if !matches!(request, Request::ReadReplica { .. } | Request::WriteStaged { .. }) {
+            if !matches!(request, Request::ReadReplica { .. } | Request::WriteStaged { .. } | Request::Accumulate(..)) {
                 emit_item(request, &mut items);
                 reads.extend_from_slice(read);
                 writes.extend_from_slice(written);

@@ -6,8 +6,8 @@ const ENTRY: usize = 16;
 
 /// Checked list of `(address, length)` pairs in a frame.
 ///
-/// Invariants: at most [`limits::MAX_RANGES`] entries, with at most [`limits::MAX_PAYLOAD`] bytes in total. The server
-/// checks whether the ranges are in its memory.
+/// Invariants: at most as many entries as the kind of the request allows, with at most [`limits::MAX_PAYLOAD`] bytes in
+/// total. The server checks whether the ranges are in its memory.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct Ranges<'a> {
     entries: &'a [u8],
@@ -17,13 +17,18 @@ pub struct Ranges<'a> {
 impl<'a> Ranges<'a> {
     /// Splits a body into the ranges and the rest.
     pub fn parse(body: &'a [u8]) -> Result<(Ranges<'a>, &'a [u8]), Malformed> {
+        Ranges::parse_up_to(limits::MAX_RANGES, body)
+    }
+
+    /// Like [`Ranges::parse`], with at most `max` entries.
+    pub(crate) fn parse_up_to(max: usize, body: &'a [u8]) -> Result<(Ranges<'a>, &'a [u8]), Malformed> {
         let (head, rest) = body.split_at_checked(8).ok_or(Malformed::Short)?;
         let count = u32::from_le_bytes(head[..4].try_into().expect("four bytes")) as usize;
         if head[4..] != [0; 4] {
             return Err(Malformed::Reserved);
         }
-        if count > limits::MAX_RANGES {
-            return Err(Malformed::TooMany { count, max: limits::MAX_RANGES });
+        if count > max {
+            return Err(Malformed::TooMany { count, max });
         }
         let (entries, rest) = rest.split_at_checked(count * ENTRY).ok_or(Malformed::Short)?;
         let mut ranges = Ranges { entries, total: 0 };
@@ -39,7 +44,7 @@ impl<'a> Ranges<'a> {
 
     /// Appends a list in the form that [`Ranges::parse`] reads.
     pub fn emit(list: &[(u64, u64)], out: &mut Vec<u8>) {
-        debug_assert!(list.len() <= limits::MAX_RANGES);
+        debug_assert!(list.len() <= limits::MAX_ACCUMULATE_RANGES);
         out.extend_from_slice(&(list.len() as u32).to_le_bytes());
         out.extend_from_slice(&[0; 4]);
         for (addr, len) in list {

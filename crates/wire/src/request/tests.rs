@@ -59,12 +59,36 @@ fn requests_round_trip() {
     let ranges = Ranges::parse(&list).unwrap().0;
     round_trip(Request::ReadV(ranges));
     round_trip(Request::WriteV(ranges, b"abc"));
+    for (&op, &element) in AccumulateOp::ALL.iter().cycle().zip(ElementType::ALL) {
+        round_trip(Request::Accumulate(Accumulation { op, element }, ranges, b"abc"));
+    }
     let mut items = Vec::new();
     emit_item(&Request::Read { addr: 1, len: 2 }, &mut items);
     emit_item(&Request::WriteV(ranges, b"abc"), &mut items);
     round_trip(Request::Batch(BatchItems::parse(&items).unwrap()));
     let missing = Kind::ALL.iter().find(|kind| kind.is_data() && !kinds.contains(kind));
     assert_eq!(missing, None, "add this kind to the list above");
+}
+
+#[test]
+fn an_accumulation_is_checked() {
+    let mut body = Vec::new();
+    Accumulation { op: AccumulateOp::Max, element: ElementType::U16 }.emit(&[(4, 2)], &mut body);
+    body.extend_from_slice(b"ab");
+    assert_eq!(body[..17], [3, 6, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 4]);
+    let error_with = |at: usize, byte| {
+        let mut body = body.clone();
+        body[at] = byte;
+        Request::parse(ACCUMULATE, &body).unwrap_err()
+    };
+    assert_eq!(error_with(0, 4), Malformed::Accumulation(4, 6));
+    assert_eq!(error_with(1, 0), Malformed::Accumulation(3, 0));
+    assert_eq!(error_with(7, 1), Malformed::Reserved);
+    assert_eq!(error_with(9, 64), Malformed::TooMany { count: 16_385, max: limits::MAX_ACCUMULATE_RANGES });
+    assert_eq!(error_with(24, 4), Malformed::LengthMismatch { ranges: 4, data: 2 });
+    let mut items = Vec::new();
+    emit_item(&Request::parse(ACCUMULATE, &body).unwrap(), &mut items);
+    assert_eq!(BatchItems::parse(&items), Err(Malformed::Kind(ACCUMULATE)));
 }
 
 #[test]

@@ -1,0 +1,104 @@
+//! The arithmetic of ACCUMULATE, which segments and replicated blocks share.
+
+use crate::{AccumulateOp, ElementType, Ranges};
+
+/// An operation on elements of one type.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub struct Accumulation {
+    /// The operation.
+    pub op: AccumulateOp,
+    /// Type of the elements and of the operands.
+    pub element: ElementType,
+}
+
+/// Applies `$op` to elements of `$type`. The minimum and the maximum keep an element that is not ordered with itself: NaN.
+macro_rules! apply_to {
+    ($type:ty, $add:expr, $op:expr, $elements:expr, $operands:expr) => {{
+        let (read, write) = (<$type>::from_le_bytes, <$type>::to_le_bytes);
+        let keep = |a: $type, b: $type, is_kept: bool| if is_kept || a.partial_cmp(&a).is_none() { a } else { b };
+        match $op {
+            AccumulateOp::Add => combine($elements, $operands, |a, b| write($add(read(a), read(b)))),
+            AccumulateOp::Min => combine($elements, $operands, |a, b| write(keep(read(a), read(b), read(a) < read(b)))),
+            AccumulateOp::Max => combine($elements, $operands, |a, b| write(keep(read(a), read(b), read(a) > read(b)))),
+        }
+    }};
+}
+
+impl Accumulation {
+    /// Replaces each element by its result with the operand at the same position. Both slices have the same whole number of
+    /// elements.
+    pub fn apply(self, elements: &mut [u8], operands: &[u8]) {
+        debug_assert!(elements.len() == operands.len() && self.is_aligned(0, elements.len() as u64));
+        match self.element {
+            ElementType::I8 => apply_to!(i8, i8::wrapping_add, self.op, elements, operands),
+            ElementType::I16 => apply_to!(i16, i16::wrapping_add, self.op, elements, operands),
+            ElementType::I32 => apply_to!(i32, i32::wrapping_add, self.op, elements, operands),
+            ElementType::I64 => apply_to!(i64, i64::wrapping_add, self.op, elements, operands),
+            ElementType::U8 => apply_to!(u8, u8::wrapping_add, self.op, elements, operands),
+            ElementType::U16 => apply_to!(u16, u16::wrapping_add, self.op, elements, operands),
+            ElementType::U32 => apply_to!(u32, u32::wrapping_add, self.op, elements, operands),
+            ElementType::U64 => apply_to!(u64, u64::wrapping_add, self.op, elements, operands),
+            ElementType::F32 => apply_to!(f32, std::ops::Add::add, self.op, elements, operands),
+            ElementType::F64 => apply_to!(f64, std::ops::Add::add, self.op, elements, operands),
+        }
+    }
+
+    /// Appends the start of a request for these ranges. The caller appends the operands.
+    pub fn emit(self, ranges: &[(u64, u64)], out: &mut Vec<u8>) {
+        out.extend_from_slice(&[self.op as u8, self.element as u8, 0, 0, 0, 0, 0, 0]);
+        Ranges::emit(ranges, out);
+    }
+
+    /// Whether a range consists of whole, aligned elements. No such element lies in two blocks.
+    #[inline]
+    pub fn is_aligned(self, addr: u64, len: u64) -> bool {
+        (addr | len) & (self.element.size() - 1) == 0
+    }
+}
+
+#[inline]
+fn combine<const N: usize>(elements: &mut [u8], operands: &[u8], result: impl Fn([u8; N], [u8; N]) -> [u8; N]) {
+    for (element, operand) in elements.as_chunks_mut().0.iter_mut().zip(operands.as_chunks().0) {
+        *element = result(*element, *operand);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Sum, minimum and maximum of two elements.
+    fn results<const N: usize>(element: ElementType, a: [u8; N], b: [u8; N]) -> [[u8; N]; 3] {
+        assert_eq!(element.size(), N as u64);
+        [AccumulateOp::Add, AccumulateOp::Min, AccumulateOp::Max].map(|op| {
+            let mut result = a;
+            Accumulation { op, element }.apply(&mut result, &b);
+            result
+        })
+    }
+
+    #[test]
+    fn integers_wrap_around_and_keep_their_sign() {
+        macro_rules! check {
+            ($($element:ident $type:ty),*) => {$(
+                let found = results(ElementType::$element, <$type>::MAX.to_le_bytes(), <$type>::to_le_bytes(1));
+                assert_eq!(found.map(<$type>::from_le_bytes), [<$type>::MIN, 1, <$type>::MAX]);
+                let found = results(ElementType::$element, <$type>::MIN.to_le_bytes(), <$type>::MAX.to_le_bytes());
+                assert_eq!(found.map(<$type>::from_le_bytes), [!0, <$type>::MIN, <$type>::MAX]);
+            )*};
+        }
+        check!(I8 i8, I16 i16, I32 i32, I64 i64, U8 u8, U16 u16, U32 u32, U64 u64);
+    }
+
+    #[test]
+    fn nan_propagates_from_both_sides() {
+        for (a, b) in [(f64::NAN, 1.0), (1.0, f64::NAN)] {
+            let wide = results(ElementType::F64, a.to_le_bytes(), b.to_le_bytes());
+            assert!(wide.map(f64::from_le_bytes).iter().all(|result| result.is_nan()));
+            let narrow = results(ElementType::F32, (a as f32).to_le_bytes(), (b as f32).to_le_bytes());
+            assert!(narrow.map(f32::from_le_bytes).iter().all(|result| result.is_nan()));
+        }
+        let found = results(ElementType::F32, (-2.5f32).to_le_bytes(), (-1f32).to_le_bytes());
+        assert_eq!(found.map(f32::from_le_bytes), [-3.5, -2.5, -1.0]);
+    }
+}

@@ -105,6 +105,18 @@ int mcomp_fill(const mcomp *cluster, uint64_t addr, uint64_t len, uint8_t byte);
 int mcomp_gather(const mcomp *cluster, const uint64_t *offsets, size_t count, size_t len, void *into);
 int mcomp_scatter(const mcomp *cluster, const uint64_t *offsets, size_t count, size_t len, const void *data);
 
+/* Like mcomp_scatter, but the servers combine each element with the one in `data`. Offsets and `len` are multiples of the
+ * element's size. Every duplicate counts, integers wrap around, and NaN propagates. Each element changes atomically, the call
+ * does not. Nothing counts twice: the call waits for `client.timeout` while a server restarts, and then continues. */
+enum { MCOMP_ADD = 1, MCOMP_MIN, MCOMP_MAX };
+enum {
+    MCOMP_INT8 = 1, MCOMP_INT16, MCOMP_INT32, MCOMP_INT64,
+    MCOMP_UINT8, MCOMP_UINT16, MCOMP_UINT32, MCOMP_UINT64,
+    MCOMP_FLOAT32, MCOMP_FLOAT64
+};
+int mcomp_accumulate(const mcomp *cluster, int op, int type, const uint64_t *offsets, size_t count, size_t len,
+                     const void *data);
+
 /* Atomic operations on a word of 8 aligned bytes. The exchange has happened if *previous == expected. */
 int mcomp_fetch_add(const mcomp *cluster, uint64_t addr, uint64_t delta, uint64_t *previous);
 int mcomp_compare_exchange(const mcomp *cluster, uint64_t addr, uint64_t expected, uint64_t desired, uint64_t *previous);

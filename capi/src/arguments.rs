@@ -1,6 +1,6 @@
 //! Pointers of C as types. Only callers in C make values of them, and mcomp.h obliges those to pass valid memory or NULL.
 
-use std::ffi::{CStr, c_char};
+use std::ffi::{CStr, c_char, c_int};
 use std::mem::MaybeUninit;
 use std::ptr::NonNull;
 
@@ -9,6 +9,13 @@ use mcomp_client::Error;
 /// Rejects NULL.
 pub(crate) fn required<T>(pointer: Option<T>, name: &str) -> Result<T, Error> {
     pointer.ok_or_else(|| Error::Usage(format!("the argument `{name}` is NULL: pass a valid pointer")))
+}
+
+/// Converts a constant of mcomp.h that has the number of the protocol.
+pub(crate) fn constant<T>(number: c_int, from_wire: fn(u8) -> Option<T>, name: &str) -> Result<T, Error> {
+    let value = u8::try_from(number).ok().and_then(from_wire);
+    value
+        .ok_or_else(|| Error::Usage(format!("the argument `{name}` is {number}: pass one of its constants in mcomp.h")))
 }
 
 /// A string that ends with a zero byte, or NULL.

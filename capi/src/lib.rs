@@ -16,10 +16,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use mcomp_client::meta::{Allocation, AllocationSpec};
-use mcomp_client::{Cancellation, Cluster, Error, Mapping, Options, PinnedPages, Place};
+use mcomp_client::{AccumulateOp, Cancellation, Cluster, ElementType, Error, Mapping, Options, PinnedPages, Place};
 use mcomp_config::{Config, Search};
 
-use crate::arguments::{Out, Text, buffer, required};
+use crate::arguments::{Out, Text, buffer, constant, required};
 use crate::failure::{Failure, code_of};
 
 /// Whether waits end. Relaxed: it guards no data.
@@ -169,6 +169,25 @@ unsafe extern "C" fn mcomp_scatter(
         let (offsets, data) = (buffer(offsets, count, "offsets")?, buffer(data, count.saturating_mul(len), "data")?);
         // SAFETY: the caller keeps both buffers during this call. Mapped ones are read before the call changes them.
         unsafe { cluster.scatter(offsets.as_ref(), len, data.as_ref()) }
+    })
+}
+
+#[unsafe(no_mangle)]
+unsafe extern "C" fn mcomp_accumulate(
+    cluster: Option<&Cluster>,
+    op: c_int,
+    element: c_int,
+    offsets: Option<NonNull<u64>>,
+    count: usize,
+    len: usize,
+    data: Option<NonNull<u8>>,
+) -> c_int {
+    with(cluster, |cluster| {
+        let op = constant(op, AccumulateOp::from_wire, "op")?;
+        let element = constant(element, ElementType::from_wire, "type")?;
+        let (offsets, data) = (buffer(offsets, count, "offsets")?, buffer(data, count.saturating_mul(len), "data")?);
+        // SAFETY: as in `mcomp_scatter`.
+        unsafe { cluster.accumulate_runs(op, element, offsets.as_ref(), len, data.as_ref()) }
     })
 }
 

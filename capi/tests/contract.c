@@ -103,6 +103,21 @@ static void runs_are_gathered_and_scattered(void) {
     mcomp_close(rows);
 }
 
+static void every_operand_counts(void) {
+    mcomp *sums;
+    const uint64_t offsets[] = {8, 0, 8}, odd[] = {0, 4};
+    double found[2], values[] = {0.5, -2, 0.25};
+    assert(!mcomp_alloc(cluster, "sums", sizeof found, NULL) && !mcomp_open(cluster, "sums", &sums));
+    assert(!mcomp_accumulate(sums, MCOMP_ADD, MCOMP_FLOAT64, offsets, 3, 8, values));
+    assert(!mcomp_accumulate(sums, MCOMP_MAX, MCOMP_FLOAT64, offsets, 2, 8, (double[]){0, -1}));
+    FAILS(mcomp_accumulate(sums, MCOMP_ADD, MCOMP_FLOAT64, odd, 2, 8, values), MCOMP_USAGE, "unaligned");
+    FAILS(mcomp_accumulate(sums, MCOMP_ADD, MCOMP_FLOAT64, offsets, 2, 4, values), MCOMP_USAGE, "usage");
+    FAILS(mcomp_accumulate(sums, 0, MCOMP_FLOAT64, offsets, 3, 8, values), MCOMP_USAGE, "usage");
+    FAILS(mcomp_accumulate(sums, MCOMP_MIN, 256 + MCOMP_INT8, offsets, 3, 8, values), MCOMP_USAGE, "usage");
+    assert(!mcomp_read(sums, 0, found, sizeof found) && found[0] == -1 && found[1] == 0.75);
+    mcomp_close(sums);
+}
+
 static void cancel(int signal) {
     mcomp_cancel(signal == SIGINT);
 }
@@ -131,6 +146,7 @@ int main(int argc, char **argv) {
     threads_share_the_handle();
     a_handle_stays_in_its_allocation();
     runs_are_gathered_and_scattered();
+    every_operand_counts();
     a_signal_handler_ends_waits();
     assert(!mcomp_write(cluster, addr, "hello", 6) && !mcomp_fill(cluster, addr + 2, 2, 'x'));
     assert(!mcomp_read(cluster, addr, large, 6) && !strcmp(large, "hexxo"));

@@ -145,6 +145,11 @@ impl SessionConnection {
         &self.socket.handshake().welcome
     }
 
+    /// Whether the server's segment has had a progress record of the session since its first connection.
+    pub(crate) fn has_progress_record(&self) -> bool {
+        self.welcome().features & features::PROGRESS != 0
+    }
+
     /// A request id that is new in the session.
     pub(crate) fn next_id(&mut self) -> u64 {
         self.last_id += 1;

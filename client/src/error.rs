@@ -50,7 +50,7 @@ pub enum Error {
     Unaligned {
         /// Requested address.
         addr: u64,
-        /// Size of the atomic in bytes: 8 or 16.
+        /// Size of the atomic or of the element in bytes.
         align: u64,
     },
     /// The range is larger than this machine or the protocol allows in one call. Use smaller ranges; nothing was sent.
@@ -232,6 +232,11 @@ impl Error {
             Error::Cancelled(outcome) => *outcome,
             _ => Outcome::Fail,
         }
+    }
+
+    /// Whether the call had no effect, for a reason that ends when a server has started.
+    pub(crate) fn is_passing(&self) -> bool {
+        matches!(self, Error::Unavailable(_) | Error::Busy(_) | Error::Timeout(_))
     }
 
     /// The same error for a call that may have had an effect.

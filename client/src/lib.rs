@@ -79,6 +79,7 @@
 //! |---|---|
 //! | read and write | [`Cluster::read_at`], [`Cluster::write_at`], [`Cluster::read_vectored`] |
 //! | many rows of a table in one round trip | [`Cluster::gather`], [`Cluster::scatter`] |
+//! | sums, minima and maxima of many writers, also of floats | [`Cluster::accumulate`] |
 //! | counters, flags, compare-exchange | [`Cluster::fetch_add`], [`Cluster::compare_exchange`] |
 //! | plain pointers to the memory, on a server's machine | [`Cluster::map`] |
 //! | a plain slice with many writers, exchanged at locks and barriers | [`Cluster::map_release`] |
@@ -141,6 +142,7 @@ mod servers;
 mod transfer;
 
 // Methods of `Cluster`.
+mod accumulate;
 mod atomics;
 mod barrier;
 mod batch;
@@ -173,7 +175,7 @@ pub use mcomp_pager::{
 };
 pub use mcomp_wire::control::{Activity, ServerStatus, Welcome};
 pub use mcomp_wire::mapping::{BusyBlock, Grade, MappingReport, MappingsReport, PagerReport};
-pub use mcomp_wire::{AtomicOp, Kind, Role, Space};
+pub use mcomp_wire::{AccumulateOp, AtomicOp, ElementType, Kind, Role, Space};
 pub use mcomp_wire::{ClusterSize, Status, meta, printable};
 pub use metadata::{AllocationHistory, AllocationRestore, Lock, RenewedSession, Session};
 pub use options::{Checksum, Options, TlsFiles};

@@ -3,6 +3,7 @@
 //! Reconnects when the connection breaks. Requests in flight are resent under their old ids if that is safe:
 //! - the request does not modify memory,
 //! - or the server still has the replies of the session,
+//! - or its segment has the progress record of the session, and the request is an accumulation,
 //! - or it reported while stopping that it did not execute the request.
 //!
 //! Otherwise the pipeline fails, with an unknown outcome if a request that modifies memory was sent. Each wait for progress
@@ -262,11 +263,30 @@ impl<'p, 'a, W: Iterator<Item = OutgoingRequest<'a>>> Pipeline<'p, 'a, W> {
                 self.unfinished.push((request, may_be_done));
             }
             Err(CallError::Rejected { status, message }) if !self.connection.is_closed_by_server() => {
+                let error = self.pool().label().rejected(status, message);
+                if first.request.is_resumable() {
+                    return self.resend_or_fail(error);
+                }
                 self.take_oldest();
-                self.fail(self.pool().label().rejected(status, message));
+                self.fail(error);
             }
             Err(error) => self.reconnect_and_resend(error),
         }
+    }
+
+    /// Handles the rejection of an accumulation, which is alone in flight. A server that has just started may accept it soon.
+    fn resend_or_fail(&mut self, error: Error) {
+        let pool = self.pool();
+        let entry = self.in_flight.pop_front().expect("a reply belongs to a request in flight");
+        self.window = SendWindow::default();
+        let deadline = *self.broken_since.get_or_insert_with(Instant::now) + pool.timeout();
+        let error = match error.is_passing().then(|| pause(deadline, pool.cancellation())) {
+            Some(Ok(true)) => return self.to_resend.push_front(InFlight { is_sent: false, ..entry }),
+            Some(Err(cancelled)) => cancelled.into(),
+            Some(Ok(false)) | None => error,
+        };
+        // An earlier server may have finished some parts.
+        self.fail(if entry.may_be_done { error.into_unknown(pool.label()) } else { error });
     }
 
     /// Deadline of the oldest request in flight.
@@ -275,7 +295,7 @@ impl<'p, 'a, W: Iterator<Item = OutgoingRequest<'a>>> Pipeline<'p, 'a, W> {
     fn deadline(&self) -> Instant {
         let mut timeout = self.pool().timeout();
         if let Some(first) = self.in_flight.front().filter(|_| self.pool().is_replicated()) {
-            timeout = timeout.min(replica_timeout(first.request.frame_lens()));
+            timeout = timeout.min(replica_timeout(&first.request));
         }
         (self.last_progress + timeout).max(Instant::now() + timeout / 8)
     }
@@ -352,6 +372,8 @@ impl<'p, 'a, W: Iterator<Item = OutgoingRequest<'a>>> Pipeline<'p, 'a, W> {
         if !matches!(error, CallError::Lost(_)) && !is_stopping(&error) {
             return Err(pool.label().no_reply(error, may_be_done, timeout));
         }
+        let is_resumable = self.to_resend.iter().all(|entry| entry.request.is_resumable());
+        let needs_record = is_resumable && self.connection.has_progress_record();
         let mut last = pool.label().no_reply(error, may_be_done, timeout);
         // Measured from the first break: a server that accepts the request and closes the connection makes no progress.
         let deadline = *self.broken_since.get_or_insert_with(Instant::now) + timeout;
@@ -364,13 +386,17 @@ impl<'p, 'a, W: Iterator<Item = OutgoingRequest<'a>>> Pipeline<'p, 'a, W> {
             }
             self.attempts += 1;
             let error = match self.connection.reopen() {
-                Ok(resumed) if resumed || !may_be_done => return Ok(()),
+                Ok(_) if !may_be_done => return Ok(()),
+                Ok(_) if needs_record && self.connection.has_progress_record() => return Ok(()),
+                // Stored replies cannot replace a lost record, because they lack the parts of an earlier server.
+                Ok(true) if !needs_record => return Ok(()),
                 Ok(_) => {
                     return Err(pool
                         .label()
                         .unknown("the server was restarted before it replied, or this client has a new address"));
                 }
                 Err(ReopenError::Permanent(error)) if !may_be_done => return Err(error),
+                Err(ReopenError::NoListener(error)) if needs_record => error,
                 // The process that knew the session has ended, so no later attempt can find out the outcome.
                 Err(ReopenError::Permanent(error) | ReopenError::NoListener(error)) if may_be_done => {
                     return Err(error.into_unknown(pool.label()));
@@ -391,7 +417,7 @@ fn is_stopping(error: &CallError) -> bool {
 
 /// Sleeps 10 to 100 ms, so that many clients do not reconnect at the same instant. Returns `false` without sleeping if the
 /// deadline is too close.
-fn pause(deadline: Instant, cancellation: &Cancellation) -> Result<bool, Cancelled> {
+pub(crate) fn pause(deadline: Instant, cancellation: &Cancellation) -> Result<bool, Cancelled> {
     let pause = Duration::from_millis(fastrand::u64(10..=100));
     let is_in_time = Instant::now() + pause < deadline;
     if is_in_time {
@@ -408,9 +434,11 @@ pub(crate) fn checked_body<'b>(pool: &Pool, request: &OutgoingRequest<'_>, body:
     Err(pool.label().protocol(format!("its reply to a {} request has {} bytes", request.kind, body.len())))
 }
 
-/// Timeout of one replica, for a request frame and a reply frame of these lengths.
-pub(crate) fn replica_timeout((request_len, reply_len): (usize, usize)) -> Duration {
-    REPLICA_TIMEOUT + Duration::from_micros((request_len + reply_len) as u64 * 1_000_000 / MIN_BYTES_PER_SECOND)
+/// Timeout of one replica, for a request.
+pub(crate) fn replica_timeout(request: &OutgoingRequest<'_>) -> Duration {
+    let (request_len, reply_len) = request.frame_lens();
+    let bytes = request_len.max(request.forwarded_len) + reply_len;
+    REPLICA_TIMEOUT + Duration::from_micros(bytes as u64 * 1_000_000 / MIN_BYTES_PER_SECOND)
 }
 
 /// Whether another replica may execute a request that one replica rejected with this status.

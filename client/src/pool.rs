@@ -270,7 +270,7 @@ impl Pool {
     /// Like [`Pool::dedicated`], with a shorter timeout.
     pub(crate) fn dedicated_within(&self, timeout: Duration) -> Result<SessionConnection, Error> {
         let (session, timeout) = (Uuid::new_v4(), timeout.min(self.connect_timeout()));
-        let socket = self.connect(session, timeout).map_err(|error| self.label.not_connected(error, timeout))?;
+        let socket = self.connect(session, 0, timeout).map_err(|error| self.label.not_connected(error, timeout))?;
         Ok(SessionConnection::new(socket, session, self.options.timeout))
     }
 

@@ -116,7 +116,7 @@ impl Cluster {
                         request.retry_id.get_or_insert_with(|| retry_ids.next());
                         request.is_repeated = may_be_done;
                         let now = Instant::now();
-                        let usual = now + timeout.min(replica_timeout(request.frame_lens()));
+                        let usual = now + timeout.min(replica_timeout(request));
                         let patient = usual.max(deadline.min(now + PATIENT_TIMEOUT));
                         let was_slow = slow_servers.contains(&server);
                         let attempt =

@@ -189,13 +189,13 @@ pub(crate) struct Plan {
 
 /// Bytes of one server, at most [`MAX_PART`], and their place in the caller's buffers.
 #[derive(Clone, Copy, Debug)]
-struct Part {
-    addr: u64,
-    len: usize,
+pub(crate) struct Part {
+    pub(crate) addr: u64,
+    pub(crate) len: usize,
     /// Index of the buffer.
-    buffer: usize,
+    pub(crate) buffer: usize,
     /// Position in the buffer.
-    at: usize,
+    pub(crate) at: usize,
 }
 
 /// A server and its frames.
@@ -215,6 +215,11 @@ impl Plan {
         used.map(|(server, parts)| (server, frames_of(parts))).collect()
     }
 
+    /// For each server, its parts in the order of the call.
+    pub(crate) fn into_parts(self) -> Vec<Vec<Part>> {
+        self.parts
+    }
+
     #[inline]
     fn push(&mut self, server: u32, part: Part) {
         let parts = &mut self.parts[server as usize];
@@ -227,7 +232,7 @@ impl Plan {
 
 impl Part {
     /// Position in the buffer.
-    fn bytes(&self) -> Range<usize> {
+    pub(crate) fn bytes(&self) -> Range<usize> {
         self.at..self.at + self.len
     }
 

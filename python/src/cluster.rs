@@ -6,7 +6,8 @@ use std::sync::Arc;
 
 use mcomp_client::meta::{self, AllocationSpec, Fence, Replaces};
 use mcomp_client::{
-    AtomicOp, BatchOutcome, Cluster as Client, Error, Grade, Options, Outcome, RenewedSession, Session, Status,
+    AccumulateOp, AtomicOp, BatchOutcome, Cluster as Client, ElementType, Error, Grade, Options, Outcome,
+    RenewedSession, Session, Status,
 };
 use mcomp_config::{Config, Search};
 use pyo3::IntoPyObjectExt;
@@ -123,6 +124,13 @@ impl Cluster {
     }
 }
 
+/// Finds the value that has this name.
+fn named<T: Copy + ToString>(all: &[T], name: &str) -> PyResult<T> {
+    let names = || all.iter().map(T::to_string).collect::<Vec<_>>().join(", ");
+    let found = all.iter().find(|value| value.to_string() == name);
+    found.copied().ok_or_else(|| PyValueError::new_err(format!("{name:?} is unknown: use one of {}", names())))
+}
+
 #[pymethods]
 impl Cluster {
     /// Finds and reads mcomp.cfg. The first call that needs a server connects to it.
@@ -219,6 +227,23 @@ impl Cluster {
         let buffer = Buffer::readable(data)?;
         let bytes = buffer.bytes();
         self.access(py, |client| client.scatter(&offsets.0, length, bytes))
+    }
+
+    /// Like `scatter`, but the servers combine each element with that of `data`. `op` is "add", "min" or "max", and `dtype` a
+    /// code of NumPy such as "f4".
+    fn accumulate(
+        &self,
+        py: Python<'_>,
+        op: &str,
+        dtype: &str,
+        offsets: Offsets,
+        length: usize,
+        data: &Bound<'_, PyAny>,
+    ) -> PyResult<()> {
+        let (op, element) = (named(AccumulateOp::ALL, op)?, named(ElementType::ALL, dtype)?);
+        let buffer = Buffer::readable(data)?;
+        let bytes = buffer.bytes();
+        self.access(py, |client| client.accumulate_runs(op, element, &offsets.0, length, bytes))
     }
 
     /// Maps the allocation of a handle into the process.

@@ -13,7 +13,7 @@ use rustix::process::Signal;
 use crate::harness::{Cluster, Setup, StopOnDrop, scaled, seed, wait_until};
 
 /// Broken connections: every add is executed exactly once.
-mod connections;
+pub(crate) mod connections;
 
 /// Servers that are killed many times under every kind of load.
 mod torture;

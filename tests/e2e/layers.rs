@@ -107,8 +107,8 @@ const MODULES: &[(&str, &str)] = &[
     (
         "crates/shm",
         "background copy error mutant sync | identity layout preflight semaphore | map object span | image \
-         | change export reader register segment shadow slot | applied_index block cut cut_read holders \
-         mapping_lock recovery replica_read send staging | client_read gate open purge | saved | name probe",
+         | change export reader register segment shadow slot | accumulate applied_index block cut cut_read holders \
+         mapping_lock progress recovery replica_read send staging | client_read gate open purge | saved | name probe",
     ),
     (
         "crates/pager",
@@ -123,7 +123,8 @@ const MODULES: &[(&str, &str)] = &[
     ),
     (
         "server",
-        "buffers counters error launch options peer_connect reply_cache threads waiters | memory preflight | connections deferred_reply \
+        "buffers counters error launch options peer_connect progress_records reply_cache threads waiters | memory preflight \
+         | connections deferred_reply \
          handover oplog replica | metadata restore | cut_participant | context | pager_health | health memory_report | activity connection metrics \
          | accept http | server",
     ),
@@ -131,7 +132,8 @@ const MODULES: &[(&str, &str)] = &[
         "client",
         "error handle health lock reconnect_epoch retry_ids staging | layout options request segment | connection credentials | \
          metadata_pool pool | added_servers pipeline same_cluster | servers transfer | cluster | atomics copy dedicated \
-         metadata pager place placement range_io read replicated status stream vectored wait | barrier batch map overlap | release",
+         metadata pager place placement range_io read replicated status stream vectored wait | accumulate barrier batch map \
+         overlap | release",
     ),
     (
         "snapshot",

@@ -36,6 +36,9 @@ mod model;
 /// Private copies of the memory that are exchanged at locks and barriers.
 mod release_mode;
 
+/// Accumulations are checked first, and each operand counts once.
+mod accumulate;
+
 /// Concurrent writes never tear a block, and no add is lost.
 mod torn_blocks;
 

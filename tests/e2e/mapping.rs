@@ -25,7 +25,7 @@ mod strangers;
 
 use std::collections::BTreeSet;
 
-use mcomp_client::Cluster as Client;
+use mcomp_client::{AccumulateOp, Cluster as Client, ElementType};
 use mcomp_wire::mapping::PagerReport;
 use serde_json::{Value, json};
 
@@ -89,6 +89,19 @@ fn all_machines_see_one_memory() {
     Machines::both_ways(setup(), check);
     #[cfg(feature = "tls")]
     check(Machines::named(crate::tls::with_tls(setup().with("unix = false").with(crate::tls::SECURITY), None)));
+}
+
+/// Each accumulation covers whole blocks, and still needs their newest bytes.
+#[test]
+fn accumulations_see_the_stores_of_all_machines() {
+    let machines = Machines::named(setup().start_servers());
+    let (client, ones) = (machines.cluster.client(), 1u64.to_le_bytes().repeat(4 * BLOCK as usize / 8));
+    let mut programs = [0, 1].map(|machine| machines.program(machine));
+    for (value, writer) in [(1000, 0), (2000, 1), (3000, 0)] {
+        programs[writer].ok(&format!("fill 4 {value}"));
+        client.accumulate(AccumulateOp::Add, ElementType::U64, &[(0, &ones)]).expect("an accumulation");
+        programs.iter_mut().for_each(|program| program.ok(&format!("check 4 {}", value + 1)));
+    }
 }
 
 #[test]

@@ -75,6 +75,8 @@ pub(crate) struct Peer {
     input: ReceiveBuffer,
     /// The restore epoch from the handshake, or zero before it.
     epoch: u64,
+    /// The agreed features of a handshake without authentication.
+    pub(crate) features: u32,
     /// Adds MACs after authentication.
     encoder: FrameEncoder,
 }
@@ -112,7 +114,13 @@ impl Peer {
 
     fn over(stream: Stream) -> Peer {
         stream.set_timeout(Some(TIMEOUT)).expect("a socket has timeouts");
-        Peer { stream, input: ReceiveBuffer::new(limits::MAX_BODY), epoch: 0, encoder: FrameEncoder::default() }
+        Peer {
+            stream,
+            input: ReceiveBuffer::new(limits::MAX_BODY),
+            epoch: 0,
+            features: 0,
+            encoder: FrameEncoder::default(),
+        }
     }
 
     /// Connects and does the handshake, which must succeed.
@@ -133,7 +141,7 @@ impl Peer {
         match self.next() {
             Some(reply) if reply.status() == Status::Ok => {
                 let welcome: Welcome = control::decode(&reply.body).expect("a welcome");
-                self.epoch = welcome.restore_epoch;
+                (self.epoch, self.features) = (welcome.restore_epoch, welcome.features);
                 Ok(())
             }
             other => Err(other),

@@ -12,6 +12,7 @@ use std::time::Instant;
 
 use mcomp_net::ConnectError;
 use mcomp_wire::Status;
+use mcomp_wire::control::features;
 use uuid::Uuid;
 
 use super::thread_cache::IdleConnection;
@@ -81,7 +82,8 @@ impl Pool {
         // Counts it out again when an error drops it.
         let mut pooled = PooledConnection { pool: self, reconnect_epoch, inner: None };
         let session = Uuid::new_v4();
-        let socket = self.connect(session, self.connect_timeout()).map_err(|error| self.not_connected(error))?;
+        let opened = self.connect(session, features::PROGRESS | features::NEW_PROGRESS, self.connect_timeout());
+        let socket = opened.map_err(|error| self.not_connected(error))?;
         self.admit(&socket, reconnect_epoch)?;
         let connection = SessionConnection::new(socket, session, self.options.timeout);
         pooled.inner = Some(Box::new(IdleConnection { reconnect_epoch, connection }));
@@ -218,7 +220,7 @@ impl<'p> PooledConnection<'p> {
 
     /// Reconnects once with the same session, and returns whether the server still has the session's replies.
     pub(crate) fn reopen(&mut self) -> Result<bool, ReopenError> {
-        let opened = self.pool.connect(self.session(), self.pool.connect_timeout());
+        let opened = self.pool.connect(self.session(), features::PROGRESS, self.pool.connect_timeout());
         let socket = opened.map_err(|error| match error {
             _ if error.has_no_listener() => ReopenError::NoListener(self.pool.not_connected(error)),
             ConnectError::Unreachable { .. }

@@ -20,25 +20,31 @@ impl Pool {
 
     /// Opens a connection for a caller that sends no data requests, and handles failures itself.
     pub(crate) fn connect_without_session(&self, timeout: Duration) -> Result<Connection, Error> {
-        self.connect(Uuid::nil(), timeout).map_err(|error| self.label.not_connected(error, timeout))
+        self.connect(Uuid::nil(), 0, timeout).map_err(|error| self.label.not_connected(error, timeout))
     }
 
-    /// Connects and performs the handshake within `timeout`.
+    /// Connects and performs the handshake within `timeout`. `progress` has the features for the session's progress record.
     ///
     /// If the server rejects the keys or certificates, their files are read again, because they may have been replaced.
     /// The new contents only count if the server accepts them. So wrong files cost no connection to other servers.
-    pub(super) fn connect(&self, session: Uuid, timeout: Duration) -> Result<Connection, ConnectError> {
+    pub(super) fn connect(&self, session: Uuid, progress: u32, timeout: Duration) -> Result<Connection, ConnectError> {
         let used = self.credentials.current();
-        let connected = self.connect_with(&used, session, timeout);
+        let connected = self.connect_with(&used, session, progress, timeout);
         if matches!(connected, Err(ConnectError::Rejected { status: Status::Denied, .. }))
             && let Some(new) = ClientCredentials::read_changed(&self.options, &used)
         {
-            return self.connect_with(&new, session, timeout).inspect(|_| self.credentials.replace(new));
+            return self.connect_with(&new, session, progress, timeout).inspect(|_| self.credentials.replace(new));
         }
         connected
     }
 
-    fn connect_with(&self, loaded: &Loaded, session: Uuid, timeout: Duration) -> Result<Connection, ConnectError> {
+    fn connect_with(
+        &self,
+        loaded: &Loaded,
+        session: Uuid,
+        progress: u32,
+        timeout: Duration,
+    ) -> Result<Connection, ConnectError> {
         let (options, server) = (&*self.options, self.label.server);
         let owner = segment_owner(&options.cluster, server);
         let server_users: Vec<u32> = options.server_user.into_iter().chain(owner).collect();
@@ -46,7 +52,7 @@ impl Pool {
             hello: Hello {
                 n: options.space.n(),
                 session,
-                features: self.features(options.checksum == Checksum::On),
+                features: progress | self.features(options.checksum == Checksum::On),
                 ..Hello::new(&options.cluster, options.role, server, options.space.k())
             },
             credentials: Credentials {
@@ -57,7 +63,7 @@ impl Pool {
             timeouts: Timeouts { connect: timeout, request: options.timeout },
             extra_lookup_time: Duration::ZERO,
             sockets: if options.unix { Sockets::UnixIfLocal } else { Sockets::Tcp },
-            network_features: Some(self.features(options.checksum != Checksum::Off)),
+            network_features: Some(progress | self.features(options.checksum != Checksum::Off)),
             cancellation: options.cancellation.clone(),
         };
         let opened = dialer.open(&self.location.load_full().address);

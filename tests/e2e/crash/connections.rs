@@ -29,7 +29,7 @@ fn every_add_is_executed_once_when_connections_break() {
     let (stop, broken) = (AtomicBool::new(false), AtomicU64::new(0));
     let mut previous_values = std::thread::scope(|scope| {
         let (server, stop, broken) = (cluster.address(0), &stop, &broken);
-        scope.spawn(move || run_proxy(&proxy, &server, seed, stop, broken));
+        scope.spawn(move || run_proxy(&proxy, &server, 4_000, seed, stop, broken));
         let _stop = StopProxy { stop, proxy_address };
         let client = Client::with_options(options).expect("a client");
         let add = |adder: usize| {
@@ -49,9 +49,9 @@ fn every_add_is_executed_once_when_connections_break() {
 }
 
 /// Stops the proxy, also after a panic of an adder.
-struct StopProxy<'a> {
-    stop: &'a AtomicBool,
-    proxy_address: SocketAddr,
+pub(crate) struct StopProxy<'a> {
+    pub(crate) stop: &'a AtomicBool,
+    pub(crate) proxy_address: SocketAddr,
 }
 
 impl Drop for StopProxy<'_> {
@@ -96,20 +96,20 @@ fn completed<T>(result: Result<T, Error>) -> Option<T> {
 }
 
 /// Forwards bytes between clients and the server, and breaks each connection after a random number of bytes in either
-/// direction.
-fn run_proxy(proxy: &TcpListener, server: &str, seed: u64, stop: &AtomicBool, broken: &AtomicU64) {
+/// direction. Those of requests are below `max`.
+pub(crate) fn run_proxy(proxy: &TcpListener, server: &str, max: u64, seed: u64, stop: &AtomicBool, broken: &AtomicU64) {
     let mut random = fastrand::Rng::with_seed(seed);
     std::thread::scope(|scope| {
         while let Ok((client, _)) = proxy.accept() {
             if stop.load(Ordering::Relaxed) {
                 return;
             }
-            let server = TcpStream::connect(server).expect("the server listens");
+            let Ok(server) = TcpStream::connect(server) else { continue };
             for socket in [&client, &server] {
                 socket.set_nodelay(true).expect("an option of a socket");
             }
             // The limits of both directions differ, so that every combination occurs.
-            let (requests, replies) = (random.u64(100..4_000), random.u64(100..4_000));
+            let (requests, replies) = (random.u64(100..max), random.u64(100..4_000));
             let (to_client, to_server) = (client.try_clone().expect("a handle"), server.try_clone().expect("a handle"));
             scope.spawn(move || forward(client, to_server, requests, broken));
             scope.spawn(move || forward(server, to_client, replies, broken));

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::time::Duration;
 
+use mcomp_client::{AccumulateOp, ElementType};
 use rustix::process::{Pid, Resource, Rlimit, Signal, getrlimit, prlimit};
 
 use super::machines::Machines;
@@ -91,6 +92,8 @@ fn lose_machine(machines: &mut Machines, fail: impl FnOnce(&mut Machines)) -> Pr
     machines.program(0).dies_of("load 8192", "the block at 8192 is lost");
 
     let cluster = &machines.cluster;
+    let sum = cluster.client().accumulate(AccumulateOp::Add, ElementType::U8, &[(8192, &[1; 4096])]);
+    assert_eq!(sum.expect_err("an accumulation does not replace a lost block").kind(), "torn");
     let error = read_word(&cluster.client(), 8192).expect_err("a lost block");
     assert!(error.to_string().contains("mcomp map accept-loss"), "{error}");
     assert!(String::from_utf8_lossy(&cluster.run(&["health"]).stdout).contains("mcomp map accept-loss"));

@@ -1,6 +1,6 @@
 //! A user of the memory that sends random requests and compares the results with a vector.
 
-use mcomp_client::{AtomicOp, BatchOutcome, Cluster as Client, Error};
+use mcomp_client::{AccumulateOp, AtomicOp, BatchOutcome, Cluster as Client, ElementType, Error};
 
 use super::BLOCK;
 use super::rules::{OPS, exchange, exchange_16, fetch, wide_of, word_of};
@@ -26,7 +26,7 @@ pub(super) struct User {
 impl User {
     /// Sends one random request, and compares the result with the model.
     pub(super) fn step(&mut self) {
-        match self.random.u32(..12) {
+        match self.random.u32(..13) {
             0 | 1 => self.read(),
             2 | 3 => self.write(),
             4 => self.fill(),
@@ -37,6 +37,7 @@ impl User {
             9 => self.cas16(),
             10 if self.random.bool() => self.read_vectored(),
             10 => self.write_vectored(),
+            11 => self.accumulate(),
             _ => self.batch(),
         }
     }
@@ -133,6 +134,26 @@ impl User {
         if self.check_ranges(&spans, done) {
             for (span, buffer) in spans.iter().zip(buffers) {
                 assert!(self.expected(*span) == buffer, "read_vectored {span:?} of {spans:?}");
+            }
+        }
+    }
+
+    /// Overlapping ranges all count.
+    fn accumulate(&mut self) {
+        let spans = self.spans();
+        let parts: Vec<Vec<u8>> = spans.iter().map(|span| self.random_bytes(span.len)).collect();
+        let ranges: Vec<(u64, &[u8])> =
+            spans.iter().map(|span| span.addr).zip(parts.iter().map(Vec::as_slice)).collect();
+        let (op, combine): (_, fn(u8, u8) -> u8) = match self.random.u8(..3) {
+            0 => (AccumulateOp::Add, u8::wrapping_add),
+            1 => (AccumulateOp::Min, u8::min),
+            _ => (AccumulateOp::Max, u8::max),
+        };
+        let done = self.client.accumulate(op, ElementType::U8, &ranges);
+        if self.check_ranges(&spans, done) {
+            for (span, operands) in spans.into_iter().zip(parts) {
+                let bytes = self.expected_mut(span).iter_mut();
+                bytes.zip(operands).for_each(|(byte, operand)| *byte = combine(*byte, operand));
             }
         }
     }

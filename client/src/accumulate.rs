@@ -1,0 +1,180 @@
+//! Sums, minima and maxima that the servers compute in their memory.
+//!
+//! A call goes through rounds. In each round, each server gets one request, because its progress record counts the parts of
+//! only one. [`crate::pipeline`] repeats a request that a restart has interrupted. This module waits for a server that is down
+//! before a round.
+//!
+//! Replicas exchange a whole block for each block that a request changes. So with replicas, the parts are sorted by block,
+//! and a request has few blocks. The parts of each block keep their order, and so do the roundings of floats.
+
+use std::time::Instant;
+
+use mcomp_pager::mapped_address;
+use mcomp_wire::{AccumulateOp, Accumulation, BLOCK_SIZE, ElementType, Kind, limits};
+
+use crate::pipeline::pause;
+use crate::request::OutgoingRequest;
+use crate::vectored::{Part, Plan};
+use crate::{Cluster, Error};
+
+/// Maximum number of replicated blocks in a request: those of the longest write.
+const MAX_REPLICATED_BLOCKS: usize = limits::MAX_PAYLOAD / BLOCK_SIZE as usize;
+/// Bytes of a range in a request.
+const RANGE_LEN: usize = 16;
+/// Maximum bytes of all ranges and operands in a request. The rest of the body is for the fields before them.
+const MAX_CONTENTS: usize = limits::MAX_BODY - 256;
+
+impl Cluster {
+    /// Combines the elements from each address on with those of its slice, which are little-endian.
+    ///
+    /// Each operand counts, also if ranges overlap, and in the given order. Each element changes atomically, the call does not.
+    /// Up to 16,384 ranges and 1 MiB for each server take one round trip. The slices must not lie in a mapping of the ranges.
+    ///
+    /// No operand counts twice. The call waits for [`Options::timeout`](crate::Options::timeout) while a server restarts, also
+    /// after a kill, and then continues.
+    ///
+    /// ```no_run
+    /// # use mcomp_client::{AccumulateOp, ElementType};
+    /// # fn f(sums: &mcomp_client::Cluster) -> Result<(), mcomp_client::Error> {
+    /// let half = 0.5f64.to_le_bytes();
+    /// sums.accumulate(AccumulateOp::Add, ElementType::F64, &[(0, &half), (64, &half), (0, &half)])?;
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// - [`Error::Unaligned`], [`Error::Usage`]: an address or a length is not a multiple of the element's size.
+    /// - [`Error::Unknown`]: each operand has counted once or not at all.
+    pub fn accumulate(&self, op: AccumulateOp, element: ElementType, ranges: &[(u64, &[u8])]) -> Result<(), Error> {
+        let lens = || ranges.iter().map(|(addr, operands)| (*addr, operands.len()));
+        check_elements(element, lens())?;
+        let pinned = self.pin_epoch()?;
+        let plan = pinned.patiently(|| pinned.plan_buffers(lens()))?;
+        pinned.accumulate_planned(Accumulation { op, element }, plan, ranges)
+    }
+
+    /// Like [`Cluster::accumulate`], for a run of `len` bytes at each offset. `operands` has the runs one after the other, as
+    /// for [`Cluster::scatter`], and may lie in any mapping.
+    pub fn accumulate_runs(
+        &self,
+        op: AccumulateOp,
+        element: ElementType,
+        offsets: &[u64],
+        len: usize,
+        operands: &[u8],
+    ) -> Result<(), Error> {
+        check_elements(element, offsets.iter().map(|offset| (*offset, len)))?;
+        let pinned = self.pin_epoch()?;
+        let plan = pinned.patiently(|| pinned.plan_runs(offsets, len, operands.len()))?;
+        let copy = mapped_address(operands.as_ptr()).map(|_| operands.to_vec());
+        pinned.accumulate_planned(Accumulation { op, element }, plan, &[(0, copy.as_deref().unwrap_or(operands))])
+    }
+
+    fn accumulate_planned(
+        &self,
+        accumulation: Accumulation,
+        plan: Plan,
+        buffers: &[(u64, &[u8])],
+    ) -> Result<(), Error> {
+        let (is_replicated, mut parts) = (self.replicas() > 1, plan.into_parts());
+        if is_replicated {
+            parts.iter_mut().for_each(sort_by_block);
+        }
+        let mut rest: Vec<&[Part]> = parts.iter().map(Vec::as_slice).collect();
+        let mut is_partly_done = false;
+        loop {
+            let frames = rest.iter_mut().map(|parts| Frame::take(parts, is_replicated));
+            let round: Vec<(u32, Frame<'_>)> = (0..).zip(frames).filter(|(_, frame)| !frame.parts.is_empty()).collect();
+            let Some((first, _)) = round.first() else { return Ok(()) };
+            let share =
+                |(server, frame): &(u32, Frame<'_>)| (*server, [frame.request(accumulation, buffers)].into_iter());
+            match self.patiently(|| self.call_many(round.iter().map(share), &mut |_, _, _: &[u8]| Ok(()))) {
+                Ok(()) => is_partly_done = true,
+                Err(error) if is_partly_done => return Err(self.pool(*first).label().partly_done(error)),
+                Err(error) => return Err(error),
+            }
+        }
+    }
+
+    /// Repeats a step until the timeout, as long as it has no effect because a server is down or starts.
+    fn patiently<T>(&self, step: impl Fn() -> Result<T, Error>) -> Result<T, Error> {
+        let deadline = Instant::now() + self.pool(0).timeout();
+        loop {
+            match step() {
+                Err(error) if error.is_passing() && pause(deadline, self.cancellation())? => {}
+                result => return result,
+            }
+        }
+    }
+}
+
+/// Rejects ranges that do not consist of whole, aligned elements.
+fn check_elements(element: ElementType, mut ranges: impl Iterator<Item = (u64, usize)>) -> Result<(), Error> {
+    let size = element.size();
+    match ranges.find(|(addr, len)| (addr | *len as u64) & (size - 1) != 0) {
+        None => Ok(()),
+        Some((addr, _)) if !addr.is_multiple_of(size) => Err(Error::Unaligned { addr, align: size }),
+        Some((_, len)) => {
+            Err(Error::Usage(format!("{len} bytes end within an element of type {element}: use a multiple of {size}")))
+        }
+    }
+}
+
+/// Cuts parts at the borders of blocks, and sorts them by block.
+fn sort_by_block(parts: &mut Vec<Part>) {
+    for mut part in std::mem::take(parts) {
+        while part.len > 0 {
+            let len = part.len.min((BLOCK_SIZE - part.addr % BLOCK_SIZE) as usize);
+            parts.push(Part { len, ..part });
+            part = Part { addr: part.addr + len as u64, len: part.len - len, at: part.at + len, ..part };
+        }
+    }
+    parts.sort_by_key(|part| part.addr / BLOCK_SIZE);
+}
+
+/// Parts of one request.
+#[derive(Clone, Copy, Debug, Default)]
+struct Frame<'p> {
+    parts: &'p [Part],
+    /// Bytes of all parts.
+    total: usize,
+    /// Number of replicated blocks.
+    blocks: usize,
+}
+
+impl<'p> Frame<'p> {
+    /// Takes as many of the first parts as fit. Replicated parts are sorted by block.
+    fn take(parts: &mut &'p [Part], is_replicated: bool) -> Frame<'p> {
+        let (mut frame, mut last_block) = (Frame::default(), None);
+        for (count, part) in (1..).zip(*parts) {
+            let block = Some(part.addr / BLOCK_SIZE);
+            let blocks = frame.blocks + usize::from(is_replicated && block != last_block);
+            let longer = Frame { parts: &parts[..count], total: frame.total + part.len, blocks };
+            if !longer.fits() {
+                break;
+            }
+            (frame, last_block) = (longer, block);
+        }
+        *parts = &parts[frame.parts.len()..];
+        frame
+    }
+
+    fn fits(&self) -> bool {
+        self.parts.len() <= limits::MAX_ACCUMULATE_RANGES
+            && self.total <= limits::MAX_PAYLOAD
+            && self.parts.len() * RANGE_LEN + self.total <= MAX_CONTENTS
+            && self.blocks <= MAX_REPLICATED_BLOCKS
+    }
+
+    fn request(&self, accumulation: Accumulation, buffers: &[(u64, &[u8])]) -> OutgoingRequest<'static> {
+        let ranges: Vec<(u64, u64)> = self.parts.iter().map(|part| (part.addr, part.len as u64)).collect();
+        let mut body = Vec::with_capacity((1 + ranges.len()) * RANGE_LEN + self.total);
+        accumulation.emit(&ranges, &mut body);
+        for part in self.parts {
+            body.extend_from_slice(&buffers[part.buffer].1[part.bytes()]);
+        }
+        let mut request = OutgoingRequest::from_bytes(0, Kind::Accumulate, body, 0, true);
+        request.forwarded_len = self.blocks * BLOCK_SIZE as usize;
+        request
+    }
+}

@@ -110,6 +110,9 @@ impl<'a> Batch<'a> {
 
     /// Adds a write of borrowed or owned bytes.
     pub fn write(&mut self, addr: u64, data: impl Into<Cow<'a, [u8]>>) -> &mut Self {
+        if let Err(error) = self.handles.check_mutable() {
+            return self.add_failed(error);
+        }
         let data = data.into();
         if data.len() > MAX_COPIED_WRITE {
             return self.add_large_write(addr, data.into());
@@ -130,6 +133,9 @@ impl<'a> Batch<'a> {
 
     /// Adds a write of `byte` to each of the `len` bytes from `addr` on.
     pub fn fill(&mut self, addr: u64, len: u64, byte: u8) -> &mut Self {
+        if let Err(error) = self.handles.check_mutable() {
+            return self.add_failed(error);
+        }
         let fill = |_, part: ServerRange| Request::Fill { addr: part.addr, len: part.len, byte };
         self.add((addr, len), BatchOutcome::Done, &mut [], limits::MAX_SPAN, fill)
     }
@@ -198,7 +204,8 @@ impl<'a> Batch<'a> {
         outcome: BatchOutcome,
         request: impl Fn(u64) -> Request<'static>,
     ) -> &mut Self {
-        match self.handles.locate(addr, len).and_then(|word| aligned_word(word, addr)) {
+        let word = self.handles.check_mutable().and_then(|()| self.handles.locate(addr, len));
+        match word.and_then(|word| aligned_word(word, addr)) {
             Ok(_) => self.add((addr, len), outcome, &mut [], MAX_PART, |_, word| request(word.addr)),
             Err(error) => self.add_failed(error),
         }

@@ -155,6 +155,15 @@ impl Cluster {
         self.handle.as_deref()
     }
 
+    /// Rejects a change through the handle of an immutable allocation.
+    #[inline]
+    pub(crate) fn check_mutable(&self) -> Result<(), Error> {
+        match self.handle() {
+            Some(handle) if handle.is_immutable() => Err(immutable(handle.allocation())),
+            _ => Ok(()),
+        }
+    }
+
     /// Generation that all requests for memory carry.
     pub(crate) fn generation(&self) -> Option<Generation> {
         Generation::new(self.allocation()?.generation)
@@ -203,6 +212,7 @@ impl Cluster {
     ///
     /// The data may lie in a [`Mapping`](crate::Mapping), also in one of the same bytes. The result is that of memmove(3).
     pub fn write_at(&self, addr: u64, data: &[u8]) -> Result<(), Error> {
+        self.check_mutable()?;
         if let Some(source) = mapped_address(data.as_ptr()) {
             return self.write_from_mapping(addr, data, source);
         }
@@ -217,6 +227,7 @@ impl Cluster {
 
     /// Writes `byte` to each of the `len` bytes from `addr` on.
     pub fn fill(&self, addr: u64, len: u64, byte: u8) -> Result<(), Error> {
+        self.check_mutable()?;
         let range = self.check_range(addr, len)?;
         let make = |_, ServerRange { addr, len, .. }| OutgoingRequest::new(0, Request::Fill { addr, len, byte });
         self.call_parts(range, self.max_change_len(), make, |_, _| Ok(()))
@@ -417,6 +428,9 @@ impl Cluster {
         mut request: OutgoingRequest<'_>,
         sink: &mut impl ReplySink,
     ) -> Result<(), Error> {
+        if request.modifies {
+            self.check_mutable()?;
+        }
         if self.replicas() > 1 {
             return self.call_replicas(server, &mut request, false, sink).map(drop);
         }
@@ -490,6 +504,12 @@ impl Cluster {
 #[inline(always)]
 pub(crate) fn bytes_of(part: ServerRange, at: u64, data: &[u8]) -> &[u8] {
     &data[at as usize..][..part.len as usize]
+}
+
+#[cold]
+fn immutable(allocation: &Allocation) -> Error {
+    let name = allocation.name.as_deref().unwrap_or_default();
+    Error::Usage(format!("{name:?} is immutable: replace it as a whole, as Python's put(replace=True) does"))
 }
 
 /// Allocates `len` zero bytes. Returns [`Error::TooLarge`] if this machine has too little memory.

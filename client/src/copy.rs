@@ -28,6 +28,7 @@ impl Cluster {
     /// split allocation.
     pub fn copy_into(&self, from: u64, target: &Cluster, to: u64, len: u64) -> Result<(), Error> {
         self.check_same_client(target)?;
+        target.check_mutable()?;
         let (source, target) = (self.pin_epoch()?, target.pin_epoch()?);
         let mut is_partly_done = false;
         for Stretch { at, addresses } in source.stretches(from, &target, to, len)? {

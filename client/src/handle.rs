@@ -15,6 +15,11 @@ use std::sync::atomic::{AtomicBool, AtomicU64};
 
 use mcomp_wire::meta::Allocation;
 
+/// Key and value of the label of an allocation whose bytes never change. Its handles reject writes and writable mappings.
+///
+/// The label comes with [`Session::publish`](crate::Session::publish), after the bytes. Plain addresses are not checked.
+pub const IMMUTABLE: (&str, &str) = ("access", "immutable");
+
 /// In place of a value of `ended`: no server has confirmed the allocation yet.
 const UNCONFIRMED: u64 = u64::MAX;
 
@@ -22,6 +27,7 @@ const UNCONFIRMED: u64 = u64::MAX;
 #[derive(Debug)]
 pub(crate) struct Handle {
     allocation: Allocation,
+    is_immutable: bool,
     /// Whether all parts are ready.
     is_ready: AtomicBool,
     first_server: u32,
@@ -45,7 +51,9 @@ impl Handle {
         let is_ready_on = |server| is_ready || servers.binary_search(&server).is_err();
         let part = |server| Part { is_ready: is_ready_on(server).into(), confirmed: UNCONFIRMED.into() };
         let (first_server, last_server) = (servers[0], servers[servers.len() - 1]);
+        let is_immutable = allocation.labels.iter().any(|(key, value)| (key.as_str(), value.as_str()) == IMMUTABLE);
         Handle {
+            is_immutable,
             allocation,
             is_ready: is_ready.into(),
             first_server,
@@ -55,6 +63,12 @@ impl Handle {
 
     pub(crate) fn allocation(&self) -> &Allocation {
         &self.allocation
+    }
+
+    /// Whether the allocation has the label [`IMMUTABLE`].
+    #[inline]
+    pub(crate) fn is_immutable(&self) -> bool {
+        self.is_immutable
     }
 
     /// Whether the memory is ready on all servers.

@@ -168,6 +168,7 @@ pub use batch::{Batch, BatchOutcome};
 pub use cluster::Cluster;
 pub use dedicated::DedicatedConnection;
 pub use error::{Cause, Error, Outcome, ServerError};
+pub use handle::IMMUTABLE;
 pub use map::Mapping;
 pub use mcomp_net::Cancellation;
 pub use mcomp_pager::{

@@ -203,6 +203,7 @@ impl Cluster {
     ///
     /// As for [`Cluster::map`].
     pub fn map_range(&self, addr: u64, len: u64) -> Result<Mapping, Error> {
+        self.check_mutable()?;
         self.map_bytes(addr, len, false)
     }
 

@@ -57,6 +57,7 @@ impl Cluster {
 
     /// Maps the `len` bytes from `addr` on, like [`Cluster::map_release`]. Without a handle, the mapping ignores allocations.
     pub fn map_release_range(&self, addr: u64, len: u64) -> Result<ReleaseMapping, Error> {
+        self.check_mutable()?;
         self.check_range(addr, len)?;
         let twin = zeros(len)?;
         let words = vec![0; twin.len().div_ceil(8)];

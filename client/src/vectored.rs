@@ -146,6 +146,7 @@ impl Cluster {
     }
 
     fn write_planned(&self, plan: &Plan, buffers: &[(u64, &[u8])]) -> Result<(), Error> {
+        self.check_mutable()?;
         let frames = plan.frames();
         let must_wait = |(_, frames): &Share<'_>| frames.len() > 1 && has_overlap(frames);
         if self.replicas() == 1 || !frames.iter().any(must_wait) {

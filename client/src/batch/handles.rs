@@ -46,6 +46,12 @@ impl<'a> BatchHandles<'a> {
         self.others.last().map(|handle| (self.others.len() as HandleIndex, handle.generation()))
     }
 
+    /// Rejects a new item that would change an immutable allocation.
+    #[inline]
+    pub(super) fn check_mutable(&self) -> Result<(), Error> {
+        self.others.last().unwrap_or(self.of_batch).check_mutable()
+    }
+
     /// Checks the range of a new item, and returns its addresses in the cluster.
     #[inline(always)]
     pub(super) fn locate(&self, addr: u64, len: u64) -> Result<Located<'_>, Error> {

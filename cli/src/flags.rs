@@ -307,8 +307,10 @@ const PURGE_EXAMPLES: &str = "\
 Deletes the memory segments and the metadata files of the cluster on this machine. Only a snapshot can bring the memory \
 back. The other servers send a purged server the metadata, as long as a majority of them has it.
 
-Deletes nothing while a server of the cluster runs on this machine. Add the ids of stopped servers to delete only their \
+Deletes none of these while a server of the cluster runs on this machine. Add the ids of stopped servers to delete only their \
 files. Asks first if stdin is a terminal.
+
+Unused copies of the objects of Python's mcomp.get are deleted in any case, because the cluster has their bytes.
 
 Examples:
   mcomp purge

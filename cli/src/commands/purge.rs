@@ -1,8 +1,9 @@
 //! `mcomp purge`: deletes the segments and metadata files of the cluster on this machine.
 //!
-//! Without ids, it deletes nothing while one of the servers runs, because the others may still be needed with it. On a
-//! terminal, it asks first.
+//! Without ids, it deletes none of these while one of the servers runs, because the others may still be needed with it. On a
+//! terminal, it asks first. It also deletes unused copies of objects.
 
+mod copies;
 mod metadata;
 
 use std::collections::BTreeSet;
@@ -18,6 +19,7 @@ use crate::flags::PurgeArgs;
 use crate::globals::Globals;
 use crate::{output, report};
 
+use copies::ObjectCopy;
 use metadata::MetadataFile;
 
 pub(crate) fn run(globals: &Globals, args: &PurgeArgs) -> anyhow::Result<Exit> {
@@ -36,9 +38,13 @@ pub(crate) fn run(globals: &Globals, args: &PurgeArgs) -> anyhow::Result<Exit> {
             purge(&config, is_chosen)?
         }
     };
+    let copies = copies::purge(config.name())?;
     if globals.json {
-        output::json(&summary_json(&removed, &metadata, &rejections))?;
+        let mut summary = summary_json(&removed, &metadata, &rejections);
+        summary["copies"] = json!(copies);
+        output::json(&summary)?;
     } else {
+        copies.iter().try_for_each(|copy| output::line(removed_copy_line(copy)))?;
         removed.iter().try_for_each(|segment| output::line(removed_line(segment)))?;
         metadata.iter().try_for_each(|file| output::line(removed_metadata_line(file)))?;
         if removed.is_empty() && metadata.is_empty() && rejections.is_empty() {
@@ -118,6 +124,10 @@ impl Rejection {
 fn removed_line(segment: &PurgeResult) -> String {
     let PurgeResult { id, path, allocated_bytes, .. } = segment;
     format!("deleted {} (server {id}, {})", path.display(), format_size(*allocated_bytes))
+}
+
+fn removed_copy_line(copy: &ObjectCopy) -> String {
+    format!("deleted {} (unused copy of an object, {})", copy.path.display(), format_size(copy.bytes))
 }
 
 fn removed_metadata_line(file: &MetadataFile) -> String {

@@ -86,7 +86,7 @@ def share_model():
 
 def test_a_model_crosses_the_network_once_for_each_machine():
     stored, first, second = lab.run(share_model, machines=2)
-    print(stored, first, second)
+    assert stored.round_trips <= 30
     assert 8e6 < first.bytes < 9e6
     assert second.bytes < 20_000
     assert second.round_trips <= 30

@@ -75,10 +75,10 @@ def test_errors_say_how_to_compute(name):
 
 def test_the_truth_is_that_of_the_only_element(name):
     for value in (0, 1, [0], [[2]]):
-        assert bool(mcomp.put(name, value, replace=True)) == bool(np.array(value))
+        assert bool(mcomp.put(name, np.array(value), replace=True)) == bool(np.array(value))
     for value in ([], [1, 1]):
         with pytest.raises(ValueError, match="ambiguous"):
-            bool(mcomp.put(name, value, replace=True))
+            bool(mcomp.put(name, np.array(value), replace=True))
 
 
 def test_a_store_to_a_copy_raises_or_is_private(name):

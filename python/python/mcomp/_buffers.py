@@ -30,7 +30,7 @@ class Buffers:
 
     def add(self, *pieces: Any) -> int:
         """Adds a buffer of contiguous pieces without a copy, and returns its index."""
-        views = map(memoryview, pieces)
+        views = [memoryview(piece) for piece in pieces]
         self._pieces.append([view.cast("B") for view in views if view.nbytes > 0])
         return len(self._pieces) - 1
 

@@ -1,6 +1,6 @@
 """One copy of each object for all processes of a user on this machine, as a file in /dev/shm.
 
-A file is named `mcomp.CLUSTER.copy-USER-GENERATION-DIGEST`. `mcomp purge` knows that form too (cli/src/commands/purge/copies.rs).
+A file is named `mcomp.CLUSTER.copy-USER-GENERATION-DIGEST`. cli/src/commands/purge/copies.rs knows that form too.
 All rules rest on flock(2), so a killed process leaves no lock:
 
 - The *filler* locks `NAME-new` exclusively, writes it, and renames it. The others wait while that file changes.
@@ -174,15 +174,22 @@ def _fill(file: int, handle: _core.Cluster, allocation: _core.Allocation) -> Non
         for offset in range(0, size, _PART):
             part = parts[offset // _PART % 2][: size - offset]
             handle.read_into(offset, part)
-            run = writer.start if offset + _PART < size else writer.finish
-            run(_write_all, file, part, offset)
+            writer.wait()
+            # After Ctrl-C a write may outlast this call, so it has a descriptor of its own.
+            if offset + _PART < size:
+                writer.start(_write_and_close, os.dup(file), part, offset)
+            else:
+                _write_and_close(os.dup(file), part, offset)
             advance(len(part))
 
 
-def _write_all(file: int, part: memoryview, offset: int) -> None:
-    done = 0
-    while done < len(part):
-        done += os.pwrite(file, part[done:], offset + done)
+def _write_and_close(file: int, part: memoryview, offset: int) -> None:
+    try:
+        done = 0
+        while done < len(part):
+            done += os.pwrite(file, part[done:], offset + done)
+    finally:
+        os.close(file)
 
 
 def _private(handle: _core.Cluster, allocation: _core.Allocation) -> memoryview:

@@ -22,8 +22,7 @@ class Overlap:
         self._join()
 
     def start(self, call: Callable[..., None], *arguments: Any) -> None:
-        """Starts a call after the previous one, whose exception it raises."""
-        self._wait()
+        """Starts a call. `wait` must have ended the previous one."""
         thread = threading.Thread(target=self._run, args=(call, arguments), name="mcomp-copy")
         # The thread inherits the mask, so it takes no signal of the program.
         mask = signal.pthread_sigmask(signal.SIG_BLOCK, ())
@@ -37,21 +36,17 @@ class Overlap:
         finally:
             signal.pthread_sigmask(signal.SIG_SETMASK, mask)
 
-    def finish(self, call: Callable[..., None], *arguments: Any) -> None:
-        """Runs the last call in this thread, after the previous one."""
-        self._wait()
-        call(*arguments)
+    def wait(self) -> None:
+        """Waits for the call, and raises its exception."""
+        self._join()
+        if self._error is not None:
+            raise self._error
 
     def _run(self, call: Callable[..., None], arguments: tuple[Any, ...]) -> None:
         try:
             call(*arguments)
         except BaseException as error:
             self._error = error
-
-    def _wait(self) -> None:
-        self._join()
-        if self._error is not None:
-            raise self._error
 
     def _join(self) -> None:
         if self._thread is not None:

@@ -6,6 +6,7 @@ compares it. The leaf has two things that Arrow forgets: the columns of Python o
 
 from __future__ import annotations
 
+import functools
 import re
 import sys
 from typing import Any
@@ -31,6 +32,9 @@ def describe_table(table: Any, buffers: Buffers) -> Leaf:
     arrow, sink = _arrow(), _Sink()
     with arrow.ipc.new_stream(sink, table.schema) as writer:
         writer.write_table(table)
+        # Dictionaries are written with a batch, and a table without rows has none.
+        if table.num_rows == 0 and table.num_columns > 0:
+            writer.write_batch(arrow.record_batch([column.combine_chunks() for column in table.columns], table.schema))
     return {"kind": "table", "buffer": buffers.add(*sink)}
 
 
@@ -38,6 +42,8 @@ def describe_frame(frame: Any, buffers: Buffers) -> Leaf:
     """The leaf of a DataFrame."""
     if type(frame) is not sys.modules["pandas"].DataFrame:
         raise UnsupportedError(f"a {type(frame).__name__} may be more than its columns: store pandas.DataFrame() of it")
+    if frame.columns.nlevels == 1 and frame.columns.inferred_type.startswith("mixed"):
+        raise UnsupportedError("Arrow would turn the labels of this DataFrame into text: give them one type")
     objects = [at for at, (_, column) in enumerate(frame.items()) if _has_python_objects(column)]
     leaf = {"kind": "frame", "objects": objects, "frequency": getattr(frame.index, "freqstr", None)}
     try:
@@ -61,7 +67,8 @@ def _has_python_objects(column: Any) -> bool:
 
 def _first_change(frame: Any, kept: Any) -> str | None:
     for what, labels, kept_labels in ("the index", frame.index, kept.index), ("the labels", frame.columns, kept.columns):
-        if not labels.equals(kept_labels) or list(labels.names) != list(kept_labels.names):
+        has_other_type = len(labels) > 0 and labels.dtype not in (object, kept_labels.dtype)
+        if has_other_type or not labels.equals(kept_labels) or list(labels.names) != list(kept_labels.names):
             return what
     for (name, column), (_, kept_column) in zip(frame.items(), kept.items(), strict=True):
         if column.dtype == object:
@@ -75,6 +82,8 @@ def _first_change(frame: Any, kept: Any) -> str | None:
 def load(leaf: Leaf, buffers: Buffers) -> Any:
     """A table or a DataFrame. Columns stay in their buffer where their type allows that."""
     arrow, memory = _arrow(), buffers.take(leaf["buffer"])
+    if leaf["kind"] == "frame":
+        _register_types_of_pandas()
     try:
         options = arrow.ipc.IpcReadOptions(use_threads=False)
         table = arrow.ipc.open_stream(arrow.py_buffer(memory), options=options).read_all()
@@ -83,6 +92,14 @@ def load(leaf: Leaf, buffers: Buffers) -> Any:
         return table if leaf["kind"] == "table" else _frame_of(table, leaf)
     except (arrow.ArrowException, OSError, AttributeError, AssertionError, SyntaxError) as error:
         raise ValueError(str(error)) from error
+
+
+@functools.cache
+def _register_types_of_pandas() -> None:
+    """Arrow reads periods and intervals as plain numbers until this process has converted such a value."""
+    import pandas
+
+    _arrow().array(pandas.array([], "period[D]"))
 
 
 def _frame_of(table: Any, leaf: Leaf) -> Any:

@@ -101,7 +101,7 @@ def _add(group: list[_Span], buffers: Buffers) -> None:
     # Views of several types need a start at which an element of each could begin.
     padding = start % max(span.tensor.element_size() for span in group)
     memory = torch.empty(0, dtype=torch.uint8, device="cpu")
-    memory.set_(group[0].tensor.untyped_storage(), start, (end - start,))
+    memory.set_(group[0].tensor.untyped_storage(), start, (end - start,), (1,))
     # `Tensor.numpy` would forbid the program to resize its storage.
     index = buffers.add(bytes(padding), np.from_dlpack(memory))
     for span in group:
@@ -134,7 +134,7 @@ def _storage_of(memory: memoryview) -> Any:
     import torch
 
     if len(memory) == 0:
-        return torch.UntypedStorage(0, device="cpu")
+        return torch.empty(0, device="cpu").untyped_storage()
     return torch.frombuffer(bytearray(memory) if memory.readonly else memory, dtype=torch.uint8).untyped_storage()
 
 

@@ -8,7 +8,7 @@ import pytest
 import torch
 from mcomp import _objects
 
-pytestmark = pytest.mark.filterwarnings("error")
+pytestmark = pytest.mark.filterwarnings("error", "ignore:.*nested tensors")
 
 
 def returned(name, value, **options):
@@ -76,7 +76,6 @@ def test_a_pickled_module_has_its_tensors_in_the_shared_copy(name):
     assert torch.equal(found(torch.arange(5)), model(torch.arange(5)))
 
 
-@pytest.mark.filterwarnings("ignore")
 def test_other_tensors_are_rejected(name):
     for tensor in torch.eye(2).to_sparse(), torch.empty(2, device="meta"), torch.nested.nested_tensor([torch.ones(1)]):
         with pytest.raises(TypeError, match="allow_pickle"):

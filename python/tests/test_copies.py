@@ -153,7 +153,7 @@ def test_results_outlast_a_restore_and_the_cluster():
         found = mcomp.get("model")
         mcomp.put("model", [np.full(9, 2)], replace=True)
         found += mcomp.get("model")
-        command("restore", snapshot, "--yes")
+        command("restore", snapshot)
         mcomp.reconnect()
         found += mcomp.get("model")
         mcomp.put("model", [np.full(9, 3)], replace=True)

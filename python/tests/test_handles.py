@@ -101,7 +101,7 @@ def test_names_work_after_a_reconnect(name):
 
 @pytest.mark.parametrize("token", [tokenize, joblib.hash])
 def test_a_token_changes_with_the_contents(name, token):
-    array = mcomp.put(name, [1, 2])
+    array = mcomp.put(name, np.array([1, 2]))
     tokens = [token(array)]
     assert token(mcomp.attach(name)) == tokens[0]
     array[0] = 3
@@ -109,7 +109,7 @@ def test_a_token_changes_with_the_contents(name, token):
     with array.map() as memory:
         memory[0] = 4
     tokens.append(token(array))
-    tokens.append(token(mcomp.put(name, [7, 8], replace=True)))
+    tokens.append(token(mcomp.put(name, np.array([7, 8]), replace=True)))
     assert len(set(tokens)) == 4
 
 

@@ -48,7 +48,7 @@ def no_new_allocation():
 
 
 def test_operators_raise(name):
-    array = mcomp.put(name, [[0, 1], [2, 3]])
+    array = mcomp.put(name, np.array([[0, 1], [2, 3]]))
     for operation in (operator.eq, operator.ne, operator.lt, operator.add):
         for operands in ((array, 0), (0, array), (array, array), (array, [0, 1]), (array, None)):
             with pytest.raises(TypeError):
@@ -64,7 +64,7 @@ def test_operators_raise(name):
 
 
 def test_errors_say_how_to_compute(name):
-    array = mcomp.put(name, [1, 2])
+    array = mcomp.put(name, np.array([1, 2]))
     for call in (lambda: array.sum(), lambda: array.T, lambda: array + 1, lambda: 2.0 * array, lambda: array < 1):
         with pytest.raises((AttributeError, TypeError), match=r"a\[\.\.\.\].*map"):
             call()

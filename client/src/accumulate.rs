@@ -47,6 +47,7 @@ impl Cluster {
     /// - [`Error::Unknown`]: each operand has counted once or not at all.
     pub fn accumulate(&self, op: AccumulateOp, element: ElementType, ranges: &[(u64, &[u8])]) -> Result<(), Error> {
         let lens = || ranges.iter().map(|(addr, operands)| (*addr, operands.len()));
+        self.check_mutable()?;
         check_elements(element, lens())?;
         let pinned = self.pin_epoch()?;
         let plan = pinned.patiently(|| pinned.plan_buffers(lens()))?;
@@ -63,6 +64,7 @@ impl Cluster {
         len: usize,
         operands: &[u8],
     ) -> Result<(), Error> {
+        self.check_mutable()?;
         check_elements(element, offsets.iter().map(|offset| (*offset, len)))?;
         let pinned = self.pin_epoch()?;
         let plan = pinned.patiently(|| pinned.plan_runs(offsets, len, operands.len()))?;

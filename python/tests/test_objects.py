@@ -88,6 +88,15 @@ def test_get_reads_arrays_lists_of_numbers_and_files(name):
     assert mcomp.get(name) == b""
 
 
+def test_an_object_can_be_placed(name, cluster):
+    value = {"a": np.arange(100_000), "b": b"end"}
+    for placement in {"server": 2}, {"split": True}, {"split": [2, 0]}:
+        mcomp.put(name, value, replace=True, **placement)
+        assert_same(mcomp.get(name), value)
+    mcomp.put(name, value, replace=True, server=1)
+    assert cluster._core.find(name).addr * 3 // cluster.size == 1
+
+
 def test_get_waits_and_put_replaces_only_on_demand(name):
     with pytest.raises(FileNotFoundError):
         mcomp.get(name, wait=0.01)

@@ -87,6 +87,7 @@ def progress(name: str, total: int, *, writes: bool = False) -> Iterator[Callabl
             bar = _bar(name, done, total)
 
     try:
+        advance(0)
         yield advance
     except Error as error:
         if writes and done > 0:

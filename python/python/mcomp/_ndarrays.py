@@ -33,8 +33,10 @@ def memory_of(array: NDArray[Any]) -> NDArray[np.uint8]:
 def describe(value: Any, buffers: Buffers) -> Leaf:
     """The leaf of an array or a scalar."""
     array, is_scalar = np.asarray(value), isinstance(value, np.generic)
-    if not (_is_same_scalar(value, array[()]) if is_scalar else is_plain(value)):
-        raise UnsupportedError(f"a {type(value).__name__} may be more than its elements: store np.asarray() of it")
+    if is_scalar and not _is_same_scalar(value, array[()]):
+        raise UnsupportedError(f"{value!r} would return as {array[()]!r}: store its item()")
+    if not is_scalar and not is_plain(value):
+        raise UnsupportedError(f"a {type(value).__name__} may have a mask or units: store its parts as plain arrays")
     order = order_of(array)
     try:
         _, layout = _label.encode(View.dense(array.dtype, array.shape, order), order)

@@ -136,7 +136,7 @@ class _Encoder:
             return _tables.describe_table(value, self._buffers)
         if _is_instance(value, "pandas", "DataFrame"):
             return _tables.describe_frame(value, self._buffers)
-        raise UnsupportedError(f"a {type(value).__name__} cannot be stored: convert it, for example to an array or a dict")
+        raise UnsupportedError(f"Python objects of type {type(value).__name__} cannot be stored: use an array or a dict")
 
     def pickled(self, value: Any) -> Any:
         """The node of a pickle. It covers the whole value, so that shared parts and cycles stay."""

@@ -43,18 +43,21 @@ def moved_bytes():
     return sum(lab.link(machine)["bytes"] for machine in range(3))
 
 
+def start_dask_workers():
+    line = sys.executable, "-m", "distributed.cli.dask_worker", "m3:8786", "--no-nanny", "--no-dashboard", "--nthreads=1"
+    for machine in range(3):
+        subprocess.Popen(lab.command_on(machine, *line), stdout=subprocess.DEVNULL)
+
+
 def sum_with_dask():
-    # An idle worker may steal a task. A loaded machine would make that a matter of chance.
-    os.environ["DASK_DISTRIBUTED__SCHEDULER__WORK_STEALING"] = "False"
-    os.environ["DASK_TEMPORARY_DIRECTORY"] = str(lab.FOLDER)
+    import dask
     from distributed import Client, LocalCluster
 
-    address = socket.gethostbyname("m3")
-    with LocalCluster(n_workers=0, host=address, dashboard_address=None) as scheduler, Client(scheduler) as client:
-        for machine in range(3):
-            worker = "-m", "distributed.cli.dask_worker", scheduler.scheduler_address, "--no-nanny", "--no-dashboard"
-            subprocess.Popen(lab.command_on(machine, sys.executable, *worker, "--nthreads=1"), stderr=subprocess.DEVNULL)
-        client.wait_for_workers(3)
+    # An idle worker may steal a task. A loaded machine would make that a matter of chance.
+    dask.config.set({"distributed.scheduler.work-stealing": False})
+    options = {"host": socket.gethostbyname("m3"), "scheduler_port": 8786, "dashboard_address": None}
+    with LocalCluster(n_workers=0, **options) as scheduler, Client(scheduler) as client:
+        client.wait_for_workers(3, timeout=lab.TIMEOUT_S)
         array, found = mcomp.attach("array"), []
         for chunks in "auto", (512, -1):
             before = moved_bytes()
@@ -63,10 +66,13 @@ def sum_with_dask():
 
 
 def use_three_machines():
+    os.environ |= {"DASK_TEMPORARY_DIRECTORY": str(lab.FOLDER), "DASK_LOGGING__DISTRIBUTED": "error"}
     lab.start_cluster("16MiB", servers=3)
     lab.on(3, create).result()
     filled = [lab.on(machine, fill_local_rows).result() for machine in range(3)]
-    return filled, lab.on(3, look_from_outside).result(), lab.on(3, sum_with_dask).result()
+    seen, sums = lab.on(3, look_from_outside).result(), lab.on(3, sum_with_dask)
+    start_dask_workers()
+    return filled, seen, sums.result()
 
 
 @pytest.mark.timeout(600)

@@ -2,12 +2,15 @@
 
 import os
 import pickle
+from unittest import mock
 
 import dask
 import dask.array as da
 import mcomp
 import numpy as np
 import pytest
+from distributed import Client
+from mcomp import _shards
 from support import MACHINES, TIMEOUT, command, program
 
 
@@ -95,6 +98,24 @@ def test_an_object_is_placed_by_its_bytes():
             mcomp.put("object", value, server=1)
         mcomp.put("object", value, split=[1, 0])
         assert mcomp.get("object") == value
+
+
+def test_local_rows_must_be_adjacent(name):
+    array = mcomp.create(name, (3, 512), split=True)
+    handle = mock.Mock(shard_ends=array._handle.shard_ends, is_on_this_machine=lambda server: server != 1)
+    with pytest.raises(ValueError, match="0:1, 2:3 .* not adjacent"):
+        _shards.local_rows(handle, array._whole, name)
+
+
+def test_replicated_arrays_are_split_by_home_server():
+    with mcomp.scratch(3, "1MiB", replicas=3):
+        data = numbers(300, 50)
+        array = mcomp.put("array", data, split=[2, 0])
+        assert [shard.server for shard in array.shards] == [2, 0]
+        with array.shards[1].array.map_release() as rows:
+            rows += 1
+        data[array.shards[1].rows] += 1
+        assert (array[...] == data).all()
 
 
 def test_a_split_array_has_no_address(name):
@@ -204,3 +225,24 @@ def test_no_chunk_of_dask_crosses_a_shard(name, chunks):
     assert lazy.name != array.to_dask(chunks).name
     da.store(lazy + 1, array, lock=False)
     assert (lazy[5::3, 1:].compute() == data[5::3, 1:] + 1).all()
+
+
+def test_a_client_gets_an_anchor_for_each_chunk(name, tmp_path):
+    # The workers have another address than the servers, so they are asked for their machine.
+    options = {"processes": False, "n_workers": 1, "dashboard_address": None}
+    with dask.config.set(temporary_directory=str(tmp_path)), Client(**options) as client:
+        for data, split in [(np.array(7), False), (numbers(0, 5), True), (numbers(300, 50), True)]:
+            array = mcomp.put(name, data, split=split, replace=True)
+            lazy = array.to_dask(25)
+            assert len(client.futures_of(lazy)) == lazy.npartitions
+            np.testing.assert_array_equal(lazy.compute(), data)
+        [worker] = client.nthreads()
+        assert client.cluster.scheduler.tasks[client.futures_of(lazy)[0].key].worker_restrictions >= {worker}
+
+        array[...] = 1
+        assert lazy.sum().compute() == array.size
+        with dask.config.set(scheduler="threads"):
+            assert array.to_dask().sum().compute() == array.size
+        mcomp.remove(name)
+        with pytest.raises(FileNotFoundError):
+            lazy.max().compute()

@@ -9,6 +9,7 @@ outlasts the workers of a machine.
 from __future__ import annotations
 
 import bisect
+import functools
 import itertools
 import os
 import pickle
@@ -29,7 +30,7 @@ def to_dask(array: Array, chunks: Any) -> dask.array.Array:
     """See `Array.to_dask`."""
     shards = array.shards
     lengths = _chunk_lengths(array, shards, chunks)
-    indices = slices_from_chunks(lengths)
+    indices = slices_from_chunks(lengths)  # type: ignore[no-untyped-call]
     # A token of the contents would cover no later write.
     name = f"mcomp-{os.urandom(16).hex()}"
     keys = itertools.product([name], *(range(len(axis)) for axis in lengths))
@@ -39,7 +40,7 @@ def to_dask(array: Array, chunks: Any) -> dask.array.Array:
     else:
         anchors = _anchors(client, array, shards, indices)
         tasks = [(_Chunk(index), anchor) for index, anchor in zip(indices, anchors, strict=True)]
-    return dask.array.Array(dict(zip(keys, tasks, strict=True)), name, lengths, array.dtype)
+    return dask.array.Array(dict(zip(keys, tasks, strict=True)), name, lengths, array.dtype)  # type: ignore[no-untyped-call]
 
 
 class _Chunk:
@@ -50,8 +51,14 @@ class _Chunk:
         self._array = array
 
     def __call__(self, anchor: bytes = b"") -> NDArray[Any]:
-        array = pickle.loads(anchor) if self._array is None else self._array
+        array = _load(anchor) if self._array is None else self._array
         return array.read(self._index)
+
+
+@functools.lru_cache(16)
+def _load(anchor: bytes) -> Array:
+    """All chunks in a process share one array, because loading it needs a query."""
+    return pickle.loads(anchor)
 
 
 def _chunk_lengths(array: Array, shards: tuple[Shard, ...], chunks: Any) -> tuple[tuple[int, ...], ...]:

@@ -41,7 +41,7 @@ def check_instant(pages):
 def test_two_machines_write_and_a_third_reads():
     with mcomp.scratch(2, "64KiB"):
         pages = mcomp.create("pages", (2, 12, 512), "i8")
-        assert len(pages.shards) == 2
+        assert "server=0,1" in repr(pages)
         with on_machine("a", WRITER, 0), on_machine("b", WRITER, 1) as second:
             wait_until(lambda: pages[1, -1, 0] >= 3)
             snapshots = [command("snapshot", "create")]

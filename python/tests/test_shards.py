@@ -133,8 +133,10 @@ def test_a_shard_is_an_array_of_the_same_memory(name):
     part[-1] = rows[-1] = -1
     part[::7, 3] = rows[::7, 3] = -2
     part[[5, -1], 1:] = rows[[5, -1], 1:] = -1
+    part.add_at([0, -1, 0], 3)
+    np.add.at(rows, [0, -1, 0], 3)
     assert (part[[-1, 0]] == rows[[-1, 0]]).all()
-    assert part.add((-1, -1), 5) == -1
+    assert part.add((-1, -1), 5) == 2
     rows[-1, -1] += 5
     with mcomp.batch() as batch:
         batch.set(part, (0, 0), -3)

@@ -141,7 +141,9 @@ class Array(Operators):
         return _dask.to_dask(self, chunks)
 
     def _facts(self) -> dict[str, object]:
-        servers = ",".join(str(server) for server, _ in _shards.rows_by_server(self._handle, self._whole))
+        # A server may hold bytes of a whole array, although no row begins there.
+        held = _shards.rows_by_server(self._handle, self._whole) if self._rows else self._handle.shard_ends()
+        servers = ",".join(str(server) for server, _ in held)
         rows = {"rows": "{}:{}".format(*self._rows)} if self._rows else {}
         return {**rows, "shape": self.shape, "dtype": self.dtype, "server": servers, "size": _display.size(self.nbytes)}
 

@@ -154,7 +154,8 @@ def test_tasks_run_on_the_node_of_their_shard(name):
     [head] = used_nodes()
     options = f"--address={ray.get_runtime_context().gcs_address}", f"--node-ip-address={table.shards[0].host}"
     line = sys.executable, "-m", "ray.scripts.scripts", "start", "--block", "--num-cpus=1", "--object-store-memory=80000000"
-    with subprocess.Popen([*line, *options], stdout=subprocess.DEVNULL) as node:
+    variables = os.environ | {"RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "1"}
+    with subprocess.Popen([*line, *options], stdout=subprocess.DEVNULL, env=variables) as node:
         try:
             wait_until(lambda: len(ray.nodes()) == 2)
             assert used_nodes() == {each["NodeID"] for each in ray.nodes()} - {head}

@@ -5,8 +5,6 @@ import ctypes
 import os
 import runpy
 import signal
-import subprocess
-import sys
 import tempfile
 import uuid
 from pathlib import Path
@@ -20,6 +18,8 @@ from support import ROOT, TIMEOUT, wait_until
 os.environ |= {"RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0", "RAY_USAGE_STATS_ENABLED": "0"}
 
 import ray  # noqa: E402
+from ray._private.node import Node  # noqa: E402
+from ray._private.parameter import RayParams  # noqa: E402
 
 PR_SET_CHILD_SUBREAPER = 36
 # The rows of the two actors meet within a block.
@@ -152,12 +152,12 @@ def test_tasks_run_on_the_node_of_their_shard(name):
 
     # The servers have a loopback address of their own. At first, no node has it.
     [head] = used_nodes()
-    options = f"--address={ray.get_runtime_context().gcs_address}", f"--node-ip-address={table.shards[0].host}"
-    line = sys.executable, "-m", "ray.scripts.scripts", "start", "--block", "--num-cpus=1", "--object-store-memory=80000000"
-    variables = os.environ | {"RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "1"}
-    with subprocess.Popen([*line, *options], stdout=subprocess.DEVNULL, env=variables) as node:
-        try:
-            wait_until(lambda: len(ray.nodes()) == 2)
-            assert used_nodes() == {each["NodeID"] for each in ray.nodes()} - {head}
-        finally:
-            node.terminate()
+    gcs, host = ray.get_runtime_context().gcs_address, table.shards[0].host
+    # `ray start` joins only a cluster that listens on a public address.
+    options = RayParams(gcs_address=gcs, node_ip_address=host, num_cpus=1, num_gpus=0, object_store_memory=80 << 20)
+    node = Node(options, shutdown_at_exit=False, spawn_reaper=False)
+    try:
+        wait_until(lambda: len(ray.nodes()) == 2)
+        assert used_nodes() == {each["NodeID"] for each in ray.nodes()} - {head}
+    finally:
+        node.kill_all_processes(check_alive=False, allow_graceful=True, wait=True)

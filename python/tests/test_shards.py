@@ -2,6 +2,7 @@
 
 import os
 import pickle
+from concurrent.futures import ThreadPoolExecutor
 from unittest import mock
 
 import dask
@@ -157,6 +158,21 @@ def test_a_shard_is_an_array_of_the_same_memory(name):
     mcomp.remove(name)
     with pytest.raises(FileNotFoundError):
         part[0]
+
+
+def test_threads_use_extents_in_opposite_orders(name):
+    orders = [[0, 1, 2], [2, 1, 0]]
+    with mcomp.scratch(3, "1MiB"), ThreadPoolExecutor(100) as threads:
+        arrays = [mcomp.create(f"{name}/{order[0]}", (3, 512), "i8", split=order) for order in orders]
+
+        def count(number):
+            array = arrays[number % 2]
+            array.add_at(..., 1)
+            return array[...].min()
+
+        # There are more threads than connections, so calls wait for each other.
+        assert min(threads.map(count, range(600), timeout=TIMEOUT)) > 0
+        assert all((array[...] == 300).all() for array in arrays)
 
 
 FORKED = """

@@ -175,7 +175,7 @@ fn an_interrupted_call_continues_only_with_its_record() {
     assert!(result.is_ok() && sums == [1.0, 1.0, 6.0], "{result:?}, {sums:?}");
     // The records lie before the shadow area: docs/internals/segment.md.
     let (result, sums) = interrupted_call(|segment| {
-        let (end, records) = (segment.metadata().expect("a size").len() - (64 << 10), vec![0; 8192 * 64]);
+        let (end, records) = (segment.metadata().expect("a size").len() - (64 << 10), vec![0; 4096 * 64]);
         segment.write_all_at(&records, end - records.len() as u64).expect("no records");
     });
     assert!(matches!(result, Err(Error::Unknown(_))) && sums[..2] == [1.0, 1.0], "{result:?}, {sums:?}");

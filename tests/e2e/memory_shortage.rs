@@ -16,8 +16,8 @@ use crate::harness::{Cluster, MCOMP, Setup, StopOnDrop, skip, wait_until, with_p
 
 /// Memory of a server in these tests: 256 blocks.
 const K: u64 = 1 << 20;
-/// Size of its segment without the shadow area: header, block table, data and redo slots.
-const SEGMENT: u64 = 4096 + K / 64 + K + 532_480 + 524_288;
+/// Size of its segment without the shadow area: header, block table, data, redo slots and progress records.
+const SEGMENT: u64 = 4096 + K / 64 + K + 532_480 + 262_144;
 
 /// A /dev/shm that exists as long as the process `holder`. That ends when its stdin is closed, so also when the test is
 /// killed.
@@ -184,7 +184,7 @@ fn writers_never_meet_a_full_dev_shm() {
 /// Memory that was free before the start may be gone when the server allocates it.
 #[test]
 fn a_start_during_memory_pressure_succeeds_or_fails() {
-    let Some(shm) = PrivateShm::create(2 * K) else { return };
+    let Some(shm) = PrivateShm::create(SEGMENT + K / 2) else { return };
     let cluster = Setup::new(1, &K.to_string()).prepare();
     let segment = shm.path().join(format!("mcomp.{}.0", cluster.name));
     let done = AtomicBool::new(false);

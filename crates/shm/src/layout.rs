@@ -42,8 +42,8 @@ const SLOT_COUNT_MAX: u32 = 1 << 16;
 /// Bytes of a redo slot's record. The pages are in a separate array, so that they are aligned.
 pub(crate) const SLOT_RECORD_BYTES: usize = 64;
 
-/// Progress records of a segment without replicas: twice as many as the default limit of connections.
-pub(crate) const PROGRESS_COUNT: u32 = 8192;
+/// Progress records of a segment without replicas: as many as the default limit of connections.
+pub(crate) const PROGRESS_COUNT: u32 = 4096;
 
 /// Bytes of a progress record: one cache line, because each part of a request changes it.
 pub(crate) const PROGRESS_BYTES: usize = 64;
@@ -504,8 +504,8 @@ mod tests {
         assert_eq!(regions.slots_offset, 0x4101000);
         assert_eq!(regions.slot_pages_offset, 0x4103000);
         assert_eq!(regions.progress_offset, 0x4183000);
-        assert_eq!(regions.shadow_offset, 0x4203000);
-        assert_eq!(regions.file_bytes, 0x8203000);
+        assert_eq!(regions.shadow_offset, 0x41c3000);
+        assert_eq!(regions.file_bytes, 0x81c3000);
     }
 
     #[test]

@@ -82,7 +82,7 @@ fn a_segment_of_another_version_is_rejected_and_kept() {
         }
         assert!(message.contains(&segment(&cluster, 0).display().to_string()), "{message}");
     }
-    write_version(3);
+    write_version(4);
     let message = cluster.start_server_with_prefix(&[], 0);
     assert!(message.contains("taken over"), "{message}");
     assert!(whole(&cluster.client()) == noise, "the refused starts have changed something");

@@ -7,6 +7,7 @@
 //! Replicas exchange a whole block for each block that a request changes. So with replicas, the parts are sorted by block,
 //! and a request has few blocks. The parts of each block keep their order, and so do the roundings of floats.
 
+use std::sync::Arc;
 use std::time::Instant;
 
 use mcomp_pager::mapped_address;
@@ -17,8 +18,11 @@ use crate::request::OutgoingRequest;
 use crate::vectored::{Part, Plan};
 use crate::{Cluster, Error};
 
-/// Maximum number of replicated blocks in a request: those of the longest write.
-const MAX_REPLICATED_BLOCKS: usize = limits::MAX_PAYLOAD / BLOCK_SIZE as usize;
+/// Replicated blocks that all calls of a process have in flight for one home server. The calls share them equally, so that many
+/// threads do not delay the replies beyond the timeout of a replica.
+const SHARED_BLOCKS: usize = 1024;
+/// Replicated blocks that each call may have in any case.
+const MIN_BLOCKS: usize = 16;
 /// Bytes of a range in a request.
 const RANGE_LEN: usize = 16;
 /// Maximum bytes of all ranges and operands in a request. The rest of the body is for the fields before them.
@@ -28,7 +32,8 @@ impl Cluster {
     /// Combines the elements from each address on with those of its slice, which are little-endian.
     ///
     /// Each operand counts, also if ranges overlap, and in the given order. Each element changes atomically, the call does not.
-    /// Up to 16,384 ranges and 1 MiB for each server take one round trip. The slices must not lie in a mapping of the ranges.
+    /// Up to 16,384 ranges and 1 MiB for each server take one round trip; with replicas, in up to 1,024 blocks. The slices
+    /// must not lie in a mapping of the ranges.
     ///
     /// No operand counts twice. The call waits for [`Options::timeout`](crate::Options::timeout) while a server restarts, also
     /// after a kill, and then continues.
@@ -83,9 +88,10 @@ impl Cluster {
             parts.iter_mut().for_each(sort_by_block);
         }
         let mut rest: Vec<&[Part]> = parts.iter().map(Vec::as_slice).collect();
-        let mut is_partly_done = false;
+        let (calls, mut is_partly_done) = (self.begin_accumulation(), false);
         loop {
-            let frames = rest.iter_mut().map(|parts| Frame::take(parts, is_replicated));
+            let max_blocks = is_replicated.then(|| MIN_BLOCKS.max(SHARED_BLOCKS / (Arc::strong_count(&calls) - 1)));
+            let frames = rest.iter_mut().map(|parts| Frame::take(parts, max_blocks));
             let round: Vec<(u32, Frame<'_>)> = (0..).zip(frames).filter(|(_, frame)| !frame.parts.is_empty()).collect();
             let Some((first, _)) = round.first() else { return Ok(()) };
             let share =
@@ -140,22 +146,20 @@ struct Frame<'p> {
     parts: &'p [Part],
     /// Bytes of all parts.
     total: usize,
-    /// Number of replicated blocks.
-    blocks: usize,
 }
 
 impl<'p> Frame<'p> {
-    /// Takes as many of the first parts as fit. Replicated parts are sorted by block.
-    fn take(parts: &mut &'p [Part], is_replicated: bool) -> Frame<'p> {
-        let (mut frame, mut last_block) = (Frame::default(), None);
+    /// Takes as many of the first parts as fit. With `max_blocks`, the parts are sorted by block.
+    fn take(parts: &mut &'p [Part], max_blocks: Option<usize>) -> Frame<'p> {
+        let (mut frame, mut blocks, mut last_block) = (Frame::default(), 0, None);
         for (count, part) in (1..).zip(*parts) {
-            let block = Some(part.addr / BLOCK_SIZE);
-            let blocks = frame.blocks + usize::from(is_replicated && block != last_block);
-            let longer = Frame { parts: &parts[..count], total: frame.total + part.len, blocks };
-            if !longer.fits() {
+            let block = part.addr / BLOCK_SIZE;
+            blocks += usize::from(last_block.replace(block) != Some(block));
+            let longer = Frame { parts: &parts[..count], total: frame.total + part.len };
+            if !longer.fits() || max_blocks.is_some_and(|max| blocks > max) {
                 break;
             }
-            (frame, last_block) = (longer, block);
+            frame = longer;
         }
         *parts = &parts[frame.parts.len()..];
         frame
@@ -165,7 +169,6 @@ impl<'p> Frame<'p> {
         self.parts.len() <= limits::MAX_ACCUMULATE_RANGES
             && self.total <= limits::MAX_PAYLOAD
             && self.parts.len() * RANGE_LEN + self.total <= MAX_CONTENTS
-            && self.blocks <= MAX_REPLICATED_BLOCKS
     }
 
     fn request(&self, accumulation: Accumulation, buffers: &[(u64, &[u8])]) -> OutgoingRequest<'static> {
@@ -175,8 +178,6 @@ impl<'p> Frame<'p> {
         for part in self.parts {
             body.extend_from_slice(&buffers[part.buffer].1[part.bytes()]);
         }
-        let mut request = OutgoingRequest::from_bytes(0, Kind::Accumulate, body, 0, true);
-        request.forwarded_len = self.blocks * BLOCK_SIZE as usize;
-        request
+        OutgoingRequest::from_bytes(0, Kind::Accumulate, body, 0, true)
     }
 }

@@ -328,6 +328,11 @@ impl Cluster {
         &self.servers().metadata_pool
     }
 
+    /// Counts an accumulation as in progress until the result is dropped.
+    pub(crate) fn begin_accumulation(&self) -> Arc<()> {
+        Arc::clone(&self.servers().accumulations)
+    }
+
     pub(crate) fn refresh_limiter(&self) -> &RefreshLimiter {
         &self.servers().refresh_limiter
     }

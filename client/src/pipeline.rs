@@ -15,7 +15,7 @@ use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 use mcomp_net::{CallError, Cancellation, Cancelled};
-use mcomp_wire::{Status, limits};
+use mcomp_wire::{Kind, Status, limits};
 
 use crate::pool::{Pool, PooledConnection, REPLICA_TIMEOUT, ReopenError};
 use crate::request::{OutgoingRequest, ReplySink};
@@ -27,6 +27,12 @@ const PART_OF_LONG_WRITE: usize = 256 << 10;
 const MAX_TURN: usize = 512 << 10;
 /// Minimum speed at which a replica receives a request and forwards it to others, for timeouts.
 const MIN_BYTES_PER_SECOND: u64 = 512 << 10;
+/// Timeout of a replica that was too slow for the request before. It exceeds that of an operation in a server. With the short
+/// one, the clients of an overloaded block would leave each replica before its reply, and so keep the block overloaded.
+///
+/// Other replicas get the short one, also after many failures. The first one that is back from a restart may lose each
+/// round against a busy home server.
+pub(crate) const PATIENT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Requests to one server.
 ///
@@ -434,11 +440,11 @@ pub(crate) fn checked_body<'b>(pool: &Pool, request: &OutgoingRequest<'_>, body:
     Err(pool.label().protocol(format!("its reply to a {} request has {} bytes", request.kind, body.len())))
 }
 
-/// Timeout of one replica, for a request.
+/// Timeout of one replica, for a request. A small accumulation may change many blocks, so its length says little.
 pub(crate) fn replica_timeout(request: &OutgoingRequest<'_>) -> Duration {
     let (request_len, reply_len) = request.frame_lens();
-    let bytes = request_len.max(request.forwarded_len) + reply_len;
-    REPLICA_TIMEOUT + Duration::from_micros(bytes as u64 * 1_000_000 / MIN_BYTES_PER_SECOND)
+    let base = if request.kind == Kind::Accumulate { PATIENT_TIMEOUT } else { REPLICA_TIMEOUT };
+    base + Duration::from_micros((request_len + reply_len) as u64 * 1_000_000 / MIN_BYTES_PER_SECOND)
 }
 
 /// Whether another replica may execute a request that one replica rejected with this status.

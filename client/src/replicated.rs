@@ -9,7 +9,7 @@ use mcomp_net::{CallError, HelperThreads, ReceivedFrame};
 use mcomp_quorum::{Ballot, ReplicaVersion, is_chosen};
 use mcomp_wire::{Kind, ReadReplicaReply, Request, ServerRange, Status, limits};
 
-use crate::pipeline::{Pipeline, replica_timeout};
+use crate::pipeline::{PATIENT_TIMEOUT, Pipeline, replica_timeout};
 use crate::pool::{Pool, PooledConnection, REPLICA_TIMEOUT};
 use crate::request::{OutgoingRequest, ReplySink};
 use crate::retry_ids::RetryIds;
@@ -20,12 +20,6 @@ use crate::{Cluster, Error};
 const RETRY_DELAY_MS: std::ops::RangeInclusive<u64> = 5..=25;
 /// Number of times that this delay doubles.
 const MAX_DOUBLINGS: u32 = 3;
-/// Timeout of a replica that was too slow for the request before. It exceeds that of an operation in a server. With the short
-/// one, the clients of an overloaded block would leave each replica before its reply, and so keep the block overloaded.
-///
-/// Other replicas get the short one, also after many failures. The first one that is back from a restart may lose each
-/// round against a busy home server.
-const PATIENT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Number of times that all replicas must report a repeated request as expired. Each time, a replica asks the others
 /// for the next part that its history lacks.
 const EXPIRED_ROUNDS: u32 = 16;

@@ -33,8 +33,6 @@ pub(crate) struct OutgoingRequest<'a> {
     pub(crate) retry_id: Option<RetryId>,
     /// Whether a replica may have executed the request under `retry_id`.
     pub(crate) is_repeated: bool,
-    /// Bytes that a replica sends to each other one for this request, if its frame does not show them.
-    pub(crate) forwarded_len: usize,
     reply_len: usize,
     body: RequestBody<'a>,
 }
@@ -101,7 +99,7 @@ impl<'a> OutgoingRequest<'a> {
     }
 
     fn with_body(tag: u64, kind: Kind, body: RequestBody<'a>, reply_len: usize, modifies: bool) -> OutgoingRequest<'a> {
-        OutgoingRequest { tag, kind, modifies, retry_id: None, is_repeated: false, forwarded_len: 0, reply_len, body }
+        OutgoingRequest { tag, kind, modifies, retry_id: None, is_repeated: false, reply_len, body }
     }
 
     /// Bytes of the request frame and of the reply frame.

@@ -20,6 +20,8 @@ pub(crate) struct Servers {
     pub(crate) metadata_pool: MetadataPool,
     pub(crate) refresh_limiter: RefreshLimiter,
     pub(crate) same_cluster: SameCluster,
+    /// Each accumulation in progress holds a clone.
+    pub(crate) accumulations: Arc<()>,
 }
 
 impl Servers {
@@ -36,6 +38,7 @@ impl Servers {
             metadata_pool: MetadataPool::new(options.space.n()),
             refresh_limiter: RefreshLimiter::default(),
             same_cluster: SameCluster::new(&options),
+            accumulations: Arc::default(),
         })
     }
 
@@ -51,6 +54,7 @@ impl Servers {
             metadata_pool: MetadataPool::new(self.pools.len() as u32),
             refresh_limiter: RefreshLimiter::default(),
             same_cluster: SameCluster::new(self.pools[0].options()),
+            accumulations: Arc::default(),
         }
     }
 

@@ -9,7 +9,7 @@ use std::sync::{Arc, Barrier};
 use std::time::{Duration, Instant};
 
 use mcomp_client::meta::{Allocation, AllocationSpec};
-use mcomp_client::{AtomicOp, Cluster, Error, Options, Session};
+use mcomp_client::{AccumulateOp, AtomicOp, Cluster, ElementType, Error, Options, Session};
 use mcomp_config::{Config, Overrides};
 use mcomp_snapshot::file::{Folder, Unsigned};
 use mcomp_snapshot::{Latest, RestoreOptions, list, snapshotter_status};
@@ -63,6 +63,9 @@ const OPERATIONS: &[Operation] = &[
     ("handle", handle),
     ("batch", batch),
     ("vectored", vectored),
+    ("accumulate", |c| {
+        c.cluster.accumulate_runs(AccumulateOp::Add, ElementType::F32, &[c.addr(), c.addr()], 8, &[1; 16])
+    }),
     ("queries", queries),
     ("stream", stream),
     ("range", range),

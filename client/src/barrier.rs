@@ -5,12 +5,14 @@
 use std::time::{Duration, Instant};
 
 use mcomp_net::Cancellation;
+use mcomp_wire::control::Until;
 
 use crate::{Cluster, Error, Status};
 
 /// Meeting point of a fixed number of threads on any machines; made by [`Cluster::barrier`]. It serves any number of rounds.
 ///
-/// An arrival costs one atomic operation, and snapshots contain the state. A party that dies after its arrival still counts
+/// An arrival costs two round trips, an addition and a wait, and the last one only the addition. Snapshots contain the state.
+/// A party that dies after its arrival still counts
 /// for that round. [`Session::barrier`](crate::Session::barrier) needs no memory, and writes each arrival to the disks.
 #[derive(Clone, Debug)]
 pub struct Barrier {
@@ -40,36 +42,30 @@ impl Barrier {
     pub fn wait(&self, timeout: Duration) -> Result<u64, Error> {
         let (cluster, began) = (self.cluster.pin_epoch()?, Instant::now());
         let label = cluster.pool(self.home).label();
-        let mut count = cluster.fetch_add(self.addr, 1)?.wrapping_add(1);
+        let count = cluster.fetch_add(self.addr, 1)?.wrapping_add(1);
         let round = count.div_ceil(self.parties);
         let full = round.saturating_mul(self.parties);
-        if count == full {
-            // The barrier is open. Without the notification, the other parties find that a little later.
-            let _ = cluster.notify(self.addr);
+        if count >= full {
+            return Ok(round);
         }
-        while count < full {
-            let error = match cluster.wait(self.addr, count, timeout.saturating_sub(began.elapsed())) {
-                Ok(Some(changed)) => {
-                    count = changed;
-                    continue;
-                }
-                Ok(None) => {
-                    let (missing, Barrier { addr, parties, .. }) = (full - count, self);
-                    label.timeout(format!(
-                        "{missing} of {parties} parties did not reach the barrier at {addr} in {timeout:?}"
-                    ))
-                }
-                Err(error) => error,
-            };
-            return match self.withdraw(&cluster, count, full) {
-                Ok(true) => Err(error),
-                Ok(false) => Ok(round),
-                // The arrival is gone with the old memory.
-                Err(gone @ (Error::StaleEpoch(_) | Error::Metadata { status: Status::NotFound, .. })) => Err(gone),
-                Err(_) => Err(error.into_unknown(label)),
-            };
+        let left = timeout.saturating_sub(began.elapsed());
+        let (count, error) = match cluster.wait_until(self.addr, Until::AtLeast(full), left) {
+            Ok(count) if count >= full => return Ok(round),
+            Ok(count) => {
+                let (missing, Barrier { addr, parties, .. }) = (full - count, self);
+                let message =
+                    format!("{missing} of {parties} parties did not reach the barrier at {addr} in {timeout:?}");
+                (count, label.timeout(message))
+            }
+            Err(error) => (count, error),
+        };
+        match self.withdraw(&cluster, count, full) {
+            Ok(true) => Err(error),
+            Ok(false) => Ok(round),
+            // The arrival is gone with the old memory.
+            Err(gone @ (Error::StaleEpoch(_) | Error::Metadata { status: Status::NotFound, .. })) => Err(gone),
+            Err(_) => Err(error.into_unknown(label)),
         }
-        Ok(round)
     }
 
     /// Takes one arrival back. Returns false if the count has become `full` first.

@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 
 use arc_swap::{ArcSwap, ArcSwapOption};
 use mcomp_net::{CallError, Cancellation, Connection, PeerAddress};
+use mcomp_wire::control::Welcome;
 use mcomp_wire::{Request, Status};
 use uuid::Uuid;
 
@@ -359,6 +360,17 @@ impl Pool {
         self.thread_cache.take_all().for_each(|idle| self.put_in_list(idle));
     }
 
+    /// Whether a connection outside the pool reaches the memory of the connections since the last reconnect.
+    pub(crate) fn has_memory_of(&self, welcome: &Welcome) -> bool {
+        let is_same_cluster = self.state.lock().cluster_id.is_none_or(|known| welcome.cluster_id() == Some(known));
+        self.is_epoch_checked() && is_same_cluster && self.memory.load().as_deref() == Some(&self.memory_of(welcome))
+    }
+
+    fn memory_of(&self, welcome: &Welcome) -> MemoryId {
+        let segment_id = if self.is_replicated() { Uuid::nil() } else { welcome.segment };
+        MemoryId { restore_epoch: welcome.restore_epoch, segment_id }
+    }
+
     /// Checks the handshake of a new connection, and keeps the segment that it names.
     ///
     /// Rejects calls of another reconnect epoch, and connections to other memory than before. Other memory has another
@@ -387,8 +399,7 @@ impl Pool {
             (Some(_), None) => return Err(self.label.stale_epoch()),
             (_, id) => state.cluster_id = id,
         }
-        let segment_id = if self.is_replicated() { Uuid::nil() } else { welcome.segment };
-        let memory = MemoryId { restore_epoch, segment_id };
+        let memory = self.memory_of(welcome);
         match &*self.memory.load() {
             Some(known) if **known != memory => return Err(self.label.stale_epoch()),
             Some(_) => {}

@@ -1,7 +1,7 @@
 //! One connection. Its thread receives a burst of requests, executes them, and sends the replies in one write.
 //!
 //! - `handshake` authenticates the peer and agrees on features.
-//! - `data` executes data requests on the memory, `wait` sleeps until a notification, `control` executes all other requests.
+//! - `data` executes data requests on the memory, `wait` sleeps until a word changes, `control` executes all other requests.
 //! - `pager` serves the pagers of other machines.
 //! - `deferred_write` and `pipelined_write` are for replicated memory, `zero_copy` for large transfers on one machine.
 //!

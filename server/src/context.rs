@@ -46,7 +46,7 @@ pub(crate) struct ServerContext {
     pub(crate) restores: Restores,
     pub(crate) reply_caches: ReplyCaches,
     pub(crate) progress_records: ProgressRecords,
-    pub(crate) waiters: Waiters,
+    pub(crate) waiters: Arc<Waiters>,
     pub(crate) connections: Arc<Connections>,
     pub(crate) metadata: Metadata,
     pub(crate) connector: PeerConnector,
@@ -166,6 +166,7 @@ impl ServerContext {
         let metadata = Metadata::start(config, log, context, connector.clone(), spawn);
         // The threads of the replicas would keep the segment open.
         let metadata = metadata.inspect_err(|_| replicas.iter().for_each(|replicas| replicas.stop()))?;
+        let waiters = replicas.as_ref().map_or_else(Arc::default, |replicas| Arc::clone(&replicas.waiters));
         let log_index = Arc::clone(&metadata.status.index);
         Ok(ServerContext {
             id,
@@ -186,7 +187,7 @@ impl ServerContext {
             pager,
             reply_caches: ReplyCaches::new(limits.retry_window),
             progress_records: ProgressRecords::load(Arc::clone(&segment)),
-            waiters: Waiters::default(),
+            waiters,
             connections,
             counters,
             budget: Budget::new(usize::try_from(limits.buffer_budget_bytes).unwrap_or(usize::MAX)),

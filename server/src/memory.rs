@@ -303,6 +303,7 @@ impl Memory {
         counters.count(Kind::Batch, 0, 0);
         for (generation, request) in batch.owned_requests() {
             count_item(&request, counters);
+            let mut has_failed = false;
             emit_reply_item(request.kind(), out, |out| {
                 let body = out.len();
                 let result = if let Some(Err(error)) = generation.map(check_item) {
@@ -314,9 +315,18 @@ impl Memory {
                     writer = None;
                     self.execute_item(&request, out)
                 };
-                emit_item_result(result, body, &mut message_bytes, out)
+                has_failed = result.is_err();
+                emit_item_result(result.map_err(|error| maybe_partial(error, &request)), body, &mut message_bytes, out)
             });
+            if has_failed && batch.stops() {
+                return;
+            }
         }
+    }
+
+    /// The word at `addr`, without the checks of a request.
+    pub(crate) fn peek(&self, addr: u64) -> Option<u64> {
+        word_of(&self.segment, addr.checked_sub(self.first)?)
     }
 
     /// Appends those parts of `sent` that changed while it was sent.
@@ -381,6 +391,13 @@ impl Memory {
         );
         RequestError::new(Status::Torn, message)
     }
+}
+
+/// The word at an offset of a segment, if it can be read.
+pub(crate) fn word_of(segment: &Segment, offset: u64) -> Option<u64> {
+    let mut bytes = Vec::new();
+    segment.read_append(segment.span(offset, 8)?, &mut bytes).ok()?;
+    bytes.try_into().ok().map(u64::from_le_bytes)
 }
 
 /// Ends the reply to an item of a batch, whose body begins at `body`. `message_bytes` counts the error messages of the

@@ -59,6 +59,7 @@ use crate::error::StartError;
 use crate::options::{OnMoved, ServerOptions};
 use crate::peer_connect::PeerConnector;
 use crate::threads::SpawnThread;
+use crate::waiters::Waiters;
 
 pub(crate) use execute::{PreparedWrite, is_one_round};
 pub(crate) use new_owner::NewOwner;
@@ -116,6 +117,8 @@ pub(crate) struct Replicas {
     /// Number of blocks in each server's part of the address space.
     part: u64,
     segment: Arc<Segment>,
+    /// Each stored value wakes them, whichever server coordinates the change.
+    pub(crate) waiters: Arc<Waiters>,
     membership: RwLock<Membership>,
     shards: Vec<Mutex<Shard>>,
     full_pages: Arc<FullPages>,
@@ -230,6 +233,7 @@ impl Replicas {
             part,
             prepared: PreparedBlocks::new(segment.blocks()),
             segment,
+            waiters: Arc::default(),
             membership: RwLock::default(),
             shards,
             full_pages,
@@ -390,6 +394,7 @@ impl Replicas {
     fn local_replica(&self, membership: &Membership, replica: u8, block: u64) -> LocalReplica<'_> {
         let is_member = membership.own.is_some();
         LocalReplica::new(&self.segment, self.segment_block(replica, block), is_member)
+            .with_waiters(&self.waiters, block)
     }
 
     /// Number in the segment of a block whose replica has number `replica`.

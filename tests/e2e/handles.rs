@@ -33,6 +33,8 @@ const CALLS: &[Call] = &[
     ("batch read", |handle| only_result(handle, |batch| batch.read(0, 8))),
     ("batch write", |handle| only_result(handle, |batch| batch.write(0, vec![1; 200]))),
     ("wait", |handle| handle.wait(0, 0, Duration::ZERO).map(drop)),
+    ("wait at a server", |handle| handle.wait_at_least(0, 0, TIMEOUT).map(drop)),
+    ("write_and_signal", |handle| handle.write_and_signal(0, &[1], mcomp_client::Signal { counters: handle, addr: 8 })),
     ("notify", |handle| handle.notify(0).map(drop)),
     ("barrier", |handle| handle.barrier(32, 1)?.wait(TIMEOUT).map(drop)),
     ("chunks", |handle| handle.chunks(0, handle.size(), 1 << 20)?.try_for_each(|chunk| chunk.map(drop))),

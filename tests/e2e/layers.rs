@@ -68,8 +68,9 @@ fn only_shared_memory_needs_unsafe_code() {
         .filter(|(folder, _)| !["crates/process", "crates/shm", "crates/pager", "capi"].contains(folder))
     {
         for source in sources(&root().join(folder).join("src")) {
-            // The memory of Python's buffers belongs to the interpreter, and a network device needs an ioctl.
-            if source.ends_with("python/src/buffer.rs") || source.ends_with("bench/src/lab/tun.rs") {
+            // Python's buffers and classes belong to the interpreter, and a network device needs an ioctl.
+            let exempt = ["python/src/buffer.rs", "python/src/subclass.rs", "bench/src/lab/tun.rs"];
+            if exempt.iter().any(|file| source.ends_with(file)) {
                 continue;
             }
             let text = fs::read_to_string(&source).expect("a source");
@@ -133,7 +134,7 @@ const MODULES: &[(&str, &str)] = &[
         "error handle health lock reconnect_epoch retry_ids staging | layout options request segment | connection credentials | \
          metadata_pool pool | added_servers pipeline same_cluster | servers transfer | cluster | atomics copy dedicated \
          metadata pager place placement range_io read replicated status stream vectored wait | accumulate barrier batch map \
-         overlap | release",
+         overlap signal | release",
     ),
     (
         "snapshot",
@@ -153,8 +154,8 @@ const MODULES: &[(&str, &str)] = &[
         "arguments flags hint operations repl_session | globals | output | exit | exposed report | secret_file | up | bench commands demo doctor | \
          shell | repl",
     ),
-    ("python", "error | buffer | cluster"),
-    ("capi", "arguments failure | placement"),
+    ("python", "error subclass | buffer | cluster"),
+    ("capi", "arguments label | failure | array placement signal"),
     (
         "bench",
         "buffer limits peer placement raw_request scratch target usage | measure socket | lab process raw_loops script \

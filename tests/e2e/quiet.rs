@@ -58,6 +58,11 @@ const OPERATIONS: &[Operation] = &[
     ("compare_exchange", |c| c.cluster.compare_exchange(c.addr(), 0, 1).map(drop)),
     ("compare_exchange_16", |c| c.cluster.compare_exchange_16(c.addr(), 0, 1).map(drop)),
     ("wait", |c| c.cluster.wait(c.addr(), 0, Duration::from_millis(1)).map(drop)),
+    ("wait_at_least", |c| c.cluster.wait_at_least(c.addr(), 1, Duration::from_millis(1)).map(drop)),
+    ("write_and_signal", |c| {
+        let signal = mcomp_client::Signal { counters: &c.cluster, addr: 0 };
+        c.cluster.write_and_signal(c.addr(), &c.bytes(), signal).map(|()| c.added.set(c.added.get() + 1))
+    }),
     ("notify", |c| c.cluster.notify(c.addr()).map(drop)),
     ("fenced", fenced),
     ("handle", handle),

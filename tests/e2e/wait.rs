@@ -1,4 +1,4 @@
-//! Waiting for a word, barriers in memory, and `mcomp watch`.
+//! Waiting for a word, writes with a signal, barriers in memory, and `mcomp watch`.
 
 use std::io::{BufRead, BufReader};
 use std::process::Stdio;
@@ -6,9 +6,12 @@ use std::sync::atomic::Ordering::SeqCst;
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
-use mcomp_client::{Cancellation, Cluster as Client, Error, Options, Outcome};
-use mcomp_wire::control::{Wait, encode};
-use mcomp_wire::{Kind, Role, Status};
+use mcomp_client::meta::AllocationSpec;
+use mcomp_client::{
+    AccumulateOp, AtomicOp, Cancellation, Cluster as Client, ElementType, Error, Options, Outcome, Signal,
+};
+use mcomp_wire::control::{Until, Wait, encode};
+use mcomp_wire::{BatchItems, Kind, Request, Role, Status, emit_item, set_batch_stops};
 
 use crate::harness::{Cluster, Setup, TIMEOUT, lines_of, wait_for_exit, wait_until};
 use crate::raw::{Peer, hello, tcp};
@@ -35,25 +38,124 @@ fn waiter(cluster: &Cluster) -> JoinHandle<Result<Option<u64>, Error>> {
     thread
 }
 
+/// A handle of a new allocation.
+fn allocate(client: &Client, name: &str, size: u64) -> Client {
+    let spec = AllocationSpec { size, name: Some(name.to_owned()), ..AllocationSpec::default() };
+    client.session().and_then(|session| session.allocate(spec)).expect("an allocation");
+    client.open(name).expect("a handle")
+}
+
+/// A call that increments [`WORD`] from the given value.
+type Increment = fn(&Client, u64) -> Result<(), Error>;
+
+const INCREMENTS: [Increment; 8] = [
+    |client, _| client.fetch_add(WORD, 1).map(drop),
+    |client, value| client.swap(WORD, value + 1).map(drop),
+    |client, value| client.compare_exchange(WORD, value, value + 1).map(drop),
+    |client, value| client.compare_exchange_16(WORD, value.into(), u128::from(value) + 1).map(drop),
+    |client, value| client.write_at(WORD, &(value + 1).to_le_bytes()),
+    |client, _| client.accumulate(AccumulateOp::Add, ElementType::U64, &[(WORD, &1u64.to_le_bytes())]),
+    |client, _| client.write_and_signal(0, b"data", Signal { counters: client, addr: WORD }),
+    |client, _| {
+        let mut batch = client.batch();
+        batch.atomic(WORD, AtomicOp::Add, 1);
+        batch.run().remove(0).map(drop)
+    },
+];
+
 #[test]
-fn notifications_are_never_lost() {
-    // Each lost notification costs a second.
-    const TURNS: u64 = 200;
+fn each_change_wakes_its_waiters() {
+    // Two clients take turns. Each lost wake costs a second.
+    const TURNS: u64 = 24;
+    const LIMIT: Duration = Duration::from_secs(10);
     for replicas in [1, 3] {
-        let (cluster, began) = (servers(replicas), Instant::now());
-        thread::scope(|scope| {
-            for player in 0..2 {
-                let client = patient_client(&cluster);
-                scope.spawn(move || {
-                    for turn in (player..TURNS).step_by(2) {
-                        assert_eq!(client.wait(WORD, turn.wrapping_sub(1), TIMEOUT).expect("a wait"), Some(turn));
-                        client.fetch_add(WORD, 1).expect("an addition");
-                        client.notify(WORD).expect("a notification");
-                        assert!(began.elapsed() < 2 * TIMEOUT, "only {turn} turns");
-                    }
-                });
+        let cluster = servers(replicas);
+        let on_the_machine = Options { timeout: TIMEOUT, ..Options::from_config(&cluster.config()) };
+        let clients = [patient_client(&cluster), Client::with_options(on_the_machine).expect("valid options")];
+        for (number, increment) in (0..).zip(INCREMENTS) {
+            let play = |player: u64| {
+                let client = &clients[player as usize];
+                for turn in (number * TURNS + player..(number + 1) * TURNS).step_by(2) {
+                    assert_eq!(client.wait_at_least(WORD, turn, TIMEOUT).expect("a wait"), Some(turn));
+                    increment(client, turn).expect("an increment");
+                }
+            };
+            let began = Instant::now();
+            thread::scope(|scope| (0..2).for_each(|player| drop(scope.spawn(move || play(player)))));
+            assert!(began.elapsed() < LIMIT, "call {number} does not wake, with {replicas} replicas");
+        }
+    }
+}
+
+#[test]
+fn a_signal_follows_its_whole_write() {
+    // Each thread sends to the next one in a ring. Slots span blocks, and with three servers some lie beside their counter.
+    const SLOT: u64 = 5000;
+    for (n, replicas, threads) in [(1, 1, 200), (3, 1, 8), (3, 3, 8)] {
+        let k = (WORD + 3 * threads * SLOT).div_ceil(n.into()).next_multiple_of(4096);
+        let cluster = Setup::new(n, &k.to_string()).replicated(replicas).start_servers();
+        cluster.wait_until_serving();
+        let client = patient_client(&cluster);
+        let barrier = client.barrier(WORD - 8, threads as u32).expect("a barrier");
+        let slot = |thread: u64, round: u64| WORD + (round % 3 * threads + thread) * SLOT;
+        let run = |own: u64| {
+            let next = (own + 1) % threads;
+            for round in 1..=4 {
+                let (data, signal) = ([round as u8; SLOT as usize], Signal { counters: &client, addr: 8 * next });
+                client.write_and_signal(slot(next, round), &data, signal).expect("a write");
+                assert_eq!(client.wait(8 * own, round - 1, 2 * TIMEOUT).expect("a wait"), Some(round));
+                assert!(client.read_vec(slot(own, round), SLOT).expect("a read") == data);
+                barrier.wait(2 * TIMEOUT).expect("all arrive");
             }
-        });
+        };
+        thread::scope(|scope| (0..threads).for_each(|own| drop(scope.spawn(move || run(own)))));
+    }
+}
+
+#[test]
+fn a_failed_write_gives_no_signal() {
+    for replicas in [1, 3] {
+        let cluster = servers(replicas);
+        let client = patient_client(&cluster);
+        let (data, counters) = (allocate(&client, "data", 64), allocate(&client, "counters", 8));
+        let signal = Signal { counters: &counters, addr: 0 };
+        let free = |name| client.session().and_then(|session| session.free_named(name)).expect("a free");
+        let fails = |result: Result<(), Error>, kind| {
+            assert_eq!(result.map_err(|error| (error.kind(), error.outcome())), Err((kind, Outcome::Fail)));
+        };
+        fails(data.scatter_and_signal(&[0, 63], 2, b"aabb", signal), "out_of_range");
+        fails(data.write_and_signal(0, b"aa", Signal { addr: 8, ..signal }), "out_of_range");
+        data.scatter_and_signal(&[4, 2], 1, b"ab", signal).expect("a write");
+        data.write_and_signal(0, b"", signal).expect("only a signal");
+        assert_eq!(data.read_vec(0, 5).expect("a read"), b"\0\0b\0a");
+        free("data");
+        fails(data.write_and_signal(0, b"aa", signal), "not_found");
+        assert_eq!(counters.wait_at_least(0, 3, Duration::from_millis(1)).expect("a wait"), None);
+        assert_eq!(counters.wait_at_least(0, 2, TIMEOUT).expect("a wait"), Some(2));
+
+        let data = allocate(&client, "data", 64);
+        free("counters");
+        let error = data.write_and_signal(0, b"aa", signal).expect_err("no counter");
+        let expected = if replicas == 1 { (Outcome::Fail, [0; 2]) } else { (Outcome::Unknown, *b"aa") };
+        assert_eq!((error.outcome(), data.read_vec(0, 2).expect("a read")), (expected.0, expected.1.to_vec()));
+        fails(counters.wait(0, 7, TIMEOUT).map(drop), "not_found");
+    }
+}
+
+#[test]
+fn a_batch_can_stop_at_its_first_failure() {
+    let add = Request::Atomic { addr: WORD, op: AtomicOp::Add, operand: 1, expected: 0 };
+    let mut items = Vec::new();
+    for request in [add, Request::Write { addr: 1 << 40, data: b"outside" }, add] {
+        emit_item(&request, &mut items);
+    }
+    set_batch_stops(&mut items);
+    for (replicas, status, count) in [(1, Status::Ok, 1u64), (3, Status::Malformed, 0)] {
+        let cluster = servers(replicas);
+        let reply = Peer::open(&tcp(&cluster, 0), &hello(&cluster, 0, Role::Client)).call(Kind::Batch as u8, 2, &items);
+        assert_eq!(reply.status(), status);
+        assert!(status != Status::Ok || BatchItems::parse_reply(&reply.body).expect("items").len() == 2);
+        assert_eq!(patient_client(&cluster).read_vec(WORD, 8).expect("a read"), count.to_le_bytes());
     }
 }
 
@@ -78,7 +180,7 @@ fn a_wait_outlasts_its_server() {
         }
         let client = patient_client(&cluster);
         wait_until("the thread sleeps again", || client.notify(WORD).expect("a notification"));
-        client.swap(WORD, 7).and_then(|_| client.notify(WORD)).expect("a change");
+        client.swap(WORD, 7).expect("a change");
         assert_eq!(waiter.join().expect("no panic").expect("a wait"), Some(7));
     }
 }
@@ -94,11 +196,30 @@ fn a_restore_ends_a_wait() {
 }
 
 #[test]
+fn a_wait_never_returns_a_value_of_restored_memory() {
+    let cluster = Setup::new(1, "64KiB").start();
+    let client = patient_client(&cluster);
+    client.swap(WORD, 7).expect("a change");
+    let path = String::from_utf8(cluster.ok(&["snapshot", "create"])).expect("a plain path");
+    // The first wait opens its connection after the restore, and the second one has a connection from before.
+    for _ in 0..2 {
+        cluster.ok(&["restore", path.trim()]);
+        let result = client.wait(WORD, 0, TIMEOUT);
+        assert!(matches!(result, Err(Error::StaleEpoch(_))), "{result:?}");
+        client.reconnect();
+        for _ in 0..2 {
+            assert_eq!(client.wait(WORD, 0, TIMEOUT).expect("a wait"), Some(7));
+        }
+    }
+}
+
+#[test]
 fn the_server_checks_the_address_and_limits_the_sleep() {
     let cluster = servers(1);
     let mut peer = Peer::open(&tcp(&cluster, 0), &hello(&cluster, 0, Role::Client));
     for (addr, status) in [(4, Status::Unaligned), (u64::MAX - 7, Status::OutOfRange), (WORD, Status::Ok)] {
-        let body = encode(&Wait { addr, seen: 0, timeout_ms: u64::MAX, generation: None });
+        let body =
+            encode(&Wait { addr, until: Until::Differs(0), timeout_ms: u64::MAX, generation: None, fence: None });
         assert_eq!(peer.call(Kind::Wait as u8, 2, &body).status(), status);
         assert!(!cluster.client().notify(WORD).expect("a notification"), "no waiter remains");
     }

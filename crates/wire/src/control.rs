@@ -562,20 +562,41 @@ pub struct BackupStatus {
     pub error: String,
 }
 
-/// WAIT: the server replies at once if the word differs from `seen`, and otherwise after a NOTIFY or the timeout.
+/// WAIT: the server replies with the value of a word, a u64, when the word meets a condition or the time is over.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Wait {
     /// Address of the word, a multiple of 8.
     pub addr: u64,
-    /// Value that the client has read.
-    pub seen: u64,
+    /// The condition.
+    pub until: Until,
     /// Timeout in milliseconds. The server lowers it to [`crate::limits::MAX_SLEEP_MS`].
     pub timeout_ms: u64,
     /// Generation of the word's allocation, if it is checked.
     pub generation: Option<crate::Generation>,
+    /// Fencing token, if the client has one.
+    pub fence: Option<crate::meta::Fence>,
 }
 
-/// NOTIFY: the server wakes the connections that wait for a word. The reply tells whether there were any.
+/// Condition that ends a [`Wait`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Until {
+    /// The word has another value than this one.
+    Differs(u64),
+    /// The word has this value or a higher one.
+    AtLeast(u64),
+}
+
+impl Until {
+    /// Whether a word with this value ends the wait.
+    pub fn is_met_by(self, value: u64) -> bool {
+        match self {
+            Until::Differs(seen) => value != seen,
+            Until::AtLeast(minimum) => value >= minimum,
+        }
+    }
+}
+
+/// NOTIFY: the connections that wait for a word read it again. The reply tells whether there were any.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Notify {
     /// Address of the word.

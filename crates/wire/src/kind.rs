@@ -83,9 +83,9 @@ numbered! {
         Handover = 0x21 "handover",
         /// Creates a staging buffer for the connection.
         Stage = 0x22 "stage",
-        /// Sleeps while a word has a given value: a [`crate::control::Wait`].
+        /// Sleeps until a word meets a condition, and returns it: a [`crate::control::Wait`].
         Wait = 0x24 "wait",
-        /// Ends each WAIT for an address.
+        /// Lets each WAIT for an address read its word again.
         Notify = 0x25 "notify",
         /// Returns the status of a server, and the places and durations of its requests.
         Activity = 0x2c "activity",

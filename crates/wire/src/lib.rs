@@ -35,6 +35,7 @@ pub use problem::{NewMemory, Problem, ProblemKind, is_ready};
 pub use request::{
     Access, AccessRanges, Accumulation, AtomicReply, BatchItem, BatchItems, Cas16Reply, Generation, ITEM_HEADER,
     Malformed, Ranges, ReadReplicaReply, Request, emit_item, emit_item_generation, emit_reply_item, emit_write_head,
+    set_batch_stops,
 };
 pub use space::{AddressRange, OutOfRange, ServerRange, ServerRanges, Space};
 pub use status::Status;

@@ -14,6 +14,7 @@ pub use access::{Access, AccessRanges};
 pub use accumulation::Accumulation;
 pub use batch::{
     BatchItem, BatchItems, ITEM_HEADER, emit_item, emit_item_generation, emit_reply_item, emit_write_head,
+    set_batch_stops,
 };
 pub use generation::Generation;
 pub use ranges::Ranges;

@@ -102,6 +102,9 @@ impl ServedConnection {
             true => self.replies.remember_rejection(header.request_id),
             false => {}
         }
+        if was_executed && request.modifies() && self.context.replicas.is_none() && self.context.waiters.has_any() {
+            self.context.wake_waiters(&request);
+        }
         if let (Some(log), Some(started)) = (&self.context.oplog, started) {
             log.log(self.guard.id, &request, status, started.elapsed());
         }

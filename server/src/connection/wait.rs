@@ -1,6 +1,7 @@
-//! WAIT: the connection's thread sleeps while a word has the value that the client has seen. NOTIFY wakes it.
+//! WAIT: the connection's thread sleeps until a word meets a condition. A request that changes the word wakes it, and so
+//! does NOTIFY. The value in the reply comes from a READ, with all its checks.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use mcomp_net::ReceivedFrame;
 use mcomp_wire::control::{Notify, Wait, encode};
@@ -8,6 +9,7 @@ use mcomp_wire::{Header, Request, Status, limits};
 
 use super::control::decode;
 use super::{ConnectionEnd, ServedConnection, data};
+use crate::context::ServerContext;
 use crate::memory::{ConnectionMemory, RequestError};
 
 impl ServedConnection {
@@ -31,34 +33,57 @@ impl ServedConnection {
             Ok(Wait { addr, .. }) if !addr.is_multiple_of(8) => {
                 self.reject(frame.header, Status::Unaligned, &format!("address {addr} is not a multiple of 8"));
             }
-            Ok(wait) => match self.sleep_while_equal(wait) {
-                Ok(()) => self.reply_to_control(frame.header, &[]),
+            Ok(wait) => match self.sleep_until(&frame.header, &wait) {
+                Ok(value) => self.reply_to_control(frame.header, &encode(&value)),
                 Err((status, message)) => self.reply_error(frame.header, status, &message),
             },
         }
-        // The time of the reply tells something about the memory, so a cut withholds it.
+        // The reply has bytes of the memory, so a cut withholds it.
         self.replies_to_data = true;
         // The sleep is no part of the durations of requests.
         self.received_at = None;
         Ok(())
     }
 
-    /// Returns the rejection of the read, which is counted already.
-    fn sleep_while_equal(&mut self, Wait { addr, seen, timeout_ms, generation }: Wait) -> Result<(), (Status, String)> {
-        // The registration precedes the read. So either the read sees a change, or its notification finds the waiter.
-        let waiter = self.context.waiters.register(addr, self.guard.id);
-        // The reply has no bytes of the memory, so it is valid in every restore epoch.
-        let header = Header { restore_epoch: self.context.segment.restore_epoch(), ..Header::default() };
-        let read = (&header, &Request::Read { addr, len: 8 }, self.rights(generation, None), None);
-        let mut body = Vec::new();
-        let (status, _) =
-            data::execute(&self.context, &self.guard, read, ConnectionMemory::default(), &mut self.counters, &mut body);
-        if status != Status::Ok {
-            return Err((status, limits::sentence(&body)));
+    /// Returns the last value of the word, or the rejection of its read, which is counted already.
+    fn sleep_until(&mut self, header: &Header, wait: &Wait) -> Result<u64, (Status, String)> {
+        let serials = [wait.fence.map(|fence| fence.number), wait.generation.map(|generation| generation.get())];
+        for serial in serials.into_iter().flatten() {
+            data::wait_for_serial(&self.context, serial, &mut self.late_at);
         }
-        if body == seen.to_le_bytes() && !self.context.is_stopping() {
-            waiter.sleep(Duration::from_millis(timeout_ms.min(limits::MAX_SLEEP_MS)));
+        let deadline = Instant::now() + Duration::from_millis(wait.timeout_ms.min(limits::MAX_SLEEP_MS));
+        let request = Request::Read { addr: wait.addr, len: 8 };
+        loop {
+            let waiter = self.context.waiters.register(wait.addr, wait.until, self.guard.id);
+            let left = deadline.saturating_duration_since(Instant::now());
+            let read = (header, &request, self.rights(wait.generation, wait.fence), None);
+            let mut body = Vec::new();
+            let (status, _) = data::execute(
+                &self.context,
+                &self.guard,
+                read,
+                ConnectionMemory::default(),
+                &mut self.counters,
+                &mut body,
+            );
+            if status != Status::Ok {
+                return Err((status, limits::sentence(&body)));
+            }
+            let value = u64::from_le_bytes(body.try_into().expect("the bytes of the read"));
+            if wait.until.is_met_by(value) || left.is_zero() || self.context.is_stopping() {
+                return Ok(value);
+            }
+            waiter.sleep(left);
         }
-        Ok(())
+    }
+}
+
+impl ServerContext {
+    /// Wakes the connections that wait for the changes of a request. A replica wakes them when it stores a value.
+    #[inline(never)]
+    pub(super) fn wake_waiters(&self, request: &Request<'_>) {
+        for (addr, len) in request.access().writes.iter() {
+            self.waiters.wake(addr..addr.saturating_add(len), |addr| self.memory.peek(addr));
+        }
     }
 }

@@ -93,6 +93,9 @@ impl Replicas {
             self.store_fence(request, requester)?;
         }
         match *request {
+            Request::Batch(batch) if batch.stops() => {
+                Err(RequestError::new(Status::Malformed, "replicated memory accepts no batch that stops at a failure"))
+            }
             Request::Batch(batch) => {
                 self.batch(batch, requester, check_item, out);
                 Ok(())

@@ -2,11 +2,14 @@
 
 use mcomp_quorum::{Ballot, Gap, OpId, Proposal, Recalled, Register, Replica, Search};
 use mcomp_shm::{Accepted, REGISTER_BYTES, ReplicaState, Segment, SegmentReader};
+use mcomp_wire::BLOCK_SIZE;
 use mcomp_wire::replica::{BLOCK_LEN, BlockValue};
 
 use super::block_buffer::BlockBuffer;
 use super::block_contents::{self, BlockContents, BlockOpReply};
 use super::history::History;
+use crate::memory::word_of;
+use crate::waiters::Waiters;
 
 /// A replica. The caller holds the lock of the block's shard.
 pub(super) struct LocalReplica<'a> {
@@ -17,6 +20,8 @@ pub(super) struct LocalReplica<'a> {
     pub(super) is_member: bool,
     /// History of the shard, with the number of the block in the address space.
     history: Option<(&'a mut History, u64)>,
+    /// Connections that a stored value may wake, with the number of the block in the address space.
+    waiters: Option<(&'a Waiters, u64)>,
     /// Places at which searches in the history have ended without an outcome.
     pub(super) gaps: Vec<Gap>,
 }
@@ -24,7 +29,7 @@ pub(super) struct LocalReplica<'a> {
 impl<'a> LocalReplica<'a> {
     /// A replica without a history. `block` is its number in the segment.
     pub(super) fn new(segment: &'a Segment, block: u64, is_member: bool) -> LocalReplica<'a> {
-        LocalReplica { segment, block, is_member, history: None, gaps: Vec::new() }
+        LocalReplica { segment, block, is_member, history: None, waiters: None, gaps: Vec::new() }
     }
 
     /// The same replica with the history of its shard. `block` is its number in the address space.
@@ -32,15 +37,30 @@ impl<'a> LocalReplica<'a> {
         LocalReplica { history: Some((history, block)), ..self }
     }
 
+    /// The same replica, whose stored values wake connections. `block` is its number in the address space.
+    pub(super) fn with_waiters(self, waiters: &'a Waiters, block: u64) -> LocalReplica<'a> {
+        LocalReplica { waiters: Some((waiters, block)), ..self }
+    }
+
     /// Stores a value from a frame: see [`Replica::accept`].
     pub(super) fn store(&mut self, ballot: Ballot, promised: Ballot, value: &BlockValue<'_>) {
         let register = block_contents::to_segment(promised, ballot, value);
         self.segment.set_register(self.block, value.page.unwrap_or(&[0; BLOCK_LEN]), &register);
+        self.wake_waiters();
     }
 
     /// Copies a value from another segment. Returns false if that one has another value by now.
     pub(super) fn copy_from(&mut self, segment: &SegmentReader, wanted: Accepted, promised: Ballot) -> bool {
-        self.segment.take_register(self.block, segment, wanted, promised.to_bits())
+        let is_taken = self.segment.take_register(self.block, segment, wanted, promised.to_bits());
+        self.wake_waiters();
+        is_taken
+    }
+
+    /// The value may not be final yet. The read of a woken connection includes this replica, and so completes the round.
+    fn wake_waiters(&self) {
+        let Some((waiters, block)) = self.waiters.filter(|(waiters, _)| waiters.has_any()) else { return };
+        let peek = |addr| word_of(self.segment, self.block * BLOCK_SIZE + addr % BLOCK_SIZE);
+        waiters.wake(block * BLOCK_SIZE..(block + 1) * BLOCK_SIZE, peek);
     }
 }
 

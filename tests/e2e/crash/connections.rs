@@ -8,7 +8,7 @@ use std::io::{Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use mcomp_client::{AtomicOp, BatchOutcome, Cluster as Client, Error, Options, Outcome};
+use mcomp_client::{AtomicOp, BatchOutcome, Cluster as Client, Error, Options, Outcome, Signal};
 
 use crate::harness::{Setup, TIMEOUT, scaled, seed};
 
@@ -46,6 +46,29 @@ fn every_add_is_executed_once_when_connections_break() {
     assert_eq!(cluster.client().fetch_add(0, 0).expect("the counter is read"), total, "done as often as acknowledged");
     eprintln!("{total} adds over {broken} broken connections");
     assert!(total == ADDERS as u64 * adds && broken * 40 >= total.min(1600), "only {broken} connections broke");
+}
+
+#[test]
+fn every_signal_is_given_once_when_connections_break() {
+    const ROUNDS: u64 = 300;
+    let (seed, cluster) = (seed(), Setup::new(1, "16KiB").start_servers());
+    let proxy = TcpListener::bind("127.0.0.1:0").expect("a port for the proxy");
+    let proxy_address = proxy.local_addr().expect("its address");
+    let (direct, servers) = (cluster.client(), vec![proxy_address.to_string()]);
+    let options = Options { servers, unix: false, timeout: TIMEOUT, ..Options::from_config(&cluster.config()) };
+    let (stop, broken) = (AtomicBool::new(false), AtomicU64::new(0));
+    std::thread::scope(|scope| {
+        let (server, stop, broken) = (cluster.address(0), &stop, &broken);
+        scope.spawn(move || run_proxy(&proxy, &server, 4_000, seed, stop, broken));
+        let _stop = StopProxy { stop, proxy_address };
+        let client = Client::with_options(options).expect("a client");
+        for round in 1..=ROUNDS {
+            let (data, signal) = (round.to_le_bytes(), Signal { counters: &client, addr: 0 });
+            while completed(client.write_and_signal(8, &data, signal)).is_none() {}
+            assert_eq!(direct.read_vec(0, 16).expect("a read"), [data, data].concat());
+        }
+    });
+    assert!(broken.into_inner() > 0, "no connection broke");
 }
 
 /// Stops the proxy, also after a panic of an adder.

@@ -5,6 +5,8 @@
 //! contain a batch.
 //!
 //! An item with the flag `OWNED` has a generation between its header and its body. So one batch can use several allocations.
+//!
+//! The flag `STOPS` on an item makes the whole batch end at its first failure. The reply then ends with the failed item.
 
 use crate::{Generation, Kind, Malformed, Request, Status, limits};
 
@@ -13,6 +15,8 @@ pub const ITEM_HEADER: usize = 8;
 
 /// Flag of an item: a generation follows the header. The length does not include it.
 const OWNED: u8 = 1;
+/// Flag of an item: no item of the batch is executed after one that has failed.
+const STOPS: u8 = 2;
 
 /// Items of a batch, read in place from the frame.
 ///
@@ -27,6 +31,7 @@ pub struct BatchItems<'a> {
     /// Total length of the replies to requests. Computed while they are checked, because it is needed several times.
     reply_len: u32,
     modifies: bool,
+    stops: bool,
     newest_generation: Option<Generation>,
 }
 
@@ -39,6 +44,8 @@ pub struct BatchItem<'a> {
     pub status: u16,
     /// Generation of the allocation to which a request belongs, if it has one of its own.
     pub generation: Option<Generation>,
+    /// Whether the request makes its batch end at the first failure.
+    pub stops: bool,
     /// Body of the item.
     pub body: &'a [u8],
 }
@@ -47,7 +54,7 @@ impl<'a> BatchItems<'a> {
     /// Parses a batch of requests and checks every item.
     pub fn parse(body: &'a [u8]) -> Result<BatchItems<'a>, Malformed> {
         let (mut reply_bytes, mut touched_bytes, mut modifies) = (0u64, 0u64, false);
-        let mut newest_generation = None;
+        let (mut newest_generation, mut stops) = (None, false);
         let count = for_each_item(body, |item| {
             // Only replies have a status.
             if item.status != 0 {
@@ -56,6 +63,7 @@ impl<'a> BatchItems<'a> {
             if item.generation.is_some() {
                 newest_generation = newest_generation.max(item.generation);
             }
+            stops |= item.stops;
             match Request::parse_single(item.kind, item.body)? {
                 Request::Read { len, .. } => reply_bytes += len,
                 Request::Write { .. } => modifies = true,
@@ -77,6 +85,7 @@ impl<'a> BatchItems<'a> {
                     count: count as u32,
                     reply_len: reply_len as u32,
                     modifies,
+                    stops,
                     newest_generation,
                 })
             }
@@ -85,9 +94,17 @@ impl<'a> BatchItems<'a> {
 
     /// Parses the reply to a batch. It checks only the item headers.
     pub fn parse_reply(body: &'a [u8]) -> Result<BatchItems<'a>, Malformed> {
-        // Only requests have a generation.
-        let count = for_each_item(body, |item| item.generation.map_or(Ok(()), |_| Err(Malformed::Reserved)))?;
-        Ok(BatchItems { bytes: body, count: count as u32, reply_len: 0, modifies: false, newest_generation: None })
+        // Only requests have flags.
+        let has_flags = |item: BatchItem<'_>| item.generation.is_some() || item.stops;
+        let count = for_each_item(body, |item| if has_flags(item) { Err(Malformed::Reserved) } else { Ok(()) })?;
+        Ok(BatchItems {
+            bytes: body,
+            count: count as u32,
+            reply_len: 0,
+            modifies: false,
+            stops: false,
+            newest_generation: None,
+        })
     }
 
     /// The encoded items.
@@ -109,6 +126,11 @@ impl<'a> BatchItems<'a> {
     /// Whether a request of the batch may change memory.
     pub(crate) fn modifies(&self) -> bool {
         self.modifies
+    }
+
+    /// Whether the batch ends at its first failure.
+    pub fn stops(&self) -> bool {
+        self.stops
     }
 
     /// Number of items.
@@ -177,9 +199,14 @@ pub fn emit_write_head(addr: u64, len: usize, out: &mut Vec<u8>) {
 
 /// Gives a generation to the last item of a batch, which begins at `at`.
 pub fn emit_item_generation(generation: Generation, at: usize, out: &mut Vec<u8>) {
-    out[at + 1] = OWNED;
+    out[at + 1] |= OWNED;
     out.extend_from_slice(&generation.emit());
     out[at + ITEM_HEADER..].rotate_right(Generation::LEN);
+}
+
+/// Makes a batch end at its first failure. `items` has at least one item.
+pub fn set_batch_stops(items: &mut [u8]) {
+    items[1] |= STOPS;
 }
 
 /// Appends an item of a reply. `write` appends its body and returns its status.
@@ -223,13 +250,14 @@ fn split_item(bytes: &[u8]) -> Result<(BatchItem<'_>, &[u8]), Malformed> {
     let [kind, flags, ..] = head.to_le_bytes();
     let (generation, rest) = if flags == 0 { (None, rest) } else { split_generation(flags, rest)? };
     let (body, rest) = rest.split_at_checked((head >> 32) as usize).ok_or(Malformed::Short)?;
-    Ok((BatchItem { kind, status: (head >> 16) as u16, generation, body }, rest))
+    Ok((BatchItem { kind, status: (head >> 16) as u16, generation, stops: flags & STOPS != 0, body }, rest))
 }
 
 #[cold]
 fn split_generation(flags: u8, bytes: &[u8]) -> Result<(Option<Generation>, &[u8]), Malformed> {
-    if flags != OWNED {
-        return Err(Malformed::Reserved);
+    match flags & !STOPS {
+        0 => Ok((None, bytes)),
+        OWNED => Generation::parse(bytes).map(|(generation, rest)| (Some(generation), rest)),
+        _ => Err(Malformed::Reserved),
     }
-    Generation::parse(bytes).map(|(generation, rest)| (Some(generation), rest))
 }

@@ -9,6 +9,7 @@
 mod cluster;
 mod layout;
 mod leftovers;
+mod programs;
 mod report;
 mod scratch;
 mod steps;
@@ -22,7 +23,7 @@ use signal_hook::low_level::emulate_default_handler;
 use crate::exit::{CliError, Exit};
 use crate::flags::DemoArgs;
 use crate::globals::Globals;
-use crate::up::{Events, signal_name};
+use crate::up::{Events, end_with, signal_name};
 use cluster::DemoContext;
 use leftovers::RemovedLeftovers;
 use report::DemoReport;
@@ -30,7 +31,11 @@ use scratch::Scratch;
 use steps::DemoSteps;
 
 /// Runs the demo.
-pub(crate) fn run(globals: &Globals, _args: &DemoArgs) -> anyhow::Result<Exit> {
+pub(crate) fn run(globals: &Globals, args: &DemoArgs) -> anyhow::Result<Exit> {
+    if let Some(program) = args.program {
+        args.parent.die_with.map_or(Ok(()), end_with)?;
+        return programs::run_one(&globals.config()?, program.into());
+    }
     let events =
         Events::listen(&[SIGINT, SIGTERM, SIGHUP]).map_err(|error| CliError::io("listen for signals", &error))?;
     let result = run_steps(globals, &events);

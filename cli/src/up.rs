@@ -24,7 +24,7 @@ mod server_line;
 mod supervisor;
 mod wait_ready;
 
-pub(crate) use child::{LaunchError, Messages, Role, signal_name, wait_for_exit};
+pub(crate) use child::{LaunchError, Messages, Role, end_with, signal_name, wait_for_exit};
 pub(crate) use control::ControlRequest;
 pub(crate) use events::{Events, stop_signals};
 pub(crate) use local_processes::LocalProcesses;

@@ -1,6 +1,6 @@
 //! Code shared by the commands that run until a signal arrives: `server`, `snapshotter`, `gateway` and `pager`.
 
-use std::io::{self, Write};
+use std::io::Write;
 use std::os::unix::net::UnixStream;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -11,18 +11,17 @@ use mcomp_net::is_local;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno;
-use rustix::process::{Pid, Signal, getppid, set_parent_process_death_signal};
 use serde::Serialize;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use signal_hook::iterator::backend::SignalDelivery;
 use signal_hook::iterator::exfiltrator::SignalOnly;
 use signal_hook::low_level::signal_name;
 
-use crate::exit::{CliError, Exit};
+use crate::exit::CliError;
 use crate::flags::ParentFlag;
 use crate::globals::Globals;
 use crate::output;
-use crate::up::stop_signals;
+use crate::up::{end_with, stop_signals};
 
 /// Reason why a wait for signals has ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -129,20 +128,6 @@ impl StopSignals {
 
 fn has_terminal() -> bool {
     rustix::fs::open("/dev/tty", OFlags::CLOEXEC, Mode::empty()).map_or_else(|errno| errno == Errno::MFILE, |_| true)
-}
-
-fn end_with(parent: u32) -> anyhow::Result<()> {
-    set_parent_process_death_signal(Some(Signal::TERM))
-        .map_err(|errno| CliError::io("tie this process to its parent", &io::Error::from(errno)))?;
-    // If the parent ended before the call above, the kernel sends no signal.
-    let is_parent = getppid().map(Pid::as_raw_nonzero).is_some_and(|pid| u32::try_from(pid.get()) == Ok(parent));
-    match is_parent {
-        true => Ok(()),
-        false => {
-            let text = format!("process {parent} of --die-with is not the parent of this process, or it has ended");
-            Err(CliError::new(Exit::UNAVAILABLE, "unavailable", text).into())
-        }
-    }
 }
 
 /// The configured id, or that of the only server whose address belongs to this machine.

@@ -2,6 +2,7 @@
 
 use std::ffi::OsString;
 use std::path::PathBuf;
+use std::process::Command;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -62,6 +63,11 @@ impl<'e> DemoContext<'e> {
                 Err(error) => return Err(CliError::from(error).into()),
             }
         }
+    }
+
+    /// The command `mcomp demo` for a child that uses the cluster of `config`.
+    pub(super) fn child_command(&self, config: &Config) -> Command {
+        self.launch(config).child_command(&["demo"])
     }
 
     /// Fails if a signal asked the demo to stop.

@@ -14,6 +14,7 @@ use serde_json::json;
 
 use super::cluster::{DemoCluster, DemoContext};
 use super::layout::{Layout, SERVERS_AFTER, SERVERS_BEFORE};
+use super::programs::{self, NUMBERS_EACH, PROGRAMS};
 use super::report::{DemoReport, StepResult};
 use super::writers::{Counts, WRITERS, Writers, check_instant, read_counts, wrong};
 use crate::exit::{CliError, Exit};
@@ -69,6 +70,7 @@ impl<'c, 'e> DemoSteps<'c, 'e> {
         self.step(report, "restore", || self.restore(&snapshot, &mut second))?;
         let second = second.expect("the step has started the cluster");
         self.step(report, "compare", || self.compare(&second.cluster, crc32, &snapshot))?;
+        self.step(report, "share", || self.share(&second))?;
         self.step(report, "clean up", || self.clean_up(second))
     }
 
@@ -209,6 +211,20 @@ impl<'c, 'e> DemoSteps<'c, 'e> {
             format!("counters {counts:?}: each writer increments them in this order, on two servers,"),
             format!("so each is at least the next one, and the first is at most {WRITERS} above the last"),
         ];
+        Ok(result)
+    }
+
+    fn share(&self, running: &DemoCluster<'e>) -> anyhow::Result<StepResult> {
+        let DemoCluster { config, cluster, .. } = running;
+        let sums = programs::run_all(config, cluster, || self.context.child_command(config))?;
+        let (pagers, way) = match programs::can_use_pagers() {
+            true => (PROGRAMS, format!("on {PROGRAMS} pagers, as on {PROGRAMS} machines,")),
+            false => (0, "without pagers, because userfaultfd is not available,".to_owned()),
+        };
+        let text = format!("{PROGRAMS} programs {way} shared an array through pointers");
+        let mut result = StepResult::new(text, json!({ "programs": PROGRAMS, "pagers": pagers, "sums": sums }));
+        result.details =
+            vec![format!("each stored {NUMBERS_EACH} squares, and found the right sum of the other's: {sums:?}")];
         Ok(result)
     }
 

@@ -96,12 +96,19 @@ Examples:
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Starts three servers on free local ports, stores a file, takes a snapshot during writes, and restores it on two servers. \
+Two programs then share an array through pointers. \
 Needs no configuration, and removes everything at the end.
 
 Examples:
   mcomp demo
   mcomp demo --json")]
-pub(crate) struct DemoArgs {}
+pub(crate) struct DemoArgs {
+    /// Run one of the programs that share an array
+    #[arg(long, value_name = "NUMBER", hide = true)]
+    pub(crate) program: Option<u8>,
+    #[command(flatten)]
+    pub(crate) parent: ParentFlag,
+}
 
 /// `mcomp server`.
 #[derive(Args, Debug)]

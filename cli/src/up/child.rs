@@ -20,7 +20,9 @@ use std::thread;
 use std::time::Duration;
 
 use rustix::io::Errno;
-use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process, waitid};
+use rustix::process::{
+    Pid, Signal, WaitId, WaitIdOptions, getppid, kill_process, set_parent_process_death_signal, waitid,
+};
 use serde::{Deserialize, Serialize};
 
 use super::events::ProcessEvent;
@@ -160,6 +162,20 @@ impl Child {
         if process.is_some() {
             // This fails only for a zombie, which needs no signal.
             let _ = kill_process(pid_of(self.pid), signal);
+        }
+    }
+}
+
+pub(crate) fn end_with(parent: u32) -> anyhow::Result<()> {
+    set_parent_process_death_signal(Some(Signal::TERM))
+        .map_err(|errno| CliError::io("tie this process to its parent", &io::Error::from(errno)))?;
+    // If the parent ended before the call above, the kernel sends no signal.
+    let is_parent = getppid().map(Pid::as_raw_nonzero).is_some_and(|pid| u32::try_from(pid.get()) == Ok(parent));
+    match is_parent {
+        true => Ok(()),
+        false => {
+            let text = format!("process {parent} of --die-with is not the parent of this process, or it has ended");
+            Err(CliError::new(Exit::UNAVAILABLE, "unavailable", text).into())
         }
     }
 }

@@ -56,8 +56,13 @@ impl Launch {
     }
 
     fn command(&self, role: Role) -> Command {
+        self.child_command(&[role.subcommand(), "--id", &role.id().to_string()])
+    }
+
+    /// The command of a child that ends with this process.
+    pub(crate) fn child_command(&self, words: &[&str]) -> Command {
         let mut command = Command::new(&self.program);
-        command.arg(role.subcommand()).args(["--id", &role.id().to_string()]).args(&self.flags);
+        command.args(words).args(&self.flags);
         command.args(["--die-with", &std::process::id().to_string()]);
         for name in &self.hidden_variables {
             command.env_remove(name);

@@ -14,7 +14,7 @@ use super::{NO_PROCESSES, processes, segments, signal_pid, wait_for_no_process};
 use crate::harness::{TIMEOUT, lines_of, mcomp, wait_until};
 
 /// The steps of the demo.
-const STEPS: [&str; 8] = ["start", "store", "read", "snapshot", "stop", "restore", "compare", "clean up"];
+const STEPS: [&str; 9] = ["start", "store", "read", "snapshot", "stop", "restore", "compare", "share", "clean up"];
 
 /// A demo with its own temporary folder. Dropping it kills the process and removes its segments.
 #[derive(Debug)]

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use mcomp_client::meta::{self, AllocationSpec, Fence, Replaces};
 use mcomp_client::{
     AccumulateOp, AtomicOp, BatchOutcome, Cluster as Client, ElementType, Error, Grade, Options, Outcome,
-    RenewedSession, Session, Status,
+    RenewedSession, Session, Signal, Status,
 };
 use mcomp_config::{Config, Search};
 use pyo3::IntoPyObjectExt;
@@ -42,6 +42,9 @@ pub(crate) struct Cluster {
 
 /// An operation, the client or handle of its address, the address, and an operand.
 type BatchItem<'py> = (String, Bound<'py, Cluster>, u64, Bound<'py, PyAny>);
+
+/// A handle, and the address of a word in it.
+type Counter<'py> = (Bound<'py, Cluster>, u64);
 
 /// An allocation at the time of the call.
 #[pyclass(frozen, module = "mcomp._core")]
@@ -113,6 +116,24 @@ impl Cluster {
             }
             (error, _) => error,
         }
+    }
+
+    /// Runs a write that increments the word at `addr` of `counters`.
+    fn signal(
+        &self,
+        py: Python<'_>,
+        (counters, addr): (&Cluster, u64),
+        write: impl FnOnce(&Client, Signal<'_>) -> Result<(), Error> + Send,
+    ) -> PyResult<()> {
+        // The error of an allocation that has ended does not say which one it was.
+        let with_name = |error| match counters.client.read_vec(addr, 8) {
+            Err(ended @ Error::Metadata { status: Status::NotFound, .. }) => counters.with_name(ended),
+            _ => self.with_name(error),
+        };
+        call(py, || match write(&self.client, Signal { counters: &counters.client, addr }) {
+            Err(error @ Error::Metadata { status: Status::NotFound, .. }) => Err(with_name(error)),
+            result => result,
+        })
     }
 
     /// Runs a command. If the session turns out to have ended, for example with a restore, a new one runs it.
@@ -291,6 +312,39 @@ impl Cluster {
 
     fn notify(&self, py: Python<'_>, addr: u64) -> PyResult<bool> {
         self.access(py, |client| client.notify(addr))
+    }
+
+    /// Waits until `parties` callers have arrived at 8 bytes, at most for `timeout` seconds. Returns the number of the round.
+    fn barrier_at(&self, py: Python<'_>, addr: u64, parties: u32, timeout: Option<f64>) -> PyResult<u64> {
+        let timeout = time_limit(timeout)?;
+        self.access(py, |client| client.barrier(addr, parties)?.wait(timeout))
+    }
+
+    /// Like `write`, and then adds 1 to the 8 bytes of `signal`, a handle and an address.
+    fn write_and_signal(
+        &self,
+        py: Python<'_>,
+        addr: u64,
+        data: &Bound<'_, PyAny>,
+        signal: Counter<'_>,
+    ) -> PyResult<()> {
+        let buffer = Buffer::readable(data)?;
+        let bytes = buffer.bytes();
+        self.signal(py, (signal.0.get(), signal.1), |client, signal| client.write_and_signal(addr, bytes, signal))
+    }
+
+    /// Like `scatter`, with the signal of `write_and_signal`.
+    fn scatter_and_signal(
+        &self,
+        py: Python<'_>,
+        offsets: Offsets,
+        length: usize,
+        data: &Bound<'_, PyAny>,
+        signal: Counter<'_>,
+    ) -> PyResult<()> {
+        let buffer = Buffer::readable(data)?;
+        let (bytes, counter) = (buffer.bytes(), (signal.0.get(), signal.1));
+        self.signal(py, counter, |client, signal| client.scatter_and_signal(&offsets.0, length, bytes, signal))
     }
 
     /// Sends items together. Returns the value or the exception of each.

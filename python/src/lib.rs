@@ -3,12 +3,14 @@
 //! The module `mcomp` in `python/mcomp` has the interface for programs. This part only converts arguments, releases the
 //! global interpreter lock during each call, and turns errors into exceptions.
 //!
-//! `unsafe` code is in `buffer.rs` only: the memory of Python's buffers belongs to the interpreter.
+//! `unsafe` code is in `buffer.rs` and `subclass.rs` only: Python's buffers and classes belong to the interpreter.
 
 #[expect(unsafe_code, reason = "the memory of buffers belongs to the interpreter")]
 mod buffer;
 mod cluster;
 mod error;
+#[expect(unsafe_code, reason = "a class with a slot in C")]
+mod subclass;
 
 use std::ffi::OsString;
 
@@ -22,6 +24,8 @@ mod _core {
     use super::buffer::{Mapping, Pinned, ReleaseMapping, Unbuffered, address_of};
     #[pymodule_export]
     use super::cluster::{Allocation, Cluster, Lock};
+    #[pymodule_export]
+    use super::subclass::plain_copies;
     #[pymodule_export]
     use super::{main, printable};
 }

@@ -20,9 +20,11 @@ from mcomp import (
     _core,
     _display,
     _label,
+    _mapped,
     _mappings,
     _ndarrays,
     _shards,
+    _signals,
     _transfer,
     _values,
 )
@@ -211,6 +213,20 @@ class Array(Operators):
         self._read(view, np.asarray(out))
         return out
 
+    def write(self, index: Any, values: ArrayLike, *, signal: tuple[Array, Any] | None = None) -> None:
+        """Like `a[index] = values`. With `signal=(counters, i)`, it then adds 1 to the integer `counters[i]`, exactly once.
+
+        A process that sees the new count also sees all values. The count never grows after an incomplete write. Up to 1 MiB
+        take one round trip if one server without replicas has the elements and the counter, and otherwise two.
+        """
+        if signal is None:
+            self[index] = values
+            return
+        if not (isinstance(signal, (tuple, list)) and len(signal) == 2 and isinstance(signal[0], Array)):
+            raise TypeError(f"signal={signal!r} is no counter: give a pair of an mcomp.Array and an index")
+        counter = signal[0]._counter(signal[1])
+        _signals.write(self._handle, *self._assignment(index, values), self._name, counter)
+
     def _read(self, view: View, out: NDArray[Any]) -> NDArray[Any]:
         _transfer.read(self._handle, *view.in_memory_order(out, self._order), self._name)
         return out
@@ -259,6 +275,8 @@ class Array(Operators):
         Mode "r" gives an array for reading only. A store that ignores NumPy's flag ends the process. For an array that was
         attached with mode "r+", that protection ends when this process also maps it for writing.
 
+        The result is a subclass of ndarray. Its views pickle by name, and its copies are plain arrays.
+
         `prefetch` fetches all pages now. That saves round trips if the accesses are random.
         """
         _check_mode(mode)
@@ -272,7 +290,21 @@ class Array(Operators):
             mapping.prefetch(*self._bytes())
         memory = memoryview(mapping)
         # `frombuffer` keeps the view, so `setflags` cannot make a read-only array writable.
-        return self._in(np.frombuffer(memory.toreadonly() if is_read_only else memory, "u1"), self._whole.offset)
+        return _mapped.new(self, np.frombuffer(memory.toreadonly() if is_read_only else memory, "u1"), self._whole)
+
+    def __dlpack__(
+        self,
+        *,
+        stream: Any = None,
+        max_version: tuple[int, int] | None = None,
+        dl_device: tuple[int, int] | None = None,
+        copy: bool | None = None,
+    ) -> Any:
+        """Exports the result of `mapped`, or with `copy=True` that of `read`. Otherwise it raises `BufferError`."""
+        return _mapped.to_dlpack(self, self.dtype, copy, stream=stream, max_version=max_version, dl_device=dl_device)
+
+    def __dlpack_device__(self) -> tuple[int, int]:
+        return _mapped.DLPACK_CPU
 
     @contextmanager
     def map_release(self) -> Iterator[NDArray[Any]]:
@@ -284,7 +316,7 @@ class Array(Operators):
         self._check_writable()
         start, end = self._bytes()
         memory = self._handle.map_release(start, end - start)
-        array = self._in(memory, 0)
+        array = np.ndarray(self.shape, self.dtype, memory, 0, self._whole.strides)
         try:
             yield array
         finally:
@@ -293,9 +325,6 @@ class Array(Operators):
             memory.release()
         except NotFoundError as error:
             raise make("not_found", f"{self.name!r} was removed or replaced during the block: attach it again") from error
-
-    def _in(self, memory: Any, offset: int) -> NDArray[Any]:
-        return np.ndarray(self.shape, self.dtype, memory, offset, self._whole.strides)
 
     # Atomic operations
 
@@ -341,8 +370,21 @@ class Array(Operators):
         return _from_bits(view, bits)
 
     def notify(self, index: Any) -> bool:
-        """Lets all callers of `wait` for this integer read it again. Returns whether any of them was asleep."""
+        """Lets all callers of `wait` for this integer read it again, after a mapped store. Returns whether any slept."""
         return self._handle.notify(self._integer(index).offset)
+
+    def barrier(self, index: Any, parties: int, timeout: float | None = None) -> int:
+        """Waits until `parties` callers have arrived at one integer of 8 bytes, and returns the number of the round, from 1.
+
+        The integer is zero before the first round, and counts all arrivals. A call takes two round trips. After `timeout`
+        seconds it takes its arrival back, and raises `TimeoutError`.
+        """
+        handle, offset = self._counter(index)
+        return handle.barrier_at(offset, _signals.parties_of(parties), timeout)
+
+    def _counter(self, index: Any) -> _signals.Counter:
+        self._check_writable()
+        return self._handle, self._integer(index).offset
 
     def _integer(self, index: Any) -> View:
         view = self._whole.select(index)

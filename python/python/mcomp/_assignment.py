@@ -8,13 +8,14 @@ import numpy as np
 from numpy.typing import NDArray
 
 from mcomp._index import Kind
+from mcomp._ndarrays import is_plain
 from mcomp._view import View, is_element
 
 
 def elements(view: View, index: Any, value: Any) -> NDArray[Any]:
     """The elements that `array[index] = value` stores. `view` is that of the index."""
-    if type(value) is np.ndarray and value.dtype == view.dtype and value.shape == view.shape:
-        return value
+    if is_plain(value) and value.dtype == view.dtype and value.shape == view.shape:
+        return np.asarray(value)
     is_record = view.dtype.names is not None
     # Only the shape of the target tells a sequence of records from one of fields.
     is_ambiguous = is_record and not isinstance(value, np.ndarray)

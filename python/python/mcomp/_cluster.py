@@ -134,8 +134,8 @@ class Cluster:
     def wait(self, place: Place, seen: int, timeout: float | None = None) -> int:
         """Sleeps until an unsigned integer of 8 bytes differs from `seen`, and returns it.
 
-        The writer calls `notify` after its change. Otherwise the change is found within a second. Raises `TimeoutError`
-        after `timeout` seconds.
+        Each call that changes the integer ends the wait. A store through a mapping needs `notify`, or is found within a
+        second. Raises `TimeoutError` after `timeout` seconds.
         """
         handle, addr, _ = locate(self._core, place, 8)
         value = handle.wait(addr, operator.index(seen) % 2**64, timeout)

@@ -1,34 +1,31 @@
-! Doubles an array in place. Python has made it: mcomp.put("field", numpy.arange(10.0))
+! Doubles a matrix in place, and stores the sums of its columns in a new array. Python has made the matrix:
+!     mcomp.put("field", numpy.asfortranarray(numpy.arange(6.0).reshape(2, 3)))
+include "mcomp.f90"
+
 program scale_field
-    use, intrinsic :: iso_c_binding
+    use mcomp
     implicit none
 
-    interface
-        integer(c_int) function mcomp_connect(config, cluster) bind(c)
-            import
-            type(c_ptr), value :: config
-            type(c_ptr), intent(out) :: cluster
-        end function
-        integer(c_int) function mcomp_map(cluster, place, mapping, memory, bytes) bind(c)
-            import
-            type(c_ptr), value :: cluster
-            character(kind=c_char), intent(in) :: place(*)
-            type(c_ptr), intent(out) :: mapping, memory
-            integer(c_size_t), intent(out) :: bytes
-        end function
-        integer(c_int) function mcomp_sync(mapping) bind(c)
-            import
-            type(c_ptr), value :: mapping
-        end function
-    end interface
+    type(c_ptr) :: cluster, field_handle, sums_handle, mapping, memory
+    integer(c_int64_t) :: lengths(2)
+    real(c_double), pointer :: field(:, :)
+    real(c_double), allocatable :: sums(:)
 
-    type(c_ptr) :: cluster, mapping, memory
-    integer(c_size_t) :: bytes
-    real(c_double), pointer :: field(:)
-
-    if (mcomp_connect(c_null_ptr, cluster) /= 0) error stop "cannot read mcomp.cfg"
-    if (mcomp_map(cluster, "field" // c_null_char, mapping, memory, bytes) /= 0) error stop "cannot map field"
-    call c_f_pointer(memory, field, [bytes / 8])
+    call check(mcomp_connect(cluster))
+    call check(mcomp_open_array(cluster, "field", "float64", lengths, field_handle))
+    call check(mcomp_map(field_handle, mapping, memory))
+    call c_f_pointer(memory, field, lengths)
     field = 2 * field
-    if (mcomp_sync(mapping) /= 0) error stop "the mapping has ended"
+    call check(mcomp_sync(mapping))
+
+    allocate (sums, source=sum(field, dim=1))
+    call check(mcomp_create_array(cluster, "sums", "float64", lengths(2:2), sums_handle))
+    call check(mcomp_write(sums_handle, 0_c_int64_t, sums, 8 * size(sums, kind=c_size_t)))
+
+contains
+
+    subroutine check(code)
+        integer(c_int), intent(in) :: code
+        if (code /= 0) error stop mcomp_message()
+    end subroutine
 end program

@@ -26,6 +26,7 @@ extern "C" {
 
 #define MCOMP_ABI_VERSION 1
 #define MCOMP_FOREVER UINT64_MAX
+#define MCOMP_MAX_DIMS 32
 
 enum {
     MCOMP_OK = 0,
@@ -93,6 +94,22 @@ int mcomp_shard(const mcomp *handle, size_t index, uint32_t *server, uint64_t *o
 /* Finds the first server on this machine, or returns MCOMP_NO. */
 int mcomp_local_server(const mcomp *cluster, uint32_t *server);
 
+/* Allocates an array of zeros that Python can attach, and makes its handle. `dtype` is one of NumPy's bool, int8 to int64,
+ * uint8 to uint64, float16 to float64, complex64 and complex128, or a short form such as "f8". In order 'C' the last index runs
+ * fastest, in order 'F' the first one. */
+int mcomp_create_array(const mcomp *cluster, const char *name, const char *dtype, char order, size_t ndim,
+                       const uint64_t *shape, mcomp **handle);
+/* Like mcomp_create_array, with the servers of mcomp_alloc_on. Several servers divide the first dimension, in order 'C' only. */
+int mcomp_create_array_on(const mcomp *cluster, const char *name, const char *dtype, char order, size_t ndim,
+                          const uint64_t *shape, const uint32_t *servers, size_t count, mcomp **handle);
+/* Like mcomp_open, and stores the `ndim` lengths of the array in `shape`. Returns MCOMP_USAGE unless the array has this dtype
+ * and this number of dimensions, and its elements follow each other in this order without gaps. */
+int mcomp_open_array(const mcomp *cluster, const char *name, const char *dtype, char order, size_t ndim, uint64_t *shape,
+                     mcomp **handle);
+/* Describes any array of the types above, also one with `align_rows`. *dtype is a name such as "float64", and stays valid.
+ * `shape` and `strides` have space for MCOMP_MAX_DIMS numbers. Element (i, j) has the offset i * strides[0] + j * strides[1]. */
+int mcomp_describe_array(const mcomp *handle, const char **dtype, size_t *ndim, uint64_t *shape, uint64_t *strides);
+
 /* The buffer may lie in a mapping, also in one of the same bytes. The result is that of memmove(3). A read
  * into a read-only mapping returns MCOMP_USAGE. */
 int mcomp_read(const mcomp *cluster, uint64_t addr, void *into, size_t len);
@@ -121,11 +138,16 @@ int mcomp_accumulate(const mcomp *cluster, int op, int type, const uint64_t *off
 int mcomp_fetch_add(const mcomp *cluster, uint64_t addr, uint64_t delta, uint64_t *previous);
 int mcomp_compare_exchange(const mcomp *cluster, uint64_t addr, uint64_t expected, uint64_t desired, uint64_t *previous);
 
-/* Sleeps until the word differs from `seen`, or returns MCOMP_TIMED_OUT. The writer calls mcomp_notify after its change.
- * Otherwise the change is found within a second. */
+/* Writes like mcomp_write, and then adds 1 to the word at `counter` in `counters`. The word never grows after an incomplete
+ * write. Up to 1 MiB take one round trip if one server without replicas has the bytes and the word, and otherwise two. */
+int mcomp_write_signal(const mcomp *cluster, uint64_t addr, const void *data, size_t len, const mcomp *counters,
+                       uint64_t counter);
+/* Sleeps until the word differs from `seen` or reaches `minimum`, or returns MCOMP_TIMED_OUT. Each call that changes the word
+ * wakes its waiters. A store through a mapping needs mcomp_notify, or is found within a second. */
 int mcomp_wait(const mcomp *cluster, uint64_t addr, uint64_t seen, uint64_t timeout_ms, uint64_t *value);
+int mcomp_wait_at_least(const mcomp *cluster, uint64_t addr, uint64_t minimum, uint64_t timeout_ms, uint64_t *value);
 int mcomp_notify(const mcomp *cluster, uint64_t addr);
-/* Waits until `parties` callers have arrived at the word, which is zero before its first use. */
+/* Waits until `parties` callers have arrived at the word, which is zero before its first use. That takes two round trips. */
 int mcomp_barrier(const mcomp *cluster, uint64_t addr, uint32_t parties, uint64_t timeout_ms);
 
 /* Maps `place`, which is NAME or NAME[FROM:TO], as *len bytes at *data. With NULL, maps the allocation of a handle. The

@@ -4,7 +4,9 @@ use std::cell::RefCell;
 use std::ffi::{CString, c_char, c_int};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-use mcomp_client::{Error, printable};
+use mcomp_client::{Cluster, Error, printable};
+
+use crate::arguments::required;
 
 /// A failed call. The code is the exit code of the command `mcomp`.
 #[derive(Default)]
@@ -43,6 +45,11 @@ pub(crate) fn code_of(call: impl FnOnce() -> Result<(), Failure>) -> c_int {
     // A handler of `atexit` runs after the variables of its thread have ended.
     let _ = LAST.try_with(|last| last.replace(failure));
     code
+}
+
+/// Like [`code_of`], for a function whose first argument is a cluster or a handle.
+pub(crate) fn with(cluster: Option<&Cluster>, call: impl FnOnce(&Cluster) -> Result<(), Error>) -> c_int {
+    code_of(|| Ok(call(required(cluster, "cluster")?)?))
 }
 
 #[unsafe(no_mangle)]

@@ -5,29 +5,27 @@
 #![expect(unsafe_code, reason = "exported names, and memory of the caller")]
 
 mod arguments;
+mod array;
 mod failure;
+mod label;
 mod placement;
+mod signal;
 
 use std::ffi::{OsStr, c_int};
 use std::ops::Range;
 use std::os::unix::ffi::OsStrExt;
 use std::ptr::NonNull;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
 
 use mcomp_client::meta::{Allocation, AllocationSpec};
 use mcomp_client::{AccumulateOp, Cancellation, Cluster, ElementType, Error, Mapping, Options, PinnedPages, Place};
 use mcomp_config::{Config, Search};
 
 use crate::arguments::{Out, Text, buffer, constant, required};
-use crate::failure::{Failure, code_of};
+use crate::failure::{code_of, with};
 
 /// Whether waits end. Relaxed: it guards no data.
 static IS_CANCELLED: AtomicBool = AtomicBool::new(false);
-
-fn with(cluster: Option<&Cluster>, call: impl FnOnce(&Cluster) -> Result<(), Error>) -> c_int {
-    code_of(|| Ok(call(required(cluster, "cluster")?)?))
-}
 
 fn find(cluster: &Cluster, name: &Text) -> Result<Allocation, Error> {
     Place::Named { name: name.required("name")?.to_owned(), from: 0, to: None }.allocation(cluster)
@@ -210,32 +208,6 @@ extern "C" fn mcomp_compare_exchange(
     previous: Out<'_, u64>,
 ) -> c_int {
     with(cluster, |cluster| cluster.compare_exchange(addr, expected, desired).map(|done| previous.set(done.previous)))
-}
-
-#[unsafe(no_mangle)]
-extern "C" fn mcomp_wait(
-    cluster: Option<&Cluster>,
-    addr: u64,
-    seen: u64,
-    timeout_ms: u64,
-    value: Out<'_, u64>,
-) -> c_int {
-    code_of(|| {
-        let changed = required(cluster, "cluster")?.wait(addr, seen, Duration::from_millis(timeout_ms))?;
-        let timeout = || Failure::timeout(&format!("the word at {addr} is still {seen} after {timeout_ms} ms"));
-        value.set(changed.ok_or_else(timeout)?);
-        Ok(())
-    })
-}
-
-#[unsafe(no_mangle)]
-extern "C" fn mcomp_notify(cluster: Option<&Cluster>, addr: u64) -> c_int {
-    with(cluster, |cluster| cluster.notify(addr).map(drop))
-}
-
-#[unsafe(no_mangle)]
-extern "C" fn mcomp_barrier(cluster: Option<&Cluster>, addr: u64, parties: u32, timeout_ms: u64) -> c_int {
-    with(cluster, |cluster| cluster.barrier(addr, parties)?.wait(Duration::from_millis(timeout_ms)).map(drop))
 }
 
 #[unsafe(no_mangle)]

@@ -2,6 +2,7 @@
 
 import os
 import shutil
+import subprocess
 import sys
 
 import mcomp
@@ -21,7 +22,7 @@ def build(tmp_path_factory):
         flags = run("pkg-config", "--cflags", "--libs", "--static", prefix / "lib/pkgconfig/mcomp.pc")
         flags = flags.replace("-lmcomp", "-l:libmcomp.a") if is_static else f"{flags} -Wl,-rpath,{prefix}/lib"
         options = "-Wall", "-Wextra", "-Werror", "-Wl,--as-needed"
-        run(compiler, *options, CAPI / source, *flags.split(), "-o", prefix / "program")
+        run(compiler, *options, CAPI / source, *flags.split(), "-o", prefix / "program", cwd=prefix)
         return prefix / "program"
 
     yield build
@@ -78,7 +79,49 @@ def test_a_mapping_continues_after_dlclose(build, machine):
 
 @pytest.mark.skipif(not (shutil.which("gfortran") or os.getenv("MCOMP_TEST_ALL")), reason="gfortran is not installed")
 def test_fortran_changes_an_array_of_python(build):
-    field = mcomp.put("field", np.arange(10.0))
-    run(build("gfortran", "examples/scale.f90"))
-    assert field[...].tolist() == list(range(0, 20, 2))
+    field = mcomp.put("field", np.asfortranarray(np.arange(6.0).reshape(2, 3)))
+    program = build("gfortran", "examples/scale.f90")
+    run(program)
+    assert (field[...].tolist(), mcomp.attach("sums")[...].tolist()) == ([[0, 2, 4], [6, 8, 10]], [6, 10, 14])
+    mcomp.remove("sums")
+    mcomp.put("field", np.zeros((2, 3)), replace=True)
+    assert '"field" has order C' in subprocess.run(program, capture_output=True, text=True, check=False).stderr
     mcomp.remove("field")
+
+
+def test_c_and_python_have_the_same_arrays(build):
+    with mcomp.scratch(3, "8MiB"):
+        matrix, counters = mcomp.create("py/matrix", (4, 3), "f8"), mcomp.create("py/counters", 2, "i8")
+        mcomp.create("py/aligned", (4, 3), "f8", align_rows=True)
+        mcomp.create("py/swapped", 4, ">f8")
+        mcomp.alloc(8, "py/bytes")
+        run(build("cc", "tests/arrays.c"), timeout=TIMEOUT)
+        assert (matrix[:2].tolist(), counters[...].tolist()) == ([[0, 0, 0], [1, 2, 3]], [0, 1])
+        assert mcomp.attach("c/c")[...].tolist() == [[0, 1, 2], [3, 4, 5]]
+        assert mcomp.attach("c/f")[...].tolist() == [[0, 2, 4], [1, 3, 5]]
+        twins = {
+            "f": mcomp.create("py/f", (2, 3), "i4", order="F"),
+            "scalar": mcomp.create("py/scalar", (), bool),
+            "empty": mcomp.create("py/empty", (0, 3), complex),
+            "on": mcomp.create("py/on", (3000, 100), "f4", order="F", server=2),
+            "split": mcomp.create("py/split", (3000, 100), "f4", split=[2, 0]),
+            "all": mcomp.create("py/all", (3000, 100), "f4", split=True),
+        }
+        for name, twin in twins.items():
+            array = mcomp.attach(f"c/{name}")
+            assert array._allocation.labels == twin._allocation.labels
+            assert name not in ("on", "split", "all") or array.shards == twin.shards
+
+
+def test_python_watches_a_simulation_and_reads_its_checkpoints(build):
+    program = build("cc", ROOT / "python/examples/simulation.c")
+    output = run(sys.executable, ROOT / "python/examples/simulation.py", program, timeout=2 * TIMEOUT)
+    plate, expected = np.zeros((64, 64)), {}
+    plate[0] = 100
+    for step in range(1, 201):
+        plate[1:-1, 1:-1] = (plate[:-2, 1:-1] + plate[2:, 1:-1] + plate[1:-1, :-2] + plate[1:-1, 2:]) / 4
+        expected[step] = f"{plate[8, 32]:.2f} degrees"
+    assert output.splitlines() == [
+        *(f"step {step}: the probe has {expected[step]}" for step in (100, 200)),
+        *(f"checkpoint of step {step}: (64, 64) cells, {expected[step]} at the probe" for step in (100, 200)),
+    ]

@@ -1,0 +1,165 @@
+//! Functions that create and open allocations with a dtype and a shape. Python attaches the same arrays.
+
+use std::ffi::{c_char, c_int};
+use std::ptr::NonNull;
+
+use mcomp_client::meta::AllocationSpec;
+use mcomp_client::{Cluster, Error, split_rows};
+
+use crate::arguments::{Out, Text, buffer, required};
+use crate::failure::{code_of, with};
+use crate::label::{Dtype, Layout, MAX_DIMS, Order};
+
+#[unsafe(no_mangle)]
+unsafe extern "C" fn mcomp_create_array(
+    cluster: Option<&Cluster>,
+    name: Text,
+    dtype: Text,
+    order: u8,
+    ndim: usize,
+    shape: Option<NonNull<u64>>,
+    handle: Out<'_, Option<Box<Cluster>>>,
+) -> c_int {
+    code_of(|| {
+        let handle = required(handle.0, "handle")?.write(None);
+        // SAFETY: the caller keeps `ndim` lengths during this call.
+        let layout = new_layout(&dtype, order, unsafe { buffer(shape, ndim, "shape")?.as_ref() })?;
+        *handle = Some(create(required(cluster, "cluster")?, &name, &layout, Vec::new())?);
+        Ok(())
+    })
+}
+
+#[unsafe(no_mangle)]
+unsafe extern "C" fn mcomp_create_array_on(
+    cluster: Option<&Cluster>,
+    name: Text,
+    dtype: Text,
+    order: u8,
+    ndim: usize,
+    shape: Option<NonNull<u64>>,
+    servers: Option<NonNull<u32>>,
+    count: usize,
+    handle: Out<'_, Option<Box<Cluster>>>,
+) -> c_int {
+    code_of(|| {
+        let (handle, cluster) = (required(handle.0, "handle")?.write(None), required(cluster, "cluster")?);
+        let (shape, servers) = (buffer(shape, ndim, "shape")?, buffer(servers, count, "servers")?);
+        // SAFETY: the caller keeps `ndim` lengths and `count` ids during this call.
+        let (shape, servers) = unsafe { (shape.as_ref(), servers.as_ref()) };
+        let layout = new_layout(&dtype, order, shape)?;
+        *handle = Some(create(cluster, &name, &layout, parts_of(cluster, &layout, servers)?)?);
+        Ok(())
+    })
+}
+
+#[unsafe(no_mangle)]
+unsafe extern "C" fn mcomp_open_array(
+    cluster: Option<&Cluster>,
+    name: Text,
+    dtype: Text,
+    order: u8,
+    ndim: usize,
+    shape: Option<NonNull<u64>>,
+    handle: Out<'_, Option<Box<Cluster>>>,
+) -> c_int {
+    code_of(|| {
+        let handle = required(handle.0, "handle")?.write(None);
+        let (name, dtype, order) = (name.required("name")?, dtype_of(&dtype)?, order_of(order)?);
+        let array = required(cluster, "cluster")?.open(name)?;
+        let layout = layout_of(&array)?;
+        check_layout(name, &layout, dtype, order, ndim)?;
+        // SAFETY: the caller leaves `ndim` lengths to this call, and the array has as many.
+        unsafe { store(&layout.shape, shape) };
+        *handle = Some(Box::new(array));
+        Ok(())
+    })
+}
+
+#[unsafe(no_mangle)]
+unsafe extern "C" fn mcomp_describe_array(
+    handle: Option<&Cluster>,
+    dtype: Out<'_, *const c_char>,
+    ndim: Out<'_, usize>,
+    shape: Option<NonNull<u64>>,
+    strides: Option<NonNull<u64>>,
+) -> c_int {
+    with(handle, |handle| {
+        let layout = layout_of(handle)?;
+        dtype.set(layout.dtype.name.as_ptr());
+        ndim.set(layout.shape.len());
+        // SAFETY: the caller leaves `MAX_DIMS` numbers at each pointer to this call, and no layout has more.
+        unsafe {
+            store(&layout.shape, shape);
+            store(&layout.strides, strides);
+        }
+        Ok(())
+    })
+}
+
+fn new_layout(dtype: &Text, order: u8, shape: &[u64]) -> Result<Layout, Error> {
+    let too_large =
+        || Error::Usage(format!("the shape {shape:?} is too large: use at most {MAX_DIMS} smaller lengths"));
+    Layout::dense(dtype_of(dtype)?, shape, order_of(order)?).ok_or_else(too_large)
+}
+
+/// The server and the bytes of each part of an array.
+fn parts_of(cluster: &Cluster, layout: &Layout, servers: &[u32]) -> Result<Vec<(u32, u64)>, Error> {
+    match (servers, &layout.shape[..], layout.order) {
+        ([_], ..) => split_rows(cluster.space(), 1, layout.size, servers),
+        (_, [rows, ..], Order::C) => split_rows(cluster.space(), *rows, layout.strides[0], servers),
+        _ => Err(Error::Usage(
+            "the array has no rows to split: give a dimension and order 'C', or one server".to_owned(),
+        )),
+    }
+}
+
+fn create(cluster: &Cluster, name: &Text, layout: &Layout, parts: Vec<(u32, u64)>) -> Result<Box<Cluster>, Error> {
+    let (size, name, labels) = (layout.size.max(1), Some(name.required("name")?.to_owned()), layout.labels());
+    let spec = AllocationSpec { size, name, labels, parts, ..AllocationSpec::default() };
+    // The end of the session leaves the allocation to the cluster.
+    cluster.open_allocation(&cluster.session()?.allocate(spec)?).map(Box::new)
+}
+
+/// Rejects an array that a plain pointer with this type, order and number of dimensions would misread.
+fn check_layout(name: &str, layout: &Layout, dtype: Dtype, order: Order, ndim: usize) -> Result<(), Error> {
+    let Layout { shape, strides, .. } = layout;
+    let problem = if layout.dtype != dtype {
+        format!("has dtype {:?}, not {:?}: open it with that one", layout.dtype.name, dtype.name)
+    } else if shape.len() != ndim {
+        format!("has the shape {shape:?}, not {ndim} dimensions: open it with {}", shape.len())
+    } else if layout.is_dense_in(order) {
+        return Ok(());
+    } else if layout.is_dense_in(layout.order) {
+        format!("has order {:?}, not {order:?}: open it with that one, and reverse the indices", layout.order)
+    } else {
+        format!("has padded rows, with the strides {strides:?}: use mcomp_open and mcomp_describe_array")
+    };
+    Err(Error::Usage(format!("{name:?} {problem}")))
+}
+
+fn layout_of(handle: &Cluster) -> Result<Layout, Error> {
+    let no_handle = || Error::Usage("the whole cluster is no array: pass a result of mcomp_open".to_owned());
+    Layout::of(handle.allocation().ok_or_else(no_handle)?)
+}
+
+fn dtype_of(text: &Text) -> Result<Dtype, Error> {
+    let text = text.required("dtype")?;
+    let unknown = || Error::Usage(format!("{text:?} is not a dtype of numbers: use one like \"float64\" or \"i4\""));
+    Dtype::parse(text).ok_or_else(unknown)
+}
+
+fn order_of(letter: u8) -> Result<Order, Error> {
+    let unknown = || Error::Usage(format!("{:?} is not an order: use 'C' or 'F'", char::from(letter)));
+    Order::parse(&[letter]).ok_or_else(unknown)
+}
+
+/// Copies numbers to the caller, unless `target` is NULL.
+///
+/// # Safety
+/// `target` has space for all numbers.
+unsafe fn store(numbers: &[u64], target: Option<NonNull<u64>>) {
+    if let Some(target) = target {
+        // SAFETY: the caller has checked the space, and `numbers` is memory of this library.
+        unsafe { target.as_ptr().copy_from_nonoverlapping(numbers.as_ptr(), numbers.len()) };
+    }
+}

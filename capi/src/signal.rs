@@ -1,0 +1,68 @@
+//! Functions that wait for a word, and those that end such a wait.
+
+use std::ffi::c_int;
+use std::ptr::NonNull;
+use std::time::Duration;
+
+use mcomp_client::{Cluster, Signal};
+
+use crate::arguments::{Out, buffer, required};
+use crate::failure::{Failure, code_of, with};
+
+#[unsafe(no_mangle)]
+unsafe extern "C" fn mcomp_write_signal(
+    cluster: Option<&Cluster>,
+    addr: u64,
+    data: Option<NonNull<u8>>,
+    len: usize,
+    counters: Option<&Cluster>,
+    counter: u64,
+) -> c_int {
+    with(cluster, |cluster| {
+        let signal = Signal { counters: required(counters, "counters")?, addr: counter };
+        // SAFETY: the caller keeps `len` bytes at `data` during this call. Mapped bytes are copied before the call changes them.
+        cluster.write_and_signal(addr, unsafe { buffer(data, len, "data")?.as_ref() }, signal)
+    })
+}
+
+#[unsafe(no_mangle)]
+extern "C" fn mcomp_wait(
+    cluster: Option<&Cluster>,
+    addr: u64,
+    seen: u64,
+    timeout_ms: u64,
+    value: Out<'_, u64>,
+) -> c_int {
+    code_of(|| {
+        let changed = required(cluster, "cluster")?.wait(addr, seen, Duration::from_millis(timeout_ms))?;
+        let timeout = || Failure::timeout(&format!("the word at {addr} is still {seen} after {timeout_ms} ms"));
+        value.set(changed.ok_or_else(timeout)?);
+        Ok(())
+    })
+}
+
+#[unsafe(no_mangle)]
+extern "C" fn mcomp_wait_at_least(
+    cluster: Option<&Cluster>,
+    addr: u64,
+    minimum: u64,
+    timeout_ms: u64,
+    value: Out<'_, u64>,
+) -> c_int {
+    code_of(|| {
+        let reached = required(cluster, "cluster")?.wait_at_least(addr, minimum, Duration::from_millis(timeout_ms))?;
+        let timeout = || Failure::timeout(&format!("the word at {addr} is below {minimum} after {timeout_ms} ms"));
+        value.set(reached.ok_or_else(timeout)?);
+        Ok(())
+    })
+}
+
+#[unsafe(no_mangle)]
+extern "C" fn mcomp_notify(cluster: Option<&Cluster>, addr: u64) -> c_int {
+    with(cluster, |cluster| cluster.notify(addr).map(drop))
+}
+
+#[unsafe(no_mangle)]
+extern "C" fn mcomp_barrier(cluster: Option<&Cluster>, addr: u64, parties: u32, timeout_ms: u64) -> c_int {
+    with(cluster, |cluster| cluster.barrier(addr, parties)?.wait(Duration::from_millis(timeout_ms)).map(drop))
+}

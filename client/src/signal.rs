@@ -72,6 +72,8 @@ impl Cluster {
         write: impl FnOnce(&Cluster) -> Result<(), Error>,
     ) -> Result<(), Error> {
         let (cluster, counters) = (self.pin_epoch()?, signal.counters.pin_epoch()?);
+        cluster.check_mutable()?;
+        counters.check_mutable()?;
         let counter = counters.locate_atomic(signal.addr, 8)?;
         let label = counters.pool(counter.server).label();
         if cluster.shares_frames_with(&counters)

@@ -2,6 +2,8 @@
 
 use std::fs;
 
+use mcomp_wire::meta::Extent;
+
 use super::fixture::{full, incremental};
 use super::*;
 
@@ -16,6 +18,15 @@ fn allocation(addr: u64, size: u64) -> SavedAllocation {
         is_orphan: false,
         extents: Vec::new(),
     }
+}
+
+/// A split allocation, from the address and size of each extent.
+fn split(extents: &[(u64, u64)]) -> SavedAllocation {
+    let extents: Vec<Extent> = extents.iter().map(|&(addr, size)| Extent { addr, size }).collect();
+    let size = extents.iter().map(|extent| extent.size).sum();
+    let capacity = extents.iter().map(|extent| extent.capacity()).sum();
+    let first = allocation(extents[0].addr, size);
+    SavedAllocation { capacity, extents, ..first }
 }
 
 fn table() -> Vec<SavedAllocation> {
@@ -52,6 +63,17 @@ fn an_allocation_table_can_be_written_and_read() {
     }
     let without = SnapshotFile::open(write(&dir, full(4, 8), None).unwrap().path).unwrap();
     assert_eq!((without.allocations(), without.allocation_table().unwrap()), (None, None));
+}
+
+#[test]
+fn extents_keep_their_order() {
+    let folder = tempfile::tempdir().unwrap();
+    let dir = Dir::open(folder.path()).unwrap();
+    let grid = SavedAllocation { name: Some("grid".into()), ..split(&[(4096, 4096), (32_768, 8192), (0, 100)]) };
+    let allocations = vec![grid, allocation(8192, 16)];
+    let snapshot = SnapshotFile::open(write(&dir, full(1, 8), Some(&allocations)).unwrap().path).unwrap();
+    assert_eq!(snapshot.allocations_end(), 32_768 + 8192);
+    assert_eq!(snapshot.allocation_table().unwrap(), Some(allocations));
 }
 
 /// If most servers have lost their metadata, scheduled snapshots have no allocation table.
@@ -155,6 +177,14 @@ fn invalid_allocation_tables_are_not_written() {
         (vec![allocation(0, 17), allocation(16, 16)], "predecessor"),
         (vec![allocation(2 * 8 * 4096 - 16, 17)], "exceeds the memory"),
         (vec![allocation(u64::MAX, 1)], "exceeds the memory"),
+        (vec![split(&[(0, 4096), (2 * 8 * 4096, 1)])], "exceeds the memory"),
+        (vec![split(&[(0, 4096)])], "extents"),
+        (vec![split(&[(0, 100), (8192, 4096)])], "extents"),
+        (vec![split(&[(0, 4096), (8200, 1)])], "extents"),
+        (vec![SavedAllocation { size: 4096, ..split(&[(0, 4096), (8192, 1)]) }], "extents"),
+        (vec![split(&[(0, 4096), (0, 1)])], "overlap"),
+        (vec![split(&[(0, 4096), (8192, 1)]), allocation(8208, 16)], "overlap"),
+        (vec![allocation(16, 16), split(&[(8192, 4096), (0, 1)])], "overlap"),
         (vec![named(0, "a\nb")], "name"),
         (vec![named(0, "")], "name"),
         (vec![named(0, "a"), named(16, "a")], "name"),

@@ -185,3 +185,33 @@ fn names_are_listed_by_prefix() {
     }
     assert_eq!(found, (0..40).map(|number| format!("a/{number:02}")).collect::<Vec<_>>());
 }
+
+/// The largest allocations there are: all extents, at long addresses, with the longest name and labels.
+#[test]
+fn replies_with_the_most_extents_fit() {
+    let mut state = MetadataState::new(Space::new(1 << 52, limits::MAX_SERVERS).unwrap());
+    let open = Command::OpenSession { token: Uuid::nil(), ttl_ms: 60_000 };
+    let Ok(CommandResult::Session { id, .. }) = apply(&mut state, Uuid::nil(), 0, open) else { panic!() };
+    let label = |key: usize| (format!("{key:02}"), "v".repeat(limits::MAX_LABEL_BYTES / limits::MAX_LABELS - 2));
+    let spec = |number: u64, count: usize| AllocationSpec {
+        size: (count as u64) << 44,
+        name: Some(format!("{number:a<0$}", limits::MAX_NAME)),
+        labels: (0..limits::MAX_LABELS).map(label).collect(),
+        parts: (0..count as u32).map(|part| (part % limits::MAX_SERVERS, 1 << 44)).collect(),
+        ..AllocationSpec::default()
+    };
+    for number in 1..=12 {
+        apply(&mut state, id, number, Command::Allocate(spec(number, limits::MAX_EXTENTS))).unwrap();
+    }
+    assert_eq!(apply(&mut state, id, 13, Command::Allocate(spec(13, limits::MAX_EXTENTS + 1))), Err(Status::Invalid));
+    for number in 14..=25 {
+        let name = spec(number - 13, 0).name.unwrap();
+        apply(&mut state, id, number, Command::Rename { from: name, to: spec(number, 0).name.unwrap() }).unwrap();
+    }
+    let names = Query::Names { prefix: String::new(), from: String::new() };
+    for query in [Query::Allocations { from: 0 }, names, Query::Changes { from: (1, 0), all_until: u64::MAX }] {
+        let bytes = mcomp_wire::control::encode(&state.query(&query)).len();
+        assert!((limits::MAX_CONTROL / 2..=limits::MAX_CONTROL).contains(&bytes), "{query:?}: {bytes} bytes");
+    }
+    state.assert_invariants();
+}

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use mcomp_wire::BLOCK_SIZE;
 use mcomp_wire::meta::Replaces;
 use proptest::prelude::*;
 
@@ -12,6 +13,7 @@ use super::*;
 enum Step {
     Wait(u64),
     Allocate { client: usize, size: u64, lease_ms: Option<u64>, name: Option<u8> },
+    Place { client: usize, parts: Vec<(u32, u64)>, name: Option<u8> },
     Free { nth: usize },
     Resize { nth: usize, size: u64 },
     Publish { nth: usize, name: u8, replaces: Option<usize> },
@@ -33,6 +35,8 @@ fn step() -> impl Strategy<Value = Step> {
         2 => (0u64..800).prop_map(Step::Wait),
         6 => (0..4usize, size.clone(), prop::option::of(1u64..2000), prop::option::of(0u8..6))
             .prop_map(|(client, size, lease_ms, name)| Step::Allocate { client, size, lease_ms, name }),
+        3 => (0..4usize, parts(), prop::option::of(0u8..6))
+            .prop_map(|(client, parts, name)| Step::Place { client, parts, name }),
         3 => (0..9usize).prop_map(|nth| Step::Free { nth }),
         3 => (0..9usize, size).prop_map(|(nth, size)| Step::Resize { nth, size }),
         3 => (0..9usize, 0u8..6, prop::option::of(0..9usize))
@@ -50,6 +54,13 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
+/// One to four parts. Only the last one may end inside a block.
+fn parts() -> impl Strategy<Value = Vec<(u32, u64)>> {
+    let whole = (0..3u32, (1..6u64).prop_map(|blocks| blocks * BLOCK_SIZE));
+    let last = (0..3u32, prop_oneof![1u64..200, 1u64..20_000]);
+    (prop::collection::vec(whole, 0..4), last).prop_map(|(parts, last)| [parts, vec![last]].concat())
+}
+
 /// An allocation in the model.
 #[derive(Clone, Debug, PartialEq)]
 struct ModelAllocation {
@@ -58,6 +69,7 @@ struct ModelAllocation {
     lease: Option<(Uuid, u64)>,
     owner: Option<usize>,
     is_orphan: bool,
+    is_split: bool,
     name: Option<String>,
 }
 
@@ -114,7 +126,13 @@ impl Model {
         };
         match step {
             Step::Wait(ms) => self.wait(ms),
-            Step::Allocate { client, size, lease_ms, name } => self.allocate(client, size, lease_ms, name),
+            Step::Allocate { client, size, lease_ms, name } => {
+                self.allocate(client, AllocationSpec { lease_ms, ..bytes(size) }, name)
+            }
+            Step::Place { client, parts, name } => {
+                let size = parts.iter().map(|(_, size)| size).sum();
+                self.allocate(client, AllocationSpec { parts, ..bytes(size) }, name)
+            }
             Step::Free { nth } => {
                 let Some(addr) = addr_of(&self.allocations, nth) else { return };
                 let Some(client) = (0..4).find(|client| self.is_alive(*client)) else { return };
@@ -133,7 +151,9 @@ impl Model {
                 let Some(client) = (0..4).find(|client| self.is_alive(*client)) else { return };
                 let allocation = &self.allocations[&addr];
                 let is_foreign = allocation.lease.is_some() && allocation.owner != Some(client);
+                let is_split = allocation.is_split;
                 match self.request(client, Command::Resize { addr, size, generation: None }).unwrap() {
+                    reply if is_split => assert_eq!(reply, Err(Status::Invalid)),
                     reply if is_foreign => assert_eq!(reply, Err(Status::Fenced)),
                     Ok(CommandResult::Allocation(allocation)) => {
                         assert_eq!((allocation.addr, allocation.size), (addr, size));
@@ -179,10 +199,11 @@ impl Model {
         self.compare();
     }
 
-    fn allocate(&mut self, client: usize, size: u64, lease_ms: Option<u64>, name: Option<u8>) {
+    fn allocate(&mut self, client: usize, spec: AllocationSpec, name: Option<u8>) {
+        let AllocationSpec { size, lease_ms, parts, .. } = spec.clone();
         let name = name.map(|name| format!("name-{name}"));
         let is_name_taken = name.is_some() && self.allocations.values().any(|allocation| allocation.name == name);
-        let spec = AllocationSpec { size, name: name.clone(), lease_ms, ..AllocationSpec::default() };
+        let spec = AllocationSpec { name: name.clone(), ..spec };
         let alive = self.is_alive(client);
         let reply = self.request(client, Command::Allocate(spec)).unwrap();
         let allocation = match reply {
@@ -192,21 +213,29 @@ impl Model {
             other => return assert!(!alive, "{other:?}"),
         };
         assert!(!is_name_taken);
-        let before = self.allocations.range(..=allocation.addr).next_back();
-        assert!(
-            before.is_none_or(|(addr, earlier)| addr + earlier.size <= allocation.addr),
-            "{allocation:?} overlaps {before:?}"
-        );
-        let after = self.allocations.range(allocation.addr..).next();
-        assert!(
-            after.is_none_or(|(addr, _)| allocation.addr + allocation.capacity <= *addr),
-            "{allocation:?} overlaps {after:?}"
-        );
+        self.check_place(&allocation, &parts);
         assert!(self.allocations.values().all(|earlier| earlier.generation < allocation.generation));
         let lease = lease_ms.map(|lease_ms| (allocation.lease.unwrap().id, self.harness.now_ms + lease_ms));
-        let generation = allocation.generation;
-        let new = ModelAllocation { size, generation, lease, owner: Some(client), is_orphan: false, name };
+        let (generation, is_split) = (allocation.generation, parts.len() > 1);
+        let new = ModelAllocation { size, generation, lease, owner: Some(client), is_orphan: false, is_split, name };
         self.allocations.insert(allocation.addr, new);
+    }
+
+    /// Checks that a new allocation overlaps no other one, is where its parts demand, and is found by its addresses.
+    fn check_place(&self, new: &Allocation, parts: &[(u32, u64)]) {
+        let state = &self.harness.state;
+        let others: Vec<Allocation> = state.all_allocations().filter(|other| other.addr != new.addr).collect();
+        for (addr, len) in new.reserved_ranges() {
+            let overlaps = |(start, other_len): &(u64, u64)| *start < addr + len && addr < start + other_len;
+            assert_eq!(others.iter().flat_map(Allocation::reserved_ranges).find(overlaps), None, "{new:?}");
+            let found = state.query(&Query::At { addr: addr + len - 1 });
+            assert!(matches!(found, QueryResult::Allocation(Some(found)) if found.generation == new.generation));
+        }
+        let on_one_server = |(addr, size): (u64, u64)| {
+            assert_eq!(addr / K_BYTES, (addr + size - 1) / K_BYTES, "{new:?}");
+            ((addr / K_BYTES) as u32, size)
+        };
+        assert!(parts.is_empty() || new.ranges().map(on_one_server).eq(parts.iter().copied()), "{new:?}");
     }
 
     fn addr_named(&self, name: &str) -> Option<u64> {

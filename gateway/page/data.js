@@ -18,17 +18,28 @@ export async function request(path, body) {
   return json
 }
 
-/** All allocations by address, as the columns of `GET /v1/allocations`. */
+/** All allocations by address, as the columns of `GET /v1/allocations`. Each extent of a split allocation has a row. */
 export class Allocations {
-  constructor(columns = { revision: 0, addr: [], size: [], name: [], owner: [], owners: [], leased: [] }) {
+  constructor(columns = { revision: 0, addr: [], size: [], name: [], owner: [], owners: [], leased: [], split: [] }) {
     Object.assign(this, columns, { leased: new Set(columns.leased), length: columns.addr.length })
+    /** The rows of a split allocation, by each of them. */
+    this.rows = new Map(columns.split.flatMap(rows => rows.map(row => [row, rows])))
+    /** Number of allocations. */
+    this.count = this.length - this.rows.size + columns.split.length
   }
 
+  /** One row. `size` and `extents` are those of its whole allocation. */
   get(index) {
     if (!(index >= 0 && index < this.length)) return undefined
-    const [addr, size] = [this.addr[index], this.size[index]]
-    const [name, owner] = [printable(this.name[index]) || address(addr), this.owners[this.owner[index]]]
-    return { index, addr, size, end: addr + size, name, owner, isLeased: this.leased.has(index) }
+    const range = row => ({ addr: this.addr[row], end: this.addr[row] + this.size[row] })
+    const extents = this.#rowsOf(index).map(range)
+    const size = extents.reduce((sum, { addr, end }) => sum + end - addr, 0)
+    const [name, owner] = [printable(this.name[index]) || address(extents[0].addr), this.owners[this.owner[index]]]
+    return { index, ...range(index), size, extents, name, owner, isLeased: this.leased.has(index) }
+  }
+
+  #rowsOf(index) {
+    return this.rows.get(index) ?? [index]
   }
 
   /** Index of the first allocation that ends after an address. */
@@ -48,14 +59,16 @@ export class Allocations {
     return found?.addr < to ? found : undefined
   }
 
-  /** Indices of the allocations that contain this address, or have this text in their name or owner. */
+  /** First rows of the allocations that contain this address, or have this text in their name or owner. */
   search(text) {
     const word = text.trim().toLowerCase()
     const matches = name => !word || name.toLowerCase().includes(word)
     const [owners, found] = [this.owners.map(matches), []]
     const addressed = /^(0x[\da-f]+|\d+)$/.test(word) ? this.within(Number(word))?.index : undefined
     for (let index = 0; index < this.length; index++) {
-      if (index === addressed || owners[this.owner[index]] || matches(this.name[index])) found.push(index)
+      const rows = this.#rowsOf(index)
+      if (rows[0] !== index) continue
+      if (rows.includes(addressed) || owners[this.owner[index]] || matches(this.name[index])) found.push(index)
     }
     return found
   }

@@ -54,8 +54,8 @@ export class MemoryMap {
     const framed = [selected?.addr, hovered?.addr].join()
     if (framed !== this.#framed) {
       const pen = this.#clear(2)
-      if (hovered) this.#frame(pen, hovered, 1)
-      if (selected) this.#frame(pen, selected, 2)
+      for (const extent of hovered?.extents ?? []) this.#frame(pen, extent, 1)
+      for (const extent of selected?.extents ?? []) this.#frame(pen, extent, 2)
     }
     this.#inked = inked
     this.#framed = framed
@@ -248,7 +248,7 @@ export class MemoryMap {
     }
   }
 
-  /** A frame around an allocation. It is open where the allocation continues in another line. */
+  /** A frame around an allocation or an extent. It is open where the range continues in another line. */
   #frame(pen, { addr, end }, thickness) {
     for (const line of this.#lines.filter(line => addr < line.to && end > line.from)) {
       const [left, exact] = this.#span(line, addr, end)

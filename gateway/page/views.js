@@ -61,7 +61,7 @@ export function allocationList({ live, allocations, found, first }) {
     html`<li><button data-addr="${addr}"><span>${name}</span> <small>${bytes(size)}</small></button></li>`
   const turn = (text, to) =>
     html`<button data-first="${to}" ${(to < 0 || to >= found.length) && html`disabled`}>${text}</button>`
-  const [matches, total] = [found.length, allocations.length].map(number => number.toLocaleString('en'))
+  const [matches, total] = [found.length, allocations.count].map(number => number.toLocaleString('en'))
   let note = matches === total ? `${total} in all, by address.` : `${matches} of ${total} match.`
   if (!allocations.length) note = allocations.revision ? 'None yet: `mcomp alloc 1MiB --name a`' : 'Not known yet.'
   const pages = html`<div class="act">${turn('Previous', first - PAGE_ROWS)}${turn('Next', first + PAGE_ROWS)}</div>`
@@ -71,11 +71,11 @@ export function allocationList({ live, allocations, found, first }) {
     ${found.length > PAGE_ROWS && pages}`
 }
 
-/** The machines that have mapped memory in a range, with their faults. */
-function mappedOn({ servers }, from, to) {
+/** The machines that have mapped memory in some ranges, with their faults. */
+function mappedOn({ servers }, ranges) {
   const machines = new Map()
   for (const { addr, end, machine, faults } of servers.flatMap(server => server.mapped)) {
-    if (addr < to && from < end) machines.set(machine, (machines.get(machine) ?? 0) + faults)
+    if (ranges.some(range => addr < range.end && range.addr < end)) machines.set(machine, (machines.get(machine) ?? 0) + faults)
   }
   const line = ([machine, faults]) => html`<p>${machine}, ${count(faults).join('')} ${faults === 1 ? 'fault' : 'faults'}</p>`
   return ['Mapped on', machines.size > 0 && [...machines].map(line)]
@@ -94,17 +94,24 @@ function pagerNote({ silent_machines, oldest_store_ms }) {
   return [age, silent].filter(Boolean).join(' ')
 }
 
-export function allocationPanel(live, { addr, end, size, name, owner }, details) {
-  const [first, last] = [addr, end - 1].map(byte => Math.floor(byte / live.k))
+/** The servers of a range, in words. */
+function serversOf({ k }, { addr, end }) {
+  const [first, last] = [addr, end - 1].map(byte => Math.floor(byte / k))
+  return first === last ? `server ${first}` : `servers ${first} to ${last}`
+}
+
+export function allocationPanel(live, { addr, size, extents, name, owner }, details) {
+  const isSplit = extents.length > 1
+  const line = extent => html`<p>${bytes(extent.end - extent.addr)} on ${serversOf(live, extent)}</p>`
   const known = facts([
-    ['Address', address(addr)],
+    isSplit ? ['Extents', extents.map(line)] : ['Address', address(addr)],
     ['Owner', owner],
-    mappedOn(live, addr, end),
+    mappedOn(live, extents),
     ['Lease ends in', Number.isInteger(details?.lease_s) && time(details.lease_s)],
     ...(details?.labels ?? []),
   ])
   return html`<h2>${name}</h2>
-    <p class="where">${bytes(size)} on ${first === last ? `server ${first}` : `servers ${first} to ${last}`}</p>
+    <p class="where">${bytes(size)} ${isSplit ? `in ${extents.length} extents` : `on ${serversOf(live, extents[0])}`}</p>
     ${known}<div>${details?.bytes ? hexdump(details) : details?.error}</div><div class="act">${close}</div>`
 }
 
@@ -140,7 +147,7 @@ export function serverPanel(live, id) {
     ['Memory', bytes(live.k)],
     ['First byte', address(id * live.k)],
     ['Copies on servers', live.replicas > 1 && server.copies.map(copy).join(', ')],
-    mappedOn(live, id * live.k, (id + 1) * live.k),
+    mappedOn(live, [{ addr: id * live.k, end: (id + 1) * live.k }]),
     ['Pagers', server.pagers.length > 0 && server.pagers.map(pagerLine)],
     ['Up for', server.uptime_s !== null && time(server.uptime_s)],
     ['Connections', server.connections],

@@ -36,7 +36,7 @@ pub trait Dashboard: Debug + Send + Sync {
     fn history(&self) -> String;
     /// All allocations, in a short form.
     fn allocations(&self) -> String;
-    /// Details and first bytes of the allocation that begins at `addr`.
+    /// Details and first bytes of the allocation that begins at `addr`, or has an extent that does.
     fn allocation(&self, addr: u64) -> Option<String>;
     /// Executes an action if the operator allows it, and returns a sentence about its result.
     fn act(&self, action: Action) -> Result<String, ActionError>;

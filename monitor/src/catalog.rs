@@ -18,6 +18,8 @@ pub struct Catalog {
     pub revision: u64,
     /// By address.
     pub allocations: Vec<Allocation>,
+    /// The memory of the allocations, by address.
+    pub ranges: Vec<AllocatedRange>,
     pub(crate) allocated_bytes: u64,
     /// Indices of the allocations with a lease, the next to end first.
     pub(crate) leased: Vec<usize>,
@@ -27,31 +29,44 @@ pub struct Catalog {
     fetched: Option<Instant>,
 }
 
+/// All bytes of an allocation, or one extent of a split one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct AllocatedRange {
+    /// First address.
+    pub addr: u64,
+    /// Number of bytes.
+    pub size: u64,
+    /// Index of its allocation in [`Catalog::allocations`].
+    pub allocation: usize,
+}
+
 impl Catalog {
     pub(crate) fn fetch(cluster: &Cluster) -> Result<Catalog, Error> {
         let (allocations, fetched) = (cluster.allocations()?, Some(Instant::now()));
         let mut leased: Vec<usize> = (0..allocations.len()).filter(|at| allocations[*at].lease.is_some()).collect();
         leased.sort_by_key(|at| allocations[*at].lease.as_ref().map(|lease| lease.deadline_ms));
         let allocated_bytes = allocations.iter().map(|allocation| allocation.size).fold(0, u64::saturating_add);
+        let ranges = ranges_of(&allocations);
         let locks = cluster.locks()?;
         let sessions = cluster.sessions()?.iter().map(|session| (session.id, describe(session))).collect();
-        let catalog = Catalog { revision: 0, allocations, allocated_bytes, leased, locks, sessions, fetched };
+        let catalog = Catalog { revision: 0, allocations, ranges, allocated_bytes, leased, locks, sessions, fetched };
         Ok(Catalog { revision: catalog.hash(), ..catalog })
     }
 
     fn hash(&self) -> u64 {
         let mut hasher = DefaultHasher::new();
-        for Allocation { addr, size, name, owner, lease, .. } in &self.allocations {
-            (addr, size, name, self.owner(*owner), lease.is_some()).hash(&mut hasher);
+        for AllocatedRange { addr, size, allocation } in &self.ranges {
+            let Allocation { addr: first, name, owner, lease, .. } = &self.allocations[*allocation];
+            (addr, size, first, name, self.owner(*owner), lease.is_some()).hash(&mut hasher);
         }
         // Numbers of JavaScript have 53 bits.
         hasher.finish() >> 11 | 1
     }
 
-    /// The allocations that have bytes in a range.
-    pub fn overlapping(&self, range: Range<u64>) -> &[Allocation] {
-        let first = self.allocations.partition_point(|one| one.addr.saturating_add(one.size) <= range.start);
-        let rest = &self.allocations[first..];
+    /// The allocations and extents that have bytes in a range.
+    pub fn overlapping(&self, range: Range<u64>) -> &[AllocatedRange] {
+        let first = self.ranges.partition_point(|one| one.addr.saturating_add(one.size) <= range.start);
+        let rest = &self.ranges[first..];
         &rest[..rest.partition_point(|one| one.addr < range.end)]
     }
 
@@ -69,6 +84,15 @@ impl Catalog {
         let passed_ms = self.fetched?.elapsed().as_millis() as u64;
         Some(allocation.lease.as_ref()?.remaining_ms.saturating_sub(passed_ms) / 1000)
     }
+}
+
+fn ranges_of(allocations: &[Allocation]) -> Vec<AllocatedRange> {
+    let mut ranges = Vec::with_capacity(allocations.len());
+    for (index, allocation) in allocations.iter().enumerate() {
+        ranges.extend(allocation.ranges().map(|(addr, size)| AllocatedRange { addr, size, allocation: index }));
+    }
+    ranges.sort_unstable();
+    ranges
 }
 
 fn describe(session: &SessionReport) -> String {

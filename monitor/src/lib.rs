@@ -34,7 +34,7 @@ mod status;
 mod units;
 
 pub use backup::BackupSummary;
-pub use catalog::Catalog;
+pub use catalog::{AllocatedRange, Catalog};
 pub use health::{ClusterHealth, ClusterProblem, Level, unavailable};
 pub use history::{History, Rates};
 pub use installation::{Installation, as_user, map_commands};

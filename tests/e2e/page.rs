@@ -85,6 +85,23 @@ fn allocations_are_found_by_mouse_and_by_keys() {
 }
 
 #[test]
+fn a_split_allocation_is_listed_once_and_drawn_in_extents() {
+    let Some(mut browser) = Browser::start_or_skip() else { return };
+    let cluster = Setup::new(2, "1MiB").start_servers();
+    cluster.ok(&["alloc", "512KiB", "--name", "grid", "--split=1,0"]);
+    cluster.ok(&["write", "grid", "hello"]);
+    let gateway = Gateway::start(&cluster, &[]);
+    browser.open(&url(&gateway));
+    browser.wait_for_text("#panel", "1 in all");
+    assert_eq!(gateway.get("/v1/allocations").json()["split"], json!([[1, 0]]));
+    // The map begins with the second extent.
+    browser.click_inside(".sheet", 40);
+    for text in ["512 KiB in 2 extents", "256 KiB on server 0", "256 KiB on server 1", "68 65 6c 6c 6f"] {
+        browser.wait_for_text("#panel", text);
+    }
+}
+
+#[test]
 fn the_age_of_the_newest_verified_copy_is_shown() {
     let Some(mut browser) = Browser::start_or_skip() else { return };
     let cluster = Setup::new(1, "64KiB").with("[snapshot]\nbackup = 'backup'\nhold_max = '5s'").start();

@@ -31,7 +31,7 @@ struct LiveWithButtons<'a> {
     allowed: &'a [Buttons],
 }
 
-/// Allocations as columns, which take a fraction of the bytes of objects.
+/// Allocations as columns, which take a fraction of the bytes of objects. Each extent of a split allocation has a row.
 #[derive(Default, Serialize)]
 struct Columns<'a> {
     revision: u64,
@@ -43,6 +43,8 @@ struct Columns<'a> {
     owners: Vec<String>,
     /// Indices of the allocations with a lease.
     leased: Vec<usize>,
+    /// For each split allocation: the indices of its extents, in the order of its contents.
+    split: Vec<Vec<usize>>,
 }
 
 impl ClusterDashboard {
@@ -84,9 +86,10 @@ impl Dashboard for ClusterDashboard {
     fn allocations(&self) -> String {
         let catalog = self.monitor.catalog();
         let (mut columns, mut owners) = (Columns { revision: catalog.revision, ..Columns::default() }, HashMap::new());
-        for (index, allocation) in catalog.allocations.iter().enumerate() {
-            columns.addr.push(allocation.addr);
-            columns.size.push(allocation.size);
+        for (index, range) in catalog.ranges.iter().enumerate() {
+            let allocation = &catalog.allocations[range.allocation];
+            columns.addr.push(range.addr);
+            columns.size.push(range.size);
             columns.name.push(allocation.name.as_deref().unwrap_or_default());
             columns.owner.push(*owners.entry(catalog.owner(allocation.owner)).or_insert_with_key(|owner| {
                 columns.owners.push((*owner).to_owned());
@@ -94,13 +97,17 @@ impl Dashboard for ClusterDashboard {
             }));
             columns.leased.extend(allocation.lease.is_some().then_some(index));
         }
+        for allocation in catalog.allocations.iter().filter(|allocation| allocation.is_split()) {
+            let rows = allocation.ranges().map(|(addr, _)| columns.addr.partition_point(|start| *start < addr));
+            columns.split.push(rows.collect());
+        }
         to_json(&columns)
     }
 
     fn allocation(&self, addr: u64) -> Option<String> {
         let catalog = self.monitor.catalog();
-        let allocation =
-            catalog.overlapping(addr..addr.saturating_add(1)).first().filter(|found| found.addr == addr)?;
+        let range = catalog.overlapping(addr..addr.saturating_add(1)).first().filter(|found| found.addr == addr)?;
+        let allocation = &catalog.allocations[range.allocation];
         let bytes = self.monitor.first_bytes(allocation, SHOWN_BYTES);
         Some(to_json(&json!({
             "addr": addr,

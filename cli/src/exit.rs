@@ -22,6 +22,7 @@ use mcomp_snapshot::SnapshotError;
 use mcomp_snapshot::file::FileError;
 
 use crate::output::ReaderGone;
+use crate::position::Position;
 
 /// Exit code of a command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -92,8 +93,8 @@ impl CliError {
 
     /// `name` has more bytes than the place.
     pub(crate) fn too_long(name: &str, place: &OpenPlace) -> CliError {
-        let (addr, room) = (place.addr(), place.len);
-        let text = format!("{name} is longer than the {room} bytes from address {addr} to {}", addr + room);
+        let (first, room) = (Position::of(place), place.len);
+        let text = format!("{name} is longer than the {room} bytes from {} to {}", first.phrase(), first.after(room));
         CliError::new(Exit::USAGE, "out_of_range", text)
     }
 

@@ -18,6 +18,7 @@ mod globals;
 mod hint;
 mod operations;
 mod output;
+mod position;
 mod repl;
 mod repl_session;
 mod report;

@@ -6,11 +6,13 @@
 
 use std::collections::BTreeMap;
 
-use mcomp_client::meta::{Allocation, AllocationSpec, Fence, Owner, SpaceReport};
+use mcomp_client::meta::{Allocation, AllocationSpec, Extent, Fence, Owner, SpaceReport};
 use mcomp_client::{Cluster, Error, OpenPlace, Place, Session};
 use mcomp_wire::control::SnapshotCreated;
 use serde::Serialize;
 use uuid::Uuid;
+
+use crate::position::addr_of;
 
 /// Reply to `cas`.
 #[derive(Debug, Serialize)]
@@ -30,7 +32,8 @@ pub(crate) struct ValueReply {
 /// Reply to `alloc`, `realloc`, and `stat` of one allocation.
 #[derive(Debug, Serialize)]
 pub(crate) struct AllocationReply {
-    pub(crate) addr: u64,
+    /// Null for a split allocation.
+    pub(crate) addr: Option<u64>,
     size: u64,
     #[serde(flatten)]
     pub(crate) details: AllocationDetails,
@@ -41,7 +44,7 @@ pub(crate) struct AllocationReply {
 pub(crate) struct AllocationDetails {
     capacity: u64,
     generation: u64,
-    name: Option<String>,
+    pub(crate) name: Option<String>,
     owner: Option<String>,
     pub(crate) lease: Option<Uuid>,
     pub(crate) fence: Option<u64>,
@@ -49,12 +52,24 @@ pub(crate) struct AllocationDetails {
     shared: Option<bool>,
     created_ms: u64,
     labels: BTreeMap<String, String>,
+    servers: Vec<u32>,
+    pub(crate) extents: Vec<ExtentReply>,
+}
+
+/// An extent of a split allocation.
+#[derive(Debug, Serialize)]
+pub(crate) struct ExtentReply {
+    /// Home server of its first byte.
+    server: u64,
+    pub(crate) addr: u64,
+    pub(crate) size: u64,
 }
 
 /// Reply to `free`.
 #[derive(Debug, Serialize)]
 pub(crate) struct FreeReply {
-    pub(crate) addr: u64,
+    /// Null for a split allocation.
+    pub(crate) addr: Option<u64>,
     pub(crate) size: u64,
     /// Missing if another program made the allocation during the operation.
     #[serde(flatten)]
@@ -148,11 +163,11 @@ pub(crate) fn swap(cluster: &Cluster, place: &Place, new: u64) -> Result<ValueRe
 }
 
 pub(crate) fn alloc(session: &Session, spec: AllocationSpec) -> Result<AllocationReply, Error> {
-    Ok(AllocationReply::of(&session.allocate(spec)?))
+    Ok(AllocationReply::of(&session.allocate(spec)?, session.cluster().space().k()))
 }
 
 pub(crate) fn realloc(session: &Session, target: &WholeAllocation, size: u64) -> Result<AllocationReply, Error> {
-    Ok(AllocationReply::of(&session.resize(target.addr, size, target.generation())?))
+    Ok(AllocationReply::of(&session.resize(target.addr, size, target.generation())?, session.cluster().space().k()))
 }
 
 /// Frees the allocation. With a `generation`, frees only that one.
@@ -160,7 +175,9 @@ pub(crate) fn free(session: &Session, target: WholeAllocation, generation: Optio
     let generation = generation.or(target.generation());
     let size = session.free(target.addr, generation)?;
     let freed = target.found.filter(|found| Some(found.generation) == generation);
-    Ok(FreeReply { addr: target.addr, size, details: freed.as_ref().map(AllocationDetails::of) })
+    let addr = freed.as_ref().map_or(Some(target.addr), addr_of);
+    let details = freed.map(|freed| AllocationDetails::of(&freed, session.cluster().space().k()));
+    Ok(FreeReply { addr, size, details })
 }
 
 pub(crate) fn renew(session: &Session, lease: Uuid, lease_ms: u64) -> Result<RenewReply, Error> {
@@ -200,13 +217,19 @@ impl WholeAllocation {
 }
 
 impl AllocationReply {
-    pub(crate) fn of(allocation: &Allocation) -> AllocationReply {
-        AllocationReply { addr: allocation.addr, size: allocation.size, details: AllocationDetails::of(allocation) }
+    /// `k` is the number of bytes on each server.
+    pub(crate) fn of(allocation: &Allocation, k: u64) -> AllocationReply {
+        AllocationReply {
+            addr: addr_of(allocation),
+            size: allocation.size,
+            details: AllocationDetails::of(allocation, k),
+        }
     }
 }
 
 impl AllocationDetails {
-    fn of(allocation: &Allocation) -> AllocationDetails {
+    fn of(allocation: &Allocation, k: u64) -> AllocationDetails {
+        let extent = |&Extent { addr, size }| ExtentReply { server: addr / k, addr, size };
         let lease = allocation.lease.as_ref();
         let owner = match allocation.owner {
             Owner::Session(id) => Some(id.to_string()),
@@ -224,13 +247,15 @@ impl AllocationDetails {
             shared: lease.map(|lease| lease.shared),
             created_ms: allocation.created_ms,
             labels: allocation.labels.iter().cloned().collect(),
+            servers: allocation.servers(k),
+            extents: allocation.extents.iter().map(extent).collect(),
         }
     }
 }
 
 impl ListReply {
-    pub(crate) fn of(allocations: &[Allocation]) -> ListReply {
-        ListReply { allocations: allocations.iter().map(AllocationReply::of).collect() }
+    pub(crate) fn of(allocations: &[Allocation], k: u64) -> ListReply {
+        ListReply { allocations: allocations.iter().map(|allocation| AllocationReply::of(allocation, k)).collect() }
     }
 }
 

@@ -157,11 +157,6 @@ impl Place {
 }
 
 impl OpenPlace {
-    /// Address of the first byte in the whole cluster, for output. Requests to this address would not stay in the allocation.
-    pub fn addr(&self) -> u64 {
-        self.memory.address_of(self.offset)
-    }
-
     /// Returns `memory` with the padding of the allocation, for atomics and waits on a word that contains its last bytes.
     ///
     /// Every allocation begins and ends at a multiple of 16 bytes, if its padding is counted.

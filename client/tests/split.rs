@@ -62,7 +62,7 @@ fn offsets_are_checked_and_reported() {
 
     let last = Place::parse("split+8200").unwrap().open(&cluster, None).unwrap();
     last.padded_memory().unwrap().fetch_add(last.offset, 7).unwrap();
-    assert_eq!(cluster.read_vec(last.addr(), 1).unwrap(), [7]);
+    assert_eq!(cluster.read_vec(last.memory.address_of(last.offset), 1).unwrap(), [7]);
     handle.swap(2 * BLOCK, 5).unwrap();
     assert_eq!(handle.wait(2 * BLOCK, 0, Duration::ZERO).unwrap(), Some(5));
 

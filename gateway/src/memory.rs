@@ -206,8 +206,7 @@ fn exchange(
             return Ok(());
         }
         if start.elapsed() >= timeout {
-            let addr = memory.address_of(offset);
-            let detail = format!("other clients constantly change the bytes around address {addr}: try again");
+            let detail = "other clients constantly change the bytes around this place: try again";
             return Err(Problem::new(503, "busy", detail));
         }
         current = exchanged.previous.to_le_bytes();

@@ -151,7 +151,7 @@ const MODULES: &[(&str, &str)] = &[
     ),
     (
         "cli",
-        "arguments flags hint operations repl_session | globals | output | exit | exposed report | secret_file | up | bench commands demo doctor | \
+        "position | arguments flags hint operations repl_session | globals | output | exit | exposed report | secret_file | up | bench commands demo doctor | \
          shell | repl",
     ),
     ("python", "error subclass | buffer | cluster"),

@@ -27,6 +27,9 @@ mod snapshot_changes;
 /// Calls through a name stay in its allocation.
 mod handles;
 
+/// Allocations on chosen servers, and in extents on several of them.
+mod split;
+
 /// A cluster without faults returns no error to 200 threads.
 mod quiet;
 

@@ -3,7 +3,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use mcomp_client::meta::{Allocation, AllocationSpec, Owner};
+use mcomp_client::meta::{Allocation, AllocationSpec, Owner, is_plain_name};
+use mcomp_client::split_rows;
 use mcomp_config::{format_duration, format_size};
 use mcomp_monitor::{ClusterHealth, Installation, PresentServers};
 use mcomp_wire::ProblemKind::{MemoryLost, Restoring};
@@ -15,30 +16,47 @@ use crate::flags::{AllocArgs, FreeArgs, GcArgs, ReallocArgs, StatArgs};
 use crate::globals::Globals;
 use crate::operations::{self, AllocationReply, ListReply, SpaceReply, WholeAllocation};
 use crate::output::{self, table};
+use crate::position::addr_of;
 
 /// Time for which `ls` waits for a server that does not reply.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(crate) fn alloc(globals: &Globals, args: AllocArgs) -> anyhow::Result<Exit> {
-    let AllocArgs { size, name, lease, shared, labels } = args;
+    let AllocArgs { size, name, lease, shared, labels, server, split } = args;
     let mut keys = BTreeSet::new();
     if let Some((key, _)) = labels.iter().find(|(key, _)| !keys.insert(key)) {
         return Err(CliError::usage(format!("the label {key:?} is given twice: each key has one value")).into());
     }
-    let session = globals.session(&globals.cluster()?)?;
+    let cluster = globals.cluster()?;
+    let parts = match split.or(server.map(|server| vec![server])) {
+        Some(servers) if size > 0 => split_rows(cluster.space(), size, 1, &servers)?,
+        _ => Vec::new(),
+    };
+    let session = globals.session(&cluster)?;
     let lease_ms = lease.map(|lease| lease.as_millis() as u64);
-    let spec = AllocationSpec { size, name, lease_ms, shared, labels, ..AllocationSpec::default() };
+    let spec = AllocationSpec { size, name, lease_ms, shared, labels, parts, ..AllocationSpec::default() };
     let allocation = operations::alloc(&session, spec)?;
     session.close()?;
     if globals.json {
         output::ok(allocation)?;
         return Ok(Exit::DONE);
     }
-    output::line(allocation.addr)?;
+    output::line(place_of(&allocation))?;
     if let (Some(lease), Some(fence)) = (allocation.details.lease, allocation.details.fence) {
         globals.note(format_args!("lease {lease}, fence {fence}"));
     }
     Ok(Exit::DONE)
+}
+
+/// The address of an allocation. For a split one it is the name as commands accept it, or else the extents.
+fn place_of(allocation: &AllocationReply) -> String {
+    let extents = allocation.details.extents.iter().map(|extent| format!("{}:{}", extent.addr, extent.size));
+    match (allocation.addr, &allocation.details.name) {
+        (Some(addr), _) => addr.to_string(),
+        (None, Some(name)) if is_plain_name(name) => name.clone(),
+        (None, Some(name)) => format!("\"{name}\""),
+        (None, None) => extents.collect::<Vec<_>>().join(","),
+    }
 }
 
 pub(crate) fn free(globals: &Globals, args: &FreeArgs) -> anyhow::Result<Exit> {
@@ -50,7 +68,8 @@ pub(crate) fn free(globals: &Globals, args: &FreeArgs) -> anyhow::Result<Exit> {
     if globals.json {
         output::ok(freed)?;
     } else {
-        globals.note_on_terminal(format_args!("freed {} bytes at address {}", freed.size, freed.addr));
+        let place = freed.addr.map(|addr| format!(" at address {addr}")).unwrap_or_default();
+        globals.note_on_terminal(format_args!("freed {} bytes{place}", freed.size));
     }
     Ok(Exit::DONE)
 }
@@ -63,7 +82,7 @@ pub(crate) fn realloc(globals: &Globals, args: &ReallocArgs) -> anyhow::Result<E
     session.close()?;
     match globals.json {
         true => output::ok(&allocation)?,
-        false => output::line(allocation.addr)?,
+        false => output::line(place_of(&allocation))?,
     }
     Ok(Exit::DONE)
 }
@@ -87,25 +106,27 @@ fn note_lost_memory(globals: &Globals) -> anyhow::Result<()> {
 
 /// Prints allocations, or the note `none` if there are none.
 pub(crate) fn print_allocations(globals: &Globals, allocations: &[Allocation], none: &str) -> anyhow::Result<()> {
+    let k = globals.config()?.k();
     if globals.json {
-        return Ok(output::ok(ListReply::of(allocations))?);
+        return Ok(output::ok(ListReply::of(allocations, k))?);
     }
     if allocations.is_empty() {
         globals.note(none);
         return Ok(());
     }
-    let headers = ["ADDR", "SIZE", "CAPACITY", "NAME", "OWNER", "GENERATION", "LEASE", "ENDS IN", "LABELS"];
-    Ok(output::line(table(&headers, allocations.iter().map(row)))?)
+    let headers = ["ADDR", "SIZE", "CAPACITY", "NAME", "OWNER", "GENERATION", "LEASE", "ENDS IN", "SERVERS", "LABELS"];
+    Ok(output::line(table(&headers, allocations.iter().map(|allocation| row(allocation, k))))?)
 }
 
-fn row(allocation: &Allocation) -> Vec<String> {
+fn row(allocation: &Allocation, k: u64) -> Vec<String> {
     let labels: Vec<String> = allocation.labels.iter().map(|(key, value)| format!("{key}={value}")).collect();
+    let servers: Vec<String> = allocation.servers(k).iter().map(u32::to_string).collect();
     let (lease, ends_in) = match &allocation.lease {
         Some(lease) => (lease.id.to_string(), format_duration(Duration::from_millis(lease.remaining_ms))),
         None => ("-".to_owned(), "-".to_owned()),
     };
     vec![
-        allocation.addr.to_string(),
+        addr_of(allocation).map_or_else(|| "split".to_owned(), |addr| addr.to_string()),
         allocation.size.to_string(),
         allocation.capacity.to_string(),
         allocation.name.clone().unwrap_or_else(|| "-".to_owned()),
@@ -113,6 +134,7 @@ fn row(allocation: &Allocation) -> Vec<String> {
         allocation.generation.to_string(),
         lease,
         ends_in,
+        servers.join(","),
         if labels.is_empty() { "-".to_owned() } else { labels.join(" ") },
     ]
 }
@@ -128,7 +150,7 @@ fn owner(owner: Owner) -> String {
 pub(crate) fn stat(globals: &Globals, args: &StatArgs) -> anyhow::Result<Exit> {
     let cluster = globals.cluster()?;
     let Some(place) = &args.place else { return stat_space(globals, &SpaceReply::of(&cluster.space_report()?)) };
-    let allocation = AllocationReply::of(&place.allocation(&cluster)?);
+    let allocation = AllocationReply::of(&place.allocation(&cluster)?, cluster.space().k());
     if globals.json {
         output::ok(allocation)?;
         return Ok(Exit::DONE);

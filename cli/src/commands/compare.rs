@@ -12,6 +12,7 @@ use crate::exit::{CliError, Exit};
 use crate::flags::CompareArgs;
 use crate::globals::Globals;
 use crate::output::{self, progress};
+use crate::position::Position;
 
 /// Bytes of the file in one request.
 const PART_LEN: u64 = 8 << 20;
@@ -27,13 +28,13 @@ pub(crate) fn run(globals: &Globals, args: &CompareArgs) -> anyhow::Result<Exit>
             let equal = difference.is_none();
             output::json(&json!({"outcome": "ok", "equal": equal, "first_difference": difference}))?;
         }
-        Some(addr) => output::line(addr)?,
+        Some(ref position) => output::line(position)?,
         None => {}
     }
     Ok(if difference.is_none() { Exit::DONE } else { Exit::NEGATIVE })
 }
 
-fn compare_file(globals: &Globals, place: &OpenPlace, path: &Path) -> anyhow::Result<Option<u64>> {
+fn compare_file(globals: &Globals, place: &OpenPlace, path: &Path) -> anyhow::Result<Option<Position>> {
     let name = path.display().to_string();
     let failed = |error| CliError::io(format!("open {name}"), &error);
     let file = File::open(path).map_err(failed)?;
@@ -46,13 +47,13 @@ fn compare_file(globals: &Globals, place: &OpenPlace, path: &Path) -> anyhow::Re
     compare(place, file, &name, |done| bar(done, len.max(done)))
 }
 
-/// Returns the address in the cluster of the first difference between the place and the reader.
+/// Returns the position of the first difference between the place and the reader.
 fn compare(
     place: &OpenPlace,
     reader: impl Read,
     name: &str,
     mut progress: impl FnMut(u64),
-) -> anyhow::Result<Option<u64>> {
+) -> anyhow::Result<Option<Position>> {
     let mut reader = UntilEnd::new(reader);
     let (mut part, mut done) = (Vec::new(), 0);
     loop {
@@ -66,7 +67,7 @@ fn compare(
             return Err(CliError::too_long(name, place).into());
         }
         if let Some(difference) = place.memory.compare(place.offset + done, &part)? {
-            return Ok(Some(place.memory.address_of(difference)));
+            return Ok(Some(Position::of(place).after(difference - place.offset)));
         }
         done += part.len() as u64;
         progress(done);

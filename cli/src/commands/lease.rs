@@ -54,7 +54,7 @@ fn get(globals: &Globals, id: Uuid) -> anyhow::Result<Exit> {
         use base64::Engine;
         let data = memory.read_vec(0, allocation.size).map_err(failed)?;
         let data = base64::engine::general_purpose::STANDARD.encode(data);
-        let mut fields = json!(AllocationReply::of(&allocation));
+        let mut fields = json!(AllocationReply::of(&allocation, cluster.space().k()));
         fields["data"] = data.into();
         output::ok(fields)?;
     } else if Stdout::lock().is_terminal() {

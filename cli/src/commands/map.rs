@@ -13,6 +13,7 @@ use crate::exit::Exit;
 use crate::flags::{MapArgs, MapCommand};
 use crate::globals::Globals;
 use crate::output::{self, count, table};
+use crate::position::offset_in;
 use crate::report;
 
 const FALSE_SHARING_CURE: &str = "false sharing: the machines use different bytes of one block. Give each machine \
@@ -85,8 +86,8 @@ impl Survey {
 
     /// An address as other commands accept it, by name if it has one.
     fn place(&self, addr: u64) -> String {
-        let found = self.allocations.iter().find(|found| (found.addr..found.addr + found.size).contains(&addr));
-        match found.and_then(|found| Some((found.name.as_ref()?, addr - found.addr))) {
+        let offset = |found: &Allocation| offset_in(found, addr).filter(|offset| *offset < found.size);
+        match self.allocations.iter().find_map(|found| Some((found.name.as_ref()?, offset(found)?))) {
             Some((name, 0)) => name.clone(),
             Some((name, offset)) => format!("{name}[{offset}:]"),
             None => addr.to_string(),

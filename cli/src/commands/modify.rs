@@ -8,6 +8,7 @@ use crate::flags::{AddArgs, CasArgs, CopyArgs, FillArgs, SwapArgs};
 use crate::globals::Globals;
 use crate::operations::{self, ValueReply};
 use crate::output;
+use crate::position::Position;
 
 pub(crate) fn cas(globals: &Globals, args: &CasArgs) -> anyhow::Result<Exit> {
     let exchanged = operations::cas(&globals.cluster()?, &args.addr, args.old, args.new)?;
@@ -42,7 +43,7 @@ pub(crate) fn fill(globals: &Globals, args: &FillArgs) -> anyhow::Result<Exit> {
     place.memory.fill(place.offset, len, byte)?;
     drop(guard);
     if globals.json {
-        output::json(&json!({"outcome": "ok", "addr": place.addr(), "len": len}))?;
+        output::json(&json!({"outcome": "ok", "addr": Position::of(&place).addr(), "len": len}))?;
     }
     Ok(Exit::DONE)
 }
@@ -55,7 +56,8 @@ pub(crate) fn copy(globals: &Globals, args: &CopyArgs) -> anyhow::Result<Exit> {
     from.memory.copy_into(from.offset, &to.memory, to.offset, len)?;
     drop(guard);
     if globals.json {
-        output::json(&json!({"outcome": "ok", "from": from.addr(), "to": to.addr(), "len": len}))?;
+        let (from, to) = (Position::of(&from).addr(), Position::of(&to).addr());
+        output::json(&json!({"outcome": "ok", "from": from, "to": to, "len": len}))?;
     }
     Ok(Exit::DONE)
 }

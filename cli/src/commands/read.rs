@@ -14,6 +14,7 @@ use crate::flags::value::AddressArg;
 use crate::flags::{Format, ReadArgs};
 use crate::globals::Globals;
 use crate::output::{self, Hexdump, Replacement, Stdout, Text, progress};
+use crate::position::Position;
 
 /// Maximum number of bytes in a JSON object.
 const JSON_LEN_MAX: u64 = 1 << 20;
@@ -49,6 +50,12 @@ struct ReadRange {
     format: Option<Format>,
 }
 
+impl ReadRange {
+    fn first(&self) -> Position {
+        Position::of(&self.place)
+    }
+}
+
 /// Prints bytes as in a terminal, and ends the last line.
 pub(crate) fn show(globals: &Globals, place: OpenPlace, format: Format) -> anyhow::Result<Exit> {
     let range = ReadRange { place, format: None };
@@ -69,7 +76,7 @@ fn to_file(globals: &Globals, range: &ReadRange, path: &Path) -> anyhow::Result<
     file.finish().map_err(|error| failed("write", error))?;
     if globals.json {
         let path = path.display().to_string();
-        output::json(&json!({"outcome": "ok", "addr": range.place.addr(), "len": range.place.len, "path": path}))?;
+        output::json(&json!({"outcome": "ok", "addr": range.first().addr(), "len": range.place.len, "path": path}))?;
     }
     Ok(())
 }
@@ -86,7 +93,7 @@ fn to_json(range: &ReadRange) -> anyhow::Result<()> {
     }
     let bytes = memory.read_vec(offset, len)?;
     let data = STANDARD.encode(bytes);
-    Ok(output::json(&json!({"outcome": "ok", "addr": range.place.addr(), "len": len, "data": data}))?)
+    Ok(output::json(&json!({"outcome": "ok", "addr": range.first().addr(), "len": len, "data": data}))?)
 }
 
 fn to_stdout(globals: &Globals, range: &ReadRange) -> anyhow::Result<()> {
@@ -115,9 +122,7 @@ fn stream(
             out.flush()?;
         }
         Format::Hex => {
-            // The addresses of a split allocation are not consecutive, so its lines have offsets.
-            let is_split = memory.allocation().is_some_and(|allocation| allocation.is_split());
-            let mut hexdump = Hexdump::new(BufWriter::new(out), if is_split { offset } else { range.place.addr() });
+            let mut hexdump = Hexdump::new(BufWriter::new(out), range.first().number());
             memory.copy_to(offset, len, &mut hexdump, progress)?;
             hexdump.finish()?;
         }

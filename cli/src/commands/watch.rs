@@ -10,6 +10,7 @@ use crate::flags::WatchArgs;
 use crate::flags::value::AddressArg;
 use crate::globals::Globals;
 use crate::output;
+use crate::position::Position;
 
 /// Maximum length of the range, which is read again and again.
 const MAX_LEN: u64 = 16 << 20;
@@ -26,14 +27,15 @@ pub(crate) fn run(globals: &Globals, args: &WatchArgs) -> anyhow::Result<Exit> {
     // Rejects an unaligned address before the first message.
     memory.wait(offset, 0, Duration::ZERO)?;
     let mut before = read_words(&memory, offset, len)?;
-    globals.note(format_args!("watching {} bytes at {}", 8 * before.len(), place.addr()));
+    let first = Position::of(&place);
+    globals.note(format_args!("watching {} bytes at {first}", 8 * before.len()));
     let mut printed = 0;
     loop {
         memory.wait(offset, before[0], args.interval)?;
         let now = read_words(&memory, offset, len)?;
-        let addresses = (offset..).step_by(8).map(|offset| memory.address_of(offset));
-        let words = addresses.zip(before.iter().zip(&now));
-        for (addr, (previous, value)) in words.filter(|(_, (previous, value))| previous != value) {
+        let words = (0..).step_by(8).zip(before.iter().zip(&now));
+        for (at, (previous, value)) in words.filter(|(_, (previous, value))| previous != value) {
+            let addr = first.after(at);
             match globals.json {
                 true => output::json(&json!({"outcome": "ok", "addr": addr, "previous": previous, "value": value}))?,
                 false => output::line(format_args!("{addr}: {previous} -> {value}"))?,

@@ -17,6 +17,7 @@ use crate::flags::value::AddressArg;
 use crate::flags::{InputSource, WriteArgs};
 use crate::globals::Globals;
 use crate::output::{self, progress};
+use crate::position::Position;
 
 /// Bytes of a source of unknown length that are read before the first write. If the source is shorter and does not fit,
 /// nothing is written.
@@ -53,11 +54,11 @@ pub(crate) fn store(
             from_stream(globals, &target, stdin, "stdin")?
         }
     };
-    let addr = target.addr();
+    let first = Position::of(&target);
     if globals.json {
-        output::json(&json!({"outcome": "ok", "addr": addr, "len": len}))?;
+        output::json(&json!({"outcome": "ok", "addr": first.addr(), "len": len}))?;
     } else {
-        globals.note_on_terminal(format_args!("wrote {len} bytes at address {addr}"));
+        globals.note_on_terminal(format_args!("wrote {len} bytes at {}", first.phrase()));
     }
     Ok(Exit::DONE)
 }
@@ -99,7 +100,7 @@ fn left_in(stdin: &mut StdinLock<'_>) -> Option<u64> {
 /// Writes all bytes of `reader`.
 fn from_stream(globals: &Globals, target: &OpenPlace, reader: impl Read, name: &str) -> anyhow::Result<u64> {
     let mut reader = UntilEnd::new(reader);
-    let (addr, room) = (target.addr(), target.len);
+    let (first, room) = (Position::of(target).phrase(), target.len);
     let mut ahead = Vec::new();
     let look_ahead = reader.by_ref().take(LOOK_AHEAD.min(room + 1)).read_to_end(&mut ahead);
     look_ahead.map_err(|error| CliError::io(format!("read {name}"), &error))?;
@@ -110,9 +111,8 @@ fn from_stream(globals: &Globals, target: &OpenPlace, reader: impl Read, name: &
     let mut whole = ahead.as_slice().chain(reader);
     let written = copy_guarded(globals, target, &mut whole, room, |_| ()).context(name.to_owned())?;
     if written == room && !is_at_end(&mut whole) {
-        let text = format!(
-            "{name} is longer than the {room} bytes from address {addr}: only its first {written} were written"
-        );
+        let text =
+            format!("{name} is longer than the {room} bytes from {first}: only its first {written} were written");
         return Err(CliError::new(Exit::UNKNOWN, "out_of_range", text).into());
     }
     Ok(written)
@@ -126,24 +126,25 @@ fn copy_guarded(
     len: u64,
     mut progress: impl FnMut(u64),
 ) -> anyhow::Result<u64> {
-    let addr = target.addr();
+    let first = Position::of(target);
     // Relaxed: the counter orders no other memory.
     let written = Arc::new(AtomicU64::new(0));
     let interrupted_at = Arc::clone(&written);
-    let _guard = InterruptGuard::new(globals, move || interrupted(addr, interrupted_at.load(Ordering::Relaxed)))?;
+    let _guard = InterruptGuard::new(globals, move || interrupted(&first, interrupted_at.load(Ordering::Relaxed)))?;
     Ok(target.memory.copy_from(reader, target.offset, len, |done| {
         written.store(done, Ordering::Relaxed);
         progress(done);
     })?)
 }
 
-fn interrupted(addr: u64, written: u64) -> String {
+fn interrupted(first: &Position, written: u64) -> String {
     if written == 0 {
         return "the write was interrupted: the memory may contain a part of the bytes".to_owned();
     }
     format!(
-        "the write was interrupted: the first {written} bytes are at address {addr}, and the memory after them may \
-         contain a part of the rest"
+        "the write was interrupted: the first {written} bytes are at {}, and the memory after them may \
+         contain a part of the rest",
+        first.phrase()
     )
 }
 

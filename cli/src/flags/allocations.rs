@@ -16,8 +16,13 @@ Prints the address. The memory is zeroed, and remains allocated until any progra
 commands accept NAME, NAME+64 and NAME[0:64] in place of an address. A name that begins with a digit, or has other \
 characters than letters, digits and _ - . /, needs double quotes there: '\"2024\"'. Exits with 73 if there is no space.
 
+--split divides the memory equally among servers, in blocks of 4 KiB. A split allocation has a fixed size and no address. So \
+its name is printed, or without a name ADDR:SIZE of each extent.
+
 Examples:
   mcomp alloc 1MiB
+  mcomp alloc 1MiB --server 0
+  mcomp alloc 1MiB --name grid --split
   mcomp alloc 64KiB --name results --label owner=alice
   mcomp alloc 4096 --lease 5s --json")]
 pub(crate) struct AllocArgs {
@@ -36,6 +41,12 @@ pub(crate) struct AllocArgs {
     /// Attach KEY=VALUE; may be repeated
     #[arg(long = "label", value_name = "KEY=VALUE", value_parser = label)]
     pub(crate) labels: Vec<(String, String)>,
+    /// Place the memory on this server, or fail
+    #[arg(long, value_name = "ID")]
+    pub(crate) server: Option<u32>,
+    /// Divide the memory among all servers, or among those of a list such as 0,2
+    #[arg(long, value_name = "LIST", num_args = 0..=1, require_equals = true, value_delimiter = ',', conflicts_with_all = ["server", "lease"])]
+    pub(crate) split: Option<Vec<u32>>,
 }
 
 /// `mcomp free`.
@@ -58,7 +69,8 @@ pub(crate) struct FreeArgs {
 /// `mcomp realloc`.
 #[derive(Args, Debug)]
 #[command(after_help = "\
-Prints the address. It changes if there is no space after the allocation; bytes, name and lease then move along.
+Prints the address. It changes if there is no space after the allocation; bytes, name and lease then move along. The size of \
+a split allocation is fixed.
 
 Examples:
   mcomp realloc results 1MiB

@@ -169,7 +169,8 @@ pub(crate) struct CopyArgs {
 /// `mcomp compare`.
 #[derive(Args, Debug)]
 #[command(after_help = "\
-Exits with 0 if the bytes are equal. Otherwise prints the address of the first difference, and exits with 1.
+Exits with 0 if the bytes are equal. Otherwise prints the address of the first difference, and exits with 1. In a split \
+allocation, it prints NAME+OFFSET.
 
 Examples:
   mcomp compare 64MiB image.bin")]

@@ -10,6 +10,7 @@ use crate::flags::value::AddressArg;
 use crate::flags::{Format, InputSource};
 use crate::globals::Globals;
 use crate::output::{self, table};
+use crate::position::offset_in;
 
 use super::request::ReplCommand;
 
@@ -40,17 +41,10 @@ pub(super) fn run(globals: &Globals, command: ReplCommand) -> anyhow::Result<Exi
 /// Opens `len` bytes of a place. Without `len`, an address ends with its allocation.
 fn open_for_file(cluster: &Cluster, place: &AddressArg, len: Option<u64>) -> anyhow::Result<OpenPlace> {
     let (&AddressArg::Addr(addr), None) = (place, len) else { return Ok(place.open(cluster, len)?) };
-    let Some(allocation) = cluster.allocation_at(addr)? else {
+    let found = cluster.allocation_at(addr)?.and_then(|allocation| Some((offset_in(&allocation, addr)?, allocation)));
+    let Some((offset, allocation)) = found else {
         return Err(CliError::usage(format!("nothing is allocated at address {addr}, so add the SIZE")).into());
     };
-    let mut offset = 0;
-    for (first, len) in allocation.reserved_ranges() {
-        if (first..first + len).contains(&addr) {
-            offset += addr - first;
-            break;
-        }
-        offset += len;
-    }
     // An address in the padding of an allocation is behind its end.
     let len = allocation.size.saturating_sub(offset);
     Ok(OpenPlace { memory: cluster.open_allocation(&allocation)?, offset, len })

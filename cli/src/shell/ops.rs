@@ -123,8 +123,13 @@ const LOCK: Field = required("name", FieldType::Name, "name of the lock");
 const OLD_VALUE: ReplyField = reply("value", "number", "value before the change");
 const DEADLINE: &str = "end of the lease, in milliseconds of the cluster's time";
 const LOCK_TOKEN: ReplyField = reply("fence", "number", "fencing token of the lock");
+const EXTENTS: ReplyField = reply(
+    "extents",
+    "list",
+    "server, addr and size of each extent, in the order of the contents; empty unless the allocation is split",
+);
 const ALLOCATED: &[ReplyField] = &[
-    reply("addr", "number", "first address"),
+    reply("addr", "number or null", "first address; null if the allocation is split"),
     reply("size", "number", "number of bytes"),
     reply("capacity", "number", "number of reserved bytes, at least size"),
     reply("generation", "number", "number that no other allocation has"),
@@ -136,6 +141,8 @@ const ALLOCATED: &[ReplyField] = &[
     reply("shared", "boolean or null", "whether writes without the lease are allowed"),
     reply("created_ms", "number", "time of the allocation, in milliseconds of the cluster's time"),
     reply("labels", "object", "labels with their values"),
+    reply("servers", "list", "home servers of the memory"),
+    EXTENTS,
 ];
 
 /// All operations.
@@ -246,7 +253,7 @@ pub(super) const OPERATIONS: &[Operation] = &[
         effect: "Describes an allocation, or the use of the whole memory, like `mcomp stat --json`.",
         fields: &[optional("addr", FieldType::Place, "the whole memory", "address in the allocation, or its name")],
         reply: &[
-            reply("addr", "number", "first address"),
+            reply("addr", "number or null", "first address; null if the allocation is split"),
             reply("size", "number", "number of bytes; without addr, that of the whole memory"),
             reply("capacity", "number", "number of reserved bytes, at least size"),
             reply("generation", "number", "number that no other allocation has"),
@@ -258,6 +265,7 @@ pub(super) const OPERATIONS: &[Operation] = &[
             reply("shared", "boolean or null", "whether writes without the lease are allowed"),
             reply("created_ms", "number", "time of the allocation, in milliseconds of the cluster's time"),
             reply("labels", "object", "labels with their values"),
+            EXTENTS,
             reply("requested", "number", "without addr: sum of all sizes"),
             reply("allocated", "number", "without addr: sum of all capacities"),
             reply("free", "number", "without addr: free bytes"),
@@ -272,7 +280,7 @@ pub(super) const OPERATIONS: &[Operation] = &[
             reply("allocations", "number", "without addr: number of allocations"),
             reply("leases", "number", "without addr: number of leases"),
             reply("sessions", "number", "without addr: number of sessions"),
-            reply("servers", "list", "without addr: free and largest_free of each server"),
+            reply("servers", "list", "home servers of the memory; without addr: free and largest_free of each server"),
         ],
         example: r#"{"op":"stat","addr":"results"}"#,
     },

@@ -142,10 +142,10 @@ impl ShellState {
             ShellRequest::Change { change, fence: Some(fence) } => change_memory(&cluster.fenced(fence), change)?,
             ShellRequest::Help => ShellReply::Help { ops: OPERATIONS },
             ShellRequest::Status => ShellReply::Status(Box::new(ClusterStatus::request(&self.config, cluster))),
-            ShellRequest::Ls => ShellReply::List(ListReply::of(&cluster.allocations()?)),
+            ShellRequest::Ls => ShellReply::List(ListReply::of(&cluster.allocations()?, cluster.space().k())),
             ShellRequest::Stat { addr: None } => ShellReply::Space(SpaceReply::of(&cluster.space_report()?)),
             ShellRequest::Stat { addr: Some(addr) } => {
-                ShellReply::Allocation(AllocationReply::of(&addr.allocation(cluster)?))
+                ShellReply::Allocation(AllocationReply::of(&addr.allocation(cluster)?, cluster.space().k()))
             }
             ShellRequest::Snapshot { incremental } => {
                 let created = mcomp_snapshot::create(&self.config, incremental, &mut |_| ())?;

@@ -366,6 +366,7 @@ fn a_story() -> Vec<(&'static str, Entry)> {
                 epoch: 4,
             },
         ),
+        ("allocate_split", 31, Command::Allocate(AllocationSpec { parts: vec![(2, 8192), (0, 808)], ..plain(9000) })),
     ];
     let entries = (1..).zip(story).map(|(at, (name, session, command))| {
         let stamp = Stamp { now_ms: at * 50, random: id(at.into()), spread: at % 2 == 0 };

@@ -11,6 +11,7 @@
     owner: list(ALLOCATIONS, () => 0),
     owners: ['the cluster'],
     leased: list(5000, index => index * 20),
+    split: [],
   })
   const trail = String.fromCharCode(...list(24, index => 10 * index + 20))
   const realFetch = fetch

@@ -8,8 +8,11 @@
 //!
 //! An error that is not listed here counts as a bug.
 
+use std::ffi::OsStr;
 use std::fmt;
 use std::io;
+use std::os::unix::process::ExitStatusExt;
+use std::process::ExitStatus;
 
 use mcomp_client::{OpenPlace, Outcome};
 use mcomp_config::ConfigError;
@@ -55,14 +58,25 @@ impl Exit {
     pub(crate) const NOT_PERMITTED: Exit = Exit(77);
     /// The configuration is wrong.
     pub(crate) const CONFIG: Exit = Exit(78);
-    /// The command of `mcomp lock` exists, but cannot be run. `env` uses the same code.
+    /// The command of `mcomp lock` or `mcomp scratch` exists, but cannot be run. `env` uses the same code.
     pub(crate) const CANNOT_RUN: Exit = Exit(126);
-    /// The command of `mcomp lock` does not exist. `env` uses the same code.
+    /// That command does not exist. `env` uses the same code.
     pub(crate) const NO_COMMAND: Exit = Exit(127);
 
     /// An exit code chosen by a library or a child process.
     pub(crate) fn from_code(code: u8) -> Exit {
         Exit(code)
+    }
+
+    /// The exit code of a command that has ended, as a shell reports it.
+    pub(crate) fn of_command(status: ExitStatus) -> Exit {
+        let of_code = |code| Exit(u8::try_from(code).unwrap_or(u8::MAX));
+        status.signal().map_or_else(|| of_code(status.code().unwrap_or(1)), Exit::of_signal)
+    }
+
+    /// The exit code of a command that a signal has ended.
+    pub(crate) fn of_signal(signal: i32) -> Exit {
+        Exit(u8::try_from(128 + signal).unwrap_or(u8::MAX))
     }
 
     /// The number of the exit code.
@@ -96,6 +110,12 @@ impl CliError {
         let (first, room) = (Position::of(place), place.len);
         let text = format!("{name} is longer than the {room} bytes from {} to {}", first.phrase(), first.after(room));
         CliError::new(Exit::USAGE, "out_of_range", text)
+    }
+
+    /// The failed start of the user's command.
+    pub(crate) fn cannot_run(program: &OsStr, error: &io::Error) -> CliError {
+        let exit = if error.kind() == io::ErrorKind::NotFound { Exit::NO_COMMAND } else { Exit::CANNOT_RUN };
+        CliError::new(exit, "io", format!("cannot run {}: {error}", program.display()))
     }
 
     /// A failed operation of the system. `what` continues "cannot", as in "open image.bin".

@@ -15,6 +15,7 @@ mod install;
 mod map;
 mod member;
 mod process;
+mod scratch;
 mod secret;
 mod session;
 mod snapshot;
@@ -39,6 +40,7 @@ pub(crate) use install::{CertArgs, ManArgs};
 pub(crate) use map::{MapArgs, MapCommand, PagerArgs};
 pub(crate) use member::{MemberArgs, MemberCommand};
 pub(crate) use process::{DemoArgs, ParentFlag, ProcessArgs, ServerArgs, SnapshotterArgs, UpArgs};
+pub(crate) use scratch::{Machines, ScratchArgs};
 pub(crate) use secret::{SecretArgs, SecretCommand, SecretExport, SecretRole};
 pub(crate) use session::{SessionArgs, SessionCommand};
 pub(crate) use snapshot::{
@@ -61,7 +63,7 @@ min, h; without a unit they are seconds.
 
 Exit codes: 0 done, 1 negative answer, 2 outcome unknown, 64 usage, 65 bad data, 69 unavailable, 70 a bug in mcomp, \
 73 memory full, 74 local I/O, 75 try again, 76 protocol, 77 not permitted, 78 configuration, 124 timed out. \
-`mcomp lock` also exits with 126 if its command cannot be run, and with 127 if there is no such command.";
+`mcomp lock` and `mcomp scratch` also exit with 126 if their command cannot be run, and with 127 if there is no such command.";
 
 /// Shared memory for processes on many machines
 #[derive(Debug, Parser)]
@@ -130,6 +132,8 @@ pub(crate) enum Command {
     Up(UpArgs),
     /// Run a demonstration on a temporary cluster
     Demo(DemoArgs),
+    /// Run a command with a temporary cluster on its machines
+    Scratch(ScratchArgs),
     /// Run one memory server
     Server(ServerArgs),
     /// Run one snapshot process

@@ -22,6 +22,8 @@ mod position;
 mod repl;
 mod repl_session;
 mod report;
+mod scratch;
+mod scratch_folder;
 mod secret_file;
 mod shell;
 mod up;
@@ -89,6 +91,7 @@ fn execute(globals: &Globals, command: Command) -> anyhow::Result<Exit> {
     match command {
         Command::Up(args) => up::run(globals, &args),
         Command::Demo(args) => demo::run(globals, &args),
+        Command::Scratch(args) => scratch::run(globals, &args),
         Command::Server(args) => commands::server::run(globals, &args),
         Command::Snapshotter(args) => commands::snapshotter::run(globals, &args),
         Command::Gateway(args) => commands::gateway::run(globals, &args),

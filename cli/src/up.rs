@@ -16,6 +16,7 @@ mod cleanup;
 mod control;
 mod events;
 mod faults;
+mod guarded;
 mod local_processes;
 mod program;
 mod restart;
@@ -26,10 +27,12 @@ mod wait_ready;
 
 pub(crate) use child::{LaunchError, Messages, Role, end_with, signal_name, wait_for_exit};
 pub(crate) use control::ControlRequest;
-pub(crate) use events::{Events, stop_signals};
+pub(crate) use events::{Events, ProcessEvent, is_ignored, stop_signals};
+pub(crate) use guarded::run_servers;
 pub(crate) use local_processes::LocalProcesses;
 pub(crate) use server_line::{HandoverLine, ReadyLine, SegmentOrigin};
 pub(crate) use supervisor::{Launch, Supervisor, SupervisorEvent};
+pub(crate) use wait_ready::wait_for_servers;
 
 use std::collections::BTreeMap;
 use std::time::Duration;

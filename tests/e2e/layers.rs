@@ -151,8 +151,8 @@ const MODULES: &[(&str, &str)] = &[
     ),
     (
         "cli",
-        "position | arguments flags hint operations repl_session | globals | output | exit | exposed report | secret_file | up | bench commands demo doctor | \
-         shell | repl",
+        "position | arguments flags hint operations repl_session | globals | output | exit | exposed report | secret_file | scratch_folder up | \
+         bench commands demo doctor scratch | shell | repl",
     ),
     ("python", "error subclass | buffer | cluster"),
     ("capi", "arguments label | failure | array placement signal"),

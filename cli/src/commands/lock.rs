@@ -1,8 +1,5 @@
 //! `mcomp lock`: runs a command while holding a lock.
 
-use std::ffi::OsStr;
-use std::io;
-use std::os::unix::process::ExitStatusExt;
 use std::process::{Command, ExitStatus};
 use std::sync::Arc;
 use std::time::Duration;
@@ -59,8 +56,7 @@ pub(crate) fn run(globals: &Globals, args: &LockArgs) -> anyhow::Result<Exit> {
             return Ok(Exit::TRY_AGAIN);
         }
     }
-    let code = status.code().or_else(|| status.signal().map(|signal| 128 + signal)).unwrap_or(1);
-    Ok(Exit::from_code(u8::try_from(code).unwrap_or(u8::MAX)))
+    Ok(Exit::of_command(status))
 }
 
 /// Runs a command and waits for its end. Signals do not end this process before: the command gets them, and holds the lock
@@ -68,7 +64,7 @@ pub(crate) fn run(globals: &Globals, args: &LockArgs) -> anyhow::Result<Exit> {
 fn run_to_end(command: &mut Command) -> Result<ExitStatus, CliError> {
     let signals = Signals::new([SIGHUP, SIGINT, SIGQUIT, SIGTERM]);
     let mut signals = signals.map_err(|error| CliError::io("listen for signals", &error))?;
-    let mut child = command.spawn().map_err(|error| cannot_run(command.get_program(), &error))?;
+    let mut child = command.spawn().map_err(|error| CliError::cannot_run(command.get_program(), &error))?;
     let pid = Pid::from_child(&child);
     let handle = signals.handle();
     let forward = std::thread::Builder::new().name("signals".into()).spawn(move || {
@@ -87,9 +83,4 @@ fn run_to_end(command: &mut Command) -> Result<ExitStatus, CliError> {
     handle.close();
     drop(forward.map(|thread| thread.join()));
     exited.and_then(|()| child.wait()).map_err(|error| CliError::io("wait for the command", &error))
-}
-
-fn cannot_run(program: &OsStr, error: &io::Error) -> CliError {
-    let exit = if error.kind() == io::ErrorKind::NotFound { Exit::NO_COMMAND } else { Exit::CANNOT_RUN };
-    CliError::new(exit, "io", format!("cannot run {}: {error}", program.display()))
 }

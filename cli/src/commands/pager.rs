@@ -4,6 +4,7 @@
 //! makes the pager write back, and end after its last program. A second signal ends the mappings.
 
 use std::io;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -19,6 +20,7 @@ use crate::exit::{CliError, Exit};
 use crate::flags::{PagerArgs, ParentFlag};
 use crate::globals::Globals;
 use crate::output::LogFile;
+use crate::scratch_folder::ScratchFolder;
 
 /// Time without work after which the pager of a job ends.
 const IDLE_TIME: Duration = Duration::from_secs(1);
@@ -67,13 +69,22 @@ fn ignore_signals_of_programs(args: &PagerArgs) -> Result<(), CliError> {
 fn bind_for_job() -> anyhow::Result<Option<MachinePager>> {
     let PagerRequest { options, name } = PagerRequest::read(io::stdin())?;
     let prefix = format!("pager {} of {}: ", std::process::id(), options.cluster);
+    let log_folder = join_scratch(&options.cluster).unwrap_or_else(std::env::temp_dir);
     let pager = unless_taken(Cluster::with_options(options)?.pager_named(name))?;
     std::env::set_current_dir("/").map_err(|error| CliError::io("leave the folder of the program", &error))?;
     use_all_cores();
-    LogFile::replace_stderr(prefix);
+    LogFile::replace_stderr(log_folder, prefix);
     // The other programs of the job need the pager also if its first program has left.
     let _ = PagerRequest::confirm(io::stderr());
     Ok(pager)
+}
+
+/// Lets this process end with its cluster, if that is a scratch cluster with a folder on this machine. Returns the folder.
+fn join_scratch(cluster: &str) -> Option<PathBuf> {
+    let folder = ScratchFolder::of(cluster)?;
+    // The file stays open until the end of the process.
+    std::mem::forget(folder.register_pager().ok()?);
+    Some(folder.path().to_owned())
 }
 
 /// The first program may be bound to one core, as by `mpirun`. The kernel still keeps the pager to the cores of its job.

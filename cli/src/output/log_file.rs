@@ -1,7 +1,8 @@
 //! The log of the pagers that the library starts. Their stderr leads to their first program, which reads it only during the start.
 //!
-//! All pagers of a user append to one file in the folder for temporary files. The first line creates it, so quiet pagers leave
-//! nothing behind. A full file begins anew. Any user can take its name first, and the lines are dropped then.
+//! All pagers of a user append to one file in the folder for temporary files, or in that of their scratch cluster.
+//! The first line creates it, so quiet pagers leave nothing behind. A full file begins anew.
+//! Any user can take its name first, and the lines are dropped then.
 
 use std::fs::File;
 use std::io::{self, Write};
@@ -26,9 +27,9 @@ pub(crate) struct LogFile {
 }
 
 impl LogFile {
-    /// Sends all further log events and messages of this process to the file of its user.
-    pub(crate) fn replace_stderr(prefix: String) {
-        let folder = Some(std::env::temp_dir()).filter(|folder| folder.is_absolute());
+    /// Sends all further log events and messages of this process to the file of its user in `folder`.
+    pub(crate) fn replace_stderr(folder: PathBuf, prefix: String) {
+        let folder = Some(folder).filter(|folder| folder.is_absolute());
         let path = folder.unwrap_or_else(|| "/tmp".into()).join(format!("mcomp-pager.{}.log", own_user()));
         LOG_FILE.get_or_init(|| LogFile { path, prefix });
     }

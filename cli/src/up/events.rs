@@ -25,7 +25,7 @@ pub(crate) fn stop_signals() -> Vec<i32> {
 }
 
 /// Whether this process ignores a signal, according to proc_pid_status(5).
-fn is_ignored(signal: i32) -> bool {
+pub(crate) fn is_ignored(signal: i32) -> bool {
     let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
     let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
     let mask = mask.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok());

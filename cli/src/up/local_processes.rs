@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use super::Role;
 use crate::output::{count, count_of};
 
-/// Processes of this machine, with at least one server.
+/// Processes of this machine.
 #[derive(Debug)]
 pub(crate) struct LocalProcesses<'c> {
     config: &'c Config,
@@ -33,9 +33,14 @@ impl<'c> LocalProcesses<'c> {
             let addresses = config.servers().iter().map(|server| server.address.to_string()).collect();
             return Err(ConfigError::NoneLocal { path: config.path().to_path_buf(), addresses });
         }
+        Ok(LocalProcesses::of_servers(config, servers))
+    }
+
+    /// The processes of these servers of the configuration.
+    pub(super) fn of_servers(config: &'c Config, servers: Vec<u32>) -> LocalProcesses<'c> {
         let has_snapshotter = |id: &u32| config.servers()[*id as usize].snapshot.is_some();
         let snapshotters = servers.iter().copied().filter(has_snapshotter).collect();
-        Ok(LocalProcesses { config, n: config.n(), servers, snapshotters })
+        LocalProcesses { config, n: config.n(), servers, snapshotters }
     }
 
     /// Returns whether all servers of mcomp.cfg belong to this machine.

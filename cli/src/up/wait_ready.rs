@@ -31,6 +31,15 @@ pub(super) enum ClusterReadiness {
     NotReady(String),
 }
 
+impl ClusterReadiness {
+    fn into_result(self) -> Result<(), String> {
+        match self {
+            ClusterReadiness::Ready | ClusterReadiness::Smaller(_) => Ok(()),
+            ClusterReadiness::NotReady(problem) => Err(problem),
+        }
+    }
+}
+
 impl Supervisor<'_> {
     /// Waits until the cluster works, or until the time limit. If a child dies or a signal arrives, all children are stopped.
     pub(super) fn wait_for_cluster(
@@ -68,10 +77,12 @@ impl Supervisor<'_> {
 
 /// Waits until a server is ready. Returns the problem that remains if there is no progress.
 pub(super) fn wait_for_server(config: &Config, id: u32) -> Result<(), String> {
-    match wait_for(config, &[id]) {
-        ClusterReadiness::Ready | ClusterReadiness::Smaller(_) => Ok(()),
-        ClusterReadiness::NotReady(problem) => Err(problem),
-    }
+    wait_for(config, &[id]).into_result()
+}
+
+/// Like [`wait_for_server`], for the servers of all machines.
+pub(crate) fn wait_for_servers(config: &Config) -> Result<(), String> {
+    wait_for(config, &Vec::from_iter(0..config.n())).into_result()
 }
 
 /// The problem of a running server whose restart could fail, or would end mappings.

@@ -1,0 +1,101 @@
+//! Arguments of `mcomp scratch`. The hidden ones are for its own processes, and for the Python package.
+
+use std::ffi::OsString;
+use std::path::PathBuf;
+
+use clap::Args;
+
+use super::value;
+
+/// `mcomp scratch`.
+#[derive(Args, Debug)]
+#[command(after_help = "\
+Starts a temporary cluster, runs COMMAND with its configuration in $MCOMP_CONFIG, and removes the cluster. COMMAND gets the \
+terminal and the signals. The exit code is that of COMMAND, 126 if it cannot be run, and 127 if it does not exist.
+
+The cluster needs neither root nor a configuration, and has a secret of its own. It also ends if this process is killed, \
+or if its machine fails. Its configuration has the same path on all machines.
+
+--on slurm works inside sbatch or salloc. Other hosts need ssh without a prompt, and mcomp at the same path or on their PATH.
+
+Examples:
+  mcomp scratch -- sh -c 'mcomp write 0 hello && mcomp read 0 5'
+  mcomp scratch --on slurm --size 8GiB -- srun ./simulate
+  mcomp scratch --on a,b,c --replicas 3 --snapshots saved -- ./job.sh")]
+pub(crate) struct ScratchArgs {
+    /// Machines: `slurm` for those of the job, or ssh hosts with commas between them [default: this one]
+    #[arg(long, value_name = "MACHINES", value_parser = machines)]
+    pub(crate) on: Option<Machines>,
+    /// Number of servers [default: one for each machine of --on, otherwise 3]
+    #[arg(long, value_name = "NUMBER", value_parser = clap::value_parser!(u32).range(1..=1024))]
+    pub(crate) servers: Option<u32>,
+    /// Memory of each server
+    #[arg(long, value_name = "SIZE", default_value = "64MiB", value_parser = value::size)]
+    pub(crate) size: u64,
+    /// Copies of each block: 1, 3 or 5
+    #[arg(long, value_name = "NUMBER", default_value_t = 1)]
+    pub(crate) replicas: u32,
+    /// Folder for snapshots, which stays [default: a temporary one]
+    #[arg(long, value_name = "DIR")]
+    pub(crate) snapshots: Option<PathBuf>,
+    /// Command to run, with its arguments
+    #[arg(value_name = "COMMAND", last = true, required_unless_present_any = ["owner", "guard"])]
+    pub(crate) command: Vec<OsString>,
+    /// Keep the cluster for this process, until it ends or closes stdin
+    #[arg(long, value_name = "PID", hide = true, conflicts_with = "command")]
+    pub(crate) owner: Option<i32>,
+    /// Let the owner start the guard of this machine; may be repeated
+    #[arg(long, value_name = "NAME", hide = true, requires = "owner", conflicts_with = "on")]
+    pub(crate) machine: Vec<String>,
+    /// Add these sections to the configuration
+    #[arg(long, value_name = "TOML", hide = true, default_value = "")]
+    pub(crate) sections: String,
+    /// Run the guard of this machine
+    #[arg(long, hide = true, conflicts_with_all = ["command", "owner"])]
+    pub(crate) guard: bool,
+    /// Address of the guard's machine, as its launcher knows it
+    #[arg(long, value_name = "HOST", hide = true, requires = "guard")]
+    pub(crate) host: Option<String>,
+}
+
+/// Value of `--on`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Machines {
+    /// The nodes of the Slurm job.
+    Slurm,
+    /// Different ssh hosts, at least one.
+    Hosts(Vec<String>),
+}
+
+/// Parses `--on`. A comma at the end makes a host of any word.
+fn machines(text: &str) -> Result<Machines, String> {
+    match text {
+        "slurm" => return Ok(Machines::Slurm),
+        "dask" | "ray" => return Err(format!("{text} needs Python: call mcomp.scratch(on=...) there")),
+        _ => {}
+    }
+    let mut hosts: Vec<String> = Vec::new();
+    for host in text.strip_suffix(',').unwrap_or(text).split(',') {
+        if host.is_empty() || host.starts_with('-') || host.contains(char::is_whitespace) {
+            return Err(format!("{host:?} is not a host: write `slurm`, or hosts such as a,user@b"));
+        }
+        if !hosts.iter().any(|known| known == host) {
+            hosts.push(host.to_owned());
+        }
+    }
+    Ok(Machines::Hosts(hosts))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn hosts_count_once_and_are_never_options() {
+        assert_eq!(machines("b,a,b"), Ok(Machines::Hosts(vec!["b".into(), "a".into()])));
+        assert_eq!(machines("slurm,"), Ok(Machines::Hosts(vec!["slurm".into()])));
+        for wrong in ["", ",", "a,,b", "-oProxyCommand=x", "a b", "ray"] {
+            assert!(machines(wrong).is_err(), "{wrong}");
+        }
+    }
+}

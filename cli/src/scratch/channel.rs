@@ -1,0 +1,183 @@
+//! The connection between the creator and a guard, whose end is the end of the cluster.
+//!
+//! Each side first sends a line with a nonce. Each further line is a MAC, a space and a message in JSON. The MAC covers both
+//! nonces, the direction and the number of the line, so the first message proves the secret.
+//!
+//! The kernels test an idle connection with keepalive. So a dead machine ends it, and a stopped process does not.
+
+use std::io::{self, Read, Write};
+use std::net::{IpAddr, TcpStream};
+use std::time::{Duration, Instant};
+
+use mcomp_net::auth::{Key, Keyring};
+use mcomp_wire::Role;
+use rustix::net::sockopt;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+/// Time limit for the proof, and for sending a message.
+const TIMEOUT: Duration = Duration::from_secs(15);
+/// Time without any packet after which the other machine counts as dead.
+const SILENCE_MAX: Duration = Duration::from_secs(45);
+const PROBE_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Maximum length of a line before the proof, and after it.
+const UNPROVEN_BYTES_MAX: usize = 128;
+const LINE_BYTES_MAX: usize = 1 << 20;
+
+/// A message of the creator.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) enum Order {
+    /// Create the folder, and reserve ports at an address.
+    Prepare { cluster: String, ip: IpAddr, ports: usize },
+    /// Write mcomp.cfg, and start these servers.
+    Start { config: String, ids: Vec<u32> },
+    /// Kill this process of the creator's machine if the creator dies.
+    Watch { pid: i32 },
+}
+
+/// A message of a guard.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) enum Report {
+    Prepared { ports: Vec<u16> },
+    Started,
+    Failed { reason: String },
+}
+
+/// One of the two ends.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Side {
+    Creator,
+    Guard,
+}
+
+/// One direction of a connection.
+#[derive(Debug)]
+struct Direction {
+    stream: TcpStream,
+    key: Key,
+    /// The sender and both nonces.
+    context: String,
+    /// Number of messages so far.
+    count: u64,
+}
+
+/// The sending half of a connection.
+#[derive(Debug)]
+pub(super) struct Outgoing(Direction);
+
+/// The receiving half of a connection.
+#[derive(Debug)]
+pub(super) struct Incoming(Direction);
+
+/// Proves the secret, and checks the proof of the other side.
+pub(super) fn open(stream: TcpStream, keyring: &Keyring, side: Side) -> io::Result<(Outgoing, Incoming)> {
+    let key = keyring.of(Role::Admin).next().ok_or(io::ErrorKind::PermissionDenied)?;
+    configure(&stream)?;
+    let deadline = Some(Instant::now() + TIMEOUT);
+    let own = Key::random()?.to_hex();
+    (&stream).write_all(format!("{own}\n").as_bytes())?;
+    let other = read_line(&stream, UNPROVEN_BYTES_MAX, deadline)?;
+    let peer = if side == Side::Creator { Side::Guard } else { Side::Creator };
+    let direction = |stream, context| Direction { stream, key: key.clone(), context, count: 0 };
+    let mut outgoing = Outgoing(direction(stream.try_clone()?, format!("{side:?} {own} {other}")));
+    let mut incoming = Incoming(direction(stream, format!("{peer:?} {other} {own}")));
+    outgoing.send(&())?;
+    incoming.read::<()>(UNPROVEN_BYTES_MAX, deadline)?;
+    Ok((outgoing, incoming))
+}
+
+fn configure(stream: &TcpStream) -> io::Result<()> {
+    stream.set_nodelay(true)?;
+    stream.set_write_timeout(Some(TIMEOUT))?;
+    sockopt::set_socket_keepalive(stream, true)?;
+    sockopt::set_tcp_keepidle(stream, PROBE_INTERVAL)?;
+    sockopt::set_tcp_keepintvl(stream, PROBE_INTERVAL)?;
+    Ok(sockopt::set_tcp_user_timeout(stream, SILENCE_MAX.as_millis() as u32)?)
+}
+
+impl Direction {
+    fn next_mac(&mut self, message: &str) -> String {
+        self.count += 1;
+        let signed = format!("{} {} {message}", self.context, self.count);
+        self.key.derive("mcomp scratch", signed.as_bytes()).iter().map(|byte| format!("{byte:02x}")).collect()
+    }
+}
+
+impl Outgoing {
+    pub(super) fn send(&mut self, message: &impl Serialize) -> io::Result<()> {
+        let message = serde_json::to_string(message)?;
+        let line = format!("{} {message}\n", self.0.next_mac(&message));
+        self.0.stream.write_all(line.as_bytes())
+    }
+
+    pub(super) fn stream(&self) -> &TcpStream {
+        &self.0.stream
+    }
+}
+
+impl Incoming {
+    /// Waits for the next message. The end of the connection is an error.
+    pub(super) fn receive<T: DeserializeOwned>(&mut self) -> io::Result<T> {
+        self.read(LINE_BYTES_MAX, None)
+    }
+
+    fn read<T: DeserializeOwned>(&mut self, bytes_max: usize, deadline: Option<Instant>) -> io::Result<T> {
+        let line = read_line(&self.0.stream, bytes_max, deadline)?;
+        let (mac, message) = line.split_once(' ').unwrap_or_default();
+        // The time of the comparison reveals nothing of use, because a wrong MAC ends the connection with its nonces.
+        if mac != self.0.next_mac(message) {
+            return Err(io::Error::new(io::ErrorKind::PermissionDenied, "the peer does not know the secret"));
+        }
+        Ok(serde_json::from_str(message)?)
+    }
+}
+
+/// Reads one byte at a time, which is fast enough for the few messages of a connection.
+fn read_line(mut stream: &TcpStream, bytes_max: usize, deadline: Option<Instant>) -> io::Result<String> {
+    let mut line = Vec::new();
+    while line.len() < bytes_max {
+        let left = deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
+        if left.is_some_and(|left| left.is_zero()) {
+            return Err(io::ErrorKind::TimedOut.into());
+        }
+        stream.set_read_timeout(left)?;
+        let mut byte = [0];
+        match stream.read(&mut byte) {
+            Ok(0) => return Err(io::Error::new(io::ErrorKind::UnexpectedEof, "the connection was closed")),
+            Ok(_) if byte == *b"\n" => return String::from_utf8(line).map_err(io::Error::other),
+            Ok(_) => line.extend(byte),
+            Err(error) if matches!(error.kind(), io::ErrorKind::Interrupted | io::ErrorKind::WouldBlock) => {}
+            Err(error) => return Err(error),
+        }
+    }
+    Err(io::Error::new(io::ErrorKind::InvalidData, "a line is too long"))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::TcpListener;
+    use std::thread;
+
+    use super::*;
+
+    /// Opens a connection to a guard, and returns whether each end has accepted the other one.
+    fn accepted(guard: &Keyring, peer: &Keyring, side: Side) -> [bool; 2] {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let stream = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+        thread::scope(|scope| {
+            let near = scope.spawn(|| open(stream, peer, side));
+            let far = open(listener.accept().unwrap().0, guard, Side::Guard);
+            [near.join().unwrap().is_ok(), far.is_ok()]
+        })
+    }
+
+    #[test]
+    fn only_a_creator_with_the_secret_is_accepted() {
+        let (secret, other) = (Keyring::random().unwrap(), Keyring::random().unwrap());
+        assert_eq!(accepted(&secret, &secret, Side::Creator), [true; 2]);
+        assert_eq!(accepted(&secret, &other, Side::Creator), [false; 2]);
+        // A stranger could join two guards, and pass on their proofs.
+        assert_eq!(accepted(&secret, &secret, Side::Guard), [false; 2]);
+    }
+}

@@ -1,0 +1,357 @@
+//! The creator's side of a scratch cluster: the start of all guards, and their end.
+//!
+//! Each machine has a thread that connects to its guard and receives its reports. All that happens is an [`Event`] for the
+//! main thread, so a signal ends any wait. Dropping the [`Creator`] returns when all machines that reply are clean.
+
+use std::io;
+use std::net::{IpAddr, Shutdown, SocketAddr, TcpStream};
+use std::path::PathBuf;
+use std::process::Child;
+use std::sync::mpsc::{Receiver, Sender};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use mcomp_net::auth::Keyring;
+use mcomp_net::is_local;
+use rustix::process::{Pid, Signal, kill_process};
+
+use super::channel::{self, Incoming, Order, Outgoing, Report, Side};
+use super::invitation::{self, Launcher};
+use super::launcher::{Machine, Output};
+use super::plan::{Endpoints, Plan};
+use crate::exit::{CliError, Exit};
+use crate::up::{LaunchError, wait_for_servers};
+
+/// Time limit for the start of all guards, and for their folders.
+const LAUNCH_TIMEOUT: Duration = Duration::from_secs(120);
+/// Time limit for the start of the servers. A guard has a shorter one, which depends on their memory.
+const START_TIMEOUT: Duration = Duration::from_secs(3600);
+/// Time limit for a connection to one address of a guard.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
+/// Time limit for the end of the guards, and then for that of their launchers.
+const END_TIMEOUT: Duration = Duration::from_secs(30);
+const EXIT_TIMEOUT: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
+
+/// An event for the main thread. A number is the position of a machine.
+pub(super) enum Event {
+    /// The owner has started a guard, or has failed to.
+    Launched(usize, Output),
+    /// A guard has proved the secret.
+    Connected(usize, Outgoing),
+    Reported(usize, Report),
+    /// A guard has ended or cannot be reached, for this reason. No event of its connection follows.
+    Left(usize, String),
+    /// A launcher or its guard has printed a line.
+    Printed(usize, String),
+    /// The servers work, or have this problem.
+    Checked(Result<(), String>),
+    /// A signal has arrived. The terminal sends its signals to the job too.
+    Signal {
+        signal: i32,
+        is_from_terminal: bool,
+    },
+    /// The job or the owner has ended.
+    Finished,
+}
+
+/// The state of one machine.
+struct Guard {
+    machine: Machine,
+    /// The launcher, if it is a child of this process.
+    process: Option<Child>,
+    connection: Option<Outgoing>,
+    /// The reply to the last order.
+    report: Option<Report>,
+    /// The reason for its end.
+    left: Option<String>,
+}
+
+/// The guards of a cluster. The last one is that of this machine.
+pub(super) struct Creator {
+    plan: Plan,
+    keyring: Keyring,
+    guards: Vec<Guard>,
+    sender: Sender<Event>,
+    events: Receiver<Event>,
+}
+
+impl Creator {
+    pub(super) fn new(
+        plan: Plan,
+        machines: Vec<Machine>,
+        sender: Sender<Event>,
+        events: Receiver<Event>,
+    ) -> io::Result<Creator> {
+        let guard = |machine| Guard { machine, process: None, connection: None, report: None, left: None };
+        let guards = machines.into_iter().chain([Machine::of_creator()]).map(guard).collect();
+        Ok(Creator { plan, keyring: Keyring::random()?, guards, sender, events })
+    }
+
+    pub(super) fn sender(&self) -> Sender<Event> {
+        self.sender.clone()
+    }
+
+    /// The line for the stdin of the guards that the owner starts, if there are any.
+    pub(super) fn invitation(&self) -> Option<String> {
+        let is_needed = self.guards.iter().any(|guard| guard.machine.launcher == Launcher::Owner);
+        is_needed.then(|| invitation::invite(Launcher::Owner, &self.keyring))
+    }
+
+    /// Name of a machine.
+    pub(super) fn name(&self, machine: usize) -> &str {
+        &self.guards[machine].machine.name
+    }
+
+    /// Starts the cluster, and returns the path of its mcomp.cfg when it works.
+    pub(super) fn start(&mut self) -> anyhow::Result<PathBuf> {
+        self.launch()?;
+        let endpoints = self.prepare()?;
+        // A program can read the snapshots only on the machine of the master.
+        let master = endpoints.iter().position(|[server, _]| is_local(*server)).unwrap_or(0);
+        let text = self.plan.text(&endpoints, master as u32);
+        let config = self.plan.parse(&text)?;
+        let orders = (0..self.guards.len()).map(|at| Order::Start { config: text.clone(), ids: self.plan.ids_of(at) });
+        self.order(orders.collect(), START_TIMEOUT)?;
+        let sender = self.sender();
+        let check = move || drop(sender.send(Event::Checked(wait_for_servers(&config))));
+        thread::Builder::new().name("wait-ready".into()).spawn(check)?;
+        self.await_check()?;
+        Ok(self.plan.folder.config())
+    }
+
+    /// Lets the guard of this machine kill the job if this process is killed.
+    pub(super) fn watch(&mut self, job: Pid) {
+        if let Some(connection) = self.guards.last_mut().and_then(|guard| guard.connection.as_mut()) {
+            // The end of that guard is an event of its own.
+            let _ = connection.send(&Order::Watch { pid: job.as_raw_pid() });
+        }
+    }
+
+    /// Waits for the next event that concerns the caller.
+    pub(super) fn next(&mut self) -> Event {
+        loop {
+            let event = self.events.recv().expect("this struct holds a sender");
+            if let Some(event) = self.apply(event) {
+                return event;
+            }
+        }
+    }
+
+    /// Connects to all guards. A failure waits for the other machines, because only a connection ends their guards at once.
+    fn launch(&mut self) -> anyhow::Result<()> {
+        let program = crate::arguments::executable().map_err(|error| CliError::io("find this executable", &error))?;
+        for at in 0..self.guards.len() {
+            match self.guards[at].machine.launch(&program, &self.keyring) {
+                Ok(Some((process, output))) => {
+                    self.guards[at].process = Some(process);
+                    self.follow(at, output);
+                }
+                Ok(None) => {}
+                Err(error) => self.guards[at].left = Some(error.to_string()),
+            }
+        }
+        Ok(self.await_all(LAUNCH_TIMEOUT, |guard| guard.connection.is_some())?)
+    }
+
+    /// Starts the thread of a machine.
+    fn follow(&mut self, at: usize, output: Output) {
+        let (keyring, events) = (self.keyring.clone(), self.sender());
+        let follow = move || {
+            let reason = match connect(at, output, &keyring, &events) {
+                Ok(incoming) => receive_reports(at, incoming, &events),
+                Err(reason) => reason,
+            };
+            let _ = events.send(Event::Left(at, reason));
+        };
+        if let Err(error) = thread::Builder::new().name("guard".into()).spawn(follow) {
+            self.guards[at].left = Some(error.to_string());
+        }
+    }
+
+    /// Creates the folders, and returns the addresses of all servers. The name of the folder is unknown to any machine before.
+    fn prepare(&mut self) -> anyhow::Result<Vec<Endpoints>> {
+        let ips = self.server_ips()?;
+        let cluster = self.plan.folder.cluster();
+        let order = |at| Order::Prepare { cluster: cluster.into(), ip: ips[at], ports: 2 * self.plan.ids_of(at).len() };
+        self.order((0..ips.len()).map(order).collect(), LAUNCH_TIMEOUT)?;
+        let mut endpoints = Vec::new();
+        for at in (0..self.plan.servers).map(|id| self.plan.machine_of(id)) {
+            let mut next = || match &mut self.guards[at].report {
+                Some(Report::Prepared { ports }) => ports.pop().map(|port| SocketAddr::new(ips[at], port)),
+                _ => None,
+            };
+            let pair = next().zip(next()).ok_or_else(|| failure(self.name(at), "its guard has sent too few ports"))?;
+            endpoints.push(pair.into());
+        }
+        Ok(endpoints)
+    }
+
+    /// The address of each machine: the one at which its guard was reached. Other machines cannot reach loopback, so it is
+    /// replaced by the address from which this machine reaches them.
+    fn server_ips(&self) -> io::Result<Vec<IpAddr>> {
+        let streams = self.guards.iter().flat_map(|guard| &guard.connection).map(Outgoing::stream);
+        let ends =
+            streams.map(|stream| Ok((stream.local_addr()?, stream.peer_addr()?))).collect::<io::Result<Vec<_>>>()?;
+        let outward = ends.iter().find(|(_, far)| !is_local(*far)).map(|(near, _)| near.ip());
+        Ok(ends.iter().map(|(_, far)| outward.filter(|_| far.ip().is_loopback()).unwrap_or(far.ip())).collect())
+    }
+
+    /// Sends an order to each guard, and waits for their reports.
+    fn order(&mut self, orders: Vec<Order>, timeout: Duration) -> Result<(), CliError> {
+        for (guard, order) in self.guards.iter_mut().zip(orders) {
+            guard.report = None;
+            let connection = guard.connection.as_mut().expect("all guards are connected");
+            connection.send(&order).map_err(|error| failure(&guard.machine.name, error))?;
+        }
+        self.await_all(timeout, |guard| guard.report.is_some())
+    }
+
+    /// Waits until each guard is done or has left. Fails unless all are done.
+    fn await_all(&mut self, timeout: Duration, is_done: fn(&Guard) -> bool) -> Result<(), CliError> {
+        let deadline = Instant::now() + timeout;
+        while self.guards.iter().any(|guard| !is_done(guard) && guard.left.is_none()) {
+            let Some(event) = self.receive(deadline) else { break };
+            self.apply(event).as_ref().map_or(Ok(()), check_interruption)?;
+        }
+        self.check_left()?;
+        match self.guards.iter().find(|guard| !is_done(guard)) {
+            Some(late) => Err(failure(&late.machine.name, format_args!("no reply within {} s", timeout.as_secs()))),
+            None => Ok(()),
+        }
+    }
+
+    /// Waits for the check of the servers, which has a time limit of its own.
+    fn await_check(&mut self) -> Result<(), CliError> {
+        loop {
+            match self.next() {
+                Event::Checked(Ok(())) => return Ok(()),
+                Event::Checked(Err(problem)) => {
+                    let place = |id| format!("{id} on {}", self.name(self.plan.machine_of(id)));
+                    let places: Vec<String> = (0..self.plan.servers).map(place).collect();
+                    let text = format!("the cluster of the servers {} does not work: {problem}", places.join(", "));
+                    return Err(CliError::new(Exit::UNAVAILABLE, "unavailable", text));
+                }
+                event => check_interruption(&event).and_then(|()| self.check_left())?,
+            }
+        }
+    }
+
+    fn check_left(&self) -> Result<(), CliError> {
+        let left = self.guards.iter().find_map(|guard| Some(failure(&guard.machine.name, guard.left.as_ref()?)));
+        left.map_or(Ok(()), Err)
+    }
+
+    fn receive(&self, deadline: Instant) -> Option<Event> {
+        self.events.recv_timeout(deadline.saturating_duration_since(Instant::now())).ok()
+    }
+
+    /// Updates the state of the guards. Returns the event if it may concern the caller.
+    fn apply(&mut self, event: Event) -> Option<Event> {
+        match event {
+            Event::Launched(at, output) if at < self.guards.len() => self.follow(at, output),
+            Event::Launched(..) => {}
+            Event::Connected(at, connection) => self.guards[at].connection = Some(connection),
+            Event::Reported(at, report) => self.guards[at].report = Some(report),
+            Event::Left(at, ref reason) => {
+                self.guards[at].left = Some(reason.clone());
+                return Some(event);
+            }
+            event => return Some(event),
+        }
+        None
+    }
+
+    /// Ends the connections, and waits until the guards close them.
+    fn end_guards(&mut self) {
+        let deadline = Instant::now() + END_TIMEOUT;
+        loop {
+            let living = self.guards.iter().filter(|guard| guard.left.is_none());
+            let open: Vec<&Outgoing> = living.flat_map(|guard| &guard.connection).collect();
+            if open.is_empty() {
+                return;
+            }
+            for connection in open {
+                // This fails only for a connection that has ended.
+                let _ = connection.stream().shutdown(Shutdown::Write);
+            }
+            let Some(event) = self.receive(deadline) else { return };
+            self.apply(event);
+        }
+    }
+
+    /// Reaps the launchers. Those without a connection may still wait for their machine, and have created nothing.
+    fn end_launchers(&mut self) {
+        for guard in &mut self.guards {
+            let Some(process) = &mut guard.process else { continue };
+            drop(process.stdin.take());
+            if guard.connection.is_none() {
+                let _ = kill_process(Pid::from_child(process), Signal::TERM);
+            }
+        }
+        let deadline = Instant::now() + EXIT_TIMEOUT;
+        for process in self.guards.iter_mut().flat_map(|guard| &mut guard.process) {
+            while matches!(process.try_wait(), Ok(None)) && Instant::now() < deadline {
+                thread::sleep(POLL_INTERVAL);
+            }
+            // Both calls do nothing for a process that was reaped.
+            let _ = process.kill().and_then(|()| process.wait());
+        }
+    }
+}
+
+impl Drop for Creator {
+    fn drop(&mut self) {
+        self.end_guards();
+        self.end_launchers();
+        // The guard of this machine may have been killed.
+        self.plan.folder.remove_if_dead();
+    }
+}
+
+/// Connects to the first announced address at which the guard proves the secret.
+fn connect(at: usize, mut output: Output, keyring: &Keyring, events: &Sender<Event>) -> Result<Incoming, String> {
+    let addresses = output.addresses()?;
+    let printed = events.clone();
+    let forward = move || output.for_each(|line| drop(printed.send(Event::Printed(at, line))));
+    thread::Builder::new().name("output".into()).spawn(forward).map_err(|error| error.to_string())?;
+    let mut errors = Vec::new();
+    for address in addresses {
+        let stream = TcpStream::connect_timeout(&address, CONNECT_TIMEOUT);
+        match stream.and_then(|stream| channel::open(stream, keyring, Side::Creator)) {
+            Ok((outgoing, incoming)) => {
+                let _ = events.send(Event::Connected(at, outgoing));
+                return Ok(incoming);
+            }
+            Err(error) => errors.push(format!("{address} ({error})")),
+        }
+    }
+    Err(format!("cannot connect to {}: allow TCP between the machines", errors.join(" or ")))
+}
+
+/// Passes the reports on, and returns the reason for the end of the guard.
+fn receive_reports(at: usize, mut incoming: Incoming, events: &Sender<Event>) -> String {
+    loop {
+        match incoming.receive() {
+            Ok(Report::Failed { reason }) => return reason,
+            Ok(report) => drop(events.send(Event::Reported(at, report))),
+            Err(error) => return format!("its guard has ended: {error}"),
+        }
+    }
+}
+
+/// Fails if the event ends the start.
+fn check_interruption(event: &Event) -> Result<(), CliError> {
+    match *event {
+        Event::Signal { signal, .. } => {
+            let text = CliError::from(LaunchError::Signal { signal }).to_string();
+            Err(CliError::new(Exit::of_signal(signal), "interrupted", text))
+        }
+        Event::Finished => Err(CliError::new(Exit::TRY_AGAIN, "interrupted", "the program has given up the start")),
+        _ => Ok(()),
+    }
+}
+
+fn failure(machine: &str, reason: impl std::fmt::Display) -> CliError {
+    CliError::new(Exit::UNAVAILABLE, "unavailable", format!("the cluster did not start on {machine}: {reason}"))
+}

@@ -1,0 +1,170 @@
+//! The guard: runs the part of a scratch cluster on one machine, as long as the creator's connection lasts.
+//!
+//! It creates no file before the creator has proved the secret. Its connection closes after the removal, so the creator
+//! knows when the machine is clean.
+
+use std::collections::HashMap;
+use std::fs;
+use std::io::{self, BufRead, Read};
+use std::net::{IpAddr, TcpListener};
+use std::sync::mpsc::{Receiver, Sender, channel};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use mcomp_config::{Config, Overrides};
+use mcomp_net::auth::Keyring;
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::fs::Access;
+use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
+use signal_hook::consts::SIGHUP;
+
+use super::addresses::{self, ReservedPort};
+use super::channel::{self, Incoming, Order, Outgoing, Report, Side};
+use super::invitation::{self, Launcher};
+use crate::exit::{CliError, ErrorReport, Exit};
+use crate::globals::Globals;
+use crate::output;
+use crate::scratch_folder::{Presence, ScratchFolder};
+use crate::up::{Events, ProcessEvent, run_servers, stop_signals};
+
+/// Time limit for the connection of the creator.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(20);
+/// Time between two checks for a signal or a proof, before the servers run.
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
+/// Maximum number of connections from one address. Each needs a thread until its proof has failed.
+const CONNECTIONS_MAX: usize = 64;
+const INVITATION_BYTES_MAX: u64 = 4096;
+
+pub(super) fn run(globals: &Globals, host: Option<&str>) -> anyhow::Result<Exit> {
+    let mut line = String::new();
+    io::stdin().lock().take(INVITATION_BYTES_MAX).read_line(&mut line)?;
+    let (launcher, keyring) = invitation::accept(&line)?;
+    if launcher == Launcher::Creator {
+        // Signals to the creator's terminal or group must not reach the guard. A child is no leader, so this succeeds.
+        let _ = rustix::process::setsid();
+    }
+    ScratchFolder::remove_all_dead();
+    let listeners =
+        addresses::listen(launcher, host).map_err(|error| CliError::io("listen for the creator", &error))?;
+    announce(&listeners, launcher)?;
+    let (mut creator, incoming) = await_creator(listeners, &keyring, launcher)?;
+    if let Err(error) = serve(globals, &keyring, &mut creator, incoming) {
+        // Without the creator, no process needs the reason.
+        let _ = creator.send(&Report::Failed { reason: ErrorReport::of(&error).sentence });
+    }
+    // The connection closes with this process, so the creator waits for that too.
+    std::mem::forget(creator);
+    Ok(Exit::DONE)
+}
+
+fn announce(listeners: &[TcpListener], launcher: Launcher) -> io::Result<()> {
+    let addresses = listeners.iter().map(TcpListener::local_addr).collect::<io::Result<Vec<_>>>()?;
+    output::line(invitation::announce(&addresses))?;
+    if launcher == Launcher::Owner {
+        // The launcher reads up to the end, and returns.
+        rustix::net::shutdown(io::stdout(), rustix::net::Shutdown::Write)?;
+    }
+    Ok(())
+}
+
+/// Returns the first connection with a proof. Each has a thread, so that a silent stranger does not delay the creator.
+fn await_creator(
+    listeners: Vec<TcpListener>,
+    keyring: &Keyring,
+    launcher: Launcher,
+) -> anyhow::Result<(Outgoing, Incoming)> {
+    listeners.iter().try_for_each(|listener| listener.set_nonblocking(true))?;
+    let (sender, proven) = channel();
+    let mut counts: HashMap<IpAddr, usize> = HashMap::new();
+    let deadline = Instant::now() + CONNECT_TIMEOUT;
+    // The stdin of the other guards ends with the creator.
+    while Instant::now() < deadline && (launcher == Launcher::Owner || !has_stdin_ended()) {
+        for (stream, peer) in listeners.iter().filter_map(|listener| listener.accept().ok()) {
+            let count = counts.entry(peer.ip()).or_default();
+            *count += 1;
+            if *count <= CONNECTIONS_MAX {
+                let (sender, keyring) = (sender.clone(), keyring.clone());
+                let prove = move || {
+                    if let Ok(connection) = channel::open(stream, &keyring, Side::Guard) {
+                        let _ = sender.send(connection);
+                    }
+                };
+                // Without a thread, the connection is closed.
+                let _ = thread::Builder::new().name("proof".into()).spawn(prove);
+            }
+        }
+        if let Ok(connection) = proven.recv_timeout(POLL_INTERVAL) {
+            return Ok(connection);
+        }
+    }
+    Err(CliError::new(Exit::UNAVAILABLE, "unavailable", "the creator has not connected").into())
+}
+
+/// No bytes follow the invitation, so any event is the end.
+fn has_stdin_ended() -> bool {
+    poll(&mut [PollFd::new(&io::stdin(), PollFlags::IN)], Some(&Timespec::default())).is_ok_and(|ready| ready > 0)
+}
+
+/// Executes the orders, and returns when the cluster is removed from this machine.
+fn serve(globals: &Globals, keyring: &Keyring, creator: &mut Outgoing, incoming: Incoming) -> anyhow::Result<()> {
+    let events = Events::listen(&stop_signals())?;
+    let (sender, orders) = channel();
+    let stop = events.sender();
+    thread::Builder::new().name("creator".into()).spawn(move || receive_orders(incoming, &sender, &stop))?;
+
+    let Some(Order::Prepare { cluster, ip, ports }) = next_order(&orders, &events) else { return Ok(()) };
+    let folder = ScratchFolder::of(&cluster).ok_or_else(|| CliError::usage(format!("{cluster:?} is no valid name")))?;
+    let presence = folder.enter();
+    let presence =
+        presence.map_err(|error| CliError::io(format_args!("create {}", folder.path().display()), &error))?;
+    let reserved = (0..ports).map(|_| ReservedPort::new(ip)).collect::<io::Result<Vec<_>>>();
+    let reserved = reserved.map_err(|error| CliError::io(format_args!("find free ports at {ip}"), &error))?;
+    creator.send(&Report::Prepared { ports: reserved.iter().map(|reserved| reserved.port).collect() })?;
+
+    let Some(Order::Start { config: text, ids }) = next_order(&orders, &events) else { return Ok(()) };
+    let config = Config::parse(&text, &folder.config(), &Overrides::default())?;
+    ids.iter().try_for_each(|id| config.server(*id).map(drop))?;
+    presence.configure(keyring, &text)?;
+    if ids.contains(&config.snapshot().master) {
+        prepare_snapshots(&presence, &config)?;
+    }
+    // A lost connection ends the run by itself.
+    Ok(run_servers(globals, &config, ids, &events, || drop(creator.send(&Report::Started)))?)
+}
+
+/// Passes the orders on. The end of the connection kills the job, and stops the guard like a signal.
+fn receive_orders(mut incoming: Incoming, orders: &Sender<Order>, stop: &Sender<ProcessEvent>) {
+    let mut job = None;
+    while let Ok(order) = incoming.receive() {
+        match order {
+            Order::Watch { pid } => job = Pid::from_raw(pid).and_then(|pid| pidfd_open(pid, PidfdFlags::empty()).ok()),
+            order => drop(orders.send(order)),
+        }
+    }
+    if let Some(job) = job {
+        // After a normal end, the process is gone already.
+        let _ = pidfd_send_signal(job, Signal::KILL);
+    }
+    let _ = stop.send(ProcessEvent::Signal { signal: SIGHUP });
+}
+
+/// Returns `None` after a signal or the end of the connection.
+fn next_order(orders: &Receiver<Order>, events: &Events) -> Option<Order> {
+    while events.next_before(Instant::now()).is_none() {
+        if let Ok(order) = orders.recv_timeout(POLL_INTERVAL) {
+            return Some(order);
+        }
+    }
+    None
+}
+
+/// Creates the master's folder, so that a wrong path fails the start and not the first snapshot.
+fn prepare_snapshots(presence: &Presence, config: &Config) -> Result<(), CliError> {
+    let dir = &config.snapshot().dir;
+    if *dir == presence.folder().snapshots() {
+        let created = presence.create_snapshots();
+        return created.map_err(|error| CliError::io("create a folder in $TMPDIR", &error));
+    }
+    let created = fs::create_dir_all(dir).and_then(|()| Ok(rustix::fs::access(dir, Access::WRITE_OK)?));
+    created.map_err(|error| CliError::io(format_args!("use {} for snapshots", dir.display()), &error))
+}

@@ -1,0 +1,68 @@
+//! `mcomp scratch --owner`: a cluster for a program that runs already, such as `mcomp.scratch()` in Python.
+//!
+//! The program and the creator exchange lines of JSON:
+//!
+//! | stream | line | when |
+//! |---|---|---|
+//! | stdout | `{"invitation": …}` | first, if there is a `--machine`; the program passes it to the stdin of each guard |
+//! | stdin | `{"machine": 0, "output": …}` | for each `--machine`: all that its guard has printed, or the reason for a failure |
+//! | stdout | `{"config": …}`, or an error | when the start has ended |
+//!
+//! The cluster ends with stdin, or with the process of the program. Its forked children may keep stdin open.
+
+use std::io::{self, Cursor};
+use std::os::fd::OwnedFd;
+use std::sync::mpsc::Sender;
+use std::thread;
+
+use rustix::event::{PollFd, PollFlags, poll};
+use rustix::io::Errno;
+use rustix::process::{Pid, PidfdFlags, getppid, pidfd_open};
+use serde::Deserialize;
+use serde_json::json;
+
+use super::creator::{Creator, Event};
+use super::launcher::Output;
+use crate::exit::{CliError, Exit};
+use crate::output;
+
+/// A line of the program.
+#[derive(Deserialize)]
+struct Launched {
+    machine: usize,
+    output: String,
+}
+
+/// Starts the cluster, and keeps it until the end of the parent process `pid`.
+pub(super) fn serve(creator: &mut Creator, pid: i32) -> anyhow::Result<Exit> {
+    // Before Linux 5.3, only the end of stdin shows the end of the program.
+    let process = Pid::from_raw(pid.max(0)).and_then(|pid| pidfd_open(pid, PidfdFlags::empty()).ok());
+    if getppid().map(Pid::as_raw_pid) != Some(pid) {
+        return Err(CliError::usage(format!("process {pid} of --owner is not the parent of this process")).into());
+    }
+    if let Some(process) = process {
+        let events = creator.sender();
+        thread::Builder::new().name("owner".into()).spawn(move || await_exit(&process, &events))?;
+    }
+    let events = creator.sender();
+    thread::Builder::new().name("stdin".into()).spawn(move || read_lines(&events))?;
+    if let Some(invitation) = creator.invitation() {
+        output::json(&json!({"invitation": invitation}))?;
+    }
+    output::json(&json!({"config": creator.start()?}))?;
+    while !matches!(creator.next(), Event::Finished | Event::Signal { .. }) {}
+    Ok(Exit::DONE)
+}
+
+fn await_exit(process: &OwnedFd, events: &Sender<Event>) {
+    while poll(&mut [PollFd::new(process, PollFlags::IN)], None) == Err(Errno::INTR) {}
+    let _ = events.send(Event::Finished);
+}
+
+fn read_lines(events: &Sender<Event>) {
+    let lines = io::stdin().lines().map_while(|line| serde_json::from_str(&line.ok()?).ok());
+    for Launched { machine, output } in lines {
+        let _ = events.send(Event::Launched(machine, Output::new(Cursor::new(output))));
+    }
+    let _ = events.send(Event::Finished);
+}

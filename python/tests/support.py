@@ -50,9 +50,9 @@ def wait_until(event):
 
 def scratch(settings=""):
     """A cluster of one server, with a lease that no test reaches. `settings` are further keys of `[mapping]`."""
-    text = mcomp._scratch._configuration(1, "16MiB", 1) + f'[client]\ntimeout = "30s"\n[mapping]\nlease = "60s"\n{settings}'
-    with mock.patch.object(mcomp._scratch, "_configuration", return_value=text):
-        return mcomp.scratch()
+    text = f'[client]\ntimeout = "30s"\n[mapping]\nlease = "60s"\n{settings}'
+    with mock.patch.object(mcomp._scratch, "_SECTIONS", text):
+        return mcomp.scratch(1, "16MiB")
 
 
 def as_ordinary_user():

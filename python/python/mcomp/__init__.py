@@ -19,7 +19,7 @@ import importlib
 import os
 from typing import TYPE_CHECKING, Any
 
-from mcomp import _copies, _mappings
+from mcomp import _copies, _default_cluster, _mappings
 from mcomp._batch import Batch
 from mcomp._cluster import Cluster, Held
 from mcomp._core import Allocation
@@ -49,7 +49,7 @@ if TYPE_CHECKING:
     from mcomp._array import Array
     from mcomp._shards import Shard
 
-_default = Cluster.default()
+_default = _default_cluster.create()
 atexit.register(_default.close)
 atexit.register(_copies.release)
 os.register_at_fork(after_in_child=_mappings.renew_after_fork)
@@ -63,16 +63,28 @@ def connect(config: str | os.PathLike[str] | None = None, *, timeout: float | No
     return Cluster(config, timeout=timeout)
 
 
-def scratch(servers: int = 3, size: str | int = "64MiB", *, replicas: int = 1) -> Cluster:
-    """Starts a temporary cluster on this machine. `size` is the memory of each server.
+def scratch(
+    servers: int | None = None,
+    size: str | int = "64MiB",
+    *,
+    replicas: int = 1,
+    on: Any = None,
+    snapshots: str | os.PathLike[str] | None = None,
+) -> Cluster:
+    """Starts a temporary cluster. `size` is the memory of each server.
 
-    The functions of this module then use that cluster, also in processes that the program starts. The cluster and its memory
-    end with the `with` block, with `close()`, or with this process, even if it is killed. It has a secret, so other users
-    of the machine have no access.
+    `on` names the machines: a `Client` of Dask, "ray", "slurm" or a list of ssh hosts. Each gets one server, unless
+    `servers` gives another total. Without `on`, this machine gets three. `snapshots` is a folder for snapshots that stays.
+
+    The functions of this module then use that cluster, also in processes that the program starts, and in the workers of
+    Dask or Ray. The cluster and its memory end with the `with` block, with `close()`, or with this process, even if it is
+    killed. It has a secret, so other users have no access.
+
+    A failed start raises `ConnectionError` with the name of the machine.
     """
     from mcomp._scratch import Scratch
 
-    return Scratch(servers, size, replicas)
+    return Scratch(servers, size, replicas, on, snapshots)
 
 
 def __getattr__(name: str) -> Any:

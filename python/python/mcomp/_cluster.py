@@ -34,13 +34,6 @@ class Cluster:
     def __init__(self, config: str | os.PathLike[str] | None = None, *, timeout: float | None = None) -> None:
         self._opened: _core.Cluster | None = _open(config, timeout)
 
-    @classmethod
-    def default(cls) -> Cluster:
-        """The cluster of the module's functions. It looks for mcomp.cfg when it is used first."""
-        cluster = cls.__new__(cls)
-        cluster._opened = None
-        return cluster
-
     @property
     def _core(self) -> _core.Cluster:
         if self._opened is None:

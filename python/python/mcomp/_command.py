@@ -2,9 +2,14 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import os
 import sys
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    import socket
 
 
 @functools.cache
@@ -16,3 +21,24 @@ def path() -> str:
     folders = f"{prefix}/bin", f"{packages}/bin", os.path.dirname(sys.executable)
     scripts = (os.path.abspath(f"{folder}/mcomp") for folder in folders)
     return next(filter(os.path.isfile, scripts), "mcomp")
+
+
+def spawn(words: list[str], streams: socket.socket) -> int:
+    """Starts a program in a new session, with a socket as its standard streams. Returns its process id.
+
+    It gets neither the signal settings of this process, nor its other files, nor the variables of another cluster.
+    """
+    import signal
+
+    streams.setblocking(True)
+    actions: list[tuple[int, ...]] = [(os.POSIX_SPAWN_DUP2, streams.fileno(), number) for number in range(3)]
+    actions += [(os.POSIX_SPAWN_CLOSE, number) for number in map(int, os.listdir("/proc/self/fd")) if number > 2]
+    variables = {name: value for name, value in os.environ.items() if not name.startswith("MCOMP_")}
+    signals = signal.valid_signals() - {signal.SIGKILL, signal.SIGSTOP}
+    return os.posix_spawnp(words[0], words, variables, file_actions=actions, setsid=True, setsigmask=(), setsigdef=signals)
+
+
+def wait(pid: int) -> None:
+    """Waits for the end of a child. The program may reap it first, or ignore SIGCHLD."""
+    with contextlib.suppress(ChildProcessError):
+        os.waitpid(pid, 0)

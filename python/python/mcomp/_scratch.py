@@ -1,88 +1,99 @@
-"""`Scratch`: a temporary cluster on this machine."""
+"""`Scratch`: a temporary cluster.
+
+The command `mcomp scratch` creates and removes it. cli/src/scratch/owner.rs describes the lines between both processes.
+"""
 
 from __future__ import annotations
 
 import atexit
+import contextlib
 import json
+import operator
 import os
 import socket
-import subprocess
-import sys
-import tempfile
-from pathlib import Path
+import threading
+from collections.abc import Iterator
+from typing import Any
 
-from mcomp import _command
-from mcomp._cluster import Cluster, _default_cluster
+import mcomp
+from mcomp import _command, _launchers
+from mcomp._cluster import Cluster
 from mcomp._errors import make
+from mcomp._launchers import Launcher
+
+_SECTIONS = ""
+"""Further sections of mcomp.cfg, for tests."""
 
 
 class Scratch(Cluster):
     """A client that owns its cluster. See `mcomp.scratch`."""
 
-    def __init__(self, servers: int, size: str | int, replicas: int) -> None:
-        text = _configuration(servers, size, replicas)
-        config = Path(tempfile.mkdtemp(prefix="mcomp-"), "mcomp.cfg")
-        # `mcomp up` creates the secret. With its whole path, a copy of the configuration works too.
-        secret = json.dumps(str(config.absolute().with_name("mcomp.secret")), ensure_ascii=False)
-        config.write_text(f"{text}\n[security]\nsecret_file = {secret}\n", encoding="utf-8")
+    def __init__(
+        self, servers: int | None, size: str | int, replicas: int, on: Any, snapshots: str | os.PathLike[str] | None
+    ) -> None:
+        launcher = _launchers.choose(on)
+        flags = [f"--size={size}", f"--replicas={operator.index(replicas)}", f"--sections={_SECTIONS}", *launcher.flags]
+        if servers is not None:
+            flags.append(f"--servers={operator.index(servers)}")
+        if snapshots is not None:
+            flags.append(f"--snapshots={os.fsdecode(snapshots)}")
         self._owner = os.getpid()
-        self._guard = _start(config)
-        self._replaced = _default_cluster()._opened, os.environ.get("MCOMP_CONFIG")
-        super().__init__(config)
-        _default_cluster()._opened, os.environ["MCOMP_CONFIG"] = self._opened, self.config
+        with contextlib.ExitStack() as stack:
+            creator = stack.enter_context(contextlib.closing(_Creator(flags)))
+            super().__init__(creator.start(launcher))
+            stack.enter_context(mcomp._default._replaced_by(self))
+            stack.enter_context(launcher.shared(self.config))
+            self._end = stack.pop_all()
         atexit.register(self.close)
 
     def close(self) -> None:
         """Stops the servers, and removes their memory. In a forked process, only its own locks end."""
-        super().close()
-        if os.getpid() != self._owner:
-            return
-        atexit.unregister(self.close)
-        if _default_cluster()._opened is self._opened:
-            _default_cluster()._opened, variable = self._replaced
-            os.environ.pop("MCOMP_CONFIG", None)
-            if variable is not None:
-                os.environ["MCOMP_CONFIG"] = variable
-        self._guard.terminate()
-        self._guard.wait()
-
-
-def _start(config: Path) -> subprocess.Popen[bytes]:
-    """Starts the guard, and waits until the servers are ready."""
-    script = Path(__file__).with_name("_scratch_guard.py")
-    with tempfile.TemporaryFile() as messages:
-        guard = subprocess.Popen(
-            [sys.executable, "-I", script, _command.path(), config, str(os.getpid())],
-            env={name: value for name, value in os.environ.items() if not name.startswith("MCOMP_")},
-            stdin=subprocess.DEVNULL,
-            stdout=subprocess.PIPE,
-            stderr=messages,
-            start_new_session=True,
-        )
-        assert guard.stdout is not None
         try:
-            # `mcomp up` prints one line when all servers are ready, and ends without one if they cannot start.
-            with guard.stdout:
-                if guard.stdout.readline():
-                    return guard
-            messages.seek(0)
-            said = messages.read().decode(errors="replace")
-            raise make("unavailable", f"the servers did not start: {' '.join(said.split())}")
-        except BaseException:
-            guard.terminate()
-            guard.wait()
-            raise
+            super().close()
+        finally:
+            if os.getpid() == self._owner:
+                atexit.unregister(self.close)
+                self._end.close()
 
 
-def _configuration(servers: int, size: str | int, replicas: int) -> str:
-    # With a loopback address of its own, the ports of the cluster stay free until its servers start.
-    host = "127." + ".".join(str(1 + byte % 254) for byte in os.urandom(3))
-    sockets = [socket.create_server((host, 0)) for _ in range(2 * servers)]
-    ports = [each.getsockname()[1] for each in sockets]
-    for each in sockets:
-        each.close()
-    name = f"scratch-{os.urandom(6).hex()}"
-    lines = ["[cluster]", f'name = "{name}"', f'k = "{size}"', f"n = {servers}", f"replicas = {replicas}"]
-    for server, snapshot in zip(ports[::2], ports[1::2], strict=True):
-        lines += ["[[server]]", f'address = "{host}:{server}"', f'snapshot = "{host}:{snapshot}"']
-    return "\n".join([*lines, "[snapshot]", 'every = "off"', ""])
+class _Creator:
+    """The process `mcomp scratch`, which lives as long as this one."""
+
+    def __init__(self, flags: list[str]) -> None:
+        self._socket, far = socket.socketpair()
+        self._socket.settimeout(None)
+        self._sending = threading.Lock()
+        with far:
+            self._pid = _command.spawn([_command.path(), "--json", "scratch", f"--owner={os.getpid()}", *flags], far)
+
+    def start(self, launcher: Launcher) -> str:
+        """Returns the path of mcomp.cfg when the cluster works."""
+        said = ""
+        for line in self._lines():
+            # The other lines are those of stderr.
+            message = json.loads(line) if line.startswith('{"') else {}
+            if "config" in message:
+                return message["config"]
+            if "error" in message:
+                raise make("usage" if message["kind"] == "usage" else "unavailable", message["error"])
+            if "invitation" in message:
+                launcher.launch(message["invitation"], self._report)
+            said = "" if message else f"{said} {line.strip()}"
+        raise make("unavailable", f"the servers did not start:{said or ' `mcomp scratch` was killed'}")
+
+    def _lines(self) -> Iterator[str]:
+        """The output of the process. Its end may reset the connection."""
+        with self._socket.makefile(encoding="utf-8", errors="replace") as lines, contextlib.suppress(ConnectionResetError):
+            yield from lines
+
+    def _report(self, machine: int, output: str) -> None:
+        line = json.dumps({"machine": machine, "output": output}) + "\n"
+        # The start may have been given up.
+        with self._sending, contextlib.suppress(OSError):
+            self._socket.sendall(line.encode(), socket.MSG_NOSIGNAL)
+
+    def close(self) -> None:
+        """Returns when the cluster is removed."""
+        with self._socket, contextlib.suppress(OSError):
+            self._socket.shutdown(socket.SHUT_RDWR)
+        _command.wait(self._pid)

@@ -1,0 +1,72 @@
+"""A scratch cluster on the machines of Dask's workers."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+from collections.abc import Iterator
+from typing import Any
+
+from distributed import WorkerPlugin
+from distributed.comm.addressing import get_address_host
+
+import mcomp
+from mcomp._cluster import Cluster
+from mcomp._errors import make
+from mcomp._launchers import Invitation, Launcher, is_private
+
+_END_TIMEOUT = 10
+"""Seconds for which a silent worker delays the end of the cluster."""
+
+
+class DaskLauncher(Launcher):
+    """Starts each guard from one worker of its machine."""
+
+    def __init__(self, client: Any) -> None:
+        if client.asynchronous:
+            raise make("usage", "the Client is asynchronous: pass one that blocks")
+        self._client = client
+        # `scheduler_info` lists only a few workers.
+        self._workers = sorted({get_address_host(worker): worker for worker in client.nthreads()}.items())
+        if not self._workers:
+            raise make("unavailable", "the Client has no workers: call its wait_for_workers() first")
+        super().__init__(*(f"--machine={host}" for host, _ in self._workers))
+
+    def start_guard(self, machine: int, invitation: Invitation) -> str:
+        host, worker = self._workers[machine]
+        return self._client.run(_start_guard, invitation, host, workers=[worker])[worker]
+
+    @contextlib.contextmanager
+    def shared(self, config: str) -> Iterator[None]:
+        plugin, pid = _Plugin(config), os.getpid()
+        try:
+            self._client.register_plugin(plugin)
+            yield
+        finally:
+            # Dask may have ended first. The exit of a forked child comes here too, and lacks the threads of the client.
+            with contextlib.suppress(Exception):
+                if self._client.status == "running" and os.getpid() == pid:
+                    remove = self._client.scheduler.unregister_worker_plugin
+                    self._client.sync(remove, name=plugin.name, callback_timeout=_END_TIMEOUT)
+
+
+async def _start_guard(invitation: Invitation, host: str) -> str:
+    """A thread waits for the guard, because this runs in the event loop of the worker."""
+    return await asyncio.to_thread(invitation.start_guard, host)
+
+
+class _Plugin(WorkerPlugin):  # type: ignore[misc, unused-ignore]
+    """Makes a scratch cluster the default of each worker, also of those that start later on its machines."""
+
+    def __init__(self, config: str) -> None:
+        self.name = config
+
+    def setup(self, worker: Any) -> None:
+        self._end = contextlib.ExitStack()
+        if is_private(self.name):
+            cluster = self._end.enter_context(Cluster(self.name))
+            self._end.enter_context(mcomp._default._replaced_by(cluster))
+
+    def teardown(self, worker: Any) -> None:
+        self._end.close()

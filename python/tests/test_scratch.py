@@ -1,0 +1,151 @@
+"""Scratch clusters on one machine, from Python and from the command. ecosystem/test_jobs.py has several machines."""
+
+import os
+import pty
+import signal
+import subprocess
+import sys
+from pathlib import Path
+
+import mcomp
+import numpy as np
+import pytest
+from distributed import Client, LocalCluster
+from support import TIMEOUT, command, program, wait_until
+
+NO_START = f"^the cluster did not start on {os.uname().nodename}: "
+SCRATCH = [sys.executable, "-m", "mcomp", "scratch", "--servers=1", "--size=1MiB"]
+
+
+def processes_with(text):
+    found = []
+    for path in Path("/proc").glob("[0-9]*/cmdline"):
+        try:
+            found += [int(path.parent.name)] * (text.encode() in path.read_bytes())
+        except OSError:
+            continue
+    return found
+
+
+def parent_of(pid):
+    return int(Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[1])
+
+
+def remains(config):
+    """The files and servers of a cluster."""
+    name = Path(config).parent.name.removeprefix("mcomp-")
+    return [*Path("/dev/shm").glob(f"*{name}*"), *processes_with(config)]
+
+
+def test_a_killed_owner_leaves_nothing_although_its_child_lives():
+    code = """
+import os, numpy as np
+cluster = mcomp.scratch(1, "1MiB")
+mcomp.put("object", {"a": b"x"})
+held = mcomp.get("object")
+memory = np.asarray(mcomp.create("mapped", 1), copy=False)
+if os.fork() == 0:
+    print(cluster.config)
+sys.stdin.read()
+"""
+    pager = f"pager-of-{os.getpid()}"
+    with program(code, env=os.environ | {"MCOMP_PAGER": pager}) as owner:
+        config = owner.stdout.readline().strip()
+        snapshots = Path(config).with_name("snapshots").resolve(strict=True)
+        pagers = Path(config).with_name("pagers").stat().st_ino
+
+        def has_pager():
+            return f":{pagers} " in Path("/proc/locks").read_text()
+
+        assert has_pager()
+        owner.kill()
+        wait_until(lambda: not (remains(config) or snapshots.exists() or has_pager()))
+
+
+def test_the_next_guard_removes_a_dead_cluster_and_no_living_one(tmp_path):
+    with program("print(mcomp.scratch(1, '1MiB').config); input()") as owner, mcomp.scratch(1, "1MiB") as living:
+        mcomp.write(0, b"kept")
+        command("kill", "0")
+        config = owner.stdout.readline().strip()
+        guard = parent_of(processes_with(config)[0])
+        creator = parent_of(guard)
+        os.kill(creator, signal.SIGSTOP)
+        os.kill(guard, signal.SIGKILL)
+        os.kill(creator, signal.SIGKILL)
+        wait_until(lambda: not processes_with(config))
+        with mcomp.scratch(1, "1MiB", snapshots=tmp_path / "new"):
+            wait_until(lambda: not remains(config))
+            snapshot = Path(command("snapshot", "create"))
+        command("start", "0")
+        assert living.read(0, 4) == b"kept"
+    assert not remains(living.config)
+    assert snapshot.exists()
+    assert snapshot.parent == tmp_path / "new"
+
+
+@pytest.mark.parametrize(
+    ("arguments", "error", "text"),
+    [
+        ({"servers": 2, "replicas": 3}, ValueError, "replicas"),
+        ({"on": "host"}, ValueError, "list of ssh hosts"),
+        ({"on": ["-oProxyCommand=true"]}, ValueError, "not a host"),
+        ({"servers": 1, "snapshots": "/dev/null/folder"}, ConnectionError, f"{NO_START}.*/dev/null"),
+        ({"servers": 1, "size": "64TiB"}, ConnectionError, f"{NO_START}.*server 0"),
+    ],
+)
+def test_a_failed_start_says_why(arguments, error, text, cluster):
+    creators = processes_with(f"--owner={os.getpid()}\0")
+    with pytest.raises(error, match=text):
+        mcomp.scratch(**arguments)
+    assert os.environ["MCOMP_CONFIG"] == cluster.config
+    assert processes_with(f"--owner={os.getpid()}\0") == creators
+
+
+def test_the_command_passes_the_terminal_signals_and_the_exit_code():
+    job = """
+import os, signal, mcomp
+signal.pthread_sigmask(signal.SIG_BLOCK, numbers := [signal.SIGINT, signal.SIGTERM])
+print(os.environ["MCOMP_CONFIG"], os.tcgetpgrp(0) == os.getpgrp(), flush=True)
+while (number := signal.sigwait(numbers)) == signal.SIGINT:
+    print(number.name, mcomp.add(0, 1), flush=True)
+raise SystemExit(7)
+"""
+    terminal, far = pty.openpty()
+    line = ["setsid", "--ctty", *SCRATCH, "--", sys.executable, "-c", job]
+    with open(terminal, "wb", 0) as keys, subprocess.Popen(line, stdin=far, stdout=subprocess.PIPE, text=True) as creator:
+        os.close(far)
+        config, has_terminal = creator.stdout.readline().split()
+        keys.write(b"\x03")
+        assert creator.stdout.readline() == "SIGINT 0\n"
+        creator.send_signal(signal.SIGINT)
+        assert creator.stdout.readline() == "SIGINT 1\n"
+        creator.terminate()
+        assert (creator.wait(TIMEOUT), creator.stdout.read(), has_terminal) == (7, "", "True")
+    assert not remains(config)
+
+
+def test_a_killed_command_ends_its_job():
+    line = [*SCRATCH, "--", "sh", "-c", 'echo "$MCOMP_CONFIG"; exec sleep 600']
+    with subprocess.Popen(line, stdout=subprocess.PIPE, text=True) as creator:
+        config = creator.stdout.readline().strip()
+        # The guard learns of the job a moment after its start.
+        command("--config", config, "read", "0", "1")
+        creator.kill()
+        assert creator.stdout.read() == ""
+    wait_until(lambda: not remains(config))
+
+
+def test_two_workers_of_dask_fill_an_array(cluster):
+    def fill(row):
+        mcomp.attach("rows")[row] = mcomp.get("values")[row]
+
+    options = {"n_workers": 2, "threads_per_worker": 1, "dashboard_address": None}
+    with LocalCluster(**options) as workers, Client(workers) as client:
+        with mcomp.scratch(size="1MiB", on=client) as own:
+            assert len(own.status()) == 1
+            rows = mcomp.create("rows", (2, 3))
+            mcomp.put("values", [7, 8])
+            client.gather([client.submit(fill, row, workers=[worker]) for row, worker in enumerate(client.nthreads())])
+            assert client.submit(np.sum, rows).result() == 45
+        assert not remains(own.config)
+        assert set(client.run(lambda: mcomp._default.name).values()) == {cluster.name}

@@ -3,8 +3,8 @@
 use std::time::{Duration, Instant};
 
 use mcomp_wire::control::AwaitApplied;
-use mcomp_wire::meta::{Allocation, AllocationSpec, Command, Fence, Replaces};
-use mcomp_wire::{Kind, Status, control};
+use mcomp_wire::meta::{Allocation, AllocationSpec, Command, Fence, Publication, Replaces};
+use mcomp_wire::{Kind, Status, control, limits};
 
 use super::{Session, TIMEOUT};
 use crate::handle::Handle;
@@ -17,6 +17,9 @@ const SERVER_TIMEOUT: Duration = Duration::from_secs(1);
 const HOME_TIMEOUT: Duration = Duration::from_millis(300);
 /// Minimum speed of zeroing, also if the zeros go to other replicas over a slow network.
 pub(super) const ZEROED_PER_SECOND: u64 = 32 << 20;
+
+/// Maximum size of an encoded [`Command::Publish`]. The rest of a control body is for the other fields of its request.
+const MAX_PUBLISH_BYTES: usize = limits::MAX_CONTROL - 128;
 
 /// Time for which a call waits for a server that is slow to make memory ready.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -107,13 +110,41 @@ impl Session {
         replaces: Replaces,
     ) -> Result<Allocation, Error> {
         let Allocation { addr, generation, .. } = *allocation;
-        let command = Command::Publish { addr, generation, name: name.to_owned(), labels, replaces };
-        let mut published = self.allocation_command(command)?;
+        let publication = Publication { addr, generation, name: name.to_owned(), labels, replaces };
+        let mut published = self.allocation_command(Command::Publish(vec![publication]))?;
         // The memory stays ready, unless it has grown meanwhile.
         if published.size == allocation.size {
             published.ready_at = allocation.ready_at;
         }
         Ok(published)
+    }
+
+    /// Like [`Session::publish`] for several allocations. All get their names at one instant, or none does.
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`Session::check_publications`] and of [`Session::publish`].
+    pub fn publish_all(&self, publications: Vec<Publication>) -> Result<(), Error> {
+        Session::check_publications(&publications)?;
+        self.command(Command::Publish(publications)).map(drop)
+    }
+
+    /// Checks that a list fits into one command. Addresses and generations do not matter, so a program can call this before
+    /// it allocates.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Usage`]: the list needs more than about 64 KiB. A name needs its bytes, those of its labels, and about 25 more.
+    pub fn check_publications(publications: &[Publication]) -> Result<(), Error> {
+        let longest = |one: &Publication| Publication { addr: u64::MAX, generation: u64::MAX, ..one.clone() };
+        let bytes: usize = publications.iter().map(|publication| control::encode(&longest(publication)).len()).sum();
+        if bytes <= MAX_PUBLISH_BYTES {
+            return Ok(());
+        }
+        Err(Error::Usage(format!(
+            "{} names with their labels need {bytes} bytes, and one command has {MAX_PUBLISH_BYTES}: take fewer names at a time",
+            publications.len()
+        )))
     }
 
     /// Gives the name `to` to the allocation that is named `from`. Its handles, mappings, labels and lifetime continue.

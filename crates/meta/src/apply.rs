@@ -144,7 +144,7 @@ impl MetadataState {
         self.check_no_restore(&command)?;
         let origin = self.sessions[&session].origin;
         match command {
-            Command::Allocate(_) | Command::Resize { .. } | Command::Replace { .. } | Command::Publish { .. } => {
+            Command::Allocate(_) | Command::Resize { .. } | Command::Replace { .. } | Command::Publish(_) => {
                 self.check_memory_for_allocation(origin)?
             }
             Command::Acquire { .. } | Command::Arrive { .. } | Command::Retain { .. } | Command::Rename { .. } => {
@@ -166,9 +166,7 @@ impl MetadataState {
             Command::Replace { from, to, generation } => {
                 self.replace(session, from, (to, generation), context).map(Some)
             }
-            Command::Publish { addr, generation, name, labels, replaces } => {
-                self.publish(session, (addr, generation), (name, labels), replaces, context).map(Some)
-            }
+            Command::Publish(publications) => self.publish(session, publications, context).map(Some),
             Command::Rename { from, to } => self.rename(&from, to, context).map(Some),
             Command::FreeNamed { name } => self.free_named(&name, context).map(Some),
             Command::Discard { label } => Ok(Some(self.discard(session, &label, context))),

@@ -3,8 +3,10 @@
 //! Each one looks up its names and changes them in one log entry. So two clients that race for a name never lose an
 //! allocation that neither of them meant.
 
+use std::collections::BTreeSet;
+
 use mcomp_wire::Status;
-use mcomp_wire::meta::{CommandResult, Owner, Replaces};
+use mcomp_wire::meta::{CommandResult, Owner, Publication, Replaces};
 use uuid::Uuid;
 
 use crate::state::{ApplyContext, invalid};
@@ -12,31 +14,38 @@ use crate::table::{check_labels, check_name, name_in_use};
 use crate::{CommandError, MetadataState, size};
 
 impl MetadataState {
-    /// Gives a name and labels to an allocation of this session, and the allocation to the cluster.
+    /// Gives names and labels to allocations of this session, and the allocations to the cluster. All checks come before
+    /// the first change.
     pub(crate) fn publish(
         &mut self,
         session: Uuid,
-        (addr, generation): (u64, u64),
-        (name, labels): (String, Vec<(String, String)>),
-        replaces: Replaces,
+        publications: Vec<Publication>,
         context: &mut ApplyContext,
     ) -> Result<CommandResult, CommandError> {
-        check_name(&name)?;
-        check_labels(&labels)?;
-        let allocation = self.find(addr, Some(generation))?;
+        let first = publications.first().ok_or_else(|| invalid("the list to publish is empty"))?.addr;
+        check_distinct(&publications)?;
+        for publication in &publications {
+            self.check_publication(session, publication)?;
+        }
+        for Publication { addr, name, labels, .. } in publications {
+            self.take_name(addr, name, context);
+            self.set_labels(addr, labels);
+            self.set_owner(addr, Owner::Cluster);
+        }
+        Ok(CommandResult::Allocation(Box::new(self.allocation(first))))
+    }
+
+    fn check_publication(&self, session: Uuid, publication: &Publication) -> Result<(), CommandError> {
+        let Publication { addr, generation, name, labels, replaces } = publication;
+        check_name(name)?;
+        check_labels(labels)?;
+        let allocation = self.find(*addr, Some(*generation))?;
         if allocation.name.is_some() || allocation.lease.is_some() || allocation.owner != Owner::Session(session) {
             let message =
                 format!("the allocation at {addr} cannot be published: it has a name, a lease or another owner");
             return Err(invalid(message));
         }
-        self.vacate(&name, replaces, context)?;
-        self.set_name(addr, name);
-        let allocation = self.allocations.get_mut(&addr).expect("the allocation was found");
-        self.text_bytes -= size::of_texts(None, &allocation.labels);
-        self.text_bytes += size::of_texts(None, &labels);
-        allocation.labels = labels;
-        self.set_owner(addr, Owner::Cluster);
-        Ok(CommandResult::Allocation(Box::new(self.allocation(addr))))
+        self.check_replaceable(name, *replaces)
     }
 
     /// Changes only the name of an allocation, so its handles, mappings, lease and lifetime continue.
@@ -49,8 +58,8 @@ impl MetadataState {
         check_name(&to)?;
         let addr = self.addr_named(from)?;
         if from != to {
-            self.vacate(&to, Replaces::Anything, context)?;
-            self.set_name(addr, to);
+            self.check_replaceable(&to, Replaces::Anything)?;
+            self.take_name(addr, to, context);
         }
         Ok(CommandResult::Allocation(Box::new(self.allocation(addr))))
     }
@@ -75,8 +84,8 @@ impl MetadataState {
         CommandResult::Freed { allocations: addrs.len() as u64, bytes }
     }
 
-    /// Frees the allocation that has the name, if `replaces` allows that.
-    fn vacate(&mut self, name: &str, replaces: Replaces, context: &mut ApplyContext) -> Result<(), CommandError> {
+    /// Fails unless `replaces` allows the end of the allocation that has the name.
+    fn check_replaceable(&self, name: &str, replaces: Replaces) -> Result<(), CommandError> {
         let Some(addr) = self.names.get(name).copied() else {
             return match replaces {
                 Replaces::Nothing | Replaces::Anything => Ok(()),
@@ -87,11 +96,14 @@ impl MetadataState {
         if replaces != Replaces::Anything && replaces != present {
             return Err(name_in_use(name, addr));
         }
-        self.free(addr, None, context).map(drop)
+        self.check_unleased(addr, None)
     }
 
-    /// Gives a free name to an allocation, in place of its present one.
-    fn set_name(&mut self, addr: u64, name: String) {
+    /// Gives a name to an allocation, in place of its present one. Frees the other allocation that has the name.
+    fn take_name(&mut self, addr: u64, name: String, context: &mut ApplyContext) {
+        if let Some(replaced) = self.names.get(&name).copied() {
+            self.remove(replaced, context);
+        }
         let allocation = self.allocations.get_mut(&addr).expect("the allocation was found");
         self.text_bytes -= size::of_texts(allocation.name.as_ref(), &[]);
         self.text_bytes += size::of_texts(Some(&name), &[]);
@@ -101,10 +113,27 @@ impl MetadataState {
         self.names.insert(name, addr);
     }
 
+    fn set_labels(&mut self, addr: u64, labels: Vec<(String, String)>) {
+        let allocation = self.allocations.get_mut(&addr).expect("the allocation was found");
+        self.text_bytes -= size::of_texts(None, &allocation.labels);
+        self.text_bytes += size::of_texts(None, &labels);
+        allocation.labels = labels;
+    }
+
     fn addr_named(&self, name: &str) -> Result<u64, CommandError> {
         check_name(name)?;
         self.names.get(name).copied().ok_or_else(|| no_such_name(name))
     }
+}
+
+/// Rejects a list in which one publication would change the conditions of another.
+fn check_distinct(publications: &[Publication]) -> Result<(), CommandError> {
+    let addrs: BTreeSet<u64> = publications.iter().map(|publication| publication.addr).collect();
+    let names: BTreeSet<&str> = publications.iter().map(|publication| publication.name.as_str()).collect();
+    if addrs.len().min(names.len()) < publications.len() {
+        return Err(invalid("the list to publish has an allocation or a name twice"));
+    }
+    Ok(())
 }
 
 fn no_such_name(name: &str) -> CommandError {

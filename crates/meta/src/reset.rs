@@ -93,7 +93,7 @@ impl MetadataState {
     pub(crate) fn check_no_restore(&self, command: &Command) -> Result<(), CommandError> {
         let zeroes = matches!(
             command,
-            Command::Allocate(_) | Command::Resize { .. } | Command::Replace { .. } | Command::Publish { .. }
+            Command::Allocate(_) | Command::Resize { .. } | Command::Replace { .. } | Command::Publish(_)
         );
         if zeroes && self.incoming.is_some() {
             let message = "a restore is under way: allocate memory when it is done";

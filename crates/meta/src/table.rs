@@ -292,7 +292,7 @@ impl MetadataState {
     }
 
     /// Like [`MetadataState::find`], but rejects leased allocations.
-    fn check_unleased(&self, addr: u64, generation: Option<u64>) -> Result<(), CommandError> {
+    pub(crate) fn check_unleased(&self, addr: u64, generation: Option<u64>) -> Result<(), CommandError> {
         match self.find(addr, generation)?.lease {
             None => Ok(()),
             Some(_) => {

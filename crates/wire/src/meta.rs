@@ -220,20 +220,11 @@ pub enum Command {
         /// loss.
         replaces: bool,
     },
-    /// Gives a name and labels to an allocation without a name. The allocation then belongs to the cluster and not to a
-    /// session. So a program can write its contents first, and others never see a part of them.
-    Publish {
-        /// First address of the allocation.
-        addr: u64,
-        /// Its generation.
-        generation: u64,
-        /// Its name.
-        name: String,
-        /// Keys and values for people. They take the place of its earlier labels.
-        labels: Vec<(String, String)>,
-        /// Condition on the allocation that has the name already.
-        replaces: Replaces,
-    },
+    /// Gives names and labels to allocations without a name, to all at one instant or to none. They then belong to the
+    /// cluster and not to a session. So a program can write their contents first, and others never see a part of them.
+    ///
+    /// The reply has only the first allocation, so its size does not depend on the length of the list.
+    Publish(Vec<Publication>),
     /// Takes a reference to an allocation, because the program maps it. While it has references, it neither moves nor
     /// shrinks, and its memory is not reused after a free.
     Retain {
@@ -272,6 +263,21 @@ pub enum Command {
     },
     /// Records a snapshot or a restore. The command needs no session.
     Record(SnapshotEvent),
+}
+
+/// One allocation of a [`Command::Publish`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Publication {
+    /// First address of the allocation.
+    pub addr: u64,
+    /// Its generation.
+    pub generation: u64,
+    /// Its name.
+    pub name: String,
+    /// Keys and values for people. They take the place of its earlier labels.
+    pub labels: Vec<(String, String)>,
+    /// Condition on the allocation that has the name already.
+    pub replaces: Replaces,
 }
 
 /// Allocation whose name a [`Command::Publish`] may take. That allocation is freed at the same instant.

@@ -13,7 +13,7 @@ use mcomp_meta::{Entry, MetadataState, Stamp};
 use mcomp_wire::control::{AwaitApplied, decode, encode};
 use mcomp_wire::meta::{
     Allocation, AllocationSpec, Command, CommandReply, CommandRequest, CommandResult, FIRST_WAIT, Fence, Owner,
-    PeerFragment, Query, QueryResult, Replaces,
+    PeerFragment, Publication, Query, QueryResult, Replaces,
 };
 use mcomp_wire::{ClusterSize, Space};
 use uuid::Uuid;
@@ -287,7 +287,8 @@ fn a_story() -> Vec<(&'static str, Entry)> {
     let leased = AllocationSpec { size: 100, lease_ms: Some(900), shared: true, ..AllocationSpec::default() };
     let lock = |wait_ms| Command::Acquire { name: "lock".into(), permits: 1, wait_ms };
     let replaces = Replaces::Anything;
-    let publish = Command::Publish { addr: 8192, generation: 6, name: "results".into(), labels: Vec::new(), replaces };
+    let publication = Publication { addr: 8192, generation: 6, name: "results".into(), labels: Vec::new(), replaces };
+    let publish = Command::Publish(vec![publication]);
     let allocation = Allocation {
         addr: 4096,
         size: 100,

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use mcomp_wire::BLOCK_SIZE;
-use mcomp_wire::meta::Replaces;
+use mcomp_wire::meta::{Publication, Replaces};
 use proptest::prelude::*;
 
 use super::*;
@@ -255,7 +255,8 @@ impl Model {
             _ => Ok(()),
         };
         let (generation, labels) = (new.generation, Vec::new());
-        let reply = self.request(client, Command::Publish { addr, generation, name: name.clone(), labels, replaces });
+        let publication = Publication { addr, generation, name: name.clone(), labels, replaces };
+        let reply = self.request(client, Command::Publish(vec![publication]));
         assert_eq!(reply.unwrap().map(drop), expected);
         if expected.is_ok() {
             self.allocations.retain(|addr, _| Some(*addr) != old);

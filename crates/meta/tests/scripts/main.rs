@@ -11,7 +11,7 @@
 //! | `CLIENT keep-alive`, `close`, `report-copy`, `free-orphans` | |
 //! | `CLIENT alloc SIZE` | options: `name=N lease=TIME shared avoid=0,1 label=KEY:VALUE parts=SERVER:SIZE,…` |
 //! | `CLIENT free ADDR`, `resize ADDR SIZE`, `replace FROM TO` | option: `generation=N`, for `replace` that of TO |
-//! | `CLIENT publish ADDR GENERATION NAME` | option: `replace` or `replace-only=GENERATION` |
+//! | `CLIENT publish ADDR GENERATION NAME` | each is a list such as `0,4K`; option: `replace` or `replace-only=GENERATION` |
 //! | `CLIENT rename FROM TO`, `free-named NAME`, `discard KEY VALUE` | |
 //! | `CLIENT retain ADDR GENERATION`, `unretain NUMBER` | option: `size=N`; the number is that of the command `retain` |
 //! | `CLIENT renew LEASE TIME`, `release LEASE`, `transfer LEASE CLIENT` | leases are named L1, L2, … as they appear |
@@ -32,7 +32,7 @@ use mcomp_meta::mutant::{self, Mutant};
 use mcomp_meta::{CommandError, CommandKey, Entry, MemoryEffect, MetadataState, Stamp};
 use mcomp_wire::meta::{
     Allocation, AllocationSpec, Command, CommandReply, CommandRequest, CommandResult, Extent, FIRST_WAIT, Lease, Owner,
-    Query, QueryResult, Replaces,
+    Publication, Query, QueryResult, Replaces,
 };
 use mcomp_wire::{ClusterSize, Space};
 use uuid::Uuid;
@@ -194,17 +194,7 @@ impl Runner {
                 let (from, to) = (number(words.at(2)), number(words.at(3)));
                 Command::Replace { from, to, generation: generation.unwrap_or_else(|| self.generation_at(to)) }
             }
-            "publish" => Command::Publish {
-                addr: number(words.at(2)),
-                generation: number(words.at(3)),
-                name: words.at(4).into(),
-                labels: Vec::new(),
-                replaces: match words.option("replace-only") {
-                    Some(generation) => Replaces::Generation(number(generation)),
-                    None if words.has("replace") => Replaces::Anything,
-                    None => Replaces::Nothing,
-                },
-            },
+            "publish" => Command::Publish(publications(words)),
             "rename" => Command::Rename { from: words.at(2).into(), to: words.at(3).into() },
             "free-named" => Command::FreeNamed { name: words.at(2).into() },
             "discard" => Command::Discard { label: (words.at(2).into(), words.at(3).into()) },
@@ -408,6 +398,23 @@ fn show_effect(effect: &MemoryEffect) -> String {
         MemoryEffect::LetGo(fence) => format!("reject fence {}", fence.number),
         MemoryEffect::Clear => "forget all generations and fences".to_owned(),
     }
+}
+
+fn publications(words: &Words<'_>) -> Vec<Publication> {
+    let replaces = match words.option("replace-only") {
+        Some(generation) => Replaces::Generation(number(generation)),
+        None if words.has("replace") => Replaces::Anything,
+        None => Replaces::Nothing,
+    };
+    let list = |at| words.at(at).split(',');
+    let publication = |((addr, generation), name): ((&str, &str), &str)| Publication {
+        addr: number(addr),
+        generation: number(generation),
+        name: name.into(),
+        labels: Vec::new(),
+        replaces,
+    };
+    list(2).zip(list(3)).zip(list(4)).map(publication).collect()
 }
 
 fn spec(words: &Words<'_>) -> AllocationSpec {

@@ -8,8 +8,8 @@ use uuid::Uuid;
 
 use super::{
     Allocation, AllocationChange, AllocationSpec, ChangesReport, Command, CommandReply, CommandRequest, CommandResult,
-    ConsensusReport, Extent, Lease, LockReport, Member, MembersReport, Owner, Query, QueryResult, Replaces,
-    ServerAddress, SessionOrigin, SessionReport, SpaceReport,
+    ConsensusReport, Extent, Lease, LockReport, Member, MembersReport, Owner, Publication, Query, QueryResult,
+    Replaces, ServerAddress, SessionOrigin, SessionReport, SpaceReport,
 };
 use crate::ClusterSize;
 use crate::control::{decode, encode};
@@ -94,8 +94,8 @@ fn golden_commands() {
     same(&Command::EndSession { session: ID }, &[&[20], ID_BYTES]);
     let (labels, replaces) = (vec![("k".into(), "v".into())], Replaces::Generation(7));
     same(
-        &Command::Publish { addr: 300, generation: 9, name: "ab".into(), labels, replaces },
-        &[&[22], &[0xac, 2], &[9], &[2, b'a', b'b'], &[1, 1, b'k', 1, b'v'], &[2, 7]],
+        &Command::Publish(vec![Publication { addr: 300, generation: 9, name: "ab".into(), labels, replaces }]),
+        &[&[22, 1], &[0xac, 2], &[9], &[2, b'a', b'b'], &[1, 1, b'k', 1, b'v'], &[2, 7]],
     );
     same(&Replaces::Nothing, &[&[0]]);
     same(&Replaces::Anything, &[&[1]]);

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use mcomp_config::Config;
 use mcomp_net::auth::Keyring;
 use mcomp_net::tls::Tls;
-use mcomp_net::{ConnectError, Connection, Credentials, Dialer, PeerAddress, Timeouts, in_effect};
+use mcomp_net::{Cancellation, ConnectError, Connection, Credentials, Dialer, PeerAddress, Timeouts, in_effect};
 use mcomp_shm::segment_owner;
 use mcomp_wire::control::{Hello, features};
 use mcomp_wire::{Role, Status};
@@ -26,21 +26,21 @@ pub(crate) fn connect(
     role: Role,
     name: &str,
 ) -> Result<Connection, SnapshotError> {
-    connect_with(config, address, (server, config.n()), role, timeouts(config), |error| {
-        SnapshotError::connect(name, error)
-    })
+    let to_error = |error| SnapshotError::connect(name, error);
+    connect_with(config, address, (server, config.n()), role, timeouts(config), &Cancellation::default(), to_error)
 }
 
 /// Connects to server `id`, which may know another number of servers.
 pub(crate) fn connect_any_size(config: &Config, id: u32) -> Result<Connection, SnapshotError> {
     let address = config.servers()[id as usize].address.to_string();
-    connect_with(config, address, (id, 0), Role::Node, timeouts(config), of_any_server)
+    connect_with(config, address, (id, 0), Role::Node, timeouts(config), &Cancellation::default(), of_any_server)
 }
 
 /// Like [`connect_any_size`], with another timeout for the connection and for each request.
 pub(crate) fn connect_within(config: &Config, id: u32, timeout: Duration) -> Result<Connection, SnapshotError> {
     let address = config.servers()[id as usize].address.to_string();
-    connect_with(config, address, (id, 0), Role::Node, Timeouts { connect: timeout, request: timeout }, of_any_server)
+    let timeouts = Timeouts { connect: timeout, request: timeout };
+    connect_with(config, address, (id, 0), Role::Node, timeouts, &Cancellation::default(), of_any_server)
 }
 
 fn of_any_server(error: ConnectError) -> SnapshotError {
@@ -53,14 +53,16 @@ fn connect_with(
     (server, n): (u32, u32),
     role: Role,
     timeouts: Timeouts,
+    cancellation: &Cancellation,
     to_error: impl FnOnce(ConnectError) -> SnapshotError,
 ) -> Result<Connection, SnapshotError> {
     let hello = Hello { n, features: features::CLUSTER_ID, ..Hello::new(config.name(), role, server, config.k()) };
     let (keyring, tls) = (keyring(config)?, tls(config)?);
     let server_users: Vec<u32> = config.server_user().into_iter().chain(segment_owner(config.name(), server)).collect();
     let credentials = Credentials { keyring: keyring.as_ref(), tls: tls.as_ref(), server_users: &server_users };
-    let opened = Dialer::new(hello, credentials, timeouts).open(&PeerAddress::new(address));
-    opened.map_err(to_error)
+    let mut dialer = Dialer::new(hello, credentials, timeouts);
+    dialer.cancellation = cancellation.clone();
+    dialer.open(&PeerAddress::new(address)).map_err(to_error)
 }
 
 /// The secret in effect, if the cluster has one.
@@ -109,6 +111,16 @@ pub(crate) fn connect_snapshot_process(
     id: u32,
     role: Role,
 ) -> Result<(String, Connection), SnapshotError> {
+    connect_cancellable(config, id, role, &Cancellation::default())
+}
+
+/// Like [`connect_snapshot_process`], for a connection whose waits the program can end.
+pub(crate) fn connect_cancellable(
+    config: &Config,
+    id: u32,
+    role: Role,
+    cancellation: &Cancellation,
+) -> Result<(String, Connection), SnapshotError> {
     let address = snapshot_address(config, id)?;
     let name = format!("snapshot process {id} ({address})");
     let to_error = |error: ConnectError| match &error {
@@ -119,7 +131,7 @@ pub(crate) fn connect_snapshot_process(
     };
     let (began, mut delay) = (Instant::now(), MIN_BUSY_DELAY);
     loop {
-        match connect_with(config, address.clone(), (id, config.n()), role, timeouts(config), to_error) {
+        match connect_with(config, address.clone(), (id, config.n()), role, timeouts(config), cancellation, to_error) {
             Err(SnapshotError::Rejected { status: Status::Busy, .. }) if began.elapsed() < config.client().timeout => {
                 std::thread::sleep(delay);
                 delay = MAX_BUSY_DELAY.min(2 * delay);

@@ -1,6 +1,7 @@
 //! Errors of snapshots and restores, sorted by what the caller does next.
 
 use std::io;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use mcomp_net::auth::SecretError;
@@ -119,6 +120,33 @@ pub enum SnapshotError {
         /// Description of the error, with the solution.
         reason: String,
     },
+    /// The snapshot has no names. Nothing was changed.
+    #[error("{path} has no names, because the metadata was unavailable at its cut: use another snapshot")]
+    NoTable {
+        /// The file.
+        path: PathBuf,
+    },
+    /// The snapshot lacks a name. Nothing was changed.
+    #[error("{path} has no {wanted}: `mcomp snapshot show` lists its names")]
+    NotSaved {
+        /// The file.
+        path: PathBuf,
+        /// Description of the name: `name "grid"`.
+        wanted: String,
+    },
+    /// A name has no value in the snapshot. Nothing was changed.
+    #[error(
+        "{name:?} was made, replaced or freed during the cut of {path}, so its bytes are unknown: use another snapshot"
+    )]
+    Changed {
+        /// The file.
+        path: PathBuf,
+        /// The name.
+        name: String,
+    },
+    /// A restore of some names has no reply to its last command.
+    #[error("the restore has replaced all of its names or none, so repeat it: {0}")]
+    Undecided(mcomp_client::Error),
     /// The restore has failed, and could not open the memory again. The memory stays closed until a restore succeeds.
     #[error("the restore has failed: {reason}; the memory stays closed until a restore succeeds: repeat it")]
     CutOff {
@@ -197,14 +225,16 @@ impl SnapshotError {
             SnapshotError::Cluster(error) => error.kind(),
             SnapshotError::DoesNotFit { .. } | SnapshotError::NoRoom { .. } => "full",
             SnapshotError::NewestUnknown { .. } => "unavailable",
-            SnapshotError::NoLatest { .. } => "not_found",
-            SnapshotError::CutOff { .. } => "unknown",
+            SnapshotError::NoLatest { .. } | SnapshotError::NotSaved { .. } => "not_found",
+            SnapshotError::NoTable { .. } => "bad_data",
+            SnapshotError::Changed { .. } => Status::Torn.word(),
+            SnapshotError::CutOff { .. } | SnapshotError::Undecided(_) => "unknown",
         }
     }
 
     /// Whether memory may have been changed.
     pub fn outcome_unknown(&self) -> bool {
-        matches!(self, SnapshotError::CutOff { .. })
+        matches!(self, SnapshotError::CutOff { .. } | SnapshotError::Undecided(_))
     }
 
     /// Exit code of a command that ends with this error.
@@ -228,8 +258,9 @@ impl SnapshotError {
             SnapshotError::Cluster(error) => error.exit_code(),
             SnapshotError::DoesNotFit { .. } | SnapshotError::NoRoom { .. } => 73,
             SnapshotError::NewestUnknown { .. } => 69,
-            SnapshotError::NoLatest { .. } => 1,
-            SnapshotError::CutOff { .. } => 2,
+            SnapshotError::NoLatest { .. } | SnapshotError::NotSaved { .. } => 1,
+            SnapshotError::NoTable { .. } | SnapshotError::Changed { .. } => 65,
+            SnapshotError::CutOff { .. } | SnapshotError::Undecided(_) => 2,
         }
     }
 

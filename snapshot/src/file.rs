@@ -38,6 +38,7 @@ mod meta;
 mod name;
 mod order;
 mod out;
+mod random_access;
 mod reader;
 mod receipts;
 mod retention;
@@ -51,7 +52,7 @@ mod allocation_table_tests;
 #[cfg(test)]
 mod damage_tests;
 #[cfg(test)]
-mod fixture;
+pub(crate) mod fixture;
 #[cfg(test)]
 mod folder_tests;
 #[cfg(test)]
@@ -64,6 +65,7 @@ mod model_tests;
 pub use allocation_table::{SavedAllocation, SavedTable};
 pub(crate) use chain::authenticate;
 pub use chain::{Chain, MAX_CHAIN_FILES};
+pub(crate) use chunk::is_zero;
 pub use chunk::{Codec, Decoded, EncodedChunk, MAX_CHUNK_BYTES};
 pub use chunker::{BlockRange, Chunker, GAP_BLOCKS, MAX_CHUNK_BLOCKS, chunk_runs};
 pub(crate) use copy::CopyObserver;
@@ -79,6 +81,7 @@ pub use marks::Marks;
 pub use meta::{MAX_NUMBER, MAX_SERVERS, Meta, Parent, ServerRecord};
 pub use name::{MAX_CLUSTER_BYTES, SnapshotName};
 pub use order::Lineage;
+pub(crate) use random_access::ChunkCache;
 pub use reader::SnapshotFile;
 pub(crate) use receipts::{RECEIPTS_FILE, Receipts};
 pub(crate) use retention::Retention;

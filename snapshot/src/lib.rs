@@ -16,6 +16,9 @@
 //!    The master can do so by itself when memory is lost (`recovery.rs`). It looks for the newest snapshot in
 //!    all places (`latest.rs`, `peer_folder.rs`), by the rules of `newest.rs`.
 //!
+//! A program can also read the names of a file (`dataset.rs`), and restore some of them while the cluster continues
+//! (`prefix_restore.rs`).
+//!
 //! Promises:
 //! - Writers never wait for a snapshot process. It maps the segment read-only, and can be killed or frozen at any
 //!   moment.
@@ -37,16 +40,18 @@
 //! | `RecoveryReport::status` | the obstacles of the automatic restore, and the last one | a copy |
 //! | `Peer::idle` | connections to the folder of another process | a push or a pop |
 //! | `Object::ahead` | bytes that were read ahead from an object store | a copy of at most 64 KiB |
+//! | `Dataset::cache` | decoded chunks | one read of a file; no thread waits for it |
 //! | `ConnectionLimiter::open` (crate `net`) | the number of connections by origin | a map operation |
 //! | `SnapshotterContext::pause` | nothing: threads wait on it for a time or for the stop | nothing |
 //!
-//! None of them is taken while another one is held, or held across socket or file IO.
+//! None of them is taken while another one is held, and no thread waits for one during socket or file IO.
 
 mod allocation_table;
 mod backup;
 mod collect;
 mod connect;
 mod cut_coordinator;
+mod dataset;
 mod deadline;
 mod error;
 pub mod file;
@@ -59,6 +64,7 @@ mod members;
 mod metrics;
 mod newest;
 mod peer_folder;
+mod prefix_restore;
 mod recovery;
 mod requests;
 mod restore;
@@ -70,9 +76,11 @@ mod stats;
 
 pub use backup::{had_copies, probe_backup};
 pub use connect::file_keys;
+pub use dataset::Dataset;
 pub use error::SnapshotError;
 pub use latest::Latest;
-pub use requests::{create, list, snapshotter_status};
+pub use prefix_restore::PrefixRestore;
+pub use requests::{create, create_cancellable, list, snapshotter_status};
 pub use restore::{Restore, RestoreOptions, RestorePlan, Restored};
 pub use s3::{has_store_credentials, is_in_object_store, use_object_store, wait_for_object_store};
 pub use snapshotter::{MAX_CONNECTIONS, Snapshotter};

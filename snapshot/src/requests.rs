@@ -1,13 +1,13 @@
 //! Requests to snapshot processes: make a snapshot, list them, and get the status.
 
 use mcomp_config::Config;
-use mcomp_net::Connection;
 use mcomp_net::auth::Keyring;
+use mcomp_net::{CallError, Cancellation, Connection};
 use mcomp_wire::control::{self, ListedSnapshot, SnapshotCreate, SnapshotCreated, SnapshotProgress, SnapshotterStatus};
 use mcomp_wire::{Kind, Role};
 
 use crate::SnapshotError;
-use crate::connect::{connect_snapshot_process, keyring};
+use crate::connect::{connect_cancellable, connect_snapshot_process, keyring};
 use crate::members::order;
 
 /// Makes the master create a snapshot, and waits for it. If the master does not respond, the next snapshot process makes
@@ -22,28 +22,47 @@ pub fn create(
     incremental: bool,
     progress: &mut dyn FnMut(SnapshotProgress),
 ) -> Result<SnapshotCreated, SnapshotError> {
-    let (name, mut connection) = connect_master(config)?;
+    create_cancellable(config, incremental, &Cancellation::default(), progress).map(|(_, created)| created)
+}
+
+/// Like [`create`], with a wait that the program can end. Also returns the name of the process that has the file.
+///
+/// # Errors
+///
+/// The errors of [`create`].
+pub fn create_cancellable(
+    config: &Config,
+    incremental: bool,
+    cancellation: &Cancellation,
+    progress: &mut dyn FnMut(SnapshotProgress),
+) -> Result<(String, SnapshotCreated), SnapshotError> {
+    let (name, mut connection) = connect_master(config, cancellation)?;
     let failed = |error| SnapshotError::call(&name, error);
     // Another snapshot may be in progress first. Each ends by its own time limit.
     let timeout = config.snapshot().time_limit * 2;
     connection.set_request_timeout(timeout).map_err(|error| failed(error.into()))?;
     connection.start(Kind::SnapshotCreate, &control::encode(&SnapshotCreate { incremental })).map_err(failed)?;
     loop {
+        // Progress frames end each wait early, so the connection itself would never ask.
+        cancellation.check().map_err(|cancelled| failed(CallError::Cancelled(cancelled)))?;
         let (header, body) = connection.next_reply().map_err(failed)?;
         match Kind::from_wire(header.kind) {
             Some(Kind::SnapshotProgress) => progress(control::decode(body).map_err(|error| failed(error.into()))?),
-            Some(Kind::SnapshotCreate) => return control::decode(body).map_err(|error| failed(error.into())),
+            Some(Kind::SnapshotCreate) => {
+                let created = control::decode(body).map_err(|error| failed(error.into()))?;
+                return Ok((name, created));
+            }
             _ => return Err(SnapshotError::Protocol { name, reason: format!("unexpected frame: {header}") }),
         }
     }
 }
 
 /// Connects to the first snapshot process that responds. The error is that of the master.
-fn connect_master(config: &Config) -> Result<(String, Connection), SnapshotError> {
+fn connect_master(config: &Config, cancellation: &Cancellation) -> Result<(String, Connection), SnapshotError> {
     use SnapshotError::{NotRunning, Unavailable};
     let mut failed = None;
     for id in order(config) {
-        match connect_snapshot_process(config, id, Role::Admin) {
+        match connect_cancellable(config, id, Role::Admin, cancellation) {
             // Without an address there is no such process.
             Err(error @ (Unavailable { .. } | NotRunning { .. } | SnapshotError::Config(_))) => {
                 failed.get_or_insert(error);

@@ -181,10 +181,14 @@ impl Restore {
         &self.plan
     }
 
-    /// Like [`Meta::is_foreign_to`](crate::file::Meta::is_foreign_to). A date in the future shows nothing.
-    pub fn is_foreign_to(&self, cluster_id: u64) -> bool {
-        let meta = self.chain.meta();
-        meta.is_foreign_to(cluster_id) && meta.created_us < jiff::Timestamp::now().as_microsecond()
+    /// The files of the snapshot.
+    pub fn chain(&self) -> &Chain {
+        &self.chain
+    }
+
+    /// Gives up the restore, and returns the files of the snapshot.
+    pub fn into_chain(self) -> Chain {
+        self.chain
     }
 
     /// Runs the restore. `progress` gets the bytes of memory written so far, and in total.

@@ -23,11 +23,11 @@ const MAY_IMPORT: &[(&str, &[&str])] = &[
     ("crates/net", &["wire", "process"]),
     ("server", &["wire", "config", "quorum", "meta", "consensus", "shm", "pager", "net"]),
     ("client", &["wire", "config", "quorum", "process", "shm", "pager", "net"]),
-    ("snapshot", &["wire", "config", "shm", "net", "client"]),
+    ("snapshot", &["wire", "config", "process", "shm", "net", "client"]),
     ("monitor", &["wire", "config", "shm", "net", "client", "snapshot"]),
     ("gateway", &["wire", "config", "net", "client", "monitor"]),
     ("cli", &["wire", "config", "shm", "net", "server", "client", "snapshot", "monitor", "gateway"]),
-    ("python", &["config", "client", "cli"]),
+    ("python", &["config", "client", "snapshot", "cli"]),
     ("capi", &["config", "client"]),
     ("tests/support", &["wire", "config", "net"]),
     ("tests/sim", &["wire", "meta", "quorum", "consensus", "coherence"]),
@@ -138,8 +138,8 @@ const MODULES: &[(&str, &str)] = &[
     ),
     (
         "snapshot",
-        "s3 | file stats | allocation_table collect error newest | connect deadline | cut_coordinator members \
-         peer_folder | backup gather requests restore | latest | master recovery | schedule | service | metrics | snapshotter",
+        "s3 | file stats | allocation_table collect error newest | connect dataset deadline | cut_coordinator members \
+         peer_folder prefix_restore | backup gather requests restore | latest | master recovery | schedule | service | metrics | snapshotter",
     ),
     (
         "monitor",
@@ -154,7 +154,7 @@ const MODULES: &[(&str, &str)] = &[
         "position | arguments flags hint operations repl_session | globals | output | exit | exposed report | secret_file | scratch_folder up | \
          bench commands demo doctor scratch | shell | repl",
     ),
-    ("python", "error subclass | buffer | cluster"),
+    ("python", "error subclass | buffer | cluster | dataset"),
     ("capi", "arguments label | failure | array placement signal"),
     (
         "bench",

@@ -268,6 +268,10 @@ fn names_that_change_during_the_hold_are_reported() {
         parsed(&cluster.ok(&["restore", &saved.path, "--dry-run", "--json"]))["plan"]["missing"],
         json!(missing)
     );
+    for prefix in ["", "removed", "replaced"] {
+        cluster.exits(65, &["restore", &saved.path, "--prefix", prefix]);
+    }
+    assert_eq!(cluster.ok(&["restore", &saved.path, "--prefix", "s"]), b"stable\n");
     let shown = cluster.ok(&["snapshot", "show", &saved.path]);
     let planned = cluster.ok(&["restore", &saved.path, "--dry-run"]);
     let restored = cluster.exits(0, &["restore", &saved.path]).stderr;

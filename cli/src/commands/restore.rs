@@ -1,19 +1,22 @@
-//! `mcomp restore`: restores the whole memory from a snapshot.
+//! `mcomp restore`: restores the whole memory from a snapshot. Module `prefix` restores some names.
 //!
 //! The file is checked before any memory changes. The servers then reject other requests until the restore is complete. An
 //! interrupted restore leaves them closed until another one succeeds, so no program sees mixed memory.
+
+mod prefix;
 
 use std::path::PathBuf;
 use std::time::Duration;
 
 use mcomp_client::{Error, Status};
 use mcomp_config::{Config, format_size};
-use mcomp_snapshot::{Latest, Restore, RestoreOptions, RestorePlan, Restored};
+use mcomp_snapshot::file::Chain;
+use mcomp_snapshot::{Dataset, Latest, Restore, RestoreOptions, RestorePlan, Restored};
 use mcomp_wire::printable;
 use serde_json::{Value, json};
 
 use super::interrupted::InterruptGuard;
-use super::snapshot::{locate, marked_text, missing_text, origin};
+use super::snapshot::{known_cluster_id, locate, marked_text, missing_text, origin};
 use crate::exit::{CliError, Exit};
 use crate::flags::RestoreArgs;
 use crate::globals::Globals;
@@ -29,33 +32,21 @@ pub(crate) fn run(globals: &Globals, args: &RestoreArgs) -> anyhow::Result<Exit>
     if !args.dry_run {
         check_lock(globals)?;
     }
-    let (restore, path) = prepare(globals, &config, args)?;
+    if let Some(prefix) = &args.prefix {
+        let chain = open(globals, &config, args)?;
+        check_origin(globals, &config, args, &chain)?;
+        return prefix::run(globals, args, &Dataset::of(chain)?, prefix);
+    }
+    let restore = prepare(globals, &config, args)?;
     let plan = restore.plan().clone();
     origin::warn(globals, &plan.macs, config.secret_file().is_some());
-    if plan.cluster != config.name() && !args.foreign {
-        let text = format!(
-            "{} is a snapshot of cluster {:?}, and this is {:?}: add --foreign if that is intended",
-            path.display(),
-            plan.cluster,
-            config.name()
-        );
-        return Err(CliError::new(Exit::CONFIG, "wrong_cluster", text).into());
-    }
+    check_origin(globals, &config, args, restore.chain())?;
     if args.dry_run {
         match globals.json {
             true => output::json(&restore_json(&plan, None))?,
             false => output::line(plan_text(&plan))?,
         }
         return Ok(Exit::DONE);
-    }
-    // The restore itself reports a server that cannot be reached.
-    let cluster_id = globals.cluster()?.dedicated(0).ok().and_then(|connection| connection.welcome().cluster_id());
-    if !args.foreign && cluster_id.is_some_and(|id| restore.is_foreign_to(id)) {
-        let text = format!(
-            "{} is a snapshot of another cluster with the same name: add --foreign if that is intended",
-            path.display()
-        );
-        return Err(CliError::new(Exit::CONFIG, "wrong_cluster", text).into());
     }
     globals.note_on_terminal(plan_text(&plan));
     // The check of the files may have taken minutes.
@@ -82,21 +73,63 @@ pub(crate) fn run(globals: &Globals, args: &RestoreArgs) -> anyhow::Result<Exit>
     Ok(Exit::DONE)
 }
 
-/// Finds and checks the snapshot. Returns its path too.
-fn prepare(globals: &Globals, config: &Config, args: &RestoreArgs) -> anyhow::Result<(Restore, PathBuf)> {
-    let options = RestoreOptions { unsigned: origin::accepted(args.unsigned), accepts_loss: args.marks.accept_loss };
+/// Finds and checks the snapshot.
+fn prepare(globals: &Globals, config: &Config, args: &RestoreArgs) -> anyhow::Result<Restore> {
+    let Some(path) = named_path(globals, args)? else { return latest(globals, config, args) };
+    Ok(Restore::prepare_with(config, &path, options(args), &mut progress::bar("Checking", globals))?)
+}
+
+/// Finds the snapshot, and checks its signatures. The chunks of a named file are checked only when they are read.
+fn open(globals: &Globals, config: &Config, args: &RestoreArgs) -> anyhow::Result<Chain> {
+    let mut chain = match named_path(globals, args)? {
+        Some(path) => Chain::open(path)?,
+        None => latest(globals, config, args)?.into_chain(),
+    };
+    origin::authenticate(globals, &chain, args.unsigned)?;
+    if args.marks.accept_loss {
+        chain.accept_loss();
+    }
+    Ok(chain)
+}
+
+/// Path of the snapshot. `None` for the latest one.
+fn named_path(globals: &Globals, args: &RestoreArgs) -> anyhow::Result<Option<PathBuf>> {
     if args.file.as_os_str() == LATEST {
-        let latest = Latest::find(config, options, args.skip_unavailable, &mut progress::bar("Checking", globals))?;
-        globals.note(format_args!("the latest snapshot is {}", latest.path.display()));
-        latest.notes.iter().for_each(|note| globals.note(note));
-        return Ok((latest.restore, latest.path));
+        return Ok(None);
     }
     if args.skip_unavailable {
         return Err(CliError::usage("--skip-unavailable is for `mcomp restore latest`: remove it").into());
     }
-    let path = locate(globals, args.folder, &args.file)?;
-    let restore = Restore::prepare_with(config, &path, options, &mut progress::bar("Checking", globals))?;
-    Ok((restore, path))
+    locate(globals, args.folder, &args.file).map(Some)
+}
+
+fn latest(globals: &Globals, config: &Config, args: &RestoreArgs) -> anyhow::Result<Restore> {
+    let latest = Latest::find(config, options(args), args.skip_unavailable, &mut progress::bar("Checking", globals))?;
+    globals.note(format_args!("the latest snapshot is {}", latest.path.display()));
+    latest.notes.iter().for_each(|note| globals.note(note));
+    Ok(latest.restore)
+}
+
+fn options(args: &RestoreArgs) -> RestoreOptions {
+    RestoreOptions { unsigned: origin::accepted(args.unsigned), accepts_loss: args.marks.accept_loss }
+}
+
+/// Rejects a snapshot of another cluster, unless `--foreign` is set. Without a server that replies, and in a dry run, only
+/// the names are compared.
+fn check_origin(globals: &Globals, config: &Config, args: &RestoreArgs, chain: &Chain) -> anyhow::Result<()> {
+    if args.foreign {
+        return Ok(());
+    }
+    let origin = if chain.meta().cluster != config.name() {
+        format!("cluster {:?}, and this is {:?}", chain.meta().cluster, config.name())
+    } else if !args.dry_run && known_cluster_id(&globals.cluster()?).is_some_and(|id| chain.is_foreign_to(id)) {
+        "another cluster with the same name".to_owned()
+    } else {
+        return Ok(());
+    };
+    let path = chain.newest().path().display();
+    let text = format!("{path} is a snapshot of {origin}: add --foreign if that is intended");
+    Err(CliError::new(Exit::CONFIG, "wrong_cluster", text).into())
 }
 
 /// Fails if `--fence` is set and its lock or lease is lost. Other errors are ignored, because the memory may be closed by an

@@ -221,9 +221,10 @@ fn show(globals: &Globals, which: FolderFlag, args: &FileArgs) -> anyhow::Result
     let snapshot = SnapshotFile::open(&path)?;
     let chain = Chain::open(&path);
     let keys = origin::keys_if_any(globals);
+    let names = describe::names(&snapshot)?;
     match globals.json {
-        true => output::json(&describe::show_json(&snapshot, &chain, keys.as_ref()))?,
-        false => output::line(describe::show_text(&snapshot, &chain, keys.as_ref()))?,
+        true => output::json(&describe::show_json(&snapshot, &chain, keys.as_ref(), &names))?,
+        false => output::line(describe::show_text(&snapshot, &chain, keys.as_ref(), &names))?,
     }
     Ok(Exit::DONE)
 }
@@ -263,13 +264,18 @@ fn verify(globals: &Globals, which: FolderFlag, args: &VerifyArgs) -> anyhow::Re
 }
 
 /// Id of the cluster, from the first server that knows it.
+pub(crate) fn known_cluster_id(cluster: &Cluster) -> Option<u64> {
+    (0..cluster.space().n()).find_map(|id| cluster.dedicated(id).ok()?.welcome().cluster_id())
+}
+
+/// Like [`known_cluster_id`], for the backup, which needs the id.
 fn cluster_id(config: &Config) -> anyhow::Result<u64> {
     let cluster = Cluster::connect(config)?;
     let unknown = || {
         let text = "no server tells which backups belong to this cluster: start it, and try again";
         CliError::new(Exit::UNAVAILABLE, "unavailable", text)
     };
-    Ok((0..config.n()).find_map(|id| cluster.dedicated(id).ok()?.welcome().cluster_id()).ok_or_else(unknown)?)
+    Ok(known_cluster_id(&cluster).ok_or_else(unknown)?)
 }
 
 fn prune(globals: &Globals, which: FolderFlag, args: &PruneArgs) -> anyhow::Result<Exit> {

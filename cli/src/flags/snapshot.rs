@@ -45,7 +45,7 @@ Examples:\n  mcomp snapshot create\n  mcomp snapshot create --incremental --json
 Files that cannot be restored are listed with the reason.\n
 Examples:\n  mcomp snapshot ls\n  mcomp snapshot ls --json")]
     Ls,
-    /// Show the description of a file
+    /// Show the description and the names of a file
     #[command(after_help = "\
 Does not read the saved memory; use verify to check it.\n
 Examples:\n  mcomp snapshot show FILE")]
@@ -152,17 +152,28 @@ Checks the whole file first. Then replaces all memory; the servers reject other 
 Needs all servers, also in a replicated cluster. Allocations are restored, but all leases and locks end: `mcomp gc` frees \
 the allocations that were leased. Marked blocks of the snapshot become lost blocks.
 
+With --prefix, restores only the names that begin with it, and prints them. They are replaced at one instant, and all else \
+continues. The cluster needs room for both versions. Names that the snapshot lacks stay. Exits with 1 if no name has the \
+prefix, and with 65 if one has marked blocks or changed during the cut.
+
 `latest` is the newest complete snapshot in the folders of all snapshot processes and in the backup. Exits with 69 while \
 one of these places does not reply.
 
 Examples:
   mcomp restore latest
   mcomp restore FILE --dry-run
-  mcomp restore snapshots/FILE")]
+  mcomp restore snapshots/FILE
+  mcomp restore FILE --prefix sim/ --to yesterday/")]
 pub(crate) struct RestoreArgs {
     /// Path, name in the snapshot folder, or `latest`
     #[arg(value_name = "FILE")]
     pub(crate) file: PathBuf,
+    /// Restore only the names that begin with PREFIX, while the cluster continues
+    #[arg(long, value_name = "PREFIX")]
+    pub(crate) prefix: Option<String>,
+    /// Begin the restored names with this text instead of the prefix
+    #[arg(long, value_name = "PREFIX", requires = "prefix")]
+    pub(crate) to: Option<String>,
     /// Restore `latest` without the places that do not reply, although they may have a newer snapshot
     #[arg(long)]
     pub(crate) skip_unavailable: bool,

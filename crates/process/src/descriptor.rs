@@ -4,7 +4,8 @@
 //! sockets. So a [`Descriptor`] remembers its file, and compares it with the file that has the number now.
 //!
 //! - No process closes a number that has another file.
-//! - The child of a fork never uses a descriptor of its parent. It compares before each use of its own ones, at the cost of a
+//! - The child of a fork uses a descriptor of its parent only through [`Descriptor::shared`].
+//!   It compares before each use of its own ones, at the cost of a
 //!   system call, or once for all uses between [`Descriptor::begin_call`] and [`Descriptor::end_call`]. A process is such a
 //!   child until it calls exec, also if the fork came before its first use of the library.
 //! - Any other process compares only in [`Descriptor::is_own`], because a system call would slow each request of each program.
@@ -87,6 +88,13 @@ impl<T: AsFd> Descriptor<T> {
             self.trusted_by.store(NO_PROCESS, Ordering::Relaxed);
         }
         is_own
+    }
+
+    /// The file, also in the child of a fork, if the number still has it. Costs a system call.
+    ///
+    /// This is for reads at explicit offsets, which do not disturb the parent.
+    pub fn shared(&self) -> Option<&T> {
+        self.has_same_file().then_some(&*self.file)
     }
 
     /// Compares once for all uses until [`Descriptor::end_call`], and returns whether they can succeed.

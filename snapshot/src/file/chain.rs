@@ -6,6 +6,7 @@
 //!
 //! Leaves out: files that are still being written, and the search for parents in other folders.
 
+use std::ops::Range;
 use std::path::Path;
 
 use uuid::Uuid;
@@ -99,9 +100,30 @@ impl Chain {
 
     /// Fails if there are marks. `target` describes the destination that would lose them.
     pub(crate) fn reject_marks(&self, target: &'static str) -> Result<(), FileError> {
-        let Some(first) = self.marks.runs().first() else { return Ok(()) };
+        self.reject_marks_in(0..self.meta().space_bytes(), target)
+    }
+
+    /// Like [`Chain::reject_marks`], for a range of the memory.
+    pub(super) fn reject_marks_in(&self, range: Range<u64>, target: &'static str) -> Result<(), FileError> {
+        let marks = self.marks.within(range);
+        let Some(first) = marks.runs().first() else { return Ok(()) };
         let path = self.newest().path().to_owned();
-        Err(FileError::Marked { path, blocks: self.marks.blocks(), first: first.start, target })
+        Err(FileError::Marked { path, blocks: marks.blocks(), first: first.start, target })
+    }
+
+    /// Like [`Meta::is_foreign_to`]. A date in the future shows nothing.
+    pub fn is_foreign_to(&self, cluster_id: u64) -> bool {
+        let meta = self.meta();
+        meta.is_foreign_to(cluster_id) && meta.created_us < jiff::Timestamp::now().as_microsecond()
+    }
+
+    /// A hash of all that the MACs cover, as hex digits. Another process can recognize the files by it, without a key.
+    pub fn fingerprint(&self) -> String {
+        let mut hasher = blake3::Hasher::new();
+        for file in &self.files {
+            hasher.update(file.hash.as_bytes());
+        }
+        hasher.finalize().to_string()
     }
 
     /// All files, the newest first.

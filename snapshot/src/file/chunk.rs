@@ -222,7 +222,7 @@ fn shortest(memory: &[u8], level: i32) -> std::io::Result<(Codec, Vec<u8>)> {
 }
 
 /// Whether all bytes are zero.
-pub(super) fn is_zero(memory: &[u8]) -> bool {
+pub(crate) fn is_zero(memory: &[u8]) -> bool {
     // Every byte equals the next one. This is one `memcmp`, which is several times faster than a loop over bytes.
     memory.first().is_none_or(|first| *first == 0 && memory[1..] == memory[..memory.len() - 1])
 }

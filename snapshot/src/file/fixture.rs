@@ -13,7 +13,7 @@ pub(super) fn cut(byte: u8) -> Uuid {
 }
 
 /// A full snapshot of cluster "demo" with two servers, with `number` as cut id and epoch.
-pub(super) fn full(number: u8, k_blocks: u64) -> Meta {
+pub(crate) fn full(number: u8, k_blocks: u64) -> Meta {
     let server = |id| ServerRecord { segment: cut(id), change_from_epoch: 0, cut_epoch: u64::from(number) };
     Meta {
         cluster: "demo".into(),

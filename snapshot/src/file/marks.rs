@@ -37,6 +37,17 @@ impl Marks {
         self.runs.last().map_or(0, |run| run.end)
     }
 
+    /// The marks of the blocks that a range of addresses touches.
+    pub(super) fn within(&self, range: Range<u64>) -> Marks {
+        if range.is_empty() {
+            return Marks::default();
+        }
+        let (start, end) = (range.start - range.start % BLOCK_BYTES, range.end.next_multiple_of(BLOCK_BYTES));
+        let first = self.runs.partition_point(|run| run.end <= start);
+        let touched = self.runs[first..].iter().take_while(|run| run.start < end);
+        Marks { runs: touched.map(|run| run.start.max(start)..run.end.min(end)).collect() }
+    }
+
     /// Joins runs that come in any order, and must not overlap.
     pub(super) fn from_unsorted(mut runs: Vec<Range<u64>>, space_bytes: u64) -> Result<Marks, FormatError> {
         runs.sort_unstable_by_key(|run| run.start);

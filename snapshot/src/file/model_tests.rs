@@ -66,6 +66,15 @@ fn check(path: &std::path::Path, memory: &[u8], out: &std::path::Path) {
     }
     assert!(rebuilt == memory, "the runs are not the memory");
 
+    let mut random = fastrand::Rng::with_seed(chain.file_bytes());
+    for longest in [1, 100, 5000, 100_000, memory.len()] {
+        let start = random.usize(..memory.len());
+        let expected = &memory[start..memory.len().min(start + random.usize(..=longest))];
+        let mut found = vec![0xee; expected.len()];
+        chain.read_at(start as u64, &mut found).unwrap();
+        assert!(found == expected, "{} bytes at {start} are not the memory", found.len());
+    }
+
     chain.export(out, &mut |_, _| ()).unwrap();
     assert!(std::fs::read(out).unwrap() == memory, "the image is not the memory");
     let mut stream = Vec::new();

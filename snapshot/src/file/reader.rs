@@ -36,7 +36,7 @@ pub struct SnapshotFile {
     /// None if the file is not signed.
     signature: Option<Signature>,
     /// Hash of everything except the chunks. In a signed file that includes a hash of each chunk.
-    hash: blake3::Hash,
+    pub(super) hash: blake3::Hash,
     /// None if the file has no allocation table.
     allocations: Option<AllocationTable>,
     table: ChunkTable,

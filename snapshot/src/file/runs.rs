@@ -146,16 +146,16 @@ pub(super) fn non_zero_end(files: &[SnapshotFile]) -> Result<u64, FileError> {
 
 /// A range of memory that comes from one chunk of one file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct ChunkPart {
-    address: u64,
-    end: u64,
-    file: usize,
-    chunk: usize,
+pub(super) struct ChunkPart {
+    pub(super) address: u64,
+    pub(super) end: u64,
+    pub(super) file: usize,
+    pub(super) chunk: usize,
 }
 
 impl ChunkPart {
     /// Its range within the memory of its chunk.
-    fn within(&self, entry: &ChunkEntry) -> Range<usize> {
+    pub(super) fn within(&self, entry: &ChunkEntry) -> Range<usize> {
         (self.address - entry.address) as usize..(self.end - entry.address) as usize
     }
 }
@@ -164,16 +164,25 @@ impl ChunkPart {
 ///
 /// - `at` is the end of the last part. Chunks before the cursor of a file end at `at` or earlier.
 #[derive(Debug)]
-struct MergePlan<'a> {
+pub(super) struct MergePlan<'a> {
     /// The newest file first.
     tables: Vec<&'a [ChunkEntry]>,
     cursors: Vec<usize>,
     at: u64,
+    /// No part exceeds this address.
+    end: u64,
 }
 
 impl<'a> MergePlan<'a> {
     fn of(files: &'a [SnapshotFile]) -> MergePlan<'a> {
-        MergePlan { tables: files.iter().map(SnapshotFile::chunks).collect(), cursors: vec![0; files.len()], at: 0 }
+        MergePlan::within(files, 0..u64::MAX)
+    }
+
+    /// The parts of a range of the memory.
+    pub(super) fn within(files: &'a [SnapshotFile], Range { start, end }: Range<u64>) -> MergePlan<'a> {
+        let tables: Vec<_> = files.iter().map(SnapshotFile::chunks).collect();
+        let cursors = tables.iter().map(|table| table.partition_point(|entry| entry.end() <= start)).collect();
+        MergePlan { tables, cursors, at: start, end }
     }
 
     /// The chunk at the cursor of a file, after skipping chunks that are done.
@@ -190,8 +199,11 @@ impl Iterator for MergePlan<'_> {
     fn next(&mut self) -> Option<ChunkPart> {
         let heads: Vec<_> = (0..self.tables.len()).map(|file| self.current(file)).collect();
         let address = heads.iter().flatten().map(|entry| entry.address.max(self.at)).min()?;
+        if address >= self.end {
+            return None;
+        }
         let file = heads.iter().position(|head| head.is_some_and(|entry| entry.address <= address))?;
-        let own_end = heads[file]?.end();
+        let own_end = heads[file]?.end().min(self.end);
         // A newer file takes over where its next chunk begins.
         let newer = heads[..file].iter().flatten().map(|entry| entry.address).min();
         let end = newer.map_or(own_end, |newer| newer.min(own_end));

@@ -5,6 +5,7 @@ use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use mcomp_process::Descriptor;
 use rustix::fs::{CWD, OFlags};
 use rustix::io::Errno;
 
@@ -28,7 +29,7 @@ pub(crate) trait PeerFolder: std::fmt::Debug + Send + Sync {
 
 #[derive(Debug)]
 enum Contents {
-    File(File),
+    File(Descriptor<File>),
     Peer(Arc<dyn PeerFolder>, String),
     Object(Box<Object>),
 }
@@ -76,12 +77,16 @@ impl SnapshotSource {
     fn of(file: File, path: PathBuf) -> Result<SnapshotSource, FileError> {
         let facts = file.metadata().map_err(io_error("look at", &path))?;
         ensure(facts.is_file(), FilePart::File, || NOT_REGULAR.into()).map_err(|f| f.read_from(&path))?;
-        Ok(SnapshotSource { contents: Contents::File(file), path, file_bytes: facts.len() })
+        Ok(SnapshotSource { contents: Contents::File(file.into()), path, file_bytes: facts.len() })
     }
 
     pub(super) fn read(&self, part: FilePart, offset: u64, buffer: &mut [u8]) -> Result<(), FileError> {
         let read = match &self.contents {
-            Contents::File(file) => calls::read_exact_at(file, buffer, offset),
+            Contents::File(file) => match file.shared() {
+                Some(file) => calls::read_exact_at(file, buffer, offset),
+                // The child of a fork has closed its descriptors. Another file at the path fails the checks of the caller.
+                None => return SnapshotSource::open(&self.path)?.read(part, offset, buffer),
+            },
             Contents::Peer(peer, name) => peer.read(name, buffer, offset).map(drop),
             Contents::Object(object) => object.read(buffer, offset),
         };

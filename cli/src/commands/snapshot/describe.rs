@@ -1,5 +1,6 @@
 //! Output of `mcomp snapshot ls` and `show`, as tables and JSON.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 
 use indicatif::BinaryBytes;
@@ -37,8 +38,19 @@ pub(super) fn list_json(folder: &Path, entries: &[SnapshotEntry], keys: Option<&
     })
 }
 
+/// The saved names of a file, each with its size in bytes.
+pub(super) fn names(snapshot: &SnapshotFile) -> Result<BTreeMap<String, u64>, FileError> {
+    let table = snapshot.allocation_table()?.unwrap_or_default();
+    Ok(table.into_iter().filter_map(|saved| Some((saved.name?, saved.size))).collect())
+}
+
 /// Description of one file as text.
-pub(super) fn show_text(snapshot: &SnapshotFile, chain: &Result<Chain, FileError>, keys: Option<&FileKeys>) -> String {
+pub(super) fn show_text(
+    snapshot: &SnapshotFile,
+    chain: &Result<Chain, FileError>,
+    keys: Option<&FileKeys>,
+    names: &BTreeMap<String, u64>,
+) -> String {
     let meta = snapshot.meta();
     let mut facts = vec![
         ("file", snapshot.path().display().to_string()),
@@ -69,10 +81,19 @@ pub(super) fn show_text(snapshot: &SnapshotFile, chain: &Result<Chain, FileError
         lines.push(String::new());
         lines.push(chain_table(chain, keys));
     }
+    if !names.is_empty() {
+        lines.push(String::new());
+        lines.push(table(&["NAME", "SIZE"], names.iter().map(|(name, size)| vec![name.clone(), format_size(*size)])));
+    }
     lines.join("\n")
 }
 
-pub(super) fn show_json(snapshot: &SnapshotFile, chain: &Result<Chain, FileError>, keys: Option<&FileKeys>) -> Value {
+pub(super) fn show_json(
+    snapshot: &SnapshotFile,
+    chain: &Result<Chain, FileError>,
+    keys: Option<&FileKeys>,
+    names: &BTreeMap<String, u64>,
+) -> Value {
     let meta = snapshot.meta();
     let mut value = meta_json(meta);
     let rest = json!({
@@ -84,6 +105,7 @@ pub(super) fn show_json(snapshot: &SnapshotFile, chain: &Result<Chain, FileError
         "restore_epoch": meta.restore_epoch,
         "chunks": snapshot.chunks().len(),
         "allocations": snapshot.allocations(),
+        "names": snapshot.allocations().map(|_| names.keys().collect::<Vec<_>>()),
         "missing": snapshot.missing(),
         "marked_blocks": snapshot.marks().blocks(),
         "marks": marks_json(snapshot),

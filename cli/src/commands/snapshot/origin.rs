@@ -40,7 +40,7 @@ pub(crate) fn accepted(flag: UnsignedFlag) -> Unsigned {
 }
 
 /// Fails if a file of the chain is not accepted. Prints a warning if one is accepted without a valid signature.
-pub(super) fn authenticate(globals: &Globals, chain: &Chain, flag: UnsignedFlag) -> anyhow::Result<Vec<Mac>> {
+pub(crate) fn authenticate(globals: &Globals, chain: &Chain, flag: UnsignedFlag) -> anyhow::Result<Vec<Mac>> {
     let keys = keys(globals)?;
     let macs = chain.authenticate(keys.as_ref(), accepted(flag))?;
     warn(globals, &macs, keys.is_some());

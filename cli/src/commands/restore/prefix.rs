@@ -1,0 +1,47 @@
+//! `mcomp restore --prefix`: restores some names of a snapshot, while the cluster continues.
+
+use mcomp_client::{Cancellation, RenewedSession};
+use mcomp_config::format_size;
+use mcomp_snapshot::{Dataset, PrefixRestore};
+use mcomp_wire::printable;
+use serde_json::json;
+
+use crate::commands::interrupted::InterruptGuard;
+use crate::exit::Exit;
+use crate::flags::RestoreArgs;
+use crate::globals::Globals;
+use crate::output::{self, progress};
+
+/// Restores the names that begin with `prefix`, and prints their new names. `--dry-run` only checks their bytes.
+pub(super) fn run(globals: &Globals, args: &RestoreArgs, dataset: &Dataset, prefix: &str) -> anyhow::Result<Exit> {
+    let restore = PrefixRestore::prepare(dataset, prefix, args.to.as_deref().unwrap_or(prefix))?;
+    match args.dry_run {
+        true => restore.verify(&mut progress::bar("Checking", globals))?,
+        false => run_guarded(globals, &restore)?,
+    }
+    let names: Vec<&str> = restore.names().collect();
+    if globals.json {
+        output::json(&json!({
+            "outcome": "ok",
+            "dry_run": args.dry_run,
+            "cut": dataset.chain().meta().cut,
+            "names": names,
+            "bytes": restore.bytes(),
+        }))?;
+        return Ok(Exit::DONE);
+    }
+    names.iter().try_for_each(|name| output::line(printable::line(name)))?;
+    let verb = if args.dry_run { "would restore" } else { "restored" };
+    let (count, size) = (output::count(names.len(), "name"), format_size(restore.bytes()));
+    globals.note_on_terminal(format_args!("{verb} {count} with {size}"));
+    Ok(Exit::DONE)
+}
+
+fn run_guarded(globals: &Globals, restore: &PrefixRestore<'_>) -> anyhow::Result<()> {
+    let cluster = globals.cluster()?;
+    let session = globals.repl.clone().unwrap_or_else(|| RenewedSession::new(cluster.clone()).into());
+    let _guard = InterruptGuard::new(globals, || {
+        "the restore was interrupted, and has replaced all of its names or none: run it again".to_owned()
+    })?;
+    Ok(restore.run(&cluster, &session, &Cancellation::default(), &mut progress::bar("Restoring", globals))?)
+}

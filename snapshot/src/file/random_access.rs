@@ -1,0 +1,144 @@
+//! Reads of any range of a chain's memory.
+//!
+//! A read decodes only the chunks that provide its bytes. Each byte is checked all the same:
+//!
+//! - The chunk tables say which file provides a byte, or that it is zero. The hash in the trailer covers them, and the MAC
+//!   covers that hash. Both are checked without a chunk.
+//! - A chunk is checked as a whole against its entry in the table, each time it comes from the disk.
+//! - A marked block has no value, so a read of it fails.
+//!
+//! Leaves out: damage in other chunks, which [`Chain::verify`] finds.
+
+use std::ops::Range;
+
+use super::chunk::{Codec, Decoded};
+use super::error::{FilePart, ensure};
+use super::runs::MergePlan;
+use super::{Chain, FileError, SnapshotFile};
+
+/// The chunk that was decoded last, for each file of one chain.
+#[derive(Debug, Default)]
+pub(crate) struct ChunkCache(Vec<CachedChunk>);
+
+#[derive(Debug, Default)]
+struct CachedChunk {
+    /// Its index in the chunk table. None unless `decoded` has passed all checks.
+    index: Option<usize>,
+    decoded: Decoded,
+}
+
+impl Chain {
+    /// Fills `into` with the memory at `address`. After an error, its content is undefined.
+    ///
+    /// # Errors
+    ///
+    /// [`FileError::Rejected`] when the range exceeds the memory, and [`FileError::Marked`] when it touches a marked block.
+    /// Otherwise those of [`SnapshotFile::read_chunk`].
+    pub fn read_at(&self, address: u64, into: &mut [u8]) -> Result<(), FileError> {
+        self.read_cached(address, into, &mut ChunkCache::default())
+    }
+
+    /// Like [`Chain::read_at`]. Reads in ascending order with one `cache` decode each chunk once.
+    pub(crate) fn read_cached(&self, address: u64, into: &mut [u8], cache: &mut ChunkCache) -> Result<(), FileError> {
+        let Range { start, end } = self.check_readable(address, into.len() as u64)?;
+        let in_buffer = |address: u64| (address - start) as usize;
+        let mut done = 0;
+        for part in MergePlan::within(self.files(), start..end) {
+            let file = &self.files()[part.file];
+            let entry = &file.chunks()[part.chunk];
+            if entry.codec == Codec::Zero {
+                continue;
+            }
+            let memory = cache.of_file(part.file).load(file, part.chunk)?;
+            let (from, to) = (in_buffer(part.address), in_buffer(part.end));
+            into[done..from].fill(0);
+            into[from..to].copy_from_slice(&memory[part.within(entry)]);
+            done = to;
+        }
+        into[done..].fill(0);
+        Ok(())
+    }
+
+    /// Returns the addresses of a range that is inside the memory, and has no marked block.
+    pub(crate) fn check_readable(&self, address: u64, len: u64) -> Result<Range<u64>, FileError> {
+        let (end, space_bytes) = (address.saturating_add(len), self.meta().space_bytes());
+        let exceeds = || format!("{len} bytes at {address:#x} exceed its memory of {space_bytes} bytes");
+        ensure(end <= space_bytes, FilePart::File, exceeds).map_err(|fault| fault.given())?;
+        self.reject_marks_in(address..end, "a copy of these bytes")?;
+        Ok(address..end)
+    }
+}
+
+impl ChunkCache {
+    fn of_file(&mut self, file: usize) -> &mut CachedChunk {
+        if self.0.len() <= file {
+            self.0.resize_with(file + 1, CachedChunk::default);
+        }
+        &mut self.0[file]
+    }
+}
+
+impl CachedChunk {
+    /// The memory of a chunk.
+    fn load(&mut self, file: &SnapshotFile, index: usize) -> Result<&[u8], FileError> {
+        if self.index != Some(index) {
+            self.index = None;
+            file.read_chunk(index, &mut self.decoded)?;
+            self.index = Some(index);
+        }
+        Ok(self.decoded.memory())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs::OpenOptions;
+    use std::os::unix::fs::FileExt;
+
+    use super::super::fixture::{full, incremental, noise, write_chunks};
+    use super::super::{Dir, SnapshotWriter};
+    use super::*;
+
+    fn read(chain: &Chain, address: u64, len: usize, cache: &mut ChunkCache) -> Result<Vec<u8>, FileError> {
+        let mut bytes = vec![0xee; len];
+        chain.read_cached(address, &mut bytes, cache).map(|()| bytes)
+    }
+
+    #[test]
+    fn damage_after_the_opening_fails_only_the_reads_of_its_chunk() {
+        let folder = tempfile::tempdir().unwrap();
+        let (dir, parent, old) = (Dir::open(folder.path()).unwrap(), full(1, 8), noise(1, 4096));
+        let damaged = write_chunks(&dir, &parent, &[(0, &old), (0x1000, &old), (0x2000, &old)]).path;
+        let chain = Chain::open(write_chunks(&dir, &incremental(2, &parent), &[(0x2000, &[7; 4096])]).path).unwrap();
+        let file = OpenOptions::new().write(true).open(&damaged).unwrap();
+        for entry in &chain.files()[1].chunks()[1..] {
+            file.write_all_at(b"damage", entry.offset + 3000).unwrap();
+        }
+        std::fs::remove_file(damaged).unwrap();
+
+        let cache = &mut ChunkCache::default();
+        for _ in 0..2 {
+            assert_eq!(read(&chain, 0, 4096, cache).unwrap(), old);
+            assert!(matches!(read(&chain, 0x1000, 1, cache), Err(FileError::Bad { .. })));
+            assert!(matches!(read(&chain, 0x1000, 1, cache), Err(FileError::Bad { .. })));
+            assert_eq!(read(&chain, 0x2ffe, 4, cache).unwrap(), [7, 7, 0, 0]);
+        }
+        file.set_len(700).unwrap();
+        assert!(matches!(read(&chain, 0, 1, cache), Err(FileError::Bad { .. })));
+    }
+
+    #[test]
+    fn marked_blocks_and_addresses_outside_the_memory_are_rejected() {
+        let folder = tempfile::tempdir().unwrap();
+        let mut writer = SnapshotWriter::create(&Dir::open(folder.path()).unwrap(), full(1, 8)).unwrap();
+        writer.mark(&[0x1000..0x4000, 0x8000..0x9000]);
+        let chain = Chain::open(writer.finish().unwrap().path).unwrap();
+        let read = |address, len| read(&chain, address, len, &mut ChunkCache::default());
+        assert!(read(0, 0x1000).is_ok() && read(0x4000, 0x4000).is_ok() && read(0x2001, 0).is_ok());
+        assert!(matches!(read(0xfff, 2), Err(FileError::Marked { blocks: 1, first: 0x1000, .. })));
+        assert!(matches!(read(0x3fff, 0x4002), Err(FileError::Marked { blocks: 2, first: 0x3000, .. })));
+        for address in [0xffff, u64::MAX] {
+            assert!(matches!(read(address, 2), Err(FileError::Rejected { .. })));
+        }
+    }
+}

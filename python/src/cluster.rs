@@ -26,7 +26,9 @@ pub(crate) use lock::Lock;
 #[derive(Clone)]
 #[pyclass(frozen, weakref, module = "mcomp._core")]
 pub(crate) struct Cluster {
-    client: Client,
+    pub(crate) client: Client,
+    /// Contents of its mcomp.cfg.
+    pub(crate) settings: Arc<Config>,
     /// Name of the cluster.
     #[pyo3(get)]
     name: String,
@@ -37,7 +39,7 @@ pub(crate) struct Cluster {
     #[pyo3(get)]
     fence: Option<u64>,
     /// Shared with all handles.
-    session: Arc<RenewedSession>,
+    pub(crate) session: Arc<RenewedSession>,
 }
 
 /// An operation, the client or handle of its address, the address, and an operand.
@@ -172,7 +174,8 @@ impl Cluster {
         let client = call(py, || Client::with_options(options))?;
         let path = std::path::absolute(config.path())?;
         let session = Arc::new(RenewedSession::new(client.clone()));
-        Ok(Cluster { client, name: config.name().to_owned(), config: path, fence: None, session })
+        let name = config.name().to_owned();
+        Ok(Cluster { client, settings: Arc::new(config), name, config: path, fence: None, session })
     }
 
     /// A handle whose addresses are offsets in the allocation. Its calls fail after the allocation has ended.

@@ -24,23 +24,20 @@ thread_local! {
 
 /// Cancels a call when the handler of a signal raises an exception, as that of Ctrl-C does.
 pub(crate) fn cancellation() -> Cancellation {
-    Cancellation::when(|| {
-        // The handler may make calls itself. So the state is not borrowed while it runs.
-        let state = match CALL.take() {
-            CallState::Running => match Python::try_attach(|py| py.check_signals()).unwrap_or(Ok(())) {
-                Ok(()) => CallState::Running,
-                Err(exception) => CallState::Interrupted(exception),
-            },
-            state => state,
-        };
-        let is_interrupted = matches!(state, CallState::Interrupted(_));
-        CALL.set(state);
-        is_interrupted
-    })
+    Cancellation::when(|| run_in_call(|py| py.check_signals()))
 }
 
 /// Runs a call without the global interpreter lock.
 pub(crate) fn call<T: Send>(py: Python<'_>, run: impl FnOnce() -> Result<T, Error> + Send) -> PyResult<T> {
+    call_with(py, run, exception_of)
+}
+
+/// Like [`call`], for another type of error.
+pub(crate) fn call_with<T: Send, E: Send>(
+    py: Python<'_>,
+    run: impl FnOnce() -> Result<T, E> + Send,
+    exception_of: fn(Python<'_>, &E) -> PyErr,
+) -> PyResult<T> {
     let outer = CALL.replace(CallState::Running);
     let result = py.detach(run);
     match CALL.replace(outer) {
@@ -48,6 +45,26 @@ pub(crate) fn call<T: Send>(py: Python<'_>, run: impl FnOnce() -> Result<T, Erro
         CallState::Interrupted(exception) => Err(exception),
         _ => result.map_err(|error| exception_of(py, &error)),
     }
+}
+
+/// Passes the progress of a call to a function of Python. Its exception cancels the call, because it may be that of Ctrl-C.
+pub(crate) fn report(progress: &Py<PyAny>, done: u64, total: u64) {
+    run_in_call(|py| progress.call1(py, (done, total)).map(drop));
+}
+
+/// Runs code of the interpreter during a call, unless the call is interrupted. Returns whether it is interrupted afterwards.
+fn run_in_call(run: impl FnOnce(Python<'_>) -> PyResult<()>) -> bool {
+    // The code may make calls itself. So the state is not borrowed while it runs.
+    let state = match CALL.take() {
+        CallState::Running => match Python::try_attach(run).unwrap_or(Ok(())) {
+            Ok(()) => CallState::Running,
+            Err(exception) => CallState::Interrupted(exception),
+        },
+        state => state,
+    };
+    let is_interrupted = matches!(state, CallState::Interrupted(_));
+    CALL.set(state);
+    is_interrupted
 }
 
 /// The exception for an error of the client library.

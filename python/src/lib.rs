@@ -8,6 +8,7 @@
 #[expect(unsafe_code, reason = "the memory of buffers belongs to the interpreter")]
 mod buffer;
 mod cluster;
+mod dataset;
 mod error;
 #[expect(unsafe_code, reason = "a class with a slot in C")]
 mod subclass;
@@ -24,6 +25,8 @@ mod _core {
     use super::buffer::{Mapping, Pinned, ReleaseMapping, Unbuffered, address_of};
     #[pymodule_export]
     use super::cluster::{Allocation, Cluster, Lock};
+    #[pymodule_export]
+    use super::dataset::{Created, Dataset, create_snapshot};
     #[pymodule_export]
     use super::subclass::plain_copies;
     #[pymodule_export]

@@ -30,6 +30,7 @@ from mcomp._errors import (
     DeniedError,
     Error,
     ExistsError,
+    FileError,
     FullError,
     LockLostError,
     MapError,
@@ -48,6 +49,7 @@ from mcomp._mappings import pin, sync
 if TYPE_CHECKING:
     from mcomp._array import Array
     from mcomp._shards import Shard
+    from mcomp._snapshots import Snapshot
 
 _default = _default_cluster.create()
 atexit.register(_default.close)
@@ -93,6 +95,8 @@ def __getattr__(name: str) -> Any:
         return importlib.import_module("mcomp._array").Array
     if name == "Shard":
         return importlib.import_module("mcomp._shards").Shard
+    if name == "Snapshot":
+        return importlib.import_module("mcomp._snapshots").Snapshot
     if name in ("fsspec", "shared_memory", "zarr"):
         return importlib.import_module(f"mcomp.{name}")
     raise AttributeError(f"module 'mcomp' has no attribute {name!r}")
@@ -104,6 +108,8 @@ get = _default.get
 attach = _default.attach
 remove = _default.remove
 ls = _default.ls
+snapshot = _default.snapshot
+open_snapshot = _default.open_snapshot
 
 read = _default.read
 read_into = _default.read_into
@@ -124,10 +130,10 @@ local_server = _default.local_server
 reconnect = _default.reconnect
 
 __all__ = [
-    "Allocation", "Array", "Batch", "BusyError", "CacheWarning", "Cluster", "DeniedError", "Error", "ExistsError",
-    "FullError", "Held", "LockLostError", "MapError", "MemoryLostError", "NotFoundError", "OverlapWarning", "RangeError",
-    "RestoredError", "UnavailableError", "UnknownOutcomeError", "UsageError", "WaitError", "add", "alloc", "attach",
-    "barrier", "batch", "compare_exchange", "connect", "create", "fill", "free", "lock", "ls", "notify", "pin", "put",
-    "read", "read_into", "reconnect", "remove", "scratch", "status", "sync", "wait", "write",
-    "CopyWarning", "Shard", "get", "local_server",
+    "Allocation", "Array", "Batch", "BusyError", "CacheWarning", "Cluster", "CopyWarning", "DeniedError", "Error",
+    "ExistsError", "FileError", "FullError", "Held", "LockLostError", "MapError", "MemoryLostError", "NotFoundError",
+    "OverlapWarning", "RangeError", "RestoredError", "Shard", "Snapshot", "UnavailableError", "UnknownOutcomeError",
+    "UsageError", "WaitError", "add", "alloc", "attach", "barrier", "batch", "compare_exchange", "connect", "create",
+    "fill", "free", "get", "local_server", "lock", "ls", "notify", "open_snapshot", "pin", "put", "read", "read_into",
+    "reconnect", "remove", "scratch", "snapshot", "status", "sync", "wait", "write",
 ]  # fmt: skip

@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from numpy.typing import DTypeLike, NDArray
 
     from mcomp._array import Array
+    from mcomp._snapshots import Snapshot
 
 
 class Cluster:
@@ -264,6 +265,30 @@ class Cluster:
     def ls(self, prefix: str = "") -> list[str]:
         """The names that begin with `prefix`."""
         return [allocation.name for allocation in self._core.with_prefix(prefix) if allocation.name is not None]
+
+    # Snapshots
+
+    def snapshot(self) -> Snapshot:
+        """Saves all memory as of one instant in a file, while writers continue. Needs the role admin.
+
+        The file is in the snapshot folder of the master, and stays until it is deleted. If this process cannot read that
+        folder, the call succeeds, and each use of the result except `path` raises. A `RuntimeWarning` reports names that
+        changed during the cut, and so have no value in the file.
+        """
+        from mcomp import _snapshots
+
+        return _snapshots.create(self)
+
+    def open_snapshot(self, path: str | os.PathLike[str], *, unsigned: bool = False) -> Snapshot:
+        """Opens a snapshot file. This needs no server, and `mcomp.open_snapshot` needs no mcomp.cfg.
+
+        If there is a mcomp.cfg with a secret, a node key of that secret must have signed the file. Otherwise this raises
+        `PermissionError`, unless `unsigned` is set. So a file of another cluster needs `unsigned`, and so does one of an
+        earlier `scratch()`. Without a secret, only checksums are checked. A wrong signature always raises `mcomp.FileError`.
+        """
+        from mcomp import _snapshots
+
+        return _snapshots.open_snapshot(self, path, unsigned)
 
     # Locks
 

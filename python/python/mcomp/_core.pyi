@@ -1,6 +1,6 @@
 import os
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, Literal, Self, TypeAlias, final
 
 from mcomp._errors import Error
@@ -8,12 +8,15 @@ from mcomp._errors import Error
 __all__ = [
     "Allocation",
     "Cluster",
+    "Created",
+    "Dataset",
     "Lock",
     "Mapping",
     "Pinned",
     "ReleaseMapping",
     "Unbuffered",
     "address_of",
+    "create_snapshot",
     "main",
     "plain_copies",
     "printable",
@@ -88,6 +91,27 @@ class Cluster:
     def close(self) -> None: ...
 
 @final
+class Created:
+    path: os.PathLike[str]
+    master: str
+    cut: str
+    missing: list[str] | None
+    marked_blocks: int
+
+@final
+class Dataset:
+    path: os.PathLike[str]
+    cut: str
+    fingerprint: str
+    def __new__(cls, path: str | os.PathLike[str]) -> Dataset: ...
+    def authenticate(self, cluster: Cluster | None, unsigned: bool) -> None: ...
+    def names(self, prefix: str) -> list[str]: ...
+    def find(self, name: str) -> Allocation: ...
+    def read_into(self, name: str, offset: int, into: Any) -> None: ...
+    def gather(self, name: str, offsets: Any, length: int, into: Any) -> None: ...
+    def restore(self, cluster: Cluster, prefix: str, to: str, progress: Callable[[int, int], None]) -> list[str]: ...
+
+@final
 class Mapping:
     views: int
     is_read_only: bool
@@ -123,6 +147,7 @@ class Lock:
     def release(self) -> None: ...
 
 def address_of(buffer: Any) -> int | None: ...
+def create_snapshot(cluster: Cluster, progress: Callable[[int, int], None]) -> Created: ...
 def main(arguments: list[str]) -> int: ...
 def plain_copies(ndarray: type) -> type: ...
 def printable(text: str) -> str: ...

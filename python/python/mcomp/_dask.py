@@ -43,6 +43,12 @@ def to_dask(array: Array, chunks: Any) -> dask.array.Array:
     return dask.array.Array(dict(zip(keys, tasks, strict=True)), name, lengths, array.dtype)  # type: ignore[no-untyped-call]
 
 
+def without_shards(array: Array, chunks: Any) -> dask.array.Array:
+    """Like `to_dask`, for an array that never changes, and that all workers read equally fast."""
+    lazy: dask.array.Array = dask.array.from_array(array, _chunk_lengths(array, (), chunks))  # type: ignore[no-untyped-call]
+    return lazy
+
+
 class _Chunk:
     """The task that reads one chunk, from its own array or from the value of its anchor."""
 

@@ -61,7 +61,11 @@ class MapError(Error, OSError):
 
 
 class MemoryLostError(Error, OSError):
-    """A server has lost the bytes. Restore a snapshot."""
+    """A server has lost the bytes, or a snapshot has no value for them. Restore a snapshot that has them."""
+
+
+class FileError(Error, OSError, ValueError):
+    """A file of this machine, such as a snapshot, is damaged or cannot be read."""
 
 
 class RestoredError(Error, ConnectionResetError):
@@ -108,6 +112,8 @@ _CLASSES = {
     "map": MapError,
     "memory_lost": MemoryLostError,
     "torn": MemoryLostError,
+    "bad_data": FileError,
+    "io": FileError,
     "wrong_cluster": DeniedError,
     "stale_epoch": RestoredError,
 }

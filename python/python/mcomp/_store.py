@@ -51,6 +51,11 @@ def get(core: _core.Cluster, name: str, allow_pickle: bool, wait: float) -> Any:
                 return _read(core, allocation)
             memory = _copies.memory_of(handle_of(core, allocation), allocation)
             break
+    return decode(name, memory, allow_pickle)
+
+
+def decode(name: str, memory: Any, allow_pickle: bool) -> Any:
+    """The object in the bytes of a name."""
     try:
         return _objects.decode(memory, allow_pickle)
     except UsageError as error:
@@ -64,8 +69,13 @@ def _read(core: _core.Cluster, allocation: _core.Allocation) -> Any:
         return _values.Version(core, allocation).read(_values.WHOLE)
     from mcomp._array import Array
 
-    array = Array(core, allocation, "r").read()
-    return array.tolist() if _values.IMMUTABLE in allocation.labels else array
+    return value_of(Array(core, allocation, "r"))
+
+
+def value_of(array: Array) -> Any:
+    """A private copy of an array, or the list of numbers that it holds."""
+    copy = array.read()
+    return copy.tolist() if _values.IMMUTABLE in array._allocation.labels else copy
 
 
 def _is_array(value: Any, allow_pickle: bool) -> bool:

@@ -1,0 +1,93 @@
+"""`SavedArray`: an array in a snapshot file.
+
+It is an `Array` with mode "r", whose handle reads the file. So indices have one implementation for both. All that needs a
+server or an address raises.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, NoReturn, SupportsIndex
+
+from mcomp import _core, _display, _label, _snapshots
+from mcomp._array import Array
+from mcomp._errors import make
+
+if TYPE_CHECKING:
+    import dask.array
+
+
+class _FileHandle:
+    """The reads of a handle, for one name of a snapshot."""
+
+    def __init__(self, dataset: _core.Dataset, name: str) -> None:
+        self._dataset, self._name = dataset, name
+
+    def read_into(self, offset: int, into: Any) -> None:
+        self._dataset.read_into(self._name, offset, into)
+
+    def gather(self, offsets: Any, length: int, into: Any) -> None:
+        self._dataset.gather(self._name, offsets, length, into)
+
+    def __getattr__(self, name: str) -> NoReturn:
+        raise _not_in_memory("usage", self._name)
+
+
+class SavedArray(Array):
+    """An array of a `Snapshot`. It never changes."""
+
+    __slots__ = ("_dataset",)
+
+    def __init__(self, dataset: _core.Dataset, name: str) -> None:
+        self._allocation = dataset.find(name)
+        self._whole, self._order = _label.decode(self._allocation)
+        self._handle = _FileHandle(dataset, name)  # type: ignore[assignment]
+        self._dataset, self._name, self._mode = dataset, name, "r"
+        self._rows = None
+
+    def _facts(self) -> dict[str, object]:
+        file = repr(str(self._dataset.path))
+        return {"shape": self.shape, "dtype": self.dtype, "file": file, "size": _display.size(self.nbytes)}
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return _unpickle, (str(self._dataset.path), self._dataset.fingerprint, self.name)
+
+    def __reduce_ex__(self, protocol: SupportsIndex) -> tuple[Any, ...]:
+        return self.__reduce__()
+
+    def __dask_tokenize__(self) -> tuple[object, ...]:
+        return "mcomp.Snapshot", self._dataset.fingerprint, self.name
+
+    def _check_writable(self) -> NoReturn:
+        raise make("usage", f"{self.name!r} is in a snapshot, which is read-only: restore() it to write")
+
+    def mapped(self, mode: str = "r+", *, prefetch: bool = False) -> NoReturn:
+        """Raises `mcomp.MapError`, because the file is compressed."""
+        raise _not_in_memory("map", self.name)
+
+    map = mapped
+
+    @property
+    def addr(self) -> NoReturn:
+        """A saved array has no place in a cluster."""
+        raise AttributeError
+
+    shards = local = addr
+
+    def __getattr__(self, name: str) -> NoReturn:
+        if name in ("addr", "shards", "local"):
+            raise AttributeError(f"{self.name!r} is in a snapshot file, so it has no {name}: restore() it")
+        raise AttributeError(f"a saved array has no attribute {name!r}: compute with a[...], which is a copy")
+
+    def to_dask(self, chunks: Any = "auto") -> dask.array.Array:
+        """A Dask array that reads this one when it is computed. Workers need the file at the same path."""
+        from mcomp import _dask
+
+        return _dask.without_shards(self, chunks)
+
+
+def _not_in_memory(kind: str, name: str) -> Exception:
+    return make(kind, f"{name!r} is in a snapshot file, and not in the memory of a server: read() or restore() it")
+
+
+def _unpickle(path: str, fingerprint: str, name: str) -> SavedArray:
+    return SavedArray(_snapshots.reopen(path, fingerprint), name)

@@ -1,0 +1,205 @@
+"""`Snapshot`: the names of a snapshot file, for reading and for a restore of some of them.
+
+The extension has the files (`_core.Dataset`). A pickle names them by their path and their fingerprint. So its receiver reads
+the very files that the sender has accepted, and needs neither a cluster nor a secret.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import mmap
+import os
+import warnings
+import weakref
+from collections.abc import Callable, Iterator
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+from mcomp import _core, _display, _store, _values
+from mcomp._cluster import Cluster, _default_cluster
+from mcomp._errors import DeniedError, Error, NotFoundError, make
+
+if TYPE_CHECKING:
+    from mcomp._array import Array
+
+_open_files: weakref.WeakValueDictionary[tuple[str, str], _core.Dataset] = weakref.WeakValueDictionary()
+"""The accepted files of this process by path and fingerprint. A pickle finds them here, also after they were pruned."""
+
+
+class _NoSuchKeyError(NotFoundError, KeyError):
+    """`saved[name]` fails like `attach`, and like a dict."""
+
+    kind = "not_found"
+
+
+class _Unopened:
+    """A new snapshot, whose file this process may be unable to read."""
+
+    def __init__(self, created: _core.Created, core: _core.Cluster) -> None:
+        self.path, self._cut, self._master, self._core = created.path, created.cut, created.master, core
+
+    def open(self) -> _core.Dataset:
+        try:
+            dataset = _core.Dataset(self.path)
+        except (NotFoundError, DeniedError) as error:
+            place = f"The snapshot was saved on the machine of {self._master}"
+            raise make(error.kind, f"{error}. {place}: read it there, or copy it for open_snapshot()") from error
+        if dataset.cut != self._cut:
+            raise make("not_found", f"{self.path} is another snapshot than the one that {self._master} has saved there")
+        return _accept(dataset, self._core, False)
+
+
+class Snapshot:
+    """The names of a cluster at one instant, in a file. See `Cluster.snapshot` and `Cluster.open_snapshot`.
+
+    A read checks the parts of the file that it needs, and raises `mcomp.FileError` if they are damaged. Bytes that have no
+    value raise `mcomp.MemoryLostError`: those of a name that changed during the cut, and torn or lost blocks. The file stays
+    open while this object or one of its arrays exists, so it may be deleted meanwhile.
+    """
+
+    def __init__(self, files: _core.Dataset | _Unopened, cluster: Cluster, unsigned: bool) -> None:
+        self._files, self._cluster, self._unsigned = files, cluster, unsigned
+
+    @property
+    def path(self) -> str:
+        """Absolute path of the file. After `snapshot()`, it is a path on the machine of the master."""
+        return str(self._files.path)
+
+    @property
+    def _dataset(self) -> _core.Dataset:
+        files = self._files
+        if isinstance(files, _Unopened):
+            files = self._files = files.open()
+        return files
+
+    def __repr__(self) -> str:
+        return f"<mcomp.Snapshot {self.path!r}>"
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        cluster = None if self._cluster is _default_cluster() else self._cluster
+        return _unpickle, (self.path, self._dataset.fingerprint, cluster, self._unsigned)
+
+    def __dask_tokenize__(self) -> tuple[object, ...]:
+        return "mcomp.Snapshot", self._dataset.fingerprint
+
+    def ls(self, prefix: str = "") -> list[str]:
+        """The names that begin with `prefix`, sorted. They include those that changed during the cut."""
+        return self._dataset.names(prefix)
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self.ls())
+
+    def __contains__(self, name: object) -> bool:
+        return isinstance(name, str) and self.ls(name)[:1] == [name]
+
+    def __getitem__(self, name: str) -> Array:
+        """The array with this name. Each index reads only its part of the file. It has no writes, and no `map`."""
+        from mcomp._saved_array import SavedArray
+
+        dataset = self._dataset
+        try:
+            return SavedArray(dataset, name)
+        except NotFoundError as error:
+            raise _NoSuchKeyError(*error.args) from None
+
+    def get(self, name: str, *, allow_pickle: bool = False) -> Any:
+        """The value that `mcomp.get` would have returned at the cut, in the memory of this process."""
+        allocation = self._dataset.find(name)
+        labels = dict(allocation.labels)
+        if _values.ARRAY in labels and _values.OBJECT not in labels:
+            return _store.value_of(self[name])
+        # Pages are aligned as the buffers of an object need it.
+        memory = mmap.mmap(-1, allocation.size, mmap.MAP_PRIVATE)
+        _display.transfer(partial(self._dataset.read_into, name), 0, memory, name)
+        if _values.OBJECT in labels:
+            return _store.decode(name, memory, allow_pickle)
+        return memory[: _values.size_of(allocation)]
+
+    def restore(self, prefix: str, *, to: str | None = None) -> list[str]:
+        """Puts the names that begin with `prefix` into the cluster, and returns their new names. `to` replaces the prefix.
+
+        All are replaced at one instant or none is, so the cluster needs space for both versions. Handles of the old values
+        then raise `FileNotFoundError`, and mappings keep the old memory. All other names stay, also those with the prefix
+        that the file lacks. Arrays return to their servers if these have space.
+
+        Raises `FileNotFoundError` if no name has the prefix, and `ValueError` if the names and their labels exceed 64 KiB,
+        which is about 700 arrays.
+        """
+        dataset, core = self._dataset, self._cluster._core
+        # The file may have been opened without a cluster, and so without a secret.
+        dataset.authenticate(core, self._unsigned)
+        with _progress(prefix) as report:
+            return dataset.restore(core, prefix, prefix if to is None else to, report)
+
+
+def create(cluster: Cluster) -> Snapshot:
+    """See `Cluster.snapshot`."""
+    core = cluster._core
+    with _progress("snapshot") as report:
+        created = _core.create_snapshot(core, report)
+    if flaw := _flaw_of(created):
+        warnings.warn(_core.printable(f"the snapshot {created.path} {flaw}"), RuntimeWarning, stacklevel=3)
+    files = _Unopened(created, core)
+    try:
+        return Snapshot(files.open(), cluster, False)
+    except Error:
+        # A program that only saves needs no access to the file. Any other one gets the error at its first use.
+        return Snapshot(files, cluster, False)
+
+
+def open_snapshot(cluster: Cluster, path: str | os.PathLike[str], unsigned: bool) -> Snapshot:
+    """See `Cluster.open_snapshot`."""
+    if "://" in os.fsdecode(path):
+        raise make("usage", f"{path!r} is no path of this machine: copy the file and those that it builds on into a folder")
+    dataset = _core.Dataset(os.path.realpath(path))
+    return Snapshot(_accept(dataset, cluster._opened, unsigned), cluster, unsigned)
+
+
+def reopen(path: str, fingerprint: str) -> _core.Dataset:
+    """The files of a pickle."""
+    if (dataset := _open_files.get((path, fingerprint))) is not None:
+        return dataset
+    try:
+        dataset = _core.Dataset(path)
+    except NotFoundError as error:
+        raise make("not_found", f"{error}: the pickle of a snapshot needs its file at the same path") from error
+    if dataset.fingerprint != fingerprint:
+        raise make("not_found", f"{path} is another snapshot than the one that was pickled: open it again")
+    return _open_files.setdefault((path, fingerprint), dataset)
+
+
+def _unpickle(path: str, fingerprint: str, cluster: Cluster | None, unsigned: bool) -> Snapshot:
+    return Snapshot(reopen(path, fingerprint), cluster or _default_cluster(), unsigned)
+
+
+def _accept(dataset: _core.Dataset, core: _core.Cluster | None, unsigned: bool) -> _core.Dataset:
+    dataset.authenticate(core, unsigned)
+    _open_files[str(dataset.path), dataset.fingerprint] = dataset
+    return dataset
+
+
+def _flaw_of(created: _core.Created) -> str | None:
+    """Description of the values that a new snapshot lacks, with the cure."""
+    if created.missing is None:
+        return "has no names, because the metadata was unavailable: make another one"
+    if created.missing:
+        return f"lacks {created.missing}, which changed during its cut: make another one if you need them"
+    if created.marked_blocks:
+        return f"has {created.marked_blocks} blocks that were torn or lost: see `mcomp health`"
+    return None
+
+
+@contextlib.contextmanager
+def _progress(name: str) -> Iterator[Callable[[int, int], None]]:
+    """A function for the bytes so far and in total. Only the extension knows the total."""
+    with contextlib.ExitStack() as bars:
+        advance: Callable[[int], None] | None = None
+        before = 0
+
+        def report(done: int, total: int) -> None:
+            nonlocal advance, before
+            advance = advance or bars.enter_context(_display.progress(name, total))
+            advance(done - before)
+            before = done
+
+        yield report

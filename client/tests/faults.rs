@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use mcomp_client::{AtomicOp, BatchOutcome, Cluster, Error, Options, Outcome, Space};
 use mcomp_test_support::scratch::ScratchCluster;
 use mcomp_wire::replica::RetryId;
-use mcomp_wire::{Kind, Status};
+use mcomp_wire::{Kind, Status, limits};
 
 use crate::fake::{Act, Connect, FakeServer};
 
@@ -421,6 +421,20 @@ fn a_copy_whose_reader_fails_midway_is_unknown() {
     assert!(error.to_string().contains("torn"), "{error}");
     let error = cluster.copy_from(FailingReader(100), 0, 8 << 20, |_| {}).unwrap_err();
     assert_eq!((error.kind(), error.outcome()), ("io", Outcome::Fail), "{error}");
+}
+
+/// The first of two frames is rejected, and another replica gets it.
+#[test]
+fn a_repeated_frame_does_not_overwrite_a_later_one() {
+    let fake = FakeServer::start(1);
+    let options = Options::new("fake", Space::new(4096, 3).unwrap(), vec![fake.state.address.clone(); 3]);
+    let cluster = Cluster::with_options(Options { replicas: 3, unix: false, ..options }).unwrap();
+    let mut data = vec![1; limits::MAX_RANGES];
+    data.push(2);
+    fake.once(Act::Reject(Status::Unavailable));
+    cluster.scatter(&vec![0; data.len()], 1, &data).unwrap();
+    let reader = fake.client();
+    assert_eq!(reader.read_vec(0, 1).unwrap(), [2]);
 }
 
 /// Under the first id of the batch, the replicas would take the items for new ones, and execute them again.

@@ -265,6 +265,13 @@ impl FakeState {
                 memory[self.at(addr)..][..data.len()].copy_from_slice(data);
                 Vec::new()
             }
+            Request::WriteV(ranges, mut data) => {
+                for (addr, len) in ranges.iter() {
+                    let bytes = data.split_off(..len as usize).unwrap();
+                    memory[self.at(addr)..][..bytes.len()].copy_from_slice(bytes);
+                }
+                Vec::new()
+            }
             Request::Fill { addr, len, byte } => {
                 memory[self.at(addr)..][..len as usize].fill(byte);
                 Vec::new()

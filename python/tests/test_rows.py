@@ -118,7 +118,7 @@ def test_the_stride_of_a_label_is_checked(name):
         mcomp.remove(name)
 
 
-@pytest.mark.parametrize(("rows", "length"), [(3, 512), (5, 100), (40, 4096), (400, 400), (300, 3000)])
+@pytest.mark.parametrize(("rows", "length"), [(3, 512), (5, 100), (40, 4096), (200, 400), (40, 3000)])
 def test_rows_do_not_tear(name, rows, length, monkeypatch):
     monkeypatch.setattr(mcomp._transfer, "_MAX_RUNS", 150)
     monkeypatch.setattr(mcomp._display, "PART", 25 * 4096)

@@ -8,7 +8,7 @@ import os
 import random
 import warnings
 
-import mcomp
+import mcomp._transfer
 import numpy as np
 import pytest
 

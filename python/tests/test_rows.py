@@ -7,7 +7,7 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import fsspec
-import mcomp
+import mcomp._transfer
 import numpy as np
 import pytest
 from support import run

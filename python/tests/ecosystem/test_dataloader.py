@@ -2,7 +2,7 @@
 
 import sys
 
-import mcomp
+import mcomp._transfer
 import numpy as np
 import pytest
 import torch

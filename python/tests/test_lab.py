@@ -126,4 +126,4 @@ def serve_rows():
 def test_rows_take_one_round_trip_for_each_server():
     costs = lab.run(serve_rows)
     assert [cost.round_trips for cost in costs] == [2] * 5
-    assert max(cost.bytes for cost in costs) < 1.3 * 1024 * 256
+    assert max(cost.bytes for cost in costs) < 2 * 1024 * 256

@@ -97,11 +97,13 @@ def _add(group: list[_Span], buffers: Buffers) -> None:
     import numpy as np
     import torch
 
-    start, end = group[0].start, max(span.end for span in group)
+    # Storages of one NumPy array have the same address, but may differ in their lengths.
+    last = max(group, key=lambda span: span.end)
+    start, end = group[0].start, last.end
     # Views of several types need a start at which an element of each could begin.
     padding = start % max(span.tensor.element_size() for span in group)
     memory = torch.empty(0, dtype=torch.uint8, device="cpu")
-    memory.set_(group[0].tensor.untyped_storage(), start, (end - start,), (1,))
+    memory.set_(last.tensor.untyped_storage(), start, (end - start,), (1,))
     # `Tensor.numpy` would forbid the program to resize its storage.
     index = buffers.add(bytes(padding), np.from_dlpack(memory))
     for span in group:

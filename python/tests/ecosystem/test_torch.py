@@ -4,6 +4,7 @@ import json
 import struct
 
 import mcomp
+import numpy as np
 import pytest
 import torch
 from mcomp import _objects
@@ -50,6 +51,12 @@ def test_types_and_views_return_exactly(name):
             assert (type(found), found.dtype, found.shape) == (type(tensor), tensor.dtype, tensor.shape)
             assert (found.tolist(), found.requires_grad) == (tensor.tolist(), tensor.requires_grad)
     assert matrix.untyped_storage().resizable()
+
+
+def test_tensors_may_share_a_numpy_array(name):
+    array = np.arange(6)
+    tensors = [torch.from_numpy(array[:3]), torch.from_numpy(array)[2:]]
+    assert [tensor.tolist() for tensor in returned(name, tensors)] == [[0, 1, 2], [2, 3, 4, 5]]
 
 
 def test_a_view_costs_only_its_elements(name):

@@ -123,7 +123,7 @@ def test_other_values_need_allow_pickle_in_both_calls(name):
     cycle += [cycle, cycle]
     labelled = collections.OrderedDict()
     labelled.unit = "m"
-    for value in point(1), colour.red, cycle, labelled, np.str_("a\0"), bytearray(1), 1j, collections.Counter(), {1}:
+    for value in point(1), colour.red, cycle, labelled, np.str_("a\0"), bytearray(1), 1j, np.array([{1}]), {1}:
         with pytest.raises(TypeError, match="allow_pickle"):
             mcomp.put(name, value)
     with pytest.raises(TypeError):
@@ -166,11 +166,39 @@ def test_data_frames_return_exactly_or_are_rejected(name):
     for frame in [
         pd.DataFrame({"a": [1, "b"]}), pd.DataFrame([[1, 2]], columns=["a", "a"]), pd.DataFrame({"a": [1j]}),
         pd.DataFrame({"a": [{"x": 1}, {"y": 2}]}), pd.DataFrame({"a": [(1, 2)]}), pd.DataFrame({"a": [b"a", "b"]}),
-        pd.DataFrame({"a": [1], 2: [3]}),
+        pd.DataFrame({"a": [1], 2: [3]}), pd.DataFrame({"a": [2.5, True]}), pd.DataFrame({"a": [decimal.Decimal("NaN")]}),
     ]:  # fmt: skip
         with pytest.raises(TypeError, match="allow_pickle"):
             mcomp.put(name, frame, replace=True)
         pd.testing.assert_frame_equal(returned(name, frame, allow_pickle=True), frame)
+
+
+def test_each_missing_value_of_a_data_frame_keeps_its_kind(name):
+    columns = {
+        "s": ["a", None, np.nan, pd.NA, pd.NaT],
+        "x": [0.5, np.nan, None, 1.5, 2.5],
+        "rows": [np.ones(2), *[np.nan] * 4],
+    }
+    frame = pd.DataFrame(columns, [7] * 5, dtype=object)
+    assert repr(returned(name, frame).to_numpy().tolist()) == repr(frame.to_numpy().tolist())
+
+
+def test_the_attrs_of_a_data_frame_return_or_are_rejected(name):
+    frame = pd.DataFrame({"a": [1]})
+    frame.attrs["unit"] = "m"
+    assert returned(name, frame).attrs == {"unit": "m"}
+    frame.attrs["channels"] = {1: "red"}
+    with pytest.raises(TypeError, match="attrs"):
+        mcomp.put(name, frame, replace=True)
+
+
+def test_a_pickle_has_the_elements_of_a_mapped_array(name):
+    with mcomp.create(name, 9).map() as memory:
+        mcomp.put(f"{name}.copy", [{1}, memory, memory[::2]], allow_pickle=True)
+        memory[:] = 1
+    _, whole, part = mcomp.get(f"{name}.copy", allow_pickle=True)
+    mcomp.remove(f"{name}.copy")
+    assert (whole.tolist(), part.tolist()) == ([0] * 9, [0] * 5)
 
 
 def test_a_new_process_knows_the_types_of_pandas(name):

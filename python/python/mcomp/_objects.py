@@ -136,7 +136,10 @@ class _Encoder:
             return _tables.describe_table(value, self._buffers)
         if _is_instance(value, "pandas", "DataFrame"):
             return _tables.describe_frame(value, self._buffers)
-        raise UnsupportedError(f"Python objects of type {type(value).__name__} cannot be stored: use an array or a dict")
+        kind = type(value)
+        name = f"{kind.__module__}.{kind.__qualname__}".removeprefix("builtins.")
+        cure = "store np.asarray() of it" if hasattr(kind, "__array__") else "use an array or a dict"
+        raise UnsupportedError(f"Python objects of type {name} cannot be stored: {cure}")
 
     def pickled(self, value: Any) -> Any:
         """The node of a pickle. It covers the whole value, so that shared parts and cycles stay."""
@@ -163,6 +166,15 @@ class _Pickler(pickle.Pickler):
     def __init__(self, file: io.BytesIO, outside: list[pickle.PickleBuffer], encoder: _Encoder) -> None:
         super().__init__(file, 5, buffer_callback=outside.append)
         self._encoder = encoder
+
+    def reducer_override(self, value: Any) -> Any:
+        """Stores the elements of a mapped array. Its own pickle is a name, whose memory may change or end."""
+        if _is_instance(value, "numpy", "ndarray"):
+            from mcomp import _ndarrays
+
+            if _ndarrays.is_plain(value):
+                return sys.modules["numpy"].asarray(value).__reduce_ex__(5)
+        return NotImplemented
 
 
 class _TensorPickler(_Pickler):

@@ -29,7 +29,7 @@ def put(
 ) -> Array | None:
     """See `Cluster.put`."""
     is_list = _is_list_of_numbers(value)
-    if is_list or _is_array(value, allow_pickle):
+    if is_list or _is_array(value):
         from mcomp import _array
 
         return _array.put(core, name, value, replace, (_values.IMMUTABLE,) if is_list else (), align_rows, placement)
@@ -78,7 +78,7 @@ def value_of(array: Array) -> Any:
     return copy.tolist() if _values.IMMUTABLE in array._allocation.labels else copy
 
 
-def _is_array(value: Any, allow_pickle: bool) -> bool:
+def _is_array(value: Any) -> bool:
     """Whether a value becomes a mutable array. An array of Python objects can only be pickled."""
     if sys.modules.get("numpy") is None:
         return False
@@ -87,7 +87,7 @@ def _is_array(value: Any, allow_pickle: bool) -> bool:
     from mcomp import _array, _ndarrays
 
     is_array = _ndarrays.is_plain(value) or type(value) in (np.matrix, np.recarray) or isinstance(value, _array.Array)
-    return is_array and not (allow_pickle and value.dtype.hasobject)
+    return is_array and not value.dtype.hasobject
 
 
 def _is_list_of_numbers(value: Any) -> bool:

@@ -1,12 +1,14 @@
 """Arrow tables and DataFrames as leaves of an object. Their buffer is a stream of Arrow's IPC format.
 
 A DataFrame passes through Arrow, which changes some values in silence. So `describe_frame` reads its result back, and
-compares it. The leaf has two things that Arrow forgets: the columns of Python objects, and the frequency of the index.
+compares it. The leaf has three things that Arrow forgets: the columns of Python objects, their missing values other than
+None, and the frequency of the index.
 """
 
 from __future__ import annotations
 
 import functools
+import math
 import re
 import sys
 from typing import Any
@@ -45,7 +47,8 @@ def describe_frame(frame: Any, buffers: Buffers) -> Leaf:
     if frame.columns.nlevels == 1 and frame.columns.inferred_type.startswith("mixed"):
         raise UnsupportedError("Arrow would turn the labels of this DataFrame into text: give them one type")
     objects = [at for at, (_, column) in enumerate(frame.items()) if _has_python_objects(column)]
-    leaf = {"kind": "frame", "objects": objects, "frequency": getattr(frame.index, "freqstr", None)}
+    gaps = {str(at): _gaps(column) for at, (_, column) in enumerate(frame.items()) if column.dtype == object}
+    leaf = {"kind": "frame", "objects": objects, "gaps": gaps, "frequency": getattr(frame.index, "freqstr", None)}
     try:
         arrow = _arrow()
     except ImportError as error:
@@ -53,7 +56,7 @@ def describe_frame(frame: Any, buffers: Buffers) -> Leaf:
     try:
         table = arrow.Table.from_pandas(frame, nthreads=1)
         change = _first_change(frame, _frame_of(table, leaf))
-    except (arrow.ArrowException, ValueError, TypeError, OverflowError) as error:
+    except (arrow.ArrowException, ValueError, TypeError, KeyError, OverflowError) as error:
         raise UnsupportedError(f"Arrow cannot hold this DataFrame ({error}): convert that part") from error
     if change is not None:
         raise UnsupportedError(f"Arrow would change {change} of this DataFrame: convert that part")
@@ -65,18 +68,28 @@ def _has_python_objects(column: Any) -> bool:
     return column.dtype == object and not any(type(cell) is sys.modules["numpy"].ndarray for cell in column)
 
 
+def _gaps(column: Any) -> dict[str, list[int]]:
+    """The rows of each missing value other than None, by its text."""
+    gaps, cells = dict[str, list[int]](), column.to_numpy()
+    for row in column.isna().to_numpy().nonzero()[0].tolist():
+        if cells[row] is not None:
+            gaps.setdefault(str(cells[row]), []).append(row)
+    return gaps
+
+
 def _first_change(frame: Any, kept: Any) -> str | None:
+    from pandas.api.types import infer_dtype
+
     for what, labels, kept_labels in ("the index", frame.index, kept.index), ("the labels", frame.columns, kept.columns):
         has_other_type = len(labels) > 0 and labels.dtype not in (object, kept_labels.dtype)
         if has_other_type or not labels.equals(kept_labels) or list(labels.names) != list(kept_labels.names):
             return what
     for (name, column), (_, kept_column) in zip(frame.items(), kept.items(), strict=True):
-        if column.dtype == object:
-            # Arrow has one kind of missing value.
-            column, kept_column = column.dropna(), kept_column.dropna()
-        if column.dtype != kept_column.dtype or not column.equals(kept_column):
+        # Arrow turns integers and booleans beside a float into floats, which are equal to them.
+        has_other_type = column.dtype != kept_column.dtype or infer_dtype(column) != infer_dtype(kept_column)
+        if has_other_type or not column.equals(kept_column):
             return f"column {name!r}"
-    return None
+    return None if frame.attrs == kept.attrs else "the attrs"
 
 
 def load(leaf: Leaf, buffers: Buffers) -> Any:
@@ -112,6 +125,12 @@ def _frame_of(table: Any, leaf: Leaf) -> Any:
     frame = table.to_pandas(split_blocks=True, use_threads=False)
     for at in set(leaf["objects"]):
         frame.isetitem(at, pandas.Series(table.column(at).to_pylist(), frame.index, object))
+    missing = {str(value): value for value in (math.nan, pandas.NA, pandas.NaT)}
+    for at in range(frame.shape[1]):
+        for text, rows in leaf["gaps"].get(str(at), {}).items():
+            cells = frame.iloc[:, at].to_numpy(object, copy=True)
+            cells[rows] = missing[text]
+            frame.isetitem(at, pandas.Series(cells, frame.index, object))
     if leaf["frequency"] is not None and isinstance(frame.index, (pandas.DatetimeIndex, pandas.TimedeltaIndex)):
         frame.index.freq = leaf["frequency"]
     return frame

@@ -118,7 +118,8 @@ def start_dask():
 def start_ray():
     # Even without statistics, Ray asks the metadata services of clouds where it runs. Nothing listens at this proxy.
     os.environ |= {"RAY_USAGE_STATS_ENABLED": "0", "http_proxy": "http://127.0.0.1:9", "no_grpc_proxy": "192.0.2.0/24"}
-    os.environ |= {"no_proxy": "127.0.0.1,192.0.2.1,192.0.2.2", "RAY_TMPDIR": str(LOGS), "RAY_AUTH_TOKEN": os.urandom(32).hex()}
+    os.environ |= {"no_proxy": "127.0.0.1,192.0.2.1,192.0.2.2", "RAY_TMPDIR": str(LOGS)}
+    os.environ["RAY_AUTH_TOKEN"] = os.urandom(32).hex()
     os.environ.pop("RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER", None)
     node = [sys.executable, "-m", "ray.scripts.scripts", "start", "--num-cpus=1", f"--object-store-memory={80 << 20}"]
     for machine, role in (0, ["--head", "--include-dashboard=false"]), (1, ["--address=192.0.2.1:6379"]):

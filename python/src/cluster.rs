@@ -270,10 +270,11 @@ impl Cluster {
         self.access(py, |client| client.accumulate_runs(op, element, &offsets.0, length, bytes))
     }
 
-    /// Maps the allocation of a handle into the process.
-    fn map(&self, py: Python<'_>, is_read_only: bool) -> PyResult<Mapping> {
+    /// Maps the allocation of a handle into the process, or `length` bytes of it.
+    #[pyo3(signature = (is_read_only, addr=0, length=None))]
+    fn map(&self, py: Python<'_>, is_read_only: bool, addr: u64, length: Option<u64>) -> PyResult<Mapping> {
         let map_range = if is_read_only { Client::map_range_read_only } else { Client::map_range };
-        let mapping = self.access(py, |client| map_range(client, 0, client.size()))?;
+        let mapping = self.access(py, |client| map_range(client, addr, length.unwrap_or(client.size())))?;
         // The warning may raise, and the drop must release the interpreter lock then.
         let (grade, mapping) = (mapping.grade(), Mapping::new(mapping));
         if let (Grade::Plain, Some(limit)) = (grade, grade.limit()) {

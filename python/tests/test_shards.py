@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 from distributed import Client
 from mcomp import _shards
-from support import MACHINES, TIMEOUT, command, program
+from support import MACHINES, TIMEOUT, command, program, wait_until
 
 
 def placement(array):
@@ -193,6 +193,23 @@ def test_one_pointer_outlasts_a_removal_and_a_fork(name, machine):
     mcomp.put(name, numbers(300, 50), split=[2, 0, 1])
     with program(FORKED, name, env=os.environ | machine) as process:
         assert process.communicate(timeout=TIMEOUT)[0] == "0 True\n"
+
+
+def test_a_shard_is_mapped_while_another_server_is_down():
+    with mcomp.scratch(3, "1MiB"):
+        model = numbers(300, 50)
+        array = mcomp.put("array", model, split=[2, 0, 1])
+        shard = array.shards[2]
+        command("kill", "2")
+        wait_until(lambda: "error" in mcomp.status()[2])
+        with pytest.raises(ConnectionError):
+            array.mapped()
+        with shard.array.map(prefetch=True) as memory:
+            memory += 1
+            assert np.shares_memory(memory, shard.array.mapped("r"))
+            with pytest.warns(mcomp.OverlapWarning):
+                mcomp.attach("array", mode="r").shards[2].array.mapped()
+        assert (array[shard.rows] == model[shard.rows] + 1).all()
 
 
 def test_a_mapped_buffer_may_overlap_the_extents():

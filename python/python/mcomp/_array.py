@@ -282,15 +282,12 @@ class Array(Operators):
         _check_mode(mode)
         if self.size == 0:
             return self._zeros(self._whole)
-        is_read_only = "r" in (mode, self._mode)
-        mapping = _mappings.shared(
-            self._handle, self._allocation, is_reader=self._mode == "r", is_read_only=is_read_only, uses_all=not self._rows
+        used, is_reader, is_read_only = range(*self._bytes()), self._mode == "r", "r" in (mode, self._mode)
+        memory = _mappings.shared(
+            self._handle, self._allocation, used, is_reader=is_reader, is_read_only=is_read_only, prefetch=prefetch
         )
-        if prefetch:
-            mapping.prefetch(*self._bytes())
-        memory = memoryview(mapping)
         # `frombuffer` keeps the view, so `setflags` cannot make a read-only array writable.
-        return _mapped.new(self, np.frombuffer(memory.toreadonly() if is_read_only else memory, "u1"), self._whole)
+        return _mapped.new(self, np.frombuffer(memory, "u1"), View(self.dtype, self.shape, self._whole.strides, 0))
 
     def __dlpack__(
         self,

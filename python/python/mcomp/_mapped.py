@@ -41,7 +41,7 @@ class Source(Protocol):
 
 
 class _Place(NamedTuple):
-    """The elements of a view. `offset` is in bytes from the start of the mapping."""
+    """The elements of a view. `offset` is in bytes from the first byte of the source."""
 
     source: Source
     mode: str
@@ -75,7 +75,7 @@ class MappedArray(_PlainCopies, metaclass=_KnownToDask):
     __array_priority__ = -100.0
 
     _origin: tuple[Source, NDArray[np.uint8]]
-    """The source and the whole mapping. Only the result of `new` has it, and is a base of all its views."""
+    """The source and its bytes. Only the result of `new` has it, and is a base of all its views."""
 
     def __reduce__(self) -> Any:
         place = _place(self)
@@ -106,7 +106,7 @@ class MappedArray(_PlainCopies, metaclass=_KnownToDask):
 
 
 def new(source: Source, memory: NDArray[np.uint8], view: View) -> MappedArray:
-    """The elements of `view` in `memory`, which is a mapping of the source's allocation."""
+    """The elements of `view` in `memory`, which has the mapped bytes of the source."""
     array = MappedArray(view.shape, view.dtype, memory, view.offset, view.strides)
     array._origin = source, memory
     return array

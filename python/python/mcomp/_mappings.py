@@ -3,6 +3,9 @@
 NumPy compares pointers to detect an overlap of two arrays, and one address has one protection. So all arrays of an
 allocation share one mapping, which is read-only until one of them is mapped for writing. *Readers* are the exception: arrays
 that were attached with mode "r". They share a second mapping, which always stays read-only.
+
+A shard is a view of that mapping too. If the whole array cannot be mapped, the shard gets a mapping of its own bytes. So
+local rows need no other server, no pager and no userfaultfd.
 """
 
 from __future__ import annotations
@@ -13,19 +16,33 @@ import weakref
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from types import FrameType
-from typing import Any
+from typing import Any, NamedTuple
 
 from mcomp import _core, _display
 from mcomp._errors import CacheWarning, Error, MapError, OverlapWarning, make
 
-_Key = tuple[str, int, int | None, bool]
-"""The name of the cluster, the generation, the fencing token, and whether the arrays are readers."""
+
+class _Key(NamedTuple):
+    """Identifies a mapping of arrays. `memory` is the name of the cluster, the generation and the fencing token."""
+
+    memory: tuple[str, int, int | None]
+    is_reader: bool
+    bytes: range
+
+    def overlaps(self, other: _Key) -> bool:
+        """Whether another mapping has some of the same bytes."""
+        is_disjoint = self.bytes.stop <= other.bytes.start or other.bytes.stop <= self.bytes.start
+        return self != other and self.memory == other.memory and not is_disjoint
+
 
 _all: weakref.WeakValueDictionary[int, _core.Mapping] = weakref.WeakValueDictionary()
 """All mappings, by their `id`."""
 
 _shared: weakref.WeakValueDictionary[_Key, _core.Mapping] = weakref.WeakValueDictionary()
-"""The mappings of arrays."""
+"""The mappings of whole arrays."""
+
+_partial: weakref.WeakValueDictionary[_Key, _core.Mapping] = weakref.WeakValueDictionary()
+"""The mappings of shards whose array could not be mapped."""
 
 
 def sync(memory: Any) -> None:
@@ -58,30 +75,37 @@ def pin(memory: Any) -> Iterator[None]:
             pinned.unpin()
 
 
-def new(handle: _core.Cluster, name: str, is_read_only: bool = False, uses_all: bool = True) -> _core.Mapping:
-    """Maps the allocation of a handle. `name` is for warnings, and `uses_all` is false if only some rows are needed."""
-    mapping = handle.map(is_read_only)
-    _all[id(mapping)] = mapping
-    if uses_all and (cache := mapping.exceeded_cache) is not None:
+def new(handle: _core.Cluster, name: str, is_read_only: bool = False) -> _core.Mapping:
+    """Maps the allocation of a handle. `name` is for warnings."""
+    mapping = _known(handle.map(is_read_only))
+    if (cache := mapping.exceeded_cache) is not None:
         sizes = f"{name!r} has {_display.size(handle.size)}, and the cache of this machine {_display.size(cache)}"
         _warn(CacheWarning(f"{sizes}, so each pass fetches pages again: work on one part at a time, or see mapping.cache"))
     return mapping
 
 
 def shared(
-    handle: _core.Cluster, allocation: _core.Allocation, *, is_reader: bool, is_read_only: bool, uses_all: bool = True
-) -> _core.Mapping:
-    """Like `new`, but returns the mapping of other arrays if there is one."""
-    memory, name = (handle.name, allocation.generation, handle.fence), allocation.name or ""
-    key = *memory, is_reader
-    mapping = _existing(handle, key) or _shared.setdefault(key, new(handle, name, is_read_only, uses_all))
+    handle: _core.Cluster, allocation: _core.Allocation, used: range, *, is_reader: bool, is_read_only: bool, prefetch: bool
+) -> memoryview:
+    """The `used` bytes of an allocation, in the mapping of other arrays if there is one."""
+    name = allocation.name or ""
+    own = _Key((handle.name, allocation.generation, handle.fence), is_reader, used)
+    whole = own._replace(bytes=range(allocation.size))
+    key = own if own in _partial else whole
+    try:
+        mapping = _existing(handle, key, used) or _new_shared(handle, key, used, name, is_read_only)
+    except Error as error:
+        if key == own or error.kind not in ("map", "timeout", "unavailable"):
+            raise
+        key, mapping = own, _new_shared(handle, own, used, name, is_read_only)
     if not is_read_only:
         mapping.allow_stores()
-    other = _shared.get((*memory, not is_reader))
-    if other is not None and not (mapping.is_read_only and other.is_read_only):
-        facts = f"{name!r} is mapped for writing, and at another address for attach(mode='r')"
-        _warn(OverlapWarning(f"{facts}: NumPy sees no overlap, so copy() a source that overlaps its target"))
-    return mapping
+    _warn_of_overlap(mapping, key, whole, name)
+    start, end = used.start - key.bytes.start, used.stop - key.bytes.start
+    if prefetch:
+        mapping.prefetch(start, end)
+    memory = memoryview(mapping)[start:end]
+    return memory.toreadonly() if is_read_only else memory
 
 
 def renew_after_fork() -> None:
@@ -92,21 +116,49 @@ def renew_after_fork() -> None:
         except Error as error:
             print(f"mcomp: mapped memory is not available in this process: {error}", file=sys.stderr)
             _shared.clear()
+            _partial.clear()
 
 
-def _existing(handle: _core.Cluster, key: _Key) -> _core.Mapping | None:
+def _known(mapping: _core.Mapping) -> _core.Mapping:
+    _all[id(mapping)] = mapping
+    return mapping
+
+
+def _new_shared(handle: _core.Cluster, key: _Key, used: range, name: str, is_read_only: bool) -> _core.Mapping:
+    """Returns the mapping of another thread if that was faster."""
+    if len(key.bytes) < handle.size:
+        return _partial.setdefault(key, _known(handle.map(is_read_only, used.start, len(used))))
+    mapping = new(handle, name, is_read_only) if used == key.bytes else _known(handle.map(is_read_only))
+    return _shared.setdefault(key, mapping)
+
+
+def _existing(handle: _core.Cluster, key: _Key, used: range) -> _core.Mapping | None:
     """The shared mapping, unless it has ended."""
-    mapping = _shared.get(key)
+    mappings = _partial if len(key.bytes) < handle.size else _shared
+    mapping = mappings.get(key)
     if mapping is None:
         return None
     # A mapping outlives its allocation, and a read does not.
-    handle.read(0, 1)
+    handle.read(used.start, 1)
     try:
         mapping.sync()
     except MapError:
-        _shared.pop(key, None)
+        mappings.pop(key, None)
         return None
     return mapping
+
+
+def _warn_of_overlap(mapping: _core.Mapping, key: _Key, whole: _Key, name: str) -> None:
+    """Warns if some of the bytes have a second address, and one of the two is writable."""
+    others = [whole._replace(is_reader=is_reader) for is_reader in (False, True)]
+    others += [reference.key for reference in _partial.valuerefs()]
+    for other_key in filter(key.overlaps, others):
+        other = _shared.get(other_key) or _partial.get(other_key)
+        if other is not None and not (mapping.is_read_only and other.is_read_only):
+            cause = "attach(mode='r')" if other_key.is_reader != key.is_reader else "a shard"
+            facts = f"{name!r} is mapped for writing, and at another address for {cause}"
+            _warn(OverlapWarning(f"{facts}: NumPy sees no overlap, so copy() a source that overlaps its target"))
+            return
 
 
 def _living() -> Iterator[_core.Mapping]:

@@ -18,6 +18,7 @@
 //! | `Shard` | the blocks of a shard, and the operations on them | `Timer`, `ReplicaSender`, `PendingRequest`, `FreeList`, `FullPages` |
 //! | `Timer::state`, `ReplicaSender::queue`, `PendingRequest::state` | deadlines; frames to send; results | nothing |
 //! | `Replicas::progress`, locks of `QuiesceGate`, `LocalPeers::segments` | progress of a rebuild; state of a cut; mapped segments | nothing |
+//! | `Throttle::blocks` | the number of blocks that accumulations change | nothing |
 //! | `FreeList::items`, `FullPages` | unused memory; the history of all shards | nothing |
 
 mod block_buffer;
@@ -38,6 +39,7 @@ mod replica_transport;
 mod retry_id;
 mod shard;
 mod shortcut;
+mod throttle;
 mod timer;
 
 use std::path::PathBuf;
@@ -76,6 +78,7 @@ use local_replica::LocalReplica;
 use operations::{BlockOpResult, PendingOp};
 use replica_transport::ReplicaTransport;
 use shard::{PreparedBlocks, Shard};
+use throttle::Throttle;
 use timer::Timer;
 
 /// Maximum time of an operation here. Afterwards the client may send it to another replica.
@@ -128,6 +131,7 @@ pub(crate) struct Replicas {
     transport: ReplicaTransport,
     local_peers: LocalPeers,
     timer: Timer,
+    throttle: Throttle,
     /// Id of the next operation in this process. Relaxed: it only has to be unique.
     next_op: AtomicU64,
     /// First attempt number of the next coordinator. Relaxed: it only has to be unique.
@@ -241,6 +245,7 @@ impl Replicas {
             transport: ReplicaTransport::new(config, id, connector),
             local_peers: LocalPeers::new(config.n()),
             timer: Timer::default(),
+            throttle: Throttle::default(),
             next_op: AtomicU64::new(0),
             next_attempt: AtomicU64::new(u64::from_le_bytes(random)),
             session: u64::from_le_bytes(random),

@@ -59,13 +59,12 @@ impl WriteResult {
 }
 
 /// Whether all operations of a request can go through the same rounds. In the other kinds, later parts depend on
-/// earlier ones, or the reply is not made from single blocks.
+/// earlier ones, or the reply is not made from single blocks, or the request may have to wait before it begins.
 pub(crate) fn is_one_round(request: &Request<'_>) -> bool {
     match request {
         Request::Read { .. }
         | Request::Write { .. }
         | Request::WriteV(..)
-        | Request::Accumulate(..)
         | Request::Fill { .. }
         | Request::Atomic { .. }
         | Request::Cas16 { .. } => true,
@@ -73,6 +72,7 @@ pub(crate) fn is_one_round(request: &Request<'_>) -> bool {
         | Request::Compare { .. }
         | Request::Checksum { .. }
         | Request::ReadV(_)
+        | Request::Accumulate(..)
         | Request::Batch(_)
         | Request::ReadReplica { .. }
         | Request::WriteStaged { .. } => false,
@@ -137,7 +137,14 @@ impl Replicas {
                 let ops = parts.iter().map(|part| write_op(request, part, requester));
                 write_result(&self.run(ops, OP_TIMEOUT)).map(drop)
             }
-            Request::WriteV(..) | Request::Accumulate(..) | Request::Atomic { .. } | Request::Cas16 { .. } => {
+            Request::Accumulate(accumulation, ranges, operands) => {
+                let blocks = self.accumulated_parts(accumulation, ranges, operands)?.into_iter();
+                let _admitted =
+                    self.throttle.admit(blocks.len(), Instant::now() + OP_TIMEOUT).ok_or_else(unavailable)?;
+                let ops = blocks.map(|(block, parts)| (block, requester.write(Op::Accumulate(parts.into()))));
+                write_result(&self.run(ops, OP_TIMEOUT)).map(drop)
+            }
+            Request::WriteV(..) | Request::Atomic { .. } | Request::Cas16 { .. } => {
                 let ops = self.block_ops(request, requester)?;
                 emit_result(request, requester, &self.run(ops, OP_TIMEOUT), out)
             }
@@ -227,10 +234,6 @@ impl Replicas {
                     rest = tail;
                 }
                 Ok(ops)
-            }
-            Request::Accumulate(accumulation, ranges, operands) => {
-                let blocks = self.accumulated_parts(accumulation, ranges, operands)?.into_iter();
-                Ok(blocks.map(|(block, parts)| (block, requester.write(Op::Accumulate(parts.into())))).collect())
             }
             _ => {
                 let AccessRanges::One(addr, len) = request.access().writes else {

@@ -1,4 +1,4 @@
-# Virtual environments with the Python package of a debug build. A script includes this file from the top folder, and sets
+# Virtual environments with the Python package. A script includes this file from the top folder, and sets
 # $requirements to the file with its versions.
 
 target=$(realpath -m "${CARGO_TARGET_DIR:-target}")
@@ -9,17 +9,33 @@ unset PYTHONDONTWRITEBYTECODE
 # add ENVIRONMENT ARGUMENTS...
 add() { uv pip install --quiet --python "$work/$1" --constraints "$requirements" "${@:2}"; }
 
-# enter_environment ENVIRONMENT GROUP: installs a group of pyproject.toml and a new wheel, and changes to the folder python.
-enter_environment() {
-    # With a test among the targets, all crates have the features of scripts/test, so its build is reused.
-    cargo build --workspace --lib --test client --test lab --locked --quiet
-
+# enter_group ENVIRONMENT GROUP: installs a group of pyproject.toml, and changes to the folder python.
+enter_group() {
     cd python
     export PATH=$work/$1/bin:$PATH
     [ -x "$work/$1/bin/uv" ] || { python3 -m venv "$work/$1" && "$work/$1/bin/pip" install --quiet uv; }
     add "$1" --group "$2"
+}
 
-    # `maturin build` would compile everything again with other features. scripts/test-python-package tests that build.
+# add_torch ENVIRONMENT: PyTorch comes from conda-forge, because the wheel on PyPI needs gigabytes of CUDA.
+add_torch() {
+    local version torch
+    version=$(python -c 'import sysconfig; print(sysconfig.get_python_version())')
+    torch=$work/torch/lib/python$version/site-packages
+    [ -d "$torch/torch" ] || micromamba create -qy -p "$work/torch" -c conda-forge "python=$version" 'pytorch=*=cpu_generic*'
+    # Its packages come last on the path.
+    echo "$torch" >"$work/$1/lib/python$version/site-packages/torch.pth"
+    # It needs a newer C++ library than the system's, which NumPy would load first.
+    export LD_PRELOAD=$work/torch/lib/libstdc++.so.6
+}
+
+# enter_environment ENVIRONMENT GROUP: like enter_group, and installs a new wheel of a debug build.
+enter_environment() {
+    # With a test among the targets, all crates have the features of scripts/test, so its build is reused.
+    cargo build --workspace --lib --test client --test lab --locked --quiet
+    enter_group "$1" "$2"
+
+    # `maturin build` would compile everything again with other features. scripts/wheel tests that build.
     rm -rf "$work/wheel" "$work"/*.whl
     cp -r python "$work/wheel"
     strip -o "$work/wheel/mcomp/_core.abi3.so" "$target/debug/lib_core.so"

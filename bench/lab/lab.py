@@ -16,6 +16,7 @@ Each call is a new process, which imports the file of the function. Arguments an
 cleanup, because all processes and files end with the lab. `mcomp-bench` must be on the PATH.
 """
 
+import argparse
 import contextlib
 import dataclasses
 import importlib
@@ -130,11 +131,11 @@ def command(machine, *words):
 @dataclasses.dataclass
 class Cost:
     seconds: float = 0
-    bytes: int = 0
-    round_trips: int = 0
+    bytes: float = 0
+    round_trips: float = 0
 
     def __str__(self):
-        return f"{self.seconds * 1e3:.1f} ms, {self.bytes / 2**20:.1f} MiB, {self.round_trips} round trips"
+        return f"{self.seconds * 1e3:,.2f} ms, {self.bytes / 1024:,.0f} KiB, {round(self.round_trips, 1):g} round trips"
 
 
 @contextlib.contextmanager
@@ -159,6 +160,8 @@ class Row:
     details: str = ""
     at_least: float | None = None
     at_most: float | None = None
+    chart: str = ""
+    """Label in the chart, for a value that is the time of mcomp divided by that of another system."""
 
     HEAD = f"{'case':66} {'value':>8}  {'target':7} {'':6}  details"
 
@@ -169,6 +172,32 @@ class Row:
         if self.at_most is not None:
             target, verdict = f"<= {self.at_most:g}", "met" if self.value <= self.at_most else "MISSED"
         return f"{self.title:66} {self.value:8.2f}  {target:7} {verdict:6}  {self.details}"
+
+
+def main(description, cases, machines):
+    """Runs the cases that the command line selects, each in its own lab, and prints their rows. Returns the exit code."""
+    cases = {case.__name__: case for case in cases}
+    parser = argparse.ArgumentParser(description=description)
+    parser.add_argument("--only", action="append", choices=cases, help="run only this case; may be repeated")
+    parser.add_argument("--round-trip-us", type=int, default=200, help="time that the network adds (default: 200)")
+    parser.add_argument("--quick", action="store_true", help="check that the cases run; their values mean little")
+    parser.add_argument("--chart", metavar="FILE", help="draw the comparisons with other systems; needs matplotlib")
+    options = parser.parse_args()
+    has_failed, table = False, []
+    print(Row.HEAD, flush=True)
+    for name in options.only or cases:
+        try:
+            rows = run(cases[name], options.quick, machines=machines, round_trip_us=options.round_trip_us)
+            print(*rows, sep="\n", flush=True)
+            table += rows
+        except ChildProcessError as error:
+            print(f"failed: {error}", flush=True)
+            has_failed = True
+    if options.chart and not has_failed:
+        import chart
+
+        chart.draw({row.chart: row.value for row in table if row.chart}, options.round_trip_us, options.chart)
+    return int(has_failed)
 
 
 if __name__ == "__main__":

@@ -4,7 +4,6 @@ Each case has a lab of its own, with the server on machine 0. It measures the in
 $MCOMP_PROGRAM also another command. So this file can compare two versions. A missed target is no failure of the run.
 """
 
-import argparse
 import contextlib
 import math
 import mmap
@@ -239,28 +238,7 @@ def count_resources():
     return np.array([len(names) - names.count("mcomp-session"), len(os.listdir("/proc/self/fd"))])
 
 
-CASES = {
-    case.__name__: case for case in [network, scans, libraries, eviction, write_back, snapshots, many_in_place, many_paged]
-}
-
-
-def main():
-    parser = argparse.ArgumentParser(description="Measure mapped memory between machines")
-    parser.add_argument("--only", action="append", choices=CASES, help="run only this case; may be repeated")
-    parser.add_argument("--round-trip-us", type=int, default=200, help="time that the network adds (default: 200)")
-    parser.add_argument("--quick", action="store_true", help="check that the cases run; their values mean little")
-    options = parser.parse_args()
-    has_failed = False
-    print(Row.HEAD, flush=True)
-    for name in options.only or CASES:
-        try:
-            rows = lab.run(CASES[name], options.quick, machines=1 + len(LINES), round_trip_us=options.round_trip_us)
-            print(*rows, sep="\n", flush=True)
-        except ChildProcessError as error:
-            print(f"failed: {error}", flush=True)
-            has_failed = True
-    return int(has_failed)
-
+CASES = [network, scans, libraries, eviction, write_back, snapshots, many_in_place, many_paged]
 
 if __name__ == "__main__":
-    sys.exit(main())
+    sys.exit(lab.main("Measure mapped memory between machines", CASES, machines=1 + len(LINES)))

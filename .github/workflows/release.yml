@@ -30,8 +30,22 @@ jobs:
           name: ${{ matrix.machine }}
           path: target/debian/*.deb
 
+  wheel:
+    strategy:
+      matrix:
+        machine: [ubuntu-24.04, ubuntu-24.04-arm]
+    runs-on: ${{ matrix.machine }}
+    steps:
+      - uses: actions/checkout@v5
+      - run: rustup default 1.95
+      - run: scripts/wheel
+      - uses: actions/upload-artifact@v4
+        with:
+          name: wheel-${{ matrix.machine }}
+          path: target/wheels/*.whl
+
   publish:
-    needs: [check, package]
+    needs: [check, package, wheel]
     runs-on: ubuntu-24.04
     permissions:
       contents: write
@@ -51,5 +65,5 @@ jobs:
           merge-multiple: true
       - name: Publish the packages
         run: |
-          sha256sum ./*.deb >SHA256SUMS
-          gh release create "$GITHUB_REF_NAME" --notes-file CHANGELOG.md ./*.deb SHA256SUMS
+          sha256sum ./*.deb ./*.whl >SHA256SUMS
+          gh release create "$GITHUB_REF_NAME" --notes-file CHANGELOG.md ./*.deb ./*.whl SHA256SUMS

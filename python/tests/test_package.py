@@ -1,4 +1,4 @@
-"""The source package is complete. scripts/test-python-package also compiles and installs it."""
+"""The source package is complete. scripts/wheel also compiles and installs it."""
 
 import re
 import shutil

@@ -1,4 +1,4 @@
-//! Counts its own runs in shared memory. The README shows this program.
+//! Counts its own runs in shared memory. The guide shows this program.
 //!
 //! Run it where a cluster runs: start `mcomp up` in the top folder of the repository, and in a second terminal
 //!

@@ -17,7 +17,10 @@ def blocks(document):
 
 
 def test_the_readme_works_without_a_cluster_and_a_path(tmp_path):
-    assert run(sys.executable, "-c", blocks("README.md")[0], cwd=tmp_path, env={}) == "[  0. 250. 500. 750.]"
+    [program] = blocks("README.md")
+    (tmp_path / "first.py").write_text(program)
+    printed = run(sys.executable, "first.py", cwd=tmp_path, env={"DASK_TEMPORARY_DIRECTORY": str(tmp_path)})
+    assert printed == program.rpartition("# ")[2].strip()
 
 
 @pytest.mark.parametrize("document", ["docs/python.md", "docs/python-migration.md"])
@@ -26,11 +29,18 @@ def test_documents(document):
     run(sys.executable, "-c", "\n".join(blocks(document)))
 
 
-@pytest.mark.parametrize(
-    ("file", "output"), [("process_pool.py", "area: 1.6"), ("dask_cluster.py", "[-499500.0, -166500.0, 166500.0, 499500.0]")]
-)
-def test_programs(file, output, tmp_path):
-    assert run(sys.executable, EXAMPLES / file, env={**os.environ, "DASK_TEMPORARY_DIRECTORY": str(tmp_path)}) == output
+OUTPUTS = {
+    "process_pool.py": "area: 1.6",
+    "dask_cluster.py": "[-499500.0, -166500.0, 166500.0, 499500.0]",
+    "histogram.py": "in the cluster: 400000\nin the file: 400000",
+    "embeddings.py": "error: 0.62 before, 0.00 after",
+}
+
+
+@pytest.mark.parametrize("file", OUTPUTS)
+def test_programs(file, tmp_path):
+    environment = {**os.environ, "DASK_TEMPORARY_DIRECTORY": str(tmp_path)}
+    assert run(sys.executable, EXAMPLES / file, cwd=tmp_path, env=environment) == OUTPUTS[file]
 
 
 def test_the_notebook(tmp_path, monkeypatch):

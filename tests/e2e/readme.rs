@@ -210,13 +210,13 @@ fn the_readme_names_the_commands_that_ci_runs() {
 }
 
 #[test]
-fn the_program_of_the_readme_is_an_example() {
-    let readme = read("README.md");
-    let [program] = blocks(&readme, "rust")[..] else { panic!("the README has one program") };
+fn the_program_of_the_guide_is_an_example() {
+    let guide = read("docs/guide.md");
+    let [program] = blocks(&guide, "rust")[..] else { panic!("the guide has one program") };
     assert!(read("client/examples/counter.rs").ends_with(&format!("\n\n{program}")), "counter.rs differs");
 
-    let dependencies = blocks(&readme, "toml")[0].lines().skip(1);
-    for line in dependencies {
+    let dependencies = blocks(&guide, "toml").into_iter().find_map(|text| text.strip_prefix("[dependencies]\n"));
+    for line in dependencies.expect("the guide has a Cargo.toml").lines() {
         let (package, rest) = line.split_once(" = { path = \"../mcomp/").expect("a path beside the new project");
         let manifest = read(&format!("{}/Cargo.toml", rest.split('"').next().expect("a path")));
         assert!(manifest.contains(&format!("name = \"{package}\"")), "{line}");
@@ -225,7 +225,7 @@ fn the_program_of_the_readme_is_an_example() {
 
 #[test]
 fn the_configuration_of_the_guide_is_valid() {
-    for text in blocks(&read("docs/guide.md"), "toml") {
+    for text in blocks(&read("docs/guide.md"), "toml").into_iter().filter(|text| !text.starts_with("[dependencies]")) {
         Config::parse(text, Path::new("/etc/mcomp/mcomp.cfg"), &Overrides::default()).expect("a valid configuration");
     }
 }

@@ -3,19 +3,16 @@
 //! A call goes through rounds. In each round, each server gets one request, because its progress record counts the parts of
 //! only one. [`crate::pipeline`] repeats a request that a restart has interrupted. This module waits for a server that is down
 //! before a round.
-//!
-//! Replicas exchange a whole block for each block that a request changes. So with replicas, the parts are sorted by block,
-//! and a request has few blocks. The parts of each block keep their order, and so do the roundings of floats.
 
 use std::sync::Arc;
 use std::time::Instant;
 
 use mcomp_pager::mapped_address;
-use mcomp_wire::{AccumulateOp, Accumulation, BLOCK_SIZE, ElementType, Kind, limits};
+use mcomp_wire::{AccumulateOp, Accumulation, ElementType, Kind, limits};
 
 use crate::pipeline::pause;
+use crate::plan::{Frame, Part, Plan};
 use crate::request::OutgoingRequest;
-use crate::vectored::{Part, Plan};
 use crate::{Cluster, Error};
 
 /// Replicated blocks that all calls of a process have in flight for one home server. The calls share them equally, so that many
@@ -23,10 +20,6 @@ use crate::{Cluster, Error};
 const SHARED_BLOCKS: usize = 1024;
 /// Replicated blocks that each call may have in any case.
 const MIN_BLOCKS: usize = 16;
-/// Bytes of a range in a request.
-const RANGE_LEN: usize = 16;
-/// Maximum bytes of all ranges and operands in a request. The rest of the body is for the fields before them.
-const MAX_CONTENTS: usize = limits::MAX_BODY - 256;
 
 impl Cluster {
     /// Combines the elements from each address on with those of its slice, which are little-endian.
@@ -80,22 +73,22 @@ impl Cluster {
     fn accumulate_planned(
         &self,
         accumulation: Accumulation,
-        plan: Plan,
+        mut plan: Plan,
         buffers: &[(u64, &[u8])],
     ) -> Result<(), Error> {
-        let (is_replicated, mut parts) = (self.replicas() > 1, plan.into_parts());
+        let is_replicated = self.replicas() > 1;
         if is_replicated {
-            parts.iter_mut().for_each(sort_by_block);
+            plan.sort_by_block();
         }
-        let mut rest: Vec<&[Part]> = parts.iter().map(Vec::as_slice).collect();
+        let mut rest: Vec<&[Part]> = plan.parts.iter().map(Vec::as_slice).collect();
         let (calls, mut is_partly_done) = (self.begin_accumulation(), false);
         loop {
             let max_blocks = is_replicated.then(|| MIN_BLOCKS.max(SHARED_BLOCKS / (Arc::strong_count(&calls) - 1)));
-            let frames = rest.iter_mut().map(|parts| Frame::take(parts, max_blocks));
+            let frames = rest.iter_mut().map(|parts| Frame::take(parts, limits::MAX_ACCUMULATE_RANGES, max_blocks));
             let round: Vec<(u32, Frame<'_>)> = (0..).zip(frames).filter(|(_, frame)| !frame.parts.is_empty()).collect();
             let Some((first, _)) = round.first() else { return Ok(()) };
             let share =
-                |(server, frame): &(u32, Frame<'_>)| (*server, [frame.request(accumulation, buffers)].into_iter());
+                |(server, frame): &(u32, Frame<'_>)| (*server, [request_of(frame, accumulation, buffers)].into_iter());
             match self.patiently(|| self.call_many(round.iter().map(share), &mut |_, _, _: &[u8]| Ok(()))) {
                 Ok(()) => is_partly_done = true,
                 Err(error) if is_partly_done => return Err(self.pool(*first).label().partly_done(error)),
@@ -128,56 +121,9 @@ fn check_elements(element: ElementType, mut ranges: impl Iterator<Item = (u64, u
     }
 }
 
-/// Cuts parts at the borders of blocks, and sorts them by block.
-fn sort_by_block(parts: &mut Vec<Part>) {
-    for mut part in std::mem::take(parts) {
-        while part.len > 0 {
-            let len = part.len.min((BLOCK_SIZE - part.addr % BLOCK_SIZE) as usize);
-            parts.push(Part { len, ..part });
-            part = Part { addr: part.addr + len as u64, len: part.len - len, at: part.at + len, ..part };
-        }
-    }
-    parts.sort_by_key(|part| part.addr / BLOCK_SIZE);
-}
-
-/// Parts of one request.
-#[derive(Clone, Copy, Debug, Default)]
-struct Frame<'p> {
-    parts: &'p [Part],
-    /// Bytes of all parts.
-    total: usize,
-}
-
-impl<'p> Frame<'p> {
-    /// Takes as many of the first parts as fit. With `max_blocks`, the parts are sorted by block.
-    fn take(parts: &mut &'p [Part], max_blocks: Option<usize>) -> Frame<'p> {
-        let (mut frame, mut blocks, mut last_block) = (Frame::default(), 0, None);
-        for (count, part) in (1..).zip(*parts) {
-            let block = part.addr / BLOCK_SIZE;
-            blocks += usize::from(last_block.replace(block) != Some(block));
-            let longer = Frame { parts: &parts[..count], total: frame.total + part.len };
-            if !longer.fits() || max_blocks.is_some_and(|max| blocks > max) {
-                break;
-            }
-            frame = longer;
-        }
-        *parts = &parts[frame.parts.len()..];
-        frame
-    }
-
-    fn fits(&self) -> bool {
-        self.parts.len() <= limits::MAX_ACCUMULATE_RANGES
-            && self.total <= limits::MAX_PAYLOAD
-            && self.parts.len() * RANGE_LEN + self.total <= MAX_CONTENTS
-    }
-
-    fn request(&self, accumulation: Accumulation, buffers: &[(u64, &[u8])]) -> OutgoingRequest<'static> {
-        let ranges: Vec<(u64, u64)> = self.parts.iter().map(|part| (part.addr, part.len as u64)).collect();
-        let mut body = Vec::with_capacity((1 + ranges.len()) * RANGE_LEN + self.total);
-        accumulation.emit(&ranges, &mut body);
-        for part in self.parts {
-            body.extend_from_slice(&buffers[part.buffer].1[part.bytes()]);
-        }
-        OutgoingRequest::from_bytes(0, Kind::Accumulate, body, 0, true)
-    }
+fn request_of(frame: &Frame<'_>, accumulation: Accumulation, buffers: &[(u64, &[u8])]) -> OutgoingRequest<'static> {
+    let mut body = Vec::new();
+    accumulation.emit(&frame.ranges(), &mut body);
+    frame.append_data(buffers, &mut body);
+    OutgoingRequest::from_bytes(0, Kind::Accumulate, body, 0, true)
 }

@@ -129,6 +129,7 @@ mod staging;
 mod connection;
 mod credentials;
 mod metadata_pool;
+mod plan;
 mod pool;
 mod request;
 mod segment;

@@ -10,8 +10,8 @@ use mcomp_wire::{
 };
 
 use crate::error::ServerLabel;
+use crate::plan::Frame;
 use crate::request::OutgoingRequest;
-use crate::vectored::Frame;
 use crate::{Cluster, Error};
 
 /// A counter that a write increments: a word of 8 aligned bytes.
@@ -77,7 +77,7 @@ impl Cluster {
         let counter = counters.locate_atomic(signal.addr, 8)?;
         let label = counters.pool(counter.server).label();
         if cluster.shares_frames_with(&counters)
-            && let [(server, frames)] = &cluster.plan_runs(offsets, len, data.len())?.frames()[..]
+            && let [(server, frames)] = &cluster.plan_runs(offsets, len, data.len())?.shares(None)[..]
             && let [frame] = &frames[..]
             && *server == counter.server
         {

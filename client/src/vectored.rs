@@ -1,19 +1,22 @@
 //! Reads and writes of many ranges in one call, with as few frames per server as possible.
 //!
-//! A [`Plan`] checks all ranges, and sorts them by server. All servers then get their frames at once. A range is cut only at
-//! the border of a block, so its part in each block stays atomic.
+//! All ranges are checked first. All servers then get their frames at once.
 //!
 //! The later of two overlapping writes wins. One server executes its frames in order. Replicas do not, because an earlier frame
-//! may be repeated at another replica. So with replicas, overlapping frames are sent one after the other.
+//! may be repeated at another replica. So if a replicated block is in two frames, the call sends its frames in rounds.
 
 use std::ops::Range;
 
 use mcomp_pager::{is_mapped_read_only, mapped_address};
-use mcomp_wire::{Kind, Ranges, ServerRange, limits};
+use mcomp_wire::{Kind, ServerRange};
 
 use crate::cluster::{MAX_PART, zeros};
+use crate::plan::{Frame, Part, Plan, Share};
 use crate::request::OutgoingRequest;
-use crate::{Cluster, Error, Outcome};
+use crate::{Cluster, Error};
+
+/// Maximum number of replicated blocks that a frame changes. The timeout of a replica follows only the length of the frame.
+const MAX_REPLICATED_BLOCKS: usize = 64;
 
 impl Cluster {
     /// Reads a run of `len` bytes from each offset. `into` gets the runs one after the other.
@@ -51,7 +54,7 @@ impl Cluster {
     pub fn scatter(&self, offsets: &[u64], len: usize, data: &[u8]) -> Result<(), Error> {
         let plan = self.plan_runs(offsets, len, data.len())?;
         let copy = mapped_address(data.as_ptr()).map(|_| data.to_vec());
-        self.write_planned(&plan, &[(0, copy.as_deref().unwrap_or(data))])
+        self.write_planned(plan, &[(0, copy.as_deref().unwrap_or(data))])
     }
 
     /// Fills each buffer with the bytes from its address on.
@@ -72,7 +75,7 @@ impl Cluster {
     /// Writes each slice to its address. The last of several slices for the same bytes wins.
     pub fn write_vectored(&self, ranges: &[(u64, &[u8])]) -> Result<(), Error> {
         let plan = self.plan_buffers(ranges.iter().map(|(addr, data)| (*addr, data.len())))?;
-        self.write_planned(&plan, ranges)
+        self.write_planned(plan, ranges)
     }
 
     /// Plans runs of `len` bytes that follow each other in one buffer of `total` bytes.
@@ -92,8 +95,8 @@ impl Cluster {
 
     /// A range is an address, the index of its buffer, and its position there.
     fn plan(&self, ranges: impl Iterator<Item = (u64, usize, Range<usize>)>) -> Result<Plan, Error> {
-        let reconnect_epoch = self.reconnect_epoch()?;
-        let mut plan = Plan { parts: vec![Vec::new(); self.space().n() as usize], reconnect_epoch };
+        self.reconnect_epoch()?;
+        let mut plan = Plan::new(self.space().n());
         for (addr, buffer, bytes) in ranges {
             let mut at = bytes.start;
             for ServerRange { server, addr, len } in self.locate(addr, bytes.len() as u64)?.pieces(MAX_PART) {
@@ -105,10 +108,11 @@ impl Cluster {
     }
 
     fn read_planned(&self, mut plan: Plan, buffers: &mut [(u64, &mut [u8])]) -> Result<(), Error> {
+        let reconnect_epoch = self.reconnect_epoch()?;
         let read = self
             .read_from_segments(&mut plan, buffers)
             .and_then(|()| self.read_from_servers(&plan, buffers))
-            .and_then(|()| self.check_epoch(plan.reconnect_epoch));
+            .and_then(|()| self.check_epoch(reconnect_epoch));
         read.inspect_err(|_| buffers.iter_mut().for_each(|(_, buffer)| self.discard_read(buffer)))
     }
 
@@ -128,7 +132,7 @@ impl Cluster {
     }
 
     fn read_from_servers(&self, plan: &Plan, buffers: &mut [(u64, &mut [u8])]) -> Result<(), Error> {
-        let frames = plan.frames();
+        let frames = plan.shares(None);
         let shares = frames.iter().map(|(server, frames)| {
             let requests = frames.iter().zip(0..).map(|(frame, tag)| {
                 OutgoingRequest::from_bytes(tag, Kind::ReadV, frame.encode_ranges(), frame.total, false)
@@ -145,21 +149,22 @@ impl Cluster {
         })
     }
 
-    fn write_planned(&self, plan: &Plan, buffers: &[(u64, &[u8])]) -> Result<(), Error> {
+    fn write_planned(&self, mut plan: Plan, buffers: &[(u64, &[u8])]) -> Result<(), Error> {
         self.check_mutable()?;
-        let frames = plan.frames();
-        let must_wait = |(_, frames): &Share<'_>| frames.len() > 1 && has_overlap(frames);
-        if self.replicas() == 1 || !frames.iter().any(must_wait) {
-            return self.write_frames(frames.iter().map(|(server, frames)| (*server, &frames[..])), buffers);
+        let is_replicated = self.replicas() > 1;
+        if is_replicated {
+            plan.sort_by_block();
         }
-        let pinned = self.pin_epoch()?;
-        let rounds = frames.iter().map(|(_, frames)| frames.len()).max().unwrap_or(0);
+        let shares = plan.shares(is_replicated.then_some(MAX_REPLICATED_BLOCKS));
+        if !is_replicated || !shares.iter().any(has_block_twice) {
+            return self.write_frames(shares.iter().map(|(server, frames)| (*server, &frames[..])), buffers);
+        }
+        let (pinned, label) = (self.pin_epoch()?, self.pool(shares[0].0).label());
+        let rounds = shares.iter().map(|(_, frames)| frames.len()).max().unwrap_or(0);
         for round in 0..rounds {
-            let shares = frames.iter().filter_map(|(server, frames)| Some((*server, frames.get(round..=round)?)));
-            pinned.write_frames(shares, buffers).map_err(|error| match error.outcome() {
-                Outcome::Fail if round > 0 => self.pool(frames[0].0).label().partly_done(error),
-                _ => error,
-            })?;
+            let frames = shares.iter().filter_map(|(server, frames)| Some((*server, frames.get(round..=round)?)));
+            let written = pinned.write_frames(frames, buffers);
+            written.map_err(|error| if round > 0 { label.partly_done(error) } else { error })?;
         }
         Ok(())
     }
@@ -180,112 +185,7 @@ impl Cluster {
     }
 }
 
-/// The checked ranges of one call.
-#[derive(Debug)]
-pub(crate) struct Plan {
-    /// For each server, its parts in the order of the call.
-    parts: Vec<Vec<Part>>,
-    reconnect_epoch: u32,
-}
-
-/// Bytes of one server, at most [`MAX_PART`], and their place in the caller's buffers.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Part {
-    pub(crate) addr: u64,
-    pub(crate) len: usize,
-    /// Index of the buffer.
-    pub(crate) buffer: usize,
-    /// Position in the buffer.
-    pub(crate) at: usize,
-}
-
-/// A server and its frames.
-pub(crate) type Share<'p> = (u32, Vec<Frame<'p>>);
-
-/// Parts of one request: at most [`limits::MAX_RANGES`], with at most [`limits::MAX_PAYLOAD`] bytes in `total`.
-#[derive(Debug)]
-pub(crate) struct Frame<'p> {
-    parts: &'p [Part],
-    total: usize,
-}
-
-impl Plan {
-    /// The frames of all servers that have parts, in rising order of servers.
-    pub(crate) fn frames(&self) -> Vec<Share<'_>> {
-        let used = (0..).zip(&self.parts).filter(|(_, parts)| !parts.is_empty());
-        used.map(|(server, parts)| (server, frames_of(parts))).collect()
-    }
-
-    /// For each server, its parts in the order of the call.
-    pub(crate) fn into_parts(self) -> Vec<Vec<Part>> {
-        self.parts
-    }
-
-    #[inline]
-    fn push(&mut self, server: u32, part: Part) {
-        let parts = &mut self.parts[server as usize];
-        match parts.last_mut() {
-            Some(last) if last.can_take(part) => last.len += part.len,
-            _ => parts.push(part),
-        }
-    }
-}
-
-impl Part {
-    /// Position in the buffer.
-    pub(crate) fn bytes(&self) -> Range<usize> {
-        self.at..self.at + self.len
-    }
-
-    fn end(&self) -> u64 {
-        self.addr + self.len as u64
-    }
-
-    /// Whether `next` follows in the memory and in the buffer, and both fit into one part.
-    fn can_take(&self, next: Part) -> bool {
-        let is_adjacent = self.end() == next.addr && (self.buffer, self.bytes().end) == (next.buffer, next.at);
-        is_adjacent && (self.len + next.len) as u64 <= MAX_PART
-    }
-}
-
-impl Frame<'_> {
-    /// The list of ranges, as requests have it.
-    pub(crate) fn encode_ranges(&self) -> Vec<u8> {
-        let list: Vec<(u64, u64)> = self.parts.iter().map(|part| (part.addr, part.len as u64)).collect();
-        let mut body = Vec::new();
-        Ranges::emit(&list, &mut body);
-        body
-    }
-
-    /// Appends the bytes of all parts to `body`.
-    pub(crate) fn append_data(&self, buffers: &[(u64, &[u8])], body: &mut Vec<u8>) {
-        body.reserve_exact(self.total);
-        for part in self.parts {
-            body.extend_from_slice(&buffers[part.buffer].1[part.bytes()]);
-        }
-    }
-}
-
-fn frames_of(mut parts: &[Part]) -> Vec<Frame<'_>> {
-    let mut frames = Vec::new();
-    while !parts.is_empty() {
-        let (mut count, mut total) = (0, 0);
-        for part in parts.iter().take(limits::MAX_RANGES) {
-            if total + part.len > limits::MAX_PAYLOAD {
-                break;
-            }
-            count += 1;
-            total += part.len;
-        }
-        frames.push(Frame { parts: &parts[..count], total });
-        parts = &parts[count..];
-    }
-    frames
-}
-
-/// Whether any two parts have a byte in common.
-fn has_overlap(frames: &[Frame<'_>]) -> bool {
-    let mut parts: Vec<&Part> = frames.iter().flat_map(|frame| frame.parts).collect();
-    parts.sort_unstable_by_key(|part| part.addr);
-    parts.windows(2).any(|pair| pair[0].end() > pair[1].addr)
+/// Whether a block is in two frames of a share that is sorted by block.
+fn has_block_twice((_, frames): &Share<'_>) -> bool {
+    frames.windows(2).any(|pair| pair[0].shares_block_with(&pair[1]))
 }

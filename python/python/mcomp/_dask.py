@@ -1,7 +1,7 @@
 """An array as a Dask array whose chunks are read on the machines that hold them.
 
 Dask's optimization drops annotations, but its scheduler runs a task where its input is. So with a `Client`, each chunk
-depends on an *anchor*: a future on the host of its shard, whose value is the pickle of the array. Chunks that shared an
+depends on an *anchor*: a future on the host of its shard, which contains the pickle of the array. Chunks that shared an
 anchor would count as root tasks, which the scheduler hands to any worker. Anchors may run elsewhere, so a computation
 outlasts the workers of a machine.
 """
@@ -11,10 +11,12 @@ from __future__ import annotations
 import bisect
 import functools
 import itertools
+import math
 import os
 import pickle
 import socket
 import sys
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 import dask.array
@@ -49,6 +51,21 @@ def without_shards(array: Array, chunks: Any) -> dask.array.Array:
     return lazy
 
 
+@dataclass
+class _Anchor:
+    """The input of one chunk. It reports the size of that chunk, because a read on another machine moves as many bytes.
+
+    The scheduler weighs this size before it lets an idle worker steal a task. A worker that is short of memory spills anchors
+    first, which costs little.
+    """
+
+    pickled: bytes
+    chunk_bytes: int
+
+    def __sizeof__(self) -> int:
+        return self.chunk_bytes
+
+
 class _Chunk:
     """The task that reads one chunk, from its own array or from the value of its anchor."""
 
@@ -56,15 +73,16 @@ class _Chunk:
         self._index = index
         self._array = array
 
-    def __call__(self, anchor: bytes = b"") -> NDArray[Any]:
-        array = _load(anchor) if self._array is None else self._array
+    def __call__(self, anchor: _Anchor | None = None) -> NDArray[Any]:
+        array = self._array if anchor is None else _load(anchor.pickled)
+        assert array is not None
         return array.read(self._index)
 
 
 @functools.lru_cache(16)
-def _load(anchor: bytes) -> Array:
+def _load(pickled: bytes) -> Array:
     """All chunks in a process share one array, because loading it needs a query."""
-    return pickle.loads(anchor)
+    return pickle.loads(pickled)
 
 
 def _chunk_lengths(array: Array, shards: tuple[Shard, ...], chunks: Any) -> tuple[tuple[int, ...], ...]:
@@ -92,11 +110,10 @@ def _anchors(client: Any, array: Array, shards: tuple[Shard, ...], indices: list
     hosts = [shard.host for shard in shards]
     workers = _workers_on(client, set(hosts))
     anchors = []
-    numbers = (bisect.bisect(starts, index[0].start) - 1 if index else 0 for index in indices)
-    for number, chunks in itertools.groupby(numbers):
-        # `bytes` needs no import, so the task ends before an idle worker can steal it.
-        values, beside = [pickled for _ in chunks], workers[hosts[number]]
-        anchors += client.map(bytes, values, workers=beside, allow_other_workers=True, pure=False)
+    for number, group in itertools.groupby(indices, lambda index: bisect.bisect(starts, index[0].start) - 1 if index else 0):
+        sizes = [array.dtype.itemsize * math.prod(part.stop - part.start for part in index) for index in group]
+        placement = {"workers": workers[hosts[number]], "allow_other_workers": True}
+        anchors += client.map(_Anchor, [pickled] * len(sizes), sizes, pure=False, **placement)
     return anchors
 
 
@@ -105,11 +122,10 @@ def _workers_on(client: Any, hosts: set[str]) -> dict[str, list[str]]:
     workers = {host: [host] for host in hosts}
     if client.asynchronous:
         return workers
-    known = {worker["host"] for worker in client.scheduler_info(n_workers=-1)["workers"].values()}
-    if unknown := hosts - known:
-        for worker, own in client.run(_own_addresses, unknown, on_error="ignore").items():
-            for host in own:
-                workers[host].append(worker)
+    # This also imports the package there. Otherwise that would delay the anchors, and idle workers would steal them.
+    for worker, own in client.run(_own_addresses, hosts, on_error="ignore").items():
+        for host in own:
+            workers[host].append(worker)
     return workers
 
 

@@ -46,7 +46,7 @@ pub(super) enum Event {
     Printed(usize, String),
     /// The servers work, or have this problem.
     Checked(Result<(), String>),
-    /// A signal has arrived. The terminal sends its signals to the job too.
+    /// A signal has arrived. The terminal sends its signals to the whole process group.
     Signal {
         signal: i32,
         is_from_terminal: bool,

@@ -6,7 +6,7 @@ use std::process::Command;
 use std::sync::mpsc::Sender;
 use std::thread;
 
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::{Pid, Signal, getpgid, getpgrp, kill_process};
 use signal_hook::consts::{SIGALRM, SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2};
 use signal_hook::iterator::SignalsInfo;
 use signal_hook::iterator::exfiltrator::WithRawSiginfo;
@@ -63,7 +63,9 @@ fn attend(globals: &Globals, creator: &mut Creator, job: Pid) {
     loop {
         match creator.next() {
             Event::Finished => return,
-            Event::Signal { signal, is_from_terminal: false } => {
+            // The terminal reaches only its process group, which programs such as timeout(1) leave.
+            Event::Signal { is_from_terminal: true, .. } if getpgid(Some(job)) == Ok(getpgrp()) => {}
+            Event::Signal { signal, .. } => {
                 // This fails only for a job that has changed its user.
                 let _ = Signal::from_named_raw(signal).map(|signal| kill_process(job, signal));
             }

@@ -21,8 +21,8 @@ const GUARD: [&str; 2] = ["scratch", "--guard"];
 
 /// Runs the guard through a login shell. The program is at the creator's path, or on the `PATH`.
 const SSH_SCRIPT: &str = r#"test -x "$0" && exec "$0" "$@"; exec mcomp "$@""#;
-/// Runs the guard in a step. Slurm sends these signals to all steps, for example to ask the job for a checkpoint.
-const SLURM_SCRIPT: &str = r#"trap "" USR1 USR2; exec "$0" "$@""#;
+/// Runs the guard inside a job. Slurm sends these signals to all its processes, for example to ask for a checkpoint.
+const JOB_SCRIPT: &str = r#"trap "" USR1 USR2; exec "$0" "$@""#;
 
 /// Maximum length of a line of a launcher; longer ones are split.
 const LINE_BYTES_MAX: u64 = 4096;
@@ -92,8 +92,8 @@ impl Machine {
         match self.launcher {
             Launcher::Owner => return None,
             Launcher::Creator => {
-                command = Command::new(program);
-                command.current_dir("/");
+                command = Command::new("/bin/sh");
+                command.args(["-c", JOB_SCRIPT]).arg(program).current_dir("/");
             }
             Launcher::Ssh => {
                 command = Command::new("ssh");
@@ -104,7 +104,7 @@ impl Machine {
                 command = Command::new("srun");
                 command.args(["--overlap", "--nodes=1", "--ntasks=1", "--ntasks-per-node=1", "--nodelist", &self.name]);
                 command.args(["--cpu-bind=none", "--mpi=none", "--input=all", "--chdir=/", "--job-name=mcomp"]);
-                command.args(["/bin/sh", "-c", SLURM_SCRIPT]).arg(program).process_group(0);
+                command.args(["/bin/sh", "-c", JOB_SCRIPT]).arg(program).process_group(0);
             }
         }
         command.args(GUARD);

@@ -27,6 +27,7 @@ def spawn(words: list[str], streams: socket.socket) -> int:
     """Starts a program in a new session, with a socket as its standard streams. Returns its process id.
 
     It gets neither the signal settings of this process, nor its other files, nor the variables of another cluster.
+    It ignores SIGUSR1 and SIGUSR2, which Slurm sends to all processes of a job, for example to ask for a checkpoint.
     """
     import signal
 
@@ -35,7 +36,8 @@ def spawn(words: list[str], streams: socket.socket) -> int:
     actions += [(os.POSIX_SPAWN_CLOSE, number) for number in map(int, os.listdir("/proc/self/fd")) if number > 2]
     variables = {name: value for name, value in os.environ.items() if not name.startswith("MCOMP_")}
     signals = signal.valid_signals() - {signal.SIGKILL, signal.SIGSTOP}
-    return os.posix_spawnp(words[0], words, variables, file_actions=actions, setsid=True, setsigmask=(), setsigdef=signals)
+    line = ["/bin/sh", "-c", 'trap "" USR1 USR2; exec "$0" "$@"', *words]
+    return os.posix_spawn(line[0], line, variables, file_actions=actions, setsid=True, setsigmask=(), setsigdef=signals)
 
 
 def wait(pid: int) -> None:

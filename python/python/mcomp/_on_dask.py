@@ -10,6 +10,7 @@ from typing import Any
 
 from distributed import WorkerPlugin
 from distributed.comm.addressing import get_address_host
+from tornado.ioloop import PeriodicCallback
 
 import mcomp
 from mcomp._cluster import Cluster
@@ -18,6 +19,8 @@ from mcomp._launchers import Invitation, Launcher, is_private
 
 _END_TIMEOUT = 10
 """Seconds for which a silent worker delays the end of the cluster."""
+
+_CHECK_INTERVAL_MS = 500
 
 
 class DaskLauncher(Launcher):
@@ -57,7 +60,10 @@ async def _start_guard(invitation: Invitation, host: str) -> str:
 
 
 class _Plugin(WorkerPlugin):  # type: ignore[misc, unused-ignore]
-    """Makes a scratch cluster the default of each worker, also of those that start later on its machines."""
+    """Makes a scratch cluster the default of each worker, also of those that start later on its machines.
+
+    A killed creator cannot remove the plugin, so the plugin also ends with the folder of the cluster.
+    """
 
     def __init__(self, config: str) -> None:
         self.name = config
@@ -67,6 +73,13 @@ class _Plugin(WorkerPlugin):  # type: ignore[misc, unused-ignore]
         if is_private(self.name):
             cluster = self._end.enter_context(Cluster(self.name))
             self._end.enter_context(mcomp._default._replaced_by(cluster))
+            check = PeriodicCallback(self._end_with_folder, _CHECK_INTERVAL_MS)
+            self._end.callback(check.stop)
+            check.start()
+
+    def _end_with_folder(self) -> None:
+        if not is_private(self.name):
+            self._end.close()
 
     def teardown(self, worker: Any) -> None:
         self._end.close()

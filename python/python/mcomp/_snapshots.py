@@ -15,8 +15,8 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from mcomp import _core, _display, _store, _values
-from mcomp._cluster import Cluster, _default_cluster
+from mcomp import _cluster, _core, _display, _store, _values
+from mcomp._cluster import Cluster, _default_cluster, _identity
 from mcomp._errors import DeniedError, Error, NotFoundError, make
 
 if TYPE_CHECKING:
@@ -24,6 +24,9 @@ if TYPE_CHECKING:
 
 _open_files: weakref.WeakValueDictionary[tuple[str, str], _core.Dataset] = weakref.WeakValueDictionary()
 """The accepted files of this process by path and fingerprint. A pickle finds them here, also after they were pruned."""
+
+_Identity = tuple[str, str]
+"""The cluster of a pickle. Only a restore opens it, because the files may outlast it."""
 
 
 class _NoSuchKeyError(NotFoundError, KeyError):
@@ -57,7 +60,7 @@ class Snapshot:
     open while this object or one of its arrays exists, so it may be deleted meanwhile.
     """
 
-    def __init__(self, files: _core.Dataset | _Unopened, cluster: Cluster, unsigned: bool) -> None:
+    def __init__(self, files: _core.Dataset | _Unopened, cluster: Cluster | _Identity, unsigned: bool) -> None:
         self._files, self._cluster, self._unsigned = files, cluster, unsigned
 
     @property
@@ -77,6 +80,8 @@ class Snapshot:
 
     def __reduce__(self) -> tuple[Any, ...]:
         cluster = None if self._cluster is _default_cluster() else self._cluster
+        if isinstance(cluster, Cluster):
+            cluster = _identity(cluster._core)
         return _unpickle, (self.path, self._dataset.fingerprint, cluster, self._unsigned)
 
     def __dask_tokenize__(self) -> tuple[object, ...]:
@@ -125,7 +130,8 @@ class Snapshot:
         Raises `FileNotFoundError` if no name has the prefix, and `ValueError` if the names and their labels exceed 64 KiB,
         which is about 700 arrays.
         """
-        dataset, core = self._dataset, self._cluster._core
+        cluster = self._cluster if isinstance(self._cluster, Cluster) else _cluster._unpickle(*self._cluster)
+        dataset, core = self._dataset, cluster._core
         # The file may have been opened without a cluster, and so without a secret.
         dataset.authenticate(core, self._unsigned)
         with _progress(prefix) as report:
@@ -168,7 +174,7 @@ def reopen(path: str, fingerprint: str) -> _core.Dataset:
     return _open_files.setdefault((path, fingerprint), dataset)
 
 
-def _unpickle(path: str, fingerprint: str, cluster: Cluster | None, unsigned: bool) -> Snapshot:
+def _unpickle(path: str, fingerprint: str, cluster: _Identity | None, unsigned: bool) -> Snapshot:
     return Snapshot(reopen(path, fingerprint), cluster or _default_cluster(), unsigned)
 
 

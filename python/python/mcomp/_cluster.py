@@ -37,9 +37,9 @@ class Cluster:
 
     @property
     def _core(self) -> _core.Cluster:
-        if self._opened is None:
-            self._opened = _open(None, None)
-        return self._opened
+        if (opened := self._opened) is None:
+            opened = self._opened = _open(None, None)
+        return opened
 
     def __enter__(self) -> Cluster:
         return self

@@ -1,6 +1,7 @@
 """Scratch clusters on one machine, from Python and from the command. ecosystem/test_jobs.py has several machines."""
 
 import os
+import pickle
 import pty
 import signal
 import subprocess
@@ -9,6 +10,7 @@ from pathlib import Path
 
 import mcomp
 import numpy as np
+import psutil
 import pytest
 from distributed import Client, LocalCluster
 from support import TIMEOUT, command, program, wait_until
@@ -124,6 +126,42 @@ raise SystemExit(7)
     assert not remains(config)
 
 
+def test_ctrl_c_reaches_a_job_that_has_left_the_process_group():
+    job = "import os, sys; os.setpgid(0, 0); print(flush=True); os.read(int(sys.argv[1]), 1)"
+    (terminal, far), (reader, writer) = pty.openpty(), os.pipe()
+    line = ["setsid", "--ctty", *SCRATCH, "--", sys.executable, "-c", job, str(reader)]
+    options = {"stdin": far, "stdout": subprocess.PIPE, "pass_fds": [reader]}
+    # The end of the pipe ends the job after a failure.
+    with open(terminal, "wb", 0) as keys, subprocess.Popen(line, **options) as creator, open(writer, "wb"):
+        os.close(far)
+        os.close(reader)
+        creator.stdout.readline()
+        keys.write(b"\x03")
+        assert creator.wait(TIMEOUT) == 128 + signal.SIGINT
+
+
+@pytest.mark.parametrize("is_command", [False, True], ids=["Python", "command"])
+def test_a_signal_for_a_checkpoint_ends_no_process(is_command):
+    """Slurm sends it to all processes of a step."""
+    job = """
+import os, signal, mcomp
+signal.signal(signal.SIGUSR1, signal.SIG_IGN)
+if "MCOMP_CONFIG" not in os.environ:
+    mcomp.scratch(1, "1MiB")
+mcomp.put("state", b"kept")
+print(flush=True)
+input()
+print(mcomp.snapshot().get("state"))
+"""
+    line = [*([*SCRATCH, "--"] if is_command else ["env", "-u", "MCOMP_CONFIG"]), sys.executable, "-c", job]
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
+    with subprocess.Popen(line, text=True, **pipes) as creator:
+        creator.stdout.readline()
+        for process in [psutil.Process(creator.pid), *psutil.Process(creator.pid).children(recursive=True)]:
+            process.send_signal(signal.SIGUSR1)
+        assert creator.communicate("\n", TIMEOUT)[0] == "b'kept'\n"
+
+
 def test_a_killed_command_ends_its_job():
     line = [*SCRATCH, "--", "sh", "-c", 'echo "$MCOMP_CONFIG"; exec sleep 600']
     with subprocess.Popen(line, stdout=subprocess.PIPE, text=True) as creator:
@@ -135,17 +173,51 @@ def test_a_killed_command_ends_its_job():
     wait_until(lambda: not remains(config))
 
 
-def test_two_workers_of_dask_fill_an_array(cluster):
+@pytest.fixture(scope="module")
+def client(cluster):
+    options = {"n_workers": 2, "threads_per_worker": 1, "dashboard_address": None}
+    with LocalCluster(**options) as workers, Client(workers) as client:
+        yield client
+
+
+def defaults_of_workers(client):
+    return set(client.run(lambda: (mcomp._default.name, os.environ["MCOMP_CONFIG"])).values())
+
+
+def test_two_workers_of_dask_fill_an_array(cluster, client):
     def fill(row):
         mcomp.attach("rows")[row] = mcomp.get("values")[row]
 
-    options = {"n_workers": 2, "threads_per_worker": 1, "dashboard_address": None}
-    with LocalCluster(**options) as workers, Client(workers) as client:
-        with mcomp.scratch(size="1MiB", on=client) as own:
-            assert len(own.status()) == 1
-            rows = mcomp.create("rows", (2, 3))
-            mcomp.put("values", [7, 8])
-            client.gather([client.submit(fill, row, workers=[worker]) for row, worker in enumerate(client.nthreads())])
-            assert client.submit(np.sum, rows).result() == 45
-        assert not remains(own.config)
-        assert set(client.run(lambda: mcomp._default.name).values()) == {cluster.name}
+    with mcomp.scratch(size="1MiB", on=client) as own:
+        assert len(own.status()) == 1
+        rows = mcomp.create("rows", (2, 3))
+        mcomp.put("values", [7, 8])
+        client.gather([client.submit(fill, row, workers=[worker]) for row, worker in enumerate(client.nthreads())])
+        assert client.submit(np.sum, rows).result() == 45
+        saved = mcomp.snapshot()
+        assert client.submit(np.sum, saved["rows"]).result() == 45
+    assert not remains(own.config)
+    assert defaults_of_workers(client) == {(cluster.name, cluster.config)}
+    # The temporary file is deleted, but open.
+    assert not os.path.exists(saved.path)
+    assert saved["rows"][1, 2] == 8
+
+
+def test_a_snapshot_outlasts_its_cluster_also_on_workers(client, tmp_path):
+    with mcomp.scratch(2, "1MiB", on=client, snapshots=tmp_path) as own:
+        mcomp.put("rows", np.ones((4, 1024)), split=True)
+        saved = own.snapshot()
+        assert client.submit(lambda saved: saved.restore("rows", to="copy"), saved).result() == ["copy"]
+        assert own.ls() == ["copy", "rows"]
+    assert client.submit(lambda saved: saved["rows"][...].sum(), saved).result() == 4096
+    assert mcomp.open_snapshot(saved.path, unsigned=True)["rows"].to_dask().sum().compute() == 4096
+    with pytest.raises(ValueError, match=own.name):
+        pickle.loads(pickle.dumps(saved)).restore("rows")
+
+
+def test_workers_of_dask_forget_the_cluster_of_a_killed_creator(cluster, client):
+    code = "import distributed; print(mcomp.scratch(size='1MiB', on=distributed.Client(sys.argv[1])).config); input()"
+    with program(code, client.scheduler.address) as creator:
+        config = creator.stdout.readline().strip()
+        assert {path for _, path in defaults_of_workers(client)} == {config}
+    wait_until(lambda: defaults_of_workers(client) == {(cluster.name, cluster.config)} and not remains(config))

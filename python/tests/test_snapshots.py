@@ -271,6 +271,16 @@ def test_a_full_server_sends_an_array_elsewhere(saved):
     assert np.array_equal(mcomp.get("moved"), GRID)
 
 
+def test_names_fit_into_the_memory_that_they_had():
+    # The first one reaches into the second server.
+    for name, mebibytes in [("z", 24), ("a", 4), ("b", 12)]:
+        mcomp.create(name, mebibytes << 20, "u1")
+    saved = mcomp.snapshot()
+    for name in saved:
+        mcomp.remove(name)
+    assert saved.restore("") == ["a", "b", "z"]
+
+
 def test_a_rejected_restore_changes_nothing(saved):
     with pytest.raises(FileNotFoundError, match="simulation/"):
         saved.restore("simulation/")

@@ -29,7 +29,8 @@ const PART_BYTES: u64 = 4 << 20;
 #[derive(Debug)]
 pub struct PrefixRestore<'a> {
     dataset: &'a Dataset,
-    /// At least one, in the order of names.
+    /// At least one, in the order of their addresses. In another order, a small draft could divide the free memory that a
+    /// large one needs. The reads of the file ascend too.
     items: Vec<Item<'a>>,
 }
 
@@ -64,6 +65,7 @@ impl<'a> PrefixRestore<'a> {
             let wanted = format!("name that begins with {prefix:?}");
             return Err(SnapshotError::NotSaved { path: dataset.path().to_owned(), wanted });
         }
+        items.sort_by_key(|item| item.saved.ranges().map(|(addr, _)| addr).min());
         let publications: Vec<_> = items.iter().map(|item| item.publication(item.saved)).collect();
         Session::check_publications(&publications)?;
         Ok(PrefixRestore { dataset, items })
@@ -71,7 +73,7 @@ impl<'a> PrefixRestore<'a> {
 
     /// The names after the restore, in ascending order.
     pub fn names(&self) -> impl Iterator<Item = &str> {
-        self.items.iter().map(|item| item.target.as_str())
+        self.items.iter().map(|item| item.target.as_str()).collect::<BTreeSet<_>>().into_iter()
     }
 
     /// Bytes of all names together.

@@ -52,6 +52,7 @@ COPIES = [
     np.unique,
     lambda m: np.concatenate([m, m]),
     lambda m: np.roll(m, 1),
+    lambda m: np.meshgrid(m[0], m[1, :3])[0],
 ]
 
 

@@ -145,10 +145,12 @@ def _place(array: MappedArray) -> _Place | None:
     if base is None or array.size == 0:
         return None
     source, memory = base._origin
-    offset = array.__array_interface__["data"][0] - memory.__array_interface__["data"][0]
+    # `flags.writeable` would warn for the results of `np.broadcast_arrays`.
+    address, is_read_only = array.__array_interface__["data"]
+    offset = address - memory.__array_interface__["data"][0]
     if not 0 <= offset < memory.size:
         return None
-    return _Place(source, "r+" if array.flags.writeable else "r", array.dtype, array.shape, array.strides, offset)
+    return _Place(source, "r" if is_read_only else "r+", array.dtype, array.shape, array.strides, offset)
 
 
 def _plain_if_copy(result: Any) -> Any:

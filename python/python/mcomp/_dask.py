@@ -55,8 +55,8 @@ def without_shards(array: Array, chunks: Any) -> dask.array.Array:
 class _Anchor:
     """The input of one chunk. It reports the size of that chunk, because a read on another machine moves as many bytes.
 
-    The scheduler weighs this size before it lets an idle worker steal a task. A worker that is short of memory spills anchors
-    first, which costs little.
+    The scheduler weighs this size before it lets an idle worker steal a task. A worker that is short of memory spills
+    anchors first, which costs little.
     """
 
     pickled: bytes

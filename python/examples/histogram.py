@@ -31,7 +31,7 @@ def main(folder):
         print("in the cluster:", density.to_dask().sum().compute())
         path = mcomp.snapshot().path
 
-    # The secret that has signed the file has ended with the cluster.
+    # The file needs no cluster. The secret that has signed it is gone.
     saved = mcomp.open_snapshot(path, unsigned=True)
     print("in the file:", saved["density"][:].sum())
 

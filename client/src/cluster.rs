@@ -512,7 +512,7 @@ pub(crate) fn bytes_of(part: ServerRange, at: u64, data: &[u8]) -> &[u8] {
 }
 
 #[cold]
-fn immutable(allocation: &Allocation) -> Error {
+pub(crate) fn immutable(allocation: &Allocation) -> Error {
     let name = allocation.name.as_deref().unwrap_or_default();
     Error::Usage(format!("{name:?} is immutable: replace it as a whole, as Python's put(replace=True) does"))
 }

@@ -20,6 +20,11 @@ use mcomp_wire::meta::Allocation;
 /// The label comes with [`Session::publish`](crate::Session::publish), after the bytes. Plain addresses are not checked.
 pub const IMMUTABLE: (&str, &str) = ("access", "immutable");
 
+/// Whether an allocation has the label [`IMMUTABLE`].
+pub(crate) fn is_immutable(allocation: &Allocation) -> bool {
+    allocation.labels.iter().any(|(key, value)| (key.as_str(), value.as_str()) == IMMUTABLE)
+}
+
 /// In place of a value of `ended`: no server has confirmed the allocation yet.
 const UNCONFIRMED: u64 = u64::MAX;
 
@@ -51,7 +56,7 @@ impl Handle {
         let is_ready_on = |server| is_ready || servers.binary_search(&server).is_err();
         let part = |server| Part { is_ready: is_ready_on(server).into(), confirmed: UNCONFIRMED.into() };
         let (first_server, last_server) = (servers[0], servers[servers.len() - 1]);
-        let is_immutable = allocation.labels.iter().any(|(key, value)| (key.as_str(), value.as_str()) == IMMUTABLE);
+        let is_immutable = is_immutable(&allocation);
         Handle {
             is_immutable,
             allocation,

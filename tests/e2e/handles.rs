@@ -4,7 +4,7 @@ use std::io::{Read, Seek, SeekFrom};
 use std::time::Duration;
 
 use mcomp_client::meta::{Allocation, AllocationSpec};
-use mcomp_client::{AtomicOp, BatchOutcome, Cluster as Client, Error, Session, Status};
+use mcomp_client::{AtomicOp, BatchOutcome, Cluster as Client, Error, IMMUTABLE, Session, Status};
 use mcomp_wire::{Generation, Kind, Request, Role, flags};
 
 use crate::harness::{Cluster, Setup, TIMEOUT, wait_until};
@@ -295,4 +295,18 @@ fn the_server_checks_the_generation_of_a_frame() {
     assert_eq!(status(Kind::Read, &u64::MAX.to_le_bytes()), Status::Busy, "the server may be late");
     assert_eq!(status(Kind::Read, &[0; 8]), Status::Malformed);
     assert_eq!(status(Kind::Status, &live), Status::Malformed);
+}
+
+#[test]
+fn an_immutable_allocation_keeps_its_size() {
+    let cluster = Setup::new(1, "64KiB").start_servers();
+    let client = cluster.client();
+    let session = client.session().expect("a session");
+    let labels = vec![(IMMUTABLE.0.to_owned(), IMMUTABLE.1.to_owned())];
+    let spec = AllocationSpec { size: 256, labels, ..AllocationSpec::default() };
+    let Allocation { addr, generation, .. } = session.allocate(spec).expect("space");
+    for (size, generation) in [(8, None), (8192, Some(generation))] {
+        assert_eq!(session.resize(addr, size, generation).expect_err("it is immutable").kind(), "usage");
+    }
+    assert_eq!(client.allocation_at(addr).expect("no fault").map(|found| found.size), Some(256));
 }

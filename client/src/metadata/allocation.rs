@@ -7,7 +7,8 @@ use mcomp_wire::meta::{Allocation, AllocationSpec, Command, Fence, Publication, 
 use mcomp_wire::{Kind, Status, control, limits};
 
 use super::{Session, TIMEOUT};
-use crate::handle::Handle;
+use crate::cluster::immutable;
+use crate::handle::{Handle, is_immutable};
 use crate::layout::Located;
 use crate::{Cluster, Error, Outcome};
 
@@ -175,8 +176,13 @@ impl Session {
     /// Handles fail after a move, and after the allocation has shrunk.
     /// Writes by others during the move may be lost. New bytes are zero, unless a program has written behind the end of the
     /// allocation. An allocation that a program maps neither moves nor shrinks: that fails with [`Status::Locked`].
-    /// The size of a split allocation is fixed: a change fails with [`Status::Invalid`].
+    /// The size of a split allocation is fixed: a change fails with [`Status::Invalid`]. So is that of an
+    /// [immutable](crate::IMMUTABLE) one, with [`Error::Usage`].
     pub fn resize(&self, addr: u64, size: u64, generation: Option<u64>) -> Result<Allocation, Error> {
+        let old = self.cluster().peek_allocation_at(addr)?;
+        if let Some(old) = old.filter(|old| is_meant(old, addr, generation) && is_immutable(old)) {
+            return Err(immutable(&old));
+        }
         match self.allocation_command(Command::Resize { addr, size, generation }) {
             Ok(allocation) => self.cluster().await_ready(allocation),
             Err(Error::Metadata { status: Status::Full, .. }) => self.move_allocation(addr, size, generation),
@@ -201,8 +207,7 @@ impl Session {
         let cluster = self.cluster();
         let missing =
             || Error::Metadata { status: Status::NotFound, message: format!("nothing is allocated at {addr}") };
-        let is_meant = |old: &Allocation| old.addr == addr && generation.is_none_or(|meant| old.generation == meant);
-        let old = cluster.allocation_at(addr)?.filter(is_meant).ok_or_else(missing)?;
+        let old = cluster.allocation_at(addr)?.filter(|old| is_meant(old, addr, generation)).ok_or_else(missing)?;
         cluster.open_allocation(&old)?.copy_into(0, &cluster.open_allocation(new)?, 0, old.size.min(new.size))?;
         let replaced =
             self.allocation_command(Command::Replace { from: addr, to: new.addr, generation: new.generation })?;
@@ -345,4 +350,9 @@ impl Cluster {
             }
         }
     }
+}
+
+/// Whether an allocation begins at `addr`, and has the generation if one is given.
+fn is_meant(allocation: &Allocation, addr: u64, generation: Option<u64>) -> bool {
+    allocation.addr == addr && generation.is_none_or(|meant| allocation.generation == meant)
 }

@@ -4,22 +4,15 @@
 //! only one. [`crate::pipeline`] repeats a request that a restart has interrupted. This module waits for a server that is down
 //! before a round.
 
-use std::sync::Arc;
 use std::time::Instant;
 
 use mcomp_pager::mapped_address;
-use mcomp_wire::{AccumulateOp, Accumulation, ElementType, Kind, limits};
+use mcomp_wire::{AccumulateOp, Accumulation, ElementType, Kind};
 
 use crate::pipeline::pause;
-use crate::plan::{Frame, Part, Plan};
+use crate::plan::{Frame, Plan, Share};
 use crate::request::OutgoingRequest;
 use crate::{Cluster, Error};
-
-/// Replicated blocks that all calls of a process have in flight for one home server. The calls share them equally, so that many
-/// threads do not delay the replies beyond the timeout of a replica.
-const SHARED_BLOCKS: usize = 1024;
-/// Replicated blocks that each call may have in any case.
-const MIN_BLOCKS: usize = 16;
 
 impl Cluster {
     /// Combines the elements from each address on with those of its slice, which are little-endian.
@@ -73,28 +66,19 @@ impl Cluster {
     fn accumulate_planned(
         &self,
         accumulation: Accumulation,
-        mut plan: Plan,
+        plan: Plan,
         buffers: &[(u64, &[u8])],
     ) -> Result<(), Error> {
-        let is_replicated = self.replicas() > 1;
-        if is_replicated {
-            plan.sort_by_block();
-        }
-        let mut rest: Vec<&[Part]> = plan.parts.iter().map(Vec::as_slice).collect();
-        let (calls, mut is_partly_done) = (self.begin_accumulation(), false);
-        loop {
-            let max_blocks = is_replicated.then(|| MIN_BLOCKS.max(SHARED_BLOCKS / (Arc::strong_count(&calls) - 1)));
-            let frames = rest.iter_mut().map(|parts| Frame::take(parts, limits::MAX_ACCUMULATE_RANGES, max_blocks));
-            let round: Vec<(u32, Frame<'_>)> = (0..).zip(frames).filter(|(_, frame)| !frame.parts.is_empty()).collect();
-            let Some((first, _)) = round.first() else { return Ok(()) };
-            let share =
-                |(server, frame): &(u32, Frame<'_>)| (*server, [request_of(frame, accumulation, buffers)].into_iter());
-            match self.patiently(|| self.call_many(round.iter().map(share), &mut |_, _, _: &[u8]| Ok(()))) {
-                Ok(()) => is_partly_done = true,
-                Err(error) if is_partly_done => return Err(self.pool(*first).label().partly_done(error)),
-                Err(error) => return Err(error),
-            }
-        }
+        let request = |frame: &Frame<'_>| {
+            let mut body = Vec::new();
+            accumulation.emit(&frame.ranges(), &mut body);
+            frame.append_data(buffers, &mut body);
+            OutgoingRequest::from_bytes(0, Kind::Accumulate, body, 0, true)
+        };
+        self.in_rounds(Kind::Accumulate, plan, |round: &[Share<'_>]| {
+            let shares = || round.iter().map(|(server, frames)| (*server, frames.iter().map(request)));
+            self.patiently(|| self.call_many(shares(), &mut |_, _, _: &[u8]| Ok(())))
+        })
     }
 
     /// Repeats a step until the timeout, as long as it has no effect because a server is down or starts.
@@ -119,11 +103,4 @@ fn check_elements(element: ElementType, mut ranges: impl Iterator<Item = (u64, u
             Err(Error::Usage(format!("{len} bytes end within an element of type {element}: use a multiple of {size}")))
         }
     }
-}
-
-fn request_of(frame: &Frame<'_>, accumulation: Accumulation, buffers: &[(u64, &[u8])]) -> OutgoingRequest<'static> {
-    let mut body = Vec::new();
-    accumulation.emit(&frame.ranges(), &mut body);
-    frame.append_data(buffers, &mut body);
-    OutgoingRequest::from_bytes(0, Kind::Accumulate, body, 0, true)
 }

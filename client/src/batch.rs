@@ -11,6 +11,7 @@ use mcomp_wire::{AtomicOp, Request, ServerRange, Status, limits};
 use crate::atomics::aligned_word;
 use crate::cluster::{MAX_PART, bytes_of, zeros};
 use crate::pipeline::Pipeline;
+use crate::scattered::is_scattered;
 use crate::transfer::{OnFailure, run_pipelines};
 use crate::{Cluster, Error, Exchanged, Exchanged16};
 
@@ -316,32 +317,56 @@ fn send(cluster: &Cluster, reconnect_epoch: u32, frames: &[BatchFrame<'_>], prog
     }
 }
 
-/// Sends the frames to replicas, one after the other. Then sends the items that need another replica, each on its own.
+/// Sends the frames to replicas, one after the other.
 fn run_replicated(handles: &BatchHandles<'_>, frames: &[BatchFrame<'_>], progress: &mut BatchProgress<'_>) {
-    let cluster = handles.of_batch();
     for frame in frames {
-        let (home, label) = (frame.server(), cluster.pool(frame.server()).label());
-        let mut whole = frame.request(0);
-        let mut retries = Vec::new();
-        let result = cluster.call_replicas(home, &mut whole, false, &mut |_, _, body: &[u8]| {
-            frame.take_reply(body, progress, label, Some(&mut retries))
-        });
-        let may_be_done = result.unwrap_or_else(|error| {
+        if is_scattered(frame.part_count()) {
+            send_in_slices(handles, frame, progress);
+        } else if let Err(error) = send_to_replicas(handles, frame, progress) {
             frame.fail(progress, &error);
-            false
-        });
-        for RetryPart { index, status } in retries {
-            // An item with an expired id gets a new one, unless an earlier replica may have executed the item.
-            let retry_id = whole.retry_id.filter(|_| status != Status::RetryExpired || may_be_done);
-            let mut reply = Vec::new();
-            let mut request = frame.request_of_part(index, retry_id);
-            let may_be_done = may_be_done || status == Status::Unknown;
-            let handle = handles.get(frame.handle_of(index));
-            let result = handle.call_replicas(home, &mut request, may_be_done, &mut |_, _, body: &[u8]| {
-                reply.extend_from_slice(body);
-                Ok(())
-            });
-            frame.finish_part(index, result.map(|_| reply), progress, label);
         }
     }
+}
+
+/// Sends a [scattered](crate::scattered) frame, of which each item counts as one block. An error ends the whole frame, so
+/// that the call does not wait for one timeout after the other.
+fn send_in_slices(handles: &BatchHandles<'_>, frame: &BatchFrame<'_>, progress: &mut BatchProgress<'_>) {
+    let call = handles.of_batch().scattered_calls().begin();
+    let (mut start, count) = (0, frame.part_count());
+    while start < count {
+        let end = count.min(start + call.max_blocks());
+        if let Err(error) = send_to_replicas(handles, &frame.slice(start..end), progress) {
+            return frame.slice(start..count).fail(progress, &error);
+        }
+        start = end;
+    }
+}
+
+/// Sends a frame to a replica. Then sends the items that need another replica, each on its own.
+fn send_to_replicas(
+    handles: &BatchHandles<'_>,
+    frame: &BatchFrame<'_>,
+    progress: &mut BatchProgress<'_>,
+) -> Result<(), Error> {
+    let cluster = handles.of_batch();
+    let (home, label) = (frame.server(), cluster.pool(frame.server()).label());
+    let mut whole = frame.request(0).with_ranges(frame.part_count());
+    let mut retries = Vec::new();
+    let may_be_done = cluster.call_replicas(home, &mut whole, false, &mut |_, _, body: &[u8]| {
+        frame.take_reply(body, progress, label, Some(&mut retries))
+    })?;
+    for RetryPart { index, status } in retries {
+        // An item with an expired id gets a new one, unless an earlier replica may have executed the item.
+        let retry_id = whole.retry_id.filter(|_| status != Status::RetryExpired || may_be_done);
+        let mut reply = Vec::new();
+        let mut request = frame.request_of_part(index, retry_id);
+        let may_be_done = may_be_done || status == Status::Unknown;
+        let handle = handles.get(frame.handle_of(index));
+        let result = handle.call_replicas(home, &mut request, may_be_done, &mut |_, _, body: &[u8]| {
+            reply.extend_from_slice(body);
+            Ok(())
+        });
+        frame.finish_part(index, result.map(|_| reply), progress, label);
+    }
+    Ok(())
 }

@@ -21,6 +21,7 @@ use crate::metadata_pool::MetadataPool;
 use crate::pipeline::Pipeline;
 use crate::pool::{Pool, PooledConnection};
 use crate::request::{OutgoingRequest, ReplySink};
+use crate::scattered::ScatteredCalls;
 use crate::servers::Servers;
 use crate::transfer::{OnFailure, combined_result, run_pipelines, run_single};
 use crate::{Error, Options};
@@ -328,9 +329,8 @@ impl Cluster {
         &self.servers().metadata_pool
     }
 
-    /// Counts an accumulation as in progress until the result is dropped.
-    pub(crate) fn begin_accumulation(&self) -> Arc<()> {
-        Arc::clone(&self.servers().accumulations)
+    pub(crate) fn scattered_calls(&self) -> &ScatteredCalls {
+        &self.servers().scattered_calls
     }
 
     pub(crate) fn refresh_limiter(&self) -> &RefreshLimiter {

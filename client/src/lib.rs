@@ -123,6 +123,7 @@ mod options;
 mod place;
 mod reconnect_epoch;
 mod retry_ids;
+mod scattered;
 mod staging;
 
 // Connections to one server.

@@ -440,10 +440,13 @@ pub(crate) fn checked_body<'b>(pool: &Pool, request: &OutgoingRequest<'_>, body:
     Err(pool.label().protocol(format!("its reply to a {} request has {} bytes", request.kind, body.len())))
 }
 
-/// Timeout of one replica, for a request. A small accumulation may change many blocks, so its length says little.
+/// Timeout of one replica, for a request. The length of a scattered request says little about its work.
+///
+/// Each accumulation gets the long timeout too, because many clients often add to the same few blocks.
 pub(crate) fn replica_timeout(request: &OutgoingRequest<'_>) -> Duration {
     let (request_len, reply_len) = request.frame_lens();
-    let base = if request.kind == Kind::Accumulate { PATIENT_TIMEOUT } else { REPLICA_TIMEOUT };
+    let is_slow = request.is_scattered || request.kind == Kind::Accumulate;
+    let base = if is_slow { PATIENT_TIMEOUT } else { REPLICA_TIMEOUT };
     base + Duration::from_micros((request_len + reply_len) as u64 * 1_000_000 / MIN_BYTES_PER_SECOND)
 }
 

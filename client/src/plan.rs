@@ -3,8 +3,8 @@
 //! A range is cut only at the border of a block, so its part in each block stays atomic. A plan allocates no memory for
 //! a single range.
 //!
-//! Replicas exchange a whole block for each block that a request changes. So such a call is sorted by block, and each of its
-//! frames has few blocks. The parts of each block keep their order.
+//! Replicas exchange a whole block for each block that a request changes. So a scattered call is sorted by block, and each
+//! of its frames has few blocks. The parts of each block keep their order.
 
 use std::ops::Range;
 
@@ -74,12 +74,12 @@ impl Plan {
     }
 
     /// The frames of READV or WRITEV for all servers that have parts, in rising order of servers.
-    pub(crate) fn shares(&self, max_blocks: Option<usize>) -> Vec<Share<'_>> {
+    pub(crate) fn shares(&self) -> Vec<Share<'_>> {
         let mut shares = Vec::new();
         for (server, parts) in (0..).zip(&self.parts).filter(|(_, parts)| !parts.is_empty()) {
             let (mut rest, mut frames) = (&parts[..], Vec::new());
             while !rest.is_empty() {
-                frames.push(Frame::take(&mut rest, limits::MAX_RANGES, max_blocks));
+                frames.push(Frame::take(&mut rest, limits::MAX_RANGES, None));
             }
             shares.push((server, frames));
         }
@@ -125,11 +125,6 @@ impl<'p> Frame<'p> {
     /// Address and length of each part.
     pub(crate) fn ranges(&self) -> Vec<(u64, u64)> {
         self.parts.iter().map(|part| (part.addr, part.len as u64)).collect()
-    }
-
-    /// Whether this frame ends in the block in which the next one begins. The plan is sorted by block.
-    pub(crate) fn shares_block_with(&self, next: &Frame<'_>) -> bool {
-        self.parts.last().map(Part::block) == next.parts.first().map(Part::block)
     }
 
     /// The list of ranges, as READV and WRITEV have it.

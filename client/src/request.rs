@@ -6,6 +6,7 @@ use mcomp_pager::mapped_address;
 use mcomp_wire::replica::RetryId;
 use mcomp_wire::{HEADER_LEN, Kind, Request, limits};
 
+use crate::scattered::is_scattered;
 use crate::{Error, staging};
 
 /// Larger bodies are sent from where they are. Copying a smaller one costs less than a second buffer in the system call.
@@ -33,6 +34,8 @@ pub(crate) struct OutgoingRequest<'a> {
     pub(crate) retry_id: Option<RetryId>,
     /// Whether a replica may have executed the request under `retry_id`.
     pub(crate) is_repeated: bool,
+    /// Whether a replica may let the request wait: see [`crate::scattered`].
+    pub(crate) is_scattered: bool,
     reply_len: usize,
     body: RequestBody<'a>,
 }
@@ -99,7 +102,21 @@ impl<'a> OutgoingRequest<'a> {
     }
 
     fn with_body(tag: u64, kind: Kind, body: RequestBody<'a>, reply_len: usize, modifies: bool) -> OutgoingRequest<'a> {
-        OutgoingRequest { tag, kind, modifies, retry_id: None, is_repeated: false, reply_len, body }
+        OutgoingRequest {
+            tag,
+            kind,
+            modifies,
+            retry_id: None,
+            is_repeated: false,
+            is_scattered: false,
+            reply_len,
+            body,
+        }
+    }
+
+    /// Notes the number of ranges or items in the body.
+    pub(crate) fn with_ranges(self, ranges: usize) -> OutgoingRequest<'a> {
+        OutgoingRequest { is_scattered: is_scattered(ranges), ..self }
     }
 
     /// Bytes of the request frame and of the reply frame.

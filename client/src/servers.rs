@@ -8,6 +8,7 @@ use crate::metadata_pool::MetadataPool;
 use crate::pool::Pool;
 use crate::reconnect_epoch::ReconnectEpoch;
 use crate::same_cluster::SameCluster;
+use crate::scattered::ScatteredCalls;
 use crate::{Error, Options};
 
 /// Connections to all servers, and what this process knows of them.
@@ -20,8 +21,7 @@ pub(crate) struct Servers {
     pub(crate) metadata_pool: MetadataPool,
     pub(crate) refresh_limiter: RefreshLimiter,
     pub(crate) same_cluster: SameCluster,
-    /// Each accumulation in progress holds a clone.
-    pub(crate) accumulations: Arc<()>,
+    pub(crate) scattered_calls: ScatteredCalls,
 }
 
 impl Servers {
@@ -38,7 +38,7 @@ impl Servers {
             metadata_pool: MetadataPool::new(options.space.n()),
             refresh_limiter: RefreshLimiter::default(),
             same_cluster: SameCluster::new(&options),
-            accumulations: Arc::default(),
+            scattered_calls: ScatteredCalls::default(),
         })
     }
 
@@ -54,7 +54,7 @@ impl Servers {
             metadata_pool: MetadataPool::new(self.pools.len() as u32),
             refresh_limiter: RefreshLimiter::default(),
             same_cluster: SameCluster::new(self.pools[0].options()),
-            accumulations: Arc::default(),
+            scattered_calls: ScatteredCalls::default(),
         }
     }
 

@@ -77,7 +77,7 @@ impl Cluster {
         let counter = counters.locate_atomic(signal.addr, 8)?;
         let label = counters.pool(counter.server).label();
         if cluster.shares_frames_with(&counters)
-            && let [(server, frames)] = &cluster.plan_runs(offsets, len, data.len())?.shares(None)[..]
+            && let [(server, frames)] = &cluster.plan_runs(offsets, len, data.len())?.shares()[..]
             && let [frame] = &frames[..]
             && *server == counter.server
         {

@@ -3,25 +3,27 @@
 //! All ranges are checked first. All servers then get their frames at once.
 //!
 //! The later of two overlapping writes wins. One server executes its frames in order. Replicas do not, because an earlier frame
-//! may be repeated at another replica. So if a replicated block is in two frames, the call sends its frames in rounds.
+//! may be repeated at another replica. So with replicas, overlapping frames are sent in rounds, one after the other.
+//!
+//! The same holds for [scattered](crate::scattered) frames. Their parts are sorted by block, so that a round has few blocks.
+//! The parts of each block keep their order.
 
 use std::ops::Range;
 
 use mcomp_pager::{is_mapped_read_only, mapped_address};
-use mcomp_wire::{Kind, ServerRange};
+use mcomp_wire::{Kind, ServerRange, limits};
 
 use crate::cluster::{MAX_PART, zeros};
 use crate::plan::{Frame, Part, Plan, Share};
 use crate::request::OutgoingRequest;
+use crate::scattered::{ScatteredCall, is_scattered};
 use crate::{Cluster, Error};
-
-/// Maximum number of replicated blocks that a frame changes. The timeout of a replica follows only the length of the frame.
-const MAX_REPLICATED_BLOCKS: usize = 64;
 
 impl Cluster {
     /// Reads a run of `len` bytes from each offset. `into` gets the runs one after the other.
     ///
-    /// Up to 4,096 runs and 1 MiB for each server take one round trip. The part of a run in one block is read atomically.
+    /// Up to 4,096 runs and 1 MiB for each server take one round trip; with replicas, in up to 1,024 blocks, which
+    /// the threads of a process share. The part of a run in one block is read atomically.
     /// `into` may lie in a [`Mapping`](crate::Mapping), also in one of the same bytes.
     ///
     /// ```no_run
@@ -111,7 +113,7 @@ impl Cluster {
         let reconnect_epoch = self.reconnect_epoch()?;
         let read = self
             .read_from_segments(&mut plan, buffers)
-            .and_then(|()| self.read_from_servers(&plan, buffers))
+            .and_then(|()| self.read_from_servers(plan, buffers))
             .and_then(|()| self.check_epoch(reconnect_epoch));
         read.inspect_err(|_| buffers.iter_mut().for_each(|(_, buffer)| self.discard_read(buffer)))
     }
@@ -131,11 +133,19 @@ impl Cluster {
         Ok(())
     }
 
-    fn read_from_servers(&self, plan: &Plan, buffers: &mut [(u64, &mut [u8])]) -> Result<(), Error> {
-        let frames = plan.shares(None);
+    fn read_from_servers(&self, plan: Plan, buffers: &mut [(u64, &mut [u8])]) -> Result<(), Error> {
+        let frames = plan.shares();
+        if self.replicas() == 1 || !frames.iter().any(has_scattered_frame) {
+            return self.read_frames(&frames, buffers);
+        }
+        self.in_rounds(Kind::ReadV, plan, |round| self.read_frames(round, buffers))
+    }
+
+    fn read_frames(&self, frames: &[Share<'_>], buffers: &mut [(u64, &mut [u8])]) -> Result<(), Error> {
         let shares = frames.iter().map(|(server, frames)| {
             let requests = frames.iter().zip(0..).map(|(frame, tag)| {
                 OutgoingRequest::from_bytes(tag, Kind::ReadV, frame.encode_ranges(), frame.total, false)
+                    .with_ranges(frame.parts.len())
             });
             (*server, requests)
         });
@@ -149,43 +159,64 @@ impl Cluster {
         })
     }
 
-    fn write_planned(&self, mut plan: Plan, buffers: &[(u64, &[u8])]) -> Result<(), Error> {
+    fn write_planned(&self, plan: Plan, buffers: &[(u64, &[u8])]) -> Result<(), Error> {
         self.check_mutable()?;
-        let is_replicated = self.replicas() > 1;
-        if is_replicated {
-            plan.sort_by_block();
+        let frames = plan.shares();
+        let needs_rounds = |share: &Share<'_>| has_scattered_frame(share) || share.1.len() > 1 && has_overlap(&share.1);
+        if self.replicas() == 1 || !frames.iter().any(needs_rounds) {
+            return self.write_frames(&frames, buffers);
         }
-        let shares = plan.shares(is_replicated.then_some(MAX_REPLICATED_BLOCKS));
-        if !is_replicated || !shares.iter().any(has_block_twice) {
-            return self.write_frames(shares.iter().map(|(server, frames)| (*server, &frames[..])), buffers);
-        }
-        let (pinned, label) = (self.pin_epoch()?, self.pool(shares[0].0).label());
-        let rounds = shares.iter().map(|(_, frames)| frames.len()).max().unwrap_or(0);
-        for round in 0..rounds {
-            let frames = shares.iter().filter_map(|(server, frames)| Some((*server, frames.get(round..=round)?)));
-            let written = pinned.write_frames(frames, buffers);
-            written.map_err(|error| if round > 0 { label.partly_done(error) } else { error })?;
-        }
-        Ok(())
+        let pinned = self.pin_epoch()?;
+        pinned.in_rounds(Kind::WriteV, plan, |round| pinned.write_frames(round, buffers))
     }
 
-    fn write_frames<'f>(
-        &self,
-        shares: impl Iterator<Item = (u32, &'f [Frame<'f>])>,
-        buffers: &[(u64, &[u8])],
-    ) -> Result<(), Error> {
+    fn write_frames(&self, frames: &[Share<'_>], buffers: &[(u64, &[u8])]) -> Result<(), Error> {
         // Each body is built just before it is sent, so copies exist only of the frames in flight.
         let request = |frame: &Frame<'_>| {
             let mut body = frame.encode_ranges();
             frame.append_data(buffers, &mut body);
-            OutgoingRequest::from_bytes(0, Kind::WriteV, body, 0, true)
+            OutgoingRequest::from_bytes(0, Kind::WriteV, body, 0, true).with_ranges(frame.parts.len())
         };
-        let shares = shares.map(|(server, frames)| (server, frames.iter().map(request)));
+        let shares = frames.iter().map(|(server, frames)| (*server, frames.iter().map(request)));
         self.call_many(shares, &mut |_, _, _: &[u8]| Ok(()))
+    }
+
+    /// Calls `send` with at most one frame of this kind for each server, until all parts are done.
+    pub(crate) fn in_rounds(
+        &self,
+        kind: Kind,
+        mut plan: Plan,
+        mut send: impl FnMut(&[Share<'_>]) -> Result<(), Error>,
+    ) -> Result<(), Error> {
+        let max_ranges = if kind == Kind::Accumulate { limits::MAX_ACCUMULATE_RANGES } else { limits::MAX_RANGES };
+        let call = (self.replicas() > 1).then(|| self.scattered_calls().begin());
+        if call.is_some() {
+            plan.sort_by_block();
+        }
+        let mut rest: Vec<&[Part]> = plan.parts.iter().map(Vec::as_slice).collect();
+        let mut is_partly_done = false;
+        loop {
+            let max_blocks = call.as_ref().map(ScatteredCall::max_blocks);
+            let unfinished = (0..).zip(&mut rest).filter(|(_, parts)| !parts.is_empty());
+            let round: Vec<Share<'_>> =
+                unfinished.map(|(server, parts)| (server, vec![Frame::take(parts, max_ranges, max_blocks)])).collect();
+            let Some((first, _)) = round.first() else { return Ok(()) };
+            match send(&round) {
+                Ok(()) => is_partly_done = kind != Kind::ReadV,
+                Err(error) if is_partly_done => return Err(self.pool(*first).label().partly_done(error)),
+                Err(error) => return Err(error),
+            }
+        }
     }
 }
 
-/// Whether a block is in two frames of a share that is sorted by block.
-fn has_block_twice((_, frames): &Share<'_>) -> bool {
-    frames.windows(2).any(|pair| pair[0].shares_block_with(&pair[1]))
+fn has_scattered_frame((_, frames): &Share<'_>) -> bool {
+    frames.iter().any(|frame| is_scattered(frame.parts.len()))
+}
+
+/// Whether any two parts have a byte in common.
+fn has_overlap(frames: &[Frame<'_>]) -> bool {
+    let mut parts: Vec<&Part> = frames.iter().flat_map(|frame| frame.parts).collect();
+    parts.sort_unstable_by_key(|part| part.addr);
+    parts.windows(2).any(|pair| pair[0].addr + pair[0].len as u64 > pair[1].addr)
 }

@@ -18,7 +18,7 @@
 //! | `Shard` | the blocks of a shard, and the operations on them | `Timer`, `ReplicaSender`, `PendingRequest`, `FreeList`, `FullPages` |
 //! | `Timer::state`, `ReplicaSender::queue`, `PendingRequest::state` | deadlines; frames to send; results | nothing |
 //! | `Replicas::progress`, locks of `QuiesceGate`, `LocalPeers::segments` | progress of a rebuild; state of a cut; mapped segments | nothing |
-//! | `Throttle::blocks` | the number of blocks that accumulations change | nothing |
+//! | `Throttle::blocks` | the number of blocks of scattered requests | nothing |
 //! | `FreeList::items`, `FullPages` | unused memory; the history of all shards | nothing |
 
 mod block_buffer;

@@ -131,7 +131,7 @@ const MODULES: &[(&str, &str)] = &[
     ),
     (
         "client",
-        "error handle health lock reconnect_epoch retry_ids staging | layout options request segment | connection credentials plan | \
+        "error handle health lock reconnect_epoch retry_ids scattered staging | layout options request segment | connection credentials plan | \
          metadata_pool pool | added_servers pipeline same_cluster | servers transfer | cluster | atomics copy dedicated \
          metadata pager place placement range_io read replicated status stream vectored wait | accumulate barrier batch map \
          overlap signal | release",

@@ -39,6 +39,9 @@ mod late_servers;
 /// Clients of one busy block, without any fault.
 mod busy_blocks;
 
+/// Requests for many scattered blocks, without any fault.
+mod scattered;
+
 /// Restarts and kills beside a busy block leave no outcome unknown.
 mod restarts;
 

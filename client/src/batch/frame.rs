@@ -107,7 +107,7 @@ impl WriteData<'_> {
 }
 
 /// A write whose data is not copied before its frame is sent.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct LargeWrite<'a> {
     addr: u64,
     data: WriteData<'a>,
@@ -171,6 +171,26 @@ impl<'a> BatchFrame<'a> {
 
     pub(super) fn server(&self) -> u32 {
         self.server
+    }
+
+    /// Number of requests.
+    pub(super) fn part_count(&self) -> usize {
+        self.parts.len()
+    }
+
+    /// Returns some of the requests, at least one, as a frame that is ready to be sent.
+    pub(super) fn slice(&self, range: Range<usize>) -> BatchFrame<'a> {
+        let (start, end) = (self.parts[range.start].at, self.end_of(range.end - 1));
+        let parts = &self.parts[range.clone()];
+        let large = self.large.iter().filter(|(part, _)| range.contains(part));
+        BatchFrame {
+            parts: parts.iter().map(|part| ItemPart { at: part.at - start, ..*part }).collect(),
+            body: self.body[start..end].to_vec(),
+            large: large.map(|(part, write)| (part - range.start, write.clone())).collect(),
+            reply_len: parts.iter().map(|part| ITEM_HEADER + part.reply_len).sum(),
+            modifies: parts.iter().any(|part| part.modifies),
+            ..BatchFrame::new(self.server)
+        }
     }
 
     /// Whether a request of the frame may change memory.

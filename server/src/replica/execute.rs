@@ -20,6 +20,7 @@ use super::block_buffer::BlockBuffer;
 use super::block_contents::{AccumulatedParts, BlockContents, BlockOpReply, FencedOp, GENERATION, Op};
 use super::operations::{BlockOpResult, StartedOps};
 use super::retry_id::{Requester, retry_expired};
+use super::throttle::{Admitted, FEW};
 use super::{BlockOp, OP_TIMEOUT, Replicas};
 use crate::memory::{self, CheckItem, RequestError};
 
@@ -62,9 +63,9 @@ impl WriteResult {
 /// earlier ones, or the reply is not made from single blocks, or the request may have to wait before it begins.
 pub(crate) fn is_one_round(request: &Request<'_>) -> bool {
     match request {
+        Request::WriteV(ranges, _) => ranges.iter().len() <= FEW,
         Request::Read { .. }
         | Request::Write { .. }
-        | Request::WriteV(..)
         | Request::Fill { .. }
         | Request::Atomic { .. }
         | Request::Cas16 { .. } => true,
@@ -116,6 +117,8 @@ impl Replicas {
                 for (addr, len) in ranges.iter() {
                     parts.extend(self.parts(addr, len)?);
                 }
+                let blocks = parts.chunk_by(is_same_block).count();
+                let _admitted = self.admit(ranges.iter().len(), blocks.min(MAX_BLOCKS))?;
                 self.append(&parts, requester, out)
             }
             Request::Read { addr, len } => self.append(&self.parts(addr, len)?, requester, out),
@@ -139,16 +142,25 @@ impl Replicas {
             }
             Request::Accumulate(accumulation, ranges, operands) => {
                 let blocks = self.accumulated_parts(accumulation, ranges, operands)?.into_iter();
-                let _admitted =
-                    self.throttle.admit(blocks.len(), Instant::now() + OP_TIMEOUT).ok_or_else(unavailable)?;
+                let _admitted = self.admit(ranges.iter().len(), blocks.len())?;
                 let ops = blocks.map(|(block, parts)| (block, requester.write(Op::Accumulate(parts.into()))));
                 write_result(&self.run(ops, OP_TIMEOUT)).map(drop)
             }
-            Request::WriteV(..) | Request::Atomic { .. } | Request::Cas16 { .. } => {
+            Request::WriteV(ranges, _) => {
+                let ops = self.block_ops(request, requester)?;
+                let _admitted = self.admit(ranges.iter().len(), ops.len())?;
+                write_result(&self.run(ops, OP_TIMEOUT)).map(drop)
+            }
+            Request::Atomic { .. } | Request::Cas16 { .. } => {
                 let ops = self.block_ops(request, requester)?;
                 emit_result(request, requester, &self.run(ops, OP_TIMEOUT), out)
             }
         }
+    }
+
+    /// Waits until a request with so many ranges or items, and blocks, may begin.
+    fn admit(&self, ranges: usize, blocks: usize) -> Result<Admitted<'_>, RequestError> {
+        self.throttle.admit(ranges, blocks, Instant::now() + OP_TIMEOUT).ok_or_else(unavailable)
     }
 
     /// Begins a write of received bytes. Whole blocks stay in the buffer until they are stored.
@@ -207,7 +219,7 @@ impl Replicas {
         Ok(())
     }
 
-    /// Makes the operations of a request for which [`is_one_round`] holds.
+    /// Makes the operations of a vectored write, or of a request for which [`is_one_round`] holds.
     fn block_ops(&self, request: &Request<'_>, requester: Requester) -> Result<Vec<(u64, BlockOp)>, RequestError> {
         match *request {
             Request::Read { addr, len } => {
@@ -278,17 +290,20 @@ impl Replicas {
         })
     }
 
-    /// Reads parts and passes their bytes to `visit` in order, until it returns false.
+    /// Reads parts and passes their bytes to `visit` in order, until it returns false. Consecutive parts of one block share a
+    /// read.
     fn for_each_part(
         &self,
         parts: &[BlockPart],
         requester: Requester,
         mut visit: impl FnMut(&[u8]) -> bool,
     ) -> Result<(), RequestError> {
-        for some in parts.chunks(MAX_BLOCKS) {
-            let ops = some.iter().map(|part| (part.block, BlockOp::Read));
-            for (result, part) in self.run(ops, OP_TIMEOUT).iter().zip(some) {
-                if !visit(&contents_of(result, requester)?.bytes[part.within..part.within + part.len]) {
+        let blocks: Vec<&[BlockPart]> = parts.chunk_by(is_same_block).collect();
+        for some in blocks.chunks(MAX_BLOCKS) {
+            let ops = some.iter().map(|parts| (parts[0].block, BlockOp::Read));
+            for (result, parts) in self.run(ops, OP_TIMEOUT).iter().zip(some) {
+                let contents = contents_of(result, requester)?;
+                if !parts.iter().all(|part| visit(&contents.bytes[part.within..part.within + part.len])) {
                     return Ok(());
                 }
             }
@@ -366,7 +381,10 @@ impl Replicas {
             }
             if !is_one_round(&request) {
                 self.run_group(&mut group, requester, &mut message_bytes, out);
-                emit_item(&request, &mut message_bytes, out, |out| self.execute(&request, requester, check_item, out));
+                emit_item(&request, &mut message_bytes, out, |out| match group.is_rejected {
+                    true => Err(unavailable()),
+                    false => self.execute(&request, requester, check_item, out),
+                });
                 continue;
             }
             let ops = self.block_ops(&request, requester);
@@ -380,11 +398,17 @@ impl Replicas {
 
     /// Runs the operations of a group and appends the replies to its items.
     fn run_group(&self, group: &mut ItemGroup<'_>, requester: Requester, message_bytes: &mut usize, out: &mut Vec<u8>) {
-        let ItemGroup { items, ops, .. } = std::mem::take(group);
+        let ItemGroup { items, ops, blocks, is_rejected } = std::mem::take(group);
+        group.is_rejected = is_rejected;
         if items.is_empty() {
             return;
         }
-        let results = self.run(ops, OP_TIMEOUT);
+        let admitted = if is_rejected { None } else { self.admit(items.len(), blocks.len()).ok() };
+        group.is_rejected = admitted.is_none();
+        let results = match admitted {
+            Some(_admitted) => self.run(ops, OP_TIMEOUT),
+            None => vec![BlockOpResult::NotApplied; ops.len()],
+        };
         for (request, range) in items {
             emit_item(&request, message_bytes, out, |out| {
                 range.and_then(|range| emit_result(&request, requester, &results[range], out))
@@ -437,6 +461,8 @@ struct ItemGroup<'a> {
     ops: Vec<(u64, BlockOp)>,
     /// Blocks of the operations, and whether they are written.
     blocks: HashMap<u64, bool>,
+    /// Whether an earlier group has waited in vain. No later item may overtake it, so all are rejected.
+    is_rejected: bool,
 }
 
 impl<'a> ItemGroup<'a> {
@@ -458,6 +484,10 @@ impl<'a> ItemGroup<'a> {
         });
         self.items.push((request, range));
     }
+}
+
+fn is_same_block(a: &BlockPart, b: &BlockPart) -> bool {
+    a.block == b.block
 }
 
 /// Makes the operation with which a request changes one of its blocks.

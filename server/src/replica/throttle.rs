@@ -1,8 +1,8 @@
-//! Limit for the blocks that accumulations change at the same time.
+//! Limit for the blocks that scattered requests work on at the same time.
 //!
-//! A small accumulation may change a thousand blocks, and each of them is sent whole to the other replicas. With many such
-//! requests, replies would take longer than `RESEND_AFTER`. The repeated messages would then displace all useful ones. So
-//! requests wait here, where waiting costs nothing.
+//! A short list of ranges or items may touch a thousand blocks, and each changed one is sent whole to the other replicas. With
+//! many such requests, replies would take longer than `RESEND_AFTER`. The repeated messages would then displace all useful ones.
+//! So these requests wait here, where waiting costs nothing. Small and contiguous requests never wait.
 
 use std::time::Instant;
 
@@ -10,6 +10,8 @@ use parking_lot::{Condvar, Mutex};
 
 /// A request begins while fewer blocks are in progress. Its own size does not count, so small requests displace no large one.
 const MAX_BLOCKS: usize = 256;
+/// A request is scattered if it has more ranges or items than this, in more blocks than this. Clients rely on the number.
+pub(super) const FEW: usize = 8;
 
 #[derive(Debug, Default)]
 pub(super) struct Throttle {
@@ -25,8 +27,11 @@ pub(super) struct Admitted<'a> {
 }
 
 impl Throttle {
-    /// Waits until a request with so many blocks may begin. Returns `None` at the deadline.
-    pub(super) fn admit(&self, blocks: usize, deadline: Instant) -> Option<Admitted<'_>> {
+    /// Waits until a request with so many ranges and blocks may begin. Returns `None` at the deadline.
+    pub(super) fn admit(&self, ranges: usize, blocks: usize, deadline: Instant) -> Option<Admitted<'_>> {
+        if ranges.min(blocks) <= FEW {
+            return Some(Admitted { throttle: self, blocks: 0 });
+        }
         let mut in_progress = self.blocks.lock();
         self.has_room.wait_while_until(&mut in_progress, |blocks| *blocks >= MAX_BLOCKS, deadline);
         if *in_progress >= MAX_BLOCKS {
@@ -42,6 +47,9 @@ impl Throttle {
 
 impl Drop for Admitted<'_> {
     fn drop(&mut self) {
+        if self.blocks == 0 {
+            return;
+        }
         let mut in_progress = self.throttle.blocks.lock();
         *in_progress -= self.blocks;
         if *in_progress < MAX_BLOCKS {

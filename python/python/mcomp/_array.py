@@ -387,7 +387,7 @@ class Array(Operators):
         view = self._whole.select(index)
         if view.size != 1 or view.dtype.str not in ("<i8", "<u8"):
             text = f"{index!r} selects {view.size} elements of {view.dtype}: atomic operations need one int64 or uint64"
-            raise make("usage", text)
+            raise make("usage", f"{text}. add_at() adds to any numbers")
         return view
 
 
@@ -402,6 +402,7 @@ def create(
     placement: _shards.Placement,
 ) -> Array:
     """See `Cluster.create`."""
+    _values.check_name(name)
     view = View.dense(np.dtype(dtype), _lengths(shape), order)
     if align_rows:
         view = view.with_aligned_rows(order)

@@ -368,7 +368,8 @@ def _unpickle(name: str, config: str) -> Cluster:
     except Error as error:
         if default_name == name:
             return default
-        raise make("usage", f"the pickle belongs to cluster {name!r}: set $MCOMP_CONFIG to its mcomp.cfg") from error
+        cure = "use it while that cluster runs" if name.startswith("scratch-") else "set $MCOMP_CONFIG to its mcomp.cfg"
+        raise make("usage", f"the pickle belongs to cluster {name!r}: {cure}") from error
 
 
 @functools.lru_cache(16)

@@ -119,8 +119,8 @@ _CLASSES = {
 }
 
 _CURES = {
-    "full": "remove() frees memory, and ls() lists the names",
-    "unavailable": "status() shows the servers, and the command `mcomp up` starts them",
+    "full": "remove() frees memory, and ls() lists the names. split=True uses all servers, and scratch() has a size",
+    "unavailable": "status() shows the servers, and the command `mcomp up` starts them. A scratch() ends with its block",
     "stale_epoch": "Attach arrays again. If the memory was restored after the last reconnect(), call that first",
     "config": "mcomp.scratch() starts a temporary cluster without a file",
 }

@@ -31,6 +31,8 @@ class Scratch(Cluster):
     def __init__(
         self, servers: int | None, size: str | int, replicas: int, on: Any, snapshots: str | os.PathLike[str] | None
     ) -> None:
+        if servers is not None and not hasattr(servers, "__index__"):
+            raise TypeError(f"servers is a {type(servers).__name__}: give a number, and name the machines with on=")
         launcher = _launchers.choose(on)
         flags = [f"--size={size}", f"--replicas={operator.index(replicas)}", f"--sections={_SECTIONS}", *launcher.flags]
         if servers is not None:

@@ -28,6 +28,7 @@ def put(
     core: _core.Cluster, name: str, value: Any, replace: bool, allow_pickle: bool, align_rows: bool, placement: Placement
 ) -> Array | None:
     """See `Cluster.put`."""
+    _values.check_name(name)
     is_list = _is_list_of_numbers(value)
     if is_list or _is_array(value):
         from mcomp import _array

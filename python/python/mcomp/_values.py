@@ -57,6 +57,12 @@ class Version:
             raise make("not_found", text) from error
 
 
+def check_name(name: object) -> None:
+    """Raises for a forgotten name, before the other arguments cause an error that would mislead."""
+    if not isinstance(name, str):
+        raise TypeError(f"the first argument is a {type(name).__name__}: it needs to be the name")
+
+
 def size_of(allocation: _core.Allocation) -> int:
     """Number of bytes of a value."""
     return 0 if _EMPTY in allocation.labels else allocation.size

@@ -229,9 +229,14 @@ with warnings.catch_warnings(record=True) as caught:
 
 @pytest.mark.skipif(os.geteuid() != 0 and not os.getenv("MCOMP_TEST_ALL"), reason="a mount needs root")
 def test_a_small_folder_gives_a_private_copy(model):
-    code = "import mcomp, os, sys; print(mcomp.get(sys.argv[1])['a'].min(), os.listdir('/dev/shm'))"
-    small = ["unshare", "--mount", "sh", "-c", 'mount -t tmpfs -o size=1m tmpfs /dev/shm && exec "$@" 2>&1', "sh"]
-    output = run(*small, sys.executable, "-c", code, model[0])
+    code = """if True:
+        import mcomp, os, subprocess, sys
+        mcomp.ls()  # reads mcomp.cfg, which the mount hides
+        subprocess.run("mount -t tmpfs -o size=1m tmpfs /dev/shm".split(), check=True)
+        sys.stderr = sys.stdout
+        print(mcomp.get(sys.argv[1])["a"].min(), os.listdir("/dev/shm"))
+    """
+    output = run("unshare", "--mount", sys.executable, "-c", code, model[0])
     assert "1 MiB are free" in output
     assert output.endswith("7 []")
 

@@ -69,6 +69,8 @@ impl Copier {
         let mut backoff = Backoff::default();
         loop {
             let delay = match self.round() {
+                // Another process with the same folder was copying, so the last failure may be over.
+                Ok(()) if self.with_state(|state| state.error.is_some()) => backoff.next_delay(MAX_RETRY_DELAY),
                 Ok(()) => {
                     backoff = Backoff::default();
                     CHECK_INTERVAL

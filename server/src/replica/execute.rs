@@ -404,11 +404,12 @@ impl Replicas {
             return;
         }
         let admitted = if is_rejected { None } else { self.admit(items.len(), blocks.len()).ok() };
-        group.is_rejected = admitted.is_none();
         let results = match admitted {
             Some(_admitted) => self.run(ops, OP_TIMEOUT),
             None => vec![BlockOpResult::NotApplied; ops.len()],
         };
+        let is_done = |result: &BlockOpResult| matches!(result, BlockOpResult::Read(_) | BlockOpResult::Written(_));
+        group.is_rejected |= !results.iter().all(is_done);
         for (request, range) in items {
             emit_item(&request, message_bytes, out, |out| {
                 range.and_then(|range| emit_result(&request, requester, &results[range], out))
@@ -461,7 +462,7 @@ struct ItemGroup<'a> {
     ops: Vec<(u64, BlockOp)>,
     /// Blocks of the operations, and whether they are written.
     blocks: HashMap<u64, bool>,
-    /// Whether an earlier group has waited in vain. No later item may overtake it, so all are rejected.
+    /// Whether the client must resend an item of an earlier group. No later item may overtake it, so all are rejected.
     is_rejected: bool,
 }
 

@@ -5,6 +5,7 @@
 //! short once the kind of the request is known.
 
 use std::borrow::Cow;
+use std::time::Instant;
 
 use mcomp_wire::{AtomicOp, Request, ServerRange, Status, limits};
 
@@ -342,7 +343,8 @@ fn send_in_slices(handles: &BatchHandles<'_>, frame: &BatchFrame<'_>, progress: 
     }
 }
 
-/// Sends a frame to a replica. Then sends the items that need another replica, each on its own.
+/// Sends a frame to a replica. Then sends the items that need another replica, each on its own. After one of them
+/// has failed slowly, the others fail without another attempt.
 fn send_to_replicas(
     handles: &BatchHandles<'_>,
     frame: &BatchFrame<'_>,
@@ -355,17 +357,26 @@ fn send_to_replicas(
     let may_be_done = cluster.call_replicas(home, &mut whole, false, &mut |_, _, body: &[u8]| {
         frame.take_reply(body, progress, label, Some(&mut retries))
     })?;
+    let mut has_timed_out = false;
     for RetryPart { index, status } in retries {
         // An item with an expired id gets a new one, unless an earlier replica may have executed the item.
         let retry_id = whole.retry_id.filter(|_| status != Status::RetryExpired || may_be_done);
         let mut reply = Vec::new();
         let mut request = frame.request_of_part(index, retry_id);
         let may_be_done = may_be_done || status == Status::Unknown;
-        let handle = handles.get(frame.handle_of(index));
+        if has_timed_out {
+            let error =
+                label.unavailable("no majority of the replicas replied in time for an earlier item of the batch");
+            let error = if may_be_done && request.modifies { error.into_unknown(label) } else { error };
+            frame.finish_part(index, Err(error), progress, label);
+            continue;
+        }
+        let (handle, began) = (handles.get(frame.handle_of(index)), Instant::now());
         let result = handle.call_replicas(home, &mut request, may_be_done, &mut |_, _, body: &[u8]| {
             reply.extend_from_slice(body);
             Ok(())
         });
+        has_timed_out = result.is_err() && began.elapsed() >= cluster.pool(home).timeout() / 2;
         frame.finish_part(index, result.map(|_| reply), progress, label);
     }
     Ok(())

@@ -1,7 +1,9 @@
-//! Many threads write and read single words in many blocks, without any fault. No call fails.
+//! Many threads write and read single words in many blocks, without any fault. No call fails. Without a
+//! majority, a call fails soon.
 
 use std::collections::HashMap;
 use std::sync::Barrier;
+use std::time::{Duration, Instant};
 
 use mcomp_client::{BatchOutcome, Cluster as Client, Options};
 
@@ -59,4 +61,20 @@ fn two_hundred_threads_read_what_they_wrote() {
             scope.spawn(move || work(thread));
         }
     });
+}
+
+#[test]
+fn a_batch_without_a_majority_does_not_wait_for_each_item() {
+    let mut cluster = Setup::new(SERVERS, "2MiB").replicated(3).without_disk().start_servers();
+    cluster.wait_until_serving();
+    let options = Options { timeout: Duration::from_secs(3), ..Options::from_config(&cluster.config()) };
+    let client = Client::with_options(options).expect("a client");
+    cluster.kill_server(1);
+    cluster.kill_server(2);
+    let (mut batch, began) = (client.batch(), Instant::now());
+    for block in 0..30 {
+        batch.write(block * BLOCK, b"word");
+    }
+    assert!(batch.run().into_iter().all(|outcome| outcome.is_err()));
+    assert!(began.elapsed() < TIMEOUT, "{:?}", began.elapsed());
 }

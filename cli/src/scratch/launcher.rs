@@ -21,7 +21,7 @@ const GUARD: [&str; 2] = ["scratch", "--guard"];
 
 /// Runs the guard through a login shell. The program is at the creator's path, or on the `PATH`.
 const SSH_SCRIPT: &str = r#"test -x "$0" && exec "$0" "$@"; exec mcomp "$@""#;
-/// Runs the guard inside a job. Slurm sends these signals to all its processes, for example to ask for a checkpoint.
+/// Runs the guard, or its ssh, inside a job. Slurm sends these signals to all its processes, for example to ask for a checkpoint.
 const JOB_SCRIPT: &str = r#"trap "" USR1 USR2; exec "$0" "$@""#;
 
 /// Maximum length of a line of a launcher; longer ones are split.
@@ -96,7 +96,8 @@ impl Machine {
                 command.args(["-c", JOB_SCRIPT]).arg(program).current_dir("/");
             }
             Launcher::Ssh => {
-                command = Command::new("ssh");
+                command = Command::new("/bin/sh");
+                command.args(["-c", JOB_SCRIPT, "ssh"]);
                 command.args(["-T", "-o", "BatchMode=yes", "-o", "ConnectTimeout=30", &self.name]).process_group(0);
                 command.args(["sh", "-c", &shell_word(SSH_SCRIPT), &shell_word(&program.to_string_lossy())]);
             }

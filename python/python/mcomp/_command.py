@@ -37,7 +37,12 @@ def spawn(words: list[str], streams: socket.socket) -> int:
     variables = {name: value for name, value in os.environ.items() if not name.startswith("MCOMP_")}
     signals = signal.valid_signals() - {signal.SIGKILL, signal.SIGSTOP}
     line = ["/bin/sh", "-c", 'trap "" USR1 USR2; exec "$0" "$@"', *words]
-    return os.posix_spawn(line[0], line, variables, file_actions=actions, setsid=True, setsigmask=(), setsigdef=signals)
+    start = functools.partial(os.posix_spawn, line[0], line, variables, file_actions=actions, setsigmask=())
+    try:
+        return start(setsigdef=signals, setsid=True)
+    except NotImplementedError:
+        # Python was built for a glibc before 2.26, as that of conda is. A process group also keeps Ctrl-C away.
+        return start(setsigdef=signals, setpgroup=0)
 
 
 def wait(pid: int) -> None:

@@ -158,7 +158,7 @@ def open_snapshot(cluster: Cluster, path: str | os.PathLike[str], unsigned: bool
     if "://" in os.fsdecode(path):
         raise make("usage", f"{path!r} is no path of this machine: copy the file and those that it builds on into a folder")
     if os.path.isdir(path):
-        raise make("usage", f"{os.fsdecode(path)} is a folder: name one of its files, which end with .mcs")
+        raise make("bad_data", f"{os.fsdecode(path)} is a folder: name one of its files, which end with .mcs")
     dataset = _core.Dataset(os.path.realpath(path))
     return Snapshot(_accept(dataset, cluster._opened, unsigned), cluster, unsigned)
 

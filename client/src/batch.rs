@@ -33,8 +33,9 @@ const MAX_COPIED_WRITE: usize = 256;
 /// Requests that are collected and sent together; made by [`Cluster::batch`].
 ///
 /// The items are independent: the failure of one does not stop the others. Items for the same server are executed in the
-/// order in which they were added. There is no order between servers, and between blocks of replicated memory. Reads that
-/// come before all changes use the memory of a server on this machine directly, like [`Cluster::read_at`].
+/// order in which they were added. There is no order between servers. With replicas, only items with common bytes keep
+/// their order. Reads that come before all changes use the memory of a server on this machine directly, like
+/// [`Cluster::read_at`].
 ///
 /// ```no_run
 /// # fn f(cluster: &mcomp_client::Cluster) -> Result<(), mcomp_client::Error> {
@@ -358,15 +359,19 @@ fn send_to_replicas(
         frame.take_reply(body, progress, label, Some(&mut retries))
     })?;
     let mut has_timed_out = false;
-    for RetryPart { index, status } in retries {
+    for &RetryPart { index, status } in &retries {
         // An item with an expired id gets a new one, unless an earlier replica may have executed the item.
         let retry_id = whole.retry_id.filter(|_| status != Status::RetryExpired || may_be_done);
         let mut reply = Vec::new();
         let mut request = frame.request_of_part(index, retry_id);
         let may_be_done = may_be_done || status == Status::Unknown;
-        if has_timed_out {
-            let error =
-                label.unavailable("no majority of the replicas replied in time for an earlier item of the batch");
+        let obstacle = if has_timed_out {
+            Some("no majority of the replicas replied in time for an earlier item of the batch")
+        } else {
+            frame.is_overtaken(index, &retries).then_some("a later item of the batch has written these bytes first")
+        };
+        if let Some(obstacle) = obstacle {
+            let error = label.unavailable(obstacle);
             let error = if may_be_done && request.modifies { error.into_unknown(label) } else { error };
             frame.finish_part(index, Err(error), progress, label);
             continue;

@@ -363,6 +363,16 @@ impl<'a> BatchFrame<'a> {
         request
     }
 
+    /// Whether a replica has executed a later write to bytes of part `index`, so that a retry would reverse the two. `retries`
+    /// has the parts that it has not executed, in their order.
+    pub(super) fn is_overtaken(&self, index: usize, retries: &[RetryPart]) -> bool {
+        let written = |index: usize| self.part(index).access().writes.iter();
+        let is_executed = |later: &usize| retries.binary_search_by_key(later, |retry| retry.index).is_err();
+        let overlaps =
+            |(addr, len): (u64, u64)| written(index).any(|(own, size)| own < addr + len && addr < own + size);
+        (index + 1..self.parts.len()).filter(is_executed).flat_map(written).any(overlaps)
+    }
+
     fn part(&self, index: usize) -> Request<'_> {
         if let Some((_, write)) = self.large.iter().find(|(part, _)| *part == index) {
             return write.request();
@@ -408,6 +418,16 @@ mod tests {
         assert!(frame.has_space(&fill(1)));
         assert!(!frame.has_space(&fill(2)));
         assert!(frame.has_space(&Request::Write { addr: 0, data: &[0; 64] }));
+    }
+
+    #[test]
+    fn only_an_executed_write_to_the_same_bytes_overtakes() {
+        let mut frame = BatchFrame::new(0);
+        for (item, addr) in [0, 8, 16, 7, 16].into_iter().enumerate() {
+            frame.push(item, 0, &Request::Write { addr, data: &[0; 2] });
+        }
+        let retries = [0, 1, 2, 4].map(|index| RetryPart { index, status: Status::RetryExpired });
+        assert_eq!([0, 1, 2, 4].map(|index| frame.is_overtaken(index, &retries)), [false, true, false, false]);
     }
 
     #[test]

@@ -6,6 +6,7 @@
 use std::env;
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::SocketAddr;
+use std::os::unix::fs::MetadataExt;
 use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
@@ -19,8 +20,12 @@ use crate::flags::{Machines, ScratchArgs};
 
 const GUARD: [&str; 2] = ["scratch", "--guard"];
 
-/// Runs the guard through a login shell. The program is at the creator's path, or on the `PATH`.
-const SSH_SCRIPT: &str = r#"test -x "$0" && exec "$0" "$@"; exec mcomp "$@""#;
+/// Runs the guard through a login shell. The program is at the creator's path, or on the `PATH`. The first argument is the
+/// owner of the creator's program. Another user's file at that path is passed over, because the guard gets the secret.
+const SSH_SCRIPT: &str = concat!(
+    r#"owner=$1; shift; test -x "$0" && case $(stat -Lc %u "$0") in 0|"$owner"|"$(id -u)") exec "$0" "$@";; esac; "#,
+    r#"exec mcomp "$@""#
+);
 /// Runs the guard, or its ssh, inside a job. Slurm sends these signals to all its processes, for example to ask for a checkpoint.
 const JOB_SCRIPT: &str = r#"trap "" USR1 USR2; exec "$0" "$@""#;
 
@@ -100,6 +105,7 @@ impl Machine {
                 command.args(["-c", JOB_SCRIPT, "ssh"]);
                 command.args(["-T", "-o", "BatchMode=yes", "-o", "ConnectTimeout=30", &self.name]).process_group(0);
                 command.args(["sh", "-c", &shell_word(SSH_SCRIPT), &shell_word(&program.to_string_lossy())]);
+                command.arg(program.metadata().map_or(0, |file| file.uid()).to_string());
             }
             Launcher::Slurm => {
                 command = Command::new("srun");
@@ -142,5 +148,22 @@ impl Iterator for Output {
         let mut line = Vec::new();
         let length = self.0.by_ref().take(LINE_BYTES_MAX).read_until(b'\n', &mut line).ok()?;
         (length > 0).then(|| String::from_utf8_lossy(&line).trim().to_owned())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn ssh_passes_over_the_program_of_a_stranger() {
+        // Functions take the place of the programs, because only root can give a file to another user.
+        let is_run = |file_owner: u32| {
+            let script = format!("stat() {{ echo {file_owner}; }}; id() {{ echo 8; }}; {SSH_SCRIPT}");
+            let mut shell = Command::new("/bin/sh");
+            shell.args(["-c", &script, "/bin/echo", "7", "guard"]).env("PATH", "/nonexistent");
+            shell.output().unwrap().stdout == b"guard\n"
+        };
+        assert_eq!([0, 7, 8, 9].map(is_run), [true, true, true, false]);
     }
 }

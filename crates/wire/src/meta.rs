@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use crate::lineage::{SnapshotEvent, SnapshotRecords};
-use crate::{BLOCK_SIZE, ClusterSize, Malformed, limits};
+use crate::{BLOCK_SIZE, ClusterSize, Malformed, control, limits};
 
 #[cfg(test)]
 mod golden;
@@ -35,6 +35,15 @@ pub struct CommandRequest {
 }
 
 impl CommandRequest {
+    /// Decodes the body of a COMMAND. It may end before the nonce, or before the parts of a [`Command::Allocate`].
+    pub fn decode(body: &[u8]) -> Result<CommandRequest, Malformed> {
+        let padded = |zeros: &[u8]| control::decode::<CommandRequest>(&[body, zeros].concat()).ok();
+        let is_allocation =
+            |request: &CommandRequest| matches!(&request.command, Command::Allocate(spec) if spec.parts.is_empty());
+        let completed = || padded(&[0]).or_else(|| padded(&[0, 0]).filter(is_allocation));
+        control::decode(body).or_else(|error| completed().ok_or(error))
+    }
+
     /// The request for a command that belongs to no session.
     pub fn without_session(command: Command) -> CommandRequest {
         CommandRequest { session: Uuid::nil(), number: 0, acked_up_to: 0, command, nonce: 0 }
@@ -921,6 +930,18 @@ pub fn is_plain_name(name: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_the_nonce_and_the_parts_may_be_left_out() {
+        let without = |command, count: usize| {
+            let body = control::encode(&CommandRequest::without_session(command));
+            CommandRequest::decode(&body[..body.len() - count]).ok().map(|request| request.command)
+        };
+        let allocate = Command::Allocate(AllocationSpec { size: 1, ..AllocationSpec::default() });
+        let free = Command::Free { addr: 0, generation: None };
+        assert_eq!([0, 1, 2, 3].map(|count| without(allocate.clone(), count).is_some()), [true, true, true, false]);
+        assert_eq!([1, 2].map(|count| without(free.clone(), count)), [Some(free), None]);
+    }
 
     #[test]
     fn golden_fence() {

@@ -136,10 +136,7 @@ impl ServedConnection {
 
     /// Decodes a command and checks that this peer may send it.
     fn command(&self, frame: &ReceivedFrame) -> Result<CommandRequest, RequestError> {
-        let body = self.input.body(frame);
-        // A client may leave out the last field, the nonce, which is then 0.
-        let without_nonce = |error| decode(&[body, &[0]].concat()).map_err(|_| error);
-        let mut request: CommandRequest = decode(body).or_else(without_nonce)?;
+        let mut request = CommandRequest::decode(self.input.body(frame))?;
         let action = match request.command {
             Command::OpenSession { token, ttl_ms } => {
                 let origin = match self.guard.origin {

@@ -23,11 +23,12 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, TrySendError, sync
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant, SystemTime};
 
-use mcomp_config::{AllocationPolicy, Config};
+use mcomp_config::{AllocationPolicy, Config, ServerEntry};
 use mcomp_consensus::{Compaction, Node, NodeConfig, PeerMessage, RaftPeer, Random};
 use mcomp_meta::{CommandError, CorruptState};
 use mcomp_pager::Pager;
 use mcomp_shm::{MemoryState, ReplicaState, Segment};
+use mcomp_wire::members::{ListPosition, ServerLocation, ServerMove, ServerRecord};
 use mcomp_wire::meta::{CommandReply, CommandRequest, MembersReport, PeerFragment, Query, QueryResult};
 use mcomp_wire::{ReplicaPlacement, Space, Status, limits};
 use parking_lot::Mutex;
@@ -122,6 +123,8 @@ pub(crate) struct Metadata {
     pub(crate) fences: Arc<FenceTable>,
     id: u32,
     n: u32,
+    /// The servers of mcomp.cfg.
+    listed: Vec<ServerLocation>,
     applied: Arc<AppliedTracker>,
     /// Id of the newest connection of each other server. Messages over an older one are rejected. A server that moves
     /// has an entry for each of two address versions. Taken alone.
@@ -269,8 +272,21 @@ impl Metadata {
             driver::Driver::new(node, store, batches, transport.clone(), Arc::clone(&applied), replicas, on_grown);
         let status = driver.status();
         let (n, (newest, failed_to_catch_up, threads)) = (config.n(), Default::default());
-        let metadata =
-            Metadata { events, fences, id, n, applied, newest, failed_to_catch_up, threads, transport, status, peers };
+        let listed = config.servers().iter().map(location_of).collect();
+        let metadata = Metadata {
+            events,
+            fences,
+            id,
+            n,
+            listed,
+            applied,
+            newest,
+            failed_to_catch_up,
+            threads,
+            transport,
+            status,
+            peers,
+        };
         let applier = spawn("raft-apply", Box::new(move || applier.run())).map_err(StartError::Thread)?;
         metadata.threads.lock().push(applier);
         if let Err(error) = driver.begin() {
@@ -317,7 +333,31 @@ impl Metadata {
     /// Submits a query and waits for its result, which is up to date.
     pub(crate) fn query(&self, query: Query) -> Result<QueryResult, RequestError> {
         let (sender, result) = sync_channel(1);
-        self.wait(DriverEvent::Query(query, sender), &result)
+        let mut result = self.wait(DriverEvent::Query(query, sender), &result)?;
+        if let QueryResult::Members(members) = &mut result {
+            self.add_records(members);
+        }
+        Ok(result)
+    }
+
+    /// Derives the records from mcomp.cfg and the address versions, because the log does not have them.
+    fn add_records(&self, members: &mut MembersReport) {
+        let record = |server: u32, address: &str| {
+            let listed = self.listed.get(server as usize).cloned().unwrap_or_default();
+            ServerRecord { location: ServerLocation { address: address.to_owned(), ..listed }, ..Default::default() }
+        };
+        let present = |server: u32| {
+            let listed = self.listed.get(server as usize).map_or("", |listed| &listed.address);
+            record(server, members.present_address(server, listed, self.listed.len() as u32))
+        };
+        let servers = (0..members.shape.servers()).map(present).collect();
+        let moving = |server| {
+            let (version, address) = members.next(server)?;
+            Some(ServerMove { server, attempt: version.into(), target: record(server, address) })
+        };
+        let moving = (0..self.n).find_map(moving);
+        (members.servers, members.moving, members.version) = (servers, moving, 1);
+        members.position = ListPosition { log_number: 1, index: self.status.summary().applied };
     }
 
     /// Waits until this server has the fences of all committed entries. Returns false after the timeout.
@@ -493,6 +533,12 @@ impl Drop for Metadata {
     fn drop(&mut self) {
         self.stop();
     }
+}
+
+/// Where mcomp.cfg says that a server runs.
+fn location_of(entry: &ServerEntry) -> ServerLocation {
+    let snapshot_address = entry.snapshot.as_ref().map(ToString::to_string);
+    ServerLocation { address: entry.address.to_string(), snapshot_address, zone: entry.zone.clone() }
 }
 
 fn queue_full() -> RequestError {

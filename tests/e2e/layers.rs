@@ -85,7 +85,7 @@ fn only_shared_memory_needs_unsafe_code() {
 const MODULES: &[(&str, &str)] = &[
     (
         "crates/wire",
-        "lineage printable | cure kind limits sentences space status | header placement problem request | chunk corrections meta replica | \
+        "lineage members printable | cure kind limits sentences space status | header placement problem request | chunk corrections meta replica | \
          mapping | control",
     ),
     (

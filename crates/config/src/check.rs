@@ -143,8 +143,13 @@ impl Checker {
             let snapshot_http = self.optional_endpoint(format!("server.{id}.snapshot_http"), snapshot_http);
             servers.push(address.zip(snapshot).zip(http.zip(snapshot_http)));
         }
-        let checked =
-            |((address, snapshot), (http, snapshot_http))| ServerEntry { address, snapshot, http, snapshot_http };
+        let checked = |((address, snapshot), (http, snapshot_http)): ((HostPort, _), _)| ServerEntry {
+            zone: address.host(),
+            address,
+            snapshot,
+            http,
+            snapshot_http,
+        };
         servers.into_iter().map(|s| s.map(checked)).collect()
     }
 

@@ -54,6 +54,8 @@ pub struct ServerEntry {
     pub http: Option<HostPort>,
     /// Address of the HTTP endpoint of the snapshot process, if any.
     pub snapshot_http: Option<HostPort>,
+    /// Name of the machines that may fail together with this one. By default, the host of `address`.
+    pub zone: String,
 }
 
 /// Settings of snapshots.
@@ -272,7 +274,8 @@ impl Config {
             Some(entry) => entry.clone(),
             None => {
                 let address = addresses.get(&id).unwrap_or_else(|| panic!("server {id} has no address"));
-                ServerEntry { address: address.clone(), snapshot: None, http: None, snapshot_http: None }
+                let zone = address.host();
+                ServerEntry { address: address.clone(), snapshot: None, http: None, snapshot_http: None, zone }
             }
         };
         Config { servers: (0..n).map(entry).collect(), ..self.clone() }

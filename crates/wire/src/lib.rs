@@ -15,6 +15,7 @@ mod kind;
 pub mod limits;
 pub mod lineage;
 pub mod mapping;
+pub mod members;
 pub mod meta;
 mod placement;
 pub mod printable;

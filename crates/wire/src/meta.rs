@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use crate::lineage::{SnapshotEvent, SnapshotRecords};
+use crate::members::{ListPosition, ServerMove, ServerRecord};
 use crate::{BLOCK_SIZE, ClusterSize, Malformed, control, limits};
 
 #[cfg(test)]
@@ -727,6 +728,16 @@ pub struct MembersReport {
     pub shape: ClusterSize,
     /// Original addresses of the servers that were added to the running cluster, by server id.
     pub added: BTreeMap<u32, String>,
+    /// Age of this list.
+    pub position: ListPosition,
+    /// The active cluster version.
+    pub version: u16,
+    /// Record of each server by id, also of one that is being added or removed. Empty if the sender has no log.
+    pub servers: Vec<ServerRecord>,
+    /// The move in progress.
+    pub moving: Option<ServerMove>,
+    /// Processes of moved and removed servers that are still members of Raft, each with its server id.
+    pub leaving: Vec<(u32, ServerRecord)>,
 }
 
 /// Address of a server that has moved, or is being moved.

@@ -93,6 +93,8 @@ statuses! {
     RetryExpired = 30 "retry_expired",
     /// The memory of this server was lost, and nothing has replaced it: restore a snapshot, or accept the loss.
     MemoryLost = 31 "memory_lost",
+    /// The server runs at another address now, or was removed. Ask for the list of servers, and send the request there.
+    Moved = 32 "moved",
 }
 
 impl std::fmt::Display for Status {

@@ -234,6 +234,7 @@ fn golden_found() {
         addresses: [(2, address_version)].into(),
         shape: ClusterSize { n: 300, step: 1 },
         added: [(3, "j:3".into())].into(),
+        ..MembersReport::default()
     };
     same(
         &QueryResult::Members(members),
@@ -252,6 +253,7 @@ fn golden_found() {
             &[0xac, 2, 1],
             &[1, 3, 3],
             b"j:3",
+            &[0; 6],
         ],
     );
     same(&QueryResult::Consensus(report), &[&[4], &[1, 1], &[2], &[0xac, 2], &[4], &[5], &[3, 0, 1, 2]]);

@@ -1,0 +1,67 @@
+//! The record of each server, as the metadata log has it.
+//!
+//! mcomp.cfg founds a cluster. Afterwards these records say where its servers are, and any server replies with them
+//! ([`Query::LocalMembers`](crate::meta::Query::LocalMembers)).
+
+use serde::{Deserialize, Serialize};
+
+/// Where a server runs.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ServerLocation {
+    /// Address of the server, as host:port.
+    pub address: String,
+    /// Address of its snapshot process, if it has one.
+    pub snapshot_address: Option<String>,
+    /// Name of the machines that may fail together with its own.
+    pub zone: String,
+}
+
+/// Cluster versions that a program can run.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct VersionRange {
+    /// The oldest one.
+    pub min: u16,
+    /// The newest one.
+    pub max: u16,
+}
+
+impl VersionRange {
+    /// The versions of this build.
+    pub const OWN: VersionRange = VersionRange { min: 1, max: 1 };
+
+    /// Whether the program can run this version.
+    pub fn contains(self, version: u16) -> bool {
+        (self.min..=self.max).contains(&version)
+    }
+}
+
+/// One process that is, was or will be a server.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ServerRecord {
+    /// Where it runs.
+    pub location: ServerLocation,
+    /// Id of its metadata log. `None` until the leader has made it a member.
+    pub disk: Option<u64>,
+    /// Cluster versions that it can run. `None` until it has reported them.
+    pub versions: Option<VersionRange>,
+}
+
+/// A move of a server that is announced, and not decided.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ServerMove {
+    /// Id of the server.
+    pub server: u32,
+    /// Number of the attempt: the index of the entry that has announced it.
+    pub attempt: u64,
+    /// The process that will take its place.
+    pub target: ServerRecord,
+}
+
+/// Age of a list of servers. Later ones compare as greater.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct ListPosition {
+    /// Number of the log: 1 for the first one, and higher after each `mcomp member recover`. 0 without a log.
+    pub log_number: u64,
+    /// Index of the last entry that has changed the list.
+    pub index: u64,
+}

@@ -136,7 +136,7 @@ impl ServedConnection {
 
     /// Decodes a command and checks that this peer may send it.
     fn command(&self, frame: &ReceivedFrame) -> Result<CommandRequest, RequestError> {
-        let mut request = CommandRequest::decode(self.input.body(frame))?;
+        let mut request = decode_with(self.input.body(frame), CommandRequest::decode)?;
         let action = match request.command {
             Command::OpenSession { token, ttl_ms } => {
                 let origin = match self.guard.origin {
@@ -290,9 +290,13 @@ impl ServedConnection {
 
 /// Decodes a control body.
 pub(super) fn decode<T: DeserializeOwned>(body: &[u8]) -> Result<T, RequestError> {
+    decode_with(body, control::decode)
+}
+
+fn decode_with<T>(body: &[u8], decode: fn(&[u8]) -> Result<T, mcomp_wire::Malformed>) -> Result<T, RequestError> {
     if body.len() > limits::MAX_CONTROL {
         let message = format!("a control request of {} bytes; at most {} are allowed", body.len(), limits::MAX_CONTROL);
         return Err(RequestError::new(Status::TooLarge, message));
     }
-    control::decode(body).map_err(|error| RequestError::new(Status::Malformed, error.to_string()))
+    decode(body).map_err(|error| RequestError::new(Status::Malformed, error.to_string()))
 }

@@ -25,7 +25,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use mcomp_client::AllocationHistory;
 use mcomp_wire::meta::{Allocation, AllocationChange, Owner};
 
-use crate::file::SavedTable;
+use crate::file::{MissingAllocation, SavedTable};
 
 /// Position of a cut in the log of the metadata.
 #[derive(Clone, Debug)]
@@ -56,7 +56,7 @@ impl LogWindow {
         }
         let is_exact = |allocation: &Allocation| !changed.contains(&allocation.addr) && self.is_ready(allocation);
         let (exact, others): (Vec<_>, Vec<_>) = table.into_values().partition(is_exact);
-        let missing: BTreeSet<String> = left_out.into_iter().chain(others).filter_map(name_in_report).collect();
+        let missing: BTreeSet<_> = left_out.into_iter().chain(others).filter_map(as_missing).collect();
         SavedTable { allocations: exact.into_iter().map(Into::into).collect(), missing: missing.into_iter().collect() }
     }
 
@@ -71,10 +71,14 @@ fn identity(allocation: &Allocation) -> (u64, u64, Option<&str>, &[(String, Stri
     (allocation.generation, allocation.size, allocation.name.as_deref(), &allocation.labels)
 }
 
-/// The name of a missing allocation, or else its address. An orphan without a name is of no use after a restore.
-fn name_in_report(allocation: Allocation) -> Option<String> {
+/// The entry of a missing allocation in the table. An orphan without a name is of no use after a restore.
+fn as_missing(allocation: Allocation) -> Option<MissingAllocation> {
     let is_orphan = allocation.owner_after_restore() == Owner::Orphaned;
-    allocation.name.or_else(|| (!is_orphan).then(|| format!("{:#x}", allocation.addr)))
+    match allocation.name {
+        Some(name) => Some(MissingAllocation::Named(name)),
+        None if is_orphan => None,
+        None => Some(MissingAllocation::At(allocation.addr)),
+    }
 }
 
 #[cfg(test)]
@@ -190,7 +194,7 @@ mod tests {
             let versions = possible.iter().filter_map(|table| table[at].clone());
             match &possible[0][at] {
                 Some(one) if is_stable && one.ready_at <= window.ready[at] => exact.push(one.clone().into()),
-                _ => missing.extend(versions.filter_map(name_in_report)),
+                _ => missing.extend(versions.filter_map(as_missing)),
             }
         }
         *saved == SavedTable { allocations: exact, missing: missing.into_iter().collect() }
@@ -236,9 +240,9 @@ mod tests {
             let window = LogWindow { first: 5, last: 5, ready: ready.to_vec(), k: K };
             window.table(AllocationHistory { allocations: allocations.clone(), changes: Vec::new() }).missing
         };
-        assert_eq!(missing(&[0, 5, 5]), [""; 0]);
-        assert_eq!(missing(&[5, 5, 4]), ["0x10"]);
-        assert_eq!(missing(&[5, 5]), ["0x10"], "the last server was added after the cut");
+        assert_eq!(missing(&[0, 5, 5]), []);
+        assert_eq!(missing(&[5, 5, 4]), [MissingAllocation::At(0x10)]);
+        assert_eq!(missing(&[5, 5]), [MissingAllocation::At(0x10)], "the last server was added after the cut");
     }
 
     #[test]
@@ -250,7 +254,7 @@ mod tests {
             let window = LogWindow { first: 5, last: 5, ready: ready.to_vec(), k };
             window.table(AllocationHistory { allocations: allocations.clone(), changes: Vec::new() }).missing
         };
-        assert_eq!(missing(&[5, 0, 5]), [""; 0]);
-        assert_eq!(missing(&[4, 5, 5]), ["0x2000"]);
+        assert_eq!(missing(&[5, 0, 5]), []);
+        assert_eq!(missing(&[4, 5, 5]), [MissingAllocation::At(0x2000)]);
     }
 }

@@ -42,7 +42,7 @@ impl Dataset {
         let newest = chain.newest();
         let no_table = || SnapshotError::NoTable { path: newest.path().to_owned() };
         let table = newest.allocation_table()?.ok_or_else(no_table)?;
-        let missing = newest.missing().iter().map(|name| (name.clone(), None));
+        let missing = newest.missing().iter().filter_map(|missing| Some((missing.name()?.to_owned(), None)));
         let saved = table.into_iter().filter_map(|saved| Some((saved.name.clone()?, Some(saved.into()))));
         let names = missing.chain(saved).collect();
         Ok(Dataset { chain, names, cache: Mutex::default() })
@@ -61,10 +61,7 @@ impl Dataset {
     /// The names that begin with `prefix`, in ascending order. They include those that changed during the cut.
     pub fn names<'a>(&'a self, prefix: &'a str) -> impl Iterator<Item = &'a str> {
         let from_prefix = self.names.range::<str, _>((Bound::Included(prefix), Bound::Unbounded));
-        from_prefix
-            .take_while(move |(name, _)| name.starts_with(prefix))
-            .filter(move |(name, saved)| saved.is_some() || !prefix.is_empty() || !is_address(name))
-            .map(|(name, _)| name.as_str())
+        from_prefix.map(|(name, _)| name.as_str()).take_while(move |name| name.starts_with(prefix))
     }
 
     /// The allocation that had a name at the cut. Its addresses are those of the snapshot.
@@ -169,9 +166,4 @@ fn addresses(allocation: &Allocation, offsets: Range<u64>) -> impl Iterator<Item
         let (from, to) = (offsets.start.max(first), offsets.end.min(next));
         (from < to).then(|| (addr + (from - first), to - from))
     })
-}
-
-/// Whether a missing name has the form that stands for an allocation without a name.
-fn is_address(name: &str) -> bool {
-    name.strip_prefix("0x").is_some_and(|digits| u64::from_str_radix(digits, 16).is_ok())
 }

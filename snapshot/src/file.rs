@@ -62,7 +62,7 @@ mod marks_tests;
 #[cfg(test)]
 mod model_tests;
 
-pub use allocation_table::{SavedAllocation, SavedTable};
+pub use allocation_table::{MissingAllocation, SavedAllocation, SavedTable};
 pub(crate) use chain::authenticate;
 pub use chain::{Chain, MAX_CHAIN_FILES};
 pub(crate) use chunk::is_zero;

@@ -161,7 +161,7 @@ impl SnapshotAttempt<'_> {
                     took_us: limit.elapsed().as_micros() as u64,
                     allocations: table.as_ref().map(|table| table.allocations.len() as u64),
                     missing_count: missing.len() as u64,
-                    missing: missing.iter().take(MAX_MISSING).cloned().collect(),
+                    missing: missing.iter().take(MAX_MISSING).map(ToString::to_string).collect(),
                     marked_blocks: finished.marked_blocks,
                 })
             }

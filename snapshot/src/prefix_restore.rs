@@ -228,7 +228,7 @@ fn allocate_in_place(session: &Session, spec: AllocationSpec, silent: &mut BTree
 mod tests {
     use super::*;
     use crate::file::fixture::full;
-    use crate::file::{Chain, Dir, FileError, SavedAllocation, SavedTable, SnapshotWriter};
+    use crate::file::{Chain, Dir, FileError, MissingAllocation, SavedAllocation, SavedTable, SnapshotWriter};
 
     /// A snapshot whose second and fourth block are marked.
     fn dataset(table: Option<&SavedTable>) -> Result<Dataset, SnapshotError> {
@@ -246,7 +246,8 @@ mod tests {
     #[test]
     fn a_name_without_a_value_stops_only_its_own_restore() {
         let allocations = vec![two_blocks(0, "marked"), two_blocks(0x4000, "whole")];
-        let table = SavedTable { allocations, missing: vec!["0x8000".into(), "changed".into()] };
+        let missing = vec![MissingAllocation::At(0x8000), MissingAllocation::Named("changed".into())];
+        let table = SavedTable { allocations, missing };
         let dataset = dataset(Some(&table)).unwrap();
         assert_eq!(Vec::from_iter(dataset.names("")), ["changed", "marked", "whole"]);
         let prepare = |prefix| PrefixRestore::prepare(&dataset, prefix, "").map(|restore| restore.bytes());
@@ -256,6 +257,21 @@ mod tests {
         assert!(dataset.read_at("marked", 0xfff, &mut [0; 1]).is_ok());
         assert!(dataset.read_at("marked", 0xfff, &mut [0; 2]).is_err());
         assert!(dataset.read_at("whole", 0x1fff, &mut [0; 2]).is_err());
+    }
+
+    #[test]
+    fn a_missing_name_is_not_mistaken_for_an_address() {
+        let with = |missing| {
+            let table = SavedTable { allocations: vec![two_blocks(0x4000, "0x20")], missing: vec![missing] };
+            dataset(Some(&table)).unwrap()
+        };
+        let named = with(MissingAllocation::Named("0x10".into()));
+        assert!(matches!(PrefixRestore::prepare(&named, "", ""), Err(SnapshotError::Changed { .. })));
+        let unnamed = with(MissingAllocation::At(0x10));
+        assert!(matches!(unnamed.find("0x10"), Err(SnapshotError::NotSaved { .. })));
+        for prefix in ["", "0x"] {
+            assert_eq!(PrefixRestore::prepare(&unnamed, prefix, prefix).unwrap().bytes(), 0x2000);
+        }
     }
 
     #[test]

@@ -77,7 +77,7 @@ pub struct RestorePlan {
     /// Number of allocations in the newest file. None if it has no allocation table. Then there are no allocations
     /// after the restore.
     pub allocations: Option<u64>,
-    /// Names that the snapshot lacks; see [`SavedTable::missing`](crate::file::SavedTable::missing).
+    /// Text of each allocation that the snapshot lacks; see [`SavedTable::missing`](crate::file::SavedTable::missing).
     pub missing: Vec<String>,
     /// Number of blocks that are lost after the restore, because they were torn or lost at the cut.
     pub marked_blocks: u64,
@@ -159,7 +159,7 @@ impl Restore {
             space_bytes: meta.space_bytes(),
             non_zero_end: chain.non_zero_end()?,
             allocations: chain.newest().allocations(),
-            missing: chain.newest().missing().to_vec(),
+            missing: chain.newest().missing().iter().map(ToString::to_string).collect(),
             marked_blocks,
             newest_unmarked,
             allocations_end: chain.newest().allocations_end(),

@@ -362,8 +362,9 @@ fn check_steady_replacement(setup: Setup) {
     });
     for saved in snapshots {
         let file = SnapshotFile::open(&saved.path).expect("a snapshot");
-        eprintln!("missing: {:?}", file.missing());
-        check_versions(&saved.contents(&cluster), file.missing());
+        let missing: Vec<String> = file.missing().iter().map(ToString::to_string).collect();
+        eprintln!("missing: {missing:?}");
+        check_versions(&saved.contents(&cluster), &missing);
     }
 }
 

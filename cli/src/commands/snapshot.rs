@@ -172,9 +172,9 @@ fn allocations_warning(created: &SnapshotCreated) -> Option<String> {
 }
 
 /// Describes `count` missing allocations by the first of their names. `None` if there are none.
-pub(crate) fn missing_text(names: &[String], count: usize) -> Option<String> {
+pub(crate) fn missing_text(names: &[impl ToString], count: usize) -> Option<String> {
     const MAX_SHOWN: usize = 20;
-    let mut shown: Vec<String> = names.iter().take(MAX_SHOWN).map(|name| format!("{name:?}")).collect();
+    let mut shown: Vec<String> = names.iter().take(MAX_SHOWN).map(|name| format!("{:?}", name.to_string())).collect();
     if count > shown.len() {
         shown.push(format!("and {} more, which `mcomp snapshot show --json` lists", count - shown.len()));
     }

@@ -1,6 +1,6 @@
 //! The allocation table of a cut: the allocated ranges, with their names and labels.
 //!
-//! The table has a count, one record for each allocation in address order, the names that are missing, and a CRC-32. The
+//! The table has a count, one record for each allocation in address order, the missing allocations, and a CRC-32. The
 //! length of a record depends on its name, labels and extents. The table is read in parts, and each record is checked before the
 //! next one. So a wrong length or count cannot allocate much memory. The hash in the trailer covers the table.
 //!
@@ -8,6 +8,7 @@
 //! whether the allocation is an orphan then.
 
 use std::collections::HashSet;
+use std::fmt;
 
 use mcomp_wire::limits;
 use mcomp_wire::meta::{Allocation, Extent, Owner, are_extents, is_name, reserved_ranges};
@@ -27,8 +28,6 @@ const COUNT_BYTES: usize = 8;
 const CRC_BYTES: usize = 4;
 /// Bytes of the two lengths before a label.
 const LABEL_HEAD_BYTES: usize = 4;
-/// Bytes of the length before a missing name.
-const MISSING_HEAD_BYTES: usize = 2;
 /// Bytes of an extent: its address and its size.
 const EXTENT_BYTES: usize = 16;
 /// Maximum length of the name, labels and extents of a record.
@@ -42,9 +41,49 @@ const REST_BYTES_MAX: usize = limits::MAX_NAME
 pub struct SavedTable {
     /// The saved allocations, in address order.
     pub allocations: Vec<SavedAllocation>,
-    /// Names of the allocations that are left out, because they changed during the cut. An address such as `0x1000`
-    /// stands for an allocation without a name.
-    pub missing: Vec<String>,
+    /// The allocations that are left out, because they changed during the cut.
+    pub missing: Vec<MissingAllocation>,
+}
+
+/// An allocation that a snapshot lacks. Its text is for people: a name may look like an address.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum MissingAllocation {
+    /// First address of an allocation without a name.
+    At(u64),
+    /// Name of an allocation.
+    Named(String),
+}
+
+impl MissingAllocation {
+    /// Its name, if it has one.
+    pub fn name(&self) -> Option<&str> {
+        match self {
+            MissingAllocation::At(_) => None,
+            MissingAllocation::Named(name) => Some(name),
+        }
+    }
+
+    /// Its bytes in the table. No name is empty, so the length 0 announces an address.
+    fn to_bytes(&self) -> Vec<u8> {
+        match self {
+            MissingAllocation::At(addr) => [&0u16.to_le_bytes()[..], &addr.to_le_bytes()].concat(),
+            MissingAllocation::Named(name) => [&(name.len() as u16).to_le_bytes(), name.as_bytes()].concat(),
+        }
+    }
+
+    fn check(&self) -> Result<(), FormatError> {
+        let is_valid = self.name().is_none_or(is_name);
+        ensure(is_valid, FilePart::Allocations, || "the name of a missing allocation is invalid".into())
+    }
+}
+
+impl fmt::Display for MissingAllocation {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            MissingAllocation::At(addr) => write!(f, "{addr:#x}"),
+            MissingAllocation::Named(name) => f.write_str(name),
+        }
+    }
 }
 
 /// One allocation at the time of the cut.
@@ -80,7 +119,7 @@ pub(super) struct AllocationTable {
     /// Address after the last allocated byte.
     pub(super) end: u64,
     /// See [`SavedTable::missing`].
-    pub(super) missing: Vec<String>,
+    pub(super) missing: Vec<MissingAllocation>,
     /// Hash of the table.
     pub(super) hash: blake3::Hash,
 }
@@ -124,15 +163,11 @@ pub(super) fn check(table: &SavedTable, space_bytes: u64) -> Result<u64, FormatE
         bytes += (ALLOCATION_BYTES + allocation.rest_bytes()) as u64;
     }
     table_check.finish()?;
-    for name in missing {
-        check_missing(name)?;
-        bytes += (MISSING_HEAD_BYTES + name.len()) as u64;
+    for allocation in missing {
+        allocation.check()?;
+        bytes += allocation.to_bytes().len() as u64;
     }
     Ok(bytes)
-}
-
-fn check_missing(name: &str) -> Result<(), FormatError> {
-    ensure(is_name(name), FilePart::Allocations, || "the name of a missing allocation is invalid".into())
 }
 
 /// Writes the table of allocations that were checked.
@@ -150,10 +185,7 @@ pub(super) fn write(
             part.clear();
         }
     }
-    for name in missing {
-        part.extend_from_slice(&(name.len() as u16).to_le_bytes());
-        part.extend_from_slice(name.as_bytes());
-    }
+    part.extend(missing.iter().flat_map(MissingAllocation::to_bytes));
     crc.update(&part);
     part.extend_from_slice(&crc.finalize().to_le_bytes());
     put(&part)
@@ -357,12 +389,14 @@ impl<H: FnMut(&[u8])> TableReader<'_, H> {
         SavedAllocation::parse(head, self.next(rest_bytes)?).ok_or_else(invalid)
     }
 
-    fn next_missing(&mut self) -> Result<String, FileError> {
-        let len = u16::from_le_bytes(self.next_array()?);
-        // Bytes that are not UTF-8 become the empty name, which is invalid.
-        let name = string(self.next(len.into())?).unwrap_or_default();
-        check_missing(&name).map_err(|fault| fault.read_from(&self.source.path))?;
-        Ok(name)
+    fn next_missing(&mut self) -> Result<MissingAllocation, FileError> {
+        let missing = match u16::from_le_bytes(self.next_array()?) {
+            0 => MissingAllocation::At(u64::from_le_bytes(self.next_array()?)),
+            // Bytes that are not UTF-8 become the empty name, which is invalid.
+            len => MissingAllocation::Named(string(self.next(len.into())?).unwrap_or_default()),
+        };
+        missing.check().map_err(|fault| fault.read_from(&self.source.path))?;
+        Ok(missing)
     }
 
     fn unread_bytes(&self) -> u64 {

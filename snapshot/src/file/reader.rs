@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 use zerocopy::{FromBytes, IntoBytes};
 
-use super::allocation_table::{self, AllocationTable, SavedAllocation};
+use super::allocation_table::{self, AllocationTable, MissingAllocation, SavedAllocation};
 use super::bytes::{CHUNK_HEADER_BYTES, ChunkBytes, HEADER_BYTES, MARK_BYTES, entry_bytes};
 use super::chunk::{Codec, Decoded, checksum, chunk_bytes, decode, digest};
 use super::error::{FilePart, FormatError, ensure};
@@ -90,8 +90,8 @@ impl SnapshotFile {
         self.allocations.as_ref().map_or(0, |allocations| allocations.end)
     }
 
-    /// Names of the allocations that are missing; see [`SavedTable::missing`](super::SavedTable::missing).
-    pub fn missing(&self) -> &[String] {
+    /// The allocations that are missing; see [`SavedTable::missing`](super::SavedTable::missing).
+    pub fn missing(&self) -> &[MissingAllocation] {
         self.allocations.as_ref().map_or(&[], |allocations| &allocations.missing)
     }
 

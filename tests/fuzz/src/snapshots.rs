@@ -5,8 +5,8 @@ use std::path::Path;
 
 use mcomp_net::auth::Keyring;
 use mcomp_snapshot::file::{
-    BLOCK_BYTES, Chain, Decoded, Dir, EncodedChunk, FileError, FileKeys, MAX_CHAIN_FILES, Mac, Meta, Parent,
-    RunContents, SavedAllocation, SavedTable, ServerRecord, SnapshotFile, SnapshotWriter,
+    BLOCK_BYTES, Chain, Decoded, Dir, EncodedChunk, FileError, FileKeys, MAX_CHAIN_FILES, Mac, Meta, MissingAllocation,
+    Parent, RunContents, SavedAllocation, SavedTable, ServerRecord, SnapshotFile, SnapshotWriter,
 };
 use tempfile::TempDir;
 use uuid::Uuid;
@@ -237,7 +237,7 @@ fn facts() -> (Meta, Meta) {
     (full, incremental)
 }
 
-/// An allocation without optional fields, one with all of them, and a missing one.
+/// An allocation without optional fields, one with all of them, and both kinds of missing ones.
 fn allocations() -> SavedTable {
     let (labels, is_orphan) = (Vec::new(), false);
     let bare = SavedAllocation {
@@ -262,7 +262,10 @@ fn allocations() -> SavedTable {
         is_orphan,
         extents: Vec::new(),
     };
-    SavedTable { allocations: vec![bare, whole], missing: vec!["gone".to_owned()] }
+    SavedTable {
+        allocations: vec![bare, whole],
+        missing: vec![MissingAllocation::At(0x10), MissingAllocation::Named("gone".into())],
+    }
 }
 
 /// The key of these files.

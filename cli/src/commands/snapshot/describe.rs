@@ -106,7 +106,7 @@ pub(super) fn show_json(
         "chunks": snapshot.chunks().len(),
         "allocations": snapshot.allocations(),
         "names": snapshot.allocations().map(|_| names.keys().collect::<Vec<_>>()),
-        "missing": snapshot.missing(),
+        "missing": snapshot.missing().iter().map(ToString::to_string).collect::<Vec<_>>(),
         "marked_blocks": snapshot.marks().blocks(),
         "marks": marks_json(snapshot),
         "allocations_end": snapshot.allocations().map(|_| snapshot.allocations_end()),

@@ -309,6 +309,17 @@ tests:
         eval_time: 20m
         exp_samples: []
 
+  - name: Unreadable snapshot
+    interval: 1m
+    input_series:
+      - {series: 'mcomp_snapshotter_unreadable{instance="a"}', values: 1x70}
+      - {series: 'mcomp_snapshotter_unreadable{instance="b"}', values: 0x70}
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 20m
+        exp_samples:
+          - {labels: '{alertname="McompSnapshotUnreadable"}', value: 1}
+
   - name: Removed segment
     interval: 1m
     input_series:

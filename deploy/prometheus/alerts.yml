@@ -130,6 +130,14 @@ groups:
           summary: There was no snapshot for {{ $value | humanizeDuration }}.
           runbook: docs/operations.md#overdue-snapshot
 
+      - alert: McompSnapshotUnreadable
+        expr: mcomp_snapshotter_unreadable == 1
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: Snapshot process {{ $labels.instance }} cannot read a snapshot file, so it removes no old ones.
+          runbook: docs/operations.md#unreadable-snapshot
+
       - alert: McompSegmentRemoved
         expr: mcomp_problem{kind=~"segment_unlinked|segment_stranded"} == 1
         labels: {severity: critical}

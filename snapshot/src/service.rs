@@ -347,7 +347,7 @@ impl Service {
         let counts = self.stats.counts();
         let freshness = self.schedule.freshness();
         let is_overdue = self.schedule.is_overdue(&freshness, &counts);
-        let unreadable = self.schedule.unreadable().or_else(|| self.backups.unreadable()).unwrap_or_default();
+        let unreadable = self.unreadable().unwrap_or_default();
         SnapshotterStatus {
             id: self.id,
             master: self.config.snapshot().master == self.id,
@@ -365,6 +365,11 @@ impl Service {
             recovery: self.recovery.status(),
             unreadable: mcomp_wire::limits::cut_message(&unreadable).to_owned(),
         }
+    }
+
+    /// Error of a file in the folder or in the backup that stops the removal of old snapshots.
+    pub(crate) fn unreadable(&self) -> Option<String> {
+        self.schedule.unreadable().or_else(|| self.backups.unreadable())
     }
 }
 

@@ -36,7 +36,13 @@ fn the_age_is_that_of_the_files() {
 
 #[test]
 fn an_unreadable_snapshot_is_reported() {
-    let mut cluster = Setup::new(1, "64KiB").with("[snapshot]\nevery = \"1h\"").start();
+    let mut cluster = with_http(Setup::new(1, "64KiB").with("[snapshot]\nevery = \"1h\""));
+    cluster.start_server(0);
+    cluster.start_snapshotter(0);
+    let has_metric = |cluster: &Cluster, value| {
+        let (_, _, page) = request(&snapshot_http(cluster, 0), "GET", "/metrics");
+        page.contains(&format!("\nmcomp_snapshotter_unreadable {value}\n"))
+    };
     let path = String::from_utf8(cluster.ok(&["snapshot", "create"])).expect("a path");
     cluster.stop_snapshotter(0);
     fs::set_permissions(path.trim(), fs::Permissions::from_mode(0o000)).expect("a mode");
@@ -44,8 +50,10 @@ fn an_unreadable_snapshot_is_reported() {
     let restricted = ["setpriv", "--bounding-set=-dac_override,-dac_read_search"];
     cluster.start_snapshotter_with_prefix(if mcomp_net::own_user() == 0 { &restricted } else { &[] }, 0);
     assert!(health(&cluster).to_string().contains("unreadable_snapshot"));
+    assert!(has_metric(&cluster, 1));
     fs::remove_file(path.trim()).expect("a file");
     wait_until("the cluster is healthy", || health(&cluster)["health"] == "OK");
+    assert!(has_metric(&cluster, 0));
 }
 
 /// Process 1 is a substitute, because process 0 never runs.

@@ -27,8 +27,10 @@ mod execute;
 mod frame;
 mod history;
 mod history_file;
+mod liveness;
 mod local_peers;
 mod local_replica;
+mod neighbours;
 mod new_owner;
 mod operations;
 mod quiesce;
@@ -71,7 +73,7 @@ pub(crate) use retry_id::Requester;
 
 use block_buffer::BlockBuffer;
 use block_contents::FencedOp;
-use frame::OutgoingFrame;
+use frame::{FramesByServer, OutgoingFrame};
 use history::{FullPages, History};
 use local_peers::LocalPeers;
 use local_replica::LocalReplica;
@@ -195,10 +197,9 @@ struct OutgoingBatch<'a> {
     suspected: Option<(u32, ReplicaSet)>,
     /// Expected number of blocks in the messages to each server. Buffers are allocated for it.
     blocks: usize,
-    /// Frame for each server.
-    frames: Vec<OutgoingFrame>,
-    /// Frame for each server with messages that may wait a little.
-    lazy_frames: Vec<OutgoingFrame>,
+    frames: FramesByServer,
+    /// Messages that may wait a little.
+    lazy_frames: FramesByServer,
     /// Complete frames that refer to contents in the segment. They are short, and leave as soon as no lock is held.
     full_frames: Vec<(u32, OutgoingFrame)>,
     /// Segment of the server whose messages were handled last.
@@ -242,7 +243,7 @@ impl Replicas {
             shards,
             full_pages,
             history_path: config.history_file(id),
-            transport: ReplicaTransport::new(config, id, connector),
+            transport: ReplicaTransport::new(config, id, neighbours::neighbours(placement, id), connector),
             local_peers: LocalPeers::new(config.n()),
             timer: Timer::default(),
             throttle: Throttle::default(),
@@ -286,7 +287,7 @@ impl Replicas {
         self.is_draining.load(Ordering::SeqCst)
     }
 
-    /// Whether so few servers are disconnected that each block has a majority, wherever its replicas are.
+    /// Whether so few neighbours are disconnected that each block has a majority, wherever its replicas are.
     pub(crate) fn reaches_majority(&self) -> bool {
         self.transport.disconnected() <= self.replicas as usize / 2
     }
@@ -327,7 +328,7 @@ impl Replicas {
         }
         self.stop_if_replaced(members, address_version);
         self.transport.follow(members);
-        self.local_peers.follow(&self.cluster, &self.segment, members, |_| true);
+        self.local_peers.follow(&self.cluster, &self.segment, members, |server| self.transport.is_neighbour(server));
         let mut membership = self.membership.write();
         let own = members.members.get(&self.id);
         let is_own = |memory: uuid::Uuid| memory.as_bytes() == &self.segment.segment_id();
@@ -434,8 +435,8 @@ impl Replicas {
             envelope: self.envelope(membership),
             suspected: None,
             blocks: 1,
-            frames: Vec::new(),
-            lazy_frames: Vec::new(),
+            frames: FramesByServer::default(),
+            lazy_frames: FramesByServer::default(),
             full_frames: Vec::new(),
             local_segment: None,
             results: Vec::new(),
@@ -473,10 +474,7 @@ impl OutgoingBatch<'_> {
 
     /// Adds a message for a server. `contents` are those in the message. If there are many blocks, they are not copied.
     fn push_with_contents(&mut self, to: u32, message: &BlockMessage<'_>, contents: Option<&BlockBuffer>) {
-        if self.frames.is_empty() {
-            self.frames.resize_with(self.replicas.servers() as usize, OutgoingFrame::default);
-        }
-        let frame = &mut self.frames[to as usize];
+        let frame = self.frames.to(to);
         // The caller holds the lock of a shard, so it must not send a long frame itself.
         if frame.weight() + BlockMessage::MAX > FRAME_BYTES {
             match frame.refers_to_segment() {
@@ -515,11 +513,7 @@ impl Drop for OutgoingBatch<'_> {
     fn drop(&mut self) {
         self.send_full_frames();
         self.results.drain(..).for_each(|(op, result)| op.end(result));
-        for (to, frame) in self.frames.iter_mut().enumerate().filter(|(_, frame)| !frame.is_empty()) {
-            self.replicas.transport.send(to as u32, std::mem::take(frame));
-        }
-        for (to, frame) in self.lazy_frames.iter_mut().enumerate().filter(|(_, frame)| !frame.is_empty()) {
-            self.replicas.transport.send_soon(to as u32, std::mem::take(frame));
-        }
+        self.frames.drain().for_each(|(to, frame)| self.replicas.transport.send(to, frame));
+        self.lazy_frames.drain().for_each(|(to, frame)| self.replicas.transport.send_soon(to, frame));
     }
 }

@@ -27,6 +27,26 @@ pub(super) struct OutgoingFrame {
     referred: usize,
 }
 
+/// The frames that grow for the receivers of a batch. These are a few neighbours, so a list is the fastest map.
+#[derive(Debug, Default)]
+pub(super) struct FramesByServer(Vec<(u32, OutgoingFrame)>);
+
+impl FramesByServer {
+    /// The frame for a server. It is empty at first.
+    pub(super) fn to(&mut self, server: u32) -> &mut OutgoingFrame {
+        let at = self.0.iter().position(|(to, _)| *to == server).unwrap_or(self.0.len());
+        if at == self.0.len() {
+            self.0.push((server, OutgoingFrame::default()));
+        }
+        &mut self.0[at].1
+    }
+
+    /// Takes all frames that were begun.
+    pub(super) fn drain(&mut self) -> impl Iterator<Item = (u32, OutgoingFrame)> {
+        self.0.drain(..).filter(|(_, frame)| !frame.is_empty())
+    }
+}
+
 impl OutgoingFrame {
     /// Makes a frame with room for `room` bytes of messages.
     pub(super) fn new(envelope: &Envelope, room: usize) -> OutgoingFrame {

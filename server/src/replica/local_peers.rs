@@ -26,11 +26,17 @@ impl LocalPeers {
         LocalPeers { segments: RwLock::default(), readers: (0..servers).map(|_| AtomicBool::new(false)).collect() }
     }
 
-    /// Maps the segments of all members that are on this machine and alive, and closes all others. A mapped segment
+    /// Maps the segments of the members on this machine for which `is_wanted` holds, and closes all others. A mapped segment
     /// occupies memory, which a dead server may need for its new one.
-    pub(super) fn follow(&self, cluster: &str, own: &Segment, members: &MembersReport, is_alive: impl Fn(u32) -> bool) {
+    pub(super) fn follow(
+        &self,
+        cluster: &str,
+        own: &Segment,
+        members: &MembersReport,
+        is_wanted: impl Fn(u32) -> bool,
+    ) {
         let others = members.members.iter().filter(|(_, member)| member.memory.as_bytes() != &own.segment_id());
-        let opened = others.filter(|(server, _)| is_alive(**server)).filter_map(|(server, member)| {
+        let opened = others.filter(|(server, _)| is_wanted(**server)).filter_map(|(server, member)| {
             // The memory of a retired file may continue in a new one.
             let known = self.segment(*server).filter(|known| known.state() != SegmentState::Retired);
             if let Some(known) = known.filter(|known| &known.segment_id() == member.memory.as_bytes()) {

@@ -12,6 +12,7 @@ use mcomp_wire::replica::BlockMessage;
 use uuid::Uuid;
 
 use super::block_contents::BlockContents;
+use super::neighbours::vicinity;
 use super::receive::with_request;
 use super::{Membership, Replicas};
 use crate::memory::RequestError;
@@ -68,7 +69,7 @@ impl Replicas {
                     self.check_replaced();
                 }
                 let (members, now) = (self.membership.read().members.clone(), Instant::now());
-                let is_alive = |server| !self.transport.suspects(server, now);
+                let is_alive = |server| self.transport.is_neighbour(server) && !self.transport.suspects(server, now);
                 self.local_peers.follow(&self.cluster, &self.segment, &members, is_alive);
                 self.sleep(POLL_INTERVAL);
             }
@@ -153,14 +154,15 @@ impl Replicas {
     }
 
     /// Reports that this server has received the replicas that had to move to it, until the cluster begins its next
-    /// step. This waits until all other servers are complete, because the next step takes replicas from one of them.
+    /// step. This waits until the servers nearby are complete, because the next step takes replicas from one of them.
     fn report_received_copies(&self, metadata: &impl MetadataAccess) {
         let memory = Uuid::from_bytes(self.segment.segment_id());
         let (shape, replicas) = (self.placement.shape(), self.replicas);
+        let nearby = vicinity(self.placement, self.id);
         while !self.is_stopping() {
             // Read before the others are asked. If one of them loses its memory afterwards, a new epoch begins.
             let epoch = self.membership.read().epoch;
-            if self.is_whole() && self.transport.all_serve(|| self.is_stopping()) {
+            if self.is_whole() && self.transport.all_serve(&nearby, || self.is_stopping()) {
                 let command = Command::CopiesReceived { server: self.id, memory, shape, replicas, epoch };
                 match metadata.command(CommandRequest::without_session(command)) {
                     Ok(_) => return,

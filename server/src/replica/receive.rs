@@ -150,10 +150,7 @@ impl OutgoingBatch<'_> {
 
     /// Adds the reply that a value was stored. It may wait a little for further messages.
     fn push_lazy_accepted(&mut self, to: u32, request: &BlockMessage<'_>) {
-        if self.lazy_frames.is_empty() {
-            self.lazy_frames.resize_with(self.replicas.servers() as usize, OutgoingFrame::default);
-        }
-        let frame = &mut self.lazy_frames[to as usize];
+        let frame = self.lazy_frames.to(to);
         if frame.is_empty() {
             *frame = OutgoingFrame::new(&self.replicas.envelope_to(to, self.envelope), BlockMessage::MIN);
         }

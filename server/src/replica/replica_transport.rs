@@ -1,12 +1,11 @@
-//! Sends messages to other replicas. Each other server has a connection, and a thread that keeps it.
+//! Sends messages to other replicas. Each neighbour has a connection, and a thread that keeps it.
 //!
 //! Messages may be lost, because a coordinator repeats those without a reply. So no thread waits for a server that does
-//! not accept bytes, and at most [`QUEUE_BYTES`] wait for it. Heartbeats show that a server is alive. Servers without
-//! recent ones are asked last.
+//! not accept bytes, and at most [`QUEUE_BYTES`] wait for it. Heartbeats show that a server is alive (`liveness`).
+//! Servers without recent ones are asked last.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use mcomp_config::Config;
@@ -17,6 +16,7 @@ use mcomp_wire::meta::{MembersReport, Query, QueryResult};
 use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use super::frame::{OutgoingFrame, with_slices};
+use super::liveness::Liveness;
 use super::{FRAME_BYTES, FRAME_OVERHEAD};
 use crate::peer_connect::PeerConnector;
 
@@ -30,28 +30,15 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 const TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for a status request or a query to another server.
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(500);
-/// Interval of heartbeats.
-const HEARTBEAT: Duration = Duration::from_millis(50);
 /// Maximum delay of lazy frames.
 const LAZY_DELAY: Duration = Duration::from_millis(1);
-/// A server is suspected after this many times the usual interval without a message, but not before the minimum.
-const SUSPECT_AFTER_INTERVALS: u64 = 8;
-const MIN_SUSPECT_AFTER: Duration = Duration::from_millis(300);
 
-/// Senders to all other servers.
+/// Senders to all other servers. Only those of the neighbours run.
 #[derive(Debug)]
 pub(super) struct ReplicaTransport {
     /// `None` for this server.
     senders: Vec<Option<Arc<ReplicaSender>>>,
-    detector: FailureDetector,
-}
-
-/// Times of the last message of each server. Relaxed everywhere: they only decide which servers are asked first.
-#[derive(Debug)]
-struct FailureDetector {
-    began: Instant,
-    /// Time of the last message in microseconds since `began`, and the smoothed interval between two messages.
-    heard: Vec<(AtomicU64, AtomicU64)>,
+    neighbours: BTreeSet<u32>,
 }
 
 /// Sends frames to one other server.
@@ -65,6 +52,7 @@ struct ReplicaSender {
     /// Address in mcomp.cfg.
     listed: String,
     connector: PeerConnector,
+    liveness: Liveness,
     /// Taken last. Also guards the connection, unless a thread is sending.
     queue: Mutex<FrameQueue>,
     /// Wakes the sender's thread.
@@ -110,15 +98,20 @@ struct SendState {
 }
 
 impl ReplicaTransport {
-    pub(super) fn new(config: &Config, own: u32, connector: &PeerConnector) -> ReplicaTransport {
+    pub(super) fn new(
+        config: &Config,
+        own: u32,
+        neighbours: BTreeSet<u32>,
+        connector: &PeerConnector,
+    ) -> ReplicaTransport {
         let sender = |peer: u32| {
             let listed = config.servers()[peer as usize].address.to_string();
             let (queue, changed) = (Mutex::default(), Condvar::new());
-            Arc::new(ReplicaSender { peer, listed, connector: connector.clone(), queue, changed })
+            let liveness = Liveness::new(Instant::now());
+            Arc::new(ReplicaSender { peer, listed, connector: connector.clone(), liveness, queue, changed })
         };
         let senders = (0..config.n()).map(|peer| (peer != own).then(|| sender(peer))).collect();
-        let heard = (0..config.n()).map(|_| (AtomicU64::new(0), AtomicU64::new(0))).collect();
-        ReplicaTransport { senders, detector: FailureDetector { began: Instant::now(), heard } }
+        ReplicaTransport { senders, neighbours }
     }
 
     /// Returns the name and the main function of each sender's thread. `heartbeat` makes a heartbeat for a server.
@@ -131,7 +124,7 @@ impl ReplicaTransport {
             let run: Box<dyn FnOnce() + Send> = Box::new(move || sender.run(&heartbeat));
             run
         };
-        self.senders.iter().flatten().map(|sender| (format!("replica-send-{}", sender.peer), run(sender))).collect()
+        self.running().map(|sender| (format!("replica-send-{}", sender.peer), run(sender))).collect()
     }
 
     /// Connects to the present addresses of the servers.
@@ -152,37 +145,45 @@ impl ReplicaTransport {
         })
     }
 
-    /// Returns the newest restore epoch of the other servers that can be reached and know it, and whether a restore has
-    /// closed the memory of one of them. The epoch is 0 if all servers have lost it with their memory.
+    /// Returns the newest restore epoch of the neighbours that can be reached and know it, and whether a restore has closed
+    /// the memory of one of them. If none knows it, the first other server that does is asked. The epoch is 0 if all servers
+    /// have lost it with their memory.
     pub(super) fn restore_epoch(&self, is_stopping: impl Fn() -> bool) -> Option<(u64, bool)> {
-        let reached = self.senders.iter().flatten().take_while(|_| !is_stopping());
-        let epochs = reached.filter_map(|sender| {
-            let mut connection = sender.connect(REQUEST_TIMEOUT).ok()?;
-            let epoch = connection.handshake().welcome.restore_epoch;
-            let status: ServerStatus = connection.call(Kind::Status, &()).ok()?;
-            Some((epoch, status.state == ServerStatus::RESTORING))
-        });
-        let epochs: Vec<(u64, bool)> = epochs.collect();
-        let has_all = epochs.len() == self.senders.iter().flatten().count();
-        let known = epochs.into_iter().filter(|(epoch, _)| *epoch > 0 || has_all);
-        known.reduce(|(epoch, is_restoring), other| (epoch.max(other.0), is_restoring | other.1))
+        let others = self.senders.iter().flatten().filter(|sender| !self.is_neighbour(sender.peer));
+        let (mut newest, mut is_restoring, mut has_all) = (0, false, true);
+        for sender in self.running().chain(others) {
+            if is_stopping() {
+                return None;
+            }
+            if newest > 0 && !self.is_neighbour(sender.peer) {
+                break;
+            }
+            let Some((epoch, status)) = sender.ask_status() else {
+                has_all = false;
+                continue;
+            };
+            newest = newest.max(epoch);
+            is_restoring |= status.state == ServerStatus::RESTORING;
+        }
+        (newest > 0 || has_all).then_some((newest, is_restoring))
     }
 
-    /// Whether all other servers can be reached and report that they have all of their memory.
-    pub(super) fn all_serve(&self, is_stopping: impl Fn() -> bool) -> bool {
-        self.senders.iter().flatten().all(|sender| {
-            if is_stopping() {
-                return false;
-            }
-            let Ok(mut connection) = sender.connect(REQUEST_TIMEOUT) else { return false };
-            let status = connection.call::<_, ServerStatus>(Kind::Status, &());
-            status.is_ok_and(|status| status.state == ServerStatus::SERVING)
+    /// Whether all `servers` can be reached and report that they have all of their memory.
+    pub(super) fn all_serve(&self, servers: &BTreeSet<u32>, is_stopping: impl Fn() -> bool) -> bool {
+        servers.iter().all(|server| {
+            let reply = self.sender(*server).filter(|_| !is_stopping()).and_then(ReplicaSender::ask_status);
+            reply.is_some_and(|(_, status)| status.state == ServerStatus::SERVING)
         })
     }
 
-    /// Number of other servers without a connection.
+    /// Whether a server has a replica of one of this server's blocks.
+    pub(super) fn is_neighbour(&self, server: u32) -> bool {
+        self.neighbours.contains(&server)
+    }
+
+    /// Number of neighbours without a connection.
     pub(super) fn disconnected(&self) -> usize {
-        self.senders.iter().flatten().filter(|sender| !sender.queue.lock().is_connected).count()
+        self.running().filter(|sender| !sender.queue.lock().is_connected).count()
     }
 
     /// Whether the connection to a server uses a Unix socket.
@@ -215,28 +216,25 @@ impl ReplicaTransport {
         self.senders.get(server as usize).and_then(Option::as_deref)
     }
 
-    /// Records a message of a server.
+    /// The senders to the neighbours.
+    fn running(&self) -> impl Iterator<Item = &Arc<ReplicaSender>> {
+        self.neighbours.iter().filter_map(|server| self.senders.get(*server as usize)?.as_ref())
+    }
+
+    /// Records a frame of a server.
     pub(super) fn heard_from(&self, server: u32) {
-        if let Some((last, interval)) = self.detector.heard.get(server as usize) {
-            let now = self.detector.began.elapsed().as_micros() as u64;
-            let since = now.saturating_sub(last.swap(now, Ordering::Relaxed));
-            let smoothed = interval.load(Ordering::Relaxed);
-            interval.store((smoothed * 7 + since) / 8, Ordering::Relaxed);
+        if let Some(sender) = self.sender(server) {
+            sender.liveness.heard(Instant::now());
         }
     }
 
-    /// Whether a server seems to be down.
+    /// Whether a neighbour seems to be down.
     pub(super) fn suspects(&self, server: u32, now: Instant) -> bool {
-        let now = now.saturating_duration_since(self.detector.began).as_micros() as u64;
-        self.detector.heard.get(server as usize).is_some_and(|(last, interval)| {
-            let silent = now.saturating_sub(last.load(Ordering::Relaxed));
-            let usual = interval.load(Ordering::Relaxed) * SUSPECT_AFTER_INTERVALS;
-            silent > usual.max(MIN_SUSPECT_AFTER.as_micros() as u64)
-        })
+        self.sender(server).is_some_and(|sender| sender.liveness.is_suspected(now))
     }
 
     pub(super) fn stop(&self) {
-        for sender in self.senders.iter().flatten() {
+        for sender in self.running() {
             sender.queue.lock().is_stopped = true;
             sender.changed.notify_all();
         }
@@ -258,12 +256,21 @@ impl ReplicaSender {
 
     fn push(&self, frame: OutgoingFrame) {
         if let Some(queue) = self.enqueue(frame) {
+            self.note_message();
             self.begin_send(queue);
+        }
+    }
+
+    /// Wakes the sender's thread if rounds begin, because its next heartbeat is then due earlier.
+    fn note_message(&self) {
+        if self.liveness.sent_message(Instant::now) {
+            self.changed.notify_one();
         }
     }
 
     fn push_for_thread(&self, frame: OutgoingFrame) {
         if self.enqueue(frame).is_some() {
+            self.note_message();
             self.changed.notify_one();
         }
     }
@@ -288,6 +295,7 @@ impl ReplicaSender {
         }
         queue.bytes += frame.len();
         queue.lazy.push(frame);
+        self.note_message();
         if !std::mem::replace(&mut queue.lazy_is_timed, true) {
             drop(queue);
             self.changed.notify_one();
@@ -370,6 +378,7 @@ impl ReplicaSender {
                         queue.is_near = is_near;
                     }
                     self.serve(heartbeat);
+                    self.liveness.lost();
                     let _closed_without_the_lock = self.queue.lock().disconnect();
                 }
                 Err(error) => tracing::debug!(peer = self.peer, %error, "cannot connect for blocks"),
@@ -382,15 +391,23 @@ impl ReplicaSender {
         self.connector.open(&self.address(), self.peer, timeout)
     }
 
+    /// Asks the server for its restore epoch and its status, over a new connection.
+    fn ask_status(&self) -> Option<(u64, ServerStatus)> {
+        let mut connection = self.connect(REQUEST_TIMEOUT).ok()?;
+        let epoch = connection.handshake().welcome.restore_epoch;
+        Some((epoch, connection.call(Kind::Status, &()).ok()?))
+    }
+
     fn address(&self) -> String {
         self.queue.lock().moved_to.clone().unwrap_or_else(|| self.listed.clone())
     }
 
     /// Sends heartbeats, lazy frames, and everything that a full socket did not accept, until the connection breaks.
     fn serve(&self, heartbeat: &impl Fn(u32) -> OutgoingFrame) {
-        let mut next_heartbeat = Instant::now() + HEARTBEAT;
+        let mut last_heartbeat = self.send_heartbeat(heartbeat);
         loop {
             let mut queue = self.queue.lock();
+            let next_heartbeat = last_heartbeat + self.liveness.heartbeat_interval();
             let has_work = queue.blocked.is_some() || queue.idle.is_some() && !queue.frames.is_empty();
             if queue.is_connected && !has_work && !queue.is_stopped {
                 let lazy_until = Instant::now() + LAZY_DELAY;
@@ -416,10 +433,18 @@ impl ReplicaSender {
             queue.take_lazy();
             self.begin_send(queue);
             if Instant::now() >= next_heartbeat {
-                next_heartbeat = Instant::now() + HEARTBEAT;
-                self.push(heartbeat(self.peer));
+                last_heartbeat = self.send_heartbeat(heartbeat);
             }
         }
+    }
+
+    /// Returns the time of the heartbeat.
+    fn send_heartbeat(&self, heartbeat: &impl Fn(u32) -> OutgoingFrame) -> Instant {
+        self.liveness.sent_heartbeat();
+        if let Some(queue) = self.enqueue(heartbeat(self.peer)) {
+            self.begin_send(queue);
+        }
+        Instant::now()
     }
 
     fn wait_for_retry(&self) {
@@ -486,7 +511,8 @@ mod tests {
         let connector =
             PeerConnector::new(&running.config, 1, 1, None, None, Arc::clone(&running.server.context.segment));
         let (queue, changed) = (Mutex::new(queue), Condvar::new());
-        let sender = ReplicaSender { peer: 0, listed: String::new(), connector, queue, changed };
+        let liveness = Liveness::new(Instant::now());
+        let sender = ReplicaSender { peer: 0, listed: String::new(), connector, liveness, queue, changed };
         let envelope =
             Envelope { from: 1, epoch: 0, restore_epoch: 0, cut_epoch: 0, is_held: false, reads_yours: false };
         let frame = || OutgoingFrame::new(&envelope, 0);

@@ -4,7 +4,7 @@
 use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::io::{Read, Seek, SeekFrom, Write};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Barrier};
 use std::time::{Duration, Instant};
 
@@ -14,7 +14,7 @@ use mcomp_config::{Config, Overrides};
 use mcomp_snapshot::file::{Folder, Unsigned};
 use mcomp_snapshot::{Latest, RestoreOptions, list, snapshotter_status};
 
-use crate::harness::{Rule, Setup, TIMEOUT, seconds};
+use crate::harness::{MCOMP, Rule, Setup, StopOnDrop, TIMEOUT, seconds, wait_until};
 
 pub(crate) const THREADS: [usize; 4] = [8, 32, 100, 200];
 const BLOCK: u64 = 4096;
@@ -24,6 +24,9 @@ const AREA: u64 = 5 << 20;
 const BUSY: u64 = (2 << 20) - BLOCK;
 /// Longest range of one operation.
 const MAX_LEN: usize = 3 * BLOCK as usize;
+
+/// The operation that asks one server about itself.
+const PROBE: &str = "probe";
 
 /// A thread of the test.
 struct Caller {
@@ -72,6 +75,7 @@ const OPERATIONS: &[Operation] = &[
         c.cluster.accumulate_runs(AccumulateOp::Add, ElementType::F32, &[c.addr(), c.addr()], 8, &[1; 16])
     }),
     ("queries", queries),
+    (PROBE, |c| c.cluster.consensus(c.id as u32 % 3).and_then(|_| c.cluster.status(c.id as u32 % 3)).map(drop)),
     ("stream", stream),
     ("range", range),
     ("session", |c| c.cluster.session()?.close()),
@@ -167,8 +171,6 @@ fn queries(caller: &Caller) -> Result<(), Error> {
     cluster.locks()?;
     cluster.space_report()?;
     cluster.members()?;
-    cluster.consensus(*id as u32 % 3)?;
-    cluster.status(*id as u32 % 3)?;
     session.free_orphans().map(drop)
 }
 
@@ -186,9 +188,9 @@ fn range(caller: &Caller) -> Result<(), Error> {
     range.read_to_end(&mut Vec::new()).map(drop).map_err(io)
 }
 
-/// Lets threads execute all operations until `end`. Returns the number of operations, the errors by operation, and the
+/// Lets threads execute all operations until `is_over`. Returns the number of operations, the errors by operation, and the
 /// successful additions.
-fn run(callers: Vec<Caller>, end: Instant) -> (u64, BTreeMap<&'static str, Vec<String>>, u64) {
+fn run(callers: Vec<Caller>, is_over: impl Fn() -> bool + Sync) -> (u64, BTreeMap<&'static str, Vec<String>>, u64) {
     let (count, added) = (AtomicU64::new(0), AtomicU64::new(0));
     let threads = callers.len() as u32;
     let mut errors: BTreeMap<&'static str, Vec<String>> = BTreeMap::new();
@@ -198,7 +200,7 @@ fn run(callers: Vec<Caller>, end: Instant) -> (u64, BTreeMap<&'static str, Vec<S
         for (name, operation) in OPERATIONS.iter().cycle().skip(caller.id % OPERATIONS.len()) {
             errors.extend(operation(&caller).err().map(|error| (*name, error)));
             count.fetch_add(1, Ordering::Relaxed);
-            if Instant::now() >= end {
+            if is_over() {
                 break;
             }
         }
@@ -232,7 +234,8 @@ fn no_errors(replicas: u32) {
             Caller { cluster, session, id, added: Cell::new(0) }
         };
         let callers = (0..threads).map(caller).collect();
-        let (count, errors, added) = run(callers, Instant::now() + time);
+        let end = Instant::now() + time;
+        let (count, errors, added) = run(callers, || Instant::now() >= end);
         total += added;
         println!("{replicas} replicas, {threads} threads, one handle: {is_shared}: {count} operations");
         let shown =
@@ -251,6 +254,40 @@ fn many_threads_get_no_errors() {
 #[test]
 fn many_threads_get_no_errors_with_replicas() {
     no_errors(3);
+}
+
+/// Each server hands over to this build, and then to the binary in `MCOMP_TEST_PREVIOUS` again. The default is this build too.
+#[test]
+fn an_upgrade_and_a_return_cause_no_errors() {
+    let previous = std::env::var("MCOMP_TEST_PREVIOUS").unwrap_or_else(|_| MCOMP.to_owned());
+    let as_previous = ["sh", "-c", "shift && exec \"$0\" \"$@\"", &previous];
+    let mut cluster = Setup::new(3, "2MiB").without_disk().replicated(3).prepare();
+    (0..3).for_each(|id| cluster.spawn_server(&as_previous, id));
+    cluster.wait_until_ready();
+    let client = cluster.client();
+    let session = Arc::new(client.session_with_ttl(TIMEOUT).expect("a session"));
+    session.allocate(AllocationSpec { size: AREA, ..AllocationSpec::default() }).expect("an empty cluster");
+    let caller = |id| Caller { cluster: client.clone(), session: Arc::clone(&session), id, added: Cell::new(0) };
+    let callers = (0..THREADS[0]).map(caller).collect();
+    let counter = || client.fetch_add(0, 0).expect("the counter");
+
+    let is_over = AtomicBool::new(false);
+    let (_, mut errors, added) = std::thread::scope(|scope| {
+        let stop = StopOnDrop(&is_over);
+        let load = scope.spawn(|| run(callers, || is_over.load(Ordering::Relaxed)));
+        for (prefix, id) in [&[][..], &as_previous].into_iter().flat_map(|prefix| [0, 1, 2].map(|id| (prefix, id))) {
+            cluster.hand_over_server_with_prefix(prefix, id);
+            cluster.wait_until_ready();
+            let before = counter();
+            wait_until("the threads use these servers", || counter() > before + THREADS[0] as u64);
+        }
+        drop(stop);
+        load.join().expect("no panic")
+    });
+    // No other server can reply to it during a handover.
+    errors.remove(PROBE);
+    assert!(errors.is_empty(), "{errors:#?}");
+    assert_eq!(counter(), added, "no addition is lost or repeated");
 }
 
 /// On a busy machine, a server may learn of entries seconds after the others. That is within the timeout of the client.

@@ -296,7 +296,12 @@ impl Cluster {
         if self.n == 1 {
             return drop(self.start_server_with_prefix(&[], id));
         }
-        let mut child = self.spawn_process(&self.config_of_server(id), &[], "server", id);
+        self.spawn_server(&[], id);
+    }
+
+    /// Starts server `id` with a command prefix, and waits only until it replies.
+    pub(crate) fn spawn_server(&mut self, prefix: &[&str], id: u32) {
+        let mut child = self.spawn_process(&self.config_of_server(id), prefix, "server", id);
         // The server ignores a closed stdout.
         drop(child.stdout.take());
         let options = mcomp_client::Options { timeout: TIMEOUT, ..mcomp_client::Options::from_config(&self.config()) };
@@ -323,7 +328,12 @@ impl Cluster {
 
     /// Starts a new process of server `id`, which takes over from the running one. Returns the ready line.
     pub(crate) fn hand_over_server(&mut self, id: u32) -> String {
-        let (child, ready) = self.start_process(&[], "server", id);
+        self.hand_over_server_with_prefix(&[], id)
+    }
+
+    /// Like [`Cluster::hand_over_server`], with a command prefix; see [`with_prefix`].
+    pub(crate) fn hand_over_server_with_prefix(&mut self, prefix: &[&str], id: u32) -> String {
+        let (child, ready) = self.start_process(prefix, "server", id);
         let mut old = self.servers[id as usize].replace(child);
         let code = exit_code(old.as_mut().expect("it ran"));
         assert_eq!(code, Some(0), "server {id} hands over\n{}", self.log("server", id));

@@ -194,7 +194,7 @@ pub(crate) enum Command {
     /// Watch the memory, servers, locks and snapshots live
     #[command(after_help = TOP_EXAMPLES)]
     Top,
-    /// Tell whether a server may be stopped now
+    /// Tell whether servers or a zone may be stopped now
     OkToStop(OkToStopArgs),
     /// List, move and add servers
     Member(MemberArgs),
@@ -269,16 +269,20 @@ Examples:
 /// `mcomp ok-to-stop`.
 #[derive(Args, Debug)]
 #[command(after_help = "\
-Exits with 0 if all memory and the metadata keep a majority of their copies without the server, and with 75 if not. \
-Without replicas, the memory of a server has no other copy.
+Exits with 0 if all memory and the metadata keep a majority of their copies without these servers, and with 75 if not. \
+The copies of the metadata are the voters. Without replicas, the memory of a server has no other copy.
 
 Examples:
   mcomp ok-to-stop 1 && mcomp up --restart 1
-  until mcomp ok-to-stop 1; do sleep 1; done")]
+  mcomp ok-to-stop 1 4
+  until mcomp ok-to-stop --zone 10.0.0.2; do sleep 1; done")]
 pub(crate) struct OkToStopArgs {
-    /// Id of the server
-    #[arg(value_name = "ID")]
-    pub(crate) id: u32,
+    /// Ids of the servers that stop together
+    #[arg(value_name = "ID", value_delimiter = ',', required_unless_present = "zones")]
+    pub(crate) ids: Vec<u32>,
+    /// Stop all servers of this zone, which by default is a host; may be repeated
+    #[arg(long = "zone", value_name = "ZONE")]
+    pub(crate) zones: Vec<String>,
 }
 
 const DOCTOR_EXAMPLES: &str = "\

@@ -7,6 +7,7 @@ use mcomp_config::Config;
 use mcomp_wire::control::{RestoreObstacle, SnapshotterStatus};
 use mcomp_wire::lineage::Rollback;
 use mcomp_wire::printable;
+use mcomp_wire::zones::ZoneWarning;
 use mcomp_wire::{ClusterProcess, ClusterSize, Cure, Problem, ProblemKind, ReplicaPlacement};
 use serde::Serialize;
 
@@ -16,6 +17,7 @@ use crate::installation::Installation;
 use crate::pagers::PagerSummary;
 use crate::process::{NoStatus, ProcessStatus};
 use crate::recovery::{obstacles, recent_rollback};
+use crate::topology::Topology;
 
 /// Kind of the problem of a server that sent no status.
 const UNREACHABLE: &str = "unreachable";
@@ -72,6 +74,9 @@ pub struct ClusterHealth {
     /// The automatic restore of the last day. It is no problem, because the cluster works again.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub rollback: Option<Rollback>,
+    /// Warning that one of two zones has a majority. It is no problem, because no order of the servers avoids it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub zone_warning: Option<String>,
 }
 
 /// A problem, with the process that has it.
@@ -103,7 +108,7 @@ impl ClusterHealth {
     /// Health according to the status of all processes. `is_scheduled` tells whether mcomp.cfg has a schedule or a backup,
     /// which need all snapshot processes.
     pub fn of(
-        replicas: u32,
+        topology: &Topology,
         servers: &[ProcessStatus<ServerStatus>],
         snapshotters: &[ProcessStatus<SnapshotterStatus>],
         is_scheduled: bool,
@@ -123,8 +128,12 @@ impl ClusterHealth {
         problems.extend(overdue_snapshot(snapshotters));
         problems.extend(replies(snapshotters).filter_map(unreadable_snapshot));
         problems.extend(backup::failures(snapshotters).map(backup_problem));
+        let zone_warning = topology.zone_warning();
+        let zone_problem = zone_warning.as_ref().and_then(ClusterProblem::of_zones);
+        let zone_warning = zone_warning.filter(|_| zone_problem.is_none());
+        problems.extend(zone_problem);
         leave_out_effects(&mut problems);
-        let health = match unavailable(replicas, servers, None).is_empty() {
+        let health = match unavailable(topology, servers, &[]).is_empty() {
             true if problems.is_empty() => Level::Ok,
             true => Level::Degraded,
             false => Level::Down,
@@ -137,6 +146,7 @@ impl ClusterHealth {
             rollback: recent_rollback(snapshotters),
             snapshot_age_ms,
             backup: BackupSummary::of(snapshotters),
+            zone_warning: zone_warning.map(|warning| format!("{warning}: {}", warning.remedy)),
         }
     }
 
@@ -205,6 +215,10 @@ impl ClusterProblem {
     fn of(server: u32, problem: &Problem) -> ClusterProblem {
         let Problem { kind, text, cure } = problem.clone();
         ClusterProblem { server, kind: kind.word(), text, cure, silence: None }
+    }
+
+    fn of_zones(warning: &ZoneWarning) -> Option<ClusterProblem> {
+        Some(ClusterProblem::of(warning.majorities.first()?.server, &warning.problem()?))
     }
 
     fn new(server: u32, kind: &'static str, text: String, cure: Cure) -> ClusterProblem {
@@ -350,10 +364,11 @@ fn has_none_of(status: &ServerStatus, kinds: &[ProblemKind]) -> bool {
     !status.problems.iter().any(|problem| kinds.contains(&problem.kind))
 }
 
-/// Parts of the cluster that cannot be used, or that could not if server `stopped` did not run.
-pub fn unavailable(replicas: u32, servers: &[ProcessStatus<ServerStatus>], stopped: Option<u32>) -> Vec<String> {
-    let runs = |server: &u32| stopped != Some(*server);
-    let n = servers.len() as u32;
+/// Parts of the cluster that cannot be used, or that could not without the servers `stopped`. All servers count as voters
+/// while the real ones are unknown.
+pub fn unavailable(topology: &Topology, servers: &[ProcessStatus<ServerStatus>], stopped: &[u32]) -> Vec<String> {
+    let runs = |server: &u32| !stopped.contains(server);
+    let (n, replicas) = (servers.len() as u32, topology.replicas);
     let mut reasons = Vec::new();
     for home in 0..n {
         let mut copies = Copies::of(replicas, servers, home);
@@ -366,10 +381,11 @@ pub fn unavailable(replicas: u32, servers: &[ProcessStatus<ServerStatus>], stopp
             });
         }
     }
-    let voters =
-        (0..n).filter(runs).filter(|server| servers[*server as usize].status.as_ref().is_ok_and(votes)).count() as u32;
-    if voters <= n / 2 {
-        reasons.push(format!("the metadata have {voters} of {n} servers, which is no majority"));
+    let voters = topology.voters.clone().unwrap_or_else(|| (0..n).collect());
+    let is_fit = |server: &u32| servers.get(*server as usize).is_some_and(|one| one.status.as_ref().is_ok_and(votes));
+    let fit = voters.iter().copied().filter(runs).filter(is_fit).count();
+    if fit <= voters.len() / 2 {
+        reasons.push(format!("the metadata have {fit} of {} voters, which is no majority", voters.len()));
     }
     reasons
 }
@@ -396,8 +412,12 @@ mod tests {
             .collect()
     }
 
+    fn copies(replicas: u32) -> Topology {
+        Topology { replicas, ..Topology::default() }
+    }
+
     fn health(replicas: u32, problems: &[Option<&[ProblemKind]>]) -> (Level, Vec<&'static str>) {
-        let health = ClusterHealth::of(replicas, &servers(problems), &[], true);
+        let health = ClusterHealth::of(&copies(replicas), &servers(problems), &[], true);
         (health.health, health.problems.iter().map(|problem| problem.kind).collect())
     }
 
@@ -419,7 +439,7 @@ mod tests {
     #[test]
     fn a_server_may_stop_if_all_majorities_remain() {
         let fine = Some(&[][..]);
-        let reasons = |replicas, problems: &[_], id| unavailable(replicas, &servers(problems), Some(id)).len();
+        let reasons = |replicas, problems: &[_], id| unavailable(&copies(replicas), &servers(problems), &[id]).len();
         assert_eq!(reasons(3, &[fine; 3], 1), 0);
         assert_eq!(reasons(3, &[fine; 5], 4), 0);
         assert_eq!(reasons(1, &[fine; 3], 1), 1, "its memory");
@@ -432,13 +452,21 @@ mod tests {
     }
 
     #[test]
+    fn only_voters_count_for_the_metadata() {
+        let topology = Topology { voters: Some(vec![0, 3, 6, 9, 11]), ..copies(3) };
+        let reasons = |stopped: &[u32]| unavailable(&topology, &servers(&[Some(&[][..]); 12]), stopped);
+        assert_eq!(reasons(&[0, 3, 6]), ["the metadata have 2 of 5 voters, which is no majority"]);
+        assert_eq!(reasons(&[1, 4, 7, 10]), [""; 0]);
+    }
+
+    #[test]
     fn the_snapshot_of_a_substitute_counts() {
         let process = |id, age_ms, is_overdue| {
             let status = SnapshotterStatus { id, master: id == 0, age_ms, is_overdue, ..SnapshotterStatus::default() };
             ProcessStatus { id, address: String::new(), status: Ok(status) }
         };
         let found = |snapshotters: &[_]| {
-            let health = ClusterHealth::of(1, &servers(&[Some(&[])]), snapshotters, true);
+            let health = ClusterHealth::of(&copies(1), &servers(&[Some(&[])]), snapshotters, true);
             (health.snapshot_age_ms, health.problems.iter().map(|problem| problem.kind).collect::<Vec<_>>())
         };
         assert_eq!(found(&[process(0, Some(9), true), process(1, Some(2), false)]), (Some(2), vec![]));
@@ -452,7 +480,7 @@ mod tests {
             SnapshotterStatus { master: true, is_overdue: true, last_error: "closed".into(), ..Default::default() };
         let snapshotters = [ProcessStatus { id: 0, address: String::new(), status: Ok(status) }];
         let kinds = |problems: &[ProblemKind]| {
-            let health = ClusterHealth::of(1, &servers(&[Some(problems)]), &snapshotters, true);
+            let health = ClusterHealth::of(&copies(1), &servers(&[Some(problems)]), &snapshotters, true);
             health.problems.iter().map(|problem| problem.kind).collect::<Vec<_>>()
         };
         assert_eq!(kinds(&[]), [SNAPSHOTS, OVERDUE_SNAPSHOT]);

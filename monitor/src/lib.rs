@@ -4,7 +4,7 @@
 //! |---|---|
 //! | request the status and the health once, as `mcomp status` does | [`ClusterStatus::request`] |
 //! | follow a cluster, as `mcomp top` and the web page do | [`Monitor::start`], [`Monitor::live`] |
-//! | find out whether a server may be stopped | [`unavailable`] |
+//! | find out whether servers may be stopped | [`unavailable`] |
 //! | print a cure whose commands run on this installation | [`Installation`] |
 //!
 //! Promises
@@ -31,6 +31,7 @@ mod results;
 mod server;
 pub mod sockets;
 mod status;
+mod topology;
 mod units;
 
 pub use backup::BackupSummary;
@@ -46,3 +47,4 @@ pub use present_servers::{PresentServers, UnknownAddress, with_present_servers};
 pub use process::{NoStatus, ProcessStatus, UNREACHABLE};
 pub use recovery::rollback_line;
 pub use status::ClusterStatus;
+pub use topology::Topology;

@@ -102,7 +102,7 @@ impl Live {
         let statuses: Vec<_> = results.servers.iter().map(|server| server.process.clone()).collect();
         let snapshotters = results.snapshotter_statuses();
         let mut health =
-            ClusterHealth::of(config.replicas(), &statuses, &snapshotters, config.snapshot().needs_processes());
+            ClusterHealth::of(&results.topology, &statuses, &snapshotters, config.snapshot().needs_processes());
         health.add_obstacles(config, &snapshotters);
         let server = |id| LiveServer::of(results, id, Copies::of(config.replicas(), &statuses, id));
         let servers: Vec<_> = (0..config.n()).map(server).collect();

@@ -3,7 +3,7 @@
 //! Promises
 //! - Each process is polled by a thread of its own, so a frozen one delays no news about the others.
 //! - The load on the servers is the same for any number of viewers. Without a viewer, servers are polled once for each
-//!   point of the history. Besides that, only the list of servers is requested.
+//!   point of the history. Besides that, only the lists of servers and voters are requested.
 //! - The health is that of `mcomp health`. A server that is added to the cluster is polled from then on.
 //!
 //! One lock guards all results. It is never held during a request. The threads end with the process.
@@ -213,6 +213,12 @@ impl MonitorContext {
     /// Asks a voter for the present servers, and starts to poll the added ones. A later call repeats a failed request.
     fn renew_list(self: &Arc<Self>, known: &Arc<PresentServers>, voter: u32) {
         let Ok(report) = known.cluster().members_known_to(voter) else { return };
+        let consensus = known.cluster().consensus(voter).ok();
+        self.store(|results| {
+            let before = results.topology.clone();
+            results.topology = before.clone().with_reports(Some(&report), consensus);
+            results.topology != before
+        });
         let Some(present) = known.renewed(&report) else { return };
         let Ok(cluster) = Cluster::connect(present.config()) else { return };
         // A new client has the addresses from before all moves.

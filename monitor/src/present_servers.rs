@@ -12,6 +12,7 @@ use mcomp_config::{Config, HostPort};
 
 use crate::health::votes;
 use crate::process::{NoStatus, ProcessStatus};
+use crate::topology::Topology;
 
 /// List of the present servers, with a client of all of them. It never shrinks.
 #[derive(Debug)]
@@ -69,6 +70,19 @@ impl PresentServers {
         let Some(renewed) = report.and_then(|report| self.renewed(&report)) else { return servers };
         *self = renewed;
         request_from_servers(&self.cluster)
+    }
+
+    /// Asks for the zones and the voters. `servers` has the replies of [`PresentServers::request_statuses`].
+    pub fn request_topology(&self, servers: &[ProcessStatus<ServerStatus>]) -> Topology {
+        let listed = Topology::listed(&self.config);
+        let replying = || servers.iter().filter(|server| server.status.is_ok());
+        let following = replying().filter(|server| server.status.as_ref().is_ok_and(votes));
+        let ask = |server: &ProcessStatus<ServerStatus>| Some((server.id, self.cluster.consensus(server.id).ok()?));
+        let Some((asked, report)) = following.chain(replying().take(1)).find_map(ask) else { return listed };
+        // Other servers learn of a change after the leader.
+        let leader = replying().find(|server| Some(server.id) == report.leader && server.id != asked);
+        let (asked, report) = leader.and_then(ask).unwrap_or((asked, report));
+        listed.with_reports(self.cluster.members_known_to(asked).ok().as_ref(), Some(report))
     }
 
     /// The same servers, with the keys and settings of a reloaded mcomp.cfg.

@@ -16,6 +16,7 @@ use crate::present_servers::PresentServers;
 use crate::process::{NoStatus, ProcessStatus};
 use crate::server::WatchedServer;
 use crate::status::snapshotters;
+use crate::topology::Topology;
 
 /// Time after its last call for which a viewer counts as present.
 const VIEWER_STAYS: Duration = Duration::from_secs(5);
@@ -35,6 +36,7 @@ pub(crate) struct PollResults {
     /// A second client of these servers, with the time limit of mcomp.cfg.
     pub(crate) cluster: Cluster,
     pub(crate) servers: Vec<WatchedServer>,
+    pub(crate) topology: Topology,
     pub(crate) snapshotters: BTreeMap<u32, ProcessStatus<SnapshotterStatus>>,
     /// Snapshots by the process that has listed them.
     pub(crate) snapshots: BTreeMap<u32, Vec<ListedSnapshot>>,
@@ -52,6 +54,7 @@ impl PollResults {
         let mut results = PollResults {
             version: 1,
             viewed: None,
+            topology: Topology::listed(present.config()),
             present: Arc::new(present),
             present_requested: None,
             cluster,

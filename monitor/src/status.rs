@@ -12,6 +12,7 @@ use crate::health::ClusterHealth;
 use crate::installation::Installation;
 use crate::present_servers::PresentServers;
 use crate::process::{NoStatus, ProcessStatus};
+use crate::topology::Topology;
 
 /// Status of all processes of a cluster.
 #[derive(Debug, Serialize)]
@@ -28,6 +29,9 @@ pub struct ClusterStatus {
     pub servers: Vec<ProcessStatus<ServerStatus>>,
     /// Snapshot processes of mcomp.cfg.
     pub snapshotters: Vec<ProcessStatus<SnapshotterStatus>>,
+    /// Zones and voters.
+    #[serde(skip)]
+    pub topology: Topology,
     /// Health that follows from the status of these processes.
     #[serde(flatten)]
     pub health: ClusterHealth,
@@ -42,7 +46,7 @@ impl ClusterStatus {
             let servers = present.request_statuses();
             (servers, snapshotters.join().expect("a status request does not panic"))
         });
-        ClusterStatus::new(present.config(), servers, snapshotters)
+        ClusterStatus::new(present.config(), present.request_topology(&servers), servers, snapshotters)
     }
 
     /// Status without replies, because the wrong configuration `error` prevents all requests.
@@ -53,16 +57,16 @@ impl ClusterStatus {
         }
         let servers = (0..).zip(config.servers()).map(|(id, server)| without_reply(id, &server.address, error));
         let snapshotters = snapshotters(config).map(|(id, address)| without_reply(id, address, error));
-        ClusterStatus::new(config, servers.collect(), snapshotters.collect())
+        ClusterStatus::new(config, Topology::listed(config), servers.collect(), snapshotters.collect())
     }
 
     fn new(
         config: &Config,
+        topology: Topology,
         servers: Vec<ProcessStatus<ServerStatus>>,
         snapshotters: Vec<ProcessStatus<SnapshotterStatus>>,
     ) -> ClusterStatus {
-        let mut health =
-            ClusterHealth::of(config.replicas(), &servers, &snapshotters, config.snapshot().needs_processes());
+        let mut health = ClusterHealth::of(&topology, &servers, &snapshotters, config.snapshot().needs_processes());
         health.add_obstacles(config, &snapshotters);
         health.adapt_cures(&Installation::new(config, &servers));
         ClusterStatus {
@@ -72,6 +76,7 @@ impl ClusterStatus {
             replicas: config.replicas(),
             servers,
             snapshotters,
+            topology,
             health,
         }
     }

@@ -33,6 +33,7 @@ situations! {
     Cure::AcceptLostMetadata(_) => lost_metadata,
     Cure::FreeMemory => a_full_cluster,
     Cure::RenewCertificate(..) => || harms_nothing(|cluster| Cure::RenewCertificate(Supervision::None, cluster.server_pid(0))),
+    Cure::SpreadZones(_) => || harms_nothing(|_| Cure::SpreadZones(String::new())),
     Cure::Doctor => || harms_nothing(|_| Cure::Doctor),
     Cure::CheckCredentials => || harms_nothing(|_| Cure::CheckCredentials),
     Cure::AwaitCopies => || harms_nothing(|_| Cure::AwaitCopies),

@@ -110,7 +110,7 @@ fn health_and_ok_to_stop_name_the_reasons() {
     assert!(found.contains("`mcomp server --id 1 --config /"), "{found}");
     let found = text(cluster.exits(75, &["ok-to-stop", "0"]));
     assert!(found.contains("the memory of server 0 has 1 of 3 copies"), "{found}");
-    assert!(found.contains("the metadata have 1 of 3 servers"), "{found}");
+    assert!(found.contains("the metadata have 1 of 3 voters"), "{found}");
     cluster.exits(0, &["ok-to-stop", "1"]);
 
     cluster.start_server(1);

@@ -85,7 +85,7 @@ fn only_shared_memory_needs_unsafe_code() {
 const MODULES: &[(&str, &str)] = &[
     (
         "crates/wire",
-        "lineage members printable | cure kind limits sentences space status | header placement problem request | chunk corrections meta replica | \
+        "lineage members printable | cure kind limits sentences space status | header placement problem request | chunk corrections meta replica zones | \
          mapping | control",
     ),
     (
@@ -143,7 +143,7 @@ const MODULES: &[(&str, &str)] = &[
     ),
     (
         "monitor",
-        "age catalog history mapped process sockets units | backup installation pagers recovery | health server | present_servers | status | results | live | monitor",
+        "age catalog history mapped process sockets units | backup installation pagers recovery topology | health server | present_servers | status | results | live | monitor",
     ),
     (
         "gateway",

@@ -24,6 +24,9 @@ mod snapshot_allocations;
 /// A name in a snapshot has the bytes that it had at the cut, or is reported as missing.
 mod snapshot_changes;
 
+/// Copies that share a zone are reported.
+mod zones;
+
 /// Calls through a name stay in its allocation.
 mod handles;
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 use mcomp_client::meta::{Allocation, AllocationSpec, Owner, is_plain_name};
 use mcomp_client::split_rows;
 use mcomp_config::{format_duration, format_size};
-use mcomp_monitor::{ClusterHealth, Installation, PresentServers};
+use mcomp_monitor::{ClusterHealth, Installation, PresentServers, Topology};
 use mcomp_wire::ProblemKind::{MemoryLost, Restoring};
 use mcomp_wire::printable;
 use serde_json::{Map, Value, json};
@@ -97,7 +97,7 @@ pub(crate) fn ls(globals: &Globals) -> anyhow::Result<Exit> {
 fn note_lost_memory(globals: &Globals) -> anyhow::Result<()> {
     let config = globals.config()?;
     let servers = PresentServers::listed(&config, STATUS_TIMEOUT)?.request_statuses();
-    let mut health = ClusterHealth::of(config.replicas(), &servers, &[], false);
+    let mut health = ClusterHealth::of(&Topology::listed(&config), &servers, &[], false);
     health.problems.retain(|problem| [MemoryLost.word(), Restoring.word()].contains(&problem.kind));
     health.adapt_cures(&Installation::new(&config, &servers));
     health.lines().into_iter().for_each(|line| globals.note(line));

@@ -6,6 +6,7 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
 use mcomp_config::{Config, Value, format_size};
+use mcomp_monitor::Topology;
 use mcomp_net::auth::Keyring;
 use mcomp_server::segment_spec;
 use serde_json::{Map, json};
@@ -51,15 +52,21 @@ fn check(globals: &Globals) -> anyhow::Result<Exit> {
         None => Settings::load(config.clone())?,
     };
     let cut_off = settings.check_before_reload()?;
-    let warning = cut_off.or_else(|| warning(&exposed(&config), config.path()));
+    let of_access = cut_off.or_else(|| warning(&exposed(&config), config.path()));
+    let warnings: Vec<String> = of_access.into_iter().chain(zone_warning(&config)).collect();
+    let warning = (!warnings.is_empty()).then(|| warnings.join("; "));
     match globals.json {
         true => output::json(&checked_json(&config, warning.as_deref()))?,
         false => output::line(checked_text(&config))?,
     }
-    if let Some(warning) = warning {
-        globals.note(warning);
-    }
+    warnings.iter().for_each(|warning| globals.note(warning));
     Ok(Exit::DONE)
+}
+
+/// Warns of a zone that holds a majority in a cluster of these servers.
+pub(super) fn zone_warning(config: &Config) -> Option<String> {
+    let warning = Topology::listed(config).zone_warning()?;
+    Some(format!("WARNING: {warning}: {}", warning.remedy))
 }
 
 fn init(globals: &Globals) -> anyhow::Result<Exit> {

@@ -1,19 +1,20 @@
-//! `mcomp health` and `mcomp ok-to-stop`: whether the cluster works, and whether a server may be stopped.
+//! `mcomp health` and `mcomp ok-to-stop`: whether the cluster works, and whether servers may be stopped.
 
+use std::collections::BTreeSet;
 use std::sync::mpsc::{RecvTimeoutError, channel};
 use std::time::{Duration, Instant};
 
 use mcomp_client::Cluster;
-use mcomp_config::Config;
+use mcomp_config::{Config, ConfigError};
 use mcomp_monitor::{ClusterStatus, Level, NoStatus, PresentServers, rollback_line, unavailable};
 use mcomp_wire::printable;
 use serde_json::json;
 
 use super::process::StopSignals;
-use crate::exit::Exit;
+use crate::exit::{CliError, Exit};
 use crate::flags::OkToStopArgs;
 use crate::globals::Globals;
-use crate::output::{self, count, count_of};
+use crate::output::{self, count, count_of, id_list};
 
 /// Longest time for which a server that is still needed delays its stop.
 const MAX_LINGER: Duration = Duration::from_secs(5);
@@ -41,6 +42,9 @@ pub(crate) fn run(globals: &Globals) -> anyhow::Result<Exit> {
         let [what, cure] = [&problem.text, &problem.cure].map(|text| printable::line(text));
         text += &format!("\nserver {}, {}: {what}\n  {cure}", problem.server, problem.kind);
     }
+    if let Some(warning) = &health.zone_warning {
+        text += &format!("\nwarning: {}", printable::line(warning));
+    }
     if let Some(backup) = &health.backup {
         text += &format!("\n{}", backup.line());
     }
@@ -66,21 +70,44 @@ fn exit(level: Level) -> Exit {
 }
 
 pub(crate) fn ok_to_stop(globals: &Globals, args: &OkToStopArgs) -> anyhow::Result<Exit> {
-    let id = args.id;
     let status = request(globals)?;
-    if id >= status.n {
-        globals.config()?.server(id)?;
+    let ids = servers_to_stop(globals, args, &status)?;
+    let mut reasons = unavailable(&status.topology, &status.servers, &ids);
+    if reasons.is_empty() && status.topology.voters.is_none() {
+        reasons.push("the voters are unknown, because no server has named them".to_owned());
     }
-    let reasons = unavailable(status.replicas, &status.servers, Some(id));
+    let servers = id_list(&ids, "server", "servers");
     if globals.json {
-        output::json(&json!({"outcome": "ok", "server": id, "ok_to_stop": reasons.is_empty(), "reasons": reasons}))?;
+        let server = (ids.len() == 1).then(|| ids[0]);
+        output::json(&json!({
+            "outcome": "ok", "server": server, "servers": ids, "ok_to_stop": reasons.is_empty(), "reasons": reasons,
+        }))?;
     } else if reasons.is_empty() {
         let text = "all memory and the metadata keep a majority of their copies";
-        output::line(format_args!("server {id} may be stopped: {text}"))?;
+        output::line(format_args!("{servers} may be stopped: {text}"))?;
     } else {
-        output::line(format_args!("server {id} must run. Without it:\n  {}", reasons.join("\n  ")))?;
+        let pronoun = if ids.len() == 1 { "it" } else { "them" };
+        output::line(format_args!("{servers} must run. Without {pronoun}:\n  {}", reasons.join("\n  ")))?;
     }
     Ok(if reasons.is_empty() { Exit::DONE } else { Exit::TRY_AGAIN })
+}
+
+/// The named servers and those of the named zones, each once and in order.
+fn servers_to_stop(globals: &Globals, args: &OkToStopArgs, status: &ClusterStatus) -> anyhow::Result<Vec<u32>> {
+    if let Some(&id) = args.ids.iter().find(|id| **id >= status.n) {
+        return Err(ConfigError::NoSuchServer { path: globals.config()?.path().into(), id, n: status.n }.into());
+    }
+    let mut ids: BTreeSet<u32> = args.ids.iter().copied().collect();
+    for zone in &args.zones {
+        let servers = status.topology.servers_in(zone);
+        if servers.is_empty() {
+            let known: BTreeSet<&str> = status.topology.zones.iter().map(String::as_str).collect();
+            let text = format!("no server is in zone {zone}: name one of {}", Vec::from_iter(known).join(", "));
+            return Err(CliError::usage(text).into());
+        }
+        ids.extend(servers);
+    }
+    Ok(ids.into_iter().collect())
 }
 
 /// Delays the stop of server `id` while it would make memory or the metadata unavailable, and logs the reason. Ends after
@@ -93,7 +120,8 @@ pub(super) fn linger(config: Config, id: u32, signals: &mut StopSignals) {
         let mut present = PresentServers::listed(&config, STATUS_TIMEOUT).ok()?;
         loop {
             let servers = present.request_statuses();
-            let [now, then] = [None, Some(id)].map(|stopped| unavailable(config.replicas(), &servers, stopped));
+            let topology = present.request_topology(&servers);
+            let [now, then] = [&[][..], &[id]].map(|stopped| unavailable(&topology, &servers, stopped));
             sender.send((then.len() > now.len()).then(|| then.join("; "))?).ok()?;
             std::thread::sleep(POLL_INTERVAL);
         }

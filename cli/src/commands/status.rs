@@ -120,7 +120,7 @@ fn snapshotter_row(process: &ProcessStatus<SnapshotterStatus>) -> Vec<String> {
 
 #[cfg(test)]
 mod tests {
-    use mcomp_monitor::ClusterHealth;
+    use mcomp_monitor::{ClusterHealth, Topology};
 
     use super::*;
 
@@ -128,13 +128,14 @@ mod tests {
     fn text_after(change: impl FnOnce(&mut ClusterStatus)) -> String {
         let mut status = status();
         change(&mut status);
-        status.health = ClusterHealth::of(status.replicas, &status.servers, &status.snapshotters, true);
+        status.health = ClusterHealth::of(&status.topology, &status.servers, &status.snapshotters, true);
         text(&status)
     }
 
     fn status() -> ClusterStatus {
         let server = ServerStatus { id: 0, state: "serving".into(), pid: 77, k: 4096, ..ServerStatus::default() };
         let error = "server 1 at 127.0.0.1:2 is unavailable: connection refused".to_owned();
+        let topology = Topology { replicas: 1, ..Topology::default() };
         ClusterStatus {
             cluster: "demo".into(),
             k: 4096,
@@ -153,7 +154,8 @@ mod tests {
                 address: "127.0.0.1:3".into(),
                 status: Ok(SnapshotterStatus { master: true, ok: 2, last: "x.mcs".into(), ..Default::default() }),
             }],
-            health: ClusterHealth::of(1, &[], &[], false),
+            health: ClusterHealth::of(&topology, &[], &[], false),
+            topology,
         }
     }
 
@@ -171,7 +173,7 @@ mod tests {
         assert_eq!(exit_with(&["denied", "timeout"]), 69);
         let mut status = status();
         status.servers.truncate(1);
-        status.health = ClusterHealth::of(1, &status.servers, &[], false);
+        status.health = ClusterHealth::of(&status.topology, &status.servers, &[], false);
         assert_eq!(exit(&status).code(), 0);
     }
 

@@ -104,7 +104,9 @@ pub(super) fn check_health(environment: &Environment) -> Vec<Finding> {
             Finding::warn(HEALTH, subject, what, &problem.cure)
         }
     };
-    problems.map(finding).collect()
+    let zones = environment.status.topology.zone_warning().filter(|warning| warning.problem().is_none());
+    let zones = zones.map(|warning| Finding::warn(HEALTH, "the cluster", &warning, &warning.remedy));
+    problems.map(finding).chain(zones).collect()
 }
 
 /// A cluster that is down is a failure, except before the start of this machine's servers.
@@ -119,7 +121,7 @@ pub(super) fn check_down(environment: &Environment) -> Vec<Finding> {
         .servers
         .iter()
         .all(|server| !server.status.as_ref().is_err_and(|error| error.kind == NoStatus::NOT_SENT));
-    let reasons = unavailable(status.replicas, &status.servers, None);
+    let reasons = unavailable(&status.topology, &status.servers, &[]);
     let Some(reason) = reasons.first().filter(|_| was_asked && !awaits_start) else { return Vec::new() };
     let fix = status.health.problems.first().map_or("", |problem| &problem.cure);
     vec![Finding::fail(HEALTH, "the cluster", format!("it is DOWN: {reason}"), fix)]

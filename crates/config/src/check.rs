@@ -11,7 +11,7 @@ use crate::config::{
 };
 use crate::consistency::{TLS_KEYS, check_consistency};
 use crate::duration::format_duration;
-use crate::endpoint::HostPort;
+use crate::endpoint::{HostPort, parse_zone};
 use crate::error::ConfigProblem;
 use crate::origin::{EffectiveValue, Origin, Value};
 use crate::raw::{RawConfig, RawEntry};
@@ -132,25 +132,40 @@ impl Checker {
     }
 
     fn servers(&mut self) -> Option<Vec<ServerEntry>> {
-        let mut servers = Vec::new();
-        for id in 0..self.raw.servers.len() {
-            let address = self.server_address(id);
-            let raw = &self.raw.servers[id];
-            let (snapshot, http) = (raw.snapshot.clone(), raw.http.clone());
-            let snapshot_http = raw.snapshot_http.clone();
-            let snapshot = self.optional_endpoint(format!("server.{id}.snapshot"), snapshot);
-            let http = self.optional_endpoint(format!("server.{id}.http"), http);
-            let snapshot_http = self.optional_endpoint(format!("server.{id}.snapshot_http"), snapshot_http);
-            servers.push(address.zip(snapshot).zip(http.zip(snapshot_http)));
-        }
-        let checked = |((address, snapshot), (http, snapshot_http)): ((HostPort, _), _)| ServerEntry {
-            zone: address.host(),
-            address,
-            snapshot,
-            http,
-            snapshot_http,
+        // All entries are checked, also after an invalid one.
+        let servers: Vec<Option<ServerEntry>> = (0..self.raw.servers.len()).map(|id| self.server(id)).collect();
+        servers.into_iter().collect()
+    }
+
+    fn server(&mut self, id: usize) -> Option<ServerEntry> {
+        let address = self.server_address(id);
+        let raw = &self.raw.servers[id];
+        let (snapshot, http) = (raw.snapshot.clone(), raw.http.clone());
+        let snapshot_http = raw.snapshot_http.clone();
+        let snapshot = self.optional_endpoint(format!("server.{id}.snapshot"), snapshot);
+        let http = self.optional_endpoint(format!("server.{id}.http"), http);
+        let snapshot_http = self.optional_endpoint(format!("server.{id}.snapshot_http"), snapshot_http);
+        let zone = self.zone(id, address.as_ref());
+        Some(ServerEntry {
+            address: address?,
+            snapshot: snapshot?,
+            http: http?,
+            snapshot_http: snapshot_http?,
+            zone: zone?,
+        })
+    }
+
+    fn zone(&mut self, id: usize, address: Option<&HostPort>) -> Option<String> {
+        let key = format!("server.{id}.zone");
+        let (zone, origin) = match self.raw.servers[id].zone.clone() {
+            None => (address?.default_zone(), Origin::Default),
+            Some(entry) => {
+                let zone = entry.value.text().and_then(parse_zone);
+                (zone.map_err(|text| self.raw.reject(&key, &entry, text)).ok()?, Origin::File)
+            }
         };
-        servers.into_iter().map(|s| s.map(checked)).collect()
+        self.show(key, Value::String(zone.clone()), origin);
+        Some(zone)
     }
 
     fn server_address(&mut self, id: usize) -> Option<HostPort> {

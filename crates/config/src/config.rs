@@ -54,7 +54,7 @@ pub struct ServerEntry {
     pub http: Option<HostPort>,
     /// Address of the HTTP endpoint of the snapshot process, if any.
     pub snapshot_http: Option<HostPort>,
-    /// Name of the machines that may fail together with this one. By default, the host of `address`.
+    /// Name of the machines that may fail together with this one. By default, [`HostPort::default_zone`].
     pub zone: String,
 }
 
@@ -274,7 +274,7 @@ impl Config {
             Some(entry) => entry.clone(),
             None => {
                 let address = addresses.get(&id).unwrap_or_else(|| panic!("server {id} has no address"));
-                let zone = address.host();
+                let zone = address.default_zone();
                 ServerEntry { address: address.clone(), snapshot: None, http: None, snapshot_http: None, zone }
             }
         };

@@ -1,4 +1,4 @@
-//! Endpoints: `host:port`.
+//! Endpoints, `host:port`, and their zones.
 //!
 //! A host name is resolved only when the endpoint is used. So the file is valid even while the name service is down.
 
@@ -43,6 +43,11 @@ impl HostPort {
             Host::Literal(address) => address.ip().to_string(),
             Host::Name(name) => name.clone(),
         }
+    }
+
+    /// Zone of a server at this endpoint, unless it names another one: its host. All loopback addresses are `localhost`.
+    pub fn default_zone(&self) -> String {
+        if self.ip().is_some_and(|ip| ip.is_loopback()) { "localhost".to_owned() } else { self.host() }
     }
 
     /// The port, never 0.
@@ -105,6 +110,18 @@ impl HostPort {
         let name = name.to_ascii_lowercase();
         Ok(Self { text: format!("{name}:{port}"), host: Host::Name(name), port })
     }
+}
+
+/// Checks the name of a zone. Each host is a valid one.
+///
+/// # Errors
+/// A sentence with the value and the remedy.
+pub fn parse_zone(name: &str) -> Result<String, String> {
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || " ._-:/".contains(c);
+    if (1..=HOST_LEN_MAX).contains(&name.len()) && name.chars().all(is_allowed) && name.trim() == name {
+        return Ok(name.to_owned());
+    }
+    Err(format!("{name:?} is not a zone: write 1 to {HOST_LEN_MAX} letters, digits and . _ - : /, such as \"rack-1\""))
 }
 
 impl FromStr for HostPort {

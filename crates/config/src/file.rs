@@ -82,6 +82,7 @@ impl RawConfig {
                 "snapshot" => typed.snapshot = Some(entry),
                 "http" => typed.http = Some(entry),
                 "snapshot_http" => typed.snapshot_http = Some(entry),
+                "zone" => typed.zone = Some(entry),
                 other => {
                     let line = Some(lines.line(name.span().start));
                     self.reject_in_file(line, &format!("server.{id}.{other}"), unknown_of_server(other));

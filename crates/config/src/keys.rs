@@ -100,7 +100,7 @@ impl ConfigKey {
 }
 
 /// Keys of a `[[server]]` entry.
-pub(crate) const SERVER_KEYS: [&str; 4] = ["address", "snapshot", "http", "snapshot_http"];
+pub(crate) const SERVER_KEYS: [&str; 5] = ["address", "snapshot", "http", "snapshot_http", "zone"];
 
 /// Names of the sections, in order.
 pub(crate) fn sections() -> Vec<&'static str> {

@@ -37,7 +37,7 @@ pub use config::{
     SnapshotConfig, Spin, TlsFiles,
 };
 pub use duration::{format_duration, parse_duration};
-pub use endpoint::{HostPort, HostPortError};
+pub use endpoint::{HostPort, HostPortError, parse_zone};
 pub use error::{ConfigError, ConfigProblem, SourceLocation};
 pub use origin::{EffectiveValue, Origin, Value};
 pub use ownership::{PassReason, PassedFile};

@@ -39,6 +39,7 @@ pub(crate) struct RawServer {
     pub(crate) snapshot: Option<RawEntry>,
     pub(crate) http: Option<RawEntry>,
     pub(crate) snapshot_http: Option<RawEntry>,
+    pub(crate) zone: Option<RawEntry>,
 }
 
 impl RawConfig {

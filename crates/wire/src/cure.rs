@@ -54,6 +54,8 @@ pub enum Cure {
     AwaitCopies,
     /// Finds allocations that can be freed.
     FreeMemory,
+    /// Keeps the copies in different zones. The text is the [remedy](crate::zones::ZoneRemedy).
+    SpreadZones(String),
 }
 
 /// A server or a snapshot process, with its id.
@@ -183,6 +185,7 @@ impl fmt::Display for Cure {
             Cure::FreeMemory => f.write_str(
                 "free allocations, or add a server: `mcomp ls` lists them, and `mcomp gc --dry-run` those without an owner",
             ),
+            Cure::SpreadZones(remedy) => write!(f, "{remedy}; `mcomp member --help` shows how servers are moved and added"),
         }
     }
 }

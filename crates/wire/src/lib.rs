@@ -25,6 +25,7 @@ mod request;
 pub mod sentences;
 mod space;
 mod status;
+pub mod zones;
 
 pub use chunk::Chunk;
 pub use corrections::{CORRECTION_HEAD_LEN, Corrections};

@@ -100,11 +100,13 @@ pub enum ProblemKind {
     SegmentStranded,
     /// Allocations take most of the memory.
     NearlyFull,
+    /// One zone has a majority of the replicas of some blocks, or of the voters.
+    Zones,
 }
 
 impl ProblemKind {
     /// All kinds.
-    pub const ALL: [ProblemKind; 21] = [
+    pub const ALL: [ProblemKind; 22] = [
         ProblemKind::Stopping,
         ProblemKind::Restoring,
         ProblemKind::MemoryLost,
@@ -126,6 +128,7 @@ impl ProblemKind {
         ProblemKind::SegmentUnlinked,
         ProblemKind::SegmentStranded,
         ProblemKind::NearlyFull,
+        ProblemKind::Zones,
     ];
 
     /// The word in JSON and in metrics.
@@ -152,6 +155,7 @@ impl ProblemKind {
             ProblemKind::SegmentUnlinked => "segment_unlinked",
             ProblemKind::SegmentStranded => "segment_stranded",
             ProblemKind::NearlyFull => "nearly_full",
+            ProblemKind::Zones => "zones",
         }
     }
 

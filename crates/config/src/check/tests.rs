@@ -157,6 +157,7 @@ fn servers_are_checked() {
     let cluster = "[cluster]\nname = 'a'\nk = 4096\nn = 2\n";
     for (servers, part) in [
         ("[[server]]\n[[server]]", ":5: server.0.address: is missing"),
+        ("[[server]]\naddress = 'a:1'\nzone = ''\n[[server]]", ":7: server.0.zone: \"\" is not a zone"),
         ("[[server]]\naddress = 'a:0'\n[[server]]", ":6: server.0.address: \"a:0\" has port 0"),
         (
             "[[server]]\naddress = 'a:1'\n[[server]]\naddress = 'A:1'",
@@ -239,7 +240,7 @@ fn everything_is_shown_with_its_origin() {
     assert_eq!(shown("client.unix"), (Value::Boolean(true), Origin::Default));
     assert_eq!(shown("trace.op_log"), (Value::Null, Origin::Default));
     assert_eq!(shown("server.0.address"), (Value::String("127.0.0.1:7401".into()), Origin::File));
-    assert_eq!(config.shown().len(), crate::keys::KEYS.len() + 3 * 4);
+    assert_eq!(config.shown().len(), crate::keys::KEYS.len() + 3 * 5);
 }
 
 #[test]

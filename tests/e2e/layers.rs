@@ -90,7 +90,7 @@ const MODULES: &[(&str, &str)] = &[
     ),
     (
         "crates/config",
-        "ownership quantity search store suggest | duration keys size | origin | error | endpoint | config scalar | identity raw \
+        "ownership quantity search store suggest | duration keys size | origin | error | endpoint | scalar | config | draft identity raw \
          reload | consistency file | check | load",
     ),
     (
@@ -118,7 +118,7 @@ const MODULES: &[(&str, &str)] = &[
     ),
     (
         "crates/net",
-        "cancel clock local no_signal private socket_table unix_table | auth call_error dial | frame | tls | credentials \
+        "bundle cancel clock local no_signal private socket_table unix_table | auth call_error dial | frame | tls | credentials \
          in_effect stream | peer spinning | socket_users | connection origin socket_name | dialer listener probe \
          watchdog | connection_limit http rejections waiting_room | acceptor admission",
     ),

@@ -96,6 +96,8 @@ impl Checker {
             slow_request: slow_request?,
             shown: std::mem::take(&mut self.shown),
             passed: Vec::new(),
+            typed: std::mem::take(&mut self.raw.typed),
+            is_bundle: self.raw.is_bundle,
         })
     }
 

@@ -8,6 +8,7 @@ use crate::endpoint::HostPort;
 use crate::error::ConfigError;
 use crate::origin::EffectiveValue;
 use crate::ownership::{PassReason, PassedFile};
+use crate::scalar::Scalar;
 use crate::store::StoreEndpoint;
 
 /// A checked configuration.
@@ -41,6 +42,9 @@ pub struct Config {
     pub(crate) slow_request: Option<Duration>,
     pub(crate) shown: Vec<EffectiveValue>,
     pub(crate) passed: Vec<PassedFile>,
+    /// Values of the file itself, as they were typed.
+    pub(crate) typed: BTreeMap<&'static str, Scalar>,
+    pub(crate) is_bundle: bool,
 }
 
 /// Addresses of a server and of the snapshot process on its machine.
@@ -221,6 +225,11 @@ impl Config {
         let (file, folder) = (absolute(self.path()), absolute(self.folder()));
         let base_dir = (file.parent() != Some(&folder)).then_some(folder);
         (file, base_dir)
+    }
+
+    /// Whether the file is a bundle, which contains its secret and its TLS files.
+    pub fn is_bundle(&self) -> bool {
+        self.is_bundle
     }
 
     /// Name of the cluster.

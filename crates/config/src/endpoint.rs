@@ -50,6 +50,12 @@ impl HostPort {
         if self.ip().is_some_and(|ip| ip.is_loopback()) { "localhost".to_owned() } else { self.host() }
     }
 
+    /// The same host with another port. `None` for port 0.
+    pub fn with_port(&self, port: u16) -> Option<HostPort> {
+        let (host, _) = self.text.rsplit_once(':')?;
+        format!("{host}:{port}").parse().ok()
+    }
+
     /// The port, never 0.
     pub fn port(&self) -> u16 {
         self.port

@@ -12,7 +12,7 @@ use crate::ownership::PassedFile;
 #[non_exhaustive]
 pub enum ConfigError {
     /// No file was found.
-    #[error("no configuration: looked for {}{}; `mcomp config init` writes one, and --config names another", list(.looked), reasons(.passed))]
+    #[error("no configuration: looked for {}{}; `mcomp config init` writes one, `mcomp join` installs one, and --config names another", list(.looked), reasons(.passed))]
     NotFound {
         /// The searched paths, in order.
         looked: Vec<PathBuf>,

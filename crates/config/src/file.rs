@@ -48,7 +48,9 @@ impl RawConfig {
         for (name, value) in table {
             match keys::find(section, name.get_ref()) {
                 Some(key) => {
-                    self.entries.insert(key.dotted, RawEntry::typed(value, lines));
+                    let entry = RawEntry::typed(value, lines);
+                    self.typed.insert(key.dotted, entry.value.clone());
+                    self.entries.insert(key.dotted, entry);
                 }
                 None => self.reject_in_file(
                     Some(lines.line(name.span().start)),

@@ -99,6 +99,10 @@ impl ConfigKey {
     }
 }
 
+/// Keys of the files that a bundle contains: the secret, the authority, the certificate and its key.
+pub const CREDENTIAL_KEYS: [&str; 4] =
+    ["security.secret_file", "security.tls_ca", "security.tls_cert", "security.tls_key"];
+
 /// Keys of a `[[server]]` entry.
 pub(crate) const SERVER_KEYS: [&str; 5] = ["address", "snapshot", "http", "snapshot_http", "zone"];
 

@@ -9,11 +9,12 @@
 //! - Only these functions use the system: [`Config::load`] reads a file, [`HostPort::resolve`] asks the resolver,
 //!   and [`Search::of_process`] and [`Overrides::of_process`] read the environment.
 //!
-//! Leaves out secrets, which are in files of their own.
+//! Leaves out secrets. They are in files of their own, or in the comments of a bundle.
 
 mod check;
 mod config;
 mod consistency;
+mod draft;
 mod duration;
 mod endpoint;
 mod error;
@@ -36,13 +37,15 @@ pub use config::{
     AllocationPolicy, Checksum, ClientConfig, Config, LimitsConfig, MappingConfig, MetadataConfig, ServerEntry,
     SnapshotConfig, Spin, TlsFiles,
 };
+pub use draft::Draft;
 pub use duration::{format_duration, parse_duration};
 pub use endpoint::{HostPort, HostPortError, parse_zone};
 pub use error::{ConfigError, ConfigProblem, SourceLocation};
+pub use keys::CREDENTIAL_KEYS;
 pub use origin::{EffectiveValue, Origin, Value};
 pub use ownership::{PassReason, PassedFile};
 pub use quantity::{Quantity, QuantityError};
 pub use reload::Reloaded;
-pub use search::{Overrides, Search};
+pub use search::{Overrides, SYSTEM_FILE, Search};
 pub use size::{format_size, parse_address, parse_size};
 pub use store::{StoreEndpoint, is_bucket_name};

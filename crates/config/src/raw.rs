@@ -5,21 +5,28 @@ use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 
 use crate::error::{ConfigProblem, SourceLocation};
-use crate::keys::{self, ConfigKey, Fallback, KEYS};
+use crate::keys::{self, CREDENTIAL_KEYS, ConfigKey, Fallback, KEYS};
 use crate::origin::Origin;
 use crate::scalar::Scalar;
 use crate::search::Overrides;
+
+/// Start of a bundle. `mcomp_net::bundle` has its format.
+const BUNDLE_HEAD: &str = "# mcomp bundle 1:";
 
 /// Unchecked values.
 ///
 /// - `entries` has all keys with a value, by their names in [`KEYS`].
 /// - `servers` has the order of the file.
 /// - `problems` has all problems. With one of them, there is no configuration.
+#[derive(Default)]
 pub(crate) struct RawConfig {
     pub(crate) path: PathBuf,
     pub(crate) entries: BTreeMap<&'static str, RawEntry>,
     pub(crate) servers: Vec<RawServer>,
     pub(crate) problems: Vec<ConfigProblem>,
+    /// Values of the file itself, also those that are overridden.
+    pub(crate) typed: BTreeMap<&'static str, Scalar>,
+    pub(crate) is_bundle: bool,
 }
 
 /// A value with its origin.
@@ -46,9 +53,12 @@ impl RawConfig {
     /// Collects all values. Flags have precedence over variables, variables over the file, and the file over defaults.
     /// Fails if `text` is not TOML.
     pub(crate) fn new(text: &str, path: &Path, overrides: &Overrides) -> Result<Self, ConfigProblem> {
-        let mut raw = Self { path: path.into(), entries: BTreeMap::new(), servers: Vec::new(), problems: Vec::new() };
+        let mut raw = Self { path: path.into(), is_bundle: text.starts_with(BUNDLE_HEAD), ..Self::default() };
         raw.apply_defaults();
         raw.apply_file(text)?;
+        if raw.is_bundle {
+            raw.apply_bundle();
+        }
         raw.apply_environment(overrides);
         raw.apply_flags(overrides);
         Ok(raw)
@@ -75,6 +85,14 @@ impl RawConfig {
             if let Fallback::Text(text) = key.default {
                 self.lay(key, text, Origin::Default);
             }
+        }
+    }
+
+    /// Makes the file its own secret and its own TLS files, whatever its name is by now.
+    fn apply_bundle(&mut self) {
+        let name = self.path.file_name().unwrap_or_default().to_string_lossy().into_owned();
+        for key in KEYS.iter().filter(|key| CREDENTIAL_KEYS.contains(&key.dotted)) {
+            self.lay(key, &name, Origin::File);
         }
     }
 

@@ -8,7 +8,7 @@ use std::path::PathBuf;
 const CONFIG_VARIABLE: &str = "MCOMP_CONFIG";
 
 /// The file of an installation.
-pub(crate) const SYSTEM_FILE: &str = "/etc/mcomp/mcomp.cfg";
+pub const SYSTEM_FILE: &str = "/etc/mcomp/mcomp.cfg";
 
 /// Values that override the file, and the folder of its relative paths.
 #[derive(Clone, Debug, Default)]
@@ -41,9 +41,19 @@ pub struct Search {
 }
 
 impl Search {
-    /// The normal search: `explicit`, `$MCOMP_CONFIG`, `./mcomp.cfg`, `/etc/mcomp/mcomp.cfg`.
+    /// The normal search: `explicit`, `$MCOMP_CONFIG`, `./mcomp.cfg`, [`Search::user_file`], [`SYSTEM_FILE`].
     pub fn of_process(explicit: Option<PathBuf>) -> Self {
-        Self { explicit, places: vec!["mcomp.cfg".into(), SYSTEM_FILE.into()], overrides: Overrides::of_process() }
+        // Most users have no such file, and errors should not list it for them.
+        let of_user = Self::user_file().filter(|file| file.symlink_metadata().is_ok());
+        let places = [Some("mcomp.cfg".into()), of_user, Some(SYSTEM_FILE.into())];
+        Self { explicit, places: places.into_iter().flatten().collect(), overrides: Overrides::of_process() }
+    }
+
+    /// The file that `mcomp join` writes without root: `mcomp/mcomp.cfg` in `$XDG_CONFIG_HOME`, or else in `~/.config`.
+    pub fn user_file() -> Option<PathBuf> {
+        let folder = |variable| std::env::var_os(variable).map(PathBuf::from).filter(|path| path.is_absolute());
+        let configs = folder("XDG_CONFIG_HOME").or_else(|| Some(folder("HOME")?.join(".config")))?;
+        Some(configs.join("mcomp/mcomp.cfg"))
     }
 
     /// The file that the user has named, if any.

@@ -14,6 +14,7 @@
 mod acceptor;
 mod admission;
 pub mod auth;
+pub mod bundle;
 mod call_error;
 mod cancel;
 mod clock;

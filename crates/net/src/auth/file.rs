@@ -8,10 +8,11 @@ use std::path::{Path, PathBuf};
 use rustix::fs::{Mode, OFlags};
 
 use super::keyring::{BadSecret, Keyring};
+use crate::bundle::{self, Part};
 use crate::private::{self, UnsafeFile};
 
-/// Maximum size of the file, which is more than any secret needs.
-const MAX_BYTES: u64 = 64 << 10;
+/// Maximum size of the file, which may be a bundle.
+const MAX_BYTES: u64 = bundle::MAX_BYTES;
 
 /// Reason why a secret cannot be read or written.
 #[derive(Debug, thiserror::Error)]
@@ -78,7 +79,8 @@ fn advice(done: &str, error: &io::Error) -> &'static str {
 }
 
 impl Keyring {
-    /// Reads a secret from a regular file of this user or root without access for others. The path may be a link.
+    /// Reads a secret from a regular file of this user or root without access for others. The path may be a link, and the file
+    /// may be a bundle.
     pub fn load(path: &Path) -> Result<Keyring, SecretError> {
         Keyring::of_file(path, private::read(path, MAX_BYTES))
     }
@@ -96,7 +98,7 @@ impl Keyring {
     fn of_file(path: &Path, read: Result<Vec<u8>, UnsafeFile>) -> Result<Keyring, SecretError> {
         let bad = |what: String| SecretError::Bad { path: path.into(), what };
         let bytes = read.map_err(|error| secret_error(path, error))?;
-        let text = String::from_utf8(bytes).map_err(|_| bad("it is not text".into()))?;
+        let text = String::from_utf8(Part::Secret.or_whole(bytes)).map_err(|_| bad("it is not text".into()))?;
         Keyring::parse(&text).map_err(|BadSecret { line, what }| match line {
             0 => bad(what),
             line => bad(format!("line {line}: {what}")),
@@ -109,6 +111,10 @@ impl Keyring {
         let unwritable = |source: io::Error| SecretError::Io { path: path.into(), done: "written", source };
         if !replace && path.symlink_metadata().is_ok() {
             return Err(unwritable(io::ErrorKind::AlreadyExists.into()));
+        }
+        if private::read(path, MAX_BYTES).is_ok_and(|old| bundle::is_bundle(&old)) {
+            let reason = "it is a bundle: change the secret from which it was made, and run `mcomp bundle`";
+            return Err(unwritable(io::Error::other(reason)));
         }
         let target = path.canonicalize().unwrap_or_else(|_| path.to_owned());
         let mut beside = target.as_os_str().to_owned();

@@ -1,7 +1,7 @@
 //! The certificates and the key of this side, and the authorities that it accepts.
 
 use std::fs::File;
-use std::io::{self, Read};
+use std::io::Read;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -17,6 +17,7 @@ use rustls::{CertificateError, ClientConfig, Error, RootCertStore, ServerConfig}
 
 use super::objection::doubt;
 use super::{CertificateProblem, TlsError};
+use crate::bundle::{Bundle, Part};
 use crate::private::{self, UnsafeFile};
 
 /// Maximum size of a file. The certificate bundles of operating systems are smaller.
@@ -36,16 +37,37 @@ impl Tls {
     /// - `ca`: the authorities that may issue the certificates of peers;
     /// - `cert`: the certificate of this side, with those between it and its authority;
     /// - `key`: the key of this side. Only this user may have access to the file.
+    ///
+    /// Each of them may be a bundle.
     pub fn load(ca: &Path, cert: &Path, key: &Path) -> Result<Tls, TlsError> {
+        let authorities = certificates("authority", ca, &Part::Ca.or_whole(read("authority", ca)?))?;
+        let chain = certificates("certificate", cert, &Part::Cert.or_whole(read("certificate", cert)?))?;
+        let key_der = private_key(key, &Part::Key.or_whole(read_key(key)?))?;
+        Tls::new(authorities, chain, key_der, [ca, key])
+    }
+
+    /// Like [`Tls::load`], for a bundle in memory. `path` names it in errors.
+    pub fn of_bundle(bundle: &Bundle, path: &Path) -> Result<Tls, TlsError> {
+        let authorities = certificates("authority", path, bundle.ca.as_bytes())?;
+        let chain = certificates("certificate", path, bundle.cert.as_bytes())?;
+        Tls::new(authorities, chain, private_key(path, bundle.key.as_bytes())?, [path; 2])
+    }
+
+    fn new(
+        authorities: Vec<CertificateDer<'static>>,
+        chain: Vec<CertificateDer<'static>>,
+        key_der: PrivateKeyDer<'static>,
+        [ca, key]: [&Path; 2],
+    ) -> Result<Tls, TlsError> {
         let unusable = |what, path: &Path| {
             let path = path.to_owned();
             move |error: &dyn std::fmt::Display| TlsError::Bad { what, path, why: format!("cannot be used: {error}") }
         };
         let mut roots = RootCertStore::empty();
-        for authority in certificates("authority", ca)? {
+        for authority in authorities {
             roots.add(authority).map_err(|error| unusable("authority", ca)(&error))?;
         }
-        let (roots, chain, key_der) = (Arc::new(roots), certificates("certificate", cert)?, private_key(key)?);
+        let roots = Arc::new(roots);
         let provider = crypto_provider();
         let verifier = client_verifier(&roots, &provider).map_err(|error| unusable("authority", ca)(&error))?;
         let only = &[&rustls::version::TLS13];
@@ -142,24 +164,35 @@ pub(super) fn server_name(address: &str) -> Option<ServerName<'static>> {
     ServerName::try_from(host.to_owned()).ok()
 }
 
-pub(super) fn certificates(what: &'static str, path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
+/// The certificates in `pem`, the contents of `path`.
+pub(super) fn certificates(
+    what: &'static str,
+    path: &Path,
+    pem: &[u8],
+) -> Result<Vec<CertificateDer<'static>>, TlsError> {
     let bad = |why: String| TlsError::Bad { what, path: path.into(), why };
-    let pem = read(path).map_err(|source| TlsError::Io { what, path: path.into(), source })?;
-    let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&pem).collect();
+    let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem).collect();
     let found = found.map_err(|error| bad(format!("is not a PEM file: {error}")))?;
     if found.is_empty() { Err(bad("contains no certificate in PEM format".into())) } else { Ok(found) }
 }
 
-fn read(path: &Path) -> io::Result<Vec<u8>> {
-    private::check_not_planted(path)?;
+/// The key in `pem`, the contents of `path`. An error contains nothing from the file.
+fn private_key(path: &Path, pem: &[u8]) -> Result<PrivateKeyDer<'static>, TlsError> {
+    let why = "contains no key in PEM format".into();
+    PrivateKeyDer::from_pem_slice(pem).map_err(|_| TlsError::Bad { what: "key", path: path.into(), why })
+}
+
+fn read(what: &'static str, path: &Path) -> Result<Vec<u8>, TlsError> {
     let mut pem = Vec::new();
-    File::open(path)?.take(MAX_BYTES).read_to_end(&mut pem)?;
+    let file = private::check_not_planted(path).and_then(|()| File::open(path));
+    let read = file.and_then(|file| file.take(MAX_BYTES).read_to_end(&mut pem));
+    read.map_err(|source| TlsError::Io { what, path: path.into(), source })?;
     Ok(pem)
 }
 
-fn private_key(path: &Path) -> Result<PrivateKeyDer<'static>, TlsError> {
+fn read_key(path: &Path) -> Result<Vec<u8>, TlsError> {
     let bad = |why: String| TlsError::Bad { what: "key", path: path.into(), why };
-    let pem = private::read(path, MAX_BYTES).map_err(|error| match error {
+    private::read(path, MAX_BYTES).map_err(|error| match error {
         UnsafeFile::Io(source) => TlsError::Io { what: "key", path: path.into(), source },
         UnsafeFile::NotAFile | UnsafeFile::Linked { .. } => bad("is not a regular file".into()),
         UnsafeFile::Foreign { owner, ours } => {
@@ -171,7 +204,5 @@ fn private_key(path: &Path) -> Result<PrivateKeyDer<'static>, TlsError> {
             path.display()
         )),
         UnsafeFile::TooLong => bad(format!("has more than {MAX_BYTES} bytes")),
-    })?;
-    // The message contains nothing from the file.
-    PrivateKeyDer::from_pem_slice(&pem).map_err(|_| bad("contains no key in PEM format".into()))
+    })
 }

@@ -225,7 +225,9 @@ fn a_client_without_a_certificate_is_rejected() {
     let authority = Authority::new();
     let good = authority.tls(HOST, &authority);
     let mut roots = rustls::RootCertStore::empty();
-    roots.add(super::certificates::certificates("authority", &authority.path("ca")).unwrap().remove(0)).unwrap();
+    let ca = authority.path("ca");
+    let pem = std::fs::read(&ca).unwrap();
+    roots.add(super::certificates::certificates("authority", &ca, &pem).unwrap().remove(0)).unwrap();
     let provider = super::crypto_provider();
     let without_certificate = rustls::ClientConfig::builder_with_provider(provider)
         .with_protocol_versions(&[&rustls::version::TLS13])

@@ -1,0 +1,131 @@
+//! Writer of mcomp.cfg, for the commands that make the files of other machines.
+//!
+//! A draft has the values of a file as they were typed, without those of variables and flags. It is not checked:
+//! [`Config::parse`] checks its text.
+//!
+//! Leaves out comments.
+
+use std::collections::BTreeMap;
+use std::fmt::{self, Write};
+
+use crate::config::{Config, ServerEntry};
+use crate::keys::{self, KEYS};
+use crate::scalar::Scalar;
+
+const N: &str = "cluster.n";
+
+/// Contents of an mcomp.cfg. `Display` prints the file.
+#[derive(Clone, Debug, Default)]
+pub struct Draft {
+    /// The servers by id. Their number is `cluster.n`.
+    pub servers: Vec<ServerEntry>,
+    values: BTreeMap<&'static str, Scalar>,
+}
+
+impl Config {
+    /// The values of the file, with the servers of this configuration.
+    pub fn draft(&self) -> Draft {
+        Draft { servers: self.servers.clone(), values: self.typed.clone() }
+    }
+}
+
+impl Draft {
+    /// The value of a key such as `snapshot.dir`, if it is a string.
+    pub fn text(&self, key: &str) -> Option<&str> {
+        self.values.get(key)?.text().ok()
+    }
+
+    /// Sets a key to a string.
+    pub fn set_text(&mut self, key: &'static str, text: impl Into<String>) {
+        self.set(key, Scalar::Text(text.into()));
+    }
+
+    /// Sets a key to a number.
+    pub fn set_number(&mut self, key: &'static str, number: u32) {
+        self.set(key, Scalar::Integer(number.into()));
+    }
+
+    /// Sets a key to `true`.
+    pub fn enable(&mut self, key: &'static str) {
+        self.set(key, Scalar::Boolean(true));
+    }
+
+    fn set(&mut self, dotted: &'static str, value: Scalar) {
+        assert!(KEYS.iter().any(|key| key.dotted == dotted), "{dotted} is not a key");
+        self.values.insert(dotted, value);
+    }
+
+    fn write_section(&self, f: &mut fmt::Formatter<'_>, section: &str) -> fmt::Result {
+        let mut lines = String::new();
+        for key in KEYS.iter().filter(|key| key.section() == section) {
+            let value = match self.values.get(key.dotted) {
+                _ if key.dotted == N => self.servers.len().to_string(),
+                Some(Scalar::Text(text)) => quoted(text),
+                Some(other) => other.to_string(),
+                None => continue,
+            };
+            writeln!(lines, "{} = {value}", key.name())?;
+        }
+        if lines.is_empty() { Ok(()) } else { write!(f, "\n[{section}]\n{lines}") }
+    }
+}
+
+impl fmt::Display for Draft {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        writeln!(f, "# Configuration of an mcomp cluster. `mcomp config init` writes a file that explains all keys.")?;
+        keys::sections().into_iter().try_for_each(|section| self.write_section(f, section))?;
+        self.servers.iter().try_for_each(|server| write_server(f, server))
+    }
+}
+
+fn write_server(f: &mut fmt::Formatter<'_>, server: &ServerEntry) -> fmt::Result {
+    let ServerEntry { address, snapshot, http, snapshot_http, zone } = server;
+    writeln!(f, "\n[[server]]\naddress = {}", quoted(address.as_str()))?;
+    for (key, endpoint) in [("snapshot", snapshot), ("http", http), ("snapshot_http", snapshot_http)] {
+        if let Some(endpoint) = endpoint {
+            writeln!(f, "{key} = {}", quoted(endpoint.as_str()))?;
+        }
+    }
+    if *zone == address.default_zone() { Ok(()) } else { writeln!(f, "zone = {}", quoted(zone)) }
+}
+
+/// A text as a basic string of TOML.
+fn quoted(text: &str) -> String {
+    let escaped = |c: char| match c {
+        '"' | '\\' => format!("\\{c}"),
+        _ if c.is_control() => format!("\\u{:04X}", u32::from(c)),
+        _ => c.to_string(),
+    };
+    format!("\"{}\"", text.chars().map(escaped).collect::<String>())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+
+    use super::*;
+    use crate::search::Overrides;
+
+    const SAMPLE: &str = include_str!("../../../mcomp.cfg");
+
+    fn parse(text: &str, overrides: &Overrides) -> Config {
+        Config::parse(text, Path::new("/a/mcomp.cfg"), overrides).unwrap()
+    }
+
+    #[test]
+    fn a_draft_has_the_values_of_the_file_and_no_others() {
+        let flags = Overrides { flags: vec![("snapshot.keep".into(), "3".into())], ..Overrides::default() };
+        let written = parse(SAMPLE, &flags).draft().to_string();
+        assert_eq!(parse(&written, &Overrides::default()).shown(), parse(SAMPLE, &Overrides::default()).shown());
+    }
+
+    #[test]
+    fn no_value_can_add_a_key() {
+        let (mut draft, odd) = (parse(SAMPLE, &Overrides::default()).draft(), "/x\"\n[trace]\\\u{7f}\u{e9}");
+        draft.set_text("snapshot.dir", odd);
+        draft.servers.truncate(2);
+        draft.servers[1].zone = "rack 1".to_owned();
+        let config = parse(&draft.to_string(), &Overrides::default());
+        assert_eq!((config.snapshot().dir.as_path(), config.servers()), (Path::new(odd), &draft.servers[..]));
+    }
+}

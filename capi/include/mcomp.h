@@ -58,7 +58,7 @@ uint32_t mcomp_abi_version(void);
 const char *mcomp_error(void);
 const char *mcomp_error_kind(void);
 
-/* Reads the file `config`; with NULL, $MCOMP_CONFIG, ./mcomp.cfg or /etc/mcomp/mcomp.cfg. Later calls connect. */
+/* Reads the file or bundle `config`; with NULL, $MCOMP_CONFIG, ./mcomp.cfg or that of `mcomp join`. Later calls connect. */
 int mcomp_connect(const char *config, mcomp **cluster);
 /* Makes a handle of the allocation `name`. All functions accept it in place of `cluster`. Their addresses are then offsets
  * in the allocation, and they never reach other memory. They fail with the kind "out_of_range" beyond its end, and with

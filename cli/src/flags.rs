@@ -36,7 +36,7 @@ pub(crate) use data::{
     WriteArgs,
 };
 pub(crate) use gateway::{Buttons, GatewayArgs};
-pub(crate) use install::{CertArgs, ManArgs};
+pub(crate) use install::{BundleArgs, CertArgs, InitArgs, JoinArgs, ManArgs};
 pub(crate) use map::{MapArgs, MapCommand, PagerArgs};
 pub(crate) use member::{MemberArgs, MemberCommand};
 pub(crate) use process::{DemoArgs, ParentFlag, ProcessArgs, ServerArgs, SnapshotterArgs, UpArgs};
@@ -87,7 +87,7 @@ impl Cli {
 #[derive(Args, Clone, Debug)]
 #[command(next_help_heading = "Global options")]
 pub(crate) struct GlobalFlags {
-    /// Configuration file [default: $MCOMP_CONFIG, ./mcomp.cfg or /etc/mcomp/mcomp.cfg]
+    /// Configuration file or bundle [default: $MCOMP_CONFIG, or mcomp.cfg in ., ~/.config/mcomp or /etc/mcomp]
     #[arg(long, global = true, value_name = "FILE")]
     pub(crate) config: Option<PathBuf>,
     /// Base folder of the configuration's snapshots, metadata and logs [default: folder of the file]
@@ -218,6 +218,12 @@ pub(crate) enum Command {
     Secret(SecretArgs),
     /// Issue or renew the TLS certificates of a cluster
     Cert(CertArgs),
+    /// Write the files of a new cluster on several machines
+    Init(InitArgs),
+    /// Install a bundle on this machine, and start its servers
+    Join(JoinArgs),
+    /// Write the bundles again, with new settings and certificates
+    Bundle(BundleArgs),
     /// Find problems on this machine and print the fixes
     #[command(after_help = DOCTOR_EXAMPLES)]
     Doctor,

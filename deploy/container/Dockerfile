@@ -10,9 +10,7 @@ FROM debian:bookworm-slim
 RUN useradd --uid 7401 --user-group mcomp && install -d -o mcomp -g mcomp /var/lib/mcomp
 COPY --from=build /etc/ssl/certs/ca-certificates.crt /etc/ssl/certs/
 COPY --from=build /src/target/dist/mcomp /usr/bin/
-COPY deploy/debian/mcomp.cfg /etc/mcomp/
-# An image has no keys: the first `mcomp up` creates them in the volume.
-RUN sed -i 's|/etc/mcomp/mcomp.secret|/var/lib/mcomp/mcomp.secret|' /etc/mcomp/mcomp.cfg
+COPY deploy/container/mcomp.cfg /etc/mcomp/
 USER 7401:7401
 VOLUME /var/lib/mcomp
 EXPOSE 7401 7501 9401

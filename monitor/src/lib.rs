@@ -48,3 +48,4 @@ pub use process::{NoStatus, ProcessStatus, UNREACHABLE};
 pub use recovery::rollback_line;
 pub use status::ClusterStatus;
 pub use topology::Topology;
+pub use units::ENABLED_UNITS;

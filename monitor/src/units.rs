@@ -8,6 +8,9 @@ use mcomp_wire::ClusterProcess;
 /// The mcomp.cfg of a unit that names none.
 pub(crate) const SYSTEM_CONFIG: &str = "/etc/mcomp/mcomp.cfg";
 
+/// Folder with a link for each enabled unit.
+pub const ENABLED_UNITS: &str = "/etc/systemd/system/multi-user.target.wants";
+
 /// Folders with units. A file hides those with its name in later folders.
 const FOLDERS: [&str; 5] = [
     "/etc/systemd/system",
@@ -22,9 +25,15 @@ pub(crate) fn has_systemd() -> bool {
     Path::new("/run/systemd/system").is_dir()
 }
 
-/// The unit of this machine that runs a process with this mcomp.cfg. Its name begins with `mcomp`.
+/// Whether a unit starts at each boot.
+fn is_enabled(unit: &str) -> bool {
+    Path::new(ENABLED_UNITS).join(format!("{unit}.service")).is_symlink()
+}
+
+/// The unit of this machine that runs a process with this mcomp.cfg. Its name begins with `mcomp`. The package has a plain unit
+/// and a template, so an enabled unit comes first, and then a plain one.
 pub(crate) fn installed(process: ClusterProcess, config: &str) -> Option<String> {
-    let mut seen = Vec::new();
+    let (mut seen, mut units) = (Vec::new(), Vec::new());
     for file in FOLDERS.iter().flat_map(fs::read_dir).flatten().flatten() {
         let file_name = file.file_name().to_string_lossy().into_owned();
         let Some(name) = file_name.strip_suffix(".service") else { continue };
@@ -34,11 +43,11 @@ pub(crate) fn installed(process: ClusterProcess, config: &str) -> Option<String>
         let text = fs::read_to_string(file.path()).unwrap_or_default();
         if runs(&text, process, config) {
             let instance = if name.ends_with('@') { process.id().to_string() } else { String::new() };
-            return Some(format!("{name}{instance}"));
+            units.push(format!("{name}{instance}"));
         }
         seen.push(file_name);
     }
-    None
+    units.into_iter().min_by_key(|unit| (!is_enabled(unit), unit.contains('@')))
 }
 
 /// Whether the text of a unit runs a process with this mcomp.cfg.

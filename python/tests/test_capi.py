@@ -8,7 +8,7 @@ import sys
 import mcomp
 import numpy as np
 import pytest
-from support import MACHINES, ROOT, TIMEOUT, as_ordinary_user, check_exit_waits_for_the_pager, run, scratch
+from support import MACHINES, ROOT, TIMEOUT, as_ordinary_user, check_exit_waits_for_the_pager, command, run, scratch
 
 CAPI = ROOT / "capi"
 
@@ -43,6 +43,24 @@ def test_the_promises_of_the_header_hold(build, source):
 def test_rows_are_split_over_servers(build):
     with mcomp.scratch(3, "1MiB"):
         run(build("cc", "tests/placement.c"), timeout=TIMEOUT)
+
+
+def test_c_and_python_need_only_the_bundle_of_clients(build, tmp_path):
+    host = "127.99.{}.{}".format(*os.getpid().to_bytes(4)[2:])
+    command("init", "--hosts", host, "-k", "1MiB", "--dir", tmp_path)
+    of_host, bundle = ("--config", tmp_path / f"{host}.bundle"), tmp_path / "client.bundle"
+    over_tls = {"MCOMP_CONFIG": str(bundle), "MCOMP_CLIENT_UNIX": "false", "MCOMP_CLIENT_SEGMENT": "false"}
+    with subprocess.Popen([sys.executable, "-m", "mcomp", "server", *of_host], stdout=subprocess.PIPE) as server:
+        try:
+            assert b"ready" in server.stdout.readline()
+            assert int(run(build("cc", "examples/squares.c"), env=environment(over_tls))) > 0
+            code = "import mcomp; print(mcomp.create('ones', 3, 'u1')[:] + 1)"
+            assert run(sys.executable, "-c", code, env=environment(over_tls)) == "[1 1 1]"
+            assert mcomp.connect(bundle).status()[0]["pid"] == server.pid
+        finally:
+            server.kill()
+            server.wait()
+            command("purge", *of_host)
 
 
 def environment(machine):

@@ -27,6 +27,10 @@ mod snapshot_changes;
 /// Copies that share a zone are reported.
 mod zones;
 
+/// A cluster from `init` and `join`, whose bundles are untrusted input.
+#[cfg(feature = "tls")]
+mod join;
+
 /// Calls through a name stay in its allocation.
 mod handles;
 

@@ -196,7 +196,7 @@ fn the_configurations_of_installations_are_valid() {
     let manifest = read("deploy/kubernetes/mcomp.yaml");
     let in_manifest =
         manifest.split_once("mcomp.cfg: |").and_then(|(_, rest)| rest.split_once("---")).expect("a map").0;
-    for text in [in_manifest, &read("deploy/debian/mcomp.cfg")] {
+    for text in [in_manifest, &read("deploy/container/mcomp.cfg")] {
         Config::parse(text, Path::new("/etc/mcomp/mcomp.cfg"), &Overrides::default()).expect("a valid configuration");
     }
 }

@@ -2,11 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, DirBuilder, File};
-use std::io::{self, Write};
+use std::io::Write;
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
 
+use mcomp_config::ServerEntry;
 use mcomp_net::private::check_not_planted;
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose,
@@ -14,6 +15,7 @@ use rcgen::{
 use serde_json::json;
 use uuid::Uuid;
 
+use super::key_folder::failed;
 use crate::exit::{CliError, Exit};
 use crate::flags::CertArgs;
 use crate::globals::Globals;
@@ -22,34 +24,74 @@ use crate::output::{self, Replacement};
 const DAY: Duration = Duration::from_secs(24 * 3600);
 const AUTHORITY_DAYS: u32 = 30 * 365;
 
+/// The authority of a cluster, in its folder.
+pub(super) struct Authority {
+    folder: PathBuf,
+    issuer: Issuer<'static, KeyPair>,
+    certificate: String,
+}
+
+/// The TLS files of a machine, in PEM format.
+pub(super) struct Issued {
+    pub(super) ca: String,
+    pub(super) cert: String,
+    pub(super) key: String,
+}
+
 pub(crate) fn run(globals: &Globals, args: &CertArgs) -> anyhow::Result<Exit> {
-    // The hosts of each machine. Its snapshot process may have another one than its server.
     let mut machines: BTreeMap<String, BTreeSet<String>> =
         args.hosts.iter().map(|host| (host.clone(), [host.clone()].into())).collect();
     if machines.is_empty() {
-        for server in globals.config()?.servers() {
-            let hosts = server.snapshot.iter().chain([&server.address]).map(|address| address.host());
-            machines.entry(server.address.host()).or_default().extend(hosts);
-        }
+        machines = self::machines(globals.config()?.servers());
     }
-    let (issuer, authority) = authority(&args.dir)?;
+    let (authority, days) = (Authority::open(&args.dir)?, args.validity.days);
     let mut folders = Vec::new();
     for (name, hosts) in machines {
-        let folder = args.dir.join(&name);
-        let key = key(&folder, "key.pem")?;
-        let mut params = params(&name, hosts.into_iter().collect(), args.days)?;
-        params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
-        params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
-        params.use_authority_key_identifier_extension = true;
-        replace(&folder.join("cert.pem"), &params.signed_by(&key, &issuer).map_err(not_made)?.pem())?;
-        replace(&folder.join("ca.pem"), &authority)?;
-        folders.push(folder.display().to_string());
+        authority.issue(&name, hosts, days)?;
+        folders.push(args.dir.join(name).display().to_string());
     }
     match globals.json {
-        true => output::json(&json!({"outcome": "ok", "folders": folders, "days": args.days}))?,
+        true => output::json(&json!({"outcome": "ok", "folders": folders, "days": days}))?,
         false => output::line(folders.join("\n"))?,
     }
     Ok(Exit::DONE)
+}
+
+/// The hosts of each machine, by that of its servers. A snapshot process may have another one.
+pub(super) fn machines(servers: &[ServerEntry]) -> BTreeMap<String, BTreeSet<String>> {
+    let mut machines: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
+    for server in servers {
+        let hosts = server.snapshot.iter().chain([&server.address]).map(|address| address.host());
+        machines.entry(server.address.host()).or_default().extend(hosts);
+    }
+    machines
+}
+
+impl Authority {
+    /// Whether `folder` has the key of an authority.
+    pub(super) fn is_in(folder: &Path) -> bool {
+        folder.join("ca.key").exists()
+    }
+
+    /// The authority in `folder`. Creates it if there is none.
+    pub(super) fn open(folder: &Path) -> Result<Authority, CliError> {
+        let (issuer, certificate) = authority(folder)?;
+        Ok(Authority { folder: folder.to_owned(), issuer, certificate })
+    }
+
+    /// Writes a new certificate for `hosts` to the folder `name`. An existing key stays.
+    pub(super) fn issue(&self, name: &str, hosts: BTreeSet<String>, days: u32) -> Result<Issued, CliError> {
+        let folder = self.folder.join(name);
+        let key = key(&folder, "key.pem")?;
+        let mut params = params(name, hosts.into_iter().collect(), days)?;
+        params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
+        params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
+        params.use_authority_key_identifier_extension = true;
+        let cert = params.signed_by(&key, &self.issuer).map_err(not_made)?.pem();
+        replace(&folder.join("cert.pem"), &cert)?;
+        replace(&folder.join("ca.pem"), &self.certificate)?;
+        Ok(Issued { ca: self.certificate.clone(), cert, key: key.serialize_pem() })
+    }
 }
 
 /// The authority in `folder` with its certificate. Creates it if there is none.
@@ -62,7 +104,7 @@ fn authority(folder: &Path) -> Result<(Issuer<'static, KeyPair>, String), CliErr
         );
         CliError::new(Exit::CONFIG, "config", text)
     };
-    if path.exists() && !folder.join("ca.key").exists() {
+    if path.exists() && !Authority::is_in(folder) {
         return Err(foreign());
     }
     let key = key(folder, "ca.key")?;
@@ -112,10 +154,6 @@ fn replace(path: &Path, text: &str) -> Result<(), CliError> {
     let written = Replacement::create(path)
         .and_then(|mut file| file.write_all(text.as_bytes()).and_then(|()| file.finish_synced()));
     written.map_err(failed("write", path))
-}
-
-fn failed(verb: &str, path: &Path) -> impl FnOnce(io::Error) -> CliError {
-    move |error| CliError::io(format_args!("{verb} {}", path.display()), &error)
 }
 
 fn not_made(error: rcgen::Error) -> CliError {

@@ -103,7 +103,7 @@ fn keep_or_create_secret(path: &Path) -> anyhow::Result<()> {
 }
 
 /// A name for a new cluster: that of its folder, and random letters. So clusters of one machine or one template do not mix.
-fn new_name(folder: Option<&Path>) -> String {
+pub(super) fn new_name(folder: Option<&Path>) -> String {
     let folder = folder.and_then(Path::file_name).unwrap_or_default().to_string_lossy().to_lowercase();
     let allowed = |letter: char| letter.is_ascii_lowercase() || letter.is_ascii_digit();
     let words: Vec<&str> = folder.split(|letter| !allowed(letter)).filter(|word| !word.is_empty()).collect();

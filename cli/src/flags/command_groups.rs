@@ -10,7 +10,8 @@ pub(crate) const COMMAND_GROUPS: &[(&str, &[&str])] = &[
     ("Memory", &["read", "write", "fill", "copy", "compare", "cas", "add", "swap", "watch"]),
     ("Allocations and locks", &["alloc", "free", "realloc", "ls", "stat", "gc", "lease", "lock", "session", "map"]),
     ("Snapshots", &["snapshot", "restore"]),
-    ("Operation", &["member", "ok-to-stop", "secret", "cert", "kill", "freeze", "thaw", "start", "purge", "bench"]),
+    ("Several machines", &["init", "join", "member", "bundle", "secret", "cert"]),
+    ("Operation", &["ok-to-stop", "kill", "freeze", "thaw", "start", "purge", "bench"]),
     ("Single processes", &["server", "snapshotter", "gateway", "pager"]),
     ("Tools", &["shell", "completion", "man"]),
 ];

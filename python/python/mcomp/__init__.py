@@ -8,7 +8,7 @@
     temps = mcomp.attach("temps")    # in any process on any machine
     row = temps[3, ::2]              # a NumPy array of your own
 
-The functions of this module use the cluster of `$MCOMP_CONFIG`, `./mcomp.cfg` or `/etc/mcomp/mcomp.cfg`. For another one,
+The functions of this module use the cluster of `$MCOMP_CONFIG` (also a bundle), `./mcomp.cfg` or `mcomp join`. For another one,
 `connect` returns a `Cluster` with the same methods. `scratch` starts a cluster for a `with` block.
 """
 

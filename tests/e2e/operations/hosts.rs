@@ -33,6 +33,19 @@ fn each_unit_has_an_exposure_below_2_5() {
 }
 
 #[test]
+fn each_template_is_its_plain_unit_with_an_id() {
+    let settings = |unit: String| {
+        let text = fs::read_to_string(in_repository(&format!("deploy/systemd/{unit}.service"))).expect("a unit");
+        text.lines().filter(|line| !line.starts_with('#')).collect::<Vec<_>>().join("\n")
+    };
+    for process in ["server", "snapshotter"] {
+        let template = settings(format!("mcomp-{process}@"));
+        let without_id = template.replace(" --id %i", "").replace(" %i", "").replace("@%i", "");
+        assert_eq!(without_id, settings(format!("mcomp-{process}")));
+    }
+}
+
+#[test]
 fn the_steps_for_several_machines_work_under_systemd() {
     if !(is_root_or_skip("only root can boot hosts") && has_systemd() && has_examples()) {
         return;

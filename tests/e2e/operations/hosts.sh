@@ -6,6 +6,7 @@
 # this script. Leaves out dpkg: the files, modes and units come from cli/Cargo.toml. scripts/test-package installs a real package.
 #
 # Usage: hosts.sh MCOMP SIEVE EMPTY_FOLDER
+# shellcheck disable=SC2029 # ssh is a function here.
 set -euo pipefail
 shopt -s inherit_errexit
 exec 2>&1
@@ -31,23 +32,26 @@ run_test() {
     mount -t tmpfs -o mode=0755 tmpfs "$work"
     unpack_package
     ip link add bridge type bridge
+    ip address add 10.0.0.254/24 dev bridge
     ip link set bridge up
     for host in "${HOSTS[@]}"; do create_host "$host"; boot "$host"; done
     trap print_journals ERR
     set -E
     for host in "${HOSTS[@]}"; do configure_package "$host"; done
     follow_document
+    check_join
     check_gateway
     check_reboot
+    found_other_cluster
     check_mapped_memory
 }
 
 unpack_package() {
     local layer=$work/package
     while read -r source folder mode; do
-        install -D -m "$mode" -t "$layer/$folder" "$repository/$source"
+        # shellcheck disable=SC2086 # The source may be a pattern.
+        install -D -m "$mode" -t "$layer/$folder" "$repository"/$source
     done < <(sed -n 's|^ *\["\.\./\(deploy/.*\)", "\(.*\)", "\(.*\)"\],$|\1 \2 \3|p' "$repository/cli/Cargo.toml")
-    install -D -m 644 -t "$layer/usr/lib/systemd/system" "$repository"/deploy/systemd/*.service
     install -D -t "$layer/usr/bin" "$mcomp" "$sieve"
 }
 
@@ -108,15 +112,14 @@ become_systemd() {
 
 # Stands in for the real command, also in the document.
 ssh() {
-    nsenter --all --target "$(cat "$work/${1#root@}/pid")" timeout 60 bash -eo pipefail -c "$2"
+    nsenter --all --target "$(cat "$work/${1#root@}/pid")" timeout 60 bash -eo pipefail -c "${*:2}"
 }
 
-# Does the work of dpkg after the unpacking.
+# Does the work of dpkg after the unpacking. The package starts nothing. The long hold is for hosts that share a busy machine.
 configure_package() {
-    local units
-    units=$(sed -n '/enable = false/d; s/.*unit-name = "\([^"]*\)".*/\1/p' "$repository/cli/Cargo.toml" | xargs)
     ssh "$1" 'sh -s configure' <"$repository/deploy/debian/postinst"
-    ssh "$1" "systemctl --quiet enable --now $units; until mcomp health; do sleep 0.2; done"
+    ssh "$1" 'test ! -e /etc/mcomp; if pgrep mcomp; then exit 1; fi'
+    ssh "$1" 'mkdir /etc/mcomp; echo MCOMP_SNAPSHOT_HOLD_MAX=5s >/etc/mcomp/environment'
 }
 
 follow_document() {
@@ -125,12 +128,26 @@ follow_document() {
     mkdir "$work/operator"
     cd "$work/operator"
     export -f ssh
-    PATH=$work/package/usr/bin:$PATH bash -euxo pipefail -c "$steps"
+    PATH=$work/package/usr/bin:$PATH
+    bash -euxo pipefail -c "$steps"
+}
+
+check_join() {
+    local pids='systemctl show -p MainPID mcomp-server mcomp-snapshotter' before
+    ssh 10.0.0.1 'stat -c "%U:%G %a" /etc/mcomp/{mcomp.secret,key.pem} | grep -cx "root:mcomp 440" | grep 2'
+    before=$(ssh 10.0.0.1 "$pids")
+    ssh 10.0.0.1 'mcomp join | grep unchanged' <10.0.0.1.bundle
+    if ssh 10.0.0.1 mcomp join <10.0.0.2.bundle; then false; fi
+    # A renewed certificate needs only a reload.
+    mcomp bundle 10.0.0.1
+    ssh 10.0.0.1 'mcomp join; until journalctl -u mcomp-server | grep applied; do sleep 0.2; done' <10.0.0.1.bundle
+    test "$before" = "$(ssh 10.0.0.1 "$pids")"
+    until mcomp health; do sleep 0.2; done
 }
 
 check_gateway() {
     local greeting='curl -fs -r 0-4 http://127.0.0.1:8080/v1/memory/greeting | grep hello'
-    ssh 10.0.0.2 'echo AWS_SECRET_ACCESS_KEY=precious >/etc/mcomp/environment; systemctl start mcomp-gateway'
+    ssh 10.0.0.2 'echo AWS_SECRET_ACCESS_KEY=precious >>/etc/mcomp/environment; systemctl start mcomp-gateway'
     ssh 10.0.0.2 "$greeting"
     # shellcheck disable=SC2016 # The host expands the variables.
     ssh 10.0.0.2 '
@@ -153,13 +170,24 @@ check_reboot() {
     ssh 10.0.0.3 'until mcomp health; do sleep 0.2; done; mcomp read greeting 5 | grep hello'
 }
 
-# Maps memory in place and through the unit of the pager, on a new cluster without replicas.
-check_mapped_memory() {
+# Replaces the cluster with one without replicas, whose first host has two servers.
+found_other_cluster() {
+    mkdir ../plain
+    cd ../plain
+    mcomp init --hosts 10.0.0.1,10.0.0.2,10.0.0.3 --servers 4 -k 16MiB
     for host in "${HOSTS[@]}"; do
-        ssh "$host" 'systemctl stop mcomp-snapshotter mcomp-server; runuser -u mcomp -- mcomp -q purge'
-        ssh "$host" 'sed -i "/^replicas/d; s/^name = .*/name = \"plain\"/" /etc/mcomp/mcomp.cfg'
+        if ssh "$host" mcomp join <"$host.bundle"; then false; fi
+        ssh "$host" 'systemctl stop mcomp-gateway mcomp-snapshotter mcomp-server; runuser -u mcomp -- mcomp -q purge'
+        ssh "$host" 'rm /etc/mcomp/{mcomp.*,*.pem}; umask 077; mcomp join; systemctl start mcomp-pager@root' <"$host.bundle"
     done
-    for host in "${HOSTS[@]}"; do ssh "$host" 'systemctl start mcomp-server mcomp-snapshotter mcomp-pager@root'; done
+    ssh 10.0.0.1 'systemctl is-enabled mcomp-server mcomp-server@2 | xargs | grep -x "disabled enabled"'
+    until mcomp health; do sleep 0.2; done
+    ssh 10.0.0.1 'systemctl stop mcomp-server@2; { mcomp health || true; } | grep "systemctl start mcomp-server@2"'
+    ssh 10.0.0.1 mcomp join <10.0.0.1.bundle
+}
+
+# Maps memory in place and through the unit of the pager.
+check_mapped_memory() {
     ssh 10.0.0.1 'until mcomp health; do sleep 0.2; done; mcomp alloc 1MiB --name primes'
     for host in "${HOSTS[@]}"; do
         # Without the command, the program cannot start a pager of its own.

@@ -1,0 +1,170 @@
+//! `mcomp init`: writes all files of a new cluster on several machines into one folder.
+//!
+//! Promises
+//! - No existing file is changed. A failed run removes what it has written.
+//! - The order of the servers keeps their zones apart, if any order does.
+//!
+//! Leaves out the network: the hosts need not exist yet.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use mcomp_config::{CREDENTIAL_KEYS, Config, ConfigError, Draft, HostPort, Overrides, ServerEntry, format_size};
+use mcomp_net::auth::Keyring;
+use mcomp_server::segment_spec;
+use mcomp_wire::zones::spread;
+use serde_json::json;
+
+use super::bundle::{self, BundleMaker, CERTS, CLIENT};
+use super::config::{new_name, zone_warning};
+use super::join::CONFIG_FILE;
+use super::key_folder::{Access, KeyFolder, failed};
+use crate::exit::{CliError, Exit};
+use crate::flags::InitArgs;
+use crate::globals::Globals;
+use crate::output::{self, count, count_of, shell_quoted};
+use crate::secret_file;
+
+pub(crate) fn run(globals: &Globals, args: &InitArgs) -> anyhow::Result<Exit> {
+    let path = match (&args.dir, &globals.config_path) {
+        (None, Some(path)) => Path::new(".").join(path),
+        (dir, _) => dir.as_deref().unwrap_or(".".as_ref()).join(CONFIG_FILE),
+    };
+    let draft = draft(args, &path)?;
+    let config = check(&draft, &path)?;
+    let bundles: Vec<(String, PathBuf)> = bundle::names(&draft)
+        .into_iter()
+        .map(|name| (name.clone(), path.with_file_name(bundle::file_name(&name))))
+        .collect();
+    let mut files = vec![path.clone(), path.with_file_name(secret_file::NAME)];
+    files.extend(bundles.iter().map(|(_, path)| path.clone()));
+    let folder = claim_folder(&path, &files)?;
+    write(folder, &draft, &path, args.validity.days).inspect_err(|_| {
+        files.iter().for_each(|file| drop(fs::remove_file(file)));
+        drop(fs::remove_dir_all(path.with_file_name(CERTS)));
+    })?;
+    print(globals, &config, &bundles)?;
+    zone_warning(&config).into_iter().for_each(|warning| globals.note(warning));
+    Ok(Exit::DONE)
+}
+
+/// mcomp.cfg for this folder, whose commands use the certificate of clients.
+fn draft(args: &InitArgs, path: &Path) -> Result<Draft, CliError> {
+    let mut draft = Draft::default();
+    draft.servers = servers(args)?;
+    let folder_name = || new_name(std::path::absolute(path).unwrap_or_default().parent());
+    draft.set_text("cluster.name", args.name.clone().unwrap_or_else(folder_name));
+    draft.set_text("cluster.k", format_size(args.k).replace(' ', ""));
+    draft.set_number("cluster.replicas", args.replicas);
+    draft.set_text("snapshot.every", "60s");
+    draft.enable("snapshot.restore_on_loss");
+    let of_clients = |file| format!("{CERTS}/{CLIENT}/{file}");
+    let files = [secret_file::NAME.to_owned(), of_clients("ca.pem"), of_clients("cert.pem"), of_clients("key.pem")];
+    CREDENTIAL_KEYS.into_iter().zip(files).for_each(|(key, file)| draft.set_text(key, file));
+    Ok(draft)
+}
+
+/// The servers by id. All hosts get the same number, and the smallest zones get the rest.
+fn servers(args: &InitArgs) -> Result<Vec<ServerEntry>, CliError> {
+    let (hosts, zones) = (&args.hosts, zones(args)?);
+    let n = args.servers.map_or(hosts.len(), usize::from);
+    if n < hosts.len() {
+        let text = format!("--servers {n} leaves hosts without a server: it counts those of all {} hosts", hosts.len());
+        return Err(CliError::usage(text));
+    }
+    let mut servers: Vec<ServerEntry> = Vec::new();
+    let mut counts = vec![0u16; hosts.len()];
+    while servers.len() < n {
+        let in_zone = |host: usize| servers.iter().filter(|server| server.zone == zones[host]).count();
+        let host = (0..hosts.len()).min_by_key(|host| (counts[*host], in_zone(*host))).expect("there is a host");
+        let address = bundle::shifted(&hosts[host], counts[host])?;
+        servers.push(bundle::new_entry(address, zones[host].clone())?);
+        counts[host] += 1;
+    }
+    let zones: Vec<&str> = servers.iter().map(|server| server.zone.as_str()).collect();
+    Ok(spread(&zones).into_iter().map(|index| servers[index].clone()).collect())
+}
+
+/// The zone of each host.
+fn zones(args: &InitArgs) -> Result<Vec<String>, CliError> {
+    match args.zones.len() {
+        0 => Ok(args.hosts.iter().map(HostPort::default_zone).collect()),
+        zones if zones == args.hosts.len() => Ok(args.zones.clone()),
+        zones => {
+            let (zones, hosts) = (count(zones, "zone"), count(args.hosts.len(), "host"));
+            Err(CliError::usage(format!("--zones has {zones} for {hosts}: name the zone of each host")))
+        }
+    }
+}
+
+/// Checks the values of the flags by the rules of mcomp.cfg.
+fn check(draft: &Draft, path: &Path) -> anyhow::Result<Config> {
+    let config = match Config::parse(&draft.to_string(), path, &Overrides::default()) {
+        Err(ConfigError::Invalid(problems)) if !problems.is_empty() => {
+            let first = &problems[0];
+            return Err(
+                CliError::usage(format!("the flags give no valid cluster: {}: {}", first.key, first.text)).into()
+            );
+        }
+        parsed => parsed?,
+    };
+    segment_spec(&config, 0).sizes()?;
+    let is_loopback = |server: &&ServerEntry| server.address.default_zone() == "localhost";
+    let loopback: Vec<&ServerEntry> = config.servers().iter().filter(is_loopback).collect();
+    if let Some(server) = loopback.first().filter(|_| loopback.len() < config.servers().len()) {
+        let text = format!("the other hosts cannot reach {}: name it as they do", server.address.host());
+        return Err(CliError::usage(text).into());
+    }
+    Ok(config)
+}
+
+/// Opens the folder, and fails if one of the `files` exists. Of several commands, only one creates the folder of the authority.
+fn claim_folder(config: &Path, files: &[PathBuf]) -> Result<KeyFolder, CliError> {
+    let certs = config.with_file_name(CERTS);
+    if let Some(existing) = files.iter().chain([&certs]).find(|file| file.symlink_metadata().is_ok()) {
+        let text = format!("{} exists, and nothing was changed: choose another folder with --dir", existing.display());
+        return Err(CliError::new(Exit::NEGATIVE, "exists", text));
+    }
+    let folder = KeyFolder::open(config.parent().unwrap_or(".".as_ref()))?;
+    rustix::fs::mkdir(&certs, rustix::fs::Mode::RWXU).map_err(|errno| failed("create", &certs)(errno.into()))?;
+    Ok(folder)
+}
+
+/// Writes mcomp.cfg last, so that it marks a complete folder.
+fn write(folder: KeyFolder, draft: &Draft, config: &Path, days: u32) -> anyhow::Result<()> {
+    let keyring = Keyring::random()?;
+    secret_file::write(&keyring, &config.with_file_name(secret_file::NAME), false)?;
+    let maker = BundleMaker::new(folder, keyring)?;
+    for name in bundle::names(draft) {
+        maker.write(draft, &name, days)?;
+    }
+    let name = config.file_name().unwrap_or_default().to_string_lossy();
+    maker.folder().write(&name, &draft.to_string(), Access::PUBLIC)?;
+    Ok(())
+}
+
+/// `bundles` has names and paths. The last one is that of clients.
+fn print(globals: &Globals, config: &Config, bundles: &[(String, PathBuf)]) -> anyhow::Result<()> {
+    let ((_, client), hosts) = bundles.split_last().expect("clients have a bundle");
+    let commands: Vec<String> = hosts.iter().map(|(host, path)| bundle::join_command(host, path)).collect();
+    if globals.json {
+        let of_hosts: serde_json::Map<_, _> =
+            hosts.iter().map(|(host, path)| (host.clone(), path.display().to_string().into())).collect();
+        return Ok(output::json(&json!({
+            "outcome": "ok", "cluster": config.name(), "path": config.path().display().to_string(), "n": config.n(),
+            "k": config.k(), "replicas": config.replicas(), "bundles": of_hosts,
+            "client_bundle": client.display().to_string(), "commands": commands,
+        }))?);
+    }
+    let (servers, k) = (count(config.n() as usize, "server"), format_size(config.k()));
+    let copies = count_of(config.replicas() as usize, "copy", "copies");
+    let client = shell_quoted(client.strip_prefix(".").unwrap_or(client));
+    Ok(output::line(format_args!(
+        "cluster {} has {servers} x {k}, with {copies} of each block. Install mcomp on each host, and run:\n  {}\n\
+         A machine with clients needs only {client}:\n  mcomp health --config {client}\n\
+         Keep {} private and safe: it has the secret and the authority.",
+        config.name(),
+        commands.join("\n  "),
+        config.folder().display(),
+    ))?)
+}

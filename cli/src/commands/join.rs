@@ -1,0 +1,134 @@
+//! `mcomp join`: installs a bundle on this machine, and starts its servers.
+//!
+//! Promises
+//! - A bundle is untrusted input. It is checked completely before a file is written, and it chooses no path that is written.
+//! - The files of another cluster are never replaced, and neither are newer keys.
+//! - A second run with the same bundle changes nothing, and completes an interrupted one. A later bundle of the same cluster
+//!   replaces the files, and reloads the units.
+//! - The command listens on no port, and sends nothing to other machines.
+//!
+//! Leaves out the wait for the cluster, which is ready only when all hosts have joined.
+
+mod contents;
+mod destination;
+mod machine;
+mod units;
+
+use std::path::PathBuf;
+
+use mcomp_monitor::as_user;
+use mcomp_wire::{ClusterProcess, Supervision};
+use serde_json::json;
+
+use super::key_folder::{Access, KeyFolder};
+use crate::exit::{CliError, Exit};
+use crate::flags::JoinArgs;
+use crate::globals::Globals;
+use crate::output::{self, id_list, shell_quoted};
+use crate::secret_file;
+
+use contents::Contents;
+use destination::Destination;
+use units::Units;
+
+/// Name of the configuration in its folder.
+pub(super) const CONFIG_FILE: &str = "mcomp.cfg";
+/// Names of the files beside it, in the order of [`mcomp_config::CREDENTIAL_KEYS`].
+pub(super) const CREDENTIAL_FILES: [&str; 4] = [secret_file::NAME, "ca.pem", "cert.pem", "key.pem"];
+/// Name of the configuration that a later bundle has replaced.
+const OLD_CONFIG_FILE: &str = "mcomp.cfg.old";
+
+pub(crate) fn run(globals: &Globals, args: &JoinArgs) -> anyhow::Result<Exit> {
+    let destination = Destination::choose(args.dir.as_deref())?;
+    let contents = Contents::read(globals, args.bundle.as_deref(), &destination)?;
+    machine::check_host(&contents)?;
+    let folder = destination.open()?;
+    let installed = machine::check_files(&folder, &contents)?;
+    machine::check_addresses(&contents, installed.as_ref())?;
+    let units = if destination.is_system() { Units::find(&contents) } else { None };
+    if installed.is_none() {
+        units.iter().try_for_each(Units::check_stopped)?;
+        machine::old_metadata(&contents).into_iter().for_each(|warning| globals.note(warning));
+    }
+
+    let changed = place(globals, &folder, &contents, &destination)?;
+    if !contents.ids.is_empty() {
+        destination.create_data_folder()?;
+    }
+    let units = units.filter(|_| !args.no_start);
+    if let Some(units) = &units {
+        units.start(!changed.is_empty())?;
+    }
+    print(globals, &contents, &destination, &changed, units.as_ref())?;
+    Ok(Exit::DONE)
+}
+
+/// Writes the files that differ, and returns their paths. mcomp.cfg comes last, so a new one finds its keys.
+fn place(
+    globals: &Globals,
+    folder: &KeyFolder,
+    contents: &Contents,
+    destination: &Destination,
+) -> Result<Vec<PathBuf>, CliError> {
+    let ([secret, ca, cert, key], bundle) = (CREDENTIAL_FILES, &contents.bundle);
+    let files = [
+        (secret, &bundle.secret, destination.key_access()),
+        (key, &bundle.key, destination.key_access()),
+        (ca, &bundle.ca, Access::PUBLIC),
+        (cert, &bundle.cert, Access::PUBLIC),
+        (CONFIG_FILE, &contents.config_text, Access::PUBLIC),
+    ];
+    // All files are read first, so that a link among them changes nothing.
+    let found = files.iter().map(|(name, ..)| folder.read(name)).collect::<Result<Vec<_>, _>>()?;
+    let mut changed = Vec::new();
+    for ((name, text, access), old) in files.into_iter().zip(found) {
+        if let Some(old) = old.as_ref().filter(|old| name == CONFIG_FILE && old.text != *text) {
+            let kept = folder.write(OLD_CONFIG_FILE, &old.text, Access::PUBLIC)?;
+            globals.note(format_args!("the configuration from before is kept as {}", kept.display()));
+        }
+        if !old.is_some_and(|old| old.is(text, access)) {
+            changed.push(folder.write(name, text, access)?);
+        }
+    }
+    Ok(changed)
+}
+
+fn print(
+    globals: &Globals,
+    contents: &Contents,
+    destination: &Destination,
+    changed: &[PathBuf],
+    units: Option<&Units>,
+) -> anyhow::Result<()> {
+    let (name, path) = (contents.config.name(), contents.config.path().display().to_string());
+    let commands = if units.is_some() { Vec::new() } else { start_commands(contents, destination) };
+    let units = units.map(Units::names).unwrap_or_default();
+    if globals.json {
+        let changed: Vec<String> = changed.iter().map(|path| path.display().to_string()).collect();
+        return Ok(output::json(&json!({
+            "outcome": "ok", "cluster": name, "path": path, "host": contents.bundle.host, "servers": contents.ids,
+            "changed": changed, "units": units, "commands": commands,
+        }))?);
+    }
+    let role = if contents.ids.is_empty() { "clients".to_owned() } else { id_list(&contents.ids, "server", "servers") };
+    let state = if changed.is_empty() { "is unchanged" } else { "is installed" };
+    let mut text = format!("{path} {state}, for {role} of cluster {name}");
+    if !commands.is_empty() {
+        text += &format!("\nno process was started. Keep these running:\n  {}", commands.join("\n  "));
+    } else if !contents.ids.is_empty() {
+        text += &format!("\nrunning: {}. `mcomp health` says OK when all hosts have joined", units.join(", "));
+    }
+    output::line(text)?;
+    destination.advice().into_iter().for_each(|advice| globals.note(advice));
+    Ok(())
+}
+
+/// The commands that run the processes of this host without systemd.
+fn start_commands(contents: &Contents, destination: &Destination) -> Vec<String> {
+    let config = shell_quoted(contents.config.path());
+    let command = |process: ClusterProcess| {
+        let command = format!("{} --config {config}", Supervision::None.start_command(process));
+        destination.service_user().map_or_else(|| command.clone(), |user| as_user(user, &command))
+    };
+    contents.processes().map(command).collect()
+}

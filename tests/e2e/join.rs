@@ -1,0 +1,240 @@
+//! `mcomp init`, `bundle` and `join` in plain folders, without root and systemd. operations/hosts.sh has the units.
+
+use std::fs::{self, File, Permissions};
+use std::net::TcpListener;
+use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
+use std::path::{Path, PathBuf};
+use std::process::{Command, Output, Stdio};
+
+use mcomp_config::{Config, Search};
+use mcomp_net::bundle::Bundle;
+use mcomp_test_support::scratch::ScratchCluster;
+use serde_json::Value;
+
+use crate::harness::{Process, mcomp, wait_until};
+
+/// The folder `operator` of `mcomp init`, and the processes of its hosts, which end first.
+struct Site {
+    processes: Vec<Process>,
+    scratch: ScratchCluster,
+}
+
+impl Site {
+    fn new() -> Site {
+        Site { processes: Vec::new(), scratch: ScratchCluster::create().expect("a scratch folder") }
+    }
+
+    /// A site after `mcomp init` for one host, its own loopback address.
+    fn with_servers(servers: &str) -> Site {
+        let site = Site::new();
+        site.init("operator", &["--servers", servers]);
+        site
+    }
+
+    fn init(&self, dir: &str, flags: &[&str]) {
+        let (host, name) = (self.scratch.ip.to_string(), &self.scratch.name);
+        self.exits(0, &[&["init", "--hosts", &host, "--name", name, "-k", "64KiB", "--dir", dir], flags].concat());
+    }
+
+    fn path(&self, path: &str) -> PathBuf {
+        self.scratch.dir.path().join(path)
+    }
+
+    fn read(&self, path: &str) -> String {
+        fs::read_to_string(self.path(path)).expect(path)
+    }
+
+    /// The bundle of the host in the folder of an `init`.
+    fn bundle(&self, dir: &str) -> String {
+        format!("{dir}/{}.bundle", self.scratch.ip)
+    }
+
+    fn command(&self, args: &[&str]) -> Command {
+        let mut command = mcomp(args);
+        command.current_dir(self.path("")).env("XDG_CONFIG_HOME", self.path("home"));
+        command
+    }
+
+    /// Returns stdout and stderr.
+    fn exits(&self, code: i32, args: &[&str]) -> String {
+        let Output { status, stdout, stderr } = self.command(args).output().expect("it runs");
+        let text = String::from_utf8_lossy(&[stdout, stderr].concat()).into_owned();
+        assert_eq!(status.code(), Some(code), "{args:?}: {text}");
+        text
+    }
+
+    /// Sends a bundle to `mcomp join -`, and returns its JSON.
+    fn join(&self, bundle: &str, dir: &str) -> Value {
+        let mut command = self.command(&["join", "-", "--dir", dir, "--json"]);
+        let output = command.stdin(File::open(self.path(bundle)).expect(bundle)).output().expect("it runs");
+        assert!(output.status.success(), "{output:?}");
+        serde_json::from_slice(&output.stdout).expect("JSON")
+    }
+
+    /// Runs the commands that `join` has printed.
+    fn start(&mut self, joined: &Value) {
+        for line in joined["commands"].as_array().expect("commands") {
+            let args: Vec<&str> = line.as_str().expect("a command").split(' ').skip(1).collect();
+            let child = self.command(&args).stdout(Stdio::null()).stderr(Stdio::null()).spawn();
+            self.processes.push(Process(child.expect("it starts")));
+        }
+    }
+
+    fn await_health(&self, config: &str) {
+        let is_healthy = || self.command(&["health", "--config", config]).output().expect("it runs").status.success();
+        wait_until("the cluster is healthy", is_healthy);
+    }
+
+    /// Names, inodes and contents of the files of a folder.
+    fn files(&self, dir: &str) -> Vec<(PathBuf, u64, Vec<u8>)> {
+        let entries = fs::read_dir(self.path(dir)).into_iter().flatten().map(|entry| entry.expect("an entry").path());
+        let file = |path: PathBuf| (path.clone(), mode_and_inode(&path).1, fs::read(path).unwrap_or_default());
+        let mut files: Vec<_> = entries.map(file).collect();
+        files.sort();
+        files
+    }
+
+    /// Checks that a `join` into the folder `host` fails with this code and text, and changes nothing.
+    fn rejects(&self, bundle: &str, code: i32, reason: &str) {
+        let before = self.files("host");
+        let found = self.exits(code, &["join", bundle, "--dir", "host"]);
+        assert!(found.contains(reason), "{reason:?} in {found}");
+        assert_eq!(self.files("host"), before);
+    }
+
+    /// Writes the file `forged`: the bundle of the host after a change, with a valid sum.
+    fn forge(&self, change: impl FnOnce(&mut Bundle)) {
+        let mut bundle = Bundle::parse(self.read(&self.bundle("operator")).as_bytes()).expect("a bundle");
+        change(&mut bundle);
+        fs::write(self.path("forged"), bundle.to_string()).expect("a file");
+    }
+}
+
+fn mode_and_inode(path: &Path) -> (u32, u64) {
+    let metadata = path.symlink_metadata().expect("a file");
+    (metadata.mode() & 0o7777, metadata.ino())
+}
+
+#[test]
+fn init_keeps_zones_apart_and_keys_where_they_belong() {
+    let site = Site::new();
+    let init = ["init", "--hosts", "a,b:7001,fd00::3,d", "--zones", "x,x,y,z", "--servers", "6", "--replicas", "3"];
+    let printed = site.exits(0, &init);
+    assert!(printed.contains("ssh a sudo mcomp join < a.bundle") && !printed.contains("WARNING"), "{printed}");
+    let config = Config::load(&Search::of_process(Some(site.path("mcomp.cfg")))).expect("a configuration");
+    let addresses: Vec<&str> = config.servers().iter().map(|server| server.address.as_str()).collect();
+    assert_eq!(addresses, ["a:7401", "[fd00::3]:7401", "d:7401", "b:7001", "[fd00::3]:7402", "d:7402"]);
+
+    let has_all = |bundle: &str, file: &str| site.read(file).lines().all(|line| bundle.contains(line));
+    let secret = site.read("mcomp.secret");
+    for name in ["a", "b", "fd00::3", "d", "client"] {
+        let file = format!("{name}.bundle");
+        let bundle = site.read(&file);
+        assert_eq!(mode_and_inode(&site.path(&file)).0, 0o600);
+        assert!(!has_all(&bundle, "certs/ca.key") && has_all(&bundle, &format!("certs/{name}/key.pem")));
+        assert_eq!(bundle.matches("BEGIN PRIVATE KEY").count(), 1);
+        for key in secret.lines().filter(|line| !line.starts_with('#')) {
+            assert_eq!(bundle.contains(key), name != "client" || key.starts_with("client"), "{name}");
+        }
+    }
+    let before = site.files("");
+    assert!(site.exits(1, &init).contains("mcomp.cfg exists"));
+    assert_eq!(site.files(""), before);
+}
+
+#[test]
+fn init_with_wrong_flags_writes_no_file() {
+    let site = Site::new();
+    for flags in
+        ["a,a", "a,b --servers 1", "a,b --replicas 3", "a,b --zones x", "a --name A", "a,::1", "a,client", "../a"]
+    {
+        site.exits(64, &[&["init", "--hosts"], &flags.split(' ').collect::<Vec<_>>()[..]].concat());
+        assert_eq!(site.files(""), [], "{flags}");
+    }
+}
+
+#[test]
+fn a_client_needs_only_its_bundle() {
+    let mut site = Site::with_servers("2");
+    let joined = site.join(&site.bundle("operator"), "host");
+    assert_eq!(["host/mcomp.secret", "host/key.pem"].map(|key| mode_and_inode(&site.path(key)).0), [0o600; 2]);
+    site.start(&joined);
+    site.await_health("operator/mcomp.cfg");
+    let files = site.files("host");
+    assert_eq!(site.join(&site.bundle("operator"), "host")["changed"], serde_json::json!([]));
+    assert_eq!(site.files("host"), files);
+
+    fs::rename(site.path("operator/client.bundle"), site.path("renamed")).expect("a rename");
+    fs::remove_dir_all(site.path("operator")).expect("a removal");
+    site.exits(0, &["write", "0", "hello", "--remote", "--config", "renamed"]);
+    site.exits(77, &["snapshot", "create", "--remote", "--config", "renamed"]);
+    assert!(site.exits(74, &["secret", "rotate", "--config", "renamed"]).contains("it is a bundle"));
+    site.join("renamed", "home/mcomp");
+    assert_eq!(site.exits(0, &["read", "0", "5", "--remote"]), "hello");
+
+    fs::set_permissions(site.path("renamed"), Permissions::from_mode(0o644)).expect("a mode");
+    assert!(site.exits(78, &["read", "0", "5", "--config", "renamed"]).contains("other users have access"));
+}
+
+#[test]
+fn join_believes_nothing_of_a_bundle() {
+    let site = Site::with_servers("1");
+    site.init("other", &[]);
+    let whole = site.read(&site.bundle("operator"));
+    fs::write(site.path("cut"), &whole[..whole.len() - 100]).expect("a file");
+    site.rejects("cut", 65, "incomplete");
+    site.rejects("/dev/zero", 65, "not a bundle");
+    site.forge(|bundle| bundle.host = Some("../x".to_owned()));
+    site.rejects("forged", 65, "lists no server");
+    site.forge(|bundle| bundle.ca = site.read("other/certs/ca.pem"));
+    site.rejects("forged", 65, "its certificate");
+    site.forge(|bundle| bundle.secret.truncate(bundle.secret.find("admin").expect("a key")));
+    site.rejects("forged", 65, "no key for the role admin");
+    site.exits(0, &["init", "--hosts", "203.0.113.1", "--dir", "far"]);
+    site.rejects("far/203.0.113.1.bundle", 78, "not an address of this machine");
+
+    site.forge(|bundle| bundle.config = bundle.config.replace("\"key.pem\"", "\"../planted\""));
+    site.join("forged", "host");
+    assert!(!site.path("planted").exists() && !site.read("host/mcomp.cfg").contains("planted"));
+}
+
+#[test]
+fn join_leaves_other_clusters_and_linked_files_alone() {
+    let site = Site::with_servers("1");
+    let bundle = site.bundle("operator");
+    let listener = TcpListener::bind(site.scratch.address(0)).expect("a free port");
+    site.rejects(&bundle, 75, "is in use");
+    drop(listener);
+    // A child of another test may have the socket until its exec.
+    let is_listed = |socket: mcomp_net::SocketEntry| socket.local.to_string() == site.scratch.address(0);
+    wait_until("the port is free", || !mcomp_net::tcp_sockets().expect("a table").any(is_listed));
+    symlink(site.path("victim"), site.path("host/key.pem")).expect("a link");
+    site.rejects(&bundle, 74, "it is a link");
+    fs::remove_file(site.path("host/key.pem")).expect("a removal");
+    symlink("host", site.path("linked")).expect("a link");
+    site.exits(77, &["join", &bundle, "--dir", "linked"]);
+
+    site.join(&bundle, "host");
+    site.init("namesake", &[]);
+    site.rejects(&site.bundle("namesake"), 78, "keys of another cluster");
+    site.exits(0, &["init", "--hosts", &site.scratch.ip.to_string(), "--dir", "other"]);
+    site.rejects(&site.bundle("other"), 78, "belongs to cluster");
+    site.rejects("operator/client.bundle", 78, "keys of a server");
+}
+
+#[test]
+fn a_later_bundle_replaces_the_files_and_an_older_does_not() {
+    let site = Site::with_servers("1");
+    let bundle = site.bundle("operator");
+    site.join(&bundle, "host");
+    fs::copy(site.path(&bundle), site.path("old")).expect("a copy");
+    let edited = site.read("operator/mcomp.cfg").replace("60s", "5min");
+    fs::write(site.path("operator/mcomp.cfg"), edited).expect("mcomp.cfg");
+    site.exits(0, &["secret", "rotate", "--config", "operator/mcomp.cfg"]);
+    site.exits(0, &["bundle", "--config", "operator/mcomp.cfg", "--timeout", "1s"]);
+    site.join(&bundle, "host");
+    let config = site.read("host/mcomp.cfg");
+    assert!(config.contains("5min") && !config.contains("timeout") && site.read("host/mcomp.cfg.old").contains("60s"));
+    assert_eq!(site.read("host/mcomp.secret").matches("node").count(), 2);
+    site.rejects("old", 78, "newer keys");
+}

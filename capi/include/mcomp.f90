@@ -78,6 +78,11 @@ module mcomp
             character(kind=c_char), intent(in), optional :: config(*)
             type(c_ptr), intent(out) :: cluster
         end function
+        integer(c_int) function c_connect_seeds(seeds, cluster) bind(c, name="mcomp_connect_seeds")
+            import
+            character(kind=c_char), intent(in) :: seeds(*)
+            type(c_ptr), intent(out) :: cluster
+        end function
         integer(c_int) function c_open(cluster, name, handle) bind(c, name="mcomp_open")
             import
             type(c_ptr), value :: cluster
@@ -144,6 +149,12 @@ contains
         else
             code = c_connect(cluster=cluster)
         end if
+    end function
+
+    integer(c_int) function mcomp_connect_seeds(cluster, seeds) result(code)
+        type(c_ptr), intent(out) :: cluster
+        character(*), intent(in) :: seeds
+        code = c_connect_seeds(text(seeds), cluster)
     end function
 
     integer(c_int) function mcomp_open(cluster, name, handle) result(code)

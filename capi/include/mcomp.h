@@ -60,11 +60,14 @@ const char *mcomp_error_kind(void);
 
 /* Reads the file or bundle `config`; with NULL, $MCOMP_CONFIG, ./mcomp.cfg or that of `mcomp join`. Later calls connect. */
 int mcomp_connect(const char *config, mcomp **cluster);
+/* Asks servers for the cluster, in place of a file. `seeds` is "HOST:PORT", or several with commas. mcomp_connect with NULL
+ * does the same with $MCOMP_SEEDS, if that is set. Variables such as $MCOMP_SECURITY_SECRET_FILE set the other keys. */
+int mcomp_connect_seeds(const char *seeds, mcomp **cluster);
 /* Makes a handle of the allocation `name`. All functions accept it in place of `cluster`. Their addresses are then offsets
  * in the allocation, and they never reach other memory. They fail with the kind "out_of_range" beyond its end, and with
  * "not_found" after it was freed, replaced, moved or shrunk. Functions for names still work on the whole cluster. */
 int mcomp_open(const mcomp *cluster, const char *name, mcomp **handle);
-/* Bytes of the handle's allocation, or of the whole cluster. 0 for NULL. */
+/* Bytes of the handle's allocation, or of the whole cluster, for which it asks the servers. 0 for NULL. */
 uint64_t mcomp_size(const mcomp *cluster);
 /* Frees a result of mcomp_connect or mcomp_open, or NULL. Allocations, mappings and other handles stay. */
 void mcomp_close(mcomp *cluster);

@@ -4,7 +4,7 @@ use std::ffi::{c_char, c_int};
 use std::ptr::NonNull;
 
 use mcomp_client::meta::AllocationSpec;
-use mcomp_client::{Cluster, Error, split_rows};
+use mcomp_client::{Cluster, Error};
 
 use crate::arguments::{Out, Text, buffer, required};
 use crate::failure::{code_of, with};
@@ -105,8 +105,8 @@ fn new_layout(dtype: &Text, order: u8, shape: &[u64]) -> Result<Layout, Error> {
 /// The server and the bytes of each part of an array.
 fn parts_of(cluster: &Cluster, layout: &Layout, servers: &[u32]) -> Result<Vec<(u32, u64)>, Error> {
     match (servers, &layout.shape[..], layout.order) {
-        ([_], ..) => split_rows(cluster.space(), 1, layout.size, servers),
-        (_, [rows, ..], Order::C) => split_rows(cluster.space(), *rows, layout.strides[0], servers),
+        ([_], ..) => cluster.split_rows(1, layout.size, servers),
+        (_, [rows, ..], Order::C) => cluster.split_rows(*rows, layout.strides[0], servers),
         _ => Err(Error::Usage(
             "the array has no rows to split: give a dimension and order 'C', or one server".to_owned(),
         )),

@@ -18,8 +18,10 @@ use std::ptr::NonNull;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use mcomp_client::meta::{Allocation, AllocationSpec};
-use mcomp_client::{AccumulateOp, Cancellation, Cluster, ElementType, Error, Mapping, Options, PinnedPages, Place};
-use mcomp_config::{Config, Search};
+use mcomp_client::{
+    AccumulateOp, Cancellation, Cluster, ElementType, Error, Mapping, Options, PinnedPages, Place, ask_seeds,
+};
+use mcomp_config::{Config, HostPort, Search, parse_seeds};
 
 use crate::arguments::{Out, Text, buffer, constant, required};
 use crate::failure::{code_of, with};
@@ -61,11 +63,26 @@ extern "C" fn mcomp_connect(config: Text, cluster: Out<'_, Option<Box<Cluster>>>
     code_of(|| {
         let handle = required(cluster.0, "cluster")?.write(None);
         let search = Search::of_process(config.bytes().map(|path| OsStr::from_bytes(path).into()));
-        let config = Config::load(&search).map_err(|error| Error::Options(error.to_string()))?;
-        let cancellation = Cancellation::when(|| IS_CANCELLED.load(Ordering::Relaxed));
-        *handle = Some(Box::new(Cluster::with_options(Options { cancellation, ..Options::from_config(&config) })?));
+        *handle = Some(Box::new(connect(Vec::new(), &search)?));
         Ok(())
     })
+}
+
+#[unsafe(no_mangle)]
+extern "C" fn mcomp_connect_seeds(seeds: Text, cluster: Out<'_, Option<Box<Cluster>>>) -> c_int {
+    code_of(|| {
+        let handle = required(cluster.0, "cluster")?.write(None);
+        let seeds = parse_seeds(seeds.required("seeds")?).map_err(|error| Error::Usage(error.to_string()))?;
+        *handle = Some(Box::new(connect(seeds, &Search::of_process(None))?));
+        Ok(())
+    })
+}
+
+fn connect(seeds: Vec<HostPort>, search: &Search) -> Result<Cluster, Error> {
+    let config = Config::of_client(seeds, search).map_err(|error| Error::Options(error.to_string()))?;
+    let cancellation = Cancellation::when(|| IS_CANCELLED.load(Ordering::Relaxed));
+    let config = ask_seeds(config, &cancellation)?;
+    Cluster::with_options(Options { cancellation, ..Options::from_config(&config) })
 }
 
 #[unsafe(no_mangle)]
@@ -79,7 +96,7 @@ extern "C" fn mcomp_open(cluster: Option<&Cluster>, name: Text, handle: Out<'_, 
 
 #[unsafe(no_mangle)]
 extern "C" fn mcomp_size(cluster: Option<&Cluster>) -> u64 {
-    cluster.map_or(0, Cluster::size)
+    cluster.map_or(0, |cluster| cluster.present_size().unwrap_or_else(|_| cluster.size()))
 }
 
 #[unsafe(no_mangle)]
@@ -244,7 +261,7 @@ fn map_with(
     with(cluster, |cluster| {
         let handle = required(mapping.0, "mapping")?.write(None);
         let mapping = match cluster.allocation() {
-            Some(_) if place.bytes().is_none() => map_range(cluster, 0, cluster.size())?,
+            Some(_) if place.bytes().is_none() => map_range(cluster, 0, cluster.present_size()?)?,
             _ => map_place(cluster, place.required("place")?)?,
         };
         let mapping = handle.insert(Box::new(mapping));

@@ -4,7 +4,7 @@ use std::ffi::c_int;
 use std::ptr::NonNull;
 
 use mcomp_client::meta::AllocationSpec;
-use mcomp_client::{Cluster, Error, Status, split_rows};
+use mcomp_client::{Cluster, Error, Status};
 
 use crate::arguments::{Out, Text, required};
 use crate::failure::code_of;
@@ -20,14 +20,15 @@ unsafe extern "C" fn mcomp_alloc_on(
 ) -> c_int {
     code_of(|| {
         let cluster = required(cluster, "cluster")?;
-        let n = cluster.space().n();
+        let space = if count > cluster.space().n() as usize { cluster.present_space()? } else { cluster.space() };
+        let n = space.n();
         if count > n as usize {
             return Err(Error::Usage(format!("{count} servers are listed: this cluster has {n}")).into());
         }
         let first = if count == 0 { NonNull::dangling() } else { required(servers, "servers")? };
         // SAFETY: the caller keeps `count` ids at `servers` during this call.
         let servers = unsafe { NonNull::slice_from_raw_parts(first, count).as_ref() };
-        let parts = split_rows(cluster.space(), rows, row_bytes, servers)?;
+        let parts = cluster.split_rows(rows, row_bytes, servers)?;
         let name = Some(name.required("name")?.to_owned());
         let spec = AllocationSpec { size: rows * row_bytes, name, parts, ..AllocationSpec::default() };
         cluster.session()?.allocate(spec)?;

@@ -24,6 +24,8 @@ static void wrong_arguments(void) {
     mcomp *other = cluster;
     FAILS(mcomp_connect("/no/such/file", &other), MCOMP_CONFIGURATION, "config");
     assert(!other);
+    FAILS(mcomp_connect_seeds("no port", &other), MCOMP_USAGE, "usage");
+    FAILS(mcomp_connect_seeds("127.0.0.1:1", &other), MCOMP_UNAVAILABLE, "unavailable");
     FAILS(mcomp_read(NULL, 0, large, 1), MCOMP_USAGE, "usage");
     FAILS(mcomp_read(cluster, 0, NULL, 1), MCOMP_USAGE, "usage");
     FAILS(mcomp_read(cluster, 0, large, SIZE_MAX), MCOMP_USAGE, "too_large");

@@ -36,7 +36,9 @@ use crate::report::message;
 pub(crate) fn run(globals: &Globals, args: &BenchArgs) -> anyhow::Result<Exit> {
     check_flags(args)?;
     let config = globals.config()?;
-    let options = Options::from_config(&config);
+    let cluster = globals.cluster_of(&config)?;
+    cluster.present_space()?;
+    let options = Options::from_config(&cluster.config_with_servers(&config));
     let plan = BenchPlan::new(args, globals.fence, options.space)?;
     let paths = conditions::paths(&config, &options, &plan)?;
     if args.local {

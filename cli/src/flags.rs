@@ -27,6 +27,7 @@ use std::time::Duration;
 use clap::builder::Resettable;
 use clap::{Args, CommandFactory, Parser, Subcommand, ValueEnum};
 use mcomp_client::meta::Fence;
+use mcomp_config::HostPort;
 
 pub(crate) use allocations::{AllocArgs, FreeArgs, GcArgs, LeaseArgs, LeaseCommand, LockArgs, ReallocArgs, StatArgs};
 pub(crate) use bench::BenchArgs;
@@ -90,6 +91,9 @@ pub(crate) struct GlobalFlags {
     /// Configuration file or bundle [default: $MCOMP_CONFIG, or mcomp.cfg in ., ~/.config/mcomp or /etc/mcomp]
     #[arg(long, global = true, value_name = "FILE")]
     pub(crate) config: Option<PathBuf>,
+    /// Ask this server for the cluster, in place of a file; repeat it, or use commas [default: $MCOMP_SEEDS]
+    #[arg(long, global = true, value_name = "HOST:PORT", value_delimiter = ',')]
+    pub(crate) seed: Vec<HostPort>,
     /// Base folder of the configuration's snapshots, metadata and logs [default: folder of the file]
     #[arg(long, global = true, value_name = "DIR")]
     pub(crate) base_dir: Option<PathBuf>,
@@ -114,6 +118,21 @@ pub(crate) struct GlobalFlags {
     /// Format of log events on stderr
     #[arg(long, global = true, value_name = "FORMAT", value_enum, default_value_t = LogFormat::Text)]
     pub(crate) log_format: LogFormat,
+}
+
+impl Command {
+    /// Whether the command only talks to a running cluster, so that seeds can replace mcomp.cfg.
+    pub(crate) fn is_client(&self) -> bool {
+        use Command::*;
+        match self {
+            Snapshot(args) => matches!(args.command, SnapshotCommand::Create(_)),
+            Pager(args) => !args.on_demand,
+            Read(_) | Write(_) | Fill(_) | Copy(_) | Compare(_) | Cas(_) | Add(_) | Swap(_) | Watch(_) | Map(_) => true,
+            Alloc(_) | Free(_) | Realloc(_) | Ls | Stat(_) | Gc(_) | Lease(_) | Session(_) | Lock(_) => true,
+            Member(_) | Restore(_) | Status | Health | Top | OkToStop(_) | Bench(_) | Gateway(_) | Repl | Shell => true,
+            _ => false,
+        }
+    }
 }
 
 /// Format of log events.

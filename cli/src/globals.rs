@@ -10,11 +10,11 @@ use std::time::Duration;
 
 use anyhow::Context;
 use mcomp_client::meta::Fence;
-use mcomp_client::{Cluster, Error, RenewedSession};
-use mcomp_config::{Config, ConfigError, Search, format_duration};
+use mcomp_client::{Cancellation, Cluster, Error, RenewedSession, ask_seeds};
+use mcomp_config::{Config, ConfigError, HostPort, Search, format_duration};
 use mcomp_wire::printable;
 
-use crate::flags::{GlobalFlags, LogFormat};
+use crate::flags::{Command, GlobalFlags, LogFormat};
 use crate::repl_session::CommandSession;
 
 /// Global flags of a command.
@@ -22,6 +22,10 @@ use crate::repl_session::CommandSession;
 pub(crate) struct Globals {
     /// File of `--config`.
     pub(crate) config_path: Option<PathBuf>,
+    /// Addresses of `--seed`.
+    pub(crate) seeds: Vec<HostPort>,
+    /// The cluster of the seeds, if they replace the file for this command.
+    pub(crate) of_seeds: Option<Arc<Config>>,
     /// Folder of `--base-dir`.
     pub(crate) base_dir: Option<PathBuf>,
     /// Whether to print JSON.
@@ -43,14 +47,48 @@ pub(crate) struct Globals {
 
 impl From<GlobalFlags> for Globals {
     fn from(flags: GlobalFlags) -> Globals {
-        let GlobalFlags { config, base_dir, json, timeout, remote, fence, quiet, verbose, log_format } = flags;
-        Globals { config_path: config, base_dir, json, timeout, remote, fence, quiet, verbose, log_format, repl: None }
+        let GlobalFlags { config, seed, base_dir, json, timeout, remote, fence, quiet, verbose, log_format } = flags;
+        Globals {
+            config_path: config,
+            seeds: seed,
+            of_seeds: None,
+            base_dir,
+            json,
+            timeout,
+            remote,
+            fence,
+            quiet,
+            verbose,
+            log_format,
+            repl: None,
+        }
     }
 }
 
 impl Globals {
-    /// Loads the configuration. Flags override its values.
-    pub(crate) fn config(&self) -> Result<Config, ConfigError> {
+    /// The flags for one command. If it is a client and has seeds, this asks them for the cluster.
+    pub(crate) fn for_command(&self, command: &Command) -> anyhow::Result<Globals> {
+        if command.is_client() { self.with_seeds() } else { Ok(Globals { of_seeds: None, ..self.clone() }) }
+    }
+
+    /// The same flags with the cluster of the seeds, if there are any.
+    pub(crate) fn with_seeds(&self) -> anyhow::Result<Globals> {
+        let search = self.search();
+        let seeds = search.seeds(self.seeds.clone())?;
+        let of_seeds = match &self.of_seeds {
+            _ if seeds.is_empty() => None,
+            Some(known) => Some(Arc::clone(known)),
+            None => Some(Arc::new(ask_seeds(Config::of_client(seeds, &search)?, &Cancellation::default())?)),
+        };
+        Ok(Globals { of_seeds, ..self.clone() })
+    }
+
+    /// Whether the flags or the environment have seeds.
+    pub(crate) fn has_seeds(&self) -> bool {
+        self.search().seeds(self.seeds.clone()).is_ok_and(|seeds| !seeds.is_empty())
+    }
+
+    fn search(&self) -> Search {
         let mut search = Search::of_process(self.config_path.clone());
         search.overrides.base_dir = self.base_dir.clone();
         if let Some(timeout) = self.timeout {
@@ -60,7 +98,15 @@ impl Globals {
             let off = ["client.segment", "client.unix"].map(|key| (key.into(), "false".into()));
             search.overrides.flags.extend(off);
         }
-        let config = Config::load(&search)?;
+        search
+    }
+
+    /// Loads the configuration. Flags override its values.
+    pub(crate) fn config(&self) -> Result<Config, ConfigError> {
+        if let Some(config) = &self.of_seeds {
+            return Ok(Config::clone(config));
+        }
+        let config = Config::load(&self.search())?;
         // A command may load the configuration several times.
         static WARNED: Once = Once::new();
         WARNED.call_once(|| config.distrusted().for_each(|file| self.note(format_args!("WARNING: {file}"))));
@@ -78,10 +124,13 @@ impl Globals {
     /// Flags of a REPL line, with those of the REPL as defaults. A line with another cluster, or with other connection
     /// settings, does not use the session of the REPL.
     pub(crate) fn with_line(&self, line: GlobalFlags) -> Globals {
-        let own = line.config.is_some() || line.base_dir.is_some() || line.timeout.is_some() || line.fence.is_some();
+        let has_cluster = line.config.is_some() || !line.seed.is_empty();
+        let own = has_cluster || line.base_dir.is_some() || line.timeout.is_some() || line.fence.is_some();
         let uses_session = !own && (self.remote || !line.remote);
         Globals {
-            config_path: line.config.or_else(|| self.config_path.clone()),
+            config_path: if has_cluster { line.config } else { self.config_path.clone() },
+            seeds: if has_cluster { line.seed } else { self.seeds.clone() },
+            of_seeds: self.of_seeds.clone().filter(|_| uses_session),
             base_dir: line.base_dir.or_else(|| self.base_dir.clone()),
             json: line.json || self.json,
             timeout: line.timeout.or(self.timeout),

@@ -76,6 +76,10 @@ fn parse_and_run() -> Exit {
     };
     let globals = Globals::from(global);
     output::logging::start(&globals);
+    if !globals.seeds.is_empty() && !command.is_client() {
+        let text = "--seed is for clients, and this command needs mcomp.cfg or no cluster: remove the flag";
+        return report::finish(&globals, Err(exit::CliError::usage(text).into()));
+    }
     report::finish(&globals, execute(&globals, command))
 }
 
@@ -88,6 +92,7 @@ fn parse() -> Result<Cli, clap::Error> {
 }
 
 fn execute(globals: &Globals, command: Command) -> anyhow::Result<Exit> {
+    let globals = &globals.for_command(&command)?;
     match command {
         Command::Up(args) => up::run(globals, &args),
         Command::Demo(args) => demo::run(globals, &args),

@@ -15,7 +15,7 @@ use crate::{hint, output};
 
 /// Reports the error of a command, if any, and returns the exit code. A closed stdout is not an error.
 pub(crate) fn finish(globals: &Globals, result: anyhow::Result<Exit>) -> Exit {
-    let config = result.is_err().then(|| globals.config().ok()).flatten();
+    let config = (result.is_err() && !globals.has_seeds()).then(|| globals.config().ok()).flatten();
     let flags = config.as_ref().and_then(|config| missing_flags(globals, config));
     finish_with(globals.json, config.as_ref(), flags.as_deref(), result)
 }

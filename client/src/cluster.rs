@@ -3,28 +3,28 @@
 //! Atomics, copies, batches, streams, status and metadata extend [`Cluster`] in files of their own.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Instant;
 
 use mcomp_config::Config;
 use mcomp_net::Cancellation;
 use mcomp_pager::mapped_address;
 use mcomp_process::PerProcess;
-use mcomp_wire::control::Welcome;
 use mcomp_wire::meta::{Allocation, Fence};
-use mcomp_wire::{Generation, Request, ServerRange, Space, limits};
+use mcomp_wire::{Generation, Request, ServerRange, Space, Status, limits};
 
-use crate::added_servers::{AddedServers, RefreshLimiter};
-use crate::connection::{RequestPrefix, SessionConnection};
+use crate::connection::RequestPrefix;
 use crate::handle::Handle;
 use crate::layout::{Layout, Located};
 use crate::metadata_pool::MetadataPool;
-use crate::pipeline::Pipeline;
+use crate::pipeline::{Pipeline, pause};
 use crate::pool::{Pool, PooledConnection};
 use crate::request::{OutgoingRequest, ReplySink};
 use crate::scattered::ScatteredCalls;
+use crate::server_list::{NoList, PRESENT, SeedOrder, ServerList};
 use crate::servers::Servers;
 use crate::transfer::{OnFailure, combined_result, run_pipelines, run_single};
-use crate::{Error, Options};
+use crate::{Cause, Error, Options};
 
 /// Maximum bytes of one request of a long read or write: as many as a frame may carry. Each frame wakes a thread, which costs
 /// more than smaller frames save in the cache.
@@ -46,7 +46,7 @@ const LONG_WRITE_PART: u64 = 512 << 10;
 /// # Errors
 ///
 /// Each call may return every kind of [`Error`]. Its documentation says what to do. In particular:
-/// - [`Error::OutOfRange`] is returned before anything is sent.
+/// - [`Error::OutOfRange`] is returned before any part of the call is sent.
 /// - A call that changes more than one block consists of independent parts. If a part fails and another may have been
 ///   executed, the result is [`Error::Unknown`], whose text names the failed part.
 /// - After a restore, or after a server lost its memory, all calls on this cluster and its clones fail with
@@ -68,7 +68,8 @@ pub struct Cluster {
 
 #[derive(Debug)]
 struct Inner {
-    space: Space,
+    /// The address space with as many servers as are possible.
+    largest: Space,
     replicas: u32,
     servers: PerProcess<Servers>,
 }
@@ -93,38 +94,44 @@ impl Cluster {
     /// - [`Error::File`]: the secret or the certificates cannot be read.
     pub fn with_options(options: Options) -> Result<Cluster, Error> {
         options.check()?;
-        let (space, replicas) = (options.space, options.replicas);
+        let (k, replicas) = (options.space.k(), options.replicas);
+        let largest = (1..=limits::MAX_SERVERS).rev().find_map(|n| Space::new(k, n)).expect("one server fits");
         let servers = PerProcess::new(Servers::new(options)?);
-        Ok(Cluster::of(Arc::new(Inner { space, replicas, servers })))
+        Ok(Cluster::of(Arc::new(Inner { largest, replicas, servers })))
     }
 
     fn of(inner: Arc<Inner>) -> Cluster {
-        let (layout, prefix) = (Layout::whole(inner.space), RequestPrefix::default());
+        let (layout, prefix) = (Layout::whole(inner.largest), RequestPrefix::default());
         Cluster { inner, pinned_epoch: None, fence: None, handle: None, layout, prefix }
     }
 
-    /// Returns a handle for an allocation, as [`Cluster::open`] does for a name. It sends no message.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::Options`]: the allocation is on a server that mcomp.cfg does not list.
+    /// Returns a handle for an allocation, as [`Cluster::open`] does for a name. It sends no message, unless the
+    /// allocation is on a server that this client does not know yet.
     pub fn open_allocation(&self, allocation: &Allocation) -> Result<Cluster, Error> {
         let whole = self.whole();
         self.check_listed(allocation)?;
-        let layout = Layout::of(allocation, self.space())?;
-        let handle = Some(Arc::new(Handle::new(allocation.clone(), self.space().k())));
+        let layout = Layout::of(allocation, self.inner.largest)?;
+        let handle = Some(Arc::new(Handle::new(allocation.clone(), self.k())));
         Ok(Cluster { handle, layout, ..whole.pin_epoch()? }.with_fence(self.fence))
     }
 
-    /// Rejects memory of a server that was added after mcomp.cfg was written.
+    /// Renews the list if an allocation is on a server that the client does not know. Fails if the server stays unknown.
     pub(crate) fn check_listed(&self, allocation: &Allocation) -> Result<(), Error> {
-        let (server, addr) = (allocation.servers(self.space().k()).pop().unwrap_or_default(), allocation.addr);
+        let server = allocation.servers(self.k()).pop().unwrap_or_default();
         if server < self.space().n() {
             return Ok(());
         }
-        Err(Error::Options(format!(
-            "the allocation at {addr} is on server {server}, which was added after this mcomp.cfg was written: add it there"
-        )))
+        // The server that has replied with the allocation knows its servers.
+        let order = SeedOrder::First(self.metadata_pool().preferred.load(Relaxed));
+        let deadline = Instant::now() + self.pool(0).timeout();
+        loop {
+            match self.list().ask(order, |records| server < records.n()) {
+                _ if server < self.space().n() => return Ok(()),
+                Ok(()) => return Err(ended_with(server)),
+                Err(NoList::NoReply(error)) if error.is_passing() && pause(deadline, self.cancellation())? => {}
+                Err(no_list) => return Err(no_list.into_error()),
+            }
+        }
     }
 
     /// The allocation of a handle, as it was when it was opened.
@@ -139,7 +146,7 @@ impl Cluster {
 
     /// Home server of an address of this handle.
     pub(crate) fn home_server(&self, addr: u64) -> u32 {
-        (self.address_of(addr) / self.space().k()) as u32
+        (self.address_of(addr) / self.k()) as u32
     }
 
     pub(crate) fn layout(&self) -> &Layout {
@@ -190,13 +197,20 @@ impl Cluster {
     pub fn reconnect(&self) {
         let servers = self.servers();
         let reconnect_epoch = servers.reconnect_epoch.begin_next();
-        servers.same_cluster.reset();
-        servers.pools.iter().for_each(|pool| pool.advance_to(reconnect_epoch));
+        servers.list.unbind();
+        servers.used_pools().for_each(|pool| pool.advance_to(reconnect_epoch));
     }
 
-    /// Bytes per server, and number of servers.
+    /// Bytes per server, and number of servers, as far as this client knows. [`Cluster::present_space`] asks the servers.
     pub fn space(&self) -> Space {
-        self.inner.space
+        let k = self.k();
+        Space::new(k, (self.list().size() / k) as u32).expect("each list was checked")
+    }
+
+    /// Bytes per server.
+    #[inline]
+    pub(crate) fn k(&self) -> u64 {
+        self.inner.largest.k()
     }
 
     /// Number of replicas of each block; 1 without replication.
@@ -204,9 +218,11 @@ impl Cluster {
         self.inner.replicas
     }
 
-    /// Size of the address space in bytes, or of the allocation of a handle.
+    /// Size of the address space in bytes, or of the allocation of a handle. It sends no message.
+    ///
+    /// The address space grows and shrinks with the servers: see [`Cluster::present_size`].
     pub fn size(&self) -> u64 {
-        self.layout.size()
+        if self.handle.is_some() { self.layout.size() } else { self.list().size() }
     }
 
     /// Writes `data` to `addr`.
@@ -295,11 +311,24 @@ impl Cluster {
     /// Converts the range of a call to addresses in the cluster. A handle first waits until that memory is ready.
     #[inline(always)]
     pub(crate) fn locate(&self, addr: u64, len: u64) -> Result<Located<'_>, Error> {
+        if self.handle.is_none() && addr.saturating_add(len) > self.list().size() {
+            self.renew_for_range(addr, len)?;
+        }
         let range = self.layout.locate(addr, len)?;
         if let Some(handle) = self.handle().filter(|handle| !handle.is_ready()) {
             self.await_range(handle, range)?;
         }
         Ok(range)
+    }
+
+    /// Renews the list for a range beyond the known address space. Fails unless the range is on added servers.
+    #[cold]
+    fn renew_for_range(&self, addr: u64, len: u64) -> Result<(), Error> {
+        let k = self.k();
+        if let Ok(range) = self.inner.largest.check(addr, len) {
+            self.list().renew(PRESENT, SeedOrder::Any, |records| range.end() <= u64::from(records.n()) * k)?;
+        }
+        Ok(self.space().check(addr, len).map(drop)?)
     }
 
     /// Reconnect epoch for a call that begins. Fails after a restore, until the program reconnects.
@@ -333,8 +362,9 @@ impl Cluster {
         &self.servers().scattered_calls
     }
 
-    pub(crate) fn refresh_limiter(&self) -> &RefreshLimiter {
-        &self.servers().refresh_limiter
+    #[inline(always)]
+    pub(crate) fn list(&self) -> &ServerList {
+        &self.servers().list
     }
 
     /// Fails if the program has reconnected since `reconnect_epoch`: then bytes that were read may be outdated.
@@ -353,38 +383,19 @@ impl Cluster {
         self.fence.is_some()
     }
 
-    /// Connections to a server that mcomp.cfg lists, or that was added later.
+    /// Connections to a server that is on the list, or was on it.
     pub(crate) fn pool(&self, server: u32) -> &Pool {
         self.servers().pool(server)
     }
 
-    /// Connections to the servers that mcomp.cfg lists.
-    pub(crate) fn listed_pools(&self) -> &[Pool] {
-        &self.servers().pools
-    }
-
-    /// Fails if mcomp.cfg also lists a server of another cluster than the one that has sent `welcome`.
-    pub(crate) fn check_same_cluster(&self, pool: &Pool, welcome: &Welcome, timeout: Duration) -> Result<(), Error> {
-        self.servers().same_cluster.check(pool, welcome, self.listed_pools(), timeout)
-    }
-
-    /// Opens a connection outside the pool for requests that must not reach another cluster.
-    pub(crate) fn open_dedicated(&self, pool: &Pool, timeout: Duration) -> Result<SessionConnection, Error> {
-        let connection = pool.dedicated_within(timeout)?;
-        self.check_same_cluster(pool, connection.welcome(), timeout)?;
-        Ok(connection)
-    }
-
-    pub(crate) fn added_servers(&self) -> &AddedServers {
-        &self.servers().added
-    }
-
     /// Connections to a server whose id comes from the user of this library.
     pub(crate) fn listed_pool(&self, server: u32) -> Result<&Pool, Error> {
-        let n = self.inner.space.n();
-        self.servers().pools.get(server as usize).ok_or_else(|| {
-            Error::Usage(format!("there is no server {server}: this cluster has servers 0 to {}", n - 1))
-        })
+        self.list().renew(PRESENT, SeedOrder::Any, |records| server < records.servers())?;
+        let last = self.list().records().servers() - 1;
+        if server > last {
+            return Err(Error::Usage(format!("there is no server {server}: this cluster has servers 0 to {last}")));
+        }
+        Ok(self.pool(server))
     }
 
     /// Checks out a connection to a server.
@@ -397,12 +408,11 @@ impl Cluster {
         let mut connection = pool.checkout(reconnect_epoch)?;
         connection.set_prefix(self.prefix);
         if !pool.is_epoch_checked() {
-            self.check_same_cluster(pool, connection.welcome(), pool.timeout())?;
             let restore_epoch = connection.welcome().restore_epoch;
-            for other in &self.servers().pools {
+            for other in self.servers().used_pools() {
                 pool.check_cluster_of(other)?;
                 if let Some(known) = other.restore_epoch().filter(|known| *known != restore_epoch) {
-                    other.check_restore_epoch(known)?;
+                    other.check_restore_epoch(known).or_else(ignore_removed)?;
                 }
             }
             pool.set_epoch_checked(&connection);
@@ -458,7 +468,7 @@ impl Cluster {
             let tag = request.tag;
             return self.call(part.server, request, |body| deliver(tag, body));
         }
-        let shares = range.shares(self.space(), max_len);
+        let shares = range.shares(self.inner.largest, max_len);
         let shares = shares.map(|(server, parts)| (server, parts.map(|(at, part)| make(at, part))));
         self.call_many(shares, &mut |_, tag, body: &[u8]| deliver(tag, body))
     }
@@ -479,7 +489,7 @@ impl Cluster {
         let mut pipelines = self.note_result(reconnect_epoch, pipelines)?;
         run_pipelines(&mut pipelines, OnFailure::StopAll, sink);
         self.note_failures(reconnect_epoch, &pipelines);
-        combined_result(&pipelines)
+        combined_result(&pipelines).map_err(|error| self.explain_removal(error))
     }
 
     /// Ends the reconnect epoch if a pipeline failed because of a restore.
@@ -495,7 +505,22 @@ impl Cluster {
 
     /// Ends the reconnect epoch if a call failed because of a restore.
     pub(crate) fn note_result<T>(&self, reconnect_epoch: u32, result: Result<T, Error>) -> Result<T, Error> {
-        result.inspect_err(|error| self.note_failure(reconnect_epoch, error))
+        result
+            .inspect_err(|error| self.note_failure(reconnect_epoch, error))
+            .map_err(|error| self.explain_removal(error))
+    }
+
+    /// Replaces the error of a removed server by the one that the call gets from a client with the present list.
+    #[cold]
+    pub(crate) fn explain_removal(&self, error: Error) -> Error {
+        let k = self.k();
+        match &error {
+            Error::Unavailable(about) if about.cause == Cause::Removed => match self.handle() {
+                Some(_) => ended_with(about.server),
+                None => Error::OutOfRange { addr: u64::from(about.server) * k, len: k, size: self.size() },
+            },
+            _ => error,
+        }
     }
 
     fn note_failure(&self, reconnect_epoch: u32, error: &Error) {
@@ -503,6 +528,16 @@ impl Cluster {
             self.servers().reconnect_epoch.end(reconnect_epoch, error.server);
         }
     }
+}
+
+/// Error of an allocation whose server is no member. A server is only removed after its allocations have ended.
+fn ended_with(server: u32) -> Error {
+    let message = format!("the allocation was on server {server}, which is no member of the cluster: open it again");
+    Error::Metadata { status: Status::NotFound, message }
+}
+
+fn ignore_removed(error: Error) -> Result<(), Error> {
+    if error.server_cause() == Cause::Removed { Ok(()) } else { Err(error) }
 }
 
 /// The bytes of `data` for the part at position `at`.

@@ -5,6 +5,7 @@
 //!
 //! Leaves out when to reconnect and what to resend: [`crate::pipeline`] decides that.
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use mcomp_net::{CallError, Connection, ReceivedFrame, SocketState, begin_frame};
@@ -16,6 +17,7 @@ use mcomp_wire::{Generation, Kind, Request, Status, flags, limits};
 use uuid::Uuid;
 
 use crate::health::now_ms;
+use crate::records::ServerAddress;
 use crate::request::{OutgoingRequest, ReplySink};
 use crate::staging::{OPEN_AFTER, StagingBuffer};
 
@@ -33,9 +35,12 @@ const FRESH_MS: u64 = 100;
 /// - `is_resumed` means that the session outlived a broken connection. The calls that it belonged to may finish. Later calls get
 ///   a new session, because a copy of this process in a copied virtual machine may have resumed the same one.
 /// - `closed_by_server` means that the server sent an error frame and closed it. The frame belongs to no request.
+/// - `is_moved` means that a reply was MOVED. The server may reject all further requests of the session.
 #[derive(Debug)]
 pub(crate) struct SessionConnection {
     socket: Connection,
+    /// Address of the process at the other end.
+    address: Arc<ServerAddress>,
     session: Uuid,
     /// Prefix of all requests for memory.
     prefix: RequestPrefix,
@@ -47,6 +52,7 @@ pub(crate) struct SessionConnection {
     broken: bool,
     is_resumed: bool,
     closed_by_server: bool,
+    is_moved: bool,
     socket_timeout: Duration,
     idle_since_ms: u64,
     staging: StagingState,
@@ -100,9 +106,15 @@ enum StagingState {
 
 impl SessionConnection {
     /// Wraps a connection that was opened with `session`.
-    pub(crate) fn new(socket: Connection, session: Uuid, timeout: Duration) -> SessionConnection {
+    pub(crate) fn new(
+        socket: Connection,
+        address: Arc<ServerAddress>,
+        session: Uuid,
+        timeout: Duration,
+    ) -> SessionConnection {
         SessionConnection {
             socket,
+            address,
             session,
             prefix: RequestPrefix::default(),
             block_clock: 0,
@@ -113,6 +125,7 @@ impl SessionConnection {
             broken: false,
             is_resumed: false,
             closed_by_server: false,
+            is_moved: false,
             socket_timeout: timeout,
             idle_since_ms: now_ms(),
             staging: StagingState::After(0),
@@ -123,17 +136,27 @@ impl SessionConnection {
     ///
     /// Returns whether the server still has the replies of the session. Only then may a request that modifies memory be
     /// resent.
-    pub(crate) fn resume(&mut self, socket: Connection, timeout: Duration) -> bool {
+    pub(crate) fn resume(&mut self, socket: Connection, address: Arc<ServerAddress>, timeout: Duration) -> bool {
         let known = self.welcome().incarnation;
         let welcome = &socket.handshake().welcome;
         let resumed = welcome.resumed && welcome.incarnation == known;
-        self.socket = socket;
+        (self.socket, self.address) = (socket, address);
         self.send_buffer.clear();
         (self.in_flight, self.broken, self.closed_by_server) = (0, false, false);
         self.socket_timeout = timeout;
         self.staging = StagingState::After(0);
         self.is_resumed = true;
         resumed
+    }
+
+    /// Continues with the connection of a new session, and closes the old one. The prefix and the request ids go on.
+    pub(crate) fn replace(&mut self, new: SessionConnection) {
+        let new = SessionConnection { prefix: self.prefix, last_id: self.last_id, ..new };
+        std::mem::replace(self, new).close();
+    }
+
+    pub(crate) fn address(&self) -> &Arc<ServerAddress> {
+        &self.address
     }
 
     pub(crate) fn session(&self) -> Uuid {
@@ -330,6 +353,7 @@ impl SessionConnection {
         match Status::from_wire(header.status) {
             Status::Ok if !is_error => Ok(received),
             status => {
+                self.is_moved |= status == Status::Moved;
                 let mut body = self.socket.body(&received);
                 if let (Status::RetryExpired, Some((clock, rest))) = (status, body.split_first_chunk()) {
                     self.block_clock = self.block_clock.max(u64::from_le_bytes(*clock));
@@ -374,7 +398,7 @@ impl SessionConnection {
 
     /// Whether later calls can use the connection.
     pub(crate) fn is_reusable(&self) -> bool {
-        self.is_clean() && !self.is_resumed
+        self.is_clean() && !self.is_resumed && !self.is_moved
     }
 
     pub(crate) fn is_broken(&self) -> bool {
@@ -405,8 +429,11 @@ impl SessionConnection {
         self.idle_since_ms = now_ms();
     }
 
-    /// Whether the server or the program closed the connection while it was idle.
+    /// Whether the server or the program closed the connection while it was idle, or the server has left its address.
     pub(crate) fn is_stale(&self) -> bool {
+        if self.address.is_outdated() {
+            return true;
+        }
         if now_ms().saturating_sub(self.idle_since_ms) < FRESH_MS {
             return false;
         }

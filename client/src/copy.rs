@@ -38,7 +38,7 @@ impl Cluster {
                 source.check_allocation(server, addresses.from)?;
                 target.check_allocation(server, addresses.to)?;
             }
-            for step in copy_steps(self.space().k(), self.max_change_len(), addresses) {
+            for step in copy_steps(self.k(), self.max_change_len(), addresses) {
                 let at = at + (step.from - addresses.from);
                 source.copy_step(from + at, &target, to + at, step).map_err(|error| match is_partly_done {
                     true => target.pool(target.home_server(to + at)).label().partly_done(error),

@@ -59,7 +59,7 @@ impl Cluster {
             space: self.space(),
             timeout: pool.timeout(),
             process: process_number(),
-            connection: Some(self.open_dedicated(pool, pool.timeout())?),
+            connection: Some(pool.dedicated()?),
             in_flight: VecDeque::new(),
             window: SendWindow::default(),
         })

@@ -6,9 +6,12 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use arc_swap::ArcSwap;
 use mcomp_net::{CallError, Cancelled, ConnectError};
 use mcomp_pager::MapError;
 use mcomp_wire::{FrameError, NewMemory, OutOfRange, Status};
+
+use crate::records::Records;
 
 /// Reason for which a call failed. Each variant says what the caller should do.
 ///
@@ -160,7 +163,7 @@ pub enum Error {
 pub struct ServerError {
     /// Id of the server: its position in mcomp.cfg, from 0.
     pub server: u32,
-    /// Address of the server in mcomp.cfg.
+    /// Present address of the server.
     pub address: String,
     /// Reason, as the server or the operating system reported it.
     pub message: String,
@@ -176,6 +179,10 @@ pub enum Cause {
     NoListener,
     /// The memory of the server is new, and the other replicas have not rebuilt it. `mcomp health` tells whether they can.
     NewMemory,
+    /// The server is being moved to another machine, and the move is not decided yet. `mcomp member ls` shows it.
+    Moving,
+    /// The server was removed from the cluster.
+    Removed,
     /// Any other reason.
     Other,
 }
@@ -342,26 +349,50 @@ impl From<Error> for io::Error {
 /// Server as errors name it. Makes the errors about this server.
 #[derive(Clone, Debug)]
 pub(crate) struct ServerLabel {
-    /// Position in mcomp.cfg.
     pub(crate) server: u32,
-    /// Address in mcomp.cfg.
-    pub(crate) address: String,
+    address: LabelAddress,
+}
+
+#[derive(Clone, Debug)]
+enum LabelAddress {
+    /// The present one in this list.
+    Listed(Arc<ArcSwap<Records>>),
+    Fixed(String),
 }
 
 impl ServerLabel {
+    pub(crate) fn new(server: u32, records: Arc<ArcSwap<Records>>) -> ServerLabel {
+        ServerLabel { server, address: LabelAddress::Listed(records) }
+    }
+
+    /// A label whose address never changes.
+    pub(crate) fn fixed(server: u32, address: &str) -> ServerLabel {
+        ServerLabel { server, address: LabelAddress::Fixed(address.to_owned()) }
+    }
+
+    pub(crate) fn address(&self) -> String {
+        match &self.address {
+            LabelAddress::Listed(records) => records.load().last_address(self.server).to_owned(),
+            LabelAddress::Fixed(address) => address.clone(),
+        }
+    }
+
     fn error(&self, message: impl Into<String>) -> Box<ServerError> {
         self.error_with(Cause::Other, message)
     }
 
     /// Contents of an error with a known cause.
     pub(crate) fn error_with(&self, cause: Cause, message: impl Into<String>) -> Box<ServerError> {
-        Box::new(ServerError { server: self.server, address: self.address.clone(), message: message.into(), cause })
+        Box::new(ServerError { server: self.server, address: self.address(), message: message.into(), cause })
     }
 
     /// Error for a request that the server rejected with a status.
     pub(crate) fn rejected(&self, status: Status, message: impl Into<String>) -> Error {
         let message = message.into();
-        let cause = NewMemory::parse(&message).map_or(Cause::Other, |_| Cause::NewMemory);
+        let cause = match status {
+            Status::Moved => Cause::Moving,
+            _ => NewMemory::parse(&message).map_or(Cause::Other, |_| Cause::NewMemory),
+        };
         let error = self.error_with(cause, message);
         match status {
             Status::Busy => Error::Busy(error),
@@ -371,7 +402,7 @@ impl ServerLabel {
             Status::Torn => Error::Torn(error),
             Status::WrongCluster => Error::WrongCluster(error),
             Status::Denied => Error::Denied(error),
-            Status::Unavailable | Status::Stopping => Error::Unavailable(error),
+            Status::Unavailable | Status::Stopping | Status::Moved => Error::Unavailable(error),
             Status::Checksum => Error::Corrupt(error),
             // All servers would say the same, so the text does not name this one.
             Status::NotFound => Error::Metadata { status, message: error.message },
@@ -425,6 +456,20 @@ impl ServerLabel {
         Error::Unavailable(self.error(message))
     }
 
+    /// Error for a server that is no longer on the list.
+    pub(crate) fn removed(&self) -> Error {
+        Error::Unavailable(self.error_with(Cause::Removed, "it is no member of the cluster: see `mcomp member ls`"))
+    }
+
+    /// Error for a server whose cluster is not that of `other`.
+    pub(crate) fn other_cluster_than(&self, other: &ServerLabel) -> Error {
+        let (server, address) = (other.server, other.address());
+        let message = format!(
+            "the cluster of server {server} at {address} is another one with the same name: correct the addresses in mcomp.cfg"
+        );
+        self.rejected(Status::WrongCluster, message)
+    }
+
     /// Error for a call that ended with its timeout.
     pub(crate) fn timeout(&self, message: impl Into<String>) -> Error {
         Error::Timeout(self.error(message))
@@ -460,7 +505,7 @@ mod tests {
     use super::*;
 
     fn label() -> ServerLabel {
-        ServerLabel { server: 3, address: "10.0.0.3:7401".into() }
+        ServerLabel::fixed(3, "10.0.0.3:7401")
     }
 
     #[test]

@@ -14,6 +14,12 @@ pub(crate) fn now_ms() -> u64 {
     now.tv_sec.cast_unsigned() * 1000 + now.tv_nsec.cast_unsigned() / 1_000_000
 }
 
+/// Microseconds since the machine started.
+pub(crate) fn now_us() -> u64 {
+    let now = clock_gettime(ClockId::Monotonic);
+    now.tv_sec.cast_unsigned() * 1_000_000 + now.tv_nsec.cast_unsigned() / 1000
+}
+
 /// Whether a server replied to the last request.
 ///
 /// All accesses are relaxed, because the value only decides which server is tried first.

@@ -44,7 +44,7 @@ pub(crate) struct Located<'a> {
 }
 
 impl Layout {
-    /// The whole address space.
+    /// The whole address space. It may have more servers than the cluster, whose present size the caller checks.
     pub(crate) fn whole(space: Space) -> Layout {
         Layout { first: space.whole(), split: None, size: space.size() }
     }

@@ -30,6 +30,11 @@
 //! - A call on a *handle* ([`Cluster::open`]) uses the memory of its allocation or fails, however long a program was stopped.
 //!   Plain addresses are not checked: they reach the present owner of the memory.
 //!
+//! # Servers come and go
+//!
+//! The addresses of the options are only seeds. The client gets the present list of servers from any of them, and follows
+//! added, moved and removed servers while it runs. [`ask_seeds`] starts from one address, without an mcomp.cfg.
+//!
 //! # Threads
 //!
 //! All methods block the calling thread. Any number of threads can share one [`Cluster`]: clone it, or borrow it. Each thread
@@ -107,7 +112,7 @@
 // The locks are those of `lock.rs`, the threads those of `mcomp_process::thread`, and `Servers` exists once for each process.
 // So a forked process never waits for a lock of its parent.
 //
-// Lock-free: `Pool::thread_cache` and `Pool::segment` (swapped pointers), `ReconnectEpoch` (one word).
+// Lock-free: `Pool::thread_cache`, `Pool::segment` and `ServerList::records` (swapped pointers), `ReconnectEpoch` (one word).
 //
 // # Modules
 //
@@ -122,24 +127,26 @@ mod lock;
 mod options;
 mod place;
 mod reconnect_epoch;
+mod records;
 mod retry_ids;
 mod scattered;
 mod staging;
 
 // Connections to one server.
 mod connection;
+mod connector;
 mod credentials;
 mod metadata_pool;
 mod plan;
 mod pool;
 mod request;
+mod seed;
 mod segment;
+mod server_list;
 
 // Calls to several servers.
-mod added_servers;
 mod cluster;
 mod pipeline;
-mod same_cluster;
 mod servers;
 mod transfer;
 
@@ -151,6 +158,7 @@ mod batch;
 mod copy;
 mod dedicated;
 mod map;
+mod members;
 mod metadata;
 mod overlap;
 mod pager;
@@ -181,6 +189,7 @@ pub use mcomp_wire::control::{Activity, ServerStatus, Welcome};
 pub use mcomp_wire::mapping::{BusyBlock, Grade, MappingReport, MappingsReport, PagerReport};
 pub use mcomp_wire::{AccumulateOp, AtomicOp, ElementType, Kind, Role, Space};
 pub use mcomp_wire::{ClusterSize, Status, meta, printable};
+pub use members::ask_seeds;
 pub use metadata::{AllocationHistory, AllocationRestore, Lock, RenewedSession, Session};
 pub use options::{Checksum, Options, TlsFiles};
 pub use pager::PagerRequest;

@@ -258,11 +258,13 @@ impl Cluster {
         }
         let job_pager = self.pool(0).options().job_pager_name();
         let mut sources = Vec::new();
-        for ServerRange { server, addr, len, .. } in range.pieces(self.space().k()) {
-            let offset = addr - u64::from(server) * self.space().k();
-            let segment_id = self.checkout(server, reconnect_epoch)?.welcome().segment.into_bytes();
+        for ServerRange { server, addr, len, .. } in range.pieces(self.k()) {
+            let offset = addr - u64::from(server) * self.k();
+            let welcome =
+                self.checkout(server, reconnect_epoch).map_err(|error| self.explain_removal(error))?.welcome().clone();
+            let id = CacheId { server, segment_id: welcome.segment.into_bytes() };
             let claim = Claim { bytes: offset..offset + len, fence: self.fence(), is_allocation: allocation.is_some() };
-            sources.push(Source { backing: self.backing(CacheId { server, segment_id }, &job_pager), claim });
+            sources.push(Source { backing: self.backing(id, welcome.incarnation, &job_pager), claim });
         }
         // Leased memory keeps no reference. A short one tells the allocator to add no neighbours to a small allocation.
         let retained = allocation.filter(|allocation| !is_leased || allocation.size < BLOCK_SIZE);
@@ -289,11 +291,13 @@ impl Cluster {
     }
 
     /// The segment itself if it is on this machine and open to this user, and otherwise the cache of a pager.
-    fn backing(&self, id: CacheId, job_pager: &str) -> Backing {
+    fn backing(&self, id: CacheId, incarnation: u64, job_pager: &str) -> Backing {
         let (pool, options) = (self.pool(id.server), self.pool(id.server).options());
         let is_local = options.pager.is_none() && pool.has_local_address();
+        // A segment that the server has left by a move has the same id.
+        let is_served = |own: SegmentReader| own.segment_id() == id.segment_id && own.incarnation() >= incarnation;
         let is_open = |owner: &u32| match *owner == own_user() {
-            true => SegmentReader::open(&options.cluster, id.server).is_ok_and(|own| own.segment_id() == id.segment_id),
+            true => SegmentReader::open(&options.cluster, id.server).is_ok_and(is_served),
             false => options.mapping_users.contains(&own_user()),
         };
         match segment_owner(&options.cluster, id.server).filter(|owner| is_local && is_open(owner)) {

@@ -21,7 +21,7 @@ use mcomp_wire::{Kind, Status, control};
 use serde::de::DeserializeOwned;
 use uuid::Uuid;
 
-use crate::{Cluster, Error, Outcome};
+use crate::{Cause, Cluster, Error, Outcome};
 
 pub use history::AllocationHistory;
 pub(crate) use reference::{Reference, Referent};
@@ -191,10 +191,14 @@ impl Cluster {
         Ok(all)
     }
 
-    /// Returns the servers with replicated blocks, their addresses, and the incarnations of their memory.
+    /// Returns the records of all servers, and the incarnations of their memory. It needs a leader, unlike
+    /// [`Cluster::renew_servers`].
     pub fn members(&self) -> Result<MembersReport, Error> {
         match self.query(&Query::Members)? {
-            QueryResult::Members(report) if report.shape.is_sound() => Ok(report),
+            QueryResult::Members(report) if report.shape.is_sound() => {
+                self.list().take(&report);
+                Ok(report)
+            }
             _ => Err(self.unexpected_reply()),
         }
     }
@@ -236,11 +240,14 @@ impl Cluster {
         encode: impl Fn() -> Vec<u8>,
         deadline: Instant,
     ) -> Result<A, MetadataCallError> {
-        let (pool, n) = (self.metadata_pool(), self.space().n());
+        let pool = self.metadata_pool();
         let first = pool.preferred.load(Relaxed);
         let mut failed: Option<MetadataCallError> = None;
         let began = Instant::now();
-        for (server, untried) in (0..n).map(|at| ((first + at) % n, n - at)).cycle() {
+        for attempt in 0.. {
+            // A failed attempt may have renewed the list.
+            let n = self.space().n();
+            let (server, untried) = ((first + attempt) % n, n - attempt % n);
             // Each server gets its share of the time, so that a paused one leaves time for the others.
             let left = deadline.saturating_duration_since(Instant::now());
             match self.ask_server(server, kind, &encode(), TIMEOUT.min(left / untried)) {
@@ -264,10 +271,10 @@ impl Cluster {
                 Err(MetadataCallError::Unreachable(_)) if matches!(failed, Some(MetadataCallError::NoReply(_))) => {}
                 Err(error) => failed = Some(error),
             }
-            self.refresh_addresses();
             let pause = Duration::from_millis(fastrand::u64(RETRY_DELAY_MS));
             let has_tried_all = untried == 1;
-            let is_busy = matches!(failed, Some(MetadataCallError::Unreachable(Error::Busy(_))));
+            let is_busy = matches!(&failed, Some(MetadataCallError::Unreachable(error))
+                if matches!(error, Error::Busy(_)) || error.server_cause() == Cause::Moving);
             let none_reachable = has_tried_all && !is_busy && matches!(failed, Some(MetadataCallError::Unreachable(_)));
             if Instant::now() + pause >= deadline || none_reachable && began.elapsed() >= UNREACHABLE_TIMEOUT {
                 break;
@@ -333,7 +340,7 @@ impl Cluster {
         let pool = self.pool(server);
         let (mut connection, was_idle) = match self.metadata_pool().take(server) {
             Some(connection) => (connection, true),
-            None => match self.open_dedicated(pool, timeout) {
+            None => match pool.dedicated_within(timeout) {
                 Ok(connection) => (connection, false),
                 Err(Error::Cancelled(outcome)) => return Err(MetadataCallError::Cancelled(outcome)),
                 Err(error) => return Err(MetadataCallError::Unreachable(error)),
@@ -351,6 +358,12 @@ impl Cluster {
             }
             Err(CallError::Cancelled(_)) => Err(MetadataCallError::Cancelled(Outcome::Unknown)),
             Err(CallError::Rejected { status, message }) => {
+                if status == Status::Moved {
+                    let error = pool.renew_after_moved(connection.address()).err();
+                    return Err(MetadataCallError::Unreachable(
+                        error.unwrap_or(pool.label().rejected(status, message)),
+                    ));
+                }
                 if connection.is_clean() {
                     self.metadata_pool().put(server, connection);
                 }

@@ -7,6 +7,7 @@ use std::sync::atomic::AtomicU32;
 use std::time::Duration;
 
 use mcomp_net::Cancellation;
+use mcomp_wire::limits;
 
 use crate::Error;
 use crate::connection::SessionConnection;
@@ -18,25 +19,31 @@ const MAX_WAIT: Duration = Duration::from_secs(1);
 const MAX_IDLE: usize = 256;
 
 /// Connections for commands, queries and waits, apart from those for memory.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct MetadataPool {
     /// Guards the idle connections, each with its server. A leaf lock, not held during IO.
     idle: Mutex<Vec<(u32, SessionConnection)>>,
     /// Server to ask first: the leader, if it is known. Relaxed, because any server can reply.
     pub(crate) preferred: AtomicU32,
-    /// For each server: threads that wait until allocated memory is ready there.
+    /// For each possible server: threads that wait until allocated memory is ready there.
     pub(crate) ready: Vec<SingleFlight>,
     /// The session of mappings, while there are any. It is weak, and its type is unknown here, because a session keeps its
     /// cluster. A leaf lock.
     pub(crate) reference_session: Mutex<Option<Weak<dyn Any + Send + Sync>>>,
 }
 
-impl MetadataPool {
-    /// Creates a pool for this many servers.
-    pub(crate) fn new(servers: u32) -> MetadataPool {
-        MetadataPool { ready: (0..servers).map(|_| SingleFlight::new()).collect(), ..MetadataPool::default() }
+impl Default for MetadataPool {
+    fn default() -> MetadataPool {
+        MetadataPool {
+            idle: Mutex::default(),
+            preferred: AtomicU32::new(0),
+            ready: (0..limits::MAX_SERVERS).map(|_| SingleFlight::new()).collect(),
+            reference_session: Mutex::default(),
+        }
     }
+}
 
+impl MetadataPool {
     /// After a fork, closes this process's copies of the idle connections.
     pub(crate) fn close_copies(&self) {
         self.idle.try_lock().into_iter().for_each(|mut idle| idle.clear());

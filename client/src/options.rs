@@ -25,10 +25,15 @@ const MAX_TIMEOUT: Duration = Duration::from_secs(86_400);
 pub struct Options {
     /// Name of the cluster. Servers of another cluster reject the client.
     pub cluster: String,
-    /// Bytes per server, and number of servers. Must be the same as in the mcomp.cfg of the servers.
+    /// Bytes per server, which must be those of the servers, and the number of `servers`.
     pub space: Space,
-    /// `host:port` of each server, in the order of mcomp.cfg.
+    /// `host:port` of each server, in the order of mcomp.cfg. One right address is enough, because the client asks for the others.
     pub servers: Vec<String>,
+    /// Further addresses at which the client asks for the list if no server replies. Default: none.
+    pub seeds: Vec<String>,
+    /// Whether the client uses exactly `servers`, and never asks for the list. For tools that look at a process which may be no
+    /// member. Default: false.
+    pub has_fixed_servers: bool,
     /// Maximum time without progress of a request. Default: 5 s.
     pub timeout: Duration,
     /// Maximum time for opening a connection, at most `timeout`. Default: 2 s.
@@ -82,6 +87,8 @@ impl Options {
             cluster: cluster.into(),
             space,
             servers: servers.into_iter().map(Into::into).collect(),
+            seeds: Vec::new(),
+            has_fixed_servers: false,
             timeout: Duration::from_secs(5),
             connect_timeout: Duration::from_secs(2),
             max_connections: 64,
@@ -108,6 +115,7 @@ impl Options {
         let space = Space::new(config.k(), config.n()).expect("a checked configuration has a space that fits");
         let client = config.client();
         Options {
+            seeds: config.seeds().iter().map(ToString::to_string).collect(),
             timeout: client.timeout,
             connect_timeout: client.connect_timeout,
             max_connections: client.max_connections as usize,
@@ -131,6 +139,8 @@ impl Options {
         let (listed, n) = (self.servers.len(), self.space.n());
         let problem = if listed != n as usize {
             format!("{listed} server addresses for {n} servers: list one address for each server")
+        } else if n > limits::MAX_SERVERS {
+            format!("{n} servers: a cluster has at most {}", limits::MAX_SERVERS)
         } else if self.cluster.is_empty() || self.cluster.len() > limits::MAX_CLUSTER_NAME {
             let max = limits::MAX_CLUSTER_NAME;
             format!("the cluster name {:?} must have 1 to {max} bytes", self.cluster)

@@ -8,12 +8,14 @@ mod request;
 mod start;
 
 use std::io;
+use std::time::Duration;
 
+use mcomp_net::Connection;
 use mcomp_pager::{MachinePager, PagerSettings, host_name};
 use mcomp_wire::control;
 use uuid::Uuid;
 
-use crate::{Cluster, Options};
+use crate::{Cluster, Error, Options};
 
 pub use request::PagerRequest;
 pub(crate) use start::PagerStart;
@@ -48,14 +50,7 @@ impl Cluster {
     /// As for [`Cluster::pager`].
     pub fn pager_named(&self, name: String) -> io::Result<MachinePager> {
         let (options, cluster) = (self.pool(0).options(), self.clone());
-        let connect = move |server, timeout| {
-            let connected = cluster.listed_pool(server).and_then(|pool| {
-                let connection = pool.connect_without_session(timeout)?;
-                cluster.check_same_cluster(pool, &connection.handshake().welcome, timeout)?;
-                Ok(connection)
-            });
-            connected.map_err(|error| error.to_string())
-        };
+        let connect = move |server, timeout| cluster.connect_pager(server, timeout).map_err(|error| error.to_string());
         let cluster = self.clone();
         let close_session = move |id| cluster.close_session_of_ended(Uuid::from_u128(id));
         MachinePager::bind(PagerSettings {
@@ -66,5 +61,10 @@ impl Cluster {
             connect: Box::new(connect),
             close_session: Box::new(close_session),
         })
+    }
+
+    /// Connects to the present process of a server. If the server has moved, its WELCOME or a failure renews the list.
+    fn connect_pager(&self, server: u32, timeout: Duration) -> Result<Connection, Error> {
+        self.listed_pool(server)?.connect_without_session(timeout)
     }
 }

@@ -6,6 +6,9 @@
 //! - or its segment has the progress record of the session, and the request is an accumulation,
 //! - or it reported while stopping that it did not execute the request.
 //!
+//! MOVED says that a request was not executed, now or earlier. The pipeline then receives the other replies, and follows the
+//! server. Without MOVED, a request that may have been executed stays with its address, unless it has a progress record.
+//!
 //! Otherwise the pipeline fails, with an unknown outcome if a request that modifies memory was sent. Each wait for progress
 //! ends after [`Options::timeout`](crate::Options::timeout).
 //!
@@ -17,7 +20,7 @@ use std::time::{Duration, Instant};
 use mcomp_net::{CallError, Cancellation, Cancelled};
 use mcomp_wire::{Kind, Status, limits};
 
-use crate::pool::{Pool, PooledConnection, REPLICA_TIMEOUT, ReopenError};
+use crate::pool::{OpenError, Pool, PooledConnection, REPLICA_TIMEOUT, Reopen};
 use crate::request::{OutgoingRequest, ReplySink};
 use crate::{Error, Outcome};
 
@@ -38,6 +41,7 @@ pub(crate) const PATIENT_TIMEOUT: Duration = Duration::from_secs(2);
 ///
 /// - `in_flight` holds what was sent on the present connection, oldest first. Replies arrive in this order.
 /// - `to_resend` holds what was in flight when a connection broke, oldest first. It is sent before `next` and `work`.
+/// - `moved` holds what got MOVED on the present connection, oldest first. No new request follows these there.
 /// - `window` counts exactly `in_flight`.
 #[derive(Debug)]
 pub(crate) struct Pipeline<'p, 'a, W> {
@@ -46,6 +50,7 @@ pub(crate) struct Pipeline<'p, 'a, W> {
     next: Option<OutgoingRequest<'a>>,
     in_flight: VecDeque<InFlight<'a>>,
     to_resend: VecDeque<InFlight<'a>>,
+    moved: Vec<InFlight<'a>>,
     window: SendWindow,
     /// Set when the window is full: nothing is sent while more requests than this are in flight. So small requests leave in
     /// large groups.
@@ -93,6 +98,7 @@ impl<'p, 'a, W: Iterator<Item = OutgoingRequest<'a>>> Pipeline<'p, 'a, W> {
             work,
             in_flight: VecDeque::new(),
             to_resend: VecDeque::new(),
+            moved: Vec::new(),
             window: SendWindow::default(),
             paused_above: None,
             send_error: None,
@@ -107,7 +113,7 @@ impl<'p, 'a, W: Iterator<Item = OutgoingRequest<'a>>> Pipeline<'p, 'a, W> {
         }
     }
 
-    /// Continues with a request whose connection broke with `error`. `is_sent`: the server may have received it.
+    /// Continues with a request that got MOVED, or whose connection broke with `error`. `is_sent`: the server may have received it.
     pub(crate) fn resuming(
         connection: PooledConnection<'p>,
         work: W,
@@ -162,7 +168,8 @@ impl<'p, 'a, W: Iterator<Item = OutgoingRequest<'a>>> Pipeline<'p, 'a, W> {
         if self.is_abandoned {
             return None;
         }
-        self.to_resend.front().map(|entry| &entry.request).or(self.next.as_ref())
+        let new = self.next.as_ref().filter(|_| self.moved.is_empty());
+        self.to_resend.front().map(|entry| &entry.request).or(new)
     }
 
     fn take_next_to_send(&mut self) -> Option<InFlight<'a>> {
@@ -230,25 +237,33 @@ impl<'p, 'a, W: Iterator<Item = OutgoingRequest<'a>>> Pipeline<'p, 'a, W> {
     /// Whether the only possible progress is a reply.
     pub(crate) fn must_wait(&self) -> bool {
         let has_sent_all = self.paused_above.is_some() || self.next_to_send().is_none();
-        self.send_error.is_some() || (!self.in_flight.is_empty() && has_sent_all)
+        self.send_error.is_some() || (self.awaits_reply_or_move() && has_sent_all)
     }
 
     /// Whether requests have to be sent, or replies have to be received.
     pub(crate) fn is_open(&self) -> bool {
-        self.send_error.is_some() || !self.in_flight.is_empty() || self.next_to_send().is_some()
+        self.send_error.is_some() || self.awaits_reply_or_move() || self.next_to_send().is_some()
+    }
+
+    fn awaits_reply_or_move(&self) -> bool {
+        !self.in_flight.is_empty() || !self.moved.is_empty()
     }
 
     /// Waits for one reply and delivers it. `index` identifies this pipeline to the sink.
     pub(crate) fn receive_one(&mut self, index: usize, sink: &mut impl ReplySink) {
         let deadline = self.deadline();
         let Some(first) = self.in_flight.front() else {
-            return self.send_error.take().into_iter().for_each(|error| self.reconnect_and_resend(error));
+            let moved = (!self.moved.is_empty()).then(moved_error);
+            return moved.or(self.send_error.take()).into_iter().for_each(|error| self.reconnect_and_resend(error));
         };
         match self.connection.receive_into(first.id, &first.request, deadline, sink) {
             Ok(received) => {
                 self.pool().health().record_reply();
                 let request = self.take_oldest();
                 self.has_changed_memory |= request.modifies;
+                if !self.moved.is_empty() {
+                    self.keep_order(&request);
+                }
                 let Some(received) = received else { return };
                 let body = checked_body(self.pool(), &request, self.connection.body(&received));
                 if let Err(error) = body.and_then(|body| sink.deliver(index, request.tag, body)) {
@@ -268,6 +283,10 @@ impl<'p, 'a, W: Iterator<Item = OutgoingRequest<'a>>> Pipeline<'p, 'a, W> {
                 }
                 self.unfinished.push((request, may_be_done));
             }
+            Err(CallError::Rejected { status: Status::Moved, .. }) if !self.connection.is_closed_by_server() => {
+                let entry = self.pop_oldest();
+                self.moved.push(InFlight { is_sent: false, may_be_done: entry.has_parts_done(), ..entry });
+            }
             Err(CallError::Rejected { status, message }) if !self.connection.is_closed_by_server() => {
                 let error = self.pool().label().rejected(status, message);
                 if first.request.is_resumable() {
@@ -277,6 +296,15 @@ impl<'p, 'a, W: Iterator<Item = OutgoingRequest<'a>>> Pipeline<'p, 'a, W> {
                 self.fail(error);
             }
             Err(error) => self.reconnect_and_resend(error),
+        }
+    }
+
+    /// Gives up the changes that got MOVED if the server has executed a later one. They would overwrite it.
+    #[cold]
+    fn keep_order(&mut self, executed: &OutgoingRequest<'_>) {
+        if executed.modifies && self.moved.iter().any(|entry| entry.request.modifies) {
+            self.moved.clear();
+            self.fail(self.pool().label().unavailable("it has rejected a part of the call during a cancelled move"));
         }
     }
 
@@ -308,12 +336,17 @@ impl<'p, 'a, W: Iterator<Item = OutgoingRequest<'a>>> Pipeline<'p, 'a, W> {
 
     /// Removes the oldest request in flight, whose reply has arrived.
     fn take_oldest(&mut self) -> OutgoingRequest<'a> {
+        (self.attempts, self.broken_since) = (0, None);
+        self.pop_oldest().request
+    }
+
+    /// Like [`Pipeline::take_oldest`], for a reply that does not end the time for reconnects.
+    fn pop_oldest(&mut self) -> InFlight<'a> {
         let entry = self.in_flight.pop_front().expect("a reply belongs to a request in flight");
         let (request_len, reply_len) = entry.request.frame_lens();
         self.window.remove(request_len, reply_len);
-        (self.attempts, self.broken_since) = (0, None);
         self.last_progress = Instant::now();
-        entry.request
+        entry
     }
 
     /// Ends the pipeline after a successful reply that cannot be used.
@@ -335,17 +368,21 @@ impl<'p, 'a, W: Iterator<Item = OutgoingRequest<'a>>> Pipeline<'p, 'a, W> {
 
     /// Reconnects, or ends the pipeline. Afterwards nothing is in flight.
     fn reconnect_and_resend(&mut self, error: CallError) {
-        self.connection.mark_broken();
+        // A connection that has all replies can still end its session.
+        if !is_moved(&error) {
+            self.connection.mark_broken();
+        }
         self.window = SendWindow::default();
         (self.paused_above, self.send_error) = (None, None);
         if self.pool().is_replicated() && !matches!(error, CallError::Cancelled(_)) {
             return self.abandon(&error);
         }
-        let is_undone = is_stopping(&error);
+        let is_undone = is_leaving(&error);
         while let Some(mut entry) = self.in_flight.pop_back() {
             entry.may_be_done |= std::mem::take(&mut entry.is_sent) && !is_undone;
             self.to_resend.push_front(entry);
         }
+        self.moved.drain(..).rev().for_each(|entry| self.to_resend.push_front(entry));
         if let Err(error) = self.reconnect(error) {
             self.to_resend.clear();
             // An unknown outcome replaces an earlier failure.
@@ -360,7 +397,7 @@ impl<'p, 'a, W: Iterator<Item = OutgoingRequest<'a>>> Pipeline<'p, 'a, W> {
     fn abandon(&mut self, error: &CallError) {
         self.pool().health().record_failure();
         self.is_abandoned = true;
-        let is_undone = is_stopping(error);
+        let is_undone = is_leaving(error);
         let entries = self.in_flight.drain(..).chain(self.to_resend.drain(..));
         self.unfinished.extend(entries.map(|entry| (entry.request, entry.is_sent && !is_undone)));
     }
@@ -375,23 +412,29 @@ impl<'p, 'a, W: Iterator<Item = OutgoingRequest<'a>>> Pipeline<'p, 'a, W> {
     fn reconnect(&mut self, error: CallError) -> Result<(), Error> {
         let (pool, timeout) = (self.pool(), self.pool().timeout());
         let may_be_done = self.to_resend.iter().any(|entry| entry.may_be_done && entry.request.modifies);
-        if !matches!(error, CallError::Lost(_)) && !is_stopping(&error) {
+        if !matches!(error, CallError::Lost(_)) && !is_leaving(&error) {
             return Err(pool.label().no_reply(error, may_be_done, timeout));
         }
         let is_resumable = self.to_resend.iter().all(|entry| entry.request.is_resumable());
         let needs_record = is_resumable && self.connection.has_progress_record();
+        let is_moved = is_moved(&error);
+        let how = match may_be_done {
+            true if !needs_record => Reopen::SameProcess,
+            false if is_moved => Reopen::NewSession,
+            _ => Reopen::SameSession,
+        };
         let mut last = pool.label().no_reply(error, may_be_done, timeout);
         // Measured from the first break: a server that accepts the request and closes the connection makes no progress.
         let deadline = *self.broken_since.get_or_insert_with(Instant::now) + timeout;
         loop {
-            if self.attempts > 0 {
-                let paused = pause(deadline, pool.cancellation());
-                if !paused.map_err(|cancelled| pool.label().no_reply(cancelled.into(), may_be_done, timeout))? {
-                    return Err(last);
-                }
+            match self.prepare_attempt(is_moved, deadline) {
+                Ok(true) => {}
+                Ok(false) => return Err(last),
+                Err(error) if may_be_done => return Err(error.into_unknown(pool.label())),
+                Err(error) => return Err(error),
             }
             self.attempts += 1;
-            let error = match self.connection.reopen() {
+            let error = match self.connection.reopen(how) {
                 Ok(_) if !may_be_done => return Ok(()),
                 Ok(_) if needs_record && self.connection.has_progress_record() => return Ok(()),
                 // Stored replies cannot replace a lost record, because they lack the parts of an earlier server.
@@ -401,30 +444,65 @@ impl<'p, 'a, W: Iterator<Item = OutgoingRequest<'a>>> Pipeline<'p, 'a, W> {
                         .label()
                         .unknown("the server was restarted before it replied, or this client has a new address"));
                 }
-                Err(ReopenError::Permanent(error)) if !may_be_done => return Err(error),
-                Err(ReopenError::NoListener(error)) if needs_record => error,
+                Err(OpenError::Permanent(error)) if !may_be_done => return Err(error),
+                Err(OpenError::NoListener(error)) if needs_record => error,
                 // The process that knew the session has ended, so no later attempt can find out the outcome.
-                Err(ReopenError::Permanent(error) | ReopenError::NoListener(error)) if may_be_done => {
+                Err(OpenError::Permanent(error) | OpenError::NoListener(error)) if may_be_done => {
                     return Err(error.into_unknown(pool.label()));
                 }
-                Err(ReopenError::Permanent(error) | ReopenError::NoListener(error) | ReopenError::TryLater(error)) => {
-                    error
-                }
+                Err(OpenError::Permanent(error) | OpenError::NoListener(error) | OpenError::TryLater(error)) => error,
             };
             last = if may_be_done { pool.label().unknown(error.to_string()) } else { error };
         }
     }
+
+    /// Pauses between attempts, and renews the list after MOVED. Returns `false` if the deadline is too close.
+    fn prepare_attempt(&self, is_moved: bool, deadline: Instant) -> Result<bool, Error> {
+        let pool = self.pool();
+        let is_in_time = match self.attempts {
+            0 => true,
+            attempts if is_moved => pause_for(moved_delay(attempts), deadline, pool.cancellation())?,
+            _ => pause(deadline, pool.cancellation())?,
+        };
+        if is_in_time && is_moved {
+            pool.renew_after_moved(self.connection.address())?;
+        }
+        Ok(is_in_time)
+    }
 }
 
-/// Whether a server reported that it stops, and that it did not execute the requests of the connection without a reply.
-fn is_stopping(error: &CallError) -> bool {
-    matches!(error, CallError::Rejected { status: Status::Stopping, .. })
+impl InFlight<'_> {
+    /// Whether an earlier server may have finished some parts. MOVED does not take them back.
+    fn has_parts_done(&self) -> bool {
+        self.may_be_done && self.request.is_resumable()
+    }
+}
+
+/// Whether a server reported that it stops or moves, and that it did not execute the requests of the connection without a reply.
+fn is_leaving(error: &CallError) -> bool {
+    matches!(error, CallError::Rejected { status: Status::Stopping | Status::Moved, .. })
+}
+
+fn is_moved(error: &CallError) -> bool {
+    matches!(error, CallError::Rejected { status: Status::Moved, .. })
+}
+
+fn moved_error() -> CallError {
+    CallError::Rejected { status: Status::Moved, message: "it is being moved: see `mcomp member ls`".to_owned() }
+}
+
+/// Delay after this many attempts have met a move that is not decided. It starts short, because it adds to the pause of the move.
+fn moved_delay(attempts: u32) -> Duration {
+    Duration::from_millis(fastrand::u64(2..=3) << attempts.min(4))
 }
 
 /// Sleeps 10 to 100 ms, so that many clients do not reconnect at the same instant. Returns `false` without sleeping if the
 /// deadline is too close.
 pub(crate) fn pause(deadline: Instant, cancellation: &Cancellation) -> Result<bool, Cancelled> {
-    let pause = Duration::from_millis(fastrand::u64(10..=100));
+    pause_for(Duration::from_millis(fastrand::u64(10..=100)), deadline, cancellation)
+}
+
+fn pause_for(pause: Duration, deadline: Instant, cancellation: &Cancellation) -> Result<bool, Cancelled> {
     let is_in_time = Instant::now() + pause < deadline;
     if is_in_time {
         cancellation.sleep(pause)?;
@@ -452,7 +530,10 @@ pub(crate) fn replica_timeout(request: &OutgoingRequest<'_>) -> Duration {
 
 /// Whether another replica may execute a request that one replica rejected with this status.
 pub(crate) fn is_for_other_replica(status: Status) -> bool {
-    matches!(status, Status::Unavailable | Status::Busy | Status::Stopping | Status::Unknown | Status::RetryExpired)
+    matches!(
+        status,
+        Status::Unavailable | Status::Busy | Status::Stopping | Status::Moved | Status::Unknown | Status::RetryExpired
+    )
 }
 
 /// Bytes that the socket buffers between two machines can always hold.

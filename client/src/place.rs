@@ -100,7 +100,7 @@ impl Place {
     pub fn open(&self, cluster: &Cluster, len: Option<u64>) -> Result<OpenPlace, Error> {
         match *self {
             Place::Addr(addr) => {
-                let size = cluster.size();
+                let size = if len.is_some() { cluster.size() } else { cluster.present_size()? };
                 let len = len.or(size.checked_sub(addr)).ok_or(Error::OutOfRange { addr, len: 0, size })?;
                 Ok(OpenPlace { memory: cluster.clone(), offset: addr, len })
             }

@@ -95,11 +95,18 @@ fn cut_block(rows: u64, row_bytes: u64, share: u64, shares: u64) -> u64 {
 }
 
 impl Cluster {
+    /// Like [`split_rows`] for this cluster. It asks for the present servers, unless `servers` names known ones.
+    pub fn split_rows(&self, rows: u64, row_bytes: u64, servers: &[u32]) -> Result<Vec<(u32, u64)>, Error> {
+        let known = self.space();
+        let are_known = servers.iter().max().is_some_and(|last| *last < known.n());
+        split_rows(if are_known { known } else { self.present_space()? }, rows, row_bytes, servers)
+    }
+
     /// The bytes of a handle by home server, in their order. It sends no message.
     pub fn shards(&self) -> Vec<Shard> {
         let all = self.layout().locate(0, self.size()).expect("the size of the layout");
         let mut shards: Vec<Shard> = Vec::new();
-        for (at, piece) in all.placed_pieces(self.space().k()) {
+        for (at, piece) in all.placed_pieces(self.k()) {
             match shards.last_mut() {
                 Some(last) if last.server == piece.server => last.bytes.end += piece.len,
                 _ => shards.push(Shard { server: piece.server, bytes: at..at + piece.len }),
@@ -127,7 +134,7 @@ impl Cluster {
     /// [`Error::Unavailable`]: none was found, and the host name of a server could not be looked up.
     pub fn local_server(&self) -> Result<Option<u32>, Error> {
         let mut result = Ok(None);
-        for server in 0..self.space().n() {
+        for server in 0..self.present_space()?.n() {
             match self.is_on_this_machine(server) {
                 Ok(true) => return Ok(Some(server)),
                 Ok(false) => {}
@@ -139,7 +146,7 @@ impl Cluster {
 
     fn look_up(&self, server: u32) -> Result<Vec<SocketAddr>, Error> {
         let pool = self.listed_pool(server)?;
-        let found = mcomp_net::resolve(&pool.address(), Instant::now() + pool.timeout(), self.cancellation());
+        let found = mcomp_net::resolve(&pool.label().address(), Instant::now() + pool.timeout(), self.cancellation());
         if found.is_err() {
             self.cancellation().check_again()?;
         }

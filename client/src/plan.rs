@@ -16,9 +16,9 @@ const RANGE_LEN: usize = 16;
 const MAX_CONTENTS: usize = limits::MAX_BODY - 256;
 
 /// The checked ranges of one call.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Plan {
-    /// For each server, its parts in the order of their execution.
+    /// For each server up to the last one with parts, its parts in the order of their execution.
     pub(crate) parts: Vec<Vec<Part>>,
 }
 
@@ -45,13 +45,12 @@ pub(crate) struct Frame<'p> {
 pub(crate) type Share<'p> = (u32, Vec<Frame<'p>>);
 
 impl Plan {
-    pub(crate) fn new(servers: u32) -> Plan {
-        Plan { parts: vec![Vec::new(); servers as usize] }
-    }
-
     /// Adds a part, or extends the last one of its server.
     #[inline]
     pub(crate) fn push(&mut self, server: u32, part: Part) {
+        if self.parts.len() <= server as usize {
+            self.parts.resize_with(server as usize + 1, Vec::new);
+        }
         let parts = &mut self.parts[server as usize];
         match parts.last_mut() {
             Some(last) if last.can_take(part) => last.len += part.len,

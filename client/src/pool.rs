@@ -11,25 +11,28 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicUsize, Ordering, fence};
 use std::time::{Duration, Instant};
 
-use arc_swap::{ArcSwap, ArcSwapOption};
-use mcomp_net::{CallError, Cancellation, Connection, PeerAddress};
+use arc_swap::ArcSwapOption;
+use mcomp_net::{CallError, Cancellation, Connection};
 use mcomp_wire::control::Welcome;
+use mcomp_wire::members::ListPosition;
 use mcomp_wire::{Request, Status};
 use uuid::Uuid;
 
 use crate::connection::SessionConnection;
-use crate::credentials::ClientCredentials;
 use crate::error::ServerLabel;
 use crate::health::ServerHealth;
 use crate::lock::{Condvar, Mutex};
+use crate::records::ServerAddress;
 use crate::request::OutgoingRequest;
 use crate::retry_ids::RetryIds;
 use crate::segment::{LocalRead, LocalSegment, SegmentOffer};
+use crate::server_list::ServerList;
 use crate::{Cause, Error, Options};
 
 use thread_cache::{IdleConnection, ThreadCache};
 
-pub(crate) use checkout::{PooledConnection, ReopenError};
+pub(crate) use checkout::{PooledConnection, Reopen};
+pub(crate) use connect::OpenError;
 
 /// Timeout of one replica while others can be tried.
 pub(crate) const REPLICA_TIMEOUT: Duration = Duration::from_millis(500);
@@ -38,11 +41,13 @@ pub(crate) const REPLICA_TIMEOUT: Duration = Duration::from_millis(500);
 #[derive(Debug)]
 pub(crate) struct Pool {
     label: ServerLabel,
-    options: Arc<Options>,
-    credentials: Arc<ClientCredentials>,
+    list: Arc<ServerList>,
+    /// Copied from the options, because each request reads them.
+    timeout: Duration,
+    is_replicated: bool,
+    cancellation: Cancellation,
     retry_ids: RetryIds,
     health: ServerHealth,
-    location: ArcSwap<ServerLocation>,
     /// Memory of the first handshake since the last reconnect. Changed under the lock of `state`.
     memory: ArcSwapOption<MemoryId>,
     /// The server's segment, if it is on this machine and attached.
@@ -72,20 +77,8 @@ struct MemoryId {
     restore_epoch: u64,
     /// Nil for replicated memory, whose contents are restored from other replicas.
     segment_id: Uuid,
-}
-
-/// Address of a server.
-#[derive(Debug)]
-struct ServerLocation {
-    /// Number of moves of the server. Of two reported addresses, the one with the higher version is valid.
-    address_version: u16,
-    address: PeerAddress,
-}
-
-impl ServerLocation {
-    fn new(address_version: u16, address: String) -> ServerLocation {
-        ServerLocation { address_version, address: PeerAddress::new(address) }
-    }
+    /// See [`ServerAddress::listed_at`].
+    listed_at: ListPosition,
 }
 
 /// - `open` counts all connections: those in `idle`, in the thread cache, and checked out. It is at most `max_connections`.
@@ -106,22 +99,16 @@ struct PoolState {
 
 impl Pool {
     /// Creates a pool without connections.
-    pub(crate) fn new(
-        server: u32,
-        address: String,
-        options: Arc<Options>,
-        credentials: Arc<ClientCredentials>,
-    ) -> Pool {
-        let location = ArcSwap::from_pointee(ServerLocation::new(0, address.clone()));
-        let label = ServerLabel { server, address };
-        let thread_cache = ThreadCache::new(options.max_connections);
+    pub(crate) fn new(server: u32, list: Arc<ServerList>) -> Pool {
+        let thread_cache = ThreadCache::new(list.options().max_connections);
         Pool {
-            label,
-            options,
-            credentials,
+            label: list.label(server),
+            timeout: list.options().timeout,
+            is_replicated: list.options().replicas > 1,
+            cancellation: list.options().cancellation.clone(),
+            list,
             retry_ids: RetryIds::new(),
             health: ServerHealth::default(),
-            location,
             memory: ArcSwapOption::empty(),
             segment: ArcSwapOption::empty(),
             is_epoch_checked: AtomicBool::new(false),
@@ -134,18 +121,12 @@ impl Pool {
         }
     }
 
-    /// The pool of a forked process: it knows the same address and the same memory, and has no connections.
-    pub(crate) fn after_fork(&self) -> Pool {
-        self.close_copies();
-        let ServerLabel { server, address } = self.label.clone();
-        let pool = Pool::new(server, address, Arc::clone(&self.options), Arc::clone(&self.credentials));
-        let location = self.location.load();
-        pool.location
-            .store(Arc::new(ServerLocation::new(location.address_version, location.address.as_str().to_owned())));
-        pool.memory.store(self.memory.load_full());
-        pool.state.lock().cluster_id = self.state.try_lock().and_then(|state| state.cluster_id);
-        pool.reconnect_epoch.store(self.reconnect_epoch.load(Ordering::Relaxed), Ordering::Relaxed);
-        pool
+    /// Lets the new pool of a forked process know the same memory as the pool of its parent.
+    pub(crate) fn inherit(&self, parents: &Pool) {
+        parents.close_copies();
+        self.memory.store(parents.memory.load_full());
+        self.state.lock().cluster_id = parents.state.try_lock().and_then(|state| state.cluster_id);
+        self.reconnect_epoch.store(parents.reconnect_epoch.load(Ordering::Relaxed), Ordering::Relaxed);
     }
 
     /// After a fork, closes this process's copies of the idle connections and unmaps the segment.
@@ -158,28 +139,11 @@ impl Pool {
     }
 
     pub(crate) fn options(&self) -> &Options {
-        &self.options
+        self.list.options()
     }
 
     pub(crate) fn label(&self) -> &ServerLabel {
         &self.label
-    }
-
-    /// Present address of the server.
-    pub(crate) fn address(&self) -> String {
-        self.location.load().address.as_str().to_owned()
-    }
-
-    /// Notes that the server moved to `address`, and returns whether the address is new.
-    ///
-    /// Reports with an old address version are ignored. Connections to the old address break by themselves, because the
-    /// server has left it.
-    pub(crate) fn move_to(&self, address_version: u16, address: &str) -> bool {
-        let before = self.location.rcu(|location| match address_version > location.address_version {
-            true => Arc::new(ServerLocation::new(address_version, address.to_owned())),
-            false => Arc::clone(location),
-        });
-        address_version > before.address_version && before.address.as_str() != address
     }
 
     /// Retry ids for the replicated blocks whose home server this is.
@@ -193,17 +157,17 @@ impl Pool {
 
     /// Whether the blocks of this server have several replicas.
     pub(crate) fn is_replicated(&self) -> bool {
-        self.options.replicas > 1
+        self.is_replicated
     }
 
     /// Maximum time without progress of a request.
     pub(crate) fn timeout(&self) -> Duration {
-        self.options.timeout
+        self.timeout
     }
 
     /// Cancellation of all waits.
     pub(crate) fn cancellation(&self) -> &Cancellation {
-        &self.options.cancellation
+        &self.cancellation
     }
 
     /// Whether the restore epoch of this server is known to match that of the other servers.
@@ -219,9 +183,10 @@ impl Pool {
         }
     }
 
-    /// Restore epoch of the connections since the last reconnect, if there were any.
+    /// Restore epoch of the connections since the last reconnect, if there were any and the server is still a member.
     pub(crate) fn restore_epoch(&self) -> Option<u64> {
-        self.memory.load().as_ref().map(|memory| memory.restore_epoch)
+        let listed_at = self.list.records().listed(self.label.server)?.listed_at;
+        self.memory.load().as_ref().filter(|memory| memory.listed_at == listed_at).map(|memory| memory.restore_epoch)
     }
 
     /// Fails if this server names another cluster than `other` did before, as after a purge.
@@ -233,15 +198,6 @@ impl Pool {
         }
     }
 
-    /// The error for a server whose cluster is not that of `other`.
-    pub(crate) fn other_cluster_than(&self, other: &Pool) -> Error {
-        let message = format!(
-            "the cluster of server {} at {} is another one with the same name: correct the addresses in mcomp.cfg",
-            other.label.server, other.label.address
-        );
-        self.label.rejected(Status::WrongCluster, message)
-    }
-
     /// Fails unless the server serves the memory of `restore_epoch`.
     ///
     /// The handshake alone does not show that: at the end of a restore a server may still report its old epoch and reject
@@ -249,12 +205,12 @@ impl Pool {
     pub(crate) fn check_restore_epoch(&self, restore_epoch: u64) -> Result<(), Error> {
         let mut connection = self.dedicated()?;
         let result = if connection.welcome().restore_epoch == restore_epoch {
-            let addr = u64::from(self.label.server) * self.options.space.k();
+            let addr = u64::from(self.label.server) * self.options().space.k();
             let request = OutgoingRequest::new(0, Request::Read { addr, len: 0 });
-            match connection.call(&request, Instant::now() + self.options.timeout) {
+            match connection.call(&request, Instant::now() + self.timeout) {
                 // There is no restore. Calls for the memory of this server get the error.
                 Err(CallError::Rejected { status: Status::MemoryLost, .. }) => Ok(()),
-                result => result.map_err(|error| self.label.no_reply(error, false, self.options.timeout)),
+                result => result.map_err(|error| self.label.no_reply(error, false, self.timeout)),
             }
         } else {
             Err(self.label.stale_epoch())
@@ -271,8 +227,8 @@ impl Pool {
     /// Like [`Pool::dedicated`], with a shorter timeout.
     pub(crate) fn dedicated_within(&self, timeout: Duration) -> Result<SessionConnection, Error> {
         let (session, timeout) = (Uuid::new_v4(), timeout.min(self.connect_timeout()));
-        let socket = self.connect(session, 0, timeout).map_err(|error| self.label.not_connected(error, timeout))?;
-        Ok(SessionConnection::new(socket, session, self.options.timeout))
+        let (socket, address) = self.connect(session, 0, timeout)?;
+        Ok(SessionConnection::new(socket, address, session, self.timeout))
     }
 
     /// Fills `buffer` with the bytes from `addr` on from a segment on this machine. If that worked, returns the value of
@@ -310,8 +266,8 @@ impl Pool {
             return false;
         }
         let Some((offer, reconnect_epoch)) = self.take_offer() else { return false };
-        let options = &*self.options;
-        let Some(segment) = LocalSegment::attach(offer, &options.cluster, self.label.server, options.space) else {
+        let options = self.options();
+        let Some(segment) = LocalSegment::attach(offer, &options.cluster, self.label.server, options.space.k()) else {
             return false;
         };
         tracing::debug!(server = self.label.server, "attached the segment for reads");
@@ -361,14 +317,16 @@ impl Pool {
     }
 
     /// Whether a connection outside the pool reaches the memory of the connections since the last reconnect.
-    pub(crate) fn has_memory_of(&self, welcome: &Welcome) -> bool {
+    pub(crate) fn has_memory_of(&self, connection: &SessionConnection) -> bool {
+        let welcome = connection.welcome();
+        let memory = self.memory_of(welcome, connection.address());
         let is_same_cluster = self.state.lock().cluster_id.is_none_or(|known| welcome.cluster_id() == Some(known));
-        self.is_epoch_checked() && is_same_cluster && self.memory.load().as_deref() == Some(&self.memory_of(welcome))
+        self.is_epoch_checked() && is_same_cluster && self.memory.load().as_deref() == Some(&memory)
     }
 
-    fn memory_of(&self, welcome: &Welcome) -> MemoryId {
+    fn memory_of(&self, welcome: &Welcome, address: &ServerAddress) -> MemoryId {
         let segment_id = if self.is_replicated() { Uuid::nil() } else { welcome.segment };
-        MemoryId { restore_epoch: welcome.restore_epoch, segment_id }
+        MemoryId { restore_epoch: welcome.restore_epoch, segment_id, listed_at: address.listed_at }
     }
 
     /// Checks the handshake of a new connection, and keeps the segment that it names.
@@ -376,11 +334,11 @@ impl Pool {
     /// Rejects calls of another reconnect epoch, and connections to other memory than before. Other memory has another
     /// restore epoch after a restore, or another segment after the server lost its memory. Replicated memory may be in a new
     /// segment, because other replicas restore its contents, but not in a new cluster.
-    fn admit(&self, socket: &Connection, reconnect_epoch: u32) -> Result<(), Error> {
+    fn admit(&self, socket: &Connection, address: &Arc<ServerAddress>, reconnect_epoch: u32) -> Result<(), Error> {
         let welcome = &socket.handshake().welcome;
         let restore_epoch = welcome.restore_epoch;
         // Kept even while a segment is attached: its server may have died unnoticed.
-        let wants_segment = self.options.segment && !self.is_replicated() && self.has_local_address();
+        let wants_segment = self.options().segment && !self.is_replicated() && address.peer.is_local();
         let handle = wants_segment.then(|| socket.stream().handle());
         if restore_epoch == 0 {
             let message = "its memory is new, and it is not one of the replicas yet";
@@ -399,14 +357,20 @@ impl Pool {
             (Some(_), None) => return Err(self.label.stale_epoch()),
             (_, id) => state.cluster_id = id,
         }
-        let memory = self.memory_of(welcome);
+        let memory = self.memory_of(welcome, address);
         match &*self.memory.load() {
+            // The server was removed and added again.
+            Some(known) if known.listed_at != memory.listed_at => {
+                self.is_epoch_checked.store(false, Ordering::Release);
+                self.memory.store(Some(Arc::new(memory)));
+            }
             Some(known) if **known != memory => return Err(self.label.stale_epoch()),
             Some(_) => {}
             None => self.memory.store(Some(Arc::new(memory))),
         }
         if let Some(connection) = handle {
-            state.offer = Some(SegmentOffer { segment_id: welcome.segment, restore_epoch, connection });
+            let (segment_id, incarnation, address) = (welcome.segment, welcome.incarnation, Arc::clone(address));
+            state.offer = Some(SegmentOffer { segment_id, incarnation, address, restore_epoch, connection });
             self.has_offer.store(true, Ordering::Relaxed);
         }
         Ok(())

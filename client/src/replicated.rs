@@ -60,7 +60,7 @@ impl Cluster {
         let deadline = Instant::now() + REPLICA_TIMEOUT;
         let reply = pool.dedicated_within(REPLICA_TIMEOUT).ok().and_then(|mut connection| {
             let id = connection.next_id();
-            let read = Request::Read { addr: u64::from(server) * self.space().k(), len: 1 };
+            let read = Request::Read { addr: u64::from(server) * self.k(), len: 1 };
             connection.send(id, &OutgoingRequest::new(0, read)).and_then(|()| connection.flush()).ok()?;
             let reply = connection.receive(id, Kind::Read, deadline);
             connection.close();
@@ -68,19 +68,29 @@ impl Cluster {
         });
         match reply {
             Some(_) => pool.health().record_reply(),
-            None => pool.health().record_failure(),
+            None => {
+                pool.health().record_failure();
+                // A call that meets the same error reports it.
+                let _ = self.list().renew_while_down();
+            }
         }
     }
 
     /// Replicas of the blocks of `home`. Those that seem to reply come first.
-    pub(crate) fn replicas_to_try(&self, home: u32) -> Vec<u32> {
+    pub(crate) fn replicas_to_try(&self, home: u32) -> Result<Vec<u32>, Error> {
         let (mut servers, avoided): (Vec<u32>, Vec<u32>) =
-            self.added_servers().replicas_of(home).partition(|server| self.seems_to_reply(*server));
-        if !avoided.is_empty() {
-            self.refresh_addresses();
-        }
+            self.replicas_of(home)?.partition(|server| self.seems_to_reply(*server));
         servers.extend(avoided);
-        servers
+        Ok(servers)
+    }
+
+    /// Servers with a replica of the blocks of `home`, starting with `home` itself. Fails if these blocks were removed.
+    fn replicas_of(&self, home: u32) -> Result<impl Iterator<Item = u32> + use<>, Error> {
+        let placement = self.list().records().placement;
+        if home >= placement.shape().n {
+            return Err(self.explain_removal(self.pool(home).label().removed()));
+        }
+        Ok((0..placement.replicas()).map(move |replica| placement.server(home, replica)))
     }
 
     /// Sends a request to the replicas of `home`, one after the other, until one has executed it.
@@ -103,7 +113,10 @@ impl Cluster {
         let mut slow_servers = Vec::new();
         loop {
             let (mut last, mut has_expired, mut expired_at) = (None, false, 0);
-            for server in self.replicas_to_try(home) {
+            let end = |error: Error, may_be_done| {
+                if may_be_done { error.into_unknown(self.pool(home).label()) } else { error }
+            };
+            for server in self.replicas_to_try(home).map_err(|error| end(error, may_be_done))? {
                 let pool = self.pool(server);
                 let attempt = match self.checkout(server, reconnect_epoch) {
                     Ok(connection) => {
@@ -120,7 +133,7 @@ impl Cluster {
                         }
                         attempt
                     }
-                    Err(error) if self.is_replica_down(server, &error) => {
+                    Err(error) if error.is_passing() => {
                         pool.health().record_failure();
                         Attempt::NotDone(error)
                     }
@@ -157,7 +170,9 @@ impl Cluster {
                     break;
                 }
             }
-            self.refresh_addresses();
+            if !has_expired {
+                self.list().renew_while_down().map_err(|error| end(error, may_be_done))?;
+            }
             let pause = retry_delay(rounds);
             // An expired id is retried without delay.
             if !has_expired || Instant::now() >= deadline {
@@ -179,16 +194,6 @@ impl Cluster {
                 let paused = self.pool(home).cancellation().sleep(pause);
                 paused.map_err(|cancelled| self.pool(home).label().no_reply(cancelled.into(), may_be_done, timeout))?;
             }
-        }
-    }
-
-    /// Whether a connection failed in a way that suggests trying another replica.
-    fn is_replica_down(&self, server: u32, error: &Error) -> bool {
-        match error {
-            Error::Unavailable(_) | Error::Timeout(_) | Error::Busy(_) => true,
-            // An added server accepts the earlier mcomp.cfg only after it has received the log.
-            Error::WrongCluster(_) => server >= self.space().n(),
-            _ => false,
         }
     }
 }
@@ -228,7 +233,8 @@ fn try_replica(
             }
         }
         Err(error) => {
-            if !matches!(error, CallError::Rejected { .. }) || connection.is_broken() {
+            if !matches!(error, CallError::Rejected { status, .. } if status != Status::Moved) || connection.is_broken()
+            {
                 if !matches!(error, CallError::Cancelled(_)) {
                     pool.health().record_failure();
                 }
@@ -245,7 +251,9 @@ fn failed_attempt(pool: &Pool, error: CallError, is_sent: bool, modifies: bool) 
     let label = pool.label();
     match error {
         CallError::Rejected { status, message } => match status {
-            Status::Unavailable | Status::Busy | Status::Stopping => Attempt::NotDone(label.rejected(status, message)),
+            Status::Unavailable | Status::Busy | Status::Stopping | Status::Moved => {
+                Attempt::NotDone(label.rejected(status, message))
+            }
             Status::Unknown => Attempt::Unknown(label.rejected(status, message)),
             Status::RetryExpired => Attempt::RetryExpired(label.rejected(status, message)),
             status => Attempt::Rejected(label.rejected(status, message)),
@@ -333,12 +341,12 @@ impl Cluster {
         let mut rounds = 0;
         loop {
             let mut failed = None;
-            for server in self.replicas_to_try(home) {
+            for server in self.replicas_to_try(home)? {
                 if is_in_use(server) {
                     return Ok(None);
                 }
                 match self.checkout(server, reconnect_epoch) {
-                    Err(error) if self.is_replica_down(server, &error) => {
+                    Err(error) if error.is_passing() => {
                         self.pool(server).health().record_failure();
                         // Keeps "busy", because it tells the caller that a later call may succeed.
                         failed = failed.filter(|failed| matches!(failed, Error::Busy(_))).or(Some(error));
@@ -394,7 +402,7 @@ impl Cluster {
             return Ok(false);
         }
         let reconnect_epoch = self.reconnect_epoch()?;
-        let replicas = self.added_servers().replicas_of(home);
+        let replicas = self.replicas_of(home)?;
         let mut servers: Vec<u32> = replicas.filter(|server| self.seems_to_reply(*server)).take(majority).collect();
         if servers.len() < majority {
             return Ok(false);
@@ -406,7 +414,7 @@ impl Cluster {
         for server in servers {
             match self.checkout(server, reconnect_epoch) {
                 Ok(connection) => connections.push(connection),
-                Err(error) if self.is_replica_down(server, &error) => {
+                Err(error) if error.is_passing() => {
                     self.pool(server).health().record_failure();
                     return Ok(false);
                 }

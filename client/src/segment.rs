@@ -7,14 +7,15 @@
 //! The memory of a dead server would still be readable here, while no other machine can read it. So the segment is detached
 //! soon after its server ends: a second handle of a connection to the server shows that.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use mcomp_net::Stream;
 use mcomp_shm::{ReadError, SegmentReader};
-use mcomp_wire::Space;
 use uuid::Uuid;
 
 use crate::health::now_ms;
+use crate::records::ServerAddress;
 
 /// Interval in which reads check that the server still runs, in milliseconds.
 const CHECK_INTERVAL_MS: u64 = 10;
@@ -24,6 +25,9 @@ const CHECK_INTERVAL_MS: u64 = 10;
 pub(crate) struct SegmentOffer {
     /// Random id of the segment.
     pub(crate) segment_id: Uuid,
+    /// Incarnation of the server. A segment that it has left by a move has the same id, and a lower incarnation.
+    pub(crate) incarnation: u64,
+    pub(crate) address: Arc<ServerAddress>,
     /// Restore epoch of the connection.
     pub(crate) restore_epoch: u64,
     /// Second handle of the connection.
@@ -38,6 +42,7 @@ pub(crate) struct LocalSegment {
     base: u64,
     restore_epoch: u64,
     connection: Stream,
+    address: Arc<ServerAddress>,
     /// Time of the last check of the connection. Relaxed: it orders nothing, and an additional check is harmless.
     checked_at_ms: AtomicU64,
 }
@@ -55,16 +60,15 @@ pub(crate) enum LocalRead {
 
 impl LocalSegment {
     /// Attaches the offered segment, if this process may read it and it is the one that the server uses.
-    pub(crate) fn attach(offer: SegmentOffer, cluster: &str, server: u32, space: Space) -> Option<LocalSegment> {
+    pub(crate) fn attach(offer: SegmentOffer, cluster: &str, server: u32, k: u64) -> Option<LocalSegment> {
         let reader = SegmentReader::open(cluster, server).ok()?.without_file();
         let is_served = Uuid::from_bytes(reader.segment_id()) == offer.segment_id;
-        // Servers may have been added since mcomp.cfg was written.
-        if !is_served || reader.k_bytes() != space.k() || reader.n() < space.n() {
+        if !is_served || reader.incarnation() < offer.incarnation || reader.k_bytes() != k {
             return None;
         }
-        let SegmentOffer { restore_epoch, connection, .. } = offer;
-        let base = u64::from(server) * space.k();
-        Some(LocalSegment { reader, base, restore_epoch, connection, checked_at_ms: AtomicU64::new(now_ms()) })
+        let SegmentOffer { restore_epoch, connection, address, .. } = offer;
+        let base = u64::from(server) * k;
+        Some(LocalSegment { reader, base, restore_epoch, connection, address, checked_at_ms: AtomicU64::new(now_ms()) })
     }
 
     /// Fills `buffer` with the bytes from `addr` on. Without [`LocalRead::Done`] it may have changed.
@@ -82,7 +86,7 @@ impl LocalSegment {
         }
     }
 
-    /// Whether the connection to the server has ended. Checked once per interval.
+    /// Whether the connection to the server has ended, or the server has moved. Checked once per interval.
     #[inline]
     fn has_server_ended(&self) -> bool {
         let now = now_ms();
@@ -90,6 +94,6 @@ impl LocalSegment {
             return false;
         }
         self.checked_at_ms.store(now, Ordering::Relaxed);
-        !self.connection.is_own() || self.connection.has_ended()
+        self.address.is_outdated() || !self.connection.is_own() || self.connection.has_ended()
     }
 }

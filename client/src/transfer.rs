@@ -6,6 +6,7 @@
 use std::time::Instant;
 
 use mcomp_net::CallError;
+use mcomp_wire::Status;
 
 use crate::Error;
 use crate::pipeline::{Pipeline, checked_body};
@@ -66,7 +67,7 @@ pub(crate) fn deliver(
 
 /// Sends one request and delivers its reply, without a pipeline. This is the fast path of small calls.
 ///
-/// If the connection breaks, a pipeline continues.
+/// If the connection breaks or the server moves, a pipeline continues.
 pub(crate) fn run_single(
     mut connection: PooledConnection<'_>,
     request: OutgoingRequest<'_>,
@@ -88,7 +89,7 @@ pub(crate) fn run_single(
             }
             delivered.map_err(|error| if request.modifies { pool.label().unknown(error.to_string()) } else { error })
         }
-        Err(CallError::Rejected { status, message }) if !connection.is_broken() => {
+        Err(CallError::Rejected { status, message }) if !connection.is_broken() && status != Status::Moved => {
             Err(pool.label().rejected(status, message))
         }
         Err(error) => {

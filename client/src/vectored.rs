@@ -98,7 +98,7 @@ impl Cluster {
     /// A range is an address, the index of its buffer, and its position there.
     fn plan(&self, ranges: impl Iterator<Item = (u64, usize, Range<usize>)>) -> Result<Plan, Error> {
         self.reconnect_epoch()?;
-        let mut plan = Plan::new(self.space().n());
+        let mut plan = Plan::default();
         for (addr, buffer, bytes) in ranges {
             let mut at = bytes.start;
             for ServerRange { server, addr, len } in self.locate(addr, bytes.len() as u64)?.pieces(MAX_PART) {

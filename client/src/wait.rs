@@ -97,14 +97,14 @@ impl Cluster {
     /// Sends one WAIT to the server that also gets the notifications: the first replica that replies.
     fn sleep_at_server(&self, place: ServerRange, until: Until, left: Duration) -> Result<u64, Error> {
         let ServerRange { server: home, addr, .. } = place;
-        let server = if self.replicas() > 1 { self.replicas_to_try(home)[0] } else { home };
+        let server = if self.replicas() > 1 { self.replicas_to_try(home)?[0] } else { home };
         let sleep = left.min(Duration::from_millis(limits::MAX_SLEEP_MS));
         let timeout_ms = sleep.as_nanos().div_ceil(1_000_000) as u64;
         let wait = Wait { addr, until, timeout_ms, generation: self.generation(), fence: self.fence() };
         let reconnect_epoch = self.reconnect_epoch()?;
         let mut connection = self.connection_for_wait(server, sleep + REPLICA_TIMEOUT)?;
         let value = connection.control(Kind::Wait, control::encode(&wait), Instant::now() + sleep + REPLICA_TIMEOUT);
-        if connection.is_clean() {
+        if connection.is_reusable() {
             self.metadata_pool().put(server, connection);
         }
         self.check_epoch(reconnect_epoch)?;
@@ -115,11 +115,11 @@ impl Cluster {
     fn connection_for_wait(&self, server: u32, timeout: Duration) -> Result<SessionConnection, Error> {
         let pool = self.pool(server);
         while let Some(idle) = self.metadata_pool().take(server) {
-            if pool.has_memory_of(idle.welcome()) {
+            if pool.has_memory_of(&idle) {
                 return Ok(idle);
             }
         }
-        let connection = self.open_dedicated(pool, timeout)?;
-        if pool.has_memory_of(connection.welcome()) { Ok(connection) } else { Err(pool.label().stale_epoch()) }
+        let connection = pool.dedicated_within(timeout)?;
+        if pool.has_memory_of(&connection) { Ok(connection) } else { Err(pool.label().stale_epoch()) }
     }
 }

@@ -12,6 +12,8 @@ mod local;
 mod map;
 /// All operations on memory, compared with a plain vector.
 mod memory;
+/// Servers that move, come and go.
+mod moves;
 /// Cluster of real servers in the test process.
 mod real;
 /// Servers that restart under load.

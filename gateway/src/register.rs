@@ -89,7 +89,9 @@ fn read_block(cluster: &Cluster, addr: u64) -> Result<[u8; BLOCK], Error> {
 }
 
 fn addr_of(cluster: &Cluster, number: u64) -> Result<u64, Problem> {
-    let (block, count) = (BLOCK as u64, cluster.size() / BLOCK as u64);
+    let block = BLOCK as u64;
+    let size = if number < cluster.size() / block { cluster.size() } else { cluster.present_size()? };
+    let count = size / block;
     match number < count {
         true => Ok(number * block),
         false => {

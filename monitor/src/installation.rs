@@ -51,6 +51,10 @@ impl Installation {
 
     /// The flags that give a command the configuration of this process.
     pub fn flags(&self) -> String {
+        if !self.config.seeds().is_empty() {
+            let seeds: Vec<&str> = self.config.seeds().iter().map(|seed| seed.as_str()).collect();
+            return format!("--seed {}", seeds.join(","));
+        }
         let (file, base_dir) = self.config.location();
         flags(&file.to_string_lossy(), base_dir.as_deref().map(Path::to_string_lossy).as_deref())
     }

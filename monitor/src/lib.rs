@@ -9,7 +9,7 @@
 //!
 //! Promises
 //! - One rule gives the verdict OK, DEGRADED or DOWN: [`ClusterHealth::of`].
-//! - The verdict covers the [`PresentServers`], also those that mcomp.cfg does not list yet.
+//! - The verdict covers the [`PresentServers`], whatever mcomp.cfg lists.
 //! - Nothing here changes a cluster.
 //!
 //! Leaves out all output. The types have a JSON form, and the callers draw them.
@@ -43,7 +43,7 @@ pub use live::{Held, Live, LiveServer};
 pub use mapped::MappedRange;
 pub use monitor::Monitor;
 pub use pagers::PagerSummary;
-pub use present_servers::{PresentServers, UnknownAddress, with_present_servers};
+pub use present_servers::PresentServers;
 pub use process::{NoStatus, ProcessStatus, UNREACHABLE};
 pub use recovery::rollback_line;
 pub use status::ClusterStatus;

@@ -4,12 +4,11 @@
 //! - Each process is polled by a thread of its own, so a frozen one delays no news about the others.
 //! - The load on the servers is the same for any number of viewers. Without a viewer, servers are polled once for each
 //!   point of the history. Besides that, only the lists of servers and voters are requested.
-//! - The health is that of `mcomp health`. A server that is added to the cluster is polled from then on.
+//! - The health is that of `mcomp health`. The polls follow servers that are added, moved and removed.
 //!
 //! One lock guards all results. It is never held during a request. The threads end with the process.
 
 use std::io;
-use std::ops::Range;
 use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
@@ -30,7 +29,6 @@ use crate::present_servers::PresentServers;
 use crate::process::{NoStatus, ProcessStatus};
 use crate::results::{PollResults, slices};
 use crate::server::WatchedServer;
-use crate::status::snapshotters;
 
 /// Time between two requests to a process while there is a viewer.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -91,12 +89,13 @@ impl Monitor {
     pub fn reload(&self, config: &Config) -> Result<(), Error> {
         loop {
             let known = self.0.present();
-            let present = known.reloaded(config)?;
+            let present = known.reloaded(config, POLL_TIMEOUT)?;
             let cluster = Cluster::connect(present.config())?;
             let mut results = self.0.results.lock();
-            // Otherwise a server was added meanwhile.
+            // Otherwise the list has changed meanwhile.
             if Arc::ptr_eq(&results.present, &known) {
-                results.set_present(present, cluster);
+                results.set_present(present);
+                results.cluster = cluster;
                 return Ok(());
             }
         }
@@ -128,18 +127,19 @@ impl Monitor {
 
 impl MonitorContext {
     fn start_threads(self: &Arc<Self>) -> io::Result<()> {
-        let present = self.present();
-        self.start_polling(0..present.config().n())?;
-        for (id, address) in snapshotters(present.config()) {
-            let address = address.to_string();
-            self.spawn(move |context| context.poll_snapshotter(id, &address))?;
-        }
+        self.start_polling()?;
         self.spawn(|context| context.poll_catalog())?;
         self.spawn(|context| context.record_history())
     }
 
-    fn start_polling(self: &Arc<Self>, servers: Range<u32>) -> io::Result<()> {
-        for id in servers {
+    /// Starts the threads of the servers that have none.
+    fn start_polling(self: &Arc<Self>) -> io::Result<()> {
+        let mut results = self.results.lock();
+        let new = results.polled_servers..results.present.config().n();
+        results.polled_servers = new.start.max(new.end);
+        drop(results);
+        for id in new {
+            self.spawn(move |context| context.poll_snapshotter(id))?;
             self.spawn(move |context| context.poll_server(id))?;
             // Only servers without replicas have a pager.
             if self.present().config().replicas() == 1 {
@@ -156,6 +156,13 @@ impl MonitorContext {
 
     fn present(&self) -> Arc<PresentServers> {
         Arc::clone(&self.results.lock().present)
+    }
+
+    /// The list, as soon as it has server `id`.
+    fn wait_for_server(&self, id: u32) -> Arc<PresentServers> {
+        let mut results = self.results.lock();
+        self.polled.wait_while(&mut results, |results| id >= results.present.config().n());
+        Arc::clone(&results.present)
     }
 
     fn cluster(&self) -> Cluster {
@@ -177,15 +184,16 @@ impl MonitorContext {
 
     fn poll_server(self: &Arc<Self>, id: u32) {
         loop {
-            let present = self.present();
+            let present = self.wait_for_server(id);
             let reply = request_activity(&present, id);
             let reply = self.results.lock().check_cluster(id, reply);
             // The list comes first, because a viewer waits only for the replies of known servers.
             if reply.as_ref().is_ok_and(|reply| votes(&reply.status)) && self.is_list_due() {
-                self.renew_list(&present, id);
+                self.renew_list(&present);
+                self.renew_topology(id);
             }
             self.store(|results| {
-                let server = &mut results.servers[id as usize];
+                let Some(server) = results.servers.get_mut(id as usize) else { return false };
                 let (state, problems) = (server.state_word(), server.problem_kinds());
                 let is_first = server.is_new();
                 server.update(present.cluster().address(id), slices(&present), reply);
@@ -210,29 +218,30 @@ impl MonitorContext {
         is_due
     }
 
-    /// Asks a voter for the present servers, and starts to poll the added ones. A later call repeats a failed request.
-    fn renew_list(self: &Arc<Self>, known: &Arc<PresentServers>, voter: u32) {
-        let Ok(report) = known.cluster().members_known_to(voter) else { return };
-        let consensus = known.cluster().consensus(voter).ok();
+    /// Asks a server that has replied for the voters, and takes the zones from the list.
+    fn renew_topology(&self, server: u32) {
+        let present = self.present();
+        let consensus = present.cluster().consensus(server).ok();
         self.store(|results| {
             let before = results.topology.clone();
-            results.topology = before.clone().with_reports(Some(&report), consensus);
+            results.topology = before.clone().with_reports(present.cluster().known_members().as_ref(), consensus);
             results.topology != before
         });
-        let Some(present) = known.renewed(&report) else { return };
-        let Ok(cluster) = Cluster::connect(present.config()) else { return };
-        // A new client has the addresses from before all moves.
-        present.cluster().update_addresses();
-        let added = known.config().n()..present.config().n();
+    }
 
+    /// Asks for the present servers, and starts to poll the added ones. A later call repeats a failed request.
+    fn renew_list(self: &Arc<Self>, known: &Arc<PresentServers>) {
+        let Some(present) = known.renewed() else { return };
         let mut results = self.results.lock();
         if !Arc::ptr_eq(&results.present, known) {
             // Another thread has renewed the list meanwhile.
             return;
         }
-        results.set_present(present, cluster);
+        results.set_present(present);
         drop(results);
-        if let Err(error) = self.start_polling(added) {
+        // The other client may stay idle until all addresses that it knows are gone.
+        let _ = self.cluster().renew_servers();
+        if let Err(error) = self.start_polling() {
             tracing::warn!("cannot start a thread that polls an added server: {error}: start this process again");
         }
     }
@@ -240,21 +249,26 @@ impl MonitorContext {
     fn poll_mappings(&self, id: u32) {
         loop {
             self.wait_for_viewer();
-            let ranges = MappedRange::join(self.present().cluster().mappings(id).unwrap_or_default().mappings);
+            let ranges =
+                MappedRange::join(self.wait_for_server(id).cluster().mappings(id).unwrap_or_default().mappings);
             self.results.lock().mapped.insert(id, ranges);
             thread::sleep(FRAME);
         }
     }
 
-    fn poll_snapshotter(&self, id: u32, address: &str) {
+    fn poll_snapshotter(&self, id: u32) {
         // Time of the last list, and the process with its number of snapshots at that time.
         let mut listed: Option<(Instant, (u32, u64))> = None;
         loop {
             self.wait_for_viewer();
-            let present = self.present();
+            let present = self.wait_for_server(id);
+            let Some(address) = &present.config().servers()[id as usize].snapshot else {
+                thread::sleep(POLL_INTERVAL);
+                continue;
+            };
             let status = mcomp_snapshot::snapshotter_status(present.config(), id).map_err(NoStatus::from);
             let progress = status.as_ref().ok().map(|status| (status.pid, status.ok));
-            let process = ProcessStatus { id, address: address.to_owned(), status };
+            let process = ProcessStatus { id, address: address.to_string(), status };
             self.store(|results| {
                 let before = results.snapshotters.insert(id, process.clone());
                 before.is_none_or(|before| without_ages(before) != without_ages(process))
@@ -277,8 +291,6 @@ impl MonitorContext {
             self.wait_for_viewer();
             let applied = self.results.lock().servers.iter().filter_map(WatchedServer::applied).max();
             if applied.is_none() || applied != fetched_at {
-                // The move of a server is an entry of the log too.
-                self.present().cluster().update_addresses();
                 let fetched = Catalog::fetch(&self.cluster()).ok();
                 fetched_at = applied.filter(|_| fetched.is_some());
                 let count = fetched.as_ref().map_or(0, |catalog| catalog.allocations.len());

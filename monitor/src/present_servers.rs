@@ -1,55 +1,39 @@
-//! The present servers of a cluster: those of mcomp.cfg, and those that were added since it was written.
-//!
-//! A server that votes knows the added ones. They have no snapshot process here, because only mcomp.cfg has its address.
+//! The present servers of a cluster, with a client of them. The client keeps the list; this is its copy as a configuration.
 
-use std::collections::BTreeMap;
-use std::path::PathBuf;
 use std::time::Duration;
 
-use mcomp_client::meta::MembersReport;
 use mcomp_client::{Cluster, Error, Options, ServerStatus};
-use mcomp_config::{Config, HostPort};
+use mcomp_config::Config;
 
 use crate::health::votes;
 use crate::process::{NoStatus, ProcessStatus};
 use crate::topology::Topology;
 
-/// List of the present servers, with a client of all of them. It never shrinks.
-#[derive(Debug)]
+/// mcomp.cfg with the servers that a client knows.
+#[derive(Clone, Debug)]
 pub struct PresentServers {
     /// mcomp.cfg as it was read.
     listed: Config,
     config: Config,
     cluster: Cluster,
-    /// Time limit for the reply of a server.
-    timeout: Duration,
-}
-
-/// The cluster has a server without a valid address.
-#[derive(Debug, thiserror::Error)]
-#[error("the address of server {server} is unknown: add the server to {}", path.display())]
-pub struct UnknownAddress {
-    server: u32,
-    path: PathBuf,
 }
 
 impl PresentServers {
-    /// Asks the servers of mcomp.cfg for the added ones. Without a reply, the list is that of mcomp.cfg.
+    /// Asks the servers of mcomp.cfg for the list. Without a reply, the list is that of mcomp.cfg.
     pub fn find(config: &Config) -> Result<PresentServers, Error> {
-        let mut present = PresentServers::listed(config, config.client().timeout)?;
-        present.request_statuses();
-        Ok(present)
+        let listed = PresentServers::listed(config, config.client().timeout)?;
+        Ok(listed.renewed().unwrap_or(listed))
     }
 
     /// Begins with the servers of mcomp.cfg, and sends nothing. `timeout` limits the wait for each later reply.
     pub fn listed(config: &Config, timeout: Duration) -> Result<PresentServers, Error> {
         let cluster = Cluster::with_options(Options { timeout, ..Options::from_config(config) })?;
-        Ok(PresentServers { timeout, ..PresentServers::with_client(config, cluster) })
+        Ok(PresentServers::with_client(config, cluster))
     }
 
-    /// Begins with the servers of mcomp.cfg, and with an existing client of them.
+    /// Begins with the servers that an existing client knows.
     pub(crate) fn with_client(config: &Config, cluster: Cluster) -> PresentServers {
-        PresentServers { listed: config.clone(), config: config.clone(), cluster, timeout: config.client().timeout }
+        PresentServers { listed: config.clone(), config: cluster.config_with_servers(config), cluster }
     }
 
     /// mcomp.cfg with these servers.
@@ -64,12 +48,20 @@ impl PresentServers {
 
     /// Renews the list, and returns the status of each server on it.
     pub fn request_statuses(&mut self) -> Vec<ProcessStatus<ServerStatus>> {
-        let servers = request_from_servers(&self.cluster);
-        let mut voters = servers.iter().filter(|server| server.status.as_ref().is_ok_and(votes));
-        let report = voters.find_map(|voter| self.cluster.members_known_to(voter.id).ok());
-        let Some(renewed) = report.and_then(|report| self.renewed(&report)) else { return servers };
-        *self = renewed;
-        request_from_servers(&self.cluster)
+        let mut statuses = self.cluster.statuses();
+        if statuses.iter().any(Result::is_ok) {
+            // The records also have the snapshot processes and the zones. Without a reply, the old list stays.
+            let _ = self.cluster.renew_servers();
+        }
+        self.config = self.cluster.config_with_servers(&self.listed);
+        statuses.truncate(self.config.n() as usize);
+        statuses.extend((statuses.len() as u32..self.config.n()).map(|id| self.cluster.status(id)));
+        let process = |(id, status): (u32, Result<ServerStatus, Error>)| ProcessStatus {
+            id,
+            address: self.cluster.address(id),
+            status: status.map_err(NoStatus::from),
+        };
+        (0..).zip(statuses).map(process).collect()
     }
 
     /// Asks for the zones and the voters. `servers` has the replies of [`PresentServers::request_statuses`].
@@ -86,41 +78,15 @@ impl PresentServers {
     }
 
     /// The same servers, with the keys and settings of a reloaded mcomp.cfg.
-    pub(crate) fn reloaded(&self, listed: &Config) -> Result<PresentServers, Error> {
-        let reloaded = PresentServers::listed(&listed.with_servers_of(&self.config), self.timeout)?;
+    pub(crate) fn reloaded(&self, listed: &Config, timeout: Duration) -> Result<PresentServers, Error> {
+        let reloaded = PresentServers::listed(&listed.with_servers_of(&self.config), timeout)?;
         Ok(PresentServers { listed: listed.clone(), ..reloaded })
     }
 
-    /// The list according to the report of a voter, if it has changed.
-    pub(crate) fn renewed(&self, report: &MembersReport) -> Option<PresentServers> {
-        let config = with_present_servers(&self.listed, report).ok()?;
-        // A voter may lag behind the one that sent the last report.
-        if config.n() < self.config.n() || config.servers() == self.config.servers() {
-            return None;
-        }
-        let renewed = PresentServers::listed(&config, self.timeout).ok()?;
-        Some(PresentServers { listed: self.listed.clone(), ..renewed })
+    /// Asks for the list, and returns it if it has changed.
+    pub(crate) fn renewed(&self) -> Option<PresentServers> {
+        self.cluster.renew_servers().ok()?;
+        let config = self.cluster.config_with_servers(&self.listed);
+        (config.servers() != self.config.servers()).then(|| PresentServers { config, ..self.clone() })
     }
-}
-
-/// mcomp.cfg with exactly the servers of a report.
-pub fn with_present_servers(config: &Config, report: &MembersReport) -> Result<Config, UnknownAddress> {
-    let n = report.shape.servers();
-    let mut addresses: BTreeMap<u32, HostPort> = BTreeMap::new();
-    for server in config.n()..n {
-        let address = report.added.get(&server).and_then(|address| address.parse().ok());
-        let address = address.ok_or_else(|| UnknownAddress { server, path: config.path().to_owned() })?;
-        addresses.insert(server, address);
-    }
-    Ok(config.with_servers(n, &addresses))
-}
-
-fn request_from_servers(cluster: &Cluster) -> Vec<ProcessStatus<ServerStatus>> {
-    let servers = (0..).zip(cluster.statuses());
-    let process = |(id, status): (u32, Result<ServerStatus, Error>)| ProcessStatus {
-        id,
-        address: cluster.address(id),
-        status: status.map_err(NoStatus::from),
-    };
-    servers.map(process).collect()
 }

@@ -33,6 +33,8 @@ pub(crate) struct PollResults {
     pub(crate) present: Arc<PresentServers>,
     /// Time of the last request for the list of servers.
     pub(crate) present_requested: Option<Instant>,
+    /// Number of servers that have threads. Those of a removed server wait for its return.
+    pub(crate) polled_servers: u32,
     /// A second client of these servers, with the time limit of mcomp.cfg.
     pub(crate) cluster: Cluster,
     pub(crate) servers: Vec<WatchedServer>,
@@ -57,6 +59,7 @@ impl PollResults {
             topology: Topology::listed(present.config()),
             present: Arc::new(present),
             present_requested: None,
+            polled_servers: 0,
             cluster,
             servers: Vec::new(),
             snapshotters: BTreeMap::new(),
@@ -70,10 +73,15 @@ impl PollResults {
         results
     }
 
-    /// Replaces the list of servers. The results of the known servers stay.
-    pub(crate) fn set_present(&mut self, present: PresentServers, cluster: Cluster) {
+    /// Replaces the list of servers. The results of the remaining servers stay.
+    pub(crate) fn set_present(&mut self, present: PresentServers) {
+        let config = present.config();
+        let has_process = |id: &u32| config.server(*id).is_ok_and(|server| server.snapshot.is_some());
+        self.servers.truncate(config.n() as usize);
+        self.snapshotters.retain(|id, _| has_process(id));
+        self.snapshots.retain(|id, _| has_process(id));
+        self.mapped.retain(|id, _| *id < config.n());
         self.present = Arc::new(present);
-        self.cluster = cluster;
         self.watch_new_servers();
         self.version += 1;
     }
@@ -91,7 +99,8 @@ impl PollResults {
         server: u32,
         reply: Result<(Activity, Option<u64>), Error>,
     ) -> Result<Activity, Error> {
-        self.servers[server as usize].cluster_id = reply.as_ref().ok().and_then(|(_, cluster_id)| *cluster_id);
+        let Some(watched) = self.servers.get_mut(server as usize) else { return Ok(reply?.0) };
+        watched.cluster_id = reply.as_ref().ok().and_then(|(_, cluster_id)| *cluster_id);
         let ids: Vec<Option<u64>> = self.servers.iter().map(|server| server.cluster_id).collect();
         self.present.cluster().check_cluster_id(server, &ids)?;
         Ok(reply?.0)
@@ -103,11 +112,12 @@ impl PollResults {
 
     /// Whether a reply is due without which the picture may be wrong.
     pub(crate) fn is_outdated(&self) -> bool {
-        let has_all_snapshotters = self.snapshotters.len() == snapshotters(self.present.config()).count();
+        let has_all_snapshotters =
+            snapshotters(self.present.config()).all(|(id, _)| self.snapshotters.contains_key(&id));
         !has_all_snapshotters || self.servers.iter().any(WatchedServer::is_outdated)
     }
 
-    /// Status of each snapshot process of mcomp.cfg, also of those that have not replied yet.
+    /// Status of each snapshot process, also of those that have not replied yet.
     pub(crate) fn snapshotter_statuses(&self) -> Vec<ProcessStatus<SnapshotterStatus>> {
         let status = |(id, address): (u32, &HostPort)| {
             self.snapshotters.get(&id).cloned().unwrap_or_else(|| {

@@ -27,7 +27,7 @@ pub struct ClusterStatus {
     pub replicas: u32,
     /// All servers, by id.
     pub servers: Vec<ProcessStatus<ServerStatus>>,
-    /// Snapshot processes of mcomp.cfg.
+    /// Snapshot processes of these servers.
     pub snapshotters: Vec<ProcessStatus<SnapshotterStatus>>,
     /// Zones and voters.
     #[serde(skip)]
@@ -38,15 +38,19 @@ pub struct ClusterStatus {
 }
 
 impl ClusterStatus {
-    /// Requests the status of all processes at the same time, also of servers that mcomp.cfg does not list yet.
+    /// Requests the status of all processes at the same time, whatever servers mcomp.cfg lists.
     pub fn request(config: &Config, cluster: &Cluster) -> ClusterStatus {
         let mut present = PresentServers::with_client(config, cluster.clone());
-        let (servers, snapshotters) = thread::scope(|scope| {
-            let snapshotters = scope.spawn(|| request_from_snapshotters(config));
+        let known = present.config().clone();
+        let (servers, mut replies) = thread::scope(|scope| {
+            let snapshotters = scope.spawn(|| request_from_snapshotters(&known));
             let servers = present.request_statuses();
             (servers, snapshotters.join().expect("a status request does not panic"))
         });
-        ClusterStatus::new(present.config(), present.request_topology(&servers), servers, snapshotters)
+        if !snapshotters(&known).eq(snapshotters(present.config())) {
+            replies = request_from_snapshotters(present.config());
+        }
+        ClusterStatus::new(present.config(), present.request_topology(&servers), servers, replies)
     }
 
     /// Status without replies, because the wrong configuration `error` prevents all requests.

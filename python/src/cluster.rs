@@ -7,9 +7,9 @@ use std::sync::Arc;
 use mcomp_client::meta::{self, AllocationSpec, Fence, Replaces};
 use mcomp_client::{
     AccumulateOp, AtomicOp, BatchOutcome, Cluster as Client, ElementType, Error, Grade, Options, Outcome,
-    RenewedSession, Session, Signal, Status,
+    RenewedSession, Session, Signal, Status, ask_seeds,
 };
-use mcomp_config::{Config, Search};
+use mcomp_config::{Config, HostPort, Search, parse_seeds};
 use pyo3::IntoPyObjectExt;
 use pyo3::exceptions::{PyRuntimeWarning, PyValueError};
 use pyo3::prelude::*;
@@ -32,7 +32,7 @@ pub(crate) struct Cluster {
     /// Name of the cluster.
     #[pyo3(get)]
     name: String,
-    /// Path of its mcomp.cfg.
+    /// Absolute path of its mcomp.cfg, or `seeds:` and its seeds.
     #[pyo3(get)]
     config: PathBuf,
     /// Number of the fencing token that requests carry, if any.
@@ -156,15 +156,23 @@ fn named<T: Copy + ToString>(all: &[T], name: &str) -> PyResult<T> {
 
 #[pymethods]
 impl Cluster {
-    /// Finds and reads mcomp.cfg. The first call that needs a server connects to it.
+    /// Reads mcomp.cfg, or asks the seeds, which are separated by commas. The first call that needs a server connects to it.
     #[new]
-    fn new(py: Python<'_>, config: Option<PathBuf>, timeout: Option<f64>, pager_program: PathBuf) -> PyResult<Cluster> {
+    fn new(
+        py: Python<'_>,
+        config: Option<PathBuf>,
+        seeds: Option<&str>,
+        timeout: Option<f64>,
+        pager_program: PathBuf,
+    ) -> PyResult<Cluster> {
+        let seeds = seeds.map(parse_seeds).transpose().map_err(|error| PyValueError::new_err(error.to_string()))?;
         let config = py
-            .detach(|| Config::load(&Search::of_process(config)))
+            .detach(|| Config::of_client(seeds.unwrap_or_default(), &Search::of_process(config)))
             .map_err(|error| exception(py, "config", Outcome::Fail, &error.to_string()))?;
         for file in config.distrusted() {
             PyErr::warn(py, &py.get_type::<PyRuntimeWarning>(), &CString::new(file.to_string())?, 1)?;
         }
+        let config = call(py, || ask_seeds(config, &cancellation()))?;
         let mut options = Options::from_config(&config);
         options.cancellation = cancellation();
         options.pager_program = pager_program;
@@ -172,7 +180,10 @@ impl Cluster {
             options.timeout = duration(timeout)?;
         }
         let client = call(py, || Client::with_options(options))?;
-        let path = std::path::absolute(config.path())?;
+        let path = match Vec::from_iter(config.seeds().iter().map(HostPort::as_str)).join(",") {
+            seeds if seeds.is_empty() => std::path::absolute(config.path())?,
+            seeds => format!("seeds:{seeds}").into(),
+        };
         let session = Arc::new(RenewedSession::new(client.clone()));
         let name = config.name().to_owned();
         Ok(Cluster { client, settings: Arc::new(config), name, config: path, fence: None, session })
@@ -184,15 +195,19 @@ impl Cluster {
         Ok(Cluster { client, ..self.clone() })
     }
 
-    /// Size of the address space, or of the allocation of a handle.
+    /// Present size of the address space, or size of the allocation of a handle.
     #[getter]
-    fn size(&self) -> u64 {
-        self.client.size()
+    fn size(&self, py: Python<'_>) -> PyResult<u64> {
+        if self.client.allocation().is_some() {
+            Ok(self.client.size())
+        } else {
+            call(py, || self.client.present_size())
+        }
     }
 
     /// The server and the bytes of each part, for rows that are divided among `servers`; none stands for all.
     fn split_rows(&self, py: Python<'_>, rows: u64, row_bytes: u64, servers: Vec<u32>) -> PyResult<Vec<(u32, u64)>> {
-        call(py, || mcomp_client::split_rows(self.client.space(), rows, row_bytes, &servers))
+        call(py, || self.client.split_rows(rows, row_bytes, &servers))
     }
 
     /// The home server of each shard, and the offset at which it ends.
@@ -274,7 +289,8 @@ impl Cluster {
     #[pyo3(signature = (is_read_only, addr=0, length=None))]
     fn map(&self, py: Python<'_>, is_read_only: bool, addr: u64, length: Option<u64>) -> PyResult<Mapping> {
         let map_range = if is_read_only { Client::map_range_read_only } else { Client::map_range };
-        let mapping = self.access(py, |client| map_range(client, addr, length.unwrap_or(client.size())))?;
+        let mapping =
+            self.access(py, |client| map_range(client, addr, length.map_or_else(|| client.present_size(), Ok)?))?;
         // The warning may raise, and the drop must release the interpreter lock then.
         let (grade, mapping) = (mapping.grade(), Mapping::new(mapping));
         if let (Grade::Plain, Some(limit)) = (grade, grade.limit()) {

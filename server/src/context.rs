@@ -1,6 +1,5 @@
 //! State that all threads of a server share.
 
-use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant, SystemTime};
@@ -11,10 +10,11 @@ use mcomp_net::tls::Tls;
 use mcomp_net::{AcceptError, Watchdog, WatchdogLimits};
 use mcomp_pager::{LeaseRules, Pager};
 use mcomp_shm::{MemoryState, ReplicaState, SavedMemory, Segment};
-use mcomp_wire::control::{Hello, Launch, address_checksum, features};
+use mcomp_wire::control::{Hello, Introduction, Launch, features};
+use mcomp_wire::members::address_checksum;
 use mcomp_wire::meta::Fence;
 use mcomp_wire::sentences::{Mismatch, Sides};
-use mcomp_wire::{ClusterSize, Generation, Header, NewMemory, ReplicaPlacement, Request, Role, Space, Status, flags};
+use mcomp_wire::{ClusterSize, Generation, Header, NewMemory, ReplicaPlacement, Request, Space, Status, flags};
 use parking_lot::{Condvar, Mutex};
 
 use crate::buffers::Budget;
@@ -70,10 +70,12 @@ pub(crate) struct ServerContext {
     pub(crate) space: Space,
     /// Number of replicas of each block.
     replica_count: u32,
-    /// Checksum of the addresses in mcomp.cfg.
+    /// Checksum of the addresses of the servers in `space`.
     pub(crate) address_checksum: u32,
-    /// Numbers of servers that clients may believe in: their mcomp.cfg may be older or newer.
-    servers: RangeInclusive<u32>,
+    /// Address of this process in the list of servers.
+    address: String,
+    /// Number of servers, with one that is being added.
+    servers: u32,
     /// The certificate, and the address for which it must be valid.
     pub(crate) certificate: Option<(Tls, String)>,
     pub(crate) launch: Launch,
@@ -201,8 +203,9 @@ impl ServerContext {
             saved: SavedMemory::beside(&config.metadata_file(options.id)),
             space,
             replica_count: config.replicas(),
-            address_checksum: address_checksum(&addresses),
-            servers: members.first_servers()..=members.shape.servers(),
+            address_checksum: address_checksum(&addresses[..space.n() as usize]),
+            address: addresses[id as usize].clone(),
+            servers: members.shape.servers(),
             certificate,
             launch: launch::describe(config),
             has_caught_up: AtomicBool::new(false),
@@ -273,24 +276,26 @@ impl ServerContext {
 
     /// The first difference between `hello` and this server.
     fn mismatch(&self, hello: &Hello) -> Option<Mismatch> {
+        let is_seed = hello.features & features::SEED != 0;
+        if is_seed && hello.cluster.is_empty() {
+            return None;
+        }
         if hello.cluster != self.cluster {
             return Some(Mismatch::Cluster(Sides { process: self.cluster.clone(), client: hello.cluster.clone() }));
         }
-        if hello.server != self.id {
+        if hello.server != self.id && !is_seed {
             return Some(Mismatch::Server(Sides { process: self.id, client: hello.server }));
         }
         if let Some(client) = features::replicas(hello.features).filter(|replicas| *replicas != self.replica_count) {
             return Some(Mismatch::Replicas(Sides { process: self.replica_count, client }));
         }
-        let n = Sides { process: *self.servers.end(), client: hello.n };
-        let k = Sides { process: self.space.k(), client: hello.k };
-        // A node works on the whole memory, so it must know all servers.
-        let accepts_n = match hello.role {
-            _ if hello.n == 0 => true,
-            Role::Node => !n.differ(),
-            _ => self.servers.contains(&hello.n),
-        };
-        (!accepts_n || k.differ()).then_some(Mismatch::Space { n, k })
+        Some(Sides { process: self.space.k(), client: hello.k }).filter(Sides::differ).map(Mismatch::Size)
+    }
+
+    /// The values that this server tells as a seed.
+    pub(crate) fn introduction(&self) -> Introduction {
+        let (cluster, address) = (self.cluster.clone(), self.address.clone());
+        Introduction { cluster, k: self.space.k(), replicas: self.replica_count, address }
     }
 
     /// Checks whether a data request may be executed now. The connection must have begun its activity before, so that a
@@ -365,7 +370,7 @@ impl ServerContext {
 
     /// Number of servers.
     pub(crate) fn servers(&self) -> u32 {
-        *self.servers.end()
+        self.servers
     }
 
     /// Counts a rejected connection, and returns the message for the client.

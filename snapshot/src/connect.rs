@@ -27,7 +27,14 @@ pub(crate) fn connect(
     name: &str,
 ) -> Result<Connection, SnapshotError> {
     let to_error = |error| SnapshotError::connect(name, error);
-    connect_with(config, address, (server, config.n()), role, timeouts(config), &Cancellation::default(), to_error)
+    let cancellation = Cancellation::default();
+    match connect_with(config, address, (server, config.n()), role, timeouts(config), &cancellation, to_error) {
+        // A server has no limit for the connections of nodes. So it is busy only while it stops.
+        Err(SnapshotError::Rejected { name, status: Status::Busy, message }) if role == Role::Node => {
+            Err(SnapshotError::Rejected { name, status: Status::Stopping, message })
+        }
+        connected => connected,
+    }
 }
 
 /// Connects to server `id`, which may know another number of servers.
@@ -99,7 +106,7 @@ pub(crate) fn snapshot_address(config: &Config, id: u32) -> Result<String, Snaps
     match &entry.snapshot {
         Some(address) => Ok(address.to_string()),
         None => Err(SnapshotError::Config(format!(
-            "server {id} has no snapshot process in mcomp.cfg: add `snapshot = \"host:port\"` to its [[server]]"
+            "server {id} has no snapshot process: add `snapshot = \"host:port\"` to its [[server]] in its mcomp.cfg"
         ))),
     }
 }

@@ -272,6 +272,8 @@ impl SnapshotError {
             SnapshotError::File(FileError::Io { .. }) => Status::LocalIo,
             SnapshotError::File(_) => Status::BadData,
             SnapshotError::Thread(_) => Status::Busy,
+            // A server without a snapshot process.
+            SnapshotError::Config(_) => Status::Unavailable,
             _ => Status::Internal,
         }
     }
@@ -279,8 +281,8 @@ impl SnapshotError {
 
 fn rejected_exit_code(status: Status) -> u8 {
     match status {
-        Status::Busy | Status::StaleEpoch | Status::Restoring | Status::CutAborted => 75,
-        Status::Unavailable | Status::MemoryLost => 69,
+        Status::Busy | Status::StaleEpoch | Status::Restoring | Status::CutAborted | Status::Moved => 75,
+        Status::Unavailable | Status::Stopping | Status::MemoryLost => 69,
         Status::Full => 73,
         Status::LocalIo => 74,
         Status::BadData | Status::Torn | Status::Checksum => 65,

@@ -15,6 +15,7 @@ use crate::connect::file_keys;
 use crate::file::{
     Chain, FileError, FileKeys, Folder, Meta, ProgressFn, SnapshotEntry, SnapshotFile, Unsigned, authenticate,
 };
+use crate::members::present;
 use crate::newest::{Choice, Mandate, NoChoice, Place, Survey};
 use crate::peer_folder::{folder_of_peer, own_folder};
 use crate::restore::{Restore, RestoreOptions, no_majority};
@@ -50,6 +51,7 @@ impl Latest {
         progress: ProgressFn<'_>,
     ) -> Result<Latest, SnapshotError> {
         use_object_store(config);
+        let config = &present(config);
         let cluster = Cluster::with_options(Options { role: Role::Admin, ..Options::from_config(config) })?;
         let mandate = if skips_unavailable { Mandate::SkipUnavailable } else { Mandate::Operator };
         let mut searches = 1;

@@ -1,18 +1,20 @@
 //! The master: makes snapshots one at a time, and removes old ones.
 //!
-//! If servers were too slow to release a cut in time, the master tries another cut at once, a few times. Any other
-//! error aborts the snapshot: its file is removed, the servers are informed, and the next snapshot starts from the
-//! beginning.
+//! If servers were too slow to release a cut in time, the master tries another cut at once, a few times. It also repeats a
+//! snapshot that has met the restart or the move of a server. Any other error aborts the snapshot: its file is removed,
+//! the servers are informed, and the next snapshot starts from the beginning.
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
 
 use jiff::Timestamp;
 use mcomp_client::{Cluster, Options};
 use mcomp_config::Config;
-use mcomp_wire::Role;
+use mcomp_net::Cancellation;
 use mcomp_wire::control::{ListedSnapshot, SnapshotCollect, SnapshotCreated, SnapshotProgress};
 use mcomp_wire::lineage::{MadeSnapshot, Position, SnapshotEvent, SnapshotRecords};
+use mcomp_wire::{Role, Status};
 use uuid::Uuid;
 
 use crate::SnapshotError;
@@ -24,12 +26,15 @@ use crate::file::{
     SavedTable, ServerRecord, SnapshotEntry, SnapshotFile, SnapshotState, SnapshotWriter, newest_lost,
 };
 use crate::gather::{CopyStream, write_snapshot};
-use crate::members::present;
+use crate::members::Members;
 use crate::peer_folder::own_folder;
 use crate::stats::{SnapshotQueue, SnapshotStats};
 
 /// Maximum number of cuts for one snapshot, if servers are too slow or too many allocations change.
 const MAX_CUTS: u32 = 4;
+
+/// Delay before a snapshot is repeated because a server restarts.
+const RESTART_DELAY: Duration = Duration::from_millis(100);
 
 /// Size of the incremental files of a chain that never needs a new full file.
 const MIN_CHAIN_BYTES: u64 = 16 << 20;
@@ -54,14 +59,20 @@ pub(crate) enum SnapshotRequest {
 /// Master of the snapshots of a cluster.
 #[derive(Debug)]
 pub(crate) struct Master {
-    config: Config,
+    members: Members,
     queue: SnapshotQueue,
     stopping: AtomicBool,
 }
 
 impl Master {
     pub(crate) fn new(config: Config) -> Master {
-        Master { config, queue: SnapshotQueue::default(), stopping: AtomicBool::new(false) }
+        let members = Members::new(&config, Role::Node, &Cancellation::default());
+        Master { members, queue: SnapshotQueue::default(), stopping: AtomicBool::new(false) }
+    }
+
+    /// mcomp.cfg with the present servers.
+    pub(crate) fn present(&self) -> Config {
+        self.members.present()
     }
 
     /// Aborts the snapshot in progress.
@@ -79,8 +90,7 @@ impl Master {
     ) -> Result<SnapshotCreated, SnapshotError> {
         let _guard = self.queue.take().ok_or_else(SnapshotError::queue_full)?;
         stats.began();
-        let attempt = SnapshotAttempt { config: present(&self.config), request, stopping: &self.stopping };
-        let created = attempt.run(progress);
+        let created = self.outlast_restarts(request, progress);
         match &created {
             Ok(created) => {
                 stats.published(created);
@@ -98,6 +108,32 @@ impl Master {
             }
         }
         created
+    }
+
+    /// Repeats a snapshot that has met the restart or the move of a server, for up to the timeout of a client.
+    fn outlast_restarts(
+        &self,
+        request: SnapshotRequest,
+        progress: &mut (dyn FnMut(SnapshotProgress) + Send),
+    ) -> Result<SnapshotCreated, SnapshotError> {
+        let mut restart_began = None;
+        loop {
+            let attempt = SnapshotAttempt { config: self.present(), request, stopping: &self.stopping };
+            let error = match attempt.run(progress) {
+                Err(error) if !self.stopping.load(Ordering::Relaxed) => error,
+                ended => return ended,
+            };
+            let is_leaving = matches!(error.status(), Status::Stopping | Status::Moved);
+            let has_changed = || self.present().servers() != attempt.config.servers();
+            let is_still_away = restart_began.is_some() && matches!(error.status(), Status::Unavailable | Status::Busy);
+            let is_passing = is_leaving || is_still_away || error.status() == Status::WrongCluster && has_changed();
+            if !is_passing
+                || restart_began.get_or_insert_with(Instant::now).elapsed() >= attempt.config.client().timeout
+            {
+                return Err(error);
+            }
+            std::thread::sleep(RESTART_DELAY);
+        }
     }
 }
 

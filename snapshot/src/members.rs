@@ -1,48 +1,47 @@
-//! The servers and snapshot processes of the cluster at present. `mcomp member add` may have added some since this process
-//! started, and a process that has failed is replaced by another one.
+//! The present servers and snapshot processes, from the records of the cluster, and the process that is in charge.
 
-use std::collections::BTreeMap;
-use std::path::PathBuf;
+use std::sync::OnceLock;
 
-use mcomp_config::{Config, HostPort, Search};
+use mcomp_client::{Cluster, Options};
+use mcomp_config::Config;
+use mcomp_net::Cancellation;
 use mcomp_wire::control::SnapshotterStatus;
-use mcomp_wire::meta::{MembersReport, Query, QueryResult};
 use mcomp_wire::{Kind, Role};
 
 use crate::SnapshotError;
 use crate::connect::{connect_any_size, connect_snapshot_process};
 
-/// mcomp.cfg with the present servers. Servers that this process does not know are read from the file again. Without a
-/// reply of any server, the number of servers is that of the start.
+/// Source of mcomp.cfg with the present servers. It remembers them, so it outlasts the moves of all servers of the file.
+#[derive(Debug)]
+pub(crate) struct Members {
+    listed: Config,
+    options: Options,
+    /// `None` if the keys cannot be read. The next connection reports that.
+    cluster: OnceLock<Option<Cluster>>,
+}
+
+impl Members {
+    pub(crate) fn new(listed: &Config, role: Role, cancellation: &Cancellation) -> Members {
+        let options = Options { role, cancellation: cancellation.clone(), ..Options::from_config(listed) };
+        Members { listed: listed.clone(), options, cluster: OnceLock::new() }
+    }
+
+    /// mcomp.cfg with the present servers. Without a reply, they are the last known ones.
+    pub(crate) fn present(&self) -> Config {
+        let cluster = self.cluster.get_or_init(|| Cluster::with_options(self.options.clone()).ok());
+        let Some(cluster) = cluster else { return self.listed.clone() };
+        if let Err(error) = cluster.renew_servers() {
+            tracing::debug!(%error, "no list of servers");
+            // A new cluster may have replaced the old one.
+            cluster.reconnect();
+        }
+        cluster.config_with_servers(&self.listed)
+    }
+}
+
+/// [`Members::present`] for one command of an admin.
 pub(crate) fn present(config: &Config) -> Config {
-    let Some(report) = (0..config.n()).find_map(|id| request_members(config, id)) else { return config.clone() };
-    let servers = report.shape.servers();
-    let listed = listed_again(config).filter(|listed| listed.n() >= servers.min(config.n()));
-    let config = listed.map_or_else(|| config.clone(), |listed| config.with_servers_of(&listed));
-    let address = |id: u32| Some((id, report.added.get(&id)?.parse().ok()?));
-    let added: BTreeMap<u32, HostPort> = (config.n()..servers).filter_map(address).collect();
-    if added.len() < servers.saturating_sub(config.n()) as usize {
-        // The servers reject the cut, and say that mcomp.cfg is too old.
-        return config;
-    }
-    config.with_servers(servers, &added)
-}
-
-/// The membership as one server knows it, which needs no Raft leader.
-fn request_members(config: &Config, id: u32) -> Option<MembersReport> {
-    let mut connection = connect_any_size(config, id).ok()?;
-    match connection.call(Kind::Query, &Query::LocalMembers) {
-        Ok(QueryResult::Members(report)) if report.shape.is_sound() => Some(report),
-        _ => None,
-    }
-}
-
-/// The file of `config` as it is now, if it still describes this cluster.
-fn listed_again(config: &Config) -> Option<Config> {
-    let listed = Config::load(&Search::of_process(Some(PathBuf::from(config.path()))));
-    let error =
-        |error: &_| tracing::debug!(%error, "mcomp.cfg cannot be read again: its servers are those of the start");
-    listed.inspect_err(error).ok().filter(|listed| (listed.name(), listed.k()) == (config.name(), config.k()))
+    Members::new(config, Role::Admin, &Cancellation::default()).present()
 }
 
 /// Ids of the snapshot processes in the order in which they make snapshots: the master, then the others.
@@ -52,9 +51,11 @@ pub(crate) fn order(config: &Config) -> impl Iterator<Item = u32> {
 }
 
 /// Status of the first process that responds, of those before the process of server `id`. Without one, this process makes
-/// the scheduled snapshots.
-pub(crate) fn superior(config: &Config, id: u32) -> Option<SnapshotterStatus> {
-    order(config).take_while(|other| *other != id).find_map(|other| request_status(config, other).ok())
+/// the scheduled snapshots. It comes last if its server has left the address in `listed`.
+pub(crate) fn superior(listed: &Config, present: &Config, id: u32) -> Option<SnapshotterStatus> {
+    let snapshot_address = |config: &Config| config.server(id).ok()?.snapshot.clone();
+    let has_left = snapshot_address(listed) != snapshot_address(present);
+    order(present).take_while(|other| *other != id || has_left).find_map(|other| request_status(present, other).ok())
 }
 
 /// Id of the cluster, as server `id` names it.

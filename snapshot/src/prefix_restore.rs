@@ -122,8 +122,9 @@ impl<'a> PrefixRestore<'a> {
     fn allocate(&self, session: &Session, label: &(String, String)) -> Result<Vec<Allocation>, Error> {
         let labels = vec![label.clone(), (EPHEMERAL.0.to_owned(), EPHEMERAL.1.to_owned())];
         let mut silent = BTreeSet::new();
+        let n = session.cluster().present_space()?.n();
         let allocate = |item: &Item<'_>| {
-            let parts = self.placement(item.saved, session.cluster().space().n());
+            let parts = self.placement(item.saved, n);
             let spec = AllocationSpec { size: item.saved.size, labels: labels.clone(), parts, ..Default::default() };
             allocate_in_place(session, spec, &mut silent)
         };

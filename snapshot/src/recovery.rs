@@ -20,7 +20,6 @@ use parking_lot::Mutex;
 
 use crate::SnapshotError;
 use crate::latest::{Latest, Location, Search};
-use crate::members::present;
 use crate::newest::{DOUBT_TIME, Mandate, NoChoice, Patience};
 use crate::restore::{RestoreOptions, RestorePlan, count_with};
 
@@ -79,10 +78,9 @@ impl<'a> Recovery<'a> {
         }
     }
 
-    /// Checks the servers, and restores if that is due. Returns the time until the next check.
+    /// Checks the servers of `config`, and restores if that is due. Returns the time until the next check.
     pub(crate) fn check(&mut self, config: &Config) -> Duration {
-        let config = present(config);
-        let max_delay = match self.lost_cluster(&config).map(|cluster| self.restore(&config, &cluster)) {
+        let max_delay = match self.lost_cluster(config).map(|cluster| self.restore(config, &cluster)) {
             None | Some(Ok(true)) => {
                 self.silent.clear();
                 self.obstacle = None;

@@ -8,7 +8,7 @@ use mcomp_wire::{Kind, Role};
 
 use crate::SnapshotError;
 use crate::connect::{connect_cancellable, connect_snapshot_process, keyring};
-use crate::members::order;
+use crate::members::{Members, order};
 
 /// Makes the master create a snapshot, and waits for it. If the master does not respond, the next snapshot process makes
 /// it.
@@ -36,7 +36,8 @@ pub fn create_cancellable(
     cancellation: &Cancellation,
     progress: &mut dyn FnMut(SnapshotProgress),
 ) -> Result<(String, SnapshotCreated), SnapshotError> {
-    let (name, mut connection) = connect_master(config, cancellation)?;
+    let present = Members::new(config, Role::Admin, cancellation).present();
+    let (name, mut connection) = connect_master(&present, cancellation)?;
     let failed = |error| SnapshotError::call(&name, error);
     // Another snapshot may be in progress first. Each ends by its own time limit.
     let timeout = config.snapshot().time_limit * 2;

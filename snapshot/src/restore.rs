@@ -28,6 +28,7 @@ use crate::SnapshotError;
 use crate::connect::file_keys;
 use crate::cut_coordinator::next_epoch;
 use crate::file::{Chain, FileError, Mac, Marks, MemoryRun, RunContents, Unsigned};
+use crate::members::present;
 
 /// Runs of memory that are read ahead of the one being sent. Each has at most 1 MiB.
 const AHEAD: usize = 2;
@@ -131,7 +132,7 @@ impl Restore {
         chain.authenticate(file_keys(config)?.as_ref(), options.unsigned)?;
         chain.verify(progress)?;
         // This is only advice, so a folder that cannot be listed is no error.
-        Restore::of_verified(config, chain, options, |chain| chain.newest().newest_unmarked().ok().flatten())
+        Restore::of_verified(&present(config), chain, options, |chain| chain.newest().newest_unmarked().ok().flatten())
     }
 
     /// Like [`Restore::prepare_with`], for a chain whose chunks are verified. `find_unmarked` is called if it has marks.
@@ -211,8 +212,8 @@ impl Restore {
         progress: &mut dyn FnMut(u64, u64),
     ) -> Result<Restored, SnapshotError> {
         let began = Instant::now();
-        let mut options = Options::from_config(&self.config);
-        options.role = Role::Admin;
+        // The plan is for these servers. If the cluster has another number by now, they reject the restore.
+        let options = Options { role: Role::Admin, has_fixed_servers: true, ..Options::from_config(&self.config) };
         let cluster = Cluster::with_options(options)?;
         let allocations =
             self.chain.newest().allocation_table()?.unwrap_or_default().into_iter().map(Allocation::from).collect();

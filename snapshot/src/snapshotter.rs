@@ -206,7 +206,7 @@ impl SnapshotterContext {
 
     /// Makes a snapshot every `every`, from start to start, unless another process is in charge.
     fn keep_schedule(&self, every: Duration) {
-        let Service { config, id, schedule, stats, .. } = &*self.service;
+        let Service { config, id, schedule, stats, master, .. } = &*self.service;
         let mut retry_delay = FIRST_DELAY;
         // Start of the last snapshot of this schedule.
         let mut last: Option<Instant> = None;
@@ -215,7 +215,7 @@ impl SnapshotterContext {
         self.pause(FIRST_DELAY.min(every));
         while !self.is_stopping() {
             knows_cluster = knows_cluster || learn_cluster();
-            if let Some(status) = superior(config, *id) {
+            if let Some(status) = superior(config, &master.present(), *id) {
                 // No later snapshot of this process would replace it.
                 stats.forget_error();
                 let due_in = every.saturating_sub(Duration::from_millis(status.unsaved_ms));
@@ -251,7 +251,7 @@ impl SnapshotterContext {
     fn restore_on_loss(&self) {
         let mut recovery = Recovery::new(&self.service.recovery);
         while !self.is_stopping() {
-            self.pause(recovery.check(&self.service.config));
+            self.pause(recovery.check(&self.service.master.present()));
         }
     }
 

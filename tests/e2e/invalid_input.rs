@@ -178,7 +178,6 @@ fn a_handshake_for_another_server_is_rejected() {
             ("4294967295", Hello { server: u32::MAX, ..good.clone() }),
             ("131072", Hello { k: 2 * K, ..good.clone() }),
             ("18446744073709551615", Hello { k: u64::MAX, ..good.clone() }),
-            ("3", Hello { n: 3, ..good.clone() }),
         ];
         for (value, hello) in wrong {
             let rejected = Peer::try_open(&tcp(cluster, 0), &hello).expect_err("another mcomp.cfg");

@@ -85,13 +85,13 @@ fn only_shared_memory_needs_unsafe_code() {
 const MODULES: &[(&str, &str)] = &[
     (
         "crates/wire",
-        "lineage members printable | cure kind limits sentences space status | header placement problem request | chunk corrections meta replica zones | \
+        "lineage members printable | cure kind limits sentences space status | header placement problem request | codec | chunk corrections meta replica zones | \
          mapping | control",
     ),
     (
         "crates/config",
         "ownership quantity search store suggest | duration keys size | origin | error | endpoint | scalar | config | draft identity raw \
-         reload | consistency file | check | load",
+         reload | consistency file | check | load | seeds",
     ),
     (
         "crates/meta",
@@ -131,9 +131,9 @@ const MODULES: &[(&str, &str)] = &[
     ),
     (
         "client",
-        "error handle health lock reconnect_epoch retry_ids scattered staging | layout options request segment | connection credentials plan | \
-         metadata_pool pool | added_servers pipeline same_cluster | servers transfer | cluster | atomics copy dedicated \
-         metadata pager place placement range_io read replicated status stream vectored wait | accumulate barrier batch map \
+        "health | records | error handle lock reconnect_epoch retry_ids scattered staging | layout options request segment | connection \
+         credentials plan | connector | seed | server_list | metadata_pool pool | pipeline | servers transfer | cluster | atomics copy dedicated \
+         members metadata pager place placement range_io read replicated status stream vectored wait | accumulate barrier batch map \
          overlap signal | release",
     ),
     (

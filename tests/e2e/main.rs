@@ -120,6 +120,9 @@ mod owners;
 /// The command `mcomp secret`.
 mod secret;
 
+/// Seeds and old files in place of the present mcomp.cfg.
+mod seeds;
+
 /// Signatures of snapshot files.
 mod snapshot_signatures;
 

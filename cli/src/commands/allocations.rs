@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use mcomp_client::meta::{Allocation, AllocationSpec, Owner, is_plain_name};
-use mcomp_client::split_rows;
 use mcomp_config::{format_duration, format_size};
 use mcomp_monitor::{ClusterHealth, Installation, PresentServers, Topology};
 use mcomp_wire::ProblemKind::{MemoryLost, Restoring};
@@ -29,7 +28,7 @@ pub(crate) fn alloc(globals: &Globals, args: AllocArgs) -> anyhow::Result<Exit> 
     }
     let cluster = globals.cluster()?;
     let parts = match split.or(server.map(|server| vec![server])) {
-        Some(servers) if size > 0 => split_rows(cluster.space(), size, 1, &servers)?,
+        Some(servers) if size > 0 => cluster.split_rows(size, 1, &servers)?,
         _ => Vec::new(),
     };
     let session = globals.session(&cluster)?;

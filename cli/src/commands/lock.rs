@@ -22,8 +22,9 @@ const LOCK_TIMEOUT_MAX: Duration = Duration::from_secs(86_400);
 const REPLY_TIMEOUT_MIN: Duration = Duration::from_secs(1);
 
 pub(crate) fn run(globals: &Globals, args: &LockArgs) -> anyhow::Result<Exit> {
-    let for_requests =
-        Globals { timeout: globals.timeout.map(|timeout| timeout.max(REPLY_TIMEOUT_MIN)), ..globals.clone() };
+    let timeout = globals.timeout.map(|timeout| timeout.max(REPLY_TIMEOUT_MIN));
+    let of_seeds = globals.of_seeds.clone().filter(|_| timeout == globals.timeout);
+    let for_requests = Globals { timeout, of_seeds, ..globals.clone() }.with_seeds()?;
     let session = Arc::new(for_requests.session(&for_requests.cluster()?)?);
     let wait = globals.timeout.unwrap_or(LOCK_TIMEOUT_MAX);
     let waiting = Arc::downgrade(&session);

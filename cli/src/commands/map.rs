@@ -198,10 +198,9 @@ fn top(globals: &Globals, survey: &Survey) -> anyhow::Result<()> {
 }
 
 fn accept_loss(globals: &Globals) -> anyhow::Result<()> {
-    let present = PresentServers::find(&globals.config()?)?;
-    let cluster = Cluster::with_options(Options { role: Role::Admin, ..Options::from_config(present.config()) })?;
+    let cluster = Cluster::with_options(Options { role: Role::Admin, ..Options::from_config(&globals.config()?) })?;
     let (mut blocks, mut machines) = (0, BTreeSet::new());
-    for server in 0..cluster.space().n() {
+    for server in 0..cluster.present_space()?.n() {
         let writers = cluster.mappings(server)?.pagers.into_iter().filter(|pager| pager.marked_blocks > 0);
         let accepted = cluster.accept_lost_blocks(server)?;
         blocks += accepted;

@@ -1,27 +1,27 @@
 //! `mcomp member`: lists, moves and adds servers, and accepts the loss of memory.
 
 mod add;
+mod ls;
 
-use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use mcomp_client::meta::{Member, MembersReport};
+use mcomp_client::meta::MembersReport;
 use mcomp_client::{Cluster, Error, Options, Role, ServerStatus};
 use mcomp_config::{Config, HostPort};
-use mcomp_monitor::{UNREACHABLE, with_present_servers};
+use mcomp_monitor::UNREACHABLE;
 use serde_json::json;
 
 use crate::exit::{CliError, Exit};
 use crate::flags::{MemberArgs, MemberCommand};
 use crate::globals::Globals;
-use crate::output::{self, progress, table};
+use crate::output::{self, progress};
 
 /// Time between two status requests while a change is in progress.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 pub(crate) fn run(globals: &Globals, args: &MemberArgs) -> anyhow::Result<Exit> {
     match &args.command {
-        MemberCommand::Ls => ls(globals),
+        MemberCommand::Ls => ls::ls(globals),
         MemberCommand::Replace { id, address, no_wait } => replace(globals, *id, address, *no_wait),
         MemberCommand::Add { address, no_wait } => add::add(globals, address, *no_wait),
         MemberCommand::AcceptLoss { id } => accept_loss(globals, *id),
@@ -37,66 +37,10 @@ fn accept_loss(globals: &Globals, id: u32) -> anyhow::Result<Exit> {
     Ok(Exit::DONE)
 }
 
-fn ls(globals: &Globals) -> anyhow::Result<Exit> {
-    let config = globals.config()?;
-    let (cluster, report) = connect(&config)?;
-    let states: Vec<String> = cluster.statuses().into_iter().map(|status| state(status.ok())).collect();
-    let adding = (report.shape.step > 0).then_some(report.shape.n);
-    let config = with_present_servers(&config, &report)?;
-    let rows = (0..config.n()).zip(&states).map(|(id, state)| {
-        let member = report.members.get(&id);
-        let moves_to = report.next(id).map(|(_, address)| address);
-        (id, address_of(&config, &report, id), member, state, moves_to)
-    });
-    if globals.json {
-        let members = rows.map(|(id, address, member, state, moves_to)| {
-            json!({
-                "server": id,
-                "address": address,
-                "state": state,
-                "incarnation": member.map(|member| member.incarnation),
-                "segment_id": member.map(|member| member.memory.to_string()),
-                "lost_memory": member.map(|member| member.lost_memory),
-                "moves_to": moves_to,
-            })
-        });
-        let members: Vec<_> = members.collect();
-        let (epoch, replicas) = (report.epoch, config.replicas());
-        output::json(&json!({
-            "outcome": "ok", "epoch": epoch, "replicas": replicas, "members": members, "adding": adding,
-        }))?;
-        return Ok(Exit::DONE);
-    }
-    if config.replicas() == 1 {
-        globals.note("this cluster has no replicas: each block is on one server");
-    }
-    let headers = ["SERVER", "ADDRESS", "STATE", "INCARNATION", "SEGMENT ID"];
-    let rows = rows.map(|(id, address, member, state, moves_to)| {
-        let show = |field: fn(&Member) -> String| member.map_or_else(|| "-".to_owned(), field);
-        let incarnation = show(|member| member.incarnation.to_string());
-        let segment_id = show(|member| member.memory.to_string());
-        let state = moves_to.map_or_else(|| state.clone(), |to| format!("{state}, moving to {to}"));
-        let state = if adding == Some(id) { format!("{state}, being added") } else { state };
-        vec![id.to_string(), address, state, incarnation, segment_id]
-    });
-    output::line(table(&headers, rows))?;
-    Ok(Exit::DONE)
-}
-
-/// A client of all servers, and the membership. mcomp.cfg may list fewer servers, or one that is not added yet.
+/// A client of all servers, and the membership.
 fn connect(config: &Config) -> anyhow::Result<(Cluster, MembersReport)> {
-    let mut cluster = admin(config)?;
-    let report = match cluster.members() {
-        // The last server of mcomp.cfg may not be added yet.
-        Err(error) if config.n() > config.replicas() => {
-            cluster = admin(&config.with_servers(config.n() - 1, &BTreeMap::new()))?;
-            cluster.members().map_err(|_| error)?
-        }
-        report => report?,
-    };
-    if report.shape.servers() != cluster.space().n() {
-        cluster = admin(&with_present_servers(config, &report)?)?;
-    }
+    let cluster = admin(config)?;
+    let report = cluster.members()?;
     Ok((cluster, report))
 }
 
@@ -127,7 +71,7 @@ fn replace(globals: &Globals, id: u32, address: &HostPort, no_wait: bool) -> any
         return Err(CliError::usage(text).into());
     }
     let (cluster, report) = connect(&config)?;
-    let config = with_present_servers(&config, &report)?;
+    let config = cluster.config_with_servers(&config);
     config.server(id)?;
     let owner = (0..config.n()).find(|other| *other != id && address_of(&config, &report, *other) == address.as_str());
     if let Some(other) = owner {
@@ -207,7 +151,6 @@ fn wait(
 ) -> anyhow::Result<bool> {
     let (mut bar, mut timer) = (progress::share(globals), StallTimer::new(globals));
     loop {
-        cluster.update_addresses();
         let report = cluster.members()?;
         let has_moved = report.next(id).is_none();
         let status = if has_moved { cluster.status(id).ok() } else { None };

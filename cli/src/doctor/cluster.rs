@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use mcomp_config::{Config, HostPort, format_size};
+use mcomp_config::{Config, HostPort, ServerEntry, format_size};
 use mcomp_monitor::{ClusterProblem, NoStatus, unavailable};
 use mcomp_shm::SegmentProbe;
 use mcomp_wire::sentences::Mismatch;
@@ -32,9 +32,33 @@ pub(super) fn check_config(environment: &Environment) -> Vec<Finding> {
     let (n, k, size) = (config.n(), format_size(config.k()), format_size(config.space()));
     let valid = format!("cluster {} of {n} x {k} = {size} is valid", config.name());
     let mut findings = vec![Finding::ok(CONFIG, config.path().display(), valid), local_servers(environment)];
+    findings.extend(other_members(environment));
     findings.extend(unknown_hosts(config));
     findings.extend(mixed_loopback(config));
     findings
+}
+
+/// Servers of mcomp.cfg that the cluster does not have at their addresses. The file still works, because it only has seeds.
+fn other_members(environment: &Environment) -> Option<Finding> {
+    let Environment { config, members, flags, .. } = environment;
+    let is_member = |(id, listed): &(usize, &ServerEntry)| members.get(*id).is_some_and(|at| *at == listed.address);
+    let (id, listed) = config.servers().iter().enumerate().find(|server| !is_member(server))?;
+    let (subject, address) = (config.path().display(), &listed.address);
+    Some(match members.get(id) {
+        Some(present) => {
+            let what = format!("server {id} has moved from {address} to {present}");
+            Finding::warn(CONFIG, subject, what, format!("correct [[server]] in {}", shell_quoted(config.path())))
+        }
+        None => {
+            let what = format!("it lists {} servers, and the cluster has {id}", config.n());
+            Finding::warn(
+                CONFIG,
+                subject,
+                what,
+                format!("start server {id}; then run `mcomp member add {address} {flags}`"),
+            )
+        }
+    })
 }
 
 fn local_servers(environment: &Environment) -> Finding {
@@ -196,7 +220,6 @@ fn is_wrong_cluster(error: &NoStatus) -> bool {
 /// Describes the process that should be `role`. None if it belongs to another cluster.
 fn describe(role: Role, mismatch: &Mismatch) -> Option<String> {
     let other_process = format!("another process of this cluster, not {role}");
-    let size = |n: u32, k: u64| format!("{} x {}", count(n as usize, "server"), format_size(k));
     let (theirs, ours) = match mismatch {
         Mismatch::Cluster(_) => return None,
         Mismatch::Snapshotter { cluster, .. } if cluster.differ() => return None,
@@ -205,8 +228,7 @@ fn describe(role: Role, mismatch: &Mismatch) -> Option<String> {
         Mismatch::Replicas(replicas) => {
             (count(replicas.process as usize, "replica"), count(replicas.client as usize, "replica"))
         }
-        Mismatch::Space { n, k } => (size(n.process, k.process), size(n.client, k.client)),
-        Mismatch::Snapshotter { k, .. } => {
+        Mismatch::Size(k) | Mismatch::Snapshotter { k, .. } => {
             (format!("k = {}", format_size(k.process)), format!("k = {}", format_size(k.client)))
         }
     };
@@ -214,15 +236,11 @@ fn describe(role: Role, mismatch: &Mismatch) -> Option<String> {
 }
 
 fn difference_fix(environment: &Environment, role: Role, mismatch: &Mismatch) -> String {
-    let (config, flags) = (&environment.config, &environment.flags);
+    let config = &environment.config;
     // If the servers accept this file, the file is right, and only the snapshot process has an old one.
     let servers_reject =
         environment.status.servers.iter().any(|server| server.status.as_ref().is_err_and(is_wrong_cluster));
     match (role, mismatch) {
-        (Role::Server(_), Mismatch::Space { n, k }) if !k.differ() && n.process < config.n() => {
-            let (new, address) = (n.process, &config.servers()[n.process as usize].address);
-            format!("start server {new}; then run `mcomp member add {address} {flags}`")
-        }
         (Role::Snapshotter(id), Mismatch::Snapshotter { id: ids, .. }) if !ids.differ() && !servers_reject => {
             format!("stop that process; then run `{}`", environment.start_command(ClusterProcess::Snapshotter(id)))
         }

@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 
 use mcomp_client::Cluster;
-use mcomp_config::{Config, ServerEntry};
+use mcomp_config::{Config, HostPort, ServerEntry};
 use mcomp_monitor::{ClusterStatus, Installation};
 use mcomp_net::auth::{Keyring, SecretError};
 use mcomp_server::segment_spec;
@@ -15,6 +15,8 @@ use mcomp_wire::{ClusterProcess, Role};
 #[derive(Debug)]
 pub(super) struct Environment {
     pub(super) config: Config,
+    /// Addresses of the present servers. Without a reply, they are those of `config`.
+    pub(super) members: Vec<HostPort>,
     /// Servers of the configuration that belong to this machine, sorted by id. Empty for a guest.
     pub(super) locals: Vec<Local>,
     /// Whether servers of this machine run with another user or with more keys. Then this process is only their client, and
@@ -70,14 +72,17 @@ impl Environment {
         is_local: impl Fn(SocketAddr) -> bool,
     ) -> anyhow::Result<Environment> {
         let secret = config.secret_file().map(Keyring::load).transpose();
+        let mut present = config.clone();
         let status = match &secret {
-            Ok(_) => request_status(&config)?,
+            Ok(_) => request_status(&config, &mut present)?,
             // Without the secret, all processes would reject the requests.
             Err(error) => ClusterStatus::not_sent(&config, &error.to_string()),
         };
+        let members = present.servers().iter().map(|server| server.address.clone()).collect();
         let segments = list(config.name()).map_err(|error| error.to_string());
         let installation = Installation::new(&config, &status.servers);
-        let local_ids = config.server_ids_local(is_local);
+        let mut local_ids = config.server_ids_local(is_local);
+        local_ids.retain(|id| present.server(*id).is_ok_and(|at| at.address == config.servers()[*id as usize].address));
         let runs_here = local_ids.iter().any(|id| status.servers[*id as usize].status.is_ok());
         let is_client = secret.iter().flatten().any(|keyring| keyring.of(Role::Node).next().is_none());
         let is_guest = runs_here && (is_client || installation.other_user().is_some());
@@ -102,7 +107,19 @@ impl Environment {
             Ok((folder, entries))
         });
         let flags = installation.flags();
-        Ok(Environment { config, locals, is_guest, installation, secret, status, segments, snapshots, flags, verbose })
+        Ok(Environment {
+            config,
+            members,
+            locals,
+            is_guest,
+            installation,
+            secret,
+            status,
+            segments,
+            snapshots,
+            flags,
+            verbose,
+        })
     }
 
     /// The server with this id, if it belongs to this machine.
@@ -132,9 +149,14 @@ impl Environment {
 }
 
 /// Requests the status of all processes. An invalid certificate prevents the requests, and is reported by its own check.
-fn request_status(config: &Config) -> Result<ClusterStatus, mcomp_client::Error> {
+/// `present` gets the servers of the status.
+fn request_status(config: &Config, present: &mut Config) -> Result<ClusterStatus, mcomp_client::Error> {
     match Cluster::connect(config) {
-        Ok(cluster) => Ok(ClusterStatus::request(config, &cluster)),
+        Ok(cluster) => {
+            let status = ClusterStatus::request(config, &cluster);
+            *present = cluster.config_with_servers(config);
+            Ok(status)
+        }
         Err(error) if config.tls().is_some() => Ok(ClusterStatus::not_sent(config, &error.to_string())),
         Err(error) => Err(error),
     }

@@ -19,9 +19,10 @@ pub(crate) struct MemberArgs {
 /// Subcommands of `mcomp member`.
 #[derive(Clone, Debug, Subcommand)]
 pub(crate) enum MemberCommand {
-    /// List servers with state, incarnation and segment id
+    /// List servers with address, state, zone, role and disk
     #[command(after_help = "\
-A server that lost its memory returns with a higher incarnation. The other servers then rebuild its blocks.
+Any server can tell the list, also without a leader. A voter takes part in the decisions of the metadata, and a learner \
+only receives them. A server that lost its memory returns with a higher incarnation. The other servers then rebuild its blocks.
 
 Examples:
   mcomp member ls
@@ -53,8 +54,8 @@ Examples:
     /// Add a server at the end of the address space
     #[command(after_help = "\
 Add the server to the end of mcomp.cfg, raise `n`, and start `mcomp server` there; then run this command. With replicas, \
-blocks move to the new server before the address space grows. Servers restart briefly at each step. Clients with the old \
-mcomp.cfg keep working. Restart the snapshot processes with the new one, because snapshots and restores need it.
+blocks move to the new server before the address space grows. Servers restart briefly at each step. Only the new \
+server needs the new mcomp.cfg: running programs, snapshot processes and this command get the list from the cluster.
 
 With --timeout, the command exits with 1 if nothing changes for that time. The committed change remains.
 

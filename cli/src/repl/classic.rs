@@ -53,7 +53,7 @@ fn open_for_file(cluster: &Cluster, place: &AddressArg, len: Option<u64>) -> any
 /// Opens the bytes of a dump. An address stands for the whole allocation that contains it.
 fn open_for_dump(cluster: &Cluster, place: &AddressArg) -> Result<OpenPlace, Error> {
     let AddressArg::Addr(addr) = *place else { return place.open(cluster, None) };
-    if addr >= cluster.size() {
+    if addr >= cluster.size() && addr >= cluster.present_size()? {
         // The read returns the error.
         return place.open(cluster, Some(DUMP_LEN));
     }

@@ -6,6 +6,7 @@ use std::process::Command;
 use std::sync::mpsc::Sender;
 use std::thread;
 
+use mcomp_config::SEEDS_VARIABLE;
 use rustix::process::{Pid, Signal, getpgid, getpgrp, kill_process};
 use signal_hook::consts::{SIGALRM, SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2};
 use signal_hook::iterator::SignalsInfo;
@@ -38,8 +39,8 @@ pub(super) fn run(globals: &Globals, creator: &mut Creator, words: &[OsString]) 
     let config = creator.start()?;
     let (program, arguments) = words.split_first().expect("a command is required");
     let mut command = Command::new(program);
-    // A fencing token belongs to another cluster.
-    command.args(arguments).env("MCOMP_CONFIG", config).env_remove("MCOMP_FENCE");
+    // A fencing token or a seed belongs to another cluster.
+    command.args(arguments).env("MCOMP_CONFIG", config).env_remove("MCOMP_FENCE").env_remove(SEEDS_VARIABLE);
     if std::env::var_os("MCOMP_PROGRAM").is_none() {
         command.env("MCOMP_PROGRAM", crate::arguments::executable()?);
     }

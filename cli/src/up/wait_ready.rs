@@ -1,6 +1,5 @@
 //! Waits until servers are ready, as they report it themselves.
 
-use std::collections::BTreeMap;
 use std::sync::mpsc::{TryRecvError, channel};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -121,13 +120,11 @@ fn wait_for(config: &Config, servers: &[u32]) -> ClusterReadiness {
 fn check(config: &Config, servers: &[u32]) -> Result<ClusterReadiness, String> {
     let cluster = client(config).map_err(|error| error.to_string())?;
     for &id in servers {
-        let status = match cluster.status(id) {
-            Ok(status) => status,
-            Err(error @ Error::WrongCluster { .. }) => {
-                return present_servers(config).map(ClusterReadiness::Smaller).ok_or_else(|| error.to_string());
-            }
-            Err(error) => return Err(error.to_string()),
-        };
+        let status = cluster.status(id).map_err(|error| error.to_string())?;
+        if status.cluster_size.servers() < config.n() {
+            cluster.members().map_err(|error| error.to_string())?;
+            return Ok(ClusterReadiness::Smaller(status.cluster_size.servers()));
+        }
         if let Some(problem) = status.problems.iter().find(|problem| problem.kind.prevents_ready()) {
             let cure = Installation::new(config, &[]).adapt(&problem.cure, id);
             let text = format!("server {id}, {}: {}: {cure}", problem.kind.word(), problem.text);
@@ -143,13 +140,7 @@ fn check(config: &Config, servers: &[u32]) -> Result<ClusterReadiness, String> {
     Ok(ClusterReadiness::Ready)
 }
 
-/// Number of servers of the cluster, if they are the first ones of mcomp.cfg.
-fn present_servers(config: &Config) -> Option<u32> {
-    let is_present =
-        |n: &u32| client(&config.with_servers(*n, &BTreeMap::new())).is_ok_and(|cluster| cluster.members().is_ok());
-    (config.replicas()..config.n()).rev().find(is_present)
-}
-
+/// A client of the processes that mcomp.cfg lists, whether they are members or not.
 fn client(config: &Config) -> Result<Cluster, Error> {
-    Cluster::with_options(Options { timeout: REPLY_TIMEOUT, ..Options::from_config(config) })
+    Cluster::with_options(Options { timeout: REPLY_TIMEOUT, has_fixed_servers: true, ..Options::from_config(config) })
 }

@@ -10,7 +10,7 @@ use super::{Session, TIMEOUT};
 use crate::cluster::immutable;
 use crate::handle::{Handle, is_immutable};
 use crate::layout::Located;
-use crate::{Cluster, Error, Outcome};
+use crate::{Cause, Cluster, Error, Outcome};
 
 /// Time in which a server must make allocated memory ready before the allocation avoids the server. Zeroing has its own time.
 const SERVER_TIMEOUT: Duration = Duration::from_secs(1);
@@ -238,7 +238,7 @@ impl Cluster {
     /// Waits until every server of an allocation has made its memory ready, and notes that in the allocation. Returns the
     /// server that failed.
     pub(super) fn await_memory(&self, allocation: &mut Allocation, patience: Patience) -> Result<(), (u32, Error)> {
-        let servers = allocation.servers(self.space().k());
+        let servers = allocation.servers(self.k());
         self.check_listed(allocation).map_err(|error| (servers[servers.len() - 1], error))?;
         if allocation.ready_at == 0 {
             return Ok(());
@@ -256,7 +256,7 @@ impl Cluster {
     /// Waits until a range of a handle is ready. The other servers of its allocation may be down.
     #[cold]
     pub(crate) fn await_range(&self, handle: &Handle, range: Located<'_>) -> Result<(), Error> {
-        for part in range.pieces(self.space().k()).filter(|part| !handle.is_ready_on(part.server)) {
+        for part in range.pieces(self.k()).filter(|part| !handle.is_ready_on(part.server)) {
             self.await_server(handle.allocation(), part.server, Patience::Full)?;
             self.confirm_zeroing(handle.allocation())?;
             handle.set_ready_on(part.server);
@@ -285,7 +285,7 @@ impl Cluster {
             return Ok(());
         }
         let (began, timeout) = (Instant::now(), self.short_timeout(server));
-        let zeroing = Duration::from_secs(allocation.capacity.min(self.space().k()) / ZEROED_PER_SECOND);
+        let zeroing = Duration::from_secs(allocation.capacity.min(self.k()) / ZEROED_PER_SECOND);
         let ask = |index| self.await_applied(server, AwaitApplied { index, home: None }, timeout + zeroing);
         // Threads share requests only for small allocations, so that none waits for the long zeroing of another.
         let single_flight = &self.metadata_pool().ready[server as usize];
@@ -330,19 +330,27 @@ impl Cluster {
 
     /// Waits until another replica has made the memory of `home` ready. Returns false if none does.
     fn await_other_replica(&self, allocation: &Allocation, home: u32, index: u64) -> bool {
-        let zeroing = Duration::from_secs(allocation.capacity.min(self.space().k()) / ZEROED_PER_SECOND);
+        let zeroing = Duration::from_secs(allocation.capacity.min(self.k()) / ZEROED_PER_SECOND);
         let request = AwaitApplied { index, home: Some(home) };
-        let mut others = self.replicas_to_try(home).into_iter().filter(|server| *server != home);
+        let mut others = self.replicas_to_try(home).into_iter().flatten().filter(|server| *server != home);
         others.any(|server| self.await_applied(server, request.clone(), SERVER_TIMEOUT + zeroing).is_ok())
     }
 
     /// Waits until a server has applied a log entry to its memory.
     pub(super) fn await_applied(&self, server: u32, request: AwaitApplied, timeout: Duration) -> Result<(), Error> {
         let body = control::encode(&request);
-        let deadline = Instant::now() + timeout;
+        let began = Instant::now();
+        let mut deadline = began + timeout;
         loop {
             let timeout = TIMEOUT.min(deadline.saturating_duration_since(Instant::now()));
             match self.call_outside_pool(server, Kind::Await, &body, timeout) {
+                // The time of the server begins after its move.
+                Err(error)
+                    if error.server_cause() == Cause::Moving && began.elapsed() < self.pool(server).timeout() =>
+                {
+                    self.cancellation().sleep(Duration::from_millis(10))?;
+                    deadline = deadline.max(Instant::now() + SERVER_TIMEOUT);
+                }
                 Err(Error::Unavailable(_) | Error::Timeout(_)) if Instant::now() < deadline => {
                     self.cancellation().sleep(Duration::from_millis(20))?;
                 }

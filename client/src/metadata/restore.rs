@@ -52,7 +52,7 @@ impl Cluster {
             index = restore.send(false, part)?;
         }
         // After a loss of memory, the servers first zero all allocations of the log again.
-        restore.await_all(index, Duration::from_secs(self.space().k() / ZEROED_PER_SECOND))?;
+        restore.await_all(index, Duration::from_secs(self.k() / ZEROED_PER_SECOND))?;
         Ok(restore)
     }
 }

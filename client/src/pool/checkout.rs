@@ -7,16 +7,15 @@
 //! Otherwise a busy thread could take it again and again before the waiting thread wakes up.
 
 use std::ops::{Deref, DerefMut};
+use std::sync::Arc;
 use std::sync::atomic::{Ordering, fence};
 use std::time::Instant;
 
-use mcomp_net::ConnectError;
-use mcomp_wire::Status;
 use mcomp_wire::control::features;
 use uuid::Uuid;
 
 use super::thread_cache::IdleConnection;
-use super::{Pool, PoolState};
+use super::{OpenError, Pool, PoolState};
 use crate::Error;
 use crate::connection::SessionConnection;
 use crate::lock::MutexGuard;
@@ -31,15 +30,15 @@ pub(crate) struct PooledConnection<'p> {
     pub(super) inner: Option<Box<IdleConnection>>,
 }
 
-/// Reason for which a connection was not reopened.
-#[derive(Debug)]
-pub(crate) enum ReopenError {
-    /// No process listens there: the process that knew the session has ended.
-    NoListener(Error),
-    /// A later attempt may succeed.
-    TryLater(Error),
-    /// No later attempt can succeed.
-    Permanent(Error),
+/// The way in which a call continues on another connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Reopen {
+    /// With the same session at the same address, because only the process there can know the outcome of a request.
+    SameProcess,
+    /// With the same session at the present address of the server.
+    SameSession,
+    /// With a new session at the present address of the server.
+    NewSession,
 }
 
 impl Pool {
@@ -81,13 +80,16 @@ impl Pool {
     fn open(&self, reconnect_epoch: u32) -> Result<PooledConnection<'_>, Error> {
         // Counts it out again when an error drops it.
         let mut pooled = PooledConnection { pool: self, reconnect_epoch, inner: None };
-        let session = Uuid::new_v4();
-        let opened = self.connect(session, features::PROGRESS | features::NEW_PROGRESS, self.connect_timeout());
-        let socket = opened.map_err(|error| self.not_connected(error))?;
-        self.admit(&socket, reconnect_epoch)?;
-        let connection = SessionConnection::new(socket, session, self.options.timeout);
+        let connection = self.open_session(reconnect_epoch)?;
         pooled.inner = Some(Box::new(IdleConnection { reconnect_epoch, connection }));
         Ok(pooled)
+    }
+
+    fn open_session(&self, reconnect_epoch: u32) -> Result<SessionConnection, OpenError> {
+        let (session, progress) = (Uuid::new_v4(), features::PROGRESS | features::NEW_PROGRESS);
+        let (socket, address) = self.connect(session, progress, self.connect_timeout())?;
+        self.admit(&socket, &address, reconnect_epoch).map_err(OpenError::Permanent)?;
+        Ok(SessionConnection::new(socket, address, session, self.timeout))
     }
 
     /// Returns a clean connection, to the thread cache if possible.
@@ -174,11 +176,11 @@ impl Pool {
         state: &mut MutexGuard<'_, PoolState>,
         reconnect_epoch: u32,
     ) -> Result<Option<Box<IdleConnection>>, Error> {
-        let max = self.options.max_connections;
+        let max = self.options().max_connections;
         if state.available(max) > state.reserved {
             return Ok(state.take_available(max));
         }
-        let timeout = self.options.timeout;
+        let timeout = self.timeout;
         let reserved = self.cancellation().wait(Instant::now() + timeout, |time| {
             self.reserved.wait_for(state, time);
             if let Err(error) = self.check_reconnect_epoch(reconnect_epoch) {
@@ -218,20 +220,22 @@ impl<'p> PooledConnection<'p> {
         self.pool
     }
 
-    /// Reconnects once with the same session, and returns whether the server still has the session's replies.
-    pub(crate) fn reopen(&mut self) -> Result<bool, ReopenError> {
-        let opened = self.pool.connect(self.session(), features::PROGRESS, self.pool.connect_timeout());
-        let socket = opened.map_err(|error| match error {
-            _ if error.has_no_listener() => ReopenError::NoListener(self.pool.not_connected(error)),
-            ConnectError::Unreachable { .. }
-            | ConnectError::Rejected { status: Status::Busy | Status::Stopping, .. } => {
-                ReopenError::TryLater(self.pool.not_connected(error))
+    /// Reconnects once, and returns whether the server still has the session's replies.
+    pub(crate) fn reopen(&mut self, how: Reopen) -> Result<bool, OpenError> {
+        let (pool, session) = (self.pool, self.session());
+        let (socket, address) = match how {
+            Reopen::SameProcess => {
+                (pool.connect_at(self.address(), session, features::PROGRESS)?, Arc::clone(self.address()))
             }
-            error => ReopenError::Permanent(self.pool.not_connected(error)),
-        })?;
-        self.pool.admit(&socket, self.reconnect_epoch).map_err(ReopenError::Permanent)?;
-        let timeout = self.pool.timeout();
-        Ok(self.resume(socket, timeout))
+            Reopen::SameSession => pool.connect(session, features::PROGRESS, pool.connect_timeout())?,
+            Reopen::NewSession => {
+                let new = pool.open_session(self.reconnect_epoch)?;
+                self.replace(new);
+                return Ok(false);
+            }
+        };
+        pool.admit(&socket, &address, self.reconnect_epoch).map_err(OpenError::Permanent)?;
+        Ok(self.resume(socket, address, pool.timeout))
     }
 }
 

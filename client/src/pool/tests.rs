@@ -8,6 +8,7 @@ use mcomp_wire::control::{self, Hello, Welcome};
 use mcomp_wire::{BLOCK_SIZE, Header, Space, flags, limits};
 
 use super::*;
+use crate::connector::Connector;
 
 /// Server that accepts each handshake and nothing else. Stops when it is dropped.
 struct HandshakeServer {
@@ -72,8 +73,7 @@ fn shake_hands(mut stream: Stream) -> Stream {
 fn pool(max: usize) -> (HandshakeServer, Pool) {
     let (server, mut options) = HandshakeServer::start();
     (options.max_connections, options.timeout) = (max, Duration::from_millis(200));
-    let credentials = ClientCredentials::load(&options).unwrap();
-    (server, Pool::new(0, options.servers[0].clone(), Arc::new(options), Arc::new(credentials)))
+    (server, Pool::new(0, Arc::new(ServerList::new(Connector::new(options).unwrap()))))
 }
 
 /// Number of connections in the list, and of all open ones.
@@ -159,15 +159,4 @@ fn the_permit_of_a_broken_connection_is_reserved_too() {
     connection.mark_broken();
     drop(connection);
     assert_eq!((counts(&pool), pool.state.lock().reserved), ((0, 0), 1));
-}
-
-#[test]
-fn an_old_report_does_not_move_a_server_back() {
-    let (_server, pool) = pool(1);
-    let first = pool.address();
-    assert!(!pool.move_to(0, "h:1") && pool.address() == first, "version 0 is the address of mcomp.cfg");
-    assert!(pool.move_to(2, "h:2"));
-    assert!(!pool.move_to(1, "h:1") && !pool.move_to(2, "h:2"));
-    assert_eq!(pool.address(), "h:2");
-    assert!(pool.move_to(3, &first), "a server may return");
 }

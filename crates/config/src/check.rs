@@ -98,6 +98,7 @@ impl Checker {
             passed: Vec::new(),
             typed: std::mem::take(&mut self.raw.typed),
             is_bundle: self.raw.is_bundle,
+            seeds: Vec::new(),
         })
     }
 
@@ -476,7 +477,7 @@ fn log_level(typed: &Scalar) -> Result<(&'static str, Value), String> {
     Ok((level, Value::String(level.into())))
 }
 
-fn is_cluster_name(name: &str) -> bool {
+pub(crate) fn is_cluster_name(name: &str) -> bool {
     let allowed = |b: u8| matches!(b, b'a'..=b'z' | b'0'..=b'9' | b'_' | b'-');
     let begins_well = !name.starts_with(['_', '-']);
     (1..=NAME_LEN_MAX).contains(&name.len()) && name.bytes().all(allowed) && begins_well

@@ -45,6 +45,7 @@ pub struct Config {
     /// Values of the file itself, as they were typed.
     pub(crate) typed: BTreeMap<&'static str, Scalar>,
     pub(crate) is_bundle: bool,
+    pub(crate) seeds: Vec<HostPort>,
 }
 
 /// Addresses of a server and of the snapshot process on its machine.
@@ -294,6 +295,17 @@ impl Config {
     #[must_use]
     pub fn with_servers_of(&self, later: &Config) -> Config {
         Config { servers: later.servers.clone(), ..self.clone() }
+    }
+
+    /// The same with the servers of the cluster's records. The master is server 0 if its server is not among them.
+    ///
+    /// # Panics
+    /// If there are no servers.
+    #[must_use]
+    pub fn with_server_list(&self, servers: Vec<ServerEntry>) -> Config {
+        assert!(!servers.is_empty(), "a cluster has servers");
+        let master = if (self.snapshot.master as usize) < servers.len() { self.snapshot.master } else { 0 };
+        Config { servers, snapshot: SnapshotConfig { master, ..self.snapshot.clone() }, ..self.clone() }
     }
 
     /// Settings of snapshots.

@@ -148,7 +148,8 @@ pub(crate) fn unknown_section(name: &str) -> String {
 }
 
 /// Other variables of mcomp.
-const OTHER_VARIABLES: [&str; 5] = ["MCOMP_CONFIG", "MCOMP_FENCE", "MCOMP_LOG", "MCOMP_PAGER", "MCOMP_PROGRAM"];
+const OTHER_VARIABLES: [&str; 6] =
+    ["MCOMP_CONFIG", "MCOMP_FENCE", "MCOMP_LOG", "MCOMP_PAGER", "MCOMP_PROGRAM", "MCOMP_SEEDS"];
 /// Prefixes of variables for tests.
 const FOREIGN: [&str; 3] = ["MCOMP_TEST_", "MCOMP_MUTANT", "MCOMP_STRETCH_"];
 

@@ -5,13 +5,13 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
+pub use crate::codec::{decode, encode};
 use crate::lineage::Rollback;
 use crate::mapping::PagerReport;
-use crate::{ClusterSize, Malformed, Problem, Role, Supervision};
+use crate::{ClusterSize, Problem, Role, Supervision};
 
 /// Feature bits of [`Hello`] and [`Welcome`].
 pub mod features {
@@ -30,6 +30,9 @@ pub mod features {
     /// Only in the first [`Hello`](super::Hello) of a session: the server makes its progress record. A later record would
     /// hide the parts that were finished before.
     pub const NEW_PROGRESS: u32 = 1 << 6;
+    /// The sender knows only the address, and gets an [`Introduction`](super::Introduction). The server ignores the id in the
+    /// HELLO. After an empty name it also ignores the name, k and the replicas.
+    pub const SEED: u32 = 1 << 7;
     /// Only in [`Hello`](super::Hello): position of the number of replicas in the sender's mcomp.cfg, in three bits. Zero if
     /// the sender does not tell.
     pub const REPLICAS_SHIFT: u32 = 8;
@@ -51,7 +54,7 @@ pub struct Hello {
     pub server: u32,
     /// Bytes of each server in the client's mcomp.cfg.
     pub k: u64,
-    /// Number of servers in the client's mcomp.cfg; 0 skips the check.
+    /// Number of servers that the client knows, or 0. Only requests for the whole memory check it.
     pub n: u32,
     /// Id of the client across connections. Together with the request id it identifies an operation. Nil if the client
     /// never repeats requests.
@@ -120,8 +123,8 @@ pub struct Welcome {
     pub features: u32,
     /// Whether the server still has the stored replies of the session.
     pub resumed: bool,
-    /// With [`features::CLUSTER_ID`], 12 bytes: [`Welcome::cluster_id`], and the [`address_checksum`] of the server's
-    /// mcomp.cfg.
+    /// With [`features::CLUSTER_ID`], 12 bytes: [`Welcome::cluster_id`], and [`Welcome::address_checksum`]. With
+    /// [`features::SEED`], an [`Introduction`] follows.
     pub cluster: Vec<u8>,
 }
 
@@ -132,15 +135,28 @@ impl Welcome {
         Some(u64::from_le_bytes(*self.cluster.first_chunk()?)).filter(|id| *id != 0)
     }
 
-    /// Whether the server's mcomp.cfg lists the addresses that have this [`address_checksum`].
-    pub fn lists_addresses(&self, checksum: u32) -> bool {
-        self.cluster.get(size_of::<u64>()..) == Some(&checksum.to_le_bytes())
+    /// The [`address_checksum`](crate::members::address_checksum) of the server's list, if it tells.
+    pub fn address_checksum(&self) -> Option<u32> {
+        Some(u32::from_le_bytes(*self.cluster.get(size_of::<u64>()..)?.first_chunk()?))
+    }
+
+    /// The reply to [`features::SEED`].
+    pub fn introduction(&self) -> Option<Introduction> {
+        decode(self.cluster.get(size_of::<u64>() + size_of::<u32>()..)?).ok()
     }
 }
 
-/// CRC-32 of the addresses of all servers as mcomp.cfg lists them, encoded as a list of strings.
-pub fn address_checksum(addresses: &[String]) -> u32 {
-    crc32fast::hash(&encode(&addresses))
+/// Values of a server that a client without mcomp.cfg lacks.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Introduction {
+    /// Name of the cluster.
+    pub cluster: String,
+    /// Bytes of each server.
+    pub k: u64,
+    /// Number of replicas of each block.
+    pub replicas: u32,
+    /// Address of this process, as its record has it.
+    pub address: String,
 }
 
 /// Number of random low bits in the id of a cluster. The others are the time of its first start, in milliseconds since 1970.
@@ -640,26 +656,10 @@ pub struct Identify {
     pub token: Uuid,
 }
 
-/// Encodes a control body.
-pub fn encode<T: Serialize>(message: &T) -> Vec<u8> {
-    // Most messages are shorter. A buffer that grows from 0 would be allocated five times.
-    let room = Vec::with_capacity(128);
-    postcard::to_extend(message, room).expect("control messages hold nothing that postcard cannot encode")
-}
-
-/// Decodes a control body. Trailing bytes are an error.
-pub fn decode<T: DeserializeOwned>(body: &[u8]) -> Result<T, Malformed> {
-    match postcard::take_from_bytes(body) {
-        Ok((message, [])) => Ok(message),
-        Ok((_, rest)) => Err(Malformed::Trailing(rest.len())),
-        Err(_) => Err(Malformed::Short),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::Kind;
+    use crate::{Kind, Malformed};
 
     #[test]
     fn golden_hello() {

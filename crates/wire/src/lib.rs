@@ -7,6 +7,7 @@
 //! sockets and deadlines (crate `net`), and the execution of requests (crate `server`).
 
 mod chunk;
+mod codec;
 pub mod control;
 mod corrections;
 mod cure;

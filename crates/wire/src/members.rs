@@ -5,6 +5,11 @@
 
 use serde::{Deserialize, Serialize};
 
+/// CRC-32 of the addresses of the servers in the address space, encoded as a list of strings.
+pub fn address_checksum(addresses: &[String]) -> u32 {
+    crc32fast::hash(&postcard::to_extend(addresses, Vec::new()).expect("strings can be encoded"))
+}
+
 /// Where a server runs.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServerLocation {

@@ -12,8 +12,8 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use crate::lineage::{SnapshotEvent, SnapshotRecords};
-use crate::members::{ListPosition, ServerMove, ServerRecord};
-use crate::{BLOCK_SIZE, ClusterSize, Malformed, control, limits};
+use crate::members::{ListPosition, ServerMove, ServerRecord, address_checksum};
+use crate::{BLOCK_SIZE, ClusterSize, Malformed, codec, limits};
 
 #[cfg(test)]
 mod golden;
@@ -38,11 +38,11 @@ pub struct CommandRequest {
 impl CommandRequest {
     /// Decodes the body of a COMMAND. It may end before the nonce, or before the parts of a [`Command::Allocate`].
     pub fn decode(body: &[u8]) -> Result<CommandRequest, Malformed> {
-        let padded = |zeros: &[u8]| control::decode::<CommandRequest>(&[body, zeros].concat()).ok();
+        let padded = |zeros: &[u8]| codec::decode::<CommandRequest>(&[body, zeros].concat()).ok();
         let is_allocation =
             |request: &CommandRequest| matches!(&request.command, Command::Allocate(spec) if spec.parts.is_empty());
         let completed = || padded(&[0]).or_else(|| padded(&[0, 0]).filter(is_allocation));
-        control::decode(body).or_else(|error| completed().ok_or(error))
+        codec::decode(body).or_else(|error| completed().ok_or(error))
     }
 
     /// The request for a command that belongs to no session.
@@ -754,6 +754,12 @@ pub struct ServerAddress {
 }
 
 impl MembersReport {
+    /// Returns the [`address_checksum`] of this list.
+    pub fn address_checksum(&self) -> u32 {
+        let in_space = self.servers.iter().take(self.shape.n as usize);
+        address_checksum(&in_space.map(|record| record.location.address.clone()).collect::<Vec<_>>())
+    }
+
     /// Returns the number of servers with which the cluster began.
     pub fn first_servers(&self) -> u32 {
         self.shape.servers().saturating_sub(self.added.len() as u32)
@@ -945,7 +951,7 @@ mod tests {
     #[test]
     fn only_the_nonce_and_the_parts_may_be_left_out() {
         let without = |command, count: usize| {
-            let body = control::encode(&CommandRequest::without_session(command));
+            let body = codec::encode(&CommandRequest::without_session(command));
             CommandRequest::decode(&body[..body.len() - count]).ok().map(|request| request.command)
         };
         let allocate = Command::Allocate(AllocationSpec { size: 1, ..AllocationSpec::default() });

@@ -23,13 +23,8 @@ pub enum Mismatch {
     Server(Sides<u32>),
     /// Number of replicas.
     Replicas(Sides<u32>),
-    /// Size of the address space.
-    Space {
-        /// Number of servers.
-        n: Sides<u32>,
-        /// Bytes of each server.
-        k: Sides<u64>,
-    },
+    /// Bytes of each server.
+    Size(Sides<u64>),
     /// Any of the values that a snapshot process compares.
     Snapshotter {
         /// Id of its server.
@@ -61,8 +56,7 @@ impl<T: PartialEq> Sides<T> {
 const CLUSTER: &str = "the cluster's name is \"{}\" here and \"{}\" in the mcomp.cfg of the client";
 const SERVER: &str = "the server's id is {} here and {} in the mcomp.cfg of the client";
 const REPLICAS: &str = "the number of replicas is {} here and {} in the mcomp.cfg of the client";
-const SPACE: &str =
-    "the address space is {} servers of {} bytes here and {} servers of {} bytes in the mcomp.cfg of the client";
+const SIZE: &str = "each server has {} bytes here and {} bytes in the mcomp.cfg of the client";
 const SNAPSHOTTER: &str = "this is snapshot process {} of cluster \"{}\" with {} bytes on each server, but the client \
     expects snapshot process {} of cluster \"{}\" with {} bytes on each server: use the same mcomp.cfg on both sides";
 
@@ -78,8 +72,8 @@ impl Mismatch {
         if let Some([process, client]) = scan(REPLICAS, text) {
             return Some(Mismatch::Replicas(parse(process, client)?));
         }
-        if let Some([n, k, client_n, client_k]) = scan(SPACE, text) {
-            return Some(Mismatch::Space { n: parse(n, client_n)?, k: parse(k, client_k)? });
+        if let Some([process, client]) = scan(SIZE, text) {
+            return Some(Mismatch::Size(parse(process, client)?));
         }
         let [id, cluster, k, client_id, client_cluster, client_k] = scan(SNAPSHOTTER, text)?;
         Some(Mismatch::Snapshotter {
@@ -97,14 +91,7 @@ impl Display for Mismatch {
             Mismatch::Cluster(name) => fill(f, CLUSTER, &[&name.process, &name.client.escape_debug()]),
             Mismatch::Server(id) => fill(f, SERVER, &[&id.process, &id.client]),
             Mismatch::Replicas(count) => fill(f, REPLICAS, &[&count.process, &count.client]),
-            Mismatch::Space { n, k } => {
-                fill(f, SPACE, &[&n.process, &k.process, &n.client, &k.client])?;
-                match (k.differ(), n.client < n.process) {
-                    (true, _) => Ok(()),
-                    (false, true) => f.write_str(": if servers were added, add them to that mcomp.cfg"),
-                    (false, false) => f.write_str(": if a server is new, add it with `mcomp member add`"),
-                }
-            }
+            Mismatch::Size(k) => fill(f, SIZE, &[&k.process, &k.client]),
             Mismatch::Snapshotter { id, cluster, k } => {
                 let name = cluster.client.escape_debug();
                 fill(f, SNAPSHOTTER, &[&id.process, &cluster.process, &k.process, &id.client, &name, &k.client])
@@ -148,14 +135,11 @@ mod tests {
     #[test]
     fn mismatches_are_read_as_they_were_written() {
         let names = || sides("demo".to_owned(), "other".to_owned());
-        let space = |n, k| Mismatch::Space { n: sides(3, n), k: sides(4096, k) };
         for mismatch in [
             Mismatch::Cluster(names()),
             Mismatch::Server(sides(1, 0)),
             Mismatch::Replicas(sides(3, 1)),
-            space(3, 8192),
-            space(2, 4096),
-            space(4, 4096),
+            Mismatch::Size(sides(4096, 8192)),
             Mismatch::Snapshotter { id: sides(0, 1), cluster: names(), k: sides(4096, 8192) },
         ] {
             assert_eq!(Mismatch::find(&format!("server 0 refused: {mismatch}; see above")), Some(mismatch));

@@ -8,8 +8,9 @@
     temps = mcomp.attach("temps")    # in any process on any machine
     row = temps[3, ::2]              # a NumPy array of your own
 
-The functions of this module use the cluster of `$MCOMP_CONFIG` (also a bundle), `./mcomp.cfg` or `mcomp join`. For another one,
-`connect` returns a `Cluster` with the same methods. `scratch` starts a cluster for a `with` block.
+The functions of this module use the cluster of `$MCOMP_SEEDS`, `$MCOMP_CONFIG` (also a bundle), `./mcomp.cfg` or
+`mcomp join`. For another one, `connect` returns a `Cluster` with the same methods. `scratch` starts a cluster for a
+`with` block.
 """
 
 from __future__ import annotations
@@ -57,12 +58,18 @@ atexit.register(_copies.release)
 os.register_at_fork(after_in_child=_mappings.renew_after_fork)
 
 
-def connect(config: str | os.PathLike[str] | None = None, *, timeout: float | None = None) -> Cluster:
+def connect(
+    config: str | os.PathLike[str] | None = None,
+    *,
+    seeds: str | list[str] | tuple[str, ...] | None = None,
+    timeout: float | None = None,
+) -> Cluster:
     """Returns a client of the cluster that the file `config` describes. The first call connects it.
 
+    `seeds` replaces the file: "host:port" of any server, or several of them. This call then asks them for the cluster.
     A server that takes longer than `timeout` seconds for one step raises `WaitError`.
     """
-    return Cluster(config, timeout=timeout)
+    return Cluster(config, seeds=seeds, timeout=timeout)
 
 
 def scratch(

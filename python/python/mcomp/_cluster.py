@@ -32,8 +32,14 @@ class Cluster:
     A call inside one block of 4 KiB is atomic. A longer one is a sequence of such parts.
     """
 
-    def __init__(self, config: str | os.PathLike[str] | None = None, *, timeout: float | None = None) -> None:
-        self._opened: _core.Cluster | None = _open(config, timeout)
+    def __init__(
+        self,
+        config: str | os.PathLike[str] | None = None,
+        *,
+        seeds: str | Iterable[str] | None = None,
+        timeout: float | None = None,
+    ) -> None:
+        self._opened: _core.Cluster | None = _open(config, timeout, seeds)
 
     @property
     def _core(self) -> _core.Cluster:
@@ -62,12 +68,12 @@ class Cluster:
 
     @property
     def config(self) -> str:
-        """Path of its mcomp.cfg."""
+        """Path of its mcomp.cfg. A client without one has "seeds:" and its seeds."""
         return str(self._core.config)
 
     @property
     def size(self) -> int:
-        """Size of the address space."""
+        """Size of the address space. It asks the servers, because some may have been added or removed."""
         return self._core.size
 
     def close(self) -> None:
@@ -321,6 +327,7 @@ class Cluster:
 
 
 _LONG_WAIT = 600.0
+_SEEDS = "seeds:"
 
 
 class Held(Cluster):
@@ -339,8 +346,11 @@ def _release(lock: _core.Lock, name: str) -> None:
         raise make(error.kind, text) from error
 
 
-def _open(config: str | os.PathLike[str] | None, timeout: float | None) -> _core.Cluster:
-    return _core.Cluster(config, timeout, os.environ.get("MCOMP_PROGRAM") or _command.path())
+def _open(
+    config: str | os.PathLike[str] | None, timeout: float | None, seeds: str | Iterable[str] | None = None
+) -> _core.Cluster:
+    listed = seeds if seeds is None or isinstance(seeds, str) else ",".join(seeds)
+    return _core.Cluster(config, listed, timeout, os.environ.get("MCOMP_PROGRAM") or _command.path())
 
 
 def _default_cluster() -> Cluster:
@@ -375,9 +385,12 @@ def _unpickle(name: str, config: str) -> Cluster:
 @functools.lru_cache(16)
 def _shared_client(name: str, config: str) -> Cluster:
     """All pickles of one cluster use the same connections."""
-    if _is_planted(Path(config)):
+    if config.startswith(_SEEDS):
+        cluster = Cluster(seeds=config.removeprefix(_SEEDS))
+    elif _is_planted(Path(config)):
         raise make("usage", f"{config} is missing, or another user has put it into a shared folder")
-    cluster = Cluster(config)
+    else:
+        cluster = Cluster(config)
     if cluster.name != name:
         raise make("usage", f"{config} describes cluster {cluster.name!r}")
     return cluster

@@ -16,13 +16,13 @@ class DefaultCluster(Cluster):
     def __init__(self) -> None:
         self._opened = None
         self._replacements: list[Cluster] = []
-        self._original: tuple[_core.Cluster | None, str | None] = None, None
+        self._original: tuple[_core.Cluster | None, str | None, str | None] = None, None, None
 
     @contextlib.contextmanager
     def _replaced_by(self, cluster: Cluster) -> Iterator[None]:
         """Uses another cluster, also in child processes. Replacements may end in any order, and the newest one counts."""
         if not self._replacements:
-            self._original = self._usual(), os.environ.get("MCOMP_CONFIG")
+            self._original = self._usual(), os.environ.get("MCOMP_CONFIG"), os.environ.get("MCOMP_SEEDS")
         self._replacements.append(cluster)
         self._use(cluster._core, cluster.config)
         try:
@@ -38,12 +38,13 @@ class DefaultCluster(Cluster):
         """The client of mcomp.cfg, if it is open."""
         return self._opened
 
-    def _use(self, opened: _core.Cluster | None, config: str | None) -> None:
+    def _use(self, opened: _core.Cluster | None, config: str | None, seeds: str | None = None) -> None:
         self._opened = opened
-        if config is None:
-            os.environ.pop("MCOMP_CONFIG", None)
-        else:
-            os.environ["MCOMP_CONFIG"] = config
+        for variable, value in (("MCOMP_CONFIG", config), ("MCOMP_SEEDS", seeds)):
+            if value is None:
+                os.environ.pop(variable, None)
+            else:
+                os.environ[variable] = value
 
 
 def create() -> DefaultCluster:

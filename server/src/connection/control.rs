@@ -116,14 +116,12 @@ impl ServedConnection {
         })
     }
 
-    /// Rejects a request for the whole memory if the peer's mcomp.cfg does not list all servers, or if a server is
+    /// Rejects a request for the whole memory if the peer has another number of servers, or if a server is
     /// being added.
     fn check_servers(&self) -> Result<(), RequestError> {
         let (listed, servers) = (self.listed, self.context.servers());
         if listed != 0 && listed != servers {
-            let message = format!(
-                "the cluster has {servers} servers, and the mcomp.cfg of the client lists {listed}: servers were added"
-            );
+            let message = format!("the cluster has {servers} servers, and the client knows {listed}: try again");
             return Err(RequestError::new(Status::WrongCluster, message));
         }
         match &self.context.replicas {

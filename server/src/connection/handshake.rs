@@ -113,7 +113,10 @@ impl ServedConnection {
         self.listed = hello.n;
         let (segment, features) = (&self.context.segment, self.agree_on(hello));
         let has_id = features & features::CLUSTER_ID != 0;
-        let cluster = [&segment.log_id().to_le_bytes()[..], &self.context.address_checksum.to_le_bytes()];
+        let introduction =
+            if features & features::SEED != 0 { encode(&self.context.introduction()) } else { Vec::new() };
+        let cluster =
+            [&segment.log_id().to_le_bytes()[..], &self.context.address_checksum.to_le_bytes(), &introduction];
         Ok(Welcome {
             server: self.context.id,
             block_size: BLOCK_SIZE as u32,

@@ -38,7 +38,7 @@ impl ServedConnection {
         let corrections = if is_direct { features::CORRECTIONS } else { 0 };
         let staging = if is_direct && matches!(self.stream, Stream::Unix(_)) { features::STAGING } else { 0 };
         let progress = if self.progress_record.is_some() { features::PROGRESS } else { 0 };
-        checksum | no_mac | progress | hello.features & (corrections | staging | features::CLUSTER_ID)
+        checksum | no_mac | progress | hello.features & (corrections | staging | features::CLUSTER_ID | features::SEED)
     }
 
     /// Returns the span to send, if this is a read in two parts. Returns `None` for a read with an error, or of

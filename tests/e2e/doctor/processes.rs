@@ -97,7 +97,7 @@ fn other_configurations_and_frozen_servers_are_failures() {
     let found = doctor(&cluster, 1);
     let finding = finding_of(&found, "address", "fail", &cluster.address(0));
     assert!(
-        finding["what"].as_str().unwrap().contains("it has 2 servers x 64 KiB, and this file has 2 servers x 128 KiB"),
+        finding["what"].as_str().unwrap().contains("it has k = 64 KiB, and this file has k = 128 KiB"),
         "{finding}"
     );
     assert!(fix(finding).starts_with("undo the changes"), "{finding}");
@@ -136,16 +136,16 @@ fn another_number_of_replicas_is_a_failure() {
     check_that_no_fix_kills(&found);
 }
 
-/// As the documentation describes it: the new mcomp.cfg comes first, and the snapshot processes get it last.
+/// As the documentation describes it: the new mcomp.cfg comes first.
 #[test]
 fn growth_is_explained_without_killing_a_process() {
     let setup = || Setup::new(1, "64KiB").with("[snapshot]\nevery = \"off\"\n");
     let mut cluster = setup().start();
     cluster.add_server_to_config(setup());
     cluster.start_server(1);
-    let found = doctor(&cluster, 1);
+    let found = doctor(&cluster, 0);
     check_that_no_fix_kills(&found);
-    let add = fix(finding_of(&found, "address", "fail", &cluster.address(0)));
+    let add = fix(finding_of(&found, "config", "warn", "mcomp.cfg"));
     apply(&cluster, command_in(add.strip_prefix("start server 1; then run ").expect("the command comes last")));
     wait_until("the servers have restarted", || cluster.run(&["doctor"]).status.success());
     let found = doctor(&cluster, 0);

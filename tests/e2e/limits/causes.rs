@@ -81,7 +81,7 @@ impl Server {
     }
 
     fn wrong_cluster(&self) -> &'static str {
-        let other = mcomp_wire::control::Hello { n: 9, ..hello(&self.cluster, 0, Role::Client) };
+        let other = mcomp_wire::control::Hello { server: 9, ..hello(&self.cluster, 0, Role::Client) };
         let rejected = Peer::try_open(&tcp(&self.cluster, 0), &other).expect_err("another cluster");
         rejected.expect("a reason").status().word()
     }

@@ -109,7 +109,7 @@ fn servers_are_added_under_load_and_kills() {
     assert!(grown.read_vec(3 * K_BYTES, 2 * K_BYTES).expect("five of five").iter().all(|byte| *byte == 0));
     save_and_restore(&mut cluster, &old_config);
     check_loss_of_each_server(&mut cluster);
-    // Replicas have moved to servers that this client does not know. It sends requests to those that it knows.
+    // Replicas have moved to servers that this mcomp.cfg does not list.
     let older = mcomp_client::Cluster::connect(&config_at(&old_config)).expect("a client");
     for victim in 0..cluster.n {
         cluster.kill_server(victim);
@@ -122,27 +122,21 @@ fn servers_are_added_under_load_and_kills() {
     }
 }
 
-/// Runs a command with the old mcomp.cfg. It must fail because the cluster has `servers` servers.
-fn check_wrong_cluster(old_config: &Path, args: &[&str], servers: u32) {
-    let old = ["--config", old_config.to_str().expect("a plain name")];
-    let output = mcomp(&[args, &old].concat()).output().expect("mcomp runs");
-    let message = String::from_utf8_lossy(&output.stderr);
-    assert!(
-        output.status.code() == Some(76) && message.contains(&format!("{servers} servers")),
-        "{args:?}: {output:?}"
-    );
+/// Restores a snapshot with the old mcomp.cfg.
+fn restore_with(old_config: &Path, snapshot: &str) {
+    let output = mcomp(&["restore", snapshot.trim(), "--config"]).arg(old_config).output().expect("mcomp runs");
+    assert!(output.status.success(), "{output:?}");
 }
 
-/// A snapshot covers all servers, also if the command has the old mcomp.cfg. A restore needs the new one.
+/// A snapshot and a restore cover all servers, also if the command has the old mcomp.cfg.
 fn save_and_restore(cluster: &mut Cluster, old_config: &Path) {
     (0..cluster.n).for_each(|id| cluster.start_snapshotter(id));
     let path = create_with(old_config);
     assert_eq!(Chain::open(path.trim()).expect("a snapshot").meta().n(), 5);
-    check_wrong_cluster(old_config, &["restore", path.trim()], 5);
     let client = cluster.client();
     let kept = client.read_vec(0, client.size()).expect("five of five");
     client.fill(0, client.size(), 9).expect("five of five");
-    cluster.ok(&["restore", path.trim()]);
+    restore_with(old_config, &path);
     assert!(cluster.client().read_vec(0, client.size()).expect("five of five") == kept);
 }
 
@@ -183,7 +177,7 @@ fn a_new_server_may_lose_its_memory_while_it_joins() {
     assert_eq!(reply["done"], json!(true), "{reply}");
     assert_eq!(client.read_vec(5, 17).expect("four of four"), b"while it was cold");
     client.write_at(5, &data[5..22]).expect("four of four");
-    assert!(client.read_vec(0, client.size()).expect("four of four") == data);
+    assert!(client.read_vec(0, data.len() as u64).expect("four of four") == data);
     check_loss_of_each_server(&mut cluster);
 }
 
@@ -200,9 +194,9 @@ fn invalid_additions_are_rejected_without_an_effect() {
     );
     cluster.add_server_to_config(setup());
     cluster.start_server(3);
-    // The new server is not a member yet. A client that assumes so gets an error with the solution.
-    let early = cluster.exits(76, &["read", "0", "8"]);
-    assert!(String::from_utf8_lossy(&early.stderr).contains("mcomp member add"), "{early:?}");
+    // The new server is not a member yet, whatever mcomp.cfg says.
+    cluster.ok(&["read", "0", "8"]);
+    cluster.exits(64, &["read", &(3 * K_BYTES).to_string(), "8"]);
     cluster.kill_server(1);
     let dead = cluster.exits(69, &["member", "add", &cluster.address(3)]);
     assert!(String::from_utf8_lossy(&dead.stderr).contains("server 1 is unreachable"), "{dead:?}");
@@ -212,8 +206,7 @@ fn invalid_additions_are_rejected_without_an_effect() {
     assert_eq!(cluster.client().size(), 4 * K_BYTES);
 }
 
-/// Without replicas, the address space grows at once. A client with the old mcomp.cfg can use the old part, but may not
-/// save or restore it as if it were everything.
+/// Without replicas, the address space grows at once. A client with the old mcomp.cfg uses, saves and restores all of it.
 #[test]
 fn a_cluster_without_replicas_grows_to_three_servers() {
     let mut cluster = Setup::new(1, K).start();
@@ -229,12 +222,9 @@ fn a_cluster_without_replicas_grows_to_three_servers() {
         assert_eq!(add(&cluster, id, &[])["n"], json!(id + 1));
     }
     client.write_at(allocation.addr + 6, b" and after").expect("it knows this one");
-    let beyond = session.allocate(bytes(2 * K_BYTES)).expect_err("it does not know the others").to_string();
-    assert!(beyond.contains("was added"), "{beyond}");
-    let session = cluster.client().session().expect("a session");
     let larger = session.allocate(bytes(2 * K_BYTES)).expect("there is room by now");
     assert!(larger.addr + larger.size > K_BYTES, "{larger:?}");
-    cluster.client().write_at(larger.addr, &contents(2 * K_BYTES)).expect("three of three");
+    client.write_at(larger.addr, &contents(2 * K_BYTES)).expect("three of three");
     let missing = cluster.exits(69, &["snapshot", "create"]);
     assert!(String::from_utf8_lossy(&missing.stderr).contains("snapshot process 1"), "{missing:?}");
     // The process of server 0 started with the old mcomp.cfg, and runs on.
@@ -244,8 +234,9 @@ fn a_cluster_without_replicas_grows_to_three_servers() {
     let kept = grown.read_vec(0, grown.size()).expect("three of three");
     assert_eq!(&kept[allocation.addr as usize..][..16], b"before and after");
     grown.fill(0, grown.size(), 9).expect("three of three");
-    check_wrong_cluster(&old_config, &["restore", &first], 3);
-    cluster.ok(&["restore", path.trim()]);
+    restore_with(&old_config, &first);
+    assert!(cluster.client().read_vec(K_BYTES, 2 * K_BYTES).expect("three of three").iter().all(|byte| *byte == 0));
+    restore_with(&old_config, &path);
     let grown = cluster.client();
     assert!(grown.read_vec(0, grown.size()).expect("three of three") == kept);
     // All servers restart, one of them with the old mcomp.cfg.
@@ -281,7 +272,7 @@ fn a_server_without_its_log_gets_the_members_from_others() {
     lose_log(&mut cluster, &client, 0);
     lose_log(&mut cluster, &client, 1);
     assert_eq!(add(&cluster, 3, &[])["done"], json!(true));
-    assert!(client.read_vec(0, client.size()).expect("four of four") == data);
+    assert!(client.read_vec(0, data.len() as u64).expect("four of four") == data);
     check_loss_of_each_server(&mut cluster);
 }
 
@@ -313,7 +304,7 @@ fn a_server_is_added_to_a_cluster_with_five_replicas() {
     assert_eq!(add(&cluster, id, &[])["done"], json!(true));
     for victims in [[0, 1], [2, 3], [4, 5]] {
         victims.into_iter().for_each(|victim| cluster.kill_server(victim));
-        assert!(client.read_vec(0, client.size()).expect("three of five") == data, "without {victims:?}");
+        assert!(client.read_vec(0, data.len() as u64).expect("three of five") == data, "without {victims:?}");
         victims.into_iter().for_each(|victim| cluster.start_server(victim));
         cluster.wait_until_serving();
     }

@@ -10,7 +10,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread::JoinHandle;
 
 use mcomp_net::{Endpoint, Listener, ReceiveBuffer, Stream, begin_frame, error_frame, finish_frame};
-use mcomp_wire::control::{self, Hello, Welcome, features};
+use mcomp_wire::control::{self, Hello, Introduction, Welcome, features};
+use mcomp_wire::meta::{MembersReport, QueryResult};
 use mcomp_wire::replica::RetryId;
 use mcomp_wire::{AtomicReply, BLOCK_SIZE, Header, Kind, Request, Status, emit_reply_item, flags, limits};
 use parking_lot::Mutex;
@@ -31,6 +32,8 @@ pub enum Act {
     NoReply,
     /// Reject it.
     Reject(Status),
+    /// Return its stored reply, or else MOVED, as the closed source of a move does.
+    Moved,
     /// Reject each item of a batch.
     RejectItems(Status),
     /// Execute it, and reply with another request id.
@@ -79,6 +82,8 @@ pub struct FakeState {
     // No thread holds two of these locks.
     /// Retry ids of all requests, in order. They have no effect.
     pub retry_ids: Mutex<Vec<RetryId>>,
+    /// Id of its cluster, and its list of servers. Without them, it is no seed.
+    pub list: Mutex<Option<(u64, MembersReport)>>,
     memory: Mutex<Vec<u8>>,
     sessions: Mutex<HashMap<Uuid, HashMap<u64, Vec<u8>>>>,
     script: Mutex<Script>,
@@ -107,6 +112,7 @@ impl FakeServer {
             handshakes: AtomicU64::new(0),
             handshake,
             retry_ids: Mutex::default(),
+            list: Mutex::default(),
             memory: Mutex::new(vec![0; k as usize]),
             sessions: Mutex::default(),
             script: Mutex::new(Box::new(|_| Act::Serve)),
@@ -178,6 +184,7 @@ impl FakeState {
                     Handshake::Reject(status) => return send_last(stream, &rejection(header, *status)),
                     Handshake::Send(bytes) => return send_last(stream, bytes),
                 },
+                Kind::Query if self.list.lock().is_some() => self.send_list(header),
                 _ => match self.reply(header, body, session) {
                     Some(reply) => reply,
                     None => return stream.shutdown(),
@@ -205,9 +212,21 @@ impl FakeState {
             segment: Uuid::nil(),
             features: hello.features & !features::STAGING,
             resumed: self.sessions.lock().contains_key(session),
-            cluster: Vec::new(),
+            cluster: self.name_cluster(&hello),
         };
         frame(header, &control::encode(&welcome))
+    }
+
+    fn name_cluster(&self, hello: &Hello) -> Vec<u8> {
+        let Some((id, report)) = &*self.list.lock() else { return Vec::new() };
+        let introduction =
+            Introduction { cluster: hello.cluster.clone(), k: self.k, replicas: 1, address: self.address.clone() };
+        [&id.to_le_bytes()[..], &report.address_checksum().to_le_bytes(), &control::encode(&introduction)].concat()
+    }
+
+    fn send_list(&self, header: Header) -> Vec<u8> {
+        let (_, report) = self.list.lock().clone().unwrap();
+        frame(header, &control::encode(&QueryResult::Members(report)))
     }
 
     /// Returns the bytes to send, or `None` to close the connection.
@@ -226,6 +245,7 @@ impl FakeState {
         match act {
             Act::CloseBefore => return None,
             Act::Reject(status) => return Some(rejection(header, status)),
+            Act::Moved if known.is_none() => return Some(rejection(header, Status::Moved)),
             Act::Stop => {
                 self.incarnation.fetch_add(1, Ordering::Relaxed);
                 self.sessions.lock().clear();

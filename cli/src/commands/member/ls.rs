@@ -1,0 +1,122 @@
+//! `mcomp member ls`: the record and the state of each server. It needs no leader.
+
+use mcomp_client::meta::{ConsensusReport, Member, MembersReport};
+use mcomp_client::{Cluster, Error, ServerStatus};
+use mcomp_wire::printable;
+use serde_json::{Value, json};
+
+use super::state;
+use crate::exit::Exit;
+use crate::globals::Globals;
+use crate::output::{self, table};
+
+const HEADERS: [&str; 8] = ["SERVER", "ADDRESS", "STATE", "ZONE", "ROLE", "DISK", "INCARNATION", "SEGMENT ID"];
+
+pub(super) fn ls(globals: &Globals) -> anyhow::Result<Exit> {
+    let config = globals.config()?;
+    let cluster = globals.cluster_of(&config)?;
+    let statuses = cluster.statuses();
+    let consensus = request_consensus(&cluster, &statuses);
+    let has_leader = consensus.as_ref().is_some_and(|consensus| consensus.leader.is_some());
+    // The leader may have died just now.
+    let report = has_leader.then(|| cluster.members().ok()).flatten().map_or_else(|| cluster.renew_servers(), Ok)?;
+    let row = |server: u32| Row {
+        server,
+        report: &report,
+        state: state(statuses.get(server as usize).and_then(|status| status.clone().ok())),
+        is_voter: consensus.as_ref().map(|consensus| consensus.voters.contains(&server)),
+    };
+    let rows = (0..report.servers.len() as u32).map(row);
+    if globals.json {
+        output::json(&json!({
+            "outcome": "ok",
+            "epoch": report.epoch,
+            "replicas": config.replicas(),
+            "members": rows.map(|row| row.json()).collect::<Vec<_>>(),
+            "adding": adding(&report),
+        }))?;
+        return Ok(Exit::DONE);
+    }
+    if config.replicas() == 1 {
+        globals.note("this cluster has no replicas: each block is on one server");
+    }
+    output::line(table(&HEADERS, rows.map(|row| row.cells())))?;
+    Ok(Exit::DONE)
+}
+
+/// The Raft status of a server that has replied. Other servers learn of a change after the leader, so that one comes first.
+fn request_consensus(cluster: &Cluster, statuses: &[Result<ServerStatus, Error>]) -> Option<ConsensusReport> {
+    let ask = |server: u32| statuses.get(server as usize)?.as_ref().ok().and_then(|_| cluster.consensus(server).ok());
+    let first = (0..statuses.len() as u32).filter_map(ask).find(|report| !report.voters.is_empty())?;
+    Some(first.leader.and_then(ask).unwrap_or(first))
+}
+
+fn adding(report: &MembersReport) -> Option<u32> {
+    (report.shape.step > 0).then_some(report.shape.n)
+}
+
+/// One server of a report.
+struct Row<'a> {
+    server: u32,
+    report: &'a MembersReport,
+    state: String,
+    /// `None` if no server has named the voters.
+    is_voter: Option<bool>,
+}
+
+impl Row<'_> {
+    fn json(&self) -> Value {
+        let (location, member) = (&self.report.servers[self.server as usize].location, self.member());
+        json!({
+            "server": self.server,
+            "address": location.address,
+            "snapshot_address": location.snapshot_address,
+            "state": self.state,
+            "zone": location.zone,
+            "role": self.role(),
+            "disk": self.disk(),
+            "incarnation": member.map(|member| member.incarnation),
+            "segment_id": member.map(|member| member.memory.to_string()),
+            "lost_memory": member.map(|member| member.lost_memory),
+            "moves_to": self.moves_to(),
+        })
+    }
+
+    fn cells(&self) -> Vec<String> {
+        let (location, member) = (&self.report.servers[self.server as usize].location, self.member());
+        let state = match self.moves_to() {
+            Some(address) => format!("{}, moving to {address}", self.state),
+            None if adding(self.report) == Some(self.server) => format!("{}, being added", self.state),
+            None => self.state.clone(),
+        };
+        let cells = [
+            Some(self.server.to_string()),
+            Some(location.address.clone()),
+            Some(state),
+            Some(location.zone.clone()),
+            self.role().map(str::to_owned),
+            self.disk(),
+            member.map(|member| member.incarnation.to_string()),
+            member.map(|member| member.memory.to_string()),
+        ];
+        cells.iter().map(|cell| printable::line(cell.as_deref().unwrap_or("-")).to_string()).collect()
+    }
+
+    fn member(&self) -> Option<&Member> {
+        self.report.members.get(&self.server)
+    }
+
+    fn role(&self) -> Option<&'static str> {
+        self.is_voter.map(|is_voter| if is_voter { "voter" } else { "learner" })
+    }
+
+    /// As text, because JSON numbers lose the low bits of a random u64.
+    fn disk(&self) -> Option<String> {
+        self.report.servers[self.server as usize].disk.map(|disk| format!("{disk:016x}"))
+    }
+
+    fn moves_to(&self) -> Option<&str> {
+        let moving = self.report.moving.as_ref().filter(|moving| moving.server == self.server)?;
+        Some(&moving.target.location.address)
+    }
+}

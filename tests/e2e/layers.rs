@@ -17,8 +17,9 @@ const MAY_IMPORT: &[(&str, &[&str])] = &[
     ("crates/quorum", &[]),
     ("crates/consensus", &["wire", "meta"]),
     ("crates/coherence", &["wire"]),
+    ("crates/moves", &[]),
     ("crates/process", &[]),
-    ("crates/shm", &[]),
+    ("crates/shm", &["moves"]),
     ("crates/pager", &["wire", "coherence", "process", "shm", "net"]),
     ("crates/net", &["wire", "process"]),
     ("server", &["wire", "config", "quorum", "meta", "consensus", "shm", "pager", "net"]),
@@ -85,7 +86,7 @@ fn only_shared_memory_needs_unsafe_code() {
 const MODULES: &[(&str, &str)] = &[
     (
         "crates/wire",
-        "lineage members printable | cure kind limits sentences space status | header placement problem request | codec | chunk corrections meta replica zones | \
+        "lineage members printable | cure kind limits sentences space status | header placement problem request | codec | chunk corrections meta moves replica zones | \
          mapping | control",
     ),
     (
@@ -104,12 +105,13 @@ const MODULES: &[(&str, &str)] = &[
     ),
     ("crates/consensus", "clock voters | persist | message wal | log | node | voter_changes"),
     ("crates/coherence", "mutant | cache doubt home"),
+    ("crates/moves", "mutant"),
     ("crates/process", "per_process signals | descriptor detached thread | descriptor_table"),
     (
         "crates/shm",
         "background copy error mutant sync | identity layout preflight semaphore | map object span | image \
          | change export reader register segment shadow slot | accumulate applied_index block cut cut_read holders \
-         mapping_lock progress recovery replica_read send staging | client_read gate open purge | saved | name probe",
+         mapping_lock progress recovery replica_read send staging | client_read gate open purge | move_copy move_gate saved | name probe",
     ),
     (
         "crates/pager",

@@ -89,6 +89,8 @@ pub(crate) const GATE_NEW: u32 = 2;
 pub(crate) const GATE_LOST: u32 = 4;
 /// Only with [`GATE_RESTORING`]: the restore has not written yet.
 pub(crate) const GATE_UNCHANGED: u32 = 8;
+/// The header's `move_gate` is closed.
+pub(crate) const GATE_MOVE: u32 = 16;
 
 /// Bit 0 of an entry's `flags`: the block is torn.
 pub(crate) const FLAG_TORN: u32 = 1;
@@ -145,7 +147,9 @@ pub(crate) struct SegmentHeader {
     pub(crate) replica_state: AtomicU64,
     /// Replicated blocks: highest membership epoch in which this memory has replied.
     pub(crate) replica_epoch: AtomicU64,
-    reserved_4: [AtomicU64; 16],
+    /// Attempt of the last move × 8 + its stage; see `move_gate`.
+    pub(crate) move_gate: AtomicU64,
+    reserved_4: [AtomicU64; 15],
     /// Path of the Raft log: the first word is the length.
     pub(crate) log_path: [AtomicU64; 1 + LOG_PATH_MAX_BYTES / 8],
     /// Token of each pager that may hold blocks, or 0.
@@ -447,6 +451,7 @@ mod tests {
             (offset_of!(SegmentHeader, region_table) + offset_of!(RegionTable, file_bytes), 328),
             (offset_of!(SegmentHeader, replica_state), 336),
             (offset_of!(SegmentHeader, replica_epoch), 344),
+            (offset_of!(SegmentHeader, move_gate), 352),
             (offset_of!(SegmentHeader, log_path), 480),
         ];
         for (offset, documented) in offsets {

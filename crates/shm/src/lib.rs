@@ -52,6 +52,8 @@ mod image;
 mod layout;
 mod map;
 mod mapping_lock;
+mod move_copy;
+mod move_gate;
 pub mod mutant;
 mod name;
 mod object;
@@ -89,10 +91,13 @@ pub use layout::{
     BLOCK_BYTES, CLUSTER_NAME_MAX_BYTES, K_MAX_BYTES, LAYOUT_VERSION, REGISTER_BYTES, SegmentSpec, SegmentState, Sizes,
 };
 pub use mapping_lock::{DataFile, LockedMapping};
+pub use mcomp_moves::Stage as MoveStage;
+pub use move_copy::{BlockState, InvalidWords};
 pub use mutant::Mutant;
 pub use name::Kept;
+pub use object::FileId;
 pub use preflight::{Capacity, Limiter, cgroups, free_memory, rooms};
-pub use probe::{SegmentProbe, clusters, probe, segment_owner, segment_path};
+pub use probe::{SegmentProbe, clusters, probe, segment_file, segment_owner, segment_path};
 pub use progress::ProgressOwner;
 pub use purge::{PurgeOutcome, PurgeResult, SegmentInfo, list, purge, purge_those};
 pub use reader::SegmentReader;

@@ -35,6 +35,21 @@ pub(crate) struct SegmentFile {
     pub(crate) path: PathBuf,
 }
 
+/// Identity of a file on this machine.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct FileId {
+    /// Its file system.
+    pub device: u64,
+    /// Its number there.
+    pub inode: u64,
+}
+
+impl FileId {
+    pub(crate) fn of(metadata: &std::fs::Metadata) -> FileId {
+        FileId { device: metadata.dev(), inode: metadata.ino() }
+    }
+}
+
 /// Mode of opening a segment's file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum OpenMode {
@@ -112,7 +127,7 @@ impl SegmentFile {
         Ok(())
     }
 
-    fn stat(&self) -> Result<std::fs::Metadata, ShmError> {
+    pub(crate) fn stat(&self) -> Result<std::fs::Metadata, ShmError> {
         self.file.metadata().map_err(|source| ShmError::Io { action: "stat", path: self.path.clone(), source })
     }
 

@@ -21,7 +21,7 @@ use crate::recovery::{RecoveryReport, end_old_cut, recover_blocks};
 use crate::segment::{Opened, Segment};
 
 /// First epoch of a new segment. 0 means "never written" in the block table.
-const FIRST_EPOCH: u64 = 1;
+pub(crate) const FIRST_EPOCH: u64 = 1;
 /// Minimum memory for one thread that populates pages.
 const MIN_PART_BYTES: u64 = 16 << 20;
 
@@ -118,6 +118,8 @@ fn take_over(file: SegmentFile, regions: Regions) -> Result<(Segment, Opened), S
     header.pid.store(std::process::id(), Relaxed);
     header.state.store(SegmentState::SERVING, SeqCst);
     let segment = Segment::new(map, file, repaired, torn);
+    // The earlier server may have been killed between the two words of this gate.
+    segment.set_move_gate(segment.move_gate());
     segment.punch_shadow()?;
     Ok((segment, Opened::TakenOver { clean, repaired, torn: newly_torn }))
 }
@@ -247,7 +249,7 @@ fn cluster_field(cluster: &str) -> [u8; 64] {
 }
 
 /// Stores `bytes` in words of the same total size.
-fn store_bytes(words: &[AtomicU64], bytes: &[u8]) {
+pub(crate) fn store_bytes(words: &[AtomicU64], bytes: &[u8]) {
     let (chunks, rest) = bytes.as_chunks::<8>();
     assert!(rest.is_empty() && chunks.len() == words.len(), "{} bytes into {} words", bytes.len(), words.len());
     for (word, chunk) in words.iter().zip(chunks) {

@@ -10,7 +10,7 @@ use std::path::PathBuf;
 use crate::error::ShmError;
 use crate::image::HeaderCopy;
 use crate::layout::{self, SegmentSpec, SegmentState};
-use crate::object::{self, OpenMode, SegmentFile};
+use crate::object::{self, FileId, OpenMode, SegmentFile};
 use crate::purge::holder_of;
 
 /// State of a segment that a server could open.
@@ -61,8 +61,13 @@ pub fn segment_path(cluster: &str, id: u32) -> PathBuf {
 ///
 /// Any user can create a segment for a cluster that has none here. No user can replace that of another one.
 pub fn segment_owner(cluster: &str, id: u32) -> Option<u32> {
+    segment_file(cluster, id).map(|(_, owner)| owner)
+}
+
+/// Like [`segment_owner`], with the file.
+pub fn segment_file(cluster: &str, id: u32) -> Option<(FileId, u32)> {
     let metadata = std::fs::symlink_metadata(object::path(cluster, id)).ok()?;
-    metadata.is_file().then(|| metadata.uid())
+    metadata.is_file().then(|| (FileId::of(&metadata), metadata.uid()))
 }
 
 /// Names of all clusters with segments on this machine, in order. Segments of other users are included.

@@ -123,7 +123,8 @@ impl SegmentReader {
         words_to_bytes(&self.header().segment_id)
     }
 
-    /// Incarnation of the server process; it grows each time a server opens the segment.
+    /// Incarnation of the server process; it grows each time a server opens the segment, or replaces its contents.
+    #[inline]
     pub fn incarnation(&self) -> u64 {
         self.header().incarnation.load(Relaxed)
     }

@@ -13,7 +13,7 @@ use crate::export::PageTables;
 use crate::layout::{SegmentHeader, SegmentState};
 use crate::map::Map;
 use crate::mutant::{self, Mutant};
-use crate::object::SegmentFile;
+use crate::object::{FileId, SegmentFile};
 use crate::shadow::{Allowance, Shadow};
 use crate::span::{Span, Word8, Word16};
 
@@ -120,6 +120,11 @@ impl Segment {
     /// Path of the segment's file.
     pub fn path(&self) -> &Path {
         &self.file.path
+    }
+
+    /// Identity of the segment's file.
+    pub fn file_id(&self) -> Result<FileId, ShmError> {
+        Ok(FileId::of(&self.file.stat()?))
     }
 
     /// Id of the server.

@@ -11,6 +11,7 @@ mod concurrent; // many threads on one segment
 mod death; // recovery of interrupted writes
 mod life; // creation, take-over, rejections, torn blocks, purge
 mod model; // all operations, compared with a `Vec<u8>`
+mod moved; // the gate and the copy of a move
 mod probe; // `probe` and `sizes` agree with `Segment::open`
 mod semaphore; // semaphores with real threads and futexes
 mod span; // checked addresses, and the blocks of a span

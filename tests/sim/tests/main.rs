@@ -27,5 +27,8 @@ mod read_ahead;
 /// A call through a handle stays in its allocation under all orders of events.
 mod owners;
 
+/// A server without replicas moves under all orders of events.
+mod moves;
+
 /// No message of a peer makes the rules of replicated or mapped blocks panic.
 mod forged;

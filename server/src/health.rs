@@ -262,6 +262,7 @@ impl ServerContext {
             pagers: pager_health.pagers,
             launch: self.launch.clone(),
             cluster_size: self.placement().shape(),
+            moving: None,
         }
     }
 

@@ -11,6 +11,7 @@ use uuid::Uuid;
 pub use crate::codec::{decode, encode};
 use crate::lineage::Rollback;
 use crate::mapping::PagerReport;
+use crate::moves::MoveProgress;
 use crate::{ClusterSize, Problem, Role, Supervision};
 
 /// Feature bits of [`Hello`] and [`Welcome`].
@@ -197,6 +198,8 @@ pub struct ServerStatus {
     pub launch: Launch,
     /// Size of the cluster by which it places blocks. When the metadata has a later one, the server restarts.
     pub cluster_size: ClusterSize,
+    /// The move of its memory, while this process is its source or target, and afterwards at the target.
+    pub moving: Option<MoveProgress>,
 }
 
 /// The way in which a server was started. The commands of cures follow it.
@@ -243,6 +246,10 @@ impl ServerStatus {
     pub const RESTORING: &'static str = "restoring";
     /// State of a server whose memory no majority has accepted yet.
     pub const JOINING: &'static str = "joining";
+    /// State of a process whose memory a move has closed.
+    pub const MOVING: &'static str = "moving";
+    /// State of a process whose memory has moved away.
+    pub const MOVED: &'static str = "moved";
     /// State of a server whose memory is lost: see [`crate::ProblemKind::MemoryLost`].
     pub const MEMORY_LOST: &'static str = "memory lost";
     /// State of a server that serves its memory but takes no part in the metadata.

@@ -147,6 +147,8 @@ numbered! {
         Identify = 0x62 "identify",
         /// Asks the server at an address whether it has opened the connection with this token.
         ConfirmIdentity = 0x63 "confirm_identity",
+        /// From the target of a move to its source: a [`crate::moves::CopyRequest`].
+        MoveCopy = 0x68 "move_copy",
         /// Makes the connection the link of a pager: a [`crate::mapping::Attach`].
         PagerAttach = 0x70 "pager_attach",
         /// Messages of a pager. The reply confirms them, renews the lease, and has messages of the server.

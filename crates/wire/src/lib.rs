@@ -18,6 +18,7 @@ pub mod lineage;
 pub mod mapping;
 pub mod members;
 pub mod meta;
+pub mod moves;
 mod placement;
 pub mod printable;
 mod problem;

@@ -10,6 +10,7 @@ use mcomp_wire::control::{
     SnapshotProgress, SnapshotRead, SnapshotterStatus, Welcome, decode, encode, features,
 };
 use mcomp_wire::mapping::{Attach, Attached, BusyBlock, MappingsReport, PagerReport, Standing};
+use mcomp_wire::moves::{CopiedBlock, CopyPart, CopyRequest};
 use mcomp_wire::{BLOCK_SIZE, Role, limits};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -93,6 +94,8 @@ messages! {
         pagers: vec![a_pager(), PagerReport::default()],
         ..Default::default()
     },
+    "copy_request" CopyRequest = CopyRequest::Begin { attempt: 300, token: ID },
+    "copy_part" CopyPart = CopyPart { scanned: 0..300, blocks: vec![CopiedBlock::default()], held: Vec::new() },
 }
 
 const ID: Uuid = Uuid::from_u128(0x0102_0304_0506_0708_090a_0b0c_0d0e_0f10);

@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::time::{Duration, Instant};
 
 use mcomp_client::Cluster;
-use mcomp_pager::{Backing, LeaseRules, MapOptions, MappedMemory, Pager, Source};
+use mcomp_pager::{Backing, CacheId, LeaseRules, MapOptions, MappedMemory, Pager, Source};
 use mcomp_shm::{BLOCK_BYTES, Segment, SegmentSpec, Staging};
 use mcomp_wire::mapping::Claim;
 
@@ -65,7 +65,8 @@ fn with_own_segment(
         let pager = Pager::start(&segment, rules, Vec::new(), &mcomp_net::KeptListeners::default())?;
         pager.set_check(|_| Ok(()));
         let backing = Backing::Segment {
-            segment_id: segment.segment_id(),
+            id: CacheId { server: 0, segment_id: segment.segment_id() },
+            file: segment.file_id()?,
             owner: mcomp_net::own_user(),
             path: segment.path().to_owned(),
         };

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use mcomp_net::{boot_time, own_user};
 use mcomp_pager::{Backing, CacheId, MapError, MapOptions, MappedMemory, Source};
-use mcomp_shm::{SegmentReader, segment_owner, segment_path};
+use mcomp_shm::{MoveStage, SegmentReader, segment_file, segment_path};
 use mcomp_wire::mapping::Claim;
 use mcomp_wire::{BLOCK_SIZE, ServerRange};
 
@@ -272,7 +272,12 @@ impl Cluster {
         let (wait_max, cancellation) = (self.pool(0).options().wait_max, self.cancellation().clone());
         let session = reference.as_ref().and_then(|reference| reference.session()).map(|id| id.as_u128());
         let options = MapOptions { is_read_only, wait_max, session, cancellation };
-        let memory = self.with_pager(&sources, &job_pager, |sources| map(sources, options.clone()))?;
+        let attempt =
+            |sources: &[Source]| self.with_pager(sources, &job_pager, |sources| map(sources, options.clone()));
+        let memory = match attempt(&sources) {
+            Err(_) if self.follow_moves(&mut sources, &job_pager) => attempt(&sources)?,
+            memory => memory?,
+        };
         let memory = memory.with_address(layout.rank_of(addr), layout.is_split());
         let mapping = Mapping { memory, reference, cluster: self.clone(), target };
         // The server ends the mapping if the memory gets another owner from now on. That may have happened before.
@@ -294,18 +299,34 @@ impl Cluster {
     fn backing(&self, id: CacheId, incarnation: u64, job_pager: &str) -> Backing {
         let (pool, options) = (self.pool(id.server), self.pool(id.server).options());
         let is_local = options.pager.is_none() && pool.has_local_address();
-        // A segment that the server has left by a move has the same id.
-        let is_served = |own: SegmentReader| own.segment_id() == id.segment_id && own.incarnation() >= incarnation;
+        // The source of a move keeps a segment with the same id.
+        let is_served = |own: SegmentReader| {
+            own.segment_id() == id.segment_id && own.incarnation() >= incarnation && own.move_stage() == MoveStage::Open
+        };
         let is_open = |owner: &u32| match *owner == own_user() {
             true => SegmentReader::open(&options.cluster, id.server).is_ok_and(is_served),
             false => options.mapping_users.contains(&own_user()),
         };
-        match segment_owner(&options.cluster, id.server).filter(|owner| is_local && is_open(owner)) {
-            Some(owner) => {
-                Backing::Segment { segment_id: id.segment_id, owner, path: segment_path(&options.cluster, id.server) }
+        match segment_file(&options.cluster, id.server).filter(|(_, owner)| is_local && is_open(owner)) {
+            Some((file, owner)) => {
+                Backing::Segment { id, file, owner, path: segment_path(&options.cluster, id.server) }
             }
             None => Backing::Cache(vec![options.service_name(), job_pager.to_owned()], id),
         }
+    }
+
+    /// Takes a cache in place of each segment that a move has closed since it was chosen. Returns whether there was one.
+    fn follow_moves(&self, sources: &mut [Source], job_pager: &str) -> bool {
+        let mut has_changed = false;
+        for Source { backing, .. } in sources {
+            let Backing::Segment { id, .. } = *backing else { continue };
+            let reader = SegmentReader::open(&self.pool(id.server).options().cluster, id.server);
+            if reader.is_ok_and(|reader| reader.move_stage() != MoveStage::Open) {
+                *backing = self.backing(id, 0, job_pager);
+                has_changed = true;
+            }
+        }
+        has_changed
     }
 
     /// Calls `map` until a pager replies, and starts the pager of this job if there is none.

@@ -5,6 +5,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 
 use mcomp_net::socket_name;
+use mcomp_shm::FileId;
 use mcomp_wire::mapping::Claim;
 
 use crate::channel::Channel;
@@ -25,8 +26,10 @@ pub struct Source {
 pub enum Backing {
     /// The segment of a server on this machine.
     Segment {
-        /// Its id.
-        segment_id: [u8; 16],
+        /// Its server and its id.
+        id: CacheId,
+        /// The file at `path` when the mapping began.
+        file: FileId,
         /// Id of the server's user.
         owner: u32,
         /// Its file, which tells whether the segment was replaced.
@@ -41,10 +44,15 @@ impl Backing {
         if let Backing::Cache(_, id) = self { Some(*id) } else { None }
     }
 
+    pub(crate) fn id(&self) -> CacheId {
+        let (Backing::Segment { id, .. } | Backing::Cache(_, id)) = self;
+        *id
+    }
+
     /// Connects without a wait.
     pub(crate) fn connect(&self) -> Result<Channel, MapError> {
         match self {
-            Backing::Segment { segment_id, owner, .. } => connect_to_user(&message::server_socket(*segment_id), *owner),
+            Backing::Segment { file, owner, .. } => connect_to_user(&message::server_socket(*file), *owner),
             Backing::Cache(names, _) => {
                 let connect = |name| connect_to_user(&message::pager_socket(name), mcomp_net::own_user());
                 let none = Err(MapError::NoPager(ErrorKind::NotFound.into()));

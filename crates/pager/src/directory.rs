@@ -90,6 +90,10 @@ struct DirectoryState {
     fault_pins: BTreeMap<u64, (Arc<Waker>, PinState)>,
     /// Number of answered recalls.
     returns: u64,
+    /// Ticks of the timer since the pagers were read from the segment.
+    ticks: u64,
+    /// The first of these, which do not count: pagers still rely on the lease of an earlier server, which may have been longer.
+    excess_ticks: u64,
     is_stopping: bool,
 }
 
@@ -189,7 +193,6 @@ impl Drop for Pin<'_> {
 }
 
 impl Directory {
-    /// The live pagers of an earlier server get a new lease, in which they can connect again.
     pub(crate) fn new(
         segment: &Arc<Segment>,
         programs: &Arc<Programs>,
@@ -197,20 +200,6 @@ impl Directory {
         rules: LeaseRules,
         machine: &str,
     ) -> Directory {
-        let lease = rules.lease;
-        let earlier = (0..).zip(segment.pager_tokens()).filter(|(_, token)| *token != 0);
-        let mut pagers: BTreeMap<_, _> = earlier
-            .map(|(id, token)| (id, RemotePager { token, machine: "unknown".into(), ..RemotePager::default() }))
-            .collect();
-        let areas = if pagers.is_empty() { 0 } else { segment.blocks().div_ceil(AREA_BLOCKS) };
-        for area in 0..areas {
-            let holders = blocks_of(segment, area).fold(0, |all, block| all | segment.holders(block));
-            pagers
-                .iter_mut()
-                .filter(|(id, _)| holders >> **id & 1 == 1)
-                .for_each(|(_, pager)| _ = pager.areas.insert(area));
-        }
-        segment.set_pager_lease(if pagers.is_empty() { lease } else { lease.max(segment.pager_lease()) });
         let directory = Directory {
             segment: Arc::clone(segment),
             programs: Arc::clone(programs),
@@ -219,14 +208,41 @@ impl Directory {
             machine: machine.into(),
             check: OnceLock::new(),
             faults: AtomicU64::new(0),
-            has_pagers: AtomicBool::new(!pagers.is_empty()),
+            has_pagers: AtomicBool::new(false),
             granting: RwLock::default(),
-            state: Mutex::new(DirectoryState { pagers, ..DirectoryState::default() }),
+            state: Mutex::default(),
             changed: Condvar::new(),
             stopping: Condvar::new(),
         };
-        directory.change(|state| directory.recover(state));
+        directory.load();
         directory
+    }
+
+    /// Takes the pagers of an earlier server from the segment. The live ones get a new lease, in which they can connect again.
+    /// No link and no pin may exist.
+    pub(crate) fn load(&self) {
+        let (segment, lease) = (&self.segment, self.lease());
+        let pagers = pagers_in(segment);
+        segment.set_pager_lease(if pagers.is_empty() { lease } else { lease.max(segment.pager_lease()) });
+        let excess = segment.pager_lease().saturating_sub(lease);
+        let excess_ticks = excess.div_duration_f64(self.rules.time_of(1)).ceil() as u64;
+        self.change(|state| {
+            self.has_pagers.store(!pagers.is_empty(), SeqCst);
+            let (last_pin, is_stopping) = (state.last_pin, state.is_stopping);
+            *state = DirectoryState { pagers, excess_ticks, last_pin, is_stopping, ..DirectoryState::default() };
+            self.recover(state);
+        });
+    }
+
+    /// Ends the connections of all pagers. They keep their blocks, as through a restart.
+    pub(crate) fn disconnect_all(&self) {
+        let _granting = self.granting.write();
+        self.change(|DirectoryState { home, pagers, .. }| {
+            for (id, pager) in pagers {
+                home.disconnect(*id);
+                pager.waker.take().iter().for_each(|waker| waker.wake());
+            }
+        });
     }
 
     pub(crate) fn lease(&self) -> Duration {
@@ -317,7 +333,7 @@ impl Directory {
     }
 
     /// Recalls the writable blocks of the pagers with these bits.
-    fn recall_writers(&self, pagers: u128) -> Result<(), NotReturned> {
+    pub(crate) fn recall_writers(&self, pagers: u128) -> Result<(), NotReturned> {
         let areas: BTreeSet<u64> = self.state.lock().pagers.values().flat_map(|pager| &pager.areas).copied().collect();
         let runs = areas.into_iter().map(|area| (blocks_of(&self.segment, area), Need::Save));
         let away: Vec<_> =
@@ -526,6 +542,21 @@ impl Patience {
         }
         (now < self.deadline).then_some(self.deadline)
     }
+}
+
+/// The pagers that have a token in the segment.
+fn pagers_in(segment: &Segment) -> BTreeMap<PagerId, RemotePager> {
+    let earlier = (0..).zip(segment.pager_tokens()).filter(|(_, token)| *token != 0);
+    let mut pagers: BTreeMap<_, _> = earlier
+        .map(|(id, token)| (id, RemotePager { token, machine: "unknown".into(), ..RemotePager::default() }))
+        .collect();
+    let areas = if pagers.is_empty() { 0 } else { segment.blocks().div_ceil(AREA_BLOCKS) };
+    for area in 0..areas {
+        let holders = blocks_of(segment, area).fold(0, |all, block| all | segment.holders(block));
+        let holding = pagers.iter_mut().filter(|(id, _)| holders >> **id & 1 == 1);
+        holding.for_each(|(_, pager)| _ = pager.areas.insert(area));
+    }
+    pagers
 }
 
 fn blocks_of(segment: &Segment, area: u64) -> Range<u64> {

@@ -17,13 +17,14 @@ use std::io;
 use std::ops::Range;
 use std::time::Duration;
 
+use mcomp_shm::FileId;
 use mcomp_wire::mapping::{Claim, Grade};
 use serde::{Deserialize, Serialize};
 
 /// Version of the messages. It is a part of each socket's name.
-const VERSION: u32 = 6;
+const VERSION: u32 = 7;
 
-/// The memory that a pager caches.
+/// The memory that a program maps, in place or from the cache of a pager.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct CacheId {
     /// Id of the home server.
@@ -137,8 +138,10 @@ impl Demand {
 }
 
 /// Name of a server's socket. The id of a segment is random, so no other segment has the same.
-pub(crate) fn server_socket(segment_id: [u8; 16]) -> String {
-    format!("mcomp.map{VERSION}.{:032x}", u128::from_be_bytes(segment_id))
+///
+/// The id of the segment would not do, because both processes of a move have it, and they may share a network namespace.
+pub(crate) fn server_socket(FileId { device, inode }: FileId) -> String {
+    format!("mcomp.map{VERSION}.{device:x}.{inode:x}")
 }
 
 /// Name of the socket of this user's pager with this name.

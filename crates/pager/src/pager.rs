@@ -3,6 +3,7 @@
 //! One thread accepts programs, and each process has a thread for its messages and one for its faults. So a program whose
 //! address space is locked delays only requests for its blocks.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::ops::Range;
 use std::sync::atomic::AtomicBool;
@@ -94,7 +95,7 @@ impl Pager {
     ) -> io::Result<Pager> {
         let programs = Programs::new(segment).map_err(io::Error::other)?;
         segment.set_page_tables(Arc::clone(&programs) as _);
-        let listener = kept.open_unix(&message::server_socket(segment.segment_id()))?;
+        let listener = kept.open_unix(&message::server_socket(segment.file_id().map_err(io::Error::other)?))?;
         let timers = Arc::new(Timers::new(&programs));
         let directory = Arc::new(Directory::new(segment, &programs, &timers, rules, &host_name()));
         directory.withhold_missing();
@@ -271,6 +272,34 @@ impl Pager {
         is_cutting.store(false, SeqCst);
         directory.end_cut();
         programs.plain(&(0..u64::MAX)).iter().for_each(|mapping| segment.mark_changed(mapping.blocks.clone()));
+    }
+
+    /// Processes that map the segment in place, in order. 0 stands for those that have not registered with this server.
+    pub fn in_place(&self) -> Vec<u32> {
+        let Context { segment, programs, .. } = &*self.context;
+        let Ok(mappings) = segment.mappings() else { return vec![0] };
+        let pids: BTreeSet<u32> = mappings.iter().map(|one| programs.pid_of(one.number).unwrap_or(0)).collect();
+        pids.into_iter().collect()
+    }
+
+    /// Blocks around those to which plain mappings may have stored since the last call. Their `seq` does not show that.
+    pub fn take_plain_blocks(&self) -> Option<Range<u64>> {
+        self.context.programs.take_plain_blocks(&self.context.segment)
+    }
+
+    /// Recalls the changed blocks of all live pagers once. Their programs continue.
+    pub fn recall_all(&self) -> Result<(), NotReturned> {
+        self.context.directory.recall_writers(u128::MAX)
+    }
+
+    /// Ends the connections of all pagers, after a move has closed the memory. No pager changes the segment until it opens.
+    pub fn disconnect_pagers(&self) {
+        self.context.directory.disconnect_all();
+    }
+
+    /// Reads the pagers from the segment again, after a move has replaced its contents. They then connect as after a restart.
+    pub fn reload_pagers(&self) {
+        self.context.directory.load();
     }
 
     /// Lists the mappings of all machines.

@@ -29,6 +29,8 @@ pub(crate) struct Programs {
     missing: Mutex<Missing>,
     /// Signalled when a program has come, replied or left, and at the end.
     changed: Condvar,
+    /// Blocks around all plain mappings since the last call of [`Programs::take_plain_blocks`]. Taken alone.
+    plain_blocks: Mutex<Option<Range<u64>>>,
 }
 
 #[derive(Default)]
@@ -67,6 +69,7 @@ impl Programs {
         Ok(Arc::new(Programs {
             segment: Arc::downgrade(segment),
             known: RwLock::default(),
+            plain_blocks: Mutex::new(around_plain(&missing.mappings)),
             missing: Mutex::new(missing),
             changed: Condvar::new(),
         }))
@@ -144,6 +147,25 @@ impl Programs {
     /// Plain mappings of any of these blocks.
     pub(crate) fn plain(&self, blocks: &Range<u64>) -> Vec<Arc<PageTable>> {
         self.mappings(|mapping| mapping.program.is_plain() && overlap(&mapping.blocks, blocks))
+    }
+
+    /// Notes that a plain mapping is about to store to these blocks.
+    pub(crate) fn note_plain(&self, blocks: &Range<u64>) {
+        let mut around = self.plain_blocks.lock();
+        *around = around.take().into_iter().chain([blocks.clone()]).reduce(around_both);
+    }
+
+    /// Blocks around those to which plain mappings may have stored since the last call.
+    pub(crate) fn take_plain_blocks(&self, segment: &Segment) -> Option<Range<u64>> {
+        let mut around = self.plain_blocks.lock();
+        let present = segment.mappings().map_or(Some(0..segment.blocks()), |mappings| around_plain(&mappings));
+        std::mem::replace(&mut *around, present)
+    }
+
+    /// Process id of the mapping with this number, if it is known.
+    pub(crate) fn pid_of(&self, number: u32) -> Option<u32> {
+        let known = self.mappings(|mapping| mapping.registration.number == number).pop();
+        known.map(|mapping| mapping.program.pid).or_else(|| Some(self.missing.lock().programs.get(&number)?.pid))
     }
 
     /// Whether a plain mapping keeps any of these blocks from other machines. It may be missing.
@@ -346,6 +368,14 @@ impl PageTables for Programs {
     fn is_mapped(&self, block: u64) -> bool {
         self.known.read().mappings.iter().any(|mapping| mapping.blocks.contains(&block))
     }
+}
+
+fn around_plain(mappings: &[LockedMapping]) -> Option<Range<u64>> {
+    mappings.iter().filter(|mapping| mapping.is_plain).map(|mapping| mapping.blocks.clone()).reduce(around_both)
+}
+
+fn around_both(one: Range<u64>, other: Range<u64>) -> Range<u64> {
+    one.start.min(other.start)..one.end.max(other.end)
 }
 
 /// The same blocks in ranges that do not overlap, in their order.

@@ -183,7 +183,7 @@ impl Uplink {
             is_detached: false,
         };
         uplink.stop()?;
-        uplink.connection = Some(uplink.connect().map_err(io::Error::other)?);
+        uplink.connection = Some(uplink.connect_first().map_err(io::Error::other)?);
         uplink.used_at = Instant::now();
         Ok(uplink)
     }

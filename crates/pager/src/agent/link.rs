@@ -151,7 +151,7 @@ impl Link {
             // A container may forbid the call. The pager then has only the end of the connection.
             let process = pidfd_open(getpid(), PidfdFlags::empty()).ok();
             let files: Vec<_> = self.userfault.iter().map(AsFd::as_fd).chain(process.iter().map(AsFd::as_fd)).collect();
-            let hello = Demand::Hello { pid: std::process::id(), grade: self.grade, cache: self.backing.cache() };
+            let hello = Demand::Hello { pid: std::process::id(), grade: self.grade, cache: Some(self.backing.id()) };
             channel.send_with(&hello, &files);
             self.channel = Some(channel);
             self.waits.forget_question();

@@ -32,20 +32,22 @@ impl LeaseRules {
 impl Directory {
     /// Main function of the thread that counts ticks.
     pub(crate) fn run_timer(&self) {
-        // Pagers still rely on the lease of an earlier server, which may have been longer.
-        let excess = self.segment.pager_lease().saturating_sub(self.lease());
-        let excess_ticks = excess.div_duration_f64(self.rules.time_of(1)).ceil() as u64;
-        for tick in 1.. {
+        loop {
             self.timers.check();
             let mut state = self.state.lock();
             self.stopping.wait_while_for(&mut state, |state| !state.is_stopping, self.rules.time_of(1));
             if state.is_stopping {
                 return;
             }
-            if tick == excess_ticks + LEASE_TICKS {
+            // No pager can renew its lease now.
+            if self.segment.is_closed_by_move() {
+                continue;
+            }
+            state.ticks += 1;
+            if state.ticks == state.excess_ticks + LEASE_TICKS {
                 self.segment.set_pager_lease(self.lease());
             }
-            if tick > excess_ticks && self.count_tick(&mut state) {
+            if state.ticks > state.excess_ticks && self.count_tick(&mut state) {
                 drop(state);
                 let _granting = self.granting.write();
                 self.change(|state| self.silence_quiet(state));
@@ -69,6 +71,9 @@ impl Directory {
     }
 
     fn silence_quiet(&self, state: &mut DirectoryState) {
+        if self.segment.is_closed_by_move() {
+            return;
+        }
         for (id, pager) in &mut state.pagers {
             if pager.quiet_ticks > LEASE_TICKS && self.standing(*id) == Standing::Live {
                 let marked_blocks = state.home.silence(*id, pager.blocks(&self.segment), &mut self.blocks());
@@ -116,6 +121,7 @@ impl Directory {
     pub(crate) fn accept_loss(&self) -> u64 {
         let mut state = self.state.lock();
         let mut writers = self.silent_pagers(&state);
+        writers.retain(|_| !self.segment.is_closed_by_move());
         writers.retain(|id| state.pagers[id].writable(*id, &self.segment).next().is_some());
         writers.into_iter().map(|id| self.give_up(&mut state, id, "the loss of its stores was accepted", true)).sum()
     }

@@ -83,6 +83,9 @@ impl PagerLink {
         let waker = Arc::new(Waker::new().map_err(LinkError::busy)?);
         let _granting = directory.granting.write();
         let mut state = directory.state.lock();
+        if directory.segment.is_closed_by_move() {
+            return Err(LinkError::new(Status::Moved, "this server is being moved"));
+        }
         let id = match state.pagers.iter().find(|(_, pager)| pager.token == attach.token) {
             Some((id, _)) => *id,
             None if attach.resumes => return Err(LinkError::given_up()),

@@ -10,7 +10,7 @@ use std::thread::Builder;
 use std::time::{Duration, Instant};
 
 use mcomp_coherence::{Need, common};
-use mcomp_shm::DataFile;
+use mcomp_shm::{DataFile, MoveStage};
 use mcomp_wire::limits::MAX_CLAIMS;
 use mcomp_wire::mapping::Mode;
 
@@ -25,12 +25,19 @@ use crate::program::{PageTable, Program, lost_reason};
 const PATIENCE: Duration = Duration::from_millis(100);
 /// Interval in which the thread looks for notices of other threads that found no room.
 const FLUSH_INTERVAL: Duration = Duration::from_secs(1);
+/// Interval in which a new mapping looks whether a move is decided.
+const MOVE_INTERVAL: Duration = Duration::from_millis(5);
 
 impl Context {
     /// Serves a process until its connection ends.
     pub(super) fn serve(&self, stream: UnixStream) -> io::Result<()> {
-        let local = LocalProgram::new(Program::greet(stream)?.0)?;
+        let (program, wanted) = Program::greet(stream)?;
+        let local = LocalProgram::new(program)?;
         let program = &local.program;
+        if wanted.is_some_and(|wanted| wanted.segment_id != self.segment.segment_id()) {
+            program.end("the memory of its server was replaced");
+            return Ok(());
+        }
         if let Err(reason) = self.programs.connect(program) {
             program.end(&reason);
             return Ok(());
@@ -140,6 +147,7 @@ impl Context {
 
     /// Returns the reason if a mapping is not possible. `claims` is their number if the mapping has added one.
     fn check(&self, mapping: &PageTable, claims: Option<usize>) -> Result<(), String> {
+        self.await_move()?;
         if self.segment.is_restoring() {
             return Err("a restore has begun and not ended".to_owned());
         }
@@ -147,6 +155,18 @@ impl Context {
             return Err(format!("programs map {MAX_CLAIMS} different ranges of the server already: end some"));
         }
         self.directory.check(&mapping.registration.claim)
+    }
+
+    /// Waits until an undecided move lets the memory open. The mapping has its file lock, so no move closes it afterwards.
+    fn await_move(&self) -> Result<(), String> {
+        while self.segment.is_closed_by_move() {
+            let has_left = matches!(self.segment.move_gate().stage, MoveStage::Gone | MoveStage::Incoming);
+            if has_left || self.programs.is_stopping() {
+                return Err("its server moves to another machine".to_owned());
+            }
+            std::thread::sleep(MOVE_INTERVAL);
+        }
+        Ok(())
     }
 
     /// Brings the blocks of a plain mapping home for good, or returns the reason against the mapping.
@@ -167,6 +187,7 @@ impl Context {
             return Err(lost_reason(self.addr_of(lost)));
         }
         self.segment.mark_changed(blocks.clone());
+        self.programs.note_plain(blocks);
         let (pid, addr) = (program.pid, self.addr_of(blocks.start));
         tracing::warn!(
             pid,

@@ -10,7 +10,7 @@ use mcomp_net::{CallError, Connection};
 use mcomp_wire::mapping::{self, Attached, Mode, ToHome, ToPager, Transfer};
 use mcomp_wire::{Kind, Status, control, limits};
 
-use super::Uplink;
+use super::{RETRY_MIN, Uplink};
 use crate::event;
 use crate::lease::Lease;
 use crate::message::Notice;
@@ -28,6 +28,9 @@ pub(super) enum ExchangeError {
     /// A new connection may continue.
     #[error("{0}")]
     Broken(String),
+    /// Like `Broken`, and the move of the server is decided soon.
+    #[error("{0}")]
+    Moved(String),
     /// The server does not know this pager any more.
     #[error("{0}")]
     GivenUp(String),
@@ -40,6 +43,7 @@ impl From<CallError> for ExchangeError {
     fn from(error: CallError) -> ExchangeError {
         match error {
             CallError::Rejected { status: Status::NotFound, message } => ExchangeError::GivenUp(message),
+            CallError::Rejected { status: Status::Moved, message } => ExchangeError::Moved(message),
             error => ExchangeError::Broken(error.to_string()),
         }
     }
@@ -122,7 +126,7 @@ impl Uplink {
     fn continue_with(&mut self, result: Result<Connection, ExchangeError>) -> io::Result<()> {
         match result {
             Ok(connection) => self.connection = Some(connection),
-            Err(ExchangeError::Broken(error)) => {
+            Err(ExchangeError::Broken(error) | ExchangeError::Moved(error)) => {
                 tracing::debug!(server = self.id.server, error, "no connection");
                 self.disconnect();
             }
@@ -142,7 +146,18 @@ impl Uplink {
         self.lease.map_or(stopped, |lease| lease.left()).max(Duration::from_millis(1))
     }
 
-    pub(super) fn connect(&mut self) -> Result<Connection, ExchangeError> {
+    /// Makes the first connection, which waits for a move of the server.
+    pub(super) fn connect_first(&mut self) -> Result<Connection, ExchangeError> {
+        let deadline = Instant::now() + CONNECT_TIMEOUT;
+        loop {
+            match self.connect() {
+                Err(ExchangeError::Moved(_)) if Instant::now() < deadline => std::thread::sleep(RETRY_MIN),
+                connected => return connected,
+            }
+        }
+    }
+
+    fn connect(&mut self) -> Result<Connection, ExchangeError> {
         let server = self.id.server;
         let connected = (self.shared.settings.connect)(server, self.timeout(CONNECT_TIMEOUT) / 2);
         let mut connection = connected.map_err(ExchangeError::Broken)?;

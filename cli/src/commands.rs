@@ -8,6 +8,7 @@ pub(crate) mod cert;
 pub(crate) mod compare;
 pub(crate) mod completion;
 pub(crate) mod config;
+mod confirmation;
 mod cut_off;
 mod daemon;
 pub(crate) mod gateway;

@@ -261,9 +261,9 @@ fn of_start(error: &StartError) -> (Exit, &'static str) {
             | MetadataError::OtherCluster { .. }
             | MetadataError::OtherServer { .. },
         ) => (Exit::CONFIG, "config"),
-        StartError::Metadata(
-            MetadataError::Corrupt { .. } | MetadataError::Damaged { .. } | MetadataError::OldCopy { .. },
-        ) => (Exit::BAD_DATA, "bad_data"),
+        StartError::Metadata(MetadataError::Corrupt { .. } | MetadataError::Damaged { .. }) => {
+            (Exit::BAD_DATA, "bad_data")
+        }
         StartError::Metadata(_) => (Exit::LOCAL_IO, "io"),
         StartError::Secret(error) => of_secret(error),
         StartError::Tls(error) => of_tls(error),

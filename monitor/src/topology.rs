@@ -13,13 +13,15 @@ pub struct Topology {
     pub zones: Vec<String>,
     /// The servers that vote. `None` if no server has named them.
     pub voters: Option<Vec<u32>>,
+    /// Whether the leader waits until all servers have stored the final voters.
+    pub is_changing: bool,
 }
 
 impl Topology {
     /// The topology according to a configuration, which does not know the voters.
     pub fn listed(config: &Config) -> Topology {
         let zones = config.servers().iter().map(|server| server.zone.clone()).collect();
-        Topology { replicas: config.replicas(), zones, voters: None }
+        Topology { replicas: config.replicas(), zones, voters: None, is_changing: false }
     }
 
     /// The topology according to the replies of a server. A missing reply changes nothing.
@@ -32,6 +34,7 @@ impl Topology {
         if let Some(members) = members.filter(|members| !members.servers.is_empty()) {
             self.zones = members.servers.iter().map(|record| record.location.zone.clone()).collect();
         }
+        self.is_changing = consensus.as_ref().is_some_and(|report| report.leader.is_some() && !report.is_ready);
         let voters = consensus.map(|report| report.voters).filter(|voters| !voters.is_empty());
         Topology { voters: voters.or(self.voters), ..self }
     }

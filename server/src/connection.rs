@@ -81,7 +81,7 @@ pub(crate) struct ServedConnection {
     /// Time at which the wait for a generation or a fencing token has failed, because this server could not catch up.
     late_at: Option<Instant>,
     /// The server that has opened the connection, as the server at its address has confirmed.
-    identified: Option<u32>,
+    identified: Option<self::control::Identified>,
     /// Incomplete message of another server about the metadata.
     peer_inbox: PeerInbox,
     /// Set if the peer is a pager.

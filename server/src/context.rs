@@ -100,8 +100,6 @@ pub(crate) struct OpenedFiles {
     pub(crate) keyring: Option<Arc<Keyring>>,
     pub(crate) tls: Option<Tls>,
     pub(crate) log: OpenLog,
-    /// Number of servers in mcomp.cfg. The log has the addresses of the others.
-    pub(crate) listed: u32,
 }
 
 /// Rights of a request to the memory of its allocation, and to fenced memory.
@@ -122,7 +120,7 @@ impl ServerContext {
         files: OpenedFiles,
         spawn: SpawnThread,
     ) -> Result<ServerContext, StartError> {
-        let OpenedFiles { oplog, keyring, tls, log, listed } = files;
+        let OpenedFiles { oplog, keyring, tls, log } = files;
         let (id, limits) = (options.id, config.limits());
         let members = log.members().clone();
         if log.has_begun() {
@@ -144,7 +142,7 @@ impl ServerContext {
         let watchdog = Watchdog::start(watchdog_limits).map_err(StartError::Thread)?;
         let addresses: Vec<String> = config.servers().iter().map(|server| server.address.to_string()).collect();
         let certificate = tls.clone().map(|tls| (tls, addresses[id as usize].clone()));
-        let connector = PeerConnector::new(config, id, listed, keyring.clone(), tls, Arc::clone(&segment));
+        let connector = PeerConnector::new(config, id, keyring.clone(), tls, Arc::clone(&segment));
         let replicas = match config.replicas() {
             1 => None,
             count => {
@@ -164,6 +162,7 @@ impl ServerContext {
             replicas: replicas.clone(),
             pager: pager.clone(),
             on_grown: options.on_grown.clone(),
+            on_moved: options.on_moved.clone(),
         };
         let metadata = Metadata::start(config, log, context, connector.clone(), spawn);
         // The threads of the replicas would keep the segment open.
@@ -402,12 +401,12 @@ const SNAPSHOT_CONNECTIONS: u32 = 4;
 /// Number of connections for other servers and snapshot processes, in addition to those of clients. So the memory is
 /// saved however many clients there are.
 ///
-/// Another server has one connection for the metadata. With replicas it has one more for blocks, and one to ask for the
-/// new address of a moved server. For each of the first two it briefly has another one, to confirm a connection of this
-/// server. A server that is being replaced has as many again.
+/// Another server has one connection for the metadata, and one to ask for the list of servers. With replicas it has one more
+/// for blocks. For each one with messages it briefly has another one, to confirm a connection of this server. A server that
+/// is being replaced has as many again.
 fn node_connections(config: &Config) -> u32 {
     let of_servers = match config.replicas() {
-        1 => (config.n() - 1) * 2,
+        1 => config.n() * 3,
         _ => config.n() * 5,
     };
     of_servers + SNAPSHOT_CONNECTIONS

@@ -148,8 +148,8 @@ pub enum MetadataError {
     /// The bytes of the file are not those that were written.
     #[error(
         "{path} is damaged: {source}; move it away and start the server again: if most of the other servers still have \
-         their metadata, they send it to this one. Otherwise all allocations, leases and locks are lost, but not the \
-         contents of the memory",
+         their metadata, they send it to this one. Otherwise `mcomp member recover` continues with the best log \
+         that is left",
         path = path.display()
     )]
     Damaged {
@@ -177,20 +177,6 @@ pub enum MetadataError {
         path: PathBuf,
         /// The contradiction.
         source: CorruptState,
-    },
-    /// The file is older than the memory, so votes of this server are missing in it.
-    #[error(
-        "{path} is an old copy: it ends with entry {last}, and this server has applied entry {applied}; put the newest \
-         copy back, or delete this one, and the other servers will send what is missing",
-        path = path.display()
-    )]
-    OldCopy {
-        /// File of the database.
-        path: PathBuf,
-        /// Its last entry.
-        last: u64,
-        /// Last entry that was applied to the memory.
-        applied: u64,
     },
     /// The server had another id before, which its memory has still.
     #[error(

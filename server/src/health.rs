@@ -89,8 +89,8 @@ impl ServerContext {
         let driver = &self.metadata.status;
         let log = driver.log();
         if log == LogStatus::Lost {
-            let text = "all servers have lost their metadata, and the cluster is not new";
-            add(ProblemKind::LogFailed, text, Cure::AcceptLostMetadata(self.id));
+            let text = "too many servers have lost their metadata, so they cannot elect a leader";
+            add(ProblemKind::LogFailed, text, Cure::RecoverMetadata);
         } else if log == LogStatus::Stuck {
             let cure = Cure::Plain("see the log of this server, and make room on its disk");
             add(ProblemKind::LogFailed, "the metadata log of this server cannot be written", cure);
@@ -99,17 +99,11 @@ impl ServerContext {
                 Cure::Plain("start the other servers, because a majority must run, and check the network between them");
             add(ProblemKind::NoLeader, "the metadata have no leader that this server can reach", cure);
         }
-        if !matches!(log, LogStatus::Joined | LogStatus::Stuck)
+        if matches!(log, LogStatus::New | LogStatus::Waiting)
             || driver.has_leader() && !self.has_caught_up.load(Ordering::Relaxed)
         {
             let text = "this server does not have all entries of the metadata log yet";
-            add(
-                ProblemKind::LogBehind,
-                text,
-                Cure::Plain(
-                    "wait, and start the other servers; if most have lost their logs, see docs/internals/metadata.md",
-                ),
-            );
+            add(ProblemKind::LogBehind, text, Cure::Plain("wait, and start the other servers"));
         }
         problems
     }
@@ -130,6 +124,11 @@ impl ServerContext {
             let text = format!("memory or metadata are incomplete at server {first}{}", and_others(incomplete.len()));
             let cure = Cure::Plain("wait until that server is ready; its own problems and its log have the reason");
             problems.push(Problem::new(ProblemKind::PeerIncomplete, text, cure));
+        }
+        let summary = self.metadata.status.summary();
+        if problems.is_empty() && summary.leader.is_some() && !summary.is_ready {
+            let text = "the voters of the metadata are changing, and some servers have not stored the final ones";
+            problems.push(Problem::new(ProblemKind::PeerIncomplete, text, Cure::Plain("wait, and stop no server")));
         }
         problems
     }

@@ -36,7 +36,8 @@
 //! | `PeerStates::servers` | last messages of the other servers | nothing | nothing |
 //! | `DriverStatus::summary` | the leader, and counts of the metadata | nothing | nothing |
 //! | `Metadata::threads` | the threads of the metadata | nothing | their start and end |
-//! | `RaftTransport::state` | senders of Raft messages | `PeerSender::queue` | the start of a thread |
+//! | `RaftTransport::state` | senders of Raft messages | `PeerSender::queue`, `AddressBook::known` | the start of a thread |
+//! | `AddressBook::known` | seeds, and the newest list of servers | nothing | nothing |
 //! | `PeerSender::queue` | messages to another server | nothing | nothing |
 //! | `Replicas::membership` and others | replicated blocks: see the table in `replica` | see there | nothing |
 //! | `LentEncoder::state` | the frame encoder that a connection has lent | nothing | nothing |
@@ -51,6 +52,7 @@
 
 mod accept;
 mod activity;
+mod address_book;
 mod buffers;
 mod connection;
 mod connections;

@@ -15,6 +15,7 @@ use std::time::{Duration, Instant};
 use mcomp_config::Config;
 use mcomp_net::is_loopback;
 use mcomp_shm::{MemoryState, ReplicaState, SegmentReader, ShmError};
+use mcomp_wire::members::Standing;
 use mcomp_wire::meta::{Command, CommandRequest, CommandResult};
 use mcomp_wire::{Cure, Status};
 use uuid::Uuid;
@@ -42,6 +43,8 @@ impl ServerContext {
         let serves_early = is_new && is_new_on_one_machine(config, self.id);
         while !self.is_stopping() {
             match (self.metadata.status.log(), self.segment.memory_state()) {
+                // Another process is the server, so the metadata has recorded its memory.
+                (LogStatus::Joined, _) if self.metadata.status.summary().standing != Some(Standing::Present) => {}
                 (LogStatus::Joined, _) => match self.report_memory(false) {
                     Ok(is_lost) => return self.end_report(is_lost),
                     Err(error) => tracing::debug!(reason = error.message, "the memory is not reported yet"),
@@ -66,17 +69,15 @@ impl ServerContext {
         Ok(())
     }
 
-    /// Accepts the loss of this server's memory, or that of the metadata of all servers, for an operator.
+    /// Accepts the loss of this server's memory for an operator.
     pub(crate) fn accept_loss(&self) -> Result<(), RequestError> {
         match self.segment.memory_state() {
             _ if self.segment.is_restoring() => reason_if_closed(&self.segment).map_or(Ok(()), Err),
             MemoryState::Lost => self.replace_lost_memory(),
-            _ => {
-                self.metadata.accept_lost_log(&self.segment)?;
-                // Clients learn in their next handshake that their allocations are gone.
-                self.watchdog.finish_reading_all();
-                Ok(())
-            }
+            _ => Err(RequestError::new(
+                Status::Invalid,
+                "this server has lost nothing of its memory, as far as it knows",
+            )),
         }
     }
 

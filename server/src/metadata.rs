@@ -1,7 +1,7 @@
 //! Allocations, sessions, leases and locks, replicated with Raft (crate `consensus`).
 //!
 //! One thread runs the Raft node (`driver`), one applies committed entries to the memory (`apply`), and one for each
-//! other server sends messages (`raft_transport`). A connection's thread submits a command or a query and waits for the
+//! other server sends messages (`raft_transport`). Another one asks the seeds (`seeds`). A connection's thread submits a command or a query and waits for the
 //! reply until a timeout. After a timeout the client resends the command to any server. It is executed at most once.
 //!
 //! The crate `meta` executes the commands, and ends leases and sessions.
@@ -13,6 +13,7 @@ mod freed;
 mod peers;
 mod pending;
 mod raft_transport;
+mod seeds;
 mod store;
 mod wal;
 
@@ -28,8 +29,9 @@ use mcomp_consensus::{Compaction, Node, NodeConfig, PeerMessage, RaftPeer, Rando
 use mcomp_meta::{CommandError, CorruptState};
 use mcomp_pager::Pager;
 use mcomp_shm::{MemoryState, ReplicaState, Segment};
-use mcomp_wire::members::{ListPosition, ServerLocation, ServerMove, ServerRecord};
+use mcomp_wire::members::ServerLocation;
 use mcomp_wire::meta::{CommandReply, CommandRequest, MembersReport, PeerFragment, Query, QueryResult};
+use mcomp_wire::recover::{LogReport, RecoverStep};
 use mcomp_wire::{ReplicaPlacement, Space, Status, limits};
 use parking_lot::Mutex;
 use uuid::Uuid;
@@ -38,7 +40,7 @@ use crate::connections::Connections;
 use crate::deferred_reply::{DeferredReply, METADATA_TIMEOUT, TIMEOUT};
 use crate::error::{MetadataError, StartError};
 use crate::memory::RequestError;
-use crate::options::OnGrown;
+use crate::options::{OnGrown, OnMoved};
 use crate::peer_connect::PeerConnector;
 use crate::replica::{MetadataAccess, NewOwner, Replicas};
 use crate::threads::SpawnThread;
@@ -56,6 +58,10 @@ pub use store::{is_reading_damage, look_at_log};
 const QUEUE: usize = 1024;
 /// Time after a failure in which a server does not try again to catch up. Otherwise each frame of a long write would wait.
 const CATCH_UP_DELAY: Duration = Duration::from_secs(1);
+/// Time for a step of a recovery, which may apply a whole log and store its state.
+const RECOVER_TIMEOUT: Duration = Duration::from_secs(30);
+/// Maximum number of disks of one server whose newest connection is known.
+const MAX_DISKS: usize = 8;
 
 /// Checks that a server finds the log of its memory, which is at `known`, also at `path`.
 ///
@@ -93,10 +99,19 @@ pub(crate) enum DriverEvent {
     /// Asks for the ranges in a server's part of the memory that got a new owner, in log order.
     NewOwners(u32, SyncSender<Result<Vec<NewOwner>, CommandError>>),
     Peer(RaftPeer, PeerMessage),
-    /// Begins a new log in place of one that all servers have lost. The segment still belongs to that one.
-    AcceptLostLog(Arc<Segment>, SyncSender<Result<(), CommandError>>),
-    Connected(RaftPeer),
+    Recover(RecoverStep, SyncSender<Result<LogReport, CommandError>>),
+    /// The reply of a seed.
+    Heard {
+        list: Box<MembersReport>,
+        is_ready: bool,
+    },
+    /// A connection to this address has begun.
+    Connected(String, RaftPeer),
+    Disconnected(String, RaftPeer),
+    /// A Raft snapshot was dropped.
     Unreachable(RaftPeer),
+    /// An attempt to connect to this server has failed.
+    Refused(u32),
     Stop,
 }
 
@@ -104,13 +119,13 @@ pub(crate) enum DriverEvent {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub(crate) enum LogStatus {
-    /// The server has the log, and votes.
+    /// The server has the log.
     Joined,
     /// No server that can be reached has had a log.
     New,
-    /// The server has no complete log, and waits for the other servers.
+    /// The server has no log, and waits for the other servers.
     Waiting,
-    /// All servers have lost the log, and wait for an operator.
+    /// Too many servers have lost the log, so they wait for a recovery.
     Lost,
     /// The log cannot be written, or is invalid.
     Stuck,
@@ -122,17 +137,15 @@ pub(crate) struct Metadata {
     events: SyncSender<DriverEvent>,
     pub(crate) fences: Arc<FenceTable>,
     id: u32,
-    n: u32,
-    /// The servers of mcomp.cfg.
-    listed: Vec<ServerLocation>,
     applied: Arc<AppliedTracker>,
-    /// Id of the newest connection of each other server. Messages over an older one are rejected. A server that moves
-    /// has an entry for each of two address versions. Taken alone.
+    /// Id of the newest connection of each other process. Messages over an older one are rejected. Taken alone.
     newest: Mutex<BTreeMap<RaftPeer, u64>>,
     /// Time of the last failure to catch up. Taken alone.
     failed_to_catch_up: Mutex<Option<Instant>>,
     /// Taken alone. Held while threads start and end.
     threads: Mutex<Vec<JoinHandle<()>>>,
+    /// Dropped to end the thread that asks the seeds. Taken alone.
+    seeds_run: Mutex<Option<SyncSender<()>>>,
     transport: RaftTransport,
     pub(crate) status: Arc<DriverStatus>,
     pub(crate) peers: Arc<PeerStates>,
@@ -154,6 +167,7 @@ pub(crate) struct MetadataContext {
     pub(crate) replicas: Option<Arc<Replicas>>,
     pub(crate) pager: Option<Arc<Pager>>,
     pub(crate) on_grown: Option<OnGrown>,
+    pub(crate) on_moved: Option<OnMoved>,
 }
 
 impl OpenLog {
@@ -161,40 +175,28 @@ impl OpenLog {
     pub(crate) fn open(config: &Config, id: u32, segment: &Segment) -> Result<OpenLog, MetadataError> {
         let path = config.metadata_file(id);
         check_log_of(&path, segment.log_path())?;
-        let (store, mut recovered) = LogStore::open(&path, config.n())?;
+        let (store, mut recovered) = LogStore::open(&path)?;
         let corrupt = |source| MetadataError::Corrupt { path: path.clone(), source };
-        let has_entries = recovered.snapshot.is_some() || !recovered.entries.is_empty();
-        // Without entries, the segment also tells how many servers there were. So an mcomp.cfg that is too old is
-        // noticed.
-        let first_servers = recovered.servers.unwrap_or(config.n());
-        let first_servers = if has_entries { first_servers } else { first_servers.max(segment.servers()) };
-        let space =
-            |n| Space::new(config.k(), n).ok_or_else(|| corrupt(CorruptState::Contradiction(format!("{n} servers"))));
-        let (space, listed) = (space(first_servers)?, space(config.n())?);
-        if listed.n() < space.n() {
-            let (their_n, our_n, k) = (space.n(), listed.n(), config.k());
-            return Err(corrupt(CorruptState::Space { their_n, their_k: k, our_n, our_k: k }));
-        }
+        let space = Space::new(config.k(), config.n()).expect("mcomp.cfg has a valid space");
         let log_id = recovered.log_id(space).map_err(corrupt)?;
         if log_id != 0 && segment.log_id() != 0 && log_id != segment.log_id() {
             return Err(MetadataError::OtherCluster { path });
         }
         let is_new_memory = segment.life() == ReplicaState::Unknown;
-        // Lost memory is new, but the cluster is not. The first record of a new cluster says that the server has joined.
+        // Lost memory is new, but the cluster is not.
         let has_run = !is_new_memory || segment.memory_state() == MemoryState::Lost;
-        recovered.is_lost = !has_entries && (has_run || !recovered.joined && was_log_used(&path));
+        // Records that the database does not know are those of an earlier one.
+        recovered.is_lost = log_id == 0 && (has_run || recovered.hard_state.term == 0 && was_log_used(&path));
         let address = config.servers()[id as usize].address.to_string();
-        if !has_entries && !recovered.is_lost {
+        if log_id == 0 && !recovered.is_lost {
             check_former_id(config, id, &address)?;
         }
         store.set_address(&address)?;
         let applied = if log_id == 0 { 0 } else { segment.applied_index(log_id) };
-        // A server that is receiving a lost log again has not joined, and may have stopped before it had all entries.
-        if recovered.joined && applied > recovered.last_index() {
-            return Err(MetadataError::OldCopy { path, last: recovered.last_index(), applied });
-        }
+        let last = recovered.last_index();
+        let is_old_copy = applied > last && !recovered.disk.has_left;
         // The server accepts no generation before it has the entry `ended`. That must not need a leader.
-        let applied = applied.max(segment.ended_index(log_id)).min(recovered.last_index());
+        let applied = applied.max(segment.ended_index(log_id)).min(last);
         recovered.was_applied_up_to(applied);
         if config.metadata().has_quarantine {
             tracing::warn!("metadata.quarantine has no effect, because servers check each request: remove it");
@@ -202,11 +204,18 @@ impl OpenLog {
         let node_config = NodeConfig {
             id,
             space,
+            listed: config.servers().iter().map(location_of).collect(),
             spread: config.metadata().placement == AllocationPolicy::Spread,
             compaction: Compaction::default(),
-            unix_ms: SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_millis() as u64,
+            unix_ms: unix_ms(),
         };
-        let node = Node::new(node_config, recovered, random()).map_err(corrupt)?;
+        let mut node = Node::new(node_config, recovered, random()).map_err(corrupt)?;
+        if is_old_copy {
+            // Votes of this server may be missing too.
+            tracing::warn!(path = %path.display(), last, "the log is an old copy: this server takes a new disk id");
+            node.leave_log(node.state().members().position.log_number);
+        }
+        let applied = if node.has_log() { applied } else { 0 };
         segment.set_log_path(&std::path::absolute(&path).unwrap_or(path));
         Ok(OpenLog { id, store, node, applied })
     }
@@ -264,25 +273,27 @@ impl Metadata {
         let own = first..first + space.k();
         let applied = Arc::<AppliedTracker>::default();
         let peers = Arc::new(PeerStates::new(config.n()));
-        let transport = RaftTransport::new(config, id, events.clone(), connector, Arc::clone(&peers), spawn);
+        let transport = RaftTransport::new(id, events.clone(), connector.clone(), Arc::clone(&peers), spawn);
         let (applier, batches) =
             Applier::new(id, own, &context, Arc::clone(&fences), Arc::clone(&applied), transport.clone());
-        let MetadataContext { replicas, on_grown, .. } = context;
-        let mut driver =
-            driver::Driver::new(node, store, batches, transport.clone(), Arc::clone(&applied), replicas, on_grown);
+        let mut driver = driver::Driver::new(node, store, batches, transport.clone(), Arc::clone(&applied), context);
         let status = driver.status();
-        let (n, (newest, failed_to_catch_up, threads)) = (config.n(), Default::default());
-        let listed = config.servers().iter().map(location_of).collect();
+        let (newest, failed_to_catch_up, threads) = Default::default();
+        let (seeds_run, seeds_stop) = sync_channel(0);
+        let ask_seeds = {
+            let (status, events) = (Arc::clone(&status), events.clone());
+            move || seeds::run(&connector, &status, &events, &seeds_stop)
+        };
+        let seeds_run = Mutex::new(Some(seeds_run));
         let metadata = Metadata {
             events,
             fences,
             id,
-            n,
-            listed,
             applied,
             newest,
             failed_to_catch_up,
             threads,
+            seeds_run,
             transport,
             status,
             peers,
@@ -291,12 +302,14 @@ impl Metadata {
         metadata.threads.lock().push(applier);
         if let Err(error) = driver.begin() {
             // The applier ends with the last sender of batches.
-            drop(driver);
+            drop((driver, received));
             return Err(error.into());
         }
         metadata.fences.wait_for_fences_of(applied_index, TIMEOUT);
         let driver = spawn("raft", Box::new(move || driver.run(&received))).map_err(StartError::Thread)?;
         metadata.threads.lock().push(driver);
+        let seeds = spawn("seeds", Box::new(ask_seeds)).map_err(StartError::Thread)?;
+        metadata.threads.lock().push(seeds);
         Ok(metadata)
     }
 
@@ -333,31 +346,7 @@ impl Metadata {
     /// Submits a query and waits for its result, which is up to date.
     pub(crate) fn query(&self, query: Query) -> Result<QueryResult, RequestError> {
         let (sender, result) = sync_channel(1);
-        let mut result = self.wait(DriverEvent::Query(query, sender), &result)?;
-        if let QueryResult::Members(members) = &mut result {
-            self.add_records(members);
-        }
-        Ok(result)
-    }
-
-    /// Derives the records from mcomp.cfg and the address versions, because the log does not have them.
-    fn add_records(&self, members: &mut MembersReport) {
-        let record = |server: u32, address: &str| {
-            let listed = self.listed.get(server as usize).cloned().unwrap_or_default();
-            ServerRecord { location: ServerLocation { address: address.to_owned(), ..listed }, ..Default::default() }
-        };
-        let present = |server: u32| {
-            let listed = self.listed.get(server as usize).map_or("", |listed| &listed.address);
-            record(server, members.present_address(server, listed, self.listed.len() as u32))
-        };
-        let servers = (0..members.shape.servers()).map(present).collect();
-        let moving = |server| {
-            let (version, address) = members.next(server)?;
-            Some(ServerMove { server, attempt: version.into(), target: record(server, address) })
-        };
-        let moving = (0..self.n).find_map(moving);
-        (members.servers, members.moving, members.version) = (servers, moving, 1);
-        members.position = ListPosition { log_number: 1, index: self.status.summary().applied };
+        self.wait(DriverEvent::Query(query, sender), &result)
     }
 
     /// Waits until this server has the fences of all committed entries. Returns false after the timeout.
@@ -403,10 +392,10 @@ impl Metadata {
         }
     }
 
-    /// Begins a new log in place of one that all servers have lost, when all of them accept that.
-    pub(crate) fn accept_lost_log(&self, segment: &Arc<Segment>) -> Result<(), RequestError> {
+    /// Executes a step of `mcomp member recover`.
+    pub(crate) fn recover(&self, step: RecoverStep) -> Result<LogReport, RequestError> {
         let (sender, result) = sync_channel(1);
-        self.wait(DriverEvent::AcceptLostLog(Arc::clone(segment), sender), &result)
+        self.wait_at_most(RECOVER_TIMEOUT, DriverEvent::Recover(step, sender), &result)
     }
 
     /// Waits until the entry at `index` was applied to this server's memory.
@@ -437,26 +426,15 @@ impl Metadata {
         if replicas.prepare_in_order(&ranges[..count]) { Ok(()) } else { Err(not_yet()) }
     }
 
-    /// Present and future addresses of another server.
-    pub(crate) fn addresses(&self, server: u32) -> Vec<String> {
-        self.transport.addresses(server)
-    }
-
     /// Receives a fragment of another server's message over the connection with this id.
     pub(crate) fn receive(
         &self,
         inbox: &mut PeerInbox,
+        from: RaftPeer,
         fragment: &PeerFragment<'_>,
         connection: u64,
     ) -> Result<(), RequestError> {
         let malformed = |message: String| RequestError::new(Status::Malformed, message);
-        if fragment.from >= self.n {
-            let message = format!("there is no server {} yet: `mcomp member add` adds one", fragment.from);
-            return Err(RequestError::new(Status::Unavailable, message));
-        }
-        if fragment.from == self.id {
-            return Err(malformed(format!("server {} has sent a message to itself", self.id)));
-        }
         if inbox.bytes.len() + fragment.bytes.len() > limits::MAX_PEER_MESSAGE {
             return Err(RequestError::new(Status::TooLarge, "a message about the metadata is too long"));
         }
@@ -469,34 +447,29 @@ impl Metadata {
             return Ok(());
         }
         let bytes = std::mem::take(&mut inbox.bytes);
-        let from = RaftPeer { server: fragment.from, address_version: fragment.address_version };
         let message = PeerMessage::decode(&bytes, from, self.id).map_err(|error| malformed(error.to_string()))?;
         self.check_newest(from, connection).map_err(malformed)?;
-        let state = if let PeerMessage::Alive(state) = &message { Some(*state) } else { None };
-        self.peers.heard_from(from.server, state);
+        // Another process with the same server id has neither the health nor the memory of the server.
+        let is_present = self.transport.is_present(from);
+        if is_present {
+            let state = if let PeerMessage::Alive(state) = &message { Some(*state) } else { None };
+            self.peers.heard_from(from.server, state);
+        }
         match message {
-            PeerMessage::Alive(_) => {}
-            PeerMessage::Applied(index) => self.applied.set_applied(from.server, index),
+            PeerMessage::Applied(index) if is_present => self.applied.set_applied(from.server, index),
+            PeerMessage::Alive(_) | PeerMessage::Applied(_) => {}
             message => self.events.send(DriverEvent::Peer(from, message)).map_err(|_| driver_ended())?,
         }
         Ok(())
     }
 
-    /// Rejects a message if its sender has opened a newer connection, or has moved twice since.
+    /// Rejects a message if its sender has opened a newer connection.
     fn check_newest(&self, from: RaftPeer, connection: u64) -> Result<(), String> {
         let mut newest = self.newest.lock();
-        let versions = RaftPeer { server: from.server, address_version: 0 }..=RaftPeer {
-            server: from.server,
-            address_version: u16::MAX,
-        };
-        let others: Vec<RaftPeer> =
-            newest.range(versions).map(|(peer, _)| *peer).filter(|peer| *peer != from).collect();
-        // A server has at most two address versions at a time. The earlier one ends when it moves again.
-        if let [earlier, _] = others.as_slice() {
-            if from < *earlier {
-                return Err(format!("server {} has moved since", from.server));
-            }
-            newest.remove(earlier);
+        let disks = || newest.range(RaftPeer { disk: 0, ..from }..=RaftPeer { disk: u64::MAX, ..from });
+        let oldest = disks().min_by_key(|(_, connection)| **connection).map(|(peer, _)| *peer);
+        if let Some(oldest) = oldest.filter(|_| disks().count() > MAX_DISKS) {
+            newest.remove(&oldest);
         }
         let last = newest.entry(from).or_default();
         if connection < *last {
@@ -509,9 +482,10 @@ impl Metadata {
     /// Ends the threads and closes the log.
     pub(crate) fn stop(&self) {
         self.status.stop();
-        self.transport.stop();
+        self.seeds_run.lock().take();
         // This wakes the driver. With a full queue it is awake.
         let _ = self.events.try_send(DriverEvent::Stop);
+        self.transport.stop();
         for thread in self.threads.lock().drain(..) {
             // A thread that panicked has printed the reason.
             let _ = thread.join();
@@ -522,10 +496,6 @@ impl Metadata {
 impl MetadataAccess for Metadata {
     fn command(&self, request: CommandRequest) -> Result<CommandReply, RequestError> {
         Metadata::command(self, request)
-    }
-
-    fn knows_leader(&self) -> bool {
-        matches!(self.query(Query::Consensus), Ok(QueryResult::Consensus(report)) if report.leader.is_some())
     }
 }
 
@@ -539,6 +509,11 @@ impl Drop for Metadata {
 fn location_of(entry: &ServerEntry) -> ServerLocation {
     let snapshot_address = entry.snapshot.as_ref().map(ToString::to_string);
     ServerLocation { address: entry.address.to_string(), snapshot_address, zone: entry.zone.clone() }
+}
+
+/// The time of day in milliseconds since 1970.
+fn unix_ms() -> u64 {
+    SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_millis() as u64
 }
 
 fn queue_full() -> RequestError {
@@ -563,31 +538,4 @@ fn random() -> Random {
         used += 16;
         u128::from_le_bytes(bits)
     })
-}
-
-#[cfg(test)]
-mod tests {
-    use mcomp_consensus::{LogEntry, PersistBatch};
-    use mcomp_meta::{Entry, Stamp};
-    use mcomp_wire::control;
-
-    use super::*;
-    use crate::test_support::Scratch;
-
-    #[test]
-    fn a_log_older_than_the_memory_is_an_old_copy_after_the_join() {
-        let scratch = Scratch::new();
-        let config = scratch.cluster.config();
-        let stamp = Stamp { random: Uuid::from_u128(7), ..Stamp::default() };
-        let data = control::encode(&Entry { stamp, request: None });
-        let first = LogEntry { index: 1, term: 1, data, change: None };
-        let write =
-            |persist: PersistBatch| LogStore::open(&config.metadata_file(0), 1).unwrap().0.write(&persist).unwrap();
-        let open = || OpenLog::open(&config, 0, &scratch.segment).map(|log| log.applied);
-        write(PersistBatch { entries: vec![first], ..PersistBatch::default() });
-        scratch.segment.set_applied_index(stamp.log_id(), 2);
-        assert_eq!(open().unwrap(), 1);
-        write(PersistBatch { joined: true, ..PersistBatch::default() });
-        assert!(matches!(open(), Err(MetadataError::OldCopy { last: 1, applied: 2, .. })));
-    }
 }

@@ -104,8 +104,8 @@ impl fmt::Debug for OnGrown {
 }
 
 /// Returns the configuration with exactly the servers that the log names. Servers that only the log knows are added,
-/// and servers that only mcomp.cfg knows are left out.
-pub(crate) fn config_of_members(config: &Config, members: &MembersReport) -> Result<Config, CorruptState> {
+/// and servers that only mcomp.cfg knows are left out, except for those up to `id`.
+pub(crate) fn config_of_members(config: &Config, id: u32, members: &MembersReport) -> Result<Config, CorruptState> {
     let servers = members.shape.servers();
     if config.n() > servers {
         tracing::warn!(
@@ -114,16 +114,13 @@ pub(crate) fn config_of_members(config: &Config, members: &MembersReport) -> Res
             "mcomp.cfg lists more servers than the cluster has: `mcomp member add ADDRESS` adds one"
         );
     }
-    let address = |(server, address): (&u32, &String)| match address.parse::<HostPort>() {
-        Ok(endpoint) => Ok((*server, endpoint)),
-        Err(_) => {
-            Err(CorruptState::Contradiction(format!("server {server} was added with the invalid address {address:?}")))
-        }
+    let address = |server: u32| {
+        let address = members.address(server).and_then(|address| address.parse::<HostPort>().ok());
+        Ok((
+            server,
+            address.ok_or_else(|| CorruptState::Contradiction(format!("server {server} has no valid address")))?,
+        ))
     };
-    let added = members.added.iter().filter(|(server, _)| config.n() <= **server);
-    let added: BTreeMap<u32, HostPort> = added.map(address).collect::<Result<_, _>>()?;
-    if let Some(missing) = (config.n()..servers).find(|server| !added.contains_key(server)) {
-        return Err(CorruptState::Contradiction(format!("server {missing} has no address")));
-    }
-    Ok(config.with_servers(servers, &added))
+    let added: BTreeMap<u32, HostPort> = (config.n()..servers).map(address).collect::<Result<_, CorruptState>>()?;
+    Ok(config.with_servers(servers.max(id + 1), &added))
 }

@@ -2,9 +2,10 @@
 //!
 //! A connection for messages between servers begins with IDENTIFY. The receiver asks the server at the claimed address
 //! whether it has opened the connection. So a process elsewhere cannot send messages of a server, even if it has the
-//! key of a node.
+//! key of a node. The claim and the reply name the disks of the two.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use mcomp_config::Config;
@@ -15,6 +16,8 @@ use mcomp_shm::Segment;
 use mcomp_wire::control::{Hello, Identify, features};
 use mcomp_wire::{Kind, Role, Status};
 use uuid::Uuid;
+
+use crate::address_book::AddressBook;
 
 /// Timeout for another server to confirm this one, or to reject it.
 const IDENTIFY_TIMEOUT: Duration = Duration::from_millis(2500);
@@ -38,15 +41,24 @@ impl PeerError {
     pub(crate) fn is_denied(&self) -> bool {
         matches!(self, PeerError::Connect(ConnectError::Rejected { status: Status::Denied, .. }))
     }
+
+    /// Whether the server is known to be absent from the address, and not only silent.
+    fn is_absent(&self) -> bool {
+        let PeerError::Connect(error) = self else { return false };
+        error.has_no_listener() || matches!(error, ConnectError::Rejected { status: Status::WrongCluster, .. })
+    }
 }
 
 /// Opens connections to other servers, in the role of a node.
 #[derive(Clone, Debug)]
 pub(crate) struct PeerConnector {
     hello: Hello,
-    identity: Identify,
-    /// Number of servers in mcomp.cfg.
-    listed: u32,
+    id: u32,
+    /// See [`Identify::token`].
+    token: Uuid,
+    /// The disk id of this server. Relaxed: a connection that has named another one is closed later.
+    disk: Arc<AtomicU64>,
+    pub(crate) book: Arc<AddressBook>,
     keyring: Option<Arc<Keyring>>,
     tls: Option<Tls>,
     /// It has the id of the cluster.
@@ -57,55 +69,93 @@ impl PeerConnector {
     pub(crate) fn new(
         config: &Config,
         id: u32,
-        listed: u32,
         keyring: Option<Arc<Keyring>>,
         tls: Option<Tls>,
         segment: Arc<Segment>,
     ) -> PeerConnector {
         let mut token = [0; 16];
         getrandom::fill(&mut token).expect("the operating system has random numbers");
-        let identity = Identify { server: id, token: Uuid::from_bytes(token) };
+        let (token, book) = (Uuid::from_bytes(token), Arc::new(AddressBook::new(config, id)));
         // The HELLO matches any number of servers: while the cluster grows, one server may know of more than the other.
         let hello = Hello { features: features::CLUSTER_ID, ..Hello::new(config.name(), Role::Node, 0, config.k()) };
-        PeerConnector { hello, identity, listed, keyring, tls, segment }
+        PeerConnector { hello, id, token, disk: Arc::default(), book, keyring, tls, segment }
     }
 
-    /// Opens a connection for messages to server `peer`, which first confirms the identity of this server.
+    /// The disk id that this server names to others.
+    pub(crate) fn disk(&self) -> u64 {
+        self.disk.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn set_disk(&self, disk: u64) {
+        self.disk.store(disk, Ordering::Relaxed);
+    }
+
+    /// Opens a connection for messages to the process of server `peer` whose record has `address`. Returns it with the disk id
+    /// of that process, which has confirmed the identity of this one.
     pub(crate) fn open_for_messages(
         &self,
         address: &str,
         peer: u32,
         timeout: Duration,
-    ) -> Result<Connection, PeerError> {
-        let mut connection = self.open(address, peer, timeout)?;
-        connection.set_request_timeout(IDENTIFY_TIMEOUT).map_err(CallError::from)?;
-        connection.call::<_, ()>(Kind::Identify, &self.identity)?;
-        connection.set_request_timeout(timeout).map_err(CallError::from)?;
-        Ok(connection)
+    ) -> Result<(Connection, u64), PeerError> {
+        let identify = |address: &str| self.identify(address, peer, timeout);
+        let Some(seed) = self.book.other_seed(peer, address) else { return identify(address) };
+        if seed.is_same == Some(true) {
+            let opened = identify(&seed.address);
+            if opened.as_ref().is_err_and(PeerError::is_absent) {
+                self.book.note_seed(peer, address, None);
+            }
+            return opened;
+        }
+        let recorded = identify(address);
+        if recorded.is_ok() && seed.is_same == Some(false) {
+            return recorded;
+        }
+        let wanted = recorded.as_ref().map_or(seed.disk, |(_, disk)| Some(*disk));
+        let seeded = identify(&seed.address).ok().filter(|(_, disk)| Some(*disk) == wanted);
+        self.book.note_seed(peer, address, (seeded.is_some() || recorded.is_ok()).then_some(seeded.is_some()));
+        seeded.map_or(recorded, Ok)
     }
 
-    /// Asks the server at one of `addresses` whether it has opened a connection with this claim.
+    fn identify(&self, address: &str, peer: u32, timeout: Duration) -> Result<(Connection, u64), PeerError> {
+        let mut connection = self.dial(address, peer, timeout)?;
+        connection.set_request_timeout(IDENTIFY_TIMEOUT).map_err(CallError::from)?;
+        let disk =
+            connection.call(Kind::Identify, &Identify { server: self.id, token: self.token, disk: self.disk() })?;
+        connection.set_request_timeout(timeout).map_err(CallError::from)?;
+        Ok((connection, disk))
+    }
+
+    /// Addresses of the processes that may claim to be `server`.
+    pub(crate) fn addresses_of(&self, server: u32) -> Vec<String> {
+        let processes = self.book.processes(self.disk()).into_iter();
+        processes.filter(|(id, _)| *id == server).map(|(_, address)| address).collect()
+    }
+
+    /// Asks the server at one of `addresses`, or at its seed, whether it has opened a connection with this claim.
     pub(crate) fn confirms(&self, claim: &Identify, addresses: &[String]) -> bool {
-        addresses.iter().any(|address| {
+        let confirms = |address: &String| {
             let connection = self.open(address, claim.server, CONFIRM_TIMEOUT);
             connection
                 .is_ok_and(|mut connection| connection.call(Kind::ConfirmIdentity, &claim.token).is_ok_and(|()| true))
-        })
+        };
+        addresses.iter().any(confirms)
+            || self.book.renew_seed(claim).filter(|seed| !addresses.contains(seed)).as_ref().is_some_and(confirms)
     }
 
     /// Whether this process opens connections with this token.
     pub(crate) fn has_token(&self, token: Uuid) -> bool {
-        self.identity.token == token
-    }
-
-    /// Number of servers in mcomp.cfg.
-    pub(crate) fn listed_servers(&self) -> u32 {
-        self.listed
+        self.token == token
     }
 
     /// Connects to server `peer` at `address`. `timeout` applies to the connect and to each request. The peer must also
     /// confirm sent bytes in this time.
     pub(crate) fn open(&self, address: &str, peer: u32, timeout: Duration) -> Result<Connection, ConnectError> {
+        let seed = self.book.other_seed(peer, address).filter(|seed| seed.is_same == Some(true));
+        self.dial(seed.as_ref().map_or(address, |seed| &seed.address), peer, timeout)
+    }
+
+    fn dial(&self, address: &str, peer: u32, timeout: Duration) -> Result<Connection, ConnectError> {
         let hello = Hello { server: peer, ..self.hello.clone() };
         let timeouts = Timeouts { connect: timeout, request: timeout };
         let credentials =

@@ -60,7 +60,7 @@ use mcomp_wire::{BLOCK_SIZE, ClusterSize, HEADER_LEN, ReplicaPlacement, limits};
 use parking_lot::{Condvar, Mutex, RwLock};
 
 use crate::error::StartError;
-use crate::options::{OnMoved, ServerOptions};
+use crate::options::ServerOptions;
 use crate::peer_connect::PeerConnector;
 use crate::threads::SpawnThread;
 use crate::waiters::Waiters;
@@ -112,8 +112,6 @@ const IDLE_COORDINATORS: usize = 16;
 pub(crate) struct Replicas {
     id: u32,
     cluster: String,
-    /// Address of this server in its own mcomp.cfg.
-    address: String,
     placement: ReplicaPlacement,
     /// Number of replicas of each block.
     replicas: u32,
@@ -152,7 +150,6 @@ pub(crate) struct Replicas {
     /// See [`Replicas::give_up_lost_blocks`]. Relaxed: requests for blocks are repeated.
     has_given_up: AtomicBool,
     gate: quiesce::QuiesceGate,
-    on_moved: Option<OnMoved>,
     /// See [`Replicas::begin_drain`]. SeqCst, like the start of a request in [`crate::connections::Activity`].
     is_draining: AtomicBool,
     /// Relaxed: a flag that is read again soon.
@@ -165,8 +162,6 @@ pub(crate) struct Replicas {
 struct RebuildProgress {
     /// Number of blocks rebuilt by this process.
     blocks: u64,
-    /// Address version of this server.
-    address_version: u16,
 }
 
 /// The current set of replicas.
@@ -231,10 +226,9 @@ impl Replicas {
         let replicas = Arc::new(Replicas {
             id,
             cluster: config.name().to_owned(),
-            address: config.servers()[id as usize].address.to_string(),
             placement,
             replicas: placement.replicas(),
-            has_grown: !members.added.is_empty(),
+            has_grown: members.shape.servers() > members.first_servers,
             part,
             prepared: PreparedBlocks::new(segment.blocks()),
             segment,
@@ -257,7 +251,6 @@ impl Replicas {
             rebuilt: AtomicU64::new(0),
             has_given_up: AtomicBool::new(false),
             gate: quiesce::QuiesceGate::default(),
-            on_moved: options.on_moved.clone(),
             is_draining: AtomicBool::new(false),
             stopping: AtomicBool::new(false),
             threads: Mutex::default(),
@@ -319,18 +312,15 @@ impl Replicas {
         self.stopping.load(Ordering::Relaxed)
     }
 
-    /// Applies a new set of replicas. Votes of the previous one no longer count. `address_version` is that of this
-    /// server.
-    pub(crate) fn set_members(&self, members: &MembersReport, address_version: u16) {
-        self.set_address_version(address_version);
+    /// Applies a new set of replicas. Votes of the previous one no longer count.
+    pub(crate) fn set_members(&self, members: &MembersReport) {
         if self.membership.read().members == *members {
             return;
         }
-        self.stop_if_replaced(members, address_version);
         self.transport.follow(members);
         self.local_peers.follow(&self.cluster, &self.segment, members, |server| self.transport.is_neighbour(server));
         let mut membership = self.membership.write();
-        let own = members.members.get(&self.id);
+        let (own, own_before) = (members.members.get(&self.id), membership.own);
         let is_own = |memory: uuid::Uuid| memory.as_bytes() == &self.segment.segment_id();
         membership.own = own.filter(|member| is_own(member.memory)).map(|member| Incarnation(member.incarnation));
         let ClusterSize { n, step } = self.placement.shape();
@@ -346,8 +336,11 @@ impl Replicas {
         } else if membership.own.is_some() {
             self.segment.set_replica_epoch(members.epoch);
         }
-        membership.epoch = members.epoch;
         membership.members = members.clone();
+        if std::mem::replace(&mut membership.epoch, members.epoch) == members.epoch && membership.own == own_before {
+            // Only a record has changed.
+            return;
+        }
         let mut out = self.outgoing(&membership);
         self.prepared.clear();
         for shard in &self.shards {

@@ -110,9 +110,8 @@ impl Server {
                 http => http?,
             };
             let log = OpenLog::open(config, id, &segment)?;
-            let listed = config.n();
-            let config = config_of_members(config, log.members()).map_err(|source| log.corrupt(source))?;
-            let files = OpenedFiles { oplog, keyring, tls: tls.clone(), log, listed };
+            let config = config_of_members(config, id, log.members()).map_err(|source| log.corrupt(source))?;
+            let files = OpenedFiles { oplog, keyring, tls: tls.clone(), log };
             let context = Arc::new(ServerContext::new(&config, options, Arc::clone(&segment), files, spawn)?);
             context.close_new_memory();
             if let Some(pager) = &context.pager {

@@ -30,7 +30,7 @@ situations! {
     Cure::NameSegment(..) => a_removed_segment,
     Cure::RestoreOrAcceptLoss(_) => lost_memory,
     Cure::Restore => lost_replicas,
-    Cure::AcceptLostMetadata(_) => lost_metadata,
+    Cure::RecoverMetadata => lost_metadata,
     Cure::FreeMemory => a_full_cluster,
     Cure::RenewCertificate(..) => || harms_nothing(|cluster| Cure::RenewCertificate(Supervision::None, cluster.server_pid(0))),
     Cure::SpreadZones(_) => || harms_nothing(|_| Cure::SpreadZones(String::new())),

@@ -11,7 +11,7 @@ use std::time::Instant;
 use mcomp_net::{Connection, Credentials, ReceiveBuffer, Stream, Timeouts};
 use mcomp_test_support::stranger::as_stranger;
 use mcomp_wire::control::{Hello, Identify, Welcome, encode, features};
-use mcomp_wire::meta::PeerFragment;
+use mcomp_wire::meta::{Command, CommandRequest, PeerFragment};
 use mcomp_wire::replica::Envelope;
 use mcomp_wire::{HEADER_LEN, Header, Kind, Role, Status, flags, limits};
 use rustix::process::Signal;
@@ -111,11 +111,11 @@ fn only_servers_send_messages_of_servers() {
     cluster.wait_until_serving();
     let node = hello(&cluster, 0, Role::Node);
     let mut fragment = Vec::new();
-    PeerFragment { from: 1, address_version: 0, more: true, bytes: &[0; 1000] }.emit(&mut fragment);
+    PeerFragment { from: 1, more: true, bytes: &[0; 1000] }.emit(&mut fragment);
     let mut messages = Vec::new();
     Envelope { from: 1, epoch: 0, restore_epoch: 1, cut_epoch: 0, is_held: false, reads_yours: false }
         .emit(&mut messages);
-    let claim = |server| encode(&Identify { server, token: Uuid::from_u128(1) });
+    let claim = |server| encode(&Identify { server, token: Uuid::from_u128(1), disk: 1 });
     during_valid_requests(&cluster, |_| {
         for (kind, body, status) in [
             (Kind::Peer, fragment, Status::Denied),
@@ -165,6 +165,47 @@ fn stand_in_for_server(address: &str) {
     });
 }
 
+/// A PEER body with a Raft message between two Raft ids. `numbers` are term, log term, index and commit index.
+fn forged(from: u64, to: u64, kind: u8, numbers: [u64; 4]) -> Vec<u8> {
+    let [term, log_term, index, commit] = numbers;
+    let (entries, snapshot, context) = (0_u8, 0_u8, 0_u8);
+    let message = encode(&(
+        0_u8, kind, to, from, term, log_term, index, entries, commit, term, snapshot, false, index, context, 1_u8, 0_u8,
+    ));
+    let mut body = Vec::new();
+    PeerFragment { from: (from as u16).into(), more: false, bytes: &message }.emit(&mut body);
+    body
+}
+
+/// A process at the address of a dead voter names its disk, and sends each kind of message with impossible numbers.
+#[test]
+fn forged_raft_messages_end_nothing() {
+    let mut cluster = Setup::new(3, "64KiB").start_servers();
+    let records = cluster.client().members().expect("a leader").servers;
+    let disk = |server: u32| records[server as usize].disk.expect("a member");
+    let raft_id = |server: u32| disk(server) << 16 | u64::from(server);
+    cluster.kill_server(1);
+    stand_in_for_server(&cluster.address(1));
+    for receiver in [0, 2] {
+        let mut peer = Peer::open(&tcp(&cluster, receiver), &hello(&cluster, receiver, Role::Node));
+        let claim = encode(&Identify { server: 1, token: Uuid::from_u128(1), disk: disk(1) });
+        assert_eq!(peer.call(Kind::Identify as u8, 2, &claim).status(), Status::Ok);
+        let term = cluster.client().consensus(receiver).expect("a report").term;
+        for (kind, huge) in (1..=12).flat_map(|kind| [1 << 54, 1 << 63, u64::MAX].map(|huge| (kind, huge))) {
+            for numbers in [[huge, 1, 1, 0], [term, huge, huge, 0], [term, 1, 1, huge], [0, 0, huge, huge]] {
+                peer.request(Kind::Peer as u8, 0, &forged(raft_id(1), raft_id(receiver), kind, numbers));
+            }
+        }
+        assert_eq!(peer.call(Kind::Status as u8, 3, &[]).status(), Status::Ok, "the messages have a valid form");
+        wait_until("they were checked", || cluster.log("server", receiver).contains("is too far above"));
+    }
+    // A client would also talk to the forger.
+    let open = encode(&CommandRequest::without_session(Command::OpenSession { token: Uuid::max(), ttl_ms: 1000 }));
+    let client = || Peer::open(&tcp(&cluster, 0), &hello(&cluster, 0, Role::Client));
+    wait_until("the others agree", || client().call(Kind::Command as u8, 2, &open).status() == Status::Ok);
+    assert!([0, 2].iter().all(|id| !cluster.log("server", *id).contains("panicked")));
+}
+
 #[test]
 fn an_unfinished_message_of_a_server_has_a_deadline() {
     let mut cluster = Setup::new(3, "64KiB").with("[limits]\nframe_timeout = \"300ms\"").prepare();
@@ -172,12 +213,12 @@ fn an_unfinished_message_of_a_server_has_a_deadline() {
     stand_in_for_server(&cluster.address(1));
     let fragment = |more, len| {
         let mut fragment = Vec::new();
-        PeerFragment { from: 1, address_version: 0, more, bytes: &vec![0; len] }.emit(&mut fragment);
+        PeerFragment { from: 1, more, bytes: &vec![0; len] }.emit(&mut fragment);
         fragment
     };
     let open = || {
         let mut peer = Peer::open(&tcp(&cluster, 0), &hello(&cluster, 0, Role::Node));
-        let claim = encode(&Identify { server: 1, token: Uuid::from_u128(1) });
+        let claim = encode(&Identify { server: 1, token: Uuid::from_u128(1), disk: 1 });
         assert_eq!(peer.call(Kind::Identify as u8, 2, &claim).status(), Status::Ok);
         peer
     };

@@ -86,7 +86,7 @@ fn only_shared_memory_needs_unsafe_code() {
 const MODULES: &[(&str, &str)] = &[
     (
         "crates/wire",
-        "lineage members printable | cure kind limits sentences space status | header placement problem request | codec | chunk corrections meta moves replica zones | \
+        "lineage members printable | recover cure kind limits sentences space status | header placement problem request | codec | chunk corrections meta moves replica zones | \
          mapping | control",
     ),
     (
@@ -96,14 +96,14 @@ const MODULES: &[(&str, &str)] = &[
     ),
     (
         "crates/meta",
-        "allocator entry mutant | records | history | state | leases members placement query references size | growth invariants \
-         sessions table | apply locks names reset | image",
+        "allocator entry mutant | records | history | state | leases placement query references servers size | growth invariants \
+         members sessions table | apply locks names reset | founding image",
     ),
     (
         "crates/quorum",
         "ballot mutant op_id | group history one_round_read | register | acceptor | rebuild | coordinator | round",
     ),
-    ("crates/consensus", "clock voters | persist | message wal | log | node | voter_changes"),
+    ("crates/consensus", "clock voters | persist | message wal | log | node"),
     ("crates/coherence", "mutant | cache doubt home"),
     ("crates/moves", "mutant"),
     ("crates/process", "per_process signals | descriptor detached thread | descriptor_table"),
@@ -126,7 +126,7 @@ const MODULES: &[(&str, &str)] = &[
     ),
     (
         "server",
-        "buffers counters error launch options peer_connect progress_records reply_cache threads waiters | memory preflight \
+        "address_book buffers counters error launch options progress_records reply_cache threads waiters | memory peer_connect preflight \
          | connections deferred_reply \
          handover oplog replica | metadata restore | cut_participant | context | pager_health | health memory_report | activity connection metrics \
          | accept http | server",

@@ -144,11 +144,11 @@ fn lost_metadata_is_not_a_new_cluster() {
         (0..n).for_each(|id| cluster.start_server(id));
         wait_until("the loss is known", || state(&cluster, 0) == "serving without log");
         let error = message(&cluster.exits(69, &["alloc", "64"]));
-        assert!(error.contains("accept-loss"), "{error}");
+        assert!(error.contains("member recover"), "{error}");
         assert_eq!(cluster.ok(&["read", &addr, "8"]), b"precious");
         let connected = cluster.remote_client();
         connected.read_vec(0, 8).expect("the memory is there");
-        cluster.accept_lost_metadata();
+        cluster.ok(&["member", "recover"]);
         cluster.wait_until_serving();
         assert_eq!(cluster.ok(&["read", &addr, "8"]), b"precious", "only the allocations are gone");
         assert_eq!(connected.read_vec(0, 8).expect_err("its connection has ended").kind(), "stale_epoch");
@@ -330,13 +330,13 @@ fn an_empty_log_after_a_reboot_is_not_a_new_cluster() {
     for _ in 0..2 {
         cluster.start_server(0);
         let health = cluster.exits(69, &["health"]);
-        assert!(String::from_utf8_lossy(&health.stdout).contains("accept-loss"), "{health:?}");
+        assert!(String::from_utf8_lossy(&health.stdout).contains("member recover"), "{health:?}");
         cluster.exits(69, &["status"]);
         cluster.stop_server(0);
     }
     cluster.start_server(0);
     cluster.exits(69, &["read", "0", "4"]);
-    cluster.accept_lost_metadata();
+    cluster.ok(&["member", "recover"]);
     cluster.wait_until_serving();
     assert_eq!(cluster.ok(&["read", "0", "4"]), [0; 4]);
 }

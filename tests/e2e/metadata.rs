@@ -12,6 +12,9 @@ mod copies;
 /// What remains of programs that die, and of programs that end normally.
 mod deaths;
 
+/// Lost disks, new addresses, and `mcomp member recover`.
+mod disks;
+
 /// Leader election: one leader at a time, and the same allocation table after each change of it.
 mod leader;
 

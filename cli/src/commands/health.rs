@@ -76,6 +76,11 @@ pub(crate) fn ok_to_stop(globals: &Globals, args: &OkToStopArgs) -> anyhow::Resu
     if reasons.is_empty() && status.topology.voters.is_none() {
         reasons.push("the voters are unknown, because no server has named them".to_owned());
     }
+    if reasons.is_empty() && status.topology.is_changing {
+        reasons.push(
+            "the metadata may have no majority, because some servers have not stored the final voters".to_owned(),
+        );
+    }
     let servers = id_list(&ids, "server", "servers");
     if globals.json {
         let server = (ids.len() == 1).then(|| ids[0]);

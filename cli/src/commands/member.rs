@@ -1,7 +1,8 @@
-//! `mcomp member`: lists, moves and adds servers, and accepts the loss of memory.
+//! `mcomp member`: lists, moves and adds servers, recovers the metadata, and accepts the loss of memory.
 
 mod add;
 mod ls;
+mod recover;
 
 use std::time::{Duration, Instant};
 
@@ -24,6 +25,7 @@ pub(crate) fn run(globals: &Globals, args: &MemberArgs) -> anyhow::Result<Exit> 
         MemberCommand::Ls => ls::ls(globals),
         MemberCommand::Replace { id, address, no_wait } => replace(globals, *id, address, *no_wait),
         MemberCommand::Add { address, no_wait } => add::add(globals, address, *no_wait),
+        MemberCommand::Recover { gone, yes } => recover::recover(globals, gone, *yes),
         MemberCommand::AcceptLoss { id } => accept_loss(globals, *id),
     }
 }
@@ -51,12 +53,7 @@ fn admin(config: &Config) -> Result<Cluster, Error> {
 /// Present address of a server.
 fn address_of(config: &Config, report: &MembersReport, id: u32) -> String {
     let configured = || config.servers()[id as usize].address.to_string();
-    known_address(report, id).map_or_else(configured, str::to_owned)
-}
-
-/// Address of the last committed move, or else the one that the server reports itself.
-fn known_address(report: &MembersReport, id: u32) -> Option<&str> {
-    report.address(id).or_else(|| Some(&report.members.get(&id)?.address))
+    report.address(id).map_or_else(configured, str::to_owned)
 }
 
 fn state(status: Option<ServerStatus>) -> String {
@@ -78,7 +75,7 @@ fn replace(globals: &Globals, id: u32, address: &HostPort, no_wait: bool) -> any
         return Err(CliError::usage(format!("{address} is the address of server {other}")).into());
     }
     let is_present_address = address_of(&config, &report, id) == address.as_str();
-    if !is_present_address && report.next(id).is_none() {
+    if !is_present_address && report.target_address(id).is_none() {
         let reason = format!("they rebuild the memory of server {id}");
         check_serving(&cluster, (0..config.n()).filter(|other| *other != id), &reason)?;
     }
@@ -93,7 +90,7 @@ fn replace(globals: &Globals, id: u32, address: &HostPort, no_wait: bool) -> any
     let in_time = no_wait || wait(globals, &cluster, id, address.as_str(), is_present_address)?;
     let report = cluster.members()?;
     let (epoch, incarnation) = (report.epoch, report.members.get(&id).map(|member| member.incarnation));
-    let done = in_time && report.next(id).is_none();
+    let done = in_time && report.target_address(id).is_none();
     match globals.json {
         true => output::json(&json!({
             "outcome": "ok", "server": id, "address": address.as_str(), "epoch": epoch, "incarnation": incarnation,
@@ -152,9 +149,9 @@ fn wait(
     let (mut bar, mut timer) = (progress::share(globals), StallTimer::new(globals));
     loop {
         let report = cluster.members()?;
-        let has_moved = report.next(id).is_none();
+        let has_moved = report.target_address(id).is_none();
         let status = if has_moved { cluster.status(id).ok() } else { None };
-        let is_elsewhere = !is_present_address && known_address(&report, id) != Some(address);
+        let is_elsewhere = !is_present_address && report.address(id) != Some(address);
         let state = match (&status, has_moved) {
             (_, true) if is_elsewhere => {
                 let text = format!("the move of server {id} to {address} was cancelled by another command");

@@ -7,13 +7,14 @@ mod copies;
 mod metadata;
 
 use std::collections::BTreeSet;
-use std::io::{self, IsTerminal, Write};
+use std::io::{self, IsTerminal};
 use std::path::{Path, PathBuf};
 
 use mcomp_config::{Config, format_size};
 use mcomp_shm::{PurgeOutcome, PurgeResult, SegmentInfo};
 use serde_json::{Value, json};
 
+use super::confirmation;
 use crate::exit::{CliError, ErrorReport, Exit};
 use crate::flags::PurgeArgs;
 use crate::globals::Globals;
@@ -71,15 +72,8 @@ fn confirm(config: &Config, idle: &[SegmentInfo], is_chosen: impl Fn(u32) -> boo
         return Ok(());
     }
     let servers = output::id_list(&ids, "server", "servers");
-    let failed = |error| CliError::io("ask on the terminal", &error);
-    let question = format!("Delete the memory and the metadata of {servers} of cluster {}? [y/N] ", config.name());
-    io::stderr().write_all(question.as_bytes()).map_err(failed)?;
-    let mut reply = String::new();
-    io::stdin().read_line(&mut reply).map_err(failed)?;
-    match reply.trim().to_lowercase().as_str() {
-        "y" | "yes" => Ok(()),
-        _ => Err(CliError::new(Exit::NEGATIVE, "usage", "nothing was deleted: type y, or pass --yes")),
-    }
+    let question = format!("Delete the memory and the metadata of {servers} of cluster {}?", config.name());
+    confirmation::ask(&question, "nothing was deleted")
 }
 
 /// Result of a purge.

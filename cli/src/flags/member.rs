@@ -10,6 +10,7 @@ Examples:
   mcomp member ls
   mcomp member replace 1 10.0.0.9:7001
   mcomp member add 10.0.0.9:7001
+  mcomp member recover
   mcomp member accept-loss 1")]
 pub(crate) struct MemberArgs {
     #[command(subcommand)]
@@ -68,6 +69,24 @@ Examples:
         /// Return once the change is committed, before data has moved
         #[arg(long)]
         no_wait: bool,
+    },
+    /// Continue with the best metadata log that is left, after most voters have lost theirs
+    #[command(after_help = "\
+Start all servers first. Each one must reply, or be named with --gone. Entries that no server has any more are lost. Names \
+and the contents of the memory remain. All sessions, leases, locks, handles and mappings end.
+
+The command can be repeated if it fails. It changes nothing while the metadata has a leader.
+
+Examples:
+  mcomp member recover
+  mcomp member recover --gone 0 --gone 1")]
+    Recover {
+        /// Continue without this server, whose machine is lost
+        #[arg(long, value_name = "ID")]
+        gone: Vec<u32>,
+        /// Do not ask on a terminal
+        #[arg(long, short)]
+        yes: bool,
     },
     /// Accept the empty memory of a server that has lost its contents
     #[command(after_help = "\

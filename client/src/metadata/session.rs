@@ -11,6 +11,7 @@ use mcomp_net::{Cancellation, HelperThreads, boot_time};
 use mcomp_process::process_number;
 use mcomp_process::thread::{self, Thread};
 use mcomp_wire::lineage::SnapshotEvent;
+use mcomp_wire::members::ServerLocation;
 use mcomp_wire::meta::{
     Allocation, Command, CommandReply, CommandRequest, CommandResult, FIRST_WAIT, Fence, Lease, Query,
 };
@@ -316,7 +317,7 @@ impl Session {
     ///
     /// [`Role::Admin`]: crate::Role::Admin
     pub fn move_server(&self, server: u32, address: Option<&str>) -> Result<(), Error> {
-        self.command(Command::Move { server, address: address.map(str::to_owned) }).map(drop)
+        self.command(Command::Move { server, location: address.map(ServerLocation::at) }).map(drop)
     }
 
     /// Adds a server to the end of the address space. Needs [`Role::Admin`].
@@ -328,7 +329,7 @@ impl Session {
     ///
     /// [`Role::Admin`]: crate::Role::Admin
     pub fn add_server(&self, server: u32, address: &str, replicas: u32, epoch: u64) -> Result<(), Error> {
-        self.command(Command::AddServer { server, address: address.to_owned(), replicas, epoch }).map(drop)
+        self.command(Command::AddServer { server, location: ServerLocation::at(address), replicas, epoch }).map(drop)
     }
 
     /// See [`RenewedSession::discard`](super::RenewedSession::discard).

@@ -29,8 +29,8 @@
 //! - A reply means that the command is committed and applied.
 //! - A query sees every command that was answered before it began.
 //! - The cluster's time advances only while there is a leader. So the death of a leader never ends a lease early.
-//! - A server that lost its log counts for no majority until the others have confirmed their leader, and does not
-//!   vote until it has a log again. One of two voters needs neither: the other one has all committed entries.
+//! - A member of Raft is a disk ([`RaftPeer`]). So lost disks never cause two leaders in a term, or change a committed entry.
+//! - A minority of the voters may lose their disks at any time. The next one may follow when [`Node::is_ready`].
 //!
 //! Leaves out: sockets, disks and threads (crate `server`), and the meaning of commands (crate `meta`).
 
@@ -41,11 +41,10 @@ mod node;
 mod persist;
 #[cfg(test)]
 mod tests;
-mod voter_changes;
 mod voters;
 pub mod wal;
 
 pub use message::{DecodeError, LogState, PeerMessage, PeerState};
-pub use node::{CommittedBatch, Compaction, Node, NodeConfig, Random, Ready, ReceiveError, TICK_MS};
-pub use persist::{HardState, LogEntry, PersistBatch, RaftSnapshot, Recovered};
+pub use node::{CommittedBatch, Compaction, Node, NodeConfig, Random, Ready, TICK_MS};
+pub use persist::{Disk, HardState, LogEntry, PersistBatch, RaftSnapshot, Recovered};
 pub use voters::{RaftPeer, VoterChange, VoterRole, Voters};

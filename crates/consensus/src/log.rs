@@ -15,7 +15,7 @@ use crate::voters::Voters;
 /// - The first of `entries` follows the last compacted entry, without a gap.
 /// - `snapshot` is not older than the last compacted entry.
 /// - `voters` are those of the last applied entry.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct RaftLog {
     voters: Voters,
     hard_state: HardState,
@@ -26,14 +26,20 @@ pub(crate) struct RaftLog {
 }
 
 impl RaftLog {
-    pub(crate) fn new(recovered: Recovered, voters: Voters) -> RaftLog {
+    pub(crate) fn new(recovered: Recovered) -> RaftLog {
         let Recovered { snapshot, entries, hard_state, .. } = recovered;
         let at_snapshot = snapshot.as_ref().map_or((0, 0), |snapshot| (snapshot.index, snapshot.term));
+        let voters = snapshot.as_ref().map(|snapshot| snapshot.voters.clone()).unwrap_or_default();
         let mut log = RaftLog { voters, hard_state, compacted: at_snapshot, entries: VecDeque::new(), snapshot };
         // Entries in the snapshot may still be on disk. They are kept there for servers that are slightly behind.
         let covered: Vec<_> = entries.into_iter().map(into_entry).collect();
         log.append(covered.into_iter().filter(|entry| entry.index > at_snapshot.0).collect());
         log
+    }
+
+    /// A log without entries, of a server with this term and vote.
+    pub(crate) fn empty(hard_state: HardState) -> RaftLog {
+        RaftLog { hard_state: HardState { commit: 0, ..hard_state }, ..RaftLog::default() }
     }
 
     /// Appends entries, and replaces those with the same or higher indices.
@@ -71,14 +77,13 @@ impl RaftLog {
         up_to
     }
 
-    /// Size of the snapshot in bytes.
-    pub(crate) fn snapshot_bytes(&self) -> usize {
-        self.snapshot.as_ref().map_or(0, |snapshot| snapshot.data.len())
+    pub(crate) fn last_snapshot(&self) -> Option<&RaftSnapshot> {
+        self.snapshot.as_ref()
     }
 
-    /// Whether the first entries are compacted, so that a server without a log gets the snapshot.
-    pub(crate) fn is_compacted(&self) -> bool {
-        self.compacted.0 > 0
+    /// The entries after `index`, committed or not.
+    pub(crate) fn entries_after(&self, index: u64) -> impl Iterator<Item = &Entry> {
+        self.entries.iter().filter(move |entry| entry.index > index)
     }
 
     pub(crate) fn voters(&self) -> &Voters {
@@ -97,14 +102,14 @@ impl RaftLog {
         self.entries.get(usize::try_from(at).ok()?).map(|entry| entry.term)
     }
 
-    fn last(&self) -> u64 {
+    pub(crate) fn last(&self) -> u64 {
         self.compacted.0 + self.entries.len() as u64
     }
 }
 
 impl Storage for RaftLog {
     fn initial_state(&self) -> raft::Result<RaftState> {
-        let conf_state = self.voters.clone().into_conf();
+        let conf_state = self.voters.to_conf();
         let mut hard_state = raft::eraftpb::HardState::default();
         (hard_state.term, hard_state.vote) = (self.hard_state.term, self.hard_state.vote);
         hard_state.commit = self.hard_state.commit.max(self.compacted.0);
@@ -148,7 +153,7 @@ impl Storage for RaftLog {
 
     fn snapshot(&self, at_least: u64, _to: u64) -> raft::Result<Snapshot> {
         match &self.snapshot {
-            Some(snapshot) if snapshot.index >= at_least => Ok(into_snapshot(snapshot.clone())),
+            Some(snapshot) if snapshot.index >= at_least => Ok(into_snapshot(snapshot)),
             _ => Err(raft::Error::Store(StorageError::SnapshotTemporarilyUnavailable)),
         }
     }

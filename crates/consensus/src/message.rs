@@ -9,7 +9,7 @@ use raft::eraftpb;
 use serde::{Deserialize, Serialize};
 
 use crate::persist::{LogEntry, RaftSnapshot};
-use crate::voters::{RaftPeer, VoterChange, Voters};
+use crate::voters::{RaftPeer, VoterChange};
 
 /// A message from one server to another.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -18,10 +18,8 @@ pub enum PeerMessage {
     Raft(Box<RaftMessage>),
     /// A command that is forwarded to the leader.
     Forward(CommandRequest),
-    /// The sender's log. Sent when a connection begins, and to a leader that assumes another one.
+    /// The sender's log. Sent when a connection begins.
     Log(LogState),
-    /// The sender may vote, but has no log yet. Sent when it joins a new cluster, and when a connection begins.
-    Joined,
     /// The sender has applied the entries up to this index to its memory. The node ignores this message.
     Applied(u64),
     /// State of the sender, sent at a fixed interval. The node ignores this message.
@@ -68,11 +66,14 @@ pub struct RaftMessage {
     pub(crate) commit: u64,
     pub(crate) commit_term: u64,
     pub(crate) snapshot: Option<RaftSnapshot>,
-    pub(crate) request_snapshot: u64,
     pub(crate) reject: bool,
     pub(crate) reject_hint: u64,
     pub(crate) context: Vec<u8>,
-    pub(crate) priority: i64,
+    /// Number of the sender's log.
+    pub(crate) log_number: u64,
+    /// A [`crate::Voters::changed_at`]. A leader sends the one that all servers have stored if the cluster is ready, and
+    /// otherwise 0. Other members send the one that they have stored.
+    pub(crate) stored_change: u64,
 }
 
 /// The reason why a message is invalid, or not from this peer.
@@ -92,19 +93,13 @@ impl PeerMessage {
         control::encode(self)
     }
 
-    /// Decodes a message that `from` has sent to server `to`. Any address version of `to` is accepted.
+    /// Decodes a message that `from` has sent to server `to`.
     pub fn decode(bytes: &[u8], from: RaftPeer, to: u32) -> Result<PeerMessage, DecodeError> {
         let message: PeerMessage = control::decode(bytes).map_err(|error| DecodeError(error.to_string()))?;
         match &message {
             PeerMessage::Raft(raft) => raft.check(from, to).map(|()| message),
             _ => Ok(message),
         }
-    }
-
-    /// Whether only a leader sends this message. Such a message names the address version of its receiver. Other
-    /// messages are valid for every address version.
-    pub fn is_from_leader(&self) -> bool {
-        matches!(self, PeerMessage::Raft(message) if message.is_from_leader())
     }
 
     /// Whether the message contains a Raft snapshot, which may be large.
@@ -117,50 +112,48 @@ impl PeerMessage {
 pub(crate) mod kind {
     pub(crate) const APPEND: u8 = 1;
     pub(crate) const APPEND_RESPONSE: u8 = 2;
+    pub(crate) const VOTE: u8 = 3;
     pub(crate) const VOTE_RESPONSE: u8 = 4;
     pub(crate) const SNAPSHOT: u8 = 5;
     pub(crate) const HEARTBEAT: u8 = 6;
     /// The entries of the next two kinds are not log entries.
     pub(crate) const READ_INDEX: u8 = 8;
     pub(crate) const READ_INDEX_RESPONSE: u8 = 9;
+    pub(crate) const PRE_VOTE: u8 = 10;
     pub(crate) const PRE_VOTE_RESPONSE: u8 = 11;
+    pub(crate) const TIMEOUT_NOW: u8 = 12;
 }
 
 /// The kinds of messages between servers, and their numbers on the wire.
 const KINDS: [(u8, eraftpb::MessageType); 12] = [
     (kind::APPEND, eraftpb::MessageType::MsgAppend),
     (kind::APPEND_RESPONSE, eraftpb::MessageType::MsgAppendResponse),
-    (3, eraftpb::MessageType::MsgRequestVote),
+    (kind::VOTE, eraftpb::MessageType::MsgRequestVote),
     (kind::VOTE_RESPONSE, eraftpb::MessageType::MsgRequestVoteResponse),
     (kind::SNAPSHOT, eraftpb::MessageType::MsgSnapshot),
     (kind::HEARTBEAT, eraftpb::MessageType::MsgHeartbeat),
     (7, eraftpb::MessageType::MsgHeartbeatResponse),
     (kind::READ_INDEX, eraftpb::MessageType::MsgReadIndex),
     (kind::READ_INDEX_RESPONSE, eraftpb::MessageType::MsgReadIndexResp),
-    (10, eraftpb::MessageType::MsgRequestPreVote),
+    (kind::PRE_VOTE, eraftpb::MessageType::MsgRequestPreVote),
     (kind::PRE_VOTE_RESPONSE, eraftpb::MessageType::MsgRequestPreVoteResponse),
-    (12, eraftpb::MessageType::MsgTimeoutNow),
+    (kind::TIMEOUT_NOW, eraftpb::MessageType::MsgTimeoutNow),
 ];
 
 impl RaftMessage {
-    /// A request for the commit index of a leader.
-    pub(crate) fn read_index(from: RaftPeer, leader: RaftPeer, context: Vec<u8>) -> RaftMessage {
-        let entries = vec![LogEntry { index: 0, term: 0, data: context, change: None }];
-        RaftMessage { kind: kind::READ_INDEX, to: leader.raft_id(), from: from.raft_id(), entries, ..Self::default() }
-    }
-
-    pub(crate) fn to(&self) -> u64 {
-        self.to
-    }
-
     pub(crate) fn is_from_leader(&self) -> bool {
         matches!(self.kind, kind::APPEND | kind::SNAPSHOT | kind::HEARTBEAT)
+    }
+
+    /// Whether a leader or a candidate sends this message. All others respond to such a one.
+    pub(crate) fn is_request(&self) -> bool {
+        self.is_from_leader() || matches!(self.kind, kind::VOTE | kind::PRE_VOTE | kind::TIMEOUT_NOW)
     }
 
     /// Converts a message of the engine; `None` for kinds that stay inside a server.
     pub(crate) fn of(mut message: eraftpb::Message) -> Option<RaftMessage> {
         let (kind, _) = KINDS.into_iter().find(|(_, kind)| *kind == message.msg_type)?;
-        let snapshot = message.has_snapshot().then(|| snapshot_of(message.take_snapshot()));
+        let snapshot = message.has_snapshot().then(|| snapshot_of(message.get_snapshot()));
         Some(RaftMessage {
             kind,
             to: message.to,
@@ -172,11 +165,10 @@ impl RaftMessage {
             commit: message.commit,
             commit_term: message.commit_term,
             snapshot,
-            request_snapshot: message.request_snapshot,
             reject: message.reject,
             reject_hint: message.reject_hint,
             context: message.context.to_vec(),
-            priority: message.priority,
+            ..RaftMessage::default()
         })
     }
 
@@ -219,13 +211,11 @@ impl RaftMessage {
         message.commit = self.commit;
         message.commit_term = self.commit_term;
         if let Some(snapshot) = self.snapshot {
-            message.set_snapshot(into_snapshot(snapshot));
+            message.set_snapshot(into_snapshot(&snapshot));
         }
-        message.request_snapshot = self.request_snapshot;
         message.reject = self.reject;
         message.reject_hint = self.reject_hint;
         message.context = self.context.into();
-        message.priority = self.priority;
         message
     }
 }
@@ -234,7 +224,7 @@ pub(crate) fn entry_of(entry: eraftpb::Entry) -> LogEntry {
     let (index, term) = (entry.index, entry.term);
     match entry.entry_type {
         eraftpb::EntryType::EntryNormal => LogEntry { index, term, data: entry.data.to_vec(), change: None },
-        _ => LogEntry { index, term, data: Vec::new(), change: Some(VoterChange::of_raft_bytes(&entry.data)) },
+        _ => LogEntry { index, term, data: Vec::new(), change: VoterChange::of_raft_bytes(&entry.data) },
     }
 }
 
@@ -244,24 +234,24 @@ pub(crate) fn into_entry(entry: LogEntry) -> eraftpb::Entry {
     match entry.change {
         None => raft.data = entry.data.into(),
         Some(change) => {
-            raft.set_entry_type(eraftpb::EntryType::EntryConfChangeV2);
+            raft.set_entry_type(eraftpb::EntryType::EntryConfChange);
             raft.data = change.to_raft_bytes().into();
         }
     }
     raft
 }
 
-pub(crate) fn snapshot_of(snapshot: eraftpb::Snapshot) -> RaftSnapshot {
-    let metadata = snapshot.get_metadata();
-    let voters = Voters::of(metadata.get_conf_state());
-    RaftSnapshot { index: metadata.index, term: metadata.term, voters, data: snapshot.data.to_vec() }
+/// The inverse of [`into_snapshot`].
+pub(crate) fn snapshot_of(snapshot: &eraftpb::Snapshot) -> RaftSnapshot {
+    control::decode(&snapshot.data).expect("this process has encoded the snapshot")
 }
 
-pub(crate) fn into_snapshot(snapshot: RaftSnapshot) -> eraftpb::Snapshot {
+/// The engine only passes the data on, so they contain the whole snapshot.
+pub(crate) fn into_snapshot(snapshot: &RaftSnapshot) -> eraftpb::Snapshot {
     let mut raft = eraftpb::Snapshot::default();
     let metadata = raft.mut_metadata();
     (metadata.index, metadata.term) = (snapshot.index, snapshot.term);
-    *metadata.mut_conf_state() = snapshot.voters.into_conf();
-    raft.data = snapshot.data.into();
+    *metadata.mut_conf_state() = snapshot.voters.to_conf();
+    raft.data = control::encode(snapshot).into();
     raft
 }

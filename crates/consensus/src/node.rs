@@ -2,12 +2,15 @@
 
 mod batch;
 mod check;
+mod founding;
 mod receive;
+mod voter_changes;
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 
 use mcomp_meta::mutant::{self, Mutant};
-use mcomp_meta::{CorruptState, Entry, MetadataState, Stamp};
+use mcomp_meta::{CorruptState, Entry, MAX_DISK, MetadataState, Stamp};
+use mcomp_wire::members::{ServerLocation, Standing};
 use mcomp_wire::meta::{Command, CommandRequest, ConsensusReport, Query, QueryResult};
 use mcomp_wire::{Space, control};
 use raft::eraftpb::{self, MessageType};
@@ -17,11 +20,11 @@ use uuid::Uuid;
 use crate::clock::Clock;
 use crate::log::RaftLog;
 use crate::message::{LogState, PeerMessage};
-use crate::persist::{HardState, PersistBatch, RaftSnapshot, Recovered};
+use crate::persist::{Disk, HardState, PersistBatch, RaftSnapshot, Recovered};
 use crate::voters::{RaftPeer, Voters};
 
 pub use batch::{CommittedBatch, Ready};
-pub use receive::ReceiveError;
+use voter_changes::MemberReport;
 
 /// Interval of [`Node::tick`], in milliseconds.
 pub const TICK_MS: u64 = 100;
@@ -29,6 +32,8 @@ pub const TICK_MS: u64 = 100;
 const ELECTION_TICKS: usize = 8;
 /// A leader sends heartbeats every 2 ticks.
 const HEARTBEAT_TICKS: usize = 2;
+/// After this many ticks without a message, a leader or a member counts as absent for now.
+const QUIET_TICKS: u64 = 25;
 /// After this many ticks without a confirmation, the Raft snapshot is sent again.
 const SNAPSHOT_TICKS: u64 = 100;
 /// Maximum number of commands that wait until a new leader knows the cluster's time.
@@ -39,19 +44,18 @@ const EXPIRY_TIMEOUT_MS: u64 = 1000;
 /// servers, the time continues from the log's time.
 const MAX_LAG_MS: u64 = 10_000;
 
-/// Context of a request for a vote whose sender is one of two voters.
-const ONE_OF_TWO: &[u8] = b"two";
-
 /// Source of random numbers, 128 bits at a time. They become ids, so on a server they must be unpredictable.
 pub type Random = Box<dyn FnMut() -> u128 + Send>;
 
 /// Configuration of a node.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub struct NodeConfig {
     /// Id of this server.
     pub id: u32,
-    /// The address space of mcomp.cfg. In a new cluster, all its servers vote.
+    /// The address space of mcomp.cfg.
     pub space: Space,
+    /// The servers of mcomp.cfg, including this one. Those of server 0 found a new cluster.
+    pub listed: Vec<ServerLocation>,
     /// Whether allocations are spread over the servers instead of packed.
     pub spread: bool,
     /// Thresholds for the compaction of the log.
@@ -80,9 +84,10 @@ impl Default for Compaction {
 /// A Raft node with the metadata.
 pub struct Node {
     config: NodeConfig,
-    /// Address version of this server.
-    address_version: u16,
-    pub(crate) raw: RawNode<RaftLog>,
+    disk: Disk,
+    raw: RawNode<RaftLog>,
+    /// The log that this server has left. `state` then remains one of that log.
+    left: Option<RaftLog>,
     state: MetadataState,
     clock: Clock,
     random: Random,
@@ -93,33 +98,38 @@ pub struct Node {
     proposals: Vec<eraftpb::Entry>,
     /// Commands that arrived after the election of this server, and before it knew the cluster's time.
     early_commands: Vec<CommandRequest>,
-    /// Changes by the node itself for the next batch: a snapshot, the right to vote, or an address version.
+    /// Changes by the node itself for the next batch: a snapshot, or a new identity.
     to_persist: PersistBatch,
     /// A hard state in which only the commit index has changed. It is stored with the next batch, because a server that
     /// loses it receives it again.
     unsaved_hard_state: Option<HardState>,
-    /// Whether this server may vote.
-    joined: bool,
-    /// Ticks in which this server could have become leader. `None` after the first leader was known.
-    leaderless_ticks: Option<u32>,
-    /// Servers to which a connection was made since the start.
-    reachable: BTreeSet<u32>,
-    /// Servers to which there is no connection now.
-    unreachable: BTreeSet<u32>,
-    /// Commit index that a leader has confirmed to this server without a log. The server joins when it has reached it.
-    catch_up_to: Option<u64>,
-    /// Whether this server has asked for that index since the last tick.
-    has_asked_leader: bool,
+    /// Ticks since the start.
+    ticks: u64,
+    /// Tick of the last message from a leader. The engine of a learner never forgets its leader.
+    leader_heard_at: u64,
+    /// Whether a leader has sent a heartbeat since the start.
+    has_heard_leader: bool,
+    /// Whether an election begins without a timeout, because there can be no leader.
+    must_campaign: bool,
+    /// The disk at the other end of each connection, by server and address.
+    reached: BTreeMap<(u32, String), u64>,
+    /// The [`Voters::changed_at`] on disk, and the one in the batch that is being stored.
+    stored_change: u64,
+    storing_change: Option<u64>,
+    /// The change that all servers have stored according to the leader; 0 unless the cluster is ready.
+    ready_change: u64,
+    /// Empty unless this server leads.
+    reports: BTreeMap<RaftPeer, MemberReport>,
+    /// Whether the leader must look at the members before the next tick.
+    needs_review: bool,
+    /// Tick from which the leader may propose to record a disk.
+    admit_at: u64,
     /// Random part of the context of each read. It distinguishes the reads of this process from all others.
     read_nonce: u64,
     /// The logs of the other servers, as far as they have reported them.
-    peer_logs: BTreeMap<u32, LogState>,
-    /// Whether this server or another one has lost its log. So the cluster is not new.
-    log_is_lost: bool,
-    /// Whether an operator lets this server begin a new log in place of the lost one.
-    accepts_lost_log: bool,
-    /// Other servers that have joined a new cluster.
-    joined_peers: BTreeSet<u32>,
+    peer_logs: BTreeMap<u32, (RaftPeer, LogState)>,
+    /// See [`Recovered::is_lost`].
+    is_lost: bool,
     /// Queries that wait for an applied index: the index, and the id of the query.
     reads: VecDeque<(u64, u64)>,
     /// Ticks since a server was sent a snapshot that it has not confirmed.
@@ -145,20 +155,29 @@ impl Node {
     /// Creates a node from its persistent state.
     pub fn new(config: NodeConfig, recovered: Recovered, mut random: Random) -> Result<Node, CorruptState> {
         let state = recovered_state(&recovered, config.space)?;
-        let is_lost = recovered.is_lost;
-        let joined =
-            !is_lost && (recovered.joined || config.space.n() == 1) || mutant::active() == Mutant::AmnesiacVoter;
-        let to_persist = PersistBatch { joined: joined && !recovered.joined, ..PersistBatch::default() };
-        let voters =
-            recovered.snapshot.as_ref().map_or(Voters::first(config.space.n()), |snapshot| snapshot.voters.clone());
-        let address_version = recovered.address_version;
-        let raw =
-            engine(RaftPeer { server: config.id, address_version }, RaftLog::new(recovered, voters), state.index())?;
+        let (mut disk, is_lost, hard_state) = (recovered.disk, recovered.is_lost, recovered.hard_state);
+        let mut to_persist = PersistBatch::default();
+        if disk.id == 0 {
+            disk.id = draw_disk_id(&mut random);
+            to_persist.disk = Some(disk);
+        }
+        let own = RaftPeer { server: config.id, disk: disk.id };
+        if !own.is_valid() {
+            return Err(CorruptState::Contradiction(format!("the disk id {} is invalid", disk.id)));
+        }
+        let (raw, left) = match RaftLog::new(recovered) {
+            left if disk.has_left => (engine(own, RaftLog::empty(hard_state), 0)?, Some(left)),
+            log => (engine(own, log, state.index())?, None),
+        };
+        let voters = raw.store().voters();
         let mut node = Node {
             config,
-            address_version,
+            disk,
+            stored_change: voters.changed_at,
+            must_campaign: voters.voters.iter().eq([&own]),
             raw,
-            clock: Clock::new(state.index(), if state.log_id() == 0 { config.unix_ms } else { state.now_ms() }),
+            left,
+            clock: Clock::new(state.index(), state.now_ms()),
             state,
             read_nonce: random() as u64,
             random,
@@ -168,16 +187,17 @@ impl Node {
             early_commands: Vec::new(),
             to_persist,
             unsaved_hard_state: None,
-            joined,
-            leaderless_ticks: Some(0),
-            reachable: BTreeSet::new(),
-            unreachable: BTreeSet::new(),
-            catch_up_to: None,
-            has_asked_leader: false,
+            ticks: 0,
+            leader_heard_at: 0,
+            has_heard_leader: false,
+            reached: BTreeMap::new(),
+            storing_change: None,
+            ready_change: 0,
+            reports: BTreeMap::new(),
+            needs_review: false,
+            admit_at: 0,
             peer_logs: BTreeMap::new(),
-            log_is_lost: is_lost,
-            accepts_lost_log: false,
-            joined_peers: BTreeSet::new(),
+            is_lost,
             reads: VecDeque::new(),
             snapshot_ticks: BTreeMap::new(),
             proposed_expiry: None,
@@ -185,17 +205,33 @@ impl Node {
             applied_bytes: 0,
             needs_snapshot: false,
         };
-        if node.joined && node.voters().consist_of(node.peer()) {
-            // The only voter is elected at once.
+        if std::mem::take(&mut node.must_campaign) {
             let _ = node.raw.campaign();
         }
+        node.found_new_cluster();
         node.draw_election_timeout();
         Ok(node)
     }
 
-    /// This server with its address version.
+    /// This server with its disk.
     pub fn peer(&self) -> RaftPeer {
-        RaftPeer { server: self.config.id, address_version: self.address_version }
+        RaftPeer { server: self.config.id, disk: self.disk.id }
+    }
+
+    /// The entry of this server in its mcomp.cfg.
+    pub fn location(&self) -> &ServerLocation {
+        &self.config.listed[self.config.id as usize]
+    }
+
+    /// The part of this process in the cluster as of the last applied entry. `None` if no record has its disk.
+    pub fn standing(&self) -> Option<Standing> {
+        self.state.members().process(self.config.id, self.disk.id).map(|(standing, _)| standing)
+    }
+
+    /// The leader, as far as this server knows.
+    pub fn leader(&self) -> Option<RaftPeer> {
+        let is_recent = self.raw.raft.state == StateRole::Leader || self.ticks - self.leader_heard_at < QUIET_TICKS;
+        RaftPeer::of_raft_id(self.raw.raft.leader_id).filter(|_| is_recent)
     }
 
     /// The voters as of the last applied entry.
@@ -213,9 +249,13 @@ impl Node {
         self.clock.leader_ms().is_some()
     }
 
-    /// Whether this server may vote. False while a lost log is received from the leader.
-    pub fn has_joined(&self) -> bool {
-        self.joined
+    /// Whether this server follows a log, and has stored a snapshot of it.
+    pub fn has_log(&self) -> bool {
+        self.raw.store().last_snapshot().is_some()
+    }
+
+    fn log_number(&self) -> u64 {
+        self.state.members().position.log_number
     }
 
     /// Sets the time of this machine's clock in milliseconds, which must also run while the machine sleeps. Call it
@@ -226,36 +266,16 @@ impl Node {
 
     /// Call this every [`TICK_MS`].
     pub fn tick(&mut self) {
-        if self.joined {
-            self.raw.tick();
-            self.campaign_early();
-            self.draw_election_timeout();
+        self.ticks += 1;
+        if self.leads() {
+            self.leader_heard_at = self.ticks;
         }
-        self.has_asked_leader = false;
+        self.raw.tick();
+        self.draw_election_timeout();
+        self.found_new_cluster();
         self.resend_snapshots();
         self.propose_expiry();
-        self.propose_voter_change();
-    }
-
-    /// Starts an early election after a start. There is probably no leader then, so waiting for an election timeout
-    /// would waste time. The servers try one after the other, and a voter that hears from a leader rejects them
-    /// (PreVote, Raft dissertation, section 9.6).
-    ///
-    /// In a new cluster all servers must have joined first. Otherwise a server might have no vote until a leader sends
-    /// it the log. If that leader died at once, the remaining voters could be too few.
-    fn campaign_early(&mut self) {
-        if self.leader().is_some() {
-            self.leaderless_ticks = None;
-        }
-        let n = self.config.space.n() as usize;
-        let may_lead =
-            if self.has_log() { 2 * (self.reachable.len() + 1) > n } else { self.joined_peers.len() + 1 == n };
-        let Some(ticks) = self.leaderless_ticks.as_mut().filter(|_| may_lead) else { return };
-        *ticks += 1;
-        if *ticks == 1 + 2 * self.config.id {
-            // The engine rejects this for a server that is not a voter.
-            let _ = self.raw.campaign();
-        }
+        self.review_members();
     }
 
     /// The engine waits without a timeout for the confirmation of a snapshot. This reports a failure after a while, so
@@ -301,10 +321,14 @@ impl Node {
     }
 
     /// Proposes a command, or forwards it to the leader. Without a known leader it is dropped. The client resends it
-    /// until there is a reply, and it is executed once. A Join gets the present address version.
+    /// until there is a reply, and it is executed once. A Join gets the id of this disk, and is dropped
+    /// while the log would reject that.
     pub fn submit(&mut self, mut request: CommandRequest) {
-        if let Command::Join { address_version, .. } = &mut request.command {
-            *address_version = self.address_version;
+        if let Command::Join { disk, .. } = &mut request.command {
+            if !matches!(self.standing(), Some(Standing::Present | Standing::Target)) {
+                return;
+            }
+            *disk = self.disk.id;
         }
         match self.leader() {
             Some(peer) if peer == self.peer() => self.propose(Some(request)),
@@ -315,13 +339,13 @@ impl Node {
 
     /// Begins a linearizable query with ReadIndex (Raft dissertation, section 6.4). Its id is returned in
     /// [`CommittedBatch::readable`] when the state is recent enough. Without a leader it is dropped, and the client
-    /// must repeat it. The id `u64::MAX` is reserved.
+    /// must repeat it.
     pub fn read(&mut self, read: u64) {
         if mutant::active() == Mutant::StaleRead {
             self.reads.push_back((0, read));
-            return;
+        } else if self.has_log() {
+            self.raw.read_index(self.read_context(read));
         }
-        self.raw.read_index(self.read_context(read));
     }
 
     /// Context by which the leader and this server recognize a read.
@@ -349,36 +373,17 @@ impl Node {
         }
     }
 
-    /// Reports a new connection to another server. The other server is told whether this one has a log, and what time it
-    /// is.
-    pub fn connected(&mut self, peer: RaftPeer) {
-        let (index, ms) = self.clock.elapsed();
-        self.outbox.push((peer, PeerMessage::Elapsed { index, ms }));
-        self.reachable.insert(peer.server);
-        self.outbox.push((peer, PeerMessage::Log(self.log_state())));
-        if self.joined && !self.has_log() {
-            self.outbox.push((peer, PeerMessage::Joined));
-        }
-        self.unreachable(peer);
-        self.unreachable.remove(&peer.server);
-    }
-
-    /// Reports that messages to another server may be lost, including a snapshot.
-    pub fn unreachable(&mut self, peer: RaftPeer) {
-        self.unreachable.insert(peer.server);
-        self.raw.report_unreachable(peer.raft_id());
-        self.raw.report_snapshot(peer.raft_id(), raft::SnapshotStatus::Failure);
-    }
-
     fn propose(&mut self, request: Option<CommandRequest>) {
         let Some(now_ms) = self.clock.leader_ms() else {
             let may_wait = self.raw.raft.state == StateRole::Leader && self.early_commands.len() < MAX_EARLY_COMMANDS;
             return self.early_commands.extend(request.filter(|_| may_wait));
         };
-        let random = Uuid::from_u128((self.random)());
-        let stamp = Stamp { now_ms, random, spread: self.config.spread };
-        let data = control::encode(&Entry { stamp, request }).into();
+        let data = control::encode(&Entry { stamp: self.stamp(now_ms), request }).into();
         self.proposals.push(eraftpb::Entry { data, ..eraftpb::Entry::default() });
+    }
+
+    fn stamp(&mut self, now_ms: u64) -> Stamp {
+        Stamp { now_ms, random: Uuid::from_u128((self.random)()), spread: self.config.spread }
     }
 
     /// Proposes all new entries in one message, so that the other servers confirm them together. The engine's own
@@ -396,11 +401,6 @@ impl Node {
         let _ = self.raw.raft.step(message);
     }
 
-    /// The leader, as far as this server knows.
-    fn leader(&self) -> Option<RaftPeer> {
-        RaftPeer::of_raft_id(self.raw.raft.leader_id)
-    }
-
     fn report(&self) -> ConsensusReport {
         ConsensusReport {
             leader: self.leader().map(|peer| peer.server),
@@ -408,14 +408,9 @@ impl Node {
             committed: self.raw.raft.raft_log.committed,
             applied: self.state.index(),
             now_ms: self.clock.estimate_ms(),
-            voters: self
-                .raw
-                .store()
-                .voters()
-                .voters
-                .iter()
-                .filter_map(|id| RaftPeer::of_raft_id(*id)?.server.into())
-                .collect(),
+            voters: self.voters().voters.iter().map(|peer| peer.server).collect(),
+            learners: self.voters().learners.iter().map(|peer| peer.server).collect(),
+            is_ready: self.is_ready(),
         }
     }
 
@@ -428,6 +423,10 @@ impl Node {
             self.raw.raft.set_randomized_election_timeout(timeout);
         }
     }
+}
+
+fn draw_disk_id(random: &mut Random) -> u64 {
+    if mutant::active() == Mutant::SameId { 1 } else { 1 + (random() % u128::from(MAX_DISK)) as u64 }
 }
 
 /// The Raft engine for a server and its log.
@@ -453,7 +452,7 @@ fn engine(own: RaftPeer, log: RaftLog, applied: u64) -> Result<RawNode<RaftLog>,
 fn recovered_state(recovered: &Recovered, space: Space) -> Result<MetadataState, CorruptState> {
     let contradiction = |what: String| Err(CorruptState::Contradiction(what));
     let (state, first) = match &recovered.snapshot {
-        None => (MetadataState::new(space), 1),
+        None => (MetadataState::new(space), 0),
         Some(snapshot) => (decode_snapshot(snapshot, space)?, snapshot.index + 1),
     };
     let entries = || recovered.entries.iter().filter(|entry| entry.index >= first);
@@ -467,7 +466,7 @@ fn recovered_state(recovered: &Recovered, space: Space) -> Result<MetadataState,
 /// The metadata in a snapshot.
 fn decode_snapshot(snapshot: &RaftSnapshot, space: Space) -> Result<MetadataState, CorruptState> {
     let state = MetadataState::decode(&snapshot.data, space)?;
-    if state.index() != snapshot.index || !snapshot.voters.are_valid() {
+    if state.index() != snapshot.index || state.members().servers.is_empty() || !snapshot.voters.are_valid() {
         let (index, of) = (snapshot.index, state.index());
         return Err(CorruptState::Contradiction(format!(
             "the snapshot of entry {index} contains the state of entry {of}"

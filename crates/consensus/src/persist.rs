@@ -1,7 +1,7 @@
 //! The persistent state of a Raft node.
 
-use mcomp_meta::{CorruptState, Entry, MetadataState};
-use mcomp_wire::{Space, control};
+use mcomp_meta::{CorruptState, MetadataState};
+use mcomp_wire::Space;
 use serde::{Deserialize, Serialize};
 
 use crate::voters::{VoterChange, Voters};
@@ -31,6 +31,17 @@ pub struct HardState {
     pub commit: u64,
 }
 
+/// The identity of a log file.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Disk {
+    /// Random id; 0 until the first batch. See [`crate::RaftPeer`].
+    pub id: u64,
+    /// Logs with a lower number are ignored.
+    pub min_log_number: u64,
+    /// Whether the snapshot and the entries belong to an earlier id. Only a recovery reads them then.
+    pub has_left: bool,
+}
+
 /// The metadata as of one entry. It replaces the log up to that entry.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RaftSnapshot {
@@ -55,10 +66,8 @@ pub struct PersistBatch {
     pub hard_state: Option<HardState>,
     /// Entries up to this index can be deleted.
     pub forget_up_to: Option<u64>,
-    /// This server may vote from now on.
-    pub joined: bool,
-    /// The new address version of this server.
-    pub address_version: Option<u16>,
+    /// Replaces the identity.
+    pub disk: Option<Disk>,
 }
 
 impl PersistBatch {
@@ -71,13 +80,7 @@ impl PersistBatch {
 impl Recovered {
     /// The id of the log, as in [`MetadataState::log_id`]; 0 for an empty log.
     pub fn log_id(&self, space: Space) -> Result<u64, CorruptState> {
-        if let Some(snapshot) = &self.snapshot {
-            return Ok(MetadataState::decode(&snapshot.data, space)?.log_id());
-        }
-        match self.entries.iter().find(|entry| !entry.data.is_empty()) {
-            Some(first) => Ok(control::decode::<Entry>(&first.data)?.stamp.log_id()),
-            None => Ok(0),
-        }
+        self.snapshot.as_ref().map_or(Ok(0), |snapshot| Ok(MetadataState::decode(&snapshot.data, space)?.log_id()))
     }
 
     /// Raises the commit index to entries that this server has applied. They were committed, but the commit index may
@@ -97,18 +100,14 @@ impl Recovered {
 /// The persistent state that a server finds when it starts.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Recovered {
-    /// The latest snapshot.
+    /// The latest snapshot. Each log begins with one.
     pub snapshot: Option<RaftSnapshot>,
     /// The remaining entries, without a gap.
     pub entries: Vec<LogEntry>,
     /// The hard state.
     pub hard_state: HardState,
-    /// Whether this server may vote.
-    pub joined: bool,
-    /// The address version of this server.
-    pub address_version: u16,
-    /// Number of servers when the log began, if it exists.
-    pub servers: Option<u32>,
+    /// The identity.
+    pub disk: Disk,
     /// Whether there was a log that is missing now: this server's memory has followed one.
     pub is_lost: bool,
 }

@@ -1,8 +1,7 @@
-//! Tests of single nodes. Clusters are tested by `sim`, except for moved and added servers (`membership`).
-
-mod membership;
+//! Tests of single nodes. Clusters are tested by `sim`.
 
 use mcomp_wire::Space;
+use mcomp_wire::members::ServerLocation;
 use mcomp_wire::meta::{Command, CommandRequest, CommandResult};
 use uuid::Uuid;
 
@@ -11,7 +10,8 @@ use crate::message::{RaftMessage, kind};
 
 fn config(id: u32, n: u32) -> NodeConfig {
     let space = Space::new(4096, n).unwrap();
-    NodeConfig { id, space, spread: false, compaction: Compaction::default(), unix_ms: 0 }
+    let listed = (0..n).map(|server| ServerLocation::at(&format!("h{server}:1"))).collect();
+    NodeConfig { id, space, listed, spread: false, compaction: Compaction::default(), unix_ms: 0 }
 }
 
 fn node(config: NodeConfig, recovered: Recovered) -> Node {
@@ -27,9 +27,10 @@ fn node(config: NodeConfig, recovered: Recovered) -> Node {
 fn run(node: &mut Node, disk: &mut Recovered) -> CommittedBatch {
     let mut all = CommittedBatch::default();
     while let Some(ready) = node.ready() {
+        disk.snapshot = ready.persist.snapshot.or(disk.snapshot.take());
         disk.entries.extend(ready.persist.entries);
         disk.hard_state = ready.persist.hard_state.unwrap_or(disk.hard_state);
-        disk.joined |= ready.persist.joined;
+        disk.disk = ready.persist.disk.unwrap_or(disk.disk);
         let mut batch = node.advance().unwrap();
         all.send.extend(ready.send.into_iter().chain(batch.send));
         all.replies.append(&mut batch.replies);
@@ -37,6 +38,29 @@ fn run(node: &mut Node, disk: &mut Recovered) -> CommittedBatch {
         all.readable.append(&mut batch.readable);
     }
     all
+}
+
+/// The other servers of a cluster of three.
+const OTHERS: [RaftPeer; 2] = [RaftPeer { server: 1, disk: 11 }, RaftPeer { server: 2, disk: 12 }];
+
+/// Lets a server tell the node that it never had a log.
+fn reply_as_new(node: &mut Node, peer: RaftPeer) {
+    node.connected(&format!("h{}:1", peer.server), peer);
+    node.receive(peer, PeerMessage::Log(LogState::New)).unwrap();
+}
+
+/// The disk of server 0 after it has founded a cluster of three, and the messages that it has sent.
+fn founded() -> (Recovered, Vec<(RaftPeer, PeerMessage)>) {
+    let (mut node, mut disk) = (node(config(0, 3), Recovered::default()), Recovered::default());
+    OTHERS.into_iter().for_each(|peer| reply_as_new(&mut node, peer));
+    let sent = run(&mut node, &mut disk).send;
+    (disk, sent)
+}
+
+/// A heartbeat of server 1 in term 5 for server 0 with this disk.
+fn heartbeat(disk: &Recovered) -> RaftMessage {
+    let (to, from) = (RaftPeer { server: 0, disk: disk.disk.id }.raft_id(), OTHERS[0].raft_id());
+    RaftMessage { kind: kind::HEARTBEAT, to, from, term: 5, log_number: 1, ..RaftMessage::default() }
 }
 
 fn open() -> CommandRequest {
@@ -54,7 +78,7 @@ fn a_single_server_replies_at_once() {
     let batch = run(&mut node, &mut disk);
     assert!(matches!(batch.replies[0].1.as_ref().unwrap().result, CommandResult::Session { .. }));
     assert_eq!(batch.readable, [7]);
-    assert!(disk.joined);
+    assert!(node.is_ready());
 }
 
 #[test]
@@ -113,92 +137,46 @@ fn the_time_in_the_log_advances_while_deadlines_exist() {
 /// a rejected fencing token is rejected again.
 #[test]
 fn applied_entries_are_applied_again_after_a_restart() {
-    let (mut first, mut disk) = (node(config(0, 1), Recovered::default()), Recovered::default());
-    run(&mut first, &mut disk);
-    first.submit(open());
-    run(&mut first, &mut disk);
-    let applied = first.state().index();
-    assert!(applied > 0);
-    // The log now belongs to a server of three that is alone, and its commit index is lost.
-    disk.hard_state.commit = 0;
+    let (mut disk, _) = founded();
+    disk.entries = (2..=3).map(|index| LogEntry { index, term: 1, data: Vec::new(), change: None }).collect();
     let alone = |recovered: Recovered| {
         let mut node = node(config(0, 3), recovered);
         run(&mut node, &mut Recovered::default());
         node.state().index()
     };
-    let space = config(0, 3).space;
-    assert_eq!(disk.log_id(space).unwrap(), first.state().log_id());
-    assert_eq!(alone(disk.clone()), 0);
-    disk.was_applied_up_to(applied);
-    assert_eq!(alone(disk.clone()), applied);
-    disk.was_applied_up_to(applied + 100);
-    assert_eq!(disk.hard_state.commit, applied, "the commit index stays inside the log");
+    assert_eq!(alone(disk.clone()), 1);
+    disk.was_applied_up_to(3);
+    assert_eq!(alone(disk.clone()), 3);
+    disk.was_applied_up_to(100);
+    assert_eq!(disk.hard_state.commit, 3, "the commit index stays inside the log");
 }
 
 #[test]
-fn a_server_without_a_log_starts_no_election() {
-    let (mut node, mut disk) = (node(config(0, 3), Recovered::default()), Recovered::default());
-    for _ in 0..100 {
-        node.tick();
+fn only_server_0_founds_and_only_with_all_replies() {
+    for (id, replies, founds) in
+        [(0, &OTHERS[..1], false), (0, &OTHERS, true), (1, &[RaftPeer { server: 0, disk: 9 }, OTHERS[1]], false)]
+    {
+        let mut node = node(config(id, 3), Recovered::default());
+        replies.iter().for_each(|peer| reply_as_new(&mut node, *peer));
+        (0..100).for_each(|_| node.tick());
+        let sent = run(&mut node, &mut Recovered::default()).send;
+        assert_eq!(sent.iter().any(|(_, message)| matches!(message, PeerMessage::Raft(_))), founds, "{sent:?}");
     }
-    assert!(run(&mut node, &mut disk).send.is_empty());
-    node.receive(RaftPeer::first(1), PeerMessage::Log(LogState::New)).unwrap();
-    for _ in 0..100 {
-        node.tick();
-    }
-    assert!(run(&mut node, &mut disk).send.is_empty(), "a majority is not enough");
-    node.receive(RaftPeer::first(2), PeerMessage::Log(LogState::New)).unwrap();
-    for _ in 0..100 {
-        node.tick();
-    }
-    let sent = run(&mut node, &mut disk).send;
-    assert!(sent.iter().any(|(_, message)| matches!(message, PeerMessage::Raft(_))), "it starts an election: {sent:?}");
-}
-
-/// The leader of a new cluster may die at once. By then, all others must be able to vote.
-#[test]
-fn a_new_cluster_elects_after_all_servers_joined() {
-    let (mut node, mut disk) = (node(config(0, 3), Recovered::default()), Recovered::default());
-    let others = [1, 2].map(RaftPeer::first);
-    for peer in others {
-        node.connected(peer);
-        node.receive(peer, PeerMessage::Log(LogState::New)).unwrap();
-    }
-    let joined_messages =
-        |batch: CommittedBatch| batch.send.into_iter().filter(|(_, message)| *message == PeerMessage::Joined);
-    assert!(
-        joined_messages(run(&mut node, &mut disk)).map(|(to, _)| to).eq(others),
-        "the node joins and tells the others"
-    );
-    node.connected(others[1]);
-    assert_eq!(
-        joined_messages(run(&mut node, &mut disk)).count(),
-        1,
-        "the message is repeated, because it may be lost"
-    );
-    let mut starts_election = |node: &mut Node| {
-        node.tick();
-        run(node, &mut disk).send.iter().any(|(_, message)| matches!(message, PeerMessage::Raft(_)))
-    };
-    node.receive(others[0], PeerMessage::Joined).unwrap();
-    assert!(!(0..5).any(|_| starts_election(&mut node)), "one server has not joined");
-    node.receive(others[1], PeerMessage::Joined).unwrap();
-    assert!(starts_election(&mut node));
 }
 
 #[test]
 fn a_gap_in_the_log_is_rejected() {
     let entry = |index| LogEntry { index, term: 1, data: Vec::new(), change: None };
-    let recovered = Recovered { entries: vec![entry(1), entry(3)], joined: true, ..Recovered::default() };
-    let error = Node::new(config(0, 1), recovered, Box::new(|| 0)).unwrap_err();
-    assert!(error.to_string().contains("entry 2 is missing before entry 3"), "{error}");
+    let recovered = Recovered { entries: vec![entry(2), entry(4)], ..founded().0 };
+    let error = Node::new(config(0, 3), recovered, Box::new(|| 0)).unwrap_err();
+    assert!(error.to_string().contains("entry 3 is missing before entry 4"), "{error}");
 }
 
 /// Each process counts its reads from the start. The index in a late reply may be older than a read with the same id.
 #[test]
 fn a_reply_to_the_read_of_an_earlier_process_is_ignored() {
-    let (leader, mut disk) = (RaftPeer::first(1), Recovered { joined: true, ..Recovered::default() });
-    let heartbeat = RaftMessage { kind: kind::HEARTBEAT, to: 1, from: 2, term: 5, ..RaftMessage::default() };
+    let (leader, mut disk) = (OTHERS[0], founded().0);
+    let heartbeat = heartbeat(&disk);
     let mut start_and_read = |random: u128| {
         let mut node = Node::new(config(0, 3), disk.clone(), Box::new(move || random)).unwrap();
         node.receive(leader, PeerMessage::Raft(Box::new(heartbeat.clone()))).unwrap();
@@ -219,28 +197,33 @@ fn a_reply_to_the_read_of_an_earlier_process_is_ignored() {
 /// One message with the highest term would end all elections for ever.
 #[test]
 fn messages_with_impossible_numbers_have_no_effect() {
-    let mut disk = Recovered { joined: true, ..Recovered::default() };
+    let (sender, mut disk) = (OTHERS[0], founded().0);
     let mut node = node(config(0, 3), disk.clone());
-    let sender = RaftPeer::first(1);
-    let valid = RaftMessage { kind: kind::HEARTBEAT, to: 1, from: 2, term: 5, ..RaftMessage::default() };
-    let entry = LogEntry { index: 1, term: 6, data: Vec::new(), change: None };
-    let append = RaftMessage { kind: kind::APPEND, ..valid.clone() };
+    let valid = heartbeat(&disk);
+    node.receive(sender, PeerMessage::Raft(Box::new(RaftMessage { term: 4, ..valid.clone() }))).unwrap();
+    let entry = LogEntry { index: 2, term: 6, data: Vec::new(), change: None };
+    let append = RaftMessage { kind: kind::APPEND, index: 1, log_term: 1, ..valid.clone() };
     for invalid in [
         RaftMessage { term: u64::MAX, ..valid.clone() },
         RaftMessage { term: 0, ..valid.clone() },
         RaftMessage { commit: u64::MAX, ..valid.clone() },
-        RaftMessage { priority: -1, ..valid.clone() },
+        RaftMessage { commit: 2, ..valid.clone() },
         RaftMessage { kind: kind::SNAPSHOT, ..valid.clone() },
         RaftMessage { kind: kind::READ_INDEX, term: 0, ..valid.clone() },
-        RaftMessage { log_term: 7, ..append.clone() },
+        RaftMessage { log_term: 0, ..append.clone() },
         RaftMessage { entries: vec![entry.clone()], ..append.clone() },
         RaftMessage { entries: vec![LogEntry { term: 5, data: vec![1], ..entry }], ..append },
     ] {
         let received = node.receive(sender, PeerMessage::Raft(Box::new(invalid.clone())));
-        assert!(matches!(received, Err(ReceiveError::Invalid(_))), "{invalid:?}");
+        assert!(received.is_err(), "{invalid:?}");
+    }
+    for ignored in
+        [RaftMessage { log_number: 2, ..valid.clone() }, RaftMessage { to: valid.to + (1 << 16), ..valid.clone() }]
+    {
+        node.receive(sender, PeerMessage::Raft(Box::new(ignored))).unwrap();
     }
     run(&mut node, &mut disk);
-    assert_eq!(disk.hard_state.term, 0);
+    assert_eq!(disk.hard_state.term, 4);
     node.receive(sender, PeerMessage::Raft(Box::new(valid))).unwrap();
     run(&mut node, &mut disk);
     assert_eq!(disk.hard_state.term, 5);
@@ -248,27 +231,22 @@ fn messages_with_impossible_numbers_have_no_effect() {
 
 #[test]
 fn sender_and_receiver_of_a_message_are_checked() {
-    let (mut node, mut disk) = (node(config(0, 3), Recovered::default()), Recovered::default());
-    for peer in [1, 2] {
-        node.receive(RaftPeer::first(peer), PeerMessage::Log(LogState::New)).unwrap();
-    }
-    for _ in 0..20 {
-        node.tick();
-    }
+    let (disk, sent) = founded();
+    let own = RaftPeer { server: 0, disk: disk.disk.id };
     let is_for_two =
         |(to, message): &(RaftPeer, PeerMessage)| to.server == 2 && matches!(message, PeerMessage::Raft(_));
-    let (to, message) = run(&mut node, &mut disk).send.into_iter().find(is_for_two).unwrap();
+    let (to, message) = sent.into_iter().find(is_for_two).unwrap();
     let bytes = message.encode();
-    assert_eq!(PeerMessage::decode(&bytes, RaftPeer::first(0), to.server).unwrap(), message);
-    assert!(PeerMessage::decode(&bytes, RaftPeer::first(1), to.server).is_err(), "another sender");
-    let moved = RaftPeer { server: 0, address_version: 1 };
-    assert!(PeerMessage::decode(&bytes, moved, to.server).is_err(), "another address version of the sender");
-    assert!(PeerMessage::decode(&bytes, RaftPeer::first(0), 1).is_err(), "another receiver");
+    assert_eq!(PeerMessage::decode(&bytes, own, to.server).unwrap(), message);
+    assert!(PeerMessage::decode(&bytes, OTHERS[0], to.server).is_err(), "another sender");
+    let successor = RaftPeer { disk: own.disk + 1, ..own };
+    assert!(PeerMessage::decode(&bytes, successor, to.server).is_err(), "another disk of the sender");
+    assert!(PeerMessage::decode(&bytes, own, 1).is_err(), "another receiver");
     for at in 0..bytes.len() {
         // Damage gives an error or another message, but no panic.
         let mut damaged = bytes.clone();
         damaged[at] ^= 0xff;
-        let _ = PeerMessage::decode(&damaged, RaftPeer::first(0), to.server);
-        assert!(PeerMessage::decode(&bytes[..at], RaftPeer::first(0), to.server).is_err());
+        let _ = PeerMessage::decode(&damaged, own, to.server);
+        assert!(PeerMessage::decode(&bytes[..at], own, to.server).is_err());
     }
 }

@@ -16,6 +16,11 @@ use crate::{ApplyResult, CommandError, CommandKey, Entry, MemoryEffect, Metadata
 /// them, so the fencing tokens of an earlier log are lower.
 const SERIALS_PER_MS: u64 = 16;
 
+/// The serial number with which a log begins at this time of day.
+pub(crate) fn first_serial(unix_ms: u64) -> u64 {
+    unix_ms.saturating_mul(SERIALS_PER_MS).min(limits::MAX_SERIAL_GIVEN)
+}
+
 impl MetadataState {
     /// Applies the entry at `index`, which must be higher than all earlier ones.
     pub fn apply(&mut self, index: u64, entry: Entry) -> ApplyResult {
@@ -23,7 +28,7 @@ impl MetadataState {
         self.now_ms = self.now_ms.max(entry.stamp.now_ms);
         if self.log_id == 0 {
             self.log_id = entry.stamp.log_id();
-            self.serial = (self.now_ms.saturating_mul(SERIALS_PER_MS)).min(limits::MAX_SERIAL_GIVEN);
+            self.serial = self.serial.max(first_serial(self.now_ms));
         }
         let mut context = ApplyContext { stamp: entry.stamp, result: ApplyResult::default() };
         self.expire(&mut context);
@@ -76,19 +81,8 @@ impl MetadataState {
             self.end_session(session, Owner::Orphaned, context);
             return Some(Ok(self.reply_after(CommandResult::Done, &context.result.effects[earlier..])));
         }
-        if let Command::Join { server, memory, address_version, address, epoch } = request.command {
-            self.raise_epoch(epoch);
-            return Some(
-                self.join(server, memory, address_version, address, epoch).map(|result| self.reply_with(result)),
-            );
-        }
-        if let Command::CopiesReceived { server, memory, shape, replicas, epoch } = request.command {
-            return Some(
-                self.copies_received(server, memory, shape, replicas, epoch).map(|result| self.reply_with(result)),
-            );
-        }
-        if let Command::ReportMemory { server, memory, replaces } = request.command {
-            return Some(self.report_memory(server, memory, replaces).map(|result| self.reply_with(result)));
+        if let Some(result) = self.run_command_of_server(&request.command) {
+            return Some(result.map(|result| self.reply_with(result)));
         }
         if let Command::Record(event) = request.command {
             return Some(self.record(event));
@@ -113,6 +107,22 @@ impl MetadataState {
         };
         self.store_reply(key, reply.clone());
         reply
+    }
+
+    /// Executes a command that a server sends about itself or its peers, without a session. `None` for other commands.
+    fn run_command_of_server(&mut self, command: &Command) -> Option<Result<CommandResult, CommandError>> {
+        Some(match *command {
+            Command::Join { server, memory, disk, epoch } => self.join(server, memory, disk, epoch),
+            Command::CopiesReceived { server, memory, shape, replicas, epoch } => {
+                self.copies_received(server, memory, shape, replicas, epoch)
+            }
+            Command::ReportMemory { server, memory, replaces } => self.report_memory(server, memory, replaces),
+            Command::Describe { server, disk, ref location, versions } => {
+                self.describe(server, disk, location.clone(), versions)
+            }
+            Command::AdmitDisk { server, ref address, disk } => self.admit_disk(server, address, disk),
+            _ => return None,
+        })
     }
 
     fn record(&mut self, event: SnapshotEvent) -> Result<CommandReply, CommandError> {
@@ -184,9 +194,9 @@ impl MetadataState {
             Command::ReplaceAllocations { part, last, above, allocations } => {
                 self.replace_allocations(session, part, last.then_some(above), allocations, context).map(Some)
             }
-            Command::Move { server, address } => self.move_server(server, address).map(Some),
-            Command::AddServer { server, address, replicas, epoch } => {
-                self.add_server(server, address, replicas, epoch).map(Some)
+            Command::Move { server, location } => self.move_server(server, location).map(Some),
+            Command::AddServer { server, location, replicas, epoch } => {
+                self.add_server(server, location, replicas, epoch).map(Some)
             }
             Command::OpenSession { .. }
             | Command::OpenSessionFrom { .. }
@@ -194,6 +204,8 @@ impl MetadataState {
             | Command::Join { .. }
             | Command::CopiesReceived { .. }
             | Command::ReportMemory { .. }
+            | Command::Describe { .. }
+            | Command::AdmitDisk { .. }
             | Command::Record(_)
             | Command::ReportCopy => unreachable!("executed without a stored reply"),
         }

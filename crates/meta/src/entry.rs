@@ -72,6 +72,9 @@ impl CommandKey {
             Command::CopiesReceived { server, memory, shape, .. } => {
                 (memory, u64::from(shape.step) << 32 | u64::from(server))
             }
+            Command::Describe { server, disk, .. } | Command::AdmitDisk { server, disk, .. } => {
+                (Uuid::from_u128(disk.into()), server.into())
+            }
             _ => (request.session, request.number),
         };
         CommandKey { session, number, nonce: request.nonce }

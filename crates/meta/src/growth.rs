@@ -4,12 +4,13 @@
 //! ([`mcomp_wire::ReplicaPlacement`]). A step ends when the receiving server reports that it has its copies. Each step
 //! begins a new membership epoch, so messages from servers that have not applied it are dropped.
 
+use mcomp_wire::members::ServerLocation;
 use mcomp_wire::meta::CommandResult;
 use mcomp_wire::{ClusterSize, ReplicaPlacement, Space, Status, limits};
 use uuid::Uuid;
 
 use crate::allocator::{Allocator, MAX_SPACE_BYTES};
-use crate::members::{being_replaced, check_address, is_address};
+use crate::servers::being_replaced;
 use crate::state::invalid;
 use crate::{CommandError, MetadataState};
 
@@ -18,11 +19,11 @@ impl MetadataState {
     pub(crate) fn add_server(
         &mut self,
         server: u32,
-        address: String,
+        location: ServerLocation,
         replicas: u32,
         epoch: u64,
     ) -> Result<CommandResult, CommandError> {
-        if self.members.added.get(&server) == Some(&address) {
+        if server >= self.members.first_servers && self.members.address(server) == Some(&location.address) {
             return Ok(CommandResult::Done);
         }
         let ClusterSize { n, step } = self.members.shape;
@@ -33,13 +34,15 @@ impl MetadataState {
                 format!("server {n} is being added: wait until that is done"),
             ));
         }
-        if server != n {
+        if server != n || self.members.servers.is_empty() {
             return Err(invalid(format!("there are {n} servers: the next one is server {n}, not {server}")));
         }
-        check_address(&address)?;
+        let record = self.new_record(location)?;
         if step > 0 {
             // The new server has not joined, so it may still get another address.
-            self.members.added.insert(server, address);
+            self.check_no_move()?;
+            self.members.servers[server as usize] = record;
+            self.note_list_change();
             return Ok(CommandResult::Done);
         }
         self.check_epoch(epoch)?;
@@ -49,7 +52,7 @@ impl MetadataState {
         if ReplicaPlacement::new(self.members.shape, replicas).is_none() {
             return Err(invalid(format!("{replicas} replicas of each block are not possible on {n} servers")));
         }
-        self.members.added.insert(server, address);
+        self.members.servers.push(record);
         match replicas {
             1 => self.enter_shape(ClusterSize { n: n + 1, step: 0 }),
             _ => self.enter_shape(ClusterSize { n, step: 1 }),
@@ -96,6 +99,7 @@ impl MetadataState {
         }
         self.members.shape = shape;
         self.members.epoch += 1;
+        self.note_list_change();
         Ok(CommandResult::Done)
     }
 
@@ -118,10 +122,7 @@ impl MetadataState {
 
     /// Rejects a step while a server is moved: it arrives without its memory, and the receiver of copies lacks some too.
     fn check_no_move(&self) -> Result<(), CommandError> {
-        match self.members.addresses.iter().find(|(_, entry)| entry.next.is_some()) {
-            None => Ok(()),
-            Some((server, _)) => Err(being_replaced(*server)),
-        }
+        self.members.moving.as_ref().map_or(Ok(()), |moving| Err(being_replaced(moving.server)))
     }
 
     /// Rejects a change of the address space while an allocation table for the present one is received.
@@ -131,20 +132,6 @@ impl MetadataState {
             Some(_) => {
                 Err(CommandError::new(Status::Restoring, "a restore is under way: add the server when it is done"))
             }
-        }
-    }
-
-    /// Checks the added servers of a decoded state.
-    pub(crate) fn check_growth(&self) -> Result<(), String> {
-        let servers = self.members.shape.servers();
-        let added = self.members.added.len() as u32;
-        let are_last = (0..added).all(|last| self.members.added.contains_key(&(servers - 1 - last)));
-        if added >= servers || !are_last || (self.members.shape.step > 0 && added == 0) {
-            return Err("the added servers are not the last ones".into());
-        }
-        match self.members.added.values().all(|address| is_address(address)) {
-            true => Ok(()),
-            false => Err("an added server has no valid address".into()),
         }
     }
 }

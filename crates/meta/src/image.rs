@@ -29,17 +29,12 @@ pub enum CorruptState {
     Shape(#[from] Malformed),
     /// The state belongs to another address space.
     #[error(
-        "the metadata belongs to a cluster with n = {their_n} and k = {their_k} bytes, but mcomp.cfg has n = {our_n} and \
-         k = {our_k}: use an mcomp.cfg with the values of the cluster, which lists added servers too; or delete the \
-         memory with `mcomp purge`, and restore a snapshot"
+        "the metadata belongs to a cluster with k = {their_k} bytes, but mcomp.cfg has k = {our_k}: use an mcomp.cfg with \
+         the value of the cluster; or delete the memory with `mcomp purge`, and restore a snapshot"
     )]
     Space {
-        /// Number of servers in the state.
-        their_n: u32,
         /// Bytes of each server in the state.
         their_k: u64,
-        /// Number of servers in mcomp.cfg.
-        our_n: u32,
         /// Bytes of each server in mcomp.cfg.
         our_k: u64,
     },
@@ -69,6 +64,7 @@ struct StateSnapshot<'a> {
     last_incarnation: u16,
     log_was_lost: bool,
     memories: Cow<'a, BTreeMap<u32, Uuid>>,
+    restore_epoch: u64,
     snapshots: Cow<'a, SnapshotRecords>,
     closed_slabs: Vec<u64>,
 }
@@ -95,23 +91,21 @@ impl MetadataState {
             last_incarnation: self.last_incarnation,
             log_was_lost: self.log_was_lost,
             memories: Cow::Borrowed(&self.memories),
+            restore_epoch: self.restore_epoch,
             snapshots: Cow::Borrowed(&self.snapshots),
             closed_slabs: self.allocator.closed_slabs(),
         })
     }
 
-    /// Decodes and checks a state. `space` is that of mcomp.cfg, which may lack added servers, or already list one that
-    /// is not added yet.
+    /// Decodes and checks a state. `space` is that of mcomp.cfg, of which only k must be right.
     pub fn decode(bytes: &[u8], space: Space) -> Result<MetadataState, CorruptState> {
         let stored: StateSnapshot<'_> = control::decode(bytes)?;
         let shape = stored.members.shape;
         if stored.n != shape.n || !shape.is_sound() {
             return Err(CorruptState::Contradiction(format!("{} servers, and {shape:?}", stored.n)));
         }
-        // mcomp.cfg may lack added servers, or list one that is not added yet.
-        if stored.k_bytes != space.k() || space.n() < stored.members.first_servers() {
-            let (our_n, our_k) = (space.n(), space.k());
-            return Err(CorruptState::Space { their_n: stored.n, their_k: stored.k_bytes, our_n, our_k });
+        if stored.k_bytes != space.k() {
+            return Err(CorruptState::Space { their_k: stored.k_bytes, our_k: space.k() });
         }
         let space = Space::new(stored.k_bytes, stored.n);
         let space = space.filter(|space| space.size() <= MAX_SPACE_BYTES);
@@ -132,6 +126,7 @@ impl MetadataState {
             last_incarnation: stored.last_incarnation,
             log_was_lost: stored.log_was_lost,
             memories: stored.memories.into_owned(),
+            restore_epoch: stored.restore_epoch,
             snapshots: stored.snapshots.into_owned(),
             ..MetadataState::new(space)
         };

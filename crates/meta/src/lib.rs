@@ -16,6 +16,7 @@
 pub mod allocator;
 mod apply;
 mod entry;
+mod founding;
 mod growth;
 mod history;
 mod image;
@@ -30,6 +31,7 @@ mod query;
 mod records;
 mod references;
 mod reset;
+mod servers;
 mod sessions;
 mod size;
 mod state;
@@ -38,6 +40,8 @@ mod table;
 mod tests;
 
 pub use entry::{ApplyResult, CommandError, CommandKey, Entry, MemoryEffect, Stamp};
+pub use founding::RECOVERY_GAP;
 pub use image::CorruptState;
 pub use query::MetadataCounts;
+pub use servers::{MAX_DISK, check_records};
 pub use state::MetadataState;

@@ -6,10 +6,32 @@
 pub enum Mutant {
     /// No rule is broken.
     None,
-    /// Breaks "a server that lost its log does not vote": it votes at once.
-    AmnesiacVoter,
-    /// Breaks "a server that lost its log follows only a leader that the others have confirmed": it follows any.
-    ForgottenTerm,
+    /// Breaks "each log has a disk id of its own": a server that lost its log returns under its old Raft id.
+    SameId,
+    /// Breaks "a lost voter is removed before its successor is added".
+    AddBeforeRemove,
+    /// Breaks "a living voter is removed after its successor is added".
+    RemoveHealthyFirst,
+    /// Breaks "a disk without a log votes when it is asked".
+    EmptyDiskDoesNotVote,
+    /// Breaks "ready needs the final voters": it is enough that every server has the log.
+    ReadyWithLog,
+    /// Breaks "ready needs every server": it is enough that the leader has applied the final voters.
+    ReadyAtLeader,
+    /// Breaks "a server stores each change of the voters at once": it stores the commit index with a later batch.
+    CommitNotStored,
+    /// Breaks "a leaving process ends when the cluster is ready": it ends when it knows that it has no vote.
+    LeaveAtOwnRemoval,
+    /// Breaks "one of two voters needs a recovery": it continues alone when the other one has lost its disk.
+    OneOfTwoGoesOn,
+    /// Breaks "a cluster is new if all servers say so": a majority is enough.
+    MajorityIsNew,
+    /// Breaks "a server that replies to the founder no longer hears its earlier disk".
+    OldFounderHeard,
+    /// Breaks "a recovery continues the best log": any log will do.
+    RecoverFromAnyLog,
+    /// Breaks "a server keeps its old log until it has stored the new one".
+    RecoverDeletesLogsFirst,
     /// Breaks "a session stores the replies to its commands": a repeated command is executed again.
     NoMemory,
     /// Breaks "only a request with the same nonce gets a stored reply": a copy of the client gets it too.
@@ -19,15 +41,10 @@ pub enum Mutant {
     /// Breaks "only the leader's clock advances the cluster's time": the clock keeps running after the leader has lost
     /// its role, and counts when it leads again.
     EndlessClock,
-    /// Breaks "each address version is a voter of its own": a moved server is the same Raft peer as before.
-    OneSeat,
     /// Breaks "a leader that is being moved transfers its leadership": it stays leader.
     LeadsOn,
     /// Breaks "a replaced server cannot join again".
     AnySeat,
-    /// Breaks "a server without a log starts from a Raft snapshot": it receives the log from the first entry, and
-    /// believes that the log began with the servers of its own mcomp.cfg.
-    LongMemory,
     /// Breaks "an added server is rebuilt before it votes": it votes with the memory that it brings.
     EmptyVoter,
     /// Breaks "the memory of a generation never shrinks": an allocation keeps its generation when it shrinks.

@@ -65,22 +65,18 @@ impl MetadataState {
 
     /// Installs a table. Its memory is not zeroed, because the restore has written it.
     fn install_table(&mut self, mut table: MetadataState, session: Uuid, above: u64) {
-        (table.log_id, table.index, table.now_ms) = (self.log_id, self.index, self.now_ms);
         table.serial = self.serial.max(above);
         let mut entries = std::mem::take(&mut table.allocations).into_entries();
         for allocation in entries.values_mut() {
             table.serial += 1;
             allocation.generation = table.serial;
             // The snapshot may come from a cluster whose time is later.
-            allocation.created_ms = allocation.created_ms.min(table.now_ms);
+            allocation.created_ms = allocation.created_ms.min(self.now_ms);
         }
         table.allocations = AllocationMap::new(entries, self.index);
         table.replaced_by = Some(session);
-        // The servers and their memory stay the same.
-        (table.members, table.last_incarnation) = (std::mem::take(&mut self.members), self.last_incarnation);
-        (table.log_was_lost, table.memories) = (self.log_was_lost, std::mem::take(&mut self.memories));
-        table.snapshots = std::mem::take(&mut self.snapshots);
-        *self = table;
+        let before = std::mem::replace(self, table);
+        self.inherit(before);
     }
 
     /// Whether this is the repeated last part of a table that is already installed. Its session has ended.

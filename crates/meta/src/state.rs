@@ -50,7 +50,7 @@ pub struct MetadataState {
     /// The session that last replaced the allocation table. The replacement ended this session, but its client may send
     /// the request again.
     pub(crate) replaced_by: Option<Uuid>,
-    /// The servers that store replicated blocks.
+    /// The servers, with their records and their memory.
     pub(crate) members: MembersReport,
     /// The last used incarnation.
     pub(crate) last_incarnation: u16,
@@ -59,6 +59,8 @@ pub struct MetadataState {
     pub(crate) log_was_lost: bool,
     /// The memory of each server without replicas, as a segment id.
     pub(crate) memories: BTreeMap<u32, Uuid>,
+    /// See [`MetadataState::restore_epoch`].
+    pub(crate) restore_epoch: u64,
     /// Facts about snapshots and restores.
     pub(crate) snapshots: SnapshotRecords,
     /// Deadlines. Derived from the other fields.
@@ -126,10 +128,15 @@ impl MetadataState {
             barriers: BTreeMap::new(),
             incoming: None,
             replaced_by: None,
-            members: MembersReport { shape: ClusterSize { n: space.n(), step: 0 }, ..MembersReport::default() },
+            members: MembersReport {
+                shape: ClusterSize { n: space.n(), step: 0 },
+                first_servers: space.n(),
+                ..MembersReport::default()
+            },
             last_incarnation: 0,
             log_was_lost: false,
             memories: BTreeMap::new(),
+            restore_epoch: 0,
             snapshots: SnapshotRecords::default(),
             expiries: BTreeSet::new(),
             allocator: Allocator::new(space.k(), space.n()),
@@ -177,6 +184,14 @@ impl MetadataState {
         assert!(index > self.index, "entry {index} follows entry {}", self.index);
         self.index = index;
         self.allocations.begin_entry(index);
+    }
+
+    /// Takes the log's position, the servers and the records of snapshots from the state that this one replaces.
+    pub(crate) fn inherit(&mut self, before: MetadataState) {
+        (self.log_id, self.index, self.now_ms) = (before.log_id, before.index, before.now_ms);
+        (self.members, self.last_incarnation) = (before.members, before.last_incarnation);
+        (self.log_was_lost, self.memories) = (before.log_was_lost, before.memories);
+        (self.restore_epoch, self.snapshots) = (before.restore_epoch, before.snapshots);
     }
 
     pub(crate) fn reply_with(&self, result: CommandResult) -> CommandReply {

@@ -654,13 +654,15 @@ pub struct AwaitApplied {
     pub home: Option<u32>,
 }
 
-/// Claim of a server that it has opened this connection.
+/// Claim of a server that it has opened this connection. The reply is the disk id of the receiver.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Identify {
     /// Id of the server.
     pub server: u32,
     /// Random number of its process. The server at the address of `server` confirms it.
     pub token: Uuid,
+    /// Id of its metadata log.
+    pub disk: u64,
 }
 
 #[cfg(test)]

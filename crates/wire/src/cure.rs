@@ -38,8 +38,8 @@ pub enum Cure {
     RestorePredecessor,
     /// Completes an interrupted restore.
     RepeatRestore,
-    /// Lets this server continue after all servers have lost their metadata.
-    AcceptLostMetadata(u32),
+    /// Continues with the best metadata log that is left.
+    RecoverMetadata,
     /// Makes torn and lost blocks readable.
     AcceptLostBlocks,
     /// Gives up the silent pagers.
@@ -162,10 +162,9 @@ impl fmt::Display for Cure {
             ),
             Cure::RestorePredecessor => f.write_str("run `mcomp restore latest` to restore the memory of that cluster"),
             Cure::RepeatRestore => write!(f, "repeat that restore, or {RESTORE}"),
-            Cure::AcceptLostMetadata(id) => write!(
-                f,
-                "put the files of metadata.dir back; or begin without allocations, with `mcomp member accept-loss {id}` \
-                 and the same for each other server"
+            Cure::RecoverMetadata => f.write_str(
+                "put the files of metadata.dir back; or run `mcomp member recover`, which continues with the best log that \
+                 is left, and gives up the entries that no server has",
             ),
             Cure::AcceptLostBlocks => f.write_str(
                 "write each of them as a whole; `mcomp map accept-loss` accepts the older bytes of lost ones",

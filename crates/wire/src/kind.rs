@@ -139,6 +139,8 @@ numbered! {
         Await = 0x52 "await",
         /// Returns the milliseconds for which the server may wait for a dead pager.
         RevocationTime = 0x53 "revocation_time",
+        /// A [`crate::recover::RecoverStep`]. The reply is a [`crate::recover::LogReport`].
+        Recover = 0x5f "recover",
         /// Between servers: part of a message about the metadata. Has no reply.
         Peer = 0x60 "peer",
         /// Between servers: messages about replicated blocks. Has no reply.

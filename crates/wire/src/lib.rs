@@ -22,6 +22,7 @@ pub mod moves;
 mod placement;
 pub mod printable;
 mod problem;
+pub mod recover;
 pub mod replica;
 mod request;
 pub mod sentences;

@@ -21,6 +21,15 @@ pub struct ServerLocation {
     pub zone: String,
 }
 
+impl ServerLocation {
+    /// A server without a snapshot process, in the zone of its host.
+    pub fn at(address: &str) -> ServerLocation {
+        let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
+        let zone = host.trim_matches(['[', ']']).to_owned();
+        ServerLocation { address: address.to_owned(), snapshot_address: None, zone }
+    }
+}
+
 /// Cluster versions that a program can run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VersionRange {
@@ -49,6 +58,17 @@ pub struct ServerRecord {
     pub disk: Option<u64>,
     /// Cluster versions that it can run. `None` until it has reported them.
     pub versions: Option<VersionRange>,
+}
+
+/// The part that the process of a record has in the cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Standing {
+    /// It is the server.
+    Present,
+    /// It takes the place of the server if the move succeeds.
+    Target,
+    /// It was the server, and Raft may still need its vote.
+    Leaving,
 }
 
 /// A move of a server that is announced, and not decided.

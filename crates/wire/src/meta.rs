@@ -12,7 +12,9 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use crate::lineage::{SnapshotEvent, SnapshotRecords};
-use crate::members::{ListPosition, ServerMove, ServerRecord, address_checksum};
+use crate::members::{
+    ListPosition, ServerLocation, ServerMove, ServerRecord, Standing, VersionRange, address_checksum,
+};
 use crate::{BLOCK_SIZE, ClusterSize, Malformed, codec, limits};
 
 #[cfg(test)]
@@ -167,26 +169,24 @@ pub enum Command {
         server: u32,
         /// Id of its segment. If the id has changed, the previous memory is lost.
         memory: Uuid,
-        /// Address version of the server; see [`ServerAddress`].
-        address_version: u16,
-        /// Its address in its own mcomp.cfg.
-        address: String,
+        /// Id of its metadata log. If that is the disk of a move's target, this command decides the move.
+        disk: u64,
         /// Highest membership epoch in which this memory has replied.
         epoch: u64,
     },
-    /// Moves a server to another address.
+    /// Announces the move of a server to another address.
     Move {
         /// Its id.
         server: u32,
-        /// The new address; `None` cancels the move.
-        address: Option<String>,
+        /// The new location. `None` or the present address cancels the move.
+        location: Option<ServerLocation>,
     },
     /// Adds a server at the end of the address space.
     AddServer {
         /// Its id, which is the present number of servers.
         server: u32,
-        /// Its address.
-        address: String,
+        /// Where it runs.
+        location: ServerLocation,
         /// Number of replicas of each block.
         replicas: u32,
         /// Membership epoch in which all members had their memory.
@@ -273,6 +273,26 @@ pub enum Command {
     },
     /// Records a snapshot or a restore. The command needs no session.
     Record(SnapshotEvent),
+    /// A server corrects its own record. Only the server itself sends this, and it needs no session.
+    Describe {
+        /// Its id.
+        server: u32,
+        /// Id of its metadata log, which selects the record.
+        disk: u64,
+        /// Its entry in its own mcomp.cfg.
+        location: ServerLocation,
+        /// Cluster versions that it can run.
+        versions: VersionRange,
+    },
+    /// The leader has found another disk at the address of a record. Only the leader proposes this, without a session.
+    AdmitDisk {
+        /// Id of the server.
+        server: u32,
+        /// The address, which selects the record.
+        address: String,
+        /// Id of the metadata log that is there.
+        disk: u64,
+    },
 }
 
 /// One allocation of a [`Command::Publish`].
@@ -709,8 +729,6 @@ pub struct Member {
     pub incarnation: u16,
     /// Whether the server had another memory before, which is lost.
     pub lost_memory: bool,
-    /// Its address when it joined.
-    pub address: String,
     /// Id of the memory before this one. Its late messages are rejected.
     pub previous_memory: Option<Uuid>,
 }
@@ -722,12 +740,10 @@ pub struct MembersReport {
     pub epoch: u64,
     /// Members by server id.
     pub members: BTreeMap<u32, Member>,
-    /// Addresses of moved servers, by server id.
-    pub addresses: BTreeMap<u32, ServerAddress>,
     /// Size of the cluster.
     pub shape: ClusterSize,
-    /// Original addresses of the servers that were added to the running cluster, by server id.
-    pub added: BTreeMap<u32, String>,
+    /// Servers with this id or a higher one were added to the running cluster.
+    pub first_servers: u32,
     /// Age of this list.
     pub position: ListPosition,
     /// The active cluster version.
@@ -740,19 +756,6 @@ pub struct MembersReport {
     pub leaving: Vec<(u32, ServerRecord)>,
 }
 
-/// Address of a server that has moved, or is being moved.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ServerAddress {
-    /// Address version: counts the moves. Servers reject messages with an old version.
-    pub version: u16,
-    /// Its address; `None` for the address in mcomp.cfg.
-    pub address: Option<String>,
-    /// The next address with its version, while the server is being moved.
-    pub next: Option<(u16, String)>,
-    /// Highest version that was used.
-    pub last: u16,
-}
-
 impl MembersReport {
     /// Returns the [`address_checksum`] of this list.
     pub fn address_checksum(&self) -> u32 {
@@ -760,34 +763,29 @@ impl MembersReport {
         address_checksum(&in_space.map(|record| record.location.address.clone()).collect::<Vec<_>>())
     }
 
-    /// Returns the number of servers with which the cluster began.
-    pub fn first_servers(&self) -> u32 {
-        self.shape.servers().saturating_sub(self.added.len() as u32)
+    /// All records, each with its server id: the servers, the target of a move, and the processes that leave.
+    pub fn processes(&self) -> impl Iterator<Item = (u32, Standing, &ServerRecord)> {
+        let present = (0..).zip(&self.servers).map(|(server, record)| (server, Standing::Present, record));
+        let target = self.moving.iter().map(|moving| (moving.server, Standing::Target, &moving.target));
+        let leaving = self.leaving.iter().map(|(server, record)| (*server, Standing::Leaving, record));
+        present.chain(target).chain(leaving)
     }
 
-    /// Returns the address version of a server.
-    pub fn address_version(&self, server: u32) -> u16 {
-        self.addresses.get(&server).map_or(0, |address_version| address_version.version)
+    /// The record of the process with this disk.
+    pub fn process(&self, server: u32, disk: u64) -> Option<(Standing, &ServerRecord)> {
+        let found = self.processes().find(|(id, _, record)| *id == server && record.disk == Some(disk));
+        found.map(|(_, standing, record)| (standing, record))
     }
 
-    /// Returns the address of a server that has moved.
+    /// The present address of a server.
     pub fn address(&self, server: u32) -> Option<&str> {
-        self.addresses.get(&server)?.address.as_deref()
+        Some(&self.servers.get(server as usize)?.location.address)
     }
 
-    /// Returns the address at which a server is now. `listed` is its address in an mcomp.cfg of `listed_servers` servers.
-    pub fn present_address<'a>(&'a self, server: u32, listed: &'a str, listed_servers: u32) -> &'a str {
-        // mcomp.cfg may have the future address already. Then the server is still at the address with which it joined.
-        let is_ahead = self.next(server).is_some_and(|(_, next)| next == listed);
-        let joined = self.members.get(&server).filter(|_| is_ahead).map(|member| member.address.as_str());
-        let added = self.added.get(&server).filter(|_| server >= listed_servers).map(String::as_str);
-        self.address(server).or(joined).or(added).unwrap_or(listed)
-    }
-
-    /// Returns the next version and address of a server that is being moved.
-    pub fn next(&self, server: u32) -> Option<(u16, &str)> {
-        let (number, address) = self.addresses.get(&server)?.next.as_ref()?;
-        Some((*number, address))
+    /// The address to which a server is being moved.
+    pub fn target_address(&self, server: u32) -> Option<&str> {
+        let moving = self.moving.as_ref().filter(|moving| moving.server == server)?;
+        Some(&moving.target.location.address)
     }
 }
 
@@ -842,8 +840,13 @@ pub struct ConsensusReport {
     pub applied: u64,
     /// The cluster's time as of the last command, in milliseconds.
     pub now_ms: u64,
-    /// The servers that vote.
+    /// The servers that vote, in order. A server appears twice while both processes of its move vote.
     pub voters: Vec<u32>,
+    /// The servers that receive the log without a vote, in order.
+    pub learners: Vec<u32>,
+    /// Whether every server has stored a complete set of voters without a lost or leaving disk. A minority of the voters may
+    /// then lose their disks. False on a server without a leader.
+    pub is_ready: bool,
 }
 
 /// Fencing token of a request. It precedes the body of a request with the flag [`crate::flags::FENCED`].
@@ -882,8 +885,6 @@ impl Fence {
 pub struct PeerFragment<'a> {
     /// Id of the sender.
     pub from: u32,
-    /// Address version of the sender.
-    pub address_version: u16,
     /// Whether the message has another part after this one.
     pub more: bool,
     /// Bytes of this part.
@@ -894,30 +895,23 @@ impl<'a> PeerFragment<'a> {
     /// Length of the fields before `bytes`.
     pub const OVERHEAD: usize = 8;
 
-    /// Appends the encoded part: `from` in four bytes, `more` and `address_version` in two bytes each, then `bytes`.
+    /// Appends the encoded part: `from` in four bytes, `more` in four bytes, then `bytes`.
     pub fn emit(&self, out: &mut Vec<u8>) {
         out.extend_from_slice(&self.from.to_le_bytes());
-        out.extend_from_slice(&u16::from(self.more).to_le_bytes());
-        out.extend_from_slice(&self.address_version.to_le_bytes());
+        out.extend_from_slice(&u32::from(self.more).to_le_bytes());
         out.extend_from_slice(self.bytes);
     }
 
     /// Decodes a part.
     pub fn parse(body: &'a [u8]) -> Result<PeerFragment<'a>, Malformed> {
         let (from, rest) = body.split_first_chunk::<4>().ok_or(Malformed::Short)?;
-        let (more, rest) = rest.split_first_chunk::<2>().ok_or(Malformed::Short)?;
-        let (address_version, bytes) = rest.split_first_chunk::<2>().ok_or(Malformed::Short)?;
-        let more = match u16::from_le_bytes(*more) {
+        let (more, bytes) = rest.split_first_chunk::<4>().ok_or(Malformed::Short)?;
+        let more = match u32::from_le_bytes(*more) {
             0 => false,
             1 => true,
             _ => return Err(Malformed::Reserved),
         };
-        Ok(PeerFragment {
-            from: u32::from_le_bytes(*from),
-            address_version: u16::from_le_bytes(*address_version),
-            more,
-            bytes,
-        })
+        Ok(PeerFragment { from: u32::from_le_bytes(*from), more, bytes })
     }
 }
 
@@ -972,10 +966,10 @@ mod tests {
 
     #[test]
     fn golden_peer_part() {
-        let part = PeerFragment { from: 2, address_version: 0x0103, more: true, bytes: b"xy" };
+        let part = PeerFragment { from: 2, more: true, bytes: b"xy" };
         let mut bytes = Vec::new();
         part.emit(&mut bytes);
-        assert_eq!(bytes, [2, 0, 0, 0, 1, 0, 3, 1, b'x', b'y']);
+        assert_eq!(bytes, [2, 0, 0, 0, 1, 0, 0, 0, b'x', b'y']);
         assert_eq!(PeerFragment::parse(&bytes), Ok(part));
         assert_eq!(PeerFragment::parse(&bytes[..7]), Err(Malformed::Short));
         bytes[4] = 2;

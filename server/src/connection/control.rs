@@ -1,5 +1,6 @@
 //! Control requests, and messages of other servers. Each is checked against the role of the peer.
 
+use mcomp_consensus::RaftPeer;
 use mcomp_net::{PeerOrigin, PeerProcess, ReceivedFrame, begin_frame};
 use mcomp_wire::control::{AwaitApplied, Identify, RestoreEnd, RestoreMark, encode};
 use mcomp_wire::meta::{Command, CommandRequest, PeerFragment, SessionOrigin};
@@ -11,6 +12,13 @@ use super::{ConnectionEnd, ServedConnection};
 use crate::context::ServerContext;
 use crate::deferred_reply::METADATA_TIMEOUT;
 use crate::memory::RequestError;
+
+/// The two ends of a connection between servers, as IDENTIFY has named them.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Identified {
+    peer: RaftPeer,
+    own_disk: u64,
+}
 
 impl ServedConnection {
     /// Executes a control request and appends its reply.
@@ -82,6 +90,7 @@ impl ServedConnection {
                 }
                 encode(&())
             }
+            Kind::Recover => encode(&self.context.metadata.recover(self.read_control(frame, Role::Admin)?)?),
             Kind::Mappings => {
                 decode::<()>(self.input.body(frame))?;
                 encode(&self.context.pager.as_ref().map(|pager| pager.report()).unwrap_or_default())
@@ -148,8 +157,12 @@ impl ServedConnection {
                 let message = "only servers add the origin of a session";
                 return Err(RequestError::new(Status::Denied, message));
             }
-            Command::Join { .. } | Command::CopiesReceived { .. } | Command::ReportMemory { .. } => {
-                let message = "only servers themselves join, and report their memory";
+            Command::Join { .. }
+            | Command::CopiesReceived { .. }
+            | Command::ReportMemory { .. }
+            | Command::Describe { .. }
+            | Command::AdmitDisk { .. } => {
+                let message = "only servers themselves join, and report their memory and their disks";
                 return Err(RequestError::new(Status::Denied, message));
             }
             Command::AddServer { replicas, .. } if replicas != self.context.copies() => {
@@ -174,7 +187,7 @@ impl ServedConnection {
     /// Asks the server that claims to have opened this connection whether it has.
     pub(super) fn identify(&mut self, frame: &ReceivedFrame) -> Result<(), RequestError> {
         let claim: Identify = decode(self.input.body(frame))?;
-        let addresses = self.context.metadata.addresses(claim.server);
+        let addresses = self.context.connector.addresses_of(claim.server);
         if addresses.is_empty() {
             let message = format!("there is no server {} yet: `mcomp member add` adds one", claim.server);
             return Err(RequestError::new(Status::Unavailable, message));
@@ -187,15 +200,16 @@ impl ServedConnection {
             );
             return Err(RequestError::new(Status::Denied, message));
         }
-        self.identified = Some(claim.server);
-        self.reply_to_control(frame.header, &encode(&()));
+        let (peer, own_disk) = (RaftPeer { server: claim.server, disk: claim.disk }, self.context.connector.disk());
+        self.identified = Some(Identified { peer, own_disk });
+        self.reply_to_control(frame.header, &encode(&own_disk));
         Ok(())
     }
 
     /// Rejects a message if another server than its sender has opened the connection, or an unknown process.
-    fn check_sender(&self, from: u32) -> Result<(), RequestError> {
+    fn check_sender(&self, from: u32) -> Result<Identified, RequestError> {
         match self.identified {
-            Some(server) if server == from => Ok(()),
+            Some(identified) if identified.peer.server == from => Ok(identified),
             _ => {
                 let message = format!("server {from} has not identified itself on this connection");
                 Err(RequestError::new(Status::Denied, message))
@@ -207,9 +221,15 @@ impl ServedConnection {
     pub(super) fn peer(&mut self, frame: &ReceivedFrame) -> Result<(), RequestError> {
         let fragment = PeerFragment::parse(self.input.body(frame));
         let fragment = fragment.map_err(|error| RequestError::new(Status::Malformed, error.to_string()))?;
-        self.check_sender(fragment.from)?;
+        let Identified { peer, own_disk } = self.check_sender(fragment.from)?;
+        if !peer.is_valid() || own_disk != self.context.connector.disk() {
+            return Err(RequestError::new(
+                Status::Unavailable,
+                "a disk id of this connection is not valid: connect again",
+            ));
+        }
         self.share.force_to(self.buffer_bytes() + fragment.bytes.len());
-        self.context.metadata.receive(&mut self.peer_inbox, &fragment, self.guard.id)?;
+        self.context.metadata.receive(&mut self.peer_inbox, peer, &fragment, self.guard.id)?;
         self.share.shrink_to(self.buffer_bytes());
         Ok(())
     }
@@ -219,7 +239,7 @@ impl ServedConnection {
         match &self.context.replicas {
             Some(replicas) => {
                 let body = self.input.body(frame);
-                Envelope::parse(body).map_or(Ok(()), |(envelope, _)| self.check_sender(envelope.from))?;
+                Envelope::parse(body).map_or(Ok(()), |(envelope, _)| self.check_sender(envelope.from).map(drop))?;
                 replicas.receive(body)
             }
             None => Err(RequestError::new(Status::UnknownKind, "the blocks of this server are not replicated")),

@@ -46,8 +46,8 @@ pub(super) struct ApplyBatch {
     effects: Vec<(u64, MemoryEffect)>,
     /// The whole state, if the effects of the single entries are not known.
     whole: Option<MetadataState>,
-    /// This server and the leader. The leader is told when memory is ready.
-    pub(super) report: Option<(RaftPeer, RaftPeer)>,
+    /// The leader, if that is another server. It is told when memory is ready.
+    pub(super) report: Option<RaftPeer>,
 }
 
 impl ApplyBatch {
@@ -91,7 +91,7 @@ struct AppliedLog {
     log_id: u64,
     index: u64,
     /// See [`ApplyBatch::report`].
-    report: Option<(RaftPeer, RaftPeer)>,
+    report: Option<RaftPeer>,
 }
 
 impl Applier {
@@ -174,6 +174,7 @@ impl Applier {
         let effects = match batch.whole {
             None => batch.effects,
             Some(state) => {
+                self.follow_recovery(state.restore_epoch());
                 self.pending.clear();
                 state.guards().into_iter().map(|effect| (0, effect)).chain(state.new_owners_since(applied)).collect()
             }
@@ -202,6 +203,16 @@ impl Applier {
         }
         self.last = AppliedLog { log_id: batch.log_id, index: batch.index, report: batch.report };
         self.prepare_pending(has_ended);
+    }
+
+    /// Ends all mappings and raises the restore epoch, if a recovery has begun the log since this memory was used.
+    fn follow_recovery(&self, restore_epoch: u64) {
+        if restore_epoch <= self.segment.restore_epoch() {
+            return;
+        }
+        // A mapping that remains is revoked again before its memory gets another owner.
+        let _ = self.pager.as_ref().map(|pager| pager.revoke("the metadata was recovered", 0..u64::MAX, |_| true));
+        self.segment.raise_restore_epoch(restore_epoch);
     }
 
     /// Notes the work for memory that gets or loses an owner.
@@ -291,8 +302,8 @@ impl Applier {
         }
         self.fences.publish(index, fences_index);
         self.applied.set_applied(self.id, index);
-        if is_awaited && let Some((own, leader)) = report {
-            self.transport.send(own, vec![(leader, PeerMessage::Applied(index))]);
+        if is_awaited && let Some(leader) = report {
+            self.transport.send(vec![(leader, PeerMessage::Applied(index))]);
         }
     }
 
@@ -350,15 +361,15 @@ mod tests {
 
     fn applier(scratch: &Scratch) -> (Applier, SyncSender<ApplyBatch>) {
         let (config, connections) = (scratch.cluster.config(), Connections::new(4, None, 0));
-        let connector = PeerConnector::new(&config, 0, 1, None, None, Arc::clone(&scratch.segment));
-        let transport =
-            RaftTransport::new(&config, 0, sync_channel(1).0, connector, Arc::new(PeerStates::new(2)), spawn);
+        let connector = PeerConnector::new(&config, 0, None, None, Arc::clone(&scratch.segment));
+        let transport = RaftTransport::new(0, sync_channel(1).0, connector, Arc::new(PeerStates::new(2)), spawn);
         let context = MetadataContext {
             segment: Arc::clone(&scratch.segment),
             connections,
             replicas: None,
             pager: None,
             on_grown: None,
+            on_moved: None,
         };
         Applier::new(0, 0..K_BYTES, &context, Arc::default(), Arc::default(), transport)
     }

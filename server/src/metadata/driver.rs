@@ -8,25 +8,34 @@ use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender};
 use std::time::{Duration, Instant};
 
-use mcomp_consensus::{CommittedBatch, Node, PersistBatch, RaftPeer, ReceiveError, TICK_MS};
+use mcomp_consensus::{CommittedBatch, LogState, Node, PersistBatch, TICK_MS};
 use mcomp_meta::{CommandError, CommandKey, CorruptState, MemoryEffect, MetadataCounts};
-use mcomp_wire::meta::{Allocation, CommandReply, CommandRequest, CommandResult, MembersReport, Query, QueryResult};
-use mcomp_wire::{ClusterSize, Status};
+use mcomp_shm::Segment;
+use mcomp_wire::members::{Standing, VersionRange};
+use mcomp_wire::meta::{
+    Allocation, Command, CommandReply, CommandRequest, CommandResult, MembersReport, Query, QueryResult,
+};
+use mcomp_wire::recover::{LogReport, MemoryReport, RecoverStep};
+use mcomp_wire::{ClusterSize, Cure, Status};
 use parking_lot::Mutex;
+use uuid::Uuid;
 
 use super::apply::ApplyBatch;
 use super::pending::{AppliedTracker, AwaitedServers, PendingRequests, ReplyTarget, ResultSender};
 use super::raft_transport::RaftTransport;
 use super::store::LogStore;
-use super::{DriverEvent, LogStatus};
+use super::{DriverEvent, LogStatus, MetadataContext, unix_ms};
 use crate::error::MetadataError;
-use crate::options::OnGrown;
+use crate::options::{OnGrown, OnMoved};
 use crate::replica::{NewOwner, Replicas};
 
 /// Delay between attempts to write to a disk that reports errors.
 const DISK_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Maximum number of events that share one write to the disk.
 const MAX_EVENTS: usize = 512;
+
+/// Delay before a server describes itself again, if its record still differs.
+const DESCRIBE_DELAY_MS: u64 = 2000;
 
 /// State of the thread.
 pub(super) struct Driver {
@@ -42,9 +51,16 @@ pub(super) struct Driver {
     applied: Arc<AppliedTracker>,
     replicas: Option<Arc<Replicas>>,
     on_grown: Option<OnGrown>,
-    /// Size of the cluster at the start of this server, and the number of servers that were added by then.
-    size: (ClusterSize, usize),
+    on_moved: Option<OnMoved>,
+    segment: Arc<Segment>,
+    /// Size of the cluster at the start of this server, and the number of servers with which it began.
+    size: (ClusterSize, u32),
+    /// Servers to which an attempt to connect has failed.
+    refused: HashSet<u32>,
     next_tick_ms: u64,
+    next_describe_ms: u64,
+    /// Whether a Raft snapshot has arrived since the last look at the waiting requests.
+    has_new_state: bool,
     /// Last known leader and its term.
     leader: (Option<u32>, u64),
     /// Last entry that was passed to the applier.
@@ -72,6 +88,12 @@ pub(crate) struct MetadataSummary {
     pub(crate) term: u64,
     pub(crate) applied: u64,
     pub(crate) counts: MetadataCounts,
+    /// Whether this process is the leader. Another one may have the same server id.
+    pub(crate) leads: bool,
+    /// See [`Node::is_ready`].
+    pub(crate) is_ready: bool,
+    /// See [`Node::standing`].
+    pub(crate) standing: Option<Standing>,
 }
 
 impl DriverStatus {
@@ -81,7 +103,8 @@ impl DriverStatus {
 
     /// Whether this server, which is `id`, is the leader. One whose log is stuck does not learn of its successor.
     pub(crate) fn is_leader(&self, id: u32) -> bool {
-        self.summary().leader == Some(id) && self.log() != LogStatus::Stuck
+        let summary = self.summary();
+        summary.leads && summary.leader == Some(id) && self.log() != LogStatus::Stuck
     }
 
     /// Whether this server has the log of the metadata.
@@ -109,9 +132,10 @@ impl Driver {
         batches: SyncSender<ApplyBatch>,
         transport: RaftTransport,
         applied: Arc<AppliedTracker>,
-        replicas: Option<Arc<Replicas>>,
-        on_grown: Option<OnGrown>,
+        context: MetadataContext,
     ) -> Driver {
+        let MetadataContext { replicas, on_grown, on_moved, segment, .. } = context;
+        transport.connector().set_disk(node.peer().disk);
         Driver {
             path: store.path().to_owned(),
             store: Some(store),
@@ -122,6 +146,11 @@ impl Driver {
             applied,
             replicas,
             on_grown,
+            on_moved,
+            segment,
+            refused: HashSet::new(),
+            next_describe_ms: 0,
+            has_new_state: false,
             size: cluster_size(node.state().members()),
             next_tick_ms: boot_time_ms() + TICK_MS,
             leader: (None, 0),
@@ -143,12 +172,18 @@ impl Driver {
     fn update_log_status(&self, is_stuck: bool) {
         let status = match () {
             () if is_stuck => LogStatus::Stuck,
-            () if self.node.has_joined() => LogStatus::Joined,
-            () if self.node.is_log_lost_everywhere() => LogStatus::Lost,
-            () if self.node.seems_new() => LogStatus::New,
+            () if self.node.needs_recovery() => LogStatus::Lost,
+            () if self.node.has_log() => LogStatus::Joined,
+            () if self.seems_new() => LogStatus::New,
             () => LogStatus::Waiting,
         };
         self.status.log.store(status as u8, Ordering::Relaxed);
+    }
+
+    /// Whether the cluster seems to be new: neither this server nor another one that can be reached has had a log.
+    fn seems_new(&self) -> bool {
+        let mut logs = (0..).zip(self.node.listed_logs());
+        logs.all(|(server, log)| log.map_or(self.refused.contains(&server), |log| log == LogState::New))
     }
 
     /// Applies the committed entries of the log on disk. This happens before the server serves clients, so that it
@@ -190,7 +225,9 @@ impl Driver {
                     Ok(DriverEvent::Command(_, target)) => target.reply(Err(unavailable())),
                     Ok(DriverEvent::Query(_, sender)) => drop(sender.try_send(Err(unavailable()))),
                     Ok(DriverEvent::NewOwners(_, sender)) => drop(sender.try_send(Err(unavailable()))),
-                    Ok(DriverEvent::AcceptLostLog(_, sender)) => drop(sender.try_send(Err(unavailable()))),
+                    Ok(DriverEvent::Recover(_, sender)) => drop(sender.try_send(Err(unavailable()))),
+                    Ok(DriverEvent::Connected(address, peer)) => self.node.connected(&address, peer),
+                    Ok(DriverEvent::Disconnected(address, peer)) => self.node.disconnected(&address, peer),
                     // Other servers send their messages again, as to a server that is down.
                     Ok(_) => {}
                     Err(RecvTimeoutError::Timeout) => break,
@@ -248,16 +285,8 @@ impl Driver {
                 }
             }
             DriverEvent::Peer(from, message) => {
-                let before = self.node.peer().address_version;
-                match self.node.receive(from, message) {
-                    Ok(()) => {}
-                    Err(ReceiveError::Invalid(error)) => tracing::warn!(peer = ?from, %error, "message ignored"),
-                    Err(ReceiveError::Corrupt(source)) => return Err(corrupt(&self.path, source)),
-                }
-                let address_version = self.node.peer().address_version;
-                if address_version != before {
-                    tracing::info!(address_version, "this server has moved here");
-                    self.replicas.iter().for_each(|replicas| replicas.set_address_version(address_version));
+                if let Err(error) = self.node.receive(from, message) {
+                    tracing::warn!(peer = ?from, %error, "message ignored");
                 }
             }
             DriverEvent::NewOwners(server, sender) => {
@@ -267,26 +296,72 @@ impl Driver {
                 // This fails if the receiver has stopped waiting.
                 let _ = sender.try_send(Ok(effects.filter_map(|effect| NewOwner::of(effect, &part)).collect()));
             }
-            DriverEvent::AcceptLostLog(segment, sender) => {
-                let is_lost = self.node.is_log_lost_everywhere();
-                if is_lost {
-                    tracing::warn!(
-                        "an operator accepts that the metadata is lost: all servers together begin a new log"
-                    );
-                    segment.forget_log();
-                    self.node.accept_lost_log();
-                }
-                let nothing_lost = || CommandError {
-                    status: Status::Invalid,
-                    message: "this server has lost nothing, or another server may still have it: start all".to_owned(),
-                };
-                let _ = sender.try_send(if is_lost { Ok(()) } else { Err(nothing_lost()) });
-            }
-            DriverEvent::Connected(peer) => self.node.connected(peer),
+            DriverEvent::Recover(step, sender) => drop(sender.try_send(self.recover(step)?)),
+            DriverEvent::Heard { list, is_ready } => self.hear(&list, is_ready),
+            DriverEvent::Connected(address, peer) => self.node.connected(&address, peer),
+            DriverEvent::Disconnected(address, peer) => self.node.disconnected(&address, peer),
             DriverEvent::Unreachable(peer) => self.node.unreachable(peer),
+            DriverEvent::Refused(server) => drop(self.refused.insert(server)),
             DriverEvent::Query(..) | DriverEvent::Stop => unreachable!("`step` handles these"),
         }
         Ok(())
+    }
+
+    /// Executes a step of a recovery, and returns its reply when the step is on disk.
+    fn recover(&mut self, step: RecoverStep) -> Result<Result<LogReport, CommandError>, MetadataError> {
+        let segment = Arc::clone(&self.segment);
+        let memory = MemoryReport {
+            id: Uuid::from_bytes(segment.segment_id()),
+            servers: segment.servers(),
+            applied: segment.applied_index(segment.log_id()),
+            restore_epoch: segment.restore_epoch(),
+            membership_epoch: segment.replica_epoch(),
+        };
+        let end = self.node.log_report(memory).end;
+        let result = match step {
+            RecoverStep::Look => Ok(()),
+            RecoverStep::Leave { log_number, is_empty }
+                if log_number <= end.log_number || is_empty && end.index > 0 =>
+            {
+                Err(format!("this server has log {} by now", end.log_number))
+            }
+            RecoverStep::Leave { log_number, is_empty } => {
+                tracing::warn!(log_number, "an operator recovers the metadata: this server leaves its log");
+                self.node.leave_log(log_number);
+                if is_empty {
+                    segment.forget_log();
+                }
+                Ok(())
+            }
+            RecoverStep::Found(reports) => self.node.recover(unix_ms(), &reports),
+        };
+        self.process_ready()?;
+        let rejected = |message| CommandError { status: Status::Invalid, message };
+        Ok(result.map(|()| self.node.log_report(memory)).map_err(rejected))
+    }
+
+    /// Takes the list of another server. It may have new addresses, belong to a later log, or lack this process.
+    fn hear(&mut self, list: &MembersReport, is_ready: bool) {
+        self.transport.follow(list);
+        if !self.node.may_end(list, is_ready) {
+            return self.node.hear_of_log(list.position.log_number);
+        }
+        if let Some(address) = list.address(self.node.peer().server) {
+            self.on_moved.iter().for_each(|on_moved| on_moved.call(address));
+        }
+    }
+
+    /// Corrects the record of this process if it differs from mcomp.cfg, or from the versions of this build.
+    fn describe(&mut self, now_ms: u64) {
+        let (own, location, versions) = (self.node.peer(), self.node.location(), VersionRange::OWN);
+        let Some((_, record)) = self.node.state().members().process(own.server, own.disk) else { return };
+        let differs = record.location != *location || record.versions != Some(versions);
+        if differs && self.node.leader().is_some() && now_ms >= self.next_describe_ms {
+            self.next_describe_ms = now_ms + DESCRIBE_DELAY_MS;
+            let command =
+                Command::Describe { server: own.server, disk: own.disk, location: location.clone(), versions };
+            self.node.submit(CommandRequest::without_session(command));
+        }
     }
 
     /// Replies to queries about this server at once. All others share one Raft read.
@@ -312,6 +387,7 @@ impl Driver {
             self.next_tick_ms = now_ms + TICK_MS;
             self.node.tick();
             self.applied.send_late_replies(now_ms);
+            self.describe(now_ms);
         }
         self.node.propose_expiry();
         let QueryResult::Consensus(report) = self.node.query(&Query::Consensus) else { return };
@@ -322,9 +398,17 @@ impl Driver {
         }
         self.leader = leader;
         let counts = self.node.state().counts();
-        *self.status.summary.lock() =
-            MetadataSummary { leader: report.leader, term: report.term, applied: report.applied, counts };
-        let (commands, reads) = self.pending.due_for_resend(now_ms, has_new_leader);
+        *self.status.summary.lock() = MetadataSummary {
+            leader: report.leader,
+            term: report.term,
+            applied: report.applied,
+            counts,
+            leads: self.is_leader(),
+            is_ready: report.is_ready,
+            standing: self.node.standing(),
+        };
+        let resends_all = std::mem::take(&mut self.has_new_state) || has_new_leader;
+        let (commands, reads) = self.pending.due_for_resend(now_ms, resends_all);
         commands.into_iter().for_each(|command| self.submit(command));
         reads.into_iter().for_each(|read| self.node.read(read));
     }
@@ -341,7 +425,7 @@ impl Driver {
         while !self.status.is_stopping.load(Ordering::Relaxed)
             && let Some(ready) = self.node.ready()
         {
-            self.transport.send(self.node.peer(), ready.send);
+            self.transport.send(ready.send);
             let committed = self.node.apply_committed().map_err(|source| corrupt(&self.path, source))?;
             self.distribute(committed);
             self.unsaved = Some(ready.persist);
@@ -355,11 +439,11 @@ impl Driver {
         let Some(unsaved) = &self.unsaved else { return Ok(()) };
         let mut store = match self.store.take() {
             Some(store) => store,
-            // The number of servers only matters for a new log.
-            None => LogStore::open(&self.path, self.size.0.servers())?.0,
+            None => LogStore::open(&self.path)?.0,
         };
         store.write(unsaved)?;
         (self.store, self.unsaved) = (Some(store), None);
+        self.transport.connector().set_disk(self.node.peer().disk);
         self.node.set_time(boot_time_ms());
         let committed = self.node.advance().map_err(|source| corrupt(&self.path, source))?;
         self.distribute(committed);
@@ -372,10 +456,11 @@ impl Driver {
         // First, because the messages may contain a Raft snapshot without these allocations.
         let ended = ended_generations(&committed.effects);
         self.applied.stop_waiting_for(|generation| committed.is_new_state || ended.contains(&generation));
-        self.transport.send(self.node.peer(), committed.send);
+        self.transport.send(committed.send);
         let prepared = ranges_to_prepare(&committed.effects);
         // The effects come first, because the owners of new memory wait for them.
         if committed.is_new_state {
+            self.has_new_state = true;
             self.apply(ApplyBatch::whole(self.node.state()));
         } else if self.node.state().index() > self.batched_index {
             self.apply(ApplyBatch::of(self.node.state(), committed.effects));
@@ -393,7 +478,7 @@ impl Driver {
     }
 
     fn is_leader(&self) -> bool {
-        self.leader.0 == Some(self.node.peer().server)
+        self.node.leader() == Some(self.node.peer())
     }
 
     /// Replies to a command. The reply waits until servers have applied it, for the allocations that it has ended and for the
@@ -422,9 +507,7 @@ impl Driver {
 
     /// Passes a batch to the applier. If the cluster has grown, asks for a restart of the server instead.
     fn apply(&mut self, mut batch: ApplyBatch) {
-        let own = self.node.peer();
-        batch.report =
-            self.leader.0.filter(|leader| *leader != own.server).map(|leader| (own, RaftPeer::first(leader)));
+        batch.report = self.node.leader().filter(|leader| *leader != self.node.peer());
         self.batched_index = self.node.state().index();
         let members = self.node.state().members();
         if cluster_size(members) != self.size {
@@ -435,17 +518,16 @@ impl Driver {
         }
         self.transport.follow(members);
         // This must not wait for the applier, which may itself wait for replicas.
-        let address_version = self.node.peer().address_version;
-        self.replicas.iter().for_each(|replicas| replicas.set_members(members, address_version));
+        self.replicas.iter().for_each(|replicas| replicas.set_members(members));
         // This fails if the applier has ended, because the server is stopping.
         let _ = self.batches.send(batch);
     }
 }
 
 fn log_is_lost() -> CommandError {
-    let message = "all servers have lost their metadata, and the cluster is not new: put the files of the folder `metadata.dir` \
-                   back, or begin without allocations: `mcomp health` has the accept-loss command";
-    CommandError { status: Status::MemoryLost, message: message.to_owned() }
+    let message =
+        format!("all servers have lost their metadata, and the cluster is not new: {}", Cure::RecoverMetadata);
+    CommandError { status: Status::MemoryLost, message }
 }
 
 fn corrupt(path: &Path, source: CorruptState) -> MetadataError {
@@ -469,8 +551,8 @@ fn ended_generations(effects: &[(u64, MemoryEffect)]) -> HashSet<u64> {
     effects.iter().filter_map(ended).collect()
 }
 
-fn cluster_size(members: &MembersReport) -> (ClusterSize, usize) {
-    (members.shape, members.added.len())
+fn cluster_size(members: &MembersReport) -> (ClusterSize, u32) {
+    (members.shape, members.first_servers)
 }
 
 /// Milliseconds since the machine was started, including the time in which it was suspended.

@@ -1,17 +1,15 @@
-//! Sends Raft messages to the other servers. Each has a thread and a connection of its own; a server that moves has
-//! two.
+//! Sends Raft messages to the other processes of the cluster. Each has a thread and a connection of its own. A message is
+//! for one disk, and takes the connection whose reply has named that disk.
 //!
 //! A message that cannot be sent soon is dropped, and the node is told, because Raft repeats what it needs. After a
 //! broken connection the thread connects again. Messages for the old connection are dropped with it.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU16, Ordering};
 use std::sync::mpsc::SyncSender;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use mcomp_config::Config;
 use mcomp_consensus::{PeerMessage, RaftPeer};
 use mcomp_net::{CallError, Connection, begin_frame};
 use mcomp_wire::meta::{MembersReport, PeerFragment};
@@ -33,7 +31,7 @@ const RETRY_DELAYS: [Duration; 2] = [Duration::from_millis(10), Duration::from_m
 /// Timeout for a connection, and for a peer that does not accept bytes.
 const TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Senders to all other servers, one for each present or future address version.
+/// Senders to all other processes.
 #[derive(Clone, Debug)]
 pub(super) struct RaftTransport {
     context: Arc<TransportContext>,
@@ -46,12 +44,8 @@ pub(super) struct RaftTransport {
 struct TransportContext {
     own: u32,
     connector: PeerConnector,
-    /// Addresses in mcomp.cfg.
-    addresses: Vec<String>,
     driver: SyncSender<DriverEvent>,
     states: Arc<PeerStates>,
-    /// Address version of this server as of its last message. Relaxed: receivers drop messages of an older one.
-    address_version: AtomicU16,
 }
 
 /// Running senders. The lock is taken before that of a queue.
@@ -59,15 +53,15 @@ struct TransportContext {
 struct PeerSenders {
     senders: Vec<Arc<PeerSender>>,
     threads: Vec<JoinHandle<()>>,
-    /// Members for which all senders run. `None` if a thread could not be started.
-    followed: Option<MembersReport>,
+    /// Whether all senders for the newest list run.
+    is_complete: bool,
     is_stopped: bool,
 }
 
-/// Sends messages to one address version of a server.
+/// Sends messages to the process at one address.
 #[derive(Debug)]
 struct PeerSender {
-    peer: RaftPeer,
+    server: u32,
     address: String,
     context: Arc<TransportContext>,
     /// Taken after the lock of [`PeerSenders`].
@@ -78,97 +72,91 @@ struct PeerSender {
 
 #[derive(Debug, Default)]
 struct PeerQueue {
-    /// Each with the address version that this server had then.
-    messages: VecDeque<(u16, PeerMessage)>,
-    /// Without a connection, no message waits.
-    is_connected: bool,
+    messages: VecDeque<PeerMessage>,
+    /// The disk at the other end. Without a connection there is none, and no message waits.
+    disk: Option<u64>,
     is_stopped: bool,
 }
 
 impl RaftTransport {
     pub(super) fn new(
-        config: &Config,
         own: u32,
         driver: SyncSender<DriverEvent>,
         connector: PeerConnector,
         states: Arc<PeerStates>,
         spawn: SpawnThread,
     ) -> RaftTransport {
-        let addresses = config.servers().iter().map(|server| server.address.to_string()).collect();
-        let address_version = AtomicU16::new(0);
-        let context = Arc::new(TransportContext { own, connector, addresses, driver, states, address_version });
+        let context = Arc::new(TransportContext { own, connector, driver, states });
         RaftTransport { context, state: Arc::default(), spawn }
     }
 
-    /// Starts senders for all present and future addresses of the other servers, and stops all others.
-    pub(super) fn follow(&self, members: &MembersReport) {
-        if self.state.lock().followed.as_ref() == Some(members) {
-            return;
-        }
-        let mut wanted: Vec<(RaftPeer, &str)> = Vec::new();
-        for (server, listed) in (0..).zip(&self.context.addresses).filter(|(server, _)| *server != self.context.own) {
-            let address_version = members.address_version(server);
-            let address = members.present_address(server, listed, self.context.connector.listed_servers());
-            wanted.push((RaftPeer { server, address_version }, address));
-            let next = members.next(server);
-            wanted.extend(next.map(|(address_version, address)| (RaftPeer { server, address_version }, address)));
-        }
+    /// Takes a list of servers if it is newer than the last one. Starts senders for its processes, and stops all others.
+    pub(super) fn follow(&self, list: &MembersReport) {
         let mut state = self.state.lock();
-        if state.is_stopped {
+        let is_newer = self.context.connector.book.learn(list);
+        if state.is_stopped || state.is_complete && !is_newer {
             return;
         }
+        let wanted = self.wanted_links();
         state.senders.retain(|sender| {
-            let stays = wanted.contains(&(sender.peer, &sender.address));
+            let stays = wanted.iter().any(|(server, address)| sender.leads_to(*server, address));
             if !stays {
                 sender.stop();
             }
             stays
         });
         state.threads.retain(|thread| !thread.is_finished());
-        for (peer, address) in &wanted {
-            if state.senders.iter().all(|sender| sender.peer != *peer) {
-                self.start_sender(&mut state, *peer, address);
+        for (server, address) in &wanted {
+            if !state.senders.iter().any(|sender| sender.leads_to(*server, address)) {
+                self.start_sender(&mut state, *server, address);
             }
         }
-        state.followed = (state.senders.len() == wanted.len()).then(|| members.clone());
+        state.is_complete = state.senders.len() == wanted.len();
     }
 
-    fn start_sender(&self, state: &mut PeerSenders, peer: RaftPeer, address: &str) {
+    /// Server id and address of each process to which this one keeps a connection.
+    fn wanted_links(&self) -> Vec<(u32, String)> {
+        let connector = &self.context.connector;
+        connector.book.processes(connector.disk())
+    }
+
+    fn start_sender(&self, state: &mut PeerSenders, server: u32, address: &str) {
         let (queue, changed) = (Mutex::default(), Condvar::new());
         let context = Arc::clone(&self.context);
-        let sender = Arc::new(PeerSender { peer, address: address.to_owned(), context, queue, changed });
+        let sender = Arc::new(PeerSender { server, address: address.to_owned(), context, queue, changed });
         let run = Arc::clone(&sender);
-        match (self.spawn)(&format!("raft-send-{}", peer.server), Box::new(move || run.run())) {
+        match (self.spawn)(&format!("raft-send-{server}"), Box::new(move || run.run())) {
             Ok(thread) => {
                 state.threads.push(thread);
                 state.senders.push(sender);
             }
             // The next entry of the log causes another attempt.
-            Err(error) => tracing::error!(%error, peer = peer.server, "cannot start a thread that sends to a server"),
+            Err(error) => tracing::error!(%error, peer = server, "cannot start a thread that sends to a server"),
         }
     }
 
-    /// Queues messages. `own` is this server with its present address version.
-    pub(super) fn send(&self, own: RaftPeer, messages: Vec<(RaftPeer, PeerMessage)>) {
-        self.context.address_version.store(own.address_version, Ordering::Relaxed);
+    /// Queues messages.
+    pub(super) fn send(&self, messages: Vec<(RaftPeer, PeerMessage)>) {
         let state = self.state.lock();
         for (to, message) in messages {
-            let exact = state.senders.iter().find(|sender| sender.peer == to);
-            // A server that has just joined may not know yet that the receiver has moved.
-            let any =
-                || state.senders.iter().find(|sender| sender.peer.server == to.server && !message.is_from_leader());
-            if let Some(sender) = exact.or_else(any) {
-                sender.push(own.address_version, message);
+            let has_snapshot = message.has_snapshot();
+            let is_queued = state.sender_to(to).is_some_and(|sender| sender.push(to.disk, message));
+            if has_snapshot && !is_queued {
+                // With a full queue, the node repeats the snapshot after a timeout.
+                let _ = self.context.driver.try_send(DriverEvent::Unreachable(to));
             }
         }
     }
 
-    /// Present and future addresses of a server. The newest is first.
-    pub(super) fn addresses(&self, server: u32) -> Vec<String> {
-        let state = self.state.lock();
-        let mut senders: Vec<_> = state.senders.iter().filter(|sender| sender.peer.server == server).collect();
-        senders.sort_by_key(|sender| std::cmp::Reverse(sender.peer));
-        senders.into_iter().map(|sender| sender.address.clone()).collect()
+    /// Whether a process is the server itself, and neither the target of its move nor leaving.
+    pub(super) fn is_present(&self, peer: RaftPeer) -> bool {
+        let book = &self.context.connector.book;
+        book.has_disk(peer.server, peer.disk)
+            || self.state.lock().sender_to(peer).is_some_and(|sender| book.is_present(peer.server, &sender.address))
+    }
+
+    pub(super) fn connector(&self) -> &PeerConnector {
+        &self.context.connector
     }
 
     /// Stops all senders and waits for their threads.
@@ -186,36 +174,48 @@ impl RaftTransport {
     }
 }
 
+impl PeerSenders {
+    fn sender_to(&self, peer: RaftPeer) -> Option<&Arc<PeerSender>> {
+        self.senders.iter().find(|sender| sender.server == peer.server && sender.queue.lock().disk == Some(peer.disk))
+    }
+}
+
 impl PeerSender {
+    fn leads_to(&self, server: u32, address: &str) -> bool {
+        self.server == server && self.address == address
+    }
+
     fn stop(&self) {
         self.queue.lock().is_stopped = true;
         self.changed.notify_all();
     }
 
-    fn push(&self, address_version: u16, message: PeerMessage) {
+    /// Queues a message for this disk. Returns false if it is dropped.
+    fn push(&self, disk: u64, message: PeerMessage) -> bool {
         let mut queue = self.queue.lock();
-        if queue.is_connected && queue.messages.len() < QUEUE {
-            queue.messages.push_back((address_version, message));
+        let has_room = queue.disk == Some(disk) && queue.messages.len() < QUEUE;
+        if has_room {
+            queue.messages.push_back(message);
             self.changed.notify_one();
-        } else if message.has_snapshot() {
-            drop(queue);
-            self.report_unreachable();
         }
+        has_room
     }
 
     fn run(&self) {
         let [mut delay, longest] = RETRY_DELAYS;
+        let TransportContext { connector, states, .. } = &*self.context;
         while !self.queue.lock().is_stopped {
-            let opened = self.context.connector.open_for_messages(&self.address, self.peer.server, TIMEOUT);
-            self.context.states.set_denied(self.peer.server, opened.as_ref().is_err_and(PeerError::is_denied));
+            let own_disk = connector.disk();
+            let opened = connector.open_for_messages(&self.address, self.server, TIMEOUT);
+            states.set_denied(self.server, opened.as_ref().is_err_and(PeerError::is_denied));
             match opened {
-                Ok(connection) => {
-                    self.serve(connection);
+                Ok((connection, disk)) => {
+                    self.serve(connection, own_disk, RaftPeer { server: self.server, disk });
                     delay = longest;
                 }
                 Err(error) => {
-                    tracing::debug!(peer = ?self.peer, %error, "cannot connect for the metadata");
-                    self.report_unreachable();
+                    tracing::debug!(peer = self.server, %error, "cannot connect for the metadata");
+                    let _ = self.context.driver.try_send(DriverEvent::Refused(self.server));
                 }
             }
             self.wait(delay);
@@ -223,26 +223,30 @@ impl PeerSender {
         }
     }
 
-    /// Sends messages until the connection breaks or the sender is stopped.
-    fn serve(&self, mut connection: Connection) {
-        self.queue.lock().is_connected = true;
-        let _ = self.context.driver.try_send(DriverEvent::Connected(self.peer));
+    /// Sends messages until the connection breaks, the sender is stopped, or this server has another disk than `own_disk`.
+    fn serve(&self, mut connection: Connection, own_disk: u64, peer: RaftPeer) {
+        if !peer.is_valid() {
+            return;
+        }
+        self.queue.lock().disk = Some(peer.disk);
+        // These events wait for room, because the node must know each connection. They fail if the driver has ended.
+        let _ = self.context.driver.send(DriverEvent::Connected(self.address.clone(), peer));
         let (mut frames, mut next_alive) = (Vec::new(), Instant::now());
-        while let Some(messages) = self.next(&mut next_alive) {
+        while let Some(messages) = self.next(&mut next_alive).filter(|_| self.context.connector.disk() == own_disk) {
             if let Err(error) = self.send(&mut connection, &mut frames, messages) {
-                tracing::debug!(peer = ?self.peer, %error, "connection for the metadata lost");
+                tracing::debug!(?peer, %error, "connection for the metadata lost");
                 break;
             }
         }
         let mut queue = self.queue.lock();
-        queue.is_connected = false;
+        queue.disk = None;
         queue.messages.clear();
         drop(queue);
-        self.report_unreachable();
+        let _ = self.context.driver.send(DriverEvent::Disconnected(self.address.clone(), peer));
     }
 
     /// Waits for messages and takes all of them. Adds the state of this server when it is due.
-    fn next(&self, next_alive: &mut Instant) -> Option<VecDeque<(u16, PeerMessage)>> {
+    fn next(&self, next_alive: &mut Instant) -> Option<VecDeque<PeerMessage>> {
         let mut queue = self.queue.lock();
         while queue.messages.is_empty() && !queue.is_stopped {
             if self.changed.wait_until(&mut queue, *next_alive).timed_out() {
@@ -256,9 +260,7 @@ impl PeerSender {
         drop(queue);
         if Instant::now() >= *next_alive {
             *next_alive = Instant::now() + self.context.states.interval();
-            let TransportContext { own, states, address_version, .. } = &*self.context;
-            let state = states.last(*own).map(PeerMessage::Alive);
-            messages.extend(state.map(|state| (address_version.load(Ordering::Relaxed), state)));
+            messages.extend(self.context.states.last(self.context.own).map(PeerMessage::Alive));
         }
         Some(messages)
     }
@@ -268,15 +270,15 @@ impl PeerSender {
         &self,
         connection: &mut Connection,
         frames: &mut Vec<u8>,
-        messages: VecDeque<(u16, PeerMessage)>,
+        messages: VecDeque<PeerMessage>,
     ) -> Result<(), CallError> {
-        for (address_version, message) in messages {
+        for message in messages {
             let bytes = message.encode();
             let mut parts = bytes.chunks(limits::MAX_PEER_PART).peekable();
             while let Some(part) = parts.next() {
                 let at = begin_frame(frames);
                 let more = parts.peek().is_some();
-                PeerFragment { from: self.context.own, address_version, more, bytes: part }.emit(frames);
+                PeerFragment { from: self.context.own, more, bytes: part }.emit(frames);
                 // The request id is 0, because there are no replies.
                 let header = connection.header(Kind::Peer, 0);
                 connection.finish_frame(frames, at, header);
@@ -290,11 +292,6 @@ impl PeerSender {
         frames.clear();
         frames.shrink_to(GROUP_BYTES);
         Ok(())
-    }
-
-    fn report_unreachable(&self) {
-        // A driver with a full queue learns this from missing replies.
-        let _ = self.context.driver.try_send(DriverEvent::Unreachable(self.peer));
     }
 
     fn wait(&self, delay: Duration) {

@@ -13,15 +13,12 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 
 use mcomp_consensus::wal::decode_records;
-use mcomp_consensus::{HardState, LogEntry, PersistBatch, RaftSnapshot, Recovered};
+use mcomp_consensus::{Disk, HardState, LogEntry, PersistBatch, RaftSnapshot, Recovered};
 use mcomp_meta::CorruptState;
 use mcomp_net::private::open_own;
 use mcomp_wire::control;
 use redb::backends::{FileBackend, InMemoryBackend};
-use redb::{
-    Database, ReadableDatabase, ReadableTable, ReadableTableMetadata, StorageBackend, Table, TableDefinition,
-    WriteTransaction,
-};
+use redb::{Database, ReadableDatabase, ReadableTable, StorageBackend, Table, TableDefinition, WriteTransaction};
 use rustix::fs::OFlags;
 
 use super::wal::WriteAheadLog;
@@ -37,13 +34,11 @@ const REST: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("rest");
 
 const FORMAT: &str = "format";
 const HARD_STATE: &str = "hard_state";
-const JOINED: &str = "joined";
-const ADDRESS_VERSION: &str = "seat";
-const SERVERS: &str = "servers";
+const DISK: &str = "disk";
 /// Lap of the write-ahead log with the records that the database does not have yet.
 const LAP: &str = "lap";
 /// Format that this version reads and writes.
-const FORMAT_VERSION: &[u8] = &[10];
+const FORMAT_VERSION: &[u8] = &[11];
 /// Cache of redb. It has room for the log between two Raft snapshots, so that entries are not read again to be deleted.
 const CACHE_BYTES: usize = 8 << 20;
 
@@ -80,9 +75,8 @@ impl Drop for OpenDatabase {
 }
 
 impl LogStore {
-    /// Opens the file or creates it, and reads its contents. `servers` is the number of servers in mcomp.cfg, with
-    /// which a new log begins.
-    pub(crate) fn open(path: &Path, servers: u32) -> Result<(LogStore, Recovered), MetadataError> {
+    /// Opens the file or creates it, and reads its contents.
+    pub(crate) fn open(path: &Path) -> Result<(LogStore, Recovered), MetadataError> {
         let folder = path.parent().unwrap_or(Path::new("."));
         let made = DirBuilder::new().recursive(true).mode(0o700).create(folder);
         made.map_err(|source| MetadataError::Folder { path: folder.to_owned(), source })?;
@@ -101,7 +95,7 @@ impl LogStore {
         let wal = wal.map_err(|source| MetadataError::Folder { path: wal_path, source })?;
         let mut store = LogStore { path: path.to_owned(), database, wal };
         let corrupt = |source| MetadataError::Corrupt { path: path.to_owned(), source };
-        catch_panic(|| store.begin(servers)).map_err(|error| failed(path, error))?.map_err(corrupt)?;
+        catch_panic(|| store.begin()).map_err(|error| failed(path, error))?.map_err(corrupt)?;
         if is_new {
             let renamed = std::fs::rename(&unfinished, path).and_then(|()| File::open(folder)?.sync_all());
             renamed.map_err(unusable)?;
@@ -111,7 +105,7 @@ impl LogStore {
     }
 
     /// Prepares the tables, and adds the records that only the write-ahead log has.
-    fn begin(&mut self, servers: u32) -> Result<Result<(), CorruptState>, redb::Error> {
+    fn begin(&mut self) -> Result<Result<(), CorruptState>, redb::Error> {
         let records = self.wal.read()?;
         let transaction = self.database.begin_write()?;
         let lap = {
@@ -132,10 +126,6 @@ impl LogStore {
                 Ok(Some(lap)) => drop(tables.add_all(decode_records(&records, lap), None)?),
                 Err(error) => return Ok(Err(error.into())),
             }
-            let is_empty = tables.log.is_empty()? && tables.snapshots.is_empty()?;
-            if is_empty || tables.rest.get(SERVERS)?.is_none() {
-                tables.rest.insert(SERVERS, control::encode(&servers).as_slice())?;
-            }
             tables.begin_lap()?
         };
         transaction.commit()?;
@@ -148,16 +138,14 @@ impl LogStore {
         let rest = transaction.open_table(REST)?;
         let log = transaction.open_table(LOG)?;
         let snapshots = transaction.open_table(SNAPSHOTS)?;
-        let mut recovered = Recovered { joined: rest.get(JOINED)?.is_some(), ..Recovered::default() };
+        let mut recovered = Recovered::default();
         let hard_state = rest.get(HARD_STATE)?.map(|found| control::decode::<HardState>(found.value()));
         let snapshot = snapshots.get(0)?.map(|found| control::decode::<RaftSnapshot>(found.value()));
-        let address_version = rest.get(ADDRESS_VERSION)?.map(|found| control::decode::<u16>(found.value()));
-        let servers = rest.get(SERVERS)?.map(|found| control::decode::<u32>(found.value()));
+        let disk = rest.get(DISK)?.map(|found| control::decode::<Disk>(found.value()));
         let decoded = || {
             recovered.hard_state = hard_state.transpose()?.unwrap_or_default();
             recovered.snapshot = snapshot.transpose()?;
-            recovered.address_version = address_version.transpose()?.unwrap_or(0);
-            recovered.servers = servers.transpose()?;
+            recovered.disk = disk.transpose()?.unwrap_or_default();
             Ok::<(), mcomp_wire::Malformed>(())
         };
         if let Err(error) = decoded() {
@@ -280,11 +268,8 @@ impl<'a> Tables<'a> {
                 self.log.insert(entry.index, control::encode(entry).as_slice())?;
             }
         }
-        if persist.joined {
-            self.rest.insert(JOINED, [].as_slice())?;
-        }
-        if let Some(address_version) = persist.address_version {
-            self.rest.insert(ADDRESS_VERSION, control::encode(&address_version).as_slice())?;
+        if let Some(disk) = persist.disk {
+            self.rest.insert(DISK, control::encode(&disk).as_slice())?;
         }
         Ok(())
     }
@@ -363,7 +348,7 @@ mod tests {
     }
 
     fn indices(path: &Path) -> Vec<(u64, u64)> {
-        let (_, recovered) = LogStore::open(path, 5).unwrap();
+        let (_, recovered) = LogStore::open(path).unwrap();
         recovered.entries.iter().map(|entry| (entry.index, entry.term)).collect()
     }
 
@@ -371,30 +356,27 @@ mod tests {
     fn written_batches_are_recovered() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("deep/one.redb");
-        let (store, recovered) = LogStore::open(&path, 5).unwrap();
-        assert_eq!(recovered, Recovered { servers: Some(5), ..Recovered::default() });
-        drop(store);
-        let (mut store, recovered) = LogStore::open(&path, 3).unwrap();
-        assert_eq!(recovered.servers, Some(3), "the log is new");
+        let (mut store, recovered) = LogStore::open(&path).unwrap();
+        assert_eq!(recovered, Recovered::default());
         let hard_state = HardState { term: 2, vote: 1, commit: 1 };
         let entries = vec![entry(1, 1), entry(2, 1), entry(3, 1)];
         let hard = Some(hard_state);
-        store.write(&PersistBatch { entries, hard_state: hard, joined: true, ..PersistBatch::default() }).unwrap();
+        store.write(&PersistBatch { entries, hard_state: hard, ..PersistBatch::default() }).unwrap();
         store.write(&PersistBatch { entries: vec![entry(2, 2)], ..PersistBatch::default() }).unwrap();
         drop(store);
         assert_eq!(indices(&path), [(1, 1), (2, 2)], "entries of a newer leader replace older ones");
-        let (mut store, recovered) = LogStore::open(&path, 5).unwrap();
-        assert_eq!((recovered.hard_state, recovered.joined, recovered.address_version), (hard_state, true, 0));
-        assert_eq!(recovered.servers, Some(3), "the log keeps the number with which it began");
-        store.write(&PersistBatch { address_version: Some(3), ..PersistBatch::default() }).unwrap();
-        let voters = Voters { voters: vec![1], ..Voters::default() };
+        let (mut store, recovered) = LogStore::open(&path).unwrap();
+        assert_eq!(recovered.hard_state, hard_state);
+        let disk = Disk { id: 3, min_log_number: 2, has_left: true };
+        store.write(&PersistBatch { disk: Some(disk), ..PersistBatch::default() }).unwrap();
+        let voters = Voters::default();
         let snapshot = RaftSnapshot { index: 2, term: 2, voters, data: vec![7] };
         let own = PersistBatch { snapshot: Some(snapshot.clone()), forget_up_to: Some(1), ..PersistBatch::default() };
         store.write(&own).unwrap();
         drop(store);
         assert_eq!(indices(&path), [(2, 2)]);
-        let (mut store, recovered) = LogStore::open(&path, 5).unwrap();
-        assert_eq!((recovered.snapshot, recovered.address_version), (Some(snapshot.clone()), 3));
+        let (mut store, recovered) = LogStore::open(&path).unwrap();
+        assert_eq!((recovered.snapshot, recovered.disk), (Some(snapshot.clone()), disk));
         store.write(&PersistBatch { snapshot: Some(snapshot), ..PersistBatch::default() }).unwrap();
         drop(store);
         assert_eq!(indices(&path), []);
@@ -413,7 +395,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let [path, whole, alone, old] =
             ["one", "whole", "alone", "old"].map(|name| folder.path().join(format!("{name}.redb")));
-        let (mut store, _) = LogStore::open(&path, 5).unwrap();
+        let (mut store, _) = LogStore::open(&path).unwrap();
         let write = |store: &mut LogStore, index| {
             store.write(&PersistBatch { entries: vec![entry(index, 1)], ..PersistBatch::default() }).unwrap();
         };
@@ -438,7 +420,7 @@ mod tests {
     fn a_write_ahead_log_grows_and_then_begins_a_new_lap() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("one.redb");
-        let (mut store, _) = LogStore::open(&path, 5).unwrap();
+        let (mut store, _) = LogStore::open(&path).unwrap();
         let length = || std::fs::metadata(path.with_extension("journal")).unwrap().len();
         let mut lengths = vec![length()];
         let mut laps = 0;
@@ -458,16 +440,11 @@ mod tests {
     fn entries_before_a_snapshot_never_reach_the_database() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("one.redb");
-        let (mut store, _) = LogStore::open(&path, 5).unwrap();
+        let (mut store, _) = LogStore::open(&path).unwrap();
         let write = |store: &mut LogStore, index, term| {
             store.write(&PersistBatch { entries: vec![entry(index, term)], ..PersistBatch::default() }).unwrap();
         };
-        let snapshot = |index| RaftSnapshot {
-            index,
-            term: 1,
-            voters: Voters { voters: vec![1], ..Voters::default() },
-            data: vec![],
-        };
+        let snapshot = |index| RaftSnapshot { index, term: 1, voters: Voters::default(), data: vec![] };
         (1..=9).for_each(|index| write(&mut store, index, 1));
         store.checkpoint(None).unwrap();
         // Another leader replaces the entries from 8 on, and then all up to 9 are dropped.
@@ -481,7 +458,7 @@ mod tests {
         drop(store);
         assert_eq!(indices(&path), [(10, 2), (11, 2), (12, 2), (13, 2)]);
         // A Raft snapshot of the leader replaces the whole log.
-        let (mut store, _) = LogStore::open(&path, 5).unwrap();
+        let (mut store, _) = LogStore::open(&path).unwrap();
         write(&mut store, 14, 2);
         store
             .write(&PersistBatch {
@@ -499,7 +476,7 @@ mod tests {
     fn a_damaged_file_never_causes_a_panic() {
         let folder = tempfile::tempdir().unwrap();
         let [whole, path] = ["whole", "damaged"].map(|name| folder.path().join(format!("{name}.redb")));
-        let (mut store, _) = LogStore::open(&whole, 5).unwrap();
+        let (mut store, _) = LogStore::open(&whole).unwrap();
         for index in 1..=300 {
             store.write(&PersistBatch { entries: vec![entry(index, 1)], ..PersistBatch::default() }).unwrap();
         }
@@ -521,7 +498,7 @@ mod tests {
             std::fs::write(&path, &damaged).unwrap();
             let _ = std::fs::remove_file(path.with_extension("journal"));
             let checked = look_at_log(&path);
-            let opened = LogStore::open(&path, 5).map(drop);
+            let opened = LogStore::open(&path).map(drop);
             errors += u32::from(checked.is_err() || opened.is_err());
         }
         assert!(errors > 0, "no damage was noticed");
@@ -531,7 +508,7 @@ mod tests {
     fn a_damaged_record_is_not_mistaken_for_the_end() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("one.redb");
-        let (mut store, _) = LogStore::open(&path, 5).unwrap();
+        let (mut store, _) = LogStore::open(&path).unwrap();
         for index in 1..=3 {
             store.write(&PersistBatch { entries: vec![entry(index, 1)], ..PersistBatch::default() }).unwrap();
         }
@@ -545,8 +522,8 @@ mod tests {
     fn a_transaction_does_not_write_the_snapshot_again() {
         const SNAPSHOT_BYTES: usize = 4 << 20;
         let folder = tempfile::tempdir().unwrap();
-        let (mut store, _) = LogStore::open(&folder.path().join("one.redb"), 5).unwrap();
-        let voters = Voters { voters: vec![1], ..Voters::default() };
+        let (mut store, _) = LogStore::open(&folder.path().join("one.redb")).unwrap();
+        let voters = Voters::default();
         let snapshot = RaftSnapshot { index: 1, term: 1, voters, data: vec![7; SNAPSHOT_BYTES] };
         store.write(&PersistBatch { snapshot: Some(snapshot), ..PersistBatch::default() }).unwrap();
         let before = written_bytes();
@@ -584,15 +561,15 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("one.redb");
         std::fs::write(&path, b"something else").unwrap();
-        let error = LogStore::open(&path, 5).unwrap_err().to_string();
+        let error = LogStore::open(&path).unwrap_err().to_string();
         assert!(error.contains("one.redb"), "{error}");
         std::fs::remove_file(&path).unwrap();
-        let (store, _) = LogStore::open(&path, 5).unwrap();
+        let (store, _) = LogStore::open(&path).unwrap();
         let transaction = store.database.begin_write().unwrap();
         transaction.open_table(REST).unwrap().insert(FORMAT, [FORMAT_VERSION[0] + 1].as_slice()).unwrap();
         transaction.commit().unwrap();
         drop(store);
-        assert!(matches!(LogStore::open(&path, 5), Err(MetadataError::Corrupt { .. })));
+        assert!(matches!(LogStore::open(&path), Err(MetadataError::Corrupt { .. })));
     }
 
     #[test]

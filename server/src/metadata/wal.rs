@@ -78,9 +78,9 @@ impl WriteAheadLog {
     }
 
     /// Makes a batch durable. Returns false if the database must take it instead: a Raft snapshot is long, and dropped
-    /// entries make room only there.
+    /// entries make room only there. A new disk id is no record either, because records show that the server has had a log.
     pub(super) fn write(&mut self, persist: &PersistBatch) -> io::Result<bool> {
-        if persist.snapshot.is_some() || persist.forget_up_to.is_some() {
+        if persist.snapshot.is_some() || persist.forget_up_to.is_some() || persist.disk.is_some() {
             return Ok(false);
         }
         let bytes = encode_record(self.lap, self.number, persist);

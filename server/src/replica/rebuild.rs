@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use mcomp_quorum::{Incarnation, Rebuild, Register, ReplicaGroup, ReplicaReply, ReplicaRequest};
 use mcomp_shm::ReplicaState;
 use mcomp_wire::Status;
-use mcomp_wire::meta::{Command, CommandReply, CommandRequest, CommandResult, Member, MembersReport};
+use mcomp_wire::meta::{Command, CommandReply, CommandRequest, CommandResult, Member};
 use mcomp_wire::replica::BlockMessage;
 use uuid::Uuid;
 
@@ -21,7 +21,7 @@ use crate::memory::RequestError;
 const WINDOW: usize = 256;
 /// Time after which missing blocks are requested again.
 const RESEND_AFTER: Duration = Duration::from_millis(200);
-/// Interval at which the server checks whether it was replaced.
+/// Interval at which the server checks whether it is still a member.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// Delay between attempts to join.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -36,17 +36,13 @@ pub(super) const NO_INCARNATION: Incarnation = Incarnation(0);
 pub(crate) trait MetadataAccess {
     /// Submits a command and waits for its result.
     fn command(&self, request: CommandRequest) -> Result<CommandReply, RequestError>;
-
-    /// Whether this server knows the Raft leader.
-    fn knows_leader(&self) -> bool;
 }
 
 impl Replicas {
-    /// Main function of the membership thread: joins the replicas and rebuilds lost blocks, again after each move of
-    /// this server. Returns when the server stops.
+    /// Main function of the membership thread: joins the replicas and rebuilds lost blocks, again after a recovery
+    /// has dropped its entry. Returns when the server stops.
     pub(crate) fn run_membership(&self, metadata: &impl MetadataAccess) {
         while !self.is_stopping() {
-            let address_version = self.progress.lock().address_version;
             let Some(member) = self.join(metadata) else { return };
             if self.segment.life() == ReplicaState::Unknown {
                 if member.lost_memory && !self.learn_restore_epoch() {
@@ -64,14 +60,14 @@ impl Replicas {
             if self.placement.receiver() == Some(self.id) {
                 self.report_received_copies(metadata);
             }
-            while !self.is_stopping() && self.progress.lock().address_version == address_version {
-                if !metadata.knows_leader() {
-                    self.check_replaced();
-                }
+            loop {
                 let (members, now) = (self.membership.read().members.clone(), Instant::now());
                 let is_alive = |server| self.transport.is_neighbour(server) && !self.transport.suspects(server, now);
                 self.local_peers.follow(&self.cluster, &self.segment, &members, is_alive);
                 self.sleep(POLL_INTERVAL);
+                if self.is_stopping() || !self.is_member() {
+                    break;
+                }
             }
         }
     }
@@ -100,37 +96,11 @@ impl Replicas {
         }
     }
 
-    /// Sets the address version that the Raft log gives to this server.
-    pub(crate) fn set_address_version(&self, address_version: u16) {
-        let before = std::mem::replace(&mut self.progress.lock().address_version, address_version);
-        if before != address_version {
-            self.progressed.notify_all();
-        }
-    }
-
-    /// Stops this server if another one has replaced it.
-    pub(super) fn stop_if_replaced(&self, members: &MembersReport, address_version: u16) {
-        if members.address_version(self.id) > address_version {
-            let address = members.address(self.id).unwrap_or_default();
-            self.on_moved.iter().for_each(|on_moved| on_moved.call(address));
-        }
-    }
-
-    /// Asks the other servers whether this one was replaced while it was dead, frozen or disconnected. In that case
-    /// they send it no messages any more.
-    fn check_replaced(&self) {
-        let address_version = self.progress.lock().address_version;
-        if let Some(members) = self.transport.ask_members(|| self.is_stopping()) {
-            self.stop_if_replaced(&members, address_version);
-        }
-    }
-
     /// Reports the id of this server's memory until the command is committed.
     fn join(&self, metadata: &impl MetadataAccess) -> Option<Member> {
         let memory = Uuid::from_bytes(self.segment.segment_id());
-        // The Raft node adds the address version.
-        let (address, epoch) = (self.address.clone(), self.segment.replica_epoch());
-        let command = Command::Join { server: self.id, memory, address_version: 0, address, epoch };
+        // The Raft node adds the disk.
+        let command = Command::Join { server: self.id, memory, disk: 0, epoch: self.segment.replica_epoch() };
         let request = CommandRequest::without_session(command);
         let mut was_rejected = false;
         while !self.is_stopping() {
@@ -143,10 +113,7 @@ impl Replicas {
                     was_rejected = true;
                     tracing::warn!(reason = message, "this server cannot join the replicas");
                 }
-                Err(error) => {
-                    tracing::debug!(reason = error.message, "this server has not joined the replicas yet");
-                    self.check_replaced();
-                }
+                Err(error) => tracing::debug!(reason = error.message, "this server has not joined the replicas yet"),
             }
             self.sleep(RETRY_DELAY);
         }

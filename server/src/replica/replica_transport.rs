@@ -12,7 +12,7 @@ use mcomp_config::Config;
 use mcomp_net::{CallError, ConnectError, Connection, Stream};
 use mcomp_wire::Kind;
 use mcomp_wire::control::ServerStatus;
-use mcomp_wire::meta::{MembersReport, Query, QueryResult};
+use mcomp_wire::meta::MembersReport;
 use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use super::frame::{OutgoingFrame, with_slices};
@@ -130,19 +130,8 @@ impl ReplicaTransport {
     /// Connects to the present addresses of the servers.
     pub(super) fn follow(&self, members: &MembersReport) {
         for sender in self.senders.iter().flatten() {
-            sender.follow(members.present_address(sender.peer, &sender.listed, sender.connector.listed_servers()));
+            sender.follow(members.address(sender.peer).unwrap_or(&sender.listed));
         }
-    }
-
-    /// Asks the other servers for the members, over new connections. Returns the first reply.
-    pub(super) fn ask_members(&self, is_stopping: impl Fn() -> bool) -> Option<MembersReport> {
-        self.senders.iter().flatten().take_while(|_| !is_stopping()).find_map(|sender| {
-            let mut connection = sender.connect(REQUEST_TIMEOUT).ok()?;
-            match connection.call(Kind::Query, &Query::LocalMembers) {
-                Ok(QueryResult::Members(report)) => Some(report),
-                _ => None,
-            }
-        })
     }
 
     /// Returns the newest restore epoch of the neighbours that can be reached and know it, and whether a restore has closed
@@ -362,7 +351,7 @@ impl ReplicaSender {
         while !self.queue.lock().is_stopped {
             let generation = self.queue.lock().generation;
             match self.connector.open_for_messages(&self.address(), self.peer, TIMEOUT) {
-                Ok(connection) => {
+                Ok((connection, _)) => {
                     let is_near = matches!(connection.stream(), Stream::Unix(_));
                     // Some systems give less. The rest of a large frame is then sent a little later.
                     let _ = connection.stream().set_unix_room(2 * (FRAME_BYTES + FRAME_OVERHEAD));
@@ -508,8 +497,7 @@ mod tests {
         let connection = running.connect_as(Role::Node, Uuid::nil()).unwrap();
         let state = SendState { connection, frames: Vec::new(), sent: 0, number: 0, generation: 0 };
         let queue = FrameQueue { is_connected: true, idle: Some(Box::new(state)), ..FrameQueue::default() };
-        let connector =
-            PeerConnector::new(&running.config, 1, 1, None, None, Arc::clone(&running.server.context.segment));
+        let connector = PeerConnector::new(&running.config, 1, None, None, Arc::clone(&running.server.context.segment));
         let (queue, changed) = (Mutex::new(queue), Condvar::new());
         let liveness = Liveness::new(Instant::now());
         let sender = ReplicaSender { peer: 0, listed: String::new(), connector, liveness, queue, changed };

@@ -39,7 +39,7 @@ fn a_damaged_log_is_a_failure_until_it_is_moved_away() {
         cluster.start_server(0);
         assert_eq!(cluster.ok(&["read", addr.trim(), "5"]), b"hello");
         if !is_kept {
-            cluster.accept_lost_metadata();
+            cluster.ok(&["member", "recover"]);
         }
         let has_log = || cluster.client().consensus(0).is_ok_and(|report| report.applied > 0);
         wait_until("it has a log again", || !is_kept || has_log());

@@ -244,15 +244,6 @@ impl Cluster {
         output
     }
 
-    /// Lets the servers begin a new metadata log, after all have lost theirs.
-    pub(crate) fn accept_lost_metadata(&self) {
-        for id in 0..self.n {
-            wait_until("the server knows that all have lost it", || {
-                self.run(&["member", "accept-loss", &id.to_string()]).status.success()
-            });
-        }
-    }
-
     /// Waits until every server serves all of its memory.
     pub(crate) fn wait_until_serving(&self) {
         let (client, mut printed) = (self.client(), Vec::new());

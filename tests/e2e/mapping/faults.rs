@@ -166,6 +166,20 @@ fn a_mapping_ends_before_its_memory_has_another_owner() {
 }
 
 #[test]
+fn a_recovery_of_the_metadata_ends_all_mappings() {
+    let mut machines = Machines::named(Setup::new(2, "1MiB").start_servers());
+    machines.cluster.ok(&["alloc", "64KiB", "--name", "kept"]);
+    let mut programs = [0, 1].map(|machine| machines.client(machine));
+    programs.iter_mut().for_each(|program| program.ok("map kept"));
+    machines.cluster.kill_server(1);
+    std::fs::remove_file(machines.cluster.config().metadata_file(1)).expect("it has a log");
+    machines.cluster.start_server(1);
+    wait_until("there is no leader", || machines.cluster.run(&["member", "recover"]).status.success());
+    programs.into_iter().for_each(|program| program.dies_of("spin 0", "the metadata was recovered"));
+    machines.cluster.ok(&["stat", "kept"]);
+}
+
+#[test]
 fn only_a_present_lease_ends_mappings() {
     use mcomp_client::meta::AllocationSpec;
     let mut machines = Machines::named(setup_of_one_server().start_servers());

@@ -195,7 +195,7 @@ fn commands_fail_quickly_without_any_server() {
 
 /// A server that continued with an old copy would have forgotten its votes.
 #[test]
-fn an_old_copy_of_the_log_is_rejected() {
+fn an_old_copy_of_the_log_is_not_continued() {
     let mut cluster = Setup::new(1, &K.to_string()).start_servers();
     let log = cluster.metadata_dir().join(format!("{}.0.redb", cluster.name));
     let (old, new) = (log.with_extension("old"), log.with_extension("new"));
@@ -206,9 +206,10 @@ fn an_old_copy_of_the_log_is_rejected() {
     cluster.ok(&["alloc", "100", "--name", "since"]);
     cluster.stop_server(0);
     fs::rename(&log, &new).and_then(|()| fs::rename(&old, &log)).expect("it takes its place");
-    let rejection = cluster.exits(65, &["server", "--id", "0"]);
-    let message = String::from_utf8_lossy(&rejection.stderr);
-    assert!(message.contains("old copy") && message.contains(log.to_str().expect("text")), "{message}");
+    cluster.start_server(0);
+    let rejection = cluster.exits(69, &["alloc", "100"]);
+    assert!(String::from_utf8_lossy(&rejection.stderr).contains("member recover"), "{rejection:?}");
+    cluster.stop_server(0);
     fs::rename(&new, &log).expect("it was put aside");
     cluster.start_server(0);
     cluster.ok(&["stat", "since"]);

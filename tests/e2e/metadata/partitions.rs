@@ -76,17 +76,18 @@ fn all_agree(cluster: &Cluster, names: &[&str]) {
 }
 
 #[test]
-fn two_halves_have_no_leader_and_commit_nothing() {
+fn sides_without_a_majority_have_no_leader_and_commit_nothing() {
     for rule in PARTINGS {
         let cluster = Setup::new(4, &K.to_string()).without_disk().breakable().start_servers();
         let client = cluster.client();
         one_leader(&client, &[0, 1, 2, 3]);
-        let sides = [[0, 1], [2, 3]];
-        let sessions = sides.map(|side| session_of(&client_of(&cluster, &side, REQUEST_TIMEOUT)));
+        // Each side has one of the three voters.
+        let sides: [&[u32]; 3] = [&[0, 3], &[1], &[2]];
+        let sessions = sides.map(|side| session_of(&client_of(&cluster, side, REQUEST_TIMEOUT)));
         cluster.ok(&["alloc", "10", "--name", "before"]);
         cluster.ok(&["write", "before", "kept"]);
 
-        cluster.network().split(&[&sides[0], &sides[1]], rule);
+        cluster.network().split(&sides, rule);
         let no_leader = || (0..4).all(|id| client.consensus(id).is_ok_and(|report| report.leader.is_none()));
         wait_until("no server leads", no_leader);
         std::thread::scope(|scope| {

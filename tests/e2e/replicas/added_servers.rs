@@ -4,7 +4,7 @@ use std::fs;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 
-use mcomp_client::meta::{AllocationSpec, ConsensusReport};
+use mcomp_client::meta::AllocationSpec;
 use mcomp_snapshot::file::Chain;
 use rustix::process::Signal;
 use serde_json::{Value, json};
@@ -261,14 +261,6 @@ fn a_server_without_its_log_gets_the_members_from_others() {
     client.write_at(K_BYTES, &data[K_BYTES as usize..][..K_BYTES as usize]).expect("two of three, or three");
     cluster.start_server(3);
     add(&cluster, 3, &["--no-wait"]);
-    // A majority of the four voters must have the log at all times. So the new one gets it first.
-    let (of_four, mut added_at) = (cluster.client(), 0);
-    wait_until("server 0 has restarted with four members", || {
-        let report = client.consensus(0).ok().filter(|report| report.voters.contains(&3));
-        report.map(|report| added_at = report.committed).is_some()
-    });
-    let votes = |report: ConsensusReport| report.voters.contains(&3) && report.applied >= added_at;
-    wait_until("the new server has the log", || of_four.consensus(3).is_ok_and(votes));
     lose_log(&mut cluster, &client, 0);
     lose_log(&mut cluster, &client, 1);
     assert_eq!(add(&cluster, 3, &[])["done"], json!(true));
@@ -282,12 +274,9 @@ fn lose_log(cluster: &mut Cluster, client: &mcomp_client::Cluster, victim: u32) 
     let log = cluster.metadata_dir().join(format!("{}.{victim}.redb", cluster.name));
     fs::remove_file(log).expect("it had a log");
     cluster.start_server(victim);
-    wait_until("it has the log, and serves its memory", || {
-        // It cannot vote before it has the whole log, and the next server may lose its log.
-        let others = (0..3).filter(|other| *other != victim).filter_map(|other| client.consensus(other).ok());
-        let newest = others.map(|report| report.committed).max().unwrap_or(u64::MAX);
-        let has_log = client.consensus(victim).is_ok_and(|report| report.leader.is_some() && report.applied >= newest);
-        has_log && client.status(victim).is_ok_and(|status| status.state == "serving")
+    wait_until("the next server may lose its log", || {
+        let is_ready = client.consensus(victim).is_ok_and(|report| report.is_ready);
+        is_ready && client.status(victim).is_ok_and(|status| status.state == "serving")
     });
 }
 

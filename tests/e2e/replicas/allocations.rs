@@ -147,7 +147,7 @@ fn memory_is_zeroed_for_new_owners_after_a_lost_log() {
     (0..SERVERS).for_each(|id| cluster.stop_server(id));
     std::fs::remove_dir_all(cluster.metadata_dir()).expect("it is there");
     (0..SERVERS).for_each(|id| cluster.start_server(id));
-    cluster.accept_lost_metadata();
+    cluster.ok(&["member", "recover"]);
     cluster.wait_until_serving();
     let client = cluster.client();
     for allocation in allocate(&client.session().expect("all are there")) {

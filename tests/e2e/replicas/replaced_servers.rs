@@ -21,15 +21,15 @@ struct NewServer {
 
 impl NewServer {
     /// Writes a mcomp.cfg with the new address, based on `before`.
-    fn of(cluster: &Cluster, before: &Path, id: u32, address_version: u32) -> NewServer {
+    fn of(cluster: &Cluster, before: &Path, id: u32, moves: u32) -> NewServer {
         let old = cluster.address(id);
         let (ip, port) = old.rsplit_once(':').expect("host:port");
-        let address = format!("{ip}:{}", port.parse::<u32>().expect("a port") + 200 * address_version);
+        let address = format!("{ip}:{}", port.parse::<u32>().expect("a port") + 200 * moves);
         let text = fs::read_to_string(before).expect("mcomp.cfg is read");
         let text = text.split("[metadata]").next().expect("there is something before it");
         let text = text.replace(&format!("\"{old}\""), &format!("\"{address}\""));
-        let config = cluster.dir.path().join(format!("moved-{id}-{address_version}.cfg"));
-        let metadata = format!("[metadata]\ndir = \"metadata-{id}-{address_version}\"\n");
+        let config = cluster.dir.path().join(format!("moved-{id}-{moves}.cfg"));
+        let metadata = format!("[metadata]\ndir = \"metadata-{id}-{moves}\"\n");
         fs::write(&config, format!("{text}\n{metadata}")).expect("a mcomp.cfg is written");
         NewServer { id, address, config }
     }

@@ -7,14 +7,16 @@ use std::collections::BTreeMap;
 
 use mcomp_consensus::wal::{decode_records, encode_record};
 use mcomp_consensus::{
-    Compaction, HardState, LogEntry, Node, NodeConfig, PeerMessage, PersistBatch, RaftPeer, Recovered,
+    Compaction, Disk, HardState, LogEntry, Node, NodeConfig, PeerMessage, PersistBatch, RaftPeer, Recovered,
 };
 use mcomp_meta::{Entry, MetadataState, Stamp};
 use mcomp_wire::control::{AwaitApplied, decode, encode};
+use mcomp_wire::members::{ListPosition, ServerLocation, VersionRange};
 use mcomp_wire::meta::{
     Allocation, AllocationSpec, Command, CommandReply, CommandRequest, CommandResult, FIRST_WAIT, Fence, Owner,
     PeerFragment, Publication, Query, QueryResult, Replaces,
 };
+use mcomp_wire::recover::{LogReport, RecoverStep};
 use mcomp_wire::{ClusterSize, Space};
 use uuid::Uuid;
 
@@ -26,6 +28,33 @@ pub(crate) fn space() -> Space {
     Space::new(64 << 10, 3).expect("a small space")
 }
 
+/// The member of Raft for a server.
+pub(crate) fn peer(server: u32) -> RaftPeer {
+    RaftPeer { server, disk: 1 }
+}
+
+/// The servers of all states.
+pub(crate) fn listed() -> Vec<ServerLocation> {
+    (0..3).map(|server| ServerLocation::at(&format!("host{server}:7001"))).collect()
+}
+
+fn reports() -> Vec<LogReport> {
+    let report = |(server, location)| LogReport { server, location, disk: 1, ..LogReport::default() };
+    (0..).zip(listed()).map(report).collect()
+}
+
+/// The state with which a log of these servers begins.
+pub(crate) fn first_state() -> MetadataState {
+    let mut state = MetadataState::new(space());
+    state.found(ListPosition { log_number: 1, index: 1 }, Stamp::default(), &listed(), &reports());
+    state
+}
+
+/// A disk without a log.
+pub(crate) fn empty_disk() -> Recovered {
+    Recovered { disk: Disk { id: 1, ..Disk::default() }, ..Recovered::default() }
+}
+
 /// A command, a query, or a reply. The first byte selects the type, and the body follows.
 pub fn metadata_message(data: &[u8]) {
     const CHECKS: &[fn(&[u8])] = &[
@@ -34,6 +63,7 @@ pub fn metadata_message(data: &[u8]) {
         |body| _ = check::<Query>(body),
         |body| _ = check::<QueryResult>(body),
         |body| _ = check::<AwaitApplied>(body),
+        |body| _ = check::<RecoverStep>(body),
     ];
     let Some((which, body)) = data.split_first() else { return };
     CHECKS[usize::from(*which) % CHECKS.len()](body);
@@ -71,6 +101,7 @@ pub fn metadata_message_seeds() -> Vec<Seed> {
     ));
     seeds.push(("query", word(2, encode(&Query::Leased { lease: id(4) }))));
     seeds.push(("await", word(4, encode(&AwaitApplied { index: 300, home: Some(2) }))));
+    seeds.push(("recover", word(5, encode(&RecoverStep::Found(reports())))));
     seeds
 }
 
@@ -89,15 +120,15 @@ pub fn fence(data: &[u8]) {
 /// The seeds of [`fence`].
 pub fn fence_seeds() -> Vec<Seed> {
     let mut part = Vec::new();
-    PeerFragment { from: 2, address_version: 1, more: true, bytes: b"a part" }.emit(&mut part);
+    PeerFragment { from: 2, more: true, bytes: b"a part" }.emit(&mut part);
     let fence = Fence { id: id(1), number: 772 }.emit();
     vec![("fence", [&fence[..], &[0; 8], b"hi"].concat()), ("fence_alone", fence.to_vec()), ("part", part)]
 }
 
-/// A message between servers: the sender with its address version, the receiver, then the message.
+/// A message between servers: the sender with its disk, the receiver, then the message.
 pub fn peer_message(data: &[u8]) {
     let &[from, to, ref bytes @ ..] = data else { return };
-    let from = RaftPeer { server: (from & 0x0f).into(), address_version: (from >> 4).into() };
+    let from = RaftPeer { server: (from & 0x0f).into(), disk: 1 + u64::from(from >> 4) };
     let Ok(message) = PeerMessage::decode(bytes, from, to.into()) else { return };
     let again = message.encode();
     assert!(again.len() <= bytes.len(), "{} bytes became {}", bytes.len(), again.len());
@@ -128,7 +159,7 @@ pub fn peer_message_seeds() -> Vec<Seed> {
         let name = match bytes[0] {
             0 => NAMES[usize::from(bytes[1])],
             2 => "has_log",
-            _ => "joined",
+            _ => "elapsed",
         };
         said.entry(name).or_insert_with(|| [&[from as u8, to as u8][..], &bytes].concat());
     }
@@ -139,14 +170,14 @@ pub fn peer_message_seeds() -> Vec<Seed> {
 fn a_conversation() -> Vec<(u32, u32, PeerMessage)> {
     let compaction = Compaction { log_bytes: 200, kept_entries: 0 };
     let node = |id: u32| {
-        let settings = NodeConfig { id, space: space(), spread: false, compaction, unix_ms: 0 };
+        let settings = NodeConfig { id, space: space(), listed: listed(), spread: false, compaction, unix_ms: 0 };
         let mut random = fastrand::Rng::with_seed(id.into());
-        Node::new(settings, Recovered::default(), Box::new(move || random.u128(..))).expect("a node")
+        Node::new(settings, empty_disk(), Box::new(move || random.u128(..))).expect("a node")
     };
     let mut nodes: Vec<Node> = (0..3).map(node).collect();
     let (mut said, mut on_the_way) = (Vec::new(), Vec::new());
     for (from, to) in (0..3).flat_map(|from| (0..3).map(move |to| (from, to))).filter(|(from, to)| from != to) {
-        nodes[from as usize].connected(RaftPeer::first(to));
+        nodes[from as usize].connected(&listed()[to as usize].address, peer(to));
     }
     for round in 0..200u64 {
         for node in &mut nodes {
@@ -168,7 +199,7 @@ fn a_conversation() -> Vec<(u32, u32, PeerMessage)> {
             // One server is disconnected for some time, and then needs a Raft snapshot.
             let is_away = (30..100).contains(&round) && (from == 2 || to == 2);
             if !is_away {
-                nodes[to as usize].receive(RaftPeer::first(from), message.clone()).expect("its own bytes");
+                nodes[to as usize].receive(peer(from), message.clone()).expect("its own bytes");
             }
             said.push((from, to, message));
         }
@@ -179,8 +210,8 @@ fn a_conversation() -> Vec<(u32, u32, PeerMessage)> {
 /// Log entries. After each one, the invariants hold, and the state can be encoded and decoded.
 pub fn metadata_entries(data: &[u8]) {
     let Ok(entries) = decode::<Vec<Entry>>(data) else { return };
-    let mut state = MetadataState::new(space());
-    for (index, entry) in (1..).zip(entries.into_iter().take(40)) {
+    let mut state = first_state();
+    for (index, entry) in (2..).zip(entries.into_iter().take(40)) {
         state.apply(index, entry);
         state.assert_invariants();
     }
@@ -228,7 +259,7 @@ pub fn metadata_wal_seeds() -> Vec<Seed> {
     let hard_state = Some(HardState { term: 3, vote: 1, commit: 1 });
     let batches = [
         PersistBatch { entries: vec![entry(1), entry(2)], hard_state, ..PersistBatch::default() },
-        PersistBatch { joined: true, address_version: Some(2), ..PersistBatch::default() },
+        PersistBatch { disk: Some(empty_disk().disk), ..PersistBatch::default() },
         PersistBatch { entries: vec![entry(2)], ..PersistBatch::default() },
     ];
     let bytes =
@@ -270,9 +301,9 @@ fn id(number: u128) -> Uuid {
 
 /// A state with one item of each kind.
 pub(crate) fn a_state() -> MetadataState {
-    let mut state = MetadataState::new(space());
+    let mut state = first_state();
     let entries = a_story().into_iter().map(|(_, entry)| entry);
-    for (index, entry) in (1..).zip(entries.take(11)) {
+    for (index, entry) in (2..).zip(entries.take(11)) {
         state.apply(index, entry);
     }
     state
@@ -302,6 +333,7 @@ fn a_story() -> Vec<(&'static str, Entry)> {
         ready_at: 0,
         extents: Vec::new(),
     };
+    let added = ServerLocation::at("10.0.0.10:7001");
     // The first two entries open sessions 1 and 2. Entry 4 grants the lease, and entry 5 makes an allocation without
     // one.
     let story = [
@@ -337,25 +369,16 @@ fn a_story() -> Vec<(&'static str, Entry)> {
             Command::ReplaceAllocations { part: 0, last: false, above: 0, allocations: vec![allocation] },
         ),
         ("reset_ends", 2, Command::ReplaceAllocations { part: 1, last: true, above: 1000, allocations: Vec::new() }),
-        (
-            "join",
-            0,
-            Command::Join { server: 1, memory: id(77), address_version: 0, address: "one:7001".into(), epoch: 0 },
-        ),
+        ("join", 0, Command::Join { server: 1, memory: id(77), disk: 1, epoch: 0 }),
         ("report_memory", 0, Command::ReportMemory { server: 1, memory: id(80), replaces: false }),
         ("open_again", 0, Command::OpenSession { token: id(10), ttl_ms: 60_000 }),
-        ("move", 31, Command::Move { server: 1, address: Some("10.0.0.9:7001".into()) }),
-        (
-            "join_moved",
-            0,
-            Command::Join { server: 1, memory: id(78), address_version: 1, address: "10.0.0.9:7001".into(), epoch: 0 },
-        ),
-        ("add_server", 31, Command::AddServer { server: 3, address: "10.0.0.10:7001".into(), replicas: 3, epoch: 2 }),
-        (
-            "join_added",
-            0,
-            Command::Join { server: 3, memory: id(79), address_version: 0, address: "10.0.0.10:7001".into(), epoch: 0 },
-        ),
+        ("move", 31, Command::Move { server: 1, location: Some(ServerLocation::at("10.0.0.9:7001")) }),
+        ("admit_target", 0, Command::AdmitDisk { server: 1, address: "10.0.0.9:7001".into(), disk: 2 }),
+        ("join_moved", 0, Command::Join { server: 1, memory: id(78), disk: 2, epoch: 0 }),
+        ("add_server", 31, Command::AddServer { server: 3, location: added.clone(), replicas: 3, epoch: 2 }),
+        ("admit_added", 0, Command::AdmitDisk { server: 3, address: added.address.clone(), disk: 1 }),
+        ("describe", 0, Command::Describe { server: 3, disk: 1, location: added, versions: VersionRange::OWN }),
+        ("join_added", 0, Command::Join { server: 3, memory: id(79), disk: 1, epoch: 0 }),
         (
             "copies_received",
             0,

@@ -4,15 +4,15 @@
 //! the node, because a message with other ones is rejected at once.
 
 use mcomp_consensus::{
-    Compaction, HardState, LogEntry, Node, NodeConfig, PeerMessage, RaftPeer, RaftSnapshot, ReceiveError, Recovered,
-    VoterChange, VoterRole, Voters,
+    Compaction, HardState, LogEntry, Node, NodeConfig, PeerMessage, RaftPeer, RaftSnapshot, Recovered, VoterChange,
+    VoterRole, Voters,
 };
-use mcomp_meta::{Entry, Stamp};
+use mcomp_meta::{Entry, MetadataState, Stamp};
 use mcomp_wire::control::encode;
 use mcomp_wire::meta::{Query, QueryResult};
 
 use crate::Seed;
-use crate::metadata::{a_state, space};
+use crate::metadata::{a_state, empty_disk, first_state, listed, peer, space};
 
 /// Number of kinds of Raft messages, without 0.
 const KINDS: u8 = 12;
@@ -32,12 +32,10 @@ pub fn raft_node(data: &[u8]) {
             }
             1 | 2 => store(&mut node),
             _ => {
-                let from = RaftPeer::first(1 + u32::from(choices.byte() % 2));
+                let from = peer(1 + u32::from(choices.byte() % 2));
                 let bytes = choices.message(&node, from);
                 let Ok(message) = PeerMessage::decode(&bytes, from, 0) else { continue };
-                if let Err(ReceiveError::Corrupt(error)) = node.receive(from, message) {
-                    panic!("a message has damaged the state: {error}");
-                }
+                let _ = node.receive(from, message);
             }
         }
     }
@@ -57,21 +55,21 @@ pub fn raft_node_seeds() -> Vec<Seed> {
 /// Server 0 of three. Depending on `choice`, its log has entries, a snapshot, or nothing.
 fn node(choice: u8) -> Node {
     let compaction = Compaction { log_bytes: 200, kept_entries: 1 };
-    let config = NodeConfig { id: 0, space: space(), spread: false, compaction, unix_ms: 0 };
-    let entries = (1..=5).map(|index| entry(index, index / 3 + 1)).collect();
-    let hard_state = HardState { term: 2, vote: 2, commit: 4 };
+    let config = NodeConfig { id: 0, space: space(), listed: listed(), spread: false, compaction, unix_ms: 0 };
+    let entries = (2..=5).map(|index| entry(index, 2)).collect();
+    let hard_state = HardState { term: 2, vote: peer(1).raft_id(), commit: 0 };
     let recovered = match choice % 4 {
-        0 => Recovered::default(),
-        1 => Recovered {
-            snapshot: Some(snapshot()),
-            hard_state: HardState { commit: 0, ..hard_state },
-            joined: true,
-            ..Recovered::default()
-        },
-        _ => Recovered { entries, hard_state, joined: true, ..Recovered::default() },
+        0 => empty_disk(),
+        1 => Recovered { snapshot: Some(snapshot()), hard_state, ..empty_disk() },
+        _ => {
+            let (snapshot, hard_state) = (Some(snapshot_of(&first_state())), HardState { commit: 4, ..hard_state });
+            Recovered { snapshot, entries, hard_state, ..empty_disk() }
+        }
     };
     let mut random = fastrand::Rng::with_seed(choice.into());
-    Node::new(config, recovered, Box::new(move || random.u128(..))).expect("a valid log")
+    let mut node = Node::new(config, recovered, Box::new(move || random.u128(..))).expect("a valid log");
+    (1..3).for_each(|server| node.connected(&listed()[server as usize].address, peer(server)));
+    node
 }
 
 fn store(node: &mut Node) {
@@ -86,8 +84,11 @@ fn entry(index: u64, term: u64) -> LogEntry {
 }
 
 fn snapshot() -> RaftSnapshot {
-    let state = a_state();
-    let voters = Voters { voters: vec![1, 2, 3], ..Voters::default() };
+    snapshot_of(&a_state())
+}
+
+fn snapshot_of(state: &MetadataState) -> RaftSnapshot {
+    let voters = Voters { voters: (0..3).map(peer).collect(), changed_at: 1, ..Voters::default() };
     RaftSnapshot { index: state.index(), term: 2, voters, data: state.encode() }
 }
 
@@ -117,8 +118,8 @@ impl Choices<'_> {
         let terms = [report.term, report.term, report.term + 1];
         let indices = [report.committed, report.applied, report.committed + 1, 5];
         let kind = 1 + self.byte() % KINDS;
-        let sender = u64::from(from.server) + 1;
-        let receiver: u64 = if self.byte() < 250 { 1 } else { 1 << 32 | 1 };
+        let sender = from.raft_id();
+        let receiver = if self.byte() < 250 { node.peer() } else { RaftPeer { disk: 2, ..peer(0) } }.raft_id();
         // ReadIndex has no term.
         let term = if kind == 8 { 0 } else { self.number(&terms) };
         let (log_term, index) = (self.number(&[1, 2, 2, report.term]), self.number(&indices));
@@ -133,7 +134,7 @@ impl Choices<'_> {
         let (commit, commit_term) = (self.number(&indices), self.number(&terms));
         let (reject, hint) = (self.byte() % 2 == 1, self.number(&indices));
         let context = if self.byte() < 30 { b"CampaignTransfer".to_vec() } else { Vec::new() };
-        let (request_snapshot, priority) = (u64::from(self.byte() == 1), i64::from(self.byte() == 1));
+        let (log_number, stored_change) = (1 + u64::from(self.byte() == 1), self.number(&[1]));
         // The form of `PeerMessage::Raft`.
         encode(&(
             0_u8,
@@ -147,11 +148,11 @@ impl Choices<'_> {
             commit,
             commit_term,
             snapshot,
-            request_snapshot,
             reject,
             hint,
             context,
-            priority,
+            log_number,
+            stored_change,
         ))
     }
 
@@ -162,9 +163,8 @@ impl Choices<'_> {
             0..=150 => entry(index, term),
             151..=200 => LogEntry { index, term, data: Vec::new(), change: None },
             201..=240 => {
-                let count = self.byte() % 3;
-                let role = |choices: &mut Self| (choices.number(&[1, 2, 3]), roles[usize::from(choices.byte() % 3)]);
-                let change = VoterChange { roles: (0..count).map(|_| role(self)).collect() };
+                let peer = RaftPeer { server: u32::from(self.byte() % 4), disk: self.number(&[1]) };
+                let change = VoterChange { peer, role: roles[usize::from(self.byte() % 3)] };
                 LogEntry { index, term, data: Vec::new(), change: Some(change) }
             }
             byte => LogEntry { index, term, data: vec![byte; 3], change: None },

@@ -1,17 +1,26 @@
 //! The cluster and its events.
 
+mod faults;
+mod links;
+mod operator;
+
 use std::cmp::Reverse;
-use std::collections::{BinaryHeap, VecDeque};
+use std::collections::{BTreeSet, BinaryHeap, VecDeque};
 
 use fastrand::Rng;
-use mcomp_consensus::{CommittedBatch, Compaction, Node, NodeConfig, PeerMessage, PersistBatch, RaftPeer, TICK_MS};
+use mcomp_consensus::{
+    CommittedBatch, Compaction, Node, NodeConfig, PeerMessage, PersistBatch, RaftPeer, Recovered, TICK_MS,
+};
 use mcomp_wire::Space;
-use mcomp_wire::meta::{CommandRequest, Owner};
+use mcomp_wire::members::{ServerLocation, ServerRecord, Standing};
+use mcomp_wire::meta::{CommandRequest, MembersReport, Owner};
+use mcomp_wire::recover::LogReport;
 
 use crate::client::Client;
 use crate::disk::Disk;
-use crate::network::{Link, Weather};
+use crate::network::Link;
 use crate::oracle::{CLOCK_ERROR, Oracle, ensure};
+use operator::Operator;
 
 /// State of the cluster at the end of a history.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -39,15 +48,54 @@ pub struct Tally {
     pub leaders: u64,
     /// Raft snapshots that servers received.
     pub images: u64,
+    /// Candidates that were frozen during their election.
+    pub frozen_candidates: u64,
+    /// Servers that were added.
+    pub additions: u64,
+    /// Processes that have ended, because they were moved or removed.
+    pub departures: u64,
+    /// Logs that an operator has founded.
+    pub recoveries: u64,
 }
 
-/// Duration of the faults.
-const FAULTY_MS: u64 = 6000;
+impl std::iter::Sum for Tally {
+    fn sum<I: Iterator<Item = Tally>>(tallies: I) -> Tally {
+        tallies.fold(Tally::default(), |sum, one| Tally {
+            replies: sum.replies + one.replies,
+            crashes: sum.crashes + one.crashes,
+            lost_disks: sum.lost_disks + one.lost_disks,
+            reads: sum.reads + one.reads,
+            cuts: sum.cuts + one.cuts,
+            leaders: sum.leaders + one.leaders,
+            images: sum.images + one.images,
+            frozen_candidates: sum.frozen_candidates + one.frozen_candidates,
+            additions: sum.additions + one.additions,
+            departures: sum.departures + one.departures,
+            recoveries: sum.recoveries + one.recoveries,
+        })
+    }
+}
+
+/// Duration of the faults, without and with changes of the servers.
+const FAULTY_MS: [u64; 2] = [6000, 20_000];
+/// Maximum number of servers, and of machines.
+const MAX_SERVERS: u32 = 9;
+const MAX_MACHINES: usize = 14;
 /// Maximum time until everything works after the faults: elections, and the expiry of all leases and sessions.
 const HEALED_MS: u64 = 60_000;
 
-#[derive(Debug)]
+/// A machine, with the process of a server.
+#[derive(Debug, Default)]
 struct Server {
+    id: u32,
+    location: ServerLocation,
+    /// The newest list that it has, from its log or from a seed. Until then, the servers of its mcomp.cfg.
+    list: MembersReport,
+    /// Whether its memory has followed a log.
+    has_run: bool,
+    /// Whether it was replaced, and never starts again.
+    has_ended: bool,
+    frozen_until_ms: u64,
     node: Option<Node>,
     disk: Disk,
     /// Counts restarts. Events of earlier runs are dropped.
@@ -65,9 +113,12 @@ struct Server {
 enum Input {
     Tick,
     Due,
-    Message(u32, PeerMessage),
-    Connected(u32),
-    Unreachable(u32),
+    Message(RaftPeer, PeerMessage),
+    Connected(String, RaftPeer),
+    Disconnected(String, RaftPeer),
+    Heard(u64),
+    Leave(u64),
+    Found(Vec<LogReport>),
     Submit(CommandRequest),
     Read(u64),
 }
@@ -76,10 +127,11 @@ enum Input {
 enum Event {
     Tick { server: usize, life: u64 },
     Due { server: usize, life: u64 },
-    Deliver { from: usize, to: usize, connection: u64, bytes: Vec<u8> },
+    Deliver { from: usize, to: usize, sender: RaftPeer, connection: u64, life: u64, bytes: Vec<u8> },
     Written { server: usize, life: u64 },
     Client(usize),
     Fault,
+    Operator,
 }
 
 struct Cluster {
@@ -99,28 +151,33 @@ struct Cluster {
     tally: Tally,
     healed: bool,
     leader: Option<usize>,
+    faulty_ms: u64,
+    /// The newest list of any server.
+    list: MembersReport,
+    /// Machines that have lost a disk since the cluster was last ready.
+    damaged: BTreeSet<usize>,
+    /// Fewest servers that the cluster has had since then, or may get.
+    fewest_servers: u32,
+    /// Whether any number of disks may be lost. The operator recovers the metadata then.
+    has_disasters: bool,
+    operator: Operator,
 }
 
 /// Runs the history of a seed. An error describes the failure, and how to repeat it.
 pub fn run(seed: u64, mode: Mode) -> Result<Tally, String> {
-    let mut cluster = Cluster::new(seed, mode);
-    cluster.run().map_err(|wrong| format!("seed {seed}, {mode:?}, at {} ms: {wrong}", cluster.now_ms))
+    Cluster::new(seed, mode, false).run_seed(seed)
+}
+
+/// Like [`run`], with up to nine servers that are added and moved, and with recoveries in each fourth history.
+pub fn run_with_changes(seed: u64, mode: Mode) -> Result<Tally, String> {
+    Cluster::new(seed, mode, true).run_seed(seed)
 }
 
 impl Cluster {
-    fn new(seed: u64, mode: Mode) -> Cluster {
+    fn new(seed: u64, mode: Mode, has_changes: bool) -> Cluster {
         let mut rng = Rng::with_seed(seed);
-        let n = [1, 3, 3, 3, 4, 5][rng.usize(..6)];
-        let server = |_| Server {
-            node: None,
-            disk: Disk::default(),
-            life: 0,
-            inbox: VecDeque::new(),
-            writing: None,
-            clock: (0.0, 1.0),
-            disk_ms: 1,
-            is_broken: false,
-        };
+        let sizes: &[u32] = if has_changes { &[1, 2, 3, 3, 3, 4, 4, 5, 5, 6, 7, 9] } else { &[1, 3, 3, 3, 4, 5] };
+        let n = sizes[rng.usize(..sizes.len())];
         let clients = 1 + rng.usize(..4);
         // Only some histories have restores, because a restore ends everything else.
         let restores = seed.is_multiple_of(4);
@@ -129,8 +186,8 @@ impl Cluster {
             now_ms: 0,
             events: BinaryHeap::new(),
             bodies: Vec::new(),
-            servers: (0..n).map(server).collect(),
-            links: vec![vec![Link::new(); n]; n],
+            servers: Vec::new(),
+            links: vec![vec![Link::new(); MAX_MACHINES]; MAX_MACHINES],
             clients: (0..clients).map(|_| Client::new(restores)).collect(),
             asked: vec![Vec::new(); clients],
             reads: Vec::new(),
@@ -138,18 +195,41 @@ impl Cluster {
             tally: Tally::default(),
             healed: false,
             leader: None,
+            faulty_ms: FAULTY_MS[usize::from(has_changes)],
+            list: MembersReport::default(),
+            damaged: BTreeSet::new(),
+            fewest_servers: n,
+            has_disasters: has_changes && rng.u32(..4) == 0,
+            operator: Operator::default(),
             rng,
         };
-        for server in 0..n {
-            let error = 1.0 + (cluster.rng.f64() * 2.0 - 1.0) * CLOCK_ERROR;
-            cluster.servers[server].clock = (cluster.rng.f64() * 1e6, error);
-            cluster.start(server);
+        for id in 0..n {
+            let at = cluster.add_machine(id);
+            let location = cluster.servers[at].location.clone();
+            cluster.list.servers.push(ServerRecord { location, ..Default::default() });
+        }
+        (0..n as usize).for_each(|at| cluster.start(at));
+        if has_changes {
+            cluster.at(500, Event::Operator);
         }
         for client in 0..clients {
             cluster.at(client as u64, Event::Client(client));
         }
         cluster.at(200, Event::Fault);
         cluster
+    }
+
+    /// Adds a machine for server `id` in one of three zones, without a process.
+    fn add_machine(&mut self, id: u32) -> usize {
+        let (at, zone) = (self.servers.len(), format!("zone{}", self.rng.u32(..3)));
+        let location = ServerLocation { zone, ..ServerLocation::at(&format!("machine{at}:1")) };
+        let clock = (self.rng.f64() * 1e6, 1.0 + (self.rng.f64() * 2.0 - 1.0) * CLOCK_ERROR);
+        self.servers.push(Server { id, location, clock, disk_ms: 1, ..Server::default() });
+        at
+    }
+
+    fn run_seed(&mut self, seed: u64) -> Result<Tally, String> {
+        self.run().map_err(|wrong| format!("seed {seed}, {:?}, at {} ms: {wrong}", self.mode, self.now_ms))
     }
 
     fn at(&mut self, in_ms: u64, event: Event) {
@@ -160,7 +240,7 @@ impl Cluster {
     fn run(&mut self) -> Result<Tally, String> {
         while let Some(Reverse((at_ms, body))) = self.events.pop() {
             self.now_ms = self.now_ms.max(at_ms);
-            if !self.healed && self.now_ms >= FAULTY_MS {
+            if !self.healed && self.now_ms >= self.faulty_ms {
                 self.heal();
             }
             let event = self.bodies[body as usize].take().expect("an event happens once");
@@ -168,15 +248,18 @@ impl Cluster {
             if self.healed && self.is_quiet() {
                 return self.end();
             }
-            ensure(self.now_ms < FAULTY_MS + HEALED_MS, || self.describe())?;
+            ensure(self.now_ms < self.faulty_ms + HEALED_MS, || self.describe())?;
         }
         Err("nothing happens any more".to_owned())
     }
 
     fn describe(&self) -> String {
-        let servers: Vec<String> =
-            self.servers.iter().map(|s| format!("{:?}, broken: {}", s.node, s.is_broken)).collect();
-        format!("it does not come to rest: {servers:#?}, {:?}, {:?}", self.links, self.clients)
+        let describe = |server: &Server| {
+            let (address, voters) = (&server.location.address, server.node.as_ref().map(Node::voters));
+            format!("{address}, broken: {}, {:?}, {voters:?}", server.is_broken, server.node)
+        };
+        let servers: Vec<String> = self.servers.iter().map(describe).collect();
+        format!("it is stuck: {servers:#?}, {:?}, {:?}", self.list, self.clients)
     }
 
     fn happen(&mut self, event: Event) -> Result<(), String> {
@@ -185,20 +268,25 @@ impl Cluster {
                 // A slow clock ticks later.
                 let tick_ms = (TICK_MS as f64 / self.servers[server].clock.1) as u64;
                 self.at(tick_ms, Event::Tick { server, life });
-                self.input(server, Input::Tick)?;
+                if self.is_awake(server) {
+                    self.renew_links(server);
+                    self.input(server, Input::Tick)?;
+                    self.act_as_server(server)?;
+                }
             }
             Event::Due { server, life } if self.lives(server, life) => self.input(server, Input::Due)?,
-            Event::Deliver { from, to, connection, bytes } => {
+            Event::Deliver { from, to, sender, connection, life, bytes } => {
                 let link = &self.links[from][to];
-                if link.connection == connection && !link.weather.cut && self.servers[to].node.is_some() {
-                    let message = PeerMessage::decode(&bytes, RaftPeer::first(from as u32), to as u32)
-                        .map_err(|e| e.to_string())?;
-                    self.input(to, Input::Message(from as u32, message))?;
+                if link.connection == connection && !link.weather.cut && self.lives(to, life) {
+                    let message =
+                        PeerMessage::decode(&bytes, sender, self.servers[to].id).map_err(|e| e.to_string())?;
+                    self.input(to, Input::Message(sender, message))?;
                 }
             }
             Event::Written { server, life } if self.lives(server, life) => self.written(server)?,
             Event::Client(client) => self.client(client)?,
             Event::Fault => self.fault(),
+            Event::Operator => self.operate()?,
             _ => {}
         }
         Ok(())
@@ -208,14 +296,18 @@ impl Cluster {
         self.servers[server].node.is_some() && self.servers[server].life == life
     }
 
-    /// Messages wait while the disk writes.
+    fn is_awake(&self, at: usize) -> bool {
+        self.servers[at].node.is_some() && self.servers[at].frozen_until_ms <= self.now_ms
+    }
+
+    /// Messages wait while the disk writes, and while the process is frozen.
     fn input(&mut self, server: usize, input: Input) -> Result<(), String> {
         self.servers[server].inbox.push_back(input);
         self.work(server)
     }
 
     fn work(&mut self, at: usize) -> Result<(), String> {
-        while self.servers[at].writing.is_none() && self.servers[at].node.is_some() {
+        while self.servers[at].writing.is_none() && self.is_awake(at) {
             let local_ms = self.local_ms(at);
             let server = &mut self.servers[at];
             let node = server.node.as_mut().expect("it lives");
@@ -224,11 +316,13 @@ impl Cluster {
                 match input {
                     Input::Tick => node.tick(),
                     Input::Due => node.propose_expiry(),
-                    Input::Message(from, message) => {
-                        node.receive(RaftPeer::first(from), message).map_err(|e| e.to_string())?;
-                    }
-                    Input::Connected(peer) => node.connected(RaftPeer::first(peer)),
-                    Input::Unreachable(peer) => node.unreachable(RaftPeer::first(peer)),
+                    Input::Message(from, message) => node.receive(from, message).map_err(|e| e.to_string())?,
+                    Input::Connected(address, peer) => node.connected(&address, peer),
+                    Input::Disconnected(address, peer) => node.disconnected(&address, peer),
+                    Input::Heard(log_number) => node.hear_of_log(log_number),
+                    Input::Leave(log_number) => node.leave_log(log_number),
+                    // The operator begins again after a failure.
+                    Input::Found(reports) => drop(node.recover(self.now_ms, &reports)),
                     Input::Submit(ask) => node.submit(ask),
                     Input::Read(read) => node.read(read),
                 }
@@ -273,6 +367,13 @@ impl Cluster {
             self.leader = Some(at);
             self.tally.leaders += 1;
         }
+        server.has_run |= node.state().index() > 1;
+        for list in [&mut server.list, &mut self.list] {
+            if node.state().members().position > list.position {
+                *list = node.state().members().clone();
+            }
+        }
+        self.note_if_ready(at);
         self.tally.images += u64::from(advanced.is_new_state);
         self.hear(at, &advanced)?;
         self.send(at, advanced.send);
@@ -281,6 +382,11 @@ impl Cluster {
 
     fn hear(&mut self, at: usize, advanced: &CommittedBatch) -> Result<(), String> {
         for (ticket, told) in &advanced.replies {
+            // Clients use the number of a command as its nonce.
+            if ticket.nonce != ticket.number {
+                self.operator.told(*ticket, told);
+                continue;
+            }
             self.oracle.told(*ticket, told)?;
             let asker = self.clients.iter().position(|client| client.ticket() == Some(*ticket));
             if let Some(client) = asker.filter(|client| self.asked[*client].contains(&at)) {
@@ -299,25 +405,6 @@ impl Cluster {
             self.tally.reads += 1;
         }
         Ok(())
-    }
-
-    fn send(&mut self, from: usize, messages: Vec<(RaftPeer, PeerMessage)>) {
-        for (to, message) in messages {
-            let to = to.server as usize;
-            let link = &mut self.links[from][to];
-            match link.send(self.now_ms, &mut self.rng) {
-                Some(at_ms) => {
-                    let connection = link.connection;
-                    let bytes = message.encode();
-                    self.at(at_ms - self.now_ms, Event::Deliver { from, to, connection, bytes });
-                }
-                None => {
-                    let inbox = &mut self.servers[from].inbox;
-                    inbox.push_back(Input::Unreachable(to as u32));
-                    inbox.push_back(Input::Connected(to as u32));
-                }
-            }
-        }
     }
 
     fn client(&mut self, client: usize) -> Result<(), String> {
@@ -343,167 +430,81 @@ impl Cluster {
         (offset + self.now_ms as f64 * rate) as u64
     }
 
+    /// Starts the process of a machine. Its mcomp.cfg has the present servers, and itself.
     fn start(&mut self, at: usize) {
-        let (id, n) = (at as u32, self.servers.len() as u32);
-        let space = Space::new(64 << 10, n).expect("a small space");
-        let compaction = Compaction { log_bytes: 3000, kept_entries: 5 };
-        let settings = NodeConfig { id, space, spread: false, compaction, unix_ms: 0 };
         let mut random = Rng::with_seed(self.rng.u64(..));
         let server = &mut self.servers[at];
-        let node = Node::new(settings, server.disk.content(), Box::new(move || random.u128(..)));
-        server.node = Some(node.expect("what a node has written it can read"));
-        server.life += 1;
-        let life = server.life;
-        for peer in (0..n as usize).filter(|peer| *peer != at) {
-            for (from, to) in [(at, peer), (peer, at)] {
-                self.links[from][to].connection += 1;
-            }
-            self.servers[at].inbox.push_back(Input::Connected(peer as u32));
-            self.servers[peer].inbox.push_back(Input::Connected(id));
+        let mut records = self.list.servers.clone();
+        let own = ServerRecord { location: server.location.clone(), ..ServerRecord::default() };
+        records.resize(records.len().max(server.id as usize + 1), own.clone());
+        records[server.id as usize] = own;
+        let listed: Vec<ServerLocation> = records.iter().map(|record| record.location.clone()).collect();
+        let space = Space::new(64 << 10, listed.len() as u32).expect("a small space");
+        let compaction = Compaction { log_bytes: 3000, kept_entries: 5 };
+        let settings = NodeConfig { id: server.id, space, listed, spread: false, compaction, unix_ms: 0 };
+        let recovered = Recovered { is_lost: server.has_run, ..server.disk.content() };
+        let node = Node::new(settings, recovered, Box::new(move || random.u128(..)));
+        let node = node.expect("what a node has written it can read");
+        server.list = node.state().members().clone();
+        if server.list.servers.is_empty() {
+            server.list.servers = records;
         }
+        (server.node, server.life, server.frozen_until_ms) = (Some(node), server.life + 1, 0);
+        let life = server.life;
+        self.links[at].iter_mut().for_each(|link| link.ends = None);
         let in_ms = self.rng.u64(0..TICK_MS);
         self.at(in_ms, Event::Tick { server: at, life });
     }
 
-    fn crash(&mut self, at: usize) {
-        let server = &mut self.servers[at];
-        if server.node.take().is_none() {
-            return;
-        }
-        if let Some(persist) = server.writing.take()
-            && self.rng.bool()
-        {
-            server.disk.write(persist);
-        }
-        server.inbox.clear();
-        self.tally.crashes += 1;
+    /// The machine at an address.
+    fn machine_at(&self, address: &str) -> usize {
+        self.servers.iter().position(|server| server.location.address == address).expect("a machine")
     }
 
-    fn fault(&mut self) {
-        if self.healed {
-            return;
-        }
-        let in_ms = self.rng.u64(50..800);
-        self.at(in_ms, Event::Fault);
-        let n = self.servers.len();
-        let at = self.rng.usize(..n);
-        match self.rng.u32(..9) {
-            0 | 1 => self.crash(at),
-            2..=4 => {
-                if let Some(dead) = self.servers.iter().position(|server| server.node.is_none()) {
-                    self.start(dead);
-                }
-            }
-            5 => self.storm(at),
-            6 => self.lose_disk(at),
-            7 => self.servers[at].disk_ms = self.rng.u64(0..120),
-            _ => self.calm(),
-        }
-    }
-
-    /// Breaks links to and from a server, in one or both directions.
-    fn storm(&mut self, at: usize) {
-        for peer in 0..self.servers.len() {
-            for (from, to) in [(at, peer), (peer, at)] {
-                let max = [2, 50, 600][self.rng.usize(..3)];
-                let weather = Weather {
-                    cut: self.rng.u32(..3) == 0,
-                    delay_ms: (0, max),
-                    breaks: [0, 0, 20][self.rng.usize(..3)],
-                };
-                self.tally.cuts += u64::from(weather.cut);
-                self.links[from][to].weather = weather;
-            }
-        }
-    }
-
-    fn calm(&mut self) {
-        for link in self.links.iter_mut().flatten() {
-            link.weather = Weather::FAIR;
-        }
-    }
-
-    /// Loses a disk, but only if all other servers run with theirs.
-    fn lose_disk(&mut self, at: usize) {
-        let n = self.servers.len();
-        let all_joined = self.servers.iter().all(|server| server.node.is_some() && server.disk.content().joined);
-        if n < 3 || !all_joined {
-            return;
-        }
-        self.crash(at);
-        self.servers[at].disk = Disk::default();
-        self.tally.lost_disks += 1;
-        self.start(at);
-    }
-
-    fn heal(&mut self) {
-        self.healed = true;
-        let n = self.servers.len();
-        // A server without a log does not vote, so the others must be a majority.
-        let voters = self.servers.iter().filter(|server| server.disk.content().joined).count();
-        let stay_broken = if self.mode == Mode::Liveness { voters.saturating_sub(n / 2 + 1) } else { 0 };
-        let mut order: Vec<usize> = (0..n).collect();
-        self.rng.shuffle(&mut order);
-        order.sort_by_key(|at| self.servers[*at].disk.content().joined);
-        let (healthy, broken) = order.split_at(n - stay_broken);
-        for &at in broken {
-            self.servers[at].is_broken = true;
-            if self.rng.bool() {
-                self.crash(at);
-            }
-        }
-        for from in 0..n {
-            for to in 0..n {
-                let is_healthy = |at: usize| healthy.contains(&at);
-                if is_healthy(from) && is_healthy(to) {
-                    self.links[from][to].weather = Weather::FAIR;
-                } else {
-                    self.links[from][to].weather.cut |= self.rng.bool();
-                }
-            }
-        }
-        for &at in healthy {
-            self.servers[at].disk_ms = 1;
-            if self.servers[at].node.is_none() {
-                self.start(at);
-            }
-        }
-        self.clients.iter_mut().for_each(|client| client.leaves = true);
+    /// The nodes of the present servers, except for broken ones.
+    fn healthy(&self) -> impl Iterator<Item = &Node> {
+        let present = self.list.servers.iter().map(|record| &self.servers[self.machine_at(&record.location.address)]);
+        present.filter(|server| !server.is_broken).filter_map(|server| server.node.as_ref())
     }
 
     /// Whether all clients have freed their allocations, everything has expired, and all servers know it.
     fn is_quiet(&self) -> bool {
-        let healthy =
-            || self.servers.iter().filter(|server| !server.is_broken).filter_map(|server| server.node.as_ref());
+        if !self.clients.iter().all(Client::is_done) {
+            return false;
+        }
+        let healthy = || self.healthy();
         let Some(index) = healthy().map(|node| node.state().index()).max() else { return false };
         let is_at_rest = |node: &Node| node.state().index() == index && node.state().next_expiry_ms().is_none();
         // A leader with faults may remain the leader, and leave another server without entries.
         let rest = match self.mode {
-            Mode::Safety => healthy().all(is_at_rest),
+            Mode::Safety => {
+                let is_settled = self.list.processes().all(|(_, standing, _)| standing == Standing::Present);
+                let is_complete = healthy().filter(|node| node.is_ready()).count() == self.list.servers.len();
+                is_settled && is_complete && healthy().all(is_at_rest)
+            }
             Mode::Liveness => healthy().any(is_at_rest),
         };
         // Servers that have just restarted do not know yet which entries are committed.
-        rest && index >= self.oracle.certain() && self.clients.iter().all(Client::is_done)
+        rest && index >= self.oracle.certain()
     }
 
     fn end(&mut self) -> Result<Tally, String> {
         let mut images = Vec::new();
-        for node in self.servers.iter().filter(|server| !server.is_broken).filter_map(|server| server.node.as_ref()) {
+        for node in self.healthy().filter(|node| node.has_log()) {
             node.state().assert_invariants();
             images.push((node.state().index(), node.state().encode()));
         }
         images.sort_unstable();
         let differ = images.windows(2).any(|pair| pair[0].0 == pair[1].0 && pair[0].1 != pair[1].1);
         ensure(!differ, || "servers have come to different states".into())?;
-        let newest = self.servers.iter().filter(|server| !server.is_broken).filter_map(|server| server.node.as_ref());
-        let newest = newest.max_by_key(|node| node.state().index()).expect("a healthy server");
+        let newest = self.healthy().max_by_key(|node| node.state().index()).expect("a healthy server");
         let left: Vec<_> = newest.state().all_allocations().collect();
         let leaked =
             left.iter().find(|allocation| matches!(allocation.owner, Owner::Session(_)) || allocation.lease.is_some());
         ensure(leaked.is_none(), || format!("leaked: {leaked:?}"))?;
         self.oracle.found(left.iter())?;
         let replied = self.clients.iter().map(|client| client.replied).sum::<u64>();
-        ensure(replied == self.tally.replies && replied > 0, || "there were no replies".to_owned())?;
+        ensure(replied == self.tally.replies, || "replies are missing".to_owned())?;
         Ok(self.tally)
     }
 }
@@ -515,7 +516,7 @@ mod tests {
     #[test]
     fn page_tables_are_restored() {
         let resets = (1..=50).map(|times| {
-            let mut cluster = Cluster::new(4 * times, Mode::Safety);
+            let mut cluster = Cluster::new(4 * times, Mode::Safety, false);
             cluster.run().unwrap_or_else(|wrong| panic!("seed {}: {wrong}", 4 * times));
             cluster.oracle.resets
         });

@@ -4,16 +4,18 @@ use mcomp_consensus::{PersistBatch, Recovered};
 
 /// A disk.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Disk {
+pub struct Disk {
     content: Recovered,
 }
 
 impl Disk {
-    pub(crate) fn content(&self) -> Recovered {
+    /// The state that a server finds at its start.
+    pub fn content(&self) -> Recovered {
         self.content.clone()
     }
 
-    pub(crate) fn write(&mut self, persist: PersistBatch) {
+    /// Stores a batch.
+    pub fn write(&mut self, persist: PersistBatch) {
         if let Some(image) = persist.snapshot {
             let covered = persist.forget_up_to.unwrap_or(image.index);
             let is_foreign = persist.forget_up_to.is_none();
@@ -27,7 +29,6 @@ impl Disk {
         if let Some(hard_state) = persist.hard_state {
             self.content.hard_state = hard_state;
         }
-        self.content.joined |= persist.joined;
-        self.content.address_version = persist.address_version.unwrap_or(self.content.address_version);
+        self.content.disk = persist.disk.unwrap_or(self.content.disk);
     }
 }

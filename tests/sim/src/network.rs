@@ -1,6 +1,7 @@
 //! One-way links between servers. Messages of a connection keep their order, and none arrives after its end.
 
 use fastrand::Rng;
+use mcomp_consensus::RaftPeer;
 
 /// Faults of a link.
 #[derive(Clone, Copy, Debug)]
@@ -23,13 +24,17 @@ pub(crate) struct Link {
     pub(crate) weather: Weather,
     /// Number of the connection. Messages of earlier ones are dropped.
     pub(crate) connection: u64,
+    /// Sender and receiver as they were named when the connection was opened; `None` without a connection.
+    pub(crate) ends: Option<(RaftPeer, RaftPeer)>,
+    /// Run of the receiver that has accepted the connection.
+    pub(crate) life: u64,
     /// Arrival of the last message of this connection. Later messages arrive after it.
     last_ms: u64,
 }
 
 impl Link {
     pub(crate) fn new() -> Link {
-        Link { weather: Weather::FAIR, connection: 0, last_ms: 0 }
+        Link { weather: Weather::FAIR, connection: 0, ends: None, life: 0, last_ms: 0 }
     }
 
     /// Returns the arrival time of a message, or `None` if the connection breaks.

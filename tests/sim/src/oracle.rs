@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
-use mcomp_consensus::Node;
+use mcomp_consensus::{Node, RaftPeer};
 use mcomp_meta::{CommandError, CommandKey, MemoryEffect};
 use mcomp_wire::Status;
 use mcomp_wire::meta::{Allocation, CommandReply, CommandResult, Lease, Owner, Query, QueryResult};
@@ -14,8 +14,12 @@ pub(crate) const CLOCK_ERROR: f64 = 0.1;
 /// All replies and states that were observed.
 #[derive(Debug, Default)]
 pub(crate) struct Oracle {
-    /// Digest of the state at each index, which must be the same on all servers.
-    digests: BTreeMap<u64, (u64, u64, u64, u64, u64)>,
+    /// Digest of the state at each index of each log, which must be the same on all servers.
+    digests: BTreeMap<(u64, u64), [u64; 7]>,
+    /// The leader of each term, by the id and the number of its log.
+    leaders: HashMap<(u64, u64, u64), RaftPeer>,
+    /// Whether a recovery has given allocations to the cluster.
+    has_recovered: bool,
     /// Reply to each command.
     told: HashMap<CommandKey, CommandReply>,
     fences: HashSet<u64>,
@@ -35,8 +39,17 @@ impl Oracle {
     pub(crate) fn look_at(&mut self, node: &Node) -> Result<(), String> {
         let state = node.state();
         let QueryResult::Space(space) = state.query(&Query::Space) else { unreachable!("the space was asked for") };
-        let digest = (state.serial(), state.now_ms(), space.requested, space.sessions, space.leases);
-        let known = *self.digests.entry(state.index()).or_insert(digest);
+        let QueryResult::Consensus(report) = node.query(&Query::Consensus) else { unreachable!("as asked") };
+        let (position, own) = (state.members().position, node.peer());
+        if node.leader() == Some(own) {
+            let first = *self.leaders.entry((state.log_id(), position.log_number, report.term)).or_insert(own);
+            ensure(first == own, || format!("{first:?} and {own:?} lead in term {}", report.term))?;
+        }
+        // A founder may lose its disk before the first commit.
+        let log_id = if state.index() > 1 { state.log_id() } else { 0 };
+        let digest =
+            [log_id, position.index, state.serial(), state.now_ms(), space.requested, space.sessions, space.leases];
+        let known = *self.digests.entry((position.log_number, state.index())).or_insert(digest);
         ensure(known == digest, || format!("at {} one server has {known:?}, another {digest:?}", state.index()))
     }
 
@@ -59,12 +72,18 @@ impl Oracle {
         }
         if let Some(allocations) = self.tables.get(&ticket) {
             self.resets += 1;
-            self.restored = (told.index, allocations.clone());
+            self.restored = (told.index.max(self.restored.0), allocations.clone());
             // It ends all leases.
             self.leases.clear();
         }
         self.told.insert(ticket, told.clone());
         Ok(())
+    }
+
+    /// Records a recovery, which ends all leases. The new log begins above `index`.
+    pub(crate) fn recovered(&mut self, index: u64) {
+        (self.has_recovered, self.restored.0) = (true, index);
+        self.leases.clear();
     }
 
     /// Index up to which an up-to-date server must have applied entries.
@@ -87,7 +106,9 @@ impl Oracle {
         let mut wanted: Vec<Part<'_>> = restored.iter().map(|r| (r.addr, r.size, &r.name)).collect();
         found.sort_unstable();
         wanted.sort_unstable();
-        ensure(found == wanted, || format!("restored at {index} was {wanted:?}, and there is {found:?}"))
+        ensure(found == wanted || self.has_recovered, || {
+            format!("restored at {index} was {wanted:?}, and there is {found:?}")
+        })
     }
 
     /// Records a reply to a client.

@@ -9,7 +9,7 @@ use crate::seeds;
 
 #[test]
 fn random_histories_of_a_block_are_linearizable() {
-    let (count, tallies) = seeds::each(|at, first| run(first + at, Duration::from_secs(60)));
+    let (count, tallies) = seeds::each(4_000, |at, first| run(first + at, Duration::from_secs(60)));
     let mut total = Tally::default();
     for tally in tallies {
         total.replies += tally.replies;

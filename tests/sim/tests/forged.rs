@@ -41,7 +41,7 @@ fn a_cache_survives_any_messages() {
 
 /// Runs histories, each of which returns how often it has ended an operation, or made or taken a grant.
 fn survives(history: fn(&mut Rng) -> usize) {
-    let (count, progress) = seeds::each(|at, first| {
+    let (count, progress) = seeds::each(4_000, |at, first| {
         let seed = first + at;
         let ended = catch_unwind(|| history(&mut Rng::with_seed(seed)));
         ended.map_err(|_| format!("a panic; repeat with MCOMP_TEST_SEED={seed}"))

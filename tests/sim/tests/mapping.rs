@@ -86,7 +86,7 @@ fn random_histories_keep_the_memory_coherent() {
     let busy = Scenario { requests: 4, gives: 4, breaks: 2, cuts: 1, ..quiet };
     let outages = Scenario { crashes: 1, stops: 3, silences: 3, ..busy };
     let losses = Scenario { freezes: 1, deaths: 1, verdicts: 2, ..outages };
-    let (count, stores) = seeds::each(|at, first| {
+    let (count, stores) = seeds::each(4_000, |at, first| {
         let seed = first + at;
         walk([busy, outages, losses, losses][seed as usize % 4], seed)
     });

@@ -30,8 +30,8 @@ fn is_found(mutant: Mutant, first: u64) {
 }
 
 #[test]
-fn a_server_that_votes_without_its_log_is_found() {
-    is_found(Mutant::AmnesiacVoter, 1);
+fn a_server_that_returns_under_its_old_id_is_found() {
+    is_found(Mutant::SameId, 1);
 }
 
 #[test]

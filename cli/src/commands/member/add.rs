@@ -43,7 +43,7 @@ fn id_for(report: &MembersReport, address: &HostPort) -> anyhow::Result<(u32, bo
     let at = report.servers.iter().position(|record| record.location.address == address.as_str()).map(|id| id as u32);
     if let Some(id) = at {
         // The server was added before, but the change may not be complete.
-        return match id >= report.first_servers() {
+        return match id >= report.first_servers {
             true => Ok((id, false)),
             false => Err(CliError::usage(format!("{address} is the address of server {id}")).into()),
         };
@@ -99,9 +99,7 @@ fn wait(globals: &Globals, cluster: &Cluster, id: u32) -> anyhow::Result<bool> {
         let has_grown = |status: &ServerStatus| status.is_ready() && status.cluster_size.n > id;
         let is_ready = statuses.iter().all(|status| status.as_ref().is_ok_and(has_grown));
         let states: Vec<String> = statuses.into_iter().map(|status| state(status.ok())).collect();
-        // A server that is not a voter yet does not know the latest metadata.
-        let votes = || cluster.consensus(id).is_ok_and(|report| report.voters.contains(&id));
-        if shape.n > id && is_ready && votes() {
+        if shape.n > id && is_ready {
             return Ok(true);
         }
         let waiting = states.iter().enumerate().find(|(_, state)| *state != ServerStatus::SERVING);

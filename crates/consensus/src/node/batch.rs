@@ -5,12 +5,12 @@ use mcomp_meta::{CommandError, CommandKey, CorruptState, Entry, MemoryEffect, Me
 use mcomp_wire::control;
 use mcomp_wire::meta::CommandReply;
 use raft::StateRole;
-use raft::eraftpb::{self, EntryType, MessageType};
+use raft::eraftpb::{self, EntryType};
 
-use super::{Compaction, Node, ONE_OF_TWO};
+use super::{Compaction, Node};
 use crate::message::{PeerMessage, RaftMessage, entry_of, snapshot_of};
 use crate::persist::{HardState, PersistBatch, RaftSnapshot};
-use crate::voters::{RaftPeer, VoterChange, Voters};
+use crate::voters::{RaftPeer, VoterChange, VoterRole, Voters};
 
 /// The first part of a batch: send `send`, and store `persist`. Then call [`Node::advance`]. Meanwhile,
 /// [`Node::apply_committed`] is possible.
@@ -48,9 +48,12 @@ impl Node {
         let mut raft = self.raw.ready();
         let mut persist = std::mem::take(&mut self.to_persist);
         if !raft.snapshot().is_empty() {
-            persist.snapshot = Some(snapshot_of(raft.snapshot().clone()));
+            persist.snapshot = Some(snapshot_of(raft.snapshot()));
             persist.forget_up_to = None;
+            self.disk.has_left = false;
+            persist.disk = Some(self.disk);
         }
+        self.storing_change = persist.snapshot.as_ref().map(|snapshot| snapshot.voters.changed_at);
         persist.entries = raft.entries().iter().cloned().map(entry_of).collect();
         self.unsaved_hard_state = raft.hs().map(hard_state_of).or(self.unsaved_hard_state.take());
         if raft.must_sync() || !persist.is_empty() {
@@ -85,12 +88,15 @@ impl Node {
         let mut batch = self.apply_committed()?;
         let mut raft = self.current.take().expect("a batch is ready");
         if !raft.snapshot().is_empty() {
-            let snapshot = snapshot_of(raft.snapshot().clone());
+            let snapshot = snapshot_of(raft.snapshot());
             self.state = MetadataState::decode(&snapshot.data, self.config.space)?;
             self.raw.mut_store().install_snapshot(snapshot);
             self.clock.entry_applied(self.state.index(), self.state.now_ms());
-            self.applied_bytes = 0;
+            (self.applied_bytes, self.left) = (0, None);
             batch.is_new_state = true;
+        }
+        if let Some(change) = self.storing_change.take() {
+            (self.stored_change, self.needs_review) = (change, true);
         }
         self.raw.mut_store().append(raft.take_entries());
         if let Some(hard_state) = raft.hs().map(hard_state_of) {
@@ -112,14 +118,15 @@ impl Node {
             self.applied_bytes += entry.data.len();
             if entry.entry_type != EntryType::EntryNormal {
                 self.state.skip(index);
-                self.change_voters(&entry_of(entry).change.unwrap_or_default());
+                entry_of(entry).change.into_iter().for_each(|change| self.change_voters(change));
             } else if entry.data.is_empty() {
                 self.state.skip(index);
             } else {
                 let entry: Entry = control::decode(&entry.data)?;
-                let before = self.state.members().shape;
+                let (shape, position) = (self.state.members().shape, self.state.members().position);
                 let result = self.state.apply(index, entry);
-                self.needs_snapshot |= self.state.members().shape != before;
+                self.needs_snapshot |= self.state.members().shape != shape;
+                self.needs_review |= self.state.members().position != position;
                 batch.replies.extend(result.replies);
                 batch.effects.extend(result.effects.into_iter().map(|effect| (index, effect)));
                 self.clock.entry_applied(index, self.state.now_ms());
@@ -128,6 +135,7 @@ impl Node {
             let is_own_term = self.raw.raft.state == StateRole::Leader && term == self.raw.raft.term;
             if is_own_term && !self.leads() {
                 self.clock.start_leading(self.state.next_expiry_ms());
+                self.needs_review = true;
                 std::mem::take(&mut self.early_commands).into_iter().for_each(|request| self.propose(Some(request)));
             }
         }
@@ -135,27 +143,36 @@ impl Node {
     }
 
     fn sendable(&self, messages: Vec<eraftpb::Message>) -> impl Iterator<Item = (RaftPeer, PeerMessage)> {
-        messages.into_iter().filter_map(|mut message| {
-            let is_vote = matches!(message.msg_type, MessageType::MsgRequestVote | MessageType::MsgRequestPreVote);
-            if is_vote && message.context.is_empty() && self.is_one_of_two() {
-                message.context = ONE_OF_TWO.into();
-            }
-            let message = RaftMessage::of(message)?;
-            Some((RaftPeer::of_raft_id(message.to())?, PeerMessage::Raft(Box::new(message))))
+        messages.into_iter().filter_map(|message| {
+            let mut message = RaftMessage::of(message)?;
+            message.log_number = self.log_number();
+            message.stored_change = if message.is_from_leader() { self.ready_change } else { self.stored_change };
+            Some((RaftPeer::of_raft_id(message.to)?, PeerMessage::Raft(Box::new(message))))
         })
     }
 
-    fn change_voters(&mut self, change: &VoterChange) {
+    /// Applies a change, which is the last applied entry.
+    pub(super) fn change_voters(&mut self, change: VoterChange) {
         // The engine rejects a change that does not fit the present voters. Such an entry has no effect.
         let Ok(conf) = self.raw.apply_conf_change(&change.to_raft()) else { return };
-        let voters = Voters::of(&conf);
-        let is_voter = [&voters.voters, &voters.outgoing].iter().any(|ids| ids.contains(&self.peer().raft_id()));
-        if !is_voter && self.raw.raft.state == StateRole::Leader {
+        let mut voters = Voters::of(&conf, self.voters().changed_at);
+        if voters.voters != self.voters().voters {
+            voters.changed_at = self.state.index();
+        }
+        if !voters.voters.contains(&self.peer()) && self.raw.raft.state == StateRole::Leader {
             let term = self.raw.raft.term;
             self.raw.raft.become_follower(term, raft::INVALID_ID);
         }
-        // A server without a log gets the snapshot, so the snapshot must contain the change.
-        self.needs_snapshot |= self.raw.store().is_compacted();
+        if change.role == VoterRole::Removed {
+            self.state.forget_disk(change.peer.server, change.peer.disk);
+        }
+        // A restart must find the change, and the engine ignores a snapshot that does not name its receiver.
+        if mutant::active() == Mutant::CommitNotStored && !self.leads() {
+            self.stored_change = voters.changed_at;
+        } else {
+            self.needs_snapshot = true;
+        }
+        self.needs_review = true;
         self.raw.mut_store().set_voters(voters);
     }
 
@@ -166,12 +183,14 @@ impl Node {
             self.proposed_expiry = None;
         }
         self.reply_to_reads(batch);
-        if self.catch_up_to.is_some_and(|index| index <= self.raw.raft.raft_log.committed) {
-            self.join();
+        if self.has_log() && std::mem::take(&mut self.must_campaign) {
+            let _ = self.raw.campaign();
         }
         self.compact();
         self.propose_expiry();
-        self.propose_voter_change();
+        if self.needs_review {
+            self.review_members();
+        }
         self.draw_election_timeout();
     }
 
@@ -190,17 +209,9 @@ impl Node {
     /// rest.
     fn compact(&mut self) {
         let Compaction { log_bytes, kept_entries } = self.config.compaction;
-        let is_short = self.applied_bytes < log_bytes.max(2 * self.raw.store().snapshot_bytes());
-        if !is_short || std::mem::take(&mut self.needs_snapshot) {
+        let snapshot_bytes = self.raw.store().last_snapshot().map_or(0, |snapshot| snapshot.data.len());
+        if std::mem::take(&mut self.needs_snapshot) || self.applied_bytes >= log_bytes.max(2 * snapshot_bytes) {
             self.take_snapshot(kept_entries);
-        }
-    }
-
-    /// Compacts the first entries, because a server has no log. It must get a snapshot instead of these entries: they
-    /// do not show with how many servers the log began.
-    pub(super) fn drop_log_prefix(&mut self) {
-        if !self.raw.store().is_compacted() && self.state.index() > 0 {
-            self.take_snapshot(0);
         }
     }
 

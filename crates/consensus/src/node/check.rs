@@ -31,9 +31,6 @@ impl Node {
         let leads = raft.state == StateRole::Leader;
         let is_candidate = matches!(raft.state, StateRole::Candidate | StateRole::PreCandidate);
         let error = match message.kind {
-            _ if message.priority != 0 || message.request_snapshot != 0 => {
-                "it uses a feature that no server uses".into()
-            }
             // The engine treats messages without a term as its own.
             _ if is_read != (message.term == 0) => format!("its kind {} has the term {}", message.kind, message.term),
             _ if message.term > raft.term.saturating_add(MAX_TERM_RISE) => {
@@ -42,6 +39,9 @@ impl Node {
             _ if highest > MAX_INDEX => format!("the index {highest} is too high"),
             kind::APPEND | kind::SNAPSHOT | kind::HEARTBEAT if leads && is_same_term => {
                 format!("this server leads in term {}, and another one claims to", raft.term)
+            }
+            kind::HEARTBEAT if message.commit > last => {
+                format!("it commits entry {}, and the last one is {last}", message.commit)
             }
             kind::APPEND => return check_entries(message),
             kind::SNAPSHOT => return self.check_snapshot(message),
@@ -68,9 +68,12 @@ impl Node {
     }
 
     /// Checks that a snapshot can replace the state of this server. Older ones are ignored later.
-    fn check_snapshot(&self, message: &RaftMessage) -> Result<(), DecodeError> {
+    pub(super) fn check_snapshot(&self, message: &RaftMessage) -> Result<(), DecodeError> {
         let Some(snapshot) = &message.snapshot else { return Err(DecodeError::new("a snapshot is missing".into())) };
-        if snapshot.index == 0 || snapshot.index > MAX_INDEX || snapshot.term == 0 || snapshot.term > message.term {
+        if snapshot.index == 0
+            || snapshot.index > MAX_INDEX
+            || !(1..=message.term.min(MAX_INDEX)).contains(&snapshot.term)
+        {
             let RaftSnapshot { index, term, .. } = snapshot;
             return Err(DecodeError::new(format!(
                 "a snapshot of entry {index} of term {term} in term {}",
@@ -86,12 +89,12 @@ impl Node {
 
 /// Checks that the entries can follow the one before them, and can be applied.
 fn check_entries(message: &RaftMessage) -> Result<(), DecodeError> {
-    if (message.index == 0) != (message.log_term == 0) {
+    if message.index == 0 || message.log_term == 0 {
         return Err(DecodeError::new(format!("entry {} cannot have term {}", message.index, message.log_term)));
     }
     let mut before = message.log_term;
     for entry in &message.entries {
-        if entry.term < before.max(1) || entry.term > message.term {
+        if entry.term < before || entry.term > message.term {
             let LogEntry { index, term, .. } = entry;
             return Err(DecodeError::new(format!("entry {index} of term {term} follows one of term {before}")));
         }
@@ -105,7 +108,7 @@ fn check_entries(message: &RaftMessage) -> Result<(), DecodeError> {
 
 fn is_applicable(entry: &LogEntry) -> bool {
     match &entry.change {
-        Some(change) => entry.data.is_empty() && change.roles.iter().all(|(id, _)| RaftPeer::of_raft_id(*id).is_some()),
+        Some(change) => entry.data.is_empty() && change.peer.is_valid(),
         // The first entry of a leader is empty.
         None if entry.data.is_empty() => true,
         None => control::decode::<Entry>(&entry.data).is_ok_and(|entry| entry.stamp.now_ms <= MAX_INDEX),

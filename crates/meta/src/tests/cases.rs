@@ -149,17 +149,14 @@ fn a_damaged_state_is_rejected_or_consistent() {
 }
 
 #[test]
-fn mcomp_cfg_may_differ_by_added_servers_only() {
-    let space = |n| Space::new(K_BYTES, n).unwrap();
-    let mut state = MetadataState::new(space(2));
-    state.add_server(2, "host:1".into(), 1, 0).unwrap();
-    let encoded = state.encode();
-    for n in [2, 3, 4] {
-        let decoded = MetadataState::decode(&encoded, space(n)).unwrap();
+fn mcomp_cfg_may_list_other_servers_but_not_another_k() {
+    let encoded = MetadataState::new(Space::new(K_BYTES, 3).unwrap()).encode();
+    for n in [1, 3, 4] {
+        let decoded = MetadataState::decode(&encoded, Space::new(K_BYTES, n).unwrap()).unwrap();
         assert_eq!((decoded.space().n(), decoded.encode()), (3, encoded.clone()), "mcomp.cfg has {n} servers");
     }
-    let error = MetadataState::decode(&encoded, space(1)).unwrap_err();
-    assert!(matches!(error, CorruptState::Space { our_n: 1, their_n: 3, .. }), "{error}");
+    let error = MetadataState::decode(&encoded, Space::new(2 * K_BYTES, 3).unwrap()).unwrap_err();
+    assert!(matches!(error, CorruptState::Space { their_k: K_BYTES, .. }), "{error}");
 }
 
 #[test]

@@ -20,7 +20,8 @@
 //! | `CLIENT restore PART` | a part of an allocation table: `alloc=ADDR,SIZE,CAPACITY[,NAME] split=ADDR:SIZE,… last above=N` |
 //! | `CLIENT move SERVER ADDRESS`, `add-server SERVER ADDRESS` | the address `-` cancels a move; `replicas=N epoch=N` |
 //! | `CLIENT retry` | sends the last request again; all requests may have `number=N acked=N nonce=N` |
-//! | `join SERVER MEMORY` | a server has started: `version=N address=A epoch=N`; memories are named by numbers |
+//! | `join SERVER MEMORY` | a server has started: `disk=N epoch=N`; memories are named by numbers; the first disks are 1, 2, … |
+//! | `admit SERVER ADDRESS DISK`, `describe SERVER ADDRESS DISK`, `forget SERVER DISK` | the leader finds a disk; a server reports its address; Raft removes a disk |
 //! | `received SERVER MEMORY STEP` | a server has received its copies in this step: `replicas=N epoch=N` |
 //! | `report SERVER MEMORY` | a server without replicas reports its memory: `replaces` |
 //! | `allocations`, `at ADDR`, `locks`, `members` | queries |
@@ -30,10 +31,12 @@ use std::collections::BTreeMap;
 
 use mcomp_meta::mutant::{self, Mutant};
 use mcomp_meta::{CommandError, CommandKey, Entry, MemoryEffect, MetadataState, Stamp};
+use mcomp_wire::members::{ListPosition, ServerLocation, VersionRange};
 use mcomp_wire::meta::{
     Allocation, AllocationSpec, Command, CommandReply, CommandRequest, CommandResult, Extent, FIRST_WAIT, Lease, Owner,
     Publication, Query, QueryResult, Replaces,
 };
+use mcomp_wire::recover::LogReport;
 use mcomp_wire::{ClusterSize, Space};
 use uuid::Uuid;
 
@@ -74,7 +77,16 @@ struct Client {
 
 impl Runner {
     fn new(servers: u32) -> Runner {
-        let state = MetadataState::new(Space::new(64 << 10, servers).expect("a valid space"));
+        let mut state = MetadataState::new(Space::new(64 << 10, servers).expect("a valid space"));
+        let listed: Vec<_> = (0..servers).map(|server| ServerLocation::at(&format!("host{server}:1"))).collect();
+        let report = |(server, location): (u32, &ServerLocation)| LogReport {
+            server,
+            location: location.clone(),
+            disk: u64::from(server) + 1,
+            ..LogReport::default()
+        };
+        let reports: Vec<_> = (0..).zip(&listed).map(report).collect();
+        state.found(ListPosition { log_number: 1, index: 1 }, Stamp::default(), &listed, &reports);
         let (clients, leases) = (BTreeMap::new(), Vec::new());
         Runner { state, now_ms: 0, stopped_at: 0, clients, leases, random: 0 }
     }
@@ -97,6 +109,7 @@ impl Runner {
             "allocations" => self.state.all_allocations().map(|allocation| self.show_allocation(&allocation)).collect(),
             "at" => self.show_allocation_at(number(words.at(1))),
             "locks" => self.show_locks(),
+            "admit" | "describe" | "forget" => self.change_record(&words),
             "members" => self.show_members(),
             "join" => self.join(&words),
             "received" => self.received(&words),
@@ -230,12 +243,12 @@ impl Runner {
                     .collect(),
             },
             "move" => {
-                let address = Some(words.at(3).to_owned()).filter(|address| address != "-");
-                Command::Move { server: number(words.at(2)) as u32, address }
+                let location = Some(words.at(3)).filter(|address| *address != "-").map(ServerLocation::at);
+                Command::Move { server: number(words.at(2)) as u32, location }
             }
             "add-server" => Command::AddServer {
                 server: number(words.at(2)) as u32,
-                address: words.at(3).into(),
+                location: ServerLocation::at(words.at(3)),
                 replicas: words.option("replicas").map_or(3, number) as u32,
                 epoch: self.epoch(words),
             },
@@ -253,9 +266,24 @@ impl Runner {
         let command = Command::Join {
             server,
             memory: memory(words.at(2)),
-            address_version: words.option("version").map_or(0, number) as u16,
-            address: words.option("address").map_or(format!("host{server}:1"), str::to_owned),
+            disk: words.option("disk").map_or(u64::from(server) + 1, number),
             epoch: words.option("epoch").map_or(0, number),
+        };
+        self.apply(Some(CommandRequest::without_session(command)))
+    }
+
+    fn change_record(&mut self, words: &Words<'_>) -> Vec<String> {
+        let (server, address) = (number(words.at(1)) as u32, words.at(2));
+        let command = match words.at(0) {
+            "admit" => Command::AdmitDisk { server, address: address.into(), disk: number(words.at(3)) },
+            "describe" => {
+                let (location, versions) = (ServerLocation::at(address), VersionRange::OWN);
+                Command::Describe { server, disk: number(words.at(3)), location, versions }
+            }
+            _ => {
+                self.state.forget_disk(server, number(words.at(2)));
+                return Vec::new();
+            }
         };
         self.apply(Some(CommandRequest::without_session(command)))
     }
@@ -370,12 +398,14 @@ impl Runner {
         let ClusterSize { n, step } = members.shape;
         let mut shown = vec![format!("epoch {}, {n} servers, step {step}", members.epoch)];
         for (server, member) in &members.members {
-            let address = members.address(*server).unwrap_or(&member.address);
-            let version = members.address_version(*server);
-            let mut line = format!("{server}: incarnation {}, at {address}, version {version}", member.incarnation);
-            line += &members.next(*server).map_or(String::new(), |(v, to)| format!(", moves to {to}, version {v}"));
+            let address = members.address(*server).expect("a record");
+            let mut line = format!("{server}: incarnation {}, at {address}", member.incarnation);
+            line += &members.target_address(*server).map_or(String::new(), |to| format!(", moves to {to}"));
             shown.push(line);
         }
+        shown.extend(
+            members.leaving.iter().map(|(server, record)| format!("{server}: leaves {}", record.location.address)),
+        );
         shown
     }
 }

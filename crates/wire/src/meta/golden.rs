@@ -9,10 +9,11 @@ use uuid::Uuid;
 use super::{
     Allocation, AllocationChange, AllocationSpec, ChangesReport, Command, CommandReply, CommandRequest, CommandResult,
     ConsensusReport, Extent, Lease, LockReport, Member, MembersReport, Owner, Publication, Query, QueryResult,
-    Replaces, ServerAddress, SessionOrigin, SessionReport, SpaceReport,
+    Replaces, SessionOrigin, SessionReport, SpaceReport,
 };
 use crate::ClusterSize;
 use crate::control::{decode, encode};
+use crate::members::{ListPosition, ServerLocation, ServerMove, ServerRecord, VersionRange};
 
 /// An id that is 16 times the same byte, and how it is written.
 const ID: Uuid = Uuid::from_bytes([7; 16]);
@@ -108,14 +109,16 @@ fn golden_commands() {
     same(&Command::Discard { label: ("k".into(), "v".into()) }, &[&[28], &[1, b'k'], &[1, b'v']]);
     let part = Command::ReplaceAllocations { part: 7, last: true, above: 300, allocations: vec![an_allocation()] };
     same(&part, &[&[14], &[7], &[1], &[0xac, 2], &[1], &allocation_bytes()]);
-    let join = Command::Join { server: 2, memory: ID, address_version: 300, address: "h:1".into(), epoch: 5 };
-    same(&join, &[&[15], &[2], ID_BYTES, &[0xac, 2], &[3], b"h:1", &[5]]);
-    same(&Command::Move { server: 2, address: None }, &[&[16], &[2], &[0]]);
-    same(&Command::Move { server: 2, address: Some("h:1".into()) }, &[&[16], &[2], &[1, 3], b"h:1"]);
-    same(
-        &Command::AddServer { server: 3, address: "h:1".into(), replicas: 5, epoch: 300 },
-        &[&[17], &[3, 3], b"h:1", &[5, 0xac, 2]],
-    );
+    let join = Command::Join { server: 2, memory: ID, disk: 300, epoch: 5 };
+    same(&join, &[&[15], &[2], ID_BYTES, &[0xac, 2], &[5]]);
+    let (location, at) = (ServerLocation::at("h:1"), b"\x03h:1\x00\x01h");
+    same(&Command::Move { server: 2, location: None }, &[&[16], &[2], &[0]]);
+    same(&Command::Move { server: 2, location: Some(location.clone()) }, &[&[16], &[2], &[1], at]);
+    let add = Command::AddServer { server: 3, location: location.clone(), replicas: 5, epoch: 300 };
+    same(&add, &[&[17], &[3], at, &[5, 0xac, 2]]);
+    let describe = Command::Describe { server: 2, disk: 7, location, versions: VersionRange { min: 3, max: 4 } };
+    same(&describe, &[&[30], &[2, 7], at, &[3, 4]]);
+    same(&Command::AdmitDisk { server: 2, address: "h:1".into(), disk: 7 }, &[&[31], &[2, 3], b"h:1", &[7]]);
     let received = Command::CopiesReceived {
         server: 3,
         memory: ID,
@@ -222,39 +225,35 @@ fn golden_found() {
     let session = SessionReport { id: ID, origin, ttl_ms: 300, remaining_ms: 2, allocations: 3, locks: 4 };
     let sessions = QueryResult::Sessions { sessions: vec![session], next: None };
     same(&sessions, &[&[6], &[1], ID_BYTES, &[1, 1, 1, 0xac, 2], &[0xac, 2, 2, 3, 4], &[0]]);
-    let report =
-        ConsensusReport { leader: Some(1), term: 2, committed: 300, applied: 4, now_ms: 5, voters: vec![0, 1, 2] };
-    let member =
-        Member { memory: ID, incarnation: 300, lost_memory: true, address: "h:1".into(), previous_memory: None };
-    let address_version =
-        ServerAddress { version: 1, address: Some("h:1".into()), next: Some((3, "i:2".into())), last: 300 };
+    let member = Member { memory: ID, incarnation: 300, lost_memory: true, previous_memory: None };
+    let record = ServerRecord { location: ServerLocation::at("h:1"), disk: Some(9), versions: None };
     let members = MembersReport {
         epoch: 4,
         members: [(2, member)].into(),
-        addresses: [(2, address_version)].into(),
         shape: ClusterSize { n: 300, step: 1 },
-        added: [(3, "j:3".into())].into(),
-        ..MembersReport::default()
+        first_servers: 3,
+        position: ListPosition { log_number: 5, index: 6 },
+        version: 1,
+        servers: vec![record.clone()],
+        moving: Some(ServerMove { server: 7, attempt: 8, target: record.clone() }),
+        leaving: vec![(2, record)],
     };
+    let record = b"\x03h:1\x00\x01h\x01\x09\x00";
+    let numbers = [0xac, 2, 1, 3, 5, 6, 1];
     same(
         &QueryResult::Members(members),
-        &[
-            &[5, 4],
-            &[1, 2],
-            ID_BYTES,
-            &[0xac, 2, 1, 3],
-            b"h:1",
-            &[0],
-            &[1, 2, 1, 1, 3],
-            b"h:1",
-            &[1, 3, 3],
-            b"i:2",
-            &[0xac, 2],
-            &[0xac, 2, 1],
-            &[1, 3, 3],
-            b"j:3",
-            &[0; 6],
-        ],
+        &[&[5, 4], &[1, 2], ID_BYTES, &[0xac, 2, 1, 0], &numbers, &[1], record, &[1, 7, 8], record, &[1, 2], record],
     );
-    same(&QueryResult::Consensus(report), &[&[4], &[1, 1], &[2], &[0xac, 2], &[4], &[5], &[3, 0, 1, 2]]);
+    let (voters, learners) = (vec![0, 1, 2], vec![3]);
+    let report = ConsensusReport {
+        leader: Some(1),
+        term: 2,
+        committed: 300,
+        applied: 4,
+        now_ms: 5,
+        voters,
+        learners,
+        is_ready: true,
+    };
+    same(&QueryResult::Consensus(report), &[&[4], &[1, 1], &[2], &[0xac, 2], &[4], &[5], &[3, 0, 1, 2], &[1, 3], &[1]]);
 }

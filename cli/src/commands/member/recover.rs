@@ -1,0 +1,195 @@
+//! `mcomp member recover`: begins a new metadata log from the best one that is left.
+//!
+//! The command first only looks at all servers. Then all leave their logs, and the one with the best log founds the next one.
+//! It uses connections of its own, because the servers may disagree about their number.
+
+use std::collections::BTreeSet;
+use std::io::{self, IsTerminal};
+use std::time::{Duration, Instant};
+
+use mcomp_config::Config;
+use mcomp_net::{Connection, Credentials, Dialer, PeerAddress, Timeouts, in_effect};
+use mcomp_wire::control::{Hello, features};
+use mcomp_wire::members::ServerRecord;
+use mcomp_wire::meta::{MembersReport, Query, QueryResult};
+use mcomp_wire::recover::{LogReport, RecoverStep};
+use mcomp_wire::{Kind, Role};
+use serde_json::json;
+
+use super::POLL_INTERVAL;
+use crate::commands::confirmation;
+use crate::exit::{CliError, Exit};
+use crate::globals::Globals;
+use crate::output;
+
+/// Time for a step that writes to a disk, and for the election in the new log.
+const STEP_TIMEOUT: Duration = Duration::from_secs(35);
+
+/// Server ids, each with the reason why one of its addresses has not replied.
+type Failures = Vec<(u32, String)>;
+
+/// A process that has replied.
+struct Process {
+    connection: Connection,
+    report: LogReport,
+    list: MembersReport,
+}
+
+pub(super) fn recover(globals: &Globals, gone: &[u32], yes: bool) -> anyhow::Result<Exit> {
+    let config = globals.config()?;
+    let (mut processes, failures) = look(&config)?;
+    check_complete(&processes, &failures, gone)?;
+    let log_number = next_log_number(&processes)?;
+    let is_empty = processes.iter().all(|process| process.report.end.index == 0);
+    if !yes && io::stdin().is_terminal() {
+        let log = if is_empty { "an empty log, without allocations" } else { "the best log that is left" };
+        confirmation::ask(&format!("Continue cluster {} with {log}?", config.name()), "nothing was changed")?;
+    }
+    for process in &mut processes {
+        process.step(&RecoverStep::Leave { log_number, is_empty })?;
+    }
+    let reports: Vec<LogReport> = processes.iter().map(|process| process.report.clone()).collect();
+    let founder = processes.iter_mut().rev().max_by_key(|process| process.report.end).expect("a server has replied");
+    let (server, last) = (founder.report.server, founder.report.end.index);
+    founder.step(&RecoverStep::Found(reports.clone()))?;
+    wait_for_leader(&config, &founder.report)?;
+    let applied = reports.iter().map(|report| report.memory.applied).max().unwrap_or(0);
+    print(globals, log_number, (!is_empty).then_some(server), last, applied.saturating_sub(last))?;
+    Ok(Exit::DONE)
+}
+
+impl Process {
+    fn open(config: &Config, server: u32, address: &str) -> anyhow::Result<Process> {
+        let hello =
+            Hello { features: features::CLUSTER_ID, ..Hello::new(config.name(), Role::Admin, server, config.k()) };
+        let keyring = config.secret_file().map(in_effect::keyring).transpose()?;
+        let tls = config.tls().map(|files| in_effect::tls(&files.ca, &files.cert, &files.key)).transpose()?;
+        let owner = mcomp_shm::segment_owner(config.name(), server);
+        let server_users: Vec<u32> = config.server_user().into_iter().chain(owner).collect();
+        let credentials = Credentials { keyring: keyring.as_ref(), tls: tls.as_ref(), server_users: &server_users };
+        let timeouts = Timeouts { connect: config.client().connect_timeout, request: config.client().timeout };
+        let mut connection = Dialer::new(hello, credentials, timeouts).open(&PeerAddress::new(address))?;
+        let report = connection.call(Kind::Recover, &RecoverStep::Look)?;
+        let QueryResult::Members(list) = connection.call(Kind::Query, &Query::LocalMembers)? else {
+            anyhow::bail!("its reply is not a list of servers");
+        };
+        connection.set_request_timeout(STEP_TIMEOUT)?;
+        Ok(Process { connection, report, list })
+    }
+
+    fn step(&mut self, step: &RecoverStep) -> Result<(), CliError> {
+        let server = self.report.server;
+        let failed =
+            |error| unavailable(format!("the recovery has failed at server {server}: {error}; repeat the command"));
+        self.report = self.connection.call(Kind::Recover, step).map_err(failed)?;
+        Ok(())
+    }
+}
+
+/// Asks each address of mcomp.cfg and of the servers' lists. Returns the processes by server id, and the failures.
+fn look(config: &Config) -> Result<(Vec<Process>, Failures), CliError> {
+    let mut open: Vec<(u32, String)> =
+        (0..).zip(config.servers()).map(|(id, entry)| (id, entry.address.to_string())).collect();
+    let (mut asked, mut processes, mut failures) = (BTreeSet::new(), Vec::<Process>::new(), Vec::new());
+    while let Some((server, address)) = open.pop() {
+        if !asked.insert((server, address.clone())) {
+            continue;
+        }
+        match Process::open(config, server, &address) {
+            Ok(process) if processes.iter().any(|known| known.report.disk == process.report.disk) => {}
+            Ok(process) => {
+                open.extend(process.list.processes().map(|(id, _, record)| (id, record.location.address.clone())));
+                processes.push(process);
+            }
+            Err(error) => failures.push((server, format!("{error:#}"))),
+        }
+    }
+    let cluster_id = |process: &Process| process.connection.handshake().welcome.cluster_id();
+    if processes.iter().filter_map(cluster_id).collect::<BTreeSet<_>>().len() > 1 {
+        let text = "the servers belong to different clusters with the same name: compare their mcomp.cfg";
+        return Err(CliError::new(Exit::CONFIG, "config", text));
+    }
+    processes.sort_by_key(|process| process.report.server);
+    Ok((processes, failures))
+}
+
+/// Fails unless each server has replied or is `gone`.
+fn check_complete(processes: &[Process], failures: &Failures, gone: &[u32]) -> Result<(), CliError> {
+    let newest = processes.iter().map(|process| &process.list).max_by_key(|list| list.position);
+    let Some(newest) = newest else {
+        let reason = failures.last().map_or("", |(_, reason)| reason);
+        return Err(unavailable(format!("no server replies: {reason}; start the servers")));
+    };
+    let of_segments = processes.iter().map(|process| process.report.memory.servers).max().unwrap_or(0);
+    let servers = if newest.servers.is_empty() { of_segments } else { newest.shape.servers() };
+    // The target of a move, and a process that leaves, cannot reply for their server.
+    let is_other = |report: &LogReport| {
+        let is_there = |(id, _, record): (u32, _, &ServerRecord)| {
+            id == report.server && record.location.address == report.location.address
+        };
+        newest.processes().skip(newest.servers.len()).any(is_there)
+    };
+    let replies = |id: u32| processes.iter().any(|process| process.report.server == id && !is_other(&process.report));
+    if let Some(id) = gone.iter().find(|id| **id >= servers || replies(**id)) {
+        return Err(CliError::usage(format!("server {id} replies, or does not exist: leave out --gone {id}")));
+    }
+    let Some(id) = (0..servers).find(|id| !replies(*id) && !gone.contains(id)) else { return Ok(()) };
+    let reason =
+        failures.iter().find(|(server, _)| *server == id).map_or("its address is unknown", |(_, reason)| reason);
+    Err(unavailable(format!(
+        "server {id} may have the best log, and does not reply: {reason}; start it, or give up its log with --gone {id}"
+    )))
+}
+
+/// The number of the new log. Fails if the present one works, and no server waits for a later one.
+fn next_log_number(processes: &[Process]) -> Result<u64, CliError> {
+    let reports = || processes.iter().map(|process| &process.report);
+    let present = reports().map(|report| report.end.log_number).max().unwrap_or(0);
+    let awaited = reports().map(|report| report.min_log_number).max().unwrap_or(0);
+    if awaited <= present && reports().any(|report| report.has_leader && report.end.log_number == present) {
+        return Err(CliError::usage("the metadata has a leader, so there is nothing to recover: see `mcomp health`"));
+    }
+    Ok(present.max(awaited).max(1).saturating_add(1))
+}
+
+/// Waits until the founder knows a leader. It may restart before, if the new log has other servers than its mcomp.cfg.
+fn wait_for_leader(config: &Config, founder: &LogReport) -> Result<(), CliError> {
+    let deadline = Instant::now() + STEP_TIMEOUT;
+    while !Process::open(config, founder.server, &founder.location.address)
+        .is_ok_and(|process| process.report.has_leader)
+    {
+        if Instant::now() >= deadline {
+            return Err(unavailable("the new log has no leader yet: see `mcomp health`".to_owned()));
+        }
+        std::thread::sleep(POLL_INTERVAL);
+    }
+    Ok(())
+}
+
+/// Prints the result. `source` is the server with the best log, and `last` its last entry.
+fn print(globals: &Globals, log_number: u64, source: Option<u32>, last: u64, lost: u64) -> anyhow::Result<()> {
+    if globals.json {
+        return Ok(output::json(&json!({
+            "outcome": "ok", "log_number": log_number, "from_server": source, "last_entry": last, "lost_entries": lost,
+        }))?);
+    }
+    match source {
+        Some(server) => {
+            output::line(format_args!("the metadata continues with the log of server {server}, up to entry {last}"))?
+        }
+        None => output::line("no log was left: the metadata begins without allocations")?,
+    }
+    if lost > 0 {
+        output::line(format_args!(
+            "entries {} to {} are lost, and were applied to the memory: their allocations are unknown, and names may have \
+             other contents",
+            last + 1,
+            last + lost
+        ))?;
+    }
+    Ok(())
+}
+
+fn unavailable(text: String) -> CliError {
+    CliError::new(Exit::UNAVAILABLE, "unavailable", text)
+}

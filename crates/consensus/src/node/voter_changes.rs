@@ -1,0 +1,248 @@
+//! Changes of the Raft members, so that they follow the records in the metadata.
+//!
+//! Example: server 2 of three restarts with the new disk D. The leader connects to it, and records D in the metadata. It then
+//! removes the old disk, adds D as a learner, and promotes it. With "add first", the loss of D would leave two dead voters of
+//! four. A living voter is replaced in the other order, because the two that remain could not afford a loss.
+//!
+//! The leader makes one change at a time, after it has committed an entry of its term. [`next_change`] has the rules.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use mcomp_meta::mutant::{self, Mutant};
+use mcomp_wire::members::{ServerRecord, Standing};
+use mcomp_wire::meta::{Command, CommandRequest, MembersReport};
+
+use super::{Node, QUIET_TICKS};
+use crate::voters::{RaftPeer, VoterChange, VoterRole};
+
+/// A member is unfit after so many ticks without a message.
+const SILENT_TICKS: u64 = 300;
+/// Ticks after which the leader proposes again to record a disk.
+const ADMIT_TICKS: u64 = 3;
+
+/// The last messages of a member to the leader.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct MemberReport {
+    /// Tick of the last one.
+    pub(super) heard_at: u64,
+    /// The latest change of the voters that the member has stored.
+    pub(super) stored_change: u64,
+}
+
+/// A member as the leader sees it.
+#[derive(Clone, Copy, Debug)]
+struct Seat<'a> {
+    peer: RaftPeer,
+    is_voter: bool,
+    is_leader: bool,
+    /// `None` if no record has its disk.
+    standing: Option<Standing>,
+    /// Whether it is a server that is not about to leave.
+    stays: bool,
+    zone: &'a str,
+    /// Ticks since its last message.
+    silence: u64,
+    /// Last entry that it has confirmed in this term.
+    matched: u64,
+    stored_change: u64,
+}
+
+impl Seat<'_> {
+    /// Whether it can take a vote or the leadership now.
+    fn is_available(&self) -> bool {
+        self.stays && self.silence < QUIET_TICKS && self.matched > 0
+    }
+
+    /// Whether its disk must be removed first. A leaving process that does not respond is as good as lost.
+    fn is_lost(&self) -> bool {
+        let patience = if self.is_voter { QUIET_TICKS } else { SILENT_TICKS };
+        match self.standing {
+            None => !(self.is_voter && mutant::active() == Mutant::AddBeforeRemove),
+            Some(Standing::Leaving) => self.silence >= patience || mutant::active() == Mutant::RemoveHealthyFirst,
+            Some(_) => false,
+        }
+    }
+
+    fn becomes(&self, role: VoterRole) -> VoterChange {
+        VoterChange { peer: self.peer, role }
+    }
+}
+
+impl Node {
+    /// Whether every server has stored a set of voters that is complete, and has no lost or leaving disk.
+    pub fn is_ready(&self) -> bool {
+        self.has_log() && self.leader().is_some() && self.ready_change == self.voters().changed_at
+    }
+
+    /// Whether this process was replaced, and may end. `list` and `is_ready` are those of another server.
+    pub fn may_end(&self, list: &MembersReport, is_ready: bool) -> bool {
+        if mutant::active() == Mutant::LeaveAtOwnRemoval && self.standing() == Some(Standing::Leaving) {
+            return !self.voters().voters.contains(&self.peer());
+        }
+        let mut records = list.processes().filter(|(server, ..)| *server == self.config.id).map(|(.., record)| record);
+        let is_named = records
+            .any(|record| record.disk == Some(self.disk.id) || record.location.address == self.location().address);
+        self.has_log() && is_ready && !is_named && list.position >= self.state.members().position
+    }
+
+    /// As the leader, decides whether the cluster is ready, and proposes the next change.
+    pub(super) fn review_members(&mut self) {
+        self.needs_review = false;
+        if !self.leads() || self.raw.raft.state != raft::StateRole::Leader {
+            return self.reports.clear();
+        }
+        self.renew_reports();
+        let (admissions, seats, servers) = (self.admissions(), self.seats(), self.state.staying_servers());
+        let change = next_change(&seats, self.unknown_disk(), voters_for(servers));
+        let is_settled = admissions.is_empty() && change.is_none_or(|change| change.role != VoterRole::Voter);
+        let is_ready = self.has_stored_voters(&seats, servers) && is_settled;
+        // A server with an older set of voters may need the vote of a leaving process until then.
+        let leaving = seats.iter().find(|seat| is_ready && seat.standing == Some(Standing::Leaving));
+        let change = change.or(leaving.map(|seat| seat.becomes(VoterRole::Removed)));
+        let successors = seats.iter().filter(|seat| seat.is_voter && !seat.is_leader && seat.is_available());
+        let successor = successors.max_by_key(|seat| seat.matched).map(|seat| seat.peer);
+        self.announce_ready(is_ready);
+        match change {
+            _ if !admissions.is_empty() => self.admit(admissions),
+            Some(_) if self.raw.raft.has_pending_conf() => {}
+            Some(change) if change.peer == self.peer() && mutant::active() == Mutant::LeadsOn => {}
+            Some(change) if change.peer == self.peer() => {
+                successor.into_iter().for_each(|peer| self.raw.transfer_leader(peer.raft_id()));
+            }
+            // The engine rejects this during a transfer of the leadership. The next leader proposes it again.
+            Some(change) => drop(self.raw.propose_conf_change(Vec::new(), change.to_raft())),
+            None => {}
+        }
+    }
+
+    /// Keeps one report for each member. A new leader knows what all have stored if the cluster was ready.
+    fn renew_reports(&mut self) {
+        let stored_change = if self.reports.is_empty() { self.ready_change } else { 0 };
+        let first = MemberReport { heard_at: self.ticks, stored_change };
+        let report_of = |peer| (peer, self.reports.get(&peer).copied().unwrap_or(first));
+        self.reports = self.voters().all().map(report_of).collect();
+        self.reports.insert(self.peer(), MemberReport { heard_at: self.ticks, stored_change: self.stored_change });
+    }
+
+    fn seats(&self) -> Vec<Seat<'_>> {
+        let processes = self.state.members().processes();
+        let records: BTreeMap<_, _> =
+            processes.map(|(server, standing, record)| ((server, record.disk), (standing, record))).collect();
+        let seat = |peer: RaftPeer| {
+            let (record, report) = (records.get(&(peer.server, Some(peer.disk))), self.reports[&peer]);
+            let standing = record.map(|(standing, _)| *standing);
+            Seat {
+                peer,
+                is_voter: self.voters().voters.contains(&peer),
+                is_leader: peer == self.peer(),
+                standing,
+                stays: standing == Some(Standing::Present) && peer.server < self.state.staying_servers(),
+                zone: record.map_or("", |(_, record)| &record.location.zone),
+                silence: self.ticks - report.heard_at,
+                matched: self.raw.raft.prs().get(peer.raft_id()).map_or(0, |progress| progress.matched),
+                stored_change: report.stored_change,
+            }
+        };
+        self.voters().all().map(seat).collect()
+    }
+
+    /// Commands that record the disks which were found in place of the recorded ones.
+    fn admissions(&self) -> Vec<Command> {
+        let members = self.state.members();
+        let admission = |(server, _, record): (u32, Standing, &ServerRecord)| {
+            let address = &record.location.address;
+            let disk = self.disk_at(server, address).filter(|disk| record.disk != Some(*disk))?;
+            members.process(server, disk).is_none().then(|| Command::AdmitDisk {
+                server,
+                address: address.clone(),
+                disk,
+            })
+        };
+        members.processes().filter_map(admission).collect()
+    }
+
+    fn admit(&mut self, admissions: Vec<Command>) {
+        if self.ticks >= self.admit_at {
+            self.admit_at = self.ticks + ADMIT_TICKS;
+            admissions.into_iter().for_each(|command| self.propose(Some(CommandRequest::without_session(command))));
+        }
+    }
+
+    /// A recorded disk that is not a member.
+    fn unknown_disk(&self) -> Option<RaftPeer> {
+        let processes = self.state.members().processes();
+        let mut peers = processes.filter_map(|(server, _, record)| Some(RaftPeer { server, disk: record.disk? }));
+        peers.find(|peer| !self.reports.contains_key(peer))
+    }
+
+    /// Whether the voters are complete and stay, and all servers have stored them.
+    fn has_stored_voters(&self, seats: &[Seat<'_>], servers: u32) -> bool {
+        let voters = || seats.iter().filter(|seat| seat.is_voter);
+        let is_complete = voters().count() == voters_for(servers) && voters().all(|seat| seat.stays);
+        let all = |has: &dyn Fn(&Seat<'_>) -> bool| {
+            seats.iter().filter(|seat| seat.stays && has(seat)).count() == servers as usize
+        };
+        match mutant::active() {
+            Mutant::ReadyWithLog => all(&|seat| seat.matched > 0),
+            Mutant::ReadyAtLeader => is_complete,
+            _ => is_complete && all(&|seat| seat.stored_change == self.voters().changed_at),
+        }
+    }
+
+    /// Tells the members at once when the cluster becomes ready, or is no longer.
+    fn announce_ready(&mut self, is_ready: bool) {
+        let ready_change = if is_ready { self.voters().changed_at } else { 0 };
+        if std::mem::replace(&mut self.ready_change, ready_change) != ready_change {
+            self.raw.ping();
+        }
+    }
+}
+
+/// The first rule that applies:
+/// 1. A lost disk is removed.
+/// 2. An unknown disk is added as a learner.
+/// 3. With too many voters, the least fit one becomes a learner.
+/// 4. With too few fit voters, a learner from the zone with the fewest ones is promoted.
+fn next_change(seats: &[Seat<'_>], unknown: Option<RaftPeer>, wanted: usize) -> Option<VoterChange> {
+    if let Some(lost) = seats.iter().find(|seat| seat.is_lost()) {
+        return Some(lost.becomes(VoterRole::Removed));
+    }
+    if let Some(peer) = unknown {
+        return Some(VoterChange { peer, role: VoterRole::Learner });
+    }
+    let (voters, learners): (Vec<&Seat<'_>>, Vec<_>) = seats.iter().partition(|seat| seat.is_voter);
+    let healthy = || voters.iter().filter(|seat| seat.stays && seat.silence < SILENT_TICKS);
+    let in_zone = |of: &Seat<'_>| healthy().filter(|seat| seat.zone == of.zone).count();
+    if voters.len() > wanted {
+        let unfitness =
+            |seat: &&&Seat<'_>| (seat.silence.saturating_sub(QUIET_TICKS), !seat.stays, in_zone(seat), !seat.is_leader);
+        return voters.iter().max_by_key(unfitness).map(|seat| seat.becomes(VoterRole::Learner));
+    }
+    let best = learners.into_iter().filter(|seat| seat.is_available()).min_by_key(|seat| in_zone(seat))?;
+    let fit = healthy().filter(|seat| in_zone(seat) < in_zone(best) + 2).count();
+    (fit < wanted).then(|| best.becomes(VoterRole::Voter))
+}
+
+/// Number of voters in a cluster of `servers`.
+fn voters_for(servers: u32) -> usize {
+    match servers {
+        0..=2 => servers as usize,
+        3 | 4 => 3,
+        _ => 5,
+    }
+}
+
+/// The voters with which a log begins: the founder, and then servers from the zones with the fewest voters.
+pub(super) fn first_voters(members: &MembersReport, founder: RaftPeer) -> BTreeSet<RaftPeer> {
+    let present = (0..).zip(&members.servers);
+    let zones: BTreeMap<RaftPeer, &str> = present
+        .filter_map(|(server, record)| Some((RaftPeer { server, disk: record.disk? }, record.location.zone.as_str())))
+        .collect();
+    let mut voters = BTreeSet::from([founder]);
+    for _ in 1..voters_for(members.shape.servers()) {
+        let in_zone = |peer: &RaftPeer| voters.iter().filter(|voter| zones.get(voter) == zones.get(peer)).count();
+        let next = zones.keys().copied().filter(|peer| !voters.contains(peer)).min_by_key(in_zone);
+        voters.extend(next);
+    }
+    voters
+}

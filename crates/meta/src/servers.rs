@@ -1,0 +1,212 @@
+//! The record of each server: its location, its disk and its versions. The Raft leader makes its members follow them.
+//!
+//! A server is moved in three steps:
+//! 1. The log announces the move. The old process continues to serve, and the target becomes a learner.
+//! 2. An entry decides the move ([`MetadataState::switch_move`]). The target is the server from then on.
+//! 3. The old process is *leaving* until Raft has removed its disk.
+//!
+//! Only one server can be moved at a time, because a moved server usually arrives without its memory.
+
+use mcomp_wire::members::{ServerLocation, ServerMove, ServerRecord, Standing, VersionRange};
+use mcomp_wire::meta::{CommandResult, MembersReport};
+use mcomp_wire::{Status, limits};
+
+use crate::state::invalid;
+use crate::{CommandError, MetadataState};
+
+/// Highest disk id. A Raft id has room for this and a server id.
+pub const MAX_DISK: u64 = (1 << 48) - 1;
+
+impl MetadataState {
+    /// Number of servers that stay in the cluster. Those with this id or a higher one are about to leave, and lose their
+    /// votes.
+    pub fn staying_servers(&self) -> u32 {
+        self.members.shape.servers()
+    }
+
+    /// Drops the record of a leaving process, because the last entry has removed its disk from Raft.
+    pub fn forget_disk(&mut self, server: u32, disk: u64) {
+        let is_removed = |(id, record): &(u32, ServerRecord)| *id == server && record.disk == Some(disk);
+        if let Some(at) = self.members.leaving.iter().position(is_removed) {
+            self.members.leaving.remove(at);
+            self.note_list_change();
+        }
+    }
+
+    /// Announces a move. Without a location, or with the present address, cancels it.
+    pub(crate) fn move_server(
+        &mut self,
+        server: u32,
+        location: Option<ServerLocation>,
+    ) -> Result<CommandResult, CommandError> {
+        let present = self.members.address(server).ok_or_else(|| invalid(format!("there is no server {server}")))?;
+        let location = location.filter(|location| location.address != present);
+        if location.as_ref().map(|location| location.address.as_str()) == self.members.target_address(server) {
+            return Ok(CommandResult::Done);
+        }
+        if let Some(other) = self.members.moving.as_ref().filter(|moving| moving.server != server) {
+            return Err(being_replaced(other.server));
+        }
+        let target = location.map(|location| self.new_record(location)).transpose()?;
+        self.members.moving = target.map(|target| ServerMove { server, attempt: self.index, target });
+        self.note_list_change();
+        Ok(CommandResult::Done)
+    }
+
+    /// Decides the move in progress: its target becomes the server.
+    pub(crate) fn switch_move(&mut self) {
+        let Some(ServerMove { server, target, .. }) = self.members.moving.take() else { return };
+        let source = std::mem::replace(&mut self.members.servers[server as usize], target);
+        self.begin_leaving(server, source);
+    }
+
+    /// Keeps the record of a process that is no server any more, until Raft has removed its disk.
+    pub(crate) fn begin_leaving(&mut self, server: u32, record: ServerRecord) {
+        if record.disk.is_some() {
+            self.members.leaving.push((server, record));
+        }
+        self.note_list_change();
+    }
+
+    /// The record of a process that is not a member yet, if its location is valid and free.
+    pub(crate) fn new_record(&self, location: ServerLocation) -> Result<ServerRecord, CommandError> {
+        check_location(&location)?;
+        let address = &location.address;
+        match self.members.processes().find(|(_, _, record)| record.location.address == *address) {
+            None => Ok(ServerRecord { location, disk: None, versions: None }),
+            Some((server, Standing::Leaving, _)) => {
+                let message = format!("the former process of server {server} is still at {address}: wait for its end");
+                Err(CommandError::new(Status::Locked, message))
+            }
+            Some((server, ..)) => Err(invalid(format!("the address {address} belongs to server {server}"))),
+        }
+    }
+
+    /// Corrects the record of the process with this disk.
+    pub(crate) fn describe(
+        &mut self,
+        server: u32,
+        disk: u64,
+        location: ServerLocation,
+        versions: VersionRange,
+    ) -> Result<CommandResult, CommandError> {
+        check_location(&location)?;
+        let (standing, _) = self.members.process(server, disk).ok_or_else(|| not_a_member(server))?;
+        if standing == Standing::Present && self.members.target_address(server) == Some(&location.address) {
+            // The server has come to the new address with its own disk.
+            self.members.moving = None;
+        }
+        let record = self.record_mut(server, |record| record.disk == Some(disk)).expect("it was found above");
+        (record.location, record.versions) = (location, Some(versions));
+        self.note_list_change();
+        Ok(CommandResult::Done)
+    }
+
+    /// Records the disk at an address. A leaving process with another disk has nothing that Raft needs.
+    pub(crate) fn admit_disk(&mut self, server: u32, address: &str, disk: u64) -> Result<CommandResult, CommandError> {
+        if !(1..=MAX_DISK).contains(&disk) {
+            return Err(invalid(format!("{disk} is not a disk id")));
+        }
+        if self.members.process(server, disk).is_some() {
+            return Ok(CommandResult::Done);
+        }
+        let is_there = |record: &ServerRecord| record.location.address == address;
+        self.members.leaving.retain(|(id, record)| *id != server || !is_there(record));
+        if let Some(record) = self.record_mut(server, is_there) {
+            record.disk = Some(disk);
+        }
+        self.note_list_change();
+        Ok(CommandResult::Done)
+    }
+
+    /// The first record of a server that satisfies `is_wanted`, in the order of [`MembersReport::processes`].
+    pub(crate) fn record_mut(
+        &mut self,
+        server: u32,
+        is_wanted: impl Fn(&ServerRecord) -> bool,
+    ) -> Option<&mut ServerRecord> {
+        let MembersReport { servers, moving, leaving, .. } = &mut self.members;
+        let target = moving.iter_mut().filter(|moving| moving.server == server).map(|moving| &mut moving.target);
+        let leaving = leaving.iter_mut().filter(|(id, _)| *id == server).map(|(_, record)| record);
+        servers.get_mut(server as usize).into_iter().chain(target).chain(leaving).find(|record| is_wanted(record))
+    }
+
+    /// Makes the list newer than all copies from before this entry.
+    pub(crate) fn note_list_change(&mut self) {
+        self.members.position.index = self.index;
+    }
+}
+
+/// Checks the records in a list from a disk or a peer.
+///
+/// # Errors
+/// The rule that the list breaks.
+pub fn check_records(members: &MembersReport) -> Result<(), String> {
+    let servers = members.shape.servers();
+    let expected = if members.position.log_number == 0 { 0 } else { servers };
+    if !members.shape.is_sound() || members.servers.len() != expected as usize {
+        return Err(format!("{} records for {:?}", members.servers.len(), members.shape));
+    }
+    if !(1..=members.shape.n).contains(&members.first_servers) {
+        return Err(format!("the cluster began with {} of {servers} servers", members.first_servers));
+    }
+    if members.moving.as_ref().is_some_and(|moving| moving.server >= expected) {
+        return Err("an unknown server is being moved".into());
+    }
+    for (server, _, record) in members.processes() {
+        let has_valid_disk = record.disk.is_none_or(|disk| (1..=MAX_DISK).contains(&disk));
+        if server >= limits::MAX_SERVERS || !has_valid_disk || check_location(&record.location).is_err() {
+            return Err(format!("a record of server {server} is invalid"));
+        }
+    }
+    Ok(())
+}
+
+/// The error while another server is moved.
+pub(crate) fn being_replaced(server: u32) -> CommandError {
+    let message = format!("server {server} is being replaced: wait until that is done, or cancel it");
+    CommandError::new(Status::Locked, message)
+}
+
+/// The error for a command of a process without a record.
+pub(crate) fn not_a_member(server: u32) -> CommandError {
+    invalid(format!("this process is not server {server}: it was replaced, or has not been added"))
+}
+
+fn check_location(location: &ServerLocation) -> Result<(), CommandError> {
+    let ServerLocation { address, snapshot_address, zone } = location;
+    if let Some(bad) = [address].into_iter().chain(snapshot_address).find(|address| !is_address(address)) {
+        return Err(invalid(format!("{bad:?} is not the address of a server: use host:port")));
+    }
+    if zone.len() > limits::MAX_ADDRESS {
+        return Err(invalid(format!(
+            "the name of a zone has {} bytes: use at most {}",
+            zone.len(),
+            limits::MAX_ADDRESS
+        )));
+    }
+    Ok(())
+}
+
+/// Whether `address` consists of a host and a port.
+fn is_address(address: &str) -> bool {
+    let is_port =
+        |port: &str| port.bytes().all(|byte| byte.is_ascii_digit()) && port.parse::<u16>().is_ok_and(|port| port > 0);
+    let is_host = |host: &str| !host.is_empty() && host.bytes().all(|byte| byte.is_ascii_graphic());
+    address.len() <= limits::MAX_ADDRESS
+        && address.rsplit_once(':').is_some_and(|(host, port)| is_host(host) && is_port(port))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_address_is_a_host_and_a_port() {
+        let long = format!("{}:7", "h".repeat(limits::MAX_ADDRESS));
+        for bad in ["", "h", "h:", ":7", "h:0", "h:70000", "h:+7", "a b:7", &long] {
+            assert!(!is_address(bad), "{bad:?}");
+        }
+        assert!(is_address("h:1") && is_address("[::1]:65535"));
+    }
+}

@@ -1,0 +1,104 @@
+//! The part of a server around its node: its connections, its questions to the seeds, and the Join that decides a move.
+
+use mcomp_consensus::{Node, PeerMessage, RaftPeer};
+use mcomp_wire::members::Standing;
+use mcomp_wire::meta::{Command, CommandRequest};
+use uuid::Uuid;
+
+use super::{Cluster, Event, Input};
+
+/// First bytes of an encoded request for a vote.
+const VOTE: [u8; 2] = [0, 3];
+
+impl Cluster {
+    /// Closes the connections of a machine whose ends have changed, and opens the missing ones.
+    pub(super) fn renew_links(&mut self, from: usize) {
+        let peer_of = |cluster: &Cluster, at: usize| cluster.servers[at].node.as_ref().map(Node::peer);
+        for to in (0..self.servers.len()).filter(|to| *to != from) {
+            let ends = peer_of(self, from).zip(peer_of(self, to)).filter(|_| self.lists(from, to));
+            let link = &self.links[from][to];
+            if link.ends.is_some() && (link.ends != ends || link.life != self.servers[to].life) {
+                self.close(from, to);
+            }
+            // The receiver confirms the sender at its address.
+            let is_passable = !self.links[from][to].weather.cut && !self.links[to][from].weather.cut;
+            if let Some((_, receiver)) = ends
+                && self.links[from][to].ends.is_none()
+                && is_passable
+                && self.is_awake(to)
+                && self.lists(to, from)
+            {
+                (self.links[from][to].ends, self.links[from][to].life) = (ends, self.servers[to].life);
+                let address = self.servers[to].location.address.clone();
+                self.servers[from].inbox.push_back(Input::Connected(address, receiver));
+            }
+        }
+    }
+
+    /// Whether the list of one machine has the address of another one.
+    fn lists(&self, at: usize, other: usize) -> bool {
+        let address = &self.servers[other].location.address;
+        self.servers[at].list.processes().any(|(.., record)| record.location.address == *address)
+    }
+
+    fn close(&mut self, from: usize, to: usize) {
+        let Some((_, receiver)) = self.links[from][to].ends.take() else { return };
+        let address = self.servers[to].location.address.clone();
+        self.servers[from].inbox.push_back(Input::Disconnected(address, receiver));
+    }
+
+    /// Sends each message over the connection that has named its disk. Messages outlive their sender.
+    pub(super) fn send(&mut self, from: usize, messages: Vec<(RaftPeer, PeerMessage)>) {
+        let own = self.servers[from].node.as_ref().expect("it lives").peer();
+        for (receiver, message) in messages {
+            let Some(to) = self.links[from].iter().position(|link| link.ends == Some((own, receiver))) else {
+                continue;
+            };
+            let link = &mut self.links[from][to];
+            let Some(at_ms) = link.send(self.now_ms, &mut self.rng) else {
+                self.close(from, to);
+                continue;
+            };
+            let (connection, life, bytes) = (link.connection, link.life, message.encode());
+            let mut in_ms = at_ms - self.now_ms;
+            if bytes.starts_with(&VOTE) && !self.healed && self.rng.u32(..8) == 0 {
+                // The candidate is frozen in the middle of its requests.
+                in_ms += self.freeze(from);
+                self.tally.frozen_candidates += 1;
+            }
+            self.at(in_ms, Event::Deliver { from, to, sender: own, connection, life, bytes });
+        }
+    }
+
+    /// Does what the other threads of a server do from time to time.
+    pub(super) fn act_as_server(&mut self, at: usize) -> Result<(), String> {
+        let Some(node) = self.servers[at].node.as_ref().filter(|_| self.rng.u32(..5) == 0) else { return Ok(()) };
+        match (node.standing(), node.leader()) {
+            (Some(Standing::Present), Some(_)) => Ok(()),
+            (Some(Standing::Target), Some(_)) => {
+                let (server, memory) = (self.servers[at].id, Uuid::from_u128(at as u128));
+                let join = Command::Join { server, memory, disk: 0, epoch: 0 };
+                self.input(at, Input::Submit(CommandRequest::without_session(join)))
+            }
+            _ => self.ask_seed(at),
+        }
+    }
+
+    fn ask_seed(&mut self, at: usize) -> Result<(), String> {
+        let seed = self.rng.usize(..self.servers.len());
+        let replies = seed != at && self.is_awake(seed) && !self.links[at][seed].weather.cut;
+        let Some(other) = self.servers[seed].node.as_ref().filter(|_| replies) else { return Ok(()) };
+        let (list, is_ready) = (other.state().members().clone(), other.is_ready());
+        let server = &mut self.servers[at];
+        if server.node.as_ref().is_some_and(|node| node.may_end(&list, is_ready)) {
+            (server.node, server.writing, server.has_ended) = (None, None, true);
+            self.tally.departures += 1;
+            return Ok(());
+        }
+        let log_number = list.position.log_number;
+        if list.position > server.list.position {
+            server.list = list;
+        }
+        self.input(at, Input::Heard(log_number))
+    }
+}

@@ -1,0 +1,158 @@
+//! An operator, which adds and moves servers at random times, and recovers the metadata when a server asks for that.
+
+use mcomp_consensus::Node;
+use mcomp_meta::{CommandError, CommandKey, RECOVERY_GAP};
+use mcomp_wire::members::Standing;
+use mcomp_wire::meta::{Command, CommandReply, CommandRequest, CommandResult};
+use mcomp_wire::recover::{LogReport, MemoryReport};
+use uuid::Uuid;
+
+use super::{Cluster, Event, Input, MAX_MACHINES, MAX_SERVERS};
+use crate::oracle::ensure;
+
+/// State of the operator.
+#[derive(Debug, Default)]
+pub(super) struct Operator {
+    /// The request without a reply.
+    pending: Option<CommandRequest>,
+    /// The command that waits for the session of that request.
+    next: Option<Command>,
+    /// The machines that have left their log in the recovery in progress, and the number of the next log.
+    recovery: Option<(Vec<usize>, u64)>,
+}
+
+impl Operator {
+    pub(super) fn told(&mut self, key: CommandKey, reply: &Result<CommandReply, CommandError>) {
+        if self.pending.take_if(|request| CommandKey::of(request) == key).is_none() {
+            return;
+        }
+        if let (Ok(CommandReply { result: CommandResult::Session { id, .. }, .. }), Some(command)) =
+            (reply, self.next.take())
+        {
+            self.pending = Some(CommandRequest { session: *id, number: 1, acked_up_to: 0, command, nonce: u64::MAX });
+        }
+    }
+
+    /// Fewest servers that a cluster of `servers` may have after the command in progress.
+    pub(super) fn fewest_servers(&self, servers: u32) -> u32 {
+        servers
+    }
+}
+
+impl Cluster {
+    pub(super) fn operate(&mut self) -> Result<(), String> {
+        let in_ms = self.rng.u64(50..600);
+        self.at(in_ms, Event::Operator);
+        self.start_listed();
+        if let Some((machines, log_number)) = self.operator.recovery.take() {
+            return self.found(&machines, log_number);
+        }
+        let mut nodes = self.servers.iter().filter_map(|server| server.node.as_ref());
+        if self.has_disasters && nodes.any(Node::needs_recovery) {
+            self.begin_recovery()?;
+        }
+        if self.operator.pending.is_none() && !self.healed && self.rng.u32(..6) == 0 {
+            self.operator.next = self.choose_change();
+            let open = Command::OpenSession { token: Uuid::from_u128(self.rng.u128(..)), ttl_ms: 3000 };
+            self.operator.pending = Some(CommandRequest { nonce: u64::MAX, ..CommandRequest::without_session(open) });
+        }
+        let at = self.leader.filter(|_| self.rng.bool()).unwrap_or(self.rng.usize(..self.servers.len()));
+        match self.operator.pending.clone().filter(|_| self.servers[at].node.is_some()) {
+            Some(request) => self.input(at, Input::Submit(request)),
+            None => Ok(()),
+        }
+    }
+
+    /// Starts processes that have ended, and are listed again because a recovery has lost the entry of their end.
+    fn start_listed(&mut self) {
+        let needed = self.list.processes().filter(|(_, standing, _)| *standing != Standing::Leaving);
+        let needed: Vec<usize> = needed.map(|(.., record)| self.machine_at(&record.location.address)).collect();
+        for at in needed {
+            if self.tally.recoveries > 0 && std::mem::take(&mut self.servers[at].has_ended) {
+                self.start(at);
+            }
+        }
+    }
+
+    /// Chooses a change of the servers, and starts the machine that it needs.
+    fn choose_change(&mut self) -> Option<Command> {
+        let servers = self.list.servers.len() as u32;
+        let leader = self.leader.and_then(|at| self.servers[at].node.as_ref());
+        let epoch = leader.filter(|node| node.has_log())?.state().members().epoch;
+        if let Some(moving) = &self.list.moving {
+            return Some(Command::Move { server: moving.server, location: None });
+        }
+        if self.servers.len() == MAX_MACHINES {
+            return None;
+        }
+        let adds = servers < MAX_SERVERS && self.rng.bool();
+        let server = if adds { servers } else { self.rng.u32(..servers) };
+        let at = self.add_machine(server);
+        // The only server of its mcomp.cfg would found another cluster.
+        self.servers[at].has_run = servers == 1 && !adds;
+        self.start(at);
+        self.tally.additions += u64::from(adds);
+        let location = self.servers[at].location.clone();
+        Some(match adds {
+            true => Command::AddServer { server, location, replicas: 1, epoch },
+            false => Command::Move { server, location: Some(location) },
+        })
+    }
+
+    /// Lets the listed machines leave their logs. One that does not run may be gone, and the command may be interrupted.
+    fn begin_recovery(&mut self) -> Result<(), String> {
+        let lists = self.servers.iter().filter_map(|server| server.node.as_ref()).map(|node| node.state().members());
+        let records = lists.chain([&self.list]).flat_map(|list| list.processes());
+        let mut listed: Vec<usize> = records.map(|(.., record)| self.machine_at(&record.location.address)).collect();
+        listed.sort_unstable();
+        listed.dedup();
+        listed.retain(|at| !self.servers[*at].has_ended);
+        let (machines, gone): (Vec<usize>, Vec<usize>) = listed.into_iter().partition(|at| self.is_awake(*at));
+        let reports = self.reports(&machines);
+        let present = reports.iter().map(|report| report.end.log_number).max().unwrap_or(0);
+        let awaited = reports.iter().map(|report| report.min_log_number).max().unwrap_or(0);
+        let works =
+            awaited <= present && reports.iter().any(|report| report.has_leader && report.end.log_number == present);
+        // A gone machine must not be able to continue the old log by itself, or know a later one.
+        let is_harmless = |at: &usize| {
+            let voters = self.servers[*at].disk.content().snapshot.map(|snapshot| snapshot.voters.voters.len());
+            voters.is_none_or(|voters| voters >= 3) && present == self.list.position.log_number
+        };
+        if works || machines.is_empty() || gone.len() > 1 || !gone.iter().all(is_harmless) {
+            return Ok(());
+        }
+        let log_number = present.max(awaited).max(self.list.position.log_number).max(1) + 1;
+        for at in &machines {
+            self.input(*at, Input::Leave(log_number))?;
+            if !self.healed && self.rng.u32(..20) == 0 {
+                return Ok(());
+            }
+        }
+        self.operator.recovery = Some((machines, log_number));
+        Ok(())
+    }
+
+    /// Lets the machine with the best log found, if all have left theirs and have stored that.
+    fn found(&mut self, machines: &[usize], log_number: u64) -> Result<(), String> {
+        let has_left =
+            |at: &usize| self.is_awake(*at) && self.servers[*at].disk.content().disk.min_log_number == log_number;
+        if !machines.iter().all(has_left) {
+            return Ok(());
+        }
+        let reports = self.reports(machines);
+        let (best, founder) = reports.iter().map(|report| report.end).zip(machines).max().expect("a machine");
+        let states = machines.iter().filter_map(|at| Some(self.servers[*at].node.as_ref()?.state()));
+        let of_best_log = states.filter(|state| state.members().position.log_number == best.log_number);
+        let applied = of_best_log.map(|state| state.index()).max().unwrap_or(0);
+        ensure(applied <= best.index, || format!("a recovery ends at {best:?}, and entry {applied} has survived"))?;
+        self.oracle.recovered(self.oracle.certain().max(best.index) + RECOVERY_GAP / 2);
+        self.tally.recoveries += 1;
+        self.input(*founder, Input::Found(reports))
+    }
+
+    fn reports(&self, machines: &[usize]) -> Vec<LogReport> {
+        let (servers, applied) = (self.list.servers.len() as u32, self.oracle.certain());
+        let memory = MemoryReport { servers, applied, ..MemoryReport::default() };
+        machines.iter().filter_map(|at| Some(self.servers[*at].node.as_ref()?.log_report(memory))).collect()
+    }
+}

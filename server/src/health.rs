@@ -127,7 +127,7 @@ impl ServerContext {
         }
         let summary = self.metadata.status.summary();
         if problems.is_empty() && summary.leader.is_some() && !summary.is_ready {
-            let text = "the voters of the metadata are changing, and some servers have not stored the final ones";
+            let text = "the members of the metadata are changing, and some servers have not stored the final ones";
             problems.push(Problem::new(ProblemKind::PeerIncomplete, text, Cure::Plain("wait, and stop no server")));
         }
         problems

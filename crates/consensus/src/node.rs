@@ -107,8 +107,8 @@ pub struct Node {
     ticks: u64,
     /// Tick of the last message from a leader. The engine of a learner never forgets its leader.
     leader_heard_at: u64,
-    /// Whether a leader has sent a heartbeat since the start.
-    has_heard_leader: bool,
+    /// Whether this server has led since the start, or has got a heartbeat that fits its log.
+    is_confirmed: bool,
     /// Whether an election begins without a timeout, because there can be no leader.
     must_campaign: bool,
     /// The disk at the other end of each connection, by server and address.
@@ -189,7 +189,7 @@ impl Node {
             unsaved_hard_state: None,
             ticks: 0,
             leader_heard_at: 0,
-            has_heard_leader: false,
+            is_confirmed: false,
             reached: BTreeMap::new(),
             storing_change: None,
             ready_change: 0,

@@ -35,7 +35,7 @@ const DISK_RETRY_DELAY: Duration = Duration::from_secs(1);
 const MAX_EVENTS: usize = 512;
 
 /// Delay before a server describes itself again, if its record still differs.
-const DESCRIBE_DELAY_MS: u64 = 2000;
+const DESCRIBE_DELAY_MS: u64 = 300;
 
 /// State of the thread.
 pub(super) struct Driver {
@@ -90,7 +90,7 @@ pub(crate) struct MetadataSummary {
     pub(crate) counts: MetadataCounts,
     /// Whether this process is the leader. Another one may have the same server id.
     pub(crate) leads: bool,
-    /// See [`Node::is_ready`].
+    /// Whether [`Node::is_ready`], and the record of this process is up to date.
     pub(crate) is_ready: bool,
     /// See [`Node::standing`].
     pub(crate) standing: Option<Standing>,
@@ -351,12 +351,17 @@ impl Driver {
         }
     }
 
-    /// Corrects the record of this process if it differs from mcomp.cfg, or from the versions of this build.
+    /// Whether the record of this process differs from mcomp.cfg, or from the versions of this build.
+    fn has_outdated_record(&self) -> bool {
+        let own = self.node.peer();
+        let Some((_, record)) = self.node.state().members().process(own.server, own.disk) else { return false };
+        record.location != *self.node.location() || record.versions != Some(VersionRange::OWN)
+    }
+
+    /// Corrects an outdated record of this process.
     fn describe(&mut self, now_ms: u64) {
-        let (own, location, versions) = (self.node.peer(), self.node.location(), VersionRange::OWN);
-        let Some((_, record)) = self.node.state().members().process(own.server, own.disk) else { return };
-        let differs = record.location != *location || record.versions != Some(versions);
-        if differs && self.node.leader().is_some() && now_ms >= self.next_describe_ms {
+        if self.has_outdated_record() && self.node.leader().is_some() && now_ms >= self.next_describe_ms {
+            let (own, location, versions) = (self.node.peer(), self.node.location(), VersionRange::OWN);
             self.next_describe_ms = now_ms + DESCRIBE_DELAY_MS;
             let command =
                 Command::Describe { server: own.server, disk: own.disk, location: location.clone(), versions };
@@ -387,8 +392,8 @@ impl Driver {
             self.next_tick_ms = now_ms + TICK_MS;
             self.node.tick();
             self.applied.send_late_replies(now_ms);
-            self.describe(now_ms);
         }
+        self.describe(now_ms);
         self.node.propose_expiry();
         let QueryResult::Consensus(report) = self.node.query(&Query::Consensus) else { return };
         let leader = (report.leader, report.term);
@@ -404,7 +409,7 @@ impl Driver {
             applied: report.applied,
             counts,
             leads: self.is_leader(),
-            is_ready: report.is_ready,
+            is_ready: report.is_ready && !self.has_outdated_record(),
             standing: self.node.standing(),
         };
         let resends_all = std::mem::take(&mut self.has_new_state) || has_new_leader;

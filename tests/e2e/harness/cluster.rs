@@ -295,7 +295,11 @@ impl Cluster {
         let mut child = self.spawn_process(&self.config_of_server(id), prefix, "server", id);
         // The server ignores a closed stdout.
         drop(child.stdout.take());
-        let options = mcomp_client::Options { timeout: TIMEOUT, ..mcomp_client::Options::from_config(&self.config()) };
+        let options = mcomp_client::Options {
+            timeout: TIMEOUT,
+            has_fixed_servers: true,
+            ..mcomp_client::Options::from_config(&self.config())
+        };
         let client = Client::with_options(options).expect("a client");
         wait_until("the server replies", || match client.status(id) {
             Ok(status) => status.pid == child.id(),

@@ -28,6 +28,7 @@ fn client_of(cluster: &Cluster, servers: &[u32], timeout: Duration) -> Client {
         options.servers[id as usize] = format!("{ip}:1");
     }
     (options.unix, options.segment, options.timeout) = (false, false, timeout);
+    options.has_fixed_servers = true;
     Client::with_options(options).expect("a client")
 }
 

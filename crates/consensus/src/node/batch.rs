@@ -135,7 +135,7 @@ impl Node {
             let is_own_term = self.raw.raft.state == StateRole::Leader && term == self.raw.raft.term;
             if is_own_term && !self.leads() {
                 self.clock.start_leading(self.state.next_expiry_ms());
-                self.needs_review = true;
+                (self.needs_review, self.is_confirmed) = (true, true);
                 std::mem::take(&mut self.early_commands).into_iter().for_each(|request| self.propose(Some(request)));
             }
         }

@@ -40,9 +40,6 @@ impl Node {
             kind::APPEND | kind::SNAPSHOT | kind::HEARTBEAT if leads && is_same_term => {
                 format!("this server leads in term {}, and another one claims to", raft.term)
             }
-            kind::HEARTBEAT if message.commit > last => {
-                format!("it commits entry {}, and the last one is {last}", message.commit)
-            }
             kind::APPEND => return check_entries(message),
             kind::SNAPSHOT => return self.check_snapshot(message),
             kind::APPEND_RESPONSE if leads && is_same_term && highest > last => {

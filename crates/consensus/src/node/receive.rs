@@ -74,21 +74,26 @@ impl Node {
     }
 
     fn step(&mut self, from: RaftPeer, message: RaftMessage) -> Result<(), DecodeError> {
-        let is_ahead = message.kind == kind::HEARTBEAT && message.commit > self.raw.raft.raft_log.last_index();
-        if is_ahead && self.has_log() && !self.has_heard_leader {
+        self.check(&message)?;
+        let (is_heartbeat, last) = (message.kind == kind::HEARTBEAT, self.raw.raft.raft_log.last_index());
+        if is_heartbeat && message.commit > last {
+            if self.is_confirmed || !self.has_log() {
+                return Err(DecodeError::new(format!(
+                    "it commits entry {}, and the last one is {last}",
+                    message.commit
+                )));
+            }
             // This disk has confirmed more entries before the start. So it is an old copy, which may lack votes too.
             self.leave_log(self.log_number());
             return Ok(());
         }
-        self.check(&message)?;
         let (is_from_leader, stored_change) = (message.is_from_leader(), message.stored_change);
-        let is_heartbeat = message.kind == kind::HEARTBEAT;
         // The engine has ignored the message if it returns an error.
         let _ = self.raw.step(message.into_raft());
         if is_from_leader && self.raw.raft.leader_id == from.raft_id() {
             self.clock.heard_leader();
             (self.leader_heard_at, self.ready_change) = (self.ticks, stored_change);
-            self.has_heard_leader |= is_heartbeat;
+            self.is_confirmed |= is_heartbeat;
         } else if let Some(report) = self.reports.get_mut(&from) {
             self.needs_review |= stored_change > report.stored_change;
             (report.heard_at, report.stored_change) = (self.ticks, stored_change.max(report.stored_change));

@@ -188,9 +188,11 @@ impl MonitorContext {
             let reply = request_activity(&present, id);
             let reply = self.results.lock().check_cluster(id, reply);
             // The list comes first, because a viewer waits only for the replies of known servers.
-            if reply.as_ref().is_ok_and(|reply| votes(&reply.status)) && self.is_list_due() {
+            if reply.is_ok() && self.is_list_due() {
                 self.renew_list(&present);
-                self.renew_topology(id);
+                if reply.as_ref().is_ok_and(|reply| votes(&reply.status)) {
+                    self.renew_topology(id);
+                }
             }
             self.store(|results| {
                 let Some(server) = results.servers.get_mut(id as usize) else { return false };

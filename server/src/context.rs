@@ -406,7 +406,7 @@ const SNAPSHOT_CONNECTIONS: u32 = 4;
 /// is being replaced has as many again.
 fn node_connections(config: &Config) -> u32 {
     let of_servers = match config.replicas() {
-        1 => config.n() * 3,
+        1 => (config.n() - 1) * 3,
         _ => config.n() * 5,
     };
     of_servers + SNAPSHOT_CONNECTIONS

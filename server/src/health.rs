@@ -95,8 +95,10 @@ impl ServerContext {
             let cure = Cure::Plain("see the log of this server, and make room on its disk");
             add(ProblemKind::LogFailed, "the metadata log of this server cannot be written", cure);
         } else if !driver.has_leader() {
-            let cure =
-                Cure::Plain("start the other servers, because a majority must run, and check the network between them");
+            let cure = Cure::Plain(
+                "start the other servers, because a majority must run, and check the network between them; \
+                 if their machines are lost, see \"Lost metadata\" in docs/operations.md",
+            );
             add(ProblemKind::NoLeader, "the metadata have no leader that this server can reach", cure);
         }
         if matches!(log, LogStatus::New | LogStatus::Waiting)

@@ -505,7 +505,7 @@ impl Drop for Metadata {
     }
 }
 
-/// Where mcomp.cfg says that a server runs.
+/// The location of a server according to mcomp.cfg.
 fn location_of(entry: &ServerEntry) -> ServerLocation {
     let snapshot_address = entry.snapshot.as_ref().map(ToString::to_string);
     ServerLocation { address: entry.address.to_string(), snapshot_address, zone: entry.zone.clone() }

@@ -254,7 +254,7 @@ fn up_reports_memory_without_metadata() {
     fs::remove_dir_all(cluster.metadata_dir()).expect("it is there");
     let up = Up::spawn(&cluster, &[]);
     let line = up.line();
-    assert!(line.contains("not ready yet") && line.contains("accept-loss") && !line.contains("purge"), "{line}");
+    assert!(line.contains("not ready yet") && line.contains("member recover") && !line.contains("purge"), "{line}");
     assert_eq!(cluster.ok(&["read", "0", "4"]), b"kept");
     stop(up);
     cluster.ok(&["purge"]);

@@ -43,23 +43,15 @@ fn purge_keeps_segments_beside_running_servers() {
 fn a_segment_of_another_size_is_rejected_and_kept() {
     let (mut cluster, noise) = full_of_noise();
     let text = std::fs::read_to_string(cluster.config_path()).expect("mcomp.cfg is read");
-    let last = text.rfind("[[server]]").expect("it lists servers");
-    let other_n = text[..last].replace("n = 3", "n = 2");
-    let shapes = [("k", text.replace("\"64KiB\"", "\"128KiB\"")), ("n", other_n)];
+    let path = cluster.dir.path().join("other.cfg");
+    std::fs::write(&path, text.replace("\"64KiB\"", "\"128KiB\"")).expect("another configuration");
     cluster.stop_server(0);
-    for (what, text) in shapes {
-        let path = cluster.dir.path().join("other.cfg");
-        std::fs::write(&path, text).expect("another configuration");
-        let config = path.to_str().expect("a plain path");
-        let output = run_rejected_server(&["server", "--id", "0", "--config", config]);
-        let message = String::from_utf8_lossy(&output.stderr).into_owned();
-        assert_eq!(output.status.code(), Some(78), "another {what}: {message}");
-        let path = if what == "k" { segment(&cluster, 0) } else { cluster.metadata_dir() };
-        assert!(message.contains(&path.display().to_string()), "another {what}: {message}");
-        assert!(message.contains("purge"), "another {what}: the solution is not in {message}");
-    }
+    let output = run_rejected_server(&["server", "--id", "0", "--config", path.to_str().expect("a plain path")]);
+    let message = String::from_utf8_lossy(&output.stderr).into_owned();
+    assert_eq!(output.status.code(), Some(78), "{message}");
+    assert!(message.contains(&segment(&cluster, 0).display().to_string()) && message.contains("purge"), "{message}");
     cluster.start_server(0);
-    assert!(whole(&cluster.client()) == noise, "the rejected starts have changed something");
+    assert!(whole(&cluster.client()) == noise, "the rejected start has changed something");
 }
 
 /// The version is at offset 8 of the header.

@@ -26,7 +26,7 @@ fn random_histories_keep_what_was_committed() {
 }
 
 #[test]
-fn lost_disks_beside_changes_of_the_servers_never_leave_a_cluster_stuck() {
+fn lost_disks_beside_changes_never_leave_a_cluster_stuck() {
     let Some(total) = total(400, run_with_changes) else { return };
     let happened = [total.lost_disks, total.frozen_candidates, total.additions, total.departures, total.recoveries];
     assert!(!happened.contains(&0), "something never happened: {total:?}");

@@ -80,6 +80,10 @@ impl Records {
     pub(crate) fn renewed(&self, report: &Arc<MembersReport>, leads_to: impl Fn(&str, &str) -> bool) -> Records {
         let placement = ReplicaPlacement::new(report.shape, self.placement.replicas());
         let Some(placement) = placement.filter(|_| report.position >= self.position) else { return self.clone() };
+        // The same entry has the same addresses. Servers that disagree about them must not lead the client in circles.
+        if report.position == self.position && placement == self.placement {
+            return Records { report: Some(Arc::clone(report)), ..self.clone() };
+        }
         let address = |server: u32| {
             let recorded = &report.servers[server as usize].location.address;
             match self.listed(server) {
@@ -212,6 +216,7 @@ mod tests {
         let records = renewed(&first(), 1, 9, &["a:1", "c:1", "d:1"]);
         assert_eq!((records.n(), records.last_address(1)), (3, "c:1"));
         assert_eq!(renewed(&records, 1, 8, &["a:1", "b:1"]).last_address(1), "c:1");
+        assert_eq!(renewed(&records, 1, 9, &["a:1", "b:1", "d:1"]).last_address(1), "c:1");
         assert_eq!(renewed(&records, 2, 1, &["a:1"]).n(), 1, "the number of the log comes first");
         assert_eq!(renewed(&records.in_cluster(Some(7)), 1, 1, &["a:1"]).n(), 1, "another cluster counts anew");
     }

@@ -9,7 +9,7 @@ use std::path::PathBuf;
 
 use mcomp_config::{Config, Search};
 use mcomp_wire::control::Identify;
-use mcomp_wire::members::Standing;
+use mcomp_wire::members::{Standing, address_checksum};
 use mcomp_wire::meta::MembersReport;
 use parking_lot::Mutex;
 
@@ -30,6 +30,8 @@ struct Known {
     seeds: Vec<String>,
     /// The newest list, from this server's log or from a seed.
     list: MembersReport,
+    /// Checksum of the addresses of `list`, or of the seeds until there is one.
+    checksum: u32,
     /// For each server: the address of its record, and whether its seed has led to the same process.
     tried: BTreeMap<u32, (String, bool)>,
 }
@@ -48,7 +50,7 @@ impl AddressBook {
     pub(crate) fn new(config: &Config, own: u32) -> AddressBook {
         let seeds = seeds_of(config);
         let own_address = seeds.get(own as usize).cloned().unwrap_or_default();
-        let known = Mutex::new(Known { seeds, ..Known::default() });
+        let known = Mutex::new(Known { checksum: address_checksum(&seeds), seeds, ..Known::default() });
         AddressBook { own, own_address, path: config.path().to_owned(), known }
     }
 
@@ -58,8 +60,19 @@ impl AddressBook {
         let is_newer = list.position > known.list.position;
         if is_newer {
             known.list = list.clone();
+            known.checksum = list.address_checksum();
         }
         is_newer
+    }
+
+    /// The value by which a client sees in the handshake whether its list is this one.
+    pub(crate) fn checksum(&self) -> u32 {
+        self.known.lock().checksum
+    }
+
+    /// Address of this process.
+    pub(crate) fn own_address(&self) -> &str {
+        &self.own_address
     }
 
     /// Server id and address of each process except this one, whose disk is `own_disk`.

@@ -11,7 +11,6 @@ use mcomp_net::{AcceptError, Watchdog, WatchdogLimits};
 use mcomp_pager::{LeaseRules, Pager};
 use mcomp_shm::{MemoryState, ReplicaState, SavedMemory, Segment};
 use mcomp_wire::control::{Hello, Introduction, Launch, features};
-use mcomp_wire::members::address_checksum;
 use mcomp_wire::meta::Fence;
 use mcomp_wire::sentences::{Mismatch, Sides};
 use mcomp_wire::{ClusterSize, Generation, Header, NewMemory, ReplicaPlacement, Request, Space, Status, flags};
@@ -70,10 +69,6 @@ pub(crate) struct ServerContext {
     pub(crate) space: Space,
     /// Number of replicas of each block.
     replica_count: u32,
-    /// Checksum of the addresses of the servers in `space`.
-    pub(crate) address_checksum: u32,
-    /// Address of this process in the list of servers.
-    address: String,
     /// Number of servers, with one that is being added.
     servers: u32,
     /// The certificate, and the address for which it must be valid.
@@ -140,8 +135,7 @@ impl ServerContext {
             request: Duration::MAX,
         };
         let watchdog = Watchdog::start(watchdog_limits).map_err(StartError::Thread)?;
-        let addresses: Vec<String> = config.servers().iter().map(|server| server.address.to_string()).collect();
-        let certificate = tls.clone().map(|tls| (tls, addresses[id as usize].clone()));
+        let certificate = tls.clone().map(|tls| (tls, config.servers()[id as usize].address.to_string()));
         let connector = PeerConnector::new(config, id, keyring.clone(), tls, Arc::clone(&segment));
         let replicas = match config.replicas() {
             1 => None,
@@ -202,8 +196,6 @@ impl ServerContext {
             saved: SavedMemory::beside(&config.metadata_file(options.id)),
             space,
             replica_count: config.replicas(),
-            address_checksum: address_checksum(&addresses[..space.n() as usize]),
-            address: addresses[id as usize].clone(),
             servers: members.shape.servers(),
             certificate,
             launch: launch::describe(config),
@@ -293,7 +285,7 @@ impl ServerContext {
 
     /// The values that this server tells as a seed.
     pub(crate) fn introduction(&self) -> Introduction {
-        let (cluster, address) = (self.cluster.clone(), self.address.clone());
+        let (cluster, address) = (self.cluster.clone(), self.connector.book.own_address().to_owned());
         Introduction { cluster, k: self.space.k(), replicas: self.replica_count, address }
     }
 

@@ -116,7 +116,7 @@ impl ServedConnection {
         let introduction =
             if features & features::SEED != 0 { encode(&self.context.introduction()) } else { Vec::new() };
         let cluster =
-            [&segment.log_id().to_le_bytes()[..], &self.context.address_checksum.to_le_bytes(), &introduction];
+            [&segment.log_id().to_le_bytes()[..], &self.context.connector.book.checksum().to_le_bytes(), &introduction];
         Ok(Welcome {
             server: self.context.id,
             block_size: BLOCK_SIZE as u32,

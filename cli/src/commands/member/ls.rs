@@ -24,7 +24,7 @@ pub(super) fn ls(globals: &Globals) -> anyhow::Result<Exit> {
         server,
         report: &report,
         state: state(statuses.get(server as usize).and_then(|status| status.clone().ok())),
-        is_voter: consensus.as_ref().map(|consensus| consensus.voters.contains(&server)),
+        role: consensus.as_ref().and_then(|consensus| role(consensus, server)),
     };
     let rows = (0..report.servers.len() as u32).map(row);
     if globals.json {
@@ -51,6 +51,13 @@ fn request_consensus(cluster: &Cluster, statuses: &[Result<ServerStatus, Error>]
     Some(first.leader.and_then(ask).unwrap_or(first))
 }
 
+fn role(consensus: &ConsensusReport, server: u32) -> Option<&'static str> {
+    if consensus.voters.contains(&server) {
+        return Some("voter");
+    }
+    consensus.learners.contains(&server).then_some("learner")
+}
+
 fn adding(report: &MembersReport) -> Option<u32> {
     (report.shape.step > 0).then_some(report.shape.n)
 }
@@ -60,8 +67,8 @@ struct Row<'a> {
     server: u32,
     report: &'a MembersReport,
     state: String,
-    /// `None` if no server has named the voters.
-    is_voter: Option<bool>,
+    /// `None` if it is unknown, or if the server is no member of Raft yet.
+    role: Option<&'static str>,
 }
 
 impl Row<'_> {
@@ -73,7 +80,7 @@ impl Row<'_> {
             "snapshot_address": location.snapshot_address,
             "state": self.state,
             "zone": location.zone,
-            "role": self.role(),
+            "role": self.role,
             "disk": self.disk(),
             "incarnation": member.map(|member| member.incarnation),
             "segment_id": member.map(|member| member.memory.to_string()),
@@ -94,7 +101,7 @@ impl Row<'_> {
             Some(location.address.clone()),
             Some(state),
             Some(location.zone.clone()),
-            self.role().map(str::to_owned),
+            self.role.map(str::to_owned),
             self.disk(),
             member.map(|member| member.incarnation.to_string()),
             member.map(|member| member.memory.to_string()),
@@ -106,17 +113,12 @@ impl Row<'_> {
         self.report.members.get(&self.server)
     }
 
-    fn role(&self) -> Option<&'static str> {
-        self.is_voter.map(|is_voter| if is_voter { "voter" } else { "learner" })
-    }
-
     /// As text, because JSON numbers lose the low bits of a random u64.
     fn disk(&self) -> Option<String> {
         self.report.servers[self.server as usize].disk.map(|disk| format!("{disk:016x}"))
     }
 
     fn moves_to(&self) -> Option<&str> {
-        let moving = self.report.moving.as_ref().filter(|moving| moving.server == self.server)?;
-        Some(&moving.target.location.address)
+        self.report.target_address(self.server)
     }
 }

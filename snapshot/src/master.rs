@@ -110,7 +110,7 @@ impl Master {
         created
     }
 
-    /// Repeats a snapshot that has met the restart or the move of a server, for up to the timeout of a client.
+    /// Repeats a snapshot that has met the restart of a server or a change of the list, for up to the timeout of a client.
     fn outlast_restarts(
         &self,
         request: SnapshotRequest,
@@ -126,7 +126,7 @@ impl Master {
             let is_leaving = matches!(error.status(), Status::Stopping | Status::Moved);
             let has_changed = || self.present().servers() != attempt.config.servers();
             let is_still_away = restart_began.is_some() && matches!(error.status(), Status::Unavailable | Status::Busy);
-            let is_passing = is_leaving || is_still_away || error.status() == Status::WrongCluster && has_changed();
+            let is_passing = is_leaving || is_still_away || has_changed();
             if !is_passing
                 || restart_began.get_or_insert_with(Instant::now).elapsed() >= attempt.config.client().timeout
             {

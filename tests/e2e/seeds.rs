@@ -2,14 +2,17 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::process::Output;
+use std::process::{Output, Stdio};
+use std::sync::mpsc::channel;
 
 use mcomp_client::meta::AllocationSpec;
 use mcomp_net::auth::Keyring;
 use mcomp_snapshot::file::Chain;
+use mcomp_test_support::fake::{Act, FakeServer, Handshake};
+use mcomp_wire::Kind;
 use serde_json::Value;
 
-use crate::harness::{Cluster, Setup, config_at, mcomp};
+use crate::harness::{Cluster, Setup, TIMEOUT, config_at, mcomp};
 
 const K: u64 = 64 << 10;
 
@@ -110,6 +113,28 @@ fn running_programs_use_an_added_server() {
     assert_eq!(mapped.view::<u64>().expect("a word").get(0), 3);
     assert_eq!(splitting.split_rows(2, 4096, &[]).expect("two parts"), [(0, 4096), (1, 4096)]);
 
+    let list = json(&cluster.run(&["member", "ls", "--json"]));
+    let added = &list["members"][1];
+    assert_eq!(added["snapshot_address"], cluster.snapshot_address(1), "{list}");
+    assert!(["zone", "role", "disk"].iter().all(|key| added[key].is_string()), "{list}");
     let path = String::from_utf8(cluster.ok(&["snapshot", "create"])).expect("a path");
     assert_eq!(Chain::open(path.trim()).expect("a snapshot").meta().n(), 2);
+}
+
+/// A fake in the place of the server reports the stop at the instant of the cut.
+#[test]
+fn a_snapshot_outlasts_the_restart_of_a_server() {
+    let mut cluster = Setup::new(1, "64KiB").with("[client]\ntimeout = \"60s\"").start();
+    cluster.wait_until_ready();
+    cluster.stop_server(0);
+    let fake = FakeServer::start_at(&cluster.address(0), 1, Handshake::Accept);
+    let (sender, requests) = channel();
+    fake.script(move |header| sender.send(header.kind).map_or(Act::Stop, |()| Act::Stop));
+    let create = cluster.command(&["snapshot", "create"]).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn();
+    let is_cut = |kind: u8| [Kind::CutDrain as u8, Kind::CutPrepare as u8].contains(&kind);
+    while !is_cut(requests.recv_timeout(TIMEOUT).expect("a request of the snapshot")) {}
+    drop(fake);
+    cluster.start_server(0);
+    let output = create.and_then(|create| create.wait_with_output()).expect("mcomp runs");
+    assert!(output.status.success(), "{output:?}");
 }

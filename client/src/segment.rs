@@ -66,6 +66,10 @@ impl LocalSegment {
         if !is_served || reader.incarnation() < offer.incarnation || reader.k_bytes() != k {
             return None;
         }
+        // The handshake may be long ago, and the first check of a read is an interval away.
+        if offer.address.is_outdated() || offer.connection.has_ended() {
+            return None;
+        }
         let SegmentOffer { restore_epoch, connection, address, .. } = offer;
         let base = u64::from(server) * k;
         Some(LocalSegment { reader, base, restore_epoch, connection, address, checked_at_ms: AtomicU64::new(now_ms()) })

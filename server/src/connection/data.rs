@@ -97,6 +97,11 @@ impl ServedConnection {
             &mut self.counters,
             out,
         );
+        if !was_executed && matches!(status, Status::Busy | Status::Unavailable) && self.context.is_stopping() {
+            // The stop has ended a wait of the request. Without a reply, the client sends it to the next server.
+            out.truncate(at);
+            return Err(ConnectionEnd::Stopping);
+        }
         match is_cached {
             true if was_executed => self.replies.remember(header.request_id, status, &out[at + HEADER_LEN..]),
             true => self.replies.remember_rejection(header.request_id),

@@ -30,7 +30,7 @@ pub(crate) use control::ControlRequest;
 pub(crate) use events::{Events, ProcessEvent, is_ignored, stop_signals};
 pub(crate) use guarded::run_servers;
 pub(crate) use local_processes::LocalProcesses;
-pub(crate) use server_line::{HandoverLine, ReadyLine, SegmentOrigin};
+pub(crate) use server_line::{HandoverLine, ReadyLine, RemovedLine, SegmentOrigin};
 pub(crate) use supervisor::{Launch, Supervisor, SupervisorEvent};
 pub(crate) use wait_ready::wait_for_servers;
 

@@ -39,6 +39,8 @@ use crate::waiters::Waiters;
 #[derive(Debug)]
 pub(crate) struct ServerContext {
     pub(crate) id: u32,
+    /// See [`OpenLog::is_removed`].
+    pub(crate) is_removed: bool,
     pub(crate) segment: Arc<Segment>,
     pub(crate) memory: Memory,
     pub(crate) cuts: Arc<CutParticipant>,
@@ -118,7 +120,10 @@ impl ServerContext {
         let OpenedFiles { oplog, keyring, tls, log } = files;
         let (id, limits) = (options.id, config.limits());
         let members = log.members().clone();
-        if log.has_begun() {
+        let is_removed = log.is_removed(&segment);
+        if is_removed {
+            segment.set_closed_for_removal(true);
+        } else if log.has_begun() {
             segment.set_servers(members.shape.servers());
         }
         let space = Space::new(config.k(), members.shape.n).expect("the log has a space");
@@ -155,6 +160,8 @@ impl ServerContext {
             connections: Arc::clone(&connections),
             replicas: replicas.clone(),
             pager: pager.clone(),
+            is_removed,
+            on_removed: options.on_removed.clone(),
             on_grown: options.on_grown.clone(),
             on_moved: options.on_moved.clone(),
         };
@@ -165,6 +172,7 @@ impl ServerContext {
         let log_index = Arc::clone(&metadata.status.index);
         Ok(ServerContext {
             id,
+            is_removed,
             metadata,
             connector,
             memory: Memory::new(Arc::clone(&segment), space, id),
@@ -240,6 +248,12 @@ impl ServerContext {
             _ => return Ok(()),
         };
         Err(RequestError::new(Status::Unavailable, reason.message()))
+    }
+
+    /// Ends the mappings of a removed server. Programs would go on with bytes that belong to no address.
+    pub(crate) fn end_mappings_of_removed(&self) {
+        // A mapping that remains is rejected when it registers.
+        self.pager.iter().for_each(|pager| _ = pager.revoke_all("its server was removed"));
     }
 
     /// Sleeps until the duration is over or the server stops.

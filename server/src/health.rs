@@ -55,6 +55,11 @@ impl ServerContext {
         if self.is_stopping() {
             add(ProblemKind::Stopping, "this server is stopping", Cure::Plain("wait for its end, and start it again"));
         }
+        if self.is_removed {
+            let cure = Cure::Plain("wait: it ends by itself when the other servers are ready");
+            add(ProblemKind::Stopping, "this server was removed", cure);
+            return problems;
+        }
         if self.segment.is_restoring() && self.restores.is_running() {
             add(ProblemKind::Restoring, "a restore is running", Cure::Plain("wait for its end"));
         } else if self.segment.is_restoring() {

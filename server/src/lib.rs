@@ -88,7 +88,7 @@ pub use error::{MetadataError, StartError};
 pub use health::ReadyWait;
 pub use mcomp_meta::CorruptState;
 pub use metadata::{check_log_of, is_reading_damage, look_at_log};
-pub use options::{OnGrown, OnHandover, OnMoved, ServerOptions};
+pub use options::{OnGrown, OnHandover, OnMoved, OnRemoved, ServerOptions};
 pub use preflight::{CONNECTION_FILES, OTHER_FILES};
 pub use server::{Server, segment_spec};
 pub use threads::STACK_BYTES;

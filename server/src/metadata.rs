@@ -7,12 +7,14 @@
 //! The crate `meta` executes the commands, and ends leases and sessions.
 
 mod apply;
+mod block_uses;
 mod driver;
 mod fences;
 mod freed;
 mod peers;
 mod pending;
 mod raft_transport;
+mod removal_check;
 mod seeds;
 mod store;
 mod wal;
@@ -40,7 +42,7 @@ use crate::connections::Connections;
 use crate::deferred_reply::{DeferredReply, METADATA_TIMEOUT, TIMEOUT};
 use crate::error::{MetadataError, StartError};
 use crate::memory::RequestError;
-use crate::options::{OnGrown, OnMoved};
+use crate::options::{OnGrown, OnMoved, OnRemoved};
 use crate::peer_connect::PeerConnector;
 use crate::replica::{MetadataAccess, NewOwner, Replicas};
 use crate::threads::SpawnThread;
@@ -166,8 +168,11 @@ pub(crate) struct MetadataContext {
     pub(crate) connections: Arc<Connections>,
     pub(crate) replicas: Option<Arc<Replicas>>,
     pub(crate) pager: Option<Arc<Pager>>,
+    /// See [`OpenLog::is_removed`].
+    pub(crate) is_removed: bool,
     pub(crate) on_grown: Option<OnGrown>,
     pub(crate) on_moved: Option<OnMoved>,
+    pub(crate) on_removed: Option<OnRemoved>,
 }
 
 impl OpenLog {
@@ -225,6 +230,11 @@ impl OpenLog {
         self.node.state().members()
     }
 
+    /// Whether the log has removed this server. The process then only takes part in Raft, until it may end.
+    pub(crate) fn is_removed(&self, segment: &Segment) -> bool {
+        self.members().has_removed(self.node.peer().disk, Uuid::from_bytes(segment.segment_id()))
+    }
+
     /// Whether an entry was applied. Before that, only mcomp.cfg says how many servers there are.
     pub(crate) fn has_begun(&self) -> bool {
         self.node.state().index() > 0
@@ -274,8 +284,15 @@ impl Metadata {
         let applied = Arc::<AppliedTracker>::default();
         let peers = Arc::new(PeerStates::new(config.n()));
         let transport = RaftTransport::new(id, events.clone(), connector.clone(), Arc::clone(&peers), spawn);
-        let (applier, batches) =
-            Applier::new(id, own, &context, Arc::clone(&fences), Arc::clone(&applied), transport.clone());
+        let (applier, batches) = Applier::new(
+            id,
+            own,
+            &context,
+            Arc::clone(&fences),
+            Arc::clone(&applied),
+            transport.clone(),
+            events.clone(),
+        );
         let mut driver = driver::Driver::new(node, store, batches, transport.clone(), Arc::clone(&applied), context);
         let status = driver.status();
         let (newest, failed_to_catch_up, threads) = Default::default();

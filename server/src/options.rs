@@ -32,7 +32,9 @@ pub struct ServerOptions {
     pub on_handover: Option<OnHandover>,
     /// Called when another server has replaced this one. Without it, the server runs on and serves no clients.
     pub on_moved: Option<OnMoved>,
-    /// Called when a server was added, because this one must restart then. Without it, the server takes no part any
+    /// Called when this server was removed, and Raft does not need it. Without it, the server runs on and serves no memory.
+    pub on_removed: Option<OnRemoved>,
+    /// Called when a server was added or removed, because this one must restart then. Without it, the server takes no part any
     /// more.
     pub on_grown: Option<OnGrown>,
 }
@@ -45,7 +47,12 @@ pub struct OnHandover(Arc<dyn Fn(u32) + Send + Sync>);
 #[derive(Clone)]
 pub struct OnMoved(Arc<dyn Fn(&str) + Send + Sync>);
 
-/// Restarts the server with the same mcomp.cfg, because the cluster has grown. May be called again.
+/// Stops the server, and deletes its segment and its log. The argument tells whether its own log has the removal. Otherwise
+/// it was away at that time. May be called again.
+#[derive(Clone)]
+pub struct OnRemoved(Arc<dyn Fn(bool) + Send + Sync>);
+
+/// Restarts the server with the same mcomp.cfg, because the cluster has another size. May be called again.
 ///
 /// The number of servers and the placement of replicas are fixed while a server runs. The next start takes them from
 /// the log (`config_of_members`). Clients retry, as after any restart.
@@ -74,6 +81,17 @@ impl OnMoved {
     }
 }
 
+impl OnRemoved {
+    /// Makes a callback.
+    pub fn new(act: impl Fn(bool) + Send + Sync + 'static) -> OnRemoved {
+        OnRemoved(Arc::new(act))
+    }
+
+    pub(crate) fn call(&self, was_there: bool) {
+        (self.0)(was_there);
+    }
+}
+
 impl OnGrown {
     /// Makes a callback.
     pub fn new(act: impl Fn() + Send + Sync + 'static) -> OnGrown {
@@ -97,6 +115,12 @@ impl fmt::Debug for OnMoved {
     }
 }
 
+impl fmt::Debug for OnRemoved {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("OnRemoved")
+    }
+}
+
 impl fmt::Debug for OnGrown {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("OnGrown")
@@ -107,7 +131,7 @@ impl fmt::Debug for OnGrown {
 /// and servers that only mcomp.cfg knows are left out, except for those up to `id`.
 pub(crate) fn config_of_members(config: &Config, id: u32, members: &MembersReport) -> Result<Config, CorruptState> {
     let servers = members.shape.servers();
-    if config.n() > servers {
+    if config.n() > servers && members.removed.is_empty() {
         tracing::warn!(
             listed = config.n(),
             servers,

@@ -6,7 +6,7 @@
 //!
 //! A block's home server is the one in whose part of the address space it lies. Its replicas are on the home server and
 //! on the servers after it ([`ReplicaPlacement`]). A segment first has the blocks of the server's own part, and then
-//! those of the parts before it. Any replica can coordinate a request. All blocks of a request go through the same
+//! those of the parts before it ([`ReplicaLayout`]). Any replica can coordinate a request. All blocks of a request go through the same
 //! rounds together.
 //!
 //! All state of a block is guarded by the lock of its shard: both this server's vote and its coordinator. Sending under
@@ -18,6 +18,7 @@
 //! | `Shard` | the blocks of a shard, and the operations on them | `Timer`, `ReplicaSender`, `PendingRequest`, `FreeList`, `FullPages` |
 //! | `Timer::state`, `ReplicaSender::queue`, `PendingRequest::state` | deadlines; frames to send; results | nothing |
 //! | `Replicas::progress`, locks of `QuiesceGate`, `LocalPeers::segments` | progress of a rebuild; state of a cut; mapped segments | nothing |
+//! | `Replicas::allocated` | which blocks are allocated | nothing |
 //! | `Throttle::blocks` | the number of blocks of scattered requests | nothing |
 //! | `FreeList::items`, `FullPages` | unused memory; the history of all shards | nothing |
 
@@ -43,6 +44,7 @@ mod shard;
 mod shortcut;
 mod throttle;
 mod timer;
+mod written;
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -56,7 +58,7 @@ use mcomp_quorum::{Incarnation, OpId, ReplicaSet};
 use mcomp_shm::{ReplicaLayout, ReplicaState, Segment, SegmentReader};
 use mcomp_wire::meta::MembersReport;
 use mcomp_wire::replica::{BLOCK_LEN, BlockMessage, Envelope};
-use mcomp_wire::{BLOCK_SIZE, ClusterSize, HEADER_LEN, ReplicaPlacement, limits};
+use mcomp_wire::{BLOCK_SIZE, HEADER_LEN, ReplicaPlacement, limits};
 use parking_lot::{Condvar, Mutex, RwLock};
 
 use crate::error::StartError;
@@ -82,6 +84,7 @@ use replica_transport::ReplicaTransport;
 use shard::{PreparedBlocks, Shard};
 use throttle::Throttle;
 use timer::Timer;
+use written::AllocatedBlocks;
 
 /// Maximum time of an operation here. Afterwards the client may send it to another replica.
 const OP_TIMEOUT: Duration = Duration::from_millis(1500);
@@ -115,11 +118,18 @@ pub(crate) struct Replicas {
     placement: ReplicaPlacement,
     /// Number of replicas of each block.
     replicas: u32,
-    /// Whether servers were added since the cluster began. Clients may then send requests to earlier replicas.
+    /// Whether servers were added or removed since the cluster began. Clients may then send requests to earlier replicas.
     has_grown: bool,
     /// Number of blocks in each server's part of the address space.
     part: u64,
+    /// Part of the segment for each replica number.
+    segment_parts: [u8; 5],
     segment: Arc<Segment>,
+    /// Taken last.
+    allocated: RwLock<AllocatedBlocks>,
+    /// Whether the blocks of the last server are closed for its removal. Relaxed: it changes under the lock `membership`,
+    /// which each vote holds.
+    is_last_closed: AtomicBool,
     /// Each stored value wakes them, whichever server coordinates the change.
     pub(crate) waiters: Arc<Waiters>,
     membership: RwLock<Membership>,
@@ -215,9 +225,10 @@ impl Replicas {
     ) -> Result<Arc<Replicas>, StartError> {
         let (id, part) = (options.id, config.k() / BLOCK_SIZE);
         // Before the first entry of the log, the number of servers is only that of mcomp.cfg.
-        if members.epoch > 0 {
-            relocate::relocate_copies(&segment, id, part, placement, members.epoch);
+        if members.epoch > 0 && id < placement.shape().servers() {
+            relocate::relocate_copies(&segment, id, placement.replicas(), members);
         }
+        let layout = segment.arrangement(placement.replicas());
         let mut random = [0; 8];
         getrandom::fill(&mut random).expect("the operating system has random numbers");
         let full_pages = Arc::default();
@@ -228,8 +239,11 @@ impl Replicas {
             cluster: config.name().to_owned(),
             placement,
             replicas: placement.replicas(),
-            has_grown: members.shape.servers() > members.first_servers,
+            has_grown: members.shape.servers() > members.first_servers || members.removals > 0,
             part,
+            segment_parts: layout.map_or(ReplicaLayout::FIRST_PARTS, |layout| layout.parts),
+            allocated: RwLock::new(AllocatedBlocks::new(segment.blocks())),
+            is_last_closed: AtomicBool::new(false),
             prepared: PreparedBlocks::new(segment.blocks()),
             segment,
             waiters: Arc::default(),
@@ -323,13 +337,13 @@ impl Replicas {
         let (own, own_before) = (members.members.get(&self.id), membership.own);
         let is_own = |memory: uuid::Uuid| memory.as_bytes() == &self.segment.segment_id();
         membership.own = own.filter(|member| is_own(member.memory)).map(|member| Incarnation(member.incarnation));
-        let ClusterSize { n, step } = self.placement.shape();
-        let layout = ReplicaLayout { n, step };
-        if membership.own.is_some() && self.segment.arrangement().is_none() {
+        self.is_last_closed.store(members.open_removal().is_some(), Ordering::Relaxed);
+        let layout = relocate::layout_of(members, self.segment_parts);
+        if membership.own.is_some() && self.segment.arrangement(self.replicas).is_none() {
             // The server was started before the first entry of the log.
             self.segment.set_arrangement(layout);
         }
-        let has_layout = self.segment.arrangement().is_none_or(|known| known == layout);
+        let has_layout = self.segment.arrangement(self.replicas).is_none_or(|known| known == layout);
         // While a lost log is received again, its entries are older than what this memory has seen.
         if members.epoch < self.segment.replica_epoch() || !has_layout {
             membership.own = None;
@@ -391,14 +405,24 @@ impl Replicas {
 
     /// This server's replica of a block, which has number `replica`.
     fn local_replica(&self, membership: &Membership, replica: u8, block: u64) -> LocalReplica<'_> {
-        let is_member = membership.own.is_some();
+        let is_member = membership.own.is_some() && !self.is_closed(block);
         LocalReplica::new(&self.segment, self.segment_block(replica, block), is_member)
             .with_waiters(&self.waiters, block)
     }
 
     /// Number in the segment of a block whose replica has number `replica`.
     fn segment_block(&self, replica: u8, block: u64) -> u64 {
-        u64::from(replica) * self.part + block % self.part
+        u64::from(self.segment_parts[usize::from(replica)]) * self.part + block % self.part
+    }
+
+    /// Whether a block is closed because its home server is about to be removed.
+    fn is_closed(&self, block: u64) -> bool {
+        self.is_closed_for_removal() && block / self.part + 1 == u64::from(self.placement.shape().n)
+    }
+
+    /// Whether the blocks of the last server are closed.
+    pub(crate) fn is_closed_for_removal(&self) -> bool {
+        self.is_last_closed.load(Ordering::Relaxed)
     }
 
     /// Generation of a block as this server's replica has it.

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use mcomp_pager::{Need, NotReturned, Pager};
-use mcomp_shm::{MemoryState, Segment, Span};
+use mcomp_shm::{BlockUse, MemoryState, Segment, Span};
 use mcomp_wire::control::{RestoreAbort, RestoreBegin, RestoreEnd};
 use mcomp_wire::{BLOCK_SIZE, Cure, Status, limits};
 use parking_lot::Mutex;
@@ -188,6 +188,8 @@ impl Restores {
         if is_first_write {
             self.pager.iter().try_for_each(|pager| end_mappings(pager))?;
             self.current.lock().iter().for_each(|_| self.segment.set_restoring(true));
+            // The restored bytes must not count as those of the allocations that end now.
+            (0..self.segment.blocks()).for_each(|block| self.segment.set_block_use(block, BlockUse::Plain));
         }
         Ok(())
     }
@@ -222,6 +224,7 @@ pub(crate) fn reason_if_closed(segment: &Segment) -> Option<RequestError> {
             let message = format!("a restore was interrupted and the memory is incomplete: {}", Cure::RepeatRestore);
             (Status::Restoring, message)
         }
+        _ if segment.is_closed_for_removal() => (Status::Moved, "this server is being removed".to_owned()),
         MemoryState::Accepted => return None,
         MemoryState::New => {
             let message = "its memory is empty, and the other servers must confirm that nothing was lost: start them";

@@ -155,6 +155,7 @@ impl Server {
         }
         let (context, config) = (Arc::clone(&self.context), config.clone());
         let join = move || match &context.replicas {
+            _ if context.is_removed => context.end_mappings_of_removed(),
             Some(replicas) => replicas.run_membership(&context.metadata),
             None => context.run_memory_report(&config),
         };

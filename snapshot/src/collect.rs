@@ -108,14 +108,11 @@ impl Collection {
             return Err(CollectError::OtherSegment { found, wanted: request.segment });
         }
         let blocks = space.k() / BLOCK_BYTES;
-        // With replicated memory, a segment contains the blocks of its own server, followed by those of the servers
-        // before it.
+        // With replicated memory, a segment contains the blocks of its own server, and those of the servers before it.
         let is_valid = request.home < space.n() && server < space.n();
-        let first =
-            if is_valid { u64::from((server + space.n() - request.home) % space.n()) * blocks } else { u64::MAX };
-        if first.checked_add(blocks).is_none_or(|end| end > reader.blocks()) {
-            return Err(CollectError::NoCopy { server, home: request.home });
-        }
+        let replica = is_valid.then(|| (server + space.n() - request.home) % space.n());
+        let part = replica.and_then(|replica| reader.part_of_replica(replica, (reader.blocks() / blocks) as u32));
+        let first = part.ok_or(CollectError::NoCopy { server, home: request.home })? * blocks;
         let progress = Arc::new(CollectProgress { done: AtomicU64::new(0), blocks });
         let base = u64::from(request.home) * space.k();
         let next = AtomicU64::new(0);

@@ -97,7 +97,7 @@ const MODULES: &[(&str, &str)] = &[
     (
         "crates/meta",
         "allocator entry mutant | records | history | state | leases placement query references servers size | growth invariants \
-         members sessions table | apply locks names reset | founding image",
+         members removal sessions table | apply locks names reset | founding image",
     ),
     (
         "crates/quorum",
@@ -111,7 +111,8 @@ const MODULES: &[(&str, &str)] = &[
         "crates/shm",
         "background copy error mutant sync | identity layout preflight semaphore | map object span | image \
          | change export reader register segment shadow slot | accumulate applied_index block cut cut_read holders \
-         mapping_lock progress recovery replica_read send staging | client_read gate open purge | move_copy move_gate saved | name probe",
+         mapping_lock progress recovery replica_layout replica_read send staging | client_read gate open purge written \
+         | move_copy move_gate saved | name probe",
     ),
     (
         "crates/pager",

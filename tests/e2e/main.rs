@@ -147,6 +147,9 @@ mod shell;
 /// Commands, the shell and the gateway stay in the allocation of a name, however slow they are.
 mod slow_commands;
 
+/// Servers are removed, and take nothing with them that a program needs.
+mod removal;
+
 /// `mcomp repl`, at a terminal and with a script.
 mod repl;
 

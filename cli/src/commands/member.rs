@@ -3,6 +3,7 @@
 mod add;
 mod ls;
 mod recover;
+mod remove;
 
 use std::time::{Duration, Instant};
 
@@ -26,6 +27,7 @@ pub(crate) fn run(globals: &Globals, args: &MemberArgs) -> anyhow::Result<Exit> 
         MemberCommand::Replace { id, address, no_wait } => replace(globals, *id, address, *no_wait),
         MemberCommand::Add { address, no_wait } => add::add(globals, address, *no_wait),
         MemberCommand::Recover { gone, yes } => recover::recover(globals, gone, *yes),
+        MemberCommand::Remove { id, discard, no_wait } => remove::remove(globals, *id, *discard, *no_wait),
         MemberCommand::AcceptLoss { id } => accept_loss(globals, *id),
     }
 }

@@ -11,7 +11,7 @@ use std::io::{self, IsTerminal};
 use std::path::{Path, PathBuf};
 
 use mcomp_config::{Config, format_size};
-use mcomp_shm::{PurgeOutcome, PurgeResult, SegmentInfo};
+use mcomp_shm::{PurgeOutcome, PurgeResult, SegmentInfo, ShmError};
 use serde_json::{Value, json};
 
 use super::confirmation;
@@ -61,6 +61,21 @@ pub(crate) fn run(globals: &Globals, args: &PurgeArgs) -> anyhow::Result<Exit> {
         ));
     }
     Ok(rejections.first().map_or(Exit::DONE, |rejection| rejection.error.exit))
+}
+
+/// Deletes the segment and the metadata of a removed server, which has stopped.
+pub(super) fn delete_files_of(config: &Config, id: u32) -> anyhow::Result<()> {
+    for result in mcomp_shm::purge_those(config.name(), |listed| listed.id == id)? {
+        match result.outcome {
+            // The mappings have ended, and a stopped program may still have the file.
+            PurgeOutcome::Failed(ShmError::Mapped { path }) => std::fs::remove_file(path)?,
+            PurgeOutcome::Failed(error) => return Err(error.into()),
+            PurgeOutcome::Removed | PurgeOutcome::Busy { .. } | PurgeOutcome::Foreign { .. } => {}
+        }
+    }
+    let (_, rejected) = metadata::purge(config, |other| other == id)?;
+    rejected.iter().for_each(|(_, error)| report::message(&error.sentence));
+    Ok(())
 }
 
 /// Asks the user, if one of the chosen servers has files.

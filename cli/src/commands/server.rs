@@ -8,7 +8,7 @@ use anyhow::Context;
 use mcomp_config::{Config, format_size};
 use mcomp_monitor::Installation;
 use mcomp_net::KeptListeners;
-use mcomp_server::{OnGrown, OnHandover, OnMoved, ReadyWait, Server, ServerOptions};
+use mcomp_server::{OnGrown, OnHandover, OnMoved, OnRemoved, ReadyWait, Server, ServerOptions};
 use mcomp_shm::{Opened, SavedMemory};
 use mcomp_wire::{Problem, ProblemKind};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
@@ -17,11 +17,12 @@ use serde_json::json;
 use super::daemon::{Daemon, Service, keep_alive};
 use super::health::linger;
 use super::process::{StopSignals, Wakeup, own_id, say_ready};
+use super::purge;
 use crate::exit::{CliError, Exit};
 use crate::exposed::check_reachable;
 use crate::flags::ServerArgs;
 use crate::globals::Globals;
-use crate::up::{HandoverLine, ReadyLine, SegmentOrigin};
+use crate::up::{HandoverLine, ReadyLine, RemovedLine, SegmentOrigin};
 
 /// Time after which the server tells that it waits for other servers.
 const WAIT_FOR_OTHERS: Duration = Duration::from_secs(3);
@@ -52,6 +53,7 @@ pub(crate) fn run(globals: &Globals, args: &ServerArgs) -> anyhow::Result<Exit> 
     let mut listeners = KeptListeners::default();
     loop {
         let (successor, moved_to) = (Arc::new(OnceLock::new()), Arc::new(OnceLock::new()));
+        let removed = Arc::new(OnceLock::new());
         let options = ServerOptions {
             id,
             listen: args.listen,
@@ -61,6 +63,7 @@ pub(crate) fn run(globals: &Globals, args: &ServerArgs) -> anyhow::Result<Exit> 
             listeners,
             on_handover: Some(on_handover(&successor, &daemon.signals)),
             on_moved: Some(on_moved(&moved_to, &daemon.signals)),
+            on_removed: Some(on_removed(&removed, &daemon.signals)),
             on_grown: Some(on_grown(&daemon.signals)),
         };
         // Calls of the server before this one are outdated.
@@ -95,12 +98,25 @@ pub(crate) fn run(globals: &Globals, args: &ServerArgs) -> anyhow::Result<Exit> 
                 }
             }
         }
-        let kept = keep_alive(|| server.keep_memory());
+        let was_there = removed.get().copied().filter(|_| successor.get().is_none());
+        let kept = keep_alive(|| if was_there.is_some() { Ok(()) } else { server.keep_memory() });
         kept.context(
             "the memory is lost, because its file was removed, and neither /dev/shm nor the disk can take it",
         )?;
         // The thread keeps the segment open. It ends when the server stops.
         is_announced = announcer.join().unwrap_or(true);
+        if let Some(was_there) = was_there {
+            drop(server);
+            purge::delete_files_of(daemon.config(), id)?;
+            // A server that was away at its removal has been started since, so an operator wants to add it again.
+            if was_there || is_announced {
+                say_ready(globals, &RemovedLine { id }.to_string(), &json!({"removed": id}));
+                return Ok(Exit::DONE);
+            }
+            tracing::warn!(
+                "this server was removed: it has deleted its memory and its log, and waits for `mcomp member add`"
+            );
+        }
         // `successor` is checked again, because a handover may have started since.
         if ends || successor.get().is_some() || daemon.signals.has_come() {
             // A successor needs the addresses as soon as it has the segment.
@@ -221,6 +237,16 @@ fn on_moved(moved_to: &Arc<OnceLock<String>>, signals: &StopSignals) -> OnMoved 
     OnMoved::new(move |address| {
         // This is called again for each applied entry.
         let _ = moved_to.set(address.to_owned());
+        waker.wake();
+    })
+}
+
+/// Stores whether the server has seen its removal in its own log, and ends the wait for signals.
+fn on_removed(removed: &Arc<OnceLock<bool>>, signals: &StopSignals) -> OnRemoved {
+    let (removed, waker) = (Arc::clone(removed), signals.waker());
+    OnRemoved::new(move |was_there| {
+        // This is called again for each list of servers.
+        let _ = removed.set(was_there);
         waker.wake();
     })
 }

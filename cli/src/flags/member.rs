@@ -11,6 +11,7 @@ Examples:
   mcomp member replace 1 10.0.0.9:7001
   mcomp member add 10.0.0.9:7001
   mcomp member recover
+  mcomp member remove 3
   mcomp member accept-loss 1")]
 pub(crate) struct MemberArgs {
     #[command(subcommand)]
@@ -87,6 +88,30 @@ Examples:
         /// Do not ask on a terminal
         #[arg(long, short)]
         yes: bool,
+    },
+    /// Remove the last server, and the end of the address space
+    #[command(after_help = "\
+Free the allocations on that server first. The command is rejected while one remains, if programs have written there by plain \
+addresses, or if fewer servers than replicas would be left. The server may be dead; without replicas, that needs --discard. To \
+free the machine of another server, remove the last one, and move that server to its place.
+
+The removed process deletes its memory and its log, and ends by itself. The others restart briefly. They finish the removal \
+also if this command is interrupted. Repeat it with the ID to wait again.
+
+With --timeout, the command exits with 1 if nothing changes for that time. The committed change remains.
+
+Examples:
+  mcomp member remove
+  mcomp member remove 3 --discard")]
+    Remove {
+        /// Id of the last server; with it, a repeated command removes no further one
+        id: Option<u32>,
+        /// Give up bytes that were written by plain addresses
+        #[arg(long)]
+        discard: bool,
+        /// Return once the change is committed, before data has moved
+        #[arg(long)]
+        no_wait: bool,
     },
     /// Accept the empty memory of a server that has lost its contents
     #[command(after_help = "\

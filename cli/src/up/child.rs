@@ -26,7 +26,7 @@ use rustix::process::{
 use serde::{Deserialize, Serialize};
 
 use super::events::ProcessEvent;
-use super::server_line::HandoverLine;
+use super::server_line::{HandoverLine, RemovedLine};
 use crate::exit::{CliError, Exit};
 use crate::output::LossyStderr;
 
@@ -137,10 +137,10 @@ impl Child {
             let reader = thread::Builder::new()
                 .name(format!("stderr of {role}"))
                 .spawn(move || read_messages(stderr, role, &messages));
-            let successor = read_stdout(stdout, pid, &events);
+            let (successor, is_removed) = read_stdout(stdout, pid, &events);
             // All messages must be handled before the exit event.
             let _ = reader.map(thread::JoinHandle::join);
-            let _ = events.send(ProcessEvent::Exited { pid, status: reap(pid, &process), successor });
+            let _ = events.send(ProcessEvent::Exited { pid, status: reap(pid, &process), successor, is_removed });
         };
         let watcher = thread::Builder::new().name(format!("watch {role}")).spawn(watch);
         watcher.inspect_err(|_| child.signal(Signal::KILL))?;
@@ -191,8 +191,8 @@ pub(crate) fn wait_for_exit(pid: Pid) -> io::Result<()> {
 }
 
 /// Reports the first line, and reads the rest so that the child never waits for a full pipe. Returns the process to which a
-/// server has handed over its memory.
-fn read_stdout(stdout: ChildStdout, pid: u32, events: &Sender<ProcessEvent>) -> Option<u32> {
+/// server has handed over its memory, and whether the server was removed.
+fn read_stdout(stdout: ChildStdout, pid: u32, events: &Sender<ProcessEvent>) -> (Option<u32>, bool) {
     let mut stdout = BufReader::new(stdout);
     let mut next_line = || {
         let mut line = Vec::new();
@@ -202,11 +202,12 @@ fn read_stdout(stdout: ChildStdout, pid: u32, events: &Sender<ProcessEvent>) -> 
     if let Some(line) = next_line() {
         let _ = events.send(ProcessEvent::Ready { pid, line });
     }
-    let mut successor = None;
+    let (mut successor, mut is_removed) = (None, false);
     while let Some(line) = next_line() {
         successor = HandoverLine::parse(&line).map(|line| line.successor).or(successor);
+        is_removed |= RemovedLine::parse(&line).is_some();
     }
-    successor
+    (successor, is_removed)
 }
 
 fn read_messages(stderr: ChildStderr, role: Role, messages: &Messages) {
@@ -237,11 +238,13 @@ pub(crate) struct ChildExit {
     pub(crate) status: ExitStatus,
     /// The process to which the server handed over its memory.
     pub(crate) successor: Option<u32>,
+    /// Whether the server was removed from the cluster.
+    pub(crate) is_removed: bool,
 }
 
 impl fmt::Display for ChildExit {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let ChildExit { role, pid, status, successor } = self;
+        let ChildExit { role, pid, status, successor, .. } = self;
         if let Some(successor) = successor {
             return write!(f, "{role} (pid {pid}) has handed over to process {successor}");
         }
@@ -327,7 +330,7 @@ mod tests {
 
     fn ended(wait_status: i32) -> ChildExit {
         let status = ExitStatus::from_raw(wait_status);
-        ChildExit { role: Role::Server(1), pid: 7, status, successor: None }
+        ChildExit { role: Role::Server(1), pid: 7, status, successor: None, is_removed: false }
     }
 
     #[test]

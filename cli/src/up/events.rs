@@ -44,6 +44,8 @@ pub(crate) enum ProcessEvent {
         status: ExitStatus,
         /// The process to which the server handed over its memory.
         successor: Option<u32>,
+        /// Whether the server was removed from the cluster.
+        is_removed: bool,
     },
     /// A request has arrived at the control socket.
     Control(PendingControl),

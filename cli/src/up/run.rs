@@ -131,6 +131,9 @@ impl RunLoop<'_> {
     /// Message about the end of a child, with its effect and the command that starts it again.
     fn exit_message(&self, child: ChildExit) -> String {
         let role = child.role;
+        if child.is_removed {
+            return format!("mcomp up: {role} was removed from the cluster; remove it from mcomp.cfg too");
+        }
         let start = match role {
             Role::Server(id) if self.has_control => format!("up --restart {id}"),
             Role::Snapshotter(_) if self.has_control => format!("start {}", role.argument()),

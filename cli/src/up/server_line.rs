@@ -29,6 +29,12 @@ pub(crate) struct HandoverLine {
     pub(crate) successor: u32,
 }
 
+/// Last line of a server that was removed from the cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct RemovedLine {
+    pub(crate) id: u32,
+}
+
 impl fmt::Display for ReadyLine {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let ReadyLine { id, address, size, segment, problem } = self;
@@ -75,6 +81,19 @@ impl HandoverLine {
         let (id, rest) = split_id(line)?;
         let successor = rest.strip_prefix("handed over to process ")?.parse().ok()?;
         Some(HandoverLine { id, successor })
+    }
+}
+
+impl fmt::Display for RemovedLine {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "mcomp server {} was removed from the cluster", self.id)
+    }
+}
+
+impl RemovedLine {
+    pub(super) fn parse(line: &str) -> Option<RemovedLine> {
+        let (id, rest) = split_id(line)?;
+        (rest == "was removed from the cluster").then_some(RemovedLine { id })
     }
 }
 

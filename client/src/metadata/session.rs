@@ -332,6 +332,15 @@ impl Session {
         self.command(Command::AddServer { server, location: ServerLocation::at(address), replicas, epoch }).map(drop)
     }
 
+    /// Begins the removal of the last server; docs/replication.md has the steps. Needs [`Role::Admin`].
+    ///
+    /// With `discard`, written blocks are lost. `replicas` and `epoch` are as for [`Session::add_server`].
+    ///
+    /// [`Role::Admin`]: crate::Role::Admin
+    pub fn remove_server(&self, server: u32, replicas: u32, discard: bool, epoch: u64) -> Result<(), Error> {
+        self.command(Command::RemoveServer { server, replicas, discard, epoch }).map(drop)
+    }
+
     /// See [`RenewedSession::discard`](super::RenewedSession::discard).
     pub(super) fn discard(&self, label: (String, String)) {
         Cancellation::begin_anew();

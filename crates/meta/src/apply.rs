@@ -117,6 +117,7 @@ impl MetadataState {
                 self.copies_received(server, memory, shape, replicas, epoch)
             }
             Command::ReportMemory { server, memory, replaces } => self.report_memory(server, memory, replaces),
+            Command::RemovalChecked { server, epoch, written } => self.removal_checked(server, epoch, written),
             Command::Describe { server, disk, ref location, versions } => {
                 self.describe(server, disk, location.clone(), versions)
             }
@@ -152,6 +153,9 @@ impl MetadataState {
     ) -> CommandOutcome {
         let id = CommandId { session, number };
         self.check_no_restore(&command)?;
+        if let Command::ReplaceAllocations { .. } | Command::Move { .. } | Command::AddServer { .. } = command {
+            self.check_no_removal()?;
+        }
         let origin = self.sessions[&session].origin;
         match command {
             Command::Allocate(_) | Command::Resize { .. } | Command::Replace { .. } | Command::Publish(_) => {
@@ -198,12 +202,16 @@ impl MetadataState {
             Command::AddServer { server, location, replicas, epoch } => {
                 self.add_server(server, location, replicas, epoch).map(Some)
             }
+            Command::RemoveServer { server, replicas, discard, epoch } => {
+                self.remove_server(server, replicas, discard, epoch).map(Some)
+            }
             Command::OpenSession { .. }
             | Command::OpenSessionFrom { .. }
             | Command::EndSession { .. }
             | Command::Join { .. }
             | Command::CopiesReceived { .. }
             | Command::ReportMemory { .. }
+            | Command::RemovalChecked { .. }
             | Command::Describe { .. }
             | Command::AdmitDisk { .. }
             | Command::Record(_)

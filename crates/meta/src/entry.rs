@@ -75,6 +75,7 @@ impl CommandKey {
             Command::Describe { server, disk, .. } | Command::AdmitDisk { server, disk, .. } => {
                 (Uuid::from_u128(disk.into()), server.into())
             }
+            Command::RemovalChecked { server, epoch, .. } => (Uuid::from_u64_pair(u64::MAX, epoch), server.into()),
             _ => (request.session, request.number),
         };
         CommandKey { session, number, nonce: request.nonce }

@@ -65,6 +65,7 @@ impl MetadataState {
         let mut next = MetadataState { allocations, serial, ..MetadataState::new(self.space) };
         next.derive().expect("the allocations are those of a valid state");
         next.inherit(self);
+        next.members.removal = None;
         next.continue_above(reports);
         next
     }

@@ -71,7 +71,11 @@ impl MetadataState {
         let present = self.members.shape;
         if shape != present {
             // A report about an earlier step was repeated or delayed.
-            return if shape < present { Ok(CommandResult::Done) } else { Err(invalid("this step has not begun")) };
+            return if epoch < self.members.epoch {
+                Ok(CommandResult::Done)
+            } else {
+                Err(invalid("this step has not begun"))
+            };
         }
         let receiver = ReplicaPlacement::new(shape, replicas).and_then(ReplicaPlacement::receiver);
         let is_present = self.members.members.get(&server).is_some_and(|member| member.memory == memory);
@@ -90,17 +94,22 @@ impl MetadataState {
     fn enter_shape(&mut self, shape: ClusterSize) -> Result<CommandResult, CommandError> {
         if shape.n > self.space.n() {
             self.space = self.extended_space()?;
-            let closed_slabs = self.allocator.closed_slabs();
-            self.allocator = Allocator::new(self.space.k(), self.space.n());
-            for run in self.taken_runs() {
-                self.allocator.reserve(run).expect("a larger space holds the same allocations");
-            }
-            closed_slabs.into_iter().for_each(|addr| self.allocator.close_slab(addr));
+            self.renew_allocator();
         }
         self.members.shape = shape;
         self.members.epoch += 1;
         self.note_list_change();
         Ok(CommandResult::Done)
+    }
+
+    /// Makes the allocator for the present address space, which holds all allocations.
+    pub(crate) fn renew_allocator(&mut self) {
+        let closed_slabs = self.allocator.closed_slabs();
+        self.allocator = Allocator::new(self.space.k(), self.space.n());
+        for run in self.taken_runs().into_iter().chain(self.closed_run()) {
+            self.allocator.reserve(run).expect("the runs do not overlap");
+        }
+        closed_slabs.into_iter().for_each(|addr| self.allocator.close_slab(addr));
     }
 
     /// The address space with one more server.
@@ -113,7 +122,7 @@ impl MetadataState {
 
     /// Rejects a command that is based on an older membership epoch. Its sender saw that all servers had their memory, and
     /// one may have lost it since: each loss begins a new epoch.
-    fn check_epoch(&self, epoch: u64) -> Result<(), CommandError> {
+    pub(crate) fn check_epoch(&self, epoch: u64) -> Result<(), CommandError> {
         match epoch == self.members.epoch {
             true => Ok(()),
             false => Err(CommandError::new(Status::Busy, "the members have changed: check all servers and try again")),
@@ -121,16 +130,16 @@ impl MetadataState {
     }
 
     /// Rejects a step while a server is moved: it arrives without its memory, and the receiver of copies lacks some too.
-    fn check_no_move(&self) -> Result<(), CommandError> {
+    pub(crate) fn check_no_move(&self) -> Result<(), CommandError> {
         self.members.moving.as_ref().map_or(Ok(()), |moving| Err(being_replaced(moving.server)))
     }
 
     /// Rejects a change of the address space while an allocation table for the present one is received.
-    fn check_no_incoming(&self) -> Result<(), CommandError> {
+    pub(crate) fn check_no_incoming(&self) -> Result<(), CommandError> {
         match self.incoming {
             None => Ok(()),
             Some(_) => {
-                Err(CommandError::new(Status::Restoring, "a restore is under way: add the server when it is done"))
+                Err(CommandError::new(Status::Restoring, "a restore is under way: change the servers when it is done"))
             }
         }
     }

@@ -135,6 +135,7 @@ impl MetadataState {
                 Some(Box::new(IncomingTable::from_stored(table, space).map_err(CorruptState::Contradiction)?));
         }
         state.check_members().map_err(CorruptState::Contradiction)?;
+        state.check_removals().map_err(CorruptState::Contradiction)?;
         state.derive().map_err(CorruptState::Contradiction)?;
         stored.closed_slabs.iter().for_each(|addr| state.allocator.close_slab(*addr));
         if state.allocator.closed_slabs() != stored.closed_slabs {
@@ -203,6 +204,9 @@ impl MetadataState {
         }
         for run in self.withheld().collect::<Vec<_>>() {
             self.allocator.reserve(run).map_err(|_| format!("the freed memory at {} overlaps", run.addr))?;
+        }
+        if let Some(run) = self.closed_run() {
+            self.allocator.reserve(run).map_err(|_| "the server that is being removed has an allocation")?;
         }
         self.expiries.extend(self.sessions.iter().map(|(id, session)| (session.deadline_ms, Expiry::Session(*id))));
         self.expiries.extend(self.leases.iter().map(|(id, lease)| (lease.deadline_ms, Expiry::Lease(*id))));

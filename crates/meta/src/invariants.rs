@@ -51,7 +51,7 @@ impl MetadataState {
             return Err(format!("{:?} and {:?} overlap", pair[0], pair[1]));
         }
         let allocated: u64 = runs.iter().map(|(_, capacity)| capacity).sum();
-        let free = self.allocator.stats().free_bytes;
+        let free = self.allocator.stats().free_bytes + self.closed_run().map_or(0, |run| run.capacity);
         ensure(allocated + free == self.space.size(), || {
             format!("{allocated} bytes are allocated and {free} are free")
         })?;

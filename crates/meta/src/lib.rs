@@ -30,6 +30,7 @@ mod placement;
 mod query;
 mod records;
 mod references;
+mod removal;
 mod reset;
 mod servers;
 mod sessions;

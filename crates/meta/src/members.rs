@@ -33,6 +33,7 @@ impl MetadataState {
             Some(_) if mutant::active() == Mutant::AnySeat => Standing::Present,
             _ => return Err(not_a_member(server)),
         };
+        self.check_not_removed(memory)?;
         self.raise_epoch(epoch);
         let joined = self.join_memory(server, memory, epoch > 0)?;
         if standing == Standing::Target {
@@ -94,6 +95,7 @@ impl MetadataState {
         if server >= self.members.shape.servers() {
             return Err(invalid(format!("there is no server {server}")));
         }
+        self.check_not_removed(memory)?;
         let recorded = self.memories.entry(server).or_insert(memory);
         if replaces {
             *recorded = memory;

@@ -95,6 +95,9 @@ impl MetadataState {
     }
 
     fn server_full(&self, server: u32, size: u64) -> CommandError {
+        if self.members.open_removal().is_some_and(|check| check.server == server) {
+            return CommandError::new(Status::Full, format!("server {server} is being removed: choose other servers"));
+        }
         let stats = &self.allocator.stats().servers[server as usize];
         let message = format!(
             "server {server} has no room for {size} bytes: {} bytes are free there, at most {} of them contiguous; \

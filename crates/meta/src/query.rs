@@ -48,7 +48,7 @@ impl MetadataState {
             sessions: self.sessions.len(),
             allocations: self.allocations.len(),
             requested_bytes: self.requested_bytes,
-            taken_bytes: self.allocator.taken_bytes(),
+            taken_bytes: self.allocator.taken_bytes() - self.closed_run().map_or(0, |run| run.capacity),
             leases: self.leases.len(),
             locks: self.locks.len(),
         }
@@ -127,7 +127,10 @@ impl MetadataState {
         SpaceReport {
             size: self.space.size(),
             requested: self.requested_bytes,
-            allocated: self.space.size() - stats.free_bytes - retained,
+            allocated: self.space.size()
+                - stats.free_bytes
+                - retained
+                - self.closed_run().map_or(0, |run| run.capacity),
             retained,
             largest_free: stats.largest_free_run,
             allocations: self.allocations.len() as u64,

@@ -10,6 +10,7 @@
 use mcomp_wire::members::{ServerLocation, ServerMove, ServerRecord, Standing, VersionRange};
 use mcomp_wire::meta::{CommandResult, MembersReport};
 use mcomp_wire::{Status, limits};
+use uuid::Uuid;
 
 use crate::state::invalid;
 use crate::{CommandError, MetadataState};
@@ -107,7 +108,7 @@ impl MetadataState {
         if !(1..=MAX_DISK).contains(&disk) {
             return Err(invalid(format!("{disk} is not a disk id")));
         }
-        if self.members.process(server, disk).is_some() {
+        if self.members.process(server, disk).is_some() || self.members.has_removed(disk, Uuid::nil()) {
             return Ok(CommandResult::Done);
         }
         let is_there = |record: &ServerRecord| record.location.address == address;

@@ -4,6 +4,8 @@
 //!
 //! A split allocation is one entry, at the address of its first extent. So each command acts on all extents or on none.
 
+use std::ops::Range;
+
 use mcomp_wire::meta::{Allocation, AllocationSpec, CommandResult, Lease, Owner, is_name};
 use mcomp_wire::{BLOCK_SIZE, Status, limits};
 use uuid::Uuid;
@@ -342,6 +344,11 @@ impl MetadataState {
     pub(crate) fn taken_runs(&self) -> Vec<Run> {
         let allocated = self.allocations.iter().flat_map(|(addr, allocation)| allocation.runs(*addr));
         allocated.chain(self.withheld()).collect()
+    }
+
+    /// Addresses of all allocations, and of freed memory that has references.
+    pub fn allocated_ranges(&self) -> Vec<Range<u64>> {
+        self.taken_runs().into_iter().map(|run| run.addr..run.addr + run.capacity).collect()
     }
 
     /// The allocation as clients see it.

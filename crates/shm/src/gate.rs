@@ -4,7 +4,7 @@
 //! the segment directly checks both afterwards (`client_read`).
 
 use crate::cut::follows;
-use crate::layout::{GATE_LOST, GATE_NEW, GATE_OPEN, GATE_RESTORING, GATE_UNCHANGED};
+use crate::layout::{GATE_LOST, GATE_NEW, GATE_OPEN, GATE_REMOVAL, GATE_RESTORING, GATE_UNCHANGED};
 use crate::segment::Segment;
 use crate::sync::atomic::Ordering::{Acquire, SeqCst};
 
@@ -79,6 +79,16 @@ impl Segment {
             MemoryState::Lost => GATE_LOST,
         };
         self.change_gate(GATE_NEW | GATE_LOST, bit);
+    }
+
+    /// Whether the gate is closed because the server is removed, or is about to be.
+    pub fn is_closed_for_removal(&self) -> bool {
+        self.gate() & GATE_REMOVAL != 0
+    }
+
+    /// Closes the gate for the removal of the server, or opens it after a rejected one.
+    pub fn set_closed_for_removal(&self, is_closed: bool) {
+        self.change_gate(GATE_REMOVAL, if is_closed { GATE_REMOVAL } else { 0 });
     }
 
     #[inline]

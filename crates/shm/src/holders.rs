@@ -17,7 +17,7 @@ use rustix::fs::{FallocateFlags, fallocate};
 use crate::copy;
 use crate::error::BlockError;
 use crate::export;
-use crate::layout::{BLOCK_BYTES, FLAG_AWAY, FLAG_LOST, FLAG_TORN};
+use crate::layout::{BLOCK_BYTES, FLAG_AWAY, FLAG_FREED, FLAG_LOST, FLAG_TORN};
 use crate::reader::SegmentReader;
 use crate::segment::Segment;
 use crate::slot::RedoSlot;
@@ -110,6 +110,7 @@ impl Segment {
         entry.accepted.store((pagers >> 64) as u64, Release);
         if is_away {
             entry.last_pager.store(pagers.trailing_zeros() + 1, Relaxed);
+            entry.flags.fetch_and(!FLAG_FREED, Relaxed);
             entry.flags.fetch_or(FLAG_AWAY, Release);
         }
     }

@@ -91,6 +91,7 @@ pub(crate) const GATE_LOST: u32 = 4;
 pub(crate) const GATE_UNCHANGED: u32 = 8;
 /// The header's `move_gate` is closed.
 pub(crate) const GATE_MOVE: u32 = 16;
+pub(crate) const GATE_REMOVAL: u32 = 64;
 
 /// Bit 0 of an entry's `flags`: the block is torn.
 pub(crate) const FLAG_TORN: u32 = 1;
@@ -103,6 +104,12 @@ pub(crate) const FLAG_AWAY: u32 = 4;
 
 /// Bit 3 of an entry's `flags`, only together with bit 0: the block is whole, but newer bytes were lost with a pager.
 pub(crate) const FLAG_LOST: u32 = 8;
+
+/// Bit 4 of an entry's `flags`: the bytes of the block are those of a freed allocation.
+pub(crate) const FLAG_FREED: u32 = 16;
+
+/// Bit 5 of an entry's `flags`: an allocation has a byte of the block.
+pub(crate) const FLAG_ALLOCATED: u32 = 32;
 
 /// Bit of an entry's `shadow_change`: the block was torn at the cut. No epoch has this bit.
 pub(crate) const TORN_AT_CUT: u64 = 1 << 63;

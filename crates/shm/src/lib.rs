@@ -65,6 +65,7 @@ mod purge;
 mod reader;
 mod recovery;
 mod register;
+mod replica_layout;
 mod replica_read;
 mod saved;
 mod segment;
@@ -75,6 +76,7 @@ mod slot;
 mod span;
 mod staging;
 mod sync;
+mod written;
 
 #[cfg(test)]
 mod tests;
@@ -101,9 +103,11 @@ pub use probe::{SegmentProbe, clusters, probe, segment_file, segment_owner, segm
 pub use progress::ProgressOwner;
 pub use purge::{PurgeOutcome, PurgeResult, SegmentInfo, list, purge, purge_those};
 pub use reader::SegmentReader;
-pub use register::{ReplicaLayout, ReplicaState};
+pub use register::ReplicaState;
+pub use replica_layout::ReplicaLayout;
 pub use replica_read::Accepted;
 pub use saved::SavedMemory;
 pub use segment::{Opened, Segment};
 pub use span::{Span, Word8, Word16};
 pub use staging::Staging;
+pub use written::BlockUse;

@@ -33,26 +33,6 @@ impl ReplicaState {
     const REBUILDING: u64 = 2;
 }
 
-/// The layout of replicas in a segment: which blocks of which home server are where.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct ReplicaLayout {
-    /// Number of servers in the address space.
-    pub n: u32,
-    /// Step of adding another server.
-    pub step: u32,
-}
-
-impl ReplicaLayout {
-    fn of_word(word: u64) -> Option<ReplicaLayout> {
-        let (n, step) = ((word >> 32) as u32, word as u32);
-        (n > 0).then_some(ReplicaLayout { n, step })
-    }
-
-    fn to_word(self) -> u64 {
-        u64::from(self.n) << 32 | u64::from(self.step)
-    }
-}
-
 impl SegmentReader {
     /// Whether a majority of the servers has accepted this memory.
     pub fn is_accepted(&self) -> bool {
@@ -61,17 +41,6 @@ impl SegmentReader {
 }
 
 impl Segment {
-    /// Layout of the replicas, `None` if it was never set.
-    pub fn arrangement(&self) -> Option<ReplicaLayout> {
-        ReplicaLayout::of_word(self.header().replica_layout.load(Acquire))
-    }
-
-    /// Sets the layout of the replicas, after the blocks have been prepared for it.
-    pub fn set_arrangement(&self, layout: ReplicaLayout) {
-        // Release: a thread that sees the new layout also sees the prepared blocks.
-        self.header().replica_layout.store(layout.to_word(), Release);
-    }
-
     /// Number of servers of the cluster.
     pub fn servers(&self) -> u32 {
         self.header().n.load(Acquire)

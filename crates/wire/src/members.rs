@@ -4,6 +4,7 @@
 //! ([`Query::LocalMembers`](crate::meta::Query::LocalMembers)).
 
 use serde::{Deserialize, Serialize};
+use uuid::Uuid;
 
 /// CRC-32 of the addresses of the servers in the address space, encoded as a list of strings.
 pub fn address_checksum(addresses: &[String]) -> u32 {
@@ -80,6 +81,32 @@ pub struct ServerMove {
     pub attempt: u64,
     /// The process that will take its place.
     pub target: ServerRecord,
+}
+
+/// The search for written blocks before the last server is removed.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RemovalCheck {
+    /// Id of the server.
+    pub server: u32,
+    /// Number of replicas of each block.
+    pub replicas: u32,
+    /// The membership epoch that the check has begun.
+    pub epoch: u64,
+    /// Servers that have closed their replica of the memory, and found no written block.
+    pub unwritten_on: Vec<u32>,
+    /// Address of a written block. With it, the removal is rejected, and the check has ended.
+    pub written: Option<u64>,
+}
+
+/// A server that was removed. Its log and its memory never become valid again.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RemovedServer {
+    /// Its id, which a later server may have.
+    pub server: u32,
+    /// Id of its metadata log, if it had one.
+    pub disk: Option<u64>,
+    /// Id of its segment, if it had one.
+    pub memory: Option<Uuid>,
 }
 
 /// Age of a list of servers. Later ones compare as greater.

@@ -13,7 +13,8 @@ use uuid::Uuid;
 
 use crate::lineage::{SnapshotEvent, SnapshotRecords};
 use crate::members::{
-    ListPosition, ServerLocation, ServerMove, ServerRecord, Standing, VersionRange, address_checksum,
+    ListPosition, RemovalCheck, RemovedServer, ServerLocation, ServerMove, ServerRecord, Standing, VersionRange,
+    address_checksum,
 };
 use crate::{BLOCK_SIZE, ClusterSize, Malformed, codec, limits};
 
@@ -292,6 +293,27 @@ pub enum Command {
         address: String,
         /// Id of the metadata log that is there.
         disk: u64,
+    },
+    /// Removes the last server. Without `discard`, this only begins the search for written blocks.
+    RemoveServer {
+        /// Its id.
+        server: u32,
+        /// Number of replicas of each block.
+        replicas: u32,
+        /// Whether written blocks may be lost.
+        discard: bool,
+        /// Membership epoch in which all other servers had their memory.
+        epoch: u64,
+    },
+    /// A server has closed and searched its replica of the last server's memory. Each one sends this for itself, without a
+    /// session.
+    RemovalChecked {
+        /// Its id.
+        server: u32,
+        /// See [`RemovalCheck::epoch`].
+        epoch: u64,
+        /// Address of a written block, if there is one.
+        written: Option<u64>,
     },
 }
 
@@ -754,6 +776,12 @@ pub struct MembersReport {
     pub moving: Option<ServerMove>,
     /// Processes of moved and removed servers that are still members of Raft, each with its server id.
     pub leaving: Vec<(u32, ServerRecord)>,
+    /// The check of a removal that is in progress, or of the last one if it was rejected.
+    pub removal: Option<RemovalCheck>,
+    /// Number of removals so far.
+    pub removals: u16,
+    /// The last [`limits::MAX_SERVERS`] removed servers, the oldest first.
+    pub removed: Vec<RemovedServer>,
 }
 
 impl MembersReport {
@@ -775,6 +803,16 @@ impl MembersReport {
     pub fn process(&self, server: u32, disk: u64) -> Option<(Standing, &ServerRecord)> {
         let found = self.processes().find(|(id, _, record)| *id == server && record.disk == Some(disk));
         found.map(|(_, standing, record)| (standing, record))
+    }
+
+    /// The check of a removal that is in progress.
+    pub fn open_removal(&self) -> Option<&RemovalCheck> {
+        self.removal.as_ref().filter(|check| check.written.is_none())
+    }
+
+    /// Whether a removed server had this disk, or this memory.
+    pub fn has_removed(&self, disk: u64, memory: Uuid) -> bool {
+        self.removed.iter().any(|removed| removed.disk == Some(disk) || removed.memory == Some(memory))
     }
 
     /// The present address of a server.

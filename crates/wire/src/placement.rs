@@ -10,8 +10,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::limits;
 
-/// Size of a cluster, also while a server is added. Later sizes compare as greater.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+/// Size of a cluster, also while a server is added. Sizes have no order in time, because servers are removed too.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct ClusterSize {
     /// Number of servers that form the address space.
     pub n: u32,
@@ -163,7 +163,6 @@ mod tests {
                 0 => ClusterSize { n: before.shape().n + 1, step: 0 },
                 _ => before.shape().next(before.replicas()),
             };
-            assert!(after > before.shape());
             let after = ReplicaPlacement::new(after, before.replicas()).unwrap();
             for home in 0..before.shape().n {
                 let moved: Vec<u32> = (0..before.replicas())

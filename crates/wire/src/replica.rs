@@ -152,6 +152,8 @@ pub struct BlockValue<'a> {
     pub expired_up_to: u64,
     /// Log entry of the metadata that has last zeroed the block.
     pub generation: u64,
+    /// Whether the last write was to allocated memory.
+    pub was_allocated: bool,
     /// The newest fencing tokens of writes to the block, newest first.
     pub fences: [BlockFence; MAX_FENCES],
     /// Ballot of the value from which this one was made; 0 for none.
@@ -332,10 +334,11 @@ impl BlockMessage<'_> {
         };
         let count = (results.len() / OpResult::LEN) as u8;
         let (has_page, added) = value.map_or((false, 0), |value| (value.page.is_some(), value.added));
+        let was_allocated = value.is_some_and(|value| value.was_allocated);
         let mut head = BlockMessageHead::default();
         head.put(self.block);
         head.put(self.attempt);
-        head.put(u64::from_le_bytes([code, count, has_page.into(), added, 0, 0, 0, 0]));
+        head.put(u64::from_le_bytes([code, count, has_page.into(), added, was_allocated.into(), 0, 0, 0]));
         numbers.iter().for_each(|number| head.put(*number));
         if let Some(value) = value {
             [value.clock, value.expired_up_to, value.generation].into_iter().for_each(|number| head.put(number));
@@ -433,8 +436,8 @@ impl<'a> BodyReader<'a> {
         let (code, results, has_page, added) = (head[0], usize::from(head[1]), head[2], head[3]);
         let has_value = matches!(code, ACCEPT | ACCEPT_LAZY | PROMISE | STATE);
         let has_results = has_value || matches!(code, ACCEPT_FROM_SEGMENT | ACCEPT_FROM_SEGMENT_LAZY | SHORTCUT);
-        let is_unexpected = !has_results && results > 0 || !has_value && (has_page > 0 || added > 0);
-        if head[4..] != [0; 4] || has_page > 1 || usize::from(added) > results || is_unexpected {
+        let is_unexpected = !has_results && results > 0 || !has_value && (has_page > 0 || added > 0 || head[4] > 0);
+        if head[5..] != [0; 3] || head[4] > 1 || has_page > 1 || usize::from(added) > results || is_unexpected {
             return Err(Malformed::Reserved);
         }
         if results > MAX_RESULTS {
@@ -453,7 +456,19 @@ impl<'a> BodyReader<'a> {
                 1 => Some(fields.take(BLOCK_LEN)?.try_into().expect("a page")),
                 _ => None,
             };
-            Ok(BlockValue { clock, expired_up_to, generation, fences, parent, expired_parts, added, results, page })
+            let was_allocated = head[4] == 1;
+            Ok(BlockValue {
+                clock,
+                expired_up_to,
+                generation,
+                was_allocated,
+                fences,
+                parent,
+                expired_parts,
+                added,
+                results,
+                page,
+            })
         };
         let word = match code {
             GET_BALLOT => ReplicaMessage::GetBallot,
@@ -521,6 +536,7 @@ mod tests {
             clock: 5,
             expired_up_to: 3,
             generation: 2,
+            was_allocated: true,
             fences: [BlockFence { id: 4, number: 9 }; 2],
             parent: 6,
             expired_parts: 8,
@@ -532,6 +548,7 @@ mod tests {
             clock: 0,
             expired_up_to: 0,
             generation: 0,
+            was_allocated: false,
             fences: [BlockFence::default(); 2],
             parent: 0,
             expired_parts: 0,

@@ -137,6 +137,8 @@ impl ServedConnection {
             Some(replicas) if replicas.is_growing() => {
                 Err(RequestError::new(Status::Busy, "a server is being added: try again when that is done"))
             }
+            Some(replicas) if replicas.is_closed_for_removal() => Err(being_removed()),
+            _ if self.context.segment.is_closed_for_removal() => Err(being_removed()),
             _ => Ok(()),
         }
     }
@@ -159,13 +161,16 @@ impl ServedConnection {
             }
             Command::Join { .. }
             | Command::CopiesReceived { .. }
+            | Command::RemovalChecked { .. }
             | Command::ReportMemory { .. }
             | Command::Describe { .. }
             | Command::AdmitDisk { .. } => {
                 let message = "only servers themselves join, and report their memory and their disks";
                 return Err(RequestError::new(Status::Denied, message));
             }
-            Command::AddServer { replicas, .. } if replicas != self.context.copies() => {
+            Command::AddServer { replicas, .. } | Command::RemoveServer { replicas, .. }
+                if replicas != self.context.copies() =>
+            {
                 let ours = self.context.copies();
                 let message =
                     format!("each block has {ours} replicas here, and {replicas} in the mcomp.cfg of the client");
@@ -176,6 +181,7 @@ impl ServedConnection {
             Command::EndSession { .. } => "ending a session",
             Command::Move { .. } => "moving a server",
             Command::AddServer { .. } => "adding a server",
+            Command::RemoveServer { .. } => "removing a server",
             _ => return Ok(request),
         };
         match self.role {
@@ -304,6 +310,10 @@ impl ServedConnection {
             false => Err(denied(format!("this server belongs to another user than the successor, {}", peer.user))),
         }
     }
+}
+
+fn being_removed() -> RequestError {
+    RequestError::new(Status::Busy, "a server is being removed: try again when that is done")
 }
 
 /// Decodes a control body.

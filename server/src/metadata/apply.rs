@@ -19,12 +19,15 @@ use mcomp_meta::{MemoryEffect, MetadataState};
 use mcomp_pager::{Pager, written_runs};
 use mcomp_shm::Segment;
 use mcomp_wire::mapping::Claim;
+use mcomp_wire::members::RemovalCheck;
 
-use super::MetadataContext;
+use super::block_uses::BlockUses;
 use super::fences::FenceTable;
 use super::freed::FreedBlocks;
 use super::pending::AppliedTracker;
 use super::raft_transport::RaftTransport;
+use super::removal_check::RemovalChecker;
+use super::{DriverEvent, MetadataContext};
 use crate::connections::Connections;
 use crate::replica::{NewOwner, Replicas};
 
@@ -46,6 +49,10 @@ pub(super) struct ApplyBatch {
     effects: Vec<(u64, MemoryEffect)>,
     /// The whole state, if the effects of the single entries are not known.
     whole: Option<MetadataState>,
+    /// Addresses of all allocated memory, if the effects do not tell them.
+    allocated: Option<Vec<Range<u64>>>,
+    /// The check that is open after these entries.
+    removal: Option<RemovalCheck>,
     /// The leader, if that is another server. It is told when memory is ready.
     pub(super) report: Option<RaftPeer>,
 }
@@ -53,11 +60,15 @@ pub(super) struct ApplyBatch {
 impl ApplyBatch {
     pub(super) fn of(state: &MetadataState, effects: Vec<(u64, MemoryEffect)>) -> ApplyBatch {
         let (log_id, index, serial) = (state.log_id(), state.index(), state.serial());
-        ApplyBatch { log_id, index, serial, effects, whole: None, report: None }
+        let is_restored = effects.iter().any(|(_, effect)| *effect == MemoryEffect::Clear);
+        let allocated = is_restored.then(|| state.allocated_ranges());
+        let removal = state.members().open_removal().cloned();
+        ApplyBatch { log_id, index, serial, effects, whole: None, allocated, removal, report: None }
     }
 
     pub(super) fn whole(state: &MetadataState) -> ApplyBatch {
-        ApplyBatch { whole: Some(state.clone()), ..ApplyBatch::of(state, Vec::new()) }
+        let allocated = Some(state.allocated_ranges());
+        ApplyBatch { whole: Some(state.clone()), allocated, ..ApplyBatch::of(state, Vec::new()) }
     }
 }
 
@@ -83,6 +94,8 @@ pub(super) struct Applier {
     retry_at: Instant,
     /// Set unless blocks are replicated.
     freed: Option<FreedBlocks>,
+    uses: Option<BlockUses>,
+    removal: RemovalChecker,
 }
 
 /// Position in the log of the last batch.
@@ -103,6 +116,7 @@ impl Applier {
         fences: Arc<FenceTable>,
         applied: Arc<AppliedTracker>,
         transport: RaftTransport,
+        events: SyncSender<DriverEvent>,
     ) -> (Applier, SyncSender<ApplyBatch>) {
         let (sender, batches) = sync_channel(QUEUE);
         let MetadataContext { segment, connections, replicas, .. } = context;
@@ -124,6 +138,8 @@ impl Applier {
             pending: VecDeque::new(),
             retry_at: Instant::now(),
             freed,
+            uses: context.pager.as_ref().and_then(|pager| BlockUses::new(&context.segment, pager)),
+            removal: RemovalChecker::new(id, context, events),
         };
         (applier, sender)
     }
@@ -144,6 +160,7 @@ impl Applier {
                 Err(RecvTimeoutError::Timeout) => self.prepare_pending(false),
                 Err(RecvTimeoutError::Disconnected) => break,
             }
+            self.removal.step();
         }
         self.fences.close();
         self.applied.send_late_replies(u64::MAX);
@@ -152,14 +169,14 @@ impl Applier {
     /// Time at which there is work without a batch.
     fn due(&self) -> Option<Instant> {
         let retry_at = (!self.pending.is_empty()).then_some(self.retry_at);
-        retry_at.into_iter().chain(self.freed.as_ref().and_then(FreedBlocks::due)).min()
+        retry_at.into_iter().chain(self.freed.as_ref().and_then(FreedBlocks::due)).chain(self.removal.due()).min()
     }
 
     /// Appends the batches that wait. Each batch waits for all requests in progress, so single ones could fall behind for ever.
     fn join_waiting(&mut self, mut batch: ApplyBatch) -> ApplyBatch {
         for _ in 0..QUEUE {
             let Some(next) = self.batches.try_recv().ok() else { break };
-            if batch.whole.is_some() || next.whole.is_some() || next.log_id != batch.log_id {
+            if batch.allocated.is_some() || next.allocated.is_some() || next.log_id != batch.log_id {
                 self.next = Some(next);
                 break;
             }
@@ -180,6 +197,7 @@ impl Applier {
             }
         };
         self.replicas.iter().for_each(|replicas| replicas.follow_log(batch.log_id));
+        self.note_allocations(batch.allocated.as_deref(), &effects, batch.index, applied);
         self.fences.apply(batch.index, effects.iter().map(|(_, effect)| effect));
         let has_ended = self.ends_own_memory(batch.log_id, &effects);
         if has_ended {
@@ -201,6 +219,7 @@ impl Applier {
                 self.note_owner(index, effect);
             }
         }
+        self.removal.follow(batch.removal.as_ref(), batch.log_id, batch.index);
         self.last = AppliedLog { log_id: batch.log_id, index: batch.index, report: batch.report };
         self.prepare_pending(has_ended);
     }
@@ -213,6 +232,18 @@ impl Applier {
         // A mapping that remains is revoked again before its memory gets another owner.
         let _ = self.pager.as_ref().map(|pager| pager.revoke("the metadata was recovered", 0..u64::MAX, |_| true));
         self.segment.raise_restore_epoch(restore_epoch);
+    }
+
+    /// Notes which blocks are allocated after entry `last`. The flags in the segment have the entries up to `applied` already.
+    fn note_allocations(&self, all: Option<&[Range<u64>]>, effects: &[(u64, MemoryEffect)], last: u64, applied: u64) {
+        let effects_after = |first| effects.iter().filter(move |(index, _)| *index > first).map(|(_, effect)| effect);
+        match (&self.replicas, &self.uses, all) {
+            (Some(replicas), _, Some(all)) => replicas.set_allocations(all),
+            (Some(replicas), _, None) => effects_after(0).for_each(|effect| replicas.follow_allocation(effect)),
+            (_, Some(uses), Some(all)) if last > applied => uses.set_allocations(all),
+            (_, Some(uses), None) => effects_after(applied).for_each(|effect| uses.follow(effect)),
+            _ => {}
+        }
     }
 
     /// Notes the work for memory that gets or loses an owner.
@@ -368,10 +399,12 @@ mod tests {
             connections,
             replicas: None,
             pager: None,
+            is_removed: false,
             on_grown: None,
+            on_removed: None,
             on_moved: None,
         };
-        Applier::new(0, 0..K_BYTES, &context, Arc::default(), Arc::default(), transport)
+        Applier::new(0, 0..K_BYTES, &context, Arc::default(), Arc::default(), transport, sync_channel(1).0)
     }
 
     /// Applies batches as a server that has just started.

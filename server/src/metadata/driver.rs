@@ -26,7 +26,7 @@ use super::raft_transport::RaftTransport;
 use super::store::LogStore;
 use super::{DriverEvent, LogStatus, MetadataContext, unix_ms};
 use crate::error::MetadataError;
-use crate::options::{OnGrown, OnMoved};
+use crate::options::{OnGrown, OnMoved, OnRemoved};
 use crate::replica::{NewOwner, Replicas};
 
 /// Delay between attempts to write to a disk that reports errors.
@@ -52,9 +52,10 @@ pub(super) struct Driver {
     replicas: Option<Arc<Replicas>>,
     on_grown: Option<OnGrown>,
     on_moved: Option<OnMoved>,
+    on_removed: Option<OnRemoved>,
     segment: Arc<Segment>,
-    /// Size of the cluster at the start of this server, and the number of servers with which it began.
-    size: (ClusterSize, u32),
+    /// Size of the cluster at the start of this server, the number of servers with which it began, and that of its removals.
+    size: (ClusterSize, u32, u16),
     /// Servers to which an attempt to connect has failed.
     refused: HashSet<u32>,
     next_tick_ms: u64,
@@ -134,7 +135,7 @@ impl Driver {
         applied: Arc<AppliedTracker>,
         context: MetadataContext,
     ) -> Driver {
-        let MetadataContext { replicas, on_grown, on_moved, segment, .. } = context;
+        let MetadataContext { replicas, on_grown, on_moved, on_removed, segment, .. } = context;
         transport.connector().set_disk(node.peer().disk);
         Driver {
             path: store.path().to_owned(),
@@ -147,6 +148,7 @@ impl Driver {
             replicas,
             on_grown,
             on_moved,
+            on_removed,
             segment,
             refused: HashSet::new(),
             next_describe_ms: 0,
@@ -343,11 +345,31 @@ impl Driver {
     /// Takes the list of another server. It may have new addresses, belong to a later log, or lack this process.
     fn hear(&mut self, list: &MembersReport, is_ready: bool) {
         self.transport.follow(list);
+        if self.is_removed_in(list) {
+            return self.leave_removed(list, is_ready);
+        }
         if !self.node.may_end(list, is_ready) {
             return self.node.hear_of_log(list.position.log_number);
         }
         if let Some(address) = list.address(self.node.peer().server) {
             self.on_moved.iter().for_each(|on_moved| on_moved.call(address));
+        }
+    }
+
+    fn is_removed_in(&self, list: &MembersReport) -> bool {
+        list.has_removed(self.node.peer().disk, Uuid::from_bytes(self.segment.segment_id()))
+    }
+
+    /// Closes the memory of this removed server, and gives up its files as soon as Raft does not need it.
+    fn leave_removed(&self, list: &MembersReport, is_ready: bool) {
+        self.segment.set_closed_for_removal(true);
+        let own = self.node.peer();
+        // A cluster that waits for a new server at this address cannot become ready.
+        let is_added_again = list.address(own.server) == Some(&self.node.location().address);
+        let is_member = list.process(own.server, own.disk).is_some();
+        if is_added_again || !self.node.has_log() || is_ready && !is_member {
+            let was_there = !is_added_again && self.is_removed_in(self.node.state().members());
+            self.on_removed.iter().for_each(|on_removed| on_removed.call(was_there));
         }
     }
 
@@ -436,6 +458,10 @@ impl Driver {
             self.unsaved = Some(ready.persist);
             self.save()?;
         }
+        // The next start must find the new size on disk. Otherwise it would be followed by another one.
+        if cluster_size(self.node.state().members()) != self.size {
+            self.on_grown.iter().for_each(OnGrown::call);
+        }
         Ok(())
     }
 
@@ -510,16 +536,22 @@ impl Driver {
         self.applied.reply_when_applied(servers, reply, target, boot_time_ms());
     }
 
-    /// Passes a batch to the applier. If the cluster has grown, asks for a restart of the server instead.
+    /// Passes a batch to the applier. After a change of the cluster's size, that is left to the next start.
     fn apply(&mut self, mut batch: ApplyBatch) {
         batch.report = self.node.leader().filter(|leader| *leader != self.node.peer());
         self.batched_index = self.node.state().index();
         let members = self.node.state().members();
+        if self.is_removed_in(members) {
+            self.leave_removed(members, false);
+        }
         if cluster_size(members) != self.size {
             // The placement of the blocks has changed, and maybe this server's part of the memory. The next start takes
             // both from the log.
-            tracing::info!(servers = members.shape.servers(), step = members.shape.step, "the cluster has grown");
-            return self.on_grown.iter().for_each(OnGrown::call);
+            return tracing::info!(
+                servers = members.shape.servers(),
+                step = members.shape.step,
+                "the cluster has a new size"
+            );
         }
         self.transport.follow(members);
         // This must not wait for the applier, which may itself wait for replicas.
@@ -556,8 +588,8 @@ fn ended_generations(effects: &[(u64, MemoryEffect)]) -> HashSet<u64> {
     effects.iter().filter_map(ended).collect()
 }
 
-fn cluster_size(members: &MembersReport) -> (ClusterSize, u32) {
-    (members.shape, members.first_servers)
+fn cluster_size(members: &MembersReport) -> (ClusterSize, u32, u16) {
+    (members.shape, members.first_servers, members.removals)
 }
 
 /// Milliseconds since the machine was started, including the time in which it was suspended.

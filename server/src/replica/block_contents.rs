@@ -16,6 +16,8 @@ pub(super) struct BlockContents {
     /// Entry of the Raft log for which the block was zeroed last. Like the numbers of `fences`, it is made by
     /// [`log_number`].
     pub(super) generation: u64,
+    /// Whether the last write was to allocated memory. After the free, no program misses such bytes.
+    pub(super) was_allocated: bool,
     /// Last fencing tokens that were used here, the newest first. An operation with a lower token of the same lock or
     /// lease is rejected, even if a server has accepted it.
     pub(super) fences: [BlockFence; MAX_FENCES],
@@ -35,6 +37,8 @@ pub(super) struct FencedOp {
     /// Last entry whose fences the server knew when it checked the request, as [`log_number`] makes it. `None` for
     /// operations that no fence forbids: those of the servers themselves and of a restore.
     pub(super) known: Option<u64>,
+    /// Whether an allocation has a byte of the block. The coordinator sets this.
+    pub(super) is_allocated: bool,
 }
 
 /// Whether a request was checked against the present owner of a block with this generation; `known` is as in [`FencedOp`].
@@ -201,9 +205,12 @@ impl Object for BlockContents {
         }
     }
 
-    fn apply(&mut self, FencedOp { op, fence, .. }: &FencedOp) -> BlockOpReply {
+    fn apply(&mut self, FencedOp { op, fence, is_allocated, .. }: &FencedOp) -> BlockOpReply {
         if !self.accept_fence(*fence) {
             return BlockOpReply { previous: 0, applied: false, is_fenced: true };
+        }
+        if !matches!(op, Op::Touch | Op::Zero { .. }) {
+            self.was_allocated = *is_allocated;
         }
         if let Op::Whole(new) = op {
             self.bytes = new.clone();
@@ -256,6 +263,7 @@ const FENCES: usize = 48;
 const RESULTS: usize = FENCES + 16 * MAX_FENCES;
 const PARENT: usize = (RESULTS + MAX_RESULTS * OpResult::LEN).next_multiple_of(8);
 const ADDED: usize = PARENT + 8;
+const WAS_ALLOCATED: usize = ADDED + 1;
 const EXPIRED_PARTS: usize = ADDED + 8;
 const _: () = assert!(EXPIRED_PARTS + 8 <= REGISTER_BYTES);
 const _: () = assert!(MAX_RESULTS == mcomp_quorum::RESULTS);
@@ -276,7 +284,8 @@ pub(super) fn to_segment(promised: Ballot, accepted: Ballot, value: &BlockValue<
     put(COUNT, (value.results.len() / OpResult::LEN) as u64);
     put(PARENT, value.parent);
     put(EXPIRED_PARTS, value.expired_parts);
-    put(ADDED, value.added.into());
+    bytes[ADDED] = value.added;
+    bytes[WAS_ALLOCATED] = value.was_allocated.into();
     bytes[RESULTS..][..value.results.len()].copy_from_slice(value.results);
     bytes
 }
@@ -290,13 +299,19 @@ fn parse_register(register: &[u8; REGISTER_BYTES]) -> BlockValue<'_> {
         clock: number(CLOCK),
         expired_up_to: number(EXPIRED_UP_TO),
         generation: number(GENERATION),
+        was_allocated: was_allocated(register),
         fences: std::array::from_fn(fence),
         parent: number(PARENT),
         expired_parts: number(EXPIRED_PARTS),
-        added: number(ADDED).min(count as u64) as u8,
+        added: register[ADDED].min(count as u8),
         results: &register[RESULTS..RESULTS + count * OpResult::LEN],
         page: None,
     }
+}
+
+/// See [`BlockContents::was_allocated`].
+pub(super) fn was_allocated(register: &[u8; REGISTER_BYTES]) -> bool {
+    register[WAS_ALLOCATED] == 1
 }
 
 /// Makes a register from the bytes of a segment.
@@ -306,13 +321,14 @@ pub(super) fn from_segment(bytes: BlockBuffer, register: &[u8; REGISTER_BYTES]) 
 
 /// Calls `visit` with a register in the form of a frame.
 pub(super) fn with_value<T>(register: &Register<BlockContents>, visit: impl FnOnce(BlockValue<'_>) -> T) -> T {
-    let BlockContents { generation, fences, .. } = *register.object();
+    let BlockContents { generation, was_allocated, fences, .. } = *register.object();
     // The contents of an unused block are left out. In a new cluster this is true of most blocks.
     let is_new = register.clock() == 0 && generation == 0;
     visit(BlockValue {
         clock: register.clock(),
         expired_up_to: register.expired_up_to(),
         generation,
+        was_allocated,
         fences,
         parent: register.origin().parent.to_bits(),
         expired_parts: register.origin().expired_parts,
@@ -328,7 +344,8 @@ pub(super) fn from_value(value: &BlockValue<'_>) -> Register<BlockContents> {
 }
 
 fn with_contents(bytes: BlockBuffer, value: &BlockValue<'_>) -> Register<BlockContents> {
-    let contents = BlockContents { bytes, generation: value.generation, fences: value.fences };
+    let BlockValue { generation, was_allocated, fences, .. } = *value;
+    let contents = BlockContents { bytes, generation, was_allocated, fences };
     let register = Register::kept(contents, value.clock, value.expired_up_to, PackedResults::copied(value.results));
     register.with_origin(origin_of(value))
 }
@@ -482,13 +499,14 @@ mod tests {
         Register::new(BlockContents {
             bytes: BlockBuffer::copied(&[0; BLOCK_LEN]),
             generation: 0,
+            was_allocated: false,
             fences: [BlockFence::default(); 2],
         })
     }
 
     /// An operation with fencing token `number`, or none for 0. Odd and even tokens belong to different locks.
     fn with_fence(op: Op, number: u64) -> FencedOp {
-        FencedOp { op, fence: BlockFence { id: number & 1, number }, known: None }
+        FencedOp { op, fence: BlockFence { id: number & 1, number }, known: None, is_allocated: false }
     }
 
     /// A server that has not applied the new token of a lock accepts the earlier holder.
@@ -553,7 +571,7 @@ mod tests {
         for (count, log_id) in [7, 8, 7].into_iter().enumerate() {
             let id = OpId { session: 1, number: count as u64 + 1 };
             let fence = BlockFence { id: 3, number: log_number(9 - count as u64, log_id) };
-            let result = register.apply(id, &FencedOp { op: Op::Touch, fence, known: None });
+            let result = register.apply(id, &FencedOp { op: Op::Touch, fence, known: None, is_allocated: false });
             assert!(matches!(result, Applied::Done(BlockOpReply { is_fenced: false, .. })));
         }
     }

@@ -362,6 +362,12 @@ impl Replicas {
                 let status = if self.has_grown { Status::Unavailable } else { Status::OutOfRange };
                 return Err(RequestError::new(status, message));
             }
+            if self.is_closed(block) {
+                return Err(RequestError::new(
+                    Status::Unavailable,
+                    format!("the server of address {addr} is being removed"),
+                ));
+            }
             parts.push(BlockPart { block, within: within as usize, len: part_len as usize, skip: done as usize });
             done += part_len;
         }

@@ -171,6 +171,7 @@ mod tests {
                 clock: 1,
                 expired_up_to: 0,
                 generation: 0,
+                was_allocated: false,
                 fences,
                 parent: 4,
                 expired_parts: 0,

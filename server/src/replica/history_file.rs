@@ -47,7 +47,10 @@ impl Replicas {
                 // The file of another memory has other ballots.
                 let mut steps = bytes.strip_prefix(&self.head_of_history()[..]).unwrap_or_default();
                 while let Some((block, proposal)) = parse_step(&mut steps) {
-                    self.shard(block).lock().history.record(block, proposal);
+                    // The address of a removed server may return, with the same ballots for other values.
+                    if self.home(block).is_some() {
+                        self.shard(block).lock().history.record(block, proposal);
+                    }
                 }
             }
             Err(error) => tracing::warn!(path = %path.display(), %error, "the results of the last operations are lost"),

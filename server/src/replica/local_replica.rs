@@ -101,7 +101,8 @@ impl Replica for LocalReplica<'_> {
     }
 
     fn fill(&mut self, promised: Ballot, accepted: Ballot, value: Register<BlockContents>) {
-        if accepted > Ballot::ZERO || promised > Ballot::ZERO {
+        // The place may still have a block of a server that was removed.
+        if accepted.max(promised).max(self.promised()).max(self.accepted()) > Ballot::ZERO {
             self.accept(accepted, promised, &value);
         }
         self.segment.mark_rebuilt(self.block);

@@ -10,7 +10,7 @@ use mcomp_quorum::{CancelOutcome, Coordinator, CoordinatorAction, OpOutcome, Rep
 use mcomp_wire::replica::{BlockMessage, ReplicaMessage};
 use parking_lot::{Condvar, Mutex, RwLockReadGuard};
 
-use super::block_contents::{BlockContents, BlockOpReply, is_known};
+use super::block_contents::{BlockContents, BlockOpReply, FencedOp, is_known};
 use super::local_replica::LocalReplica;
 use super::receive::with_request;
 use super::shard::Shard;
@@ -262,6 +262,7 @@ impl Replicas {
             let id = self.next_op.fetch_add(1, Ordering::Relaxed);
             let pending = PendingOp { block, request: Arc::clone(request), index };
             note(block, id);
+            let is_allocated = self.is_allocated(block);
             let mut shard = self.shard(block).lock();
             // `stop` sets the flag before it locks the shards to cancel operations. So it finds this one, or the flag
             // is seen here.
@@ -278,7 +279,7 @@ impl Replicas {
             shard.ops.insert(id, pending);
             self.coordinate(membership, &mut shard, block, &mut out, |coordinator, replica| match op {
                 BlockOp::Read => coordinator.read(replica, id),
-                BlockOp::Write(op_id, op) => coordinator.write(replica, id, op_id, op),
+                BlockOp::Write(op_id, op) => coordinator.write(replica, id, op_id, FencedOp { is_allocated, ..op }),
             });
             drop(shard);
             out.send_full_frames();

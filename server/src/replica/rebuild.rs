@@ -190,23 +190,26 @@ impl Replicas {
         })
     }
 
-    /// Blocks of the segment that have a replica. While a server is added, some parts of a segment are unused.
-    fn used_blocks(&self) -> impl Iterator<Item = u64> + '_ {
-        let used = (0..self.replicas).filter(|replica| self.placement.home(self.id, *replica).is_some());
-        used.flat_map(|replica| u64::from(replica) * self.part..u64::from(replica + 1) * self.part)
+    /// Blocks of which this server has a replica, each with the number of that replica.
+    fn used_blocks(&self) -> impl Iterator<Item = (u8, u64)> + '_ {
+        let homes = (0..self.replicas).filter_map(|me| Some((me as u8, u64::from(self.placement.home(self.id, me)?))));
+        homes.flat_map(|(me, home)| (home * self.part..(home + 1) * self.part).map(move |block| (me, block)))
+    }
+
+    fn is_filled(&self, &(me, block): &(u8, u64)) -> bool {
+        self.segment.is_filled(self.segment_block(me, block))
     }
 
     fn rebuild(&self) {
-        let rebuilt = self.used_blocks().filter(|block| self.segment.is_filled(*block)).count();
+        let rebuilt = self.used_blocks().filter(|block| self.is_filled(block)).count();
         // Relaxed: see the field.
         self.rebuilt.store(rebuilt as u64, Ordering::Relaxed);
         let mut blocks = self.used_blocks().peekable();
         while blocks.peek().is_some() {
-            let window: Vec<u64> = blocks.by_ref().take(WINDOW).collect();
+            let window: Vec<(u8, u64)> = blocks.by_ref().take(WINDOW).collect();
             let began = Instant::now();
             loop {
-                let missing: Vec<u64> =
-                    window.iter().copied().filter(|block| !self.segment.is_filled(*block)).collect();
+                let missing: Vec<(u8, u64)> = window.iter().copied().filter(|block| !self.is_filled(block)).collect();
                 if missing.is_empty() {
                     break;
                 }
@@ -232,15 +235,13 @@ impl Replicas {
         tracing::info!("all blocks are rebuilt");
     }
 
-    /// Requests the state of blocks, given by their numbers in the segment, from the other replicas.
-    fn request_blocks(&self, blocks: &[u64]) {
+    /// Requests the state of blocks from the other replicas.
+    fn request_blocks(&self, blocks: &[(u8, u64)]) {
         let membership = self.membership.read();
         let Some(incarnation) = membership.own else { return };
         let mut out = self.outgoing(&membership);
-        for segment_block in blocks {
-            let me = (segment_block / self.part) as u8;
-            let Some(home) = self.placement.home(self.id, me.into()) else { continue };
-            let block = u64::from(home) * self.part + segment_block % self.part;
+        for &(me, block) in blocks {
+            let home = (block / self.part) as u32;
             let group = ReplicaGroup { me, replicas: self.replicas as u8, incarnation };
             self.shard(block).lock().rebuilds.entry(block).or_insert_with(|| Rebuild::new(group));
             for replica in group.others().iter() {

@@ -86,12 +86,13 @@ impl Replicas {
                 out.reply_to_accept(envelope.from, message, reply, urgency);
             }
             IncomingMessage::AcceptFromSegment(ballot, step, urgency) => {
+                let Some(segment) = out.segment_of(envelope.from) else { return };
+                let Some(part) = segment.part_of_replica(from.into(), self.replicas) else { return };
                 let wanted = Accepted {
-                    block: self.segment_block(from, block),
+                    block: part * self.part + block % self.part,
                     ballot: ballot.to_bits(),
                     epoch: envelope.epoch,
                 };
-                let Some(segment) = out.segment_of(envelope.from) else { return };
                 let mut shard = self.shard(block).lock();
                 shard.history.record(block, block_contents::from_step(ballot, step));
                 // If the segment has another value by now, there is no reply, and the coordinator sends the value

@@ -68,7 +68,7 @@ impl Requester {
 
     /// Makes the operation of this request on one of its blocks.
     pub(super) fn write(self, op: Op) -> BlockOp {
-        BlockOp::Write(self.op_id(), FencedOp { op, fence: self.fence, known: self.known })
+        BlockOp::Write(self.op_id(), FencedOp { op, fence: self.fence, known: self.known, is_allocated: false })
     }
 }
 

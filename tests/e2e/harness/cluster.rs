@@ -379,6 +379,12 @@ impl Cluster {
         assert_eq!(code, Some(0), "server {id} stops\n{}", self.log("server", id));
     }
 
+    /// Waits until server `id` ends by itself. It must exit with code 0.
+    pub(crate) fn await_end_of_server(&mut self, id: u32) {
+        let code = exit_code(&mut self.servers[id as usize].take().expect("the server ran"));
+        assert_eq!(code, Some(0), "server {id} ends\n{}", self.log("server", id));
+    }
+
     /// Kills snapshot process `id` with SIGKILL.
     pub(crate) fn kill_snapshotter(&mut self, id: u32) {
         end(&mut self.snapshotters[id as usize], Signal::KILL);

@@ -14,6 +14,8 @@ use crate::output::{self, progress};
 
 /// Maximum time without a reply while the servers restart.
 const TIMEOUT: Duration = Duration::from_secs(30);
+/// Time in which a removed server that was started again replaces its memory.
+const RENEWAL_TIMEOUT: Duration = Duration::from_secs(15);
 
 pub(super) fn add(globals: &Globals, address: &HostPort, no_wait: bool) -> anyhow::Result<Exit> {
     let config = globals.config()?;
@@ -21,7 +23,7 @@ pub(super) fn add(globals: &Globals, address: &HostPort, no_wait: bool) -> anyho
     let (id, is_new) = id_for(&report, address)?;
     if is_new {
         check_serving(&cluster, 0..id, "blocks move between them")?;
-        check_new(&config, id, address)?;
+        check_new(&config, &report, id, address)?;
         cluster.session()?.add_server(id, address.as_str(), config.replicas(), report.epoch)?;
     }
     let in_time = no_wait || wait(globals, &cluster, id)?;
@@ -58,14 +60,29 @@ fn id_for(report: &MembersReport, address: &HostPort) -> anyhow::Result<(u32, bo
 }
 
 /// Fails unless a process of this cluster runs as server `id` at `address`.
-fn check_new(config: &Config, id: u32, address: &HostPort) -> anyhow::Result<()> {
+fn check_new(config: &Config, report: &MembersReport, id: u32, address: &HostPort) -> anyhow::Result<()> {
     let too_many = || CliError::usage(format!("a cluster of this size cannot have {} servers", id + 1));
     let space = Space::new(config.k(), id + 1).ok_or_else(too_many)?;
     // The client asks only the last of these addresses.
     let servers = vec![address.to_string(); id as usize + 1];
     let stranger =
         Cluster::with_options(Options { space, servers, has_fixed_servers: true, ..Options::from_config(config) })?;
-    let Err(error) = stranger.status(id) else { return Ok(()) };
+    let has_old_memory = |segment| report.removed.iter().any(|old| old.memory == Some(segment));
+    // A server that was down at its removal deletes that memory as soon as it reaches another one.
+    let (deadline, mut was_old) = (Instant::now() + RENEWAL_TIMEOUT, false);
+    let error = loop {
+        let error = match stranger.dedicated(id) {
+            Ok(connection) if !has_old_memory(connection.welcome().segment) => return Ok(()),
+            Ok(_) => "it has the memory from before its removal".to_owned(),
+            Err(error) if was_old => error.to_string(),
+            Err(error) => break error.to_string(),
+        };
+        if Instant::now() >= deadline {
+            break error;
+        }
+        was_old = true;
+        std::thread::sleep(POLL_INTERVAL);
+    };
     let text = format!(
         "server {id} is not ready at {address}: {error}. First start `mcomp server --id {id}` there, with an mcomp.cfg \
          that lists it as the last of n = {} servers",
@@ -75,7 +92,7 @@ fn check_new(config: &Config, id: u32, address: &HostPort) -> anyhow::Result<()>
 }
 
 /// Requests the membership until a server replies, because all servers restart after each step.
-fn members_of(cluster: &Cluster) -> Result<MembersReport, Error> {
+pub(super) fn members_of(cluster: &Cluster) -> Result<MembersReport, Error> {
     let deadline = Instant::now() + TIMEOUT;
     loop {
         match cluster.members() {

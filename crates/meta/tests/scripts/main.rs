@@ -19,6 +19,8 @@
 //! | `CLIENT unlock NAME` | of its last `lock` or `barrier`, or of the one with number `taken-by=N` |
 //! | `CLIENT restore PART` | a part of an allocation table: `alloc=ADDR,SIZE,CAPACITY[,NAME] split=ADDR:SIZE,… last above=N` |
 //! | `CLIENT move SERVER ADDRESS`, `add-server SERVER ADDRESS` | the address `-` cancels a move; `replicas=N epoch=N` |
+//! | `CLIENT remove-server SERVER` | `discard replicas=N epoch=N` |
+//! | `checked SERVER` | a server has searched the memory of the last one: `written=ADDR epoch=N` |
 //! | `CLIENT retry` | sends the last request again; all requests may have `number=N acked=N nonce=N` |
 //! | `join SERVER MEMORY` | a server has started: `disk=N epoch=N`; memories are named by numbers; the first disks are 1, 2, … |
 //! | `admit SERVER ADDRESS DISK`, `describe SERVER ADDRESS DISK`, `forget SERVER DISK` | the leader finds a disk; a server reports its address; Raft removes a disk |
@@ -114,6 +116,7 @@ impl Runner {
             "join" => self.join(&words),
             "received" => self.received(&words),
             "report" => self.report(&words),
+            "checked" => self.checked(&words),
             client => self.request(client, &words),
         };
         let encoded = self.state.encode();
@@ -252,6 +255,12 @@ impl Runner {
                 replicas: words.option("replicas").map_or(3, number) as u32,
                 epoch: self.epoch(words),
             },
+            "remove-server" => Command::RemoveServer {
+                server: number(words.at(2)) as u32,
+                replicas: words.option("replicas").map_or(3, number) as u32,
+                discard: words.has("discard"),
+                epoch: self.epoch(words),
+            },
             other => panic!("unknown command {other}"),
         }
     }
@@ -302,6 +311,12 @@ impl Runner {
     fn report(&mut self, words: &Words<'_>) -> Vec<String> {
         let (server, replaces) = (number(words.at(1)) as u32, words.has("replaces"));
         let command = Command::ReportMemory { server, memory: memory(words.at(2)), replaces };
+        self.apply(Some(CommandRequest::without_session(command)))
+    }
+
+    fn checked(&mut self, words: &Words<'_>) -> Vec<String> {
+        let (server, written) = (number(words.at(1)) as u32, words.option("written").map(number));
+        let command = Command::RemovalChecked { server, epoch: self.epoch(words), written };
         self.apply(Some(CommandRequest::without_session(command)))
     }
 

@@ -10,7 +10,7 @@ use std::thread::Builder;
 use std::time::{Duration, Instant};
 
 use mcomp_coherence::{Need, common};
-use mcomp_shm::{DataFile, MoveStage};
+use mcomp_shm::{BlockUse, DataFile, MoveStage};
 use mcomp_wire::limits::MAX_CLAIMS;
 use mcomp_wire::mapping::Mode;
 
@@ -188,6 +188,8 @@ impl Context {
         }
         self.segment.mark_changed(blocks.clone());
         self.programs.note_plain(blocks);
+        let freed = blocks.clone().filter(|block| self.segment.block_use(*block) == BlockUse::Freed);
+        freed.for_each(|block| self.segment.set_block_use(block, BlockUse::Plain));
         let (pid, addr) = (program.pid, self.addr_of(blocks.start));
         tracing::warn!(
             pid,

@@ -314,13 +314,14 @@ fn number_of_servers_may_differ() {
     drop(scratch.segment(2));
     let (segment, opened) = Segment::open(&SegmentSpec { n: 3, ..scratch.spec(2) }).unwrap();
     assert!(matches!(opened, Opened::TakenOver { .. }), "{opened:?}");
-    assert_eq!((segment.servers(), segment.arrangement()), (1, None), "the server sets both");
+    assert_eq!((segment.servers(), segment.arrangement(3)), (1, None), "the server sets both");
     segment.set_servers(3);
-    segment.set_arrangement(ReplicaLayout { n: 2, step: 1 });
+    let layout = ReplicaLayout { removals: 4, n: 2, step: 1, parts: [0, 2, 1, 3, 4] };
+    segment.set_arrangement(layout);
     drop(segment);
     assert_eq!(SegmentReader::open(&scratch.cluster, 0).unwrap().n(), 3);
     let (segment, _) = scratch.reopen(2);
-    assert_eq!((segment.servers(), segment.arrangement()), (3, Some(ReplicaLayout { n: 2, step: 1 })));
+    assert_eq!((segment.servers(), segment.arrangement(3)), (3, Some(layout)));
 }
 
 /// In a known layout version, the state retired would remove the segment.

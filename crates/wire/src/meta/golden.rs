@@ -13,7 +13,9 @@ use super::{
 };
 use crate::ClusterSize;
 use crate::control::{decode, encode};
-use crate::members::{ListPosition, ServerLocation, ServerMove, ServerRecord, VersionRange};
+use crate::members::{
+    ListPosition, RemovalCheck, RemovedServer, ServerLocation, ServerMove, ServerRecord, VersionRange,
+};
 
 /// An id that is 16 times the same byte, and how it is written.
 const ID: Uuid = Uuid::from_bytes([7; 16]);
@@ -127,6 +129,9 @@ fn golden_commands() {
         epoch: 300,
     };
     same(&received, &[&[18], &[3], ID_BYTES, &[0xac, 2, 1, 5, 0xac, 2]]);
+    let remove = Command::RemoveServer { server: 3, replicas: 5, discard: true, epoch: 300 };
+    same(&remove, &[&[32], &[3, 5, 1], &[0xac, 2]]);
+    same(&Command::RemovalChecked { server: 3, epoch: 5, written: Some(300) }, &[&[33], &[3, 5], &[1, 0xac, 2]]);
     same(&Command::ReportMemory { server: 300, memory: ID, replaces: true }, &[&[21, 0xac, 2], ID_BYTES, &[1]]);
 }
 
@@ -237,12 +242,29 @@ fn golden_found() {
         servers: vec![record.clone()],
         moving: Some(ServerMove { server: 7, attempt: 8, target: record.clone() }),
         leaving: vec![(2, record)],
+        removal: Some(RemovalCheck { server: 1, replicas: 3, epoch: 4, unwritten_on: vec![5], written: Some(6) }),
+        removals: 7,
+        removed: vec![RemovedServer { server: 8, disk: Some(9), memory: None }],
     };
     let record = b"\x03h:1\x00\x01h\x01\x09\x00";
+    let removals = [1, 1, 3, 4, 1, 5, 1, 6, 7, 1, 8, 1, 9, 0];
     let numbers = [0xac, 2, 1, 3, 5, 6, 1];
     same(
         &QueryResult::Members(members),
-        &[&[5, 4], &[1, 2], ID_BYTES, &[0xac, 2, 1, 0], &numbers, &[1], record, &[1, 7, 8], record, &[1, 2], record],
+        &[
+            &[5, 4],
+            &[1, 2],
+            ID_BYTES,
+            &[0xac, 2, 1, 0],
+            &numbers,
+            &[1],
+            record,
+            &[1, 7, 8],
+            record,
+            &[1, 2],
+            record,
+            &removals,
+        ],
     );
     let (voters, learners) = (vec![0, 1, 2], vec![3]);
     let report = ConsensusReport {

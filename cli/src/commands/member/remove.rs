@@ -1,0 +1,153 @@
+//! `mcomp member remove`: removes the last server, and with it the end of the address space.
+//!
+//! The servers do all the work after the first entry (`crates/meta/src/removal.rs`). So the command may be interrupted, and a
+//! repetition only waits.
+
+use mcomp_client::meta::MembersReport;
+use mcomp_client::{Cluster, Error, ServerStatus};
+use mcomp_config::format_size;
+use serde_json::json;
+
+use super::add::members_of;
+use super::{POLL_INTERVAL, StallTimer, connect, rebuilt_fraction, state};
+use crate::commands::config::zone_warning;
+use crate::exit::{CliError, Exit};
+use crate::globals::Globals;
+use crate::output::{self, progress};
+
+pub(super) fn remove(globals: &Globals, id: Option<u32>, discard: bool, no_wait: bool) -> anyhow::Result<Exit> {
+    let config = globals.config()?;
+    let (cluster, report) = connect(&config)?;
+    let statuses = cluster.statuses();
+    let id = id.or_else(|| unfinished_removal(&report, &statuses)).unwrap_or(report.shape.servers() - 1);
+    let mut in_time = true;
+    if !is_removed(&report, id) {
+        if id + 1 == report.shape.servers() && id >= config.replicas() {
+            check_servers(&report, &statuses, config.replicas(), discard)?;
+        }
+        cluster.session()?.remove_server(id, config.replicas(), discard, report.epoch)?;
+        in_time = await_check(globals, &cluster, id)?;
+    }
+    // Without replicas, a server that is down has no part in the removal.
+    let is_awaited = |server: &u32| config.replicas() > 1 || statuses.get(*server as usize).is_some_and(is_serving);
+    let awaited: Vec<u32> = (0..id.min(report.shape.servers())).filter(is_awaited).collect();
+    in_time = in_time && (no_wait || await_end(globals, &cluster, id, &awaited)?);
+    let report = members_of(&cluster)?;
+    let done = in_time && (!no_wait || obstacle(&cluster, &report, id, &awaited).is_none());
+    let n = report.shape.n.min(id);
+    let space = u64::from(n) * config.k();
+    match globals.json {
+        true => output::json(&json!({ "outcome": "ok", "server": id, "n": n, "space": space, "done": done }))?,
+        false if done => output::line(format_args!("server {id} is removed: {n} servers, {}", format_size(space)))?,
+        false => output::line(format_args!("server {id} is being removed: `mcomp member remove {id}` waits for that"))?,
+    }
+    zone_warning(&cluster.config_with_servers(&config)).iter().for_each(|warning| globals.note(warning));
+    if config.n() > id {
+        globals.note_on_terminal(format_args!("remove the server from mcomp.cfg on all machines: n = {n}"));
+    }
+    Ok(if in_time { Exit::DONE } else { Exit::NEGATIVE })
+}
+
+fn is_removed(report: &MembersReport, id: u32) -> bool {
+    id >= report.shape.servers() && report.removed.iter().any(|removed| removed.server == id)
+}
+
+fn is_serving(status: &Result<ServerStatus, Error>) -> bool {
+    status.as_ref().is_ok_and(|status| status.state == ServerStatus::SERVING)
+}
+
+/// The server of a removal that is in progress. A repeated command must not remove the next one.
+fn unfinished_removal(report: &MembersReport, statuses: &[Result<ServerStatus, Error>]) -> Option<u32> {
+    let id = report.removed.last().map(|removed| removed.server).filter(|id| is_removed(report, *id))?;
+    let is_at_work = |status: &ServerStatus| {
+        status.cluster_size != report.shape || ServerStatus::rebuilt_percent(&status.state).is_some()
+    };
+    (is_leaving(report, id) || statuses.iter().flatten().any(is_at_work)).then_some(id)
+}
+
+fn is_leaving(report: &MembersReport, id: u32) -> bool {
+    report.leaving.iter().any(|(server, _)| *server == id)
+}
+
+/// Fails unless the servers can check the memory of the last one, and rebuild its replicas.
+fn check_servers(
+    report: &MembersReport,
+    statuses: &[Result<ServerStatus, Error>],
+    replicas: u32,
+    discard: bool,
+) -> Result<(), CliError> {
+    let last = report.shape.servers() - 1;
+    let problem_of = |server: u32| match statuses.get(server as usize).and_then(|status| status.as_ref().ok()) {
+        Some(status) if status.cluster_size != report.shape => Some("restarting".to_owned()),
+        status => Some(state(status.cloned())).filter(|state| state != ServerStatus::SERVING),
+    };
+    let text = match replicas {
+        1 => problem_of(last).filter(|_| !discard).map(|problem| {
+            format!(
+                "server {last} is {problem}, so its blocks cannot be checked: start it, or give them up with --discard"
+            )
+        }),
+        _ => (0..last).find_map(|server| {
+            let problem = problem_of(server)?;
+            Some(format!(
+                "server {server} is {problem}: wait until the others are serving, because blocks move between them"
+            ))
+        }),
+    };
+    text.map_or(Ok(()), |text| Err(CliError::new(Exit::UNAVAILABLE, "unavailable", text)))
+}
+
+/// Waits until the servers have looked for written blocks, and fails unless that has removed the server. Returns false if
+/// nothing changes for the time limit.
+fn await_check(globals: &Globals, cluster: &Cluster, id: u32) -> anyhow::Result<bool> {
+    let (mut bar, mut timer) = (progress::share(globals), StallTimer::new(globals));
+    let state = format!("looking for written blocks of server {id}");
+    let report = loop {
+        let report = members_of(cluster)?;
+        if report.open_removal().is_none() {
+            break report;
+        }
+        bar(&state, 0.0);
+        if timer.has_expired(&state) {
+            return Ok(false);
+        }
+        std::thread::sleep(POLL_INTERVAL / 4);
+    };
+    let (exit, text) = match report.removal.as_ref().and_then(|check| check.written) {
+        _ if is_removed(&report, id) => return Ok(true),
+        Some(addr) => (
+            Exit::NEGATIVE,
+            format!(
+                "server {id} has a written block at address {addr}, or a program maps it: copy the bytes and fill them with zeros, \
+             or give them up with --discard"
+            ),
+        ),
+        None => (Exit::TRY_AGAIN, format!("the members have changed during the removal of server {id}: try again")),
+    };
+    Err(CliError::new(exit, "locked", text).into())
+}
+
+/// Waits until the cluster is ready without the server. Returns false if nothing changes for the time limit.
+fn await_end(globals: &Globals, cluster: &Cluster, id: u32, awaited: &[u32]) -> anyhow::Result<bool> {
+    let (mut bar, mut timer) = (progress::share(globals), StallTimer::new(globals));
+    while let Some((server, state)) = obstacle(cluster, &members_of(cluster)?, id, awaited) {
+        let line = format!("server {server}: {state}");
+        bar(&line, rebuilt_fraction(&state));
+        if timer.has_expired(&line) {
+            return Ok(false);
+        }
+        std::thread::sleep(POLL_INTERVAL);
+    }
+    Ok(true)
+}
+
+/// A server that has not finished its part, with its state.
+fn obstacle(cluster: &Cluster, report: &MembersReport, id: u32, awaited: &[u32]) -> Option<(u32, String)> {
+    let are_all = awaited.len() as u32 == report.shape.servers();
+    // A late server is ready with the former size, and has a restart ahead.
+    let is_done = |status: &ServerStatus| status.cluster_size == report.shape && (status.is_ready() || !are_all);
+    let mut statuses = awaited.iter().map(|server| (*server, cluster.status(*server).ok()));
+    let busy = statuses.find(|(_, status)| !status.as_ref().is_some_and(is_done));
+    let busy = busy.map(|(server, status)| (server, state(status)));
+    busy.or_else(|| is_leaving(report, id).then(|| (id, "leaving the metadata".to_owned())))
+}

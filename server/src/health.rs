@@ -1,7 +1,7 @@
 //! Health of this server: the only list of its problems.
 //!
 //! `/readyz`, `/metrics`, the status reply and the ready line follow from this list, and so do the commands `status`,
-//! `health` and `doctor`. Each server tells the others whether it is whole, so its list also has their problems.
+//! `health` and `doctor`. Each server learns which others are gone or not whole, so its list also has their problems.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,9 +20,12 @@ use mcomp_wire::{Cure, Problem, ProblemKind, is_ready};
 use crate::context::ServerContext;
 use crate::metadata::LogStatus;
 use crate::pager_health::PagerHealth;
+use crate::patience::patience;
 
-/// Interval at which the monitor looks for changes.
+/// Interval at which a server that is not ready looks for changes. It is also the least time between two reports of a change.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// Interval at which the monitor of a whole server looks for changes without an event, such as the silence of another server.
+const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 /// Time before its expiry at which a certificate is reported.
 const EXPIRY_NOTICE: Duration = Duration::from_secs(14 * 24 * 3600);
 /// Share of the memory from which the cluster is nearly full.
@@ -117,8 +120,9 @@ impl ServerContext {
 
     /// Servers that are gone or not whole. While there is one, no other server may be stopped.
     fn problems_of_peers(&self) -> Vec<Problem> {
-        let states = (0..).zip(self.metadata.peers.all()).filter(|(server, _)| *server != self.id);
-        let (gone, alive): (Vec<_>, Vec<_>) = states.partition(|(_, state)| state.is_none());
+        let states = self.metadata.peers.known_others();
+        let has_all = states.len() + 1 == self.servers() as usize;
+        let (gone, alive): (Vec<_>, Vec<_>) = states.into_iter().partition(|(_, state)| state.is_none());
         let is_incomplete = |(_, state): &(u32, Option<PeerState>)| state.is_some_and(|state| !state.is_whole);
         let incomplete: Vec<_> = alive.into_iter().filter(is_incomplete).collect();
         let mut problems = Vec::new();
@@ -133,6 +137,10 @@ impl ServerContext {
             problems.push(Problem::new(ProblemKind::PeerIncomplete, text, cure));
         }
         let summary = self.metadata.status.summary();
+        if problems.is_empty() && summary.leader.is_some() && !has_all {
+            let text = "the leader has not reported the health of the other servers yet";
+            problems.push(Problem::new(ProblemKind::PeerIncomplete, text, Cure::Plain("wait, and stop no server")));
+        }
         if problems.is_empty() && summary.leader.is_some() && !summary.is_ready {
             let text = "the members of the metadata are changing, and some servers have not stored the final ones";
             problems.push(Problem::new(ProblemKind::PeerIncomplete, text, Cure::Plain("wait, and stop no server")));
@@ -277,7 +285,8 @@ impl ServerContext {
     pub(crate) fn monitor_health(&self) {
         // Servers that have sent a message since the start of this one, and whether each is gone now.
         let mut gone = BTreeMap::new();
-        let mut is_loss_logged = false;
+        let (mut is_loss_logged, mut reported) = (false, Vec::new());
+        let peers = &self.metadata.peers;
         while !self.is_stopping() {
             if !is_loss_logged && let Some(problem) = self.lost_name() {
                 tracing::error!("{problem}");
@@ -286,8 +295,13 @@ impl ServerContext {
             self.check_metadata_log();
             let is_whole = !self.own_problems().iter().any(|problem| problem.kind.is_own());
             let has_memory = self.replicas.as_ref().is_none_or(|replicas| replicas.has_memory());
-            self.metadata.peers.heard_from(self.id, Some(PeerState { is_whole, has_memory }));
-            for (server, state) in (0u32..).zip(self.metadata.peers.all()) {
+            peers.set_own(PeerState { is_whole, has_memory });
+            let report = peers.report();
+            if report != reported {
+                reported = report;
+                self.metadata.report_health();
+            }
+            for (server, state) in peers.known_others() {
                 let is_gone = state.is_none();
                 match gone.get(&server) {
                     None if is_gone => continue,
@@ -297,8 +311,15 @@ impl ServerContext {
                 }
                 gone.insert(server, is_gone);
             }
-            self.pause(POLL_INTERVAL);
+            self.pause(self.poll_interval());
+            if is_whole && !self.is_stopping() {
+                peers.wait_for_change(IDLE_INTERVAL);
+            }
         }
+    }
+
+    fn poll_interval(&self) -> Duration {
+        POLL_INTERVAL * patience(self.servers())
     }
 
     /// Reads from the leader once after each time without one. The reply shows that this server has all entries that
@@ -333,7 +354,7 @@ impl ReadyWait {
             {
                 return problems;
             }
-            self.0.pause(POLL_INTERVAL);
+            self.0.pause(self.0.poll_interval());
         }
     }
 }

@@ -33,10 +33,10 @@
 //! | `FenceTable::progress` | the last applied entry | nothing | nothing |
 //! | `AppliedTracker::state` | the last applied entry of each server, and replies that wait for one | nothing | nothing |
 //! | `Metadata::newest` | the newest connection of each other server | nothing | nothing |
-//! | `PeerStates::servers` | last messages of the other servers | nothing | nothing |
+//! | `PeerStates::known` | the health of the other servers | nothing | nothing |
 //! | `DriverStatus::summary` | the leader, and counts of the metadata | nothing | nothing |
 //! | `Metadata::threads` | the threads of the metadata | nothing | their start and end |
-//! | `RaftTransport::state` | senders of Raft messages | `PeerSender::queue`, `AddressBook::known` | the start of a thread |
+//! | `RaftTransport::state` | senders of Raft messages | `PeerSender::queue`, `AddressBook::known`, `PeerStates::known` | the start of a thread |
 //! | `AddressBook::known` | seeds, and the newest list of servers | nothing | nothing |
 //! | `PeerSender::queue` | messages to another server | nothing | nothing |
 //! | `Replicas::membership` and others | replicated blocks: see the table in `replica` | see there | nothing |
@@ -72,6 +72,7 @@ mod metrics;
 mod oplog;
 mod options;
 mod pager_health;
+mod patience;
 mod peer_connect;
 mod preflight;
 mod progress_records;

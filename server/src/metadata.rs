@@ -1,7 +1,7 @@
 //! Allocations, sessions, leases and locks, replicated with Raft (crate `consensus`).
 //!
 //! One thread runs the Raft node (`driver`), one applies committed entries to the memory (`apply`), and one for each
-//! other server sends messages (`raft_transport`). Another one asks the seeds (`seeds`). A connection's thread submits a command or a query and waits for the
+//! link sends messages (`raft_transport`). Another one asks the seeds (`seeds`). A connection's thread submits a command or a query and waits for the
 //! reply until a timeout. After a timeout the client resends the command to any server. It is executed at most once.
 //!
 //! The crate `meta` executes the commands, and ends leases and sessions.
@@ -110,6 +110,8 @@ pub(crate) enum DriverEvent {
     /// A connection to this address has begun.
     Connected(String, RaftPeer),
     Disconnected(String, RaftPeer),
+    /// A thread waits for an entry, which a lazy learner must ask for.
+    Hurry,
     /// A Raft snapshot was dropped.
     Unreachable(RaftPeer),
     /// An attempt to connect to this server has failed.
@@ -210,6 +212,7 @@ impl OpenLog {
             id,
             space,
             listed: config.servers().iter().map(location_of).collect(),
+            replicas: config.replicas(),
             spread: config.metadata().placement == AllocationPolicy::Spread,
             compaction: Compaction::default(),
             unix_ms: unix_ms(),
@@ -282,7 +285,7 @@ impl Metadata {
         let first = u64::from(id) * space.k();
         let own = first..first + space.k();
         let applied = Arc::<AppliedTracker>::default();
-        let peers = Arc::new(PeerStates::new(config.n()));
+        let peers = Arc::new(PeerStates::new(id, config.n()));
         let transport = RaftTransport::new(id, events.clone(), connector.clone(), Arc::clone(&peers), spawn);
         let (applier, batches) = Applier::new(
             id,
@@ -360,6 +363,18 @@ impl Metadata {
         }
     }
 
+    /// Returns a function by which a lazy learner asks the leader for all entries. It does not wait.
+    pub(crate) fn hurrier(&self) -> impl Fn() + Send + Sync + use<> {
+        let events = self.events.clone();
+        // With a full queue, the entries come with the leader's next tick.
+        move || drop(events.try_send(DriverEvent::Hurry))
+    }
+
+    /// Sends the report of health over all links now.
+    pub(crate) fn report_health(&self) {
+        self.transport.report_health();
+    }
+
     /// Submits a query and waits for its result, which is up to date.
     pub(crate) fn query(&self, query: Query) -> Result<QueryResult, RequestError> {
         let (sender, result) = sync_channel(1);
@@ -417,6 +432,7 @@ impl Metadata {
 
     /// Waits until the entry at `index` was applied to this server's memory.
     pub(crate) fn await_index(&self, index: u64) -> Result<(), RequestError> {
+        self.hurry_to(index);
         match self.fences.wait_for_index(index, TIMEOUT) {
             true => Ok(()),
             false => {
@@ -433,6 +449,7 @@ impl Metadata {
             let message = "no majority of the replicas has this memory ready yet: try again";
             RequestError::new(Status::Unavailable, message)
         };
+        self.hurry_to(index);
         // Before this server has the entry, the list below would lack its ranges.
         if !self.fences.wait_for_fences_of(index, TIMEOUT) {
             return Err(not_yet());
@@ -441,6 +458,13 @@ impl Metadata {
         let ranges = self.wait(DriverEvent::NewOwners(home, sender), &result)?;
         let count = ranges.partition_point(|range| range.index <= index);
         if replicas.prepare_in_order(&ranges[..count]) { Ok(()) } else { Err(not_yet()) }
+    }
+
+    /// Asks the leader for the entry at `index`, unless this server has it.
+    fn hurry_to(&self, index: u64) {
+        if self.fences.known() < index {
+            self.hurrier()();
+        }
     }
 
     /// Receives a fragment of another server's message over the connection with this id.
@@ -474,6 +498,7 @@ impl Metadata {
         }
         match message {
             PeerMessage::Applied(index) if is_present => self.applied.set_applied(from.server, index),
+            PeerMessage::Unwell { servers, unwell } => self.peers.take_list(from.server, servers, &unwell),
             PeerMessage::Alive(_) | PeerMessage::Applied(_) => {}
             message => self.events.send(DriverEvent::Peer(from, message)).map_err(|_| driver_ended())?,
         }
@@ -499,6 +524,7 @@ impl Metadata {
     /// Ends the threads and closes the log.
     pub(crate) fn stop(&self) {
         self.status.stop();
+        self.peers.wake();
         self.seeds_run.lock().take();
         // This wakes the driver. With a full queue it is awake.
         let _ = self.events.try_send(DriverEvent::Stop);

@@ -42,7 +42,7 @@ fn peers(context: &ServerContext, page: &mut MetricsPage) {
     let denied = context.metadata.peers.denied();
     page.gauge("servers", "Servers of the cluster").value(context.servers());
     page.gauge("replicas", "Copies that each block should have").value(replicas);
-    page.gauge("peers_reachable", "Other servers whose messages arrive").value(reachable);
+    page.gauge("peers_reachable", "Other servers whose messages arrive, here or at the leader").value(reachable);
     page.gauge("peers_denied", "Other servers with which the secret or a certificate fails").value(denied);
 
     let has_memory = |server: u32| match &context.replicas {

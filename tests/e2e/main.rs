@@ -40,6 +40,9 @@ mod split;
 /// A cluster without faults returns no error to 200 threads.
 mod quiet;
 
+/// Threads, sockets and disk writes do not grow with the number of servers.
+mod links;
+
 /// Random requests by one and by many threads, compared with a plain vector.
 mod model;
 

@@ -32,6 +32,9 @@
 //! - A member of Raft is a disk ([`RaftPeer`]). So lost disks never cause two leaders in a term, or change a committed entry.
 //! - A minority of the voters may lose their disks at any time. The next one may follow when [`Node::is_ready`].
 //!
+//! The node names the servers to which it needs connections ([`Node::links`]). In a large cluster, learners get their entries up
+//! to a tick later, unless they must act on one or ask for them ([`Node::hurry`]).
+//!
 //! Leaves out: sockets, disks and threads (crate `server`), and the meaning of commands (crate `meta`).
 
 mod clock;
@@ -45,6 +48,6 @@ mod voters;
 pub mod wal;
 
 pub use message::{DecodeError, LogState, PeerMessage, PeerState};
-pub use node::{CommittedBatch, Compaction, Node, NodeConfig, Random, Ready, TICK_MS};
+pub use node::{CommittedBatch, Compaction, Links, Node, NodeConfig, Random, Ready, TICK_MS};
 pub use persist::{Disk, HardState, LogEntry, PersistBatch, RaftSnapshot, Recovered};
 pub use voters::{RaftPeer, VoterChange, VoterRole, Voters};

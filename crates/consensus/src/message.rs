@@ -22,7 +22,7 @@ pub enum PeerMessage {
     Log(LogState),
     /// The sender has applied the entries up to this index to its memory. The node ignores this message.
     Applied(u64),
-    /// State of the sender, sent at a fixed interval. The node ignores this message.
+    /// State of the sender, sent over each link at a fixed interval and after a change. The node ignores this message.
     Alive(PeerState),
     /// The sender applied the last entry with a time so long ago. A restarted server does not know that itself.
     Elapsed {
@@ -31,6 +31,15 @@ pub enum PeerMessage {
         /// Time since then in milliseconds.
         ms: u64,
     },
+    /// The list of the leader, sent with its [`PeerMessage::Alive`]. The node ignores this message.
+    Unwell {
+        /// Number of servers. Those that are not in the list are whole.
+        servers: u32,
+        /// Ids of the servers that are not whole, each with its state, or with `None` if it is gone.
+        unwell: Vec<(u32, Option<PeerState>)>,
+    },
+    /// The sender is a lazy learner, and waits for an entry.
+    Hurry,
 }
 
 /// State of a server as it tells it to the others.
@@ -143,6 +152,10 @@ const KINDS: [(u8, eraftpb::MessageType); 12] = [
 impl RaftMessage {
     pub(crate) fn is_from_leader(&self) -> bool {
         matches!(self.kind, kind::APPEND | kind::SNAPSHOT | kind::HEARTBEAT)
+    }
+
+    pub(crate) fn is_read(&self) -> bool {
+        self.kind == kind::READ_INDEX
     }
 
     /// Whether a leader or a candidate sends this message. All others respond to such a one.

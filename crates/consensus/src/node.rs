@@ -3,6 +3,8 @@
 mod batch;
 mod check;
 mod founding;
+mod learners;
+mod links;
 mod receive;
 mod voter_changes;
 
@@ -24,14 +26,20 @@ use crate::persist::{Disk, HardState, PersistBatch, RaftSnapshot, Recovered};
 use crate::voters::{RaftPeer, Voters};
 
 pub use batch::{CommittedBatch, Ready};
+use learners::LazyLearners;
+pub use links::Links;
 use voter_changes::MemberReport;
 
 /// Interval of [`Node::tick`], in milliseconds.
 pub const TICK_MS: u64 = 100;
 /// A follower without heartbeats starts an election after 8 to 16 ticks.
 const ELECTION_TICKS: usize = 8;
-/// A leader sends heartbeats every 2 ticks.
+/// A leader sends heartbeats to the voters every 2 ticks.
 const HEARTBEAT_TICKS: usize = 2;
+/// Maximum number of messages with entries that a member has not confirmed.
+const MAX_IN_FLIGHT: usize = 256;
+/// A cluster with more servers has lazy learners.
+const MAX_SMALL_CLUSTER: u32 = 8;
 /// After this many ticks without a message, a leader or a member counts as absent for now.
 const QUIET_TICKS: u64 = 25;
 /// After this many ticks without a confirmation, the Raft snapshot is sent again.
@@ -56,6 +64,8 @@ pub struct NodeConfig {
     pub space: Space,
     /// The servers of mcomp.cfg, including this one. Those of server 0 found a new cluster.
     pub listed: Vec<ServerLocation>,
+    /// Number of replicas of each block.
+    pub replicas: u32,
     /// Whether allocations are spread over the servers instead of packed.
     pub spread: bool,
     /// Thresholds for the compaction of the log.
@@ -120,6 +130,10 @@ pub struct Node {
     ready_change: u64,
     /// Empty unless this server leads.
     reports: BTreeMap<RaftPeer, MemberReport>,
+    lazy: LazyLearners,
+    links: Links,
+    /// For each server of `links`: the tick at which its link ends without a new reason.
+    linked_until: BTreeMap<u32, u64>,
     /// Whether the leader must look at the members before the next tick.
     needs_review: bool,
     /// Tick from which the leader may propose to record a disk.
@@ -194,6 +208,9 @@ impl Node {
             storing_change: None,
             ready_change: 0,
             reports: BTreeMap::new(),
+            lazy: LazyLearners::default(),
+            links: Links::default(),
+            linked_until: BTreeMap::new(),
             needs_review: false,
             admit_at: 0,
             peer_logs: BTreeMap::new(),
@@ -210,6 +227,7 @@ impl Node {
         }
         node.found_new_cluster();
         node.draw_election_timeout();
+        node.review_links();
         Ok(node)
     }
 
@@ -276,6 +294,9 @@ impl Node {
         self.resend_snapshots();
         self.propose_expiry();
         self.review_members();
+        self.tick_learners();
+        self.review_links();
+        self.repeat_calls();
     }
 
     /// The engine waits without a timeout for the confirmation of a snapshot. This reports a failure after a while, so
@@ -437,7 +458,7 @@ fn engine(own: RaftPeer, log: RaftLog, applied: u64) -> Result<RawNode<RaftLog>,
         heartbeat_tick: HEARTBEAT_TICKS,
         applied,
         max_size_per_msg: 512 << 10,
-        max_inflight_msgs: 256,
+        max_inflight_msgs: MAX_IN_FLIGHT,
         check_quorum: true,
         pre_vote: true,
         max_uncommitted_size: 64 << 20,

@@ -11,7 +11,7 @@ use crate::message::{RaftMessage, kind};
 fn config(id: u32, n: u32) -> NodeConfig {
     let space = Space::new(4096, n).unwrap();
     let listed = (0..n).map(|server| ServerLocation::at(&format!("h{server}:1"))).collect();
-    NodeConfig { id, space, listed, spread: false, compaction: Compaction::default(), unix_ms: 0 }
+    NodeConfig { id, space, listed, replicas: 1, spread: false, compaction: Compaction::default(), unix_ms: 0 }
 }
 
 fn node(config: NodeConfig, recovered: Recovered) -> Node {

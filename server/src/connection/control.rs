@@ -67,7 +67,9 @@ impl ServedConnection {
                 let request = self.read_control(frame, Role::Admin)?;
                 self.check_servers()?;
                 self.context.wait_for_memory_report();
-                encode(&restores.begin(id, epoch, &request)?)
+                restores.begin(id, epoch, &request)?;
+                self.context.metadata.peers.wake();
+                encode(&())
             }
             Kind::RestoreRevoke => encode(&restores.revoke(id, &self.read_control(frame, Role::Admin)?)?),
             Kind::RestoreMark => {

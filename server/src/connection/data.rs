@@ -158,6 +158,7 @@ pub(super) fn wait_for_serial(context: &ServerContext, number: u64, late_at: &mu
 /// Of several requests that arrive together, only the first waits in vain.
 #[cold]
 fn wait_while_late(context: &ServerContext, number: u64, late_at: &mut Option<Instant>) {
+    context.metadata.hurrier()();
     if late_at.is_none_or(|at| at.elapsed() >= FENCE_TIMEOUT)
         && !context.metadata.fences.wait_for_serial(number, FENCE_TIMEOUT)
         && context.replicas.is_none()

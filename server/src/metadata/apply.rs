@@ -393,7 +393,7 @@ mod tests {
     fn applier(scratch: &Scratch) -> (Applier, SyncSender<ApplyBatch>) {
         let (config, connections) = (scratch.cluster.config(), Connections::new(4, None, 0));
         let connector = PeerConnector::new(&config, 0, None, None, Arc::clone(&scratch.segment));
-        let transport = RaftTransport::new(0, sync_channel(1).0, connector, Arc::new(PeerStates::new(2)), spawn);
+        let transport = RaftTransport::new(0, sync_channel(1).0, connector, Arc::new(PeerStates::new(0, 2)), spawn);
         let context = MetadataContext {
             segment: Arc::clone(&scratch.segment),
             connections,

@@ -27,6 +27,7 @@ use super::store::LogStore;
 use super::{DriverEvent, LogStatus, MetadataContext, unix_ms};
 use crate::error::MetadataError;
 use crate::options::{OnGrown, OnMoved, OnRemoved};
+use crate::patience::patience;
 use crate::replica::{NewOwner, Replicas};
 
 /// Delay between attempts to write to a disk that reports errors.
@@ -60,8 +61,8 @@ pub(super) struct Driver {
     refused: HashSet<u32>,
     next_tick_ms: u64,
     next_describe_ms: u64,
-    /// Whether a Raft snapshot has arrived since the last look at the waiting requests.
-    has_new_state: bool,
+    /// Whether a Raft snapshot has arrived, or a connection to the leader has begun, since the last look at the waiting requests.
+    must_resend: bool,
     /// Last known leader and its term.
     leader: (Option<u32>, u64),
     /// Last entry that was passed to the applier.
@@ -141,7 +142,7 @@ impl Driver {
             path: store.path().to_owned(),
             store: Some(store),
             unsaved: None,
-            pending: PendingRequests::default(),
+            pending: PendingRequests::new(node.state().members().shape.servers()),
             batches,
             transport,
             applied,
@@ -152,7 +153,7 @@ impl Driver {
             segment,
             refused: HashSet::new(),
             next_describe_ms: 0,
-            has_new_state: false,
+            must_resend: false,
             size: cluster_size(node.state().members()),
             next_tick_ms: boot_time_ms() + TICK_MS,
             leader: (None, 0),
@@ -179,12 +180,16 @@ impl Driver {
             () if self.seems_new() => LogStatus::New,
             () => LogStatus::Waiting,
         };
-        self.status.log.store(status as u8, Ordering::Relaxed);
+        if self.status.log.swap(status as u8, Ordering::Relaxed) != status as u8 {
+            self.transport.states().wake();
+        }
     }
 
-    /// Whether the cluster seems to be new: neither this server nor another one that can be reached has had a log.
+    /// Whether the cluster seems to be new: neither this server nor one that it asks and can reach has had a log.
     fn seems_new(&self) -> bool {
-        let mut logs = (0..).zip(self.node.listed_logs());
+        let asked = self.node.asked_for_logs();
+        let is_asked = |server: &u32| asked.contains(server) || *server == self.node.peer().server;
+        let mut logs = (0..).zip(self.node.listed_logs()).filter(|(server, _)| is_asked(server));
         logs.all(|(server, log)| log.map_or(self.refused.contains(&server), |log| log == LogState::New))
     }
 
@@ -300,8 +305,15 @@ impl Driver {
             }
             DriverEvent::Recover(step, sender) => drop(sender.try_send(self.recover(step)?)),
             DriverEvent::Heard { list, is_ready } => self.hear(&list, is_ready),
-            DriverEvent::Connected(address, peer) => self.node.connected(&address, peer),
+            DriverEvent::Connected(address, peer) => {
+                self.node.connected(&address, peer);
+                if self.node.leader() == Some(peer) {
+                    // A learner hears a new leader before it has the connection for its requests.
+                    (self.must_resend, self.next_describe_ms) = (true, 0);
+                }
+            }
             DriverEvent::Disconnected(address, peer) => self.node.disconnected(&address, peer),
+            DriverEvent::Hurry => self.node.hurry(),
             DriverEvent::Unreachable(peer) => self.node.unreachable(peer),
             DriverEvent::Refused(server) => drop(self.refused.insert(server)),
             DriverEvent::Query(..) | DriverEvent::Stop => unreachable!("`step` handles these"),
@@ -384,7 +396,7 @@ impl Driver {
     fn describe(&mut self, now_ms: u64) {
         if self.has_outdated_record() && self.node.leader().is_some() && now_ms >= self.next_describe_ms {
             let (own, location, versions) = (self.node.peer(), self.node.location(), VersionRange::OWN);
-            self.next_describe_ms = now_ms + DESCRIBE_DELAY_MS;
+            self.next_describe_ms = now_ms + DESCRIBE_DELAY_MS * u64::from(patience(self.size.0.servers()));
             let command =
                 Command::Describe { server: own.server, disk: own.disk, location: location.clone(), versions };
             self.node.submit(CommandRequest::without_session(command));
@@ -423,7 +435,7 @@ impl Driver {
         if has_new_leader {
             tracing::info!(leader = report.leader, term = report.term, "the metadata has a leader");
         }
-        self.leader = leader;
+        let has_changed = std::mem::replace(&mut self.leader, leader) != leader;
         let counts = self.node.state().counts();
         *self.status.summary.lock() = MetadataSummary {
             leader: report.leader,
@@ -434,7 +446,10 @@ impl Driver {
             is_ready: report.is_ready && !self.has_outdated_record(),
             standing: self.node.standing(),
         };
-        let resends_all = std::mem::take(&mut self.has_new_state) || has_new_leader;
+        if has_changed {
+            self.transport.states().wake();
+        }
+        let resends_all = std::mem::take(&mut self.must_resend) || has_new_leader;
         let (commands, reads) = self.pending.due_for_resend(now_ms, resends_all);
         commands.into_iter().for_each(|command| self.submit(command));
         reads.into_iter().for_each(|read| self.node.read(read));
@@ -462,6 +477,7 @@ impl Driver {
         if cluster_size(self.node.state().members()) != self.size {
             self.on_grown.iter().for_each(OnGrown::call);
         }
+        self.transport.link(self.node.links());
         Ok(())
     }
 
@@ -491,7 +507,7 @@ impl Driver {
         let prepared = ranges_to_prepare(&committed.effects);
         // The effects come first, because the owners of new memory wait for them.
         if committed.is_new_state {
-            self.has_new_state = true;
+            self.must_resend = true;
             self.apply(ApplyBatch::whole(self.node.state()));
         } else if self.node.state().index() > self.batched_index {
             self.apply(ApplyBatch::of(self.node.state(), committed.effects));

@@ -1,26 +1,44 @@
-//! Last messages of the other servers, and what each has said about itself.
+//! The health of the other servers.
 //!
-//! Every server sends its state to all others at a fixed interval. So a server that is dead, frozen or cut off is
-//! noticed by all of them, and not only by the Raft leader.
+//! A server reports its state over each of its Raft links. So the leader hears all servers, and the voters hear each other.
+//! The leader passes on the list of those that are gone or not whole. Any other knowledge of a server is from that list.
 
 use std::time::{Duration, Instant};
 
-use mcomp_consensus::PeerState;
-use parking_lot::Mutex;
+use mcomp_consensus::{Links, PeerMessage, PeerState};
+use parking_lot::{Condvar, Mutex};
 
-/// Interval at which a server sends its state in a cluster of up to eight servers. Larger ones use a longer one, because the
-/// number of messages grows with the square of the servers.
-const ALIVE_INTERVAL: Duration = Duration::from_millis(250);
-/// Longest interval.
-const ALIVE_INTERVAL_MAX: Duration = Duration::from_secs(1);
-/// A server is gone after this time without a message.
-const GONE_AFTER: Duration = Duration::from_secs(2);
+/// Interval of reports over a link, and the silence after which their sender is gone.
+struct Pace {
+    report: Duration,
+    gone_after: Duration,
+}
+
+const BETWEEN_VOTERS: Pace = Pace { report: Duration::from_millis(250), gone_after: Duration::from_secs(2) };
+const OF_LEARNERS: Pace = Pace { report: Duration::from_secs(1), gone_after: Duration::from_secs(3) };
+const WHOLE: PeerState = PeerState { is_whole: true, has_memory: true };
 
 /// The states of all servers.
 #[derive(Debug)]
 pub(crate) struct PeerStates {
-    /// Taken alone.
-    servers: Mutex<Vec<Heard>>,
+    own: u32,
+    /// Taken last.
+    known: Mutex<Known>,
+    /// Signalled when [`Known::has_changed`] is set.
+    changed: Condvar,
+}
+
+#[derive(Debug, Default)]
+struct Known {
+    /// By server id. The entry of this server has the state that it reports.
+    heard: Vec<Heard>,
+    /// The sender of the last list, and the state of each server according to it.
+    list: Option<(u32, Vec<Option<PeerState>>)>,
+    /// Time at which it has arrived.
+    listed_at: Option<Instant>,
+    links: Links,
+    /// Whether the health monitor has something new to look at.
+    has_changed: bool,
 }
 
 /// Time of the last message of a server, and the last state that it has sent.
@@ -33,44 +51,192 @@ struct Heard {
 }
 
 impl PeerStates {
-    pub(super) fn new(n: u32) -> PeerStates {
-        PeerStates { servers: Mutex::new(vec![Heard::default(); n as usize]) }
+    pub(super) fn new(own: u32, n: u32) -> PeerStates {
+        let known = Mutex::new(Known { heard: vec![Heard::default(); n as usize], ..Known::default() });
+        PeerStates { own, known, changed: Condvar::new() }
     }
 
-    /// Interval at which a server sends its state.
-    pub(super) fn interval(&self) -> Duration {
-        let servers = self.servers.lock().len() as u32;
-        (ALIVE_INTERVAL * servers / 8).clamp(ALIVE_INTERVAL, ALIVE_INTERVAL_MAX)
+    /// State of each server. `None` for a server that is gone, or unknown.
+    pub(crate) fn all(&self) -> Vec<Option<PeerState>> {
+        self.known.lock().states(self.own).map(Option::flatten).collect()
     }
 
-    /// Records a message of another server, with its state if the message has one. For the own id, sets the state that
-    /// this server sends.
-    pub(crate) fn heard_from(&self, server: u32, state: Option<PeerState>) {
-        if let Some(known) = self.servers.lock().get_mut(server as usize) {
-            *known = Heard { at: Some(Instant::now()), state: state.or(known.state), ..*known };
+    /// Like [`PeerStates::all`], without this server and the unknown ones. A server is unknown if it has no link to this one,
+    /// and no recent list has it. A list outlives its sender for the time of an election, and until another leader is known.
+    pub(crate) fn known_others(&self) -> Vec<(u32, Option<PeerState>)> {
+        let known = self.known.lock();
+        let states = (0..).zip(known.states(self.own)).filter(|(server, _)| *server != self.own);
+        states.filter_map(|(server, state)| Some((server, state?))).collect()
+    }
+
+    /// Number of servers to which the last attempt to connect failed because of a secret or a certificate.
+    pub(crate) fn denied(&self) -> usize {
+        self.known.lock().heard.iter().filter(|heard| heard.is_denied).count()
+    }
+
+    /// Sets the state that this server reports.
+    pub(crate) fn set_own(&self, state: PeerState) {
+        if let Some(own) = self.known.lock().heard.get_mut(self.own as usize) {
+            own.state = Some(state);
         }
+    }
+
+    /// The messages with which this server reports over each link: its state, and as the leader its list.
+    pub(crate) fn report(&self) -> Vec<PeerMessage> {
+        let known = self.known.lock();
+        let own = known.heard.get(self.own as usize).and_then(|own| own.state);
+        let list = known.links.leads.then(|| {
+            let states = (0..).zip(known.states(self.own).map(Option::flatten));
+            let unwell = states.filter(|(_, state)| *state != Some(WHOLE)).collect();
+            PeerMessage::Unwell { servers: known.heard.len() as u32, unwell }
+        });
+        own.map(PeerMessage::Alive).into_iter().chain(list).collect()
+    }
+
+    /// Time between two reports to a server.
+    pub(super) fn interval(&self, server: u32) -> Duration {
+        self.known.lock().pace(server).report
+    }
+
+    /// Records a message of another server, with its state if the message has one.
+    pub(super) fn heard_from(&self, server: u32, state: Option<PeerState>) {
+        let mut known = self.known.lock();
+        let before = known.first_hand(server);
+        let Some(heard) = known.heard.get_mut(server as usize).filter(|_| server != self.own) else { return };
+        (heard.at, heard.state) = (Some(Instant::now()), state.or(heard.state));
+        if heard.state != before {
+            self.signal(&mut known);
+        }
+    }
+
+    /// Takes the list of a leader that knows so many `servers`. An earlier leader cannot replace that of the present one.
+    pub(super) fn take_list(&self, from: u32, servers: u32, unwell: &[(u32, Option<PeerState>)]) {
+        let mut known = self.known.lock();
+        let is_leader = |server| known.links.leader == Some(server);
+        if !is_leader(from) && known.recent_list().is_some_and(|(sender, _)| is_leader(*sender)) {
+            return;
+        }
+        let mut states = vec![Some(WHOLE); known.heard.len().min(servers as usize)];
+        for &(server, state) in unwell {
+            states.get_mut(server as usize).into_iter().for_each(|place| *place = state);
+        }
+        let (list, had_list) = (Some((from, states)), known.recent_list().is_some());
+        known.listed_at = Some(Instant::now());
+        if known.list != list || !had_list {
+            known.list = list;
+            self.signal(&mut known);
+        }
+    }
+
+    /// Follows the links of the Raft node. A living server with a new link counts as not whole until its first report.
+    pub(super) fn follow(&self, links: &Links) {
+        let mut known = self.known.lock();
+        let added: Vec<u32> = links.watched.difference(&known.links.watched).copied().collect();
+        for server in added {
+            if server != self.own
+                && known.first_hand(server).is_none()
+                && let Some(listed) = known.listed(server)
+            {
+                let heard = &mut known.heard[server as usize];
+                (heard.at, heard.state) = (Some(Instant::now()), Some(PeerState { is_whole: false, ..listed }));
+            }
+        }
+        known.links.clone_from(links);
+        self.signal(&mut known);
     }
 
     /// Records whether an attempt to connect to a server failed because of a secret or a certificate.
     pub(super) fn set_denied(&self, server: u32, is_denied: bool) {
-        if let Some(known) = self.servers.lock().get_mut(server as usize) {
-            known.is_denied = is_denied;
+        if let Some(heard) = self.known.lock().heard.get_mut(server as usize) {
+            heard.is_denied = is_denied;
         }
     }
 
-    /// Number of servers for which the last attempt failed in that way.
-    pub(crate) fn denied(&self) -> usize {
-        self.servers.lock().iter().filter(|known| known.is_denied).count()
+    /// Ends [`PeerStates::wait_for_change`], because the health of this server may have changed.
+    pub(crate) fn wake(&self) {
+        self.signal(&mut self.known.lock());
     }
 
-    /// The last state of a server, also of one that is gone.
-    pub(super) fn last(&self, server: u32) -> Option<PeerState> {
-        self.servers.lock().get(server as usize).and_then(|known| known.state)
+    /// Waits until a state or a link has changed since the last call, at most for `timeout`.
+    pub(crate) fn wait_for_change(&self, timeout: Duration) {
+        let mut known = self.known.lock();
+        self.changed.wait_while_for(&mut known, |known| !known.has_changed, timeout);
+        known.has_changed = false;
     }
 
-    /// State of each server. `None` for a server that is gone.
-    pub(crate) fn all(&self) -> Vec<Option<PeerState>> {
-        let is_alive = |heard: &&Heard| heard.at.is_some_and(|at| at.elapsed() < GONE_AFTER);
-        self.servers.lock().iter().map(|heard| Some(heard).filter(is_alive)?.state).collect()
+    fn signal(&self, known: &mut Known) {
+        known.has_changed = true;
+        self.changed.notify_all();
+    }
+}
+
+impl Known {
+    /// For each server: `None` if it is unknown, `Some(None)` if it is gone, and otherwise its state.
+    fn states(&self, own: u32) -> impl Iterator<Item = Option<Option<PeerState>>> {
+        let sender = self.recent_list().map(|(sender, _)| *sender);
+        let has_list = sender.is_some() && (self.links.leader.is_none() || self.links.leader == sender);
+        (0..self.heard.len() as u32).map(move |server| match () {
+            () if server == own => Some(self.heard[own as usize].state),
+            () if self.links.watched.contains(&server) || sender == Some(server) => Some(self.first_hand(server)),
+            () if has_list => Some(self.listed(server)),
+            () => self.first_hand(server).map(Some),
+        })
+    }
+
+    /// The state of a server whose messages arrive.
+    fn first_hand(&self, server: u32) -> Option<PeerState> {
+        let heard = self.heard.get(server as usize)?;
+        heard.state.filter(|_| heard.at.is_some_and(|at| at.elapsed() < self.pace(server).gone_after))
+    }
+
+    fn recent_list(&self) -> Option<&(u32, Vec<Option<PeerState>>)> {
+        self.list.as_ref().filter(|_| self.listed_at.is_some_and(|at| at.elapsed() < OF_LEARNERS.gone_after))
+    }
+
+    /// The state of a server in the recent list.
+    fn listed(&self, server: u32) -> Option<PeerState> {
+        *self.recent_list()?.1.get(server as usize)?
+    }
+
+    fn pace(&self, server: u32) -> &'static Pace {
+        if self.links.voters.contains(&server) { &BETWEEN_VOTERS } else { &OF_LEARNERS }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const REBUILDING: PeerState = PeerState { is_whole: false, has_memory: false };
+
+    /// The links of a learner.
+    fn following(leader: Option<u32>) -> Links {
+        Links { watched: leader.into_iter().collect(), leader, ..Links::default() }
+    }
+
+    #[test]
+    fn a_learner_believes_only_the_list_of_its_leader() {
+        let states = PeerStates::new(4, 5);
+        states.follow(&following(Some(0)));
+        states.heard_from(0, Some(WHOLE));
+        assert_eq!(states.known_others(), [(0, Some(WHOLE))], "there is no list yet");
+
+        states.take_list(0, 5, &[(2, None), (3, Some(REBUILDING)), (u32::MAX, None)]);
+        states.take_list(1, u32::MAX, &[]);
+        assert_eq!(states.all()[..4], [Some(WHOLE), Some(WHOLE), None, Some(REBUILDING)]);
+
+        states.follow(&following(Some(1)));
+        assert_eq!(states.all()[2..4], [None, None], "the list is that of an earlier leader");
+    }
+
+    #[test]
+    fn a_new_leader_calls_no_server_whole_before_its_report() {
+        let states = PeerStates::new(1, 4);
+        states.set_own(WHOLE);
+        states.follow(&following(Some(0)));
+        states.take_list(0, 4, &[(3, None)]);
+        states.follow(&Links { watched: (0..4).collect(), leader: Some(1), leads: true, ..Links::default() });
+        let unwell = vec![(0, None), (2, Some(PeerState { is_whole: false, ..WHOLE })), (3, None)];
+        assert_eq!(states.report(), [PeerMessage::Alive(WHOLE), PeerMessage::Unwell { servers: 4, unwell }]);
     }
 }

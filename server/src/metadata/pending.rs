@@ -15,8 +15,9 @@ use mcomp_wire::meta::{CommandReply, CommandRequest, CommandResult, Query, Query
 use parking_lot::Mutex;
 
 use crate::deferred_reply::{DeferredReply, TIMEOUT};
+use crate::patience::patience;
 
-/// Time after which a command without a result is submitted again.
+/// Time after which a command without a result is submitted again. In a large cluster, it doubles with each repetition.
 const RESEND_COMMAND_MS: u64 = 500;
 /// The same for a query, which costs no entry in the log. A new leader drops queries that arrive too early.
 const RESEND_QUERY_MS: u64 = 100;
@@ -50,6 +51,8 @@ impl ReplyTarget {
 /// Commands and queries without a result.
 #[derive(Debug, Default)]
 pub(super) struct PendingRequests {
+    /// Number of servers.
+    servers: u32,
     commands: HashMap<CommandKey, PendingCommand>,
     /// Queries by the number of their Raft read.
     queries: HashMap<u64, PendingQueries>,
@@ -61,7 +64,7 @@ struct PendingCommand {
     request: CommandRequest,
     /// Receivers of the result, each with the time of its request.
     targets: Vec<(u64, ReplyTarget)>,
-    submitted_ms: u64,
+    submitted: Submitted,
     /// Time of the last request.
     requested_ms: u64,
 }
@@ -70,23 +73,48 @@ struct PendingCommand {
 #[derive(Debug)]
 struct PendingQueries {
     queries: Vec<(Query, ResultSender<QueryResult>)>,
-    submitted_ms: u64,
+    submitted: Submitted,
     requested_ms: u64,
 }
 
+/// The last submission of a command or a Raft read.
+#[derive(Clone, Copy, Debug)]
+struct Submitted {
+    at_ms: u64,
+    /// Factor for the time until the next one.
+    factor: u32,
+}
+
+impl Submitted {
+    fn first(now_ms: u64) -> Submitted {
+        Submitted { at_ms: now_ms, factor: 1 }
+    }
+
+    /// Returns whether the next submission is due, and records it.
+    fn repeat(&mut self, now_ms: u64, delay_ms: u64, is_forced: bool, servers: u32) -> bool {
+        let is_due = is_forced || now_ms >= self.at_ms + delay_ms * u64::from(self.factor);
+        if is_due {
+            let factor = if is_forced { 1 } else { patience(servers).min(2 * self.factor) };
+            *self = Submitted { at_ms: now_ms, factor };
+        }
+        is_due
+    }
+}
+
 impl PendingRequests {
+    pub(super) fn new(servers: u32) -> PendingRequests {
+        PendingRequests { servers, ..PendingRequests::default() }
+    }
+
     /// Adds a receiver for the result of a command. Returns whether the command must be submitted.
     pub(super) fn add_command(&mut self, request: &CommandRequest, target: ReplyTarget, now_ms: u64) -> bool {
-        let new =
-            || PendingCommand { request: request.clone(), targets: Vec::new(), submitted_ms: 0, requested_ms: now_ms };
+        let submitted = Submitted::first(now_ms);
+        let new = || PendingCommand { request: request.clone(), targets: Vec::new(), submitted, requested_ms: now_ms };
         let command = self.commands.entry(CommandKey::of(request)).or_insert_with(new);
         command.targets.push((now_ms, target));
         command.requested_ms = now_ms;
-        let is_due = command.targets.len() == 1 || now_ms >= command.submitted_ms + RESEND_COMMAND_MS;
-        if is_due {
-            command.submitted_ms = now_ms;
-        }
-        is_due
+        let is_first = command.targets.len() == 1 && command.submitted.factor == 1;
+        command.submitted.repeat(now_ms, RESEND_COMMAND_MS, is_first, self.servers)
     }
 
     /// Removes a command that has a result, and returns the receivers.
@@ -98,7 +126,8 @@ impl PendingRequests {
     /// Adds queries and returns the number of their Raft read.
     pub(super) fn add_queries(&mut self, queries: Vec<(Query, ResultSender<QueryResult>)>, now_ms: u64) -> u64 {
         self.last_read += 1;
-        self.queries.insert(self.last_read, PendingQueries { queries, submitted_ms: now_ms, requested_ms: now_ms });
+        let submitted = Submitted::first(now_ms);
+        self.queries.insert(self.last_read, PendingQueries { queries, submitted, requested_ms: now_ms });
         self.last_read
     }
 
@@ -119,15 +148,13 @@ impl PendingRequests {
         for command in self.commands.values_mut() {
             // A dropped target sends the timeout reply.
             command.targets.retain(|(since_ms, _)| now_ms < since_ms + timeout_ms);
-            if has_new_leader || now_ms >= command.submitted_ms + RESEND_COMMAND_MS {
-                command.submitted_ms = now_ms;
+            if command.submitted.repeat(now_ms, RESEND_COMMAND_MS, has_new_leader, self.servers) {
                 commands.push(command.request.clone());
             }
         }
         let mut reads = Vec::new();
         for (read, queries) in &mut self.queries {
-            if has_new_leader || now_ms >= queries.submitted_ms + RESEND_QUERY_MS {
-                queries.submitted_ms = now_ms;
+            if queries.submitted.repeat(now_ms, RESEND_QUERY_MS, has_new_leader, self.servers) {
                 reads.push(*read);
             }
         }
@@ -257,6 +284,15 @@ mod tests {
         let servers = AwaitedServers { memory: None, end: servers.collect() };
         tracker.reply_when_applied(servers, reply, ReplyTarget::Thread(sender), 1000);
         result
+    }
+
+    #[test]
+    fn repetitions_slow_down_only_in_a_large_cluster() {
+        let repetitions = |servers| {
+            let mut submitted = Submitted::first(0);
+            (0..8000).filter(|now_ms| submitted.repeat(*now_ms, RESEND_COMMAND_MS, false, servers)).count()
+        };
+        assert_eq!([3, 100].map(repetitions), [15, 4]);
     }
 
     #[test]

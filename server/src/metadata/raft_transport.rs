@@ -1,4 +1,4 @@
-//! Sends Raft messages to the other processes of the cluster. Each has a thread and a connection of its own. A message is
+//! Sends Raft messages to the processes with which the node wants a link. Each has a thread and a connection of its own. A message is
 //! for one disk, and takes the connection whose reply has named that disk.
 //!
 //! A message that cannot be sent soon is dropped, and the node is told, because Raft repeats what it needs. After a
@@ -10,7 +10,7 @@ use std::sync::mpsc::SyncSender;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use mcomp_consensus::{PeerMessage, RaftPeer};
+use mcomp_consensus::{Links, PeerMessage, RaftPeer};
 use mcomp_net::{CallError, Connection, begin_frame};
 use mcomp_wire::meta::{MembersReport, PeerFragment};
 use mcomp_wire::{Kind, limits};
@@ -31,7 +31,7 @@ const RETRY_DELAYS: [Duration; 2] = [Duration::from_millis(10), Duration::from_m
 /// Timeout for a connection, and for a peer that does not accept bytes.
 const TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Senders to all other processes.
+/// Senders to the linked processes.
 #[derive(Clone, Debug)]
 pub(super) struct RaftTransport {
     context: Arc<TransportContext>,
@@ -48,12 +48,14 @@ struct TransportContext {
     states: Arc<PeerStates>,
 }
 
-/// Running senders. The lock is taken before that of a queue.
+/// The senders. The lock is taken before that of a queue.
 #[derive(Debug, Default)]
 struct PeerSenders {
-    senders: Vec<Arc<PeerSender>>,
-    threads: Vec<JoinHandle<()>>,
-    /// Whether all senders for the newest list run.
+    senders: Vec<(Arc<PeerSender>, JoinHandle<()>)>,
+    /// Stopped senders whose threads may still run. Their successors wait, so the node gets the events of an address in order.
+    ending: Vec<(Arc<PeerSender>, JoinHandle<()>)>,
+    links: Links,
+    /// Whether all senders for `links` and the newest list run.
     is_complete: bool,
     is_stopped: bool,
 }
@@ -75,6 +77,8 @@ struct PeerQueue {
     messages: VecDeque<PeerMessage>,
     /// The disk at the other end. Without a connection there is none, and no message waits.
     disk: Option<u64>,
+    /// Whether the next report of health must not wait for its interval.
+    has_news: bool,
     is_stopped: bool,
 }
 
@@ -90,34 +94,46 @@ impl RaftTransport {
         RaftTransport { context, state: Arc::default(), spawn }
     }
 
-    /// Takes a list of servers if it is newer than the last one. Starts senders for its processes, and stops all others.
+    /// Takes a list of servers if it is newer than the last one. The links follow its addresses.
     pub(super) fn follow(&self, list: &MembersReport) {
         let mut state = self.state.lock();
-        let is_newer = self.context.connector.book.learn(list);
-        if state.is_stopped || state.is_complete && !is_newer {
-            return;
+        if self.context.connector.book.learn(list) {
+            self.renew_senders(&mut state);
         }
-        let wanted = self.wanted_links();
-        state.senders.retain(|sender| {
-            let stays = wanted.iter().any(|(server, address)| sender.leads_to(*server, address));
-            if !stays {
-                sender.stop();
-            }
-            stays
-        });
-        state.threads.retain(|thread| !thread.is_finished());
-        for (server, address) in &wanted {
-            if !state.senders.iter().any(|sender| sender.leads_to(*server, address)) {
-                self.start_sender(&mut state, *server, address);
-            }
-        }
-        state.is_complete = state.senders.len() == wanted.len();
     }
 
-    /// Server id and address of each process to which this one keeps a connection.
-    fn wanted_links(&self) -> Vec<(u32, String)> {
+    /// Starts senders for these links, and stops all others.
+    pub(super) fn link(&self, links: &Links) {
+        let mut state = self.state.lock();
+        if state.links != *links {
+            state.is_complete &= state.links.servers == links.servers;
+            state.links.clone_from(links);
+            self.context.states.follow(links);
+        }
+        if !state.is_complete {
+            self.renew_senders(&mut state);
+        }
+    }
+
+    fn renew_senders(&self, state: &mut PeerSenders) {
+        if state.is_stopped {
+            return;
+        }
         let connector = &self.context.connector;
-        connector.book.processes(connector.disk())
+        let mut wanted = connector.book.processes(connector.disk());
+        wanted.retain(|(server, _)| state.links.servers.contains(server));
+        let is_wanted = |sender: &PeerSender| wanted.iter().any(|(server, address)| sender.leads_to(*server, address));
+        state.ending.retain(|(_, thread)| !thread.is_finished());
+        for (sender, thread) in state.senders.extract_if(.., |(sender, _)| !is_wanted(sender)) {
+            sender.stop();
+            state.ending.push((sender, thread));
+        }
+        for (server, address) in &wanted {
+            if !state.senders.iter().chain(&state.ending).any(|(sender, _)| sender.leads_to(*server, address)) {
+                self.start_sender(state, *server, address);
+            }
+        }
+        state.is_complete = state.senders.len() == wanted.len() && state.ending.is_empty();
     }
 
     fn start_sender(&self, state: &mut PeerSenders, server: u32, address: &str) {
@@ -126,12 +142,20 @@ impl RaftTransport {
         let sender = Arc::new(PeerSender { server, address: address.to_owned(), context, queue, changed });
         let run = Arc::clone(&sender);
         match (self.spawn)(&format!("raft-send-{server}"), Box::new(move || run.run())) {
-            Ok(thread) => {
-                state.threads.push(thread);
-                state.senders.push(sender);
-            }
-            // The next entry of the log causes another attempt.
+            Ok(thread) => state.senders.push((sender, thread)),
+            // The next step of the driver causes another attempt.
             Err(error) => tracing::error!(%error, peer = server, "cannot start a thread that sends to a server"),
+        }
+    }
+
+    /// Sends the report of health over all links now.
+    pub(super) fn report_health(&self) {
+        for (sender, _) in &self.state.lock().senders {
+            let mut queue = sender.queue.lock();
+            if queue.disk.is_some() {
+                queue.has_news = true;
+                sender.changed.notify_one();
+            }
         }
     }
 
@@ -155,19 +179,23 @@ impl RaftTransport {
             || self.state.lock().sender_to(peer).is_some_and(|sender| book.is_present(peer.server, &sender.address))
     }
 
+    pub(super) fn states(&self) -> &PeerStates {
+        &self.context.states
+    }
+
     pub(super) fn connector(&self) -> &PeerConnector {
         &self.context.connector
     }
 
     /// Stops all senders and waits for their threads.
     pub(super) fn stop(&self) {
-        let threads = {
-            let mut state = self.state.lock();
-            state.is_stopped = true;
-            state.senders.drain(..).for_each(|sender| sender.stop());
-            std::mem::take(&mut state.threads)
-        };
-        for thread in threads {
+        let mut state = self.state.lock();
+        state.is_stopped = true;
+        let mut all = std::mem::take(&mut state.senders);
+        all.append(&mut state.ending);
+        drop(state);
+        all.iter().for_each(|(sender, _)| sender.stop());
+        for (_, thread) in all {
             // A thread that panicked has printed the reason.
             let _ = thread.join();
         }
@@ -176,7 +204,8 @@ impl RaftTransport {
 
 impl PeerSenders {
     fn sender_to(&self, peer: RaftPeer) -> Option<&Arc<PeerSender>> {
-        self.senders.iter().find(|sender| sender.server == peer.server && sender.queue.lock().disk == Some(peer.disk))
+        let mut senders = self.senders.iter().map(|(sender, _)| sender);
+        senders.find(|sender| sender.server == peer.server && sender.queue.lock().disk == Some(peer.disk))
     }
 }
 
@@ -221,6 +250,7 @@ impl PeerSender {
             self.wait(delay);
             delay = longest.min(2 * delay);
         }
+        states.set_denied(self.server, false);
     }
 
     /// Sends messages until the connection breaks, the sender is stopped, or this server has another disk than `own_disk`.
@@ -245,10 +275,10 @@ impl PeerSender {
         let _ = self.context.driver.send(DriverEvent::Disconnected(self.address.clone(), peer));
     }
 
-    /// Waits for messages and takes all of them. Adds the state of this server when it is due.
+    /// Waits for messages and takes all of them. Adds the report of health when it is due.
     fn next(&self, next_alive: &mut Instant) -> Option<VecDeque<PeerMessage>> {
         let mut queue = self.queue.lock();
-        while queue.messages.is_empty() && !queue.is_stopped {
+        while queue.messages.is_empty() && !queue.has_news && !queue.is_stopped {
             if self.changed.wait_until(&mut queue, *next_alive).timed_out() {
                 break;
             }
@@ -257,10 +287,11 @@ impl PeerSender {
             return None;
         }
         let mut messages = std::mem::take(&mut queue.messages);
+        let has_news = std::mem::take(&mut queue.has_news);
         drop(queue);
-        if Instant::now() >= *next_alive {
-            *next_alive = Instant::now() + self.context.states.interval();
-            messages.extend(self.context.states.last(self.context.own).map(PeerMessage::Alive));
+        if has_news || Instant::now() >= *next_alive {
+            *next_alive = Instant::now() + self.context.states.interval(self.server);
+            messages.extend(self.context.states.report());
         }
         Some(messages)
     }

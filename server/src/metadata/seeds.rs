@@ -13,6 +13,7 @@ use mcomp_wire::meta::{MembersReport, Query, QueryResult};
 
 use super::DriverEvent;
 use super::driver::DriverStatus;
+use crate::patience::patience;
 use crate::peer_connect::PeerConnector;
 
 /// Delay before the first round, in which most servers find their leader.
@@ -21,7 +22,7 @@ const FIRST_DELAY: Duration = Duration::from_millis(500);
 const INTERVAL: Duration = Duration::from_secs(2);
 /// Timeout for a connection, and for each reply.
 const TIMEOUT: Duration = Duration::from_secs(1);
-/// Maximum number of servers that are asked in one round. The next round continues with the others.
+/// Maximum number of servers that are asked in one round of a small cluster. The next round continues with the others.
 const MAX_ASKED: usize = 8;
 
 /// Runs until the sender of `stop` is dropped.
@@ -39,7 +40,8 @@ pub(super) fn run(
             continue;
         }
         let seeds = connector.book.seeds(connector.disk());
-        for _ in (0..seeds.len().min(MAX_ASKED)).take_while(|_| sleeps(Duration::ZERO)) {
+        let most = MAX_ASKED.div_ceil(patience(seeds.len() as u32) as usize);
+        for _ in (0..seeds.len().min(most)).take_while(|_| sleeps(Duration::ZERO)) {
             let (server, address) = &seeds[next % seeds.len()];
             next += 1;
             if let Some((list, is_ready)) = ask(connector, *server, address) {

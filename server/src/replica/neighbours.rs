@@ -1,7 +1,7 @@
 //! The neighbours of a server: those that have a replica of one of its blocks.
 //!
-//! Only neighbours exchange messages about blocks. A server with R replicas has at most 2(R - 1) of them, for any number of
-//! servers.
+//! Only neighbours exchange messages about blocks. A server with R replicas has 2(R - 1) of them in a cluster of any size, and
+//! one more at most while a server is added.
 
 use std::collections::BTreeSet;
 
@@ -48,7 +48,8 @@ mod tests {
                 for server in holders(placement, home) {
                     let near = neighbours(placement, server);
                     assert!(holders(placement, home).iter().all(|other| *other == server || near.contains(other)));
-                    assert!(near.len() as u32 <= 2 * (placement.replicas() - 1), "{placement:?} {server} {near:?}");
+                    let most = 2 * (placement.replicas() - 1) + u32::from(placement.receiver().is_some());
+                    assert!(near.len() as u32 <= most, "{placement:?} {server} {near:?}");
                 }
             }
         }

@@ -170,7 +170,8 @@ pub fn peer_message_seeds() -> Vec<Seed> {
 fn a_conversation() -> Vec<(u32, u32, PeerMessage)> {
     let compaction = Compaction { log_bytes: 200, kept_entries: 0 };
     let node = |id: u32| {
-        let settings = NodeConfig { id, space: space(), listed: listed(), spread: false, compaction, unix_ms: 0 };
+        let settings =
+            NodeConfig { id, space: space(), listed: listed(), replicas: 1, spread: false, compaction, unix_ms: 0 };
         let mut random = fastrand::Rng::with_seed(id.into());
         Node::new(settings, empty_disk(), Box::new(move || random.u128(..))).expect("a node")
     };

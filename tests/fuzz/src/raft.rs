@@ -55,7 +55,8 @@ pub fn raft_node_seeds() -> Vec<Seed> {
 /// Server 0 of three. Depending on `choice`, its log has entries, a snapshot, or nothing.
 fn node(choice: u8) -> Node {
     let compaction = Compaction { log_bytes: 200, kept_entries: 1 };
-    let config = NodeConfig { id: 0, space: space(), listed: listed(), spread: false, compaction, unix_ms: 0 };
+    let config =
+        NodeConfig { id: 0, space: space(), listed: listed(), replicas: 1, spread: false, compaction, unix_ms: 0 };
     let entries = (2..=5).map(|index| entry(index, 2)).collect();
     let hard_state = HardState { term: 2, vote: peer(1).raft_id(), commit: 0 };
     let recovered = match choice % 4 {

@@ -441,7 +441,7 @@ impl Cluster {
         let listed: Vec<ServerLocation> = records.iter().map(|record| record.location.clone()).collect();
         let space = Space::new(64 << 10, listed.len() as u32).expect("a small space");
         let compaction = Compaction { log_bytes: 3000, kept_entries: 5 };
-        let settings = NodeConfig { id: server.id, space, listed, spread: false, compaction, unix_ms: 0 };
+        let settings = NodeConfig { id: server.id, space, listed, replicas: 1, spread: false, compaction, unix_ms: 0 };
         let recovered = Recovered { is_lost: server.has_run, ..server.disk.content() };
         let node = Node::new(settings, recovered, Box::new(move || random.u128(..)));
         let node = node.expect("what a node has written it can read");

@@ -2,6 +2,7 @@
 //!
 //! Each story passes, and fails under the wrong rules that it names.
 
+mod learners;
 mod world;
 
 use std::collections::BTreeSet;

@@ -42,6 +42,10 @@ impl Node {
     /// The next batch to store and send, if there is one.
     pub fn ready(&mut self) -> Option<Ready> {
         self.propose_together();
+        self.send_due_entries();
+        if self.links.leader != self.leader().map(|peer| peer.server) {
+            self.review_links();
+        }
         if !self.raw.has_ready() && self.outbox.is_empty() && self.to_persist.is_empty() {
             return None;
         }
@@ -124,7 +128,12 @@ impl Node {
             } else {
                 let entry: Entry = control::decode(&entry.data)?;
                 let (shape, position) = (self.state.members().shape, self.state.members().position);
+                let epoch = self.state.members().epoch;
                 let result = self.state.apply(index, entry);
+                self.note_applied(&result.effects, result.replies.iter().map(|(key, _)| *key));
+                if (self.state.members().epoch, self.state.members().position) != (epoch, position) {
+                    self.note_member_change();
+                }
                 self.needs_snapshot |= self.state.members().shape != shape;
                 self.needs_review |= self.state.members().position != position;
                 batch.replies.extend(result.replies);
@@ -143,12 +152,16 @@ impl Node {
     }
 
     fn sendable(&self, messages: Vec<eraftpb::Message>) -> impl Iterator<Item = (RaftPeer, PeerMessage)> {
-        messages.into_iter().filter_map(|message| {
-            let mut message = RaftMessage::of(message)?;
-            message.log_number = self.log_number();
-            message.stored_change = if message.is_from_leader() { self.ready_change } else { self.stored_change };
-            Some((RaftPeer::of_raft_id(message.to)?, PeerMessage::Raft(Box::new(message))))
-        })
+        let wanted = messages.into_iter().filter(|message| !self.is_learner_heartbeat(message));
+        wanted.filter_map(|message| self.addressed(message))
+    }
+
+    /// A message of the engine with its receiver; `None` for kinds that stay inside a server.
+    pub(super) fn addressed(&self, message: eraftpb::Message) -> Option<(RaftPeer, PeerMessage)> {
+        let mut message = RaftMessage::of(message)?;
+        message.log_number = self.log_number();
+        message.stored_change = if message.is_from_leader() { self.ready_change } else { self.stored_change };
+        Some((RaftPeer::of_raft_id(message.to)?, PeerMessage::Raft(Box::new(message))))
     }
 
     /// Applies a change, which is the last applied entry.
@@ -174,6 +187,7 @@ impl Node {
         }
         self.needs_review = true;
         self.raw.mut_store().set_voters(voters);
+        self.choose_lazy_learners();
     }
 
     fn after_batch(&mut self, batch: &mut CommittedBatch) {
@@ -216,6 +230,9 @@ impl Node {
     }
 
     fn take_snapshot(&mut self, kept_entries: u64) {
+        // Afterwards, a lazy learner might need the whole snapshot.
+        self.hurry_all();
+        self.send_due_entries();
         let index = self.state.index();
         let Some(term) = self.raw.store().term_of(index) else { return };
         let voters = self.raw.store().voters().clone();

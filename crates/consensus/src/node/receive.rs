@@ -15,14 +15,22 @@ impl Node {
     /// # Errors
     /// No correct server sends the message. It had no effect.
     pub fn receive(&mut self, from: RaftPeer, message: PeerMessage) -> Result<(), DecodeError> {
+        self.note_call(from, &message);
+        self.note_request(from, &message);
         match message {
             PeerMessage::Raft(message) if self.hears(from, &message) => self.step(from, *message)?,
             PeerMessage::Forward(request) => self.propose(Some(request)),
             PeerMessage::Log(state) => {
                 self.peer_logs.insert(from.server, (from, state));
                 self.found_new_cluster();
+                // Its responses were lost until it had this connection.
+                self.send_heartbeat(from);
             }
-            PeerMessage::Raft(_) | PeerMessage::Applied(_) | PeerMessage::Alive(_) => {}
+            PeerMessage::Raft(_)
+            | PeerMessage::Applied(_)
+            | PeerMessage::Alive(_)
+            | PeerMessage::Unwell { .. }
+            | PeerMessage::Hurry => {}
             PeerMessage::Elapsed { index, ms } => self.clock.heard_elapsed(index, ms.min(MAX_ELAPSED_MS)),
         }
         Ok(())
@@ -37,6 +45,7 @@ impl Node {
         self.reached.insert((peer.server, address.to_owned()), peer.disk);
         self.needs_review = true;
         self.unreachable(peer);
+        self.send_heartbeat(peer);
     }
 
     /// Reports the end of that connection.

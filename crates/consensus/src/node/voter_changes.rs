@@ -194,6 +194,7 @@ impl Node {
         let ready_change = if is_ready { self.voters().changed_at } else { 0 };
         if std::mem::replace(&mut self.ready_change, ready_change) != ready_change {
             self.raw.ping();
+            self.voters().learners.clone().into_iter().for_each(|peer| self.send_heartbeat(peer));
         }
     }
 }

@@ -11,11 +11,12 @@ use super::{Cluster, Event, Input};
 const VOTE: [u8; 2] = [0, 3];
 
 impl Cluster {
-    /// Closes the connections of a machine whose ends have changed, and opens the missing ones.
+    /// Closes the connections of a machine that it no longer wants or whose ends have changed, and opens the missing ones.
     pub(super) fn renew_links(&mut self, from: usize) {
         let peer_of = |cluster: &Cluster, at: usize| cluster.servers[at].node.as_ref().map(Node::peer);
         for to in (0..self.servers.len()).filter(|to| *to != from) {
-            let ends = peer_of(self, from).zip(peer_of(self, to)).filter(|_| self.lists(from, to));
+            let is_wanted = self.wants_link(from, to) && self.lists(from, to);
+            let ends = peer_of(self, from).zip(peer_of(self, to)).filter(|_| is_wanted);
             let link = &self.links[from][to];
             if link.ends.is_some() && (link.ends != ends || link.life != self.servers[to].life) {
                 self.close(from, to);
@@ -33,6 +34,10 @@ impl Cluster {
                 self.servers[from].inbox.push_back(Input::Connected(address, receiver));
             }
         }
+    }
+
+    fn wants_link(&self, at: usize, other: usize) -> bool {
+        self.servers[at].node.as_ref().is_some_and(|node| node.links().servers.contains(&self.servers[other].id))
     }
 
     /// Whether the list of one machine has the address of another one.

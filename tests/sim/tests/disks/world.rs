@@ -25,6 +25,9 @@ pub(super) struct World {
     pub(super) machines: Vec<Machine>,
     pub(super) links: BTreeMap<(usize, usize), VecDeque<(RaftPeer, PeerMessage)>>,
     pub(super) replies: Vec<CommandResult>,
+    /// Disk writes of all machines, and the messages that each one has received.
+    pub(super) writes: usize,
+    pub(super) received: BTreeMap<usize, usize>,
     /// The servers of mcomp.cfg.
     listed: Vec<ServerLocation>,
     /// The two ends of each connection.
@@ -71,7 +74,8 @@ impl World {
         let mut listed = self.listed.clone();
         listed[id as usize] = location;
         let space = Space::new(1 << 20, listed.len() as u32).unwrap();
-        let config = NodeConfig { id, space, listed, spread: false, compaction: Compaction::default(), unix_ms: 0 };
+        let config =
+            NodeConfig { id, space, listed, replicas: 3, spread: false, compaction: Compaction::default(), unix_ms: 0 };
         self.starts += 1;
         let mut random = fastrand::Rng::with_seed(self.starts);
         Node::new(config, recovered, Box::new(move || random.u128(..))).unwrap()
@@ -100,6 +104,7 @@ impl World {
     pub(super) fn flush(&mut self, at: usize) {
         while let Some(ready) = self.machines[at].node.ready() {
             let Machine { node, disk, .. } = &mut self.machines[at];
+            self.writes += usize::from(!ready.persist.is_empty());
             disk.write(ready.persist);
             let (batch, own) = (node.advance().unwrap(), node.peer());
             self.replies.extend(batch.replies.into_iter().filter_map(|(_, reply)| Some(reply.ok()?.result)));
@@ -125,6 +130,7 @@ impl World {
         }
         self.flush(from);
         let Some((sender, message)) = self.links.entry((from, to)).or_default().pop_front() else { return false };
+        *self.received.entry(to).or_default() += 1;
         // A server ignores an invalid message.
         let _ = self.machines[to].node.receive(sender, message);
         self.flush(to);

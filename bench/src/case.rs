@@ -44,13 +44,15 @@ pub(crate) enum Group {
     Writers,
     /// Metadata.
     Agree,
+    /// The move of a server without replicas.
+    Move,
     /// Replicated memory.
     Replicas,
 }
 
 impl Group {
     /// All groups, in the order of the tables.
-    pub(crate) const ALL: [Group; 18] = [
+    pub(crate) const ALL: [Group; 19] = [
         Group::Trip,
         Group::Placed,
         Group::Atomic,
@@ -68,6 +70,7 @@ impl Group {
         Group::Incremental,
         Group::Writers,
         Group::Agree,
+        Group::Move,
         Group::Replicas,
     ];
 
@@ -91,6 +94,7 @@ impl Group {
             Group::Incremental => "incremental",
             Group::Writers => "writers",
             Group::Agree => "agree",
+            Group::Move => "move",
             Group::Replicas => "replicas",
         }
     }
@@ -117,6 +121,7 @@ impl Group {
             }
             Group::Writers => "Writers during a full snapshot of the same memory, one client over TCP",
             Group::Agree => "Allocations of three servers, and puts of three etcd nodes, logs on one disk",
+            Group::Move => "Move of a full server, while a client changes 1 % of its blocks in each second",
             Group::Replicas => "Memory with three replicas, over TCP, free",
         }
     }

@@ -6,6 +6,7 @@ use crate::hostile::{ALONE, ATTACKED};
 use crate::limits::MAX_CONNECTIONS;
 use crate::mapped::{EXPORTED, MAPPED, PLAIN};
 use crate::mcomp;
+use crate::moves;
 use crate::paged;
 use crate::peer::NO_SECRET_NAME;
 use crate::raw;
@@ -72,6 +73,7 @@ pub(crate) fn judge(results: &[CaseResult]) -> Vec<Target> {
         found.committed_together(),
         found.over_etcd(),
         found.at_most("next commit: within 2 s of the death of the leader", "agree/failover", mcomp::NAME, 2000.0),
+        found.at_most("pause of a move without replicas: at most 250 ms", moves::ID, moves::LONGEST_WRITE, 250.0),
     ];
     targets.extend(found.replicas());
     targets

@@ -25,6 +25,7 @@ mod measure;
 mod memcached;
 mod memory;
 mod metadata;
+mod moves;
 mod paged;
 mod peer;
 mod placement;
@@ -250,6 +251,7 @@ fn measure_all(bench: &mut Bench) -> anyhow::Result<()> {
     start::run(bench)?;
     snapshot::run(bench)?;
     metadata::run(bench)?;
+    moves::run(bench)?;
     replicas::run(bench)
 }
 

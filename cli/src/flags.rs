@@ -39,7 +39,7 @@ pub(crate) use data::{
 pub(crate) use gateway::{Buttons, GatewayArgs};
 pub(crate) use install::{BundleArgs, CertArgs, InitArgs, JoinArgs, ManArgs};
 pub(crate) use map::{MapArgs, MapCommand, PagerArgs};
-pub(crate) use member::{MemberArgs, MemberCommand};
+pub(crate) use member::{MemberArgs, MemberCommand, ReplaceArgs};
 pub(crate) use process::{DemoArgs, ParentFlag, ProcessArgs, ServerArgs, SnapshotterArgs, UpArgs};
 pub(crate) use scratch::{Machines, ScratchArgs};
 pub(crate) use secret::{SecretArgs, SecretCommand, SecretExport, SecretRole};

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use mcomp_net::Stream;
-use mcomp_shm::{ReadError, SegmentReader};
+use mcomp_shm::{MoveStage, ReadError, SegmentReader};
 use uuid::Uuid;
 
 use crate::health::now_ms;
@@ -40,6 +40,8 @@ pub(crate) struct LocalSegment {
     reader: SegmentReader,
     /// First address of the server's memory.
     base: u64,
+    /// It changes before the target of a move replaces the contents.
+    incarnation: u64,
     restore_epoch: u64,
     connection: Stream,
     address: Arc<ServerAddress>,
@@ -62,8 +64,9 @@ impl LocalSegment {
     /// Attaches the offered segment, if this process may read it and it is the one that the server uses.
     pub(crate) fn attach(offer: SegmentOffer, cluster: &str, server: u32, k: u64) -> Option<LocalSegment> {
         let reader = SegmentReader::open(cluster, server).ok()?.without_file();
+        let incarnation = reader.incarnation();
         let is_served = Uuid::from_bytes(reader.segment_id()) == offer.segment_id;
-        if !is_served || reader.incarnation() < offer.incarnation || reader.k_bytes() != k {
+        if !is_served || incarnation < offer.incarnation || reader.k_bytes() != k {
             return None;
         }
         // The handshake may be long ago, and the first check of a read is an interval away.
@@ -71,8 +74,8 @@ impl LocalSegment {
             return None;
         }
         let SegmentOffer { restore_epoch, connection, address, .. } = offer;
-        let base = u64::from(server) * k;
-        Some(LocalSegment { reader, base, restore_epoch, connection, address, checked_at_ms: AtomicU64::new(now_ms()) })
+        let (base, checked_at_ms) = (u64::from(server) * k, AtomicU64::new(now_ms()));
+        Some(LocalSegment { reader, base, incarnation, restore_epoch, connection, address, checked_at_ms })
     }
 
     /// Fills `buffer` with the bytes from `addr` on. Without [`LocalRead::Done`] it may have changed.
@@ -84,7 +87,10 @@ impl LocalSegment {
         let span = addr.checked_sub(self.base).and_then(|offset| self.reader.span(offset, buffer.len() as u64));
         let Some(span) = span else { return LocalRead::AskServer };
         match self.reader.read_as_client(span, buffer, self.restore_epoch) {
+            Ok(_) if self.reader.incarnation() != self.incarnation => LocalRead::Detach,
             Ok(ended) => LocalRead::Done(ended),
+            // The move may be cancelled.
+            Err(ReadError::Restored) if self.reader.move_stage() == MoveStage::Closed => LocalRead::AskServer,
             Err(ReadError::Retired | ReadError::Restored) => LocalRead::Detach,
             Err(_) => LocalRead::AskServer,
         }

@@ -502,6 +502,7 @@ impl Drop for ServedConnection {
         self.stream.shutdown();
         if self.role == Role::Node {
             self.context.cuts.connection_closed(self.guard.id);
+            self.context.end_copy_of(self.guard.id);
         }
     }
 }

@@ -25,8 +25,10 @@ use crate::handover::Handover;
 use crate::launch;
 use crate::memory::{DataError, Memory, RequestError};
 use crate::metadata::{Metadata, MetadataContext, OpenLog};
+use crate::move_state::MoveState;
 use crate::oplog::OpLog;
-use crate::options::ServerOptions;
+use crate::options::{OnInvited, ServerOptions};
+use crate::outgoing_copy::OutgoingCopy;
 use crate::peer_connect::PeerConnector;
 use crate::progress_records::ProgressRecords;
 use crate::replica::Replicas;
@@ -45,6 +47,10 @@ pub(crate) struct ServerContext {
     pub(crate) memory: Memory,
     pub(crate) cuts: Arc<CutParticipant>,
     pub(crate) restores: Restores,
+    pub(crate) moves: Arc<MoveState>,
+    /// The copy that the target of a move is making.
+    pub(crate) outgoing: Mutex<Option<OutgoingCopy>>,
+    pub(crate) on_invited: Option<OnInvited>,
     pub(crate) reply_caches: ReplyCaches,
     pub(crate) progress_records: ProgressRecords,
     pub(crate) waiters: Arc<Waiters>,
@@ -155,7 +161,9 @@ impl ServerContext {
         let start_pager = || Pager::start(&segment, rules, mapping.users.clone(), &options.listeners).map(Arc::new);
         let pager = replicas.is_none().then(start_pager);
         let pager = pager.transpose().map_err(StartError::Pager)?;
+        let moves = MoveState::new(Arc::clone(&segment));
         let context = MetadataContext {
+            moves: Arc::clone(&moves),
             segment: Arc::clone(&segment),
             connections: Arc::clone(&connections),
             replicas: replicas.clone(),
@@ -188,6 +196,9 @@ impl ServerContext {
             replicas,
             restores: Restores::new(Arc::clone(&segment), Arc::clone(&connections), pager.clone()),
             pager,
+            moves,
+            outgoing: Mutex::default(),
+            on_invited: options.on_invited.clone(),
             reply_caches: ReplyCaches::new(limits.retry_window),
             progress_records: ProgressRecords::load(Arc::clone(&segment)),
             waiters,
@@ -316,6 +327,7 @@ impl ServerContext {
         rights: Rights,
     ) -> Result<(), DataError> {
         if self.segment.is_closed() {
+            self.moves.check().map_err(DataError::NotExecuted)?;
             self.restores.admit(guard.id, request.modifies()).map_err(DataError::NotExecuted)?;
         }
         if self.replicas.is_some() && self.segment.life() != ReplicaState::Complete {

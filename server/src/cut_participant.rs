@@ -368,6 +368,14 @@ impl CutParticipant {
         }
     }
 
+    /// Ends the cut in progress, and calls `close` before another one can begin. Fails during a step of a cut, which may
+    /// take long.
+    pub(crate) fn interrupt(&self, reason: &str, close: impl FnOnce() -> Result<(), String>) -> Result<(), String> {
+        let mut control = self.control.try_lock().ok_or("a snapshot is being prepared")?;
+        self.end_current(&mut control, reason);
+        close()
+    }
+
     /// Ends the cut in progress and the timer.
     pub(crate) fn stop(&self) {
         self.stopping.store(true, Ordering::Relaxed);

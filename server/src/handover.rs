@@ -155,7 +155,9 @@ impl RunningServer {
         let timeouts = [io::ErrorKind::TimedOut, io::ErrorKind::WouldBlock];
         match error {
             ConnectError::Unreachable { source, .. } if timeouts.contains(&source.kind()) => self.timeout_reason(),
-            ConnectError::Unreachable { .. } => format!("{error}; {}", self.stop_advice()),
+            ConnectError::Unreachable { .. } => {
+                format!("{error}, so it may have another address; its memory stays if you {}", self.stop_advice())
+            }
             ConnectError::Protocol { .. } | ConnectError::Rejected { status: Status::Version, .. } => {
                 format!("it is of another version ({error}); {}", self.stop_advice())
             }

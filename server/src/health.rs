@@ -12,7 +12,7 @@ use mcomp_config::format_size;
 use mcomp_consensus::PeerState;
 use mcomp_net::tls::CertificateProblem;
 use mcomp_pager::NotRevoked;
-use mcomp_shm::{MemoryState, ShmError};
+use mcomp_shm::{MemoryState, MoveStage, ShmError};
 use mcomp_wire::control::ServerStatus;
 use mcomp_wire::meta::Query;
 use mcomp_wire::{Cure, Problem, ProblemKind, is_ready};
@@ -68,7 +68,9 @@ impl ServerContext {
         } else if self.segment.is_restoring() {
             add(ProblemKind::Restoring, "a restore was interrupted: the memory is incomplete", Cure::RepeatRestore);
         }
-        if self.replicas.is_none() {
+        if let Some((text, cure)) = self.closed_by_move() {
+            add(ProblemKind::Joining, text, Cure::Plain(cure));
+        } else if self.replicas.is_none() {
             match self.memory_state() {
                 MemoryState::Accepted => {}
                 MemoryState::New => add(
@@ -116,6 +118,21 @@ impl ServerContext {
             add(ProblemKind::LogBehind, text, Cure::Plain("wait, and start the other servers"));
         }
         problems
+    }
+
+    /// The reason and the cure, if a move keeps this process from serving.
+    fn closed_by_move(&self) -> Option<(&'static str, &'static str)> {
+        let wait = "wait, and see `mcomp member ls`";
+        match self.segment.move_gate().stage {
+            MoveStage::Closed | MoveStage::Complete => Some((
+                "the memory is closed until the metadata log has decided its move",
+                "wait, and start the other servers, because a majority must run",
+            )),
+            MoveStage::Gone => Some(("the memory has moved to another process", "wait until this process ends")),
+            MoveStage::Incoming => Some(("this process has an incomplete copy of the memory of its server", wait)),
+            MoveStage::Empty if self.moves.log().is_target => Some(("this process is the target of a move", wait)),
+            MoveStage::Empty | MoveStage::Open => None,
+        }
     }
 
     /// Servers that are gone or not whole. While there is one, no other server may be stopped.
@@ -238,6 +255,10 @@ impl ServerContext {
             ProblemKind::Restoring => Some(ServerStatus::RESTORING.to_owned()),
             ProblemKind::MemoryLost => Some(ServerStatus::MEMORY_LOST.to_owned()),
             ProblemKind::LogFailed => Some(ServerStatus::WITHOUT_LOG.to_owned()),
+            ProblemKind::Joining if self.segment.move_gate().stage == MoveStage::Gone => {
+                Some(ServerStatus::MOVED.to_owned())
+            }
+            ProblemKind::Joining if self.closed_by_move().is_some() => Some(ServerStatus::MOVING.to_owned()),
             ProblemKind::Joining => Some(ServerStatus::JOINING.to_owned()),
             ProblemKind::Rebuilding => {
                 let percent = self.replicas.as_ref().and_then(|replicas| replicas.rebuilding_percent());
@@ -276,7 +297,7 @@ impl ServerContext {
             pagers: pager_health.pagers,
             launch: self.launch.clone(),
             cluster_size: self.placement().shape(),
-            moving: None,
+            moving: self.move_progress(),
         }
     }
 

@@ -24,6 +24,9 @@
 //!
 //! | lock | guards | taken before | held across |
 //! |---|---|---|---|
+//! | `ServerContext::outgoing` | the copy to the target of a move | all others | a part of the copy; the close of the memory |
+//! | `MoveState::turn` | the gate of a move | all below | a batch of log entries; the emptying of the memory |
+//! | `MoveState::known` | the log as far as it concerns a move, and its progress | nothing | nothing |
 //! | `CutParticipant::control` | the cut in progress | `CutParticipant::hold`, `Replicas::membership` | the release of shadow pages; the wait until replicated blocks are quiet, or pagers have returned theirs |
 //! | `CutParticipant::hold` | the start of the hold | `Replicas::membership`, `Directory::state` | nothing |
 //! | `Restores::current` | the restore in progress | nothing | nothing |
@@ -69,8 +72,11 @@ mod memory;
 mod memory_report;
 mod metadata;
 mod metrics;
+mod move_state;
+mod moves;
 mod oplog;
 mod options;
+mod outgoing_copy;
 mod pager_health;
 mod patience;
 mod peer_connect;
@@ -89,7 +95,7 @@ pub use error::{MetadataError, StartError};
 pub use health::ReadyWait;
 pub use mcomp_meta::CorruptState;
 pub use metadata::{check_log_of, is_reading_damage, look_at_log};
-pub use options::{OnGrown, OnHandover, OnMoved, OnRemoved, ServerOptions};
+pub use options::{OnGrown, OnHandover, OnInvited, OnMoved, OnRemoved, ServerOptions};
 pub use preflight::{CONNECTION_FILES, OTHER_FILES};
 pub use server::{Server, segment_spec};
 pub use threads::STACK_BYTES;

@@ -10,7 +10,7 @@
 //!
 //! Replicated blocks are rebuilt instead: see `replica::rebuild`.
 
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use mcomp_config::Config;
 use mcomp_net::is_loopback;
@@ -26,9 +26,6 @@ use crate::memory::RequestError;
 use crate::metadata::{LogStatus, was_log_used};
 use crate::restore::reason_if_closed;
 
-/// Delay between two reports.
-const RETRY_DELAY: Duration = Duration::from_millis(100);
-
 impl ServerContext {
     /// Closes new memory. Call this before the first client connects.
     pub(crate) fn close_new_memory(&self) {
@@ -37,27 +34,31 @@ impl ServerContext {
         }
     }
 
-    /// Reports the memory until a majority has replied. Returns when that has happened, or when the server stops.
-    pub(crate) fn run_memory_report(&self, config: &Config) {
+    /// Whether new memory may be served before a majority has accepted it.
+    pub(crate) fn may_serve_early(&self, config: &Config) -> bool {
+        self.segment.life() == ReplicaState::Unknown && is_new_on_one_machine(config, self.id)
+    }
+
+    /// Tries to report the memory, and returns whether a majority has replied.
+    pub(crate) fn try_memory_report(&self, serves_early: bool) -> bool {
         let is_new = self.segment.life() == ReplicaState::Unknown;
-        let serves_early = is_new && is_new_on_one_machine(config, self.id);
-        while !self.is_stopping() {
-            match (self.metadata.status.log(), self.segment.memory_state()) {
-                // Another process is the server, so the metadata has recorded its memory.
-                (LogStatus::Joined, _) if self.metadata.status.summary().standing != Some(Standing::Present) => {}
-                (LogStatus::Joined, _) => match self.report_memory(false) {
-                    Ok(is_lost) => return self.end_report(is_lost),
-                    Err(error) => tracing::debug!(reason = error.message, "the memory is not reported yet"),
-                },
-                (LogStatus::New, MemoryState::New) if serves_early => self.set_memory_state(MemoryState::Accepted),
-                // A server with a log can be reached now.
-                (LogStatus::Waiting | LogStatus::Lost, MemoryState::Accepted) if is_new => {
-                    self.set_memory_state(MemoryState::New);
-                }
-                _ => {}
+        match (self.metadata.status.log(), self.segment.memory_state()) {
+            // Another process is the server, so the metadata has recorded its memory.
+            (LogStatus::Joined, _) if self.metadata.status.summary().standing != Some(Standing::Present) => {}
+            (LogStatus::Joined, _) => {
+                let reported = self.report_memory(false).map(|is_lost| self.end_report(is_lost));
+                let log =
+                    |error: &RequestError| tracing::debug!(reason = error.message, "the memory is not reported yet");
+                return reported.inspect_err(log).is_ok();
             }
-            self.pause(RETRY_DELAY);
+            (LogStatus::New, MemoryState::New) if serves_early => self.set_memory_state(MemoryState::Accepted),
+            // A server with a log can be reached now.
+            (LogStatus::Waiting | LogStatus::Lost, MemoryState::Accepted) if is_new => {
+                self.set_memory_state(MemoryState::New);
+            }
+            _ => {}
         }
+        false
     }
 
     /// Makes this memory the recorded one, in place of lost memory.
@@ -84,7 +85,7 @@ impl ServerContext {
     /// Waits for a while until new memory is accepted, or known to have replaced lost memory.
     #[cold]
     pub(crate) fn wait_for_memory_report(&self) {
-        if self.segment.memory_state() != MemoryState::New {
+        if self.segment.memory_state() != MemoryState::New || self.moves.check().is_err() {
             return;
         }
         let deadline = Instant::now() + TIMEOUT;

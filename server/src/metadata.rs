@@ -42,6 +42,7 @@ use crate::connections::Connections;
 use crate::deferred_reply::{DeferredReply, METADATA_TIMEOUT, TIMEOUT};
 use crate::error::{MetadataError, StartError};
 use crate::memory::RequestError;
+use crate::move_state::MoveState;
 use crate::options::{OnGrown, OnMoved, OnRemoved};
 use crate::peer_connect::PeerConnector;
 use crate::replica::{MetadataAccess, NewOwner, Replicas};
@@ -60,6 +61,8 @@ pub use store::{is_reading_damage, look_at_log};
 const QUEUE: usize = 1024;
 /// Time after a failure in which a server does not try again to catch up. Otherwise each frame of a long write would wait.
 const CATCH_UP_DELAY: Duration = Duration::from_secs(1);
+/// Number of times that a wait for an entry looks at the gate of a move.
+const AWAIT_STEPS: u32 = 50;
 /// Time for a step of a recovery, which may apply a whole log and store its state.
 const RECOVER_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum number of disks of one server whose newest connection is known.
@@ -100,6 +103,8 @@ pub(crate) enum DriverEvent {
     Query(Query, SyncSender<Result<QueryResult, CommandError>>),
     /// Asks for the ranges in a server's part of the memory that got a new owner, in log order.
     NewOwners(u32, SyncSender<Result<Vec<NewOwner>, CommandError>>),
+    /// The applier has skipped entries, and needs the whole state.
+    WholeState,
     Peer(RaftPeer, PeerMessage),
     Recover(RecoverStep, SyncSender<Result<LogReport, CommandError>>),
     /// The reply of a seed.
@@ -172,15 +177,24 @@ pub(crate) struct MetadataContext {
     pub(crate) pager: Option<Arc<Pager>>,
     /// See [`OpenLog::is_removed`].
     pub(crate) is_removed: bool,
+    pub(crate) moves: Arc<MoveState>,
     pub(crate) on_grown: Option<OnGrown>,
     pub(crate) on_moved: Option<OnMoved>,
     pub(crate) on_removed: Option<OnRemoved>,
 }
 
 impl OpenLog {
-    /// Opens the log of server `id`.
-    pub(crate) fn open(config: &Config, id: u32, segment: &Segment) -> Result<OpenLog, MetadataError> {
+    /// Opens the log of server `id`. A server that `is_invited` by another cluster deletes its log, and founds no new one.
+    pub(crate) fn open(
+        config: &Config,
+        id: u32,
+        segment: &Segment,
+        is_invited: bool,
+    ) -> Result<OpenLog, MetadataError> {
         let path = config.metadata_file(id);
+        if is_invited {
+            LogStore::delete(&path)?;
+        }
         check_log_of(&path, segment.log_path())?;
         let (store, mut recovered) = LogStore::open(&path)?;
         let corrupt = |source| MetadataError::Corrupt { path: path.clone(), source };
@@ -191,7 +205,7 @@ impl OpenLog {
         }
         let is_new_memory = segment.life() == ReplicaState::Unknown;
         // Lost memory is new, but the cluster is not.
-        let has_run = !is_new_memory || segment.memory_state() == MemoryState::Lost;
+        let has_run = is_invited || !is_new_memory || segment.memory_state() == MemoryState::Lost;
         // Records that the database does not know are those of an earlier one.
         recovered.is_lost = log_id == 0 && (has_run || recovered.hard_state.term == 0 && was_log_used(&path));
         let address = config.servers()[id as usize].address.to_string();
@@ -430,16 +444,23 @@ impl Metadata {
         self.wait_at_most(RECOVER_TIMEOUT, DriverEvent::Recover(step, sender), &result)
     }
 
-    /// Waits until the entry at `index` was applied to this server's memory.
-    pub(crate) fn await_index(&self, index: u64) -> Result<(), RequestError> {
+    /// Takes the list of servers from an invitation.
+    pub(crate) fn hear(&self, list: MembersReport) {
+        // With a full queue, the next invitation has the list again.
+        let _ = self.events.try_send(DriverEvent::Heard { list: Box::new(list), is_ready: false });
+    }
+
+    /// Waits until the entry at `index` was applied to this server's memory, unless that memory moves away.
+    pub(crate) fn await_index(&self, index: u64, moves: &MoveState) -> Result<(), RequestError> {
         self.hurry_to(index);
-        match self.fences.wait_for_index(index, TIMEOUT) {
-            true => Ok(()),
-            false => {
-                let message = format!("this server has not applied entry {index} to its memory yet: try again");
-                Err(RequestError::new(Status::Unavailable, message))
+        for _ in 0..AWAIT_STEPS {
+            moves.hold()?;
+            if self.fences.wait_for_index(index, TIMEOUT / AWAIT_STEPS) {
+                return Ok(());
             }
         }
+        let message = format!("this server has not applied entry {index} to its memory yet: try again");
+        Err(RequestError::new(Status::Unavailable, message))
     }
 
     /// Applies the entries up to `index` to the memory of server `home`, in its place. That server later finds the work

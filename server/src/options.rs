@@ -37,6 +37,10 @@ pub struct ServerOptions {
     /// Called when a server was added or removed, because this one must restart then. Without it, the server takes no part any
     /// more.
     pub on_grown: Option<OnGrown>,
+    /// Called when the only server of another cluster moves here. Without it, the server rejects that.
+    pub on_invited: Option<OnInvited>,
+    /// Whether this start follows [`OnInvited`]. The server then deletes its segment and its log, and founds no cluster.
+    pub is_invited: bool,
 }
 
 /// Stops the server and ends its process soon. The argument is the id of the process that takes over.
@@ -58,6 +62,10 @@ pub struct OnRemoved(Arc<dyn Fn(bool) + Send + Sync>);
 /// the log (`config_of_members`). Clients retry, as after any restart.
 #[derive(Clone)]
 pub struct OnGrown(Arc<dyn Fn() + Send + Sync>);
+
+/// Restarts the server with [`ServerOptions::is_invited`]. May be called again.
+#[derive(Clone)]
+pub struct OnInvited(Arc<dyn Fn() + Send + Sync>);
 
 impl OnHandover {
     /// Makes a callback.
@@ -100,6 +108,23 @@ impl OnGrown {
 
     pub(crate) fn call(&self) {
         (self.0)();
+    }
+}
+
+impl OnInvited {
+    /// Makes a callback.
+    pub fn new(act: impl Fn() + Send + Sync + 'static) -> OnInvited {
+        OnInvited(Arc::new(act))
+    }
+
+    pub(crate) fn call(&self) {
+        (self.0)();
+    }
+}
+
+impl fmt::Debug for OnInvited {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("OnInvited")
     }
 }
 

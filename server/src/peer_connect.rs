@@ -134,13 +134,26 @@ impl PeerConnector {
 
     /// Asks the server at one of `addresses`, or at its seed, whether it has opened a connection with this claim.
     pub(crate) fn confirms(&self, claim: &Identify, addresses: &[String]) -> bool {
-        let confirms = |address: &String| {
-            let connection = self.open(address, claim.server, CONFIRM_TIMEOUT);
-            connection
-                .is_ok_and(|mut connection| connection.call(Kind::ConfirmIdentity, &claim.token).is_ok_and(|()| true))
-        };
+        let confirms = |address: &String| self.confirms_at(address, claim.server, claim.token);
         addresses.iter().any(confirms)
             || self.book.renew_seed(claim).filter(|seed| !addresses.contains(seed)).as_ref().is_some_and(confirms)
+    }
+
+    /// Asks the process of `server` at `address` whether it has this token.
+    pub(crate) fn confirms_at(&self, address: &str, server: u32, token: Uuid) -> bool {
+        let connection = self.open(address, server, CONFIRM_TIMEOUT);
+        connection.is_ok_and(|mut connection| connection.call(Kind::ConfirmIdentity, &token).is_ok_and(|()| true))
+    }
+
+    /// See [`Identify::token`].
+    pub(crate) fn token(&self) -> Uuid {
+        self.token
+    }
+
+    /// A connector whose frames have checksums.
+    pub(crate) fn with_checksums(&self) -> PeerConnector {
+        let hello = Hello { features: self.hello.features | features::CHECKSUM, ..self.hello.clone() };
+        PeerConnector { hello, ..self.clone() }
     }
 
     /// Whether this process opens connections with this token.
@@ -155,7 +168,13 @@ impl PeerConnector {
         self.dial(seed.as_ref().map_or(address, |seed| &seed.address), peer, timeout)
     }
 
-    fn dial(&self, address: &str, peer: u32, timeout: Duration) -> Result<Connection, ConnectError> {
+    /// Like [`PeerConnector::open`], also if the peer belongs to another cluster with the same name.
+    pub(crate) fn open_any_cluster(
+        &self,
+        address: &str,
+        peer: u32,
+        timeout: Duration,
+    ) -> Result<Connection, ConnectError> {
         let hello = Hello { server: peer, ..self.hello.clone() };
         let timeouts = Timeouts { connect: timeout, request: timeout };
         let credentials =
@@ -165,7 +184,11 @@ impl PeerConnector {
             extra_lookup_time: SLOW_LOOKUP,
             ..Dialer::new(hello, credentials, timeouts)
         };
-        let connection = dialer.open(&PeerAddress::new(address))?;
+        dialer.open(&PeerAddress::new(address))
+    }
+
+    fn dial(&self, address: &str, peer: u32, timeout: Duration) -> Result<Connection, ConnectError> {
+        let connection = self.open_any_cluster(address, peer, timeout)?;
         let (own, theirs) = (self.segment.log_id(), connection.handshake().welcome.cluster_id());
         if own != 0 && theirs.is_some_and(|theirs| theirs != own) {
             let endpoint = connection.endpoint().clone();

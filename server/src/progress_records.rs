@@ -13,7 +13,7 @@ use std::net::{IpAddr, Ipv6Addr};
 use std::sync::Arc;
 
 use mcomp_net::{PeerOrigin, is_local};
-use mcomp_shm::Segment;
+use mcomp_shm::{MoveStage, Segment};
 use parking_lot::Mutex;
 use uuid::Uuid;
 
@@ -43,32 +43,45 @@ struct Entry {
     left_at: Option<u64>,
 }
 
-/// Another connection still uses the record of a session.
+/// Another connection still uses the record of a session, or a move is replacing it.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct InUse;
 
 impl ProgressRecords {
-    /// Reads the records of earlier servers. The sessions that still had a connection are the last ones to have left.
     pub(crate) fn load(segment: Arc<Segment>) -> ProgressRecords {
-        let owners: Vec<_> = (0..segment.progress_records()).map(|at| (at, segment.progress_owner(at))).collect();
-        let last = owners.iter().filter_map(|(_, owner)| *owner).map(|owner| owner.left_at).max();
-        let mut table = Table { clock: last.unwrap_or_default().saturating_add(1), ..Table::default() };
-        for (record, owner) in owners.into_iter().rev() {
-            let Some(owner) = owner else {
-                table.free.push(record);
-                continue;
-            };
-            let left_at = if owner.left_at == 0 { table.clock } else { owner.left_at };
-            segment.set_progress_left_at(record, left_at);
-            let entry = Entry { record, origin: decode(owner.origin), left_at: Some(left_at) };
-            table.insert(Uuid::from_u128(owner.session), entry);
+        ProgressRecords { table: Mutex::new(Table::read(&segment)), segment }
+    }
+
+    /// Reads the records again, after a move has replaced them. The local users of a `source` on another machine connect
+    /// from its address now.
+    pub(crate) fn reload(&self, source: Option<IpAddr>) {
+        let mut table = self.table.lock();
+        for record in 0..self.segment.progress_records() {
+            let origin = self.segment.progress_owner(record).map(|owner| decode(owner.origin));
+            if let (Some(PeerOrigin::User(_)), Some(ip)) = (origin, source) {
+                self.segment.set_progress_origin(record, encode(PeerOrigin::address(ip)));
+            }
         }
-        ProgressRecords { segment, table: Mutex::new(table) }
+        *table = Table::read(&self.segment);
+    }
+
+    /// Whether a connection has a record.
+    pub(crate) fn has_users(&self) -> bool {
+        self.table.lock().sessions.values().any(|entry| entry.left_at.is_none())
+    }
+
+    /// Calls `read` while no record changes its owner.
+    pub(crate) fn while_unchanged<T>(&self, read: impl FnOnce() -> T) -> T {
+        let _table = self.table.lock();
+        read()
     }
 
     /// Takes the record of a session for a connection, and returns its number. Makes one if the session `is_new`.
     pub(crate) fn take(&self, session: Uuid, origin: PeerOrigin, is_new: bool) -> Result<Option<u32>, InUse> {
         let mut table = self.table.lock();
+        if matches!(self.segment.move_gate().stage, MoveStage::Incoming | MoveStage::Complete) {
+            return Err(InUse);
+        }
         match table.sessions.get_mut(&session) {
             Some(entry) if is_same_client(entry.origin, origin) => {
                 entry.left_at.take().ok_or(InUse)?;
@@ -103,6 +116,24 @@ impl ProgressRecords {
 }
 
 impl Table {
+    /// Reads the records of earlier servers. The sessions that still had a connection are the last ones to have left.
+    fn read(segment: &Segment) -> Table {
+        let owners: Vec<_> = (0..segment.progress_records()).map(|at| (at, segment.progress_owner(at))).collect();
+        let last = owners.iter().filter_map(|(_, owner)| *owner).map(|owner| owner.left_at).max();
+        let mut table = Table { clock: last.unwrap_or_default().saturating_add(1), ..Table::default() };
+        for (record, owner) in owners.into_iter().rev() {
+            let Some(owner) = owner else {
+                table.free.push(record);
+                continue;
+            };
+            let left_at = if owner.left_at == 0 { table.clock } else { owner.left_at };
+            segment.set_progress_left_at(record, left_at);
+            let entry = Entry { record, origin: decode(owner.origin), left_at: Some(left_at) };
+            table.insert(Uuid::from_u128(owner.session), entry);
+        }
+        table
+    }
+
     /// Finds a record for a new session of `origin`, which may have `share` records.
     fn vacate(&mut self, origin: PeerOrigin, share: u32) -> Option<u32> {
         let is_at_limit = self.count(origin) >= share;

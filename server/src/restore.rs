@@ -20,6 +20,7 @@ use uuid::Uuid;
 
 use crate::connections::Connections;
 use crate::memory::RequestError;
+use crate::move_state::moved;
 
 /// Leases after which a pager no longer delays a revocation. It may owe its reply for one, and be silent for another.
 const REVOCATION_LEASES: u32 = 2;
@@ -73,6 +74,11 @@ impl Restores {
             *current = Some(Current { restore: request.restore, owner: connection });
             if !self.segment.is_restoring() {
                 self.segment.close_unchanged();
+            }
+            // A move closes only open memory, so at most one of the two begins.
+            if self.segment.is_closed_by_move() && self.segment.is_closed_unchanged() {
+                self.reopen(&mut current);
+                return Err(moved());
             }
         }
         self.connections.wait_for_requests(connection);
@@ -183,7 +189,7 @@ impl Restores {
             Some(_) => {
                 return Err(RequestError::new(Status::Restoring, "a restore is running: try again when it is done"));
             }
-            None => return Err(reason_if_closed(&self.segment).expect("the gate is closed")),
+            None => return reason_if_closed(&self.segment).map_or(Ok(()), Err),
         };
         if is_first_write {
             self.pager.iter().try_for_each(|pager| end_mappings(pager))?;
@@ -220,6 +226,7 @@ impl Restores {
 /// The error of requests while the memory is closed and no restore is running. `None` if it is open.
 pub(crate) fn reason_if_closed(segment: &Segment) -> Option<RequestError> {
     let (status, message) = match segment.memory_state() {
+        _ if segment.is_closed_by_move() => return Some(moved()),
         _ if segment.is_restoring() => {
             let message = format!("a restore was interrupted and the memory is incomplete: {}", Cure::RepeatRestore);
             (Status::Restoring, message)

@@ -11,9 +11,9 @@ use mcomp_config::Config;
 use mcomp_net::tls::Tls;
 use mcomp_net::{Endpoint, KeptListeners, ListenScope, Listener, Phase, in_effect, unix_name};
 use mcomp_shm::{Kept, Opened, SavedMemory, Segment, SegmentSpec, ShmError};
-use mcomp_wire::Problem;
 use mcomp_wire::control::ServerStatus;
 use mcomp_wire::mapping::Claim;
+use mcomp_wire::{Problem, Status};
 
 use crate::context::{OpenedFiles, ServerContext};
 use crate::error::StartError;
@@ -95,7 +95,11 @@ impl Server {
             }
             opened => opened?,
         };
-        let (segment, opened) = discard_if_torn(&spec, segment, opened)?;
+        let (mut segment, mut opened) = discard_if_torn(&spec, segment, opened)?;
+        if options.is_invited {
+            segment.retire_and_unlink()?;
+            (segment, opened) = Segment::open(&spec)?;
+        }
         let segment = Arc::new(segment);
         let is_new = matches!(opened, Opened::Created);
         let listeners = listen(options, &unix_name(config.name(), id, &address), &local, tls.as_ref(), scope);
@@ -109,7 +113,7 @@ impl Server {
                 }
                 http => http?,
             };
-            let log = OpenLog::open(config, id, &segment)?;
+            let log = OpenLog::open(config, id, &segment, options.is_invited)?;
             let config = config_of_members(config, id, log.members()).map_err(|source| log.corrupt(source))?;
             let files = OpenedFiles { oplog, keyring, tls: tls.clone(), log };
             let context = Arc::new(ServerContext::new(&config, options, Arc::clone(&segment), files, spawn)?);
@@ -119,7 +123,8 @@ impl Server {
                 pager.set_session_closer(context.metadata.session_closer());
                 let memory = Arc::clone(&segment);
                 pager.set_check(move |Claim { bytes, fence, .. }| {
-                    if let Some(reason) = reason_if_closed(&memory) {
+                    // Mappings of other machines continue through a move.
+                    if let Some(reason) = reason_if_closed(&memory).filter(|reason| reason.status != Status::Moved) {
                         return Err(reason.message);
                     }
                     fences.check_mapping(first + bytes.start, bytes.end - bytes.start, *fence)
@@ -128,8 +133,8 @@ impl Server {
             let pool = ThreadPool::new(spawn);
             let mut server = Server { context, listeners, pool, threads: Vec::new(), http: None, opened };
             // After an error, the drop of `server` ends the threads that were started.
-            server.spawn_threads(&config, spawn, http).map_err(StartError::Thread)?;
-            if config.n() == 1 {
+            server.spawn_threads(&config, options, spawn, http).map_err(StartError::Thread)?;
+            if config.n() == 1 && !options.is_invited {
                 // No other server has to agree, so the memory is ready in a moment.
                 server.context.wait_for_memory_report();
             }
@@ -142,7 +147,13 @@ impl Server {
         server
     }
 
-    fn spawn_threads(&mut self, config: &Config, spawn: SpawnThread, http: Option<Http>) -> io::Result<()> {
+    fn spawn_threads(
+        &mut self,
+        config: &Config,
+        options: &ServerOptions,
+        spawn: SpawnThread,
+        http: Option<Http>,
+    ) -> io::Result<()> {
         http.iter().for_each(|http| http.attach(&self.context));
         self.http = http;
         let context = Arc::clone(&self.context);
@@ -154,10 +165,11 @@ impl Server {
             self.threads.push(spawn(name, Box::new(move || accept::run(&listener, context, pool)))?);
         }
         let (context, config) = (Arc::clone(&self.context), config.clone());
+        let (is_invited, on_moved) = (options.is_invited, options.on_moved.clone());
         let join = move || match &context.replicas {
             _ if context.is_removed => context.end_mappings_of_removed(),
             Some(replicas) => replicas.run_membership(&context.metadata),
-            None => context.run_memory_report(&config),
+            None => context.run_moves(&config, is_invited, on_moved.as_ref()),
         };
         self.threads.push(spawn("join", Box::new(join))?);
         Ok(())
@@ -221,6 +233,7 @@ impl Server {
         }
         self.listeners.iter().for_each(|listener| listener.close());
         self.context.resume.notify_all();
+        self.context.moves.stop();
         self.context.waiters.notify_all();
         self.context.pager.iter().for_each(|pager| pager.stop_waiting());
         self.context.cuts.stop();
@@ -271,6 +284,11 @@ impl Server {
             Kept::Saved => tracing::warn!(path = %saved.path().display(), "the memory is saved for the next start"),
         }
         Ok(())
+    }
+
+    /// Deletes the segment if its memory has moved to another machine. Call this after [`Server::stop`].
+    pub fn free_moved_memory(&self) -> Result<(), ShmError> {
+        self.context.segment.unlink_if_gone()
     }
 
     /// Sends new requests for replicated memory to other replicas, and completes those in progress. This comes first in a

@@ -25,6 +25,9 @@ mod network;
 /// Child processes: how they start, stop, freeze and print.
 mod process;
 
+/// The target of a move, on a machine of its own.
+mod target;
+
 use std::time::{Duration, Instant};
 
 pub(crate) use cluster::{Cluster, ReplacedServer, Setup};
@@ -34,9 +37,10 @@ pub(crate) use mcomp_test_support::skip::{is_root_or_skip, skip};
 pub(crate) use mcomp_test_support::stop::StopOnDrop;
 pub(crate) use network::{Network, Rule};
 pub(crate) use process::{
-    Process, copy_program, freeze, lines_of, mcomp, private_mounts, send_signal, wait_for_exit, with_prefix,
-    without_root_access,
+    Process, await_frozen, copy_program, freeze, lines_of, mcomp, private_mounts, send_signal, wait_for_exit,
+    with_prefix, without_root_access,
 };
+pub(crate) use target::{Target, fixed_client};
 
 /// The binary under test.
 pub(crate) const MCOMP: &str = env!("CARGO_BIN_EXE_mcomp");

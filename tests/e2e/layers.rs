@@ -22,7 +22,7 @@ const MAY_IMPORT: &[(&str, &[&str])] = &[
     ("crates/shm", &["moves"]),
     ("crates/pager", &["wire", "coherence", "process", "shm", "net"]),
     ("crates/net", &["wire", "process"]),
-    ("server", &["wire", "config", "quorum", "meta", "consensus", "shm", "pager", "net"]),
+    ("server", &["wire", "config", "moves", "quorum", "meta", "consensus", "shm", "pager", "net"]),
     ("client", &["wire", "config", "quorum", "process", "shm", "pager", "net"]),
     ("snapshot", &["wire", "config", "process", "shm", "net", "client"]),
     ("monitor", &["wire", "config", "shm", "net", "client", "snapshot"]),
@@ -127,9 +127,9 @@ const MODULES: &[(&str, &str)] = &[
     ),
     (
         "server",
-        "address_book buffers counters error launch options progress_records reply_cache threads waiters | memory peer_connect preflight \
-         | connections deferred_reply \
-         handover oplog replica | metadata restore | cut_participant | context | pager_health | health memory_report | activity connection metrics \
+        "address_book buffers counters error launch options outgoing_copy progress_records reply_cache threads waiters | memory peer_connect preflight \
+         | connections deferred_reply move_state \
+         handover oplog replica | metadata restore | cut_participant | context | pager_health | memory_report | moves | health | activity connection metrics \
          | accept http | server",
     ),
     (
@@ -163,7 +163,7 @@ const MODULES: &[(&str, &str)] = &[
         "bench",
         "buffer limits peer placement raw_request scratch target usage | measure socket | lab process raw_loops script \
          | etcd machine memcached raw raw_server redis | case | result | bench | servers | hostile mcomp paged \
-         release replicas | memory metadata start stream systems | idle mapped snapshot sockets | goals table | \
+         release replicas | memory metadata moves start stream systems | idle mapped snapshot sockets | goals table | \
          report",
     ),
 ];

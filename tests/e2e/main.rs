@@ -12,6 +12,9 @@ mod cut;
 /// Replicated memory is linearizable while any minority of the servers is dead, frozen, disconnected or empty.
 mod replicas;
 
+/// Servers without replicas move to other machines.
+mod moves;
+
 /// Ranges at and across the boundaries between servers, and beyond the end.
 mod boundaries;
 

@@ -7,6 +7,8 @@ mod hostile;
 /// Pagers of jobs, their ends, and the service.
 mod jobs;
 mod machines;
+/// The memory moves to another machine.
+mod moves;
 /// Servers and pagers are away for longer than a lease, and return.
 mod outages;
 /// Programs without userfaultfd.

@@ -14,7 +14,7 @@ use mcomp_config::{Config, Overrides};
 use mcomp_snapshot::file::{Folder, Unsigned};
 use mcomp_snapshot::{Latest, RestoreOptions, list, snapshotter_status};
 
-use crate::harness::{MCOMP, Rule, Setup, StopOnDrop, TIMEOUT, seconds, wait_until};
+use crate::harness::{MCOMP, Rule, Setup, StopOnDrop, TIMEOUT, Target, seconds, wait_until};
 
 pub(crate) const THREADS: [usize; 4] = [8, 32, 100, 200];
 const BLOCK: u64 = 4096;
@@ -286,6 +286,37 @@ fn an_upgrade_and_a_return_cause_no_errors() {
     });
     // No other server can reply to it during a handover.
     errors.remove(PROBE);
+    assert!(errors.is_empty(), "{errors:#?}");
+    assert_eq!(counter(), added, "no addition is lost or repeated");
+}
+
+/// Server 0 has the counter, and some of the busy blocks. Server 2 has the allocations.
+#[test]
+fn moves_cause_no_errors() {
+    let cluster = Setup::new(3, "2MiB").without_disk().with("[client]\ntimeout = '30s'").start_servers();
+    let Some(mut targets) = [0, 2].into_iter().map(|id| Target::new(&cluster, id)).collect::<Option<Vec<_>>>() else {
+        return;
+    };
+    let client = cluster.client();
+    let session = Arc::new(client.session_with_ttl(TIMEOUT).expect("a session"));
+    session.allocate(AllocationSpec { size: AREA, ..AllocationSpec::default() }).expect("an empty cluster");
+    let caller = |id| Caller { cluster: client.clone(), session: Arc::clone(&session), id, added: Cell::new(0) };
+    let callers = (0..THREADS[1]).map(caller).collect();
+    let counter = || client.fetch_add(0, 0).expect("the counter");
+
+    let is_over = AtomicBool::new(false);
+    let (_, errors, added) = std::thread::scope(|scope| {
+        let stop = StopOnDrop(&is_over);
+        let load = scope.spawn(|| run(callers, || is_over.load(Ordering::Relaxed)));
+        for target in &mut targets {
+            target.start();
+            target.take_over(&cluster);
+            let before = counter();
+            wait_until("the threads use the target", || counter() > before + THREADS[1] as u64);
+        }
+        drop(stop);
+        load.join().expect("no panic")
+    });
     assert!(errors.is_empty(), "{errors:#?}");
     assert_eq!(counter(), added, "no addition is lost or repeated");
 }

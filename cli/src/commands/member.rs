@@ -4,19 +4,20 @@ mod add;
 mod ls;
 mod recover;
 mod remove;
+mod replace;
 
 use std::time::{Duration, Instant};
 
 use mcomp_client::meta::MembersReport;
 use mcomp_client::{Cluster, Error, Options, Role, ServerStatus};
-use mcomp_config::{Config, HostPort};
+use mcomp_config::Config;
 use mcomp_monitor::UNREACHABLE;
 use serde_json::json;
 
 use crate::exit::{CliError, Exit};
 use crate::flags::{MemberArgs, MemberCommand};
 use crate::globals::Globals;
-use crate::output::{self, progress};
+use crate::output;
 
 /// Time between two status requests while a change is in progress.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -24,7 +25,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 pub(crate) fn run(globals: &Globals, args: &MemberArgs) -> anyhow::Result<Exit> {
     match &args.command {
         MemberCommand::Ls => ls::ls(globals),
-        MemberCommand::Replace { id, address, no_wait } => replace(globals, *id, address, *no_wait),
+        MemberCommand::Replace(args) => replace::replace(globals, args),
         MemberCommand::Add { address, no_wait } => add::add(globals, address, *no_wait),
         MemberCommand::Recover { gone, yes } => recover::recover(globals, gone, *yes),
         MemberCommand::Remove { id, discard, no_wait } => remove::remove(globals, *id, *discard, *no_wait),
@@ -52,56 +53,8 @@ fn admin(config: &Config) -> Result<Cluster, Error> {
     Cluster::with_options(Options { role: Role::Admin, ..Options::from_config(config) })
 }
 
-/// Present address of a server.
-fn address_of(config: &Config, report: &MembersReport, id: u32) -> String {
-    let configured = || config.servers()[id as usize].address.to_string();
-    report.address(id).map_or_else(configured, str::to_owned)
-}
-
 fn state(status: Option<ServerStatus>) -> String {
     status.map_or_else(|| UNREACHABLE.to_owned(), |status| status.state)
-}
-
-fn replace(globals: &Globals, id: u32, address: &HostPort, no_wait: bool) -> anyhow::Result<Exit> {
-    let config = globals.config()?;
-    if config.replicas() == 1 {
-        let text = "the cluster has no replicas, so no other server has the memory to move: take a snapshot, change \
-                    mcomp.cfg on all machines, start the servers, and restore the snapshot";
-        return Err(CliError::usage(text).into());
-    }
-    let (cluster, report) = connect(&config)?;
-    let config = cluster.config_with_servers(&config);
-    config.server(id)?;
-    let owner = (0..config.n()).find(|other| *other != id && address_of(&config, &report, *other) == address.as_str());
-    if let Some(other) = owner {
-        return Err(CliError::usage(format!("{address} is the address of server {other}")).into());
-    }
-    let is_present_address = address_of(&config, &report, id) == address.as_str();
-    if !is_present_address && report.target_address(id).is_none() {
-        let reason = format!("they rebuild the memory of server {id}");
-        check_serving(&cluster, (0..config.n()).filter(|other| *other != id), &reason)?;
-    }
-    // A move to the present address cancels an open move.
-    cluster.session()?.move_server(id, Some(address.as_str()))?;
-    if !is_present_address {
-        // The person must start the new server, so this is printed also without a progress bar.
-        globals.note(format_args!(
-            "server {id} moves to {address}: start `mcomp server --id {id}` there, if it does not run"
-        ));
-    }
-    let in_time = no_wait || wait(globals, &cluster, id, address.as_str(), is_present_address)?;
-    let report = cluster.members()?;
-    let (epoch, incarnation) = (report.epoch, report.members.get(&id).map(|member| member.incarnation));
-    let done = in_time && report.target_address(id).is_none();
-    match globals.json {
-        true => output::json(&json!({
-            "outcome": "ok", "server": id, "address": address.as_str(), "epoch": epoch, "incarnation": incarnation,
-            "done": done,
-        }))?,
-        false if done => output::line(format_args!("server {id} is at {address}"))?,
-        false => output::line(format_args!("server {id} moves to {address}: see `mcomp member ls`"))?,
-    }
-    Ok(if in_time { Exit::DONE } else { Exit::NEGATIVE })
 }
 
 /// Fails unless these servers have their memory. `reason` says why they are needed.
@@ -137,37 +90,6 @@ impl StallTimer {
             (self.state, self.since) = (state.to_owned(), Instant::now());
         }
         self.limit.is_some_and(|limit| self.since.elapsed() >= limit)
-    }
-}
-
-/// Waits until the server has moved and has its memory. Returns false if nothing changes for the time limit.
-fn wait(
-    globals: &Globals,
-    cluster: &Cluster,
-    id: u32,
-    address: &str,
-    is_present_address: bool,
-) -> anyhow::Result<bool> {
-    let (mut bar, mut timer) = (progress::share(globals), StallTimer::new(globals));
-    loop {
-        let report = cluster.members()?;
-        let has_moved = report.target_address(id).is_none();
-        let status = if has_moved { cluster.status(id).ok() } else { None };
-        let is_elsewhere = !is_present_address && report.address(id) != Some(address);
-        let state = match (&status, has_moved) {
-            (_, true) if is_elsewhere => {
-                let text = format!("the move of server {id} to {address} was cancelled by another command");
-                return Err(CliError::new(Exit::TRY_AGAIN, "given_up", text).into());
-            }
-            (Some(status), true) if status.state == ServerStatus::SERVING => return Ok(true),
-            (Some(status), true) => status.state.clone(),
-            _ => format!("waiting for server {id} at {address}"),
-        };
-        bar(&state, rebuilt_fraction(&state));
-        if timer.has_expired(&state) {
-            return Ok(false);
-        }
-        std::thread::sleep(POLL_INTERVAL);
     }
 }
 

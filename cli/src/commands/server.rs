@@ -1,6 +1,7 @@
 //! `mcomp server`: runs a memory server until a signal arrives, a new process takes over, or the server has moved to
 //! another machine. When a server is added to the cluster, or a reload needs it, this one restarts in the same process.
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
@@ -8,7 +9,7 @@ use anyhow::Context;
 use mcomp_config::{Config, format_size};
 use mcomp_monitor::Installation;
 use mcomp_net::KeptListeners;
-use mcomp_server::{OnGrown, OnHandover, OnMoved, OnRemoved, ReadyWait, Server, ServerOptions};
+use mcomp_server::{OnGrown, OnHandover, OnInvited, OnMoved, OnRemoved, ReadyWait, Server, ServerOptions};
 use mcomp_shm::{Opened, SavedMemory};
 use mcomp_wire::{Problem, ProblemKind};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
@@ -51,6 +52,7 @@ pub(crate) fn run(globals: &Globals, args: &ServerArgs) -> anyhow::Result<Exit> 
     raise_open_files();
     let (mut is_first, mut is_announced) = (true, false);
     let mut listeners = KeptListeners::default();
+    let is_invited = Arc::<AtomicBool>::default();
     loop {
         let (successor, moved_to) = (Arc::new(OnceLock::new()), Arc::new(OnceLock::new()));
         let removed = Arc::new(OnceLock::new());
@@ -65,6 +67,8 @@ pub(crate) fn run(globals: &Globals, args: &ServerArgs) -> anyhow::Result<Exit> 
             on_moved: Some(on_moved(&moved_to, &daemon.signals)),
             on_removed: Some(on_removed(&removed, &daemon.signals)),
             on_grown: Some(on_grown(&daemon.signals)),
+            on_invited: Some(on_invited(&is_invited, &daemon.signals)),
+            is_invited: is_invited.swap(false, Ordering::SeqCst),
         };
         // Calls of the server before this one are outdated.
         daemon.signals.waker().reset();
@@ -103,6 +107,9 @@ pub(crate) fn run(globals: &Globals, args: &ServerArgs) -> anyhow::Result<Exit> 
         kept.context(
             "the memory is lost, because its file was removed, and neither /dev/shm nor the disk can take it",
         )?;
+        if moved_to.get().is_some() {
+            server.free_moved_memory()?;
+        }
         // The thread keeps the segment open. It ends when the server stops.
         is_announced = announcer.join().unwrap_or(true);
         if let Some(was_there) = was_there {
@@ -247,6 +254,15 @@ fn on_removed(removed: &Arc<OnceLock<bool>>, signals: &StopSignals) -> OnRemoved
     OnRemoved::new(move |was_there| {
         // This is called again for each list of servers.
         let _ = removed.set(was_there);
+        waker.wake();
+    })
+}
+
+/// Ends the wait for signals, so that the server restarts as the target of a move.
+fn on_invited(is_invited: &Arc<AtomicBool>, signals: &StopSignals) -> OnInvited {
+    let (is_invited, waker) = (Arc::clone(is_invited), signals.waker());
+    OnInvited::new(move || {
+        is_invited.store(true, Ordering::SeqCst);
         waker.wake();
     })
 }

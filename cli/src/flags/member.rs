@@ -30,29 +30,21 @@ Examples:
   mcomp member ls
   mcomp member ls --json")]
     Ls,
-    /// Move a server of a replicated cluster to another address
+    /// Move a server to another machine or address
     #[command(after_help = "\
 Start the new server with `mcomp server --id ID`, before or after this command. In its mcomp.cfg, the server has the new \
-ADDRESS. It takes the place of the old server, which stops if it still runs. The other replicas then rebuild its blocks, \
-and this command waits for that.
+ADDRESS. Without replicas, it copies the memory while the old server serves, and takes over after a short pause. With \
+replicas, it takes over at once, and the other replicas rebuild its blocks. The old process ends by itself.
 
-Clients with the old mcomp.cfg find the new address. Copy the new file to all machines soon. To cancel a move that has \
-not started, move the server to its present address.
+Programs with the old mcomp.cfg find the new address. Ctrl-C cancels the move, and so does a move of the server to its \
+present address. The move continues if this command ends in another way.
 
 With --timeout, the command exits with 1 if nothing changes for that time. The committed change remains.
 
 Examples:
   mcomp member replace 1 10.0.0.9:7001
   mcomp member replace 1 10.0.0.9:7001 --no-wait")]
-    Replace {
-        /// Id of the server: its position in mcomp.cfg, from 0
-        id: u32,
-        /// New address, as host:port
-        address: HostPort,
-        /// Return once the change is committed, before data has moved
-        #[arg(long)]
-        no_wait: bool,
-    },
+    Replace(ReplaceArgs),
     /// Add a server at the end of the address space
     #[command(after_help = "\
 Add the server to the end of mcomp.cfg, raise `n`, and start `mcomp server` there; then run this command. With replicas, \
@@ -125,4 +117,19 @@ Examples:
         /// Id of the server: its position in mcomp.cfg, from 0
         id: u32,
     },
+}
+
+/// `mcomp member replace`.
+#[derive(Args, Clone, Debug)]
+pub(crate) struct ReplaceArgs {
+    /// Id of the server: its position in mcomp.cfg, from 0
+    pub(crate) id: u32,
+    /// New address, as host:port
+    pub(crate) address: HostPort,
+    /// Return once the change is committed, before data has moved
+    #[arg(long)]
+    pub(crate) no_wait: bool,
+    /// Give up the memory of a server without replicas whose machine is gone
+    #[arg(long, conflicts_with = "no_wait")]
+    pub(crate) discard: bool,
 }

@@ -196,6 +196,24 @@ impl Cluster {
         send_command(self, &request, Instant::now() + self.pool(0).timeout()).map(drop)
     }
 
+    /// Cancels an attempt to move a server, unless it is decided. Needs [`Role::Admin`](crate::Role::Admin).
+    ///
+    /// [`Cluster::members`] has the number of the attempt, and shows the result.
+    pub fn cancel_move(&self, server: u32, attempt: u64) -> Result<(), Error> {
+        self.decide_move(server, attempt, false)
+    }
+
+    /// Makes the target of an attempt the server, without a copy of the memory. Without replicas, **that memory is lost**.
+    /// Needs [`Role::Admin`](crate::Role::Admin).
+    pub fn discard_source(&self, server: u32, attempt: u64) -> Result<(), Error> {
+        self.decide_move(server, attempt, true)
+    }
+
+    fn decide_move(&self, server: u32, attempt: u64, switches: bool) -> Result<(), Error> {
+        let request = CommandRequest::without_session(Command::DecideMove { server, attempt, switches });
+        send_command(self, &request, Instant::now() + self.pool(0).timeout()).map(drop)
+    }
+
     /// Records a snapshot or a restore in the metadata. Needs [`Role::Node`](crate::Role::Node) or
     /// [`Role::Admin`](crate::Role::Admin).
     pub fn record(&self, event: SnapshotEvent) -> Result<(), Error> {
@@ -311,9 +329,9 @@ impl Session {
         self.free_command(Command::FreeOrphans)
     }
 
-    /// Moves a server of a replicated cluster to another address. `None` or the present address cancels a move.
+    /// Moves a server to another address. `None` or the present address cancels a move.
     ///
-    /// The server at the new address takes over when it starts; see docs/replication.md. Needs [`Role::Admin`].
+    /// The server at the new address takes over when it starts; see docs/operations.md. Needs [`Role::Admin`].
     ///
     /// [`Role::Admin`]: crate::Role::Admin
     pub fn move_server(&self, server: u32, address: Option<&str>) -> Result<(), Error> {

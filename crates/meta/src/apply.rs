@@ -122,6 +122,7 @@ impl MetadataState {
                 self.describe(server, disk, location.clone(), versions)
             }
             Command::AdmitDisk { server, ref address, disk } => self.admit_disk(server, address, disk),
+            Command::DecideMove { server, attempt, switches } => self.decide_move(server, attempt, switches),
             _ => return None,
         })
     }
@@ -214,6 +215,7 @@ impl MetadataState {
             | Command::RemovalChecked { .. }
             | Command::Describe { .. }
             | Command::AdmitDisk { .. }
+            | Command::DecideMove { .. }
             | Command::Record(_)
             | Command::ReportCopy => unreachable!("executed without a stored reply"),
         }

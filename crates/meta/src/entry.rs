@@ -76,6 +76,9 @@ impl CommandKey {
                 (Uuid::from_u128(disk.into()), server.into())
             }
             Command::RemovalChecked { server, epoch, .. } => (Uuid::from_u64_pair(u64::MAX, epoch), server.into()),
+            Command::DecideMove { server, attempt, switches } => {
+                (Uuid::from_u64_pair(1, attempt), u64::from(switches) << 32 | u64::from(server))
+            }
             _ => (request.session, request.number),
         };
         CommandKey { session, number, nonce: request.nonce }

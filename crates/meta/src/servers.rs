@@ -54,9 +54,33 @@ impl MetadataState {
         Ok(CommandResult::Done)
     }
 
+    /// The last attempt that has moved a server, or 0.
+    pub fn last_switch(&self, server: u32) -> u64 {
+        self.switches.get(&server).copied().unwrap_or_default()
+    }
+
+    /// Decides an attempt. Only its first decision has an effect.
+    pub(crate) fn decide_move(
+        &mut self,
+        server: u32,
+        attempt: u64,
+        switches: bool,
+    ) -> Result<CommandResult, CommandError> {
+        match self.members.moving.as_ref().filter(|moving| (moving.server, moving.attempt) == (server, attempt)) {
+            None => {}
+            Some(_) if !switches => return self.move_server(server, None),
+            Some(moving) if moving.target.disk.is_none() => {
+                return Err(invalid(format!("the target of server {server} has not joined the log: start it")));
+            }
+            Some(_) => self.switch_move(),
+        }
+        Ok(CommandResult::Done)
+    }
+
     /// Decides the move in progress: its target becomes the server.
     pub(crate) fn switch_move(&mut self) {
-        let Some(ServerMove { server, target, .. }) = self.members.moving.take() else { return };
+        let Some(ServerMove { server, attempt, target }) = self.members.moving.take() else { return };
+        self.switches.insert(server, attempt);
         let source = std::mem::replace(&mut self.members.servers[server as usize], target);
         self.begin_leaving(server, source);
     }

@@ -7,6 +7,7 @@ use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 
 use mcomp_moves::{Gate, Stage};
 
+use crate::error::ShmError;
 use crate::gate::MemoryState;
 use crate::layout::{GATE_MOVE, GATE_OPEN};
 use crate::reader::SegmentReader;
@@ -51,6 +52,18 @@ impl Segment {
         if !gate.is_closed() {
             header.gate.fetch_and(!GATE_MOVE, SeqCst);
         }
+    }
+
+    /// Deletes the segment if its memory has moved away.
+    ///
+    /// # Errors
+    /// The file cannot be removed.
+    pub fn unlink_if_gone(&self) -> Result<(), ShmError> {
+        if self.move_gate().stage != Stage::Gone || self.has_lost_name() {
+            return Ok(());
+        }
+        self.retire();
+        self.file.unlink()
     }
 }
 

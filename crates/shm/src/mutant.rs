@@ -69,6 +69,20 @@ pub fn stretch_switch() {
 #[cfg(not(feature = "mutants"))]
 pub const fn stretch_switch() {}
 
+/// Stops this process with SIGSTOP, when it first reaches the step in `MCOMP_FREEZE_AT`. A test can then kill it there.
+#[cfg(feature = "mutants")]
+pub fn freeze_at(step: &str) {
+    static FROZEN: std::sync::Once = std::sync::Once::new();
+    if std::env::var("MCOMP_FREEZE_AT").is_ok_and(|asked| asked == step) {
+        // SAFETY: SIGSTOP has no handler. It is sent to this thread, so the thread does not continue meanwhile.
+        FROZEN.call_once(|| _ = unsafe { libc::raise(libc::SIGSTOP) });
+    }
+}
+
+/// Does nothing, because this build does not have the feature `mutants`.
+#[cfg(not(feature = "mutants"))]
+pub const fn freeze_at(_step: &str) {}
+
 /// Interrupts a copy, so that a server that is killed under load dies in the middle of one. It calls `copy_half` with half of
 /// the bytes, waits for `MCOMP_STRETCH_COPY_US` microseconds, at most a second, and returns how many bytes were copied.
 #[cfg(feature = "mutants")]

@@ -42,6 +42,11 @@ impl Segment {
         store(&record.session, session);
     }
 
+    /// Sets [`ProgressOwner::origin`].
+    pub fn set_progress_origin(&self, record: u32, origin: u128) {
+        store(&self.map.progress(record).origin, origin);
+    }
+
     /// Sets [`ProgressOwner::left_at`].
     pub fn set_progress_left_at(&self, record: u32, left_at: u64) {
         self.map.progress(record).left_at.store(left_at, SeqCst);

@@ -151,6 +151,8 @@ numbered! {
         ConfirmIdentity = 0x63 "confirm_identity",
         /// From the target of a move to its source: a [`crate::moves::CopyRequest`].
         MoveCopy = 0x68 "move_copy",
+        /// From a cluster's only server to the target of its move: the id of the cluster, and its list of servers.
+        MoveInvite = 0x69 "move_invite",
         /// Makes the connection the link of a pager: a [`crate::mapping::Attach`].
         PagerAttach = 0x70 "pager_attach",
         /// Messages of a pager. The reply confirms them, renews the lease, and has messages of the server.

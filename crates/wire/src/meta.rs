@@ -315,6 +315,15 @@ pub enum Command {
         /// Address of a written block, if there is one.
         written: Option<u64>,
     },
+    /// Decides an attempt to move a server, unless an earlier entry has. The command needs no session.
+    DecideMove {
+        /// Id of the server.
+        server: u32,
+        /// Index of the entry that has announced the move.
+        attempt: u64,
+        /// Whether the target becomes the server. Otherwise the move is cancelled.
+        switches: bool,
+    },
 }
 
 /// One allocation of a [`Command::Publish`].

@@ -3,7 +3,7 @@
 use mcomp_consensus::RaftPeer;
 use mcomp_net::{PeerOrigin, PeerProcess, ReceivedFrame, begin_frame};
 use mcomp_wire::control::{AwaitApplied, Identify, RestoreEnd, RestoreMark, encode};
-use mcomp_wire::meta::{Command, CommandRequest, PeerFragment, SessionOrigin};
+use mcomp_wire::meta::{Command, CommandRequest, PeerFragment, Query, SessionOrigin};
 use mcomp_wire::replica::Envelope;
 use mcomp_wire::{Header, Kind, Role, Status, control, limits};
 use serde::de::DeserializeOwned;
@@ -23,6 +23,12 @@ pub(super) struct Identified {
 impl ServedConnection {
     /// Executes a control request and appends its reply.
     pub(super) fn control(&mut self, kind: Kind, frame: &ReceivedFrame) -> Result<(), RequestError> {
+        if matches!(
+            kind,
+            Kind::PagerAttach | Kind::Notify | Kind::RestoreBegin | Kind::AcceptLoss | Kind::AcceptLostBlocks
+        ) {
+            self.context.moves.hold()?;
+        }
         if kind == Kind::Command && self.can_defer() {
             let command = self.command(frame)?;
             let reply = self.defer_reply(frame.header, METADATA_TIMEOUT);
@@ -103,12 +109,23 @@ impl ServedConnection {
                 encode(&(of_silent_pagers + self.context.segment.accept_lost_blocks()))
             }
             Kind::Command => encode(&self.context.metadata.command(self.command(frame)?)?),
-            Kind::Query => encode(&self.context.metadata.query(decode(self.input.body(frame))?)?),
+            Kind::Query => {
+                let query = decode(self.input.body(frame))?;
+                if !matches!(query, Query::LocalMembers | Query::Consensus) {
+                    self.context.moves.check_present()?;
+                }
+                encode(&self.context.metadata.query(query)?)
+            }
+            Kind::MoveCopy => self.context.copy_memory(id, self.read_control(frame, Role::Node)?)?,
+            Kind::MoveInvite => {
+                let (cluster, list) = self.read_control(frame, Role::Node)?;
+                encode(&self.context.accept_invitation(cluster, list)?)
+            }
             Kind::Await => {
                 let AwaitApplied { index, home } = decode(self.input.body(frame))?;
                 match (home, &self.context.replicas) {
                     (Some(home), Some(replicas)) => self.context.metadata.make_ready(replicas, index, home)?,
-                    _ => self.context.metadata.await_index(index)?,
+                    _ => self.context.metadata.await_index(index, &self.context.moves)?,
                 }
                 encode(&())
             }
@@ -148,6 +165,7 @@ impl ServedConnection {
     /// Decodes a command and checks that this peer may send it.
     fn command(&self, frame: &ReceivedFrame) -> Result<CommandRequest, RequestError> {
         let mut request = decode_with(self.input.body(frame), CommandRequest::decode)?;
+        self.context.moves.check_present()?;
         let action = match request.command {
             Command::OpenSession { token, ttl_ms } => {
                 let origin = match self.guard.origin {
@@ -181,7 +199,13 @@ impl ServedConnection {
             Command::ReplaceAllocations { .. } => "replacing the allocations",
             Command::Record(_) if self.role != Role::Node => "recording a snapshot or a restore",
             Command::EndSession { .. } => "ending a session",
-            Command::Move { .. } => "moving a server",
+            Command::DecideMove { switches: true, .. } if self.context.replicas.is_some() => {
+                return Err(RequestError::new(
+                    Status::Invalid,
+                    "with replicas, the target of a move takes over by itself",
+                ));
+            }
+            Command::Move { .. } | Command::DecideMove { .. } => "moving a server",
             Command::AddServer { .. } => "adding a server",
             Command::RemoveServer { .. } => "removing a server",
             _ => return Ok(request),
@@ -272,7 +296,7 @@ impl ServedConnection {
 
     /// Appends the reply to a control request.
     pub(super) fn reply_to_control(&mut self, request: Header, body: &[u8]) {
-        // Replies to control requests fit into a buffer without budget, so this never fails.
+        // Other replies fit into a buffer without budget, and only one connection gets the parts of a move.
         self.out.make_room(body.len());
         let at = begin_frame(&mut self.out.bytes);
         self.out.bytes.extend_from_slice(body);

@@ -18,6 +18,8 @@ use crate::reply_cache::CachedReply;
 
 /// Time that a request waits until this server has applied its generation and its fencing token.
 const FENCE_TIMEOUT: Duration = Duration::from_secs(1);
+/// Number of times that it looks at the gate of a move meanwhile.
+const LATE_STEPS: u32 = 25;
 /// Further time for that without replicas, while the server catches up. Both are below the default timeout of clients.
 const LATE_FENCE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Time in which a server confirms a lease. Clients of replicas wait for 500 ms, and then ask another one.
@@ -159,8 +161,10 @@ pub(super) fn wait_for_serial(context: &ServerContext, number: u64, late_at: &mu
 #[cold]
 fn wait_while_late(context: &ServerContext, number: u64, late_at: &mut Option<Instant>) {
     context.metadata.hurrier()();
+    let has_arrived = || context.metadata.fences.wait_for_serial(number, FENCE_TIMEOUT / LATE_STEPS);
+    // Memory that has moved away gets no more entries.
     if late_at.is_none_or(|at| at.elapsed() >= FENCE_TIMEOUT)
-        && !context.metadata.fences.wait_for_serial(number, FENCE_TIMEOUT)
+        && !(0..LATE_STEPS).any(|_| context.moves.hold().is_err() || has_arrived())
         && context.replicas.is_none()
         && !context.metadata.catch_up(LATE_FENCE_TIMEOUT)
     {
@@ -262,6 +266,9 @@ pub(super) fn execute_admitted(
     let body = out.len();
     guard.activity.begin();
     let mut admitted = context.admit(guard, header, request, rights).map(|()| rights);
+    if matches!(&admitted, Err(DataError::NotExecuted(error)) if error.status == Status::Moved) {
+        admitted = admit_after_decision(context, guard, header, request, rights);
+    }
     if matches!(&admitted, Err(DataError::NotExecuted(error)) if error.status == Status::Fenced) {
         admitted = admit_after_catching_up(context, guard, header, request, rights);
     }
@@ -274,6 +281,24 @@ pub(super) fn execute_admitted(
             error.reply(out, &context.counters)
         }
     }
+}
+
+/// Checks a request again after the log has decided the move, or after a while.
+#[cold]
+#[inline(never)]
+fn admit_after_decision(
+    context: &ServerContext,
+    guard: &ConnectionGuard,
+    header: &Header,
+    request: &Request<'_>,
+    rights: Rights,
+) -> Result<Rights, DataError> {
+    // The last copy waits for the activity.
+    guard.activity.end();
+    let held = context.moves.hold();
+    guard.activity.begin();
+    held.map_err(DataError::NotExecuted)?;
+    context.admit(guard, header, request, rights).map(|()| rights)
 }
 
 /// Checks a request again with the latest leases. The one that has rejected it may have ended long ago, if this server is late.

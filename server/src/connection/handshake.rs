@@ -97,6 +97,9 @@ impl ServedConnection {
 
     fn accept_hello(&mut self, hello: &Hello) -> Result<Welcome, RequestError> {
         self.context.check_hello(hello)?;
+        if hello.features & features::PROGRESS != 0 {
+            self.context.moves.hold_session()?;
+        }
         let mut resumed = false;
         if !hello.session.is_nil() {
             let taken = self.context.reply_caches.take(hello.session, self.guard.origin, self.stream.handle());

@@ -8,6 +8,8 @@
 //! zeroes nothing twice. A new segment has no index. With replicas, each block then stores for which entry it was
 //! zeroed last. Until the other replicas can be reached, only the zeroing waits; fences are applied at once.
 
+mod closed;
+
 use std::collections::VecDeque;
 use std::ops::Range;
 use std::sync::Arc;
@@ -29,6 +31,7 @@ use super::raft_transport::RaftTransport;
 use super::removal_check::RemovalChecker;
 use super::{DriverEvent, MetadataContext};
 use crate::connections::Connections;
+use crate::move_state::{MoveState, MoveView};
 use crate::replica::{NewOwner, Replicas};
 
 /// Maximum number of batches that wait. Beyond that, the driver waits for the memory.
@@ -53,6 +56,8 @@ pub(super) struct ApplyBatch {
     allocated: Option<Vec<Range<u64>>>,
     /// The check that is open after these entries.
     removal: Option<RemovalCheck>,
+    /// Set unless blocks are replicated.
+    pub(super) moves: Option<MoveView>,
     /// The leader, if that is another server. It is told when memory is ready.
     pub(super) report: Option<RaftPeer>,
 }
@@ -63,7 +68,7 @@ impl ApplyBatch {
         let is_restored = effects.iter().any(|(_, effect)| *effect == MemoryEffect::Clear);
         let allocated = is_restored.then(|| state.allocated_ranges());
         let removal = state.members().open_removal().cloned();
-        ApplyBatch { log_id, index, serial, effects, whole: None, allocated, removal, report: None }
+        ApplyBatch { log_id, index, serial, effects, whole: None, allocated, removal, moves: None, report: None }
     }
 
     pub(super) fn whole(state: &MetadataState) -> ApplyBatch {
@@ -96,6 +101,9 @@ pub(super) struct Applier {
     freed: Option<FreedBlocks>,
     uses: Option<BlockUses>,
     removal: RemovalChecker,
+    moves: Arc<MoveState>,
+    flow: closed::Flow,
+    events: SyncSender<DriverEvent>,
 }
 
 /// Position in the log of the last batch.
@@ -139,7 +147,10 @@ impl Applier {
             retry_at: Instant::now(),
             freed,
             uses: context.pager.as_ref().and_then(|pager| BlockUses::new(&context.segment, pager)),
-            removal: RemovalChecker::new(id, context, events),
+            removal: RemovalChecker::new(id, context, events.clone()),
+            moves: Arc::clone(&context.moves),
+            flow: closed::Flow::Applying,
+            events,
         };
         (applier, sender)
     }
@@ -155,9 +166,9 @@ impl Applier {
             match batch {
                 Ok(batch) => {
                     let batch = self.join_waiting(batch);
-                    self.apply_entries(batch);
+                    self.take_batch(batch);
                 }
-                Err(RecvTimeoutError::Timeout) => self.prepare_pending(false),
+                Err(RecvTimeoutError::Timeout) => self.continue_work(),
                 Err(RecvTimeoutError::Disconnected) => break,
             }
             self.removal.step();
@@ -168,7 +179,7 @@ impl Applier {
 
     /// Time at which there is work without a batch.
     fn due(&self) -> Option<Instant> {
-        let retry_at = (!self.pending.is_empty()).then_some(self.retry_at);
+        let retry_at = (!self.pending.is_empty()).then_some(self.retry_at).or(self.flow.due());
         retry_at.into_iter().chain(self.freed.as_ref().and_then(FreedBlocks::due)).chain(self.removal.due()).min()
     }
 
@@ -400,6 +411,7 @@ mod tests {
             replicas: None,
             pager: None,
             is_removed: false,
+            moves: MoveState::new(Arc::clone(&scratch.segment)),
             on_grown: None,
             on_removed: None,
             on_moved: None,

@@ -26,6 +26,7 @@ use super::raft_transport::RaftTransport;
 use super::store::LogStore;
 use super::{DriverEvent, LogStatus, MetadataContext, unix_ms};
 use crate::error::MetadataError;
+use crate::move_state::{MoveState, MoveView};
 use crate::options::{OnGrown, OnMoved, OnRemoved};
 use crate::patience::patience;
 use crate::replica::{NewOwner, Replicas};
@@ -54,6 +55,7 @@ pub(super) struct Driver {
     on_grown: Option<OnGrown>,
     on_moved: Option<OnMoved>,
     on_removed: Option<OnRemoved>,
+    moves: Arc<MoveState>,
     segment: Arc<Segment>,
     /// Size of the cluster at the start of this server, the number of servers with which it began, and that of its removals.
     size: (ClusterSize, u32, u16),
@@ -136,7 +138,7 @@ impl Driver {
         applied: Arc<AppliedTracker>,
         context: MetadataContext,
     ) -> Driver {
-        let MetadataContext { replicas, on_grown, on_moved, on_removed, segment, .. } = context;
+        let MetadataContext { replicas, on_grown, on_moved, on_removed, moves, segment, .. } = context;
         transport.connector().set_disk(node.peer().disk);
         Driver {
             path: store.path().to_owned(),
@@ -150,6 +152,7 @@ impl Driver {
             on_grown,
             on_moved,
             on_removed,
+            moves,
             segment,
             refused: HashSet::new(),
             next_describe_ms: 0,
@@ -303,6 +306,7 @@ impl Driver {
                 // This fails if the receiver has stopped waiting.
                 let _ = sender.try_send(Ok(effects.filter_map(|effect| NewOwner::of(effect, &part)).collect()));
             }
+            DriverEvent::WholeState => self.apply(ApplyBatch::whole(self.node.state())),
             DriverEvent::Recover(step, sender) => drop(sender.try_send(self.recover(step)?)),
             DriverEvent::Heard { list, is_ready } => self.hear(&list, is_ready),
             DriverEvent::Connected(address, peer) => {
@@ -363,8 +367,11 @@ impl Driver {
         if !self.node.may_end(list, is_ready) {
             return self.node.hear_of_log(list.position.log_number);
         }
-        if let Some(address) = list.address(self.node.peer().server) {
-            self.on_moved.iter().for_each(|on_moved| on_moved.call(address));
+        match list.address(self.node.peer().server) {
+            // The source of a move still has stored replies.
+            Some(address) if self.replicas.is_none() => self.moves.note_replaced(address),
+            Some(address) => self.on_moved.iter().for_each(|on_moved| on_moved.call(address)),
+            None => {}
         }
     }
 
@@ -555,6 +562,8 @@ impl Driver {
     /// Passes a batch to the applier. After a change of the cluster's size, that is left to the next start.
     fn apply(&mut self, mut batch: ApplyBatch) {
         batch.report = self.node.leader().filter(|leader| *leader != self.node.peer());
+        let own = self.node.peer();
+        batch.moves = self.replicas.is_none().then(|| MoveView::of(self.node.state(), own.server, own.disk));
         self.batched_index = self.node.state().index();
         let members = self.node.state().members();
         if self.is_removed_in(members) {

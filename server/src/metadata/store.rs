@@ -104,6 +104,19 @@ impl LogStore {
         Ok((store, recovered))
     }
 
+    /// Deletes the files of a log that is not open.
+    pub(crate) fn delete(path: &Path) -> Result<(), MetadataError> {
+        for path in [path.with_extension("journal"), path.to_owned()] {
+            match std::fs::remove_file(&path) {
+                Err(source) if source.kind() != io::ErrorKind::NotFound => {
+                    return Err(MetadataError::Folder { path, source });
+                }
+                _ => {}
+            }
+        }
+        Ok(())
+    }
+
     /// Prepares the tables, and adds the records that only the write-ahead log has.
     fn begin(&mut self) -> Result<Result<(), CorruptState>, redb::Error> {
         let records = self.wal.read()?;

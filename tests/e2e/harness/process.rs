@@ -126,6 +126,11 @@ pub(crate) fn send_signal(child: u32, signal: Signal) {
 /// Freezes a child, and waits until all its threads have stopped.
 pub(crate) fn freeze(child: u32) {
     send_signal(child, Signal::STOP);
+    await_frozen(child);
+}
+
+/// Waits until a signal has stopped all threads of a process.
+pub(crate) fn await_frozen(child: u32) {
     wait_until("every thread of the process has stopped", || is_frozen(child));
 }
 

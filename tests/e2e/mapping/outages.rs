@@ -24,7 +24,7 @@ fn machines(keys: &str) -> Machines {
 }
 
 /// Freezes the pager of machine 1, while its program stores to block 2 and has a copy of block 0. Waits until it is silent.
-fn silence_writer(machines: &mut Machines) -> Program {
+pub(super) fn silence_writer(machines: &mut Machines) -> Program {
     let mut writer = machines.program(1);
     ["store 0 1", "store 8192 2"].into_iter().for_each(|command| writer.ok(command));
     keep_storing(&machines.cluster, &mut writer, "count 8200");

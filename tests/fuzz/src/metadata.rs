@@ -375,6 +375,7 @@ fn a_story() -> Vec<(&'static str, Entry)> {
         ("open_again", 0, Command::OpenSession { token: id(10), ttl_ms: 60_000 }),
         ("move", 31, Command::Move { server: 1, location: Some(ServerLocation::at("10.0.0.9:7001")) }),
         ("admit_target", 0, Command::AdmitDisk { server: 1, address: "10.0.0.9:7001".into(), disk: 2 }),
+        ("cancel_other_attempt", 0, Command::DecideMove { server: 1, attempt: 1, switches: false }),
         ("join_moved", 0, Command::Join { server: 1, memory: id(78), disk: 2, epoch: 0 }),
         ("add_server", 31, Command::AddServer { server: 3, location: added.clone(), replicas: 3, epoch: 2 }),
         ("admit_added", 0, Command::AdmitDisk { server: 3, address: added.address.clone(), disk: 1 }),

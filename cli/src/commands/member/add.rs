@@ -110,13 +110,15 @@ pub(super) fn members_of(cluster: &Cluster) -> Result<MembersReport, Error> {
 fn wait(globals: &Globals, cluster: &Cluster, id: u32) -> anyhow::Result<bool> {
     let (mut bar, mut timer) = (progress::share(globals), StallTimer::new(globals));
     loop {
-        let shape = members_of(cluster)?.shape;
+        let report = members_of(cluster)?;
         let statuses = cluster.statuses();
         // A late server is ready with the size of an earlier step, and has another restart ahead.
         let has_grown = |status: &ServerStatus| status.is_ready() && status.cluster_size.n > id;
         let is_ready = statuses.iter().all(|status| status.as_ref().is_ok_and(has_grown));
         let states: Vec<String> = statuses.into_iter().map(|status| state(status.ok())).collect();
-        if shape.n > id && is_ready {
+        // The server itself reports its zone and its snapshot process, together with its versions.
+        let is_described = report.servers.get(id as usize).is_some_and(|record| record.versions.is_some());
+        if report.shape.n > id && is_ready && is_described {
             return Ok(true);
         }
         let waiting = states.iter().enumerate().find(|(_, state)| *state != ServerStatus::SERVING);

@@ -24,6 +24,7 @@
 //! | `CLIENT retry` | sends the last request again; all requests may have `number=N acked=N nonce=N` |
 //! | `join SERVER MEMORY` | a server has started: `disk=N epoch=N`; memories are named by numbers; the first disks are 1, 2, … |
 //! | `admit SERVER ADDRESS DISK`, `describe SERVER ADDRESS DISK`, `forget SERVER DISK` | the leader finds a disk; a server reports its address; Raft removes a disk |
+//! | `switch SERVER BACK`, `cancel SERVER BACK` | a decision of the attempt that was announced BACK entries before the latest one |
 //! | `received SERVER MEMORY STEP` | a server has received its copies in this step: `replicas=N epoch=N` |
 //! | `report SERVER MEMORY` | a server without replicas reports its memory: `replaces` |
 //! | `allocations`, `at ADDR`, `locks`, `members` | queries |
@@ -111,7 +112,7 @@ impl Runner {
             "allocations" => self.state.all_allocations().map(|allocation| self.show_allocation(&allocation)).collect(),
             "at" => self.show_allocation_at(number(words.at(1))),
             "locks" => self.show_locks(),
-            "admit" | "describe" | "forget" => self.change_record(&words),
+            "admit" | "describe" | "forget" | "switch" | "cancel" => self.change_record(&words),
             "members" => self.show_members(),
             "join" => self.join(&words),
             "received" => self.received(&words),
@@ -285,6 +286,11 @@ impl Runner {
         let (server, address) = (number(words.at(1)) as u32, words.at(2));
         let command = match words.at(0) {
             "admit" => Command::AdmitDisk { server, address: address.into(), disk: number(words.at(3)) },
+            word @ ("switch" | "cancel") => {
+                let latest = self.state.members().moving.as_ref().map(|moving| moving.attempt);
+                let attempt = latest.unwrap_or(self.state.last_switch(server)) - number(words.at(2));
+                Command::DecideMove { server, attempt, switches: word == "switch" }
+            }
             "describe" => {
                 let (location, versions) = (ServerLocation::at(address), VersionRange::OWN);
                 Command::Describe { server, disk: number(words.at(3)), location, versions }

@@ -120,6 +120,7 @@ fn golden_commands() {
     same(&add, &[&[17], &[3], at, &[5, 0xac, 2]]);
     let describe = Command::Describe { server: 2, disk: 7, location, versions: VersionRange { min: 3, max: 4 } };
     same(&describe, &[&[30], &[2, 7], at, &[3, 4]]);
+    same(&Command::DecideMove { server: 2, attempt: 9, switches: true }, &[&[32], &[2, 9, 1]]);
     same(&Command::AdmitDisk { server: 2, address: "h:1".into(), disk: 7 }, &[&[31], &[2, 3], b"h:1", &[7]]);
     let received = Command::CopiesReceived {
         server: 3,

@@ -1,0 +1,291 @@
+//! `mcomp member replace`: announces the move of a server, and watches it.
+//!
+//! The servers do the rest. So a command that is killed leaves a move that ends by itself. Only SIGINT cancels the move.
+
+use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
+
+use mcomp_client::meta::MembersReport;
+use mcomp_client::{Cluster, Error, Options, Role, ServerStatus};
+use mcomp_config::{Config, format_size};
+use mcomp_wire::moves::{MovePhase, MoveProgress};
+use serde_json::json;
+use signal_hook::consts::SIGINT;
+use signal_hook::iterator::Signals;
+
+use super::{POLL_INTERVAL, StallTimer, check_serving, connect, rebuilt_fraction, state};
+use crate::exit::{CliError, Exit};
+use crate::flags::ReplaceArgs;
+use crate::globals::Globals;
+use crate::output::{self, progress};
+
+/// Time for which the command waits for programs that map the memory in place, after all else is copied.
+const IN_PLACE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Timeout for the status of the target, which may not run yet.
+const TARGET_TIMEOUT: Duration = Duration::from_millis(500);
+
+pub(super) fn replace(globals: &Globals, args: &ReplaceArgs) -> anyhow::Result<Exit> {
+    let (id, address) = (args.id, args.address.as_str());
+    let listed = globals.config()?;
+    let (cluster, report) = connect(&listed)?;
+    let config = cluster.config_with_servers(&listed);
+    config.server(id)?;
+    if let Some(other) = (0..config.n()).find(|other| *other != id && report.address(*other) == Some(address)) {
+        return Err(CliError::usage(format!("{address} is the address of server {other}")).into());
+    }
+    let mut watch = Watch::new(globals, args, &config, cluster)?;
+    if report.address(id) == Some(address) {
+        watch.cancel(&report)?;
+    } else {
+        watch.check(&report)?;
+        watch.announce()?;
+    }
+    let is_in_time = args.no_wait || watch.wait()?;
+    watch.print(is_in_time)?;
+    Ok(if is_in_time { Exit::DONE } else { Exit::NEGATIVE })
+}
+
+/// One move as the command sees it.
+struct Watch<'a> {
+    globals: &'a Globals,
+    args: &'a ReplaceArgs,
+    cluster: Cluster,
+    /// A client that reaches the target in place of the server.
+    target: Cluster,
+    has_replicas: bool,
+    interrupts: Signals,
+    is_announced: bool,
+    /// The notes that were printed.
+    noted: BTreeSet<String>,
+    /// Time since which only mappings in place prevent the move.
+    mapped_since: Option<Instant>,
+}
+
+/// A line of the progress bar, and the finished fraction.
+type State = (String, f64);
+
+impl<'a> Watch<'a> {
+    fn new(globals: &'a Globals, args: &'a ReplaceArgs, config: &Config, cluster: Cluster) -> anyhow::Result<Self> {
+        let mut options = Options { role: Role::Admin, has_fixed_servers: true, ..Options::from_config(config) };
+        options.servers[args.id as usize] = args.address.to_string();
+        (options.timeout, options.connect_timeout) = (TARGET_TIMEOUT, TARGET_TIMEOUT);
+        Ok(Watch {
+            globals,
+            args,
+            cluster,
+            target: Cluster::with_options(options)?,
+            has_replicas: config.replicas() > 1,
+            interrupts: Signals::new([SIGINT]).map_err(|error| CliError::io("listen for signals", &error))?,
+            is_announced: false,
+            noted: BTreeSet::new(),
+            mapped_since: None,
+        })
+    }
+
+    /// Fails if the memory of the server cannot reach the target.
+    fn check(&self, report: &MembersReport) -> anyhow::Result<()> {
+        let id = self.args.id;
+        if self.has_replicas && self.args.discard {
+            return Err(
+                CliError::usage("--discard is for servers without replicas: the others rebuild this one").into()
+            );
+        }
+        let is_announced = report.target_address(id).is_some() && !self.args.discard;
+        if is_announced {
+            return Ok(());
+        }
+        if self.has_replicas {
+            let others = (0..self.cluster.server_count()).filter(|other| *other != id);
+            return check_serving(&self.cluster, others, &format!("they rebuild the memory of server {id}"));
+        }
+        let state = state(self.cluster.status(id).ok());
+        let has_memory = [ServerStatus::SERVING, ServerStatus::WITHOUT_LOG, ServerStatus::MOVING].contains(&&*state);
+        match (has_memory, self.args.discard) {
+            (true, true) => {
+                let text = format!("server {id} is {state}, so its memory can move with it: leave out --discard");
+                Err(CliError::usage(text).into())
+            }
+            (false, false) => {
+                let text = format!(
+                    "server {id} is {state}, and no other server has its memory: wait until it is serving; if its machine \
+                     is gone for good, pass --discard, and then restore a snapshot"
+                );
+                Err(CliError::new(Exit::UNAVAILABLE, "unavailable", text).into())
+            }
+            _ => Ok(()),
+        }
+    }
+
+    fn announce(&mut self) -> anyhow::Result<()> {
+        let (id, address) = (self.args.id, self.args.address.as_str());
+        self.cluster.session()?.move_server(id, Some(address))?;
+        self.is_announced = true;
+        // The person must start the new server, so this is printed also without a progress bar.
+        self.note(format!("server {id} moves to {address}: start `mcomp server --id {id}` there, if it does not run"));
+        if !self.has_replicas && !self.args.discard {
+            let mappings = self.cluster.mappings(id).map(|report| report.mappings).unwrap_or_default();
+            for mapping in mappings.iter().filter(|mapping| mapping.is_in_place) {
+                let (pid, machine) = (mapping.pid, &mapping.machine);
+                self.note(format!(
+                    "process {pid} on machine {machine} maps the memory in place: the move waits for it"
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    /// Cancels the move of the server in this list, if there is one. The switch may come first.
+    fn cancel(&self, report: &MembersReport) -> Result<(), Error> {
+        let moving = report.moving.as_ref().filter(|moving| moving.server == self.args.id);
+        moving.map_or(Ok(()), |moving| self.cluster.cancel_move(moving.server, moving.attempt))
+    }
+
+    /// Waits until the server has moved and has its memory. Returns false if nothing changes for the time limit.
+    fn wait(&mut self) -> anyhow::Result<bool> {
+        let (mut bar, mut timer) = (progress::share(self.globals), StallTimer::new(self.globals));
+        loop {
+            if self.interrupts.pending().next().is_some() {
+                return Err(self.interrupt()?.into());
+            }
+            let state = match self.cluster.members() {
+                Ok(report) => self.look(&report)?,
+                Err(Error::Unavailable(_) | Error::Busy(_) | Error::Timeout(_)) => {
+                    Some(("waiting for a leader of the metadata".to_owned(), 0.0))
+                }
+                Err(error) => return Err(error.into()),
+            };
+            let Some((text, fraction)) = state else { return Ok(true) };
+            bar(&text, fraction);
+            if timer.has_expired(&text) {
+                return Ok(false);
+            }
+            std::thread::sleep(POLL_INTERVAL);
+        }
+    }
+
+    /// Cancels the move, and returns the error that tells the result.
+    fn interrupt(&self) -> Result<CliError, Error> {
+        let (id, address) = (self.args.id, self.args.address.as_str());
+        let report = self.cluster.members()?;
+        if report.target_address(id) == Some(address) {
+            self.cancel(&report)?;
+        }
+        let text = match self.cluster.members()?.address(id).unwrap_or_default() {
+            present if present == address => format!("server {id} is at {address} already: see `mcomp member ls`"),
+            present => format!("the move is cancelled: server {id} stays at {present}"),
+        };
+        Ok(CliError::new(Exit::of_signal(SIGINT), "interrupted", text))
+    }
+
+    /// The state of the move, or `None` at its end.
+    fn look(&mut self, report: &MembersReport) -> anyhow::Result<Option<State>> {
+        let (id, address) = (self.args.id, self.args.address.as_str());
+        let present = report.address(id).unwrap_or_default();
+        if present == address {
+            return Ok(self.after_switch(report));
+        }
+        let Some(moving) = report.moving.as_ref().filter(|_| report.target_address(id) == Some(address)) else {
+            let text = match self.is_announced {
+                true => format!(
+                    "the move to {address} was cancelled by another command, or because the target did not take over in \
+                     time: server {id} stays at {present}"
+                ),
+                false => format!("the move cannot be cancelled any more: server {id} is at {present}"),
+            };
+            return Err(CliError::new(Exit::TRY_AGAIN, "given_up", text).into());
+        };
+        if self.args.discard && moving.target.disk.is_some() {
+            self.cluster.discard_source(id, moving.attempt)?;
+        }
+        let copy = if self.has_replicas || self.args.discard { None } else { self.look_at_copy(moving.attempt)? };
+        Ok(copy.or_else(|| Some((format!("waiting for server {id} at {address}"), 0.0))))
+    }
+
+    /// The state of the copy, if it has begun.
+    fn look_at_copy(&mut self, attempt: u64) -> Result<Option<State>, CliError> {
+        let id = self.args.id;
+        let progress_at =
+            |cluster: &Cluster| cluster.status(id).ok()?.moving.filter(|moving| moving.attempt == attempt);
+        let [source, target] = [&self.cluster, &self.target].map(|cluster| progress_at(cluster).unwrap_or_default());
+        self.check_in_place(&source)?;
+        for obstacle in [&source.obstacle, &target.obstacle].into_iter().filter(|obstacle| !obstacle.is_empty()) {
+            self.note(format!("the move waits: {obstacle}"));
+        }
+        if source.phase == MovePhase::Waiting {
+            return Ok(None);
+        }
+        let total = format_size(source.total_bytes);
+        self.note(format!("copying {total} while the server serves"));
+        let copied = format_size(source.copied_bytes.min(source.total_bytes));
+        Ok(Some((format!("{}: {copied} of {total}", source.phase), source.fraction())))
+    }
+
+    fn check_in_place(&mut self, source: &MoveProgress) -> Result<(), CliError> {
+        let is_mapped = !source.in_place.is_empty() && !source.obstacle.is_empty();
+        self.mapped_since = is_mapped.then(|| self.mapped_since.unwrap_or_else(Instant::now));
+        if self.mapped_since.is_none_or(|since| since.elapsed() < IN_PLACE_TIMEOUT) {
+            return Ok(());
+        }
+        let (id, present) = (self.args.id, self.cluster.address(self.args.id));
+        let text = format!(
+            "server {id} has not moved, because {}: the move continues when the mapping ends, and `mcomp member replace \
+             {id} {present}` cancels it",
+            source.obstacle
+        );
+        Err(CliError::new(Exit::TRY_AGAIN, "busy", text))
+    }
+
+    /// The state of a server that has its new address, or `None` at the end.
+    fn after_switch(&mut self, report: &MembersReport) -> Option<State> {
+        let id = self.args.id;
+        let state = state(self.cluster.status(id).ok());
+        if state == ServerStatus::MEMORY_LOST && !self.has_replicas {
+            self.note(format!("the memory of server {id} is lost: {}", mcomp_wire::Cure::RestoreOrAcceptLoss(id)));
+            return None;
+        }
+        if state != ServerStatus::SERVING {
+            let fraction = rebuilt_fraction(&state);
+            return Some((state, fraction));
+        }
+        let has_left = report.leaving.iter().all(|(server, _)| *server != id);
+        if has_left && (!self.is_announced || self.cluster.consensus(id).is_ok_and(|consensus| consensus.is_ready)) {
+            return None;
+        }
+        if let Some(down) = self.cluster.statuses().iter().position(Result::is_err).filter(|down| *down != id as usize)
+        {
+            self.note(format!("server {down} is unreachable: keep the old process running until it ends by itself"));
+            return None;
+        }
+        Some(("waiting until the cluster is ready without the old process".to_owned(), 1.0))
+    }
+
+    fn print(&self, is_in_time: bool) -> anyhow::Result<()> {
+        let (id, address) = (self.args.id, self.args.address.as_str());
+        let report = self.cluster.renew_servers()?;
+        let (epoch, incarnation) = (report.epoch, report.members.get(&id).map(|member| member.incarnation));
+        let done = is_in_time && report.address(id) == Some(address);
+        let moving = if done && self.is_announced { self.cluster.status(id).ok() } else { None };
+        let moving = moving.and_then(|status| status.moving);
+        let pause_ms = moving.as_ref().and_then(|moving| moving.pause_us).map(|us| us as f64 / 1000.0);
+        let copied_bytes = moving.map(|moving| moving.copied_bytes);
+        match (self.globals.json, pause_ms) {
+            (true, _) => output::json(&json!({
+                "outcome": "ok", "server": id, "address": address, "epoch": epoch, "incarnation": incarnation,
+                "done": done, "pause_ms": pause_ms, "copied_bytes": copied_bytes,
+            }))?,
+            (false, Some(ms)) => {
+                output::line(format_args!("server {id} is at {address}, after a pause of {ms:.0} ms"))?
+            }
+            (false, None) if done => output::line(format_args!("server {id} is at {address}"))?,
+            (false, None) => output::line(format_args!("server {id} moves to {address}: see `mcomp member ls`"))?,
+        }
+        Ok(())
+    }
+
+    /// Prints a note once.
+    fn note(&mut self, text: String) {
+        if self.noted.insert(text.clone()) {
+            self.globals.note(text);
+        }
+    }
+}

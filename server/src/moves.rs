@@ -1,0 +1,141 @@
+//! The thread that moves the memory of a server without replicas. It executes the steps that crate `moves` demands.
+//!
+//! - `target` copies the memory, and `source` replies to its requests.
+//! - `invitation` finds the target of a cluster's only server.
+//! - The thread that applies the log opens the gate (`metadata::apply`).
+//!
+//! The same thread reports new memory (`memory_report`), so a report never meets a copy.
+
+mod invitation;
+mod source;
+mod target;
+
+use std::time::Duration;
+
+use mcomp_config::Config;
+use mcomp_moves::{Gate, Stage, Step};
+use mcomp_pager::Pager;
+use mcomp_wire::meta::{Command, CommandRequest};
+use mcomp_wire::moves::MoveProgress;
+
+use crate::context::ServerContext;
+use crate::move_state::Situation;
+use crate::options::OnMoved;
+
+/// Time for which a source stays closed before it proposes to cancel the move.
+const CLOSED_MAX: Duration = Duration::from_secs(2);
+/// Further time for each GiB, because the last pass looks at all blocks.
+const SCAN_TIME: Duration = Duration::from_millis(4);
+/// Delay before a step that has failed is repeated.
+const RETRY_DELAY: Duration = Duration::from_millis(100);
+/// Time between two looks at a situation without a step. Each change wakes the thread before.
+const IDLE_TIME: Duration = Duration::from_secs(3600);
+
+impl ServerContext {
+    /// Main function of the thread. Returns when the server stops.
+    pub(crate) fn run_moves(&self, config: &Config, is_invited: bool, on_moved: Option<&OnMoved>) {
+        let serves_early = self.may_serve_early(config) && !is_invited;
+        let mut is_reported = false;
+        while !self.is_stopping() {
+            let is_closed = self.segment.is_closed_by_move();
+            is_reported = !is_closed && (is_reported || self.try_memory_report(serves_early));
+            let situation = self.moves.situation();
+            self.end_copy_unless(situation.view.log.undecided);
+            let report_in = (!is_reported && !is_closed).then_some(RETRY_DELAY);
+            let step_in = self.take_step(&situation);
+            let end_in = situation.replaced_by.as_ref().and_then(|_| self.end_if_replaced(config, on_moved));
+            let next = [report_in, step_in, end_in].into_iter().flatten().min();
+            self.moves.wait_after(&situation, next.unwrap_or(IDLE_TIME));
+        }
+    }
+
+    /// Progress of a move, for the status.
+    pub(crate) fn move_progress(&self) -> Option<MoveProgress> {
+        let (progress, log) = (self.moves.progress()?, self.moves.log());
+        let is_source = log.is_server && log.undecided.is_some();
+        let in_place = if is_source { self.own_pager().in_place() } else { Vec::new() };
+        Some(MoveProgress { in_place, ..progress })
+    }
+
+    /// Returns the time after which the next step is due, unless the situation changes.
+    fn take_step(&self, situation: &Situation) -> Option<Duration> {
+        let (attempt, result) = match self.segment.move_gate().next_step(&situation.view.log) {
+            Some(Step::Receive(attempt)) => (attempt, self.receive_memory(attempt, &situation.view.source)),
+            Some(Step::ProposeSwitch(attempt)) => (attempt, self.propose_decision(attempt, true)),
+            Some(Step::ProposeCancel(attempt)) => {
+                let closed_max = CLOSED_MAX + SCAN_TIME * (self.space.k() >> 30) as u32;
+                if let Some(left) = closed_max.checked_sub(situation.since.elapsed()) {
+                    return Some(left);
+                }
+                tracing::warn!(attempt, "the target has not taken over within {closed_max:?}: the move is cancelled");
+                (attempt, self.propose_decision(attempt, false))
+            }
+            Some(Step::Discard) => (self.segment.move_gate().attempt, self.discard_memory()),
+            Some(Step::Set(_)) => return None,
+            None if self.segment.move_gate().stage == Stage::Gone => {
+                // There are some if an operator has given this memory up.
+                self.own_pager().disconnect_pagers();
+                self.own_pager().revoke_in_place("its server was replaced");
+                return None;
+            }
+            None => (self.attempt_to_invite(situation)?, self.invite(&situation.view.target)),
+        };
+        if let Err(obstacle) = &result {
+            tracing::debug!(attempt, obstacle, "the move does not continue yet");
+        }
+        self.moves.update(attempt, |progress| progress.obstacle = result.err().unwrap_or_default());
+        Some(RETRY_DELAY)
+    }
+
+    fn propose_decision(&self, attempt: u64, switches: bool) -> Result<(), String> {
+        let command = Command::DecideMove { server: self.id, attempt, switches };
+        self.metadata.command(CommandRequest::without_session(command)).map(drop).map_err(|error| error.message)
+    }
+
+    /// Ends a source that has returned stored replies for `limits.retry_window`. Returns the time until then.
+    ///
+    /// A process without memory of its own stays, because it may become the target of a move.
+    fn end_if_replaced(&self, config: &Config, on_moved: Option<&OnMoved>) -> Option<Duration> {
+        let turn = self.moves.turn();
+        let situation = self.moves.situation();
+        let address = situation.replaced_by.as_deref().filter(|_| !situation.view.log.is_target)?;
+        match self.segment.move_gate().stage {
+            // This process has missed the switch, which is a later entry.
+            Stage::Open | Stage::Closed => {
+                self.moves.set_gate(&turn, Gate { stage: Stage::Gone, attempt: situation.view.log.index + 1 });
+                self.moves.note_replaced(address);
+                None
+            }
+            Stage::Gone => config.limits().retry_window.checked_sub(situation.since.elapsed()).or_else(|| {
+                on_moved.iter().for_each(|on_moved| on_moved.call(address));
+                None
+            }),
+            Stage::Empty | Stage::Incoming | Stage::Complete => None,
+        }
+    }
+
+    /// Waits until no request and no pager changes the memory, whose gate is closed. `own` is the connection of this thread.
+    fn quiesce(&self, own: u64) {
+        self.waiters.notify_all();
+        // First, because requests in progress may need blocks of pagers.
+        self.connections.wait_for_requests(own);
+        self.own_pager().disconnect_pagers();
+    }
+
+    /// Fails if a program maps the segment in place.
+    fn check_in_place(&self) -> Result<(), String> {
+        let in_place = self.own_pager().in_place();
+        let pids: Vec<String> = in_place.iter().filter(|pid| **pid != 0).map(u32::to_string).collect();
+        let subject = match pids.as_slice() {
+            [] if in_place.is_empty() => return Ok(()),
+            [] => format!("a process that `fuser {}` lists maps", self.segment.path().display()),
+            [pid] => format!("process {pid} maps"),
+            pids => format!("processes {} map", pids.join(", ")),
+        };
+        Err(format!("{subject} the memory in place on machine {}", mcomp_pager::host_name()))
+    }
+
+    fn own_pager(&self) -> &Pager {
+        self.pager.as_deref().expect("only memory without replicas moves")
+    }
+}

@@ -1,0 +1,170 @@
+//! The target of a move: it copies the memory in passes, until so few blocks change that the source can close.
+//!
+//! A copy belongs to one connection. After a broken one, or a restart of either process, the next copy begins with empty memory.
+
+use std::net::IpAddr;
+use std::time::{Duration, Instant};
+
+use mcomp_moves::{Gate, Stage, Step};
+use mcomp_net::{CallError, Connection, is_local};
+use mcomp_shm::{BLOCK_BYTES, BlockState, MemoryState, ReplicaState, mutant};
+use mcomp_wire::control::encode;
+use mcomp_wire::moves::{CopiedBlock, CopyPart, CopyRequest, HeldRun, MovePhase};
+use mcomp_wire::{BLOCK_SIZE, Kind, Status};
+
+use crate::context::ServerContext;
+use crate::move_state::Turn;
+
+/// Timeout for the connection to the source, and for a leader to confirm that this process has the whole log.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+/// Timeout of a request. The source recalls the blocks of its pagers before it closes.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
+/// Duration of a pass after which the source may close, because the last pass is about as long.
+const SHORT_PASS: Duration = Duration::from_millis(40);
+/// Delay before the next pass while the source cannot close.
+const OBSTACLE_DELAY: Duration = Duration::from_millis(200);
+/// Time in which the connections of clients must end before the memory is emptied.
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(2);
+
+impl ServerContext {
+    /// Copies the memory from the process at `source`, and marks it as complete. The error is a sentence.
+    pub(super) fn receive_memory(&self, attempt: u64, source: &str) -> Result<(), String> {
+        let opened = self.connector.with_checksums().open(source, self.id, CONNECT_TIMEOUT);
+        let mut link = opened.map_err(|error| format!("the target cannot reach the source: {error}"))?;
+        self.moves.watch_link(attempt, Some(link.stream().handle()));
+        let received = self.receive_over(&mut link, attempt);
+        self.moves.watch_link(attempt, None);
+        received.inspect_err(|_| self.moves.update(attempt, |progress| progress.phase = MovePhase::Waiting))
+    }
+
+    /// Replaces an incomplete or outdated copy by new memory. Its report then shows that the memory of the server is lost.
+    pub(super) fn discard_memory(&self) -> Result<(), String> {
+        let (turn, attempt) = (self.moves.turn(), self.segment.move_gate().attempt);
+        if self.moves.next_step() == Some(Step::Discard) {
+            self.empty_memory(&turn, attempt)?;
+            self.moves.set_gate(&turn, Gate { stage: Stage::Empty, attempt });
+        }
+        Ok(())
+    }
+
+    fn receive_over(&self, link: &mut Connection, attempt: u64) -> Result<(), String> {
+        link.set_request_timeout(REQUEST_TIMEOUT).map_err(|error| failed(error.into()))?;
+        let begin = CopyRequest::Begin { attempt, token: self.connector.token() };
+        let written: u64 = link.call(Kind::MoveCopy, &begin).map_err(failed)?;
+        // Only now, because the source has shown that the memory of this process is not the only one.
+        self.empty_memory(&self.turn_of(attempt)?, attempt)?;
+        self.moves.note_beginning(attempt, written.min(self.segment.blocks()) * BLOCK_SIZE);
+        self.copy_until_closed(link, attempt).map_err(failed)?;
+        self.copy_pass(link, attempt).map_err(failed)?;
+        let words: Vec<u64> = link.call(Kind::MoveCopy, &CopyRequest::Finish).map_err(failed)?;
+        let turn = self.turn_of(attempt)?;
+        self.segment.inherit(&words).map_err(|error| error.to_string())?;
+        self.progress_records.reload(remote_ip(link));
+        self.own_pager().reload_pagers();
+        self.segment.set_life(ReplicaState::Complete);
+        self.segment.set_memory_state(MemoryState::Accepted);
+        self.moves.set_gate(&turn, Gate { stage: Stage::Complete, attempt });
+        mutant::freeze_at("move-complete");
+        Ok(())
+    }
+
+    /// Takes the turn, if this process must still receive the memory in this attempt.
+    fn turn_of(&self, attempt: u64) -> Result<Turn<'_>, String> {
+        let turn = self.moves.turn();
+        let is_current = self.moves.next_step() == Some(Step::Receive(attempt));
+        is_current.then_some(turn).ok_or_else(|| format!("attempt {attempt} is decided"))
+    }
+
+    /// Closes the memory, ends all of its uses, and makes it like that of a new segment.
+    fn empty_memory(&self, turn: &Turn<'_>, attempt: u64) -> Result<(), String> {
+        self.cuts.interrupt("the memory is replaced by a move", || {
+            self.moves.set_gate(turn, Gate { stage: Stage::Incoming, attempt });
+            self.check_in_place()
+        })?;
+        self.quiesce(0);
+        let deadline = Instant::now() + LEAVE_TIMEOUT;
+        while self.progress_records.has_users() {
+            if Instant::now() >= deadline || self.is_stopping() {
+                return Err("clients are still connected to the target".to_owned());
+            }
+            self.watchdog.finish_reading_all();
+            self.pause(Duration::from_millis(20));
+        }
+        self.segment.set_memory_state(MemoryState::New);
+        self.segment.set_restoring(false);
+        self.segment.wipe();
+        self.progress_records.reload(None);
+        self.own_pager().reload_pagers();
+        Ok(())
+    }
+
+    /// Repeats passes while they become shorter, and then until the source has closed.
+    fn copy_until_closed(&self, link: &mut Connection, attempt: u64) -> Result<(), CallError> {
+        let mut before = u64::MAX;
+        loop {
+            // Before the pass, so that no blocks change during the wait.
+            let has_leader = self.metadata.catch_up(CONNECT_TIMEOUT);
+            let began = Instant::now();
+            let copied = self.copy_pass(link, attempt)?;
+            let has_shrunk = copied < before - before / 8;
+            before = copied;
+            if has_shrunk && began.elapsed() > SHORT_PASS {
+                continue;
+            }
+            let obstacle = match has_leader {
+                true => self.ask_to_close(link)?,
+                false => Some("the metadata has no leader that could decide the move".to_owned()),
+            };
+            self.moves.update(attempt, |progress| progress.obstacle = obstacle.clone().unwrap_or_default());
+            if obstacle.is_none() {
+                return Ok(());
+            }
+            self.pause(OBSTACLE_DELAY);
+        }
+    }
+
+    /// Returns the reason if the source stays open.
+    fn ask_to_close(&self, link: &mut Connection) -> Result<Option<String>, CallError> {
+        self.moves.note_pause();
+        match link.call(Kind::MoveCopy, &CopyRequest::Close) {
+            Ok(()) => Ok(None),
+            Err(CallError::Rejected { status: Status::Busy, message }) => Ok(Some(message)),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Receives one pass, and returns the number of its blocks.
+    fn copy_pass(&self, link: &mut Connection, attempt: u64) -> Result<u64, CallError> {
+        let (request, mut remaining, mut copied) = (encode(&CopyRequest::Next), 0..self.segment.blocks(), 0);
+        while !remaining.is_empty() {
+            let (_, body) = link.call_raw(Kind::MoveCopy, &request)?;
+            let (part, bytes) = CopyPart::parse(body, remaining.clone())?;
+            self.store_part(&part, bytes);
+            let blocks = part.blocks.len() as u64;
+            self.moves.update(attempt, |progress| progress.copied_bytes += blocks * BLOCK_SIZE);
+            (remaining.start, copied) = (part.scanned.end, copied + blocks);
+        }
+        Ok(copied)
+    }
+
+    fn store_part(&self, part: &CopyPart, bytes: &[u8]) {
+        let mut contents = bytes.as_chunks::<BLOCK_BYTES>().0.iter();
+        for &CopiedBlock { block, change_epoch, is_torn, is_lost, has_bytes } in &part.blocks {
+            let bytes = if has_bytes { contents.next().expect("a checked part") } else { &[0; BLOCK_BYTES] };
+            self.segment.write_for_move(block, BlockState { change_epoch, is_torn, is_lost }, bytes);
+        }
+        for HeldRun { blocks, pagers, is_away } in &part.held {
+            blocks.clone().for_each(|block| self.segment.set_holders(block, *pagers, *is_away));
+        }
+    }
+}
+
+fn failed(error: CallError) -> String {
+    format!("the copy from the source has failed, and begins again: {error}")
+}
+
+/// Address of the other end, if that is on another machine.
+fn remote_ip(link: &Connection) -> Option<IpAddr> {
+    let peer = link.stream().peer().parse().ok()?;
+    (!is_local(peer)).then(|| peer.ip())
+}

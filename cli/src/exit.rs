@@ -42,7 +42,7 @@ impl Exit {
     pub(crate) const USAGE: Exit = Exit(64);
     /// Data is damaged.
     pub(crate) const BAD_DATA: Exit = Exit(65);
-    /// A server or a majority of the servers is unavailable.
+    /// A server or a majority of the voters is unavailable.
     pub(crate) const UNAVAILABLE: Exit = Exit(69);
     /// There is a bug in mcomp.
     pub(crate) const BUG: Exit = Exit(70);
@@ -264,6 +264,7 @@ fn of_start(error: &StartError) -> (Exit, &'static str) {
         StartError::Metadata(MetadataError::Corrupt { .. } | MetadataError::Damaged { .. }) => {
             (Exit::BAD_DATA, "bad_data")
         }
+        StartError::Metadata(MetadataError::Version { .. }) => (Exit::VERSION, "version"),
         StartError::Metadata(_) => (Exit::LOCAL_IO, "io"),
         StartError::Secret(error) => of_secret(error),
         StartError::Tls(error) => of_tls(error),

@@ -309,7 +309,7 @@ impl Error {
                 Status::LocalIo => 74,
                 Status::CutAborted | Status::Fenced | Status::StaleEpoch | Status::NoLease | Status::NoSession => 75,
                 Status::Restoring => 75,
-                Status::Malformed | Status::UnknownKind => 76,
+                Status::Malformed | Status::UnknownKind | Status::Version => 76,
                 Status::Denied => 77,
                 _ => 70,
             },

@@ -5,12 +5,13 @@ tests:
   - name: Cut off from its peers
     interval: 1m
     input_series:
-      - {series: 'mcomp_servers{instance="a"}', values: 3x70}
+      - {series: 'mcomp_problem{instance="a",kind="no_leader"}', values: 1x70}
+      - {series: 'mcomp_voter{instance="a"}', values: 1x70}
+      - {series: 'mcomp_voters{instance="a"}', values: 3x70}
+      - {series: 'mcomp_voter{instance="b"}', values: 1x70}
+      - {series: 'mcomp_voters{instance="b"}', values: 3x70}
       - {series: 'mcomp_replicas{instance="a"}', values: 3x70}
-      - {series: 'mcomp_peers_reachable{instance="a"}', values: 0x70}
       - {series: 'mcomp_blocks_without_majority{instance="a"}', values: 48x70}
-      - {series: 'mcomp_servers{instance="b"}', values: 3x70}
-      - {series: 'mcomp_peers_reachable{instance="b"}', values: 1x70}
     promql_expr_test:
       - expr: count by (alertname) (ALERTS{alertstate="firing"})
         eval_time: 5m
@@ -20,12 +21,13 @@ tests:
   - name: Expired certificate
     interval: 1m
     input_series:
-      - {series: 'mcomp_servers{instance="a"}', values: 3x70}
+      - {series: 'mcomp_problem{instance="a",kind="no_leader"}', values: 1x70}
+      - {series: 'mcomp_voter{instance="a"}', values: 1x70}
+      - {series: 'mcomp_voters{instance="a"}', values: 3x70}
+      - {series: 'mcomp_voter{instance="b"}', values: 1x70}
+      - {series: 'mcomp_voters{instance="b"}', values: 3x70}
       - {series: 'mcomp_replicas{instance="a"}', values: 3x70}
-      - {series: 'mcomp_peers_reachable{instance="a"}', values: 0x70}
       - {series: 'mcomp_blocks_without_majority{instance="a"}', values: 48x70}
-      - {series: 'mcomp_servers{instance="b"}', values: 3x70}
-      - {series: 'mcomp_peers_reachable{instance="b"}', values: 1x70}
       - {series: 'mcomp_peers_denied{instance="a"}', values: 2x70}
       - {series: 'mcomp_peers_denied{instance="b"}', values: 1x70}
       - {series: 'mcomp_problem{instance="a",kind="certificate"}', values: 1x70}
@@ -38,12 +40,13 @@ tests:
   - name: Other secret
     interval: 1m
     input_series:
-      - {series: 'mcomp_servers{instance="a"}', values: 3x70}
+      - {series: 'mcomp_problem{instance="a",kind="no_leader"}', values: 1x70}
+      - {series: 'mcomp_voter{instance="a"}', values: 1x70}
+      - {series: 'mcomp_voters{instance="a"}', values: 3x70}
+      - {series: 'mcomp_voter{instance="b"}', values: 1x70}
+      - {series: 'mcomp_voters{instance="b"}', values: 3x70}
       - {series: 'mcomp_replicas{instance="a"}', values: 3x70}
-      - {series: 'mcomp_peers_reachable{instance="a"}', values: 0x70}
       - {series: 'mcomp_blocks_without_majority{instance="a"}', values: 48x70}
-      - {series: 'mcomp_servers{instance="b"}', values: 3x70}
-      - {series: 'mcomp_peers_reachable{instance="b"}', values: 1x70}
       - {series: 'mcomp_peers_denied{instance="a"}', values: 2x70}
       - {series: 'mcomp_peers_denied{instance="b"}', values: 1x70}
     promql_expr_test:
@@ -141,6 +144,135 @@ tests:
         exp_samples:
           - {labels: '{alertname="McompServerDown"}', value: 1}
 
+  - name: Three of five voters are gone, and most servers run
+    interval: 1m
+    input_series:
+      - {series: 'mcomp_voter{instance="a"}', values: 1x70}
+      - {series: 'mcomp_voters{instance="a"}', values: 5x70}
+      - {series: 'mcomp_voter{instance="b"}', values: 1x70}
+      - {series: 'mcomp_voters{instance="b"}', values: 5x70}
+      - {series: 'mcomp_voters_wanted{instance="a"}', values: 5x70}
+      - {series: 'mcomp_voter{instance="c"}', values: 0x70}
+      - {series: 'mcomp_voter{instance="d"}', values: 0x70}
+      - {series: 'mcomp_voter{instance="e"}', values: 0x70}
+      - {series: 'mcomp_problem{instance="c",kind="no_leader"}', values: 1x70}
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 15m
+        exp_samples:
+          - {labels: '{alertname="McompMostVotersGone"}', value: 1}
+
+  - name: A voter without a successor
+    interval: 1m
+    input_series:
+      - {series: 'mcomp_voter{instance="a"}', values: 1x70}
+      - {series: 'mcomp_voters{instance="a"}', values: 3x70}
+      - {series: 'mcomp_voter{instance="b"}', values: 1x70}
+      - {series: 'mcomp_voters{instance="b"}', values: 3x70}
+      - {series: 'mcomp_voters_wanted{instance="a"}', values: 3x70}
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 15m
+        exp_samples:
+          - {labels: '{alertname="McompTooFewVoters"}', value: 1}
+
+  - name: A voter that stays behind
+    interval: 1m
+    input_series:
+      - {series: 'mcomp_voter{instance="a"}', values: 1x70}
+      - {series: 'mcomp_voters{instance="a"}', values: 3x70}
+      - {series: 'mcomp_voter{instance="b"}', values: 1x70}
+      - {series: 'mcomp_voters{instance="b"}', values: 3x70}
+      - {series: 'mcomp_voter{instance="c"}', values: 1x70}
+      - {series: 'mcomp_voters{instance="c"}', values: 3x70}
+      - {series: 'mcomp_voters_wanted{instance="a"}', values: 3x70}
+      - {series: 'mcomp_problem{instance="c",kind="log_behind"}', values: 1x70}
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 15m
+        exp_samples:
+          - {labels: '{alertname="McompTooFewVoters"}', value: 1}
+
+  - name: A learner takes the vote of a dead server
+    interval: 1m
+    input_series:
+      - {series: 'mcomp_voter{instance="a"}', values: 1x70}
+      - {series: 'mcomp_voters{instance="a"}', values: 3x70}
+      - {series: 'mcomp_voter{instance="b"}', values: 1x70}
+      - {series: 'mcomp_voters{instance="b"}', values: 3x70}
+      - {series: 'mcomp_voters_wanted{instance="a"}', values: 3x70}
+      - {series: 'mcomp_voter{instance="d"}', values: 0 0 1x68}
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 15m
+        exp_samples: []
+
+  - name: A new cluster has no voters yet
+    interval: 1m
+    input_series:
+      - {series: 'mcomp_voter{instance="a"}', values: 0x70}
+      - {series: 'mcomp_voters{instance="a"}', values: 0x70}
+      - {series: 'mcomp_voters_wanted{instance="a"}', values: 3x70}
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 15m
+        exp_samples: []
+
+  - name: Zone with a majority
+    interval: 1m
+    input_series:
+      - {series: 'mcomp_problem{instance="a",kind="zones"}', values: 1x70}
+      - {series: 'mcomp_problem{instance="b",kind="zones"}', values: 1x70}
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 20m
+        exp_samples:
+          - {labels: '{alertname="McompZoneMajority"}', value: 1}
+
+  - name: Stalled move
+    interval: 1m
+    input_series:
+      - {series: 'mcomp_member_change{instance="a",kind="move"}', values: 1x70}
+      - {series: 'mcomp_member_change_progress_ratio{instance="a"}', values: 0+0.1x3 0.4x66}
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 25m
+        exp_samples:
+          - {labels: '{alertname="McompChangeStalled"}', value: 1}
+
+  - name: A slow move is no failure
+    interval: 1m
+    input_series:
+      - {series: 'mcomp_member_change{instance="a",kind="move"}', values: 1x70}
+      - {series: 'mcomp_member_change_progress_ratio{instance="a"}', values: 0x70}
+      - {series: 'mcomp_member_change_progress_ratio{instance="b"}', values: 0+0.01x70}
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 60m
+        exp_samples: []
+
+  - name: Mixed versions
+    interval: 1m
+    input_series:
+      - {series: 'mcomp_build_info{instance="a",version="0.1.0"}', values: 1x70}
+      - {series: 'mcomp_build_info{instance="b",version="0.2.0"}', values: 1x70}
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 65m
+        exp_samples:
+          - {labels: '{alertname="McompMixedVersions"}', value: 1}
+
+  - name: An upgrade of half an hour is no failure
+    interval: 1m
+    input_series:
+      - {series: 'mcomp_build_info{instance="a",version="0.1.0"}', values: 1x30}
+      - {series: 'mcomp_build_info{instance="a",version="0.2.0"}', values: _x31 1x40}
+      - {series: 'mcomp_build_info{instance="b",version="0.2.0"}', values: 1x70}
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 65m
+        exp_samples: []
+
   - name: Certificate before its expiry
     interval: 1m
     input_series:
@@ -219,9 +351,10 @@ tests:
   - name: The last server is not cut off
     interval: 1m
     input_series:
-      - {series: 'mcomp_servers{instance="a"}', values: 3x70}
+      - {series: 'mcomp_problem{instance="a",kind="no_leader"}', values: 1x70}
+      - {series: 'mcomp_voter{instance="a"}', values: 1x70}
+      - {series: 'mcomp_voters{instance="a"}', values: 3x70}
       - {series: 'mcomp_replicas{instance="a"}', values: 3x70}
-      - {series: 'mcomp_peers_reachable{instance="a"}', values: 0x70}
       - {series: 'mcomp_blocks_without_majority{instance="a"}', values: 48x70}
       - {series: 'up{instance="b",job="mcomp"}', values: 0x70}
       - {series: 'scrape_duration_seconds{instance="b",job="mcomp"}', values: 0x70}
@@ -230,6 +363,7 @@ tests:
         eval_time: 5m
         exp_samples:
           - {labels: '{alertname="McompMostCopiesGone"}', value: 1}
+          - {labels: '{alertname="McompMostVotersGone"}', value: 1}
           - {labels: '{alertname="McompServerDown"}', value: 1}
 
   - name: Failing backup

@@ -4,11 +4,11 @@
 groups:
   - name: mcomp
     rules:
-      # Servers that reach no majority, although a majority replies to Prometheus.
+      # Servers without a leader, although a majority of the voters replies to Prometheus. Learners do not count.
       - record: mcomp:isolated
         expr: |
-          2 * (mcomp_peers_reachable + 1) <= mcomp_servers
-          and on (cluster) 2 * count by (cluster) (mcomp_servers) > max by (cluster) (mcomp_servers)
+          max without (kind) (mcomp_problem{kind="no_leader"} == 1)
+          and on (cluster) 2 * sum by (cluster) (mcomp_voter) > max by (cluster) (mcomp_voters)
 
       # An isolated server misses copies that are still there, so its count is left out.
       - record: mcomp:most_copies_gone
@@ -19,7 +19,7 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: Server {{ $labels.instance }} runs, but reaches no majority of the servers.
+          summary: Server {{ $labels.instance }} runs, but reaches no leader of the metadata.
           runbook: docs/operations.md#cut-off-from-its-peers
 
       - alert: McompCertificateExpired
@@ -101,6 +101,53 @@ groups:
         annotations:
           summary: Server {{ $labels.instance }} does not run, or its machine cannot be reached.
           runbook: docs/metrics.md#problems
+
+      - alert: McompMostVotersGone
+        expr: 2 * sum by (cluster) (mcomp_voter) <= max by (cluster) (mcomp_voters > 0)
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: Allocations, leases and locks cannot be used, because half of the voters or more are gone.
+          runbook: docs/operations.md#too-few-voters
+
+      # The leader replaces a silent voter after 30 s. So this fires only if it has no learner for that.
+      - alert: McompTooFewVoters
+        expr: |
+          sum by (cluster) (mcomp_voter unless ignoring (kind) mcomp_problem{kind=~"log_failed|log_behind|no_leader"} == 1)
+            < max by (cluster) (mcomp_voters_wanted)
+          unless 2 * sum by (cluster) (mcomp_voter) <= max by (cluster) (mcomp_voters)
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: The metadata have only {{ $value }} fit voters. Keep all of them running.
+          runbook: docs/operations.md#too-few-voters
+
+      - alert: McompZoneMajority
+        expr: count by (cluster) (mcomp_problem{kind="zones"} == 1)
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: One zone has a majority of the voters, or of the copies of some memory. `mcomp health` names it.
+          runbook: docs/operations.md#zone-with-a-majority
+
+      # A copy that repeats changed blocks without an end stalls at 100 %.
+      - alert: McompChangeStalled
+        expr: |
+          max by (cluster, kind) (mcomp_member_change) == 1
+          unless on (cluster) changes(mcomp_member_change_progress_ratio[5m]) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: A change of the servers ({{ $labels.kind }}) makes no progress.
+          runbook: docs/operations.md#stalled-change
+
+      - alert: McompMixedVersions
+        expr: count by (cluster) (count by (cluster, version) (mcomp_build_info or mcomp_snapshotter_build_info)) > 1
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: The processes have run {{ $value }} different releases for an hour.
+          runbook: docs/operations.md#mixed-versions
 
       - alert: McompCertificateExpiresSoon
         expr: mcomp_problem{kind="certificate_expires"} == 1

@@ -27,7 +27,18 @@ function table(heads, rows, note) {
 }
 const cells = values => values.map(value => html`<td>${value}</td>`)
 
-export function reasons({ problems }) {
+function changeLine({ kind, server, address, percent, state }) {
+  const what = {
+    move: `Server ${server} is moving to ${address}`,
+    add: `Server ${server} is being added at ${address}`,
+    remove: `Server ${server} at ${address} is being removed`,
+    leave: `The former process of server ${server} at ${address} is leaving`,
+  }[kind]
+  const share = kind !== 'leave' && html`<progress max="100" value="${percent}" aria-hidden="true"></progress> ${percent} %, `
+  return html`<li>${what}: ${share}${withCode(state)}.</li>`
+}
+
+export function reasons({ problems, changes }) {
   const reason = ({ server, kind, text, cure }) => {
     // The error of an unreachable server begins with its name.
     const subject = kind !== 'unreachable' && `Server ${server}: `
@@ -37,7 +48,7 @@ export function reasons({ problems }) {
   const rest = more > 0 && html`<li><code>mcomp health</code> lists ${more} more.</li>`
   // A missing server is the likely cause of the other problems.
   const sorted = problems.toSorted((a, b) => (b.kind === 'unreachable') - (a.kind === 'unreachable'))
-  return [sorted.slice(0, MAX_REASONS).map(reason), rest]
+  return [changes.map(changeLine), sorted.slice(0, MAX_REASONS).map(reason), rest]
 }
 
 export function numbers(live) {
@@ -138,12 +149,15 @@ function faultButtons(live, id) {
 }
 
 const stateOf = server => server.state + (server.is_leader ? ', leader' : '')
+const roleOf = ({ voters }, id) => voters && (voters.includes(id) ? 'voter' : 'learner')
 
 export function serverPanel(live, id) {
   const server = live.servers[id]
   const copy = other => (live.servers[other].has_memory ? other : `${other} (${live.servers[other].state})`)
   const known = facts([
     ['Address', server.address],
+    ['Zone', server.zone],
+    ['Role', roleOf(live, id)],
     ['Memory', bytes(live.k)],
     ['First byte', address(id * live.k)],
     ['Copies on servers', live.replicas > 1 && server.copies.map(copy).join(', ')],
@@ -163,11 +177,11 @@ export function servers(live) {
   const row = (server, id) => {
     const name = html`<button data-server="${id}" aria-label="Server ${id}">${id}</button>`
     const [copies, up] = [`${server.whole_copies} of ${live.replicas}`, server.uptime_s !== null && time(server.uptime_s)]
-    const values = [name, stateOf(server), copies, server.address, up, server.connections]
+    const values = [name, stateOf(server), copies, roleOf(live, id), server.zone, server.address, up, server.connections]
     if (hasButtons) values.push(faultButtons(live, id))
     return html`<tr class="${server.state !== 'serving' && 'trouble'}">${cells(values)}</tr>`
   }
-  const heads = ['Server', 'State', 'Copies', 'Address', 'Up for', 'Connections', ...(hasButtons ? ['Actions'] : [])]
+  const heads = ['Server', 'State', 'Copies', 'Role', 'Zone', 'Address', 'Up for', 'Connections', ...(hasButtons ? ['Actions'] : [])]
   return table(heads, live.servers.map(row), pagerNote(live.pagers))
 }
 

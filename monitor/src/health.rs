@@ -14,6 +14,7 @@ use serde::Serialize;
 use crate::age::rounded;
 use crate::backup::{self, BackupSummary};
 use crate::installation::Installation;
+use crate::members::MemberSummary;
 use crate::pagers::PagerSummary;
 use crate::process::{NoStatus, ProcessStatus};
 use crate::recovery::{obstacles, recent_rollback};
@@ -64,6 +65,9 @@ pub struct ClusterHealth {
     pub health: Level,
     /// Problems of all processes, without those that follow from others.
     pub problems: Vec<ClusterProblem>,
+    /// Voters, zones and changes in progress.
+    #[serde(flatten)]
+    pub members: MemberSummary,
     /// State of the pagers, also if it is no problem.
     pub pagers: PagerSummary,
     /// Age of the newest snapshot of the processes that have replied, in milliseconds.
@@ -142,6 +146,7 @@ impl ClusterHealth {
         ClusterHealth {
             health,
             problems,
+            members: MemberSummary::of(topology, servers),
             pagers: PagerSummary::of(servers),
             rollback: recent_rollback(snapshotters),
             snapshot_age_ms,

@@ -63,6 +63,8 @@ pub struct LiveServer {
     pub state: String,
     /// Whether it is the leader of the metadata.
     pub is_leader: bool,
+    /// Its zone.
+    zone: String,
     /// Whether it counts as a copy of its blocks.
     has_memory: bool,
     /// Whether it copies its blocks from other replicas.
@@ -146,6 +148,7 @@ impl LiveServer {
             address: server.process.address.clone(),
             state: server.state().to_owned(),
             is_leader: server.is_leader(),
+            zone: results.topology.zones.get(id as usize).cloned().unwrap_or_default(),
             has_memory: status.is_some_and(has_memory),
             is_rebuilding: server.is_rebuilding(),
             uptime_s: status.map(|status| status.uptime_ms / 1000),

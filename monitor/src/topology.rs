@@ -13,6 +13,8 @@ pub struct Topology {
     pub zones: Vec<String>,
     /// The servers that vote. `None` if no server has named them.
     pub voters: Option<Vec<u32>>,
+    /// The list of servers, with the changes in progress. `None` if no server has sent one.
+    pub list: Option<MembersReport>,
     /// Whether the leader waits until all servers have stored the final voters.
     pub is_changing: bool,
 }
@@ -21,7 +23,7 @@ impl Topology {
     /// The topology according to a configuration, which does not know the voters.
     pub fn listed(config: &Config) -> Topology {
         let zones = config.servers().iter().map(|server| server.zone.clone()).collect();
-        Topology { replicas: config.replicas(), zones, voters: None, is_changing: false }
+        Topology { replicas: config.replicas(), zones, voters: None, list: None, is_changing: false }
     }
 
     /// The topology according to the replies of a server. A missing reply changes nothing.
@@ -33,6 +35,7 @@ impl Topology {
     ) -> Topology {
         if let Some(members) = members.filter(|members| !members.servers.is_empty()) {
             self.zones = members.servers.iter().map(|record| record.location.zone.clone()).collect();
+            self.list = Some(members.clone());
         }
         self.is_changing = consensus.as_ref().is_some_and(|report| report.leader.is_some() && !report.is_ready);
         let voters = consensus.map(|report| report.voters).filter(|voters| !voters.is_empty());

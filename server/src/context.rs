@@ -13,6 +13,7 @@ use mcomp_shm::{MemoryState, ReplicaState, SavedMemory, Segment};
 use mcomp_wire::control::{Hello, Introduction, Launch, features};
 use mcomp_wire::meta::Fence;
 use mcomp_wire::sentences::{Mismatch, Sides};
+use mcomp_wire::versions::VersionRange;
 use mcomp_wire::{ClusterSize, Generation, Header, NewMemory, ReplicaPlacement, Request, Space, Status, flags};
 use parking_lot::{Condvar, Mutex};
 
@@ -82,6 +83,8 @@ pub(crate) struct ServerContext {
     /// The certificate, and the address for which it must be valid.
     pub(crate) certificate: Option<(Tls, String)>,
     pub(crate) launch: Launch,
+    /// Cluster versions that this server can run.
+    pub(crate) versions: VersionRange,
     /// Whether this server had all committed entries of the metadata after its start, and after each time without a
     /// leader. Relaxed: it guards nothing.
     pub(crate) has_caught_up: AtomicBool,
@@ -172,6 +175,7 @@ impl ServerContext {
             on_removed: options.on_removed.clone(),
             on_grown: options.on_grown.clone(),
             on_moved: options.on_moved.clone(),
+            versions: options.versions,
         };
         let metadata = Metadata::start(config, log, context, connector.clone(), spawn);
         // The threads of the replicas would keep the segment open.
@@ -218,6 +222,7 @@ impl ServerContext {
             servers: members.shape.servers(),
             certificate,
             launch: launch::describe(config),
+            versions: options.versions,
             has_caught_up: AtomicBool::new(false),
             has_rejected_reload: AtomicBool::new(false),
             started: Instant::now(),

@@ -9,6 +9,7 @@ use mcomp_net::auth::SecretError;
 use mcomp_net::tls::TlsError;
 use mcomp_net::{Endpoint, ListenError};
 use mcomp_shm::ShmError;
+use mcomp_wire::versions::VersionRange;
 
 /// Error that keeps a server from starting. Such a start leaves nothing behind.
 #[derive(Debug, thiserror::Error)]
@@ -178,6 +179,14 @@ pub enum MetadataError {
         /// The contradiction.
         source: CorruptState,
     },
+    /// This build cannot run the active cluster version.
+    #[error("the cluster has version {active}, and this release runs only {versions}: {}", version_cure(*active, *versions))]
+    Version {
+        /// The active version.
+        active: u16,
+        /// The versions of this build.
+        versions: VersionRange,
+    },
     /// The server had another id before, which its memory has still.
     #[error(
         "{address} is server {id} in mcomp.cfg, and was server {former} before: put the servers back into their order, or \
@@ -213,4 +222,11 @@ pub enum MetadataError {
         /// File that belongs to the memory.
         found: PathBuf,
     },
+}
+
+fn version_cure(active: u16, versions: VersionRange) -> &'static str {
+    match active > versions.max {
+        true => "install the release of the other servers, because `mcomp member upgrade` cannot be undone",
+        false => "run the releases in between on all servers, each followed by `mcomp member upgrade`",
+    }
 }

@@ -298,6 +298,7 @@ impl ServerContext {
             launch: self.launch.clone(),
             cluster_size: self.placement().shape(),
             moving: self.move_progress(),
+            versions: self.versions,
         }
     }
 

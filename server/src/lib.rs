@@ -94,7 +94,7 @@ mod waiters;
 pub use error::{MetadataError, StartError};
 pub use health::ReadyWait;
 pub use mcomp_meta::CorruptState;
-pub use metadata::{check_log_of, is_reading_damage, look_at_log};
+pub use metadata::{check_log_of, check_noted_version, is_reading_damage, look_at_log, noted_version};
 pub use options::{OnGrown, OnHandover, OnInvited, OnMoved, OnRemoved, ServerOptions};
 pub use preflight::{CONNECTION_FILES, OTHER_FILES};
 pub use server::{Server, segment_spec};

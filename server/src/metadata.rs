@@ -17,6 +17,7 @@ mod raft_transport;
 mod removal_check;
 mod seeds;
 mod store;
+mod version;
 mod wal;
 
 use std::collections::BTreeMap;
@@ -34,6 +35,7 @@ use mcomp_shm::{MemoryState, ReplicaState, Segment};
 use mcomp_wire::members::ServerLocation;
 use mcomp_wire::meta::{CommandReply, CommandRequest, MembersReport, PeerFragment, Query, QueryResult};
 use mcomp_wire::recover::{LogReport, RecoverStep};
+use mcomp_wire::versions::VersionRange;
 use mcomp_wire::{ReplicaPlacement, Space, Status, limits};
 use parking_lot::Mutex;
 use uuid::Uuid;
@@ -56,6 +58,7 @@ use pending::{AppliedTracker, ReplyTarget};
 use raft_transport::RaftTransport;
 use store::LogStore;
 pub use store::{is_reading_damage, look_at_log};
+pub use version::{check_noted_version, noted_version};
 
 /// Maximum number of events that wait for the driver.
 const QUEUE: usize = 1024;
@@ -181,6 +184,7 @@ pub(crate) struct MetadataContext {
     pub(crate) on_grown: Option<OnGrown>,
     pub(crate) on_moved: Option<OnMoved>,
     pub(crate) on_removed: Option<OnRemoved>,
+    pub(crate) versions: VersionRange,
 }
 
 impl OpenLog {

@@ -6,14 +6,17 @@
 //! docs/metrics.md lists them, and a test compares it with the texts here.
 
 use mcomp_net::http::MetricsPage;
-use mcomp_wire::{BLOCK_SIZE, ProblemKind, is_ready};
+use mcomp_wire::changes::{ChangeKind, MemberChange};
+use mcomp_wire::members::voters_for;
+use mcomp_wire::zones::ZoneWarning;
+use mcomp_wire::{BLOCK_SIZE, Problem, ProblemKind, is_ready};
 
 use crate::context::ServerContext;
 
 /// Returns all metrics of a server.
 pub(crate) fn page(context: &ServerContext) -> MetricsPage {
     let mut page = MetricsPage::default();
-    for section in [state, peers, metadata, memory, mappings, requests, snapshots] {
+    for section in [state, peers, members, metadata, memory, mappings, requests, snapshots] {
         section(context, &mut page);
     }
     page
@@ -24,7 +27,8 @@ fn state(context: &ServerContext, page: &mut MetricsPage) {
     let build = [("version", env!("CARGO_PKG_VERSION")), ("cluster", cluster), ("server", &id.to_string())];
     page.gauge("build_info", "Version and id of the server").info(&build);
     page.gauge("start_time_seconds", "Start time").value(context.started_unix.as_secs_f64());
-    let problems = context.problems();
+    let mut problems = context.problems();
+    problems.extend(zone_problem(context));
     let has = |kind: ProblemKind| (kind.word(), problems.iter().any(|problem| problem.kind == kind).into());
     page.gauge("ready", "Whether the server is ready, as /readyz says").value(u8::from(is_ready(&problems)));
     page.gauge("problem", "Whether the server has a problem of this kind").by("kind", ProblemKind::ALL.map(has));
@@ -58,6 +62,32 @@ fn peers(context: &ServerContext, page: &mut MetricsPage) {
     let (short, unusable) = (blocks_below(replicas), blocks_below(replicas / 2 + 1));
     page.gauge("blocks_short_of_copies", "Blocks of the cluster that lack a copy").value(short);
     page.gauge("blocks_without_majority", "Blocks of the cluster that lack most of their copies").value(unusable);
+}
+
+/// The problem of zones. `mcomp health` computes it by the same rule, because it belongs to no server.
+fn zone_problem(context: &ServerContext) -> Option<Problem> {
+    let roster = context.metadata.status.roster();
+    let zones: Vec<&str> = roster.list.servers.iter().map(|record| record.location.zone.as_str()).collect();
+    ZoneWarning::find(&zones, context.placement().replicas(), Some(&roster.voters))?.problem()
+}
+
+fn members(context: &ServerContext, page: &mut MetricsPage) {
+    let roster = context.metadata.status.roster();
+    let list = &roster.list;
+    page.gauge("voter", "Whether the server votes in the metadata").value(u8::from(roster.votes));
+    page.gauge("voters", "Voters of the metadata").value(roster.voters.len());
+    page.gauge("voters_wanted", "Voters that the cluster should have").value(voters_for(context.servers()));
+    page.gauge("learners", "Processes that receive the metadata without a vote").value(roster.learners.len());
+    let zone = list.servers.get(context.id as usize).map_or("", |record| &record.location.zone);
+    page.gauge("zone_info", "Zone of the server").info(&[("zone", zone)]);
+    page.gauge("cluster_version", "The active cluster version").value(list.version);
+    page.gauge("cluster_version_max", "Highest cluster version that the server can run").value(context.versions.max);
+
+    let changes = MemberChange::all(list, context.placement().replicas(), &[&context.quick_status()]);
+    let has = |kind: ChangeKind| (kind.word(), changes.iter().any(|change| change.kind == kind).into());
+    page.gauge("member_change", "Whether a change of this kind is in progress").by("kind", ChangeKind::ALL.map(has));
+    let percent = changes.iter().map(|change| change.percent).max().unwrap_or(0);
+    page.gauge("member_change_progress_ratio", "Completed share of that change").value(f64::from(percent) / 100.0);
 }
 
 fn metadata(context: &ServerContext, page: &mut MetricsPage) {

@@ -12,6 +12,7 @@ use mcomp_config::{Config, HostPort};
 use mcomp_meta::CorruptState;
 use mcomp_net::KeptListeners;
 use mcomp_wire::meta::MembersReport;
+use mcomp_wire::versions::VersionRange;
 
 /// Options of one server.
 #[derive(Clone, Debug, Default)]
@@ -26,6 +27,8 @@ pub struct ServerOptions {
     pub takes_over: bool,
     /// Whether this process served the segment before. It then starts even if it cannot listen for monitors.
     pub serves_again: bool,
+    /// Cluster versions that the server accepts and reports. The default are those of this build.
+    pub versions: VersionRange,
     /// Sockets of the server before this one in the same process. Without them, the server opens its own.
     pub listeners: KeptListeners,
     /// Called for a handover to another process. Without it, the server refuses to hand over.
@@ -59,7 +62,8 @@ pub struct OnRemoved(Arc<dyn Fn(bool) + Send + Sync>);
 /// Restarts the server with the same mcomp.cfg, because the cluster has another size. May be called again.
 ///
 /// The number of servers and the placement of replicas are fixed while a server runs. The next start takes them from
-/// the log (`config_of_members`). Clients retry, as after any restart.
+/// the log (`config_of_members`). Clients retry, as after any restart. The callback is also called for a cluster version that the
+/// server cannot run. The next start then fails.
 #[derive(Clone)]
 pub struct OnGrown(Arc<dyn Fn() + Send + Sync>);
 

@@ -20,7 +20,7 @@ use crate::error::StartError;
 use crate::handover::{self, RunningServer};
 use crate::health::ReadyWait;
 use crate::http::Http;
-use crate::metadata::OpenLog;
+use crate::metadata::{OpenLog, check_noted_version};
 use crate::oplog::OpLog;
 use crate::options::{ServerOptions, config_of_members};
 use crate::restore::reason_if_closed;
@@ -61,6 +61,7 @@ impl Server {
         let id = options.id;
         let last = config.n() - 1;
         let entry = config.servers().get(id as usize).ok_or(StartError::NoSuchServer { id, last })?;
+        check_noted_version(&config.metadata_file(id), options.versions)?;
         let keyring = config.secret_file().map(in_effect::keyring).transpose()?.map(Arc::new);
         let address = entry.address.to_string();
         let tls = config.tls().map(|files| Tls::load_for(&address, &files.ca, &files.cert, &files.key)).transpose()?;

@@ -222,7 +222,7 @@ impl Restore {
         let connect = |id| connect_when_joined(&cluster, id, began + self.config.client().timeout);
         let links: Vec<DedicatedConnection> = (0..self.config.n()).map(connect).collect::<Result<_, _>>()?;
         check_one_cluster(&links)?;
-        // This also finds out whether a majority of the servers can accept another allocation table.
+        // This also finds out whether a majority of the voters can accept another allocation table.
         cluster.snapshot_records().map_err(no_majority)?;
         let mut target = RestoreTarget { space: cluster.space(), links, done: 0, is_unchanged: true, was_open: true };
         let statuses = target.statuses()?;
@@ -312,7 +312,7 @@ pub(crate) fn no_majority(error: Error) -> SnapshotError {
     match error {
         Error::Unavailable { .. } | Error::Timeout { .. } => {
             let reason = format!(
-                "a majority of the servers must accept the allocations, but {error}; nothing was changed. If most \
+                "a majority of the voters must accept the allocations, but {error}; nothing was changed. If most \
                  servers have lost their metadata: stop all servers, run `mcomp purge` on each machine, start them, \
                  and restore"
             );

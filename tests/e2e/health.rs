@@ -1,5 +1,8 @@
 //! Health of real clusters: what servers report about themselves, and that a ready server is one whose neighbour may stop.
 
+/// Voters, zones and changes of the servers.
+mod members;
+
 /// The age of snapshots, and their schedule.
 mod schedule;
 

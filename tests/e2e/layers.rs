@@ -86,8 +86,8 @@ fn only_shared_memory_needs_unsafe_code() {
 const MODULES: &[(&str, &str)] = &[
     (
         "crates/wire",
-        "lineage members printable | recover cure kind limits sentences space status | header placement problem request | codec | chunk corrections meta moves replica zones | \
-         mapping | control",
+        "versions | lineage members printable | recover cure kind limits sentences space status | header placement problem request | codec | chunk corrections meta moves replica zones | \
+         mapping | control | changes",
     ),
     (
         "crates/config",
@@ -96,7 +96,7 @@ const MODULES: &[(&str, &str)] = &[
     ),
     (
         "crates/meta",
-        "allocator entry mutant | records | history | state | leases placement query references servers size | growth invariants \
+        "allocator entry mutant | records | history | state | versions | leases placement query references servers size | growth invariants \
          members removal sessions table | apply locks names reset | founding image",
     ),
     (
@@ -146,7 +146,7 @@ const MODULES: &[(&str, &str)] = &[
     ),
     (
         "monitor",
-        "age catalog history mapped process sockets units | backup installation pagers recovery topology | health server | present_servers | status | results | live | monitor",
+        "age catalog history mapped process sockets units | backup installation pagers recovery topology | members | health server | present_servers | status | results | live | monitor",
     ),
     (
         "gateway",

@@ -21,6 +21,12 @@ mod boundaries;
 /// A file in the memory survives the loss of all servers, through a snapshot.
 mod files;
 
+/// The snapshots, logs and segments of each cluster version can still be opened.
+mod formats;
+
+/// The cluster version rises when all servers can run the next one, and other servers do not run.
+mod versions;
+
 /// Snapshots contain the allocations, and a restore brings them back.
 mod snapshot_allocations;
 

@@ -133,6 +133,7 @@ fn buttons_kill_a_server_and_its_memory_lives_on() {
     press(&mut browser, "kill", 0, "down");
     browser.wait_for_text("#word", "DEGRADED");
     browser.wait_for_text("#servers", "serving, leader");
+    browser.wait_for_text("#servers", "voter");
     let client = cluster.client();
     wait_until("the other copies show the writes", || {
         client.write_at(0, b"alive").is_ok() && browser.eval(&has_ink(0.01)) == true

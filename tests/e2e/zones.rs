@@ -11,7 +11,7 @@ fn setup(n: u32, replicas: u32) -> Setup {
 }
 
 /// Gives each server the zone of one letter. Returns a copy of mcomp.cfg without zones.
-fn set_zones(cluster: &Cluster, letters: &str) -> PathBuf {
+pub(crate) fn set_zones(cluster: &Cluster, letters: &str) -> PathBuf {
     let plain = cluster.config_path().with_file_name("plain.cfg");
     let mut text = fs::read_to_string(cluster.config_path()).expect("mcomp.cfg");
     fs::write(&plain, &text).expect("a copy");

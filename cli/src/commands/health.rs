@@ -38,9 +38,13 @@ pub(crate) fn run(globals: &Globals) -> anyhow::Result<Exit> {
         ),
         level => format!("{}: cluster {cluster} has {}", level.word(), count(health.problems.len(), "problem")),
     };
+    text += &format!(" ({})", health.members.phrase());
     for problem in &health.problems {
         let [what, cure] = [&problem.text, &problem.cure].map(|text| printable::line(text));
         text += &format!("\nserver {}, {}: {what}\n  {cure}", problem.server, problem.kind);
+    }
+    for line in health.members.change_lines() {
+        text += &format!("\n{line}");
     }
     if let Some(warning) = &health.zone_warning {
         text += &format!("\nwarning: {}", printable::line(warning));

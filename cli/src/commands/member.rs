@@ -5,6 +5,7 @@ mod ls;
 mod recover;
 mod remove;
 mod replace;
+mod upgrade;
 
 use std::time::{Duration, Instant};
 
@@ -29,6 +30,7 @@ pub(crate) fn run(globals: &Globals, args: &MemberArgs) -> anyhow::Result<Exit> 
         MemberCommand::Add { address, no_wait } => add::add(globals, address, *no_wait),
         MemberCommand::Recover { gone, yes } => recover::recover(globals, gone, *yes),
         MemberCommand::Remove { id, discard, no_wait } => remove::remove(globals, *id, *discard, *no_wait),
+        MemberCommand::Upgrade => upgrade::upgrade(globals),
         MemberCommand::AcceptLoss { id } => accept_loss(globals, *id),
     }
 }

@@ -11,6 +11,7 @@ use mcomp_monitor::Installation;
 use mcomp_net::KeptListeners;
 use mcomp_server::{OnGrown, OnHandover, OnInvited, OnMoved, OnRemoved, ReadyWait, Server, ServerOptions};
 use mcomp_shm::{Opened, SavedMemory};
+use mcomp_wire::versions::VersionRange;
 use mcomp_wire::{Problem, ProblemKind};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serde_json::json;
@@ -62,6 +63,7 @@ pub(crate) fn run(globals: &Globals, args: &ServerArgs) -> anyhow::Result<Exit> 
             op_log: args.op_log.clone(),
             takes_over: is_first && !args.no_takeover,
             serves_again: !is_first,
+            versions: VersionRange::OWN,
             listeners,
             on_handover: Some(on_handover(&successor, &daemon.signals)),
             on_moved: Some(on_moved(&moved_to, &daemon.signals)),

@@ -62,7 +62,10 @@ fn hint_without_servers(config: &Config, status: &ClusterStatus) -> Option<Strin
 fn text(status: &ClusterStatus) -> String {
     let ClusterStatus { cluster, k, n, .. } = status;
     let size = format_size(k * u64::from(*n));
-    let mut text = format!("cluster {cluster}: {n} servers x {} = {size}\n\n", format_size(*k));
+    let members = &status.health.members;
+    let mut text = format!("cluster {cluster}: {n} servers x {} = {size}\n", format_size(*k));
+    text += &members.cluster_version.map_or_else(String::new, |version| format!("cluster version {version}; "));
+    text += &format!("{}\n\n", members.phrase());
     let headers = ["SERVER", "ADDRESS", "STATE", "PID", "UP", "USED", "CONNECTIONS", "OPS", "EPOCH"];
     text += &output::table(&headers, status.servers.iter().map(server_row));
     if !status.snapshotters.is_empty() {
@@ -70,10 +73,10 @@ fn text(status: &ClusterStatus) -> String {
         text += "\n\n";
         text += &output::table(&headers, status.snapshotters.iter().map(snapshotter_row));
     }
-    let problems = status.health.lines();
-    if !problems.is_empty() {
+    let lines: Vec<String> = members.change_lines().chain(status.health.lines()).collect();
+    if !lines.is_empty() {
         text += "\n\n";
-        text += &problems.join("\n");
+        text += &lines.join("\n");
     }
     text
 }

@@ -8,8 +8,9 @@ use std::path::Path;
 
 use indicatif::BinaryBytes;
 use mcomp_net::private::check_own;
-use mcomp_server::{MetadataError, check_log_of, look_at_log};
+use mcomp_server::{MetadataError, check_log_of, check_noted_version, look_at_log, noted_version};
 use mcomp_shm::SegmentReader;
+use mcomp_wire::versions::VersionRange;
 use rustix::fs::{Access, AtFlags, CWD, accessat};
 use rustix::io::Errno;
 use rustix::process::geteuid;
@@ -49,6 +50,7 @@ pub(super) fn check(environment: &Environment) -> Vec<Finding> {
             findings.extend(files.iter().filter_map(|file| untrusted(METADATA, file)).chain(damage(&path)));
         }
         findings.extend(wrong_folder(environment, local.id, &path));
+        findings.extend(version(&path));
     }
     findings
 }
@@ -137,6 +139,19 @@ fn wrong_folder(environment: &Environment, id: u32, path: &Path) -> Option<Findi
     let folder = memory.log_path()?.parent()?.to_owned();
     let fix = format!("dir = \"{}\" in [metadata] of {}", folder.display(), shell_quoted(environment.config.path()));
     Some(Finding::fail(METADATA, path.display(), error, fix))
+}
+
+/// Compares the cluster version of a server's files with those of this release.
+fn version(path: &Path) -> Option<Finding> {
+    let (active, own) = (noted_version(path)?, VersionRange::OWN);
+    Some(match check_noted_version(path, own) {
+        Ok(()) => {
+            Finding::ok(METADATA, path.display(), format!("it has version {active}, and this release runs {own}"))
+        }
+        Err(error) => {
+            Finding::fail(METADATA, path.display(), error, "compare `mcomp --version` with the other machines")
+        }
+    })
 }
 
 /// Finds damaged metadata.

@@ -105,6 +105,14 @@ Examples:
         #[arg(long)]
         no_wait: bool,
     },
+    /// Raise the cluster version, after a new release runs on all servers
+    #[command(after_help = "\
+Until this command, the new release uses the formats of the previous one, and that one can be installed again. Afterwards it \
+cannot. The command exits with 76 while a server still has the previous release, and with 0 if there is nothing to raise.
+
+Examples:
+  mcomp member upgrade")]
+    Upgrade,
     /// Accept the empty memory of a server that has lost its contents
     #[command(after_help = "\
 A server without replicas loses its memory when its machine restarts. Reads and writes of its addresses then exit with 69 \

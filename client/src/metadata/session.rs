@@ -11,7 +11,7 @@ use mcomp_net::{Cancellation, HelperThreads, boot_time};
 use mcomp_process::process_number;
 use mcomp_process::thread::{self, Thread};
 use mcomp_wire::lineage::SnapshotEvent;
-use mcomp_wire::members::ServerLocation;
+use mcomp_wire::members::{ServerLocation, VersionRange};
 use mcomp_wire::meta::{
     Allocation, Command, CommandReply, CommandRequest, CommandResult, FIRST_WAIT, Fence, Lease, Query,
 };
@@ -342,12 +342,30 @@ impl Session {
     ///
     /// - `server`: id of the new server, which is the present number of servers.
     /// - `address`: where the new server already runs.
+    /// - `versions`: cluster versions in its status. They must contain the active one.
     /// - `replicas`: number of replicas of each block.
     /// - `epoch`: membership epoch in which all servers were seen to have their memory.
     ///
     /// [`Role::Admin`]: crate::Role::Admin
-    pub fn add_server(&self, server: u32, address: &str, replicas: u32, epoch: u64) -> Result<(), Error> {
-        self.command(Command::AddServer { server, location: ServerLocation::at(address), replicas, epoch }).map(drop)
+    pub fn add_server(
+        &self,
+        server: u32,
+        address: &str,
+        versions: VersionRange,
+        replicas: u32,
+        epoch: u64,
+    ) -> Result<(), Error> {
+        let location = ServerLocation::at(address);
+        self.command(Command::AddServer { server, location, versions, replicas, epoch }).map(drop)
+    }
+
+    /// Raises the cluster version to `version`, which follows the active one. It cannot be lowered again. Needs [`Role::Admin`].
+    ///
+    /// Fails with [`Status::Version`] unless all servers have reported that they can run it.
+    ///
+    /// [`Role::Admin`]: crate::Role::Admin
+    pub fn upgrade(&self, version: u16) -> Result<(), Error> {
+        self.command(Command::Upgrade { version }).map(drop)
     }
 
     /// Begins the removal of the last server; docs/replication.md has the steps. Needs [`Role::Admin`].

@@ -200,12 +200,13 @@ impl MetadataState {
                 self.replace_allocations(session, part, last.then_some(above), allocations, context).map(Some)
             }
             Command::Move { server, location } => self.move_server(server, location).map(Some),
-            Command::AddServer { server, location, replicas, epoch } => {
-                self.add_server(server, location, replicas, epoch).map(Some)
+            Command::AddServer { server, location, versions, replicas, epoch } => {
+                self.add_server(server, location, versions, replicas, epoch).map(Some)
             }
             Command::RemoveServer { server, replicas, discard, epoch } => {
                 self.remove_server(server, replicas, discard, epoch).map(Some)
             }
+            Command::Upgrade { version } => self.upgrade(version).map(Some),
             Command::OpenSession { .. }
             | Command::OpenSessionFrom { .. }
             | Command::EndSession { .. }

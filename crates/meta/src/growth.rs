@@ -4,7 +4,7 @@
 //! ([`mcomp_wire::ReplicaPlacement`]). A step ends when the receiving server reports that it has its copies. Each step
 //! begins a new membership epoch, so messages from servers that have not applied it are dropped.
 
-use mcomp_wire::members::ServerLocation;
+use mcomp_wire::members::{ServerLocation, VersionRange};
 use mcomp_wire::meta::CommandResult;
 use mcomp_wire::{ClusterSize, ReplicaPlacement, Space, Status, limits};
 use uuid::Uuid;
@@ -20,6 +20,7 @@ impl MetadataState {
         &mut self,
         server: u32,
         location: ServerLocation,
+        versions: VersionRange,
         replicas: u32,
         epoch: u64,
     ) -> Result<CommandResult, CommandError> {
@@ -37,6 +38,7 @@ impl MetadataState {
         if server != n || self.members.servers.is_empty() {
             return Err(invalid(format!("there are {n} servers: the next one is server {n}, not {server}")));
         }
+        self.check_versions(server, versions)?;
         let record = self.new_record(location)?;
         if step > 0 {
             // The new server has not joined, so it may still get another address.

@@ -39,6 +39,7 @@ mod state;
 mod table;
 #[cfg(test)]
 mod tests;
+mod versions;
 
 pub use entry::{ApplyResult, CommandError, CommandKey, Entry, MemoryEffect, Stamp};
 pub use founding::RECOVERY_GAP;

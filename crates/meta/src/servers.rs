@@ -117,6 +117,12 @@ impl MetadataState {
     ) -> Result<CommandResult, CommandError> {
         check_location(&location)?;
         let (standing, _) = self.members.process(server, disk).ok_or_else(|| not_a_member(server))?;
+        if let Err(error) = self.check_versions(server, versions) {
+            if standing == Standing::Target {
+                self.move_server(server, None)?;
+            }
+            return Err(error);
+        }
         if standing == Standing::Present && self.members.target_address(server) == Some(&location.address) {
             // The server has come to the new address with its own disk.
             self.members.moving = None;
@@ -138,7 +144,7 @@ impl MetadataState {
         let is_there = |record: &ServerRecord| record.location.address == address;
         self.members.leaving.retain(|(id, record)| *id != server || !is_there(record));
         if let Some(record) = self.record_mut(server, is_there) {
-            record.disk = Some(disk);
+            (record.disk, record.versions) = (Some(disk), None);
         }
         self.note_list_change();
         Ok(CommandResult::Done)

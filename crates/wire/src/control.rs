@@ -12,6 +12,7 @@ pub use crate::codec::{decode, encode};
 use crate::lineage::Rollback;
 use crate::mapping::PagerReport;
 use crate::moves::MoveProgress;
+use crate::versions::VersionRange;
 use crate::{ClusterSize, Problem, Role, Supervision};
 
 /// Feature bits of [`Hello`] and [`Welcome`].
@@ -200,6 +201,8 @@ pub struct ServerStatus {
     pub cluster_size: ClusterSize,
     /// The move of its memory, while this process is its source or target, and afterwards at the target.
     pub moving: Option<MoveProgress>,
+    /// Cluster versions that it can run.
+    pub versions: VersionRange,
 }
 
 /// The way in which a server was started. The commands of cures follow it.

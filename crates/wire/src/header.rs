@@ -12,7 +12,7 @@ use crate::{Status, limits};
 pub const MAGIC: [u8; 4] = *b"MCMP";
 
 /// Protocol version of this crate.
-pub const VERSION: u8 = 1;
+pub const VERSION: u8 = crate::versions::Formats::NEWEST.protocol;
 
 /// Length of a header in bytes.
 pub const HEADER_LEN: usize = 48;

@@ -6,6 +6,7 @@
 //! Parsing never panics, and never allocates a length that a peer chose. Errors are typed ([`Malformed`]). Leaves out
 //! sockets and deadlines (crate `net`), and the execution of requests (crate `server`).
 
+pub mod changes;
 mod chunk;
 mod codec;
 pub mod control;
@@ -28,6 +29,7 @@ mod request;
 pub mod sentences;
 mod space;
 mod status;
+pub mod versions;
 pub mod zones;
 
 pub use chunk::Chunk;

@@ -6,6 +6,17 @@
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
+pub use crate::versions::VersionRange;
+
+/// Number of voters that a cluster of so many servers should have.
+pub fn voters_for(servers: u32) -> usize {
+    match servers {
+        0..=2 => servers as usize,
+        3 | 4 => 3,
+        _ => 5,
+    }
+}
+
 /// CRC-32 of the addresses of the servers in the address space, encoded as a list of strings.
 pub fn address_checksum(addresses: &[String]) -> u32 {
     crc32fast::hash(&postcard::to_extend(addresses, Vec::new()).expect("strings can be encoded"))
@@ -28,25 +39,6 @@ impl ServerLocation {
         let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
         let zone = host.trim_matches(['[', ']']).to_owned();
         ServerLocation { address: address.to_owned(), snapshot_address: None, zone }
-    }
-}
-
-/// Cluster versions that a program can run.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct VersionRange {
-    /// The oldest one.
-    pub min: u16,
-    /// The newest one.
-    pub max: u16,
-}
-
-impl VersionRange {
-    /// The versions of this build.
-    pub const OWN: VersionRange = VersionRange { min: 1, max: 1 };
-
-    /// Whether the program can run this version.
-    pub fn contains(self, version: u16) -> bool {
-        (self.min..=self.max).contains(&version)
     }
 }
 

@@ -188,6 +188,8 @@ pub enum Command {
         server: u32,
         /// Where it runs.
         location: ServerLocation,
+        /// Cluster versions that it can run, from its status.
+        versions: VersionRange,
         /// Number of replicas of each block.
         replicas: u32,
         /// Membership epoch in which all members had their memory.
@@ -323,6 +325,11 @@ pub enum Command {
         attempt: u64,
         /// Whether the target becomes the server. Otherwise the move is cancelled.
         switches: bool,
+    },
+    /// Raises the cluster version, if all processes can run the next one.
+    Upgrade {
+        /// The version after the active one.
+        version: u16,
     },
 }
 

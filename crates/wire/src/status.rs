@@ -49,7 +49,7 @@ statuses! {
     Torn = 9 "torn",
     /// The server belongs to another cluster, or has another mcomp.cfg.
     WrongCluster = 10 "wrong_cluster",
-    /// The server does not support this protocol version.
+    /// The server does not support this protocol version, or a server cannot run a cluster version.
     Version = 11 "version",
     /// The role does not permit this request.
     Denied = 12 "denied",

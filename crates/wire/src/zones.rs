@@ -9,6 +9,7 @@
 use std::cmp::Reverse;
 use std::fmt;
 
+use crate::members::voters_for;
 use crate::{ClusterSize, Cure, Problem, ProblemKind, ReplicaPlacement};
 
 /// Number of zones from which a cluster can survive the loss of any one. Of two zones, one has half of the copies or more.
@@ -132,16 +133,7 @@ fn majorities(zones: &[&str], replicas: u32, voters: Option<&[u32]>) -> Vec<Zone
 /// Voters that are taken from the zones in turn.
 fn best_voters(groups: &[Vec<usize>], n: u32) -> Vec<u32> {
     let in_turn = (0..n as usize).flat_map(|round| groups.iter().filter_map(move |group| group.get(round)));
-    in_turn.take(voter_count(n)).map(|server| *server as u32).collect()
-}
-
-/// Number of voters in a cluster of `n` servers.
-fn voter_count(n: u32) -> usize {
-    match n {
-        0..=2 => n as usize,
-        3..=4 => 3,
-        _ => 5,
-    }
+    in_turn.take(voters_for(n)).map(|server| *server as u32).collect()
 }
 
 impl fmt::Display for ZoneWarning {

@@ -208,6 +208,7 @@ impl ServedConnection {
             Command::Move { .. } | Command::DecideMove { .. } => "moving a server",
             Command::AddServer { .. } => "adding a server",
             Command::RemoveServer { .. } => "removing a server",
+            Command::Upgrade { .. } => "raising the cluster version",
             _ => return Ok(request),
         };
         match self.role {

@@ -415,6 +415,7 @@ mod tests {
             on_grown: None,
             on_removed: None,
             on_moved: None,
+            versions: Default::default(),
         };
         Applier::new(0, 0..K_BYTES, &context, Arc::default(), Arc::default(), transport, sync_channel(1).0)
     }

@@ -11,9 +11,10 @@ use std::time::{Duration, Instant};
 use mcomp_consensus::{CommittedBatch, LogState, Node, PersistBatch, TICK_MS};
 use mcomp_meta::{CommandError, CommandKey, CorruptState, MemoryEffect, MetadataCounts};
 use mcomp_shm::Segment;
-use mcomp_wire::members::{Standing, VersionRange};
+use mcomp_wire::members::Standing;
 use mcomp_wire::meta::{
-    Allocation, Command, CommandReply, CommandRequest, CommandResult, MembersReport, Query, QueryResult,
+    Allocation, Command, CommandReply, CommandRequest, CommandResult, ConsensusReport, MembersReport, Query,
+    QueryResult,
 };
 use mcomp_wire::recover::{LogReport, MemoryReport, RecoverStep};
 use mcomp_wire::{ClusterSize, Cure, Status};
@@ -24,6 +25,7 @@ use super::apply::ApplyBatch;
 use super::pending::{AppliedTracker, AwaitedServers, PendingRequests, ReplyTarget, ResultSender};
 use super::raft_transport::RaftTransport;
 use super::store::LogStore;
+use super::version::VersionWatch;
 use super::{DriverEvent, LogStatus, MetadataContext, unix_ms};
 use crate::error::MetadataError;
 use crate::move_state::{MoveState, MoveView};
@@ -57,6 +59,7 @@ pub(super) struct Driver {
     on_removed: Option<OnRemoved>,
     moves: Arc<MoveState>,
     segment: Arc<Segment>,
+    version: VersionWatch,
     /// Size of the cluster at the start of this server, the number of servers with which it began, and that of its removals.
     size: (ClusterSize, u32, u16),
     /// Servers to which an attempt to connect has failed.
@@ -79,6 +82,8 @@ pub(crate) struct DriverStatus {
     log: AtomicU8,
     /// Taken alone, for a copy.
     summary: Mutex<MetadataSummary>,
+    /// Taken alone, for a copy or a comparison.
+    roster: Mutex<Arc<Roster>>,
     /// See [`DriverStatus::stop`].
     is_stopping: AtomicBool,
     /// The last applied entry, which a cut notes. SeqCst: it is stored before the entry has a reply or an effect.
@@ -100,7 +105,21 @@ pub(crate) struct MetadataSummary {
     pub(crate) standing: Option<Standing>,
 }
 
+/// The servers and their roles as of the last tick, for the metrics.
+#[derive(Debug, Default)]
+pub(crate) struct Roster {
+    pub(crate) list: MembersReport,
+    pub(crate) voters: Vec<u32>,
+    pub(crate) learners: Vec<u32>,
+    /// Whether this process votes. Another one may have the same server id.
+    pub(crate) votes: bool,
+}
+
 impl DriverStatus {
+    pub(crate) fn roster(&self) -> Arc<Roster> {
+        Arc::clone(&self.roster.lock())
+    }
+
     pub(crate) fn summary(&self) -> MetadataSummary {
         *self.summary.lock()
     }
@@ -138,7 +157,7 @@ impl Driver {
         applied: Arc<AppliedTracker>,
         context: MetadataContext,
     ) -> Driver {
-        let MetadataContext { replicas, on_grown, on_moved, on_removed, moves, segment, .. } = context;
+        let MetadataContext { replicas, on_grown, on_moved, on_removed, moves, segment, versions, .. } = context;
         transport.connector().set_disk(node.peer().disk);
         Driver {
             path: store.path().to_owned(),
@@ -154,6 +173,7 @@ impl Driver {
             on_removed,
             moves,
             segment,
+            version: VersionWatch::new(versions),
             refused: HashSet::new(),
             next_describe_ms: 0,
             must_resend: false,
@@ -164,6 +184,7 @@ impl Driver {
             status: Arc::new(DriverStatus {
                 log: AtomicU8::new(LogStatus::Waiting as u8),
                 summary: Mutex::default(),
+                roster: Mutex::default(),
                 is_stopping: AtomicBool::new(false),
                 index: Arc::new(AtomicU64::new(node.state().index())),
             }),
@@ -200,6 +221,7 @@ impl Driver {
     /// rejects all fencing tokens that it had rejected before its restart.
     pub(super) fn begin(&mut self) -> Result<(), MetadataError> {
         self.node.set_time(boot_time_ms());
+        self.version.follow(&self.path, self.node.state().members().version)?;
         self.apply(ApplyBatch::whole(self.node.state()));
         self.process_ready()?;
         self.update_log_status(false);
@@ -217,6 +239,9 @@ impl Driver {
             }
             if let Err(error) = result {
                 tracing::error!(%error, "this server takes no part in the metadata any more");
+                if matches!(error, MetadataError::Version { .. }) {
+                    self.on_grown.iter().for_each(OnGrown::call);
+                }
                 return;
             }
         }
@@ -308,7 +333,13 @@ impl Driver {
             }
             DriverEvent::WholeState => self.apply(ApplyBatch::whole(self.node.state())),
             DriverEvent::Recover(step, sender) => drop(sender.try_send(self.recover(step)?)),
-            DriverEvent::Heard { list, is_ready } => self.hear(&list, is_ready),
+            DriverEvent::Heard { list, is_ready } => {
+                // The leader's messages may be unreadable for this server.
+                if list.version > self.version.versions.max {
+                    self.version.follow(&self.path, list.version)?;
+                }
+                self.hear(&list, is_ready);
+            }
             DriverEvent::Connected(address, peer) => {
                 self.node.connected(&address, peer);
                 if self.node.leader() == Some(peer) {
@@ -396,13 +427,13 @@ impl Driver {
     fn has_outdated_record(&self) -> bool {
         let own = self.node.peer();
         let Some((_, record)) = self.node.state().members().process(own.server, own.disk) else { return false };
-        record.location != *self.node.location() || record.versions != Some(VersionRange::OWN)
+        record.location != *self.node.location() || record.versions != Some(self.version.versions)
     }
 
     /// Corrects an outdated record of this process.
     fn describe(&mut self, now_ms: u64) {
         if self.has_outdated_record() && self.node.leader().is_some() && now_ms >= self.next_describe_ms {
-            let (own, location, versions) = (self.node.peer(), self.node.location(), VersionRange::OWN);
+            let (own, location, versions) = (self.node.peer(), self.node.location(), self.version.versions);
             self.next_describe_ms = now_ms + DESCRIBE_DELAY_MS * u64::from(patience(self.size.0.servers()));
             let command =
                 Command::Describe { server: own.server, disk: own.disk, location: location.clone(), versions };
@@ -453,6 +484,7 @@ impl Driver {
             is_ready: report.is_ready && !self.has_outdated_record(),
             standing: self.node.standing(),
         };
+        self.update_roster(report);
         if has_changed {
             self.transport.states().wake();
         }
@@ -460,6 +492,15 @@ impl Driver {
         let (commands, reads) = self.pending.due_for_resend(now_ms, resends_all);
         commands.into_iter().for_each(|command| self.submit(command));
         reads.into_iter().for_each(|read| self.node.read(read));
+    }
+
+    fn update_roster(&self, ConsensusReport { voters, learners, .. }: ConsensusReport) {
+        let (list, votes) = (self.node.state().members(), self.node.voters().voters.contains(&self.node.peer()));
+        let mut roster = self.status.roster.lock();
+        let known = (roster.list.position, &roster.voters, &roster.learners, roster.votes);
+        if known != (list.position, &voters, &learners, votes) {
+            *roster = Arc::new(Roster { list: list.clone(), voters, learners, votes });
+        }
     }
 
     /// Submits a command, unless it already waits for a lock or at a barrier. Each copy would cost an entry in the log.
@@ -475,8 +516,8 @@ impl Driver {
             && let Some(ready) = self.node.ready()
         {
             self.transport.send(ready.send);
-            let committed = self.node.apply_committed().map_err(|source| corrupt(&self.path, source))?;
-            self.distribute(committed);
+            let committed = self.node.apply_committed();
+            self.accept(committed)?;
             self.unsaved = Some(ready.persist);
             self.save()?;
         }
@@ -499,8 +540,15 @@ impl Driver {
         (self.store, self.unsaved) = (Some(store), None);
         self.transport.connector().set_disk(self.node.peer().disk);
         self.node.set_time(boot_time_ms());
-        let committed = self.node.advance().map_err(|source| corrupt(&self.path, source))?;
-        self.distribute(committed);
+        let committed = self.node.advance();
+        self.accept(committed)
+    }
+
+    /// Distributes the results of applied entries, unless they belong to a cluster version that this server cannot run. Such
+    /// entries may also be unreadable, so the version is checked first.
+    fn accept(&mut self, committed: Result<CommittedBatch, CorruptState>) -> Result<(), MetadataError> {
+        self.version.follow(&self.path, self.node.state().members().version)?;
+        self.distribute(committed.map_err(|source| corrupt(&self.path, source))?);
         Ok(())
     }
 

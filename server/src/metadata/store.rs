@@ -17,6 +17,7 @@ use mcomp_consensus::{Disk, HardState, LogEntry, PersistBatch, RaftSnapshot, Rec
 use mcomp_meta::CorruptState;
 use mcomp_net::private::open_own;
 use mcomp_wire::control;
+use mcomp_wire::versions::Formats;
 use redb::backends::{FileBackend, InMemoryBackend};
 use redb::{Database, ReadableDatabase, ReadableTable, StorageBackend, Table, TableDefinition, WriteTransaction};
 use rustix::fs::OFlags;
@@ -38,7 +39,7 @@ const DISK: &str = "disk";
 /// Lap of the write-ahead log with the records that the database does not have yet.
 const LAP: &str = "lap";
 /// Format that this version reads and writes.
-const FORMAT_VERSION: &[u8] = &[11];
+const FORMAT_VERSION: &[u8] = &[Formats::NEWEST.log];
 /// Cache of redb. It has room for the log between two Raft snapshots, so that entries are not read again to be deleted.
 const CACHE_BYTES: usize = 8 << 20;
 

@@ -6,7 +6,7 @@
 //! never get there, because a Raft snapshot has replaced their entries by then.
 //!
 //! The format of a record is in `mcomp_consensus::wal`. The records follow a page with the address of the server. So a
-//! server that has got another id in mcomp.cfg finds out that its memory has the old one.
+//! server that has got another id in mcomp.cfg finds out that its memory has the old one. The page ends with the cluster version.
 
 use std::fs::File;
 use std::io;
@@ -16,10 +16,12 @@ use std::path::Path;
 use mcomp_consensus::PersistBatch;
 use mcomp_consensus::wal::encode_record;
 use mcomp_net::private::open_own;
-use rustix::fs::OFlags;
+use rustix::fs::{Mode, OFlags};
 
 /// Size of the page with the address.
 const HEADER_BYTES: u64 = 4096;
+/// Offset of the active cluster version, a `u16`. It is the same in all versions.
+const VERSION_AT: u64 = HEADER_BYTES - 2;
 /// Initial size of the file.
 const MIN_BYTES: u64 = 1 << 20;
 /// Maximum size of the file. Even with busy clients, the log is long enough for a Raft snapshot before this is reached.
@@ -114,7 +116,7 @@ impl WriteAheadLog {
     /// Stores the address of the server.
     pub(super) fn set_address(&self, address: &str) -> io::Result<()> {
         let mut page = address.as_bytes().to_vec();
-        page.resize(HEADER_BYTES as usize, 0);
+        page.resize(VERSION_AT as usize, 0);
         self.file.write_all_at(&page, 0)
     }
 }
@@ -125,6 +127,23 @@ pub(super) fn address_in(path: &Path) -> Option<String> {
     File::open(path).ok()?.read_exact_at(&mut page, 0).ok()?;
     page.truncate(page.iter().position(|byte| *byte == 0)?);
     String::from_utf8(page).ok()
+}
+
+/// The cluster version in this file, if it has one. An error of the file is reported when it is opened.
+pub(super) fn version_in(path: &Path) -> Option<u16> {
+    let mut bytes = [0; 2];
+    // A named pipe must not block the start.
+    let file = rustix::fs::open(path, OFlags::NONBLOCK | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty()).ok()?;
+    File::from(file).read_exact_at(&mut bytes, VERSION_AT).ok()?;
+    Some(u16::from_le_bytes(bytes)).filter(|version| *version != 0)
+}
+
+/// Stores the cluster version in this file, unless it is there.
+pub(super) fn set_version(path: &Path, version: u16) -> io::Result<()> {
+    if version_in(path) == Some(version) {
+        return Ok(());
+    }
+    open_own(path, OFlags::DSYNC)?.write_all_at(&version.to_le_bytes(), VERSION_AT)
 }
 
 /// Whether a record was ever written to this file.

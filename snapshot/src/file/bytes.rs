@@ -19,7 +19,7 @@ pub(super) const CHUNK_MARKER: [u8; 4] = *b"CHNK";
 /// First eight bytes of the trailer.
 pub(super) const TRAILER_MAGIC: [u8; 8] = *b"MCOMPEND";
 /// Version of the format.
-pub(super) const VERSION: u32 = 4;
+pub(super) const VERSION: u32 = mcomp_wire::versions::Formats::NEWEST.snapshot;
 /// Flag of a file with a MAC.
 pub(super) const FLAG_SIGNED: u32 = 1;
 /// Flag of a file with an allocation table.

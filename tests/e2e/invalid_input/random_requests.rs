@@ -74,7 +74,10 @@ impl Attacker {
 
     fn command(&mut self, mut command: Command) -> Frame {
         match &mut command {
-            Command::Move { .. } | Command::AddServer { .. } | Command::ReplaceAllocations { .. }
+            Command::Move { .. }
+            | Command::AddServer { .. }
+            | Command::Upgrade { .. }
+            | Command::ReplaceAllocations { .. }
                 if self.role == Role::Admin =>
             {
                 command = Command::KeepAlive

@@ -84,7 +84,13 @@ fn a_disk_is_lost_while_an_added_server_catches_up() {
             let mut world = World::new(n);
             let old = world.all();
             let session = world.session(&old);
-            let add = Command::AddServer { server: n as u32, location: location(n), replicas: 1, epoch: 0 };
+            let add = Command::AddServer {
+                server: n as u32,
+                location: location(n),
+                versions: Default::default(),
+                replicas: 1,
+                epoch: 0,
+            };
             world.submit(0, session, 1, add);
             world.add_machine(n as u32, location(n));
             world.deliver(0, n);
@@ -196,7 +202,16 @@ fn voters_spread_over_the_zones() {
     );
     world.heal();
     assert_eq!(world.report(0).voters, [0, 1, 2, 4, 5]);
-    world.execute(&world.all(), Command::AddServer { server: 7, location: in_zone(7, "c"), replicas: 1, epoch: 0 });
+    world.execute(
+        &world.all(),
+        Command::AddServer {
+            server: 7,
+            location: in_zone(7, "c"),
+            versions: Default::default(),
+            replicas: 1,
+            epoch: 0,
+        },
+    );
     world.add_machine(7, in_zone(7, "c"));
     world.heal();
     assert_eq!(world.report(0).voters, [0, 1, 4, 5, 7]);

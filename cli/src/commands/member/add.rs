@@ -23,8 +23,8 @@ pub(super) fn add(globals: &Globals, address: &HostPort, no_wait: bool) -> anyho
     let (id, is_new) = id_for(&report, address)?;
     if is_new {
         check_serving(&cluster, 0..id, "blocks move between them")?;
-        check_new(&config, &report, id, address)?;
-        cluster.session()?.add_server(id, address.as_str(), config.replicas(), report.epoch)?;
+        let versions = check_new(&config, &report, id, address)?.versions;
+        cluster.session()?.add_server(id, address.as_str(), versions, config.replicas(), report.epoch)?;
     }
     let in_time = no_wait || wait(globals, &cluster, id)?;
     let done = in_time && members_of(&cluster)?.shape.n > id;
@@ -59,8 +59,8 @@ fn id_for(report: &MembersReport, address: &HostPort) -> anyhow::Result<(u32, bo
     Ok((report.shape.n, true))
 }
 
-/// Fails unless a process of this cluster runs as server `id` at `address`.
-fn check_new(config: &Config, report: &MembersReport, id: u32, address: &HostPort) -> anyhow::Result<()> {
+/// Fails unless a process of this cluster runs as server `id` at `address`. Returns its status.
+fn check_new(config: &Config, report: &MembersReport, id: u32, address: &HostPort) -> anyhow::Result<ServerStatus> {
     let too_many = || CliError::usage(format!("a cluster of this size cannot have {} servers", id + 1));
     let space = Space::new(config.k(), id + 1).ok_or_else(too_many)?;
     // The client asks only the last of these addresses.
@@ -72,7 +72,7 @@ fn check_new(config: &Config, report: &MembersReport, id: u32, address: &HostPor
     let (deadline, mut was_old) = (Instant::now() + RENEWAL_TIMEOUT, false);
     let error = loop {
         let error = match stranger.dedicated(id) {
-            Ok(connection) if !has_old_memory(connection.welcome().segment) => return Ok(()),
+            Ok(connection) if !has_old_memory(connection.welcome().segment) => return Ok(stranger.status(id)?),
             Ok(_) => "it has the memory from before its removal".to_owned(),
             Err(error) if was_old => error.to_string(),
             Err(error) => break error.to_string(),

@@ -3,6 +3,7 @@
 use mcomp_client::meta::{ConsensusReport, Member, MembersReport};
 use mcomp_client::{Cluster, Error, ServerStatus};
 use mcomp_wire::printable;
+use mcomp_wire::versions::VersionRange;
 use serde_json::{Value, json};
 
 use super::state;
@@ -10,7 +11,8 @@ use crate::exit::Exit;
 use crate::globals::Globals;
 use crate::output::{self, table};
 
-const HEADERS: [&str; 8] = ["SERVER", "ADDRESS", "STATE", "ZONE", "ROLE", "DISK", "INCARNATION", "SEGMENT ID"];
+const HEADERS: [&str; 9] =
+    ["SERVER", "ADDRESS", "STATE", "ZONE", "ROLE", "DISK", "INCARNATION", "SEGMENT ID", "VERSIONS"];
 
 pub(super) fn ls(globals: &Globals) -> anyhow::Result<Exit> {
     let config = globals.config()?;
@@ -31,12 +33,14 @@ pub(super) fn ls(globals: &Globals) -> anyhow::Result<Exit> {
         output::json(&json!({
             "outcome": "ok",
             "epoch": report.epoch,
+            "version": report.version,
             "replicas": config.replicas(),
             "members": rows.map(|row| row.json()).collect::<Vec<_>>(),
             "adding": adding(&report),
         }))?;
         return Ok(Exit::DONE);
     }
+    globals.note(format_args!("the cluster version is {}", report.version));
     if config.replicas() == 1 {
         globals.note("this cluster has no replicas: each block is on one server");
     }
@@ -86,6 +90,7 @@ impl Row<'_> {
             "segment_id": member.map(|member| member.memory.to_string()),
             "lost_memory": member.map(|member| member.lost_memory),
             "moves_to": self.moves_to(),
+            "versions": self.versions(),
         })
     }
 
@@ -105,6 +110,7 @@ impl Row<'_> {
             self.disk(),
             member.map(|member| member.incarnation.to_string()),
             member.map(|member| member.memory.to_string()),
+            self.versions().map(|VersionRange { min, max }| format!("{min}-{max}")),
         ];
         cells.iter().map(|cell| printable::line(cell.as_deref().unwrap_or("-")).to_string()).collect()
     }
@@ -116,6 +122,10 @@ impl Row<'_> {
     /// As text, because JSON numbers lose the low bits of a random u64.
     fn disk(&self) -> Option<String> {
         self.report.servers[self.server as usize].disk.map(|disk| format!("{disk:016x}"))
+    }
+
+    fn versions(&self) -> Option<VersionRange> {
+        self.report.servers[self.server as usize].versions
     }
 
     fn moves_to(&self) -> Option<&str> {

@@ -72,7 +72,8 @@ impl<'a> Screen<'a> {
             usage += &format!(", mapped on {}", Vec::from_iter(machines).join(", "));
         }
 
-        let mut lines = vec![verdict, Line::new(Style::Plain, usage)];
+        let mut lines = vec![verdict, Line::new(Style::Plain, usage), Line::new(Style::Plain, health.members.phrase())];
+        lines.extend(health.members.change_lines().map(|line| Line::new(Style::Bold, line)));
         for problem in health.problems.iter().take(MAX_PROBLEMS) {
             lines.push(Line::new(Style::Plain, format!("server {}: {}", problem.server, problem.text)));
             lines.push(Line::new(Style::Plain, format!("  {}", problem.cure)));

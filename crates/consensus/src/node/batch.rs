@@ -3,7 +3,7 @@
 use mcomp_meta::mutant::{self, Mutant};
 use mcomp_meta::{CommandError, CommandKey, CorruptState, Entry, MemoryEffect, MetadataState};
 use mcomp_wire::control;
-use mcomp_wire::meta::CommandReply;
+use mcomp_wire::meta::{CommandReply, MembersReport};
 use raft::StateRole;
 use raft::eraftpb::{self, EntryType};
 
@@ -127,14 +127,15 @@ impl Node {
                 self.state.skip(index);
             } else {
                 let entry: Entry = control::decode(&entry.data)?;
-                let (shape, position) = (self.state.members().shape, self.state.members().position);
-                let epoch = self.state.members().epoch;
+                let MembersReport { shape, position, version, epoch, .. } = *self.state.members();
                 let result = self.state.apply(index, entry);
                 self.note_applied(&result.effects, result.replies.iter().map(|(key, _)| *key));
                 if (self.state.members().epoch, self.state.members().position) != (epoch, position) {
                     self.note_member_change();
                 }
                 self.needs_snapshot |= self.state.members().shape != shape;
+                // A later release may be unable to apply the entries of the old version.
+                self.needs_snapshot |= self.state.members().version != version;
                 self.needs_review |= self.state.members().position != position;
                 batch.replies.extend(result.replies);
                 batch.effects.extend(result.effects.into_iter().map(|effect| (index, effect)));

@@ -9,7 +9,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use mcomp_meta::mutant::{self, Mutant};
-use mcomp_wire::members::{ServerRecord, Standing};
+use mcomp_wire::members::{ServerRecord, Standing, voters_for};
 use mcomp_wire::meta::{Command, CommandRequest, MembersReport};
 
 use super::{Node, QUIET_TICKS};
@@ -222,15 +222,6 @@ fn next_change(seats: &[Seat<'_>], unknown: Option<RaftPeer>, wanted: usize) -> 
     let best = learners.into_iter().filter(|seat| seat.is_available()).min_by_key(|seat| in_zone(seat))?;
     let fit = healthy().filter(|seat| in_zone(seat) < in_zone(best) + 2).count();
     (fit < wanted).then(|| best.becomes(VoterRole::Voter))
-}
-
-/// Number of voters in a cluster of `servers`.
-fn voters_for(servers: u32) -> usize {
-    match servers {
-        0..=2 => servers as usize,
-        3 | 4 => 3,
-        _ => 5,
-    }
 }
 
 /// The voters with which a log begins: the founder, and then servers from the zones with the fewest voters.

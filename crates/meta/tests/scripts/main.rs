@@ -21,6 +21,7 @@
 //! | `CLIENT move SERVER ADDRESS`, `add-server SERVER ADDRESS` | the address `-` cancels a move; `replicas=N epoch=N` |
 //! | `CLIENT remove-server SERVER` | `discard replicas=N epoch=N` |
 //! | `checked SERVER` | a server has searched the memory of the last one: `written=ADDR epoch=N` |
+//! | `CLIENT upgrade VERSION` | `describe` and `add-server` have the option `versions=MIN,MAX`, by default 1,1 |
 //! | `CLIENT retry` | sends the last request again; all requests may have `number=N acked=N nonce=N` |
 //! | `join SERVER MEMORY` | a server has started: `disk=N epoch=N`; memories are named by numbers; the first disks are 1, 2, … |
 //! | `admit SERVER ADDRESS DISK`, `describe SERVER ADDRESS DISK`, `forget SERVER DISK` | the leader finds a disk; a server reports its address; Raft removes a disk |
@@ -253,6 +254,7 @@ impl Runner {
             "add-server" => Command::AddServer {
                 server: number(words.at(2)) as u32,
                 location: ServerLocation::at(words.at(3)),
+                versions: versions(words),
                 replicas: words.option("replicas").map_or(3, number) as u32,
                 epoch: self.epoch(words),
             },
@@ -262,6 +264,7 @@ impl Runner {
                 discard: words.has("discard"),
                 epoch: self.epoch(words),
             },
+            "upgrade" => Command::Upgrade { version: number(words.at(2)) as u16 },
             other => panic!("unknown command {other}"),
         }
     }
@@ -292,7 +295,7 @@ impl Runner {
                 Command::DecideMove { server, attempt, switches: word == "switch" }
             }
             "describe" => {
-                let (location, versions) = (ServerLocation::at(address), VersionRange::OWN);
+                let (location, versions) = (ServerLocation::at(address), versions(words));
                 Command::Describe { server, disk: number(words.at(3)), location, versions }
             }
             _ => {
@@ -495,6 +498,11 @@ fn restored_split(text: &str) -> Allocation {
 }
 
 /// An allocation of a snapshot: `ADDR,SIZE,CAPACITY[,NAME]`.
+fn versions(words: &Words<'_>) -> VersionRange {
+    let (min, max) = words.option("versions").unwrap_or("1,1").split_once(',').expect("MIN,MAX");
+    VersionRange { min: number(min) as u16, max: number(max) as u16 }
+}
+
 fn restored(text: &str) -> Allocation {
     let mut parts = text.split(',');
     let mut next = || number(parts.next().expect("ADDR,SIZE,CAPACITY[,NAME]"));

@@ -116,12 +116,14 @@ fn golden_commands() {
     let (location, at) = (ServerLocation::at("h:1"), b"\x03h:1\x00\x01h");
     same(&Command::Move { server: 2, location: None }, &[&[16], &[2], &[0]]);
     same(&Command::Move { server: 2, location: Some(location.clone()) }, &[&[16], &[2], &[1], at]);
-    let add = Command::AddServer { server: 3, location: location.clone(), replicas: 5, epoch: 300 };
-    same(&add, &[&[17], &[3], at, &[5, 0xac, 2]]);
-    let describe = Command::Describe { server: 2, disk: 7, location, versions: VersionRange { min: 3, max: 4 } };
+    let versions = VersionRange { min: 3, max: 4 };
+    let add = Command::AddServer { server: 3, location: location.clone(), versions, replicas: 5, epoch: 300 };
+    same(&add, &[&[17], &[3], at, &[3, 4], &[5, 0xac, 2]]);
+    let describe = Command::Describe { server: 2, disk: 7, location, versions };
     same(&describe, &[&[30], &[2, 7], at, &[3, 4]]);
-    same(&Command::DecideMove { server: 2, attempt: 9, switches: true }, &[&[32], &[2, 9, 1]]);
+    same(&Command::DecideMove { server: 2, attempt: 9, switches: true }, &[&[34], &[2, 9, 1]]);
     same(&Command::AdmitDisk { server: 2, address: "h:1".into(), disk: 7 }, &[&[31], &[2, 3], b"h:1", &[7]]);
+    same(&Command::Upgrade { version: 300 }, &[&[35], &[0xac, 2]]);
     let received = Command::CopiesReceived {
         server: 3,
         memory: ID,

@@ -94,7 +94,7 @@ impl Cluster {
         self.tally.additions += u64::from(adds);
         let location = self.servers[at].location.clone();
         Some(match adds {
-            true => Command::AddServer { server, location, replicas: 1, epoch },
+            true => Command::AddServer { server, location, versions: Default::default(), replicas: 1, epoch },
             false => Command::Move { server, location: Some(location) },
         })
     }

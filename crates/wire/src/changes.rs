@@ -1,0 +1,160 @@
+//! Changes of the servers that are in progress, as `mcomp health`, the page and the metrics show them.
+//!
+//! The list of servers names each change. Its progress is in the status of the server that does the work.
+
+use std::fmt;
+
+use serde::Serialize;
+
+use crate::ReplicaPlacement;
+use crate::control::ServerStatus;
+use crate::members::{ServerMove, ServerRecord};
+use crate::meta::MembersReport;
+use crate::moves::{MovePhase, MoveProgress};
+
+/// A change in progress. `Display` describes it in a sentence.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct MemberChange {
+    /// Its kind.
+    pub kind: ChangeKind,
+    /// Id of the server.
+    pub server: u32,
+    /// Address of the process that comes or goes.
+    pub address: String,
+    /// The completed share, from 0 to 100.
+    pub percent: u8,
+    /// The present step, or the event for which the change waits.
+    pub state: String,
+}
+
+/// Kind of a [`MemberChange`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum ChangeKind {
+    /// A server moves to another address.
+    Move,
+    /// A server is added.
+    Add,
+    /// The last server is removed.
+    Remove,
+    /// The former process of a moved or removed server is still a member of Raft.
+    Leave,
+}
+
+impl ChangeKind {
+    /// All kinds.
+    pub const ALL: [ChangeKind; 4] = [ChangeKind::Move, ChangeKind::Add, ChangeKind::Remove, ChangeKind::Leave];
+
+    /// The word in JSON and in metrics.
+    pub fn word(self) -> &'static str {
+        match self {
+            ChangeKind::Move => "move",
+            ChangeKind::Add => "add",
+            ChangeKind::Remove => "remove",
+            ChangeKind::Leave => "leave",
+        }
+    }
+}
+
+impl MemberChange {
+    /// All changes in `list`, for blocks with so many `replicas`. `statuses` are those of any servers. Without the right one,
+    /// a change shows less progress than it has.
+    pub fn all(list: &MembersReport, replicas: u32, statuses: &[&ServerStatus]) -> Vec<MemberChange> {
+        let moving = list.moving.iter().map(|moving| MemberChange::of_move(moving, statuses));
+        let leaving = list.leaving.iter().map(|(server, record)| {
+            MemberChange::new(ChangeKind::Leave, *server, record, "waiting until all servers have stored the voters")
+        });
+        moving.chain(MemberChange::of_addition(list, replicas, statuses)).chain(leaving).collect()
+    }
+
+    fn of_move(moving: &ServerMove, statuses: &[&ServerStatus]) -> MemberChange {
+        let with_state = |state: &str| MemberChange::new(ChangeKind::Move, moving.server, &moving.target, state);
+        let mut reports = statuses.iter().filter_map(|status| status.moving.as_ref());
+        match reports.find(|progress| progress.attempt == moving.attempt) {
+            None => with_state(WAITS_FOR_TARGET),
+            Some(progress) => {
+                MemberChange { percent: (100.0 * progress.fraction()) as u8, ..with_state(&state_of_copy(progress)) }
+            }
+        }
+    }
+
+    fn of_addition(list: &MembersReport, replicas: u32, statuses: &[&ServerStatus]) -> Option<MemberChange> {
+        let receiver = ReplicaPlacement::new(list.shape, replicas)?.receiver()?;
+        let (server, step, steps) = (list.shape.n, list.shape.step, replicas - 1);
+        let status = statuses.iter().find(|status| status.id == receiver && status.cluster_size == list.shape);
+        let received = status.and_then(|status| ServerStatus::rebuilt_percent(&status.state)).unwrap_or(0).min(100);
+        let percent = (100 * u64::from(step - 1) + received) / u64::from(steps);
+
+        let state = format!("server {receiver} receives copies in step {step} of {steps}");
+        let change = MemberChange::new(ChangeKind::Add, server, list.servers.get(server as usize)?, &state);
+        Some(MemberChange { percent: percent as u8, ..change })
+    }
+
+    fn new(kind: ChangeKind, server: u32, record: &ServerRecord, state: &str) -> MemberChange {
+        MemberChange { kind, server, address: record.location.address.clone(), percent: 0, state: state.to_owned() }
+    }
+}
+
+const WAITS_FOR_TARGET: &str = "waiting for the new process";
+
+fn state_of_copy(progress: &MoveProgress) -> String {
+    let phase = match progress.phase {
+        MovePhase::Waiting => WAITS_FOR_TARGET,
+        MovePhase::Copying => "copying",
+        MovePhase::Closed | MovePhase::Done => "closed until the log decides",
+    };
+    if progress.obstacle.is_empty() { phase.to_owned() } else { format!("{phase}; {}", progress.obstacle) }
+}
+
+impl fmt::Display for MemberChange {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let MemberChange { kind, server, address, percent, state } = self;
+        match kind {
+            ChangeKind::Move => write!(f, "server {server} is moving to {address}: {percent}%, {state}"),
+            ChangeKind::Add => write!(f, "server {server} is being added at {address}: {percent}%, {state}"),
+            ChangeKind::Remove => write!(f, "server {server} at {address} is being removed: {percent}%, {state}"),
+            ChangeKind::Leave => write!(f, "the former process of server {server} at {address} is leaving: {state}"),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::ClusterSize;
+    use crate::members::ServerLocation;
+
+    fn record(address: &str) -> ServerRecord {
+        ServerRecord { location: ServerLocation::at(address), ..ServerRecord::default() }
+    }
+
+    fn lines(list: &MembersReport, replicas: u32, statuses: &[&ServerStatus]) -> Vec<String> {
+        MemberChange::all(list, replicas, statuses).iter().map(ToString::to_string).collect()
+    }
+
+    #[test]
+    fn only_the_present_attempt_of_a_move_counts() {
+        let moving = Some(ServerMove { server: 1, attempt: 7, target: record("new:1") });
+        let list = MembersReport { moving, ..MembersReport::default() };
+        let status = |attempt| {
+            let (phase, obstacle) = (MovePhase::Copying, "process 5 maps it".to_owned());
+            let progress =
+                MoveProgress { attempt, phase, copied_bytes: 1, total_bytes: 4, obstacle, ..Default::default() };
+            ServerStatus { moving: Some(progress), ..ServerStatus::default() }
+        };
+        assert_eq!(lines(&list, 1, &[&status(6)]), ["server 1 is moving to new:1: 0%, waiting for the new process"]);
+        assert_eq!(lines(&list, 1, &[&status(7)]), ["server 1 is moving to new:1: 25%, copying; process 5 maps it"]);
+    }
+
+    #[test]
+    fn each_step_of_an_addition_has_the_same_share() {
+        let shape = ClusterSize { n: 3, step: 2 };
+        let list = MembersReport { shape, servers: vec![record("h:1"); 4], ..MembersReport::default() };
+        let receiver = ServerStatus { state: ServerStatus::rebuilding(50), cluster_size: shape, ..Default::default() };
+        let line =
+            |percent| format!("server 3 is being added at h:1: {percent}%, server 0 receives copies in step 2 of 2");
+        assert_eq!(lines(&list, 3, &[]), [line(50)]);
+        assert_eq!(lines(&list, 3, &[&receiver]), [line(75)]);
+        assert_eq!(lines(&MembersReport { shape: shape.next(3), ..list }, 3, &[&receiver]), [""; 0]);
+    }
+}

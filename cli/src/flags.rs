@@ -37,8 +37,12 @@ pub(crate) use data::{
     WriteArgs,
 };
 pub(crate) use gateway::{Buttons, GatewayArgs};
+#[cfg(feature = "tls")]
+pub(crate) use install::CERTIFICATE_DAYS;
 pub(crate) use install::{BundleArgs, CertArgs, InitArgs, JoinArgs, ManArgs};
 pub(crate) use map::{MapArgs, MapCommand, PagerArgs};
+#[cfg(feature = "tls")]
+pub(crate) use member::ZoneFlag;
 pub(crate) use member::{MemberArgs, MemberCommand, ReplaceArgs};
 pub(crate) use process::{DemoArgs, ParentFlag, ProcessArgs, ServerArgs, SnapshotterArgs, UpArgs};
 pub(crate) use scratch::{Machines, ScratchArgs};

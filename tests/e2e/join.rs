@@ -11,7 +11,7 @@ use mcomp_net::bundle::Bundle;
 use mcomp_test_support::scratch::ScratchCluster;
 use serde_json::Value;
 
-use crate::harness::{Process, mcomp, wait_until};
+use crate::harness::{Process, TIMEOUT, mcomp, wait_at_most, wait_until};
 
 /// The folder `operator` of `mcomp init`, and the processes of its hosts, which end first.
 struct Site {
@@ -78,6 +78,20 @@ impl Site {
             let child = self.command(&args).stdout(Stdio::null()).stderr(Stdio::null()).spawn();
             self.processes.push(Process(child.expect("it starts")));
         }
+    }
+
+    /// Runs `mcomp member`, and joins with the bundle that it writes for `host`. Returns its notes.
+    fn change(&mut self, args: &[&str], host: &str) -> String {
+        let mut command = self.command(&[&["member", "--config", "operator/mcomp.cfg"], args].concat());
+        let notes = File::create(self.path("notes")).expect("a file");
+        let mut member = Process(command.stdout(Stdio::null()).stderr(notes).spawn().expect("it starts"));
+        let bundle = format!("operator/{host}.bundle");
+        wait_until("the bundle is written", || self.path(&bundle).exists());
+        let joined = self.join(&bundle, host);
+        self.start(&joined);
+        wait_at_most(4 * TIMEOUT, "the change ends", || member.0.try_wait().expect("a child").is_some());
+        assert!(member.0.wait().expect("a child").success(), "{}", self.read("notes"));
+        self.read("notes")
     }
 
     fn await_health(&self, config: &str) {
@@ -174,6 +188,31 @@ fn a_client_needs_only_its_bundle() {
 
     fs::set_permissions(site.path("renamed"), Permissions::from_mode(0o644)).expect("a mode");
     assert!(site.exits(78, &["read", "0", "5", "--config", "renamed"]).contains("other users have access"));
+}
+
+#[test]
+fn a_new_host_gets_its_bundle_from_member_add_or_replace() {
+    let mut site = Site::new();
+    site.init("operator", &["--servers", "3", "--replicas", "3"]);
+    let joined = site.join(&site.bundle("operator"), "host");
+    site.start(&joined);
+    site.await_health("operator/mcomp.cfg");
+    let others = [(); 2].map(|()| ScratchCluster::create().expect("an address"));
+    let [added, target] = others.each_ref().map(|other| other.ip.to_string());
+    let unjoined = site.exits(69, &["member", "add", &added, "--no-wait", "--config", "operator/mcomp.cfg"]);
+    assert!(unjoined.contains("mcomp join"), "{unjoined}");
+    fs::remove_file(site.path(&format!("operator/{added}.bundle"))).expect("a bundle");
+
+    let printed = site.change(&["add", &added, "--zone", "b"], &added);
+    assert!(printed.contains("loss of zone localhost"), "{printed}");
+    // The machine of the added server is lost, with its memory.
+    site.processes.truncate(6);
+    fs::remove_file(format!("/dev/shm/mcomp.{}.3", site.scratch.name)).expect("a segment");
+    site.change(&["replace", "3", &target], &target);
+    site.await_health("operator/client.bundle");
+    let listed = site.read("operator/mcomp.cfg");
+    assert!(listed.contains("n = 4") && listed.contains(&format!("snapshot = \"{target}:7501\"")), "{listed}");
+    site.processes.clear();
 }
 
 #[test]

@@ -9,7 +9,7 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
-use mcomp_config::{CREDENTIAL_KEYS, Config, Draft, HostPort, ServerEntry};
+use mcomp_config::{CREDENTIAL_KEYS, Config, ConfigError, ConfigProblem, Draft, HostPort, Overrides, ServerEntry};
 use mcomp_monitor::PresentServers;
 use mcomp_net::auth::Keyring;
 use mcomp_net::bundle::Bundle;
@@ -48,6 +48,7 @@ pub(crate) fn run(globals: &Globals, args: &BundleArgs) -> anyhow::Result<Exit> 
         CliError::new(Exit::CONFIG, "config", text)
     })?;
     let draft = PresentServers::find(&config)?.config().draft();
+    check(&draft, config.path())?;
     let known = names(&draft);
     if let Some(unknown) = args.names.iter().find(|name| !known.contains(name)) {
         let text = format!("{unknown} has no server: name one of {}, or use `mcomp member add`", known.join(", "));
@@ -68,7 +69,8 @@ impl BundleMaker {
     /// The folder of `config`, if it has the authority of the cluster.
     pub(super) fn find(config: &Config) -> anyhow::Result<Option<BundleMaker>> {
         let certs = config.path().with_file_name(CERTS);
-        let uses_authority = config.tls().is_some() && !config.is_bundle() && Authority::is_in(&certs);
+        let is_plain_file = !config.is_bundle() && config.seeds().is_empty();
+        let uses_authority = is_plain_file && config.tls().is_some() && Authority::is_in(&certs);
         let Some(secret) = config.secret_file().filter(|_| uses_authority) else { return Ok(None) };
         let folder = config.path().parent().filter(|folder| !folder.as_os_str().is_empty());
         let folder = KeyFolder::open(folder.unwrap_or(".".as_ref()))?;
@@ -111,6 +113,17 @@ impl BundleMaker {
             let text = "the secret lacks a role, so it gives no bundle: use the whole secret of the cluster";
             CliError::new(Exit::CONFIG, "config", text)
         })
+    }
+}
+
+/// Checks a draft of the file at `path`. Its lines are in no file, so an error names only the key.
+pub(super) fn check(draft: &Draft, path: &Path) -> anyhow::Result<Config> {
+    match Config::parse(&draft.to_string(), path, &Overrides::default()) {
+        Err(ConfigError::Invalid(problems)) if !problems.is_empty() => {
+            let ConfigProblem { key, text, .. } = &problems[0];
+            Err(CliError::usage(format!("the new configuration would be invalid: {key}: {text}")).into())
+        }
+        parsed => Ok(parsed?),
     }
 }
 

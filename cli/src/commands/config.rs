@@ -53,7 +53,7 @@ fn check(globals: &Globals) -> anyhow::Result<Exit> {
     };
     let cut_off = settings.check_before_reload()?;
     let of_access = cut_off.or_else(|| warning(&exposed(&config), config.path()));
-    let warnings: Vec<String> = of_access.into_iter().chain(zone_warning(&config)).collect();
+    let warnings: Vec<String> = of_access.into_iter().chain(zone_warning(&Topology::listed(&config))).collect();
     let warning = (!warnings.is_empty()).then(|| warnings.join("; "));
     match globals.json {
         true => output::json(&checked_json(&config, warning.as_deref()))?,
@@ -63,9 +63,9 @@ fn check(globals: &Globals) -> anyhow::Result<Exit> {
     Ok(Exit::DONE)
 }
 
-/// Warns of a zone that holds a majority in a cluster of these servers.
-pub(super) fn zone_warning(config: &Config) -> Option<String> {
-    let warning = Topology::listed(config).zone_warning()?;
+/// Warns of a zone that holds a majority in such a cluster.
+pub(super) fn zone_warning(topology: &Topology) -> Option<String> {
+    let warning = topology.zone_warning()?;
     Some(format!("WARNING: {warning}: {}", warning.remedy))
 }
 

@@ -9,7 +9,8 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use mcomp_config::{CREDENTIAL_KEYS, Config, ConfigError, Draft, HostPort, Overrides, ServerEntry, format_size};
+use mcomp_config::{CREDENTIAL_KEYS, Config, Draft, HostPort, ServerEntry, format_size};
+use mcomp_monitor::Topology;
 use mcomp_net::auth::Keyring;
 use mcomp_server::segment_spec;
 use mcomp_wire::zones::spread;
@@ -44,7 +45,7 @@ pub(crate) fn run(globals: &Globals, args: &InitArgs) -> anyhow::Result<Exit> {
         drop(fs::remove_dir_all(path.with_file_name(CERTS)));
     })?;
     print(globals, &config, &bundles)?;
-    zone_warning(&config).into_iter().for_each(|warning| globals.note(warning));
+    zone_warning(&Topology::listed(&config)).into_iter().for_each(|warning| globals.note(warning));
     Ok(Exit::DONE)
 }
 
@@ -99,15 +100,7 @@ fn zones(args: &InitArgs) -> Result<Vec<String>, CliError> {
 
 /// Checks the values of the flags by the rules of mcomp.cfg.
 fn check(draft: &Draft, path: &Path) -> anyhow::Result<Config> {
-    let config = match Config::parse(&draft.to_string(), path, &Overrides::default()) {
-        Err(ConfigError::Invalid(problems)) if !problems.is_empty() => {
-            let first = &problems[0];
-            return Err(
-                CliError::usage(format!("the flags give no valid cluster: {}: {}", first.key, first.text)).into()
-            );
-        }
-        parsed => parsed?,
-    };
+    let config = bundle::check(draft, path)?;
     segment_spec(&config, 0).sizes()?;
     let is_loopback = |server: &&ServerEntry| server.address.default_zone() == "localhost";
     let loopback: Vec<&ServerEntry> = config.servers().iter().filter(is_loopback).collect();

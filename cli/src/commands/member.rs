@@ -1,7 +1,10 @@
 //! `mcomp member`: lists, moves and adds servers, recovers the metadata, and accepts the loss of memory.
 
 mod add;
+mod after_change;
 mod ls;
+#[cfg(feature = "tls")]
+mod new_host;
 mod recover;
 mod remove;
 mod replace;
@@ -15,6 +18,8 @@ use mcomp_config::Config;
 use mcomp_monitor::UNREACHABLE;
 use serde_json::json;
 
+use after_change::finish;
+
 use crate::exit::{CliError, Exit};
 use crate::flags::{MemberArgs, MemberCommand};
 use crate::globals::Globals;
@@ -23,13 +28,24 @@ use crate::output;
 /// Time between two status requests while a change is in progress.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
+#[cfg_attr(not(feature = "tls"), expect(unused_variables, reason = "only a bundle takes the zone"))]
 pub(crate) fn run(globals: &Globals, args: &MemberArgs) -> anyhow::Result<Exit> {
     match &args.command {
         MemberCommand::Ls => ls::ls(globals),
-        MemberCommand::Replace(args) => replace::replace(globals, args),
-        MemberCommand::Add { address, no_wait } => add::add(globals, address, *no_wait),
+        MemberCommand::Replace(args) => {
+            #[cfg(feature = "tls")]
+            new_host::prepare_move(globals, args.id, &args.address, &args.zone)?;
+            Ok(finish(globals, replace::replace(globals, args)?, args.no_wait))
+        }
+        MemberCommand::Add { address, zone, no_wait } => {
+            #[cfg(feature = "tls")]
+            new_host::prepare_addition(globals, address, zone, *no_wait)?;
+            Ok(finish(globals, add::add(globals, address, *no_wait)?, *no_wait))
+        }
         MemberCommand::Recover { gone, yes } => recover::recover(globals, gone, *yes),
-        MemberCommand::Remove { id, discard, no_wait } => remove::remove(globals, *id, *discard, *no_wait),
+        MemberCommand::Remove { id, discard, no_wait } => {
+            Ok(finish(globals, remove::remove(globals, *id, *discard, *no_wait)?, *no_wait))
+        }
         MemberCommand::Upgrade => upgrade::upgrade(globals),
         MemberCommand::AcceptLoss { id } => accept_loss(globals, *id),
     }

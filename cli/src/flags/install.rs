@@ -8,7 +8,7 @@ use mcomp_config::{HostPort, parse_zone};
 use super::value;
 
 /// Number of days for which a certificate is valid by default.
-const CERTIFICATE_DAYS: u32 = 365;
+pub(crate) const CERTIFICATE_DAYS: u32 = 365;
 /// Port of the first server of a host.
 const FIRST_PORT: u16 = 7401;
 
@@ -134,7 +134,8 @@ fn host(text: &str) -> Result<String, String> {
     Ok(address.host())
 }
 
-fn host_arg(text: &str) -> Result<HostPort, String> {
+/// A host with a port, which by default is that of its first server.
+pub(super) fn host_arg(text: &str) -> Result<HostPort, String> {
     let address = with_first_port(text).or_else(|| text.parse().ok());
     address.ok_or_else(|| "write the name or the IP address of one machine, such as node7 or 10.0.0.7:7401".to_owned())
 }

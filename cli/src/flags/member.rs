@@ -1,7 +1,9 @@
 //! Arguments of `mcomp member`.
 
 use clap::{Args, Subcommand};
-use mcomp_config::HostPort;
+use mcomp_config::{HostPort, parse_zone};
+
+use super::install::host_arg;
 
 /// `mcomp member`.
 #[derive(Args, Debug)]
@@ -16,6 +18,14 @@ Examples:
 pub(crate) struct MemberArgs {
     #[command(subcommand)]
     pub(crate) command: MemberCommand,
+}
+
+/// Zone of a new server.
+#[derive(Args, Clone, Debug)]
+pub(crate) struct ZoneFlag {
+    /// Write this zone into the bundle [default: that of the host]
+    #[arg(long, value_parser = parse_zone)]
+    pub(crate) zone: Option<String>,
 }
 
 /// Subcommands of `mcomp member`.
@@ -34,7 +44,8 @@ Examples:
     #[command(after_help = "\
 Start the new server with `mcomp server --id ID`, before or after this command. In its mcomp.cfg, the server has the new \
 ADDRESS. Without replicas, it copies the memory while the old server serves, and takes over after a short pause. With \
-replicas, it takes over at once, and the other replicas rebuild its blocks. The old process ends by itself.
+replicas, it takes over at once, and the other replicas rebuild its blocks. The old process ends by itself. In the folder \
+of `mcomp init`, this command writes HOST.bundle for `mcomp join` on the new host.
 
 Programs with the old mcomp.cfg find the new address. Ctrl-C cancels the move, and so does a move of the server to its \
 present address. The move continues if this command ends in another way.
@@ -47,18 +58,22 @@ Examples:
     Replace(ReplaceArgs),
     /// Add a server at the end of the address space
     #[command(after_help = "\
-Add the server to the end of mcomp.cfg, raise `n`, and start `mcomp server` there; then run this command. With replicas, \
+In the folder of `mcomp init`, this command writes HOST.bundle, and waits until `mcomp join` has started the server there. \
+Elsewhere, first add the server to the end of mcomp.cfg, raise `n`, and start `mcomp server` there. With replicas, \
 blocks move to the new server before the address space grows. Servers restart briefly at each step. Only the new \
 server needs the new mcomp.cfg: running programs, snapshot processes and this command get the list from the cluster.
 
 With --timeout, the command exits with 1 if nothing changes for that time. The committed change remains.
 
 Examples:
-  mcomp member add 10.0.0.9:7001
+  mcomp member add 10.0.0.9 --zone rack-2
   mcomp member add 10.0.0.9:7001 --no-wait")]
     Add {
-        /// Address of the new server, as host:port
+        /// Address of the new server, as host:port; the default port is 7401
+        #[arg(value_parser = host_arg)]
         address: HostPort,
+        #[command(flatten)]
+        zone: ZoneFlag,
         /// Return once the change is committed, before data has moved
         #[arg(long)]
         no_wait: bool,
@@ -132,8 +147,11 @@ Examples:
 pub(crate) struct ReplaceArgs {
     /// Id of the server: its position in mcomp.cfg, from 0
     pub(crate) id: u32,
-    /// New address, as host:port
+    /// New address, as host:port; the default port is 7401
+    #[arg(value_parser = host_arg)]
     pub(crate) address: HostPort,
+    #[command(flatten)]
+    pub(crate) zone: ZoneFlag,
     /// Return once the change is committed, before data has moved
     #[arg(long)]
     pub(crate) no_wait: bool,

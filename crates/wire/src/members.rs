@@ -3,6 +3,8 @@
 //! mcomp.cfg founds a cluster. Afterwards these records say where its servers are, and any server replies with them
 //! ([`Query::LocalMembers`](crate::meta::Query::LocalMembers)).
 
+use std::net::SocketAddr;
+
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
@@ -34,10 +36,11 @@ pub struct ServerLocation {
 }
 
 impl ServerLocation {
-    /// A server without a snapshot process, in the zone of its host.
+    /// A server without a snapshot process, in the zone that mcomp.cfg gives its host by default.
     pub fn at(address: &str) -> ServerLocation {
         let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
-        let zone = host.trim_matches(['[', ']']).to_owned();
+        let is_loopback = address.parse::<SocketAddr>().is_ok_and(|address| address.ip().is_loopback());
+        let zone = if is_loopback { "localhost" } else { host.trim_matches(['[', ']']) }.to_owned();
         ServerLocation { address: address.to_owned(), snapshot_address: None, zone }
     }
 }

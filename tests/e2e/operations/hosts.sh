@@ -43,6 +43,7 @@ run_test() {
     check_gateway
     check_reboot
     found_other_cluster
+    check_addition
     check_mapped_memory
 }
 
@@ -184,6 +185,17 @@ found_other_cluster() {
     until mcomp health; do sleep 0.2; done
     ssh 10.0.0.1 'systemctl stop mcomp-server@2; { mcomp health || true; } | grep "systemctl start mcomp-server@2"'
     ssh 10.0.0.1 mcomp join <10.0.0.1.bundle
+}
+
+# A second server on a host replaces the plain units.
+check_addition() {
+    until mcomp health; do sleep 0.2; done
+    rm 10.0.0.2.bundle
+    mcomp member add 10.0.0.2:7402 &
+    until [ -e 10.0.0.2.bundle ]; do kill -0 $!; sleep 0.05; done
+    ssh 10.0.0.2 mcomp join <10.0.0.2.bundle
+    wait $!
+    ssh 10.0.0.2 'systemctl is-active mcomp-server@1 && systemctl is-active mcomp-server@4 && ! systemctl is-enabled mcomp-server'
 }
 
 # Maps memory in place and through the unit of the pager.

@@ -60,7 +60,12 @@ fn id_for(report: &MembersReport, address: &HostPort) -> anyhow::Result<(u32, bo
 }
 
 /// Fails unless a process of this cluster runs as server `id` at `address`. Returns its status.
-fn check_new(config: &Config, report: &MembersReport, id: u32, address: &HostPort) -> anyhow::Result<ServerStatus> {
+pub(super) fn check_new(
+    config: &Config,
+    report: &MembersReport,
+    id: u32,
+    address: &HostPort,
+) -> anyhow::Result<ServerStatus> {
     let too_many = || CliError::usage(format!("a cluster of this size cannot have {} servers", id + 1));
     let space = Space::new(config.k(), id + 1).ok_or_else(too_many)?;
     // The client asks only the last of these addresses.

@@ -1,0 +1,134 @@
+//! The bundle for the new host of `mcomp member add` and `replace`, and the list of servers in the folder of `mcomp init`.
+//!
+//! Both exist only where the authority is. Elsewhere, an operator prepares the files of the new host by hand.
+
+use std::fs;
+use std::time::{Duration, Instant};
+
+use mcomp_config::{Config, HostPort, ServerEntry};
+use mcomp_monitor::Topology;
+
+use super::add::check_new;
+use super::{POLL_INTERVAL, connect};
+use crate::commands::bundle::{self, BundleMaker};
+use crate::commands::config::zone_warning;
+use crate::commands::key_folder::Access;
+use crate::exit::{CliError, Exit};
+use crate::flags::{CERTIFICATE_DAYS, ZoneFlag};
+use crate::globals::Globals;
+
+/// Time for which an addition waits for the operator, unless `--timeout` names another.
+const JOIN_TIMEOUT: Duration = Duration::from_secs(3600);
+
+/// The new server, as the command line names it.
+#[derive(Clone, Copy)]
+struct NewServer<'a> {
+    address: &'a HostPort,
+    zone: Option<&'a str>,
+}
+
+/// Writes the bundle of a server that is to be added, and waits until it runs. The cluster is unchanged until then.
+pub(super) fn prepare_addition(
+    globals: &Globals,
+    address: &HostPort,
+    zone: &ZoneFlag,
+    no_wait: bool,
+) -> anyhow::Result<()> {
+    let new = NewServer { address, zone: zone.zone.as_deref() };
+    let config = globals.config()?;
+    let Some(maker) = maker(&config, new)? else { return Ok(()) };
+    let (cluster, report) = connect(&config)?;
+    let (present, id) = (cluster.config_with_servers(&config), report.shape.n);
+    let is_adding = report.shape.step > 0 && report.members.contains_key(&id);
+    let runs = || check_new(&config, &report, id, new.address);
+    if is_adding || has_address(&present, new.address) || runs().is_ok() {
+        return Ok(());
+    }
+    let command = write_bundle(globals, &maker, &config, &present, id, new)?;
+    let deadline = Instant::now() + if no_wait { Duration::ZERO } else { globals.timeout.unwrap_or(JOIN_TIMEOUT) };
+    while runs().is_err() {
+        if Instant::now() >= deadline {
+            let text =
+                format!("server {id} does not reply at {}: run `{command}`, and repeat this command", new.address);
+            return Err(CliError::new(Exit::UNAVAILABLE, "unavailable", text).into());
+        }
+        std::thread::sleep(POLL_INTERVAL);
+    }
+    Ok(())
+}
+
+/// Writes the bundle of the host to which server `id` is to move. The move itself waits for that host.
+pub(super) fn prepare_move(globals: &Globals, id: u32, address: &HostPort, zone: &ZoneFlag) -> anyhow::Result<()> {
+    let new = NewServer { address, zone: zone.zone.as_deref() };
+    let config = globals.config()?;
+    let Some(maker) = maker(&config, new)? else { return Ok(()) };
+    let present = connect(&config)?.0.config_with_servers(&config);
+    if id < present.n() && !has_address(&present, new.address) {
+        write_bundle(globals, &maker, &config, &present, id, new)?;
+    }
+    Ok(())
+}
+
+/// Writes the present servers to the mcomp.cfg of `mcomp init`, which would otherwise lose its last seed some day. A file with
+/// comments or another layout stays.
+pub(super) fn update_list(config: &Config, present: &Config) -> anyhow::Result<()> {
+    let is_generated = fs::read_to_string(config.path()).is_ok_and(|text| text == config.draft().to_string());
+    if !is_generated || config.servers() == present.servers() {
+        return Ok(());
+    }
+    let Some(maker) = BundleMaker::find(config)? else { return Ok(()) };
+    let name = config.path().file_name().unwrap_or_default().to_string_lossy();
+    bundle::check(&present.draft(), config.path())?;
+    maker.folder().write(&name, &present.draft().to_string(), Access::PUBLIC)?;
+    Ok(())
+}
+
+fn maker(config: &Config, new: NewServer<'_>) -> anyhow::Result<Option<BundleMaker>> {
+    let maker = BundleMaker::find(config)?;
+    if maker.is_none() && new.zone.is_some() {
+        let text = "--zone needs the folder of `mcomp init`: write the zone into the mcomp.cfg of the new server";
+        return Err(CliError::usage(text).into());
+    }
+    Ok(maker)
+}
+
+fn has_address(config: &Config, address: &HostPort) -> bool {
+    config.servers().iter().any(|server| server.address == *address)
+}
+
+/// Writes the bundle in which server `id` is the new one. Prints and returns the command that installs it.
+fn write_bundle(
+    globals: &Globals,
+    maker: &BundleMaker,
+    listed: &Config,
+    present: &Config,
+    id: u32,
+    new: NewServer<'_>,
+) -> anyhow::Result<String> {
+    let mut draft = present.draft();
+    let entry = entry(listed, present, new)?;
+    match draft.servers.get_mut(id as usize) {
+        Some(old) => *old = entry,
+        None => draft.servers.push(entry),
+    }
+    let future = bundle::check(&draft, listed.path())?;
+    let host = new.address.host();
+    let command = bundle::join_command(&host, &maker.write(&draft, &host, CERTIFICATE_DAYS)?);
+    // The operator can still choose another host.
+    zone_warning(&Topology::listed(&future)).into_iter().for_each(|warning| globals.note(warning));
+    globals.note(format_args!("install mcomp on the host of server {id}, and run: {command}"));
+    Ok(command)
+}
+
+/// The entry of mcomp.cfg with the new address. Without one, a new entry in the zone of the other servers of its host.
+fn entry(listed: &Config, present: &Config, new: NewServer<'_>) -> Result<ServerEntry, CliError> {
+    let entry = match listed.servers().iter().find(|server| server.address == *new.address) {
+        Some(entry) => entry.clone(),
+        None => {
+            let sibling = present.servers().iter().find(|server| server.address.host() == new.address.host());
+            let zone = sibling.map_or_else(|| new.address.default_zone(), |sibling| sibling.zone.clone());
+            bundle::new_entry(new.address.clone(), zone)?
+        }
+    };
+    Ok(ServerEntry { zone: new.zone.map_or(entry.zone, str::to_owned), ..entry })
+}

@@ -1,6 +1,6 @@
 //! Intervals of polls and repetitions in a large cluster.
 //!
-//! When a cluster starts, all servers wait for the leader at once, and each repeated command is an entry that all must apply.
+//! All servers of a starting cluster wait for the leader at once, and each repeated command is an entry that all must apply.
 //! At fixed intervals, that load would grow with the square of the servers, and keep a slow leader slow. So these intervals grow
 //! with the cluster.
 

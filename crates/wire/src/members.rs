@@ -24,7 +24,7 @@ pub fn address_checksum(addresses: &[String]) -> u32 {
     crc32fast::hash(&postcard::to_extend(addresses, Vec::new()).expect("strings can be encoded"))
 }
 
-/// Where a server runs.
+/// Addresses and zone of a server.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServerLocation {
     /// Address of the server, as host:port.
@@ -48,7 +48,7 @@ impl ServerLocation {
 /// One process that is, was or will be a server.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServerRecord {
-    /// Where it runs.
+    /// Its addresses and zone.
     pub location: ServerLocation,
     /// Id of its metadata log. `None` until the leader has made it a member.
     pub disk: Option<u64>,

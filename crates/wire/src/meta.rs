@@ -186,7 +186,7 @@ pub enum Command {
     AddServer {
         /// Its id, which is the present number of servers.
         server: u32,
-        /// Where it runs.
+        /// Its addresses and zone.
         location: ServerLocation,
         /// Cluster versions that it can run, from its status.
         versions: VersionRange,

@@ -10,7 +10,6 @@ use serde_json::json;
 
 use super::add::members_of;
 use super::{POLL_INTERVAL, StallTimer, connect, rebuilt_fraction, state};
-use crate::commands::config::zone_warning;
 use crate::exit::{CliError, Exit};
 use crate::globals::Globals;
 use crate::output::{self, progress};
@@ -41,7 +40,6 @@ pub(super) fn remove(globals: &Globals, id: Option<u32>, discard: bool, no_wait:
         false if done => output::line(format_args!("server {id} is removed: {n} servers, {}", format_size(space)))?,
         false => output::line(format_args!("server {id} is being removed: `mcomp member remove {id}` waits for that"))?,
     }
-    zone_warning(&cluster.config_with_servers(&config)).iter().for_each(|warning| globals.note(warning));
     if config.n() > id {
         globals.note_on_terminal(format_args!("remove the server from mcomp.cfg on all machines: n = {n}"));
     }

@@ -89,7 +89,7 @@ fn learners_are_lazy_above_eight_servers() {
 }
 
 #[test]
-fn a_lazy_learner_learns_at_once_of_memory_that_begins_or_ends_there() {
+fn a_lazy_learner_is_told_at_once_of_its_own_memory() {
     let mut story = Story::new(12);
     story.execute(LEADER, allocate_on(7));
     story.assert_informed(&[7]);

@@ -18,6 +18,8 @@ mod processes;
 mod program;
 /// Silent pagers in `health`, `map ls` and the metrics.
 mod reports;
+/// Servers come, move and go under all kinds of programs.
+mod resizing;
 /// Snapshots beside stores on all machines.
 mod snapshots;
 /// A computation through random outages, and the death of a machine.

@@ -299,10 +299,10 @@ impl<'p, 'a, W: Iterator<Item = OutgoingRequest<'a>>> Pipeline<'p, 'a, W> {
         }
     }
 
-    /// Gives up the changes that got MOVED if the server has executed a later one. They would overwrite it.
+    /// Gives up the requests that got MOVED if the server has executed a later one, unless all of them only read.
     #[cold]
     fn keep_order(&mut self, executed: &OutgoingRequest<'_>) {
-        if executed.modifies && self.moved.iter().any(|entry| entry.request.modifies) {
+        if executed.modifies || self.moved.iter().any(|entry| entry.request.modifies) {
             self.moved.clear();
             self.fail(self.pool().label().unavailable("it has rejected a part of the call during a cancelled move"));
         }

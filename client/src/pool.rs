@@ -14,7 +14,6 @@ use std::time::{Duration, Instant};
 use arc_swap::ArcSwapOption;
 use mcomp_net::{CallError, Cancellation, Connection};
 use mcomp_wire::control::Welcome;
-use mcomp_wire::members::ListPosition;
 use mcomp_wire::{Request, Status};
 use uuid::Uuid;
 
@@ -77,8 +76,6 @@ struct MemoryId {
     restore_epoch: u64,
     /// Nil for replicated memory, whose contents are restored from other replicas.
     segment_id: Uuid,
-    /// See [`ServerAddress::listed_at`].
-    listed_at: ListPosition,
 }
 
 /// - `open` counts all connections: those in `idle`, in the thread cache, and checked out. It is at most `max_connections`.
@@ -185,8 +182,13 @@ impl Pool {
 
     /// Restore epoch of the connections since the last reconnect, if there were any and the server is still a member.
     pub(crate) fn restore_epoch(&self) -> Option<u64> {
-        let listed_at = self.list.records().listed(self.label.server)?.listed_at;
-        self.memory.load().as_ref().filter(|memory| memory.listed_at == listed_at).map(|memory| memory.restore_epoch)
+        let records = self.list.records();
+        records.listed(self.label.server)?;
+        self.memory
+            .load()
+            .as_ref()
+            .filter(|memory| !records.has_removed(memory.segment_id))
+            .map(|memory| memory.restore_epoch)
     }
 
     /// Fails if this server names another cluster than `other` did before, as after a purge.
@@ -319,14 +321,14 @@ impl Pool {
     /// Whether a connection outside the pool reaches the memory of the connections since the last reconnect.
     pub(crate) fn has_memory_of(&self, connection: &SessionConnection) -> bool {
         let welcome = connection.welcome();
-        let memory = self.memory_of(welcome, connection.address());
+        let memory = self.memory_of(welcome);
         let is_same_cluster = self.state.lock().cluster_id.is_none_or(|known| welcome.cluster_id() == Some(known));
         self.is_epoch_checked() && is_same_cluster && self.memory.load().as_deref() == Some(&memory)
     }
 
-    fn memory_of(&self, welcome: &Welcome, address: &ServerAddress) -> MemoryId {
+    fn memory_of(&self, welcome: &Welcome) -> MemoryId {
         let segment_id = if self.is_replicated() { Uuid::nil() } else { welcome.segment };
-        MemoryId { restore_epoch: welcome.restore_epoch, segment_id, listed_at: address.listed_at }
+        MemoryId { restore_epoch: welcome.restore_epoch, segment_id }
     }
 
     /// Checks the handshake of a new connection, and keeps the segment that it names.
@@ -357,10 +359,10 @@ impl Pool {
             (Some(_), None) => return Err(self.label.stale_epoch()),
             (_, id) => state.cluster_id = id,
         }
-        let memory = self.memory_of(welcome, address);
+        let memory = self.memory_of(welcome);
         match &*self.memory.load() {
             // The server was removed and added again.
-            Some(known) if known.listed_at != memory.listed_at => {
+            Some(known) if **known != memory && self.list.records().has_removed(known.segment_id) => {
                 self.is_epoch_checked.store(false, Ordering::Release);
                 self.memory.store(Some(Arc::new(memory)));
             }

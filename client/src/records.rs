@@ -13,6 +13,7 @@ use mcomp_net::PeerAddress;
 use mcomp_wire::members::{ListPosition, address_checksum};
 use mcomp_wire::meta::MembersReport;
 use mcomp_wire::{ClusterSize, ReplicaPlacement};
+use uuid::Uuid;
 
 use crate::health::now_us;
 
@@ -38,8 +39,8 @@ pub(crate) struct ServerAddress {
     pub(crate) peer: PeerAddress,
     /// Address in the record. `peer` may be another way to it.
     recorded: String,
-    /// First list with this server. A removed server returns with a later one, and with other memory.
-    pub(crate) listed_at: ListPosition,
+    /// [`Welcome::incarnation`](mcomp_wire::control::Welcome::incarnation) of the last checked handshake, or 0.
+    incarnation: AtomicU64,
     is_outdated: AtomicBool,
     /// Time of the first failure since the last handshake, or 0.
     silent_since_us: AtomicU64,
@@ -58,13 +59,13 @@ impl Records {
             placement: ReplicaPlacement::new(shape, replicas).expect("the options were checked"),
             checksum: address_checksum(addresses),
             report: None,
-            addresses: addresses.iter().map(|address| ServerAddress::new(address, address, position)).collect(),
+            addresses: addresses.iter().map(|address| ServerAddress::new(address, address)).collect(),
         }
     }
 
     /// The same list for a forked process, which must not wait for a name lookup of its parent.
     pub(crate) fn after_fork(&self) -> Records {
-        let copy = |old: &Arc<ServerAddress>| ServerAddress::new(old.as_str(), &old.recorded, old.listed_at);
+        let copy = |old: &Arc<ServerAddress>| ServerAddress::new(old.as_str(), &old.recorded);
         Records { addresses: self.addresses.iter().map(copy).collect(), ..self.clone() }
     }
 
@@ -88,11 +89,8 @@ impl Records {
             let recorded = &report.servers[server as usize].location.address;
             match self.listed(server) {
                 Some(old) if old.recorded == *recorded => Arc::clone(old),
-                Some(old) if leads_to(old.as_str(), recorded) => {
-                    ServerAddress::new(old.as_str(), recorded, old.listed_at)
-                }
-                Some(old) => ServerAddress::new(recorded, recorded, old.listed_at),
-                None => ServerAddress::new(recorded, recorded, report.position),
+                Some(old) if leads_to(old.as_str(), recorded) => ServerAddress::new(old.as_str(), recorded),
+                _ => ServerAddress::new(recorded, recorded),
             }
         };
         let mut addresses: Vec<_> = (0..report.shape.servers()).map(address).collect();
@@ -131,6 +129,11 @@ impl Records {
         self.addresses.get(server as usize).filter(|_| server < self.servers())
     }
 
+    /// Whether this segment is that of a removed server.
+    pub(crate) fn has_removed(&self, segment: Uuid) -> bool {
+        self.report.as_ref().is_some_and(|report| report.has_removed(0, segment))
+    }
+
     /// Last known address of a server, also of a removed one. Empty if no list had this server.
     pub(crate) fn last_address(&self, server: u32) -> &str {
         self.addresses.get(server as usize).map_or("", |address| address.as_str())
@@ -138,11 +141,11 @@ impl Records {
 }
 
 impl ServerAddress {
-    fn new(address: &str, recorded: &str, listed_at: ListPosition) -> Arc<ServerAddress> {
+    fn new(address: &str, recorded: &str) -> Arc<ServerAddress> {
         Arc::new(ServerAddress {
             peer: PeerAddress::new(address),
             recorded: recorded.to_owned(),
-            listed_at,
+            incarnation: AtomicU64::new(0),
             is_outdated: AtomicBool::new(false),
             silent_since_us: AtomicU64::new(0),
             compared_checksum: AtomicU64::new(u64::MAX),
@@ -172,6 +175,15 @@ impl ServerAddress {
         }
         let now = now_us();
         self.silent_since_us.compare_exchange(0, now, Relaxed, Relaxed).err().unwrap_or(now)
+    }
+
+    /// Whether the process here has been started again since the last checked handshake.
+    pub(crate) fn has_restarted(&self, incarnation: u64) -> bool {
+        ![0, incarnation].contains(&self.incarnation.load(Relaxed))
+    }
+
+    pub(crate) fn set_incarnation(&self, incarnation: u64) {
+        self.incarnation.store(incarnation, Relaxed);
     }
 
     /// Whether the list was renewed after this process had sent this checksum.
@@ -230,7 +242,7 @@ mod tests {
         assert_eq!((smaller.listed(1).is_none(), smaller.last_address(1)), (true, "b:1"));
         let again = renewed(&smaller, 1, 6, &["a:1", "b:1"]);
         let address = again.listed(1).unwrap();
-        assert_eq!((address.is_outdated(), address.listed_at.index), (false, 6));
+        assert!(!address.is_outdated());
     }
 
     #[test]

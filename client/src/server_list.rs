@@ -1,7 +1,8 @@
 //! The one list of servers of a client, and its renewal.
 //!
 //! The list begins with the addresses of the options. Each WELCOME has a checksum of the server's list, so a client with the
-//! right list never asks for it. It asks after another checksum, MOVED, a failed connection, or an unknown address or server.
+//! right list never asks for it. It asks after another checksum, MOVED, a failed connection, a restart, or an unknown address or
+//! server.
 //!
 //! Two clusters can have the same name, and an mcomp.cfg can list servers of both. So the first renewal asks all addresses,
 //! and fails if they name two clusters. Later ones ignore other clusters, which may have taken over an old address.
@@ -134,6 +135,11 @@ impl ServerList {
         let Some(checksum) = welcome.address_checksum().filter(|_| !self.options().has_fixed_servers) else {
             return Ok(());
         };
+        if self.options().replicas == 1 && address.has_restarted(welcome.incarnation) {
+            // It may have been removed or replaced while it was down, and not know that.
+            self.renew_since(now_us(), SeedOrder::Without(server), |_| address.is_outdated())?;
+        }
+        address.set_incarnation(welcome.incarnation);
         let cluster_id = welcome.cluster_id();
         // A server with the same list is one that the client means.
         if checksum == self.records().checksum {

@@ -75,18 +75,25 @@ fn state(status: Option<ServerStatus>) -> String {
     status.map_or_else(|| UNREACHABLE.to_owned(), |status| status.state)
 }
 
-/// Fails unless these servers have their memory. `reason` says why they are needed.
-fn check_serving(cluster: &Cluster, mut servers: impl Iterator<Item = u32>, reason: &str) -> anyhow::Result<()> {
-    let states: Vec<String> = cluster.statuses().into_iter().map(|status| state(status.ok())).collect();
-    match servers.find(|server| states[*server as usize] != ServerStatus::SERVING) {
-        None => Ok(()),
-        Some(server) => {
-            let text = format!(
-                "server {server} is {}: wait until the other servers are serving, because {reason}",
-                states[server as usize]
-            );
-            Err(CliError::new(Exit::UNAVAILABLE, "unavailable", text).into())
-        }
+/// Fails unless these servers have their memory, at the size of `report`. `reason` says why they are needed.
+fn check_serving(
+    cluster: &Cluster,
+    report: &MembersReport,
+    mut servers: impl Iterator<Item = u32>,
+    reason: &str,
+) -> Result<(), CliError> {
+    let statuses = cluster.statuses();
+    let problem = servers.find_map(|server| Some((server, problem_of(report, statuses.get(server as usize))?)));
+    let Some((server, problem)) = problem else { return Ok(()) };
+    let text = format!("server {server} is {problem}: wait until the other servers are serving, because {reason}");
+    Err(CliError::new(Exit::UNAVAILABLE, "unavailable", text))
+}
+
+/// The state of a server, unless it serves at the size of `report`.
+fn problem_of(report: &MembersReport, status: Option<&Result<ServerStatus, Error>>) -> Option<String> {
+    match status.and_then(|status| status.as_ref().ok()) {
+        Some(status) if status.cluster_size != report.shape => Some("restarting".to_owned()),
+        status => Some(state(status.cloned())).filter(|state| state != ServerStatus::SERVING),
     }
 }
 

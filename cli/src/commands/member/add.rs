@@ -22,7 +22,7 @@ pub(super) fn add(globals: &Globals, address: &HostPort, no_wait: bool) -> anyho
     let (cluster, report) = connect(&config)?;
     let (id, is_new) = id_for(&report, address)?;
     if is_new {
-        check_serving(&cluster, 0..id, "blocks move between them")?;
+        check_serving(&cluster, &report, 0..id, "blocks move between them")?;
         let versions = check_new(&config, &report, id, address)?.versions;
         cluster.session()?.add_server(id, address.as_str(), versions, config.replicas(), report.epoch)?;
     }

@@ -9,7 +9,7 @@ use mcomp_config::format_size;
 use serde_json::json;
 
 use super::add::members_of;
-use super::{POLL_INTERVAL, StallTimer, connect, rebuilt_fraction, state};
+use super::{POLL_INTERVAL, StallTimer, check_serving, connect, problem_of, rebuilt_fraction, state};
 use crate::exit::{CliError, Exit};
 use crate::globals::Globals;
 use crate::output::{self, progress};
@@ -22,9 +22,11 @@ pub(super) fn remove(globals: &Globals, id: Option<u32>, discard: bool, no_wait:
     let mut in_time = true;
     if !is_removed(&report, id) {
         if id + 1 == report.shape.servers() && id >= config.replicas() {
-            check_servers(&report, &statuses, config.replicas(), discard)?;
+            check_servers(&cluster, &report, config.replicas(), discard)?;
         }
-        cluster.session()?.remove_server(id, config.replicas(), discard, report.epoch)?;
+        if discard || report.open_removal().is_none_or(|check| check.server != id) {
+            cluster.session()?.remove_server(id, config.replicas(), discard, report.epoch)?;
+        }
         in_time = await_check(globals, &cluster, id)?;
     }
     // Without replicas, a server that is down has no part in the removal.
@@ -57,9 +59,7 @@ fn is_serving(status: &Result<ServerStatus, Error>) -> bool {
 /// The server of a removal that is in progress. A repeated command must not remove the next one.
 fn unfinished_removal(report: &MembersReport, statuses: &[Result<ServerStatus, Error>]) -> Option<u32> {
     let id = report.removed.last().map(|removed| removed.server).filter(|id| is_removed(report, *id))?;
-    let is_at_work = |status: &ServerStatus| {
-        status.cluster_size != report.shape || ServerStatus::rebuilt_percent(&status.state).is_some()
-    };
+    let is_at_work = |status: &ServerStatus| status.cluster_size != report.shape;
     (is_leaving(report, id) || statuses.iter().flatten().any(is_at_work)).then_some(id)
 }
 
@@ -68,31 +68,16 @@ fn is_leaving(report: &MembersReport, id: u32) -> bool {
 }
 
 /// Fails unless the servers can check the memory of the last one, and rebuild its replicas.
-fn check_servers(
-    report: &MembersReport,
-    statuses: &[Result<ServerStatus, Error>],
-    replicas: u32,
-    discard: bool,
-) -> Result<(), CliError> {
+fn check_servers(cluster: &Cluster, report: &MembersReport, replicas: u32, discard: bool) -> Result<(), CliError> {
     let last = report.shape.servers() - 1;
-    let problem_of = |server: u32| match statuses.get(server as usize).and_then(|status| status.as_ref().ok()) {
-        Some(status) if status.cluster_size != report.shape => Some("restarting".to_owned()),
-        status => Some(state(status.cloned())).filter(|state| state != ServerStatus::SERVING),
-    };
-    let text = match replicas {
-        1 => problem_of(last).filter(|_| !discard).map(|problem| {
-            format!(
-                "server {last} is {problem}, so its blocks cannot be checked: start it, or give them up with --discard"
-            )
-        }),
-        _ => (0..last).find_map(|server| {
-            let problem = problem_of(server)?;
-            Some(format!(
-                "server {server} is {problem}: wait until the others are serving, because blocks move between them"
-            ))
-        }),
-    };
-    text.map_or(Ok(()), |text| Err(CliError::new(Exit::UNAVAILABLE, "unavailable", text)))
+    if replicas > 1 {
+        return check_serving(cluster, report, 0..last, "blocks move between them");
+    }
+    let Some(problem) = problem_of(report, Some(&cluster.status(last))).filter(|_| !discard) else { return Ok(()) };
+    let text = format!(
+        "server {last} is {problem}, so its blocks cannot be checked: start it, or give them up with --discard"
+    );
+    Err(CliError::new(Exit::UNAVAILABLE, "unavailable", text))
 }
 
 /// Waits until the servers have looked for written blocks, and fails unless that has removed the server. Returns false if

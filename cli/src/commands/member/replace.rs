@@ -96,7 +96,12 @@ impl<'a> Watch<'a> {
         }
         if self.has_replicas {
             let others = (0..self.cluster.server_count()).filter(|other| *other != id);
-            return check_serving(&self.cluster, others, &format!("they rebuild the memory of server {id}"));
+            return Ok(check_serving(
+                &self.cluster,
+                report,
+                others,
+                &format!("they rebuild the memory of server {id}"),
+            )?);
         }
         let state = state(self.cluster.status(id).ok());
         let has_memory = [ServerStatus::SERVING, ServerStatus::WITHOUT_LOG, ServerStatus::MOVING].contains(&&*state);

@@ -9,6 +9,7 @@ use std::path::PathBuf;
 
 use mcomp_config::{Config, Search};
 use mcomp_wire::control::Identify;
+use mcomp_wire::limits;
 use mcomp_wire::members::{Standing, address_checksum};
 use mcomp_wire::meta::MembersReport;
 use parking_lot::Mutex;
@@ -34,6 +35,8 @@ struct Known {
     checksum: u32,
     /// For each server: the address of its record, and whether its seed has led to the same process.
     tried: BTreeMap<u32, (String, bool)>,
+    /// Server id and address of the last unknown process that has called, while there is no list.
+    caller: Option<(u32, String)>,
 }
 
 /// A seed that differs from the address of its record.
@@ -63,6 +66,25 @@ impl AddressBook {
             known.checksum = list.address_checksum();
         }
         is_newer
+    }
+
+    /// The known list, if it is newer than this one.
+    pub(crate) fn newer_than(&self, list: &MembersReport) -> Option<MembersReport> {
+        Some(&self.known.lock().list).filter(|known| known.position > list.position).cloned()
+    }
+
+    /// Notes a claim that no known address confirms. All seeds of a server that has lost its log may have moved.
+    pub(crate) fn note_caller(&self, claim: &Identify) {
+        let mut known = self.known.lock();
+        if known.list.servers.is_empty() && claim.address.len() <= limits::MAX_ADDRESS {
+            known.caller = Some((claim.server, claim.address.clone()));
+        }
+    }
+
+    /// The last resort of a server without a list, after no seed has sent one.
+    pub(crate) fn take_caller(&self) -> Option<(u32, String)> {
+        let mut known = self.known.lock();
+        known.caller.take().filter(|_| known.list.servers.is_empty())
     }
 
     /// The value by which a client sees in the handshake whether its list is this one.

@@ -12,7 +12,7 @@ use mcomp_config::format_size;
 use mcomp_consensus::PeerState;
 use mcomp_net::tls::CertificateProblem;
 use mcomp_pager::NotRevoked;
-use mcomp_shm::{MemoryState, MoveStage, ShmError};
+use mcomp_shm::{MemoryState, MoveStage, ReplicaState, ShmError};
 use mcomp_wire::control::ServerStatus;
 use mcomp_wire::meta::Query;
 use mcomp_wire::{Cure, Problem, ProblemKind, is_ready};
@@ -70,6 +70,9 @@ impl ServerContext {
         }
         if let Some((text, cure)) = self.closed_by_move() {
             add(ProblemKind::Joining, text, Cure::Plain(cure));
+        } else if let Some(address) = self.moves.situation().replaced_by {
+            let cure = Cure::Plain("stop this process, and correct the address in mcomp.cfg");
+            add(ProblemKind::Joining, &format!("server {} has moved to {address}", self.id), cure);
         } else if self.replicas.is_none() {
             match self.memory_state() {
                 MemoryState::Accepted => {}
@@ -112,12 +115,17 @@ impl ServerContext {
             add(ProblemKind::NoLeader, "the metadata have no leader that this server can reach", cure);
         }
         if matches!(log, LogStatus::New | LogStatus::Waiting)
-            || driver.has_leader() && !self.has_caught_up.load(Ordering::Relaxed)
+            || driver.has_leader() && (!self.has_caught_up.load(Ordering::Relaxed) || self.is_memory_unrecorded())
         {
             let text = "this server does not have all entries of the metadata log yet";
             add(ProblemKind::LogBehind, text, Cure::Plain("wait, and start the other servers"));
         }
         problems
+    }
+
+    /// Whether the memory of a new cluster is served, and the log lacks it. After a restart it would wait for a majority.
+    fn is_memory_unrecorded(&self) -> bool {
+        self.replicas.is_none() && self.segment.life() == ReplicaState::Unknown && !self.segment.is_closed()
     }
 
     /// The reason and the cure, if a move keeps this process from serving.

@@ -115,6 +115,8 @@ pub(crate) enum DriverEvent {
         list: Box<MembersReport>,
         is_ready: bool,
     },
+    /// The seeds have been asked for the first time.
+    SeedsAsked,
     /// A connection to this address has begun.
     Connected(String, RaftPeer),
     Disconnected(String, RaftPeer),
@@ -156,7 +158,7 @@ pub(crate) struct Metadata {
     failed_to_catch_up: Mutex<Option<Instant>>,
     /// Taken alone. Held while threads start and end.
     threads: Mutex<Vec<JoinHandle<()>>>,
-    /// Dropped to end the thread that asks the seeds. Taken alone.
+    /// Wakes the thread that asks the seeds, and is dropped to end it. Taken alone.
     seeds_run: Mutex<Option<SyncSender<()>>>,
     transport: RaftTransport,
     pub(crate) status: Arc<DriverStatus>,
@@ -297,7 +299,7 @@ impl Metadata {
         spawn: SpawnThread,
     ) -> Result<Metadata, StartError> {
         let OpenLog { id, store, node, applied: applied_index, .. } = log;
-        let space = node.state().space();
+        let (space, has_log) = (node.state().space(), node.has_log());
         let (events, received) = sync_channel(QUEUE);
         let fences = Arc::<FenceTable>::default();
         let first = u64::from(id) * space.k();
@@ -317,10 +319,10 @@ impl Metadata {
         let mut driver = driver::Driver::new(node, store, batches, transport.clone(), Arc::clone(&applied), context);
         let status = driver.status();
         let (newest, failed_to_catch_up, threads) = Default::default();
-        let (seeds_run, seeds_stop) = sync_channel(0);
+        let (seeds_run, seeds_wakes) = sync_channel(1);
         let ask_seeds = {
             let (status, events) = (Arc::clone(&status), events.clone());
-            move || seeds::run(&connector, &status, &events, &seeds_stop)
+            move || seeds::run(&connector, &status, &events, &seeds_wakes, has_log)
         };
         let seeds_run = Mutex::new(Some(seeds_run));
         let metadata = Metadata {
@@ -448,10 +450,10 @@ impl Metadata {
         self.wait_at_most(RECOVER_TIMEOUT, DriverEvent::Recover(step, sender), &result)
     }
 
-    /// Takes the list of servers from an invitation.
-    pub(crate) fn hear(&self, list: MembersReport) {
-        // With a full queue, the next invitation has the list again.
-        let _ = self.events.try_send(DriverEvent::Heard { list: Box::new(list), is_ready: false });
+    /// Takes the addresses in the list of an invitation, and asks the server there.
+    pub(crate) fn ask_server_of(&self, list: &MembersReport) {
+        self.transport.follow(list);
+        self.seeds_run.lock().iter().for_each(|seeds| _ = seeds.try_send(()));
     }
 
     /// Waits until the entry at `index` was applied to this server's memory, unless that memory moves away.

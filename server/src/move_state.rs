@@ -122,6 +122,9 @@ impl MoveState {
         let (gate, mut known) = (self.segment.move_gate(), self.known.lock());
         let (before, after) = (known.situation.view.log, view.log);
         known.situation.view = view;
+        if after.is_target || after.is_server && !before.is_server {
+            known.situation.replaced_by = None;
+        }
         if before.undecided != after.undecided {
             known.link.take().iter().for_each(Stream::shutdown);
         }

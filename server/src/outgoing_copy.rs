@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use mcomp_shm::{BLOCK_BYTES, Segment};
+use mcomp_shm::{BLOCK_BYTES, BlockState, BlockUse, Segment};
 use mcomp_wire::moves::{CopiedBlock, CopyPart, HeldRun, MAX_PART_BLOCKS};
 
 /// Maximum number of blocks that one part looks at, 16 GiB. That takes about 30 ms.
@@ -15,7 +15,7 @@ pub(crate) struct OutgoingCopy {
     pub(crate) connection: u64,
     pub(crate) attempt: u64,
     pub(crate) pass: Pass,
-    /// For each block: its `seq` + 1 when it was sent, or 0.
+    /// For each block: its [`version`] when it was sent, or 0.
     sent: Vec<u64>,
     /// The block with which the pass continues.
     next: u64,
@@ -53,7 +53,8 @@ impl OutgoingCopy {
     pub(crate) fn next_part(&mut self, segment: &Segment, bytes: &mut Vec<u8>) -> Result<CopyPart, u64> {
         let mut part = CopyPart { scanned: self.next..self.next, ..CopyPart::default() };
         for block in self.next..segment.blocks().min(self.next + MAX_SCANNED_BLOCKS) {
-            if segment.written_seq(block).is_some_and(|seq| seq.wrapping_add(1) != self.sent[block as usize]) {
+            let has_changed = |seq| version(seq, segment.block_use(block)) != self.sent[block as usize];
+            if segment.written_seq(block).is_some_and(has_changed) {
                 part.blocks.extend(self.read(segment, block, bytes)?);
             }
             if self.pass == Pass::Last {
@@ -81,14 +82,21 @@ impl OutgoingCopy {
         let Some((seq, state)) = segment.read_for_move(block, &mut contents) else {
             return if self.pass == Pass::Last { Err(block) } else { Ok(None) };
         };
-        self.sent[block as usize] = seq.wrapping_add(1);
+        let BlockState { change_epoch, is_torn, is_lost, block_use } = state;
+        self.sent[block as usize] = version(seq, block_use);
         let has_bytes = contents != [0; BLOCK_BYTES];
         if has_bytes {
             bytes.extend_from_slice(&contents);
         }
-        let change_epoch = state.change_epoch.max(1);
-        Ok(Some(CopiedBlock { block, change_epoch, is_torn: state.is_torn, is_lost: state.is_lost, has_bytes }))
+        let (is_allocated, is_freed) = (block_use == BlockUse::Allocated, block_use == BlockUse::Freed);
+        let change_epoch = change_epoch.max(1);
+        Ok(Some(CopiedBlock { block, change_epoch, is_torn, is_lost, is_allocated, is_freed, has_bytes }))
     }
+}
+
+/// A number other than 0 that changes with the state of a block.
+fn version(seq: u64, block_use: BlockUse) -> u64 {
+    seq << 2 | (block_use as u64 + 1)
 }
 
 fn add_holders(segment: &Segment, block: u64, held: &mut Vec<HeldRun>) {

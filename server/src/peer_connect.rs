@@ -120,8 +120,9 @@ impl PeerConnector {
     fn identify(&self, address: &str, peer: u32, timeout: Duration) -> Result<(Connection, u64), PeerError> {
         let mut connection = self.dial(address, peer, timeout)?;
         connection.set_request_timeout(IDENTIFY_TIMEOUT).map_err(CallError::from)?;
-        let disk =
-            connection.call(Kind::Identify, &Identify { server: self.id, token: self.token, disk: self.disk() })?;
+        let own_address = self.book.own_address().to_owned();
+        let claim = Identify { server: self.id, token: self.token, disk: self.disk(), address: own_address };
+        let disk = connection.call(Kind::Identify, &claim)?;
         connection.set_request_timeout(timeout).map_err(CallError::from)?;
         Ok((connection, disk))
     }

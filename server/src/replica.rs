@@ -369,6 +369,11 @@ impl Replicas {
         }
     }
 
+    /// Number of replicas of each block.
+    pub(crate) fn count(&self) -> u32 {
+        self.replicas
+    }
+
     /// Whether this server is one of the replicas, and knows whether its memory is complete.
     pub(crate) fn is_member(&self) -> bool {
         self.segment.life() != ReplicaState::Unknown && self.membership.read().own.is_some()

@@ -289,7 +289,7 @@ impl Server {
 
     /// Deletes the segment if its memory has moved to another machine. Call this after [`Server::stop`].
     pub fn free_moved_memory(&self) -> Result<(), ShmError> {
-        self.context.segment.unlink_if_gone()
+        self.context.segment.unlink_if_replaced(self.context.replicas.is_some())
     }
 
     /// Sends new requests for replicated memory to other replicas, and completes those in progress. This comes first in a

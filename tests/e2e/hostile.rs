@@ -115,7 +115,7 @@ fn only_servers_send_messages_of_servers() {
     let mut messages = Vec::new();
     Envelope { from: 1, epoch: 0, restore_epoch: 1, cut_epoch: 0, is_held: false, reads_yours: false }
         .emit(&mut messages);
-    let claim = |server| encode(&Identify { server, token: Uuid::from_u128(1), disk: 1 });
+    let claim = |server| encode(&Identify { server, token: Uuid::from_u128(1), disk: 1, address: String::new() });
     during_valid_requests(&cluster, |_| {
         for (kind, body, status) in [
             (Kind::Peer, fragment, Status::Denied),
@@ -188,7 +188,7 @@ fn forged_raft_messages_end_nothing() {
     stand_in_for_server(&cluster.address(1));
     for receiver in [0, 2] {
         let mut peer = Peer::open(&tcp(&cluster, receiver), &hello(&cluster, receiver, Role::Node));
-        let claim = encode(&Identify { server: 1, token: Uuid::from_u128(1), disk: disk(1) });
+        let claim = encode(&Identify { server: 1, token: Uuid::from_u128(1), disk: disk(1), address: String::new() });
         assert_eq!(peer.call(Kind::Identify as u8, 2, &claim).status(), Status::Ok);
         let term = cluster.client().consensus(receiver).expect("a report").term;
         for (kind, huge) in (1..=12).flat_map(|kind| [1 << 54, 1 << 63, u64::MAX].map(|huge| (kind, huge))) {
@@ -218,7 +218,7 @@ fn an_unfinished_message_of_a_server_has_a_deadline() {
     };
     let open = || {
         let mut peer = Peer::open(&tcp(&cluster, 0), &hello(&cluster, 0, Role::Node));
-        let claim = encode(&Identify { server: 1, token: Uuid::from_u128(1), disk: 1 });
+        let claim = encode(&Identify { server: 1, token: Uuid::from_u128(1), disk: 1, address: String::new() });
         assert_eq!(peer.call(Kind::Identify as u8, 2, &claim).status(), Status::Ok);
         peer
     };

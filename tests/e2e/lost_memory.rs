@@ -200,7 +200,7 @@ fn a_server_without_any_file_waits_for_starting_servers() {
         let spec = |id| SegmentSpec { cluster: cluster.name.clone(), id, n: 3, k_bytes: SECOND, registers: false };
         for id in 1..3 {
             match is_segment_finished {
-                true => Segment::open(&spec(id)).expect("its segment").0.forget_log(),
+                true => Segment::open(&spec(id)).expect("its segment").0.set_applied_index(0, 0),
                 false => fs::write(cluster.segment_path(id), [0; 4096]).expect("its segment"),
             }
         }
@@ -262,7 +262,7 @@ fn clusters_with_the_same_name_do_not_mix() {
         }
         let client = mcomp_client::Cluster::connect(&config_at(config)).expect("a client");
         wait_until("the metadata works", || client.space_report().is_ok());
-        wait_until("all have applied it", || client.statuses().iter().flatten().all(|one| one.state == "serving"));
+        wait_until("all have applied it", || client.statuses().iter().flatten().all(|one| one.is_ready()));
         (0..2).for_each(|id| cluster.stop_server(id));
         fs::rename(cluster.segment_path(1), kept).expect("it has a segment");
         if *config == configs[0] {

@@ -8,6 +8,7 @@ use std::fs;
 
 use mcomp_client::meta::AllocationSpec;
 use mcomp_client::{AccumulateOp, Cluster as Client, ElementType};
+use mcomp_wire::members::{RemovedServer, ServerMove};
 use mcomp_wire::moves::{CopyRequest, MovePhase};
 use mcomp_wire::{Accumulation, Kind, Request, Role, Status, control};
 use serde_json::{Value, json};
@@ -82,6 +83,49 @@ fn handles_split_arrays_and_waiters_continue() {
     assert_eq!(word.fetch_add(0, 0).expect("the word"), 7);
 }
 
+/// The old machine is down from the move until the id has been removed.
+#[test]
+fn a_moved_server_is_removed_and_returns_without_old_bytes() {
+    for discards in [false, true] {
+        let mut cluster = setup(3).start_servers();
+        let Some(mut target) = Target::new(&cluster, 2) else { return };
+        let client = cluster.client();
+        cluster.ok(&["alloc", "4096", "--name", "freed", "--server", "2"]);
+        cluster.ok(&["write", "freed", "remains"]);
+        cluster.ok(&["free", "freed"]);
+        target.start();
+        if discards {
+            cluster.kill_server(2);
+            assert!(target.replace(&cluster, &["--discard"]).status().expect("mcomp runs").success());
+            cluster.ok(&["member", "accept-loss", "2"]);
+        } else {
+            target.take_over(&cluster);
+            cluster.kill_server(2);
+        }
+        cluster.ok(&["member", "remove", "2"]);
+        target.await_end();
+        cluster.spawn_server(&[], 2);
+        cluster.ok(&["member", "add", &cluster.address(2)]);
+        assert_eq!(client.read_vec(2 * K, 7).expect("a read"), [0; 7]);
+    }
+}
+
+#[test]
+fn an_invitation_changes_nothing_at_the_server() {
+    let cluster = setup(1).start_servers();
+    let client = cluster.client();
+    client.write_at(0, b"kept").expect("a write");
+    let mut list = client.members().expect("a leader");
+    let welcome = client.dedicated(0).expect("a connection").welcome().clone();
+    list.position.index += 9;
+    list.moving = Some(ServerMove { server: 0, attempt: 9, target: list.servers[0].clone() });
+    list.removed.push(RemovedServer { server: 0, disk: list.servers[0].disk, memory: Some(welcome.segment) });
+    let invitation = control::encode(&(welcome.cluster_id().expect("an id"), list));
+    Peer::open(&tcp(&cluster, 0), &hello(&cluster, 0, Role::Node)).call(Kind::MoveInvite as u8, 2, &invitation);
+    cluster.ok(&["alloc", "8"]);
+    assert!(cluster.segment_path(0).exists() && client.status(0).expect("a status").is_ready());
+}
+
 #[test]
 fn stored_replies_come_first_and_progress_records_move() {
     let cluster = setup(2).start_servers();
@@ -154,7 +198,8 @@ fn a_chain_of_snapshots_continues() {
         created = serde_json::from_slice(&output.stdout).expect("JSON");
         output.status.success()
     });
-    assert_eq!((&created["full"], &created["memory_bytes"]), (&json!(false), &json!(2 * BLOCK)), "{created}");
+    assert_eq!(created["full"], json!(false), "{created}");
+    assert!(created["bytes"].as_u64().is_some_and(|bytes| bytes < K / 8), "{created}");
     client.fill(0, 2 * K, 0).expect("a write");
     cluster.ok(&["restore", "latest", "--yes"]);
     assert!(cluster.client().read_vec(0, 2 * K).expect("a read") == expected);

@@ -74,6 +74,8 @@ fn a_server_stays_while_its_memory_is_in_use() {
             is_rejected(&cluster, &[], 1, "still mapped");
         }
         drop(mapping);
+        // The reply to this free shows that the server has applied the earlier entries.
+        session.allocate(on_servers("next", &[3])).and_then(|_| session.free_named("next")).expect("a free");
         // The same block as the freed extent.
         client.write_at(3 * K + 9, b"plain").expect("a write");
         is_rejected(&cluster, &[], 1, &format!("written block at address {}", 3 * K));
@@ -145,6 +147,20 @@ fn a_dead_server_is_removed_and_returns_without_its_bytes() {
             cluster.start_server(victim);
         }
     }
+}
+
+/// Both programs have used server 3, and make no call until its old machine runs again.
+#[test]
+fn idle_programs_follow_a_removal() {
+    let mut cluster = setup(4, 1).start_servers();
+    let (first, second) = (cluster.client(), cluster.remote_client());
+    [&first, &second].into_iter().for_each(|client| client.write_at(3 * K, b"old").expect("a write"));
+    cluster.kill_server(3);
+    member(&cluster, &["remove", "--discard"]);
+    cluster.start_server(3);
+    is_beyond_the_end(&first, 3 * K);
+    member(&cluster, &["add", &cluster.address(3)]);
+    assert_eq!(second.read_vec(3 * K, 3).expect("a read"), [0; 3]);
 }
 
 /// The servers with copies that move are killed, and so is the one that leaves. Afterwards a snapshot needs those copies.

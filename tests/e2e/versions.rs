@@ -69,7 +69,7 @@ fn a_new_cluster_has_the_version_of_its_release() {
     assert!(text(&cluster.run(&["doctor"]).stdout).contains(&format!("this release runs {}", VersionRange::OWN)));
 
     let denied = cluster.client().session().expect("a session").upgrade(OWN);
-    assert!(matches!(denied, Err(Error::Denied(_))), "{denied:?}");
+    assert!(matches!(denied, Err(Error::Metadata { status: mcomp_wire::Status::Denied, .. })), "{denied:?}");
 }
 
 #[test]

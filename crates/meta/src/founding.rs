@@ -1,9 +1,9 @@
 //! The state with which a log begins: an empty one at the first start, or that of the best old log after a recovery.
 
-use mcomp_wire::limits;
 use mcomp_wire::members::{ListPosition, ServerLocation, ServerRecord, VersionRange};
-use mcomp_wire::meta::Owner;
-use mcomp_wire::recover::LogReport;
+use mcomp_wire::meta::{MembersReport, Owner};
+use mcomp_wire::recover::{Contents, LogReport, newest_memory, process_of};
+use mcomp_wire::{Space, limits};
 
 use crate::apply::first_serial;
 use crate::history::AllocationMap;
@@ -13,37 +13,35 @@ use crate::{Entry, MetadataState, Stamp};
 pub const RECOVERY_GAP: u64 = 1 << 30;
 
 impl MetadataState {
-    /// Makes this the first state of the log at `position`. Each of `processes` gets its record and its disk id, and all
-    /// other disks are forgotten. A state without records takes them from `listed`, which has one for each server.
-    pub fn found(&mut self, position: ListPosition, stamp: Stamp, listed: &[ServerLocation], processes: &[LogReport]) {
+    /// Makes this the first state of the log at `position`. Each of `processes` gets its record and its disk id, and all other
+    /// disks are forgotten. A server with neither a record nor a process gets its location from `listed`.
+    ///
+    /// # Errors
+    /// The id of a server without any location.
+    pub fn found(
+        &mut self,
+        position: ListPosition,
+        stamp: Stamp,
+        listed: &[ServerLocation],
+        processes: &[LogReport],
+    ) -> Result<(), u32> {
         self.apply(position.index, Entry { stamp, request: None });
         let members = &mut self.members;
-        members.position = position;
         if members.servers.is_empty() {
-            let record = |location: &ServerLocation| ServerRecord { location: location.clone(), ..Default::default() };
-            members.servers = listed.iter().map(record).collect();
-            members.version = VersionRange::OWN.max;
+            let newest = processes.iter().filter_map(|process| process.versions).map(|versions| versions.max);
+            members.version = newest.fold(VersionRange::OWN.max, u16::min);
         }
-        let targets = members.moving.iter_mut().map(|moving| &mut moving.target);
-        members.servers.iter_mut().chain(targets).for_each(|record| record.disk = None);
-        members.leaving.clear();
-        let mut elsewhere = Vec::new();
+        let record_of = |server| founding_record(server, members, listed, processes).ok_or(server);
+        members.servers = (0..members.shape.servers()).map(record_of).collect::<Result<_, _>>()?;
+        // A missing entry may have cancelled the move, so that its target has an outdated copy.
+        (members.position, members.moving, members.leaving) = (position, None, Vec::new());
         for process in processes {
-            match self.record_mut(process.server, |record| record.location.address == process.location.address) {
-                Some(record) => record.disk = Some(process.disk),
-                None => elsewhere.push(process),
+            if members.process(process.server, process.disk).is_none() {
+                let (location, disk) = (process.location.clone(), Some(process.disk));
+                members.leaving.push((process.server, ServerRecord { location, disk, ..ServerRecord::default() }));
             }
         }
-        elsewhere.into_iter().for_each(|process| self.place_process(process));
-    }
-
-    /// Records a process at an address without a record. It is the server if no other process is, and leaves otherwise.
-    fn place_process(&mut self, process: &LogReport) {
-        let record = ServerRecord { location: process.location.clone(), disk: Some(process.disk), versions: None };
-        match self.members.servers.get_mut(process.server as usize) {
-            Some(present) if present.disk.is_none() => *present = record,
-            _ => self.members.leaving.push((process.server, record)),
-        }
+        Ok(())
     }
 
     /// The state that continues this one after a recovery at the time of day `unix_ms`.
@@ -51,7 +49,8 @@ impl MetadataState {
     /// Entries may be missing, so programs must not rely on anything that they hold. All sessions, leases, locks and
     /// references end, and each allocation gets a new generation. Names and the contents of the memory remain.
     #[must_use]
-    pub fn recovered(self, unix_ms: u64, reports: &[LogReport]) -> MetadataState {
+    pub fn recovered(mut self, unix_ms: u64, reports: &[LogReport]) -> MetadataState {
+        self.follow_segments(reports);
         // The missing entries have used lower numbers than a new log would, unless the clock is wrong.
         let by_clock = Some(first_serial(unix_ms)).filter(|serial| *serial > self.serial);
         let mut serial = by_clock.unwrap_or(self.serial.saturating_add(RECOVERY_GAP));
@@ -61,6 +60,9 @@ impl MetadataState {
             serial = serial.saturating_add(1);
             (allocation.generation, allocation.owner, allocation.lease) = (serial, owner, None);
         }
+        // A missing entry has freed the memory of a server that was removed since.
+        entries
+            .retain(|addr, allocation| allocation.runs(*addr).all(|run| run.addr + run.capacity <= self.space.size()));
         let allocations = AllocationMap::new(entries, self.index);
         let mut next = MetadataState { allocations, serial, ..MetadataState::new(self.space) };
         next.derive().expect("the allocations are those of a valid state");
@@ -68,6 +70,26 @@ impl MetadataState {
         next.members.removal = None;
         next.continue_above(reports);
         next
+    }
+
+    /// Takes the id and the size of the cluster from the segments, if the log lacks them.
+    fn follow_segments(&mut self, reports: &[LogReport]) {
+        if self.log_id == 0 {
+            self.log_id = reports.iter().map(|report| report.memory.log_id).max().unwrap_or(0);
+        }
+        let newest = newest_memory(reports).filter(|memory| memory.has_later_size(&self.members, self.index));
+        let newest = newest.filter(|memory| memory.size.is_sound());
+        let Some((memory, space)) = newest.and_then(|one| Some((one, Space::new(self.space.k(), one.size.n)?))) else {
+            return;
+        };
+        let (members, servers) = (&mut self.members, memory.size.servers());
+        let first_servers = if members.servers.is_empty() { space.n() } else { members.first_servers.min(space.n()) };
+        (members.shape, members.first_servers) = (memory.size, first_servers);
+        members.removals = memory.removals.unwrap_or(members.removals);
+        members.servers.truncate(servers as usize);
+        members.members.retain(|server, _| *server < servers);
+        self.memories.retain(|server, _| *server < servers);
+        self.space = space;
     }
 
     /// Raises the epochs above those of the segments.
@@ -91,4 +113,30 @@ impl MetadataState {
     pub fn restore_epoch(&self) -> u64 {
         self.restore_epoch
     }
+}
+
+/// The first record of `server` in a new log.
+fn founding_record(
+    server: u32,
+    members: &MembersReport,
+    listed: &[ServerLocation],
+    processes: &[LogReport],
+) -> Option<ServerRecord> {
+    let old = members.servers.get(server as usize).cloned();
+    let at = |location: &ServerLocation| ServerRecord { location: location.clone(), ..ServerRecord::default() };
+    let Some(process) = process_of(server, members, processes) else {
+        return Some(ServerRecord { disk: None, ..old.or_else(|| listed.get(server as usize).map(at))? });
+    };
+    let known_switch = old.as_ref().map_or(0, |old| old.switched);
+    let record = old.filter(|old| old.location.address == process.location.address).unwrap_or_else(|| {
+        // Open memory beside a copy of the same attempt is that of the source: the attempt was cancelled.
+        let is_copied = |attempt| processes.iter().any(|other| other.memory.contents == Contents::Copy(attempt));
+        let switched = match process.memory.contents {
+            Contents::Open(attempt) if !is_copied(attempt) => attempt,
+            Contents::Copy(attempt) => attempt,
+            _ => 0,
+        };
+        ServerRecord { switched: switched.max(known_switch), ..at(&process.location) }
+    });
+    Some(ServerRecord { disk: Some(process.disk), ..record })
 }

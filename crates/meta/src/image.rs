@@ -64,7 +64,6 @@ struct StateSnapshot<'a> {
     last_incarnation: u16,
     log_was_lost: bool,
     memories: Cow<'a, BTreeMap<u32, Uuid>>,
-    switches: Cow<'a, BTreeMap<u32, u64>>,
     restore_epoch: u64,
     snapshots: Cow<'a, SnapshotRecords>,
     closed_slabs: Vec<u64>,
@@ -92,7 +91,6 @@ impl MetadataState {
             last_incarnation: self.last_incarnation,
             log_was_lost: self.log_was_lost,
             memories: Cow::Borrowed(&self.memories),
-            switches: Cow::Borrowed(&self.switches),
             restore_epoch: self.restore_epoch,
             snapshots: Cow::Borrowed(&self.snapshots),
             closed_slabs: self.allocator.closed_slabs(),
@@ -128,7 +126,6 @@ impl MetadataState {
             last_incarnation: stored.last_incarnation,
             log_was_lost: stored.log_was_lost,
             memories: stored.memories.into_owned(),
-            switches: stored.switches.into_owned(),
             restore_epoch: stored.restore_epoch,
             snapshots: stored.snapshots.into_owned(),
             ..MetadataState::new(space)

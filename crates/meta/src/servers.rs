@@ -56,7 +56,7 @@ impl MetadataState {
 
     /// The last attempt that has moved a server, or 0.
     pub fn last_switch(&self, server: u32) -> u64 {
-        self.switches.get(&server).copied().unwrap_or_default()
+        self.members.servers.get(server as usize).map_or(0, |record| record.switched)
     }
 
     /// Decides an attempt. Only its first decision has an effect.
@@ -80,7 +80,7 @@ impl MetadataState {
     /// Decides the move in progress: its target becomes the server.
     pub(crate) fn switch_move(&mut self) {
         let Some(ServerMove { server, attempt, target }) = self.members.moving.take() else { return };
-        self.switches.insert(server, attempt);
+        let target = ServerRecord { switched: attempt, ..target };
         let source = std::mem::replace(&mut self.members.servers[server as usize], target);
         self.begin_leaving(server, source);
     }
@@ -98,7 +98,7 @@ impl MetadataState {
         check_location(&location)?;
         let address = &location.address;
         match self.members.processes().find(|(_, _, record)| record.location.address == *address) {
-            None => Ok(ServerRecord { location, disk: None, versions: None }),
+            None => Ok(ServerRecord { location, ..ServerRecord::default() }),
             Some((server, Standing::Leaving, _)) => {
                 let message = format!("the former process of server {server} is still at {address}: wait for its end");
                 Err(CommandError::new(Status::Locked, message))

@@ -59,8 +59,6 @@ pub struct MetadataState {
     pub(crate) log_was_lost: bool,
     /// The memory of each server without replicas, as a segment id.
     pub(crate) memories: BTreeMap<u32, Uuid>,
-    /// See [`MetadataState::last_switch`].
-    pub(crate) switches: BTreeMap<u32, u64>,
     /// See [`MetadataState::restore_epoch`].
     pub(crate) restore_epoch: u64,
     /// Facts about snapshots and restores.
@@ -138,7 +136,6 @@ impl MetadataState {
             last_incarnation: 0,
             log_was_lost: false,
             memories: BTreeMap::new(),
-            switches: BTreeMap::new(),
             restore_epoch: 0,
             snapshots: SnapshotRecords::default(),
             expiries: BTreeSet::new(),
@@ -193,7 +190,7 @@ impl MetadataState {
     pub(crate) fn inherit(&mut self, before: MetadataState) {
         (self.log_id, self.index, self.now_ms) = (before.log_id, before.index, before.now_ms);
         (self.members, self.last_incarnation) = (before.members, before.last_incarnation);
-        (self.log_was_lost, self.memories, self.switches) = (before.log_was_lost, before.memories, before.switches);
+        (self.log_was_lost, self.memories) = (before.log_was_lost, before.memories);
         (self.restore_epoch, self.snapshots) = (before.restore_epoch, before.snapshots);
     }
 

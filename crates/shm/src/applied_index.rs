@@ -52,11 +52,6 @@ impl Segment {
         self.header().ended.store(log << INDEX_BITS | index.max(self.ended_index(log)), Release);
     }
 
-    /// Forgets the log that this memory follows, because it is lost.
-    pub fn forget_log(&self) {
-        self.header().applied_log.store(0, Release);
-    }
-
     /// Path of the log that was applied last, if it was stored.
     pub fn log_path(&self) -> Option<PathBuf> {
         self.header().log_path()

@@ -11,6 +11,7 @@ use crate::layout::{BLOCK_BYTES, FLAG_LOST, FLAG_TORN};
 use crate::open::{FIRST_EPOCH, store_bytes};
 use crate::register::ReplicaState;
 use crate::segment::Segment;
+use crate::written::BlockUse;
 
 /// The state of a block that moves with its bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -21,6 +22,8 @@ pub struct BlockState {
     pub is_torn: bool,
     /// Whether it was lost with a pager.
     pub is_lost: bool,
+    /// Origin of its bytes. A change of it does not raise `seq`.
+    pub block_use: BlockUse,
 }
 
 /// The inherited words of another segment do not fit this one.
@@ -52,7 +55,8 @@ impl Segment {
         // SAFETY: the block is mapped, and both are one block long.
         unsafe { copy::from_shared(self.map.block(block), bytes.as_mut_ptr(), BLOCK_BYTES) };
         let change_epoch = self.map.entry(block).change_epoch.load(Relaxed);
-        Some((guard.seq, BlockState { change_epoch, is_torn: self.is_torn(block), is_lost: self.is_lost(block) }))
+        let (is_torn, is_lost, block_use) = (self.is_torn(block), self.is_lost(block), self.block_use(block));
+        Some((guard.seq, BlockState { change_epoch, is_torn, is_lost, block_use }))
     }
 
     /// Replaces a block of a segment that a move has closed.
@@ -72,6 +76,7 @@ impl Segment {
         let old_flags = entry.flags.swap(flags, Release);
         self.torn.fetch_add(u64::from(flags & FLAG_TORN), Relaxed);
         self.torn.fetch_sub(u64::from(old_flags & FLAG_TORN), Relaxed);
+        self.set_block_use(block, state.block_use);
     }
 
     /// Makes a segment that a move has closed like a new one, with a new id. No program may map it.
@@ -98,6 +103,7 @@ impl Segment {
             entry.shadow_epoch.store(0, Relaxed);
             entry.seq.store(0, SeqCst);
         }
+        self.set_block_use(block, BlockUse::Plain);
         if self.holders(block) != 0 {
             self.set_holders(block, 0, false);
         }

@@ -54,12 +54,12 @@ impl Segment {
         }
     }
 
-    /// Deletes the segment if its memory has moved away.
+    /// Deletes the segment of a process that another one has replaced, unless it has the only copy of some memory.
     ///
     /// # Errors
     /// The file cannot be removed.
-    pub fn unlink_if_gone(&self) -> Result<(), ShmError> {
-        if self.move_gate().stage != Stage::Gone || self.has_lost_name() {
+    pub fn unlink_if_replaced(&self, is_replicated: bool) -> Result<(), ShmError> {
+        if !is_replicated && self.move_gate().stage != Stage::Gone || self.has_lost_name() {
             return Ok(());
         }
         self.retire();

@@ -11,9 +11,10 @@ use crate::segment::Segment;
 use crate::sync::atomic::Ordering::Relaxed;
 
 /// Origin of the bytes of a block without replicas.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum BlockUse {
     /// Plain addresses, or an unknown one.
+    #[default]
     Plain,
     /// An allocation.
     Allocated,

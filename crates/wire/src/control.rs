@@ -658,7 +658,7 @@ pub struct AwaitApplied {
 }
 
 /// Claim of a server that it has opened this connection. The reply is the disk id of the receiver.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Identify {
     /// Id of the server.
     pub server: u32,
@@ -666,6 +666,8 @@ pub struct Identify {
     pub token: Uuid,
     /// Id of its metadata log.
     pub disk: u64,
+    /// Its address. Only a receiver that has no list of servers, and reaches no seed, uses it.
+    pub address: String,
 }
 
 #[cfg(test)]

@@ -54,6 +54,8 @@ pub struct ServerRecord {
     pub disk: Option<u64>,
     /// Cluster versions that it can run. `None` until it has reported them.
     pub versions: Option<VersionRange>,
+    /// [`ServerMove::attempt`] of the move that has made it the server, or 0.
+    pub switched: u64,
 }
 
 /// The part that the process of a record has in the cluster.

@@ -54,6 +54,10 @@ pub struct CopiedBlock {
     pub is_torn: bool,
     /// Whether it was lost with a pager.
     pub is_lost: bool,
+    /// Whether it belongs to an allocation.
+    pub is_allocated: bool,
+    /// Whether it has only the bytes of a freed allocation.
+    pub is_freed: bool,
     /// Whether its bytes follow. Otherwise they are zeros.
     pub has_bytes: bool,
 }
@@ -174,13 +178,14 @@ mod tests {
     use crate::control::encode;
 
     fn a_part() -> CopyPart {
-        let block = CopiedBlock { block: 3, change_epoch: 300, is_torn: true, is_lost: false, has_bytes: true };
+        let block = CopiedBlock { block: 3, change_epoch: 300, is_torn: true, ..CopiedBlock::default() };
+        let block = CopiedBlock { is_freed: true, has_bytes: true, ..block };
         CopyPart { scanned: 2..6, blocks: vec![block], held: vec![HeldRun { blocks: 4..6, pagers: 8, is_away: true }] }
     }
 
     #[test]
     fn golden_part() {
-        let head = [2, 6, 1, 3, 0xac, 2, 1, 0, 1, 1, 4, 6, 8, 1];
+        let head = [2, 6, 1, 3, 0xac, 2, 1, 0, 0, 1, 1, 1, 4, 6, 8, 1];
         assert_eq!(encode(&a_part()), head);
         let body = [&head[..], &[7; 4096]].concat();
         assert_eq!(CopyPart::parse(&body, 2..6), Ok((a_part(), &[7; 4096][..])));

@@ -97,6 +97,9 @@ impl ServedConnection {
 
     fn accept_hello(&mut self, hello: &Hello) -> Result<Welcome, RequestError> {
         self.context.check_hello(hello)?;
+        if hello.role != Role::Node && self.context.replicas.is_none() {
+            self.context.metadata.status.await_seeds();
+        }
         if hello.features & features::PROGRESS != 0 {
             self.context.moves.hold_session()?;
         }

@@ -10,15 +10,16 @@ use std::time::{Duration, Instant};
 
 use mcomp_consensus::{CommittedBatch, LogState, Node, PersistBatch, TICK_MS};
 use mcomp_meta::{CommandError, CommandKey, CorruptState, MemoryEffect, MetadataCounts};
-use mcomp_shm::Segment;
+use mcomp_moves::Stage;
+use mcomp_shm::{ReplicaState, Segment};
 use mcomp_wire::members::Standing;
 use mcomp_wire::meta::{
     Allocation, Command, CommandReply, CommandRequest, CommandResult, ConsensusReport, MembersReport, Query,
     QueryResult,
 };
-use mcomp_wire::recover::{LogReport, MemoryReport, RecoverStep};
+use mcomp_wire::recover::{Contents, LogReport, MemoryReport, RecoverStep};
 use mcomp_wire::{ClusterSize, Cure, Status};
-use parking_lot::Mutex;
+use parking_lot::{Condvar, Mutex};
 use uuid::Uuid;
 
 use super::apply::ApplyBatch;
@@ -40,6 +41,9 @@ const MAX_EVENTS: usize = 512;
 
 /// Delay before a server describes itself again, if its record still differs.
 const DESCRIBE_DELAY_MS: u64 = 300;
+
+/// Longest time after the start for which clients wait for the replies of the seeds.
+const SEEDS_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// State of the thread.
 pub(super) struct Driver {
@@ -84,6 +88,9 @@ pub(crate) struct DriverStatus {
     summary: Mutex<MetadataSummary>,
     /// Taken alone, for a copy or a comparison.
     roster: Mutex<Arc<Roster>>,
+    /// Time until which clients wait for the seeds, unless those have been asked. Taken alone.
+    seeds_awaited: Mutex<Option<Instant>>,
+    seeds_asked: Condvar,
     /// See [`DriverStatus::stop`].
     is_stopping: AtomicBool,
     /// The last applied entry, which a cut notes. SeqCst: it is stored before the entry has a reply or an effect.
@@ -142,6 +149,14 @@ impl DriverStatus {
         self.is_stopping.store(true, Ordering::Relaxed);
     }
 
+    /// Waits until a server that has just started has asked the seeds. It may have been removed or replaced while it was down.
+    pub(crate) fn await_seeds(&self) {
+        let mut awaited = self.seeds_awaited.lock();
+        if let Some(deadline) = *awaited {
+            self.seeds_asked.wait_while_until(&mut awaited, |awaited| awaited.is_some(), deadline);
+        }
+    }
+
     /// Whether this server knows the Raft leader.
     pub(crate) fn has_leader(&self) -> bool {
         self.summary().leader.is_some()
@@ -185,6 +200,8 @@ impl Driver {
                 log: AtomicU8::new(LogStatus::Waiting as u8),
                 summary: Mutex::default(),
                 roster: Mutex::default(),
+                seeds_awaited: Mutex::new(node.has_log().then(|| Instant::now() + SEEDS_TIMEOUT)),
+                seeds_asked: Condvar::new(),
                 is_stopping: AtomicBool::new(false),
                 index: Arc::new(AtomicU64::new(node.state().index())),
             }),
@@ -348,6 +365,10 @@ impl Driver {
                 }
             }
             DriverEvent::Disconnected(address, peer) => self.node.disconnected(&address, peer),
+            DriverEvent::SeedsAsked => {
+                *self.status.seeds_awaited.lock() = None;
+                self.status.seeds_asked.notify_all();
+            }
             DriverEvent::Hurry => self.node.hurry(),
             DriverEvent::Unreachable(peer) => self.node.unreachable(peer),
             DriverEvent::Refused(server) => drop(self.refused.insert(server)),
@@ -358,14 +379,7 @@ impl Driver {
 
     /// Executes a step of a recovery, and returns its reply when the step is on disk.
     fn recover(&mut self, step: RecoverStep) -> Result<Result<LogReport, CommandError>, MetadataError> {
-        let segment = Arc::clone(&self.segment);
-        let memory = MemoryReport {
-            id: Uuid::from_bytes(segment.segment_id()),
-            servers: segment.servers(),
-            applied: segment.applied_index(segment.log_id()),
-            restore_epoch: segment.restore_epoch(),
-            membership_epoch: segment.replica_epoch(),
-        };
+        let memory = self.memory_report();
         let end = self.node.log_report(memory).end;
         let result = match step {
             RecoverStep::Look => Ok(()),
@@ -374,25 +388,52 @@ impl Driver {
             {
                 Err(format!("this server has log {} by now", end.log_number))
             }
-            RecoverStep::Leave { log_number, is_empty } => {
+            RecoverStep::Leave { log_number, .. } => {
                 tracing::warn!(log_number, "an operator recovers the metadata: this server leaves its log");
                 self.node.leave_log(log_number);
-                if is_empty {
-                    segment.forget_log();
-                }
                 Ok(())
             }
             RecoverStep::Found(reports) => self.node.recover(unix_ms(), &reports),
         };
         self.process_ready()?;
         let rejected = |message| CommandError { status: Status::Invalid, message };
-        Ok(result.map(|()| self.node.log_report(memory)).map_err(rejected))
+        let report = LogReport { versions: Some(self.version.versions), ..self.node.log_report(memory) };
+        Ok(result.map(|()| report).map_err(rejected))
+    }
+
+    fn memory_report(&self) -> MemoryReport {
+        let (segment, gate) = (&self.segment, self.segment.move_gate());
+        let contents = match gate.stage {
+            Stage::Open if self.has_memory() => Contents::Open(gate.attempt),
+            Stage::Closed => Contents::Closed(gate.attempt),
+            Stage::Complete => Contents::Copy(gate.attempt),
+            Stage::Gone => Contents::Gone(gate.attempt),
+            Stage::Open | Stage::Empty | Stage::Incoming => Contents::Empty,
+        };
+        let replicas = self.replicas.as_ref().filter(|_| self.has_memory());
+        let layout = replicas.and_then(|replicas| segment.arrangement(replicas.count()));
+        let (n, step) = layout.map_or((segment.servers(), 0), |layout| (layout.n, layout.step));
+        MemoryReport {
+            id: Uuid::from_bytes(segment.segment_id()),
+            log_id: segment.log_id(),
+            size: ClusterSize { n, step },
+            removals: layout.map(|layout| layout.removals),
+            contents,
+            applied: segment.applied_index(segment.log_id()),
+            restore_epoch: segment.restore_epoch(),
+            membership_epoch: segment.replica_epoch(),
+        }
+    }
+
+    /// Whether the cluster has ever accepted this segment.
+    fn has_memory(&self) -> bool {
+        self.segment.life() != ReplicaState::Unknown
     }
 
     /// Takes the list of another server. It may have new addresses, belong to a later log, or lack this process.
     fn hear(&mut self, list: &MembersReport, is_ready: bool) {
         self.transport.follow(list);
-        if self.is_removed_in(list) {
+        if self.is_removed_in(list) || self.is_id_removed_in(list) {
             return self.leave_removed(list, is_ready);
         }
         if !self.node.may_end(list, is_ready) {
@@ -401,13 +442,26 @@ impl Driver {
         match list.address(self.node.peer().server) {
             // The source of a move still has stored replies.
             Some(address) if self.replicas.is_none() => self.moves.note_replaced(address),
-            Some(address) => self.on_moved.iter().for_each(|on_moved| on_moved.call(address)),
+            Some(address) if self.has_memory() => self.on_moved.iter().for_each(|on_moved| on_moved.call(address)),
+            // A process without memory stays, because it may become the target of a move.
+            Some(address) => self.moves.note_replaced(address),
+            None if list.removed.iter().any(|removed| removed.server == self.node.peer().server) => {
+                self.leave_removed(list, is_ready);
+            }
             None => {}
         }
     }
 
     fn is_removed_in(&self, list: &MembersReport) -> bool {
         list.has_removed(self.node.peer().disk, Uuid::from_bytes(self.segment.segment_id()))
+    }
+
+    /// Whether the server of this process was removed since the end of its log. The list names only the last process of it.
+    fn is_id_removed_in(&self, list: &MembersReport) -> bool {
+        let (own, known) = (self.node.peer(), self.node.state().members());
+        let mut missed = list.removed.iter().rev().take(list.removals.saturating_sub(known.removals).into());
+        let is_unlisted = self.node.has_log() && list.process(own.server, own.disk).is_none();
+        is_unlisted && missed.any(|removed| removed.server == own.server)
     }
 
     /// Closes the memory of this removed server, and gives up its files as soon as Raft does not need it.
@@ -446,7 +500,10 @@ impl Driver {
         let is_local = |query: &Query| matches!(query, Query::Consensus | Query::LocalMembers);
         let (local, shared): (Vec<_>, Vec<_>) = queries.into_iter().partition(|(query, _)| is_local(query));
         for (query, sender) in local {
-            let _ = sender.try_send(Ok(self.node.query(&query)));
+            // A process without a leader may have heard a newer list than that of its log.
+            let is_behind = query == Query::LocalMembers && self.node.leader().is_none();
+            let heard = is_behind.then(|| self.transport.connector().book.newer_than(self.node.state().members()));
+            let _ = sender.try_send(Ok(heard.flatten().map_or_else(|| self.node.query(&query), QueryResult::Members)));
         }
         if self.node.is_log_lost_everywhere() {
             shared.into_iter().for_each(|(_, sender)| drop(sender.try_send(Err(log_is_lost()))));
@@ -474,6 +531,10 @@ impl Driver {
             tracing::info!(leader = report.leader, term = report.term, "the metadata has a leader");
         }
         let has_changed = std::mem::replace(&mut self.leader, leader) != leader;
+        if self.status.summary().standing == Some(Standing::Present) && self.node.standing() == Some(Standing::Leaving)
+        {
+            self.pending.give_up();
+        }
         let counts = self.node.state().counts();
         *self.status.summary.lock() = MetadataSummary {
             leader: report.leader,

@@ -138,6 +138,11 @@ impl PendingRequests {
         }
     }
 
+    /// Sends the timeout reply to all receivers, so that their clients ask another process.
+    pub(super) fn give_up(&mut self) {
+        *self = PendingRequests { last_read: self.last_read, ..PendingRequests::new(self.servers) };
+    }
+
     /// Returns the commands and Raft reads that must be submitted again: all of them after a change of the leader,
     /// otherwise those that have waited too long.
     pub(super) fn due_for_resend(&mut self, now_ms: u64, has_new_leader: bool) -> (Vec<CommandRequest>, Vec<u64>) {

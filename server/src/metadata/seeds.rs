@@ -1,9 +1,11 @@
-//! The thread that asks other servers for the list of servers, while this one has no leader or is not a server itself.
+//! The thread that asks other servers for the list of servers.
 //!
-//! No leader sends messages to a process that was replaced, has missed a recovery, or does not know the leader's address.
+//! No leader sends messages to a process that was replaced or removed, or does not know the leader's address. Voters that have
+//! missed a recovery may even elect a leader of their own. So a server asks at its start, while it has no leader or is not a
+//! server itself, and as the leader of a cluster that is not ready.
 
 use std::sync::Arc;
-use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender};
+use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, TryRecvError};
 use std::time::Duration;
 
 use mcomp_meta::check_records;
@@ -12,11 +14,11 @@ use mcomp_wire::members::Standing;
 use mcomp_wire::meta::{MembersReport, Query, QueryResult};
 
 use super::DriverEvent;
-use super::driver::DriverStatus;
+use super::driver::{DriverStatus, MetadataSummary};
 use crate::patience::patience;
 use crate::peer_connect::PeerConnector;
 
-/// Delay before the first round, in which most servers find their leader.
+/// Delay after the start, in which most servers find their leader.
 const FIRST_DELAY: Duration = Duration::from_millis(500);
 /// Delay between two rounds.
 const INTERVAL: Duration = Duration::from_secs(2);
@@ -25,32 +27,45 @@ const TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum number of servers that are asked in one round of a small cluster. The next round continues with the others.
 const MAX_ASKED: usize = 8;
 
-/// Runs until the sender of `stop` is dropped.
+/// Runs until the sender of `wakes` is dropped. `has_log` says whether this server has started with a log.
 pub(super) fn run(
     connector: &PeerConnector,
     status: &Arc<DriverStatus>,
     driver: &SyncSender<DriverEvent>,
-    stop: &Receiver<()>,
+    wakes: &Receiver<()>,
+    has_log: bool,
 ) {
-    let sleeps = |duration| stop.recv_timeout(duration) == Err(RecvTimeoutError::Timeout);
+    let hear = |(server, address): &(u32, String)| {
+        let Some((list, is_ready)) = ask(connector, *server, address) else { return false };
+        // With a full queue, the next round asks again.
+        let _ = driver.try_send(DriverEvent::Heard { list: Box::new(list), is_ready });
+        true
+    };
+    let runs = |_: &&(u32, String)| wakes.try_recv() != Err(TryRecvError::Disconnected);
+    if has_log {
+        // More servers than there are voters, because all of those may have an old log.
+        let seeds = connector.book.seeds(connector.disk());
+        seeds.iter().take(MAX_ASKED).take_while(runs).for_each(|seed| _ = hear(seed));
+    }
+    let _ = driver.send(DriverEvent::SeedsAsked);
     let (mut delay, mut next) = (FIRST_DELAY, 0);
-    while sleeps(std::mem::replace(&mut delay, INTERVAL)) {
-        let summary = status.summary();
-        if summary.leader.is_some() && matches!(summary.standing, Some(Standing::Present | Standing::Target)) {
+    while wakes.recv_timeout(std::mem::replace(&mut delay, INTERVAL)) != Err(RecvTimeoutError::Disconnected) {
+        if !needs_list(&status.summary()) {
             continue;
         }
         let seeds = connector.book.seeds(connector.disk());
-        let most = MAX_ASKED.div_ceil(patience(seeds.len() as u32) as usize);
-        for _ in (0..seeds.len().min(most)).take_while(|_| sleeps(Duration::ZERO)) {
-            let (server, address) = &seeds[next % seeds.len()];
-            next += 1;
-            if let Some((list, is_ready)) = ask(connector, *server, address) {
-                // With a full queue, the next round asks again.
-                let _ = driver.try_send(DriverEvent::Heard { list: Box::new(list), is_ready });
-                break;
-            }
+        let most = MAX_ASKED.div_ceil(patience(seeds.len() as u32) as usize).min(seeds.len());
+        let mut round = seeds.iter().cycle().skip(next).take(most).take_while(runs).inspect(|_| next += 1);
+        if !round.any(hear) {
+            connector.book.take_caller().iter().for_each(|caller| _ = hear(caller));
         }
+        next %= seeds.len().max(1);
     }
+}
+
+fn needs_list(summary: &MetadataSummary) -> bool {
+    let is_member = matches!(summary.standing, Some(Standing::Present | Standing::Target));
+    summary.leader.is_none() || !is_member || summary.leads && !summary.is_ready
 }
 
 /// The list of a server that has one, and whether the cluster is ready according to that server.

@@ -47,7 +47,10 @@ impl ServerContext {
             return Err(RequestError::new(Status::WrongCluster, message));
         }
         if [0, cluster].contains(&self.segment.log_id()) {
-            self.metadata.hear(list);
+            // The sender is not confirmed. So the list only says which process to ask, and never reaches the server itself.
+            if !self.moves.log().is_server {
+                self.metadata.ask_server_of(&list);
+            }
             return Ok(());
         }
         self.give_up_cluster()

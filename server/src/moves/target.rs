@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use mcomp_moves::{Gate, Stage, Step};
 use mcomp_net::{CallError, Connection, is_local};
-use mcomp_shm::{BLOCK_BYTES, BlockState, MemoryState, ReplicaState, mutant};
+use mcomp_shm::{BLOCK_BYTES, BlockState, BlockUse, MemoryState, ReplicaState, mutant};
 use mcomp_wire::control::encode;
 use mcomp_wire::moves::{CopiedBlock, CopyPart, CopyRequest, HeldRun, MovePhase};
 use mcomp_wire::{BLOCK_SIZE, Kind, Status};
@@ -57,6 +57,10 @@ impl ServerContext {
         self.copy_until_closed(link, attempt).map_err(failed)?;
         self.copy_pass(link, attempt).map_err(failed)?;
         let words: Vec<u64> = link.call(Kind::MoveCopy, &CopyRequest::Finish).map_err(failed)?;
+        // A restart trusts the applied index in the words, so the log on this disk must have those entries.
+        if !self.metadata.catch_up(CONNECT_TIMEOUT) {
+            return Err("the metadata has no leader that could decide the move".to_owned());
+        }
         let turn = self.turn_of(attempt)?;
         self.segment.inherit(&words).map_err(|error| error.to_string())?;
         self.progress_records.reload(remote_ip(link));
@@ -149,9 +153,14 @@ impl ServerContext {
 
     fn store_part(&self, part: &CopyPart, bytes: &[u8]) {
         let mut contents = bytes.as_chunks::<BLOCK_BYTES>().0.iter();
-        for &CopiedBlock { block, change_epoch, is_torn, is_lost, has_bytes } in &part.blocks {
+        for &CopiedBlock { block, change_epoch, is_torn, is_lost, is_allocated, is_freed, has_bytes } in &part.blocks {
             let bytes = if has_bytes { contents.next().expect("a checked part") } else { &[0; BLOCK_BYTES] };
-            self.segment.write_for_move(block, BlockState { change_epoch, is_torn, is_lost }, bytes);
+            let block_use = match (is_allocated, is_freed) {
+                (true, _) => BlockUse::Allocated,
+                (false, true) => BlockUse::Freed,
+                (false, false) => BlockUse::Plain,
+            };
+            self.segment.write_for_move(block, BlockState { change_epoch, is_torn, is_lost, block_use }, bytes);
         }
         for HeldRun { blocks, pagers, is_away } in &part.held {
             blocks.clone().for_each(|block| self.segment.set_holders(block, *pagers, *is_away));

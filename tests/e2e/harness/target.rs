@@ -68,6 +68,13 @@ impl Target {
         fs::remove_file(self.segment_path(cluster)).expect("a segment");
     }
 
+    /// Kills the server, and removes its metadata.
+    pub(crate) fn lose_disk(&mut self, cluster: &Cluster) {
+        self.kill();
+        fs::remove_dir_all(self.memory.path().join(cluster.metadata_dir().file_name().expect("a name")))
+            .expect("a log");
+    }
+
     /// Waits until the server ends by itself.
     pub(crate) fn await_end(&mut self) {
         let mut server = self.server.take().expect("the target runs");

@@ -1,5 +1,7 @@
 //! Servers lose the files of their metadata or get other addresses, and an operator recovers the metadata.
 
+mod after_changes;
+
 use std::fs;
 
 use mcomp_client::meta::{AllocationSpec, MembersReport};

@@ -46,7 +46,9 @@ fn reports() -> Vec<LogReport> {
 /// The state with which a log of these servers begins.
 pub(crate) fn first_state() -> MetadataState {
     let mut state = MetadataState::new(space());
-    state.found(ListPosition { log_number: 1, index: 1 }, Stamp::default(), &listed(), &reports());
+    state
+        .found(ListPosition { log_number: 1, index: 1 }, Stamp::default(), &listed(), &reports())
+        .expect("all servers are listed");
     state
 }
 

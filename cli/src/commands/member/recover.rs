@@ -5,14 +5,13 @@
 
 use std::collections::BTreeSet;
 use std::io::{self, IsTerminal};
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use mcomp_config::Config;
 use mcomp_net::{Connection, Credentials, Dialer, PeerAddress, Timeouts, in_effect};
 use mcomp_wire::control::{Hello, features};
-use mcomp_wire::members::ServerRecord;
 use mcomp_wire::meta::{MembersReport, Query, QueryResult};
-use mcomp_wire::recover::{LogReport, RecoverStep};
+use mcomp_wire::recover::{LogReport, RecoverStep, newest_memory, process_of};
 use mcomp_wire::{Kind, Role};
 use serde_json::json;
 
@@ -38,8 +37,9 @@ struct Process {
 pub(super) fn recover(globals: &Globals, gone: &[u32], yes: bool) -> anyhow::Result<Exit> {
     let config = globals.config()?;
     let (mut processes, failures) = look(&config)?;
-    check_complete(&processes, &failures, gone)?;
-    let log_number = next_log_number(&processes)?;
+    let newest = newest_list(&processes, &failures)?.clone();
+    let servers = check_complete(&processes, &newest, &failures, gone)?;
+    let log_number = next_log_number(&processes, gone)?;
     let is_empty = processes.iter().all(|process| process.report.end.index == 0);
     if !yes && io::stdin().is_terminal() {
         let log = if is_empty { "an empty log, without allocations" } else { "the best log that is left" };
@@ -52,7 +52,10 @@ pub(super) fn recover(globals: &Globals, gone: &[u32], yes: bool) -> anyhow::Res
     let founder = processes.iter_mut().rev().max_by_key(|process| process.report.end).expect("a server has replied");
     let (server, last) = (founder.report.server, founder.report.end.index);
     founder.step(&RecoverStep::Found(reports.clone()))?;
-    wait_for_leader(&config, &founder.report)?;
+    let deadline = Instant::now() + STEP_TIMEOUT;
+    let is_server =
+        |report: &&LogReport| report.server < servers && process_of(report.server, &newest, &reports) == Some(report);
+    reports.iter().filter(is_server).try_for_each(|report| wait_for_leader(&config, report, deadline))?;
     let applied = reports.iter().map(|report| report.memory.applied).max().unwrap_or(0);
     print(globals, log_number, (!is_empty).then_some(server), last, applied.saturating_sub(last))?;
     Ok(Exit::DONE)
@@ -113,27 +116,29 @@ fn look(config: &Config) -> Result<(Vec<Process>, Failures), CliError> {
     Ok((processes, failures))
 }
 
-/// Fails unless each server has replied or is `gone`.
-fn check_complete(processes: &[Process], failures: &Failures, gone: &[u32]) -> Result<(), CliError> {
-    let newest = processes.iter().map(|process| &process.list).max_by_key(|list| list.position);
-    let Some(newest) = newest else {
+fn newest_list<'a>(processes: &'a [Process], failures: &Failures) -> Result<&'a MembersReport, CliError> {
+    processes.iter().map(|process| &process.list).max_by_key(|list| list.position).ok_or_else(|| {
         let reason = failures.last().map_or("", |(_, reason)| reason);
-        return Err(unavailable(format!("no server replies: {reason}; start the servers")));
-    };
-    let of_segments = processes.iter().map(|process| process.report.memory.servers).max().unwrap_or(0);
-    let servers = if newest.servers.is_empty() { of_segments } else { newest.shape.servers() };
-    // The target of a move, and a process that leaves, cannot reply for their server.
-    let is_other = |report: &LogReport| {
-        let is_there = |(id, _, record): (u32, _, &ServerRecord)| {
-            id == report.server && record.location.address == report.location.address
-        };
-        newest.processes().skip(newest.servers.len()).any(is_there)
-    };
-    let replies = |id: u32| processes.iter().any(|process| process.report.server == id && !is_other(&process.report));
+        unavailable(format!("no server replies: {reason}; start the servers"))
+    })
+}
+
+/// Fails unless each server has replied or is `gone`. Returns the number of servers.
+fn check_complete(
+    processes: &[Process],
+    newest: &MembersReport,
+    failures: &Failures,
+    gone: &[u32],
+) -> Result<u32, CliError> {
+    let reports: Vec<LogReport> = processes.iter().map(|process| process.report.clone()).collect();
+    let last = reports.iter().map(|report| report.end).max().unwrap_or_default().index;
+    let later = newest_memory(&reports).filter(|memory| memory.has_later_size(newest, last));
+    let servers = later.map_or(newest.shape, |memory| memory.size).servers();
+    let replies = |id: u32| process_of(id, newest, &reports).is_some();
     if let Some(id) = gone.iter().find(|id| **id >= servers || replies(**id)) {
         return Err(CliError::usage(format!("server {id} replies, or does not exist: leave out --gone {id}")));
     }
-    let Some(id) = (0..servers).find(|id| !replies(*id) && !gone.contains(id)) else { return Ok(()) };
+    let Some(id) = (0..servers).find(|id| !replies(*id) && !gone.contains(id)) else { return Ok(servers) };
     let reason =
         failures.iter().find(|(server, _)| *server == id).map_or("its address is unknown", |(_, reason)| reason);
     Err(unavailable(format!(
@@ -142,24 +147,27 @@ fn check_complete(processes: &[Process], failures: &Failures, gone: &[u32]) -> R
 }
 
 /// The number of the new log. Fails if the present one works, and no server waits for a later one.
-fn next_log_number(processes: &[Process]) -> Result<u64, CliError> {
+fn next_log_number(processes: &[Process], gone: &[u32]) -> Result<u64, CliError> {
     let reports = || processes.iter().map(|process| &process.report);
     let present = reports().map(|report| report.end.log_number).max().unwrap_or(0);
     let awaited = reports().map(|report| report.min_log_number).max().unwrap_or(0);
     if awaited <= present && reports().any(|report| report.has_leader && report.end.log_number == present) {
         return Err(CliError::usage("the metadata has a leader, so there is nothing to recover: see `mcomp health`"));
     }
-    Ok(present.max(awaited).max(1).saturating_add(1))
+    // The servers that are gone may be recovered by themselves. Two logs with one number would mix.
+    let by_clock = if gone.is_empty() { 0 } else { SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs() };
+    Ok(present.max(awaited).max(1).saturating_add(1).max(by_clock))
 }
 
-/// Waits until the founder knows a leader. It may restart before, if the new log has other servers than its mcomp.cfg.
-fn wait_for_leader(config: &Config, founder: &LogReport) -> Result<(), CliError> {
-    let deadline = Instant::now() + STEP_TIMEOUT;
-    while !Process::open(config, founder.server, &founder.location.address)
-        .is_ok_and(|process| process.report.has_leader)
+/// Waits until a server knows a leader. It may restart before, if the new log has other servers than its mcomp.cfg.
+fn wait_for_leader(config: &Config, server: &LogReport, deadline: Instant) -> Result<(), CliError> {
+    while !Process::open(config, server.server, &server.location.address).is_ok_and(|process| process.report.has_leader)
     {
         if Instant::now() >= deadline {
-            return Err(unavailable("the new log has no leader yet: see `mcomp health`".to_owned()));
+            return Err(unavailable(format!(
+                "server {} has no leader in the new log yet: see `mcomp health`",
+                server.server
+            )));
         }
         std::thread::sleep(POLL_INTERVAL);
     }

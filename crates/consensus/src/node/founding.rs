@@ -7,9 +7,9 @@
 
 use mcomp_meta::mutant::{self, Mutant};
 use mcomp_meta::{MetadataState, RECOVERY_GAP};
+use mcomp_wire::control;
 use mcomp_wire::members::{ListPosition, ServerLocation};
 use mcomp_wire::recover::{LogEnd, LogReport, MemoryReport};
-use mcomp_wire::{Space, control};
 use raft::eraftpb::EntryType;
 
 use super::voter_changes::first_voters;
@@ -98,6 +98,7 @@ impl Node {
             end: LogEnd { log_number: if index > 0 { self.log_number() } else { 0 }, term, index },
             term: self.raw.raft.term,
             min_log_number: self.disk.min_log_number,
+            versions: None,
             memory,
         }
     }
@@ -116,21 +117,17 @@ impl Node {
             return Err("another server has a better log".into());
         }
         let highest = |number: fn(&LogReport) -> u64| reports.iter().map(number).max().unwrap_or(0);
-        let servers = highest(|report| report.memory.servers.into()) as u32;
-        let state = self.state_of_left_log(servers)?.recovered(unix_ms, reports);
+        let state = self.state_of_left_log()?.recovered(unix_ms, reports);
         let index = highest(|report| report.end.index.max(report.memory.applied)).max(state.index());
         let position = ListPosition { log_number: own.min_log_number, index: index.saturating_add(RECOVERY_GAP) };
         let term = highest(|report| report.term.max(report.end.term)).max(own.term).saturating_add(1);
         self.found(state, position, (term, unix_ms), reports)
     }
 
-    /// The state after all entries of the log that this server has left. Without one, an empty state of so many servers.
-    fn state_of_left_log(&self, servers: u32) -> Result<MetadataState, String> {
+    /// The state after all entries of the log that this server has left. Without one, an empty state.
+    fn state_of_left_log(&self) -> Result<MetadataState, String> {
         let Some((log, snapshot)) = self.left.as_ref().and_then(|log| Some((log, log.last_snapshot()?))) else {
-            let space = Space::new(self.config.space.k(), servers).filter(|space| space.n() <= self.config.space.n());
-            return space
-                .map(MetadataState::new)
-                .ok_or(format!("the mcomp.cfg of this server must list {servers} servers"));
+            return Ok(MetadataState::new(self.config.space));
         };
         let mut state = decode_snapshot(snapshot, self.config.space).map_err(|error| error.to_string())?;
         for entry in log.entries_after(snapshot.index) {
@@ -173,8 +170,9 @@ impl Node {
         (term, unix_ms): (u64, u64),
         reports: &[LogReport],
     ) -> Result<(), String> {
-        let (stamp, listed) = (self.stamp(unix_ms), self.config.listed.iter().take(state.space().n() as usize));
-        state.found(position, stamp, &listed.cloned().collect::<Vec<_>>(), reports);
+        let stamp = self.stamp(unix_ms);
+        let founded = state.found(position, stamp, &self.config.listed, reports);
+        founded.map_err(|server| format!("the mcomp.cfg of this server must list server {server}"))?;
         let voters = first_voters(state.members(), self.peer());
         let all = reports.iter().map(|report| RaftPeer { server: report.server, disk: report.disk });
         let learners = all.filter(|peer| !voters.contains(peer)).collect();

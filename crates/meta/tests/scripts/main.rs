@@ -90,7 +90,9 @@ impl Runner {
             ..LogReport::default()
         };
         let reports: Vec<_> = (0..).zip(&listed).map(report).collect();
-        state.found(ListPosition { log_number: 1, index: 1 }, Stamp::default(), &listed, &reports);
+        state
+            .found(ListPosition { log_number: 1, index: 1 }, Stamp::default(), &listed, &reports)
+            .expect("all servers are listed");
         let (clients, leases) = (BTreeMap::new(), Vec::new());
         Runner { state, now_ms: 0, stopped_at: 0, clients, leases, random: 0 }
     }

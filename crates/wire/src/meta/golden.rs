@@ -234,7 +234,7 @@ fn golden_found() {
     let sessions = QueryResult::Sessions { sessions: vec![session], next: None };
     same(&sessions, &[&[6], &[1], ID_BYTES, &[1, 1, 1, 0xac, 2], &[0xac, 2, 2, 3, 4], &[0]]);
     let member = Member { memory: ID, incarnation: 300, lost_memory: true, previous_memory: None };
-    let record = ServerRecord { location: ServerLocation::at("h:1"), disk: Some(9), versions: None };
+    let record = ServerRecord { location: ServerLocation::at("h:1"), disk: Some(9), versions: None, switched: 8 };
     let members = MembersReport {
         epoch: 4,
         members: [(2, member)].into(),
@@ -249,7 +249,7 @@ fn golden_found() {
         removals: 7,
         removed: vec![RemovedServer { server: 8, disk: Some(9), memory: None }],
     };
-    let record = b"\x03h:1\x00\x01h\x01\x09\x00";
+    let record = b"\x03h:1\x00\x01h\x01\x09\x00\x08";
     let removals = [1, 1, 3, 4, 1, 5, 1, 6, 7, 1, 8, 1, 9, 0];
     let numbers = [0xac, 2, 1, 3, 5, 6, 1];
     same(

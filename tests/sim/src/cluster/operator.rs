@@ -152,7 +152,8 @@ impl Cluster {
 
     fn reports(&self, machines: &[usize]) -> Vec<LogReport> {
         let (servers, applied) = (self.list.servers.len() as u32, self.oracle.certain());
-        let memory = MemoryReport { servers, applied, ..MemoryReport::default() };
+        let memory =
+            MemoryReport { size: mcomp_wire::ClusterSize { n: servers, step: 0 }, applied, ..MemoryReport::default() };
         machines.iter().filter_map(|at| Some(self.servers[*at].node.as_ref()?.log_report(memory))).collect()
     }
 }

@@ -238,7 +238,10 @@ impl World {
 
     /// Lets a group leave its logs, and the first machine that agrees found the next one. Returns that machine.
     pub(super) fn recover(&mut self, group: &[usize], log_number: u64) -> usize {
-        let memory = MemoryReport { servers: self.listed.len() as u32, ..MemoryReport::default() };
+        let memory = MemoryReport {
+            size: mcomp_wire::ClusterSize { n: self.listed.len() as u32, step: 0 },
+            ..MemoryReport::default()
+        };
         for at in group {
             self.machines[*at].node.leave_log(log_number);
             self.flush(*at);

@@ -50,7 +50,7 @@ fn counts_are_exact_and_match_those_of_the_servers() {
     let cluster = remote().start_servers();
     let client = cluster.client();
     let flags = ["--size", "8,4KiB", "--depth", "1,7", "--connections", "1,3", "--count", "100"];
-    let report = bench(&cluster, &[&flags[..], &["--warm-up", "0s", "--seed", "7"]].concat());
+    let report = bench(&cluster, &[&flags[..], &["--warm-up", "0s", "--random-seed", "7"]].concat());
     let shapes: Vec<_> =
         runs(&report).iter().map(|run| (&run["size_bytes"], &run["depth"], &run["connections"])).collect();
     assert_eq!(shapes.len(), 8);
@@ -79,7 +79,7 @@ fn counts_are_exact_and_match_those_of_the_servers() {
 fn json_has_stable_names() {
     let cluster = remote().start_servers();
     let report =
-        bench(&cluster, &["--size", "8", "--depth", "1", "--connections", "2", "--count", "50", "--seed", "3"]);
+        bench(&cluster, &["--size", "8", "--depth", "1", "--connections", "2", "--count", "50", "--random-seed", "3"]);
     let names = |value: &Value| value.as_object().expect("an object").keys().cloned().collect::<Vec<_>>().join(" ");
     assert_eq!(
         names(&report),
@@ -192,7 +192,7 @@ fn a_seed_repeats_the_addresses() {
     let client = cluster.client();
     let image = |seed: &str| {
         client.fill(0, 1 << 20, 0).expect("a fill");
-        let range = ["--reads", "0", "--at", "0", "--len", "1MiB", "--seed", seed];
+        let range = ["--reads", "0", "--at", "0", "--len", "1MiB", "--random-seed", seed];
         let shape = ["--size", "8", "--depth", "1", "--connections", "3", "--count", "40", "--warm-up", "0s"];
         bench(&cluster, &[&range[..], &shape].concat());
         client.read_vec(0, 1 << 20).expect("a read")

@@ -77,7 +77,7 @@ impl BenchPlan {
             addr,
             len,
             // 32 bits, because some JSON parsers convert larger numbers to inexact floating-point numbers.
-            seed: args.seed.unwrap_or_else(|| u64::from(fastrand::u32(..))),
+            seed: args.random_seed.unwrap_or_else(|| u64::from(fastrand::u32(..))),
         };
         for shape in &plan.shapes {
             plan.places(shape)?;

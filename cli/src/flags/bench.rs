@@ -28,7 +28,7 @@ Examples:
   mcomp bench --size 8,4KiB,64KiB --depth 1 --connections 1,8,64 --time 10s
   mcomp bench --reads 70 --at 64MiB --len 1MiB
   mcomp bench --local --size 8,4KiB,1MiB
-  mcomp bench --count 100000 --seed 7 --json")]
+  mcomp bench --count 100000 --random-seed 7 --json")]
 pub(crate) struct BenchArgs {
     /// Bytes of each request; a comma-separated list
     #[arg(long, value_name = "SIZES", value_delimiter = ',', value_parser = value::size)]
@@ -64,7 +64,7 @@ pub(crate) struct BenchArgs {
     pub(crate) warm_up: Duration,
     /// Seed of the random addresses, to repeat a run [default: a random one]
     #[arg(long, value_name = "N", value_parser = value::number)]
-    pub(crate) seed: Option<u64>,
+    pub(crate) random_seed: Option<u64>,
 }
 
 fn warm_up(text: &str) -> Result<Duration, String> {
@@ -112,7 +112,7 @@ mod tests {
             "--time 0s",
             "--warm-up 2h",
             "--warm-up 3601",
-            "--seed -1",
+            "--random-seed -1",
             "5",
         ] {
             assert!(parse(line).is_err(), "{line}");

@@ -84,7 +84,10 @@ fn fires(cluster: &Cluster, alerts: &[&str]) {
         let test = json!({"interval": "1m", "input_series": series, "promql_expr_test": [check]});
         fs::write(&file, json!({"rule_files": [rules], "tests": [test]}).to_string()).expect("a file");
         tested = series;
-        promtool("test rules", &file).inspect_err(|output| eprintln!("{output}")).is_ok()
+        let Err(output) = promtool("test rules", &file) else { return true };
+        assert!(output.contains("got:"), "promtool rejects its input: {output}");
+        eprintln!("{output}");
+        false
     });
 }
 
@@ -102,6 +105,8 @@ fn scrape(job: &str, address: &str, rules: &str) -> Vec<Value> {
     let series = |line: &str| {
         let (series, value) = line.rsplit_once(' ').expect("a value");
         let (name, labels) = series.split_once('{').unwrap_or((series, "}"));
+        // Prometheus renames a label that the target has too.
+        let labels = labels.replace("cluster=", "exported_cluster=");
         let series = format!("{name}{{cluster='test',job='{job}',instance='{address}',{labels}");
         rules.contains(name).then(|| json!({"series": series, "values": format!("{value}x5")}))
     };

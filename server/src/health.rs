@@ -130,7 +130,7 @@ impl ServerContext {
 
     /// The reason and the cure, if a move keeps this process from serving.
     fn closed_by_move(&self) -> Option<(&'static str, &'static str)> {
-        let wait = "wait, and see `mcomp member ls`";
+        let wait = "wait until the move ends";
         match self.segment.move_gate().stage {
             MoveStage::Closed | MoveStage::Complete => Some((
                 "the memory is closed until the metadata log has decided its move",

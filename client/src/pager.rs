@@ -21,14 +21,19 @@ pub use request::PagerRequest;
 pub(crate) use start::PagerStart;
 
 impl Options {
-    /// Name of the service. Programs share a pager only if they list the same servers.
+    /// Name of the service. It outlasts a new mcomp.cfg with more or fewer servers. The first address separates clusters with
+    /// the same name.
     pub(crate) fn service_name(&self) -> String {
-        format!("{}.{:08x}", self.cluster, crc32fast::hash(&control::encode(&(&self.servers, &self.pager))))
+        self.pager_name(&self.servers[..self.servers.len().min(1)])
     }
 
-    /// Name of the pager for the present job of this process.
+    /// Name of the pager for the present job of this process. Programs share it only if they list the same servers.
     pub(crate) fn job_pager_name(&self) -> String {
-        format!("{}.{}", self.service_name(), job::id())
+        format!("{}.{}", self.pager_name(&self.servers), job::id())
+    }
+
+    fn pager_name(&self, servers: &[String]) -> String {
+        format!("{}.{:08x}", self.cluster, crc32fast::hash(&control::encode(&(servers, &self.pager))))
     }
 }
 

@@ -7,6 +7,7 @@ use std::process::{Command, Stdio};
 
 use super::{UNSUPERVISED, random_bytes, text, wait_for_log, while_clients_write};
 use crate::harness::{Cluster, MCOMP, Setup, TIMEOUT, lines_of, wait_until};
+use crate::zones::set_zones;
 
 const K: u64 = 128 << 10;
 const RESTORED: &str = "all later writes to all servers are lost";
@@ -33,7 +34,11 @@ pub(super) fn wait_for_restores(cluster: &Cluster, count: usize) {
 
 /// The snapshot is older than the data, so an automatic restore would fail this test too.
 fn reboot_by_script(n: u32) {
-    let mut cluster = setup(n, n).start();
+    let mut cluster = setup(n, n).prepare();
+    let zones = &["a", "b", "c", "d", "e"][..n as usize];
+    set_zones(&cluster, &zones.concat());
+    cluster.start_all_servers();
+    (0..n).for_each(|id| cluster.start_snapshotter(id));
     cluster.wait_until_ready();
     cluster.ok(&["snapshot", "create"]);
     let data = random_bytes(u64::from(n - 1) * K);
@@ -41,12 +46,12 @@ fn reboot_by_script(n: u32) {
     while_clients_write(&mut cluster, |cluster| {
         let path = format!("{}:/usr/bin:/bin", Path::new(MCOMP).parent().expect("a folder").display());
         let mut script = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy/rolling-reboot"));
-        script.args([&n.to_string(), "sh", "-c", "echo $0 && read -r stopped"]).env_clear().env("PATH", path);
+        script.args([&zones.join(","), "sh", "-c", "echo $0 && read -r stopped"]).env_clear().env("PATH", path);
         script.env("MCOMP_CONFIG", cluster.config_path());
         let mut script = script.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn().expect("sh");
         let allowed = lines_of(script.stdout.take().expect("piped"));
         for id in 0..n {
-            assert_eq!(allowed.recv_timeout(TIMEOUT), Ok(format!("{id}\n")));
+            assert_eq!(allowed.recv_timeout(TIMEOUT), Ok(format!("{}\n", zones[id as usize])));
             cluster.stop_server(id);
             fs::remove_file(cluster.segment_path(id)).expect("it has a segment");
             writeln!(script.stdin.as_ref().expect("piped")).expect("the script waits");

@@ -64,7 +64,16 @@ impl MemberChange {
         let leaving = list.leaving.iter().map(|(server, record)| {
             MemberChange::new(ChangeKind::Leave, *server, record, "waiting until all servers have stored the voters")
         });
-        moving.chain(MemberChange::of_addition(list, replicas, statuses)).chain(leaving).collect()
+        let resizing = MemberChange::of_removal(list).or_else(|| MemberChange::of_addition(list, replicas, statuses));
+        moving.chain(resizing).chain(leaving).collect()
+    }
+
+    fn of_removal(list: &MembersReport) -> Option<MemberChange> {
+        let check = list.open_removal()?;
+        let record = list.servers.get(check.server as usize)?;
+        let change = MemberChange::new(ChangeKind::Remove, check.server, record, "looking for written blocks");
+        let majority = check.replicas as usize / 2 + 1;
+        Some(MemberChange { percent: (100 * check.unwritten_on.len() / majority).min(100) as u8, ..change })
     }
 
     fn of_move(moving: &ServerMove, statuses: &[&ServerStatus]) -> MemberChange {
@@ -122,7 +131,7 @@ impl fmt::Display for MemberChange {
 mod tests {
     use super::*;
     use crate::ClusterSize;
-    use crate::members::ServerLocation;
+    use crate::members::{RemovalCheck, ServerLocation};
 
     fn record(address: &str) -> ServerRecord {
         ServerRecord { location: ServerLocation::at(address), ..ServerRecord::default() }
@@ -144,6 +153,17 @@ mod tests {
         };
         assert_eq!(lines(&list, 1, &[&status(6)]), ["server 1 is moving to new:1: 0%, waiting for the new process"]);
         assert_eq!(lines(&list, 1, &[&status(7)]), ["server 1 is moving to new:1: 25%, copying; process 5 maps it"]);
+    }
+
+    #[test]
+    fn a_removal_is_shown_until_its_check_ends() {
+        let list = |written| MembersReport {
+            servers: vec![record("h:1"); 4],
+            removal: Some(RemovalCheck { server: 3, replicas: 3, epoch: 5, unwritten_on: vec![0], written }),
+            ..MembersReport::default()
+        };
+        assert_eq!(lines(&list(None), 3, &[]), ["server 3 at h:1 is being removed: 50%, looking for written blocks"]);
+        assert_eq!(lines(&list(Some(0)), 3, &[]), [""; 0]);
     }
 
     #[test]

@@ -283,7 +283,7 @@ impl SnapshotAttempt<'_> {
         let meta = self.meta(cut, number, parent.as_ref(), lineage);
         // Replicas pass their memory on, so after a rolling reboot all segments are new and nothing is lost.
         let is_rebuilt = |before: &Meta| meta.shares_memory(before) || meta.cluster_id == before.cluster_id;
-        let is_lost = |before: &Meta| self.config.replicas() == 1 || !is_rebuilt(before);
+        let is_lost = |before: &Meta| !meta.is_rest_of(before) && (self.config.replicas() == 1 || !is_rebuilt(before));
         // This is logged once, because the next snapshot has the same memory as this one. Memory that was lost earlier
         // may be more valuable.
         if let Some((_, before)) = &newest

@@ -92,6 +92,14 @@ impl Meta {
         older.servers.iter().all(still_exists) || self.restore_epoch > before
     }
 
+    /// Whether the cluster has the memory of `older`, except for that of servers that were removed since.
+    pub fn is_rest_of(&self, older: &Meta) -> bool {
+        let is_kept = |(own, old): (&ServerRecord, &ServerRecord)| own.segment == old.segment;
+        self.cluster_id == older.cluster_id
+            && self.n() < older.n()
+            && self.servers.iter().zip(&older.servers).all(is_kept)
+    }
+
     /// Whether a server had the same memory at the time of `older`.
     pub fn shares_memory(&self, older: &Meta) -> bool {
         self.servers.iter().any(|server| older.servers.iter().any(|other| other.segment == server.segment))

@@ -30,7 +30,7 @@ pub(crate) use control::ControlRequest;
 pub(crate) use events::{Events, ProcessEvent, is_ignored, stop_signals};
 pub(crate) use guarded::run_servers;
 pub(crate) use local_processes::LocalProcesses;
-pub(crate) use server_line::{HandoverLine, ReadyLine, RemovedLine, SegmentOrigin};
+pub(crate) use server_line::{HandoverLine, MovedLine, OrphanedLine, ReadyLine, RemovedLine, SegmentOrigin};
 pub(crate) use supervisor::{Launch, Supervisor, SupervisorEvent};
 pub(crate) use wait_ready::wait_for_servers;
 
@@ -94,7 +94,7 @@ pub(crate) fn run(globals: &Globals, args: &UpArgs) -> anyhow::Result<Exit> {
     let result = run.run(&mut supervisor);
     supervisor.stop();
     report_killed(&supervisor);
-    Ok(stopped(globals, &config, result?))
+    Ok(result?.map_or(Exit::DONE, |signal| stopped(globals, &config, signal)))
 }
 
 /// Asks the running `mcomp up` to restart servers.
@@ -174,11 +174,15 @@ fn report_readiness(
     match readiness {
         ClusterReadiness::Ready => {}
         ClusterReadiness::NotReady(problem) => return Some(problem),
-        ClusterReadiness::Smaller(n) => {
+        ClusterReadiness::Smaller { n, was_removed } => {
             processes.keep_first(n);
             let add = command(&format!("member add {}", config.servers()[n as usize].address), config);
+            let advice = match was_removed {
+                true => format!("server {n} was removed, so delete its [[server]], and set n = {n}"),
+                false => format!("{add} adds server {n}"),
+            };
             print_line(&format!(
-                "mcomp up: {} lists {} servers, but the cluster has only the first {n}, with {}: {add} adds server {n}",
+                "mcomp up: {} lists {} servers, but the cluster has only the first {n}, with {}: {advice}",
                 config.path().display(),
                 config.n(),
                 format_size(processes.memory_bytes()),

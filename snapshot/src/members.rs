@@ -1,6 +1,9 @@
 //! The present servers and snapshot processes, from the records of the cluster, and the process that is in charge.
 
+use std::io::ErrorKind;
+use std::net::TcpStream;
 use std::sync::OnceLock;
+use std::time::Duration;
 
 use mcomp_client::{Cluster, Options};
 use mcomp_config::Config;
@@ -56,6 +59,20 @@ pub(crate) fn superior(listed: &Config, present: &Config, id: u32) -> Option<Sna
     let snapshot_address = |config: &Config| config.server(id).ok()?.snapshot.clone();
     let has_left = snapshot_address(listed) != snapshot_address(present);
     order(present).take_while(|other| *other != id || has_left).find_map(|other| request_status(present, other).ok())
+}
+
+/// Whether server `id` was removed or has moved away from its address in `listed`, and its process there has ended. A process
+/// that waits for an addition or a move is not in `present` either, but it listens.
+pub(crate) fn has_departed(listed: &Config, present: &Config, id: u32) -> bool {
+    const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+    let Ok(own) = listed.server(id) else { return false };
+    let is_present =
+        present.server(id).is_ok_and(|entry| entry.address == own.address || entry.snapshot == own.snapshot);
+    let is_refused = |address| {
+        TcpStream::connect_timeout(&address, CONNECT_TIMEOUT)
+            .is_err_and(|error| error.kind() == ErrorKind::ConnectionRefused)
+    };
+    !is_present && own.address.resolve().is_ok_and(|addresses| addresses.into_iter().all(is_refused))
 }
 
 /// Id of the cluster, as server `id` names it.

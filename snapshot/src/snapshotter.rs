@@ -14,13 +14,14 @@ use mcomp_net::{
     AcceptError, Accepted, ConnectionHandler, ConnectionLimiter, ConnectionPermit, KeptListeners, ListenError,
     ListenScope, Listener, PeerOrigin, Phase, RejectionCause, RejectionCounters, Stream, Watchdog, WatchdogLimits,
 };
+use mcomp_shm::segment_owner;
 use parking_lot::{Condvar, Mutex};
 
 use crate::SnapshotError;
 use crate::backup::Backups;
 use crate::connect::{keyring, snapshot_address};
 use crate::master::{Master, SnapshotRequest};
-use crate::members::{cluster_id, superior};
+use crate::members::{cluster_id, has_departed, superior};
 use crate::metrics;
 use crate::recovery::{Recovery, RecoveryReport};
 use crate::schedule::Schedule;
@@ -49,6 +50,9 @@ const MAX_DELAY: Duration = Duration::from_secs(300);
 
 /// Time after which a substitute asks again, if the snapshot of another process is due.
 const SUBSTITUTE_DELAY: Duration = Duration::from_secs(10);
+
+/// Time between two looks at the segment of the server.
+const DEPARTURE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A running snapshot process. Dropping it stops it.
 #[derive(Debug)]
@@ -136,6 +140,24 @@ impl Snapshotter {
     /// The sockets, for the next snapshot process in this process. They stay open after [`Snapshotter::stop`].
     pub fn keep_listeners(&self) -> KeptListeners {
         KeptListeners::of(self.http.iter().map(MonitorEndpoint::listener).chain([&*self.listener]))
+    }
+
+    /// Calls `on_departure` from a new thread when the server of this process was removed or has moved away, and has deleted its
+    /// segment and ended.
+    ///
+    /// # Errors
+    ///
+    /// [`SnapshotError::Thread`]: the thread cannot start.
+    pub fn watch_departure(&mut self, on_departure: impl FnOnce() + Send + 'static) -> Result<(), SnapshotError> {
+        let shared = Arc::clone(&self.shared);
+        let had_segment = shared.has_segment();
+        let watch = move || {
+            if shared.await_departure(had_segment) {
+                on_departure();
+            }
+        };
+        self.threads.push(spawn("departure", watch).map_err(SnapshotError::Thread)?);
+        Ok(())
     }
 
     /// Whether this process is the master of mcomp.cfg.
@@ -253,6 +275,24 @@ impl SnapshotterContext {
         while !self.is_stopping() {
             self.pause(recovery.check(&self.service.master.present()));
         }
+    }
+
+    /// Returns false if the process stops first. The servers are asked only while a segment that existed is missing.
+    fn await_departure(&self, mut had_segment: bool) -> bool {
+        let Service { config, id, master, .. } = &*self.service;
+        while !self.is_stopping() {
+            if self.has_segment() {
+                had_segment = true;
+            } else if had_segment && has_departed(config, &master.present(), *id) {
+                return true;
+            }
+            self.pause(DEPARTURE_INTERVAL);
+        }
+        false
+    }
+
+    fn has_segment(&self) -> bool {
+        segment_owner(self.service.config.name(), self.service.id).is_some()
     }
 
     /// Waits for this time, or until the process stops.

@@ -204,6 +204,10 @@ fn a_cluster_shrinks_to_one_server_and_restores_what_fits() {
     remove(&mut cluster, 1, &[]);
     is_rejected(&cluster, &[], 64, "the only one");
     create(&cluster, &["--incremental"]);
+    assert!(!cluster.log("snapshotter", 0).contains("memory was lost"));
+    let advice = String::from_utf8(cluster.run(&["doctor"]).stdout).expect("text");
+    assert!(advice.contains("server 1 was removed") && !advice.contains("member add"), "{advice}");
+    (1..3).for_each(|id| cluster.await_end_of_snapshotter(id));
     client.write_at(5, b"later").expect("a write");
     let later = create(&cluster, &["--incremental"]);
     let output = cluster.run(&["restore", &larger]);

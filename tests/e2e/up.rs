@@ -242,6 +242,22 @@ fn up_names_servers_that_must_still_be_added() {
 }
 
 #[test]
+fn up_does_not_advise_to_undo_a_removal() {
+    let cluster = Setup::new(2, "64KiB").prepare();
+    let (up, _) = Up::start(&cluster);
+    cluster.ok(&["member", "remove", "1"]);
+    wait_until("the snapshot process follows its server", || up.log().contains("has ended with its server"));
+    up.signal(Signal::TERM);
+    assert_eq!(up.ended().code(), Some(0));
+
+    let up = Up::spawn(&cluster, &[]);
+    assert!(up.line().contains("ready: 1 server"));
+    assert!(up.log().contains("server 1 was removed, so delete"), "{}", up.log());
+    up.signal(Signal::TERM);
+    assert_eq!(up.ended().code(), Some(0));
+}
+
+#[test]
 fn up_reports_memory_without_metadata() {
     let cluster = setup().prepare();
     let stop = |up: Up| {

@@ -24,7 +24,7 @@ use crate::exit::{CliError, Exit};
 use crate::exposed::check_reachable;
 use crate::flags::ServerArgs;
 use crate::globals::Globals;
-use crate::up::{HandoverLine, ReadyLine, RemovedLine, SegmentOrigin};
+use crate::up::{HandoverLine, MovedLine, ReadyLine, RemovedLine, SegmentOrigin};
 
 /// Time after which the server tells that it waits for other servers.
 const WAIT_FOR_OTHERS: Duration = Duration::from_secs(3);
@@ -90,7 +90,7 @@ pub(crate) fn run(globals: &Globals, args: &ServerArgs) -> anyhow::Result<Exit> 
             say_ready(globals, &text, &json!({"handed_over": id, "successor": pid}));
         }
         if let Some(to) = moved_to.get() {
-            let text = format!("mcomp server {id} was replaced: it has moved to {to}");
+            let text = MovedLine { id, address: to }.to_string();
             say_ready(globals, &text, &json!({"replaced": id, "address": to}));
         }
         let ends = matches!(wakeup, Wakeup::Stop { .. }) || successor.get().is_some() || moved_to.get().is_some();

@@ -1,4 +1,4 @@
-//! `mcomp snapshotter`: runs a snapshot process until a signal arrives.
+//! `mcomp snapshotter`: runs a snapshot process until a signal arrives, or until its server has left the machine.
 
 use mcomp_net::KeptListeners;
 use mcomp_snapshot::Snapshotter;
@@ -10,6 +10,7 @@ use crate::exit::Exit;
 use crate::exposed::check_reachable;
 use crate::flags::SnapshotterArgs;
 use crate::globals::Globals;
+use crate::up::OrphanedLine;
 
 pub(crate) fn run(globals: &Globals, args: &SnapshotterArgs) -> anyhow::Result<Exit> {
     let mut daemon = Daemon::new(globals, args.parent)?;
@@ -27,7 +28,12 @@ pub(crate) fn run(globals: &Globals, args: &SnapshotterArgs) -> anyhow::Result<E
     let fields = json!({"ready": "snapshotter", "id": id, "address": address, "master": is_master, "pid": pid});
     say_ready(globals, &text, &fields);
     loop {
+        let waker = daemon.signals.waker();
+        snapshotter.watch_departure(move || waker.wake())?;
         let wakeup = daemon.wait(&snapshotter);
+        if wakeup == Wakeup::Woken {
+            say_ready(globals, &OrphanedLine { id }.to_string(), &json!({"orphaned": id}));
+        }
         if wakeup == (Wakeup::Stop { may_linger: true }) {
             snapshotter.save_for_reboot();
         }

@@ -49,6 +49,10 @@ fn other_members(environment: &Environment) -> Option<Finding> {
             let what = format!("server {id} has moved from {address} to {present}");
             Finding::warn(CONFIG, subject, what, format!("correct [[server]] in {}", shell_quoted(config.path())))
         }
+        None if environment.was_removed(id as u32) => {
+            let fix = format!("delete its [[server]] in {}, and set n = {id}", shell_quoted(config.path()));
+            Finding::warn(CONFIG, subject, format!("server {id} was removed"), fix)
+        }
         None => {
             let what = format!("it lists {} servers, and the cluster has {id}", config.n());
             Finding::warn(

@@ -137,6 +137,11 @@ impl Environment {
         self.status.servers.iter().any(|server| server.status.is_ok())
     }
 
+    /// Whether the cluster has removed a server with this id.
+    pub(super) fn was_removed(&self, id: u32) -> bool {
+        self.status.topology.list.iter().flat_map(|list| &list.removed).any(|removed| removed.server == id)
+    }
+
     /// Ids of the servers of this machine.
     pub(super) fn local_ids(&self) -> Vec<u32> {
         self.locals.iter().map(|local| local.id).collect()

@@ -149,7 +149,8 @@ pub(crate) struct ServerArgs {
 /// `mcomp snapshotter`.
 #[derive(Args, Debug)]
 #[command(after_help = "\
-Runs on the machine of the server with the same id. Prints one line on stdout when it is ready.
+Runs on the machine of the server with the same id. Prints one line on stdout when it is ready. Exits with 0 when that \
+server was removed or has moved, and has ended.
 
 Examples:
   mcomp snapshotter --id 0")]

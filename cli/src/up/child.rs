@@ -26,7 +26,7 @@ use rustix::process::{
 use serde::{Deserialize, Serialize};
 
 use super::events::ProcessEvent;
-use super::server_line::{HandoverLine, RemovedLine};
+use super::server_line::{Departure, HandoverLine};
 use crate::exit::{CliError, Exit};
 use crate::output::LossyStderr;
 
@@ -137,10 +137,10 @@ impl Child {
             let reader = thread::Builder::new()
                 .name(format!("stderr of {role}"))
                 .spawn(move || read_messages(stderr, role, &messages));
-            let (successor, is_removed) = read_stdout(stdout, pid, &events);
+            let (successor, departure) = read_stdout(stdout, pid, &events);
             // All messages must be handled before the exit event.
             let _ = reader.map(thread::JoinHandle::join);
-            let _ = events.send(ProcessEvent::Exited { pid, status: reap(pid, &process), successor, is_removed });
+            let _ = events.send(ProcessEvent::Exited { pid, status: reap(pid, &process), successor, departure });
         };
         let watcher = thread::Builder::new().name(format!("watch {role}")).spawn(watch);
         watcher.inspect_err(|_| child.signal(Signal::KILL))?;
@@ -191,8 +191,8 @@ pub(crate) fn wait_for_exit(pid: Pid) -> io::Result<()> {
 }
 
 /// Reports the first line, and reads the rest so that the child never waits for a full pipe. Returns the process to which a
-/// server has handed over its memory, and whether the server was removed.
-fn read_stdout(stdout: ChildStdout, pid: u32, events: &Sender<ProcessEvent>) -> (Option<u32>, bool) {
+/// server has handed over its memory, and the reason why the child has left.
+fn read_stdout(stdout: ChildStdout, pid: u32, events: &Sender<ProcessEvent>) -> (Option<u32>, Option<Departure>) {
     let mut stdout = BufReader::new(stdout);
     let mut next_line = || {
         let mut line = Vec::new();
@@ -202,12 +202,12 @@ fn read_stdout(stdout: ChildStdout, pid: u32, events: &Sender<ProcessEvent>) -> 
     if let Some(line) = next_line() {
         let _ = events.send(ProcessEvent::Ready { pid, line });
     }
-    let (mut successor, mut is_removed) = (None, false);
+    let (mut successor, mut departure) = (None, None);
     while let Some(line) = next_line() {
         successor = HandoverLine::parse(&line).map(|line| line.successor).or(successor);
-        is_removed |= RemovedLine::parse(&line).is_some();
+        departure = Departure::parse(&line).or(departure);
     }
-    (successor, is_removed)
+    (successor, departure)
 }
 
 fn read_messages(stderr: ChildStderr, role: Role, messages: &Messages) {
@@ -238,8 +238,8 @@ pub(crate) struct ChildExit {
     pub(crate) status: ExitStatus,
     /// The process to which the server handed over its memory.
     pub(crate) successor: Option<u32>,
-    /// Whether the server was removed from the cluster.
-    pub(crate) is_removed: bool,
+    /// The reason why the process has left this machine for good.
+    pub(crate) departure: Option<Departure>,
 }
 
 impl fmt::Display for ChildExit {
@@ -330,7 +330,7 @@ mod tests {
 
     fn ended(wait_status: i32) -> ChildExit {
         let status = ExitStatus::from_raw(wait_status);
-        ChildExit { role: Role::Server(1), pid: 7, status, successor: None, is_removed: false }
+        ChildExit { role: Role::Server(1), pid: 7, status, successor: None, departure: None }
     }
 
     #[test]

@@ -13,6 +13,7 @@ use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use signal_hook::iterator::{Handle, Signals};
 
 use super::control::PendingControl;
+use super::server_line::Departure;
 
 /// Signals that stop a process normally. SIGHUP arrives when the terminal is closed. It is left out if it is ignored, as
 /// `nohup` arranges.
@@ -44,8 +45,8 @@ pub(crate) enum ProcessEvent {
         status: ExitStatus,
         /// The process to which the server handed over its memory.
         successor: Option<u32>,
-        /// Whether the server was removed from the cluster.
-        is_removed: bool,
+        /// The reason why the process has left this machine for good.
+        departure: Option<Departure>,
     },
     /// A request has arrived at the control socket.
     Control(PendingControl),

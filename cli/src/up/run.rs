@@ -7,6 +7,7 @@ use mcomp_config::Config;
 
 use super::child::ChildExit;
 use super::control::{ControlError, ControlReply, ControlRequest, ControlResult, ProcessReport, ProcessState};
+use super::server_line::Departure;
 use super::supervisor::{Supervisor, SupervisorEvent};
 use super::{Role, command, print_line};
 use crate::exit::{CliError, ErrorReport, Exit};
@@ -34,13 +35,16 @@ pub(super) enum Absence {
 }
 
 impl RunLoop<'_> {
-    /// Returns the signal that stops `mcomp up`. Fails when no server is left.
-    pub(super) fn run(&mut self, supervisor: &mut Supervisor<'_>) -> Result<i32, CliError> {
+    /// Returns the signal that stops `mcomp up`, or `None` when its last server was removed or has moved. Fails when no server
+    /// is left for another reason.
+    pub(super) fn run(&mut self, supervisor: &mut Supervisor<'_>) -> Result<Option<i32>, CliError> {
         loop {
+            let mut has_departed = false;
             match supervisor.next() {
-                SupervisorEvent::Signal { signal } => return Ok(signal),
+                SupervisorEvent::Signal { signal } => return Ok(Some(signal)),
                 SupervisorEvent::Exited(child) => {
                     print_line(&self.exit_message(child));
+                    has_departed = child.departure.is_some();
                     self.absent.extend(child.successor.map(|pid| (child.role.id(), Absence::HandedOver(pid))));
                 }
                 SupervisorEvent::Control(pending) => {
@@ -49,6 +53,9 @@ impl RunLoop<'_> {
                 }
             }
             let has_server = !self.absent.is_empty() || supervisor.running().any(|(role, _)| role.is_server());
+            if !has_server && has_departed {
+                return Ok(None);
+            }
             if !has_server {
                 let up = self.command("up");
                 let text = format!("no server is running; the memory stays: start them again with {up}");
@@ -131,8 +138,13 @@ impl RunLoop<'_> {
     /// Message about the end of a child, with its effect and the command that starts it again.
     fn exit_message(&self, child: ChildExit) -> String {
         let role = child.role;
-        if child.is_removed {
-            return format!("mcomp up: {role} was removed from the cluster; remove it from mcomp.cfg too");
+        if let Some(departure) = child.departure {
+            let event = match departure {
+                Departure::Removed => "was removed from the cluster; remove it from mcomp.cfg too",
+                Departure::Moved => "has moved to another address; correct it in mcomp.cfg",
+                Departure::Orphaned => "has ended with its server",
+            };
+            return format!("mcomp up: {role} {event}");
         }
         let start = match role {
             Role::Server(id) if self.has_control => format!("up --restart {id}"),

@@ -1,6 +1,10 @@
-//! Lines that a server prints on stdout and `mcomp up` reads. Each type writes and reads its line, so the two sides agree.
+//! Lines that a server or a snapshot process prints on stdout and `mcomp up` reads. Each type writes and reads its line, so the two sides agree.
 
 use std::fmt;
+
+const REMOVED: &str = "was removed from the cluster";
+const MOVED: &str = "was replaced: it has moved to";
+const ORPHANED: &str = "ends: its server was removed or has moved";
 
 /// First line of a server.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -33,6 +37,27 @@ pub(crate) struct HandoverLine {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct RemovedLine {
     pub(crate) id: u32,
+}
+
+/// Last line of a server that has moved to another address.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct MovedLine<'a> {
+    pub(crate) id: u32,
+    pub(crate) address: &'a str,
+}
+
+/// Last line of a snapshot process whose server was removed or has moved.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct OrphanedLine {
+    pub(crate) id: u32,
+}
+
+/// Reason why a process has ended for good, according to its last line.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Departure {
+    Removed,
+    Moved,
+    Orphaned,
 }
 
 impl fmt::Display for ReadyLine {
@@ -86,14 +111,28 @@ impl HandoverLine {
 
 impl fmt::Display for RemovedLine {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "mcomp server {} was removed from the cluster", self.id)
+        write!(f, "mcomp server {} {REMOVED}", self.id)
     }
 }
 
-impl RemovedLine {
-    pub(super) fn parse(line: &str) -> Option<RemovedLine> {
-        let (id, rest) = split_id(line)?;
-        (rest == "was removed from the cluster").then_some(RemovedLine { id })
+impl fmt::Display for MovedLine<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "mcomp server {} {MOVED} {}", self.id, self.address)
+    }
+}
+
+impl fmt::Display for OrphanedLine {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "mcomp snapshotter {} {ORPHANED}", self.id)
+    }
+}
+
+impl Departure {
+    pub(super) fn parse(line: &str) -> Option<Departure> {
+        // The first words are the program, the subcommand and the id.
+        let rest = line.splitn(4, ' ').nth(3)?;
+        let all = [(REMOVED, Departure::Removed), (MOVED, Departure::Moved), (ORPHANED, Departure::Orphaned)];
+        all.into_iter().find_map(|(words, departure)| rest.starts_with(words).then_some(departure))
     }
 }
 
@@ -115,7 +154,11 @@ mod tests {
             assert_eq!(HandoverLine::parse(&line.to_string()), None);
             assert_eq!(ReadyLine::parse(&format!("{line}\n")), Some(line));
         }
+        assert_eq!(Departure::parse(&RemovedLine { id: 2 }.to_string()), Some(Departure::Removed));
+        assert_eq!(Departure::parse(&MovedLine { id: 2, address: "h:1" }.to_string()), Some(Departure::Moved));
+        assert_eq!(Departure::parse(&OrphanedLine { id: 2 }.to_string()), Some(Departure::Orphaned));
         let line = HandoverLine { id: 2, successor: 9 };
+        assert_eq!(Departure::parse(&line.to_string()), None);
         assert_eq!(HandoverLine::parse(&format!("{line}\n")), Some(line));
     }
 }

@@ -270,10 +270,10 @@ impl<'e> Supervisor<'e> {
                 self.ready_lines.push((role, line));
                 None
             }
-            ProcessEvent::Exited { pid, status, successor, is_removed } => {
+            ProcessEvent::Exited { pid, status, successor, departure } => {
                 let (child, state) = self.living(pid)?;
                 *state = ChildState::Gone;
-                Some(SupervisorEvent::Exited(ChildExit { role: child.role(), pid, status, successor, is_removed }))
+                Some(SupervisorEvent::Exited(ChildExit { role: child.role(), pid, status, successor, departure }))
             }
         }
     }

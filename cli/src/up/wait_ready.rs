@@ -24,8 +24,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 pub(super) enum ClusterReadiness {
     /// All servers of mcomp.cfg work.
     Ready,
-    /// The cluster works with only the first servers of mcomp.cfg. The others must be added.
-    Smaller(u32),
+    /// The cluster works with only the first `n` servers of mcomp.cfg. The next one was removed, or must be added.
+    Smaller { n: u32, was_removed: bool },
     /// The cluster does not work for this reason.
     NotReady(String),
 }
@@ -33,7 +33,7 @@ pub(super) enum ClusterReadiness {
 impl ClusterReadiness {
     fn into_result(self) -> Result<(), String> {
         match self {
-            ClusterReadiness::Ready | ClusterReadiness::Smaller(_) => Ok(()),
+            ClusterReadiness::Ready | ClusterReadiness::Smaller { .. } => Ok(()),
             ClusterReadiness::NotReady(problem) => Err(problem),
         }
     }
@@ -64,7 +64,7 @@ impl Supervisor<'_> {
     fn handle_event(&mut self) -> Result<(), LaunchError> {
         let Some(event) = self.events.next_before(Instant::now() + POLL_INTERVAL) else { return Ok(()) };
         match self.apply(event) {
-            Some(SupervisorEvent::Exited(child)) if child.successor.is_none() => {
+            Some(SupervisorEvent::Exited(child)) if child.successor.is_none() && child.departure.is_none() => {
                 return Err(LaunchError::Exited(child));
             }
             Some(SupervisorEvent::Signal { signal }) => return Err(LaunchError::Signal { signal }),
@@ -122,8 +122,9 @@ fn check(config: &Config, servers: &[u32]) -> Result<ClusterReadiness, String> {
     for &id in servers {
         let status = cluster.status(id).map_err(|error| error.to_string())?;
         if status.cluster_size.servers() < config.n() {
-            cluster.members().map_err(|error| error.to_string())?;
-            return Ok(ClusterReadiness::Smaller(status.cluster_size.servers()));
+            let (n, report) = (status.cluster_size.servers(), cluster.members().map_err(|error| error.to_string())?);
+            let was_removed = report.removed.iter().any(|removed| removed.server == n);
+            return Ok(ClusterReadiness::Smaller { n, was_removed });
         }
         if let Some(problem) = status.problems.iter().find(|problem| problem.kind.prevents_ready()) {
             let cure = Installation::new(config, &[]).adapt(&problem.cure, id);

@@ -385,6 +385,12 @@ impl Cluster {
         assert_eq!(code, Some(0), "server {id} ends\n{}", self.log("server", id));
     }
 
+    /// Waits until snapshot process `id` ends by itself. It must exit with code 0.
+    pub(crate) fn await_end_of_snapshotter(&mut self, id: u32) {
+        let code = exit_code(&mut self.snapshotters[id as usize].take().expect("the snapshot process ran"));
+        assert_eq!(code, Some(0), "snapshot process {id} ends\n{}", self.log("snapshotter", id));
+    }
+
     /// Kills snapshot process `id` with SIGKILL.
     pub(crate) fn kill_snapshotter(&mut self, id: u32) {
         end(&mut self.snapshotters[id as usize], Signal::KILL);

@@ -63,6 +63,10 @@ fn health_and_ok_to_stop_use_the_zones_of_the_records() {
     assert_eq!([code(&["--zone", "a"]), code(&["1", "2"]), code(&["2", "--zone", "b"])], [75; 3]);
     assert_eq!(code(&["1", "1"]), 0, "one server");
     assert_eq!([code(&["--zone", "d"]), code(&[]), code(&["1", "4"])], [64, 64, 78]);
+
+    // The target does not run, so its zone is its host.
+    cluster.ok(&["member", "replace", "1", "203.0.113.1:7401", "--no-wait"]);
+    wait_until("the zone of the target must run", || code(&["--zone", "203.0.113.1"]) == 75);
 }
 
 #[test]

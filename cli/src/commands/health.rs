@@ -5,8 +5,9 @@ use std::sync::mpsc::{RecvTimeoutError, channel};
 use std::time::{Duration, Instant};
 
 use mcomp_client::Cluster;
-use mcomp_config::{Config, ConfigError};
+use mcomp_config::Config;
 use mcomp_monitor::{ClusterStatus, Level, NoStatus, PresentServers, rollback_line, unavailable};
+use mcomp_wire::members::Standing;
 use mcomp_wire::printable;
 use serde_json::json;
 
@@ -75,8 +76,9 @@ fn exit(level: Level) -> Exit {
 
 pub(crate) fn ok_to_stop(globals: &Globals, args: &OkToStopArgs) -> anyhow::Result<Exit> {
     let status = request(globals)?;
-    let ids = servers_to_stop(globals, args, &status)?;
+    let ids = servers_to_stop(args, &status)?;
     let mut reasons = unavailable(&status.topology, &status.servers, &ids);
+    reasons.extend(args.zones.iter().flat_map(|zone| changes_in(zone, &status)));
     if reasons.is_empty() && status.topology.voters.is_none() {
         reasons.push("the voters are unknown, because no server has named them".to_owned());
     }
@@ -85,7 +87,10 @@ pub(crate) fn ok_to_stop(globals: &Globals, args: &OkToStopArgs) -> anyhow::Resu
             "the metadata may have no majority, because some servers have not stored the final voters".to_owned(),
         );
     }
-    let servers = id_list(&ids, "server", "servers");
+    let servers = match ids.is_empty() {
+        true => format!("the processes of {}", args.zones.join(", ")),
+        false => id_list(&ids, "server", "servers"),
+    };
     if globals.json {
         let server = (ids.len() == 1).then(|| ids[0]);
         output::json(&json!({
@@ -102,21 +107,37 @@ pub(crate) fn ok_to_stop(globals: &Globals, args: &OkToStopArgs) -> anyhow::Resu
 }
 
 /// The named servers and those of the named zones, each once and in order.
-fn servers_to_stop(globals: &Globals, args: &OkToStopArgs, status: &ClusterStatus) -> anyhow::Result<Vec<u32>> {
+fn servers_to_stop(args: &OkToStopArgs, status: &ClusterStatus) -> anyhow::Result<Vec<u32>> {
     if let Some(&id) = args.ids.iter().find(|id| **id >= status.n) {
-        return Err(ConfigError::NoSuchServer { path: globals.config()?.path().into(), id, n: status.n }.into());
+        let text = format!("the cluster has no server {id}: its servers are 0 to {}", status.n - 1);
+        return Err(CliError::new(Exit::CONFIG, "config", text).into());
     }
     let mut ids: BTreeSet<u32> = args.ids.iter().copied().collect();
     for zone in &args.zones {
         let servers = status.topology.servers_in(zone);
-        if servers.is_empty() {
+        if servers.is_empty() && changes_in(zone, status).is_empty() {
             let known: BTreeSet<&str> = status.topology.zones.iter().map(String::as_str).collect();
-            let text = format!("no server is in zone {zone}: name one of {}", Vec::from_iter(known).join(", "));
+            let text = format!(
+                "no server is in zone {zone}: name one of {}. If its servers have moved away, wait until their processes end",
+                Vec::from_iter(known).join(", ")
+            );
             return Err(CliError::usage(text).into());
         }
         ids.extend(servers);
     }
     Ok(ids.into_iter().collect())
+}
+
+/// The reasons why a zone must run for processes that are not servers yet, or not any more.
+fn changes_in(zone: &str, status: &ClusterStatus) -> Vec<String> {
+    let processes = status.topology.list.iter().flat_map(|list| list.processes());
+    let in_zone = processes.filter(|(.., record)| record.location.zone == zone);
+    let reasons = in_zone.filter_map(|(id, standing, _)| match standing {
+        Standing::Present => None,
+        Standing::Target => Some(format!("server {id} cannot complete its move to this zone")),
+        Standing::Leaving => Some(format!("the metadata may need the vote of the former process of server {id}")),
+    });
+    reasons.collect()
 }
 
 /// Delays the stop of server `id` while it would make memory or the metadata unavailable, and logs the reason. Ends after

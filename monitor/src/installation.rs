@@ -67,7 +67,9 @@ impl Installation {
             None => return self.adapt(&Cure::Doctor.to_string(), process.id()),
         };
         let place = if self.is_here(process.id()) { "" } else { " on its machine" };
-        self.adapt(&format!("{cure}{place}"), process.id())
+        let may_be_new = self.is_of_operator() && cause == Cause::NoListener;
+        let join = if may_be_new { "; a new host first needs \"mcomp join\" with its bundle" } else { "" };
+        self.adapt(&format!("{cure}{place}{join}"), process.id())
     }
 
     /// The cure for a process that does not run. Its commands still need [`Installation::adapt`].
@@ -153,7 +155,12 @@ impl Installation {
     /// Whether the mcomp.cfg of this process can run a server.
     fn has_all_keys(&self) -> bool {
         let has_all = |keyring: Keyring| Role::ALL.iter().all(|role| keyring.of(*role).next().is_some());
-        self.config.secret_file().is_none_or(|file| Keyring::load(file).is_ok_and(has_all))
+        !self.is_of_operator() && self.config.secret_file().is_none_or(|file| Keyring::load(file).is_ok_and(has_all))
+    }
+
+    /// Whether mcomp.cfg is that of `mcomp init`, which has the certificate of clients.
+    fn is_of_operator(&self) -> bool {
+        self.config.tls().is_some_and(|files| files.cert.ends_with("certs/client/cert.pem"))
     }
 
     /// The flags of the servers. Without any, a command finds the mcomp.cfg of its machine.

@@ -154,14 +154,25 @@ fn init_keeps_zones_apart_and_keys_where_they_belong() {
     let before = site.files("");
     assert!(site.exits(1, &init).contains("mcomp.cfg exists"));
     assert_eq!(site.files(""), before);
+
+    let uneven = "init --hosts a,b,c,d,e --zones x,x,x,y,z --servers 9 --replicas 3 --dir uneven";
+    assert!(!site.exits(0, &Vec::from_iter(uneven.split(' '))).contains("WARNING"));
 }
 
 #[test]
 fn init_with_wrong_flags_writes_no_file() {
     let site = Site::new();
-    for flags in
-        ["a,a", "a,b --servers 1", "a,b --replicas 3", "a,b --zones x", "a --name A", "a,::1", "a,client", "../a"]
-    {
+    for flags in [
+        "a,a",
+        "a,b --servers 1",
+        "a,b --replicas 3",
+        "a,b --zones x",
+        "a --name A",
+        "a,::1",
+        "a,client",
+        "ca.pem",
+        "../a",
+    ] {
         site.exits(64, &[&["init", "--hosts"], &flags.split(' ').collect::<Vec<_>>()[..]].concat());
         assert_eq!(site.files(""), [], "{flags}");
     }
@@ -170,6 +181,8 @@ fn init_with_wrong_flags_writes_no_file() {
 #[test]
 fn a_client_needs_only_its_bundle() {
     let mut site = Site::with_servers("2");
+    let cure = site.exits(69, &["health", "--config", "operator/mcomp.cfg"]);
+    assert!(cure.contains("mcomp join") && !cure.contains("--id 0 --config"), "{cure}");
     let joined = site.join(&site.bundle("operator"), "host");
     assert_eq!(["host/mcomp.secret", "host/key.pem"].map(|key| mode_and_inode(&site.path(key)).0), [0o600; 2]);
     site.start(&joined);
@@ -187,7 +200,8 @@ fn a_client_needs_only_its_bundle() {
     assert_eq!(site.exits(0, &["read", "0", "5", "--remote"]), "hello");
 
     fs::set_permissions(site.path("renamed"), Permissions::from_mode(0o644)).expect("a mode");
-    assert!(site.exits(78, &["read", "0", "5", "--config", "renamed"]).contains("other users have access"));
+    let exposed = site.exits(78, &["read", "0", "5", "--config", "renamed"]);
+    assert!(exposed.contains("other users have access") && !exposed.contains("secret create"), "{exposed}");
 }
 
 #[test]
@@ -212,6 +226,7 @@ fn a_new_host_gets_its_bundle_from_member_add_or_replace() {
     site.await_health("operator/client.bundle");
     let listed = site.read("operator/mcomp.cfg");
     assert!(listed.contains("n = 4") && listed.contains(&format!("snapshot = \"{target}:7501\"")), "{listed}");
+    assert!(site.read("operator/client.bundle").contains(&format!("{target}:7401")));
     site.processes.clear();
 }
 
@@ -276,4 +291,11 @@ fn a_later_bundle_replaces_the_files_and_an_older_does_not() {
     assert!(config.contains("5min") && !config.contains("timeout") && site.read("host/mcomp.cfg.old").contains("60s"));
     assert_eq!(site.read("host/mcomp.secret").matches("node").count(), 2);
     site.rejects("old", 78, "newer keys");
+
+    for command in [&["secret", "retire"][..], &["secret", "rotate"], &["secret", "retire"], &["bundle"]] {
+        site.exits(0, &[command, &["--config", "operator/mcomp.cfg", "--timeout", "1s"]].concat());
+    }
+    site.rejects(&bundle, 78, "move only that file away");
+    fs::remove_file(site.path("host/mcomp.secret")).expect("a secret");
+    site.join(&bundle, "host");
 }

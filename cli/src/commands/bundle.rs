@@ -9,6 +9,7 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
+use anyhow::Context;
 use mcomp_config::{CREDENTIAL_KEYS, Config, ConfigError, ConfigProblem, Draft, HostPort, Overrides, ServerEntry};
 use mcomp_monitor::PresentServers;
 use mcomp_net::auth::Keyring;
@@ -41,13 +42,12 @@ pub(super) struct BundleMaker {
 pub(crate) fn run(globals: &Globals, args: &BundleArgs) -> anyhow::Result<Exit> {
     let config = globals.config()?;
     let maker = BundleMaker::find(&config)?.ok_or_else(|| {
-        let text = format!(
-            "{} has no secret, no TLS, or no {CERTS}/ca.key beside it: run this command in the folder of `mcomp init`",
-            config.path().display()
-        );
+        let why =
+            if config.is_bundle() { "is a bundle" } else { "has no secret, no TLS, or no certs/ca.key beside it" };
+        let text = format!("{} {why}: run this command in the folder of `mcomp init`", config.path().display());
         CliError::new(Exit::CONFIG, "config", text)
     })?;
-    let draft = PresentServers::find(&config)?.config().draft();
+    let draft = present_draft(&config, PresentServers::find(&config)?.config());
     check(&draft, config.path())?;
     let known = names(&draft);
     if let Some(unknown) = args.names.iter().find(|name| !known.contains(name)) {
@@ -92,10 +92,8 @@ impl BundleMaker {
     pub(super) fn write(&self, draft: &Draft, name: &str, days: u32) -> Result<PathBuf, CliError> {
         let hosts = machines(&draft.servers).remove(name);
         let host = hosts.as_ref().map(|_| name.to_owned());
-        if host.as_deref() == Some(CLIENT) {
-            return Err(CliError::usage(format!(
-                "the host name {CLIENT} is that of the bundle of clients: use another"
-            )));
+        if host.is_some() && [CLIENT, "ca.pem", "ca.key"].contains(&name) {
+            return Err(CliError::usage(format!("the host name {name} is reserved in {CERTS}: use another")));
         }
         let roles = if host.is_some() { Role::ALL } else { &[Role::Client] };
         let keyring = self.keys_of(roles)?;
@@ -107,6 +105,19 @@ impl BundleMaker {
         self.folder.write(&file_name(name), &bundle.to_string(), Access::PRIVATE)
     }
 
+    /// Replaces the servers in the bundle of clients, if the folder has it. Its keys and its certificate stay.
+    pub(super) fn update_client(&self, servers: &[ServerEntry]) -> anyhow::Result<()> {
+        let name = file_name(CLIENT);
+        let Some(file) = self.folder.read(&name)? else { return Ok(()) };
+        let path = self.folder.path().join(&name);
+        let bundle = Bundle::parse(file.text.as_bytes()).with_context(|| format!("cannot use {}", path.display()))?;
+        let mut draft = Config::parse(&bundle.config, &path, &Overrides::default())?.draft();
+        draft.servers = servers.to_vec();
+        check(&draft, &path)?;
+        self.folder.write(&name, &Bundle { config: draft.to_string(), ..bundle }.to_string(), Access::PRIVATE)?;
+        Ok(())
+    }
+
     fn keys_of(&self, roles: &[Role]) -> Result<Keyring, CliError> {
         let has_all = roles.iter().all(|role| self.keyring.of(*role).next().is_some());
         self.keyring.only(roles).filter(|_| has_all).ok_or_else(|| {
@@ -114,6 +125,32 @@ impl BundleMaker {
             CliError::new(Exit::CONFIG, "config", text)
         })
     }
+}
+
+/// The folder's mcomp.cfg `listed` with the addresses of the `present` servers.
+pub(super) fn present_draft(listed: &Config, present: &Config) -> Draft {
+    let mut draft = listed.draft();
+    draft.servers = (0..).zip(present.servers()).map(|(id, entry)| listed_entry(listed, id, entry.clone())).collect();
+    draft
+}
+
+/// The entry of `listed` with the address of `entry`, which the operator may have edited. Without one, it is `entry` with HTTP
+/// endpoints like those of the former server `id`, or of the last server.
+pub(super) fn listed_entry(listed: &Config, id: u32, entry: ServerEntry) -> ServerEntry {
+    if let Some(found) = listed.servers().iter().find(|server| server.address == entry.address) {
+        return found.clone();
+    }
+    let model = &listed.servers()[id.min(listed.n() - 1) as usize];
+    let carried = |endpoint: &HostPort| {
+        let port =
+            (u32::from(endpoint.port()) + u32::from(entry.address.port())).checked_sub(model.address.port().into())?;
+        let fits_any_host =
+            endpoint.default_zone() == "localhost" || endpoint.ip().is_some_and(|ip| ip.is_unspecified());
+        let host = if fits_any_host && endpoint.host() != model.address.host() { endpoint } else { &entry.address };
+        host.with_port(port.try_into().ok()?)
+    };
+    let [http, snapshot_http] = [&model.http, &model.snapshot_http].map(|endpoint| endpoint.as_ref().and_then(carried));
+    ServerEntry { http, snapshot_http, ..entry }
 }
 
 /// Checks a draft of the file at `path`. Its lines are in no file, so an error names only the key.
@@ -158,4 +195,21 @@ pub(super) fn new_entry(address: HostPort, zone: String) -> Result<ServerEntry, 
 pub(super) fn shifted(address: &HostPort, offset: u16) -> Result<HostPort, CliError> {
     let shifted = address.port().checked_add(offset).and_then(|port| address.with_port(port));
     shifted.ok_or_else(|| CliError::usage(format!("{address} leaves no ports for further processes: use a lower one")))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn edits_stay_and_http_endpoints_follow_a_server() {
+        let text = "cluster = { name = 'a', k = 4096, n = 1 }\n[[server]]\naddress = 'a:7401'\nzone = 'edited'\n\
+                    snapshot = 'a:7601'\nhttp = 'a:9401'\nsnapshot_http = '127.0.0.1:9501'";
+        let listed = Config::parse(text, Path::new("mcomp.cfg"), &Overrides::default()).unwrap();
+        let recorded = |address: &str| new_entry(address.parse().unwrap(), "recorded".into()).unwrap();
+        let present = listed.with_server_list(vec![recorded("a:7401"), recorded("b:7402")]);
+        let [edited, added] = present_draft(&listed, &present).servers.try_into().unwrap();
+        assert_eq!(edited, listed.servers()[0]);
+        assert_eq!([added.http, added.snapshot_http].map(|at| at.unwrap().to_string()), ["b:9402", "127.0.0.1:9502"]);
+    }
 }

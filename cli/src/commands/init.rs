@@ -6,6 +6,7 @@
 //!
 //! Leaves out the network: the hosts need not exist yet.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 
@@ -65,7 +66,8 @@ fn draft(args: &InitArgs, path: &Path) -> Result<Draft, CliError> {
     Ok(draft)
 }
 
-/// The servers by id. All hosts get the same number, and the smallest zones get the rest.
+/// The servers by id. All hosts get the same number, and the smallest zones get the rest. A zone gets no more
+/// than its share of the copies, if the others can take them.
 fn servers(args: &InitArgs) -> Result<Vec<ServerEntry>, CliError> {
     let (hosts, zones) = (&args.hosts, zones(args)?);
     let n = args.servers.map_or(hosts.len(), usize::from);
@@ -73,12 +75,18 @@ fn servers(args: &InitArgs) -> Result<Vec<ServerEntry>, CliError> {
         let text = format!("--servers {n} leaves hosts without a server: it counts those of all {} hosts", hosts.len());
         return Err(CliError::usage(text));
     }
+    let share = n / args.replicas.max(1) as usize;
+    let zone_limit = if share * BTreeSet::from_iter(&zones).len() >= n { share } else { n };
     let mut servers: Vec<ServerEntry> = Vec::new();
     let mut counts = vec![0u16; hosts.len()];
     while servers.len() < n {
         let in_zone = |host: usize| servers.iter().filter(|server| server.zone == zones[host]).count();
-        let host = (0..hosts.len()).min_by_key(|host| (counts[*host], in_zone(*host))).expect("there is a host");
+        let rank = |host: &usize| (counts[*host] > 0, in_zone(*host) >= zone_limit, counts[*host], in_zone(*host));
+        let host = (0..hosts.len()).min_by_key(rank).expect("there is a host");
         let address = bundle::shifted(&hosts[host], counts[host])?;
+        if servers.iter().any(|server| server.address == address) {
+            return Err(CliError::usage(format!("--hosts gives {address} to two servers: name each host once")));
+        }
         servers.push(bundle::new_entry(address, zones[host].clone())?);
         counts[host] += 1;
     }

@@ -4,7 +4,7 @@
 //! - A bundle is untrusted input. It is checked completely before a file is written, and it chooses no path that is written.
 //! - The files of another cluster are never replaced, and neither are newer keys.
 //! - A second run with the same bundle changes nothing, and completes an interrupted one. A later bundle of the same cluster
-//!   replaces the files, and reloads the units.
+//!   replaces the files, and reloads or restarts the units.
 //! - The command listens on no port, and sends nothing to other machines.
 //!
 //! Leaves out the wait for the cluster, which is ready only when all hosts have joined.
@@ -45,7 +45,7 @@ pub(crate) fn run(globals: &Globals, args: &JoinArgs) -> anyhow::Result<Exit> {
     let folder = destination.open()?;
     let installed = machine::check_files(&folder, &contents)?;
     machine::check_addresses(&contents, installed.as_ref())?;
-    let units = if destination.is_system() { Units::find(&contents) } else { None };
+    let units = if destination.is_system() { Units::find(&contents, installed.as_ref()) } else { None };
     if installed.is_none() {
         units.iter().try_for_each(Units::check_stopped)?;
         machine::old_metadata(&contents).into_iter().for_each(|warning| globals.note(warning));

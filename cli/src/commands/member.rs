@@ -34,8 +34,10 @@ pub(crate) fn run(globals: &Globals, args: &MemberArgs) -> anyhow::Result<Exit> 
         MemberCommand::Ls => ls::ls(globals),
         MemberCommand::Replace(args) => {
             #[cfg(feature = "tls")]
-            new_host::prepare_move(globals, args.id, &args.address, &args.zone)?;
-            Ok(finish(globals, replace::replace(globals, args)?, args.no_wait))
+            let has_bundle = new_host::prepare_move(globals, args.id, &args.address, &args.zone)?;
+            #[cfg(not(feature = "tls"))]
+            let has_bundle = false;
+            Ok(finish(globals, replace::replace(globals, args, has_bundle)?, args.no_wait))
         }
         MemberCommand::Add { address, zone, no_wait } => {
             #[cfg(feature = "tls")]

@@ -48,6 +48,14 @@ impl SecretPath {
         Ok(SecretPath { path, is_configured: configured.is_some() })
     }
 
+    /// The steps that bring new keys to all machines.
+    fn distribution(&self) -> &'static str {
+        match self.path.with_file_name("client.bundle").exists() {
+            true => "run `mcomp bundle`, and `mcomp join` on every machine",
+            false => "copy the file to every machine, and send SIGHUP to servers and snapshot processes",
+        }
+    }
+
     fn load(&self) -> anyhow::Result<Keyring> {
         Ok(Keyring::load_for_owner(&self.path)?)
     }
@@ -75,10 +83,7 @@ fn create(globals: &Globals, target: &SecretPath) -> anyhow::Result<Exit> {
 fn rotate(globals: &Globals, target: &SecretPath) -> anyhow::Result<Exit> {
     secret_file::write(&target.load()?.rotated()?, &target.path, true)?;
     print_path(globals, &target.path)?;
-    globals.note(
-        "the old keys remain valid: copy the file to every machine, send SIGHUP to servers and snapshot processes, \
-         then run `mcomp secret retire`",
-    );
+    globals.note(format_args!("the old keys remain valid: {}; then run `mcomp secret retire`", target.distribution()));
     Ok(Exit::DONE)
 }
 
@@ -89,9 +94,7 @@ fn retire(globals: &Globals, target: &SecretPath) -> anyhow::Result<Exit> {
         globals.note("there are no old keys to remove");
     } else {
         secret_file::write(&retired, &target.path, true)?;
-        globals.note(
-            "the old keys are removed: copy the file to every machine, and send SIGHUP to servers and snapshot processes",
-        );
+        globals.note(format_args!("the old keys are removed: {}", target.distribution()));
         globals.note("snapshots from before the rotation now need --unsigned: run `mcomp snapshot create` if there is no newer one");
     }
     print_path(globals, &target.path)

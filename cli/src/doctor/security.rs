@@ -90,6 +90,7 @@ fn secret_fix(environment: &Environment, path: &Path, error: &SecretError) -> St
         SecretError::Exposed { .. } => {
             format!("chmod 600 {file}; if other users may have read it, also mcomp secret rotate {flags}")
         }
+        SecretError::ExposedBundle { .. } => format!("chmod 600 {file}"),
         SecretError::Foreign { .. } => not_owned(),
         SecretError::Io { source, .. } => match source.kind() {
             io::ErrorKind::NotFound if is_in_use => copy,

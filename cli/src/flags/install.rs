@@ -60,8 +60,8 @@ Checks a bundle of `mcomp init`, `mcomp bundle` or `mcomp member`, and writes it
 starts the units of this host. Without systemd, it prints the commands that start the servers. For other users than root, \
 the folder is ~/.config/mcomp. Commands and programs find both folders. The bundle of clients starts nothing.
 
-The command may be repeated. A later bundle of the same cluster replaces the files and reloads the units. Exits with 65 \
-for a damaged bundle, with 78 for one of another host or cluster, and with 75 if another process has its ports.
+The command may be repeated. A later bundle of the same cluster replaces the files and reloads the units. It restarts \
+those whose [[server]] or snapshot master has changed. Exits with 65 for a damaged bundle, with 78 for one of another host or cluster, and with 75 if another process has its ports.
 
 Examples:
   sudo mcomp join 10.0.0.1.bundle

@@ -144,6 +144,11 @@ check_join() {
     ssh 10.0.0.1 'mcomp join; until journalctl -u mcomp-server | grep applied; do sleep 0.2; done' <10.0.0.1.bundle
     test "$before" = "$(ssh 10.0.0.1 "$pids")"
     until mcomp health; do sleep 0.2; done
+    # A new entry needs a restart.
+    sed -i '/^address = "10.0.0.3:/a zone = "rack3"\nsnapshot_http = "127.0.0.1:9501"' mcomp.cfg
+    mcomp bundle 10.0.0.3
+    ssh 10.0.0.3 'mcomp join; curl -fs -o /dev/null http://127.0.0.1:9501/healthz' <10.0.0.3.bundle
+    until mcomp health | grep '^OK.*rack3'; do sleep 0.2; done
 }
 
 check_gateway() {

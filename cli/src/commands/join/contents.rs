@@ -52,6 +52,14 @@ impl Contents {
         all.filter(|process| self.address(*process).is_some())
     }
 
+    /// Whether a process that has started with `installed` needs a restart for this bundle. A reload keeps its id, its entry and
+    /// the snapshot master.
+    pub(super) fn needs_restart(&self, process: ClusterProcess, installed: &Config) -> bool {
+        let has_new_entry = installed.server(process.id()).ok() != self.config.server(process.id()).ok();
+        let has_new_master = installed.snapshot().master != self.config.snapshot().master;
+        has_new_entry || has_new_master && matches!(process, ClusterProcess::Snapshotter(_))
+    }
+
     /// The addresses of these processes.
     pub(super) fn addresses(&self) -> impl Iterator<Item = &HostPort> {
         self.processes().filter_map(|process| self.address(process))

@@ -46,9 +46,23 @@ pub(super) fn check_files(folder: &KeyFolder, contents: &Contents) -> Result<Opt
     }
     if let Some(file) = folder.read(secret_file::NAME)? {
         let keyring = Keyring::parse(&file.text).map_err(|_| occupied("has an invalid secret"))?;
+        let has_same_authority = folder.read("ca.pem")?.is_some_and(|ca| ca.text == contents.bundle.ca);
+        if has_same_authority && !keyring.shares_key_with(&contents.keyring, Role::Client) {
+            return Err(missed_rotation(folder));
+        }
         other_keys(&keyring, &contents.keyring).map_or(Ok(()), |reason| Err(occupied(reason)))?;
     }
     Ok(installed)
+}
+
+/// The keys do not tell which of two rotations is the later one.
+fn missed_rotation(folder: &KeyFolder) -> CliError {
+    let text = format!(
+        "{} has the keys of another rotation, and nothing was changed: if this is the newest bundle of this machine, move only \
+         that file away, and repeat this command",
+        folder.path().join(secret_file::NAME).display()
+    );
+    CliError::new(Exit::CONFIG, "config", text)
 }
 
 /// The reason why servers of `installed` cannot continue with `new`.
@@ -67,7 +81,7 @@ fn other_keys(installed: &Keyring, new: &Keyring) -> Option<&'static str> {
         () if Role::ALL.iter().all(is_kept) => None,
         () if is_kept(&Role::Client) => Some("has the keys of a server, which the bundle lacks"),
         () if installed.shares_key_with(new, Role::Client) => Some("has newer keys than the bundle"),
-        () => Some("has the keys of another cluster, or of another rotation"),
+        () => Some("has the keys of another cluster"),
     }
 }
 

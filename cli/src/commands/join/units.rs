@@ -8,6 +8,7 @@
 use std::fs;
 use std::process::{Command, Stdio};
 
+use mcomp_config::Config;
 use mcomp_monitor::ENABLED_UNITS;
 use mcomp_net::is_local;
 use mcomp_wire::ClusterProcess;
@@ -21,13 +22,15 @@ const GATEWAY: &str = "mcomp-gateway";
 pub(super) struct Units {
     /// Those that the bundle needs.
     wanted: Vec<String>,
+    /// Those of them that a reload would not bring up to date.
+    changed: Vec<String>,
     /// Enabled ones of servers and snapshot processes that it does not need.
     obsolete: Vec<String>,
 }
 
 impl Units {
     /// `None` without a running systemd, or without the units of the package.
-    pub(super) fn find(contents: &Contents) -> Option<Units> {
+    pub(super) fn find(contents: &Contents, installed: Option<&Config>) -> Option<Units> {
         systemctl(&["cat"], &["mcomp-server".to_owned()]).ok()?;
         // A plain unit finds its id by the addresses of the machine.
         let needs_ids = contents.config.server_ids_local(is_local).len() > 1;
@@ -37,7 +40,9 @@ impl Units {
         };
         let wanted: Vec<String> = contents.processes().map(name).collect();
         let obsolete = enabled().into_iter().filter(|unit| !wanted.is_empty() && !wanted.contains(unit)).collect();
-        Some(Units { wanted, obsolete })
+        let is_changed = |process: &ClusterProcess| installed.is_some_and(|old| contents.needs_restart(*process, old));
+        let changed = contents.processes().filter(is_changed).map(name).collect();
+        Some(Units { wanted, changed, obsolete })
     }
 
     /// The units that [`Units::start`] starts.
@@ -56,13 +61,16 @@ impl Units {
         Err(CliError::new(Exit::TRY_AGAIN, "busy", text))
     }
 
-    /// Enables and starts the units. Running ones are reloaded if they have new files.
+    /// Enables and starts the units. Running ones are reloaded or restarted if they have new files.
     pub(super) fn start(&self, has_new_files: bool) -> Result<(), CliError> {
         let gateway = GATEWAY.to_owned();
         let outdated = if has_new_files { running(self.wanted.iter().chain([&gateway]))? } else { Vec::new() };
+        let (to_restart, to_reload): (Vec<_>, Vec<_>) =
+            outdated.into_iter().partition(|unit| self.changed.contains(unit));
         systemctl(&["disable", "--now"], &self.obsolete)?;
+        systemctl(&["restart"], &to_restart)?;
         systemctl(&["enable", "--now"], &self.wanted)?;
-        systemctl(&["reload"], &outdated).map(drop)
+        systemctl(&["reload"], &to_reload).map(drop)
     }
 }
 

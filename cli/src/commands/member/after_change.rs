@@ -37,7 +37,7 @@ fn check(globals: &Globals, is_done: bool) -> anyhow::Result<()> {
     #[cfg(feature = "tls")]
     if report.servers.iter().all(is_described) {
         cluster.renew_servers()?;
-        super::new_host::update_list(&config, &cluster.config_with_servers(&config))?;
+        super::new_host::update_list(globals, &config, &cluster.config_with_servers(&config))?;
     }
     Ok(())
 }

@@ -57,29 +57,38 @@ pub(super) fn prepare_addition(
     Ok(())
 }
 
-/// Writes the bundle of the host to which server `id` is to move. The move itself waits for that host.
-pub(super) fn prepare_move(globals: &Globals, id: u32, address: &HostPort, zone: &ZoneFlag) -> anyhow::Result<()> {
+/// Writes the bundle of the host to which server `id` is to move. The move itself waits for that host. Returns
+/// whether there is a bundle.
+pub(super) fn prepare_move(globals: &Globals, id: u32, address: &HostPort, zone: &ZoneFlag) -> anyhow::Result<bool> {
     let new = NewServer { address, zone: zone.zone.as_deref() };
     let config = globals.config()?;
-    let Some(maker) = maker(&config, new)? else { return Ok(()) };
+    let Some(maker) = maker(&config, new)? else { return Ok(false) };
     let present = connect(&config)?.0.config_with_servers(&config);
-    if id < present.n() && !has_address(&present, new.address) {
+    let is_new = id < present.n() && !has_address(&present, new.address);
+    if is_new {
         write_bundle(globals, &maker, &config, &present, id, new)?;
     }
-    Ok(())
+    Ok(is_new)
 }
 
-/// Writes the present servers to the mcomp.cfg of `mcomp init`, which would otherwise lose its last seed some day. A file with
-/// comments or another layout stays.
-pub(super) fn update_list(config: &Config, present: &Config) -> anyhow::Result<()> {
-    let is_generated = fs::read_to_string(config.path()).is_ok_and(|text| text == config.draft().to_string());
-    if !is_generated || config.servers() == present.servers() {
+/// Writes the present servers to mcomp.cfg and client.bundle in the folder of `mcomp init`, which would otherwise lose their last
+/// seeds some day. An mcomp.cfg with comments or another layout stays.
+pub(super) fn update_list(globals: &Globals, config: &Config, present: &Config) -> anyhow::Result<()> {
+    let draft = bundle::present_draft(config, present);
+    if draft.servers == config.servers() {
         return Ok(());
     }
     let Some(maker) = BundleMaker::find(config)? else { return Ok(()) };
-    let name = config.path().file_name().unwrap_or_default().to_string_lossy();
-    bundle::check(&present.draft(), config.path())?;
-    maker.folder().write(&name, &present.draft().to_string(), Access::PUBLIC)?;
+    bundle::check(&draft, config.path())?;
+    maker.update_client(&draft.servers)?;
+    if fs::read_to_string(config.path()).is_ok_and(|text| text == config.draft().to_string()) {
+        let name = config.path().file_name().unwrap_or_default().to_string_lossy();
+        maker.folder().write(&name, &draft.to_string(), Access::PUBLIC)?;
+    }
+    globals.note(
+        "other machines find the cluster only while their files list one of its servers: run `mcomp bundle`, and \
+         `mcomp join` on each",
+    );
     Ok(())
 }
 
@@ -105,8 +114,8 @@ fn write_bundle(
     id: u32,
     new: NewServer<'_>,
 ) -> anyhow::Result<String> {
-    let mut draft = present.draft();
-    let entry = entry(listed, present, new)?;
+    let mut draft = bundle::present_draft(listed, present);
+    let entry = entry(listed, present, id, new)?;
     match draft.servers.get_mut(id as usize) {
         Some(old) => *old = entry,
         None => draft.servers.push(entry),
@@ -121,14 +130,15 @@ fn write_bundle(
 }
 
 /// The entry of mcomp.cfg with the new address. Without one, a new entry in the zone of the other servers of its host.
-fn entry(listed: &Config, present: &Config, new: NewServer<'_>) -> Result<ServerEntry, CliError> {
-    let entry = match listed.servers().iter().find(|server| server.address == *new.address) {
-        Some(entry) => entry.clone(),
-        None => {
-            let sibling = present.servers().iter().find(|server| server.address.host() == new.address.host());
-            let zone = sibling.map_or_else(|| new.address.default_zone(), |sibling| sibling.zone.clone());
-            bundle::new_entry(new.address.clone(), zone)?
-        }
-    };
-    Ok(ServerEntry { zone: new.zone.map_or(entry.zone, str::to_owned), ..entry })
+fn entry(listed: &Config, present: &Config, id: u32, new: NewServer<'_>) -> Result<ServerEntry, CliError> {
+    let sibling = present.servers().iter().find(|server| server.address.host() == new.address.host());
+    let zone = new.zone.or(sibling.map(|sibling| sibling.zone.as_str()));
+    let zone = zone.map_or_else(|| new.address.default_zone(), str::to_owned);
+    let entry = bundle::listed_entry(listed, id, bundle::new_entry(new.address.clone(), zone)?);
+    if new.zone.is_some_and(|zone| zone != entry.zone) {
+        let text =
+            format!("mcomp.cfg has {} in zone {}: change it there, or leave out --zone", entry.address, entry.zone);
+        return Err(CliError::usage(text));
+    }
+    Ok(entry)
 }

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use mcomp_client::meta::MembersReport;
 use mcomp_client::{Cluster, Error, Options, Role, ServerStatus};
 use mcomp_config::{Config, format_size};
+use mcomp_monitor::ClusterStatus;
 use mcomp_wire::moves::{MovePhase, MoveProgress};
 use serde_json::json;
 use signal_hook::consts::SIGINT;
@@ -24,7 +25,8 @@ const IN_PLACE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for the status of the target, which may not run yet.
 const TARGET_TIMEOUT: Duration = Duration::from_millis(500);
 
-pub(super) fn replace(globals: &Globals, args: &ReplaceArgs) -> anyhow::Result<Exit> {
+/// `has_bundle` says that the operator was told to join the new host.
+pub(super) fn replace(globals: &Globals, args: &ReplaceArgs, has_bundle: bool) -> anyhow::Result<Exit> {
     let (id, address) = (args.id, args.address.as_str());
     let listed = globals.config()?;
     let (cluster, report) = connect(&listed)?;
@@ -38,10 +40,13 @@ pub(super) fn replace(globals: &Globals, args: &ReplaceArgs) -> anyhow::Result<E
         watch.cancel(&report)?;
     } else {
         watch.check(&report)?;
-        watch.announce()?;
+        watch.announce(has_bundle)?;
     }
     let is_in_time = args.no_wait || watch.wait()?;
     watch.print(is_in_time)?;
+    if is_in_time && !args.no_wait && watch.is_announced {
+        watch.note_next_steps(&config);
+    }
     Ok(if is_in_time { Exit::DONE } else { Exit::NEGATIVE })
 }
 
@@ -121,12 +126,16 @@ impl<'a> Watch<'a> {
         }
     }
 
-    fn announce(&mut self) -> anyhow::Result<()> {
+    fn announce(&mut self, has_bundle: bool) -> anyhow::Result<()> {
         let (id, address) = (self.args.id, self.args.address.as_str());
         self.cluster.session()?.move_server(id, Some(address))?;
         self.is_announced = true;
-        // The person must start the new server, so this is printed also without a progress bar.
-        self.note(format!("server {id} moves to {address}: start `mcomp server --id {id}` there, if it does not run"));
+        if !has_bundle {
+            // The person must start the new server, so this is printed also without a progress bar.
+            self.note(format!(
+                "server {id} moves to {address}: start `mcomp server --id {id}` there, if it does not run"
+            ));
+        }
         if !self.has_replicas && !self.args.discard {
             let mappings = self.cluster.mappings(id).map(|report| report.mappings).unwrap_or_default();
             for mapping in mappings.iter().filter(|mapping| mapping.is_in_place) {
@@ -285,6 +294,27 @@ impl<'a> Watch<'a> {
             (false, None) => output::line(format_args!("server {id} moves to {address}: see `mcomp member ls`"))?,
         }
         Ok(())
+    }
+
+    /// Notes the work that a move leaves to the operator. `before` has the servers from before it.
+    fn note_next_steps(&mut self, before: &Config) {
+        let id = self.args.id;
+        if !self.has_replicas && !self.args.discard {
+            self.note("keep the old machine running until its server ends by itself, after limits.retry_window".into());
+        }
+        let snapshotters = ClusterStatus::request(before, &self.cluster).snapshotters;
+        let running: Vec<u32> =
+            snapshotters.iter().filter(|process| process.status.is_ok()).map(|process| process.id).collect();
+        if !running.is_empty() && !running.contains(&id) {
+            self.note(format!(
+                "server {id} has no snapshot process yet: start `mcomp snapshotter --id {id}` on its machine"
+            ));
+        }
+        if !running.is_empty() && id == before.snapshot().master {
+            self.note(
+                "the snapshots of the master stay on the old machine: copy its snapshot.dir to the new one".into(),
+            );
+        }
     }
 
     /// Prints a note once.

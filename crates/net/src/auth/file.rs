@@ -39,6 +39,17 @@ pub enum SecretError {
         /// Permission bits of the file.
         mode: u32,
     },
+    /// Other users have access to the file, which is a bundle.
+    #[error(
+        "the bundle {path} has mode {mode:04o}, so other users have access: run `chmod 600 {path}`, and if another user \
+         may have read it, rotate the secret from which it was made", path = path.display()
+    )]
+    ExposedBundle {
+        /// Path of the file.
+        path: PathBuf,
+        /// Permission bits of the file.
+        mode: u32,
+    },
     /// The file belongs to another user.
     #[error(
         "the secret {path} belongs to user {owner}, but this process runs as user {ours}: run it as that user, or give it a copy of its own",
@@ -113,7 +124,7 @@ impl Keyring {
             return Err(unwritable(io::ErrorKind::AlreadyExists.into()));
         }
         if private::read(path, MAX_BYTES).is_ok_and(|old| bundle::is_bundle(&old)) {
-            let reason = "it is a bundle: change the secret from which it was made, and run `mcomp bundle`";
+            let reason = "it is a bundle: change the secret from which it was made, and make new bundles there";
             return Err(unwritable(io::Error::other(reason)));
         }
         let target = path.canonicalize().unwrap_or_else(|_| path.to_owned());
@@ -154,9 +165,16 @@ fn secret_error(path: &Path, error: UnsafeFile) -> SecretError {
         UnsafeFile::Io(source) => SecretError::Io { path, done: "read", source },
         UnsafeFile::NotAFile | UnsafeFile::Linked { .. } => SecretError::Bad { path, what: error.to_string() },
         UnsafeFile::Foreign { owner, ours } => SecretError::Foreign { path, owner, ours },
+        UnsafeFile::Exposed { mode } if begins_as_bundle(&path) => SecretError::ExposedBundle { path, mode },
         UnsafeFile::Exposed { mode } => SecretError::Exposed { path, mode },
         UnsafeFile::TooLong => SecretError::Bad { path, what: format!("it has more than {MAX_BYTES} bytes") },
     }
+}
+
+fn begins_as_bundle(path: &Path) -> bool {
+    let mut head = [0; 64];
+    let file = rustix::fs::open(path, OFlags::NONBLOCK | OFlags::CLOEXEC, Mode::empty());
+    file.and_then(|file| rustix::io::read(file, &mut head)).is_ok() && bundle::is_bundle(&head)
 }
 
 #[cfg(test)]

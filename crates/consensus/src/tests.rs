@@ -230,6 +230,18 @@ fn messages_with_impossible_numbers_have_no_effect() {
 }
 
 #[test]
+fn a_heartbeat_of_an_earlier_term_proves_no_old_copy() {
+    let mut disk = founded().0;
+    disk.hard_state.term = 5;
+    for (term, is_old_copy) in [(4, false), (5, true)] {
+        let mut node = Node::new(config(0, 3), disk.clone(), Box::new(|| 77)).unwrap();
+        let message = RaftMessage { term, commit: 2, ..heartbeat(&disk) };
+        assert_eq!(node.receive(OTHERS[0], PeerMessage::Raft(Box::new(message))).is_ok(), is_old_copy);
+        assert_eq!(node.has_log(), !is_old_copy);
+    }
+}
+
+#[test]
 fn sender_and_receiver_of_a_message_are_checked() {
     let (disk, sent) = founded();
     let own = RaftPeer { server: 0, disk: disk.disk.id };

@@ -86,7 +86,8 @@ impl Node {
         self.check(&message)?;
         let (is_heartbeat, last) = (message.kind == kind::HEARTBEAT, self.raw.raft.raft_log.last_index());
         if is_heartbeat && message.commit > last {
-            if self.is_confirmed || !self.has_log() {
+            // A copy with a later term than the leader's has all entries that this disk has confirmed to that leader.
+            if self.is_confirmed || !self.has_log() || message.term < self.raw.raft.term {
                 return Err(DecodeError::new(format!(
                     "it commits entry {}, and the last one is {last}",
                     message.commit

@@ -19,12 +19,6 @@ use crate::{CommandError, MetadataState};
 pub const MAX_DISK: u64 = (1 << 48) - 1;
 
 impl MetadataState {
-    /// Number of servers that stay in the cluster. Those with this id or a higher one are about to leave, and lose their
-    /// votes.
-    pub fn staying_servers(&self) -> u32 {
-        self.members.shape.servers()
-    }
-
     /// Drops the record of a leaving process, because the last entry has removed its disk from Raft.
     pub fn forget_disk(&mut self, server: u32, disk: u64) {
         let is_removed = |(id, record): &(u32, ServerRecord)| *id == server && record.disk == Some(disk);

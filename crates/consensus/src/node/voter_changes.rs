@@ -92,7 +92,7 @@ impl Node {
             return self.reports.clear();
         }
         self.renew_reports();
-        let (admissions, seats, servers) = (self.admissions(), self.seats(), self.state.staying_servers());
+        let (admissions, seats, servers) = (self.admissions(), self.seats(), self.state.members().shape.servers());
         let change = next_change(&seats, self.unknown_disk(), voters_for(servers));
         let is_settled = admissions.is_empty() && change.is_none_or(|change| change.role != VoterRole::Voter);
         let is_ready = self.has_stored_voters(&seats, servers) && is_settled;
@@ -136,7 +136,7 @@ impl Node {
                 is_voter: self.voters().voters.contains(&peer),
                 is_leader: peer == self.peer(),
                 standing,
-                stays: standing == Some(Standing::Present) && peer.server < self.state.staying_servers(),
+                stays: standing == Some(Standing::Present),
                 zone: record.map_or("", |(_, record)| &record.location.zone),
                 silence: self.ticks - report.heard_at,
                 matched: self.raw.raft.prs().get(peer.raft_id()).map_or(0, |progress| progress.matched),

@@ -28,6 +28,8 @@ pub enum Mutant {
     MajorityIsNew,
     /// Breaks "a server that replies to the founder no longer hears its earlier disk".
     OldFounderHeard,
+    /// A learner may get a new log before a majority of the voters has it.
+    LearnerFirst,
     /// Breaks "a recovery continues the best log": any log will do.
     RecoverFromAnyLog,
     /// Breaks "a server keeps its old log until it has stored the new one".

@@ -269,6 +269,25 @@ fn the_log_of_a_lost_founder_arrives_late() {
     check(story, &[(Mutant::OldFounderHeard, "two logs")]);
 }
 
+/// Voters without a log cannot begin an election, and server 0 does not found again beside a log.
+#[test]
+fn the_founder_is_lost_when_only_a_learner_has_heard_it() {
+    let story = || {
+        let mut world = World::unfounded((0..4).map(location).collect());
+        for other in [2, 3].into_iter().chain([1; 10]) {
+            if world.report(0).leader.is_none() {
+                world.deliver(0, other);
+                world.deliver(other, 0);
+            }
+        }
+        assert_eq!((world.report(0).leader, world.report(0).learners), (Some(0), vec![3]));
+        world.settle(&[0, 3]);
+        world.lose_disk(0);
+        world.heal();
+    };
+    check(story, &[(Mutant::LearnerFirst, "stuck")]);
+}
+
 /// Just after a change, one of two voters may lack committed entries. So only an operator may decide to continue.
 #[test]
 fn one_of_two_waits_for_a_recovery() {

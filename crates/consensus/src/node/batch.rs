@@ -146,6 +146,7 @@ impl Node {
             if is_own_term && !self.leads() {
                 self.clock.start_leading(self.state.next_expiry_ms());
                 (self.needs_review, self.is_confirmed) = (true, true);
+                self.resend_early_snapshots();
                 std::mem::take(&mut self.early_commands).into_iter().for_each(|request| self.propose(Some(request)));
             }
         }
@@ -153,7 +154,9 @@ impl Node {
     }
 
     fn sendable(&self, messages: Vec<eraftpb::Message>) -> impl Iterator<Item = (RaftPeer, PeerMessage)> {
-        let wanted = messages.into_iter().filter(|message| !self.is_learner_heartbeat(message));
+        let wanted = messages
+            .into_iter()
+            .filter(|message| !self.is_learner_heartbeat(message) && !self.is_early_snapshot(message));
         wanted.filter_map(|message| self.addressed(message))
     }
 

@@ -13,6 +13,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::RangeInclusive;
 
+use mcomp_meta::mutant::{self, Mutant};
 use mcomp_meta::{CommandKey, MemoryEffect};
 use mcomp_wire::ReplicaPlacement;
 use raft::eraftpb::{self, MessageType};
@@ -115,6 +116,27 @@ impl Node {
     pub(super) fn is_learner_heartbeat(&self, message: &eraftpb::Message) -> bool {
         let is_learner = |peer| self.voters().learners.contains(&peer);
         message.msg_type == MessageType::MsgHeartbeat && RaftPeer::of_raft_id(message.to).is_some_and(is_learner)
+    }
+
+    /// Whether this is a snapshot for a learner before the leader has committed an entry. A learner cannot become leader, so
+    /// it must not have the only copy of a new log after the founder has lost its disk.
+    pub(super) fn is_early_snapshot(&self, message: &eraftpb::Message) -> bool {
+        let is_learner = |peer| self.voters().learners.contains(&peer);
+        let is_early = !self.leads() && mutant::active() != Mutant::LearnerFirst;
+        is_early
+            && message.msg_type == MessageType::MsgSnapshot
+            && RaftPeer::of_raft_id(message.to).is_some_and(is_learner)
+    }
+
+    /// Lets the engine send the snapshots again that were dropped as too early.
+    pub(super) fn resend_early_snapshots(&mut self) {
+        for peer in self.voters().learners.clone() {
+            if self.raw.raft.prs().get(peer.raft_id()).is_some_and(|progress| progress.state == ProgressState::Snapshot)
+            {
+                self.unreachable(peer);
+                self.send_heartbeat(peer);
+            }
+        }
     }
 
     /// Makes the sender of a message due, if it is lazy and waits for entries.

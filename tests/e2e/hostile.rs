@@ -8,7 +8,9 @@ use std::net::{Ipv4Addr, TcpListener, TcpStream};
 use std::process::Stdio;
 use std::time::Instant;
 
+use fastrand::Rng;
 use mcomp_net::{Connection, Credentials, ReceiveBuffer, Stream, Timeouts};
+use mcomp_test_support::scale::scaled;
 use mcomp_test_support::stranger::as_stranger;
 use mcomp_wire::control::{Hello, Identify, Welcome, encode, features};
 use mcomp_wire::meta::{Command, CommandRequest, PeerFragment};
@@ -17,7 +19,7 @@ use mcomp_wire::{HEADER_LEN, Header, Kind, Role, Status, flags, limits};
 use rustix::process::Signal;
 use uuid::Uuid;
 
-use crate::harness::{Setup, TIMEOUT, is_root_or_skip, lines_of, send_signal, wait_for_exit, wait_until};
+use crate::harness::{Cluster, Setup, TIMEOUT, is_root_or_skip, lines_of, send_signal, wait_for_exit, wait_until};
 use crate::limits::during_valid_requests;
 use crate::metrics::{http, request, with_http};
 use crate::raw::{Peer, hello, tcp, unix};
@@ -165,45 +167,176 @@ fn stand_in_for_server(address: &str) {
     });
 }
 
-/// A PEER body with a Raft message between two Raft ids. `numbers` are term, log term, index and commit index.
-fn forged(from: u64, to: u64, kind: u8, numbers: [u64; 4]) -> Vec<u8> {
-    let [term, log_term, index, commit] = numbers;
-    let (entries, snapshot, context) = (0_u8, 0_u8, 0_u8);
-    let message = encode(&(
-        0_u8, kind, to, from, term, log_term, index, entries, commit, term, snapshot, false, index, context, 1_u8, 0_u8,
-    ));
-    let mut body = Vec::new();
-    PeerFragment { from: (from as u16).into(), more: false, bytes: &message }.emit(&mut body);
-    body
+/// An entry of the log: its index, its term, its data, and no change of the voters.
+type ForgedEntry = (u64, u64, Vec<u8>, Option<()>);
+
+/// The fields of a Raft message that a [`Forger`] chooses.
+#[derive(Default)]
+struct Forged {
+    kind: u8,
+    term: u64,
+    log_term: u64,
+    index: u64,
+    entries: Vec<ForgedEntry>,
+    commit: u64,
+    commit_term: u64,
+    reject: bool,
+    reject_hint: u64,
+    context: Vec<u8>,
+    log_number: u64,
+    stored_change: u64,
 }
 
-/// A process at the address of a dead voter names its disk, and sends each kind of message with impossible numbers.
+/// The random numbers of forged messages are below this one, or far above the end of the log.
+const SMALL: u64 = 40;
+/// The servers that run beside a forger.
+const HONEST: [u32; 2] = [0, 2];
+
+impl Forged {
+    const HEARTBEAT: u8 = 6;
+    const READ_INDEX: u8 = 8;
+
+    /// A message of a valid form for a server in about this term. It has no later log number, because a server leaves its log
+    /// for that.
+    fn random(rng: &mut Rng, term: u64) -> Forged {
+        let number = |rng: &mut Rng| match rng.usize(..20) {
+            huge @ 0..5 => [1 << 31, 1 << 40, 1 << 63, u64::MAX - 1, u64::MAX][huge],
+            5..15 => rng.u64(..9),
+            _ => rng.u64(..SMALL),
+        };
+        let bytes =
+            |rng: &mut Rng| Vec::from_iter((0..[0, 0, 16, rng.usize(..40)][rng.usize(..4)]).map(|_| rng.u8(..)));
+        let (kind, index) = (rng.u8(1..=12), number(rng));
+        let term = match rng.u32(..4) {
+            0 => number(rng),
+            _ if kind == Forged::READ_INDEX => 0,
+            _ => term + rng.u64(..3) - 1,
+        };
+        let indices = (1..=[0, 0, 1, 3][rng.usize(..4)]).filter_map(|next| index.checked_add(next));
+        Forged {
+            kind,
+            term,
+            log_term: number(rng),
+            index,
+            entries: indices
+                .map(|index| (index, if rng.bool() { term } else { number(rng) }, bytes(rng), None))
+                .collect(),
+            commit: number(rng),
+            commit_term: number(rng),
+            reject: rng.bool(),
+            reject_hint: number(rng),
+            context: bytes(rng),
+            log_number: u64::from(rng.u32(..8) > 0),
+            stored_change: number(rng),
+        }
+    }
+}
+
+/// A connection from a process that has the address of the dead server 1, and names its disk.
+struct Forger {
+    peer: Peer,
+    receiver: u32,
+    /// Raft ids of the receiver and of the sender.
+    ends: (u64, u64),
+}
+
+impl Forger {
+    /// Kills server 1 of three, and connects to the others in its name.
+    fn replace_server(cluster: &mut Cluster) -> [Forger; 2] {
+        let records = cluster.client().members().expect("a leader").servers;
+        let disk = |server: u32| records[server as usize].disk.expect("a member");
+        let raft_id = |server: u32| disk(server) << 16 | u64::from(server);
+        cluster.kill_server(1);
+        stand_in_for_server(&cluster.address(1));
+        HONEST.map(|receiver| {
+            let mut peer = Peer::open(&tcp(cluster, receiver), &hello(cluster, receiver, Role::Node));
+            let claim = encode(&Identify { server: 1, token: Uuid::from_u128(1), disk: disk(1) });
+            assert_eq!(peer.call(Kind::Identify as u8, 2, &claim).status(), Status::Ok);
+            Forger { peer, receiver, ends: (raft_id(receiver), raft_id(1)) }
+        })
+    }
+
+    fn term(&self, cluster: &Cluster) -> u64 {
+        cluster.client().consensus(self.receiver).expect("a report").term
+    }
+
+    fn send(&mut self, messages: impl IntoIterator<Item = Forged>) {
+        for forged in messages {
+            let (variant, snapshot) = (0_u8, None::<()>);
+            let head = (variant, forged.kind, self.ends, forged.term, forged.log_term, forged.index, forged.entries);
+            let middle = (forged.commit, forged.commit_term, snapshot, forged.reject, forged.reject_hint);
+            let message = encode(&(head, middle, forged.context, forged.log_number, forged.stored_change));
+            let mut body = Vec::new();
+            PeerFragment { from: 1, more: false, bytes: &message }.emit(&mut body);
+            self.peer.request(Kind::Peer as u8, 0, &body);
+        }
+        assert_eq!(self.peer.call(Kind::Status as u8, 3, &[]).status(), Status::Ok, "the messages have a valid form");
+    }
+}
+
+/// Whether a server commits a command. A client would also talk to the forger.
+fn commits(cluster: &Cluster, id: u32) -> bool {
+    let open = encode(&CommandRequest::without_session(Command::OpenSession { token: Uuid::max(), ttl_ms: 1000 }));
+    let mut client = Peer::open(&tcp(cluster, id), &hello(cluster, id, Role::Client));
+    client.call(Kind::Command as u8, 2, &open).status() == Status::Ok
+}
+
+fn assert_agreement(cluster: &Cluster) {
+    for id in HONEST {
+        wait_until("the others agree", || commits(cluster, id));
+        assert!(!cluster.log("server", id).contains("panicked"));
+    }
+}
+
+/// Each kind of message comes with impossible numbers. One with the highest term would end all elections for ever.
 #[test]
 fn forged_raft_messages_end_nothing() {
     let mut cluster = Setup::new(3, "64KiB").start_servers();
-    let records = cluster.client().members().expect("a leader").servers;
-    let disk = |server: u32| records[server as usize].disk.expect("a member");
-    let raft_id = |server: u32| disk(server) << 16 | u64::from(server);
-    cluster.kill_server(1);
-    stand_in_for_server(&cluster.address(1));
-    for receiver in [0, 2] {
-        let mut peer = Peer::open(&tcp(&cluster, receiver), &hello(&cluster, receiver, Role::Node));
-        let claim = encode(&Identify { server: 1, token: Uuid::from_u128(1), disk: disk(1), address: String::new() });
-        assert_eq!(peer.call(Kind::Identify as u8, 2, &claim).status(), Status::Ok);
-        let term = cluster.client().consensus(receiver).expect("a report").term;
+    for mut forger in Forger::replace_server(&mut cluster) {
+        let term = forger.term(&cluster);
         for (kind, huge) in (1..=12).flat_map(|kind| [1 << 54, 1 << 63, u64::MAX].map(|huge| (kind, huge))) {
-            for numbers in [[huge, 1, 1, 0], [term, huge, huge, 0], [term, 1, 1, huge], [0, 0, huge, huge]] {
-                peer.request(Kind::Peer as u8, 0, &forged(raft_id(1), raft_id(receiver), kind, numbers));
+            for (log_number, stored_change) in [(1, 0), (1, huge), (0, huge)] {
+                let numbers = [[huge, 1, 1, 0], [term, huge, huge, 0], [term, 1, 1, huge], [0, 0, huge, huge]];
+                forger.send(numbers.map(|[term, log_term, index, commit]| Forged {
+                    kind,
+                    term,
+                    log_term,
+                    index,
+                    commit,
+                    log_number,
+                    stored_change,
+                    ..Forged::default()
+                }));
             }
         }
-        assert_eq!(peer.call(Kind::Status as u8, 3, &[]).status(), Status::Ok, "the messages have a valid form");
-        wait_until("they were checked", || cluster.log("server", receiver).contains("is too far above"));
+        wait_until("they were checked", || cluster.log("server", forger.receiver).contains("is too far above"));
     }
-    // A client would also talk to the forger.
-    let open = encode(&CommandRequest::without_session(Command::OpenSession { token: Uuid::max(), ttl_ms: 1000 }));
-    let client = || Peer::open(&tcp(&cluster, 0), &hello(&cluster, 0, Role::Client));
-    wait_until("the others agree", || client().call(Kind::Command as u8, 2, &open).status() == Status::Ok);
-    assert!([0, 2].iter().all(|id| !cluster.log("server", *id).contains("panicked")));
+    assert_agreement(&cluster);
+}
+
+/// The messages depose leaders, grant votes and contradict committed entries. They do not continue the log, because Raft must
+/// believe a voter that does so. The fuzz target `raft_node` has such messages.
+#[test]
+fn servers_agree_after_random_raft_messages() {
+    let mut cluster = Setup::new(3, "64KiB").start_servers();
+    for id in HONEST {
+        let has_long_log = || cluster.client().consensus(id).expect("a report").applied > SMALL + 3;
+        wait_until("the small indices are committed", || (0..10).all(|_| commits(&cluster, id)) && has_long_log());
+    }
+    let mut forgers = Forger::replace_server(&mut cluster);
+    for forger in &mut forgers {
+        // Before its first heartbeat, a server takes a high commit index as proof that its log is an old copy.
+        let term = forger.term(&cluster) + 10;
+        forger.send([Forged { kind: Forged::HEARTBEAT, term, log_number: 1, ..Forged::default() }]);
+        wait_until("the server believes the forger", || forger.term(&cluster) >= term);
+    }
+    let mut rng = Rng::with_seed(1);
+    for round in 0..scaled(100) {
+        let forger = &mut forgers[round as usize % 2];
+        let term = forger.term(&cluster);
+        forger.send((0..40).map(|_| Forged::random(&mut rng, term)));
+    }
+    assert_agreement(&cluster);
 }
 
 #[test]

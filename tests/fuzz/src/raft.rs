@@ -135,7 +135,8 @@ impl Choices<'_> {
         let (commit, commit_term) = (self.number(&indices), self.number(&terms));
         let (reject, hint) = (self.byte() % 2 == 1, self.number(&indices));
         let context = if self.byte() < 30 { b"CampaignTransfer".to_vec() } else { Vec::new() };
-        let (log_number, stored_change) = (1 + u64::from(self.byte() == 1), self.number(&[1]));
+        let log_number = if self.byte() < 8 { self.number(&[1]) } else { 1 };
+        let stored_change = self.number(&[1]);
         // The form of `PeerMessage::Raft`.
         encode(&(
             0_u8,

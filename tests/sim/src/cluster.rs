@@ -3,9 +3,9 @@
 mod faults;
 mod links;
 mod operator;
+mod tally;
 
-use std::cmp::Reverse;
-use std::collections::{BTreeSet, BinaryHeap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use fastrand::Rng;
 use mcomp_consensus::{
@@ -21,6 +21,7 @@ use crate::disk::Disk;
 use crate::network::Link;
 use crate::oracle::{CLOCK_ERROR, Oracle, ensure};
 use operator::Operator;
+pub use tally::Tally;
 
 /// State of the cluster at the end of a history.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -29,51 +30,6 @@ pub enum Mode {
     Safety,
     /// The faults of a majority end. The others continue.
     Liveness,
-}
-
-/// Counts of events, so that tests can check that they have occurred.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct Tally {
-    /// Replies to clients.
-    pub replies: u64,
-    /// Crashes.
-    pub crashes: u64,
-    /// Restarts without a disk.
-    pub lost_disks: u64,
-    /// Reads that were up to date.
-    pub reads: u64,
-    /// Interrupted links.
-    pub cuts: u64,
-    /// Changes of the leader.
-    pub leaders: u64,
-    /// Raft snapshots that servers received.
-    pub images: u64,
-    /// Candidates that were frozen during their election.
-    pub frozen_candidates: u64,
-    /// Servers that were added.
-    pub additions: u64,
-    /// Processes that have ended, because they were moved or removed.
-    pub departures: u64,
-    /// Logs that an operator has founded.
-    pub recoveries: u64,
-}
-
-impl std::iter::Sum for Tally {
-    fn sum<I: Iterator<Item = Tally>>(tallies: I) -> Tally {
-        tallies.fold(Tally::default(), |sum, one| Tally {
-            replies: sum.replies + one.replies,
-            crashes: sum.crashes + one.crashes,
-            lost_disks: sum.lost_disks + one.lost_disks,
-            reads: sum.reads + one.reads,
-            cuts: sum.cuts + one.cuts,
-            leaders: sum.leaders + one.leaders,
-            images: sum.images + one.images,
-            frozen_candidates: sum.frozen_candidates + one.frozen_candidates,
-            additions: sum.additions + one.additions,
-            departures: sum.departures + one.departures,
-            recoveries: sum.recoveries + one.recoveries,
-        })
-    }
 }
 
 /// Duration of the faults, without and with changes of the servers.
@@ -93,8 +49,12 @@ struct Server {
     list: MembersReport,
     /// Whether its memory has followed a log.
     has_run: bool,
-    /// Whether it was replaced, and never starts again.
+    /// Whether it was replaced or removed, or is dead. Only the operator starts it again.
     has_ended: bool,
+    /// Whether it has failed with its disk, and the operator tries to remove it instead of repairing it.
+    is_dead: bool,
+    /// Time of the last [`Event::Due`] that was scheduled.
+    woken_at_ms: u64,
     frozen_until_ms: u64,
     node: Option<Node>,
     disk: Disk,
@@ -138,8 +98,9 @@ struct Cluster {
     mode: Mode,
     rng: Rng,
     now_ms: u64,
-    events: BinaryHeap<Reverse<(u64, u64)>>,
-    bodies: Vec<Option<Event>>,
+    /// The future events by their time, and by their number among all events.
+    events: BTreeMap<(u64, u64), Event>,
+    scheduled: u64,
     servers: Vec<Server>,
     links: Vec<Vec<Link>>,
     clients: Vec<Client>,
@@ -160,6 +121,8 @@ struct Cluster {
     fewest_servers: u32,
     /// Whether any number of disks may be lost. The operator recovers the metadata then.
     has_disasters: bool,
+    /// Whether a Join decides a move, as with replicas. Otherwise a DecideMove does.
+    moves_by_join: bool,
     operator: Operator,
 }
 
@@ -168,7 +131,7 @@ pub fn run(seed: u64, mode: Mode) -> Result<Tally, String> {
     Cluster::new(seed, mode, false).run_seed(seed)
 }
 
-/// Like [`run`], with up to nine servers that are added and moved, and with recoveries in each fourth history.
+/// Like [`run`], with up to nine servers that are added, moved and removed, and with recoveries in each fourth history.
 pub fn run_with_changes(seed: u64, mode: Mode) -> Result<Tally, String> {
     Cluster::new(seed, mode, true).run_seed(seed)
 }
@@ -184,8 +147,8 @@ impl Cluster {
         let mut cluster = Cluster {
             mode,
             now_ms: 0,
-            events: BinaryHeap::new(),
-            bodies: Vec::new(),
+            events: BTreeMap::new(),
+            scheduled: 0,
             servers: Vec::new(),
             links: vec![vec![Link::new(); MAX_MACHINES]; MAX_MACHINES],
             clients: (0..clients).map(|_| Client::new(restores)).collect(),
@@ -200,6 +163,7 @@ impl Cluster {
             damaged: BTreeSet::new(),
             fewest_servers: n,
             has_disasters: has_changes && rng.u32(..4) == 0,
+            moves_by_join: has_changes && rng.bool(),
             operator: Operator::default(),
             rng,
         };
@@ -233,17 +197,16 @@ impl Cluster {
     }
 
     fn at(&mut self, in_ms: u64, event: Event) {
-        self.events.push(Reverse((self.now_ms + in_ms, self.bodies.len() as u64)));
-        self.bodies.push(Some(event));
+        self.events.insert((self.now_ms + in_ms, self.scheduled), event);
+        self.scheduled += 1;
     }
 
     fn run(&mut self) -> Result<Tally, String> {
-        while let Some(Reverse((at_ms, body))) = self.events.pop() {
+        while let Some(((at_ms, _), event)) = self.events.pop_first() {
             self.now_ms = self.now_ms.max(at_ms);
             if !self.healed && self.now_ms >= self.faulty_ms {
                 self.heal();
             }
-            let event = self.bodies[body as usize].take().expect("an event happens once");
             self.happen(event)?;
             if self.healed && self.is_quiet() {
                 return self.end();
@@ -344,14 +307,15 @@ impl Cluster {
         Ok(())
     }
 
+    /// Wakes a leader for a deadline before its next tick. Each wake-up schedules the next one, so a second one for the same
+    /// time would never end.
     fn wait_for_due(&mut self, at: usize) {
-        let server = &self.servers[at];
-        let due = server.node.as_ref().and_then(Node::next_expiry_local_ms);
-        if let Some(due_ms) = due {
-            let in_ms = due_ms.saturating_sub(self.local_ms(at)).min(TICK_MS);
-            if in_ms < TICK_MS {
-                self.at(in_ms.max(1), Event::Due { server: at, life: self.servers[at].life });
-            }
+        let Some(due_ms) = self.servers[at].node.as_ref().and_then(Node::next_expiry_local_ms) else { return };
+        let in_ms = due_ms.saturating_sub(self.local_ms(at)).max(1);
+        let server = &mut self.servers[at];
+        if in_ms < TICK_MS && server.woken_at_ms != self.now_ms + in_ms {
+            server.woken_at_ms = self.now_ms + in_ms;
+            self.at(in_ms, Event::Due { server: at, life: self.servers[at].life });
         }
     }
 
@@ -368,10 +332,14 @@ impl Cluster {
             self.tally.leaders += 1;
         }
         server.has_run |= node.state().index() > 1;
-        for list in [&mut server.list, &mut self.list] {
-            if node.state().members().position > list.position {
-                *list = node.state().members().clone();
-            }
+        let list = node.state().members();
+        if list.position > server.list.position {
+            server.list = list.clone();
+        }
+        if list.position > self.list.position {
+            let list = list.clone();
+            self.count_changes(&list);
+            self.list = list;
         }
         self.note_if_ready(at);
         self.tally.images += u64::from(advanced.is_new_state);
@@ -442,7 +410,9 @@ impl Cluster {
         let space = Space::new(64 << 10, listed.len() as u32).expect("a small space");
         let compaction = Compaction { log_bytes: 3000, kept_entries: 5 };
         let settings = NodeConfig { id: server.id, space, listed, replicas: 1, spread: false, compaction, unix_ms: 0 };
-        let recovered = Recovered { is_lost: server.has_run, ..server.disk.content() };
+        // The only server of its mcomp.cfg would found another cluster.
+        let is_alone = records.len() == 1 && self.list.position.log_number > 0;
+        let recovered = Recovered { is_lost: server.has_run || is_alone, ..server.disk.content() };
         let node = Node::new(settings, recovered, Box::new(move || random.u128(..)));
         let node = node.expect("what a node has written it can read");
         server.list = node.state().members().clone();
@@ -478,7 +448,8 @@ impl Cluster {
         // A leader with faults may remain the leader, and leave another server without entries.
         let rest = match self.mode {
             Mode::Safety => {
-                let is_settled = self.list.processes().all(|(_, standing, _)| standing == Standing::Present);
+                let is_settled = self.list.processes().all(|(_, standing, _)| standing == Standing::Present)
+                    && self.list.open_removal().is_none();
                 let is_complete = healthy().filter(|node| node.is_ready()).count() == self.list.servers.len();
                 is_settled && is_complete && healthy().all(is_at_rest)
             }

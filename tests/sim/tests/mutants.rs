@@ -47,5 +47,5 @@ fn a_read_of_an_old_state_is_found() {
 #[test]
 fn a_clock_that_goes_on_without_leading_is_found() {
     // This needs a leader that is replaced while a lease is about to end. The search begins shortly before such a seed.
-    is_found(Mutant::EndlessClock, 9330);
+    is_found(Mutant::EndlessClock, 10_230);
 }

@@ -81,14 +81,19 @@ impl Cluster {
         if self.servers[at].has_ended || !is_tolerated && !self.has_disasters {
             return;
         }
+        self.destroy(at);
+        if self.rng.u32(..4) > 0 {
+            self.start(at);
+        }
+    }
+
+    /// Ends a process, and erases its disk.
+    pub(super) fn destroy(&mut self, at: usize) {
         self.crash(at);
         self.damaged.insert(at);
         self.servers[at].disk = Disk::default();
         self.servers[at].has_run &= self.has_disasters || self.rng.bool();
         self.tally.lost_disks += 1;
-        if self.rng.u32(..4) > 0 {
-            self.start(at);
-        }
     }
 
     /// Allows the next losses if this machine leads, knows of all lost disks, and says that the cluster is ready.
@@ -103,7 +108,7 @@ impl Cluster {
         };
         if list.position == self.list.position && self.damaged.iter().all(is_known) {
             self.damaged.clear();
-            self.fewest_servers = self.operator.fewest_servers(list.shape.servers());
+            self.fewest_servers = self.operator.fewest_servers(list);
         }
     }
 

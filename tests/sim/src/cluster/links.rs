@@ -1,8 +1,8 @@
-//! The part of a server around its node: its connections, its questions to the seeds, and the Join that decides a move.
+//! The part of a server around its node: its connections, its questions to the seeds, and its part in moves and removals.
 
 use mcomp_consensus::{Node, PeerMessage, RaftPeer};
 use mcomp_wire::members::Standing;
-use mcomp_wire::meta::{Command, CommandRequest};
+use mcomp_wire::meta::{Command, CommandRequest, MembersReport};
 use uuid::Uuid;
 
 use super::{Cluster, Event, Input};
@@ -78,15 +78,35 @@ impl Cluster {
     /// Does what the other threads of a server do from time to time.
     pub(super) fn act_as_server(&mut self, at: usize) -> Result<(), String> {
         let Some(node) = self.servers[at].node.as_ref().filter(|_| self.rng.u32(..5) == 0) else { return Ok(()) };
-        match (node.standing(), node.leader()) {
-            (Some(Standing::Present), Some(_)) => Ok(()),
-            (Some(Standing::Target), Some(_)) => {
-                let (server, memory) = (self.servers[at].id, Uuid::from_u128(at as u128));
-                let join = Command::Join { server, memory, disk: 0, epoch: 0 };
-                self.input(at, Input::Submit(CommandRequest::without_session(join)))
-            }
-            _ => self.ask_seed(at),
+        if node.leader().is_none() || !matches!(node.standing(), Some(Standing::Present | Standing::Target)) {
+            return self.ask_seed(at);
         }
+        let Some(command) = self.command_of_server(at) else { return Ok(()) };
+        // No client has this nonce, so the reply goes to none.
+        self.input(at, Input::Submit(CommandRequest { nonce: u64::MAX, ..CommandRequest::without_session(command) }))
+    }
+
+    /// The command with which a server decides its move, or reports the check of a removal.
+    fn command_of_server(&mut self, at: usize) -> Option<Command> {
+        let node = self.servers[at].node.as_ref()?;
+        let RaftPeer { server, disk } = node.peer();
+        let list = node.state().members();
+        if let Some(check) = list.open_removal() {
+            let written = (self.rng.u32(..6) == 0).then_some(0);
+            return Some(Command::RemovalChecked { server, epoch: check.epoch, written });
+        }
+        let attempt = list.moving.as_ref().filter(|moving| moving.server == server)?.attempt;
+        let is_target = node.standing() == Some(Standing::Target);
+        if self.moves_by_join {
+            return is_target.then(|| Command::Join {
+                server,
+                memory: Uuid::from_u128(disk.into()),
+                disk: 0,
+                epoch: 0,
+            });
+        }
+        // The source sometimes cancels, in a race with the switch of the target.
+        (is_target || self.rng.u32(..6) == 0).then_some(Command::DecideMove { server, attempt, switches: is_target })
     }
 
     fn ask_seed(&mut self, at: usize) -> Result<(), String> {
@@ -95,7 +115,7 @@ impl Cluster {
         let Some(other) = self.servers[seed].node.as_ref().filter(|_| replies) else { return Ok(()) };
         let (list, is_ready) = (other.state().members().clone(), other.is_ready());
         let server = &mut self.servers[at];
-        if server.node.as_ref().is_some_and(|node| node.may_end(&list, is_ready)) {
+        if server.node.as_ref().is_some_and(|node| may_end(node, &list, is_ready)) {
             (server.node, server.writing, server.has_ended) = (None, None, true);
             self.tally.departures += 1;
             return Ok(());
@@ -106,4 +126,13 @@ impl Cluster {
         }
         self.input(at, Input::Heard(log_number))
     }
+}
+
+/// Whether a process ends, because the list of another server says that it was removed or replaced.
+fn may_end(node: &Node, list: &MembersReport, is_ready: bool) -> bool {
+    let RaftPeer { server, disk } = node.peer();
+    if list.has_removed(disk, Uuid::max()) {
+        return !node.has_log() || is_ready && list.process(server, disk).is_none();
+    }
+    node.may_end(list, is_ready)
 }

@@ -1,13 +1,15 @@
-//! An operator, which adds and moves servers at random times, and recovers the metadata when a server asks for that.
+//! An operator, which adds, moves and removes servers at random times, and recovers the metadata when a server asks for that.
 
 use mcomp_consensus::Node;
 use mcomp_meta::{CommandError, CommandKey, RECOVERY_GAP};
-use mcomp_wire::members::Standing;
-use mcomp_wire::meta::{Command, CommandReply, CommandRequest, CommandResult};
+use mcomp_wire::members::{ServerLocation, ServerMove, Standing};
+use mcomp_wire::meta::{Command, CommandReply, CommandRequest, CommandResult, MembersReport};
 use mcomp_wire::recover::{LogReport, MemoryReport};
 use uuid::Uuid;
 
-use super::{Cluster, Event, Input, MAX_MACHINES, MAX_SERVERS};
+use super::faults::tolerated;
+use super::{Cluster, Event, Input, MAX_MACHINES, MAX_SERVERS, Server};
+use crate::disk::Disk;
 use crate::oracle::ensure;
 
 /// State of the operator.
@@ -17,6 +19,8 @@ pub(super) struct Operator {
     pending: Option<CommandRequest>,
     /// The command that waits for the session of that request.
     next: Option<Command>,
+    /// The last membership epoch in which a removal was requested. The request has no effect in a later one.
+    removal_epoch: Option<u64>,
     /// The machines that have left their log in the recovery in progress, and the number of the next log.
     recovery: Option<(Vec<usize>, u64)>,
 }
@@ -33,9 +37,10 @@ impl Operator {
         }
     }
 
-    /// Fewest servers that a cluster of `servers` may have after the command in progress.
-    pub(super) fn fewest_servers(&self, servers: u32) -> u32 {
-        servers
+    /// Fewest servers that the cluster of `list` may have after the commands in progress.
+    pub(super) fn fewest_servers(&self, list: &MembersReport) -> u32 {
+        let may_shrink = self.removal_epoch >= Some(list.epoch) || list.open_removal().is_some();
+        list.shape.servers() - u32::from(may_shrink)
     }
 }
 
@@ -63,12 +68,16 @@ impl Cluster {
         }
     }
 
-    /// Starts processes that have ended, and are listed again because a recovery has lost the entry of their end.
+    /// Starts processes that have ended, and are listed: a recovery has lost the entry of their end, or the removal of a dead
+    /// one takes too long.
     fn start_listed(&mut self) {
         let needed = self.list.processes().filter(|(_, standing, _)| *standing != Standing::Leaving);
         let needed: Vec<usize> = needed.map(|(.., record)| self.machine_at(&record.location.address)).collect();
         for at in needed {
-            if self.tally.recoveries > 0 && std::mem::take(&mut self.servers[at].has_ended) {
+            let server = &mut self.servers[at];
+            let is_repaired = server.is_dead && self.rng.u32(..12) == 0;
+            if is_repaired || server.has_ended && self.tally.recoveries > 0 {
+                (server.has_ended, server.is_dead) = (false, false);
                 self.start(at);
             }
         }
@@ -79,24 +88,61 @@ impl Cluster {
         let servers = self.list.servers.len() as u32;
         let leader = self.leader.and_then(|at| self.servers[at].node.as_ref());
         let epoch = leader.filter(|node| node.has_log())?.state().members().epoch;
-        if let Some(moving) = &self.list.moving {
-            return Some(Command::Move { server: moving.server, location: None });
+        if let Some(ServerMove { server, attempt, .. }) = self.list.moving {
+            return Some(match self.moves_by_join {
+                true => Command::Move { server, location: None },
+                false => Command::DecideMove { server, attempt, switches: false },
+            });
         }
-        if self.servers.len() == MAX_MACHINES {
+        match self.rng.u32(..3) {
+            0 if servers > 1 => self.choose_removal(servers - 1, epoch),
+            0 | 1 if servers < MAX_SERVERS => {
+                let location = self.start_machine(servers)?;
+                Some(Command::AddServer { server: servers, location, versions: Default::default(), replicas: 1, epoch })
+            }
+            _ => {
+                let server = self.rng.u32(..servers);
+                Some(Command::Move { server, location: Some(self.start_machine(server)?) })
+            }
+        }
+    }
+
+    /// Starts an empty process for a server, often at the address of an earlier one. `None` if there are too many machines.
+    fn start_machine(&mut self, server: u32) -> Option<ServerLocation> {
+        let is_listed =
+            |machine: &Server| self.list.processes().any(|(.., record)| record.location == machine.location);
+        let is_free = |machine: &Server| machine.id == server && machine.has_ended && !is_listed(machine);
+        let at = match self.servers.iter().position(is_free) {
+            Some(at) if self.rng.bool() => at,
+            _ if self.servers.len() == MAX_MACHINES => return None,
+            _ => self.add_machine(server),
+        };
+        let machine = &mut self.servers[at];
+        (machine.disk, machine.has_run, machine.has_ended, machine.is_dead) = (Disk::default(), false, false, false);
+        machine.inbox.clear();
+        self.start(at);
+        Some(self.servers[at].location.clone())
+    }
+
+    /// Chooses a removal of the last server, which sometimes dies before. `None` if the smaller cluster could not afford the
+    /// disks that are lost.
+    fn choose_removal(&mut self, server: u32, epoch: u64) -> Option<Command> {
+        let fewest_servers = self.fewest_servers.min(server);
+        if self.damaged.len() > tolerated(fewest_servers) && !self.has_disasters {
             return None;
         }
-        let adds = servers < MAX_SERVERS && self.rng.bool();
-        let server = if adds { servers } else { self.rng.u32(..servers) };
-        let at = self.add_machine(server);
-        // The only server of its mcomp.cfg would found another cluster.
-        self.servers[at].has_run = servers == 1 && !adds;
-        self.start(at);
-        self.tally.additions += u64::from(adds);
-        let location = self.servers[at].location.clone();
-        Some(match adds {
-            true => Command::AddServer { server, location, versions: Default::default(), replicas: 1, epoch },
-            false => Command::Move { server, location: Some(location) },
-        })
+        // In a disaster, no server would ask for a recovery, because the dead one might return.
+        let may_die = self.damaged.is_empty() && tolerated(self.fewest_servers) > 0 && !self.has_disasters;
+        if may_die && self.rng.u32(..3) == 0 {
+            let at = self.machine_at(&self.list.servers[server as usize].location.address);
+            self.destroy(at);
+            (self.servers[at].has_ended, self.servers[at].is_dead) = (true, true);
+        }
+        self.fewest_servers = fewest_servers;
+        self.operator.removal_epoch = self.operator.removal_epoch.max(Some(epoch));
+        // With three replicas, the check needs no report of the last server.
+        let replicas = if server >= 3 && self.rng.bool() { 3 } else { 1 };
+        Some(Command::RemoveServer { server, replicas, discard: self.rng.bool(), epoch })
     }
 
     /// Lets the listed machines leave their logs. One that does not run may be gone, and the command may be interrupted.

@@ -269,6 +269,22 @@ fn the_log_of_a_lost_founder_arrives_late() {
     check(story, &[(Mutant::OldFounderHeard, "two logs")]);
 }
 
+/// Without the vote of the source, the two other voters could not afford a loss.
+#[test]
+fn a_paused_source_votes_until_its_target_can() {
+    let mut world = World::new(3);
+    world.add_machine(2, location(3));
+    world.execute(&world.all(), Command::Move { server: 2, location: Some(location(3)) });
+    world.run(10, &world.all());
+    world.run(30, &[0, 1]);
+    let attempt = world.machines[0].node.state().members().moving.as_ref().expect("a move").attempt;
+    world.submit(0, Uuid::nil(), 0, Command::DecideMove { server: 2, attempt, switches: true });
+    world.run(5, &[0, 1]);
+    assert_eq!(world.machines[0].node.state().members().leaving.len(), 1);
+    world.lose_disk(1);
+    world.heal();
+}
+
 /// Voters without a log cannot begin an election, and server 0 does not found again beside a log.
 #[test]
 fn the_founder_is_lost_when_only_a_learner_has_heard_it() {

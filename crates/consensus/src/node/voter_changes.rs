@@ -200,18 +200,20 @@ impl Node {
 }
 
 /// The first rule that applies:
-/// 1. A lost disk is removed.
+/// 1. A lost disk is removed. A silent leaving voter may return, so it stays until a learner can take its vote.
 /// 2. An unknown disk is added as a learner.
 /// 3. With too many voters, the least fit one becomes a learner.
 /// 4. With too few fit voters, a learner from the zone with the fewest ones is promoted.
 fn next_change(seats: &[Seat<'_>], unknown: Option<RaftPeer>, wanted: usize) -> Option<VoterChange> {
-    if let Some(lost) = seats.iter().find(|seat| seat.is_lost()) {
+    let (voters, learners): (Vec<&Seat<'_>>, Vec<_>) = seats.iter().partition(|seat| seat.is_voter);
+    let lacks_successor = voters.len() == wanted && !learners.iter().any(|seat| seat.is_available());
+    let keeps_vote = |seat: &Seat<'_>| lacks_successor && seat.is_voter && seat.standing == Some(Standing::Leaving);
+    if let Some(lost) = seats.iter().find(|seat| seat.is_lost() && !keeps_vote(seat)) {
         return Some(lost.becomes(VoterRole::Removed));
     }
     if let Some(peer) = unknown {
         return Some(VoterChange { peer, role: VoterRole::Learner });
     }
-    let (voters, learners): (Vec<&Seat<'_>>, Vec<_>) = seats.iter().partition(|seat| seat.is_voter);
     let healthy = || voters.iter().filter(|seat| seat.stays && seat.silence < SILENT_TICKS);
     let in_zone = |of: &Seat<'_>| healthy().filter(|seat| seat.zone == of.zone).count();
     if voters.len() > wanted {

@@ -528,11 +528,18 @@ pub(crate) fn replica_timeout(request: &OutgoingRequest<'_>) -> Duration {
     base + Duration::from_micros((request_len + reply_len) as u64 * 1_000_000 / MIN_BYTES_PER_SECOND)
 }
 
-/// Whether another replica may execute a request that one replica rejected with this status.
+/// Whether another replica may execute a request that one replica rejected with this status. With OUT_OF_RANGE, the cluster has
+/// another size than the client knows.
 pub(crate) fn is_for_other_replica(status: Status) -> bool {
     matches!(
         status,
-        Status::Unavailable | Status::Busy | Status::Stopping | Status::Moved | Status::Unknown | Status::RetryExpired
+        Status::Unavailable
+            | Status::Busy
+            | Status::Stopping
+            | Status::Moved
+            | Status::Unknown
+            | Status::RetryExpired
+            | Status::OutOfRange
     )
 }
 

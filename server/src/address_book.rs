@@ -35,7 +35,7 @@ struct Known {
     checksum: u32,
     /// For each server: the address of its record, and whether its seed has led to the same process.
     tried: BTreeMap<u32, (String, bool)>,
-    /// Server id and address of the last unknown process that has called, while there is no list.
+    /// Server id and address of the last unknown process that has called.
     caller: Option<(u32, String)>,
 }
 
@@ -75,16 +75,14 @@ impl AddressBook {
 
     /// Notes a claim that no known address confirms. All seeds of a server that has lost its log may have moved.
     pub(crate) fn note_caller(&self, claim: &Identify) {
-        let mut known = self.known.lock();
-        if known.list.servers.is_empty() && claim.address.len() <= limits::MAX_ADDRESS {
-            known.caller = Some((claim.server, claim.address.clone()));
+        if claim.address.len() <= limits::MAX_ADDRESS {
+            self.known.lock().caller = Some((claim.server, claim.address.clone()));
         }
     }
 
-    /// The last resort of a server without a list, after no seed has sent one.
+    /// The last resort of a server without a log.
     pub(crate) fn take_caller(&self) -> Option<(u32, String)> {
-        let mut known = self.known.lock();
-        known.caller.take().filter(|_| known.list.servers.is_empty())
+        self.known.lock().caller.take()
     }
 
     /// The value by which a client sees in the handshake whether its list is this one.

@@ -118,8 +118,6 @@ pub(crate) struct Replicas {
     placement: ReplicaPlacement,
     /// Number of replicas of each block.
     replicas: u32,
-    /// Whether servers were added or removed since the cluster began. Clients may then send requests to earlier replicas.
-    has_grown: bool,
     /// Number of blocks in each server's part of the address space.
     part: u64,
     /// Part of the segment for each replica number.
@@ -239,7 +237,6 @@ impl Replicas {
             cluster: config.name().to_owned(),
             placement,
             replicas: placement.replicas(),
-            has_grown: members.shape.servers() > members.first_servers || members.removals > 0,
             part,
             segment_parts: layout.map_or(ReplicaLayout::FIRST_PARTS, |layout| layout.parts),
             allocated: RwLock::new(AllocatedBlocks::new(segment.blocks())),

@@ -250,7 +250,8 @@ impl Forger {
         stand_in_for_server(&cluster.address(1));
         HONEST.map(|receiver| {
             let mut peer = Peer::open(&tcp(cluster, receiver), &hello(cluster, receiver, Role::Node));
-            let claim = encode(&Identify { server: 1, token: Uuid::from_u128(1), disk: disk(1) });
+            let claim =
+                encode(&Identify { server: 1, token: Uuid::from_u128(1), disk: disk(1), address: String::new() });
             assert_eq!(peer.call(Kind::Identify as u8, 2, &claim).status(), Status::Ok);
             Forger { peer, receiver, ends: (raft_id(receiver), raft_id(1)) }
         })

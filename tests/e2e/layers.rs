@@ -86,8 +86,8 @@ fn only_shared_memory_needs_unsafe_code() {
 const MODULES: &[(&str, &str)] = &[
     (
         "crates/wire",
-        "versions | lineage members printable | recover cure kind limits sentences space status | header placement problem request | codec | chunk corrections meta moves replica zones | \
-         mapping | control | changes",
+        "versions | lineage members printable | cure kind limits sentences space status | header placement problem request | codec | chunk corrections meta moves replica zones | \
+         mapping recover | control | changes",
     ),
     (
         "crates/config",

@@ -201,7 +201,7 @@ fn a_chain_of_snapshots_continues() {
     assert_eq!(created["full"], json!(false), "{created}");
     assert!(created["bytes"].as_u64().is_some_and(|bytes| bytes < K / 8), "{created}");
     client.fill(0, 2 * K, 0).expect("a write");
-    cluster.ok(&["restore", "latest", "--yes"]);
+    cluster.ok(&["restore", "latest"]);
     assert!(cluster.client().read_vec(0, 2 * K).expect("a read") == expected);
 }
 

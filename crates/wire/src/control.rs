@@ -666,7 +666,7 @@ pub struct Identify {
     pub token: Uuid,
     /// Id of its metadata log.
     pub disk: u64,
-    /// Its address. Only a receiver that has no list of servers, and reaches no seed, uses it.
+    /// Its address. Only a receiver without a log uses it, if no seed helps.
     pub address: String,
 }
 

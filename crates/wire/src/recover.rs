@@ -104,7 +104,7 @@ pub fn newest_memory(reports: &[LogReport]) -> Option<MemoryReport> {
 /// The process that is `server`. Several ones may have its id, and `list` may lack its last move.
 ///
 /// 1. A process with the newest memory, unless `list` knows of newer memory.
-/// 2. The process at the recorded address.
+/// 2. The process at the recorded address, unless its memory has moved away since.
 /// 3. A new machine: one without a log and without memory. Without a record, any process that has not lost a move.
 pub fn process_of<'a>(server: u32, list: &MembersReport, reports: &'a [LogReport]) -> Option<&'a LogReport> {
     let processes = || reports.iter().filter(|report| report.server == server);
@@ -128,10 +128,12 @@ pub fn process_of<'a>(server: u32, list: &MembersReport, reports: &'a [LogReport
         let has_record = list.processes().any(|(.., other)| other.location.address == report.location.address);
         report.memory.contents == Contents::Empty && !has_record && (report.end.index == 0 || record.is_none())
     };
+    let has_left =
+        |report: &LogReport| matches!(report.memory.contents, Contents::Gone(attempt) if attempt > known_switch);
     let with_memory = processes().filter(|report| age_of_memory(report).is_some());
     with_memory
         .max_by_key(|report| (age_of_memory(report), is_recorded(report)))
-        .or_else(|| processes().find(|report| is_recorded(report)))
+        .or_else(|| processes().find(|report| is_recorded(report) && !has_left(report)))
         .or_else(|| processes().find(is_closed))
         .or_else(|| processes().find(is_new))
 }

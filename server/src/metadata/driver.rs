@@ -108,6 +108,7 @@ pub(crate) struct MetadataSummary {
     pub(crate) leads: bool,
     /// Whether [`Node::is_ready`], and the record of this process is up to date.
     pub(crate) is_ready: bool,
+    pub(crate) has_log: bool,
     /// See [`Node::standing`].
     pub(crate) standing: Option<Standing>,
 }
@@ -442,9 +443,7 @@ impl Driver {
         match list.address(self.node.peer().server) {
             // The source of a move still has stored replies.
             Some(address) if self.replicas.is_none() => self.moves.note_replaced(address),
-            Some(address) if self.has_memory() => self.on_moved.iter().for_each(|on_moved| on_moved.call(address)),
-            // A process without memory stays, because it may become the target of a move.
-            Some(address) => self.moves.note_replaced(address),
+            Some(address) => self.on_moved.iter().for_each(|on_moved| on_moved.call(address)),
             None if list.removed.iter().any(|removed| removed.server == self.node.peer().server) => {
                 self.leave_removed(list, is_ready);
             }
@@ -543,6 +542,7 @@ impl Driver {
             counts,
             leads: self.is_leader(),
             is_ready: report.is_ready && !self.has_outdated_record(),
+            has_log: self.node.has_log(),
             standing: self.node.standing(),
         };
         self.update_roster(report);

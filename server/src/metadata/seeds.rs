@@ -13,8 +13,8 @@ use mcomp_wire::Kind;
 use mcomp_wire::members::Standing;
 use mcomp_wire::meta::{MembersReport, Query, QueryResult};
 
-use super::DriverEvent;
 use super::driver::{DriverStatus, MetadataSummary};
+use super::{DriverEvent, LogStatus};
 use crate::patience::patience;
 use crate::peer_connect::PeerConnector;
 
@@ -56,9 +56,10 @@ pub(super) fn run(
         let seeds = connector.book.seeds(connector.disk());
         let most = MAX_ASKED.div_ceil(patience(seeds.len() as u32) as usize).min(seeds.len());
         let mut round = seeds.iter().cycle().skip(next).take(most).take_while(runs).inspect(|_| next += 1);
-        if !round.any(hear) {
-            connector.book.take_caller().iter().for_each(|caller| _ = hear(caller));
-        }
+        // The founder of a new log may be in no list yet.
+        let is_lost = !round.any(hear) || status.log() == LogStatus::Lost;
+        let caller = connector.book.take_caller().filter(|_| is_lost && !status.summary().has_log);
+        caller.iter().for_each(|caller| _ = hear(caller));
         next %= seeds.len().max(1);
     }
 }

@@ -357,10 +357,7 @@ impl Replicas {
             let part_len = (BLOCK_SIZE - within).min(len - done);
             if self.replica_of(self.id, block).is_none() {
                 let message = format!("this server has no replica of all blocks at address {addr} + {len} bytes");
-                // After the cluster has grown, the client may not know the present placement, and must try other
-                // servers.
-                let status = if self.has_grown { Status::Unavailable } else { Status::OutOfRange };
-                return Err(RequestError::new(status, message));
+                return Err(RequestError::new(Status::OutOfRange, message));
             }
             if self.is_closed(block) {
                 return Err(RequestError::new(

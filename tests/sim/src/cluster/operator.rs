@@ -4,7 +4,7 @@ use mcomp_consensus::Node;
 use mcomp_meta::{CommandError, CommandKey, RECOVERY_GAP};
 use mcomp_wire::members::{ServerLocation, ServerMove, Standing};
 use mcomp_wire::meta::{Command, CommandReply, CommandRequest, CommandResult, MembersReport};
-use mcomp_wire::recover::{LogReport, MemoryReport};
+use mcomp_wire::recover::{Contents, LogReport, MemoryReport};
 use uuid::Uuid;
 
 use super::faults::tolerated;
@@ -196,10 +196,20 @@ impl Cluster {
         self.input(*founder, Input::Found(reports))
     }
 
+    /// The segments of the present servers have followed all committed entries. Other processes have none.
     fn reports(&self, machines: &[usize]) -> Vec<LogReport> {
-        let (servers, applied) = (self.list.servers.len() as u32, self.oracle.certain());
-        let memory =
-            MemoryReport { size: mcomp_wire::ClusterSize { n: servers, step: 0 }, applied, ..MemoryReport::default() };
-        machines.iter().filter_map(|at| Some(self.servers[*at].node.as_ref()?.log_report(memory))).collect()
+        let report = |machine: &Server| {
+            let record =
+                self.list.servers.get(machine.id as usize).filter(|record| record.location == machine.location);
+            let memory = record.map(|record| MemoryReport {
+                id: Uuid::max(),
+                size: self.list.shape,
+                contents: Contents::Open(record.switched),
+                applied: self.oracle.certain(),
+                ..MemoryReport::default()
+            });
+            Some(machine.node.as_ref()?.log_report(memory.unwrap_or_default()))
+        };
+        machines.iter().filter_map(|at| report(&self.servers[*at])).collect()
     }
 }

@@ -9,7 +9,7 @@ use mcomp_net::{CallError, HelperThreads, ReceivedFrame};
 use mcomp_quorum::{Ballot, ReplicaVersion, is_chosen};
 use mcomp_wire::{Kind, ReadReplicaReply, Request, ServerRange, Status, limits};
 
-use crate::pipeline::{PATIENT_TIMEOUT, Pipeline, replica_timeout};
+use crate::pipeline::{PATIENT_TIMEOUT, Pipeline, is_for_other_replica, replica_timeout};
 use crate::pool::{Pool, PooledConnection, REPLICA_TIMEOUT};
 use crate::request::{OutgoingRequest, ReplySink};
 use crate::retry_ids::RetryIds;
@@ -251,11 +251,10 @@ fn failed_attempt(pool: &Pool, error: CallError, is_sent: bool, modifies: bool) 
     let label = pool.label();
     match error {
         CallError::Rejected { status, message } => match status {
-            Status::Unavailable | Status::Busy | Status::Stopping | Status::Moved => {
-                Attempt::NotDone(label.rejected(status, message))
-            }
             Status::Unknown => Attempt::Unknown(label.rejected(status, message)),
             Status::RetryExpired => Attempt::RetryExpired(label.rejected(status, message)),
+            Status::OutOfRange => Attempt::NotDone(label.rejected(Status::Unavailable, message)),
+            status if is_for_other_replica(status) => Attempt::NotDone(label.rejected(status, message)),
             status => Attempt::Rejected(label.rejected(status, message)),
         },
         error @ (CallError::Lost(_) | CallError::TimedOut(_)) => {

@@ -14,6 +14,7 @@ use mcomp_net::tls::Tls;
 use mcomp_net::{CallError, ConnectError, Connection, Credentials, Dialer, PeerAddress, Sockets, Timeouts};
 use mcomp_shm::Segment;
 use mcomp_wire::control::{Hello, Identify, features};
+use mcomp_wire::meta::MembersReport;
 use mcomp_wire::{Kind, Role, Status};
 use uuid::Uuid;
 
@@ -146,6 +147,12 @@ impl PeerConnector {
         connection.is_ok_and(|mut connection| connection.call(Kind::ConfirmIdentity, &token).is_ok_and(|()| true))
     }
 
+    /// Sends the id of the cluster and its list to the process of `server` at `address`, if that runs.
+    pub(crate) fn invite(&self, address: &str, server: u32, list: &MembersReport) -> Result<(), CallError> {
+        let Ok(mut connection) = self.open_any_cluster(address, server, CONFIRM_TIMEOUT) else { return Ok(()) };
+        connection.call(Kind::MoveInvite, &(self.segment.log_id(), list))
+    }
+
     /// See [`Identify::token`].
     pub(crate) fn token(&self) -> Uuid {
         self.token
@@ -170,12 +177,7 @@ impl PeerConnector {
     }
 
     /// Like [`PeerConnector::open`], also if the peer belongs to another cluster with the same name.
-    pub(crate) fn open_any_cluster(
-        &self,
-        address: &str,
-        peer: u32,
-        timeout: Duration,
-    ) -> Result<Connection, ConnectError> {
+    fn open_any_cluster(&self, address: &str, peer: u32, timeout: Duration) -> Result<Connection, ConnectError> {
         let hello = Hello { server: peer, ..self.hello.clone() };
         let timeouts = Timeouts { connect: timeout, request: timeout };
         let credentials =

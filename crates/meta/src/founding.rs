@@ -94,17 +94,17 @@ impl MetadataState {
 
     /// Raises the epochs above those of the segments.
     fn continue_above(&mut self, reports: &[LogReport]) {
-        for LogReport { server, memory, .. } in reports {
+        let known = self.members.clone();
+        for LogReport { memory, .. } in reports {
             self.restore_epoch = self.restore_epoch.max(memory.restore_epoch.min(limits::MAX_SERIAL_GIVEN));
             self.raise_epoch(memory.membership_epoch.min(limits::MAX_SERIAL_GIVEN));
             self.log_was_lost |= memory.membership_epoch > 0;
-            // A missing entry has accepted memory that has voted since. That memory must not count as outdated.
-            let is_reported = |id| reports.iter().any(|report| report.memory.id == id);
-            let is_superseded = self.members.members.get(server).is_some_and(|member| !is_reported(member.memory));
-            if is_superseded && memory.membership_epoch > 0 {
-                self.members.members.remove(server);
-            }
         }
+        // A missing entry has accepted memory that has voted since. That memory must not count as outdated.
+        self.members.members.retain(|server, member| {
+            let memory = process_of(*server, &known, reports).map(|process| process.memory);
+            memory.is_none_or(|memory| memory.id == member.memory || memory.membership_epoch == 0)
+        });
         self.restore_epoch += 1;
         self.members.epoch += 1;
     }
@@ -132,11 +132,11 @@ fn founding_record(
         // Open memory beside a copy of the same attempt is that of the source: the attempt was cancelled.
         let is_copied = |attempt| processes.iter().any(|other| other.memory.contents == Contents::Copy(attempt));
         let switched = match process.memory.contents {
-            Contents::Open(attempt) if !is_copied(attempt) => attempt,
-            Contents::Copy(attempt) => attempt,
-            _ => 0,
+            Contents::Open(attempt) if is_copied(attempt) => 0,
+            Contents::Open(attempt) | Contents::Copy(attempt) => attempt,
+            _ => known_switch,
         };
-        ServerRecord { switched: switched.max(known_switch), ..at(&process.location) }
+        ServerRecord { switched, ..at(&process.location) }
     });
     Some(ServerRecord { disk: Some(process.disk), ..record })
 }

@@ -105,15 +105,16 @@ pub fn newest_memory(reports: &[LogReport]) -> Option<MemoryReport> {
 ///
 /// 1. A process with the newest memory, unless `list` knows of newer memory.
 /// 2. The process at the recorded address, unless its memory has moved away since.
-/// 3. A new machine: one without a log and without memory. Without a record, any process that has not lost a move.
+/// 3. Without a record: the closed source of a move, or else a process without memory.
 pub fn process_of<'a>(server: u32, list: &MembersReport, reports: &'a [LogReport]) -> Option<&'a LogReport> {
     let processes = || reports.iter().filter(|report| report.server == server);
     let record = list.servers.get(server as usize);
     let is_recorded = |report: &LogReport| list.address(server) == Some(&report.location.address);
     let known_switch = record.map_or(0, |record| record.switched);
     let age_of_memory = |LogReport { memory, .. }: &LogReport| {
+        let is_seen = |contents| processes().any(|one| one.memory.contents == contents);
         let has_won =
-            |attempt| attempt == known_switch || processes().any(|one| one.memory.contents == Contents::Gone(attempt));
+            |attempt| is_seen(Contents::Gone(attempt)) || attempt == known_switch && !is_seen(Contents::Open(attempt));
         let attempt = match memory.contents {
             Contents::Open(attempt) if attempt >= known_switch || memory.removals.is_some() => attempt,
             Contents::Copy(attempt) if attempt >= known_switch && has_won(attempt) => attempt,
@@ -124,10 +125,7 @@ pub fn process_of<'a>(server: u32, list: &MembersReport, reports: &'a [LogReport
         (!is_outdated).then_some((attempt, memory.membership_epoch))
     };
     let is_closed = |report: &&LogReport| record.is_none() && matches!(report.memory.contents, Contents::Closed(_));
-    let is_new = |report: &&LogReport| {
-        let has_record = list.processes().any(|(.., other)| other.location.address == report.location.address);
-        report.memory.contents == Contents::Empty && !has_record && (report.end.index == 0 || record.is_none())
-    };
+    let is_new = |report: &&LogReport| record.is_none() && report.memory.contents == Contents::Empty;
     let has_left =
         |report: &LogReport| matches!(report.memory.contents, Contents::Gone(attempt) if attempt > known_switch);
     let with_memory = processes().filter(|report| age_of_memory(report).is_some());
@@ -186,6 +184,11 @@ mod tests {
             assert_eq!([chosen(Gone(7), Open(7)), chosen(Closed(7), Open(7)), chosen(Gone(7), Copy(7))], ["b:1"; 3]);
             assert_eq!([chosen(Open(7), Copy(7)), chosen(Closed(7), Copy(7))], ["a:1"; 2]);
         }
+    }
+
+    #[test]
+    fn a_cancelled_move_outweighs_a_switch_that_was_never_committed() {
+        assert_eq!(chosen(Some(("b:1", 7)), [Contents::Open(7), Contents::Copy(7)].map(Some)).unwrap(), "a:1");
     }
 
     #[test]

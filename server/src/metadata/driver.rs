@@ -460,7 +460,9 @@ impl Driver {
         let (own, known) = (self.node.peer(), self.node.state().members());
         let mut missed = list.removed.iter().rev().take(list.removals.saturating_sub(known.removals).into());
         let is_unlisted = self.node.has_log() && list.process(own.server, own.disk).is_none();
-        is_unlisted && missed.any(|removed| removed.server == own.server)
+        is_unlisted
+            && list.position.log_number == known.position.log_number
+            && missed.any(|removed| removed.server == own.server)
     }
 
     /// Closes the memory of this removed server, and gives up its files as soon as Raft does not need it.
@@ -470,7 +472,12 @@ impl Driver {
         // A cluster that waits for a new server at this address cannot become ready.
         let is_added_again = list.address(own.server) == Some(&self.node.location().address);
         let is_member = list.process(own.server, own.disk).is_some();
-        if is_added_again || !self.node.has_log() || is_ready && !is_member {
+        // Without a log, the list may be from any node. It deletes no memory then.
+        let may_delete = match self.node.has_log() {
+            true => is_added_again || is_ready && !is_member,
+            false => !self.has_memory(),
+        };
+        if may_delete {
             let was_there = !is_added_again && self.is_removed_in(self.node.state().members());
             self.on_removed.iter().for_each(|on_removed| on_removed.call(was_there));
         }

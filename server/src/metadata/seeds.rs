@@ -50,17 +50,34 @@ pub(super) fn run(
     let _ = driver.send(DriverEvent::SeedsAsked);
     let (mut delay, mut next) = (FIRST_DELAY, 0);
     while wakes.recv_timeout(std::mem::replace(&mut delay, INTERVAL)) != Err(RecvTimeoutError::Disconnected) {
-        if !needs_list(&status.summary()) {
+        let summary = status.summary();
+        if !needs_list(&summary) {
             continue;
         }
         let seeds = connector.book.seeds(connector.disk());
         let most = MAX_ASKED.div_ceil(patience(seeds.len() as u32) as usize).min(seeds.len());
         let mut round = seeds.iter().cycle().skip(next).take(most).take_while(runs).inspect(|_| next += 1);
+        // Most servers that a leader asks first may be its own followers in an old log.
+        let has_list = if summary.leads { round.filter(|seed| hear(seed)).count() > 0 } else { round.any(hear) };
         // The founder of a new log may be in no list yet.
-        let is_lost = !round.any(hear) || status.log() == LogStatus::Lost;
+        let is_lost = !has_list || status.log() == LogStatus::Lost;
         let caller = connector.book.take_caller().filter(|_| is_lost && !status.summary().has_log);
         caller.iter().for_each(|caller| _ = hear(caller));
+        if summary.leads {
+            invite_founder(connector, &status.roster().list);
+        }
         next %= seeds.len().max(1);
+    }
+}
+
+/// Invites server 0 back if it has founded another cluster. It does that after the loss of its disk and its memory, if its
+/// mcomp.cfg is from the time when it was the only server.
+fn invite_founder(connector: &PeerConnector, list: &MembersReport) {
+    if let Some(address) =
+        list.address(0).filter(|address| list.first_servers == 1 && *address != connector.book.own_address())
+        && let Err(error) = connector.invite(address, 0, list)
+    {
+        tracing::warn!(address, %error, "server 0 does not return to this cluster");
     }
 }
 

@@ -2,23 +2,20 @@
 //!
 //! The mcomp.cfg of its target lists no other server. So the target cannot know that a cluster exists, and founds its own. The
 //! source therefore *invites* it. The target gives its cluster up if that was never used, and starts again without a log. The
-//! next invitation tells it where the source is.
-
-use std::time::Duration;
+//! next invitation tells it where the source is. The leader of a cluster that has grown from one server invites server 0 in the
+//! same way.
 
 use mcomp_meta::check_records;
 use mcomp_moves::Stage;
 use mcomp_shm::MemoryState;
+use mcomp_wire::Status;
+use mcomp_wire::members::ServerRecord;
 use mcomp_wire::meta::{MembersReport, Query, QueryResult};
 use mcomp_wire::moves::MovePhase;
-use mcomp_wire::{Kind, Status};
 
 use crate::context::ServerContext;
 use crate::memory::RequestError;
 use crate::move_state::Situation;
-
-/// Timeout for the connection to the target, and for its reply.
-const TIMEOUT: Duration = Duration::from_secs(1);
 
 impl ServerContext {
     /// The attempt whose target this process must invite.
@@ -32,26 +29,26 @@ impl ServerContext {
     /// Sends the id of the cluster and its list of servers to the process at `target`.
     pub(super) fn invite(&self, target: &str) -> Result<(), String> {
         let Ok(QueryResult::Members(list)) = self.metadata.query(Query::LocalMembers) else { return Ok(()) };
-        // The target may be started later.
-        let Ok(mut connection) = self.connector.open_any_cluster(target, self.id, TIMEOUT) else { return Ok(()) };
-        let sent = connection.call(Kind::MoveInvite, &(self.segment.log_id(), list));
+        let sent = self.connector.invite(target, self.id, &list);
         sent.map_err(|error| format!("the process at {target} does not become the target: {error}"))
     }
 
     /// Takes the invitation of the cluster with this id and this list.
     pub(crate) fn accept_invitation(&self, cluster: u64, list: MembersReport) -> Result<(), RequestError> {
-        let is_meant = list.target_address(self.id) == Some(self.connector.book.own_address());
-        let is_alone = list.servers.len() == 1 && self.servers() == 1 && self.replicas.is_none();
-        if check_records(&list).is_err() || !is_meant || !is_alone {
-            let message = "its mcomp.cfg must list one server without replicas, at the address of the move";
-            return Err(RequestError::new(Status::WrongCluster, message));
-        }
-        if [0, cluster].contains(&self.segment.log_id()) {
-            // The sender is not confirmed. So the list only says which process to ask, and never reaches the server itself.
-            if !self.moves.log().is_server {
+        let is_meant = |(server, _, record): (u32, _, &ServerRecord)| {
+            server == self.id && record.location.address == self.connector.book.own_address()
+        };
+        let is_valid = check_records(&list).is_ok() && list.processes().any(is_meant);
+        if is_valid && [0, cluster].contains(&self.segment.log_id()) {
+            // The sender is not confirmed. So the list only gives addresses, and only to a process without memory.
+            if self.replicas.is_none() && self.segment.move_gate().stage != Stage::Open && !self.moves.log().is_server {
                 self.metadata.ask_server_of(&list);
             }
             return Ok(());
+        }
+        if !is_valid || self.servers() != 1 || self.replicas.is_some() {
+            let message = "its mcomp.cfg must list one server without replicas, at the address of the move";
+            return Err(RequestError::new(Status::WrongCluster, message));
         }
         self.give_up_cluster()
     }
@@ -65,7 +62,7 @@ impl ServerContext {
             self.connections.wait_for_requests(0);
             if is_unused() {
                 tracing::warn!(
-                    "this process is the target of a move: it gives up the empty cluster that it has founded"
+                    "this process belongs to another cluster: it gives up the empty cluster that it has founded"
                 );
                 on_invited.call();
                 return Ok(());

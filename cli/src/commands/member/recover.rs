@@ -11,7 +11,7 @@ use mcomp_config::Config;
 use mcomp_net::{Connection, Credentials, Dialer, PeerAddress, Timeouts, in_effect};
 use mcomp_wire::control::{Hello, features};
 use mcomp_wire::meta::{MembersReport, Query, QueryResult};
-use mcomp_wire::recover::{LogReport, RecoverStep, newest_memory, process_of};
+use mcomp_wire::recover::{Contents, LogReport, RecoverStep, newest_memory, process_of};
 use mcomp_wire::{Kind, Role};
 use serde_json::json;
 
@@ -39,7 +39,15 @@ pub(super) fn recover(globals: &Globals, gone: &[u32], yes: bool) -> anyhow::Res
     let (mut processes, failures) = look(&config)?;
     let newest = newest_list(&processes, &failures)?.clone();
     let servers = check_complete(&processes, &newest, &failures, gone)?;
-    let log_number = next_log_number(&processes, gone)?;
+    let looks: Vec<LogReport> = processes.iter().map(|process| process.report.clone()).collect();
+    let is_server = |report: &LogReport| {
+        let chosen = process_of(report.server, &newest, &looks).filter(|_| report.server < servers);
+        chosen.is_some_and(|chosen| chosen.location == report.location)
+    };
+    // A process that only waits for its move or its addition continues to wait.
+    let has_part = |report: &LogReport| report.end.index > 0 || report.memory.contents != Contents::Empty;
+    processes.retain(|process| is_server(&process.report) || has_part(&process.report));
+    let log_number = next_log_number(&processes)?;
     let is_empty = processes.iter().all(|process| process.report.end.index == 0);
     if !yes && io::stdin().is_terminal() {
         let log = if is_empty { "an empty log, without allocations" } else { "the best log that is left" };
@@ -49,13 +57,18 @@ pub(super) fn recover(globals: &Globals, gone: &[u32], yes: bool) -> anyhow::Res
         process.step(&RecoverStep::Leave { log_number, is_empty })?;
     }
     let reports: Vec<LogReport> = processes.iter().map(|process| process.report.clone()).collect();
-    let founder = processes.iter_mut().rev().max_by_key(|process| process.report.end).expect("a server has replied");
+    let founder = processes
+        .iter_mut()
+        .rev()
+        .max_by_key(|process| (process.report.end, is_server(&process.report)))
+        .expect("a server has replied");
     let (server, last) = (founder.report.server, founder.report.end.index);
     founder.step(&RecoverStep::Found(reports.clone()))?;
     let deadline = Instant::now() + STEP_TIMEOUT;
-    let is_server =
-        |report: &&LogReport| report.server < servers && process_of(report.server, &newest, &reports) == Some(report);
-    reports.iter().filter(is_server).try_for_each(|report| wait_for_leader(&config, report, deadline))?;
+    reports
+        .iter()
+        .filter(|report| is_server(report))
+        .try_for_each(|report| wait_for_leader(&config, report, deadline))?;
     let applied = reports.iter().map(|report| report.memory.applied).max().unwrap_or(0);
     print(globals, log_number, (!is_empty).then_some(server), last, applied.saturating_sub(last))?;
     Ok(Exit::DONE)
@@ -147,15 +160,15 @@ fn check_complete(
 }
 
 /// The number of the new log. Fails if the present one works, and no server waits for a later one.
-fn next_log_number(processes: &[Process], gone: &[u32]) -> Result<u64, CliError> {
+fn next_log_number(processes: &[Process]) -> Result<u64, CliError> {
     let reports = || processes.iter().map(|process| &process.report);
     let present = reports().map(|report| report.end.log_number).max().unwrap_or(0);
     let awaited = reports().map(|report| report.min_log_number).max().unwrap_or(0);
     if awaited <= present && reports().any(|report| report.has_leader && report.end.log_number == present) {
         return Err(CliError::usage("the metadata has a leader, so there is nothing to recover: see `mcomp health`"));
     }
-    // The servers that are gone may be recovered by themselves. Two logs with one number would mix.
-    let by_clock = if gone.is_empty() { 0 } else { SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs() };
+    // Servers that are gone, and running programs, may know a higher number than any log that is left.
+    let by_clock = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
     Ok(present.max(awaited).max(1).saturating_add(1).max(by_clock))
 }
 

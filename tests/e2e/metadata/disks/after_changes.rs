@@ -111,4 +111,11 @@ fn a_server_without_a_living_seed_gets_the_log_again() {
     recover(&cluster, &[]);
     cluster.wait_until_ready();
     assert_eq!(fixed_client(cluster.config_path()).members().expect("a leader").shape.n, 3);
+
+    // Without its memory too, it founds a cluster of its own.
+    lose_disk(&mut cluster, 0);
+    fs::remove_file(cluster.segment_path(0)).expect("a segment");
+    drop(cluster.start_server_elsewhere(0, &first, &[]));
+    wait_until("server 0 is back", || cluster.run(&["member", "accept-loss", "0"]).status.success());
+    cluster.wait_until_ready();
 }

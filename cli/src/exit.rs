@@ -257,6 +257,7 @@ fn of_start(error: &StartError) -> (Exit, &'static str) {
         StartError::OpLog { .. } => (Exit::LOCAL_IO, "io"),
         StartError::Metadata(
             MetadataError::Corrupt { source: CorruptState::Space { .. }, .. }
+            | MetadataError::Copy { .. }
             | MetadataError::Elsewhere { .. }
             | MetadataError::OtherCluster { .. }
             | MetadataError::OtherServer { .. },

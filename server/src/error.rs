@@ -210,6 +210,18 @@ pub enum MetadataError {
         /// File of the database.
         path: PathBuf,
     },
+    /// The log has another address for this server, and a process of it runs there.
+    #[error(
+        "{path} is a copy of the metadata of the server that runs at {address}: to move that server here, run `mcomp purge` on \
+         this machine first",
+        path = path.display()
+    )]
+    Copy {
+        /// File of the database.
+        path: PathBuf,
+        /// The recorded address.
+        address: String,
+    },
     /// The file is missing, and the one that belongs to the memory is in another folder.
     #[error(
         "there is no {path}, and the metadata of the present memory is in {found}: start with the previous mcomp.cfg, \

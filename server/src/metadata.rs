@@ -248,6 +248,15 @@ impl OpenLog {
         Ok(OpenLog { id, store, node, applied })
     }
 
+    /// Rejects the disk of a cloned machine. It would look like its server at a new address, and take over with old memory.
+    fn check_no_original(&self, connector: &PeerConnector) -> Result<(), MetadataError> {
+        let record = self.members().process(self.id, self.node.peer().disk).map(|(_, record)| &record.location.address);
+        match record.filter(|address| *address != connector.book.own_address() && connector.has_twin_at(address)) {
+            Some(address) => Err(MetadataError::Copy { path: self.store.path().to_owned(), address: address.clone() }),
+            None => Ok(()),
+        }
+    }
+
     /// Servers of the cluster as of the last known entry.
     pub(crate) fn members(&self) -> &MembersReport {
         self.node.state().members()
@@ -298,6 +307,7 @@ impl Metadata {
         connector: PeerConnector,
         spawn: SpawnThread,
     ) -> Result<Metadata, StartError> {
+        log.check_no_original(&connector)?;
         let OpenLog { id, store, node, applied: applied_index, .. } = log;
         let (space, has_log) = (node.state().space(), node.has_log());
         let (events, received) = sync_channel(QUEUE);

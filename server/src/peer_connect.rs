@@ -147,6 +147,11 @@ impl PeerConnector {
         connection.is_ok_and(|mut connection| connection.call(Kind::ConfirmIdentity, &token).is_ok_and(|()| true))
     }
 
+    /// Whether another process with the id of this server replies at `address`. Call this before this one replies.
+    pub(crate) fn has_twin_at(&self, address: &str) -> bool {
+        self.dial(address, self.id, CONFIRM_TIMEOUT).is_ok()
+    }
+
     /// Sends the id of the cluster and its list to the process of `server` at `address`, if that runs.
     pub(crate) fn invite(&self, address: &str, server: u32, list: &MembersReport) -> Result<(), CallError> {
         let Ok(mut connection) = self.open_any_cluster(address, server, CONFIRM_TIMEOUT) else { return Ok(()) };

@@ -231,6 +231,21 @@ fn the_only_server_moves_away_and_back() {
 }
 
 #[test]
+fn a_clone_of_a_running_server_does_not_start() {
+    let mut cluster = setup(3).start_servers();
+    let Some(target) = Target::new(&cluster, 1) else { return };
+    let log = cluster.config().metadata_file(1);
+    let folder = target.config.with_file_name("metadata");
+    fs::create_dir(&folder).expect("a folder");
+    cluster.stop_server(1);
+    for file in [log.with_extension("journal"), log] {
+        fs::copy(&file, folder.join(file.file_name().expect("a name"))).expect("a copy");
+    }
+    cluster.start_server(1);
+    assert_eq!(target.command("server").status().expect("mcomp runs").code(), Some(78));
+}
+
+#[test]
 fn a_cluster_in_use_is_no_target() {
     let cluster = setup(1).start_servers();
     let Some(mut target) = Target::new(&cluster, 0) else { return };

@@ -149,6 +149,16 @@ fn a_dead_server_is_removed_and_returns_without_its_bytes() {
     }
 }
 
+#[test]
+fn a_removal_ends_while_another_server_is_down() {
+    let mut cluster = setup(5, 1).start_servers();
+    cluster.kill_server(2);
+    let output = cluster.exits(0, &["member", "remove", "4", "--timeout", "30s"]);
+    assert!(String::from_utf8_lossy(&output.stderr).contains("keep the process"), "{output:?}");
+    cluster.start_server(2);
+    cluster.await_end_of_server(4);
+}
+
 /// Both programs have used server 3, and make no call until its old machine runs again.
 #[test]
 fn idle_programs_follow_a_removal() {

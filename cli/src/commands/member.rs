@@ -91,6 +91,21 @@ fn check_serving(
     Err(CliError::new(Exit::UNAVAILABLE, "unavailable", text))
 }
 
+/// Fails if the process that `stranger` reaches as server `id` belongs to another cluster with the same name.
+fn check_same_cluster(cluster: &Cluster, stranger: &Cluster, id: u32) -> Result<(), CliError> {
+    let id_at = |cluster: &Cluster, server| cluster.dedicated(server).ok()?.welcome().cluster_id();
+    let Some(theirs) = id_at(stranger, id) else { return Ok(()) };
+    if (0..cluster.server_count()).find_map(|server| id_at(cluster, server)).is_none_or(|own| own == theirs) {
+        return Ok(());
+    }
+    let address = stranger.address(id);
+    let text = format!(
+        "the process at {address} belongs to another cluster with the same name: correct the address, or stop it and run \
+         `mcomp purge` there"
+    );
+    Err(CliError::new(Exit::CONFIG, "config", text))
+}
+
 /// The state of a server, unless it serves at the size of `report`.
 fn problem_of(report: &MembersReport, status: Option<&Result<ServerStatus, Error>>) -> Option<String> {
     match status.and_then(|status| status.as_ref().ok()) {

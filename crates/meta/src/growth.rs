@@ -40,15 +40,14 @@ impl MetadataState {
         }
         self.check_versions(server, versions)?;
         let record = self.new_record(location)?;
+        self.check_epoch(epoch)?;
+        self.check_no_move()?;
         if step > 0 {
             // The new server has not joined, so it may still get another address.
-            self.check_no_move()?;
             self.members.servers[server as usize] = record;
             self.note_list_change();
             return Ok(CommandResult::Done);
         }
-        self.check_epoch(epoch)?;
-        self.check_no_move()?;
         self.check_no_incoming()?;
         self.extended_space()?;
         if ReplicaPlacement::new(self.members.shape, replicas).is_none() {

@@ -33,6 +33,9 @@ impl MetadataState {
             Some(_) if mutant::active() == Mutant::AnySeat => Standing::Present,
             _ => return Err(not_a_member(server)),
         };
+        if standing == Standing::Target {
+            self.check_no_incoming()?;
+        }
         self.check_not_removed(memory)?;
         self.raise_epoch(epoch);
         let joined = self.join_memory(server, memory, epoch > 0)?;

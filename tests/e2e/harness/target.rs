@@ -112,7 +112,8 @@ impl Target {
         serde_json::from_slice(&output.stdout).expect("JSON")
     }
 
-    fn command(&self, role: &str) -> Command {
+    /// The command that runs the `server` or the `snapshotter` on this machine.
+    pub(crate) fn command(&self, role: &str) -> Command {
         let (id, parent) = (self.id.to_string(), std::process::id().to_string());
         let command = mcomp(&[role, "--id", &id, "--die-with", &parent, "--config", "/dev/shm/mcomp.cfg"]);
         let memory = self.memory.path().to_str().expect("a plain name");

@@ -7,7 +7,7 @@ use mcomp_client::{Cluster, Error, Options, ServerStatus, Space};
 use mcomp_config::{Config, HostPort, format_size};
 use serde_json::json;
 
-use super::{POLL_INTERVAL, StallTimer, check_serving, connect, rebuilt_fraction, state};
+use super::{POLL_INTERVAL, StallTimer, check_same_cluster, check_serving, connect, rebuilt_fraction, state};
 use crate::exit::{CliError, Exit};
 use crate::globals::Globals;
 use crate::output::{self, progress};
@@ -24,9 +24,10 @@ pub(super) fn add(globals: &Globals, address: &HostPort, no_wait: bool) -> anyho
     if is_new {
         check_serving(&cluster, &report, 0..id, "blocks move between them")?;
         let versions = check_new(&config, &report, id, address)?.versions;
+        check_same_cluster(&cluster, &stranger_at(&config, id, address)?, id)?;
         cluster.session()?.add_server(id, address.as_str(), versions, config.replicas(), report.epoch)?;
     }
-    let in_time = no_wait || wait(globals, &cluster, id)?;
+    let in_time = no_wait || wait(globals, &cluster, id, address)?;
     let done = in_time && members_of(&cluster)?.shape.n > id;
     let space = u64::from(id + 1) * config.k();
     let size = format_size(space);
@@ -59,6 +60,15 @@ fn id_for(report: &MembersReport, address: &HostPort) -> anyhow::Result<(u32, bo
     Ok((report.shape.n, true))
 }
 
+/// A client whose server `id` is the process at `address`.
+fn stranger_at(config: &Config, id: u32, address: &HostPort) -> anyhow::Result<Cluster> {
+    let too_many = || CliError::usage(format!("a cluster of this size cannot have {} servers", id + 1));
+    let space = Space::new(config.k(), id + 1).ok_or_else(too_many)?;
+    // The client asks only the last of these addresses.
+    let servers = vec![address.to_string(); id as usize + 1];
+    Ok(Cluster::with_options(Options { space, servers, has_fixed_servers: true, ..Options::from_config(config) })?)
+}
+
 /// Fails unless a process of this cluster runs as server `id` at `address`. Returns its status.
 pub(super) fn check_new(
     config: &Config,
@@ -66,12 +76,7 @@ pub(super) fn check_new(
     id: u32,
     address: &HostPort,
 ) -> anyhow::Result<ServerStatus> {
-    let too_many = || CliError::usage(format!("a cluster of this size cannot have {} servers", id + 1));
-    let space = Space::new(config.k(), id + 1).ok_or_else(too_many)?;
-    // The client asks only the last of these addresses.
-    let servers = vec![address.to_string(); id as usize + 1];
-    let stranger =
-        Cluster::with_options(Options { space, servers, has_fixed_servers: true, ..Options::from_config(config) })?;
+    let stranger = stranger_at(config, id, address)?;
     let has_old_memory = |segment| report.removed.iter().any(|old| old.memory == Some(segment));
     // A server that was down at its removal deletes that memory as soon as it reaches another one.
     let (deadline, mut was_old) = (Instant::now() + RENEWAL_TIMEOUT, false);
@@ -112,10 +117,15 @@ pub(super) fn members_of(cluster: &Cluster) -> Result<MembersReport, Error> {
 }
 
 /// Waits until all servers are ready with the new address space. Returns false if nothing changes for the time limit.
-fn wait(globals: &Globals, cluster: &Cluster, id: u32) -> anyhow::Result<bool> {
+fn wait(globals: &Globals, cluster: &Cluster, id: u32, address: &HostPort) -> anyhow::Result<bool> {
     let (mut bar, mut timer) = (progress::share(globals), StallTimer::new(globals));
     loop {
         let report = members_of(cluster)?;
+        if report.address(id) != Some(address.as_str()) {
+            let text =
+                format!("another command has replaced or removed server {id} at {address}: see `mcomp member ls`");
+            return Err(CliError::new(Exit::TRY_AGAIN, "given_up", text).into());
+        }
         let statuses = cluster.statuses();
         // A late server is ready with the size of an earlier step, and has another restart ahead.
         let has_grown = |status: &ServerStatus| status.is_ready() && status.cluster_size.n > id;

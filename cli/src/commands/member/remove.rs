@@ -42,6 +42,9 @@ pub(super) fn remove(globals: &Globals, id: Option<u32>, discard: bool, no_wait:
         false if done => output::line(format_args!("server {id} is removed: {n} servers, {}", format_size(space)))?,
         false => output::line(format_args!("server {id} is being removed: `mcomp member remove {id}` waits for that"))?,
     }
+    if done && is_leaving(&report, id) {
+        globals.note(format_args!("a server is down: keep the process of server {id} running until it ends by itself"));
+    }
     if config.n() > id {
         globals.note_on_terminal(format_args!("remove the server from mcomp.cfg on all machines: n = {n}"));
     }
@@ -132,5 +135,6 @@ fn obstacle(cluster: &Cluster, report: &MembersReport, id: u32, awaited: &[u32])
     let mut statuses = awaited.iter().map(|server| (*server, cluster.status(*server).ok()));
     let busy = statuses.find(|(_, status)| !status.as_ref().is_some_and(is_done));
     let busy = busy.map(|(server, status)| (server, state(status)));
-    busy.or_else(|| is_leaving(report, id).then(|| (id, "leaving the metadata".to_owned())))
+    // The removed process leaves only when all servers have stored the voters.
+    busy.or_else(|| (are_all && is_leaving(report, id)).then(|| (id, "leaving the metadata".to_owned())))
 }

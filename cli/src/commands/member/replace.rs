@@ -14,7 +14,7 @@ use serde_json::json;
 use signal_hook::consts::SIGINT;
 use signal_hook::iterator::Signals;
 
-use super::{POLL_INTERVAL, StallTimer, check_serving, connect, rebuilt_fraction, state};
+use super::{POLL_INTERVAL, StallTimer, check_same_cluster, check_serving, connect, rebuilt_fraction, state};
 use crate::exit::{CliError, Exit};
 use crate::flags::ReplaceArgs;
 use crate::globals::Globals;
@@ -136,7 +136,9 @@ impl<'a> Watch<'a> {
                 "server {id} moves to {address}: start `mcomp server --id {id}` there, if it does not run"
             ));
         }
-        if !self.has_replicas && !self.args.discard {
+        if self.args.discard {
+            self.note(format!("make sure that the old process of server {id} does not run: its writes would be lost"));
+        } else if !self.has_replicas {
             let mappings = self.cluster.mappings(id).map(|report| report.mappings).unwrap_or_default();
             for mapping in mappings.iter().filter(|mapping| mapping.is_in_place) {
                 let (pid, machine) = (mapping.pid, &mapping.machine);
@@ -208,11 +210,25 @@ impl<'a> Watch<'a> {
             };
             return Err(CliError::new(Exit::TRY_AGAIN, "given_up", text).into());
         };
-        if self.args.discard && moving.target.disk.is_some() {
+        if moving.target.disk.is_none() {
+            self.note_rejected_target();
+        } else if self.args.discard {
             self.cluster.discard_source(id, moving.attempt)?;
         }
         let copy = if self.has_replicas || self.args.discard { None } else { self.look_at_copy(moving.attempt)? };
         Ok(copy.or_else(|| Some((format!("waiting for server {id} at {address}"), 0.0))))
+    }
+
+    /// Says why a target that runs cannot join. The target of the only server founds a cluster of its own first.
+    fn note_rejected_target(&mut self) {
+        let id = self.args.id;
+        let reason = match self.target.status(id) {
+            Err(Error::Unavailable(_) | Error::Timeout(_) | Error::Busy(_)) => None,
+            Err(error) => Some(error.to_string()),
+            Ok(_) if self.cluster.server_count() == 1 => None,
+            Ok(_) => check_same_cluster(&self.cluster, &self.target, id).err().map(|error| error.to_string()),
+        };
+        reason.into_iter().for_each(|reason| self.note(format!("the move waits: {reason}")));
     }
 
     /// The state of the copy, if it has begun.

@@ -5,7 +5,7 @@
 //! key of a node. The claim and the reply name the disks of the two.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use mcomp_config::Config;
@@ -59,6 +59,8 @@ pub(crate) struct PeerConnector {
     token: Uuid,
     /// The disk id of this server. Relaxed: a connection that has named another one is closed later.
     disk: Arc<AtomicU64>,
+    /// Whether server 0 has replied for another cluster. Relaxed: it guards nothing.
+    other_founder: Arc<AtomicBool>,
     pub(crate) book: Arc<AddressBook>,
     keyring: Option<Arc<Keyring>>,
     tls: Option<Tls>,
@@ -79,7 +81,17 @@ impl PeerConnector {
         let (token, book) = (Uuid::from_bytes(token), Arc::new(AddressBook::new(config, id)));
         // The HELLO matches any number of servers: while the cluster grows, one server may know of more than the other.
         let hello = Hello { features: features::CLUSTER_ID, ..Hello::new(config.name(), Role::Node, 0, config.k()) };
-        PeerConnector { hello, id, token, disk: Arc::default(), book, keyring, tls, segment }
+        PeerConnector {
+            hello,
+            id,
+            token,
+            disk: Arc::default(),
+            other_founder: Arc::default(),
+            book,
+            keyring,
+            tls,
+            segment,
+        }
     }
 
     /// The disk id that this server names to others.
@@ -152,6 +164,11 @@ impl PeerConnector {
         self.dial(address, self.id, CONFIRM_TIMEOUT).is_ok()
     }
 
+    /// Whether server 0 has replied for another cluster since the last call.
+    pub(crate) fn has_met_other_founder(&self) -> bool {
+        self.other_founder.swap(false, Ordering::Relaxed)
+    }
+
     /// Sends the id of the cluster and its list to the process of `server` at `address`, if that runs.
     pub(crate) fn invite(&self, address: &str, server: u32, list: &MembersReport) -> Result<(), CallError> {
         let Ok(mut connection) = self.open_any_cluster(address, server, CONFIRM_TIMEOUT) else { return Ok(()) };
@@ -199,6 +216,7 @@ impl PeerConnector {
         let connection = self.open_any_cluster(address, peer, timeout)?;
         let (own, theirs) = (self.segment.log_id(), connection.handshake().welcome.cluster_id());
         if own != 0 && theirs.is_some_and(|theirs| theirs != own) {
+            self.other_founder.fetch_or(peer == 0, Ordering::Relaxed);
             let endpoint = connection.endpoint().clone();
             let message = format!("it belongs to another cluster named {:?}", self.hello.cluster);
             tracing::warn!(peer, %endpoint, "a server of another cluster with the same name and secret: compare mcomp.cfg");

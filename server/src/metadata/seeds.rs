@@ -51,6 +51,9 @@ pub(super) fn run(
     let (mut delay, mut next) = (FIRST_DELAY, 0);
     while wakes.recv_timeout(std::mem::replace(&mut delay, INTERVAL)) != Err(RecvTimeoutError::Disconnected) {
         let summary = status.summary();
+        if connector.has_met_other_founder() && summary.leads {
+            invite_founder(connector, &status.roster().list);
+        }
         if !needs_list(&summary) {
             continue;
         }
@@ -63,21 +66,17 @@ pub(super) fn run(
         let is_lost = !has_list || status.log() == LogStatus::Lost;
         let caller = connector.book.take_caller().filter(|_| is_lost && !status.summary().has_log);
         caller.iter().for_each(|caller| _ = hear(caller));
-        if summary.leads {
-            invite_founder(connector, &status.roster().list);
-        }
         next %= seeds.len().max(1);
     }
 }
 
-/// Invites server 0 back if it has founded another cluster. It does that after the loss of its disk and its memory, if its
+/// Invites server 0 back after it has founded another cluster. It does that after the loss of its disk and its memory, if its
 /// mcomp.cfg is from the time when it was the only server.
 fn invite_founder(connector: &PeerConnector, list: &MembersReport) {
-    if let Some(address) =
-        list.address(0).filter(|address| list.first_servers == 1 && *address != connector.book.own_address())
+    if let Some(address) = list.address(0)
         && let Err(error) = connector.invite(address, 0, list)
     {
-        tracing::warn!(address, %error, "server 0 does not return to this cluster");
+        tracing::debug!(address, %error, "server 0 does not return to this cluster");
     }
 }
 

@@ -65,10 +65,7 @@ pub(super) fn recover(globals: &Globals, gone: &[u32], yes: bool) -> anyhow::Res
     let (server, last) = (founder.report.server, founder.report.end.index);
     founder.step(&RecoverStep::Found(reports.clone()))?;
     let deadline = Instant::now() + STEP_TIMEOUT;
-    reports
-        .iter()
-        .filter(|report| is_server(report))
-        .try_for_each(|report| wait_for_leader(&config, report, deadline))?;
+    reports.iter().try_for_each(|report| wait_for_log(&config, report, is_server(report), deadline))?;
     let applied = reports.iter().map(|report| report.memory.applied).max().unwrap_or(0);
     print(globals, log_number, (!is_empty).then_some(server), last, applied.saturating_sub(last))?;
     Ok(Exit::DONE)
@@ -172,14 +169,21 @@ fn next_log_number(processes: &[Process]) -> Result<u64, CliError> {
     Ok(present.max(awaited).max(1).saturating_add(1).max(by_clock))
 }
 
-/// Waits until a server knows a leader. It may restart before, if the new log has other servers than its mcomp.cfg.
-fn wait_for_leader(config: &Config, server: &LogReport, deadline: Instant) -> Result<(), CliError> {
-    while !Process::open(config, server.server, &server.location.address).is_ok_and(|process| process.report.has_leader)
+/// Waits until a process follows the new log. `left` is its reply to the step Leave. A server may restart before, if the log has
+/// other servers than its mcomp.cfg. Any other process may end.
+fn wait_for_log(config: &Config, left: &LogReport, is_server: bool, deadline: Instant) -> Result<(), CliError> {
+    let follows = |now: &LogReport| {
+        let has_memory = is_server && matches!(now.memory.contents, Contents::Open(_));
+        let has_applied = !has_memory || now.memory.restore_epoch > left.memory.restore_epoch;
+        now.has_leader && now.end.log_number >= left.min_log_number && has_applied
+    };
+    while !Process::open(config, left.server, &left.location.address)
+        .map_or(!is_server, |process| follows(&process.report))
     {
         if Instant::now() >= deadline {
             return Err(unavailable(format!(
-                "server {} has no leader in the new log yet: see `mcomp health`",
-                server.server
+                "server {} does not follow the new log yet: see `mcomp health`",
+                left.server
             )));
         }
         std::thread::sleep(POLL_INTERVAL);

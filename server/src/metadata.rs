@@ -250,8 +250,10 @@ impl OpenLog {
 
     /// Rejects the disk of a cloned machine. It would look like its server at a new address, and take over with old memory.
     fn check_no_original(&self, connector: &PeerConnector) -> Result<(), MetadataError> {
-        let record = self.members().process(self.id, self.node.peer().disk).map(|(_, record)| &record.location.address);
-        match record.filter(|address| *address != connector.book.own_address() && connector.has_twin_at(address)) {
+        let disk = self.node.peer().disk;
+        let record = self.members().process(self.id, disk).map(|(_, record)| &record.location.address);
+        match record.filter(|address| *address != connector.book.own_address() && connector.has_twin_at(address, disk))
+        {
             Some(address) => Err(MetadataError::Copy { path: self.store.path().to_owned(), address: address.clone() }),
             None => Ok(()),
         }

@@ -14,7 +14,7 @@ use mcomp_net::tls::Tls;
 use mcomp_net::{CallError, ConnectError, Connection, Credentials, Dialer, PeerAddress, Sockets, Timeouts};
 use mcomp_shm::Segment;
 use mcomp_wire::control::{Hello, Identify, features};
-use mcomp_wire::meta::MembersReport;
+use mcomp_wire::meta::{MembersReport, Query, QueryResult};
 use mcomp_wire::{Kind, Role, Status};
 use uuid::Uuid;
 
@@ -159,9 +159,13 @@ impl PeerConnector {
         connection.is_ok_and(|mut connection| connection.call(Kind::ConfirmIdentity, &token).is_ok_and(|()| true))
     }
 
-    /// Whether another process with the id of this server replies at `address`. Call this before this one replies.
-    pub(crate) fn has_twin_at(&self, address: &str) -> bool {
-        self.dial(address, self.id, CONFIRM_TIMEOUT).is_ok()
+    /// Whether the process at `address` is this server too: its log has `disk` at its address. Call this before this one replies.
+    pub(crate) fn has_twin_at(&self, address: &str, disk: u64) -> bool {
+        let Ok(mut connection) = self.dial(address, self.id, CONFIRM_TIMEOUT) else { return false };
+        let mut query = |query: Query| connection.call(Kind::Query, &query).ok();
+        let has_log = matches!(query(Query::Consensus), Some(QueryResult::Consensus(report)) if report.applied > 0);
+        let Some(QueryResult::Members(list)) = query(Query::LocalMembers) else { return false };
+        has_log && list.process(self.id, disk).is_some_and(|(_, record)| record.location.address == address)
     }
 
     /// Whether server 0 has replied for another cluster since the last call.

@@ -34,6 +34,8 @@ pub struct LogReport {
     pub location: ServerLocation,
     /// Its disk id.
     pub disk: u64,
+    /// Its disk id before [`RecoverStep::Leave`]. The process itself reports `disk` here, and the command keeps the first value.
+    pub former_disk: u64,
     /// Whether it knows a leader.
     pub has_leader: bool,
     /// The end of the log that it follows or has left.
@@ -104,7 +106,7 @@ pub fn newest_memory(reports: &[LogReport]) -> Option<MemoryReport> {
 /// The process that is `server`. Several ones may have its id, and `list` may lack its last move.
 ///
 /// 1. A process with the newest memory, unless `list` knows of newer memory.
-/// 2. The process at the recorded address, unless its memory has moved away since.
+/// 2. The process at the recorded address, or else with the recorded disk, unless its memory has moved away since.
 /// 3. Without a record: the closed source of a move, or else a process without memory.
 pub fn process_of<'a>(server: u32, list: &MembersReport, reports: &'a [LogReport]) -> Option<&'a LogReport> {
     let processes = || reports.iter().filter(|report| report.server == server);
@@ -128,10 +130,12 @@ pub fn process_of<'a>(server: u32, list: &MembersReport, reports: &'a [LogReport
     let is_new = |report: &&LogReport| record.is_none() && report.memory.contents == Contents::Empty;
     let has_left =
         |report: &LogReport| matches!(report.memory.contents, Contents::Gone(attempt) if attempt > known_switch);
+    let has_disk = |report: &LogReport| record.is_some_and(|record| record.disk == Some(report.former_disk));
     let with_memory = processes().filter(|report| age_of_memory(report).is_some());
     with_memory
         .max_by_key(|report| (age_of_memory(report), is_recorded(report)))
         .or_else(|| processes().find(|report| is_recorded(report) && !has_left(report)))
+        .or_else(|| processes().find(|report| has_disk(report) && !has_left(report)))
         .or_else(|| processes().find(is_closed))
         .or_else(|| processes().find(is_new))
 }

@@ -55,7 +55,10 @@ impl ServerContext {
 
     /// Closes the memory of a cluster that was never used, and asks for a new start without it.
     fn give_up_cluster(&self) -> Result<(), RequestError> {
-        let is_unused = || self.segment.bytes_used() == 0 && self.metadata.status.summary().counts.allocations == 0;
+        let is_unused = || {
+            let counts = self.metadata.status.summary().counts;
+            self.segment.bytes_used() == 0 && counts.allocations == 0 && counts.sessions == 0
+        };
         let (_turn, state) = (self.moves.turn(), self.segment.memory_state());
         if let Some(on_invited) = self.on_invited.as_ref().filter(|_| is_unused()) {
             self.segment.set_memory_state(MemoryState::New);

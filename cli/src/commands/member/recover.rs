@@ -23,6 +23,8 @@ use crate::output;
 
 /// Time for a step that writes to a disk, and for the election in the new log.
 const STEP_TIMEOUT: Duration = Duration::from_secs(35);
+/// Time in which a process that is no server gets the new log. The leader does not wait for it.
+const FORMER_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Server ids, each with the reason why one of its addresses has not replied.
 type Failures = Vec<(u32, String)>;
@@ -64,8 +66,10 @@ pub(super) fn recover(globals: &Globals, gone: &[u32], yes: bool) -> anyhow::Res
         .expect("a server has replied");
     let (server, last) = (founder.report.server, founder.report.end.index);
     founder.step(&RecoverStep::Found(reports.clone()))?;
-    let deadline = Instant::now() + STEP_TIMEOUT;
-    reports.iter().try_for_each(|report| wait_for_log(&config, report, is_server(report), deadline))?;
+    await_processes(globals, &config, &reports, is_server)?;
+    if !gone.is_empty() {
+        globals.note("stop the servers that are gone, if they run: a majority of them would continue the old log");
+    }
     let applied = reports.iter().map(|report| report.memory.applied).max().unwrap_or(0);
     print(globals, log_number, (!is_empty).then_some(server), last, applied.saturating_sub(last))?;
     Ok(Exit::DONE)
@@ -94,7 +98,8 @@ impl Process {
         let server = self.report.server;
         let failed =
             |error| unavailable(format!("the recovery has failed at server {server}: {error}; repeat the command"));
-        self.report = self.connection.call(Kind::Recover, step).map_err(failed)?;
+        let report = self.connection.call(Kind::Recover, step).map_err(failed)?;
+        self.report = LogReport { former_disk: self.report.former_disk, ..report };
         Ok(())
     }
 }
@@ -148,6 +153,11 @@ fn check_complete(
     if let Some(id) = gone.iter().find(|id| **id >= servers || replies(**id)) {
         return Err(CliError::usage(format!("server {id} replies, or does not exist: leave out --gone {id}")));
     }
+    if (0..servers).all(|id| gone.contains(&id)) {
+        return Err(CliError::usage(
+            "no server would be left: start one of those that --gone names, and leave out its id",
+        ));
+    }
     let Some(id) = (0..servers).find(|id| !replies(*id) && !gone.contains(id)) else { return Ok(servers) };
     let reason =
         failures.iter().find(|(server, _)| *server == id).map_or("its address is unknown", |(_, reason)| reason);
@@ -169,26 +179,43 @@ fn next_log_number(processes: &[Process]) -> Result<u64, CliError> {
     Ok(present.max(awaited).max(1).saturating_add(1).max(by_clock))
 }
 
-/// Waits until a process follows the new log. `left` is its reply to the step Leave. A server may restart before, if the log has
-/// other servers than its mcomp.cfg. Any other process may end.
-fn wait_for_log(config: &Config, left: &LogReport, is_server: bool, deadline: Instant) -> Result<(), CliError> {
-    let follows = |now: &LogReport| {
-        let has_memory = is_server && matches!(now.memory.contents, Contents::Open(_));
-        let has_applied = !has_memory || now.memory.restore_epoch > left.memory.restore_epoch;
-        now.has_leader && now.end.log_number >= left.min_log_number && has_applied
-    };
-    while !Process::open(config, left.server, &left.location.address)
-        .map_or(!is_server, |process| follows(&process.report))
+/// Waits until the processes follow the new log. `left` has their replies to the step Leave.
+fn await_processes(
+    globals: &Globals,
+    config: &Config,
+    left: &[LogReport],
+    is_server: impl Fn(&LogReport) -> bool,
+) -> Result<(), CliError> {
+    let (servers, others): (Vec<&LogReport>, Vec<_>) = left.iter().partition(|report| is_server(report));
+    let deadline = Instant::now() + STEP_TIMEOUT;
+    if let Some(late) = servers.iter().find(|report| !follows_by(config, report, true, deadline)) {
+        return Err(unavailable(format!("server {} does not follow the new log yet: see `mcomp health`", late.server)));
+    }
+    let deadline = Instant::now() + FORMER_TIMEOUT;
+    for LogReport { server, location, .. } in
+        others.iter().filter(|report| !follows_by(config, report, false, deadline))
     {
-        if Instant::now() >= deadline {
-            return Err(unavailable(format!(
-                "server {} does not follow the new log yet: see `mcomp health`",
-                left.server
-            )));
+        globals.note(format_args!("the process at {} is no longer server {server}: stop it", location.address));
+    }
+    Ok(())
+}
+
+/// Whether a process follows the new log before the deadline. A server may restart before, if the log has other servers than
+/// its mcomp.cfg. A former process may end.
+fn follows_by(config: &Config, left: &LogReport, is_server: bool, deadline: Instant) -> bool {
+    let follows = |now: &LogReport| {
+        let has_applied =
+            !matches!(now.memory.contents, Contents::Open(_)) || now.memory.restore_epoch > left.memory.restore_epoch;
+        now.end.log_number >= left.min_log_number && (!is_server || now.has_leader && has_applied)
+    };
+    loop {
+        let process = Process::open(config, left.server, &left.location.address);
+        let is_done = process.map_or(!is_server, |process| follows(&process.report));
+        if is_done || Instant::now() >= deadline {
+            return is_done;
         }
         std::thread::sleep(POLL_INTERVAL);
     }
-    Ok(())
 }
 
 /// Prints the result. `source` is the server with the best log, and `last` its last entry.

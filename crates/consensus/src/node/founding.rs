@@ -94,6 +94,7 @@ impl Node {
             server: self.config.id,
             location: self.location().clone(),
             disk: self.disk.id,
+            former_disk: self.disk.id,
             has_leader: self.leader().is_some(),
             end: LogEnd { log_number: if index > 0 { self.log_number() } else { 0 }, term, index },
             term: self.raw.raft.term,

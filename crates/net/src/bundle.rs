@@ -9,7 +9,7 @@
 //! ```
 //!
 //! The keys are comments for TOML. So a bundle is a valid mcomp.cfg, and it is also its own secret and its own TLS files: each
-//! reader takes its [`Part`], and no key is unpacked to a disk.
+//! reader takes its part, and no key is unpacked to a disk.
 //!
 //! Leaves out signatures. The sum finds damage, and the way of the file must be trusted.
 

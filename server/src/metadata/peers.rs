@@ -178,7 +178,9 @@ impl Known {
         (0..self.heard.len() as u32).map(move |server| match () {
             () if server == own => Some(self.heard[own as usize].state),
             // The first report of a leader may have come before this server knew its record.
-            () if sender == Some(server) && self.heard[server as usize].state.is_none() => Some(self.listed(server)),
+            () if self.links.leader == Some(server) && has_list && self.heard[server as usize].state.is_none() => {
+                Some(self.listed(server))
+            }
             () if self.links.watched.contains(&server) || sender == Some(server) => Some(self.first_hand(server)),
             () if has_list => Some(self.listed(server)),
             () => self.first_hand(server).map(Some),

@@ -77,7 +77,7 @@ impl Records {
 
     /// The list of a checked report, unless this one is newer.
     ///
-    /// `leads_to` tells whether the first address has reached the process whose record has the second one.
+    /// `leads_to` tells whether the first address is one of the options, and has reached the process with the second one.
     pub(crate) fn renewed(&self, report: &Arc<MembersReport>, leads_to: impl Fn(&str, &str) -> bool) -> Records {
         let placement = ReplicaPlacement::new(report.shape, self.placement.replicas());
         let Some(placement) = placement.filter(|_| report.position >= self.position) else { return self.clone() };

@@ -296,8 +296,10 @@ impl ServerList {
         check_one_cluster(&replies).map_err(NoList::Fatal)?;
         let Some((reply, report)) = newest(&replies) else { return Ok(0) };
         self.bind(reply.cluster_id);
+        // The address of an earlier record may still work, but only for a while.
         let leads_to = |from: &str, to: &str| {
-            replies.iter().any(|reply| reply.seed.address == from && reply.introduction.address == to)
+            self.options().servers.iter().any(|address| address == from)
+                && replies.iter().any(|reply| reply.seed.address == from && reply.introduction.address == to)
         };
         self.update(|records| records.renewed(report, leads_to));
         Ok(replies.iter().filter(|reply| reply.report.is_some()).count())

@@ -191,3 +191,26 @@ fn old_lists_and_other_clusters_are_ignored() {
     assert_eq!(cluster.renew_servers().unwrap().position.index, 5);
     assert_eq!((cluster.size(), cluster.address(0)), (8192, first.state.address.clone()));
 }
+
+/// A server corrects its record while its former address still leads to it.
+#[test]
+fn only_an_address_of_the_options_outlasts_its_record() {
+    let [first, second] = [(); 2].map(|()| FakeServer::start(1));
+    // A leading zero in the port.
+    let former = second.state.address.replace(':', ":0");
+    for (is_listed, expected) in [(false, &second.state.address), (true, &former)] {
+        let mut old = list(5, &[&first, &second]);
+        old.servers[1].location.address.clone_from(&former);
+        [&first, &second].into_iter().for_each(|server| tell(&server.state, &old));
+        let mut options = options(&[&first, &second]);
+        if is_listed {
+            options.servers[1].clone_from(&former);
+        }
+        let cluster = Cluster::with_options(options).unwrap();
+        cluster.renew_servers().unwrap();
+        assert_eq!(cluster.address(1), former);
+        tell(&second.state, &list(6, &[&first, &second]));
+        assert_eq!(cluster.renew_servers().unwrap().position.index, 6);
+        assert_eq!(cluster.address(1), *expected);
+    }
+}

@@ -34,6 +34,7 @@ fn start_all(mut cluster: Cluster) -> (Cluster, Gateway) {
 
 fn healthy(setup: Setup) -> (Cluster, Gateway) {
     let (cluster, gateway) = start_all(with_http(setup));
+    cluster.wait_until_ready();
     wait_for_live(&gateway, |live| live["health"] == "OK");
     (cluster, gateway)
 }

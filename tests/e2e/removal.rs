@@ -166,7 +166,8 @@ fn idle_programs_follow_a_removal() {
     let (first, second) = (cluster.client(), cluster.remote_client());
     [&first, &second].into_iter().for_each(|client| client.write_at(3 * K, b"old").expect("a write"));
     cluster.kill_server(3);
-    member(&cluster, &["remove", "--discard"]);
+    let output = cluster.exits(0, &["member", "remove", "--discard"]);
+    assert!(String::from_utf8_lossy(&output.stderr).contains("mcomp purge"), "{output:?}");
     cluster.start_server(3);
     is_beyond_the_end(&first, 3 * K);
     member(&cluster, &["add", &cluster.address(3)]);

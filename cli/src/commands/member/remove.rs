@@ -45,6 +45,11 @@ pub(super) fn remove(globals: &Globals, id: Option<u32>, discard: bool, no_wait:
     if done && is_leaving(&report, id) {
         globals.note(format_args!("a server is down: keep the process of server {id} running until it ends by itself"));
     }
+    if config.replicas() == 1 && statuses.get(id as usize).is_some_and(Result::is_err) {
+        globals.note(format_args!(
+            "server {id} is down, and may serve its old memory after a start: disable its units, and run `mcomp purge` there"
+        ));
+    }
     if config.n() > id {
         globals.note_on_terminal(format_args!("remove the server from mcomp.cfg on all machines: n = {n}"));
     }

@@ -321,6 +321,60 @@ fn moves_cause_no_errors() {
     assert_eq!(counter(), added, "no addition is lost or repeated");
 }
 
+/// Each thread writes a block of its own, adds to one counter, and allocates on the servers that stay.
+fn no_errors_beside_a_removal(replicas: u32) {
+    let setup = Setup::new(3, "128KiB").without_disk().replicated(replicas).with("[client]\ntimeout = '30s'");
+    let mut cluster = setup.clone().start_servers();
+    let client = cluster.client();
+    let session = client.session_with_ttl(TIMEOUT).expect("a session");
+    let allocate = |thread: usize| {
+        let parts = vec![(thread as u32 % 3, BLOCK)];
+        session.allocate(AllocationSpec { size: BLOCK, parts, ..AllocationSpec::default() }).expect("an allocation")
+    };
+    let (counter, is_over) = (allocate(0).addr, AtomicBool::new(false));
+    let rounds = [(); THREADS[0]].map(|()| AtomicU64::new(0));
+    let work = |thread: usize| {
+        let own = allocate(thread).addr;
+        while !is_over.load(Ordering::Relaxed) {
+            let bytes = [rounds[thread].load(Ordering::Relaxed) as u8; BLOCK as usize];
+            client.write_at(own, &bytes).expect("a write");
+            client.fetch_add(counter, 1).expect("an addition");
+            let Allocation { addr, generation, .. } = allocate(thread);
+            session.free(addr, Some(generation)).expect("a free");
+            assert!(client.read_vec(own, BLOCK).expect("a read") == bytes);
+            rounds[thread].fetch_add(1, Ordering::Relaxed);
+        }
+    };
+    let counts = || rounds.each_ref().map(|count| count.load(Ordering::Relaxed));
+    let await_rounds = || {
+        let before = counts();
+        wait_until("each thread continues", || counts().iter().zip(before).all(|(now, before)| *now > before + 1));
+    };
+    std::thread::scope(|scope| {
+        let _stop = StopOnDrop(&is_over);
+        scope.spawn(|| at_once(THREADS[0], work));
+        await_rounds();
+        cluster.add_server_to_config(setup);
+        cluster.start_server(3);
+        cluster.ok(&["member", "add", &cluster.address(3)]);
+        await_rounds();
+        cluster.ok(&["member", "remove", "3"]);
+        await_rounds();
+    });
+    let sum: u64 = counts().iter().sum();
+    assert_eq!(client.fetch_add(counter, 0).expect("the counter"), sum, "no addition is lost or repeated");
+}
+
+#[test]
+fn an_addition_and_a_removal_cause_no_errors() {
+    no_errors_beside_a_removal(1);
+}
+
+#[test]
+fn an_addition_and_a_removal_cause_no_errors_with_replicas() {
+    no_errors_beside_a_removal(3);
+}
+
 /// On a busy machine, a server may learn of entries seconds after the others. That is within the timeout of the client.
 #[test]
 fn a_late_server_causes_no_errors() {

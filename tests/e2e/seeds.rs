@@ -9,7 +9,7 @@ use mcomp_client::meta::AllocationSpec;
 use mcomp_net::auth::Keyring;
 use mcomp_snapshot::file::Chain;
 use mcomp_test_support::fake::{Act, FakeServer, Handshake};
-use mcomp_wire::Kind;
+use mcomp_wire::{Kind, Status};
 use serde_json::Value;
 
 use crate::harness::{Cluster, Setup, TIMEOUT, config_at, mcomp};
@@ -129,7 +129,11 @@ fn a_snapshot_outlasts_the_restart_of_a_server() {
     cluster.stop_server(0);
     let fake = FakeServer::start_at(&cluster.address(0), 1, Handshake::Accept);
     let (sender, requests) = channel();
-    fake.script(move |header| sender.send(header.kind).map_or(Act::Stop, |()| Act::Stop));
+    fake.script(move |header| {
+        let _ = sender.send(header.kind);
+        // After a stop, the master would repeat its query until the timeout.
+        if header.kind == Kind::Query as u8 { Act::Reject(Status::Invalid) } else { Act::Stop }
+    });
     let create = cluster.command(&["snapshot", "create"]).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn();
     let is_cut = |kind: u8| [Kind::CutDrain as u8, Kind::CutPrepare as u8].contains(&kind);
     while !is_cut(requests.recv_timeout(TIMEOUT).expect("a request of the snapshot")) {}

@@ -3,11 +3,14 @@
 //! The records in the log are the truth, and the addresses in mcomp.cfg are *seeds*. A server without a list uses the seeds.
 //! Afterwards it uses a seed in place of a record's address only if the recorded disk is there. The server has then changed
 //! its address with its disk, or this machine reaches it in another way than the others.
+//!
+//! All addresses in mcomp.cfg may be gone when a server loses its log. So its segment has *kept seeds*: addresses from its last list.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
-use mcomp_config::{Config, Search};
+use mcomp_config::{Config, HostPort, Search};
+use mcomp_shm::SEEDS_MAX_BYTES;
 use mcomp_wire::control::Identify;
 use mcomp_wire::limits;
 use mcomp_wire::members::{Standing, address_checksum};
@@ -35,8 +38,8 @@ struct Known {
     checksum: u32,
     /// For each server: the address of its record, and whether its seed has led to the same process.
     tried: BTreeMap<u32, (String, bool)>,
-    /// Server id and address of the last unknown process that has called.
-    caller: Option<(u32, String)>,
+    /// Server id and address of each kept seed.
+    kept: Vec<(u32, String)>,
 }
 
 /// A seed that differs from the address of its record.
@@ -50,11 +53,15 @@ pub(crate) struct OtherSeed {
 }
 
 impl AddressBook {
-    pub(crate) fn new(config: &Config, own: u32) -> AddressBook {
+    /// `kept` is a result of [`AddressBook::keep`]. Its invalid lines are ignored.
+    pub(crate) fn new(config: &Config, own: u32, kept: &str) -> AddressBook {
         let seeds = seeds_of(config);
         let own_address = seeds.get(own as usize).cloned().unwrap_or_default();
         let known = Mutex::new(Known { checksum: address_checksum(&seeds), seeds, ..Known::default() });
-        AddressBook { own, own_address, path: config.path().to_owned(), known }
+        let book = AddressBook { own, own_address, path: config.path().to_owned(), known };
+        let lines = kept.lines().filter_map(|line| line.split_once(' '));
+        book.keep(lines.filter_map(|(server, address)| Some((server.parse().ok()?, address.to_owned()))));
+        book
     }
 
     /// Takes a list if it is newer than the known one, and returns whether it was.
@@ -73,16 +80,25 @@ impl AddressBook {
         Some(&self.known.lock().list).filter(|known| known.position > list.position).cloned()
     }
 
-    /// Notes a claim that no known address confirms. All seeds of a server that has lost its log may have moved.
-    pub(crate) fn note_caller(&self, claim: &Identify) {
-        if claim.address.len() <= limits::MAX_ADDRESS {
-            self.known.lock().caller = Some((claim.server, claim.address.clone()));
+    /// Sets the kept seeds. Returns their text for the segment: a line for each, as many as fit.
+    pub(crate) fn keep(&self, seeds: impl IntoIterator<Item = (u32, String)>) -> String {
+        let (mut kept, mut text) = (Vec::new(), String::new());
+        for seed in seeds {
+            let line = format!("{} {}\n", seed.0, seed.1);
+            let is_own = seed.0 == self.own && seed.1 == self.own_address;
+            let is_valid = seed.0 < limits::MAX_SERVERS && seed.1.parse::<HostPort>().is_ok();
+            if is_valid && !is_own && !kept.contains(&seed) && text.len() + line.len() <= SEEDS_MAX_BYTES {
+                text += &line;
+                kept.push(seed);
+            }
         }
+        self.known.lock().kept = kept;
+        text
     }
 
-    /// The last resort of a server without a log.
-    pub(crate) fn take_caller(&self) -> Option<(u32, String)> {
-        self.known.lock().caller.take()
+    /// The kept seeds, the best one first.
+    pub(crate) fn kept(&self) -> Vec<(u32, String)> {
+        self.known.lock().kept.clone()
     }
 
     /// The value by which a client sees in the handshake whether its list is this one.
@@ -113,6 +129,7 @@ impl AddressBook {
     pub(crate) fn seeds(&self, own_disk: u64) -> Vec<(u32, String)> {
         let mut all = self.processes(own_disk);
         all.extend((0..).zip(self.known.lock().seeds.clone()).filter(|(server, _)| *server != self.own));
+        all.extend(self.kept());
         all.sort_unstable();
         all.dedup();
         all

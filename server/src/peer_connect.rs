@@ -59,8 +59,8 @@ pub(crate) struct PeerConnector {
     token: Uuid,
     /// The disk id of this server. Relaxed: a connection that has named another one is closed later.
     disk: Arc<AtomicU64>,
-    /// Whether server 0 has replied for another cluster. Relaxed: it guards nothing.
-    other_founder: Arc<AtomicBool>,
+    /// See [`PeerConnector::has_met_stray_founder`]. Relaxed: it guards nothing.
+    stray_founder: Arc<AtomicBool>,
     pub(crate) book: Arc<AddressBook>,
     keyring: Option<Arc<Keyring>>,
     tls: Option<Tls>,
@@ -78,7 +78,7 @@ impl PeerConnector {
     ) -> PeerConnector {
         let mut token = [0; 16];
         getrandom::fill(&mut token).expect("the operating system has random numbers");
-        let (token, book) = (Uuid::from_bytes(token), Arc::new(AddressBook::new(config, id)));
+        let (token, book) = (Uuid::from_bytes(token), Arc::new(AddressBook::new(config, id, &segment.seeds())));
         // The HELLO matches any number of servers: while the cluster grows, one server may know of more than the other.
         let hello = Hello { features: features::CLUSTER_ID, ..Hello::new(config.name(), Role::Node, 0, config.k()) };
         PeerConnector {
@@ -86,7 +86,7 @@ impl PeerConnector {
             id,
             token,
             disk: Arc::default(),
-            other_founder: Arc::default(),
+            stray_founder: Arc::default(),
             book,
             keyring,
             tls,
@@ -133,9 +133,8 @@ impl PeerConnector {
     fn identify(&self, address: &str, peer: u32, timeout: Duration) -> Result<(Connection, u64), PeerError> {
         let mut connection = self.dial(address, peer, timeout)?;
         connection.set_request_timeout(IDENTIFY_TIMEOUT).map_err(CallError::from)?;
-        let own_address = self.book.own_address().to_owned();
-        let claim = Identify { server: self.id, token: self.token, disk: self.disk(), address: own_address };
-        let disk = connection.call(Kind::Identify, &claim)?;
+        let claim = Identify { server: self.id, token: self.token, disk: self.disk() };
+        let disk = connection.call(Kind::Identify, &claim).inspect_err(|_| self.note_stray(peer))?;
         connection.set_request_timeout(timeout).map_err(CallError::from)?;
         Ok((connection, disk))
     }
@@ -168,9 +167,18 @@ impl PeerConnector {
         has_log && list.process(self.id, disk).is_some_and(|(_, record)| record.location.address == address)
     }
 
-    /// Whether server 0 has replied for another cluster since the last call.
-    pub(crate) fn has_met_other_founder(&self) -> bool {
-        self.other_founder.swap(false, Ordering::Relaxed)
+    /// Whether server 0 has replied for another cluster since the last call, or has not confirmed this server.
+    pub(crate) fn has_met_stray_founder(&self) -> bool {
+        self.stray_founder.swap(false, Ordering::Relaxed)
+    }
+
+    fn note_stray(&self, peer: u32) {
+        self.stray_founder.fetch_or(peer == 0, Ordering::Relaxed);
+    }
+
+    /// Replaces the kept seeds, also in the segment. Only the driver calls this.
+    pub(crate) fn keep_seeds(&self, seeds: impl IntoIterator<Item = (u32, String)>) {
+        self.segment.set_seeds(&self.book.keep(seeds));
     }
 
     /// Sends the id of the cluster and its list to the process of `server` at `address`, if that runs.
@@ -220,7 +228,7 @@ impl PeerConnector {
         let connection = self.open_any_cluster(address, peer, timeout)?;
         let (own, theirs) = (self.segment.log_id(), connection.handshake().welcome.cluster_id());
         if own != 0 && theirs.is_some_and(|theirs| theirs != own) {
-            self.other_founder.fetch_or(peer == 0, Ordering::Relaxed);
+            self.note_stray(peer);
             let endpoint = connection.endpoint().clone();
             let message = format!("it belongs to another cluster named {:?}", self.hello.cluster);
             tracing::warn!(peer, %endpoint, "a server of another cluster with the same name and secret: compare mcomp.cfg");

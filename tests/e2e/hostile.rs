@@ -6,14 +6,17 @@ use std::fs::File;
 use std::io::{Read, Write};
 use std::net::{Ipv4Addr, TcpListener, TcpStream};
 use std::process::Stdio;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Instant;
 
 use fastrand::Rng;
 use mcomp_net::{Connection, Credentials, ReceiveBuffer, Stream, Timeouts};
+use mcomp_test_support::fake::FakeServer;
 use mcomp_test_support::scale::scaled;
 use mcomp_test_support::stranger::as_stranger;
 use mcomp_wire::control::{Hello, Identify, Welcome, encode, features};
 use mcomp_wire::meta::{Command, CommandRequest, PeerFragment};
+use mcomp_wire::recover::RecoverStep;
 use mcomp_wire::replica::Envelope;
 use mcomp_wire::{HEADER_LEN, Header, Kind, Role, Status, flags, limits};
 use rustix::process::Signal;
@@ -117,7 +120,7 @@ fn only_servers_send_messages_of_servers() {
     let mut messages = Vec::new();
     Envelope { from: 1, epoch: 0, restore_epoch: 1, cut_epoch: 0, is_held: false, reads_yours: false }
         .emit(&mut messages);
-    let claim = |server| encode(&Identify { server, token: Uuid::from_u128(1), disk: 1, address: String::new() });
+    let claim = |server| encode(&Identify { server, token: Uuid::from_u128(1), disk: 1 });
     during_valid_requests(&cluster, |_| {
         for (kind, body, status) in [
             (Kind::Peer, fragment, Status::Denied),
@@ -250,8 +253,7 @@ impl Forger {
         stand_in_for_server(&cluster.address(1));
         HONEST.map(|receiver| {
             let mut peer = Peer::open(&tcp(cluster, receiver), &hello(cluster, receiver, Role::Node));
-            let claim =
-                encode(&Identify { server: 1, token: Uuid::from_u128(1), disk: disk(1), address: String::new() });
+            let claim = encode(&Identify { server: 1, token: Uuid::from_u128(1), disk: disk(1) });
             assert_eq!(peer.call(Kind::Identify as u8, 2, &claim).status(), Status::Ok);
             Forger { peer, receiver, ends: (raft_id(receiver), raft_id(1)) }
         })
@@ -340,6 +342,43 @@ fn servers_agree_after_random_raft_messages() {
     assert_agreement(&cluster);
 }
 
+/// The peer has the role of a node. It names its address in each request that has room for one.
+#[test]
+fn a_server_without_a_log_asks_no_node_that_calls_it() {
+    for has_memory in [true, false] {
+        let mut cluster = Setup::new(2, "64KiB").start_servers();
+        let client = cluster.client();
+        client.write_at(0, b"kept").expect("a write");
+        let mut list = client.members().expect("a leader");
+        let id = client.dedicated(0).expect("a connection").welcome().cluster_id().expect("an id");
+        (0..2).for_each(|id| cluster.kill_server(id));
+        let log = cluster.config().metadata_file(0);
+        let files = [log.with_extension("journal"), log, cluster.segment_path(0)];
+        files[..3 - usize::from(has_memory)].iter().for_each(|file| std::fs::remove_file(file).expect("it exists"));
+        cluster.start_server(0);
+
+        let node = FakeServer::start(16);
+        list.position.index += 9;
+        list.servers[1].location.address.clone_from(&node.state.address);
+        let claim = Identify { server: 1, token: Uuid::from_u128(1), disk: 1 };
+        let follow = RecoverStep::Follow { server: 1, address: node.state.address.clone() };
+        let call = |kind: Kind, body: Vec<u8>| {
+            Peer::open(&tcp(&cluster, 0), &hello(&cluster, 0, Role::Node)).call(kind as u8, 2, &body).status()
+        };
+        call(Kind::MoveInvite, encode(&(id, list)));
+        assert_eq!(call(Kind::Recover, encode(&follow)), Status::Denied);
+        assert_eq!(call(Kind::Identify, encode(&(&claim, &node.state.address))), Status::Malformed);
+        assert_eq!(call(Kind::Identify, encode(&claim)), Status::Denied);
+
+        cluster.start_server(1);
+        wait_until("the recovery succeeds", || cluster.run(&["member", "recover"]).status.success());
+        assert_eq!(node.state.handshakes.load(Relaxed), 0, "with memory: {has_memory}");
+        if has_memory {
+            assert_eq!(cluster.ok(&["read", "0", "4"]), b"kept");
+        }
+    }
+}
+
 #[test]
 fn an_unfinished_message_of_a_server_has_a_deadline() {
     let mut cluster = Setup::new(3, "64KiB").with("[limits]\nframe_timeout = \"300ms\"").prepare();
@@ -352,7 +391,7 @@ fn an_unfinished_message_of_a_server_has_a_deadline() {
     };
     let open = || {
         let mut peer = Peer::open(&tcp(&cluster, 0), &hello(&cluster, 0, Role::Node));
-        let claim = encode(&Identify { server: 1, token: Uuid::from_u128(1), disk: 1, address: String::new() });
+        let claim = encode(&Identify { server: 1, token: Uuid::from_u128(1), disk: 1 });
         assert_eq!(peer.call(Kind::Identify as u8, 2, &claim).status(), Status::Ok);
         peer
     };

@@ -6,13 +6,14 @@
 //! The word `ended` names the last entry that has ended an allocation here. Clients that read the segment watch it, and a
 //! restarted server accepts no generation before it has that entry again.
 
-use std::ffi::OsStr;
-use std::os::unix::ffi::OsStrExt;
+use std::ffi::OsString;
+use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
 
-use crate::layout::{LOG_PATH_MAX_BYTES, SegmentHeader};
+use crate::layout::SegmentHeader;
 use crate::reader::SegmentReader;
 use crate::segment::Segment;
+use crate::sync::atomic::AtomicU64;
 use crate::sync::atomic::Ordering::{Acquire, Relaxed, Release};
 
 /// Bits of `ended` for the index. The others have a part of the log's id, so that no value returns with a new log.
@@ -59,16 +60,17 @@ impl Segment {
 
     /// Stores the path of the log. A path that is too long is not stored.
     pub fn set_log_path(&self, path: &Path) {
-        let bytes = Some(path.as_os_str().as_bytes()).filter(|bytes| bytes.len() <= LOG_PATH_MAX_BYTES);
-        let [len_bytes, words @ ..] = &self.header().log_path;
-        // While the path changes, there is none.
-        len_bytes.store(0, Release);
-        for (word, eight) in words.iter().zip(bytes.unwrap_or_default().chunks(8)) {
-            let mut padded = [0; 8];
-            padded[..eight.len()].copy_from_slice(eight);
-            word.store(u64::from_le_bytes(padded), Release);
-        }
-        len_bytes.store(bytes.map_or(0, <[u8]>::len) as u64, Release);
+        store_bytes(&self.header().log_path, path.as_os_str().as_bytes());
+    }
+
+    /// Text with the addresses of other servers, for a server that has lost its log. It may be empty.
+    pub fn seeds(&self) -> String {
+        load_bytes(&self.header().seeds).and_then(|bytes| String::from_utf8(bytes).ok()).unwrap_or_default()
+    }
+
+    /// Stores [`Segment::seeds`]. A text above [`SEEDS_MAX_BYTES`](crate::SEEDS_MAX_BYTES) is not stored.
+    pub fn set_seeds(&self, text: &str) {
+        store_bytes(&self.header().seeds, text.as_bytes());
     }
 }
 
@@ -86,10 +88,28 @@ impl SegmentReader {
 
 impl SegmentHeader {
     fn log_path(&self) -> Option<PathBuf> {
-        let [len_bytes, words @ ..] = &self.log_path;
-        let len_bytes = usize::try_from(len_bytes.load(Acquire)).ok()?;
-        let bytes: Vec<u8> = words.iter().flat_map(|word| word.load(Relaxed).to_le_bytes()).collect();
-        let path = bytes.get(..len_bytes).filter(|path| !path.is_empty())?;
-        Some(PathBuf::from(OsStr::from_bytes(path)))
+        load_bytes(&self.log_path).map(|bytes| OsString::from_vec(bytes).into())
     }
+}
+
+/// Stores bytes behind their length, which is the first word. Too many bytes leave the field empty.
+fn store_bytes(field: &[AtomicU64], bytes: &[u8]) {
+    let (len_bytes, words) = (&field[0], &field[1..]);
+    // While the bytes change, there are none.
+    len_bytes.store(0, Release);
+    if bytes.len() <= 8 * words.len() {
+        for (word, eight) in words.iter().zip(bytes.chunks(8)) {
+            let mut padded = [0; 8];
+            padded[..eight.len()].copy_from_slice(eight);
+            word.store(u64::from_le_bytes(padded), Release);
+        }
+        len_bytes.store(bytes.len() as u64, Release);
+    }
+}
+
+/// The bytes of [`store_bytes`], unless there are none.
+fn load_bytes(field: &[AtomicU64]) -> Option<Vec<u8>> {
+    let len_bytes = usize::try_from(field[0].load(Acquire)).ok()?;
+    let bytes: Vec<u8> = field[1..].iter().flat_map(|word| word.load(Relaxed).to_le_bytes()).collect();
+    bytes.get(..len_bytes).filter(|bytes| !bytes.is_empty()).map(<[u8]>::to_vec)
 }

@@ -21,7 +21,10 @@ pub const CLUSTER_NAME_MAX_BYTES: usize = 63;
 pub const K_MAX_BYTES: u64 = 1 << 46;
 
 /// Maximum length of the stored path of the Raft log, in bytes.
-pub(crate) const LOG_PATH_MAX_BYTES: usize = 1024;
+const LOG_PATH_MAX_BYTES: usize = 1024;
+
+/// Maximum length of the stored addresses of other servers, in bytes.
+pub const SEEDS_MAX_BYTES: usize = 472;
 
 /// "MCOMPSEG". It is written last, so a segment without it is unfinished.
 pub(crate) const MAGIC: u64 = u64::from_le_bytes(*b"MCOMPSEG");
@@ -171,7 +174,8 @@ pub(crate) struct SegmentHeader {
     pub(crate) pager_spans: [AtomicU64; 128],
     /// One bit for each pager that has not confirmed the end of a mapping of freed memory.
     pub(crate) uninformed_pagers: [AtomicU64; 2],
-    reserved_3: [AtomicU64; 60],
+    /// Addresses of other servers, as text: the first word is the length.
+    pub(crate) seeds: [AtomicU64; 1 + SEEDS_MAX_BYTES / 8],
 }
 
 /// Positions of the regions in the header. Each process that opens a segment computes them from k, and compares.
@@ -460,6 +464,7 @@ mod tests {
             (offset_of!(SegmentHeader, replica_epoch), 344),
             (offset_of!(SegmentHeader, move_gate), 352),
             (offset_of!(SegmentHeader, log_path), 480),
+            (offset_of!(SegmentHeader, seeds), 3616),
         ];
         for (offset, documented) in offsets {
             assert_eq!(offset, documented);

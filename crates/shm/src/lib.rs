@@ -90,7 +90,8 @@ pub use error::{BlockError, CutError, ReadError, ShmError, Torn};
 pub use export::{MissingProgram, PageTables};
 pub use gate::MemoryState;
 pub use layout::{
-    BLOCK_BYTES, CLUSTER_NAME_MAX_BYTES, K_MAX_BYTES, LAYOUT_VERSION, REGISTER_BYTES, SegmentSpec, SegmentState, Sizes,
+    BLOCK_BYTES, CLUSTER_NAME_MAX_BYTES, K_MAX_BYTES, LAYOUT_VERSION, REGISTER_BYTES, SEEDS_MAX_BYTES, SegmentSpec,
+    SegmentState, Sizes,
 };
 pub use mapping_lock::{DataFile, LockedMapping};
 pub use mcomp_moves::Stage as MoveStage;

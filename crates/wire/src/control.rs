@@ -666,8 +666,6 @@ pub struct Identify {
     pub token: Uuid,
     /// Id of its metadata log.
     pub disk: u64,
-    /// Its address. Only a receiver without a log uses it, if no seed helps.
-    pub address: String,
 }
 
 #[cfg(test)]

@@ -23,6 +23,13 @@ pub enum RecoverStep {
     },
     /// The server with the best log founds the next one. These are the replies of all servers to [`RecoverStep::Leave`].
     Found(Vec<LogReport>),
+    /// The server takes the founder as its first seed, because its list may lack that process. This precedes `Found`.
+    Follow {
+        /// Server id of the founder.
+        server: u32,
+        /// Its address.
+        address: String,
+    },
 }
 
 /// The log and the memory of one process.

@@ -222,12 +222,10 @@ impl ServedConnection {
         let claim: Identify = decode(self.input.body(frame))?;
         let addresses = self.context.connector.addresses_of(claim.server);
         if addresses.is_empty() {
-            self.context.connector.book.note_caller(&claim);
             let message = format!("there is no server {} yet: `mcomp member add` adds one", claim.server);
             return Err(RequestError::new(Status::Unavailable, message));
         }
         if !self.context.connector.confirms(&claim, &addresses) {
-            self.context.connector.book.note_caller(&claim);
             let message = format!(
                 "server {} does not confirm at {} that it has opened this connection",
                 claim.server,

@@ -394,6 +394,11 @@ impl Driver {
                 self.node.leave_log(log_number);
                 Ok(())
             }
+            RecoverStep::Follow { server, address } => {
+                let connector = self.transport.connector();
+                connector.keep_seeds(std::iter::once((server, address)).chain(connector.book.kept()));
+                Ok(())
+            }
             RecoverStep::Found(reports) => self.node.recover(unix_ms(), &reports),
         };
         self.process_ready()?;
@@ -472,12 +477,7 @@ impl Driver {
         // A cluster that waits for a new server at this address cannot become ready.
         let is_added_again = list.address(own.server) == Some(&self.node.location().address);
         let is_member = list.process(own.server, own.disk).is_some();
-        // Without a log, the list may be from any node. It deletes no memory then.
-        let may_delete = match self.node.has_log() {
-            true => is_added_again || is_ready && !is_member,
-            false => !self.has_memory(),
-        };
-        if may_delete {
+        if is_added_again || is_ready && !is_member {
             let was_there = !is_added_again && self.is_removed_in(self.node.state().members());
             self.on_removed.iter().for_each(|on_removed| on_removed.call(was_there));
         }
@@ -567,6 +567,12 @@ impl Driver {
         let mut roster = self.status.roster.lock();
         let known = (roster.list.position, &roster.voters, &roster.learners, roster.votes);
         if known != (list.position, &voters, &learners, votes) {
+            if self.node.has_log() {
+                let mut processes: Vec<_> = list.processes().collect();
+                processes.sort_by_key(|(server, ..)| !voters.contains(server));
+                let seeds = processes.into_iter().map(|(server, _, record)| (server, record.location.address.clone()));
+                self.transport.connector().keep_seeds(seeds);
+            }
             *roster = Arc::new(Roster { list: list.clone(), voters, learners, votes });
         }
     }

@@ -13,8 +13,8 @@ use mcomp_wire::Kind;
 use mcomp_wire::members::Standing;
 use mcomp_wire::meta::{MembersReport, Query, QueryResult};
 
+use super::DriverEvent;
 use super::driver::{DriverStatus, MetadataSummary};
-use super::{DriverEvent, LogStatus};
 use crate::patience::patience;
 use crate::peer_connect::PeerConnector;
 
@@ -51,7 +51,7 @@ pub(super) fn run(
     let (mut delay, mut next) = (FIRST_DELAY, 0);
     while wakes.recv_timeout(std::mem::replace(&mut delay, INTERVAL)) != Err(RecvTimeoutError::Disconnected) {
         let summary = status.summary();
-        if connector.has_met_other_founder() && summary.leads {
+        if connector.has_met_stray_founder() && summary.leads {
             invite_founder(connector, &status.roster().list);
         }
         if !needs_list(&summary) {
@@ -61,17 +61,21 @@ pub(super) fn run(
         let most = MAX_ASKED.div_ceil(patience(seeds.len() as u32) as usize).min(seeds.len());
         let mut round = seeds.iter().cycle().skip(next).take(most).take_while(runs).inspect(|_| next += 1);
         // Most servers that a leader asks first may be its own followers in an old log.
-        let has_list = if summary.leads { round.filter(|seed| hear(seed)).count() > 0 } else { round.any(hear) };
-        // The founder of a new log may be in no list yet.
-        let is_lost = !has_list || status.log() == LogStatus::Lost;
-        let caller = connector.book.take_caller().filter(|_| is_lost && !status.summary().has_log);
-        caller.iter().for_each(|caller| _ = hear(caller));
+        if summary.leads {
+            round.for_each(|seed| _ = hear(seed));
+        } else {
+            round.any(hear);
+        }
+        if !summary.has_log {
+            // After a recovery, this is the founder. All other seeds may have an old list.
+            connector.book.kept().iter().take(1).take_while(runs).for_each(|seed| _ = hear(seed));
+        }
         next %= seeds.len().max(1);
     }
 }
 
 /// Invites server 0 back after it has founded another cluster. It does that after the loss of its disk and its memory, if its
-/// mcomp.cfg is from the time when it was the only server.
+/// mcomp.cfg is from the time when it was the only server. It gives that cluster up, and takes the addresses of the next invitation.
 fn invite_founder(connector: &PeerConnector, list: &MembersReport) {
     if let Some(address) = list.address(0)
         && let Err(error) = connector.invite(address, 0, list)

@@ -40,8 +40,9 @@ impl ServerContext {
         };
         let is_valid = check_records(&list).is_ok() && list.processes().any(is_meant);
         if is_valid && [0, cluster].contains(&self.segment.log_id()) {
-            // The sender is not confirmed. So the list only gives addresses, and only to a process without memory.
-            if self.replicas.is_none() && self.segment.move_gate().stage != Stage::Open && !self.moves.log().is_server {
+            // Any node may be the sender. So the list is only for a process with neither memory, nor a log, nor a seed.
+            let is_empty = self.segment.move_gate().stage == Stage::Empty && self.moves.log().index == 0;
+            if is_empty && self.servers() == 1 && self.replicas.is_none() {
                 self.metadata.ask_server_of(&list);
             }
             return Ok(());

@@ -59,13 +59,12 @@ pub(super) fn recover(globals: &Globals, gone: &[u32], yes: bool) -> anyhow::Res
         process.step(&RecoverStep::Leave { log_number, is_empty })?;
     }
     let reports: Vec<LogReport> = processes.iter().map(|process| process.report.clone()).collect();
-    let founder = processes
-        .iter_mut()
-        .rev()
-        .max_by_key(|process| (process.report.end, is_server(&process.report)))
-        .expect("a server has replied");
-    let (server, last) = (founder.report.server, founder.report.end.index);
-    founder.step(&RecoverStep::Found(reports.clone()))?;
+    let rank = |at: &usize| (reports[*at].end, is_server(&reports[*at]));
+    let founder = (0..reports.len()).rev().max_by_key(rank).expect("a server has replied");
+    let (server, last) = (reports[founder].server, reports[founder].end.index);
+    let follow = RecoverStep::Follow { server, address: reports[founder].location.address.clone() };
+    processes.iter_mut().try_for_each(|process| process.step(&follow))?;
+    processes[founder].step(&RecoverStep::Found(reports.clone()))?;
     await_processes(globals, &config, &reports, is_server)?;
     if !gone.is_empty() {
         globals.note("stop the servers that are gone, if they run: a majority of them would continue the old log");

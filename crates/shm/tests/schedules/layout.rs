@@ -22,7 +22,6 @@ pub(crate) const SLOT_FILL: u32 = 2;
 pub(crate) const SLOT_REGISTER: u32 = 3;
 pub(crate) const SLOT_PROGRESS: u32 = 4;
 pub(crate) const REGISTER_BYTES: usize = 512;
-pub(crate) const LOG_PATH_MAX_BYTES: usize = 8;
 
 /// Epoch before the first cut.
 pub(crate) const FIRST_EPOCH: u64 = 1;
@@ -50,6 +49,7 @@ pub(crate) struct SegmentHeader {
     pub(crate) applied_log: AtomicU64,
     pub(crate) applied_index: AtomicU64,
     pub(crate) log_path: [AtomicU64; 2],
+    pub(crate) seeds: [AtomicU64; 2],
 }
 
 impl SegmentHeader {
@@ -64,6 +64,7 @@ impl SegmentHeader {
             applied_log: AtomicU64::plain("applied_log", 0),
             applied_index: AtomicU64::plain("applied_index", 0),
             log_path: std::array::from_fn(|_| AtomicU64::plain("log_path", 0)),
+            seeds: std::array::from_fn(|_| AtomicU64::plain("seeds", 0)),
         }
     }
 }

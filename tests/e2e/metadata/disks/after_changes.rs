@@ -90,6 +90,23 @@ fn the_segments_tell_of_a_move() {
     assert_eq!(cluster.client().read_vec(2 * K - 5, 5).expect("a read"), b"moved");
 }
 
+/// Server 2 was down during the move, and server 0 loses its machine. So only the command knows the address of the founder.
+#[test]
+fn a_founder_that_no_server_knows_is_followed() {
+    let mut cluster = with_results(setup(3).without_disk());
+    let Some(mut target) = Target::new(&cluster, 1) else { return };
+    cluster.stop_server(2);
+    target.start();
+    target.take_over(&cluster);
+    cluster.kill_server(1);
+    lose_disk(&mut cluster, 0);
+    fs::remove_file(cluster.segment_path(0)).expect("a segment");
+    [0, 2].into_iter().for_each(|id| cluster.start_server(id));
+    let recover = ["member", "recover", "--config", target.config.to_str().expect("a plain name")];
+    wait_until("the recovery succeeds", || crate::harness::mcomp(&recover).output().expect("mcomp").status.success());
+    assert_eq!(list(&cluster).address(1), Some(target.address.as_str()));
+}
+
 /// The mcomp.cfg of server 0 is that of the first start, and lists no other server.
 #[test]
 fn a_server_without_a_living_seed_gets_the_log_again() {

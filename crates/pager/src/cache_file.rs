@@ -57,9 +57,13 @@ impl CacheFile {
             .try_for_each(|blocks| self.discard(blocks))
     }
 
-    /// Fills holes. Programs see the pages only after a fault.
-    pub(crate) fn write(&self, first_block: u64, bytes: &[u8]) -> io::Result<()> {
-        self.file.write_all_at(bytes, first_block * BLOCK_SIZE)
+    /// Fills holes with `bytes`, or with zeros if there are none. Programs see the pages only after a fault.
+    pub(crate) fn fill(&self, blocks: &Range<u64>, bytes: &[u8]) -> io::Result<()> {
+        if bytes.is_empty() {
+            // The kernel clears each new page when it is first shown.
+            return self.allocate(FallocateFlags::empty(), blocks);
+        }
+        self.file.write_all_at(bytes, blocks.start * BLOCK_SIZE)
     }
 
     fn allocate(&self, flags: FallocateFlags, blocks: &Range<u64>) -> io::Result<()> {

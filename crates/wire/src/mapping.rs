@@ -198,6 +198,8 @@ pub enum ToPager {
     Revoke(u32, String),
     /// Grants nothing of the fetch that begins at this block, and has no needed one.
     Skipped(u64),
+    /// Grants blocks that contain only zeros, in place of a [`ToPager::Grant`] with their bytes.
+    Zeros(Range<u64>, Mode),
 }
 
 /// A message that may carry the contents of blocks.
@@ -302,6 +304,11 @@ pub struct BusyBlock {
 mod tests {
     use super::*;
     use crate::control::encode;
+
+    #[test]
+    fn a_grant_of_zeros_has_no_bytes() {
+        assert_eq!(parse(&[1, 6, 5, 9, 2]), Ok(vec![(ToPager::Zeros(5..9, Mode::Write), &[][..])]));
+    }
 
     #[test]
     fn a_body_has_exactly_the_bytes_of_its_messages() {

@@ -60,6 +60,7 @@ pub fn pager_exchange_seeds() -> Vec<Seed> {
         ToPager::Mapped(1),
         ToPager::Grant(transfer(Mode::Write)),
         ToPager::Recall(Recall { blocks: 0..4, keeps: Mode::None }),
+        ToPager::Zeros(0..2, Mode::Read),
         ToPager::Skipped(7),
         ToPager::Revoke(1, "it was freed".into()),
     ];
@@ -112,6 +113,9 @@ fn to_pager(messages: &[(ToPager, &[u8])], is_stopped: bool) -> Result<(), Viola
     for (message, _) in messages {
         match message {
             ToPager::Grant(grant) => _ = cache.granted(grant)?,
+            ToPager::Zeros(blocks, mode) => {
+                cache.granted(&Transfer { blocks: blocks.clone(), mode: *mode, has_bytes: true })?;
+            }
             ToPager::Lost(block) | ToPager::Skipped(block) => _ = cache.end_fetch(*block)?,
             ToPager::Recall(recall) => cache.recall(recall.clone())?,
             ToPager::Mapped(_) | ToPager::Revoke(..) => {}

@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
+use std::ops::Range;
 use std::os::fd::BorrowedFd;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -12,7 +13,7 @@ use std::time::{Duration, Instant};
 
 use mcomp_coherence::{Blocks, Home, PagerId, Violation, common};
 use mcomp_net::PeerOrigin;
-use mcomp_shm::PageTables;
+use mcomp_shm::{BLOCK_BYTES, PageTables, Span};
 use mcomp_wire::limits::{self, MAX_CLAIMS, MAX_MACHINE_NAME, MAX_PAGER_BLOCKS, MAX_PAGER_MESSAGES};
 use mcomp_wire::mapping::{
     self, Attach, Attached, Fetch, MappingInfo, Message, Mode, Standing, ToHome, ToPager, Transfer,
@@ -29,6 +30,8 @@ const PAGERS_PER_ORIGIN: usize = 64;
 /// Maximum numbers of messages and of carried blocks in a reply, and in a push.
 const REPLY_MAX: (usize, u64) = (128, MAX_PAGER_BLOCKS);
 const PUSH_MAX: (usize, u64) = (8, 1);
+
+static ZEROS: [u8; BLOCK_BYTES] = [0; BLOCK_BYTES];
 
 /// Reason why the connection of a pager ends.
 #[derive(Debug, thiserror::Error)]
@@ -184,6 +187,7 @@ impl PagerLink {
             self.pager(&mut state.pagers)?;
             messages = state.home.take_messages(self.id, count, blocks);
         }
+        messages.iter_mut().try_for_each(|message| self.prepare(message))?;
         let head = control::encode(&messages);
         let carried: u64 = messages.iter().map(Message::carried_blocks).sum();
         let out = room(head.len() + (carried * BLOCK_SIZE) as usize);
@@ -191,24 +195,32 @@ impl PagerLink {
             out.ok_or_else(|| LinkError::busy("the buffers of this server are used up (limits.buffer_budget)"))?;
         out.extend_from_slice(&head);
         messages.iter().try_for_each(|message| match message {
-            ToPager::Grant(grant) => self.prepare(grant, out),
+            ToPager::Grant(Transfer { blocks, has_bytes: true, .. }) => {
+                self.directory.segment.read_append(self.span_of(blocks), out).map_err(LinkError::busy)
+            }
             _ => Ok(()),
         })
     }
 
-    /// Takes granted blocks from the programs of this machine, and appends their bytes.
-    fn prepare(&self, Transfer { blocks, mode, has_bytes }: &Transfer, out: &mut Vec<u8>) -> Result<(), LinkError> {
+    /// Takes granted blocks from the programs of this machine. A grant of zeros becomes [`ToPager::Zeros`].
+    fn prepare(&self, message: &mut ToPager) -> Result<(), LinkError> {
+        let ToPager::Grant(Transfer { blocks, mode, has_bytes }) = &*message else { return Ok(()) };
         let Directory { segment, programs, .. } = &*self.directory;
         segment.take_back_range(blocks.clone()).map_err(LinkError::busy)?;
         if *mode == Mode::Write {
             let mut mapped = programs.loadable(blocks).into_iter().flat_map(|mapped| common(&mapped, blocks));
             mapped.try_for_each(|block| segment.hide(block)).map_err(LinkError::busy)?;
         }
-        if *has_bytes {
-            let span = segment.span(blocks.start * BLOCK_SIZE, (blocks.end - blocks.start) * BLOCK_SIZE);
-            segment.read_append(span.expect("checked blocks"), out).map_err(LinkError::busy)?;
+        let is_zero = |block| matches!(segment.compare(self.span_of(&(block..block + 1)), &ZEROS), Ok(None));
+        if *has_bytes && blocks.clone().all(is_zero) {
+            *message = ToPager::Zeros(blocks.clone(), *mode);
         }
         Ok(())
+    }
+
+    fn span_of(&self, blocks: &Range<u64>) -> Span {
+        let span = self.directory.segment.span(blocks.start * BLOCK_SIZE, (blocks.end - blocks.start) * BLOCK_SIZE);
+        span.expect("checked blocks")
     }
 
     /// The pager of this connection, unless it has another connection or its lease has ended.

@@ -257,6 +257,7 @@ impl Uplink {
     fn take(&mut self, message: ToPager, bytes: &[u8]) -> Result<(), ExchangeError> {
         match message {
             ToPager::Grant(grant) => self.take_grant(&grant, bytes)?,
+            ToPager::Zeros(blocks, mode) => self.take_grant(&Transfer { blocks, mode, has_bytes: true }, &[])?,
             ToPager::Skipped(block) => self.pages.unreserve(&self.cache.end_fetch(block)?, None)?,
             ToPager::Lost(block) => {
                 self.pages.unreserve(&self.cache.end_fetch(block)?, None)?;
@@ -281,10 +282,13 @@ impl Uplink {
         Ok(())
     }
 
+    /// Empty `bytes` stand for zeros if the grant has bytes.
     fn take_grant(&mut self, grant: &Transfer, bytes: &[u8]) -> Result<(), ExchangeError> {
         let (fetch, now) = (self.cache.granted(grant)?, Instant::now());
         self.pages.unreserve(&fetch, Some(&grant.blocks))?;
-        self.pages.write(grant.blocks.start, bytes)?;
+        if grant.has_bytes {
+            self.pages.fill(&grant.blocks, bytes)?;
+        }
         self.eviction.note_grant(&grant.blocks);
         self.report_size();
         if grant.mode == Mode::Write {

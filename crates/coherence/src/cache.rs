@@ -24,13 +24,14 @@ pub trait Pages {
 
 /// Rights of a pager to the blocks of one home, and its next exchange.
 ///
-/// The caller adds messages with [`Cache::reply_to_recalls`], [`Cache::give`], [`Cache::write_back`] and [`Cache::fetch`],
-/// or after a stop with [`Cache::give_saved`]. It sends [`Cache::exchange`], and adds no more before [`Cache::confirm`] or
+/// The caller adds messages with [`Cache::reply_to_recalls`], [`Cache::give`], [`Cache::give_discarded`],
+/// [`Cache::write_back`] and [`Cache::fetch`], or after a stop with [`Cache::give_saved`].
+/// It sends [`Cache::exchange`], and adds no more before [`Cache::confirm`] or
 /// [`Cache::disconnect`].
 ///
 /// Invariants, asserted when a message is added and in [`Cache::exchange`]:
 /// - The reply to a recall follows the return of its blocks (rule 1).
-/// - A block leaves with its bytes exactly if programs could store to it since it last left.
+/// - A block leaves with its bytes exactly if programs could store to it since it last left, and it was not discarded.
 /// - A new fetch has no block of another fetch, and none whose return is unconfirmed (rule 3).
 /// - An exchange carries at most [`MAX_PAGER_BLOCKS`] blocks.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
@@ -45,6 +46,8 @@ pub struct Cache {
     bytes: Vec<u8>,
     /// Contents of the changed blocks from a stop until their return. `None` while the cache is in use.
     saved: Option<BTreeMap<u64, Box<[u8]>>>,
+    /// Start and end of each discarded run whose return is in no exchange yet. Its blocks are neither held nor fetched.
+    discarded: BTreeMap<u64, u64>,
     /// Whether the home may list this pager as the writer of blocks that are not in `held`: after a lost grant, or a stop.
     may_have_other_rights: bool,
 }
@@ -97,7 +100,13 @@ impl Cache {
 
     /// Whether the home may lose blocks if it gives this pager up.
     pub fn may_be_writer(&self) -> bool {
-        self.may_have_other_rights || self.has_changes() || self.holds_any(&(0..u64::MAX), Mode::Write)
+        let has_rights = self.may_have_other_rights || self.has_discarded();
+        has_rights || self.has_changes() || self.holds_any(&(0..u64::MAX), Mode::Write)
+    }
+
+    /// Whether [`Cache::give_discarded`] has blocks to return.
+    pub fn has_discarded(&self) -> bool {
+        !self.discarded.is_empty()
     }
 
     /// Whether a fetch waits for its reply.
@@ -228,6 +237,34 @@ impl Cache {
         self.lower(blocks, |held| if held.is_changed { Mode::Write } else { Mode::Read }, false, pages)
     }
 
+    /// Frees the first run of cached blocks with its changes, and all saved blocks. `blocks` becomes the rest.
+    ///
+    /// A copy stays while a fetch relies on it. An unconfirmed message keeps its bytes.
+    pub fn discard<P: Pages>(&mut self, blocks: &mut Range<u64>, pages: &mut P) -> Result<(), P::Error> {
+        if let Some(saved) = &mut self.saved {
+            saved.extract_if(blocks.clone(), |_, _| true).for_each(drop);
+        }
+        let Some((&first, _)) = self.held.range(blocks.clone()).find(|(block, _)| !self.is_fetched(**block)) else {
+            blocks.start = blocks.end;
+            return Ok(());
+        };
+        let may_go = |block| self.held.contains_key(&block) && !self.is_fetched(block);
+        let run = run_while(&(first..blocks.end.min(first + MAX_PAGER_BLOCKS)), may_go);
+        pages.discard(&run)?;
+        run.clone().for_each(|block| _ = self.held.remove(&block));
+        self.discarded.insert(run.start, run.end);
+        blocks.start = run.end;
+        Ok(())
+    }
+
+    /// Returns discarded blocks without their bytes, as far as the exchange has room.
+    pub fn give_discarded(&mut self) {
+        while self.has_discarded() && self.room() > 0 {
+            let blocks = self.discarded.pop_first().map(|(start, end)| start..end).expect("a run");
+            self.messages.push(ToHome::Give(Transfer { blocks, mode: Mode::None, has_bytes: false }));
+        }
+    }
+
     /// Takes all blocks from the programs, and saves the changed ones for [`Cache::give_saved`].
     ///
     /// # Panics
@@ -237,7 +274,8 @@ impl Cache {
         // A silent pager must keep no right, and the home takes no newer bytes after a message that keeps none.
         self.save_unconfirmed();
         self.recalls.clear();
-        self.may_have_other_rights |= self.holds_any(&(0..u64::MAX), Mode::Write);
+        self.may_have_other_rights |= self.has_discarded() || self.holds_any(&(0..u64::MAX), Mode::Write);
+        self.discarded.clear();
         let (changed, unchanged): (Vec<_>, Vec<_>) =
             self.runs().into_iter().partition(|run| self.held(run.start).is_changed);
         changed.iter().for_each(|run| pages.protect(run));
@@ -457,6 +495,7 @@ impl Cache {
 
     fn is_given(&self, block: u64) -> bool {
         let gives = |message: &ToHome| matches!(message, ToHome::Give(give) if give.blocks.contains(&block));
-        self.messages.iter().any(gives) && mutant::active() != Mutant::AskEarly
+        let is_discarded = self.discarded.range(..=block).next_back().is_some_and(|(_, end)| block < *end);
+        (is_discarded || self.messages.iter().any(gives)) && mutant::active() != Mutant::AskEarly
     }
 }

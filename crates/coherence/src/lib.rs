@@ -55,6 +55,7 @@
 //! 10. A silent pager fetches nothing, and keeps no right to store. Only `Returned` makes it live, after all its changes.
 //! 11. A pager that has not stopped in time is in [`Doubt`]. It stops everywhere, and gives nothing to any home until each has
 //!     said that it is not overtaken.
+//! 12. A pager may *discard* blocks with their changes. It gives them without bytes, and does not ask for them before.
 //!
 //! `tests/sim/tests/mapping.rs` runs the state machines under all orders of events, and without each rule.
 

@@ -48,6 +48,8 @@ pub struct Scenario {
     pub requests: u8,
     /// Evictions, syncs and write-backs.
     pub gives: u8,
+    /// Blocks that a pager discards with their changes.
+    pub discards: u8,
     /// Broken connections, and servers that are killed between two events.
     pub breaks: u8,
     /// Servers that are killed between two stores to the segment.

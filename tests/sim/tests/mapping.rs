@@ -15,6 +15,7 @@ const ONE: Scenario = Scenario {
     stores: 0,
     requests: 0,
     gives: 0,
+    discards: 0,
     breaks: 0,
     crashes: 0,
     stops: 0,
@@ -43,7 +44,7 @@ const TWO_SILENT: Scenario = Scenario { blocks_per_home: 2, pagers: 2, requests:
 const DEAD_RIVAL: Scenario = Scenario { blocks_per_home: 2, pagers: 2, faults: 1, requests: 1, deaths: 1, ..ONE };
 
 /// Scenarios of at most 100,000 states.
-const SMALL: [Scenario; 15] = [
+const SMALL: [Scenario; 17] = [
     BREAK,
     WRITE_BACK,
     REQUESTS,
@@ -55,6 +56,8 @@ const SMALL: [Scenario; 15] = [
     FREEZE,
     RESTART,
     READ_AHEAD,
+    Scenario { faults: 1, stores: 1, requests: 1, gives: 1, discards: 1, breaks: 1, ..ONE },
+    Scenario { faults: 1, stores: 1, requests: 1, discards: 1, ..OUTAGE },
     Scenario { pagers: 2, faults: 2, stores: 1, gives: 1, ..ONE },
     Scenario { pagers: 2, faults: 2, stores: 1, cuts: 1, ..ONE },
     Scenario { pagers: 2, faults: 1, silences: 1, crashes: 1, ..ONE },
@@ -83,7 +86,7 @@ fn all_orders_of_events_keep_the_memory_coherent() {
 #[test]
 fn random_histories_keep_the_memory_coherent() {
     let quiet = Scenario { homes: 2, blocks_per_home: 3, pagers: 3, faults: 16, stores: 10, ..ONE };
-    let busy = Scenario { requests: 4, gives: 4, breaks: 2, cuts: 1, ..quiet };
+    let busy = Scenario { requests: 4, gives: 4, discards: 2, breaks: 2, cuts: 1, ..quiet };
     let outages = Scenario { crashes: 1, stops: 3, silences: 3, ..busy };
     let losses = Scenario { freezes: 1, deaths: 1, verdicts: 2, ..outages };
     let (count, stores) = seeds::each(4_000, |at, first| {

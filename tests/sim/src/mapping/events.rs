@@ -33,6 +33,8 @@ pub(super) enum UplinkEvent {
     Receive,
     /// A program stores to this block.
     Store(u64),
+    /// A program discards this block.
+    Discard(u64),
     Break,
     StopInTime,
     /// The pager stops after the end of a lease, or in doubt.
@@ -70,7 +72,7 @@ impl Event {
             Event::Kill(_) | Event::Crash(..) | Event::Freeze(_) | Event::Death(_) => 1,
             Event::AtUplink(.., U::Close) | Event::AtHome(_, H::Restore) => 1,
             Event::AtUplink(.., U::Break) | Event::AtHome(_, H::EndLease(_) | H::Pin(_) | H::BeginCut(_)) => 4,
-            Event::AtUplink(.., U::StopInTime | U::Exchange(Contents { give: Some(_), .. })) => 8,
+            Event::AtUplink(.., U::StopInTime | U::Discard(_) | U::Exchange(Contents { give: Some(_), .. })) => 8,
             Event::AtUplink(.., U::Exchange(Contents { fault: Some(_), .. })) => 30,
             Event::AtHome(_, H::GiveUp(_) | H::AcceptLoss | H::Cancel(_) | H::ContinueCut) => 50,
             _ => 500,
@@ -93,6 +95,7 @@ impl Scenario {
                 &mut self.crashes
             }
             Event::AtUplink(.., U::Store(_)) => &mut self.stores,
+            Event::AtUplink(.., U::Discard(_)) => &mut self.discards,
             Event::AtUplink(.., U::Break) | Event::Kill(_) => &mut self.breaks,
             Event::AtUplink(.., U::StopInTime | U::Close) => &mut self.stops,
             Event::AtHome(_, H::EndLease(_)) => &mut self.silences,
@@ -212,6 +215,8 @@ impl World {
         choices.possible(is_in_time && !wire.awaits_reply, at(UplinkEvent::Close));
         for block in self.blocks() {
             choices.possible(machine.may_store(home, block), at(UplinkEvent::Store(block)));
+            // Bytes of a broken connection could still arrive, and the checks would not know the value of the block.
+            choices.possible(!wire.awaits_reply && wire.request.is_none(), at(UplinkEvent::Discard(block)));
         }
         if wire.is_open && !wire.awaits_reply && machine.doubt.may_exchange() {
             self.exchanges(pager, home, choices);
@@ -230,7 +235,7 @@ impl World {
                 let contents = Contents { replies, give, fault: None };
                 match give {
                     Some(_) => choices.possible(true, at(contents)),
-                    None => choices.due(replies || uplink.wire.owes_exchange, at(contents)),
+                    None => choices.due(replies || uplink.wire.owes_exchange || cache.has_discarded(), at(contents)),
                 }
                 for fault in self.faults().filter(|_| uplink.is_live()) {
                     let may_lack = replies || give.is_some() || cache.may_fetch(fault.block, fault.mode);

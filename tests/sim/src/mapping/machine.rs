@@ -194,18 +194,23 @@ impl Uplink {
             self.wire.owes_exchange |= !self.wire.awaits_reply;
             return Ok(Vec::new());
         }
-        let (messages, bytes) = self.cache.exchange();
-        let carried = messages.iter().flat_map(|message| match message {
-            ToHome::Give(give) if give.has_bytes => give.blocks.clone(),
-            _ => 0..0,
-        });
-        let confirmed = carried.zip(bytes.iter().copied()).collect();
+        let confirmed = self.carried();
         self.cache.confirm();
         self.wire.awaits_reply = false;
         if self.is_closed && !self.cache.is_stopped() {
             self.end();
         }
         Ok(confirmed)
+    }
+
+    /// Blocks that the unconfirmed messages carry, each with its value.
+    pub(super) fn carried(&self) -> Vec<(u64, u8)> {
+        let (messages, bytes) = self.cache.exchange();
+        let carried = messages.iter().flat_map(|message| match message {
+            ToHome::Give(give) if give.has_bytes => give.blocks.clone(),
+            _ => 0..0,
+        });
+        carried.zip(bytes.iter().copied()).collect()
     }
 
     pub(super) fn disconnect(&mut self) {
@@ -237,6 +242,7 @@ impl Uplink {
     fn gather(&mut self, Contents { replies, give, fault }: Contents) -> Result<(), Infallible> {
         let Uplink { cache, pages, .. } = self;
         cache.reply_to_recalls(|_| replies, pages)?;
+        cache.give_discarded();
         if let Some((block, giving)) = give {
             let blocks = &mut (block..block + 2);
             match giving {

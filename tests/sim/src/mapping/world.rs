@@ -100,6 +100,7 @@ impl World {
             UplinkEvent::Exchange(contents) => self.machine(pager).uplinks[home].exchange(contents),
             UplinkEvent::Receive => self.receive(pager, home)?,
             UplinkEvent::Store(block) => self.store(pager, home, block),
+            UplinkEvent::Discard(block) => self.discard(pager, home, block),
             UplinkEvent::Break => self.machine(pager).uplinks[home].disconnect(),
             UplinkEvent::StopInTime | UplinkEvent::StopLate => self.machine(pager).stop(home),
             UplinkEvent::Close => self.machine(pager).uplinks[home].close(),
@@ -139,6 +140,18 @@ impl World {
         let is_overwritten = server.segment.silent() >> pager & 1 == 1 && !server.segment.is_lost(block);
         if server.segment.is_writer(pager, block) && !is_overwritten {
             server.facts[block as usize].last = value;
+        }
+    }
+
+    /// The block has the last value that was sent, or else that of the home.
+    fn discard(&mut self, pager: PagerId, home: usize, block: u64) {
+        let (server, uplink) = self.link(pager, home);
+        let Ok(()) = uplink.cache.discard(&mut (block..block + 1), &mut uplink.pages);
+        let is_overwritten = server.segment.silent() >> pager & 1 == 1 && !server.segment.is_lost(block);
+        if server.segment.is_writer(pager, block) && !is_overwritten {
+            let sent = uplink.carried().into_iter().rfind(|(carried, _)| *carried == block);
+            let at_home = server.segment.blocks[block as usize].value;
+            server.facts[block as usize].last = sent.map_or(at_home, |(_, value)| value);
         }
     }
 

@@ -183,7 +183,7 @@ pub use handle::IMMUTABLE;
 pub use map::Mapping;
 pub use mcomp_net::Cancellation;
 pub use mcomp_pager::{
-    Element, MachinePager, MapError, MappedMemory, PinnedPages, View, available_grade, mapped_address,
+    Element, MachinePager, MapError, MappedMemory, PinnedPages, Traffic, View, available_grade, mapped_address,
 };
 pub use mcomp_wire::control::{Activity, ServerStatus, Welcome};
 pub use mcomp_wire::mapping::{BusyBlock, Grade, MappingReport, MappingsReport, PagerReport};

@@ -10,11 +10,12 @@ use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 
-use mcomp_coherence::{Pages, overlap};
+use mcomp_coherence::{Pages, common, overlap};
 use mcomp_wire::BLOCK_SIZE;
 use mcomp_wire::mapping::{Fetch, MappingInfo};
 use rustix::fs::{FallocateFlags, MemfdFlags, fallocate, memfd_create};
 
+use crate::message::Traffic;
 use crate::program::PageTable;
 
 pub(crate) struct CacheFile {
@@ -63,7 +64,21 @@ impl CacheFile {
             // The kernel clears each new page when it is first shown.
             return self.allocate(FallocateFlags::empty(), blocks);
         }
+        self.count(blocks, |traffic| &mut traffic.fetched_bytes);
         self.file.write_all_at(bytes, blocks.start * BLOCK_SIZE)
+    }
+
+    /// Adds the bytes of blocks to a counter of each mapping that has them.
+    pub(crate) fn count(&self, blocks: &Range<u64>, counter: impl Fn(&mut Traffic) -> &mut u64) {
+        for mapping in self.mappings_of(blocks) {
+            let own = common(blocks, &mapping.blocks);
+            *counter(&mut mapping.traffic.lock()) += (own.end - own.start) * BLOCK_SIZE;
+        }
+    }
+
+    fn mappings_of(&self, blocks: &Range<u64>) -> impl Iterator<Item = &Arc<PageTable>> {
+        let claims = self.claims.values().filter(|claim| overlap(&claim.info.claim.blocks(), blocks));
+        claims.flat_map(|claim| &claim.mappings)
     }
 
     fn allocate(&self, flags: FallocateFlags, blocks: &Range<u64>) -> io::Result<()> {
@@ -79,8 +94,7 @@ impl Pages for CacheFile {
     type Error = io::Error;
 
     fn protect(&mut self, blocks: &Range<u64>) {
-        let claims = self.claims.values().filter(|claim| overlap(&claim.info.claim.blocks(), blocks));
-        claims.flat_map(|claim| &claim.mappings).for_each(|mapping| mapping.protect(blocks));
+        self.mappings_of(blocks).for_each(|mapping| mapping.protect(blocks));
     }
 
     fn read(&mut self, blocks: &Range<u64>, out: &mut Vec<u8>) -> io::Result<()> {

@@ -35,7 +35,7 @@
 //! |---|---|
 //! | `userfault`, `event`, `channel` | the system calls of `userfaultfd(2)`, waits, and the socket to a program |
 //! | `message`, `program`, `pins` | messages between a program and its pager; a program as its pager sees it |
-//! | `mapping`, `view`, `pinned`, `part`, `pages`, `reservation` | in the program: [`MappedMemory`] |
+//! | `mapping`, `view`, `pinned`, `calls`, `part`, `pages`, `reservation` | in the program: [`MappedMemory`] |
 //! | `agent`, `backing` | in the program: the thread that speaks to the pagers |
 //! | `pager`, `programs`, `timers` | in the server, for programs of its machine: [`Pager`] |
 //! | `directory`, `busy` | in the server, for pagers of other machines |
@@ -55,6 +55,7 @@ mod areas;
 mod backing;
 mod busy;
 mod cache_file;
+mod calls;
 mod channel;
 mod directory;
 mod error;
@@ -85,7 +86,7 @@ pub use error::MapError;
 pub use machine::MachinePager;
 pub use mapping::MappedMemory;
 pub use mcomp_coherence::Need;
-pub use message::CacheId;
+pub use message::{CacheId, Traffic};
 pub use pager::{NotRevoked, Pager, host_name, written_runs};
 pub use part::MapOptions;
 pub use pinned::PinnedPages;

@@ -22,7 +22,7 @@ use mcomp_wire::mapping::{Claim, Grade};
 use serde::{Deserialize, Serialize};
 
 /// Version of the messages. It is a part of each socket's name.
-const VERSION: u32 = 7;
+const VERSION: u32 = 8;
 
 /// The memory that a program maps, in place or from the cache of a pager.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -44,6 +44,15 @@ pub(crate) struct Registration {
     pub(crate) session: Option<u128>,
 }
 
+/// Bytes of the contents of blocks that have passed between a pager and their home servers.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Traffic {
+    /// Bytes that the pager has received.
+    pub fetched_bytes: u64,
+    /// Bytes that the pager has sent.
+    pub sent_bytes: u64,
+}
+
 /// A message of a program.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Demand {
@@ -55,6 +64,10 @@ pub(crate) enum Demand {
     Register(Registration),
     /// Asks to give all earlier stores of a mapping to the server.
     Sync { base: u64 },
+    /// Asks to free blocks with their changes. No other call of the part has the same number.
+    Discard { base: u64, call: u64, blocks: Range<u64> },
+    /// Asks for the traffic of a mapping.
+    AskTraffic { base: u64, call: u64 },
     /// Asks to leave blocks writable. No other pin of the process has the same number.
     Pin { base: u64, pin: u64, blocks: Range<u64> },
     /// Ends the pin with this number.
@@ -89,6 +102,8 @@ pub(crate) enum Notice {
     Registered { base: u64 },
     /// The oldest sync of the mapping is complete.
     Synced { base: u64 },
+    /// Replies to [`Demand::Discard`] and [`Demand::AskTraffic`], with the traffic of the mapping.
+    Done { base: u64, call: u64, traffic: Traffic },
     /// Replies to a pin.
     Pinned { base: u64, pin: u64, reply: PinReply },
     /// The mapping must not be used.

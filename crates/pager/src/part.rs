@@ -11,7 +11,7 @@ use mcomp_wire::mapping::Grade;
 
 use crate::backing::Source;
 use crate::error::MapError;
-use crate::message::PinReply;
+use crate::message::{PinReply, Traffic};
 use crate::pages::PartPages;
 
 /// Longest sleep of a thread that waits for the agent.
@@ -26,7 +26,7 @@ pub struct MapOptions {
     pub wait_max: Option<Duration>,
     /// Session that the pager closes when this process ends.
     pub session: Option<u128>,
-    /// Cancels the start of the mapping, and the waits of `sync` and `pin`.
+    /// Cancels the start of the mapping, and the waits of `sync`, `pin` and `discard`.
     pub cancellation: Cancellation,
 }
 
@@ -59,6 +59,9 @@ pub(crate) struct PartState {
     pub(crate) is_released: bool,
     pub(crate) syncs_begun: u64,
     pub(crate) syncs_done: u64,
+    pub(crate) last_call: u64,
+    /// Calls for which a thread waits. Each has its reply when that has come.
+    pub(crate) calls: BTreeMap<u64, Option<Traffic>>,
     /// Pins that the pager knows. Each has its reply when that has come.
     pub(crate) pins: BTreeMap<u64, Option<PinReply>>,
 }

@@ -20,7 +20,7 @@ use rustix::event::{PollFd, PollFlags};
 
 use crate::channel::Channel;
 use crate::event;
-use crate::message::{CacheId, Demand, Notice, Registration};
+use crate::message::{CacheId, Demand, Notice, Registration, Traffic};
 use crate::pins::Pins;
 use crate::userfault::{Fault, Userfault};
 
@@ -80,6 +80,8 @@ pub(crate) struct PageTable {
     pub(crate) faults: AtomicU64,
     /// In place: blocks that the last fault has asked for. A leaf lock.
     pub(crate) last_run: Mutex<Range<u64>>,
+    /// In a cache: traffic for its blocks since the registration. A leaf lock.
+    pub(crate) traffic: Mutex<Traffic>,
 }
 
 /// The mappings of one process, by their base.
@@ -188,7 +190,7 @@ impl Mappings {
         if self.0.len() >= MAPPINGS_MAX {
             return Err(format!("this process has {MAPPINGS_MAX} mappings of the server already: end some"));
         }
-        let (is_admitted, is_gone, revoked_at, keeps_at_home, faults, last_run) = Default::default();
+        let (is_admitted, is_gone, revoked_at, keeps_at_home, faults, last_run, traffic) = Default::default();
         let (program, blocks) = (Arc::clone(program), registration.claim.blocks());
         let mapping = PageTable {
             program,
@@ -200,6 +202,7 @@ impl Mappings {
             keeps_at_home,
             faults,
             last_run,
+            traffic,
         };
         Ok(Arc::clone(self.0.entry(base).or_insert(Arc::new(mapping))))
     }
@@ -247,6 +250,12 @@ impl PageTable {
         if !self.is_admitted.swap(true, Relaxed) {
             self.program.notify(&Notice::Registered { base: self.base() });
         }
+    }
+
+    /// Replies to a call of the program.
+    pub(crate) fn reply(&self, call: u64) {
+        let traffic = *self.traffic.lock();
+        self.program.notify(&Notice::Done { base: self.base(), call, traffic });
     }
 
     /// Address and length of blocks in the program.

@@ -26,7 +26,7 @@ use crate::event::{self, Waker};
 use crate::eviction::{CacheSizes, Eviction, Excess};
 use crate::lease::{Lease, Leases};
 use crate::message::{CacheId, Notice};
-use crate::program::Program;
+use crate::program::{PageTable, Program};
 use crate::write_back::WriteBack;
 
 mod exchange;
@@ -43,6 +43,8 @@ const RETRY_MAX: Duration = Duration::from_millis(250);
 const KEEP_TIME: Duration = Duration::from_secs(86_400);
 /// Size of a cache whose stop may outlast the lease, 64 MiB.
 const LARGE_CACHE_BLOCKS: u64 = 16_384;
+/// Longest time for discards between two exchanges. Freeing a large cache takes seconds.
+const DISCARD_TIME: Duration = Duration::from_millis(20);
 /// Time after which the clock of a process shows that a thread runs: two ticks of the slowest kernel.
 const ACCOUNTING_TIME: Duration = Duration::from_millis(20);
 
@@ -127,6 +129,7 @@ pub(crate) struct Uplink {
     /// could pass a block back and forth before either program runs.
     fresh: Vec<(u64, Instant)>,
     flushes: VecDeque<Flush>,
+    discards: VecDeque<Discard>,
     departures: Vec<Departure>,
     /// Programs whose exit waits until the uplink has detached.
     last_programs: Vec<Arc<Program>>,
@@ -144,6 +147,13 @@ struct Flush {
     program: Option<Arc<Program>>,
     /// The notice for that program.
     done: Option<Notice>,
+}
+
+/// Blocks that a program discards, as far as they are left.
+struct Discard {
+    blocks: Range<u64>,
+    mapping: Arc<PageTable>,
+    call: u64,
 }
 
 impl Uplink {
@@ -175,6 +185,7 @@ impl Uplink {
             faults: Vec::new(),
             fresh: Vec::new(),
             flushes: VecDeque::new(),
+            discards: VecDeque::new(),
             departures: Vec::new(),
             last_programs: Vec::new(),
             used_at: Instant::now(),
@@ -228,10 +239,11 @@ impl Uplink {
             if self.has_waited_enough()? {
                 break;
             }
+            self.continue_discards()?;
             self.show_pages();
             let is_busy = self.communicate()?;
             self.finish_flushes();
-            let has_work = self.is_detached || is_busy && self.has_work();
+            let has_work = self.is_detached || !self.discards.is_empty() || is_busy && self.has_work();
             let timeout = if has_work { Duration::ZERO } else { self.idle_time() };
             self.wait(timeout)?;
         }
@@ -366,14 +378,31 @@ impl Uplink {
         }
     }
 
+    fn continue_discards(&mut self) -> io::Result<()> {
+        let mut end = None;
+        while let Some(Discard { blocks, mapping, call }) = self.discards.front_mut()
+            && Instant::now() < *end.get_or_insert_with(|| Instant::now() + DISCARD_TIME)
+        {
+            self.cache.discard(blocks, &mut self.pages)?;
+            if blocks.is_empty() {
+                mapping.reply(*call);
+                self.discards.pop_front();
+            }
+        }
+        Ok(())
+    }
+
     /// Fills the next exchange of a live uplink. Returns whether it has a write-back.
     fn gather(&mut self) -> io::Result<bool> {
         self.report_size();
         let (now, pinned, kept) = (Instant::now(), self.pinned(), self.kept());
-        let Uplink { cache, pages, .. } = self;
-        let is_pinned = |blocks: &Range<u64>| pinned.iter().any(|(pinned, _)| overlap(pinned, blocks));
+        let Uplink { cache, pages, discards, .. } = self;
+        // Blocks that are about to be discarded stay too, because their bytes are worthless.
+        let staying = pinned.iter().map(|(blocks, _)| blocks).chain(discards.iter().map(|discard| &discard.blocks));
+        let is_pinned = |blocks: &Range<u64>| staying.clone().any(|staying| overlap(staying, blocks));
         let may_go = |blocks: &Range<u64>| !is_pinned(blocks) && !kept.iter().any(|(block, _)| blocks.contains(block));
         cache.reply_to_recalls(may_go, pages)?;
+        cache.give_discarded();
         for flush in self.flushes.iter_mut().filter(|flush| !flush.blocks.is_empty() && !is_pinned(&flush.blocks)) {
             cache.give(&mut flush.blocks, Mode::Read, pages)?;
             if cache.room() == 0 {
@@ -428,7 +457,7 @@ impl Uplink {
     fn has_work(&self) -> bool {
         let has_messages = self.owes_exchange || !self.announcements.is_empty() || self.cache.has_recalls();
         let has_blocks = !self.flushes.is_empty() || self.excess.own_blocks() > 0 || self.lease.is_none();
-        has_messages || has_blocks || !self.faults.is_empty()
+        has_messages || has_blocks || self.cache.has_discarded() || !self.faults.is_empty()
     }
 
     /// Time until the thread has work, unless an event arrives.

@@ -264,7 +264,7 @@ impl Link {
                     break;
                 }
                 Ok(Some((notice, mut files))) => {
-                    if let Notice::Synced { base } | Notice::Pinned { base, .. } = notice {
+                    if let Notice::Synced { base } | Notice::Done { base, .. } | Notice::Pinned { base, .. } = notice {
                         replied.insert(base);
                     }
                     self.take(notice, files.pop());
@@ -311,6 +311,9 @@ impl Link {
             }
             Notice::Registered { base } => self.allow(base),
             Notice::Synced { base } => self.with_part(base, |part| part.lock().syncs_done += 1),
+            Notice::Done { base, call, traffic } => self.with_part(base, |part| {
+                part.lock().calls.entry(call).and_modify(|known| *known = Some(traffic));
+            }),
             Notice::Pinned { base, pin, reply } => self.with_part(base, |part| {
                 part.lock().pins.entry(pin).and_modify(|known| *known = Some(reply));
             }),

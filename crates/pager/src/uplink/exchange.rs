@@ -186,8 +186,12 @@ impl Uplink {
         let header = connection.header(Kind::PagerExchange, 0).for_parts(&parts, connection.handshake().checksum);
         connection.send(header, &parts)?;
         for message in messages {
-            if let ToHome::Fetch(fetch) = message {
-                self.pages.reserve(fetch);
+            match message {
+                ToHome::Fetch(fetch) => self.pages.reserve(fetch),
+                ToHome::Give(give) if give.has_bytes => {
+                    self.pages.count(&give.blocks, |traffic| &mut traffic.sent_bytes)
+                }
+                _ => {}
             }
         }
         let (has_bytes, detaches) = (!bytes.is_empty(), messages.last() == Some(&ToHome::Detach));

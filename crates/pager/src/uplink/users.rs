@@ -13,7 +13,7 @@ use mcomp_wire::limits::MAX_CLAIMS;
 use mcomp_wire::mapping::{Mode, ToHome};
 use rustix::event::PollFd;
 
-use super::{Departure, Flush, Uplink};
+use super::{Departure, Discard, Flush, Uplink};
 use crate::areas::AREA_BLOCKS;
 use crate::cache_file::CachedClaim;
 use crate::event;
@@ -131,6 +131,13 @@ impl Uplink {
                 let (blocks, done) = (blocks_of(base), Some(Notice::Synced { base }));
                 self.flushes.push_back(Flush { blocks, program: Some(program), done });
             }
+            Demand::Discard { base, call, blocks } => {
+                if let Some(mapping) = mappings.get(base) {
+                    let blocks = Some(common(&blocks, &mapping.blocks)).filter(|own| !own.is_empty()).unwrap_or(0..0);
+                    self.discards.push_back(Discard { blocks, mapping: Arc::clone(mapping), call });
+                }
+            }
+            Demand::AskTraffic { base, call } => mappings.get(base).iter().for_each(|mapping| mapping.reply(call)),
             Demand::Pin { base, pin, blocks } => {
                 let blocks = common(&blocks, &blocks_of(base));
                 program.notify(&Notice::Pinned { base, pin, reply: self.pin(&program, pin, base, blocks) });
@@ -235,6 +242,8 @@ impl Uplink {
         mapping.protect(&mapping.blocks);
         mapping.program.pins.remove_of_mapping(mapping.base());
         self.faults.retain(|waiting| !Arc::ptr_eq(&waiting.mapping, mapping));
+        // Its blocks may get another owner, whose stores must stay.
+        self.discards.retain(|discard| !Arc::ptr_eq(&discard.mapping, mapping));
         self.flushes.push_back(Flush { blocks: mapping.blocks.clone(), program: waiter.cloned(), done: None });
         let number = self.numbers[&mapping.registration.claim];
         let claim = self.pages.claims.get_mut(&number).expect("the claim of a number");

@@ -70,7 +70,7 @@ fn with_own_segment(
             owner: mcomp_net::own_user(),
             path: segment.path().to_owned(),
         };
-        let claim = Claim { bytes: 0..k_bytes, fence: None, is_allocation: false };
+        let claim = Claim { bytes: 0..k_bytes, fence: None, is_allocation: false, tag: 0 };
         measure(bench, &segment, &MappedMemory::new(&[Source { backing, claim }], MapOptions::default())?)
     })();
     Arc::into_inner(segment).map(Segment::retire_and_unlink).transpose()?;

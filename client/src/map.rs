@@ -263,7 +263,8 @@ impl Cluster {
             let welcome =
                 self.checkout(server, reconnect_epoch).map_err(|error| self.explain_removal(error))?.welcome().clone();
             let id = CacheId { server, segment_id: welcome.segment.into_bytes() };
-            let claim = Claim { bytes: offset..offset + len, fence: self.fence(), is_allocation: allocation.is_some() };
+            let (is_allocation, tag) = (allocation.is_some(), self.pool(0).options().mapping_tag);
+            let claim = Claim { bytes: offset..offset + len, fence: self.fence(), is_allocation, tag };
             sources.push(Source { backing: self.backing(id, welcome.incarnation, &job_pager), claim });
         }
         // Leased memory keeps no reference. A short one tells the allocator to add no neighbours to a small allocation.

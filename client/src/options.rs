@@ -69,6 +69,8 @@ pub struct Options {
     pub cache_bytes: Option<u64>,
     /// Time after which an access to mapped memory that still waits for its page is a SIGBUS. Default: none.
     pub wait_max: Option<Duration>,
+    /// Tag of all mappings, for [`Cluster::is_mapped`](crate::Cluster::is_mapped). The child of a fork keeps it. Default: 0, none.
+    pub mapping_tag: u64,
     /// Ids of the users that servers let map their segments in place. Default: none.
     pub mapping_users: Vec<u32>,
     /// Cancels calls that wait; see [`Cancellation`]. They end within 200 ms with [`Error::Cancelled`]. Default: never.
@@ -105,6 +107,7 @@ impl Options {
             pager_program: variable("MCOMP_PROGRAM").unwrap_or_else(|| "mcomp".into()).into(),
             cache_bytes: None,
             wait_max: None,
+            mapping_tag: 0,
             mapping_users: Vec::new(),
             cancellation: Cancellation::default(),
         }

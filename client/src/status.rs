@@ -78,6 +78,16 @@ impl Cluster {
         self.call_server(server, Kind::Mappings)
     }
 
+    /// Whether a mapping with this tag may still exist at the home server of `addr`, in place or through any pager.
+    ///
+    /// `false` is certain: such a mapping stores nothing more. The result is `true` for a stopped program, for a silent pager,
+    /// and while the server does not know all mappings, as after its start. An error says nothing about the mapping.
+    pub fn is_mapped(&self, addr: u64, tag: u64) -> Result<bool, Error> {
+        self.check_range(addr, 1)?;
+        let server = self.home_server(addr);
+        self.call_outside_pool(server, Kind::IsMapped, &control::encode(&tag), self.listed_pool(server)?.timeout())
+    }
+
     /// Sends a request without a body that may be repeated, over a connection of its own.
     fn call_server<A: DeserializeOwned>(&self, server: u32, kind: Kind) -> Result<A, Error> {
         let pool = self.listed_pool(server)?;

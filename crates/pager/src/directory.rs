@@ -108,7 +108,9 @@ struct RemotePager {
     waker: Option<Arc<Waker>>,
     /// Its claims by their numbers.
     mappings: BTreeMap<u32, RemoteMapping>,
-    /// Whether it has announced all of them to this process.
+    /// Tags of rejected claims by their numbers, until it confirms their end. An earlier server may have allowed them.
+    rejected: BTreeMap<u32, u64>,
+    /// Whether it has announced all claims to this process.
     is_announced: bool,
     /// It holds no block outside of the areas with these numbers.
     areas: BTreeSet<u64>,
@@ -349,6 +351,14 @@ impl Directory {
 
     fn may_map_unknown(&self, id: PagerId, pager: &RemotePager, blocks: &Range<u64>) -> bool {
         !pager.is_announced && overlap(&self.segment.pager_span(id), blocks)
+    }
+
+    /// Whether a pager may have a claim with this tag.
+    pub(crate) fn may_have_tag(&self, tag: u64) -> bool {
+        self.state.lock().pagers.values().any(|pager| {
+            let allowed = pager.mappings.values().map(|mapping| &mapping.info.claim.tag);
+            !pager.is_announced || allowed.chain(pager.rejected.values()).any(|known| *known == tag)
+        })
     }
 
     /// Blocks of the known claims, of all machines, that name no allocation.

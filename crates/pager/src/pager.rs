@@ -220,6 +220,11 @@ impl Pager {
         self.context.directory.mapped_by_address()
     }
 
+    /// Whether a mapping with this tag may exist on any machine. That includes all mappings that this server does not know yet.
+    pub fn may_have_tag(&self, tag: u64) -> bool {
+        self.context.programs.may_have_tag(tag) || self.context.directory.may_have_tag(tag)
+    }
+
     /// Begins the connection of another machine's pager.
     pub fn attach(&self, attach: &Attach, origin: PeerOrigin) -> Result<PagerLink, LinkError> {
         PagerLink::attach(&self.context.directory, attach, origin)

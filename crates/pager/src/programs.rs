@@ -183,6 +183,15 @@ impl Programs {
         merged(all.filter(|mapped| overlap(mapped, blocks)).cloned().collect())
     }
 
+    /// Whether a mapping with this tag may exist. The tag of a missing one is unknown.
+    pub(crate) fn may_have_tag(&self, tag: u64) -> bool {
+        let mut missing = self.missing.lock();
+        self.forget_ended(&mut missing);
+        // A server that stops forgets programs that continue.
+        let is_unknown = missing.is_stopping || !missing.mappings.is_empty();
+        is_unknown || self.known.read().claims.keys().any(|claim| claim.tag == tag)
+    }
+
     /// Whether the server stops.
     pub(crate) fn is_stopping(&self) -> bool {
         self.missing.lock().is_stopping

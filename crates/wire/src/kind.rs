@@ -163,6 +163,8 @@ numbered! {
         Mappings = 0x73 "mappings",
         /// Gives up the silent pagers with writable blocks, and serves the older bytes of these and of lost blocks.
         AcceptLostBlocks = 0x74 "accept_lost_blocks",
+        /// Returns whether a mapping with a tag may exist.
+        IsMapped = 0x75 "is_mapped",
     }
 }
 

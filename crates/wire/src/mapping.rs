@@ -64,6 +64,8 @@ pub struct Claim {
     pub fence: Option<Fence>,
     /// Whether the bytes are an allocation. The mapping then ends when they get another owner.
     pub is_allocation: bool,
+    /// Number of the program's choice, by which IS_MAPPED finds the mapping; 0 for none.
+    pub tag: u64,
 }
 
 impl Claim {
@@ -304,6 +306,13 @@ pub struct BusyBlock {
 mod tests {
     use super::*;
     use crate::control::encode;
+
+    #[test]
+    fn golden_map() {
+        let claim = Claim { bytes: 3..4, fence: None, is_allocation: true, tag: 300 };
+        let map = ToHome::Map(7, MappingInfo { pid: 9, grade: Grade::Full, claim });
+        assert_eq!(encode(&map), [3, 7, 9, 0, 3, 4, 0, 1, 0xac, 2]);
+    }
 
     #[test]
     fn a_grant_of_zeros_has_no_bytes() {

@@ -103,6 +103,11 @@ impl ServedConnection {
                 decode::<()>(self.input.body(frame))?;
                 encode(&self.context.pager.as_ref().map(|pager| pager.report()).unwrap_or_default())
             }
+            Kind::IsMapped => {
+                let (tag, ServerContext { moves, pager, .. }) = (decode(self.input.body(frame))?, &*self.context);
+                moves.check_present()?;
+                encode(&(moves.check().is_err() || pager.as_ref().is_some_and(|pager| pager.may_have_tag(tag))))
+            }
             Kind::AcceptLostBlocks => {
                 let () = self.read_control(frame, Role::Admin)?;
                 let of_silent_pagers = self.context.pager.as_ref().map_or(0, |pager| pager.accept_loss());

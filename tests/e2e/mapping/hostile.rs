@@ -13,7 +13,7 @@ fn attach(cluster: &Cluster, token: u64) -> Result<DedicatedConnection, Error> {
 }
 
 fn map(bytes: std::ops::Range<u64>) -> ToHome {
-    let claim = Claim { bytes, fence: None, is_allocation: false };
+    let claim = Claim { bytes, fence: None, is_allocation: false, tag: 0 };
     ToHome::Map(1, MappingInfo { pid: 1, grade: Grade::Full, claim })
 }
 

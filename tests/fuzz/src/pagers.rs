@@ -40,7 +40,7 @@ pub fn pager_exchange(data: &[u8]) {
 
 /// The seeds of [`pager_exchange`].
 pub fn pager_exchange_seeds() -> Vec<Seed> {
-    let claim = Claim { bytes: 0..BLOCKS * BLOCK_SIZE, fence: None, is_allocation: true };
+    let claim = Claim { bytes: 0..BLOCKS * BLOCK_SIZE, fence: None, is_allocation: true, tag: 300 };
     let transfer = |mode| Transfer { blocks: OWN..OWN + 1, mode, has_bytes: true };
     let of_pager = vec![
         ToHome::Map(1, MappingInfo { pid: 300, grade: Grade::Full, claim }),

@@ -245,17 +245,25 @@ impl PagerLink {
             }
             ToHome::Map(number, info) => {
                 let reject = |reason: String| ToPager::Revoke(number, limits::cut_message(&reason).to_owned());
+                let tag = info.claim.tag;
                 let reply = self.map(pager, number, info).map_or_else(reject, |()| ToPager::Mapped(number));
+                // A correct pager stays below the limit.
+                if !pager.mappings.contains_key(&number) && pager.rejected.len() < 2 * MAX_CLAIMS {
+                    pager.rejected.insert(number, tag);
+                    self.announced.iter_mut().for_each(|announced| _ = announced.insert(number));
+                }
                 state.home.send(self.id, reply);
             }
             ToHome::Unmap(number) => {
                 pager.mappings.remove(&number);
+                pager.rejected.remove(&number);
                 self.announced.iter_mut().for_each(|announced| _ = announced.remove(&number));
                 self.note_if_informed(pager);
             }
             ToHome::Announced => {
                 let announced = self.announced.take().ok_or(Violation("a second end of the announcements"))?;
                 pager.mappings.retain(|number, _| announced.contains(number));
+                pager.rejected.retain(|number, _| announced.contains(number));
                 pager.is_announced = true;
                 self.note_if_informed(pager);
             }

@@ -1,5 +1,7 @@
 //! Programs on three machines map one memory. `client/tests/map.rs` has more tests for the server's own machine.
 
+/// Blocks of zeros, discarded blocks, and the bytes that they move.
+mod discards;
 /// Programs, pagers and servers are killed, stopped and cut off.
 mod faults;
 /// Pagers that break the rules.
@@ -26,6 +28,8 @@ mod snapshots;
 mod stencil;
 /// Names of sockets that another user takes or floods.
 mod strangers;
+/// The question whether a mapping still exists.
+mod tags;
 
 use std::collections::BTreeSet;
 

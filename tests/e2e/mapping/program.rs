@@ -3,7 +3,7 @@
 use std::io::Write;
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
-use std::os::unix::process::ExitStatusExt;
+use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::{Release, SeqCst};
@@ -179,6 +179,11 @@ impl Memory {
             ("map", []) => self.mapping = Some(self.client.map(words[1])?),
             ("map-range", &[addr, len]) => self.mapping = Some(self.client.map_range(addr, len)?),
             ("map-all", []) => self.mapping = Some(self.client.map_range(0, self.client.size())?),
+            ("map-read-only", []) => self.mapping = Some(self.client.map_range_read_only(0, self.client.size())?),
+            ("map-tagged", &[mapping_tag]) => {
+                let client = Client::with_options(Options { mapping_tag, ..self.options.clone() })?;
+                self.mapping = Some(client.map_range(0, client.size())?);
+            }
             // One mapping for each block.
             ("map-many", &[count]) => {
                 self.others = (0..count).map(|at| self.client.map_range(at * BLOCK, 8)).collect::<Result<_, _>>()?;
@@ -210,9 +215,20 @@ impl Memory {
             ("prefetch-often", &[threads]) => return Ok(until_next_line(|| self.prefetch_all(threads))),
             ("exit", []) => std::process::exit(0),
             ("_exit", []) => signal_hook::low_level::exit(0),
+            ("exec", []) => return Err(Command::new("cat").exec().into()),
             ("watch-children", []) => _ = signal_hook::flag::register(libc::SIGCHLD, Arc::clone(&self.has_sigchld))?,
             ("children", []) => return self.children(),
             ("sync", []) => self.mapping().sync()?,
+            ("discard", &[start, end]) => self.mapping().discard(start as usize..end as usize)?,
+            // Replies with the fetched and the sent blocks.
+            ("traffic", []) => {
+                let traffic = self.mapping().traffic()?;
+                return Ok(format!("{} {}", traffic.fetched_bytes / BLOCK, traffic.sent_bytes / BLOCK));
+            }
+            ("reuse", &[blocks, threads]) => std::thread::scope(|scope| {
+                let memory = &*self;
+                (0..threads).for_each(|at| drop(scope.spawn(move || memory.reuse(at * blocks..(at + 1) * blocks))));
+            }),
             ("grade", []) => return Ok(format!("{:?}", self.mapping().grade())),
             ("load", &[at]) => return Ok(self.load(at).to_string()),
             ("store", &[at, value]) => self.store(at, value),
@@ -280,6 +296,22 @@ impl Memory {
             mapping.prefetch(0..self.client.size() as usize).expect("a prefetch");
         };
         std::thread::scope(|scope| (0..threads).for_each(|_| drop(scope.spawn(prefetch))));
+    }
+
+    /// Uses blocks again and again, as an allocator does.
+    fn reuse(&self, blocks: std::ops::Range<u64>) {
+        let (start, end) = (blocks.start * BLOCK, blocks.end * BLOCK);
+        for round in 1..=20 {
+            for at in blocks.clone().map(|block| block * BLOCK) {
+                self.store(at, round);
+                assert_eq!(self.load(at + 8), 0);
+                self.store(at + 8, round);
+            }
+            blocks.clone().for_each(|block| assert_eq!(self.load(block * BLOCK), round));
+            self.mapping().discard(start as usize..end as usize).expect("a discard");
+            self.client.fill(start, end - start, 0).expect("a fill");
+            self.mapping().traffic().expect("the traffic");
+        }
     }
 
     fn map_often(&self, name: &str, each: u64, threads: u64) -> Vec<Mapping> {

@@ -506,8 +506,9 @@ impl Driver {
         let is_local = |query: &Query| matches!(query, Query::Consensus | Query::LocalMembers);
         let (local, shared): (Vec<_>, Vec<_>) = queries.into_iter().partition(|(query, _)| is_local(query));
         for (query, sender) in local {
-            // A process without a leader may have heard a newer list than that of its log.
-            let is_behind = query == Query::LocalMembers && self.node.leader().is_none();
+            // A process without a leader may have heard a newer list than that of its log. That of an invitation is unconfirmed.
+            let may_be_invited = !self.node.has_log() && self.size.0.servers() == 1;
+            let is_behind = query == Query::LocalMembers && self.node.leader().is_none() && !may_be_invited;
             let heard = is_behind.then(|| self.transport.connector().book.newer_than(self.node.state().members()));
             let _ = sender.try_send(Ok(heard.flatten().map_or_else(|| self.node.query(&query), QueryResult::Members)));
         }

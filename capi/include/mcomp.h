@@ -154,10 +154,16 @@ int mcomp_notify(const mcomp *cluster, uint64_t addr);
 int mcomp_barrier(const mcomp *cluster, uint64_t addr, uint32_t parties, uint64_t timeout_ms);
 
 /* Maps `place`, which is NAME or NAME[FROM:TO], as *len bytes at *data. With NULL, maps the allocation of a handle. The
- * child of a fork maps it again. An access waits while its server does not reply, at most for `mapping.wait_max`. */
+ * child of a fork must renew it. An access waits while its server does not reply, at most for `mapping.wait_max`. */
 int mcomp_map(const mcomp *cluster, const char *place, mcomp_mapping **mapping, void **data, size_t *len);
 /* Like mcomp_map. Each store to the memory is a SIGSEGV. */
 int mcomp_map_read_only(const mcomp *cluster, const char *place, mcomp_mapping **mapping, const void **data, size_t *len);
+/* Like mcomp_map, with the first page at `start`, which is a multiple of 4096. Programs that choose the same `start` can keep
+ * raw pointers in the memory. Fails if the program uses one of the pages. Those around 0x600000000000 are usually free. */
+int mcomp_map_at(const mcomp *cluster, const char *place, void *start, mcomp_mapping **mapping, void **data, size_t *len);
+/* Gives the child of a fork the memory of its parent's mapping, at the same address. Before that, each access is a SIGSEGV.
+ * No other thread may use `mapping` meanwhile. In the process that has the memory, it does nothing. */
+int mcomp_renew_after_fork(mcomp_mapping *mapping);
 /* Fetches `len` bytes from `offset` on in large runs. That saves round trips before loads in another order. */
 int mcomp_prefetch(const mcomp_mapping *mapping, size_t offset, size_t len);
 /* Keeps the pages of these bytes with this process, so that read(2), O_DIRECT and io_uring can use them. Others that need

@@ -12,6 +12,7 @@ mod placement;
 mod signal;
 
 use std::ffi::{OsStr, c_int};
+use std::num::NonZeroUsize;
 use std::ops::Range;
 use std::os::unix::ffi::OsStrExt;
 use std::ptr::NonNull;
@@ -249,14 +250,39 @@ extern "C" fn mcomp_map_read_only(
     map_with(cluster, place, mapping, data, len, Cluster::map_range_read_only, Cluster::map_read_only)
 }
 
+#[unsafe(no_mangle)]
+extern "C" fn mcomp_map_at(
+    cluster: Option<&Cluster>,
+    place: Text,
+    start: usize,
+    mapping: Out<'_, Option<Box<Mapping>>>,
+    data: Out<'_, *mut u8>,
+    len: Out<'_, usize>,
+) -> c_int {
+    let start = || NonZeroUsize::new(start).ok_or_else(|| Error::Usage("start is NULL: give an address".to_owned()));
+    let map_range = |cluster: &Cluster, addr, len| cluster.map_range_at(addr, len, start()?);
+    map_with(cluster, place, mapping, data, len, map_range, |cluster, place| cluster.map_at(place, start()?))
+}
+
+#[unsafe(no_mangle)]
+extern "C" fn mcomp_renew_after_fork(mapping: Option<&mut Mapping>) -> c_int {
+    code_of(|| {
+        let mapping = required(mapping, "mapping")?;
+        if mapping.is_inherited() {
+            *mapping = mapping.renew_after_fork()?;
+        }
+        Ok(())
+    })
+}
+
 fn map_with(
     cluster: Option<&Cluster>,
     place: Text,
     mapping: Out<'_, Option<Box<Mapping>>>,
     data: Out<'_, *mut u8>,
     len: Out<'_, usize>,
-    map_range: fn(&Cluster, u64, u64) -> Result<Mapping, Error>,
-    map_place: fn(&Cluster, &str) -> Result<Mapping, Error>,
+    map_range: impl FnOnce(&Cluster, u64, u64) -> Result<Mapping, Error>,
+    map_place: impl FnOnce(&Cluster, &str) -> Result<Mapping, Error>,
 ) -> c_int {
     with(cluster, |cluster| {
         let handle = required(mapping.0, "mapping")?.write(None);

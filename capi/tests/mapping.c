@@ -72,11 +72,33 @@ static void the_kernel_fills_pinned_pages(const char *program) {
     assert(mcomp_unpin(pinned) && !strcmp(mcomp_error_kind(), "map"));
 }
 
+static void a_chosen_address_outlasts_a_fork(void) {
+    char *const start = (char *)0x600000000000;
+    mcomp_mapping *mapping, *other;
+    void *data;
+    int status;
+    for (char byte = 1; byte < 20; byte++) {
+        assert(!mcomp_map_at(first, NULL, start, &mapping, &data, NULL) && data == start);
+        assert(mcomp_map_at(cluster, "second", start + PAGE, &other, NULL, NULL) && !other);
+        assert(!mcomp_renew_after_fork(mapping));
+        if (!fork()) {
+            assert(!mcomp_renew_after_fork(mapping));
+            *start = byte;
+            _exit(0);
+        }
+        assert(wait(&status) > 0 && status == 0 && *start == byte);
+        mcomp_unmap(mapping);
+    }
+    assert(mcomp_map_at(first, NULL, start + 1, &other, NULL, NULL) && strstr(mcomp_error(), "multiple of 4096"));
+    assert(mcomp_map_at(first, NULL, NULL, &other, NULL, NULL) == MCOMP_USAGE);
+}
+
 int main(int argc, char **argv) {
     assert(argc == 2 && !mcomp_connect(NULL, &cluster));
     assert(!mcomp_alloc(cluster, "first", SIZE, NULL) && !mcomp_open(cluster, "first", &first));
     assert(!mcomp_alloc(cluster, "second", SIZE, NULL) && !mcomp_open(cluster, "second", &second));
     a_reader_changes_nothing();
+    a_chosen_address_outlasts_a_fork();
     calls_take_mapped_buffers_after_a_snapshot(argv[1]);
     the_kernel_fills_pinned_pages(argv[0]);
     return 0;

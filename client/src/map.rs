@@ -1,6 +1,7 @@
 //! Memory of the cluster through plain pointers.
 
 use std::io::ErrorKind;
+use std::num::NonZeroUsize;
 use std::ops::Deref;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -69,6 +70,8 @@ struct Target {
     /// A lease ends at its deadline, also under a mapping. So its allocation gets no reference.
     is_leased: bool,
     is_read_only: bool,
+    /// Address of the first page in this program, if the caller has chosen it.
+    start: Option<NonZeroUsize>,
 }
 
 impl Deref for Mapping {
@@ -92,8 +95,13 @@ impl Mapping {
         self.memory.sync().and_then(|()| self.confirm())
     }
 
-    /// Like [`Mapping::check`], after a wait for a doubtful reference.
-    fn confirm(&self) -> Result<(), MapError> {
+    /// Like [`Mapping::check`]. After the program was stopped or cut off for ten seconds, it first waits until the servers
+    /// confirm the allocation.
+    ///
+    /// # Errors
+    ///
+    /// As for [`Mapping::sync`].
+    pub fn confirm(&self) -> Result<(), MapError> {
         if let Some(reference) = self.reference.as_ref().filter(|reference| reference.is_doubtful()) {
             let deadline = Instant::now() + self.cluster.pool(0).timeout();
             while reference.is_doubtful() {
@@ -161,7 +169,7 @@ impl Mapping {
         if let Some(allocation) = self.target.allocation.filter(|_| self.target.is_leased) {
             self.cluster.check_referent(allocation)?;
         }
-        let target = Target { is_read_only: self.is_read_only(), ..self.target.clone() };
+        let target = Target { is_read_only: self.is_read_only(), start: None, ..self.target.clone() };
         self.cluster.map_with(target, |sources, options| self.memory.renew_after_fork(sources, options))
     }
 }
@@ -204,7 +212,28 @@ impl Cluster {
     /// As for [`Cluster::map`].
     pub fn map_range(&self, addr: u64, len: u64) -> Result<Mapping, Error> {
         self.check_mutable()?;
-        self.map_bytes(addr, len, false)
+        self.map_bytes(addr, len, false, None)
+    }
+
+    /// Like [`Cluster::map_range`], with the first page at `start` in this program. Programs that choose the same `start` can
+    /// keep raw pointers in the memory. The C library and the kernel leave the addresses around `0x6000_0000_0000` free.
+    ///
+    /// # Errors
+    ///
+    /// As for [`Cluster::map`], and [`Error::Map`] if `start` is no multiple of 4096, or if the program uses one of the pages.
+    pub fn map_range_at(&self, addr: u64, len: u64, start: NonZeroUsize) -> Result<Mapping, Error> {
+        self.check_mutable()?;
+        self.map_bytes(addr, len, false, Some(start))
+    }
+
+    /// Like [`Cluster::map`], at an address of this program. See [`Cluster::map_range_at`].
+    ///
+    /// # Errors
+    ///
+    /// As for [`Cluster::map_range_at`].
+    pub fn map_at(&self, place: &str, start: NonZeroUsize) -> Result<Mapping, Error> {
+        let place = Place::parse(place)?.open_named(self)?;
+        place.memory.map_range_at(place.offset, place.len, start)
     }
 
     /// Like [`Cluster::map`], for loads only. Each store is a SIGSEGV, also one through a [`View`](crate::View) or an atomic.
@@ -223,13 +252,19 @@ impl Cluster {
     ///
     /// As for [`Cluster::map`].
     pub fn map_range_read_only(&self, addr: u64, len: u64) -> Result<Mapping, Error> {
-        self.map_bytes(addr, len, true)
+        self.map_bytes(addr, len, true, None)
     }
 
-    fn map_bytes(&self, addr: u64, len: u64, is_read_only: bool) -> Result<Mapping, Error> {
+    fn map_bytes(
+        &self,
+        addr: u64,
+        len: u64,
+        is_read_only: bool,
+        start: Option<NonZeroUsize>,
+    ) -> Result<Mapping, Error> {
         self.check_range(addr, len)?;
         let layout = self.layout().clone();
-        let mut target = Target { layout, addr, len, allocation: None, is_leased: false, is_read_only };
+        let mut target = Target { layout, addr, len, allocation: None, is_leased: false, is_read_only, start };
         if let Some(allocation) = self.allocation().filter(|_| len > 0) {
             // A reference alone would also be given for a freed allocation that another program still maps.
             self.check_allocation(self.home_server(addr), self.address_of(addr))?;
@@ -245,7 +280,7 @@ impl Cluster {
         target: Target,
         map: impl Fn(&[Source], MapOptions) -> Result<MappedMemory, MapError>,
     ) -> Result<Mapping, Error> {
-        let Target { ref layout, addr, len, allocation, is_leased, is_read_only } = target;
+        let Target { ref layout, addr, len, allocation, is_leased, is_read_only, start } = target;
         let (range, reconnect_epoch) = (layout.locate(addr, len)?, self.reconnect_epoch()?);
         if self.replicas() > 1 {
             let replicas = self.replicas();
@@ -272,7 +307,7 @@ impl Cluster {
         let reference = retained.map(|allocation| self.retain(allocation)).transpose()?.filter(|_| !is_leased);
         let (wait_max, cancellation) = (self.pool(0).options().wait_max, self.cancellation().clone());
         let session = reference.as_ref().and_then(|reference| reference.session()).map(|id| id.as_u128());
-        let options = MapOptions { is_read_only, wait_max, session, cancellation };
+        let options = MapOptions { is_read_only, start, wait_max, session, cancellation };
         let attempt =
             |sources: &[Source]| self.with_pager(sources, &job_pager, |sources| map(sources, options.clone()));
         let memory = match attempt(&sources) {

@@ -74,6 +74,14 @@ def test_source_and_target_may_overlap(build, machine):
         run(build("cc", "tests/overlap.c"), env=environment(machine), timeout=TIMEOUT)
 
 
+def test_raw_pointers_pass_between_machines(build):
+    program = build("cc", "examples/list.c")
+    mcomp.alloc(4096, "list")
+    for machine, words, listed in ("left", ["a", "b"], "b a"), ("right", ["c"], "c b a"), ("left", [], "c b a"):
+        assert run(program, *words, env=environment({"MCOMP_PAGER": machine}), timeout=TIMEOUT) == listed
+    mcomp.free("list")
+
+
 @MACHINES
 def test_an_ordinary_user_protects_pins_and_passes_mapped_memory(build, machine):
     with scratch():

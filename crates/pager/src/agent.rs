@@ -7,8 +7,8 @@
 
 use std::io;
 use std::ptr;
-use std::sync::atomic::AtomicPtr;
-use std::sync::atomic::Ordering::{AcqRel, Acquire};
+use std::sync::atomic::Ordering::{AcqRel, Acquire, Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicPtr};
 use std::sync::mpsc::{Sender, channel};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, TryLockError};
 use std::time::{Duration, Instant};
@@ -33,6 +33,9 @@ const EXIT_TIME: Duration = Duration::from_secs(1);
 
 /// The agent of this process, or of one from which it was forked. Agents are never freed.
 static AGENT: AtomicPtr<Agent> = AtomicPtr::new(ptr::null_mut());
+
+/// See [`hide_from_program`]. Relaxed: it is set before the first mapping.
+static IS_HIDDEN: AtomicBool = AtomicBool::new(false);
 
 /// The C library calls this in exit(3), after the handlers of the program.
 #[used]
@@ -78,6 +81,14 @@ struct AgentThread {
     exit_due: Option<Instant>,
 }
 
+/// Prepares for a program that knows nothing of its mappings. It may close any descriptor, and use the memory until its last
+/// instruction. So the agent gets a table of its own, and takes no part in forks and in the exit.
+///
+/// Another process must keep the allocations, and wait for the last stores. Call this before the first mapping.
+pub fn hide_from_program() {
+    IS_HIDDEN.store(true, Relaxed);
+}
+
 /// Leaves an order for the thread, and starts that if necessary.
 pub(crate) fn order(order: Order) -> io::Result<()> {
     let agent = Agent::of_process().unwrap_or_else(Agent::create);
@@ -102,7 +113,7 @@ extern "C" fn note_fork() {
 
 /// Leaves an order for the thread if that runs, and waits for the end of the sender.
 fn order_from_handler(order: fn(Sender<()>) -> Order) {
-    let Some(agent) = Agent::of_process() else { return };
+    let Some(agent) = Agent::of_process().filter(|_| !IS_HIDDEN.load(Relaxed)) else { return };
     let (deadline, (sender, left)) = (Instant::now() + EXIT_TIME, channel());
     // This thread has the lock itself if a signal handler has called exit or fork.
     let mut mailbox = loop {
@@ -144,7 +155,7 @@ impl Agent {
     }
 
     fn start(&'static self) -> io::Result<Mailbox> {
-        let table = DescriptorTable::new()?;
+        let table = if IS_HIDDEN.load(Relaxed) { DescriptorTable::private() } else { DescriptorTable::new() }?;
         let waker = table.run(move || {
             let waker = Arc::new(Waker::new()?);
             let (links, own) = (Vec::new(), Arc::clone(&waker));

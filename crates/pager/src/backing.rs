@@ -7,13 +7,14 @@ use std::path::PathBuf;
 use mcomp_net::socket_name;
 use mcomp_shm::FileId;
 use mcomp_wire::mapping::Claim;
+use serde::{Deserialize, Serialize};
 
 use crate::channel::Channel;
 use crate::error::MapError;
 use crate::message::{self, CacheId};
 
 /// Bytes of one server that a mapping contains.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Source {
     /// The file that the program maps.
     pub backing: Backing,
@@ -22,13 +23,14 @@ pub struct Source {
 }
 
 /// File behind mapped memory.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Backing {
     /// The segment of a server on this machine.
     Segment {
         /// Its server and its id.
         id: CacheId,
         /// The file at `path` when the mapping began.
+        #[serde(with = "FileIdFields")]
         file: FileId,
         /// Id of the server's user.
         owner: u32,
@@ -37,6 +39,13 @@ pub enum Backing {
     },
     /// A cache of the first [`MachinePager`](crate::MachinePager) with one of these names that runs.
     Cache(Vec<String>, CacheId),
+}
+
+#[derive(Serialize, Deserialize)]
+#[serde(remote = "FileId")]
+struct FileIdFields {
+    device: u64,
+    inode: u64,
 }
 
 impl Backing {

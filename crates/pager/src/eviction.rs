@@ -4,12 +4,12 @@
 //! area, because a pager sees no hits and cannot know recent use. Repeated passes over 1.125 times the cache then move a
 //! fifth of the bytes. Evicting the oldest area would move all of them.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{HashMap, HashSet, VecDeque};
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use mcomp_coherence::{Cache, Pages};
+use mcomp_coherence::{Cache, Pages, common};
 use mcomp_wire::BLOCK_SIZE;
 use mcomp_wire::mapping::Mode;
 use parking_lot::{Mutex, MutexGuard};
@@ -23,6 +23,10 @@ const READ_INTERVAL: Duration = Duration::from_secs(1);
 const BLOCKS_MIN: u64 = 4 * AREA_BLOCKS;
 /// Size if the system does not tell its free memory.
 const BLOCKS_UNKNOWN: u64 = 1024 * AREA_BLOCKS;
+
+/// Grants that a scan may continue, and the factor by which its next one may be longer.
+const RECENT_GRANTS: usize = 32;
+const GROWTH: u64 = 4;
 
 /// Sizes of all caches of a pager.
 #[derive(Debug)]
@@ -110,11 +114,31 @@ pub(crate) struct Eviction {
     areas: Vec<u64>,
     /// The same numbers.
     listed: HashSet<u64>,
+    /// The last grants, the newest first.
+    recent: VecDeque<Range<u64>>,
+    /// Whether blocks have had to leave.
+    is_full: bool,
 }
 
 impl Eviction {
     pub(crate) fn note_grant(&mut self, blocks: &Range<u64>) {
         self.areas.extend(areas_of(blocks).filter(|area| self.listed.insert(*area)));
+        self.recent.push_front(blocks.clone());
+        self.recent.truncate(RECENT_GRANTS);
+    }
+
+    /// The part of `ahead` that a fault at `block` may fetch.
+    ///
+    /// In a full cache, random accesses have as many cached neighbours as a scan. But a scan misses at the border of an evicted
+    /// area, or at the end of its last grant. So any other fault fetches only its own block.
+    pub(crate) fn limit(&self, block: u64, ahead: Range<u64>) -> Range<u64> {
+        if !self.is_full || [0, AREA_BLOCKS - 1].contains(&(block % AREA_BLOCKS)) {
+            return ahead;
+        }
+        let continued =
+            self.recent.iter().filter(|grant| (grant.start.saturating_sub(2)..grant.end + 2).contains(&block));
+        let reach = continued.map(|grant| GROWTH * (grant.end - grant.start)).max().unwrap_or(1);
+        common(&ahead, &((block + 1).saturating_sub(reach)..block + reach))
     }
 
     /// Returns about `count` blocks to the home, as far as the exchange has room.
@@ -125,6 +149,7 @@ impl Eviction {
         cache: &mut Cache,
         pages: &mut P,
     ) -> Result<(), P::Error> {
+        self.is_full |= count > 0;
         let goal = cache.held_blocks().saturating_sub(count);
         // The number of attempts is limited, because all areas may be pinned.
         for _ in 0..AREA_BLOCKS {
@@ -141,5 +166,21 @@ impl Eviction {
             }
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_full_cache_reads_ahead_only_for_scans() {
+        let mut eviction = Eviction::default();
+        assert_eq!(eviction.limit(300, 300..556), 300..556);
+        eviction.is_full = true;
+        assert_eq!(eviction.limit(300, 300..556), 300..301);
+        assert_eq!([eviction.limit(512, 512..768), eviction.limit(511, 256..512)], [512..768, 256..512]);
+        eviction.note_grant(&(300..304));
+        assert_eq!([eviction.limit(304, 304..560), eviction.limit(299, 44..300)], [304..320, 284..300]);
     }
 }

@@ -79,7 +79,7 @@ mod userfault;
 mod view;
 mod write_back;
 
-pub use agent::say;
+pub use agent::{hide_from_program, say};
 pub use backing::{Backing, Source};
 pub use directory::{LeaseRules, LinkError, NotReturned, PagerLink, Pin};
 pub use error::MapError;

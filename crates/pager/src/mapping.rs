@@ -1,10 +1,13 @@
 //! A mapping of the cluster's memory in this program.
 
 use std::io;
+use std::ops::Range;
+use std::ptr::NonNull;
 use std::sync::Arc;
 use std::sync::atomic::{Ordering, fence};
 use std::time::{Duration, Instant};
 
+use mcomp_coherence::common;
 use mcomp_net::Cancellation;
 use mcomp_shm::BLOCK_BYTES;
 use mcomp_wire::mapping::Grade;
@@ -57,7 +60,26 @@ impl MappedMemory {
     /// # Panics
     /// If there are no bytes.
     pub fn new(sources: &[Source], options: MapOptions) -> Result<MappedMemory, MapError> {
-        MappedMemory::place(sources, options, |len| Reservation::new(len).map(Arc::new))
+        let start = options.start;
+        MappedMemory::place(sources, options, |len| match (Reservation::new(start, len), start) {
+            (Err(error), Some(start)) => Err(MapError::Place(format!(
+                "cannot map {len} bytes at {start:#x} ({error}): choose a multiple of {BLOCK_BYTES} from which that many are free"
+            ))),
+            (reserved, _) => reserved.map(Arc::new).map_err(MapError::io("reserve addresses")),
+        })
+    }
+
+    /// Like [`MappedMemory::new`], over pages of the caller. The drop leaves them inaccessible, and does not unmap them.
+    ///
+    /// # Safety
+    /// The caller has reserved the pages from `start` on, one for each block of the sources. It uses them for nothing else
+    /// before the drop.
+    ///
+    /// # Errors
+    /// As for [`MappedMemory::new`].
+    pub unsafe fn over(start: NonNull<u8>, sources: &[Source], options: MapOptions) -> Result<MappedMemory, MapError> {
+        // SAFETY: the caller's promise.
+        MappedMemory::place(sources, options, |len| Ok(Arc::new(unsafe { Reservation::lent(start, len) })))
     }
 
     /// Maps the memory again in the child of a fork, at the same address. So pointers from before the fork are valid.
@@ -70,27 +92,21 @@ impl MappedMemory {
     pub fn renew_after_fork(&self, sources: &[Source], options: MapOptions) -> Result<MappedMemory, MapError> {
         assert!(!self.pages.is_own(), "a child of a fork");
         let pages = Arc::new(self.pages.renew().map_err(MapError::io("reserve addresses"))?);
-        MappedMemory::place(sources, options, |_| Ok(Arc::clone(&pages))).inspect_err(|_| {
-            // The next attempt needs the same addresses, and the agent lets go of them a moment later.
-            let deadline = Instant::now() + RELEASE_TIMEOUT;
-            while Arc::strong_count(&pages) > 1 && Instant::now() < deadline {
-                std::thread::sleep(Duration::from_micros(200));
-            }
-        })
+        MappedMemory::place(sources, options, |_| Ok(Arc::clone(&pages))).inspect_err(|_| await_release(&pages))
     }
 
     /// Maps into the pages that `reserve` returns for a number of bytes.
     fn place(
         sources: &[Source],
         options: MapOptions,
-        reserve: impl FnOnce(usize) -> io::Result<Arc<Reservation>>,
+        reserve: impl FnOnce(usize) -> Result<Arc<Reservation>, MapError>,
     ) -> Result<MappedMemory, MapError> {
         let block = BLOCK_BYTES as u64;
         let len = sources.iter().map(|Source { claim, .. }| claim.bytes.end - claim.bytes.start).sum::<u64>() as usize;
         assert!(len > 0, "a mapping of no bytes");
         let skip = (sources[0].claim.bytes.start % block) as usize;
         let pages_len = (skip + len).next_multiple_of(BLOCK_BYTES);
-        let pages = reserve(pages_len).map_err(MapError::io("reserve addresses"))?;
+        let pages = reserve(pages_len)?;
         assert_eq!(pages.len, pages_len, "bytes of the reserved pages");
         pages.set_read_only(options.is_read_only);
         let (start, mut at) = (pages.start.as_ptr(), 0);
@@ -127,6 +143,21 @@ impl MappedMemory {
         self
     }
 
+    /// Sources with which another process of this job can map these bytes of the mapping.
+    pub fn sources(&self, bytes: Range<u64>) -> Vec<Source> {
+        let (mut sources, mut at) = (Vec::new(), 0);
+        for mut source in self.parts.iter().map(|part| part.source.clone()) {
+            let Range { start, end } = source.claim.bytes;
+            let wanted = common(&bytes, &(at..at + end - start));
+            if !wanted.is_empty() {
+                source.claim.bytes = start + wanted.start - at..start + wanted.end - at;
+                sources.push(source);
+            }
+            at += end - start;
+        }
+        sources
+    }
+
     /// First byte. The memory is valid for [`MappedMemory::len`] bytes while the mapping exists, and others change it at any time.
     #[inline]
     pub fn as_ptr(&self) -> *mut u8 {
@@ -148,6 +179,11 @@ impl MappedMemory {
     /// Grade of access that the system allows.
     pub fn grade(&self) -> Grade {
         self.grade
+    }
+
+    /// Whether this process is the child of a fork, and the mapping is that of its parent.
+    pub fn is_inherited(&self) -> bool {
+        !self.pages.is_own()
     }
 
     /// Whether each store is a SIGSEGV.
@@ -217,6 +253,14 @@ impl MappedMemory {
     }
 }
 
+/// Waits until the agent has let go of the addresses, because the next mapping needs the same ones.
+fn await_release(pages: &Arc<Reservation>) {
+    let deadline = Instant::now() + RELEASE_TIMEOUT;
+    while Arc::strong_count(pages) > 1 && Instant::now() < deadline {
+        std::thread::sleep(Duration::from_micros(200));
+    }
+}
+
 /// Sends a message to the pager of a part.
 pub(crate) fn send(part: &Arc<Part>, demand: Demand) -> Result<(), MapError> {
     agent::order(Order::Send(Arc::clone(part), demand)).map_err(MapError::io("start a thread"))
@@ -238,5 +282,9 @@ impl Drop for MappedMemory {
             .parts
             .iter()
             .try_for_each(|part| part.wait_while(&Cancellation::default(), |state| !state.is_released));
+        if self.options.start.is_some() {
+            self.parts.clear();
+            await_release(&self.pages);
+        }
     }
 }

@@ -1,6 +1,7 @@
 //! The part of a mapping that belongs to one server: the state that its callers share with the agent.
 
 use std::collections::BTreeMap;
+use std::num::NonZeroUsize;
 use std::ops::Range;
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -22,6 +23,8 @@ const WAIT_STEP: Duration = Duration::from_millis(250);
 pub struct MapOptions {
     /// Whether each store is a SIGSEGV.
     pub is_read_only: bool,
+    /// Address of the first page in this program. Default: any.
+    pub start: Option<NonZeroUsize>,
     /// Time after which a fault that still waits ends the mapping. Default: none.
     pub wait_max: Option<Duration>,
     /// Session that the pager closes when this process ends.

@@ -7,6 +7,7 @@
 //! The same list tells whether a buffer of the program lies in a mapping.
 
 use std::io;
+use std::num::NonZeroUsize;
 use std::ptr::{self, NonNull};
 use std::sync::atomic::Ordering::SeqCst;
 use std::sync::atomic::{AtomicBool, AtomicPtr, AtomicU64, AtomicUsize};
@@ -45,8 +46,18 @@ pub(crate) struct Reservation {
     entry: &'static ReservedRange,
     /// The process that has the pages.
     process: u32,
-    /// Whether a mapping from before a fork points to these addresses too. They stay reserved after the drop then.
-    is_renewed: bool,
+    origin: Origin,
+}
+
+/// Source of reserved addresses, which decides what the drop does with them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Origin {
+    /// They were free, and become free again.
+    Free,
+    /// A mapping from before a fork points to them too, so they stay reserved.
+    Renewed,
+    /// They belong to the caller.
+    Lent,
 }
 
 // SAFETY: the pages belong to the process, not to a thread, and the type itself never accesses them.
@@ -55,9 +66,15 @@ unsafe impl Send for Reservation {}
 unsafe impl Sync for Reservation {}
 
 impl Reservation {
-    /// Reserves `len` bytes at a free address.
-    pub(crate) fn new(len: usize) -> io::Result<Reservation> {
-        reserve(0, len).map(|start| Reservation::listed(start, len, false))
+    /// Reserves `len` bytes at `start`, or at any free address.
+    pub(crate) fn new(start: Option<NonZeroUsize>, len: usize) -> io::Result<Reservation> {
+        reserve(start.map_or(0, NonZeroUsize::get), len).map(|start| Reservation::listed(start, len, Origin::Free))
+    }
+
+    /// # Safety
+    /// The caller has reserved the pages, and uses them for nothing else while the result exists.
+    pub(crate) unsafe fn lent(start: NonNull<u8>, len: usize) -> Reservation {
+        Reservation::listed(start, len, Origin::Lent)
     }
 
     /// Reserves the same addresses in the child of a fork.
@@ -66,8 +83,8 @@ impl Reservation {
         let is_same =
             |entry: &ReservedRange| (entry.start.load(SeqCst), entry.len.load(SeqCst)) == (start.addr().get(), len);
         match entries().find(|entry| is_same(entry) && entry.is_inherited.swap(false, SeqCst)) {
-            Some(entry) => Ok(Reservation { start, len, entry, process: process_number(), is_renewed: true }),
-            None => reserve(start.addr().get(), len).map(|start| Reservation::listed(start, len, true)),
+            Some(entry) => Ok(Reservation { start, len, entry, process: process_number(), origin: Origin::Renewed }),
+            None => reserve(start.addr().get(), len).map(|start| Reservation::listed(start, len, Origin::Renewed)),
         }
     }
 
@@ -91,19 +108,19 @@ impl Reservation {
         self.entry.is_read_only.load(SeqCst)
     }
 
-    fn listed(start: NonNull<u8>, len: usize, is_renewed: bool) -> Reservation {
+    fn listed(start: NonNull<u8>, len: usize, origin: Origin) -> Reservation {
         let unused = entries().find(|entry| entry.len.compare_exchange(0, len, SeqCst, SeqCst).is_ok());
         let entry = unused.unwrap_or_else(|| add_entry(len));
         entry.start.store(start.addr().get(), SeqCst);
         LOWEST.fetch_min(start.addr().get(), SeqCst);
         HIGHEST.fetch_max(start.addr().get() + len, SeqCst);
-        Reservation { start, len, entry, process: process_number(), is_renewed }
+        Reservation { start, len, entry, process: process_number(), origin }
     }
 }
 
 impl Drop for Reservation {
     fn drop(&mut self) {
-        if self.is_own() && self.is_renewed {
+        if self.is_own() && self.origin == Origin::Renewed {
             let flags = MapFlags::PRIVATE | MapFlags::NORESERVE | MapFlags::FIXED;
             // SAFETY: this process has reserved the pages. An access through the older mapping is a SIGSEGV again.
             let replaced =
@@ -113,6 +130,9 @@ impl Drop for Reservation {
         } else if self.is_own() {
             self.entry.start.store(0, SeqCst);
             self.entry.len.store(0, SeqCst);
+            if self.origin == Origin::Lent {
+                return;
+            }
             // SAFETY: this process has reserved the pages, and every reference into them borrows from their owner.
             let unmapped = unsafe { mm::munmap(self.start.as_ptr().cast(), self.len) };
             debug_assert!(unmapped.is_ok(), "munmap of our own pages");

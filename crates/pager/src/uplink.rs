@@ -416,6 +416,7 @@ impl Uplink {
             if number.is_some_and(|number| pages.claims[number].is_allowed) && cache.may_fetch(*block, fault.mode()) {
                 let ahead =
                     if self.excess.is_large() { *block..block + 1 } else { cache.read_ahead(*block, fault.mode()) };
+                let ahead = self.eviction.limit(*block, ahead);
                 cache.fetch(*block, &common(&ahead, &mapping.blocks), fault.mode(), fault.offset());
             }
         }

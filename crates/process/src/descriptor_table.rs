@@ -34,6 +34,15 @@ impl DescriptorTable {
         if !is_forked() {
             return Ok(DescriptorTable { jobs: None });
         }
+        DescriptorTable::private()
+    }
+
+    /// A table that is not that of the program, also without a fork.
+    ///
+    /// # Errors
+    ///
+    /// Those of [`thread::spawn`].
+    pub fn private() -> io::Result<DescriptorTable> {
         let (sender, jobs) = channel::<Job>();
         thread::spawn(c"mcomp-table", move || {
             // SAFETY: the call gives this thread an empty table, and closes nothing in that of the program. If the system

@@ -31,6 +31,7 @@ mod process;
 pub(crate) mod purge;
 pub(crate) mod read;
 pub(crate) mod restore;
+pub(crate) mod run;
 pub(crate) mod secret;
 pub(crate) mod server;
 pub(crate) mod session;

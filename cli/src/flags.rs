@@ -15,6 +15,7 @@ mod install;
 mod map;
 mod member;
 mod process;
+mod run;
 mod scratch;
 mod secret;
 mod session;
@@ -45,6 +46,7 @@ pub(crate) use map::{MapArgs, MapCommand, PagerArgs};
 pub(crate) use member::ZoneFlag;
 pub(crate) use member::{MemberArgs, MemberCommand, ReplaceArgs};
 pub(crate) use process::{DemoArgs, ParentFlag, ProcessArgs, ServerArgs, SnapshotterArgs, UpArgs};
+pub(crate) use run::{HeapFork, RunArgs};
 pub(crate) use scratch::{Machines, ScratchArgs};
 pub(crate) use secret::{SecretArgs, SecretCommand, SecretExport, SecretRole};
 pub(crate) use session::{SessionArgs, SessionCommand};
@@ -132,7 +134,7 @@ impl Command {
             Snapshot(args) => matches!(args.command, SnapshotCommand::Create(_)),
             Pager(args) => !args.on_demand,
             Read(_) | Write(_) | Fill(_) | Copy(_) | Compare(_) | Cas(_) | Add(_) | Swap(_) | Watch(_) | Map(_) => true,
-            Alloc(_) | Free(_) | Realloc(_) | Ls | Stat(_) | Gc(_) | Lease(_) | Session(_) | Lock(_) => true,
+            Alloc(_) | Free(_) | Realloc(_) | Ls | Stat(_) | Gc(_) | Lease(_) | Session(_) | Lock(_) | Run(_) => true,
             Member(_) | Restore(_) | Status | Health | Top | OkToStop(_) | Bench(_) | Gateway(_) | Repl | Shell => true,
             _ => false,
         }
@@ -198,6 +200,8 @@ pub(crate) enum Command {
     Lease(LeaseArgs),
     /// Run a command while holding a lock
     Lock(LockArgs),
+    /// Run an unmodified program with memory of the cluster
+    Run(RunArgs),
     /// List and end sessions of programs
     Session(SessionArgs),
     /// List mappings of programs, and find false sharing

@@ -14,6 +14,7 @@ mod doctor;
 mod exit;
 mod exposed;
 mod flags;
+mod forward;
 mod globals;
 mod hint;
 mod operations;
@@ -121,6 +122,7 @@ fn execute(globals: &Globals, command: Command) -> anyhow::Result<Exit> {
         Command::Map(args) => commands::map::run(globals, &args),
         Command::Pager(args) => commands::pager::run(globals, &args),
         Command::Lock(args) => commands::lock::run(globals, &args),
+        Command::Run(args) => commands::run::run(globals, &args),
         Command::Snapshot(args) => commands::snapshot::run(globals, &args),
         Command::Restore(args) => commands::restore::run(globals, &args),
         Command::Status => commands::status::run(globals),

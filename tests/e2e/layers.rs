@@ -27,7 +27,12 @@ const MAY_IMPORT: &[(&str, &[&str])] = &[
     ("snapshot", &["wire", "config", "process", "shm", "net", "client"]),
     ("monitor", &["wire", "config", "shm", "net", "client", "snapshot"]),
     ("gateway", &["wire", "config", "net", "client", "monitor"]),
-    ("cli", &["wire", "config", "shm", "net", "server", "client", "snapshot", "monitor", "gateway"]),
+    ("keeper", &["wire", "pager", "net", "client"]),
+    ("preload", &["process", "pager", "keeper"]),
+    (
+        "cli",
+        &["wire", "config", "process", "shm", "net", "server", "client", "snapshot", "monitor", "gateway", "keeper"],
+    ),
     ("python", &["config", "client", "snapshot", "cli"]),
     ("capi", &["config", "client"]),
     ("tests/support", &["wire", "config", "net"]),
@@ -66,7 +71,7 @@ fn every_member_is_listed_here() {
 fn only_shared_memory_needs_unsafe_code() {
     for (folder, _) in MAY_IMPORT
         .iter()
-        .filter(|(folder, _)| !["crates/process", "crates/shm", "crates/pager", "capi"].contains(folder))
+        .filter(|(folder, _)| !["crates/process", "crates/shm", "crates/pager", "preload", "capi"].contains(folder))
     {
         for source in sources(&root().join(folder).join("src")) {
             // Python's buffers and classes belong to the interpreter, and a network device needs an ioctl.
@@ -154,8 +159,14 @@ const MODULES: &[(&str, &str)] = &[
     ),
     (
         "cli",
-        "position | arguments flags hint operations repl_session | globals | output | exit | exposed report | secret_file | scratch_folder up | \
+        "position | arguments flags hint operations repl_session | globals | output | exit | exposed report | secret_file | scratch_folder up | forward | \
          bench commands demo doctor scratch | shell | repl",
+    ),
+    ("keeper", "report settings | message | channel memory | heap objects | descriptors | keeper"),
+    (
+        "preload",
+        "own_allocator refusal settings views | real static_child | escapes filter link threads wait | pages | heap shared | state \
+         | areas barrier condition files malloc mutex rwlock semaphore | fork syscall | start | names",
     ),
     ("python", "error subclass | buffer | cluster | dataset"),
     ("capi", "arguments label | failure | array placement signal"),

@@ -11,6 +11,7 @@ use mcomp_net::is_local;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno;
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serde::Serialize;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use signal_hook::iterator::backend::SignalDelivery;
@@ -144,4 +145,12 @@ pub(crate) fn say_ready(globals: &Globals, text: &str, fields: &impl Serialize) 
         true => output::ok(fields),
         false => output::line(text),
     };
+}
+
+/// Raises the soft limit on open files to the hard limit. The usual soft limit protects programs that call select(2), and is
+/// too low for the connections that mcomp.cfg allows.
+pub(crate) fn raise_open_files() {
+    let maximum = getrlimit(Resource::Nofile).maximum;
+    // If this fails, a server prints how many connections it can serve.
+    let _ = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum });
 }

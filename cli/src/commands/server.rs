@@ -13,12 +13,11 @@ use mcomp_server::{OnGrown, OnHandover, OnInvited, OnMoved, OnRemoved, ReadyWait
 use mcomp_shm::{Opened, SavedMemory};
 use mcomp_wire::versions::VersionRange;
 use mcomp_wire::{Problem, ProblemKind};
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serde_json::json;
 
 use super::daemon::{Daemon, Service, keep_alive};
 use super::health::linger;
-use super::process::{StopSignals, Wakeup, own_id, say_ready};
+use super::process::{StopSignals, Wakeup, own_id, raise_open_files, say_ready};
 use super::purge;
 use crate::exit::{CliError, Exit};
 use crate::exposed::check_reachable;
@@ -273,12 +272,4 @@ fn on_invited(is_invited: &Arc<AtomicBool>, signals: &StopSignals) -> OnInvited 
 fn on_grown(signals: &StopSignals) -> OnGrown {
     let waker = signals.waker();
     OnGrown::new(move || waker.wake())
-}
-
-/// Raises the soft limit on open files to the hard limit. The usual soft limit protects programs that call select(2), and is
-/// too low for the connections that mcomp.cfg allows.
-fn raise_open_files() {
-    let maximum = getrlimit(Resource::Nofile).maximum;
-    // If this fails, the server prints how many connections it can serve.
-    let _ = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum });
 }

@@ -7,7 +7,7 @@ use super::Command;
 /// Headings, each with its subcommands in the order of the help text.
 pub(crate) const COMMAND_GROUPS: &[(&str, &[&str])] = &[
     ("Getting started", &["demo", "config", "up", "scratch", "status", "health", "top", "doctor", "repl"]),
-    ("Memory", &["read", "write", "fill", "copy", "compare", "cas", "add", "swap", "watch"]),
+    ("Memory", &["read", "write", "fill", "copy", "compare", "cas", "add", "swap", "watch", "run"]),
     ("Allocations and locks", &["alloc", "free", "realloc", "ls", "stat", "gc", "lease", "lock", "session", "map"]),
     ("Snapshots", &["snapshot", "restore"]),
     ("Several machines", &["init", "join", "member", "bundle", "secret", "cert"]),

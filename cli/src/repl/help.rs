@@ -25,7 +25,7 @@ Commands with the same flags as outside of the REPL:
 
 /// Commands that cannot run in the REPL.
 const EXCLUDED: &[&str] =
-    &["repl", "shell", "up", "server", "snapshotter", "gateway", "pager", "top", "demo", "scratch", "watch"];
+    &["repl", "shell", "up", "server", "snapshotter", "gateway", "pager", "top", "demo", "scratch", "watch", "run"];
 
 /// The output of `h`.
 pub(super) fn text() -> String {
@@ -58,6 +58,7 @@ pub(super) fn rejection(command: &Command) -> Option<&'static str> {
         Command::Gateway(_) => "`gateway` does not end: run `mcomp gateway` in another terminal",
         Command::Top => "`top` takes the whole terminal: run `mcomp top` in another one",
         Command::Demo(_) => "`demo` uses its own cluster: run `mcomp demo` outside of the REPL",
+        Command::Run(_) => "`run` ends as its program does: run `mcomp run` outside of the REPL",
         Command::Scratch(_) => "`scratch` uses its own cluster: run `mcomp scratch` outside of the REPL",
         _ => return None,
     })

@@ -20,6 +20,7 @@ use super::invitation::{self, Launcher};
 use super::launcher::{Machine, Output};
 use super::plan::{Endpoints, Plan};
 use crate::exit::{CliError, Exit};
+use crate::forward::Caught;
 use crate::up::{LaunchError, wait_for_servers};
 
 /// Time limit for the start of all guards, and for their folders.
@@ -46,11 +47,7 @@ pub(super) enum Event {
     Printed(usize, String),
     /// The servers work, or have this problem.
     Checked(Result<(), String>),
-    /// A signal has arrived. The terminal sends its signals to the whole process group.
-    Signal {
-        signal: i32,
-        is_from_terminal: bool,
-    },
+    Signal(Caught),
     /// The job or the owner has ended.
     Finished,
 }
@@ -343,7 +340,7 @@ fn receive_reports(at: usize, mut incoming: Incoming, events: &Sender<Event>) ->
 /// Fails if the event ends the start.
 fn check_interruption(event: &Event) -> Result<(), CliError> {
     match *event {
-        Event::Signal { signal, .. } => {
+        Event::Signal(Caught { signal, .. }) => {
             let text = CliError::from(LaunchError::Signal { signal }).to_string();
             Err(CliError::new(Exit::of_signal(signal), "interrupted", text))
         }

@@ -7,31 +7,18 @@ use std::sync::mpsc::Sender;
 use std::thread;
 
 use mcomp_config::SEEDS_VARIABLE;
-use rustix::process::{Pid, Signal, getpgid, getpgrp, kill_process};
-use signal_hook::consts::{SIGALRM, SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2};
-use signal_hook::iterator::SignalsInfo;
-use signal_hook::iterator::exfiltrator::WithRawSiginfo;
+use rustix::process::Pid;
 
 use super::creator::{Creator, Event};
 use crate::exit::{CliError, Exit};
+use crate::forward;
 use crate::globals::Globals;
-use crate::up::{is_ignored, wait_for_exit};
+use crate::up::wait_for_exit;
 
-/// Value of `si_code` for a signal of the kernel, see sigaction(2).
-const SI_KERNEL: i32 = 0x80;
-
-/// Turns signals into events. An ignored signal stays ignored, so that the job inherits that.
+/// Turns signals into events.
 pub(super) fn catch_signals(events: Sender<Event>) -> io::Result<()> {
-    let caught = [SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2, SIGALRM];
-    let mut signals = SignalsInfo::<WithRawSiginfo>::new(caught.into_iter().filter(|signal| !is_ignored(*signal)))?;
-    let forward = move || {
-        for info in signals.forever() {
-            let is_from_terminal = info.si_code == SI_KERNEL && [SIGINT, SIGQUIT].contains(&info.si_signo);
-            // This fails only if the process is ending anyway.
-            let _ = events.send(Event::Signal { signal: info.si_signo, is_from_terminal });
-        }
-    };
-    thread::Builder::new().name("signals".into()).spawn(forward).map(drop)
+    // This fails only if the process is ending anyway.
+    forward::catch(move |caught| _ = events.send(Event::Signal(caught)))
 }
 
 /// Starts the cluster, runs the job to its end, and returns its exit code.
@@ -64,12 +51,7 @@ fn attend(globals: &Globals, creator: &mut Creator, job: Pid) {
     loop {
         match creator.next() {
             Event::Finished => return,
-            // The terminal reaches only its process group, which programs such as timeout(1) leave.
-            Event::Signal { is_from_terminal: true, .. } if getpgid(Some(job)) == Ok(getpgrp()) => {}
-            Event::Signal { signal, .. } => {
-                // This fails only for a job that has changed its user.
-                let _ = Signal::from_named_raw(signal).map(|signal| kill_process(job, signal));
-            }
+            Event::Signal(caught) => caught.pass_to(job),
             Event::Left(at, text) | Event::Printed(at, text) => {
                 globals.note(format_args!("mcomp scratch: {}: {text}", creator.name(at)));
             }

@@ -50,7 +50,7 @@ pub(super) fn serve(creator: &mut Creator, pid: i32) -> anyhow::Result<Exit> {
         output::json(&json!({"invitation": invitation}))?;
     }
     output::json(&json!({"config": creator.start()?}))?;
-    while !matches!(creator.next(), Event::Finished | Event::Signal { .. }) {}
+    while !matches!(creator.next(), Event::Finished | Event::Signal(_)) {}
     Ok(Exit::DONE)
 }
 

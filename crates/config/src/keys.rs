@@ -148,10 +148,10 @@ pub(crate) fn unknown_section(name: &str) -> String {
 }
 
 /// Other variables of mcomp.
-const OTHER_VARIABLES: [&str; 6] =
-    ["MCOMP_CONFIG", "MCOMP_FENCE", "MCOMP_LOG", "MCOMP_PAGER", "MCOMP_PROGRAM", "MCOMP_SEEDS"];
-/// Prefixes of variables for tests.
-const FOREIGN: [&str; 3] = ["MCOMP_TEST_", "MCOMP_MUTANT", "MCOMP_STRETCH_"];
+const OTHER_VARIABLES: [&str; 7] =
+    ["MCOMP_CONFIG", "MCOMP_FENCE", "MCOMP_LOG", "MCOMP_PAGER", "MCOMP_PRELOAD", "MCOMP_PROGRAM", "MCOMP_SEEDS"];
+/// Prefixes of variables for `mcomp run` and for tests.
+const FOREIGN: [&str; 4] = ["MCOMP_RUN_", "MCOMP_TEST_", "MCOMP_MUTANT", "MCOMP_STRETCH_"];
 
 /// Returns the key that an environment variable sets, or an error message if the name seems misspelled.
 ///

@@ -1,0 +1,78 @@
+//! The start of the keeper. It is the same command line with `--keeper`, so it finds the same cluster.
+//!
+//! Its standard streams lead to `mcomp run`. It prints its messages, a zero byte, and the exit code of its start.
+
+use std::ffi::CString;
+use std::io::{self, BufRead, BufReader, Read, Write};
+use std::os::fd::AsFd;
+use std::os::unix::ffi::OsStringExt;
+use std::os::unix::net::UnixStream;
+use std::sync::Arc;
+
+use mcomp_client::Options;
+use mcomp_keeper::{Keeper, KeeperOptions};
+
+use super::refused;
+use crate::commands::process::raise_open_files;
+use crate::exit::{CliError, Exit};
+use crate::flags::RunArgs;
+use crate::globals::Globals;
+use crate::{arguments, forward, report};
+
+/// Starts the keeper, and prints its messages. Any result except [`Exit::DONE`] means that it has ended.
+pub(super) fn start(args: &RunArgs, name: &str) -> Result<Exit, CliError> {
+    let start = || -> io::Result<Exit> {
+        // Tools that look for the program by its command line must not find the keeper.
+        let mut words: Vec<_> = arguments::flags().collect();
+        words.truncate(words.len() - args.command.len() - 1);
+        words.extend(["--keeper", name, "--", "-"].map(Into::into));
+        let words: Vec<_> = words.into_iter().map(|word| CString::new(word.into_vec())).collect::<Result<_, _>>()?;
+        let (near, far) = UnixStream::pair()?;
+        let program = arguments::executable()?;
+        mcomp_process::spawn_detached(
+            program.as_os_str(),
+            &Vec::from_iter(words.iter().map(CString::as_c_str)),
+            far.as_fd(),
+        )?;
+        drop(far);
+        let (mut output, mut messages, mut code) = (BufReader::new(near), Vec::new(), [0]);
+        output.read_until(0, &mut messages)?;
+        // A closed stderr is no error.
+        let _ = io::stderr().write_all(messages.strip_suffix(&[0]).unwrap_or(&messages));
+        output.read_exact(&mut code).map(|()| Exit::from_code(code[0]))
+    };
+    start().map_err(|error| CliError::io("start the keeper", &error))
+}
+
+/// Main function of the keeper.
+pub(super) fn serve(globals: &Globals, args: &RunArgs, name: &str) -> Exit {
+    let (keeper, exit) = match listen(globals, args, name) {
+        Ok(keeper) => (Some(keeper), Exit::DONE),
+        Err(error) => (None, report::finish(globals, Err(error))),
+    };
+    // Without `mcomp run`, no process comes.
+    let _ = io::stdout().write_all(&[0, exit.code()]).and_then(|()| io::stdout().flush());
+    keeper.inspect(|keeper| keeper.wait_for_end());
+    exit
+}
+
+fn listen(globals: &Globals, args: &RunArgs, name: &str) -> anyhow::Result<Arc<Keeper>> {
+    // A signal to all processes of a job is meant for the programs, which still need their memory.
+    forward::catch(drop).map_err(|error| CliError::io("catch signals", &error))?;
+    raise_open_files();
+    let config = globals.config()?;
+    let mut client = Options::from_config(&config);
+    if client.replicas > 1 {
+        let replicas = client.replicas;
+        return Err(
+            refused(format!("memory with {replicas} replicas cannot be mapped: use a cluster without them")).into()
+        );
+    }
+    if std::env::var_os("MCOMP_PROGRAM").is_none() {
+        client.pager_program = arguments::executable()?;
+    }
+    let (give_up, is_verbose) = (config.mapping().give_up, globals.verbose > 0);
+    let keeper = Keeper::new(KeeperOptions { client, heap_bytes: args.heap, give_up, is_verbose })?;
+    keeper.listen(name).map_err(|error| CliError::io("listen for the programs", &error))?;
+    Ok(keeper)
+}

@@ -1,0 +1,114 @@
+//! A connection to the keeper. A message is its length in four bytes, and its encoding.
+
+use std::io::{self, ErrorKind, IoSlice, IoSliceMut, Read};
+use std::mem::MaybeUninit;
+use std::os::fd::{BorrowedFd, OwnedFd};
+use std::os::unix::net::UnixStream;
+use std::time::{Duration, Instant};
+
+use mcomp_net::{own_user, socket_name};
+use mcomp_wire::control;
+use rustix::io::{Errno, retry_on_intr};
+use rustix::net::{
+    RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer, SendAncillaryMessage, SendFlags,
+    recvmsg, sendmsg,
+};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use crate::message::{Refusal, Request};
+
+/// Limit for a message. The longest one is a report.
+const MESSAGE_BYTES_MAX: usize = 4 << 20;
+/// Time for which a connection waits for a place in the keeper's queue, and the delay between its attempts.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(60);
+const RETRY_DELAY: Duration = Duration::from_millis(2);
+
+/// One end of a connection. Its calls block.
+#[derive(Debug)]
+pub struct Channel(pub(crate) UnixStream);
+
+impl Channel {
+    /// Connects to this user's keeper with this name.
+    ///
+    /// # Errors
+    /// There is no such keeper, or this process has no free descriptor.
+    pub fn connect(keeper: &str) -> Result<Channel, Refusal> {
+        let (user, deadline) = (own_user(), Instant::now() + CONNECT_TIMEOUT);
+        loop {
+            match socket_name::try_connect(keeper, |found| found == user) {
+                Ok(socket) => return Ok(socket.set_nonblocking(false).map(|()| Channel(socket))?),
+                Err(error) if error.kind() == ErrorKind::WouldBlock && Instant::now() < deadline => {
+                    std::thread::sleep(RETRY_DELAY);
+                }
+                Err(error) => return Err(unreachable_keeper(error)),
+            }
+        }
+    }
+
+    /// Sends a request that has no reply.
+    pub fn tell(&self, request: &Request) {
+        // The next call reports a broken connection.
+        let _ = self.send(request, None);
+    }
+
+    /// Sends a request, and waits for its reply.
+    ///
+    /// # Errors
+    /// The keeper's refusal, or the end of the connection.
+    pub fn call<T: DeserializeOwned>(&self, request: &Request) -> Result<T, Refusal> {
+        self.call_with_file(request).map(|(value, _)| value)
+    }
+
+    /// Like [`Channel::call`], with the descriptor that the reply carries.
+    ///
+    /// # Errors
+    /// As for [`Channel::call`].
+    pub fn call_with_file<T: DeserializeOwned>(&self, request: &Request) -> Result<(T, Option<OwnedFd>), Refusal> {
+        self.send(request, None).map_err(unreachable_keeper)?;
+        let (reply, file) = self.receive::<Result<T, Refusal>>().map_err(unreachable_keeper)?;
+        Ok((reply?, file))
+    }
+
+    pub(crate) fn send(&self, message: &impl Serialize, mut file: Option<BorrowedFd<'_>>) -> io::Result<()> {
+        let body = control::encode(message);
+        let bytes = [&(body.len() as u32).to_le_bytes(), &body[..]].concat();
+        let mut rest = &bytes[..];
+        while !rest.is_empty() {
+            let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
+            let (mut with, files) = (SendAncillaryBuffer::new(&mut space), file.take());
+            with.push(SendAncillaryMessage::ScmRights(files.as_slice()));
+            rest = &rest[retry_on_intr(|| sendmsg(&self.0, &[IoSlice::new(rest)], &mut with, SendFlags::NOSIGNAL))?..];
+        }
+        Ok(())
+    }
+
+    pub(crate) fn receive<T: DeserializeOwned>(&self) -> io::Result<(T, Option<OwnedFd>)> {
+        let (mut len, mut space) = ([0; 4], [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))]);
+        let mut with = RecvAncillaryBuffer::new(&mut space);
+        let head =
+            retry_on_intr(|| recvmsg(&self.0, &mut [IoSliceMut::new(&mut len)], &mut with, RecvFlags::CMSG_CLOEXEC))?;
+        let file = with.drain().find_map(|message| match message {
+            RecvAncillaryMessage::ScmRights(mut files) => files.next(),
+            _ => None,
+        });
+        (&self.0).read_exact(&mut len[head.bytes..])?;
+        let len = Some(u32::from_le_bytes(len) as usize).filter(|len| *len <= MESSAGE_BYTES_MAX);
+        let mut body = vec![0; len.ok_or(Errno::MSGSIZE)?];
+        (&self.0).read_exact(&mut body)?;
+        Ok((control::decode(&body).map_err(io::Error::other)?, file))
+    }
+}
+
+fn unreachable_keeper(error: io::Error) -> Refusal {
+    match Errno::from_io_error(&error) {
+        Some(errno @ (Errno::MFILE | Errno::NFILE)) => errno.into(),
+        _ => Refusal::new(
+            Errno::IO,
+            format!(
+                "the keeper of this run does not reply ({error}): it was killed, or this process has changed its user or its \
+                 network namespace"
+            ),
+        ),
+    }
+}

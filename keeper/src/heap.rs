@@ -1,0 +1,159 @@
+//! The heap: one allocation, whose pages the keeper hands out to the processes of the run.
+//!
+//! Each process maps all of it, and divides its own pages further. Returned pages leave the cache without a write-back. They are
+//! zeroed at the server when they are taken again. So no page crosses the network before a program has stored to it.
+
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use mcomp_client::{Cluster, Error, Session, Status};
+use parking_lot::{Condvar, Mutex};
+use rangemap::{RangeMap, RangeSet};
+use rustix::io::Errno;
+
+use crate::memory::{Memories, Memory, ephemeral};
+use crate::message::Refusal;
+
+/// Time for which a full heap waits for the pages of a process that has just ended.
+const RETURN_TIME: Duration = Duration::from_millis(300);
+/// Delay before a fill or an allocation is repeated.
+const RETRY_DELAY: Duration = Duration::from_millis(50);
+
+/// Everything that a new heap needs.
+#[derive(Debug)]
+pub(crate) struct HeapPlan {
+    pub(crate) memories: Arc<Memories>,
+    /// A client whose requests wait for a stopped server. A fill that was given up could still be executed, over later stores.
+    pub(crate) patient: Cluster,
+    pub(crate) size: u64,
+    /// Time after which the servers free the heap of a silent keeper.
+    pub(crate) ttl: Duration,
+}
+
+#[derive(Debug)]
+pub(crate) struct Heap {
+    /// The allocation ends with it. Dropped first, so the memory is free when its drop is complete.
+    _session: Session,
+    pub(crate) memory: Arc<Memory>,
+    memories: Arc<Memories>,
+    /// A handle of [`HeapPlan::patient`].
+    patient: Cluster,
+    /// Taken before the report.
+    pages: Mutex<Pages>,
+    returned: Condvar,
+}
+
+#[derive(Debug, Default)]
+struct Pages {
+    /// The user of each taken page.
+    users: RangeMap<u64, u64>,
+    /// Free pages that may contain other bytes than zeros.
+    stale: RangeSet<u64>,
+    taken_bytes: u64,
+}
+
+impl Heap {
+    pub(crate) fn new(plan: &HeapPlan) -> Result<Heap, Error> {
+        let session = plan.memories.cluster.session_with_ttl(plan.ttl)?;
+        let allocation = session.allocate(ephemeral(plan.size, "heap"))?;
+        let (memory, patient) = (plan.memories.map(&allocation)?, plan.patient.open_allocation(&allocation)?);
+        let (memories, pages, returned) = (Arc::clone(&plan.memories), Mutex::default(), Condvar::new());
+        Ok(Heap { _session: session, memory, memories, patient, pages, returned })
+    }
+
+    /// A new heap in which `child` has a copy of each page of `parent`.
+    pub(crate) fn copy(&self, plan: &HeapPlan, parent: u64, child: u64) -> Result<Heap, Error> {
+        // The copy of an earlier child may be on its way back.
+        let deadline = Instant::now() + 2 * RETURN_TIME;
+        let copy = loop {
+            match Heap::new(plan) {
+                Err(Error::Metadata { status: Status::Full, .. }) if Instant::now() < deadline => {
+                    std::thread::sleep(RETRY_DELAY)
+                }
+                copy => break copy?,
+            }
+        };
+        for bytes in self.pages_of(parent) {
+            self.memory.handle.copy_into(bytes.start, &copy.memory.handle, bytes.start, bytes.end - bytes.start)?;
+            copy.pages.lock().take(bytes, child);
+        }
+        Ok(copy)
+    }
+
+    /// Gives zeroed pages to a user, and returns their offset. See [`Request::Take`](crate::Request::Take).
+    pub(crate) fn take(&self, user: u64, len: u64, at: Option<u64>, may_wait: bool) -> Result<Option<u64>, Refusal> {
+        let (size, deadline) = (self.memory.mapping.len() as u64, Instant::now() + RETURN_TIME);
+        let mut pages = self.pages.lock();
+        let start = loop {
+            let fits = |gap: &Range<u64>| gap.end - gap.start >= len && at.is_none_or(|at| at == gap.start);
+            if let Some(gap) = pages.users.gaps(&(0..size)).find(fits).filter(|_| len > 0) {
+                break gap.start;
+            }
+            let has_others = len <= size && pages.users.iter().any(|(_, other)| *other != user);
+            if !may_wait || !has_others || self.returned.wait_until(&mut pages, deadline).timed_out() {
+                return Ok(None);
+            }
+        };
+        let stale = pages.take(start..start + len, user);
+        let mut report = self.memories.report.lock();
+        report.heap_peak_bytes = report.heap_peak_bytes.max(pages.taken_bytes);
+        drop((report, pages));
+        stale.into_iter().try_for_each(|bytes| self.zero(user, bytes))?;
+        Ok(Some(start))
+    }
+
+    pub(crate) fn give_back(&self, user: u64, bytes: Range<u64>) -> Result<(), Refusal> {
+        self.discard(user, &bytes).inspect(|()| self.free(bytes))
+    }
+
+    /// Frees all pages of a user that has ended.
+    pub(crate) fn give_back_all(&self, user: u64) {
+        // It fails only for a heap that has ended.
+        self.pages_of(user).into_iter().for_each(|bytes| _ = self.give_back(user, bytes));
+    }
+
+    /// Replaces pages of a user by zeros. It waits through an outage.
+    pub(crate) fn zero(&self, user: u64, bytes: Range<u64>) -> Result<(), Refusal> {
+        self.discard(user, &bytes)?;
+        loop {
+            match self.patient.fill(bytes.start, bytes.end - bytes.start, 0) {
+                Err(Error::Unavailable(_) | Error::Unknown(_) | Error::Busy(_)) => self.memory.mapping.check()?,
+                filled => return Ok(filled?),
+            }
+            std::thread::sleep(RETRY_DELAY);
+        }
+    }
+
+    fn discard(&self, user: u64, bytes: &Range<u64>) -> Result<(), Refusal> {
+        let is_own = |(own, found): (&Range<u64>, &u64)| *found == user && !bytes.is_empty() && bytes.end <= own.end;
+        if !self.pages.lock().users.get_key_value(&bytes.start).is_some_and(is_own) {
+            return Err(Errno::INVAL.into());
+        }
+        Ok(self.memory.mapping.discard(bytes.start as usize..bytes.end as usize)?)
+    }
+
+    fn free(&self, bytes: Range<u64>) {
+        let mut pages = self.pages.lock();
+        pages.taken_bytes -= bytes.end - bytes.start;
+        pages.users.remove(bytes.clone());
+        pages.stale.insert(bytes);
+        self.returned.notify_all();
+    }
+
+    fn pages_of(&self, user: u64) -> Vec<Range<u64>> {
+        self.pages.lock().users.iter().filter(|(_, found)| **found == user).map(|(bytes, _)| bytes.clone()).collect()
+    }
+}
+
+impl Pages {
+    /// Returns the parts that must be zeroed.
+    fn take(&mut self, bytes: Range<u64>, user: u64) -> Vec<Range<u64>> {
+        let inside = |stale: &Range<u64>| stale.start.max(bytes.start)..stale.end.min(bytes.end);
+        let stale = self.stale.overlapping(&bytes).map(inside).collect();
+        self.taken_bytes += bytes.end - bytes.start;
+        self.stale.remove(bytes.clone());
+        self.users.insert(bytes, user);
+        stale
+    }
+}

@@ -1,0 +1,229 @@
+//! mmap(2), munmap(2), mremap(2) and madvise(2).
+//!
+//! Each function returns `None` to leave the call to the kernel.
+
+use std::ffi::{c_int, c_void};
+use std::ops::Range;
+
+use libc::{MAP_ANONYMOUS, MAP_FAILED, MAP_FIXED, MAP_PRIVATE};
+use mcomp_keeper::{ObjectDescriptor, Refusal};
+use rustix::io::Errno;
+use rustix::mm::MapFlags;
+
+use crate::heap::{self, BLOCK_BYTES_MIN};
+use crate::pages::{self, PAGE, READ_WRITE, covering, pointer};
+use crate::refusal::{OwnCall, answer, attempt, errno, refuse};
+use crate::shared::Placement;
+use crate::{state, views};
+
+/// Flags of a mapping that the heap can have.
+const HEAP_FLAGS: c_int = MAP_PRIVATE | MAP_ANONYMOUS | libc::MAP_NORESERVE | libc::MAP_POPULATE;
+/// Advice that changes no byte, and that the heap ignores. With `MADV_DOFORK`, a child could store without a fault.
+const IGNORED_ADVICE: [c_int; 6] = [
+    libc::MADV_DOFORK,
+    libc::MADV_HUGEPAGE,
+    libc::MADV_NOHUGEPAGE,
+    libc::MADV_COLLAPSE,
+    libc::MADV_MERGEABLE,
+    libc::MADV_UNMERGEABLE,
+];
+
+replace! {
+    fn [mmap, mmap64](start: *mut c_void, len: usize, protection: c_int, flags: c_int, file: c_int, offset: i64) -> *mut c_void =
+        |real| {
+            // SAFETY: these are the arguments of the call.
+            unsafe { map(&MapCall { start, len, protection, flags, file, offset }, real) }
+        };
+    fn [munmap](start: *mut c_void, len: usize) -> c_int = |real| unmap(&covering(start, len)).unwrap_or_else(real);
+    fn [mremap](start: *mut c_void, len: usize, new_len: usize, flags: c_int, target: *mut c_void) -> *mut c_void = |real| {
+        // SAFETY: these are the arguments of the call.
+        unsafe { remap(start, len, new_len, flags, target) }.unwrap_or_else(real)
+    };
+    fn [madvise](start: *mut c_void, len: usize, advice: c_int) -> c_int =
+        |real| advise(&covering(start, len), advice).unwrap_or_else(real);
+}
+
+/// The arguments of mmap(2).
+pub(crate) struct MapCall {
+    pub(crate) start: *mut c_void,
+    pub(crate) len: usize,
+    pub(crate) protection: c_int,
+    pub(crate) flags: c_int,
+    pub(crate) file: c_int,
+    pub(crate) offset: i64,
+}
+
+/// `real` makes the call without this library.
+///
+/// # Safety
+/// That of mmap(2).
+pub(crate) unsafe fn map(call: &MapCall, real: impl FnOnce() -> *mut c_void) -> *mut c_void {
+    let MapCall { start, len, protection, flags, file, .. } = *call;
+    let pages = &covering(start, len);
+    let is_private_memory = flags & libc::MAP_TYPE == MAP_PRIVATE && flags & MAP_ANONYMOUS != 0;
+    if flags & MAP_FIXED != 0 && is_valid(pages) {
+        if heap::overlaps(pages) {
+            return or_failed(|| replace_in_heap(pages, protection, is_private_memory));
+        }
+        if views::overlapping(pages).is_some() && attempt(|| remove_views(pages)).is_none() {
+            return MAP_FAILED;
+        }
+    }
+    // A program that gives an address has a reason, and one that asks for other rights reserves more than it uses.
+    let is_plain = is_private_memory && flags & !HEAP_FLAGS == 0 && pages.start == 0 && protection == READ_WRITE;
+    if is_plain && pages.len() >= BLOCK_BYTES_MIN && state::uses_heap() {
+        let own_call = OwnCall::begin();
+        let start = state::take_from_heap(pages.len(), |heap, link| heap.map_area(link, pages.len()));
+        drop(own_call);
+        return start.map_or_else(real, |start| or_failed(|| start));
+    }
+    let mapped = real();
+    match (mapped == MAP_FAILED && errno() == libc::EBADF).then(|| ObjectDescriptor::of(file)).flatten() {
+        // SAFETY: the caller's promise.
+        Some(descriptor) => or_failed(|| unsafe { map_object(call, descriptor) }),
+        None => mapped,
+    }
+}
+
+/// After the end of mappings of objects, the kernel must still remove their pages.
+pub(crate) fn unmap(pages: &Range<usize>) -> Option<c_int> {
+    if !is_valid(pages) {
+        return None;
+    }
+    if heap::overlaps(pages) {
+        return Some(answer(|| unmap_in_heap(pages).map(|()| 0)));
+    }
+    views::overlapping(pages).and_then(|_| attempt(|| remove_views(pages)).is_none().then_some(-1))
+}
+
+/// # Safety
+/// That of mremap(2).
+pub(crate) unsafe fn remap(
+    start: *mut c_void,
+    len: usize,
+    new_len: usize,
+    flags: c_int,
+    target: *mut c_void,
+) -> Option<*mut c_void> {
+    let is_in_cluster = |pages: &Range<usize>| heap::overlaps(pages) || views::overlapping(pages).is_some();
+    // With the length 0, the kernel would duplicate a shared mapping.
+    let pages = covering(start, len.max(1));
+    let is_fixed_in_cluster = flags & libc::MREMAP_FIXED != 0 && is_in_cluster(&covering(target, new_len));
+    if !is_in_cluster(&pages) && !is_fixed_in_cluster {
+        return None;
+    }
+    Some(or_failed(|| match heap::overlaps(&pages) && flags & !libc::MREMAP_MAYMOVE == 0 {
+        true if len == 0 || new_len == 0 || !is_valid(&pages) => Err(Errno::INVAL.into()),
+        // SAFETY: the caller's promise.
+        true => unsafe { remap_in_heap(&pages, covering(start, new_len).len(), flags != 0) },
+        false => {
+            Err(Refusal::new(Errno::INVAL, "mremap cannot do that with cluster memory: make a new mapping instead"))
+        }
+    }))
+}
+
+pub(crate) fn advise(pages: &Range<usize>, advice: c_int) -> Option<c_int> {
+    let is_heap = heap::overlaps(pages);
+    if !is_valid(pages) || !is_heap && views::overlapping(pages).is_none() {
+        return None;
+    }
+    match advice {
+        _ if IGNORED_ADVICE.contains(&advice) => Some(0),
+        libc::MADV_DONTNEED | libc::MADV_DONTNEED_LOCKED | libc::MADV_FREE if is_heap => {
+            Some(answer(|| zero(pages).map(|()| 0)))
+        }
+        libc::MADV_REMOVE => {
+            Some(refuse(Errno::INVAL, "MADV_REMOVE does not work on cluster memory: store zeros instead"))
+        }
+        _ => None,
+    }
+}
+
+/// The kernel rejects all other ranges.
+fn is_valid(pages: &Range<usize>) -> bool {
+    pages.start.is_multiple_of(PAGE) && pages.end.is_multiple_of(PAGE) && !pages.is_empty()
+}
+
+fn or_failed(work: impl FnOnce() -> Result<usize, Refusal>) -> *mut c_void {
+    attempt(work).map_or(MAP_FAILED, pointer)
+}
+
+/// # Safety
+/// That of mmap(2).
+unsafe fn map_object(
+    call: &MapCall,
+    ObjectDescriptor { object, is_writable }: ObjectDescriptor,
+) -> Result<usize, Refusal> {
+    let MapCall { start, len, protection, flags, offset, .. } = *call;
+    if flags & libc::MAP_TYPE == MAP_PRIVATE {
+        return Err(Refusal::new(Errno::NODEV, "a shared object cannot be mapped with MAP_PRIVATE: use MAP_SHARED"));
+    }
+    if protection & libc::PROT_WRITE != 0 && !is_writable {
+        return Err(Errno::ACCESS.into());
+    }
+    let offset = u64::try_from(offset).ok().filter(|_| len > 0).ok_or(Errno::INVAL)?;
+    let end = len.checked_next_multiple_of(PAGE).and_then(|len| start.addr().checked_add(len)).ok_or(Errno::NOMEM)?;
+    let flags = MapFlags::from_bits_retain(flags.cast_unsigned()) & (MapFlags::FIXED | MapFlags::FIXED_NOREPLACE);
+    let mut state = state::lock()?;
+    let (shared, link) = state.shared()?;
+    // SAFETY: the caller's promise.
+    unsafe { shared.map(link, &Placement { object, offset, pages: start.addr()..end, protection, flags }) }
+}
+
+fn remove_views(pages: &Range<usize>) -> Result<(), Refusal> {
+    let mut state = state::lock()?;
+    let (shared, link) = state.shared()?;
+    shared.remove(link, pages)
+}
+
+fn replace_in_heap(pages: &Range<usize>, protection: c_int, is_private_memory: bool) -> Result<usize, Refusal> {
+    let mut state = state::lock()?;
+    match state.mapped_heap() {
+        Some((heap, link)) if is_private_memory && heap.is_taken(pages) => {
+            heap.replace(link, pages, protection).map(|()| pages.start)
+        }
+        _ => Err(Refusal::new(
+            Errno::INVAL,
+            "MAP_FIXED cannot put that mapping into the heap: reserve its addresses with PROT_NONE",
+        )),
+    }
+}
+
+fn unmap_in_heap(pages: &Range<usize>) -> Result<(), Refusal> {
+    let state::State { heap, link, .. } = &mut *state::lock()?;
+    heap.iter_mut().for_each(|heap| heap.unmap_areas(link.as_ref(), pages));
+    Ok(())
+}
+
+fn zero(pages: &Range<usize>) -> Result<(), Refusal> {
+    match state::lock()?.mapped_heap() {
+        Some((heap, link)) if heap.is_taken(pages) => heap.zero(link, pages),
+        Some(_) => Err(Errno::NOMEM.into()),
+        // The child of a fork cannot read the old bytes.
+        None => Ok(()),
+    }
+}
+
+/// # Safety
+/// That of mremap(2).
+unsafe fn remap_in_heap(pages: &Range<usize>, len: usize, may_move: bool) -> Result<usize, Refusal> {
+    let end = pages.start.checked_add(len).filter(|end| end.is_multiple_of(PAGE)).ok_or(Errno::NOMEM)?;
+    let mut state = state::lock()?;
+    let (heap, link) = state.mapped_heap().filter(|(heap, _)| heap.is_area(pages)).ok_or(Errno::FAULT)?;
+    if end <= pages.end {
+        heap.unmap_areas(Some(link), &(end..pages.end));
+        return Ok(pages.start);
+    }
+    if heap.extend_area(link, pages.end..end)? {
+        return Ok(pages.start);
+    }
+    drop(state);
+    let moved = may_move
+        .then(|| state::take_from_heap(len, |heap, link| heap.map_area(link, len)))
+        .flatten()
+        .ok_or(Errno::NOMEM)??;
+    pages::protect(pages, READ_WRITE)?;
+    // SAFETY: both areas belong to the caller, which gives up the old one.
+    unsafe { pointer(moved).copy_from_nonoverlapping(pointer(pages.start), pages.len()) };
+    unmap_in_heap(pages).map(|()| moved)
+}

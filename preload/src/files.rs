@@ -1,0 +1,183 @@
+//! Calls that take the descriptor of an object, and reads into cluster memory.
+//!
+//! The kernel rejects most calls for such a descriptor with `EBADF`, and reports an empty file in fstat(2). So each replacement
+//! makes the real call first, and looks at the descriptor only after such a result.
+
+use std::ffi::{c_char, c_int, c_uint, c_void};
+use std::os::fd::BorrowedFd;
+
+use libc::{gid_t, iovec, stat, statx, uid_t};
+use mcomp_keeper::{ObjectDescriptor, Refusal, Request};
+use rustix::fs::{Mode, OFlags};
+use rustix::io::Errno;
+
+use crate::refusal::{Failure, answer, attempt, errno, refuse};
+use crate::{heap, link, views};
+
+replace! {
+    fn [ftruncate, ftruncate64](file: c_int, size: i64) -> c_int =
+        |real| if_object(file, real(), |descriptor| resize(descriptor, size, false).map(|()| 0));
+    fn [fallocate, fallocate64](file: c_int, mode: c_int, offset: i64, len: i64) -> c_int = |real| match mode {
+        0 => if_object(file, real(), |descriptor| resize(descriptor, offset.saturating_add(len), true).map(|()| 0)),
+        _ => explain(file, real(), "fallocate with a mode"),
+    };
+    fn [posix_fallocate, posix_fallocate64](file: c_int, offset: i64, len: i64) -> c_int = |real| match real() {
+        libc::EBADF if let Some(descriptor) = ObjectDescriptor::of(file) => {
+            attempt(|| resize(descriptor, offset.saturating_add(len), true)).map_or_else(errno, |()| 0)
+        }
+        code => code,
+    };
+    // The cluster has no owners and no modes. So these change only what fstat reports for this descriptor.
+    fn [fchmod](file: c_int, mode: c_uint) -> c_int =
+        |real| if_object(file, real(), |_| Ok(rustix::fs::chmod(ObjectDescriptor::path(file), Mode::from_raw_mode(mode)).map(|()| 0)?));
+    fn [fchown](file: c_int, user: uid_t, group: gid_t) -> c_int =
+        |real| if_object(file, real(), |_| change_owner(file, user, group));
+    fn [fsync, fdatasync](file: c_int) -> c_int = |real| if_object(file, real(), |_| Ok(0));
+
+    fn [fstat, fstat64](file: c_int, status: Status<stat>) -> c_int = |real| status.complete(file, real());
+    fn [__fxstat, __fxstat64](version: c_int, file: c_int, status: Status<stat>) -> c_int =
+        |real| status.complete(file, real());
+    fn [fstatat, fstatat64](file: c_int, path: *const c_char, status: Status<stat>, flags: c_int) -> c_int =
+        |real| status.complete(file, real());
+    fn [__fxstatat, __fxstatat64](version: c_int, file: c_int, path: *const c_char, status: Status<stat>, flags: c_int) -> c_int =
+        |real| status.complete(file, real());
+    fn [statx](file: c_int, path: *const c_char, flags: c_int, mask: c_uint, status: Status<statx>) -> c_int =
+        |real| status.complete(file, real());
+
+    fn [read](file: c_int, buffer: *mut c_void, len: usize) -> isize =
+        |real| read_into(file, is_in_cluster(buffer, len), real);
+    fn [pread, pread64, __read_chk](file: c_int, buffer: *mut c_void, len: usize, further: i64) -> isize =
+        |real| read_into(file, is_in_cluster(buffer, len), real);
+    fn [__pread_chk, __pread64_chk](file: c_int, buffer: *mut c_void, len: usize, offset: i64, room: usize) -> isize =
+        |real| read_into(file, is_in_cluster(buffer, len), real);
+    fn [readv, preadv, preadv64, preadv2, preadv64v2](file: c_int, buffers: *const iovec, count: c_int, offset: i64, flags: c_int) -> isize =
+        |real| {
+            // SAFETY: the caller has passed that many buffers.
+            read_into(file, unsafe { is_any_in_cluster(buffers, count) }, real)
+        };
+    fn [write, pwrite, pwrite64, writev](file: c_int, data: *const c_void, len: usize, offset: i64) -> isize =
+        |real| explain(file, real(), "write");
+    fn [lseek, lseek64](file: c_int, offset: i64, whence: c_int) -> i64 = |real| explain(file, real(), "lseek");
+    fn [flock, lockf, lockf64](file: c_int, operation: c_int, len: i64) -> c_int =
+        |real| explain(file, real(), "a file lock");
+    fn [fcntl, fcntl64](file: c_int, command: c_int, argument: usize) -> c_int =
+        |real| explain(file, real(), "this fcntl");
+}
+
+/// The place of the caller for the status of a file.
+#[derive(Clone, Copy)]
+#[repr(transparent)]
+struct Status<T>(*mut T);
+
+/// The fields of a status that differ for an object.
+trait Fields {
+    fn is_empty_and_deleted(&self) -> bool;
+    fn set(&mut self, inode: u64, size: u64);
+}
+
+impl Fields for stat {
+    fn is_empty_and_deleted(&self) -> bool {
+        self.st_nlink == 0 && self.st_size == 0
+    }
+
+    fn set(&mut self, inode: u64, size: u64) {
+        (self.st_ino, self.st_size, self.st_nlink) = (inode, size.cast_signed(), 1);
+    }
+}
+
+impl Fields for statx {
+    fn is_empty_and_deleted(&self) -> bool {
+        self.stx_nlink == 0 && self.stx_size == 0
+    }
+
+    fn set(&mut self, inode: u64, size: u64) {
+        (self.stx_ino, self.stx_size, self.stx_nlink) = (inode, size, 1);
+    }
+}
+
+impl<T: Fields> Status<T> {
+    /// Adds the size of an object to the `result` of the real call.
+    fn complete(self, file: c_int, result: c_int) -> c_int {
+        // SAFETY: the kernel has just filled the status.
+        let status = (result == 0).then(|| unsafe { &mut *self.0 }).filter(|status| status.is_empty_and_deleted());
+        match status.and_then(|status| Some((status, ObjectDescriptor::of(file)?.object))) {
+            Some((status, object)) => {
+                answer(|| link::call(&Request::Size(object)).map(|size| status.set(object, size)).map(|()| 0))
+            }
+            None => result,
+        }
+    }
+}
+
+/// Does `work` instead, if the real call has failed because `file` is the descriptor of an object.
+#[inline]
+fn if_object<T: Failure + PartialEq>(
+    file: c_int,
+    result: T,
+    work: impl FnOnce(ObjectDescriptor) -> Result<T, Refusal>,
+) -> T {
+    match (result == T::FAILED && errno() == libc::EBADF).then(|| ObjectDescriptor::of(file)).flatten() {
+        Some(descriptor) => answer(|| work(descriptor)),
+        None => result,
+    }
+}
+
+#[inline]
+fn explain<T: Failure + PartialEq>(file: c_int, result: T, call: &str) -> T {
+    if_object(file, result, |_| {
+        Err(Refusal::new(
+            Errno::BADF,
+            format!("{call} does not work on the descriptor of a shared object: use its mapping"),
+        ))
+    })
+}
+
+fn resize(
+    ObjectDescriptor { object, is_writable }: ObjectDescriptor,
+    size: i64,
+    is_minimum: bool,
+) -> Result<(), Refusal> {
+    let size = u64::try_from(size).ok().filter(|_| is_writable).ok_or(Errno::INVAL)?;
+    link::call(&Request::Resize { object, size, is_minimum })
+}
+
+fn change_owner(file: c_int, user: uid_t, group: gid_t) -> Result<c_int, Refusal> {
+    // SAFETY: the path is a C string.
+    match unsafe { libc::fchownat(file, c"".as_ptr(), user, group, libc::AT_EMPTY_PATH) } {
+        0 => Ok(0),
+        _ => Err(Errno::from_raw_os_error(errno()).into()),
+    }
+}
+
+#[inline]
+fn is_in_cluster(buffer: *mut c_void, len: usize) -> bool {
+    let addresses = buffer.addr()..buffer.addr().saturating_add(len);
+    heap::overlaps(&addresses) || views::overlapping(&addresses).is_some()
+}
+
+/// # Safety
+/// There are `count` buffers.
+unsafe fn is_any_in_cluster(buffers: *const iovec, count: c_int) -> bool {
+    let count = usize::try_from(count).ok().filter(|count| !buffers.is_null() && *count <= libc::UIO_MAXIOV as usize);
+    // SAFETY: the caller's promise.
+    (0..count.unwrap_or(0))
+        .map(|at| unsafe { buffers.add(at).read() })
+        .any(|one| is_in_cluster(one.iov_base, one.iov_len))
+}
+
+/// With `O_DIRECT`, a device stores to the pages without a fault. The pager may have taken them by then.
+#[inline]
+fn read_into(file: c_int, is_in_cluster: bool, real: impl FnOnce() -> isize) -> isize {
+    // SAFETY: the number is not -1, and a closed one only gives an error.
+    let flags = || rustix::fs::fcntl_getfl(unsafe { BorrowedFd::borrow_raw(file) });
+    // For a pipe, the flag means something else.
+    // SAFETY: as above.
+    let is_pipe = || rustix::fs::tell(unsafe { BorrowedFd::borrow_raw(file) }) == Err(Errno::SPIPE);
+    if is_in_cluster && file >= 0 && flags().is_ok_and(|flags| flags.contains(OFlags::DIRECT)) && !is_pipe() {
+        return refuse(
+            Errno::INVAL,
+            "a read with O_DIRECT into cluster memory could be lost: open the file without O_DIRECT",
+        );
+    }
+    explain(file, real(), "read")
+}

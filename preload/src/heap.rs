@@ -1,0 +1,253 @@
+//! The pages that this process has in the heap.
+//!
+//! The process maps the whole heap, and takes pages of it from the keeper. It keeps some free ones, so most calls need no message.
+//! All bookkeeping is in local memory. So a call never waits for a page of the heap.
+
+use std::collections::BTreeMap;
+use std::ffi::c_int;
+use std::ops::Range;
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
+
+use mcomp_keeper::{MemoryId, Refusal, Request};
+use mcomp_pager::MappedMemory;
+use rangemap::RangeSet;
+use rustix::io::Errno;
+use rustix::mm::MapFlags;
+
+use crate::link::Link;
+use crate::pages::{self, PAGE, READ_WRITE, Target};
+
+/// Smallest block that lies in the heap.
+pub(crate) const BLOCK_BYTES_MIN: usize = 256 << 10;
+/// Bytes that are taken from the keeper at once, if the heap has room.
+const BATCH_BYTES: usize = 4 << 20;
+/// A process keeps at most this many free bytes, and at most this part of the heap.
+const KEPT_BYTES_MAX: usize = 64 << 20;
+const KEPT_DIVISOR: usize = 64;
+const TARGET: Target = Target { id: MemoryId::Heap, bytes: None, tag: 0 };
+
+/// Addresses of the heap. They are set once, the end last.
+static START: AtomicUsize = AtomicUsize::new(0);
+static END: AtomicUsize = AtomicUsize::new(0);
+
+pub(crate) fn addresses() -> Option<Range<usize>> {
+    Some(END.load(Acquire)).filter(|end| *end != 0).map(|end| START.load(Relaxed)..end)
+}
+
+/// Whether one of these addresses belongs to the heap.
+#[inline]
+pub(crate) fn overlaps(addresses: &Range<usize>) -> bool {
+    addresses.start < END.load(Acquire) && START.load(Relaxed) < addresses.end
+}
+
+#[inline]
+pub(crate) fn contains<T>(pointer: *const T) -> bool {
+    overlaps(&(pointer.addr()..pointer.addr().saturating_add(1)))
+}
+
+/// All ranges are addresses of whole pages.
+pub(crate) struct Heap {
+    pub(crate) pages: Range<usize>,
+    /// `None` in the child of a fork that has no copy.
+    memory: Option<MappedMemory>,
+    free: RangeSet<usize>,
+    /// Free pages that were not used since the keeper has zeroed them.
+    clean: RangeSet<usize>,
+    /// Length of each block of malloc(3), by its address.
+    blocks: BTreeMap<usize, usize>,
+    /// Pages of mmap(2), of which a program may unmap any part.
+    areas: RangeSet<usize>,
+}
+
+impl Heap {
+    pub(crate) fn map(link: &Link) -> Result<Heap, Refusal> {
+        // An allocator joins areas that touch. So a page on each side keeps local ones away.
+        // SAFETY: there is no `MAP_FIXED`.
+        let guarded = unsafe { pages::reserve(0, TARGET.measure(link)? + 2 * PAGE, MapFlags::empty()) };
+        let guarded = guarded.map_err(|errno| Refusal::new(errno, "there are too few addresses: see `ulimit -v`"))?;
+        let pages = guarded.start + PAGE..guarded.end - PAGE;
+        // SAFETY: the pages were just reserved for it, and the program has not got them.
+        let memory = unsafe { TARGET.map(link, &pages).inspect_err(|_| pages::release(&guarded)) }?;
+        START.store(pages.start, Relaxed);
+        END.store(pages.end, Release);
+        let (free, clean, areas) = Default::default();
+        Ok(Heap { pages, memory: Some(memory), free, clean, blocks: BTreeMap::new(), areas })
+    }
+
+    pub(crate) fn is_mapped(&self) -> bool {
+        self.memory.is_some()
+    }
+
+    /// Notes a fork. The child can still free its blocks.
+    pub(crate) fn lose(&mut self) {
+        self.memory = None;
+    }
+
+    /// Maps the copy that the keeper has made for the child of a fork.
+    ///
+    /// # Safety
+    /// The pages of the heap are reserved.
+    pub(crate) unsafe fn renew(&mut self, link: &Link) -> Result<(), Refusal> {
+        // SAFETY: the caller's promise.
+        self.memory = Some(unsafe { TARGET.map(link, &self.pages) }?);
+        Ok(())
+    }
+
+    /// A block of malloc(3). `None` if the heap is full.
+    pub(crate) fn allocate(
+        &mut self,
+        link: &Link,
+        len: usize,
+        align: usize,
+        zeroes: bool,
+    ) -> Result<Option<usize>, Refusal> {
+        let block = self.take(link, len, align.max(PAGE), zeroes)?;
+        Ok(block.inspect(|block| _ = self.blocks.insert(block.start, block.len())).map(|block| block.start))
+    }
+
+    pub(crate) fn block_len(&self, start: usize) -> Option<usize> {
+        self.blocks.get(&start).copied()
+    }
+
+    /// Returns whether there was such a block.
+    pub(crate) fn free_block(&mut self, link: Option<&Link>, start: usize) -> bool {
+        self.blocks.remove(&start).map(|len| self.give(link, start..start + len)).is_some()
+    }
+
+    /// Changes the length of a block without a move, and returns whether that was possible.
+    pub(crate) fn resize_block(&mut self, link: &Link, start: usize, len: usize) -> Result<bool, Refusal> {
+        let (old_end, end) =
+            (start + self.block_len(start).ok_or(Errno::INVAL)?, pages::covering(pages::pointer(start), len).end);
+        if end > old_end && !self.take_exactly(link, old_end..end, false)? {
+            return Ok(false);
+        }
+        self.give(Some(link), end..old_end);
+        self.blocks.insert(start, end - start);
+        Ok(true)
+    }
+
+    /// An area of mmap(2). `None` if the heap is full.
+    pub(crate) fn map_area(&mut self, link: &Link, len: usize) -> Result<Option<usize>, Refusal> {
+        let area = self.take(link, len, PAGE, true)?;
+        Ok(area.inspect(|area| self.areas.insert(area.clone())).map(|area| area.start))
+    }
+
+    /// Adds these pages to the areas, and returns whether they were free.
+    pub(crate) fn extend_area(&mut self, link: &Link, pages: Range<usize>) -> Result<bool, Refusal> {
+        let is_taken = self.take_exactly(link, pages.clone(), true)?;
+        if is_taken {
+            self.areas.insert(pages);
+        }
+        Ok(is_taken)
+    }
+
+    pub(crate) fn unmap_areas(&mut self, link: Option<&Link>, pages: &Range<usize>) {
+        for area in common(&self.areas, pages) {
+            self.areas.remove(area.clone());
+            self.give(link, area);
+        }
+    }
+
+    /// Whether the program has all of these pages, in areas or in one block.
+    pub(crate) fn is_taken(&self, pages: &Range<usize>) -> bool {
+        let in_block =
+            self.blocks.range(..=pages.start).next_back().is_some_and(|(start, len)| pages.end <= start + len);
+        in_block || self.is_area(pages)
+    }
+
+    pub(crate) fn is_area(&self, pages: &Range<usize>) -> bool {
+        self.areas.gaps(pages).next().is_none()
+    }
+
+    /// Replaces pages of the program by zeros with this protection, as `MAP_FIXED` does.
+    pub(crate) fn replace(&self, link: &Link, pages: &Range<usize>, protection: c_int) -> Result<(), Refusal> {
+        self.zero(link, pages)?;
+        Ok(pages::protect(pages, protection)?)
+    }
+
+    pub(crate) fn zero(&self, link: &Link, pages: &Range<usize>) -> Result<(), Refusal> {
+        link.call(Request::Zero(self.offsets(pages)))
+    }
+
+    fn take(&mut self, link: &Link, len: usize, align: usize, zeroes: bool) -> Result<Option<Range<usize>>, Refusal> {
+        let Some(len) = len.checked_next_multiple_of(PAGE).filter(|len| *len <= self.pages.len()) else {
+            return Ok(None);
+        };
+        let place =
+            |free: &Range<usize>| free.start.checked_next_multiple_of(align).filter(|start| start + len <= free.end);
+        let room = len.saturating_add(align - PAGE);
+        if self.free.iter().find_map(place).is_none()
+            && !self.fetch(link, room.max(BATCH_BYTES.min(self.kept_bytes())), None, false)?
+        {
+            // The keeper joins the free pages of all processes.
+            self.trim(link, 0);
+            self.fetch(link, room, None, true)?;
+        }
+        let Some(start) = self.free.iter().find_map(place) else { return Ok(None) };
+        self.use_free(link, start..start + len, zeroes).map(|()| Some(start..start + len))
+    }
+
+    fn take_exactly(&mut self, link: &Link, pages: Range<usize>, zeroes: bool) -> Result<bool, Refusal> {
+        let missing: Vec<_> = self.free.gaps(&pages).collect();
+        for gap in missing {
+            if gap.end > self.pages.end || !self.fetch(link, gap.len(), Some(gap.start), false)? {
+                return Ok(false);
+            }
+        }
+        self.use_free(link, pages, zeroes).map(|()| true)
+    }
+
+    fn use_free(&mut self, link: &Link, pages: Range<usize>, zeroes: bool) -> Result<(), Refusal> {
+        if zeroes {
+            self.clean.gaps(&pages).try_for_each(|used| self.zero(link, &used))?;
+        }
+        self.clean.remove(pages.clone());
+        self.free.remove(pages);
+        Ok(())
+    }
+
+    /// Gets free pages from the keeper, and returns whether it had them.
+    fn fetch(&mut self, link: &Link, len: usize, at: Option<usize>, is_last_attempt: bool) -> Result<bool, Refusal> {
+        let at = at.map(|at| (at - self.pages.start) as u64);
+        let Some(offset) = link.call::<Option<u64>>(Request::Take { len: len as u64, at, is_last_attempt })? else {
+            return Ok(false);
+        };
+        let start = self.pages.start + offset as usize;
+        self.free.insert(start..start + len);
+        self.clean.insert(start..start + len);
+        Ok(true)
+    }
+
+    fn give(&mut self, link: Option<&Link>, pages: Range<usize>) {
+        // The program may have protected the pages. They are lost if that cannot be undone.
+        let is_usable = || self.is_mapped() && !pages.is_empty() && pages::protect(&pages, READ_WRITE).is_ok();
+        if let Some(link) = link.filter(|_| is_usable()) {
+            self.free.insert(pages);
+            self.trim(link, self.kept_bytes());
+        }
+    }
+
+    fn kept_bytes(&self) -> usize {
+        KEPT_BYTES_MAX.min(self.pages.len() / KEPT_DIVISOR / PAGE * PAGE)
+    }
+
+    /// Returns the longest free ranges to the keeper, until at most `kept_bytes` are left.
+    fn trim(&mut self, link: &Link, kept_bytes: usize) {
+        while self.free.iter().map(Range::len).sum::<usize>() > kept_bytes {
+            let longest = self.free.iter().max_by_key(|free| free.len()).expect("some bytes are free").clone();
+            // After a failure, the pages are lost until the end of the process.
+            let _ = link.call::<()>(Request::Return(self.offsets(&longest)));
+            self.clean.remove(longest.clone());
+            self.free.remove(longest);
+        }
+    }
+
+    fn offsets(&self, pages: &Range<usize>) -> Range<u64> {
+        (pages.start - self.pages.start) as u64..(pages.end - self.pages.start) as u64
+    }
+}
+
+fn common(set: &RangeSet<usize>, pages: &Range<usize>) -> Vec<Range<usize>> {
+    set.overlapping(pages).map(|found| found.start.max(pages.start)..found.end.min(pages.end)).collect()
+}

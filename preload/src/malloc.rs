@@ -1,0 +1,134 @@
+//! malloc(3) and its relatives. Large blocks lie in the heap, and the C library keeps all others.
+//!
+//! Another allocator has further functions that take its blocks. So it keeps all blocks, and only its mmap(2) is caught.
+
+use std::ffi::{c_int, c_void};
+use std::ptr;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
+
+use crate::heap::{self, BLOCK_BYTES_MIN};
+use crate::own_allocator::is_malloc_of_glibc;
+use crate::pages::{PAGE, pointer};
+use crate::real::{Next, is_first};
+use crate::refusal::{OwnCall, answer, say};
+use crate::state;
+
+/// Relaxed: it is set once, at the start.
+static IS_OF_GLIBC: AtomicBool = AtomicBool::new(false);
+
+replace! {
+    fn [malloc, valloc, pvalloc](len: usize) -> *mut c_void = |real| allocate(len, PAGE, false).unwrap_or_else(real);
+    fn [calloc](count: usize, each: usize) -> *mut c_void =
+        |real| count.checked_mul(each).and_then(|len| allocate(len, PAGE, true)).unwrap_or_else(real);
+    fn [memalign, aligned_alloc](align: usize, len: usize) -> *mut c_void =
+        |real| allocate(len, align, false).unwrap_or_else(real);
+    fn [posix_memalign](result: *mut *mut c_void, align: usize, len: usize) -> c_int = |real| match allocate(len, align, false) {
+        None => real(),
+        Some(block) if block.is_null() => libc::ENOMEM,
+        Some(block) => {
+            // SAFETY: the caller has passed the place for the result.
+            unsafe { result.write(block) };
+            0
+        }
+    };
+    fn [free](block: *mut c_void) -> () = |real| if is_ours(block) { free_block(block) } else { real() };
+    fn [malloc_usable_size](block: *mut c_void) -> usize =
+        |real| if is_ours(block) { block_len(block) } else { real() };
+    fn [realloc](block: *mut c_void, len: usize) -> *mut c_void = |real| {
+        // SAFETY: the caller has passed null or a block.
+        unsafe { reallocate(block, len) }.unwrap_or_else(real)
+    };
+}
+
+/// Finds out which allocator the program has. With a heap, it begins to catch large blocks.
+pub(crate) fn start(has_heap: bool) {
+    let is_of_glibc = is_malloc_of_glibc(Next::new("malloc\0").get()) && is_first(c"malloc");
+    IS_OF_GLIBC.store(is_of_glibc, Relaxed);
+    if has_heap {
+        // The threads of the library cannot start from inside another allocator, because pthread_create(3) calls that.
+        if !is_of_glibc && let Ok(mut state) = state::lock() {
+            state.map_heap();
+        }
+        state::begin_to_use_heap();
+    }
+}
+
+/// Whether the program uses the allocator of glibc.
+#[inline]
+pub(crate) fn is_of_glibc() -> bool {
+    IS_OF_GLIBC.load(Relaxed)
+}
+
+/// The blocks of another allocator lie in the heap too, inside its areas.
+#[inline]
+fn is_ours(block: *mut c_void) -> bool {
+    heap::contains(block) && is_of_glibc()
+}
+
+/// `None` leaves the call to the hidden function.
+#[inline]
+fn allocate(len: usize, align: usize, zeroes: bool) -> Option<*mut c_void> {
+    let is_caught = len >= BLOCK_BYTES_MIN && is_of_glibc() && state::uses_heap() && align.is_power_of_two();
+    if is_caught { allocate_block(len, align, zeroes) } else { None }
+}
+
+#[inline(never)]
+fn allocate_block(len: usize, align: usize, zeroes: bool) -> Option<*mut c_void> {
+    let call = OwnCall::begin();
+    let start = state::take_from_heap(len, |heap, link| heap.allocate(link, len, align, zeroes));
+    drop(call);
+    start.map(|start| answer(|| start.map(pointer)))
+}
+
+#[inline(never)]
+fn free_block(block: *mut c_void) {
+    let _call = OwnCall::begin();
+    // The child of vfork(2) leaves the block to its parent.
+    let Ok(mut state) = state::lock() else { return };
+    let state::State { heap, link, .. } = &mut *state;
+    if !heap.as_mut().is_some_and(|heap| heap.free_block(link.as_ref(), block.addr())) {
+        invalid_pointer(block);
+    }
+}
+
+fn block_len(block: *mut c_void) -> usize {
+    let len = state::lock().ok().and_then(|state| state.heap.as_ref()?.block_len(block.addr()));
+    len.unwrap_or_else(|| invalid_pointer(block))
+}
+
+/// # Safety
+/// `block` is null, or comes from one of these functions.
+#[inline]
+unsafe fn reallocate(block: *mut c_void, len: usize) -> Option<*mut c_void> {
+    let moved = match is_ours(block) {
+        false => allocate(len, PAGE, false)?,
+        true if len == 0 => {
+            free_block(block);
+            return Some(ptr::null_mut());
+        }
+        true if resize_in_place(block, len) => return Some(block),
+        // SAFETY: it has no preconditions.
+        true => unsafe { libc::malloc(len) },
+    };
+    if !block.is_null() && !moved.is_null() {
+        // SAFETY: both are blocks with at least this length, and the caller gives up the old one.
+        unsafe {
+            moved.copy_from_nonoverlapping(block, len.min(libc::malloc_usable_size(block)));
+            libc::free(block);
+        }
+    }
+    Some(moved)
+}
+
+fn resize_in_place(block: *mut c_void, len: usize) -> bool {
+    let _call = OwnCall::begin();
+    let Ok(mut state) = state::lock() else { return false };
+    state.mapped_heap().is_some_and(|(heap, link)| heap.resize_block(link, block.addr(), len) == Ok(true))
+}
+
+/// Ends the program, as the C library does.
+fn invalid_pointer(block: *mut c_void) -> ! {
+    say(format_args!("{block:p} is no block of the heap: the program has freed it already, or has never allocated it"));
+    std::process::abort();
+}

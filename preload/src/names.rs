@@ -1,0 +1,121 @@
+//! shm_open(3) and sem_open(3), and the files in /dev/shm that have the same names.
+
+use std::ffi::{CStr, c_int, c_uint, c_void};
+use std::os::fd::{IntoRawFd, OwnedFd};
+
+use libc::sem_t;
+use mcomp_keeper::{Creation, Opening, Refusal, Request};
+use rustix::io::Errno;
+
+use crate::pages::pointer;
+use crate::real::Text;
+use crate::refusal::{Failure, OwnCall, answer, refuse};
+use crate::start::start;
+use crate::{link, settings, state, views};
+
+/// Prefixes of the names of allocations.
+const MEMORY: &str = "shm/";
+const SEMAPHORE: &str = "sem/";
+const NAME_MAX: usize = 255;
+
+replace! {
+    fn [shm_open](name: Text, flags: c_int, mode: c_uint) -> c_int = |real| match shared_name(MEMORY, name) {
+        Some(name) => answer(|| Ok(open(name?, flags, Vec::new())?.1.into_raw_fd())),
+        None => real(),
+    };
+    fn [shm_unlink](name: Text) -> c_int = |real| shared_name(MEMORY, name).map_or_else(real, remove);
+    fn [sem_open](name: Text, flags: c_int, mode: c_uint, value: c_uint) -> *mut sem_t = |real| match shared_name(SEMAPHORE, name) {
+        Some(name) => answer(|| open_semaphore(name?, flags, value)),
+        None => real(),
+    };
+    fn [sem_unlink](name: Text) -> c_int = |real| shared_name(SEMAPHORE, name).map_or_else(real, remove);
+    fn [sem_close](semaphore: *mut sem_t) -> c_int =
+        |real| views::at(semaphore).map_or_else(real, |_| close_semaphore(semaphore));
+
+    fn [unlink](path: Text) -> c_int = |real| refuse_path(path).unwrap_or_else(real);
+    fn [unlinkat](folder: c_int, path: Text, flags: c_int) -> c_int = |real| refuse_path(path).unwrap_or_else(real);
+    fn [open, open64](path: Text, flags: c_int, mode: c_uint) -> c_int = |real| refuse_path(path).unwrap_or_else(real);
+    fn [__open_2, __open64_2, creat, creat64](path: Text, flags_or_mode: c_int) -> c_int =
+        |real| refuse_path(path).unwrap_or_else(real);
+    fn [openat, openat64](folder: c_int, path: Text, flags: c_int, mode: c_uint) -> c_int =
+        |real| refuse_path(path).unwrap_or_else(real);
+    fn [__openat_2, __openat64_2](folder: c_int, path: Text, flags: c_int) -> c_int =
+        |real| refuse_path(path).unwrap_or_else(real);
+    fn [fopen, fopen64](path: Text, mode: Text) -> *mut c_void = |real| refuse_path(path).unwrap_or_else(real);
+}
+
+/// The name of the allocation, if a pattern matches. The C library rejects a name with a further slash.
+fn shared_name(prefix: &str, name: Text) -> Option<Result<String, Refusal>> {
+    start();
+    let (_call, settings) = (OwnCall::begin(), settings::get()?);
+    let name = without_slashes(name.get()?).filter(|name| name.count_bytes() <= NAME_MAX)?;
+    let allocation = format!("{prefix}{}", name.to_string_lossy());
+    if !settings::is_shared(name) {
+        settings.is_verbose.then(|| link::tell(&Request::NoteLocal(allocation)));
+        return None;
+    }
+    Some(match name.to_str() {
+        Ok(_) => Ok(allocation),
+        Err(_) => Err(Refusal::new(Errno::INVAL, format!("the name {name:?} is not UTF-8: choose another one"))),
+    })
+}
+
+/// The text after the first slashes, unless it is empty or has another one.
+fn without_slashes(name: &CStr) -> Option<&CStr> {
+    let slashes = name.to_bytes().iter().take_while(|byte| **byte == b'/').count();
+    Some(&name[slashes..]).filter(|name| !name.is_empty() && !name.to_bytes().contains(&b'/'))
+}
+
+/// Returns the id of the object, and a descriptor.
+fn open(name: String, flags: c_int, contents: Vec<u8>) -> Result<(u64, OwnedFd), Refusal> {
+    let creation =
+        (flags & libc::O_CREAT != 0).then_some(Creation { is_exclusive: flags & libc::O_EXCL != 0, contents });
+    let (truncates, is_writable) = (flags & libc::O_TRUNC != 0, flags & libc::O_ACCMODE != libc::O_RDONLY);
+    let channel = link::connect()?;
+    let (object, file) = channel.call_with_file(&Request::Open(Opening { name, creation, truncates, is_writable }))?;
+    // The descriptor gets the lowest free number, as POSIX demands.
+    drop(channel);
+    Ok((object, rustix::io::fcntl_dupfd_cloexec(file.ok_or(Errno::MFILE)?, 0)?))
+}
+
+fn remove(name: Result<String, Refusal>) -> c_int {
+    answer(|| link::call(&Request::Unlink(name?)).map(|()| 0))
+}
+
+fn open_semaphore(name: String, flags: c_int, value: c_uint) -> Result<*mut sem_t, Refusal> {
+    // Without the flag, the caller has passed no value.
+    let value = c_int::try_from(if flags & libc::O_CREAT == 0 { 0 } else { value }).map_err(|_| Errno::INVAL)?;
+    let mut contents = value.to_le_bytes().to_vec();
+    contents.resize(size_of::<sem_t>(), 0);
+    let (object, _file) = open(name, flags & (libc::O_CREAT | libc::O_EXCL), contents)?;
+    let mut state = state::lock()?;
+    let (shared, link) = state.shared()?;
+    Ok(pointer(shared.open_semaphore(link, object)?).cast())
+}
+
+fn close_semaphore(semaphore: *mut sem_t) -> c_int {
+    answer(|| {
+        let mut state = state::lock()?;
+        let (shared, link) = state.shared()?;
+        shared.close_semaphore(link, semaphore.addr()).map(|()| 0)
+    })
+}
+
+/// A file with the name of a shared object would be another memory on each machine.
+fn refuse_path<T: Failure>(path: Text) -> Option<T> {
+    const FOLDER: &[u8] = b"/dev/shm/";
+    const SEMAPHORE_FILE: &[u8] = b"sem.";
+    let path = path.get().filter(|path| path.to_bytes().starts_with(FOLDER))?;
+    start();
+    let name = without_slashes(&path[FOLDER.len()..])?;
+    let is_semaphore =
+        name.to_bytes().starts_with(SEMAPHORE_FILE) && settings::is_shared(&name[SEMAPHORE_FILE.len()..]);
+    (is_semaphore || settings::is_shared(name)).then(|| {
+        refuse(
+            Errno::NOTSUP,
+            format_args!(
+                "{path:?} matches --share, but files in /dev/shm are not shared: use shm_open, or another pattern"
+            ),
+        )
+    })
+}

@@ -1,0 +1,113 @@
+//! Results as a C program expects them.
+
+use std::ffi::{c_int, c_long};
+use std::fmt::Display;
+use std::ptr;
+
+use mcomp_keeper::Refusal;
+use rustix::io::Errno;
+
+const PTHREAD_CANCEL_DISABLE: c_int = 1;
+
+unsafe extern "C" {
+    fn pthread_setcancelstate(state: c_int, earlier: *mut c_int) -> c_int;
+}
+
+/// A type of result, with its value for a failure.
+pub(crate) trait Failure {
+    const FAILED: Self;
+}
+
+impl Failure for () {
+    const FAILED: () = ();
+}
+
+impl Failure for c_int {
+    const FAILED: c_int = -1;
+}
+
+impl Failure for c_long {
+    const FAILED: c_long = -1;
+}
+
+impl Failure for isize {
+    const FAILED: isize = -1;
+}
+
+impl Failure for usize {
+    const FAILED: usize = 0;
+}
+
+impl<T> Failure for *mut T {
+    const FAILED: *mut T = ptr::null_mut();
+}
+
+/// The time in which a thread of the program does work of this library. It cannot be cancelled, and `errno` keeps its value.
+pub(crate) struct OwnCall {
+    errno: c_int,
+    cancel_state: c_int,
+}
+
+impl OwnCall {
+    pub(crate) fn begin() -> OwnCall {
+        let mut call = OwnCall { errno: errno(), cancel_state: 0 };
+        // SAFETY: the call writes only the earlier state.
+        unsafe { pthread_setcancelstate(PTHREAD_CANCEL_DISABLE, &raw mut call.cancel_state) };
+        call
+    }
+}
+
+impl Drop for OwnCall {
+    fn drop(&mut self) {
+        // SAFETY: as above.
+        unsafe { pthread_setcancelstate(self.cancel_state, &raw mut self.cancel_state) };
+        set_errno(self.errno);
+    }
+}
+
+/// Does the work of a call, and reports its failure.
+pub(crate) fn answer<T: Failure>(work: impl FnOnce() -> Result<T, Refusal>) -> T {
+    attempt(work).unwrap_or(T::FAILED)
+}
+
+/// Like [`answer`], with `None` for a failure.
+pub(crate) fn attempt<T>(work: impl FnOnce() -> Result<T, Refusal>) -> Option<T> {
+    let mut call = OwnCall::begin();
+    let report = |Refusal { errno, sentence }| {
+        sentence.inspect(|sentence| say(sentence));
+        call.errno = errno;
+    };
+    work().map_err(report).ok()
+}
+
+/// Fails with a sentence.
+pub(crate) fn refuse<T: Failure>(errno: Errno, sentence: impl Display) -> T {
+    answer(|| Err(Refusal::new(errno, sentence)))
+}
+
+/// Fails without a sentence.
+pub(crate) fn fail<T: Failure>(errno: Errno) -> T {
+    set_errno(errno.raw_os_error());
+    T::FAILED
+}
+
+/// Writes a line to stderr. It takes no lock of the program.
+pub(crate) fn say(sentence: impl Display) {
+    say_line(&format!("mcomp run: {}\n", sentence.to_string().replace(char::is_control, " ")));
+}
+
+/// Like [`say`] for a complete line. A signal handler may call this.
+pub(crate) fn say_line(line: &str) {
+    // A program may have no stderr.
+    let _ = rustix::io::write(std::io::stderr(), line.as_bytes());
+}
+
+pub(crate) fn errno() -> c_int {
+    // SAFETY: each thread has this word.
+    unsafe { *libc::__errno_location() }
+}
+
+fn set_errno(errno: c_int) {
+    // SAFETY: as above.
+    unsafe { *libc::__errno_location() = errno };
+}

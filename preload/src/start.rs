@@ -1,0 +1,36 @@
+//! The start of this library. Until then, nothing is caught.
+
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
+
+use mcomp_keeper::Request;
+
+use crate::refusal::OwnCall;
+use crate::{escapes, filter, fork, link, malloc, own_allocator, real, settings, state};
+
+/// The dynamic linker calls this before `main`, but after the constructors of most other libraries.
+#[used]
+// SAFETY: the section is a list of pointers to functions of this type.
+#[unsafe(link_section = ".init_array")]
+static START: extern "C" fn() = start;
+/// Relaxed: the constructors run in one thread.
+static HAS_BEGUN: AtomicBool = AtomicBool::new(false);
+
+/// Only the first call has an effect. A constructor that opens an object makes it early.
+pub(crate) extern "C" fn start() {
+    if HAS_BEGUN.swap(true, Relaxed) {
+        return;
+    }
+    let _call = OwnCall::begin();
+    own_allocator::start();
+    let Some(settings) = settings::load() else { return };
+    mcomp_pager::hide_from_program();
+    // Its first call needs the lock of the dynamic linker, see build.rs.
+    let _ = getrandom::u32();
+    state::note_process();
+    link::tell(&Request::Hello);
+    filter::refuse_pinning_calls();
+    real::own_library().inspect(|library| escapes::start(settings, library));
+    fork::register();
+    malloc::start(settings.has_heap);
+}

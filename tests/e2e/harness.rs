@@ -19,6 +19,9 @@
 /// A cluster, its configuration, and its servers and snapshot processes.
 mod cluster;
 
+/// A control group with a memory limit.
+mod job;
+
 /// A network between the servers that delays, loses or repeats messages.
 mod network;
 
@@ -31,6 +34,7 @@ mod target;
 use std::time::{Duration, Instant};
 
 pub(crate) use cluster::{Cluster, ReplacedServer, Setup};
+pub(crate) use job::Job;
 pub(crate) use mcomp_test_support::scale::scaled;
 pub(crate) use mcomp_test_support::scratch::config_at;
 pub(crate) use mcomp_test_support::skip::{is_root_or_skip, skip};

@@ -82,6 +82,9 @@ mod crash;
 /// Memory through pointers is coherent between machines, also beside faults and snapshots.
 mod mapping;
 
+/// `mcomp run`: programs that know nothing of mcomp share memory, and outgrow their machine.
+mod run;
+
 /// Each command of a cure runs as printed, also under `mcomp up` and systemd.
 mod cures;
 

@@ -8,7 +8,7 @@ mod faults;
 mod hostile;
 /// Pagers of jobs, their ends, and the service.
 mod jobs;
-mod machines;
+pub(crate) mod machines;
 /// The memory moves to another machine.
 mod moves;
 /// Servers and pagers are away for longer than a lease, and return.

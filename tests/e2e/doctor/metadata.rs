@@ -3,7 +3,7 @@
 use std::fs;
 
 use super::{apply, doctor, finding_of, fix, setup};
-use crate::harness::{Setup, wait_until};
+use crate::harness::Setup;
 
 #[test]
 fn a_file_in_place_of_the_log_folder_is_a_failure() {
@@ -41,8 +41,7 @@ fn a_damaged_log_is_a_failure_until_it_is_moved_away() {
         if !is_kept {
             cluster.ok(&["member", "recover"]);
         }
-        let has_log = || cluster.client().consensus(0).is_ok_and(|report| report.applied > 0);
-        wait_until("it has a log again", || !is_kept || has_log());
+        cluster.wait_until_ready();
         let listed = String::from_utf8(cluster.ok(&["ls"])).expect("text");
         assert_eq!(listed.contains("ours"), is_kept, "{servers} servers: {listed}");
         doctor(&cluster, 0);

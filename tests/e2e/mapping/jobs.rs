@@ -2,21 +2,21 @@
 
 use std::fs::{self, File};
 use std::os::unix::fs::PermissionsExt;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::{Command, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use mcomp_net::auth::Keyring;
 use mcomp_net::own_user;
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::Signal;
 use uuid::Uuid;
 
 use super::machines::Machines;
 use super::program::{CONFIG, Program};
 use super::{K, report, setup};
 use crate::harness::{
-    Cluster, MCOMP, Process, Setup, TIMEOUT, copy_program, is_root_or_skip, lines_of, pause_between_polls, send_signal,
-    skip, wait_at_most, wait_for_exit, wait_until, with_prefix,
+    Cluster, Job, MCOMP, Process, Setup, TIMEOUT, copy_program, lines_of, send_signal, skip, wait_at_most,
+    wait_for_exit, wait_until, with_prefix,
 };
 
 /// Time within which only a pager can have ended a session. It expires later, even just before a heartbeat.
@@ -24,58 +24,8 @@ const BEFORE_EXPIRY: Duration = Duration::from_secs(6);
 /// A lease and a timeout that a loaded machine does not reach.
 const PATIENT: &str = "[mapping]\nlease = \"60s\"\n[client]\ntimeout = \"60s\"";
 
-/// A control group. Its processes are killed when it is dropped.
-struct Job {
-    folder: PathBuf,
-}
-
-impl Job {
-    /// Skips the test if this machine allows no control group with a memory limit.
-    fn new(cluster: &Cluster, name: &str, memory_bytes: u64) -> Option<Job> {
-        if !is_root_or_skip("control groups need root") {
-            return None;
-        }
-        let (root, limit) = match Path::new("/sys/fs/cgroup/memory").is_dir() {
-            true => ("/sys/fs/cgroup/memory", "memory.limit_in_bytes"),
-            false => ("/sys/fs/cgroup", "memory.max"),
-        };
-        let job = Job { folder: Path::new(root).join(format!("{}-{name}", cluster.name)) };
-        let created =
-            fs::create_dir(&job.folder).and_then(|()| fs::write(job.folder.join(limit), memory_bytes.to_string()));
-        if let Err(error) = created {
-            skip(&format!("{} cannot get a memory limit: {error}", job.folder.display()));
-            return None;
-        }
-        Some(job)
-    }
-
-    fn start(&self, command: Command) -> Program {
-        let list = self.folder.join("cgroup.procs");
-        let prefix = ["sh", "-c", "echo $$ > \"$0\" && exec \"$@\"", list.to_str().expect("text")];
-        Program::start(&mut with_prefix(&prefix, command))
-    }
-
-    fn processes(&self) -> Vec<Pid> {
-        let list = fs::read_to_string(self.folder.join("cgroup.procs")).unwrap_or_default();
-        list.lines().filter_map(|pid| Pid::from_raw(pid.parse().ok()?)).collect()
-    }
-
-    fn signal(&self, signal: Signal) {
-        for pid in self.processes() {
-            // It may have ended meanwhile.
-            let _ = kill_process(pid, signal);
-        }
-    }
-}
-
-impl Drop for Job {
-    fn drop(&mut self) {
-        let deadline = Instant::now() + TIMEOUT;
-        while self.folder.exists() && fs::remove_dir(&self.folder).is_err() && Instant::now() < deadline {
-            self.signal(Signal::KILL);
-            pause_between_polls();
-        }
-    }
+fn start_in(job: &Job, command: Command) -> Program {
+    Program::start(&mut job.around(command))
 }
 
 fn serving(setup: Setup) -> Cluster {
@@ -170,10 +120,10 @@ fn a_job_ends_in_any_way_and_another_one_continues() {
     let cluster = serving(Setup::new(1, "1MiB").with(PATIENT));
     cluster.ok(&["alloc", "1MiB", "--name", "grid"]);
     let Some(staying) = Job::new(&cluster, "staying", 1 << 30) else { return };
-    let (mut survivor, mut client) = (staying.start(remote(&cluster)), Program::start(&mut remote(&cluster)));
+    let (mut survivor, mut client) = (start_in(&staying, remote(&cluster)), Program::start(&mut remote(&cluster)));
     for (round, end) in (1..).zip(["exit", "_exit", "SIGTERM", "SIGKILL"]) {
         let job = Job::new(&cluster, end, 1 << 30).expect("a further group");
-        let mut program = job.start(remote(&cluster));
+        let mut program = start_in(&job, remote(&cluster));
         program.ok("map grid");
         survivor.ok("map grid");
         assert_eq!(job.processes().len(), 2, "a program and its pager");
@@ -199,7 +149,7 @@ fn a_job_ends_in_any_way_and_another_one_continues() {
 fn the_service_saves_the_stores_of_a_killed_job() {
     let machines = Machines::named(setup().start_servers());
     let Some(job) = Job::new(&machines.cluster, "killed", 1 << 30) else { return };
-    let mut program = job.start(machines.on(1, Program::command(&machines.cluster)));
+    let mut program = start_in(&job, machines.on(1, Program::command(&machines.cluster)));
     program.ok("map-all");
     program.ok("fill 512 5");
     assert_eq!(job.processes().len(), 1, "the job has no pager of its own");
@@ -236,7 +186,7 @@ fn the_first_process_of_a_container_leaves_its_stores() {
 fn the_cache_fits_the_memory_limit_of_its_job() {
     let cluster = serving(Setup::new(1, "128MiB").with(PATIENT));
     let Some(job) = Job::new(&cluster, "small", 64 << 20) else { return };
-    let mut program = job.start(remote(&cluster));
+    let mut program = start_in(&job, remote(&cluster));
     program.ok("map-all");
     program.ok("fill 32768 1");
     program.ok("unmap");

@@ -14,27 +14,37 @@ use crate::harness::{Cluster, Process, Setup, TIMEOUT, is_root_or_skip, lines_of
 /// Address of machine `n` in the namespaces is this with `n + 1`. RFC 5737 reserves them.
 const NETWORK: &str = "192.0.2";
 
-pub(super) struct Machines {
+pub(crate) struct Machines {
     pagers: [Option<Process>; 3],
-    pub(super) cluster: Cluster,
+    pub(crate) cluster: Cluster,
     namespaces: Option<Namespaces>,
 }
 
 impl Machines {
     /// Machines that differ only in the names of their pagers.
     pub(super) fn named(cluster: Cluster) -> Machines {
-        Machines::start(cluster, None)
+        Machines::bare(cluster).with_pagers()
+    }
+
+    /// Like [`Machines::named`], but programs start their own pagers.
+    pub(crate) fn bare(cluster: Cluster) -> Machines {
+        Machines::new(cluster, None)
     }
 
     /// Machines with networks of their own, and with a secret. This thread is on machine 0 until they are dropped.
     pub(super) fn in_namespaces(setup: Setup) -> Option<Machines> {
+        Machines::bare_in_namespaces(setup).map(Machines::with_pagers)
+    }
+
+    /// Like [`Machines::in_namespaces`], but programs start their own pagers.
+    pub(crate) fn bare_in_namespaces(setup: Setup) -> Option<Machines> {
         let setup = setup.secret(&Keyring::random().expect("keys"));
         let (namespaces, mut cluster) = (Namespaces::new()?, setup.prepare());
         let (address, text) = (cluster.address(0), fs::read_to_string(cluster.config_path()).expect("mcomp.cfg"));
         let (loopback, _) = address.rsplit_once(':').expect("a port");
         fs::write(cluster.config_path(), text.replace(loopback, &format!("{NETWORK}.1"))).expect("mcomp.cfg");
         (0..cluster.n).for_each(|id| drop(cluster.start_server_with_prefix(&[], id)));
-        Some(Machines::start(cluster, Some(namespaces)))
+        Some(Machines::new(cluster, Some(namespaces)))
     }
 
     /// Runs a test with both kinds of machines.
@@ -43,18 +53,21 @@ impl Machines {
         Machines::in_namespaces(setup).into_iter().for_each(test);
     }
 
-    fn start(cluster: Cluster, namespaces: Option<Namespaces>) -> Machines {
+    fn new(cluster: Cluster, namespaces: Option<Namespaces>) -> Machines {
         cluster.wait_until_serving();
-        let mut machines = Machines { pagers: [None, None, None], cluster, namespaces };
+        Machines { pagers: [None, None, None], cluster, namespaces }
+    }
+
+    fn with_pagers(mut self) -> Machines {
         for machine in 1..=2 {
-            let mut command = machines.on(machine, machines.cluster.command(&["pager"]));
-            machines.pagers[machine] = Some(start_pager(&mut command));
+            let mut command = self.on(machine, self.cluster.command(&["pager"]));
+            self.pagers[machine] = Some(start_pager(&mut command));
         }
-        machines
+        self
     }
 
     /// The same command on a machine.
-    pub(super) fn on(&self, machine: usize, mut command: Command) -> Command {
+    pub(crate) fn on(&self, machine: usize, mut command: Command) -> Command {
         match &self.namespaces {
             Some(namespaces) => return namespaces.on(machine, command),
             None if machine == 0 => {}

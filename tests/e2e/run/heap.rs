@@ -1,0 +1,122 @@
+//! A heap gives the bytes that private memory would give, or a sentence. It ends with its run.
+
+use std::time::Duration;
+
+use rustix::process::Signal;
+
+use super::programs::{PYTHON, c_program, c_program_with};
+use super::site::{Run, Site, allows_heap_or_skip};
+use super::{HEAP, SHARE_AND_HEAP};
+use crate::harness::{freeze, send_signal, skip, wait_at_most};
+
+const COPY: &[&str] = &["--heap-fork", "copy"];
+/// Time within which only the keeper can have freed a heap. A session expires later.
+const BEFORE_EXPIRY: Duration = Duration::from_secs(6);
+
+fn site() -> Option<Site> {
+    allows_heap_or_skip().then(Site::new)
+}
+
+/// Starts a case of `heap.c`.
+fn start(site: &Site, machine: usize, flags: &[&str], case: &str) -> Run {
+    site.start(machine, &[HEAP, flags].concat(), &[&c_program("heap"), case])
+}
+
+#[test]
+fn a_heap_behaves_like_private_memory_and_is_freed() {
+    let Some(site) = site() else { return };
+    for machine in [0, 1] {
+        assert!(start(&site, machine, &[], "all").succeeds().ends_with("flushed at the exit\n"));
+        assert!(site.is_empty());
+    }
+}
+
+#[test]
+fn a_full_heap_fails_the_call_in_any_process() {
+    let Some(site) = site() else { return };
+    for case in ["exceed_the_heap", "processes_share_the_size"] {
+        assert!(start(&site, 1, &[], case).exits(0).says("heap").starts_with("mcomp run: "));
+    }
+}
+
+#[test]
+fn a_heap_that_exceeds_the_cluster_is_refused() {
+    let Some(site) = site() else { return };
+    assert_eq!(site.start(1, &["--heap", "1GiB"], &["echo", "started"]).exits(73).stdout(), "");
+    assert!(site.is_empty());
+}
+
+#[test]
+fn the_child_of_a_fork_gets_an_exact_copy_or_a_sentence() {
+    let Some(site) = site() else { return };
+    start(&site, 1, &[], "fork_without_a_copy").exits(0).says("--heap-fork");
+    start(&site, 1, COPY, "fork_beside_a_storing_thread").exits(0).says("--heap-fork");
+    for machine in [0, 1] {
+        start(&site, machine, COPY, "fork_with_a_copy").succeeds();
+        site.await_empty();
+    }
+}
+
+#[test]
+fn a_killed_program_leaves_no_memory() {
+    let Some(site) = site() else { return };
+    let mut run = start(&site, 1, &[], "hold_twelve_mib");
+    send_signal(run.await_ready(), Signal::KILL);
+    run.await_end();
+    assert!(site.is_empty());
+
+    let mut run = start(&site, 1, &[], "hold_twelve_mib");
+    let program = run.await_ready();
+    assert!(!site.is_empty());
+    // The frozen command cannot react to the end of the program.
+    freeze(run.pid());
+    [program, run.pid()].into_iter().for_each(|pid| send_signal(pid, Signal::KILL));
+    wait_at_most(BEFORE_EXPIRY, "the keeper has freed the heap", || site.is_empty());
+    site.await_end_of_processes();
+}
+
+#[test]
+fn the_report_has_the_peak_of_the_heap() {
+    let Some(site) = site() else { return };
+    let run = start(&site, 1, &["-v"], "hold_twelve_mib").exits(0);
+    assert!(run.stderr().contains("heap: at most 12 MiB of 16 MiB"));
+}
+
+#[test]
+fn a_subshell_has_the_values_of_its_shell_in_a_copy() {
+    let Some(site) = site() else { return };
+    let script = r#"x=$(seq 100000); echo "$x" | wc -l"#;
+    assert_eq!(site.start(1, &[HEAP, COPY].concat(), &["bash", "-c", script]).succeeds(), "100000\n");
+}
+
+#[test]
+fn the_areas_of_jemalloc_lie_in_the_heap() {
+    let Some(site) = site() else { return };
+    let library = format!("/usr/lib/{}-linux-gnu/libjemalloc.so.2", std::env::consts::ARCH);
+    if !std::path::Path::new(&library).exists() {
+        return skip("jemalloc is not installed");
+    }
+    let script = "blocks = [bytes([n % 256]) * 4000 for n in range(1000)]; print(sum(block[-1] for block in blocks))";
+    let mut command = site.command(1, &["-v", "--heap", "32MiB"], &[PYTHON, "-c", script]);
+    command.env("LD_PRELOAD", library).env("PYTHONMALLOC", "malloc");
+    let run = site.spawn(command).exits(0);
+    assert_eq!(run.stdout(), format!("{}\n", (0..1000).map(|n| n % 256).sum::<u32>()));
+    assert!(run.stderr().contains("heap: at most") && !run.stderr().contains("at most 0"), "{}", run.stderr());
+}
+
+#[test]
+fn a_process_ends_with_its_last_thread() {
+    let Some(site) = site() else { return };
+    assert!(start(&site, 1, &[], "the_last_thread_ends_the_process").succeeds().ends_with("the last thread"));
+}
+
+#[test]
+fn constructors_and_fork_handlers_of_libraries_have_the_memory() {
+    let Some(site) = site() else { return };
+    let script = format!(
+        "LD_PRELOAD=$LD_PRELOAD:{} exec sh -c '(exit 0); (exit 0); exit $?'",
+        c_program_with("early", &["-shared", "-fPIC"])
+    );
+    site.start(1, SHARE_AND_HEAP, &["sh", "-c", &script]).succeeds();
+    assert_eq!(site.cluster().client().open("shm/t-early").expect("an object").read_vec(0, 1).expect("a read"), [2]);
+}

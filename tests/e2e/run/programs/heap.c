@@ -1,0 +1,304 @@
+// heap CASE: large blocks of private memory. The heap has 16 MiB.
+#include "common.h"
+#include <malloc.h>
+#include <spawn.h>
+#include <stdatomic.h>
+#include <sys/prctl.h>
+
+#define HEAP (16 * MIB)
+#define SMALLEST (256 * KIB)
+
+static char *filled_block(size_t len, uint64_t seed) {
+    char *block = malloc(len);
+    CHECK(block != NULL);
+    CHECK_IN_CLUSTER(block);
+    fill(block, len, seed);
+    return block;
+}
+
+static char *anonymous(void *address, size_t len, int flags) {
+    char *start = mmap(address, len, READ_WRITE, MAP_PRIVATE | MAP_ANONYMOUS | flags, -1, 0);
+    CHECK(start != MAP_FAILED && is_zero(start, len));
+    return start;
+}
+
+static char *filled_area(size_t len, uint64_t seed) {
+    char *start = anonymous(NULL, len, 0);
+    CHECK_IN_CLUSTER(start);
+    fill(start, len, seed);
+    return start;
+}
+
+static void only_large_blocks_lie_in_the_cluster(void) {
+    void *aligned;
+    RETURNS(posix_memalign(&aligned, MIB, SMALLEST), 0);
+    void *blocks[] = {aligned, aligned_alloc(MIB, MIB), memalign(MIB, SMALLEST), malloc(SMALLEST), calloc(SMALLEST, 1),
+                      realloc(NULL, SMALLEST), reallocarray(NULL, SMALLEST, 1), valloc(SMALLEST)};
+    for (size_t i = 0; i < COUNT(blocks); i++) {
+        CHECK_IN_CLUSTER(blocks[i]);
+        CHECK((uintptr_t)blocks[i] % (i < 3 ? MIB : 16) == 0 && malloc_usable_size(blocks[i]) >= SMALLEST);
+        fill(blocks[i], SMALLEST, i);
+    }
+    for (size_t i = 0; i < COUNT(blocks); i++) {
+        CHECK(is_filled(blocks[i], SMALLEST, i));
+        free(blocks[i]);
+    }
+    CHECK(!is_in_cluster(malloc(SMALLEST / 2)));
+    CHECK(!is_in_cluster(anonymous(NULL, SMALLEST - PAGE, 0)));
+    CHECK(!is_in_cluster(anonymous(NULL, MIB, MAP_STACK)));
+}
+
+// Two of these blocks exceed the heap, so the second one reuses memory.
+static void reused_memory_has_zeros(void) {
+    size_t len = HEAP / 2 + MIB;
+    free(filled_block(len, 1));
+    char *block = calloc(len, 1);
+    CHECK(block != NULL && is_zero(block, len));
+    fill(block, len, 2);
+    free(block);
+    OK(munmap(filled_area(len, 3), len));
+    OK(munmap(anonymous(NULL, len, 0), len));
+}
+
+// The second quarter of an area is replaced, and the rest stays.
+static void check_second_quarter_is_zero(char *area, uint64_t seed) {
+    CHECK(is_filled(area, MIB / 4, seed) && is_zero(area + MIB / 4, MIB / 4));
+    CHECK(*(uint64_t *)(area + MIB / 2) == (seed << 32) + MIB / 2 / 8);
+    fill(area, MIB, seed + 1);
+    CHECK(is_filled(area, MIB, seed + 1));
+    OK(munmap(area, MIB));
+}
+
+static void dontneed_gives_zeros(void) {
+    char *area = filled_area(MIB, 4);
+    OK(madvise(area + MIB / 4, MIB / 4, MADV_DONTNEED));
+    check_second_quarter_is_zero(area, 4);
+}
+
+static void lazy_free_gives_zeros(void) {
+    char *area = filled_area(MIB, 6);
+    // Linux itself keeps the bytes until it needs the memory.
+    OK(madvise(area + MIB / 4, MIB / 4, getenv("WITHOUT_MCOMP") ? MADV_DONTNEED : MADV_FREE));
+    check_second_quarter_is_zero(area, 6);
+}
+
+static void a_fixed_mapping_gives_zeros(void) {
+    char *area = filled_area(MIB, 8);
+    CHECK(anonymous(area + MIB / 4, MIB / 4, MAP_FIXED) == area + MIB / 4);
+    check_second_quarter_is_zero(area, 8);
+}
+
+static void parts_can_be_unmapped(void) {
+    char *area = filled_area(3 * MIB, 10);
+    fill(area + 2 * MIB, MIB, 11);
+    OK(munmap(area + MIB, MIB));
+    char *other = filled_area(MIB, 12);
+    CHECK(is_filled(area, MIB, 10));
+    OK(munmap(area, MIB));
+    CHECK(is_filled(area + 2 * MIB, MIB, 11) && is_filled(other, MIB, 12));
+    OK(munmap(area + 2 * MIB, MIB));
+    OK(munmap(other, MIB));
+}
+
+static void protection_works_and_ends_with_its_area(void) {
+    char *area = filled_area(MIB, 13);
+    int zeros = open("/dev/zero", O_RDONLY);
+    OK(mprotect(area + PAGE, PAGE, PROT_READ));
+    FAILS(read(zeros, area + PAGE, 8), EFAULT);
+    CHECK(is_filled(area, MIB, 13));
+    OK(mprotect(area + PAGE, PAGE, READ_WRITE));
+    fill(area, MIB, 14);
+    OK(mprotect(area, PAGE, PROT_NONE));
+    OK(munmap(area, MIB));
+    OK(munmap(filled_area(MIB, 15), MIB));
+}
+
+static void mremap_keeps_the_bytes(void) {
+    char *area = filled_area(MIB, 16), *neighbour = filled_area(MIB, 17);
+    area = mremap(area, MIB, 3 * MIB, MREMAP_MAYMOVE);
+    CHECK(area != MAP_FAILED && is_filled(area, MIB, 16) && is_zero(area + MIB, 2 * MIB));
+    CHECK_IN_CLUSTER(area);
+    CHECK(mremap(area, 3 * MIB, MIB / 2, 0) == area);
+    area = mremap(area, MIB / 2, MIB, MREMAP_MAYMOVE);
+    CHECK(area != MAP_FAILED && is_filled(area, MIB / 2, 16) && is_zero(area + MIB / 2, MIB / 2));
+    CHECK(is_filled(neighbour, MIB, 17));
+    OK(munmap(area, MIB));
+    OK(munmap(neighbour, MIB));
+}
+
+static void realloc_keeps_the_bytes(void) {
+    size_t lens[] = {KIB, MIB, 3 * MIB, SMALLEST, KIB}, kept = 0;
+    char *block = NULL;
+    for (size_t i = 0; i < COUNT(lens); kept = lens[i++]) {
+        block = realloc(block, lens[i]);
+        CHECK(block != NULL && is_filled(block, kept < lens[i] ? kept : lens[i], i));
+        if (lens[i] >= SMALLEST) CHECK_IN_CLUSTER(block);
+        fill(block, lens[i], i + 1);
+    }
+    free(block);
+}
+
+static pid_t spawn_case(char *name) {
+    pid_t child;
+    RETURNS(posix_spawn(&child, "/proc/self/exe", NULL, NULL, (char *[]){"heap", name, NULL}, environ), 0);
+    return child;
+}
+
+static void use_a_block(void) { CHECK(is_filled(filled_block(MIB, 18), MIB, 18)); }
+
+static void other_programs_can_be_started(void) {
+    char *block = filled_block(MIB, 19);
+    CHECK(WEXITSTATUS(system("exit 3")) == 3);
+    OK(status_of(spawn_case("use_a_block")));
+    pid_t child = vfork();
+    if (child == 0) _exit(execl("/proc/self/exe", "heap", "use_a_block", NULL));
+    OK(status_of(child));
+    child = checked_fork();
+    if (child == 0) _exit(execl("/proc/self/exe", "heap", "use_a_block", NULL));
+    OK(status_of(child));
+    CHECK(is_filled(block, MIB, 19));
+    free(block);
+}
+
+// The exit flushes this line, after all handlers of atexit.
+static void print_from_a_large_buffer(void) {
+    OK(setvbuf(stdout, filled_block(MIB, 20), _IOFBF, MIB));
+    puts("flushed at the exit");
+}
+
+static void half_is_too_much(void) { CHECK(malloc(HEAP / 2) == NULL && errno == ENOMEM); }
+
+static void take_half(void) { filled_block(HEAP / 2, 21); }
+
+static void processes_share_the_size(void) {
+    char *block = filled_block(HEAP / 2 + MIB, 22);
+    OK(status_of(spawn_case("half_is_too_much")));
+    free(block);
+    OK(status_of(spawn_case("take_half")));
+}
+
+static void exceed_the_heap(void) {
+    char *block = filled_block(MIB, 23);
+    CHECK(malloc(2 * HEAP) == NULL && errno == ENOMEM);
+    CHECK(is_filled(block, MIB, 23));
+    use_a_block();
+}
+
+static void hold_twelve_mib(void) {
+    filled_block(12 * MIB, 24);
+    await_test();
+}
+
+static void check_that_a_child_dies(volatile char *block) {
+    pid_t child = checked_fork();
+    if (child == 0) {
+        (void)block[MIB / 2];
+        _exit(0);
+    }
+    CHECK(status_of(child) != 0);
+}
+
+static void fork_without_a_copy(void) {
+    char *block = filled_block(MIB, 25);
+    check_that_a_child_dies(block);
+    CHECK(is_filled(block, MIB, 25));
+}
+
+static void a_freed_block_loses_its_protection(void) {
+    char *block = filled_block(SMALLEST, 30);
+    OK(mprotect(block, PAGE, PROT_NONE));
+    free(block);
+    free(filled_block(SMALLEST, 31));
+}
+
+static void a_child_cannot_revive_the_heap(void) {
+    char *area = filled_area(MIB, 32);
+    pid_t child = checked_fork();
+    if (child == 0) _exit(prctl(PR_SET_DUMPABLE, 0) || mprotect(area, MIB, PROT_READ) || *(volatile char *)area);
+    int status = status_of(child);
+    CHECK(WIFSIGNALED(status));
+    OK(munmap(area, MIB));
+}
+
+static void *say_last_words(void *main_thread) {
+    join(*(pthread_t *)main_thread);
+    printf("the last thread");
+    return NULL;
+}
+
+static void the_last_thread_ends_the_process(void) {
+    static pthread_t main_thread;
+    main_thread = pthread_self();
+    filled_block(MIB, 33);
+    start_thread(say_last_words, &main_thread);
+    pthread_exit(NULL);
+}
+
+static atomic_int rounds, must_stop;
+
+static void *keep_storing(void *block) {
+    while (!must_stop) {
+        fill(block, MIB, ++rounds);
+        pause_between_polls();
+    }
+    return NULL;
+}
+
+static void fork_beside_a_storing_thread(void) {
+    char *block = filled_block(MIB, 0);
+    pthread_t thread = start_thread(keep_storing, block);
+    while (rounds == 0) pause_between_polls();
+    check_that_a_child_dies(block);
+    must_stop = 1;
+    join(thread);
+    CHECK(is_filled(block, MIB, rounds));
+}
+
+static void fork_with_a_copy(void) {
+    char *block = filled_block(MIB, 26), *area = filled_area(MIB, 27), byte;
+    int parent_has_stored[2];
+    OK(pipe(parent_has_stored));
+    pid_t child = checked_fork();
+    if (child == 0) {
+        CHECK(read(parent_has_stored[0], &byte, 1) == 1);
+        CHECK(is_filled(block, MIB, 26) && is_filled(area, MIB, 27));
+        fill(area, MIB, 28);
+        free(block);
+        use_a_block();
+        exit(0);
+    }
+    fill(block, MIB, 29);
+    CHECK(write(parent_has_stored[1], "!", 1) == 1);
+    OK(status_of(child));
+    CHECK(is_filled(block, MIB, 29) && is_filled(area, MIB, 27));
+}
+
+int main(int count, char **arguments) {
+    const struct test_case cases[] = {
+        CASE(only_large_blocks_lie_in_the_cluster),
+        CASE(reused_memory_has_zeros),
+        CASE(dontneed_gives_zeros),
+        CASE(lazy_free_gives_zeros),
+        CASE(a_fixed_mapping_gives_zeros),
+        CASE(parts_can_be_unmapped),
+        CASE(protection_works_and_ends_with_its_area),
+        CASE(a_freed_block_loses_its_protection),
+        CASE(a_child_cannot_revive_the_heap),
+        CASE(mremap_keeps_the_bytes),
+        CASE(realloc_keeps_the_bytes),
+        CASE(other_programs_can_be_started),
+        CASE(print_from_a_large_buffer),
+        ON_REQUEST(use_a_block),
+        ON_REQUEST(half_is_too_much),
+        ON_REQUEST(take_half),
+        ON_REQUEST(processes_share_the_size),
+        ON_REQUEST(exceed_the_heap),
+        ON_REQUEST(hold_twelve_mib),
+        ON_REQUEST(the_last_thread_ends_the_process),
+        ON_REQUEST(fork_without_a_copy),
+        ON_REQUEST(fork_beside_a_storing_thread),
+        ON_REQUEST(fork_with_a_copy),
+    };
+    CHECK(count == 2);
+    return run_cases(cases, COUNT(cases), arguments[1]);
+}

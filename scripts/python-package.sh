@@ -39,6 +39,7 @@ enter_environment() {
     rm -rf "$work/wheel" "$work"/*.whl
     cp -r python "$work/wheel"
     strip -o "$work/wheel/mcomp/_core.abi3.so" "$target/debug/lib_core.so"
+    strip -o "$work/wheel/mcomp/libmcomp_preload.so" "$target/debug/libmcomp_preload.so"
     maturin pep517 write-dist-info --metadata-directory "$work/wheel" >/dev/null
     wheel pack "$work/wheel" --dest-dir "$work" >/dev/null
     add "$1" --no-cache --reinstall "$work"/*.whl

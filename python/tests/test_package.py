@@ -1,9 +1,10 @@
-"""The source package is complete. scripts/wheel also compiles and installs it."""
+"""The source package and the wheel are complete. scripts/wheel also compiles and installs them."""
 
 import re
 import shutil
+import sys
 
-from support import ROOT, run
+from support import ROOT, command, run
 
 
 def test_the_source_package_has_all_files_of_the_build(tmp_path):
@@ -17,3 +18,13 @@ def test_the_source_package_has_all_files_of_the_build(tmp_path):
     ]
     assert included
     assert [file for file in included if not file.is_file()] == []
+    for file in ["backend/mcomp_build.py", "preload/Cargo.toml"]:
+        assert list(tmp_path.glob(f"*/{file}"))
+
+
+def test_the_command_of_the_package_shares_memory_of_other_programs():
+    start = "run", "--share", "t-package", "--", sys.executable, "-c"
+    attach = "import _posixshmem as shm, mmap, os; file = shm.shm_open('/t-package', os.O_RDWR | os.O_CREAT, 0o600); "
+    command(*start, attach + "os.ftruncate(file, 5); mmap.mmap(file, 5).write(b'hello')")
+    assert "shm/t-package" in command("ls")
+    assert command(*start, attach + "print(mmap.mmap(file, 5).read().decode()); shm.shm_unlink('/t-package')") == "hello"

@@ -1,5 +1,6 @@
 """The command `mcomp`, as `python -m mcomp` and as a script."""
 
+import os
 import signal
 import sys
 
@@ -11,6 +12,10 @@ def main() -> None:
     # The handler of Python would only run after the command.
     if signal.getsignal(signal.SIGINT) is signal.default_int_handler:
         signal.signal(signal.SIGINT, signal.SIG_DFL)
+    # An editable package has no library for `mcomp run`. The command then says how to build it.
+    library = os.path.join(os.path.dirname(__file__), "libmcomp_preload.so")
+    if os.path.isfile(library):
+        os.environ.setdefault("MCOMP_PRELOAD", library)
     sys.exit(_core.main(sys.argv))
 
 

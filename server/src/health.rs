@@ -334,8 +334,10 @@ impl ServerContext {
             for (server, state) in peers.known_others() {
                 let is_gone = state.is_none();
                 match gone.get(&server) {
-                    None if is_gone => continue,
-                    Some(false) if is_gone => tracing::warn!(server, "another server is gone: it sends no messages"),
+                    None if is_gone && !peers.was_heard(server) => continue,
+                    None | Some(false) if is_gone => {
+                        tracing::warn!(server, "another server is gone: it sends no messages")
+                    }
                     Some(true) if !is_gone => tracing::warn!(server, "another server is back"),
                     _ => {}
                 }

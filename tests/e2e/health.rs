@@ -116,11 +116,15 @@ fn health_and_ok_to_stop_name_the_reasons() {
     assert!(found.contains("the metadata have 1 of 3 voters"), "{found}");
     cluster.exits(0, &["ok-to-stop", "1"]);
 
+    // The monitor looks once a second, so it may miss a shorter absence.
+    let lines = |cluster: &Cluster, what: &str| {
+        cluster.log("server", 0).lines().filter(|line| line.contains(what) && line.contains("server=1")).count()
+    };
+    wait_until("server 0 logs the loss", || lines(&cluster, "another server is gone") > 0);
     cluster.start_server(1);
     wait_until("all servers are ready", || (0..3).all(is_ready));
-    let log = cluster.log("server", 0);
-    let lines = |what: &str| log.lines().filter(|line| line.contains(what) && line.contains("server=1")).count();
-    assert_eq!((lines("another server is gone"), lines("another server is back")), (1, 1), "{log}");
+    wait_until("server 0 logs the return", || lines(&cluster, "another server is back") > 0);
+    assert_eq!(["another server is gone", "another server is back"].map(|what| lines(&cluster, what)), [1, 1]);
 
     cluster.kill_server(1);
     cluster.kill_server(2);

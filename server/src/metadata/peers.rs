@@ -69,6 +69,11 @@ impl PeerStates {
         states.filter_map(|(server, state)| Some((server, state?))).collect()
     }
 
+    /// Whether a server has ever sent a message to this one.
+    pub(crate) fn was_heard(&self, server: u32) -> bool {
+        self.known.lock().heard.get(server as usize).is_some_and(|heard| heard.state.is_some())
+    }
+
     /// Number of servers to which the last attempt to connect failed because of a secret or a certificate.
     pub(crate) fn denied(&self) -> usize {
         self.known.lock().heard.iter().filter(|heard| heard.is_denied).count()

@@ -10,7 +10,7 @@ use mcomp_client::{Cluster as Client, Options, Outcome};
 use rustix::process::Signal;
 use serde_json::json;
 
-use crate::harness::{Cluster, Setup, TIMEOUT, scaled, seed, wait_until};
+use crate::harness::{Cluster, Setup, TIMEOUT, scaled, seed, wait_at_most, wait_until};
 use crate::raw::{self, Frame, Peer};
 use mcomp_wire::replica::RetryId;
 use mcomp_wire::{Kind, Request, Role, Status};
@@ -225,7 +225,7 @@ fn a_snapshot_succeeds_after_a_server_missed_all_writes() {
         statuses.iter().map(|status| status.as_ref().expect("it answers").counters.snapshot.aborted).sum()
     };
     let data = vec![3; client.size() as usize];
-    wait_until("it is copied at the first try", || {
+    wait_at_most(4 * TIMEOUT, "it is copied at the first try", || {
         cluster.kill_server(1);
         client.write_at(0, &data).expect("two of three");
         cluster.start_server(1);

@@ -122,7 +122,7 @@ const MODULES: &[(&str, &str)] = &[
     (
         "crates/pager",
         "areas busy channel error message pins reservation | backing event pages | eviction lease part userfault write_back \
-         | agent program | cache_file mapping programs | timers uplink view | calls directory machine pinned | pager",
+         | agent program | cache_file mapping programs remains | timers uplink view | calls directory machine pinned | pager",
     ),
     (
         "crates/net",

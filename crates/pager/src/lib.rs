@@ -39,7 +39,7 @@
 //! | `agent`, `backing` | in the program: the thread that speaks to the pagers |
 //! | `pager`, `programs`, `timers` | in the server, for programs of its machine: [`Pager`] |
 //! | `directory`, `busy` | in the server, for pagers of other machines |
-//! | `machine`, `uplink`, `cache_file`, `lease`, `write_back`, `eviction`, `areas` | in `mcomp pager`: [`MachinePager`] |
+//! | `machine`, `uplink`, `cache_file`, `lease`, `write_back`, `eviction`, `areas`, `remains` | in `mcomp pager`: [`MachinePager`] |
 //!
 //! `docs/mapping.md` describes what programs can rely on. `mcomp_shm` has the rules for exported blocks, and
 //! `mcomp_coherence` those between machines.
@@ -72,6 +72,7 @@ mod pinned;
 mod pins;
 mod program;
 mod programs;
+mod remains;
 mod reservation;
 mod timers;
 mod uplink;

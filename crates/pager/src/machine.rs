@@ -166,23 +166,23 @@ impl MachinePager {
         }
         let uplink = Uplink::open(&self.uplinks, id)?;
         let entrance = Arc::clone(&uplink.entrance);
-        self.spawn(scope, "pager-uplink", move || uplink.run(|departure| self.close_sessions(scope, departure)))?;
+        self.spawn(scope, "pager-uplink", move || uplink.run(|departure| self.see_off(scope, departure)))?;
         *slot = Arc::downgrade(&entrance);
         Ok(entrance)
     }
 
-    /// Closes the sessions of a process that has ended, so that its allocations can be reused at once.
-    fn close_sessions<'a>(
-        &'a self,
-        scope: &'a Scope<'a, '_>,
-        Departure { program, sessions, is_announced }: Departure,
-    ) {
-        if !sessions.is_empty() {
+    /// Closes the sessions of a process that has ended, so that its allocations can be reused at once. Keeps its pages protected.
+    fn see_off<'a>(&'a self, scope: &'a Scope<'a, '_>, departure: Departure) {
+        let Departure { program, sessions, remains, is_announced } = departure;
+        if !sessions.is_empty() || remains.is_some() {
             // Without a thread, the sessions expire.
             let _ = self.spawn(scope, "pager-session", move || {
-                if is_announced || program.await_exit() {
+                if !sessions.is_empty() && (is_announced || program.await_exit()) {
                     sessions.into_iter().for_each(&self.uplinks.settings.close_session);
                 }
+                // An announced exit waits for this drop.
+                drop(program);
+                remains.into_iter().for_each(|remains| remains.outlast(|| self.is_ending.load(Relaxed)));
             });
         }
     }

@@ -44,9 +44,9 @@ const EXIT_TIMEOUT: Duration = Duration::from_secs(2);
 pub(crate) struct Program {
     pub(crate) channel: Channel,
     /// `None` in the plain grade, whose stores cannot be stopped.
-    pub(crate) userfault: Option<Userfault>,
+    pub(crate) userfault: Option<Arc<Userfault>>,
     /// Readable when the process has ended. The child of a fork would keep the connection open.
-    process: Option<OwnedFd>,
+    pub(crate) process: Option<Arc<OwnedFd>>,
     /// Its id in its own namespace, and in that of the pager.
     pub(crate) pid: u32,
     local_pid: Option<i32>,
@@ -98,7 +98,8 @@ impl Program {
         let Demand::Hello { pid, grade, cache } = demand else { return Err(demand.out_of_order()) };
         let mut files = files.into_iter();
         let userfault = (grade != Grade::Plain).then(|| files.next().ok_or(io::Error::from_raw_os_error(libc::EMFILE)));
-        let (userfault, process) = (userfault.transpose()?.map(Userfault::of_program), files.next());
+        let (userfault, process) =
+            (userfault.transpose()?.map(Userfault::of_program).map(Arc::new), files.next().map(Arc::new));
         let (pins, forked_at, pinged_at, is_in_doubt) = Default::default();
         Ok((
             Program { channel, userfault, process, pid, local_pid, grade, pins, forked_at, pinged_at, is_in_doubt },
@@ -127,7 +128,7 @@ impl Program {
     /// The two events after which to call [`Program::take_demand`].
     pub(crate) fn events(&self) -> [PollFd<'_>; 2] {
         let of_channel = || self.channel.event(PollFlags::empty());
-        [of_channel(), self.process.as_ref().map_or_else(of_channel, event::readable)]
+        [of_channel(), self.process.as_deref().map_or_else(of_channel, event::readable)]
     }
 
     /// Takes the next message. A program that does not read its notices has to wait, so that their number is limited.
@@ -143,7 +144,7 @@ impl Program {
     }
 
     pub(crate) fn has_ended(&self) -> bool {
-        self.process.as_ref().is_some_and(event::is_readable)
+        self.process.as_deref().is_some_and(event::is_readable)
     }
 
     /// Processor time of all threads of the process. `None` if it has ended, or is not visible from this namespace.
@@ -160,7 +161,7 @@ impl Program {
     pub(crate) fn await_exit(&self) -> bool {
         let has_ended =
             |process| event::wait([event::readable(process)], Some(EXIT_TIMEOUT)).is_ok_and(|ready| ready[0]);
-        self.process.as_ref().is_some_and(has_ended)
+        self.process.as_deref().is_some_and(has_ended)
     }
 
     /// Asks the program whether it runs, unless it owes a reply already.

@@ -27,6 +27,7 @@ use crate::eviction::{CacheSizes, Eviction, Excess};
 use crate::lease::{Lease, Leases};
 use crate::message::{CacheId, Notice};
 use crate::program::{PageTable, Program};
+use crate::remains::Remains;
 use crate::write_back::WriteBack;
 
 mod exchange;
@@ -91,6 +92,7 @@ pub(crate) struct Entrance {
 pub(crate) struct Departure {
     pub(crate) program: Arc<Program>,
     pub(crate) sessions: BTreeSet<u128>,
+    pub(crate) remains: Option<Remains>,
     pub(crate) is_announced: bool,
 }
 

@@ -19,6 +19,7 @@ const REGISTER: u64 = 0xc020_aa00;
 const WAKE: u64 = 0x8010_aa02;
 const WRITEPROTECT: u64 = 0xc018_aa06;
 const CONTINUE: u64 = 0xc020_aa07;
+const POISON: u64 = 0xc020_aa08;
 
 /// Version of the interface.
 const UFFD_API: u64 = 0xaa;
@@ -110,7 +111,7 @@ impl Userfault {
         !self.0.is_own()
     }
 
-    /// Whether a thread of this process waits for a page. Without /proc, only faults count that the pager has not read.
+    /// Whether a thread waits for a page. Without /proc, only faults count that the pager has not read.
     pub(crate) fn has_waiting_threads(&self) -> bool {
         let info =
             std::fs::read_to_string(format!("/proc/thread-self/fdinfo/{}", self.0.as_raw_fd())).unwrap_or_default();
@@ -146,6 +147,16 @@ impl Userfault {
                 done => return done,
             }
         }
+    }
+
+    /// Makes each access to the page of a fault fail. It needs Linux 6.6, and a page that is not in the page table.
+    pub(crate) fn poison(&self, fault: Fault) -> io::Result<()> {
+        let page = fault.address / BLOCK_SIZE * BLOCK_SIZE;
+        // A missing page may keep its protection, which is in the way.
+        if !fault.is_protected {
+            self.unprotect(page, BLOCK_SIZE)?;
+        }
+        self.call(POISON, &mut [page, BLOCK_SIZE, 0, 0])
     }
 
     /// Continues the threads that wait for these pages.

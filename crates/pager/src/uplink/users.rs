@@ -21,6 +21,7 @@ use crate::lease::time_to_stop;
 use crate::message::{Demand, Notice, PinReply, Registration, Wait};
 use crate::pins::pin_time;
 use crate::program::{ACCESS_BYTES_MAX, Mappings, PROGRAMS_MAX, PageTable, Program, failure_reason};
+use crate::remains::Remains;
 use crate::userfault::{Fault, Userfault};
 
 /// Longest time for which a block stays while a fault waits for the next one.
@@ -225,7 +226,8 @@ impl Uplink {
         }
         mappings.iter().for_each(|mapping| self.end_mapping(mapping, Some(&program)));
         self.last_programs.push(Arc::clone(&program));
-        self.departures.push(Departure { program, sessions: mappings.sessions(), is_announced });
+        let remains = Remains::of(&program, &mappings, is_announced);
+        self.departures.push(Departure { program, sessions: mappings.sessions(), remains, is_announced });
     }
 
     /// Ends a mapping at the pager's own decision, and tells its program.

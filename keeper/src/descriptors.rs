@@ -5,20 +5,27 @@
 //! the program, and survives dup(2) and execve(2). The kernel deletes the memfd with its last descriptor, and inotify(7) reports that.
 
 use std::collections::HashMap;
+use std::ffi::CStr;
 use std::io;
+use std::io::Write;
 use std::mem::MaybeUninit;
 use std::os::fd::{AsRawFd, OwnedFd, RawFd};
 use std::sync::Arc;
 
 use parking_lot::Mutex;
 use rustix::fs::inotify::{self, CreateFlags, ReadFlags, WatchFlags};
-use rustix::fs::{MemfdFlags, Mode, OFlags, SealFlags, fchmod, fcntl_add_seals, memfd_create, open, readlink};
+use rustix::fs::{
+    CWD, MemfdFlags, Mode, OFlags, SealFlags, fchmod, fcntl_add_seals, memfd_create, open, readlinkat_raw,
+};
 use rustix::io::Errno;
 
 use crate::message::Refusal;
 use crate::objects::Object;
 
 const PREFIX: &str = "mcomp-run";
+const FOLDER: &str = "/proc/thread-self/fd";
+/// Room for the path of a descriptor, and for the name of its file.
+const PATH_BYTES: usize = 64;
 
 /// The meaning of a descriptor of an object.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -30,16 +37,19 @@ pub struct ObjectDescriptor {
 }
 
 impl ObjectDescriptor {
-    /// `None` if the calling thread has another file with this number, or none.
+    /// `None` if the calling thread has another file with this number, or none. A signal handler may call this.
     pub fn of(number: RawFd) -> Option<ObjectDescriptor> {
-        let link = readlink(ObjectDescriptor::path(number), Vec::new()).ok()?;
-        let mut words = link.to_str().ok()?.strip_prefix("/memfd:")?.strip_prefix(PREFIX)?.split_whitespace();
+        let (mut path, mut link) = ([0; PATH_BYTES], [0; PATH_BYTES]);
+        write!(&mut path[..], "{FOLDER}/{number}").ok()?;
+        let len = readlinkat_raw(CWD, CStr::from_bytes_until_nul(&path).ok()?, &mut link).ok()?;
+        let mut words =
+            str::from_utf8(&link[..len]).ok()?.strip_prefix("/memfd:")?.strip_prefix(PREFIX)?.split_whitespace();
         Some(ObjectDescriptor { object: words.next()?.parse().ok()?, is_writable: words.next()?.parse().ok()? })
     }
 
     /// The path that leads to the file of a descriptor.
     pub fn path(number: RawFd) -> String {
-        format!("/proc/thread-self/fd/{number}")
+        format!("{FOLDER}/{number}")
     }
 }
 

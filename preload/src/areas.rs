@@ -29,13 +29,14 @@ const IGNORED_ADVICE: [c_int; 6] = [
 ];
 
 replace! {
-    fn [mmap, mmap64](start: *mut c_void, len: usize, protection: c_int, flags: c_int, file: c_int, offset: i64) -> *mut c_void =
-        |real| {
-            // SAFETY: these are the arguments of the call.
-            unsafe { map(&MapCall { start, len, protection, flags, file, offset }, real) }
-        };
+    fn [mmap, mmap64](start: *mut c_void, len: usize, protection: c_int, flags: c_int, file: c_int, offset: i64)
+    -> *mut c_void = |real| {
+        // SAFETY: these are the arguments of the call.
+        unsafe { map(&MapCall { start, len, protection, flags, file, offset }, real) }
+    };
     fn [munmap](start: *mut c_void, len: usize) -> c_int = |real| unmap(&covering(start, len)).unwrap_or_else(real);
-    fn [mremap](start: *mut c_void, len: usize, new_len: usize, flags: c_int, target: *mut c_void) -> *mut c_void = |real| {
+    fn [mremap](start: *mut c_void, len: usize, new_len: usize, flags: c_int, target: *mut c_void)
+    -> *mut c_void = |real| {
         // SAFETY: these are the arguments of the call.
         unsafe { remap(start, len, new_len, flags, target) }.unwrap_or_else(real)
     };

@@ -1,28 +1,30 @@
 //! Condition variables that lie in shared memory, or whose mutex does.
 //!
-//! A waiter waits until the number of signals changes. So a signal wakes all waiters, which POSIX allows.
+//! The first waiter stores a random *round* in the variable, and all waiters wait until it is gone. A signal clears it, so it
+//! wakes all waiters, which POSIX allows. A woken waiter stores nothing. So the program may reuse or unmap the variable right
+//! after a broadcast, also while a waiter is stopped.
 
 use std::ffi::c_int;
 use std::mem::MaybeUninit;
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
-use std::sync::atomic::{AtomicU8, AtomicU32};
+use std::sync::atomic::{AtomicU8, AtomicU64};
 
-use libc::{CLOCK_MONOTONIC, CLOCK_REALTIME, clockid_t, pthread_cond_t, pthread_mutex_t, timespec};
+use libc::{CLOCK_MONOTONIC, CLOCK_REALTIME, clockid_t, pthread_cond_t, pthread_mutex_t};
 
-use crate::views;
-use crate::wait::{Limit, Object, Time, Wait, allow_cancellation};
+use crate::views::{self, View};
+use crate::wait::{Limit, Object, Time, Wait, allow_cancellation, owner};
 
 const BYTES: usize = size_of::<pthread_cond_t>();
-/// Time for which the end of a variable waits for the waiters that were woken. A waiter that was killed never leaves.
-const LEAVE_TIME: timespec = timespec { tv_sec: 1, tv_nsec: 0 };
+/// The low bits of [`Condition::state`], which count the waiters.
+const WAITERS: u64 = (1 << 20) - 1;
 /// Time for which the waiter of a local variable sleeps. It cannot see signals, so each of its wakes is spurious.
 const LOCAL_WAIT: std::time::Duration = std::time::Duration::from_millis(2);
 
-/// A `pthread_cond_t`. glibc initializes it, and the first two fields begin as zeros.
+/// A `pthread_cond_t`. glibc initializes it, and the first field begins as 0.
 #[repr(C)]
 struct Condition {
-    signals: AtomicU32,
-    waiters: AtomicU32,
+    /// The round and its waiters, or 0.
+    state: AtomicU64,
     attributes: [AtomicU8; BYTES - 8],
 }
 
@@ -31,34 +33,31 @@ replace! {
         |real| condition.wait(mutex, |_| Limit::Never).unwrap_or_else(real);
     fn [pthread_cond_timedwait](condition: Object<Condition>, mutex: *mut pthread_mutex_t, time: Time) -> c_int =
         |real| condition.wait(mutex, |condition| time.on(condition.clock())).unwrap_or_else(real);
-    fn [pthread_cond_clockwait](condition: Object<Condition>, mutex: *mut pthread_mutex_t, clock: clockid_t, time: Time) -> c_int =
-        |real| condition.wait(mutex, |_| time.on(clock)).unwrap_or_else(real);
+    fn [pthread_cond_clockwait](condition: Object<Condition>, mutex: *mut pthread_mutex_t, clock: clockid_t, time: Time)
+    -> c_int = |real| condition.wait(mutex, |_| time.on(clock)).unwrap_or_else(real);
     fn [pthread_cond_signal, pthread_cond_broadcast](condition: Object<Condition>) -> c_int =
         |real| condition.if_shared(|condition, _| condition.signal()).unwrap_or_else(real);
     fn [pthread_cond_destroy](condition: Object<Condition>) -> c_int =
-        |real| condition.if_shared(|condition, _| condition.destroy()).unwrap_or_else(real);
+        |real| condition.if_shared(|_, _| 0).unwrap_or_else(real);
 }
 
 impl Object<Condition> {
     #[inline]
     fn wait(self, mutex: *mut pthread_mutex_t, limit: impl FnOnce(&Condition) -> Limit) -> Option<c_int> {
-        let is_shared = views::at(self.0).is_some();
-        (is_shared || views::at(mutex).is_some()).then(|| {
+        (views::at(self.0).is_some() || views::at(mutex).is_some()).then(|| {
             // SAFETY: the caller has passed a variable and its mutex.
-            unsafe { (*self.0).wait(is_shared, mutex, Wait::new(limit(&*self.0))) }
+            unsafe { self.wait_shared(mutex, Wait::new(limit(&*self.0))) }
         })
     }
-}
 
-impl Condition {
     /// # Safety
     /// `mutex` leads to a mutex.
-    unsafe fn wait(&self, is_shared: bool, mutex: *mut pthread_mutex_t, mut wait: Wait) -> c_int {
+    unsafe fn wait_shared(self, mutex: *mut pthread_mutex_t, mut wait: Wait) -> c_int {
         if wait.left() == Err(libc::EINVAL) {
             return libc::EINVAL;
         }
-        let seen = is_shared.then(|| self.enter());
-        let leave = || _ = seen.map(|_| self.waiters.fetch_update(SeqCst, SeqCst, |count| count.checked_sub(1)));
+        let round = self.if_shared(Condition::enter);
+        let leave = || _ = round.map(|round| self.if_still_shared(|condition| condition.leave(round)));
         // SAFETY: the caller's promise.
         let unlocked = unsafe { libc::pthread_mutex_unlock(mutex) };
         if unlocked != 0 {
@@ -70,9 +69,10 @@ impl Condition {
             // SAFETY: as above.
             unsafe { libc::pthread_mutex_lock(mutex) }
         };
+        let is_over = |round| self.if_still_shared(|condition| condition.has(round)) != Some(true);
         let result = loop {
             allow_cancellation(&|| _ = resume());
-            if seen.map_or_else(|| wait.elapsed() >= LOCAL_WAIT, |seen| self.is_signalled_since(seen)) {
+            if round.map_or_else(|| wait.elapsed() >= LOCAL_WAIT, is_over) {
                 break 0;
             }
             if let Err(code) = wait.sleep() {
@@ -82,28 +82,34 @@ impl Condition {
         Some(resume()).filter(|locked| *locked != 0).unwrap_or(result)
     }
 
-    /// Counts a waiter, and returns the number of signals.
-    fn enter(&self) -> u32 {
-        self.waiters.fetch_add(1, SeqCst);
-        self.signals.load(SeqCst)
+    fn if_still_shared<R>(self, work: impl FnOnce(&Condition) -> R) -> Option<R> {
+        views::while_mapped(|| self.if_shared(|condition, _| work(condition)))
+    }
+}
+
+impl Condition {
+    /// Counts a waiter, and returns its round.
+    fn enter(&self, view: &View) -> u64 {
+        let new_round = getrandom::u64().unwrap_or_else(|_| owner(view).reverse_bits()) & !WAITERS | (WAITERS + 1);
+        let entered = |state: u64| if state & WAITERS == 0 { new_round + 1 } else { state.wrapping_add(1) };
+        let (Ok(before) | Err(before)) = self.state.fetch_update(SeqCst, SeqCst, |state| Some(entered(state)));
+        entered(before) & !WAITERS
     }
 
-    /// Without waiters, the variable was initialized again while this one was stopped.
-    fn is_signalled_since(&self, seen: u32) -> bool {
-        self.signals.load(SeqCst) != seen || self.waiters.load(SeqCst) == 0
+    fn has(&self, round: u64) -> bool {
+        self.state.load(SeqCst) & !WAITERS == round
+    }
+
+    /// Uncounts a waiter that has got no signal.
+    fn leave(&self, round: u64) {
+        let _ = self.state.fetch_update(SeqCst, SeqCst, |state| (state & !WAITERS == round).then(|| state - 1));
     }
 
     /// Without waiters there is no store, so the page does not move.
     fn signal(&self) -> c_int {
-        if self.waiters.load(SeqCst) > 0 {
-            self.signals.fetch_add(1, SeqCst);
+        if self.state.load(SeqCst) & WAITERS != 0 {
+            self.state.store(0, SeqCst);
         }
-        0
-    }
-
-    /// The program may reuse the memory right after a broadcast and this call.
-    fn destroy(&self) -> c_int {
-        Wait::new(Limit::After(LEAVE_TIME)).until(|| self.waiters.load(SeqCst) == 0);
         0
     }
 

@@ -29,7 +29,7 @@ replace! {
     };
     // The cluster has no owners and no modes. So these change only what fstat reports for this descriptor.
     fn [fchmod](file: c_int, mode: c_uint) -> c_int =
-        |real| if_object(file, real(), |_| Ok(rustix::fs::chmod(ObjectDescriptor::path(file), Mode::from_raw_mode(mode)).map(|()| 0)?));
+        |real| if_object(file, real(), |_| change_mode(file, mode));
     fn [fchown](file: c_int, user: uid_t, group: gid_t) -> c_int =
         |real| if_object(file, real(), |_| change_owner(file, user, group));
     fn [fsync, fdatasync](file: c_int) -> c_int = |real| if_object(file, real(), |_| Ok(0));
@@ -39,8 +39,8 @@ replace! {
         |real| status.complete(file, real());
     fn [fstatat, fstatat64](file: c_int, path: *const c_char, status: Status<stat>, flags: c_int) -> c_int =
         |real| status.complete(file, real());
-    fn [__fxstatat, __fxstatat64](version: c_int, file: c_int, path: *const c_char, status: Status<stat>, flags: c_int) -> c_int =
-        |real| status.complete(file, real());
+    fn [__fxstatat, __fxstatat64](version: c_int, file: c_int, path: *const c_char, status: Status<stat>, flags: c_int)
+    -> c_int = |real| status.complete(file, real());
     fn [statx](file: c_int, path: *const c_char, flags: c_int, mask: c_uint, status: Status<statx>) -> c_int =
         |real| status.complete(file, real());
 
@@ -50,11 +50,11 @@ replace! {
         |real| read_into(file, is_in_cluster(buffer, len), real);
     fn [__pread_chk, __pread64_chk](file: c_int, buffer: *mut c_void, len: usize, offset: i64, room: usize) -> isize =
         |real| read_into(file, is_in_cluster(buffer, len), real);
-    fn [readv, preadv, preadv64, preadv2, preadv64v2](file: c_int, buffers: *const iovec, count: c_int, offset: i64, flags: c_int) -> isize =
-        |real| {
-            // SAFETY: the caller has passed that many buffers.
-            read_into(file, unsafe { is_any_in_cluster(buffers, count) }, real)
-        };
+    fn [readv, preadv, preadv64, preadv2, preadv64v2]
+    (file: c_int, buffers: *const iovec, count: c_int, offset: i64, flags: c_int) -> isize = |real| {
+        // SAFETY: the caller has passed that many buffers.
+        read_into(file, unsafe { is_any_in_cluster(buffers, count) }, real)
+    };
     fn [write, pwrite, pwrite64, writev](file: c_int, data: *const c_void, len: usize, offset: i64) -> isize =
         |real| explain(file, real(), "write");
     fn [lseek, lseek64](file: c_int, offset: i64, whence: c_int) -> i64 = |real| explain(file, real(), "lseek");
@@ -139,6 +139,10 @@ fn resize(
 ) -> Result<(), Refusal> {
     let size = u64::try_from(size).ok().filter(|_| is_writable).ok_or(Errno::INVAL)?;
     link::call(&Request::Resize { object, size, is_minimum })
+}
+
+fn change_mode(file: c_int, mode: c_uint) -> Result<c_int, Refusal> {
+    Ok(rustix::fs::chmod(ObjectDescriptor::path(file), Mode::from_raw_mode(mode)).map(|()| 0)?)
 }
 
 fn change_owner(file: c_int, user: uid_t, group: gid_t) -> Result<c_int, Refusal> {

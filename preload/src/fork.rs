@@ -22,11 +22,21 @@ use mcomp_keeper::{Channel, Refusal, Request};
 
 use crate::link::{self, Link};
 use crate::pages::{self, READ_WRITE};
-use crate::refusal::{OwnCall, say, say_line};
+use crate::refusal::{OwnCall, say, say_parts};
 use crate::state::{self, State};
 use crate::{heap, malloc, settings, threads, views, wait};
 
-const NO_HEAP: &str = "mcomp run: the child of a fork has no heap: use --heap-fork copy, which needs a parent with one thread, or spawn the child\n";
+const NO_HEAP: &str =
+    "the child of a fork has no heap: use --heap-fork copy, which needs a parent with one thread, or spawn the child";
+const NO_STACK: &str =
+    "the child of this fork may crash, because a stack lies in the heap: map stacks with MAP_STACK, or spawn the child";
+
+// The lock for the list of all streams.
+unsafe extern "C" {
+    fn _IO_list_lock();
+    fn _IO_list_unlock();
+    fn _IO_list_resetlock();
+}
 
 type Handler = Option<unsafe extern "C" fn()>;
 
@@ -61,6 +71,12 @@ replace! {
         register_first();
         real()
     };
+    fn [pthread_attr_setstack](attributes: *mut c_void, stack: *mut c_void, len: usize) -> c_int = |real| {
+        if heap::contains(stack) && let Ok(mut state) = state::lock() {
+            state.heap.iter_mut().for_each(|heap| heap.note_stack(pages::covering(stack, len)));
+        }
+        real()
+    };
     // Its child may call only functions that are safe in a signal handler. So it gets no cluster memory.
     fn [_Fork]() -> c_int = |real| {
         let pid = real();
@@ -88,12 +104,16 @@ fn register_first() {
 extern "C" fn prepare() {
     let (Some(settings), true) = (settings::get(), state::is_own()) else { return };
     let call = OwnCall::begin();
-    let Ok(mut state) = state::lock() else { return };
-    // A thread whose stack lies in the heap stores to it all the time.
-    let copies = settings.copies_heap
-        && state.mapped_heap().is_some()
-        && !heap::contains(&raw const call)
-        && threads::count() == Some(1);
+    // The C library takes this lock next. Its holder may wait for a stream whose thread allocates a large block.
+    // SAFETY: it is recursive, and both later handlers release it.
+    unsafe { _IO_list_lock() };
+    let mut state = state::lock().expect("the state is that of this process");
+    // The C library visits the stacks of all threads in the child, before any handler.
+    let loses_stack = heap::contains(&raw const call) || state.heap.as_ref().is_some_and(heap::Heap::has_stack);
+    if loses_stack {
+        say_parts([NO_STACK]);
+    }
+    let copies = settings.copies_heap && state.mapped_heap().is_some() && !loses_stack && threads::count() == Some(1);
     // A handler would store between the copy and the fork, or use the memory of the child too early.
     let signals = (copies || !state.shared.is_empty()).then(BlockedSignals::new);
     let (mut has_copy, parent) = (false, state.link.as_ref().map(|link| link.user).filter(|_| signals.is_some()));
@@ -110,13 +130,20 @@ extern "C" fn prepare() {
 extern "C" fn end_in_parent() {
     // `errno` has the result of the fork by now.
     let _call = OwnCall::begin();
-    drop(FORK.take().map(ManuallyDrop::into_inner));
+    if FORK.take().map(ManuallyDrop::into_inner).is_some() {
+        // SAFETY: `prepare` has taken the lock.
+        unsafe { _IO_list_unlock() };
+    }
 }
 
 extern "C" fn begin_in_child() {
     let Some(mut fork) = FORK.take() else { return };
     state::note_process();
+    // SAFETY: there is no other thread.
+    unsafe { _IO_list_resetlock() };
     wait::forget_thread();
+    views::forget_visitors();
+    threads::note_first();
     fill_holes();
     fork.state.link = None;
     fork.state.heap.iter_mut().for_each(heap::Heap::lose);
@@ -189,7 +216,7 @@ fn explain_faults() {
         // SAFETY: the kernel has passed the information. The access is repeated after the return, with the new action.
         unsafe {
             if (*info).si_code > 0 && heap::contains((*info).si_addr()) {
-                say_line(NO_HEAP);
+                say_parts([NO_HEAP]);
                 libc::signal(signal, libc::SIG_DFL);
                 return;
             }
@@ -219,20 +246,19 @@ fn stop_explaining_faults() {
 
 impl BlockedSignals {
     fn new() -> BlockedSignals {
-        let (mut all, mut earlier) = (MaybeUninit::uninit(), MaybeUninit::uninit());
-        // SAFETY: each call initializes its last argument.
-        unsafe {
+        let mut all = MaybeUninit::uninit();
+        // SAFETY: the first call initializes the set.
+        let all = unsafe {
             libc::sigfillset(all.as_mut_ptr());
             libc::sigdelset(all.as_mut_ptr(), libc::SIGSEGV);
-            libc::pthread_sigmask(libc::SIG_BLOCK, all.as_ptr(), earlier.as_mut_ptr());
-            BlockedSignals(earlier.assume_init())
-        }
+            all.assume_init()
+        };
+        BlockedSignals(wait::set_mask(libc::SIG_BLOCK, &all))
     }
 }
 
 impl Drop for BlockedSignals {
     fn drop(&mut self) {
-        // SAFETY: the set is initialized.
-        unsafe { libc::pthread_sigmask(libc::SIG_SETMASK, &raw const self.0, ptr::null_mut()) };
+        wait::set_mask(libc::SIG_SETMASK, &self.0);
     }
 }

@@ -58,6 +58,8 @@ pub(crate) struct Heap {
     blocks: BTreeMap<usize, usize>,
     /// Pages of mmap(2), of which a program may unmap any part.
     areas: RangeSet<usize>,
+    /// Taken pages that the program has named as the stack of a thread.
+    stacks: RangeSet<usize>,
 }
 
 impl Heap {
@@ -71,12 +73,22 @@ impl Heap {
         let memory = unsafe { TARGET.map(link, &pages).inspect_err(|_| pages::release(&guarded)) }?;
         START.store(pages.start, Relaxed);
         END.store(pages.end, Release);
-        let (free, clean, areas) = Default::default();
-        Ok(Heap { pages, memory: Some(memory), free, clean, blocks: BTreeMap::new(), areas })
+        let (free, clean, areas, stacks) = Default::default();
+        Ok(Heap { pages, memory: Some(memory), free, clean, blocks: BTreeMap::new(), areas, stacks })
     }
 
     pub(crate) fn is_mapped(&self) -> bool {
         self.memory.is_some()
+    }
+
+    pub(crate) fn note_stack(&mut self, pages: Range<usize>) {
+        if !pages.is_empty() {
+            self.stacks.insert(pages);
+        }
+    }
+
+    pub(crate) fn has_stack(&self) -> bool {
+        !self.stacks.is_empty()
     }
 
     /// Notes a fork. The child can still free its blocks.
@@ -220,8 +232,12 @@ impl Heap {
     }
 
     fn give(&mut self, link: Option<&Link>, pages: Range<usize>) {
+        if pages.is_empty() {
+            return;
+        }
+        self.stacks.remove(pages.clone());
         // The program may have protected the pages. They are lost if that cannot be undone.
-        let is_usable = || self.is_mapped() && !pages.is_empty() && pages::protect(&pages, READ_WRITE).is_ok();
+        let is_usable = || self.is_mapped() && pages::protect(&pages, READ_WRITE).is_ok();
         if let Some(link) = link.filter(|_| is_usable()) {
             self.free.insert(pages);
             self.trim(link, self.kept_bytes());

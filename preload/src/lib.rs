@@ -15,7 +15,7 @@
 //! | `heap`, `malloc` | `--heap` |
 //! | `areas` | mmap(2) and its relatives, for both |
 //! | `wait`, `mutex`, `condition`, `rwlock`, `barrier`, `semaphore`, `syscall` | locks and futexes in shared memory |
-//! | `filter`, `escapes`, `static_child` | io_uring, and other ways around this library |
+//! | `children`, `filter`, `escapes` | other programs, io_uring, and other ways around this library |
 //!
 //! `docs/run.md` describes what programs can rely on. The library needs glibc on a 64-bit machine.
 #![expect(unsafe_code)]
@@ -27,6 +27,7 @@ mod real;
 
 mod areas;
 mod barrier;
+mod children;
 mod condition;
 mod escapes;
 mod files;
@@ -46,7 +47,6 @@ mod settings;
 mod shared;
 mod start;
 mod state;
-mod static_child;
 mod syscall;
 mod threads;
 mod views;

@@ -23,13 +23,15 @@ replace! {
         |real| count.checked_mul(each).and_then(|len| allocate(len, PAGE, true)).unwrap_or_else(real);
     fn [memalign, aligned_alloc](align: usize, len: usize) -> *mut c_void =
         |real| allocate(len, align, false).unwrap_or_else(real);
-    fn [posix_memalign](result: *mut *mut c_void, align: usize, len: usize) -> c_int = |real| match allocate(len, align, false) {
-        None => real(),
-        Some(block) if block.is_null() => libc::ENOMEM,
-        Some(block) => {
-            // SAFETY: the caller has passed the place for the result.
-            unsafe { result.write(block) };
-            0
+    fn [posix_memalign](result: *mut *mut c_void, align: usize, len: usize) -> c_int = |real| {
+        match allocate(len, align, false) {
+            None => real(),
+            Some(block) if block.is_null() => libc::ENOMEM,
+            Some(block) => {
+                // SAFETY: the caller has passed the place for the result.
+                unsafe { result.write(block) };
+                0
+            }
         }
     };
     fn [free](block: *mut c_void) -> () = |real| if is_ours(block) { free_block(block) } else { real() };

@@ -8,18 +8,20 @@
 
 use std::cell::RefCell;
 use std::ffi::c_int;
+use std::mem::ManuallyDrop;
 use std::ptr;
 use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
-use std::sync::atomic::{AtomicU32, AtomicU64};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64};
 use std::time::Duration;
 
 use libc::{CLOCK_REALTIME, clockid_t, pthread_mutexattr_t};
-use mcomp_keeper::Request;
+use mcomp_keeper::{Refusal, Request};
 
-use crate::link;
 use crate::refusal::{OwnCall, say};
+use crate::threads::AtEnd;
 use crate::views::View;
 use crate::wait::{Limit, Object, THREAD_BITS, Time, Wait, owner};
+use crate::{heap, link};
 
 /// Values of [`Mutex::owner`] that no thread has.
 const FREE: u64 = 0;
@@ -46,18 +48,16 @@ pub(crate) struct Mutex {
     owner: AtomicU64,
 }
 
-/// The robust mutexes that a thread holds. Its end marks them.
-struct Held(RefCell<Vec<Object<Mutex>>>);
-
 thread_local! {
-    static HELD: Held = const { Held(RefCell::new(Vec::new())) };
+    /// The robust mutexes that this thread holds. Destructors of the program may still change the list, so it has none itself.
+    static HELD: ManuallyDrop<RefCell<Vec<Object<Mutex>>>> = const { ManuallyDrop::new(RefCell::new(Vec::new())) };
 }
 
+static THREAD_END: AtEnd = AtEnd::new(mark_held);
+
 replace! {
-    fn [pthread_mutex_init](mutex: Object<Mutex>, attributes: *const pthread_mutexattr_t) -> c_int = |real| match real() {
-        0 => mutex.if_shared(|mutex, _| mutex.check_kind().err()).flatten().unwrap_or(0),
-        code => code,
-    };
+    fn [pthread_mutex_init](mutex: Object<Mutex>, attributes: *const pthread_mutexattr_t) -> c_int =
+        |real| Some(real()).filter(|code| *code != 0).unwrap_or_else(|| mutex.check_new());
     fn [pthread_mutex_lock](mutex: Object<Mutex>) -> c_int = |real| mutex.lock(|| Limit::Never).unwrap_or_else(real);
     fn [pthread_mutex_trylock](mutex: Object<Mutex>) -> c_int = |real| mutex.lock(|| Limit::Now).unwrap_or_else(real);
     fn [pthread_mutex_timedlock](mutex: Object<Mutex>, time: Time) -> c_int =
@@ -71,6 +71,19 @@ replace! {
 }
 
 impl Object<Mutex> {
+    /// glibc keeps the mutexes in the heap. The kernel marks robust ones at the end of a thread, and cannot wait for a page then.
+    #[inline]
+    fn check_new(self) -> c_int {
+        // SAFETY: glibc has just initialized it.
+        if heap::contains(self.0) && unsafe { (*self.0).kind.load(Relaxed) } & ROBUST != 0 {
+            say(
+                "a robust mutex in the heap would miss the end of its owner: put it into a small block, or a static one",
+            );
+            return libc::ENOTSUP;
+        }
+        self.if_shared(|mutex, _| mutex.check_kind().err()).flatten().unwrap_or(0)
+    }
+
     #[inline]
     fn lock(self, limit: impl FnOnce() -> Limit) -> Option<c_int> {
         self.if_shared(|mutex, view| mutex.lock(view, limit()).unwrap_or_else(|code| code))
@@ -124,8 +137,7 @@ impl Mutex {
             return 0;
         }
         if kind & ROBUST != 0 {
-            // The list is gone while the thread ends.
-            let _ = HELD.try_with(|held| held.0.borrow_mut().retain(|other| !ptr::eq(other.0, self)));
+            HELD.with(|held| held.borrow_mut().retain(|other| !ptr::eq(other.0, self)));
         }
         self.owner.store(if self.is_inconsistent.load(Relaxed) == 0 { FREE } else { NOT_RECOVERABLE }, Release);
         0
@@ -150,8 +162,8 @@ impl Mutex {
     }
 
     fn begin_to_hold(&self, had_dead_owner: bool) -> c_int {
-        // As in `unlock`.
-        let _ = HELD.try_with(|held| held.0.borrow_mut().push(Object(ptr::from_ref(self).cast_mut())));
+        THREAD_END.arm();
+        HELD.with(|held| held.borrow_mut().push(Object(ptr::from_ref(self).cast_mut())));
         if !had_dead_owner {
             return 0;
         }
@@ -164,14 +176,22 @@ impl Mutex {
     fn has_ended(&self, view: &View, owner: u64) -> bool {
         let (_call, tag) = (OwnCall::begin(), owner >> THREAD_BITS);
         let offset = view.offset + (ptr::from_ref(&self.owner).addr() - view.pages.start) as u64;
-        tag != view.tag && link::call(&Request::IsMapped { object: view.object, offset, tag }) == Ok(false)
+        if tag == view.tag {
+            return false;
+        }
+        static HAS_SAID: AtomicBool = AtomicBool::new(false);
+        let explain = |refusal: &Refusal| {
+            if !HAS_SAID.swap(true, Relaxed) {
+                say(refusal.clone().during("find out whether the owner of a robust mutex lives"));
+            }
+        };
+        let keeper = link::connect().inspect_err(explain);
+        keeper.and_then(|keeper| keeper.call(&Request::IsMapped { object: view.object, offset, tag })) == Ok(false)
     }
 }
 
-impl Drop for Held {
-    fn drop(&mut self) {
-        // After a fork or an unmapping, the thread is no longer the owner.
-        let mark = |mutex: &Mutex, view: &View| mutex.owner.compare_exchange(owner(view), DIED, Release, Relaxed);
-        self.0.get_mut().iter().for_each(|mutex| _ = mutex.if_shared(mark));
-    }
+fn mark_held() {
+    // After a fork or an unmapping, the thread is no longer the owner.
+    let mark = |mutex: &Mutex, view: &View| mutex.owner.compare_exchange(owner(view), DIED, Release, Relaxed);
+    HELD.with(|held| held.take()).into_iter().for_each(|mutex| _ = mutex.if_shared(mark));
 }

@@ -1,10 +1,11 @@
 //! shm_open(3) and sem_open(3), and the files in /dev/shm that have the same names.
 
 use std::ffi::{CStr, c_int, c_uint, c_void};
-use std::os::fd::{IntoRawFd, OwnedFd};
+use std::os::fd::{BorrowedFd, IntoRawFd, OwnedFd};
 
 use libc::sem_t;
 use mcomp_keeper::{Creation, Opening, Refusal, Request};
+use rustix::fs::{AtFlags, CWD, statat};
 use rustix::io::Errno;
 
 use crate::pages::pointer;
@@ -17,31 +18,38 @@ use crate::{link, settings, state, views};
 const MEMORY: &str = "shm/";
 const SEMAPHORE: &str = "sem/";
 const NAME_MAX: usize = 255;
+/// The working directory, as the folder of a path.
+const HERE: c_int = libc::AT_FDCWD;
 
 replace! {
     fn [shm_open](name: Text, flags: c_int, mode: c_uint) -> c_int = |real| match shared_name(MEMORY, name) {
         Some(name) => answer(|| Ok(open(name?, flags, Vec::new())?.1.into_raw_fd())),
         None => real(),
     };
-    fn [shm_unlink](name: Text) -> c_int = |real| shared_name(MEMORY, name).map_or_else(real, remove);
-    fn [sem_open](name: Text, flags: c_int, mode: c_uint, value: c_uint) -> *mut sem_t = |real| match shared_name(SEMAPHORE, name) {
-        Some(name) => answer(|| open_semaphore(name?, flags, value)),
-        None => real(),
-    };
-    fn [sem_unlink](name: Text) -> c_int = |real| shared_name(SEMAPHORE, name).map_or_else(real, remove);
+    fn [shm_unlink](name: Text) -> c_int = |real| shared_name(MEMORY, name).map_or_else(real, remove_object);
+    fn [sem_open](name: Text, flags: c_int, mode: c_uint, value: c_uint) -> *mut sem_t =
+        |real| shared_name(SEMAPHORE, name).map_or_else(real, |name| answer(|| open_semaphore(name?, flags, value)));
+    fn [sem_unlink](name: Text) -> c_int = |real| shared_name(SEMAPHORE, name).map_or_else(real, remove_object);
     fn [sem_close](semaphore: *mut sem_t) -> c_int =
         |real| views::at(semaphore).map_or_else(real, |_| close_semaphore(semaphore));
 
-    fn [unlink](path: Text) -> c_int = |real| refuse_path(path).unwrap_or_else(real);
-    fn [unlinkat](folder: c_int, path: Text, flags: c_int) -> c_int = |real| refuse_path(path).unwrap_or_else(real);
-    fn [open, open64](path: Text, flags: c_int, mode: c_uint) -> c_int = |real| refuse_path(path).unwrap_or_else(real);
+    fn [unlink, remove](path: Text) -> c_int = |real| refuse_path(HERE, path).unwrap_or_else(real);
+    fn [unlinkat](folder: c_int, path: Text, flags: c_int) -> c_int =
+        |real| refuse_path(folder, path).unwrap_or_else(real);
+    fn [rename, link](old: Text, path: Text) -> c_int = |real| refuse_path(HERE, path).unwrap_or_else(real);
+    fn [renameat, renameat2, linkat](old_folder: c_int, old: Text, folder: c_int, path: Text, flags: c_int) -> c_int =
+        |real| refuse_path(folder, path).unwrap_or_else(real);
+    fn [open, open64](path: Text, flags: c_int, mode: c_uint) -> c_int =
+        |real| refuse_path(HERE, path).unwrap_or_else(real);
     fn [__open_2, __open64_2, creat, creat64](path: Text, flags_or_mode: c_int) -> c_int =
-        |real| refuse_path(path).unwrap_or_else(real);
+        |real| refuse_path(HERE, path).unwrap_or_else(real);
     fn [openat, openat64](folder: c_int, path: Text, flags: c_int, mode: c_uint) -> c_int =
-        |real| refuse_path(path).unwrap_or_else(real);
+        |real| refuse_path(folder, path).unwrap_or_else(real);
     fn [__openat_2, __openat64_2](folder: c_int, path: Text, flags: c_int) -> c_int =
-        |real| refuse_path(path).unwrap_or_else(real);
-    fn [fopen, fopen64](path: Text, mode: Text) -> *mut c_void = |real| refuse_path(path).unwrap_or_else(real);
+        |real| refuse_path(folder, path).unwrap_or_else(real);
+    fn [fopen, fopen64](path: Text, mode: Text) -> *mut c_void = |real| refuse_path(HERE, path).unwrap_or_else(real);
+    fn [freopen, freopen64](path: Text, mode: Text, stream: *mut c_void) -> *mut c_void =
+        |real| refuse_path(HERE, path).unwrap_or_else(real);
 }
 
 /// The name of the allocation, if a pattern matches. The C library rejects a name with a further slash.
@@ -78,7 +86,7 @@ fn open(name: String, flags: c_int, contents: Vec<u8>) -> Result<(u64, OwnedFd),
     Ok((object, rustix::io::fcntl_dupfd_cloexec(file.ok_or(Errno::MFILE)?, 0)?))
 }
 
-fn remove(name: Result<String, Refusal>) -> c_int {
+fn remove_object(name: Result<String, Refusal>) -> c_int {
     answer(|| link::call(&Request::Unlink(name?)).map(|()| 0))
 }
 
@@ -102,20 +110,31 @@ fn close_semaphore(semaphore: *mut sem_t) -> c_int {
 }
 
 /// A file with the name of a shared object would be another memory on each machine.
-fn refuse_path<T: Failure>(path: Text) -> Option<T> {
-    const FOLDER: &[u8] = b"/dev/shm/";
+fn refuse_path<T: Failure>(folder: c_int, path: Text) -> Option<T> {
     const SEMAPHORE_FILE: &[u8] = b"sem.";
-    let path = path.get().filter(|path| path.to_bytes().starts_with(FOLDER))?;
-    start();
-    let name = without_slashes(&path[FOLDER.len()..])?;
-    let is_semaphore =
-        name.to_bytes().starts_with(SEMAPHORE_FILE) && settings::is_shared(&name[SEMAPHORE_FILE.len()..]);
-    (is_semaphore || settings::is_shared(name)).then(|| {
-        refuse(
-            Errno::NOTSUP,
-            format_args!(
-                "{path:?} matches --share, but files in /dev/shm are not shared: use shm_open, or another pattern"
-            ),
-        )
+    let path = path.get()?;
+    if path.to_bytes().starts_with(b"/dev/shm/") {
+        start();
+    }
+    let name_at = path.to_bytes().iter().rposition(|byte| *byte == b'/').map_or(0, |slash| slash + 1);
+    let name = Some(&path[name_at..]).filter(|name| ![c"", c".", c".."].contains(name))?;
+    let semaphore = name.to_bytes().starts_with(SEMAPHORE_FILE).then(|| &name[SEMAPHORE_FILE.len()..]);
+    let matches = |test: fn(&CStr) -> bool| test(name) || semaphore.is_some_and(test);
+    // Most calls end at the first test, which costs no system call.
+    let is_shared = matches(settings::may_be_shared)
+        && is_dev_shm(folder, &path.to_bytes()[..name_at])
+        && matches(settings::is_shared);
+    let cure = "use shm_open, or another pattern";
+    is_shared.then(|| {
+        refuse(Errno::NOTSUP, format_args!("{name:?} matches --share, but files in /dev/shm are not shared: {cure}"))
     })
+}
+
+/// Whether a path from `folder` leads to /dev/shm. A longer one than a name would need an allocation.
+fn is_dev_shm(folder: c_int, path: &[u8]) -> bool {
+    let identity =
+        |folder, path| statat(folder, path, AtFlags::EMPTY_PATH).ok().map(|found| (found.st_dev, found.st_ino));
+    // SAFETY: the kernel checks the number, and nothing keeps it.
+    let folder = if folder < 0 { CWD } else { unsafe { BorrowedFd::borrow_raw(folder) } };
+    path.len() <= NAME_MAX && identity(folder, path).is_some_and(|found| Some(found) == identity(CWD, b"/dev/shm"))
 }

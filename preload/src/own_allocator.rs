@@ -19,10 +19,10 @@ struct Glibc {
     free: unsafe extern "C" fn(*mut u8),
 }
 
-/// Finds the functions. Nothing allocates before that.
-pub(crate) fn start() {
+/// Finds the functions. The constructor of another library may need them before the start of this one.
+fn glibc() -> &'static Glibc {
     // SAFETY: the library is loaded already, and each function has the type of its manual page.
-    let glibc = unsafe {
+    GLIBC.get_or_init(|| unsafe {
         let library = libc::dlopen(c"libc.so.6".as_ptr(), libc::RTLD_NOW | libc::RTLD_NOLOAD);
         let find = |name: &CStr| Some(libc::dlsym(library, name.as_ptr())).filter(|found| !found.is_null());
         let find = |name| find(name).unwrap_or_else(|| libc::abort());
@@ -31,24 +31,23 @@ pub(crate) fn start() {
             memalign: transmute::<*mut c_void, unsafe extern "C" fn(usize, usize) -> *mut u8>(find(c"memalign")),
             free: transmute::<*mut c_void, unsafe extern "C" fn(*mut u8)>(find(c"free")),
         }
-    };
-    GLIBC.get_or_init(|| glibc);
+    })
 }
 
 /// Whether this is the address of glibc's malloc(3).
 pub(crate) fn is_malloc_of_glibc(address: *mut c_void) -> bool {
-    GLIBC.get().is_some_and(|glibc| glibc.malloc == address.addr())
+    glibc().malloc == address.addr()
 }
 
 // SAFETY: memalign(3) and free(3) keep the contract.
 unsafe impl GlobalAlloc for OwnAllocator {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         // SAFETY: the alignment is a power of two.
-        GLIBC.get().map_or(std::ptr::null_mut(), |glibc| unsafe { (glibc.memalign)(layout.align(), layout.size()) })
+        unsafe { (glibc().memalign)(layout.align(), layout.size()) }
     }
 
     unsafe fn dealloc(&self, block: *mut u8, _: Layout) {
         // SAFETY: the block is from `alloc`.
-        GLIBC.get().inspect(|glibc| unsafe { (glibc.free)(block) });
+        unsafe { (glibc().free)(block) };
     }
 }

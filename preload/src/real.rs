@@ -53,6 +53,9 @@ const CONDITION_VERSION: &CStr = c"GLIBC_2.3.2";
 /// Since glibc 2.33, it does not find `__fxstat` and its relatives, which older programs call.
 const STAT_VERSIONS: [&CStr; 3] = [c"GLIBC_2.2.5", c"GLIBC_2.4", c"GLIBC_2.17"];
 
+/// This library hides dlsym itself, which is in the first version of each processor.
+const FIRST_VERSION: &CStr = if cfg!(target_arch = "x86_64") { c"GLIBC_2.2.5" } else { c"GLIBC_2.17" };
+
 /// Definitions that are found together with `malloc`. After a failure, dlsym and dlerror call that first, and then these. A lookup
 /// from there would free the message that they work on.
 static EARLY: [(&CStr, AtomicPtr<c_void>); 3] = [
@@ -113,6 +116,7 @@ fn find(name: &CStr) -> *mut c_void {
     let versions = match name.to_bytes() {
         name if name.starts_with(b"pthread_cond_") => &[CONDITION_VERSION][..],
         name if name.starts_with(b"__fxstat") => &STAT_VERSIONS,
+        b"dlsym" => &[FIRST_VERSION],
         _ => &[],
     };
     // SAFETY: the arguments are C strings. The last call takes the message of a failure, which the program must not see.
@@ -140,6 +144,11 @@ pub(crate) fn is_first(name: &CStr) -> bool {
     found.is_some_and(|(library, symbol)| {
         Some(library) == own_library() || symbol.is_some_and(|symbol| symbol.st_shndx == 0)
     })
+}
+
+/// Whether an address belongs to this library.
+pub(crate) fn is_own(address: *const c_void) -> bool {
+    describe(address).is_some_and(|(library, _)| Some(library) == own_library())
 }
 
 /// The library and the symbol that contain an address.

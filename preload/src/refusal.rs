@@ -2,12 +2,15 @@
 
 use std::ffi::{c_int, c_long};
 use std::fmt::Display;
+use std::io::IoSlice;
 use std::ptr;
 
 use mcomp_keeper::Refusal;
 use rustix::io::Errno;
 
 const PTHREAD_CANCEL_DISABLE: c_int = 1;
+/// Most parts of a line.
+const PARTS_MAX: usize = 8;
 
 unsafe extern "C" {
     fn pthread_setcancelstate(state: c_int, earlier: *mut c_int) -> c_int;
@@ -93,13 +96,17 @@ pub(crate) fn fail<T: Failure>(errno: Errno) -> T {
 
 /// Writes a line to stderr. It takes no lock of the program.
 pub(crate) fn say(sentence: impl Display) {
-    say_line(&format!("mcomp run: {}\n", sentence.to_string().replace(char::is_control, " ")));
+    say_parts([&sentence.to_string().replace(char::is_control, " ")]);
 }
 
-/// Like [`say`] for a complete line. A signal handler may call this.
-pub(crate) fn say_line(line: &str) {
+/// Like [`say`], without an allocation. A signal handler may call this.
+pub(crate) fn say_parts<const N: usize>(parts: [&str; N]) {
+    let mut line = [IoSlice::new(b""); PARTS_MAX];
+    const { assert!(N + 2 <= PARTS_MAX) };
+    let texts = ["mcomp run: "].into_iter().chain(parts).chain(["\n"]);
+    line.iter_mut().zip(texts).for_each(|(place, text)| *place = IoSlice::new(text.as_bytes()));
     // A program may have no stderr.
-    let _ = rustix::io::write(std::io::stderr(), line.as_bytes());
+    let _ = rustix::io::writev(std::io::stderr(), &line);
 }
 
 pub(crate) fn errno() -> c_int {
@@ -107,7 +114,7 @@ pub(crate) fn errno() -> c_int {
     unsafe { *libc::__errno_location() }
 }
 
-fn set_errno(errno: c_int) {
+pub(crate) fn set_errno(errno: c_int) {
     // SAFETY: as above.
     unsafe { *libc::__errno_location() = errno };
 }

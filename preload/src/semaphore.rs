@@ -38,16 +38,12 @@ impl Object<Semaphore> {
 
 impl Semaphore {
     fn take(&self, limit: Limit) -> Result<(), c_int> {
-        let mut wait = Wait::new(limit);
-        loop {
+        Wait::new(limit).until_interrupted(|_, cleanup| {
             if !matches!(limit, Limit::Now) {
-                allow_cancellation(&|| {});
+                allow_cancellation(cleanup);
             }
-            if self.0.fetch_update(Acquire, Relaxed, |value| (value > 0).then(|| value - 1)).is_ok() {
-                return Ok(());
-            }
-            wait.sleep_interruptibly()?;
-        }
+            self.0.fetch_update(Acquire, Relaxed, |value| (value > 0).then(|| value - 1)).is_ok()
+        })
     }
 
     fn post(&self) -> c_int {

@@ -21,6 +21,20 @@ pub(crate) fn get() -> Option<&'static Settings> {
     SETTINGS.get().map(|(settings, _)| settings)
 }
 
+/// Whether the run has a pattern.
+pub(crate) fn shares() -> bool {
+    get().is_some_and(|settings| !settings.patterns.is_empty())
+}
+
+/// Whether a name begins with the plain start of a pattern. Unlike [`is_shared`], it is safe in a signal handler.
+pub(crate) fn may_be_shared(name: &CStr) -> bool {
+    let fits = |pattern: &String| {
+        let plain = pattern.bytes().take_while(|byte| !b"*?[\\!@+".contains(byte)).count();
+        name.to_bytes().starts_with(&pattern.as_bytes()[..plain])
+    };
+    get().is_some_and(|settings| settings.patterns.iter().any(fits))
+}
+
 /// Whether a pattern matches this name, which has no slash.
 pub(crate) fn is_shared(name: &CStr) -> bool {
     // SAFETY: both are C strings.

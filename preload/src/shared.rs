@@ -89,6 +89,9 @@ impl Shared {
         }
         let removed: Vec<_> = self.0.extract_if(pages.clone(), |_, _| true).collect();
         self.publish();
+        if !removed.is_empty() {
+            views::await_visitors();
+        }
         for (_, Mapped { view, memory, .. }) in removed {
             drop(memory);
             self.release_unless_mapped(link, view.object);

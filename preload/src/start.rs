@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use mcomp_keeper::Request;
 
 use crate::refusal::OwnCall;
-use crate::{escapes, filter, fork, link, malloc, own_allocator, real, settings, state};
+use crate::{children, escapes, filter, fork, link, malloc, real, settings, state, threads};
 
 /// The dynamic linker calls this before `main`, but after the constructors of most other libraries.
 #[used]
@@ -22,15 +22,18 @@ pub(crate) extern "C" fn start() {
         return;
     }
     let _call = OwnCall::begin();
-    own_allocator::start();
     let Some(settings) = settings::load() else { return };
     mcomp_pager::hide_from_program();
     // Its first call needs the lock of the dynamic linker, see build.rs.
     let _ = getrandom::u32();
     state::note_process();
+    threads::note_first();
     link::tell(&Request::Hello);
     filter::refuse_pinning_calls();
-    real::own_library().inspect(|library| escapes::start(settings, library));
+    if let Some(library) = real::own_library() {
+        children::start(settings, library);
+        escapes::start(library);
+    }
     fork::register();
     malloc::start(settings.has_heap);
 }

@@ -17,7 +17,7 @@ use crate::shared::Shared;
 use crate::threads;
 
 static STATE: Mutex<State> =
-    Mutex::new(State { link: None, shared: Shared::new(), heap: None, has_failed: false, has_said_full: false });
+    Mutex::new(State { link: None, shared: Shared::new(), heap: None, has_failed: false, last_errno: None });
 /// The process that has the threads of the state. The atomics are relaxed, because the lock guards all else.
 static PROCESS: AtomicU32 = AtomicU32::new(0);
 static USES_HEAP: AtomicBool = AtomicBool::new(false);
@@ -30,7 +30,8 @@ pub(crate) struct State {
     pub(crate) heap: Option<Heap>,
     /// Whether the heap could not be mapped.
     has_failed: bool,
-    has_said_full: bool,
+    /// Cause of the last failure to take a block.
+    last_errno: Option<i32>,
 }
 
 /// Makes the state that of this process, at its start and after fork(2).
@@ -73,15 +74,17 @@ pub(crate) fn take_from_heap(
     state.map_heap();
     let (heap, link) = state.mapped_heap()?;
     let size = heap.pages.len();
-    let full = |has_said: &mut bool| match std::mem::replace(has_said, true) {
-        true => Errno::NOMEM.into(),
-        false => Refusal::new(
-            Errno::NOMEM,
-            format!("the heap of {} KiB has no room for {} KiB more: raise --heap", size >> 10, len >> 10),
-        ),
+    let full = || {
+        let sentence = format!("the heap of {} KiB has no room for {} KiB more: raise --heap", size >> 10, len >> 10);
+        Refusal::new(Errno::NOMEM, sentence)
     };
-    let taken = take(heap, link).map_err(|refusal| Refusal { errno: libc::ENOMEM, ..refusal.during("use the heap") });
-    Some(taken.and_then(|start| start.ok_or_else(|| full(&mut state.has_said_full))))
+    let taken =
+        take(heap, link).map_err(|refusal| refusal.during("use the heap")).and_then(|start| start.ok_or_else(full));
+    // Programs repeat a call that has failed, so each sentence comes once in a row.
+    Some(taken.map_err(|Refusal { errno, sentence }| {
+        let is_new = state.last_errno.replace(errno) != Some(errno);
+        Refusal { errno: libc::ENOMEM, sentence: sentence.filter(|_| is_new) }
+    }))
 }
 
 impl State {

@@ -114,14 +114,13 @@ fn futex(word: usize, flags: c_int, expected: u32, time: Time, second_word: usiz
     Some(waited.map_or_else(|code| fail(Errno::from_raw_os_error(code)), |()| 0))
 }
 
-fn wait_for_change(word: &AtomicU32, expected: u32, mut wait: Wait) -> Result<(), c_int> {
+fn wait_for_change(word: &AtomicU32, expected: u32, wait: Wait) -> Result<(), c_int> {
     if word.load(SeqCst) != expected {
         return Err(libc::EAGAIN);
     }
-    while word.load(SeqCst) == expected && (wait.has_limit() || wait.elapsed() < SPURIOUS_WAKE_TIME) {
-        wait.sleep_interruptibly()?;
-    }
-    Ok(())
+    wait.until_interrupted(|wait, _| {
+        word.load(SeqCst) != expected || !wait.has_limit() && wait.elapsed() >= SPURIOUS_WAKE_TIME
+    })
 }
 
 fn refuse_futex() -> c_long {

@@ -4,14 +4,19 @@
 //! fills the one that is not in use, and then raises the version. A reader repeats its search if the version has changed.
 
 use std::ops::Range;
-use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
-use std::sync::atomic::{AtomicU64, AtomicUsize};
+use std::sync::atomic::Ordering::{Acquire, Relaxed, Release, SeqCst};
+use std::sync::atomic::{AtomicU64, AtomicUsize, fence};
+use std::time::{Duration, Instant};
 
 /// Most mappings of objects in a process.
 pub(crate) const VIEWS_MAX: usize = 4096;
+/// Longest wait for [`while_mapped`]. A signal handler may have interrupted or left it.
+const VISIT_TIME: Duration = Duration::from_secs(1);
 
 /// 0 until the first mapping.
 static VERSION: AtomicUsize = AtomicUsize::new(0);
+/// Threads in [`while_mapped`]. Its fence and that of [`await_visitors`] let one of the two see the other.
+static VISITORS: AtomicUsize = AtomicUsize::new(0);
 static TABLES: [Table; 2] =
     [const { Table { len: AtomicUsize::new(0), rows: [const { [const { AtomicU64::new(0) }; 5] }; VIEWS_MAX] } }; 2];
 
@@ -70,4 +75,27 @@ pub(crate) fn publish<'a>(views: impl ExactSizeIterator<Item = &'a View>) {
         row.iter().zip(values).for_each(|(field, value)| field.store(value, Release));
     }
     VERSION.store(version, Release);
+}
+
+/// Does short work, during which a view that it finds stays mapped.
+pub(crate) fn while_mapped<R>(work: impl FnOnce() -> R) -> R {
+    VISITORS.fetch_add(1, Relaxed);
+    fence(SeqCst);
+    let result = work();
+    VISITORS.fetch_sub(1, Release);
+    result
+}
+
+/// Waits until [`while_mapped`] no longer uses a view from before the last [`publish`].
+pub(crate) fn await_visitors() {
+    fence(SeqCst);
+    let began = Instant::now();
+    while VISITORS.load(Acquire) != 0 && began.elapsed() < VISIT_TIME {
+        std::thread::sleep(Duration::from_micros(10));
+    }
+}
+
+/// The child of a fork has no other threads.
+pub(crate) fn forget_visitors() {
+    VISITORS.store(0, Relaxed);
 }

@@ -10,13 +10,15 @@ use std::mem::MaybeUninit;
 use std::ptr;
 use std::time::{Duration, Instant};
 
-use libc::{clockid_t, timespec};
-use rustix::thread::{NanosleepRelativeResult, Timespec, nanosleep};
+use libc::{clockid_t, sigset_t, timespec};
 
+use crate::refusal::{errno, set_errno};
 use crate::views::{self, View};
 
 const SLEEP_MIN: Duration = Duration::from_micros(10);
 const SLEEP_MAX: Duration = Duration::from_millis(10);
+/// Size of the kernel's mask of signals.
+const MASK_BYTES: usize = 8;
 /// Bits of a thread id, see `PID_MAX_LIMIT` in proc(5).
 pub(crate) const THREAD_BITS: u32 = 22;
 
@@ -135,18 +137,43 @@ impl Wait {
         if left.is_zero() { Err(libc::ETIMEDOUT) } else { Ok(left) }
     }
 
-    /// Sleeps once, and returns whether the handler of a signal has run. The errors are those of [`Wait::left`].
-    pub(crate) fn sleep(&mut self) -> Result<bool, c_int> {
-        let time = (self.elapsed() / 8).clamp(SLEEP_MIN, SLEEP_MAX).min(self.left()?);
-        self.began.get_or_insert_with(Instant::now);
-        let slept = nanosleep(&Timespec { tv_sec: 0, tv_nsec: time.subsec_nanos().into() });
-        Ok(matches!(slept, NanosleepRelativeResult::Interrupted(_)))
+    /// Sleeps once. The errors are those of [`Wait::left`].
+    pub(crate) fn sleep(&mut self) -> Result<(), c_int> {
+        self.sleep_with(None).map(drop)
     }
 
-    /// Like [`Wait::sleep`], and fails with `EINTR` where a system call would.
-    pub(crate) fn sleep_interruptibly(&mut self) -> Result<(), c_int> {
-        let is_interrupted = self.sleep()? && (self.has_limit() || has_interrupting_handler());
-        if is_interrupted { Err(libc::EINTR) } else { Ok(()) }
+    /// Sleeps with this mask of signals, and returns whether a handler has run.
+    fn sleep_with(&mut self, mask: Option<&sigset_t>) -> Result<bool, c_int> {
+        let time = (self.elapsed() / 8).clamp(SLEEP_MIN, SLEEP_MAX).min(self.left()?);
+        self.began.get_or_insert_with(Instant::now);
+        let (mut time, mask) =
+            (timespec { tv_sec: 0, tv_nsec: time.subsec_nanos().into() }, mask.map_or(ptr::null(), ptr::from_ref));
+        let earlier = errno();
+        // SAFETY: there are no descriptors, and the other pointers are valid or null. ppoll(3) would be a cancellation point.
+        let result = unsafe { libc::syscall(libc::SYS_ppoll, 0_usize, 0_usize, &raw mut time, mask, MASK_BYTES) };
+        set_errno(earlier);
+        Ok(result != 0)
+    }
+
+    /// Like [`Wait::until`], and fails with `EINTR` where a system call would. A handler could run unnoticed between two sleeps,
+    /// so its signal is blocked there. `is_done` gets the cleanup for a cancellation.
+    pub(crate) fn until_interrupted(mut self, is_done: impl Fn(&Wait, &dyn Fn()) -> bool) -> Result<(), c_int> {
+        if is_done(&self, &|| {}) {
+            return Ok(());
+        }
+        self.left()?;
+        let earlier = interrupting_signals(self.has_limit()).map(|signals| set_mask(libc::SIG_BLOCK, &signals));
+        let restore = || earlier.iter().for_each(|mask| _ = set_mask(libc::SIG_SETMASK, mask));
+        let result = loop {
+            match self.sleep_with(earlier.as_ref()) {
+                Ok(true) if earlier.is_some() => break Err(libc::EINTR),
+                Ok(_) if is_done(&self, &restore) => break Ok(()),
+                Ok(_) => {}
+                Err(code) => break Err(code),
+            }
+        };
+        restore();
+        result
     }
 
     /// Sleeps until `is_done`. Returns 0, or an error of [`Wait::left`].
@@ -175,20 +202,35 @@ pub(crate) fn allow_cancellation(mut cleanup: &dyn Fn()) {
     }
 }
 
-/// A sleep does not tell which signal has ended it. A program that has a handler without `SA_RESTART` must expect `EINTR`.
-fn has_interrupting_handler() -> bool {
-    let is_fault =
-        |signal: &c_int| [libc::SIGSEGV, libc::SIGBUS, libc::SIGFPE, libc::SIGILL, libc::SIGABRT].contains(signal);
-    let signals = (1..=libc::SIGSYS).chain(libc::SIGRTMIN()..=libc::SIGRTMAX());
-    signals.filter(|signal| !is_fault(signal)).any(|signal| {
-        let mut action = MaybeUninit::<libc::sigaction>::zeroed();
-        // SAFETY: the call only fills the action, and zeros are the default one.
-        let action = unsafe {
-            libc::sigaction(signal, ptr::null(), action.as_mut_ptr());
-            action.assume_init()
-        };
-        ![libc::SIG_DFL, libc::SIG_IGN].contains(&action.sa_sigaction) && action.sa_flags & libc::SA_RESTART == 0
-    })
+/// Changes the mask of this thread, and returns the earlier one.
+pub(crate) fn set_mask(how: c_int, signals: &sigset_t) -> sigset_t {
+    let mut earlier = MaybeUninit::zeroed();
+    // SAFETY: the call writes only the earlier mask, and zeros are an empty one.
+    unsafe {
+        libc::pthread_sigmask(how, signals, earlier.as_mut_ptr());
+        earlier.assume_init()
+    }
+}
+
+/// The signals whose handlers end a wait, if there are any. A sleep does not tell which signal has ended it, but a program with
+/// such a handler must expect `EINTR`.
+fn interrupting_signals(has_limit: bool) -> Option<sigset_t> {
+    let faults = [libc::SIGSEGV, libc::SIGBUS, libc::SIGFPE, libc::SIGILL, libc::SIGABRT, libc::SIGTRAP, libc::SIGSYS];
+    let mut found = None;
+    for signal in
+        (1..=libc::SIGSYS).chain(libc::SIGRTMIN()..=libc::SIGRTMAX()).filter(|signal| !faults.contains(signal))
+    {
+        // SAFETY: the calls write only the action and the set. Zeros are the default action, and the empty set.
+        unsafe {
+            let mut action: libc::sigaction = std::mem::zeroed();
+            libc::sigaction(signal, ptr::null(), &raw mut action);
+            let has_handler = ![libc::SIG_DFL, libc::SIG_IGN].contains(&action.sa_sigaction);
+            if has_handler && (has_limit || action.sa_flags & libc::SA_RESTART == 0) {
+                libc::sigaddset(found.get_or_insert(std::mem::zeroed()), signal);
+            }
+        }
+    }
+    found
 }
 
 fn now(clock: clockid_t) -> Result<timespec, c_int> {

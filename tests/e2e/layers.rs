@@ -162,10 +162,10 @@ const MODULES: &[(&str, &str)] = &[
         "position | arguments flags hint operations repl_session | globals | output | exit | exposed report | secret_file | scratch_folder up | forward | \
          bench commands demo doctor scratch | shell | repl",
     ),
-    ("keeper", "report settings | message | channel memory | heap objects | descriptors | keeper"),
+    ("keeper", "obstacle report settings | message | channel memory | heap objects | descriptors | keeper"),
     (
         "preload",
-        "own_allocator refusal settings views | real static_child | escapes filter link threads wait | pages | heap shared | state \
+        "own_allocator refusal settings views | real | children escapes filter link threads wait | pages | heap shared | state \
          | areas barrier condition files malloc mutex rwlock semaphore | fork syscall | start | names",
     ),
     ("python", "error subclass | buffer | cluster | dataset"),

@@ -1,0 +1,232 @@
+//! The start of another program by a process of the run.
+//!
+//! - An environment of the caller's own would drop this library. So the child gets both variables back.
+//! - A child that the library cannot reach gets a sentence. It still starts, because most children use no shared memory.
+//!
+//! The child of vfork(2) runs this code, so it does not allocate.
+
+use std::arch::naked_asm;
+use std::ffi::{CStr, CString, c_char, c_int, c_void};
+use std::ptr;
+use std::sync::OnceLock;
+
+use mcomp_keeper::{Obstacle, Settings};
+use rustix::fs::{Access, access};
+use rustix::io::Errno;
+
+use crate::real::Text;
+use crate::refusal::{Failure, errno, fail, refuse, say_parts};
+use crate::settings;
+
+/// Limits for an environment that is completed. It lies on the stack.
+const VARIABLES_MAX: usize = 1024;
+const PRELOAD_BYTES_MAX: usize = 4096;
+const PRELOAD: &[u8] = b"LD_PRELOAD=";
+/// Longest path in `PATH` that is checked.
+const PATH_BYTES_MAX: usize = 512;
+
+/// The variable with the settings, and the path of this library.
+static OWN: OnceLock<(CString, Vec<u8>)> = OnceLock::new();
+
+unsafe extern "C" {
+    static mut environ: *const *const c_char;
+}
+
+/// A list of the program: null, or C strings that end with a null pointer.
+#[derive(Clone, Copy)]
+#[repr(transparent)]
+struct List(*const *const c_char);
+
+// Each second call reaches the replacement again, with a complete environment.
+replace! {
+    fn [execve](path: Text, words: List, variables: List) -> c_int = |real| {
+        // SAFETY: the arguments of the caller, with another list.
+        variables.complete(|all| unsafe { execve(path, words, all) }).unwrap_or_else(|| run(path, check, real))
+    };
+    fn [execv](path: Text, words: List) -> c_int = |_| {
+        // SAFETY: as above.
+        unsafe { libc::execve(path.0, words.0, List::of_process().0) }
+    };
+    fn [execvpe](file: Text, words: List, variables: List) -> c_int = |real| {
+        // SAFETY: as above.
+        variables.complete(|all| unsafe { execvpe(file, words, all) }).unwrap_or_else(|| run(file, search, real))
+    };
+    fn [execvp](file: Text, words: List) -> c_int = |_| {
+        // SAFETY: as above.
+        unsafe { libc::execvpe(file.0, words.0, List::of_process().0) }
+    };
+    fn [fexecve](file: c_int, words: List, variables: List) -> c_int = |real| {
+        // SAFETY: as above.
+        variables.complete(|all| unsafe { fexecve(file, words, all) }).unwrap_or_else(real)
+    };
+    fn [execveat](folder: c_int, path: Text, words: List, variables: List, flags: c_int) -> c_int = |real| {
+        // SAFETY: as above.
+        let again = |all| unsafe { execveat(folder, path, words, all, flags) };
+        variables.complete(again).unwrap_or_else(real)
+    };
+    fn [posix_spawn](pid: *mut c_int, path: Text, actions: Actions, options: Options, words: List, variables: List)
+    -> c_int = |real| {
+        // SAFETY: as above.
+        let again = |all| unsafe { posix_spawn(pid, path, actions, options, words, all) };
+        variables.complete(again).map_or_else(|| run(path, check, real), code_of_spawn)
+    };
+    fn [posix_spawnp](pid: *mut c_int, file: Text, actions: Actions, options: Options, words: List, variables: List)
+    -> c_int = |real| {
+        // SAFETY: as above.
+        let again = |all| unsafe { posix_spawnp(pid, file, actions, options, words, all) };
+        variables.complete(again).map_or_else(|| run(file, search, real), code_of_spawn)
+    };
+    // These take the environment of the process, which other threads may read.
+    fn [system](command: Text) -> c_int = |real| refuse_shell().unwrap_or_else(real);
+    fn [popen](command: Text, mode: Text) -> *mut c_void = |real| refuse_shell().unwrap_or_else(real);
+}
+
+/// Defines execl(3) and its relatives. Rust has no variadic functions, so each one stores the arguments in registers below
+/// those on the stack. They are a list then.
+macro_rules! with_list {
+    ($($name:ident => $target:path),+) => {$(
+        // SAFETY: the function has the name and the contract of the one that it hides. It restores the stack.
+        #[unsafe(no_mangle)]
+        #[unsafe(naked)]
+        unsafe extern "C" fn $name(path: *const c_char, first_word: *const c_char) -> c_int {
+            #[cfg(target_arch = "x86_64")]
+            naked_asm!(
+                "pop rax", "push r9", "push r8", "push rcx", "push rdx", "push rsi", "mov rsi, rsp", "push rax",
+                "call {}",
+                "pop rcx", "add rsp, 40", "push rcx", "ret",
+                sym $target
+            );
+            #[cfg(target_arch = "aarch64")]
+            naked_asm!(
+                "stp x30, x1, [sp, #-64]!", "stp x2, x3, [sp, #16]", "stp x4, x5, [sp, #32]", "stp x6, x7, [sp, #48]",
+                "add x1, sp, #8",
+                "bl {}",
+                "ldr x30, [sp], #64", "ret",
+                sym $target
+            );
+        }
+    )+};
+}
+
+with_list!(execl => run_path, execlp => run_file, execle => run_with_variables);
+
+unsafe extern "C" fn run_path(path: Text, words: List) -> c_int {
+    // SAFETY: the arguments of the caller.
+    unsafe { libc::execv(path.0, words.0) }
+}
+
+unsafe extern "C" fn run_file(file: Text, words: List) -> c_int {
+    // SAFETY: as above.
+    unsafe { libc::execvp(file.0, words.0) }
+}
+
+unsafe extern "C" fn run_with_variables(path: Text, words: List) -> c_int {
+    // SAFETY: as above. The environment follows the null pointer of the words.
+    unsafe { libc::execve(path.0, words.0, words.0.add(words.entries().count() + 1).read().cast()) }
+}
+
+fn run(program: Text, check: fn(&CStr), real: impl FnOnce() -> c_int) -> c_int {
+    program.get().into_iter().filter(|_| settings::shares()).for_each(check);
+    real()
+}
+
+fn check(path: &CStr) {
+    if let Some(Obstacle { kind, cure }) = Obstacle::of(path) {
+        say_parts([
+            path.to_str().unwrap_or("a child"),
+            " is ",
+            kind,
+            ", so it shares no memory with the cluster: ",
+            cure,
+        ]);
+    }
+}
+
+/// Checks the file that execvp(3) finds.
+fn search(file: &CStr) {
+    if file.to_bytes().contains(&b'/') {
+        return check(file);
+    }
+    for folder in List::of_process().value(b"PATH=").unwrap_or(b"/bin:/usr/bin").split(|byte| *byte == b':') {
+        let mut bytes = [0; PATH_BYTES_MAX];
+        bytes.iter_mut().zip(folder.iter().chain(b"/").chain(file.to_bytes())).for_each(|(place, byte)| *place = *byte);
+        let path = CStr::from_bytes_until_nul(&bytes).ok();
+        if let Some(path) = path.filter(|path| access(*path, Access::EXEC_OK).is_ok()) {
+            return check(path);
+        }
+    }
+}
+
+fn code_of_spawn(result: c_int) -> c_int {
+    if result < 0 { errno() } else { result }
+}
+
+fn refuse_shell<T: Failure>() -> Option<T> {
+    let sentence =
+        "the environment lacks the variables of this run, so a shell would leave it: keep LD_PRELOAD and MCOMP_RUN_1";
+    List::of_process().complete(|_| 0).map(|_| refuse(Errno::NOTSUP, sentence))
+}
+
+type Actions = *const libc::posix_spawn_file_actions_t;
+type Options = *const libc::posix_spawnattr_t;
+
+pub(crate) fn start(settings: &Settings, library: &CStr) {
+    if let Ok(variable) = CString::new(format!("{}={settings}", Settings::VARIABLE)) {
+        OWN.get_or_init(|| (variable, library.to_bytes().to_vec()));
+    }
+}
+
+impl List {
+    fn of_process() -> List {
+        // SAFETY: the contract of setenv(3) forbids a change meanwhile.
+        List(unsafe { environ })
+    }
+
+    fn entries<'a>(self) -> impl Iterator<Item = &'a CStr> {
+        // SAFETY: see the type. The callers keep no entry beyond the call of the program.
+        let entry = move |at| unsafe {
+            self.0.as_ref().and_then(|_| (*self.0.add(at)).as_ref()).map(|text| CStr::from_ptr(text))
+        };
+        (0..).map_while(entry)
+    }
+
+    /// The text after `prefix` in the last entry that begins with it.
+    fn value<'a>(self, prefix: &[u8]) -> Option<&'a [u8]> {
+        self.entries().filter_map(|entry| entry.to_bytes().strip_prefix(prefix)).last()
+    }
+
+    /// Calls `start` with a complete copy, unless this environment is complete. Empty settings take a child out of the run.
+    fn complete(self, start: impl FnOnce(List) -> c_int) -> Option<c_int> {
+        let (settings, library) = OWN.get()?;
+        let found = self.value(&settings.to_bytes()[..=Settings::VARIABLE.len()]);
+        let others = self.value(PRELOAD).unwrap_or_default();
+        let has_library = others.split(|byte| b": ".contains(byte)).any(|path| path == library);
+        if found.is_some_and(|settings| settings.is_empty() || has_library) {
+            return None;
+        }
+        let parts = if has_library {
+            [PRELOAD, others, b"", b""]
+        } else {
+            [PRELOAD, library, &b":"[..others.len().min(1)], others]
+        };
+        Some(self.start_with(parts, found.is_none().then_some(settings), start))
+    }
+
+    /// The large arrays are in a frame of their own, because some threads have small stacks.
+    #[inline(never)]
+    fn start_with(self, parts: [&[u8]; 4], settings: Option<&CStr>, start: impl FnOnce(List) -> c_int) -> c_int {
+        let (mut all, mut preload) = ([ptr::null(); VARIABLES_MAX], [0; PRELOAD_BYTES_MAX]);
+        if self.entries().count() + 2 >= all.len()
+            || parts.iter().map(|part| part.len()).sum::<usize>() >= preload.len()
+        {
+            say_parts(["the environment of a child is too large for the variables of this run: pass them on"]);
+            return fail(Errno::TOOBIG);
+        }
+        preload.iter_mut().zip(parts.into_iter().flatten()).for_each(|(place, byte)| *place = *byte);
+        let kept = self.entries().filter(|entry| !entry.to_bytes().starts_with(PRELOAD)).chain(settings);
+        all.iter_mut()
+            .zip(kept.map(CStr::as_ptr).chain([preload.as_ptr().cast()]))
+            .for_each(|(place, entry)| *place = entry);
+        start(List(all.as_ptr()))
+    }
+}

@@ -142,6 +142,10 @@ fn end_like(status: ExitStatus) -> Exit {
 }
 
 fn print(globals: &Globals, args: &RunArgs, report: &Report) {
+    if globals.json {
+        // The standard output belongs to the program.
+        return globals.note(serde_json::json!(report));
+    }
     report.shared.iter().for_each(|(name, size)| globals.note(format_args!("shared: {name} ({})", format_size(*size))));
     report.local.iter().for_each(|name| globals.note(format_args!("local: {name}")));
     if let Some(size) = args.heap {

@@ -32,7 +32,7 @@ pub(crate) struct RunArgs {
     #[arg(long, hide = true, value_name = "NAME")]
     pub(crate) keeper: Option<String>,
     /// Program to run, with its arguments
-    #[arg(value_name = "PROGRAM", required = true, last = true)]
+    #[arg(value_name = "PROGRAM", required = true, trailing_var_arg = true)]
     pub(crate) command: Vec<OsString>,
 }
 

@@ -24,7 +24,8 @@ pub(super) fn start(args: &RunArgs, name: &str) -> Result<Exit, CliError> {
     let start = || -> io::Result<Exit> {
         // Tools that look for the program by its command line must not find the keeper.
         let mut words: Vec<_> = arguments::flags().collect();
-        words.truncate(words.len() - args.command.len() - 1);
+        words.truncate(words.len() - args.command.len());
+        words.pop_if(|word| word == "--");
         words.extend(["--keeper", name, "--", "-"].map(Into::into));
         let words: Vec<_> = words.into_iter().map(|word| CString::new(word.into_vec())).collect::<Result<_, _>>()?;
         let (near, far) = UnixStream::pair()?;

@@ -9,7 +9,7 @@ use std::process::Command;
 use rustix::process::Signal;
 
 use super::SHARE;
-use super::programs::{PYTHON, c_program, c_program_with};
+use super::programs::{PYTHON, c_program, c_program_with, source};
 use super::site::{LIBRARY, Site, library};
 use crate::harness::{MCOMP, copy_program, send_signal, with_prefix};
 
@@ -26,6 +26,27 @@ fn the_exit_code_and_the_streams_pass_through() {
     site.start(1, SHARE, &["./mcomp.cfg"]).exits(126).says("mcomp.cfg");
     site.start(1, SHARE, &["no-such-program"]).exits(127).says("no-such-program");
     site.await_end_of_processes();
+}
+
+#[test]
+fn the_flags_end_at_the_program() {
+    let site = Site::new();
+    let mut command = site.cluster().command(&[]);
+    command
+        .args(["run", "--json", "-v", "--share", "t-*", "echo", "-q", "--", "--heap"])
+        .env("MCOMP_PRELOAD", library());
+    let run = site.spawn(command).exits(0);
+    assert_eq!(run.stdout(), "-q -- --heap\n");
+    let report: serde_json::Value = serde_json::from_str(&run.says("shared")).expect("JSON");
+    assert_eq!(report["fetched_bytes"], 0);
+}
+
+/// Ctrl-C makes one signal, and Ctrl-Z stops the job until the shell continues it.
+#[test]
+fn the_program_has_the_terminal() {
+    let site = Site::new();
+    let command = site.command(1, SHARE, &[PYTHON, &source("terminal.py")]);
+    site.spawn(with_prefix(&[DEFAULT_SIGNALS, &[PYTHON, &source("terminal.py")]].concat(), command)).succeeds();
 }
 
 #[test]
@@ -114,26 +135,38 @@ fn the_library_is_found_or_its_build_is_explained() {
 fn no_child_and_no_library_leaves_the_run_in_silence() {
     let site = Site::new();
     let script = r#"
-import os, subprocess, sys
+import ctypes, os, subprocess, sys
 def creating(name):
     return [sys.executable, "-c", f"import _posixshmem, os; _posixshmem.shm_open('/t-{name}', os.O_CREAT)"]
 subprocess.run(creating("empty"), env={}, check=True)
 subprocess.run(creating("other"), env={"LD_PRELOAD": "libm.so.6"}, check=True)
 subprocess.run(["env", "-i", *creating("env")], check=True)
 os.waitpid(os.posix_spawn(sys.executable, creating("spawned"), {}), 0)
+ctypes.CDLL("librt.so.1").shm_open(b"/t-found", os.O_CREAT, 0o600)
+for name in "execl", "execlp", "execle":
+    # The last words are on the stack.
+    words = [*(word.encode() for word in creating(name) + list("12345678")), None, (ctypes.c_char_p * 1)()]
+    words[2] += b"; assert ''.join(os.sys.argv) == '-c12345678'"
+    replace = ctypes.CDLL(None)[name]
+    assert replace(b"/nowhere", *words) == -1
+    subprocess.run("false", preexec_fn=lambda: (os.environ.clear(), replace(words[0], *words)), check=True)
 "#;
     site.start(1, SHARE, &[PYTHON, "-c", script]).succeeds();
     let mut names = site.names();
     names.sort();
-    assert_eq!(names, ["shm/t-empty", "shm/t-env", "shm/t-other", "shm/t-spawned"]);
+    assert_eq!(
+        names,
+        ["empty", "env", "execl", "execle", "execlp", "found", "other", "spawned"].map(|name| format!("shm/t-{name}"))
+    );
     let deep = "import ctypes, os\ntry: ctypes.CDLL('libm.so.6', os.RTLD_DEEPBIND)\nexcept OSError: exit(3)";
     site.start(1, SHARE, &[PYTHON, "-c", deep]).exits(3).says("RTLD_DEEPBIND");
     let cleared = "import os; os.environ.clear(); exit(3 if os.system('true') else 0)";
     site.start(1, SHARE, &[PYTHON, "-c", cleared]).exits(3).says("LD_PRELOAD");
-    let without_loader = c_program_with("launch", &["-static"]);
-    for starter in ["exec", "env"] {
-        let script = format!("{starter} {without_loader} plainly true");
-        site.start(1, SHARE, &["sh", "-c", &script]).exits(0).says("static");
+    for (starter, flag, word) in
+        [("exec", "-static", "static"), ("env", "-static", "static"), ("env", "-DLIKE_GO", "Go")]
+    {
+        let script = format!("{starter} {} plainly true", c_program_with("launch", &[flag]));
+        site.start(1, SHARE, &["sh", "-c", &script]).exits(0).says(word);
     }
     site.start(1, SHARE, &[MCOMP, "run", "--share", "x", "--", "true"]).exits(64).says("already");
 }

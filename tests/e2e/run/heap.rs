@@ -51,6 +51,7 @@ fn the_child_of_a_fork_gets_an_exact_copy_or_a_sentence() {
     let Some(site) = site() else { return };
     start(&site, 1, &[], "fork_without_a_copy").exits(0).says("--heap-fork");
     start(&site, 1, COPY, "fork_beside_a_storing_thread").exits(0).says("--heap-fork");
+    start(&site, 1, COPY, "fork_beside_a_stack_in_the_heap").exits(0).says("MAP_STACK");
     for machine in [0, 1] {
         start(&site, machine, COPY, "fork_with_a_copy").succeeds();
         site.await_empty();
@@ -108,6 +109,27 @@ fn the_areas_of_jemalloc_lie_in_the_heap() {
 fn a_process_ends_with_its_last_thread() {
     let Some(site) = site() else { return };
     assert!(start(&site, 1, &[], "the_last_thread_ends_the_process").succeeds().ends_with("the last thread"));
+    start(&site, 1, &["--share", "t-*"], "a_child_ends_with_the_thread_that_has_forked").succeeds();
+}
+
+#[test]
+fn a_fork_passes_a_stream_that_allocates() {
+    let Some(site) = site() else { return };
+    start(&site, 1, &[], "fork_beside_streams").succeeds();
+}
+
+#[test]
+fn a_killed_process_changes_no_page_of_the_next_one() {
+    let Some(site) = site() else { return };
+    for machine in [0, 1] {
+        start(&site, machine, &[], "a_killed_process_stores_no_more").exits(0);
+    }
+}
+
+#[test]
+fn a_robust_mutex_in_the_heap_is_refused() {
+    let Some(site) = site() else { return };
+    start(&site, 1, &[], "a_robust_mutex_is_refused").exits(0).says("robust");
 }
 
 #[test]

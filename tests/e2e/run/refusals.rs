@@ -81,6 +81,10 @@ fn an_object_is_no_file() {
         ("lock_with_flock", "descriptor"),
         ("lock_with_fcntl", "descriptor"),
         ("open_the_path", "/dev/shm"),
+        ("open_a_relative_path", "/dev/shm"),
+        ("open_a_semaphore_file", "/dev/shm"),
+        ("open_in_the_folder", "/dev/shm"),
+        ("rename_to_the_path", "/dev/shm"),
     ];
     check_refusals_of_calls(SHARE, &cases);
 }

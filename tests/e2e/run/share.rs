@@ -12,6 +12,7 @@ fn objects_behave_as_in_the_c_library() {
     let (site, program) = (Site::new(), c_program("objects"));
     for machine in [0, 1] {
         site.start(machine, SHARE, &[&program, "all"]).succeeds();
+        site.start(machine, SHARE, &[&program, "a_stopped_waiter_spares_a_reused_condition"]).succeeds();
     }
     site.await_empty();
 }

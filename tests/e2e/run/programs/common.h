@@ -137,6 +137,14 @@ static inline void init_mutex(pthread_mutex_t *mutex, int type, int robustness) 
     RETURNS(pthread_mutex_init(mutex, &attributes), 0);
 }
 
+static inline void init_condition(pthread_cond_t *condition, clockid_t clock) {
+    pthread_condattr_t attributes;
+    OK(pthread_condattr_init(&attributes));
+    OK(pthread_condattr_setpshared(&attributes, PTHREAD_PROCESS_SHARED));
+    OK(pthread_condattr_setclock(&attributes, clock));
+    OK(pthread_cond_init(condition, &attributes));
+}
+
 static inline struct timespec after_ms(clockid_t clock, long ms) {
     struct timespec time;
     OK(clock_gettime(clock, &time));

@@ -10,6 +10,7 @@ static void in_child(void) {
 
 // It runs before the constructor of the library of `mcomp run`.
 __attribute__((constructor)) static void start(void) {
+    FAILS(fcntl(999, F_GETFD), EBADF);
     OK(pthread_atfork(NULL, NULL, in_child));
     int file = shm_open("t-early", O_RDWR | O_CREAT, 0600);
     OK(ftruncate(file, PAGE));

@@ -1,6 +1,7 @@
 // heap CASE: large blocks of private memory. The heap has 16 MiB.
 #include "common.h"
 #include <malloc.h>
+#include <sched.h>
 #include <spawn.h>
 #include <stdatomic.h>
 #include <sys/prctl.h>
@@ -204,6 +205,25 @@ static void fork_without_a_copy(void) {
     CHECK(is_filled(block, MIB, 25));
 }
 
+static void *await_cancellation(void *argument) {
+    while (pause()) {}
+    return argument;
+}
+
+static void fork_beside_a_stack_in_the_heap(void) {
+    char *stack = malloc(MIB);
+    pthread_attr_t attributes;
+    pthread_t thread;
+    OK(pthread_attr_init(&attributes) || pthread_attr_setstack(&attributes, stack, MIB));
+    RETURNS(pthread_create(&thread, &attributes, await_cancellation, NULL), 0);
+    check_that_a_child_dies(stack);
+    CHECK(pthread_cancel(thread) == 0 && join(thread) == PTHREAD_CANCELED);
+    free(stack);
+    pid_t child = checked_fork();
+    if (child == 0) _exit(0);
+    OK(status_of(child));
+}
+
 static void a_freed_block_loses_its_protection(void) {
     char *block = filled_block(SMALLEST, 30);
     OK(mprotect(block, PAGE, PROT_NONE));
@@ -234,7 +254,98 @@ static void the_last_thread_ends_the_process(void) {
     pthread_exit(NULL);
 }
 
+static void *fork_and_return(void *argument) {
+    pid_t child = checked_fork();
+    if (child != 0) OK(status_of(child));
+    return argument;
+}
+
+static void a_child_ends_with_the_thread_that_has_forked(void) {
+    map(create_unlinked(PAGE), PAGE);
+    join(start_thread(fork_and_return, NULL));
+}
+
 static atomic_int rounds, must_stop;
+
+static void *read_long_lines(void *file) {
+    for (char *line = NULL; !must_stop; free(line), line = NULL, rounds++) {
+        rewind(file);
+        CHECK(getline(&line, &(size_t){0}, file) == MIB);
+        // The lock of a stream is not fair.
+        usleep(100);
+    }
+    return NULL;
+}
+
+static void *flush_all_streams(void *argument) {
+    while (!must_stop) OK(fflush(NULL) || usleep(100));
+    return argument;
+}
+
+static void fork_beside_streams(void) {
+    FILE *file = tmpfile();
+    OK(ftruncate(fileno(file), MIB));
+    pthread_t threads[] = {start_thread(read_long_lines, file), start_thread(flush_all_streams, NULL)};
+    for (int i = 0; i < 30 || rounds < 10; i++) {
+        pid_t child = checked_fork();
+        if (child == 0) _exit(0);
+        OK(status_of(child));
+    }
+    must_stop = 1;
+    join(threads[0]), join(threads[1]);
+}
+
+static void use_the_first_processor(void) {
+    cpu_set_t set;
+    OK(sched_getaffinity(0, sizeof set, &set));
+    for (int cpu = CPU_SETSIZE - 1; CPU_COUNT(&set) > 1; cpu--) CPU_CLR(cpu, &set);
+    OK(sched_setaffinity(0, sizeof set, &set));
+}
+
+static void *spin(void *argument) {
+    use_the_first_processor();
+    while (!must_stop) {}
+    return argument;
+}
+
+static void *read_without_priority(void *block) {
+    int file = open("/dev/urandom", O_RDONLY);
+    use_the_first_processor();
+    OK(sched_setscheduler(0, SCHED_IDLE, &(struct sched_param){0}));
+    while (read(file, block, 12 * MIB) > 0) {}
+    return NULL;
+}
+
+static void read_until_killed(void) {
+    volatile uint64_t *block = (uint64_t *)filled_block(12 * MIB, 34);
+    start_thread(read_without_priority, (void *)block);
+    while (block[0] == 34ul << 32) pause_between_polls();
+    // The scheduler runs a new thread soon, whatever its priority.
+    usleep(100000);
+    OK(raise(SIGKILL));
+}
+
+// The spinning thread keeps a thread of the killed process inside read(2), while all others end.
+static void a_killed_process_stores_no_more(void) {
+    pthread_t spinner = start_thread(spin, NULL);
+    for (int i = 0; i < 3; i++) {
+        pid_t child;
+        OK(posix_spawn(&child, "/proc/self/exe", NULL, NULL, (char *[]){"heap", "read_until_killed", NULL}, environ));
+        CHECK(status_of(child) == SIGKILL);
+        char *block;
+        while (!(block = calloc(12, MIB))) pause_between_polls();
+        CHECK(is_zero(block, 12 * MIB));
+        free(block);
+    }
+    must_stop = 1;
+    join(spinner);
+}
+
+static void a_robust_mutex_is_refused(void) {
+    pthread_mutexattr_t attributes;
+    OK(pthread_mutexattr_init(&attributes) || pthread_mutexattr_setrobust(&attributes, PTHREAD_MUTEX_ROBUST));
+    RETURNS(pthread_mutex_init(malloc(MIB), &attributes), ENOTSUP);
+}
 
 static void *keep_storing(void *block) {
     while (!must_stop) {
@@ -297,7 +408,13 @@ int main(int count, char **arguments) {
         ON_REQUEST(the_last_thread_ends_the_process),
         ON_REQUEST(fork_without_a_copy),
         ON_REQUEST(fork_beside_a_storing_thread),
+        ON_REQUEST(fork_beside_a_stack_in_the_heap),
         ON_REQUEST(fork_with_a_copy),
+        ON_REQUEST(fork_beside_streams),
+        ON_REQUEST(a_child_ends_with_the_thread_that_has_forked),
+        ON_REQUEST(read_until_killed),
+        ON_REQUEST(a_killed_process_stores_no_more),
+        ON_REQUEST(a_robust_mutex_is_refused),
     };
     CHECK(count == 2);
     return run_cases(cases, COUNT(cases), arguments[1]);

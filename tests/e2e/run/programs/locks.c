@@ -42,14 +42,6 @@ static void meet(void) {
     while (shared->arrivals < 2 * meetings) pause_between_polls();
 }
 
-static void init_condition(pthread_cond_t *condition, clockid_t clock) {
-    pthread_condattr_t attributes;
-    OK(pthread_condattr_init(&attributes));
-    OK(pthread_condattr_setpshared(&attributes, PTHREAD_PROCESS_SHARED));
-    OK(pthread_condattr_setclock(&attributes, clock));
-    OK(pthread_cond_init(condition, &attributes));
-}
-
 static void init_locks(void) {
     init_mutex(&shared->normal, PTHREAD_MUTEX_NORMAL, PTHREAD_MUTEX_STALLED);
     init_mutex(&shared->checking, PTHREAD_MUTEX_ERRORCHECK, PTHREAD_MUTEX_STALLED);

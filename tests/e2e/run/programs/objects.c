@@ -1,5 +1,6 @@
 // objects CASE: the habits of programs with shm_open and sem_open, on one machine.
 #include "common.h"
+#include <sys/time.h>
 
 static void names_behave_like_files(void) {
     FAILS(shm_open("/t-name", O_RDWR, 0), ENOENT);
@@ -215,6 +216,91 @@ static void use_three_names(void) {
     for (size_t i = 0; i < COUNT(names); i++) OK(shm_unlink(names[i]));
 }
 
+static struct {
+    pthread_mutex_t mutex;
+    int waiters, is_released;
+} *gate;
+
+static void *await_release(void *condition) {
+    OK(pthread_mutex_lock(&gate->mutex));
+    gate->waiters++;
+    while (!gate->is_released) OK(pthread_cond_wait(condition, &gate->mutex));
+    OK(pthread_mutex_unlock(&gate->mutex));
+    return NULL;
+}
+
+// Returns a condition variable in an object of its own.
+static pthread_cond_t *close_the_gate(void) {
+    gate = map(create_unlinked(PAGE), PAGE);
+    init_mutex(&gate->mutex, PTHREAD_MUTEX_NORMAL, PTHREAD_MUTEX_STALLED);
+    pthread_cond_t *condition = map(create_unlinked(PAGE), PAGE);
+    init_condition(condition, CLOCK_REALTIME);
+    return condition;
+}
+
+static void lock_after_waiters(int count) {
+    while (OK(pthread_mutex_lock(&gate->mutex)), gate->waiters < count) {
+        OK(pthread_mutex_unlock(&gate->mutex));
+        pause_between_polls();
+    }
+}
+
+static void open_the_gate(pthread_cond_t *condition) {
+    gate->is_released = 1;
+    OK(pthread_cond_broadcast(condition) || pthread_mutex_unlock(&gate->mutex) || pthread_cond_destroy(condition));
+}
+
+static void a_condition_can_be_unmapped_after_a_broadcast(void) {
+    pthread_cond_t *condition = close_the_gate();
+    pthread_t threads[8];
+    for (size_t i = 0; i < COUNT(threads); i++) threads[i] = start_thread(await_release, condition);
+    lock_after_waiters(COUNT(threads));
+    open_the_gate(condition);
+    OK(munmap(condition, PAGE));
+    for (size_t i = 0; i < COUNT(threads); i++) join(threads[i]);
+}
+
+// glibc would wait in pthread_cond_destroy.
+static void a_stopped_waiter_spares_a_reused_condition(void) {
+    pthread_cond_t *condition = close_the_gate();
+    pid_t child = checked_fork();
+    if (child == 0) _exit(await_release(condition) != NULL);
+    lock_after_waiters(1);
+    CHECK(kill(child, SIGSTOP) == 0 && waitpid(child, NULL, WUNTRACED) == child);
+    open_the_gate(condition);
+    memset(condition, 'x', sizeof *condition);
+    OK(kill(child, SIGCONT) || status_of(child));
+    CHECK(strspn((char *)condition, "x") == sizeof *condition);
+}
+
+static void unlock(void *mutex) { OK(pthread_mutex_unlock(mutex)); }
+
+static void *lock_until_the_end(void *mutex) {
+    pthread_key_t key;
+    OK(pthread_mutex_lock(mutex) || pthread_key_create(&key, unlock) || pthread_setspecific(key, mutex));
+    return NULL;
+}
+
+static void a_destructor_can_unlock_a_robust_mutex(void) {
+    pthread_mutex_t *mutex = map(create_unlinked(PAGE), PAGE);
+    init_mutex(mutex, PTHREAD_MUTEX_NORMAL, PTHREAD_MUTEX_ROBUST);
+    join(start_thread(lock_until_the_end, mutex));
+    OK(pthread_mutex_lock(mutex) || pthread_mutex_unlock(mutex));
+}
+
+static void ignore(int signal) { (void)signal; }
+
+// The alarm repeats, because it may come before the wait.
+static void a_signal_interrupts_a_semaphore(void) {
+    sem_t *semaphore = map(create_unlinked(PAGE), PAGE);
+    OK(sem_init(semaphore, 1, 0) || sigaction(SIGALRM, &(struct sigaction){.sa_handler = ignore}, NULL));
+    OK(setitimer(ITIMER_REAL, &(struct itimerval){{0, 5000}, {0, 5000}}, NULL));
+    FAILS(sem_wait(semaphore), EINTR);
+    OK(setitimer(ITIMER_REAL, &(struct itimerval){0}, NULL));
+    sigset_t mask;
+    OK(sigprocmask(SIG_BLOCK, NULL, &mask) || sigismember(&mask, SIGALRM));
+}
+
 int main(int count, char **arguments) {
     const struct test_case cases[] = {
         CASE(names_behave_like_files),
@@ -230,6 +316,10 @@ int main(int count, char **arguments) {
         CASE(closefrom_harms_no_mapping_and_no_file),
         CASE(wait_finds_only_own_children),
         CASE(a_semaphore_has_one_address),
+        CASE(a_condition_can_be_unmapped_after_a_broadcast),
+        CASE(a_destructor_can_unlock_a_robust_mutex),
+        CASE(a_signal_interrupts_a_semaphore),
+        ON_REQUEST(a_stopped_waiter_spares_a_reused_condition),
         ON_REQUEST(use_inherited_descriptor),
         ON_REQUEST(leave_objects),
         ON_REQUEST(take_objects),

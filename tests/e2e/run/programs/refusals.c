@@ -20,6 +20,14 @@ static void write_descriptor(void) { FAILS(write(object, "12345678", 8), EBADF);
 static void lock_with_flock(void) { FAILS(flock(object, LOCK_EX), EBADF); }
 static void lock_with_fcntl(void) { FAILS(fcntl(object, F_SETLK, &(struct flock){.l_type = F_WRLCK}), EBADF); }
 static void open_the_path(void) { FAILS(open("/dev/shm/t-refused", O_RDWR), ENOTSUP); }
+static void open_a_relative_path(void) { OK(chdir("/dev/shm")), FAILS(creat("t-refused", 0600), ENOTSUP); }
+static void open_a_semaphore_file(void) { CHECK(!fopen("/dev/../dev/shm/./sem.t-refused", "w") && errno == ENOTSUP); }
+static void rename_to_the_path(void) { FAILS(rename("/dev/shm/other", "/dev/shm/t-refused"), ENOTSUP); }
+
+static void open_in_the_folder(void) {
+    CHECK(creat("t-refused", 0600) >= 0);
+    FAILS(openat(open("/dev/shm/.", O_DIRECTORY), "t-refused", O_RDWR), ENOTSUP);
+}
 
 static void requeue(void) {
     FAILS(syscall(SYS_futex, memory + PAGE, FUTEX_CMP_REQUEUE, 1, 1L, memory + PAGE + 4, 0), ENOSYS);
@@ -78,6 +86,10 @@ int main(int count, char **arguments) {
         ON_REQUEST(lock_with_flock),
         ON_REQUEST(lock_with_fcntl),
         ON_REQUEST(open_the_path),
+        ON_REQUEST(open_a_relative_path),
+        ON_REQUEST(open_a_semaphore_file),
+        ON_REQUEST(open_in_the_folder),
+        ON_REQUEST(rename_to_the_path),
         ON_REQUEST(requeue),
         ON_REQUEST(inherit_priority),
         ON_REQUEST(set_up_a_ring),

@@ -56,6 +56,10 @@ const STAT_VERSIONS: [&CStr; 3] = [c"GLIBC_2.2.5", c"GLIBC_2.4", c"GLIBC_2.17"];
 /// This library hides dlsym itself, which is in the first version of each processor.
 const FIRST_VERSION: &CStr = if cfg!(target_arch = "x86_64") { c"GLIBC_2.2.5" } else { c"GLIBC_2.17" };
 
+/// Before glibc 2.34, shm_open(3) is in librt, which a program may load late. Another function of it makes this library load it.
+#[used]
+static OF_LIBRT: unsafe extern "C" fn(*const c_char) -> c_int = libc::mq_unlink;
+
 /// Definitions that are found together with `malloc`. After a failure, dlsym and dlerror call that first, and then these. A lookup
 /// from there would free the message that they work on.
 static EARLY: [(&CStr, AtomicPtr<c_void>); 3] = [

@@ -28,6 +28,7 @@ use crate::{heap, malloc, settings, threads, views, wait};
 
 const NO_HEAP: &str =
     "the child of a fork has no heap: use --heap-fork copy, which needs a parent with one thread, or spawn the child";
+const NO_MEMORY: &str = "the child of clone or _Fork has no cluster memory: use fork, or exec first";
 const NO_STACK: &str =
     "the child of this fork may crash, because a stack lies in the heap: map stacks with MAP_STACK, or spawn the child";
 
@@ -80,9 +81,41 @@ replace! {
     // Its child may call only functions that are safe in a signal handler. So it gets no cluster memory.
     fn [_Fork]() -> c_int = |real| {
         let pid = real();
-        (pid == 0).then(fill_holes);
+        (pid == 0).then(begin_without_handlers);
         pid
     };
+    // It runs no handlers either. The second call reaches this replacement again.
+    fn [clone](main: Main, stack: *mut c_void, flags: c_int, argument: *mut c_void, a: usize, b: usize, c: usize)
+    -> c_int = |real| {
+        if flags & libc::CLONE_VM != 0 || main.is_none_or(|main| ptr::fn_addr_eq(main, BEGIN_CLONE)) {
+            return real();
+        }
+        let mut work = (main, argument);
+        // SAFETY: the arguments of the caller. The child has a copy of `work`.
+        unsafe { clone(Some(BEGIN_CLONE), stack, flags, (&raw mut work).cast(), a, b, c) }
+    };
+}
+
+type Main = Option<unsafe extern "C" fn(*mut c_void) -> c_int>;
+
+static BEGIN_CLONE: unsafe extern "C" fn(*mut c_void) -> c_int = {
+    unsafe extern "C" fn begin(work: *mut c_void) -> c_int {
+        begin_without_handlers();
+        // SAFETY: these are the function and the argument of the program.
+        unsafe {
+            let (main, argument) = work.cast::<(Main, *mut c_void)>().read();
+            main.map_or(0, |main| main(argument))
+        }
+    }
+    begin
+};
+
+/// Makes each access to cluster memory end this child with a sentence.
+pub(crate) fn begin_without_handlers() {
+    fill_holes();
+    if views::overlapping(&(0..usize::MAX)).is_some() {
+        explain_faults();
+    }
 }
 
 pub(crate) fn register() {
@@ -210,13 +243,14 @@ fn protections(state: &State) -> Vec<(Range<usize>, c_int)> {
         .collect()
 }
 
-/// Makes the first access to the lost heap print a sentence.
+/// Makes the first access to lost memory print a sentence.
 fn explain_faults() {
     extern "C" fn on_fault(signal: c_int, info: *mut libc::siginfo_t, _: *mut c_void) {
         // SAFETY: the kernel has passed the information. The access is repeated after the return, with the new action.
         unsafe {
-            if (*info).si_code > 0 && heap::contains((*info).si_addr()) {
-                say_parts([NO_HEAP]);
+            let (address, is_raw) = ((*info).si_addr(), !state::is_own());
+            if (*info).si_code > 0 && (heap::contains(address) || is_raw && views::at(address).is_some()) {
+                say_parts([if is_raw { NO_MEMORY } else { NO_HEAP }]);
                 libc::signal(signal, libc::SIG_DFL);
                 return;
             }

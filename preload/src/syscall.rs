@@ -1,4 +1,4 @@
-//! syscall(2): futexes in shared memory, and the calls that allocators make without their wrappers.
+//! syscall(2): futexes in shared memory, and the calls that programs make without their wrappers.
 //!
 //! `FUTEX_WAIT` returns when the word differs. That is a right futex, because the waiter might have been that late anyway. So
 //! `FUTEX_WAKE` has nothing to do. Some programs wake without a change, so a wait without a limit also ends spuriously.
@@ -14,7 +14,7 @@ use crate::areas::{self, MapCall};
 use crate::pages::{covering, pointer};
 use crate::refusal::{fail, refuse};
 use crate::wait::{Object, Time, Wait};
-use crate::{filter, views};
+use crate::{filter, fork, views};
 
 /// futex_wake(2), futex_wait(2) and futex_requeue(2), which have the same numbers on all architectures.
 const SYS_FUTEX_WAKE: c_long = 454;
@@ -77,9 +77,18 @@ unsafe fn catch(number: c_long, [a, b, c, d, e, f]: [usize; 6], real: impl FnOnc
         // SAFETY: the caller's promise.
         libc::SYS_mremap => unsafe { areas::remap(pointer(a), b, c, d as c_int, pointer(e)) }.map(address),
         libc::SYS_madvise => areas::advise(&covering(pointer(a), b), c as c_int).map(c_long::from),
+        libc::SYS_clone => start_child(a as u64, real),
+        // SAFETY: the caller's promise. The flags are the first field.
+        libc::SYS_clone3 if a != 0 => start_child(unsafe { pointer(a).cast::<u64>().read() }, real),
         libc::SYS_io_uring_setup | libc::SYS_io_setup => filter::explain(),
         _ => None,
     }
+}
+
+fn start_child(flags: u64, real: impl FnOnce() -> c_long) -> Option<c_long> {
+    let pid = (flags & libc::CLONE_VM as u64 == 0).then(real)?;
+    (pid == 0).then(fork::begin_without_handlers);
+    Some(pid)
 }
 
 /// A private futex concerns one process, so its kernel is right.

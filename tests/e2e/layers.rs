@@ -166,7 +166,7 @@ const MODULES: &[(&str, &str)] = &[
     (
         "preload",
         "own_allocator refusal settings views | real | children escapes filter link threads wait | pages | heap shared | state \
-         | areas barrier condition files malloc mutex rwlock semaphore | fork syscall | start | names",
+         | areas barrier condition files malloc mutex rwlock semaphore | fork | syscall | start | names",
     ),
     ("python", "error subclass | buffer | cluster | dataset"),
     ("capi", "arguments label | failure | array placement signal"),

@@ -104,6 +104,11 @@ fn transfers_that_bypass_page_faults_are_refused() {
 }
 
 #[test]
+fn the_child_of_clone_has_no_memory() {
+    check_refusals_of_calls(SHARE, &[("load_after_clone", "clone"), ("load_after_raw_clone", "clone")]);
+}
+
+#[test]
 fn a_full_cluster_fails_the_call() {
     check_refusals_of_calls(SHARE, &[("exceed_the_cluster", "")]);
 }

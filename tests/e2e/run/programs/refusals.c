@@ -2,7 +2,9 @@
 #include "common.h"
 #include <linux/futex.h>
 #include <linux/io_uring.h>
+#include <sched.h>
 #include <sys/file.h>
+#include <sys/prctl.h>
 
 static int object;
 static char *memory;
@@ -67,6 +69,20 @@ static void read_directly_into(void *buffer) {
 static void read_directly(void) { read_directly_into(memory); }
 static void read_directly_into_the_heap(void) { read_directly_into(aligned_alloc(PAGE, MIB)); }
 
+static int load(void *address) { return prctl(PR_SET_DUMPABLE, 0) + *(volatile char *)address; }
+
+static void load_after_clone(void) {
+    static char stack[64 * KIB];
+    CHECK(WIFSIGNALED(status_of(clone(load, stack + sizeof stack, SIGCHLD, memory))));
+}
+
+static void load_after_raw_clone(void) {
+    pid_t child = syscall(SYS_clone, SIGCHLD, 0, 0, 0, 0);
+    // The address must not be free for other memory.
+    if (child == 0) _exit(mmap(memory, SIZE, PROT_READ, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0) == memory || load(memory));
+    CHECK(WIFSIGNALED(status_of(child)));
+}
+
 static void exceed_the_cluster(void) {
     int large = create_unlinked(0);
     FAILS(ftruncate(large, 1024 * MIB), ENOSPC);
@@ -96,6 +112,8 @@ int main(int count, char **arguments) {
         ON_REQUEST(set_up_a_ring_without_libc),
         ON_REQUEST(read_directly),
         ON_REQUEST(read_directly_into_the_heap),
+        ON_REQUEST(load_after_clone),
+        ON_REQUEST(load_after_raw_clone),
         ON_REQUEST(exceed_the_cluster),
     };
     CHECK(count == 2);

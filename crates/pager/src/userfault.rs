@@ -119,6 +119,11 @@ impl Userfault {
         total.map_or_else(|| event::is_readable(self), |total| total.trim() != "0")
     }
 
+    /// Whether the memory of the process still exists. The request is for a page that no program registers.
+    pub(crate) fn has_address_space(&self) -> bool {
+        self.protect(1 << 20, BLOCK_SIZE).err().and_then(|error| error.raw_os_error()) != Some(libc::ESRCH)
+    }
+
     /// Reports faults in this range of this process's memory from now on.
     pub(crate) fn register(&self, start: u64, len: u64) -> io::Result<()> {
         self.call(REGISTER, &mut [start, len, MODES, 0])

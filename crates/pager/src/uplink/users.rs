@@ -226,7 +226,7 @@ impl Uplink {
         }
         mappings.iter().for_each(|mapping| self.end_mapping(mapping, Some(&program)));
         self.last_programs.push(Arc::clone(&program));
-        let remains = Remains::of(&program, &mappings, is_announced);
+        let remains = mappings.iter().next().and_then(|_| Remains::of(&program, is_announced));
         self.departures.push(Departure { program, sessions: mappings.sessions(), remains, is_announced });
     }
 

@@ -22,6 +22,7 @@ use mcomp_keeper::{Channel, Refusal, Request};
 
 use crate::link::{self, Link};
 use crate::pages::{self, READ_WRITE};
+use crate::real::Next;
 use crate::refusal::{OwnCall, say, say_parts};
 use crate::state::{self, State};
 use crate::{heap, malloc, settings, threads, views, wait};
@@ -84,31 +85,36 @@ replace! {
         (pid == 0).then(begin_without_handlers);
         pid
     };
-    // It runs no handlers either. The second call reaches this replacement again.
+    // It runs no handlers either.
     fn [clone](main: Main, stack: *mut c_void, flags: c_int, argument: *mut c_void, a: usize, b: usize, c: usize)
     -> c_int = |real| {
-        if flags & libc::CLONE_VM != 0 || main.is_none_or(|main| ptr::fn_addr_eq(main, BEGIN_CLONE)) {
+        type Function = unsafe extern "C" fn(Main, *mut c_void, c_int, *mut c_void, usize, usize, usize) -> c_int;
+        static HIDDEN: Next = Next::new("clone\0");
+        if flags & libc::CLONE_VM != 0 || main.is_none() {
             return real();
         }
         let mut work = (main, argument);
-        // SAFETY: the arguments of the caller. The child has a copy of `work`.
-        unsafe { clone(Some(BEGIN_CLONE), stack, flags, (&raw mut work).cast(), a, b, c) }
+        if heap::contains(stack.wrapping_byte_sub(1)) || heap::contains(&raw const work) {
+            say_parts([NO_STACK]);
+        }
+        // SAFETY: the function has this type, and gets the arguments of the caller. The child has a copy of `work`.
+        unsafe {
+            let hidden = std::mem::transmute::<*mut c_void, Function>(HIDDEN.get());
+            hidden(Some(begin_clone), stack, flags, (&raw mut work).cast(), a, b, c)
+        }
     };
 }
 
 type Main = Option<unsafe extern "C" fn(*mut c_void) -> c_int>;
 
-static BEGIN_CLONE: unsafe extern "C" fn(*mut c_void) -> c_int = {
-    unsafe extern "C" fn begin(work: *mut c_void) -> c_int {
-        begin_without_handlers();
-        // SAFETY: these are the function and the argument of the program.
-        unsafe {
-            let (main, argument) = work.cast::<(Main, *mut c_void)>().read();
-            main.map_or(0, |main| main(argument))
-        }
+unsafe extern "C" fn begin_clone(work: *mut c_void) -> c_int {
+    begin_without_handlers();
+    // SAFETY: these are the function and the argument of the program.
+    unsafe {
+        let (main, argument) = work.cast::<(Main, *mut c_void)>().read();
+        main.map_or(0, |main| main(argument))
     }
-    begin
-};
+}
 
 /// Makes each access to cluster memory end this child with a sentence.
 pub(crate) fn begin_without_handlers() {

@@ -77,9 +77,13 @@ unsafe fn catch(number: c_long, [a, b, c, d, e, f]: [usize; 6], real: impl FnOnc
         // SAFETY: the caller's promise.
         libc::SYS_mremap => unsafe { areas::remap(pointer(a), b, c, d as c_int, pointer(e)) }.map(address),
         libc::SYS_madvise => areas::advise(&covering(pointer(a), b), c as c_int).map(c_long::from),
+        #[cfg(target_arch = "x86_64")]
+        libc::SYS_fork => start_child(0, real),
         libc::SYS_clone => start_child(a as u64, real),
-        // SAFETY: the caller's promise. The flags are the first field.
-        libc::SYS_clone3 if a != 0 => start_child(unsafe { pointer(a).cast::<u64>().read() }, real),
+        libc::SYS_clone3 if a != 0 && b >= size_of::<u64>() => {
+            // SAFETY: the caller's promise. The flags are the first field.
+            start_child(unsafe { pointer(a).cast::<u64>().read() }, real)
+        }
         libc::SYS_io_uring_setup | libc::SYS_io_setup => filter::explain(),
         _ => None,
     }

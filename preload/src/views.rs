@@ -3,15 +3,14 @@
 //! Each call for a mutex of the program searches it, and sem_post(3) may run in a signal handler. There are two copies. The writer
 //! fills the one that is not in use, and then raises the version. A reader repeats its search if the version has changed.
 
+use std::cell::Cell;
 use std::ops::Range;
 use std::sync::atomic::Ordering::{Acquire, Relaxed, Release, SeqCst};
 use std::sync::atomic::{AtomicU64, AtomicUsize, fence};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// Most mappings of objects in a process.
 pub(crate) const VIEWS_MAX: usize = 4096;
-/// Longest wait for [`while_mapped`]. A signal handler may have interrupted or left it.
-const VISIT_TIME: Duration = Duration::from_secs(1);
 
 /// 0 until the first mapping.
 static VERSION: AtomicUsize = AtomicUsize::new(0);
@@ -19,6 +18,11 @@ static VERSION: AtomicUsize = AtomicUsize::new(0);
 static VISITORS: AtomicUsize = AtomicUsize::new(0);
 static TABLES: [Table; 2] =
     [const { Table { len: AtomicUsize::new(0), rows: [const { [const { AtomicU64::new(0) }; 5] }; VIEWS_MAX] } }; 2];
+
+thread_local! {
+    /// The part of [`VISITORS`] that is this thread. A signal handler that unmaps must not wait for it.
+    static OWN_VISITS: Cell<usize> = const { Cell::new(0) };
+}
 
 /// The fields of each [`View`], in the order of addresses.
 struct Table {
@@ -79,23 +83,24 @@ pub(crate) fn publish<'a>(views: impl ExactSizeIterator<Item = &'a View>) {
 
 /// Does short work, during which a view that it finds stays mapped.
 pub(crate) fn while_mapped<R>(work: impl FnOnce() -> R) -> R {
-    VISITORS.fetch_add(1, Relaxed);
+    OWN_VISITS.set(OWN_VISITS.get() + 1);
+    VISITORS.fetch_add(1, SeqCst);
     fence(SeqCst);
     let result = work();
-    VISITORS.fetch_sub(1, Release);
+    VISITORS.fetch_sub(1, SeqCst);
+    OWN_VISITS.set(OWN_VISITS.get() - 1);
     result
 }
 
-/// Waits until [`while_mapped`] no longer uses a view from before the last [`publish`].
+/// Waits until [`while_mapped`] no longer uses a view from before the last [`publish`]. An outage delays that.
 pub(crate) fn await_visitors() {
     fence(SeqCst);
-    let began = Instant::now();
-    while VISITORS.load(Acquire) != 0 && began.elapsed() < VISIT_TIME {
+    while VISITORS.load(Acquire) > OWN_VISITS.get() {
         std::thread::sleep(Duration::from_micros(10));
     }
 }
 
 /// The child of a fork has no other threads.
 pub(crate) fn forget_visitors() {
-    VISITORS.store(0, Relaxed);
+    VISITORS.store(OWN_VISITS.get(), Relaxed);
 }

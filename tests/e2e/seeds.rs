@@ -136,7 +136,10 @@ fn a_snapshot_outlasts_the_restart_of_a_server() {
     });
     let create = cluster.command(&["snapshot", "create"]).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn();
     let is_cut = |kind: u8| [Kind::CutDrain as u8, Kind::CutPrepare as u8].contains(&kind);
-    while !is_cut(requests.recv_timeout(TIMEOUT).expect("a request of the snapshot")) {}
+    // The script runs before the fake replies. Only a second cut proves that the master has received the stop.
+    for _ in 0..2 {
+        while !is_cut(requests.recv_timeout(TIMEOUT).expect("a request of the snapshot")) {}
+    }
     drop(fake);
     cluster.start_server(0);
     let output = create.and_then(|create| create.wait_with_output()).expect("mcomp runs");

@@ -23,7 +23,7 @@ jobs:
       - run: rustup default 1.95 && cargo install cargo-deb --locked
       # The author of the released commit is the maintainer of the package.
       - run: DEBFULLNAME=$(git log -1 --format=%an) DEBEMAIL=$(git log -1 --format=%ae) scripts/package
-      - run: test "$(target/dist/mcomp --version)" = "mcomp ${GITHUB_REF_NAME#v}"
+      - run: test "$(target/release/mcomp --version)" = "mcomp ${GITHUB_REF_NAME#v}"
       - run: sudo systemd-run --scope --property Delegate=yes scripts/test-package target/debian/*.deb
       - uses: actions/upload-artifact@v4
         with:

@@ -28,7 +28,7 @@ def build_wheel(wheel_directory, config_settings=None, metadata_directory=None):
 
 def build_library():
     """Builds the library, and returns its path."""
-    command = ["cargo", "build", "--profile", "dist", "-p", "mcomp-preload", "--message-format", "json-render-diagnostics"]
+    command = ["cargo", "build", "--release", "-p", "mcomp-preload", "--message-format", "json-render-diagnostics"]
     messages = subprocess.run(command, stdout=subprocess.PIPE, check=True).stdout.splitlines()
     return next(file for message in map(json.loads, messages) for file in message.get("filenames", []) if LIBRARY in file)
 

@@ -251,8 +251,7 @@ fn of_start(error: &StartError) -> (Exit, &'static str) {
         // The limit on file sizes and k of mcomp.cfg do not fit together; the memory is not full.
         StartError::NoSuchServer { .. } | StartError::FileSize { .. } => (Exit::CONFIG, "config"),
         StartError::Segment(error) => of_shm(error),
-        StartError::Held { .. } => (Exit::TRY_AGAIN, "busy"),
-        StartError::Impostor { .. } => (Exit::NOT_PERMITTED, "denied"),
+        StartError::AlreadyRunning { .. } => (Exit::TRY_AGAIN, "busy"),
         StartError::Listen { source, .. } => of_listen(source),
         StartError::OpLog { .. } => (Exit::LOCAL_IO, "io"),
         StartError::Metadata(

@@ -30,11 +30,11 @@ pub(crate) use control::ControlRequest;
 pub(crate) use events::{Events, ProcessEvent, is_ignored, stop_signals};
 pub(crate) use guarded::run_servers;
 pub(crate) use local_processes::LocalProcesses;
-pub(crate) use server_line::{HandoverLine, MovedLine, OrphanedLine, ReadyLine, RemovedLine, SegmentOrigin};
+pub(crate) use server_line::{MovedLine, OrphanedLine, ReadyLine, RemovedLine, SegmentOrigin};
 pub(crate) use supervisor::{Launch, Supervisor, SupervisorEvent};
 pub(crate) use wait_ready::wait_for_servers;
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use mcomp_config::{Config, format_size};
@@ -90,7 +90,7 @@ pub(crate) fn run(globals: &Globals, args: &UpArgs) -> anyhow::Result<Exit> {
     let control = open_control(&config, &events);
     print_ready(globals, &config, &processes, &supervisor, problem)?;
     let has_control = control.is_some();
-    let mut run = RunLoop { globals, config: &config, has_control, timeout, absent: BTreeMap::new() };
+    let mut run = RunLoop { globals, config: &config, has_control, timeout, killed: BTreeSet::new() };
     let result = run.run(&mut supervisor);
     supervisor.stop();
     report_killed(&supervisor);

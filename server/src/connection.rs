@@ -318,7 +318,6 @@ impl ServedConnection {
                 self.flush()?;
                 return Err(ConnectionEnd::Peer);
             }
-            Kind::Handover => self.hand_over(frame)?,
             Kind::Stage => self.stage(frame)?,
             Kind::Wait => self.wait(frame)?,
             Kind::PagerExchange => self.exchange(frame)?,

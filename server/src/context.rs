@@ -22,7 +22,6 @@ use crate::connections::{ConnectionGuard, Connections};
 use crate::counters::LiveCounters;
 use crate::cut_participant::CutParticipant;
 use crate::error::StartError;
-use crate::handover::Handover;
 use crate::launch;
 use crate::memory::{DataError, Memory, RequestError};
 use crate::metadata::{Metadata, MetadataContext, OpenLog};
@@ -65,7 +64,6 @@ pub(crate) struct ServerContext {
     pub(crate) counters: Arc<LiveCounters>,
     pub(crate) budget: Arc<Budget>,
     pub(crate) watchdog: Watchdog,
-    pub(crate) handover: Handover,
     pub(crate) oplog: Option<OpLog>,
     /// Keys that clients must prove. Set if there is a secret.
     pub(crate) keyring: Option<Arc<Keyring>>,
@@ -210,7 +208,6 @@ impl ServerContext {
             counters,
             budget: Budget::new(usize::try_from(limits.buffer_budget_bytes).unwrap_or(usize::MAX)),
             watchdog,
-            handover: Handover::new(options.on_handover.clone()),
             oplog,
             keyring,
             spin: config.spin().server,
@@ -348,15 +345,6 @@ impl ServerContext {
             fences.check_generation(source, guard).map_err(DataError::NotExecuted)?;
         }
         fences.check(request, fence).map_err(DataError::NotExecuted)
-    }
-
-    /// Rejects a handover that would abort a restore. A snapshot does not prevent it: the next one is made without this
-    /// process.
-    pub(crate) fn can_stop(&self) -> Result<(), RequestError> {
-        match self.restores.is_running() {
-            true => Err(RequestError::new(Status::Busy, "a restore is running, and a stop would interrupt it")),
-            false => Ok(()),
-        }
     }
 
     /// Returns the header of the reply to `request`.

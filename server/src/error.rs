@@ -26,31 +26,19 @@ pub enum StartError {
     /// The segment cannot be opened or created.
     #[error(transparent)]
     Segment(#[from] ShmError),
-    /// Another process serves the segment and does not hand it over.
-    #[error("{path} is being served by process {pid}, which does not hand it over: {why}", path = path.display())]
-    Held {
-        /// File of the segment.
-        path: PathBuf,
-        /// Process that serves it.
-        pid: u32,
-        /// Reason, and what to do.
-        why: String,
-    },
-    /// Another process serves the segment, but its Unix socket belongs to another user.
+    /// Another process serves the segment.
     #[error(
-        "{path} is being served by process {pid}, but the Unix socket of that server belongs to user {theirs}, and \
-         this is user {ours}: stop process {pid} with `kill {pid}`, and find out what user {theirs} runs",
+        "server {id} is already running as process {pid}, which serves {path}: to restart it, stop it with \
+         `kill {pid}`, wait for it to exit, and try again; its memory is kept",
         path = path.display()
     )]
-    Impostor {
+    AlreadyRunning {
+        /// The server.
+        id: u32,
         /// File of the segment.
         path: PathBuf,
         /// Process that serves it.
         pid: u32,
-        /// User that owns the socket.
-        theirs: u32,
-        /// User of this process.
-        ours: u32,
     },
     /// The server cannot listen on its address.
     #[error("server {id} cannot listen on {endpoint}: {source}{}", mcomp_net::listen_advice(source))]

@@ -23,16 +23,12 @@ pub struct ServerOptions {
     pub listen: Option<SocketAddr>,
     /// File of the operation log, in place of the one in mcomp.cfg.
     pub op_log: Option<PathBuf>,
-    /// Whether to take the segment over from a server that runs already.
-    pub takes_over: bool,
     /// Whether this process served the segment before. It then starts even if it cannot listen for monitors.
     pub serves_again: bool,
     /// Cluster versions that the server accepts and reports. The default are those of this build.
     pub versions: VersionRange,
     /// Sockets of the server before this one in the same process. Without them, the server opens its own.
     pub listeners: KeptListeners,
-    /// Called for a handover to another process. Without it, the server refuses to hand over.
-    pub on_handover: Option<OnHandover>,
     /// Called when another server has replaced this one. Without it, the server runs on and serves no clients.
     pub on_moved: Option<OnMoved>,
     /// Called when this server was removed, and Raft does not need it. Without it, the server runs on and serves no memory.
@@ -45,10 +41,6 @@ pub struct ServerOptions {
     /// Whether this start follows [`OnInvited`]. The server then deletes its segment and its log, and founds no cluster.
     pub is_invited: bool,
 }
-
-/// Stops the server and ends its process soon. The argument is the id of the process that takes over.
-#[derive(Clone)]
-pub struct OnHandover(Arc<dyn Fn(u32) + Send + Sync>);
 
 /// Stops the server, because another one has replaced it. The argument is the address of that one. May be called again.
 #[derive(Clone)]
@@ -70,17 +62,6 @@ pub struct OnGrown(Arc<dyn Fn() + Send + Sync>);
 /// Restarts the server with [`ServerOptions::is_invited`]. May be called again.
 #[derive(Clone)]
 pub struct OnInvited(Arc<dyn Fn() + Send + Sync>);
-
-impl OnHandover {
-    /// Makes a callback.
-    pub fn new(act: impl Fn(u32) + Send + Sync + 'static) -> OnHandover {
-        OnHandover(Arc::new(act))
-    }
-
-    pub(crate) fn call(&self, successor: u32) {
-        (self.0)(successor);
-    }
-}
 
 impl OnMoved {
     /// Makes a callback.
@@ -129,12 +110,6 @@ impl OnInvited {
 impl fmt::Debug for OnInvited {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("OnInvited")
-    }
-}
-
-impl fmt::Debug for OnHandover {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("OnHandover")
     }
 }
 

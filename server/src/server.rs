@@ -17,7 +17,6 @@ use mcomp_wire::{Problem, Status};
 
 use crate::context::{OpenedFiles, ServerContext};
 use crate::error::StartError;
-use crate::handover::{self, RunningServer};
 use crate::health::ReadyWait;
 use crate::http::Http;
 use crate::metadata::{OpenLog, check_noted_version};
@@ -35,6 +34,8 @@ const LAST_REPLIES_TIMEOUT: Duration = Duration::from_secs(1);
 const LAST_HANDSHAKES_TIMEOUT: Duration = Duration::from_secs(1);
 /// Further time in which the connection threads must end.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a new server waits for the previous one to exit and release the segment.
+const PREVIOUS_EXIT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A running server. Dropping it stops it.
 #[derive(Debug)]
@@ -77,25 +78,14 @@ impl Server {
         }
         let start_http = |address: &str| start_http(options, address, scope, config, spawn);
         // Monitors get a response while the memory is allocated. After an error there is another attempt below, because
-        // a server that hands over still has the address.
+        // a server that is exiting may still have the address.
         let early_http = http.as_deref().and_then(|address| start_http(address).ok());
         let spec = segment_spec(config, id);
         preflight::check_file_size(&spec)?;
         let log_path = options.op_log.clone().or_else(|| config.op_log(id));
         let oplog = log_path.as_deref().map(open_log).transpose()?;
         SavedMemory::beside(&config.metadata_file(id)).load(&spec)?;
-        let mut has_predecessor = options.serves_again;
-        let (segment, opened) = match Segment::open(&spec) {
-            Err(ShmError::Busy { path, pid }) if options.takes_over => {
-                has_predecessor = true;
-                if early_http.is_none() {
-                    http.iter().try_for_each(|http| handover::check_address(id, http))?;
-                }
-                handover::check_address(id, &local)?;
-                handover::take_over(&spec, config.k(), &address, RunningServer { path, pid }, keyring.as_deref())?
-            }
-            opened => opened?,
-        };
+        let (segment, opened) = open_segment(&spec)?;
         let (mut segment, mut opened) = discard_if_torn(&spec, segment, opened)?;
         if options.is_invited {
             segment.retire_and_unlink()?;
@@ -108,7 +98,7 @@ impl Server {
             let http = early_http.map_or_else(|| http.as_deref().map(start_http).transpose(), |http| Ok(Some(http)));
             let http = match http {
                 // Memory without metrics is better than no memory.
-                Err(error) if has_predecessor => {
+                Err(error) if options.serves_again => {
                     tracing::error!(%error, "the server runs without its HTTP endpoint");
                     None
                 }
@@ -251,7 +241,7 @@ impl Server {
             let _ = thread.join();
         }
         self.pool.shut_down();
-        // A successor that waits for the segment needs the addresses as soon as it has the segment.
+        // A new server that waits for the segment needs the addresses as soon as it has the segment.
         self.listeners.clear();
         // Until now, the endpoint has reported the stop.
         self.http = None;
@@ -320,6 +310,20 @@ pub fn segment_spec(config: &Config, id: u32) -> SegmentSpec {
     SegmentSpec { cluster: config.name().to_owned(), id, n: config.n(), k_bytes, registers: replicas > 1 }
 }
 
+/// Opens the segment. If another process holds it, waits briefly, because that may be a server that was just stopped
+/// or killed and is still exiting.
+fn open_segment(spec: &SegmentSpec) -> Result<(Segment, Opened), StartError> {
+    let deadline = Instant::now() + PREVIOUS_EXIT_TIMEOUT;
+    loop {
+        match Segment::open(spec) {
+            // `Segment::open` sleeps while it waits for the lock, so this loop does not spin.
+            Err(ShmError::Busy { .. }) if Instant::now() < deadline => {}
+            Err(ShmError::Busy { path, pid }) => return Err(StartError::AlreadyRunning { id: spec.id, path, pid }),
+            opened => return Ok(opened?),
+        }
+    }
+}
+
 /// Replaces a replicated segment that has torn blocks by a new one, which the other replicas rebuild. A replica must
 /// not vote with memory that may be incomplete.
 fn discard_if_torn(spec: &SegmentSpec, segment: Segment, opened: Opened) -> Result<(Segment, Opened), ShmError> {
@@ -379,7 +383,7 @@ mod tests {
         open(ListenScope::Any).expect("there is a secret");
     }
 
-    /// The segment is free when the server is dropped, which is later. Its successor must then find the addresses free.
+    /// The segment is free when the server is dropped, which is later. The next server must then find the addresses free.
     #[test]
     fn a_stopped_server_has_freed_its_addresses() {
         let mut running = Running::start();

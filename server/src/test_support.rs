@@ -4,9 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mcomp_config::Config;
-use mcomp_net::{
-    ConnectError, Connection, Credentials, Endpoint, PeerOrigin, Timeouts, Watchdog, WatchdogLimits, unix_name,
-};
+use mcomp_net::{ConnectError, Connection, Credentials, Endpoint, PeerOrigin, Timeouts, Watchdog, WatchdogLimits};
 use mcomp_shm::{Segment, SegmentSpec};
 use mcomp_test_support::scratch::{ScratchCluster, Shape};
 use mcomp_wire::Role;
@@ -88,12 +86,6 @@ impl Running {
 
     fn address(&self) -> String {
         self.config.servers()[0].address.to_string()
-    }
-
-    /// Connects over the Unix socket.
-    pub(crate) fn connect_here(&self, role: Role) -> Connection {
-        let endpoint = Endpoint::Unix(unix_name(self.config.name(), 0, &self.address()));
-        self.connect_over(&endpoint, role, Uuid::nil()).expect("a connection")
     }
 
     fn connect_over(&self, endpoint: &Endpoint, role: Role, session: Uuid) -> Result<Connection, ConnectError> {

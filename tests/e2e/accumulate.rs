@@ -134,7 +134,7 @@ fn later_servers_know_the_progress_of_a_session() {
         cluster.kill_server(0);
         cluster.start_server(0);
     };
-    let restarts: [&dyn Fn(&mut Cluster); 2] = [&kill, &|cluster| drop(cluster.hand_over_server(0))];
+    let restarts: [&dyn Fn(&mut Cluster); 2] = [&kill, &|cluster| drop(cluster.restart_server(0))];
     for restart in restarts {
         restart(&mut cluster);
         cluster.wait_until_serving();

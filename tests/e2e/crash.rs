@@ -18,8 +18,8 @@ pub(crate) mod connections;
 /// Servers that are killed many times under every kind of load.
 mod torture;
 
-/// Servers that are started while another process of theirs runs, and take over from it.
-mod handover;
+/// Servers that are started while another process of theirs runs.
+mod second_server;
 
 /// Servers that are restarted normally many times under load.
 mod restarts;

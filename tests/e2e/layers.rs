@@ -134,7 +134,7 @@ const MODULES: &[(&str, &str)] = &[
         "server",
         "address_book buffers counters error launch options outgoing_copy patience progress_records reply_cache threads waiters | memory peer_connect preflight \
          | connections deferred_reply move_state \
-         handover oplog replica | metadata restore | cut_participant | context | pager_health | memory_report | moves | health | activity connection metrics \
+         oplog replica | metadata restore | cut_participant | context | pager_health | memory_report | moves | health | activity connection metrics \
          | accept http | server",
     ),
     (

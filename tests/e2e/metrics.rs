@@ -302,12 +302,12 @@ fn silent_monitors_do_not_block_others() {
 }
 
 #[test]
-fn the_http_address_survives_restarts_and_handovers() {
+fn the_http_address_survives_restarts() {
     let mut cluster = with_http(Setup::new(2, "64KiB"));
     cluster.start_all_servers();
     let address = http(&cluster, 1);
     let first = samples(&address)["mcomp_incarnation"];
-    cluster.hand_over_server(1);
+    cluster.restart_server(1);
     let second = samples(&address)["mcomp_incarnation"];
     assert!(second > first, "another process replies now");
     cluster.kill_server(1);
@@ -319,21 +319,6 @@ fn the_http_address_survives_restarts_and_handovers() {
     drop(TcpListener::bind(&address).expect("the address is free"));
     drop(silent);
     assert_eq!(request(&http(&cluster, 0), "GET", "/healthz").0, "HTTP/1.1 200 OK", "others go on");
-}
-
-/// After a takeover the old process is gone, so the new one must serve the memory even without its HTTP endpoint.
-#[test]
-fn a_takeover_succeeds_when_the_http_address_is_in_use() {
-    let mut cluster = Setup::new(1, "64KiB").prepare();
-    cluster.start_server(0);
-    cluster.ok(&["write", "0", "kept"]);
-    let (plain, address) = (fs::read_to_string(cluster.config_path()).expect("mcomp.cfg"), http(&cluster, 0));
-    let _stranger = TcpListener::bind(&address).expect("the test's own address is free");
-    fs::write(cluster.config_path(), format!("{plain}http = \"{address}\"\n")).expect("mcomp.cfg is written");
-    cluster.hand_over_server(0);
-    assert_eq!(cluster.ok(&["read", "0", "4"]), b"kept");
-    let log = cluster.log("server", 0);
-    assert!(log.contains("runs without its HTTP endpoint") && log.contains(&address), "{log}");
 }
 
 #[test]

@@ -271,7 +271,7 @@ fn a_server_changes_its_address_on_its_own_machine() {
     cluster.ok(&["member", "replace", "1", &address, "--no-wait"]);
     let beside = mcomp(&["server", "--id", "1", "--config", config.to_str().expect("a plain name")]).output();
     let said = stderr_of(&beside.expect("mcomp runs"));
-    assert!(said.contains("another address") && said.contains(&format!("kill {}", cluster.server_pid(1))), "{said}");
+    assert!(said.contains("already running") && said.contains(&format!("kill {}", cluster.server_pid(1))), "{said}");
 
     cluster.stop_server(1);
     drop(cluster.start_server_elsewhere(1, &config, &[]));

@@ -256,7 +256,7 @@ fn many_threads_get_no_errors_with_replicas() {
     no_errors(3);
 }
 
-/// Each server hands over to this build, and then to the binary in `MCOMP_TEST_PREVIOUS` again. The default is this build too.
+/// Each server restarts with this build, and then with the binary in `MCOMP_TEST_PREVIOUS` again. The default is this build too.
 #[test]
 fn an_upgrade_and_a_return_cause_no_errors() {
     let previous = std::env::var("MCOMP_TEST_PREVIOUS").unwrap_or_else(|_| MCOMP.to_owned());
@@ -276,7 +276,8 @@ fn an_upgrade_and_a_return_cause_no_errors() {
         let stop = StopOnDrop(&is_over);
         let load = scope.spawn(|| run(callers, || is_over.load(Ordering::Relaxed)));
         for (prefix, id) in [&[][..], &as_previous].into_iter().flat_map(|prefix| [0, 1, 2].map(|id| (prefix, id))) {
-            cluster.hand_over_server_with_prefix(prefix, id);
+            cluster.stop_server(id);
+            cluster.start_server_with_prefix(prefix, id);
             cluster.wait_until_ready();
             let before = counter();
             wait_until("the threads use these servers", || counter() > before + THREADS[0] as u64);
@@ -284,7 +285,7 @@ fn an_upgrade_and_a_return_cause_no_errors() {
         drop(stop);
         load.join().expect("no panic")
     });
-    // No other server can reply to it during a handover.
+    // No other server can reply to it during a restart.
     errors.remove(PROBE);
     assert!(errors.is_empty(), "{errors:#?}");
     assert_eq!(counter(), added, "no addition is lost or repeated");

@@ -140,14 +140,14 @@ fn lose_memory(cluster: &mut Cluster, victim: u32) {
 
 /// A new process takes over each server with its segment, which contains replicas of blocks of other servers too.
 #[test]
-fn servers_hand_over_all_replicas() {
+fn restarted_servers_keep_all_replicas() {
     let mut cluster = setup().start_servers();
     cluster.wait_until_serving();
     let client = cluster.client();
     let data: Vec<u8> = (0..client.size()).map(|at| (at / 7) as u8).collect();
     client.write_at(0, &data).expect("three of three");
     for id in 0..SERVERS {
-        let message = cluster.hand_over_server(id);
+        let message = cluster.restart_server(id);
         assert!(message.contains("taken over"), "{message}");
         cluster.wait_until_serving();
         assert_eq!(client.read_vec(0, client.size()).expect("three of three"), data);

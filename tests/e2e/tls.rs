@@ -4,7 +4,7 @@
 /// Certificates and peers that are rejected.
 mod rejected;
 
-/// Timeouts, the end of a server and handovers, which are the same under TLS.
+/// Timeouts and the end of a server, which are the same under TLS.
 mod endings;
 
 use std::fs;

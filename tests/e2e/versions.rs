@@ -88,7 +88,7 @@ fn the_earlier_release_can_return_only_until_the_upgrade() {
     assert!(text(&cluster.ok(&["member", "upgrade"])).contains("already at"));
     let log = cluster.config().metadata_file(1);
     wait_until("both servers know it", || mcomp_server::noted_version(&log) == Some(NEXT.max));
-    // No handover begins.
+    // The version is checked before the running server is noticed.
     assert_rejected(&cluster, 1);
     drop(second);
 

@@ -1,5 +1,5 @@
-//! `mcomp server`: runs a memory server until a signal arrives, a new process takes over, or the server has moved to
-//! another machine. When a server is added to the cluster, or a reload needs it, this one restarts in the same process.
+//! `mcomp server`: runs a memory server until a signal arrives or the server has moved to another machine.
+//! When a server is added to the cluster, or a reload needs it, this one restarts in the same process.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -9,7 +9,7 @@ use anyhow::Context;
 use mcomp_config::{Config, format_size};
 use mcomp_monitor::Installation;
 use mcomp_net::KeptListeners;
-use mcomp_server::{OnGrown, OnHandover, OnInvited, OnMoved, OnRemoved, ReadyWait, Server, ServerOptions};
+use mcomp_server::{OnGrown, OnInvited, OnMoved, OnRemoved, ReadyWait, Server, ServerOptions};
 use mcomp_shm::{Opened, SavedMemory};
 use mcomp_wire::versions::VersionRange;
 use mcomp_wire::{Problem, ProblemKind};
@@ -23,7 +23,7 @@ use crate::exit::{CliError, Exit};
 use crate::exposed::check_reachable;
 use crate::flags::ServerArgs;
 use crate::globals::Globals;
-use crate::up::{HandoverLine, MovedLine, ReadyLine, RemovedLine, SegmentOrigin};
+use crate::up::{MovedLine, ReadyLine, RemovedLine, SegmentOrigin};
 
 /// Time after which the server tells that it waits for other servers.
 const WAIT_FOR_OTHERS: Duration = Duration::from_secs(3);
@@ -54,17 +54,15 @@ pub(crate) fn run(globals: &Globals, args: &ServerArgs) -> anyhow::Result<Exit> 
     let mut listeners = KeptListeners::default();
     let is_invited = Arc::<AtomicBool>::default();
     loop {
-        let (successor, moved_to) = (Arc::new(OnceLock::new()), Arc::new(OnceLock::new()));
+        let moved_to = Arc::new(OnceLock::new());
         let removed = Arc::new(OnceLock::new());
         let options = ServerOptions {
             id,
             listen: args.listen,
             op_log: args.op_log.clone(),
-            takes_over: is_first && !args.no_takeover,
             serves_again: !is_first,
             versions: VersionRange::OWN,
             listeners,
-            on_handover: Some(on_handover(&successor, &daemon.signals)),
             on_moved: Some(on_moved(&moved_to, &daemon.signals)),
             on_removed: Some(on_removed(&removed, &daemon.signals)),
             on_grown: Some(on_grown(&daemon.signals)),
@@ -83,16 +81,11 @@ pub(crate) fn run(globals: &Globals, args: &ServerArgs) -> anyhow::Result<Exit> 
         if wakeup == (Wakeup::Stop { may_linger: true }) && daemon.config().replicas() > 1 {
             linger(daemon.config().clone(), id, &mut daemon.signals);
         }
-        if let Some(pid) = successor.get() {
-            tracing::warn!(server = id, successor = pid, "stopping: another process takes over");
-            let text = HandoverLine { id, successor: *pid }.to_string();
-            say_ready(globals, &text, &json!({"handed_over": id, "successor": pid}));
-        }
         if let Some(to) = moved_to.get() {
             let text = MovedLine { id, address: to }.to_string();
             say_ready(globals, &text, &json!({"replaced": id, "address": to}));
         }
-        let ends = matches!(wakeup, Wakeup::Stop { .. }) || successor.get().is_some() || moved_to.get().is_some();
+        let ends = matches!(wakeup, Wakeup::Stop { .. }) || moved_to.get().is_some();
         listeners = if ends { KeptListeners::default() } else { server.take_listeners() };
         if !server.stop() {
             tracing::warn!("a connection did not end in time: the next start checks the segment");
@@ -103,7 +96,7 @@ pub(crate) fn run(globals: &Globals, args: &ServerArgs) -> anyhow::Result<Exit> 
                 }
             }
         }
-        let was_there = removed.get().copied().filter(|_| successor.get().is_none());
+        let was_there = removed.get().copied();
         let kept = keep_alive(|| if was_there.is_some() { Ok(()) } else { server.keep_memory() });
         kept.context(
             "the memory is lost, because its file was removed, and neither /dev/shm nor the disk can take it",
@@ -125,9 +118,8 @@ pub(crate) fn run(globals: &Globals, args: &ServerArgs) -> anyhow::Result<Exit> 
                 "this server was removed: it has deleted its memory and its log, and waits for `mcomp member add`"
             );
         }
-        // `successor` is checked again, because a handover may have started since.
-        if ends || successor.get().is_some() || daemon.signals.has_come() {
-            // A successor needs the addresses as soon as it has the segment.
+        if ends || daemon.signals.has_come() {
+            // The next server needs the addresses as soon as it has the segment.
             drop(listeners);
             return Ok(Exit::DONE);
         }
@@ -227,16 +219,6 @@ impl Announcement {
         });
         say_ready(&self.globals, &line.to_string(), &fields);
     }
-}
-
-/// Stores the process id of the successor, and ends the wait for signals.
-fn on_handover(successor: &Arc<OnceLock<u32>>, signals: &StopSignals) -> OnHandover {
-    let (successor, waker) = (Arc::clone(successor), signals.waker());
-    OnHandover::new(move |pid| {
-        // There is only one handover.
-        let _ = successor.set(pid);
-        waker.wake();
-    })
 }
 
 /// Stores the new address of the server, and ends the wait for signals.

@@ -117,9 +117,7 @@ Prints one line on stdout when it is ready. SIGTERM stops it. The memory segment
 A replicated server that the others still need first waits for up to 5 s; SIGINT stops it at once. SIGHUP reloads mcomp.cfg, \
 the secret and the certificates, and reopens the operation log.
 
-If a server with the same id runs as the same user, the new process takes its place: the old one completes its requests, \
-hands over the memory, and exits with 0. Use this to install a new version while clients continue. The new process exits \
-with 75 if the old one is frozen, or has a version without handover.
+If a server with the same id is already running, the new process names it and exits with 75.
 
 --op-log, or op_log in [trace] of mcomp.cfg, appends one line for each data request, including rejected ones:
   1700000000.123456 conn=7 op=write addr=4096 len=5 status=ok us=12
@@ -139,9 +137,6 @@ pub(crate) struct ServerArgs {
     /// Log all operations to this file
     #[arg(long, value_name = "FILE")]
     pub(crate) op_log: Option<PathBuf>,
-    /// Do not take the place of a running server
-    #[arg(long, hide = true)]
-    pub(crate) no_takeover: bool,
     #[command(flatten)]
     pub(crate) parent: ParentFlag,
 }

@@ -26,7 +26,7 @@ use rustix::process::{
 use serde::{Deserialize, Serialize};
 
 use super::events::ProcessEvent;
-use super::server_line::{Departure, HandoverLine};
+use super::server_line::Departure;
 use crate::exit::{CliError, Exit};
 use crate::output::LossyStderr;
 
@@ -137,10 +137,10 @@ impl Child {
             let reader = thread::Builder::new()
                 .name(format!("stderr of {role}"))
                 .spawn(move || read_messages(stderr, role, &messages));
-            let (successor, departure) = read_stdout(stdout, pid, &events);
+            let departure = read_stdout(stdout, pid, &events);
             // All messages must be handled before the exit event.
             let _ = reader.map(thread::JoinHandle::join);
-            let _ = events.send(ProcessEvent::Exited { pid, status: reap(pid, &process), successor, departure });
+            let _ = events.send(ProcessEvent::Exited { pid, status: reap(pid, &process), departure });
         };
         let watcher = thread::Builder::new().name(format!("watch {role}")).spawn(watch);
         watcher.inspect_err(|_| child.signal(Signal::KILL))?;
@@ -190,9 +190,9 @@ pub(crate) fn wait_for_exit(pid: Pid) -> io::Result<()> {
     }
 }
 
-/// Reports the first line, and reads the rest so that the child never waits for a full pipe. Returns the process to which a
-/// server has handed over its memory, and the reason why the child has left.
-fn read_stdout(stdout: ChildStdout, pid: u32, events: &Sender<ProcessEvent>) -> (Option<u32>, Option<Departure>) {
+/// Reports the first line, and reads the rest so that the child never waits for a full pipe. Returns the reason why the
+/// child has left.
+fn read_stdout(stdout: ChildStdout, pid: u32, events: &Sender<ProcessEvent>) -> Option<Departure> {
     let mut stdout = BufReader::new(stdout);
     let mut next_line = || {
         let mut line = Vec::new();
@@ -202,12 +202,11 @@ fn read_stdout(stdout: ChildStdout, pid: u32, events: &Sender<ProcessEvent>) -> 
     if let Some(line) = next_line() {
         let _ = events.send(ProcessEvent::Ready { pid, line });
     }
-    let (mut successor, mut departure) = (None, None);
+    let mut departure = None;
     while let Some(line) = next_line() {
-        successor = HandoverLine::parse(&line).map(|line| line.successor).or(successor);
         departure = Departure::parse(&line).or(departure);
     }
-    (successor, departure)
+    departure
 }
 
 fn read_messages(stderr: ChildStderr, role: Role, messages: &Messages) {
@@ -236,18 +235,13 @@ pub(crate) struct ChildExit {
     pub(crate) role: Role,
     pub(crate) pid: u32,
     pub(crate) status: ExitStatus,
-    /// The process to which the server handed over its memory.
-    pub(crate) successor: Option<u32>,
     /// The reason why the process has left this machine for good.
     pub(crate) departure: Option<Departure>,
 }
 
 impl fmt::Display for ChildExit {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let ChildExit { role, pid, status, successor, .. } = self;
-        if let Some(successor) = successor {
-            return write!(f, "{role} (pid {pid}) has handed over to process {successor}");
-        }
+        let ChildExit { role, pid, status, .. } = self;
         match (status.code(), status.signal()) {
             (Some(code), _) => write!(f, "{role} (pid {pid}) ended with exit code {code}"),
             (None, Some(signal)) => write!(f, "{role} (pid {pid}) was killed by {}", signal_name(signal)),
@@ -330,7 +324,7 @@ mod tests {
 
     fn ended(wait_status: i32) -> ChildExit {
         let status = ExitStatus::from_raw(wait_status);
-        ChildExit { role: Role::Server(1), pid: 7, status, successor: None, departure: None }
+        ChildExit { role: Role::Server(1), pid: 7, status, departure: None }
     }
 
     #[test]
@@ -348,7 +342,5 @@ mod tests {
     fn exit_is_described() {
         assert_eq!(ended(9).to_string(), "server 1 (pid 7) was killed by SIGKILL (9)");
         assert_eq!(ended(73 << 8).to_string(), "server 1 (pid 7) ended with exit code 73");
-        let handover = ChildExit { successor: Some(9), ..ended(0) };
-        assert_eq!(handover.to_string(), "server 1 (pid 7) has handed over to process 9");
     }
 }

@@ -43,8 +43,6 @@ pub(crate) enum ProcessEvent {
     Exited {
         pid: u32,
         status: ExitStatus,
-        /// The process to which the server handed over its memory.
-        successor: Option<u32>,
         /// The reason why the process has left this machine for good.
         departure: Option<Departure>,
     },

@@ -2,7 +2,7 @@
 //!
 //! The caller names the servers, waits for the cluster, and removes the memory. `mcomp kill` and its siblings work as usual.
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use mcomp_config::Config;
@@ -39,7 +39,7 @@ pub(crate) fn run_servers(
     let has_servers = !processes.server_ids().is_empty();
     let control = has_servers.then(|| open_control(config, events)).flatten();
     on_start();
-    let mut run = RunLoop { globals, config, has_control: control.is_some(), timeout, absent: BTreeMap::new() };
+    let mut run = RunLoop { globals, config, has_control: control.is_some(), timeout, killed: BTreeSet::new() };
     // The programs of this machine need the guard also after the death of its last server.
     while run.run(&mut supervisor).is_err() {}
     supervisor.stop();

@@ -50,7 +50,7 @@ impl Supervisor<'_> {
 
     /// Starts a new child for a role whose child has ended, and waits until it is ready.
     pub(super) fn start_again(&mut self, role: Role, timeout: Duration) -> Result<u32, ControlError> {
-        let pid = self.spawn_again(role).map_err(ControlError::Launch)?;
+        let pid = self.spawn(role).map_err(ControlError::Launch)?;
         // The old child and its ready line are not needed any more.
         self.children.retain(|(child, _)| child.role() != role || child.pid() == pid);
         self.ready_lines.retain(|(ready, _)| *ready != role);

@@ -1,6 +1,6 @@
 //! The main loop of `mcomp up`: reports dead processes, executes control requests, and waits for a signal.
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use mcomp_config::Config;
@@ -21,17 +21,8 @@ pub(super) struct RunLoop<'a> {
     pub(super) has_control: bool,
     /// Time limit for the start of a process.
     pub(super) timeout: Duration,
-    /// Servers that are not children, but may return.
-    pub(super) absent: BTreeMap<u32, Absence>,
-}
-
-/// Reason why a server is not a child.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Absence {
-    /// The server has handed over to this process.
-    HandedOver(u32),
-    /// The server was killed by `mcomp kill`.
-    Killed,
+    /// Servers that `mcomp kill` has killed. They may be started again.
+    pub(super) killed: BTreeSet<u32>,
 }
 
 impl RunLoop<'_> {
@@ -45,14 +36,13 @@ impl RunLoop<'_> {
                 SupervisorEvent::Exited(child) => {
                     print_line(&self.exit_message(child));
                     has_departed = child.departure.is_some();
-                    self.absent.extend(child.successor.map(|pid| (child.role.id(), Absence::HandedOver(pid))));
                 }
                 SupervisorEvent::Control(pending) => {
                     let reply = self.execute_and_report(supervisor, pending.request);
                     pending.reply(reply);
                 }
             }
-            let has_server = !self.absent.is_empty() || supervisor.running().any(|(role, _)| role.is_server());
+            let has_server = !self.killed.is_empty() || supervisor.running().any(|(role, _)| role.is_server());
             if !has_server && has_departed {
                 return Ok(None);
             }
@@ -89,27 +79,19 @@ impl RunLoop<'_> {
         let result = match request {
             ControlRequest::Restart { id } => supervisor.restart(id, self.timeout).map(ControlResult::Restarted)?,
             ControlRequest::Start(role) => supervisor.start_role(role, self.timeout).map(ControlResult::Is)?,
-            ControlRequest::Kill(role) => supervisor.kill(self.check_child(role)?).map(ControlResult::Is)?,
-            ControlRequest::Freeze(role) => supervisor.freeze(self.check_child(role)?).map(ControlResult::Is)?,
-            ControlRequest::Thaw(role) => supervisor.thaw(self.check_child(role)?).map(ControlResult::Is)?,
+            ControlRequest::Kill(role) => supervisor.kill(role).map(ControlResult::Is)?,
+            ControlRequest::Freeze(role) => supervisor.freeze(role).map(ControlResult::Is)?,
+            ControlRequest::Thaw(role) => supervisor.thaw(role).map(ControlResult::Is)?,
         };
-        self.update_absent(role, &result);
+        self.update_killed(role, &result);
         Ok(result)
     }
 
-    /// Fails if the server has handed over to a process that is not a child, which must not get signals.
-    fn check_child(&self, role: Role) -> Result<Role, ControlError> {
-        match (role, self.absent.get(&role.id())) {
-            (Role::Server(_), Some(&Absence::HandedOver(pid))) => Err(ControlError::HandedOver { pid }),
-            _ => Ok(role),
-        }
-    }
-
-    fn update_absent(&mut self, role: Role, result: &ControlResult) {
+    fn update_killed(&mut self, role: Role, result: &ControlResult) {
         let is_dead = matches!(result, ControlResult::Is(ProcessReport { state: ProcessState::Dead, .. }));
         match role {
-            Role::Server(id) if is_dead => drop(self.absent.insert(id, Absence::Killed)),
-            Role::Server(id) => drop(self.absent.remove(&id)),
+            Role::Server(id) if is_dead => _ = self.killed.insert(id),
+            Role::Server(id) => _ = self.killed.remove(&id),
             Role::Snapshotter(_) => {}
         }
     }
@@ -152,9 +134,6 @@ impl RunLoop<'_> {
             _ => format!("{} --id {}", role.subcommand(), role.id()),
         };
         let start = self.command(&start);
-        if child.successor.is_some() {
-            return format!("mcomp up: {child}, which serves the memory now; take it back with {start}");
-        }
         let effect = match role.is_server() {
             true => "its memory stays, but is unavailable until it runs again",
             false => "snapshots fail until it runs again",

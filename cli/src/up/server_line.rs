@@ -25,14 +25,6 @@ pub(crate) enum SegmentOrigin {
     TakenOver,
 }
 
-/// Last line of a server that hands over its memory.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct HandoverLine {
-    pub(crate) id: u32,
-    /// Id of the new process.
-    pub(crate) successor: u32,
-}
-
 /// Last line of a server that was removed from the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct RemovedLine {
@@ -95,20 +87,6 @@ impl SegmentOrigin {
     }
 }
 
-impl fmt::Display for HandoverLine {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "mcomp server {} handed over to process {}", self.id, self.successor)
-    }
-}
-
-impl HandoverLine {
-    pub(super) fn parse(line: &str) -> Option<HandoverLine> {
-        let (id, rest) = split_id(line)?;
-        let successor = rest.strip_prefix("handed over to process ")?.parse().ok()?;
-        Some(HandoverLine { id, successor })
-    }
-}
-
 impl fmt::Display for RemovedLine {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "mcomp server {} {REMOVED}", self.id)
@@ -151,14 +129,11 @@ mod tests {
         let problem = Some("its log was taken over (by process 9)".to_owned());
         for (segment, problem) in [(SegmentOrigin::TakenOver, None), (SegmentOrigin::Created, problem)] {
             let line = ReadyLine { id: 2, address: "[::1]:7401".into(), size: "64 MiB".into(), segment, problem };
-            assert_eq!(HandoverLine::parse(&line.to_string()), None);
+            assert_eq!(Departure::parse(&line.to_string()), None);
             assert_eq!(ReadyLine::parse(&format!("{line}\n")), Some(line));
         }
         assert_eq!(Departure::parse(&RemovedLine { id: 2 }.to_string()), Some(Departure::Removed));
         assert_eq!(Departure::parse(&MovedLine { id: 2, address: "h:1" }.to_string()), Some(Departure::Moved));
         assert_eq!(Departure::parse(&OrphanedLine { id: 2 }.to_string()), Some(Departure::Orphaned));
-        let line = HandoverLine { id: 2, successor: 9 };
-        assert_eq!(Departure::parse(&line.to_string()), None);
-        assert_eq!(HandoverLine::parse(&format!("{line}\n")), Some(line));
     }
 }

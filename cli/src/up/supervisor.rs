@@ -46,15 +46,6 @@ pub(crate) struct Launch {
 }
 
 impl Launch {
-    /// The command for the first start. It does not take over from a running server, which may belong to another `mcomp up`.
-    fn first_command(&self, role: Role) -> Command {
-        let mut command = self.command(role);
-        if role.is_server() {
-            command.arg("--no-takeover");
-        }
-        command
-    }
-
     fn command(&self, role: Role) -> Command {
         self.child_command(&[role.subcommand(), "--id", &role.id().to_string()])
     }
@@ -155,7 +146,7 @@ impl<'e> Supervisor<'e> {
     pub(crate) fn start(&mut self, roles: &[Role], timeout: Duration) -> Result<(), LaunchError> {
         let (servers, snapshotters): (Vec<Role>, Vec<Role>) = roles.iter().partition(|role| role.is_server());
         let started = [servers, snapshotters].iter().try_for_each(|roles| {
-            roles.iter().try_for_each(|role| self.spawn(*role))?;
+            roles.iter().try_for_each(|role| self.spawn(*role).map(drop))?;
             self.wait_ready(timeout)
         });
         // `stop` ends servers normally, so that they mark their memory as clean.
@@ -220,12 +211,8 @@ impl<'e> Supervisor<'e> {
         }
     }
 
-    fn spawn(&mut self, role: Role) -> Result<(), LaunchError> {
-        self.spawn_as(role, self.launch.first_command(role)).map(drop)
-    }
-
-    /// Starts a new child for a role whose child has ended. A server takes over from a process that has replaced it.
-    pub(super) fn spawn_again(&mut self, role: Role) -> Result<u32, LaunchError> {
+    /// Starts a child for `role`, and returns its process id.
+    pub(super) fn spawn(&mut self, role: Role) -> Result<u32, LaunchError> {
         self.spawn_as(role, self.launch.command(role))
     }
 
@@ -270,10 +257,10 @@ impl<'e> Supervisor<'e> {
                 self.ready_lines.push((role, line));
                 None
             }
-            ProcessEvent::Exited { pid, status, successor, departure } => {
+            ProcessEvent::Exited { pid, status, departure } => {
                 let (child, state) = self.living(pid)?;
                 *state = ChildState::Gone;
-                Some(SupervisorEvent::Exited(ChildExit { role: child.role(), pid, status, successor, departure }))
+                Some(SupervisorEvent::Exited(ChildExit { role: child.role(), pid, status, departure }))
             }
         }
     }

@@ -64,7 +64,7 @@ impl Supervisor<'_> {
     fn handle_event(&mut self) -> Result<(), LaunchError> {
         let Some(event) = self.events.next_before(Instant::now() + POLL_INTERVAL) else { return Ok(()) };
         match self.apply(event) {
-            Some(SupervisorEvent::Exited(child)) if child.successor.is_none() && child.departure.is_none() => {
+            Some(SupervisorEvent::Exited(child)) if child.departure.is_none() => {
                 return Err(LaunchError::Exited(child));
             }
             Some(SupervisorEvent::Signal { signal }) => return Err(LaunchError::Signal { signal }),

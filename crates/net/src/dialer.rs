@@ -47,8 +47,6 @@ pub struct Dialer<'a> {
 pub enum Sockets {
     /// TCP only.
     Tcp,
-    /// The Unix socket of the server only. The address is not looked up.
-    Unix,
     /// The Unix socket of a server on this machine, because it costs less, and TCP otherwise.
     UnixIfLocal,
 }
@@ -87,10 +85,6 @@ impl<'a> Dialer<'a> {
     pub fn open(&self, address: &PeerAddress) -> Result<Connection, ConnectError> {
         let began = Instant::now();
         let mut deadline = began + self.timeouts.connect;
-        if self.sockets == Sockets::Unix {
-            let (stream, endpoint) = self.connect_unix(address, deadline);
-            return self.shake_hands(stream, &endpoint, &self.hello, deadline);
-        }
         // A Unix socket needs no further lookup once the address is known to be local.
         let mut found = None;
         if address.reach.get().is_none() {

@@ -34,7 +34,7 @@ impl Segment {
     ///
     /// # Errors
     /// - [`ShmError::Spec`], [`ShmError::Full`], [`ShmError::Layout`] and [`ShmError::Mismatch`] need an operator.
-    /// - [`ShmError::Busy`]: another server has the segment open. This one could serve it after a handover.
+    /// - [`ShmError::Busy`]: another server has the segment open.
     /// - [`ShmError::Unfinished`]: another server is creating the segment.
     pub fn open(spec: &SegmentSpec) -> Result<(Segment, Opened), ShmError> {
         spec.check()?;
@@ -78,8 +78,8 @@ fn open_existing(
     take_over(file, regions).map(Some)
 }
 
-/// The error for a segment that another process has locked. A mismatch comes first, because a server that could not serve
-/// the segment must not request a handover.
+/// The error for a segment that another process has locked. A mismatch comes first, because stopping the other
+/// process would not fix it.
 fn error_if_locked(spec: &SegmentSpec, file: SegmentFile) -> Result<ShmError, ShmError> {
     let header = HeaderCopy::of(&file)?;
     if header.is_unfinished() {

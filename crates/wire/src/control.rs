@@ -710,8 +710,7 @@ mod tests {
     }
 
     #[test]
-    fn golden_handover() {
-        assert_eq!(Kind::Handover as u8, 0x21);
+    fn golden_empty_body() {
         assert_eq!((encode(&()), decode::<()>(&[])), (Vec::new(), Ok(())));
         assert_eq!(decode::<()>(&[0]), Err(Malformed::Trailing(1)));
     }

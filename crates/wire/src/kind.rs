@@ -78,9 +78,7 @@ numbered! {
         Accumulate = 0x1d "accumulate",
         /// Returns the status of a server.
         Status = 0x20 "status",
-        /// Stops the server and hands its segment to the requesting process, which belongs to the same user and
-        /// machine.
-        Handover = 0x21 "handover",
+        // 0x21 is retired and must not be reused.
         /// Creates a staging buffer for the connection.
         Stage = 0x22 "stage",
         /// Sleeps until a word meets a condition, and returns it: a [`crate::control::Wait`].

@@ -1,14 +1,14 @@
 //! Control requests, and messages of other servers. Each is checked against the role of the peer.
 
 use mcomp_consensus::RaftPeer;
-use mcomp_net::{PeerOrigin, PeerProcess, ReceivedFrame, begin_frame};
+use mcomp_net::{PeerOrigin, ReceivedFrame, begin_frame};
 use mcomp_wire::control::{AwaitApplied, Identify, RestoreEnd, RestoreMark, encode};
 use mcomp_wire::meta::{Command, CommandRequest, PeerFragment, Query, SessionOrigin};
 use mcomp_wire::replica::Envelope;
 use mcomp_wire::{Header, Kind, Role, Status, control, limits};
 use serde::de::DeserializeOwned;
 
-use super::{ConnectionEnd, ServedConnection};
+use super::ServedConnection;
 use crate::context::ServerContext;
 use crate::deferred_reply::METADATA_TIMEOUT;
 use crate::memory::RequestError;
@@ -308,39 +308,6 @@ impl ServedConnection {
         self.out.bytes.extend_from_slice(body);
         let header = self.context.reply_header(&request, Status::Ok);
         self.encoder.frame(&mut self.out.bytes, at, header);
-    }
-
-    /// Hands the server over to another process: replies, checks that the successor still waits, and stops the server.
-    /// If the successor has given up in the meantime, the server continues.
-    pub(super) fn hand_over(&mut self, frame: &ReceivedFrame) -> Result<(), ConnectionEnd> {
-        // This is the only check of the role for a handover.
-        let allowed = self.read_control::<()>(frame, Role::Admin).and_then(|()| self.successor());
-        let context = std::sync::Arc::clone(&self.context);
-        let promised = allowed.and_then(|pid| context.can_stop().and(Ok((pid, context.handover.promise()?))));
-        let (successor, promise) = match promised {
-            Ok(promised) => promised,
-            Err(error) => {
-                self.reject(frame.header, error.status, &error.message);
-                return Ok(());
-            }
-        };
-        self.reply_to_control(frame.header, &[]);
-        self.flush()?;
-        if !self.stream.has_ended() {
-            promise.stop_for(successor);
-        }
-        Ok(())
-    }
-
-    /// Returns the process id of the peer, if it is on this machine and belongs to the same user.
-    fn successor(&self) -> Result<u32, RequestError> {
-        let denied = |message: String| RequestError::new(Status::Denied, message);
-        let peer = PeerProcess::of(&self.stream);
-        let peer = peer.map_err(|_| denied("a handover must be requested over the Unix socket".to_owned()))?;
-        match peer.is_own_user() {
-            true => Ok(peer.pid),
-            false => Err(denied(format!("this server belongs to another user than the successor, {}", peer.user))),
-        }
     }
 }
 

@@ -1,7 +1,7 @@
 //! The check that this server can run the active cluster version.
 //!
 //! A server notes that version at a fixed place of its write-ahead log. So a start can read it without a lock, before it changes
-//! a file or asks for a handover, and whatever the format of the log is. A running server that finds a version outside its range
+//! a file, and whatever the format of the log is. A running server that finds a version outside its range
 //! notes it too, and restarts. That start fails.
 
 use std::path::Path;

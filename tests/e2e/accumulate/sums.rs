@@ -125,12 +125,8 @@ fn kill(cluster: &mut Cluster, number: u32) {
 
 fn restart_as_planned(cluster: &mut Cluster, number: u32) {
     let id = number % SERVERS;
-    if number.is_multiple_of(2) {
-        cluster.stop_server(id);
-        cluster.start_server(id);
-    } else {
-        cluster.hand_over_server(id);
-    }
+    cluster.stop_server(id);
+    cluster.start_server(id);
 }
 
 fn no_fault(_: &mut Cluster, _: u32) {}

@@ -91,9 +91,7 @@ fn code_69_is_for_metadata_without_a_majority() {
 #[test]
 fn code_75_is_for_errors_that_may_pass() {
     let mut cluster = setup().with("[limits]\nmax_connections = 1").start();
-    for (args, kind) in
-        [(&["server", "--no-takeover", "--id", "0"][..], "busy"), (&["snapshotter", "--id", "0"], "listen")]
-    {
+    for (args, kind) in [(&["server", "--id", "0"], "busy"), (&["snapshotter", "--id", "0"], "listen")] {
         failure_to_start(&cluster, 75, kind, args);
     }
     let message = cluster.exits(75, &["purge", "--json"]);

@@ -89,17 +89,17 @@ fn restart_under_load(cluster: &mut Cluster, restarts: u64, mut restart: impl Fn
 }
 
 #[test]
-fn handovers_under_load_lose_nothing() {
+fn restarts_under_load_lose_nothing() {
     let mut cluster = Setup::new(1, "64KiB").start_servers();
     let restarts = scaled(RESTARTS).max(10);
-    restart_under_load(&mut cluster, restarts, |cluster| drop(cluster.hand_over_server(0)));
+    restart_under_load(&mut cluster, restarts, |cluster| drop(cluster.restart_server(0)));
 }
 
-/// The new process authenticates as admin, and the last replies of the old one have a MAC.
+/// The last replies of a stopping server have a MAC.
 #[test]
-fn handovers_with_a_secret_lose_nothing() {
+fn restarts_with_a_secret_lose_nothing() {
     let mut cluster = Setup::new(1, "64KiB").secret(&Keyring::random().expect("random numbers")).start_servers();
-    restart_under_load(&mut cluster, RESTARTS, |cluster| drop(cluster.hand_over_server(0)));
+    restart_under_load(&mut cluster, RESTARTS, |cluster| drop(cluster.restart_server(0)));
 }
 
 #[test]

@@ -104,20 +104,6 @@ fn a_server_does_not_start_without_the_log_of_its_segment() {
     assert_eq!(cluster.ok(&["read", "ledger", "8"]), b"precious");
 }
 
-/// `mcomp up` starts servers with `--no-takeover`, because a second `mcomp up` is a mistake.
-#[test]
-fn a_second_server_without_takeover_is_rejected() {
-    let (cluster, noise) = full_of_noise();
-    let config = cluster.config_path().to_str().expect("a plain path");
-    for id in 0..N {
-        let output = run_rejected_server(&["server", "--no-takeover", "--id", &id.to_string(), "--config", config]);
-        let message = String::from_utf8_lossy(&output.stderr).into_owned();
-        assert_eq!(output.status.code(), Some(75), "{message}");
-        assert!(message.contains(&cluster.server_pid(id).to_string()), "the first one's process is not in {message}");
-    }
-    assert!(whole(&cluster.client()) == noise, "the first ones serve on");
-}
-
 /// Runs a server that should not start. One that does is killed.
 pub(crate) fn run_rejected_server(args: &[&str]) -> Output {
     let mut command = mcomp(args);

@@ -321,18 +321,10 @@ impl Cluster {
         ready
     }
 
-    /// Starts a new process of server `id`, which takes over from the running one. Returns the ready line.
-    pub(crate) fn hand_over_server(&mut self, id: u32) -> String {
-        self.hand_over_server_with_prefix(&[], id)
-    }
-
-    /// Like [`Cluster::hand_over_server`], with a command prefix; see [`with_prefix`].
-    pub(crate) fn hand_over_server_with_prefix(&mut self, prefix: &[&str], id: u32) -> String {
-        let (child, ready) = self.start_process(prefix, "server", id);
-        let mut old = self.servers[id as usize].replace(child);
-        let code = exit_code(old.as_mut().expect("it ran"));
-        assert_eq!(code, Some(0), "server {id} hands over\n{}", self.log("server", id));
-        ready
+    /// Stops server `id` with SIGTERM and starts it again. Returns the first line of the new process.
+    pub(crate) fn restart_server(&mut self, id: u32) -> String {
+        self.stop_server(id);
+        self.start_server_with_prefix(&[], id)
     }
 
     /// Starts server `id` with another mcomp.cfg. The running process of this server continues, and is returned.

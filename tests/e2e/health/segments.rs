@@ -220,7 +220,7 @@ fn no_planned_restart_stops_a_server_whose_name_is_taken() {
     let data = fill(&cluster, 1);
     let path = cluster.segment_path(0);
     fs::remove_file(&path).expect("a segment");
-    assert!(!cluster.run(&["server", "--id", "0"]).status.success(), "a handover");
+    assert!(!cluster.run(&["server", "--id", "0"]).status.success(), "a second server");
     let other = fs::File::create_new(&path).expect("a free name");
     other.set_permissions(std::os::unix::fs::PermissionsExt::from_mode(0o600)).expect("a mode");
     other.lock().expect("the lock of a server");

@@ -1,7 +1,7 @@
 //! Well-formed requests with random and extreme values, from clients, nodes and admins, to servers with replicas.
 //!
 //! A lease protects the memory of the valid client. Leaves out requests by which an admin ends the service on purpose:
-//! restores, handovers, and changes of the servers.
+//! restores and changes of the servers.
 
 use std::time::{Duration, Instant};
 

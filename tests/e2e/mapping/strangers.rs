@@ -139,8 +139,7 @@ fn a_server_and_its_mappings_outlive_the_loss_of_their_names() {
         cluster.stop_server(0);
         let held: Vec<_> = names.iter().map(|name| hold_name(name, grip)).collect();
         cluster.start_server(0);
-        // A handover works only over the Unix socket.
-        cluster.hand_over_server(0);
+        cluster.restart_server(0);
         old.ok("store 8192 1");
         let mut new = add_one(&cluster, false);
         assert_eq!(new.ask("load 0"), "2", "{grip:?}");

@@ -258,7 +258,7 @@ fn connections_leave_no_descriptor_behind() {
     assert_eq!(allocation_table(&cluster), [] as [Value; 0]);
 }
 
-/// Each takeover may change the leader. The lease ends neither earlier nor much later.
+/// Each restart may change the leader. The lease ends neither earlier nor much later.
 #[test]
 fn a_lease_ends_in_time_while_servers_restart() {
     const LEASE: Duration = Duration::from_secs(4);
@@ -270,7 +270,7 @@ fn a_lease_ends_in_time_while_servers_restart() {
     let leased = session.allocate(AllocationSpec { size: 1, lease_ms, ..AllocationSpec::default() }).expect("a lease");
     let after = Instant::now();
     session.close().expect("it lived");
-    (0..3).for_each(|id| drop(cluster.hand_over_server(id)));
+    (0..3).for_each(|id| drop(cluster.restart_server(id)));
     let restarted = after.elapsed();
     let lease = leased.lease.expect("it was asked for").id;
     wait_until("the lease has ended", || matches!(client.allocation_leased(lease), Ok(None)));

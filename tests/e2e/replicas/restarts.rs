@@ -112,9 +112,8 @@ fn reload(cluster: &mut Cluster, ids: &[u32]) {
 
 #[test]
 fn planned_restarts_leave_no_outcome_unknown() {
-    let hand_over = |cluster: &mut Cluster| drop(cluster.hand_over_server(0));
     let reload = |cluster: &mut Cluster| reload(cluster, &[0]);
-    beside_a_busy_block(&[&|cluster| restart(cluster, 0), &|cluster| restart(cluster, 1), &hand_over, &reload]);
+    beside_a_busy_block(&[&|cluster| restart(cluster, 0), &|cluster| restart(cluster, 1), &reload]);
 }
 
 #[test]

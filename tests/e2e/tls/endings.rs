@@ -1,4 +1,4 @@
-//! Timeouts, the last message of a stopping server, and handovers: all work under TLS as without.
+//! Timeouts, the last message of a stopping server, and restarts: all work under TLS as without.
 
 use mcomp_net::tls::Tls;
 use mcomp_net::{CallError, Connection, Credentials, Timeouts};
@@ -42,12 +42,12 @@ fn slow_peers_are_disconnected_after_their_timeouts() {
 }
 
 #[test]
-fn clients_continue_after_a_handover_and_a_restart() {
+fn clients_continue_after_a_restart() {
     let mut cluster = with_tls(Setup::new(1, K).with(SECURITY), None);
     let client = Client::with_options(Options { timeout: TIMEOUT, ..remote_options(&cluster) }).expect("a client");
     assert_eq!(client.fetch_add(8, 1).expect("an add"), 0);
     let mut idle = open_peer(&cluster);
-    assert!(cluster.hand_over_server(0).contains("taken over"));
+    assert!(cluster.restart_server(0).contains("taken over"));
     // Without this last message the outcome of an add on the old server would be unknown.
     let Err(CallError::Rejected { status, .. }) = idle.next_reply() else { panic!("no last message") };
     assert_eq!(status, Status::Stopping);

@@ -5,7 +5,6 @@ use std::fs;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
-use super::deaths::ManualProcess;
 use super::{NO_PROCESSES, Up, pids, processes, setup, signal_pid};
 use crate::harness::{Cluster, Setup, wait_until, with_prefix};
 
@@ -162,25 +161,6 @@ fn errors_name_unknown_processes() {
     }
     let status: Value = serde_json::from_slice(&cluster.ok(&["status", "--json"])).expect("JSON");
     assert_eq!(pids(&status, "servers"), pids(&ready, "servers"), "no process has changed");
-}
-
-#[test]
-fn a_server_process_of_another_parent_is_not_changed() {
-    let cluster = Setup::new(1, "64KiB").prepare();
-    let (up, _) = Up::start(&cluster);
-    let (by_hand, _) =
-        ManualProcess::start(&format!("mcomp server --id 0 --config {}", cluster.config_path().display()));
-    wait_until("the handover is reported", || up.log().contains("has handed over"));
-    for line in ["kill 0", "freeze 0", "thaw 0"] {
-        let message = rejection(&cluster, 69, "unavailable", line);
-        let named = format!("server 0 has handed over to process {}", by_hand.pid());
-        assert!(message.contains(&named) && message.contains("`mcomp start 0 --config /"), "{message}");
-    }
-    let (pid, changed) = change(&cluster, "start 0", "running");
-    assert!(changed && pid != by_hand.pid());
-    assert_eq!(change(&cluster, "freeze 0", "frozen"), (pid, true), "it is ours again");
-    up.signal(Signal::INT);
-    assert_eq!(up.ended().code(), Some(0));
 }
 
 #[test]

@@ -13,7 +13,7 @@ use mcomp_test_support::stranger::{Grip, hold_name};
 use rustix::process::{Signal, geteuid};
 use serde_json::{Value, json};
 
-use super::deaths::{ManualProcess, death_report};
+use super::deaths::death_report;
 use super::{NO_PROCESSES, Up, pids, processes, setup, signal_pid};
 use crate::harness::{Cluster, MCOMP, Setup, copy_program, is_root_or_skip, mcomp, wait_until};
 
@@ -98,28 +98,6 @@ fn the_reported_command_restarts_a_dead_server() {
     assert_eq!(processes(cluster.dir.path()).len(), 5);
     up.signal(Signal::TERM);
     assert_eq!(up.ended().code(), Some(0));
-}
-
-#[test]
-fn up_can_take_over_from_a_manual_server() {
-    let cluster = Setup::new(1, "64KiB").prepare();
-    let (up, ready) = Up::start(&cluster);
-    cluster.ok(&["write", "0", "kept"]);
-    let (by_hand, line) =
-        ManualProcess::start(&format!("mcomp server --id 0 --config {}", cluster.config_path().display()));
-    assert!(line.contains("taken over"), "{line}");
-    let named = format!("server 0 (pid {}) has handed over to process {}", pids(&ready, "servers")[0], by_hand.pid());
-    let command = death_report(&up, &named);
-    assert!(command.starts_with("mcomp up --restart 0 "), "{command}");
-    assert_eq!(serving_pids(&cluster), [by_hand.pid()], "the last server has left, and is not lost");
-    let reply = restart(&cluster, "0");
-    assert_eq!(reply["was"], Value::Null, "{reply}");
-    assert_eq!(json!(serving_pids(&cluster)), json!([reply["pid"]]));
-    assert_eq!(cluster.ok(&["read", "0", "4"]), b"kept");
-    up.signal(Signal::INT);
-    assert_eq!(up.ended().code(), Some(0));
-    drop(by_hand);
-    assert_eq!(processes(cluster.dir.path()), NO_PROCESSES);
 }
 
 #[test]

@@ -24,8 +24,6 @@ pub(in crate::up) enum ControlError {
     Frozen { pid: u32 },
     /// The process is dead.
     Dead,
-    /// The server has handed over to this process, which is not a child.
-    HandedOver { pid: u32 },
     /// The process did not react to a signal in time. It may still do so.
     NoReaction { pid: u32, signal: Signal },
     /// The old process has ended, but the new one did not become ready.
@@ -51,14 +49,6 @@ impl ControlError {
             ControlError::Dead => {
                 let start = command(&format!("start {argument}"));
                 CliError::new(Exit::UNAVAILABLE, "unavailable", format!("{role} is dead: {start} starts it again"))
-            }
-            ControlError::HandedOver { pid } => {
-                let start = command(&format!("start {argument}"));
-                let text = format!(
-                    "{role} has handed over to process {pid}, which this `mcomp up` does not control: {start} takes its \
-                     memory back"
-                );
-                CliError::new(Exit::UNAVAILABLE, "unavailable", text)
             }
             ControlError::NoReaction { pid, signal } => {
                 CliError::new(Exit::TRY_AGAIN, "busy", no_reaction(role, pid, signal, command))

@@ -78,7 +78,6 @@ fn a_dialer_prefers_the_unix_socket_while_it_listens() {
     check(Sockets::Tcp, &tcp);
     unix.0.close();
     check(Sockets::UnixIfLocal, &tcp);
-    assert!(dialer(Sockets::Unix).open(&address).unwrap_err().has_no_listener());
     drop(unix);
     let _flooded = try_hold_name(&unix_name("demo", 0, address.as_str()), Grip::Full);
     check(Sockets::UnixIfLocal, &tcp);

@@ -292,7 +292,7 @@ fn second_server_is_rejected() {
     let _segment = scratch.segment(1);
     let second = Segment::open(&scratch.spec(1)).map(|_| ());
     assert!(matches!(second, Err(ShmError::Busy { pid, .. }) if pid == std::process::id()), "{second:?}");
-    // A mismatch is reported first, because a handover would not help.
+    // A mismatch is reported first, because stopping the first server would not help.
     let other = Segment::open(&scratch.spec(2)).map(|_| ());
     assert!(matches!(other, Err(ShmError::Mismatch { what: "k times replicas", .. })), "{other:?}");
     // The rejected servers have changed nothing.

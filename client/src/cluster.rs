@@ -13,17 +13,17 @@ use mcomp_process::PerProcess;
 use mcomp_wire::meta::{Allocation, Fence};
 use mcomp_wire::{Generation, Request, ServerRange, Space, Status, limits};
 
-use crate::connection::RequestPrefix;
 use crate::handle::Handle;
 use crate::layout::{Layout, Located};
-use crate::metadata_pool::MetadataPool;
-use crate::pipeline::{Pipeline, pause};
-use crate::pool::{Pool, PooledConnection};
-use crate::request::{OutgoingRequest, ReplySink};
-use crate::scattered::ScatteredCalls;
-use crate::server_list::{NoList, PRESENT, SeedOrder, ServerList};
-use crate::servers::Servers;
-use crate::transfer::{OnFailure, combined_result, run_pipelines, run_single};
+use crate::transport::connection::RequestPrefix;
+use crate::transport::metadata_pool::MetadataPool;
+use crate::transport::pipeline::{Pipeline, pause};
+use crate::transport::pool::{Pool, PooledConnection};
+use crate::transport::request::{OutgoingRequest, ReplySink};
+use crate::transport::scattered::ScatteredCalls;
+use crate::transport::server_list::{NoList, PRESENT, SeedOrder, ServerList};
+use crate::transport::servers::Servers;
+use crate::transport::transfer::{OnFailure, combined_result, run_pipelines, run_single};
 use crate::{Cause, Error, Options};
 
 /// Maximum bytes of one request of a long read or write: as many as a frame may carry. Each frame wakes a thread, which costs

@@ -11,10 +11,10 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::cluster::MAX_PART;
-use crate::connection::SessionConnection;
 use crate::error::ServerLabel;
-use crate::pipeline::SendWindow;
-use crate::request::OutgoingRequest;
+use crate::transport::connection::SessionConnection;
+use crate::transport::pipeline::SendWindow;
+use crate::transport::request::OutgoingRequest;
 use crate::{Cluster, Error, Space};
 
 /// A connection to one server for one caller; made by [`Cluster::dedicated`].

@@ -126,61 +126,31 @@ mod layout;
 mod lock;
 mod options;
 mod place;
-mod reconnect_epoch;
 mod records;
-mod retry_ids;
-mod scattered;
-mod staging;
 
 // Connections to one server.
-mod connection;
-mod connector;
-mod credentials;
-mod metadata_pool;
-mod plan;
-mod pool;
-mod request;
-mod seed;
-mod segment;
-mod server_list;
+mod transport;
 
 // Calls to several servers.
 mod cluster;
-mod pipeline;
-mod servers;
-mod transfer;
 
 // Methods of `Cluster`.
-mod accumulate;
-mod atomics;
-mod barrier;
-mod batch;
-mod copy;
 mod dedicated;
-mod map;
+mod mapping;
 mod members;
 mod metadata;
-mod overlap;
-mod pager;
+mod ops;
 mod placement;
-mod range_io;
-mod read;
-mod release;
 mod replicated;
-mod signal;
 mod status;
-mod stream;
-mod vectored;
-mod wait;
 
-pub use atomics::{Exchanged, Exchanged16};
-pub use barrier::Barrier;
-pub use batch::{Batch, BatchOutcome};
 pub use cluster::Cluster;
 pub use dedicated::DedicatedConnection;
 pub use error::{Cause, Error, Outcome, ServerError};
 pub use handle::IMMUTABLE;
-pub use map::Mapping;
+pub use mapping::map::Mapping;
+pub use mapping::pager::PagerRequest;
+pub use mapping::release::{ReleaseGuard, ReleaseMapping};
 pub use mcomp_net::Cancellation;
 pub use mcomp_pager::{
     Element, MachinePager, MapError, MappedMemory, PinnedPages, Traffic, View, available_grade, mapped_address,
@@ -191,11 +161,12 @@ pub use mcomp_wire::{AccumulateOp, AtomicOp, ElementType, Kind, Role, Space};
 pub use mcomp_wire::{ClusterSize, Status, meta, printable};
 pub use members::ask_seeds;
 pub use metadata::{AllocationHistory, AllocationRestore, Lock, RenewedSession, Session};
+pub use ops::atomics::{Exchanged, Exchanged16};
+pub use ops::barrier::Barrier;
+pub use ops::batch::{Batch, BatchOutcome};
+pub use ops::range_io::RangeIo;
+pub use ops::signal::Signal;
+pub use ops::stream::Chunks;
 pub use options::{Checksum, Options, TlsFiles};
-pub use pager::PagerRequest;
 pub use place::{OpenPlace, Place};
 pub use placement::{Shard, split_rows};
-pub use range_io::RangeIo;
-pub use release::{ReleaseGuard, ReleaseMapping};
-pub use signal::Signal;
-pub use stream::Chunks;

@@ -9,9 +9,9 @@ use mcomp_wire::control::Hello;
 use mcomp_wire::members::ServerLocation;
 use mcomp_wire::meta::MembersReport;
 
-use crate::connector::Connector;
-use crate::seed::{Seed, SeedReply, ask_all, check_one_cluster, newest};
-use crate::server_list::{NoList, PRESENT, SeedOrder};
+use crate::transport::connector::Connector;
+use crate::transport::seed::{Seed, SeedReply, ask_all, check_one_cluster, newest};
+use crate::transport::server_list::{NoList, PRESENT, SeedOrder};
 use crate::{Cancellation, Cluster, Error, Options, Space};
 
 impl Cluster {

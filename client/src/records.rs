@@ -3,7 +3,7 @@
 //! The first list has the addresses of the options. Each later one has the records of a server. It keeps an address of the
 //! options that leads to the recorded process, because a client behind NAT may have no other way there.
 //!
-//! Leaves out when to ask for records, and which servers to believe: [`crate::server_list`] decides that.
+//! Leaves out when to ask for records, and which servers to believe: [`crate::transport::server_list`] decides that.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;

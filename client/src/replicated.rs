@@ -9,11 +9,11 @@ use mcomp_net::{CallError, HelperThreads, ReceivedFrame};
 use mcomp_quorum::{Ballot, ReplicaVersion, is_chosen};
 use mcomp_wire::{Kind, ReadReplicaReply, Request, ServerRange, Status, limits};
 
-use crate::pipeline::{PATIENT_TIMEOUT, Pipeline, is_for_other_replica, replica_timeout};
-use crate::pool::{Pool, PooledConnection, REPLICA_TIMEOUT};
-use crate::request::{OutgoingRequest, ReplySink};
-use crate::retry_ids::RetryIds;
-use crate::transfer::{OnFailure, combined_result, deliver, run_pipelines};
+use crate::transport::pipeline::{PATIENT_TIMEOUT, Pipeline, is_for_other_replica, replica_timeout};
+use crate::transport::pool::{Pool, PooledConnection, REPLICA_TIMEOUT};
+use crate::transport::request::{OutgoingRequest, ReplySink};
+use crate::transport::retry_ids::RetryIds;
+use crate::transport::transfer::{OnFailure, combined_result, deliver, run_pipelines};
 use crate::{Cluster, Error};
 
 /// Random delay before all replicas are tried again.

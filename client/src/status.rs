@@ -8,8 +8,8 @@ use mcomp_wire::meta::{MembersReport, Query, QueryResult};
 use mcomp_wire::{Kind, control};
 use serde::de::DeserializeOwned;
 
-use crate::pool::Pool;
-use crate::seed::ask_all;
+use crate::transport::pool::Pool;
+use crate::transport::seed::ask_all;
 use crate::{Cluster, Error};
 
 impl Cluster {

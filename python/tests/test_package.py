@@ -18,7 +18,7 @@ def test_the_source_package_has_all_files_of_the_build(tmp_path):
     ]
     assert included
     assert [file for file in included if not file.is_file()] == []
-    for file in ["backend/mcomp_build.py", "preload/Cargo.toml"]:
+    for file in ["backend/mcomp_build.py", "run/preload/Cargo.toml"]:
         assert list(tmp_path.glob(f"*/{file}"))
 
 

@@ -5,7 +5,7 @@
 //! - `pager` serves the pagers of other machines.
 //! - `deferred_write` and `pipelined_write` are for replicated memory, `zero_copy` for large transfers on one machine.
 //!
-//! Replies leave in the order of the requests. Some are sent by another thread ([`crate::deferred_reply`]). After an
+//! Replies leave in the order of the requests. Some are sent by another thread ([`crate::session::deferred_reply`]). After an
 //! invalid frame, the server sends an error and closes the connection.
 
 use std::io::{self, Write};
@@ -23,13 +23,13 @@ use mcomp_shm::Staging;
 use mcomp_wire::{FrameError, Header, Kind, Role, Status, flags, limits};
 use uuid::Uuid;
 
-use crate::buffers::{BudgetShare, FLUSH_BYTES, SendBuffer};
 use crate::connections::ConnectionGuard;
 use crate::context::ServerContext;
 use crate::counters::ConnectionCounters;
-use crate::deferred_reply::{DeferredReply, LentEncoder, TimeoutReply};
 use crate::metadata::PeerInbox;
-use crate::reply_cache::ReplyCache;
+use crate::session::buffers::{BudgetShare, FLUSH_BYTES, SendBuffer};
+use crate::session::deferred_reply::{DeferredReply, LentEncoder, TimeoutReply};
+use crate::session::reply_cache::ReplyCache;
 
 use pipelined_write::PipelinedWrites;
 

@@ -17,7 +17,6 @@ use mcomp_wire::versions::VersionRange;
 use mcomp_wire::{ClusterSize, Generation, Header, NewMemory, ReplicaPlacement, Request, Space, Status, flags};
 use parking_lot::{Condvar, Mutex};
 
-use crate::buffers::Budget;
 use crate::connections::{ConnectionGuard, Connections};
 use crate::counters::LiveCounters;
 use crate::cut_participant::CutParticipant;
@@ -29,13 +28,14 @@ use crate::move_state::MoveState;
 use crate::oplog::OpLog;
 use crate::options::{OnInvited, ServerOptions};
 use crate::outgoing_copy::OutgoingCopy;
-use crate::peer_connect::PeerConnector;
-use crate::progress_records::ProgressRecords;
+use crate::peers::peer_connect::PeerConnector;
 use crate::replica::Replicas;
-use crate::reply_cache::ReplyCaches;
 use crate::restore::Restores;
+use crate::session::buffers::Budget;
+use crate::session::progress_records::ProgressRecords;
+use crate::session::reply_cache::ReplyCaches;
+use crate::session::waiters::Waiters;
 use crate::threads::SpawnThread;
-use crate::waiters::Waiters;
 
 /// Shared state of a server.
 #[derive(Debug)]

@@ -54,46 +54,36 @@
 //! No lock is held across socket or file IO that may wait.
 
 mod accept;
-mod activity;
-mod address_book;
-mod buffers;
 mod connection;
 mod connections;
 mod context;
 mod counters;
 mod cut_participant;
-mod deferred_reply;
 mod error;
-mod health;
-mod http;
 mod launch;
 mod memory;
 mod memory_report;
 mod metadata;
-mod metrics;
+mod monitoring;
 mod move_state;
 mod moves;
 mod oplog;
 mod options;
 mod outgoing_copy;
-mod pager_health;
-mod patience;
-mod peer_connect;
+mod peers;
 mod preflight;
-mod progress_records;
 mod replica;
-mod reply_cache;
 mod restore;
 mod server;
+mod session;
 #[cfg(test)]
 mod test_support;
 mod threads;
-mod waiters;
 
 pub use error::{MetadataError, StartError};
-pub use health::ReadyWait;
 pub use mcomp_meta::CorruptState;
 pub use metadata::{check_log_of, check_noted_version, is_reading_damage, look_at_log, noted_version};
+pub use monitoring::health::ReadyWait;
 pub use options::{OnGrown, OnInvited, OnMoved, OnRemoved, ServerOptions};
 pub use preflight::{CONNECTION_FILES, OTHER_FILES};
 pub use server::{Server, segment_spec};

@@ -21,10 +21,10 @@ use mcomp_wire::{Cure, Status};
 use uuid::Uuid;
 
 use crate::context::ServerContext;
-use crate::deferred_reply::TIMEOUT;
 use crate::memory::RequestError;
 use crate::metadata::{LogStatus, was_log_used};
 use crate::restore::reason_if_closed;
+use crate::session::deferred_reply::TIMEOUT;
 
 impl ServerContext {
     /// Closes new memory. Call this before the first client connects.

@@ -41,13 +41,13 @@ use parking_lot::Mutex;
 use uuid::Uuid;
 
 use crate::connections::Connections;
-use crate::deferred_reply::{DeferredReply, METADATA_TIMEOUT, TIMEOUT};
 use crate::error::{MetadataError, StartError};
 use crate::memory::RequestError;
 use crate::move_state::MoveState;
 use crate::options::{OnGrown, OnMoved, OnRemoved};
-use crate::peer_connect::PeerConnector;
+use crate::peers::peer_connect::PeerConnector;
 use crate::replica::{MetadataAccess, NewOwner, Replicas};
+use crate::session::deferred_reply::{DeferredReply, METADATA_TIMEOUT, TIMEOUT};
 use crate::threads::SpawnThread;
 
 use apply::Applier;

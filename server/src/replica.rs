@@ -63,9 +63,9 @@ use parking_lot::{Condvar, Mutex, RwLock};
 
 use crate::error::StartError;
 use crate::options::ServerOptions;
-use crate::peer_connect::PeerConnector;
+use crate::peers::peer_connect::PeerConnector;
+use crate::session::waiters::Waiters;
 use crate::threads::SpawnThread;
-use crate::waiters::Waiters;
 
 pub(crate) use execute::{PreparedWrite, is_one_round};
 pub(crate) use new_owner::NewOwner;

@@ -17,9 +17,9 @@ use mcomp_wire::{Problem, Status};
 
 use crate::context::{OpenedFiles, ServerContext};
 use crate::error::StartError;
-use crate::health::ReadyWait;
-use crate::http::Http;
 use crate::metadata::{OpenLog, check_noted_version};
+use crate::monitoring::health::ReadyWait;
+use crate::monitoring::http::Http;
 use crate::oplog::OpLog;
 use crate::options::{ServerOptions, config_of_members};
 use crate::restore::reason_if_closed;

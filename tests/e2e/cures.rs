@@ -156,8 +156,8 @@ fn harms_nothing(cure: fn(&Cluster) -> Cure) {
 fn plain_cures_have_no_command() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
     for file in [
-        "server/src/health.rs",
-        "server/src/pager_health.rs",
+        "server/src/monitoring/health.rs",
+        "server/src/monitoring/pager_health.rs",
         "monitor/src/health.rs",
         "monitor/src/recovery.rs",
         "snapshot/src/recovery.rs",

@@ -16,9 +16,10 @@ use std::time::{Duration, Instant};
 use mcomp_wire::control::Hello;
 
 use crate::connection::handshake_error;
-use crate::local::{is_local, unix_name};
 use crate::peer::may_be_server;
-use crate::{Cancellation, ConnectError, Connection, Credentials, Endpoint, Stream, Timeouts, dial, socket_name};
+use crate::socket::dial;
+use crate::socket::local::{is_local, unix_name};
+use crate::{Cancellation, ConnectError, Connection, Credentials, Endpoint, Stream, Timeouts, socket_name};
 
 /// Longest wait for space in the queue of a Unix socket, if TCP can be tried instead.
 const FULL_QUEUE_TIMEOUT: Duration = Duration::from_millis(250);

@@ -13,7 +13,8 @@ use nix::sys::socket::getsockopt;
 use nix::sys::socket::sockopt::PeerCredentials;
 use rustix::process::geteuid;
 
-use crate::{Credentials, Stream, socket_table};
+use crate::socket::socket_table;
+use crate::{Credentials, Stream};
 
 /// User id that may do everything on this machine.
 const ROOT: u32 = 0;

@@ -20,7 +20,7 @@ use rustix::io::Errno;
 use socket2::{Domain, SockAddr, Socket, Type};
 
 use crate::peer::{PeerProcess, own_user};
-use crate::unix_table::{UnixEntry, unix_listeners};
+use crate::socket::unix_table::{UnixEntry, unix_listeners};
 use crate::{Cancellation, Stream};
 
 /// Bytes of a name with which its substitutes begin. With the rest, they have at most 106 of 107 possible bytes.

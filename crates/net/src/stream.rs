@@ -18,9 +18,10 @@ use rustix::net::{
 };
 use socket2::SockRef;
 
-use crate::no_signal::{MAX_PARTS, NoSignal, receive_error};
+use crate::socket::dial;
+use crate::socket::no_signal::{MAX_PARTS, NoSignal, receive_error};
 use crate::tls::{Tls, TlsStream};
-use crate::{CallError, Cancellation, dial};
+use crate::{CallError, Cancellation};
 
 /// Address to which a socket connects, or on which it listens.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]

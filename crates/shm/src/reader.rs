@@ -14,11 +14,11 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering::Relaxed;
 
 use crate::error::ShmError;
-use crate::image::HeaderCopy;
+use crate::file::image::HeaderCopy;
+use crate::file::object::{OpenMode, SegmentFile};
 use crate::layout::{self, BLOCK_BYTES, SegmentHeader, SegmentState};
 use crate::map::{Access, Map};
 use crate::mutant::{self, Mutant};
-use crate::object::{OpenMode, SegmentFile};
 use crate::segment::words_to_bytes;
 use crate::span::Span;
 

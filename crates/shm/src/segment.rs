@@ -10,10 +10,10 @@ use std::sync::{Arc, Mutex, OnceLock};
 
 use crate::error::ShmError;
 use crate::export::PageTables;
+use crate::file::object::{FileId, SegmentFile};
 use crate::layout::{SegmentHeader, SegmentState};
 use crate::map::Map;
 use crate::mutant::{self, Mutant};
-use crate::object::{FileId, SegmentFile};
 use crate::shadow::{Allowance, Shadow};
 use crate::span::{Span, Word8, Word16};
 

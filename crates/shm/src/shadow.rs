@@ -12,8 +12,8 @@ use rustix::fs::{FallocateFlags, fallocate};
 use rustix::io::Errno;
 
 use crate::error::ShmError;
+use crate::file::preflight;
 use crate::layout::BLOCK_BYTES;
-use crate::preflight;
 use crate::segment::Segment;
 
 /// State of the shadow area, inside a mutex.

@@ -47,7 +47,7 @@ impl Scratch {
 impl Drop for Scratch {
     fn drop(&mut self) {
         for id in 0..2 {
-            let _ = std::fs::remove_file(crate::object::path(&self.cluster, id));
+            let _ = std::fs::remove_file(crate::file::object::path(&self.cluster, id));
         }
     }
 }

@@ -10,8 +10,8 @@ use serde::de::DeserializeOwned;
 
 use super::ServedConnection;
 use crate::context::ServerContext;
-use crate::deferred_reply::METADATA_TIMEOUT;
 use crate::memory::RequestError;
+use crate::session::deferred_reply::METADATA_TIMEOUT;
 
 /// The two ends of a connection between servers, as IDENTIFY has named them.
 #[derive(Clone, Copy, Debug)]

@@ -14,7 +14,7 @@ use crate::context::{Rights, ServerContext};
 use crate::counters::ConnectionCounters;
 use crate::memory::{self, CheckItem, ConnectionMemory, DataError, RequestError};
 use crate::replica::{Replicas, Requester};
-use crate::reply_cache::CachedReply;
+use crate::session::reply_cache::CachedReply;
 
 /// Time that a request waits until this server has applied its generation and its fencing token.
 const FENCE_TIMEOUT: Duration = Duration::from_secs(1);

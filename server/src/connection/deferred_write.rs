@@ -1,7 +1,7 @@
 //! Small writes to replicated memory. The thread that learns that a majority has stored one also sends the reply.
 //!
 //! So the connection's thread is not woken only to send a few bytes. It waits for the next request instead, see
-//! [`crate::deferred_reply`]. Leaves out requests that touch many blocks or are followed by another request: the
+//! [`crate::session::deferred_reply`]. Leaves out requests that touch many blocks or are followed by another request: the
 //! connection's thread waits for those.
 
 use std::sync::Arc;
@@ -12,9 +12,9 @@ use super::ServedConnection;
 use super::data::{Attempt, requester};
 use crate::context::Rights;
 use crate::counters::ConnectionCounters;
-use crate::deferred_reply::WRITE_UNKNOWN;
 use crate::memory;
 use crate::replica::{PreparedWrite, is_one_round};
+use crate::session::deferred_reply::WRITE_UNKNOWN;
 
 /// Maximum size. For larger writes, waking one more thread makes no difference.
 const MAX_BYTES: u64 = 64 << 10;

@@ -10,7 +10,7 @@ use uuid::Uuid;
 
 use super::{ConnectionEnd, ServedConnection};
 use crate::memory::RequestError;
-use crate::progress_records::InUse;
+use crate::session::progress_records::InUse;
 
 impl ServedConnection {
     /// Performs the TLS handshake, if the connection has TLS.

@@ -6,7 +6,7 @@ use mcomp_wire::meta::{Command, CommandReply, CommandRequest};
 use mcomp_wire::{Ranges, Request, control};
 
 use super::*;
-use crate::buffers::SMALL;
+use crate::session::buffers::SMALL;
 use crate::test_support::{K_BYTES, Running};
 
 /// A connection keeps the buffer of the last request and the buffer for replies at the same time.

@@ -397,7 +397,7 @@ mod tests {
 
     use super::*;
     use crate::metadata::peers::PeerStates;
-    use crate::peer_connect::PeerConnector;
+    use crate::peers::peer_connect::PeerConnector;
     use crate::test_support::{K_BYTES, Scratch};
     use crate::threads::spawn;
 

@@ -31,7 +31,7 @@ use super::{DriverEvent, LogStatus, MetadataContext, unix_ms};
 use crate::error::MetadataError;
 use crate::move_state::{MoveState, MoveView};
 use crate::options::{OnGrown, OnMoved, OnRemoved};
-use crate::patience::patience;
+use crate::peers::patience::patience;
 use crate::replica::{NewOwner, Replicas};
 
 /// Delay between attempts to write to a disk that reports errors.

@@ -14,8 +14,8 @@ use mcomp_meta::{CommandError, CommandKey};
 use mcomp_wire::meta::{CommandReply, CommandRequest, CommandResult, Query, QueryResult};
 use parking_lot::Mutex;
 
-use crate::deferred_reply::{DeferredReply, TIMEOUT};
-use crate::patience::patience;
+use crate::peers::patience::patience;
+use crate::session::deferred_reply::{DeferredReply, TIMEOUT};
 
 /// Time after which a command without a result is submitted again. In a large cluster, it doubles with each repetition.
 const RESEND_COMMAND_MS: u64 = 500;

@@ -18,7 +18,7 @@ use parking_lot::{Condvar, Mutex};
 
 use super::DriverEvent;
 use super::peers::PeerStates;
-use crate::peer_connect::{PeerConnector, PeerError};
+use crate::peers::peer_connect::{PeerConnector, PeerError};
 use crate::threads::SpawnThread;
 
 /// Maximum number of messages that wait for one server.

@@ -15,8 +15,8 @@ use mcomp_wire::meta::{MembersReport, Query, QueryResult};
 
 use super::DriverEvent;
 use super::driver::{DriverStatus, MetadataSummary};
-use crate::patience::patience;
-use crate::peer_connect::PeerConnector;
+use crate::peers::patience::patience;
+use crate::peers::peer_connect::PeerConnector;
 
 /// Delay after the start, in which most servers find their leader.
 const FIRST_DELAY: Duration = Duration::from_millis(500);

@@ -9,7 +9,7 @@ use super::block_buffer::BlockBuffer;
 use super::block_contents::{self, BlockContents, BlockOpReply};
 use super::history::History;
 use crate::memory::word_of;
-use crate::waiters::Waiters;
+use crate::session::waiters::Waiters;
 
 /// A replica. The caller holds the lock of the block's shard.
 pub(super) struct LocalReplica<'a> {

@@ -18,7 +18,7 @@ use parking_lot::{Condvar, Mutex, MutexGuard};
 use super::frame::{OutgoingFrame, with_slices};
 use super::liveness::Liveness;
 use super::{FRAME_BYTES, FRAME_OVERHEAD};
-use crate::peer_connect::PeerConnector;
+use crate::peers::peer_connect::PeerConnector;
 
 /// Maximum size of all frames that wait for one server.
 const QUEUE_BYTES: usize = 8 << 20;

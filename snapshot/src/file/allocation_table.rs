@@ -16,8 +16,8 @@ use zerocopy::little_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, IntoBytes};
 
 use super::FileError;
-use super::bytes::{ALLOCATION_BYTES, AllocationBytes};
 use super::error::{FilePart, FormatError, ensure};
+use super::format::bytes::{ALLOCATION_BYTES, AllocationBytes};
 use super::source::SnapshotSource;
 
 /// Bytes that are read or written at a time.

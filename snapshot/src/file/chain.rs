@@ -13,7 +13,7 @@ use uuid::Uuid;
 
 use super::dir::parent_of;
 use super::error::{FilePart, FormatError, io_error};
-use super::name::SUFFIX;
+use super::format::name::SUFFIX;
 use super::reader::peek;
 use super::runs::{Runs, non_zero_end};
 use super::{Dir, FileError, FileKeys, Mac, Marks, Meta, ProgressFn, SnapshotFile, Unsigned};

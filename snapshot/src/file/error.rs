@@ -136,7 +136,7 @@ impl fmt::Display for FilePart {
 
 /// An error in bytes, without their path.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct FormatError {
+pub(crate) struct FormatError {
     pub(super) part: FilePart,
     pub(super) why: String,
 }

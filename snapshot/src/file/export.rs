@@ -11,9 +11,9 @@ use std::path::Path;
 use mcomp_net::private::{check_not_planted, inherit_access};
 use rustix::fs::{CWD, OFlags};
 
-use super::chunk::is_zero;
 use super::dir::parent_of;
 use super::error::io_error;
+use super::format::chunk::is_zero;
 use super::runs::RunContents;
 use super::temp::{Publish, TempFile};
 use super::{BLOCK_BYTES, Chain, Dir, FileError, ProgressFn, calls};

@@ -11,8 +11,8 @@
 
 use std::ops::Range;
 
-use super::chunk::{Codec, Decoded};
 use super::error::{FilePart, ensure};
+use super::format::chunk::{Codec, Decoded};
 use super::runs::MergePlan;
 use super::{Chain, FileError, SnapshotFile};
 
@@ -95,9 +95,9 @@ mod tests {
     use std::fs::OpenOptions;
     use std::os::unix::fs::FileExt;
 
-    use super::super::fixture::{full, incremental, noise, write_chunks};
-    use super::super::{Dir, SnapshotWriter};
     use super::*;
+    use crate::file::fixture::{full, incremental, noise, write_chunks};
+    use crate::file::{Dir, SnapshotWriter};
 
     fn read(chain: &Chain, address: u64, len: usize, cache: &mut ChunkCache) -> Result<Vec<u8>, FileError> {
         let mut bytes = vec![0xee; len];

@@ -10,12 +10,12 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use zerocopy::{FromBytes, IntoBytes};
 
 use super::allocation_table::{self, AllocationTable, MissingAllocation, SavedAllocation};
-use super::bytes::{CHUNK_HEADER_BYTES, ChunkBytes, HEADER_BYTES, MARK_BYTES, entry_bytes};
-use super::chunk::{Codec, Decoded, checksum, chunk_bytes, decode, digest};
 use super::error::{FilePart, FormatError, ensure};
-use super::footer::{self, ChunkEntry, ChunkTable, TAIL_BYTES, Tail};
-use super::header::{FileHeader, parse_header, parse_servers, server_section_bytes};
-use super::mac::Signature;
+use super::format::bytes::{CHUNK_HEADER_BYTES, ChunkBytes, HEADER_BYTES, MARK_BYTES, entry_bytes};
+use super::format::chunk::{Codec, Decoded, checksum, chunk_bytes, decode, digest};
+use super::format::footer::{self, ChunkEntry, ChunkTable, TAIL_BYTES, Tail};
+use super::format::header::{FileHeader, parse_header, parse_servers, server_section_bytes};
+use super::format::mac::Signature;
 use super::source::SnapshotSource;
 use super::{Dir, FileError, FileKeys, Mac, Marks, Meta, ProgressFn};
 

@@ -8,7 +8,7 @@ use std::fmt;
 use std::ops::{Deref, Range};
 use std::sync::Arc;
 
-use super::chunk::{Codec, Decoded};
+use super::format::chunk::{Codec, Decoded};
 use super::{ChunkEntry, FileError, SnapshotFile};
 
 /// Maximum number of unused chunks that are kept for reuse.

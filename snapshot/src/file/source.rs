@@ -9,9 +9,9 @@ use mcomp_process::Descriptor;
 use rustix::fs::{CWD, OFlags};
 use rustix::io::Errno;
 
-use super::bytes::HEADER_BYTES;
 use super::dir::{NO_FILE, not_a_file};
 use super::error::{FilePart, FormatError, ensure, io_error};
+use super::format::bytes::HEADER_BYTES;
 use super::{Dir, FileError, calls};
 use crate::s3::{Location, Object, is_in_object_store};
 

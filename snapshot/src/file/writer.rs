@@ -9,11 +9,11 @@ use std::path::PathBuf;
 
 use zerocopy::IntoBytes;
 
-use super::chunk::{chunk_bytes, digest};
 use super::error::{FilePart, FormatError, ensure};
-use super::footer::{self, ChunkEntry, ChunkTable};
-use super::header::encode_head;
-use super::mac::Signer;
+use super::format::chunk::{chunk_bytes, digest};
+use super::format::footer::{self, ChunkEntry, ChunkTable};
+use super::format::header::encode_head;
+use super::format::mac::Signer;
 use super::out::SnapshotOutput;
 use super::{Dir, EncodedChunk, FileError, FileKeys, Marks, Meta, SavedTable, SnapshotName, allocation_table};
 

@@ -22,7 +22,7 @@ use super::certificates::server_name;
 use crate::call_error::{closed, denied};
 use crate::cancel::is_timeout;
 use crate::frame::{ReceiveBuffer, error_frame};
-use crate::no_signal::{NoSignal, receive_error};
+use crate::socket::no_signal::{NoSignal, receive_error};
 use crate::{CallError, Cancellation};
 
 /// A connected socket with its TLS session.

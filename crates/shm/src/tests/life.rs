@@ -16,7 +16,7 @@ use crate::{
 
 /// The file of a scratch segment, so that a test can damage it.
 fn file(scratch: &Scratch) -> File {
-    OpenOptions::new().read(true).write(true).open(crate::object::path(&scratch.cluster, 0)).unwrap()
+    OpenOptions::new().read(true).write(true).open(crate::file::object::path(&scratch.cluster, 0)).unwrap()
 }
 
 /// Makes the `seq` of a block odd, without a record in a redo slot.
@@ -388,7 +388,7 @@ fn damaged_headers_are_rejected() {
 fn segment_with_a_wrong_mode_can_only_be_purged() {
     let scratch = Scratch::new();
     drop(scratch.segment(1));
-    fs::set_permissions(crate::object::path(&scratch.cluster, 0), Permissions::from_mode(0o640)).unwrap();
+    fs::set_permissions(crate::file::object::path(&scratch.cluster, 0), Permissions::from_mode(0o640)).unwrap();
     assert!(matches!(Segment::open(&scratch.spec(1)), Err(ShmError::Exposed { mode: 0o640, .. })));
     assert!(matches!(SegmentReader::open(&scratch.cluster, 0), Err(ShmError::Exposed { .. })));
     assert!(matches!(purge(&scratch.cluster).unwrap()[0].outcome, PurgeOutcome::Removed));
@@ -402,7 +402,7 @@ fn segments_of_other_users_are_rejected_and_kept() {
     }
     let scratch = Scratch::new();
     drop(scratch.segment(1));
-    let path = crate::object::path(&scratch.cluster, 0);
+    let path = crate::file::object::path(&scratch.cluster, 0);
     std::os::unix::fs::chown(&path, Some(54321), None).unwrap();
     assert!(matches!(Segment::open(&scratch.spec(1)), Err(ShmError::Foreign { owner: 54321, .. })));
     assert!(matches!(SegmentReader::open(&scratch.cluster, 0), Err(ShmError::Foreign { owner: 54321, .. })));
@@ -413,7 +413,7 @@ fn segments_of_other_users_are_rejected_and_kept() {
 #[test]
 fn symbolic_links_are_not_followed() {
     let scratch = Scratch::new();
-    std::os::unix::fs::symlink("/dev/null", crate::object::path(&scratch.cluster, 0)).unwrap();
+    std::os::unix::fs::symlink("/dev/null", crate::file::object::path(&scratch.cluster, 0)).unwrap();
     assert!(matches!(Segment::open(&scratch.spec(1)), Err(ShmError::NotAFile { .. })));
 }
 
@@ -427,8 +427,8 @@ fn unfinished_segment_is_created_again() {
     assert_eq!((opened, segment.blocks()), (Opened::Created, 2));
     drop(segment);
 
-    fs::remove_file(crate::object::path(&scratch.cluster, 0)).unwrap();
-    File::create(crate::object::path(&scratch.cluster, 0))
+    fs::remove_file(crate::file::object::path(&scratch.cluster, 0)).unwrap();
+    File::create(crate::file::object::path(&scratch.cluster, 0))
         .and_then(|file| file.set_permissions(Permissions::from_mode(0o600)))
         .unwrap();
     assert_eq!(scratch.reopen(1).1, Opened::Created);

@@ -10,7 +10,7 @@ use crate::{Opened, Segment, SegmentProbe, SegmentSpec, ShmError, Sizes, cluster
 
 /// Overwrites a field of the header.
 fn overwrite(scratch: &Scratch, offset: usize, bytes: &[u8]) {
-    let path = crate::object::path(&scratch.cluster, 0);
+    let path = crate::file::object::path(&scratch.cluster, 0);
     OpenOptions::new().write(true).open(path).unwrap().write_all_at(bytes, offset as u64).unwrap();
 }
 
@@ -51,7 +51,7 @@ fn probe_and_open_return_the_same_errors() {
     assert!(error(&scratch.spec(2)).contains("boot id"));
     overwrite(&scratch, offset_of!(SegmentHeader, layout), &[99]);
     assert!(error(&scratch.spec(2)).contains("layout version 99"));
-    fs::set_permissions(crate::object::path(&scratch.cluster, 0), Permissions::from_mode(0o644)).unwrap();
+    fs::set_permissions(crate::file::object::path(&scratch.cluster, 0), Permissions::from_mode(0o644)).unwrap();
     assert!(error(&scratch.spec(2)).contains("mode 0644"));
     assert!(error(&SegmentSpec { k_bytes: 5, ..scratch.spec(2) }).contains("k = 5"));
 }

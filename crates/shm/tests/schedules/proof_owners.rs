@@ -1,6 +1,6 @@
 //! Owners: a client that reads the segment never accepts bytes of the next owner of its memory.
 //!
-//! The word `ended` is the real one. The steps around it are those of `client/src/read.rs` and `server/src/metadata/apply.rs`.
+//! The word `ended` is the real one. The steps around it are those of `client/src/ops/read.rs` and `server/src/metadata/apply.rs`.
 
 use std::sync::Arc;
 

@@ -1,0 +1,15 @@
+//! The operations on memory that a [`Cluster`](crate::Cluster) offers, such as reads, copies,
+//! atomics, batches, waits and barriers.
+
+pub(crate) mod accumulate;
+pub(crate) mod atomics;
+pub(crate) mod barrier;
+pub(crate) mod batch;
+pub(crate) mod copy;
+pub(crate) mod plan;
+pub(crate) mod range_io;
+pub(crate) mod read;
+pub(crate) mod signal;
+pub(crate) mod stream;
+pub(crate) mod vectored;
+pub(crate) mod wait;

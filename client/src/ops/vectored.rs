@@ -1,0 +1,222 @@
+//! Reads and writes of many ranges in one call, with as few frames per server as possible.
+//!
+//! All ranges are checked first. All servers then get their frames at once.
+//!
+//! The later of two overlapping writes wins. One server executes its frames in order. Replicas do not, because an earlier frame
+//! may be repeated at another replica. So with replicas, overlapping frames are sent in rounds, one after the other.
+//!
+//! The same holds for [scattered](crate::transport::scattered) frames. Their parts are sorted by block, so that a round has few blocks.
+//! The parts of each block keep their order.
+
+use std::ops::Range;
+
+use mcomp_pager::{is_mapped_read_only, mapped_address};
+use mcomp_wire::{Kind, ServerRange, limits};
+
+use crate::cluster::{MAX_PART, zeros};
+use crate::ops::plan::{Frame, Part, Plan, Share};
+use crate::transport::request::OutgoingRequest;
+use crate::transport::scattered::{ScatteredCall, is_scattered};
+use crate::{Cluster, Error};
+
+impl Cluster {
+    /// Reads a run of `len` bytes from each offset. `into` gets the runs one after the other.
+    ///
+    /// Up to 4,096 runs and 1 MiB for each server take one round trip; with replicas, in up to 1,024 blocks, which
+    /// the threads of a process share. The part of a run in one block is read atomically.
+    /// `into` may lie in a [`Mapping`](crate::Mapping), also in one of the same bytes.
+    ///
+    /// ```no_run
+    /// # fn f(table: &mcomp_client::Cluster) -> Result<(), mcomp_client::Error> {
+    /// let mut rows = [0; 3 * 256];
+    /// table.gather(&[7 * 256, 0, 900 * 256], 256, &mut rows)?;
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Usage`]: the length of `into` differs from `offsets.len() * len`.
+    pub fn gather(&self, offsets: &[u64], len: usize, into: &mut [u8]) -> Result<(), Error> {
+        let plan = self.plan_runs(offsets, len, into.len())?;
+        if into.is_empty() || mapped_address(into.as_ptr()).is_none() {
+            return self.read_planned(plan, &mut [(0, into)]);
+        }
+        if is_mapped_read_only(into.as_ptr()) {
+            return Err(Error::read_only_buffer());
+        }
+        let mut copy = zeros(into.len() as u64)?;
+        self.read_planned(plan, &mut [(0, &mut copy)])?;
+        into.copy_from_slice(&copy);
+        Ok(())
+    }
+
+    /// Writes a run of `len` bytes to each offset. `data` has the runs one after the other.
+    ///
+    /// The last of several runs for the same bytes wins. Round trips, atomicity and errors are those of [`Cluster::gather`].
+    pub fn scatter(&self, offsets: &[u64], len: usize, data: &[u8]) -> Result<(), Error> {
+        let plan = self.plan_runs(offsets, len, data.len())?;
+        let copy = mapped_address(data.as_ptr()).map(|_| data.to_vec());
+        self.write_planned(plan, &[(0, copy.as_deref().unwrap_or(data))])
+    }
+
+    /// Fills each buffer with the bytes from its address on.
+    ///
+    /// The ranges are read independently, so other programs may write between two of them.
+    ///
+    /// ```no_run
+    /// # fn f(cluster: &mcomp_client::Cluster) -> Result<(), mcomp_client::Error> {
+    /// let (mut head, mut tail) = ([0; 16], [0; 16]);
+    /// cluster.read_vectored(&mut [(0, &mut head), (4096, &mut tail)])?;
+    /// # Ok(()) }
+    /// ```
+    pub fn read_vectored(&self, ranges: &mut [(u64, &mut [u8])]) -> Result<(), Error> {
+        let plan = self.plan_buffers(ranges.iter().map(|(addr, buffer)| (*addr, buffer.len())))?;
+        self.read_planned(plan, ranges)
+    }
+
+    /// Writes each slice to its address. The last of several slices for the same bytes wins.
+    pub fn write_vectored(&self, ranges: &[(u64, &[u8])]) -> Result<(), Error> {
+        let plan = self.plan_buffers(ranges.iter().map(|(addr, data)| (*addr, data.len())))?;
+        self.write_planned(plan, ranges)
+    }
+
+    /// Plans runs of `len` bytes that follow each other in one buffer of `total` bytes.
+    pub(crate) fn plan_runs(&self, offsets: &[u64], len: usize, total: usize) -> Result<Plan, Error> {
+        let count = offsets.len();
+        if count.checked_mul(len) != Some(total) {
+            let message = format!("the buffer has {total} bytes: it needs {count} runs of {len} bytes");
+            return Err(Error::Usage(message));
+        }
+        self.plan(offsets.iter().enumerate().map(|(run, addr)| (*addr, 0, run * len..(run + 1) * len)))
+    }
+
+    /// Plans ranges with a buffer for each. A range is an address and a length.
+    pub(crate) fn plan_buffers(&self, ranges: impl Iterator<Item = (u64, usize)>) -> Result<Plan, Error> {
+        self.plan(ranges.enumerate().map(|(buffer, (addr, len))| (addr, buffer, 0..len)))
+    }
+
+    /// A range is an address, the index of its buffer, and its position there.
+    fn plan(&self, ranges: impl Iterator<Item = (u64, usize, Range<usize>)>) -> Result<Plan, Error> {
+        self.reconnect_epoch()?;
+        let mut plan = Plan::default();
+        for (addr, buffer, bytes) in ranges {
+            let mut at = bytes.start;
+            for ServerRange { server, addr, len } in self.locate(addr, bytes.len() as u64)?.pieces(MAX_PART) {
+                plan.push(server, Part { addr, len: len as usize, buffer, at });
+                at += len as usize;
+            }
+        }
+        Ok(plan)
+    }
+
+    fn read_planned(&self, mut plan: Plan, buffers: &mut [(u64, &mut [u8])]) -> Result<(), Error> {
+        let reconnect_epoch = self.reconnect_epoch()?;
+        let read = self
+            .read_from_segments(&mut plan, buffers)
+            .and_then(|()| self.read_from_servers(plan, buffers))
+            .and_then(|()| self.check_epoch(reconnect_epoch));
+        read.inspect_err(|_| buffers.iter_mut().for_each(|(_, buffer)| self.discard_read(buffer)))
+    }
+
+    /// Reads the parts that segments on this machine hold, and removes them from the plan.
+    fn read_from_segments(&self, plan: &mut Plan, buffers: &mut [(u64, &mut [u8])]) -> Result<(), Error> {
+        for (server, parts) in (0..).zip(&mut plan.parts) {
+            if parts.is_empty() || !self.pool(server).is_local() {
+                continue;
+            }
+            for part in std::mem::take(parts) {
+                if !self.read_segment(server, part.addr, &mut buffers[part.buffer].1[part.bytes()])? {
+                    parts.push(part);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn read_from_servers(&self, plan: Plan, buffers: &mut [(u64, &mut [u8])]) -> Result<(), Error> {
+        let frames = plan.shares();
+        if self.replicas() == 1 || !frames.iter().any(has_scattered_frame) {
+            return self.read_frames(&frames, buffers);
+        }
+        self.in_rounds(Kind::ReadV, plan, |round| self.read_frames(round, buffers))
+    }
+
+    fn read_frames(&self, frames: &[Share<'_>], buffers: &mut [(u64, &mut [u8])]) -> Result<(), Error> {
+        let shares = frames.iter().map(|(server, frames)| {
+            let requests = frames.iter().zip(0..).map(|(frame, tag)| {
+                OutgoingRequest::from_bytes(tag, Kind::ReadV, frame.encode_ranges(), frame.total, false)
+                    .with_ranges(frame.parts.len())
+            });
+            (*server, requests)
+        });
+        self.call_many(shares, &mut |share: usize, tag: u64, mut body: &[u8]| {
+            for part in frames[share].1[tag as usize].parts {
+                let (bytes, rest) = body.split_at(part.len);
+                buffers[part.buffer].1[part.bytes()].copy_from_slice(bytes);
+                body = rest;
+            }
+            Ok(())
+        })
+    }
+
+    fn write_planned(&self, plan: Plan, buffers: &[(u64, &[u8])]) -> Result<(), Error> {
+        self.check_mutable()?;
+        let frames = plan.shares();
+        let needs_rounds = |share: &Share<'_>| has_scattered_frame(share) || share.1.len() > 1 && has_overlap(&share.1);
+        if self.replicas() == 1 || !frames.iter().any(needs_rounds) {
+            return self.write_frames(&frames, buffers);
+        }
+        let pinned = self.pin_epoch()?;
+        pinned.in_rounds(Kind::WriteV, plan, |round| pinned.write_frames(round, buffers))
+    }
+
+    fn write_frames(&self, frames: &[Share<'_>], buffers: &[(u64, &[u8])]) -> Result<(), Error> {
+        // Each body is built just before it is sent, so copies exist only of the frames in flight.
+        let request = |frame: &Frame<'_>| {
+            let mut body = frame.encode_ranges();
+            frame.append_data(buffers, &mut body);
+            OutgoingRequest::from_bytes(0, Kind::WriteV, body, 0, true).with_ranges(frame.parts.len())
+        };
+        let shares = frames.iter().map(|(server, frames)| (*server, frames.iter().map(request)));
+        self.call_many(shares, &mut |_, _, _: &[u8]| Ok(()))
+    }
+
+    /// Calls `send` with at most one frame of this kind for each server, until all parts are done.
+    pub(crate) fn in_rounds(
+        &self,
+        kind: Kind,
+        mut plan: Plan,
+        mut send: impl FnMut(&[Share<'_>]) -> Result<(), Error>,
+    ) -> Result<(), Error> {
+        let max_ranges = if kind == Kind::Accumulate { limits::MAX_ACCUMULATE_RANGES } else { limits::MAX_RANGES };
+        let call = (self.replicas() > 1).then(|| self.scattered_calls().begin());
+        if call.is_some() {
+            plan.sort_by_block();
+        }
+        let mut rest: Vec<&[Part]> = plan.parts.iter().map(Vec::as_slice).collect();
+        let mut is_partly_done = false;
+        loop {
+            let max_blocks = call.as_ref().map(ScatteredCall::max_blocks);
+            let unfinished = (0..).zip(&mut rest).filter(|(_, parts)| !parts.is_empty());
+            let round: Vec<Share<'_>> =
+                unfinished.map(|(server, parts)| (server, vec![Frame::take(parts, max_ranges, max_blocks)])).collect();
+            let Some((first, _)) = round.first() else { return Ok(()) };
+            match send(&round) {
+                Ok(()) => is_partly_done = kind != Kind::ReadV,
+                Err(error) if is_partly_done => return Err(self.pool(*first).label().partly_done(error)),
+                Err(error) => return Err(error),
+            }
+        }
+    }
+}
+
+fn has_scattered_frame((_, frames): &Share<'_>) -> bool {
+    frames.iter().any(|frame| is_scattered(frame.parts.len()))
+}
+
+/// Whether any two parts have a byte in common.
+fn has_overlap(frames: &[Frame<'_>]) -> bool {
+    let mut parts: Vec<&Part> = frames.iter().flat_map(|frame| frame.parts).collect();
+    parts.sort_unstable_by_key(|part| part.addr);
+    parts.windows(2).any(|pair| pair[0].addr + pair[0].len as u64 > pair[1].addr)
+}

@@ -1,0 +1,524 @@
+//! The agent's connection to one pager, and the parts that it serves.
+//!
+//! The order of the steps matters. The memory is inaccessible until the pager knows the mapping, because a store before that
+//! would pass unseen. Its addresses stay reserved until the pager has forgotten it, because the pager changes page tables by
+//! address.
+//!
+//! In place, the link registers its parts again with the next server. With a cache, it watches the pager's timer: a pager that
+//! is stopped cannot take its pages back.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::File;
+use std::io;
+use std::os::fd::{AsFd, OwnedFd};
+use std::os::unix::fs::MetadataExt;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use mcomp_process::Descriptor;
+use mcomp_wire::BLOCK_SIZE;
+use mcomp_wire::mapping::Grade;
+use rustix::event::{PollFd, PollFlags};
+use rustix::process::{PidfdFlags, getpid, pidfd_open};
+
+use super::waits::{Waits, say};
+use crate::application::backing::Backing;
+use crate::application::part::Part;
+use crate::channel::Channel;
+use crate::error::MapError;
+use crate::event;
+use crate::message::{Demand, Notice, Registration};
+use crate::userfault::Userfault;
+
+/// Delays between attempts to find the next server. That one waits for this program if it needs its blocks.
+const RETRY_MIN: Duration = Duration::from_millis(1);
+const RETRY_MAX: Duration = Duration::from_millis(50);
+/// Interval in which the pages are hidden again while the timer has expired. A pager may have shown one just before it stopped.
+const HIDE_INTERVAL: Duration = Duration::from_millis(250);
+/// Messages of one pager that are taken before those of the next one.
+const MESSAGES_MAX: usize = 256;
+
+pub(super) struct Link {
+    number: u64,
+    backing: Backing,
+    /// `None` for [`Grade::Plain`].
+    userfault: Option<Userfault>,
+    grade: Grade,
+    channel: Option<Channel>,
+    /// The parts by their base.
+    parts: BTreeMap<u64, LinkedPart>,
+    /// Inode of the mapped file.
+    inode: u64,
+    /// Time of the next attempt to find a server, and the delay before it.
+    retry: Option<(Instant, Duration)>,
+    /// Timer of a cache, which has expired while programs must not use it.
+    timer: Option<Descriptor<OwnedFd>>,
+    /// Time of the next look at a timer that has expired.
+    hide_due: Option<Instant>,
+    /// Numbers of the links whose timers this server has.
+    shared_timers: BTreeSet<u64>,
+    /// Time for which a drop or the exit waits without progress.
+    patience: Duration,
+    /// Last progress, while the pager owes the reply to one of them.
+    owed_since: Option<Instant>,
+    /// Whether the patience has ended since then.
+    is_overdue: bool,
+    waits: Waits,
+    is_leaving: bool,
+    is_outdated: bool,
+}
+
+struct LinkedPart {
+    part: Arc<Part>,
+    stage: Stage,
+    /// Number for the registration.
+    number: u32,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Stage {
+    Starting,
+    Mapped,
+    /// The pages are gone, and the pager has not confirmed that.
+    Ending,
+}
+
+impl Link {
+    /// A link without a connection.
+    pub(super) fn new(number: u64, backing: &Backing) -> Result<Link, MapError> {
+        let (userfault, grade) = match Userfault::create() {
+            Err(error) if error.is_no_userfault() && backing.cache().is_none() => (None, Grade::Plain),
+            created => created.map(|(userfault, grade)| (Some(userfault), grade))?,
+        };
+        Ok(Link {
+            number,
+            backing: backing.clone(),
+            userfault,
+            grade,
+            channel: None,
+            parts: BTreeMap::new(),
+            inode: 0,
+            retry: None,
+            timer: None,
+            hide_due: None,
+            shared_timers: BTreeSet::new(),
+            patience: Duration::ZERO,
+            owed_since: None,
+            is_overdue: false,
+            waits: Waits::new(),
+            is_leaving: false,
+            is_outdated: false,
+        })
+    }
+
+    pub(super) fn is_cached(&self) -> bool {
+        self.backing.cache().is_some()
+    }
+
+    /// Whether a new part with this backing can join.
+    pub(super) fn serves(&self, backing: &Backing) -> bool {
+        // A cache that has lost its connection has ended. The next pager has another file.
+        let has_ended = self.is_cached() && self.timer.is_some() && self.channel.is_none();
+        self.backing == *backing && !self.is_leaving && !has_ended
+    }
+
+    pub(super) fn has(&self, part: &Arc<Part>) -> bool {
+        self.parts.get(&part.pages.base()).is_some_and(|linked| Arc::ptr_eq(&linked.part, part))
+    }
+
+    /// Whether the link must stay. `mcomp pager` ends an idle one itself, so that an exit soon after the last drop can wait for it.
+    pub(super) fn is_needed(&self) -> bool {
+        !self.parts.is_empty() || self.is_cached() && self.channel.is_some()
+    }
+
+    /// Whether the process may have loaded outdated bytes through this link.
+    pub(super) fn is_outdated(&self) -> bool {
+        self.is_outdated
+    }
+
+    pub(super) fn is_leaving(&self) -> bool {
+        self.is_leaving
+    }
+
+    pub(super) fn delays_exit(&self) -> bool {
+        self.is_leaving && self.channel.is_some() && !self.is_overdue
+    }
+
+    /// Connects, unless there is a connection.
+    pub(super) fn connect(&mut self) -> Result<(), MapError> {
+        if self.channel.is_none() {
+            let channel = self.backing.connect()?;
+            // A container may forbid the call. The pager then has only the end of the connection.
+            let process = pidfd_open(getpid(), PidfdFlags::empty()).ok();
+            let files: Vec<_> = self.userfault.iter().map(AsFd::as_fd).chain(process.iter().map(AsFd::as_fd)).collect();
+            let hello = Demand::Hello { pid: std::process::id(), grade: self.grade, cache: Some(self.backing.id()) };
+            channel.send_with(&hello, &files);
+            self.channel = Some(channel);
+            self.waits.forget_question();
+        }
+        Ok(())
+    }
+
+    pub(super) fn map(&mut self, part: Arc<Part>) {
+        let base = part.pages.base();
+        self.tell(&Demand::Open { base, blocks: part.source.claim.blocks() });
+        self.waits.observe_within(part.wait_max);
+        self.parts.insert(base, LinkedPart { part, stage: Stage::Starting, number: 0 });
+    }
+
+    /// Sends a caller's message. A pin that no server can get is rejected.
+    pub(super) fn send(&self, part: &Part, demand: &Demand) {
+        match &self.channel {
+            Some(channel) if self.retry.is_none() => channel.send(demand),
+            _ => part.change(|state| state.pins.clear()),
+        }
+    }
+
+    /// Continues the drop of a part.
+    pub(super) fn unmap(&mut self, part: &Part) {
+        self.forget(part.pages.base());
+        if self.is_overdue {
+            part.change(|state| state.is_released = true);
+        }
+        if self.parts.contains_key(&part.pages.base()) {
+            self.owed_since.get_or_insert_with(Instant::now);
+        }
+    }
+
+    /// Begins the exit. A server needs no message, because it has all stores.
+    pub(super) fn leave(&mut self) {
+        if self.is_cached() {
+            self.tell(&Demand::Leave);
+            self.is_leaving = true;
+            self.owed_since.get_or_insert_with(Instant::now);
+        }
+    }
+
+    /// Makes all parts inaccessible, and ends the connection.
+    pub(super) fn end(&mut self, reason: &str) {
+        self.revoke(&self.bases(|_| true), reason);
+        self.disconnect(&io::Error::other(reason));
+    }
+
+    /// Lets this server know the timers of these links, and no others.
+    pub(super) fn share_timers(&mut self, cached: &[Link]) {
+        let Some(channel) = &self.channel else { return };
+        for Link { number, timer, .. } in cached {
+            if let Some(timer) = timer.as_ref().filter(|_| self.shared_timers.insert(*number)) {
+                channel.send_with(&Demand::Watch(*number), &[timer.as_fd()]);
+            }
+        }
+        let has_ended = |number: &u64| cached.iter().all(|link| link.number != *number);
+        self.shared_timers.extract_if(.., has_ended).for_each(|number| channel.send(&Demand::Unwatch(number)));
+    }
+
+    /// Events for which the thread waits. A timer that has expired stays readable, so it is left out.
+    pub(super) fn events(&self) -> impl Iterator<Item = PollFd<'_>> {
+        let timer = self.timer.as_ref().filter(|_| self.hide_due.is_none()).map(event::readable);
+        self.channel.iter().map(|channel| channel.event(PollFlags::IN)).chain(timer)
+    }
+
+    /// Next time at which [`Link::keep_time`] has work.
+    pub(super) fn due(&self) -> Option<Instant> {
+        let retry = self.retry.filter(|_| self.channel.is_none()).map(|(at, _)| at);
+        let patience = self.owed_since.filter(|_| !self.is_overdue).map(|since| since + self.patience);
+        [retry, patience, self.hide_due, Some(self.waits.due())].into_iter().flatten().min()
+    }
+
+    /// Does the work whose time has come.
+    pub(super) fn keep_time(&mut self) {
+        let now = Instant::now();
+        if self.hide_due.is_none_or(|due| now >= due) {
+            self.hide_due = self.has_timer_expired().then(|| now + HIDE_INTERVAL);
+            self.hide_due.iter().for_each(|_| self.hide_pages());
+        }
+        if let Some((_, delay)) = self.retry.filter(|(at, _)| self.channel.is_none() && now >= *at) {
+            self.find_next_server(delay);
+        }
+        if !self.is_overdue && self.owed_since.is_some_and(|since| now >= since + self.patience) {
+            self.is_overdue = true;
+            self.warn_of_unsent_stores();
+            let ending = self.parts.values().filter(|linked| linked.stage == Stage::Ending);
+            ending.for_each(|linked| linked.part.change(|state| state.is_released = true));
+        }
+        if now >= self.waits.due() {
+            self.look_at_faults();
+        }
+    }
+
+    /// Takes the messages that have arrived.
+    pub(super) fn receive(&mut self) {
+        let is_closed = self.userfault.as_ref().is_some_and(Userfault::is_closed)
+            || self.channel.as_ref().is_some_and(|channel| !channel.is_own());
+        if is_closed {
+            return self.end("the program has closed the descriptors of the library");
+        }
+        let mut replied = BTreeSet::new();
+        for _ in 0..MESSAGES_MAX {
+            let Some(channel) = &self.channel else { break };
+            channel.flush();
+            match channel.receive() {
+                // These concern other links too, which learn of them before the next message.
+                Ok(Some((notice @ (Notice::Welcome { .. } | Notice::Outdated), mut files))) => {
+                    self.take(notice, files.pop());
+                    break;
+                }
+                Ok(Some((notice, mut files))) => {
+                    if let Notice::Synced { base } | Notice::Done { base, .. } | Notice::Pinned { base, .. } = notice {
+                        replied.insert(base);
+                    }
+                    self.take(notice, files.pop());
+                }
+                Ok(None) => break,
+                Err(error) => self.lose_connection(&error),
+            }
+        }
+        // Once for all replies, because each wakes all threads that wait at the part.
+        replied.into_iter().for_each(|base| self.with_part(base, |part| part.change(|_| ())));
+    }
+
+    fn lose_connection(&mut self, error: &io::Error) {
+        if self.is_leaving {
+            // The faults of other threads wait until the process is gone.
+            self.channel = None;
+            return;
+        }
+        if self.is_cached() {
+            self.revoke(&self.bases(|linked| linked.stage == Stage::Mapped), "the pager of this machine has ended");
+            // No pager is left to ask the servers.
+            self.is_outdated |= !self.parts.is_empty() && self.has_timer_expired();
+        }
+        self.disconnect(error);
+    }
+
+    fn take(&mut self, notice: Notice, file: Option<OwnedFd>) {
+        match notice {
+            Notice::Welcome { .. } if self.is_cached() && file.is_none() => {
+                self.end("this process has too many open files");
+            }
+            Notice::Welcome { patience } => {
+                (self.patience, self.timer, self.retry) = (patience, file.map(Descriptor::from), None);
+                let mapped = self.parts.values().filter(|linked| linked.stage == Stage::Mapped);
+                mapped.for_each(|linked| self.tell(&linked.registration()));
+            }
+            Notice::File { base, offset, number, cache_bytes } => {
+                self.continue_start(base, |link, part| link.map_file(part, file, offset));
+                if let Some(linked) = self.parts.get_mut(&base).filter(|linked| linked.stage == Stage::Starting) {
+                    linked.part.lock().cache_bytes = cache_bytes;
+                    linked.number = number;
+                    self.channel.iter().for_each(|channel| channel.send(&linked.registration()));
+                }
+            }
+            Notice::Registered { base } => self.allow(base),
+            Notice::Synced { base } => self.with_part(base, |part| part.lock().syncs_done += 1),
+            Notice::Done { base, call, traffic } => self.with_part(base, |part| {
+                part.lock().calls.entry(call).and_modify(|known| *known = Some(traffic));
+            }),
+            Notice::Pinned { base, pin, reply } => self.with_part(base, |part| {
+                part.lock().pins.entry(pin).and_modify(|known| *known = Some(reply));
+            }),
+            Notice::Revoked { base, reason } => self.revoke(&[base], &reason),
+            Notice::Unmapped { base } => {
+                if self.parts.get(&base).is_some_and(|linked| linked.stage == Stage::Ending) {
+                    self.release(base);
+                }
+                self.note_progress();
+            }
+            Notice::Progress => self.note_progress(),
+            Notice::Waits(wait) => self.waits.take_reply(wait),
+            Notice::Hide => {
+                self.hide_pages();
+                self.tell(&Demand::Hidden);
+            }
+            Notice::Ping => self.tell(&Demand::Pong),
+            Notice::Ended(reason) => self.end(&reason),
+            Notice::Outdated => self.is_outdated = true,
+        }
+    }
+
+    /// Makes a step of a part that starts. An error goes to its caller, which drops it.
+    fn continue_start(&mut self, base: u64, step: impl FnOnce(&mut Link, &Part) -> Result<(), MapError>) {
+        let starting = self.parts.get(&base).filter(|linked| linked.stage == Stage::Starting);
+        let Some(part) = starting.map(|linked| Arc::clone(&linked.part)) else { return };
+        let is_done = part.change(|state| {
+            !state.is_dropped && step(self, &part).map_err(|error| state.started = Some(Err(error))).is_ok()
+        });
+        if !is_done {
+            self.forget(base);
+        }
+    }
+
+    /// The number of a mapping in place belongs to the open file, and from now on to the pages.
+    fn map_file(&mut self, part: &Part, file: Option<OwnedFd>, offset: u64) -> Result<(), MapError> {
+        let file = file.ok_or_else(|| io::Error::from_raw_os_error(libc::EMFILE));
+        let file = File::from(file.map_err(MapError::io("receive the memory"))?);
+        self.inode = file.metadata().map_err(MapError::io("inspect the memory"))?.ino();
+        let offset = offset + part.source.claim.blocks().start * BLOCK_SIZE;
+        part.pages.map(file, offset).map_err(MapError::io("map memory"))?;
+        let register = |userfault: &Userfault| userfault.register(part.pages.base(), part.pages.len());
+        self.userfault.iter().try_for_each(register).map_err(MapError::Kernel)
+    }
+
+    /// Lets the program use a part that the pager knows. From now on each first access is reported to it.
+    fn allow(&mut self, base: u64) {
+        self.continue_start(base, |_, part| {
+            part.pages.allow(part.is_read_only).map_err(MapError::io("allow access to mapped memory"))
+        });
+        match self.parts.get_mut(&base) {
+            Some(LinkedPart { part, stage: stage @ Stage::Starting, .. }) => {
+                *stage = Stage::Mapped;
+                part.change(|state| state.started = Some(Ok(self.grade)));
+            }
+            // The earlier server may have taken faults without serving them.
+            _ => self.with_part(base, |part| self.repeat_faults(part)),
+        }
+    }
+
+    /// Makes parts inaccessible: the next access is a SIGBUS. Those that start get an error instead.
+    fn revoke(&mut self, bases: &[u64], reason: &str) {
+        let mut has_said = false;
+        for base in bases {
+            let Some(LinkedPart { part, stage, .. }) = self.parts.get(base) else { continue };
+            part.change(|state| match stage {
+                Stage::Starting => state.started = Some(Err(MapError::Rejected(reason.to_owned()))),
+                Stage::Mapped if !state.is_dropped => {
+                    if !std::mem::replace(&mut has_said, true) {
+                        say(&format!(
+                            "memory that this program maps is gone: {reason}. An access to it ends the program with SIGBUS."
+                        ));
+                    }
+                    part.pages.revoke().unwrap_or_else(|error| abort(&error));
+                    (state.revoked, state.pins) = (Some(reason.to_owned()), BTreeMap::new());
+                }
+                Stage::Mapped | Stage::Ending => {}
+            });
+            self.repeat_faults(part);
+            self.forget(*base);
+        }
+    }
+
+    /// Tells the pager that the program can no longer access a part.
+    fn forget(&mut self, base: u64) {
+        match (self.parts.get_mut(&base), &self.channel) {
+            (Some(linked), Some(channel)) if linked.stage != Stage::Ending => {
+                linked.stage = Stage::Ending;
+                channel.send(&Demand::Unmap { base });
+            }
+            (_, Some(_)) => {}
+            (_, None) => self.release(base),
+        }
+    }
+
+    fn release(&mut self, base: u64) {
+        self.parts.remove(&base).iter().for_each(|linked| linked.part.change(|state| state.is_released = true));
+    }
+
+    fn warn_of_unsent_stores(&self) {
+        let may_have_stores = |LinkedPart { part, stage, .. }: &LinkedPart| {
+            (self.is_leaving || *stage == Stage::Ending) && !part.pages.is_read_only() && part.check().is_ok()
+        };
+        if let Some(id) = self.backing.cache().filter(|_| self.parts.values().any(may_have_stores)) {
+            say(&format!(
+                "server {} has not confirmed the last stores to a mapping that has ended. The pager delivers them later, unless \
+                 it is killed. To wait for that, call `sync` before the end.",
+                id.server
+            ));
+        }
+    }
+
+    fn note_progress(&mut self) {
+        let owes = self.is_leaving || self.parts.values().any(|linked| linked.stage == Stage::Ending);
+        (self.owed_since, self.is_overdue) = (owes.then(Instant::now), false);
+    }
+
+    /// Keeps only the parts that are in use, for the next server.
+    fn disconnect(&mut self, error: &io::Error) {
+        self.channel = None;
+        for base in self.bases(|linked| linked.stage == Stage::Starting) {
+            self.continue_start(base, |_, _| Err(MapError::NoPager(io::Error::new(error.kind(), error.to_string()))));
+        }
+        self.bases(|linked| linked.stage == Stage::Ending).into_iter().for_each(|base| self.release(base));
+        self.parts.values().for_each(|linked| linked.part.change(|state| state.pins.clear()));
+        self.shared_timers.clear();
+        self.note_progress();
+        self.retry_after(self.retry.map_or(RETRY_MIN, |(_, delay)| delay));
+    }
+
+    fn find_next_server(&mut self, delay: Duration) {
+        match self.connect() {
+            Ok(()) => {}
+            Err(_) if self.backing.is_replaced(self.inode) => {
+                self.end("the segment of its server was removed or replaced")
+            }
+            Err(_) => self.retry_after(delay),
+        }
+    }
+
+    fn retry_after(&mut self, delay: Duration) {
+        self.retry = Some((Instant::now() + delay, RETRY_MAX.min(2 * delay)));
+    }
+
+    fn has_timer_expired(&self) -> bool {
+        self.timer.as_ref().is_some_and(event::is_readable)
+    }
+
+    fn hide_pages(&self) {
+        for LinkedPart { part, .. } in self.parts.values().filter(|linked| linked.stage == Stage::Mapped) {
+            part.change(|state| state.pins.clear());
+            // It fails only if the program has unmapped pages, which it must not do.
+            let _ = part.pages.hide();
+        }
+    }
+
+    /// Tells the user of a fault that waits long, and ends its mapping after `mapping.wait_max`.
+    fn look_at_faults(&mut self) {
+        let has_faults = !self.is_leaving && self.userfault.as_ref().is_some_and(Userfault::has_waiting_threads);
+        if self.waits.look(has_faults) {
+            self.tell(&Demand::AskWait);
+        }
+        let silence = match self.backing.cache() {
+            Some(id) => format!("server {} or the pager of this machine does not reply", id.server),
+            None => "the server of this machine does not reply".to_owned(),
+        };
+        let Some((base, time, cause)) = self.waits.longest(silence) else { return };
+        let is_over = |linked: &LinkedPart| {
+            base.is_none_or(|base| base == linked.part.pages.base())
+                && linked.part.wait_max.is_some_and(|max| time >= max)
+        };
+        let reason = format!("an access has waited longer than mapping.wait_max, because {cause}");
+        self.revoke(&self.bases(|linked| linked.stage == Stage::Mapped && is_over(linked)), &reason);
+    }
+
+    /// Lets all threads that wait for a page of the part try again.
+    fn repeat_faults(&self, part: &Part) {
+        // It fails only for a range outside of the address space, or after the program has closed the descriptor.
+        let _ = self.userfault.as_ref().map(|userfault| userfault.wake(part.pages.base(), part.pages.len()));
+    }
+
+    fn bases(&self, is_chosen: impl Fn(&LinkedPart) -> bool) -> Vec<u64> {
+        self.parts.iter().filter(|(_, linked)| is_chosen(linked)).map(|(base, _)| *base).collect()
+    }
+
+    fn with_part(&self, base: u64, act: impl FnOnce(&Part)) {
+        if let Some(linked) = self.parts.get(&base) {
+            act(&linked.part);
+        }
+    }
+
+    pub(super) fn tell(&self, demand: &Demand) {
+        self.channel.iter().for_each(|channel| channel.send(demand));
+    }
+}
+
+impl LinkedPart {
+    fn registration(&self) -> Demand {
+        let Part { source, pages, session, .. } = &*self.part;
+        let (base, claim) = (pages.base(), source.claim.clone());
+        Demand::Register(Registration { base, number: self.number, claim, session: *session })
+    }
+}
+
+fn abort(error: &io::Error) {
+    say(&format!("cannot unmap that memory, so the program ends now: {error}"));
+    std::process::abort();
+}

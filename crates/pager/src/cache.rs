@@ -1,0 +1,10 @@
+//! The pager of a machine, which runs as `mcomp pager`. It caches pages from the servers under a
+//! lease, writes dirty pages back, and evicts pages when the cache is full.
+
+pub(crate) mod cache_file;
+pub(crate) mod eviction;
+pub(crate) mod lease;
+pub(crate) mod machine;
+pub(crate) mod remains;
+pub(crate) mod uplink;
+pub(crate) mod write_back;

@@ -1,0 +1,241 @@
+//! The thread of the server for the faults of one process.
+//!
+//! Each fault gets a pin, which recalls its blocks from other machines. The thread does not wait for one pin, because a silent
+//! pager may keep a block for minutes. It serves each fault whose pin is ready.
+
+use std::io;
+use std::ops::Range;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::{Duration, Instant};
+
+use mcomp_coherence::{PinState, common, run_around};
+use mcomp_wire::BLOCK_SIZE;
+use mcomp_wire::mapping::Mode;
+use parking_lot::Mutex;
+
+use super::Context;
+use crate::areas::AREA_BLOCKS;
+use crate::event::{self, Waker};
+use crate::home::directory::Pin;
+use crate::message::Wait;
+use crate::program::{ACCESS_BYTES_MAX, Mappings, PageTable, Program, STAY_MIN, failure_reason, lost_reason};
+use crate::userfault::Fault;
+
+/// Blocks that a first load makes readable. Kernels map as many pages of a file at once.
+const LOAD_BLOCKS: u64 = 16;
+/// Interval in which the thread looks at faults that wait. The end of a doubt has no event.
+const LOOK_INTERVAL: Duration = Duration::from_millis(50);
+
+/// A process of this machine: the state that its two threads share. The locks are leaves.
+pub(super) struct LocalProgram {
+    pub(super) program: Arc<Program>,
+    pub(super) mappings: Mutex<Mappings>,
+    /// Base, time and cause of the oldest fault that waits.
+    oldest_fault: Mutex<Option<(u64, Instant, String)>>,
+    /// Wakes the thread for faults when a pin has changed, and at the end.
+    waker: Arc<Waker>,
+    /// Relaxed: the waker orders it.
+    is_ending: AtomicBool,
+}
+
+struct WaitingFault<'a> {
+    fault: Fault,
+    mapping: Arc<PageTable>,
+    block: u64,
+    /// The block, and those that are read ahead.
+    blocks: Range<u64>,
+    /// Whether another machine had the block.
+    is_contested: bool,
+    /// `None` while the program is in doubt.
+    pin: Option<Pin<'a>>,
+    since: Instant,
+}
+
+impl LocalProgram {
+    pub(super) fn new(program: Program) -> io::Result<LocalProgram> {
+        let (mappings, oldest_fault, is_ending) = Default::default();
+        Ok(LocalProgram {
+            program: Arc::new(program),
+            mappings,
+            oldest_fault,
+            waker: Arc::new(Waker::new()?),
+            is_ending,
+        })
+    }
+
+    pub(super) fn end_faults(&self) {
+        self.is_ending.store(true, Relaxed);
+        self.waker.wake();
+    }
+
+    pub(super) fn oldest_wait(&self) -> Option<Wait> {
+        self.oldest_fault.lock().clone().map(|(base, since, cause)| Wait { base, time: since.elapsed(), cause })
+    }
+}
+
+impl Context {
+    pub(super) fn serve_faults(&self, local: &LocalProgram) -> io::Result<()> {
+        let Some(userfault) = &local.program.userfault else { return Ok(()) };
+        let mut waiting: Vec<WaitingFault<'_>> = Vec::new();
+        while !local.is_ending.load(Relaxed) {
+            let timeout = (!waiting.is_empty()).then_some(LOOK_INTERVAL);
+            if event::wait([event::readable(&*local.waker), event::readable(userfault)], timeout)?[0] {
+                local.waker.reset();
+            }
+            self.timers.check();
+            for fault in userfault.faults()? {
+                let Some((mapping, block)) = local.mappings.lock().find(fault) else { continue };
+                // A thread repeats its fault after each signal.
+                if !waiting.iter().any(|known| known.fault == fault && Arc::ptr_eq(&known.mapping, &mapping)) {
+                    waiting.push(self.plan(fault, mapping, block));
+                }
+            }
+            let mut has_moved = false;
+            let served: Vec<_> = waiting.extract_if(.., |fault| self.try_serve(fault, local, &mut has_moved)).collect();
+            if has_moved {
+                std::thread::sleep(STAY_MIN);
+            }
+            drop(served);
+            let oldest = waiting.first().filter(|fault| fault.since.elapsed() >= LOOK_INTERVAL);
+            *local.oldest_fault.lock() = oldest.map(|fault| (fault.mapping.base(), fault.since, self.cause(fault)));
+        }
+        Ok(())
+    }
+
+    /// Chooses the blocks of a fault.
+    fn plan(&self, fault: Fault, mapping: Arc<PageTable>, block: u64) -> WaitingFault<'_> {
+        mapping.faults.fetch_add(1, Relaxed);
+        self.directory.faults.fetch_add(1, Relaxed);
+        let rivals = self.directory.rivals(block, fault.mode());
+        let ahead =
+            read_ahead(&mapping.last_run.lock(), block, if fault.stores || rivals != 0 { 1 } else { LOAD_BLOCKS });
+        *mapping.last_run.lock() = ahead.clone();
+        // Reading ahead disturbs only those machines that the first block disturbs anyway.
+        let is_alike = |block| self.directory.rivals(block, fault.mode()) == rivals;
+        let mut blocks = run_around(block, &common(&ahead, &mapping.blocks), is_alike);
+        if rivals != 0 && may_cross(fault) {
+            // One pin for both, because other machines could take each block while the thread waits for the other.
+            blocks.end = blocks.end.max(mapping.blocks.end.min(block + 2));
+        }
+        WaitingFault { fault, mapping, block, blocks, is_contested: rivals != 0, pin: None, since: Instant::now() }
+    }
+
+    /// Returns whether the fault has ended. Sets `has_moved` if its block has come from another machine.
+    fn try_serve<'a>(&'a self, waiting: &mut WaitingFault<'a>, local: &LocalProgram, has_moved: &mut bool) -> bool {
+        let mapping = Arc::clone(&waiting.mapping);
+        let is_in_doubt = mapping.program.is_in_doubt.lock();
+        if mapping.is_gone.load(Relaxed) || mapping.revoked_at.lock().is_some() {
+            // The program repeats the fault after it has replaced the page.
+            return true;
+        }
+        if *is_in_doubt {
+            waiting.pin = None;
+            return false;
+        }
+        let run = (waiting.blocks.clone(), waiting.fault.mode().into());
+        match waiting.pin.get_or_insert_with(|| self.directory.pin_for_fault(run, &local.waker)).state() {
+            PinState::Ready => {}
+            // The silent pager may have only a block that is read ahead.
+            PinState::Blocked(_) if waiting.blocks.end - waiting.blocks.start > 1 => {
+                (waiting.blocks, waiting.pin) = (waiting.block..waiting.block + 1, None);
+                local.waker.wake();
+                return false;
+            }
+            PinState::Blocked(_) | PinState::Waiting => return false,
+        }
+        let reason = match self.serve_fault(waiting) {
+            // Linux before 6.4 shows no protected pages, so a load needs the right to store.
+            Err(error) if error.kind() == io::ErrorKind::InvalidInput && !waiting.fault.stores => {
+                (waiting.fault, waiting.pin) = (waiting.fault.with_mode(Mode::Write), None);
+                local.waker.wake();
+                return false;
+            }
+            Err(error) => Some(failure_reason(&error)),
+            Ok(is_served) => (!is_served).then(|| lost_reason(self.addr_of(waiting.block))),
+        };
+        // The mapping stays known until the program has removed its pages, so they show no outdated bytes meanwhile.
+        if let Some(reason) = reason {
+            *mapping.revoked_at.lock() = Some(Instant::now());
+            mapping.program.revoke(mapping.base(), &reason);
+        } else if waiting.is_contested {
+            self.directory.count_move(waiting.block * BLOCK_SIZE + u64::from(waiting.fault.offset()));
+            *has_moved = true;
+        }
+        true
+    }
+
+    /// Lets the program access pinned blocks. Returns `false` if that of the fault is lost.
+    fn serve_fault(
+        &self,
+        &WaitingFault { fault, ref mapping, block, ref blocks, is_contested, .. }: &WaitingFault<'_>,
+    ) -> io::Result<bool> {
+        let mut blocks = blocks.clone();
+        if self.segment.torn_blocks() > 0 {
+            if self.segment.is_torn(block) {
+                return Ok(false);
+            }
+            blocks = run_around(block, &blocks, |block| !self.segment.is_torn(block));
+        }
+        let allow = |blocks: Range<u64>, are_present| {
+            let mut allowed = Ok(());
+            if !blocks.is_empty() {
+                let grant = |blocks| allowed = mapping.allow(&blocks, fault.mode(), are_present);
+                self.segment.serve_fault(mapping.registration.number, blocks, fault.stores, grant);
+            }
+            allowed
+        };
+        // The others come first, because the thread continues with its own page.
+        allow(blocks.start..block, fault.is_protected)?;
+        if is_contested && may_cross(fault) {
+            allow(block + 1..blocks.end.min(block + 2), false)?;
+        }
+        allow(block..blocks.end, fault.is_protected).map(|()| true)
+    }
+
+    fn cause(&self, waiting: &WaitingFault<'_>) -> String {
+        let addr = self.addr_of(waiting.block);
+        match waiting.pin.as_ref().map(Pin::state) {
+            None => "the pager of this machine has not renewed its lease".to_owned(),
+            Some(PinState::Blocked(pager)) => {
+                format!(
+                    "the pager of machine {:?} has the block at {addr}, and is silent",
+                    self.directory.machine_of(pager)
+                )
+            }
+            Some(_) => format!("another machine has not returned the block at {addr}"),
+        }
+    }
+}
+
+/// Whether the instruction may need the next page too.
+fn may_cross(fault: Fault) -> bool {
+    u64::from(fault.offset()) > BLOCK_SIZE - ACCESS_BYTES_MAX
+}
+
+/// Blocks to ask for with `block`. Their number doubles while faults follow each other, upward or downward. `alone` is that for
+/// a fault that follows no other.
+fn read_ahead(last: &Range<u64>, block: u64, alone: u64) -> Range<u64> {
+    let len = (2 * (last.end - last.start)).min(AREA_BLOCKS);
+    match block {
+        _ if last.is_empty() => block..block + alone,
+        _ if (last.start + 1..=last.end).contains(&block) => block..block + len,
+        _ if block + 1 == last.start => last.start.saturating_sub(len)..last.start,
+        _ => block..block + alone,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn scans_in_both_directions_need_few_faults() {
+        for blocks in [Vec::from_iter(0..4096), Vec::from_iter((0..4096).rev())] {
+            let mut last = 0..0;
+            let faults = |block: &u64| (!last.contains(block)).then(|| last = read_ahead(&last, *block, 1)).is_some();
+            assert_eq!(blocks.into_iter().filter(faults).count(), 24);
+        }
+    }
+}

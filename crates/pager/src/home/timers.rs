@@ -1,0 +1,111 @@
+//! The leases of programs that map memory in place and through a pager, as their server sees them.
+//!
+//! A program whose pager did not stop in time may load outdated bytes. The pager withholds what the program stores to a cache,
+//! but stores in place need no pager. So the program gives the pager's timer to the server. While that has expired, the server
+//! protects the program's pages, and lets its faults wait.
+//!
+//! Until then, the program has seen nothing that is newer than its outdated bytes. So its stores count as made before the
+//! suspend. To keep that true after a jump in time, the server looks at the timers before it executes a request.
+
+use std::io;
+use std::os::fd::OwnedFd;
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::{Acquire, Release};
+use std::time::Duration;
+
+use mcomp_net::boot_time;
+use parking_lot::Mutex;
+
+use crate::event;
+use crate::home::programs::Programs;
+use crate::program::Program;
+
+/// Time for which a look is valid. A timer expires at least twice as long before its lease ends.
+const LOOK_INTERVAL: Duration = Duration::from_millis(100);
+/// Maximum number of timers of one process.
+const TIMERS_MAX: usize = 1024;
+/// Value of `next_look` without timers.
+const NEVER: u64 = u64::MAX;
+
+pub(crate) struct Timers {
+    programs: Arc<Programs>,
+    /// Taken before the locks of programs.
+    watched: Mutex<Vec<Watched>>,
+    /// Milliseconds of [`boot_time`]. A thread that sees a time sees the protections of the look before it.
+    next_look: AtomicU64,
+}
+
+struct Watched {
+    program: Arc<Program>,
+    timers: Vec<(u64, OwnedFd)>,
+    has_expired: bool,
+}
+
+impl Timers {
+    pub(crate) fn new(programs: &Arc<Programs>) -> Timers {
+        Timers { programs: Arc::clone(programs), watched: Mutex::default(), next_look: NEVER.into() }
+    }
+
+    /// Adds a timer of a program.
+    pub(crate) fn watch(&self, program: &Arc<Program>, number: u64, timer: OwnedFd) -> io::Result<()> {
+        let mut watched = self.watched.lock();
+        let at = watched.iter().position(|one| Arc::ptr_eq(&one.program, program)).unwrap_or_else(|| {
+            watched.push(Watched { program: Arc::clone(program), timers: Vec::new(), has_expired: false });
+            watched.len() - 1
+        });
+        if watched[at].timers.len() >= TIMERS_MAX {
+            return Err(io::Error::other(format!("a program has more than {TIMERS_MAX} timers")));
+        }
+        watched[at].timers.push((number, timer));
+        self.look(&mut watched);
+        Ok(())
+    }
+
+    /// Removes one timer of a program, or all.
+    pub(crate) fn forget(&self, program: &Arc<Program>, number: Option<u64>) {
+        let mut watched = self.watched.lock();
+        if let Some(one) = watched.iter_mut().find(|one| Arc::ptr_eq(&one.program, program)) {
+            one.timers.retain(|(own, _)| number.is_some_and(|number| number != *own));
+            self.look(&mut watched);
+        }
+    }
+
+    /// Whether a program was in doubt at the last look. A later look sees all mappings that are known now.
+    pub(crate) fn has_expired(&self, program: &Arc<Program>) -> bool {
+        self.watched.lock().iter().any(|one| Arc::ptr_eq(&one.program, program) && one.has_expired)
+    }
+
+    /// Looks at the timers, unless that was done a moment ago.
+    #[inline]
+    pub(crate) fn check(&self) {
+        if self.next_look.load(Acquire) != NEVER {
+            self.look_if_due();
+        }
+    }
+
+    #[cold]
+    fn look_if_due(&self) {
+        let is_due = || boot_time().as_millis() as u64 >= self.next_look.load(Acquire);
+        // The wait has a bound, because a program with a locked address space delays the thread that protects it.
+        if let Some(mut watched) = is_due().then(|| self.watched.try_lock_for(LOOK_INTERVAL)).flatten()
+            && is_due()
+        {
+            self.look(&mut watched);
+        }
+    }
+
+    fn look(&self, watched: &mut Vec<Watched>) {
+        let next_look = (boot_time() + LOOK_INTERVAL).as_millis() as u64;
+        for Watched { program, timers, has_expired } in watched.iter_mut() {
+            let is_in_doubt = timers.iter().any(|(_, timer)| event::is_readable(timer));
+            if std::mem::replace(has_expired, is_in_doubt) != is_in_doubt {
+                *program.is_in_doubt.lock() = is_in_doubt;
+                let mappings = self.programs.mappings(|mapping| is_in_doubt && Arc::ptr_eq(&mapping.program, program));
+                mappings.iter().for_each(|mapping| mapping.protect(&mapping.blocks));
+            }
+        }
+        watched.retain(|one| !one.timers.is_empty());
+        self.next_look.store(if watched.is_empty() { NEVER } else { next_look }, Release);
+    }
+}

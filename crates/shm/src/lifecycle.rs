@@ -1,0 +1,8 @@
+//! The life of a segment: creating or reopening it, naming it, inspecting it from outside, and
+//! removing it.
+
+pub(crate) mod name;
+pub(crate) mod open;
+pub(crate) mod probe;
+pub(crate) mod purge;
+pub(crate) mod saved;

@@ -1,0 +1,258 @@
+//! Opening a segment to serve it: creation of a new one, or take-over of the one that an earlier server left.
+//!
+//! The server is the process that has locked the file to which the path leads. A step that loses a race with another server
+//! or with a purge returns `None`, and [`Segment::open`] starts again.
+
+use std::time::Instant;
+
+use rustix::fs::{FallocateFlags, fallocate, ftruncate};
+use rustix::io::Errno;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::{Relaxed, SeqCst};
+
+use crate::error::ShmError;
+use crate::file::identity;
+use crate::file::image::HeaderCopy;
+use crate::file::object::{LOCK_RETRY_DELAY, LOCK_TIMEOUT, OpenMode, SegmentFile};
+use crate::file::preflight;
+use crate::layout::{BLOCK_BYTES, LAYOUT_VERSION, MAGIC, Regions, SegmentHeader, SegmentSpec, SegmentState};
+use crate::map::{Access, Map};
+use crate::recovery::{RecoveryReport, end_old_cut, recover_blocks};
+use crate::segment::{Opened, Segment};
+
+/// First epoch of a new segment. 0 means "never written" in the block table.
+pub(crate) const FIRST_EPOCH: u64 = 1;
+/// Minimum memory for one thread that populates pages.
+const MIN_PART_BYTES: u64 = 16 << 20;
+
+impl Segment {
+    /// Opens the segment of this specification to serve it, or creates it.
+    ///
+    /// Every field of an existing header is checked before anything changes. Then the unfinished writes of a killed server
+    /// are repeated from their redo slots. A block whose slot is damaged becomes torn: it is rejected until it is written
+    /// completely.
+    ///
+    /// # Errors
+    /// - [`ShmError::Spec`], [`ShmError::Full`], [`ShmError::Layout`] and [`ShmError::Mismatch`] need an operator.
+    /// - [`ShmError::Busy`]: another server has the segment open.
+    /// - [`ShmError::Unfinished`]: another server is creating the segment.
+    pub fn open(spec: &SegmentSpec) -> Result<(Segment, Opened), ShmError> {
+        spec.check()?;
+        let give_up = Instant::now() + LOCK_TIMEOUT;
+        loop {
+            let attempt = match SegmentFile::open(&spec.cluster, spec.id, OpenMode::ReadWrite) {
+                Ok(file) => open_existing(spec, file, give_up)?,
+                Err(ShmError::Missing { .. }) => create(spec)?,
+                Err(error) => return Err(error),
+            };
+            if let Some(opened) = attempt {
+                return Ok(opened);
+            }
+        }
+    }
+}
+
+/// Opens an existing file. `None` means: start again.
+fn open_existing(
+    spec: &SegmentSpec,
+    file: SegmentFile,
+    give_up: Instant,
+) -> Result<Option<(Segment, Opened)>, ShmError> {
+    if !file.lock()? {
+        if Instant::now() >= give_up {
+            return Err(error_if_locked(spec, file)?);
+        }
+        std::thread::sleep(LOCK_RETRY_DELAY);
+        return Ok(None);
+    }
+    if !file.is_current()? {
+        return Ok(None);
+    }
+    let header = HeaderCopy::of(&file)?;
+    if is_leftover(&header, &file)? {
+        // Its creation or removal was interrupted. This process has the lock, so no other one is working on it.
+        file.unlink()?;
+        return Ok(None);
+    }
+    let regions = header.verify_for(spec, &file)?;
+    take_over(file, regions).map(Some)
+}
+
+/// The error for a segment that another process has locked. A mismatch comes first, because stopping the other
+/// process would not fix it.
+fn error_if_locked(spec: &SegmentSpec, file: SegmentFile) -> Result<ShmError, ShmError> {
+    let header = HeaderCopy::of(&file)?;
+    if header.is_unfinished() {
+        // The creating process has not stored its id yet.
+        return Ok(ShmError::Unfinished { path: file.path });
+    }
+    if !is_leftover(&header, &file)? {
+        header.verify_for(spec, &file)?;
+    }
+    Ok(ShmError::Busy { pid: header.pid(), path: file.path })
+}
+
+/// Whether the file has no memory to serve, because it is unfinished or retired. In an unknown layout version the state
+/// could have another meaning, so that is an error.
+fn is_leftover(header: &HeaderCopy, file: &SegmentFile) -> Result<bool, ShmError> {
+    if header.is_unfinished() {
+        return Ok(true);
+    }
+    header.verify_layout(&file.path)?;
+    Ok(header.state() == SegmentState::Retired)
+}
+
+/// Takes over a segment that has passed all checks.
+///
+/// Only the header and the block table are populated, which keeps a restart short for any k. The first access to a data page
+/// costs a soft fault of less than a microsecond.
+fn take_over(file: SegmentFile, regions: Regions) -> Result<(Segment, Opened), ShmError> {
+    let map = map_file(&file, regions)?;
+    populate(&map, &file, 0, regions.data_offset)?;
+    let header = map.header();
+    let clean = header.state.load(Relaxed) == SegmentState::CLEAN;
+    let epoch = end_old_cut(header);
+    let RecoveryReport { repaired, torn, newly_torn } = recover_blocks(&map, epoch);
+    let incarnation = header.incarnation.load(Relaxed).saturating_add(1).max(identity::unix_ms());
+    header.incarnation.store(incarnation, SeqCst);
+    header.pid.store(std::process::id(), Relaxed);
+    header.state.store(SegmentState::SERVING, SeqCst);
+    let segment = Segment::new(map, file, repaired, torn);
+    // The earlier server may have been killed between the two words of this gate.
+    segment.set_move_gate(segment.move_gate());
+    segment.punch_shadow()?;
+    Ok((segment, Opened::TakenOver { clean, repaired, torn: newly_torn }))
+}
+
+/// Creates the segment. `None` means that another process was faster: start again.
+fn create(spec: &SegmentSpec) -> Result<Option<(Segment, Opened)>, ShmError> {
+    let boot_id = identity::boot_id()?;
+    let regions = spec.regions();
+    preflight::check(regions.shadow_offset)?;
+    let file = match SegmentFile::open(&spec.cluster, spec.id, OpenMode::New) {
+        Err(ShmError::Io { source, .. }) if source.kind() == std::io::ErrorKind::AlreadyExists => return Ok(None),
+        opened => opened?,
+    };
+    if !file.lock()? || !file.is_current()? {
+        return Ok(None);
+    }
+    match allocate_and_map(&file, regions) {
+        Ok(map) => {
+            write_header(map.header(), spec, &regions, boot_id);
+            Ok(Some((Segment::new(map, file, 0, 0), Opened::Created)))
+        }
+        Err(error) => {
+            // Report the first error. If the file stays, the next server removes it.
+            let _ = file.unlink();
+            Err(error)
+        }
+    }
+}
+
+/// Sets the file's size, allocates all regions except the shadow area, and maps the file.
+fn allocate_and_map(file: &SegmentFile, regions: Regions) -> Result<Map, ShmError> {
+    allocate(file, 0, regions.shadow_offset)?;
+    ftruncate(&file.file, regions.file_bytes).map_err(|errno| ShmError::io("size", &file.path, errno))?;
+    let map = map_file(file, regions)?;
+    populate_in_parallel(&map, file, regions.shadow_offset)?;
+    Ok(map)
+}
+
+/// Populates the file up to `end`, with one thread for each core. The kernel zeroes the pages, which is a large part of the
+/// time that a creation takes.
+fn populate_in_parallel(map: &Map, file: &SegmentFile, end: u64) -> Result<(), ShmError> {
+    let threads = std::thread::available_parallelism().map_or(1, |threads| threads.get() as u64);
+    let part = end.div_ceil(threads).next_multiple_of(MIN_PART_BYTES);
+    std::thread::scope(|scope| {
+        let start = |offset: u64| {
+            let thread = std::thread::Builder::new().name("populate".to_owned());
+            thread.spawn_scoped(scope, move || populate(map, file, offset, part.min(end - offset)))
+        };
+        let threads: Vec<_> = (0..end).step_by(part as usize).map(start).collect();
+        // If a thread cannot be started, the first access to each page of its part causes a fault instead.
+        let mut started = threads.into_iter().flatten();
+        started.try_for_each(|thread| thread.join().expect("populating does not panic"))
+    })
+}
+
+fn map_file(file: &SegmentFile, regions: Regions) -> Result<Map, ShmError> {
+    Map::new(&file.file, regions, Access::ReadWrite).map_err(|source| ShmError::Io {
+        action: "map",
+        path: file.path.clone(),
+        source,
+    })
+}
+
+/// Allocates memory for a range of the file, or nothing. `ftruncate` alone would succeed on a full /dev/shm, and the first
+/// access would be a SIGBUS.
+pub(crate) fn allocate(file: &SegmentFile, offset: u64, len_bytes: u64) -> Result<(), ShmError> {
+    loop {
+        match fallocate(&file.file, FallocateFlags::empty(), offset, len_bytes) {
+            Ok(()) => return Ok(()),
+            Err(Errno::INTR) => {}
+            Err(Errno::NOSPC | Errno::NOMEM) => return Err(preflight::full(len_bytes)),
+            Err(errno) => return Err(ShmError::io("allocate", &file.path, errno)),
+        }
+    }
+}
+
+pub(crate) fn populate(map: &Map, file: &SegmentFile, offset: u64, len_bytes: u64) -> Result<(), ShmError> {
+    map.populate(offset, len_bytes).map_err(|source| ShmError::Io {
+        action: "populate",
+        path: file.path.clone(),
+        source,
+    })
+}
+
+/// Writes the header of a new segment. The magic comes last: a header with a magic is complete.
+fn write_header(header: &SegmentHeader, spec: &SegmentSpec, regions: &Regions, boot_id: [u8; 16]) {
+    let now_unix_ms = identity::unix_ms();
+    header.layout.store(LAYOUT_VERSION, Relaxed);
+    header.block_bytes.store(BLOCK_BYTES as u32, Relaxed);
+    header.k_bytes.store(spec.k_bytes, Relaxed);
+    header.id.store(spec.id, Relaxed);
+    header.n.store(spec.n, Relaxed);
+    store_bytes(&header.cluster, &cluster_field(&spec.cluster));
+    store_bytes(&header.boot_id, &boot_id);
+    store_bytes(&header.segment_id, uuid::Uuid::new_v4().as_bytes());
+    header.incarnation.store(now_unix_ms.max(1), Relaxed);
+    header.restore_epoch.store(FIRST_EPOCH, Relaxed);
+    header.pid.store(std::process::id(), Relaxed);
+    header.created_unix_ms.store(now_unix_ms, Relaxed);
+    header.cut.store(FIRST_EPOCH << 1, Relaxed);
+    write_region_table(header, regions);
+    header.state.store(SegmentState::SERVING, Relaxed);
+    header.magic.store(MAGIC, SeqCst);
+}
+
+fn write_region_table(header: &SegmentHeader, regions: &Regions) {
+    let table = &header.region_table;
+    table.table_offset.store(regions.table_offset, Relaxed);
+    table.table_bytes.store(regions.table_bytes, Relaxed);
+    table.data_offset.store(regions.data_offset, Relaxed);
+    table.data_bytes.store(regions.k_bytes, Relaxed);
+    table.slots_offset.store(regions.slots_offset, Relaxed);
+    table.slots_bytes.store(regions.slots_bytes, Relaxed);
+    table.slot_count.store(regions.slot_count, Relaxed);
+    table.slot_bytes.store(regions.slot_bytes, Relaxed);
+    table.shadow_offset.store(regions.shadow_offset, Relaxed);
+    table.shadow_bytes.store(regions.k_bytes, Relaxed);
+    table.file_bytes.store(regions.file_bytes, Relaxed);
+}
+
+/// The cluster name as in the header: one byte of length, the name, zeros.
+fn cluster_field(cluster: &str) -> [u8; 64] {
+    let mut field = [0; 64];
+    field[0] = cluster.len() as u8;
+    field[1..=cluster.len()].copy_from_slice(cluster.as_bytes());
+    field
+}
+
+/// Stores `bytes` in words of the same total size.
+pub(crate) fn store_bytes(words: &[AtomicU64], bytes: &[u8]) {
+    let (chunks, rest) = bytes.as_chunks::<8>();
+    assert!(rest.is_empty() && chunks.len() == words.len(), "{} bytes into {} words", bytes.len(), words.len());
+    for (word, chunk) in words.iter().zip(chunks) {
+        word.store(u64::from_le_bytes(*chunk), Relaxed);
+    }
+}

@@ -1,0 +1,146 @@
+//! The copy of a move: the source reads blocks and inherited words, and the target stores them.
+//!
+//! The target uses no redo slots, because a copy that a kill interrupts begins again with [`Segment::wipe`]. Its gate is
+//! closed meanwhile, so no reader uses the bytes.
+
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::{Acquire, Relaxed, Release, SeqCst};
+
+use crate::copy;
+use crate::layout::{BLOCK_BYTES, FLAG_LOST, FLAG_TORN};
+use crate::lifecycle::open::{FIRST_EPOCH, store_bytes};
+use crate::register::ReplicaState;
+use crate::segment::Segment;
+use crate::written::BlockUse;
+
+/// The state of a block that moves with its bytes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct BlockState {
+    /// Epoch of its last change; 0 if it was never written.
+    pub change_epoch: u64,
+    /// Whether it is torn or lost.
+    pub is_torn: bool,
+    /// Whether it was lost with a pager.
+    pub is_lost: bool,
+    /// Origin of its bytes. A change of it does not raise `seq`.
+    pub block_use: BlockUse,
+}
+
+/// The inherited words of another segment do not fit this one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("the header words of the source are invalid, or belong to another layout")]
+pub struct InvalidWords;
+
+/// Positions among the inherited words.
+const CUT: usize = 0;
+const RESTORE_EPOCH: usize = 1;
+const INCARNATION: usize = 2;
+
+impl Segment {
+    /// The `seq` of a block, or `None` if the block was never written. Each change of its bytes or marks raises it, except the
+    /// stores of plain mappings.
+    #[inline]
+    pub fn written_seq(&self, block: u64) -> Option<u64> {
+        let entry = self.map.entry(block);
+        let seq = entry.seq.load(Acquire);
+        (seq != 0 || entry.change_epoch.load(Relaxed) != 0).then_some(seq)
+    }
+
+    /// Copies a block, also a torn one. Returns its `seq` and its state, or `None` if programs may store to it.
+    pub fn read_for_move(&self, block: u64, bytes: &mut [u8; BLOCK_BYTES]) -> Option<(u64, BlockState)> {
+        let guard = self.lock_block(block);
+        if guard.is_exported() {
+            return None;
+        }
+        // SAFETY: the block is mapped, and both are one block long.
+        unsafe { copy::from_shared(self.map.block(block), bytes.as_mut_ptr(), BLOCK_BYTES) };
+        let change_epoch = self.map.entry(block).change_epoch.load(Relaxed);
+        let (is_torn, is_lost, block_use) = (self.is_torn(block), self.is_lost(block), self.block_use(block));
+        Some((guard.seq, BlockState { change_epoch, is_torn, is_lost, block_use }))
+    }
+
+    /// Replaces a block of a segment that a move has closed.
+    pub fn write_for_move(&self, block: u64, state: BlockState, bytes: &[u8; BLOCK_BYTES]) {
+        debug_assert!(self.is_closed_by_move(), "block {block} arrives in open memory");
+        let (entry, guard) = (self.map.entry(block), self.lock_block(block));
+        // First, so that `wipe` finds the block after a kill.
+        entry.seq.store((guard.seq | 1).wrapping_add(1), SeqCst);
+        // SAFETY: the block is mapped and writable, and both are one block long.
+        unsafe { copy::to_shared(bytes.as_ptr(), self.map.block(block), BLOCK_BYTES) };
+        entry.change_epoch.store(state.change_epoch, Relaxed);
+        let flags = match state {
+            BlockState { is_lost: true, .. } => FLAG_TORN | FLAG_LOST,
+            BlockState { is_torn: true, .. } => FLAG_TORN,
+            _ => 0,
+        };
+        let old_flags = entry.flags.swap(flags, Release);
+        self.torn.fetch_add(u64::from(flags & FLAG_TORN), Relaxed);
+        self.torn.fetch_sub(u64::from(old_flags & FLAG_TORN), Relaxed);
+        self.set_block_use(block, state.block_use);
+    }
+
+    /// Makes a segment that a move has closed like a new one, with a new id. No program may map it.
+    ///
+    /// The incarnation changes first. By that, a reader of the earlier memory notices that the gate has been closed.
+    pub fn wipe(&self) {
+        let header = self.header();
+        let incarnation = header.incarnation.fetch_add(1, SeqCst).wrapping_add(1);
+        self.set_life(ReplicaState::Unknown);
+        self.inherited().skip(INCARNATION + 1).for_each(|word| word.store(0, SeqCst));
+        store_bytes(&header.segment_id, uuid::Uuid::new_v4().as_bytes());
+        header.created_unix_ms.store(incarnation, SeqCst);
+        header.cut.store(FIRST_EPOCH << 1, SeqCst);
+        header.restore_epoch.store(FIRST_EPOCH, SeqCst);
+        for block in 0..self.blocks() {
+            self.wipe_block(block);
+        }
+    }
+
+    fn wipe_block(&self, block: u64) {
+        let entry = self.map.entry(block);
+        if self.written_seq(block).is_some() {
+            self.write_for_move(block, BlockState::default(), &[0; BLOCK_BYTES]);
+            entry.shadow_epoch.store(0, Relaxed);
+            entry.seq.store(0, SeqCst);
+        }
+        self.set_block_use(block, BlockUse::Plain);
+        if self.holders(block) != 0 {
+            self.set_holders(block, 0, false);
+        }
+    }
+
+    /// The words of the header and of the progress records that the target inherits. No thread may change them meanwhile.
+    pub fn inherited_words(&self) -> Vec<u64> {
+        self.inherited().map(|word| word.load(SeqCst)).collect()
+    }
+
+    /// Stores the inherited words of the source in a segment that a move has closed.
+    ///
+    /// # Errors
+    /// [`InvalidWords`]; nothing has changed then.
+    pub fn inherit(&self, words: &[u64]) -> Result<(), InvalidWords> {
+        let has_epochs = || words[CUT] >> 1 >= FIRST_EPOCH && words[RESTORE_EPOCH] >= FIRST_EPOCH;
+        if words.len() != self.inherited().count() || !has_epochs() || words[CUT] & 1 == 1 {
+            return Err(InvalidWords);
+        }
+        let incarnation = self.incarnation().max(words[INCARNATION].saturating_add(1));
+        for (at, (word, value)) in self.inherited().zip(words).enumerate() {
+            word.store(if at == INCARNATION { incarnation } else { *value }, SeqCst);
+        }
+        Ok(())
+    }
+
+    /// The inherited words, in the order of docs/internals/segment.md.
+    fn inherited(&self) -> impl Iterator<Item = &AtomicU64> {
+        let header = self.header();
+        let epochs = [&header.cut, &header.restore_epoch, &header.incarnation, &header.created_unix_ms];
+        let log = [&header.applied_log, &header.applied_index, &header.ended];
+        let standings = [&header.silent_pagers, &header.overtaken_pagers, &header.uninformed_pagers];
+        let pagers = header.pagers.iter().chain(&header.pager_spans).chain(standings.into_iter().flatten());
+        let records = (0..self.progress_records()).map(|record| self.map.progress(record));
+        let records = records
+            .flat_map(|record| record.session.iter().chain(&record.origin).chain([&record.left_at, &record.word]));
+        let identity = epochs.into_iter().chain(&header.segment_id).chain(log);
+        identity.chain(pagers).chain([&header.pager_lease_ms]).chain(records)
+    }
+}

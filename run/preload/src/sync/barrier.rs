@@ -1,0 +1,54 @@
+//! Barriers in shared memory.
+
+use std::ffi::{c_int, c_uint, c_void};
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::SeqCst;
+
+use crate::sync::wait::{Limit, Object, Wait};
+
+/// A `pthread_barrier_t`. The counts include all rounds.
+#[repr(C)]
+struct Barrier {
+    parties: AtomicU64,
+    arrived: AtomicU64,
+    left: AtomicU64,
+}
+
+replace! {
+    fn [pthread_barrier_init](barrier: Object<Barrier>, attributes: *const c_void, parties: c_uint) -> c_int =
+        |real| barrier.if_shared(|barrier, _| barrier.initialize(parties)).unwrap_or_else(real);
+    fn [pthread_barrier_wait](barrier: Object<Barrier>) -> c_int =
+        |real| barrier.if_shared(|barrier, _| barrier.wait()).unwrap_or_else(real);
+    fn [pthread_barrier_destroy](barrier: Object<Barrier>) -> c_int =
+        |real| barrier.if_shared(|barrier, _| barrier.destroy()).unwrap_or_else(real);
+}
+
+impl Barrier {
+    fn initialize(&self, parties: c_uint) -> c_int {
+        if parties == 0 {
+            return libc::EINVAL;
+        }
+        self.arrived.store(0, SeqCst);
+        self.left.store(0, SeqCst);
+        self.parties.store(parties.into(), SeqCst);
+        0
+    }
+
+    fn wait(&self) -> c_int {
+        // The store comes first, so the page moves once.
+        let number = self.arrived.fetch_add(1, SeqCst) + 1;
+        let Some(full) = number.checked_next_multiple_of(self.parties.load(SeqCst)) else { return libc::EINVAL };
+        Wait::new(Limit::Never).until(|| self.arrived.load(SeqCst) >= full);
+        self.left.fetch_add(1, SeqCst);
+        if number == full { libc::PTHREAD_BARRIER_SERIAL_THREAD } else { 0 }
+    }
+
+    /// The program may reuse the memory after this call. So it waits until the last round has seen its end, as glibc does.
+    fn destroy(&self) -> c_int {
+        let arrived = self.arrived.load(SeqCst);
+        if !arrived.is_multiple_of(self.parties.load(SeqCst)) {
+            return libc::EBUSY;
+        }
+        Wait::new(Limit::Never).until(|| self.left.load(SeqCst) >= arrived)
+    }
+}

@@ -1,0 +1,197 @@
+//! Mutexes in shared memory.
+//!
+//! glibc stores the id of the owning thread, which a thread of another machine may have too. So these functions store an
+//! [`owner`] in a word of their own. glibc still initializes the mutex.
+//!
+//! The owner of a robust mutex is dead when its mapping has ended, as the home server of the mutex confirms. A program that is only
+//! stopped or cut off keeps its mapping, and may store again. A thread that ends with a robust mutex marks it itself.
+
+use std::cell::RefCell;
+use std::ffi::c_int;
+use std::mem::ManuallyDrop;
+use std::ptr;
+use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64};
+use std::time::Duration;
+
+use libc::{CLOCK_REALTIME, clockid_t, pthread_mutexattr_t};
+use mcomp_keeper::{Refusal, Request};
+
+use crate::refusal::{OwnCall, say};
+use crate::sync::wait::{Limit, Object, THREAD_BITS, Time, Wait, owner};
+use crate::threads::AtEnd;
+use crate::views::View;
+use crate::{heap, link};
+
+/// Values of [`Mutex::owner`] that no thread has.
+const FREE: u64 = 0;
+const DIED: u64 = 1;
+const NOT_RECOVERABLE: u64 = 2;
+/// Bits of [`Mutex::kind`], from pthreadP.h of glibc.
+const TYPE: u32 = 3;
+const ROBUST: u32 = 16;
+const PRIORITY: u32 = 32 | 64;
+/// Time of a wait at which a waiter first asks whether the owner is dead, and the interval of its further questions.
+const FIRST_QUESTION: Duration = Duration::from_millis(20);
+const QUESTION_INTERVAL: Duration = Duration::from_millis(200);
+
+/// A `pthread_mutex_t`. All fields except `kind` begin as zeros.
+#[repr(C)]
+pub(crate) struct Mutex {
+    _futex: AtomicU32,
+    /// Locks of a recursive mutex after the first one. Only the owner uses it.
+    depth: AtomicU32,
+    /// 1 from `EOWNERDEAD` until pthread_mutex_consistent(3). Only the owner uses it.
+    is_inconsistent: AtomicU32,
+    _users: AtomicU32,
+    kind: AtomicU32,
+    owner: AtomicU64,
+}
+
+thread_local! {
+    /// The robust mutexes that this thread holds. Destructors of the program may still change the list, so it has none itself.
+    static HELD: ManuallyDrop<RefCell<Vec<Object<Mutex>>>> = const { ManuallyDrop::new(RefCell::new(Vec::new())) };
+}
+
+static THREAD_END: AtEnd = AtEnd::new(mark_held);
+
+replace! {
+    fn [pthread_mutex_init](mutex: Object<Mutex>, attributes: *const pthread_mutexattr_t) -> c_int =
+        |real| Some(real()).filter(|code| *code != 0).unwrap_or_else(|| mutex.check_new());
+    fn [pthread_mutex_lock](mutex: Object<Mutex>) -> c_int = |real| mutex.lock(|| Limit::Never).unwrap_or_else(real);
+    fn [pthread_mutex_trylock](mutex: Object<Mutex>) -> c_int = |real| mutex.lock(|| Limit::Now).unwrap_or_else(real);
+    fn [pthread_mutex_timedlock](mutex: Object<Mutex>, time: Time) -> c_int =
+        |real| mutex.lock(|| time.on(CLOCK_REALTIME)).unwrap_or_else(real);
+    fn [pthread_mutex_clocklock](mutex: Object<Mutex>, clock: clockid_t, time: Time) -> c_int =
+        |real| mutex.lock(|| time.on(clock)).unwrap_or_else(real);
+    fn [pthread_mutex_unlock](mutex: Object<Mutex>) -> c_int =
+        |real| mutex.if_shared(Mutex::unlock).unwrap_or_else(real);
+    fn [pthread_mutex_consistent, pthread_mutex_consistent_np](mutex: Object<Mutex>) -> c_int =
+        |real| mutex.if_shared(Mutex::make_consistent).unwrap_or_else(real);
+}
+
+impl Object<Mutex> {
+    /// glibc keeps the mutexes in the heap. The kernel marks robust ones at the end of a thread, and cannot wait for a page then.
+    #[inline]
+    fn check_new(self) -> c_int {
+        // SAFETY: glibc has just initialized it.
+        if heap::contains(self.0) && unsafe { (*self.0).kind.load(Relaxed) } & ROBUST != 0 {
+            say(
+                "a robust mutex in the heap would miss the end of its owner: put it into a small block, or a static one",
+            );
+            return libc::ENOTSUP;
+        }
+        self.if_shared(|mutex, _| mutex.check_kind().err()).flatten().unwrap_or(0)
+    }
+
+    #[inline]
+    fn lock(self, limit: impl FnOnce() -> Limit) -> Option<c_int> {
+        self.if_shared(|mutex, view| mutex.lock(view, limit()).unwrap_or_else(|code| code))
+    }
+}
+
+impl Mutex {
+    /// Returns 0 or `EOWNERDEAD` with the lock.
+    fn lock(&self, view: &View, limit: Limit) -> Result<c_int, c_int> {
+        let (kind, me) = (self.check_kind()?, owner(view));
+        if self.owner.load(Relaxed) == me {
+            match (kind & TYPE).cast_signed() {
+                libc::PTHREAD_MUTEX_RECURSIVE => {
+                    self.depth.store(self.depth.load(Relaxed).checked_add(1).ok_or(libc::EAGAIN)?, Relaxed);
+                    return Ok(0);
+                }
+                libc::PTHREAD_MUTEX_ERRORCHECK if !matches!(limit, Limit::Now) => return Err(libc::EDEADLK),
+                _ => {}
+            }
+        }
+        let (mut wait, mut next_question) = (Wait::new(limit), FIRST_QUESTION);
+        loop {
+            let seen = self.owner.load(Relaxed);
+            let is_dead = match seen {
+                FREE => false,
+                DIED => true,
+                NOT_RECOVERABLE => return Err(libc::ENOTRECOVERABLE),
+                _ if kind & ROBUST != 0 && (wait.elapsed() >= next_question || wait.left().is_err()) => {
+                    next_question = wait.elapsed() + QUESTION_INTERVAL;
+                    self.has_ended(view, seen)
+                }
+                _ => false,
+            };
+            if seen != FREE && !is_dead {
+                wait.sleep()?;
+            } else if self.owner.compare_exchange(seen, me, Acquire, Relaxed).is_ok() {
+                return Ok(if kind & ROBUST == 0 { 0 } else { self.begin_to_hold(is_dead) });
+            }
+        }
+    }
+
+    fn unlock(&self, view: &View) -> c_int {
+        let kind = self.kind.load(Relaxed);
+        let is_checked =
+            [libc::PTHREAD_MUTEX_RECURSIVE, libc::PTHREAD_MUTEX_ERRORCHECK].contains(&(kind & TYPE).cast_signed());
+        if (is_checked || kind & ROBUST != 0) && self.owner.load(Relaxed) != owner(view) {
+            return libc::EPERM;
+        }
+        if let Some(depth) = self.depth.load(Relaxed).checked_sub(1) {
+            self.depth.store(depth, Relaxed);
+            return 0;
+        }
+        if kind & ROBUST != 0 {
+            HELD.with(|held| held.borrow_mut().retain(|other| !ptr::eq(other.0, self)));
+        }
+        self.owner.store(if self.is_inconsistent.load(Relaxed) == 0 { FREE } else { NOT_RECOVERABLE }, Release);
+        0
+    }
+
+    fn make_consistent(&self, view: &View) -> c_int {
+        let is_repaired = self.owner.load(Relaxed) == owner(view) && self.is_inconsistent.swap(0, Relaxed) == 1;
+        if is_repaired { 0 } else { libc::EINVAL }
+    }
+
+    fn check_kind(&self) -> Result<u32, c_int> {
+        let kind = self.kind.load(Relaxed);
+        // pthread_mutex_destroy(3) sets all bits.
+        if kind == u32::MAX {
+            return Err(libc::EINVAL);
+        }
+        if kind & PRIORITY != 0 {
+            say("a mutex with a priority protocol does not work across machines: use PTHREAD_PRIO_NONE");
+            return Err(libc::ENOTSUP);
+        }
+        Ok(kind)
+    }
+
+    fn begin_to_hold(&self, had_dead_owner: bool) -> c_int {
+        THREAD_END.arm();
+        HELD.with(|held| held.borrow_mut().push(Object(ptr::from_ref(self).cast_mut())));
+        if !had_dead_owner {
+            return 0;
+        }
+        self.depth.store(0, Relaxed);
+        self.is_inconsistent.store(1, Relaxed);
+        libc::EOWNERDEAD
+    }
+
+    /// Whether the mapping of this owner has ended for certain. It has not if the question fails.
+    fn has_ended(&self, view: &View, owner: u64) -> bool {
+        let (_call, tag) = (OwnCall::begin(), owner >> THREAD_BITS);
+        let offset = view.offset + (ptr::from_ref(&self.owner).addr() - view.pages.start) as u64;
+        if tag == view.tag {
+            return false;
+        }
+        static HAS_SAID: AtomicBool = AtomicBool::new(false);
+        let explain = |refusal: &Refusal| {
+            if !HAS_SAID.swap(true, Relaxed) {
+                say(refusal.clone().during("find out whether the owner of a robust mutex lives"));
+            }
+        };
+        let keeper = link::connect().inspect_err(explain);
+        keeper.and_then(|keeper| keeper.call(&Request::IsMapped { object: view.object, offset, tag })) == Ok(false)
+    }
+}
+
+fn mark_held() {
+    // After a fork or an unmapping, the thread is no longer the owner.
+    let mark = |mutex: &Mutex, view: &View| mutex.owner.compare_exchange(owner(view), DIED, Release, Relaxed);
+    HELD.with(|held| held.take()).into_iter().for_each(|mutex| _ = mutex.if_shared(mark));
+}

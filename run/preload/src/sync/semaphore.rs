@@ -1,0 +1,54 @@
+//! Semaphores in shared memory.
+
+use std::ffi::c_int;
+use std::sync::atomic::AtomicI32;
+use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
+
+use libc::{CLOCK_REALTIME, clockid_t};
+use rustix::io::Errno;
+
+use crate::refusal::fail;
+use crate::sync::wait::{Limit, Object, Time, Wait, allow_cancellation};
+
+/// The value of a `sem_t`. It has the same place in glibc, so sem_init(3) and sem_getvalue(3) need no replacement.
+#[repr(C)]
+struct Semaphore(AtomicI32);
+
+replace! {
+    fn [sem_wait](semaphore: Object<Semaphore>) -> c_int = |real| semaphore.take(|| Limit::Never).unwrap_or_else(real);
+    fn [sem_trywait](semaphore: Object<Semaphore>) -> c_int = |real| semaphore.take(|| Limit::Now).unwrap_or_else(real);
+    fn [sem_timedwait](semaphore: Object<Semaphore>, time: Time) -> c_int =
+        |real| semaphore.take(|| time.on(CLOCK_REALTIME)).unwrap_or_else(real);
+    fn [sem_clockwait](semaphore: Object<Semaphore>, clock: clockid_t, time: Time) -> c_int =
+        |real| semaphore.take(|| time.on(clock)).unwrap_or_else(real);
+    fn [sem_post](semaphore: Object<Semaphore>) -> c_int =
+        |real| semaphore.if_shared(|semaphore, _| semaphore.post()).unwrap_or_else(real);
+}
+
+impl Object<Semaphore> {
+    #[inline]
+    fn take(self, limit: impl FnOnce() -> Limit) -> Option<c_int> {
+        self.if_shared(|semaphore, _| match semaphore.take(limit()) {
+            Ok(()) => 0,
+            Err(libc::EBUSY) => fail(Errno::AGAIN),
+            Err(code) => fail(Errno::from_raw_os_error(code)),
+        })
+    }
+}
+
+impl Semaphore {
+    fn take(&self, limit: Limit) -> Result<(), c_int> {
+        Wait::new(limit).until_interrupted(|_, cleanup| {
+            if !matches!(limit, Limit::Now) {
+                allow_cancellation(cleanup);
+            }
+            self.0.fetch_update(Acquire, Relaxed, |value| (value > 0).then(|| value - 1)).is_ok()
+        })
+    }
+
+    fn post(&self) -> c_int {
+        self.0
+            .fetch_update(Release, Relaxed, |value| value.checked_add(1))
+            .map_or_else(|_| fail(Errno::OVERFLOW), |_| 0)
+    }
+}

@@ -1,0 +1,141 @@
+//! syscall(2): futexes in shared memory, and the calls that programs make without their wrappers.
+//!
+//! `FUTEX_WAIT` returns when the word differs. That is a right futex, because the waiter might have been that late anyway. So
+//! `FUTEX_WAKE` has nothing to do. Some programs wake without a change, so a wait without a limit also ends spuriously.
+
+use std::ffi::{c_int, c_long};
+use std::sync::atomic::AtomicU32;
+use std::sync::atomic::Ordering::SeqCst;
+use std::time::Duration;
+
+use rustix::io::Errno;
+
+use crate::areas::{self, MapCall};
+use crate::pages::{covering, pointer};
+use crate::refusal::{fail, refuse};
+use crate::sync::wait::{Object, Time, Wait};
+use crate::{filter, fork, views};
+
+/// futex_wake(2), futex_wait(2) and futex_requeue(2), which have the same numbers on all architectures.
+const SYS_FUTEX_WAKE: c_long = 454;
+const SYS_FUTEX_WAIT: c_long = 455;
+const SYS_FUTEX_REQUEUE: c_long = 456;
+const SPURIOUS_WAKE_TIME: Duration = Duration::from_millis(100);
+/// Most entries of futex_waitv(2).
+const WAITV_MAX: usize = 128;
+/// Operations of futex(2) whose fifth argument is a further word.
+const WITH_SECOND_WORD: [c_int; 5] = [
+    libc::FUTEX_REQUEUE,
+    libc::FUTEX_CMP_REQUEUE,
+    libc::FUTEX_WAKE_OP,
+    libc::FUTEX_WAIT_REQUEUE_PI,
+    libc::FUTEX_CMP_REQUEUE_PI,
+];
+
+/// `struct futex_waitv`.
+#[repr(C)]
+struct Waiter {
+    _value: u64,
+    word: usize,
+    flags: c_int,
+}
+
+replace! {
+    fn [syscall](number: c_long, a: usize, b: usize, c: usize, d: usize, e: usize, f: usize) -> c_long = |real| {
+        // SAFETY: these are the arguments of the call.
+        unsafe { catch(number, [a, b, c, d, e, f], real) }.unwrap_or_else(real)
+    };
+}
+
+/// `None` leaves the call to the kernel.
+///
+/// # Safety
+/// That of the system call.
+#[inline]
+unsafe fn catch(number: c_long, [a, b, c, d, e, f]: [usize; 6], real: impl FnOnce() -> c_long) -> Option<c_long> {
+    let address = |pointer: *mut std::ffi::c_void| pointer.expose_provenance() as c_long;
+    match number {
+        libc::SYS_futex => futex(a, b as c_int, c as u32, Time(pointer(d).cast()), e),
+        SYS_FUTEX_WAKE | SYS_FUTEX_WAIT => is_shared(a, d as c_int).then(refuse_futex),
+        // SAFETY: the caller's promise.
+        libc::SYS_futex_waitv => unsafe { has_shared_waiter(a, b as u32 as usize) }.then(refuse_futex),
+        // SAFETY: the caller's promise.
+        SYS_FUTEX_REQUEUE => unsafe { has_shared_waiter(a, 2) }.then(refuse_futex),
+        libc::SYS_mmap => {
+            let call = MapCall {
+                start: pointer(a),
+                len: b,
+                protection: c as c_int,
+                flags: d as c_int,
+                file: e as c_int,
+                offset: f as i64,
+            };
+            // SAFETY: the caller's promise.
+            Some(address(unsafe { areas::map(&call, || pointer(real() as usize)) }))
+        }
+        libc::SYS_munmap => areas::unmap(&covering(pointer(a), b)).map(c_long::from),
+        // SAFETY: the caller's promise.
+        libc::SYS_mremap => unsafe { areas::remap(pointer(a), b, c, d as c_int, pointer(e)) }.map(address),
+        libc::SYS_madvise => areas::advise(&covering(pointer(a), b), c as c_int).map(c_long::from),
+        #[cfg(target_arch = "x86_64")]
+        libc::SYS_fork => start_child(0, real),
+        libc::SYS_clone => start_child(a as u64, real),
+        libc::SYS_clone3 if a != 0 && b >= size_of::<u64>() => {
+            // SAFETY: the caller's promise. The flags are the first field.
+            start_child(unsafe { pointer(a).cast::<u64>().read() }, real)
+        }
+        libc::SYS_io_uring_setup | libc::SYS_io_setup => filter::explain(),
+        _ => None,
+    }
+}
+
+fn start_child(flags: u64, real: impl FnOnce() -> c_long) -> Option<c_long> {
+    let pid = (flags & libc::CLONE_VM as u64 == 0).then(real)?;
+    (pid == 0).then(fork::begin_without_handlers);
+    Some(pid)
+}
+
+/// A private futex concerns one process, so its kernel is right.
+#[inline]
+fn is_shared(word: usize, flags: c_int) -> bool {
+    flags & libc::FUTEX_PRIVATE_FLAG == 0 && views::at(pointer(word)).is_some()
+}
+
+/// # Safety
+/// There are `count` waiters at this address, unless it is 0.
+unsafe fn has_shared_waiter(waiters: usize, count: usize) -> bool {
+    // SAFETY: the caller's promise.
+    let waiter = |at| unsafe { pointer(waiters).cast::<Waiter>().add(at).read() };
+    waiters != 0 && count <= WAITV_MAX && (0..count).map(waiter).any(|waiter| is_shared(waiter.word, waiter.flags))
+}
+
+#[inline]
+fn futex(word: usize, flags: c_int, expected: u32, time: Time, second_word: usize) -> Option<c_long> {
+    let operation = flags & libc::FUTEX_CMD_MASK;
+    if !(is_shared(word, flags) || WITH_SECOND_WORD.contains(&operation) && is_shared(second_word, flags)) {
+        return None;
+    }
+    let clock = if flags & libc::FUTEX_CLOCK_REALTIME == 0 { libc::CLOCK_MONOTONIC } else { libc::CLOCK_REALTIME };
+    let limit = match operation {
+        _ if !word.is_multiple_of(align_of::<AtomicU32>()) => return Some(fail(Errno::INVAL)),
+        libc::FUTEX_WAKE | libc::FUTEX_WAKE_BITSET => return Some(0),
+        libc::FUTEX_WAIT => time.relative(),
+        libc::FUTEX_WAIT_BITSET => time.on(clock),
+        _ => return Some(refuse_futex()),
+    };
+    let waited = Object(pointer(word).cast()).if_shared(|word, _| wait_for_change(word, expected, Wait::new(limit)))?;
+    Some(waited.map_or_else(|code| fail(Errno::from_raw_os_error(code)), |()| 0))
+}
+
+fn wait_for_change(word: &AtomicU32, expected: u32, wait: Wait) -> Result<(), c_int> {
+    if word.load(SeqCst) != expected {
+        return Err(libc::EAGAIN);
+    }
+    wait.until_interrupted(|wait, _| {
+        word.load(SeqCst) != expected || !wait.has_limit() && wait.elapsed() >= SPURIOUS_WAKE_TIME
+    })
+}
+
+fn refuse_futex() -> c_long {
+    refuse(Errno::NOSYS, "this futex operation does not work across machines: use FUTEX_WAIT and FUTEX_WAKE")
+}

@@ -1,0 +1,392 @@
+//! Health of this server: the only list of its problems.
+//!
+//! `/readyz`, `/metrics`, the status reply and the ready line follow from this list, and so do the commands `status`,
+//! `health` and `doctor`. Each server learns which others are gone or not whole, so its list also has their problems.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant, SystemTime};
+
+use mcomp_config::format_size;
+use mcomp_consensus::PeerState;
+use mcomp_net::tls::CertificateProblem;
+use mcomp_pager::NotRevoked;
+use mcomp_shm::{MemoryState, MoveStage, ReplicaState, ShmError};
+use mcomp_wire::control::ServerStatus;
+use mcomp_wire::meta::Query;
+use mcomp_wire::{Cure, Problem, ProblemKind, is_ready};
+
+use crate::context::ServerContext;
+use crate::metadata::LogStatus;
+use crate::monitoring::pager_health::PagerHealth;
+use crate::peers::patience::patience;
+
+/// Interval at which a server that is not ready looks for changes. It is also the least time between two reports of a change.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// Interval at which the monitor of a whole server looks for changes without an event, such as the silence of another server.
+const IDLE_INTERVAL: Duration = Duration::from_secs(1);
+/// Time before its expiry at which a certificate is reported.
+const EXPIRY_NOTICE: Duration = Duration::from_secs(14 * 24 * 3600);
+/// Share of the memory from which the cluster is nearly full.
+const NEARLY_FULL_PERCENT: u128 = 90;
+
+impl ServerContext {
+    /// Problems of this server, the most severe first.
+    pub(crate) fn problems(&self) -> Vec<Problem> {
+        self.problems_with(&self.pager_health())
+    }
+
+    fn problems_with(&self, pager_health: &PagerHealth) -> Vec<Problem> {
+        let mut problems = self.own_problems();
+        problems.extend(self.problems_of_peers());
+        problems.extend(self.certificate_problem());
+        problems.extend(pager_health.problems());
+        problems.extend(self.snapshot_problem());
+        problems.extend(self.silent_program());
+        problems.extend(self.rejected_reload());
+        problems.extend(self.lost_name());
+        problems.extend(self.shortage());
+        problems.sort_by_key(|problem| problem.kind);
+        problems
+    }
+
+    /// Reasons why this server does not have all of its memory and metadata.
+    fn own_problems(&self) -> Vec<Problem> {
+        let mut problems = Vec::new();
+        let mut add = |kind, text: &str, cure| problems.push(Problem::new(kind, text, cure));
+        if self.is_stopping() {
+            add(ProblemKind::Stopping, "this server is stopping", Cure::Plain("wait for its end, and start it again"));
+        }
+        if self.is_removed {
+            let cure = Cure::Plain("wait: it ends by itself when the other servers are ready");
+            add(ProblemKind::Stopping, "this server was removed", cure);
+            return problems;
+        }
+        if self.segment.is_restoring() && self.restores.is_running() {
+            add(ProblemKind::Restoring, "a restore is running", Cure::Plain("wait for its end"));
+        } else if self.segment.is_restoring() {
+            add(ProblemKind::Restoring, "a restore was interrupted: the memory is incomplete", Cure::RepeatRestore);
+        }
+        if let Some((text, cure)) = self.closed_by_move() {
+            add(ProblemKind::Joining, text, Cure::Plain(cure));
+        } else if let Some(address) = self.moves.situation().replaced_by {
+            let cure = Cure::Plain("stop this process, and correct the address in mcomp.cfg");
+            add(ProblemKind::Joining, &format!("server {} has moved to {address}", self.id), cure);
+        } else if self.replicas.is_none() {
+            match self.memory_state() {
+                MemoryState::Accepted => {}
+                MemoryState::New => add(
+                    ProblemKind::Joining,
+                    "the memory is empty, and the other servers must confirm that nothing was lost",
+                    Cure::Plain("wait, and start the other servers"),
+                ),
+                MemoryState::Lost => {
+                    let text = format!("the memory was lost, as after a restart of the machine of server {}", self.id);
+                    add(ProblemKind::MemoryLost, &text, Cure::RestoreOrAcceptLoss(self.id));
+                }
+            }
+        }
+        if let Some(replicas) = &self.replicas {
+            if self.has_lost_replicas() {
+                let text = "most replicas of some memory are lost, as after a restart of their machines";
+                add(ProblemKind::MemoryLost, text, Cure::Restore);
+            } else if !replicas.is_member() {
+                let cure = Cure::Plain("wait, and start the other servers: a majority must accept it");
+                add(ProblemKind::Joining, "this server has not joined the replicas yet", cure);
+            } else if let Some(percent) = replicas.rebuilding_percent() {
+                let text = format!("{percent}% of this server's blocks are rebuilt from the other replicas");
+                add(ProblemKind::Rebuilding, &text, Cure::Plain("wait for the rest"));
+            }
+        }
+        let driver = &self.metadata.status;
+        let log = driver.log();
+        if log == LogStatus::Lost {
+            let text = "too many servers have lost their metadata, so they cannot elect a leader";
+            add(ProblemKind::LogFailed, text, Cure::RecoverMetadata);
+        } else if log == LogStatus::Stuck {
+            let cure = Cure::Plain("see the log of this server, and make room on its disk");
+            add(ProblemKind::LogFailed, "the metadata log of this server cannot be written", cure);
+        } else if !driver.has_leader() {
+            let cure = Cure::Plain(
+                "start the other servers, because a majority must run, and check the network between them; \
+                 if their machines are lost, see \"Lost metadata\" in docs/operations.md",
+            );
+            add(ProblemKind::NoLeader, "the metadata have no leader that this server can reach", cure);
+        }
+        if matches!(log, LogStatus::New | LogStatus::Waiting)
+            || driver.has_leader() && (!self.has_caught_up.load(Ordering::Relaxed) || self.is_memory_unrecorded())
+        {
+            let text = "this server does not have all entries of the metadata log yet";
+            add(ProblemKind::LogBehind, text, Cure::Plain("wait, and start the other servers"));
+        }
+        problems
+    }
+
+    /// Whether the memory of a new cluster is served, and the log lacks it. After a restart it would wait for a majority.
+    fn is_memory_unrecorded(&self) -> bool {
+        self.replicas.is_none() && self.segment.life() == ReplicaState::Unknown && !self.segment.is_closed()
+    }
+
+    /// The reason and the cure, if a move keeps this process from serving.
+    fn closed_by_move(&self) -> Option<(&'static str, &'static str)> {
+        let wait = "wait until the move ends";
+        match self.segment.move_gate().stage {
+            MoveStage::Closed | MoveStage::Complete => Some((
+                "the memory is closed until the metadata log has decided its move",
+                "wait, and start the other servers, because a majority must run",
+            )),
+            MoveStage::Gone => Some(("the memory has moved to another process", "wait until this process ends")),
+            MoveStage::Incoming => Some(("this process has an incomplete copy of the memory of its server", wait)),
+            MoveStage::Empty if self.moves.log().is_target => Some(("this process is the target of a move", wait)),
+            MoveStage::Empty | MoveStage::Open => None,
+        }
+    }
+
+    /// Servers that are gone or not whole. While there is one, no other server may be stopped.
+    fn problems_of_peers(&self) -> Vec<Problem> {
+        let states = self.metadata.peers.known_others();
+        let has_all = states.len() + 1 == self.servers() as usize;
+        let (gone, alive): (Vec<_>, Vec<_>) = states.into_iter().partition(|(_, state)| state.is_none());
+        let is_incomplete = |(_, state): &(u32, Option<PeerState>)| state.is_some_and(|state| !state.is_whole);
+        let incomplete: Vec<_> = alive.into_iter().filter(is_incomplete).collect();
+        let mut problems = Vec::new();
+        if let Some((first, _)) = gone.first() {
+            let text = format!("no messages arrive from server {first}{}", and_others(gone.len()));
+            let cure = Cure::Plain("check that server, and the network between the two");
+            problems.push(Problem::new(ProblemKind::PeerGone, text, cure));
+        }
+        if let Some((first, _)) = incomplete.first() {
+            let text = format!("memory or metadata are incomplete at server {first}{}", and_others(incomplete.len()));
+            let cure = Cure::Plain("wait until that server is ready; its own problems and its log have the reason");
+            problems.push(Problem::new(ProblemKind::PeerIncomplete, text, cure));
+        }
+        let summary = self.metadata.status.summary();
+        if problems.is_empty() && summary.leader.is_some() && !has_all {
+            let text = "the leader has not reported the health of the other servers yet";
+            problems.push(Problem::new(ProblemKind::PeerIncomplete, text, Cure::Plain("wait, and stop no server")));
+        }
+        if problems.is_empty() && summary.leader.is_some() && !summary.is_ready {
+            let text = "the members of the metadata are changing, and some servers have not stored the final ones";
+            problems.push(Problem::new(ProblemKind::PeerIncomplete, text, Cure::Plain("wait, and stop no server")));
+        }
+        problems
+    }
+
+    fn certificate_problem(&self) -> Option<Problem> {
+        let (tls, address) = self.certificate.as_ref()?;
+        let expiry_at = |time| match tls.doubt(Some(address), time) {
+            Some(CertificateProblem::Time(why)) => Some(format!("the certificate of this server {why}")),
+            _ => None,
+        };
+        let cure = || Cure::RenewCertificate(self.launch.supervision(), std::process::id());
+        let now = SystemTime::now();
+        expiry_at(now).map(|text| Problem::new(ProblemKind::Certificate, text, cure())).or_else(|| {
+            let text = "the certificate of this server expires within 14 days";
+            expiry_at(now + EXPIRY_NOTICE).map(|_| Problem::new(ProblemKind::CertificateExpires, text, cure()))
+        })
+    }
+
+    fn rejected_reload(&self) -> Option<Problem> {
+        let text = || format!("server {} has rejected a reload, and its next start would use those files", self.id);
+        let cure =
+            Cure::Plain("see its log for the reason; put the files from before back, or correct them and reload again");
+        self.has_rejected_reload
+            .load(Ordering::Relaxed)
+            .then(|| Problem::new(ProblemKind::ReloadRejected, text(), cure))
+    }
+
+    fn silent_program(&self) -> Option<Problem> {
+        let text = match self.pager.as_ref()?.silent_program()? {
+            NotRevoked::Plain(pid) => {
+                format!("allocations wait for process {pid}, which maps memory without userfaultfd")
+            }
+            NotRevoked::Unknown => {
+                format!("a program that maps memory has not answered since the start of server {}", self.id)
+            }
+        };
+        Some(Problem::new(ProblemKind::SilentProgram, text, Cure::ListMappings))
+    }
+
+    /// The snapshot processes know the age of the snapshots. A server knows only the attempts since its start.
+    fn snapshot_problem(&self) -> Option<Problem> {
+        let last = self.counters.last_snapshot();
+        let text = format!("the last snapshot failed: {}", last.error);
+        last.has_failed.then(|| Problem::new(ProblemKind::Snapshots, text, Cure::CreateSnapshot))
+    }
+
+    /// A segment whose file was removed or replaced.
+    pub(crate) fn lost_name(&self) -> Option<Problem> {
+        if !self.segment.has_lost_name() {
+            return None;
+        }
+        let path = self.segment.path().display();
+        let text = format!("the segment {path} was removed or replaced: snapshots fail, and a kill loses the memory");
+        let stranded = |reason: &str, cure| {
+            let effect = if self.saved.has_room_for(&self.segment) {
+                "a stop saves it on disk, but the next start may fail"
+            } else {
+                "so does a stop, because the disk of metadata.dir has no room for it"
+            };
+            Problem::new(ProblemKind::SegmentStranded, format!("{text}; {effect}; {reason}"), Cure::Plain(cure))
+        };
+        Some(match self.segment.check_regain_name(&self.cluster) {
+            Ok(()) => {
+                let cure = Cure::NameSegment(self.launch.supervision(), std::process::id());
+                Problem::new(ProblemKind::SegmentUnlinked, text, cure)
+            }
+            Err(ShmError::Mapped { .. }) => {
+                let text = format!("{text}; a restart would end the mappings on the machine of this server");
+                Problem::new(ProblemKind::SegmentStranded, text, Cure::ListMappings)
+            }
+            Err(ShmError::Full { needed_bytes, what, .. }) => {
+                let reason = format!("a new segment needs {} in {what}", format_size(needed_bytes));
+                stranded(&reason, "keep this server running, and make room")
+            }
+            Err(_) => {
+                let reason = "another user or server has taken the name";
+                stranded(reason, "keep this server running, and rename the other file")
+            }
+        })
+    }
+
+    fn shortage(&self) -> Option<Problem> {
+        let (taken, size) = (self.metadata.status.summary().counts.taken_bytes, self.space.size());
+        let percent = u128::from(taken) * 100 / u128::from(size);
+        let text = format!("the cluster is nearly full: allocations take {percent}% of {}", format_size(size));
+        (percent >= NEARLY_FULL_PERCENT).then(|| Problem::new(ProblemKind::NearlyFull, text, Cure::FreeMemory))
+    }
+
+    /// State as `status` shows it in a word.
+    fn state(&self, problems: &[Problem]) -> String {
+        let word = problems.iter().find_map(|problem| match problem.kind {
+            ProblemKind::Restoring => Some(ServerStatus::RESTORING.to_owned()),
+            ProblemKind::MemoryLost => Some(ServerStatus::MEMORY_LOST.to_owned()),
+            ProblemKind::LogFailed => Some(ServerStatus::WITHOUT_LOG.to_owned()),
+            ProblemKind::Joining if self.segment.move_gate().stage == MoveStage::Gone => {
+                Some(ServerStatus::MOVED.to_owned())
+            }
+            ProblemKind::Joining if self.closed_by_move().is_some() => Some(ServerStatus::MOVING.to_owned()),
+            ProblemKind::Joining => Some(ServerStatus::JOINING.to_owned()),
+            ProblemKind::Rebuilding => {
+                let percent = self.replicas.as_ref().and_then(|replicas| replicas.rebuilding_percent());
+                percent.map(ServerStatus::rebuilding)
+            }
+            _ => None,
+        });
+        word.unwrap_or_else(|| ServerStatus::SERVING.to_owned())
+    }
+
+    pub(crate) fn status(&self) -> ServerStatus {
+        ServerStatus { bytes_used: self.segment.bytes_used(), ..self.quick_status() }
+    }
+
+    /// The status without `bytes_used`, which takes a pass over all blocks.
+    pub(crate) fn quick_status(&self) -> ServerStatus {
+        let mut counters = self.counters.report();
+        let pager_health = self.pager_health();
+        counters.torn_blocks = pager_health.torn_blocks;
+        counters.repaired_blocks = self.segment.repaired_blocks();
+        let problems = self.problems_with(&pager_health);
+        ServerStatus {
+            id: self.id,
+            state: self.state(&problems),
+            pid: std::process::id(),
+            incarnation: self.segment.incarnation(),
+            restore_epoch: self.segment.restore_epoch(),
+            cut_epoch: self.segment.epoch(),
+            uptime_ms: self.started.elapsed().as_millis() as u64,
+            k: self.space.k(),
+            bytes_used: 0,
+            connections: self.connections.count() as u64,
+            max_connections: self.connections.max() as u64,
+            counters,
+            problems,
+            pagers: pager_health.pagers,
+            launch: self.launch.clone(),
+            cluster_size: self.placement().shape(),
+            moving: self.move_progress(),
+            versions: self.versions,
+        }
+    }
+
+    /// Main function of the monitor's thread. It keeps the state that the other servers get up to date, and logs when
+    /// one of them is gone or back, or the segment has lost its name. Returns when the server stops.
+    pub(crate) fn monitor_health(&self) {
+        // Servers that have sent a message since the start of this one, and whether each is gone now.
+        let mut gone = BTreeMap::new();
+        let (mut is_loss_logged, mut reported) = (false, Vec::new());
+        let peers = &self.metadata.peers;
+        while !self.is_stopping() {
+            if !is_loss_logged && let Some(problem) = self.lost_name() {
+                tracing::error!("{problem}");
+                is_loss_logged = true;
+            }
+            self.check_metadata_log();
+            let is_whole = !self.own_problems().iter().any(|problem| problem.kind.is_own());
+            let has_memory = self.replicas.as_ref().is_none_or(|replicas| replicas.has_memory());
+            peers.set_own(PeerState { is_whole, has_memory });
+            let report = peers.report();
+            if report != reported {
+                reported = report;
+                self.metadata.report_health();
+            }
+            for (server, state) in peers.known_others() {
+                let is_gone = state.is_none();
+                match gone.get(&server) {
+                    None if is_gone && !peers.was_heard(server) => continue,
+                    None | Some(false) if is_gone => {
+                        tracing::warn!(server, "another server is gone: it sends no messages")
+                    }
+                    Some(true) if !is_gone => tracing::warn!(server, "another server is back"),
+                    _ => {}
+                }
+                gone.insert(server, is_gone);
+            }
+            self.pause(self.poll_interval());
+            if is_whole && !self.is_stopping() {
+                peers.wait_for_change(IDLE_INTERVAL);
+            }
+        }
+    }
+
+    fn poll_interval(&self) -> Duration {
+        POLL_INTERVAL * patience(self.servers())
+    }
+
+    /// Reads from the leader once after each time without one. The reply shows that this server has all entries that
+    /// were committed before.
+    fn check_metadata_log(&self) {
+        let has_caught_up = &self.has_caught_up;
+        if !self.metadata.status.has_leader() {
+            has_caught_up.store(false, Ordering::Relaxed);
+        } else if !has_caught_up.load(Ordering::Relaxed) && self.metadata.query(Query::Members).is_ok() {
+            has_caught_up.store(true, Ordering::Relaxed);
+        }
+    }
+}
+
+/// Continues a sentence about the first of `count` servers.
+fn and_others(count: usize) -> String {
+    if count > 1 { format!(" and {} more", count - 1) } else { String::new() }
+}
+
+/// Waits for a server to become ready. Drop it before the next server with the same segment starts.
+#[derive(Debug)]
+pub struct ReadyWait(pub(crate) Arc<ServerContext>);
+
+impl ReadyWait {
+    /// Waits until the server is ready or stops, at most until `deadline`. Returns the problems that it has then.
+    pub fn until(&self, deadline: Option<Instant>) -> Vec<Problem> {
+        loop {
+            let problems = self.0.problems();
+            if is_ready(&problems)
+                || self.0.is_stopping()
+                || deadline.is_some_and(|deadline| Instant::now() >= deadline)
+            {
+                return problems;
+            }
+            self.0.pause(self.0.poll_interval());
+        }
+    }
+}

@@ -1,0 +1,125 @@
+//! Responses to monitors: `/metrics`, `/healthz` and `/readyz`.
+//!
+//! - The endpoint opens before the memory is allocated, which can take minutes.
+//! - Requests change nothing.
+
+use std::io;
+use std::sync::{Arc, OnceLock};
+
+use mcomp_config::LimitsConfig;
+use mcomp_net::Listener;
+use mcomp_net::http::{HttpResponse, MonitorEndpoint};
+use mcomp_wire::printable;
+use mcomp_wire::{Problem, is_ready};
+
+use crate::context::ServerContext;
+use crate::monitoring::metrics;
+use crate::threads::SpawnThread;
+
+/// The endpoint. It outlives the stop of the server, so that `/readyz` can report the stop.
+#[derive(Debug)]
+pub(crate) struct Http {
+    endpoint: MonitorEndpoint,
+    /// The server, once it has its memory.
+    server: Arc<OnceLock<Arc<ServerContext>>>,
+}
+
+impl Http {
+    /// Starts the thread. Until [`Http::attach`] it reports that the server is starting.
+    pub(crate) fn start(listener: Listener, limits: &LimitsConfig, spawn: SpawnThread) -> io::Result<Http> {
+        let server = Arc::new(OnceLock::new());
+        let attached = Arc::clone(&server);
+        let timeouts = [limits.handshake_timeout, limits.write_timeout];
+        let endpoint = MonitorEndpoint::start(listener, timeouts, spawn, move |path| respond(attached.get(), path))?;
+        Ok(Http { endpoint, server })
+    }
+
+    pub(crate) fn listener(&self) -> &Listener {
+        self.endpoint.listener()
+    }
+
+    /// Reports the state of this server from now on.
+    pub(crate) fn attach(&self, server: &Arc<ServerContext>) {
+        // Only one server is attached.
+        let _ = self.server.set(Arc::clone(server));
+    }
+}
+
+fn respond(server: Option<&Arc<ServerContext>>, path: &str) -> HttpResponse {
+    let starting = || HttpResponse::text(503, "this server is starting: it allocates its memory");
+    match path {
+        "/metrics" => server.map_or_else(starting, |server| metrics::page(server).into()),
+        "/healthz" => HttpResponse::text(200, "this server is alive"),
+        "/readyz" => server.map_or_else(starting, |server| readiness(&server.problems())),
+        _ => HttpResponse::text(404, "no such endpoint: use /metrics, /healthz or /readyz"),
+    }
+}
+
+/// Response to `/readyz`: the reasons why the server is not ready, or its warnings.
+fn readiness(problems: &[Problem]) -> HttpResponse {
+    let (status, first) = match is_ready(problems) {
+        true => (200, "ready: this server and all others have their memory and metadata"),
+        false => (503, "not ready"),
+    };
+    let lines =
+        problems.iter().map(|problem| format!("\n{}: {}", problem.kind.word(), printable::line(&problem.to_string())));
+    HttpResponse::text(status, &(first.to_owned() + &lines.collect::<String>()))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::{Read, Write};
+    use std::net::TcpStream;
+
+    use super::*;
+    use crate::test_support::{Running, one_server};
+    use crate::threads::spawn;
+
+    /// Starts an endpoint at a free port.
+    fn start() -> (Http, String) {
+        let listener = Listener::bind(&mcomp_net::Endpoint::Tcp("127.0.0.1:0".to_owned())).unwrap();
+        let address = listener.tcp_address().unwrap().to_string();
+        (Http::start(listener, one_server().config().limits(), spawn).unwrap(), address)
+    }
+
+    fn get(address: &str, path: &str) -> String {
+        let mut stream = TcpStream::connect(address).unwrap();
+        stream.write_all(format!("GET {path} HTTP/1.1\r\nHost: a\r\n\r\n").as_bytes()).unwrap();
+        let mut response = String::new();
+        stream.read_to_string(&mut response).unwrap();
+        response
+    }
+
+    #[test]
+    fn a_server_that_does_not_serve_is_alive_but_not_ready() {
+        let (http, address) = start();
+        let is_unready = |reason: &str| {
+            let response = get(&address, "/readyz");
+            assert!(response.starts_with("HTTP/1.1 503 ") && response.contains(reason), "{response}");
+            assert!(get(&address, "/healthz").starts_with("HTTP/1.1 200 "));
+        };
+        is_unready("this server is starting");
+        let mut running = Running::start();
+        http.attach(&running.server.context);
+        assert_eq!(running.server.ready_wait().until(None), []);
+        assert!(get(&address, "/readyz").starts_with("HTTP/1.1 200 "));
+        running.server.context.segment.set_restoring(true);
+        is_unready("a restore was interrupted");
+        let metrics = get(&address, "/metrics");
+        assert!(metrics.contains("\nmcomp_ready 0\n") && metrics.contains("{kind=\"restoring\"} 1\n"), "{metrics}");
+        running.server.context.segment.set_restoring(false);
+        running.server.stop();
+        is_unready("is stopping");
+    }
+
+    #[test]
+    fn the_endpoint_ends_without_waiting_for_clients() {
+        for round in 0..20 {
+            let (http, address) = start();
+            let silent: Vec<_> = (0..round % 8).map(|_| TcpStream::connect(&address).unwrap()).collect();
+            drop(http);
+            TcpStream::connect(&address).expect_err("the port is closed");
+            drop(silent);
+        }
+    }
+}

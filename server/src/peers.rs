@@ -1,0 +1,6 @@
+//! How a server reaches the other servers: their addresses, the connections to them, and how long
+//! to wait for them.
+
+pub(crate) mod address_book;
+pub(crate) mod patience;
+pub(crate) mod peer_connect;

@@ -1,0 +1,185 @@
+//! The fixed structures of the file, byte for byte.
+//!
+//! All fields are little-endian and unaligned, so the structures have the same bytes on every machine. Their sizes and
+//! offsets are asserted at compile time, as `docs/snapshot.md` describes them. The values of the fields are checked by
+//! the modules that parse them: `header`, `allocation_table`, `chunk`, `marks` and `footer`.
+
+use std::mem::{offset_of, size_of};
+
+use mcomp_wire::lineage::MAX_ANCESTORS;
+use zerocopy::little_endian::{I64, U16, U32, U64};
+use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
+
+use super::name::MAX_CLUSTER_BYTES;
+
+/// First eight bytes of every snapshot file.
+pub(crate) const MAGIC: [u8; 8] = *b"MCOMPSNP";
+/// First four bytes of every chunk.
+pub(crate) const CHUNK_MARKER: [u8; 4] = *b"CHNK";
+/// First eight bytes of the trailer.
+pub(crate) const TRAILER_MAGIC: [u8; 8] = *b"MCOMPEND";
+/// Version of the format.
+pub(crate) const VERSION: u32 = mcomp_wire::versions::Formats::NEWEST.snapshot;
+/// Flag of a file with a MAC.
+pub(crate) const FLAG_SIGNED: u32 = 1;
+/// Flag of a file with an allocation table.
+pub(crate) const FLAG_ALLOCATIONS: u32 = 2;
+/// Flag of a file that the schedule made, and may remove.
+pub(crate) const FLAG_SCHEDULED: u32 = 4;
+/// Bytes of the key id.
+pub(crate) const KEY_ID_BYTES: usize = 16;
+
+pub(crate) const HEADER_BYTES: usize = size_of::<HeaderBytes>();
+pub(crate) const SERVER_BYTES: usize = size_of::<ServerBytes>();
+pub(crate) const CHUNK_HEADER_BYTES: usize = size_of::<ChunkBytes>();
+/// Bytes of the record of an allocation, without its name and labels.
+pub(crate) const ALLOCATION_BYTES: usize = size_of::<AllocationBytes>();
+const ENTRY_BYTES: usize = size_of::<EntryBytes>();
+/// Bytes of the hash of a chunk, which follows its entry in a signed file.
+pub(crate) const DIGEST_BYTES: usize = blake3::OUT_LEN;
+pub(crate) const MARK_BYTES: usize = size_of::<MarkBytes>();
+pub(crate) const TOTALS_BYTES: usize = size_of::<TotalsBytes>();
+pub(crate) const TRAILER_BYTES: usize = size_of::<TrailerBytes>();
+
+#[derive(FromBytes, IntoBytes, Immutable, KnownLayout, Unaligned)]
+#[repr(C)]
+pub(crate) struct HeaderBytes {
+    pub(crate) magic: [u8; 8],
+    pub(crate) version: U32,
+    pub(crate) header_bytes: U32,
+    pub(crate) block_bytes: U32,
+    pub(crate) flags: U32,
+    pub(crate) k_bytes: U64,
+    pub(crate) n: U32,
+    pub(crate) server_bytes: U32,
+    pub(crate) cut: [u8; 16],
+    pub(crate) parent: [u8; 16],
+    pub(crate) cut_epoch: U64,
+    pub(crate) parent_epoch: U64,
+    pub(crate) restore_epoch: U64,
+    pub(crate) created_us: I64,
+    pub(crate) cluster_bytes: u8,
+    pub(crate) cluster: [u8; MAX_CLUSTER_BYTES],
+    pub(crate) key: [u8; KEY_ID_BYTES],
+    pub(crate) allocations_bytes: U64,
+    pub(crate) number: U64,
+    pub(crate) cluster_id: U64,
+    pub(crate) log_index: U64,
+    pub(crate) timeline: U64,
+    pub(crate) ancestor_count: u8,
+    pub(crate) ancestors: [PositionBytes; MAX_ANCESTORS],
+    pub(crate) reserved: [u8; 42],
+    pub(crate) crc: U32,
+}
+
+#[derive(FromBytes, IntoBytes, Immutable, KnownLayout, Unaligned)]
+#[repr(C)]
+pub(crate) struct PositionBytes {
+    pub(crate) cluster_id: U64,
+    pub(crate) timeline: U64,
+    pub(crate) log_index: U64,
+    pub(crate) cut_epoch: U64,
+}
+
+#[derive(FromBytes, IntoBytes, Immutable, KnownLayout, Unaligned)]
+#[repr(C)]
+pub(crate) struct ServerBytes {
+    pub(crate) segment: [u8; 16],
+    pub(crate) change_from_epoch: U64,
+    pub(crate) cut_epoch: U64,
+}
+
+#[derive(FromBytes, IntoBytes, Immutable, KnownLayout, Unaligned)]
+#[repr(C)]
+pub(crate) struct AllocationBytes {
+    pub(crate) addr: U64,
+    pub(crate) size: U64,
+    pub(crate) capacity: U64,
+    pub(crate) created_ms: U64,
+    pub(crate) name_bytes: U16,
+    pub(crate) labels: u8,
+    pub(crate) is_orphan: u8,
+    pub(crate) rest_bytes: U32,
+}
+
+#[derive(FromBytes, IntoBytes, Immutable, KnownLayout, Unaligned, Clone, Copy, PartialEq, Eq, Debug)]
+#[repr(C)]
+pub(crate) struct ChunkBytes {
+    pub(crate) marker: [u8; 4],
+    pub(crate) codec: u8,
+    pub(crate) reserved: [u8; 3],
+    pub(crate) address: U64,
+    pub(crate) length: U32,
+    pub(crate) stored: U32,
+    pub(crate) crc: U32,
+}
+
+#[derive(FromBytes, IntoBytes, Immutable, KnownLayout, Unaligned, Clone, Copy)]
+#[repr(C)]
+pub(crate) struct EntryBytes {
+    pub(crate) address: U64,
+    pub(crate) length: U32,
+    pub(crate) stored: U32,
+    pub(crate) offset: U64,
+    pub(crate) codec: u8,
+    pub(crate) reserved: [u8; 3],
+    pub(crate) crc: U32,
+}
+
+#[derive(FromBytes, IntoBytes, Immutable, KnownLayout, Unaligned)]
+#[repr(C)]
+pub(crate) struct MarkBytes {
+    pub(crate) start: U64,
+    pub(crate) end: U64,
+}
+
+#[derive(FromBytes, IntoBytes, Immutable, KnownLayout, Unaligned)]
+#[repr(C)]
+pub(crate) struct TotalsBytes {
+    pub(crate) count: U64,
+    pub(crate) memory_bytes: U64,
+    pub(crate) stored_bytes: U64,
+    pub(crate) mac: [u8; 32],
+}
+
+#[derive(FromBytes, IntoBytes, Immutable, KnownLayout, Unaligned)]
+#[repr(C)]
+pub(crate) struct TrailerBytes {
+    pub(crate) magic: [u8; 8],
+    pub(crate) footer_offset: U64,
+    pub(crate) footer_bytes: U64,
+    pub(crate) hash: [u8; 32],
+}
+
+/// Bytes of one entry of the chunk table.
+pub(crate) const fn entry_bytes(is_signed: bool) -> usize {
+    if is_signed { ENTRY_BYTES + DIGEST_BYTES } else { ENTRY_BYTES }
+}
+
+const _: () = {
+    assert!(HEADER_BYTES == 512);
+    assert!(offset_of!(HeaderBytes, k_bytes) == 24);
+    assert!(offset_of!(HeaderBytes, cut) == 40);
+    assert!(offset_of!(HeaderBytes, cut_epoch) == 72);
+    assert!(offset_of!(HeaderBytes, created_us) == 96);
+    assert!(offset_of!(HeaderBytes, cluster) == 105);
+    assert!(offset_of!(HeaderBytes, key) == 153);
+    assert!(offset_of!(HeaderBytes, allocations_bytes) == 169);
+    assert!(offset_of!(HeaderBytes, number) == 177);
+    assert!(offset_of!(HeaderBytes, cluster_id) == 185);
+    assert!(offset_of!(HeaderBytes, log_index) == 193);
+    assert!(offset_of!(HeaderBytes, ancestors) == 210);
+    assert!(offset_of!(HeaderBytes, crc) == 508);
+    assert!(SERVER_BYTES == 32);
+    assert!(ALLOCATION_BYTES == 40);
+    assert!(offset_of!(AllocationBytes, name_bytes) == 32);
+    assert!(CHUNK_HEADER_BYTES == 28);
+    assert!(offset_of!(ChunkBytes, address) == 8);
+    assert!(ENTRY_BYTES == 32);
+    assert!(DIGEST_BYTES == 32);
+    assert!(offset_of!(EntryBytes, codec) == 24);
+    assert!(MARK_BYTES == 16);
+    assert!(TOTALS_BYTES == 56);
+    assert!(offset_of!(TotalsBytes, mac) == 24);
+    assert!(TRAILER_BYTES == 56);
+};

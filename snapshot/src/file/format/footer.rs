@@ -1,0 +1,228 @@
+//! The footer: the chunk table, the marks, the totals and the trailer.
+//!
+//! The table is sorted by address. So a reader finds a byte by binary search, and merges the files of a chain. The
+//! table also shows that the file is complete. Its chunks are disjoint in memory, and leave no gap in the file between
+//! the allocation table and the footer. So no byte is hidden between them.
+//!
+//! The BLAKE3 hash in the trailer covers everything except the chunks, which have CRCs in the table.
+
+use zerocopy::little_endian::{U32, U64};
+use zerocopy::{FromBytes, IntoBytes};
+
+use super::bytes::{
+    CHUNK_HEADER_BYTES, DIGEST_BYTES, EntryBytes, MARK_BYTES, TOTALS_BYTES, TRAILER_BYTES, TRAILER_MAGIC, TotalsBytes,
+    TrailerBytes, entry_bytes,
+};
+use super::chunk::{Codec, check_shape};
+use crate::file::error::{FilePart, FormatError, ensure};
+
+/// The totals and the trailer, the fixed end of every file.
+pub(crate) const TAIL_BYTES: usize = TOTALS_BYTES + TRAILER_BYTES;
+
+/// Position of a chunk in memory and in the file: one entry of the chunk table.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ChunkEntry {
+    /// Address of its first byte of memory.
+    pub address: u64,
+    /// Bytes of memory.
+    pub length: u32,
+    /// Stored bytes, without the chunk header.
+    pub stored: u32,
+    /// Offset of the chunk header in the file.
+    pub offset: u64,
+    /// Encoding of the stored bytes.
+    pub codec: Codec,
+    /// CRC-32 of cut id, address, length, codec and stored bytes.
+    pub crc: u32,
+    /// Hash of the chunk header and the stored bytes, in a signed file.
+    pub digest: Option<blake3::Hash>,
+}
+
+impl ChunkEntry {
+    /// Address after its last byte of memory.
+    pub fn end(&self) -> u64 {
+        self.address + u64::from(self.length)
+    }
+
+    /// Bytes of the chunk in the file, with its header.
+    pub(crate) fn file_bytes(&self) -> u64 {
+        CHUNK_HEADER_BYTES as u64 + u64::from(self.stored)
+    }
+
+    /// Encodes the entry.
+    pub(crate) fn to_bytes(self) -> Vec<u8> {
+        let fixed = EntryBytes {
+            address: U64::new(self.address),
+            length: U32::new(self.length),
+            stored: U32::new(self.stored),
+            offset: U64::new(self.offset),
+            codec: self.codec as u8,
+            reserved: [0; 3],
+            crc: U32::new(self.crc),
+        };
+        let mut bytes = fixed.as_bytes().to_vec();
+        bytes.extend(self.digest.iter().flat_map(|digest| digest.as_bytes()));
+        bytes
+    }
+
+    /// Parses an entry, which is longer in a signed file.
+    pub(crate) fn parse(bytes: &[u8]) -> Result<ChunkEntry, FormatError> {
+        let (raw, digest) = EntryBytes::ref_from_prefix(bytes).expect("the caller passes entries of the right size");
+        let digest = <[u8; DIGEST_BYTES]>::try_from(digest).ok().map(blake3::Hash::from_bytes);
+        let address = raw.address.get();
+        let codec = Codec::from_number(raw.codec).filter(|_| raw.reserved == [0; 3]).ok_or_else(|| {
+            FormatError::new(
+                FilePart::Table,
+                format!("codec {} {:?} at {address:#x} is unknown", raw.codec, raw.reserved),
+            )
+        })?;
+        let (length, stored) = (raw.length.get(), raw.stored.get());
+        check_shape(address, length, stored, codec)?;
+        Ok(ChunkEntry { address, length, stored, offset: raw.offset.get(), codec, crc: raw.crc.get(), digest })
+    }
+}
+
+/// The entries of a chunk table.
+///
+/// - They are sorted by address, and disjoint.
+/// - All are within the memory of `space_bytes` bytes.
+#[derive(Debug)]
+pub(crate) struct ChunkTable {
+    entries: Vec<ChunkEntry>,
+    space_bytes: u64,
+}
+
+impl ChunkTable {
+    pub(crate) fn new(space_bytes: u64) -> ChunkTable {
+        ChunkTable { entries: Vec::new(), space_bytes }
+    }
+
+    /// Creates the table for chunks in any order.
+    pub(crate) fn from_unsorted(mut entries: Vec<ChunkEntry>, space_bytes: u64) -> Result<ChunkTable, FormatError> {
+        entries.sort_unstable_by_key(|entry| entry.address);
+        let mut table = ChunkTable { entries: Vec::with_capacity(entries.len()), space_bytes };
+        entries.into_iter().try_for_each(|entry| table.push(entry))?;
+        Ok(table)
+    }
+
+    /// Adds the next entry in address order.
+    pub(crate) fn push(&mut self, entry: ChunkEntry) -> Result<(), FormatError> {
+        let floor = self.entries.last().map_or(0, ChunkEntry::end);
+        ensure(entry.address >= floor, FilePart::Table, || {
+            format!("the chunk at {:#x} begins before its predecessor ends, at {floor:#x}", entry.address)
+        })?;
+        check_space(entry.address, entry.length, self.space_bytes)?;
+        self.entries.push(entry);
+        Ok(())
+    }
+
+    pub(crate) fn entries(&self) -> &[ChunkEntry] {
+        &self.entries
+    }
+
+    /// Checks that the chunks fill the file from offset `start` to `end` without a gap. Returns the indexes of the
+    /// entries, in the order of the file.
+    pub(crate) fn tiling(&self, start: u64, end: u64) -> Result<Vec<usize>, FormatError> {
+        let mut order: Vec<usize> = (0..self.entries.len()).collect();
+        order.sort_unstable_by_key(|i| self.entries[*i].offset);
+        let mut at = start;
+        for entry in order.iter().map(|i| &self.entries[*i]) {
+            ensure(entry.offset == at, FilePart::Table, || {
+                format!("the chunk at {:#x} has the offset {} instead of {at}", entry.address, entry.offset)
+            })?;
+            at = at.saturating_add(entry.file_bytes());
+        }
+        ensure(at == end, FilePart::Table, || {
+            format!("the chunks end at offset {at}, but the footer begins at {end}")
+        })?;
+        Ok(order)
+    }
+
+    pub(crate) fn totals(&self) -> Totals {
+        Totals {
+            count: self.entries.len() as u64,
+            memory_bytes: self.entries.iter().map(|e| u64::from(e.length)).sum(),
+            stored_bytes: self.entries.iter().map(|e| u64::from(e.stored)).sum(),
+        }
+    }
+}
+
+/// Sums of a chunk table.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Totals {
+    pub(crate) count: u64,
+    pub(crate) memory_bytes: u64,
+    pub(crate) stored_bytes: u64,
+}
+
+impl Totals {
+    /// Encodes the totals without a MAC.
+    pub(crate) fn to_bytes(self) -> TotalsBytes {
+        TotalsBytes {
+            count: U64::new(self.count),
+            memory_bytes: U64::new(self.memory_bytes),
+            stored_bytes: U64::new(self.stored_bytes),
+            mac: [0; 32],
+        }
+    }
+}
+
+/// The part of the totals that the hash covers. The MAC is made from the hash, so it cannot be included.
+pub(crate) fn hashed_totals(totals: &TotalsBytes) -> &[u8] {
+    &totals.as_bytes()[..std::mem::offset_of!(TotalsBytes, mac)]
+}
+
+/// The trailer of a file whose chunk table and marks have `table_bytes`, and begin at `footer_offset`.
+pub(crate) fn trailer(footer_offset: u64, table_bytes: u64, hash: blake3::Hash) -> TrailerBytes {
+    TrailerBytes {
+        magic: TRAILER_MAGIC,
+        footer_offset: U64::new(footer_offset),
+        footer_bytes: U64::new(table_bytes + TOTALS_BYTES as u64),
+        hash: *hash.as_bytes(),
+    }
+}
+
+/// The end of a file. Its offsets match the size of the file.
+#[derive(Debug)]
+pub(crate) struct Tail {
+    pub(crate) totals: Totals,
+    pub(crate) footer_offset: u64,
+    /// Number of runs of marked blocks.
+    pub(crate) mark_runs: u64,
+    /// Zero if the file is not signed.
+    pub(crate) mac: blake3::Hash,
+    pub(crate) hash: blake3::Hash,
+}
+
+impl Tail {
+    pub(crate) fn parse(bytes: &[u8; TAIL_BYTES], file_bytes: u64, is_signed: bool) -> Result<Tail, FormatError> {
+        let (totals, trailer) = bytes.split_at(TOTALS_BYTES);
+        let totals = TotalsBytes::ref_from_bytes(totals).expect("the sizes are equal");
+        let trailer = TrailerBytes::ref_from_bytes(trailer).expect("the sizes are equal");
+        ensure(trailer.magic == TRAILER_MAGIC, FilePart::Footer, || {
+            "it does not end with a trailer: it was truncated or extended".into()
+        })?;
+        ensure(is_signed || totals.mac == [0; 32], FilePart::Footer, || {
+            "it has a MAC, but not the flag of a signed file".into()
+        })?;
+        let count = totals.count.get();
+        let (offset, bytes) = (trailer.footer_offset.get(), trailer.footer_bytes.get());
+        let table = count.checked_mul(entry_bytes(is_signed) as u64);
+        let mark_bytes = table.and_then(|table| bytes.checked_sub(table)?.checked_sub(TOTALS_BYTES as u64));
+        let mark_bytes = mark_bytes.filter(|bytes| bytes.is_multiple_of(MARK_BYTES as u64));
+        let end = offset.checked_add(bytes).and_then(|end| end.checked_add(TRAILER_BYTES as u64));
+        ensure(mark_bytes.is_some() && end == Some(file_bytes), FilePart::Footer, || {
+            format!("{count} chunks and a footer of {bytes} bytes at {offset} do not match the file size {file_bytes}")
+        })?;
+        let [mac, hash] = [totals.mac, trailer.hash].map(blake3::Hash::from_bytes);
+        let totals = Totals { count, memory_bytes: totals.memory_bytes.get(), stored_bytes: totals.stored_bytes.get() };
+        let mark_runs = mark_bytes.unwrap_or(0) / MARK_BYTES as u64;
+        Ok(Tail { totals, footer_offset: offset, mark_runs, mac, hash })
+    }
+}
+
+/// Rejects a chunk that exceeds the memory.
+pub(crate) fn check_space(address: u64, length: u32, space_bytes: u64) -> Result<(), FormatError> {
+    let fits = address.checked_add(u64::from(length)).is_some_and(|end| end <= space_bytes);
+    ensure(fits, FilePart::Chunk(address), || format!("its {length} bytes exceed the memory of {space_bytes} bytes"))
+}

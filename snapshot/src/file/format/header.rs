@@ -1,0 +1,226 @@
+//! The fixed header and the server section, as bytes.
+//!
+//! The header has its own CRC-32. So a listing reads only 512 bytes to get the facts of a file. The server section
+//! follows, with N records and a CRC-32.
+//!
+//! The magic and the version are checked before the CRC, so that a file of another format gets a precise error. Then
+//! each field is checked. Fields with only one valid value are compared with it.
+
+use mcomp_wire::lineage::{MAX_ANCESTORS, Position};
+use uuid::Uuid;
+use zerocopy::little_endian::{I64, U32, U64};
+use zerocopy::{FromBytes, FromZeros, IntoBytes};
+
+use super::bytes::{
+    FLAG_ALLOCATIONS, FLAG_SCHEDULED, FLAG_SIGNED, HEADER_BYTES, HeaderBytes, KEY_ID_BYTES, MAGIC, PositionBytes,
+    SERVER_BYTES, ServerBytes, VERSION,
+};
+use super::mac::KeyId;
+use super::meta::{MAX_SERVERS, Meta, Parent, ServerRecord};
+use super::name::MAX_CLUSTER_BYTES;
+use crate::file::error::{FilePart, FormatError, ensure};
+use crate::file::{BLOCK_BYTES, Lineage};
+
+const CRC_BYTES: usize = 4;
+
+/// Bytes of the server section for `n` servers.
+pub(crate) fn server_section_bytes(n: usize) -> usize {
+    n * SERVER_BYTES + CRC_BYTES
+}
+
+/// Content of the header.
+#[derive(Debug)]
+pub(crate) struct FileHeader {
+    /// The facts. `servers` has the right length, but blank records, which the server section fills.
+    pub(crate) meta: Meta,
+    /// Id of the key. None if the file is not signed.
+    pub(crate) key: Option<KeyId>,
+    /// Bytes of the allocation table, if there is one.
+    pub(crate) allocations_bytes: Option<u64>,
+}
+
+/// Encodes the header and the server section for valid facts. `key` is the id of the key in a signed file.
+/// `allocations_bytes` is the size of the allocation table, if there is one.
+pub(crate) fn encode_head(meta: &Meta, key: Option<KeyId>, allocations_bytes: Option<u64>) -> Vec<u8> {
+    let mut head = encode_header(meta, key, allocations_bytes).as_bytes().to_vec();
+    for server in &meta.servers {
+        head.extend_from_slice(server_bytes(server).as_bytes());
+    }
+    let crc = crc32fast::hash(&head[HEADER_BYTES..]);
+    head.extend_from_slice(&crc.to_le_bytes());
+    head
+}
+
+/// Parses and checks the header of a file.
+pub(crate) fn parse_header(bytes: &[u8; HEADER_BYTES]) -> Result<FileHeader, FormatError> {
+    let header = HeaderBytes::ref_from_bytes(bytes).expect("the sizes are equal");
+    let flags = check_fixed_fields(header)?;
+    let (is_signed, has_allocations) = (flags & FLAG_SIGNED != 0, flags & FLAG_ALLOCATIONS != 0);
+    let crc = crc32fast::hash(&bytes[..HEADER_BYTES - CRC_BYTES]);
+    ensure(header.crc.get() == crc, FilePart::Header, || {
+        format!("its CRC is {:#010x}, its bytes have {crc:#010x}", header.crc.get())
+    })?;
+    ensure(header.reserved.iter().all(|b| *b == 0), FilePart::Header, || "reserved bytes are not zero".into())?;
+    let n = header.n.get() as usize;
+    ensure(n <= MAX_SERVERS, FilePart::Header, || format!("{n} servers, but the maximum is {MAX_SERVERS}"))?;
+    let blank = ServerRecord { segment: Uuid::nil(), change_from_epoch: 0, cut_epoch: 0 };
+    let meta = Meta {
+        cluster: parse_cluster(header)?,
+        cluster_id: header.cluster_id.get(),
+        k_bytes: header.k_bytes.get(),
+        servers: vec![blank; n],
+        cut: Uuid::from_bytes(header.cut),
+        parent: parse_parent(header)?,
+        cut_epoch: header.cut_epoch.get(),
+        restore_epoch: header.restore_epoch.get(),
+        created_us: header.created_us.get(),
+        number: header.number.get(),
+        is_scheduled: flags & FLAG_SCHEDULED != 0,
+        lineage: parse_lineage(header)?,
+    };
+    meta.validate()?;
+    ensure(is_signed || header.key == [0; KEY_ID_BYTES], FilePart::Header, || "it names a key, but has no MAC".into())?;
+    let allocations_bytes = header.allocations_bytes.get();
+    ensure(has_allocations || allocations_bytes == 0, FilePart::Header, || {
+        "it has the size of an allocation table, but no table".into()
+    })?;
+    Ok(FileHeader {
+        meta,
+        key: is_signed.then_some(header.key),
+        allocations_bytes: has_allocations.then_some(allocations_bytes),
+    })
+}
+
+/// Fills the servers of `meta` from the server section, and checks all facts.
+pub(crate) fn parse_servers(meta: &mut Meta, section: &[u8]) -> Result<(), FormatError> {
+    assert_eq!(section.len(), server_section_bytes(meta.n()), "the section's length follows from the header");
+    let (records, crc_bytes) = section.split_at(section.len() - CRC_BYTES);
+    let crc = crc32fast::hash(records).to_le_bytes();
+    ensure(crc_bytes == crc, FilePart::Servers, || format!("its CRC is {crc_bytes:02x?}, its bytes have {crc:02x?}"))?;
+    for (server, record) in meta.servers.iter_mut().zip(records.chunks_exact(SERVER_BYTES)) {
+        let record = ServerBytes::ref_from_bytes(record).expect("the sizes are equal");
+        *server = ServerRecord {
+            segment: Uuid::from_bytes(record.segment),
+            change_from_epoch: record.change_from_epoch.get(),
+            cut_epoch: record.cut_epoch.get(),
+        };
+    }
+    meta.validate()
+}
+
+fn encode_header(meta: &Meta, key: Option<KeyId>, allocations_bytes: Option<u64>) -> HeaderBytes {
+    let mut header = HeaderBytes::new_zeroed();
+    header.magic = MAGIC;
+    header.version = U32::new(VERSION);
+    let flags = [
+        (key.is_some(), FLAG_SIGNED),
+        (allocations_bytes.is_some(), FLAG_ALLOCATIONS),
+        (meta.is_scheduled, FLAG_SCHEDULED),
+    ];
+    header.flags = U32::new(flags.iter().filter(|(is_set, _)| *is_set).map(|(_, flag)| flag).sum());
+    header.key = key.unwrap_or_default();
+    header.allocations_bytes = U64::new(allocations_bytes.unwrap_or(0));
+    header.header_bytes = U32::new(HEADER_BYTES as u32);
+    header.block_bytes = U32::new(BLOCK_BYTES as u32);
+    header.k_bytes = U64::new(meta.k_bytes);
+    header.n = U32::new(meta.n() as u32);
+    header.server_bytes = U32::new(SERVER_BYTES as u32);
+    header.cut = *meta.cut.as_bytes();
+    if let Some(parent) = meta.parent {
+        header.parent = *parent.cut.as_bytes();
+        header.parent_epoch = U64::new(parent.epoch);
+    }
+    header.cut_epoch = U64::new(meta.cut_epoch);
+    header.restore_epoch = U64::new(meta.restore_epoch);
+    header.created_us = I64::new(meta.created_us);
+    header.cluster_id = U64::new(meta.cluster_id);
+    header.number = U64::new(meta.number);
+    encode_lineage(&meta.lineage, &mut header);
+    header.cluster_bytes = meta.cluster.len() as u8;
+    header.cluster[..meta.cluster.len()].copy_from_slice(meta.cluster.as_bytes());
+    header.crc = U32::new(crc32fast::hash(&header.as_bytes()[..HEADER_BYTES - CRC_BYTES]));
+    header
+}
+
+fn encode_lineage(lineage: &Lineage, header: &mut HeaderBytes) {
+    header.log_index = U64::new(lineage.log_index);
+    header.timeline = U64::new(lineage.timeline);
+    header.ancestor_count = lineage.ancestors.len() as u8;
+    for (bytes, ancestor) in header.ancestors.iter_mut().zip(&lineage.ancestors) {
+        *bytes = PositionBytes {
+            cluster_id: U64::new(ancestor.cluster_id),
+            timeline: U64::new(ancestor.timeline),
+            log_index: U64::new(ancestor.log_index),
+            cut_epoch: U64::new(ancestor.cut_epoch),
+        };
+    }
+}
+
+fn server_bytes(server: &ServerRecord) -> ServerBytes {
+    ServerBytes {
+        segment: *server.segment.as_bytes(),
+        change_from_epoch: U64::new(server.change_from_epoch),
+        cut_epoch: U64::new(server.cut_epoch),
+    }
+}
+
+/// Checks the fields before the CRC, and returns the flags.
+fn check_fixed_fields(header: &HeaderBytes) -> Result<u32, FormatError> {
+    ensure(header.magic == MAGIC, FilePart::Header, || {
+        format!("it begins with \"{}\", not \"MCOMPSNP\"", header.magic.escape_ascii())
+    })?;
+    let version = header.version.get();
+    ensure(version == VERSION, FilePart::Header, || {
+        format!(
+            "it has version {version}, but this mcomp reads version {VERSION}; read it with the mcomp that wrote it"
+        )
+    })?;
+    let flags = header.flags.get();
+    let known = FLAG_SIGNED | FLAG_ALLOCATIONS | FLAG_SCHEDULED;
+    ensure(flags & !known == 0, FilePart::Header, || {
+        format!("its flags are {flags:#x}, but only those in {known:#x} are known")
+    })?;
+    let sizes = [header.header_bytes.get(), header.block_bytes.get(), header.server_bytes.get()];
+    let expected = [HEADER_BYTES as u32, BLOCK_BYTES as u32, SERVER_BYTES as u32];
+    ensure(sizes == expected, FilePart::Header, || {
+        format!("header, block and server record have {sizes:?} bytes instead of {expected:?}")
+    })?;
+    Ok(flags)
+}
+
+fn parse_cluster(header: &HeaderBytes) -> Result<String, FormatError> {
+    let len = usize::from(header.cluster_bytes);
+    ensure(len <= MAX_CLUSTER_BYTES, FilePart::Header, || {
+        format!("the cluster name has {len} bytes, but the maximum is {MAX_CLUSTER_BYTES}")
+    })?;
+    let (name, rest) = header.cluster.split_at(len);
+    ensure(rest.iter().all(|b| *b == 0), FilePart::Header, || "bytes follow the cluster name".into())?;
+    // Invalid bytes become U+FFFD, which the check of the name rejects.
+    Ok(String::from_utf8_lossy(name).into_owned())
+}
+
+fn parse_lineage(header: &HeaderBytes) -> Result<Lineage, FormatError> {
+    let count = usize::from(header.ancestor_count);
+    ensure(count <= MAX_ANCESTORS, FilePart::Header, || {
+        format!("it has {count} ancestors, but the maximum is {MAX_ANCESTORS}")
+    })?;
+    let (used, rest) = header.ancestors.split_at(count);
+    ensure(rest.as_bytes().iter().all(|b| *b == 0), FilePart::Header, || "bytes follow the ancestors".into())?;
+    let position = |bytes: &PositionBytes| Position {
+        cluster_id: bytes.cluster_id.get(),
+        timeline: bytes.timeline.get(),
+        log_index: bytes.log_index.get(),
+        cut_epoch: bytes.cut_epoch.get(),
+    };
+    let ancestors = used.iter().map(position).collect();
+    Ok(Lineage { log_index: header.log_index.get(), timeline: header.timeline.get(), ancestors })
+}
+
+fn parse_parent(header: &HeaderBytes) -> Result<Option<Parent>, FormatError> {
+    let (cut, epoch) = (Uuid::from_bytes(header.parent), header.parent_epoch.get());
+    if !cut.is_nil() {
+        return Ok(Some(Parent { cut, epoch }));
+    }
+    ensure(epoch == 0, FilePart::Header, || format!("it has the epoch {epoch} of a parent, but no parent"))?;
+    Ok(None)
+}

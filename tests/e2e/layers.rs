@@ -1,7 +1,7 @@
 //! Checks of manifests and sources: imports between crates run downward only, `unsafe` code and file operations are
 //! confined to their places, and no release enables the features of tests.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 
@@ -27,8 +27,8 @@ const MAY_IMPORT: &[(&str, &[&str])] = &[
     ("snapshot", &["wire", "config", "process", "shm", "net", "client"]),
     ("monitor", &["wire", "config", "shm", "net", "client", "snapshot"]),
     ("gateway", &["wire", "config", "net", "client", "monitor"]),
-    ("keeper", &["wire", "pager", "net", "client"]),
-    ("preload", &["process", "pager", "keeper"]),
+    ("run/keeper", &["wire", "pager", "net", "client"]),
+    ("run/preload", &["process", "pager", "keeper"]),
     (
         "cli",
         &["wire", "config", "process", "shm", "net", "server", "client", "snapshot", "monitor", "gateway", "keeper"],
@@ -71,7 +71,7 @@ fn every_member_is_listed_here() {
 fn only_shared_memory_needs_unsafe_code() {
     for (folder, _) in MAY_IMPORT
         .iter()
-        .filter(|(folder, _)| !["crates/process", "crates/shm", "crates/pager", "preload", "capi"].contains(folder))
+        .filter(|(folder, _)| !["crates/process", "crates/shm", "crates/pager", "run/preload", "capi"].contains(folder))
     {
         for source in sources(&root().join(folder).join("src")) {
             // Python's buffers and classes belong to the interpreter, and a network device needs an ioctl.
@@ -114,35 +114,33 @@ const MODULES: &[(&str, &str)] = &[
     ("crates/process", "per_process signals | descriptor detached thread | descriptor_table"),
     (
         "crates/shm",
-        "background copy error mutant sync | identity layout preflight semaphore | map object span | image \
-         | change export reader register segment shadow slot | accumulate applied_index block cut cut_read holders \
-         mapping_lock progress recovery replica_layout replica_read send staging | client_read gate open purge written \
-         | move_copy move_gate saved | name probe",
+        "background copy error mutant sync | layout semaphore | file map span | change export \
+         reader register segment shadow slot | accumulate applied_index block cut cut_read \
+         mapping progress recovery replica send staging | client_read gate written | lifecycle \
+         | moves",
     ),
     (
         "crates/pager",
-        "areas busy channel error message pins reservation | backing event pages | eviction lease part userfault write_back \
-         | agent program | cache_file mapping programs remains | timers uplink view | calls directory machine pinned | pager",
+        "areas channel error message pins | event | userfault | program | application cache \
+         home",
     ),
     (
         "crates/net",
-        "bundle cancel clock local no_signal private socket_table unix_table | auth call_error dial | frame | tls | credentials \
-         in_effect stream | peer spinning | socket_users | connection origin socket_name | dialer listener probe \
-         watchdog | connection_limit http rejections waiting_room | acceptor admission",
+        "bundle cancel clock private | auth call_error socket | frame | tls | credentials \
+         in_effect stream | peer spinning | socket_users | connection origin socket_name | \
+         accept dialer probe | http",
     ),
     (
         "server",
-        "address_book buffers counters error launch options outgoing_copy patience progress_records reply_cache threads waiters | memory peer_connect preflight \
-         | connections deferred_reply move_state \
-         oplog replica | metadata restore | cut_participant | context | pager_health | memory_report | moves | health | activity connection metrics \
-         | accept http | server",
+        "counters error launch options outgoing_copy peers threads | memory preflight | \
+         connections move_state oplog session | replica | metadata restore | \
+         cut_participant | context | memory_report | moves | connection monitoring | accept | \
+         server",
     ),
     (
         "client",
-        "health | records | error handle lock reconnect_epoch retry_ids scattered staging | layout options request segment | connection \
-         credentials plan | connector | seed | server_list | metadata_pool pool | pipeline | servers transfer | cluster | atomics copy dedicated \
-         members metadata pager place placement range_io read replicated status stream vectored wait | accumulate barrier batch map \
-         overlap signal | release",
+        "health | records | error handle lock | layout options | transport | cluster | \
+         dedicated members metadata ops place placement replicated status | mapping",
     ),
     (
         "snapshot",
@@ -162,11 +160,11 @@ const MODULES: &[(&str, &str)] = &[
         "position | arguments flags hint operations repl_session | globals | output | exit | exposed report | secret_file | scratch_folder up | forward | \
          bench commands demo doctor scratch | shell | repl",
     ),
-    ("keeper", "obstacle report settings | message | channel memory | heap objects | descriptors | keeper"),
+    ("run/keeper", "obstacle report settings | message | channel memory | heap objects | descriptors | keeper"),
     (
-        "preload",
-        "own_allocator refusal settings views | real | children escapes filter link threads wait | pages | heap shared | state \
-         | areas barrier condition files malloc mutex rwlock semaphore | fork | syscall | start | names",
+        "run/preload",
+        "own_allocator refusal settings views | real | children escapes filter link threads | \
+         pages | heap shared | state | areas files malloc sync | fork | syscall | start | names",
     ),
     ("python", "error subclass | buffer | cluster | dataset"),
     ("capi", "arguments label | failure | array placement signal"),
@@ -179,9 +177,47 @@ const MODULES: &[(&str, &str)] = &[
     ),
 ];
 
-/// The only modules that may import each other. They are one type, the segment, in several files. They stay files of
-/// `crates/shm/src`, because `crates/shm/tests/schedules` compiles some of them by path.
-const CIRCLE_OF_SHM: &[&str] = &["change", "export", "reader", "register", "segment", "shadow", "slot"];
+/// The order of the modules inside a folder, written as in [`MODULES`]. Each entry names a crate and a folder in its `src`.
+const FOLDERS: &[(&str, &str, &str)] = &[
+    ("crates/shm", "file", "identity preflight | object | image"),
+    ("crates/shm", "lifecycle", "open purge | probe saved | name"),
+    ("crates/shm", "mapping", "holders mapping_lock"),
+    ("crates/shm", "moves", "move_copy move_gate"),
+    ("crates/shm", "replica", "replica_layout replica_read"),
+    ("crates/pager", "application", "backing reservation | pages | part | agent | mapping | calls pinned view"),
+    ("crates/pager", "cache", "cache_file eviction lease remains write_back | uplink | machine"),
+    ("crates/pager", "home", "busy programs | timers | directory | pager"),
+    ("crates/net", "accept", "listener watchdog | connection_limit rejections waiting_room | acceptor admission"),
+    ("crates/net", "socket", "dial local no_signal socket_table unix_table"),
+    ("server", "monitoring", "activity metrics pager_health | health http"),
+    ("server", "peers", "address_book patience | peer_connect"),
+    ("server", "session", "buffers deferred_reply progress_records reply_cache waiters"),
+    ("client", "mapping", "overlap pager release | map"),
+    ("client", "ops", "atomics barrier copy plan range_io read stream wait | accumulate batch signal vectored"),
+    (
+        "client",
+        "transport",
+        "credentials reconnect_epoch retry_ids scattered segment staging | connector request | \
+         connection seed | metadata_pool server_list | pool | pipeline servers | transfer",
+    ),
+    (
+        "snapshot",
+        "file",
+        "error fault | calls format | dir source | allocation_table receipts temp | out reader \
+         | copy runs writer | chain | entry export random_access | retention | folder",
+    ),
+    ("snapshot", "file/format", "chunker name | bytes meta order | chunk mac marks | footer header"),
+    ("run/preload", "sync", "wait | barrier condition mutex rwlock semaphore"),
+];
+
+/// The only modules that may import each other, by crate and folder.
+const CIRCLES: &[(&str, &str, &[&str])] = &[
+    // These are one type, the segment, in several files. They stay files of `crates/shm/src`, because
+    // `crates/shm/tests/schedules` compiles some of them by path.
+    ("crates/shm", "", &["change", "export", "reader", "register", "segment", "shadow", "slot"]),
+    ("snapshot", "file", &["dir", "source"]),
+    ("snapshot", "file/format", &["meta", "order"]),
+];
 
 #[test]
 fn every_crate_outside_of_tests_has_an_order_of_modules() {
@@ -192,91 +228,236 @@ fn every_crate_outside_of_tests_has_an_order_of_modules() {
 
 #[test]
 fn modules_import_only_modules_to_their_left() {
-    for (folder, groups) in MODULES {
-        let src = root().join(folder).join("src");
-        let files = sources(&src).into_iter().map(|path| {
-            let module = path.strip_prefix(&src).expect("a file in src").with_extension("");
-            let module = module.iter().map(|part| part.to_str().expect("a plain name").to_owned()).collect();
-            (module, fs::read_to_string(&path).expect("a source"))
-        });
-        let mut wrong = wrong_imports(groups, &files.collect::<Vec<_>>());
-        if *folder == "crates/shm" {
-            wrong.retain(|import| !import.split(" imports ").all(|module| CIRCLE_OF_SHM.contains(&module)));
+    let roots = MODULES.iter().map(|&(member, groups)| (member, "", groups));
+    let mut all_wrong = Vec::new();
+    for (member, folder, groups) in roots.chain(FOLDERS.iter().copied()) {
+        let mut wrong = wrong_imports(folder, groups, &product_modules(member));
+        for &(circle_member, circle_folder, circle) in CIRCLES {
+            if circle_member == member && circle_folder == folder {
+                wrong.retain(|import| !import.split(" imports ").all(|module| circle.contains(&module)));
+            }
         }
-        assert_eq!(wrong, [""; 0], "{folder}/src");
+        all_wrong.extend(wrong.iter().map(|import| format!("{member}/src/{folder}: {import}")));
     }
+    assert_eq!(all_wrong, [""; 0]);
 }
 
 #[test]
 fn a_cycle_between_modules_is_found() {
-    let file = |module: &str, text: &str| (vec![module.to_owned()], text.to_owned());
-    let lib = file("lib", "mod high;\nmod low;\npub use high::{One, Top};\n");
-    let high = file("high", "use crate::low::Bottom;\n");
-    let wrong = |low: &str| wrong_imports("low | high", &[lib.clone(), high.clone(), file("low", low)]);
+    let lib = ("lib", "mod high;\nmod low;\npub use high::{\n    One,\n    Top,\n};\n");
+    let high = ("high", "use crate::low::Bottom;\n");
+    let wrong = |low: &str| wrong_imports("", "low | high", &modules(&[lib, high, ("low", low)]));
     assert_eq!(
         wrong("//! See [`crate::high`].\nuse std::fs;\n#[cfg(test)]\nmod tests {\n use crate::high;\n}"),
         [""; 0]
     );
-    let after_tests = "#[cfg(test)]\nmod tests;\nuse crate::high::Top;";
-    for import in ["use crate::high::Top;", after_tests, "use crate::{Top, low};", "fn f() { crate::high::f() }"] {
+    assert_eq!(wrong("use crate::{\n    Foreign,\n};"), [""; 0]);
+    for import in [
+        "use crate::high::Top;",
+        "use crate::high::*;",
+        "#[cfg(test)]\nmod tests;\nuse crate::high::Top;",
+        "use crate::{Top, low};",
+        "use crate::{\n    low::{A, B},\n    Top,\n};",
+        "use super::high;",
+        "fn f() { crate::high::f() }",
+    ] {
         assert_eq!(wrong(import), ["low imports high"], "{import}");
     }
-    assert_eq!(wrong_imports("low | top", &[high]), ["high is not listed", "low does not exist", "top does not exist"]);
+    assert_eq!(
+        wrong_imports("", "low | top", &modules(&[high])),
+        ["high is not listed", "low does not exist", "top does not exist"]
+    );
 }
 
-/// Imports that the order of `groups` forbids. A file is its path in `src` as modules, and its text.
-fn wrong_imports(groups: &str, files: &[(Vec<String>, String)]) -> Vec<String> {
-    let is_root = |module: &str| module == "lib" || module == "main";
+#[test]
+fn a_cycle_inside_a_folder_or_between_folders_is_found() {
+    let with_low = |low: &str| {
+        modules(&[
+            ("lib", "mod lower;\nmod upper;\npub use lower::high::Top;\npub use upper::user::User;\n"),
+            ("lower", "pub(crate) mod high;\npub(crate) mod low;\npub(crate) use high::Inner;\n"),
+            ("lower/high", "use crate::lower::low::Bottom;\n"),
+            ("lower/low", low),
+            ("upper", "pub(crate) mod user;\n"),
+            ("upper/user", "use crate::lower::high::Top;\n"),
+        ])
+    };
+    let inside = |low: &str| wrong_imports("lower", "low | high", &with_low(low));
+    let between = |low: &str| wrong_imports("", "lower | upper", &with_low(low));
+    for import in [
+        "use crate::lower::high::Top;",
+        "use crate::lower::{\n    high,\n    low,\n};",
+        "use crate::Top;",
+        "use super::high::Top;",
+        "use super::Inner;",
+    ] {
+        assert_eq!(inside(import), ["low imports high"], "{import}");
+        assert_eq!(between(import), [""; 0], "{import}");
+    }
+    for import in ["use crate::upper::user::User;", "use crate::User;", "use super::super::upper;"] {
+        assert_eq!(inside(import), [""; 0], "{import}");
+        assert_eq!(between(import), ["lower imports upper"], "{import}");
+    }
+    assert_eq!(wrong_imports("lower", "low", &with_low("")), ["high is not listed"]);
+}
+
+/// A reader should see a folder at a glance. Modules that only tests have do not count.
+const MAX_MODULES: usize = 25;
+
+/// Folders that may be larger: one has a module for each command, and the core of the other is compiled by path.
+const LARGE_FOLDERS: &[&str] = &["cli/src/commands", "crates/shm/src"];
+
+#[test]
+fn no_folder_of_the_product_has_too_many_modules() {
+    let mut counts: BTreeMap<String, usize> = BTreeMap::new();
+    for (member, _) in MODULES.iter().filter(|(member, _)| *member != "bench") {
+        for module in product_modules(member).keys() {
+            if let Some((_, parents)) = module.split_last() {
+                let folder = format!("{member}/src/{}", parents.join("/"));
+                *counts.entry(folder.trim_end_matches('/').to_owned()).or_default() += 1;
+            }
+        }
+    }
+    counts.retain(|folder, count| *count > MAX_MODULES && !LARGE_FOLDERS.contains(&folder.as_str()));
+    assert_eq!(counts, BTreeMap::new());
+}
+
+/// The code of each module of a crate, without comments and tests, by its path. The path of the root is empty.
+type Modules = BTreeMap<Vec<String>, String>;
+
+fn product_modules(member: &str) -> Modules {
+    let src = root().join(member).join("src");
+    let mut files = Vec::new();
+    for source in sources(&src) {
+        let name = source.strip_prefix(&src).expect("a file in src").with_extension("");
+        let name = name.to_str().expect("a plain name").to_owned();
+        files.push((name, fs::read_to_string(&source).expect("a source")));
+    }
+    let files: Vec<_> = files.iter().map(|(name, text)| (name.as_str(), text.as_str())).collect();
+    modules(&files)
+}
+
+/// Each file is given as its path in `src` without `.rs`, and its text.
+fn modules(files: &[(&str, &str)]) -> Modules {
+    let for_tests: BTreeSet<&str> = files.iter().flat_map(|(_, text)| test_modules(text)).collect();
+    let mut modules = Modules::new();
+    for &(name, text) in files {
+        if name.split('/').any(|part| for_tests.contains(part)) {
+            continue;
+        }
+        let is_root = name == "lib" || name == "main";
+        let code = modules.entry(if is_root { Vec::new() } else { module_path(name) }).or_default();
+        let before_tests = text.split("#[cfg(test)]\nmod tests {").next().expect("a first part");
+        for line in before_tests.lines().filter(|line| !line.trim_start().starts_with("//")) {
+            code.push_str(line);
+            code.push('\n');
+        }
+    }
+    modules
+}
+
+fn module_path(name: &str) -> Vec<String> {
+    words(name).map(str::to_owned).collect()
+}
+
+/// Imports between the modules of `folder` that the order of `groups` forbids.
+fn wrong_imports(folder: &str, groups: &str, modules: &Modules) -> Vec<String> {
+    let folder = module_path(folder);
+    let child_of_folder = |path: &[String]| path.strip_prefix(folder.as_slice())?.first().cloned();
     let groups: Vec<Vec<&str>> = groups.split('|').map(|group| group.split_whitespace().collect()).collect();
     let group_of = |module: &str| groups.iter().position(|group| group.contains(&module));
-    let root = files.iter().filter(|(path, _)| is_root(&path[0])).flat_map(|(_, text)| text.lines());
-    let root = root.filter(|line| !line.starts_with("//")).collect::<Vec<_>>().join("\n");
-    let test_modules: BTreeSet<&str> = files.iter().flat_map(|(_, text)| test_modules(text)).collect();
-    let files = files.iter().filter(|(path, _)| !path.iter().any(|part| test_modules.contains(part.as_str())));
-    let files: Vec<_> = files.filter(|(path, _)| !is_root(&path[0])).collect();
+    let mut missing: BTreeSet<&str> = groups.iter().flatten().copied().collect();
     let mut wrong = BTreeSet::new();
-    for (path, text) in &files {
-        let module = path[0].as_str();
-        let Some(group) = group_of(module) else {
+    for (path, code) in modules {
+        let Some(module) = child_of_folder(path) else {
+            continue;
+        };
+        missing.remove(module.as_str());
+        let Some(group) = group_of(&module) else {
             wrong.insert(format!("{module} is not listed"));
             continue;
         };
-        for import in imports(text).into_iter().filter_map(|name| exporter(&root, name)) {
-            if import != module && group_of(import).is_some_and(|imported| imported >= group) {
+        for import in imports(code) {
+            let Some(import) = child_of_folder(&defining_module(modules, path, &import)) else {
+                continue;
+            };
+            if import != module && group_of(&import).is_some_and(|imported| imported >= group) {
                 wrong.insert(format!("{module} imports {import}"));
             }
         }
     }
-    let missing = groups.iter().flatten().filter(|module| files.iter().all(|(path, _)| path[0] != **module));
-    wrong.extend(missing.map(|module| format!("{module} does not exist")));
+    wrong.extend(missing.iter().map(|module| format!("{module} does not exist")));
     wrong.into_iter().collect()
 }
 
-/// Names that follow `crate::` in the code before the tests.
-fn imports(text: &str) -> Vec<&str> {
-    let code = text.split("#[cfg(test)]\nmod tests {").next().expect("a first part");
-    let mut names = Vec::new();
-    for (at, path) in code.match_indices("crate::") {
-        let line = code[..at].rsplit('\n').next().expect("a line").trim_start();
-        if line.starts_with("//") {
-            continue;
-        }
-        let rest = &code[at + path.len()..];
-        match rest.strip_prefix('{').and_then(|rest| rest.split('}').next()) {
-            Some(list) => names.extend(list.split(',').filter_map(|name| words(name).next())),
-            None => names.extend(words(rest).next()),
+/// The paths in `code` that start with `crate` or `super`.
+fn imports(code: &str) -> Vec<Vec<&str>> {
+    let mut paths = Vec::new();
+    for (at, _) in code.match_indices("crate::").chain(code.match_indices("super::")) {
+        if !code[..at].ends_with("::") {
+            expand(&code[at..], Vec::new(), &mut paths);
         }
     }
-    names
+    paths
 }
 
-/// The module of the crate that a name of its root belongs to, or none for a name of another crate.
-fn exporter<'a>(root: &'a str, name: &'a str) -> Option<&'a str> {
-    if root.lines().any(|line| line.trim_end_matches(';').ends_with(&format!("mod {name}"))) {
-        return Some(name);
+/// Adds the paths at the start of `text` to `paths`, so `a::{b, c}` adds `a::b` and `a::c`. Returns the rest of the text.
+fn expand<'a>(text: &'a str, mut prefix: Vec<&'a str>, paths: &mut Vec<Vec<&'a str>>) -> &'a str {
+    let text = text.trim_start();
+    if let Some(mut list) = text.strip_prefix('{') {
+        loop {
+            let rest = expand(list, prefix.clone(), paths);
+            let end = rest.find([',', '}']).expect("the end of a list");
+            list = &rest[end + 1..];
+            if rest[end..].starts_with('}') {
+                return list;
+            }
+        }
     }
-    let exports = root.split(';').filter_map(|statement| statement.split_once("use ")?.1.split_once("::"));
-    exports.filter(|(_, names)| words(names).any(|word| word == name)).map(|(module, _)| module).next()
+    let rest = text.trim_start_matches(|letter: char| letter.is_alphanumeric() || letter == '_');
+    let name = &text[..text.len() - rest.len()];
+    // There is no name before a `*`, or after the last comma of a list.
+    if !name.is_empty() {
+        prefix.push(name);
+    }
+    if let Some(rest) = rest.strip_prefix("::") {
+        return expand(rest, prefix, paths);
+    }
+    paths.push(prefix);
+    rest
+}
+
+/// The module that `path` leads to when it is written in the module `from`. Re-exports are followed.
+fn defining_module(modules: &Modules, from: &[String], path: &[&str]) -> Vec<String> {
+    let mut module = from.to_vec();
+    for &name in path {
+        if name == "crate" {
+            module.clear();
+        } else if name == "super" {
+            module.pop();
+        } else if has_child(modules, &module, name) {
+            module.push(name.to_owned());
+        } else {
+            return match re_export(modules, &module, name) {
+                Some(path) => defining_module(modules, &module, &path),
+                None => module,
+            };
+        }
+    }
+    module
+}
+
+/// The path by which `module` takes `name` from one of its children.
+fn re_export<'a>(modules: &'a Modules, module: &[String], name: &str) -> Option<Vec<&'a str>> {
+    let code = modules.get(module)?;
+    let mut paths = Vec::new();
+    for (at, keyword) in code.match_indices("use ") {
+        expand(&code[at + keyword.len()..], Vec::new(), &mut paths);
+    }
+    paths.into_iter().find(|path| path.last() == Some(&name) && has_child(modules, module, path[0]))
+}
+
+fn has_child(modules: &Modules, module: &[String], name: &str) -> bool {
+    modules.contains_key(&[module, &[name.to_owned()]].concat())
 }
 
 /// Modules that only tests have.
@@ -296,10 +477,10 @@ const IN_PROGRAMS: &[&str] = &[
     "capi/src",
     "python/src",
     "crates/wire/src",
-    "crates/net/src/dial.rs",
+    "crates/net/src/socket/dial.rs",
     "crates/net/src/socket_name.rs",
-    "crates/pager/src/agent.rs",
-    "crates/pager/src/agent",
+    "crates/pager/src/application/agent.rs",
+    "crates/pager/src/application/agent",
 ];
 
 /// These have a global lock, for which the child of a fork could wait for ever. `crates/process` says what to use.

@@ -80,7 +80,7 @@ impl Cluster {
 
     /// Whether a mapping with this tag may still exist at the home server of `addr`, in place or through any pager.
     ///
-    /// `false` is certain: such a mapping stores nothing more. The result is `true` for a stopped program, for a silent pager,
+    /// `false` is certain: such a mapping stores nothing more. The result is `true` for a stopped program, for an expired pager,
     /// and while the server does not know all mappings, as after its start. An error says nothing about the mapping.
     pub fn is_mapped(&self, addr: u64, tag: u64) -> Result<bool, Error> {
         self.check_range(addr, 1)?;

@@ -316,7 +316,7 @@ tests:
         exp_samples:
           - {labels: '{alertname="McompTornBlocks"}', value: 1}
 
-  - name: A silent pager with blocks of two servers
+  - name: An expired pager with blocks of two servers
     interval: 1m
     input_series:
       - {series: 'mcomp_marked_blocks{instance="a"}', values: 3x70}
@@ -326,12 +326,12 @@ tests:
       - expr: count by (alertname) (ALERTS{alertstate="firing"})
         eval_time: 9m
         exp_samples:
-          - {labels: '{alertname="McompSilentPager"}', value: 1}
+          - {labels: '{alertname="McompExpiredPager"}', value: 1}
 
-  - name: A silent pager without marked blocks, and a short outage, are no failure
+  - name: An expired pager without marked blocks, and a short outage, are no failure
     interval: 1m
     input_series:
-      - {series: 'mcomp_pagers{instance="a",state="silent"}', values: 1x70}
+      - {series: 'mcomp_pagers{instance="a",state="expired"}', values: 1x70}
       - {series: 'mcomp_marked_blocks{instance="a"}', values: 0 0 0 0 0 3 0x60}
     promql_expr_test:
       - expr: count by (alertname) (count_over_time(ALERTS{alertstate="firing"}[10m]))

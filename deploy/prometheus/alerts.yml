@@ -110,7 +110,7 @@ groups:
           summary: Allocations, leases and locks cannot be used, because half of the voters or more are gone.
           runbook: docs/operations.md#too-few-voters
 
-      # The leader replaces a silent voter after 30 s. So this fires only if it has no learner for that.
+      # The leader replaces an unresponsive voter after 30 s. So this fires only if it has no learner for that.
       - alert: McompTooFewVoters
         expr: |
           sum by (cluster) (mcomp_voter unless ignoring (kind) mcomp_problem{kind=~"log_failed|log_behind|no_leader"} == 1)
@@ -253,13 +253,13 @@ groups:
           summary: Server {{ $labels.instance }} has half-written or lost blocks, which cannot be read.
           runbook: docs/metrics.md#problems
 
-      - alert: McompSilentPager
+      - alert: McompExpiredPager
         expr: sum by (cluster) (mcomp_marked_blocks) > 0
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: Silent pagers hold {{ $value }} blocks, whose last stores are lost after mapping.give_up.
-          runbook: docs/operations.md#silent-pager
+          summary: Expired pagers hold {{ $value }} blocks, whose last stores are lost after mapping.give_up.
+          runbook: docs/operations.md#expired-pager
 
       - alert: McompSlowWriteBack
         expr: mcomp_problem{kind="slow_write_back"} == 1

@@ -92,16 +92,16 @@ function mappedOn({ servers }, ranges) {
   return ['Mapped on', machines.size > 0 && [...machines].map(line)]
 }
 
-function pagerLine({ machine, is_silent, quiet_ms, marked_blocks, oldest_store_ms }) {
-  const state = is_silent ? `silent for ${time(quiet_ms / 1000)}` : 'live'
+function pagerLine({ machine, is_expired, quiet_ms, marked_blocks, oldest_store_ms }) {
+  const state = is_expired ? `silent for ${time(quiet_ms / 1000)}` : 'live'
   const marks = marked_blocks > 0 && `, marked blocks: ${marked_blocks.toLocaleString('en')}`
   const age = oldest_store_ms !== null && `, oldest unsent store: ${time(oldest_store_ms / 1000)}`
   return html`<p>${machine}, ${state}${marks}${age}</p>`
 }
 
-function pagerNote({ silent_machines, oldest_store_ms }) {
+function pagerNote({ expired_machines, oldest_store_ms }) {
   const age = oldest_store_ms !== null && `The oldest store that no server has is ${time(oldest_store_ms / 1000)} old.`
-  const silent = silent_machines.length > 0 && `Silent pagers: ${silent_machines.join(', ')}.`
+  const silent = expired_machines.length > 0 && `Silent pagers: ${expired_machines.join(', ')}.`
   return [age, silent].filter(Boolean).join(' ')
 }
 

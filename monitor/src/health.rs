@@ -124,7 +124,7 @@ impl ClusterHealth {
                     problems.extend(status.problems.iter().map(|problem| ClusterProblem::of(server.id, problem)))
                 }
                 Err(no_status) => {
-                    problems.push(ClusterProblem::of_silence(ClusterProcess::Server(server.id), no_status))
+                    problems.push(ClusterProblem::of_unresponsive(ClusterProcess::Server(server.id), no_status))
                 }
             }
         }
@@ -160,7 +160,7 @@ impl ClusterHealth {
         for problem in &mut self.problems {
             problem.cure = match problem.silence {
                 Some(Silence::Credentials) => installation.cure_for_credentials(),
-                Some(Silence::NoReply(process, cause)) => installation.cure_for_silence(process, cause),
+                Some(Silence::NoReply(process, cause)) => installation.cure_for_unresponsive(process, cause),
                 None => installation.adapt(&problem.cure, problem.server),
             };
         }
@@ -230,7 +230,7 @@ impl ClusterProblem {
         ClusterProblem { server, kind, text, cure: cure.to_string(), silence: None }
     }
 
-    fn of_silence(process: ClusterProcess, no_status: &NoStatus) -> ClusterProblem {
+    fn of_unresponsive(process: ClusterProcess, no_status: &NoStatus) -> ClusterProblem {
         let kind = if matches!(process, ClusterProcess::Server(_)) { UNREACHABLE } else { SNAPSHOTS };
         let problem = ClusterProblem::new(process.id(), kind, no_status.error.clone(), Cure::Doctor);
         let silence = match no_status.kind {
@@ -241,7 +241,7 @@ impl ClusterProblem {
     }
 
     /// Whether the problem is that a process has sent no status.
-    pub fn is_silence(&self) -> bool {
+    pub fn is_unresponsive(&self) -> bool {
         self.silence.is_some()
     }
 }
@@ -255,7 +255,7 @@ fn snapshot_problems(snapshotters: &[ProcessStatus<SnapshotterStatus>], is_sched
     for process in snapshotters {
         match &process.status {
             Err(no_status) if is_scheduled => {
-                problems.push(ClusterProblem::of_silence(ClusterProcess::Snapshotter(process.id), no_status));
+                problems.push(ClusterProblem::of_unresponsive(ClusterProcess::Snapshotter(process.id), no_status));
             }
             Err(_) => {}
             Ok(status) => {

@@ -60,7 +60,7 @@ impl Installation {
     }
 
     /// The cure for a process that has sent no status. A process is started only if its address is known to be free.
-    pub fn cure_for_silence(&self, process: ClusterProcess, cause: Cause) -> String {
+    pub fn cure_for_unresponsive(&self, process: ClusterProcess, cause: Cause) -> String {
         let cure = match self.frozen_pid(process) {
             Some(pid) => Cure::Continue(process, self.supervision(process), pid),
             None if cause == Cause::NoListener => self.cure_for_absence(process),
@@ -269,7 +269,7 @@ mod tests {
 
     #[test]
     fn other_machines_are_like_those_that_reply() {
-        let start = |unit| seen_by_a_client(unit).cure_for_silence(ClusterProcess::Server(1), Cause::NoListener);
+        let start = |unit| seen_by_a_client(unit).cure_for_unresponsive(ClusterProcess::Server(1), Cause::NoListener);
         assert_eq!(start(None), "start it with `mcomp server --id 1 --config /srv/mcomp.cfg` on its machine");
         assert!(start(Some("mcomp-server")).ends_with("systemctl start mcomp-server` on its machine"));
     }
@@ -282,7 +282,7 @@ mod tests {
 
     #[test]
     fn a_process_that_may_be_running_is_not_started() {
-        let cure = seen_by_a_client(None).cure_for_silence(ClusterProcess::Server(1), Cause::Other);
+        let cure = seen_by_a_client(None).cure_for_unresponsive(ClusterProcess::Server(1), Cause::Other);
         assert!(cure.contains("`mcomp doctor --config /srv/mcomp.cfg`") && !cure.contains("start"), "{cure}");
     }
 

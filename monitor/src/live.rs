@@ -198,7 +198,7 @@ fn summary(config: &Config, health: &ClusterHealth, servers: &[LiveServer]) -> S
         _ if unusable > 0 => format!("{} of {} cannot be used now.", size(unusable), size(servers.len())),
         Level::Down => "Allocations, leases and locks cannot be used now.".to_owned(),
         _ if is_torn => "Some blocks cannot be read.".to_owned(),
-        _ if health.has(ProblemKind::SilentPager) => "Some blocks wait for a silent machine.".to_owned(),
+        _ if health.has(ProblemKind::ExpiredPager) => "Some blocks wait for a silent machine.".to_owned(),
         _ if short > 0 => format!("Every byte can be used. {} have fewer than {replicas} copies.", size(short)),
         Level::Ok if replicas > 1 => format!("Every byte can be used and has {replicas} copies."),
         _ => "Every byte can be used.".to_owned(),

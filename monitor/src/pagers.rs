@@ -10,8 +10,8 @@ use crate::process::ProcessStatus;
 /// State of the pagers, according to the servers that have replied.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct PagerSummary {
-    /// Machines with a pager that is silent at some server.
-    pub silent_machines: BTreeSet<String>,
+    /// Machines with a pager that is expired at some server.
+    pub expired_machines: BTreeSet<String>,
     /// Age of the oldest store to mapped memory that no server has, in milliseconds.
     pub oldest_store_ms: Option<u64>,
 }
@@ -19,9 +19,9 @@ pub struct PagerSummary {
 impl PagerSummary {
     pub(crate) fn of(servers: &[ProcessStatus<ServerStatus>]) -> PagerSummary {
         let pagers = servers.iter().flat_map(|server| &server.status).flat_map(|status| &status.pagers);
-        let silent = pagers.clone().filter(|pager| pager.is_silent);
+        let expired = pagers.clone().filter(|pager| pager.is_expired);
         PagerSummary {
-            silent_machines: silent.map(|pager| pager.machine.clone()).collect(),
+            expired_machines: expired.map(|pager| pager.machine.clone()).collect(),
             oldest_store_ms: pagers.filter_map(|pager| pager.oldest_store_ms).max(),
         }
     }
@@ -32,9 +32,9 @@ impl PagerSummary {
         if let Some(age_ms) = self.oldest_store_ms {
             parts.push(format!("the oldest store that no server has is {} s old", age_ms / 1000));
         }
-        let names: Vec<_> = self.silent_machines.iter().map(|machine| format!("{machine:?}")).collect();
+        let names: Vec<_> = self.expired_machines.iter().map(|machine| format!("{machine:?}")).collect();
         if !names.is_empty() {
-            parts.push(format!("silent on {}", names.join(", ")));
+            parts.push(format!("expired on {}", names.join(", ")));
         }
         (!parts.is_empty()).then(|| format!("pagers: {}", parts.join("; ")))
     }

@@ -363,7 +363,7 @@ impl Memory {
         let addr = match error.into() {
             // A read of one block has no pin, so the block may have left since the check.
             BlockError::Torn(Torn { block }) if self.segment.is_away(block) => {
-                let message = format!("a silent pager holds the block at {}: see `mcomp health`", addr(block));
+                let message = format!("an expired pager holds the block at {}: see `mcomp health`", addr(block));
                 return RequestError::new(Status::Busy, message);
             }
             BlockError::Torn(Torn { block }) if self.segment.is_lost(block) => {

@@ -18,7 +18,7 @@ mod plain;
 /// One process with many mappings, and its end.
 mod processes;
 mod program;
-/// Silent pagers in `health`, `map ls` and the metrics.
+/// Expired pagers in `health`, `map ls` and the metrics.
 mod reports;
 /// Servers come, move and go under all kinds of programs.
 mod resizing;

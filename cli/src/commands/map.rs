@@ -149,10 +149,10 @@ fn pager_row(server: u32, pager: &PagerReport) -> Vec<String> {
     vec![
         pager.machine.clone(),
         server.to_string(),
-        if pager.is_silent { "silent" } else { "live" }.to_owned(),
+        if pager.is_expired { "expired" } else { "live" }.to_owned(),
         seconds(pager.oldest_store_ms),
         pager.marked_blocks.to_string(),
-        seconds(pager.is_silent.then_some(pager.give_up_in_ms)),
+        seconds(pager.is_expired.then_some(pager.give_up_in_ms)),
     ]
 }
 
@@ -210,7 +210,7 @@ fn accept_loss(globals: &Globals) -> anyhow::Result<()> {
         }
     }
     for machine in machines.iter().filter(|_| !globals.json) {
-        globals.note(format_args!("gave up the silent pager of machine {machine:?}: its programs end with SIGBUS"));
+        globals.note(format_args!("gave up the expired pager of machine {machine:?}: its programs end with SIGBUS"));
     }
     if blocks == 0 && !globals.json {
         globals.note(format_args!("no block is marked; those of a killed pager get their mark after mapping.lease"));

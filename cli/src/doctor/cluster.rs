@@ -123,7 +123,7 @@ pub(super) fn check_health(environment: &Environment) -> Vec<Finding> {
         |problem: &ClusterProblem, kinds: &[ProblemKind]| kinds.iter().any(|kind| kind.word() == problem.kind);
     let problems = environment.status.health.problems.iter();
     let problems =
-        problems.filter(|problem| !problem.is_silence() && !is_one_of(problem, &[Certificate, CertificateExpires]));
+        problems.filter(|problem| !problem.is_unresponsive() && !is_one_of(problem, &[Certificate, CertificateExpires]));
     let finding = |problem: &ClusterProblem| {
         let (subject, what) = (format!("server {}", problem.server), format!("{}: {}", problem.kind, problem.text));
         if is_one_of(problem, &[Restoring, MemoryLost, LogFailed, SegmentUnlinked, SegmentStranded]) {

@@ -42,7 +42,7 @@ Examples:
 A block is lost if a pager is given up while it may store to it. After this command the block has all stores up to its \
 last write-back, and may lack later ones.
 
-The command also gives up all silent pagers that have writable blocks, although they might still return. Their last \
+The command also gives up all expired pagers that have writable blocks, although they might still return. Their last \
 stores are gone, and their programs end with SIGBUS. `mcomp map ls` shows these pagers with their marked blocks.
 
 Examples:

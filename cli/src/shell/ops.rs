@@ -358,7 +358,7 @@ pub(super) const OPERATIONS: &[Operation] = &[
             reply(
                 "pagers",
                 "object",
-                "`silent_machines`, and `oldest_store_ms`: age of the oldest store that no server has",
+                "`expired_machines`, and `oldest_store_ms`: age of the oldest store that no server has",
             ),
             reply("voters", "list or null", "ids of the servers that vote on the metadata, if they are known"),
             reply("learners", "list or null", "ids of all other servers"),

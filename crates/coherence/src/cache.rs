@@ -271,7 +271,7 @@ impl Cache {
     /// If a fetch waits for its reply, or if a message is neither confirmed nor left by [`Cache::disconnect`].
     pub fn stop<P: Pages>(&mut self, pages: &mut P) -> Result<(), P::Error> {
         assert_eq!(self.fetches, [], "a grant could follow the stop");
-        // A silent pager must keep no right, and the home takes no newer bytes after a message that keeps none.
+        // An expired pager must keep no right, and the home takes no newer bytes after a message that keeps none.
         self.save_unconfirmed();
         self.recalls.clear();
         self.may_have_other_rights |= self.has_discarded() || self.holds_any(&(0..u64::MAX), Mode::Write);

@@ -42,7 +42,7 @@ impl Doubt {
 
     /// Takes the reply to an attach. `None`: the home has given the pager up, or can no longer be asked.
     pub fn note_standing(&mut self, home: u64, standing: Option<Standing>) {
-        let is_whole = matches!(standing, Some(Standing::Live | Standing::Silent));
+        let is_whole = matches!(standing, Some(Standing::Live | Standing::Expired));
         // Before the stop, the home can still take a block that programs load.
         let is_early = is_whole && self.must_stop(home) && mutant::active() != Mutant::AskBeforeStop;
         if !is_early && self.unasked.remove(&home).is_some() {

@@ -67,7 +67,7 @@ pub trait Blocks {
         None
     }
     /// One bit for each pager that is not live.
-    fn silent(&self) -> u128;
+    fn expired(&self) -> u128;
     /// Stores the standing of a pager.
     fn set_standing(&mut self, pager: PagerId, standing: Standing);
 }
@@ -79,9 +79,9 @@ pub enum Need {
     Read,
     /// It changes parts of them.
     Write,
-    /// It replaces each block as a whole. The write takes a writable block from a silent pager, by clearing its mark.
+    /// It replaces each block as a whole. The write takes a writable block from an expired pager, by clearing its mark.
     Overwrite,
-    /// It reads them for a cut. That leaves out the writable blocks of a silent pager, which have a mark.
+    /// It reads them for a cut. That leaves out the writable blocks of an expired pager, which have a mark.
     Save,
 }
 
@@ -105,7 +105,7 @@ impl From<Mode> for Need {
 pub enum PinState {
     /// It waits for live pagers, or for earlier accesses.
     Waiting,
-    /// It needs a block that this silent pager may have changed. Meanwhile it delays no other access.
+    /// It needs a block that this expired pager may have changed. Meanwhile it delays no other access.
     Blocked(PagerId),
     /// The server may use the blocks.
     Ready,
@@ -187,13 +187,13 @@ impl Home {
     }
 
     /// Marks the writable blocks of a pager whose lease has ended, and ends its connection. Returns the number of these blocks.
-    pub fn silence(&mut self, pager: PagerId, within: impl Iterator<Item = u64>, blocks: &mut impl Blocks) -> u64 {
+    pub fn expire(&mut self, pager: PagerId, within: impl Iterator<Item = u64>, blocks: &mut impl Blocks) -> u64 {
         self.disconnect(pager);
         self.peers.remove(&pager);
-        // A block of a silent pager that lacks its mark has been overwritten. So the marks come first, and only once.
-        let needs_marks = !is_silent(pager, blocks) && mutant::active() != Mutant::Revert;
-        if mutant::active() == Mutant::SilentBeforeMarks {
-            blocks.set_standing(pager, Standing::Silent);
+        // A block of an expired pager that lacks its mark has been overwritten. So the marks come first, and only once.
+        let needs_marks = !is_expired(pager, blocks) && mutant::active() != Mutant::Revert;
+        if mutant::active() == Mutant::ExpiredBeforeMarks {
+            blocks.set_standing(pager, Standing::Expired);
         }
         let mut writable = 0;
         for block in within {
@@ -205,8 +205,8 @@ impl Home {
             }
             writable += u64::from(blocks.holders(block).mode(pager) == Mode::Write);
         }
-        if !is_silent(pager, blocks) {
-            blocks.set_standing(pager, Standing::Silent);
+        if !is_expired(pager, blocks) {
+            blocks.set_standing(pager, Standing::Expired);
         }
         writable
     }
@@ -215,7 +215,7 @@ impl Home {
     pub fn recover(pager: PagerId, within: impl Iterator<Item = u64>, blocks: &mut impl Blocks) {
         for block in within {
             match blocks.holders(block).mode(pager) {
-                Mode::Write if is_silent(pager, blocks) => take_if_overwritten(block, blocks),
+                Mode::Write if is_expired(pager, blocks) => take_if_overwritten(block, blocks),
                 Mode::Write => blocks.unmark(block),
                 Mode::Read | Mode::None => {}
             }
@@ -230,7 +230,7 @@ impl Home {
         within: impl Iterator<Item = u64> + Clone,
         blocks: &mut impl Blocks,
     ) -> u64 {
-        let lost = self.silence(pager, within.clone(), blocks);
+        let lost = self.expire(pager, within.clone(), blocks);
         within.for_each(|block| lower(pager, block, Mode::None, blocks));
         lost
     }
@@ -271,9 +271,9 @@ impl Home {
 
     /// Whether the messages of a pager must wait, because the server may be overwriting one of its writable blocks.
     pub fn defers(&self, pager: PagerId, blocks: &impl Blocks) -> bool {
-        is_silent(pager, blocks)
+        is_expired(pager, blocks)
             && mutant::active() != Mutant::GiveDuringOverwrite
-            && self.overwritable().any(|block| silent_writer(block, blocks) == Some(pager))
+            && self.overwritable().any(|block| expired_writer(block, blocks) == Some(pager))
     }
 
     /// Blocks that the server may replace now.
@@ -286,7 +286,7 @@ impl Home {
     }
 
     fn take_overwritten(&self, blocks: &mut impl Blocks) {
-        if blocks.silent() != 0 {
+        if blocks.expired() != 0 {
             self.overwritable().for_each(|block| take_if_overwritten(block, blocks));
         }
     }
@@ -297,8 +297,8 @@ impl Home {
         if fetch.mode == Mode::None || fetch.needed.is_some_and(|needed| !fetch.blocks.contains(&needed)) {
             return Err(Violation("a fetch without a mode, or without its needed block"));
         }
-        if is_silent(pager, blocks) {
-            return Err(Violation("a fetch of a silent pager"));
+        if is_expired(pager, blocks) {
+            return Err(Violation("a fetch of an expired pager"));
         }
         if self.queue.iter().filter(|access| access.is_fetch_of(pager)).count() >= MAX_PAGER_FETCHES {
             return Err(Violation("too many fetches"));
@@ -311,14 +311,14 @@ impl Home {
     pub fn give(pager: PagerId, give: &Transfer, bytes: &[u8], blocks: &mut impl Blocks) -> Result<(), Violation> {
         check_run(&give.blocks, blocks.count())?;
         // The write would clear the marks of blocks that can still change.
-        if give.mode == Mode::Write && is_silent(pager, blocks) && mutant::active() != Mutant::SilentKeepsRight {
-            return Err(Violation("a silent pager keeps the right to store"));
+        if give.mode == Mode::Write && is_expired(pager, blocks) && mutant::active() != Mutant::ExpiredKeepsRight {
+            return Err(Violation("an expired pager keeps the right to store"));
         }
         let block_bytes = bytes.len() / (give.blocks.end - give.blocks.start) as usize;
         for (block, bytes) in give.blocks.clone().zip(bytes.chunks(block_bytes.max(1))) {
             let is_believed = match mutant::active() {
                 Mutant::BelieveAll => true,
-                Mutant::BelieveSilent if is_silent(pager, blocks) => true,
+                Mutant::BelieveExpired if is_expired(pager, blocks) => true,
                 // Otherwise this repeats a message whose confirmation was lost, and the block may have changed since.
                 _ => blocks.holders(block).mode(pager) == Mode::Write,
             };
@@ -388,7 +388,7 @@ impl Home {
         }
     }
 
-    /// Finds out whether the access at this place of the queue waits for a cut, a missing program or a silent pager.
+    /// Finds out whether the access at this place of the queue waits for a cut, a missing program or an expired pager.
     fn update_pause(&mut self, at: usize, blocks: &impl Blocks) {
         let Home { queue, paused, withheld, .. } = self;
         match &mut queue[at] {
@@ -400,7 +400,7 @@ impl Home {
                 let first = first_of(fetch);
                 *is_paused = fetch.mode == Mode::Write && *paused >> *pager & 1 == 1
                     || withheld.iter().any(|blocks| blocks.contains(&first))
-                    || silent_writer(first, blocks).is_some() && mutant::active() != Mutant::GrantMarked;
+                    || expired_writer(first, blocks).is_some() && mutant::active() != Mutant::GrantMarked;
             }
         }
     }
@@ -448,7 +448,7 @@ impl Home {
         let is_recalled = |block| peer.is_recalled(block, Mode::Read) && mutant::active() != Mutant::GrantRecalled;
         let likeness = |block| (blocks.holders(block).rivals(Some(pager), mode), blocks.holders(block).mode(pager));
         let (rivals, held) = likeness(first);
-        let live_rivals = rivals & !blocks.silent();
+        let live_rivals = rivals & !blocks.expired();
         // Most waiting fetches end here, which keeps a long queue cheap.
         let needs_recall = |(id, peer): (&PagerId, &Peer)| live_rivals >> id & 1 == 1 && peer.may_recall(first, mode);
         if rivals != 0 && fetch.needed.is_none() || live_rivals != 0 && !self.peers.iter().any(needs_recall) {
@@ -542,50 +542,50 @@ fn first_of(fetch: &Fetch) -> u64 {
     fetch.needed.unwrap_or(fetch.blocks.start)
 }
 
-fn is_silent(pager: PagerId, blocks: &impl Blocks) -> bool {
-    blocks.silent() >> pager & 1 == 1
+fn is_expired(pager: PagerId, blocks: &impl Blocks) -> bool {
+    blocks.expired() >> pager & 1 == 1
 }
 
-/// The silent pager that may have changed a block.
-fn silent_writer(block: u64, blocks: &impl Blocks) -> Option<PagerId> {
-    let silent = blocks.holders(block).rivals(None, Mode::Read) & blocks.silent();
-    (silent != 0).then(|| silent.trailing_zeros() as PagerId)
+/// The expired pager that may have changed a block.
+fn expired_writer(block: u64, blocks: &impl Blocks) -> Option<PagerId> {
+    let expired = blocks.holders(block).rivals(None, Mode::Read) & blocks.expired();
+    (expired != 0).then(|| expired.trailing_zeros() as PagerId)
 }
 
-/// A silent pager for which a pin has to wait.
+/// An expired pager for which a pin has to wait.
 fn blocking_pager(runs: &[(Range<u64>, Need)], blocks: &impl Blocks) -> Option<PagerId> {
-    if blocks.silent() == 0 {
+    if blocks.expired() == 0 {
         return None;
     }
     let waits = |need: Need| match need {
         Need::Read | Need::Write => true,
         Need::Overwrite => false,
-        Need::Save => mutant::active() == Mutant::CutWaitsForSilent,
+        Need::Save => mutant::active() == Mutant::CutWaitsForExpired,
     };
     let mut needed = runs.iter().filter(|(_, need)| waits(*need)).flat_map(|(run, _)| run.clone());
-    needed.find_map(|block| silent_writer(block, blocks))
+    needed.find_map(|block| expired_writer(block, blocks))
 }
 
-/// Takes the copies of the blocks of `run` from all silent pagers.
+/// Takes the copies of the blocks of `run` from all expired pagers.
 fn take_copies(run: Range<u64>, blocks: &mut impl Blocks) {
-    let silent = blocks.silent();
-    for block in run.take_while(|_| silent != 0) {
+    let expired = blocks.expired();
+    for block in run.take_while(|_| expired != 0) {
         let Holders { pagers, is_away } = blocks.holders(block);
         if is_away && mutant::active() != Mutant::TakeBeforeWrite {
             continue;
         }
-        for pager in (0..u128::BITS as PagerId).filter(|pager| (pagers & silent) >> pager & 1 == 1) {
-            blocks.set_standing(pager, Standing::Overtaken);
+        for pager in (0..u128::BITS as PagerId).filter(|pager| (pagers & expired) >> pager & 1 == 1) {
+            blocks.set_standing(pager, Standing::LeaseBroken);
             lower(pager, block, Mode::None, blocks);
         }
     }
 }
 
-/// Takes a writable block from a silent pager, if a write has cleared its mark.
+/// Takes a writable block from an expired pager, if a write has cleared its mark.
 fn take_if_overwritten(block: u64, blocks: &mut impl Blocks) {
-    let Some(pager) = silent_writer(block, blocks).filter(|_| !blocks.is_lost(block)) else { return };
+    let Some(pager) = expired_writer(block, blocks).filter(|_| !blocks.is_lost(block)) else { return };
     if mutant::active() != Mutant::OverwriteUnnoted {
-        blocks.set_standing(pager, Standing::Overtaken);
+        blocks.set_standing(pager, Standing::LeaseBroken);
     }
     if mutant::active() != Mutant::OverwriteKeepsHolder {
         lower(pager, block, Mode::None, blocks);
@@ -605,7 +605,7 @@ fn recall(
     mode: Mode,
     blocks: &impl Blocks,
 ) -> bool {
-    let live = !blocks.silent();
+    let live = !blocks.expired();
     let rivals = |block| blocks.holders(block).rivals(user, mode) & live;
     let mut is_home = true;
     while let Some(first) = run.find(|block| rivals(*block) != 0) {
@@ -629,7 +629,7 @@ fn release(pager: PagerId, run: impl Iterator<Item = u64>, keeps: Mode, blocks: 
         let has_own_mark = match mutant::active() {
             Mutant::ReturnKeepsMarks => false,
             Mutant::ReturnClearsAllMarks => true,
-            _ => is_silent(pager, blocks) && blocks.holders(block).mode(pager) == Mode::Write,
+            _ => is_expired(pager, blocks) && blocks.holders(block).mode(pager) == Mode::Write,
         };
         // The mark goes first. If the server is killed in between, the next one takes the block as overwritten.
         if has_own_mark {

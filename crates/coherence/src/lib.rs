@@ -32,7 +32,7 @@
 //! | step | event | messages | holders afterwards |
 //! |---|---|---|---|
 //! | 8 | the lease of B is nearly over | B *stops*: it takes all pages from its programs, and saves the bytes of block 7 | B, away |
-//! | 9 | the lease ends, so B is *silent* | the home *marks* block 7 as lost; a `Fetch(7, Read)` of A waits | B, away |
+//! | 9 | the lease ends, so B is *expired* | the home *marks* block 7 as lost; a `Fetch(7, Read)` of A waits | B, away |
 //! | 10 | B connects again | B sends `Give(7, None)` with the bytes, which clears the mark, and `Returned` | none |
 //! | 11 | the home serves A | A gets `Grant(7, Read)` with the stores of B | A |
 //!
@@ -47,12 +47,12 @@
 //! 5. The holders of a block are stored in the segment before a grant leaves. They may include a pager that never got
 //!    its grant, but they lack none. So a new connection or a new server needs no further steps.
 //! 6. A home grants a pager no block that it has recalled from it, until the reply has come.
-//! 7. The writable blocks of a silent pager are marked, and keep their holder. Only a write of a whole block takes one, at
+//! 7. The writable blocks of an expired pager are marked, and keep their holder. Only a write of a whole block takes one, at
 //!    the instant when it clears the mark. The pager's messages wait meanwhile. Its copies are taken when a writer needs them.
 //!    Taking any block makes the pager *overtaken*.
 //! 8. For a cut, a home grants no stores, and recalls all live writers. Then each block has all stores, or a mark.
 //! 9. A pager stops before its lease ends at a home. Crate `pager` has the clock for that.
-//! 10. A silent pager fetches nothing, and keeps no right to store. Only `Returned` makes it live, after all its changes.
+//! 10. An expired pager fetches nothing, and keeps no right to store. Only `Returned` makes it live, after all its changes.
 //! 11. A pager that has not stopped in time is in [`Doubt`]. It stops everywhere, and gives nothing to any home until each has
 //!     said that it is not overtaken.
 //! 12. A pager may *discard* blocks with their changes. It gives them without bytes, and does not ask for them before.

@@ -28,7 +28,7 @@ pub enum Mutant {
     GrantRecalled,
     /// A pager evicts a copy while it asks for the right to store to it.
     EvictFetched,
-    /// The writable blocks of a silent pager get no mark.
+    /// The writable blocks of an expired pager get no mark.
     Revert,
     /// A home grants stores during a cut.
     GrantInCut,
@@ -52,30 +52,30 @@ pub enum Mutant {
     AskBeforeStop,
     /// Each doubt ends the programs.
     AlwaysOutdated,
-    /// A home takes bytes from any silent pager.
-    BelieveSilent,
-    /// A silent pager may give bytes, and keep the right to store.
-    SilentKeepsRight,
-    /// A home grants its own bytes of a block that a silent pager may have changed.
+    /// A home takes bytes from any expired pager.
+    BelieveExpired,
+    /// An expired pager may give bytes, and keep the right to store.
+    ExpiredKeepsRight,
+    /// A home grants its own bytes of a block that an expired pager may have changed.
     GrantMarked,
-    /// A silent pager stays the writer of a block that is overwritten.
+    /// An expired pager stays the writer of a block that is overwritten.
     OverwriteKeepsHolder,
-    /// A silent pager is not overtaken when its writable block is overwritten.
+    /// An expired pager is not overtaken when its writable block is overwritten.
     OverwriteUnnoted,
-    /// A pin takes the writable block of a silent pager before the write, which may never happen.
+    /// A pin takes the writable block of an expired pager before the write, which may never happen.
     TakeBeforeWrite,
-    /// A silent pager may return a block while the server overwrites it.
+    /// An expired pager may return a block while the server overwrites it.
     GiveDuringOverwrite,
-    /// A pager is silent before its blocks have their marks.
-    SilentBeforeMarks,
-    /// A pin that waits for a silent pager delays fetches.
+    /// A pager is expired before its blocks have their marks.
+    ExpiredBeforeMarks,
+    /// A pin that waits for an expired pager delays fetches.
     BlockedPinDelays,
     /// The unchanged blocks of a pager that has returned keep their marks.
     ReturnKeepsMarks,
     /// The return of a pager also clears the marks of other pagers' blocks.
     ReturnClearsAllMarks,
-    /// A cut waits for silent pagers.
-    CutWaitsForSilent,
+    /// A cut waits for expired pagers.
+    CutWaitsForExpired,
 }
 
 #[cfg(feature = "mutants")]

@@ -135,7 +135,7 @@ impl MetadataState {
         if shrinks {
             self.check_unmapped(addr)?;
         }
-        // The end that is cut off must be zeroed, which would wait for a silent pager like a new allocation.
+        // The end that is cut off must be zeroed, which would wait for an expired pager like a new allocation.
         let must_move = shrinks && self.allocator.is_slab_closed(addr);
         let Some(run) = (!must_move).then(|| self.resize_run(old, size)).flatten() else {
             self.check_unmapped(addr)?;

@@ -23,7 +23,7 @@
 //!    to the client. The program can still load from the page. Its next store repeats step 2, without the bytes.
 //! 4. An exchange renews the lease every 250 ms. Suppose that A is cut off while block 1 is away. After 4 s, the pager *stops*:
 //!    it takes both pages from the program, and keeps the bytes of block 1. The next access waits. After 5 s, the pager is
-//!    *silent* at the server, which marks block 1. So no program uses a page that the server has given to another machine.
+//!    *expired* at the server, which marks block 1. So no program uses a page that the server has given to another machine.
 //! 5. The link is back after a minute. The pager sends `Give(1, None)` and `Returned`, and the program continues with step 2.
 //!
 //! A program on the machine of server 1 needs no messages between machines. The server takes the fault of step 2 itself, and

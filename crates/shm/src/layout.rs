@@ -166,10 +166,10 @@ pub(crate) struct SegmentHeader {
     pub(crate) pagers: [AtomicU64; 128],
     /// Longest lease that one of them may rely on, in milliseconds.
     pub(crate) pager_lease_ms: AtomicU64,
-    /// One bit for each of them that is silent.
-    pub(crate) silent_pagers: [AtomicU64; 2],
-    /// One bit for each silent one from which a block was taken.
-    pub(crate) overtaken_pagers: [AtomicU64; 2],
+    /// One bit for each of them that is expired.
+    pub(crate) expired_pagers: [AtomicU64; 2],
+    /// One bit for each expired one from which a block was taken.
+    pub(crate) broken_leases: [AtomicU64; 2],
     /// Blocks around all claims of each pager: the first one in the lower half, the end in the upper one.
     pub(crate) pager_spans: [AtomicU64; 128],
     /// One bit for each pager that has not confirmed the end of a mapping of freed memory.

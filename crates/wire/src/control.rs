@@ -272,7 +272,7 @@ pub struct Counters {
     pub snapshot: SnapshotCounters,
     /// Half-written blocks that the start of the server has repaired.
     pub repaired_blocks: u64,
-    /// Torn and lost blocks, without those of silent pagers. They cannot be read until they are written completely.
+    /// Torn and lost blocks, without those of expired pagers. They cannot be read until they are written completely.
     pub torn_blocks: u64,
 }
 

@@ -42,7 +42,7 @@ pub enum Cure {
     RecoverMetadata,
     /// Makes torn and lost blocks readable.
     AcceptLostBlocks,
-    /// Gives up the silent pagers.
+    /// Gives up the expired pagers.
     GiveUpPagers,
     /// Lists the pagers, and the programs that map memory.
     ListMappings,

@@ -159,7 +159,7 @@ numbered! {
         PagerPush = 0x72 "pager_push",
         /// Returns a [`crate::mapping::MappingsReport`].
         Mappings = 0x73 "mappings",
-        /// Gives up the silent pagers with writable blocks, and serves the older bytes of these and of lost blocks.
+        /// Gives up the expired pagers with writable blocks, and serves the older bytes of these and of lost blocks.
         AcceptLostBlocks = 0x74 "accept_lost_blocks",
         /// Returns whether a mapping with a tag may exist.
         IsMapped = 0x75 "is_mapped",

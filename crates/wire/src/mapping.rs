@@ -105,7 +105,7 @@ pub struct Attach {
 /// Reply to PAGER_ATTACH.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Attached {
-    /// Time without an exchange after which the pager is silent, in milliseconds.
+    /// Time without an exchange after which the pager is expired, in milliseconds.
     pub lease_ms: u64,
     /// Time without an exchange after which the server gives the pager up, in milliseconds.
     pub give_up_ms: u64,
@@ -120,9 +120,9 @@ pub enum Standing {
     #[default]
     Live,
     /// Its lease has ended, and it still holds all its blocks.
-    Silent,
-    /// It is silent, and the home has taken a block from it.
-    Overtaken,
+    Expired,
+    /// It is expired, and the home has taken a block from it.
+    LeaseBroken,
 }
 
 /// Request for blocks.
@@ -263,14 +263,14 @@ pub struct PagerReport {
     /// Name of its machine; `unknown` if it has not connected since the start of the server.
     pub machine: String,
     /// Whether its lease has ended.
-    pub is_silent: bool,
+    pub is_expired: bool,
     /// Time since its last exchange, or since the start of the server, in milliseconds.
     pub quiet_ms: u64,
     /// Time until it is given up if it makes no exchange, in milliseconds.
     pub give_up_in_ms: u64,
     /// Age of its oldest store that the server lacks, in milliseconds.
     pub oldest_store_ms: Option<u64>,
-    /// Blocks that a silent pager may have changed. They are lost if it is given up.
+    /// Blocks that an expired pager may have changed. They are lost if it is given up.
     pub marked_blocks: u64,
 }
 

@@ -87,9 +87,9 @@ pub enum ProblemKind {
     /// Snapshots fail, or the next one is overdue.
     Snapshots,
     /// A program that maps memory does not reply, and others wait for it.
-    SilentProgram,
+    UnresponsiveProgram,
     /// A pager whose lease has ended holds blocks that it may have changed.
-    SilentPager,
+    ExpiredPager,
     /// A live pager has kept a store for much longer than write-back should take.
     SlowWriteBack,
     /// The server runs with other settings than those in its files, because it has rejected a reload.
@@ -121,8 +121,8 @@ impl ProblemKind {
         ProblemKind::TornBlocks,
         ProblemKind::CertificateExpires,
         ProblemKind::Snapshots,
-        ProblemKind::SilentProgram,
-        ProblemKind::SilentPager,
+        ProblemKind::UnresponsiveProgram,
+        ProblemKind::ExpiredPager,
         ProblemKind::SlowWriteBack,
         ProblemKind::ReloadRejected,
         ProblemKind::SegmentUnlinked,
@@ -148,8 +148,8 @@ impl ProblemKind {
             ProblemKind::TornBlocks => "torn_blocks",
             ProblemKind::CertificateExpires => "certificate_expires",
             ProblemKind::Snapshots => "snapshots",
-            ProblemKind::SilentProgram => "silent_program",
-            ProblemKind::SilentPager => "silent_pager",
+            ProblemKind::UnresponsiveProgram => "unresponsive_program",
+            ProblemKind::ExpiredPager => "expired_pager",
             ProblemKind::SlowWriteBack => "slow_write_back",
             ProblemKind::ReloadRejected => "reload_rejected",
             ProblemKind::SegmentUnlinked => "segment_unlinked",

@@ -110,8 +110,8 @@ impl ServedConnection {
             }
             Kind::AcceptLostBlocks => {
                 let () = self.read_control(frame, Role::Admin)?;
-                let of_silent_pagers = self.context.pager.as_ref().map_or(0, |pager| pager.accept_loss());
-                encode(&(of_silent_pagers + self.context.segment.accept_lost_blocks()))
+                let of_expired_pagers = self.context.pager.as_ref().map_or(0, |pager| pager.accept_loss());
+                encode(&(of_expired_pagers + self.context.segment.accept_lost_blocks()))
             }
             Kind::Command => encode(&self.context.metadata.command(self.command(frame)?)?),
             Kind::Query => {

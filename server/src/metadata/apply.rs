@@ -264,7 +264,7 @@ impl Applier {
         match effect {
             MemoryEffect::Clear => freed.clear(),
             MemoryEffect::Free { addr, len } if addr < own.end && own.start < addr + len => {
-                // The ranges behind one that waits for a silent pager continue, when its owner has given up.
+                // The ranges behind one that waits for an expired pager continue, when its owner has given up.
                 pending.retain(|range| range.addr < addr || addr + len < range.addr + range.len);
                 freed.free(addr.max(own.start) - own.start..(addr + len).min(own.end) - own.start);
             }
@@ -373,7 +373,7 @@ impl Applier {
         }
     }
 
-    /// Zeroes bytes of the segment. Whole blocks are taken from a silent pager. A part of a block waits for it, because the
+    /// Zeroes bytes of the segment. Whole blocks are taken from an expired pager. A part of a block waits for it, because the
     /// rest has other owners. The allocator avoids such blocks, unless they are mapped by plain addresses.
     fn zero(&self, bytes: Range<u64>) -> Result<(), Box<dyn std::error::Error>> {
         let _pin = self.pager.as_ref().map(|pager| pager.pin(written_runs(bytes.clone()).collect())).transpose()?;

@@ -101,7 +101,7 @@ impl FreedBlocks {
             .retain(|block| is_in_doubt(&self.segment, *block) && !used.iter().any(|used| used.contains(block)));
     }
 
-    /// A program of a silent pager may return after its reference has expired, and must not load the zeros. Returns `false` if
+    /// A program of an expired pager may return after its reference has expired, and must not load the zeros. Returns `false` if
     /// there are no blocks, and while a pager has not announced its mappings to this server. The blocks are in their order.
     fn end_mappings(&self, blocks: &[u64]) -> bool {
         let (Some(first), Some(last)) = (blocks.first(), blocks.last()) else { return false };

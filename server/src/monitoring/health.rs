@@ -43,7 +43,7 @@ impl ServerContext {
         problems.extend(self.certificate_problem());
         problems.extend(pager_health.problems());
         problems.extend(self.snapshot_problem());
-        problems.extend(self.silent_program());
+        problems.extend(self.unresponsive_program());
         problems.extend(self.rejected_reload());
         problems.extend(self.lost_name());
         problems.extend(self.shortage());
@@ -196,8 +196,8 @@ impl ServerContext {
             .then(|| Problem::new(ProblemKind::ReloadRejected, text(), cure))
     }
 
-    fn silent_program(&self) -> Option<Problem> {
-        let text = match self.pager.as_ref()?.silent_program()? {
+    fn unresponsive_program(&self) -> Option<Problem> {
+        let text = match self.pager.as_ref()?.unresponsive_program()? {
             NotRevoked::Plain(pid) => {
                 format!("allocations wait for process {pid}, which maps memory without userfaultfd")
             }
@@ -205,7 +205,7 @@ impl ServerContext {
                 format!("a program that maps memory has not answered since the start of server {}", self.id)
             }
         };
-        Some(Problem::new(ProblemKind::SilentProgram, text, Cure::ListMappings))
+        Some(Problem::new(ProblemKind::UnresponsiveProgram, text, Cure::ListMappings))
     }
 
     /// The snapshot processes know the age of the snapshots. A server knows only the attempts since its start.

@@ -129,11 +129,11 @@ fn mappings(context: &ServerContext, page: &mut MetricsPage) {
     let report = context.pager.as_ref().map(|pager| pager.report()).unwrap_or_default();
     page.counter("mapping_faults_total", "Page faults of mappings that the server has served").value(report.faults);
     let pagers = &report.pagers;
-    let count = |is_silent| pagers.iter().filter(|pager| pager.is_silent == is_silent).count() as u64;
+    let count = |is_expired| pagers.iter().filter(|pager| pager.is_expired == is_expired).count() as u64;
     page.gauge("pagers", "Pagers that the server has not given up")
-        .by("state", [("live", count(false)), ("silent", count(true))]);
+        .by("state", [("live", count(false)), ("expired", count(true))]);
     let marked: u64 = pagers.iter().map(|pager| pager.marked_blocks).sum();
-    page.gauge("marked_blocks", "Blocks that silent pagers may have changed").value(marked);
+    page.gauge("marked_blocks", "Blocks that expired pagers may have changed").value(marked);
     let age_ms = pagers.iter().filter_map(|pager| pager.oldest_store_ms).max().unwrap_or(0);
     page.gauge("oldest_store_age_seconds", "Age of the oldest store that a pager has not sent")
         .value(age_ms as f64 / 1000.0);

@@ -1,7 +1,7 @@
 //! Problems of a server with the pagers of other machines, and with blocks that cannot be read.
 //!
-//! The segment counts the marked blocks of a silent pager as torn. They are reported with their pager instead, because the
-//! cure for torn blocks would discard stores that can still return. A silent pager without marked blocks is no problem.
+//! The segment counts the marked blocks of an expired pager as torn. They are reported with their pager instead, because the
+//! cure for torn blocks would discard stores that can still return. An expired pager without marked blocks is no problem.
 
 use std::cmp::Reverse;
 
@@ -12,13 +12,13 @@ use crate::context::ServerContext;
 
 /// Age of a store from which write-back counts as too slow. It is ten times the longest interval of write-back.
 const STORE_AGE_MAX_MS: u64 = 300_000;
-/// Number of silent pagers with a problem of their own. Further ones share one, so that the status stays small.
+/// Number of expired pagers with a problem of their own. Further ones share one, so that the status stays small.
 const NAMED_PAGERS_MAX: usize = 8;
 
 /// The pagers and the torn blocks of a server, at one instant.
 pub(crate) struct PagerHealth {
     pub(crate) pagers: Vec<PagerReport>,
-    /// Torn and lost blocks, without the marked blocks of silent pagers.
+    /// Torn and lost blocks, without the marked blocks of expired pagers.
     pub(crate) torn_blocks: u64,
 }
 
@@ -34,7 +34,7 @@ impl ServerContext {
 
 impl PagerHealth {
     pub(crate) fn problems(&self) -> Vec<Problem> {
-        let mut problems = self.silent_writers();
+        let mut problems = self.expired_writers();
         problems.extend(self.torn());
         problems.extend(self.slow_write_back());
         problems
@@ -46,21 +46,21 @@ impl PagerHealth {
         (count > 0).then(|| Problem::new(ProblemKind::TornBlocks, text, Cure::AcceptLostBlocks))
     }
 
-    fn silent_writers(&self) -> Vec<Problem> {
+    fn expired_writers(&self) -> Vec<Problem> {
         let mut writers: Vec<_> = self.pagers.iter().filter(|pager| pager.marked_blocks > 0).collect();
         writers.sort_by_key(|pager| Reverse(pager.quiet_ms));
         let (named, others) = writers.split_at(writers.len().min(NAMED_PAGERS_MAX));
-        let mut problems: Vec<_> = named.iter().map(|pager| silent_writer(pager)).collect();
+        let mut problems: Vec<_> = named.iter().map(|pager| expired_writer(pager)).collect();
         if !others.is_empty() {
             let marked = others.iter().map(|pager| pager.marked_blocks).sum();
-            let text = format!("further silent pagers have {}", marked_blocks(marked));
-            problems.push(Problem::new(ProblemKind::SilentPager, text, Cure::ListMappings));
+            let text = format!("further expired pagers have {}", marked_blocks(marked));
+            problems.push(Problem::new(ProblemKind::ExpiredPager, text, Cure::ListMappings));
         }
         problems
     }
 
     fn slow_write_back(&self) -> Option<Problem> {
-        let live = self.pagers.iter().filter(|pager| !pager.is_silent);
+        let live = self.pagers.iter().filter(|pager| !pager.is_expired);
         let (age_ms, machine) = live.filter_map(|pager| Some((pager.oldest_store_ms?, &pager.machine))).max()?;
         let text = format!("the pager of machine {machine:?} has not sent a store of {} s ago", age_ms / 1000);
         let cure = Cure::Plain("check the network of that machine, or let its programs store less or call sync");
@@ -68,13 +68,13 @@ impl PagerHealth {
     }
 }
 
-fn silent_writer(pager: &PagerReport) -> Problem {
+fn expired_writer(pager: &PagerReport) -> Problem {
     let (machine, held) = (&pager.machine, marked_blocks(pager.marked_blocks));
     let (quiet_s, left_s) = (pager.quiet_ms / 1000, pager.give_up_in_ms.div_ceil(1000));
     let text = format!(
-        "the pager of machine {machine:?} has been silent for {quiet_s} s with {held}, and is given up in {left_s} s"
+        "the pager of machine {machine:?} has been expired for {quiet_s} s with {held}, and is given up in {left_s} s"
     );
-    Problem::new(ProblemKind::SilentPager, text, Cure::GiveUpPagers)
+    Problem::new(ProblemKind::ExpiredPager, text, Cure::GiveUpPagers)
 }
 
 fn marked_blocks(count: u64) -> String {
@@ -85,8 +85,8 @@ fn marked_blocks(count: u64) -> String {
 mod tests {
     use super::*;
 
-    fn pager(is_silent: bool, marked_blocks: u64, oldest_store_ms: Option<u64>) -> PagerReport {
-        PagerReport { machine: "left".into(), is_silent, marked_blocks, oldest_store_ms, ..PagerReport::default() }
+    fn pager(is_expired: bool, marked_blocks: u64, oldest_store_ms: Option<u64>) -> PagerReport {
+        PagerReport { machine: "left".into(), is_expired, marked_blocks, oldest_store_ms, ..PagerReport::default() }
     }
 
     fn kinds(pagers: Vec<PagerReport>) -> Vec<ProblemKind> {
@@ -98,13 +98,13 @@ mod tests {
         let late = Some(STORE_AGE_MAX_MS + 1);
         assert_eq!(kinds(vec![pager(false, 0, Some(60_000)), pager(true, 0, None)]), []);
         assert_eq!(kinds(vec![pager(false, 0, Some(1)), pager(false, 0, late)]), [ProblemKind::SlowWriteBack]);
-        assert_eq!(kinds(vec![pager(true, 1, late)]), [ProblemKind::SilentPager]);
+        assert_eq!(kinds(vec![pager(true, 1, late)]), [ProblemKind::ExpiredPager]);
     }
 
     #[test]
-    fn many_silent_pagers_share_a_problem() {
+    fn many_expired_pagers_share_a_problem() {
         let problems = PagerHealth { pagers: vec![pager(true, 2, None); 128], torn_blocks: 0 }.problems();
         assert_eq!(problems.len(), NAMED_PAGERS_MAX + 1);
-        assert_eq!(problems[NAMED_PAGERS_MAX].text, "further silent pagers have 240 marked blocks");
+        assert_eq!(problems[NAMED_PAGERS_MAX].text, "further expired pagers have 240 marked blocks");
     }
 }

@@ -76,7 +76,7 @@ fn a_discard_needs_no_server() {
 
     freeze(machines.pager(1).id());
     assert!(keeper.ask("traffic").contains("the pager does not reply"));
-    await_pager(&machines.cluster, "is silent", |pager| pager.is_silent);
+    await_pager(&machines.cluster, "is expired", |pager| pager.is_expired);
     send_signal(machines.pager(1).id(), Signal::CONT);
     assert_eq!(keeper.ask("load 0"), "0");
 }

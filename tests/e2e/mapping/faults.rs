@@ -231,7 +231,7 @@ fn a_sleeping_program_delays_only_its_blocks_after_a_restart() {
     ["store 4096 1", "sync"].into_iter().for_each(|command| other.ok(command));
     other.tell("add 0 1 1");
     let health = || String::from_utf8_lossy(&machines.cluster.run(&["health"]).stdout).into_owned();
-    wait_until("health reports the program", || health().contains("silent_program"));
+    wait_until("health reports the program", || health().contains("unresponsive_program"));
     send_signal(sleeper.pid(), Signal::CONT);
     assert_eq!([other.reply(), sleeper.ask("load 0")], ["ok", "8"]);
 }

@@ -4,7 +4,7 @@ use mcomp_wire::moves::MovePhase;
 use rustix::process::Signal;
 
 use super::machines::Machines;
-use super::outages::silence_writer;
+use super::outages::expire_writer;
 use super::program::{NO_USERFAULT, Program};
 use super::{BLOCK, read_word, setup};
 use crate::harness::{Setup, Target, send_signal, wait_until};
@@ -33,16 +33,16 @@ fn pagers_follow_a_move() {
 }
 
 #[test]
-fn a_silent_pager_keeps_its_marked_blocks() {
+fn a_expired_pager_keeps_its_marked_blocks() {
     let setup = Setup::new(2, "1MiB").without_disk().with("[mapping]\nlease = \"2s\"");
     let mut machines = Machines::named(setup.start_servers());
     let Some(mut target) = Target::new(&machines.cluster, 0) else { return };
-    let mut writer = silence_writer(&mut machines);
+    let mut writer = expire_writer(&mut machines);
     target.start();
     target.take_over(&machines.cluster);
     let client = machines.cluster.client();
     let error = read_word(&client, 2 * BLOCK).expect_err("the pager has the block").to_string();
-    assert!(error.contains("is silent"), "{error}");
+    assert!(error.contains("is expired"), "{error}");
     assert_eq!(client.mappings(0).expect("a report").pagers[0].marked_blocks, 1);
 
     send_signal(machines.pager(1).id(), Signal::CONT);

@@ -23,13 +23,13 @@ fn machines(keys: &str) -> Machines {
     Machines::named(Setup::new(1, "1MiB").with(&format!("[mapping]\n{keys}")).start_servers())
 }
 
-/// Freezes the pager of machine 1, while its program stores to block 2 and has a copy of block 0. Waits until it is silent.
-pub(super) fn silence_writer(machines: &mut Machines) -> Program {
+/// Freezes the pager of machine 1, while its program stores to block 2 and has a copy of block 0. Waits until it is expired.
+pub(super) fn expire_writer(machines: &mut Machines) -> Program {
     let mut writer = machines.program(1);
     ["store 0 1", "store 8192 2"].into_iter().for_each(|command| writer.ok(command));
     keep_storing(&machines.cluster, &mut writer, "count 8200");
     freeze(machines.pager(1).id());
-    await_pager(&machines.cluster, "is silent", |pager| pager.is_silent && pager.marked_blocks == 1);
+    await_pager(&machines.cluster, "is expired", |pager| pager.is_expired && pager.marked_blocks == 1);
     writer
 }
 
@@ -59,11 +59,11 @@ fn a_program_waits_for_a_server_that_is_stopped_or_killed() {
 }
 
 #[test]
-fn a_silent_pager_keeps_its_stores_through_a_restart() {
+fn a_expired_pager_keeps_its_stores_through_a_restart() {
     let mut machines = machines("lease = \"2s\"");
-    let mut writer = silence_writer(&mut machines);
+    let mut writer = expire_writer(&mut machines);
     let error = read_word(&machines.cluster.client(), 8192).expect_err("the pager has the block").to_string();
-    assert!(error.contains("machine-1") && error.contains("is silent"), "{error}");
+    assert!(error.contains("machine-1") && error.contains("is expired"), "{error}");
     machines.cluster.kill_server(0);
     machines.cluster.start_server(0);
     let mut readers = [0, 2].map(|machine| machines.program(machine));
@@ -80,7 +80,7 @@ fn a_silent_pager_keeps_its_stores_through_a_restart() {
 }
 
 #[test]
-fn a_new_allocation_after_a_restart_spares_a_silent_pager() {
+fn a_new_allocation_after_a_restart_spares_a_expired_pager() {
     let mut machines = machines("lease = \"2s\"");
     machines.cluster.ok(&["alloc", "64KiB", "--name", "grid"]);
     let mut writer = machines.client(1);
@@ -88,25 +88,25 @@ fn a_new_allocation_after_a_restart_spares_a_silent_pager() {
     freeze(machines.pager(1).id());
     machines.cluster.kill_server(0);
     machines.cluster.start_server(0);
-    await_pager(&machines.cluster, "is silent", |pager| pager.is_silent);
+    await_pager(&machines.cluster, "is expired", |pager| pager.is_expired);
     machines.cluster.ok(&["alloc", "64KiB"]);
     send_signal(machines.pager(1).id(), Signal::CONT);
     assert_eq!(writer.ask("load 0"), "7");
 }
 
 #[test]
-fn a_small_allocation_avoids_the_block_of_a_silent_pager() {
+fn a_small_allocation_avoids_the_block_of_a_expired_pager() {
     let mut machines = machines("lease = \"2s\"");
     machines.cluster.ok(&["alloc", "64", "--name", "flags"]);
     let mut writer = machines.client(1);
     writer.ok("map flags");
     keep_storing(&machines.cluster, &mut writer, "count 8");
     freeze(machines.pager(1).id());
-    await_pager(&machines.cluster, "is silent", |pager| pager.is_silent && pager.marked_blocks == 1);
+    await_pager(&machines.cluster, "is expired", |pager| pager.is_expired && pager.marked_blocks == 1);
     for size in ["64", "64KiB"] {
         machines.cluster.ok(&["alloc", size]);
     }
-    await_pager(&machines.cluster, "keeps its block", |pager| pager.is_silent && pager.marked_blocks == 1);
+    await_pager(&machines.cluster, "keeps its block", |pager| pager.is_expired && pager.marked_blocks == 1);
 }
 
 /// The server zeroes marked blocks in freed memory. A program that returns must not continue on these zeros.
@@ -123,7 +123,7 @@ fn a_mapping_of_freed_memory_ends_also_after_a_restart() {
     let processes = [writer.pid(), machines.pager(1).id()];
     processes.into_iter().for_each(freeze);
     machines.cluster.signal_server(0, Signal::CONT);
-    await_pager(&machines.cluster, "is silent", |pager| pager.is_silent && pager.marked_blocks == 1);
+    await_pager(&machines.cluster, "is expired", |pager| pager.is_expired && pager.marked_blocks == 1);
     machines.cluster.ok(&["free", "grid"]);
     end_sessions(&machines.cluster);
     wait_until("the block is zeroed", || read_word(&machines.cluster.client(), 0).is_ok_and(|word| word == 0));
@@ -137,7 +137,7 @@ fn a_mapping_of_freed_memory_ends_also_after_a_restart() {
 fn a_free_zeroes_no_block_that_a_program_maps_by_address() {
     let mut machines = machines("lease = \"2s\"");
     machines.cluster.ok(&["alloc", "64KiB", "--name", "grid"]);
-    let mut writer = silence_writer(&mut machines);
+    let mut writer = expire_writer(&mut machines);
     machines.cluster.ok(&["free", "grid"]);
     let mut reader = machines.program(2);
     reader.tell("load 8192");
@@ -148,7 +148,7 @@ fn a_free_zeroes_no_block_that_a_program_maps_by_address() {
 }
 
 #[test]
-fn reuse_of_its_memory_after_a_restart_ends_a_silent_pager() {
+fn reuse_of_its_memory_after_a_restart_ends_a_expired_pager() {
     let mut machines = machines("lease = \"1s\"\n[client]\ntimeout = \"30s\"");
     machines.cluster.ok(&["alloc", "1MiB", "--name", "old"]);
     let mut writer = machines.client(1);
@@ -167,7 +167,7 @@ fn reuse_of_its_memory_after_a_restart_ends_a_silent_pager() {
 #[test]
 fn a_write_of_a_whole_block_ends_the_wait_and_a_suspended_pager() {
     let mut machines = machines("lease = \"2s\"");
-    let (writer, client) = (silence_writer(&mut machines), machines.cluster.client());
+    let (writer, client) = (expire_writer(&mut machines), machines.cluster.client());
     let mut readers = [0, 2].map(|machine| machines.program(machine));
     readers.iter_mut().for_each(|reader| reader.tell("load 8192"));
     assert!(client.fill(2 * BLOCK, BLOCK - 1, 0).is_err());
@@ -179,21 +179,21 @@ fn a_write_of_a_whole_block_ends_the_wait_and_a_suspended_pager() {
 }
 
 #[test]
-fn a_write_that_fails_takes_nothing_from_a_silent_pager() {
+fn a_write_that_fails_takes_nothing_from_a_expired_pager() {
     let mut machines = machines("lease = \"2s\"");
-    let (_writer, client) = (silence_writer(&mut machines), machines.cluster.client());
+    let (_writer, client) = (expire_writer(&mut machines), machines.cluster.client());
     let mut peer = Peer::open(&tcp(&machines.cluster, 0), &hello(&machines.cluster, 0, Role::Client));
     let without_buffer = body(&Request::WriteStaged { addr: 2 * BLOCK, len: BLOCK, at: 0 });
     assert_eq!(peer.call(Kind::WriteStaged as u8, 1, &without_buffer).status(), Status::Malformed);
     send_signal(machines.pager(1).id(), Signal::CONT);
-    await_pager(&machines.cluster, "has returned", |pager| !pager.is_silent);
+    await_pager(&machines.cluster, "has returned", |pager| !pager.is_expired);
     assert_eq!(client.read_vec(2 * BLOCK, 1).expect("a read"), [2]);
 }
 
 #[test]
 fn waiting_programs_continue_when_the_loss_is_accepted() {
     let mut machines = machines("lease = \"2s\"");
-    let writer = silence_writer(&mut machines);
+    let writer = expire_writer(&mut machines);
     let mut readers = [0, 2].map(|machine| machines.program(machine));
     readers.iter_mut().for_each(|reader| reader.tell("load 8192"));
     machines.cluster.ok(&["map", "accept-loss"]);
@@ -256,19 +256,19 @@ fn stores_in_place_wait_while_the_pager_is_in_doubt() {
     let mut machines = machines("lease = \"2s\"");
     let (mut program, client) = (machines.program(0), machines.cluster.client());
     program.ok("map-through machine-1");
-    for (round, is_overtaken) in [(1, false), (2, true)] {
+    for (round, is_lease_broken) in [(1, false), (2, true)] {
         program.ask("add-others");
         program.ok(&format!("store 8192 {round}"));
         freeze(machines.pager(1).id());
-        await_pager(&machines.cluster, "is silent", |pager| pager.is_silent);
-        if is_overtaken {
+        await_pager(&machines.cluster, "is expired", |pager| pager.is_expired);
+        if is_lease_broken {
             client.fill(0, BLOCK, 0).expect("a whole block");
         }
         program.tell("store 8192 7");
         assert_eq!(program.reply_within(MOMENT), None);
         assert_eq!(read_word(&client, 8192).expect("a read"), round);
         send_signal(machines.pager(1).id(), Signal::CONT);
-        if !is_overtaken {
+        if !is_lease_broken {
             assert_eq!(program.reply(), "ok");
         }
     }

@@ -97,5 +97,5 @@ fn health_names_a_program_that_keeps_reused_memory() {
     send_signal(program.pid(), Signal::CONT);
     program.dies_of("spin 0", "it was freed");
     wait_for_exit(&mut alloc.0).expect("it ends");
-    super::wait_until("the report has ended", || !health().contains("silent_program"));
+    super::wait_until("the report has ended", || !health().contains("unresponsive_program"));
 }

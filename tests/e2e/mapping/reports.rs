@@ -1,4 +1,4 @@
-//! Commands, metrics and the data of the web page show a silent pager, and only while it is silent.
+//! Commands, metrics and the data of the web page show an expired pager, and only while it is expired.
 
 use rustix::process::Signal;
 use serde_json::{Value, json};
@@ -32,19 +32,19 @@ fn listed_pager(cluster: &Cluster) -> Value {
     pagers.find(|pager| pager["machine"] == "machine-1").cloned().unwrap_or_default()
 }
 
-/// Freezes the pager of machine 1 until it is silent.
+/// Freezes the pager of machine 1 until it is expired.
 fn silence(machines: &mut Machines) {
     freeze(machines.pager(1).id());
-    wait_until("the pager is silent", || listed_pager(&machines.cluster)["is_silent"] == true);
+    wait_until("the pager is expired", || listed_pager(&machines.cluster)["is_expired"] == true);
 }
 
 fn thaw(machines: &mut Machines) {
     send_signal(machines.pager(1).id(), Signal::CONT);
-    wait_until("the pager is live", || listed_pager(&machines.cluster)["is_silent"] == false);
+    wait_until("the pager is live", || listed_pager(&machines.cluster)["is_expired"] == false);
 }
 
 /// Silences the pager of machine 1 while it may store to the first block.
-fn silence_writer(machines: &mut Machines, program: &mut Program) {
+fn expire_writer(machines: &mut Machines, program: &mut Program) {
     // On a loaded machine, write-back may return the block before the freeze.
     for _ in 0..5 {
         program.ok("store 0 7");
@@ -58,29 +58,29 @@ fn silence_writer(machines: &mut Machines, program: &mut Program) {
 }
 
 #[test]
-fn a_silent_pager_is_a_problem_only_with_marked_blocks() {
+fn a_expired_pager_is_a_problem_only_with_marked_blocks() {
     let mut machines = machines();
     let mut program = machines.program(1);
-    silence_writer(&mut machines, &mut program);
+    expire_writer(&mut machines, &mut program);
 
     let cluster = &machines.cluster;
     let degraded = health(cluster);
     let [problem] = &degraded["problems"].as_array().expect("a list")[..] else { panic!("{degraded}") };
-    assert_eq!([&degraded["health"], &problem["kind"]], ["DEGRADED", "silent_pager"]);
+    assert_eq!([&degraded["health"], &problem["kind"]], ["DEGRADED", "expired_pager"]);
     assert!(degraded["pagers"]["oldest_store_ms"].as_u64() >= Some(2000), "{degraded}");
     let facts =
-        ["\"machine-1\" has been silent for", "1 marked block", "given up in", "accept-loss", "the oldest store"];
+        ["\"machine-1\" has been expired for", "1 marked block", "given up in", "accept-loss", "the oldest store"];
     let has_facts = |said: &str| facts.iter().all(|fact| said.contains(fact));
     let said = text(cluster, &["health"]);
     assert!(has_facts(&said), "{said}");
     // `top` waits only a second for a server.
     wait_until("top shows the pager", || has_facts(&text(cluster, &["top"])));
-    wait_until("the page has the summary", || text(cluster, &["top", "--json"]).contains("wait for a silent machine"));
+    wait_until("the page has the summary", || text(cluster, &["top", "--json"]).contains("wait for an expired machine"));
     assert!(!text(cluster, &["status"]).contains("torn"));
     assert!((1..600_000).contains(&listed_pager(cluster)["give_up_in_ms"].as_u64().expect("a number")));
-    assert!(text(cluster, &["map", "ls"]).contains("machine-1  0       silent"));
+    assert!(text(cluster, &["map", "ls"]).contains("machine-1  0       expired"));
     let metrics = samples(&http(cluster, 0));
-    let names = ["pagers{state=\"silent\"}", "problem{kind=\"silent_pager\"}", "marked_blocks", "ready", "torn_blocks"];
+    let names = ["pagers{state=\"expired\"}", "problem{kind=\"expired_pager\"}", "marked_blocks", "ready", "torn_blocks"];
     assert_eq!(names.map(|name| metrics[&format!("mcomp_{name}")]), [1.0, 1.0, 1.0, 1.0, 0.0]);
     assert!(metrics["mcomp_oldest_store_age_seconds"] >= 2.0);
 
@@ -92,8 +92,8 @@ fn a_silent_pager_is_a_problem_only_with_marked_blocks() {
     silence(&mut machines);
     let harmless = health(&machines.cluster);
     assert_eq!(harmless["health"], "OK");
-    assert_eq!(harmless["pagers"], json!({"silent_machines": ["machine-1"], "oldest_store_ms": null}));
-    assert!(text(&machines.cluster, &["health"]).contains("pagers: silent on \"machine-1\""));
+    assert_eq!(harmless["pagers"], json!({"expired_machines": ["machine-1"], "oldest_store_ms": null}));
+    assert!(text(&machines.cluster, &["health"]).contains("pagers: expired on \"machine-1\""));
     thaw(&mut machines);
 }
 
@@ -101,14 +101,14 @@ fn a_silent_pager_is_a_problem_only_with_marked_blocks() {
 fn accept_loss_names_the_pagers_that_it_gives_up() {
     let mut machines = machines();
     let mut program = machines.program(1);
-    silence_writer(&mut machines, &mut program);
+    expire_writer(&mut machines, &mut program);
 
     let cluster = &machines.cluster;
     assert!(read_word(&cluster.client(), BLOCK).is_ok(), "other blocks can be read");
     let accepted = cluster.run(&["map", "accept-loss"]);
     assert_eq!(accepted.stdout, b"accepted the older bytes of 1 block\n");
     assert!(
-        String::from_utf8_lossy(&accepted.stderr).contains("silent pager of machine \"machine-1\""),
+        String::from_utf8_lossy(&accepted.stderr).contains("expired pager of machine \"machine-1\""),
         "{accepted:?}"
     );
     assert_eq!(listed_pager(cluster), Value::Null);

@@ -122,7 +122,7 @@ fn a_pin_waits_for_a_cut_and_ends_a_slow_one() {
     let (mut program, Master { servers: [mut server, _], .. }) = (machines.program(0), Master::new(&machines.cluster));
     let cut = Uuid::new_v4();
     let prepared: CutPrepared = server.call(Kind::CutPrepare, &CutPrepare { cut }).expect("prepared");
-    // The master is silent for longer than a program tries to pin pages that others need.
+    // The master is expired for longer than a program tries to pin pages that others need.
     assert_eq!(program.ask("pin 0 8"), "pinned");
     let switched = server.call::<_, ()>(Kind::CutSwitch, &CutSwitch { cut, epoch: prepared.epoch + 1 });
     assert!(switched.expect_err("the server has given the cut up").to_string().contains("have waited"));
@@ -195,8 +195,8 @@ fn is_lost(cluster: &Cluster, addr: u64) -> bool {
 fn torn_blocks(cluster: &Cluster) -> u64 {
     let client = cluster.client();
     let pagers = (0..cluster.n).flat_map(|server| client.mappings(server).expect("a report").pagers);
-    let of_silent: u64 = pagers.map(|pager| pager.marked_blocks).sum();
-    of_silent + client.statuses().into_iter().map(|status| status.expect("a status").counters.torn_blocks).sum::<u64>()
+    let of_expired: u64 = pagers.map(|pager| pager.marked_blocks).sum();
+    of_expired + client.statuses().into_iter().map(|status| status.expect("a status").counters.torn_blocks).sum::<u64>()
 }
 
 /// Servers that mark the blocks of a dead pager after `lease`.

@@ -62,12 +62,12 @@ fn the_tag_of_a_stopped_program_outlives_a_restart() {
 }
 
 #[test]
-fn the_tags_of_a_silent_pager_end_when_it_is_given_up() {
+fn the_tags_of_a_expired_pager_end_when_it_is_given_up() {
     let setup = Setup::new(1, "1MiB").with("[mapping]\nlease = \"1s\"\ngive_up = \"3s\"");
     let mut machines = Machines::named(setup.start_servers());
     let (client, _program) = (machines.cluster.client(), tagged(&machines, 1, 7));
     freeze(machines.pager(1).id());
-    await_pager(&machines.cluster, "is silent", |pager| pager.is_silent);
+    await_pager(&machines.cluster, "is expired", |pager| pager.is_expired);
     let is_mapped = client.is_mapped(0, 7).expect("a reply");
     assert!(is_mapped || client.mappings(0).expect("a report").pagers.is_empty());
     await_end(&client, 0, 7);

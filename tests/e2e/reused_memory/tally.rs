@@ -27,7 +27,7 @@ pub(super) enum Event {
     /// A write failed, because its array had ended.
     WriteRejected,
     /// Another worker has changed the allocations first, or a session has expired.
-    Overtaken,
+    LeaseBroken,
     /// An operation failed because of a fault, or was rejected after a part of it.
     Interrupted,
     WorkerPaused,

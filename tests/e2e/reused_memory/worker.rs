@@ -186,7 +186,7 @@ impl Worker {
     fn open_from_listing(&mut self) -> Result<Event, Failure> {
         let mut named = self.client.allocations()?;
         named.retain(|allocation| allocation.name.is_some());
-        let Some(allocation) = self.random.choice(named) else { return Ok(Event::Overtaken) };
+        let Some(allocation) = self.random.choice(named) else { return Ok(Event::LeaseBroken) };
         self.keep(Array::from_handle(self.client.open_allocation(&allocation)?));
         Ok(Event::Opened)
     }
@@ -314,7 +314,7 @@ impl Failure {
     /// An event if a fault or another worker explains the failure, and a violation otherwise.
     fn into_report(self) -> Result<Event, Violation> {
         match self {
-            Failure::Call(Error::Metadata { .. }) => Ok(Event::Overtaken),
+            Failure::Call(Error::Metadata { .. }) => Ok(Event::LeaseBroken),
             Failure::Call(Error::Unavailable(_) | Error::Timeout(_) | Error::Busy(_) | Error::Unknown(_)) => {
                 Ok(Event::Interrupted)
             }

@@ -25,8 +25,8 @@ const OWN: u64 = 2;
 pub fn pager_exchange(data: &[u8]) {
     // A violation closes the connection.
     if let Ok(messages) = mapping::parse(data) {
-        for fuzzed in [Standing::Live, Standing::Silent, Standing::Overtaken] {
-            for honest in [Standing::Live, Standing::Silent] {
+        for fuzzed in [Standing::Live, Standing::Expired, Standing::LeaseBroken] {
+            for honest in [Standing::Live, Standing::Expired] {
                 let _ = to_home(&messages, [fuzzed, honest]);
             }
         }
@@ -81,7 +81,7 @@ fn to_home(messages: &[(ToHome, &[u8])], standings: [Standing; 2]) -> Result<(),
     for (pager, block) in [(FUZZED, OWN), (HONEST, FOREIGN)] {
         table.set_holders(block, Holders { pagers: 1 << pager, is_away: true });
         if standings[usize::from(pager)] != Standing::Live {
-            home.silence(pager, 0..BLOCKS, &mut table);
+            home.expire(pager, 0..BLOCKS, &mut table);
         }
         home.connect(pager);
     }
@@ -138,14 +138,14 @@ struct HolderTable {
 }
 
 impl HolderTable {
-    /// Asserts that the honest pager has kept its block and its standing, and that each block of a silent writer has a mark.
+    /// Asserts that the honest pager has kept its block and its standing, and that each block of an expired writer has a mark.
     fn assert_harmless(&self, honest: Standing) {
         assert_eq!(self.holders(FOREIGN), Holders { pagers: 1 << HONEST, is_away: true });
         assert_eq!(self.standings[usize::from(HONEST)], honest);
         assert_eq!(self.is_lost(FOREIGN), honest != Standing::Live, "the mark of another pager's block");
         for block in 0..BLOCKS {
             let Holders { pagers, is_away } = self.holders(block);
-            assert!(!is_away || pagers & self.silent() == 0 || self.is_lost(block), "block {block} has no mark");
+            assert!(!is_away || pagers & self.expired() == 0 || self.is_lost(block), "block {block} has no mark");
         }
     }
 }
@@ -180,7 +180,7 @@ impl Blocks for HolderTable {
         self.is_lost[block as usize]
     }
 
-    fn silent(&self) -> u128 {
+    fn expired(&self) -> u128 {
         self.standings.iter().rev().fold(0, |bits, standing| bits << 1 | u128::from(*standing != Standing::Live))
     }
 

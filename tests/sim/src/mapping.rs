@@ -79,8 +79,8 @@ pub enum Mistake {
     TrustClock,
     /// A new server knows no holders.
     ForgetHolders,
-    /// A new server takes an overtaken pager for a silent one.
-    ForgetOvertaken,
+    /// A new server takes an overtaken pager for an expired one.
+    ForgetBrokenLease,
     /// A new server does not compare the marks with the standings of the pagers.
     TrustMarks,
     /// A pager that is given up loses its token after its blocks.
@@ -89,11 +89,11 @@ pub enum Mistake {
     TrustReadAhead,
     /// A pager is given up at the end of its lease.
     GiveUpAtLease,
-    /// Any exchange makes a silent pager live.
+    /// Any exchange makes an expired pager live.
     ExchangeRevives,
     /// A pager keeps its token after the loss of its stores was accepted.
     AcceptKeepsToken,
-    /// A silent pager keeps its token through a restore.
+    /// An expired pager keeps its token through a restore.
     RestoreKeepsToken,
     /// A cut saves the bytes that the home has.
     CutWithoutRecall,

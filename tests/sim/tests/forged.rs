@@ -170,7 +170,7 @@ fn home_history(rng: &mut Rng) -> usize {
                 let carried = ToHome::Give(give.clone()).carried_blocks().min(BLOCKS);
                 _ = Home::give(pager, &give, &vec![0; carried as usize], &mut table);
             }
-            20 => _ = home.silence(pager, 0..BLOCKS, &mut table),
+            20 => _ = home.expire(pager, 0..BLOCKS, &mut table),
             21..24 => home.returned(pager, 0..BLOCKS, &mut table),
             24 => home.disconnect(pager),
             _ => {
@@ -239,7 +239,7 @@ fn cache_history(rng: &mut Rng) -> usize {
 }
 
 fn standing(rng: &mut Rng) -> Standing {
-    [Standing::Live, Standing::Silent, Standing::Overtaken][rng.usize(..3)]
+    [Standing::Live, Standing::Expired, Standing::LeaseBroken][rng.usize(..3)]
 }
 
 fn need(rng: &mut Rng) -> Need {

@@ -40,7 +40,7 @@ const SUSPEND: Scenario = Scenario { homes: 2, stores: 1, requests: 1, silences:
 const FREEZE: Scenario = Scenario { homes: 2, stores: 1, requests: 1, freezes: 1, ..ONE };
 const RESTART: Scenario = Scenario { blocks_per_home: 2, stores: 1, requests: 1, silences: 1, breaks: 1, ..ONE };
 const READ_AHEAD: Scenario = Scenario { blocks_per_home: 3, faults: 2, stores: 1, silences: 1, ..ONE };
-const TWO_SILENT: Scenario = Scenario { blocks_per_home: 2, pagers: 2, requests: 1, silences: 2, verdicts: 1, ..ONE };
+const TWO_EXPIRED: Scenario = Scenario { blocks_per_home: 2, pagers: 2, requests: 1, silences: 2, verdicts: 1, ..ONE };
 const DEAD_RIVAL: Scenario = Scenario { blocks_per_home: 2, pagers: 2, faults: 1, requests: 1, deaths: 1, ..ONE };
 
 /// Scenarios of at most 100,000 states.
@@ -66,7 +66,7 @@ const SMALL: [Scenario; 17] = [
 
 /// Scenarios for a scale of 2 or more.
 const LARGE: [Scenario; 5] = [
-    TWO_SILENT,
+    TWO_EXPIRED,
     DEAD_RIVAL,
     Scenario { pagers: 2, faults: 2, requests: 1, breaks: 1, ..ONE },
     Scenario { pagers: 2, faults: 1, deaths: 1, cuts: 1, ..OUTAGE },
@@ -103,15 +103,15 @@ fn each_mutant_of_the_state_machines_is_found() {
         (BREAK, &[ReplyFirst, CopyUnprotected, ForgetGiven, AskEarly, EvictFetched]),
         (BREAK, &[WriteKeepsCopies, GrantPinned, BelieveAll, TrustHolders, TrustCopy, GrantRecalled]),
         (WRITE_BACK, &[StopDropsChanges, StopKeepsRight, StopGivesOlderFirst, ReturnFirst, AlwaysOutdated]),
-        (WRITE_BACK, &[Revert, SilentKeepsRight, ReturnKeepsMarks]),
-        (REQUESTS, &[StopKeepsCopies, StoppedReplies, BelieveSilent, OverwriteKeepsHolder]),
+        (WRITE_BACK, &[Revert, ExpiredKeepsRight, ReturnKeepsMarks]),
+        (REQUESTS, &[StopKeepsCopies, StoppedReplies, BelieveExpired, OverwriteKeepsHolder]),
         (REQUESTS, &[TakeBeforeWrite, GiveDuringOverwrite]),
-        (CRASH, &[SilentBeforeMarks]),
-        (CUT, &[GrantInCut, CutWaitsForSilent]),
+        (CRASH, &[ExpiredBeforeMarks]),
+        (CUT, &[GrantInCut, CutWaitsForExpired]),
         (RIVAL, &[GrantMarked]),
         (SUSPEND, &[NoDoubt, AskOneHome, OverwriteUnnoted]),
         (FREEZE, &[AskBeforeStop]),
-        (TWO_SILENT, &[ReturnClearsAllMarks]),
+        (TWO_EXPIRED, &[ReturnClearsAllMarks]),
         (DEAD_RIVAL, &[BlockedPinDelays]),
     ];
     let mut missed = Vec::new();
@@ -136,7 +136,7 @@ fn each_mistake_around_the_state_machines_is_found() {
         (CRASH, &[TrustMarks, RevokeTokenLast]),
         (SUSPEND, &[ExchangeRevives]),
         (FREEZE, &[TrustClock]),
-        (RESTART, &[ForgetOvertaken]),
+        (RESTART, &[ForgetBrokenLease]),
         (READ_AHEAD, &[TrustReadAhead]),
     ];
     for (scenario, mistakes) in finders {

@@ -4,7 +4,7 @@
 //! memory are modelled. Each process applies the log at its own pace, and begins again after a kill. A first attempt may be
 //! cancelled.
 //!
-//! Leaves out: Raft, silent pagers, and operators that give the memory up. The last test has the steps for these operators.
+//! Leaves out: Raft, expired pagers, and operators that give the memory up. The last test has the steps for these operators.
 
 /// The source, the target and the log.
 mod model;

@@ -11,7 +11,7 @@ pub(crate) struct BlockTable {
     holders: Vec<Holders>,
     is_lost: Vec<bool>,
     last_writers: Vec<Option<PagerId>>,
-    silent: u128,
+    expired: u128,
 }
 
 impl BlockTable {
@@ -21,7 +21,7 @@ impl BlockTable {
             holders: vec![Holders::default(); blocks],
             is_lost: vec![false; blocks],
             last_writers: vec![None; blocks],
-            silent: 0,
+            expired: 0,
         }
     }
 }
@@ -62,12 +62,12 @@ impl Blocks for BlockTable {
         self.is_lost[block as usize]
     }
 
-    fn silent(&self) -> u128 {
-        self.silent
+    fn expired(&self) -> u128 {
+        self.expired
     }
 
     fn set_standing(&mut self, pager: PagerId, standing: Standing) {
-        self.silent = self.silent & !(1 << pager) | u128::from(standing != Standing::Live) << pager;
+        self.expired = self.expired & !(1 << pager) | u128::from(standing != Standing::Live) << pager;
     }
 }
 

@@ -126,7 +126,7 @@ fn order_from_handler(order: fn(Sender<()>) -> Order) {
     let Some(posted) = mailbox.as_mut() else { return };
     posted.post(order(sender));
     drop(mailbox);
-    // The agent is silent if it waits for another lock of this thread.
+    // The agent is expired if it waits for another lock of this thread.
     while left.recv_timeout(5 * TICK).is_ok() {}
 }
 

@@ -159,7 +159,7 @@ mod tests {
         assert!(leases.doubt(Doubt::may_exchange) && !event::is_readable(&leases.timer));
         leases.renew(2, Lease::new(boot_time(), Duration::ZERO));
         assert!(leases.note_stop(2) && leases.note_stop(1));
-        leases.note_standing(2, Some(Standing::Silent));
+        leases.note_standing(2, Some(Standing::Expired));
         assert!(!leases.doubt(Doubt::may_exchange) && expires(&leases));
         leases.note_standing(1, Some(Standing::Live));
         assert!(leases.doubt(Doubt::may_exchange) && !event::is_readable(&leases.timer));
@@ -169,19 +169,19 @@ mod tests {
     fn a_clock_that_stood_still_raises_the_doubt() {
         let leases = Leases::new().unwrap();
         leases.renew(1, Lease::new(boot_time(), HOUR));
-        leases.note_standing(1, Some(Standing::Silent));
+        leases.note_standing(1, Some(Standing::Expired));
         assert!(leases.doubt(|doubt| doubt.must_stop(1)) && expires(&leases));
         leases.note_stop(1);
-        leases.note_standing(1, Some(Standing::Overtaken));
+        leases.note_standing(1, Some(Standing::LeaseBroken));
         assert!(leases.doubt(Doubt::is_outdated));
     }
 
     #[test]
-    fn a_pager_that_stopped_in_time_may_be_overtaken() {
+    fn the_lease_of_a_pager_that_suspended_access_in_time_may_be_broken() {
         let leases = Leases::new().unwrap();
         leases.renew(1, Lease::new(boot_time(), HOUR));
         assert!(!leases.note_stop(1));
-        leases.note_standing(1, Some(Standing::Overtaken));
+        leases.note_standing(1, Some(Standing::LeaseBroken));
         assert!(leases.doubt(Doubt::may_exchange));
     }
 }

@@ -323,7 +323,7 @@ impl Uplink {
         if before.is_some() && !self.shared.leases.doubt(Doubt::may_exchange) {
             std::thread::sleep(ACCOUNTING_TIME);
             if times(&self.users) == before {
-                self.shared.leases.note_standing(self.attach.token, Some(Standing::Silent));
+                self.shared.leases.note_standing(self.attach.token, Some(Standing::Expired));
             }
         }
         Ok(())

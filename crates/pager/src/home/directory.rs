@@ -1,6 +1,6 @@
 //! The server as the home of blocks that other machines map: [`Home`] with a segment, threads and a clock.
 //!
-//! One lock guards all of it. It is held while at most 1 MiB is copied, and while the blocks of a pager that is silent or
+//! One lock guards all of it. It is held while at most 1 MiB is copied, and while the blocks of a pager that is expired or
 //! leaves are searched. A server without pagers does not take it for requests.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -49,12 +49,12 @@ pub enum NotReturned {
     /// A live pager has not replied in time.
     #[error("the pager of machine {0:?} has not returned mapped memory: try again")]
     Late(Arc<str>),
-    /// A silent pager may have changed a block.
+    /// An expired pager may have changed a block.
     #[error(
-        "the pager of machine {0:?} is silent, and has not returned mapped memory: wait for that machine, or give up its \
+        "the pager of machine {0:?} is expired, and has not returned mapped memory: wait for that machine, or give up its \
          last stores with `mcomp map accept-loss`"
     )]
-    Silent(Arc<str>),
+    Expired(Arc<str>),
 }
 
 /// The pagers of one server, and their blocks.
@@ -70,7 +70,7 @@ pub(crate) struct Directory {
     pub(crate) faults: AtomicU64,
     /// SeqCst: a request either sees it, or the first pager waits for that request.
     has_pagers: AtomicBool,
-    /// Shared while grants are prepared. Exclusive while a link is replaced or its pager becomes silent, so that its thread hides no
+    /// Shared while grants are prepared. Exclusive while a link is replaced or its pager becomes expired, so that its thread hides no
     /// block that programs use again. Taken before `state`.
     granting: RwLock<()>,
     state: Mutex<DirectoryState>,
@@ -114,7 +114,7 @@ struct RemotePager {
     is_announced: bool,
     /// It holds no block outside of the areas with these numbers.
     areas: BTreeSet<u64>,
-    /// Those with writable blocks when it became silent. Reports search only these, because a cache may be very large.
+    /// Those with writable blocks when it became expired. Reports search only these, because a cache may be very large.
     marked_areas: Vec<u64>,
     /// Ticks since its last exchange.
     quiet_ticks: u64,
@@ -151,7 +151,7 @@ impl RemotePager {
         self.marked_areas = self.areas.iter().copied().filter(is_marked).collect();
     }
 
-    /// Number of its marked blocks, if it is silent and has this number.
+    /// Number of its marked blocks, if it is expired and has this number.
     fn marked_blocks(&self, id: PagerId, segment: &Segment) -> u64 {
         let blocks = self.marked_areas.iter().flat_map(|area| blocks_of(segment, *area));
         blocks.filter(|block| is_writer(segment, 1 << id, *block) && segment.is_torn(*block)).count() as u64
@@ -281,7 +281,7 @@ impl Directory {
         }
         let result = match state.pin_state(pin.id) {
             PinState::Ready => Ok(()),
-            PinState::Blocked(pager) => Err(NotReturned::Silent(state.machine_of(pager))),
+            PinState::Blocked(pager) => Err(NotReturned::Expired(state.machine_of(pager))),
             PinState::Waiting => {
                 let owing = state.pagers.iter().filter(|(id, _)| state.home.awaits(**id));
                 let longest = owing.max_by_key(|(_, pager)| pager.owing_ticks);
@@ -416,7 +416,7 @@ impl Directory {
         true
     }
 
-    /// Waits until no pager is awaited. A silent one is given up for `reason` instead.
+    /// Waits until no pager is awaited. An expired one is given up for `reason` instead.
     fn await_pagers(
         &self,
         mut state: MutexGuard<'_, DirectoryState>,
@@ -424,7 +424,7 @@ impl Directory {
         is_awaited: impl Fn(PagerId, &RemotePager) -> bool,
     ) {
         while !state.is_stopping && state.pagers.iter().any(|(id, pager)| is_awaited(*id, pager)) {
-            match self.silent_pagers(&state).into_iter().find(|id| is_awaited(*id, &state.pagers[id])) {
+            match self.expired_pagers(&state).into_iter().find(|id| is_awaited(*id, &state.pagers[id])) {
                 Some(id) => _ = self.give_up(&mut state, id, reason, self.rules.accepts_loss),
                 None => self.changed.wait(&mut state),
             }
@@ -473,15 +473,15 @@ impl Directory {
     }
 
     fn report_pager(&self, id: PagerId, pager: &RemotePager) -> PagerReport {
-        let (is_silent, quiet) = (self.standing(id) != Standing::Live, self.rules.time_of(pager.quiet_ticks));
-        let marked_blocks = if is_silent { pager.marked_blocks(id, &self.segment) } else { 0 };
+        let (is_expired, quiet) = (self.standing(id) != Standing::Live, self.rules.time_of(pager.quiet_ticks));
+        let marked_blocks = if is_expired { pager.marked_blocks(id, &self.segment) } else { 0 };
         let reported = pager.oldest_store.map(|time| time.elapsed());
-        // A silent pager may have stored right after its last report.
-        let oldest_store = if is_silent { (marked_blocks > 0).then(|| reported.unwrap_or(quiet)) } else { reported };
+        // An expired pager may have stored right after its last report.
+        let oldest_store = if is_expired { (marked_blocks > 0).then(|| reported.unwrap_or(quiet)) } else { reported };
         let ms = |time: Duration| time.as_millis() as u64;
         PagerReport {
             machine: pager.machine.to_string(),
-            is_silent,
+            is_expired,
             quiet_ms: ms(quiet),
             give_up_in_ms: ms(self.rules.give_up.saturating_sub(quiet)),
             oldest_store_ms: oldest_store.map(ms),
@@ -624,11 +624,11 @@ impl Blocks for SegmentBlocks<'_> {
         self.segment.last_pager(block)
     }
 
-    fn silent(&self) -> u128 {
-        self.segment.silent_pagers()
+    fn expired(&self) -> u128 {
+        self.segment.expired_pagers()
     }
 
     fn set_standing(&mut self, pager: PagerId, standing: Standing) {
-        self.segment.set_pager_standing(pager, standing != Standing::Live, standing == Standing::Overtaken);
+        self.segment.set_pager_standing(pager, standing != Standing::Live, standing == Standing::LeaseBroken);
     }
 }

@@ -162,15 +162,15 @@ impl Pager {
         if is_complete && !is_interrupted { Ok(()) } else { Err(NotRevoked::Unknown) }
     }
 
-    /// Ends all mappings like [`Pager::revoke`], and gives up all silent pagers.
+    /// Ends all mappings like [`Pager::revoke`], and gives up all expired pagers.
     ///
     /// # Errors
     /// Some mappings may remain.
     pub fn revoke_all(&self, reason: &str) -> Result<(), NotRevoked> {
-        self.revoke(reason, 0..u64::MAX, |_| true).inspect(|()| self.context.directory.give_up_silent(reason))
+        self.revoke(reason, 0..u64::MAX, |_| true).inspect(|()| self.context.directory.give_up_expired(reason))
     }
 
-    /// Gives up the silent pagers that have writable blocks, and serves the last bytes of these. Returns their number.
+    /// Gives up the expired pagers that have writable blocks, and serves the last bytes of these. Returns their number.
     pub fn accept_loss(&self) -> u64 {
         self.context.directory.accept_loss()
     }
@@ -182,11 +182,11 @@ impl Pager {
     pub fn check_revocable(&self) -> Result<(), NotRevoked> {
         let programs = &self.context.programs;
         programs.await_missing(&(0..u64::MAX)).map_err(|_| NotRevoked::Unknown)?;
-        programs.find_silent().map_or(Ok(()), |mapping| Err(NotRevoked::Plain(mapping.program.pid)))
+        programs.find_expired().map_or(Ok(()), |mapping| Err(NotRevoked::Plain(mapping.program.pid)))
     }
 
     /// A program for which requests, allocations or snapshots may wait without end.
-    pub fn silent_program(&self) -> Option<NotRevoked> {
+    pub fn unresponsive_program(&self) -> Option<NotRevoked> {
         let programs = &self.context.programs;
         programs
             .find_unrevoked()
@@ -205,7 +205,7 @@ impl Pager {
         self.context.programs.revoke(reason, &|_| true);
     }
 
-    /// Like [`Pager::revoke_known`], but neither waits for a pager nor gives one up. A silent one learns of it before its
+    /// Like [`Pager::revoke_known`], but neither waits for a pager nor gives one up. An expired one learns of it before its
     /// programs continue. Returns false without a change while a pager with unknown mappings may map some of `blocks`.
     pub fn revoke_lazily(&self, reason: &str, blocks: &Range<u64>, ends: impl Fn(&Claim) -> bool) -> bool {
         let is_known = self.context.directory.revoke_lazily(reason, blocks, &ends);
@@ -245,7 +245,7 @@ impl Pager {
     /// Recalls runs of blocks from other machines, so that the server can read or write them.
     ///
     /// # Errors
-    /// At once if a silent pager may have changed a block that is needed.
+    /// At once if an expired pager may have changed a block that is needed.
     pub fn pin(&self, runs: Vec<(Range<u64>, Need)>) -> Result<Pin<'_>, NotReturned> {
         self.context.directory.pin(runs)
     }
@@ -312,7 +312,7 @@ impl Pager {
         self.context.directory.report(self.context.addr_of(0))
     }
 
-    /// Lists the pagers. Also returns the number of torn and lost blocks at that instant, without those of silent pagers.
+    /// Lists the pagers. Also returns the number of torn and lost blocks at that instant, without those of expired pagers.
     pub fn report_pagers(&self) -> (Vec<PagerReport>, u64) {
         self.context.directory.report_pagers()
     }

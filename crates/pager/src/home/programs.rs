@@ -269,7 +269,7 @@ impl Programs {
     }
 
     /// A plain mapping whose program does not reply to a ping. Its state in /proc would not show a frozen container.
-    pub(crate) fn find_silent(&self) -> Option<Arc<PageTable>> {
+    pub(crate) fn find_expired(&self) -> Option<Arc<PageTable>> {
         let plain = self.plain(&(0..u64::MAX));
         plain.iter().for_each(|mapping| mapping.program.ping());
         self.await_all(&plain, |mapping| mapping.program.pinged_at.lock().is_none()).cloned()

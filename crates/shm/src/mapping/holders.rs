@@ -39,21 +39,21 @@ impl Segment {
         self.header().pagers[usize::from(pager)].store(token, Release);
     }
 
-    /// One bit for each pager that is silent. The caller has the lock under which they change.
-    pub fn silent_pagers(&self) -> u128 {
-        let [low, high] = &self.header().silent_pagers;
+    /// One bit for each pager that is expired. The caller has the lock under which they change.
+    pub fn expired_pagers(&self) -> u128 {
+        let [low, high] = &self.header().expired_pagers;
         u128::from(low.load(Relaxed)) | u128::from(high.load(Relaxed)) << 64
     }
 
-    /// Whether a block was taken from a silent pager.
-    pub fn is_overtaken(&self, pager: u8) -> bool {
-        has_bit(&self.header().overtaken_pagers, pager)
+    /// Whether a block was taken from an expired pager.
+    pub fn is_lease_broken(&self, pager: u8) -> bool {
+        has_bit(&self.header().broken_leases, pager)
     }
 
-    /// Stores the standing of a pager. `is_overtaken` counts only for a silent one.
-    pub fn set_pager_standing(&self, pager: u8, is_silent: bool, is_overtaken: bool) {
-        set_bit(&self.header().overtaken_pagers, pager, is_overtaken);
-        set_bit(&self.header().silent_pagers, pager, is_silent);
+    /// Stores the standing of a pager. `is_lease_broken` counts only for an expired one.
+    pub fn set_pager_standing(&self, pager: u8, is_expired: bool, is_lease_broken: bool) {
+        set_bit(&self.header().broken_leases, pager, is_lease_broken);
+        set_bit(&self.header().expired_pagers, pager, is_expired);
     }
 
     /// Whether a pager may still have a mapping of memory that was freed and zeroed.
@@ -145,7 +145,7 @@ impl Segment {
         self.is_lost(block) && self.set_lost(block, false)
     }
 
-    /// Serves the older bytes of all lost blocks again, except those of silent pagers. Returns the number of these blocks.
+    /// Serves the older bytes of all lost blocks again, except those of expired pagers. Returns the number of these blocks.
     pub fn accept_lost_blocks(&self) -> u64 {
         (0..self.blocks()).filter(|block| !self.is_away(*block) && self.unmark(*block)).count() as u64
     }

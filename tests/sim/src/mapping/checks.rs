@@ -66,7 +66,7 @@ fn check_blocks(server: &Server) -> Checked {
     for (at, (block, facts)) in (0..).zip(server.segment.blocks.iter().zip(&server.facts)) {
         ensure(block.value != TAINTED, "a home has a store that was computed from outdated bytes")?;
         ensure(block.is_lost || block.value >= facts.durable, "an acknowledged or synced store is gone")?;
-        let has_live_writer = block.holders.is_away && block.holders.pagers & !server.segment.silent() != 0;
+        let has_live_writer = block.holders.is_away && block.holders.pagers & !server.segment.expired() != 0;
         if !has_live_writer && !block.is_lost {
             server.check_value(at, "a home has")?;
         }

@@ -263,7 +263,7 @@ impl World {
         match standing {
             Standing::Live if uplink.has_ended => choices.due(true, at(HomeEvent::Miss(pager))),
             Standing::Live => choices.possible(true, at(HomeEvent::EndLease(pager))),
-            Standing::Silent | Standing::Overtaken => choices.possible(true, at(HomeEvent::GiveUp(pager))),
+            Standing::Expired | Standing::LeaseBroken => choices.possible(true, at(HomeEvent::GiveUp(pager))),
         }
     }
 

@@ -54,8 +54,8 @@ impl Segment {
         (0..self.standings.len() as PagerId).filter(|pager| self.standing(*pager).is_some()).collect()
     }
 
-    pub(super) fn silent_pagers(&self) -> Vec<PagerId> {
-        (0..self.standings.len() as PagerId).filter(|pager| self.silent() >> pager & 1 == 1).collect()
+    pub(super) fn expired_pagers(&self) -> Vec<PagerId> {
+        (0..self.standings.len() as PagerId).filter(|pager| self.expired() >> pager & 1 == 1).collect()
     }
 
     pub(super) fn is_writer(&self, pager: PagerId, block: u64) -> bool {
@@ -107,9 +107,9 @@ impl Blocks for Segment {
         self.blocks[block as usize].is_lost
     }
 
-    fn silent(&self) -> u128 {
-        let is_silent = |standing: &Option<Standing>| standing.is_some_and(|standing| standing != Standing::Live);
-        self.standings.iter().rev().fold(0, |bits, standing| bits << 1 | u128::from(is_silent(standing)))
+    fn expired(&self) -> u128 {
+        let is_expired = |standing: &Option<Standing>| standing.is_some_and(|standing| standing != Standing::Live);
+        self.standings.iter().rev().fold(0, |bits, standing| bits << 1 | u128::from(is_expired(standing)))
     }
 
     fn set_standing(&mut self, pager: PagerId, standing: Standing) {

@@ -47,7 +47,7 @@ pub(super) enum Request {
     Overwrite(u64),
     /// It changes a part of the block, and all of the next.
     Straddle(u64),
-    /// It has overwritten a block of a silent pager, and still has its pin.
+    /// It has overwritten a block of an expired pager, and still has its pin.
     Written,
 }
 
@@ -110,10 +110,10 @@ impl Server {
             self.segment.blocks.iter_mut().for_each(|block| block.holders = Holders::default());
         }
         for pager in self.segment.known_pagers() {
-            if self.segment.standing(pager) == Some(Standing::Overtaken) {
+            if self.segment.standing(pager) == Some(Standing::LeaseBroken) {
                 self.deprived |= 1 << pager;
-                if self.mistake == Some(Mistake::ForgetOvertaken) {
-                    self.segment.set_standing(pager, Standing::Silent);
+                if self.mistake == Some(Mistake::ForgetBrokenLease) {
+                    self.segment.set_standing(pager, Standing::Expired);
                 }
             }
             if self.mistake != Some(Mistake::TrustMarks) {
@@ -167,10 +167,10 @@ impl Server {
         wire.may_push = is_reply;
     }
 
-    pub(super) fn silence(&mut self, pager: PagerId) {
+    pub(super) fn expire(&mut self, pager: PagerId) {
         let trusts_read_ahead = self.mistake == Some(Mistake::TrustReadAhead);
         let blocks = self.segment.all().filter(|block| !trusts_read_ahead || self.needed >> block & 1 == 1);
-        self.home.silence(pager, blocks, &mut self.segment);
+        self.home.expire(pager, blocks, &mut self.segment);
         if self.mistake == Some(Mistake::GiveUpAtLease) {
             self.home.give_up(pager, self.segment.all(), &mut self.segment);
             self.segment.remove_token(pager);
@@ -190,9 +190,9 @@ impl Server {
         self.segment.remove_token(pager);
     }
 
-    /// Gives up the silent pagers that have writable blocks, and serves the last bytes of all lost blocks.
+    /// Gives up the expired pagers that have writable blocks, and serves the last bytes of all lost blocks.
     pub(super) fn accept_loss(&mut self) {
-        for pager in self.segment.silent_pagers() {
+        for pager in self.segment.expired_pagers() {
             if self.segment.all().any(|block| self.segment.is_writer(pager, block)) {
                 self.give_up_unless(Mistake::AcceptKeepsToken, pager);
             }
@@ -202,9 +202,9 @@ impl Server {
         }
     }
 
-    /// Gives up the silent pagers, and fills all blocks with `value`. The others have left.
+    /// Gives up the expired pagers, and fills all blocks with `value`. The others have left.
     pub(super) fn restore(&mut self, value: u8) {
-        for pager in self.segment.silent_pagers() {
+        for pager in self.segment.expired_pagers() {
             self.give_up_unless(Mistake::RestoreKeepsToken, pager);
         }
         self.segment.all().for_each(|block| self.write(block, value));

@@ -137,7 +137,7 @@ impl World {
         let (server, uplink) = self.link(pager, home);
         uplink.store(block, value, mistake);
         // Otherwise the page is outdated from now on.
-        let is_overwritten = server.segment.silent() >> pager & 1 == 1 && !server.segment.is_lost(block);
+        let is_overwritten = server.segment.expired() >> pager & 1 == 1 && !server.segment.is_lost(block);
         if server.segment.is_writer(pager, block) && !is_overwritten {
             server.facts[block as usize].last = value;
         }
@@ -147,7 +147,7 @@ impl World {
     fn discard(&mut self, pager: PagerId, home: usize, block: u64) {
         let (server, uplink) = self.link(pager, home);
         let Ok(()) = uplink.cache.discard(&mut (block..block + 1), &mut uplink.pages);
-        let is_overwritten = server.segment.silent() >> pager & 1 == 1 && !server.segment.is_lost(block);
+        let is_overwritten = server.segment.expired() >> pager & 1 == 1 && !server.segment.is_lost(block);
         if server.segment.is_writer(pager, block) && !is_overwritten {
             let sent = uplink.carried().into_iter().rfind(|(carried, _)| *carried == block);
             let at_home = server.segment.blocks[block as usize].value;
@@ -184,7 +184,7 @@ impl World {
 
     fn end_lease(&mut self, pager: PagerId, home: usize) {
         let (server, uplink) = self.link(pager, home);
-        server.silence(pager);
+        server.expire(pager);
         uplink.disconnect();
         uplink.is_overrun = uplink.is_live();
         self.machine(pager).watch_clock();

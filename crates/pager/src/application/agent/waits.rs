@@ -87,7 +87,7 @@ impl Waits {
     /// `silence` is the cause if the pager has not replied.
     pub(super) fn longest(&mut self, silence: String) -> Option<(Option<u64>, Duration, String)> {
         let asked_at = self.asked_at?;
-        // The fault of the last reply may have ended since, so a silent pager is the cause for all mappings.
+        // The fault of the last reply may have ended since, so an expired pager is the cause for all mappings.
         let known = self.reply.as_ref().filter(|_| asked_at.elapsed() < self.interval);
         let until = known.map_or_else(Instant::now, |(_, replied_at)| *replied_at);
         let time = until.saturating_duration_since(self.since.unwrap_or(asked_at));

@@ -1,4 +1,4 @@
-//! The time of a home: a pager without an exchange becomes silent after its lease, and is given up much later.
+//! The time of a home: a pager without an exchange becomes expired after its lease, and is given up much later.
 //!
 //! Times are counted in ticks of a thread, so a server that was suspended harms no pager.
 
@@ -15,7 +15,7 @@ pub(super) const LEASE_TICKS: u64 = 20;
 /// The patience of a server with pagers that make no exchange.
 #[derive(Clone, Copy, Debug)]
 pub struct LeaseRules {
-    /// Time after which such a pager is silent.
+    /// Time after which such a pager is expired.
     pub lease: Duration,
     /// Time after which it is given up.
     pub give_up: Duration,
@@ -50,7 +50,7 @@ impl Directory {
             if state.ticks > state.excess_ticks && self.count_tick(&mut state) {
                 drop(state);
                 let _granting = self.granting.write();
-                self.change(|state| self.silence_quiet(state));
+                self.change(|state| self.expire_quiet(state));
             } else {
                 self.give_up_overdue(&mut state);
             }
@@ -70,13 +70,13 @@ impl Directory {
         has_ended
     }
 
-    fn silence_quiet(&self, state: &mut DirectoryState) {
+    fn expire_quiet(&self, state: &mut DirectoryState) {
         if self.segment.is_closed_by_move() {
             return;
         }
         for (id, pager) in &mut state.pagers {
             if pager.quiet_ticks > LEASE_TICKS && self.standing(*id) == Standing::Live {
-                let marked_blocks = state.home.silence(*id, pager.blocks(&self.segment), &mut self.blocks());
+                let marked_blocks = state.home.expire(*id, pager.blocks(&self.segment), &mut self.blocks());
                 pager.find_marked_areas(*id, &self.segment);
                 // Its connection ends, so it learns its standing before its next exchange.
                 pager.waker.take().iter().for_each(|waker| waker.wake());
@@ -84,7 +84,7 @@ impl Directory {
                 tracing::warn!(
                     machine = &*pager.machine,
                     marked_blocks,
-                    "the lease of a pager has ended, so it is silent"
+                    "the lease of a pager has ended, so it is expired"
                 );
             }
         }
@@ -92,9 +92,9 @@ impl Directory {
     }
 
     fn give_up_overdue(&self, state: &mut DirectoryState) {
-        for id in self.silent_pagers(state) {
+        for id in self.expired_pagers(state) {
             if self.rules.time_of(state.pagers[&id].quiet_ticks) > self.rules.give_up {
-                self.give_up(state, id, "it was silent for mapping.give_up", self.rules.accepts_loss);
+                self.give_up(state, id, "it was expired for mapping.give_up", self.rules.accepts_loss);
             }
         }
     }
@@ -110,17 +110,17 @@ impl Directory {
         }
     }
 
-    pub(crate) fn give_up_silent(&self, reason: &str) {
+    pub(crate) fn give_up_expired(&self, reason: &str) {
         let mut state = self.state.lock();
-        for id in self.silent_pagers(&state) {
+        for id in self.expired_pagers(&state) {
             self.give_up(&mut state, id, reason, self.rules.accepts_loss);
         }
     }
 
-    /// Gives up the silent pagers that have writable blocks, and serves the last bytes of these. Returns their number.
+    /// Gives up the expired pagers that have writable blocks, and serves the last bytes of these. Returns their number.
     pub(crate) fn accept_loss(&self) -> u64 {
         let mut state = self.state.lock();
-        let mut writers = self.silent_pagers(&state);
+        let mut writers = self.expired_pagers(&state);
         writers.retain(|_| !self.segment.is_closed_by_move());
         writers.retain(|id| state.pagers[id].writable(*id, &self.segment).next().is_some());
         writers.into_iter().map(|id| self.give_up(&mut state, id, "the loss of its stores was accepted", true)).sum()
@@ -151,16 +151,16 @@ impl Directory {
         blocks
     }
 
-    pub(super) fn silent_pagers(&self, state: &DirectoryState) -> Vec<PagerId> {
+    pub(super) fn expired_pagers(&self, state: &DirectoryState) -> Vec<PagerId> {
         state.pagers.keys().copied().filter(|id| self.standing(*id) != Standing::Live).collect()
     }
 
     /// The caller has the lock.
     pub(super) fn standing(&self, id: PagerId) -> Standing {
-        match (self.segment.silent_pagers() >> id & 1, self.segment.is_overtaken(id)) {
+        match (self.segment.expired_pagers() >> id & 1, self.segment.is_lease_broken(id)) {
             (0, _) => Standing::Live,
-            (_, false) => Standing::Silent,
-            (_, true) => Standing::Overtaken,
+            (_, false) => Standing::Expired,
+            (_, true) => Standing::LeaseBroken,
         }
     }
 }

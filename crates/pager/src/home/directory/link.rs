@@ -140,7 +140,7 @@ impl PagerLink {
                 if given.start < blocks.count() && blocks.holders(given.start).mode(self.id) == Mode::Write)
         });
         let replies = messages.iter().any(|(message, _)| matches!(message, ToHome::Recalled | ToHome::Returned));
-        // Only progress delays the end of a silent pager.
+        // Only progress delays the end of an expired pager.
         if directory.standing(self.id) == Standing::Live || replies || returns_stores {
             pager.quiet_ticks = 0;
         }
@@ -273,7 +273,7 @@ impl PagerLink {
             }
             ToHome::Returned => {
                 if directory.standing(self.id) != Standing::Live {
-                    tracing::info!(machine = &*pager.machine, "a silent pager has returned with all its stores");
+                    tracing::info!(machine = &*pager.machine, "an expired pager has returned with all its stores");
                 }
                 state.home.returned(self.id, pager.blocks(&directory.segment), &mut blocks);
                 (pager.areas, pager.oldest_store) = Default::default();
@@ -368,11 +368,11 @@ fn add_pager(
     let free = || (0..).zip(directory.segment.pager_tokens()).find(|(_, token)| *token == 0).map(|(id, _)| id);
     let is_origin_full = count_own(state) >= PAGERS_PER_ORIGIN;
     if is_origin_full || free().is_none() {
-        let silent = directory.silent_pagers(state).into_iter().map(|id| (id, &state.pagers[&id]));
+        let expired = directory.expired_pagers(state).into_iter().map(|id| (id, &state.pagers[&id]));
         let rank = |(id, pager): &(PagerId, &RemotePager)| {
             (pager.writable(*id, &directory.segment).next().is_none(), pager.quiet_ticks)
         };
-        if let Some((id, _)) = silent.filter(|(_, pager)| !is_origin_full || is_own(pager)).max_by_key(rank) {
+        if let Some((id, _)) = expired.filter(|(_, pager)| !is_origin_full || is_own(pager)).max_by_key(rank) {
             directory.give_up(state, id, "a new pager needs its number", directory.rules.accepts_loss);
         }
     }

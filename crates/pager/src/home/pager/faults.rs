@@ -1,6 +1,6 @@
 //! The thread of the server for the faults of one process.
 //!
-//! Each fault gets a pin, which recalls its blocks from other machines. The thread does not wait for one pin, because a silent
+//! Each fault gets a pin, which recalls its blocks from other machines. The thread does not wait for one pin, because an expired
 //! pager may keep a block for minutes. It serves each fault whose pin is ready.
 
 use std::io;
@@ -137,7 +137,7 @@ impl Context {
         let run = (waiting.blocks.clone(), waiting.fault.mode().into());
         match waiting.pin.get_or_insert_with(|| self.directory.pin_for_fault(run, &local.waker)).state() {
             PinState::Ready => {}
-            // The silent pager may have only a block that is read ahead.
+            // The expired pager may have only a block that is read ahead.
             PinState::Blocked(_) if waiting.blocks.end - waiting.blocks.start > 1 => {
                 (waiting.blocks, waiting.pin) = (waiting.block..waiting.block + 1, None);
                 local.waker.wake();
@@ -200,7 +200,7 @@ impl Context {
             None => "the pager of this machine has not renewed its lease".to_owned(),
             Some(PinState::Blocked(pager)) => {
                 format!(
-                    "the pager of machine {:?} has the block at {addr}, and is silent",
+                    "the pager of machine {:?} has the block at {addr}, and is expired",
                     self.directory.machine_of(pager)
                 )
             }

@@ -42,7 +42,7 @@ situations! {
     Cure::Health => || harms_nothing(|_| Cure::Health),
     Cure::RepeatRestore => || harms_nothing(|_| Cure::RepeatRestore),
     Cure::AcceptLostBlocks => || harms_nothing(|_| Cure::AcceptLostBlocks),
-    Cure::GiveUpPagers => || harms_nothing(|_| Cure::GiveUpPagers),
+    Cure::ExpelPagers => || harms_nothing(|_| Cure::ExpelPagers),
     Cure::ListMappings => || harms_nothing(|_| Cure::ListMappings),
     Cure::CreateSnapshot => || harms_nothing(|_| Cure::CreateSnapshot),
     Cure::ReplaceMarkedSnapshot => || harms_nothing(|_| Cure::ReplaceMarkedSnapshot),

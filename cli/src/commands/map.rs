@@ -152,7 +152,7 @@ fn pager_row(server: u32, pager: &PagerReport) -> Vec<String> {
         if pager.is_expired { "expired" } else { "live" }.to_owned(),
         seconds(pager.oldest_store_ms),
         pager.marked_blocks.to_string(),
-        seconds(pager.is_expired.then_some(pager.give_up_in_ms)),
+        seconds(pager.is_expired.then_some(pager.expel_in_ms)),
     ]
 }
 

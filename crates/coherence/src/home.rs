@@ -224,7 +224,7 @@ impl Home {
 
     /// Removes a pager whose programs have lost their pages. Returns the number of blocks that are lost with it. The caller
     /// has revoked its token for good, and repeats this after a crash.
-    pub fn give_up(
+    pub fn expel(
         &mut self,
         pager: PagerId,
         within: impl Iterator<Item = u64> + Clone,

@@ -43,7 +43,7 @@ pub enum Cure {
     /// Makes torn and lost blocks readable.
     AcceptLostBlocks,
     /// Gives up the expired pagers.
-    GiveUpPagers,
+    ExpelPagers,
     /// Lists the pagers, and the programs that map memory.
     ListMappings,
     /// Makes a snapshot after a failed or missing one.
@@ -169,7 +169,7 @@ impl fmt::Display for Cure {
             Cure::AcceptLostBlocks => f.write_str(
                 "write each of them as a whole; `mcomp map accept-loss` accepts the older bytes of lost ones",
             ),
-            Cure::GiveUpPagers => f.write_str(
+            Cure::ExpelPagers => f.write_str(
                 "wait for that machine, or run `mcomp map accept-loss`, which gives up the last stores of all silent \
                  pagers, and ends their programs",
             ),

@@ -108,7 +108,7 @@ pub struct Attached {
     /// Time without an exchange after which the pager is expired, in milliseconds.
     pub lease_ms: u64,
     /// Time without an exchange after which the server gives the pager up, in milliseconds.
-    pub give_up_ms: u64,
+    pub expel_after_ms: u64,
     /// State of the pager. If it is not live, it may only give blocks until [`ToHome::Returned`].
     pub standing: Standing,
 }
@@ -267,7 +267,7 @@ pub struct PagerReport {
     /// Time since its last exchange, or since the start of the server, in milliseconds.
     pub quiet_ms: u64,
     /// Time until it is given up if it makes no exchange, in milliseconds.
-    pub give_up_in_ms: u64,
+    pub expel_in_ms: u64,
     /// Age of its oldest store that the server lacks, in milliseconds.
     pub oldest_store_ms: Option<u64>,
     /// Blocks that an expired pager may have changed. They are lost if it is given up.

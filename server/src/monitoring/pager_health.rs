@@ -70,11 +70,11 @@ impl PagerHealth {
 
 fn expired_writer(pager: &PagerReport) -> Problem {
     let (machine, held) = (&pager.machine, marked_blocks(pager.marked_blocks));
-    let (quiet_s, left_s) = (pager.quiet_ms / 1000, pager.give_up_in_ms.div_ceil(1000));
+    let (quiet_s, left_s) = (pager.quiet_ms / 1000, pager.expel_in_ms.div_ceil(1000));
     let text = format!(
         "the pager of machine {machine:?} has been expired for {quiet_s} s with {held}, and is given up in {left_s} s"
     );
-    Problem::new(ProblemKind::ExpiredPager, text, Cure::GiveUpPagers)
+    Problem::new(ProblemKind::ExpiredPager, text, Cure::ExpelPagers)
 }
 
 fn marked_blocks(count: u64) -> String {

@@ -33,7 +33,7 @@ fn pagers_follow_a_move() {
 }
 
 #[test]
-fn a_expired_pager_keeps_its_marked_blocks() {
+fn an_expired_pager_keeps_its_marked_blocks() {
     let setup = Setup::new(2, "1MiB").without_disk().with("[mapping]\nlease = \"2s\"");
     let mut machines = Machines::named(setup.start_servers());
     let Some(mut target) = Target::new(&machines.cluster, 0) else { return };

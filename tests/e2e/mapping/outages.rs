@@ -59,7 +59,7 @@ fn a_program_waits_for_a_server_that_is_stopped_or_killed() {
 }
 
 #[test]
-fn a_expired_pager_keeps_its_stores_through_a_restart() {
+fn an_expired_pager_keeps_its_stores_through_a_restart() {
     let mut machines = machines("lease = \"2s\"");
     let mut writer = expire_writer(&mut machines);
     let error = read_word(&machines.cluster.client(), 8192).expect_err("the pager has the block").to_string();
@@ -80,7 +80,7 @@ fn a_expired_pager_keeps_its_stores_through_a_restart() {
 }
 
 #[test]
-fn a_new_allocation_after_a_restart_spares_a_expired_pager() {
+fn a_new_allocation_after_a_restart_spares_an_expired_pager() {
     let mut machines = machines("lease = \"2s\"");
     machines.cluster.ok(&["alloc", "64KiB", "--name", "grid"]);
     let mut writer = machines.client(1);
@@ -95,7 +95,7 @@ fn a_new_allocation_after_a_restart_spares_a_expired_pager() {
 }
 
 #[test]
-fn a_small_allocation_avoids_the_block_of_a_expired_pager() {
+fn a_small_allocation_avoids_the_block_of_an_expired_pager() {
     let mut machines = machines("lease = \"2s\"");
     machines.cluster.ok(&["alloc", "64", "--name", "flags"]);
     let mut writer = machines.client(1);
@@ -148,7 +148,7 @@ fn a_free_zeroes_no_block_that_a_program_maps_by_address() {
 }
 
 #[test]
-fn reuse_of_its_memory_after_a_restart_ends_a_expired_pager() {
+fn reuse_of_its_memory_after_a_restart_ends_an_expired_pager() {
     let mut machines = machines("lease = \"1s\"\n[client]\ntimeout = \"30s\"");
     machines.cluster.ok(&["alloc", "1MiB", "--name", "old"]);
     let mut writer = machines.client(1);
@@ -179,7 +179,7 @@ fn a_write_of_a_whole_block_ends_the_wait_and_a_suspended_pager() {
 }
 
 #[test]
-fn a_write_that_fails_takes_nothing_from_a_expired_pager() {
+fn a_write_that_fails_takes_nothing_from_an_expired_pager() {
     let mut machines = machines("lease = \"2s\"");
     let (_writer, client) = (expire_writer(&mut machines), machines.cluster.client());
     let mut peer = Peer::open(&tcp(&machines.cluster, 0), &hello(&machines.cluster, 0, Role::Client));

@@ -58,7 +58,7 @@ fn expire_writer(machines: &mut Machines, program: &mut Program) {
 }
 
 #[test]
-fn a_expired_pager_is_a_problem_only_with_marked_blocks() {
+fn an_expired_pager_is_a_problem_only_with_marked_blocks() {
     let mut machines = machines();
     let mut program = machines.program(1);
     expire_writer(&mut machines, &mut program);
@@ -77,7 +77,7 @@ fn a_expired_pager_is_a_problem_only_with_marked_blocks() {
     wait_until("top shows the pager", || has_facts(&text(cluster, &["top"])));
     wait_until("the page has the summary", || text(cluster, &["top", "--json"]).contains("wait for an expired machine"));
     assert!(!text(cluster, &["status"]).contains("torn"));
-    assert!((1..600_000).contains(&listed_pager(cluster)["give_up_in_ms"].as_u64().expect("a number")));
+    assert!((1..600_000).contains(&listed_pager(cluster)["expel_in_ms"].as_u64().expect("a number")));
     assert!(text(cluster, &["map", "ls"]).contains("machine-1  0       expired"));
     let metrics = samples(&http(cluster, 0));
     let names = ["pagers{state=\"expired\"}", "problem{kind=\"expired_pager\"}", "marked_blocks", "ready", "torn_blocks"];
@@ -98,7 +98,7 @@ fn a_expired_pager_is_a_problem_only_with_marked_blocks() {
 }
 
 #[test]
-fn accept_loss_names_the_pagers_that_it_gives_up() {
+fn accept_loss_names_the_pagers_that_it_expels() {
     let mut machines = machines();
     let mut program = machines.program(1);
     expire_writer(&mut machines, &mut program);

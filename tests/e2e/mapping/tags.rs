@@ -62,7 +62,7 @@ fn the_tag_of_a_stopped_program_outlives_a_restart() {
 }
 
 #[test]
-fn the_tags_of_a_expired_pager_end_when_it_is_given_up() {
+fn the_tags_of_an_expired_pager_end_when_it_is_expelled() {
     let setup = Setup::new(1, "1MiB").with("[mapping]\nlease = \"1s\"\ngive_up = \"3s\"");
     let mut machines = Machines::named(setup.start_servers());
     let (client, _program) = (machines.cluster.client(), tagged(&machines, 1, 7));

@@ -88,7 +88,7 @@ messages! {
     "activity" Activity = Activity { durations: vec![0, 300], changes: [(1, vec![7, 0])].into(), ..Default::default() },
     "snapshot_list" Vec<ListedSnapshot> = vec![ListedSnapshot { name: a_snapshot().name, ..Default::default() }],
     "pager_attach" Attach = Attach { token: 300, resumes: true, machine: "left".into() },
-    "pager_attached" Attached = Attached { lease_ms: 5000, give_up_ms: 600_000, standing: Standing::LeaseBroken },
+    "pager_attached" Attached = Attached { lease_ms: 5000, expel_after_ms: 600_000, standing: Standing::LeaseBroken },
     "mappings" MappingsReport = MappingsReport {
         busy_blocks: vec![BusyBlock { moves_per_second: 300, accesses: [("left".into(), 8), ("right".into(), 16)] }],
         pagers: vec![a_pager(), PagerReport::default()],
@@ -153,7 +153,7 @@ fn a_pager() -> PagerReport {
         machine: "left".into(),
         is_expired: true,
         quiet_ms: 7000,
-        give_up_in_ms: 593_000,
+        expel_in_ms: 593_000,
         oldest_store_ms: Some(8000),
         marked_blocks: 300,
     }

@@ -93,7 +93,7 @@ fn to_home(messages: &[(ToHome, &[u8])], standings: [Standing; 2]) -> Result<(),
             ToHome::Recalled => home.recalled(FUZZED, &mut table)?,
             ToHome::Detach => home.detach(FUZZED, 0..BLOCKS, &mut table),
             ToHome::Returned => home.returned(FUZZED, 0..BLOCKS, &mut table),
-            ToHome::Abandon => _ = home.give_up(FUZZED, 0..BLOCKS, &mut table),
+            ToHome::Abandon => _ = home.expel(FUZZED, 0..BLOCKS, &mut table),
             ToHome::Map(..) | ToHome::Unmap(_) | ToHome::Announced | ToHome::OldestStore(_) => {}
         }
         home.advance(&mut table);

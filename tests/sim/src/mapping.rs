@@ -88,7 +88,7 @@ pub enum Mistake {
     /// A writable block that was read ahead counts as unchanged at the end of a lease.
     TrustReadAhead,
     /// A pager is given up at the end of its lease.
-    GiveUpAtLease,
+    ExpelAtLease,
     /// Any exchange makes an expired pager live.
     ExchangeRevives,
     /// A pager keeps its token after the loss of its stores was accepted.

@@ -154,7 +154,7 @@ fn home_history(rng: &mut Rng) -> usize {
             0 => home.connect(pager),
             1 => home.detach(pager, 0..BLOCKS, &mut table),
             2 => {
-                home.give_up(pager, 0..BLOCKS, &mut table);
+                home.expel(pager, 0..BLOCKS, &mut table);
                 // A new pager gets the number.
                 table.set_standing(pager, Standing::Live);
                 home.connect(pager);

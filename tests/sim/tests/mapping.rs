@@ -130,7 +130,7 @@ fn each_mistake_around_the_state_machines_is_found() {
     use Mistake::*;
     let finders: [(Scenario, &[Mistake]); 9] = [
         (BREAK, &[ForgetHolders]),
-        (WRITE_BACK, &[StoreUncounted, GiveUpAtLease]),
+        (WRITE_BACK, &[StoreUncounted, ExpelAtLease]),
         (CUT, &[CutWithoutRecall, CutWithoutMarks]),
         (VERDICT, &[AcceptKeepsToken, RestoreKeepsToken]),
         (CRASH, &[TrustMarks, RevokeTokenLast]),

@@ -108,7 +108,7 @@ pub(crate) struct Uplink {
     hiding_until: Option<Instant>,
     /// Settings of the server.
     lease_time: Duration,
-    give_up_time: Duration,
+    expel_after: Duration,
     /// Time of its last reply.
     replied_at: Instant,
     /// Shortest exchange so far.
@@ -171,7 +171,7 @@ impl Uplink {
             lease: None,
             hiding_until: None,
             lease_time: Duration::ZERO,
-            give_up_time: Duration::ZERO,
+            expel_after: Duration::ZERO,
             replied_at: Instant::now(),
             round_trip: Duration::MAX,
             owes_exchange: false,
@@ -370,8 +370,8 @@ impl Uplink {
         let holds_up_others = self.shared.leases.doubt(|doubt| doubt.awaits(self.attach.token));
         let is_needed = holds_up_others || self.cache.may_be_writer();
         let time = match is_needed && !self.shared.is_stopping.load(Relaxed) {
-            true if holds_up_others => self.give_up_time,
-            true => self.give_up_time.max(KEEP_TIME),
+            true if holds_up_others => self.expel_after,
+            true => self.expel_after.max(KEEP_TIME),
             false => self.lease_time,
         };
         match (self.replied_at.max(self.used_at).elapsed() >= time, is_needed) {

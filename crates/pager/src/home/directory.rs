@@ -425,7 +425,7 @@ impl Directory {
     ) {
         while !state.is_stopping && state.pagers.iter().any(|(id, pager)| is_awaited(*id, pager)) {
             match self.expired_pagers(&state).into_iter().find(|id| is_awaited(*id, &state.pagers[id])) {
-                Some(id) => _ = self.give_up(&mut state, id, reason, self.rules.accepts_loss),
+                Some(id) => _ = self.expel(&mut state, id, reason, self.rules.accepts_loss),
                 None => self.changed.wait(&mut state),
             }
         }
@@ -483,7 +483,7 @@ impl Directory {
             machine: pager.machine.to_string(),
             is_expired,
             quiet_ms: ms(quiet),
-            give_up_in_ms: ms(self.rules.give_up.saturating_sub(quiet)),
+            expel_in_ms: ms(self.rules.give_up.saturating_sub(quiet)),
             oldest_store_ms: oldest_store.map(ms),
             marked_blocks,
         }

@@ -167,7 +167,7 @@ impl Pager {
     /// # Errors
     /// Some mappings may remain.
     pub fn revoke_all(&self, reason: &str) -> Result<(), NotRevoked> {
-        self.revoke(reason, 0..u64::MAX, |_| true).inspect(|()| self.context.directory.give_up_expired(reason))
+        self.revoke(reason, 0..u64::MAX, |_| true).inspect(|()| self.context.directory.expel_expired(reason))
     }
 
     /// Gives up the expired pagers that have writable blocks, and serves the last bytes of these. Returns their number.

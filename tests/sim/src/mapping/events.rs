@@ -51,7 +51,7 @@ pub(super) enum HomeEvent {
     EndLease(PagerId),
     /// The lease of a pager that has ended runs out.
     Miss(PagerId),
-    GiveUp(PagerId),
+    Expel(PagerId),
     AcceptLoss,
     Restore,
     Pin(Request),
@@ -74,7 +74,7 @@ impl Event {
             Event::AtUplink(.., U::Break) | Event::AtHome(_, H::EndLease(_) | H::Pin(_) | H::BeginCut(_)) => 4,
             Event::AtUplink(.., U::StopInTime | U::Discard(_) | U::Exchange(Contents { give: Some(_), .. })) => 8,
             Event::AtUplink(.., U::Exchange(Contents { fault: Some(_), .. })) => 30,
-            Event::AtHome(_, H::GiveUp(_) | H::AcceptLoss | H::Cancel(_) | H::ContinueCut) => 50,
+            Event::AtHome(_, H::Expel(_) | H::AcceptLoss | H::Cancel(_) | H::ContinueCut) => 50,
             _ => 500,
         }
     }
@@ -99,7 +99,7 @@ impl Scenario {
             Event::AtUplink(.., U::Break) | Event::Kill(_) => &mut self.breaks,
             Event::AtUplink(.., U::StopInTime | U::Close) => &mut self.stops,
             Event::AtHome(_, H::EndLease(_)) => &mut self.silences,
-            Event::AtHome(_, H::GiveUp(_) | H::AcceptLoss | H::Restore) => &mut self.verdicts,
+            Event::AtHome(_, H::Expel(_) | H::AcceptLoss | H::Restore) => &mut self.verdicts,
             Event::AtHome(_, H::Pin(_)) => &mut self.requests,
             Event::AtHome(_, H::BeginCut(_)) => &mut self.cuts,
             Event::Freeze(_) => &mut self.freezes,
@@ -161,9 +161,9 @@ impl Choices {
     }
 
     fn add_crashes(&mut self) {
-        use HomeEvent::{EndLease, GiveUp, Miss, Pin, Receive};
+        use HomeEvent::{EndLease, Expel, Miss, Pin, Receive};
         for at in 0..self.events.len() {
-            if let Event::AtHome(home, event @ (Receive(_) | EndLease(_) | Miss(_) | GiveUp(_) | Pin(_))) =
+            if let Event::AtHome(home, event @ (Receive(_) | EndLease(_) | Miss(_) | Expel(_) | Pin(_))) =
                 self.events[at]
             {
                 (1..=CRASH_STORES_MAX).for_each(|stores| self.possible(true, Event::Crash(home, event, stores)));
@@ -263,7 +263,7 @@ impl World {
         match standing {
             Standing::Live if uplink.has_ended => choices.due(true, at(HomeEvent::Miss(pager))),
             Standing::Live => choices.possible(true, at(HomeEvent::EndLease(pager))),
-            Standing::Expired | Standing::LeaseBroken => choices.possible(true, at(HomeEvent::GiveUp(pager))),
+            Standing::Expired | Standing::LeaseBroken => choices.possible(true, at(HomeEvent::Expel(pager))),
         }
     }
 

@@ -120,7 +120,7 @@ impl Server {
                 self.note_taken(|_, segment| Home::recover(pager, segment.all(), segment));
             }
             if self.segment.revoked >> pager & 1 == 1 {
-                self.give_up(pager);
+                self.expel(pager);
             }
         }
     }
@@ -171,13 +171,13 @@ impl Server {
         let trusts_read_ahead = self.mistake == Some(Mistake::TrustReadAhead);
         let blocks = self.segment.all().filter(|block| !trusts_read_ahead || self.needed >> block & 1 == 1);
         self.home.expire(pager, blocks, &mut self.segment);
-        if self.mistake == Some(Mistake::GiveUpAtLease) {
-            self.home.give_up(pager, self.segment.all(), &mut self.segment);
+        if self.mistake == Some(Mistake::ExpelAtLease) {
+            self.home.expel(pager, self.segment.all(), &mut self.segment);
             self.segment.remove_token(pager);
         }
     }
 
-    pub(super) fn give_up(&mut self, pager: PagerId) {
+    pub(super) fn expel(&mut self, pager: PagerId) {
         if self.mistake != Some(Mistake::RevokeTokenLast) {
             self.segment.revoke_token(pager);
         }
@@ -194,7 +194,7 @@ impl Server {
     pub(super) fn accept_loss(&mut self) {
         for pager in self.segment.expired_pagers() {
             if self.segment.all().any(|block| self.segment.is_writer(pager, block)) {
-                self.give_up_unless(Mistake::AcceptKeepsToken, pager);
+                self.expel_unless(Mistake::AcceptKeepsToken, pager);
             }
         }
         for (block, facts) in self.segment.blocks.iter_mut().zip(&mut self.facts).filter(|(block, _)| block.is_lost) {
@@ -205,7 +205,7 @@ impl Server {
     /// Gives up the expired pagers, and fills all blocks with `value`. The others have left.
     pub(super) fn restore(&mut self, value: u8) {
         for pager in self.segment.expired_pagers() {
-            self.give_up_unless(Mistake::RestoreKeepsToken, pager);
+            self.expel_unless(Mistake::RestoreKeepsToken, pager);
         }
         self.segment.all().for_each(|block| self.write(block, value));
         self.is_restored = true;
@@ -226,8 +226,8 @@ impl Server {
         Ok(())
     }
 
-    fn give_up_unless(&mut self, keeps_token: Mistake, pager: PagerId) {
-        if self.mistake == Some(keeps_token) { self.take_all(pager) } else { self.give_up(pager) }
+    fn expel_unless(&mut self, keeps_token: Mistake, pager: PagerId) {
+        if self.mistake == Some(keeps_token) { self.take_all(pager) } else { self.expel(pager) }
     }
 
     fn take_all(&mut self, pager: PagerId) {
@@ -235,7 +235,7 @@ impl Server {
             facts.may_be_lost |= self.segment.is_writer(pager, block);
         }
         self.deprived |= 1 << pager;
-        self.home.give_up(pager, self.segment.all(), &mut self.segment);
+        self.home.expel(pager, self.segment.all(), &mut self.segment);
     }
 
     // Requests.

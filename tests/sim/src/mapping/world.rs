@@ -104,7 +104,7 @@ impl World {
             UplinkEvent::Break => self.machine(pager).uplinks[home].disconnect(),
             UplinkEvent::StopInTime | UplinkEvent::StopLate => self.machine(pager).stop(home),
             UplinkEvent::Close => self.machine(pager).uplinks[home].close(),
-            UplinkEvent::Abandon => self.at_home(home, HomeEvent::GiveUp(pager))?,
+            UplinkEvent::Abandon => self.at_home(home, HomeEvent::Expel(pager))?,
         }
         Ok(())
     }
@@ -166,7 +166,7 @@ impl World {
                 server.send(pager, &mut uplink.wire, false);
             }
             HomeEvent::EndLease(pager) | HomeEvent::Miss(pager) => self.end_lease(pager, home),
-            HomeEvent::GiveUp(pager) => self.remove_pagers(home, |server| server.give_up(pager)),
+            HomeEvent::Expel(pager) => self.remove_pagers(home, |server| server.expel(pager)),
             HomeEvent::AcceptLoss => self.remove_pagers(home, Server::accept_loss),
             HomeEvent::Restore => self.restore(home),
             HomeEvent::Pin(request) => self.server(home).pin(request),

@@ -33,7 +33,7 @@ pub(super) enum ExchangeError {
     Moved(String),
     /// The server does not know this pager any more.
     #[error("{0}")]
-    GivenUp(String),
+    Expelled(String),
     /// The cache is worthless.
     #[error(transparent)]
     Fatal(#[from] io::Error),
@@ -42,7 +42,7 @@ pub(super) enum ExchangeError {
 impl From<CallError> for ExchangeError {
     fn from(error: CallError) -> ExchangeError {
         match error {
-            CallError::Rejected { status: Status::NotFound, message } => ExchangeError::GivenUp(message),
+            CallError::Rejected { status: Status::NotFound, message } => ExchangeError::Expelled(message),
             CallError::Rejected { status: Status::Moved, message } => ExchangeError::Moved(message),
             error => ExchangeError::Broken(error.to_string()),
         }
@@ -130,7 +130,7 @@ impl Uplink {
                 tracing::debug!(server = self.id.server, error, "no connection");
                 self.disconnect();
             }
-            Err(ExchangeError::GivenUp(reason)) => {
+            Err(ExchangeError::Expelled(reason)) => {
                 self.shared.leases.note_standing(self.attach.token, None);
                 // The reply to its own last message may have been lost.
                 self.is_detached = self.is_closed && !self.cache.has_changes();
@@ -165,9 +165,9 @@ impl Uplink {
             return Err(io::Error::other(format!("the memory of server {server} was replaced")).into());
         }
         connection.set_request_timeout(self.timeout(CONNECT_TIMEOUT))?;
-        let Attached { lease_ms, give_up_ms, standing } = connection.call(Kind::PagerAttach, &self.attach)?;
+        let Attached { lease_ms, expel_after_ms, standing } = connection.call(Kind::PagerAttach, &self.attach)?;
         let duration = |ms: u64| Duration::from_millis(ms.clamp(1, u32::MAX.into()));
-        (self.lease_time, self.give_up_time) = (duration(lease_ms), duration(give_up_ms));
+        (self.lease_time, self.expel_after) = (duration(lease_ms), duration(expel_after_ms));
         self.shared.leases.note_standing(self.attach.token, Some(standing));
         // A short timeout of the socket lets `receive` watch the lease, without a further system call for each fault.
         connection.set_request_timeout(self.lease_time / 10)?;

@@ -52,7 +52,7 @@ impl Directory {
                 let _granting = self.granting.write();
                 self.change(|state| self.expire_quiet(state));
             } else {
-                self.give_up_overdue(&mut state);
+                self.expel_overdue(&mut state);
             }
         }
     }
@@ -88,13 +88,13 @@ impl Directory {
                 );
             }
         }
-        self.give_up_overdue(state);
+        self.expel_overdue(state);
     }
 
-    fn give_up_overdue(&self, state: &mut DirectoryState) {
+    fn expel_overdue(&self, state: &mut DirectoryState) {
         for id in self.expired_pagers(state) {
             if self.rules.time_of(state.pagers[&id].quiet_ticks) > self.rules.give_up {
-                self.give_up(state, id, "it was expired for mapping.give_up", self.rules.accepts_loss);
+                self.expel(state, id, "it was expired for mapping.give_up", self.rules.accepts_loss);
             }
         }
     }
@@ -106,14 +106,14 @@ impl Directory {
             pager.find_marked_areas(*id, &self.segment);
         }
         while let Some((&id, _)) = state.pagers.iter().find(|(_, pager)| pager.token == REVOKED_TOKEN) {
-            self.give_up(state, id, "the last server had begun to give it up", self.rules.accepts_loss);
+            self.expel(state, id, "the last server had begun to give it up", self.rules.accepts_loss);
         }
     }
 
-    pub(crate) fn give_up_expired(&self, reason: &str) {
+    pub(crate) fn expel_expired(&self, reason: &str) {
         let mut state = self.state.lock();
         for id in self.expired_pagers(&state) {
-            self.give_up(&mut state, id, reason, self.rules.accepts_loss);
+            self.expel(&mut state, id, reason, self.rules.accepts_loss);
         }
     }
 
@@ -123,16 +123,16 @@ impl Directory {
         let mut writers = self.expired_pagers(&state);
         writers.retain(|_| !self.segment.is_closed_by_move());
         writers.retain(|id| state.pagers[id].writable(*id, &self.segment).next().is_some());
-        writers.into_iter().map(|id| self.give_up(&mut state, id, "the loss of its stores was accepted", true)).sum()
+        writers.into_iter().map(|id| self.expel(&mut state, id, "the loss of its stores was accepted", true)).sum()
     }
 
     /// Removes a pager that gets no grants any more. Returns the number of its writable blocks.
-    pub(super) fn give_up(&self, state: &mut DirectoryState, id: PagerId, reason: &str, accepts_loss: bool) -> u64 {
+    pub(super) fn expel(&self, state: &mut DirectoryState, id: PagerId, reason: &str, accepts_loss: bool) -> u64 {
         let pager = state.pagers.remove(&id).expect("a known pager");
         // If the server is killed now, the pager must not return to a part of its blocks.
         self.segment.set_pager_token(id, REVOKED_TOKEN);
         let accepted: Vec<u64> = pager.writable(id, &self.segment).take_while(|_| accepts_loss).collect();
-        let blocks = state.home.give_up(id, pager.blocks(&self.segment), &mut self.blocks());
+        let blocks = state.home.expel(id, pager.blocks(&self.segment), &mut self.blocks());
         self.segment.set_pager_token(id, 0);
         self.blocks().set_standing(id, Standing::Live);
         accepted.into_iter().for_each(|block| _ = self.segment.unmark(block));

@@ -52,7 +52,7 @@ impl LinkError {
         LinkError::new(Status::Busy, message)
     }
 
-    fn given_up() -> LinkError {
+    fn expelled() -> LinkError {
         LinkError::new(Status::NotFound, "the server has given up the pager of this machine")
     }
 }
@@ -91,7 +91,7 @@ impl PagerLink {
         }
         let id = match state.pagers.iter().find(|(_, pager)| pager.token == attach.token) {
             Some((id, _)) => *id,
-            None if attach.resumes => return Err(LinkError::given_up()),
+            None if attach.resumes => return Err(LinkError::expelled()),
             None => add_pager(directory, &mut state, attach.token, origin)?,
         };
         let pager = state.pagers.get_mut(&id).expect("found or added");
@@ -114,8 +114,8 @@ impl PagerLink {
     /// The reply to the attach.
     pub fn attached(&self) -> Attached {
         let rules = &self.directory.rules;
-        let (lease_ms, give_up_ms) = (rules.lease.as_millis() as u64, rules.give_up.as_millis() as u64);
-        Attached { lease_ms, give_up_ms, standing: self.standing }
+        let (lease_ms, expel_after_ms) = (rules.lease.as_millis() as u64, rules.give_up.as_millis() as u64);
+        Attached { lease_ms, expel_after_ms, standing: self.standing }
     }
 
     /// Takes the body of an exchange, and renews the lease.
@@ -285,7 +285,7 @@ impl PagerLink {
                 directory.segment.set_pager_token(self.id, 0);
             }
             ToHome::Abandon => {
-                _ = directory.give_up(state, self.id, "it has asked for that", directory.rules.accepts_loss)
+                _ = directory.expel(state, self.id, "it has asked for that", directory.rules.accepts_loss)
             }
         }
         Ok(())
@@ -373,7 +373,7 @@ fn add_pager(
             (pager.writable(*id, &directory.segment).next().is_none(), pager.quiet_ticks)
         };
         if let Some((id, _)) = expired.filter(|(_, pager)| !is_origin_full || is_own(pager)).max_by_key(rank) {
-            directory.give_up(state, id, "a new pager needs its number", directory.rules.accepts_loss);
+            directory.expel(state, id, "a new pager needs its number", directory.rules.accepts_loss);
         }
     }
     let Some(id) = free().filter(|_| count_own(state) < PAGERS_PER_ORIGIN) else {

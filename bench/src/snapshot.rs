@@ -110,7 +110,7 @@ impl Stage {
         Ok(stage)
     }
 
-    /// Makes a client over TCP. After a restore, earlier clients are outdated.
+    /// Makes a client over TCP. After a restore, earlier clients are stale.
     fn client(&self) -> anyhow::Result<Cluster> {
         self.servers.client(Transport::Tcp, 1)
     }

@@ -367,7 +367,7 @@ impl Cluster {
         &self.servers().list
     }
 
-    /// Fails if the program has reconnected since `reconnect_epoch`: then bytes that were read may be outdated.
+    /// Fails if the program has reconnected since `reconnect_epoch`: then bytes that were read may be stale.
     pub(crate) fn check_epoch(&self, reconnect_epoch: u32) -> Result<(), Error> {
         if self.servers().reconnect_epoch.is_latest(reconnect_epoch) { Ok(()) } else { Err(Error::Reconnected) }
     }

@@ -41,7 +41,7 @@ pub(crate) struct ServerAddress {
     recorded: String,
     /// [`Welcome::incarnation`](mcomp_wire::control::Welcome::incarnation) of the last checked handshake, or 0.
     incarnation: AtomicU64,
-    is_outdated: AtomicBool,
+    is_stale: AtomicBool,
     /// Time of the first failure since the last handshake, or 0.
     silent_since_us: AtomicU64,
     /// Last checksum of this process for which the list was renewed.
@@ -106,10 +106,10 @@ impl Records {
     }
 
     /// Marks the addresses that a later list has replaced or removed.
-    pub(crate) fn mark_outdated(&self, later: &Records) {
+    pub(crate) fn mark_stale(&self, later: &Records) {
         for (server, old) in (0..self.servers()).zip(&self.addresses) {
             if later.listed(server).is_none_or(|new| new.as_str() != old.as_str()) {
-                old.is_outdated.store(true, Relaxed);
+                old.is_stale.store(true, Relaxed);
             }
         }
     }
@@ -146,7 +146,7 @@ impl ServerAddress {
             peer: PeerAddress::new(address),
             recorded: recorded.to_owned(),
             incarnation: AtomicU64::new(0),
-            is_outdated: AtomicBool::new(false),
+            is_stale: AtomicBool::new(false),
             silent_since_us: AtomicU64::new(0),
             compared_checksum: AtomicU64::new(u64::MAX),
         })
@@ -158,8 +158,8 @@ impl ServerAddress {
 
     /// Whether the server has left this address.
     #[inline]
-    pub(crate) fn is_outdated(&self) -> bool {
-        self.is_outdated.load(Relaxed)
+    pub(crate) fn is_stale(&self) -> bool {
+        self.is_stale.load(Relaxed)
     }
 
     /// Whether the last attempt to connect has failed.
@@ -237,12 +237,12 @@ mod tests {
     fn a_server_that_returns_is_another_one() {
         let records = first();
         let smaller = renewed(&records, 1, 5, &["a:1"]);
-        records.mark_outdated(&smaller);
-        assert_eq!([0, 1].map(|server| records.listed(server).unwrap().is_outdated()), [false, true]);
+        records.mark_stale(&smaller);
+        assert_eq!([0, 1].map(|server| records.listed(server).unwrap().is_stale()), [false, true]);
         assert_eq!((smaller.listed(1).is_none(), smaller.last_address(1)), (true, "b:1"));
         let again = renewed(&smaller, 1, 6, &["a:1", "b:1"]);
         let address = again.listed(1).unwrap();
-        assert!(!address.is_outdated());
+        assert!(!address.is_stale());
     }
 
     #[test]

@@ -73,7 +73,7 @@ impl Monitor {
             self.0.viewer_arrived.notify_all();
         }
         results.viewed = Some(Instant::now());
-        let has_no_news = |results: &mut PollResults| results.version == seen || results.is_outdated();
+        let has_no_news = |results: &mut PollResults| results.version == seen || results.is_stale();
         self.0.polled.wait_while_for(&mut results, has_no_news, FRAME);
         let mut live = Live::of(&results);
         if !live.health.problems.is_empty() {

@@ -111,10 +111,10 @@ impl PollResults {
     }
 
     /// Whether a reply is due without which the picture may be wrong.
-    pub(crate) fn is_outdated(&self) -> bool {
+    pub(crate) fn is_stale(&self) -> bool {
         let has_all_snapshotters =
             snapshotters(self.present.config()).all(|(id, _)| self.snapshotters.contains_key(&id));
-        !has_all_snapshotters || self.servers.iter().any(WatchedServer::is_outdated)
+        !has_all_snapshotters || self.servers.iter().any(WatchedServer::is_stale)
     }
 
     /// Status of each snapshot process, also of those that have not replied yet.

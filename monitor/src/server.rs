@@ -87,7 +87,7 @@ impl WatchedServer {
     }
 
     /// Whether a reply is due that would replace an old one.
-    pub(crate) fn is_outdated(&self) -> bool {
+    pub(crate) fn is_stale(&self) -> bool {
         self.polled.is_none_or(|at| self.reply.is_some() && at.elapsed() > MAX_AGE)
     }
 

@@ -362,7 +362,7 @@ impl Memory {
         let addr = |block: u64| self.first + block * mcomp_wire::BLOCK_SIZE;
         let addr = match error.into() {
             // A read of one block has no pin, so the block may have left since the check.
-            BlockError::Torn(Torn { block }) if self.segment.is_away(block) => {
+            BlockError::Torn(Torn { block }) if self.segment.is_exclusive(block) => {
                 let message = format!("an expired pager holds the block at {}: see `mcomp health`", addr(block));
                 return RequestError::new(Status::Busy, message);
             }

@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 use mcomp_shm::{BLOCK_BYTES, BlockState, BlockUse, Segment};
-use mcomp_wire::moves::{CopiedBlock, CopyPart, HeldRun, MAX_PART_BLOCKS};
+use mcomp_wire::moves::{CopiedBlock, CopyPart, HeldRange, MAX_PART_BLOCKS};
 
 /// Maximum number of blocks that one part looks at, 16 GiB. That takes about 30 ms.
 const MAX_SCANNED_BLOCKS: u64 = 1 << 22;
@@ -99,15 +99,15 @@ fn version(seq: u64, block_use: BlockUse) -> u64 {
     seq << 2 | (block_use as u64 + 1)
 }
 
-fn add_holders(segment: &Segment, block: u64, held: &mut Vec<HeldRun>) {
+fn add_holders(segment: &Segment, block: u64, held: &mut Vec<HeldRange>) {
     let pagers = segment.holders(block);
     if pagers == 0 {
         return;
     }
-    let is_away = segment.is_away(block);
+    let is_exclusive = segment.is_exclusive(block);
     match held.last_mut() {
-        Some(run) if (run.blocks.end, run.pagers, run.is_away) == (block, pagers, is_away) => run.blocks.end += 1,
-        _ => held.push(HeldRun { blocks: block..block + 1, pagers, is_away }),
+        Some(run) if (run.blocks.end, run.pagers, run.is_exclusive) == (block, pagers, is_exclusive) => run.blocks.end += 1,
+        _ => held.push(HeldRange { blocks: block..block + 1, pagers, is_exclusive }),
     }
 }
 
@@ -136,7 +136,7 @@ mod tests {
         segment.lose(2);
         copy.forget(0..2);
         copy.pass = Pass::Last;
-        assert_eq!(pass(&mut copy), (vec![1, 2], 4096, vec![HeldRun { blocks: 0..2, pagers: 4, is_away: false }]));
+        assert_eq!(pass(&mut copy), (vec![1, 2], 4096, vec![HeldRange { blocks: 0..2, pagers: 4, is_exclusive: false }]));
         assert_eq!(copy.pass, Pass::Ended);
     }
 }

@@ -192,7 +192,7 @@ fn sum(by_server: &[SnapshotProgress]) -> SnapshotProgress {
     SnapshotProgress { done: sum(|server| server.done), total: sum(|server| server.total) }
 }
 
-/// Checks the numbers of chunks and marks. A restore would set the memory of a missing chunk to zero, and serve the outdated
+/// Checks the numbers of chunks and marks. A restore would set the memory of a missing chunk to zero, and serve the stale
 /// bytes of a missing mark.
 fn check_counts(received: &SnapshotCollected, sent: &SnapshotCollected) -> Result<(), CallError> {
     let check = |received: u64, sent: u64, what: &str| match received == sent {

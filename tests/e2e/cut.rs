@@ -249,7 +249,7 @@ fn a_replicated_cut_without_a_hold_is_detected() {
 
 /// A server that was down lacks writes until its copy is brought up to date.
 #[test]
-fn a_snapshot_of_an_outdated_replica_is_detected() {
+fn a_snapshot_of_a_stale_replica_is_detected() {
     let mut cluster = setup().replicated(3).env("MCOMP_MUTANT", "unsettled").start();
     let (client, config, mut count) = (cluster.client(), cluster.config(), 0);
     wait_until("a snapshot lacks an acknowledged write", || {
@@ -257,8 +257,8 @@ fn a_snapshot_of_an_outdated_replica_is_detected() {
         cluster.kill_server(1);
         client.fill(K, K, count).expect("two of three replicas");
         cluster.start_server(1);
-        let is_outdated = |memory: &[u8]| memory[K as usize..][..K as usize].iter().any(|byte| *byte != count);
-        create(&config, false).is_ok_and(|created| is_outdated(&image(Path::new(&created.path))))
+        let is_stale = |memory: &[u8]| memory[K as usize..][..K as usize].iter().any(|byte| *byte != count);
+        create(&config, false).is_ok_and(|created| is_stale(&image(Path::new(&created.path))))
     });
 }
 

@@ -109,7 +109,7 @@ const MODULES: &[(&str, &str)] = &[
         "ballot mutant op_id | group history one_round_read | register | acceptor | rebuild | coordinator | round",
     ),
     ("crates/consensus", "clock voters | persist | message wal | log | node"),
-    ("crates/coherence", "mutant | cache doubt home"),
+    ("crates/coherence", "mutant | cache home overrun"),
     ("crates/moves", "mutant"),
     ("crates/process", "per_process signals | descriptor detached thread | descriptor_table"),
     (

@@ -69,7 +69,7 @@ pub(crate) fn run(globals: &Globals, args: &ServerArgs) -> anyhow::Result<Exit> 
             on_invited: Some(on_invited(&is_invited, &daemon.signals)),
             is_invited: is_invited.swap(false, Ordering::SeqCst),
         };
-        // Calls of the server before this one are outdated.
+        // Calls of the server before this one are stale.
         daemon.signals.waker().reset();
         let mut server = daemon.start(move |config| start(config, &options))?;
         is_first = false;

@@ -108,7 +108,7 @@ pub(crate) struct UnsignedFlag {
 /// Flag that ignores the marks of a snapshot.
 #[derive(Args, Clone, Copy, Debug)]
 pub(crate) struct AcceptLossFlag {
-    /// Use the saved bytes of marked blocks, although they are outdated or half written
+    /// Use the saved bytes of marked blocks, although they are stale or half written
     #[arg(long)]
     pub(crate) accept_loss: bool,
 }

@@ -431,7 +431,7 @@ impl SessionConnection {
 
     /// Whether the server or the program closed the connection while it was idle, or the server has left its address.
     pub(crate) fn is_stale(&self) -> bool {
-        if self.address.is_outdated() {
+        if self.address.is_stale() {
             return true;
         }
         if now_ms().saturating_sub(self.idle_since_ms) < FRESH_MS {

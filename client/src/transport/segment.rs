@@ -70,7 +70,7 @@ impl LocalSegment {
             return None;
         }
         // The handshake may be long ago, and the first check of a read is an interval away.
-        if offer.address.is_outdated() || offer.connection.has_ended() {
+        if offer.address.is_stale() || offer.connection.has_ended() {
             return None;
         }
         let SegmentOffer { restore_epoch, connection, address, .. } = offer;
@@ -104,6 +104,6 @@ impl LocalSegment {
             return false;
         }
         self.checked_at_ms.store(now, Ordering::Relaxed);
-        self.address.is_outdated() || !self.connection.is_own() || self.connection.has_ended()
+        self.address.is_stale() || !self.connection.is_own() || self.connection.has_ended()
     }
 }

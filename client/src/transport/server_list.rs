@@ -130,14 +130,14 @@ impl ServerList {
 
     /// Compares the WELCOME from `address` with the list, and renews the list if they differ.
     ///
-    /// Fails if the server belongs to another cluster than the others. The caller must look whether `address` is outdated.
+    /// Fails if the server belongs to another cluster than the others. The caller must look whether `address` is stale.
     pub(crate) fn check(&self, server: u32, address: &ServerAddress, welcome: &Welcome) -> Result<(), Error> {
         let Some(checksum) = welcome.address_checksum().filter(|_| !self.options().has_fixed_servers) else {
             return Ok(());
         };
         if self.options().replicas == 1 && address.has_restarted(welcome.incarnation) {
             // It may have been removed or replaced while it was down, and not know that.
-            self.renew_since(now_us(), SeedOrder::Without(server), |_| address.is_outdated())?;
+            self.renew_since(now_us(), SeedOrder::Without(server), |_| address.is_stale())?;
         }
         address.set_incarnation(welcome.incarnation);
         let cluster_id = welcome.cluster_id();
@@ -151,7 +151,7 @@ impl ServerList {
         };
         self.renew_since(now_us(), SeedOrder::First(server), is_compared)?;
         address.set_compared(checksum);
-        if address.is_outdated() || self.is_own(&self.records(), cluster_id) {
+        if address.is_stale() || self.is_own(&self.records(), cluster_id) {
             return Ok(());
         }
         if self.is_bound.load(Relaxed) {
@@ -164,7 +164,7 @@ impl ServerList {
     /// Renews the list after a server did not serve at `address`. Further failures there renew it less often.
     pub(crate) fn renew_after_failure(&self, address: &ServerAddress, order: SeedOrder) -> Result<(), Error> {
         let since_us = address.record_attempt(false).max(ago_us(WHILE_DOWN));
-        self.renew_since(since_us, order, |_| address.is_outdated())
+        self.renew_since(since_us, order, |_| address.is_stale())
     }
 
     /// Renews the list after all attempts of a round have failed.
@@ -344,7 +344,7 @@ impl ServerList {
 
     fn update(&self, change: impl Fn(&Records) -> Records) {
         let before = self.records.rcu(|records| change(records));
-        before.mark_outdated(&self.records());
+        before.mark_stale(&self.records());
         // Another thread may store the size of an earlier list in between.
         loop {
             let n = self.records().n();

@@ -7,7 +7,7 @@ use mcomp_wire::limits::{MAX_PAGER_BLOCKS, MAX_PAGER_FETCHES};
 use mcomp_wire::mapping::{Fetch, Message, Mode, Recall, ToHome, Transfer};
 
 use crate::mutant::{self, Mutant};
-use crate::{Violation, check_run, common, overlap, run_around, run_while};
+use crate::{Violation, check_run, common, overlap, range_around, range_while};
 
 /// Pages of a cache, and the page tables of the programs that map them.
 pub trait Pages {
@@ -24,8 +24,8 @@ pub trait Pages {
 
 /// Rights of a pager to the blocks of one home, and its next exchange.
 ///
-/// The caller adds messages with [`Cache::reply_to_recalls`], [`Cache::give`], [`Cache::give_discarded`],
-/// [`Cache::write_back`] and [`Cache::fetch`], or after a stop with [`Cache::give_saved`].
+/// The caller adds messages with [`Cache::reply_to_recalls`], [`Cache::return_blocks`], [`Cache::return_discarded`],
+/// [`Cache::write_back`] and [`Cache::fetch`], or after a stop with [`Cache::return_saved`].
 /// It sends [`Cache::exchange`], and adds no more before [`Cache::confirm`] or
 /// [`Cache::disconnect`].
 ///
@@ -57,13 +57,13 @@ pub struct Cache {
 struct Held {
     mode: Mode,
     /// Whether programs could store to it since its bytes were last copied for the home.
-    is_changed: bool,
+    is_dirty: bool,
     /// Whether it came for a load, and was not given since. Only such blocks are a sign of a scan. Otherwise the owner of one
     /// half of a grid would take 1 MiB of the other half with each row of the border.
     is_loaded: bool,
 }
 
-const NOT_HELD: Held = Held { mode: Mode::None, is_changed: false, is_loaded: false };
+const NOT_HELD: Held = Held { mode: Mode::None, is_dirty: false, is_loaded: false };
 
 impl Cache {
     /// Right of this pager to a block.
@@ -73,8 +73,8 @@ impl Cache {
 
     /// Access to a block that programs may have. It is less than the right after a write-back, until [`Cache::allow_stores`].
     pub fn access(&self, block: u64) -> Mode {
-        let Held { mode, is_changed, .. } = self.held(block);
-        if is_changed { mode } else { mode.min(Mode::Read) }
+        let Held { mode, is_dirty, .. } = self.held(block);
+        if is_dirty { mode } else { mode.min(Mode::Read) }
     }
 
     /// Whether any of these blocks has at least this right.
@@ -83,8 +83,8 @@ impl Cache {
     }
 
     /// Whether any of these blocks may have stores that no exchange has.
-    pub fn is_any_changed(&self, blocks: &Range<u64>) -> bool {
-        self.held.range(blocks.clone()).any(|(_, held)| held.is_changed)
+    pub fn is_any_dirty(&self, blocks: &Range<u64>) -> bool {
+        self.held.range(blocks.clone()).any(|(_, held)| held.is_dirty)
     }
 
     /// Number of blocks in the cache.
@@ -95,7 +95,7 @@ impl Cache {
     /// Whether this pager may have stores that the home lacks.
     pub fn has_changes(&self) -> bool {
         let has_saved = self.saved.as_ref().is_some_and(|saved| !saved.is_empty());
-        has_saved || !self.bytes.is_empty() || self.is_any_changed(&(0..u64::MAX))
+        has_saved || !self.bytes.is_empty() || self.is_any_dirty(&(0..u64::MAX))
     }
 
     /// Whether the home may lose blocks if it gives this pager up.
@@ -104,7 +104,7 @@ impl Cache {
         has_rights || self.has_changes() || self.holds_any(&(0..u64::MAX), Mode::Write)
     }
 
-    /// Whether [`Cache::give_discarded`] has blocks to return.
+    /// Whether [`Cache::return_discarded`] has blocks to return.
     pub fn has_discarded(&self) -> bool {
         !self.discarded.is_empty()
     }
@@ -120,7 +120,7 @@ impl Cache {
     }
 
     /// Whether the cache is between a stop and the confirmation of its return.
-    pub fn is_stopped(&self) -> bool {
+    pub fn is_suspended(&self) -> bool {
         self.saved.is_some()
     }
 
@@ -143,15 +143,15 @@ impl Cache {
     /// programs store to the returned blocks.
     pub fn allow_stores(&mut self, block: u64, within: &Range<u64>) -> Range<u64> {
         assert_eq!(self.mode(block), Mode::Write, "a store to block {block}");
-        let ahead = common(&self.window(block, MAX_PAGER_BLOCKS, 1, |held| held.is_changed), within);
-        let run = run_around(block, &ahead, |block| self.mode(block) == Mode::Write);
-        self.held.range_mut(run.clone()).for_each(|(_, held)| held.is_changed = true);
+        let ahead = common(&self.window(block, MAX_PAGER_BLOCKS, 1, |held| held.is_dirty), within);
+        let run = range_around(block, &ahead, |block| self.mode(block) == Mode::Write);
+        self.held.range_mut(run.clone()).for_each(|(_, held)| held.is_dirty = true);
         run
     }
 
     /// Whether a block lacks this right, and is not on its way in either direction.
     pub fn may_fetch(&self, block: u64, mode: Mode) -> bool {
-        self.mode(block) < mode && !self.is_fetched(block) && !self.is_given(block) && !self.is_stopped()
+        self.mode(block) < mode && !self.is_fetched(block) && !self.is_being_returned(block) && !self.is_suspended()
     }
 
     /// Asks for the block `needed`, and for the others of `blocks` as far as possible. It does nothing if the block is on its
@@ -184,9 +184,9 @@ impl Cache {
             return Err(Violation("a grant does not fit its fetch"));
         }
         for block in grant.blocks.clone() {
-            let is_changed = grant.mode == Mode::Write;
-            let is_loaded = !is_changed || self.held(block).is_loaded;
-            self.held.insert(block, Held { mode: grant.mode, is_changed, is_loaded });
+            let is_dirty = grant.mode == Mode::Write;
+            let is_loaded = !is_dirty || self.held(block).is_loaded;
+            self.held.insert(block, Held { mode: grant.mode, is_dirty, is_loaded });
         }
         Ok(fetch)
     }
@@ -200,7 +200,7 @@ impl Cache {
     /// Takes a recall. A stopped cache ignores it, because its return replies to all recalls.
     pub fn recall(&mut self, recall: Recall) -> Result<(), Violation> {
         check_run(&recall.blocks, u64::MAX)?;
-        if !self.is_stopped() || mutant::active() == Mutant::StoppedReplies {
+        if !self.is_suspended() || mutant::active() == Mutant::SuspendedReplies {
             self.recalls.push_back(recall);
         }
         Ok(())
@@ -221,20 +221,20 @@ impl Cache {
             }
             let kept = self.held.range(recalled).find(|(_, held)| held.mode > recall.keeps);
             assert_eq!(kept, None, "a block stays after a recall that leaves {:?}", recall.keeps);
-            self.messages.push(ToHome::Recalled);
+            self.messages.push(ToHome::RecallAck);
         }
         Ok(())
     }
 
     /// Returns blocks without a recall, as far as the exchange has room. `blocks` becomes the rest.
-    pub fn give<P: Pages>(&mut self, blocks: &mut Range<u64>, keeps: Mode, pages: &mut P) -> Result<(), P::Error> {
+    pub fn return_blocks<P: Pages>(&mut self, blocks: &mut Range<u64>, keeps: Mode, pages: &mut P) -> Result<(), P::Error> {
         self.lower(blocks, |_| keeps, mutant::active() == Mutant::EvictFetched, pages)
     }
 
     /// Sends the bytes of changed blocks, and keeps the right to store to them. Writable blocks that are unchanged become
     /// copies. This goes as far as the exchange has room, and `blocks` becomes the rest.
     pub fn write_back<P: Pages>(&mut self, blocks: &mut Range<u64>, pages: &mut P) -> Result<(), P::Error> {
-        self.lower(blocks, |held| if held.is_changed { Mode::Write } else { Mode::Read }, false, pages)
+        self.lower(blocks, |held| if held.is_dirty { Mode::Write } else { Mode::Read }, false, pages)
     }
 
     /// Frees the first run of cached blocks with its changes, and all saved blocks. `blocks` becomes the rest.
@@ -249,7 +249,7 @@ impl Cache {
             return Ok(());
         };
         let may_go = |block| self.held.contains_key(&block) && !self.is_fetched(block);
-        let run = run_while(&(first..blocks.end.min(first + MAX_PAGER_BLOCKS)), may_go);
+        let run = range_while(&(first..blocks.end.min(first + MAX_PAGER_BLOCKS)), may_go);
         pages.discard(&run)?;
         run.clone().for_each(|block| _ = self.held.remove(&block));
         self.discarded.insert(run.start, run.end);
@@ -258,37 +258,37 @@ impl Cache {
     }
 
     /// Returns discarded blocks without their bytes, as far as the exchange has room.
-    pub fn give_discarded(&mut self) {
+    pub fn return_discarded(&mut self) {
         while self.has_discarded() && self.room() > 0 {
             let blocks = self.discarded.pop_first().map(|(start, end)| start..end).expect("a run");
-            self.messages.push(ToHome::Give(Transfer { blocks, mode: Mode::None, has_bytes: false }));
+            self.messages.push(ToHome::Return(Transfer { blocks, mode: Mode::None, has_bytes: false }));
         }
     }
 
-    /// Takes all blocks from the programs, and saves the changed ones for [`Cache::give_saved`].
+    /// Takes all blocks from the programs, and saves the changed ones for [`Cache::return_saved`].
     ///
     /// # Panics
     /// If a fetch waits for its reply, or if a message is neither confirmed nor left by [`Cache::disconnect`].
-    pub fn stop<P: Pages>(&mut self, pages: &mut P) -> Result<(), P::Error> {
+    pub fn suspend<P: Pages>(&mut self, pages: &mut P) -> Result<(), P::Error> {
         assert_eq!(self.fetches, [], "a grant could follow the stop");
         // An expired pager must keep no right, and the home takes no newer bytes after a message that keeps none.
         self.save_unconfirmed();
         self.recalls.clear();
         self.may_have_other_rights |= self.has_discarded() || self.holds_any(&(0..u64::MAX), Mode::Write);
         self.discarded.clear();
-        let (changed, unchanged): (Vec<_>, Vec<_>) =
-            self.runs().into_iter().partition(|run| self.held(run.start).is_changed);
-        changed.iter().for_each(|run| pages.protect(run));
+        let (dirty, clean): (Vec<_>, Vec<_>) =
+            self.runs().into_iter().partition(|run| self.held(run.start).is_dirty);
+        dirty.iter().for_each(|run| pages.protect(run));
         // These come first, because copying the others takes long.
-        if mutant::active() != Mutant::StopKeepsCopies {
-            unchanged.iter().try_for_each(|run| pages.discard(run))?;
+        if mutant::active() != Mutant::SuspendKeepsCopies {
+            clean.iter().try_for_each(|run| pages.discard(run))?;
         }
         let mut bytes = Vec::new();
-        for run in changed {
+        for run in dirty {
             bytes.clear();
             pages.read(&run, &mut bytes)?;
             pages.discard(&run)?;
-            if mutant::active() != Mutant::StopDropsChanges {
+            if mutant::active() != Mutant::SuspendDropsChanges {
                 self.save(run, &bytes);
             }
         }
@@ -297,23 +297,23 @@ impl Cache {
     }
 
     /// Returns the blocks that a stop has saved, as far as the exchange has room. After all of them it adds `last`, which is
-    /// [`ToHome::Returned`] or [`ToHome::Detach`]. The confirmation of that message ends the stop.
-    pub fn give_saved(&mut self, last: ToHome) {
+    /// [`ToHome::Rejoin`] or [`ToHome::Detach`]. The confirmation of that message ends the stop.
+    pub fn return_saved(&mut self, last: ToHome) {
         let mut room = self.room();
         let Some(saved) = &mut self.saved else { return };
-        if mutant::active() == Mutant::ReturnFirst {
+        if mutant::active() == Mutant::RejoinFirst {
             self.messages.push(last.clone());
         }
         while room > 0
             && let Some((&first, _)) = saved.first_key_value()
         {
-            let blocks = run_while(&(first..first + room), |block| saved.contains_key(&block));
+            let blocks = range_while(&(first..first + room), |block| saved.contains_key(&block));
             blocks
                 .clone()
                 .filter_map(|block| saved.remove(&block))
                 .for_each(|bytes| self.bytes.extend_from_slice(&bytes));
             room -= blocks.end - blocks.start;
-            self.messages.push(ToHome::Give(Transfer { blocks, mode: Mode::None, has_bytes: true }));
+            self.messages.push(ToHome::Return(Transfer { blocks, mode: Mode::None, has_bytes: true }));
         }
         if saved.is_empty() {
             self.messages.push(last);
@@ -334,7 +334,7 @@ impl Cache {
 
     /// Ends an exchange whose reply has come.
     pub fn confirm(&mut self) {
-        if matches!(self.messages.last(), Some(ToHome::Returned | ToHome::Detach)) {
+        if matches!(self.messages.last(), Some(ToHome::Rejoin | ToHome::Detach)) {
             (self.saved, self.may_have_other_rights) = (None, false);
         }
         self.messages.clear();
@@ -345,8 +345,8 @@ impl Cache {
     /// reply.
     pub fn disconnect(&mut self) -> Vec<Fetch> {
         self.recalls.clear();
-        self.messages.retain(|message| matches!(message, ToHome::Give(_)));
-        if mutant::active() == Mutant::ForgetGiven {
+        self.messages.retain(|message| matches!(message, ToHome::Return(_)));
+        if mutant::active() == Mutant::ForgetReturned {
             self.confirm();
         }
         self.may_have_other_rights |= self.fetches.iter().any(|fetch| fetch.mode == Mode::Write);
@@ -378,7 +378,7 @@ impl Cache {
     /// Adds a fetch of `block`, and of its neighbours in `within` that are in the same state.
     fn fetch_run(&mut self, block: u64, within: &Range<u64>, fetch: Fetch) {
         let held = self.held(block);
-        let blocks = run_around(block, within, |block| self.held(block) == held && self.may_fetch(block, fetch.mode));
+        let blocks = range_around(block, within, |block| self.held(block) == held && self.may_fetch(block, fetch.mode));
         self.assert_may_fetch(&blocks);
         let fetch = Fetch { blocks, has_copy: held.mode == Mode::Read, ..fetch };
         self.fetches.push(fetch.clone());
@@ -388,13 +388,13 @@ impl Cache {
     /// All blocks in runs: changed ones of at most [`MAX_PAGER_BLOCKS`], and between them unchanged ones with their gaps.
     fn runs(&self) -> Vec<Range<u64>> {
         let (mut runs, mut was_changed) = (Vec::<Range<u64>>::new(), false);
-        for (&block, &Held { is_changed, .. }) in &self.held {
-            let has_room = |run: &Range<u64>| !is_changed || run.end == block && block - run.start < MAX_PAGER_BLOCKS;
-            match runs.last_mut().filter(|run| was_changed == is_changed && has_room(run)) {
+        for (&block, &Held { is_dirty, .. }) in &self.held {
+            let has_room = |run: &Range<u64>| !is_dirty || run.end == block && block - run.start < MAX_PAGER_BLOCKS;
+            match runs.last_mut().filter(|run| was_changed == is_dirty && has_room(run)) {
                 Some(run) => run.end = block + 1,
                 None => runs.push(block..block + 1),
             }
-            was_changed = is_changed;
+            was_changed = is_dirty;
         }
         runs
     }
@@ -408,17 +408,17 @@ impl Cache {
         for message in messages {
             let own =
                 rest.split_off(..message.carried_blocks() as usize * block_bytes).expect("the bytes of a message");
-            let ToHome::Give(give) = message else { panic!("{message:?} is unconfirmed at a stop") };
+            let ToHome::Return(give) = message else { panic!("{message:?} is unconfirmed at a stop") };
             self.may_have_other_rights = true;
             let repeated = match mutant::active() {
-                Mutant::StopKeepsRight => give,
-                Mutant::StopGivesOlderFirst => Transfer { mode: Mode::None, ..give },
+                Mutant::SuspendKeepsRight => give,
+                Mutant::SuspendReturnsOlderFirst => Transfer { mode: Mode::None, ..give },
                 _ => {
                     self.save(give.blocks, own);
                     continue;
                 }
             };
-            self.messages.push(ToHome::Give(repeated));
+            self.messages.push(ToHome::Return(repeated));
             self.bytes.extend(own);
         }
     }
@@ -439,7 +439,7 @@ impl Cache {
     ) -> Result<(), P::Error> {
         loop {
             let may_go = |block| is_recall || !self.is_fetched(block);
-            let must_go = |held: Held| held.is_changed || held.mode > keeps(held);
+            let must_go = |held: Held| held.is_dirty || held.mode > keeps(held);
             let mut all = self.held.range(blocks.clone());
             let Some((&first, &held)) = all.find(|(block, held)| must_go(**held) && may_go(**block)) else {
                 blocks.start = blocks.end;
@@ -449,11 +449,11 @@ impl Cache {
             if room == 0 {
                 return Ok(());
             }
-            let is_alike = |other: Held| (other.mode, other.is_changed) == (held.mode, held.is_changed);
+            let is_alike = |other: Held| (other.mode, other.is_dirty) == (held.mode, held.is_dirty);
             let run =
-                run_while(&(first..blocks.end.min(first + room)), |block| is_alike(self.held(block)) && may_go(block));
+                range_while(&(first..blocks.end.min(first + room)), |block| is_alike(self.held(block)) && may_go(block));
             blocks.start = run.end;
-            self.give_run(Transfer { blocks: run, mode: keeps(held), has_bytes: held.is_changed }, pages)?;
+            self.give_run(Transfer { blocks: run, mode: keeps(held), has_bytes: held.is_dirty }, pages)?;
         }
     }
 
@@ -472,16 +472,16 @@ impl Cache {
                 Mode::None => self.held.remove(&block),
                 mode => self.held.insert(block, Held { mode, ..NOT_HELD }),
             };
-            assert_eq!(held.map(|held| held.is_changed), Some(give.has_bytes), "{give:?} returns block {block}");
+            assert_eq!(held.map(|held| held.is_dirty), Some(give.has_bytes), "{give:?} returns block {block}");
         }
-        self.messages.push(ToHome::Give(give));
+        self.messages.push(ToHome::Return(give));
         Ok(())
     }
 
     fn assert_may_fetch(&self, blocks: &Range<u64>) {
         let fetch = self.fetches.iter().find(|fetch| overlap(&fetch.blocks, blocks));
         assert_eq!(fetch, None, "blocks {blocks:?} are fetched twice");
-        let gives = |message: &&ToHome| matches!(message, ToHome::Give(give) if overlap(&give.blocks, blocks));
+        let gives = |message: &&ToHome| matches!(message, ToHome::Return(give) if overlap(&give.blocks, blocks));
         let give = self.messages.iter().find(gives);
         assert!(
             give.is_none() || mutant::is_any_active(),
@@ -493,8 +493,8 @@ impl Cache {
         self.fetches.iter().any(|fetch| fetch.blocks.contains(&block))
     }
 
-    fn is_given(&self, block: u64) -> bool {
-        let gives = |message: &ToHome| matches!(message, ToHome::Give(give) if give.blocks.contains(&block));
+    fn is_being_returned(&self, block: u64) -> bool {
+        let gives = |message: &ToHome| matches!(message, ToHome::Return(give) if give.blocks.contains(&block));
         let is_discarded = self.discarded.range(..=block).next_back().is_some_and(|(_, end)| block < *end);
         (is_discarded || self.messages.iter().any(gives)) && mutant::active() != Mutant::AskEarly
     }

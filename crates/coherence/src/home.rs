@@ -7,7 +7,7 @@ use mcomp_wire::limits::{MAX_PAGER_BLOCKS, MAX_PAGER_FETCHES, MAX_PAGER_MESSAGES
 use mcomp_wire::mapping::{Fetch, Message, Mode, Recall, Standing, ToPager, Transfer};
 
 use crate::mutant::{self, Mutant};
-use crate::{Violation, check_run, overlap, run_around, run_while};
+use crate::{Violation, check_run, overlap, range_around, range_while};
 
 /// Maximum number of unanswered recalls of one pager. Further ones wait.
 const MAX_RECALLS: usize = 64;
@@ -20,14 +20,14 @@ pub type PagerId = u8;
 pub struct Holders {
     /// One bit for each pager.
     pub pagers: u128,
-    /// Whether the only holder may store to the block. The bytes of the home are outdated then.
-    pub is_away: bool,
+    /// Whether the only holder may store to the block. The bytes of the home are stale then.
+    pub is_exclusive: bool,
 }
 
 impl Holders {
     /// Right of a pager to the block.
     pub fn mode(self, pager: PagerId) -> Mode {
-        match (self.pagers >> pager & 1, self.is_away) {
+        match (self.pagers >> pager & 1, self.is_exclusive) {
             (0, _) => Mode::None,
             (_, false) => Mode::Read,
             (_, true) => Mode::Write,
@@ -37,12 +37,12 @@ impl Holders {
     /// Bits of the pagers that must return the block before an access by `user`. `None` is the server itself.
     pub fn rivals(self, user: Option<PagerId>, mode: Mode) -> u128 {
         let own = user.map_or(0, |pager| 1 << pager);
-        if self.is_away || mode == Mode::Write { self.pagers & !own } else { 0 }
+        if self.is_exclusive || mode == Mode::Write { self.pagers & !own } else { 0 }
     }
 
     fn with(self, pager: PagerId, mode: Mode) -> Holders {
         let pagers = self.pagers & !(1 << pager) | u128::from(mode != Mode::None) << pager;
-        Holders { pagers, is_away: mode == Mode::Write }
+        Holders { pagers, is_exclusive: mode == Mode::Write }
     }
 }
 
@@ -170,7 +170,7 @@ impl Home {
     }
 
     /// Takes all blocks from a pager that has given all changed ones, and makes it live. It holds none outside of `within`.
-    pub fn returned(&mut self, pager: PagerId, within: impl Iterator<Item = u64>, blocks: &mut impl Blocks) {
+    pub fn rejoin(&mut self, pager: PagerId, within: impl Iterator<Item = u64>, blocks: &mut impl Blocks) {
         self.disconnect(pager);
         if let Some(peer) = self.peers.get_mut(&pager) {
             peer.recalls.clear();
@@ -182,7 +182,7 @@ impl Home {
 
     /// Removes a pager that has given all changed blocks.
     pub fn detach(&mut self, pager: PagerId, within: impl Iterator<Item = u64>, blocks: &mut impl Blocks) {
-        self.returned(pager, within, blocks);
+        self.rejoin(pager, within, blocks);
         self.peers.remove(&pager);
     }
 
@@ -272,7 +272,7 @@ impl Home {
     /// Whether the messages of a pager must wait, because the server may be overwriting one of its writable blocks.
     pub fn defers(&self, pager: PagerId, blocks: &impl Blocks) -> bool {
         is_expired(pager, blocks)
-            && mutant::active() != Mutant::GiveDuringOverwrite
+            && mutant::active() != Mutant::ReturnDuringOverwrite
             && self.overwritable().any(|block| expired_writer(block, blocks) == Some(pager))
     }
 
@@ -308,7 +308,7 @@ impl Home {
     }
 
     /// Takes blocks that a pager returns. `bytes` has their contents, or is empty.
-    pub fn give(pager: PagerId, give: &Transfer, bytes: &[u8], blocks: &mut impl Blocks) -> Result<(), Violation> {
+    pub fn return_blocks(pager: PagerId, give: &Transfer, bytes: &[u8], blocks: &mut impl Blocks) -> Result<(), Violation> {
         check_run(&give.blocks, blocks.count())?;
         // The write would clear the marks of blocks that can still change.
         if give.mode == Mode::Write && is_expired(pager, blocks) && mutant::active() != Mutant::ExpiredKeepsRight {
@@ -331,7 +331,7 @@ impl Home {
     }
 
     /// Takes the reply to the oldest recall of a pager.
-    pub fn recalled(&mut self, pager: PagerId, blocks: &mut impl Blocks) -> Result<(), Violation> {
+    pub fn recall_acked(&mut self, pager: PagerId, blocks: &mut impl Blocks) -> Result<(), Violation> {
         let recall = self.peers.get_mut(&pager).and_then(|peer| peer.recalls.pop_front());
         let recall = recall.ok_or(Violation("a reply without a recall"))?;
         release(pager, recall.blocks, recall.keeps, blocks);
@@ -470,7 +470,7 @@ impl Home {
         }
         let is_alike =
             |block| likeness(block) == (rivals, held) && part(block) == part(first) && !blocks.is_lost(block);
-        let run = run_around(first, &fetch.blocks, |block| is_alike(block) && is_free(block));
+        let run = range_around(first, &fetch.blocks, |block| is_alike(block) && is_free(block));
         if live_rivals != 0 {
             recall(&mut self.peers, run, Some(pager), mode, blocks);
             return None;
@@ -570,8 +570,8 @@ fn blocking_pager(runs: &[(Range<u64>, Need)], blocks: &impl Blocks) -> Option<P
 fn take_copies(run: Range<u64>, blocks: &mut impl Blocks) {
     let expired = blocks.expired();
     for block in run.take_while(|_| expired != 0) {
-        let Holders { pagers, is_away } = blocks.holders(block);
-        if is_away && mutant::active() != Mutant::TakeBeforeWrite {
+        let Holders { pagers, is_exclusive } = blocks.holders(block);
+        if is_exclusive && mutant::active() != Mutant::TakeBeforeWrite {
             continue;
         }
         for pager in (0..u128::BITS as PagerId).filter(|pager| (pagers & expired) >> pager & 1 == 1) {
@@ -610,7 +610,7 @@ fn recall(
     let mut is_home = true;
     while let Some(first) = run.find(|block| rivals(*block) != 0) {
         let pagers = rivals(first);
-        let alike = run_while(&(first..run.end.min(first + MAX_PAGER_BLOCKS)), |block| rivals(block) == pagers);
+        let alike = range_while(&(first..run.end.min(first + MAX_PAGER_BLOCKS)), |block| rivals(block) == pagers);
         for (_, peer) in peers.iter_mut().filter(|(pager, _)| pagers >> **pager & 1 == 1) {
             if peer.may_recall(first, mode) {
                 let recall = Recall { blocks: alike.clone(), keeps: kept_beside(mode) };
@@ -627,8 +627,8 @@ fn recall(
 fn release(pager: PagerId, run: impl Iterator<Item = u64>, keeps: Mode, blocks: &mut impl Blocks) {
     for block in run {
         let has_own_mark = match mutant::active() {
-            Mutant::ReturnKeepsMarks => false,
-            Mutant::ReturnClearsAllMarks => true,
+            Mutant::RejoinKeepsMarks => false,
+            Mutant::RejoinClearsAllMarks => true,
             _ => is_expired(pager, blocks) && blocks.holders(block).mode(pager) == Mode::Write,
         };
         // The mark goes first. If the server is killed in between, the next one takes the block as overwritten.

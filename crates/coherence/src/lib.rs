@@ -15,16 +15,16 @@
 //! |---|---|---|---|
 //! | 1 | a program of A stores | A sends `Fetch(7, Write)`, and gets `Grant(7, Write)` with the bytes | A, *away* |
 //! | 2 | a program of B loads | B sends `Fetch(7, Read)`, which waits; A gets `Recall(7, keeps Read)` | A, away |
-//! | 3 | A stops the stores | A sends `Give(7, Read)` with the bytes, and `Recalled` | A |
+//! | 3 | A stops the stores | A sends `Return(7, Read)` with the bytes, and `RecallAck` | A |
 //! | 4 | the home serves B | B gets `Grant(7, Read)` with the bytes | A and B |
 //! | 5 | a program of B stores | B sends `Fetch(7, Write)`, which waits; A gets `Recall(7, keeps None)` | A and B |
-//! | 6 | A discards its copy | A sends `Give(7, None)` without bytes, and `Recalled` | B |
+//! | 6 | A discards its copy | A sends `Return(7, None)` without bytes, and `RecallAck` | B |
 //! | 7 | the home serves B | B gets `Grant(7, Write)` without bytes, because it has a copy | B, away |
 //!
 //! Between these steps, programs load and store without any message. While the block is away, the bytes of the home are
-//! outdated. So a client's read after step 7 pins the block, and waits until B has answered `Recall(7, keeps Read)`.
+//! stale. So a client's read after step 7 pins the block, and waits until B has answered `Recall(7, keeps Read)`.
 //!
-//! Suppose that the reply to the exchange of step 3 is lost. A connects again, and repeats its `Give`. The home ignores the
+//! Suppose that the reply to the exchange of step 3 is lost. A connects again, and repeats its `Return`. The home ignores the
 //! bytes, because A is no longer the writer.
 //!
 //! Suppose that B is cut off after step 7.
@@ -33,7 +33,7 @@
 //! |---|---|---|---|
 //! | 8 | the lease of B is nearly over | B *stops*: it takes all pages from its programs, and saves the bytes of block 7 | B, away |
 //! | 9 | the lease ends, so B is *expired* | the home *marks* block 7 as lost; a `Fetch(7, Read)` of A waits | B, away |
-//! | 10 | B connects again | B sends `Give(7, None)` with the bytes, which clears the mark, and `Returned` | none |
+//! | 10 | B connects again | B sends `Return(7, None)` with the bytes, which clears the mark, and `Rejoin` | none |
 //! | 11 | the home serves A | A gets `Grant(7, Read)` with the stores of B | A |
 //!
 //! If B never returns, the home *gives it up*. The mark stays then. A gets `Lost(7)`, and never the bytes of step 3.
@@ -52,22 +52,22 @@
 //!    Taking any block makes the pager *overtaken*.
 //! 8. For a cut, a home grants no stores, and recalls all live writers. Then each block has all stores, or a mark.
 //! 9. A pager stops before its lease ends at a home. Crate `pager` has the clock for that.
-//! 10. An expired pager fetches nothing, and keeps no right to store. Only `Returned` makes it live, after all its changes.
-//! 11. A pager that has not stopped in time is in [`Doubt`]. It stops everywhere, and gives nothing to any home until each has
+//! 10. An expired pager fetches nothing, and keeps no right to store. Only `Rejoin` makes it live, after all its changes.
+//! 11. A pager that has not stopped in time is in [`LeaseOverrun`]. It stops everywhere, and gives nothing to any home until each has
 //!     said that it is not overtaken.
 //! 12. A pager may *discard* blocks with their changes. It gives them without bytes, and does not ask for them before.
 //!
 //! `tests/sim/tests/mapping.rs` runs the state machines under all orders of events, and without each rule.
 
 mod cache;
-mod doubt;
+mod overrun;
 mod home;
 pub mod mutant;
 
 use std::ops::Range;
 
 pub use cache::{Cache, Pages};
-pub use doubt::Doubt;
+pub use overrun::LeaseOverrun;
 pub use home::{Blocks, Holders, Home, Need, PagerId, PinState};
 
 /// A message that no correct peer sends. The receiver closes the connection.
@@ -86,14 +86,14 @@ pub fn common(one: &Range<u64>, other: &Range<u64>) -> Range<u64> {
 }
 
 /// The first block of `blocks`, and those after it as long as `continues` is true.
-pub fn run_while(blocks: &Range<u64>, mut continues: impl FnMut(u64) -> bool) -> Range<u64> {
+pub fn range_while(blocks: &Range<u64>, mut continues: impl FnMut(u64) -> bool) -> Range<u64> {
     blocks.start..(blocks.start + 1..blocks.end).find(|block| !continues(*block)).unwrap_or(blocks.end)
 }
 
 /// `block`, and its neighbours in `within` on both sides as long as `continues` is true.
-pub fn run_around(block: u64, within: &Range<u64>, mut continues: impl FnMut(u64) -> bool) -> Range<u64> {
+pub fn range_around(block: u64, within: &Range<u64>, mut continues: impl FnMut(u64) -> bool) -> Range<u64> {
     let start = (within.start..block).rev().find(|block| !continues(*block)).map_or(within.start, |block| block + 1);
-    start..run_while(&(block..within.end), continues).end
+    start..range_while(&(block..within.end), continues).end
 }
 
 /// Checks the blocks of a message about a memory of `count` blocks.

@@ -15,7 +15,7 @@ pub enum Mutant {
     /// A block is granted while the server uses it.
     GrantPinned,
     /// A pager forgets what it gave when the connection breaks.
-    ForgetGiven,
+    ForgetReturned,
     /// A pager asks for a block before its return is confirmed.
     AskEarly,
     /// A home takes bytes from any pager.
@@ -33,25 +33,25 @@ pub enum Mutant {
     /// A home grants stores during a cut.
     GrantInCut,
     /// Programs keep their copies through a stop.
-    StopKeepsCopies,
+    SuspendKeepsCopies,
     /// A stop saves no changed blocks.
-    StopDropsChanges,
+    SuspendDropsChanges,
     /// A stopped pager repeats an unconfirmed give that keeps the right to store.
-    StopKeepsRight,
+    SuspendKeepsRight,
     /// A stopped pager returns the bytes of an unconfirmed give, and then the newer ones.
-    StopGivesOlderFirst,
+    SuspendReturnsOlderFirst,
     /// A stopped pager takes recalls, and replies to them after its return.
-    StoppedReplies,
+    SuspendedReplies,
     /// A pager says that it has returned before it gives its changed blocks.
-    ReturnFirst,
+    RejoinFirst,
     /// A pager continues after a lease has ended before its stop.
-    NoDoubt,
+    IgnoreOverrun,
     /// The reply of one home ends the doubt.
     AskOneHome,
     /// A reply from before the stop ends the doubt.
-    AskBeforeStop,
+    AskBeforeSuspend,
     /// Each doubt ends the programs.
-    AlwaysOutdated,
+    AlwaysStale,
     /// A home takes bytes from any expired pager.
     BelieveExpired,
     /// An expired pager may give bytes, and keep the right to store.
@@ -65,15 +65,15 @@ pub enum Mutant {
     /// A pin takes the writable block of an expired pager before the write, which may never happen.
     TakeBeforeWrite,
     /// An expired pager may return a block while the server overwrites it.
-    GiveDuringOverwrite,
+    ReturnDuringOverwrite,
     /// A pager is expired before its blocks have their marks.
     ExpiredBeforeMarks,
     /// A pin that waits for an expired pager delays fetches.
     BlockedPinDelays,
     /// The unchanged blocks of a pager that has returned keep their marks.
-    ReturnKeepsMarks,
+    RejoinKeepsMarks,
     /// The return of a pager also clears the marks of other pagers' blocks.
-    ReturnClearsAllMarks,
+    RejoinClearsAllMarks,
     /// A cut waits for expired pagers.
     CutWaitsForExpired,
 }

@@ -33,7 +33,7 @@ impl MetadataState {
         }
         let record_of = |server| founding_record(server, members, listed, processes).ok_or(server);
         members.servers = (0..members.shape.servers()).map(record_of).collect::<Result<_, _>>()?;
-        // A missing entry may have cancelled the move, so that its target has an outdated copy.
+        // A missing entry may have cancelled the move, so that its target has a stale copy.
         (members.position, members.moving, members.leaving) = (position, None, Vec::new());
         for process in processes {
             if members.process(process.server, process.disk).is_none() {
@@ -100,7 +100,7 @@ impl MetadataState {
             self.raise_epoch(memory.membership_epoch.min(limits::MAX_SERIAL_GIVEN));
             self.log_was_lost |= memory.membership_epoch > 0;
         }
-        // A missing entry has accepted memory that has voted since. That memory must not count as outdated.
+        // A missing entry has accepted memory that has voted since. That memory must not count as stale.
         self.members.members.retain(|server, member| {
             let memory = process_of(*server, &known, reports).map(|process| process.memory);
             memory.is_none_or(|memory| memory.id == member.memory || memory.membership_epoch == 0)

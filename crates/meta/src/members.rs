@@ -69,7 +69,7 @@ impl MetadataState {
         // Older memory lacks what was chosen since. It is left over on some machine, or the command was delayed.
         if previous.is_some_and(|member| member.previous_memory == Some(memory) || has_voted) {
             let message = format!(
-                "the memory of server {server} is outdated, because the server has new memory since: run `mcomp purge` \
+                "the memory of server {server} is stale, because the server has new memory since: run `mcomp purge` \
                  on the machine with the old memory"
             );
             return Err(invalid(message));

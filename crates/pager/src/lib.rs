@@ -19,12 +19,12 @@
 //!    `Fetch(1, Write)`. The server notes in its segment that block 1 is *away*, and replies `Grant(1, Write)` with the
 //!    bytes. The pager writes them into the file, and maps the page. The thread continues, and further stores cost nothing.
 //! 3. A client reads block 1 at server 1. The server pins it, and pushes `Recall(1, keeps Read)`. The pager protects
-//!    the page in the program, copies it, and sends `Give(1, Read)` and `Recalled`. The server stores the bytes, and replies
+//!    the page in the program, copies it, and sends `Return(1, Read)` and `RecallAck`. The server stores the bytes, and replies
 //!    to the client. The program can still load from the page. Its next store repeats step 2, without the bytes.
 //! 4. An exchange renews the lease every 250 ms. Suppose that A is cut off while block 1 is away. After 4 s, the pager *stops*:
 //!    it takes both pages from the program, and keeps the bytes of block 1. The next access waits. After 5 s, the pager is
 //!    *expired* at the server, which marks block 1. So no program uses a page that the server has given to another machine.
-//! 5. The link is back after a minute. The pager sends `Give(1, None)` and `Returned`, and the program continues with step 2.
+//! 5. The link is back after a minute. The pager sends `Return(1, None)` and `Rejoin`, and the program continues with step 2.
 //!
 //! A program on the machine of server 1 needs no messages between machines. The server takes the fault of step 2 itself, and
 //! marks the block as *exported*. In step 3, it protects the page, and reads the segment.

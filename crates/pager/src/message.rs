@@ -120,8 +120,8 @@ pub(crate) enum Notice {
     Ping,
     /// No mapping of this connection may be used, for this reason.
     Ended(String),
-    /// No mapping of the process may be used, because it may have loaded outdated bytes.
-    Outdated,
+    /// No mapping of the process may be used, because it may have loaded stale bytes.
+    Stale,
 }
 
 /// Reply to [`Demand::Pin`].

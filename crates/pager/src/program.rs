@@ -56,9 +56,9 @@ pub(crate) struct Program {
     pub(crate) forked_at: Mutex<Option<Instant>>,
     /// In place: time of the oldest ping to which the program has not replied. A leaf lock.
     pub(crate) pinged_at: Mutex<Option<Instant>>,
-    /// In place: whether the process may have loaded outdated bytes from a cache. Held while a fault is served, so that none is
+    /// In place: whether the process may have loaded stale bytes from a cache. Held while a fault is served, so that none is
     /// served after a revocation or in doubt. Taken before the locks of blocks.
-    pub(crate) is_in_doubt: Mutex<bool>,
+    pub(crate) has_overrun: Mutex<bool>,
 }
 
 /// A registered mapping. Its atomics are relaxed, because locks of its pager order them.
@@ -100,9 +100,9 @@ impl Program {
         let userfault = (grade != Grade::Plain).then(|| files.next().ok_or(io::Error::from_raw_os_error(libc::EMFILE)));
         let (userfault, process) =
             (userfault.transpose()?.map(Userfault::of_program).map(Arc::new), files.next().map(Arc::new));
-        let (pins, forked_at, pinged_at, is_in_doubt) = Default::default();
+        let (pins, forked_at, pinged_at, has_overrun) = Default::default();
         Ok((
-            Program { channel, userfault, process, pid, local_pid, grade, pins, forked_at, pinged_at, is_in_doubt },
+            Program { channel, userfault, process, pid, local_pid, grade, pins, forked_at, pinged_at, has_overrun },
             cache,
         ))
     }

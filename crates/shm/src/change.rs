@@ -15,7 +15,7 @@
 
 use crate::copy;
 use crate::error::{BlockError, Torn};
-use crate::layout::{BlockEntry, FLAG_AWAY, FLAG_FREED, FLAG_LOST, FLAG_TORN, TORN_AT_CUT};
+use crate::layout::{BlockEntry, FLAG_EXCLUSIVE, FLAG_FREED, FLAG_LOST, FLAG_TORN, TORN_AT_CUT};
 use crate::mutant::{self, Mutant};
 use crate::segment::Segment;
 use crate::semaphore::{self, SemaphoreGuard};
@@ -150,7 +150,7 @@ impl Segment {
             }
             entry.change_epoch.store(epoch, Relaxed);
             // A pager that returns a block brings stores from before the free.
-            if entry.flags.load(Relaxed) & (FLAG_FREED | FLAG_AWAY) == FLAG_FREED {
+            if entry.flags.load(Relaxed) & (FLAG_FREED | FLAG_EXCLUSIVE) == FLAG_FREED {
                 entry.flags.fetch_and(!FLAG_FREED, Relaxed);
             }
             return seq;

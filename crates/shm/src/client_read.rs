@@ -67,7 +67,7 @@ impl SegmentReader {
     #[inline]
     fn read_part(&self, part: BlockSpan, bytes: &mut [u8]) -> Result<(), ReadError> {
         assert_eq!(part.len_bytes, bytes.len(), "buffer of a part");
-        if self.is_away(part.block) {
+        if self.is_exclusive(part.block) {
             return Err(ReadError::Contended { block: part.block });
         }
         for _ in 0..READ_TRIES {

@@ -103,7 +103,7 @@ pub(crate) const FLAG_TORN: u32 = 1;
 pub(crate) const FLAG_REBUILT: u32 = 2;
 
 /// Bit 2 of an entry's `flags`: a pager may store to the block.
-pub(crate) const FLAG_AWAY: u32 = 4;
+pub(crate) const FLAG_EXCLUSIVE: u32 = 4;
 
 /// Bit 3 of an entry's `flags`, only together with bit 0: the block is whole, but newer bytes were lost with a pager.
 pub(crate) const FLAG_LOST: u32 = 8;

@@ -6,7 +6,7 @@
 //!
 //! The flag *allocated* lets a server find the frees that it has not seen one by one.
 
-use crate::layout::{BLOCK_BYTES, FLAG_ALLOCATED, FLAG_AWAY, FLAG_FREED};
+use crate::layout::{BLOCK_BYTES, FLAG_ALLOCATED, FLAG_EXCLUSIVE, FLAG_FREED};
 use crate::segment::Segment;
 use crate::sync::atomic::Ordering::Relaxed;
 
@@ -48,7 +48,7 @@ impl Segment {
     pub fn is_written(&self, block: u64) -> bool {
         let entry = self.map.entry(block);
         let flags = entry.flags.load(Relaxed);
-        if flags & (FLAG_FREED | FLAG_AWAY) != 0 {
+        if flags & (FLAG_FREED | FLAG_EXCLUSIVE) != 0 {
             return flags & FLAG_FREED == 0;
         }
         if entry.change_epoch.load(Relaxed) == 0 {

@@ -109,7 +109,7 @@ pub struct Attached {
     pub lease_ms: u64,
     /// Time without an exchange after which the server gives the pager up, in milliseconds.
     pub expel_after_ms: u64,
-    /// State of the pager. If it is not live, it may only give blocks until [`ToHome::Returned`].
+    /// State of the pager. If it is not live, it may only give blocks until [`ToHome::Rejoin`].
     pub standing: Standing,
 }
 
@@ -166,9 +166,9 @@ pub enum ToHome {
     /// Asks for blocks. The reply is a grant, [`ToPager::Lost`] or [`ToPager::Skipped`].
     Fetch(Fetch),
     /// Returns blocks, or only their bytes. The reply to the frame confirms that.
-    Give(Transfer),
+    Return(Transfer),
     /// Replies to the oldest recall. Changed blocks were given before this message.
-    Recalled,
+    RecallAck,
     /// Announces a claim under a number of the pager's choice, or changes its process id.
     Map(u32, MappingInfo),
     /// The mappings with this number cannot store any more.
@@ -178,7 +178,7 @@ pub enum ToHome {
     /// Says that this connection has announced all claims.
     Announced,
     /// Says that the pager has given all changed blocks, and holds none. It is live again.
-    Returned,
+    Rejoin,
     /// Last message of a pager whose changed blocks must not be used. The home gives it up.
     Abandon,
     /// Reports the age of the oldest store that the home lacks, in milliseconds.
@@ -218,7 +218,7 @@ impl Transfer {
 
 impl Message for ToHome {
     fn carried_blocks(&self) -> u64 {
-        if let ToHome::Give(give) = self { give.carried_blocks() } else { 0 }
+        if let ToHome::Return(give) = self { give.carried_blocks() } else { 0 }
     }
 }
 
@@ -321,15 +321,15 @@ mod tests {
 
     #[test]
     fn a_body_has_exactly_the_bytes_of_its_messages() {
-        let give = |blocks| ToHome::Give(Transfer { blocks, mode: Mode::Read, has_bytes: true });
-        let mut body = encode(&vec![give(5..6), ToHome::Recalled]);
+        let give = |blocks| ToHome::Return(Transfer { blocks, mode: Mode::Read, has_bytes: true });
+        let mut body = encode(&vec![give(5..6), ToHome::RecallAck]);
         assert_eq!(body, [2, 1, 5, 6, 1, 1, 2]);
         assert_eq!(parse::<ToHome>(&body), Err(Malformed::Short));
         body.extend([7; 4096]);
-        assert_eq!(parse(&body), Ok(vec![(give(5..6), &[7; 4096][..]), (ToHome::Recalled, &[][..])]));
+        assert_eq!(parse(&body), Ok(vec![(give(5..6), &[7; 4096][..]), (ToHome::RecallAck, &[][..])]));
         body.push(0);
         assert_eq!(parse::<ToHome>(&body), Err(Malformed::Trailing(1)));
         assert_eq!(parse::<ToHome>(&encode(&vec![give(0..u64::MAX)])), Err(Malformed::Short));
-        assert!(parse::<ToHome>(&encode(&vec![ToHome::Recalled; limits::MAX_PAGER_MESSAGES + 1])).is_err());
+        assert!(parse::<ToHome>(&encode(&vec![ToHome::RecallAck; limits::MAX_PAGER_MESSAGES + 1])).is_err());
     }
 }

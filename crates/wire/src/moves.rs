@@ -40,7 +40,7 @@ pub struct CopyPart {
     /// Those that have changed.
     pub blocks: Vec<CopiedBlock>,
     /// Those that pagers hold. Only the last pass has them.
-    pub held: Vec<HeldRun>,
+    pub held: Vec<HeldRange>,
 }
 
 /// A block in a [`CopyPart`].
@@ -64,13 +64,13 @@ pub struct CopiedBlock {
 
 /// Consecutive blocks with the same holders.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct HeldRun {
+pub struct HeldRange {
     /// The blocks.
     pub blocks: Range<u64>,
     /// One bit for each pager that holds them.
     pub pagers: u128,
     /// Whether the only holder may store to them.
-    pub is_away: bool,
+    pub is_exclusive: bool,
 }
 
 impl CopyPart {
@@ -98,7 +98,7 @@ impl CopyPart {
             self.scanned.contains(&block.block) && has_epoch && (block.is_torn || !block.is_lost)
         };
         let is_run =
-            |run: &HeldRun| is_inside(&run.blocks, &self.scanned) && (!run.is_away || run.pagers.is_power_of_two());
+            |run: &HeldRange| is_inside(&run.blocks, &self.scanned) && (!run.is_exclusive || run.pagers.is_power_of_two());
         let are_runs_apart = self.held.is_sorted_by(|run, next| run.blocks.end <= next.blocks.start);
         self.blocks.iter().all(is_block) && self.held.iter().all(is_run) && are_runs_apart
     }
@@ -180,7 +180,7 @@ mod tests {
     fn a_part() -> CopyPart {
         let block = CopiedBlock { block: 3, change_epoch: 300, is_torn: true, ..CopiedBlock::default() };
         let block = CopiedBlock { is_freed: true, has_bytes: true, ..block };
-        CopyPart { scanned: 2..6, blocks: vec![block], held: vec![HeldRun { blocks: 4..6, pagers: 8, is_away: true }] }
+        CopyPart { scanned: 2..6, blocks: vec![block], held: vec![HeldRange { blocks: 4..6, pagers: 8, is_exclusive: true }] }
     }
 
     #[test]

@@ -130,8 +130,8 @@ pub fn process_of<'a>(server: u32, list: &MembersReport, reports: &'a [LogReport
             _ => return None,
         };
         let is_other_replica = list.members.get(&server).is_some_and(|member| member.memory != memory.id);
-        let is_outdated = is_other_replica && memory.membership_epoch <= list.epoch || list.has_removed(0, memory.id);
-        (!is_outdated).then_some((attempt, memory.membership_epoch))
+        let is_stale = is_other_replica && memory.membership_epoch <= list.epoch || list.has_removed(0, memory.id);
+        (!is_stale).then_some((attempt, memory.membership_epoch))
     };
     let is_closed = |report: &&LogReport| record.is_none() && matches!(report.memory.contents, Contents::Closed(_));
     let is_new = |report: &&LogReport| record.is_none() && report.memory.contents == Contents::Empty;

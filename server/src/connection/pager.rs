@@ -99,9 +99,9 @@ impl ServerContext {
     }
 
     /// Whether a pager may have changed a block of a span.
-    pub(super) fn is_away(&self, span: Span) -> bool {
+    pub(super) fn is_exclusive(&self, span: Span) -> bool {
         self.pager.as_ref().is_some_and(|pager| pager.has_pagers())
-            && blocks(span).any(|block| self.segment.is_away(block))
+            && blocks(span).any(|block| self.segment.is_exclusive(block))
     }
 
     /// Blocks of a request. `None` for a read of one block that is here: it is correct also if the block leaves meanwhile.
@@ -113,7 +113,7 @@ impl ServerContext {
             return Some(self.runs(writes).filter(|run| !run.is_empty()).map(|run| (run, Need::Write)).collect());
         }
         let mut read = self.runs(reads).flatten();
-        let is_simple = read.next().is_none_or(|block| !self.segment.is_away(block) && !self.segment.is_torn(block))
+        let is_simple = read.next().is_none_or(|block| !self.segment.is_exclusive(block) && !self.segment.is_torn(block))
             && read.next().is_none();
         (request.modifies() || !is_simple).then(|| {
             let writes = self.spans(writes).flat_map(|span| written_runs(span.offset()..span.end()));

@@ -46,7 +46,7 @@ impl ServedConnection {
     pub(super) fn zero_copy_span(&self, header: &Header, request: &Request<'_>, rights: Rights) -> Option<Span> {
         match *request {
             Request::Read { addr, len } if self.takes_corrections && len >= MIN_READ_BYTES => {
-                let span = self.context.memory.span(addr, len).ok().filter(|span| !self.context.is_away(*span))?;
+                let span = self.context.memory.span(addr, len).ok().filter(|span| !self.context.is_exclusive(*span))?;
                 self.context.admit(&self.guard, header, request, rights).ok().map(|()| span)
             }
             _ => None,

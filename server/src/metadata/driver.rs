@@ -484,15 +484,15 @@ impl Driver {
     }
 
     /// Whether the record of this process differs from mcomp.cfg, or from the versions of this build.
-    fn has_outdated_record(&self) -> bool {
+    fn has_stale_record(&self) -> bool {
         let own = self.node.peer();
         let Some((_, record)) = self.node.state().members().process(own.server, own.disk) else { return false };
         record.location != *self.node.location() || record.versions != Some(self.version.versions)
     }
 
-    /// Corrects an outdated record of this process.
+    /// Corrects a stale record of this process.
     fn describe(&mut self, now_ms: u64) {
-        if self.has_outdated_record() && self.node.leader().is_some() && now_ms >= self.next_describe_ms {
+        if self.has_stale_record() && self.node.leader().is_some() && now_ms >= self.next_describe_ms {
             let (own, location, versions) = (self.node.peer(), self.node.location(), self.version.versions);
             self.next_describe_ms = now_ms + DESCRIBE_DELAY_MS * u64::from(patience(self.size.0.servers()));
             let command =
@@ -549,7 +549,7 @@ impl Driver {
             applied: report.applied,
             counts,
             leads: self.is_leader(),
-            is_ready: report.is_ready && !self.has_outdated_record(),
+            is_ready: report.is_ready && !self.has_stale_record(),
             has_log: self.node.has_log(),
             standing: self.node.standing(),
         };

@@ -40,7 +40,7 @@ impl FreedBlocks {
             return;
         }
         let whole = bytes.start.div_ceil(BLOCK_SIZE)..bytes.end / BLOCK_SIZE;
-        for block in whole.filter(|block| is_in_doubt(&self.segment, *block)) {
+        for block in whole.filter(|block| has_overrun(&self.segment, *block)) {
             self.watched.insert(block);
             self.next_look = Instant::now();
         }
@@ -98,7 +98,7 @@ impl FreedBlocks {
     fn forget_others(&mut self) {
         let used = self.pager.mapped_by_address();
         self.watched
-            .retain(|block| is_in_doubt(&self.segment, *block) && !used.iter().any(|used| used.contains(block)));
+            .retain(|block| has_overrun(&self.segment, *block) && !used.iter().any(|used| used.contains(block)));
     }
 
     /// A program of an expired pager may return after its reference has expired, and must not load the zeros. Returns `false` if
@@ -123,6 +123,6 @@ impl FreedBlocks {
 
 /// Whether a block has a mark, or gets one if its pager falls silent. The flags are read in this order, because
 /// the mark is set first when a pager is given up.
-fn is_in_doubt(segment: &Segment, block: u64) -> bool {
-    segment.is_away(block) || segment.is_torn(block)
+fn has_overrun(segment: &Segment, block: u64) -> bool {
+    segment.is_exclusive(block) || segment.is_torn(block)
 }

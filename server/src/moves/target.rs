@@ -9,7 +9,7 @@ use mcomp_moves::{Gate, Stage, Step};
 use mcomp_net::{CallError, Connection, is_local};
 use mcomp_shm::{BLOCK_BYTES, BlockState, BlockUse, MemoryState, ReplicaState, mutant};
 use mcomp_wire::control::encode;
-use mcomp_wire::moves::{CopiedBlock, CopyPart, CopyRequest, HeldRun, MovePhase};
+use mcomp_wire::moves::{CopiedBlock, CopyPart, CopyRequest, HeldRange, MovePhase};
 use mcomp_wire::{BLOCK_SIZE, Kind, Status};
 
 use crate::context::ServerContext;
@@ -37,7 +37,7 @@ impl ServerContext {
         received.inspect_err(|_| self.moves.update(attempt, |progress| progress.phase = MovePhase::Waiting))
     }
 
-    /// Replaces an incomplete or outdated copy by new memory. Its report then shows that the memory of the server is lost.
+    /// Replaces an incomplete or stale copy by new memory. Its report then shows that the memory of the server is lost.
     pub(super) fn discard_memory(&self) -> Result<(), String> {
         let (turn, attempt) = (self.moves.turn(), self.segment.move_gate().attempt);
         if self.moves.next_step() == Some(Step::Discard) {
@@ -162,8 +162,8 @@ impl ServerContext {
             };
             self.segment.write_for_move(block, BlockState { change_epoch, is_torn, is_lost, block_use }, bytes);
         }
-        for HeldRun { blocks, pagers, is_away } in &part.held {
-            blocks.clone().for_each(|block| self.segment.set_holders(block, *pagers, *is_away));
+        for HeldRange { blocks, pagers, is_exclusive } in &part.held {
+            blocks.clone().for_each(|block| self.segment.set_holders(block, *pagers, *is_exclusive));
         }
     }
 }

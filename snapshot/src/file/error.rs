@@ -54,7 +54,7 @@ pub enum FileError {
         /// Description of what is missing.
         why: String,
     },
-    /// The snapshot has marked blocks, and the target cannot show that their bytes are outdated. Nothing was written.
+    /// The snapshot has marked blocks, and the target cannot show that their bytes are stale. Nothing was written.
     #[error(
         "{path} has marked blocks, which were torn or lost ({blocks}, the first at {first:#x}), and {target} cannot mark \
          them: use a snapshot without marks (`mcomp snapshot ls`), or accept their older bytes with --accept-loss"

@@ -36,12 +36,12 @@ fn random_messages_change_no_other_block() {
             let mut number = || random.choice([0, 0, 1, 2, 4, 9, 256, 257, u64::MAX]).expect("a number");
             let (blocks, mode) = (number()..number(), [Mode::None, Mode::Read, Mode::Write][random.usize(..3)]);
             match random.u8(..12) {
-                0 => ToHome::Recalled,
+                0 => ToHome::RecallAck,
                 1 => ToHome::Unmap(1),
                 2 => ToHome::Detach,
                 3 => map(blocks),
-                4 => ToHome::Give(Transfer { blocks, mode, has_bytes: random.bool() }),
-                5 => ToHome::Returned,
+                4 => ToHome::Return(Transfer { blocks, mode, has_bytes: random.bool() }),
+                5 => ToHome::Rejoin,
                 6 => ToHome::Announced,
                 7 => ToHome::Abandon,
                 8 => ToHome::OldestStore(Some(blocks.end)),

@@ -250,9 +250,9 @@ fn a_wait_can_have_a_limit() {
     programs.into_iter().for_each(|program| program.dies_of("load 0", "mapping.wait_max"));
 }
 
-/// The program maps the memory in place and through a pager. Its stores in place could carry outdated bytes of the cache.
+/// The program maps the memory in place and through a pager. Its stores in place could carry stale bytes of the cache.
 #[test]
-fn stores_in_place_wait_while_the_pager_is_in_doubt() {
+fn stores_in_place_wait_during_a_lease_overrun() {
     let mut machines = machines("lease = \"2s\"");
     let (mut program, client) = (machines.program(0), machines.cluster.client());
     program.ok("map-through machine-1");

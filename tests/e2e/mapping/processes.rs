@@ -94,7 +94,7 @@ fn the_start_of_a_mapping_can_be_cancelled() {
 
 /// The server cannot take the pages of a program without a connection, so no other machine gets its blocks.
 #[test]
-fn a_program_that_the_server_has_dropped_keeps_no_outdated_page() {
+fn a_program_that_the_server_has_dropped_keeps_no_stale_page() {
     let machines = Machines::named(setup_of_one_server().start_servers());
     let (mut dropped, mut other, client) = (machines.program(0), machines.program(1), machines.cluster.client());
     dropped.ok("store 0 1");

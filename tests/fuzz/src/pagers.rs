@@ -45,17 +45,17 @@ pub fn pager_exchange_seeds() -> Vec<Seed> {
     let of_pager = vec![
         ToHome::Map(1, MappingInfo { pid: 300, grade: Grade::Full, claim }),
         ToHome::Fetch(fetch(2..7)),
-        ToHome::Give(transfer(Mode::Write)),
+        ToHome::Return(transfer(Mode::Write)),
         ToHome::Fetch(Fetch { needed: None, ..fetch(0..2) }),
         ToHome::Fetch(fetch(FOREIGN..FOREIGN + 1)),
         ToHome::Announced,
         ToHome::OldestStore(Some(300)),
-        ToHome::Returned,
+        ToHome::Rejoin,
         ToHome::Unmap(1),
         ToHome::Detach,
     ];
     let returning =
-        vec![ToHome::Give(transfer(Mode::None)), ToHome::Returned, ToHome::Fetch(fetch(2..7)), ToHome::Abandon];
+        vec![ToHome::Return(transfer(Mode::None)), ToHome::Rejoin, ToHome::Fetch(fetch(2..7)), ToHome::Abandon];
     let of_home = vec![
         ToPager::Mapped(1),
         ToPager::Grant(transfer(Mode::Write)),
@@ -79,7 +79,7 @@ fn fetch(blocks: Range<u64>) -> Fetch {
 fn to_home(messages: &[(ToHome, &[u8])], standings: [Standing; 2]) -> Result<(), Violation> {
     let (mut home, mut table) = (Home::default(), HolderTable::default());
     for (pager, block) in [(FUZZED, OWN), (HONEST, FOREIGN)] {
-        table.set_holders(block, Holders { pagers: 1 << pager, is_away: true });
+        table.set_holders(block, Holders { pagers: 1 << pager, is_exclusive: true });
         if standings[usize::from(pager)] != Standing::Live {
             home.expire(pager, 0..BLOCKS, &mut table);
         }
@@ -89,10 +89,10 @@ fn to_home(messages: &[(ToHome, &[u8])], standings: [Standing; 2]) -> Result<(),
     for (message, bytes) in messages {
         match message {
             ToHome::Fetch(fetch) => home.fetch(FUZZED, fetch.clone(), &table)?,
-            ToHome::Give(give) => Home::give(FUZZED, give, bytes, &mut table)?,
-            ToHome::Recalled => home.recalled(FUZZED, &mut table)?,
+            ToHome::Return(give) => Home::return_blocks(FUZZED, give, bytes, &mut table)?,
+            ToHome::RecallAck => home.recall_acked(FUZZED, &mut table)?,
             ToHome::Detach => home.detach(FUZZED, 0..BLOCKS, &mut table),
-            ToHome::Returned => home.returned(FUZZED, 0..BLOCKS, &mut table),
+            ToHome::Rejoin => home.rejoin(FUZZED, 0..BLOCKS, &mut table),
             ToHome::Abandon => _ = home.expel(FUZZED, 0..BLOCKS, &mut table),
             ToHome::Map(..) | ToHome::Unmap(_) | ToHome::Announced | ToHome::OldestStore(_) => {}
         }
@@ -105,7 +105,7 @@ fn to_home(messages: &[(ToHome, &[u8])], standings: [Standing; 2]) -> Result<(),
 fn to_pager(messages: &[(ToPager, &[u8])], is_stopped: bool) -> Result<(), Violation> {
     let mut cache = Cache::default();
     if is_stopped {
-        let Ok(()) = cache.stop(&mut NoPages);
+        let Ok(()) = cache.suspend(&mut NoPages);
     }
     cache.fetch(2, &(2..7), Mode::Write, 0);
     // This leaves a fetch of block 7 without a needed block.
@@ -140,12 +140,12 @@ struct HolderTable {
 impl HolderTable {
     /// Asserts that the honest pager has kept its block and its standing, and that each block of an expired writer has a mark.
     fn assert_harmless(&self, honest: Standing) {
-        assert_eq!(self.holders(FOREIGN), Holders { pagers: 1 << HONEST, is_away: true });
+        assert_eq!(self.holders(FOREIGN), Holders { pagers: 1 << HONEST, is_exclusive: true });
         assert_eq!(self.standings[usize::from(HONEST)], honest);
         assert_eq!(self.is_lost(FOREIGN), honest != Standing::Live, "the mark of another pager's block");
         for block in 0..BLOCKS {
-            let Holders { pagers, is_away } = self.holders(block);
-            assert!(!is_away || pagers & self.expired() == 0 || self.is_lost(block), "block {block} has no mark");
+            let Holders { pagers, is_exclusive } = self.holders(block);
+            assert!(!is_exclusive || pagers & self.expired() == 0 || self.is_lost(block), "block {block} has no mark");
         }
     }
 }

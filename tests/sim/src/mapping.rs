@@ -3,8 +3,8 @@
 //!
 //! [`explore`] visits all orders of events of a small [`Scenario`], and [`walk`] one random order of a large one. They check:
 //!
-//! - No request reads outdated bytes. No program does, unless its pager has run beyond a lease.
-//! - No acknowledged or synced store vanishes. No store that was computed from outdated bytes reaches a home.
+//! - No request reads stale bytes. No program does, unless its pager has run beyond a lease.
+//! - No acknowledged or synced store vanishes. No store that was computed from stale bytes reaches a home.
 //! - Each block of a snapshot has the last store, or a mark.
 //! - No mapping outlives a restore.
 //! - At rest, an access waits only for a block of a dead pager.

@@ -164,14 +164,14 @@ fn home_history(rng: &mut Rng) -> usize {
             5 => home.pin(pin, (0..rng.u8(1..3)).map(|_| (valid_blocks(rng), need(rng))).collect()),
             6 => (0..rng.u64(..=pin)).for_each(|earlier| home.unpin(earlier, &mut table)),
             7 => damage(&mut table, rng),
-            8..16 => _ = home.recalled(pager, &mut table),
+            8..16 => _ = home.recall_acked(pager, &mut table),
             16..20 => {
                 let give = transfer(rng);
-                let carried = ToHome::Give(give.clone()).carried_blocks().min(BLOCKS);
-                _ = Home::give(pager, &give, &vec![0; carried as usize], &mut table);
+                let carried = ToHome::Return(give.clone()).carried_blocks().min(BLOCKS);
+                _ = Home::return_blocks(pager, &give, &vec![0; carried as usize], &mut table);
             }
             20 => _ = home.expire(pager, 0..BLOCKS, &mut table),
-            21..24 => home.returned(pager, 0..BLOCKS, &mut table),
+            21..24 => home.rejoin(pager, 0..BLOCKS, &mut table),
             24 => home.disconnect(pager),
             _ => {
                 let blocks = blocks(rng);
@@ -191,7 +191,7 @@ fn home_history(rng: &mut Rng) -> usize {
 fn damage(table: &mut BlockTable, rng: &mut Rng) {
     let block = rng.u64(..BLOCKS);
     match rng.u8(..4) {
-        0 => table.set_holders(block, Holders { pagers: rng.u128(..8) | rng.u128(..2) << 127, is_away: rng.bool() }),
+        0 => table.set_holders(block, Holders { pagers: rng.u128(..8) | rng.u128(..2) << 127, is_exclusive: rng.bool() }),
         1 => table.set_standing([0, 1, 2, 127][rng.usize(..4)], standing(rng)),
         2 => table.lose(block),
         _ => table.unmark(block),
@@ -205,7 +205,7 @@ fn cache_history(rng: &mut Rng) -> usize {
         match rng.u8(..40) {
             0 => _ = cache.disconnect(),
             1 => _ = cache.write_back(&mut valid_blocks(rng), &mut NoPages),
-            2 => _ = cache.give(&mut valid_blocks(rng), mode(rng), &mut NoPages),
+            2 => _ = cache.return_blocks(&mut valid_blocks(rng), mode(rng), &mut NoPages),
             3..6 => _ = cache.reply_to_recalls(|_| true, &mut NoPages),
             6..8 => cache.confirm(),
             8..14 => {
@@ -218,9 +218,9 @@ fn cache_history(rng: &mut Rng) -> usize {
             18..24 => _ = cache.granted(&transfer(rng)),
             24 => {
                 cache.disconnect();
-                let Ok(()) = cache.stop(&mut NoPages);
+                let Ok(()) = cache.suspend(&mut NoPages);
             }
-            25..29 => cache.give_saved(if rng.bool() { ToHome::Returned } else { ToHome::Detach }),
+            25..29 => cache.return_saved(if rng.bool() { ToHome::Rejoin } else { ToHome::Detach }),
             29 => {
                 if let Some(block) = valid_blocks(rng).find(|block| cache.mode(*block) == Mode::Write) {
                     cache.allow_stores(block, &(0..BLOCKS));

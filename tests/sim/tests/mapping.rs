@@ -100,18 +100,18 @@ fn random_histories_keep_the_memory_coherent() {
 fn each_mutant_of_the_state_machines_is_found() {
     use Mutant::*;
     let finders: [(Scenario, &[Mutant]); 13] = [
-        (BREAK, &[ReplyFirst, CopyUnprotected, ForgetGiven, AskEarly, EvictFetched]),
+        (BREAK, &[ReplyFirst, CopyUnprotected, ForgetReturned, AskEarly, EvictFetched]),
         (BREAK, &[WriteKeepsCopies, GrantPinned, BelieveAll, TrustHolders, TrustCopy, GrantRecalled]),
-        (WRITE_BACK, &[StopDropsChanges, StopKeepsRight, StopGivesOlderFirst, ReturnFirst, AlwaysOutdated]),
-        (WRITE_BACK, &[Revert, ExpiredKeepsRight, ReturnKeepsMarks]),
-        (REQUESTS, &[StopKeepsCopies, StoppedReplies, BelieveExpired, OverwriteKeepsHolder]),
-        (REQUESTS, &[TakeBeforeWrite, GiveDuringOverwrite]),
+        (WRITE_BACK, &[SuspendDropsChanges, SuspendKeepsRight, SuspendReturnsOlderFirst, RejoinFirst, AlwaysStale]),
+        (WRITE_BACK, &[Revert, ExpiredKeepsRight, RejoinKeepsMarks]),
+        (REQUESTS, &[SuspendKeepsCopies, SuspendedReplies, BelieveExpired, OverwriteKeepsHolder]),
+        (REQUESTS, &[TakeBeforeWrite, ReturnDuringOverwrite]),
         (CRASH, &[ExpiredBeforeMarks]),
         (CUT, &[GrantInCut, CutWaitsForExpired]),
         (RIVAL, &[GrantMarked]),
-        (SUSPEND, &[NoDoubt, AskOneHome, OverwriteUnnoted]),
-        (FREEZE, &[AskBeforeStop]),
-        (TWO_EXPIRED, &[ReturnClearsAllMarks]),
+        (SUSPEND, &[IgnoreOverrun, AskOneHome, OverwriteUnnoted]),
+        (FREEZE, &[AskBeforeSuspend]),
+        (TWO_EXPIRED, &[RejoinClearsAllMarks]),
         (DEAD_RIVAL, &[BlockedPinDelays]),
     ];
     let mut missed = Vec::new();

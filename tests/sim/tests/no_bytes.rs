@@ -37,7 +37,7 @@ impl Blocks for BlockTable {
 
     fn set_holders(&mut self, block: u64, holders: Holders) {
         self.holders[block as usize] = holders;
-        if holders.is_away {
+        if holders.is_exclusive {
             self.last_writers[block as usize] = Some(holders.pagers.trailing_zeros() as PagerId);
         }
     }

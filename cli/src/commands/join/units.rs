@@ -64,9 +64,9 @@ impl Units {
     /// Enables and starts the units. Running ones are reloaded or restarted if they have new files.
     pub(super) fn start(&self, has_new_files: bool) -> Result<(), CliError> {
         let gateway = GATEWAY.to_owned();
-        let outdated = if has_new_files { running(self.wanted.iter().chain([&gateway]))? } else { Vec::new() };
+        let stale = if has_new_files { running(self.wanted.iter().chain([&gateway]))? } else { Vec::new() };
         let (to_restart, to_reload): (Vec<_>, Vec<_>) =
-            outdated.into_iter().partition(|unit| self.changed.contains(unit));
+            stale.into_iter().partition(|unit| self.changed.contains(unit));
         systemctl(&["disable", "--now"], &self.obsolete)?;
         systemctl(&["restart"], &to_restart)?;
         systemctl(&["enable", "--now"], &self.wanted)?;

@@ -117,7 +117,7 @@ impl Pool {
     /// Puts a connection into the list, for a waiting thread or a later call. Closes it if its epoch has ended.
     pub(super) fn put_in_list(&self, idle: Box<IdleConnection>) {
         let mut state = self.state.lock();
-        let outdated = if self.reconnect_epoch.load(Ordering::Relaxed) == idle.reconnect_epoch {
+        let stale = if self.reconnect_epoch.load(Ordering::Relaxed) == idle.reconnect_epoch {
             state.idle.push(idle);
             None
         } else {
@@ -126,8 +126,8 @@ impl Pool {
         };
         self.reserve_for_waiter(state);
         // Without the lock, because closing sends a frame.
-        if let Some(outdated) = outdated {
-            outdated.connection.close();
+        if let Some(stale) = stale {
+            stale.connection.close();
         }
     }
 

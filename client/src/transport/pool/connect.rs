@@ -63,7 +63,7 @@ impl Pool {
                 Err(error) => self.renew_after(error, &address),
             };
             checked.map_err(OpenError::Permanent)?;
-            if !address.is_outdated() {
+            if !address.is_stale() {
                 return Ok((opened.map_err(|error| self.not_opened(error, timeout))?, address));
             }
             opened.into_iter().for_each(Connection::close);
@@ -130,7 +130,7 @@ impl Pool {
     pub(crate) fn renew_after_moved(&self, address: &ServerAddress) -> Result<(), Error> {
         /// Threads that get MOVED within this time share a renewal.
         const MAX_AGE: Duration = Duration::from_millis(2);
-        self.list.renew(MAX_AGE, SeedOrder::First(self.label.server), |_| address.is_outdated())
+        self.list.renew(MAX_AGE, SeedOrder::First(self.label.server), |_| address.is_stale())
     }
 
     /// Maximum time for a connection and its handshake. Shorter if other replicas can be tried.

@@ -46,7 +46,7 @@ impl HttpResponse {
         if !keep_alive {
             head.push_str("connection: close\r\n");
         }
-        // Caches would return outdated memory, and browsers must not guess the type of the bytes.
+        // Caches would return stale memory, and browsers must not guess the type of the bytes.
         head.push_str("cache-control: no-store\r\nx-content-type-options: nosniff\r\n\r\n");
         let mut bytes = head.into_bytes();
         if !head_only {

@@ -181,7 +181,7 @@ impl AgentThread {
             orders.into_iter().for_each(|order| self.obey(order));
             self.links.iter_mut().for_each(Link::keep_time);
             self.follow_exit();
-            if self.links.iter().any(Link::is_outdated) {
+            if self.links.iter().any(Link::is_stale) {
                 let reason = "this machine did not run until the lease of its pager had ended, and others have gone on";
                 self.links.iter_mut().for_each(|link| link.end(reason));
             }

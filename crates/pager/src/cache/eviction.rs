@@ -159,7 +159,7 @@ impl Eviction {
             let at = fastrand::usize(..self.areas.len());
             let blocks = blocks_of(self.areas[at]);
             if may_go(&blocks) {
-                cache.give(&mut blocks.clone(), Mode::None, pages)?;
+                cache.return_blocks(&mut blocks.clone(), Mode::None, pages)?;
             }
             if !cache.holds_any(&blocks, Mode::Read) {
                 self.listed.remove(&self.areas.swap_remove(at));

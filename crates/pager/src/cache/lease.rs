@@ -2,14 +2,14 @@
 //!
 //! A lease counts from the moment at which an exchange was sent, so it ends here no later than at the home. The pager stops a
 //! fifth of the lease earlier. If it does not run then, its programs hide their pages themselves, and the servers of this
-//! machine stop their stores. For that they watch a timer of the kernel. It has expired while a stop is due, and in [`Doubt`].
+//! machine stop their stores. For that they watch a timer of the kernel. It has expired while a stop is due, and in [`LeaseOverrun`].
 
 use std::collections::HashMap;
 use std::io;
 use std::os::fd::OwnedFd;
 use std::time::Duration;
 
-use mcomp_coherence::Doubt;
+use mcomp_coherence::LeaseOverrun;
 use mcomp_net::boot_time;
 use mcomp_wire::mapping::Standing;
 use parking_lot::Mutex;
@@ -40,7 +40,7 @@ pub(crate) struct Leases {
 struct LeasesState {
     /// Leases under which programs may have pages.
     live: HashMap<u64, Lease>,
-    doubt: Doubt,
+    overrun: LeaseOverrun,
     /// Time to which the timer is set.
     expiry: Option<Duration>,
 }
@@ -83,11 +83,11 @@ impl Leases {
     }
 
     /// Notes that the programs of an uplink have lost their pages. Returns whether it must attach again to ask its home.
-    pub(crate) fn note_stop(&self, token: u64) -> bool {
+    pub(crate) fn note_suspended(&self, token: u64) -> bool {
         self.change(|state| {
-            let must_ask = state.doubt.must_stop(token);
+            let must_ask = state.overrun.must_suspend(token);
             state.live.remove(&token);
-            state.doubt.note_stop(token);
+            state.overrun.note_suspended(token);
             must_ask
         })
     }
@@ -97,32 +97,32 @@ impl Leases {
         self.change(|state| {
             // The lease has ended at the home and not here, so this clock has stood still.
             if standing != Some(Standing::Live) && state.live.contains_key(&token) {
-                state.raise_doubt();
+                state.begin_overrun();
             }
-            state.doubt.note_standing(token, standing);
+            state.overrun.note_standing(token, standing);
         });
     }
 
     /// Forgets an uplink whose programs have lost their pages. It can no longer end a doubt.
     pub(crate) fn remove(&self, token: u64) {
-        self.note_stop(token);
+        self.note_suspended(token);
         self.note_standing(token, None);
     }
 
     /// Asks about the doubt as of now.
-    pub(crate) fn doubt(&self, ask: impl FnOnce(&Doubt) -> bool) -> bool {
-        self.change(|state| ask(&state.doubt))
+    pub(crate) fn overrun(&self, ask: impl FnOnce(&LeaseOverrun) -> bool) -> bool {
+        self.change(|state| ask(&state.overrun))
     }
 
     /// Looks for a lease that has ended before its stop. Then it makes a change, and sets the timer.
     fn change<T>(&self, change: impl FnOnce(&mut LeasesState) -> T) -> T {
         let (mut state, now) = (self.state.lock(), boot_time());
         if state.live.values().any(|lease| lease.end <= now) {
-            state.raise_doubt();
+            state.begin_overrun();
         }
         let result = change(&mut state);
         let next_stop = state.live.values().map(|lease| lease.stop_at).min();
-        let expiry = if state.doubt.may_exchange() { next_stop } else { Some(now) };
+        let expiry = if state.overrun.may_exchange() { next_stop } else { Some(now) };
         // Setting the timer would make it unreadable for a moment.
         let stays_expired = [expiry, state.expiry].iter().all(|time| time.is_some_and(|time| time <= now));
         if expiry != state.expiry && !stays_expired {
@@ -136,8 +136,8 @@ impl Leases {
 }
 
 impl LeasesState {
-    fn raise_doubt(&mut self) {
-        self.doubt.raise(self.live.keys().copied());
+    fn begin_overrun(&mut self) {
+        self.overrun.raise(self.live.keys().copied());
     }
 }
 
@@ -156,32 +156,32 @@ mod tests {
     fn the_timer_stays_expired_until_each_home_has_replied() {
         let leases = Leases::new().unwrap();
         leases.renew(1, Lease::new(boot_time(), HOUR));
-        assert!(leases.doubt(Doubt::may_exchange) && !event::is_readable(&leases.timer));
+        assert!(leases.overrun(LeaseOverrun::may_exchange) && !event::is_readable(&leases.timer));
         leases.renew(2, Lease::new(boot_time(), Duration::ZERO));
-        assert!(leases.note_stop(2) && leases.note_stop(1));
+        assert!(leases.note_suspended(2) && leases.note_suspended(1));
         leases.note_standing(2, Some(Standing::Expired));
-        assert!(!leases.doubt(Doubt::may_exchange) && expires(&leases));
+        assert!(!leases.overrun(LeaseOverrun::may_exchange) && expires(&leases));
         leases.note_standing(1, Some(Standing::Live));
-        assert!(leases.doubt(Doubt::may_exchange) && !event::is_readable(&leases.timer));
+        assert!(leases.overrun(LeaseOverrun::may_exchange) && !event::is_readable(&leases.timer));
     }
 
     #[test]
-    fn a_clock_that_stood_still_raises_the_doubt() {
+    fn a_clock_that_stood_still_is_a_lease_overrun() {
         let leases = Leases::new().unwrap();
         leases.renew(1, Lease::new(boot_time(), HOUR));
         leases.note_standing(1, Some(Standing::Expired));
-        assert!(leases.doubt(|doubt| doubt.must_stop(1)) && expires(&leases));
-        leases.note_stop(1);
+        assert!(leases.overrun(|overrun| overrun.must_suspend(1)) && expires(&leases));
+        leases.note_suspended(1);
         leases.note_standing(1, Some(Standing::LeaseBroken));
-        assert!(leases.doubt(Doubt::is_outdated));
+        assert!(leases.overrun(LeaseOverrun::is_stale));
     }
 
     #[test]
     fn the_lease_of_a_pager_that_suspended_access_in_time_may_be_broken() {
         let leases = Leases::new().unwrap();
         leases.renew(1, Lease::new(boot_time(), HOUR));
-        assert!(!leases.note_stop(1));
+        assert!(!leases.note_suspended(1));
         leases.note_standing(1, Some(Standing::LeaseBroken));
-        assert!(leases.doubt(Doubt::may_exchange));
+        assert!(leases.overrun(LeaseOverrun::may_exchange));
     }
 }

@@ -9,7 +9,7 @@ use std::sync::{Arc, Weak};
 use std::thread::{Builder, Scope};
 use std::time::Duration;
 
-use mcomp_coherence::Doubt;
+use mcomp_coherence::LeaseOverrun;
 use mcomp_net::{Endpoint, Listener};
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
@@ -59,7 +59,7 @@ impl MachinePager {
     /// time `idle`.
     ///
     /// # Errors
-    /// Stores were lost, or programs may have loaded outdated bytes because the process was suspended.
+    /// Stores were lost, or programs may have loaded stale bytes because the process was suspended.
     pub fn run(&self, idle: Option<Duration>) -> io::Result<()> {
         std::thread::scope(|scope| {
             let serve = move |stream| {
@@ -80,7 +80,7 @@ impl MachinePager {
             self.listener.close();
             io::Result::Ok(())
         })?;
-        match (self.uplinks.has_lost_stores.load(Relaxed), self.is_outdated()) {
+        match (self.uplinks.has_lost_stores.load(Relaxed), self.is_stale()) {
             (true, _) => Err(io::Error::other("stores of programs have not reached their server: run `mcomp health`")),
             (_, true) => Err(io::Error::other("the pager was suspended for longer than mapping.lease: start it again")),
             _ => Ok(()),
@@ -105,14 +105,14 @@ impl MachinePager {
         self.changed.notify_all();
     }
 
-    fn is_outdated(&self) -> bool {
-        self.uplinks.leases.doubt(Doubt::is_outdated)
+    fn is_stale(&self) -> bool {
+        self.uplinks.leases.overrun(LeaseOverrun::is_stale)
     }
 
     fn await_end(&self, idle: Option<Duration>) {
         let Uplinks { is_draining, is_stopping, .. } = &*self.uplinks;
         let mut threads = self.threads.lock();
-        while !(is_stopping.load(Relaxed) || is_draining.load(Relaxed) && *threads == 0 || self.is_outdated()) {
+        while !(is_stopping.load(Relaxed) || is_draining.load(Relaxed) && *threads == 0 || self.is_stale()) {
             match idle {
                 Some(idle) if self.changed.wait_for(&mut threads, idle).timed_out() && *threads == 0 => break,
                 Some(_) => {}

@@ -15,7 +15,7 @@ use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
-use mcomp_coherence::{Cache, Doubt, Pages, common, overlap};
+use mcomp_coherence::{Cache, LeaseOverrun, Pages, common, overlap};
 use mcomp_net::Connection;
 use mcomp_wire::BLOCK_SIZE;
 use mcomp_wire::mapping::{Attach, Claim, Mode, Standing, ToHome};
@@ -211,9 +211,9 @@ impl Uplink {
         self.shared.leases.remove(self.attach.token);
         self.shared.sizes.remove(self.attach.token);
         if let Err(error) = served {
-            let is_outdated = self.shared.leases.doubt(Doubt::is_outdated);
-            if is_outdated {
-                self.users.iter().for_each(|user| user.program.notify(&Notice::Outdated));
+            let is_stale = self.shared.leases.overrun(LeaseOverrun::is_stale);
+            if is_stale {
+                self.users.iter().for_each(|user| user.program.notify(&Notice::Stale));
             }
             self.close(&error.to_string());
             let has_lost_stores = self.cache.has_changes();
@@ -226,7 +226,7 @@ impl Uplink {
 
     fn serve(&mut self, depart: impl Fn(Departure)) -> io::Result<()> {
         while !self.is_detached {
-            if self.shared.leases.doubt(Doubt::is_outdated) {
+            if self.shared.leases.overrun(LeaseOverrun::is_stale) {
                 return Err(io::Error::other(
                     "the pager did not run until its lease had ended, and others have gone on",
                 ));
@@ -293,7 +293,7 @@ impl Uplink {
     fn stop_if_due(&mut self) -> io::Result<()> {
         let Some(lease) = self.lease else { return Ok(()) };
         if self.hiding_until.is_none() {
-            if lease.left().is_zero() || self.must_stop() {
+            if lease.left().is_zero() || self.must_suspend() {
                 self.begin_stop();
             } else if !self.is_closed || !self.flushes.is_empty() {
                 return Ok(());
@@ -318,9 +318,9 @@ impl Uplink {
         let times = |users: &[CacheUser]| -> Option<Vec<Duration>> {
             users.iter().filter(|user| user.owed_hides > 0).map(|user| user.program.processor_time()).collect()
         };
-        let before = times(&self.users).filter(|_| !self.must_stop());
+        let before = times(&self.users).filter(|_| !self.must_suspend());
         self.stop()?;
-        if before.is_some() && !self.shared.leases.doubt(Doubt::may_exchange) {
+        if before.is_some() && !self.shared.leases.overrun(LeaseOverrun::may_exchange) {
             std::thread::sleep(ACCOUNTING_TIME);
             if times(&self.users) == before {
                 self.shared.leases.note_standing(self.attach.token, Some(Standing::Expired));
@@ -342,13 +342,13 @@ impl Uplink {
         self.hiding_until = is_large.then(|| Instant::now() + self.lease_time / 10);
     }
 
-    fn must_stop(&self) -> bool {
-        self.shared.leases.doubt(|doubt| doubt.must_stop(self.attach.token))
+    fn must_suspend(&self) -> bool {
+        self.shared.leases.overrun(|overrun| overrun.must_suspend(self.attach.token))
     }
 
     /// Takes all pages from the programs, and keeps their changes for the server.
     fn stop(&mut self) -> io::Result<()> {
-        self.cache.stop(&mut self.pages)?;
+        self.cache.suspend(&mut self.pages)?;
         (self.lease, self.hiding_until, self.write_back, self.eviction) = Default::default();
         self.report_size();
         self.end_lease();
@@ -357,7 +357,7 @@ impl Uplink {
 
     /// Notes that no program has a page.
     fn end_lease(&mut self) {
-        if self.shared.leases.note_stop(self.attach.token) {
+        if self.shared.leases.note_suspended(self.attach.token) {
             self.disconnect();
         }
     }
@@ -367,7 +367,7 @@ impl Uplink {
         if !self.is_closed || self.lease.is_some() {
             return Ok(false);
         }
-        let holds_up_others = self.shared.leases.doubt(|doubt| doubt.awaits(self.attach.token));
+        let holds_up_others = self.shared.leases.overrun(|overrun| overrun.awaits(self.attach.token));
         let is_needed = holds_up_others || self.cache.may_be_writer();
         let time = match is_needed && !self.shared.is_stopping.load(Relaxed) {
             true if holds_up_others => self.expel_after,
@@ -404,9 +404,9 @@ impl Uplink {
         let is_pinned = |blocks: &Range<u64>| staying.clone().any(|staying| overlap(staying, blocks));
         let may_go = |blocks: &Range<u64>| !is_pinned(blocks) && !kept.iter().any(|(block, _)| blocks.contains(block));
         cache.reply_to_recalls(may_go, pages)?;
-        cache.give_discarded();
+        cache.return_discarded();
         for flush in self.flushes.iter_mut().filter(|flush| !flush.blocks.is_empty() && !is_pinned(&flush.blocks)) {
-            cache.give(&mut flush.blocks, Mode::Read, pages)?;
+            cache.return_blocks(&mut flush.blocks, Mode::Read, pages)?;
             if cache.room() == 0 {
                 break;
             }
@@ -448,7 +448,7 @@ impl Uplink {
             Some(_) => self.cache.exchange().0.is_empty(),
             None => !self.cache.may_be_writer(),
         };
-        if self.flushes.is_empty() || !is_confirmed || !self.shared.leases.doubt(Doubt::may_exchange) {
+        if self.flushes.is_empty() || !is_confirmed || !self.shared.leases.overrun(LeaseOverrun::may_exchange) {
             return;
         }
         while let Some(flush) = self.flushes.pop_front_if(|flush| flush.blocks.is_empty() || self.lease.is_none()) {
@@ -467,7 +467,7 @@ impl Uplink {
     fn idle_time(&mut self) -> Duration {
         let retry = (self.replied_at.elapsed() / 16).clamp(RETRY_MIN, RETRY_MAX);
         let Some(lease) = self.lease else { return retry };
-        if self.connection.is_none() || !self.shared.leases.doubt(Doubt::may_exchange) {
+        if self.connection.is_none() || !self.shared.leases.overrun(LeaseOverrun::may_exchange) {
             return retry.min(lease.left());
         }
         if self.is_closed && self.flushes.is_empty() {

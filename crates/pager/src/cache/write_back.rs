@@ -95,7 +95,7 @@ impl WriteBack {
     pub(crate) fn oldest_store(&mut self, cache: &Cache) -> Option<Instant> {
         for (number, area) in &mut self.areas {
             // A recall or a sync may have taken the stores.
-            area.changed_at.take_if(|_| !cache.is_any_changed(&blocks_of(*number)));
+            area.changed_at.take_if(|_| !cache.is_any_dirty(&blocks_of(*number)));
         }
         self.areas.values().filter_map(|area| area.changed_at).min()
     }
@@ -104,7 +104,7 @@ impl WriteBack {
         self.visits.first().filter(|(due, _)| *due <= now)?;
         let (_, number) = self.visits.pop_first()?;
         let area = self.areas.entry(number).or_default();
-        let factor = if cache.is_any_changed(&blocks_of(number)) { 2 } else { 1 };
+        let factor = if cache.is_any_dirty(&blocks_of(number)) { 2 } else { 1 };
         *area = Area { interval: (area.interval * factor).clamp(INTERVAL_MIN, INTERVAL_MAX), changed_at: None };
         Some((number, blocks_of(number)))
     }
@@ -144,7 +144,7 @@ mod tests {
             let now = start + Duration::from_secs(second);
             cache.confirm();
             let Ok(_) = write_back.visit(now, |_| false, &mut cache, &mut NoPages);
-            if let [ToHome::Give(give)] = cache.exchange().0 {
+            if let [ToHome::Return(give)] = cache.exchange().0 {
                 seen.push((second, give.mode));
             }
             if second <= last_store {

@@ -338,9 +338,9 @@ impl Directory {
     pub(crate) fn recall_writers(&self, pagers: u128) -> Result<(), NotReturned> {
         let areas: BTreeSet<u64> = self.state.lock().pagers.values().flat_map(|pager| &pager.areas).copied().collect();
         let runs = areas.into_iter().map(|area| (blocks_of(&self.segment, area), Need::Save));
-        let away: Vec<_> =
+        let exclusive: Vec<_> =
             runs.filter(|(run, _)| run.clone().any(|block| is_writer(&self.segment, pagers, block))).collect();
-        away.chunks(CUT_AREAS).try_for_each(|runs| self.pin(runs.to_vec()).map(drop))
+        exclusive.chunks(CUT_AREAS).try_for_each(|runs| self.pin(runs.to_vec()).map(drop))
     }
 
     /// Waits until each pager of an earlier server that may map these blocks has announced its mappings, or is given up.
@@ -575,7 +575,7 @@ fn blocks_of(segment: &Segment, area: u64) -> Range<u64> {
 
 /// Whether one of the pagers with these bits may store to a block.
 fn is_writer(segment: &Segment, pagers: u128, block: u64) -> bool {
-    segment.is_away(block) && segment.holders(block) & pagers != 0
+    segment.is_exclusive(block) && segment.holders(block) & pagers != 0
 }
 
 struct SegmentBlocks<'a> {
@@ -591,13 +591,13 @@ impl Blocks for SegmentBlocks<'_> {
 
     fn holders(&self, block: u64) -> Holders {
         match self.has_pagers {
-            true => Holders { pagers: self.segment.holders(block), is_away: self.segment.is_away(block) },
+            true => Holders { pagers: self.segment.holders(block), is_exclusive: self.segment.is_exclusive(block) },
             false => Holders::default(),
         }
     }
 
     fn set_holders(&mut self, block: u64, holders: Holders) {
-        self.segment.set_holders(block, holders.pagers, holders.is_away);
+        self.segment.set_holders(block, holders.pagers, holders.is_exclusive);
     }
 
     fn write(&mut self, block: u64, bytes: &[u8]) {

@@ -236,7 +236,7 @@ impl Pager {
         self.context.directory.has_pagers()
     }
 
-    /// Stops the stores of programs that may have loaded outdated bytes. Call it before each request that changes the memory.
+    /// Stops the stores of programs that may have loaded stale bytes. Call it before each request that changes the memory.
     #[inline]
     pub fn check_leases(&self) {
         self.context.timers.check();

@@ -256,7 +256,7 @@ impl Programs {
         let Some(segment) = self.segment.upgrade().filter(|_| !ending.is_empty()) else { return };
         for mapping in &ending {
             // No fault is served afterwards.
-            let serving = mapping.program.is_in_doubt.lock();
+            let serving = mapping.program.has_overrun.lock();
             mapping.revoked_at.lock().get_or_insert_with(Instant::now);
             drop(serving);
             if let Err(error) = segment.take_back_range(mapping.blocks.clone()) {

@@ -1,10 +1,10 @@
 //! The leases of programs that map memory in place and through a pager, as their server sees them.
 //!
-//! A program whose pager did not stop in time may load outdated bytes. The pager withholds what the program stores to a cache,
+//! A program whose pager did not stop in time may load stale bytes. The pager withholds what the program stores to a cache,
 //! but stores in place need no pager. So the program gives the pager's timer to the server. While that has expired, the server
 //! protects the program's pages, and lets its faults wait.
 //!
-//! Until then, the program has seen nothing that is newer than its outdated bytes. So its stores count as made before the
+//! Until then, the program has seen nothing that is newer than its stale bytes. So its stores count as made before the
 //! suspend. To keep that true after a jump in time, the server looks at the timers before it executes a request.
 
 use std::io;
@@ -98,10 +98,10 @@ impl Timers {
     fn look(&self, watched: &mut Vec<Watched>) {
         let next_look = (boot_time() + LOOK_INTERVAL).as_millis() as u64;
         for Watched { program, timers, has_expired } in watched.iter_mut() {
-            let is_in_doubt = timers.iter().any(|(_, timer)| event::is_readable(timer));
-            if std::mem::replace(has_expired, is_in_doubt) != is_in_doubt {
-                *program.is_in_doubt.lock() = is_in_doubt;
-                let mappings = self.programs.mappings(|mapping| is_in_doubt && Arc::ptr_eq(&mapping.program, program));
+            let has_overrun = timers.iter().any(|(_, timer)| event::is_readable(timer));
+            if std::mem::replace(has_expired, has_overrun) != has_overrun {
+                *program.has_overrun.lock() = has_overrun;
+                let mappings = self.programs.mappings(|mapping| has_overrun && Arc::ptr_eq(&mapping.program, program));
                 mappings.iter().for_each(|mapping| mapping.protect(&mapping.blocks));
             }
         }

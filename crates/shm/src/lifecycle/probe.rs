@@ -1,6 +1,6 @@
 //! Inspection of a segment: whether a server could open it now.
 //!
-//! [`probe`] makes the checks of [`Segment::open`](crate::Segment::open) without its changes. The result may be outdated a
+//! [`probe`] makes the checks of [`Segment::open`](crate::Segment::open) without its changes. The result may be stale a
 //! moment later, so use it for messages only.
 
 use std::collections::BTreeSet;

@@ -1,6 +1,6 @@
 //! Blocks that pagers of other machines hold. The segment stores the holders, so that the next server knows them.
 //!
-//! A block is *away* while a pager may store to it. Its bytes here are outdated then. Operations of [`Segment`] do not
+//! A block is *away* while a pager may store to it. Its bytes here are stale then. Operations of [`Segment`] do not
 //! check that, because the server recalls blocks before it uses them (crate `coherence`).
 //!
 //! A reader needs no more than one look at the flag before it copies. If the block leaves meanwhile, the bytes here
@@ -17,7 +17,7 @@ use rustix::fs::{FallocateFlags, fallocate};
 use crate::copy;
 use crate::error::BlockError;
 use crate::export;
-use crate::layout::{BLOCK_BYTES, FLAG_AWAY, FLAG_FREED, FLAG_LOST, FLAG_TORN};
+use crate::layout::{BLOCK_BYTES, FLAG_EXCLUSIVE, FLAG_FREED, FLAG_LOST, FLAG_TORN};
 use crate::reader::SegmentReader;
 use crate::segment::Segment;
 use crate::slot::RedoSlot;
@@ -96,22 +96,22 @@ impl Segment {
 
     /// Whether a pager may store to the block. Acquire: the bytes that it gave were written before the flag was cleared.
     #[inline]
-    pub fn is_away(&self, block: u64) -> bool {
-        self.map.entry(block).flags.load(Acquire) & FLAG_AWAY != 0
+    pub fn is_exclusive(&self, block: u64) -> bool {
+        self.map.entry(block).flags.load(Acquire) & FLAG_EXCLUSIVE != 0
     }
 
     /// Changes one holder of a block. A block that is away has its holder after each step, so the server may be killed.
-    pub fn set_holders(&self, block: u64, pagers: u128, is_away: bool) {
+    pub fn set_holders(&self, block: u64, pagers: u128, is_exclusive: bool) {
         let entry = self.map.entry(block);
-        if !is_away {
-            entry.flags.fetch_and(!FLAG_AWAY, Release);
+        if !is_exclusive {
+            entry.flags.fetch_and(!FLAG_EXCLUSIVE, Release);
         }
         entry.promised.store(pagers as u64, Release);
         entry.accepted.store((pagers >> 64) as u64, Release);
-        if is_away {
+        if is_exclusive {
             entry.last_pager.store(pagers.trailing_zeros() + 1, Relaxed);
             entry.flags.fetch_and(!FLAG_FREED, Relaxed);
-            entry.flags.fetch_or(FLAG_AWAY, Release);
+            entry.flags.fetch_or(FLAG_EXCLUSIVE, Release);
         }
     }
 
@@ -147,7 +147,7 @@ impl Segment {
 
     /// Serves the older bytes of all lost blocks again, except those of expired pagers. Returns the number of these blocks.
     pub fn accept_lost_blocks(&self) -> u64 {
-        (0..self.blocks()).filter(|block| !self.is_away(*block) && self.unmark(*block)).count() as u64
+        (0..self.blocks()).filter(|block| !self.is_exclusive(*block) && self.unmark(*block)).count() as u64
     }
 
     /// Sets or clears the mark of a lost block, and returns whether it has changed.
@@ -242,11 +242,11 @@ fn set_bit(words: &[AtomicU64; 2], pager: u8, is_set: bool) {
 }
 
 impl SegmentReader {
-    /// As [`Segment::is_away`].
+    /// As [`Segment::is_exclusive`].
     #[inline]
-    pub(crate) fn is_away(&self, block: u64) -> bool {
+    pub(crate) fn is_exclusive(&self, block: u64) -> bool {
         let flags = self.map.entry(block).flags.load(Relaxed);
         std::sync::atomic::fence(Acquire);
-        flags & FLAG_AWAY != 0
+        flags & FLAG_EXCLUSIVE != 0
     }
 }

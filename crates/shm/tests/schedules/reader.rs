@@ -19,7 +19,7 @@ impl SegmentReader {
     }
 
     /// The model has no other machines.
-    pub(crate) fn is_away(&self, _block: u64) -> bool {
+    pub(crate) fn is_exclusive(&self, _block: u64) -> bool {
         false
     }
 

@@ -12,7 +12,7 @@ fn ensure(holds: bool, otherwise: &str) -> Checked {
 }
 
 impl World {
-    /// Checks what holds after each event, and notes the machines whose programs can load outdated bytes.
+    /// Checks what holds after each event, and notes the machines whose programs can load stale bytes.
     pub(super) fn check(&mut self) -> Checked {
         for home in 0..self.servers.len() {
             check_blocks(&self.servers[home])?;
@@ -55,7 +55,7 @@ impl World {
         if !shown.any(|((value, _), facts)| *value != facts.last || server.is_restored) {
             return Ok(());
         }
-        let broken = if server.is_restored { "a mapping outlives a restore" } else { "a program loads outdated bytes" };
+        let broken = if server.is_restored { "a mapping outlives a restore" } else { "a program loads stale bytes" };
         ensure(uplink.is_overrun, broken)?;
         self.machine(pager).is_tainted = true;
         Ok(())
@@ -64,9 +64,9 @@ impl World {
 
 fn check_blocks(server: &Server) -> Checked {
     for (at, (block, facts)) in (0..).zip(server.segment.blocks.iter().zip(&server.facts)) {
-        ensure(block.value != TAINTED, "a home has a store that was computed from outdated bytes")?;
+        ensure(block.value != TAINTED, "a home has a store that was computed from stale bytes")?;
         ensure(block.is_lost || block.value >= facts.durable, "an acknowledged or synced store is gone")?;
-        let has_live_writer = block.holders.is_away && block.holders.pagers & !server.segment.expired() != 0;
+        let has_live_writer = block.holders.is_exclusive && block.holders.pagers & !server.segment.expired() != 0;
         if !has_live_writer && !block.is_lost {
             server.check_value(at, "a home has")?;
         }

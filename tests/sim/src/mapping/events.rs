@@ -202,7 +202,7 @@ impl World {
         let (uplink, at) = (&machine.uplinks[home], |event| Event::AtUplink(pager, home, event));
         if uplink.has_ended {
             let is_known = self.servers[home].segment.standing(pager).is_some();
-            return choices.possible(is_known && machine.doubt.is_outdated(), at(UplinkEvent::Abandon));
+            return choices.possible(is_known && machine.overrun.is_stale(), at(UplinkEvent::Abandon));
         }
         let (wire, is_late) = (&uplink.wire, machine.is_late(home));
         choices.due(!wire.is_open, at(UplinkEvent::Attach));
@@ -218,7 +218,7 @@ impl World {
             // Bytes of a broken connection could still arrive, and the checks would not know the value of the block.
             choices.possible(!wire.awaits_reply && wire.request.is_none(), at(UplinkEvent::Discard(block)));
         }
-        if wire.is_open && !wire.awaits_reply && machine.doubt.may_exchange() {
+        if wire.is_open && !wire.awaits_reply && machine.overrun.may_exchange() {
             self.exchanges(pager, home, choices);
         }
     }
@@ -226,7 +226,7 @@ impl World {
     fn exchanges(&self, pager: PagerId, home: usize, choices: &mut Choices) {
         let uplink = self.uplink(pager, home);
         let (cache, at) = (&uplink.cache, |contents| Event::AtUplink(pager, home, UplinkEvent::Exchange(contents)));
-        let may_reply = cache.has_recalls() || cache.is_stopped();
+        let may_reply = cache.has_recalls() || cache.is_suspended();
         let kinds = [(Giving::Evict, Mode::Read), (Giving::Sync, Mode::Write), (Giving::WriteBack, Mode::Write)];
         let gives = self.blocks().flat_map(|block| kinds.map(|(giving, needs)| (block, giving, needs)));
         let gives = gives.filter(|(block, _, needs)| self.left.gives > 0 && cache.mode(*block) >= *needs);
@@ -287,7 +287,7 @@ impl World {
         choices.possible(server.segment.blocks.iter().any(|block| block.is_lost), at(HomeEvent::AcceptLoss));
         // A live pager confirms the end of its mappings first.
         let is_idle =
-            |pager| self.uplink(pager, home).is_idle() && self.machines[usize::from(pager)].doubt.may_exchange();
+            |pager| self.uplink(pager, home).is_idle() && self.machines[usize::from(pager)].overrun.may_exchange();
         let has_confirmed = |pager| server.segment.standing(pager) != Some(Standing::Live) || is_idle(pager);
         let is_unused = server.cut.is_none() && server.requests().next().is_none();
         choices.possible(is_unused && self.pagers().all(has_confirmed), at(HomeEvent::Restore));

@@ -7,7 +7,7 @@ use std::collections::VecDeque;
 use std::convert::Infallible;
 use std::ops::Range;
 
-use mcomp_coherence::{Cache, Doubt, Pages};
+use mcomp_coherence::{Cache, LeaseOverrun, Pages};
 use mcomp_wire::mapping::{Mode, Standing, ToHome, ToPager};
 
 use super::{Checked, Mistake};
@@ -15,10 +15,10 @@ use super::{Checked, Mistake};
 #[derive(Clone, Hash)]
 pub(super) struct Machine {
     pub(super) uplinks: Vec<Uplink>,
-    pub(super) doubt: Doubt,
+    pub(super) overrun: LeaseOverrun,
     /// Whether its clock has missed the end of the leases.
     pub(super) is_frozen: bool,
-    /// Whether a program could load outdated bytes. Only the checks know it.
+    /// Whether a program could load stale bytes. Only the checks know it.
     pub(super) is_tainted: bool,
 }
 
@@ -91,12 +91,12 @@ impl Machine {
     pub(super) fn new(homes: usize, blocks: usize) -> Machine {
         let wire = Wire { is_open: true, may_push: true, ..Wire::default() };
         let uplink = Uplink { pages: PageTable(vec![(0, Mode::None); blocks]), wire, ..Uplink::default() };
-        Machine { uplinks: vec![uplink; homes], doubt: Doubt::default(), is_frozen: false, is_tainted: false }
+        Machine { uplinks: vec![uplink; homes], overrun: LeaseOverrun::default(), is_frozen: false, is_tainted: false }
     }
 
     /// Whether the pager knows that it must stop at a home.
     pub(super) fn is_late(&self, home: usize) -> bool {
-        self.uplinks[home].is_live() && (self.has_no_lease(home) || self.doubt.must_stop(home as u64))
+        self.uplinks[home].is_live() && (self.has_no_lease(home) || self.overrun.must_suspend(home as u64))
     }
 
     /// Whether a program can store to a block, at most after a fault that needs no message.
@@ -109,18 +109,18 @@ impl Machine {
     pub(super) fn watch_clock(&mut self) {
         self.is_frozen &= self.uplinks.iter().any(|uplink| uplink.is_overrun);
         if (0..self.uplinks.len()).any(|home| self.has_no_lease(home)) {
-            self.raise_doubt();
+            self.begin_overrun();
         }
     }
 
     /// Takes the reply to an attach. `None`: the home does not know the token.
     pub(super) fn attached(&mut self, home: usize, standing: Option<Standing>, mistake: Option<Mistake>) {
         if standing != Some(Standing::Live) && self.uplinks[home].is_live() && mistake != Some(Mistake::TrustClock) {
-            self.raise_doubt();
+            self.begin_overrun();
         }
-        self.doubt.note_standing(home as u64, standing);
+        self.overrun.note_standing(home as u64, standing);
         self.uplinks[home].wire = Wire { is_open: true, owes_exchange: true, ..Wire::default() };
-        if self.doubt.is_outdated() {
+        if self.overrun.is_stale() {
             self.uplinks.iter_mut().for_each(Uplink::end);
         } else if standing.is_none() {
             self.uplinks[home].end();
@@ -130,27 +130,27 @@ impl Machine {
     pub(super) fn stop(&mut self, home: usize) {
         self.uplinks[home].disconnect();
         self.uplinks[home].stop();
-        self.doubt.note_stop(home as u64);
+        self.overrun.note_suspended(home as u64);
     }
 
     pub(super) fn die(&mut self) {
         self.uplinks.iter_mut().for_each(Uplink::end);
-        (self.doubt, self.is_tainted) = Default::default();
+        (self.overrun, self.is_tainted) = Default::default();
     }
 
     fn has_no_lease(&self, home: usize) -> bool {
         self.uplinks[home].is_overrun && !self.is_frozen
     }
 
-    fn raise_doubt(&mut self) {
+    fn begin_overrun(&mut self) {
         let live = (0..).zip(&self.uplinks).filter(|(_, uplink)| uplink.is_live());
-        self.doubt.raise(live.map(|(home, _)| home));
+        self.overrun.raise(live.map(|(home, _)| home));
     }
 }
 
 impl Uplink {
     pub(super) fn is_live(&self) -> bool {
-        !self.has_ended && !self.cache.is_stopped()
+        !self.has_ended && !self.cache.is_suspended()
     }
 
     /// Whether it has nothing to give, and nothing under way.
@@ -168,10 +168,10 @@ impl Uplink {
     }
 
     pub(super) fn exchange(&mut self, contents: Contents) {
-        if !self.cache.is_stopped() {
+        if !self.cache.is_suspended() {
             let Ok(()) = self.gather(contents);
         } else if contents.replies {
-            self.cache.give_saved(if self.is_closed { ToHome::Detach } else { ToHome::Returned });
+            self.cache.return_saved(if self.is_closed { ToHome::Detach } else { ToHome::Rejoin });
         }
         let (messages, bytes) = self.cache.exchange();
         for message in messages {
@@ -197,7 +197,7 @@ impl Uplink {
         let confirmed = self.carried();
         self.cache.confirm();
         self.wire.awaits_reply = false;
-        if self.is_closed && !self.cache.is_stopped() {
+        if self.is_closed && !self.cache.is_suspended() {
             self.end();
         }
         Ok(confirmed)
@@ -207,7 +207,7 @@ impl Uplink {
     pub(super) fn carried(&self) -> Vec<(u64, u8)> {
         let (messages, bytes) = self.cache.exchange();
         let carried = messages.iter().flat_map(|message| match message {
-            ToHome::Give(give) if give.has_bytes => give.blocks.clone(),
+            ToHome::Return(give) if give.has_bytes => give.blocks.clone(),
             _ => 0..0,
         });
         carried.zip(bytes.iter().copied()).collect()
@@ -235,19 +235,19 @@ impl Uplink {
     }
 
     fn stop(&mut self) {
-        let Ok(()) = self.cache.stop(&mut self.pages);
+        let Ok(()) = self.cache.suspend(&mut self.pages);
         self.is_overrun = false;
     }
 
     fn gather(&mut self, Contents { replies, give, fault }: Contents) -> Result<(), Infallible> {
         let Uplink { cache, pages, .. } = self;
         cache.reply_to_recalls(|_| replies, pages)?;
-        cache.give_discarded();
+        cache.return_discarded();
         if let Some((block, giving)) = give {
             let blocks = &mut (block..block + 2);
             match giving {
-                Giving::Evict => cache.give(blocks, Mode::None, pages)?,
-                Giving::Sync => cache.give(blocks, Mode::Read, pages)?,
+                Giving::Evict => cache.return_blocks(blocks, Mode::None, pages)?,
+                Giving::Sync => cache.return_blocks(blocks, Mode::Read, pages)?,
                 Giving::WriteBack => cache.write_back(blocks, pages)?,
             }
         }

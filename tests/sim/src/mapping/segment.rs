@@ -81,12 +81,12 @@ impl Blocks for Segment {
         self.blocks[block as usize].holders
     }
 
-    fn set_holders(&mut self, block: u64, Holders { pagers, is_away }: Holders) {
+    fn set_holders(&mut self, block: u64, Holders { pagers, is_exclusive }: Holders) {
         let holders = &mut self.blocks[block as usize].holders;
-        let stays_away = holders.is_away && is_away;
-        self.fuse.store(&mut holders.is_away, stays_away);
+        let stays_exclusive = holders.is_exclusive && is_exclusive;
+        self.fuse.store(&mut holders.is_exclusive, stays_exclusive);
         self.fuse.store(&mut holders.pagers, pagers);
-        self.fuse.store(&mut holders.is_away, is_away);
+        self.fuse.store(&mut holders.is_exclusive, is_exclusive);
     }
 
     fn write(&mut self, block: u64, bytes: &[u8]) {

@@ -217,9 +217,9 @@ impl Server {
                 self.needed |= bit(fetch.needed.filter(|_| self.mistake == Some(Mistake::TrustReadAhead)));
                 self.home.fetch(pager, fetch, &self.segment)?;
             }
-            ToHome::Give(give) => Home::give(pager, &give, bytes, &mut self.segment)?,
-            ToHome::Recalled => self.home.recalled(pager, &mut self.segment)?,
-            ToHome::Returned => self.home.returned(pager, self.segment.all(), &mut self.segment),
+            ToHome::Return(give) => Home::return_blocks(pager, &give, bytes, &mut self.segment)?,
+            ToHome::RecallAck => self.home.recall_acked(pager, &mut self.segment)?,
+            ToHome::Rejoin => self.home.rejoin(pager, self.segment.all(), &mut self.segment),
             ToHome::Detach => self.detach(pager),
             other => unreachable!("a cache has sent {other:?}"),
         }
@@ -265,7 +265,7 @@ impl Server {
     pub(super) fn serve(&mut self, slot: usize, value: u8) -> Checked {
         let needs = self.slots[slot].expect("a request").needs();
         self.execute(&needs, value)?;
-        if needs.iter().any(|(block, _)| self.segment.holders(*block).is_away) {
+        if needs.iter().any(|(block, _)| self.segment.holders(*block).is_exclusive) {
             // The write needs no lock of the home, which learns of it later.
             self.slots[slot] = Some(Request::Written);
         } else {
@@ -332,7 +332,7 @@ impl Server {
 
     pub(super) fn check_value(&self, block: u64, subject: &str) -> Checked {
         let is_last = self.segment.blocks[block as usize].value == self.facts[block as usize].last;
-        if is_last { Ok(()) } else { Err(format!("{subject} outdated bytes without a mark").into()) }
+        if is_last { Ok(()) } else { Err(format!("{subject} stale bytes without a mark").into()) }
     }
 
     pub(super) fn check_loss(&self, block: u64, subject: &str) -> Checked {

@@ -12,7 +12,7 @@ use super::segment::Fuse;
 use super::server::Server;
 use super::{Checked, Scenario};
 
-/// Value that a program stores after it could load outdated bytes.
+/// Value that a program stores after it could load stale bytes.
 pub(super) const TAINTED: u8 = u8::MAX;
 
 /// Parts are shared between states until they change.
@@ -115,7 +115,7 @@ impl World {
         let is_unknown = standing.is_none() && !self.uplink(pager, home).is_closed;
         let machine = self.machine(pager);
         machine.attached(home, standing, mistake);
-        if is_unknown || machine.doubt.is_outdated() { self.check_end(pager) } else { Ok(()) }
+        if is_unknown || machine.overrun.is_stale() { self.check_end(pager) } else { Ok(()) }
     }
 
     fn receive(&mut self, pager: PagerId, home: usize) -> Checked {
@@ -136,7 +136,7 @@ impl World {
         let mistake = self.left.mistake;
         let (server, uplink) = self.link(pager, home);
         uplink.store(block, value, mistake);
-        // Otherwise the page is outdated from now on.
+        // Otherwise the page is stale from now on.
         let is_overwritten = server.segment.expired() >> pager & 1 == 1 && !server.segment.is_lost(block);
         if server.segment.is_writer(pager, block) && !is_overwritten {
             server.facts[block as usize].last = value;

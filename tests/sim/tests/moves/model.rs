@@ -68,7 +68,7 @@ pub(super) struct Segment {
     /// Stands for the applied index.
     pub(super) has_zeroed: bool,
     /// Whether the pager may store to block 0.
-    pub(super) is_away: bool,
+    pub(super) is_exclusive: bool,
 }
 
 #[derive(Clone, Copy, Default, PartialEq, Eq, Hash)]
@@ -168,7 +168,7 @@ impl State {
     }
 
     pub(super) fn violation(&self) -> Option<Violation> {
-        let block_0 = |segment: Segment| self.cached.filter(|_| segment.is_away).unwrap_or(segment.value[0]);
+        let block_0 = |segment: Segment| self.cached.filter(|_| segment.is_exclusive).unwrap_or(segment.value[0]);
         let block_1 = |segment: Segment| match () {
             () if self.has_owner_written => OWNED,
             () if segment.has_zeroed => 0,
@@ -278,7 +278,7 @@ impl Model {
         }
         let [source, target] = &mut state.segments;
         target.has_zeroed |= source.has_zeroed && self.bug != Bug::AppliedIndexNotCopied;
-        target.is_away = source.is_away && self.bug != Bug::NoRecall;
+        target.is_exclusive = source.is_exclusive && self.bug != Bug::NoRecall;
         target.gate = Gate { stage: Stage::Complete, attempt: transfer.attempt.into() };
         state.transfer = None;
     }

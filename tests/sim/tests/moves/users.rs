@@ -160,13 +160,13 @@ fn add_mappings(state: &State, steps: &mut Steps) {
         if !state.has_stored && !state.is_mapped_in_place {
             steps.add("fetch and store", |state| {
                 state.cached = Some(state.segments[at].value[0] + STORED);
-                (state.segments[at].is_away, state.has_stored, state.sum) = (true, true, STORED);
+                (state.segments[at].is_exclusive, state.has_stored, state.sum) = (true, true, STORED);
             });
         }
-        if let Some(value) = state.cached.filter(|_| state.segments[at].is_away) {
+        if let Some(value) = state.cached.filter(|_| state.segments[at].is_exclusive) {
             steps.add("give", |state| {
                 let segment = &mut state.segments[at];
-                (segment.value[0], segment.is_away, state.cached) = (value, false, None);
+                (segment.value[0], segment.is_exclusive, state.cached) = (value, false, None);
                 segment.seq[0] += 1;
             });
         }

@@ -65,7 +65,7 @@ pub(super) struct Link {
     is_overdue: bool,
     waits: Waits,
     is_leaving: bool,
-    is_outdated: bool,
+    is_stale: bool,
 }
 
 struct LinkedPart {
@@ -107,7 +107,7 @@ impl Link {
             is_overdue: false,
             waits: Waits::new(),
             is_leaving: false,
-            is_outdated: false,
+            is_stale: false,
         })
     }
 
@@ -131,9 +131,9 @@ impl Link {
         !self.parts.is_empty() || self.is_cached() && self.channel.is_some()
     }
 
-    /// Whether the process may have loaded outdated bytes through this link.
-    pub(super) fn is_outdated(&self) -> bool {
-        self.is_outdated
+    /// Whether the process may have loaded stale bytes through this link.
+    pub(super) fn is_stale(&self) -> bool {
+        self.is_stale
     }
 
     pub(super) fn is_leaving(&self) -> bool {
@@ -259,7 +259,7 @@ impl Link {
             channel.flush();
             match channel.receive() {
                 // These concern other links too, which learn of them before the next message.
-                Ok(Some((notice @ (Notice::Welcome { .. } | Notice::Outdated), mut files))) => {
+                Ok(Some((notice @ (Notice::Welcome { .. } | Notice::Stale), mut files))) => {
                     self.take(notice, files.pop());
                     break;
                 }
@@ -286,7 +286,7 @@ impl Link {
         if self.is_cached() {
             self.revoke(&self.bases(|linked| linked.stage == Stage::Mapped), "the pager of this machine has ended");
             // No pager is left to ask the servers.
-            self.is_outdated |= !self.parts.is_empty() && self.has_timer_expired();
+            self.is_stale |= !self.parts.is_empty() && self.has_timer_expired();
         }
         self.disconnect(error);
     }
@@ -332,7 +332,7 @@ impl Link {
             }
             Notice::Ping => self.tell(&Demand::Pong),
             Notice::Ended(reason) => self.end(&reason),
-            Notice::Outdated => self.is_outdated = true,
+            Notice::Stale => self.is_stale = true,
         }
     }
 

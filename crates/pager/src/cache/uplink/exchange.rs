@@ -5,7 +5,7 @@ use std::os::fd::AsFd;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use mcomp_coherence::{Doubt, Violation};
+use mcomp_coherence::{LeaseOverrun, Violation};
 use mcomp_net::{CallError, Connection};
 use mcomp_wire::mapping::{self, Attached, Mode, ToHome, ToPager, Transfer};
 use mcomp_wire::{Kind, Status, control, limits};
@@ -63,7 +63,7 @@ impl Uplink {
             self.continue_with(connected)?;
             return Ok(self.connection.is_some());
         }
-        if !self.shared.leases.doubt(Doubt::may_exchange) {
+        if !self.shared.leases.overrun(LeaseOverrun::may_exchange) {
             return Ok(false);
         }
         let (began, mut has_write_back) = (Instant::now(), false);
@@ -75,13 +75,13 @@ impl Uplink {
                 }
             }
             None if self.announcements.len() > ANNOUNCEMENTS_MAX => {}
-            None => self.cache.give_saved(if self.is_closed { ToHome::Detach } else { ToHome::Returned }),
+            None => self.cache.return_saved(if self.is_closed { ToHome::Detach } else { ToHome::Rejoin }),
         }
         if self.announcements.is_empty() && self.cache.exchange().0.is_empty() && !self.owes_exchange {
             return Ok(false);
         }
         // After the changed pages were copied: their stores are from a time at which all leases were valid.
-        let result = match self.connection.take().filter(|_| self.shared.leases.doubt(Doubt::may_exchange)) {
+        let result = match self.connection.take().filter(|_| self.shared.leases.overrun(LeaseOverrun::may_exchange)) {
             Some(mut connection) => self.exchange(&mut connection).map(|()| connection),
             None => Err(ExchangeError::Broken("the pager is in doubt".to_owned())),
         };
@@ -188,7 +188,7 @@ impl Uplink {
         for message in messages {
             match message {
                 ToHome::Fetch(fetch) => self.pages.reserve(fetch),
-                ToHome::Give(give) if give.has_bytes => {
+                ToHome::Return(give) if give.has_bytes => {
                     self.pages.count(&give.blocks, |traffic| &mut traffic.sent_bytes)
                 }
                 _ => {}
@@ -202,7 +202,7 @@ impl Uplink {
         (self.replied_at, self.is_detached) = (Instant::now(), detaches);
         self.round_trip = self.round_trip.min(mcomp_net::boot_time() - sent);
         let lease = Lease::new(sent, self.lease_time);
-        if !self.cache.is_stopped() && !detaches && self.lease.is_none_or(|old| old.is_renewed_by(&lease)) {
+        if !self.cache.is_suspended() && !detaches && self.lease.is_none_or(|old| old.is_renewed_by(&lease)) {
             self.renew(lease)?;
         }
         if has_bytes {
@@ -242,7 +242,7 @@ impl Uplink {
                 return Err(ExchangeError::Broken("no reply has come in time".to_owned()));
             }
             match connection.receive(deadline) {
-                Err(CallError::TimedOut(_)) if Instant::now() < deadline && !self.must_stop() => {}
+                Err(CallError::TimedOut(_)) if Instant::now() < deadline && !self.must_suspend() => {}
                 frame => break frame?,
             }
         };

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
-use mcomp_coherence::{Doubt, common, overlap, run_around};
+use mcomp_coherence::{LeaseOverrun, common, overlap, range_around};
 use mcomp_wire::BLOCK_SIZE;
 use mcomp_wire::limits::MAX_CLAIMS;
 use mcomp_wire::mapping::{Mode, ToHome};
@@ -203,7 +203,7 @@ impl Uplink {
     fn oldest_wait(&self, program: &Arc<Program>) -> Option<Wait> {
         let waiting = self.faults.iter().find(|waiting| Arc::ptr_eq(&waiting.mapping.program, program))?;
         let (server, addr) = (self.id.server, self.addr_of(waiting.block));
-        let cause = if !self.shared.leases.doubt(Doubt::may_exchange) {
+        let cause = if !self.shared.leases.overrun(LeaseOverrun::may_exchange) {
             "this machine was suspended, and not all of its servers have replied since".to_owned()
         } else if self.lease.is_none() || self.connection.is_none() {
             format!("server {server} does not reply")
@@ -298,7 +298,7 @@ impl Uplink {
         }
         let access = self.cache.access(block);
         let near = common(&(block.saturating_sub(AREA_BLOCKS - 1)..block + AREA_BLOCKS), &mapping.blocks);
-        let run = run_around(block, &near, |block| self.cache.access(block) == access);
+        let run = range_around(block, &near, |block| self.cache.access(block) == access);
         // Those below come first, because the thread continues with its own page.
         mapping.allow(&(run.start..block), access, fault.is_protected)?;
         mapping.allow(&(block..run.end), access, fault.is_protected)

@@ -136,10 +136,10 @@ impl PagerLink {
         }
         let blocks = directory.blocks();
         let returns_stores = messages.iter().any(|(message, _)| {
-            matches!(message, ToHome::Give(Transfer { blocks: given, mode: Mode::None, .. })
+            matches!(message, ToHome::Return(Transfer { blocks: given, mode: Mode::None, .. })
                 if given.start < blocks.count() && blocks.holders(given.start).mode(self.id) == Mode::Write)
         });
-        let replies = messages.iter().any(|(message, _)| matches!(message, ToHome::Recalled | ToHome::Returned));
+        let replies = messages.iter().any(|(message, _)| matches!(message, ToHome::RecallAck | ToHome::Rejoin));
         // Only progress delays the end of an expired pager.
         if directory.standing(self.id) == Standing::Live || replies || returns_stores {
             pager.quiet_ticks = 0;
@@ -238,9 +238,9 @@ impl PagerLink {
         let mut blocks = directory.blocks();
         match message {
             ToHome::Fetch(fetch) => self.fetch(state, fetch)?,
-            ToHome::Give(give) => Home::give(self.id, &give, bytes, &mut blocks)?,
-            ToHome::Recalled => {
-                state.home.recalled(self.id, &mut blocks)?;
+            ToHome::Return(give) => Home::return_blocks(self.id, &give, bytes, &mut blocks)?,
+            ToHome::RecallAck => {
+                state.home.recall_acked(self.id, &mut blocks)?;
                 state.returns += 1;
             }
             ToHome::Map(number, info) => {
@@ -271,11 +271,11 @@ impl PagerLink {
                 pager.oldest_store =
                     ms.and_then(|ms| Instant::now().checked_sub(Duration::from_millis(ms.min(u32::MAX.into()))));
             }
-            ToHome::Returned => {
+            ToHome::Rejoin => {
                 if directory.standing(self.id) != Standing::Live {
                     tracing::info!(machine = &*pager.machine, "an expired pager has returned with all its stores");
                 }
-                state.home.returned(self.id, pager.blocks(&directory.segment), &mut blocks);
+                state.home.rejoin(self.id, pager.blocks(&directory.segment), &mut blocks);
                 (pager.areas, pager.oldest_store) = Default::default();
                 state.returns += 1;
             }

@@ -223,7 +223,7 @@ impl Context {
     fn unmap(&self, mapping: &Arc<PageTable>) {
         mapping.program.pins.remove_of_mapping(mapping.base());
         // No fault is served afterwards.
-        let serving = mapping.program.is_in_doubt.lock();
+        let serving = mapping.program.has_overrun.lock();
         mapping.is_gone.store(true, Relaxed);
         drop(serving);
         self.take_back(mapping);

@@ -10,7 +10,7 @@ use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
-use mcomp_coherence::{PinState, common, run_around};
+use mcomp_coherence::{PinState, common, range_around};
 use mcomp_wire::BLOCK_SIZE;
 use mcomp_wire::mapping::Mode;
 use parking_lot::Mutex;
@@ -114,7 +114,7 @@ impl Context {
         *mapping.last_run.lock() = ahead.clone();
         // Reading ahead disturbs only those machines that the first block disturbs anyway.
         let is_alike = |block| self.directory.rivals(block, fault.mode()) == rivals;
-        let mut blocks = run_around(block, &common(&ahead, &mapping.blocks), is_alike);
+        let mut blocks = range_around(block, &common(&ahead, &mapping.blocks), is_alike);
         if rivals != 0 && may_cross(fault) {
             // One pin for both, because other machines could take each block while the thread waits for the other.
             blocks.end = blocks.end.max(mapping.blocks.end.min(block + 2));
@@ -125,12 +125,12 @@ impl Context {
     /// Returns whether the fault has ended. Sets `has_moved` if its block has come from another machine.
     fn try_serve<'a>(&'a self, waiting: &mut WaitingFault<'a>, local: &LocalProgram, has_moved: &mut bool) -> bool {
         let mapping = Arc::clone(&waiting.mapping);
-        let is_in_doubt = mapping.program.is_in_doubt.lock();
+        let has_overrun = mapping.program.has_overrun.lock();
         if mapping.is_gone.load(Relaxed) || mapping.revoked_at.lock().is_some() {
             // The program repeats the fault after it has replaced the page.
             return true;
         }
-        if *is_in_doubt {
+        if *has_overrun {
             waiting.pin = None;
             return false;
         }
@@ -155,7 +155,7 @@ impl Context {
             Err(error) => Some(failure_reason(&error)),
             Ok(is_served) => (!is_served).then(|| lost_reason(self.addr_of(waiting.block))),
         };
-        // The mapping stays known until the program has removed its pages, so they show no outdated bytes meanwhile.
+        // The mapping stays known until the program has removed its pages, so they show no stale bytes meanwhile.
         if let Some(reason) = reason {
             *mapping.revoked_at.lock() = Some(Instant::now());
             mapping.program.revoke(mapping.base(), &reason);
@@ -176,7 +176,7 @@ impl Context {
             if self.segment.is_torn(block) {
                 return Ok(false);
             }
-            blocks = run_around(block, &blocks, |block| !self.segment.is_torn(block));
+            blocks = range_around(block, &blocks, |block| !self.segment.is_torn(block));
         }
         let allow = |blocks: Range<u64>, are_present| {
             let mut allowed = Ok(());

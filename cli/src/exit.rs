@@ -230,7 +230,7 @@ fn of_file(error: &FileError) -> (Exit, &'static str) {
     match error {
         FileError::Io { .. } => (Exit::LOCAL_IO, "io"),
         FileError::Bad { .. } | FileError::Chain { .. } => (Exit::BAD_DATA, "bad_data"),
-        FileError::Marked { .. } => (Exit::BAD_DATA, "torn"),
+        FileError::Poisoned { .. } => (Exit::BAD_DATA, "torn"),
         FileError::Unproved { .. } => (Exit::NOT_PERMITTED, "denied"),
         FileError::NotFound { .. } => (Exit::NEGATIVE, "not_found"),
         FileError::Rejected { .. } => (Exit::USAGE, "usage"),

@@ -135,7 +135,7 @@ pub(crate) struct SnapshotReply {
     allocations: Option<u64>,
     missing_count: u64,
     missing: Vec<String>,
-    marked_blocks: u64,
+    poisoned_blocks: u64,
 }
 
 /// An allocation that is to be freed or resized.
@@ -299,7 +299,7 @@ impl SnapshotReply {
             allocations,
             missing_count,
             missing,
-            marked_blocks,
+            poisoned_blocks,
         } = created.clone();
         SnapshotReply {
             path,
@@ -313,7 +313,7 @@ impl SnapshotReply {
             allocations,
             missing_count,
             missing,
-            marked_blocks,
+            poisoned_blocks,
         }
     }
 }

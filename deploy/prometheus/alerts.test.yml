@@ -293,18 +293,18 @@ tests:
         exp_samples:
           - {labels: '{alertname="McompSnapshotsMissing"}', value: 1}
 
-  - name: Marked blocks in the snapshots of the master
+  - name: Poisoned blocks in the snapshots of the master
     interval: 1m
     input_series:
-      - {series: 'mcomp_snapshotter_last_marked_blocks{instance="a"}', values: 3x70}
+      - {series: 'mcomp_snapshotter_last_poisoned_blocks{instance="a"}', values: 3x70}
       - {series: 'mcomp_snapshotter_master{instance="a"}', values: 1x70}
-      - {series: 'mcomp_snapshotter_last_marked_blocks{instance="b"}', values: 3x70}
+      - {series: 'mcomp_snapshotter_last_poisoned_blocks{instance="b"}', values: 3x70}
       - {series: 'mcomp_snapshotter_master{instance="b"}', values: 0x70}
     promql_expr_test:
       - expr: count by (alertname) (ALERTS{alertstate="firing"})
         eval_time: 20m
         exp_samples:
-          - {labels: '{alertname="McompSnapshotMarked"}', value: 1}
+          - {labels: '{alertname="McompSnapshotPoisoned"}', value: 1}
 
   - name: Torn blocks
     interval: 1m
@@ -319,8 +319,8 @@ tests:
   - name: An expired pager with blocks of two servers
     interval: 1m
     input_series:
-      - {series: 'mcomp_marked_blocks{instance="a"}', values: 3x70}
-      - {series: 'mcomp_marked_blocks{instance="b"}', values: 1x70}
+      - {series: 'mcomp_poisoned_blocks{instance="a"}', values: 3x70}
+      - {series: 'mcomp_poisoned_blocks{instance="b"}', values: 1x70}
       - {series: 'mcomp_oldest_store_age_seconds{instance="a"}', values: 0+60x70}
     promql_expr_test:
       - expr: count by (alertname) (ALERTS{alertstate="firing"})
@@ -328,11 +328,11 @@ tests:
         exp_samples:
           - {labels: '{alertname="McompExpiredPager"}', value: 1}
 
-  - name: An expired pager without marked blocks, and a short outage, are no failure
+  - name: An expired pager without poisoned blocks, and a short outage, are no failure
     interval: 1m
     input_series:
       - {series: 'mcomp_pagers{instance="a",state="expired"}', values: 1x70}
-      - {series: 'mcomp_marked_blocks{instance="a"}', values: 0 0 0 0 0 3 0x60}
+      - {series: 'mcomp_poisoned_blocks{instance="a"}', values: 0 0 0 0 0 3 0x60}
     promql_expr_test:
       - expr: count by (alertname) (count_over_time(ALERTS{alertstate="firing"}[10m]))
         eval_time: 9m

@@ -200,12 +200,12 @@ groups:
           summary: Allocations take 90 % of the memory or more.
           runbook: docs/operations.md#nearly-full
 
-      - alert: McompSnapshotMarked
-        expr: mcomp_snapshotter_last_marked_blocks > 0 and mcomp_snapshotter_master == 1
+      - alert: McompSnapshotPoisoned
+        expr: mcomp_snapshotter_last_poisoned_blocks > 0 and mcomp_snapshotter_master == 1
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: The newest snapshot has {{ $value }} marked blocks, which a restore cannot bring back.
+          summary: The newest snapshot has {{ $value }} poisoned blocks, which a restore cannot bring back.
           runbook: docs/snapshot.md#marks
 
       - alert: McompBackupFailing
@@ -254,7 +254,7 @@ groups:
           runbook: docs/metrics.md#problems
 
       - alert: McompExpiredPager
-        expr: sum by (cluster) (mcomp_marked_blocks) > 0
+        expr: sum by (cluster) (mcomp_poisoned_blocks) > 0
         for: 1m
         labels: {severity: critical}
         annotations:

@@ -92,9 +92,9 @@ function mappedOn({ servers }, ranges) {
   return ['Mapped on', machines.size > 0 && [...machines].map(line)]
 }
 
-function pagerLine({ machine, is_expired, quiet_ms, marked_blocks, oldest_store_ms }) {
+function pagerLine({ machine, is_expired, quiet_ms, poisoned_blocks, oldest_store_ms }) {
   const state = is_expired ? `silent for ${time(quiet_ms / 1000)}` : 'live'
-  const marks = marked_blocks > 0 && `, marked blocks: ${marked_blocks.toLocaleString('en')}`
+  const marks = poisoned_blocks > 0 && `, marked blocks: ${poisoned_blocks.toLocaleString('en')}`
   const age = oldest_store_ms !== null && `, oldest unsent store: ${time(oldest_store_ms / 1000)}`
   return html`<p>${machine}, ${state}${marks}${age}</p>`
 }
@@ -194,7 +194,7 @@ export function held({ held, held_total, revision }) {
 export function snapshots(live) {
   const row = snapshot => {
     const kind = snapshot.complete ? (snapshot.full ? 'full' : 'incremental') : 'broken'
-    const marks = snapshot.marked_blocks > 0 && html` <small>marked blocks: ${snapshot.marked_blocks.toLocaleString('en')}</small>`
+    const marks = snapshot.poisoned_blocks > 0 && html` <small>marked blocks: ${snapshot.poisoned_blocks.toLocaleString('en')}</small>`
     const values = [`${time(ageOf(live, snapshot))} ago`, html`${kind}${marks}`, bytes(snapshot.file_bytes)]
     return html`<tr title="${snapshot.name}" class="${(!snapshot.complete || marks) && 'trouble'}">${cells(values)}</tr>`
   }

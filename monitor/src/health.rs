@@ -28,8 +28,8 @@ const SNAPSHOTS: &str = "snapshots";
 const BACKUP: &str = "backup";
 /// Kind of the problem of an automatic restore that cannot begin yet.
 const RESTORE_WAITS: &str = "restore_waits";
-/// Kind of the problem of a snapshot with marked blocks.
-const MARKED_SNAPSHOT: &str = "marked_snapshot";
+/// Kind of the problem of a snapshot with poisoned blocks.
+const POISONED_SNAPSHOT: &str = "poisoned_snapshot";
 /// Kind of the problem of a snapshot file that cannot be read.
 const UNREADABLE_SNAPSHOT: &str = "unreadable_snapshot";
 /// Kind of the problem of a schedule whose snapshot is missing.
@@ -261,8 +261,8 @@ fn snapshot_problems(snapshotters: &[ProcessStatus<SnapshotterStatus>], is_sched
             Ok(status) => {
                 // Other processes make snapshots only while the master is away.
                 let is_in_charge = status.master || !has_master;
-                if status.marked_blocks > 0 && is_in_charge {
-                    problems.push(marked_snapshot(process.id, status.marked_blocks));
+                if status.poisoned_blocks > 0 && is_in_charge {
+                    problems.push(poisoned_snapshot(process.id, status.poisoned_blocks));
                 }
                 if !status.last_error.is_empty() && is_in_charge {
                     let text = format!("the last snapshot failed: {}", status.last_error);
@@ -283,10 +283,10 @@ fn backup_problem((server, text): (u32, String)) -> ClusterProblem {
     ClusterProblem::new(server, BACKUP, text, Cure::AwaitCopies)
 }
 
-fn marked_snapshot(server: u32, blocks: u64) -> ClusterProblem {
+fn poisoned_snapshot(server: u32, blocks: u64) -> ClusterProblem {
     let plural = if blocks == 1 { "" } else { "s" };
-    let text = format!("the newest snapshot has {blocks} marked block{plural}, torn or lost at the cut");
-    ClusterProblem::new(server, MARKED_SNAPSHOT, text, Cure::ReplaceMarkedSnapshot)
+    let text = format!("the newest snapshot has {blocks} poisoned block{plural}, torn or lost at the cut");
+    ClusterProblem::new(server, POISONED_SNAPSHOT, text, Cure::ReplacePoisonedSnapshot)
 }
 
 fn unreadable_snapshot(status: &SnapshotterStatus) -> Option<ClusterProblem> {

@@ -27,7 +27,7 @@ pub(crate) struct Created {
     cut: String,
     /// The first names that changed during the cut; `None` if the file has no names at all.
     missing: Option<Vec<String>>,
-    marked_blocks: u64,
+    poisoned_blocks: u64,
 }
 
 /// Makes a full snapshot. `progress` gets the bytes saved so far, and in total.
@@ -41,7 +41,7 @@ pub(crate) fn create_snapshot(py: Python<'_>, cluster: &Cluster, progress: Py<Py
         master,
         cut: created.cut.to_string(),
         missing: created.allocations.map(|_| created.missing),
-        marked_blocks: created.marked_blocks,
+        poisoned_blocks: created.poisoned_blocks,
     })
 }
 
@@ -156,7 +156,7 @@ fn exception_of(py: Python<'_>, error: &SnapshotError) -> PyErr {
             "{} is not accepted: {why}; use open_snapshot(path, unsigned=True) if you trust its origin",
             path.display()
         ),
-        SnapshotError::File(FileError::Marked { path, first, .. }) => format!(
+        SnapshotError::File(FileError::Poisoned { path, first, .. }) => format!(
             "the block at {first:#x} of {} was torn or lost at the cut: use another snapshot, or accept its older bytes \
              with `mcomp restore --prefix PREFIX --accept-loss`",
             path.display()

@@ -120,7 +120,7 @@ impl Restores {
     pub(crate) fn mark(&self, connection: u64, span: Span) -> Result<(), RequestError> {
         let invalid = |message: &str| Err(RequestError::new(Status::Invalid, message));
         if self.pager.is_none() {
-            return invalid("replicated blocks cannot be marked");
+            return invalid("replicated blocks cannot be poisoned");
         }
         if !self.has_written(connection) {
             return invalid("this restore has not written yet: write the blocks first");

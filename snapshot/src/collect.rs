@@ -158,7 +158,7 @@ pub(crate) enum CollectedItem {
     /// A chunk.
     Chunk(EncodedChunk),
     /// Addresses of blocks that were torn or lost at the cut.
-    Marks(Vec<Range<u64>>),
+    PoisonedBlocks(Vec<Range<u64>>),
     /// No chunk within the timeout.
     Nothing,
     /// The copy is complete.
@@ -200,8 +200,8 @@ impl CollectWork {
     ) -> Result<bool, CollectError> {
         let blocks: Vec<_> =
             stripe.map(|block| self.meta(block).map(|meta| (block, meta))).collect::<Result<_, _>>()?;
-        let marks = self.marks(&blocks);
-        if !marks.is_empty() && parts.send(CollectedItem::Marks(marks)).is_err() {
+        let poison = self.poison(&blocks);
+        if !poison.is_empty() && parts.send(CollectedItem::PoisonedBlocks(poison)).is_err() {
             return Ok(false);
         }
         let copy = if self.request.since == 0 { CollectWork::copy_non_zero } else { CollectWork::copy_changed };
@@ -213,7 +213,7 @@ impl CollectWork {
     }
 
     /// Addresses of the runs of torn blocks.
-    fn marks(&self, blocks: &[(u64, BlockMeta)]) -> Vec<Range<u64>> {
+    fn poison(&self, blocks: &[(u64, BlockMeta)]) -> Vec<Range<u64>> {
         let runs = blocks.chunk_by(|(_, one), (_, next)| one.is_torn == next.is_torn);
         let addresses = |run: &[(u64, BlockMeta)]| {
             let start = self.base + run[0].0 * BLOCK_BYTES;

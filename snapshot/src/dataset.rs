@@ -121,8 +121,8 @@ impl Dataset {
         })
     }
 
-    /// Fails if an allocation has a marked block.
-    pub(crate) fn check_unmarked(&self, allocation: &Allocation) -> Result<(), FileError> {
+    /// Fails if an allocation has a poisoned block.
+    pub(crate) fn check_unpoisoned(&self, allocation: &Allocation) -> Result<(), FileError> {
         allocation.ranges().try_for_each(|(addr, size)| self.chain.check_readable(addr, size).map(drop))
     }
 

@@ -89,7 +89,7 @@ pub enum SnapshotError {
          increase k or the number of servers"
     )]
     DoesNotFit {
-        /// Address after the last byte that is not zero, or is marked.
+        /// Address after the last byte that is not zero, or is poisoned.
         end: u64,
         /// Bytes of the cluster.
         space: u64,
@@ -220,7 +220,7 @@ impl SnapshotError {
             SnapshotError::File(FileError::Unproved { .. }) => "denied",
             SnapshotError::File(FileError::NotFound { .. }) => "not_found",
             SnapshotError::File(FileError::Bad { .. } | FileError::Chain { .. }) => "bad_data",
-            SnapshotError::File(FileError::Marked { .. }) => Status::Torn.word(),
+            SnapshotError::File(FileError::Poisoned { .. }) => Status::Torn.word(),
             SnapshotError::File(_) => "usage",
             SnapshotError::Cluster(error) => error.kind(),
             SnapshotError::DoesNotFit { .. } | SnapshotError::NoRoom { .. } => "full",
@@ -253,7 +253,7 @@ impl SnapshotError {
             SnapshotError::File(FileError::Io { .. }) => 74,
             SnapshotError::File(FileError::Unproved { .. }) => 77,
             SnapshotError::File(FileError::NotFound { .. }) => 1,
-            SnapshotError::File(FileError::Bad { .. } | FileError::Chain { .. } | FileError::Marked { .. }) => 65,
+            SnapshotError::File(FileError::Bad { .. } | FileError::Chain { .. } | FileError::Poisoned { .. }) => 65,
             SnapshotError::File(_) => 64,
             SnapshotError::Cluster(error) => error.exit_code(),
             SnapshotError::DoesNotFit { .. } | SnapshotError::NoRoom { .. } => 73,

@@ -49,7 +49,7 @@ mod folder_tests;
 #[cfg(test)]
 mod mac_tests;
 #[cfg(test)]
-mod marks_tests;
+mod poison_tests;
 #[cfg(test)]
 mod model_tests;
 
@@ -68,7 +68,7 @@ pub use format::chunk::{Codec, Decoded, EncodedChunk, MAX_CHUNK_BYTES};
 pub use format::chunker::{BlockRange, Chunker, GAP_BLOCKS, MAX_CHUNK_BLOCKS, chunk_runs};
 pub use format::footer::ChunkEntry;
 pub use format::mac::{FileKeys, Mac, Unsigned};
-pub use format::marks::Marks;
+pub use format::poison::PoisonedBlocks;
 pub use format::meta::{MAX_NUMBER, MAX_SERVERS, Meta, Parent, ServerRecord};
 pub use format::name::{MAX_CLUSTER_BYTES, SnapshotName};
 pub use format::order::Lineage;

@@ -11,7 +11,7 @@ use std::time::Duration;
 use mcomp_config::Config;
 use mcomp_net::{CallError, Connection, Stream};
 use mcomp_shm::{STEP_BYTES, in_background};
-use mcomp_wire::control::{self, SnapshotCollect, SnapshotCollected, SnapshotMarks, SnapshotProgress};
+use mcomp_wire::control::{self, SnapshotCollect, SnapshotCollected, SnapshotPoison, SnapshotProgress};
 use mcomp_wire::{Chunk, Kind, Role};
 
 use crate::SnapshotError;
@@ -38,7 +38,7 @@ pub(crate) struct CopyStream {
 /// Message of a receiving thread to the writer.
 enum GatherEvent {
     Chunk(EncodedChunk),
-    Marks(Vec<Range<u64>>),
+    PoisonedBlocks(Vec<Range<u64>>),
     Progress { server: usize, progress: SnapshotProgress },
     Failed(SnapshotError),
 }
@@ -97,7 +97,7 @@ impl CopyStream {
     ) -> Result<(), CallError> {
         self.connection.set_most_at_once(STEP_BYTES);
         self.connection.start(Kind::SnapshotCollect, &control::encode(request))?;
-        let mut received = SnapshotCollected { chunks: 0, marked_blocks: 0 };
+        let mut received = SnapshotCollected { chunks: 0, poisoned_blocks: 0 };
         let first = u64::from(request.home) * k;
         // Receives the next frame. Returns whether another one is expected.
         let mut receive_next = || -> Result<bool, CallError> {
@@ -108,10 +108,10 @@ impl CopyStream {
                     received.chunks += 1;
                     GatherEvent::Chunk(read_chunk(body)?)
                 }
-                Some(Kind::SnapshotMarks) => {
-                    let SnapshotMarks { runs } = control::decode(body)?;
-                    count_marks(&runs, first..first + k, &mut received.marked_blocks)?;
-                    GatherEvent::Marks(runs)
+                Some(Kind::SnapshotPoison) => {
+                    let SnapshotPoison { runs } = control::decode(body)?;
+                    count_poisoned(&runs, first..first + k, &mut received.poisoned_blocks)?;
+                    GatherEvent::PoisonedBlocks(runs)
                 }
                 Some(Kind::SnapshotProgress) => GatherEvent::Progress { server, progress: control::decode(body)? },
                 Some(Kind::SnapshotCollect) => return check_counts(&received, &control::decode(body)?).map(|()| false),
@@ -168,7 +168,7 @@ fn write_all(
     let mut write_next = move || -> Result<bool, SnapshotError> {
         match events.recv_timeout(POLL_INTERVAL) {
             Ok(GatherEvent::Chunk(chunk)) => writer.append(&chunk)?,
-            Ok(GatherEvent::Marks(runs)) => writer.mark(&runs),
+            Ok(GatherEvent::PoisonedBlocks(runs)) => writer.mark(&runs),
             Ok(GatherEvent::Progress { server, progress: latest }) => {
                 by_server[server] = latest;
                 progress(sum(&by_server));
@@ -200,12 +200,12 @@ fn check_counts(received: &SnapshotCollected, sent: &SnapshotCollected) -> Resul
         false => Err(CallError::BadReply(format!("{received} {what} arrived, but {sent} were sent"))),
     };
     check(received.chunks, sent.chunks, "chunks")?;
-    check(received.marked_blocks, sent.marked_blocks, "marks")
+    check(received.poisoned_blocks, sent.poisoned_blocks, "marks")
 }
 
 /// Adds the blocks of `runs` to `count`. They must lie in `memory`, and all of them must fit into it. So a peer cannot make
 /// the master store more runs than there are blocks.
-fn count_marks(runs: &[Range<u64>], memory: Range<u64>, count: &mut u64) -> Result<(), CallError> {
+fn count_poisoned(runs: &[Range<u64>], memory: Range<u64>, count: &mut u64) -> Result<(), CallError> {
     for run in runs {
         let blocks = run.end.saturating_sub(run.start) / BLOCK_BYTES;
         *count += blocks;
@@ -243,7 +243,7 @@ mod tests {
             let body = Chunk::from(&chunk);
             let header = Header { kind: Kind::SnapshotChunk as u8, flags: mcomp_wire::flags::MORE, ..request };
             peer.reply(header, &[&body.emit_head(), body.stored].concat());
-            peer.reply(request, &control::encode(&SnapshotCollected { chunks: sent, marked_blocks: 0 }));
+            peer.reply(request, &control::encode(&SnapshotCollected { chunks: sent, poisoned_blocks: 0 }));
         });
         let copier = CopyStream { name: "a copier".into(), server: 0, connection: peer.connect() };
         let (sender, events) = sync_channel(QUEUE);
@@ -294,14 +294,14 @@ mod tests {
     fn the_marks_of_a_peer_are_not_believed() {
         let count = |runs: &[(u64, u64)]| {
             let (runs, mut count): (Vec<_>, _) = (runs.iter().map(|(start, end)| *start..*end).collect(), 0);
-            count_marks(&runs, 0x4000..0x8000, &mut count).ok().map(|()| count)
+            count_poisoned(&runs, 0x4000..0x8000, &mut count).ok().map(|()| count)
         };
         assert_eq!(count(&[(0x7000, 0x8000), (0x4000, 0x6000)]), Some(3));
         for wrong in [(0x3000, 0x5000), (0x7000, u64::MAX), (0x5000, 0x5000), (0x6000, 0x5000)] {
             assert_eq!(count(&[wrong]), None, "{wrong:x?}");
         }
         assert_eq!(count(&[(0x4000, 0x5000); 5]), None, "more marks than blocks");
-        let collected = |marked_blocks| SnapshotCollected { chunks: 0, marked_blocks };
+        let collected = |poisoned_blocks| SnapshotCollected { chunks: 0, poisoned_blocks };
         assert!(check_counts(&collected(1), &collected(2)).is_err());
     }
 

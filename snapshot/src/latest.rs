@@ -177,10 +177,10 @@ impl<'a> Search<'a> {
         } else if self.survey.has_other_cluster() {
             notes.push("another cluster with this name has snapshots too: see `mcomp snapshot ls`".to_owned());
         }
-        let unmarked = self.survey.newest_unmarked(choice.meta.cluster_id).map(|entry| entry.path.clone());
+        let unpoisoned = self.survey.newest_unpoisoned(choice.meta.cluster_id).map(|entry| entry.path.clone());
         let chain = Chain::of_files(choice.files)?;
         let path = chain.newest().path().to_owned();
-        let restore = Restore::of_verified(self.config, chain, self.options, |_| unmarked)?;
+        let restore = Restore::of_verified(self.config, chain, self.options, |_| unpoisoned)?;
         Ok(Latest { restore, path, notes })
     }
 

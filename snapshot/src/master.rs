@@ -98,8 +98,8 @@ impl Master {
                 if let SnapshotCreated { name, missing_count: count @ 1.., missing, .. } = created {
                     tracing::warn!(name, count, ?missing, "allocations changed during the cut, and are missing");
                 }
-                if let SnapshotCreated { name, marked_blocks: marked_blocks @ 1.., .. } = created {
-                    tracing::warn!(name, marked_blocks, "blocks were torn or lost at the cut, and are marked");
+                if let SnapshotCreated { name, poisoned_blocks: poisoned_blocks @ 1.., .. } = created {
+                    tracing::warn!(name, poisoned_blocks, "blocks were torn or lost at the cut, and are poisoned");
                 }
             }
             Err(error) => {
@@ -149,7 +149,7 @@ pub(crate) fn newest_snapshots(config: &Config) -> Result<(Vec<ListedSnapshot>, 
             file_bytes: entry.size_bytes,
             full: meta.parent.is_none(),
             complete: entry.state == SnapshotState::Complete,
-            marked_blocks: entry.marked_blocks.unwrap_or(0),
+            poisoned_blocks: entry.poisoned_blocks.unwrap_or(0),
         })
     };
     Ok((entries.into_iter().rev().filter_map(listed).take(MAX_LISTED).collect(), unread))
@@ -198,7 +198,7 @@ impl SnapshotAttempt<'_> {
                     allocations: table.as_ref().map(|table| table.allocations.len() as u64),
                     missing_count: missing.len() as u64,
                     missing: missing.iter().take(MAX_MISSING).map(ToString::to_string).collect(),
-                    marked_blocks: finished.marked_blocks,
+                    poisoned_blocks: finished.poisoned_blocks,
                 })
             }
             Err(error) => Err(cut.end(Some(&error.to_string())).unwrap_or(error)),

@@ -62,7 +62,7 @@ fn page(service: &Service) -> MetricsPage {
     page.gauge("snapshotter_last_time_seconds", "Time of the last snapshot").value(time);
     page.gauge("snapshotter_last_duration_seconds", "Duration of the last snapshot").value(took);
     page.gauge("snapshotter_last_size_bytes", "File size of the last snapshot").value(newest.file_bytes);
-    page.gauge("snapshotter_last_marked_blocks", "Marked blocks of the last snapshot").value(newest.marked_blocks);
+    page.gauge("snapshotter_last_poisoned_blocks", "Poisoned blocks of the last snapshot").value(newest.poisoned_blocks);
     let is_unreadable = u8::from(service.unreadable().is_some());
     page.gauge("snapshotter_unreadable", "Whether a snapshot file cannot be read").value(is_unreadable);
     let has_backup = config.snapshot().backup.is_some();

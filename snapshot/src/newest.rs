@@ -118,9 +118,9 @@ impl Survey {
     }
 
     /// The newest complete snapshot without marks, of the cluster with this id.
-    pub(crate) fn newest_unmarked(&self, cluster_id: u64) -> Option<&SnapshotEntry> {
+    pub(crate) fn newest_unpoisoned(&self, cluster_id: u64) -> Option<&SnapshotEntry> {
         let mut snapshots = self.newest_first(|meta| meta.belongs_to(cluster_id)).into_iter();
-        snapshots.find_map(|(entry, _)| entry.is_unmarked().then_some(entry))
+        snapshots.find_map(|(entry, _)| entry.is_unpoisoned().then_some(entry))
     }
 
     /// Whether another cluster of this name has a snapshot that is not empty.

@@ -50,13 +50,13 @@ impl<'a> PrefixRestore<'a> {
     /// # Errors
     ///
     /// [`SnapshotError::NotSaved`] when no name has the prefix. [`SnapshotError::Changed`] or [`SnapshotError::File`] when a
-    /// name changed during the cut, or has a marked block. [`Error::Usage`] when a new name is invalid, or the names exceed
+    /// name changed during the cut, or has a poisoned block. [`Error::Usage`] when a new name is invalid, or the names exceed
     /// one command.
     pub fn prepare(dataset: &'a Dataset, prefix: &'a str, to: &str) -> Result<PrefixRestore<'a>, SnapshotError> {
         let mut items = Vec::new();
         for source in dataset.names(prefix) {
             let saved = dataset.find(source)?;
-            dataset.check_unmarked(saved)?;
+            dataset.check_unpoisoned(saved)?;
             let target = format!("{to}{}", &source[prefix.len()..]);
             check_target(source, &target)?;
             items.push(Item { source, target, saved });
@@ -231,7 +231,7 @@ mod tests {
     use crate::file::fixture::full;
     use crate::file::{Chain, Dir, FileError, MissingAllocation, SavedAllocation, SavedTable, SnapshotWriter};
 
-    /// A snapshot whose second and fourth block are marked.
+    /// A snapshot whose second and fourth block are poisoned.
     fn dataset(table: Option<&SavedTable>) -> Result<Dataset, SnapshotError> {
         let folder = tempfile::tempdir().unwrap();
         let mut writer = SnapshotWriter::begin(&Dir::open(folder.path()).unwrap(), full(1, 8), None, table).unwrap();
@@ -246,17 +246,17 @@ mod tests {
 
     #[test]
     fn a_name_without_a_value_stops_only_its_own_restore() {
-        let allocations = vec![two_blocks(0, "marked"), two_blocks(0x4000, "whole")];
+        let allocations = vec![two_blocks(0, "poisoned"), two_blocks(0x4000, "whole")];
         let missing = vec![MissingAllocation::At(0x8000), MissingAllocation::Named("changed".into())];
         let table = SavedTable { allocations, missing };
         let dataset = dataset(Some(&table)).unwrap();
-        assert_eq!(Vec::from_iter(dataset.names("")), ["changed", "marked", "whole"]);
+        assert_eq!(Vec::from_iter(dataset.names("")), ["changed", "poisoned", "whole"]);
         let prepare = |prefix| PrefixRestore::prepare(&dataset, prefix, "").map(|restore| restore.bytes());
         assert!(matches!(prepare("c"), Err(SnapshotError::Changed { .. })));
-        assert!(matches!(prepare("m"), Err(SnapshotError::File(FileError::Marked { first: 0x1000, .. }))));
+        assert!(matches!(prepare("m"), Err(SnapshotError::File(FileError::Poisoned { first: 0x1000, .. }))));
         assert_eq!(prepare("w").unwrap(), 0x2000);
-        assert!(dataset.read_at("marked", 0xfff, &mut [0; 1]).is_ok());
-        assert!(dataset.read_at("marked", 0xfff, &mut [0; 2]).is_err());
+        assert!(dataset.read_at("poisoned", 0xfff, &mut [0; 1]).is_ok());
+        assert!(dataset.read_at("poisoned", 0xfff, &mut [0; 2]).is_err());
         assert!(dataset.read_at("whole", 0x1fff, &mut [0; 2]).is_err());
     }
 

@@ -162,7 +162,7 @@ impl<'a> Recovery<'a> {
     /// Returns whether the memory was restored. Otherwise it waits for a place.
     fn restore(&mut self, config: &Config, cluster: &Cluster) -> Result<bool, SnapshotError> {
         let Some(Latest { restore, path, notes }) = self.find(config, cluster)? else { return Ok(false) };
-        let RestorePlan { created_us, missing, marked_blocks, newest_unmarked, .. } = restore.plan().clone();
+        let RestorePlan { created_us, missing, poisoned_blocks, newest_unpoisoned, .. } = restore.plan().clone();
         let (time, now) = (Timestamp::from_microsecond(created_us).unwrap_or_default(), Timestamp::now());
         let age_seconds = now.duration_since(time).as_secs().try_into().unwrap_or(0);
         let rollback = Rollback { time_us: now.as_microsecond(), age_seconds };
@@ -187,11 +187,11 @@ impl<'a> Recovery<'a> {
             "memory was lost, and is restored as of {time:.0} ({age_seconds} s ago): all later writes to all servers are \
              lost, and all leases and locks have ended",
         );
-        if marked_blocks > 0 {
+        if poisoned_blocks > 0 {
             tracing::warn!(
-                marked_blocks,
-                ?newest_unmarked,
-                "the restored snapshot has marked blocks, which are lost now"
+                poisoned_blocks,
+                ?newest_unpoisoned,
+                "the restored snapshot has poisoned blocks, which are lost now"
             );
         }
         Ok(true)

@@ -5,7 +5,7 @@
 //!    are lost, the servers give up waiting for them.
 //! 3. Send the allocation table, which takes effect later.
 //! 4. End all mappings. The servers wait for the leases of dead pagers, all at the same time.
-//! 5. Write the whole memory. Bytes that the snapshot does not contain become zero. Marked blocks become lost.
+//! 5. Write the whole memory. Bytes that the snapshot does not contain become zero. Poisoned blocks become lost.
 //! 6. Record the new timeline in the metadata, and activate the allocation table. All sessions, leases and locks end.
 //! 7. Open the memory with a new restore epoch. The servers reject clients of the old memory.
 //!
@@ -18,7 +18,7 @@ use std::time::{Duration, Instant};
 
 use mcomp_client::{Cluster, DedicatedConnection, Error, Options};
 use mcomp_config::Config;
-use mcomp_wire::control::{RestoreAbort, RestoreBegin, RestoreEnd, RestoreMark, ServerStatus};
+use mcomp_wire::control::{RestoreAbort, RestoreBegin, RestoreEnd, RestorePoison, ServerStatus};
 use mcomp_wire::lineage::{Rollback, SnapshotEvent};
 use mcomp_wire::meta::Allocation;
 use mcomp_wire::{Kind, ProblemKind, Role, Space, limits};
@@ -27,7 +27,7 @@ use uuid::Uuid;
 use crate::SnapshotError;
 use crate::connect::file_keys;
 use crate::cut_coordinator::next_epoch;
-use crate::file::{Chain, FileError, Mac, Marks, MemoryRun, RunContents, Unsigned};
+use crate::file::{Chain, FileError, Mac, PoisonedBlocks, MemoryRun, RunContents, Unsigned};
 use crate::members::present;
 
 /// Runs of memory that are read ahead of the one being sent. Each has at most 1 MiB.
@@ -49,7 +49,7 @@ pub struct Restore {
 pub struct RestoreOptions {
     /// Treatment of files that are not signed with the secret.
     pub unsigned: Unsigned,
-    /// Whether marked blocks are restored as ordinary ones, with their saved bytes.
+    /// Whether poisoned blocks are restored as ordinary ones, with their saved bytes.
     pub accepts_loss: bool,
 }
 
@@ -81,9 +81,9 @@ pub struct RestorePlan {
     /// Text of each allocation that the snapshot lacks; see [`SavedTable::missing`](crate::file::SavedTable::missing).
     pub missing: Vec<String>,
     /// Number of blocks that are lost after the restore, because they were torn or lost at the cut.
-    pub marked_blocks: u64,
-    /// With marked blocks: the newest snapshot without any, if one was found.
-    pub newest_unmarked: Option<PathBuf>,
+    pub poisoned_blocks: u64,
+    /// With poisoned blocks: the newest snapshot without any, if one was found.
+    pub newest_unpoisoned: Option<PathBuf>,
     /// Address after the last allocated byte.
     pub allocations_end: u64,
     /// Size of the address space of the cluster.
@@ -112,7 +112,7 @@ impl Restore {
     ///
     /// [`SnapshotError::File`] when a file is invalid or not signed, or has marks for replicated memory.
     /// [`SnapshotError::DoesNotFit`] or [`SnapshotError::NoRoom`] when the address space of the cluster is too small for
-    /// a byte that is not zero, a marked block, or an allocation.
+    /// a byte that is not zero, a poisoned block, or an allocation.
     pub fn prepare(config: &Config, path: &Path, progress: &mut dyn FnMut(u64, u64)) -> Result<Restore, SnapshotError> {
         Restore::prepare_with(config, path, RestoreOptions::STRICT, progress)
     }
@@ -132,25 +132,25 @@ impl Restore {
         chain.authenticate(file_keys(config)?.as_ref(), options.unsigned)?;
         chain.verify(progress)?;
         // This is only advice, so a folder that cannot be listed is no error.
-        Restore::of_verified(&present(config), chain, options, |chain| chain.newest().newest_unmarked().ok().flatten())
+        Restore::of_verified(&present(config), chain, options, |chain| chain.newest().newest_unpoisoned().ok().flatten())
     }
 
-    /// Like [`Restore::prepare_with`], for a chain whose chunks are verified. `find_unmarked` is called if it has marks.
+    /// Like [`Restore::prepare_with`], for a chain whose chunks are verified. `find_unpoisoned` is called if it has marks.
     pub(crate) fn of_verified(
         config: &Config,
         mut chain: Chain,
         options: RestoreOptions,
-        find_unmarked: impl FnOnce(&Chain) -> Option<PathBuf>,
+        find_unpoisoned: impl FnOnce(&Chain) -> Option<PathBuf>,
     ) -> Result<Restore, SnapshotError> {
         let macs = chain.authenticate(file_keys(config)?.as_ref(), options.unsigned)?;
         if options.accepts_loss {
             chain.accept_loss();
         }
         if config.replicas() > 1 {
-            chain.reject_marks("replicated memory")?;
+            chain.reject_poisoned("replicated memory")?;
         }
-        let (meta, marked_blocks) = (chain.meta(), chain.marks().blocks());
-        let newest_unmarked = if marked_blocks > 0 { find_unmarked(&chain) } else { None };
+        let (meta, poisoned_blocks) = (chain.meta(), chain.poison().blocks());
+        let newest_unpoisoned = if poisoned_blocks > 0 { find_unpoisoned(&chain) } else { None };
         let plan = RestorePlan {
             cluster: meta.cluster.clone(),
             cut: meta.cut,
@@ -161,13 +161,13 @@ impl Restore {
             non_zero_end: chain.non_zero_end()?,
             allocations: chain.newest().allocations(),
             missing: chain.newest().missing().iter().map(ToString::to_string).collect(),
-            marked_blocks,
-            newest_unmarked,
+            poisoned_blocks,
+            newest_unpoisoned,
             allocations_end: chain.newest().allocations_end(),
             target_bytes: config.space(),
             macs,
         };
-        let end = plan.non_zero_end.max(chain.marks().end());
+        let end = plan.non_zero_end.max(chain.poison().end());
         if end > plan.target_bytes {
             return Err(SnapshotError::DoesNotFit { end, space: plan.target_bytes });
         }
@@ -257,7 +257,7 @@ impl Restore {
             }
             written => written.map_err(failed_closed)?,
         }
-        target.mark(&restore, self.chain.marks()).map_err(|error| failed_closed(error.into()))?;
+        target.mark(&restore, self.chain.poison()).map_err(|error| failed_closed(error.into()))?;
         begin_timeline(&cluster, &self.chain, rollback).map_err(|error| failed_closed(error.into()))?;
         let index = reset.commit().map_err(|error| failed_closed(error.into()))?;
         // The servers may have lost their epoch with their memory, while clients still have it. The index is at least as
@@ -377,13 +377,13 @@ impl RestoreTarget {
         replies.into_iter().collect()
     }
 
-    /// Makes the marked blocks lost. Their bytes are written already.
-    fn mark(&mut self, restore: &RestoreBegin, marks: &Marks) -> Result<(), Error> {
-        for run in marks.runs() {
+    /// Makes the poisoned blocks lost. Their bytes are written already.
+    fn mark(&mut self, restore: &RestoreBegin, poison: &PoisonedBlocks) -> Result<(), Error> {
+        for run in poison.runs() {
             for part in self.space.check(run.start, run.end - run.start)?.pieces(self.space.k()) {
                 for piece in self.space.check(part.addr, part.len)?.pieces(limits::MAX_SPAN) {
-                    let request = RestoreMark { restore: restore.restore, addr: piece.addr, len: piece.len };
-                    self.links[part.server as usize].start(Kind::RestoreMark, &request)?;
+                    let request = RestorePoison { restore: restore.restore, addr: piece.addr, len: piece.len };
+                    self.links[part.server as usize].start(Kind::RestorePoison, &request)?;
                 }
             }
         }

@@ -18,7 +18,7 @@ use mcomp_net::{
 };
 use mcomp_shm::{STEP_BYTES, in_background};
 use mcomp_wire::control::{
-    self, SnapshotCollect, SnapshotCollected, SnapshotCreate, SnapshotMarks, SnapshotProgress, SnapshotterStatus,
+    self, SnapshotCollect, SnapshotCollected, SnapshotCreate, SnapshotPoison, SnapshotProgress, SnapshotterStatus,
 };
 use mcomp_wire::{Chunk, FrameError, Header, Kind, Role, Space, Status, flags, limits};
 use serde::Serialize;
@@ -225,7 +225,7 @@ impl PeerConnection {
         let space = Space::new(service.config.k(), self.n)
             .ok_or_else(|| Rejection::new(Status::Malformed, format!("a cluster cannot have {} servers", self.n)))?;
         let collection = Collection::start(service.config.name(), service.id, space, request).map_err(aborted)?;
-        let mut sent = SnapshotCollected { chunks: 0, marked_blocks: 0 };
+        let mut sent = SnapshotCollected { chunks: 0, poisoned_blocks: 0 };
         let mut reported = Instant::now();
         // Sends the next chunk. Returns whether it was the last one.
         let mut send_next = move || -> Result<bool, RequestFailure> {
@@ -234,9 +234,9 @@ impl PeerConnection {
                     sent.chunks += 1;
                     self.send_chunk(header, &chunk)?;
                 }
-                CollectedItem::Marks(runs) => {
-                    sent.marked_blocks += runs.iter().map(|run| (run.end - run.start) / BLOCK_BYTES).sum::<u64>();
-                    self.reply(header, Kind::SnapshotMarks, flags::MORE, &SnapshotMarks { runs })?;
+                CollectedItem::PoisonedBlocks(runs) => {
+                    sent.poisoned_blocks += runs.iter().map(|run| (run.end - run.start) / BLOCK_BYTES).sum::<u64>();
+                    self.reply(header, Kind::SnapshotPoison, flags::MORE, &SnapshotPoison { runs })?;
                 }
                 CollectedItem::Nothing => {}
                 CollectedItem::Failed(error) => return Err(aborted(error).into()),
@@ -357,7 +357,7 @@ impl Service {
             last_error: counts.last_error,
             last: counts.last,
             rejected: self.rejections.report(),
-            marked_blocks: freshness.newest.map_or(0, |newest| newest.marked_blocks),
+            poisoned_blocks: freshness.newest.map_or(0, |newest| newest.poisoned_blocks),
             age_ms: freshness.age.map(|age| age.as_millis() as u64),
             unsaved_ms: freshness.unsaved.as_millis() as u64,
             is_overdue,

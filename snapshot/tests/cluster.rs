@@ -223,7 +223,7 @@ fn a_torn_block_gets_a_mark_and_must_fit_like_data() {
     let segment = std::fs::File::options().write(true).open(cluster.scratch.segment_path(0)).unwrap();
     segment.write_all_at(&[1], 4096 + 3 * 64 + 56).unwrap();
     let created = cluster.create(false);
-    assert_eq!((created.marked_blocks, created.memory_bytes), (1, 0));
+    assert_eq!((created.poisoned_blocks, created.memory_bytes), (1, 0));
     let other_dir = tempfile::tempdir().unwrap();
     let smaller = Running::start(other_dir.path(), 1, 8 << 10, "");
     let error = Restore::prepare(&smaller.config, created.path.as_ref(), &mut |_, _| {}).unwrap_err();
@@ -239,12 +239,12 @@ fn latest(cluster: &Running) -> Result<Latest, SnapshotError> {
 fn the_latest_snapshot_may_have_marks() {
     let dir = tempfile::tempdir().unwrap();
     let cluster = Running::start(dir.path(), 1, 64 << 10, "");
-    let unmarked = cluster.create(false).path;
+    let unpoisoned = cluster.create(false).path;
     let segment = File::options().write(true).open(cluster.scratch.segment_path(0)).unwrap();
     segment.write_all_at(&[1], 4096 + 3 * 64 + 56).unwrap();
-    let marked = cluster.create(false).cut;
+    let poisoned = cluster.create(false).cut;
     let plan = latest(&cluster).unwrap().restore.plan().clone();
-    assert_eq!((plan.cut, plan.marked_blocks, plan.newest_unmarked), (marked, 1, Some(unmarked.into())));
+    assert_eq!((plan.cut, plan.poisoned_blocks, plan.newest_unpoisoned), (poisoned, 1, Some(unpoisoned.into())));
 }
 
 #[test]

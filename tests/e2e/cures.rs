@@ -45,7 +45,7 @@ situations! {
     Cure::ExpelPagers => || harms_nothing(|_| Cure::ExpelPagers),
     Cure::ListMappings => || harms_nothing(|_| Cure::ListMappings),
     Cure::CreateSnapshot => || harms_nothing(|_| Cure::CreateSnapshot),
-    Cure::ReplaceMarkedSnapshot => || harms_nothing(|_| Cure::ReplaceMarkedSnapshot),
+    Cure::ReplacePoisonedSnapshot => || harms_nothing(|_| Cure::ReplacePoisonedSnapshot),
 }
 
 #[test]

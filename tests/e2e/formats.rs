@@ -87,19 +87,19 @@ fn write_first_contents(cluster: &Cluster, session: &Session) {
     let parts = vec![(cluster.n - 1, BLOCK), (0, 100)];
     allocate(session, AllocationSpec { parts, ..spec("grid", BLOCK + 100) });
     allocate(session, AllocationSpec { labels: labels(), ..spec("plain", 5000) });
-    allocate(session, AllocationSpec { parts: vec![(0, BLOCK)], ..spec("marked", BLOCK) });
+    allocate(session, AllocationSpec { parts: vec![(0, BLOCK)], ..spec("poisoned", BLOCK) });
 }
 
 fn check_first_contents(client: &Client) {
     check_unchanged_contents(client);
     assert_eq!(read(client, "plain").expect("a read"), pattern("plain", 5000));
-    assert_eq!(read(client, "marked").expect("a read"), pattern("marked", BLOCK));
+    assert_eq!(read(client, "poisoned").expect("a read"), pattern("poisoned", BLOCK));
     assert_eq!(client.allocation_named("later").expect("a query"), None);
 }
 
 /// Restarts server 0, with a torn block.
 fn write_later_contents(cluster: &mut Cluster, session: &Session) {
-    let block = allocation(session.cluster(), "marked").addr / BLOCK;
+    let block = allocation(session.cluster(), "poisoned").addr / BLOCK;
     cluster.stop_server(0);
     let segment = fs::File::options().write(true).open(cluster.segment_path(0)).expect("the segment");
     segment.write_all_at(&[1], FIRST_FLAGS_AT + block * ENTRY_BYTES).expect("the flag of a torn block");
@@ -114,7 +114,7 @@ fn check_later_contents(client: &Client) {
     check_unchanged_contents(client);
     assert_eq!(read(client, "plain").expect("a read"), [b"changed", &pattern("plain", 5000)[7..]].concat());
     assert_eq!(read(client, "later").expect("a read"), pattern("later", 300));
-    assert!(matches!(read(client, "marked"), Err(Error::Torn(_))));
+    assert!(matches!(read(client, "poisoned"), Err(Error::Torn(_))));
 }
 
 fn check_unchanged_contents(client: &Client) {

@@ -17,7 +17,7 @@ use mcomp_client::Cluster as Client;
 use mcomp_net::Endpoint;
 use mcomp_snapshot::{create, snapshotter_status};
 use mcomp_wire::control::{
-    self, CutEnd, CutPrepare, CutRelease, CutSwitch, Hello, RestoreAbort, RestoreBegin, RestoreEnd, RestoreMark,
+    self, CutEnd, CutPrepare, CutRelease, CutSwitch, Hello, RestoreAbort, RestoreBegin, RestoreEnd, RestorePoison,
 };
 use mcomp_wire::control::{SnapshotCollect, SnapshotCreate, features};
 use mcomp_wire::{AtomicOp, HEADER_LEN, Header, Kind, Ranges, Request, Role, Status, flags, limits};

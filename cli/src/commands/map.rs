@@ -133,7 +133,7 @@ fn ls(globals: &Globals, survey: &Survey) -> anyhow::Result<()> {
     }
     if !pagers.is_empty() {
         let rows = pagers.iter().map(|(server, pager)| pager_row(*server, pager));
-        tables.push(table(&["PAGER OF", "SERVER", "STATE", "OLDEST STORE", "MARKED BLOCKS", "GIVEN UP IN"], rows));
+        tables.push(table(&["PAGER OF", "SERVER", "STATE", "OLDEST STORE", "POISONED BLOCKS", "GIVEN UP IN"], rows));
     }
     if tables.is_empty() {
         let scope = if survey.missing.is_empty() { "" } else { " of the servers that have replied" };
@@ -151,7 +151,7 @@ fn pager_row(server: u32, pager: &PagerReport) -> Vec<String> {
         server.to_string(),
         if pager.is_expired { "expired" } else { "live" }.to_owned(),
         seconds(pager.oldest_store_ms),
-        pager.marked_blocks.to_string(),
+        pager.poisoned_blocks.to_string(),
         seconds(pager.is_expired.then_some(pager.expel_in_ms)),
     ]
 }
@@ -201,7 +201,7 @@ fn accept_loss(globals: &Globals) -> anyhow::Result<()> {
     let cluster = Cluster::with_options(Options { role: Role::Admin, ..Options::from_config(&globals.config()?) })?;
     let (mut blocks, mut machines) = (0, BTreeSet::new());
     for server in 0..cluster.present_space()?.n() {
-        let writers = cluster.mappings(server)?.pagers.into_iter().filter(|pager| pager.marked_blocks > 0);
+        let writers = cluster.mappings(server)?.pagers.into_iter().filter(|pager| pager.poisoned_blocks > 0);
         let accepted = cluster.accept_lost_blocks(server)?;
         blocks += accepted;
         // Otherwise the pagers have returned in between.
@@ -213,7 +213,7 @@ fn accept_loss(globals: &Globals) -> anyhow::Result<()> {
         globals.note(format_args!("gave up the expired pager of machine {machine:?}: its programs end with SIGBUS"));
     }
     if blocks == 0 && !globals.json {
-        globals.note(format_args!("no block is marked; those of a killed pager get their mark after mapping.lease"));
+        globals.note(format_args!("no block is poisoned; those of a killed pager get their mark after mapping.lease"));
     }
     match globals.json {
         true => output::json(&json!({"outcome": "ok", "blocks": blocks, "given_up_machines": machines}))?,

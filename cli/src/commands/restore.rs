@@ -16,7 +16,7 @@ use mcomp_wire::printable;
 use serde_json::{Value, json};
 
 use super::interrupted::InterruptGuard;
-use super::snapshot::{known_cluster_id, locate, marked_text, missing_text, origin};
+use super::snapshot::{known_cluster_id, locate, poisoned_text, missing_text, origin};
 use crate::exit::{CliError, Exit};
 use crate::flags::RestoreArgs;
 use crate::globals::Globals;
@@ -67,8 +67,8 @@ pub(crate) fn run(globals: &Globals, args: &RestoreArgs) -> anyhow::Result<Exit>
     if let Some(missing) = missing(&plan) {
         globals.note(format_args!("missing after the restore: {missing}"));
     }
-    if let Some(marked) = marked(&plan) {
-        globals.note(format_args!("lost after the restore: {marked}"));
+    if let Some(poisoned) = poisoned(&plan) {
+        globals.note(format_args!("lost after the restore: {poisoned}"));
     }
     Ok(Exit::DONE)
 }
@@ -86,7 +86,7 @@ fn open(globals: &Globals, config: &Config, args: &RestoreArgs) -> anyhow::Resul
         None => latest(globals, config, args)?.into_chain(),
     };
     origin::authenticate(globals, &chain, args.unsigned)?;
-    if args.marks.accept_loss {
+    if args.poison.accept_loss {
         chain.accept_loss();
     }
     Ok(chain)
@@ -111,7 +111,7 @@ fn latest(globals: &Globals, config: &Config, args: &RestoreArgs) -> anyhow::Res
 }
 
 fn options(args: &RestoreArgs) -> RestoreOptions {
-    RestoreOptions { unsigned: origin::accepted(args.unsigned), accepts_loss: args.marks.accept_loss }
+    RestoreOptions { unsigned: origin::accepted(args.unsigned), accepts_loss: args.poison.accept_loss }
 }
 
 /// Rejects a snapshot of another cluster, unless `--foreign` is set. Without a server that replies, and in a dry run, only
@@ -164,7 +164,7 @@ fn plan_text(plan: &RestorePlan) -> String {
         ("cluster", format!("{}; bytes outside the snapshot become zero", format_size(plan.target_bytes))),
     ];
     let facts = facts.into_iter().chain(missing(plan).map(|text| ("missing", text)));
-    let facts = facts.chain(marked(plan).map(|text| ("lost", text)));
+    let facts = facts.chain(poisoned(plan).map(|text| ("lost", text)));
     facts.map(|(name, fact)| printable::line(&format!("{name:<11}{fact}"))).collect::<Vec<_>>().join("\n")
 }
 
@@ -172,14 +172,14 @@ fn missing(plan: &RestorePlan) -> Option<String> {
     missing_text(&plan.missing, plan.missing.len())
 }
 
-/// Describes the marked blocks with their cures, if there are any.
-fn marked(plan: &RestorePlan) -> Option<String> {
-    let marked = marked_text(plan.marked_blocks)?;
-    let other = match &plan.newest_unmarked {
+/// Describes the poisoned blocks with their cures, if there are any.
+fn poisoned(plan: &RestorePlan) -> Option<String> {
+    let poisoned = poisoned_text(plan.poisoned_blocks)?;
+    let other = match &plan.newest_unpoisoned {
         Some(path) => format!("the newest snapshot without marks is {}", path.display()),
         None => "no snapshot without marks was found".to_owned(),
     };
-    Some(format!("{marked}; `mcomp map accept-loss` serves the saved bytes; {other}"))
+    Some(format!("{poisoned}; `mcomp map accept-loss` serves the saved bytes; {other}"))
 }
 
 fn created(plan: &RestorePlan) -> String {
@@ -209,8 +209,8 @@ fn restore_json(plan: &RestorePlan, restored: Option<Restored>) -> Value {
             "non_zero_end": plan.non_zero_end,
             "allocations": plan.allocations,
             "missing": plan.missing,
-            "marked_blocks": plan.marked_blocks,
-            "newest_unmarked": plan.newest_unmarked,
+            "poisoned_blocks": plan.poisoned_blocks,
+            "newest_unpoisoned": plan.newest_unpoisoned,
             "allocations_end": plan.allocations_end,
             "target_bytes": plan.target_bytes,
             "signed": origin::weakest(&plan.macs).is_signed(),
@@ -241,8 +241,8 @@ mod tests {
             non_zero_end: 0x1000,
             allocations: Some(3),
             missing: (0..22).map(|number| format!("n{number}")).collect(),
-            marked_blocks: 0,
-            newest_unmarked: None,
+            poisoned_blocks: 0,
+            newest_unpoisoned: None,
             allocations_end: 0x2000,
             target_bytes: 2 * k_bytes,
             macs: vec![Mac::Fits; 2],

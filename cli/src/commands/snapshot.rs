@@ -151,15 +151,15 @@ fn note_backup_error(globals: &Globals, config: &Config) -> bool {
 
 /// Warning about the blocks and the allocations that a new snapshot lacks, if there are any.
 pub(crate) fn created_warning(created: &SnapshotCreated) -> Option<String> {
-    let marked =
-        marked_text(created.marked_blocks).map(|marked| format!("the snapshot has {marked}: see `mcomp health`"));
-    let warnings = marked.into_iter().chain(allocations_warning(created));
+    let poisoned =
+        poisoned_text(created.poisoned_blocks).map(|poisoned| format!("the snapshot has {poisoned}: see `mcomp health`"));
+    let warnings = poisoned.into_iter().chain(allocations_warning(created));
     warnings.reduce(|first, second| format!("{first}; {second}"))
 }
 
-/// Describes the marked blocks of a snapshot. `None` if there are none.
-pub(crate) fn marked_text(blocks: u64) -> Option<String> {
-    (blocks > 0).then(|| format!("{}, torn or lost at the cut", output::count(blocks as usize, "marked block")))
+/// Describes the poisoned blocks of a snapshot. `None` if there are none.
+pub(crate) fn poisoned_text(blocks: u64) -> Option<String> {
+    (blocks > 0).then(|| format!("{}, torn or lost at the cut", output::count(blocks as usize, "poisoned block")))
 }
 
 fn allocations_warning(created: &SnapshotCreated) -> Option<String> {
@@ -246,7 +246,7 @@ fn verify(globals: &Globals, which: FolderFlag, args: &VerifyArgs) -> anyhow::Re
             "cut": chain.meta().cut,
             "files": files,
             "file_bytes": file_bytes,
-            "marked_blocks": chain.marks().blocks(),
+            "poisoned_blocks": chain.poison().blocks(),
             "signed": mac.is_signed(),
             "mac": mac.word(),
         }))?,
@@ -257,8 +257,8 @@ fn verify(globals: &Globals, which: FolderFlag, args: &VerifyArgs) -> anyhow::Re
             BinaryBytes(file_bytes)
         ))?,
     }
-    if let Some(marked) = marked_text(chain.marks().blocks()) {
-        globals.note(format_args!("the snapshot has {marked}"));
+    if let Some(poisoned) = poisoned_text(chain.poison().blocks()) {
+        globals.note(format_args!("the snapshot has {poisoned}"));
     }
     Ok(Exit::DONE)
 }
@@ -332,7 +332,7 @@ fn export(globals: &Globals, which: FolderFlag, args: &ExportArgs) -> anyhow::Re
     let path = locate(globals, which, &args.file)?;
     let mut chain = Chain::open(&path)?;
     origin::authenticate(globals, &chain, args.unsigned)?;
-    if args.marks.accept_loss {
+    if args.poison.accept_loss {
         chain.accept_loss();
     }
     let mut bar = progress::bar("Exporting", globals);

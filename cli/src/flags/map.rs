@@ -21,7 +21,7 @@ pub(crate) enum MapCommand {
 A mapping has one line for each server of its memory. Equal mappings through one pager share a line, with the process id \
 of one of their programs.
 
-A pager has one line for each server that it uses. It is silent after mapping.lease without a message. Its marked blocks \
+A pager has one line for each server that it uses. It is silent after mapping.lease without a message. Its poisoned blocks \
 then cannot be used until it returns or is given up. OLDEST STORE is the age of its oldest store that the server lacks.
 
 Examples:
@@ -43,7 +43,7 @@ A block is lost if a pager is given up while it may store to it. After this comm
 last write-back, and may lack later ones.
 
 The command also gives up all expired pagers that have writable blocks, although they might still return. Their last \
-stores are gone, and their programs end with SIGBUS. `mcomp map ls` shows these pagers with their marked blocks.
+stores are gone, and their programs end with SIGBUS. `mcomp map ls` shows these pagers with their poisoned blocks.
 
 Examples:
   mcomp map accept-loss")]

@@ -60,13 +60,13 @@ Examples:\n  mcomp snapshot verify FILE")]
     #[command(after_help = "\
 Prints the names of the deleted files. First checks every byte of the files to keep; damaged files do not count, stay, \
 and are named. Files that a kept snapshot builds on stay as well. So does the last snapshot of lost memory, for a week \
-or until a restore, and the last one without marked blocks. Snapshots that a rollback has passed over stay, and so do \
+or until a restore, and the last one without poisoned blocks. Snapshots that a rollback has passed over stay, and so do \
 those of other clusters. Unfinished files of killed processes are deleted.\n
 Examples:\n  mcomp snapshot prune\n  mcomp snapshot prune --all --keep 3")]
     Prune(PruneArgs),
     /// Write the saved memory to one flat image
     #[command(after_help = "\
-An existing file is replaced once the image is complete. Exits with 65 if the snapshot has marked blocks.\n
+An existing file is replaced once the image is complete. Exits with 65 if the snapshot has poisoned blocks.\n
 Examples:\n  mcomp snapshot export FILE -o memory.img\n  mcomp snapshot export FILE -o - | sha256sum")]
     Export(ExportArgs),
 }
@@ -108,7 +108,7 @@ pub(crate) struct UnsignedFlag {
 /// Flag that ignores the marks of a snapshot.
 #[derive(Args, Clone, Copy, Debug)]
 pub(crate) struct AcceptLossFlag {
-    /// Use the saved bytes of marked blocks, although they are stale or half written
+    /// Use the saved bytes of poisoned blocks, although they are stale or half written
     #[arg(long)]
     pub(crate) accept_loss: bool,
 }
@@ -140,7 +140,7 @@ pub(crate) struct ExportArgs {
     #[arg(long = "force", hide = true)]
     _force: bool,
     #[command(flatten)]
-    pub(crate) marks: AcceptLossFlag,
+    pub(crate) poison: AcceptLossFlag,
     #[command(flatten)]
     pub(crate) unsigned: UnsignedFlag,
 }
@@ -150,11 +150,11 @@ pub(crate) struct ExportArgs {
 #[command(after_help = "\
 Checks the whole file first. Then replaces all memory; the servers reject other requests until the restore is complete. \
 Needs all servers, also in a replicated cluster. Allocations are restored, but all leases and locks end: `mcomp gc` frees \
-the allocations that were leased. Marked blocks of the snapshot become lost blocks.
+the allocations that were leased. Poisoned blocks of the snapshot become lost blocks.
 
 With --prefix, restores only the names that begin with it, and prints them. They are replaced at one instant, and all else \
 continues. The cluster needs room for both versions. Names that the snapshot lacks stay. Exits with 1 if no name has the \
-prefix, and with 65 if one has marked blocks or changed during the cut.
+prefix, and with 65 if one has poisoned blocks or changed during the cut.
 
 `latest` is the newest complete snapshot in the folders of all snapshot processes and in the backup. Exits with 69 while \
 one of these places does not reply.
@@ -184,7 +184,7 @@ pub(crate) struct RestoreArgs {
     #[arg(long)]
     pub(crate) foreign: bool,
     #[command(flatten)]
-    pub(crate) marks: AcceptLossFlag,
+    pub(crate) poison: AcceptLossFlag,
     #[command(flatten)]
     pub(crate) folder: FolderFlag,
     #[command(flatten)]

@@ -338,7 +338,7 @@ pub(super) const OPERATIONS: &[Operation] = &[
             reply("allocations", "number or null", "saved allocations; null if the metadata was unavailable"),
             reply("missing_count", "number", "allocations that are left out, because they changed during the cut"),
             reply("missing", "list", "names or addresses of the first 64 of them"),
-            reply("marked_blocks", "number", "blocks that were torn or lost at the cut"),
+            reply("poisoned_blocks", "number", "blocks that were torn or lost at the cut"),
         ],
         example: r#"{"op":"snapshot"}"#,
     },

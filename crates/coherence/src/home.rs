@@ -59,7 +59,7 @@ pub trait Blocks {
     /// Marks the contents of a block as lost, unless the memory knows that the grant has never left.
     fn lose(&mut self, block: u64);
     /// Clears that mark, because the contents are right after all.
-    fn unmark(&mut self, block: u64);
+    fn unpoison(&mut self, block: u64);
     /// Whether the contents of a block are lost.
     fn is_lost(&self, block: u64) -> bool;
     /// The last pager that could store to a block. It only limits reading ahead, so a memory need not know it.
@@ -191,13 +191,13 @@ impl Home {
         self.disconnect(pager);
         self.peers.remove(&pager);
         // A block of an expired pager that lacks its mark has been overwritten. So the marks come first, and only once.
-        let needs_marks = !is_expired(pager, blocks) && mutant::active() != Mutant::Revert;
-        if mutant::active() == Mutant::ExpiredBeforeMarks {
+        let needs_poison = !is_expired(pager, blocks) && mutant::active() != Mutant::Revert;
+        if mutant::active() == Mutant::ExpiredBeforePoison {
             blocks.set_standing(pager, Standing::Expired);
         }
         let mut writable = 0;
         for block in within {
-            if needs_marks && blocks.holders(block).mode(pager) == Mode::Write {
+            if needs_poison && blocks.holders(block).mode(pager) == Mode::Write {
                 blocks.lose(block);
                 if !blocks.is_lost(block) {
                     lower(pager, block, Mode::None, blocks);
@@ -216,7 +216,7 @@ impl Home {
         for block in within {
             match blocks.holders(block).mode(pager) {
                 Mode::Write if is_expired(pager, blocks) => take_if_overwritten(block, blocks),
-                Mode::Write => blocks.unmark(block),
+                Mode::Write => blocks.unpoison(block),
                 Mode::Read | Mode::None => {}
             }
         }
@@ -400,7 +400,7 @@ impl Home {
                 let first = first_of(fetch);
                 *is_paused = fetch.mode == Mode::Write && *paused >> *pager & 1 == 1
                     || withheld.iter().any(|blocks| blocks.contains(&first))
-                    || expired_writer(first, blocks).is_some() && mutant::active() != Mutant::GrantMarked;
+                    || expired_writer(first, blocks).is_some() && mutant::active() != Mutant::GrantPoisoned;
             }
         }
     }
@@ -458,7 +458,7 @@ impl Home {
         if !is_free(first) {
             return None;
         }
-        if blocks.is_lost(first) && mutant::active() != Mutant::GrantMarked {
+        if blocks.is_lost(first) && mutant::active() != Mutant::GrantPoisoned {
             return fetch.needed.map(ToPager::Lost);
         }
         // Reading ahead disturbs only those pagers that the needed block disturbs anyway.
@@ -626,14 +626,14 @@ fn recall(
 /// Lowers the right of a pager at its own word: it has given all changes of these blocks.
 fn release(pager: PagerId, run: impl Iterator<Item = u64>, keeps: Mode, blocks: &mut impl Blocks) {
     for block in run {
-        let has_own_mark = match mutant::active() {
-            Mutant::RejoinKeepsMarks => false,
-            Mutant::RejoinClearsAllMarks => true,
+        let has_own_poison = match mutant::active() {
+            Mutant::RejoinKeepsPoison => false,
+            Mutant::RejoinClearsAllPoison => true,
             _ => is_expired(pager, blocks) && blocks.holders(block).mode(pager) == Mode::Write,
         };
         // The mark goes first. If the server is killed in between, the next one takes the block as overwritten.
-        if has_own_mark {
-            blocks.unmark(block);
+        if has_own_poison {
+            blocks.unpoison(block);
         }
         lower(pager, block, keeps, blocks);
     }

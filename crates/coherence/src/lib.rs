@@ -47,7 +47,7 @@
 //! 5. The holders of a block are stored in the segment before a grant leaves. They may include a pager that never got
 //!    its grant, but they lack none. So a new connection or a new server needs no further steps.
 //! 6. A home grants a pager no block that it has recalled from it, until the reply has come.
-//! 7. The writable blocks of an expired pager are marked, and keep their holder. Only a write of a whole block takes one, at
+//! 7. The writable blocks of an expired pager are poisoned, and keep their holder. Only a write of a whole block takes one, at
 //!    the instant when it clears the mark. The pager's messages wait meanwhile. Its copies are taken when a writer needs them.
 //!    Taking any block makes the pager *overtaken*.
 //! 8. For a cut, a home grants no stores, and recalls all live writers. Then each block has all stores, or a mark.

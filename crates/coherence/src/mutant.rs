@@ -57,7 +57,7 @@ pub enum Mutant {
     /// An expired pager may give bytes, and keep the right to store.
     ExpiredKeepsRight,
     /// A home grants its own bytes of a block that an expired pager may have changed.
-    GrantMarked,
+    GrantPoisoned,
     /// An expired pager stays the writer of a block that is overwritten.
     OverwriteKeepsHolder,
     /// An expired pager is not overtaken when its writable block is overwritten.
@@ -67,13 +67,13 @@ pub enum Mutant {
     /// An expired pager may return a block while the server overwrites it.
     ReturnDuringOverwrite,
     /// A pager is expired before its blocks have their marks.
-    ExpiredBeforeMarks,
+    ExpiredBeforePoison,
     /// A pin that waits for an expired pager delays fetches.
     BlockedPinDelays,
     /// The unchanged blocks of a pager that has returned keep their marks.
-    RejoinKeepsMarks,
+    RejoinKeepsPoison,
     /// The return of a pager also clears the marks of other pagers' blocks.
-    RejoinClearsAllMarks,
+    RejoinClearsAllPoison,
     /// A cut waits for expired pagers.
     CutWaitsForExpired,
 }

@@ -406,9 +406,9 @@ pub struct RestoreBegin {
     pub restore: Uuid,
 }
 
-/// RESTORE_MARK: makes blocks lost, with the bytes that the restore has written to them.
+/// RESTORE_POISON: makes blocks lost, with the bytes that the restore has written to them.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RestoreMark {
+pub struct RestorePoison {
     /// Id of the restore.
     pub restore: Uuid,
     /// Address of the first block.
@@ -475,7 +475,7 @@ pub struct SnapshotCreated {
     /// Names of the first missing allocations, at most 64. An address stands for an allocation without a name.
     pub missing: Vec<String>,
     /// Number of blocks that were torn or lost at the cut.
-    pub marked_blocks: u64,
+    pub poisoned_blocks: u64,
 }
 
 /// SNAPSHOT_COLLECT: copies the segment of this machine as of a cut.
@@ -497,7 +497,7 @@ pub struct SnapshotCollect {
 
 /// Blocks that were torn or lost at the cut, in a frame before the last one of the reply to [`SnapshotCollect`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SnapshotMarks {
+pub struct SnapshotPoison {
     /// Addresses of runs of whole blocks.
     pub runs: Vec<Range<u64>>,
 }
@@ -507,8 +507,8 @@ pub struct SnapshotMarks {
 pub struct SnapshotCollected {
     /// Number of chunks.
     pub chunks: u64,
-    /// Number of blocks in all [`SnapshotMarks`].
-    pub marked_blocks: u64,
+    /// Number of blocks in all [`SnapshotPoison`].
+    pub poisoned_blocks: u64,
 }
 
 /// Status of a snapshot process.
@@ -530,8 +530,8 @@ pub struct SnapshotterStatus {
     pub last: String,
     /// Rejections by cause.
     pub rejected: BTreeMap<String, u64>,
-    /// Number of marked blocks in the newest snapshot.
-    pub marked_blocks: u64,
+    /// Number of poisoned blocks in the newest snapshot.
+    pub poisoned_blocks: u64,
     /// Age of the newest complete snapshot in its folder, in milliseconds. `None` without one, or if its date is in the future.
     pub age_ms: Option<u64>,
     /// Time whose writes may be in no snapshot of its folder, in milliseconds. It is at most the age of the cluster.
@@ -645,7 +645,7 @@ pub struct ListedSnapshot {
     /// Whether the snapshot can be restored, as far as known without reading its chunks.
     pub complete: bool,
     /// Number of blocks that were torn or lost at the cut.
-    pub marked_blocks: u64,
+    pub poisoned_blocks: u64,
 }
 
 /// AWAIT: the server replies when it has applied a log entry to its memory.

@@ -49,7 +49,7 @@ pub enum Cure {
     /// Makes a snapshot after a failed or missing one.
     CreateSnapshot,
     /// Makes a snapshot after one with marks.
-    ReplaceMarkedSnapshot,
+    ReplacePoisonedSnapshot,
     /// Waits for the copies to the backup.
     AwaitCopies,
     /// Finds allocations that can be freed.
@@ -175,7 +175,7 @@ impl fmt::Display for Cure {
             ),
             Cure::ListMappings => f.write_str("continue or end the programs: `mcomp map ls` lists them"),
             Cure::CreateSnapshot => f.write_str("run `mcomp snapshot create`, and see the log of the snapshot master"),
-            Cure::ReplaceMarkedSnapshot => f.write_str(
+            Cure::ReplacePoisonedSnapshot => f.write_str(
                 "run `mcomp snapshot create` when all blocks can be read; `mcomp snapshot ls` shows older ones without marks",
             ),
             Cure::AwaitCopies => f.write_str(

@@ -112,7 +112,7 @@ numbered! {
         /// Restore: ends all mappings, and leaves the memory unchanged.
         RestoreRevoke = 0x3c "restore_revoke",
         /// Restore: makes written blocks lost.
-        RestoreMark = 0x3d "restore_mark",
+        RestorePoison = 0x3d "restore_mark",
         /// To the master: creates a snapshot.
         SnapshotCreate = 0x40 "snapshot_create",
         /// To a snapshot process: copies its server's segment as of a cut.
@@ -123,8 +123,8 @@ numbered! {
         SnapshotProgress = 0x43 "snapshot_progress",
         /// A chunk, in the reply to SNAPSHOT_COLLECT.
         SnapshotChunk = 0x44 "snapshot_chunk",
-        /// Marked blocks, in the reply to SNAPSHOT_COLLECT.
-        SnapshotMarks = 0x45 "snapshot_marks",
+        /// Poisoned blocks, in the reply to SNAPSHOT_COLLECT.
+        SnapshotPoison = 0x45 "snapshot_marks",
         /// To a snapshot process: returns the names of all snapshot files in its folder.
         SnapshotNames = 0x46 "snapshot_names",
         /// To a snapshot process: reads bytes of a snapshot file in its folder.

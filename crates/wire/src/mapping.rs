@@ -271,7 +271,7 @@ pub struct PagerReport {
     /// Age of its oldest store that the server lacks, in milliseconds.
     pub oldest_store_ms: Option<u64>,
     /// Blocks that an expired pager may have changed. They are lost if it is given up.
-    pub marked_blocks: u64,
+    pub poisoned_blocks: u64,
 }
 
 /// The part of a mapping that belongs to one server.

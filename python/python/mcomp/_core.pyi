@@ -98,7 +98,7 @@ class Created:
     master: str
     cut: str
     missing: list[str] | None
-    marked_blocks: int
+    poisoned_blocks: int
 
 @final
 class Dataset:

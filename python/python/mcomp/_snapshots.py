@@ -192,8 +192,8 @@ def _flaw_of(created: _core.Created) -> str | None:
         return "has no names, because the metadata was unavailable: make another one"
     if created.missing:
         return f"lacks {created.missing}, which changed during its cut: make another one if you need them"
-    if created.marked_blocks:
-        return f"has {created.marked_blocks} blocks that were torn or lost: see `mcomp health`"
+    if created.poisoned_blocks:
+        return f"has {created.poisoned_blocks} blocks that were torn or lost: see `mcomp health`"
     return None
 
 

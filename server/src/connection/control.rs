@@ -2,7 +2,7 @@
 
 use mcomp_consensus::RaftPeer;
 use mcomp_net::{PeerOrigin, ReceivedFrame, begin_frame};
-use mcomp_wire::control::{AwaitApplied, Identify, RestoreEnd, RestoreMark, encode};
+use mcomp_wire::control::{AwaitApplied, Identify, RestoreEnd, RestorePoison, encode};
 use mcomp_wire::meta::{Command, CommandRequest, PeerFragment, Query, SessionOrigin};
 use mcomp_wire::replica::Envelope;
 use mcomp_wire::{Header, Kind, Role, Status, control, limits};
@@ -78,8 +78,8 @@ impl ServedConnection {
                 encode(&())
             }
             Kind::RestoreRevoke => encode(&restores.revoke(id, &self.read_control(frame, Role::Admin)?)?),
-            Kind::RestoreMark => {
-                let RestoreMark { restore, addr, len } = self.read_control(frame, Role::Admin)?;
+            Kind::RestorePoison => {
+                let RestorePoison { restore, addr, len } = self.read_control(frame, Role::Admin)?;
                 restores.check(id, restore)?;
                 encode(&restores.mark(id, self.context.memory.span(addr, len)?)?)
             }

@@ -320,7 +320,7 @@ impl Applier {
     /// Prepares pending ranges until a batch has waited for [`STEP_TIME`], and publishes the applied index. The leader
     /// learns of it if a range has become ready, or if `is_awaited`.
     fn prepare_pending(&mut self, mut is_awaited: bool) {
-        self.freed.iter_mut().for_each(FreedBlocks::zero_marked);
+        self.freed.iter_mut().for_each(FreedBlocks::zero_poisoned);
         let began = Instant::now();
         while began >= self.retry_at
             && let Some(range) = self.pending.front()

@@ -1,7 +1,7 @@
-//! Marked blocks in freed memory. No program wants their bytes, so the server zeroes them, which clears their marks.
+//! Poisoned blocks in freed memory. No program wants their bytes, so the server zeroes them, which clears their marks.
 //!
 //! A pager may die just before the free, and its blocks get their marks a lease later. So a block that is away at the free
-//! is watched until it is back or marked.
+//! is watched until it is back or poisoned.
 //!
 //! Leaves out all other blocks, because a program may use plain addresses in free memory. A block that it loses there must
 //! stay an error. So does a block that is still watched when the server stops, until it has a new owner.
@@ -60,13 +60,13 @@ impl FreedBlocks {
         self.watched.clear();
     }
 
-    /// Time at which [`FreedBlocks::zero_marked`] has work.
+    /// Time at which [`FreedBlocks::zero_poisoned`] has work.
     pub(super) fn due(&self) -> Option<Instant> {
         (!self.watched.is_empty()).then_some(self.next_look)
     }
 
     /// Zeroes watched blocks that have a mark, if that is due.
-    pub(super) fn zero_marked(&mut self) {
+    pub(super) fn zero_poisoned(&mut self) {
         if self.due().is_none_or(|due| Instant::now() < due) {
             return;
         }
@@ -76,20 +76,20 @@ impl FreedBlocks {
             return;
         }
         self.forget_others();
-        let marked = self.watched.iter().copied().filter(|block| self.segment.is_torn(*block));
-        let mut marked: Vec<u64> = marked.take(STEP_BLOCKS).collect();
-        if !self.end_mappings(&marked) {
+        let poisoned = self.watched.iter().copied().filter(|block| self.segment.is_torn(*block));
+        let mut poisoned: Vec<u64> = poisoned.take(STEP_BLOCKS).collect();
+        if !self.end_mappings(&poisoned) {
             return;
         }
         // A pager may have announced its mappings meanwhile.
         self.forget_others();
-        marked.retain(|block| self.watched.contains(block));
-        for run in marked.chunk_by(|block, next| block + 1 == *next) {
+        poisoned.retain(|block| self.watched.contains(block));
+        for run in poisoned.chunk_by(|block, next| block + 1 == *next) {
             if let Err(error) = self.zero(run[0]..run[0] + run.len() as u64) {
-                return tracing::warn!(%error, "marked blocks in freed memory cannot be zeroed yet");
+                return tracing::warn!(%error, "poisoned blocks in freed memory cannot be zeroed yet");
             }
         }
-        if marked.len() == STEP_BLOCKS && !self.watched.contains(&marked[0]) {
+        if poisoned.len() == STEP_BLOCKS && !self.watched.contains(&poisoned[0]) {
             self.next_look = Instant::now();
         }
     }

@@ -132,8 +132,8 @@ fn mappings(context: &ServerContext, page: &mut MetricsPage) {
     let count = |is_expired| pagers.iter().filter(|pager| pager.is_expired == is_expired).count() as u64;
     page.gauge("pagers", "Pagers that the server has not given up")
         .by("state", [("live", count(false)), ("expired", count(true))]);
-    let marked: u64 = pagers.iter().map(|pager| pager.marked_blocks).sum();
-    page.gauge("marked_blocks", "Blocks that expired pagers may have changed").value(marked);
+    let poisoned: u64 = pagers.iter().map(|pager| pager.poisoned_blocks).sum();
+    page.gauge("poisoned_blocks", "Blocks that expired pagers may have changed").value(poisoned);
     let age_ms = pagers.iter().filter_map(|pager| pager.oldest_store_ms).max().unwrap_or(0);
     page.gauge("oldest_store_age_seconds", "Age of the oldest store that a pager has not sent")
         .value(age_ms as f64 / 1000.0);

@@ -1,7 +1,7 @@
 //! Problems of a server with the pagers of other machines, and with blocks that cannot be read.
 //!
-//! The segment counts the marked blocks of an expired pager as torn. They are reported with their pager instead, because the
-//! cure for torn blocks would discard stores that can still return. An expired pager without marked blocks is no problem.
+//! The segment counts the poisoned blocks of an expired pager as torn. They are reported with their pager instead, because the
+//! cure for torn blocks would discard stores that can still return. An expired pager without poisoned blocks is no problem.
 
 use std::cmp::Reverse;
 
@@ -18,7 +18,7 @@ const NAMED_PAGERS_MAX: usize = 8;
 /// The pagers and the torn blocks of a server, at one instant.
 pub(crate) struct PagerHealth {
     pub(crate) pagers: Vec<PagerReport>,
-    /// Torn and lost blocks, without the marked blocks of expired pagers.
+    /// Torn and lost blocks, without the poisoned blocks of expired pagers.
     pub(crate) torn_blocks: u64,
 }
 
@@ -47,13 +47,13 @@ impl PagerHealth {
     }
 
     fn expired_writers(&self) -> Vec<Problem> {
-        let mut writers: Vec<_> = self.pagers.iter().filter(|pager| pager.marked_blocks > 0).collect();
+        let mut writers: Vec<_> = self.pagers.iter().filter(|pager| pager.poisoned_blocks > 0).collect();
         writers.sort_by_key(|pager| Reverse(pager.quiet_ms));
         let (named, others) = writers.split_at(writers.len().min(NAMED_PAGERS_MAX));
         let mut problems: Vec<_> = named.iter().map(|pager| expired_writer(pager)).collect();
         if !others.is_empty() {
-            let marked = others.iter().map(|pager| pager.marked_blocks).sum();
-            let text = format!("further expired pagers have {}", marked_blocks(marked));
+            let poisoned = others.iter().map(|pager| pager.poisoned_blocks).sum();
+            let text = format!("further expired pagers have {}", poisoned_blocks(poisoned));
             problems.push(Problem::new(ProblemKind::ExpiredPager, text, Cure::ListMappings));
         }
         problems
@@ -69,7 +69,7 @@ impl PagerHealth {
 }
 
 fn expired_writer(pager: &PagerReport) -> Problem {
-    let (machine, held) = (&pager.machine, marked_blocks(pager.marked_blocks));
+    let (machine, held) = (&pager.machine, poisoned_blocks(pager.poisoned_blocks));
     let (quiet_s, left_s) = (pager.quiet_ms / 1000, pager.expel_in_ms.div_ceil(1000));
     let text = format!(
         "the pager of machine {machine:?} has been expired for {quiet_s} s with {held}, and is given up in {left_s} s"
@@ -77,16 +77,16 @@ fn expired_writer(pager: &PagerReport) -> Problem {
     Problem::new(ProblemKind::ExpiredPager, text, Cure::ExpelPagers)
 }
 
-fn marked_blocks(count: u64) -> String {
-    if count == 1 { "1 marked block".to_owned() } else { format!("{count} marked blocks") }
+fn poisoned_blocks(count: u64) -> String {
+    if count == 1 { "1 poisoned block".to_owned() } else { format!("{count} poisoned blocks") }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn pager(is_expired: bool, marked_blocks: u64, oldest_store_ms: Option<u64>) -> PagerReport {
-        PagerReport { machine: "left".into(), is_expired, marked_blocks, oldest_store_ms, ..PagerReport::default() }
+    fn pager(is_expired: bool, poisoned_blocks: u64, oldest_store_ms: Option<u64>) -> PagerReport {
+        PagerReport { machine: "left".into(), is_expired, poisoned_blocks, oldest_store_ms, ..PagerReport::default() }
     }
 
     fn kinds(pagers: Vec<PagerReport>) -> Vec<ProblemKind> {
@@ -105,6 +105,6 @@ mod tests {
     fn many_expired_pagers_share_a_problem() {
         let problems = PagerHealth { pagers: vec![pager(true, 2, None); 128], torn_blocks: 0 }.problems();
         assert_eq!(problems.len(), NAMED_PAGERS_MAX + 1);
-        assert_eq!(problems[NAMED_PAGERS_MAX].text, "further expired pagers have 240 marked blocks");
+        assert_eq!(problems[NAMED_PAGERS_MAX].text, "further expired pagers have 240 poisoned blocks");
     }
 }

@@ -16,7 +16,7 @@ use super::error::{FilePart, FormatError, io_error};
 use super::format::name::SUFFIX;
 use super::reader::peek;
 use super::runs::{Runs, non_zero_end};
-use super::{Dir, FileError, FileKeys, Mac, Marks, Meta, ProgressFn, SnapshotFile, Unsigned};
+use super::{Dir, FileError, FileKeys, Mac, PoisonedBlocks, Meta, ProgressFn, SnapshotFile, Unsigned};
 use crate::s3::is_in_object_store;
 
 /// Maximum number of files in a chain. Each needs an open file, and up to 1 MiB while it is read. So writers of
@@ -31,7 +31,7 @@ pub const MAX_CHAIN_FILES: usize = 256;
 pub struct Chain {
     files: Vec<SnapshotFile>,
     /// The marks of the newest file, unless they were accepted.
-    marks: Marks,
+    poison: PoisonedBlocks,
 }
 
 impl Chain {
@@ -51,9 +51,9 @@ impl Chain {
     ///
     /// The errors of [`Chain::open`].
     pub fn of(snapshot: SnapshotFile) -> Result<Chain, FileError> {
-        let marks = snapshot.marks().clone();
+        let poison = snapshot.poison().clone();
         if snapshot.meta().is_full() {
-            return Ok(Chain { files: vec![snapshot], marks });
+            return Ok(Chain { files: vec![snapshot], poison });
         }
         // The ancestors are in the folder of the file, not in that of a link to it.
         let path = match snapshot.path() {
@@ -65,7 +65,7 @@ impl Chain {
         while let Some(parent) = index.parent_of(&files)? {
             files.push(parent);
         }
-        Ok(Chain { files, marks })
+        Ok(Chain { files, poison })
     }
 
     /// A chain of open files, which may be in several folders. The newest comes first, and the last is full.
@@ -75,7 +75,7 @@ impl Chain {
             let checked = child.meta().check_parent(parent.meta());
             checked.map_err(|why| FileError::Chain { path: child.path().to_owned(), why })?;
         }
-        Ok(Chain { marks: files[0].marks().clone(), files })
+        Ok(Chain { poison: files[0].poison().clone(), files })
     }
 
     /// The newest snapshot.
@@ -89,26 +89,26 @@ impl Chain {
     }
 
     /// The blocks that have no value in this snapshot.
-    pub fn marks(&self) -> &Marks {
-        &self.marks
+    pub fn poison(&self) -> &PoisonedBlocks {
+        &self.poison
     }
 
-    /// Lets the saved bytes of all marked blocks pass for their value.
+    /// Lets the saved bytes of all poisoned blocks pass for their value.
     pub fn accept_loss(&mut self) {
-        self.marks = Marks::default();
+        self.poison = PoisonedBlocks::default();
     }
 
     /// Fails if there are marks. `target` describes the destination that would lose them.
-    pub(crate) fn reject_marks(&self, target: &'static str) -> Result<(), FileError> {
-        self.reject_marks_in(0..self.meta().space_bytes(), target)
+    pub(crate) fn reject_poisoned(&self, target: &'static str) -> Result<(), FileError> {
+        self.reject_poisoned_in(0..self.meta().space_bytes(), target)
     }
 
-    /// Like [`Chain::reject_marks`], for a range of the memory.
-    pub(super) fn reject_marks_in(&self, range: Range<u64>, target: &'static str) -> Result<(), FileError> {
-        let marks = self.marks.within(range);
-        let Some(first) = marks.runs().first() else { return Ok(()) };
+    /// Like [`Chain::reject_poisoned`], for a range of the memory.
+    pub(super) fn reject_poisoned_in(&self, range: Range<u64>, target: &'static str) -> Result<(), FileError> {
+        let poison = self.poison.within(range);
+        let Some(first) = poison.runs().first() else { return Ok(()) };
         let path = self.newest().path().to_owned();
-        Err(FileError::Marked { path, blocks: marks.blocks(), first: first.start, target })
+        Err(FileError::Poisoned { path, blocks: poison.blocks(), first: first.start, target })
     }
 
     /// Like [`Meta::is_foreign_to`]. A date in the future shows nothing.
@@ -168,7 +168,7 @@ impl Chain {
     }
 
     /// The recorded memory in ascending order. For each byte, the newest file that contains it is right. Other memory
-    /// is zero. This needs at most 1 MiB for each file. The runs include the bytes of [marked blocks](Chain::marks).
+    /// is zero. This needs at most 1 MiB for each file. The runs include the bytes of [poisoned blocks](Chain::poison).
     pub fn runs(&self) -> Runs<'_> {
         Runs::of(&self.files)
     }

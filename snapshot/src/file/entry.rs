@@ -24,8 +24,8 @@ pub struct SnapshotEntry {
     pub allocations: Option<u64>,
     /// Whether the snapshot has a byte that is not zero, by itself or in its ancestors.
     pub has_memory: bool,
-    /// Number of marked blocks. None if the file is damaged.
-    pub marked_blocks: Option<u64>,
+    /// Number of poisoned blocks. None if the file is damaged.
+    pub poisoned_blocks: Option<u64>,
 }
 
 /// Whether a snapshot can be restored, as far as known without reading chunks.
@@ -42,8 +42,8 @@ impl SnapshotEntry {
         self.state == SnapshotState::Complete
     }
 
-    pub(crate) fn is_unmarked(&self) -> bool {
-        self.is_complete() && self.marked_blocks == Some(0)
+    pub(crate) fn is_unpoisoned(&self) -> bool {
+        self.is_complete() && self.poisoned_blocks == Some(0)
     }
 
     /// The facts, unless the snapshot is broken.

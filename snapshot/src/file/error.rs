@@ -3,7 +3,7 @@
 //! - [`FileError::Io`]: check the disk.
 //! - [`FileError::Bad`] and [`FileError::Chain`]: use another snapshot.
 //! - [`FileError::Unproved`]: decide whether to trust the file.
-//! - [`FileError::Marked`]: use another snapshot, or accept older bytes.
+//! - [`FileError::Poisoned`]: use another snapshot, or accept older bytes.
 //! - [`FileError::NotFound`] and [`FileError::Rejected`]: correct the request.
 //!
 //! Each error names the path and the value.
@@ -54,15 +54,15 @@ pub enum FileError {
         /// Description of what is missing.
         why: String,
     },
-    /// The snapshot has marked blocks, and the target cannot show that their bytes are stale. Nothing was written.
+    /// The snapshot has poisoned blocks, and the target cannot show that their bytes are stale. Nothing was written.
     #[error(
-        "{path} has marked blocks, which were torn or lost ({blocks}, the first at {first:#x}), and {target} cannot mark \
+        "{path} has poisoned blocks, which were torn or lost ({blocks}, the first at {first:#x}), and {target} cannot mark \
          them: use a snapshot without marks (`mcomp snapshot ls`), or accept their older bytes with --accept-loss"
     )]
-    Marked {
+    Poisoned {
         /// The file.
         path: PathBuf,
-        /// Number of marked blocks.
+        /// Number of poisoned blocks.
         blocks: u64,
         /// Address of the first one.
         first: u64,
@@ -110,8 +110,8 @@ pub enum FilePart {
     Chunk(u64),
     /// The chunk table.
     Table,
-    /// The list of marked blocks.
-    Marks,
+    /// The list of poisoned blocks.
+    PoisonedBlocks,
     /// The totals, the MAC or the trailer.
     Footer,
     /// The file's name.
@@ -127,7 +127,7 @@ impl fmt::Display for FilePart {
             FilePart::Allocations => f.write_str("allocation table"),
             FilePart::Chunk(address) => write!(f, "chunk at address {address:#x}"),
             FilePart::Table => f.write_str("chunk table"),
-            FilePart::Marks => f.write_str("marks"),
+            FilePart::PoisonedBlocks => f.write_str("marks"),
             FilePart::Footer => f.write_str("footer"),
             FilePart::Name => f.write_str("name"),
         }

@@ -27,11 +27,11 @@ impl Chain {
     ///
     /// # Errors
     ///
-    /// [`FileError::Marked`] when blocks are marked, [`FileError::Bad`] when a chunk is damaged, [`FileError::Io`] when
+    /// [`FileError::Poisoned`] when blocks are poisoned, [`FileError::Bad`] when a chunk is damaged, [`FileError::Io`] when
     /// the image cannot be written. Then there is no new file at `path`, with one exception. If only the sync of the
     /// folder fails, the image exists, but may be lost in a power failure.
     pub fn export(&self, path: impl AsRef<Path>, progress: ProgressFn<'_>) -> Result<(), FileError> {
-        self.reject_marks(IMAGE)?;
+        self.reject_poisoned(IMAGE)?;
         let path = path.as_ref();
         check_not_planted(path).map_err(io_error("export to", path))?;
         match path.metadata() {
@@ -52,7 +52,7 @@ impl Chain {
     ///
     /// The errors of [`Chain::export`]. Bytes written before the error stay written.
     pub fn export_stream(&self, out: &mut dyn Write, path: &Path, progress: ProgressFn<'_>) -> Result<(), FileError> {
-        self.reject_marks(IMAGE)?;
+        self.reject_poisoned(IMAGE)?;
         let total = self.meta().space_bytes();
         let mut at = 0;
         let mut runs = self.runs();

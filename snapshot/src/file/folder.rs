@@ -267,8 +267,8 @@ impl Folder {
         };
         let allocations = opened.as_ref().ok().and_then(SnapshotFile::allocations);
         let has_memory = opened.as_ref().is_ok_and(|snapshot| snapshot.stored_bytes() > 0);
-        let marked_blocks = opened.as_ref().ok().map(|snapshot| snapshot.marks().blocks());
-        SnapshotEntry { name, path, meta, size_bytes, state, allocations, has_memory, marked_blocks }
+        let poisoned_blocks = opened.as_ref().ok().map(|snapshot| snapshot.poison().blocks());
+        SnapshotEntry { name, path, meta, size_bytes, state, allocations, has_memory, poisoned_blocks }
     }
 }
 
@@ -278,10 +278,10 @@ impl SnapshotFile {
     /// # Errors
     ///
     /// The errors of [`Folder::list`].
-    pub fn newest_unmarked(&self) -> Result<Option<PathBuf>, FileError> {
+    pub fn newest_unpoisoned(&self) -> Result<Option<PathBuf>, FileError> {
         let is_ours = |meta: &Meta| meta.cluster == self.meta().cluster && !meta.is_foreign_to(self.meta().cluster_id);
         let mut newest_first = Folder::open(parent_of(self.path()))?.list()?.into_iter().rev();
-        let found = newest_first.find(|entry| entry.is_unmarked() && entry.meta.as_ref().is_some_and(is_ours));
+        let found = newest_first.find(|entry| entry.is_unpoisoned() && entry.meta.as_ref().is_some_and(is_ours));
         Ok(found.map(|entry| entry.path))
     }
 }

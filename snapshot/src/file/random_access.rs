@@ -5,7 +5,7 @@
 //! - The chunk tables say which file provides a byte, or that it is zero. The hash in the trailer covers them, and the MAC
 //!   covers that hash. Both are checked without a chunk.
 //! - A chunk is checked as a whole against its entry in the table, each time it comes from the disk.
-//! - A marked block has no value, so a read of it fails.
+//! - A poisoned block has no value, so a read of it fails.
 //!
 //! Leaves out: damage in other chunks, which [`Chain::verify`] finds.
 
@@ -32,7 +32,7 @@ impl Chain {
     ///
     /// # Errors
     ///
-    /// [`FileError::Rejected`] when the range exceeds the memory, and [`FileError::Marked`] when it touches a marked block.
+    /// [`FileError::Rejected`] when the range exceeds the memory, and [`FileError::Poisoned`] when it touches a poisoned block.
     /// Otherwise those of [`SnapshotFile::read_chunk`].
     pub fn read_at(&self, address: u64, into: &mut [u8]) -> Result<(), FileError> {
         self.read_cached(address, into, &mut ChunkCache::default())
@@ -59,12 +59,12 @@ impl Chain {
         Ok(())
     }
 
-    /// Returns the addresses of a range that is inside the memory, and has no marked block.
+    /// Returns the addresses of a range that is inside the memory, and has no poisoned block.
     pub(crate) fn check_readable(&self, address: u64, len: u64) -> Result<Range<u64>, FileError> {
         let (end, space_bytes) = (address.saturating_add(len), self.meta().space_bytes());
         let exceeds = || format!("{len} bytes at {address:#x} exceed its memory of {space_bytes} bytes");
         ensure(end <= space_bytes, FilePart::File, exceeds).map_err(|fault| fault.given())?;
-        self.reject_marks_in(address..end, "a copy of these bytes")?;
+        self.reject_poisoned_in(address..end, "a copy of these bytes")?;
         Ok(address..end)
     }
 }
@@ -128,15 +128,15 @@ mod tests {
     }
 
     #[test]
-    fn marked_blocks_and_addresses_outside_the_memory_are_rejected() {
+    fn poisoned_blocks_and_addresses_outside_the_memory_are_rejected() {
         let folder = tempfile::tempdir().unwrap();
         let mut writer = SnapshotWriter::create(&Dir::open(folder.path()).unwrap(), full(1, 8)).unwrap();
         writer.mark(&[0x1000..0x4000, 0x8000..0x9000]);
         let chain = Chain::open(writer.finish().unwrap().path).unwrap();
         let read = |address, len| read(&chain, address, len, &mut ChunkCache::default());
         assert!(read(0, 0x1000).is_ok() && read(0x4000, 0x4000).is_ok() && read(0x2001, 0).is_ok());
-        assert!(matches!(read(0xfff, 2), Err(FileError::Marked { blocks: 1, first: 0x1000, .. })));
-        assert!(matches!(read(0x3fff, 0x4002), Err(FileError::Marked { blocks: 2, first: 0x3000, .. })));
+        assert!(matches!(read(0xfff, 2), Err(FileError::Poisoned { blocks: 1, first: 0x1000, .. })));
+        assert!(matches!(read(0x3fff, 0x4002), Err(FileError::Poisoned { blocks: 2, first: 0x3000, .. })));
         for address in [0xffff, u64::MAX] {
             assert!(matches!(read(address, 2), Err(FileError::Rejected { .. })));
         }

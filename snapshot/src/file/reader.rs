@@ -11,13 +11,13 @@ use zerocopy::{FromBytes, IntoBytes};
 
 use super::allocation_table::{self, AllocationTable, MissingAllocation, SavedAllocation};
 use super::error::{FilePart, FormatError, ensure};
-use super::format::bytes::{CHUNK_HEADER_BYTES, ChunkBytes, HEADER_BYTES, MARK_BYTES, entry_bytes};
+use super::format::bytes::{CHUNK_HEADER_BYTES, ChunkBytes, HEADER_BYTES, POISONED_RANGE_BYTES, entry_bytes};
 use super::format::chunk::{Codec, Decoded, checksum, chunk_bytes, decode, digest};
 use super::format::footer::{self, ChunkEntry, ChunkTable, TAIL_BYTES, Tail};
 use super::format::header::{FileHeader, parse_header, parse_servers, server_section_bytes};
 use super::format::mac::Signature;
 use super::source::SnapshotSource;
-use super::{Dir, FileError, FileKeys, Mac, Marks, Meta, ProgressFn};
+use super::{Dir, FileError, FileKeys, Mac, PoisonedBlocks, Meta, ProgressFn};
 
 /// Number of table entries that are read at a time: 1 MiB, or 2 MiB in a signed file.
 const ENTRIES_AT_ONCE: usize = (1 << 20) / entry_bytes(false);
@@ -40,7 +40,7 @@ pub struct SnapshotFile {
     /// None if the file has no allocation table.
     allocations: Option<AllocationTable>,
     table: ChunkTable,
-    marks: Marks,
+    poison: PoisonedBlocks,
     /// Indexes of the chunks, in the order of the file.
     order: Vec<usize>,
 }
@@ -113,8 +113,8 @@ impl SnapshotFile {
     }
 
     /// The blocks that were torn or lost at the cut. Their bytes in the chunks of a chain are not their value.
-    pub fn marks(&self) -> &Marks {
-        &self.marks
+    pub fn poison(&self) -> &PoisonedBlocks {
+        &self.poison
     }
 
     /// The chunks, sorted by address.
@@ -238,10 +238,10 @@ impl SnapshotFile {
         };
         let read_allocations = |bytes| allocation_table::read(&source, at, bytes, space_bytes, &mut hash, &mut drop);
         let allocations = allocations_bytes.map(read_allocations).transpose()?;
-        let (table, marks) = read_footer(&source, hasher, &tail, space_bytes, entry_bytes(key.is_some()))?;
+        let (table, poison) = read_footer(&source, hasher, &tail, space_bytes, entry_bytes(key.is_some()))?;
         let order = table.tiling(chunks_at, tail.footer_offset).map_err(in_file)?;
         let signature = key.map(|key| Signature { key, mac: tail.mac });
-        Ok(SnapshotFile { meta, signature, hash: tail.hash, allocations, table, marks, order, source })
+        Ok(SnapshotFile { meta, signature, hash: tail.hash, allocations, table, poison, order, source })
     }
 
     /// Returns the stored bytes of a chunk, if it matches its table entry and belongs to this cut.
@@ -299,14 +299,14 @@ fn read_footer(
     tail: &Tail,
     space_bytes: u64,
     entry_bytes: usize,
-) -> Result<(ChunkTable, Marks), FileError> {
+) -> Result<(ChunkTable, PoisonedBlocks), FileError> {
     let mut reader = FooterReader { source, hasher, offset: tail.footer_offset };
-    let (mut table, mut marks) = (ChunkTable::new(space_bytes), Marks::default());
+    let (mut table, mut poison) = (ChunkTable::new(space_bytes), PoisonedBlocks::default());
     reader.read(FilePart::Table, tail.totals.count, entry_bytes, |entry| table.push(ChunkEntry::parse(entry)?))?;
-    reader.read(FilePart::Marks, tail.mark_runs, MARK_BYTES, |entry| marks.parse_next(entry, space_bytes))?;
+    reader.read(FilePart::PoisonedBlocks, tail.poisoned_ranges, POISONED_RANGE_BYTES, |entry| poison.parse_next(entry, space_bytes))?;
     reader.hasher.update(footer::hashed_totals(&tail.totals.to_bytes()));
     check_sums(&table, tail, reader.hasher.finalize()).map_err(|fault| fault.read_from(&source.path))?;
-    Ok((table, marks))
+    Ok((table, poison))
 }
 
 /// Position in the footer, and the hash up to it.

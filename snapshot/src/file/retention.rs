@@ -130,8 +130,8 @@ fn tips(newest_first: &[&SnapshotEntry], keep: usize, scope: PruneScope) -> Vec<
         newest_first.iter().find(|entry| is_wanted(entry)).and_then(|entry| Some(entry.meta.as_ref()?.cut))
     };
     tips.extend(newest(|entry| entry.allocations.is_some()));
-    tips.extend(newest(SnapshotEntry::is_unmarked));
-    tips.extend(newest(|entry| entry.is_unmarked() && entry.allocations.is_some()));
+    tips.extend(newest(SnapshotEntry::is_unpoisoned));
+    tips.extend(newest(|entry| entry.is_unpoisoned() && entry.allocations.is_some()));
     tips.extend(last_of_lost_memory(newest_first, keep));
     tips.extend(cuts_of(&of_persons));
     tips

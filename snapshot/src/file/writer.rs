@@ -15,7 +15,7 @@ use super::format::footer::{self, ChunkEntry, ChunkTable};
 use super::format::header::encode_head;
 use super::format::mac::Signer;
 use super::out::SnapshotOutput;
-use super::{Dir, EncodedChunk, FileError, FileKeys, Marks, Meta, SavedTable, SnapshotName, allocation_table};
+use super::{Dir, EncodedChunk, FileError, FileKeys, PoisonedBlocks, Meta, SavedTable, SnapshotName, allocation_table};
 
 /// A snapshot file that is being written.
 ///
@@ -32,8 +32,8 @@ pub struct SnapshotWriter {
     /// Hash of the bytes before the chunks.
     hasher: blake3::Hasher,
     entries: Vec<ChunkEntry>,
-    /// Runs of marked blocks, in any order.
-    marked: Vec<Range<u64>>,
+    /// Runs of poisoned blocks, in any order.
+    poisoned: Vec<Range<u64>>,
 }
 
 /// A finished snapshot file.
@@ -51,8 +51,8 @@ pub struct FinishedSnapshot {
     pub stored_bytes: u64,
     /// Number of chunks.
     pub chunks: u64,
-    /// Number of marked blocks.
-    pub marked_blocks: u64,
+    /// Number of poisoned blocks.
+    pub poisoned_blocks: u64,
 }
 
 impl SnapshotWriter {
@@ -111,7 +111,7 @@ impl SnapshotWriter {
             signer,
             hasher,
             entries: Vec::new(),
-            marked: Vec::new(),
+            poisoned: Vec::new(),
         })
     }
 
@@ -155,7 +155,7 @@ impl SnapshotWriter {
     /// Marks blocks as torn or lost. `runs` are addresses of whole blocks. They can come in any order, and are checked at
     /// the end.
     pub fn mark(&mut self, runs: &[Range<u64>]) {
-        self.marked.extend_from_slice(runs);
+        self.poisoned.extend_from_slice(runs);
     }
 
     /// Writes the footer, syncs the file, gives it its final name, and syncs the folder.
@@ -168,9 +168,9 @@ impl SnapshotWriter {
         let mut out = self.take_out()?;
         let entries = std::mem::take(&mut self.entries);
         let table = ChunkTable::from_unsorted(entries, self.meta.space_bytes()).map_err(FormatError::given)?;
-        let marked = std::mem::take(&mut self.marked);
-        let marks = Marks::from_unsorted(marked, self.meta.space_bytes()).map_err(FormatError::given)?;
-        put_footer(&mut out, &mut self.hasher, &table, &marks, self.signer.as_ref())?;
+        let poisoned = std::mem::take(&mut self.poisoned);
+        let poison = PoisonedBlocks::from_unsorted(poisoned, self.meta.space_bytes()).map_err(FormatError::given)?;
+        put_footer(&mut out, &mut self.hasher, &table, &poison, self.signer.as_ref())?;
         let file_bytes = out.position();
         let name = self.meta.name();
         out.publish(name.as_str())?;
@@ -182,7 +182,7 @@ impl SnapshotWriter {
             memory_bytes: totals.memory_bytes,
             stored_bytes: totals.stored_bytes,
             chunks: totals.count,
-            marked_blocks: marks.blocks(),
+            poisoned_blocks: poison.blocks(),
         })
     }
 
@@ -198,12 +198,12 @@ fn put_footer(
     out: &mut SnapshotOutput,
     hasher: &mut blake3::Hasher,
     table: &ChunkTable,
-    marks: &Marks,
+    poison: &PoisonedBlocks,
     signer: Option<&Signer>,
 ) -> Result<(), FileError> {
     let footer_offset = out.position();
     let entries = table.entries().iter().map(|entry| entry.to_bytes());
-    for bytes in entries.chain([marks.to_bytes()]) {
+    for bytes in entries.chain([poison.to_bytes()]) {
         hasher.update(&bytes);
         out.put(&bytes)?;
     }

@@ -200,7 +200,7 @@ impl World<'_> {
             state: SnapshotState::Complete,
             allocations: Some(0),
             has_memory: true,
-            marked_blocks: Some(u64::from(self.random.u32(0..5) == 0)),
+            poisoned_blocks: Some(u64::from(self.random.u32(0..5) == 0)),
         };
         Snapshot { entry, meta, parent, previous: self.previous }
     }

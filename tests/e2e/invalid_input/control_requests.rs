@@ -19,7 +19,7 @@ pub(super) fn control_requests() -> Vec<(Kind, Role, Vec<u8>)> {
         (Kind::CutEnd, Role::Node, control::encode(&CutEnd { cut, failure: Some("no reason".into()) })),
         (Kind::RestoreBegin, Role::Admin, control::encode(&RestoreBegin { restore: cut })),
         (Kind::RestoreRevoke, Role::Admin, control::encode(&RestoreBegin { restore: cut })),
-        (Kind::RestoreMark, Role::Admin, control::encode(&RestoreMark { restore: cut, addr: 0, len: 4096 })),
+        (Kind::RestorePoison, Role::Admin, control::encode(&RestorePoison { restore: cut, addr: 0, len: 4096 })),
         (Kind::RestoreEnd, Role::Admin, control::encode(&RestoreEnd { restore: cut, restore_epoch: 99 })),
         (Kind::RestoreAbort, Role::Admin, control::encode(&RestoreAbort { restore: cut })),
     ]

@@ -52,7 +52,7 @@ impl Attacker {
             2 => (Kind::CutSync, encode(&values.any::<CutSync>())),
             3 => (Kind::CutRelease, encode(&values.any::<CutRelease>())),
             4 => (Kind::CutEnd, encode(&values.any::<CutEnd>())),
-            5 if values.random.bool() => (Kind::RestoreMark, encode(&values.any::<RestoreMark>())),
+            5 if values.random.bool() => (Kind::RestorePoison, encode(&values.any::<RestorePoison>())),
             5 => (Kind::RestoreEnd, encode(&values.any::<RestoreEnd>())),
             6 => (Kind::ConfirmIdentity, encode(&values.any::<Uuid>())),
             7 | 8 => (Kind::Query, encode(&values.any::<Query>())),

@@ -33,7 +33,7 @@ fn pagers_follow_a_move() {
 }
 
 #[test]
-fn an_expired_pager_keeps_its_marked_blocks() {
+fn an_expired_pager_keeps_its_poisoned_blocks() {
     let setup = Setup::new(2, "1MiB").without_disk().with("[mapping]\nlease = \"2s\"");
     let mut machines = Machines::named(setup.start_servers());
     let Some(mut target) = Target::new(&machines.cluster, 0) else { return };
@@ -43,7 +43,7 @@ fn an_expired_pager_keeps_its_marked_blocks() {
     let client = machines.cluster.client();
     let error = read_word(&client, 2 * BLOCK).expect_err("the pager has the block").to_string();
     assert!(error.contains("is expired"), "{error}");
-    assert_eq!(client.mappings(0).expect("a report").pagers[0].marked_blocks, 1);
+    assert_eq!(client.mappings(0).expect("a report").pagers[0].poisoned_blocks, 1);
 
     send_signal(machines.pager(1).id(), Signal::CONT);
     let count = writer.ask("stop");

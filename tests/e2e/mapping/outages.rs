@@ -29,7 +29,7 @@ pub(super) fn expire_writer(machines: &mut Machines) -> Program {
     ["store 0 1", "store 8192 2"].into_iter().for_each(|command| writer.ok(command));
     keep_storing(&machines.cluster, &mut writer, "count 8200");
     freeze(machines.pager(1).id());
-    await_pager(&machines.cluster, "is expired", |pager| pager.is_expired && pager.marked_blocks == 1);
+    await_pager(&machines.cluster, "is expired", |pager| pager.is_expired && pager.poisoned_blocks == 1);
     writer
 }
 
@@ -102,14 +102,14 @@ fn a_small_allocation_avoids_the_block_of_an_expired_pager() {
     writer.ok("map flags");
     keep_storing(&machines.cluster, &mut writer, "count 8");
     freeze(machines.pager(1).id());
-    await_pager(&machines.cluster, "is expired", |pager| pager.is_expired && pager.marked_blocks == 1);
+    await_pager(&machines.cluster, "is expired", |pager| pager.is_expired && pager.poisoned_blocks == 1);
     for size in ["64", "64KiB"] {
         machines.cluster.ok(&["alloc", size]);
     }
-    await_pager(&machines.cluster, "keeps its block", |pager| pager.is_expired && pager.marked_blocks == 1);
+    await_pager(&machines.cluster, "keeps its block", |pager| pager.is_expired && pager.poisoned_blocks == 1);
 }
 
-/// The server zeroes marked blocks in freed memory. A program that returns must not continue on these zeros.
+/// The server zeroes poisoned blocks in freed memory. A program that returns must not continue on these zeros.
 #[test]
 fn a_mapping_of_freed_memory_ends_also_after_a_restart() {
     let mut machines = machines("");
@@ -123,7 +123,7 @@ fn a_mapping_of_freed_memory_ends_also_after_a_restart() {
     let processes = [writer.pid(), machines.pager(1).id()];
     processes.into_iter().for_each(freeze);
     machines.cluster.signal_server(0, Signal::CONT);
-    await_pager(&machines.cluster, "is expired", |pager| pager.is_expired && pager.marked_blocks == 1);
+    await_pager(&machines.cluster, "is expired", |pager| pager.is_expired && pager.poisoned_blocks == 1);
     machines.cluster.ok(&["free", "grid"]);
     end_sessions(&machines.cluster);
     wait_until("the block is zeroed", || read_word(&machines.cluster.client(), 0).is_ok_and(|word| word == 0));

@@ -49,16 +49,16 @@ fn expire_writer(machines: &mut Machines, program: &mut Program) {
     for _ in 0..5 {
         program.ok("store 0 7");
         silence(machines);
-        if listed_pager(&machines.cluster)["marked_blocks"] == 1 {
+        if listed_pager(&machines.cluster)["poisoned_blocks"] == 1 {
             return;
         }
         thaw(machines);
     }
-    panic!("the pager has no marked block");
+    panic!("the pager has no poisoned block");
 }
 
 #[test]
-fn an_expired_pager_is_a_problem_only_with_marked_blocks() {
+fn an_expired_pager_is_a_problem_only_with_poisoned_blocks() {
     let mut machines = machines();
     let mut program = machines.program(1);
     expire_writer(&mut machines, &mut program);
@@ -69,7 +69,7 @@ fn an_expired_pager_is_a_problem_only_with_marked_blocks() {
     assert_eq!([&degraded["health"], &problem["kind"]], ["DEGRADED", "expired_pager"]);
     assert!(degraded["pagers"]["oldest_store_ms"].as_u64() >= Some(2000), "{degraded}");
     let facts =
-        ["\"machine-1\" has been expired for", "1 marked block", "given up in", "accept-loss", "the oldest store"];
+        ["\"machine-1\" has been expired for", "1 poisoned block", "given up in", "accept-loss", "the oldest store"];
     let has_facts = |said: &str| facts.iter().all(|fact| said.contains(fact));
     let said = text(cluster, &["health"]);
     assert!(has_facts(&said), "{said}");
@@ -80,7 +80,7 @@ fn an_expired_pager_is_a_problem_only_with_marked_blocks() {
     assert!((1..600_000).contains(&listed_pager(cluster)["expel_in_ms"].as_u64().expect("a number")));
     assert!(text(cluster, &["map", "ls"]).contains("machine-1  0       expired"));
     let metrics = samples(&http(cluster, 0));
-    let names = ["pagers{state=\"expired\"}", "problem{kind=\"expired_pager\"}", "marked_blocks", "ready", "torn_blocks"];
+    let names = ["pagers{state=\"expired\"}", "problem{kind=\"expired_pager\"}", "poisoned_blocks", "ready", "torn_blocks"];
     assert_eq!(names.map(|name| metrics[&format!("mcomp_{name}")]), [1.0, 1.0, 1.0, 1.0, 0.0]);
     assert!(metrics["mcomp_oldest_store_age_seconds"] >= 2.0);
 

@@ -195,7 +195,7 @@ fn is_lost(cluster: &Cluster, addr: u64) -> bool {
 fn torn_blocks(cluster: &Cluster) -> u64 {
     let client = cluster.client();
     let pagers = (0..cluster.n).flat_map(|server| client.mappings(server).expect("a report").pagers);
-    let of_expired: u64 = pagers.map(|pager| pager.marked_blocks).sum();
+    let of_expired: u64 = pagers.map(|pager| pager.poisoned_blocks).sum();
     of_expired + client.statuses().into_iter().map(|status| status.expect("a status").counters.torn_blocks).sum::<u64>()
 }
 
@@ -215,22 +215,22 @@ fn lost_blocks_are_saved_with_marks_and_restored_as_lost() {
     let mut machines = Machines::named(with_lease(2, "3s").start());
     let (places, exact) = ([0, K + 8 * BLOCK], 100 * BLOCK);
     machines.cluster.client().fill(0, 2 * K, 7).expect("a write");
-    let unmarked = run_json(&machines.cluster, &["snapshot", "create"]);
+    let unpoisoned = run_json(&machines.cluster, &["snapshot", "create"]);
     let mut victim = machines.program(1);
     keep_changing(&mut victim, &places);
     machines.pager(1).kill().expect("a kill");
     let cluster = &machines.cluster;
     wait_until("the blocks have marks", || torn_blocks(cluster) == 2);
 
-    assert!(said(cluster, 0, &["snapshot", "create"]).contains("2 marked blocks"));
+    assert!(said(cluster, 0, &["snapshot", "create"]).contains("2 poisoned blocks"));
     cluster.client().write_at(exact, &5u64.to_le_bytes()).expect("a write");
     let created = run_json(cluster, &["snapshot", "create", "--incremental"]);
     let file = created["path"].as_str().expect("a path");
-    assert_eq!(json!([created["full"], created["marked_blocks"], unmarked["marked_blocks"]]), json!([false, 2, 0]));
-    let marks = places.map(|addr| json!({ "addr": addr, "len": BLOCK }));
-    assert_eq!(run_json(cluster, &["snapshot", "show", file])["marks"], json!(marks));
-    assert!(said(cluster, 0, &["snapshot", "ls"]).contains("2 marked blocks"));
-    assert!(said(cluster, 0, &["snapshot", "verify", file]).contains("2 marked blocks"));
+    assert_eq!(json!([created["full"], created["poisoned_blocks"], unpoisoned["poisoned_blocks"]]), json!([false, 2, 0]));
+    let poison = places.map(|addr| json!({ "addr": addr, "len": BLOCK }));
+    assert_eq!(run_json(cluster, &["snapshot", "show", file])["marks"], json!(poison));
+    assert!(said(cluster, 0, &["snapshot", "ls"]).contains("2 poisoned blocks"));
+    assert!(said(cluster, 0, &["snapshot", "verify", file]).contains("2 poisoned blocks"));
     assert!(said(cluster, 65, &["snapshot", "export", file, "-o", "-"]).contains("--accept-loss"));
     assert_eq!(cluster.ok(&["snapshot", "export", file, "-o", "-", "--accept-loss"])[8..16], [7; 8]);
     let replicated = Setup::new(3, "1MiB").replicated(3).prepare();
@@ -241,7 +241,7 @@ fn lost_blocks_are_saved_with_marks_and_restored_as_lost() {
     other_layout.wait_until_serving();
     for cluster in [cluster, &other_layout] {
         let text = said(cluster, 0, &["restore", "--foreign", file]);
-        assert!(text.contains(unmarked["name"].as_str().expect("a name")), "{text}");
+        assert!(text.contains(unpoisoned["name"].as_str().expect("a name")), "{text}");
         assert!(places.iter().all(|addr| is_lost(cluster, *addr)) && torn_blocks(cluster) == 2);
         assert_eq!(read_word(&cluster.client(), exact).expect("a read"), 5);
     }
@@ -254,14 +254,14 @@ fn lost_blocks_are_saved_with_marks_and_restored_as_lost() {
     machines.cluster.start_snapshotter(0);
     let cluster = &machines.cluster;
     let health = || String::from_utf8_lossy(&cluster.run(&["health"]).stdout).into_owned();
-    wait_until("health knows the marks", || health().contains("the newest snapshot has 2 marked blocks"));
+    wait_until("health knows the marks", || health().contains("the newest snapshot has 2 poisoned blocks"));
     cluster.ok(&["map", "accept-loss"]);
-    assert_eq!(run_json(cluster, &["snapshot", "create", "--incremental"])["marked_blocks"], 0);
-    assert!(!health().contains("marked"));
+    assert_eq!(run_json(cluster, &["snapshot", "create", "--incremental"])["poisoned_blocks"], 0);
+    assert!(!health().contains("poisoned"));
 }
 
 #[test]
-fn marked_blocks_are_zeroed_only_in_freed_memory() {
+fn poisoned_blocks_are_zeroed_only_in_freed_memory() {
     let mut machines = Machines::named(with_lease(1, "3s").start_servers());
     let allocate = |name| {
         let addr = run_json(&machines.cluster, &["alloc", "8KiB", "--name", name])["addr"].as_u64().expect("a number");

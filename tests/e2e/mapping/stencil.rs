@@ -37,7 +37,7 @@ fn a_stencil_outlasts_outages_and_a_dead_machine() {
     run.clear_other_jobs();
     run.workers.iter_mut().zip(0..).for_each(|(program, worker)| program.tell(&format!("stencil {worker}")));
     run.await_progress();
-    run.await_unmarked_snapshot();
+    run.await_unpoisoned_snapshot();
     let dead = run.rng.usize(1..=2);
     run.lose_machine(dead);
     run.restore_without(dead);
@@ -78,7 +78,7 @@ struct Run {
 struct Snapshot {
     path: String,
     cut_at: Timestamp,
-    marked_blocks: u64,
+    poisoned_blocks: u64,
 }
 
 /// The stencil.
@@ -237,9 +237,9 @@ impl Run {
         }
     }
 
-    fn await_unmarked_snapshot(&self) {
+    fn await_unpoisoned_snapshot(&self) {
         let snapshot = self.await_snapshot(Timestamp::now());
-        assert_eq!(snapshot.marked_blocks, 0, "{snapshot:?}");
+        assert_eq!(snapshot.poisoned_blocks, 0, "{snapshot:?}");
     }
 
     fn lose_machine(&mut self, dead: usize) {
@@ -252,16 +252,16 @@ impl Run {
         let died_at = Timestamp::now();
         self.note(format_args!("machine {dead} dies"));
         // A snapshot that was in progress does not count.
-        let Snapshot { cut_at, marked_blocks, .. } = self.await_snapshot(died_at + self.lease / 2);
+        let Snapshot { cut_at, poisoned_blocks, .. } = self.await_snapshot(died_at + self.lease / 2);
         let delay = cut_at.duration_since(died_at).unsigned_abs();
-        self.note(format_args!("a snapshot with {marked_blocks} marked blocks after {delay:.1?}"));
+        self.note(format_args!("a snapshot with {poisoned_blocks} poisoned blocks after {delay:.1?}"));
         assert!(delay <= 2 * self.lease, "snapshots have paused for {delay:?}");
     }
 
     /// Restores the last snapshot without marks, and starts all workers on the remaining machines.
     fn restore_without(&mut self, dead: usize) {
-        let unmarked = self.snapshots().into_iter().rfind(|snapshot| snapshot.marked_blocks == 0);
-        self.machines.cluster.ok(&["restore", &unmarked.expect("a snapshot without marks").path]);
+        let unpoisoned = self.snapshots().into_iter().rfind(|snapshot| snapshot.poisoned_blocks == 0);
+        self.machines.cluster.ok(&["restore", &unpoisoned.expect("a snapshot without marks").path]);
         let steps = grid::steps(&self.machines.cluster.client()).expect("no lost block");
         self.note(format_args!("restored to step {steps}"));
         self.start_workers(PLACEMENT.map(|machine| if machine == dead { 3 - dead } else { machine }));
@@ -284,8 +284,8 @@ impl Run {
         let list: Value =
             serde_json::from_slice(&self.machines.cluster.ok(&["snapshot", "ls", "--json"])).expect("JSON");
         let parse = |entry: &Value| {
-            let (path, marked_blocks) = (entry["path"].as_str()?.to_owned(), entry["marked_blocks"].as_u64()?);
-            Some(Snapshot { path, cut_at: entry["created"].as_str()?.parse().ok()?, marked_blocks })
+            let (path, poisoned_blocks) = (entry["path"].as_str()?.to_owned(), entry["poisoned_blocks"].as_u64()?);
+            Some(Snapshot { path, cut_at: entry["created"].as_str()?.parse().ok()?, poisoned_blocks })
         };
         list["snapshots"].as_array().expect("a list").iter().filter_map(parse).collect()
     }

@@ -331,7 +331,7 @@ fn a_snapshot_contains_exactly_the_earlier_lines() {
     let created = shell.ok(json!({"op": "snapshot"}));
     shell.ok(json!({"op": "write", "addr": K - 3, "text": "after!"}));
     let fields =
-        "allocations bytes cut file_bytes full hold_us marked_blocks missing missing_count name outcome path took_us";
+        "allocations bytes cut file_bytes full hold_us poisoned_blocks missing missing_count name outcome path took_us";
     assert_eq!(field_names(&created), fields.split_whitespace().collect(), "{created}");
     assert!(created["hold_us"].is_u64() && created["bytes"].is_u64(), "{created}");
     let path = created["path"].as_str().expect("a path");

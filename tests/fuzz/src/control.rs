@@ -5,8 +5,8 @@ use std::fmt::Debug;
 
 use mcomp_wire::control::{
     Activity, ByteCounters, Challenge, Counters, CutEnd, CutLog, CutPrepare, CutPrepared, CutRelease, CutReleased,
-    CutSwitch, CutSync, GetActivity, Hello, ListedSnapshot, Prove, RestoreAbort, RestoreBegin, RestoreEnd, RestoreMark,
-    ServerStatus, SnapshotCollect, SnapshotCollected, SnapshotCounters, SnapshotCreate, SnapshotCreated, SnapshotMarks,
+    CutSwitch, CutSync, GetActivity, Hello, ListedSnapshot, Prove, RestoreAbort, RestoreBegin, RestoreEnd, RestorePoison,
+    ServerStatus, SnapshotCollect, SnapshotCollected, SnapshotCounters, SnapshotCreate, SnapshotCreated, SnapshotPoison,
     SnapshotProgress, SnapshotRead, SnapshotterStatus, Welcome, decode, encode, features,
 };
 use mcomp_wire::mapping::{Attach, Attached, BusyBlock, MappingsReport, PagerReport, Standing};
@@ -74,14 +74,14 @@ messages! {
     "cut_end" CutEnd = CutEnd { cut: ID, failure: Some("the disk is full".into()) },
     "restore_begin" RestoreBegin = RestoreBegin { restore: ID },
     "restore_end" RestoreEnd = RestoreEnd { restore: ID, restore_epoch: 300 },
-    "restore_mark" RestoreMark = RestoreMark { restore: ID, addr: 4096, len: 8192 },
+    "restore_mark" RestorePoison = RestorePoison { restore: ID, addr: 4096, len: 8192 },
     "restore_abort" RestoreAbort = RestoreAbort { restore: ID },
     "snapshot_create" SnapshotCreate = SnapshotCreate { incremental: true },
     "snapshot_progress" SnapshotProgress = SnapshotProgress { done: 1 << 20, total: 1 << 30 },
     "snapshot_created" SnapshotCreated = a_snapshot(),
     "snapshot_collect" SnapshotCollect = SnapshotCollect { cut: ID, epoch: 5, segment: ID, since: 3, level: -7, home: 1 },
-    "snapshot_collected" SnapshotCollected = SnapshotCollected { chunks: 1000, marked_blocks: 3 },
-    "snapshot_marks" SnapshotMarks = SnapshotMarks { runs: vec![0..4096, 8192..16384] },
+    "snapshot_collected" SnapshotCollected = SnapshotCollected { chunks: 1000, poisoned_blocks: 3 },
+    "snapshot_marks" SnapshotPoison = SnapshotPoison { runs: vec![0..4096, 8192..16384] },
     "snapshotter_status" SnapshotterStatus = a_snapshotter(),
     "snapshot_read" SnapshotRead = SnapshotRead { name: a_snapshot().name, offset: 300, len: 512 },
     "get_activity" GetActivity = GetActivity { slices: 300 },
@@ -155,7 +155,7 @@ fn a_pager() -> PagerReport {
         quiet_ms: 7000,
         expel_in_ms: 593_000,
         oldest_store_ms: Some(8000),
-        marked_blocks: 300,
+        poisoned_blocks: 300,
     }
 }
 
@@ -182,6 +182,6 @@ fn a_snapshot() -> SnapshotCreated {
         allocations: Some(20),
         missing_count: 1,
         missing: vec!["table".into()],
-        marked_blocks: 3,
+        poisoned_blocks: 3,
     }
 }

@@ -165,14 +165,14 @@ impl Blocks for HolderTable {
 
     fn write(&mut self, block: u64, bytes: &[u8]) {
         assert!(block != FOREIGN && bytes.len() as u64 == BLOCK_SIZE, "{} bytes for block {block}", bytes.len());
-        self.unmark(block);
+        self.unpoison(block);
     }
 
     fn lose(&mut self, block: u64) {
         self.is_lost[block as usize] = true;
     }
 
-    fn unmark(&mut self, block: u64) {
+    fn unpoison(&mut self, block: u64) {
         self.is_lost[block as usize] = false;
     }
 

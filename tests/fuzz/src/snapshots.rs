@@ -81,7 +81,7 @@ fn check_written_again(snapshot: &SnapshotFile, bytes: &[u8], folder: &Path) {
         let encoded = EncodedChunk::from_parts(chunk.address, chunk.length, chunk.codec, chunk.crc, stored);
         writer.append(&encoded.expect("a shape that was accepted")).expect("a chunk that was accepted");
     }
-    writer.mark(snapshot.marks().runs());
+    writer.mark(snapshot.poison().runs());
     let finished = writer.finish().expect("a table that was accepted");
     assert!(fs::read(finished.path).expect("what was written") == bytes, "written again, the bytes differ");
 }
@@ -189,7 +189,7 @@ pub fn snapshot_file_seeds() -> Vec<Seed> {
         ("incremental_sums", how(3, &small)),
         ("page_table", how(3, &written_with(&full, &every_chunk, false, Some(&allocations())))),
         ("page_table_signed", how(3, &written_with(&incremental, &[], true, Some(&allocations())))),
-        ("marks", how(1, &written_with_marks(&full))),
+        ("marks", how(1, &written_with_poison(&full))),
         ("no_chunk", how(3, &written(&full, &[], false))),
         ("cut_short", how(3, &every_codec[..every_codec.len() - 60])),
     ]
@@ -293,8 +293,8 @@ fn written_with(meta: &Meta, chunks: &[(u64, &[u8])], is_signed: bool, allocatio
     fs::read(writer.finish().expect("a snapshot").path).expect("what was written")
 }
 
-/// Writes a file with two runs of marked blocks.
-fn written_with_marks(meta: &Meta) -> Vec<u8> {
+/// Writes a file with two runs of poisoned blocks.
+fn written_with_poison(meta: &Meta) -> Vec<u8> {
     let folder = scratch();
     let mut writer = begin(&Dir::open(folder.path()).expect("a scratch folder"), meta, false, None);
     writer.mark(&[0..4096, 8192..16384]);

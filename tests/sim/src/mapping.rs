@@ -82,7 +82,7 @@ pub enum Mistake {
     /// A new server takes an overtaken pager for an expired one.
     ForgetBrokenLease,
     /// A new server does not compare the marks with the standings of the pagers.
-    TrustMarks,
+    TrustPoison,
     /// A pager that is given up loses its token after its blocks.
     RevokeTokenLast,
     /// A writable block that was read ahead counts as unchanged at the end of a lease.
@@ -98,7 +98,7 @@ pub enum Mistake {
     /// A cut saves the bytes that the home has.
     CutWithoutRecall,
     /// A cut saves no marks.
-    CutWithoutMarks,
+    CutWithoutPoison,
 }
 
 /// Visits all states that follow each distribution of the blocks, and returns their number. The error has a shortest history

@@ -194,7 +194,7 @@ fn damage(table: &mut BlockTable, rng: &mut Rng) {
         0 => table.set_holders(block, Holders { pagers: rng.u128(..8) | rng.u128(..2) << 127, is_exclusive: rng.bool() }),
         1 => table.set_standing([0, 1, 2, 127][rng.usize(..4)], standing(rng)),
         2 => table.lose(block),
-        _ => table.unmark(block),
+        _ => table.unpoison(block),
     }
 }
 

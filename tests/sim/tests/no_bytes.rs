@@ -47,14 +47,14 @@ impl Blocks for BlockTable {
     }
 
     fn write(&mut self, block: u64, _: &[u8]) {
-        self.unmark(block);
+        self.unpoison(block);
     }
 
     fn lose(&mut self, block: u64) {
         self.is_lost[block as usize] = true;
     }
 
-    fn unmark(&mut self, block: u64) {
+    fn unpoison(&mut self, block: u64) {
         self.is_lost[block as usize] = false;
     }
 

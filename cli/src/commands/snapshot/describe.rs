@@ -9,7 +9,7 @@ use mcomp_snapshot::file::{Chain, FileError, FileKeys, Mac, Meta, SnapshotEntry,
 use mcomp_wire::printable;
 use serde_json::{Value, json};
 
-use super::{marked_text, missing_text};
+use super::{poisoned_text, missing_text};
 use crate::output::{count, table};
 
 /// Table of snapshots, with the newest at the end, next to the prompt.
@@ -69,7 +69,7 @@ pub(super) fn show_text(
         ("file size", BinaryBytes(snapshot.file_bytes()).to_string()),
     ];
     facts.extend(missing_text(snapshot.missing(), snapshot.missing().len()).map(|text| ("missing", text)));
-    facts.extend(marked_text(snapshot.marks().blocks()).map(|text| ("marks", text)));
+    facts.extend(poisoned_text(snapshot.poison().blocks()).map(|text| ("marks", text)));
     facts.extend(meta.parent.map(|parent| ("builds on", format!("cut {} of epoch {}", parent.cut, parent.epoch))));
     let mut lines: Vec<String> =
         facts.into_iter().map(|(name, value)| printable::line(&format!("{name:<12}{value}"))).collect();
@@ -107,8 +107,8 @@ pub(super) fn show_json(
         "allocations": snapshot.allocations(),
         "names": snapshot.allocations().map(|_| names.keys().collect::<Vec<_>>()),
         "missing": snapshot.missing().iter().map(ToString::to_string).collect::<Vec<_>>(),
-        "marked_blocks": snapshot.marks().blocks(),
-        "marks": marks_json(snapshot),
+        "poisoned_blocks": snapshot.poison().blocks(),
+        "marks": poisoned_json(snapshot),
         "allocations_end": snapshot.allocations().map(|_| snapshot.allocations_end()),
         "bytes": snapshot.memory_bytes(),
         "stored_bytes": snapshot.stored_bytes(),
@@ -123,8 +123,8 @@ pub(super) fn show_json(
     value
 }
 
-fn marks_json(snapshot: &SnapshotFile) -> Vec<Value> {
-    snapshot.marks().runs().iter().map(|run| json!({ "addr": run.start, "len": run.end - run.start })).collect()
+fn poisoned_json(snapshot: &SnapshotFile) -> Vec<Value> {
+    snapshot.poison().runs().iter().map(|run| json!({ "addr": run.start, "len": run.end - run.start })).collect()
 }
 
 fn allocations(snapshot: &SnapshotFile) -> String {
@@ -149,8 +149,8 @@ fn row(entry: &SnapshotEntry, keys: Option<&FileKeys>) -> Vec<String> {
         snapshot.as_ref().map_or_else(unknown, |snapshot| BinaryBytes(snapshot.memory_bytes()).to_string()),
         BinaryBytes(entry.size_bytes).to_string(),
         snapshot.map_or_else(unknown, |snapshot| signed(snapshot.mac(keys)).to_owned()),
-        match (&entry.state, entry.marked_blocks) {
-            (SnapshotState::Complete, Some(blocks @ 1..)) => count(blocks as usize, "marked block"),
+        match (&entry.state, entry.poisoned_blocks) {
+            (SnapshotState::Complete, Some(blocks @ 1..)) => count(blocks as usize, "poisoned block"),
             (SnapshotState::Complete, _) => "complete".to_owned(),
             (SnapshotState::Broken(why), _) => format!("broken: {why}"),
         },
@@ -171,7 +171,7 @@ fn entry_json(entry: &SnapshotEntry, keys: Option<&FileKeys>) -> Value {
         "path": entry.path,
         "bytes": snapshot.as_ref().map(SnapshotFile::memory_bytes),
         "file_bytes": entry.size_bytes,
-        "marked_blocks": entry.marked_blocks,
+        "poisoned_blocks": entry.poisoned_blocks,
         "signed": mac.map(Mac::is_signed),
         "mac": mac.map(Mac::word),
         "state": state,
@@ -335,7 +335,7 @@ mod tests {
             state,
             allocations: None,
             has_memory: false,
-            marked_blocks: None,
+            poisoned_blocks: None,
         };
         let text = list_table(std::slice::from_ref(&entry), None);
         assert!(text.lines().nth(1).is_some_and(|line| line.starts_with("demo.mcs  ?")), "{text}");

@@ -115,7 +115,7 @@ struct RemotePager {
     /// It holds no block outside of the areas with these numbers.
     areas: BTreeSet<u64>,
     /// Those with writable blocks when it became expired. Reports search only these, because a cache may be very large.
-    marked_areas: Vec<u64>,
+    poisoned_areas: Vec<u64>,
     /// Ticks since its last exchange.
     quiet_ticks: u64,
     /// Ticks for which it has owed a reply. After a whole lease its exchanges are rejected, so the lease runs out.
@@ -146,14 +146,14 @@ impl RemotePager {
         self.blocks(segment).filter(move |block| is_writer(segment, 1 << id, *block))
     }
 
-    fn find_marked_areas(&mut self, id: PagerId, segment: &Segment) {
-        let is_marked = |area: &u64| blocks_of(segment, *area).any(|block| is_writer(segment, 1 << id, block));
-        self.marked_areas = self.areas.iter().copied().filter(is_marked).collect();
+    fn find_poisoned_areas(&mut self, id: PagerId, segment: &Segment) {
+        let is_poisoned = |area: &u64| blocks_of(segment, *area).any(|block| is_writer(segment, 1 << id, block));
+        self.poisoned_areas = self.areas.iter().copied().filter(is_poisoned).collect();
     }
 
-    /// Number of its marked blocks, if it is expired and has this number.
-    fn marked_blocks(&self, id: PagerId, segment: &Segment) -> u64 {
-        let blocks = self.marked_areas.iter().flat_map(|area| blocks_of(segment, *area));
+    /// Number of its poisoned blocks, if it is expired and has this number.
+    fn poisoned_blocks(&self, id: PagerId, segment: &Segment) -> u64 {
+        let blocks = self.poisoned_areas.iter().flat_map(|area| blocks_of(segment, *area));
         blocks.filter(|block| is_writer(segment, 1 << id, *block) && segment.is_torn(*block)).count() as u64
     }
 
@@ -468,16 +468,16 @@ impl Directory {
         // Marks are set and cleared under this lock.
         let state = self.state.lock();
         let pagers: Vec<_> = state.pagers.iter().map(|(id, pager)| self.report_pager(*id, pager)).collect();
-        let marked_blocks = pagers.iter().map(|pager| pager.marked_blocks).sum();
-        (pagers, self.segment.torn_blocks().saturating_sub(marked_blocks))
+        let poisoned_blocks = pagers.iter().map(|pager| pager.poisoned_blocks).sum();
+        (pagers, self.segment.torn_blocks().saturating_sub(poisoned_blocks))
     }
 
     fn report_pager(&self, id: PagerId, pager: &RemotePager) -> PagerReport {
         let (is_expired, quiet) = (self.standing(id) != Standing::Live, self.rules.time_of(pager.quiet_ticks));
-        let marked_blocks = if is_expired { pager.marked_blocks(id, &self.segment) } else { 0 };
+        let poisoned_blocks = if is_expired { pager.poisoned_blocks(id, &self.segment) } else { 0 };
         let reported = pager.oldest_store.map(|time| time.elapsed());
         // An expired pager may have stored right after its last report.
-        let oldest_store = if is_expired { (marked_blocks > 0).then(|| reported.unwrap_or(quiet)) } else { reported };
+        let oldest_store = if is_expired { (poisoned_blocks > 0).then(|| reported.unwrap_or(quiet)) } else { reported };
         let ms = |time: Duration| time.as_millis() as u64;
         PagerReport {
             machine: pager.machine.to_string(),
@@ -485,7 +485,7 @@ impl Directory {
             quiet_ms: ms(quiet),
             expel_in_ms: ms(self.rules.give_up.saturating_sub(quiet)),
             oldest_store_ms: oldest_store.map(ms),
-            marked_blocks,
+            poisoned_blocks,
         }
     }
 
@@ -612,8 +612,8 @@ impl Blocks for SegmentBlocks<'_> {
         self.segment.lose(block);
     }
 
-    fn unmark(&mut self, block: u64) {
-        self.segment.unmark(block);
+    fn unpoison(&mut self, block: u64) {
+        self.segment.unpoison(block);
     }
 
     fn is_lost(&self, block: u64) -> bool {

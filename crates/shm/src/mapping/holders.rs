@@ -141,13 +141,13 @@ impl Segment {
     }
 
     /// Serves the bytes of a lost block again. Returns whether it was lost.
-    pub fn unmark(&self, block: u64) -> bool {
+    pub fn unpoison(&self, block: u64) -> bool {
         self.is_lost(block) && self.set_lost(block, false)
     }
 
     /// Serves the older bytes of all lost blocks again, except those of expired pagers. Returns the number of these blocks.
     pub fn accept_lost_blocks(&self) -> u64 {
-        (0..self.blocks()).filter(|block| !self.is_exclusive(*block) && self.unmark(*block)).count() as u64
+        (0..self.blocks()).filter(|block| !self.is_exclusive(*block) && self.unpoison(*block)).count() as u64
     }
 
     /// Sets or clears the mark of a lost block, and returns whether it has changed.

@@ -221,8 +221,8 @@ fn a_cut_has_the_marks_of_its_instant() {
     let segment = scratch.segment(4);
     let reader = SegmentReader::open(&scratch.cluster, 0).unwrap();
     segment.fill(segment.span(0, 4 * 4096).unwrap(), 1).unwrap();
-    let check = |epoch, marks: [bool; 4]| {
-        for (block, is_torn) in (0..).zip(marks) {
+    let check = |epoch, poison: [bool; 4]| {
+        for (block, is_torn) in (0..).zip(poison) {
             let mut bytes = [0; 4096];
             let meta = reader.cut_block(block, epoch, &mut bytes, deadline()).unwrap();
             assert!(meta.is_torn == is_torn && meta.change_epoch < epoch && bytes == [1; 4096], "{block}: {meta:?}");
@@ -230,7 +230,7 @@ fn a_cut_has_the_marks_of_its_instant() {
     };
     [0, 1].into_iter().for_each(|block| segment.lose(block));
     segment.switch(2).unwrap();
-    assert!(segment.unmark(1) && !segment.unmark(3));
+    assert!(segment.unpoison(1) && !segment.unpoison(3));
     segment.lose(2);
     check(2, [true, true, false, false]);
     segment.end_cut().unwrap();
@@ -246,7 +246,7 @@ fn zeroing_a_part_of_a_lost_block_keeps_its_mark() {
     segment.fill(segment.span(0, 8192).unwrap(), 1).unwrap();
     [0, 1].into_iter().for_each(|block| segment.lose(block));
     segment.zero(segment.span(16, 8192 - 16).unwrap()).unwrap();
-    assert!(segment.unmark(0) && !segment.is_torn(1));
+    assert!(segment.unpoison(0) && !segment.is_torn(1));
     let mut bytes = Vec::new();
     segment.read_append(segment.span(0, 8192).unwrap(), &mut bytes).unwrap();
     assert_eq!(bytes, [vec![1; 16], vec![0; 8192 - 16]].concat());

@@ -2,7 +2,7 @@
 //!
 //! All fields are little-endian and unaligned, so the structures have the same bytes on every machine. Their sizes and
 //! offsets are asserted at compile time, as `docs/snapshot.md` describes them. The values of the fields are checked by
-//! the modules that parse them: `header`, `allocation_table`, `chunk`, `marks` and `footer`.
+//! the modules that parse them: `header`, `allocation_table`, `chunk`, `poison` and `footer`.
 
 use std::mem::{offset_of, size_of};
 
@@ -37,7 +37,7 @@ pub(crate) const ALLOCATION_BYTES: usize = size_of::<AllocationBytes>();
 const ENTRY_BYTES: usize = size_of::<EntryBytes>();
 /// Bytes of the hash of a chunk, which follows its entry in a signed file.
 pub(crate) const DIGEST_BYTES: usize = blake3::OUT_LEN;
-pub(crate) const MARK_BYTES: usize = size_of::<MarkBytes>();
+pub(crate) const POISONED_RANGE_BYTES: usize = size_of::<PoisonedRangeBytes>();
 pub(crate) const TOTALS_BYTES: usize = size_of::<TotalsBytes>();
 pub(crate) const TRAILER_BYTES: usize = size_of::<TrailerBytes>();
 
@@ -128,7 +128,7 @@ pub(crate) struct EntryBytes {
 
 #[derive(FromBytes, IntoBytes, Immutable, KnownLayout, Unaligned)]
 #[repr(C)]
-pub(crate) struct MarkBytes {
+pub(crate) struct PoisonedRangeBytes {
     pub(crate) start: U64,
     pub(crate) end: U64,
 }
@@ -178,7 +178,7 @@ const _: () = {
     assert!(ENTRY_BYTES == 32);
     assert!(DIGEST_BYTES == 32);
     assert!(offset_of!(EntryBytes, codec) == 24);
-    assert!(MARK_BYTES == 16);
+    assert!(POISONED_RANGE_BYTES == 16);
     assert!(TOTALS_BYTES == 56);
     assert!(offset_of!(TotalsBytes, mac) == 24);
     assert!(TRAILER_BYTES == 56);

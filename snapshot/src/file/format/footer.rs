@@ -10,7 +10,7 @@ use zerocopy::little_endian::{U32, U64};
 use zerocopy::{FromBytes, IntoBytes};
 
 use super::bytes::{
-    CHUNK_HEADER_BYTES, DIGEST_BYTES, EntryBytes, MARK_BYTES, TOTALS_BYTES, TRAILER_BYTES, TRAILER_MAGIC, TotalsBytes,
+    CHUNK_HEADER_BYTES, DIGEST_BYTES, EntryBytes, POISONED_RANGE_BYTES, TOTALS_BYTES, TRAILER_BYTES, TRAILER_MAGIC, TotalsBytes,
     TrailerBytes, entry_bytes,
 };
 use super::chunk::{Codec, check_shape};
@@ -187,8 +187,8 @@ pub(crate) fn trailer(footer_offset: u64, table_bytes: u64, hash: blake3::Hash) 
 pub(crate) struct Tail {
     pub(crate) totals: Totals,
     pub(crate) footer_offset: u64,
-    /// Number of runs of marked blocks.
-    pub(crate) mark_runs: u64,
+    /// Number of runs of poisoned blocks.
+    pub(crate) poisoned_ranges: u64,
     /// Zero if the file is not signed.
     pub(crate) mac: blake3::Hash,
     pub(crate) hash: blake3::Hash,
@@ -208,16 +208,16 @@ impl Tail {
         let count = totals.count.get();
         let (offset, bytes) = (trailer.footer_offset.get(), trailer.footer_bytes.get());
         let table = count.checked_mul(entry_bytes(is_signed) as u64);
-        let mark_bytes = table.and_then(|table| bytes.checked_sub(table)?.checked_sub(TOTALS_BYTES as u64));
-        let mark_bytes = mark_bytes.filter(|bytes| bytes.is_multiple_of(MARK_BYTES as u64));
+        let poisoned_range_bytes = table.and_then(|table| bytes.checked_sub(table)?.checked_sub(TOTALS_BYTES as u64));
+        let poisoned_range_bytes = poisoned_range_bytes.filter(|bytes| bytes.is_multiple_of(POISONED_RANGE_BYTES as u64));
         let end = offset.checked_add(bytes).and_then(|end| end.checked_add(TRAILER_BYTES as u64));
-        ensure(mark_bytes.is_some() && end == Some(file_bytes), FilePart::Footer, || {
+        ensure(poisoned_range_bytes.is_some() && end == Some(file_bytes), FilePart::Footer, || {
             format!("{count} chunks and a footer of {bytes} bytes at {offset} do not match the file size {file_bytes}")
         })?;
         let [mac, hash] = [totals.mac, trailer.hash].map(blake3::Hash::from_bytes);
         let totals = Totals { count, memory_bytes: totals.memory_bytes.get(), stored_bytes: totals.stored_bytes.get() };
-        let mark_runs = mark_bytes.unwrap_or(0) / MARK_BYTES as u64;
-        Ok(Tail { totals, footer_offset: offset, mark_runs, mac, hash })
+        let poisoned_ranges = poisoned_range_bytes.unwrap_or(0) / POISONED_RANGE_BYTES as u64;
+        Ok(Tail { totals, footer_offset: offset, poisoned_ranges, mac, hash })
     }
 }
 

@@ -99,7 +99,7 @@ impl Blocks for Segment {
         self.fuse.store(&mut self.blocks[block as usize].is_lost, true);
     }
 
-    fn unmark(&mut self, block: u64) {
+    fn unpoison(&mut self, block: u64) {
         self.fuse.store(&mut self.blocks[block as usize].is_lost, false);
     }
 

@@ -116,7 +116,7 @@ impl Server {
                     self.segment.set_standing(pager, Standing::Expired);
                 }
             }
-            if self.mistake != Some(Mistake::TrustMarks) {
+            if self.mistake != Some(Mistake::TrustPoison) {
                 self.note_taken(|_, segment| Home::recover(pager, segment.all(), segment));
             }
             if self.segment.revoked >> pager & 1 == 1 {
@@ -312,8 +312,8 @@ impl Server {
             CutStage::Draining => self.begin_cut(None),
             CutStage::Recalling => self.cut = Some(CutStage::Prepared),
             CutStage::Prepared => {
-                let has_mark = |block| self.segment.is_lost(block) && self.mistake != Some(Mistake::CutWithoutMarks);
-                let mut exact = self.segment.all().filter(|block| !has_mark(*block));
+                let has_poison = |block| self.segment.is_lost(block) && self.mistake != Some(Mistake::CutWithoutPoison);
+                let mut exact = self.segment.all().filter(|block| !has_poison(*block));
                 exact.try_for_each(|block| self.check_value(block, "a snapshot has"))?;
                 self.home.pause(0);
             }

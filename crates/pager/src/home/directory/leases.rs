@@ -76,14 +76,14 @@ impl Directory {
         }
         for (id, pager) in &mut state.pagers {
             if pager.quiet_ticks > LEASE_TICKS && self.standing(*id) == Standing::Live {
-                let marked_blocks = state.home.expire(*id, pager.blocks(&self.segment), &mut self.blocks());
-                pager.find_marked_areas(*id, &self.segment);
+                let poisoned_blocks = state.home.expire(*id, pager.blocks(&self.segment), &mut self.blocks());
+                pager.find_poisoned_areas(*id, &self.segment);
                 // Its connection ends, so it learns its standing before its next exchange.
                 pager.waker.take().iter().for_each(|waker| waker.wake());
                 pager.owing_ticks = 0;
                 tracing::warn!(
                     machine = &*pager.machine,
-                    marked_blocks,
+                    poisoned_blocks,
                     "the lease of a pager has ended, so it is expired"
                 );
             }
@@ -103,7 +103,7 @@ impl Directory {
     pub(super) fn recover(&self, state: &mut DirectoryState) {
         for (id, pager) in &mut state.pagers {
             Home::recover(*id, pager.blocks(&self.segment), &mut self.blocks());
-            pager.find_marked_areas(*id, &self.segment);
+            pager.find_poisoned_areas(*id, &self.segment);
         }
         while let Some((&id, _)) = state.pagers.iter().find(|(_, pager)| pager.token == REVOKED_TOKEN) {
             self.expel(state, id, "the last server had begun to give it up", self.rules.accepts_loss);
@@ -135,7 +135,7 @@ impl Directory {
         let blocks = state.home.expel(id, pager.blocks(&self.segment), &mut self.blocks());
         self.segment.set_pager_token(id, 0);
         self.blocks().set_standing(id, Standing::Live);
-        accepted.into_iter().for_each(|block| _ = self.segment.unmark(block));
+        accepted.into_iter().for_each(|block| _ = self.segment.unpoison(block));
         pager.waker.iter().for_each(|waker| waker.wake());
         let machine = &*pager.machine;
         match accepts_loss {

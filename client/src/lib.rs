@@ -153,10 +153,10 @@ pub use mapping::pager::PagerRequest;
 pub use mapping::release::{ReleaseGuard, ReleaseMapping};
 pub use mcomp_net::Cancellation;
 pub use mcomp_pager::{
-    Element, MachinePager, MapError, MappedMemory, PinnedPages, Traffic, View, available_grade, mapped_address,
+    Element, MachinePager, MapError, MappedMemory, PinnedPages, Traffic, View, available_userfault, mapped_address,
 };
 pub use mcomp_wire::control::{Activity, ServerStatus, Welcome};
-pub use mcomp_wire::mapping::{BusyBlock, Grade, MappingReport, MappingsReport, PagerReport};
+pub use mcomp_wire::mapping::{BusyBlock, UserfaultLevel, MappingReport, MappingsReport, PagerReport};
 pub use mcomp_wire::{AccumulateOp, AtomicOp, ElementType, Kind, Role, Space};
 pub use mcomp_wire::{ClusterSize, Status, meta, printable};
 pub use members::ask_seeds;

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use mcomp_client::meta::AllocationSpec;
 use mcomp_client::{
-    Cancellation, Cluster, DedicatedConnection, Kind, MapError, Mapping, Options, Role, available_grade,
+    Cancellation, Cluster, DedicatedConnection, Kind, MapError, Mapping, Options, Role, available_userfault,
 };
 use mcomp_config::Config;
 use mcomp_server::{Server, ServerOptions};
@@ -243,7 +243,7 @@ fn a_mapping_is_plain_memory() {
     let cluster = servers.client();
     // The range begins inside a block, and ends on another server.
     let mapping = map_range(&cluster, K - 100, 200);
-    assert_eq!((mapping.len(), mapping.grade()), (200, available_grade().unwrap()));
+    assert_eq!((mapping.len(), mapping.userfault_level()), (200, available_userfault().unwrap()));
     mapping.write_at(0, &[7; 200]).unwrap();
     assert_eq!(cluster.read_vec(K - 101, 202).unwrap(), [&[0][..], &[7; 200], &[0]].concat());
     cluster.write_at(K - 4, b"eight by").unwrap();

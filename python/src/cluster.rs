@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use mcomp_client::meta::{self, AllocationSpec, Fence, Replaces};
 use mcomp_client::{
-    AccumulateOp, AtomicOp, BatchOutcome, Cluster as Client, ElementType, Error, Grade, Options, Outcome,
+    AccumulateOp, AtomicOp, BatchOutcome, Cluster as Client, ElementType, Error, UserfaultLevel, Options, Outcome,
     RenewedSession, Session, Signal, Status, ask_seeds,
 };
 use mcomp_config::{Config, HostPort, Search, parse_seeds};
@@ -292,8 +292,8 @@ impl Cluster {
         let mapping =
             self.access(py, |client| map_range(client, addr, length.map_or_else(|| client.present_size(), Ok)?))?;
         // The warning may raise, and the drop must release the interpreter lock then.
-        let (grade, mapping) = (mapping.grade(), Mapping::new(mapping));
-        if let (Grade::Plain, Some(limit)) = (grade, grade.limit()) {
+        let (userfault, mapping) = (mapping.userfault_level(), Mapping::new(mapping));
+        if let (UserfaultLevel::Plain, Some(limit)) = (userfault, userfault.limit()) {
             let text = CString::new(format!("without userfaultfd, {limit}: see `mcomp doctor`"))?;
             PyErr::warn(py, &py.get_type::<PyRuntimeWarning>(), &text, 1)?;
         }

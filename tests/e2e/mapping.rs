@@ -201,7 +201,7 @@ fn commands_list_mappings_and_false_sharing() {
 }
 
 #[test]
-fn the_grade_follows_the_rights() {
+fn the_userfault_level_follows_the_rights() {
     if !is_root_or_skip("only root has rights to take away") {
         return;
     }
@@ -217,10 +217,10 @@ fn the_grade_follows_the_rights() {
             let command = machines.on(machine, Program::command(&machines.cluster));
             let mut program = Program::start(&mut with_prefix(prefix, command));
             program.ok("map-all");
-            assert_eq!(program.ask("grade"), if is_full { "Full" } else { "UserCode" }, "{prefix:?}");
+            assert_eq!(program.ask("userfault"), if is_full { "Full" } else { "UserCode" }, "{prefix:?}");
             assert_eq!(program.ask("futex 0") == "ok", is_full, "a system call is the first to access a page");
             program.ok("store 8 1");
-            assert_eq!(program.ask("pin 500000 8"), "pinned", "a pin makes system calls work in any grade");
+            assert_eq!(program.ask("pin 500000 8"), "pinned", "a pin makes system calls work in any userfault level");
         }
         let doctor = with_prefix(prefix, machines.cluster.command(&["doctor"])).output().expect("doctor");
         assert_eq!(String::from_utf8_lossy(&doctor.stdout).contains("/dev/userfaultfd"), !is_full, "{doctor:?}");

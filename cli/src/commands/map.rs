@@ -125,11 +125,11 @@ fn ls(globals: &Globals, survey: &Survey) -> anyhow::Result<()> {
                 mapping.machine.clone(),
                 mapping.pid.to_string(),
                 if mapping.is_in_place { "segment" } else { "pager" }.to_owned(),
-                mapping.grade.name().to_owned(),
+                mapping.userfault.name().to_owned(),
                 mapping.faults.to_string(),
             ]
         });
-        tables.push(table(&["PLACE", "SIZE", "MACHINE", "PID", "THROUGH", "GRADE", "FAULTS"], rows));
+        tables.push(table(&["PLACE", "SIZE", "MACHINE", "PID", "THROUGH", "USERFAULT", "FAULTS"], rows));
     }
     if !pagers.is_empty() {
         let rows = pagers.iter().map(|(server, pager)| pager_row(*server, pager));

@@ -12,7 +12,7 @@ use std::os::unix::process::ExitStatusExt;
 use std::process::{Command, ExitStatus};
 use std::sync::Arc;
 
-use mcomp_client::{Grade, available_grade};
+use mcomp_client::{UserfaultLevel, available_userfault};
 use mcomp_config::format_size;
 use mcomp_keeper::{Channel, Refusal, Report, Request, Settings};
 use parking_lot::Mutex;
@@ -26,7 +26,7 @@ use crate::globals::Globals;
 use crate::up::wait_for_exit;
 
 const PRELOAD_VARIABLE: &str = "LD_PRELOAD";
-const GRADE_CURE: &str = "run `sudo setfacl -m u:$USER:rw /dev/userfaultfd`";
+const USERFAULT_CURE: &str = "run `sudo setfacl -m u:$USER:rw /dev/userfaultfd`";
 
 pub(crate) fn run(globals: &Globals, args: &RunArgs) -> anyhow::Result<Exit> {
     if let Some(name) = &args.keeper {
@@ -39,7 +39,7 @@ pub(crate) fn run(globals: &Globals, args: &RunArgs) -> anyhow::Result<Exit> {
     }
     let library = library::find()?;
     program::check(program)?;
-    check_grade(globals, args)?;
+    check_userfault(globals, args)?;
     let settings = Settings {
         keeper: format!("mcomp.run.{}", uuid::Uuid::new_v4().simple()),
         has_heap: args.heap.is_some(),
@@ -87,15 +87,15 @@ fn unavailable(refusal: Refusal) -> CliError {
 }
 
 /// Programs read files into their heap all the time. Few do that with shared memory, and they get an error.
-fn check_grade(globals: &Globals, args: &RunArgs) -> Result<(), CliError> {
-    match available_grade().map_err(|error| refused(error.to_string()))? {
-        Grade::Full => Ok(()),
+fn check_userfault(globals: &Globals, args: &RunArgs) -> Result<(), CliError> {
+    match available_userfault().map_err(|error| refused(error.to_string()))? {
+        UserfaultLevel::Full => Ok(()),
         _ if args.heap.is_some() => {
-            Err(refused(format!("--heap needs userfaultfd also for system calls: {GRADE_CURE}")))
+            Err(refused(format!("--heap needs userfaultfd also for system calls: {USERFAULT_CURE}")))
         }
         _ => {
             globals.note_on_terminal(format_args!(
-                "mcomp run: system calls on shared memory may fail with EFAULT: {GRADE_CURE}"
+                "mcomp run: system calls on shared memory may fail with EFAULT: {USERFAULT_CURE}"
             ));
             Ok(())
         }

@@ -9,7 +9,7 @@ use std::thread;
 use std::time::Duration;
 
 use mcomp_client::meta::AllocationSpec;
-use mcomp_client::{Cluster, MachinePager, Options, available_grade};
+use mcomp_client::{Cluster, MachinePager, Options, available_userfault};
 use mcomp_config::Config;
 
 use super::writers::wrong;
@@ -28,7 +28,7 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Whether programs can use a pager. Otherwise they map the memory of the servers in place.
 pub(super) fn can_use_pagers() -> bool {
-    available_grade().is_ok()
+    available_userfault().is_ok()
 }
 
 /// Runs the programs, and returns their checked sums. `command` makes a command `mcomp demo`. Call this from the main thread.

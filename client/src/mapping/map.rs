@@ -38,7 +38,7 @@ static NO_RENEWAL_WAIT_BEFORE: AtomicU64 = AtomicU64::new(0);
 /// - **Requests** of clients that have not mapped the memory see each store, and their writes are seen here. Their requests are
 ///   atomic within a block, but a load here may see a part of a write in progress.
 /// - **Snapshots** contain all stores before one instant, and none after it. The exception is
-///   [`Grade::Plain`](crate::Grade::Plain).
+///   [`UserfaultLevel::Plain`](crate::UserfaultLevel::Plain).
 /// - **Death.** Stores survive the program and the server. While there is no server, the first access to a page waits.
 /// - **Other machines.** Stores stay in the cache of this machine for a second or more, at most until [`Mapping::sync`], the
 ///   drop or the exit. They are lost if this machine fails before. Accesses wait while a server does not reply.
@@ -323,7 +323,7 @@ impl Cluster {
         }
         // Relaxed: it orders nothing.
         static HAS_WARNED: AtomicBool = AtomicBool::new(false);
-        if let Some(limit) = mapping.grade().limit()
+        if let Some(limit) = mapping.userfault_level().limit()
             && !HAS_WARNED.swap(true, Ordering::Relaxed)
         {
             tracing::warn!("{limit}: `mcomp doctor` gives the cure");

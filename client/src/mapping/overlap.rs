@@ -5,7 +5,7 @@
 //! end of the range if the bytes move to higher addresses. In a split allocation, [ranks](crate::layout::Layout::rank_of) stand
 //! for addresses. Ranks and addresses cannot be compared, so a call that may overlap with both has a single part.
 //!
-//! So no system call gets a mapped buffer. It would fail with EFAULT in [`Grade::UserCode`](crate::Grade::UserCode).
+//! So no system call gets a mapped buffer. It would fail with EFAULT in [`UserfaultLevel::UserCode`](crate::UserfaultLevel::UserCode).
 
 use std::ops::Range;
 

@@ -58,7 +58,7 @@ pub enum MapError {
 }
 
 impl MapError {
-    /// Whether the system has no userfaultfd(2) for this process. Only [`Grade::Plain`](mcomp_wire::mapping::Grade::Plain) is
+    /// Whether the system has no userfaultfd(2) for this process. Only [`UserfaultLevel::Plain`](mcomp_wire::mapping::UserfaultLevel::Plain) is
     /// possible then.
     pub fn is_no_userfault(&self) -> bool {
         matches!(self, MapError::NotPermitted(_) | MapError::Kernel(_))

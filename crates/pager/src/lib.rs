@@ -3,7 +3,7 @@
 //! A program maps shared memory, so its loads and stores cost as much as those of any other. The kernel reports the first
 //! access to each page to a *pager*. From outside of the program, the pager allows the access, and later takes the page back
 //! if a request, a snapshot or another machine needs it. No program has to cooperate: it may be stopped or killed at any time.
-//! The exception is a *plain* mapping, whose program has no userfaultfd(2): see `Grade::Plain` in `mcomp_wire`.
+//! The exception is a *plain* mapping, whose program has no userfaultfd(2): see `UserfaultLevel::Plain` in `mcomp_wire`.
 //!
 //! On a server's machine, the shared memory is the segment, and the server is the pager. On other machines it is a cache of
 //! `mcomp pager`, which fetches blocks from their home servers.
@@ -76,4 +76,4 @@ pub use home::directory::{LeaseRules, LinkError, NotReturned, PagerLink, Pin};
 pub use home::pager::{NotRevoked, Pager, host_name, written_runs};
 pub use mcomp_coherence::Need;
 pub use message::{CacheId, Traffic};
-pub use userfault::available_grade;
+pub use userfault::available_userfault;

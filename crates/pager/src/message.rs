@@ -18,7 +18,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use mcomp_shm::FileId;
-use mcomp_wire::mapping::{Claim, Grade};
+use mcomp_wire::mapping::{Claim, UserfaultLevel};
 use serde::{Deserialize, Serialize};
 
 /// Version of the messages. It is a part of each socket's name.
@@ -56,8 +56,8 @@ pub struct Traffic {
 /// A message of a program.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Demand {
-    /// Carries the userfault descriptor, except in the plain grade, and then that of the process if the system has one.
-    Hello { pid: u32, grade: Grade, cache: Option<CacheId> },
+    /// Carries the userfault descriptor, except in the plain userfault level, and then that of the process if the system has one.
+    Hello { pid: u32, userfault_level: UserfaultLevel, cache: Option<CacheId> },
     /// Asks for the file in which to map these blocks.
     Open { base: u64, blocks: Range<u64> },
     /// Asks to serve the faults of a mapping.

@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::{Duration, Instant};
 
 use mcomp_coherence::common;
-use mcomp_wire::mapping::{Grade, MappingInfo, Mode};
+use mcomp_wire::mapping::{UserfaultLevel, MappingInfo, Mode};
 use mcomp_wire::{BLOCK_SIZE, limits};
 use nix::sys::socket::getsockopt;
 use nix::sys::socket::sockopt::PeerCredentials;
@@ -43,14 +43,14 @@ const EXIT_TIMEOUT: Duration = Duration::from_secs(2);
 #[derive(Debug)]
 pub(crate) struct Program {
     pub(crate) channel: Channel,
-    /// `None` in the plain grade, whose stores cannot be stopped.
+    /// `None` in the plain userfault level, whose stores cannot be stopped.
     pub(crate) userfault: Option<Arc<Userfault>>,
     /// Readable when the process has ended. The child of a fork would keep the connection open.
     pub(crate) process: Option<Arc<OwnedFd>>,
     /// Its id in its own namespace, and in that of the pager.
     pub(crate) pid: u32,
     local_pid: Option<i32>,
-    grade: Grade,
+    userfault_level: UserfaultLevel,
     pub(crate) pins: Pins,
     /// Time of its last fork. A leaf lock.
     pub(crate) forked_at: Mutex<Option<Instant>>,
@@ -95,14 +95,14 @@ impl Program {
         let channel = Channel::new(stream);
         event::wait([channel.event(PollFlags::IN)], Some(HELLO_TIMEOUT))?;
         let (demand, files) = channel.receive::<Demand>()?.ok_or(io::ErrorKind::TimedOut)?;
-        let Demand::Hello { pid, grade, cache } = demand else { return Err(demand.out_of_order()) };
+        let Demand::Hello { pid, userfault_level, cache } = demand else { return Err(demand.out_of_order()) };
         let mut files = files.into_iter();
-        let userfault = (grade != Grade::Plain).then(|| files.next().ok_or(io::Error::from_raw_os_error(libc::EMFILE)));
+        let userfault = (userfault_level != UserfaultLevel::Plain).then(|| files.next().ok_or(io::Error::from_raw_os_error(libc::EMFILE)));
         let (userfault, process) =
             (userfault.transpose()?.map(Userfault::of_program).map(Arc::new), files.next().map(Arc::new));
         let (pins, forked_at, pinged_at, has_overrun) = Default::default();
         Ok((
-            Program { channel, userfault, process, pid, local_pid, grade, pins, forked_at, pinged_at, has_overrun },
+            Program { channel, userfault, process, pid, local_pid, userfault_level, pins, forked_at, pinged_at, has_overrun },
             cache,
         ))
     }
@@ -243,7 +243,7 @@ impl PageTable {
     }
 
     pub(crate) fn info(&self) -> MappingInfo {
-        MappingInfo { pid: self.program.pid, grade: self.program.grade, claim: self.registration.claim.clone() }
+        MappingInfo { pid: self.program.pid, userfault_level: self.program.userfault_level, claim: self.registration.claim.clone() }
     }
 
     /// Tells the program that it is registered, unless it knows that.

@@ -7,7 +7,7 @@ use std::os::unix::fs::OpenOptionsExt;
 
 use mcomp_process::Descriptor;
 use mcomp_wire::BLOCK_SIZE;
-use mcomp_wire::mapping::{Grade, Mode};
+use mcomp_wire::mapping::{UserfaultLevel, Mode};
 
 use crate::error::MapError;
 use crate::event;
@@ -37,12 +37,12 @@ const EVENT_FAULT: u8 = 0x12;
 /// Bytes of a message.
 const MESSAGE_BYTES: usize = 32;
 
-/// Grade that a mapping of this process would have.
+/// Userfault level that a mapping of this process would have.
 ///
 /// # Errors
 /// The reason why this process has no userfaultfd(2).
-pub fn available_grade() -> Result<Grade, MapError> {
-    Userfault::create().map(|(_, grade)| grade)
+pub fn available_userfault() -> Result<UserfaultLevel, MapError> {
+    Userfault::create().map(|(_, userfault_level)| userfault_level)
 }
 
 /// Descriptor that reports the faults of registered memory.
@@ -85,12 +85,12 @@ impl Fault {
 }
 
 impl Userfault {
-    /// Creates a descriptor for the memory of this process, with the best grade that the system allows.
-    pub(crate) fn create() -> Result<(Userfault, Grade), MapError> {
+    /// Creates a descriptor for the memory of this process, with the best userfault level that the system allows.
+    pub(crate) fn create() -> Result<(Userfault, UserfaultLevel), MapError> {
         let flags = libc::O_CLOEXEC | libc::O_NONBLOCK;
-        let created = from_device(flags).or_else(|_| from_system_call(flags)).map(|file| (file, Grade::Full));
-        let created = created.or_else(|_| from_system_call(flags | USER_MODE_ONLY).map(|file| (file, Grade::UserCode)));
-        let (file, grade) = created.map_err(|error| match error.raw_os_error() {
+        let created = from_device(flags).or_else(|_| from_system_call(flags)).map(|file| (file, UserfaultLevel::Full));
+        let created = created.or_else(|_| from_system_call(flags | USER_MODE_ONLY).map(|file| (file, UserfaultLevel::UserCode)));
+        let (file, userfault_level) = created.map_err(|error| match error.raw_os_error() {
             Some(libc::ENOSYS) => MapError::Kernel(error),
             // Linux before 5.11 does not know the flag.
             Some(libc::EPERM | libc::EACCES | libc::EINVAL) => MapError::NotPermitted(error),
@@ -98,7 +98,7 @@ impl Userfault {
         })?;
         let userfault = Userfault(file.into());
         userfault.call(API, &mut [UFFD_API, FEATURES, 0]).map_err(MapError::Kernel)?;
-        Ok((userfault, grade))
+        Ok((userfault, userfault_level))
     }
 
     /// Descriptor of another process.

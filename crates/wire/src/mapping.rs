@@ -21,10 +21,10 @@ pub enum Mode {
     Write,
 }
 
-/// Grade of access that the system allows to a mapping.
+/// Userfault level of access that the system allows to a mapping.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Grade {
+pub enum UserfaultLevel {
     /// The memory can be used like any other.
     Full,
     /// System calls such as `read(2)` fail with `EFAULT` if a page needs a fault: at its first access, and again after each
@@ -35,22 +35,22 @@ pub enum Grade {
     Plain,
 }
 
-impl Grade {
+impl UserfaultLevel {
     /// The name in JSON and in tables.
     pub fn name(self) -> &'static str {
         match self {
-            Grade::Full => "full",
-            Grade::UserCode => "user_code",
-            Grade::Plain => "plain",
+            UserfaultLevel::Full => "full",
+            UserfaultLevel::UserCode => "user_code",
+            UserfaultLevel::Plain => "plain",
         }
     }
 
-    /// The difference to the full grade, as a sentence.
+    /// The difference to the full userfault level, as a sentence.
     pub fn limit(self) -> Option<&'static str> {
         match self {
-            Grade::Full => None,
-            Grade::UserCode => Some("system calls on mapped memory may fail with EFAULT"),
-            Grade::Plain => Some("snapshots of mapped memory are not exact, and other machines cannot map it"),
+            UserfaultLevel::Full => None,
+            UserfaultLevel::UserCode => Some("system calls on mapped memory may fail with EFAULT"),
+            UserfaultLevel::Plain => Some("snapshots of mapped memory are not exact, and other machines cannot map it"),
         }
     }
 }
@@ -85,8 +85,8 @@ impl Claim {
 pub struct MappingInfo {
     /// Process id on the program's machine. If several programs of a pager have this claim, that of one of them.
     pub pid: u32,
-    /// Grade of access.
-    pub grade: Grade,
+    /// Userfault level of access.
+    pub userfault_level: UserfaultLevel,
     /// Mapped bytes.
     pub claim: Claim,
 }
@@ -281,8 +281,8 @@ pub struct MappingReport {
     pub machine: String,
     /// Process id on that machine.
     pub pid: u32,
-    /// Grade of access.
-    pub grade: Grade,
+    /// Userfault level of access.
+    pub userfault: UserfaultLevel,
     /// Whether the program maps the segment itself. Otherwise it maps the cache of a pager.
     pub is_in_place: bool,
     /// First address.
@@ -310,7 +310,7 @@ mod tests {
     #[test]
     fn golden_map() {
         let claim = Claim { bytes: 3..4, fence: None, is_allocation: true, tag: 300 };
-        let map = ToHome::Map(7, MappingInfo { pid: 9, grade: Grade::Full, claim });
+        let map = ToHome::Map(7, MappingInfo { pid: 9, userfault: UserfaultLevel::Full, claim });
         assert_eq!(encode(&map), [3, 7, 9, 0, 3, 4, 0, 1, 0xac, 2]);
     }
 

@@ -17,7 +17,7 @@ fn plain_mappings_add_together_with_others() {
     let mut machines = Machines::named(setup().start_servers());
     let mut programs = [without_userfault(&machines, 0), without_userfault(&machines, 0), machines.program(0)];
     programs[..2].iter_mut().for_each(|program| program.ok("map-all"));
-    assert_eq!(programs[0].ask("grade"), "Plain");
+    assert_eq!(programs[0].ask("userfault"), "Plain");
     machines.cluster.kill_server(0);
     machines.cluster.start_server(0);
     // The block of the second word is not exported.

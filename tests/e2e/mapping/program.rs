@@ -229,7 +229,7 @@ impl Memory {
                 let memory = &*self;
                 (0..threads).for_each(|at| drop(scope.spawn(move || memory.reuse(at * blocks..(at + 1) * blocks))));
             }),
-            ("grade", []) => return Ok(format!("{:?}", self.mapping().grade())),
+            ("userfault", []) => return Ok(format!("{:?}", self.mapping().userfault_level())),
             ("load", &[at]) => return Ok(self.load(at).to_string()),
             ("store", &[at, value]) => self.store(at, value),
             ("add", &[at, times, threads]) => std::thread::scope(|scope| {

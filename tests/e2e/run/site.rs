@@ -24,13 +24,13 @@ pub(super) fn library() -> PathBuf {
     std::env::current_exe().expect("the test binary").with_file_name(LIBRARY)
 }
 
-/// Whether this user has the full grade of userfaultfd, which a heap needs. Otherwise skips the test.
+/// Whether this user has the full userfault level of userfaultfd, which a heap needs. Otherwise skips the test.
 pub(super) fn allows_heap_or_skip() -> bool {
     let is_for_all = fs::read("/proc/sys/vm/unprivileged_userfaultfd").is_ok_and(|text| text == b"1\n");
     let has_device = File::options().read(true).write(true).open("/dev/userfaultfd").is_ok();
     let allows = geteuid().is_root() || is_for_all || has_device;
     if !allows {
-        skip("a heap needs the full grade of userfaultfd");
+        skip("a heap needs the full userfault level of userfaultfd");
     }
     allows
 }

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use mcomp_coherence::common;
 use mcomp_net::Cancellation;
 use mcomp_shm::BLOCK_BYTES;
-use mcomp_wire::mapping::Grade;
+use mcomp_wire::mapping::UserfaultLevel;
 
 use crate::application::agent::{self, Order};
 use crate::application::backing::Source;
@@ -41,7 +41,7 @@ pub struct MappedMemory {
     /// First mapped byte, counted from the first page.
     skip: usize,
     len: usize,
-    grade: Grade,
+    userfault_level: UserfaultLevel,
     pub(crate) options: MapOptions,
 }
 
@@ -111,7 +111,7 @@ impl MappedMemory {
         pages.set_read_only(options.is_read_only);
         let (start, mut at) = (pages.start.as_ptr(), 0);
         // From here on, a drop unmaps everything.
-        let mut mapping = MappedMemory { parts: Vec::new(), pages, start, skip, len, grade: Grade::Full, options };
+        let mut mapping = MappedMemory { parts: Vec::new(), pages, start, skip, len, userfault_level: UserfaultLevel::Full, options };
         for source in sources {
             let end = at + source.claim.blocks().count() * BLOCK_BYTES;
             let part = Arc::new(Part::new(source.clone(), PartPages::new(&mapping.pages, at..end), &mapping.options));
@@ -121,17 +121,17 @@ impl MappedMemory {
         }
         // A mapping that has not started has no stores, so its drop need not wait for the pager.
         let release = |_: &MapError| mapping.parts.iter().for_each(|part| part.lock().is_released = true);
-        mapping.grade = mapping.await_start().inspect_err(release)?;
+        mapping.userfault_level = mapping.await_start().inspect_err(release)?;
         Ok(mapping)
     }
 
-    /// Waits until all parts are registered, and returns the lowest grade.
-    fn await_start(&self) -> Result<Grade, MapError> {
+    /// Waits until all parts are registered, and returns the lowest userfault level.
+    fn await_start(&self) -> Result<UserfaultLevel, MapError> {
         let deadline = Instant::now() + START_TIMEOUT;
-        self.parts.iter().try_fold(Grade::Full, |lowest, part| {
+        self.parts.iter().try_fold(UserfaultLevel::Full, |lowest, part| {
             part.wait_while(&self.options.cancellation, |state| state.started.is_none() && Instant::now() < deadline)?;
-            let grade = part.lock().started.take().unwrap_or(Err(MapError::NoPager(io::ErrorKind::TimedOut.into())))?;
-            Ok(if grade == Grade::Full { lowest } else { grade })
+            let userfault_level = part.lock().started.take().unwrap_or(Err(MapError::NoPager(io::ErrorKind::TimedOut.into())))?;
+            Ok(if userfault_level == UserfaultLevel::Full { lowest } else { userfault_level })
         })
     }
 
@@ -176,9 +176,9 @@ impl MappedMemory {
         self.len == 0
     }
 
-    /// Grade of access that the system allows.
-    pub fn grade(&self) -> Grade {
-        self.grade
+    /// Userfault level of access that the system allows.
+    pub fn userfault_level(&self) -> UserfaultLevel {
+        self.userfault_level
     }
 
     /// Whether this process is the child of a fork, and the mapping is that of its parent.

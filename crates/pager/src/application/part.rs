@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use mcomp_net::{Cancellation, Cancelled};
 use mcomp_wire::BLOCK_SIZE;
-use mcomp_wire::mapping::Grade;
+use mcomp_wire::mapping::UserfaultLevel;
 
 use crate::application::backing::Source;
 use crate::application::pages::PartPages;
@@ -51,7 +51,7 @@ pub(crate) struct Part {
 #[derive(Debug, Default)]
 pub(crate) struct PartState {
     /// Result of the start, until the caller takes it.
-    pub(crate) started: Option<Result<Grade, MapError>>,
+    pub(crate) started: Option<Result<UserfaultLevel, MapError>>,
     /// Size of the cache at the start.
     pub(crate) cache_bytes: Option<u64>,
     /// Reason why the memory is inaccessible.

@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
 use mcomp_process::process_number;
-use mcomp_wire::mapping::Grade;
+use mcomp_wire::mapping::UserfaultLevel;
 
 use crate::application::mapping::{MappedMemory, send};
 use crate::application::part::{Part, PartState};
@@ -45,7 +45,7 @@ impl MappedMemory {
     /// machines can miss what it writes there. Requests, snapshots and other machines that need pinned pages wait meanwhile.
     /// On another machine than the server's, later recalls and [`MappedMemory::sync`] wait too.
     /// The call waits for the cut of a snapshot.
-    /// With [`Grade::UserCode`](mcomp_wire::mapping::Grade::UserCode), a pin also lets all system calls use the pages.
+    /// With [`UserfaultLevel::UserCode`](mcomp_wire::mapping::UserfaultLevel::UserCode), a pin also lets all system calls use the pages.
     ///
     /// # Errors
     /// - [`MapError::Place`] if the bytes are not all inside the mapping, or if it is read-only.
@@ -82,7 +82,7 @@ impl MappedMemory {
 
     fn try_pin(&self, addresses: &Range<u64>) -> Result<PinnedPages, PinReply> {
         let mut pinned = PinnedPages { pins: Vec::new(), end: None, process: process_number() };
-        for part in self.parts.iter().filter(|_| self.grade() != Grade::Plain) {
+        for part in self.parts.iter().filter(|_| self.userfault_level() != UserfaultLevel::Plain) {
             let own = addresses.start.max(part.addresses().start)..addresses.end.min(part.addresses().end);
             if own.is_empty() {
                 continue;

@@ -443,9 +443,9 @@ impl Directory {
     }
 
     pub(crate) fn report(&self, first_addr: u64) -> MappingsReport {
-        let report = |machine: &str, MappingInfo { pid, grade, claim }: MappingInfo, is_in_place, faults| {
+        let report = |machine: &str, MappingInfo { pid, userfault_level, claim }: MappingInfo, is_in_place, faults| {
             let (addr, len) = (first_addr + claim.bytes.start, claim.bytes.end - claim.bytes.start);
-            MappingReport { machine: machine.to_owned(), pid, grade, is_in_place, addr, len, faults }
+            MappingReport { machine: machine.to_owned(), pid, userfault_level, is_in_place, addr, len, faults }
         };
         let in_place = self.programs.mappings(|mapping| mapping.is_admitted.load(Relaxed)).into_iter();
         let mut mappings: Vec<_> =

@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 
 use mcomp_process::Descriptor;
 use mcomp_wire::BLOCK_SIZE;
-use mcomp_wire::mapping::Grade;
+use mcomp_wire::mapping::UserfaultLevel;
 use rustix::event::{PollFd, PollFlags};
 use rustix::process::{PidfdFlags, getpid, pidfd_open};
 
@@ -41,9 +41,9 @@ const MESSAGES_MAX: usize = 256;
 pub(super) struct Link {
     number: u64,
     backing: Backing,
-    /// `None` for [`Grade::Plain`].
+    /// `None` for [`UserfaultLevel::Plain`].
     userfault: Option<Userfault>,
-    grade: Grade,
+    userfault_level: UserfaultLevel,
     channel: Option<Channel>,
     /// The parts by their base.
     parts: BTreeMap<u64, LinkedPart>,
@@ -86,15 +86,15 @@ enum Stage {
 impl Link {
     /// A link without a connection.
     pub(super) fn new(number: u64, backing: &Backing) -> Result<Link, MapError> {
-        let (userfault, grade) = match Userfault::create() {
-            Err(error) if error.is_no_userfault() && backing.cache().is_none() => (None, Grade::Plain),
-            created => created.map(|(userfault, grade)| (Some(userfault), grade))?,
+        let (userfault, userfault_level) = match Userfault::create() {
+            Err(error) if error.is_no_userfault() && backing.cache().is_none() => (None, UserfaultLevel::Plain),
+            created => created.map(|(userfault, userfault_level)| (Some(userfault), userfault_level))?,
         };
         Ok(Link {
             number,
             backing: backing.clone(),
             userfault,
-            grade,
+            userfault_level,
             channel: None,
             parts: BTreeMap::new(),
             inode: 0,
@@ -151,7 +151,7 @@ impl Link {
             // A container may forbid the call. The pager then has only the end of the connection.
             let process = pidfd_open(getpid(), PidfdFlags::empty()).ok();
             let files: Vec<_> = self.userfault.iter().map(AsFd::as_fd).chain(process.iter().map(AsFd::as_fd)).collect();
-            let hello = Demand::Hello { pid: std::process::id(), grade: self.grade, cache: Some(self.backing.id()) };
+            let hello = Demand::Hello { pid: std::process::id(), userfault_level: self.userfault_level, cache: Some(self.backing.id()) };
             channel.send_with(&hello, &files);
             self.channel = Some(channel);
             self.waits.forget_question();
@@ -367,7 +367,7 @@ impl Link {
         match self.parts.get_mut(&base) {
             Some(LinkedPart { part, stage: stage @ Stage::Starting, .. }) => {
                 *stage = Stage::Mapped;
-                part.change(|state| state.started = Some(Ok(self.grade)));
+                part.change(|state| state.started = Some(Ok(self.userfault_level)));
             }
             // The earlier server may have taken faults without serving them.
             _ => self.with_part(base, |part| self.repeat_faults(part)),

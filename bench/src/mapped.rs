@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use mcomp_client::Cluster;
 use mcomp_pager::{Backing, CacheId, LeaseRules, MapOptions, MappedMemory, Pager, Source};
 use mcomp_shm::{BLOCK_BYTES, Segment, SegmentSpec, Staging};
-use mcomp_wire::mapping::Claim;
+use mcomp_wire::mapping::MappingSpec;
 
 use crate::bench::{Bench, System};
 use crate::case::{Group, size_word};
@@ -58,8 +58,8 @@ fn with_own_segment(
     k_bytes: u64,
     measure: impl FnOnce(&mut Bench, &Segment, &MappedMemory) -> anyhow::Result<()>,
 ) -> anyhow::Result<()> {
-    let spec = SegmentSpec { cluster: bench.scratch.unique("map"), id: 0, n: 1, k_bytes, registers: false };
-    let segment = Arc::new(Segment::open(&spec)?.0);
+    let segment_spec = SegmentSpec { cluster: bench.scratch.unique("map"), id: 0, n: 1, k_bytes, registers: false };
+    let segment = Arc::new(Segment::open(&segment_spec)?.0);
     let measured = (|| {
         let rules = LeaseRules { lease: Duration::from_secs(5), give_up: Duration::from_secs(5), accepts_loss: false };
         let pager = Pager::start(&segment, rules, Vec::new(), &mcomp_net::KeptListeners::default())?;
@@ -70,8 +70,8 @@ fn with_own_segment(
             owner: mcomp_net::own_user(),
             path: segment.path().to_owned(),
         };
-        let claim = Claim { bytes: 0..k_bytes, fence: None, is_allocation: false, tag: 0 };
-        measure(bench, &segment, &MappedMemory::new(&[Source { backing, claim }], MapOptions::default())?)
+        let spec = MappingSpec { bytes: 0..k_bytes, fence: None, is_allocation: false, tag: 0 };
+        measure(bench, &segment, &MappedMemory::new(&[Source { backing, spec }], MapOptions::default())?)
     })();
     Arc::into_inner(segment).map(Segment::retire_and_unlink).transpose()?;
     measured

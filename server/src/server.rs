@@ -12,7 +12,7 @@ use mcomp_net::tls::Tls;
 use mcomp_net::{Endpoint, KeptListeners, ListenScope, Listener, Phase, in_effect, unix_name};
 use mcomp_shm::{Kept, Opened, SavedMemory, Segment, SegmentSpec, ShmError};
 use mcomp_wire::control::ServerStatus;
-use mcomp_wire::mapping::Claim;
+use mcomp_wire::mapping::MappingSpec;
 use mcomp_wire::{Problem, Status};
 
 use crate::context::{OpenedFiles, ServerContext};
@@ -113,7 +113,7 @@ impl Server {
                 let (fences, first) = (Arc::clone(&context.metadata.fences), u64::from(id) * config.k());
                 pager.set_session_closer(context.metadata.session_closer());
                 let memory = Arc::clone(&segment);
-                pager.set_check(move |Claim { bytes, fence, .. }| {
+                pager.set_check(move |MappingSpec { bytes, fence, .. }| {
                     // Mappings of other machines continue through a move.
                     if let Some(reason) = reason_if_closed(&memory).filter(|reason| reason.status != Status::Moved) {
                         return Err(reason.message);

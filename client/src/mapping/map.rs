@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use mcomp_net::{boot_time, own_user};
 use mcomp_pager::{Backing, CacheId, MapError, MapOptions, MappedMemory, Source};
 use mcomp_shm::{MoveStage, SegmentReader, segment_file, segment_path};
-use mcomp_wire::mapping::Claim;
+use mcomp_wire::mapping::MappingSpec;
 use mcomp_wire::{BLOCK_SIZE, ServerRange};
 
 use crate::layout::Layout;
@@ -299,8 +299,8 @@ impl Cluster {
                 self.checkout(server, reconnect_epoch).map_err(|error| self.explain_removal(error))?.welcome().clone();
             let id = CacheId { server, segment_id: welcome.segment.into_bytes() };
             let (is_allocation, tag) = (allocation.is_some(), self.pool(0).options().mapping_tag);
-            let claim = Claim { bytes: offset..offset + len, fence: self.fence(), is_allocation, tag };
-            sources.push(Source { backing: self.backing(id, welcome.incarnation, &job_pager), claim });
+            let spec = MappingSpec { bytes: offset..offset + len, fence: self.fence(), is_allocation, tag };
+            sources.push(Source { backing: self.backing(id, welcome.incarnation, &job_pager), spec });
         }
         // Leased memory keeps no reference. A short one tells the allocator to add no neighbours to a small allocation.
         let retained = allocation.filter(|allocation| !is_leased || allocation.size < BLOCK_SIZE);

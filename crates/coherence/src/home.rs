@@ -35,7 +35,7 @@ impl Holders {
     }
 
     /// Bits of the pagers that must return the block before an access by `user`. `None` is the server itself.
-    pub fn rivals(self, user: Option<PagerId>, mode: Mode) -> u128 {
+    pub fn conflicting_holders(self, user: Option<PagerId>, mode: Mode) -> u128 {
         let own = user.map_or(0, |pager| 1 << pager);
         if self.is_exclusive || mode == Mode::Write { self.pagers & !own } else { 0 }
     }
@@ -446,12 +446,12 @@ impl Home {
         let (first, mode) = (first_of(fetch), fetch.mode);
         let peer = self.peers.get(&pager)?;
         let is_recalled = |block| peer.is_recalled(block, Mode::Read) && mutant::active() != Mutant::GrantRecalled;
-        let likeness = |block| (blocks.holders(block).rivals(Some(pager), mode), blocks.holders(block).mode(pager));
-        let (rivals, held) = likeness(first);
-        let live_rivals = rivals & !blocks.expired();
+        let likeness = |block| (blocks.holders(block).conflicting_holders(Some(pager), mode), blocks.holders(block).mode(pager));
+        let (conflicting_holders, held) = likeness(first);
+        let live_conflicts = conflicting_holders & !blocks.expired();
         // Most waiting fetches end here, which keeps a long queue cheap.
-        let needs_recall = |(id, peer): (&PagerId, &Peer)| live_rivals >> id & 1 == 1 && peer.may_recall(first, mode);
-        if rivals != 0 && fetch.needed.is_none() || live_rivals != 0 && !self.peers.iter().any(needs_recall) {
+        let needs_recall = |(id, peer): (&PagerId, &Peer)| live_conflicts >> id & 1 == 1 && peer.may_recall(first, mode);
+        if conflicting_holders != 0 && fetch.needed.is_none() || live_conflicts != 0 && !self.peers.iter().any(needs_recall) {
             return None;
         }
         let is_free = |block| !self.must_yield(at, block, mode) && !is_recalled(block) && !self.is_withheld(block);
@@ -464,18 +464,18 @@ impl Home {
         // Reading ahead disturbs only those pagers that the needed block disturbs anyway.
         // For stores it ends where the part of another pager begins, because that one would lose its blocks with this one.
         let other_writer = |block| blocks.last_writer(block).filter(|writer| *writer != pager && mode == Mode::Write);
-        let part = |block| (other_writer(block), blocks.holders(block).rivals(Some(pager), Mode::Read));
+        let part = |block| (other_writer(block), blocks.holders(block).conflicting_holders(Some(pager), Mode::Read));
         if fetch.needed.is_none() && other_writer(first).is_some() {
             return None;
         }
         let is_alike =
-            |block| likeness(block) == (rivals, held) && part(block) == part(first) && !blocks.is_lost(block);
+            |block| likeness(block) == (conflicting_holders, held) && part(block) == part(first) && !blocks.is_lost(block);
         let run = range_around(first, &fetch.blocks, |block| is_alike(block) && is_free(block));
-        if live_rivals != 0 {
+        if live_conflicts != 0 {
             recall(&mut self.peers, run, Some(pager), mode, blocks);
             return None;
         }
-        if rivals != 0 {
+        if conflicting_holders != 0 {
             take_copies(run.clone(), blocks);
         }
         let has_copy = match mutant::active() {
@@ -548,7 +548,7 @@ fn is_expired(pager: PagerId, blocks: &impl Blocks) -> bool {
 
 /// The expired pager that may have changed a block.
 fn expired_writer(block: u64, blocks: &impl Blocks) -> Option<PagerId> {
-    let expired = blocks.holders(block).rivals(None, Mode::Read) & blocks.expired();
+    let expired = blocks.holders(block).conflicting_holders(None, Mode::Read) & blocks.expired();
     (expired != 0).then(|| expired.trailing_zeros() as PagerId)
 }
 
@@ -606,11 +606,11 @@ fn recall(
     blocks: &impl Blocks,
 ) -> bool {
     let live = !blocks.expired();
-    let rivals = |block| blocks.holders(block).rivals(user, mode) & live;
+    let conflicting_holders = |block| blocks.holders(block).conflicting_holders(user, mode) & live;
     let mut is_home = true;
-    while let Some(first) = run.find(|block| rivals(*block) != 0) {
-        let pagers = rivals(first);
-        let alike = range_while(&(first..run.end.min(first + MAX_PAGER_BLOCKS)), |block| rivals(block) == pagers);
+    while let Some(first) = run.find(|block| conflicting_holders(*block) != 0) {
+        let pagers = conflicting_holders(first);
+        let alike = range_while(&(first..run.end.min(first + MAX_PAGER_BLOCKS)), |block| conflicting_holders(block) == pagers);
         for (_, peer) in peers.iter_mut().filter(|(pager, _)| pagers >> **pager & 1 == 1) {
             if peer.may_recall(first, mode) {
                 let recall = Recall { blocks: alike.clone(), keeps: kept_beside(mode) };

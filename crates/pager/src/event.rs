@@ -11,7 +11,7 @@ use rustix::event::{EventfdFlags, PollFd, PollFlags, Timespec, eventfd, poll};
 use rustix::io::retry_on_intr;
 
 use crate::channel::Channel;
-use crate::message::Notice;
+use crate::message::PagerMessage;
 
 /// Delay after a connection could not be accepted, for example because there are too many open files.
 const ACCEPT_DELAY: Duration = Duration::from_millis(100);
@@ -77,7 +77,7 @@ pub(crate) fn accept_programs(listener: &Listener, others: &[u32], serve: impl F
             Err(_) if listener.is_closed() => return,
             Ok(stream) => {
                 let reason = "this user is not in `mapping.users` of the server";
-                Channel::new(stream).send(&Notice::Ended(reason.to_owned()));
+                Channel::new(stream).send(&PagerMessage::Ended(reason.to_owned()));
                 Ok(())
             }
             Err(error) => Err(error),

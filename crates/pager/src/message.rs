@@ -18,7 +18,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use mcomp_shm::FileId;
-use mcomp_wire::mapping::{Claim, UserfaultLevel};
+use mcomp_wire::mapping::{MappingSpec, UserfaultLevel};
 use serde::{Deserialize, Serialize};
 
 /// Version of the messages. It is a part of each socket's name.
@@ -39,7 +39,7 @@ pub(crate) struct Registration {
     pub(crate) base: u64,
     /// Number of a mapping of the segment itself, see [`mcomp_shm::DataFile`].
     pub(crate) number: u32,
-    pub(crate) claim: Claim,
+    pub(crate) spec: MappingSpec,
     /// Session to close when the process ends.
     pub(crate) session: Option<u128>,
 }
@@ -55,7 +55,7 @@ pub struct Traffic {
 
 /// A message of a program.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Demand {
+pub(crate) enum ProgramMessage {
     /// Carries the userfault descriptor, except in the plain userfault level, and then that of the process if the system has one.
     Hello { pid: u32, userfault_level: UserfaultLevel, cache: Option<CacheId> },
     /// Asks for the file in which to map these blocks.
@@ -84,15 +84,15 @@ pub(crate) enum Demand {
     Unwatch(u64),
     /// Asks for the oldest fault that waits.
     AskWait,
-    /// Replies to [`Notice::Hide`].
+    /// Replies to [`PagerMessage::Hide`].
     Hidden,
-    /// Replies to [`Notice::Ping`].
+    /// Replies to [`PagerMessage::Ping`].
     Pong,
 }
 
 /// A message of the pager.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Notice {
+pub(crate) enum PagerMessage {
     /// That of `mcomp pager` carries a timer, which has expired while programs must not use the cache. `patience` is the
     /// time for which the end of a mapping waits without progress.
     Welcome { patience: Duration },
@@ -102,7 +102,7 @@ pub(crate) enum Notice {
     Registered { base: u64 },
     /// The oldest sync of the mapping is complete.
     Synced { base: u64 },
-    /// Replies to [`Demand::Discard`] and [`Demand::AskTraffic`], with the traffic of the mapping.
+    /// Replies to [`ProgramMessage::Discard`] and [`ProgramMessage::AskTraffic`], with the traffic of the mapping.
     Done { base: u64, call: u64, traffic: Traffic },
     /// Replies to a pin.
     Pinned { base: u64, pin: u64, reply: PinReply },
@@ -112,7 +112,7 @@ pub(crate) enum Notice {
     Unmapped { base: u64 },
     /// Stores have reached the server, and more are left.
     Progress,
-    /// Replies to [`Demand::AskWait`].
+    /// Replies to [`ProgramMessage::AskWait`].
     Waits(Option<Wait>),
     /// Asks to take all pages of the cache out of the page table.
     Hide,
@@ -124,7 +124,7 @@ pub(crate) enum Notice {
     Stale,
 }
 
-/// Reply to [`Demand::Pin`].
+/// Reply to [`ProgramMessage::Pin`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum PinReply {
     /// The pin lasts this long.
@@ -145,7 +145,7 @@ pub(crate) struct Wait {
     pub(crate) cause: String,
 }
 
-impl Demand {
+impl ProgramMessage {
     /// The error for a message that is not possible now.
     pub(crate) fn out_of_order(&self) -> io::Error {
         io::Error::other(format!("a program has sent {self:?} at the wrong time"))

@@ -20,14 +20,14 @@ use rustix::event::{PollFd, PollFlags};
 
 use crate::channel::Channel;
 use crate::event;
-use crate::message::{CacheId, Demand, Notice, Registration, Traffic};
+use crate::message::{CacheId, ProgramMessage, PagerMessage, Registration, Traffic};
 use crate::pins::Pins;
 use crate::userfault::{Fault, Userfault};
 
 /// Maximum number of processes of a server, or of one cache.
 pub(crate) const PROGRAMS_MAX: usize = 1024;
 /// Maximum number of mappings of one of them.
-const MAPPINGS_MAX: usize = 4 * limits::MAX_CLAIMS;
+const MAPPINGS_MAX: usize = 4 * limits::MAX_MAPPING_SPECS;
 /// Shortest time for which a block stays on a machine after a fault has brought it there. The thread has to wake up in it.
 pub(crate) const STAY_MIN: Duration = Duration::from_micros(50);
 /// Most bytes that one instruction accesses. So near to the border of a page, it may need the other page too.
@@ -94,8 +94,8 @@ impl Program {
         let local_pid = getsockopt(&stream, PeerCredentials).ok().map(|peer| peer.pid()).filter(|pid| *pid > 0);
         let channel = Channel::new(stream);
         event::wait([channel.event(PollFlags::IN)], Some(HELLO_TIMEOUT))?;
-        let (demand, files) = channel.receive::<Demand>()?.ok_or(io::ErrorKind::TimedOut)?;
-        let Demand::Hello { pid, userfault_level, cache } = demand else { return Err(demand.out_of_order()) };
+        let (message, files) = channel.receive::<ProgramMessage>()?.ok_or(io::ErrorKind::TimedOut)?;
+        let ProgramMessage::Hello { pid, userfault_level, cache } = message else { return Err(message.out_of_order()) };
         let mut files = files.into_iter();
         let userfault = (userfault_level != UserfaultLevel::Plain).then(|| files.next().ok_or(io::Error::from_raw_os_error(libc::EMFILE)));
         let (userfault, process) =
@@ -111,21 +111,21 @@ impl Program {
         self.userfault.is_none()
     }
 
-    pub(crate) fn notify(&self, notice: &Notice) {
-        self.channel.send(notice);
+    pub(crate) fn notify(&self, message: &PagerMessage) {
+        self.channel.send(message);
     }
 
     /// Rejects or ends a mapping.
     pub(crate) fn revoke(&self, base: u64, reason: &str) {
-        self.notify(&Notice::Revoked { base, reason: limits::cut_message(reason).to_owned() });
+        self.notify(&PagerMessage::Revoked { base, reason: limits::cut_message(reason).to_owned() });
     }
 
     /// Rejects or ends all mappings.
     pub(crate) fn end(&self, reason: &str) {
-        self.notify(&Notice::Ended(limits::cut_message(reason).to_owned()));
+        self.notify(&PagerMessage::Ended(limits::cut_message(reason).to_owned()));
     }
 
-    /// The two events after which to call [`Program::take_demand`].
+    /// The two events after which to call [`Program::receive_message`].
     pub(crate) fn events(&self) -> [PollFd<'_>; 2] {
         let of_channel = || self.channel.event(PollFlags::empty());
         [of_channel(), self.process.as_deref().map_or_else(of_channel, event::readable)]
@@ -135,12 +135,12 @@ impl Program {
     ///
     /// # Errors
     /// The connection or the process has ended.
-    pub(crate) fn take_demand(&self) -> io::Result<Option<(Demand, Vec<OwnedFd>)>> {
-        let demand = if self.channel.flush() { self.channel.receive()? } else { None };
-        if demand.is_none() && self.has_ended() {
+    pub(crate) fn receive_message(&self) -> io::Result<Option<(ProgramMessage, Vec<OwnedFd>)>> {
+        let message = if self.channel.flush() { self.channel.receive()? } else { None };
+        if message.is_none() && self.has_ended() {
             return Err(io::Error::other("the process has ended"));
         }
-        Ok(demand)
+        Ok(message)
     }
 
     pub(crate) fn has_ended(&self) -> bool {
@@ -170,7 +170,7 @@ impl Program {
         if pinged_at.is_none() {
             *pinged_at = Some(Instant::now());
             drop(pinged_at);
-            self.notify(&Notice::Ping);
+            self.notify(&PagerMessage::Ping);
         }
     }
 }
@@ -183,7 +183,7 @@ impl Mappings {
         registration: Registration,
         k_bytes: u64,
     ) -> Result<Arc<PageTable>, String> {
-        let (Range { start, end }, base) = (registration.claim.bytes.clone(), registration.base);
+        let (Range { start, end }, base) = (registration.spec.bytes.clone(), registration.base);
         let fits = start < end && end <= k_bytes && base.checked_add(k_bytes).is_some();
         if !fits || !base.is_multiple_of(BLOCK_SIZE) || self.0.contains_key(&base) {
             return Err(format!("bytes {start} to {end} cannot be mapped at {base:#x}"));
@@ -192,7 +192,7 @@ impl Mappings {
             return Err(format!("this process has {MAPPINGS_MAX} mappings of the server already: end some"));
         }
         let (is_admitted, is_gone, revoked_at, keeps_at_home, faults, last_run, traffic) = Default::default();
-        let (program, blocks) = (Arc::clone(program), registration.claim.blocks());
+        let (program, blocks) = (Arc::clone(program), registration.spec.blocks());
         let mapping = PageTable {
             program,
             registration,
@@ -243,20 +243,20 @@ impl PageTable {
     }
 
     pub(crate) fn info(&self) -> MappingInfo {
-        MappingInfo { pid: self.program.pid, userfault_level: self.program.userfault_level, claim: self.registration.claim.clone() }
+        MappingInfo { pid: self.program.pid, userfault_level: self.program.userfault_level, spec: self.registration.spec.clone() }
     }
 
     /// Tells the program that it is registered, unless it knows that.
     pub(crate) fn admit(&self) {
         if !self.is_admitted.swap(true, Relaxed) {
-            self.program.notify(&Notice::Registered { base: self.base() });
+            self.program.notify(&PagerMessage::Registered { base: self.base() });
         }
     }
 
     /// Replies to a call of the program.
     pub(crate) fn reply(&self, call: u64) {
         let traffic = *self.traffic.lock();
-        self.program.notify(&Notice::Done { base: self.base(), call, traffic });
+        self.program.notify(&PagerMessage::Done { base: self.base(), call, traffic });
     }
 
     /// Address and length of blocks in the program.

@@ -143,7 +143,7 @@ pub const MAX_PAGER_MESSAGES: usize = 2048;
 pub const MAX_PAGER_FETCHES: usize = 64;
 
 /// Distinct claims of a pager at one server, and of the programs that map its segment in place.
-pub const MAX_CLAIMS: usize = 4096;
+pub const MAX_MAPPING_SPECS: usize = 4096;
 
 /// Bytes of the name of a pager's machine.
 pub const MAX_MACHINE_NAME: usize = 64;

@@ -57,7 +57,7 @@ impl UserfaultLevel {
 
 /// Bytes that a program maps, and its right to them.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct Claim {
+pub struct MappingSpec {
     /// Mapped bytes.
     pub bytes: Range<u64>,
     /// Fencing token, for leased memory.
@@ -68,7 +68,7 @@ pub struct Claim {
     pub tag: u64,
 }
 
-impl Claim {
+impl MappingSpec {
     /// Whether the mapping contains any of these bytes.
     pub fn overlaps(&self, bytes: &Range<u64>) -> bool {
         self.bytes.start < bytes.end && bytes.start < self.bytes.end
@@ -88,7 +88,7 @@ pub struct MappingInfo {
     /// Userfault level of access.
     pub userfault_level: UserfaultLevel,
     /// Mapped bytes.
-    pub claim: Claim,
+    pub spec: MappingSpec,
 }
 
 /// PAGER_ATTACH: makes this connection the link of a pager. The reply is [`Attached`].
@@ -309,8 +309,8 @@ mod tests {
 
     #[test]
     fn golden_map() {
-        let claim = Claim { bytes: 3..4, fence: None, is_allocation: true, tag: 300 };
-        let map = ToHome::Map(7, MappingInfo { pid: 9, userfault: UserfaultLevel::Full, claim });
+        let spec = MappingSpec { bytes: 3..4, fence: None, is_allocation: true, tag: 300 };
+        let map = ToHome::Map(7, MappingInfo { pid: 9, userfault: UserfaultLevel::Full, spec });
         assert_eq!(encode(&map), [3, 7, 9, 0, 3, 4, 0, 1, 0xac, 2]);
     }
 

@@ -76,7 +76,7 @@ pub(crate) struct Target {
     pub(crate) id: MemoryId,
     /// `None` for all bytes.
     pub(crate) bytes: Option<Range<u64>>,
-    /// See `Claim::tag`.
+    /// See `MappingSpec::tag`.
     pub(crate) tag: u64,
 }
 

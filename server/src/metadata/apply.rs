@@ -20,7 +20,7 @@ use mcomp_consensus::{PeerMessage, RaftPeer};
 use mcomp_meta::{MemoryEffect, MetadataState};
 use mcomp_pager::{Pager, written_runs};
 use mcomp_shm::Segment;
-use mcomp_wire::mapping::Claim;
+use mcomp_wire::mapping::MappingSpec;
 use mcomp_wire::members::RemovalCheck;
 
 use super::block_uses::BlockUses;
@@ -293,7 +293,7 @@ impl Applier {
     fn end_mappings(&self, effects: &[(u64, MemoryEffect)], last: u64, applied: u64) {
         let Some(pager) = self.pager.as_ref().filter(|_| last >= applied) else { return };
         let reason = "another program has the lease of it";
-        let is_rejected = |Claim { bytes, fence, .. }: &Claim| {
+        let is_rejected = |MappingSpec { bytes, fence, .. }: &MappingSpec| {
             self.fences.check_mapping(self.own.start + bytes.start, bytes.end - bytes.start, *fence).is_err()
         };
         if self.last.index < applied {

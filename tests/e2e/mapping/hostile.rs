@@ -1,7 +1,7 @@
 //! A pager that breaks the rules harms only the blocks that it has mapped, and only for a limited time.
 
 use mcomp_client::{DedicatedConnection, Error, UserfaultLevel, Kind};
-use mcomp_wire::mapping::{Attach, Attached, Claim, Fetch, MappingInfo, Mode, ToHome, ToPager, Transfer};
+use mcomp_wire::mapping::{Attach, Attached, MappingSpec, Fetch, MappingInfo, Mode, ToHome, ToPager, Transfer};
 
 use super::{BLOCK, read_word, setup};
 use crate::harness::{Cluster, Setup, seed, wait_until};
@@ -13,8 +13,8 @@ fn attach(cluster: &Cluster, token: u64) -> Result<DedicatedConnection, Error> {
 }
 
 fn map(bytes: std::ops::Range<u64>) -> ToHome {
-    let claim = Claim { bytes, fence: None, is_allocation: false, tag: 0 };
-    ToHome::Map(1, MappingInfo { pid: 1, userfault: UserfaultLevel::Full, claim })
+    let spec = MappingSpec { bytes, fence: None, is_allocation: false, tag: 0 };
+    ToHome::Map(1, MappingInfo { pid: 1, userfault: UserfaultLevel::Full, spec })
 }
 
 #[test]

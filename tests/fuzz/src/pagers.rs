@@ -6,7 +6,7 @@ use std::ops::Range;
 use mcomp_coherence::{Blocks, Cache, Holders, Home, PagerId, Pages, Violation};
 use mcomp_wire::BLOCK_SIZE;
 use mcomp_wire::control::encode;
-use mcomp_wire::mapping::{self, Claim, Fetch, UserfaultLevel, MappingInfo, Mode, Recall, Standing, ToHome, ToPager, Transfer};
+use mcomp_wire::mapping::{self, MappingSpec, Fetch, UserfaultLevel, MappingInfo, Mode, Recall, Standing, ToHome, ToPager, Transfer};
 
 use crate::Seed;
 
@@ -40,10 +40,10 @@ pub fn pager_exchange(data: &[u8]) {
 
 /// The seeds of [`pager_exchange`].
 pub fn pager_exchange_seeds() -> Vec<Seed> {
-    let claim = Claim { bytes: 0..BLOCKS * BLOCK_SIZE, fence: None, is_allocation: true, tag: 300 };
+    let spec = MappingSpec { bytes: 0..BLOCKS * BLOCK_SIZE, fence: None, is_allocation: true, tag: 300 };
     let transfer = |mode| Transfer { blocks: OWN..OWN + 1, mode, has_bytes: true };
     let of_pager = vec![
-        ToHome::Map(1, MappingInfo { pid: 300, userfault: UserfaultLevel::Full, claim }),
+        ToHome::Map(1, MappingInfo { pid: 300, userfault: UserfaultLevel::Full, spec }),
         ToHome::Fetch(fetch(2..7)),
         ToHome::Return(transfer(Mode::Write)),
         ToHome::Fetch(Fetch { needed: None, ..fetch(0..2) }),

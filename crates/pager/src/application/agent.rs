@@ -18,7 +18,7 @@ use mcomp_process::{DescriptorTable, process_number, thread};
 use crate::application::part::Part;
 use crate::error::MapError;
 use crate::event::{self, Waker};
-use crate::message::Demand;
+use crate::message::ProgramMessage;
 
 mod link;
 mod waits;
@@ -48,7 +48,7 @@ pub(crate) enum Order {
     /// Maps and registers the part, and sets its `started`.
     Map(Arc<Part>),
     /// Sends a message to the pager of the part, unless the mapping has ended.
-    Send(Arc<Part>, Demand),
+    Send(Arc<Part>, ProgramMessage),
     /// Tells the pager that the pages are gone, and sets `is_released`.
     Unmap(Arc<Part>),
     /// Ends all mappings of caches, and drops the sender when their stores are at the servers. Until then it gets signs of life.
@@ -178,7 +178,7 @@ impl Mailbox {
 impl AgentThread {
     fn run(mut self) {
         while let Some(orders) = self.take_orders() {
-            orders.into_iter().for_each(|order| self.obey(order));
+            orders.into_iter().for_each(|order| self.handle(order));
             self.links.iter_mut().for_each(Link::keep_time);
             self.follow_exit();
             if self.links.iter().any(Link::is_stale) {
@@ -209,13 +209,13 @@ impl AgentThread {
         Some(std::mem::take(&mut open.orders))
     }
 
-    fn obey(&mut self, order: Order) {
+    fn handle(&mut self, order: Order) {
         match order {
             Order::Map(part) => match self.link_for(&part) {
                 Ok(link) => link.map(part),
                 Err(error) => part.change(|state| state.started = Some(Err(error))),
             },
-            Order::Send(part, demand) => self.link_of(&part).into_iter().for_each(|link| link.send(&part, &demand)),
+            Order::Send(part, message) => self.link_of(&part).into_iter().for_each(|link| link.send(&part, &message)),
             Order::Unmap(part) => match self.link_of(&part) {
                 Some(link) => link.unmap(&part),
                 None => part.change(|state| state.is_released = true),
@@ -224,7 +224,7 @@ impl AgentThread {
                 self.links.iter_mut().for_each(Link::leave);
                 self.leaving = Some(sender);
             }
-            Order::NoteFork(_sender) => self.links.iter().for_each(|link| link.tell(&Demand::Forked)),
+            Order::NoteFork(_sender) => self.links.iter().for_each(|link| link.tell(&ProgramMessage::Forked)),
         }
     }
 

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 
 use mcomp_net::socket_name;
 use mcomp_shm::FileId;
-use mcomp_wire::mapping::Claim;
+use mcomp_wire::mapping::MappingSpec;
 use serde::{Deserialize, Serialize};
 
 use crate::channel::Channel;
@@ -19,7 +19,7 @@ pub struct Source {
     /// The file that the program maps.
     pub backing: Backing,
     /// The bytes, and the right to them.
-    pub claim: Claim,
+    pub spec: MappingSpec,
 }
 
 /// File behind mapped memory.

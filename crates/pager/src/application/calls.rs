@@ -11,7 +11,7 @@ use mcomp_wire::BLOCK_SIZE;
 use crate::application::mapping::{MappedMemory, send};
 use crate::application::part::Part;
 use crate::error::MapError;
-use crate::message::{Demand, Traffic};
+use crate::message::{ProgramMessage, Traffic};
 
 /// Time in which a pager reports the traffic.
 const TRAFFIC_TIMEOUT: Duration = Duration::from_secs(3);
@@ -34,7 +34,7 @@ impl MappedMemory {
         for part in self.parts.iter().filter(|part| part.is_cached()) {
             let own = common(&whole, &part.addresses());
             if !own.is_empty() {
-                self.call(part, None, |base, call| Demand::Discard { base, call, blocks: part.blocks_at(&own) })?;
+                self.call(part, None, |base, call| ProgramMessage::Discard { base, call, blocks: part.blocks_at(&own) })?;
             }
         }
         Ok(())
@@ -49,26 +49,26 @@ impl MappedMemory {
         self.check()?;
         let (deadline, mut sum) = (Instant::now() + TRAFFIC_TIMEOUT, Traffic::default());
         for part in self.parts.iter().filter(|part| part.is_cached()) {
-            let own = self.call(part, Some(deadline), |base, call| Demand::AskTraffic { base, call })?;
+            let own = self.call(part, Some(deadline), |base, call| ProgramMessage::AskTraffic { base, call })?;
             sum.fetched_bytes = sum.fetched_bytes.saturating_add(own.fetched_bytes);
             sum.sent_bytes = sum.sent_bytes.saturating_add(own.sent_bytes);
         }
         Ok(sum)
     }
 
-    /// Sends a message to the pager of a part, and waits for the reply. `demand` gets the base and the number of the call.
+    /// Sends a message to the pager of a part, and waits for the reply. `message` gets the base and the number of the call.
     fn call(
         &self,
         part: &Arc<Part>,
         deadline: Option<Instant>,
-        demand: impl FnOnce(u64, u64) -> Demand,
+        message: impl FnOnce(u64, u64) -> ProgramMessage,
     ) -> Result<Traffic, MapError> {
         let mut state = part.lock();
         state.last_call += 1;
         let call = state.last_call;
         state.calls.insert(call, None);
         drop(state);
-        let waited = send(part, demand(part.pages.base(), call)).and_then(|()| {
+        let waited = send(part, message(part.pages.base(), call)).and_then(|()| {
             let has_time = || deadline.is_none_or(|deadline| Instant::now() < deadline);
             Ok(part.wait_while(&self.options.cancellation, |state| {
                 state.calls[&call].is_none() && state.revoked.is_none() && has_time()

@@ -18,7 +18,7 @@ use crate::application::pages::PartPages;
 use crate::application::part::{MapOptions, Part};
 use crate::application::reservation::Reservation;
 use crate::error::MapError;
-use crate::message::Demand;
+use crate::message::ProgramMessage;
 
 /// Time in which a pager registers a mapping.
 const START_TIMEOUT: Duration = Duration::from_secs(10);
@@ -102,9 +102,9 @@ impl MappedMemory {
         reserve: impl FnOnce(usize) -> Result<Arc<Reservation>, MapError>,
     ) -> Result<MappedMemory, MapError> {
         let block = BLOCK_BYTES as u64;
-        let len = sources.iter().map(|Source { claim, .. }| claim.bytes.end - claim.bytes.start).sum::<u64>() as usize;
+        let len = sources.iter().map(|Source { spec, .. }| spec.bytes.end - spec.bytes.start).sum::<u64>() as usize;
         assert!(len > 0, "a mapping of no bytes");
-        let skip = (sources[0].claim.bytes.start % block) as usize;
+        let skip = (sources[0].spec.bytes.start % block) as usize;
         let pages_len = (skip + len).next_multiple_of(BLOCK_BYTES);
         let pages = reserve(pages_len)?;
         assert_eq!(pages.len, pages_len, "bytes of the reserved pages");
@@ -113,7 +113,7 @@ impl MappedMemory {
         // From here on, a drop unmaps everything.
         let mut mapping = MappedMemory { parts: Vec::new(), pages, start, skip, len, userfault_level: UserfaultLevel::Full, options };
         for source in sources {
-            let end = at + source.claim.blocks().count() * BLOCK_BYTES;
+            let end = at + source.spec.blocks().count() * BLOCK_BYTES;
             let part = Arc::new(Part::new(source.clone(), PartPages::new(&mapping.pages, at..end), &mapping.options));
             agent::order(Order::Map(Arc::clone(&part))).map_err(MapError::io("start a thread"))?;
             mapping.parts.push(part);
@@ -147,10 +147,10 @@ impl MappedMemory {
     pub fn sources(&self, bytes: Range<u64>) -> Vec<Source> {
         let (mut sources, mut at) = (Vec::new(), 0);
         for mut source in self.parts.iter().map(|part| part.source.clone()) {
-            let Range { start, end } = source.claim.bytes;
+            let Range { start, end } = source.spec.bytes;
             let wanted = common(&bytes, &(at..at + end - start));
             if !wanted.is_empty() {
-                source.claim.bytes = start + wanted.start - at..start + wanted.end - at;
+                source.spec.bytes = start + wanted.start - at..start + wanted.end - at;
                 sources.push(source);
             }
             at += end - start;
@@ -225,7 +225,7 @@ impl MappedMemory {
                 state.syncs_begun += 1;
                 state.syncs_begun
             });
-            send(part, Demand::Sync { base: part.pages.base() })?;
+            send(part, ProgramMessage::Sync { base: part.pages.base() })?;
             syncs.push((part, number));
         }
         for (part, number) in syncs {
@@ -262,8 +262,8 @@ fn await_release(pages: &Arc<Reservation>) {
 }
 
 /// Sends a message to the pager of a part.
-pub(crate) fn send(part: &Arc<Part>, demand: Demand) -> Result<(), MapError> {
-    agent::order(Order::Send(Arc::clone(part), demand)).map_err(MapError::io("start a thread"))
+pub(crate) fn send(part: &Arc<Part>, message: ProgramMessage) -> Result<(), MapError> {
+    agent::order(Order::Send(Arc::clone(part), message)).map_err(MapError::io("start a thread"))
 }
 
 impl Drop for MappedMemory {

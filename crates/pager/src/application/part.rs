@@ -86,7 +86,7 @@ impl Part {
 
     /// Blocks that have these addresses of the part.
     pub(crate) fn blocks_at(&self, addresses: &Range<u64>) -> Range<u64> {
-        let (first, base) = (self.source.claim.blocks().start, self.pages.base());
+        let (first, base) = (self.source.spec.blocks().start, self.pages.base());
         first + (addresses.start - base) / BLOCK_SIZE..first + (addresses.end - base).div_ceil(BLOCK_SIZE)
     }
 

@@ -12,7 +12,7 @@ use mcomp_wire::mapping::UserfaultLevel;
 use crate::application::mapping::{MappedMemory, send};
 use crate::application::part::{Part, PartState};
 use crate::error::MapError;
-use crate::message::{Demand, PinReply};
+use crate::message::{ProgramMessage, PinReply};
 
 /// Time in which all pages must be writable at once.
 const PIN_TIMEOUT: Duration = Duration::from_secs(5);
@@ -104,7 +104,7 @@ impl MappedMemory {
     /// Silence counts as a rejection, and so does a cancellation. Call [`unpin`] in any case.
     fn ask_for_pin(&self, part: &Arc<Part>, pin: u64, addresses: &Range<u64>) -> PinReply {
         part.lock().pins.insert(pin, None);
-        if send(part, Demand::Pin { base: part.pages.base(), pin, blocks: part.blocks_at(addresses) }).is_ok() {
+        if send(part, ProgramMessage::Pin { base: part.pages.base(), pin, blocks: part.blocks_at(addresses) }).is_ok() {
             let deadline = Instant::now() + PIN_TIMEOUT;
             let is_waiting = |state: &mut PartState| {
                 state.pins.get(&pin) == Some(&None) && state.revoked.is_none() && Instant::now() < deadline
@@ -119,7 +119,7 @@ impl MappedMemory {
 /// Ends a pin. Returns whether its pager still knew it.
 fn unpin(part: &Arc<Part>, pin: u64) -> bool {
     let is_known = part.change(|state| state.pins.remove(&pin).is_some() && !state.is_dropped);
-    is_known && send(part, Demand::Unpin(pin)).is_ok()
+    is_known && send(part, ProgramMessage::Unpin(pin)).is_ok()
 }
 
 impl PinnedPages {

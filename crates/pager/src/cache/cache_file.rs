@@ -21,11 +21,11 @@ use crate::program::PageTable;
 pub(crate) struct CacheFile {
     pub(crate) file: File,
     /// The distinct claims, by the number that the home knows.
-    pub(crate) claims: BTreeMap<u32, CachedClaim>,
+    pub(crate) specs: BTreeMap<u32, CachedMapping>,
 }
 
 /// All mappings that have one claim.
-pub(crate) struct CachedClaim {
+pub(crate) struct CachedMapping {
     /// As the home knows it.
     pub(crate) info: MappingInfo,
     pub(crate) mappings: Vec<Arc<PageTable>>,
@@ -37,7 +37,7 @@ impl CacheFile {
     pub(crate) fn new(k_bytes: u64) -> io::Result<CacheFile> {
         let file = File::from(memfd_create("mcomp-cache", MemfdFlags::CLOEXEC)?);
         file.set_len(k_bytes)?;
-        Ok(CacheFile { file, claims: BTreeMap::new() })
+        Ok(CacheFile { file, specs: BTreeMap::new() })
     }
 
     /// Allocates the pages for a long fetch. That is most of the work for a grant, and can be done while it is on its way.
@@ -77,8 +77,8 @@ impl CacheFile {
     }
 
     fn mappings_of(&self, blocks: &Range<u64>) -> impl Iterator<Item = &Arc<PageTable>> {
-        let claims = self.claims.values().filter(|claim| overlap(&claim.info.claim.blocks(), blocks));
-        claims.flat_map(|claim| &claim.mappings)
+        let specs = self.specs.values().filter(|spec| overlap(&spec.info.spec.blocks(), blocks));
+        specs.flat_map(|spec| &spec.mappings)
     }
 
     fn allocate(&self, flags: FallocateFlags, blocks: &Range<u64>) -> io::Result<()> {

@@ -16,7 +16,7 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use crate::cache::eviction::CacheSizes;
 use crate::cache::lease::Leases;
-use crate::cache::uplink::{Departure, Entrance, PagerSettings, Uplink, Uplinks};
+use crate::cache::uplink::{Departure, UplinkHandle, PagerSettings, Uplink, Uplinks};
 use crate::event;
 use crate::message::{self, CacheId};
 use crate::program::Program;
@@ -26,7 +26,7 @@ pub struct MachinePager {
     listener: Listener,
     uplinks: Arc<Uplinks>,
     /// The last uplink for each server. The inner lock is held while one connects, which has a deadline.
-    entrances: Mutex<HashMap<CacheId, Arc<Mutex<Weak<Entrance>>>>>,
+    uplink_handles: Mutex<HashMap<CacheId, Arc<Mutex<Weak<UplinkHandle>>>>>,
     /// Number of threads for programs and uplinks. Taken before the lock of the leases.
     threads: Mutex<usize>,
     /// Signalled when one of them ends, and when the pager is to end.
@@ -51,8 +51,8 @@ impl MachinePager {
         let (leases, sizes) = (Leases::new()?, CacheSizes::new(settings.cache_bytes));
         let (is_draining, is_stopping, has_lost_stores) = Default::default();
         let uplinks = Arc::new(Uplinks { settings, leases, sizes, is_draining, is_stopping, has_lost_stores });
-        let (entrances, threads, changed, is_ending) = Default::default();
-        Ok(MachinePager { listener, uplinks, entrances, threads, changed, is_ending })
+        let (uplink_handles, threads, changed, is_ending) = Default::default();
+        Ok(MachinePager { listener, uplinks, uplink_handles, threads, changed, is_ending })
     }
 
     /// Serves programs until [`MachinePager::drain`] or [`MachinePager::stop`] ends it, or until it has had no work for the
@@ -99,8 +99,8 @@ impl MachinePager {
 
     fn announce(&self, flag: &AtomicBool) {
         flag.store(true, Relaxed);
-        let slots: Vec<_> = self.entrances.lock().values().cloned().collect();
-        slots.iter().filter_map(|slot| slot.lock().upgrade()).for_each(|entrance| entrance.waker.wake());
+        let slots: Vec<_> = self.uplink_handles.lock().values().cloned().collect();
+        slots.iter().filter_map(|slot| slot.lock().upgrade()).for_each(|uplink_handle| uplink_handle.waker.wake());
         let _threads = self.threads.lock();
         self.changed.notify_all();
     }
@@ -147,10 +147,10 @@ impl MachinePager {
         let (program, cache) = Program::greet(stream)?;
         let id = cache.filter(|_| !program.is_plain());
         let id = id.ok_or_else(|| io::Error::other("a program needs the id of a cache, and userfaultfd"))?;
-        match self.entrance(scope, id) {
-            Ok(entrance) => {
-                entrance.programs.lock().iter_mut().zip([program]).for_each(|(programs, new)| programs.push(new));
-                entrance.waker.wake();
+        match self.uplink_handle(scope, id) {
+            Ok(uplink_handle) => {
+                uplink_handle.programs.lock().iter_mut().zip([program]).for_each(|(programs, new)| programs.push(new));
+                uplink_handle.waker.wake();
             }
             Err(error) => program.end(&error.to_string()),
         }
@@ -158,17 +158,17 @@ impl MachinePager {
     }
 
     /// Returns the entrance of an open uplink.
-    fn entrance<'a>(&'a self, scope: &'a Scope<'a, '_>, id: CacheId) -> io::Result<Arc<Entrance>> {
-        let slot = Arc::clone(self.entrances.lock().entry(id).or_default());
+    fn uplink_handle<'a>(&'a self, scope: &'a Scope<'a, '_>, id: CacheId) -> io::Result<Arc<UplinkHandle>> {
+        let slot = Arc::clone(self.uplink_handles.lock().entry(id).or_default());
         let mut slot = slot.lock();
-        if let Some(entrance) = slot.upgrade().filter(|entrance| entrance.programs.lock().is_some()) {
-            return Ok(entrance);
+        if let Some(uplink_handle) = slot.upgrade().filter(|uplink_handle| uplink_handle.programs.lock().is_some()) {
+            return Ok(uplink_handle);
         }
         let uplink = Uplink::open(&self.uplinks, id)?;
-        let entrance = Arc::clone(&uplink.entrance);
+        let uplink_handle = Arc::clone(&uplink.uplink_handle);
         self.spawn(scope, "pager-uplink", move || uplink.run(|departure| self.see_off(scope, departure)))?;
-        *slot = Arc::downgrade(&entrance);
-        Ok(entrance)
+        *slot = Arc::downgrade(&uplink_handle);
+        Ok(uplink_handle)
     }
 
     /// Closes the sessions of a process that has ended, so that its allocations can be reused at once. Keeps its pages protected.

@@ -18,7 +18,7 @@ use std::time::{Duration, Instant};
 use mcomp_coherence::{Cache, LeaseOverrun, Pages, common, overlap};
 use mcomp_net::Connection;
 use mcomp_wire::BLOCK_SIZE;
-use mcomp_wire::mapping::{Attach, Claim, Mode, Standing, ToHome};
+use mcomp_wire::mapping::{Attach, MappingSpec, Mode, Standing, ToHome};
 use parking_lot::Mutex;
 
 use crate::cache::cache_file::CacheFile;
@@ -27,7 +27,7 @@ use crate::cache::lease::{Lease, Leases};
 use crate::cache::remains::Remains;
 use crate::cache::write_back::WriteBack;
 use crate::event::{self, Waker};
-use crate::message::{CacheId, Notice};
+use crate::message::{CacheId, PagerMessage};
 use crate::program::{PageTable, Program};
 
 mod exchange;
@@ -82,7 +82,7 @@ pub(crate) struct Uplinks {
 }
 
 /// The part of an uplink through which programs join it.
-pub(crate) struct Entrance {
+pub(crate) struct UplinkHandle {
     /// New programs; `None` after the uplink has closed. Taken alone.
     pub(crate) programs: Mutex<Option<Vec<Program>>>,
     pub(crate) waker: Arc<Waker>,
@@ -98,7 +98,7 @@ pub(crate) struct Departure {
 
 pub(crate) struct Uplink {
     shared: Arc<Uplinks>,
-    pub(crate) entrance: Arc<Entrance>,
+    pub(crate) uplink_handle: Arc<UplinkHandle>,
     id: CacheId,
     attach: Attach,
     connection: Option<Connection>,
@@ -124,7 +124,7 @@ pub(crate) struct Uplink {
     excess: Excess,
     users: Vec<CacheUser>,
     /// Number of each claim in `pages`.
-    numbers: HashMap<Claim, u32>,
+    numbers: HashMap<MappingSpec, u32>,
     last_number: u32,
     faults: Vec<WaitingFault>,
     /// Blocks that have just arrived for a fault, each with the time until which it stays. Without that, two machines
@@ -148,7 +148,7 @@ struct Flush {
     /// The program that waits for it. Its connection stays open until then.
     program: Option<Arc<Program>>,
     /// The notice for that program.
-    done: Option<Notice>,
+    done: Option<PagerMessage>,
 }
 
 /// Blocks that a program discards, as far as they are left.
@@ -164,7 +164,7 @@ impl Uplink {
         let token = getrandom::u64()?.clamp(1, u64::MAX - 1);
         let mut uplink = Uplink {
             shared: Arc::clone(shared),
-            entrance: Arc::new(Entrance { programs: Mutex::new(Some(Vec::new())), waker: Arc::new(Waker::new()?) }),
+            uplink_handle: Arc::new(UplinkHandle { programs: Mutex::new(Some(Vec::new())), waker: Arc::new(Waker::new()?) }),
             id,
             attach: Attach { token, resumes: false, machine: shared.settings.machine.clone() },
             connection: None,
@@ -213,7 +213,7 @@ impl Uplink {
         if let Err(error) = served {
             let is_stale = self.shared.leases.overrun(LeaseOverrun::is_stale);
             if is_stale {
-                self.users.iter().for_each(|user| user.program.notify(&Notice::Stale));
+                self.users.iter().for_each(|user| user.program.notify(&PagerMessage::Stale));
             }
             self.close(&error.to_string());
             let has_lost_stores = self.cache.has_changes();
@@ -285,7 +285,7 @@ impl Uplink {
 
     /// Ends the connections of programs without mappings. One that is about to map tries again with a new uplink.
     fn close_unused(&mut self) {
-        *self.entrance.programs.lock() = None;
+        *self.uplink_handle.programs.lock() = None;
         self.users.clear();
         self.is_closed = true;
     }
@@ -336,7 +336,7 @@ impl Uplink {
         self.disconnect();
         for user in &mut self.users {
             user.owed_hides += 1;
-            user.program.notify(&Notice::Hide);
+            user.program.notify(&PagerMessage::Hide);
         }
         let is_large = self.cache.held_blocks() >= LARGE_CACHE_BLOCKS;
         self.hiding_until = is_large.then(|| Instant::now() + self.lease_time / 10);
@@ -414,8 +414,8 @@ impl Uplink {
         self.eviction.evict(self.excess.own_blocks(), may_go, cache, pages)?;
         let has_write_back = self.write_back.visit(now, is_pinned, cache, pages)?;
         for WaitingFault { mapping, block, fault, .. } in &self.faults {
-            let number = self.numbers.get(&mapping.registration.claim);
-            if number.is_some_and(|number| pages.claims[number].is_allowed) && cache.may_fetch(*block, fault.mode()) {
+            let number = self.numbers.get(&mapping.registration.spec);
+            if number.is_some_and(|number| pages.specs[number].is_allowed) && cache.may_fetch(*block, fault.mode()) {
                 let ahead =
                     if self.excess.is_large() { *block..block + 1 } else { cache.read_ahead(*block, fault.mode()) };
                 let ahead = self.eviction.limit(*block, ahead);
@@ -426,7 +426,7 @@ impl Uplink {
     }
 
     fn report_size(&mut self) {
-        self.excess = self.shared.sizes.report(self.attach.token, self.cache.held_blocks(), &self.entrance.waker);
+        self.excess = self.shared.sizes.report(self.attach.token, self.cache.held_blocks(), &self.uplink_handle.waker);
     }
 
     /// Pinned blocks of all programs, each with the end of its pin.
@@ -452,7 +452,7 @@ impl Uplink {
             return;
         }
         while let Some(flush) = self.flushes.pop_front_if(|flush| flush.blocks.is_empty() || self.lease.is_none()) {
-            flush.program.zip(flush.done).iter().for_each(|(program, notice)| program.notify(notice));
+            flush.program.zip(flush.done).iter().for_each(|(program, message)| program.notify(message));
         }
     }
 
@@ -484,7 +484,7 @@ impl Uplink {
     fn wait(&mut self, timeout: Duration) -> io::Result<()> {
         let is_buffered = self.connection.as_ref().is_some_and(Connection::has_buffered);
         let socket = self.connection.as_ref().map(|connection| connection.stream().as_fd());
-        let own = [event::readable(&*self.entrance.waker)].into_iter().chain(socket.as_ref().map(event::readable));
+        let own = [event::readable(&*self.uplink_handle.waker)].into_iter().chain(socket.as_ref().map(event::readable));
         let events = self.users.iter().flat_map(CacheUser::events).chain(own);
         let ready = event::wait(events, Some(if is_buffered { Duration::ZERO } else { timeout }))?;
         let (of_users, own) = ready.split_at(CacheUser::EVENTS * self.users.len());
@@ -493,7 +493,7 @@ impl Uplink {
             self.read_user(at, ready);
         }
         if own[0] {
-            self.entrance.waker.reset();
+            self.uplink_handle.waker.reset();
             self.admit_programs();
         }
         if !self.last_programs.is_empty() && self.numbers.is_empty() {

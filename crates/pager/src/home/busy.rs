@@ -25,7 +25,7 @@ struct Moves {
     /// Machine and accessed byte of the last move.
     access: (Arc<str>, u64),
     /// The same of the last move to another machine.
-    rival: Option<(Arc<str>, u64)>,
+    conflicting_holder: Option<(Arc<str>, u64)>,
 }
 
 impl BusyBlocks {
@@ -35,7 +35,7 @@ impl BusyBlocks {
         if let Some(moves) = self.0.get_mut(&(offset / BLOCK_SIZE)).filter(|moves| now - moves.last < MEMORY) {
             let before = std::mem::replace(&mut moves.access, access);
             if before.0 != *machine {
-                moves.rival = Some(before);
+                moves.conflicting_holder = Some(before);
             }
             (moves.count, moves.last) = (moves.count + 1, now);
             return;
@@ -44,13 +44,13 @@ impl BusyBlocks {
             let busiest: Vec<u64> = self.busiest().map(|moves| moves.access.1 / BLOCK_SIZE).collect();
             self.0.retain(|block, _| busiest.contains(block));
         }
-        self.0.insert(offset / BLOCK_SIZE, Moves { count: 1, first: now, last: now, access, rival: None });
+        self.0.insert(offset / BLOCK_SIZE, Moves { count: 1, first: now, last: now, access, conflicting_holder: None });
     }
 
     /// Reports the blocks of a server whose memory begins at `first_addr`.
     pub(crate) fn report(&self, first_addr: u64) -> Vec<BusyBlock> {
         let report = |moves: &Moves| {
-            let accesses = [&moves.access, moves.rival.as_ref()?];
+            let accesses = [&moves.access, moves.conflicting_holder.as_ref()?];
             let mut accesses = accesses.map(|(machine, offset)| (machine.to_string(), first_addr + offset));
             accesses.sort_by_key(|(_, addr)| *addr);
             Some(BusyBlock { moves_per_second: moves.per_second(), accesses })
@@ -59,7 +59,7 @@ impl BusyBlocks {
     }
 
     fn busiest(&self) -> impl Iterator<Item = &Moves> {
-        let is_busy = |moves: &&Moves| moves.rival.is_some() && moves.last.elapsed() < MEMORY;
+        let is_busy = |moves: &&Moves| moves.conflicting_holder.is_some() && moves.last.elapsed() < MEMORY;
         let mut busy: Vec<&Moves> = self.0.values().filter(is_busy).collect();
         busy.sort_by_key(|moves| Reverse(moves.per_second()));
         busy.into_iter().take(REPORTED_MAX)

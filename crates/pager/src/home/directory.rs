@@ -14,7 +14,7 @@ use mcomp_coherence::{Blocks, Holders, Home, Need, PagerId, PinState, common, ov
 use mcomp_net::PeerOrigin;
 use mcomp_shm::Segment;
 use mcomp_wire::BLOCK_SIZE;
-use mcomp_wire::mapping::{Claim, MappingInfo, MappingReport, MappingsReport, Mode, PagerReport, Standing, ToPager};
+use mcomp_wire::mapping::{MappingSpec, MappingInfo, MappingReport, MappingsReport, Mode, PagerReport, Standing, ToPager};
 use parking_lot::{Condvar, Mutex, MutexGuard, RwLock};
 
 use crate::areas::{self, AREA_BLOCKS};
@@ -41,7 +41,7 @@ const CUT_BLOCKS_MAX: usize = 1024;
 const REVOKED_TOKEN: u64 = u64::MAX;
 
 /// Returns the reason if a program may not map memory.
-pub(crate) type Check = Box<dyn Fn(&Claim) -> Result<(), String> + Send + Sync>;
+pub(crate) type Check = Box<dyn Fn(&MappingSpec) -> Result<(), String> + Send + Sync>;
 
 /// Blocks have not come back.
 #[derive(Clone, Debug, thiserror::Error)]
@@ -261,13 +261,13 @@ impl Directory {
     }
 
     /// Bits of the pagers that prevent an access of this machine. Without a pin, that may change at any time.
-    pub(crate) fn rivals(&self, block: u64, mode: Mode) -> u128 {
-        self.blocks().holders(block).rivals(None, mode)
+    pub(crate) fn conflicting_holders(&self, block: u64, mode: Mode) -> u128 {
+        self.blocks().holders(block).conflicting_holders(None, mode)
     }
 
     /// Returns the reason if a program may not map memory.
-    pub(crate) fn check(&self, claim: &Claim) -> Result<(), String> {
-        self.check.wait()(claim)
+    pub(crate) fn check(&self, spec: &MappingSpec) -> Result<(), String> {
+        self.check.wait()(spec)
     }
 
     /// Recalls blocks for an access of this machine.
@@ -356,17 +356,17 @@ impl Directory {
     /// Whether a pager may have a claim with this tag.
     pub(crate) fn may_have_tag(&self, tag: u64) -> bool {
         self.state.lock().pagers.values().any(|pager| {
-            let allowed = pager.mappings.values().map(|mapping| &mapping.info.claim.tag);
+            let allowed = pager.mappings.values().map(|mapping| &mapping.info.spec.tag);
             !pager.is_announced || allowed.chain(pager.rejected.values()).any(|known| *known == tag)
         })
     }
 
     /// Blocks of the known claims, of all machines, that name no allocation.
     pub(crate) fn mapped_by_address(&self) -> Vec<Range<u64>> {
-        let in_place = self.programs.mappings(|mapping| !mapping.registration.claim.is_allocation);
+        let in_place = self.programs.mappings(|mapping| !mapping.registration.spec.is_allocation);
         let state = self.state.lock();
-        let claims = state.pagers.values().flat_map(|pager| pager.mappings.values()).map(|mapping| &mapping.info.claim);
-        let remote = claims.filter(|claim| !claim.is_allocation).map(Claim::blocks);
+        let specs = state.pagers.values().flat_map(|pager| pager.mappings.values()).map(|mapping| &mapping.info.spec);
+        let remote = specs.filter(|spec| !spec.is_allocation).map(MappingSpec::blocks);
         in_place.iter().map(|mapping| mapping.blocks.clone()).chain(remote).collect()
     }
 
@@ -375,18 +375,18 @@ impl Directory {
         self.await_mappings(&plain.blocks);
         let state = self.state.lock();
         let mut mappings = state.pagers.values().flat_map(|pager| pager.mappings.values());
-        let is_alone = !mappings.any(|mapping| overlap(&mapping.info.claim.blocks(), &plain.blocks));
+        let is_alone = !mappings.any(|mapping| overlap(&mapping.info.spec.blocks(), &plain.blocks));
         plain.keeps_at_home.store(is_alone, Relaxed);
         is_alone
     }
 
     /// Ends known mappings of other machines, and waits until their pagers have confirmed that or are given up.
-    pub(crate) fn revoke(&self, reason: &str, ends: &dyn Fn(&Claim) -> bool) {
+    pub(crate) fn revoke(&self, reason: &str, ends: &dyn Fn(&MappingSpec) -> bool) {
         let mut state = self.state.lock();
         let DirectoryState { home, pagers, .. } = &mut *state;
         for (id, pager) in pagers {
             for (number, mapping) in &mut pager.mappings {
-                if mapping.revoked.is_none() && ends(&mapping.info.claim) {
+                if mapping.revoked.is_none() && ends(&mapping.info.spec) {
                     mapping.revoked = Some(reason.to_owned());
                     home.send(*id, ToPager::Revoke(*number, reason.to_owned()));
                 }
@@ -397,7 +397,7 @@ impl Directory {
     }
 
     /// Ends mappings of other machines without a wait. Returns false without a change if some of `blocks` may be unknown.
-    pub(crate) fn revoke_lazily(&self, reason: &str, blocks: &Range<u64>, ends: &dyn Fn(&Claim) -> bool) -> bool {
+    pub(crate) fn revoke_lazily(&self, reason: &str, blocks: &Range<u64>, ends: &dyn Fn(&MappingSpec) -> bool) -> bool {
         let mut state = self.state.lock();
         let DirectoryState { home, pagers, .. } = &mut *state;
         if pagers.iter().any(|(id, pager)| self.may_map_unknown(*id, pager, blocks)) {
@@ -405,7 +405,7 @@ impl Directory {
         }
         for (id, pager) in pagers {
             for (number, mapping) in &mut pager.mappings {
-                if mapping.revoked_lazily.is_none() && ends(&mapping.info.claim) {
+                if mapping.revoked_lazily.is_none() && ends(&mapping.info.spec) {
                     mapping.revoked_lazily = Some(reason.to_owned());
                     self.segment.set_uninformed(*id, true);
                     home.send(*id, ToPager::Revoke(*number, reason.to_owned()));
@@ -443,8 +443,8 @@ impl Directory {
     }
 
     pub(crate) fn report(&self, first_addr: u64) -> MappingsReport {
-        let report = |machine: &str, MappingInfo { pid, userfault_level, claim }: MappingInfo, is_in_place, faults| {
-            let (addr, len) = (first_addr + claim.bytes.start, claim.bytes.end - claim.bytes.start);
+        let report = |machine: &str, MappingInfo { pid, userfault_level, spec }: MappingInfo, is_in_place, faults| {
+            let (addr, len) = (first_addr + spec.bytes.start, spec.bytes.end - spec.bytes.start);
             MappingReport { machine: machine.to_owned(), pid, userfault_level, is_in_place, addr, len, faults }
         };
         let in_place = self.programs.mappings(|mapping| mapping.is_admitted.load(Relaxed)).into_iter();

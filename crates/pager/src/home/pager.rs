@@ -15,7 +15,7 @@ use mcomp_coherence::Need;
 use mcomp_net::{KeptListeners, Listener, PeerOrigin};
 use mcomp_shm::Segment;
 use mcomp_wire::BLOCK_SIZE;
-use mcomp_wire::mapping::{Attach, Claim, MappingsReport, PagerReport};
+use mcomp_wire::mapping::{Attach, MappingSpec, MappingsReport, PagerReport};
 use parking_lot::Mutex;
 
 use crate::home::directory::{Directory, LeaseRules, LinkError, NotReturned, PagerLink, Pin};
@@ -23,7 +23,7 @@ use crate::home::programs::Programs;
 use crate::home::timers::Timers;
 use crate::{event, message};
 
-mod demands;
+mod messages;
 mod faults;
 
 /// A mapping may have escaped its revocation.
@@ -132,7 +132,7 @@ impl Pager {
     ///
     /// # Panics
     /// If it is set already.
-    pub fn set_check(&self, check: impl Fn(&Claim) -> Result<(), String> + Send + Sync + 'static) {
+    pub fn set_check(&self, check: impl Fn(&MappingSpec) -> Result<(), String> + Send + Sync + 'static) {
         assert!(self.context.directory.check.set(Box::new(check)).is_ok(), "a pager has one check");
     }
 
@@ -149,12 +149,12 @@ impl Pager {
     ///
     /// # Errors
     /// Some mappings may remain.
-    pub fn revoke(&self, reason: &str, bytes: Range<u64>, ends: impl Fn(&Claim) -> bool) -> Result<(), NotRevoked> {
+    pub fn revoke(&self, reason: &str, bytes: Range<u64>, ends: impl Fn(&MappingSpec) -> bool) -> Result<(), NotRevoked> {
         let Context { programs, directory, .. } = &*self.context;
         let blocks = bytes.start / BLOCK_SIZE..bytes.end.div_ceil(BLOCK_SIZE);
         let is_complete = programs.await_missing(&blocks).is_ok();
         directory.await_mappings(&blocks);
-        self.revoke_known(reason, |claim| claim.overlaps(&bytes) && ends(claim));
+        self.revoke_known(reason, |spec| spec.overlaps(&bytes) && ends(spec));
         let is_interrupted = directory.has_pagers() && directory.is_stopping();
         if let Some(plain) = programs.plain(&blocks).iter().find(|mapping| mapping.revoked_at.lock().is_some()) {
             return Err(NotRevoked::Plain(plain.program.pid));
@@ -195,7 +195,7 @@ impl Pager {
     }
 
     /// Like [`Pager::revoke`], without a wait for mappings from the time of an earlier server.
-    pub fn revoke_known(&self, reason: &str, ends: impl Fn(&Claim) -> bool) {
+    pub fn revoke_known(&self, reason: &str, ends: impl Fn(&MappingSpec) -> bool) {
         self.context.programs.revoke(reason, &ends);
         self.context.directory.revoke(reason, &ends);
     }
@@ -207,7 +207,7 @@ impl Pager {
 
     /// Like [`Pager::revoke_known`], but neither waits for a pager nor gives one up. An expired one learns of it before its
     /// programs continue. Returns false without a change while a pager with unknown mappings may map some of `blocks`.
-    pub fn revoke_lazily(&self, reason: &str, blocks: &Range<u64>, ends: impl Fn(&Claim) -> bool) -> bool {
+    pub fn revoke_lazily(&self, reason: &str, blocks: &Range<u64>, ends: impl Fn(&MappingSpec) -> bool) -> bool {
         let is_known = self.context.directory.revoke_lazily(reason, blocks, &ends);
         if is_known {
             self.context.programs.revoke(reason, &ends);

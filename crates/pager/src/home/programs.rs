@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use mcomp_coherence::overlap;
 use mcomp_shm::{LockedMapping, MissingProgram, PageTables, Segment};
-use mcomp_wire::mapping::Claim;
+use mcomp_wire::mapping::MappingSpec;
 use parking_lot::{Condvar, Mutex, MutexGuard, RwLock};
 
 use crate::program::{PROGRAMS_MAX, PageTable, Program};
@@ -38,7 +38,7 @@ struct Known {
     programs: Vec<Arc<Program>>,
     mappings: Vec<Arc<PageTable>>,
     /// Number of mappings of each claim.
-    claims: HashMap<Claim, usize>,
+    specs: HashMap<MappingSpec, usize>,
 }
 
 /// Mappings that exist, and whose program has no connection: they are from the time of an earlier server, or the connection has
@@ -119,11 +119,11 @@ impl Programs {
         mapping.keeps_at_home.store(was_plain, Relaxed);
         missing.mappings.retain(|missing| missing.number != number);
         missing.programs.remove(&number);
-        let Known { mappings, claims, .. } = &mut *self.known.write();
-        let count = *claims.entry(mapping.registration.claim.clone()).and_modify(|count| *count += 1).or_insert(1);
+        let Known { mappings, specs, .. } = &mut *self.known.write();
+        let count = *specs.entry(mapping.registration.spec.clone()).and_modify(|count| *count += 1).or_insert(1);
         mappings.push(mapping);
         self.changed.notify_all();
-        (count == 1).then_some(claims.len())
+        (count == 1).then_some(specs.len())
     }
 
     pub(crate) fn remove(&self, mapping: &PageTable) {
@@ -189,7 +189,7 @@ impl Programs {
         self.forget_ended(&mut missing);
         // A server that stops forgets programs that continue.
         let is_unknown = missing.is_stopping || !missing.mappings.is_empty();
-        is_unknown || self.known.read().claims.keys().any(|claim| claim.tag == tag)
+        is_unknown || self.known.read().specs.keys().any(|spec| spec.tag == tag)
     }
 
     /// Whether the server stops.
@@ -247,12 +247,12 @@ impl Programs {
     }
 
     /// Ends the mappings for which `ends` is true.
-    pub(crate) fn revoke(&self, reason: &str, ends: &dyn Fn(&Claim) -> bool) {
+    pub(crate) fn revoke(&self, reason: &str, ends: &dyn Fn(&MappingSpec) -> bool) {
         // A repeated call does not wait again for a stopped program.
         let is_repeated = |mapping: &PageTable| {
             mapping.revoked_at.lock().is_some_and(|at| mapping.program.is_plain() || at.elapsed() >= REVOKE_TIMEOUT)
         };
-        let ending = self.mappings(|mapping| ends(&mapping.registration.claim) && !is_repeated(mapping));
+        let ending = self.mappings(|mapping| ends(&mapping.registration.spec) && !is_repeated(mapping));
         let Some(segment) = self.segment.upgrade().filter(|_| !ending.is_empty()) else { return };
         for mapping in &ending {
             // No fault is served afterwards.
@@ -344,10 +344,10 @@ impl Programs {
 impl Known {
     fn remove(&mut self, is_chosen: impl Fn(&PageTable) -> bool) {
         for mapping in self.mappings.extract_if(.., |mapping| is_chosen(mapping)) {
-            let claim = &mapping.registration.claim;
-            match self.claims.get_mut(claim) {
+            let spec = &mapping.registration.spec;
+            match self.specs.get_mut(spec) {
                 Some(count @ 2..) => *count -= 1,
-                _ => _ = self.claims.remove(claim),
+                _ => _ = self.specs.remove(spec),
             }
         }
     }

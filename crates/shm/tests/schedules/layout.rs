@@ -80,9 +80,9 @@ pub(crate) struct BlockEntry {
 }
 
 impl BlockEntry {
-    pub(crate) fn new(block: u64, has_rivals: bool) -> BlockEntry {
+    pub(crate) fn new(block: u64, has_conflicts: bool) -> BlockEntry {
         BlockEntry {
-            sem: semaphore("sem", block, has_rivals),
+            sem: semaphore("sem", block, has_conflicts),
             writer: AtomicU32::plain("writer", 0),
             seq: AtomicU64::shared("seq", block, 0),
             shadow_epoch: AtomicU64::shared("shadow_epoch", block, 0),
@@ -109,9 +109,9 @@ pub(crate) struct ProgressRecord {
 }
 
 impl RedoRecord {
-    pub(crate) fn new(slot: u64, has_rivals: bool) -> RedoRecord {
+    pub(crate) fn new(slot: u64, has_conflicts: bool) -> RedoRecord {
         RedoRecord {
-            sem: semaphore("slot_sem", slot, has_rivals),
+            sem: semaphore("slot_sem", slot, has_conflicts),
             kind: AtomicU32::plain("record", 0),
             block: AtomicU64::plain("record", 0),
             within: AtomicU32::plain("record", 0),
@@ -123,6 +123,6 @@ impl RedoRecord {
     }
 }
 
-fn semaphore(name: &'static str, of: u64, has_rivals: bool) -> AtomicU32 {
-    if has_rivals { AtomicU32::shared(name, of, 0) } else { AtomicU32::plain(name, 0) }
+fn semaphore(name: &'static str, of: u64, has_conflicts: bool) -> AtomicU32 {
+    if has_conflicts { AtomicU32::shared(name, of, 0) } else { AtomicU32::plain(name, 0) }
 }

@@ -16,7 +16,7 @@ pub(crate) struct Regions {
     pub(crate) slot_count: u32,
     pub(crate) progress_count: u32,
     /// Whether threads may compete for a semaphore. Otherwise semaphores are plain words, and no steps of the schedule.
-    pub(crate) has_rivals: bool,
+    pub(crate) has_conflicts: bool,
 }
 
 impl Regions {
@@ -63,8 +63,8 @@ impl Map {
         Map {
             regions,
             header: SegmentHeader::new(),
-            entries: (0..regions.blocks()).map(|block| BlockEntry::new(block, regions.has_rivals)).collect(),
-            slots: (0..regions.slot_count).map(|slot| RedoRecord::new(slot.into(), regions.has_rivals)).collect(),
+            entries: (0..regions.blocks()).map(|block| BlockEntry::new(block, regions.has_conflicts)).collect(),
+            slots: (0..regions.slot_count).map(|slot| RedoRecord::new(slot.into(), regions.has_conflicts)).collect(),
             progress: (0..regions.progress_count)
                 .map(|_| ProgressRecord { word: AtomicU64::plain("progress", 0) })
                 .collect(),

@@ -62,7 +62,7 @@ fn check_sums(segment: &Segment, requests: u64) {
 
 /// The second request of a session is interrupted, and so is the first recovery.
 fn recovery_dies(request: fn(&Segment, Progress)) {
-    let segment = Segment::without_rivals(2);
+    let segment = Segment::without_conflicts(2);
     request(&segment, FIRST);
     run_and_die(&segment, REQUEST_ACCESSES, move |server| request(server, SECOND));
     run_and_die(&segment, RECOVERY_ACCESSES, recover);
@@ -79,7 +79,7 @@ fn deaths_during_a_request_and_its_recovery_change_no_sum() {
 #[test]
 fn deaths_during_a_request_and_its_repetition_change_no_sum() {
     explore::all(0, || {
-        let segment = Segment::without_rivals(2);
+        let segment = Segment::without_conflicts(2);
         for _ in 0..2 {
             run_and_die(&segment, REQUEST_ACCESSES, |server| correct_request(server, SECOND));
             recover(&segment);
@@ -94,7 +94,7 @@ fn deaths_during_a_request_and_its_repetition_change_no_sum() {
 #[test]
 fn sessions_have_separate_progress() {
     explore::all(0, || {
-        let segment = Segment::without_rivals(2);
+        let segment = Segment::without_conflicts(2);
         let other = Progress { record: 0, ..FIRST };
         for progress in [FIRST, other] {
             run_and_die(&segment, REQUEST_ACCESSES, move |server| correct_request(server, progress));

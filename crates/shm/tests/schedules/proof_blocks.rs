@@ -8,7 +8,7 @@ use crate::segment::{Segment, full_of, value_of, words_of};
 
 /// One writer, and a reader with a read-only mapping.
 pub(crate) fn mapped_block_is_read() {
-    let segment = Segment::without_rivals(1);
+    let segment = Segment::without_conflicts(1);
     let writes = Arc::clone(&segment);
     let writer = start(move || {
         for value in 1..=2 {
@@ -30,7 +30,7 @@ pub(crate) fn mapped_block_is_read() {
 
 /// One writer, and a reader in the server, which locks the block after some tries.
 pub(crate) fn block_is_read_by_the_server() {
-    let segment = Segment::with_rivals(1, 2);
+    let segment = Segment::with_conflicts(1, 2);
     let writes = Arc::clone(&segment);
     let writer = start(move || writes.write(writes.block(0), &full_of(1)).expect("not torn"));
     let mut bytes = [0; 16];
@@ -43,7 +43,7 @@ pub(crate) fn block_is_read_by_the_server() {
 
 /// Two threads write a whole block, and a third one half of it. Two of them share a redo slot.
 pub(crate) fn writers_compete() {
-    let segment = Segment::with_rivals(1, 2);
+    let segment = Segment::with_conflicts(1, 2);
     let mut writers = Vec::new();
     for value in [10, 20] {
         let segment = Arc::clone(&segment);
@@ -68,7 +68,7 @@ fn assert_possible([low, high]: [u64; 2]) {
 
 /// Two threads add to one word.
 pub(crate) fn adders_compete() {
-    let segment = Segment::with_rivals(1, 2);
+    let segment = Segment::with_conflicts(1, 2);
     let adds = Arc::clone(&segment);
     let adder = start(move || {
         adds.update8(adds.word8(8), |old| Some(old + 1)).expect("not torn");

@@ -91,7 +91,7 @@ fn cut_and_check(segment: &Segment, log: &Log, blocks: &[u64]) {
 
 /// One thread writes two blocks in sequence during a cut.
 pub(crate) fn two_blocks_are_cut() {
-    let (segment, log) = (Segment::without_rivals(2), Log::default());
+    let (segment, log) = (Segment::without_conflicts(2), Log::default());
     let (writes, logged) = (Arc::clone(&segment), log.clone());
     let writer = start(move || {
         logged.write(&writes, 0, 1);
@@ -104,7 +104,7 @@ pub(crate) fn two_blocks_are_cut() {
 
 /// One thread writes a block twice during a cut. The first or the second write saves the shadow page.
 pub(crate) fn one_block_is_cut() {
-    let (segment, log) = (Segment::without_rivals(1), Log::default());
+    let (segment, log) = (Segment::without_conflicts(1), Log::default());
     let (writes, logged) = (Arc::clone(&segment), log.clone());
     let writer = start(move || {
         logged.write(&writes, 0, 1);
@@ -116,7 +116,7 @@ pub(crate) fn one_block_is_cut() {
 
 /// One thread writes a block. Another one reads this value, and then writes a second block.
 fn dependent_writes_are_cut() {
-    let (segment, log) = (Segment::with_rivals(2, 2), Log::default());
+    let (segment, log) = (Segment::with_conflicts(2, 2), Log::default());
     let (first, logged) = (Arc::clone(&segment), log.clone());
     let first = start(move || logged.write(&first, 0, 1));
     let (second, logged) = (Arc::clone(&segment), log.clone());
@@ -139,7 +139,7 @@ fn dependent_writes_are_cut() {
 /// A cut ends at any time, and the next one follows. Its reader must not return data of freed pages, and the writer must not use
 /// them.
 pub(crate) fn cut_ends_early() {
-    let (segment, log) = (Segment::without_rivals(1), Log::default());
+    let (segment, log) = (Segment::without_conflicts(1), Log::default());
     log.write(&segment, 0, 1);
     let (writes, logged) = (Arc::clone(&segment), log.clone());
     let writer = start(move || logged.write(&writes, 0, 2));
@@ -162,7 +162,7 @@ pub(crate) fn cut_ends_early() {
 
 /// A cut ends during a write.
 pub(crate) fn cut_ends_during_a_write() {
-    let segment = Segment::without_rivals(1);
+    let segment = Segment::without_conflicts(1);
     let writes = Arc::clone(&segment);
     let writer = start(move || writes.write(writes.block(0), &full_of(1)).expect("not torn"));
     segment.switch(CUT).expect("newer");
@@ -172,7 +172,7 @@ pub(crate) fn cut_ends_during_a_write() {
 
 /// A cut ends while a reader reads a shadow page.
 pub(crate) fn cut_ends_during_a_read() {
-    let segment = Segment::without_rivals(1);
+    let segment = Segment::without_conflicts(1);
     segment.write(segment.block(0), &full_of(1)).expect("not torn");
     segment.switch(CUT).expect("newer");
     segment.write(segment.block(0), &full_of(2)).expect("not torn");
@@ -190,7 +190,7 @@ pub(crate) fn cut_ends_during_a_read() {
 /// There is no memory for shadow pages, from the start or after the first write. The write continues. The reader gets the blocks
 /// of the cut, or an error.
 pub(crate) fn cut_is_given_up() {
-    let (segment, log) = (Segment::without_rivals(2), Log::default());
+    let (segment, log) = (Segment::without_conflicts(2), Log::default());
     let is_full_at_first = choose(2) == 0;
     if is_full_at_first {
         shadow::fill();
@@ -218,7 +218,7 @@ pub(crate) fn cut_is_given_up() {
 
 /// A client on the same machine reads during a restore. It gets the old memory or an error.
 pub(crate) fn client_reads_during_a_restore() {
-    let segment = Segment::without_rivals(1);
+    let segment = Segment::without_conflicts(1);
     let reader = segment.reader();
     let span = segment.block(0);
     let reads = start(move || {
@@ -236,7 +236,7 @@ pub(crate) fn client_reads_during_a_restore() {
 
 /// A client on the same machine reads during the hold of a cut. It returns data of the new epoch only after the release.
 pub(crate) fn client_reads_during_a_hold() {
-    let segment = Segment::without_rivals(1);
+    let segment = Segment::without_conflicts(1);
     let writes = Arc::clone(&segment);
     let writer = start(move || writes.write(writes.block(0), &full_of(1)).expect("not torn"));
     let is_released = Arc::new(Mutex::new(false));

@@ -43,7 +43,7 @@ impl Progress {
 /// The server dies during a write of a block, a partial write, a fill or an atomic. The next server dies during its recovery,
 /// and the third one recovers all blocks.
 pub(crate) fn server_dies() {
-    let segment = Segment::without_rivals(2);
+    let segment = Segment::without_conflicts(2);
     let (whole, part) = (Arc::new(Progress::default()), Arc::new(Progress::default()));
     machine::end_at(machine::now() + choose(70) as u64);
     let (writes, progress) = (Arc::clone(&segment), Arc::clone(&whole));
@@ -87,7 +87,7 @@ fn recover_and_die(segment: &Arc<Segment>) {
 
 /// A server dies during a cut. The reader of the cut continues during the recovery.
 pub(crate) fn cut_is_read_during_recovery() {
-    let segment = Segment::without_rivals(1);
+    let segment = Segment::without_conflicts(1);
     segment.write(segment.block(0), &full_of(1)).expect("not torn");
     let victim = Arc::clone(&segment);
     let accesses = choose(32) as u64;
@@ -109,7 +109,7 @@ pub(crate) fn cut_is_read_during_recovery() {
 
 /// A server dies during a write. A client with a read-only mapping continues during the recovery.
 pub(crate) fn block_is_read_during_recovery() {
-    let segment = Segment::without_rivals(1);
+    let segment = Segment::without_conflicts(1);
     segment.write(segment.block(0), &full_of(1)).expect("not torn");
     let victim = Arc::clone(&segment);
     let accesses = choose(32) as u64;

@@ -119,7 +119,7 @@ fn assert_possible([low, high]: [u64; 2]) {
 
 /// A program stores while requests read and write the block.
 pub(crate) fn program_stores_beside_requests() {
-    let segment = Segment::with_rivals(1, 2);
+    let segment = Segment::with_conflicts(1, 2);
     let [program] = Program::of(&segment);
     let stores = start(move || {
         program.store(0, 1);
@@ -139,7 +139,7 @@ pub(crate) fn program_stores_beside_requests() {
 
 /// Two programs and a request add to one word.
 pub(crate) fn programs_and_requests_add() {
-    let segment = Segment::with_rivals(1, 2);
+    let segment = Segment::with_conflicts(1, 2);
     let programs: [Program; 2] = Program::of(&segment);
     let added = programs.map(|program| {
         start(move || {
@@ -154,7 +154,7 @@ pub(crate) fn programs_and_requests_add() {
 
 /// A program stores to two blocks in sequence during a cut.
 pub(crate) fn program_is_cut() {
-    let (segment, log) = (Segment::with_rivals(2, 1), Log::default());
+    let (segment, log) = (Segment::with_conflicts(2, 1), Log::default());
     let [program] = Program::of(&segment);
     let logged = log.clone();
     let stores = start(move || {
@@ -181,7 +181,7 @@ fn first_word_of_cut(segment: &Segment, block: u64) -> Option<u64> {
 
 /// A request writes on one server. A program loads the value and stores it on another server, during a cut of both.
 pub(crate) fn program_copies_between_servers() {
-    let servers = [0, 1].map(|_| Segment::with_rivals(1, 1));
+    let servers = [0, 1].map(|_| Segment::with_conflicts(1, 1));
     let [from, to] = servers.each_ref().map(|segment| {
         let [program] = Program::of(segment);
         program
@@ -199,7 +199,7 @@ pub(crate) fn program_copies_between_servers() {
 
 /// A server dies while it writes to a block that a program has stored to. The program goes on.
 pub(crate) fn server_dies_beside_a_program() {
-    let segment = Segment::without_rivals(1);
+    let segment = Segment::without_conflicts(1);
     let [program] = Program::of(&segment);
     program.store(0, 1);
     let victim = Arc::clone(&segment);

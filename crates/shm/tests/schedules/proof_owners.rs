@@ -33,7 +33,7 @@ pub(crate) fn client_reads_during_a_free() {
 }
 
 fn read_during_a_free(order: Order) {
-    let segment = Segment::without_rivals(1);
+    let segment = Segment::without_conflicts(1);
     segment.set_applied_index(LOG, 1);
     // Relaxed: the table has a lock, but that does not order it with the word.
     let table = Arc::new(AtomicU32::shared("table", 0, LIVE));

@@ -23,18 +23,18 @@ pub(crate) struct Segment {
 
 impl Segment {
     /// A segment whose threads never compete for a block, with a redo slot for each thread.
-    pub(crate) fn without_rivals(blocks: u64) -> Arc<Segment> {
+    pub(crate) fn without_conflicts(blocks: u64) -> Arc<Segment> {
         Segment::new(blocks, 8, false)
     }
 
     /// A segment whose threads may compete for blocks and slots.
-    pub(crate) fn with_rivals(blocks: u64, slot_count: u32) -> Arc<Segment> {
+    pub(crate) fn with_conflicts(blocks: u64, slot_count: u32) -> Arc<Segment> {
         Segment::new(blocks, slot_count, true)
     }
 
-    fn new(blocks: u64, slot_count: u32, has_rivals: bool) -> Arc<Segment> {
+    fn new(blocks: u64, slot_count: u32, has_conflicts: bool) -> Arc<Segment> {
         Arc::new(Segment::over(
-            Map::new(Regions { k_bytes: blocks * BLOCK_BYTES as u64, slot_count, progress_count: 2, has_rivals })
+            Map::new(Regions { k_bytes: blocks * BLOCK_BYTES as u64, slot_count, progress_count: 2, has_conflicts })
                 .into(),
         ))
     }

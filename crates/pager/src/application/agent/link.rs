@@ -27,7 +27,7 @@ use crate::application::part::Part;
 use crate::channel::Channel;
 use crate::error::MapError;
 use crate::event;
-use crate::message::{Demand, Notice, Registration};
+use crate::message::{ProgramMessage, PagerMessage, Registration};
 use crate::userfault::Userfault;
 
 /// Delays between attempts to find the next server. That one waits for this program if it needs its blocks.
@@ -151,7 +151,7 @@ impl Link {
             // A container may forbid the call. The pager then has only the end of the connection.
             let process = pidfd_open(getpid(), PidfdFlags::empty()).ok();
             let files: Vec<_> = self.userfault.iter().map(AsFd::as_fd).chain(process.iter().map(AsFd::as_fd)).collect();
-            let hello = Demand::Hello { pid: std::process::id(), userfault_level: self.userfault_level, cache: Some(self.backing.id()) };
+            let hello = ProgramMessage::Hello { pid: std::process::id(), userfault_level: self.userfault_level, cache: Some(self.backing.id()) };
             channel.send_with(&hello, &files);
             self.channel = Some(channel);
             self.waits.forget_question();
@@ -161,15 +161,15 @@ impl Link {
 
     pub(super) fn map(&mut self, part: Arc<Part>) {
         let base = part.pages.base();
-        self.tell(&Demand::Open { base, blocks: part.source.claim.blocks() });
+        self.tell(&ProgramMessage::Open { base, blocks: part.source.spec.blocks() });
         self.waits.observe_within(part.wait_max);
         self.parts.insert(base, LinkedPart { part, stage: Stage::Starting, number: 0 });
     }
 
     /// Sends a caller's message. A pin that no server can get is rejected.
-    pub(super) fn send(&self, part: &Part, demand: &Demand) {
+    pub(super) fn send(&self, part: &Part, message: &ProgramMessage) {
         match &self.channel {
-            Some(channel) if self.retry.is_none() => channel.send(demand),
+            Some(channel) if self.retry.is_none() => channel.send(message),
             _ => part.change(|state| state.pins.clear()),
         }
     }
@@ -188,7 +188,7 @@ impl Link {
     /// Begins the exit. A server needs no message, because it has all stores.
     pub(super) fn leave(&mut self) {
         if self.is_cached() {
-            self.tell(&Demand::Leave);
+            self.tell(&ProgramMessage::Leave);
             self.is_leaving = true;
             self.owed_since.get_or_insert_with(Instant::now);
         }
@@ -205,11 +205,11 @@ impl Link {
         let Some(channel) = &self.channel else { return };
         for Link { number, timer, .. } in cached {
             if let Some(timer) = timer.as_ref().filter(|_| self.shared_timers.insert(*number)) {
-                channel.send_with(&Demand::Watch(*number), &[timer.as_fd()]);
+                channel.send_with(&ProgramMessage::Watch(*number), &[timer.as_fd()]);
             }
         }
         let has_ended = |number: &u64| cached.iter().all(|link| link.number != *number);
-        self.shared_timers.extract_if(.., has_ended).for_each(|number| channel.send(&Demand::Unwatch(number)));
+        self.shared_timers.extract_if(.., has_ended).for_each(|number| channel.send(&ProgramMessage::Unwatch(number)));
     }
 
     /// Events for which the thread waits. A timer that has expired stays readable, so it is left out.
@@ -259,15 +259,15 @@ impl Link {
             channel.flush();
             match channel.receive() {
                 // These concern other links too, which learn of them before the next message.
-                Ok(Some((notice @ (Notice::Welcome { .. } | Notice::Stale), mut files))) => {
-                    self.take(notice, files.pop());
+                Ok(Some((message @ (PagerMessage::Welcome { .. } | PagerMessage::Stale), mut files))) => {
+                    self.take(message, files.pop());
                     break;
                 }
-                Ok(Some((notice, mut files))) => {
-                    if let Notice::Synced { base } | Notice::Done { base, .. } | Notice::Pinned { base, .. } = notice {
+                Ok(Some((message, mut files))) => {
+                    if let PagerMessage::Synced { base } | PagerMessage::Done { base, .. } | PagerMessage::Pinned { base, .. } = message {
                         replied.insert(base);
                     }
-                    self.take(notice, files.pop());
+                    self.take(message, files.pop());
                 }
                 Ok(None) => break,
                 Err(error) => self.lose_connection(&error),
@@ -291,17 +291,17 @@ impl Link {
         self.disconnect(error);
     }
 
-    fn take(&mut self, notice: Notice, file: Option<OwnedFd>) {
-        match notice {
-            Notice::Welcome { .. } if self.is_cached() && file.is_none() => {
+    fn take(&mut self, message: PagerMessage, file: Option<OwnedFd>) {
+        match message {
+            PagerMessage::Welcome { .. } if self.is_cached() && file.is_none() => {
                 self.end("this process has too many open files");
             }
-            Notice::Welcome { patience } => {
+            PagerMessage::Welcome { patience } => {
                 (self.patience, self.timer, self.retry) = (patience, file.map(Descriptor::from), None);
                 let mapped = self.parts.values().filter(|linked| linked.stage == Stage::Mapped);
                 mapped.for_each(|linked| self.tell(&linked.registration()));
             }
-            Notice::File { base, offset, number, cache_bytes } => {
+            PagerMessage::File { base, offset, number, cache_bytes } => {
                 self.continue_start(base, |link, part| link.map_file(part, file, offset));
                 if let Some(linked) = self.parts.get_mut(&base).filter(|linked| linked.stage == Stage::Starting) {
                     linked.part.lock().cache_bytes = cache_bytes;
@@ -309,30 +309,30 @@ impl Link {
                     self.channel.iter().for_each(|channel| channel.send(&linked.registration()));
                 }
             }
-            Notice::Registered { base } => self.allow(base),
-            Notice::Synced { base } => self.with_part(base, |part| part.lock().syncs_done += 1),
-            Notice::Done { base, call, traffic } => self.with_part(base, |part| {
+            PagerMessage::Registered { base } => self.allow(base),
+            PagerMessage::Synced { base } => self.with_part(base, |part| part.lock().syncs_done += 1),
+            PagerMessage::Done { base, call, traffic } => self.with_part(base, |part| {
                 part.lock().calls.entry(call).and_modify(|known| *known = Some(traffic));
             }),
-            Notice::Pinned { base, pin, reply } => self.with_part(base, |part| {
+            PagerMessage::Pinned { base, pin, reply } => self.with_part(base, |part| {
                 part.lock().pins.entry(pin).and_modify(|known| *known = Some(reply));
             }),
-            Notice::Revoked { base, reason } => self.revoke(&[base], &reason),
-            Notice::Unmapped { base } => {
+            PagerMessage::Revoked { base, reason } => self.revoke(&[base], &reason),
+            PagerMessage::Unmapped { base } => {
                 if self.parts.get(&base).is_some_and(|linked| linked.stage == Stage::Ending) {
                     self.release(base);
                 }
                 self.note_progress();
             }
-            Notice::Progress => self.note_progress(),
-            Notice::Waits(wait) => self.waits.take_reply(wait),
-            Notice::Hide => {
+            PagerMessage::Progress => self.note_progress(),
+            PagerMessage::Waits(wait) => self.waits.take_reply(wait),
+            PagerMessage::Hide => {
                 self.hide_pages();
-                self.tell(&Demand::Hidden);
+                self.tell(&ProgramMessage::Hidden);
             }
-            Notice::Ping => self.tell(&Demand::Pong),
-            Notice::Ended(reason) => self.end(&reason),
-            Notice::Stale => self.is_stale = true,
+            PagerMessage::Ping => self.tell(&ProgramMessage::Pong),
+            PagerMessage::Ended(reason) => self.end(&reason),
+            PagerMessage::Stale => self.is_stale = true,
         }
     }
 
@@ -353,7 +353,7 @@ impl Link {
         let file = file.ok_or_else(|| io::Error::from_raw_os_error(libc::EMFILE));
         let file = File::from(file.map_err(MapError::io("receive the memory"))?);
         self.inode = file.metadata().map_err(MapError::io("inspect the memory"))?.ino();
-        let offset = offset + part.source.claim.blocks().start * BLOCK_SIZE;
+        let offset = offset + part.source.spec.blocks().start * BLOCK_SIZE;
         part.pages.map(file, offset).map_err(MapError::io("map memory"))?;
         let register = |userfault: &Userfault| userfault.register(part.pages.base(), part.pages.len());
         self.userfault.iter().try_for_each(register).map_err(MapError::Kernel)
@@ -402,7 +402,7 @@ impl Link {
         match (self.parts.get_mut(&base), &self.channel) {
             (Some(linked), Some(channel)) if linked.stage != Stage::Ending => {
                 linked.stage = Stage::Ending;
-                channel.send(&Demand::Unmap { base });
+                channel.send(&ProgramMessage::Unmap { base });
             }
             (_, Some(_)) => {}
             (_, None) => self.release(base),
@@ -474,7 +474,7 @@ impl Link {
     fn look_at_faults(&mut self) {
         let has_faults = !self.is_leaving && self.userfault.as_ref().is_some_and(Userfault::has_waiting_threads);
         if self.waits.look(has_faults) {
-            self.tell(&Demand::AskWait);
+            self.tell(&ProgramMessage::AskWait);
         }
         let silence = match self.backing.cache() {
             Some(id) => format!("server {} or the pager of this machine does not reply", id.server),
@@ -505,16 +505,16 @@ impl Link {
         }
     }
 
-    pub(super) fn tell(&self, demand: &Demand) {
-        self.channel.iter().for_each(|channel| channel.send(demand));
+    pub(super) fn tell(&self, message: &ProgramMessage) {
+        self.channel.iter().for_each(|channel| channel.send(message));
     }
 }
 
 impl LinkedPart {
-    fn registration(&self) -> Demand {
+    fn registration(&self) -> ProgramMessage {
         let Part { source, pages, session, .. } = &*self.part;
-        let (base, claim) = (pages.base(), source.claim.clone());
-        Demand::Register(Registration { base, number: self.number, claim, session: *session })
+        let (base, spec) = (pages.base(), source.spec.clone());
+        ProgramMessage::Register(Registration { base, number: self.number, spec, session: *session })
     }
 }
 

@@ -13,7 +13,7 @@ use mcomp_wire::{Kind, Status, control, limits};
 use super::{RETRY_MIN, Uplink};
 use crate::cache::lease::Lease;
 use crate::event;
-use crate::message::Notice;
+use crate::message::PagerMessage;
 use crate::program::{Program, STAY_MIN, lost_reason};
 
 /// Time for a new connection while there is no lease.
@@ -116,7 +116,7 @@ impl Uplink {
 
     pub(super) fn disconnect(&mut self) {
         self.connection = None;
-        self.pages.claims.values_mut().for_each(|claim| claim.is_allowed = false);
+        self.pages.specs.values_mut().for_each(|spec| spec.is_allowed = false);
         for fetch in self.cache.disconnect() {
             // After an error, the pages stay until they are fetched again.
             let _ = self.pages.unreserve(&fetch, None);
@@ -171,8 +171,8 @@ impl Uplink {
         self.shared.leases.note_standing(self.attach.token, Some(standing));
         // A short timeout of the socket lets `receive` watch the lease, without a further system call for each fault.
         connection.set_request_timeout(self.lease_time / 10)?;
-        let claims = self.pages.claims.iter().map(|(number, claim)| ToHome::Map(*number, claim.info.clone()));
-        self.announcements = claims.chain([ToHome::Announced]).collect();
+        let specs = self.pages.specs.iter().map(|(number, spec)| ToHome::Map(*number, spec.info.clone()));
+        self.announcements = specs.chain([ToHome::Announced]).collect();
         self.attach.resumes = true;
         Ok(connection)
     }
@@ -228,7 +228,7 @@ impl Uplink {
         waiting.sort_unstable_by_key(|program| Arc::as_ptr(program));
         waiting.dedup_by_key(|program| Arc::as_ptr(program));
         // A program that is stopped gets no more of them than its socket holds.
-        waiting.iter().filter(|program| program.channel.flush()).for_each(|program| program.notify(&Notice::Progress));
+        waiting.iter().filter(|program| program.channel.flush()).for_each(|program| program.notify(&PagerMessage::Progress));
     }
 
     /// Takes the messages of one frame, and returns its kind.
@@ -272,14 +272,14 @@ impl Uplink {
             }
             ToPager::Recall(recall) => self.cache.recall(recall)?,
             ToPager::Mapped(number) => {
-                if let Some(claim) = self.pages.claims.get_mut(&number) {
-                    claim.is_allowed = true;
-                    claim.mappings.iter().for_each(|mapping| mapping.admit());
+                if let Some(spec) = self.pages.specs.get_mut(&number) {
+                    spec.is_allowed = true;
+                    spec.mappings.iter().for_each(|mapping| mapping.admit());
                 }
             }
             ToPager::Revoke(number, reason) => {
                 let reason = limits::sentence(reason.as_bytes());
-                let mappings = self.pages.claims.get(&number).map(|claim| claim.mappings.clone());
+                let mappings = self.pages.specs.get(&number).map(|spec| spec.mappings.clone());
                 mappings.iter().flatten().for_each(|mapping| self.revoke(mapping, &reason));
             }
         }

@@ -9,17 +9,17 @@ use std::time::{Duration, Instant};
 
 use mcomp_coherence::{LeaseOverrun, common, overlap, range_around};
 use mcomp_wire::BLOCK_SIZE;
-use mcomp_wire::limits::MAX_CLAIMS;
+use mcomp_wire::limits::MAX_MAPPING_SPECS;
 use mcomp_wire::mapping::{Mode, ToHome};
 use rustix::event::PollFd;
 
 use super::{Departure, Discard, Flush, Uplink};
 use crate::areas::AREA_BLOCKS;
-use crate::cache::cache_file::CachedClaim;
+use crate::cache::cache_file::CachedMapping;
 use crate::cache::lease::time_to_stop;
 use crate::cache::remains::Remains;
 use crate::event;
-use crate::message::{Demand, Notice, PinReply, Registration, Wait};
+use crate::message::{ProgramMessage, PagerMessage, PinReply, Registration, Wait};
 use crate::pins::pin_time;
 use crate::program::{ACCESS_BYTES_MAX, Mappings, PROGRAMS_MAX, PageTable, Program, failure_reason};
 use crate::userfault::{Fault, Userfault};
@@ -33,7 +33,7 @@ pub(super) struct CacheUser {
     pub(super) mappings: Mappings,
     /// Time of its last message.
     pub(super) used_at: Instant,
-    /// Number of [`Notice::Hide`] without a reply.
+    /// Number of [`PagerMessage::Hide`] without a reply.
     pub(super) owed_hides: u64,
 }
 
@@ -70,13 +70,13 @@ impl WaitingFault {
 
 impl Uplink {
     pub(super) fn admit_programs(&mut self) {
-        let programs = self.entrance.programs.lock().as_mut().map(std::mem::take);
+        let programs = self.uplink_handle.programs.lock().as_mut().map(std::mem::take);
         for program in programs.into_iter().flatten() {
             if self.users.len() >= PROGRAMS_MAX {
                 program.end(&format!("{PROGRAMS_MAX} processes map memory of the server through this pager: end some"));
                 continue;
             }
-            let welcome = Notice::Welcome { patience: time_to_stop(self.lease_time) };
+            let welcome = PagerMessage::Welcome { patience: time_to_stop(self.lease_time) };
             program.channel.send_with(&welcome, &[self.shared.leases.timer.as_fd()]);
             self.users.push(CacheUser {
                 program: Arc::new(program),
@@ -90,12 +90,12 @@ impl Uplink {
     /// Takes the events of the user at this place, in the order of [`CacheUser::events`].
     pub(super) fn read_user(&mut self, at: usize, ready: &[bool]) {
         let faults = if ready[0] { self.read_faults(at) } else { Ok(()) };
-        let demand =
-            faults.and_then(|()| if ready[1] || ready[2] { self.users[at].program.take_demand() } else { Ok(None) });
-        match demand {
+        let message =
+            faults.and_then(|()| if ready[1] || ready[2] { self.users[at].program.receive_message() } else { Ok(None) });
+        match message {
             Ok(None) => {}
-            Ok(Some((Demand::Leave, _))) => self.remove_user(at, true),
-            Ok(Some((demand, _))) => self.take_demand(at, demand).unwrap_or_else(|_| self.remove_user(at, false)),
+            Ok(Some((ProgramMessage::Leave, _))) => self.remove_user(at, true),
+            Ok(Some((message, _))) => self.receive_message(at, message).unwrap_or_else(|_| self.remove_user(at, false)),
             Err(_) => self.remove_user(at, false),
         }
     }
@@ -112,39 +112,39 @@ impl Uplink {
         Ok(())
     }
 
-    fn take_demand(&mut self, at: usize, demand: Demand) -> io::Result<()> {
+    fn receive_message(&mut self, at: usize, message: ProgramMessage) -> io::Result<()> {
         let CacheUser { program, mappings, used_at, owed_hides } = &mut self.users[at];
         let program = Arc::clone(program);
         *used_at = Instant::now();
         let blocks_of = |base| mappings.get(base).map_or(0..0, |mapping| mapping.blocks.clone());
-        match demand {
-            Demand::Open { base, .. } => {
+        match message {
+            ProgramMessage::Open { base, .. } => {
                 let file =
-                    Notice::File { base, offset: 0, number: 0, cache_bytes: Some(self.shared.sizes.max_bytes()) };
+                    PagerMessage::File { base, offset: 0, number: 0, cache_bytes: Some(self.shared.sizes.max_bytes()) };
                 program.channel.send_with(&file, &[self.pages.file.as_fd()]);
             }
-            Demand::Register(registration @ Registration { base, .. }) => {
+            ProgramMessage::Register(registration @ Registration { base, .. }) => {
                 self.register(at, registration).unwrap_or_else(|reason| program.revoke(base, &reason));
             }
             // A mapping that was revoked gets no reply, because its stores may be gone.
-            Demand::Sync { base } if mappings.get(base).is_none() => {}
-            Demand::Sync { base } => {
-                let (blocks, done) = (blocks_of(base), Some(Notice::Synced { base }));
+            ProgramMessage::Sync { base } if mappings.get(base).is_none() => {}
+            ProgramMessage::Sync { base } => {
+                let (blocks, done) = (blocks_of(base), Some(PagerMessage::Synced { base }));
                 self.flushes.push_back(Flush { blocks, program: Some(program), done });
             }
-            Demand::Discard { base, call, blocks } => {
+            ProgramMessage::Discard { base, call, blocks } => {
                 if let Some(mapping) = mappings.get(base) {
                     let blocks = Some(common(&blocks, &mapping.blocks)).filter(|own| !own.is_empty()).unwrap_or(0..0);
                     self.discards.push_back(Discard { blocks, mapping: Arc::clone(mapping), call });
                 }
             }
-            Demand::AskTraffic { base, call } => mappings.get(base).iter().for_each(|mapping| mapping.reply(call)),
-            Demand::Pin { base, pin, blocks } => {
+            ProgramMessage::AskTraffic { base, call } => mappings.get(base).iter().for_each(|mapping| mapping.reply(call)),
+            ProgramMessage::Pin { base, pin, blocks } => {
                 let blocks = common(&blocks, &blocks_of(base));
-                program.notify(&Notice::Pinned { base, pin, reply: self.pin(&program, pin, base, blocks) });
+                program.notify(&PagerMessage::Pinned { base, pin, reply: self.pin(&program, pin, base, blocks) });
             }
-            Demand::Unpin(pin) => program.pins.remove(pin),
-            Demand::Unmap { base } => {
+            ProgramMessage::Unpin(pin) => program.pins.remove(pin),
+            ProgramMessage::Unmap { base } => {
                 if let Some(mapping) = mappings.remove(base) {
                     mapping.is_gone.store(true, Relaxed);
                     self.end_mapping(&mapping, Some(&program));
@@ -152,12 +152,12 @@ impl Uplink {
                 self.flushes.push_back(Flush {
                     blocks: 0..0,
                     program: Some(program),
-                    done: Some(Notice::Unmapped { base }),
+                    done: Some(PagerMessage::Unmapped { base }),
                 });
             }
-            Demand::Hidden => *owed_hides = owed_hides.saturating_sub(1),
-            Demand::Forked => *program.forked_at.lock() = Some(Instant::now()),
-            Demand::AskWait => program.notify(&Notice::Waits(self.oldest_wait(&program))),
+            ProgramMessage::Hidden => *owed_hides = owed_hides.saturating_sub(1),
+            ProgramMessage::Forked => *program.forked_at.lock() = Some(Instant::now()),
+            ProgramMessage::AskWait => program.notify(&PagerMessage::Waits(self.oldest_wait(&program))),
             other => return Err(other.out_of_order()),
         }
         Ok(())
@@ -165,22 +165,22 @@ impl Uplink {
 
     /// Adds a mapping, or returns the reason against it. Only the first one of a claim needs a message to the home.
     fn register(&mut self, at: usize, registration: Registration) -> Result<(), String> {
-        if self.numbers.len() >= MAX_CLAIMS && !self.numbers.contains_key(&registration.claim) {
-            return Err(format!("this pager maps {MAX_CLAIMS} different ranges of the server already: end some"));
+        if self.numbers.len() >= MAX_MAPPING_SPECS && !self.numbers.contains_key(&registration.spec) {
+            return Err(format!("this pager maps {MAX_MAPPING_SPECS} different ranges of the server already: end some"));
         }
         let CacheUser { program, mappings, .. } = &mut self.users[at];
         let mapping = mappings.add(program, registration, self.shared.settings.k_bytes)?;
-        let number = *self.numbers.entry(mapping.registration.claim.clone()).or_insert_with(|| {
+        let number = *self.numbers.entry(mapping.registration.spec.clone()).or_insert_with(|| {
             self.last_number = self.last_number.wrapping_add(1);
             self.announcements.push_back(ToHome::Map(self.last_number, mapping.info()));
             self.last_number
         });
-        let new = || CachedClaim { info: mapping.info(), mappings: Vec::new(), is_allowed: false };
-        let claim = self.pages.claims.entry(number).or_insert_with(new);
-        if claim.is_allowed {
+        let new = || CachedMapping { info: mapping.info(), mappings: Vec::new(), is_allowed: false };
+        let spec = self.pages.specs.entry(number).or_insert_with(new);
+        if spec.is_allowed {
             mapping.admit();
         }
-        claim.mappings.push(mapping);
+        spec.mappings.push(mapping);
         Ok(())
     }
 
@@ -247,17 +247,17 @@ impl Uplink {
         // Its blocks may get another owner, whose stores must stay.
         self.discards.retain(|discard| !Arc::ptr_eq(&discard.mapping, mapping));
         self.flushes.push_back(Flush { blocks: mapping.blocks.clone(), program: waiter.cloned(), done: None });
-        let number = self.numbers[&mapping.registration.claim];
-        let claim = self.pages.claims.get_mut(&number).expect("the claim of a number");
-        claim.mappings.retain(|other| !Arc::ptr_eq(other, mapping));
-        match claim.mappings.first() {
+        let number = self.numbers[&mapping.registration.spec];
+        let spec = self.pages.specs.get_mut(&number).expect("the claim of a number");
+        spec.mappings.retain(|other| !Arc::ptr_eq(other, mapping));
+        match spec.mappings.first() {
             None => {
-                self.numbers.remove(&claim.info.claim);
-                self.pages.claims.remove(&number);
+                self.numbers.remove(&spec.info.spec);
+                self.pages.specs.remove(&number);
                 self.announcements.push_back(ToHome::Unmap(number));
             }
-            Some(first) if first.program.pid != claim.info.pid => {
-                claim.info = first.info();
+            Some(first) if first.program.pid != spec.info.pid => {
+                spec.info = first.info();
                 self.announcements.push_back(ToHome::Map(number, first.info()));
             }
             Some(_) => {}

@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 use mcomp_coherence::{Blocks, Home, PagerId, Violation, common};
 use mcomp_net::PeerOrigin;
 use mcomp_shm::{BLOCK_BYTES, PageTables, Span};
-use mcomp_wire::limits::{self, MAX_CLAIMS, MAX_MACHINE_NAME, MAX_PAGER_BLOCKS, MAX_PAGER_MESSAGES};
+use mcomp_wire::limits::{self, MAX_MAPPING_SPECS, MAX_MACHINE_NAME, MAX_PAGER_BLOCKS, MAX_PAGER_MESSAGES};
 use mcomp_wire::mapping::{
     self, Attach, Attached, Fetch, MappingInfo, Message, Mode, Standing, ToHome, ToPager, Transfer,
 };
@@ -245,10 +245,10 @@ impl PagerLink {
             }
             ToHome::Map(number, info) => {
                 let reject = |reason: String| ToPager::Revoke(number, limits::cut_message(&reason).to_owned());
-                let tag = info.claim.tag;
+                let tag = info.spec.tag;
                 let reply = self.map(pager, number, info).map_or_else(reject, |()| ToPager::Mapped(number));
                 // A correct pager stays below the limit.
-                if !pager.mappings.contains_key(&number) && pager.rejected.len() < 2 * MAX_CLAIMS {
+                if !pager.mappings.contains_key(&number) && pager.rejected.len() < 2 * MAX_MAPPING_SPECS {
                     pager.rejected.insert(number, tag);
                     self.announced.iter_mut().for_each(|announced| _ = announced.insert(number));
                 }
@@ -293,7 +293,7 @@ impl PagerLink {
 
     fn fetch(&self, state: &mut DirectoryState, fetch: Fetch) -> Result<(), LinkError> {
         let pager = self.pager(&mut state.pagers)?;
-        let covers = |mapping: &&mut RemoteMapping| common(&mapping.info.claim.blocks(), &fetch.blocks) == fetch.blocks;
+        let covers = |mapping: &&mut RemoteMapping| common(&mapping.info.spec.blocks(), &fetch.blocks) == fetch.blocks;
         let mapping = pager.mappings.values_mut().find(covers).ok_or(Violation("a fetch outside of all mappings"))?;
         let blocks = self.directory.blocks();
         if let Some(needed) = fetch.needed.filter(|needed| fetch.blocks.contains(needed)) {
@@ -301,7 +301,7 @@ impl PagerLink {
             self.directory.faults.fetch_add(1, Relaxed);
             let is_used_here = self.directory.segment.is_exported(needed)
                 || fetch.mode == Mode::Write && self.directory.programs.is_mapped(needed);
-            if is_used_here || blocks.holders(needed).rivals(Some(self.id), fetch.mode) != 0 {
+            if is_used_here || blocks.holders(needed).conflicting_holders(Some(self.id), fetch.mode) != 0 {
                 state.busy.count(&pager.machine, needed * BLOCK_SIZE + u64::from(fetch.offset) % BLOCK_SIZE);
             }
         }
@@ -314,7 +314,7 @@ impl PagerLink {
 
     /// Adds a claim, or returns the reason against it.
     fn map(&mut self, pager: &mut RemotePager, number: u32, info: MappingInfo) -> Result<(), String> {
-        let (mappings, bytes) = (&mut pager.mappings, &info.claim.bytes);
+        let (mappings, bytes) = (&mut pager.mappings, &info.spec.bytes);
         if let Some(known) = mappings.get_mut(&number) {
             known.info.pid = info.pid;
             self.announced.iter_mut().for_each(|announced| _ = announced.insert(number));
@@ -324,23 +324,23 @@ impl PagerLink {
             return Err(format!("bytes {bytes:?} are outside of the server's memory"));
         }
         // Claims of the last connection stay until the end of the announcements.
-        if mappings.len() >= MAX_CLAIMS * if self.announced.is_some() { 2 } else { 1 } {
-            return Err(format!("this pager maps {MAX_CLAIMS} different ranges of the server already: end some"));
+        if mappings.len() >= MAX_MAPPING_SPECS * if self.announced.is_some() { 2 } else { 1 } {
+            return Err(format!("this pager maps {MAX_MAPPING_SPECS} different ranges of the server already: end some"));
         }
-        self.directory.check(&info.claim)?;
-        if self.directory.programs.keep_at_home(&info.claim.blocks()) {
+        self.directory.check(&info.spec)?;
+        if self.directory.programs.keep_at_home(&info.spec.blocks()) {
             return Err(
                 "a program on the server's machine maps it without userfaultfd: `mcomp map ls` lists it".to_owned()
             );
         }
-        let (segment, new) = (&self.directory.segment, info.claim.blocks());
+        let (segment, new) = (&self.directory.segment, info.spec.blocks());
         let span = Some(segment.pager_span(self.id)).filter(|_| !mappings.is_empty() || !pager.is_announced);
         segment.set_pager_span(
             self.id,
             &span.map_or(new.clone(), |span| span.start.min(new.start)..span.end.max(new.end)),
         );
         // An earlier server has ended one of these claims, and this one does not know which.
-        let is_suspect = !pager.is_announced && info.claim.is_allocation && segment.is_uninformed(self.id);
+        let is_suspect = !pager.is_announced && info.spec.is_allocation && segment.is_uninformed(self.id);
         let revoked_lazily = is_suspect.then(|| "an allocation was freed while this machine was away".to_owned());
         mappings
             .insert(number, RemoteMapping { info, faults: 0, revoked: None, revoked_lazily: revoked_lazily.clone() });

@@ -108,18 +108,18 @@ impl Context {
     fn plan(&self, fault: Fault, mapping: Arc<PageTable>, block: u64) -> WaitingFault<'_> {
         mapping.faults.fetch_add(1, Relaxed);
         self.directory.faults.fetch_add(1, Relaxed);
-        let rivals = self.directory.rivals(block, fault.mode());
+        let conflicting_holders = self.directory.conflicting_holders(block, fault.mode());
         let ahead =
-            read_ahead(&mapping.last_run.lock(), block, if fault.stores || rivals != 0 { 1 } else { LOAD_BLOCKS });
+            read_ahead(&mapping.last_run.lock(), block, if fault.stores || conflicting_holders != 0 { 1 } else { LOAD_BLOCKS });
         *mapping.last_run.lock() = ahead.clone();
         // Reading ahead disturbs only those machines that the first block disturbs anyway.
-        let is_alike = |block| self.directory.rivals(block, fault.mode()) == rivals;
+        let is_alike = |block| self.directory.conflicting_holders(block, fault.mode()) == conflicting_holders;
         let mut blocks = range_around(block, &common(&ahead, &mapping.blocks), is_alike);
-        if rivals != 0 && may_cross(fault) {
+        if conflicting_holders != 0 && may_cross(fault) {
             // One pin for both, because other machines could take each block while the thread waits for the other.
             blocks.end = blocks.end.max(mapping.blocks.end.min(block + 2));
         }
-        WaitingFault { fault, mapping, block, blocks, is_contested: rivals != 0, pin: None, since: Instant::now() }
+        WaitingFault { fault, mapping, block, blocks, is_contested: conflicting_holders != 0, pin: None, since: Instant::now() }
     }
 
     /// Returns whether the fault has ended. Sets `has_moved` if its block has come from another machine.

@@ -11,13 +11,13 @@ use std::time::{Duration, Instant};
 
 use mcomp_coherence::{Need, common};
 use mcomp_shm::{BlockUse, DataFile, MoveStage};
-use mcomp_wire::limits::MAX_CLAIMS;
+use mcomp_wire::limits::MAX_MAPPING_SPECS;
 use mcomp_wire::mapping::Mode;
 
 use super::Context;
 use super::faults::LocalProgram;
 use crate::event;
-use crate::message::{Demand, Notice, PinReply, Registration};
+use crate::message::{ProgramMessage, PagerMessage, PinReply, Registration};
 use crate::pins::pin_time;
 use crate::program::{PageTable, Program, lost_reason};
 
@@ -51,7 +51,7 @@ impl Context {
                     program.channel.close();
                 }
             })?;
-            let served = self.serve_demands(&local);
+            let served = self.handle_messages(&local);
             program.pins.clear();
             local.end_faults();
             served
@@ -73,45 +73,45 @@ impl Context {
         served
     }
 
-    fn serve_demands(&self, local: &LocalProgram) -> io::Result<()> {
-        local.program.notify(&Notice::Welcome { patience: PATIENCE });
+    fn handle_messages(&self, local: &LocalProgram) -> io::Result<()> {
+        local.program.notify(&PagerMessage::Welcome { patience: PATIENCE });
         loop {
-            match local.program.take_demand()? {
-                Some((demand, mut files)) => self.serve_demand(local, demand, files.pop())?,
+            match local.program.receive_message()? {
+                Some((message, mut files)) => self.handle_message(local, message, files.pop())?,
                 None if self.programs.is_stopping() => return Ok(()),
                 None => _ = event::wait(local.program.events(), Some(FLUSH_INTERVAL))?,
             }
         }
     }
 
-    fn serve_demand(&self, local: &LocalProgram, demand: Demand, file: Option<OwnedFd>) -> io::Result<()> {
+    fn handle_message(&self, local: &LocalProgram, message: ProgramMessage, file: Option<OwnedFd>) -> io::Result<()> {
         let program = &local.program;
-        match demand {
-            Demand::Open { base, blocks } => {
+        match message {
+            ProgramMessage::Open { base, blocks } => {
                 self.send_segment(program, base, &blocks).unwrap_or_else(|reason| program.revoke(base, &reason));
             }
-            Demand::Register(registration @ Registration { base, .. }) => {
+            ProgramMessage::Register(registration @ Registration { base, .. }) => {
                 self.register(local, registration).unwrap_or_else(|reason| program.revoke(base, &reason));
             }
-            Demand::Pin { base, pin, blocks } => {
+            ProgramMessage::Pin { base, pin, blocks } => {
                 let mapping = local.mappings.lock().get(base).cloned();
                 let reply = mapping.map_or(PinReply::Rejected, |mapping| self.pin_pages(&mapping, pin, &blocks));
-                program.notify(&Notice::Pinned { base, pin, reply });
+                program.notify(&PagerMessage::Pinned { base, pin, reply });
             }
-            Demand::Unpin(pin) => program.pins.remove(pin),
-            Demand::Unmap { base } => {
+            ProgramMessage::Unpin(pin) => program.pins.remove(pin),
+            ProgramMessage::Unmap { base } => {
                 let mapping = local.mappings.lock().remove(base);
                 mapping.iter().for_each(|mapping| self.unmap(mapping));
-                program.notify(&Notice::Unmapped { base });
+                program.notify(&PagerMessage::Unmapped { base });
             }
-            Demand::Watch(number) => {
+            ProgramMessage::Watch(number) => {
                 let timer = file.ok_or_else(|| io::Error::from_raw_os_error(libc::EMFILE))?;
                 self.timers.watch(program, number, timer)?;
             }
-            Demand::Unwatch(number) => self.timers.forget(program, Some(number)),
-            Demand::Forked => *program.forked_at.lock() = Some(Instant::now()),
-            Demand::AskWait => program.notify(&Notice::Waits(local.oldest_wait())),
-            Demand::Pong => self.programs.note_reply(program),
+            ProgramMessage::Unwatch(number) => self.timers.forget(program, Some(number)),
+            ProgramMessage::Forked => *program.forked_at.lock() = Some(Instant::now()),
+            ProgramMessage::AskWait => program.notify(&PagerMessage::Waits(local.oldest_wait())),
+            ProgramMessage::Pong => self.programs.note_reply(program),
             other => return Err(other.out_of_order()),
         }
         Ok(())
@@ -124,7 +124,7 @@ impl Context {
         }
         let opened = self.segment.open_data(blocks, program.is_plain());
         let DataFile { file, offset, number } = opened.map_err(|error| error.to_string())?;
-        program.channel.send_with(&Notice::File { base, offset, number, cache_bytes: None }, &[file.as_fd()]);
+        program.channel.send_with(&PagerMessage::File { base, offset, number, cache_bytes: None }, &[file.as_fd()]);
         Ok(())
     }
 
@@ -135,26 +135,26 @@ impl Context {
         }
         let mapping = local.mappings.lock().add(&local.program, registration, self.segment.k_bytes())?;
         // Known first: a change of the rules is then seen here, or revokes this mapping.
-        let claims = self.programs.add(Arc::clone(&mapping));
+        let specs = self.programs.add(Arc::clone(&mapping));
         if self.timers.has_expired(&local.program) {
             mapping.protect(&mapping.blocks);
         }
-        let checked = self.check(&mapping, claims).and_then(|()| self.admit_plain(&mapping));
+        let checked = self.check(&mapping, specs).and_then(|()| self.admit_plain(&mapping));
         checked.inspect_err(|_| *mapping.revoked_at.lock() = Some(Instant::now()))?;
         mapping.admit();
         Ok(())
     }
 
-    /// Returns the reason if a mapping is not possible. `claims` is their number if the mapping has added one.
-    fn check(&self, mapping: &PageTable, claims: Option<usize>) -> Result<(), String> {
+    /// Returns the reason if a mapping is not possible. `specs` is their number if the mapping has added one.
+    fn check(&self, mapping: &PageTable, specs: Option<usize>) -> Result<(), String> {
         self.await_move()?;
         if self.segment.is_restoring() {
             return Err("a restore has begun and not ended".to_owned());
         }
-        if claims.is_some_and(|claims| claims > MAX_CLAIMS) {
-            return Err(format!("programs map {MAX_CLAIMS} different ranges of the server already: end some"));
+        if specs.is_some_and(|specs| specs > MAX_MAPPING_SPECS) {
+            return Err(format!("programs map {MAX_MAPPING_SPECS} different ranges of the server already: end some"));
         }
-        self.directory.check(&mapping.registration.claim)
+        self.directory.check(&mapping.registration.spec)
     }
 
     /// Waits until an undecided move lets the memory open. The mapping has its file lock, so no move closes it afterwards.
@@ -176,7 +176,7 @@ impl Context {
             return Ok(());
         }
         let needs_userfault = |what| format!("{what}, and this program has no userfaultfd: see `mcomp doctor`");
-        if registration.claim.fence.is_some() {
+        if registration.spec.fence.is_some() {
             return Err(needs_userfault("the memory is mapped with a fence"));
         }
         if !self.directory.keep_at_home(mapping) {
@@ -204,7 +204,7 @@ impl Context {
         // Added first: a thread that takes a block back either waits for the pin, or makes the check fail.
         let time = pin_time(self.directory.lease());
         pins.add(pin, mapping.base(), blocks.clone(), time);
-        let is_granted = |block| self.directory.rivals(block, Mode::Write) != 0;
+        let is_granted = |block| self.directory.conflicting_holders(block, Mode::Write) != 0;
         let reply = if self.is_cutting.load(SeqCst) {
             self.has_waiting_pin.store(true, Relaxed);
             PinReply::AfterCut

@@ -15,7 +15,7 @@ use std::time::Instant;
 use mcomp_config::Config;
 use mcomp_net::is_loopback;
 use mcomp_shm::{MemoryState, ReplicaState, SegmentReader, ShmError};
-use mcomp_wire::members::Standing;
+use mcomp_wire::members::MemberState;
 use mcomp_wire::meta::{Command, CommandRequest, CommandResult};
 use mcomp_wire::{Cure, Status};
 use uuid::Uuid;
@@ -44,7 +44,7 @@ impl ServerContext {
         let is_new = self.segment.life() == ReplicaState::Unknown;
         match (self.metadata.status.log(), self.segment.memory_state()) {
             // Another process is the server, so the metadata has recorded its memory.
-            (LogStatus::Joined, _) if self.metadata.status.summary().standing != Some(Standing::Present) => {}
+            (LogStatus::Joined, _) if self.metadata.status.summary().member_state != Some(MemberState::Present) => {}
             (LogStatus::Joined, _) => {
                 let reported = self.report_memory(false).map(|is_lost| self.end_report(is_lost));
                 let log =

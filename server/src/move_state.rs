@@ -10,7 +10,7 @@ use mcomp_moves::{Gate, LogView, Stage, Step};
 use mcomp_net::Stream;
 use mcomp_shm::Segment;
 use mcomp_wire::Status;
-use mcomp_wire::members::Standing;
+use mcomp_wire::members::MemberState;
 use mcomp_wire::moves::{MovePhase, MoveProgress};
 use parking_lot::{Condvar, Mutex, MutexGuard};
 
@@ -70,14 +70,14 @@ impl MoveView {
     pub(crate) fn of(state: &MetadataState, server: u32, disk: u64) -> MoveView {
         let members = state.members();
         let moving = members.moving.as_ref().filter(|moving| moving.server == server);
-        let standing = members.process(server, disk).map(|(standing, _)| standing);
+        let member_state = members.process(server, disk).map(|(member_state, _)| member_state);
         let log = LogView {
             index: state.index(),
             undecided: moving.map(|moving| moving.attempt),
             switched: state.last_switch(server),
-            is_server: standing == Some(Standing::Present),
-            is_target: standing == Some(Standing::Target),
-            is_leaving: standing == Some(Standing::Leaving) && members.address(server).is_some(),
+            is_server: member_state == Some(MemberState::Present),
+            is_target: member_state == Some(MemberState::Target),
+            is_leaving: member_state == Some(MemberState::Leaving) && members.address(server).is_some(),
         };
         let source = moving.and_then(|_| members.address(server)).unwrap_or_default();
         let target = members.target_address(server).unwrap_or_default();

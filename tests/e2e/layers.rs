@@ -102,7 +102,7 @@ const MODULES: &[(&str, &str)] = &[
     (
         "crates/meta",
         "allocator entry mutant | records | history | state | versions | leases placement query references servers size | growth invariants \
-         members removal sessions table | apply locks names reset | founding image",
+         members removal sessions table | apply locks names reset | bootstrap image",
     ),
     (
         "crates/quorum",

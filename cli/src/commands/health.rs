@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use mcomp_client::Cluster;
 use mcomp_config::Config;
 use mcomp_monitor::{ClusterStatus, Level, NoStatus, PresentServers, rollback_line, unavailable};
-use mcomp_wire::members::Standing;
+use mcomp_wire::members::MemberState;
 use mcomp_wire::printable;
 use serde_json::json;
 
@@ -132,10 +132,10 @@ fn servers_to_stop(args: &OkToStopArgs, status: &ClusterStatus) -> anyhow::Resul
 fn changes_in(zone: &str, status: &ClusterStatus) -> Vec<String> {
     let processes = status.topology.list.iter().flat_map(|list| list.processes());
     let in_zone = processes.filter(|(.., record)| record.location.zone == zone);
-    let reasons = in_zone.filter_map(|(id, standing, _)| match standing {
-        Standing::Present => None,
-        Standing::Target => Some(format!("server {id} cannot complete its move to this zone")),
-        Standing::Leaving => Some(format!("the metadata may need the vote of the former process of server {id}")),
+    let reasons = in_zone.filter_map(|(id, member_state, _)| match member_state {
+        MemberState::Present => None,
+        MemberState::Target => Some(format!("server {id} cannot complete its move to this zone")),
+        MemberState::Leaving => Some(format!("the metadata may need the vote of the former process of server {id}")),
     });
     reasons.collect()
 }

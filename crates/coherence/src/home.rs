@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 
 use mcomp_wire::limits::{MAX_PAGER_BLOCKS, MAX_PAGER_FETCHES, MAX_PAGER_MESSAGES};
-use mcomp_wire::mapping::{Fetch, Message, Mode, Recall, Standing, ToPager, Transfer};
+use mcomp_wire::mapping::{Fetch, Message, Mode, Recall, PagerState, ToPager, Transfer};
 
 use crate::mutant::{self, Mutant};
 use crate::{Violation, check_run, overlap, range_around, range_while};
@@ -69,7 +69,7 @@ pub trait Blocks {
     /// One bit for each pager that is not live.
     fn expired(&self) -> u128;
     /// Stores the standing of a pager.
-    fn set_standing(&mut self, pager: PagerId, standing: Standing);
+    fn set_pager_state(&mut self, pager: PagerId, pager_state: PagerState);
 }
 
 /// Use that the server makes of pinned blocks.
@@ -177,7 +177,7 @@ impl Home {
             peer.outbox.retain(|message| matches!(message, ToPager::Mapped(_) | ToPager::Revoke(..)));
         }
         release(pager, within, Mode::None, blocks);
-        blocks.set_standing(pager, Standing::Live);
+        blocks.set_pager_state(pager, PagerState::Live);
     }
 
     /// Removes a pager that has given all changed blocks.
@@ -193,7 +193,7 @@ impl Home {
         // A block of an expired pager that lacks its mark has been overwritten. So the marks come first, and only once.
         let needs_poison = !is_expired(pager, blocks) && mutant::active() != Mutant::Revert;
         if mutant::active() == Mutant::ExpiredBeforePoison {
-            blocks.set_standing(pager, Standing::Expired);
+            blocks.set_pager_state(pager, PagerState::Expired);
         }
         let mut writable = 0;
         for block in within {
@@ -206,7 +206,7 @@ impl Home {
             writable += u64::from(blocks.holders(block).mode(pager) == Mode::Write);
         }
         if !is_expired(pager, blocks) {
-            blocks.set_standing(pager, Standing::Expired);
+            blocks.set_pager_state(pager, PagerState::Expired);
         }
         writable
     }
@@ -575,7 +575,7 @@ fn take_copies(run: Range<u64>, blocks: &mut impl Blocks) {
             continue;
         }
         for pager in (0..u128::BITS as PagerId).filter(|pager| (pagers & expired) >> pager & 1 == 1) {
-            blocks.set_standing(pager, Standing::LeaseBroken);
+            blocks.set_pager_state(pager, PagerState::LeaseBroken);
             lower(pager, block, Mode::None, blocks);
         }
     }
@@ -585,7 +585,7 @@ fn take_copies(run: Range<u64>, blocks: &mut impl Blocks) {
 fn take_if_overwritten(block: u64, blocks: &mut impl Blocks) {
     let Some(pager) = expired_writer(block, blocks).filter(|_| !blocks.is_lost(block)) else { return };
     if mutant::active() != Mutant::OverwriteUnnoted {
-        blocks.set_standing(pager, Standing::LeaseBroken);
+        blocks.set_pager_state(pager, PagerState::LeaseBroken);
     }
     if mutant::active() != Mutant::OverwriteKeepsHolder {
         lower(pager, block, Mode::None, blocks);

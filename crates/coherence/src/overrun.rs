@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use mcomp_wire::mapping::Standing;
+use mcomp_wire::mapping::PagerState;
 
 use crate::mutant::{self, Mutant};
 
@@ -41,8 +41,8 @@ impl LeaseOverrun {
     }
 
     /// Takes the reply to an attach. `None`: the home has given the pager up, or can no longer be asked.
-    pub fn note_standing(&mut self, home: u64, standing: Option<Standing>) {
-        let is_whole = matches!(standing, Some(Standing::Live | Standing::Expired));
+    pub fn note_pager_state(&mut self, home: u64, pager_state: Option<PagerState>) {
+        let is_whole = matches!(pager_state, Some(PagerState::Live | PagerState::Expired));
         // Before the stop, the home can still take a block that programs load.
         let is_early = is_whole && self.must_suspend(home) && mutant::active() != Mutant::AskBeforeSuspend;
         if !is_early && self.unasked.remove(&home).is_some() {

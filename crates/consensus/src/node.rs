@@ -2,7 +2,7 @@
 
 mod batch;
 mod check;
-mod founding;
+mod bootstrap;
 mod learners;
 mod links;
 mod receive;
@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use mcomp_meta::mutant::{self, Mutant};
 use mcomp_meta::{CorruptState, Entry, MAX_DISK, MetadataState, Stamp};
-use mcomp_wire::members::{ServerLocation, Standing};
+use mcomp_wire::members::{ServerLocation, MemberState};
 use mcomp_wire::meta::{Command, CommandRequest, ConsensusReport, Query, QueryResult};
 use mcomp_wire::{Space, control};
 use raft::eraftpb::{self, MessageType};
@@ -242,8 +242,8 @@ impl Node {
     }
 
     /// The part of this process in the cluster as of the last applied entry. `None` if no record has its disk.
-    pub fn standing(&self) -> Option<Standing> {
-        self.state.members().process(self.config.id, self.disk.id).map(|(standing, _)| standing)
+    pub fn member_state(&self) -> Option<MemberState> {
+        self.state.members().process(self.config.id, self.disk.id).map(|(member_state, _)| member_state)
     }
 
     /// The leader, as far as this server knows.
@@ -346,7 +346,7 @@ impl Node {
     /// while the log would reject that.
     pub fn submit(&mut self, mut request: CommandRequest) {
         if let Command::Join { disk, .. } = &mut request.command {
-            if !matches!(self.standing(), Some(Standing::Present | Standing::Target)) {
+            if !matches!(self.member_state(), Some(MemberState::Present | MemberState::Target)) {
                 return;
             }
             *disk = self.disk.id;

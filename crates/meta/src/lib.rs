@@ -16,7 +16,7 @@
 pub mod allocator;
 mod apply;
 mod entry;
-mod founding;
+mod bootstrap;
 mod growth;
 mod history;
 mod image;
@@ -42,7 +42,7 @@ mod tests;
 mod versions;
 
 pub use entry::{ApplyResult, CommandError, CommandKey, Entry, MemoryEffect, Stamp};
-pub use founding::RECOVERY_GAP;
+pub use bootstrap::RECOVERY_GAP;
 pub use image::CorruptState;
 pub use query::MetadataCounts;
 pub use servers::{MAX_DISK, check_records};

@@ -4,7 +4,7 @@
 //! membership epoch. The votes of the lost memory then no longer count, and messages of the old epoch are dropped.
 
 use mcomp_wire::Status;
-use mcomp_wire::members::Standing;
+use mcomp_wire::members::MemberState;
 use mcomp_wire::meta::{CommandResult, Member, MembersReport};
 use uuid::Uuid;
 
@@ -28,18 +28,18 @@ impl MetadataState {
         disk: u64,
         epoch: u64,
     ) -> Result<CommandResult, CommandError> {
-        let standing = match self.members.process(server, disk) {
-            Some((standing @ (Standing::Present | Standing::Target), _)) => standing,
-            Some(_) if mutant::active() == Mutant::AnySeat => Standing::Present,
+        let member_state = match self.members.process(server, disk) {
+            Some((member_state @ (MemberState::Present | MemberState::Target), _)) => member_state,
+            Some(_) if mutant::active() == Mutant::AnyMember => MemberState::Present,
             _ => return Err(not_a_member(server)),
         };
-        if standing == Standing::Target {
+        if member_state == MemberState::Target {
             self.check_no_incoming()?;
         }
         self.check_not_removed(memory)?;
         self.raise_epoch(epoch);
         let joined = self.join_memory(server, memory, epoch > 0)?;
-        if standing == Standing::Target {
+        if member_state == MemberState::Target {
             self.switch_move();
         }
         Ok(joined)

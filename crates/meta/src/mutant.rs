@@ -46,7 +46,7 @@ pub enum Mutant {
     /// Breaks "a leader that is being moved transfers its leadership": it stays leader.
     LeadsOn,
     /// Breaks "a replaced server cannot join again".
-    AnySeat,
+    AnyMember,
     /// Breaks "an added server is rebuilt before it votes": it votes with the memory that it brings.
     EmptyVoter,
     /// Breaks "the memory of a generation never shrinks": an allocation keeps its generation when it shrinks.

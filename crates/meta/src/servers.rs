@@ -7,7 +7,7 @@
 //!
 //! Only one server can be moved at a time, because a moved server usually arrives without its memory.
 
-use mcomp_wire::members::{ServerLocation, ServerMove, ServerRecord, Standing, VersionRange};
+use mcomp_wire::members::{ServerLocation, ServerMove, ServerRecord, MemberState, VersionRange};
 use mcomp_wire::meta::{CommandResult, MembersReport};
 use mcomp_wire::{Status, limits};
 use uuid::Uuid;
@@ -93,7 +93,7 @@ impl MetadataState {
         let address = &location.address;
         match self.members.processes().find(|(_, _, record)| record.location.address == *address) {
             None => Ok(ServerRecord { location, ..ServerRecord::default() }),
-            Some((server, Standing::Leaving, _)) => {
+            Some((server, MemberState::Leaving, _)) => {
                 let message = format!("the former process of server {server} is still at {address}: wait for its end");
                 Err(CommandError::new(Status::Locked, message))
             }
@@ -110,14 +110,14 @@ impl MetadataState {
         versions: VersionRange,
     ) -> Result<CommandResult, CommandError> {
         check_location(&location)?;
-        let (standing, _) = self.members.process(server, disk).ok_or_else(|| not_a_member(server))?;
+        let (member_state, _) = self.members.process(server, disk).ok_or_else(|| not_a_member(server))?;
         if let Err(error) = self.check_versions(server, versions) {
-            if standing == Standing::Target {
+            if member_state == MemberState::Target {
                 self.move_server(server, None)?;
             }
             return Err(error);
         }
-        if standing == Standing::Present && self.members.target_address(server) == Some(&location.address) {
+        if member_state == MemberState::Present && self.members.target_address(server) == Some(&location.address) {
             // The server has come to the new address with its own disk.
             self.members.moving = None;
         }

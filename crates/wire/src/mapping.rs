@@ -110,12 +110,12 @@ pub struct Attached {
     /// Time without an exchange after which the server gives the pager up, in milliseconds.
     pub expel_after_ms: u64,
     /// State of the pager. If it is not live, it may only give blocks until [`ToHome::Rejoin`].
-    pub standing: Standing,
+    pub pager_state: PagerState,
 }
 
 /// State of a pager at a home that has not given it up.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub enum Standing {
+pub enum PagerState {
     /// It has a lease.
     #[default]
     Live,

@@ -60,7 +60,7 @@ pub struct ServerRecord {
 
 /// The part that the process of a record has in the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Standing {
+pub enum MemberState {
     /// It is the server.
     Present,
     /// It takes the place of the server if the move succeeds.

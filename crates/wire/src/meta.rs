@@ -13,7 +13,7 @@ use uuid::Uuid;
 
 use crate::lineage::{SnapshotEvent, SnapshotRecords};
 use crate::members::{
-    ListPosition, RemovalCheck, RemovedServer, ServerLocation, ServerMove, ServerRecord, Standing, VersionRange,
+    ListPosition, RemovalCheck, RemovedServer, ServerLocation, ServerMove, ServerRecord, MemberState, VersionRange,
     address_checksum,
 };
 use crate::{BLOCK_SIZE, ClusterSize, Malformed, codec, limits};
@@ -808,17 +808,17 @@ impl MembersReport {
     }
 
     /// All records, each with its server id: the servers, the target of a move, and the processes that leave.
-    pub fn processes(&self) -> impl Iterator<Item = (u32, Standing, &ServerRecord)> {
-        let present = (0..).zip(&self.servers).map(|(server, record)| (server, Standing::Present, record));
-        let target = self.moving.iter().map(|moving| (moving.server, Standing::Target, &moving.target));
-        let leaving = self.leaving.iter().map(|(server, record)| (*server, Standing::Leaving, record));
+    pub fn processes(&self) -> impl Iterator<Item = (u32, MemberState, &ServerRecord)> {
+        let present = (0..).zip(&self.servers).map(|(server, record)| (server, MemberState::Present, record));
+        let target = self.moving.iter().map(|moving| (moving.server, MemberState::Target, &moving.target));
+        let leaving = self.leaving.iter().map(|(server, record)| (*server, MemberState::Leaving, record));
         present.chain(target).chain(leaving)
     }
 
     /// The record of the process with this disk.
-    pub fn process(&self, server: u32, disk: u64) -> Option<(Standing, &ServerRecord)> {
+    pub fn process(&self, server: u32, disk: u64) -> Option<(MemberState, &ServerRecord)> {
         let found = self.processes().find(|(id, _, record)| *id == server && record.disk == Some(disk));
-        found.map(|(_, standing, record)| (standing, record))
+        found.map(|(_, member_state, record)| (member_state, record))
     }
 
     /// The check of a removal that is in progress.

@@ -12,7 +12,7 @@ use mcomp_consensus::{CommittedBatch, LogState, Node, PersistBatch, TICK_MS};
 use mcomp_meta::{CommandError, CommandKey, CorruptState, MemoryEffect, MetadataCounts};
 use mcomp_moves::Stage;
 use mcomp_shm::{ReplicaState, Segment};
-use mcomp_wire::members::Standing;
+use mcomp_wire::members::MemberState;
 use mcomp_wire::meta::{
     Allocation, Command, CommandReply, CommandRequest, CommandResult, ConsensusReport, MembersReport, Query,
     QueryResult,
@@ -109,8 +109,8 @@ pub(crate) struct MetadataSummary {
     /// Whether [`Node::is_ready`], and the record of this process is up to date.
     pub(crate) is_ready: bool,
     pub(crate) has_log: bool,
-    /// See [`Node::standing`].
-    pub(crate) standing: Option<Standing>,
+    /// See [`Node::member_state`].
+    pub(crate) member_state: Option<MemberState>,
 }
 
 /// The servers and their roles as of the last tick, for the metrics.
@@ -538,7 +538,7 @@ impl Driver {
             tracing::info!(leader = report.leader, term = report.term, "the metadata has a leader");
         }
         let has_changed = std::mem::replace(&mut self.leader, leader) != leader;
-        if self.status.summary().standing == Some(Standing::Present) && self.node.standing() == Some(Standing::Leaving)
+        if self.status.summary().member_state == Some(MemberState::Present) && self.node.member_state() == Some(MemberState::Leaving)
         {
             self.pending.give_up();
         }
@@ -551,7 +551,7 @@ impl Driver {
             leads: self.is_leader(),
             is_ready: report.is_ready && !self.has_stale_record(),
             has_log: self.node.has_log(),
-            standing: self.node.standing(),
+            member_state: self.node.member_state(),
         };
         self.update_roster(report);
         if has_changed {

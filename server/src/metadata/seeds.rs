@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use mcomp_meta::check_records;
 use mcomp_wire::Kind;
-use mcomp_wire::members::Standing;
+use mcomp_wire::members::MemberState;
 use mcomp_wire::meta::{MembersReport, Query, QueryResult};
 
 use super::DriverEvent;
@@ -85,7 +85,7 @@ fn invite_founder(connector: &PeerConnector, list: &MembersReport) {
 }
 
 fn needs_list(summary: &MetadataSummary) -> bool {
-    let is_member = matches!(summary.standing, Some(Standing::Present | Standing::Target));
+    let is_member = matches!(summary.member_state, Some(MemberState::Present | MemberState::Target));
     summary.leader.is_none() || !is_member || summary.leads && !summary.is_ready
 }
 

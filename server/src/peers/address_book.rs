@@ -13,7 +13,7 @@ use mcomp_config::{Config, HostPort, Search};
 use mcomp_shm::SEEDS_MAX_BYTES;
 use mcomp_wire::control::Identify;
 use mcomp_wire::limits;
-use mcomp_wire::members::{Standing, address_checksum};
+use mcomp_wire::members::{MemberState, address_checksum};
 use mcomp_wire::meta::MembersReport;
 use parking_lot::Mutex;
 
@@ -150,7 +150,7 @@ impl AddressBook {
         let known = self.known.lock();
         let seed = known.seeds.get(server as usize).filter(|seed| *seed != address && server != self.own)?;
         let records = || known.list.processes().filter(|(id, ..)| *id == server);
-        let (_, _, record) = records().find(|(_, standing, _)| *standing == Standing::Present)?;
+        let (_, _, record) = records().find(|(_, member_state, _)| *member_state == MemberState::Present)?;
         if record.location.address != address || records().any(|(.., record)| record.location.address == *seed) {
             return None;
         }

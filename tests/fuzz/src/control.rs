@@ -9,7 +9,7 @@ use mcomp_wire::control::{
     ServerStatus, SnapshotCollect, SnapshotCollected, SnapshotCounters, SnapshotCreate, SnapshotCreated, SnapshotPoison,
     SnapshotProgress, SnapshotRead, SnapshotterStatus, Welcome, decode, encode, features,
 };
-use mcomp_wire::mapping::{Attach, Attached, BusyBlock, MappingsReport, PagerReport, Standing};
+use mcomp_wire::mapping::{Attach, Attached, BusyBlock, MappingsReport, PagerReport, PagerState};
 use mcomp_wire::moves::{CopiedBlock, CopyPart, CopyRequest};
 use mcomp_wire::{BLOCK_SIZE, Role, limits};
 use serde::Serialize;
@@ -88,7 +88,7 @@ messages! {
     "activity" Activity = Activity { durations: vec![0, 300], changes: [(1, vec![7, 0])].into(), ..Default::default() },
     "snapshot_list" Vec<ListedSnapshot> = vec![ListedSnapshot { name: a_snapshot().name, ..Default::default() }],
     "pager_attach" Attach = Attach { token: 300, resumes: true, machine: "left".into() },
-    "pager_attached" Attached = Attached { lease_ms: 5000, expel_after_ms: 600_000, standing: Standing::LeaseBroken },
+    "pager_attached" Attached = Attached { lease_ms: 5000, expel_after_ms: 600_000, pager_state: PagerState::LeaseBroken },
     "mappings" MappingsReport = MappingsReport {
         busy_blocks: vec![BusyBlock { moves_per_second: 300, accesses: [("left".into(), 8), ("right".into(), 16)] }],
         pagers: vec![a_pager(), PagerReport::default()],

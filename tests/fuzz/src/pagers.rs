@@ -6,7 +6,7 @@ use std::ops::Range;
 use mcomp_coherence::{Blocks, Cache, Holders, Home, PagerId, Pages, Violation};
 use mcomp_wire::BLOCK_SIZE;
 use mcomp_wire::control::encode;
-use mcomp_wire::mapping::{self, MappingSpec, Fetch, UserfaultLevel, MappingInfo, Mode, Recall, Standing, ToHome, ToPager, Transfer};
+use mcomp_wire::mapping::{self, MappingSpec, Fetch, UserfaultLevel, MappingInfo, Mode, Recall, PagerState, ToHome, ToPager, Transfer};
 
 use crate::Seed;
 
@@ -25,8 +25,8 @@ const OWN: u64 = 2;
 pub fn pager_exchange(data: &[u8]) {
     // A violation closes the connection.
     if let Ok(messages) = mapping::parse(data) {
-        for fuzzed in [Standing::Live, Standing::Expired, Standing::LeaseBroken] {
-            for honest in [Standing::Live, Standing::Expired] {
+        for fuzzed in [PagerState::Live, PagerState::Expired, PagerState::LeaseBroken] {
+            for honest in [PagerState::Live, PagerState::Expired] {
                 let _ = to_home(&messages, [fuzzed, honest]);
             }
         }
@@ -76,16 +76,16 @@ fn fetch(blocks: Range<u64>) -> Fetch {
     Fetch { needed: Some(blocks.start), blocks, mode: Mode::Write, has_copy: false, offset: 0 }
 }
 
-fn to_home(messages: &[(ToHome, &[u8])], standings: [Standing; 2]) -> Result<(), Violation> {
+fn to_home(messages: &[(ToHome, &[u8])], pager_states: [PagerState; 2]) -> Result<(), Violation> {
     let (mut home, mut table) = (Home::default(), HolderTable::default());
     for (pager, block) in [(FUZZED, OWN), (HONEST, FOREIGN)] {
         table.set_holders(block, Holders { pagers: 1 << pager, is_exclusive: true });
-        if standings[usize::from(pager)] != Standing::Live {
+        if pager_states[usize::from(pager)] != PagerState::Live {
             home.expire(pager, 0..BLOCKS, &mut table);
         }
         home.connect(pager);
     }
-    table.standings = standings;
+    table.pager_states = pager_states;
     for (message, bytes) in messages {
         match message {
             ToHome::Fetch(fetch) => home.fetch(FUZZED, fetch.clone(), &table)?,
@@ -97,7 +97,7 @@ fn to_home(messages: &[(ToHome, &[u8])], standings: [Standing; 2]) -> Result<(),
             ToHome::Map(..) | ToHome::Unmap(_) | ToHome::Announced | ToHome::OldestStore(_) => {}
         }
         home.advance(&mut table);
-        table.assert_harmless(standings[usize::from(HONEST)]);
+        table.assert_harmless(pager_states[usize::from(HONEST)]);
     }
     Ok(())
 }
@@ -134,15 +134,15 @@ fn to_pager(messages: &[(ToPager, &[u8])], is_stopped: bool) -> Result<(), Viola
 struct HolderTable {
     holders: [Holders; BLOCKS as usize],
     is_lost: [bool; BLOCKS as usize],
-    standings: [Standing; 2],
+    pager_states: [PagerState; 2],
 }
 
 impl HolderTable {
     /// Asserts that the honest pager has kept its block and its standing, and that each block of an expired writer has a mark.
-    fn assert_harmless(&self, honest: Standing) {
+    fn assert_harmless(&self, honest: PagerState) {
         assert_eq!(self.holders(FOREIGN), Holders { pagers: 1 << HONEST, is_exclusive: true });
-        assert_eq!(self.standings[usize::from(HONEST)], honest);
-        assert_eq!(self.is_lost(FOREIGN), honest != Standing::Live, "the mark of another pager's block");
+        assert_eq!(self.pager_states[usize::from(HONEST)], honest);
+        assert_eq!(self.is_lost(FOREIGN), honest != PagerState::Live, "the mark of another pager's block");
         for block in 0..BLOCKS {
             let Holders { pagers, is_exclusive } = self.holders(block);
             assert!(!is_exclusive || pagers & self.expired() == 0 || self.is_lost(block), "block {block} has no mark");
@@ -181,11 +181,11 @@ impl Blocks for HolderTable {
     }
 
     fn expired(&self) -> u128 {
-        self.standings.iter().rev().fold(0, |bits, standing| bits << 1 | u128::from(*standing != Standing::Live))
+        self.pager_states.iter().rev().fold(0, |bits, pager_state| bits << 1 | u128::from(*pager_state != PagerState::Live))
     }
 
-    fn set_standing(&mut self, pager: PagerId, standing: Standing) {
-        self.standings[usize::from(pager)] = standing;
+    fn set_pager_state(&mut self, pager: PagerId, pager_state: PagerState) {
+        self.pager_states[usize::from(pager)] = pager_state;
     }
 }
 

@@ -12,7 +12,7 @@ use mcomp_consensus::{
     CommittedBatch, Compaction, Node, NodeConfig, PeerMessage, PersistBatch, RaftPeer, Recovered, TICK_MS,
 };
 use mcomp_wire::Space;
-use mcomp_wire::members::{ServerLocation, ServerRecord, Standing};
+use mcomp_wire::members::{ServerLocation, ServerRecord, MemberState};
 use mcomp_wire::meta::{CommandRequest, MembersReport, Owner};
 use mcomp_wire::recover::LogReport;
 
@@ -448,7 +448,7 @@ impl Cluster {
         // A leader with faults may remain the leader, and leave another server without entries.
         let rest = match self.mode {
             Mode::Safety => {
-                let is_settled = self.list.processes().all(|(_, standing, _)| standing == Standing::Present)
+                let is_settled = self.list.processes().all(|(_, member_state, _)| member_state == MemberState::Present)
                     && self.list.open_removal().is_none();
                 let is_complete = healthy().filter(|node| node.is_ready()).count() == self.list.servers.len();
                 is_settled && is_complete && healthy().all(is_at_rest)

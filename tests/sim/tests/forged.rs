@@ -12,7 +12,7 @@ use mcomp_quorum::{
     Ballot, Coordinator, CoordinatorAction, InMemoryReplica, Incarnation, Object, OpId, Origin, Rebuild, RecentResults,
     Register, RegisterReply, RegisterRequest, Replica, ReplicaGroup, ReplicaReply, ReplicaRequest, Results, handle,
 };
-use mcomp_wire::mapping::{Fetch, Message, Mode, Recall, Standing, ToHome, ToPager, Transfer};
+use mcomp_wire::mapping::{Fetch, Message, Mode, Recall, PagerState, ToHome, ToPager, Transfer};
 
 use crate::no_bytes::{BlockTable, NoPages};
 use crate::seeds;
@@ -156,7 +156,7 @@ fn home_history(rng: &mut Rng) -> usize {
             2 => {
                 home.expel(pager, 0..BLOCKS, &mut table);
                 // A new pager gets the number.
-                table.set_standing(pager, Standing::Live);
+                table.set_pager_state(pager, PagerState::Live);
                 home.connect(pager);
             }
             3 => home.pause(rng.u128(..8)),
@@ -192,7 +192,7 @@ fn damage(table: &mut BlockTable, rng: &mut Rng) {
     let block = rng.u64(..BLOCKS);
     match rng.u8(..4) {
         0 => table.set_holders(block, Holders { pagers: rng.u128(..8) | rng.u128(..2) << 127, is_exclusive: rng.bool() }),
-        1 => table.set_standing([0, 1, 2, 127][rng.usize(..4)], standing(rng)),
+        1 => table.set_pager_state([0, 1, 2, 127][rng.usize(..4)], pager_state(rng)),
         2 => table.lose(block),
         _ => table.unpoison(block),
     }
@@ -238,8 +238,8 @@ fn cache_history(rng: &mut Rng) -> usize {
     grants
 }
 
-fn standing(rng: &mut Rng) -> Standing {
-    [Standing::Live, Standing::Expired, Standing::LeaseBroken][rng.usize(..3)]
+fn pager_state(rng: &mut Rng) -> PagerState {
+    [PagerState::Live, PagerState::Expired, PagerState::LeaseBroken][rng.usize(..3)]
 }
 
 fn need(rng: &mut Rng) -> Need {

@@ -4,7 +4,7 @@ use std::convert::Infallible;
 use std::ops::Range;
 
 use mcomp_coherence::{Blocks, Holders, PagerId, Pages};
-use mcomp_wire::mapping::Standing;
+use mcomp_wire::mapping::PagerState;
 
 /// Memory of a home.
 pub(crate) struct BlockTable {
@@ -66,8 +66,8 @@ impl Blocks for BlockTable {
         self.expired
     }
 
-    fn set_standing(&mut self, pager: PagerId, standing: Standing) {
-        self.expired = self.expired & !(1 << pager) | u128::from(standing != Standing::Live) << pager;
+    fn set_pager_state(&mut self, pager: PagerId, pager_state: PagerState) {
+        self.expired = self.expired & !(1 << pager) | u128::from(pager_state != PagerState::Live) << pager;
     }
 }
 

@@ -9,7 +9,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use mcomp_meta::mutant::{self, Mutant};
-use mcomp_wire::members::{ServerRecord, Standing, voters_for};
+use mcomp_wire::members::{ServerRecord, MemberState, voters_for};
 use mcomp_wire::meta::{Command, CommandRequest, MembersReport};
 
 use super::{Node, QUIET_TICKS};
@@ -31,12 +31,12 @@ pub(super) struct MemberReport {
 
 /// A member as the leader sees it.
 #[derive(Clone, Copy, Debug)]
-struct Seat<'a> {
+struct MemberView<'a> {
     peer: RaftPeer,
     is_voter: bool,
     is_leader: bool,
     /// `None` if no record has its disk.
-    standing: Option<Standing>,
+    member_state: Option<MemberState>,
     /// Whether it is a server that is not about to leave.
     stays: bool,
     zone: &'a str,
@@ -47,7 +47,7 @@ struct Seat<'a> {
     stored_change: u64,
 }
 
-impl Seat<'_> {
+impl MemberView<'_> {
     /// Whether it can take a vote or the leadership now.
     fn is_available(&self) -> bool {
         self.stays && self.silence < QUIET_TICKS && self.matched > 0
@@ -56,9 +56,9 @@ impl Seat<'_> {
     /// Whether its disk must be removed first. A leaving process that does not respond is as good as lost.
     fn is_lost(&self) -> bool {
         let patience = if self.is_voter { QUIET_TICKS } else { SILENT_TICKS };
-        match self.standing {
+        match self.member_state {
             None => !(self.is_voter && mutant::active() == Mutant::AddBeforeRemove),
-            Some(Standing::Leaving) => self.silence >= patience || mutant::active() == Mutant::RemoveHealthyFirst,
+            Some(MemberState::Leaving) => self.silence >= patience || mutant::active() == Mutant::RemoveHealthyFirst,
             Some(_) => false,
         }
     }
@@ -76,7 +76,7 @@ impl Node {
 
     /// Whether this process was replaced, and may end. `list` and `is_ready` are those of another server.
     pub fn may_end(&self, list: &MembersReport, is_ready: bool) -> bool {
-        if mutant::active() == Mutant::LeaveAtOwnRemoval && self.standing() == Some(Standing::Leaving) {
+        if mutant::active() == Mutant::LeaveAtOwnRemoval && self.member_state() == Some(MemberState::Leaving) {
             return !self.voters().voters.contains(&self.peer());
         }
         let mut records = list.processes().filter(|(server, ..)| *server == self.config.id).map(|(.., record)| record);
@@ -92,15 +92,15 @@ impl Node {
             return self.reports.clear();
         }
         self.renew_reports();
-        let (admissions, seats, servers) = (self.admissions(), self.seats(), self.state.members().shape.servers());
-        let change = next_change(&seats, self.unknown_disk(), voters_for(servers));
+        let (admissions, members, servers) = (self.admissions(), self.members(), self.state.members().shape.servers());
+        let change = next_change(&members, self.unknown_disk(), voters_for(servers));
         let is_settled = admissions.is_empty() && change.is_none_or(|change| change.role != VoterRole::Voter);
-        let is_ready = self.has_stored_voters(&seats, servers) && is_settled;
+        let is_ready = self.has_stored_voters(&members, servers) && is_settled;
         // A server with an older set of voters may need the vote of a leaving process until then.
-        let leaving = seats.iter().find(|seat| is_ready && seat.standing == Some(Standing::Leaving));
-        let change = change.or(leaving.map(|seat| seat.becomes(VoterRole::Removed)));
-        let successors = seats.iter().filter(|seat| seat.is_voter && !seat.is_leader && seat.is_available());
-        let successor = successors.max_by_key(|seat| seat.matched).map(|seat| seat.peer);
+        let leaving = members.iter().find(|member| is_ready && member.member_state == Some(MemberState::Leaving));
+        let change = change.or(leaving.map(|member| member.becomes(VoterRole::Removed)));
+        let successors = members.iter().filter(|member| member.is_voter && !member.is_leader && member.is_available());
+        let successor = successors.max_by_key(|member| member.matched).map(|member| member.peer);
         self.announce_ready(is_ready);
         match change {
             _ if !admissions.is_empty() => self.admit(admissions),
@@ -124,32 +124,32 @@ impl Node {
         self.reports.insert(self.peer(), MemberReport { heard_at: self.ticks, stored_change: self.stored_change });
     }
 
-    fn seats(&self) -> Vec<Seat<'_>> {
+    fn members(&self) -> Vec<MemberView<'_>> {
         let processes = self.state.members().processes();
         let records: BTreeMap<_, _> =
-            processes.map(|(server, standing, record)| ((server, record.disk), (standing, record))).collect();
-        let seat = |peer: RaftPeer| {
+            processes.map(|(server, member_state, record)| ((server, record.disk), (member_state, record))).collect();
+        let member = |peer: RaftPeer| {
             let (record, report) = (records.get(&(peer.server, Some(peer.disk))), self.reports[&peer]);
-            let standing = record.map(|(standing, _)| *standing);
-            Seat {
+            let member_state = record.map(|(member_state, _)| *member_state);
+            MemberView {
                 peer,
                 is_voter: self.voters().voters.contains(&peer),
                 is_leader: peer == self.peer(),
-                standing,
-                stays: standing == Some(Standing::Present),
+                member_state,
+                stays: member_state == Some(MemberState::Present),
                 zone: record.map_or("", |(_, record)| &record.location.zone),
                 silence: self.ticks - report.heard_at,
                 matched: self.raw.raft.prs().get(peer.raft_id()).map_or(0, |progress| progress.matched),
                 stored_change: report.stored_change,
             }
         };
-        self.voters().all().map(seat).collect()
+        self.voters().all().map(member).collect()
     }
 
     /// Commands that record the disks which were found in place of the recorded ones.
     fn admissions(&self) -> Vec<Command> {
         let members = self.state.members();
-        let admission = |(server, _, record): (u32, Standing, &ServerRecord)| {
+        let admission = |(server, _, record): (u32, MemberState, &ServerRecord)| {
             let address = &record.location.address;
             let disk = self.disk_at(server, address).filter(|disk| record.disk != Some(*disk))?;
             members.process(server, disk).is_none().then(|| Command::AdmitDisk {
@@ -176,16 +176,16 @@ impl Node {
     }
 
     /// Whether the voters are complete and stay, and all servers have stored them.
-    fn has_stored_voters(&self, seats: &[Seat<'_>], servers: u32) -> bool {
-        let voters = || seats.iter().filter(|seat| seat.is_voter);
-        let is_complete = voters().count() == voters_for(servers) && voters().all(|seat| seat.stays);
-        let all = |has: &dyn Fn(&Seat<'_>) -> bool| {
-            seats.iter().filter(|seat| seat.stays && has(seat)).count() == servers as usize
+    fn has_stored_voters(&self, members: &[MemberView<'_>], servers: u32) -> bool {
+        let voters = || members.iter().filter(|member| member.is_voter);
+        let is_complete = voters().count() == voters_for(servers) && voters().all(|member| member.stays);
+        let all = |has: &dyn Fn(&MemberView<'_>) -> bool| {
+            members.iter().filter(|member| member.stays && has(member)).count() == servers as usize
         };
         match mutant::active() {
-            Mutant::ReadyWithLog => all(&|seat| seat.matched > 0),
+            Mutant::ReadyWithLog => all(&|member| member.matched > 0),
             Mutant::ReadyAtLeader => is_complete,
-            _ => is_complete && all(&|seat| seat.stored_change == self.voters().changed_at),
+            _ => is_complete && all(&|member| member.stored_change == self.voters().changed_at),
         }
     }
 
@@ -204,25 +204,25 @@ impl Node {
 /// 2. An unknown disk is added as a learner.
 /// 3. With too many voters, the least fit one becomes a learner.
 /// 4. With too few fit voters, a learner from the zone with the fewest ones is promoted.
-fn next_change(seats: &[Seat<'_>], unknown: Option<RaftPeer>, wanted: usize) -> Option<VoterChange> {
-    let (voters, learners): (Vec<&Seat<'_>>, Vec<_>) = seats.iter().partition(|seat| seat.is_voter);
-    let lacks_successor = voters.len() == wanted && !learners.iter().any(|seat| seat.is_available());
-    let keeps_vote = |seat: &Seat<'_>| lacks_successor && seat.is_voter && seat.standing == Some(Standing::Leaving);
-    if let Some(lost) = seats.iter().find(|seat| seat.is_lost() && !keeps_vote(seat)) {
+fn next_change(members: &[MemberView<'_>], unknown: Option<RaftPeer>, wanted: usize) -> Option<VoterChange> {
+    let (voters, learners): (Vec<&MemberView<'_>>, Vec<_>) = members.iter().partition(|member| member.is_voter);
+    let lacks_successor = voters.len() == wanted && !learners.iter().any(|member| member.is_available());
+    let keeps_vote = |member: &MemberView<'_>| lacks_successor && member.is_voter && member.member_state == Some(MemberState::Leaving);
+    if let Some(lost) = members.iter().find(|member| member.is_lost() && !keeps_vote(member)) {
         return Some(lost.becomes(VoterRole::Removed));
     }
     if let Some(peer) = unknown {
         return Some(VoterChange { peer, role: VoterRole::Learner });
     }
-    let healthy = || voters.iter().filter(|seat| seat.stays && seat.silence < SILENT_TICKS);
-    let in_zone = |of: &Seat<'_>| healthy().filter(|seat| seat.zone == of.zone).count();
+    let healthy = || voters.iter().filter(|member| member.stays && member.silence < SILENT_TICKS);
+    let in_zone = |of: &MemberView<'_>| healthy().filter(|member| member.zone == of.zone).count();
     if voters.len() > wanted {
         let unfitness =
-            |seat: &&&Seat<'_>| (seat.silence.saturating_sub(QUIET_TICKS), !seat.stays, in_zone(seat), !seat.is_leader);
-        return voters.iter().max_by_key(unfitness).map(|seat| seat.becomes(VoterRole::Learner));
+            |member: &&&MemberView<'_>| (member.silence.saturating_sub(QUIET_TICKS), !member.stays, in_zone(member), !member.is_leader);
+        return voters.iter().max_by_key(unfitness).map(|member| member.becomes(VoterRole::Learner));
     }
-    let best = learners.into_iter().filter(|seat| seat.is_available()).min_by_key(|seat| in_zone(seat))?;
-    let fit = healthy().filter(|seat| in_zone(seat) < in_zone(best) + 2).count();
+    let best = learners.into_iter().filter(|member| member.is_available()).min_by_key(|member| in_zone(member))?;
+    let fit = healthy().filter(|member| in_zone(member) < in_zone(best) + 2).count();
     (fit < wanted).then(|| best.becomes(VoterRole::Voter))
 }
 

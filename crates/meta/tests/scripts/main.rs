@@ -48,7 +48,7 @@ use format::Words;
 
 mod format;
 
-const MUTANTS: [Mutant; 4] = [Mutant::NoMemory, Mutant::AnyNonce, Mutant::AnySeat, Mutant::EmptyVoter];
+const MUTANTS: [Mutant; 4] = [Mutant::NoMemory, Mutant::AnyNonce, Mutant::AnyMember, Mutant::EmptyVoter];
 
 #[test]
 fn scripts_leave_their_traces() {

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use mcomp_coherence::LeaseOverrun;
 use mcomp_net::boot_time;
-use mcomp_wire::mapping::Standing;
+use mcomp_wire::mapping::PagerState;
 use parking_lot::Mutex;
 use rustix::time::{
     Itimerspec, TimerfdClockId, TimerfdFlags, TimerfdTimerFlags, Timespec, timerfd_create, timerfd_settime,
@@ -93,20 +93,20 @@ impl Leases {
     }
 
     /// Takes the reply to an attach. `None`: the home has given the pager up.
-    pub(crate) fn note_standing(&self, token: u64, standing: Option<Standing>) {
+    pub(crate) fn note_pager_state(&self, token: u64, pager_state: Option<PagerState>) {
         self.change(|state| {
             // The lease has ended at the home and not here, so this clock has stood still.
-            if standing != Some(Standing::Live) && state.live.contains_key(&token) {
+            if pager_state != Some(PagerState::Live) && state.live.contains_key(&token) {
                 state.begin_overrun();
             }
-            state.overrun.note_standing(token, standing);
+            state.overrun.note_pager_state(token, pager_state);
         });
     }
 
     /// Forgets an uplink whose programs have lost their pages. It can no longer end a doubt.
     pub(crate) fn remove(&self, token: u64) {
         self.note_suspended(token);
-        self.note_standing(token, None);
+        self.note_pager_state(token, None);
     }
 
     /// Asks about the doubt as of now.
@@ -159,9 +159,9 @@ mod tests {
         assert!(leases.overrun(LeaseOverrun::may_exchange) && !event::is_readable(&leases.timer));
         leases.renew(2, Lease::new(boot_time(), Duration::ZERO));
         assert!(leases.note_suspended(2) && leases.note_suspended(1));
-        leases.note_standing(2, Some(Standing::Expired));
+        leases.note_pager_state(2, Some(PagerState::Expired));
         assert!(!leases.overrun(LeaseOverrun::may_exchange) && expires(&leases));
-        leases.note_standing(1, Some(Standing::Live));
+        leases.note_pager_state(1, Some(PagerState::Live));
         assert!(leases.overrun(LeaseOverrun::may_exchange) && !event::is_readable(&leases.timer));
     }
 
@@ -169,10 +169,10 @@ mod tests {
     fn a_clock_that_stood_still_is_a_lease_overrun() {
         let leases = Leases::new().unwrap();
         leases.renew(1, Lease::new(boot_time(), HOUR));
-        leases.note_standing(1, Some(Standing::Expired));
+        leases.note_pager_state(1, Some(PagerState::Expired));
         assert!(leases.overrun(|overrun| overrun.must_suspend(1)) && expires(&leases));
         leases.note_suspended(1);
-        leases.note_standing(1, Some(Standing::LeaseBroken));
+        leases.note_pager_state(1, Some(PagerState::LeaseBroken));
         assert!(leases.overrun(LeaseOverrun::is_stale));
     }
 
@@ -181,7 +181,7 @@ mod tests {
         let leases = Leases::new().unwrap();
         leases.renew(1, Lease::new(boot_time(), HOUR));
         assert!(!leases.note_suspended(1));
-        leases.note_standing(1, Some(Standing::LeaseBroken));
+        leases.note_pager_state(1, Some(PagerState::LeaseBroken));
         assert!(leases.overrun(LeaseOverrun::may_exchange));
     }
 }

@@ -18,7 +18,7 @@ use std::time::{Duration, Instant};
 use mcomp_coherence::{Cache, LeaseOverrun, Pages, common, overlap};
 use mcomp_net::Connection;
 use mcomp_wire::BLOCK_SIZE;
-use mcomp_wire::mapping::{Attach, MappingSpec, Mode, Standing, ToHome};
+use mcomp_wire::mapping::{Attach, MappingSpec, Mode, PagerState, ToHome};
 use parking_lot::Mutex;
 
 use crate::cache::cache_file::CacheFile;
@@ -323,7 +323,7 @@ impl Uplink {
         if before.is_some() && !self.shared.leases.overrun(LeaseOverrun::may_exchange) {
             std::thread::sleep(ACCOUNTING_TIME);
             if times(&self.users) == before {
-                self.shared.leases.note_standing(self.attach.token, Some(Standing::Expired));
+                self.shared.leases.note_pager_state(self.attach.token, Some(PagerState::Expired));
             }
         }
         Ok(())

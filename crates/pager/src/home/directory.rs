@@ -14,7 +14,7 @@ use mcomp_coherence::{Blocks, Holders, Home, Need, PagerId, PinState, common, ov
 use mcomp_net::PeerOrigin;
 use mcomp_shm::Segment;
 use mcomp_wire::BLOCK_SIZE;
-use mcomp_wire::mapping::{MappingSpec, MappingInfo, MappingReport, MappingsReport, Mode, PagerReport, Standing, ToPager};
+use mcomp_wire::mapping::{MappingSpec, MappingInfo, MappingReport, MappingsReport, Mode, PagerReport, PagerState, ToPager};
 use parking_lot::{Condvar, Mutex, MutexGuard, RwLock};
 
 use crate::areas::{self, AREA_BLOCKS};
@@ -473,7 +473,7 @@ impl Directory {
     }
 
     fn report_pager(&self, id: PagerId, pager: &RemotePager) -> PagerReport {
-        let (is_expired, quiet) = (self.standing(id) != Standing::Live, self.rules.time_of(pager.quiet_ticks));
+        let (is_expired, quiet) = (self.pager_state(id) != PagerState::Live, self.rules.time_of(pager.quiet_ticks));
         let poisoned_blocks = if is_expired { pager.poisoned_blocks(id, &self.segment) } else { 0 };
         let reported = pager.oldest_store.map(|time| time.elapsed());
         // An expired pager may have stored right after its last report.
@@ -628,7 +628,7 @@ impl Blocks for SegmentBlocks<'_> {
         self.segment.expired_pagers()
     }
 
-    fn set_standing(&mut self, pager: PagerId, standing: Standing) {
-        self.segment.set_pager_standing(pager, standing != Standing::Live, standing == Standing::LeaseBroken);
+    fn set_pager_state(&mut self, pager: PagerId, pager_state: PagerState) {
+        self.segment.set_pager_state(pager, pager_state != PagerState::Live, pager_state == PagerState::LeaseBroken);
     }
 }

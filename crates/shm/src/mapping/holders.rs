@@ -51,7 +51,7 @@ impl Segment {
     }
 
     /// Stores the standing of a pager. `is_lease_broken` counts only for an expired one.
-    pub fn set_pager_standing(&self, pager: u8, is_expired: bool, is_lease_broken: bool) {
+    pub fn set_pager_state(&self, pager: u8, is_expired: bool, is_lease_broken: bool) {
         set_bit(&self.header().broken_leases, pager, is_lease_broken);
         set_bit(&self.header().expired_pagers, pager, is_expired);
     }

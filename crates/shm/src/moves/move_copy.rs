@@ -135,8 +135,8 @@ impl Segment {
         let header = self.header();
         let epochs = [&header.cut, &header.restore_epoch, &header.incarnation, &header.created_unix_ms];
         let log = [&header.applied_log, &header.applied_index, &header.ended];
-        let standings = [&header.expired_pagers, &header.broken_leases, &header.uninformed_pagers];
-        let pagers = header.pagers.iter().chain(&header.pager_spans).chain(standings.into_iter().flatten());
+        let pager_states = [&header.expired_pagers, &header.broken_leases, &header.uninformed_pagers];
+        let pagers = header.pagers.iter().chain(&header.pager_spans).chain(pager_states.into_iter().flatten());
         let records = (0..self.progress_records()).map(|record| self.map.progress(record));
         let records = records
             .flat_map(|record| record.session.iter().chain(&record.origin).chain([&record.left_at, &record.word]));

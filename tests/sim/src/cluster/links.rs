@@ -1,7 +1,7 @@
 //! The part of a server around its node: its connections, its questions to the seeds, and its part in moves and removals.
 
 use mcomp_consensus::{Node, PeerMessage, RaftPeer};
-use mcomp_wire::members::Standing;
+use mcomp_wire::members::MemberState;
 use mcomp_wire::meta::{Command, CommandRequest, MembersReport};
 use uuid::Uuid;
 
@@ -78,7 +78,7 @@ impl Cluster {
     /// Does what the other threads of a server do from time to time.
     pub(super) fn act_as_server(&mut self, at: usize) -> Result<(), String> {
         let Some(node) = self.servers[at].node.as_ref().filter(|_| self.rng.u32(..5) == 0) else { return Ok(()) };
-        if node.leader().is_none() || !matches!(node.standing(), Some(Standing::Present | Standing::Target)) {
+        if node.leader().is_none() || !matches!(node.member_state(), Some(MemberState::Present | MemberState::Target)) {
             return self.ask_seed(at);
         }
         let Some(command) = self.command_of_server(at) else { return Ok(()) };
@@ -96,7 +96,7 @@ impl Cluster {
             return Some(Command::RemovalChecked { server, epoch: check.epoch, written });
         }
         let attempt = list.moving.as_ref().filter(|moving| moving.server == server)?.attempt;
-        let is_target = node.standing() == Some(Standing::Target);
+        let is_target = node.member_state() == Some(MemberState::Target);
         if self.moves_by_join {
             return is_target.then(|| Command::Join {
                 server,

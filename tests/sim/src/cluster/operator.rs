@@ -2,7 +2,7 @@
 
 use mcomp_consensus::Node;
 use mcomp_meta::{CommandError, CommandKey, RECOVERY_GAP};
-use mcomp_wire::members::{ServerLocation, ServerMove, Standing};
+use mcomp_wire::members::{ServerLocation, ServerMove, MemberState};
 use mcomp_wire::meta::{Command, CommandReply, CommandRequest, CommandResult, MembersReport};
 use mcomp_wire::recover::{Contents, LogReport, MemoryReport};
 use uuid::Uuid;
@@ -71,7 +71,7 @@ impl Cluster {
     /// Starts processes that have ended, and are listed: a recovery has lost the entry of their end, or the removal of a dead
     /// one takes too long.
     fn start_listed(&mut self) {
-        let needed = self.list.processes().filter(|(_, standing, _)| *standing != Standing::Leaving);
+        let needed = self.list.processes().filter(|(_, member_state, _)| *member_state != MemberState::Leaving);
         let needed: Vec<usize> = needed.map(|(.., record)| self.machine_at(&record.location.address)).collect();
         for at in needed {
             let server = &mut self.servers[at];

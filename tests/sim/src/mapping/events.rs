@@ -4,7 +4,7 @@
 //! limits their number. A state without a due event is *at rest*.
 
 use mcomp_coherence::{PagerId, PinState};
-use mcomp_wire::mapping::{Mode, Standing};
+use mcomp_wire::mapping::{Mode, PagerState};
 
 use super::machine::{Contents, Giving, PageFault};
 use super::server::{Request, Server};
@@ -201,7 +201,7 @@ impl World {
         let machine = &self.machines[usize::from(pager)];
         let (uplink, at) = (&machine.uplinks[home], |event| Event::AtUplink(pager, home, event));
         if uplink.has_ended {
-            let is_known = self.servers[home].segment.standing(pager).is_some();
+            let is_known = self.servers[home].segment.pager_state(pager).is_some();
             return choices.possible(is_known && machine.overrun.is_stale(), at(UplinkEvent::Abandon));
         }
         let (wire, is_late) = (&uplink.wire, machine.is_late(home));
@@ -255,15 +255,15 @@ impl World {
     /// Events of a home that concern one pager.
     fn link_events(&self, pager: PagerId, home: usize, choices: &mut Choices) {
         let (server, uplink) = (&self.servers[home], self.uplink(pager, home));
-        let Some(standing) = server.segment.standing(pager) else { return };
+        let Some(pager_state) = server.segment.pager_state(pager) else { return };
         let at = |event| Event::AtHome(home, event);
         let is_heard = uplink.wire.request.is_some() && !server.home.defers(pager, &server.segment);
         choices.due(is_heard, at(HomeEvent::Receive(pager)));
         choices.due(uplink.wire.may_push && server.home.unsent(pager) > 0, at(HomeEvent::Push(pager)));
-        match standing {
-            Standing::Live if uplink.has_ended => choices.due(true, at(HomeEvent::Miss(pager))),
-            Standing::Live => choices.possible(true, at(HomeEvent::EndLease(pager))),
-            Standing::Expired | Standing::LeaseBroken => choices.possible(true, at(HomeEvent::Expel(pager))),
+        match pager_state {
+            PagerState::Live if uplink.has_ended => choices.due(true, at(HomeEvent::Miss(pager))),
+            PagerState::Live => choices.possible(true, at(HomeEvent::EndLease(pager))),
+            PagerState::Expired | PagerState::LeaseBroken => choices.possible(true, at(HomeEvent::Expel(pager))),
         }
     }
 
@@ -288,7 +288,7 @@ impl World {
         // A live pager confirms the end of its mappings first.
         let is_idle =
             |pager| self.uplink(pager, home).is_idle() && self.machines[usize::from(pager)].overrun.may_exchange();
-        let has_confirmed = |pager| server.segment.standing(pager) != Some(Standing::Live) || is_idle(pager);
+        let has_confirmed = |pager| server.segment.pager_state(pager) != Some(PagerState::Live) || is_idle(pager);
         let is_unused = server.cut.is_none() && server.requests().next().is_none();
         choices.possible(is_unused && self.pagers().all(has_confirmed), at(HomeEvent::Restore));
     }

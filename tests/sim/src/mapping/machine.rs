@@ -8,7 +8,7 @@ use std::convert::Infallible;
 use std::ops::Range;
 
 use mcomp_coherence::{Cache, LeaseOverrun, Pages};
-use mcomp_wire::mapping::{Mode, Standing, ToHome, ToPager};
+use mcomp_wire::mapping::{Mode, PagerState, ToHome, ToPager};
 
 use super::{Checked, Mistake};
 
@@ -114,15 +114,15 @@ impl Machine {
     }
 
     /// Takes the reply to an attach. `None`: the home does not know the token.
-    pub(super) fn attached(&mut self, home: usize, standing: Option<Standing>, mistake: Option<Mistake>) {
-        if standing != Some(Standing::Live) && self.uplinks[home].is_live() && mistake != Some(Mistake::TrustClock) {
+    pub(super) fn attached(&mut self, home: usize, pager_state: Option<PagerState>, mistake: Option<Mistake>) {
+        if pager_state != Some(PagerState::Live) && self.uplinks[home].is_live() && mistake != Some(Mistake::TrustClock) {
             self.begin_overrun();
         }
-        self.overrun.note_standing(home as u64, standing);
+        self.overrun.note_pager_state(home as u64, pager_state);
         self.uplinks[home].wire = Wire { is_open: true, owes_exchange: true, ..Wire::default() };
         if self.overrun.is_stale() {
             self.uplinks.iter_mut().for_each(Uplink::end);
-        } else if standing.is_none() {
+        } else if pager_state.is_none() {
             self.uplinks[home].end();
         }
     }

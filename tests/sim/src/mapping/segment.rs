@@ -4,13 +4,13 @@
 use std::ops::Range;
 
 use mcomp_coherence::{Blocks, Holders, PagerId};
-use mcomp_wire::mapping::{Mode, Standing};
+use mcomp_wire::mapping::{Mode, PagerState};
 
 #[derive(Clone, Hash)]
 pub(super) struct Segment {
     pub(super) blocks: Vec<Block>,
     /// `None` for a pager whose token is gone.
-    standings: Vec<Option<Standing>>,
+    pager_states: Vec<Option<PagerState>>,
     /// One bit for each pager that is being given up.
     pub(super) revoked: u128,
     pub(super) fuse: Fuse,
@@ -38,24 +38,24 @@ impl Fuse {
 
 impl Segment {
     pub(super) fn new(blocks: usize, pagers: usize) -> Segment {
-        let standings = vec![Some(Standing::Live); pagers];
-        Segment { blocks: vec![Block::default(); blocks], standings, revoked: 0, fuse: Fuse::default() }
+        let pager_states = vec![Some(PagerState::Live); pagers];
+        Segment { blocks: vec![Block::default(); blocks], pager_states, revoked: 0, fuse: Fuse::default() }
     }
 
     pub(super) fn all(&self) -> Range<u64> {
         0..self.count()
     }
 
-    pub(super) fn standing(&self, pager: PagerId) -> Option<Standing> {
-        self.standings[usize::from(pager)]
+    pub(super) fn pager_state(&self, pager: PagerId) -> Option<PagerState> {
+        self.pager_states[usize::from(pager)]
     }
 
     pub(super) fn known_pagers(&self) -> Vec<PagerId> {
-        (0..self.standings.len() as PagerId).filter(|pager| self.standing(*pager).is_some()).collect()
+        (0..self.pager_states.len() as PagerId).filter(|pager| self.pager_state(*pager).is_some()).collect()
     }
 
     pub(super) fn expired_pagers(&self) -> Vec<PagerId> {
-        (0..self.standings.len() as PagerId).filter(|pager| self.expired() >> pager & 1 == 1).collect()
+        (0..self.pager_states.len() as PagerId).filter(|pager| self.expired() >> pager & 1 == 1).collect()
     }
 
     pub(super) fn is_writer(&self, pager: PagerId, block: u64) -> bool {
@@ -68,7 +68,7 @@ impl Segment {
     }
 
     pub(super) fn remove_token(&mut self, pager: PagerId) {
-        self.fuse.store(&mut self.standings[usize::from(pager)], None);
+        self.fuse.store(&mut self.pager_states[usize::from(pager)], None);
     }
 }
 
@@ -108,11 +108,11 @@ impl Blocks for Segment {
     }
 
     fn expired(&self) -> u128 {
-        let is_expired = |standing: &Option<Standing>| standing.is_some_and(|standing| standing != Standing::Live);
-        self.standings.iter().rev().fold(0, |bits, standing| bits << 1 | u128::from(is_expired(standing)))
+        let is_expired = |pager_state: &Option<PagerState>| pager_state.is_some_and(|pager_state| pager_state != PagerState::Live);
+        self.pager_states.iter().rev().fold(0, |bits, pager_state| bits << 1 | u128::from(is_expired(pager_state)))
     }
 
-    fn set_standing(&mut self, pager: PagerId, standing: Standing) {
-        self.fuse.store(&mut self.standings[usize::from(pager)], Some(standing));
+    fn set_pager_state(&mut self, pager: PagerId, pager_state: PagerState) {
+        self.fuse.store(&mut self.pager_states[usize::from(pager)], Some(pager_state));
     }
 }

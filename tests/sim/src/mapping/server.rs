@@ -1,7 +1,7 @@
 //! The server of a home: its pagers, requests and cuts, and the facts that the checks keep about its blocks.
 
 use mcomp_coherence::{Blocks, Holders, Home, Need, PagerId, PinState};
-use mcomp_wire::mapping::{Message, Standing, ToHome, ToPager};
+use mcomp_wire::mapping::{Message, PagerState, ToHome, ToPager};
 
 use super::machine::{Frame, Wire, bit};
 use super::segment::{Fuse, Segment};
@@ -110,10 +110,10 @@ impl Server {
             self.segment.blocks.iter_mut().for_each(|block| block.holders = Holders::default());
         }
         for pager in self.segment.known_pagers() {
-            if self.segment.standing(pager) == Some(Standing::LeaseBroken) {
+            if self.segment.pager_state(pager) == Some(PagerState::LeaseBroken) {
                 self.deprived |= 1 << pager;
                 if self.mistake == Some(Mistake::ForgetBrokenLease) {
-                    self.segment.set_standing(pager, Standing::Expired);
+                    self.segment.set_pager_state(pager, PagerState::Expired);
                 }
             }
             if self.mistake != Some(Mistake::TrustPoison) {
@@ -128,11 +128,11 @@ impl Server {
     // Pagers.
 
     /// Returns the standing of the pager, if it has a token.
-    pub(super) fn attach(&mut self, pager: PagerId) -> Option<Standing> {
-        self.segment.standing(pager)?;
+    pub(super) fn attach(&mut self, pager: PagerId) -> Option<PagerState> {
+        self.segment.pager_state(pager)?;
         self.home.connect(pager);
         self.advance();
-        self.segment.standing(pager)
+        self.segment.pager_state(pager)
     }
 
     /// Takes an exchange, and replies to it.
@@ -140,9 +140,9 @@ impl Server {
     /// The real server drops an exchange that the end of the lease has overtaken. Here [`Home`] gets it, and may reject it.
     pub(super) fn receive(&mut self, pager: PagerId, wire: &mut Wire) -> Checked {
         let (messages, bytes) = wire.request.take().expect("a request");
-        let is_late = !wire.is_open && self.segment.standing(pager) != Some(Standing::Live);
+        let is_late = !wire.is_open && self.segment.pager_state(pager) != Some(PagerState::Live);
         if self.mistake == Some(Mistake::ExchangeRevives) {
-            self.segment.set_standing(pager, Standing::Live);
+            self.segment.set_pager_state(pager, PagerState::Live);
         }
         let mut bytes = &bytes[..];
         let taken = messages.into_iter().try_for_each(|message| {

@@ -4,7 +4,7 @@ use std::ops::Range;
 use std::rc::Rc;
 
 use mcomp_coherence::{Blocks, PagerId};
-use mcomp_wire::mapping::{Standing, ToPager};
+use mcomp_wire::mapping::{PagerState, ToPager};
 
 use super::events::{Event, HomeEvent, UplinkEvent};
 use super::machine::{Machine, Uplink};
@@ -110,11 +110,11 @@ impl World {
     }
 
     fn attach(&mut self, pager: PagerId, home: usize) -> Checked {
-        let (standing, mistake) = (self.server(home).attach(pager), self.left.mistake);
+        let (pager_state, mistake) = (self.server(home).attach(pager), self.left.mistake);
         // The reply to its own detach may have been lost.
-        let is_unknown = standing.is_none() && !self.uplink(pager, home).is_closed;
+        let is_unknown = pager_state.is_none() && !self.uplink(pager, home).is_closed;
         let machine = self.machine(pager);
-        machine.attached(home, standing, mistake);
+        machine.attached(home, pager_state, mistake);
         if is_unknown || machine.overrun.is_stale() { self.check_end(pager) } else { Ok(()) }
     }
 
@@ -192,7 +192,7 @@ impl World {
 
     fn restore(&mut self, home: usize) {
         for pager in self.pagers() {
-            if self.servers[home].segment.standing(pager) == Some(Standing::Live) {
+            if self.servers[home].segment.pager_state(pager) == Some(PagerState::Live) {
                 let (server, uplink) = self.link(pager, home);
                 server.detach(pager);
                 uplink.end();
@@ -207,7 +207,7 @@ impl World {
         let known = self.servers[home].segment.known_pagers();
         change(self.server(home));
         for pager in known {
-            if self.servers[home].segment.standing(pager).is_none() {
+            if self.servers[home].segment.pager_state(pager).is_none() {
                 self.cut_off(pager, home);
             }
         }

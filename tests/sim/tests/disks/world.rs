@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use mcomp_consensus::{Compaction, Node, NodeConfig, PeerMessage, RaftPeer, Recovered};
 use mcomp_sim::Disk;
 use mcomp_wire::Space;
-use mcomp_wire::members::{ServerLocation, Standing};
+use mcomp_wire::members::{ServerLocation, MemberState};
 use mcomp_wire::meta::{AllocationSpec, Command, CommandRequest, CommandResult, ConsensusReport, Query, QueryResult};
 use mcomp_wire::recover::MemoryReport;
 use uuid::Uuid;
@@ -191,7 +191,7 @@ impl World {
             self.ask_leader();
             let nodes = || self.all().into_iter().map(|at| &self.machines[at].node);
             if nodes()
-                .all(|node| node.is_ready() && matches!(node.standing(), Some(Standing::Present | Standing::Target)))
+                .all(|node| node.is_ready() && matches!(node.member_state(), Some(MemberState::Present | MemberState::Target)))
             {
                 let states: BTreeSet<Vec<u8>> = nodes().map(|node| node.state().encode()).collect();
                 return assert_eq!(states.len(), 1, "the servers have different states");

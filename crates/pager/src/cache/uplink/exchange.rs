@@ -131,7 +131,7 @@ impl Uplink {
                 self.disconnect();
             }
             Err(ExchangeError::Expelled(reason)) => {
-                self.shared.leases.note_standing(self.attach.token, None);
+                self.shared.leases.note_pager_state(self.attach.token, None);
                 // The reply to its own last message may have been lost.
                 self.is_detached = self.is_closed && !self.cache.has_changes();
                 return if self.is_detached { Ok(()) } else { Err(io::Error::other(reason)) };
@@ -165,10 +165,10 @@ impl Uplink {
             return Err(io::Error::other(format!("the memory of server {server} was replaced")).into());
         }
         connection.set_request_timeout(self.timeout(CONNECT_TIMEOUT))?;
-        let Attached { lease_ms, expel_after_ms, standing } = connection.call(Kind::PagerAttach, &self.attach)?;
+        let Attached { lease_ms, expel_after_ms, pager_state } = connection.call(Kind::PagerAttach, &self.attach)?;
         let duration = |ms: u64| Duration::from_millis(ms.clamp(1, u32::MAX.into()));
         (self.lease_time, self.expel_after) = (duration(lease_ms), duration(expel_after_ms));
-        self.shared.leases.note_standing(self.attach.token, Some(standing));
+        self.shared.leases.note_pager_state(self.attach.token, Some(pager_state));
         // A short timeout of the socket lets `receive` watch the lease, without a further system call for each fault.
         connection.set_request_timeout(self.lease_time / 10)?;
         let specs = self.pages.specs.iter().map(|(number, spec)| ToHome::Map(*number, spec.info.clone()));

@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use mcomp_coherence::{Blocks, Home, PagerId};
-use mcomp_wire::mapping::Standing;
+use mcomp_wire::mapping::PagerState;
 
 use super::{Directory, DirectoryState, REVOKED_TOKEN};
 
@@ -61,7 +61,7 @@ impl Directory {
     fn count_tick(&self, DirectoryState { home, pagers, .. }: &mut DirectoryState) -> bool {
         let mut has_ended = false;
         for (id, pager) in pagers {
-            let is_live = self.standing(*id) == Standing::Live;
+            let is_live = self.pager_state(*id) == PagerState::Live;
             let owes = pager.waker.is_none() || !pager.is_announced || home.awaits(*id) || pager.has_revoked();
             pager.quiet_ticks += 1;
             pager.owing_ticks += u64::from(is_live && owes);
@@ -75,7 +75,7 @@ impl Directory {
             return;
         }
         for (id, pager) in &mut state.pagers {
-            if pager.quiet_ticks > LEASE_TICKS && self.standing(*id) == Standing::Live {
+            if pager.quiet_ticks > LEASE_TICKS && self.pager_state(*id) == PagerState::Live {
                 let poisoned_blocks = state.home.expire(*id, pager.blocks(&self.segment), &mut self.blocks());
                 pager.find_poisoned_areas(*id, &self.segment);
                 // Its connection ends, so it learns its standing before its next exchange.
@@ -134,7 +134,7 @@ impl Directory {
         let accepted: Vec<u64> = pager.writable(id, &self.segment).take_while(|_| accepts_loss).collect();
         let blocks = state.home.expel(id, pager.blocks(&self.segment), &mut self.blocks());
         self.segment.set_pager_token(id, 0);
-        self.blocks().set_standing(id, Standing::Live);
+        self.blocks().set_pager_state(id, PagerState::Live);
         accepted.into_iter().for_each(|block| _ = self.segment.unpoison(block));
         pager.waker.iter().for_each(|waker| waker.wake());
         let machine = &*pager.machine;
@@ -152,15 +152,15 @@ impl Directory {
     }
 
     pub(super) fn expired_pagers(&self, state: &DirectoryState) -> Vec<PagerId> {
-        state.pagers.keys().copied().filter(|id| self.standing(*id) != Standing::Live).collect()
+        state.pagers.keys().copied().filter(|id| self.pager_state(*id) != PagerState::Live).collect()
     }
 
     /// The caller has the lock.
-    pub(super) fn standing(&self, id: PagerId) -> Standing {
+    pub(super) fn pager_state(&self, id: PagerId) -> PagerState {
         match (self.segment.expired_pagers() >> id & 1, self.segment.is_lease_broken(id)) {
-            (0, _) => Standing::Live,
-            (_, false) => Standing::Expired,
-            (_, true) => Standing::LeaseBroken,
+            (0, _) => PagerState::Live,
+            (_, false) => PagerState::Expired,
+            (_, true) => PagerState::LeaseBroken,
         }
     }
 }

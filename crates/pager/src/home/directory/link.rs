@@ -16,7 +16,7 @@ use mcomp_net::PeerOrigin;
 use mcomp_shm::{BLOCK_BYTES, PageTables, Span};
 use mcomp_wire::limits::{self, MAX_MAPPING_SPECS, MAX_MACHINE_NAME, MAX_PAGER_BLOCKS, MAX_PAGER_MESSAGES};
 use mcomp_wire::mapping::{
-    self, Attach, Attached, Fetch, MappingInfo, Message, Mode, Standing, ToHome, ToPager, Transfer,
+    self, Attach, Attached, Fetch, MappingInfo, Message, Mode, PagerState, ToHome, ToPager, Transfer,
 };
 use mcomp_wire::{BLOCK_SIZE, Status, control};
 
@@ -70,7 +70,7 @@ pub struct PagerLink {
     /// It also tells this connection from a later one of the same pager.
     waker: Arc<Waker>,
     /// Standing of the pager at the attach.
-    standing: Standing,
+    pager_state: PagerState,
     /// Numbers of the claims on this connection, until it has announced all.
     announced: Option<BTreeSet<u32>>,
     is_detached: bool,
@@ -99,12 +99,12 @@ impl PagerLink {
         pager.waker.replace(Arc::clone(&waker)).iter().for_each(|earlier| earlier.wake());
         state.home.connect(id);
         directory.advance(&mut state, Some(id));
-        let (standing, announced) = (directory.standing(id), Some(BTreeSet::new()));
+        let (pager_state, announced) = (directory.pager_state(id), Some(BTreeSet::new()));
         Ok(PagerLink {
             directory: Arc::clone(directory),
             id,
             waker,
-            standing,
+            pager_state,
             announced,
             is_detached: false,
             may_push: false,
@@ -115,7 +115,7 @@ impl PagerLink {
     pub fn attached(&self) -> Attached {
         let rules = &self.directory.rules;
         let (lease_ms, expel_after_ms) = (rules.lease.as_millis() as u64, rules.give_up.as_millis() as u64);
-        Attached { lease_ms, expel_after_ms, standing: self.standing }
+        Attached { lease_ms, expel_after_ms, pager_state: self.pager_state }
     }
 
     /// Takes the body of an exchange, and renews the lease.
@@ -141,7 +141,7 @@ impl PagerLink {
         });
         let replies = messages.iter().any(|(message, _)| matches!(message, ToHome::RecallAck | ToHome::Rejoin));
         // Only progress delays the end of an expired pager.
-        if directory.standing(self.id) == Standing::Live || replies || returns_stores {
+        if directory.pager_state(self.id) == PagerState::Live || replies || returns_stores {
             pager.quiet_ticks = 0;
         }
         pager.has_fetched_in_debt &= awaits && !replies;
@@ -272,7 +272,7 @@ impl PagerLink {
                     ms.and_then(|ms| Instant::now().checked_sub(Duration::from_millis(ms.min(u32::MAX.into()))));
             }
             ToHome::Rejoin => {
-                if directory.standing(self.id) != Standing::Live {
+                if directory.pager_state(self.id) != PagerState::Live {
                     tracing::info!(machine = &*pager.machine, "an expired pager has returned with all its stores");
                 }
                 state.home.rejoin(self.id, pager.blocks(&directory.segment), &mut blocks);
@@ -382,7 +382,7 @@ fn add_pager(
             "the server has {all} pagers, {own} of them from this address: end some, or use release mode"
         )));
     };
-    directory.blocks().set_standing(id, Standing::Live);
+    directory.blocks().set_pager_state(id, PagerState::Live);
     directory.segment.set_pager_span(id, &(0..0));
     directory.segment.set_uninformed(id, false);
     directory.segment.set_pager_token(id, token);

@@ -31,7 +31,7 @@ impl MetadataState {
             let newest = processes.iter().filter_map(|process| process.versions).map(|versions| versions.max);
             members.version = newest.fold(VersionRange::OWN.max, u16::min);
         }
-        let record_of = |server| founding_record(server, members, listed, processes).ok_or(server);
+        let record_of = |server| bootstrap_record(server, members, listed, processes).ok_or(server);
         members.servers = (0..members.shape.servers()).map(record_of).collect::<Result<_, _>>()?;
         // A missing entry may have cancelled the move, so that its target has a stale copy.
         (members.position, members.moving, members.leaving) = (position, None, Vec::new());
@@ -116,7 +116,7 @@ impl MetadataState {
 }
 
 /// The first record of `server` in a new log.
-fn founding_record(
+fn bootstrap_record(
     server: u32,
     members: &MembersReport,
     listed: &[ServerLocation],

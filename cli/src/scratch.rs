@@ -1,26 +1,26 @@
 //! `mcomp scratch`: a temporary cluster on the machines that a job already has.
 //!
-//! The *creator* is this command. A *launcher*, such as ssh, starts a *guard* on each machine:
+//! The *controller* is this command. A *launcher*, such as ssh, starts a *node daemon* on each machine:
 //!
-//! 1. The launcher passes the invitation with the secret to the guard's stdin, and returns the addresses that the guard prints.
-//! 2. The creator connects to the guard, and both prove the secret.
-//! 3. The guard creates the private folder, and reserves ports.
-//! 4. The creator sends mcomp.cfg, and the guard starts its servers.
+//! 1. The launcher passes the launch spec with the secret to the node daemon's stdin, and returns the addresses that the node daemon prints.
+//! 2. The controller connects to the node daemon, and both prove the secret.
+//! 3. The node daemon creates the private folder, and reserves ports.
+//! 4. The controller sends mcomp.cfg, and the node daemon starts its servers.
 //!
-//! The creator's machine always has a guard, because its programs need the folder.
+//! The controller's machine always has a node daemon, because its programs need the folder.
 //!
 //! Promises
-//! - A guard removes the cluster from its machine when its connection ends, and it ends if the connection never comes.
+//! - A node daemon removes the cluster from its machine when its connection ends, and it ends if the connection never comes.
 //! - A failed start names the machine, and leaves nothing.
-//! - The secret is only in the invitation and in the private folders.
+//! - The secret is only in the launch spec and in the private folders.
 //!
-//! Leaves out growth, and restarts of guards. docs/jobs.md is the guide.
+//! Leaves out growth, and restarts of node daemons. docs/jobs.md is the guide.
 
 mod addresses;
 mod channel;
-mod creator;
-mod guard;
-mod invitation;
+mod controller;
+mod node_daemon;
+mod launch_spec;
 mod job;
 mod launcher;
 mod owner;
@@ -31,20 +31,20 @@ use std::sync::mpsc::channel;
 use crate::exit::{CliError, Exit};
 use crate::flags::ScratchArgs;
 use crate::globals::Globals;
-use creator::Creator;
+use controller::Controller;
 use plan::Plan;
 
 pub(crate) fn run(globals: &Globals, args: &ScratchArgs) -> anyhow::Result<Exit> {
-    if args.guard {
-        return guard::run(globals, args.host.as_deref());
+    if args.node_daemon {
+        return node_daemon::run(globals, args.host.as_deref());
     }
     let machines = launcher::machines(args)?;
     let plan = Plan::new(args, machines.len())?;
     let (sender, events) = channel();
     job::catch_signals(sender.clone()).map_err(|error| CliError::io("listen for signals", &error))?;
-    let mut creator = Creator::new(plan, machines, sender, events)?;
+    let mut controller = Controller::new(plan, machines, sender, events)?;
     match args.owner {
-        Some(pid) => owner::serve(&mut creator, pid),
-        None => job::run(globals, &mut creator, &args.command),
+        Some(pid) => owner::serve(&mut controller, pid),
+        None => job::run(globals, &mut controller, &args.command),
     }
 }

@@ -3,8 +3,8 @@
 //! The folder is `/dev/shm/mcomp-CLUSTER`. That path is local on every machine, unlike `$TMPDIR`, and a process that sees the
 //! segments sees the folder too. It holds the configuration, the secret and the metadata.
 //!
-//! Several guards of one cluster may share a machine. Each holds a shared lock on the file `guards`, so a folder without that
-//! lock is dead, also after SIGKILL. A lock on the folder itself keeps a guard that enters apart from a removal.
+//! Several node daemons of one cluster may share a machine. Each holds a shared lock on the file `node_daemons`, so a folder without that
+//! lock is dead, also after SIGKILL. A lock on the folder itself keeps a node daemon that enters apart from a removal.
 
 use std::fs::{self, DirBuilder, File, TryLockError};
 use std::io;
@@ -27,7 +27,7 @@ const CLUSTER_PREFIX: &str = "scratch-";
 const DIGITS: usize = 12;
 
 const CONFIG: &str = "mcomp.cfg";
-const GUARDS: &str = "guards";
+const NODE_DAEMONS: &str = "node daemons";
 /// File on which each pager of the cluster holds a lock of fcntl(2), which reveals its process id.
 const PAGERS: &str = "pagers";
 /// Link to the temporary folder of the snapshots, which is on a disk.
@@ -44,11 +44,11 @@ pub(crate) struct ScratchFolder {
     path: PathBuf,
 }
 
-/// A guard's claim to the folder. Dropping the last one removes the cluster from this machine.
+/// A node daemon's claim to the folder. Dropping the last one removes the cluster from this machine.
 #[derive(Debug)]
 pub(crate) struct Presence {
     folder: ScratchFolder,
-    guards: File,
+    node_daemons: File,
 }
 
 impl ScratchFolder {
@@ -89,18 +89,18 @@ impl ScratchFolder {
         self.path.join(SNAPSHOTS)
     }
 
-    /// Creates the folder, unless another guard of this user has done so.
+    /// Creates the folder, unless another node daemon of this user has done so.
     pub(crate) fn enter(&self) -> io::Result<Presence> {
         loop {
             match DirBuilder::new().mode(0o700).create(&self.path) {
                 Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
                 _ => {}
             }
-            // A guard of another cluster removes a new folder that has no lock yet.
+            // A node daemon of another cluster removes a new folder that has no lock yet.
             let Some(_gate) = self.lock(TIMEOUT)? else { continue };
-            let guards = self.open(GUARDS)?;
-            guards.lock_shared()?;
-            return Ok(Presence { folder: self.clone(), guards });
+            let node_daemons = self.open(NODE_DAEMONS)?;
+            node_daemons.lock_shared()?;
+            return Ok(Presence { folder: self.clone(), node_daemons });
         }
     }
 
@@ -112,7 +112,7 @@ impl ScratchFolder {
         Ok(pagers)
     }
 
-    /// Removes the cluster from this machine if it has no guard here. The next guard tries again after an error.
+    /// Removes the cluster from this machine if it has no node daemon here. The next node daemon tries again after an error.
     pub(crate) fn remove_if_dead(&self) {
         let _ = self.try_remove(TIMEOUT);
     }
@@ -127,10 +127,10 @@ impl ScratchFolder {
         }
     }
 
-    /// Removes the folder last, because the next guard finds a dead cluster by it.
+    /// Removes the folder last, because the next node daemon finds a dead cluster by it.
     fn try_remove(&self, timeout: Duration) -> io::Result<()> {
         let Some(_gate) = self.lock(timeout)? else { return Ok(()) };
-        self.open(GUARDS)?.try_lock()?;
+        self.open(NODE_DAEMONS)?.try_lock()?;
         self.kill_pagers()?;
         self.remove_memory()?;
         if let Ok(snapshots) = fs::read_link(self.snapshots()) {
@@ -195,7 +195,7 @@ impl Presence {
         &self.folder
     }
 
-    /// Writes the secret and the configuration, unless another guard has done so.
+    /// Writes the secret and the configuration, unless another node daemon has done so.
     pub(crate) fn configure(&self, keyring: &Keyring, config: &str) -> anyhow::Result<()> {
         let _gate = self.folder.lock(TIMEOUT)?;
         if !self.folder.config().exists() {
@@ -216,8 +216,8 @@ impl Presence {
 
 impl Drop for Presence {
     fn drop(&mut self) {
-        // After an error, the lock ends with this process, and the next guard removes the cluster.
-        let _ = self.guards.unlock();
+        // After an error, the lock ends with this process, and the next node daemon removes the cluster.
+        let _ = self.node_daemons.unlock();
         self.folder.remove_if_dead();
     }
 }
@@ -240,7 +240,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_last_guard_removes_the_cluster() {
+    fn the_last_node_daemon_removes_the_cluster() {
         let folder = ScratchFolder::random().unwrap();
         let (first, second) = (folder.enter().unwrap(), folder.enter().unwrap());
         first.create_snapshots().unwrap();

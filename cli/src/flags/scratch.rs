@@ -39,22 +39,22 @@ pub(crate) struct ScratchArgs {
     #[arg(long, value_name = "DIR")]
     pub(crate) snapshots: Option<PathBuf>,
     /// Command to run, with its arguments
-    #[arg(value_name = "COMMAND", last = true, required_unless_present_any = ["owner", "guard"])]
+    #[arg(value_name = "COMMAND", last = true, required_unless_present_any = ["owner", "node_daemon"])]
     pub(crate) command: Vec<OsString>,
     /// Keep the cluster for this process, until it ends or closes stdin
     #[arg(long, value_name = "PID", hide = true, conflicts_with = "command")]
     pub(crate) owner: Option<i32>,
-    /// Let the owner start the guard of this machine; may be repeated
+    /// Let the owner start the node daemon of this machine; may be repeated
     #[arg(long, value_name = "NAME", hide = true, requires = "owner", conflicts_with = "on")]
     pub(crate) machine: Vec<String>,
     /// Add these sections to the configuration
     #[arg(long, value_name = "TOML", hide = true, default_value = "")]
     pub(crate) sections: String,
-    /// Run the guard of this machine
+    /// Run the node daemon of this machine
     #[arg(long, hide = true, conflicts_with_all = ["command", "owner"])]
-    pub(crate) guard: bool,
-    /// Address of the guard's machine, as its launcher knows it
-    #[arg(long, value_name = "HOST", hide = true, requires = "guard")]
+    pub(crate) node_daemon: bool,
+    /// Address of the node daemon's machine, as its launcher knows it
+    #[arg(long, value_name = "HOST", hide = true, requires = "node_daemon")]
     pub(crate) host: Option<String>,
 }
 

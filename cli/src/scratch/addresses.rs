@@ -1,7 +1,7 @@
-//! The addresses of a guard's machine, and ports for its servers.
+//! The addresses of a node daemon's machine, and ports for its servers.
 //!
-//! A machine may have many interfaces, and its host name may lead to loopback. So a guard listens on a few candidates, and the
-//! creator takes the first one that it reaches. The launcher's own connection gives the best candidate.
+//! A machine may have many interfaces, and its host name may lead to loopback. So a node daemon listens on a few candidates, and the
+//! controller takes the first one that it reaches. The launcher's own connection gives the best candidate.
 
 use std::env;
 use std::io;
@@ -10,7 +10,7 @@ use std::os::fd::OwnedFd;
 
 use rustix::net::{AddressFamily, SocketFlags, SocketType, bind, getsockname, socket_with, sockopt};
 
-use super::invitation::Launcher;
+use super::launch_spec::Launcher;
 
 /// An address behind the default route. RFC 5737 reserves it, and nothing is sent there.
 const FAR_AWAY: IpAddr = IpAddr::V4(Ipv4Addr::new(203, 0, 113, 1));
@@ -19,7 +19,7 @@ const FAR_AWAY: IpAddr = IpAddr::V4(Ipv4Addr::new(203, 0, 113, 1));
 pub(super) fn listen(launcher: Launcher, host: Option<&str>) -> io::Result<Vec<TcpListener>> {
     let mut candidates = match launcher {
         // With a loopback address of its own, a cluster shares no ports with other programs.
-        Launcher::Creator => {
+        Launcher::Controller => {
             vec![IpAddr::from([127, fastrand::u8(1..255), fastrand::u8(1..255), fastrand::u8(1..255)])]
         }
         Launcher::Ssh => address_in("SSH_CONNECTION", 2).into_iter().collect(),
@@ -31,7 +31,7 @@ pub(super) fn listen(launcher: Launcher, host: Option<&str>) -> io::Result<Vec<T
     if candidates.is_empty() || matches!(launcher, Launcher::Ssh | Launcher::Slurm) {
         candidates.extend(route_to(FAR_AWAY));
     }
-    if launcher != Launcher::Owner && launcher != Launcher::Creator && candidates.iter().all(IpAddr::is_loopback) {
+    if launcher != Launcher::Owner && launcher != Launcher::Controller && candidates.iter().all(IpAddr::is_loopback) {
         candidates.extend(resolve(&rustix::system::uname().nodename().to_string_lossy()));
     }
     candidates.dedup();
@@ -72,7 +72,7 @@ impl ReservedPort {
         let family = if ip.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
         let socket = socket_with(family, SocketType::STREAM, SocketFlags::CLOEXEC, None)?;
         bind(&socket, &SocketAddr::new(ip, 0))?;
-        // Before the bind, this option would allow a port that another guard has reserved.
+        // Before the bind, this option would allow a port that another node daemon has reserved.
         sockopt::set_socket_reuseaddr(&socket, true)?;
         let port = SocketAddr::try_from(getsockname(&socket)?)?.port();
         Ok(ReservedPort { port, _socket: socket })

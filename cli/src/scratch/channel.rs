@@ -1,4 +1,4 @@
-//! The connection between the creator and a guard, whose end is the end of the cluster.
+//! The connection between the controller and a node daemon, whose end is the end of the cluster.
 //!
 //! Each side first sends a line with a nonce. Each further line is a MAC, a space and a message in JSON. The MAC covers both
 //! nonces, the direction and the number of the line, so the first message proves the secret.
@@ -25,18 +25,18 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(5);
 const UNPROVEN_BYTES_MAX: usize = 128;
 const LINE_BYTES_MAX: usize = 1 << 20;
 
-/// A message of the creator.
+/// A message of the controller.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum Order {
     /// Create the folder, and reserve ports at an address.
     Prepare { cluster: String, ip: IpAddr, ports: usize },
     /// Write mcomp.cfg, and start these servers.
     Start { config: String, ids: Vec<u32> },
-    /// Kill this process of the creator's machine if the creator dies.
+    /// Kill this process of the controller's machine if the controller dies.
     Watch { pid: i32 },
 }
 
-/// A message of a guard.
+/// A message of a node daemon.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum Report {
     Prepared { ports: Vec<u16> },
@@ -47,8 +47,8 @@ pub(super) enum Report {
 /// One of the two ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Side {
-    Creator,
-    Guard,
+    Controller,
+    NodeDaemon,
 }
 
 /// One direction of a connection.
@@ -78,7 +78,7 @@ pub(super) fn open(stream: TcpStream, keyring: &Keyring, side: Side) -> io::Resu
     let own = Key::random()?.to_hex();
     (&stream).write_all(format!("{own}\n").as_bytes())?;
     let other = read_line(&stream, UNPROVEN_BYTES_MAX, deadline)?;
-    let peer = if side == Side::Creator { Side::Guard } else { Side::Creator };
+    let peer = if side == Side::Controller { Side::NodeDaemon } else { Side::Controller };
     let direction = |stream, context| Direction { stream, key: key.clone(), context, count: 0 };
     let mut outgoing = Outgoing(direction(stream.try_clone()?, format!("{side:?} {own} {other}")));
     let mut incoming = Incoming(direction(stream, format!("{peer:?} {other} {own}")));
@@ -161,23 +161,23 @@ mod tests {
 
     use super::*;
 
-    /// Opens a connection to a guard, and returns whether each end has accepted the other one.
-    fn accepted(guard: &Keyring, peer: &Keyring, side: Side) -> [bool; 2] {
+    /// Opens a connection to a node daemon, and returns whether each end has accepted the other one.
+    fn accepted(node_daemon: &Keyring, peer: &Keyring, side: Side) -> [bool; 2] {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let stream = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
         thread::scope(|scope| {
             let near = scope.spawn(|| open(stream, peer, side));
-            let far = open(listener.accept().unwrap().0, guard, Side::Guard);
+            let far = open(listener.accept().unwrap().0, node_daemon, Side::NodeDaemon);
             [near.join().unwrap().is_ok(), far.is_ok()]
         })
     }
 
     #[test]
-    fn only_a_creator_with_the_secret_is_accepted() {
+    fn only_a_controller_with_the_secret_is_accepted() {
         let (secret, other) = (Keyring::random().unwrap(), Keyring::random().unwrap());
-        assert_eq!(accepted(&secret, &secret, Side::Creator), [true; 2]);
-        assert_eq!(accepted(&secret, &other, Side::Creator), [false; 2]);
-        // A stranger could join two guards, and pass on their proofs.
-        assert_eq!(accepted(&secret, &secret, Side::Guard), [false; 2]);
+        assert_eq!(accepted(&secret, &secret, Side::Controller), [true; 2]);
+        assert_eq!(accepted(&secret, &other, Side::Controller), [false; 2]);
+        // A stranger could join two node daemons, and pass on their proofs.
+        assert_eq!(accepted(&secret, &secret, Side::NodeDaemon), [false; 2]);
     }
 }

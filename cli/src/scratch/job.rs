@@ -1,4 +1,4 @@
-//! The command that `mcomp scratch` runs. It shares the terminal and the process group, and gets the signals of the creator.
+//! The command that `mcomp scratch` runs. It shares the terminal and the process group, and gets the signals of the controller.
 
 use std::ffi::OsString;
 use std::io;
@@ -9,7 +9,7 @@ use std::thread;
 use mcomp_config::SEEDS_VARIABLE;
 use rustix::process::Pid;
 
-use super::creator::{Creator, Event};
+use super::controller::{Controller, Event};
 use crate::exit::{CliError, Exit};
 use crate::forward;
 use crate::globals::Globals;
@@ -22,8 +22,8 @@ pub(super) fn catch_signals(events: Sender<Event>) -> io::Result<()> {
 }
 
 /// Starts the cluster, runs the job to its end, and returns its exit code.
-pub(super) fn run(globals: &Globals, creator: &mut Creator, words: &[OsString]) -> anyhow::Result<Exit> {
-    let config = creator.start()?;
+pub(super) fn run(globals: &Globals, controller: &mut Controller, words: &[OsString]) -> anyhow::Result<Exit> {
+    let config = controller.start()?;
     let (program, arguments) = words.split_first().expect("a command is required");
     let mut command = Command::new(program);
     // A fencing token or a seed belongs to another cluster.
@@ -33,27 +33,27 @@ pub(super) fn run(globals: &Globals, creator: &mut Creator, words: &[OsString]) 
     }
     let mut job = command.spawn().map_err(|error| CliError::cannot_run(program, &error))?;
     let pid = Pid::from_child(&job);
-    creator.watch(pid);
-    let events = creator.sender();
+    controller.watch(pid);
+    let events = controller.sender();
     // The job is reaped after the last signal, so that no other process has its id.
     let wait = move || {
         let _ = wait_for_exit(pid);
         let _ = events.send(Event::Finished);
     };
     thread::Builder::new().name("job".into()).spawn(wait)?;
-    attend(globals, creator, pid);
+    attend(globals, controller, pid);
     let status = job.wait().map_err(|error| CliError::io("wait for the command", &error))?;
     Ok(Exit::of_command(status))
 }
 
 /// Passes signals to the job, and reports the troubles of machines, until the job has ended.
-fn attend(globals: &Globals, creator: &mut Creator, job: Pid) {
+fn attend(globals: &Globals, controller: &mut Controller, job: Pid) {
     loop {
-        match creator.next() {
+        match controller.next() {
             Event::Finished => return,
             Event::Signal(caught) => caught.pass_to(job),
             Event::Left(at, text) | Event::Printed(at, text) => {
-                globals.note(format_args!("mcomp scratch: {}: {text}", creator.name(at)));
+                globals.note(format_args!("mcomp scratch: {}: {text}", controller.name(at)));
             }
             _ => {}
         }

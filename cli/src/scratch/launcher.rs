@@ -1,7 +1,7 @@
-//! The machines of a scratch cluster, and the commands that start their guards.
+//! The machines of a scratch cluster, and the commands that start their node daemons.
 //!
 //! Each machine has a process of its own, also under Slurm. So each message belongs to one machine, and a failed node ends no
-//! other guard.
+//! other node daemon.
 
 use std::env;
 use std::io::{self, BufRead, BufReader, Read, Write};
@@ -14,19 +14,19 @@ use std::process::{Child, Command, Stdio};
 use mcomp_net::auth::Keyring;
 use mcomp_wire::shell_word;
 
-use super::invitation::{self, Launcher};
+use super::launch_spec::{self, Launcher};
 use crate::exit::{CliError, Exit};
 use crate::flags::{Machines, ScratchArgs};
 
-const GUARD: [&str; 2] = ["scratch", "--guard"];
+const NODE_DAEMON: [&str; 2] = ["scratch", "--node-daemon"];
 
-/// Runs the guard through a login shell. The program is at the creator's path, or on the `PATH`. The first argument is the
-/// owner of the creator's program. Another user's file at that path is passed over, because the guard gets the secret.
+/// Runs the node daemon through a login shell. The program is at the controller's path, or on the `PATH`. The first argument is the
+/// owner of the controller's program. Another user's file at that path is passed over, because the node daemon gets the secret.
 const SSH_SCRIPT: &str = concat!(
     r#"owner=$1; shift; test -x "$0" && case $(stat -Lc %u "$0") in 0|"$owner"|"$(id -u)") exec "$0" "$@";; esac; "#,
     r#"exec mcomp "$@""#
 );
-/// Runs the guard, or its ssh, inside a job. Slurm sends these signals to all its processes, for example to ask for a checkpoint.
+/// Runs the node daemon, or its ssh, inside a job. Slurm sends these signals to all its processes, for example to ask for a checkpoint.
 const JOB_SCRIPT: &str = r#"trap "" USR1 USR2; exec "$0" "$@""#;
 
 /// Maximum length of a line of a launcher; longer ones are split.
@@ -41,7 +41,7 @@ pub(super) struct Machine {
     pub(super) launcher: Launcher,
 }
 
-/// The machines of the arguments, without that of the creator.
+/// The machines of the arguments, without that of the controller.
 pub(super) fn machines(args: &ScratchArgs) -> Result<Vec<Machine>, CliError> {
     let (launcher, names) = match &args.on {
         Some(Machines::Slurm) => (Launcher::Slurm, slurm_nodes()?),
@@ -66,15 +66,15 @@ fn slurm_nodes() -> Result<Vec<String>, CliError> {
 }
 
 impl Machine {
-    pub(super) fn of_creator() -> Machine {
+    pub(super) fn of_controller() -> Machine {
         let name = rustix::system::uname().nodename().to_string_lossy().into_owned();
-        Machine { name, launcher: Launcher::Creator }
+        Machine { name, launcher: Launcher::Controller }
     }
 
-    /// Starts the guard, unless that is the owner's task. Returns the process, whose stdin stays open, and its output.
+    /// Starts the node daemon, unless that is the owner's task. Returns the process, whose stdin stays open, and its output.
     pub(super) fn launch(&self, program: &Path, keyring: &Keyring) -> io::Result<Option<(Child, Output)>> {
         let Some(mut command) = self.command(program) else { return Ok(None) };
-        // The settings of another cluster must not reach the guard. A binding to cores may not fit its step.
+        // The settings of another cluster must not reach the node daemon. A binding to cores may not fit its step.
         for (name, _) in env::vars_os() {
             if ["MCOMP_", "SLURM_CPU_BIND"].iter().any(|prefix| name.as_encoded_bytes().starts_with(prefix.as_bytes()))
             {
@@ -87,7 +87,7 @@ impl Machine {
         let mut child = command.spawn().map_err(|error| io::Error::other(format!("cannot run {name}: {error}")))?;
         let stdin = child.stdin.as_mut().expect("stdin is a pipe");
         // The output of a process that has ended explains more than this error.
-        let _ = stdin.write_all(invitation::invite(self.launcher, keyring).as_bytes());
+        let _ = stdin.write_all(launch_spec::invite(self.launcher, keyring).as_bytes());
         Ok(Some((child, Output::new(reader))))
     }
 
@@ -96,7 +96,7 @@ impl Machine {
         let mut command;
         match self.launcher {
             Launcher::Owner => return None,
-            Launcher::Creator => {
+            Launcher::Controller => {
                 command = Command::new("/bin/sh");
                 command.args(["-c", JOB_SCRIPT]).arg(program).current_dir("/");
             }
@@ -114,12 +114,12 @@ impl Machine {
                 command.args(["/bin/sh", "-c", JOB_SCRIPT]).arg(program).process_group(0);
             }
         }
-        command.args(GUARD);
+        command.args(NODE_DAEMON);
         Some(command)
     }
 }
 
-/// The lines that a launcher and its guard print.
+/// The lines that a launcher and its node daemon print.
 pub(super) struct Output(BufReader<Box<dyn Read + Send>>);
 
 impl Output {
@@ -131,13 +131,13 @@ impl Output {
     pub(super) fn addresses(&mut self) -> Result<Vec<SocketAddr>, String> {
         let mut last = Vec::new();
         for line in self {
-            if let Some(addresses) = invitation::announced(&line) {
+            if let Some(addresses) = launch_spec::announced(&line) {
                 return Ok(addresses);
             }
             last.push(line);
             last.drain(..last.len().saturating_sub(REASON_LINES));
         }
-        Err(if last.is_empty() { "its guard has ended without a message".to_owned() } else { last.join(" ") })
+        Err(if last.is_empty() { "its node daemon has ended without a message".to_owned() } else { last.join(" ") })
     }
 }
 
@@ -161,8 +161,8 @@ mod tests {
         let is_run = |file_owner: u32| {
             let script = format!("stat() {{ echo {file_owner}; }}; id() {{ echo 8; }}; {SSH_SCRIPT}");
             let mut shell = Command::new("/bin/sh");
-            shell.args(["-c", &script, "/bin/echo", "7", "guard"]).env("PATH", "/nonexistent");
-            shell.output().unwrap().stdout == b"guard\n"
+            shell.args(["-c", &script, "/bin/echo", "7", "node daemon"]).env("PATH", "/nonexistent");
+            shell.output().unwrap().stdout == b"node daemon\n"
         };
         assert_eq!([0, 7, 8, 9].map(is_run), [true, true, true, false]);
     }

@@ -1,11 +1,11 @@
 //! `mcomp scratch --owner`: a cluster for a program that runs already, such as `mcomp.scratch()` in Python.
 //!
-//! The program and the creator exchange lines of JSON:
+//! The program and the controller exchange lines of JSON:
 //!
 //! | stream | line | when |
 //! |---|---|---|
-//! | stdout | `{"invitation": …}` | first, if there is a `--machine`; the program passes it to the stdin of each guard |
-//! | stdin | `{"machine": 0, "output": …}` | for each `--machine`: all that its guard has printed, or the reason for a failure |
+//! | stdout | `{"launch spec": …}` | first, if there is a `--machine`; the program passes it to the stdin of each node daemon |
+//! | stdin | `{"machine": 0, "output": …}` | for each `--machine`: all that its node daemon has printed, or the reason for a failure |
 //! | stdout | `{"config": …}`, or an error | when the start has ended |
 //!
 //! The cluster ends with stdin, or with the process of the program. Its forked children may keep stdin open.
@@ -21,7 +21,7 @@ use rustix::process::{Pid, PidfdFlags, getppid, pidfd_open};
 use serde::Deserialize;
 use serde_json::json;
 
-use super::creator::{Creator, Event};
+use super::controller::{Controller, Event};
 use super::launcher::Output;
 use crate::exit::{CliError, Exit};
 use crate::output;
@@ -34,23 +34,23 @@ struct Launched {
 }
 
 /// Starts the cluster, and keeps it until the end of the parent process `pid`.
-pub(super) fn serve(creator: &mut Creator, pid: i32) -> anyhow::Result<Exit> {
+pub(super) fn serve(controller: &mut Controller, pid: i32) -> anyhow::Result<Exit> {
     // Before Linux 5.3, only the end of stdin shows the end of the program.
     let process = Pid::from_raw(pid.max(0)).and_then(|pid| pidfd_open(pid, PidfdFlags::empty()).ok());
     if getppid().map(Pid::as_raw_pid) != Some(pid) {
         return Err(CliError::usage(format!("process {pid} of --owner is not the parent of this process")).into());
     }
     if let Some(process) = process {
-        let events = creator.sender();
+        let events = controller.sender();
         thread::Builder::new().name("owner".into()).spawn(move || await_exit(&process, &events))?;
     }
-    let events = creator.sender();
+    let events = controller.sender();
     thread::Builder::new().name("stdin".into()).spawn(move || read_lines(&events))?;
-    if let Some(invitation) = creator.invitation() {
-        output::json(&json!({"invitation": invitation}))?;
+    if let Some(launch_spec) = controller.launch_spec() {
+        output::json(&json!({"launch spec": launch_spec}))?;
     }
-    output::json(&json!({"config": creator.start()?}))?;
-    while !matches!(creator.next(), Event::Finished | Event::Signal(_)) {}
+    output::json(&json!({"config": controller.start()?}))?;
+    while !matches!(controller.next(), Event::Finished | Event::Signal(_)) {}
     Ok(Exit::DONE)
 }
 

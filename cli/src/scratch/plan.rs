@@ -10,13 +10,13 @@ use crate::exit::CliError;
 use crate::flags::ScratchArgs;
 use crate::scratch_folder::ScratchFolder;
 
-/// Number of servers of a cluster on the creator's machine alone.
+/// Number of servers of a cluster on the controller's machine alone.
 const LOCAL_SERVERS: u32 = 3;
 
 /// Addresses of a server and of its snapshot process.
 pub(super) type Endpoints = [SocketAddr; 2];
 
-/// All settings except the addresses. The machines are those of the launcher, and then that of the creator.
+/// All settings except the addresses. The machines are those of the launcher, and then that of the controller.
 #[derive(Debug)]
 pub(super) struct Plan {
     pub(super) folder: ScratchFolder,
@@ -31,7 +31,7 @@ pub(super) struct Plan {
 }
 
 impl Plan {
-    /// `launched` is the number of the launcher's machines. Without any, the creator's machine gets the servers.
+    /// `launched` is the number of the launcher's machines. Without any, the controller's machine gets the servers.
     pub(super) fn new(args: &ScratchArgs, launched: usize) -> anyhow::Result<Plan> {
         let folder = ScratchFolder::random()?;
         let servers = args.servers.unwrap_or(if launched == 0 { LOCAL_SERVERS } else { launched as u32 });

@@ -32,7 +32,7 @@ class Invitation:
         near, far = socket.socketpair()
         with near:
             with far:
-                guard = [_command.path(), "scratch", "--guard", f"--host={host}"]
+                guard = [_command.path(), "scratch", "--node-daemon", f"--host={host}"]
                 _command.wait(_command.spawn(["/bin/sh", "-c", '"$@" <&1 &', "sh", *guard], far))
             near.settimeout(TIMEOUT)
             output = b""

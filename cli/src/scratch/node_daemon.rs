@@ -1,6 +1,6 @@
-//! The guard: runs the part of a scratch cluster on one machine, as long as the creator's connection lasts.
+//! The node daemon: runs the part of a scratch cluster on one machine, as long as the controller's connection lasts.
 //!
-//! It creates no file before the creator has proved the secret. Its connection closes after the removal, so the creator
+//! It creates no file before the controller has proved the secret. Its connection closes after the removal, so the controller
 //! knows when the machine is clean.
 
 use std::collections::HashMap;
@@ -20,46 +20,46 @@ use signal_hook::consts::SIGHUP;
 
 use super::addresses::{self, ReservedPort};
 use super::channel::{self, Incoming, Order, Outgoing, Report, Side};
-use super::invitation::{self, Launcher};
+use super::launch_spec::{self, Launcher};
 use crate::exit::{CliError, ErrorReport, Exit};
 use crate::globals::Globals;
 use crate::output;
 use crate::scratch_folder::{Presence, ScratchFolder};
 use crate::up::{Events, ProcessEvent, run_servers, stop_signals};
 
-/// Time limit for the connection of the creator.
+/// Time limit for the connection of the controller.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(20);
 /// Time between two checks for a signal or a proof, before the servers run.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// Maximum number of connections from one address. Each needs a thread until its proof has failed.
 const CONNECTIONS_MAX: usize = 64;
-const INVITATION_BYTES_MAX: u64 = 4096;
+const LAUNCH_SPEC_BYTES_MAX: u64 = 4096;
 
 pub(super) fn run(globals: &Globals, host: Option<&str>) -> anyhow::Result<Exit> {
     let mut line = String::new();
-    io::stdin().lock().take(INVITATION_BYTES_MAX).read_line(&mut line)?;
-    let (launcher, keyring) = invitation::accept(&line)?;
-    if launcher == Launcher::Creator {
-        // Signals to the creator's terminal or group must not reach the guard. A child is no leader, so this succeeds.
+    io::stdin().lock().take(LAUNCH_SPEC_BYTES_MAX).read_line(&mut line)?;
+    let (launcher, keyring) = launch_spec::accept(&line)?;
+    if launcher == Launcher::Controller {
+        // Signals to the controller's terminal or group must not reach the node daemon. A child is no leader, so this succeeds.
         let _ = rustix::process::setsid();
     }
     ScratchFolder::remove_all_dead();
     let listeners =
-        addresses::listen(launcher, host).map_err(|error| CliError::io("listen for the creator", &error))?;
+        addresses::listen(launcher, host).map_err(|error| CliError::io("listen for the controller", &error))?;
     announce(&listeners, launcher)?;
-    let (mut creator, incoming) = await_creator(listeners, &keyring, launcher)?;
-    if let Err(error) = serve(globals, &keyring, &mut creator, incoming) {
-        // Without the creator, no process needs the reason.
-        let _ = creator.send(&Report::Failed { reason: ErrorReport::of(&error).sentence });
+    let (mut controller, incoming) = await_controller(listeners, &keyring, launcher)?;
+    if let Err(error) = serve(globals, &keyring, &mut controller, incoming) {
+        // Without the controller, no process needs the reason.
+        let _ = controller.send(&Report::Failed { reason: ErrorReport::of(&error).sentence });
     }
-    // The connection closes with this process, so the creator waits for that too.
-    std::mem::forget(creator);
+    // The connection closes with this process, so the controller waits for that too.
+    std::mem::forget(controller);
     Ok(Exit::DONE)
 }
 
 fn announce(listeners: &[TcpListener], launcher: Launcher) -> io::Result<()> {
     let addresses = listeners.iter().map(TcpListener::local_addr).collect::<io::Result<Vec<_>>>()?;
-    output::line(invitation::announce(&addresses))?;
+    output::line(launch_spec::announce(&addresses))?;
     if launcher == Launcher::Owner {
         // The launcher reads up to the end, and returns.
         rustix::net::shutdown(io::stdout(), rustix::net::Shutdown::Write)?;
@@ -67,8 +67,8 @@ fn announce(listeners: &[TcpListener], launcher: Launcher) -> io::Result<()> {
     Ok(())
 }
 
-/// Returns the first connection with a proof. Each has a thread, so that a silent stranger does not delay the creator.
-fn await_creator(
+/// Returns the first connection with a proof. Each has a thread, so that a silent stranger does not delay the controller.
+fn await_controller(
     listeners: Vec<TcpListener>,
     keyring: &Keyring,
     launcher: Launcher,
@@ -77,7 +77,7 @@ fn await_creator(
     let (sender, proven) = channel();
     let mut counts: HashMap<IpAddr, usize> = HashMap::new();
     let deadline = Instant::now() + CONNECT_TIMEOUT;
-    // The stdin of the other guards ends with the creator.
+    // The stdin of the other node daemons ends with the controller.
     while Instant::now() < deadline && (launcher == Launcher::Owner || !has_stdin_ended()) {
         for (stream, peer) in listeners.iter().filter_map(|listener| listener.accept().ok()) {
             let count = counts.entry(peer.ip()).or_default();
@@ -85,7 +85,7 @@ fn await_creator(
             if *count <= CONNECTIONS_MAX {
                 let (sender, keyring) = (sender.clone(), keyring.clone());
                 let prove = move || {
-                    if let Ok(connection) = channel::open(stream, &keyring, Side::Guard) {
+                    if let Ok(connection) = channel::open(stream, &keyring, Side::NodeDaemon) {
                         let _ = sender.send(connection);
                     }
                 };
@@ -97,20 +97,20 @@ fn await_creator(
             return Ok(connection);
         }
     }
-    Err(CliError::new(Exit::UNAVAILABLE, "unavailable", "the creator has not connected").into())
+    Err(CliError::new(Exit::UNAVAILABLE, "unavailable", "the controller has not connected").into())
 }
 
-/// No bytes follow the invitation, so any event is the end.
+/// No bytes follow the launch spec, so any event is the end.
 fn has_stdin_ended() -> bool {
     poll(&mut [PollFd::new(&io::stdin(), PollFlags::IN)], Some(&Timespec::default())).is_ok_and(|ready| ready > 0)
 }
 
 /// Executes the orders, and returns when the cluster is removed from this machine.
-fn serve(globals: &Globals, keyring: &Keyring, creator: &mut Outgoing, incoming: Incoming) -> anyhow::Result<()> {
+fn serve(globals: &Globals, keyring: &Keyring, controller: &mut Outgoing, incoming: Incoming) -> anyhow::Result<()> {
     let events = Events::listen(&stop_signals())?;
     let (sender, orders) = channel();
     let stop = events.sender();
-    thread::Builder::new().name("creator".into()).spawn(move || receive_orders(incoming, &sender, &stop))?;
+    thread::Builder::new().name("controller".into()).spawn(move || receive_orders(incoming, &sender, &stop))?;
 
     let Some(Order::Prepare { cluster, ip, ports }) = next_order(&orders, &events) else { return Ok(()) };
     let folder = ScratchFolder::of(&cluster).ok_or_else(|| CliError::usage(format!("{cluster:?} is no valid name")))?;
@@ -119,7 +119,7 @@ fn serve(globals: &Globals, keyring: &Keyring, creator: &mut Outgoing, incoming:
         presence.map_err(|error| CliError::io(format_args!("create {}", folder.path().display()), &error))?;
     let reserved = (0..ports).map(|_| ReservedPort::new(ip)).collect::<io::Result<Vec<_>>>();
     let reserved = reserved.map_err(|error| CliError::io(format_args!("find free ports at {ip}"), &error))?;
-    creator.send(&Report::Prepared { ports: reserved.iter().map(|reserved| reserved.port).collect() })?;
+    controller.send(&Report::Prepared { ports: reserved.iter().map(|reserved| reserved.port).collect() })?;
 
     let Some(Order::Start { config: text, ids }) = next_order(&orders, &events) else { return Ok(()) };
     let config = Config::parse(&text, &folder.config(), &Overrides::default())?;
@@ -129,10 +129,10 @@ fn serve(globals: &Globals, keyring: &Keyring, creator: &mut Outgoing, incoming:
         prepare_snapshots(&presence, &config)?;
     }
     // A lost connection ends the run by itself.
-    Ok(run_servers(globals, &config, ids, &events, || drop(creator.send(&Report::Started)))?)
+    Ok(run_servers(globals, &config, ids, &events, || drop(controller.send(&Report::Started)))?)
 }
 
-/// Passes the orders on. The end of the connection kills the job, and stops the guard like a signal.
+/// Passes the orders on. The end of the connection kills the job, and stops the node daemon like a signal.
 fn receive_orders(mut incoming: Incoming, orders: &Sender<Order>, stop: &Sender<ProcessEvent>) {
     let mut job = None;
     while let Ok(order) = incoming.receive() {

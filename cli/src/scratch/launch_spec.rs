@@ -1,4 +1,4 @@
-//! The two lines that pass through a launcher: the invitation to a guard's stdin, and the announcement from its stdout.
+//! The two lines that pass through a launcher: the launch spec to a node daemon's stdin, and the announcement from its stdout.
 
 use std::net::SocketAddr;
 
@@ -10,46 +10,46 @@ use crate::exit::{CliError, Exit};
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 
 /// Beginning of an announcement. Login scripts and banners print to the same stream, also without a newline.
-const MARKER: &str = "mcomp guard listens at ";
+const MARKER: &str = "mcomp node daemon listens at ";
 
-/// The program that starts a guard.
+/// The program that starts a node daemon.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(super) enum Launcher {
-    /// The creator itself, on its own machine.
-    Creator,
+    /// The controller itself, on its own machine.
+    Controller,
     Ssh,
     Slurm,
-    /// The Python program, through Dask or Ray. The standard streams of the guard are one socket.
+    /// The Python program, through Dask or Ray. The standard streams of the node daemon are one socket.
     Owner,
 }
 
-/// The first line of a guard's stdin. It has no `Debug`, because it contains the secret.
+/// The first line of a node daemon's stdin. It has no `Debug`, because it contains the secret.
 #[derive(Serialize, Deserialize)]
-struct Invitation {
+struct LaunchSpec {
     version: String,
     launcher: Launcher,
     secret: String,
 }
 
-/// Formats an invitation, with its newline.
+/// Formats a launch spec, with its newline.
 pub(super) fn invite(launcher: Launcher, keyring: &Keyring) -> String {
-    let invitation = Invitation { version: VERSION.to_owned(), launcher, secret: keyring.to_text() };
-    serde_json::to_string(&invitation).expect("strings are valid JSON") + "\n"
+    let launch_spec = LaunchSpec { version: VERSION.to_owned(), launcher, secret: keyring.to_text() };
+    serde_json::to_string(&launch_spec).expect("strings are valid JSON") + "\n"
 }
 
-/// Parses an invitation. An error shows no part of the secret.
+/// Parses a launch spec. An error shows no part of the secret.
 pub(super) fn accept(line: &str) -> Result<(Launcher, Keyring), CliError> {
-    let invalid = || CliError::usage("stdin has no invitation: run `mcomp scratch` without --guard");
-    let Invitation { version, launcher, secret } = serde_json::from_str(line).map_err(|_| invalid())?;
+    let invalid = || CliError::usage("stdin has no launch spec: run `mcomp scratch` without --node-daemon");
+    let LaunchSpec { version, launcher, secret } = serde_json::from_str(line).map_err(|_| invalid())?;
     if version != VERSION {
-        let text = format!("mcomp has version {VERSION} here, and {version} at the creator: install the same one");
+        let text = format!("mcomp has version {VERSION} here, and {version} at the controller: install the same one");
         return Err(CliError::new(Exit::VERSION, "version", text));
     }
     Ok((launcher, Keyring::parse(&secret).map_err(|_| invalid())?))
 }
 
-/// Formats the addresses of a guard, the best one first.
+/// Formats the addresses of a node daemon, the best one first.
 pub(super) fn announce(addresses: &[SocketAddr]) -> String {
     let words: Vec<String> = addresses.iter().map(SocketAddr::to_string).collect();
     format!("{MARKER}{}", words.join(" "))

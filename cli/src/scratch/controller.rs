@@ -1,7 +1,7 @@
-//! The creator's side of a scratch cluster: the start of all guards, and their end.
+//! The controller's side of a scratch cluster: the start of all node daemons, and their end.
 //!
-//! Each machine has a thread that connects to its guard and receives its reports. All that happens is an [`Event`] for the
-//! main thread, so a signal ends any wait. Dropping the [`Creator`] returns when all machines that reply are clean.
+//! Each machine has a thread that connects to its node daemon and receives its reports. All that happens is an [`Event`] for the
+//! main thread, so a signal ends any wait. Dropping the [`Controller`] returns when all machines that reply are clean.
 
 use std::io;
 use std::net::{IpAddr, Shutdown, SocketAddr, TcpStream};
@@ -16,34 +16,34 @@ use mcomp_net::is_local;
 use rustix::process::{Pid, Signal, kill_process};
 
 use super::channel::{self, Incoming, Order, Outgoing, Report, Side};
-use super::invitation::{self, Launcher};
+use super::launch_spec::{self, Launcher};
 use super::launcher::{Machine, Output};
 use super::plan::{Endpoints, Plan};
 use crate::exit::{CliError, Exit};
 use crate::forward::Caught;
 use crate::up::{LaunchError, wait_for_servers};
 
-/// Time limit for the start of all guards, and for their folders.
+/// Time limit for the start of all node daemons, and for their folders.
 const LAUNCH_TIMEOUT: Duration = Duration::from_secs(120);
-/// Time limit for the start of the servers. A guard has a shorter one, which depends on their memory.
+/// Time limit for the start of the servers. A node daemon has a shorter one, which depends on their memory.
 const START_TIMEOUT: Duration = Duration::from_secs(3600);
-/// Time limit for a connection to one address of a guard.
+/// Time limit for a connection to one address of a node daemon.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
-/// Time limit for the end of the guards, and then for that of their launchers.
+/// Time limit for the end of the node daemons, and then for that of their launchers.
 const END_TIMEOUT: Duration = Duration::from_secs(30);
 const EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// An event for the main thread. A number is the position of a machine.
 pub(super) enum Event {
-    /// The owner has started a guard, or has failed to.
+    /// The owner has started a node daemon, or has failed to.
     Launched(usize, Output),
-    /// A guard has proved the secret.
+    /// A node daemon has proved the secret.
     Connected(usize, Outgoing),
     Reported(usize, Report),
-    /// A guard has ended or cannot be reached, for this reason. No event of its connection follows.
+    /// A node daemon has ended or cannot be reached, for this reason. No event of its connection follows.
     Left(usize, String),
-    /// A launcher or its guard has printed a line.
+    /// A launcher or its node daemon has printed a line.
     Printed(usize, String),
     /// The servers work, or have this problem.
     Checked(Result<(), String>),
@@ -53,7 +53,7 @@ pub(super) enum Event {
 }
 
 /// The state of one machine.
-struct Guard {
+struct NodeDaemon {
     machine: Machine,
     /// The launcher, if it is a child of this process.
     process: Option<Child>,
@@ -64,40 +64,40 @@ struct Guard {
     left: Option<String>,
 }
 
-/// The guards of a cluster. The last one is that of this machine.
-pub(super) struct Creator {
+/// The node daemons of a cluster. The last one is that of this machine.
+pub(super) struct Controller {
     plan: Plan,
     keyring: Keyring,
-    guards: Vec<Guard>,
+    node_daemons: Vec<NodeDaemon>,
     sender: Sender<Event>,
     events: Receiver<Event>,
 }
 
-impl Creator {
+impl Controller {
     pub(super) fn new(
         plan: Plan,
         machines: Vec<Machine>,
         sender: Sender<Event>,
         events: Receiver<Event>,
-    ) -> io::Result<Creator> {
-        let guard = |machine| Guard { machine, process: None, connection: None, report: None, left: None };
-        let guards = machines.into_iter().chain([Machine::of_creator()]).map(guard).collect();
-        Ok(Creator { plan, keyring: Keyring::random()?, guards, sender, events })
+    ) -> io::Result<Controller> {
+        let node_daemon = |machine| NodeDaemon { machine, process: None, connection: None, report: None, left: None };
+        let node_daemons = machines.into_iter().chain([Machine::of_controller()]).map(node_daemon).collect();
+        Ok(Controller { plan, keyring: Keyring::random()?, node_daemons, sender, events })
     }
 
     pub(super) fn sender(&self) -> Sender<Event> {
         self.sender.clone()
     }
 
-    /// The line for the stdin of the guards that the owner starts, if there are any.
-    pub(super) fn invitation(&self) -> Option<String> {
-        let is_needed = self.guards.iter().any(|guard| guard.machine.launcher == Launcher::Owner);
-        is_needed.then(|| invitation::invite(Launcher::Owner, &self.keyring))
+    /// The line for the stdin of the node daemons that the owner starts, if there are any.
+    pub(super) fn launch_spec(&self) -> Option<String> {
+        let is_needed = self.node_daemons.iter().any(|node_daemon| node_daemon.machine.launcher == Launcher::Owner);
+        is_needed.then(|| launch_spec::invite(Launcher::Owner, &self.keyring))
     }
 
     /// Name of a machine.
     pub(super) fn name(&self, machine: usize) -> &str {
-        &self.guards[machine].machine.name
+        &self.node_daemons[machine].machine.name
     }
 
     /// Starts the cluster, and returns the path of its mcomp.cfg when it works.
@@ -108,7 +108,7 @@ impl Creator {
         let master = endpoints.iter().position(|[server, _]| is_local(*server)).unwrap_or(0);
         let text = self.plan.text(&endpoints, master as u32);
         let config = self.plan.parse(&text)?;
-        let orders = (0..self.guards.len()).map(|at| Order::Start { config: text.clone(), ids: self.plan.ids_of(at) });
+        let orders = (0..self.node_daemons.len()).map(|at| Order::Start { config: text.clone(), ids: self.plan.ids_of(at) });
         self.order(orders.collect(), START_TIMEOUT)?;
         let sender = self.sender();
         let check = move || drop(sender.send(Event::Checked(wait_for_servers(&config))));
@@ -117,10 +117,10 @@ impl Creator {
         Ok(self.plan.folder.config())
     }
 
-    /// Lets the guard of this machine kill the job if this process is killed.
+    /// Lets the node daemon of this machine kill the job if this process is killed.
     pub(super) fn watch(&mut self, job: Pid) {
-        if let Some(connection) = self.guards.last_mut().and_then(|guard| guard.connection.as_mut()) {
-            // The end of that guard is an event of its own.
+        if let Some(connection) = self.node_daemons.last_mut().and_then(|node_daemon| node_daemon.connection.as_mut()) {
+            // The end of that node daemon is an event of its own.
             let _ = connection.send(&Order::Watch { pid: job.as_raw_pid() });
         }
     }
@@ -135,20 +135,20 @@ impl Creator {
         }
     }
 
-    /// Connects to all guards. A failure waits for the other machines, because only a connection ends their guards at once.
+    /// Connects to all node daemons. A failure waits for the other machines, because only a connection ends their node daemons at once.
     fn launch(&mut self) -> anyhow::Result<()> {
         let program = crate::arguments::executable().map_err(|error| CliError::io("find this executable", &error))?;
-        for at in 0..self.guards.len() {
-            match self.guards[at].machine.launch(&program, &self.keyring) {
+        for at in 0..self.node_daemons.len() {
+            match self.node_daemons[at].machine.launch(&program, &self.keyring) {
                 Ok(Some((process, output))) => {
-                    self.guards[at].process = Some(process);
+                    self.node_daemons[at].process = Some(process);
                     self.follow(at, output);
                 }
                 Ok(None) => {}
-                Err(error) => self.guards[at].left = Some(error.to_string()),
+                Err(error) => self.node_daemons[at].left = Some(error.to_string()),
             }
         }
-        Ok(self.await_all(LAUNCH_TIMEOUT, |guard| guard.connection.is_some())?)
+        Ok(self.await_all(LAUNCH_TIMEOUT, |node_daemon| node_daemon.connection.is_some())?)
     }
 
     /// Starts the thread of a machine.
@@ -161,8 +161,8 @@ impl Creator {
             };
             let _ = events.send(Event::Left(at, reason));
         };
-        if let Err(error) = thread::Builder::new().name("guard".into()).spawn(follow) {
-            self.guards[at].left = Some(error.to_string());
+        if let Err(error) = thread::Builder::new().name("node-daemon".into()).spawn(follow) {
+            self.node_daemons[at].left = Some(error.to_string());
         }
     }
 
@@ -174,45 +174,45 @@ impl Creator {
         self.order((0..ips.len()).map(order).collect(), LAUNCH_TIMEOUT)?;
         let mut endpoints = Vec::new();
         for at in (0..self.plan.servers).map(|id| self.plan.machine_of(id)) {
-            let mut next = || match &mut self.guards[at].report {
+            let mut next = || match &mut self.node_daemons[at].report {
                 Some(Report::Prepared { ports }) => ports.pop().map(|port| SocketAddr::new(ips[at], port)),
                 _ => None,
             };
-            let pair = next().zip(next()).ok_or_else(|| failure(self.name(at), "its guard has sent too few ports"))?;
+            let pair = next().zip(next()).ok_or_else(|| failure(self.name(at), "its node daemon has sent too few ports"))?;
             endpoints.push(pair.into());
         }
         Ok(endpoints)
     }
 
-    /// The address of each machine: the one at which its guard was reached. Other machines cannot reach loopback, so it is
+    /// The address of each machine: the one at which its node daemon was reached. Other machines cannot reach loopback, so it is
     /// replaced by the address from which this machine reaches them.
     fn server_ips(&self) -> io::Result<Vec<IpAddr>> {
-        let streams = self.guards.iter().flat_map(|guard| &guard.connection).map(Outgoing::stream);
+        let streams = self.node_daemons.iter().flat_map(|node_daemon| &node_daemon.connection).map(Outgoing::stream);
         let ends =
             streams.map(|stream| Ok((stream.local_addr()?, stream.peer_addr()?))).collect::<io::Result<Vec<_>>>()?;
         let outward = ends.iter().find(|(_, far)| !is_local(*far)).map(|(near, _)| near.ip());
         Ok(ends.iter().map(|(_, far)| outward.filter(|_| far.ip().is_loopback()).unwrap_or(far.ip())).collect())
     }
 
-    /// Sends an order to each guard, and waits for their reports.
+    /// Sends an order to each node daemon, and waits for their reports.
     fn order(&mut self, orders: Vec<Order>, timeout: Duration) -> Result<(), CliError> {
-        for (guard, order) in self.guards.iter_mut().zip(orders) {
-            guard.report = None;
-            let connection = guard.connection.as_mut().expect("all guards are connected");
-            connection.send(&order).map_err(|error| failure(&guard.machine.name, error))?;
+        for (node_daemon, order) in self.node_daemons.iter_mut().zip(orders) {
+            node_daemon.report = None;
+            let connection = node_daemon.connection.as_mut().expect("all node daemons are connected");
+            connection.send(&order).map_err(|error| failure(&node_daemon.machine.name, error))?;
         }
-        self.await_all(timeout, |guard| guard.report.is_some())
+        self.await_all(timeout, |node_daemon| node_daemon.report.is_some())
     }
 
-    /// Waits until each guard is done or has left. Fails unless all are done.
-    fn await_all(&mut self, timeout: Duration, is_done: fn(&Guard) -> bool) -> Result<(), CliError> {
+    /// Waits until each node daemon is done or has left. Fails unless all are done.
+    fn await_all(&mut self, timeout: Duration, is_done: fn(&NodeDaemon) -> bool) -> Result<(), CliError> {
         let deadline = Instant::now() + timeout;
-        while self.guards.iter().any(|guard| !is_done(guard) && guard.left.is_none()) {
+        while self.node_daemons.iter().any(|node_daemon| !is_done(node_daemon) && node_daemon.left.is_none()) {
             let Some(event) = self.receive(deadline) else { break };
             self.apply(event).as_ref().map_or(Ok(()), check_interruption)?;
         }
         self.check_left()?;
-        match self.guards.iter().find(|guard| !is_done(guard)) {
+        match self.node_daemons.iter().find(|node_daemon| !is_done(node_daemon)) {
             Some(late) => Err(failure(&late.machine.name, format_args!("no reply within {} s", timeout.as_secs()))),
             None => Ok(()),
         }
@@ -235,7 +235,7 @@ impl Creator {
     }
 
     fn check_left(&self) -> Result<(), CliError> {
-        let left = self.guards.iter().find_map(|guard| Some(failure(&guard.machine.name, guard.left.as_ref()?)));
+        let left = self.node_daemons.iter().find_map(|node_daemon| Some(failure(&node_daemon.machine.name, node_daemon.left.as_ref()?)));
         left.map_or(Ok(()), Err)
     }
 
@@ -243,15 +243,15 @@ impl Creator {
         self.events.recv_timeout(deadline.saturating_duration_since(Instant::now())).ok()
     }
 
-    /// Updates the state of the guards. Returns the event if it may concern the caller.
+    /// Updates the state of the node daemons. Returns the event if it may concern the caller.
     fn apply(&mut self, event: Event) -> Option<Event> {
         match event {
-            Event::Launched(at, output) if at < self.guards.len() => self.follow(at, output),
+            Event::Launched(at, output) if at < self.node_daemons.len() => self.follow(at, output),
             Event::Launched(..) => {}
-            Event::Connected(at, connection) => self.guards[at].connection = Some(connection),
-            Event::Reported(at, report) => self.guards[at].report = Some(report),
+            Event::Connected(at, connection) => self.node_daemons[at].connection = Some(connection),
+            Event::Reported(at, report) => self.node_daemons[at].report = Some(report),
             Event::Left(at, ref reason) => {
-                self.guards[at].left = Some(reason.clone());
+                self.node_daemons[at].left = Some(reason.clone());
                 return Some(event);
             }
             event => return Some(event),
@@ -259,12 +259,12 @@ impl Creator {
         None
     }
 
-    /// Ends the connections, and waits until the guards close them.
-    fn end_guards(&mut self) {
+    /// Ends the connections, and waits until the node daemons close them.
+    fn end_node_daemons(&mut self) {
         let deadline = Instant::now() + END_TIMEOUT;
         loop {
-            let living = self.guards.iter().filter(|guard| guard.left.is_none());
-            let open: Vec<&Outgoing> = living.flat_map(|guard| &guard.connection).collect();
+            let living = self.node_daemons.iter().filter(|node_daemon| node_daemon.left.is_none());
+            let open: Vec<&Outgoing> = living.flat_map(|node_daemon| &node_daemon.connection).collect();
             if open.is_empty() {
                 return;
             }
@@ -279,15 +279,15 @@ impl Creator {
 
     /// Reaps the launchers. Those without a connection may still wait for their machine, and have created nothing.
     fn end_launchers(&mut self) {
-        for guard in &mut self.guards {
-            let Some(process) = &mut guard.process else { continue };
+        for node_daemon in &mut self.node_daemons {
+            let Some(process) = &mut node_daemon.process else { continue };
             drop(process.stdin.take());
-            if guard.connection.is_none() {
+            if node_daemon.connection.is_none() {
                 let _ = kill_process(Pid::from_child(process), Signal::TERM);
             }
         }
         let deadline = Instant::now() + EXIT_TIMEOUT;
-        for process in self.guards.iter_mut().flat_map(|guard| &mut guard.process) {
+        for process in self.node_daemons.iter_mut().flat_map(|node_daemon| &mut node_daemon.process) {
             while matches!(process.try_wait(), Ok(None)) && Instant::now() < deadline {
                 thread::sleep(POLL_INTERVAL);
             }
@@ -297,16 +297,16 @@ impl Creator {
     }
 }
 
-impl Drop for Creator {
+impl Drop for Controller {
     fn drop(&mut self) {
-        self.end_guards();
+        self.end_node_daemons();
         self.end_launchers();
-        // The guard of this machine may have been killed.
+        // The node daemon of this machine may have been killed.
         self.plan.folder.remove_if_dead();
     }
 }
 
-/// Connects to the first announced address at which the guard proves the secret.
+/// Connects to the first announced address at which the node daemon proves the secret.
 fn connect(at: usize, mut output: Output, keyring: &Keyring, events: &Sender<Event>) -> Result<Incoming, String> {
     let addresses = output.addresses()?;
     let printed = events.clone();
@@ -315,7 +315,7 @@ fn connect(at: usize, mut output: Output, keyring: &Keyring, events: &Sender<Eve
     let mut errors = Vec::new();
     for address in addresses {
         let stream = TcpStream::connect_timeout(&address, CONNECT_TIMEOUT);
-        match stream.and_then(|stream| channel::open(stream, keyring, Side::Creator)) {
+        match stream.and_then(|stream| channel::open(stream, keyring, Side::Controller)) {
             Ok((outgoing, incoming)) => {
                 let _ = events.send(Event::Connected(at, outgoing));
                 return Ok(incoming);
@@ -326,13 +326,13 @@ fn connect(at: usize, mut output: Output, keyring: &Keyring, events: &Sender<Eve
     Err(format!("cannot connect to {}: allow TCP between the machines", errors.join(" or ")))
 }
 
-/// Passes the reports on, and returns the reason for the end of the guard.
+/// Passes the reports on, and returns the reason for the end of the node daemon.
 fn receive_reports(at: usize, mut incoming: Incoming, events: &Sender<Event>) -> String {
     loop {
         match incoming.receive() {
             Ok(Report::Failed { reason }) => return reason,
             Ok(report) => drop(events.send(Event::Reported(at, report))),
-            Err(error) => return format!("its guard has ended: {error}"),
+            Err(error) => return format!("its node daemon has ended: {error}"),
         }
     }
 }

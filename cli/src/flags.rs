@@ -215,7 +215,7 @@ pub(crate) enum Command {
     /// Show the state of all servers and snapshot processes
     #[command(after_help = STATUS_EXAMPLES)]
     Status,
-    /// Tell whether the cluster works, and print the reasons and cures
+    /// Tell whether the cluster works, and print the reasons and remedies
     #[command(after_help = HEALTH_EXAMPLES)]
     Health,
     /// Watch the memory, servers, locks and snapshots live

@@ -8,7 +8,7 @@ use mcomp_client::{Cause, Error as ClientError};
 use mcomp_config::Config;
 use mcomp_monitor::Installation;
 use mcomp_snapshot::SnapshotError;
-use mcomp_wire::{ClusterProcess, Cure};
+use mcomp_wire::{ClusterProcess, Remedy};
 
 /// The hint for an error, if there is one.
 pub(crate) fn about(error: &anyhow::Error, config: &Config) -> Option<String> {
@@ -20,7 +20,7 @@ pub(crate) fn about_server(config: &Config, server: u32, address: &str, cause: C
     match cause {
         Cause::NoListener => about_absent(config, ClusterProcess::Server(server), address),
         // One reply does not show whether the other replicas still have the memory.
-        Cause::NewMemory => Some(Installation::new(config, &[]).adapt(&Cure::Health.to_string(), server)),
+        Cause::NewMemory => Some(Installation::new(config, &[]).adapt(&Remedy::Health.to_string(), server)),
         _ => None,
     }
 }
@@ -44,7 +44,7 @@ fn about_cause(cause: &(dyn Error + 'static), config: &Config) -> Option<String>
 fn about_absent(config: &Config, process: ClusterProcess, address: &str) -> Option<String> {
     address.to_socket_addrs().ok()?.find(|address| mcomp_net::is_local(*address))?;
     let installation = Installation::new(config, &[]);
-    let hint = format!("it is not running: {}", installation.cure_for_absence(process));
+    let hint = format!("it is not running: {}", installation.remedy_for_absence(process));
     Some(installation.adapt(&hint, process.id()))
 }
 

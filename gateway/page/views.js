@@ -39,10 +39,10 @@ function changeLine({ kind, server, address, percent, state }) {
 }
 
 export function reasons({ problems, changes }) {
-  const reason = ({ server, kind, text, cure }) => {
+  const reason = ({ server, kind, text, remedy }) => {
     // The error of an unreachable server begins with its name.
     const subject = kind !== 'unreachable' && `Server ${server}: `
-    return html`<li>${subject}${withCode(subject ? text : capital(text))}. ${withCode(capital(cure))}.</li>`
+    return html`<li>${subject}${withCode(subject ? text : capital(text))}. ${withCode(capital(remedy))}.</li>`
   }
   const more = problems.length - MAX_REASONS
   const rest = more > 0 && html`<li><code>mcomp health</code> lists ${more} more.</li>`

@@ -84,8 +84,8 @@ impl RequestHandler {
             }
         })?;
         if route == Route::Dashboard(DashboardRoute::Action) {
-            let cure = "open the address that `mcomp gateway --allow` has printed, or send";
-            check_token(head, self.token.unwrap_or(self.button_token), cure)?;
+            let remedy = "open the address that `mcomp gateway --allow` has printed, or send";
+            check_token(head, self.token.unwrap_or(self.button_token), remedy)?;
         }
         match head.body_len {
             None if !matches!(head.method.as_str(), "GET" | "HEAD") => Err(Problem::length_required()),
@@ -151,15 +151,15 @@ impl RequestHandler {
     }
 }
 
-/// Checks the header `Authorization`. `cure` begins the advice of the error.
-fn check_token(head: &RequestHead, expected: blake3::Hash, cure: &str) -> Result<(), Problem> {
+/// Checks the header `Authorization`. `remedy` begins the advice of the error.
+fn check_token(head: &RequestHead, expected: blake3::Hash, remedy: &str) -> Result<(), Problem> {
     let sent = head.field("authorization").and_then(|field| field.split_once(' '));
     let sent = sent.filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer")).map(|(_, token)| token.trim());
     // `blake3::Hash` compares in constant time.
     if sent.is_some_and(|token| blake3::hash(token.as_bytes()) == expected) {
         return Ok(());
     }
-    let detail = format!("the token is missing or wrong: {cure} `Authorization: Bearer TOKEN`");
+    let detail = format!("the token is missing or wrong: {remedy} `Authorization: Bearer TOKEN`");
     Err(Problem::new(401, "denied", detail).with("www-authenticate", "Bearer"))
 }
 

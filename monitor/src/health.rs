@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use mcomp_client::{Cause, ServerStatus};
 use mcomp_config::Config;
-use mcomp_wire::control::{RestoreObstacle, SnapshotterStatus};
+use mcomp_wire::control::{RestoreBlocker, SnapshotterStatus};
 use mcomp_wire::lineage::Rollback;
 use mcomp_wire::printable;
 use mcomp_wire::zones::ZoneWarning;
-use mcomp_wire::{ClusterProcess, ClusterSize, Cure, Problem, ProblemKind, ReplicaPlacement};
+use mcomp_wire::{ClusterProcess, ClusterSize, Remedy, Problem, ProblemKind, ReplicaPlacement};
 use serde::Serialize;
 
 use crate::age::rounded;
@@ -17,7 +17,7 @@ use crate::installation::Installation;
 use crate::members::MemberSummary;
 use crate::pagers::PagerSummary;
 use crate::process::{NoStatus, ProcessStatus};
-use crate::recovery::{obstacles, recent_rollback};
+use crate::recovery::{blockers, recent_rollback};
 use crate::topology::Topology;
 
 /// Kind of the problem of a server that sent no status.
@@ -93,8 +93,8 @@ pub struct ClusterProblem {
     /// Description, with the values.
     pub text: String,
     /// The next step: a command, or an event to wait for.
-    pub cure: String,
-    /// Set if a process has sent no status. Its cure depends on the installation.
+    pub remedy: String,
+    /// Set if a process has sent no status. Its remedy depends on the installation.
     #[serde(skip)]
     silence: Option<Silence>,
 }
@@ -155,13 +155,13 @@ impl ClusterHealth {
         }
     }
 
-    /// Gives the cures the commands of an installation. Call it once.
-    pub fn adapt_cures(&mut self, installation: &Installation) {
+    /// Gives the remedies the commands of an installation. Call it once.
+    pub fn adapt_remedies(&mut self, installation: &Installation) {
         for problem in &mut self.problems {
-            problem.cure = match problem.silence {
-                Some(Silence::Credentials) => installation.cure_for_credentials(),
-                Some(Silence::NoReply(process, cause)) => installation.cure_for_unresponsive(process, cause),
-                None => installation.adapt(&problem.cure, problem.server),
+            problem.remedy = match problem.silence {
+                Some(Silence::Credentials) => installation.remedy_for_credentials(),
+                Some(Silence::NoReply(process, cause)) => installation.remedy_for_unresponsive(process, cause),
+                None => installation.adapt(&problem.remedy, problem.server),
             };
         }
     }
@@ -181,23 +181,23 @@ impl ClusterHealth {
     }
 
     /// Adds the reasons why lost memory is not restored yet.
-    pub(crate) fn add_obstacles(&mut self, config: &Config, snapshotters: &[ProcessStatus<SnapshotterStatus>]) {
+    pub(crate) fn add_blockers(&mut self, config: &Config, snapshotters: &[ProcessStatus<SnapshotterStatus>]) {
         if self.has(ProblemKind::MemoryLost) || self.has(ProblemKind::Restoring) {
-            let obstacles = obstacles(config, snapshotters);
-            if obstacles.iter().any(|(_, obstacle)| obstacle.is_waiting) {
+            let blockers = blockers(config, snapshotters);
+            if blockers.iter().any(|(_, blocker)| blocker.is_waiting) {
                 // A plain restore would fail too, and an accepted loss would end the automatic one.
                 for lost in self.problems.iter_mut().filter(|problem| problem.kind == ProblemKind::MemoryLost.word()) {
-                    lost.cure = format!("see {RESTORE_WAITS}");
+                    lost.remedy = format!("see {RESTORE_WAITS}");
                 }
             }
-            let problem = |(server, RestoreObstacle { text, cure, .. })| ClusterProblem {
+            let problem = |(server, RestoreBlocker { text, remedy, .. })| ClusterProblem {
                 server,
                 kind: RESTORE_WAITS,
                 text,
-                cure,
+                remedy,
                 silence: None,
             };
-            self.problems.extend(obstacles.into_iter().map(problem));
+            self.problems.extend(blockers.into_iter().map(problem));
         }
     }
 
@@ -209,8 +209,8 @@ impl ClusterHealth {
     /// One line for each problem.
     pub fn lines(&self) -> Vec<String> {
         let line = |problem: &ClusterProblem| {
-            let ClusterProblem { server, kind, text, cure, .. } = problem;
-            printable::line(&format!("server {server}, {kind}: {text}: {cure}"))
+            let ClusterProblem { server, kind, text, remedy, .. } = problem;
+            printable::line(&format!("server {server}, {kind}: {text}: {remedy}"))
         };
         self.problems.iter().map(line).collect()
     }
@@ -218,21 +218,21 @@ impl ClusterHealth {
 
 impl ClusterProblem {
     fn of(server: u32, problem: &Problem) -> ClusterProblem {
-        let Problem { kind, text, cure } = problem.clone();
-        ClusterProblem { server, kind: kind.word(), text, cure, silence: None }
+        let Problem { kind, text, remedy } = problem.clone();
+        ClusterProblem { server, kind: kind.word(), text, remedy, silence: None }
     }
 
     fn of_zones(warning: &ZoneWarning) -> Option<ClusterProblem> {
         Some(ClusterProblem::of(warning.majorities.first()?.server, &warning.problem()?))
     }
 
-    fn new(server: u32, kind: &'static str, text: String, cure: Cure) -> ClusterProblem {
-        ClusterProblem { server, kind, text, cure: cure.to_string(), silence: None }
+    fn new(server: u32, kind: &'static str, text: String, remedy: Remedy) -> ClusterProblem {
+        ClusterProblem { server, kind, text, remedy: remedy.to_string(), silence: None }
     }
 
     fn of_unresponsive(process: ClusterProcess, no_status: &NoStatus) -> ClusterProblem {
         let kind = if matches!(process, ClusterProcess::Server(_)) { UNREACHABLE } else { SNAPSHOTS };
-        let problem = ClusterProblem::new(process.id(), kind, no_status.error.clone(), Cure::Doctor);
+        let problem = ClusterProblem::new(process.id(), kind, no_status.error.clone(), Remedy::Doctor);
         let silence = match no_status.kind {
             NoStatus::NOT_SENT | NoStatus::DENIED => Silence::Credentials,
             _ => Silence::NoReply(process, no_status.cause),
@@ -248,7 +248,7 @@ impl ClusterProblem {
 
 /// Snapshot processes that do not reply or whose last snapshot failed or has marks, and a second master.
 fn snapshot_problems(snapshotters: &[ProcessStatus<SnapshotterStatus>], is_scheduled: bool) -> Vec<ClusterProblem> {
-    let problem = |server, text, cure| ClusterProblem::new(server, SNAPSHOTS, text, cure);
+    let problem = |server, text, remedy| ClusterProblem::new(server, SNAPSHOTS, text, remedy);
     let mut problems = Vec::new();
     let mut masters = Vec::new();
     let has_master = snapshotters.iter().any(|process| process.status.as_ref().is_ok_and(|status| status.master));
@@ -266,7 +266,7 @@ fn snapshot_problems(snapshotters: &[ProcessStatus<SnapshotterStatus>], is_sched
                 }
                 if !status.last_error.is_empty() && is_in_charge {
                     let text = format!("the last snapshot failed: {}", status.last_error);
-                    problems.push(problem(process.id, text, Cure::CreateSnapshot));
+                    problems.push(problem(process.id, text, Remedy::CreateSnapshot));
                 }
                 masters.extend(status.master.then(|| process.id.to_string()));
             }
@@ -274,25 +274,25 @@ fn snapshot_problems(snapshotters: &[ProcessStatus<SnapshotterStatus>], is_sched
     }
     if masters.len() > 1 {
         let text = format!("snapshot processes {} are all masters", masters.join(" and "));
-        problems.push(problem(snapshotters[0].id, text, Cure::Plain("restart them with the same mcomp.cfg")));
+        problems.push(problem(snapshotters[0].id, text, Remedy::Plain("restart them with the same mcomp.cfg")));
     }
     problems
 }
 
 fn backup_problem((server, text): (u32, String)) -> ClusterProblem {
-    ClusterProblem::new(server, BACKUP, text, Cure::AwaitCopies)
+    ClusterProblem::new(server, BACKUP, text, Remedy::AwaitCopies)
 }
 
 fn poisoned_snapshot(server: u32, blocks: u64) -> ClusterProblem {
     let plural = if blocks == 1 { "" } else { "s" };
     let text = format!("the newest snapshot has {blocks} poisoned block{plural}, torn or lost at the cut");
-    ClusterProblem::new(server, POISONED_SNAPSHOT, text, Cure::ReplacePoisonedSnapshot)
+    ClusterProblem::new(server, POISONED_SNAPSHOT, text, Remedy::ReplacePoisonedSnapshot)
 }
 
 fn unreadable_snapshot(status: &SnapshotterStatus) -> Option<ClusterProblem> {
     let text = format!("old snapshots cannot be removed: {}", status.unreadable);
-    let cure = Cure::Plain("make that file readable for the snapshot process, or move it to another folder");
-    (!status.unreadable.is_empty()).then(|| ClusterProblem::new(status.id, UNREADABLE_SNAPSHOT, text, cure))
+    let remedy = Remedy::Plain("make that file readable for the snapshot process, or move it to another folder");
+    (!status.unreadable.is_empty()).then(|| ClusterProblem::new(status.id, UNREADABLE_SNAPSHOT, text, remedy))
 }
 
 /// A schedule for which no process has a recent snapshot. Without the master, the newest one is unknown.
@@ -301,7 +301,7 @@ fn overdue_snapshot(snapshotters: &[ProcessStatus<SnapshotterStatus>]) -> Option
     let unsaved_ms = replies(snapshotters).map(|status| status.unsaved_ms).min()?;
     let text = format!("a snapshot is overdue: there was none for {}", rounded(Duration::from_millis(unsaved_ms)));
     let is_overdue = replies(snapshotters).all(|status| status.is_overdue);
-    is_overdue.then(|| ClusterProblem::new(master.id, OVERDUE_SNAPSHOT, text, Cure::CreateSnapshot))
+    is_overdue.then(|| ClusterProblem::new(master.id, OVERDUE_SNAPSHOT, text, Remedy::CreateSnapshot))
 }
 
 fn replies(snapshotters: &[ProcessStatus<SnapshotterStatus>]) -> impl Iterator<Item = &SnapshotterStatus> {
@@ -316,12 +316,12 @@ fn leave_out_effects(problems: &mut Vec<ClusterProblem>) {
     let is_gone_known = has(UNREACHABLE);
     let is_incomplete_known = own.iter().any(|kind| has(kind));
     let is_closed = has(ProblemKind::MemoryLost.word()) || has(ProblemKind::Restoring.word());
-    let new_snapshot = Cure::CreateSnapshot.to_string();
+    let new_snapshot = Remedy::CreateSnapshot.to_string();
     let mut seen: Vec<(&str, String)> = Vec::new();
     problems.retain(|problem| {
         let is_effect = problem.kind == ProblemKind::PeerGone.word() && is_gone_known
             || problem.kind == ProblemKind::PeerIncomplete.word() && is_incomplete_known
-            || problem.cure == new_snapshot && is_closed;
+            || problem.remedy == new_snapshot && is_closed;
         let is_new = !seen.iter().any(|(kind, text)| *kind == problem.kind && *text == problem.text);
         seen.push((problem.kind, problem.text.clone()));
         !is_effect && is_new
@@ -403,7 +403,7 @@ mod tests {
     fn servers(problems: &[Option<&[ProblemKind]>]) -> Vec<ProcessStatus<ServerStatus>> {
         let status = |kinds: &[ProblemKind]| {
             let problem =
-                |kind: &ProblemKind| Problem { kind: *kind, text: kind.word().to_owned(), cure: "wait".to_owned() };
+                |kind: &ProblemKind| Problem { kind: *kind, text: kind.word().to_owned(), remedy: "wait".to_owned() };
             ServerStatus { problems: kinds.iter().map(problem).collect(), ..ServerStatus::default() }
         };
         let no_status = || NoStatus::new("unavailable", "connection refused");

@@ -1,4 +1,4 @@
-//! The installation of a cluster, as this process sees it. It turns cures into commands that run as printed.
+//! The installation of a cluster, as this process sees it. It turns remedies into commands that run as printed.
 //!
 //! A command gets the `--config` and the `sudo` that it needs in any folder. A process is started by the program that
 //! supervises it: `mcomp up`, systemd, or none. The servers that reply say how they were started, and other machines are
@@ -17,7 +17,7 @@ use mcomp_net::auth::Keyring;
 use mcomp_net::{is_local, own_user};
 use mcomp_shm::segment_owner;
 use mcomp_wire::control::Launch;
-use mcomp_wire::{ClusterProcess, Cure, Role, Supervision, shell_word};
+use mcomp_wire::{ClusterProcess, Remedy, Role, Supervision, shell_word};
 
 use crate::process::ProcessStatus;
 use crate::sockets::{abstract_names, holder_of_tcp, is_frozen};
@@ -59,33 +59,33 @@ impl Installation {
         flags(&file.to_string_lossy(), base_dir.as_deref().map(Path::to_string_lossy).as_deref())
     }
 
-    /// The cure for a process that has sent no status. A process is started only if its address is known to be free.
-    pub fn cure_for_unresponsive(&self, process: ClusterProcess, cause: Cause) -> String {
-        let cure = match self.frozen_pid(process) {
-            Some(pid) => Cure::Continue(process, self.supervision(process), pid),
-            None if cause == Cause::NoListener => self.cure_for_absence(process),
-            None => return self.adapt(&Cure::Doctor.to_string(), process.id()),
+    /// The remedy for a process that has sent no status. A process is started only if its address is known to be free.
+    pub fn remedy_for_unresponsive(&self, process: ClusterProcess, cause: Cause) -> String {
+        let remedy = match self.frozen_pid(process) {
+            Some(pid) => Remedy::Continue(process, self.supervision(process), pid),
+            None if cause == Cause::NoListener => self.remedy_for_absence(process),
+            None => return self.adapt(&Remedy::Doctor.to_string(), process.id()),
         };
         let place = if self.is_here(process.id()) { "" } else { " on its machine" };
         let may_be_new = self.is_of_operator() && cause == Cause::NoListener;
         let join = if may_be_new { "; a new host first needs \"mcomp join\" with its bundle" } else { "" };
-        self.adapt(&format!("{cure}{place}{join}"), process.id())
+        self.adapt(&format!("{remedy}{place}{join}"), process.id())
     }
 
-    /// The cure for a process that does not run. Its commands still need [`Installation::adapt`].
-    pub fn cure_for_absence(&self, process: ClusterProcess) -> Cure {
+    /// The remedy for a process that does not run. Its commands still need [`Installation::adapt`].
+    pub fn remedy_for_absence(&self, process: ClusterProcess) -> Remedy {
         match self.supervision(process) {
             // `mcomp up` would take running servers over, and end them when it ends.
             Supervision::None if self.is_here(process.id()) && !has_listener(&self.config) => {
-                Cure::StartOneOrAll(process)
+                Remedy::StartOneOrAll(process)
             }
-            supervision => Cure::Start(process, supervision),
+            supervision => Remedy::Start(process, supervision),
         }
     }
 
-    /// The cure for a process that was not asked, or has rejected the credentials. Its command checks those of this process.
-    pub(crate) fn cure_for_credentials(&self) -> String {
-        map_commands(&Cure::CheckCredentials.to_string(), |command| format!("{command} {}", self.flags()))
+    /// The remedy for a process that was not asked, or has rejected the credentials. Its command checks those of this process.
+    pub(crate) fn remedy_for_credentials(&self) -> String {
+        map_commands(&Remedy::CheckCredentials.to_string(), |command| format!("{command} {}", self.flags()))
     }
 
     /// Completes the commands in backquotes, in a text about server `server` or its snapshot process.
@@ -269,7 +269,7 @@ mod tests {
 
     #[test]
     fn other_machines_are_like_those_that_reply() {
-        let start = |unit| seen_by_a_client(unit).cure_for_unresponsive(ClusterProcess::Server(1), Cause::NoListener);
+        let start = |unit| seen_by_a_client(unit).remedy_for_unresponsive(ClusterProcess::Server(1), Cause::NoListener);
         assert_eq!(start(None), "start it with `mcomp server --id 1 --config /srv/mcomp.cfg` on its machine");
         assert!(start(Some("mcomp-server")).ends_with("systemctl start mcomp-server` on its machine"));
     }
@@ -282,8 +282,8 @@ mod tests {
 
     #[test]
     fn a_process_that_may_be_running_is_not_started() {
-        let cure = seen_by_a_client(None).cure_for_unresponsive(ClusterProcess::Server(1), Cause::Other);
-        assert!(cure.contains("`mcomp doctor --config /srv/mcomp.cfg`") && !cure.contains("start"), "{cure}");
+        let remedy = seen_by_a_client(None).remedy_for_unresponsive(ClusterProcess::Server(1), Cause::Other);
+        assert!(remedy.contains("`mcomp doctor --config /srv/mcomp.cfg`") && !remedy.contains("start"), "{remedy}");
     }
 
     #[test]

@@ -5,7 +5,7 @@
 //! | request the status and the health once, as `mcomp status` does | [`ClusterStatus::request`] |
 //! | follow a cluster, as `mcomp top` and the web page do | [`Monitor::start`], [`Monitor::live`] |
 //! | find out whether servers may be stopped | [`unavailable`] |
-//! | print a cure whose commands run on this installation | [`Installation`] |
+//! | print a remedy whose commands run on this installation | [`Installation`] |
 //!
 //! Promises
 //! - One rule gives the verdict OK, DEGRADED or DOWN: [`ClusterHealth::of`].

@@ -105,7 +105,7 @@ impl Live {
         let snapshotters = results.snapshotter_statuses();
         let mut health =
             ClusterHealth::of(&results.topology, &statuses, &snapshotters, config.snapshot().needs_processes());
-        health.add_obstacles(config, &snapshotters);
+        health.add_blockers(config, &snapshotters);
         let server = |id| LiveServer::of(results, id, Copies::of(config.replicas(), &statuses, id));
         let servers: Vec<_> = (0..config.n()).map(server).collect();
         let mut snapshots: Vec<_> = results.snapshots.values().flatten().collect();

@@ -80,7 +80,7 @@ impl Monitor {
             let servers: Vec<_> = results.servers.iter().map(|server| server.process.clone()).collect();
             let installation = Installation::new(results.present.config(), &servers);
             drop(results);
-            live.health.adapt_cures(&installation);
+            live.health.adapt_remedies(&installation);
         }
         live
     }

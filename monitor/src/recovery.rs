@@ -3,8 +3,8 @@
 use std::time::{Duration, SystemTime};
 
 use mcomp_config::Config;
-use mcomp_wire::Cure;
-use mcomp_wire::control::{RestoreObstacle, SnapshotterStatus};
+use mcomp_wire::Remedy;
+use mcomp_wire::control::{RestoreBlocker, SnapshotterStatus};
 use mcomp_wire::lineage::Rollback;
 
 use crate::age::rounded;
@@ -14,24 +14,24 @@ use crate::process::ProcessStatus;
 const SHOWN_FOR: Duration = Duration::from_secs(24 * 3600);
 
 /// The reasons why lost memory is not restored yet, each with the id of the process that waits or is missing.
-pub(crate) fn obstacles(
+pub(crate) fn blockers(
     config: &Config,
     snapshotters: &[ProcessStatus<SnapshotterStatus>],
-) -> Vec<(u32, RestoreObstacle)> {
-    let mut obstacles = Vec::new();
+) -> Vec<(u32, RestoreBlocker)> {
+    let mut blockers = Vec::new();
     for process in snapshotters {
         let id = process.id;
         match &process.status {
-            Ok(status) => obstacles.extend(status.recovery.obstacles.iter().map(|obstacle| (id, obstacle.clone()))),
+            Ok(status) => blockers.extend(status.recovery.blockers.iter().map(|blocker| (id, blocker.clone()))),
             Err(_) if config.snapshot().restore_on_loss && id == config.snapshot().master => {
                 let text = format!("the restore of lost memory waits for snapshot process {id}, which is the master");
-                let cure = Cure::SkipUnavailable("bring it back").to_string();
-                obstacles.push((id, RestoreObstacle { text, cure, is_waiting: true }));
+                let remedy = Remedy::SkipUnavailable("bring it back").to_string();
+                blockers.push((id, RestoreBlocker { text, remedy, is_waiting: true }));
             }
             Err(_) => {}
         }
     }
-    obstacles
+    blockers
 }
 
 /// The automatic restore of the last day, if there was one.

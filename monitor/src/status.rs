@@ -71,8 +71,8 @@ impl ClusterStatus {
         snapshotters: Vec<ProcessStatus<SnapshotterStatus>>,
     ) -> ClusterStatus {
         let mut health = ClusterHealth::of(&topology, &servers, &snapshotters, config.snapshot().needs_processes());
-        health.add_obstacles(config, &snapshotters);
-        health.adapt_cures(&Installation::new(config, &servers));
+        health.add_blockers(config, &snapshotters);
+        health.adapt_remedies(&Installation::new(config, &servers));
         ClusterStatus {
             cluster: config.name().to_owned(),
             k: config.k(),

@@ -12,7 +12,7 @@ use mcomp_pager::{LeaseRules, Pager};
 use mcomp_shm::{MemoryState, ReplicaState, SavedMemory, Segment};
 use mcomp_wire::control::{Hello, Introduction, Launch, features};
 use mcomp_wire::meta::Fence;
-use mcomp_wire::sentences::{Mismatch, Sides};
+use mcomp_wire::error_texts::{Mismatch, Sides};
 use mcomp_wire::versions::VersionRange;
 use mcomp_wire::{ClusterSize, Generation, Header, NewMemory, ReplicaPlacement, Request, Space, Status, flags};
 use parking_lot::{Condvar, Mutex};

@@ -168,7 +168,7 @@ pub enum MetadataError {
         source: CorruptState,
     },
     /// This build cannot run the active cluster version.
-    #[error("the cluster has version {active}, and this release runs only {versions}: {}", version_cure(*active, *versions))]
+    #[error("the cluster has version {active}, and this release runs only {versions}: {}", version_remedy(*active, *versions))]
     Version {
         /// The active version.
         active: u16,
@@ -224,7 +224,7 @@ pub enum MetadataError {
     },
 }
 
-fn version_cure(active: u16, versions: VersionRange) -> &'static str {
+fn version_remedy(active: u16, versions: VersionRange) -> &'static str {
     match active > versions.max {
         true => "install the release of the other servers, because `mcomp member upgrade` cannot be undone",
         false => "run the releases in between on all servers, each followed by `mcomp member upgrade`",

@@ -1,4 +1,4 @@
-//! The way in which this server was started. Cures need it, because their commands must fit the installation.
+//! The way in which this server was started. Remedies need it, because their commands must fit the installation.
 
 use std::path::Path;
 

@@ -412,7 +412,7 @@ pub(crate) fn emit_item_result(
         Ok(()) => Status::Ok,
         Err(error) => {
             out.truncate(body);
-            if *message_bytes < limits::MAX_BATCH_SENTENCES {
+            if *message_bytes < limits::MAX_BATCH_ERROR_TEXTS {
                 *message_bytes += error.message.len();
                 error.emit(out);
             }

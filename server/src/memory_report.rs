@@ -17,7 +17,7 @@ use mcomp_net::is_loopback;
 use mcomp_shm::{MemoryState, ReplicaState, SegmentReader, ShmError};
 use mcomp_wire::members::MemberState;
 use mcomp_wire::meta::{Command, CommandRequest, CommandResult};
-use mcomp_wire::{Cure, Status};
+use mcomp_wire::{Remedy, Status};
 use uuid::Uuid;
 
 use crate::context::ServerContext;
@@ -109,9 +109,9 @@ impl ServerContext {
 
     fn end_report(&self, is_lost: bool) {
         if is_lost {
-            let (id, cure) = (self.id, Cure::RestoreOrAcceptLoss(self.id));
+            let (id, remedy) = (self.id, Remedy::RestoreOrAcceptLoss(self.id));
             tracing::error!(
-                "the memory of server {id} was lost, for example because its machine was restarted: {cure}"
+                "the memory of server {id} was lost, for example because its machine was restarted: {remedy}"
             );
             return self.set_memory_state(MemoryState::Lost);
         }

@@ -30,7 +30,7 @@ pub(crate) struct MoveView {
 
 /// The state at one instant.
 #[derive(Clone, Debug)]
-pub(crate) struct Situation {
+pub(crate) struct MoveStatus {
     pub(crate) view: MoveView,
     /// Time of the last change of the gate, or of the start.
     pub(crate) since: Instant,
@@ -56,7 +56,7 @@ pub(crate) struct MoveState {
 
 #[derive(Debug)]
 struct Known {
-    situation: Situation,
+    move_status: MoveStatus,
     progress: MoveProgress,
     /// Time at which the target has asked for the close.
     paused_at: Option<Instant>,
@@ -87,18 +87,18 @@ impl MoveView {
 
 impl MoveState {
     pub(crate) fn new(segment: Arc<Segment>) -> Arc<MoveState> {
-        let situation = Situation { view: MoveView::default(), since: Instant::now(), replaced_by: None, version: 0 };
+        let move_status = MoveStatus { view: MoveView::default(), since: Instant::now(), replaced_by: None, version: 0 };
         let known =
-            Known { situation, progress: MoveProgress::default(), paused_at: None, link: None, is_stopping: false };
+            Known { move_status, progress: MoveProgress::default(), paused_at: None, link: None, is_stopping: false };
         Arc::new(MoveState { segment, turn: Mutex::default(), known: Mutex::new(known), changed: Condvar::new() })
     }
 
-    pub(crate) fn situation(&self) -> Situation {
-        self.known.lock().situation.clone()
+    pub(crate) fn move_status(&self) -> MoveStatus {
+        self.known.lock().move_status.clone()
     }
 
     pub(crate) fn log(&self) -> LogView {
-        self.known.lock().situation.view.log
+        self.known.lock().move_status.view.log
     }
 
     pub(crate) fn next_step(&self) -> Option<Step> {
@@ -120,10 +120,10 @@ impl MoveState {
     /// Takes the view after a batch of entries.
     pub(crate) fn follow(&self, _turn: &Turn<'_>, view: MoveView) {
         let (gate, mut known) = (self.segment.move_gate(), self.known.lock());
-        let (before, after) = (known.situation.view.log, view.log);
-        known.situation.view = view;
+        let (before, after) = (known.move_status.view.log, view.log);
+        known.move_status.view = view;
         if after.is_target || after.is_server && !before.is_server {
-            known.situation.replaced_by = None;
+            known.move_status.replaced_by = None;
         }
         if before.undecided != after.undecided {
             known.link.take().iter().for_each(Stream::shutdown);
@@ -136,7 +136,7 @@ impl MoveState {
     /// Closes open memory. Returns `false` without a change if it is closed for another reason.
     pub(crate) fn close(&self, turn: &Turn<'_>, gate: Gate) -> bool {
         // First, so that each request that meets the closed gate waits.
-        self.known.lock().situation.since = Instant::now();
+        self.known.lock().move_status.since = Instant::now();
         let was_open = self.segment.close_for_move(gate);
         if was_open {
             self.set_gate(turn, gate);
@@ -152,7 +152,7 @@ impl MoveState {
             (progress.phase, progress.pause_us) = (MovePhase::Done, pause_us);
         }
         self.segment.set_move_gate(gate);
-        (known.situation.since, known.situation.replaced_by) = (Instant::now(), None);
+        (known.move_status.since, known.move_status.replaced_by) = (Instant::now(), None);
         self.announce(&mut known);
         drop(known);
         tracing::info!(stage = ?gate.stage, attempt = gate.attempt, "the gate of a move has changed");
@@ -161,13 +161,13 @@ impl MoveState {
     /// Notes that the cluster is ready without this process, and that its server is at `address`.
     pub(crate) fn note_replaced(&self, address: &str) {
         let mut known = self.known.lock();
-        known.situation.replaced_by = Some(address.to_owned());
+        known.move_status.replaced_by = Some(address.to_owned());
         self.announce(&mut known);
     }
 
     /// Waits until the situation is newer than `seen`, at most for `timeout`.
-    pub(crate) fn wait_after(&self, seen: &Situation, timeout: Duration) {
-        let is_same = |known: &mut Known| known.situation.version == seen.version && !known.is_stopping;
+    pub(crate) fn wait_after(&self, seen: &MoveStatus, timeout: Duration) {
+        let is_same = |known: &mut Known| known.move_status.version == seen.version && !known.is_stopping;
         self.changed.wait_while_for(&mut self.known.lock(), is_same, timeout);
     }
 
@@ -183,13 +183,13 @@ impl MoveState {
     pub(crate) fn watch_link(&self, attempt: u64, link: Option<Stream>) {
         let mut known = self.known.lock();
         known.link = link;
-        if known.is_stopping || known.situation.view.log.undecided != Some(attempt) {
+        if known.is_stopping || known.move_status.view.log.undecided != Some(attempt) {
             known.link.take().iter().for_each(Stream::shutdown);
         }
     }
 
     fn announce(&self, known: &mut Known) {
-        known.situation.version += 1;
+        known.move_status.version += 1;
         self.changed.notify_all();
     }
 }
@@ -202,7 +202,7 @@ impl MoveState {
             let mut known = self.known.lock();
             // Clients come to a target only after the switch, however long that took.
             let is_target = self.segment.move_gate().stage == Stage::Complete;
-            let deadline = if is_target { Instant::now() } else { known.situation.since } + HOLD;
+            let deadline = if is_target { Instant::now() } else { known.move_status.since } + HOLD;
             let is_undecided = |known: &mut Known| self.segment.move_gate().awaits_decision() && !known.is_stopping;
             self.changed.wait_while_until(&mut known, is_undecided, deadline);
         }
@@ -250,7 +250,7 @@ impl MoveState {
     /// Progress of the undecided attempt, or of the one that has moved the memory from here or to here.
     pub(crate) fn progress(&self) -> Option<MoveProgress> {
         let (gate, mut known) = (self.segment.move_gate(), self.known.lock());
-        let (attempt, phase) = match (gate.stage, known.situation.view.log.undecided) {
+        let (attempt, phase) = match (gate.stage, known.move_status.view.log.undecided) {
             (Stage::Closed | Stage::Complete, _) => (gate.attempt, Some(MovePhase::Closed)),
             (_, Some(attempt)) => (attempt, None),
             (Stage::Gone, None) => (gate.attempt, Some(MovePhase::Done)),

@@ -19,7 +19,7 @@ use mcomp_wire::meta::{Command, CommandRequest};
 use mcomp_wire::moves::MoveProgress;
 
 use crate::context::ServerContext;
-use crate::move_state::Situation;
+use crate::move_state::MoveStatus;
 use crate::options::OnMoved;
 
 /// Time for which a source stays closed before it proposes to cancel the move.
@@ -39,13 +39,13 @@ impl ServerContext {
         while !self.is_stopping() {
             let is_closed = self.segment.is_closed_by_move();
             is_reported = !is_closed && (is_reported || self.try_memory_report(serves_early));
-            let situation = self.moves.situation();
-            self.end_copy_unless(situation.view.log.undecided);
+            let move_status = self.moves.move_status();
+            self.end_copy_unless(move_status.view.log.undecided);
             let report_in = (!is_reported && !is_closed).then_some(RETRY_DELAY);
-            let step_in = self.take_step(&situation);
-            let end_in = situation.replaced_by.as_ref().and_then(|_| self.end_if_replaced(config, on_moved));
+            let step_in = self.take_step(&move_status);
+            let end_in = move_status.replaced_by.as_ref().and_then(|_| self.end_if_replaced(config, on_moved));
             let next = [report_in, step_in, end_in].into_iter().flatten().min();
-            self.moves.wait_after(&situation, next.unwrap_or(IDLE_TIME));
+            self.moves.wait_after(&move_status, next.unwrap_or(IDLE_TIME));
         }
     }
 
@@ -58,13 +58,13 @@ impl ServerContext {
     }
 
     /// Returns the time after which the next step is due, unless the situation changes.
-    fn take_step(&self, situation: &Situation) -> Option<Duration> {
-        let (attempt, result) = match self.segment.move_gate().next_step(&situation.view.log) {
-            Some(Step::Receive(attempt)) => (attempt, self.receive_memory(attempt, &situation.view.source)),
+    fn take_step(&self, move_status: &MoveStatus) -> Option<Duration> {
+        let (attempt, result) = match self.segment.move_gate().next_step(&move_status.view.log) {
+            Some(Step::Receive(attempt)) => (attempt, self.receive_memory(attempt, &move_status.view.source)),
             Some(Step::ProposeSwitch(attempt)) => (attempt, self.propose_decision(attempt, true)),
             Some(Step::ProposeCancel(attempt)) => {
                 let closed_max = CLOSED_MAX + SCAN_TIME * (self.space.k() >> 30) as u32;
-                if let Some(left) = closed_max.checked_sub(situation.since.elapsed()) {
+                if let Some(left) = closed_max.checked_sub(move_status.since.elapsed()) {
                     return Some(left);
                 }
                 tracing::warn!(attempt, "the target has not taken over within {closed_max:?}: the move is cancelled");
@@ -78,12 +78,12 @@ impl ServerContext {
                 self.own_pager().revoke_in_place("its server was replaced");
                 return None;
             }
-            None => (self.attempt_to_invite(situation)?, self.invite(&situation.view.target)),
+            None => (self.attempt_to_invite(move_status)?, self.invite(&move_status.view.target)),
         };
-        if let Err(obstacle) = &result {
-            tracing::debug!(attempt, obstacle, "the move does not continue yet");
+        if let Err(blocker) = &result {
+            tracing::debug!(attempt, blocker, "the move does not continue yet");
         }
-        self.moves.update(attempt, |progress| progress.obstacle = result.err().unwrap_or_default());
+        self.moves.update(attempt, |progress| progress.blocker = result.err().unwrap_or_default());
         Some(RETRY_DELAY)
     }
 
@@ -97,16 +97,16 @@ impl ServerContext {
     /// A process without memory of its own stays, because it may become the target of a move.
     fn end_if_replaced(&self, config: &Config, on_moved: Option<&OnMoved>) -> Option<Duration> {
         let turn = self.moves.turn();
-        let situation = self.moves.situation();
-        let address = situation.replaced_by.as_deref().filter(|_| !situation.view.log.is_target)?;
+        let move_status = self.moves.move_status();
+        let address = move_status.replaced_by.as_deref().filter(|_| !move_status.view.log.is_target)?;
         match self.segment.move_gate().stage {
             // This process has missed the switch, which is a later entry.
             Stage::Open | Stage::Closed => {
-                self.moves.set_gate(&turn, Gate { stage: Stage::Gone, attempt: situation.view.log.index + 1 });
+                self.moves.set_gate(&turn, Gate { stage: Stage::Gone, attempt: move_status.view.log.index + 1 });
                 self.moves.note_replaced(address);
                 None
             }
-            Stage::Gone => config.limits().retry_window.checked_sub(situation.since.elapsed()).or_else(|| {
+            Stage::Gone => config.limits().retry_window.checked_sub(move_status.since.elapsed()).or_else(|| {
                 on_moved.iter().for_each(|on_moved| on_moved.call(address));
                 None
             }),

@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 use mcomp_pager::{Need, NotReturned, Pager};
 use mcomp_shm::{BlockUse, MemoryState, Segment, Span};
 use mcomp_wire::control::{RestoreAbort, RestoreBegin, RestoreEnd};
-use mcomp_wire::{BLOCK_SIZE, Cure, Status, limits};
+use mcomp_wire::{BLOCK_SIZE, Remedy, Status, limits};
 use parking_lot::Mutex;
 use uuid::Uuid;
 
@@ -228,7 +228,7 @@ pub(crate) fn reason_if_closed(segment: &Segment) -> Option<RequestError> {
     let (status, message) = match segment.memory_state() {
         _ if segment.is_closed_by_move() => return Some(moved()),
         _ if segment.is_restoring() => {
-            let message = format!("a restore was interrupted and the memory is incomplete: {}", Cure::RepeatRestore);
+            let message = format!("a restore was interrupted and the memory is incomplete: {}", Remedy::RepeatRestore);
             (Status::Restoring, message)
         }
         _ if segment.is_closed_for_removal() => (Status::Moved, "this server is being removed".to_owned()),
@@ -238,8 +238,8 @@ pub(crate) fn reason_if_closed(segment: &Segment) -> Option<RequestError> {
             (Status::Unavailable, message.to_owned())
         }
         MemoryState::Lost => {
-            let cure = Cure::RestoreOrAcceptLoss(segment.server());
-            (Status::MemoryLost, format!("its segment is not the one that clients have written to: {cure}"))
+            let remedy = Remedy::RestoreOrAcceptLoss(segment.server());
+            (Status::MemoryLost, format!("its segment is not the one that clients have written to: {remedy}"))
         }
     };
     Some(RequestError::new(status, message))

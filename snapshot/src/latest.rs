@@ -16,7 +16,7 @@ use crate::file::{
     Chain, FileError, FileKeys, Folder, Meta, ProgressFn, SnapshotEntry, SnapshotFile, Unsigned, authenticate,
 };
 use crate::members::present;
-use crate::newest::{Choice, Mandate, NoChoice, Place, Survey};
+use crate::newest::{Choice, RestoreTrigger, NoChoice, Place, Survey};
 use crate::peer_folder::{folder_of_peer, own_folder};
 use crate::restore::{Restore, RestoreOptions, no_majority};
 use crate::s3::{is_in_object_store, use_object_store};
@@ -53,10 +53,10 @@ impl Latest {
         use_object_store(config);
         let config = &present(config);
         let cluster = Cluster::with_options(Options { role: Role::Admin, ..Options::from_config(config) })?;
-        let mandate = if skips_unavailable { Mandate::SkipUnavailable } else { Mandate::Operator };
+        let trigger = if skips_unavailable { RestoreTrigger::SkipUnavailable } else { RestoreTrigger::Operator };
         let mut searches = 1;
         loop {
-            let mut search = Search::begin(config, &cluster, options, mandate)?;
+            let mut search = Search::begin(config, &cluster, options, trigger)?;
             for location in Location::all(config) {
                 search.list(location);
             }
@@ -126,7 +126,7 @@ impl<'a> Search<'a> {
         config: &'a Config,
         cluster: &Cluster,
         options: RestoreOptions,
-        mandate: Mandate,
+        trigger: RestoreTrigger,
     ) -> Result<Search<'a>, SnapshotError> {
         let records = cluster.snapshot_records().map_err(no_majority)?;
         let (recorded, restored) = (records.newest, records.ancestors.first().copied());
@@ -134,7 +134,7 @@ impl<'a> Search<'a> {
             name: "server 0".to_owned(),
             reason: "it does not have the metadata yet: try again".to_owned(),
         })?;
-        let survey = Survey { cluster_id, recorded, restored, places: Vec::new(), mandate };
+        let survey = Survey { cluster_id, recorded, restored, places: Vec::new(), trigger };
         Ok(Search { config, options, keys: file_keys(config)?, survey, folders: Vec::new() })
     }
 

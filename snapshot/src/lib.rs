@@ -37,7 +37,7 @@
 //! | `SnapshotStats::counts` | counts and the last result | a string copy |
 //! | `Backups::state` | missing and verified copies, and the requests that wait for one | a copy of names |
 //! | `CURRENT`, `Store::retries` | the object store of the process; its stop and its last trouble | a string copy |
-//! | `RecoveryReport::status` | the obstacles of the automatic restore, and the last one | a copy |
+//! | `RecoveryReport::status` | the blockers of the automatic restore, and the last one | a copy |
 //! | `Peer::idle` | connections to the folder of another process | a push or a pop |
 //! | `Object::ahead` | bytes that were read ahead from an object store | a copy of at most 64 KiB |
 //! | `Dataset::cache` | decoded chunks | one read of a file; no thread waits for it |

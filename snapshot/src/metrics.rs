@@ -72,7 +72,7 @@ fn page(service: &Service) -> MetricsPage {
         .value(verified);
     page.gauge("snapshotter_missing_copies", "Snapshots without a verified copy").value(copies.missing);
     let recovery = service.recovery.status();
-    let is_waiting = u8::from(!recovery.obstacles.is_empty());
+    let is_waiting = u8::from(!recovery.blockers.is_empty());
     page.gauge("snapshotter_restore_waiting", "Whether the automatic restore of lost memory waits").value(is_waiting);
     let (time_us, age) = recovery.rollback.map_or((0, 0), |rollback| (rollback.time_us, rollback.age_seconds));
     page.gauge("snapshotter_rollback_time_seconds", "Time of the last automatic restore").value(time_us / 1_000_000);

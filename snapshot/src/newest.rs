@@ -44,7 +44,7 @@ pub(crate) struct Place {
 
 /// The origin of a restore. It determines what a choice may leave aside.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Mandate {
+pub(crate) enum RestoreTrigger {
     /// The master, after a loss.
     Automatic,
     /// An operator, so the snapshot may be of an earlier cluster.
@@ -63,7 +63,7 @@ pub(crate) struct Survey {
     pub(crate) restored: Option<Position>,
     /// A file is read from the first place that has a valid copy.
     pub(crate) places: Vec<Place>,
-    pub(crate) mandate: Mandate,
+    pub(crate) trigger: RestoreTrigger,
 }
 
 /// The chosen snapshot.
@@ -99,7 +99,7 @@ impl Survey {
         &self,
         verify: impl FnMut(usize, &SnapshotEntry) -> Result<F, FileError>,
     ) -> Result<Choice<F>, NoChoice> {
-        if self.mandate != Mandate::SkipUnavailable && self.places.iter().any(|place| place.silence.is_some()) {
+        if self.trigger != RestoreTrigger::SkipUnavailable && self.places.iter().any(|place| place.silence.is_some()) {
             return Err(NoChoice::Silence);
         }
         let mut copies = Copies { survey: self, verify, valid: HashMap::new() };
@@ -158,7 +158,7 @@ impl Survey {
         let predecessor = self.predecessor()?;
         let snapshots = self.newest_first(|meta| meta.cluster_id == predecessor);
         let newest = snapshots.first().map(|(_, meta)| meta.position());
-        if self.mandate == Mandate::Automatic && newest != self.restored {
+        if self.trigger == RestoreTrigger::Automatic && newest != self.restored {
             return Err(NoChoice::Predecessor);
         }
         self.choose_among(&snapshots, None, copies)
@@ -187,7 +187,7 @@ impl Survey {
     }
 
     fn doubt(&self, passed_over: &[String], has_record: bool) -> Option<String> {
-        if self.mandate == Mandate::SkipUnavailable {
+        if self.trigger == RestoreTrigger::SkipUnavailable {
             return None;
         }
         let is_listed = |name: &String| self.entries().any(|(_, entry)| entry.name == *name);
@@ -253,7 +253,7 @@ impl<F, V: FnMut(usize, &SnapshotEntry) -> Result<F, FileError>> Copies<'_, F, V
             match (self.verify)(place, entry) {
                 Ok(file) => return Ok(Some((file, meta.parent.map(|parent| parent.cut)))),
                 Err(error @ FileError::Bad { .. }) => tracing::warn!(%error, "a damaged file is skipped"),
-                Err(FileError::Io { .. }) if self.survey.mandate == Mandate::SkipUnavailable => {}
+                Err(FileError::Io { .. }) if self.survey.trigger == RestoreTrigger::SkipUnavailable => {}
                 Err(error) => failure = Some(error),
             }
         }

@@ -13,14 +13,14 @@ use std::time::{Duration, Instant};
 use jiff::Timestamp;
 use mcomp_client::{Cluster, Options};
 use mcomp_config::Config;
-use mcomp_wire::control::{RecoveryStatus, RestoreObstacle, ServerStatus};
+use mcomp_wire::control::{RecoveryStatus, RestoreBlocker, ServerStatus};
 use mcomp_wire::lineage::{Rollback, SnapshotEvent};
-use mcomp_wire::{Cure, ProblemKind, Role, limits};
+use mcomp_wire::{Remedy, ProblemKind, Role, limits};
 use parking_lot::Mutex;
 
 use crate::SnapshotError;
 use crate::latest::{Latest, Location, Search};
-use crate::newest::{DOUBT_TIME, Mandate, NoChoice, Patience};
+use crate::newest::{DOUBT_TIME, RestoreTrigger, NoChoice, Patience};
 use crate::restore::{RestoreOptions, RestorePlan, count_with};
 
 /// Time between two checks. A server learns the state of the others at least this often.
@@ -29,8 +29,8 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const MAX_WAIT_DELAY: Duration = Duration::from_secs(4);
 /// Longest delay after a failed restore. Each attempt may read all snapshots.
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(60);
-/// Maximum number of obstacles in the status, which must fit into a control body.
-const MAX_OBSTACLES: usize = 32;
+/// Maximum number of blockers in the status, which must fit into a control body.
+const MAX_BLOCKERS: usize = 32;
 
 /// The state of the recovery, as other threads see it.
 #[derive(Debug, Default)]
@@ -56,8 +56,8 @@ pub(crate) struct Recovery<'a> {
     is_recovering: bool,
     /// The last reason of each silent place, by its name.
     silent: BTreeMap<String, String>,
-    /// An obstacle other than silence.
-    obstacle: Option<RestoreObstacle>,
+    /// A blocker other than silence.
+    blocker: Option<RestoreBlocker>,
     patience: Patience,
     began: Instant,
     retry_delay: Duration,
@@ -71,7 +71,7 @@ impl<'a> Recovery<'a> {
             was_lost: false,
             is_recovering: false,
             silent: BTreeMap::new(),
-            obstacle: None,
+            blocker: None,
             patience: Patience::default(),
             began: Instant::now(),
             retry_delay: Duration::ZERO,
@@ -83,7 +83,7 @@ impl<'a> Recovery<'a> {
         let max_delay = match self.lost_cluster(config).map(|cluster| self.restore(config, &cluster)) {
             None | Some(Ok(true)) => {
                 self.silent.clear();
-                self.obstacle = None;
+                self.blocker = None;
                 self.patience = Patience::default();
                 CHECK_INTERVAL
             }
@@ -103,11 +103,11 @@ impl<'a> Recovery<'a> {
 
     fn note_failure(&mut self, error: &SnapshotError) {
         tracing::error!(%error, "lost memory cannot be restored");
-        let cure = match error {
-            SnapshotError::NewestUnknown { .. } => Cure::SkipUnavailable("wait"),
-            _ => Cure::Plain("remove the cause; the master tries again within a minute"),
+        let remedy = match error {
+            SnapshotError::NewestUnknown { .. } => Remedy::SkipUnavailable("wait"),
+            _ => Remedy::Plain("remove the cause; the master tries again within a minute"),
         };
-        self.obstacle = Some(obstacle(&format!("lost memory cannot be restored: {error}"), &cure));
+        self.blocker = Some(blocker(&format!("lost memory cannot be restored: {error}"), &remedy));
     }
 
     /// The cluster, if this check and the last one have found a loss.
@@ -199,25 +199,25 @@ impl<'a> Recovery<'a> {
 
     /// The snapshot to restore. None while a place is silent, or the choice is doubtful.
     fn find(&mut self, config: &Config, cluster: &Cluster) -> Result<Option<Latest>, SnapshotError> {
-        let mut search = Search::begin(config, cluster, RestoreOptions::STRICT, Mandate::Automatic)?;
+        let mut search = Search::begin(config, cluster, RestoreOptions::STRICT, RestoreTrigger::Automatic)?;
         for location in Location::all(config) {
             self.list(&mut search, location);
         }
         let chosen = search.choose(&mut |_, _| {});
         let is_accepted = self.patience.accepts(&chosen, self.began.elapsed());
-        self.obstacle = None;
+        self.blocker = None;
         let choice = match chosen {
             Err(NoChoice::Silence) => return Ok(None),
             Err(NoChoice::Predecessor) => {
                 let text = "lost memory is not restored, because only an earlier cluster with this name has saved any";
-                self.obstacle = Some(obstacle(text, &Cure::RestorePredecessor));
+                self.blocker = Some(blocker(text, &Remedy::RestorePredecessor));
                 return Ok(None);
             }
             chosen => chosen.map_err(|reason| search.explain(reason))?,
         };
         if let Some(doubt) = choice.doubt.as_ref().filter(|_| !is_accepted) {
             let text = format!("the restore of lost memory waits for {DOUBT_TIME:?}, because {doubt}");
-            self.obstacle = Some(obstacle(&text, &Cure::SkipUnavailable("wait")));
+            self.blocker = Some(blocker(&text, &Remedy::SkipUnavailable("wait")));
             return Ok(None);
         }
         self.publish();
@@ -243,16 +243,16 @@ impl<'a> Recovery<'a> {
     }
 
     fn publish(&self) {
-        let cure = Cure::SkipUnavailable("bring it back");
-        let waits = |(name, reason)| obstacle(&format!("the restore of lost memory waits for {name}: {reason}"), &cure);
-        let obstacles = self.obstacle.clone().into_iter().chain(self.silent.iter().map(waits));
-        self.report.status.lock().obstacles = obstacles.take(MAX_OBSTACLES).collect();
+        let remedy = Remedy::SkipUnavailable("bring it back");
+        let waits = |(name, reason)| blocker(&format!("the restore of lost memory waits for {name}: {reason}"), &remedy);
+        let blockers = self.blocker.clone().into_iter().chain(self.silent.iter().map(waits));
+        self.report.status.lock().blockers = blockers.take(MAX_BLOCKERS).collect();
     }
 }
 
-fn obstacle(text: &str, cure: &Cure) -> RestoreObstacle {
-    let is_waiting = matches!(cure, Cure::SkipUnavailable(_));
-    RestoreObstacle { text: limits::cut_message(text).to_owned(), cure: cure.to_string(), is_waiting }
+fn blocker(text: &str, remedy: &Remedy) -> RestoreBlocker {
+    let is_waiting = matches!(remedy, Remedy::SkipUnavailable(_));
+    RestoreBlocker { text: limits::cut_message(text).to_owned(), remedy: remedy.to_string(), is_waiting }
 }
 
 fn log_no_check(error: &mcomp_client::Error) {

@@ -80,7 +80,7 @@ fn all_addresses_of_a_name_are_served() {
 
 /// RFC 5737 reserves 192.0.2.0/24. The processes end before they send anything.
 #[test]
-fn unusable_addresses_are_rejected_with_their_cure() {
+fn unusable_addresses_are_rejected_with_their_remedy() {
     let cluster = Setup::new(2, "64KiB").secret(&Keyring::random().expect("random numbers")).prepare();
     let path = cluster.config_path().to_str().expect("a plain path");
     let original = fs::read_to_string(path).expect("mcomp.cfg");
@@ -89,7 +89,7 @@ fn unusable_addresses_are_rejected_with_their_cure() {
         let text = text.replace(&cluster.snapshot_address(0), &format!("{host}:7999"));
         text.replace(&cluster.address(1), "192.0.2.2:7401")
     };
-    for (text, flags, cure) in [
+    for (text, flags, remedy) in [
         (with_host("192.0.2.1"), &[][..], "--listen"),
         (with_host("localhost"), &[], "/etc/hosts"),
         (original.replace("secret_file", "#secret_file"), &["--listen", "0.0.0.0:0"], "mcomp secret create"),
@@ -98,7 +98,7 @@ fn unusable_addresses_are_rejected_with_their_cure() {
         for role in ["server", "snapshotter"] {
             let output = run_rejected_server(&[&[role, "--id", "0", "--config", path], flags].concat());
             assert_eq!(output.status.code(), Some(78), "{output:?}");
-            assert!(String::from_utf8_lossy(&output.stderr).contains(cure), "{output:?}");
+            assert!(String::from_utf8_lossy(&output.stderr).contains(remedy), "{output:?}");
         }
     }
 }

@@ -181,8 +181,8 @@ fn init_with_wrong_flags_writes_no_file() {
 #[test]
 fn a_client_needs_only_its_bundle() {
     let mut site = Site::with_servers("2");
-    let cure = site.exits(69, &["health", "--config", "operator/mcomp.cfg"]);
-    assert!(cure.contains("mcomp join") && !cure.contains("--id 0 --config"), "{cure}");
+    let remedy = site.exits(69, &["health", "--config", "operator/mcomp.cfg"]);
+    assert!(remedy.contains("mcomp join") && !remedy.contains("--id 0 --config"), "{remedy}");
     let joined = site.join(&site.bundle("operator"), "host");
     assert_eq!(["host/mcomp.secret", "host/key.pem"].map(|key| mode_and_inode(&site.path(key)).0), [0o600; 2]);
     site.start(&joined);

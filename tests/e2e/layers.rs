@@ -91,7 +91,7 @@ fn only_shared_memory_needs_unsafe_code() {
 const MODULES: &[(&str, &str)] = &[
     (
         "crates/wire",
-        "versions | lineage members printable | cure kind limits sentences space status | header placement problem request | codec | chunk corrections meta moves replica zones | \
+        "versions | lineage members printable | remedy kind limits error_texts space status | header placement problem request | codec | chunk corrections meta moves replica zones | \
          mapping recover | control | changes",
     ),
     (
@@ -160,7 +160,7 @@ const MODULES: &[(&str, &str)] = &[
         "position | arguments flags hint operations repl_session | globals | output | exit | exposed report | secret_file | scratch_folder up | forward | \
          bench commands demo doctor scratch | shell | repl",
     ),
-    ("run/keeper", "obstacle report settings | message | channel memory | heap objects | descriptors | keeper"),
+    ("run/keeper", "blocker report settings | message | channel memory | heap objects | descriptors | keeper"),
     (
         "run/preload",
         "own_allocator refusal settings views | real | children escapes filter link threads | \

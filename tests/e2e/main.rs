@@ -85,8 +85,8 @@ mod mapping;
 /// `mcomp run`: programs that know nothing of mcomp share memory, and outgrow their machine.
 mod run;
 
-/// Each command of a cure runs as printed, also under `mcomp up` and systemd.
-mod cures;
+/// Each command of a remedy runs as printed, also under `mcomp up` and systemd.
+mod remedies;
 
 /// Imports between crates, and the place of `unsafe` code.
 mod layers;

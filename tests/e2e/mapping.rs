@@ -298,7 +298,7 @@ fn the_examples_compute_on_three_machines() {
 }
 
 #[test]
-fn replicated_memory_is_rejected_with_the_cure() {
+fn replicated_memory_is_rejected_with_the_remedy() {
     let cluster = Setup::new(3, "1MiB").replicated(3).prepare();
     let error = cluster.client().map_range(0, BLOCK).expect_err("a rejection");
     assert!(error.to_string().contains("release mode"), "{error}");

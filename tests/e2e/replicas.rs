@@ -352,8 +352,8 @@ fn after_the_loss_of_all_replicas_errors_explain_recovery() {
     for (code, args) in cases {
         let message = cluster.exits(code, &[&["--timeout", "1s"], &args[..]].concat());
         let message = String::from_utf8_lossy(&[message.stdout, message.stderr].concat()).into_owned();
-        let cure = if args[0] == "read" { "`mcomp health --config /" } else { "`mcomp restore latest --config /" };
-        assert!(message.contains(cure), "{args:?}: {message}");
+        let remedy = if args[0] == "read" { "`mcomp health --config /" } else { "`mcomp restore latest --config /" };
+        assert!(message.contains(remedy), "{args:?}: {message}");
     }
     cluster.ok(&["restore", path.trim()]);
     assert_eq!(cluster.client().read_vec(0, 4).expect("three of three"), b"kept");

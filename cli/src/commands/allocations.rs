@@ -98,7 +98,7 @@ fn note_lost_memory(globals: &Globals) -> anyhow::Result<()> {
     let servers = PresentServers::listed(&config, STATUS_TIMEOUT)?.request_statuses();
     let mut health = ClusterHealth::of(&Topology::listed(&config), &servers, &[], false);
     health.problems.retain(|problem| [MemoryLost.word(), Restoring.word()].contains(&problem.kind));
-    health.adapt_cures(&Installation::new(&config, &servers));
+    health.adapt_remedies(&Installation::new(&config, &servers));
     health.lines().into_iter().for_each(|line| globals.note(line));
     Ok(())
 }

@@ -96,7 +96,7 @@ impl Settings {
                 _ => {}
             }
         }
-        // A cure may lose a process with the same wrong files, such as the other one of this machine.
+        // A remedy may lose a process with the same wrong files, such as the other one of this machine.
         if lost.len() > gained {
             return Err(rejection(&lost[0]).into());
         }

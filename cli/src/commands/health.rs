@@ -41,8 +41,8 @@ pub(crate) fn run(globals: &Globals) -> anyhow::Result<Exit> {
     };
     text += &format!(" ({})", health.members.phrase());
     for problem in &health.problems {
-        let [what, cure] = [&problem.text, &problem.cure].map(|text| printable::line(text));
-        text += &format!("\nserver {}, {}: {what}\n  {cure}", problem.server, problem.kind);
+        let [what, remedy] = [&problem.text, &problem.remedy].map(|text| printable::line(text));
+        text += &format!("\nserver {}, {}: {what}\n  {remedy}", problem.server, problem.kind);
     }
     for line in health.members.change_lines() {
         text += &format!("\n{line}");

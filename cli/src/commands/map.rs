@@ -16,9 +16,9 @@ use crate::output::{self, count, table};
 use crate::position::offset_in;
 use crate::report;
 
-const FALSE_SHARING_CURE: &str = "false sharing: the machines use different bytes of one block. Give each machine \
+const FALSE_SHARING_REMEDY: &str = "false sharing: the machines use different bytes of one block. Give each machine \
                                   blocks of 4 KiB of its own, or map the memory in release mode.";
-const TRUE_SHARING_CURE: &str = "true sharing: the machines use the same word. Update it less often, or call the \
+const TRUE_SHARING_REMEDY: &str = "true sharing: the machines use the same word. Update it less often, or call the \
                                  atomics of the client, which do not move it.";
 
 pub(crate) fn run(globals: &Globals, args: &MapArgs) -> anyhow::Result<Exit> {
@@ -188,9 +188,9 @@ fn top(globals: &Globals, survey: &Survey) -> anyhow::Result<()> {
                 .collect()
         });
         output::line(table(&["MOVES/S", "FALSE SHARING", "MACHINE", "USES", "OTHER MACHINE", "USES"], rows))?;
-        for (is_false, cure) in [(true, FALSE_SHARING_CURE), (false, TRUE_SHARING_CURE)] {
+        for (is_false, remedy) in [(true, FALSE_SHARING_REMEDY), (false, TRUE_SHARING_REMEDY)] {
             if blocks.iter().any(|block| is_false_sharing(block) == is_false) {
-                globals.note(cure);
+                globals.note(remedy);
             }
         }
     }

@@ -172,7 +172,7 @@ fn missing(plan: &RestorePlan) -> Option<String> {
     missing_text(&plan.missing, plan.missing.len())
 }
 
-/// Describes the poisoned blocks with their cures, if there are any.
+/// Describes the poisoned blocks with their remedies, if there are any.
 fn poisoned(plan: &RestorePlan) -> Option<String> {
     let poisoned = poisoned_text(plan.poisoned_blocks)?;
     let other = match &plan.newest_unpoisoned {

@@ -14,7 +14,7 @@ use std::sync::Arc;
 
 use mcomp_client::{UserfaultLevel, available_userfault};
 use mcomp_config::format_size;
-use mcomp_keeper::{Channel, Refusal, Report, Request, Settings};
+use mcomp_keeper::{Channel, KeeperError, Report, Request, Settings};
 use parking_lot::Mutex;
 use rustix::process::{Pid, Resource, Rlimit, setrlimit};
 use signal_hook::low_level::emulate_default_handler;
@@ -26,7 +26,7 @@ use crate::globals::Globals;
 use crate::up::wait_for_exit;
 
 const PRELOAD_VARIABLE: &str = "LD_PRELOAD";
-const USERFAULT_CURE: &str = "run `sudo setfacl -m u:$USER:rw /dev/userfaultfd`";
+const USERFAULT_REMEDY: &str = "run `sudo setfacl -m u:$USER:rw /dev/userfaultfd`";
 
 pub(crate) fn run(globals: &Globals, args: &RunArgs) -> anyhow::Result<Exit> {
     if let Some(name) = &args.keeper {
@@ -34,8 +34,8 @@ pub(crate) fn run(globals: &Globals, args: &RunArgs) -> anyhow::Result<Exit> {
     }
     let (program, arguments) = args.command.split_first().expect("a program is required");
     if std::env::var_os(Settings::VARIABLE).is_some_and(|settings| !settings.is_empty()) {
-        let sentence = "this process runs under `mcomp run` already: give all flags to the outer command";
-        return Err(CliError::usage(sentence).into());
+        let message = "this process runs under `mcomp run` already: give all flags to the outer command";
+        return Err(CliError::usage(message).into());
     }
     let library = library::find()?;
     program::check(program)?;
@@ -78,11 +78,11 @@ pub(crate) fn run(globals: &Globals, args: &RunArgs) -> anyhow::Result<Exit> {
 }
 
 /// A failure that this command finds before the program starts.
-fn refused(sentence: impl Into<String>) -> CliError {
-    CliError::new(Exit::CONFIG, "config", sentence)
+fn refused(message: impl Into<String>) -> CliError {
+    CliError::new(Exit::CONFIG, "config", message)
 }
 
-fn unavailable(refusal: Refusal) -> CliError {
+fn unavailable(refusal: KeeperError) -> CliError {
     CliError::new(Exit::UNAVAILABLE, "unavailable", refusal.to_string())
 }
 
@@ -91,11 +91,11 @@ fn check_userfault(globals: &Globals, args: &RunArgs) -> Result<(), CliError> {
     match available_userfault().map_err(|error| refused(error.to_string()))? {
         UserfaultLevel::Full => Ok(()),
         _ if args.heap.is_some() => {
-            Err(refused(format!("--heap needs userfaultfd also for system calls: {USERFAULT_CURE}")))
+            Err(refused(format!("--heap needs userfaultfd also for system calls: {USERFAULT_REMEDY}")))
         }
         _ => {
             globals.note_on_terminal(format_args!(
-                "mcomp run: system calls on shared memory may fail with EFAULT: {USERFAULT_CURE}"
+                "mcomp run: system calls on shared memory may fail with EFAULT: {USERFAULT_REMEDY}"
             ));
             Ok(())
         }

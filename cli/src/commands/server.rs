@@ -211,7 +211,7 @@ impl Announcement {
     fn say(&self, problem: Option<&Problem>) {
         let state = if problem.is_none() { "ready" } else { "not_ready" };
         let text =
-            |problem: &Problem| format!("{}: {}", problem.text, self.installation.adapt(&problem.cure, self.line.id));
+            |problem: &Problem| format!("{}: {}", problem.text, self.installation.adapt(&problem.remedy, self.line.id));
         let line = ReadyLine { problem: problem.map(text), ..self.line.clone() };
         let fields = json!({
             state: "server", "id": line.id, "address": line.address, "k": self.k, "segment": line.segment.word(),

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use mcomp_config::{Config, HostPort, ServerEntry, format_size};
 use mcomp_monitor::{ClusterProblem, NoStatus, unavailable};
 use mcomp_shm::SegmentProbe;
-use mcomp_wire::sentences::Mismatch;
+use mcomp_wire::error_texts::Mismatch;
 use mcomp_wire::{ClusterProcess, ProblemKind};
 
 use super::environment::{Environment, Local};
@@ -127,9 +127,9 @@ pub(super) fn check_health(environment: &Environment) -> Vec<Finding> {
     let finding = |problem: &ClusterProblem| {
         let (subject, what) = (format!("server {}", problem.server), format!("{}: {}", problem.kind, problem.text));
         if is_one_of(problem, &[Restoring, MemoryLost, LogFailed, SegmentUnlinked, SegmentStranded]) {
-            Finding::fail(HEALTH, subject, what, &problem.cure)
+            Finding::fail(HEALTH, subject, what, &problem.remedy)
         } else {
-            Finding::warn(HEALTH, subject, what, &problem.cure)
+            Finding::warn(HEALTH, subject, what, &problem.remedy)
         }
     };
     let zones = environment.status.topology.zone_warning().filter(|warning| warning.problem().is_none());
@@ -151,7 +151,7 @@ pub(super) fn check_down(environment: &Environment) -> Vec<Finding> {
         .all(|server| !server.status.as_ref().is_err_and(|error| error.kind == NoStatus::NOT_SENT));
     let reasons = unavailable(&status.topology, &status.servers, &[]);
     let Some(reason) = reasons.first().filter(|_| was_asked && !awaits_start) else { return Vec::new() };
-    let fix = status.health.problems.first().map_or("", |problem| &problem.cure);
+    let fix = status.health.problems.first().map_or("", |problem| &problem.remedy);
     vec![Finding::fail(HEALTH, "the cluster", format!("it is DOWN: {reason}"), fix)]
 }
 
@@ -257,7 +257,7 @@ mod tests {
     use std::path::Path;
 
     use mcomp_config::Overrides;
-    use mcomp_wire::sentences::Sides;
+    use mcomp_wire::error_texts::Sides;
 
     use super::super::findings::Level;
     use super::*;

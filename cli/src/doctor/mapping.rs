@@ -12,8 +12,8 @@ pub(super) fn check(_: &Environment) -> Vec<Finding> {
     vec![match available_userfault() {
         Ok(UserfaultLevel::Full) => Finding::ok(MAPPING, "userfault", "full: mapped memory works like any other"),
         Ok(_) => {
-            let cure = as_root(format_args!("setfacl -m u:{}:rw /dev/userfaultfd", mcomp_net::own_user()));
-            let what = format!("user_code: system calls on mapped memory may fail; `{cure}` gives the full userfault level");
+            let remedy = as_root(format_args!("setfacl -m u:{}:rw /dev/userfaultfd", mcomp_net::own_user()));
+            let what = format!("user_code: system calls on mapped memory may fail; `{remedy}` gives the full userfault level");
             Finding::ok(MAPPING, "userfault", what)
         }
         Err(error) if error.is_no_userfault() => {

@@ -354,7 +354,7 @@ pub(super) const OPERATIONS: &[Operation] = &[
             reply("servers", "list", "state and counters of each server"),
             reply("snapshotters", "list", "state and counters of each snapshot process"),
             reply("health", "string", "`OK`, `DEGRADED` or `DOWN`, as in `mcomp health`"),
-            reply("problems", "list", "reasons for the health, each with its cure"),
+            reply("problems", "list", "reasons for the health, each with its remedy"),
             reply(
                 "pagers",
                 "object",

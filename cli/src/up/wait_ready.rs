@@ -127,8 +127,8 @@ fn check(config: &Config, servers: &[u32]) -> Result<ClusterReadiness, String> {
             return Ok(ClusterReadiness::Smaller { n, was_removed });
         }
         if let Some(problem) = status.problems.iter().find(|problem| problem.kind.prevents_ready()) {
-            let cure = Installation::new(config, &[]).adapt(&problem.cure, id);
-            let text = format!("server {id}, {}: {}: {cure}", problem.kind.word(), problem.text);
+            let remedy = Installation::new(config, &[]).adapt(&problem.remedy, id);
+            let text = format!("server {id}, {}: {}: {remedy}", problem.kind.word(), problem.text);
             return match problem.kind {
                 // These end only with another command.
                 ProblemKind::Restoring | ProblemKind::MemoryLost | ProblemKind::LogFailed => {

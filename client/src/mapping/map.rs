@@ -326,7 +326,7 @@ impl Cluster {
         if let Some(limit) = mapping.userfault_level().limit()
             && !HAS_WARNED.swap(true, Ordering::Relaxed)
         {
-            tracing::warn!("{limit}: `mcomp doctor` gives the cure");
+            tracing::warn!("{limit}: `mcomp doctor` gives the remedy");
         }
         Ok(mapping)
     }

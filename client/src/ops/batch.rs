@@ -365,13 +365,13 @@ fn send_to_replicas(
         let mut reply = Vec::new();
         let mut request = frame.request_of_part(index, retry_id);
         let may_be_done = may_be_done || status == Status::Unknown;
-        let obstacle = if has_timed_out {
+        let blocker = if has_timed_out {
             Some("no majority of the replicas replied in time for an earlier item of the batch")
         } else {
             frame.is_overtaken(index, &retries).then_some("a later item of the batch has written these bytes first")
         };
-        if let Some(obstacle) = obstacle {
-            let error = label.unavailable(obstacle);
+        if let Some(blocker) = blocker {
+            let error = label.unavailable(blocker);
             let error = if may_be_done && request.modifies { error.into_unknown(label) } else { error };
             frame.finish_part(index, Err(error), progress, label);
             continue;

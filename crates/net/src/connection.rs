@@ -9,7 +9,7 @@ use std::os::fd::OwnedFd;
 use std::time::{Duration, Instant};
 
 use mcomp_wire::control::{self, Challenge, Hello, Welcome, features};
-use mcomp_wire::sentences::is_secret_required;
+use mcomp_wire::error_texts::is_secret_required;
 use mcomp_wire::{Corrections, FrameError, Header, Kind, Status, flags, limits};
 use serde::Serialize;
 use serde::de::DeserializeOwned;

@@ -310,7 +310,7 @@ impl PageTable {
 
 /// Reason for the end of a mapping whose program has accessed the lost block at `addr`.
 pub(crate) fn lost_reason(addr: u64) -> String {
-    format!("the block at {addr} is lost, and `mcomp health` names the cure")
+    format!("the block at {addr} is lost, and `mcomp health` names the remedy")
 }
 
 /// Reason for the end of a mapping whose fault has failed.

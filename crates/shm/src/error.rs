@@ -205,7 +205,7 @@ pub enum BlockError {
 ///
 /// The operation that returned this had no effect. A write or fill of the whole block repairs it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("block {block} (bytes {first} to {last} of the segment) is torn or lost: write the whole block, or see `mcomp health` for other cures", first = block * 4096, last = block * 4096 + 4095)]
+#[error("block {block} (bytes {first} to {last} of the segment) is torn or lost: write the whole block, or see `mcomp health` for other remedies", first = block * 4096, last = block * 4096 + 4095)]
 pub struct Torn {
     /// Index of the block in the segment.
     pub block: u64,

@@ -112,7 +112,7 @@ fn state_of_copy(progress: &MoveProgress) -> String {
         MovePhase::Copying => "copying",
         MovePhase::Closed | MovePhase::Done => "closed until the log decides",
     };
-    if progress.obstacle.is_empty() { phase.to_owned() } else { format!("{phase}; {}", progress.obstacle) }
+    if progress.blocker.is_empty() { phase.to_owned() } else { format!("{phase}; {}", progress.blocker) }
 }
 
 impl fmt::Display for MemberChange {
@@ -146,9 +146,9 @@ mod tests {
         let moving = Some(ServerMove { server: 1, attempt: 7, target: record("new:1") });
         let list = MembersReport { moving, ..MembersReport::default() };
         let status = |attempt| {
-            let (phase, obstacle) = (MovePhase::Copying, "process 5 maps it".to_owned());
+            let (phase, blocker) = (MovePhase::Copying, "process 5 maps it".to_owned());
             let progress =
-                MoveProgress { attempt, phase, copied_bytes: 1, total_bytes: 4, obstacle, ..Default::default() };
+                MoveProgress { attempt, phase, copied_bytes: 1, total_bytes: 4, blocker, ..Default::default() };
             ServerStatus { moving: Some(progress), ..ServerStatus::default() }
         };
         assert_eq!(lines(&list, 1, &[&status(6)]), ["server 1 is moving to new:1: 0%, waiting for the new process"]);

@@ -205,7 +205,7 @@ pub struct ServerStatus {
     pub versions: VersionRange,
 }
 
-/// The way in which a server was started. The commands of cures follow it.
+/// The way in which a server was started. The commands of remedies follow it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Launch {
     /// Name of its systemd unit, if it has one.
@@ -550,18 +550,18 @@ pub struct SnapshotterStatus {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RecoveryStatus {
     /// Reasons why lost memory is not restored yet.
-    pub obstacles: Vec<RestoreObstacle>,
+    pub blockers: Vec<RestoreBlocker>,
     /// The last restore of the cluster, if it was an automatic one.
     pub rollback: Option<Rollback>,
 }
 
 /// A reason why lost memory is not restored yet.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RestoreObstacle {
+pub struct RestoreBlocker {
     /// Description, with the values.
     pub text: String,
     /// The next step of an operator.
-    pub cure: String,
+    pub remedy: String,
     /// Whether the restore only waits for a reply. Otherwise it has failed.
     pub is_waiting: bool,
 }

@@ -40,7 +40,7 @@ pub const MAX_BATCH: usize = 4096;
 pub const MAX_SPAN: u64 = 64 << 20;
 
 /// Maximum size of all error messages in the reply to a batch. Further items have no message.
-pub const MAX_BATCH_SENTENCES: usize = 32 << 10;
+pub const MAX_BATCH_ERROR_TEXTS: usize = 32 << 10;
 
 /// Maximum length of an error message in bytes.
 pub const MAX_MESSAGE: usize = 512;
@@ -166,5 +166,5 @@ pub fn sentence(body: &[u8]) -> String {
 const _: () = assert!(MAX_RANGES * 16 + 8 <= MAX_OVERHEAD);
 const _: () = assert!(MAX_BATCH * 32 <= MAX_OVERHEAD);
 // In the reply to a batch, the item headers of eight bytes do not count as payload; see `BatchItems::parse`.
-const _: () = assert!(MAX_BATCH * 8 + MAX_BATCH_SENTENCES + MAX_MESSAGE <= MAX_OVERHEAD);
+const _: () = assert!(MAX_BATCH * 8 + MAX_BATCH_ERROR_TEXTS + MAX_MESSAGE <= MAX_OVERHEAD);
 const _: () = assert!(MAX_BODY <= u32::MAX as usize);

@@ -28,7 +28,7 @@ pub enum UserfaultLevel {
     /// The memory can be used like any other.
     Full,
     /// System calls such as `read(2)` fail with `EFAULT` if a page needs a fault: at its first access, and again after each
-    /// snapshot, write-back or recall. Loads and stores work. The cure is `sudo setfacl -m u:$USER:rw /dev/userfaultfd`.
+    /// snapshot, write-back or recall. Loads and stores work. The remedy is `sudo setfacl -m u:$USER:rw /dev/userfaultfd`.
     UserCode,
     /// A plain shared mapping of the segment, because the system forbids userfaultfd(2). The server cannot stop its stores.
     /// So snapshots and long requests are not exact in these blocks, and other machines cannot map them.

@@ -120,7 +120,7 @@ pub struct MoveProgress {
     /// Bytes of the blocks that were written when the copy began.
     pub total_bytes: u64,
     /// Reason why the move does not continue; empty if there is none.
-    pub obstacle: String,
+    pub blocker: String,
     /// At the source: processes that map the memory in place, and so prevent its close. 0 stands for an unknown one.
     pub in_place: Vec<u32>,
     /// At a target that has opened: the time for which neither process served the memory, in microseconds.

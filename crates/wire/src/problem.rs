@@ -4,7 +4,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use crate::Cure;
+use crate::Remedy;
 
 /// A problem of a server, or of the cluster as that server sees it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -13,14 +13,14 @@ pub struct Problem {
     pub kind: ProblemKind,
     /// Description, with the values.
     pub text: String,
-    /// Text of a [`Cure`].
-    pub cure: String,
+    /// Text of a [`Remedy`].
+    pub remedy: String,
 }
 
 impl Problem {
-    /// A problem with the text of its cure.
-    pub fn new(kind: ProblemKind, text: impl Into<String>, cure: Cure) -> Problem {
-        Problem { kind, text: text.into(), cure: cure.to_string() }
+    /// A problem with the text of its remedy.
+    pub fn new(kind: ProblemKind, text: impl Into<String>, remedy: Remedy) -> Problem {
+        Problem { kind, text: text.into(), remedy: remedy.to_string() }
     }
 }
 
@@ -172,7 +172,7 @@ impl ProblemKind {
 
 impl fmt::Display for Problem {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}: {}", self.text, self.cure)
+        write!(f, "{}: {}", self.text, self.remedy)
     }
 }
 

@@ -10,7 +10,7 @@ use std::cmp::Reverse;
 use std::fmt;
 
 use crate::members::voters_for;
-use crate::{ClusterSize, Cure, Problem, ProblemKind, ReplicaPlacement};
+use crate::{ClusterSize, Remedy, Problem, ProblemKind, ReplicaPlacement};
 
 /// Number of zones from which a cluster can survive the loss of any one. Of two zones, one has half of the copies or more.
 const MIN_ZONES: usize = 3;
@@ -78,8 +78,8 @@ impl ZoneWarning {
     /// The problem for the health of the cluster. There is none if only another zone would help, because two machines are a
     /// valid cluster.
     pub fn problem(&self) -> Option<Problem> {
-        let cure = Cure::SpreadZones(self.remedy.to_string());
-        (self.remedy != ZoneRemedy::ThirdZone).then(|| Problem::new(ProblemKind::Zones, self.to_string(), cure))
+        let remedy = Remedy::SpreadZones(self.remedy.to_string());
+        (self.remedy != ZoneRemedy::ThirdZone).then(|| Problem::new(ProblemKind::Zones, self.to_string(), remedy))
     }
 }
 

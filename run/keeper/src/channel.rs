@@ -16,7 +16,7 @@ use rustix::net::{
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::message::{Refusal, Request};
+use crate::message::{KeeperError, Request};
 
 /// Limit for a message. The longest one is a report.
 const MESSAGE_BYTES_MAX: usize = 4 << 20;
@@ -33,7 +33,7 @@ impl Channel {
     ///
     /// # Errors
     /// There is no such keeper, or this process has no free descriptor.
-    pub fn connect(keeper: &str) -> Result<Channel, Refusal> {
+    pub fn connect(keeper: &str) -> Result<Channel, KeeperError> {
         let (user, deadline) = (own_user(), Instant::now() + CONNECT_TIMEOUT);
         loop {
             match socket_name::try_connect(keeper, |found| found == user) {
@@ -56,7 +56,7 @@ impl Channel {
     ///
     /// # Errors
     /// The keeper's refusal, or the end of the connection.
-    pub fn call<T: DeserializeOwned>(&self, request: &Request) -> Result<T, Refusal> {
+    pub fn call<T: DeserializeOwned>(&self, request: &Request) -> Result<T, KeeperError> {
         self.call_with_file(request).map(|(value, _)| value)
     }
 
@@ -64,9 +64,9 @@ impl Channel {
     ///
     /// # Errors
     /// As for [`Channel::call`].
-    pub fn call_with_file<T: DeserializeOwned>(&self, request: &Request) -> Result<(T, Option<OwnedFd>), Refusal> {
+    pub fn call_with_file<T: DeserializeOwned>(&self, request: &Request) -> Result<(T, Option<OwnedFd>), KeeperError> {
         self.send(request, None).map_err(unreachable_keeper)?;
-        let (reply, file) = self.receive::<Result<T, Refusal>>().map_err(unreachable_keeper)?;
+        let (reply, file) = self.receive::<Result<T, KeeperError>>().map_err(unreachable_keeper)?;
         Ok((reply?, file))
     }
 
@@ -100,10 +100,10 @@ impl Channel {
     }
 }
 
-fn unreachable_keeper(error: io::Error) -> Refusal {
+fn unreachable_keeper(error: io::Error) -> KeeperError {
     match Errno::from_io_error(&error) {
         Some(errno @ (Errno::MFILE | Errno::NFILE)) => errno.into(),
-        _ => Refusal::new(
+        _ => KeeperError::new(
             Errno::IO,
             format!(
                 "the keeper of this run does not reply ({error}): it was killed, or this process has changed its user or its \

@@ -19,7 +19,7 @@ use rustix::fs::{
 };
 use rustix::io::Errno;
 
-use crate::message::Refusal;
+use crate::message::KeeperError;
 use crate::objects::Object;
 
 const PREFIX: &str = "mcomp-run";
@@ -62,13 +62,13 @@ pub(crate) struct Descriptors {
 }
 
 impl Descriptors {
-    pub(crate) fn new() -> Result<Descriptors, Refusal> {
+    pub(crate) fn new() -> Result<Descriptors, KeeperError> {
         let inotify = inotify::init(CreateFlags::CLOEXEC).map_err(lacks("fs.inotify.max_user_instances"))?;
         Ok(Descriptors { inotify, objects: Mutex::default() })
     }
 
     /// A new descriptor, which holds the object.
-    pub(crate) fn open(&self, object: Arc<Object>, is_writable: bool) -> Result<OwnedFd, Refusal> {
+    pub(crate) fn open(&self, object: Arc<Object>, is_writable: bool) -> Result<OwnedFd, KeeperError> {
         let name = format!("{PREFIX} {} {is_writable}", object.id);
         let file = memfd_create(name, MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING)?;
         fcntl_add_seals(&file, SealFlags::GROW)?;
@@ -103,6 +103,6 @@ impl Descriptors {
     }
 }
 
-fn lacks(setting: &str) -> impl Fn(Errno) -> Refusal {
-    move |errno| Refusal::new(Errno::NFILE, format!("cannot watch a descriptor ({errno}): raise the sysctl {setting}"))
+fn lacks(setting: &str) -> impl Fn(Errno) -> KeeperError {
+    move |errno| KeeperError::new(Errno::NFILE, format!("cannot watch a descriptor ({errno}): raise the sysctl {setting}"))
 }

@@ -13,7 +13,7 @@ use rangemap::{RangeMap, RangeSet};
 use rustix::io::Errno;
 
 use crate::memory::{Memories, Memory, ephemeral};
-use crate::message::Refusal;
+use crate::message::KeeperError;
 
 /// Time for which a full heap waits for the pages of a process that has just ended.
 const RETURN_TIME: Duration = Duration::from_millis(300);
@@ -82,7 +82,7 @@ impl Heap {
     }
 
     /// Gives zeroed pages to a user, and returns their offset. See [`Request::Take`](crate::Request::Take).
-    pub(crate) fn take(&self, user: u64, len: u64, at: Option<u64>, may_wait: bool) -> Result<Option<u64>, Refusal> {
+    pub(crate) fn take(&self, user: u64, len: u64, at: Option<u64>, may_wait: bool) -> Result<Option<u64>, KeeperError> {
         let (size, deadline) = (self.memory.mapping.len() as u64, Instant::now() + RETURN_TIME);
         let mut pages = self.pages.lock();
         let start = loop {
@@ -103,7 +103,7 @@ impl Heap {
         Ok(Some(start))
     }
 
-    pub(crate) fn give_back(&self, user: u64, bytes: Range<u64>) -> Result<(), Refusal> {
+    pub(crate) fn give_back(&self, user: u64, bytes: Range<u64>) -> Result<(), KeeperError> {
         self.discard(user, &bytes).inspect(|()| self.free(bytes))
     }
 
@@ -114,7 +114,7 @@ impl Heap {
     }
 
     /// Replaces pages of a user by zeros. It waits through an outage.
-    pub(crate) fn zero(&self, user: u64, bytes: Range<u64>) -> Result<(), Refusal> {
+    pub(crate) fn zero(&self, user: u64, bytes: Range<u64>) -> Result<(), KeeperError> {
         self.discard(user, &bytes)?;
         loop {
             match self.patient.fill(bytes.start, bytes.end - bytes.start, 0) {
@@ -125,7 +125,7 @@ impl Heap {
         }
     }
 
-    fn discard(&self, user: u64, bytes: &Range<u64>) -> Result<(), Refusal> {
+    fn discard(&self, user: u64, bytes: &Range<u64>) -> Result<(), KeeperError> {
         let is_own = |(own, found): (&Range<u64>, &u64)| *found == user && !bytes.is_empty() && bytes.end <= own.end;
         if !self.pages.lock().users.get_key_value(&bytes.start).is_some_and(is_own) {
             return Err(Errno::INVAL.into());

@@ -25,7 +25,7 @@ use crate::channel::Channel;
 use crate::descriptors::Descriptors;
 use crate::heap::{Heap, HeapPlan};
 use crate::memory::{Memories, Memory};
-use crate::message::{MemoryId, Opening, Refusal, Request};
+use crate::message::{MemoryId, Opening, KeeperError, Request};
 use crate::objects::{Object, Objects};
 use crate::report::Report;
 
@@ -148,23 +148,23 @@ impl Keeper {
         }
     }
 
-    fn user(&self, number: u64) -> Result<Arc<User>, Refusal> {
+    fn user(&self, number: u64) -> Result<Arc<User>, KeeperError> {
         Ok(self.users.lock().by_number.get(&number).and_then(Weak::upgrade).ok_or(Errno::SRCH)?)
     }
 
-    fn heap_plan(&self) -> Result<&HeapPlan, Refusal> {
+    fn heap_plan(&self) -> Result<&HeapPlan, KeeperError> {
         Ok(self.heap_plan.as_ref().ok_or(Errno::INVAL)?)
     }
 
     /// The heap of the run, which the first call allocates.
-    fn heap(&self) -> Result<Arc<Heap>, Refusal> {
+    fn heap(&self) -> Result<Arc<Heap>, KeeperError> {
         match &mut *self.heap.lock() {
             Some(heap) => Ok(Arc::clone(heap)),
             none => Ok(Arc::clone(none.insert(Arc::new(Heap::new(self.heap_plan()?)?)))),
         }
     }
 
-    fn open(self: &Arc<Self>, opening: &Opening) -> Result<(u64, OwnedFd), Refusal> {
+    fn open(self: &Arc<Self>, opening: &Opening) -> Result<(u64, OwnedFd), KeeperError> {
         if self.descriptors.get().is_none() && self.descriptors.set(Descriptors::new()?).is_ok() {
             let keeper = Arc::clone(self);
             // After an error, closed objects stay until the end of the run.
@@ -174,7 +174,7 @@ impl Keeper {
         Ok((object.id, self.descriptors.wait().open(object, opening.is_writable)?))
     }
 
-    fn finish(&self) -> Result<Report, Refusal> {
+    fn finish(&self) -> Result<Report, KeeperError> {
         // `mcomp run` itself has one connection.
         let mut users = self.users.lock();
         self.changed.wait_while_for(&mut users, |users| users.connections > 1, STRAGGLER_TIME);
@@ -247,7 +247,7 @@ impl Connection {
             Request::InheritObjects(parent) => self.reply(self.inherit_objects(parent)),
             Request::InheritHeap(parent) => self.reply(self.inherit_heap(parent)),
             Request::Open(opening) => match self.keeper.open(&opening) {
-                Ok((id, file)) => _ = self.channel.send(&Ok::<_, Refusal>(id), Some(file.as_fd())),
+                Ok((id, file)) => _ = self.channel.send(&Ok::<_, KeeperError>(id), Some(file.as_fd())),
                 Err(refusal) => self.reply::<u64>(Err(refusal)),
             },
             Request::Unlink(name) => self.reply(objects.unlink(&name)),
@@ -275,12 +275,12 @@ impl Connection {
         }
     }
 
-    fn reply<T: Serialize>(&self, reply: Result<T, Refusal>) {
+    fn reply<T: Serialize>(&self, reply: Result<T, KeeperError>) {
         // The next receive fails too.
         let _ = self.channel.send(&reply, None);
     }
 
-    fn take_user(&mut self, number: Option<u64>) -> Result<u64, Refusal> {
+    fn take_user(&mut self, number: Option<u64>) -> Result<u64, KeeperError> {
         if let Some(number) = number {
             self.user = self.keeper.user(number)?;
         }
@@ -290,19 +290,19 @@ impl Connection {
         Ok(self.user.number)
     }
 
-    fn inherit_objects(&self, parent: u64) -> Result<(), Refusal> {
+    fn inherit_objects(&self, parent: u64) -> Result<(), KeeperError> {
         let objects = self.keeper.user(parent)?.objects.lock().clone();
         self.user.objects.lock().extend(objects);
         Ok(())
     }
 
-    fn inherit_heap(&self, parent: u64) -> Result<(), Refusal> {
+    fn inherit_heap(&self, parent: u64) -> Result<(), KeeperError> {
         let (parent, plan) = (self.keeper.user(parent)?, self.keeper.heap_plan()?);
         let copy = parent.heap.get().ok_or(Errno::INVAL)?.copy(plan, parent.number, self.user.number)?;
         Ok(self.user.heap.set(Arc::new(copy)).map_err(|_| Errno::INVAL)?)
     }
 
-    fn heap(&self) -> Result<&Heap, Refusal> {
+    fn heap(&self) -> Result<&Heap, KeeperError> {
         if self.user.heap.get().is_none() {
             let _ = self.user.heap.set(self.keeper.heap()?);
         }
@@ -310,32 +310,32 @@ impl Connection {
     }
 
     /// Memory that the user holds from now on.
-    fn memory(&self, id: MemoryId) -> Result<Arc<Memory>, Refusal> {
+    fn memory(&self, id: MemoryId) -> Result<Arc<Memory>, KeeperError> {
         let MemoryId::Object(id) = id else { return Ok(Arc::clone(&self.heap()?.memory)) };
         let object = self.keeper.objects.get(id)?;
         let empty = || {
-            Refusal::new(Errno::NXIO, format!("{} has the size 0: give it its size before it is mapped", object.name))
+            KeeperError::new(Errno::NXIO, format!("{} has the size 0: give it its size before it is mapped", object.name))
         };
         let (_, memory) = self.keeper.objects.contents(&object)?.ok_or_else(empty)?;
         self.user.objects.lock().insert(id, object);
         Ok(memory)
     }
 
-    fn map(&self, id: MemoryId, bytes: Option<Range<u64>>) -> Result<Vec<Source>, Refusal> {
+    fn map(&self, id: MemoryId, bytes: Option<Range<u64>>) -> Result<Vec<Source>, KeeperError> {
         let mapping = &self.memory(id)?.mapping;
         mapping.check()?;
         let size = mapping.len() as u64;
         match bytes.unwrap_or(0..size) {
             bytes if bytes.end <= size => Ok(mapping.sources(bytes)),
             Range { end, .. } => {
-                let sentence =
+                let message =
                     format!("the mapping would end at byte {end}, and the size of its object allows {size}: map less");
-                Err(Refusal::new(Errno::NXIO, sentence))
+                Err(KeeperError::new(Errno::NXIO, message))
             }
         }
     }
 
-    fn is_mapped(&self, object: u64, offset: u64, tag: u64) -> Result<bool, Refusal> {
+    fn is_mapped(&self, object: u64, offset: u64, tag: u64) -> Result<bool, KeeperError> {
         let memory = self.memory(MemoryId::Object(object))?;
         if offset >= memory.mapping.len() as u64 {
             return Err(Errno::INVAL.into());

@@ -23,7 +23,7 @@
 //!
 //! | module | content |
 //! |---|---|
-//! | `settings`, `message`, `channel`, `obstacle` | all that the preloaded library uses |
+//! | `settings`, `message`, `channel`, `blocker` | all that the preloaded library uses |
 //! | `memory`, `report` | an allocation that the keeper maps; the numbers for `mcomp run -v` |
 //! | `objects`, `descriptors` | `--share` |
 //! | `heap` | `--heap` |
@@ -38,14 +38,14 @@ mod keeper;
 mod memory;
 mod message;
 mod objects;
-mod obstacle;
+mod blocker;
 mod report;
 mod settings;
 
 pub use channel::Channel;
 pub use descriptors::ObjectDescriptor;
 pub use keeper::{Keeper, KeeperOptions};
-pub use message::{Creation, MemoryId, Opening, Refusal, Request};
-pub use obstacle::{Obstacle, is_native};
+pub use message::{Creation, MemoryId, Opening, KeeperError, Request};
+pub use blocker::{Blocker, is_native};
 pub use report::Report;
 pub use settings::Settings;

@@ -7,7 +7,7 @@ use mcomp_client::meta::{Allocation, AllocationSpec, EPHEMERAL};
 use mcomp_client::{Cluster, Error, MapError, Mapping, Traffic};
 use parking_lot::{Condvar, Mutex};
 
-use crate::message::Refusal;
+use crate::message::KeeperError;
 use crate::report::Report;
 
 /// Time for which the end of a run waits for the drops in progress. Each has a limit of its own.
@@ -68,7 +68,7 @@ impl Memories {
     }
 
     /// Waits until the servers have all earlier stores of the programs, and returns the report of that time.
-    pub(crate) fn sync(&self) -> Result<Report, Refusal> {
+    pub(crate) fn sync(&self) -> Result<Report, KeeperError> {
         let is_dropping = |all: &mut Vec<Weak<Memory>>| all.iter().any(|memory| memory.strong_count() == 0);
         let mut all = self.all.lock();
         self.dropped.wait_while_for(&mut all, is_dropping, DROP_TIMEOUT);

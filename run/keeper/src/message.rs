@@ -1,6 +1,6 @@
 //! Requests to the keeper.
 //!
-//! The reply to a request is a `Result` with a [`Refusal`] as its error. Each request names the type of its value, unless that is
+//! The reply to a request is a `Result` with a [`KeeperError`] as its error. Each request names the type of its value, unless that is
 //! `()`. Objects and pages belong to a *user*, which exists while a connection has it. Each connection begins with a new one.
 
 use std::fmt::{self, Display};
@@ -104,56 +104,56 @@ pub struct Creation {
 
 /// The failure of a call of the program.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Refusal {
+pub struct KeeperError {
     /// Value for `errno`.
     pub errno: i32,
     /// Sentence for the user. An error that the call could also have without mcomp has none.
-    pub sentence: Option<String>,
+    pub message: Option<String>,
 }
 
-impl Refusal {
+impl KeeperError {
     /// A failure with a sentence.
-    pub fn new(errno: Errno, sentence: impl Display) -> Refusal {
-        Refusal { errno: errno.raw_os_error(), sentence: Some(sentence.to_string()) }
+    pub fn new(errno: Errno, message: impl Display) -> KeeperError {
+        KeeperError { errno: errno.raw_os_error(), message: Some(message.to_string()) }
     }
 
     /// Puts the failed action before the sentence.
     #[must_use]
-    pub fn during(self, action: impl Display) -> Refusal {
-        Refusal { sentence: self.sentence.map(|sentence| format!("cannot {action}: {sentence}")), ..self }
+    pub fn during(self, action: impl Display) -> KeeperError {
+        KeeperError { message: self.message.map(|message| format!("cannot {action}: {message}")), ..self }
     }
 }
 
-impl Display for Refusal {
+impl Display for KeeperError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match &self.sentence {
-            Some(sentence) => f.write_str(sentence),
+        match &self.message {
+            Some(message) => f.write_str(message),
             None => io::Error::from_raw_os_error(self.errno).fmt(f),
         }
     }
 }
 
-impl From<Errno> for Refusal {
-    fn from(errno: Errno) -> Refusal {
-        Refusal { errno: errno.raw_os_error(), sentence: None }
+impl From<Errno> for KeeperError {
+    fn from(errno: Errno) -> KeeperError {
+        KeeperError { errno: errno.raw_os_error(), message: None }
     }
 }
 
-impl From<io::Error> for Refusal {
-    fn from(error: io::Error) -> Refusal {
-        Refusal::new(Errno::from_io_error(&error).unwrap_or(Errno::IO), error)
+impl From<io::Error> for KeeperError {
+    fn from(error: io::Error) -> KeeperError {
+        KeeperError::new(Errno::from_io_error(&error).unwrap_or(Errno::IO), error)
     }
 }
 
-impl From<MapError> for Refusal {
-    fn from(error: MapError) -> Refusal {
-        Refusal::new(Errno::IO, error)
+impl From<MapError> for KeeperError {
+    fn from(error: MapError) -> KeeperError {
+        KeeperError::new(Errno::IO, error)
     }
 }
 
-impl From<Error> for Refusal {
-    fn from(error: Error) -> Refusal {
+impl From<Error> for KeeperError {
+    fn from(error: Error) -> KeeperError {
         let is_full = matches!(error, Error::Metadata { status: Status::Full, .. });
-        Refusal::new(if is_full { Errno::NOSPC } else { Errno::IO }, error)
+        KeeperError::new(if is_full { Errno::NOSPC } else { Errno::IO }, error)
     }
 }

@@ -22,7 +22,7 @@ use parking_lot::Mutex;
 use rustix::io::Errno;
 
 use crate::memory::{Memories, Memory, ephemeral};
-use crate::message::{Creation, Opening, Refusal};
+use crate::message::{Creation, Opening, KeeperError};
 
 const SIZE_LABEL: &str = "size";
 const ID_LABEL: &str = "id";
@@ -59,13 +59,13 @@ impl Objects {
         Objects { memories: Arc::clone(memories), session, by_id: Mutex::default() }
     }
 
-    pub(crate) fn get(&self, id: u64) -> Result<Arc<Object>, Refusal> {
+    pub(crate) fn get(&self, id: u64) -> Result<Arc<Object>, KeeperError> {
         let unknown =
-            || Refusal::new(Errno::BADF, "the descriptor is from another `mcomp run`: open the object by its name");
+            || KeeperError::new(Errno::BADF, "the descriptor is from another `mcomp run`: open the object by its name");
         self.by_id.lock().get(&id).and_then(Weak::upgrade).ok_or_else(unknown)
     }
 
-    pub(crate) fn open(&self, opening: &Opening) -> Result<Arc<Object>, Refusal> {
+    pub(crate) fn open(&self, opening: &Opening) -> Result<Arc<Object>, KeeperError> {
         loop {
             let allocation = self.find_or_create(opening)?;
             let object = self.object_of(&allocation, &opening.name);
@@ -80,7 +80,7 @@ impl Objects {
         }
     }
 
-    pub(crate) fn unlink(&self, name: &str) -> Result<(), Refusal> {
+    pub(crate) fn unlink(&self, name: &str) -> Result<(), KeeperError> {
         loop {
             let allocation = self.memories.cluster.allocation_named(name)?.ok_or(Errno::NOENT)?;
             let object = self.get(id_of(&allocation)).ok();
@@ -100,13 +100,13 @@ impl Objects {
     }
 
     /// The size of an object with its memory, unless it is empty.
-    pub(crate) fn contents(&self, object: &Object) -> Result<Option<(u64, Arc<Memory>)>, Refusal> {
+    pub(crate) fn contents(&self, object: &Object) -> Result<Option<(u64, Arc<Memory>)>, KeeperError> {
         let mut state = object.state.lock();
         self.refresh(object, &mut state)?;
         Ok(if let ObjectState::Sized(size, memory) = state.clone() { Some((size, memory)) } else { None })
     }
 
-    pub(crate) fn resize(&self, object: &Object, wanted: u64, is_minimum: bool) -> Result<(), Refusal> {
+    pub(crate) fn resize(&self, object: &Object, wanted: u64, is_minimum: bool) -> Result<(), KeeperError> {
         let mut state = object.state.lock();
         loop {
             let placeholder = self.refresh(object, &mut state)?;
@@ -119,7 +119,7 @@ impl Objects {
             match self.make_pages(object, placeholder, wanted) {
                 Ok(memory) => *state = ObjectState::Sized(wanted, memory),
                 Err(error) if has_ended(&error) || is_taken(&error) => {}
-                Err(error) => return Err(Refusal::from(error).during(format!("give {} its size", object.name))),
+                Err(error) => return Err(KeeperError::from(error).during(format!("give {} its size", object.name))),
             }
             self.memories.report.lock().note_shared(&object.name, wanted);
         }
@@ -131,22 +131,22 @@ impl Objects {
         let _ = self.session.close();
     }
 
-    fn find_or_create(&self, Opening { name, creation, .. }: &Opening) -> Result<Allocation, Refusal> {
+    fn find_or_create(&self, Opening { name, creation, .. }: &Opening) -> Result<Allocation, KeeperError> {
         loop {
             let created = match (self.memories.cluster.allocation_named(name)?, creation) {
                 (Some(_), Some(Creation { is_exclusive: true, .. })) => return Err(Errno::EXIST.into()),
                 (Some(found), _) if size_of(&found) == 0 || found.size.is_multiple_of(BLOCK_SIZE) => return Ok(found),
                 (Some(_), _) => {
-                    let sentence =
+                    let message =
                         format!("the allocation {name} ends inside a page: give it a multiple of {BLOCK_SIZE} bytes");
-                    return Err(Refusal::new(Errno::INVAL, sentence));
+                    return Err(KeeperError::new(Errno::INVAL, message));
                 }
                 (None, None) => return Err(Errno::NOENT.into()),
                 (None, Some(creation)) => self.create(name, &creation.contents),
             };
             match created {
                 Err(error) if is_taken(&error) => {}
-                created => return created.map_err(|error| Refusal::from(error).during(format!("create {name}"))),
+                created => return created.map_err(|error| KeeperError::from(error).during(format!("create {name}"))),
             }
         }
     }
@@ -198,13 +198,13 @@ impl Objects {
     }
 
     /// Looks whether another run has given the object its size. Returns the generation of the placeholder if that is still there.
-    fn refresh(&self, object: &Object, state: &mut ObjectState) -> Result<Option<u64>, Refusal> {
+    fn refresh(&self, object: &Object, state: &mut ObjectState) -> Result<Option<u64>, KeeperError> {
         while let ObjectState::Named = state {
             let found = self.memories.cluster.allocation_named(&object.name)?;
             let Some(allocation) = found.filter(|found| id_of(found) == object.id) else {
-                let sentence =
+                let message =
                     format!("{} was removed before this run has seen its size: remove it later", object.name);
-                return Err(Refusal::new(Errno::STALE, sentence));
+                return Err(KeeperError::new(Errno::STALE, message));
             };
             if size_of(&allocation) == 0 {
                 return Ok(Some(allocation.generation));
@@ -244,11 +244,11 @@ fn id_of(allocation: &Allocation) -> u64 {
     number_in(allocation, ID_LABEL).unwrap_or(allocation.generation)
 }
 
-fn fixed_size(Object { name, .. }: &Object, size: u64, wanted: u64) -> Refusal {
-    let sentence = format!(
+fn fixed_size(Object { name, .. }: &Object, size: u64, wanted: u64) -> KeeperError {
+    let message = format!(
         "{name} cannot change its size from {size} to {wanted} bytes: if it is from an earlier run, remove it with `mcomp free {name}`"
     );
-    Refusal::new(Errno::INVAL, sentence)
+    KeeperError::new(Errno::INVAL, message)
 }
 
 /// Whether a call has failed because its allocation was freed or replaced since the lookup.

@@ -6,7 +6,7 @@ use std::ffi::{c_int, c_void};
 use std::ops::Range;
 
 use libc::{MAP_ANONYMOUS, MAP_FAILED, MAP_FIXED, MAP_PRIVATE};
-use mcomp_keeper::{ObjectDescriptor, Refusal};
+use mcomp_keeper::{ObjectDescriptor, KeeperError};
 use rustix::io::Errno;
 use rustix::mm::MapFlags;
 
@@ -118,7 +118,7 @@ pub(crate) unsafe fn remap(
         // SAFETY: the caller's promise.
         true => unsafe { remap_in_heap(&pages, covering(start, new_len).len(), flags != 0) },
         false => {
-            Err(Refusal::new(Errno::INVAL, "mremap cannot do that with cluster memory: make a new mapping instead"))
+            Err(KeeperError::new(Errno::INVAL, "mremap cannot do that with cluster memory: make a new mapping instead"))
         }
     }))
 }
@@ -145,7 +145,7 @@ fn is_valid(pages: &Range<usize>) -> bool {
     pages.start.is_multiple_of(PAGE) && pages.end.is_multiple_of(PAGE) && !pages.is_empty()
 }
 
-fn or_failed(work: impl FnOnce() -> Result<usize, Refusal>) -> *mut c_void {
+fn or_failed(work: impl FnOnce() -> Result<usize, KeeperError>) -> *mut c_void {
     attempt(work).map_or(MAP_FAILED, pointer)
 }
 
@@ -154,10 +154,10 @@ fn or_failed(work: impl FnOnce() -> Result<usize, Refusal>) -> *mut c_void {
 unsafe fn map_object(
     call: &MapCall,
     ObjectDescriptor { object, is_writable }: ObjectDescriptor,
-) -> Result<usize, Refusal> {
+) -> Result<usize, KeeperError> {
     let MapCall { start, len, protection, flags, offset, .. } = *call;
     if flags & libc::MAP_TYPE == MAP_PRIVATE {
-        return Err(Refusal::new(Errno::NODEV, "a shared object cannot be mapped with MAP_PRIVATE: use MAP_SHARED"));
+        return Err(KeeperError::new(Errno::NODEV, "a shared object cannot be mapped with MAP_PRIVATE: use MAP_SHARED"));
     }
     if protection & libc::PROT_WRITE != 0 && !is_writable {
         return Err(Errno::ACCESS.into());
@@ -171,32 +171,32 @@ unsafe fn map_object(
     unsafe { shared.map(link, &Placement { object, offset, pages: start.addr()..end, protection, flags }) }
 }
 
-fn remove_views(pages: &Range<usize>) -> Result<(), Refusal> {
+fn remove_views(pages: &Range<usize>) -> Result<(), KeeperError> {
     let mut state = state::lock()?;
     let (shared, link) = state.shared()?;
     shared.remove(link, pages)
 }
 
-fn replace_in_heap(pages: &Range<usize>, protection: c_int, is_private_memory: bool) -> Result<usize, Refusal> {
+fn replace_in_heap(pages: &Range<usize>, protection: c_int, is_private_memory: bool) -> Result<usize, KeeperError> {
     let mut state = state::lock()?;
     match state.mapped_heap() {
         Some((heap, link)) if is_private_memory && heap.is_taken(pages) => {
             heap.replace(link, pages, protection).map(|()| pages.start)
         }
-        _ => Err(Refusal::new(
+        _ => Err(KeeperError::new(
             Errno::INVAL,
             "MAP_FIXED cannot put that mapping into the heap: reserve its addresses with PROT_NONE",
         )),
     }
 }
 
-fn unmap_in_heap(pages: &Range<usize>) -> Result<(), Refusal> {
+fn unmap_in_heap(pages: &Range<usize>) -> Result<(), KeeperError> {
     let state::State { heap, link, .. } = &mut *state::lock()?;
     heap.iter_mut().for_each(|heap| heap.unmap_areas(link.as_ref(), pages));
     Ok(())
 }
 
-fn zero(pages: &Range<usize>) -> Result<(), Refusal> {
+fn zero(pages: &Range<usize>) -> Result<(), KeeperError> {
     match state::lock()?.mapped_heap() {
         Some((heap, link)) if heap.is_taken(pages) => heap.zero(link, pages),
         Some(_) => Err(Errno::NOMEM.into()),
@@ -207,7 +207,7 @@ fn zero(pages: &Range<usize>) -> Result<(), Refusal> {
 
 /// # Safety
 /// That of mremap(2).
-unsafe fn remap_in_heap(pages: &Range<usize>, len: usize, may_move: bool) -> Result<usize, Refusal> {
+unsafe fn remap_in_heap(pages: &Range<usize>, len: usize, may_move: bool) -> Result<usize, KeeperError> {
     let end = pages.start.checked_add(len).filter(|end| end.is_multiple_of(PAGE)).ok_or(Errno::NOMEM)?;
     let mut state = state::lock()?;
     let (heap, link) = state.mapped_heap().filter(|(heap, _)| heap.is_area(pages)).ok_or(Errno::FAULT)?;

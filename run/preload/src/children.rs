@@ -10,7 +10,7 @@ use std::ffi::{CStr, CString, c_char, c_int, c_void};
 use std::ptr;
 use std::sync::OnceLock;
 
-use mcomp_keeper::{Obstacle, Settings};
+use mcomp_keeper::{Blocker, Settings};
 use rustix::fs::{Access, access};
 use rustix::io::Errno;
 
@@ -131,13 +131,13 @@ fn run(program: Text, check: fn(&CStr), real: impl FnOnce() -> c_int) -> c_int {
 }
 
 fn check(path: &CStr) {
-    if let Some(Obstacle { kind, cure }) = Obstacle::of(path) {
+    if let Some(Blocker { kind, remedy }) = Blocker::of(path) {
         say_parts([
             path.to_str().unwrap_or("a child"),
             " is ",
             kind,
             ", so it shares no memory with the cluster: ",
-            cure,
+            remedy,
         ]);
     }
 }
@@ -162,9 +162,9 @@ fn code_of_spawn(result: c_int) -> c_int {
 }
 
 fn refuse_shell<T: Failure>() -> Option<T> {
-    let sentence =
+    let message =
         "the environment lacks the variables of this run, so a shell would leave it: keep LD_PRELOAD and MCOMP_RUN_1";
-    List::of_process().complete(|_| 0).map(|_| refuse(Errno::NOTSUP, sentence))
+    List::of_process().complete(|_| 0).map(|_| refuse(Errno::NOTSUP, message))
 }
 
 type Actions = *const libc::posix_spawn_file_actions_t;

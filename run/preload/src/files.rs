@@ -7,7 +7,7 @@ use std::ffi::{c_char, c_int, c_uint, c_void};
 use std::os::fd::BorrowedFd;
 
 use libc::{gid_t, iovec, stat, statx, uid_t};
-use mcomp_keeper::{ObjectDescriptor, Refusal, Request};
+use mcomp_keeper::{ObjectDescriptor, KeeperError, Request};
 use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno;
 
@@ -114,7 +114,7 @@ impl<T: Fields> Status<T> {
 fn if_object<T: Failure + PartialEq>(
     file: c_int,
     result: T,
-    work: impl FnOnce(ObjectDescriptor) -> Result<T, Refusal>,
+    work: impl FnOnce(ObjectDescriptor) -> Result<T, KeeperError>,
 ) -> T {
     match (result == T::FAILED && errno() == libc::EBADF).then(|| ObjectDescriptor::of(file)).flatten() {
         Some(descriptor) => answer(|| work(descriptor)),
@@ -125,7 +125,7 @@ fn if_object<T: Failure + PartialEq>(
 #[inline]
 fn explain<T: Failure + PartialEq>(file: c_int, result: T, call: &str) -> T {
     if_object(file, result, |_| {
-        Err(Refusal::new(
+        Err(KeeperError::new(
             Errno::BADF,
             format!("{call} does not work on the descriptor of a shared object: use its mapping"),
         ))
@@ -136,16 +136,16 @@ fn resize(
     ObjectDescriptor { object, is_writable }: ObjectDescriptor,
     size: i64,
     is_minimum: bool,
-) -> Result<(), Refusal> {
+) -> Result<(), KeeperError> {
     let size = u64::try_from(size).ok().filter(|_| is_writable).ok_or(Errno::INVAL)?;
     link::call(&Request::Resize { object, size, is_minimum })
 }
 
-fn change_mode(file: c_int, mode: c_uint) -> Result<c_int, Refusal> {
+fn change_mode(file: c_int, mode: c_uint) -> Result<c_int, KeeperError> {
     Ok(rustix::fs::chmod(ObjectDescriptor::path(file), Mode::from_raw_mode(mode)).map(|()| 0)?)
 }
 
-fn change_owner(file: c_int, user: uid_t, group: gid_t) -> Result<c_int, Refusal> {
+fn change_owner(file: c_int, user: uid_t, group: gid_t) -> Result<c_int, KeeperError> {
     // SAFETY: the path is a C string.
     match unsafe { libc::fchownat(file, c"".as_ptr(), user, group, libc::AT_EMPTY_PATH) } {
         0 => Ok(0),

@@ -34,8 +34,8 @@ replace! {
 
 /// Fails as the filter would, and says why.
 pub(crate) fn explain<T: Failure>() -> Option<T> {
-    let sentence = "io_uring and io_setup could lose bytes of cluster memory, so they fail here: use read and write";
-    IS_INSTALLED.load(Relaxed).then(|| refuse(Errno::NOSYS, sentence))
+    let message = "io_uring and io_setup could lose bytes of cluster memory, so they fail here: use read and write";
+    IS_INSTALLED.load(Relaxed).then(|| refuse(Errno::NOSYS, message))
 }
 
 /// Installs the filter, unless an ancestor has. Ends the program if that fails.

@@ -18,7 +18,7 @@ use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Mutex, MutexGuard};
 
-use mcomp_keeper::{Channel, Refusal, Request};
+use mcomp_keeper::{Channel, KeeperError, Request};
 
 use crate::link::{self, Link};
 use crate::pages::{self, READ_WRITE};
@@ -57,7 +57,7 @@ thread_local! {
 struct Fork {
     state: MutexGuard<'static, State>,
     /// The connection of step 1, and the number of its user if the parent has memory.
-    heir: Result<(Channel, Option<u64>), Refusal>,
+    child_connection: Result<(Channel, Option<u64>), KeeperError>,
     has_copy: bool,
     /// Pages that do not allow both loads and stores, with their protection.
     protections: Vec<(Range<usize>, c_int)>,
@@ -157,14 +157,14 @@ extern "C" fn prepare() {
     // A handler would store between the copy and the fork, or use the memory of the child too early.
     let signals = (copies || !state.shared.is_empty()).then(BlockedSignals::new);
     let (mut has_copy, parent) = (false, state.link.as_ref().map(|link| link.user).filter(|_| signals.is_some()));
-    let heir = link::connect().and_then(|channel| {
+    let child_connection = link::connect().and_then(|channel| {
         let Some(parent) = parent else { return Ok((channel, None)) };
         channel.call::<()>(&Request::InheritObjects(parent))?;
         has_copy = copies && channel.call::<()>(&Request::InheritHeap(parent)).map_err(explain_copy).is_ok();
         channel.call(&Request::User(None)).map(|user| (channel, Some(user)))
     });
     let protections = if parent.is_some() { protections(&state) } else { Vec::new() };
-    FORK.set(Some(ManuallyDrop::new(Fork { state, heir, has_copy, protections, _signals: signals, _call: call })));
+    FORK.set(Some(ManuallyDrop::new(Fork { state, child_connection, has_copy, protections, _signals: signals, _call: call })));
 }
 
 extern "C" fn end_in_parent() {
@@ -212,7 +212,7 @@ extern "C" fn end_in_child() {
     if shared.is_empty() && !fork.has_copy {
         return;
     }
-    let opened = fork.heir.as_ref().map_err(Refusal::clone).and_then(|(_, user)| Link::open(*user));
+    let opened = fork.child_connection.as_ref().map_err(KeeperError::clone).and_then(|(_, user)| Link::open(*user));
     // SAFETY: the first handler has reserved the pages.
     unsafe { shared.renew(opened.as_ref()) };
     if let (Some(heap), Ok(link), true) = (heap.as_mut(), &opened, fork.has_copy) {
@@ -229,7 +229,7 @@ extern "C" fn end_in_child() {
     *link = opened.ok();
 }
 
-fn explain_copy(refusal: Refusal) {
+fn explain_copy(refusal: KeeperError) {
     say(format_args!("cannot copy the heap for the child of a fork: {refusal}"));
 }
 

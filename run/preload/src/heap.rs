@@ -9,7 +9,7 @@ use std::ops::Range;
 use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
 
-use mcomp_keeper::{MemoryId, Refusal, Request};
+use mcomp_keeper::{MemoryId, KeeperError, Request};
 use mcomp_pager::MappedMemory;
 use rangemap::RangeSet;
 use rustix::io::Errno;
@@ -63,11 +63,11 @@ pub(crate) struct Heap {
 }
 
 impl Heap {
-    pub(crate) fn map(link: &Link) -> Result<Heap, Refusal> {
+    pub(crate) fn map(link: &Link) -> Result<Heap, KeeperError> {
         // An allocator joins areas that touch. So a page on each side keeps local ones away.
         // SAFETY: there is no `MAP_FIXED`.
         let guarded = unsafe { pages::reserve(0, TARGET.measure(link)? + 2 * PAGE, MapFlags::empty()) };
-        let guarded = guarded.map_err(|errno| Refusal::new(errno, "there are too few addresses: see `ulimit -v`"))?;
+        let guarded = guarded.map_err(|errno| KeeperError::new(errno, "there are too few addresses: see `ulimit -v`"))?;
         let pages = guarded.start + PAGE..guarded.end - PAGE;
         // SAFETY: the pages were just reserved for it, and the program has not got them.
         let memory = unsafe { TARGET.map(link, &pages).inspect_err(|_| pages::release(&guarded)) }?;
@@ -100,7 +100,7 @@ impl Heap {
     ///
     /// # Safety
     /// The pages of the heap are reserved.
-    pub(crate) unsafe fn renew(&mut self, link: &Link) -> Result<(), Refusal> {
+    pub(crate) unsafe fn renew(&mut self, link: &Link) -> Result<(), KeeperError> {
         // SAFETY: the caller's promise.
         self.memory = Some(unsafe { TARGET.map(link, &self.pages) }?);
         Ok(())
@@ -113,7 +113,7 @@ impl Heap {
         len: usize,
         align: usize,
         zeroes: bool,
-    ) -> Result<Option<usize>, Refusal> {
+    ) -> Result<Option<usize>, KeeperError> {
         let block = self.take(link, len, align.max(PAGE), zeroes)?;
         Ok(block.inspect(|block| _ = self.blocks.insert(block.start, block.len())).map(|block| block.start))
     }
@@ -128,7 +128,7 @@ impl Heap {
     }
 
     /// Changes the length of a block without a move, and returns whether that was possible.
-    pub(crate) fn resize_block(&mut self, link: &Link, start: usize, len: usize) -> Result<bool, Refusal> {
+    pub(crate) fn resize_block(&mut self, link: &Link, start: usize, len: usize) -> Result<bool, KeeperError> {
         let (old_end, end) =
             (start + self.block_len(start).ok_or(Errno::INVAL)?, pages::covering(pages::pointer(start), len).end);
         if end > old_end && !self.take_exactly(link, old_end..end, false)? {
@@ -140,13 +140,13 @@ impl Heap {
     }
 
     /// An area of mmap(2). `None` if the heap is full.
-    pub(crate) fn map_area(&mut self, link: &Link, len: usize) -> Result<Option<usize>, Refusal> {
+    pub(crate) fn map_area(&mut self, link: &Link, len: usize) -> Result<Option<usize>, KeeperError> {
         let area = self.take(link, len, PAGE, true)?;
         Ok(area.inspect(|area| self.areas.insert(area.clone())).map(|area| area.start))
     }
 
     /// Adds these pages to the areas, and returns whether they were free.
-    pub(crate) fn extend_area(&mut self, link: &Link, pages: Range<usize>) -> Result<bool, Refusal> {
+    pub(crate) fn extend_area(&mut self, link: &Link, pages: Range<usize>) -> Result<bool, KeeperError> {
         let is_taken = self.take_exactly(link, pages.clone(), true)?;
         if is_taken {
             self.areas.insert(pages);
@@ -173,16 +173,16 @@ impl Heap {
     }
 
     /// Replaces pages of the program by zeros with this protection, as `MAP_FIXED` does.
-    pub(crate) fn replace(&self, link: &Link, pages: &Range<usize>, protection: c_int) -> Result<(), Refusal> {
+    pub(crate) fn replace(&self, link: &Link, pages: &Range<usize>, protection: c_int) -> Result<(), KeeperError> {
         self.zero(link, pages)?;
         Ok(pages::protect(pages, protection)?)
     }
 
-    pub(crate) fn zero(&self, link: &Link, pages: &Range<usize>) -> Result<(), Refusal> {
+    pub(crate) fn zero(&self, link: &Link, pages: &Range<usize>) -> Result<(), KeeperError> {
         link.call(Request::Zero(self.offsets(pages)))
     }
 
-    fn take(&mut self, link: &Link, len: usize, align: usize, zeroes: bool) -> Result<Option<Range<usize>>, Refusal> {
+    fn take(&mut self, link: &Link, len: usize, align: usize, zeroes: bool) -> Result<Option<Range<usize>>, KeeperError> {
         let Some(len) = len.checked_next_multiple_of(PAGE).filter(|len| *len <= self.pages.len()) else {
             return Ok(None);
         };
@@ -200,7 +200,7 @@ impl Heap {
         self.use_free(link, start..start + len, zeroes).map(|()| Some(start..start + len))
     }
 
-    fn take_exactly(&mut self, link: &Link, pages: Range<usize>, zeroes: bool) -> Result<bool, Refusal> {
+    fn take_exactly(&mut self, link: &Link, pages: Range<usize>, zeroes: bool) -> Result<bool, KeeperError> {
         let missing: Vec<_> = self.free.gaps(&pages).collect();
         for gap in missing {
             if gap.end > self.pages.end || !self.fetch(link, gap.len(), Some(gap.start), false)? {
@@ -210,7 +210,7 @@ impl Heap {
         self.use_free(link, pages, zeroes).map(|()| true)
     }
 
-    fn use_free(&mut self, link: &Link, pages: Range<usize>, zeroes: bool) -> Result<(), Refusal> {
+    fn use_free(&mut self, link: &Link, pages: Range<usize>, zeroes: bool) -> Result<(), KeeperError> {
         if zeroes {
             self.clean.gaps(&pages).try_for_each(|used| self.zero(link, &used))?;
         }
@@ -220,7 +220,7 @@ impl Heap {
     }
 
     /// Gets free pages from the keeper, and returns whether it had them.
-    fn fetch(&mut self, link: &Link, len: usize, at: Option<usize>, is_last_attempt: bool) -> Result<bool, Refusal> {
+    fn fetch(&mut self, link: &Link, len: usize, at: Option<usize>, is_last_attempt: bool) -> Result<bool, KeeperError> {
         let at = at.map(|at| (at - self.pages.start) as u64);
         let Some(offset) = link.call::<Option<u64>>(Request::Take { len: len as u64, at, is_last_attempt })? else {
             return Ok(false);

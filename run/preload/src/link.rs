@@ -5,14 +5,14 @@
 
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 
-use mcomp_keeper::{Channel, Refusal, Request};
+use mcomp_keeper::{Channel, KeeperError, Request};
 use mcomp_process::{DescriptorTable, thread};
 use rustix::io::Errno;
 use serde::de::DeserializeOwned;
 
 use crate::settings;
 
-type Job = Box<dyn FnOnce(&Result<Channel, Refusal>) + Send>;
+type Job = Box<dyn FnOnce(&Result<Channel, KeeperError>) + Send>;
 
 /// The lasting connection of a process.
 pub(crate) struct Link {
@@ -25,11 +25,11 @@ pub(crate) struct Link {
 /// A place for one value. A channel of the standard library would call the allocator of the program.
 struct Slot<T>(Mutex<Option<T>>, Condvar);
 
-pub(crate) fn connect() -> Result<Channel, Refusal> {
+pub(crate) fn connect() -> Result<Channel, KeeperError> {
     Channel::connect(&settings::get().ok_or(Errno::NOSYS)?.keeper)
 }
 
-pub(crate) fn call<T: DeserializeOwned>(request: &Request) -> Result<T, Refusal> {
+pub(crate) fn call<T: DeserializeOwned>(request: &Request) -> Result<T, KeeperError> {
     connect()?.call(request)
 }
 
@@ -40,7 +40,7 @@ pub(crate) fn tell(request: &Request) {
 
 impl Link {
     /// Connects as a new user, or as the one with this number.
-    pub(crate) fn open(user: Option<u64>) -> Result<Link, Refusal> {
+    pub(crate) fn open(user: Option<u64>) -> Result<Link, KeeperError> {
         let jobs = Slot::<Option<Job>>::new();
         let own = Arc::clone(&jobs);
         let serve = move || {
@@ -55,11 +55,11 @@ impl Link {
         Ok(link)
     }
 
-    pub(crate) fn call<T: DeserializeOwned + Send + 'static>(&self, request: Request) -> Result<T, Refusal> {
+    pub(crate) fn call<T: DeserializeOwned + Send + 'static>(&self, request: Request) -> Result<T, KeeperError> {
         let reply = Slot::new();
         let sent = Arc::clone(&reply);
-        let call = move |channel: &Result<Channel, Refusal>| {
-            sent.put(channel.as_ref().map_err(Refusal::clone).and_then(|channel| channel.call(&request)));
+        let call = move |channel: &Result<Channel, KeeperError>| {
+            sent.put(channel.as_ref().map_err(KeeperError::clone).and_then(|channel| channel.call(&request)));
         };
         self.jobs.put(Some(Box::new(call)));
         reply.take()

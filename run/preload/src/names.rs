@@ -4,7 +4,7 @@ use std::ffi::{CStr, c_int, c_uint, c_void};
 use std::os::fd::{BorrowedFd, IntoRawFd, OwnedFd};
 
 use libc::sem_t;
-use mcomp_keeper::{Creation, Opening, Refusal, Request};
+use mcomp_keeper::{Creation, Opening, KeeperError, Request};
 use rustix::fs::{AtFlags, CWD, statat};
 use rustix::io::Errno;
 
@@ -53,7 +53,7 @@ replace! {
 }
 
 /// The name of the allocation, if a pattern matches. The C library rejects a name with a further slash.
-fn shared_name(prefix: &str, name: Text) -> Option<Result<String, Refusal>> {
+fn shared_name(prefix: &str, name: Text) -> Option<Result<String, KeeperError>> {
     start();
     let (_call, settings) = (OwnCall::begin(), settings::get()?);
     let name = without_slashes(name.get()?).filter(|name| name.count_bytes() <= NAME_MAX)?;
@@ -64,7 +64,7 @@ fn shared_name(prefix: &str, name: Text) -> Option<Result<String, Refusal>> {
     }
     Some(match name.to_str() {
         Ok(_) => Ok(allocation),
-        Err(_) => Err(Refusal::new(Errno::INVAL, format!("the name {name:?} is not UTF-8: choose another one"))),
+        Err(_) => Err(KeeperError::new(Errno::INVAL, format!("the name {name:?} is not UTF-8: choose another one"))),
     })
 }
 
@@ -75,7 +75,7 @@ fn without_slashes(name: &CStr) -> Option<&CStr> {
 }
 
 /// Returns the id of the object, and a descriptor.
-fn open(name: String, flags: c_int, contents: Vec<u8>) -> Result<(u64, OwnedFd), Refusal> {
+fn open(name: String, flags: c_int, contents: Vec<u8>) -> Result<(u64, OwnedFd), KeeperError> {
     let creation =
         (flags & libc::O_CREAT != 0).then_some(Creation { is_exclusive: flags & libc::O_EXCL != 0, contents });
     let (truncates, is_writable) = (flags & libc::O_TRUNC != 0, flags & libc::O_ACCMODE != libc::O_RDONLY);
@@ -86,11 +86,11 @@ fn open(name: String, flags: c_int, contents: Vec<u8>) -> Result<(u64, OwnedFd),
     Ok((object, rustix::io::fcntl_dupfd_cloexec(file.ok_or(Errno::MFILE)?, 0)?))
 }
 
-fn remove_object(name: Result<String, Refusal>) -> c_int {
+fn remove_object(name: Result<String, KeeperError>) -> c_int {
     answer(|| link::call(&Request::Unlink(name?)).map(|()| 0))
 }
 
-fn open_semaphore(name: String, flags: c_int, value: c_uint) -> Result<*mut sem_t, Refusal> {
+fn open_semaphore(name: String, flags: c_int, value: c_uint) -> Result<*mut sem_t, KeeperError> {
     // Without the flag, the caller has passed no value.
     let value = c_int::try_from(if flags & libc::O_CREAT == 0 { 0 } else { value }).map_err(|_| Errno::INVAL)?;
     let mut contents = value.to_le_bytes().to_vec();
@@ -124,9 +124,9 @@ fn refuse_path<T: Failure>(folder: c_int, path: Text) -> Option<T> {
     let is_shared = matches(settings::may_be_shared)
         && is_dev_shm(folder, &path.to_bytes()[..name_at])
         && matches(settings::is_shared);
-    let cure = "use shm_open, or another pattern";
+    let remedy = "use shm_open, or another pattern";
     is_shared.then(|| {
-        refuse(Errno::NOTSUP, format_args!("{name:?} matches --share, but files in /dev/shm are not shared: {cure}"))
+        refuse(Errno::NOTSUP, format_args!("{name:?} matches --share, but files in /dev/shm are not shared: {remedy}"))
     })
 }
 

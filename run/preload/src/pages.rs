@@ -5,7 +5,7 @@ use std::ops::Range;
 use std::ptr::{self, NonNull};
 use std::time::{Duration, Instant};
 
-use mcomp_keeper::{MemoryId, Refusal, Request};
+use mcomp_keeper::{MemoryId, KeeperError, Request};
 use mcomp_pager::{MapError, MapOptions, MappedMemory, Source};
 use rustix::fs::{MemfdFlags, memfd_create};
 use rustix::io::Errno;
@@ -82,7 +82,7 @@ pub(crate) struct Target {
 
 impl Target {
     /// Checks the target, and returns its number of bytes.
-    pub(crate) fn measure(&self, link: &Link) -> Result<usize, Refusal> {
+    pub(crate) fn measure(&self, link: &Link) -> Result<usize, KeeperError> {
         Ok(self.sources(link)?.iter().map(|source| (source.claim.bytes.end - source.claim.bytes.start) as usize).sum())
     }
 
@@ -90,7 +90,7 @@ impl Target {
     ///
     /// # Safety
     /// The pages are reserved for this mapping until its drop, and have the size of the target.
-    pub(crate) unsafe fn map(&self, link: &Link, pages: &Range<usize>) -> Result<MappedMemory, Refusal> {
+    pub(crate) unsafe fn map(&self, link: &Link, pages: &Range<usize>) -> Result<MappedMemory, KeeperError> {
         let start = NonNull::new(pointer(pages.start).cast()).ok_or(Errno::INVAL)?;
         let (began, mut has_said) = (Instant::now(), false);
         loop {
@@ -109,7 +109,7 @@ impl Target {
         }
     }
 
-    fn sources(&self, link: &Link) -> Result<Vec<Source>, Refusal> {
+    fn sources(&self, link: &Link) -> Result<Vec<Source>, KeeperError> {
         let mut sources: Vec<Source> = link.call(Request::Map(self.id, self.bytes.clone()))?;
         sources.iter_mut().for_each(|source| source.claim.tag = self.tag);
         Ok(sources)

@@ -5,7 +5,7 @@ use std::fmt::Display;
 use std::io::IoSlice;
 use std::ptr;
 
-use mcomp_keeper::Refusal;
+use mcomp_keeper::KeeperError;
 use rustix::io::Errno;
 
 const PTHREAD_CANCEL_DISABLE: c_int = 1;
@@ -69,23 +69,23 @@ impl Drop for OwnCall {
 }
 
 /// Does the work of a call, and reports its failure.
-pub(crate) fn answer<T: Failure>(work: impl FnOnce() -> Result<T, Refusal>) -> T {
+pub(crate) fn answer<T: Failure>(work: impl FnOnce() -> Result<T, KeeperError>) -> T {
     attempt(work).unwrap_or(T::FAILED)
 }
 
 /// Like [`answer`], with `None` for a failure.
-pub(crate) fn attempt<T>(work: impl FnOnce() -> Result<T, Refusal>) -> Option<T> {
+pub(crate) fn attempt<T>(work: impl FnOnce() -> Result<T, KeeperError>) -> Option<T> {
     let mut call = OwnCall::begin();
-    let report = |Refusal { errno, sentence }| {
-        sentence.inspect(|sentence| say(sentence));
+    let report = |KeeperError { errno, message }| {
+        message.inspect(|message| say(message));
         call.errno = errno;
     };
     work().map_err(report).ok()
 }
 
 /// Fails with a sentence.
-pub(crate) fn refuse<T: Failure>(errno: Errno, sentence: impl Display) -> T {
-    answer(|| Err(Refusal::new(errno, sentence)))
+pub(crate) fn refuse<T: Failure>(errno: Errno, message: impl Display) -> T {
+    answer(|| Err(KeeperError::new(errno, message)))
 }
 
 /// Fails without a sentence.
@@ -95,8 +95,8 @@ pub(crate) fn fail<T: Failure>(errno: Errno) -> T {
 }
 
 /// Writes a line to stderr. It takes no lock of the program.
-pub(crate) fn say(sentence: impl Display) {
-    say_parts([&sentence.to_string().replace(char::is_control, " ")]);
+pub(crate) fn say(message: impl Display) {
+    say_parts([&message.to_string().replace(char::is_control, " ")]);
 }
 
 /// Like [`say`], without an allocation. A signal handler may call this.

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::ffi::c_int;
 use std::ops::Range;
 
-use mcomp_keeper::{MemoryId, Refusal, Request};
+use mcomp_keeper::{MemoryId, KeeperError, Request};
 use mcomp_pager::MappedMemory;
 use rustix::io::Errno;
 use rustix::mm::MapFlags;
@@ -54,15 +54,15 @@ impl Shared {
     ///
     /// # Safety
     /// With `MAP_FIXED`, the program has given up the pages, and they contain no cluster memory.
-    pub(crate) unsafe fn map(&mut self, link: &Link, placement: &Placement) -> Result<usize, Refusal> {
+    pub(crate) unsafe fn map(&mut self, link: &Link, placement: &Placement) -> Result<usize, KeeperError> {
         // SAFETY: the caller's promise.
         unsafe { self.try_map(link, placement) }.inspect_err(|_| self.release_unless_mapped(link, placement.object))
     }
 
-    unsafe fn try_map(&mut self, link: &Link, placement: &Placement) -> Result<usize, Refusal> {
+    unsafe fn try_map(&mut self, link: &Link, placement: &Placement) -> Result<usize, KeeperError> {
         let Placement { object, offset, ref pages, protection, flags } = *placement;
         if self.0.len() == VIEWS_MAX {
-            return Err(Refusal::new(
+            return Err(KeeperError::new(
                 Errno::NOMEM,
                 format!("this process has {VIEWS_MAX} shared mappings: unmap some"),
             ));
@@ -82,10 +82,10 @@ impl Shared {
     }
 
     /// Ends the mappings in these pages, and leaves the pages reserved. It waits until the servers have their stores.
-    pub(crate) fn remove(&mut self, link: &Link, pages: &Range<usize>) -> Result<(), Refusal> {
+    pub(crate) fn remove(&mut self, link: &Link, pages: &Range<usize>) -> Result<(), KeeperError> {
         let is_cut = |border: usize| views::at(pages::pointer(border)).is_some_and(|view| view.pages.start < border);
         if is_cut(pages.start) || is_cut(pages.end) {
-            return Err(Refusal::new(Errno::INVAL, "a part of a shared mapping cannot be unmapped: unmap all of it"));
+            return Err(KeeperError::new(Errno::INVAL, "a part of a shared mapping cannot be unmapped: unmap all of it"));
         }
         let removed: Vec<_> = self.0.extract_if(pages.clone(), |_, _| true).collect();
         self.publish();
@@ -100,7 +100,7 @@ impl Shared {
     }
 
     /// Maps a semaphore, unless this process has it already. POSIX demands the same address then.
-    pub(crate) fn open_semaphore(&mut self, link: &Link, object: u64) -> Result<usize, Refusal> {
+    pub(crate) fn open_semaphore(&mut self, link: &Link, object: u64) -> Result<usize, KeeperError> {
         let known = self.0.values().find(|mapped| mapped.view.object == object).map(|mapped| mapped.view.pages.start);
         let anywhere =
             Placement { object, offset: 0, pages: 0..PAGE, protection: pages::READ_WRITE, flags: MapFlags::empty() };
@@ -110,7 +110,7 @@ impl Shared {
         Ok(start)
     }
 
-    pub(crate) fn close_semaphore(&mut self, link: &Link, start: usize) -> Result<(), Refusal> {
+    pub(crate) fn close_semaphore(&mut self, link: &Link, start: usize) -> Result<(), KeeperError> {
         let count = self.0.get_mut(&start).map(|mapped| &mut mapped.semaphore_count).filter(|count| **count > 0);
         let count = count.ok_or(Errno::INVAL)?;
         *count -= 1;
@@ -126,11 +126,11 @@ impl Shared {
     ///
     /// # Safety
     /// The pages of all mappings are reserved.
-    pub(crate) unsafe fn renew(&mut self, link: Result<&Link, &Refusal>) {
+    pub(crate) unsafe fn renew(&mut self, link: Result<&Link, &KeeperError>) {
         let inherited = std::mem::take(&mut self.0);
         self.publish();
         for Mapped { view, semaphore_count, .. } in inherited.into_values() {
-            let renewed = link.map_err(Refusal::clone).and_then(|link| {
+            let renewed = link.map_err(KeeperError::clone).and_then(|link| {
                 let view = View { tag: self.tag_for(view.object)?, ..view };
                 // SAFETY: the caller's promise.
                 Ok(Mapped { memory: unsafe { target_of(&view).map(link, &view.pages) }?, view, semaphore_count })
@@ -153,7 +153,7 @@ impl Shared {
 
     /// All mappings of an object have one tag, so a lock may be taken through one and released through another. A tag that has
     /// ended never returns, so an owner that is dead stays dead.
-    fn tag_for(&self, object: u64) -> Result<u64, Refusal> {
+    fn tag_for(&self, object: u64) -> Result<u64, KeeperError> {
         match self.0.values().find(|mapped| mapped.view.object == object) {
             Some(mapped) => Ok(mapped.view.tag),
             None => Ok((getrandom::u64().map_err(std::io::Error::from)? >> (u64::BITS - TAG_BITS)).max(1)),

@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU32};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use mcomp_keeper::Refusal;
+use mcomp_keeper::KeeperError;
 use rustix::io::Errno;
 
 use crate::heap::Heap;
@@ -44,9 +44,9 @@ pub(crate) fn is_own() -> bool {
     PROCESS.load(Relaxed) == std::process::id()
 }
 
-pub(crate) fn lock() -> Result<MutexGuard<'static, State>, Refusal> {
+pub(crate) fn lock() -> Result<MutexGuard<'static, State>, KeeperError> {
     if !is_own() {
-        return Err(Refusal::new(
+        return Err(KeeperError::new(
             Errno::NOSYS,
             "the child of vfork or clone cannot map cluster memory: use fork, or exec first",
         ));
@@ -67,28 +67,28 @@ pub(crate) fn begin_to_use_heap() {
 /// Gets `len` bytes of the heap through `take`. `None` means that the block stays local.
 pub(crate) fn take_from_heap(
     len: usize,
-    take: impl FnOnce(&mut Heap, &Link) -> Result<Option<usize>, Refusal>,
-) -> Option<Result<usize, Refusal>> {
+    take: impl FnOnce(&mut Heap, &Link) -> Result<Option<usize>, KeeperError>,
+) -> Option<Result<usize, KeeperError>> {
     // A thread of the library may call an allocator of the program while another thread waits for it.
     let mut state = (!threads::is_own()).then(lock)?.ok()?;
     state.map_heap();
     let (heap, link) = state.mapped_heap()?;
     let size = heap.pages.len();
     let full = || {
-        let sentence = format!("the heap of {} KiB has no room for {} KiB more: raise --heap", size >> 10, len >> 10);
-        Refusal::new(Errno::NOMEM, sentence)
+        let message = format!("the heap of {} KiB has no room for {} KiB more: raise --heap", size >> 10, len >> 10);
+        KeeperError::new(Errno::NOMEM, message)
     };
     let taken =
         take(heap, link).map_err(|refusal| refusal.during("use the heap")).and_then(|start| start.ok_or_else(full));
     // Programs repeat a call that has failed, so each sentence comes once in a row.
-    Some(taken.map_err(|Refusal { errno, sentence }| {
+    Some(taken.map_err(|KeeperError { errno, message }| {
         let is_new = state.last_errno.replace(errno) != Some(errno);
-        Refusal { errno: libc::ENOMEM, sentence: sentence.filter(|_| is_new) }
+        KeeperError { errno: libc::ENOMEM, message: message.filter(|_| is_new) }
     }))
 }
 
 impl State {
-    pub(crate) fn shared(&mut self) -> Result<(&mut Shared, &Link), Refusal> {
+    pub(crate) fn shared(&mut self) -> Result<(&mut Shared, &Link), KeeperError> {
         Ok((&mut self.shared, open(&mut self.link)?))
     }
 
@@ -112,7 +112,7 @@ impl State {
     }
 }
 
-fn open(link: &mut Option<Link>) -> Result<&Link, Refusal> {
+fn open(link: &mut Option<Link>) -> Result<&Link, KeeperError> {
     match link {
         Some(link) => Ok(link),
         None => Ok(link.insert(Link::open(None)?)),

@@ -332,7 +332,7 @@ fn admit_after_catching_up(
 
 /// Maximum length of the reply's body, including the error messages of the request or of batch items.
 fn max_reply_len(request: &Request<'_>) -> usize {
-    let of_items = if let Request::Batch(_) = request { limits::MAX_BATCH_SENTENCES } else { 0 };
+    let of_items = if let Request::Batch(_) = request { limits::MAX_BATCH_ERROR_TEXTS } else { 0 };
     request.reply_len() as usize + of_items + limits::MAX_MESSAGE
 }
 

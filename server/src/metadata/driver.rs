@@ -18,7 +18,7 @@ use mcomp_wire::meta::{
     QueryResult,
 };
 use mcomp_wire::recover::{Contents, LogReport, MemoryReport, RecoverStep};
-use mcomp_wire::{ClusterSize, Cure, Status};
+use mcomp_wire::{ClusterSize, Remedy, Status};
 use parking_lot::{Condvar, Mutex};
 use uuid::Uuid;
 
@@ -711,7 +711,7 @@ impl Driver {
 
 fn log_is_lost() -> CommandError {
     let message =
-        format!("all servers have lost their metadata, and the cluster is not new: {}", Cure::RecoverMetadata);
+        format!("all servers have lost their metadata, and the cluster is not new: {}", Remedy::RecoverMetadata);
     CommandError { status: Status::MemoryLost, message }
 }
 

@@ -15,7 +15,7 @@ use mcomp_pager::NotRevoked;
 use mcomp_shm::{MemoryState, MoveStage, ReplicaState, ShmError};
 use mcomp_wire::control::ServerStatus;
 use mcomp_wire::meta::Query;
-use mcomp_wire::{Cure, Problem, ProblemKind, is_ready};
+use mcomp_wire::{Remedy, Problem, ProblemKind, is_ready};
 
 use crate::context::ServerContext;
 use crate::metadata::LogStatus;
@@ -54,71 +54,71 @@ impl ServerContext {
     /// Reasons why this server does not have all of its memory and metadata.
     fn own_problems(&self) -> Vec<Problem> {
         let mut problems = Vec::new();
-        let mut add = |kind, text: &str, cure| problems.push(Problem::new(kind, text, cure));
+        let mut add = |kind, text: &str, remedy| problems.push(Problem::new(kind, text, remedy));
         if self.is_stopping() {
-            add(ProblemKind::Stopping, "this server is stopping", Cure::Plain("wait for its end, and start it again"));
+            add(ProblemKind::Stopping, "this server is stopping", Remedy::Plain("wait for its end, and start it again"));
         }
         if self.is_removed {
-            let cure = Cure::Plain("wait: it ends by itself when the other servers are ready");
-            add(ProblemKind::Stopping, "this server was removed", cure);
+            let remedy = Remedy::Plain("wait: it ends by itself when the other servers are ready");
+            add(ProblemKind::Stopping, "this server was removed", remedy);
             return problems;
         }
         if self.segment.is_restoring() && self.restores.is_running() {
-            add(ProblemKind::Restoring, "a restore is running", Cure::Plain("wait for its end"));
+            add(ProblemKind::Restoring, "a restore is running", Remedy::Plain("wait for its end"));
         } else if self.segment.is_restoring() {
-            add(ProblemKind::Restoring, "a restore was interrupted: the memory is incomplete", Cure::RepeatRestore);
+            add(ProblemKind::Restoring, "a restore was interrupted: the memory is incomplete", Remedy::RepeatRestore);
         }
-        if let Some((text, cure)) = self.closed_by_move() {
-            add(ProblemKind::Joining, text, Cure::Plain(cure));
-        } else if let Some(address) = self.moves.situation().replaced_by {
-            let cure = Cure::Plain("stop this process, and correct the address in mcomp.cfg");
-            add(ProblemKind::Joining, &format!("server {} has moved to {address}", self.id), cure);
+        if let Some((text, remedy)) = self.closed_by_move() {
+            add(ProblemKind::Joining, text, Remedy::Plain(remedy));
+        } else if let Some(address) = self.moves.move_status().replaced_by {
+            let remedy = Remedy::Plain("stop this process, and correct the address in mcomp.cfg");
+            add(ProblemKind::Joining, &format!("server {} has moved to {address}", self.id), remedy);
         } else if self.replicas.is_none() {
             match self.memory_state() {
                 MemoryState::Accepted => {}
                 MemoryState::New => add(
                     ProblemKind::Joining,
                     "the memory is empty, and the other servers must confirm that nothing was lost",
-                    Cure::Plain("wait, and start the other servers"),
+                    Remedy::Plain("wait, and start the other servers"),
                 ),
                 MemoryState::Lost => {
                     let text = format!("the memory was lost, as after a restart of the machine of server {}", self.id);
-                    add(ProblemKind::MemoryLost, &text, Cure::RestoreOrAcceptLoss(self.id));
+                    add(ProblemKind::MemoryLost, &text, Remedy::RestoreOrAcceptLoss(self.id));
                 }
             }
         }
         if let Some(replicas) = &self.replicas {
             if self.has_lost_replicas() {
                 let text = "most replicas of some memory are lost, as after a restart of their machines";
-                add(ProblemKind::MemoryLost, text, Cure::Restore);
+                add(ProblemKind::MemoryLost, text, Remedy::Restore);
             } else if !replicas.is_member() {
-                let cure = Cure::Plain("wait, and start the other servers: a majority must accept it");
-                add(ProblemKind::Joining, "this server has not joined the replicas yet", cure);
+                let remedy = Remedy::Plain("wait, and start the other servers: a majority must accept it");
+                add(ProblemKind::Joining, "this server has not joined the replicas yet", remedy);
             } else if let Some(percent) = replicas.rebuilding_percent() {
                 let text = format!("{percent}% of this server's blocks are rebuilt from the other replicas");
-                add(ProblemKind::Rebuilding, &text, Cure::Plain("wait for the rest"));
+                add(ProblemKind::Rebuilding, &text, Remedy::Plain("wait for the rest"));
             }
         }
         let driver = &self.metadata.status;
         let log = driver.log();
         if log == LogStatus::Lost {
             let text = "too many servers have lost their metadata, so they cannot elect a leader";
-            add(ProblemKind::LogFailed, text, Cure::RecoverMetadata);
+            add(ProblemKind::LogFailed, text, Remedy::RecoverMetadata);
         } else if log == LogStatus::Stuck {
-            let cure = Cure::Plain("see the log of this server, and make room on its disk");
-            add(ProblemKind::LogFailed, "the metadata log of this server cannot be written", cure);
+            let remedy = Remedy::Plain("see the log of this server, and make room on its disk");
+            add(ProblemKind::LogFailed, "the metadata log of this server cannot be written", remedy);
         } else if !driver.has_leader() {
-            let cure = Cure::Plain(
+            let remedy = Remedy::Plain(
                 "start the other servers, because a majority must run, and check the network between them; \
                  if their machines are lost, see \"Lost metadata\" in docs/operations.md",
             );
-            add(ProblemKind::NoLeader, "the metadata have no leader that this server can reach", cure);
+            add(ProblemKind::NoLeader, "the metadata have no leader that this server can reach", remedy);
         }
         if matches!(log, LogStatus::New | LogStatus::Waiting)
             || driver.has_leader() && (!self.has_caught_up.load(Ordering::Relaxed) || self.is_memory_unrecorded())
         {
             let text = "this server does not have all entries of the metadata log yet";
-            add(ProblemKind::LogBehind, text, Cure::Plain("wait, and start the other servers"));
+            add(ProblemKind::LogBehind, text, Remedy::Plain("wait, and start the other servers"));
         }
         problems
     }
@@ -128,7 +128,7 @@ impl ServerContext {
         self.replicas.is_none() && self.segment.life() == ReplicaState::Unknown && !self.segment.is_closed()
     }
 
-    /// The reason and the cure, if a move keeps this process from serving.
+    /// The reason and the remedy, if a move keeps this process from serving.
     fn closed_by_move(&self) -> Option<(&'static str, &'static str)> {
         let wait = "wait until the move ends";
         match self.segment.move_gate().stage {
@@ -153,22 +153,22 @@ impl ServerContext {
         let mut problems = Vec::new();
         if let Some((first, _)) = gone.first() {
             let text = format!("no messages arrive from server {first}{}", and_others(gone.len()));
-            let cure = Cure::Plain("check that server, and the network between the two");
-            problems.push(Problem::new(ProblemKind::PeerGone, text, cure));
+            let remedy = Remedy::Plain("check that server, and the network between the two");
+            problems.push(Problem::new(ProblemKind::PeerGone, text, remedy));
         }
         if let Some((first, _)) = incomplete.first() {
             let text = format!("memory or metadata are incomplete at server {first}{}", and_others(incomplete.len()));
-            let cure = Cure::Plain("wait until that server is ready; its own problems and its log have the reason");
-            problems.push(Problem::new(ProblemKind::PeerIncomplete, text, cure));
+            let remedy = Remedy::Plain("wait until that server is ready; its own problems and its log have the reason");
+            problems.push(Problem::new(ProblemKind::PeerIncomplete, text, remedy));
         }
         let summary = self.metadata.status.summary();
         if problems.is_empty() && summary.leader.is_some() && !has_all {
             let text = "the leader has not reported the health of the other servers yet";
-            problems.push(Problem::new(ProblemKind::PeerIncomplete, text, Cure::Plain("wait, and stop no server")));
+            problems.push(Problem::new(ProblemKind::PeerIncomplete, text, Remedy::Plain("wait, and stop no server")));
         }
         if problems.is_empty() && summary.leader.is_some() && !summary.is_ready {
             let text = "the members of the metadata are changing, and some servers have not stored the final ones";
-            problems.push(Problem::new(ProblemKind::PeerIncomplete, text, Cure::Plain("wait, and stop no server")));
+            problems.push(Problem::new(ProblemKind::PeerIncomplete, text, Remedy::Plain("wait, and stop no server")));
         }
         problems
     }
@@ -179,21 +179,21 @@ impl ServerContext {
             Some(CertificateProblem::Time(why)) => Some(format!("the certificate of this server {why}")),
             _ => None,
         };
-        let cure = || Cure::RenewCertificate(self.launch.supervision(), std::process::id());
+        let remedy = || Remedy::RenewCertificate(self.launch.supervision(), std::process::id());
         let now = SystemTime::now();
-        expiry_at(now).map(|text| Problem::new(ProblemKind::Certificate, text, cure())).or_else(|| {
+        expiry_at(now).map(|text| Problem::new(ProblemKind::Certificate, text, remedy())).or_else(|| {
             let text = "the certificate of this server expires within 14 days";
-            expiry_at(now + EXPIRY_NOTICE).map(|_| Problem::new(ProblemKind::CertificateExpires, text, cure()))
+            expiry_at(now + EXPIRY_NOTICE).map(|_| Problem::new(ProblemKind::CertificateExpires, text, remedy()))
         })
     }
 
     fn rejected_reload(&self) -> Option<Problem> {
         let text = || format!("server {} has rejected a reload, and its next start would use those files", self.id);
-        let cure =
-            Cure::Plain("see its log for the reason; put the files from before back, or correct them and reload again");
+        let remedy =
+            Remedy::Plain("see its log for the reason; put the files from before back, or correct them and reload again");
         self.has_rejected_reload
             .load(Ordering::Relaxed)
-            .then(|| Problem::new(ProblemKind::ReloadRejected, text(), cure))
+            .then(|| Problem::new(ProblemKind::ReloadRejected, text(), remedy))
     }
 
     fn unresponsive_program(&self) -> Option<Problem> {
@@ -205,14 +205,14 @@ impl ServerContext {
                 format!("a program that maps memory has not answered since the start of server {}", self.id)
             }
         };
-        Some(Problem::new(ProblemKind::UnresponsiveProgram, text, Cure::ListMappings))
+        Some(Problem::new(ProblemKind::UnresponsiveProgram, text, Remedy::ListMappings))
     }
 
     /// The snapshot processes know the age of the snapshots. A server knows only the attempts since its start.
     fn snapshot_problem(&self) -> Option<Problem> {
         let last = self.counters.last_snapshot();
         let text = format!("the last snapshot failed: {}", last.error);
-        last.has_failed.then(|| Problem::new(ProblemKind::Snapshots, text, Cure::CreateSnapshot))
+        last.has_failed.then(|| Problem::new(ProblemKind::Snapshots, text, Remedy::CreateSnapshot))
     }
 
     /// A segment whose file was removed or replaced.
@@ -222,22 +222,22 @@ impl ServerContext {
         }
         let path = self.segment.path().display();
         let text = format!("the segment {path} was removed or replaced: snapshots fail, and a kill loses the memory");
-        let stranded = |reason: &str, cure| {
+        let stranded = |reason: &str, remedy| {
             let effect = if self.saved.has_room_for(&self.segment) {
                 "a stop saves it on disk, but the next start may fail"
             } else {
                 "so does a stop, because the disk of metadata.dir has no room for it"
             };
-            Problem::new(ProblemKind::SegmentStranded, format!("{text}; {effect}; {reason}"), Cure::Plain(cure))
+            Problem::new(ProblemKind::SegmentStranded, format!("{text}; {effect}; {reason}"), Remedy::Plain(remedy))
         };
         Some(match self.segment.check_regain_name(&self.cluster) {
             Ok(()) => {
-                let cure = Cure::NameSegment(self.launch.supervision(), std::process::id());
-                Problem::new(ProblemKind::SegmentUnlinked, text, cure)
+                let remedy = Remedy::NameSegment(self.launch.supervision(), std::process::id());
+                Problem::new(ProblemKind::SegmentUnlinked, text, remedy)
             }
             Err(ShmError::Mapped { .. }) => {
                 let text = format!("{text}; a restart would end the mappings on the machine of this server");
-                Problem::new(ProblemKind::SegmentStranded, text, Cure::ListMappings)
+                Problem::new(ProblemKind::SegmentStranded, text, Remedy::ListMappings)
             }
             Err(ShmError::Full { needed_bytes, what, .. }) => {
                 let reason = format!("a new segment needs {} in {what}", format_size(needed_bytes));
@@ -254,7 +254,7 @@ impl ServerContext {
         let (taken, size) = (self.metadata.status.summary().counts.taken_bytes, self.space.size());
         let percent = u128::from(taken) * 100 / u128::from(size);
         let text = format!("the cluster is nearly full: allocations take {percent}% of {}", format_size(size));
-        (percent >= NEARLY_FULL_PERCENT).then(|| Problem::new(ProblemKind::NearlyFull, text, Cure::FreeMemory))
+        (percent >= NEARLY_FULL_PERCENT).then(|| Problem::new(ProblemKind::NearlyFull, text, Remedy::FreeMemory))
     }
 
     /// State as `status` shows it in a word.

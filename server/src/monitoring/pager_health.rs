@@ -1,12 +1,12 @@
 //! Problems of a server with the pagers of other machines, and with blocks that cannot be read.
 //!
 //! The segment counts the poisoned blocks of an expired pager as torn. They are reported with their pager instead, because the
-//! cure for torn blocks would discard stores that can still return. An expired pager without poisoned blocks is no problem.
+//! remedy for torn blocks would discard stores that can still return. An expired pager without poisoned blocks is no problem.
 
 use std::cmp::Reverse;
 
 use mcomp_wire::mapping::PagerReport;
-use mcomp_wire::{Cure, Problem, ProblemKind};
+use mcomp_wire::{Remedy, Problem, ProblemKind};
 
 use crate::context::ServerContext;
 
@@ -43,7 +43,7 @@ impl PagerHealth {
     fn torn(&self) -> Option<Problem> {
         let count = self.torn_blocks;
         let text = format!("blocks are half written, or were lost with a pager; {count} cannot be read");
-        (count > 0).then(|| Problem::new(ProblemKind::TornBlocks, text, Cure::AcceptLostBlocks))
+        (count > 0).then(|| Problem::new(ProblemKind::TornBlocks, text, Remedy::AcceptLostBlocks))
     }
 
     fn expired_writers(&self) -> Vec<Problem> {
@@ -54,7 +54,7 @@ impl PagerHealth {
         if !others.is_empty() {
             let poisoned = others.iter().map(|pager| pager.poisoned_blocks).sum();
             let text = format!("further expired pagers have {}", poisoned_blocks(poisoned));
-            problems.push(Problem::new(ProblemKind::ExpiredPager, text, Cure::ListMappings));
+            problems.push(Problem::new(ProblemKind::ExpiredPager, text, Remedy::ListMappings));
         }
         problems
     }
@@ -63,8 +63,8 @@ impl PagerHealth {
         let live = self.pagers.iter().filter(|pager| !pager.is_expired);
         let (age_ms, machine) = live.filter_map(|pager| Some((pager.oldest_store_ms?, &pager.machine))).max()?;
         let text = format!("the pager of machine {machine:?} has not sent a store of {} s ago", age_ms / 1000);
-        let cure = Cure::Plain("check the network of that machine, or let its programs store less or call sync");
-        (age_ms > STORE_AGE_MAX_MS).then(|| Problem::new(ProblemKind::SlowWriteBack, text, cure))
+        let remedy = Remedy::Plain("check the network of that machine, or let its programs store less or call sync");
+        (age_ms > STORE_AGE_MAX_MS).then(|| Problem::new(ProblemKind::SlowWriteBack, text, remedy))
     }
 }
 
@@ -74,7 +74,7 @@ fn expired_writer(pager: &PagerReport) -> Problem {
     let text = format!(
         "the pager of machine {machine:?} has been expired for {quiet_s} s with {held}, and is given up in {left_s} s"
     );
-    Problem::new(ProblemKind::ExpiredPager, text, Cure::ExpelPagers)
+    Problem::new(ProblemKind::ExpiredPager, text, Remedy::ExpelPagers)
 }
 
 fn poisoned_blocks(count: u64) -> String {

@@ -15,12 +15,12 @@ use mcomp_wire::moves::MovePhase;
 
 use crate::context::ServerContext;
 use crate::memory::RequestError;
-use crate::move_state::Situation;
+use crate::move_state::MoveStatus;
 
 impl ServerContext {
     /// The attempt whose target this process must invite.
-    pub(super) fn attempt_to_invite(&self, situation: &Situation) -> Option<u64> {
-        let log = situation.view.log;
+    pub(super) fn attempt_to_invite(&self, move_status: &MoveStatus) -> Option<u64> {
+        let log = move_status.view.log;
         let is_alone = log.is_server && self.servers() == 1 && self.segment.move_gate().stage == Stage::Open;
         let is_waiting = || self.moves.progress().is_some_and(|progress| progress.phase == MovePhase::Waiting);
         log.undecided.filter(|_| is_alone && is_waiting())

@@ -30,8 +30,8 @@ impl ServerContext {
             (CopyRequest::Next, Pass::Early | Pass::Last) => self.next_part(copy),
             (CopyRequest::Close, Pass::Early) if copy.is_between_passes() => {
                 let closed = self.close(copy);
-                let obstacle = closed.clone().err().unwrap_or_default();
-                self.moves.update(copy.attempt, |progress| progress.obstacle = obstacle);
+                let blocker = closed.clone().err().unwrap_or_default();
+                self.moves.update(copy.attempt, |progress| progress.blocker = blocker);
                 closed.map(|()| Vec::new()).map_err(busy)
             }
             (CopyRequest::Finish, Pass::Ended) => {
@@ -58,7 +58,7 @@ impl ServerContext {
 
     /// Returns the number of written blocks.
     fn begin_copy(&self, connection: u64, attempt: u64, token: Uuid) -> Result<u64, RequestError> {
-        let view = self.moves.situation().view;
+        let view = self.moves.move_status().view;
         self.closed_gate(attempt).map_err(busy)?;
         if !self.connector.confirms_at(&view.target, self.id, token) {
             let message = format!("the target of the move does not confirm this connection at {:?}", view.target);

@@ -22,7 +22,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// Duration of a pass after which the source may close, because the last pass is about as long.
 const SHORT_PASS: Duration = Duration::from_millis(40);
 /// Delay before the next pass while the source cannot close.
-const OBSTACLE_DELAY: Duration = Duration::from_millis(200);
+const BLOCKER_DELAY: Duration = Duration::from_millis(200);
 /// Time in which the connections of clients must end before the memory is emptied.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -115,15 +115,15 @@ impl ServerContext {
             if has_shrunk && began.elapsed() > SHORT_PASS {
                 continue;
             }
-            let obstacle = match has_leader {
+            let blocker = match has_leader {
                 true => self.ask_to_close(link)?,
                 false => Some("the metadata has no leader that could decide the move".to_owned()),
             };
-            self.moves.update(attempt, |progress| progress.obstacle = obstacle.clone().unwrap_or_default());
-            if obstacle.is_none() {
+            self.moves.update(attempt, |progress| progress.blocker = blocker.clone().unwrap_or_default());
+            if blocker.is_none() {
                 return Ok(());
             }
-            self.pause(OBSTACLE_DELAY);
+            self.pause(BLOCKER_DELAY);
         }
     }
 

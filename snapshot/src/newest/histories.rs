@@ -315,7 +315,7 @@ impl World<'_> {
         };
         let recorded = self.records.newest.clone().filter(|_| self.mutant != Some(Mutant::NoRecordOfTheNewest));
         let (restored, places) = (self.records.ancestors.first().copied(), (0..=STORE).map(place).collect());
-        Survey { cluster_id: CLUSTER_ID, recorded, restored, places, mandate: Mandate::Automatic }
+        Survey { cluster_id: CLUSTER_ID, recorded, restored, places, trigger: RestoreTrigger::Automatic }
     }
 
     fn list(&self, place: usize) -> Vec<SnapshotEntry> {

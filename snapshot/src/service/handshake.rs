@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use mcomp_net::{Admission, AdmissionStep, Rejection, admit_without_secret};
 use mcomp_wire::control::{Hello, Welcome};
-use mcomp_wire::sentences::{Mismatch, Sides};
+use mcomp_wire::error_texts::{Mismatch, Sides};
 use mcomp_wire::{BLOCK_SIZE, Header, Kind, Status, flags};
 
 use super::PeerConnection;

@@ -153,13 +153,13 @@ fn a_stop_keeps_the_memory_whose_name_is_taken() {
     let other = take_name(&cluster, 0);
     cluster.stop_server(0);
     assert_eq!(fs::metadata(&saved).expect("saved memory").mode() & 0o777, 0o600);
-    let cure = format!("mv {0} {0}.displaced", path.display());
-    assert!(failed_start(&cluster, 74).contains(&cure));
+    let remedy = format!("mv {0} {0}.displaced", path.display());
+    assert!(failed_start(&cluster, 74).contains(&remedy));
     drop(other);
     if rustix::process::geteuid().is_root() {
         std::os::unix::fs::chown(&path, Some(65534), None).expect("another owner");
-        assert!(failed_start(&cluster, 74).contains(&cure));
-        assert!(String::from_utf8_lossy(&cluster.exits(1, &["doctor"]).stdout).contains(&cure));
+        assert!(failed_start(&cluster, 74).contains(&remedy));
+        assert!(String::from_utf8_lossy(&cluster.exits(1, &["doctor"]).stdout).contains(&remedy));
     }
     fs::remove_file(&path).expect("the other file");
     cluster.start_server(0);

@@ -41,8 +41,8 @@ fn list(cluster: &Cluster) -> MembersReport {
     cluster.client().members().expect("a leader")
 }
 
-fn wait_for_cure(cluster: &Cluster) {
-    wait_until("health names the cure", || {
+fn wait_for_remedy(cluster: &Cluster) {
+    wait_until("health names the remedy", || {
         String::from_utf8_lossy(&cluster.run(&["health"]).stdout).contains("member recover")
     });
 }
@@ -99,7 +99,7 @@ fn a_recovery_continues_with_the_last_log() {
         let before = list(&cluster);
         lost.iter().for_each(|id| lose_disk(&mut cluster, *id));
         lost.iter().for_each(|id| cluster.start_server(*id));
-        wait_for_cure(&cluster);
+        wait_for_remedy(&cluster);
         let reply = json_of(&cluster, 0, &["member", "recover"]);
         assert!(!lost.iter().any(|id| reply["from_server"] == *id), "{reply}");
         assert_works(&cluster);

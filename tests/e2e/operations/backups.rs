@@ -68,13 +68,13 @@ fn a_second_folder_is_a_backup() {
 #[test]
 fn a_failed_backup_is_reported_and_catches_up() {
     let cluster = setup("backup").start();
-    let obstacle = cluster.dir.path().join("backup");
-    fs::write(&obstacle, "").expect("a file");
+    let blocker = cluster.dir.path().join("backup");
+    fs::write(&blocker, "").expect("a file");
     let error = text(cluster.exits(69, &["snapshot", "create"]).stderr);
     assert!(error.contains("the snapshot is only in"), "{error}");
     assert!(text(cluster.exits(1, &["health"]).stdout).contains("1 snapshot has no verified copy"));
     assert_eq!(doctor(&cluster).0, "fail");
-    fs::remove_file(obstacle).expect("a file");
+    fs::remove_file(blocker).expect("a file");
     wait_until("the copy is made up", || cluster.run(&["health"]).status.success());
     assert_eq!(copies(&cluster).len(), 1);
 }
@@ -99,7 +99,7 @@ fn an_empty_mount_point_gets_no_copies() {
     cluster.stop_snapshotter(0);
     fs::remove_file(receipts).expect("a record");
     cluster.start_snapshotter(0);
-    wait_until("the cure works", || copies(&cluster).len() == 2);
+    wait_until("the remedy works", || copies(&cluster).len() == 2);
 }
 
 #[test]
@@ -122,13 +122,13 @@ fn a_deputy_makes_up_its_copy_after_the_master_has_returned() {
     let mut cluster =
         Setup::new(3, "64KiB").replicated(3).with("[snapshot]\nbackup = 'backup'\nhold_max = '5s'").start();
     cluster.wait_until_ready();
-    let obstacle = cluster.dir.path().join("backup");
-    fs::write(&obstacle, "").expect("a file");
+    let blocker = cluster.dir.path().join("backup");
+    fs::write(&blocker, "").expect("a file");
     cluster.stop_snapshotter(0);
     cluster.exits(69, &["snapshot", "create"]);
     cluster.start_snapshotter(0);
     assert!(text(cluster.exits(1, &["health"]).stdout).contains("no verified copy"));
-    fs::remove_file(obstacle).expect("a file");
+    fs::remove_file(blocker).expect("a file");
     wait_until("the copy is made up", || cluster.run(&["health"]).status.success());
     assert_eq!(copies(&cluster).len(), 1);
 }

@@ -1,4 +1,4 @@
-//! A reload that would cut a process off is rejected, and `config check` says so before. Rotations and cures stay possible.
+//! A reload that would cut a process off is rejected, and `config check` says so before. Rotations and remedies stay possible.
 
 use std::fs;
 
@@ -70,7 +70,7 @@ fn a_key_is_retired_only_after_all_peers_have_the_new_one() {
 }
 
 #[test]
-fn a_reload_cures_a_server_with_another_secret() {
+fn a_reload_repairs_a_server_with_another_secret() {
     let good = keys();
     let mut cluster = Setup::new(2, "64KiB").without_disk().secret(&good).start_servers();
     cluster.wait_until_ready();
@@ -78,7 +78,7 @@ fn a_reload_cures_a_server_with_another_secret() {
     install(&cluster, &keys());
     cluster.start_server_with_prefix(&[], 1);
     install(&cluster, &good);
-    wait_until("the check allows the cure", || cluster.run(&["config", "check"]).status.success());
+    wait_until("the check allows the remedy", || cluster.run(&["config", "check"]).status.success());
     assert_has(&reload(&cluster, "server", 1), "applied: secret");
     cluster.wait_until_ready();
 }

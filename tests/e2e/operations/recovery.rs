@@ -37,12 +37,12 @@ fn health(cluster: &Cluster) -> String {
 }
 
 /// Waits until `health` has these words, and returns the command of the override.
-fn wait_for_obstacle(cluster: &Cluster, words: &str) -> String {
+fn wait_for_blocker(cluster: &Cluster, words: &str) -> String {
     let mut command = None;
     wait_until(words, || {
         let health = health(cluster);
-        let cure = health.lines().skip_while(|line| !line.contains(words)).nth(1);
-        command = cure.and_then(|cure| cure.split('`').nth(1)).map(str::to_owned);
+        let remedy = health.lines().skip_while(|line| !line.contains(words)).nth(1);
+        command = remedy.and_then(|remedy| remedy.split('`').nth(1)).map(str::to_owned);
         command.is_some()
     });
     command.expect("it was found")
@@ -71,9 +71,9 @@ fn the_restore_waits_for_the_deputy_with_the_newest_snapshot() {
     let (mut cluster, _) = with_newest_at_a_deputy();
     (0..2).for_each(|id| cluster.kill_snapshotter(id));
     reboot(&mut cluster, &[0, 1, 2]);
-    wait_for_obstacle(&cluster, "waits for snapshot process 0");
+    wait_for_blocker(&cluster, "waits for snapshot process 0");
     start_on_own_disk(&mut cluster, 0);
-    wait_for_obstacle(&cluster, "waits for snapshot process 1");
+    wait_for_blocker(&cluster, "waits for snapshot process 1");
     assert!(!health(&cluster).contains("accept-loss"), "the memory is about to come back");
     let error = text(cluster.exits(69, &["restore", "latest"]).stderr);
     assert!(error.contains("snapshot process 1") && error.contains("--skip-unavailable"), "{error}");
@@ -96,7 +96,7 @@ fn a_snapshot_that_the_override_passes_over_is_kept() {
     let (mut cluster, passed_over) = with_newest_at_a_deputy();
     cluster.kill_snapshotter(1);
     reboot(&mut cluster, &[0, 1, 2]);
-    run_as_printed(&cluster, &wait_for_obstacle(&cluster, "waits for snapshot process 1"));
+    run_as_printed(&cluster, &wait_for_blocker(&cluster, "waits for snapshot process 1"));
     assert_eq!(cluster.ok(&["read", "0", "3"]), b"old");
 
     start_on_own_disk(&mut cluster, 1);
@@ -141,9 +141,9 @@ fn a_backup_on_a_missing_disk_is_not_an_empty_one() {
     fs::rename(&backup, &unmounted).expect("a folder");
     reboot(&mut cluster, &[0]);
     cluster.start_snapshotter(0);
-    wait_for_obstacle(&cluster, "waits for the backup: cannot open");
+    wait_for_blocker(&cluster, "waits for the backup: cannot open");
     fs::create_dir_all(&backup).expect("the mount point");
-    wait_for_obstacle(&cluster, "no place lists it");
+    wait_for_blocker(&cluster, "no place lists it");
     cluster.exits(69, &["restore", "latest"]);
     for file in fs::read_dir(&unmounted).expect("a folder").map(|entry| entry.expect("a file")) {
         fs::rename(file.path(), backup.join(file.file_name())).expect("a file");
@@ -191,7 +191,7 @@ fn an_empty_cluster_does_not_hide_its_predecessor() {
     assert!(old != new && table.contains(old) && table.contains(new), "{table}");
 
     reboot(&mut cluster, &[0]);
-    run_as_printed(&cluster, &wait_for_obstacle(&cluster, "only an earlier cluster"));
+    run_as_printed(&cluster, &wait_for_blocker(&cluster, "only an earlier cluster"));
     assert_eq!(cluster.ok(&["read", "0", "3"]), b"old");
     // The operator has chosen that snapshot, so the next loss needs none.
     reboot(&mut cluster, &[0]);

@@ -118,7 +118,7 @@ fn expired_certificates_are_rejected_and_reported() {
     assert!(is_untouched(&cluster), "the Unix socket needs no certificate");
 }
 
-/// The running server fails each handshake, and that must not prevent its cure.
+/// The running server fails each handshake, and that must not prevent its remedy.
 #[test]
 fn an_expired_certificate_is_renewed_by_a_reload() {
     let mut cluster = Setup::new(1, K).with(SECURITY).prepare();

@@ -31,7 +31,7 @@ fn check_sizes(request: &Request<'_>) {
     let items = if let Request::Batch(batch) = request { batch.len() } else { 0 };
     let payload = request.reply_len() - 8 * items as u64;
     assert!(payload <= limits::MAX_PAYLOAD as u64, "{payload} bytes of answer");
-    assert!(8 * items + limits::MAX_BATCH_SENTENCES + limits::MAX_MESSAGE <= limits::MAX_OVERHEAD);
+    assert!(8 * items + limits::MAX_BATCH_ERROR_TEXTS + limits::MAX_MESSAGE <= limits::MAX_OVERHEAD);
     assert!(request.touched_len() <= limits::MAX_SPAN, "{} bytes touched", request.touched_len());
     match request {
         Request::Write { data, .. } | Request::Compare { data, .. } => assert!(data.len() <= limits::MAX_PAYLOAD),

@@ -34,7 +34,7 @@ pub(super) fn remove(globals: &Globals, id: Option<u32>, discard: bool, no_wait:
     let awaited: Vec<u32> = (0..id.min(report.shape.servers())).filter(is_awaited).collect();
     in_time = in_time && (no_wait || await_end(globals, &cluster, id, &awaited)?);
     let report = members_of(&cluster)?;
-    let done = in_time && (!no_wait || obstacle(&cluster, &report, id, &awaited).is_none());
+    let done = in_time && (!no_wait || blocker(&cluster, &report, id, &awaited).is_none());
     let n = report.shape.n.min(id);
     let space = u64::from(n) * config.k();
     match globals.json {
@@ -121,7 +121,7 @@ fn await_check(globals: &Globals, cluster: &Cluster, id: u32) -> anyhow::Result<
 /// Waits until the cluster is ready without the server. Returns false if nothing changes for the time limit.
 fn await_end(globals: &Globals, cluster: &Cluster, id: u32, awaited: &[u32]) -> anyhow::Result<bool> {
     let (mut bar, mut timer) = (progress::share(globals), StallTimer::new(globals));
-    while let Some((server, state)) = obstacle(cluster, &members_of(cluster)?, id, awaited) {
+    while let Some((server, state)) = blocker(cluster, &members_of(cluster)?, id, awaited) {
         let line = format!("server {server}: {state}");
         bar(&line, rebuilt_fraction(&state));
         if timer.has_expired(&line) {
@@ -133,7 +133,7 @@ fn await_end(globals: &Globals, cluster: &Cluster, id: u32, awaited: &[u32]) -> 
 }
 
 /// A server that has not finished its part, with its state.
-fn obstacle(cluster: &Cluster, report: &MembersReport, id: u32, awaited: &[u32]) -> Option<(u32, String)> {
+fn blocker(cluster: &Cluster, report: &MembersReport, id: u32, awaited: &[u32]) -> Option<(u32, String)> {
     let are_all = awaited.len() as u32 == report.shape.servers();
     // A late server is ready with the former size, and has a restart ahead.
     let is_done = |status: &ServerStatus| status.cluster_size == report.shape && (status.is_ready() || !are_all);

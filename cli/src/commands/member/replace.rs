@@ -238,8 +238,8 @@ impl<'a> Watch<'a> {
             |cluster: &Cluster| cluster.status(id).ok()?.moving.filter(|moving| moving.attempt == attempt);
         let [source, target] = [&self.cluster, &self.target].map(|cluster| progress_at(cluster).unwrap_or_default());
         self.check_in_place(&source)?;
-        for obstacle in [&source.obstacle, &target.obstacle].into_iter().filter(|obstacle| !obstacle.is_empty()) {
-            self.note(format!("the move waits: {obstacle}"));
+        for blocker in [&source.blocker, &target.blocker].into_iter().filter(|blocker| !blocker.is_empty()) {
+            self.note(format!("the move waits: {blocker}"));
         }
         if source.phase == MovePhase::Waiting {
             return Ok(None);
@@ -251,7 +251,7 @@ impl<'a> Watch<'a> {
     }
 
     fn check_in_place(&mut self, source: &MoveProgress) -> Result<(), CliError> {
-        let is_mapped = !source.in_place.is_empty() && !source.obstacle.is_empty();
+        let is_mapped = !source.in_place.is_empty() && !source.blocker.is_empty();
         self.mapped_since = is_mapped.then(|| self.mapped_since.unwrap_or_else(Instant::now));
         if self.mapped_since.is_none_or(|since| since.elapsed() < IN_PLACE_TIMEOUT) {
             return Ok(());
@@ -260,7 +260,7 @@ impl<'a> Watch<'a> {
         let text = format!(
             "server {id} has not moved, because {}: the move continues when the mapping ends, and `mcomp member replace \
              {id} {present}` cancels it",
-            source.obstacle
+            source.blocker
         );
         Err(CliError::new(Exit::TRY_AGAIN, "busy", text))
     }
@@ -270,7 +270,7 @@ impl<'a> Watch<'a> {
         let id = self.args.id;
         let state = state(self.cluster.status(id).ok());
         if state == ServerStatus::MEMORY_LOST && !self.has_replicas {
-            self.note(format!("the memory of server {id} is lost: {}", mcomp_wire::Cure::RestoreOrAcceptLoss(id)));
+            self.note(format!("the memory of server {id} is lost: {}", mcomp_wire::Remedy::RestoreOrAcceptLoss(id)));
             return None;
         }
         if state != ServerStatus::SERVING {

@@ -21,11 +21,11 @@ pub(super) fn find() -> Result<PathBuf, CliError> {
     };
     // The dynamic linker would only warn, and run the program without the library.
     if found.as_os_str().as_bytes().iter().any(|byte| b": $".contains(byte)) {
-        let sentence = format!(
+        let message = format!(
             "{} cannot be preloaded: copy it to a path without spaces, colons and dollar signs, and set {VARIABLE}",
             found.display()
         );
-        return Err(refused(sentence));
+        return Err(refused(message));
     }
     super::program::check_library(&found).map(|()| found)
 }

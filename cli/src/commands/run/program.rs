@@ -6,7 +6,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-use mcomp_keeper::{Obstacle, is_native};
+use mcomp_keeper::{Blocker, is_native};
 use rustix::fs::{Access, access};
 use rustix::path::Arg;
 
@@ -21,9 +21,9 @@ const HEAD_BYTES: usize = 256;
 pub(super) fn check(program: &OsStr) -> Result<(), CliError> {
     let chain = std::iter::successors(search(program), |script| interpreter_of(script));
     let Some(path) = chain.take(SCRIPTS_MAX).last() else { return Ok(()) };
-    match path.as_cow_c_str().ok().and_then(|path| Obstacle::of(&path)) {
-        Some(Obstacle { kind, cure }) => {
-            Err(refused(format!("{} is {kind}, so mcomp cannot catch its calls: {cure}", path.display())))
+    match path.as_cow_c_str().ok().and_then(|path| Blocker::of(&path)) {
+        Some(Blocker { kind, remedy }) => {
+            Err(refused(format!("{} is {kind}, so mcomp cannot catch its calls: {remedy}", path.display())))
         }
         None => Ok(()),
     }

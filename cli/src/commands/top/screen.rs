@@ -76,7 +76,7 @@ impl<'a> Screen<'a> {
         lines.extend(health.members.change_lines().map(|line| Line::new(Style::Bold, line)));
         for problem in health.problems.iter().take(MAX_PROBLEMS) {
             lines.push(Line::new(Style::Plain, format!("server {}: {}", problem.server, problem.text)));
-            lines.push(Line::new(Style::Plain, format!("  {}", problem.cure)));
+            lines.push(Line::new(Style::Plain, format!("  {}", problem.remedy)));
         }
         lines.extend(health.pagers.line().map(|line| Line::new(Style::Plain, line)));
         lines

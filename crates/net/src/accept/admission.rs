@@ -11,7 +11,7 @@
 //! Leaves out TLS, which comes before, and the deadline, which the watchdog enforces for the whole handshake.
 
 use mcomp_wire::control::{self, Hello, Prove};
-use mcomp_wire::sentences::SECRET_REQUIRED;
+use mcomp_wire::error_texts::SECRET_REQUIRED;
 use mcomp_wire::{HEADER_LEN, Header, Kind, Role, Status, limits};
 use serde::de::DeserializeOwned;
 

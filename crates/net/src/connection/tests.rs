@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use mcomp_test_support::stranger::{Grip, try_hold_name};
-use mcomp_wire::sentences::SECRET_REQUIRED;
+use mcomp_wire::error_texts::SECRET_REQUIRED;
 
 use super::*;
 use crate::{Credentials, Dialer, Listener, PeerAddress, Sockets, Stream, begin_frame, finish_frame, unix_name};

@@ -15,7 +15,7 @@ use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64};
 use std::time::Duration;
 
 use libc::{CLOCK_REALTIME, clockid_t, pthread_mutexattr_t};
-use mcomp_keeper::{Refusal, Request};
+use mcomp_keeper::{KeeperError, Request};
 
 use crate::refusal::{OwnCall, say};
 use crate::sync::wait::{Limit, Object, THREAD_BITS, Time, Wait, owner};
@@ -180,7 +180,7 @@ impl Mutex {
             return false;
         }
         static HAS_SAID: AtomicBool = AtomicBool::new(false);
-        let explain = |refusal: &Refusal| {
+        let explain = |refusal: &KeeperError| {
             if !HAS_SAID.swap(true, Relaxed) {
                 say(refusal.clone().during("find out whether the owner of a robust mutex lives"));
             }

@@ -14,20 +14,20 @@ const TEXT_BYTES: usize = 1024;
 
 /// A reason why the library does not see the calls of a program.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Obstacle {
+pub struct Blocker {
     /// Continues the words "the program is".
     pub kind: &'static str,
     /// Advice for the user.
-    pub cure: &'static str,
+    pub remedy: &'static str,
 }
 
 /// A file in the format of this machine, or of another one.
 struct Elf(OwnedFd);
 
-impl Obstacle {
+impl Blocker {
     /// Examines a program. `None` also for a script, and for a file that cannot be read.
-    pub fn of(path: &CStr) -> Option<Obstacle> {
-        let found = |kind, cure| Some(Obstacle { kind, cure });
+    pub fn of(path: &CStr) -> Option<Blocker> {
+        let found = |kind, remedy| Some(Blocker { kind, remedy });
         let mode = Mode::from_raw_mode(mode_of_file(path)?);
         if mode.intersects(Mode::SUID | Mode::SGID) || getxattr(path, c"security.capability", &mut [0; 64]).is_ok() {
             return found("setuid, setgid or has capabilities", "run a plain copy of it");

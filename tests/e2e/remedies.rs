@@ -1,6 +1,6 @@
-//! Executes every command of every cure as it is printed, from another folder, with an mcomp.cfg whose name needs quotes.
+//! Executes every command of every remedy as it is printed, from another folder, with an mcomp.cfg whose name needs quotes.
 
-/// The cures of processes that the real systemd runs.
+/// The remedies of processes that the real systemd runs.
 mod systemd;
 
 use std::fs;
@@ -9,49 +9,49 @@ use std::process::{Command, Stdio};
 
 use mcomp_config::{Config, Search};
 use mcomp_monitor::Installation;
-use mcomp_wire::{Cure, Supervision};
+use mcomp_wire::{Remedy, Supervision};
 use serde_json::Value;
 
 use crate::harness::{Cluster, MCOMP, Process, Setup, freeze, is_root_or_skip, mcomp, wait_until};
 use crate::up::Up;
 
-/// Defines the situations in which the cures are tried. The compiler rejects a list that lacks a cure.
+/// Defines the situations in which the remedies are tried. The compiler rejects a list that lacks a remedy.
 macro_rules! situations {
-    ($($cures:pat => $situation:expr,)*) => {
-        const SITUATIONS: &[(&str, fn())] = &[$((stringify!($cures), $situation)),*];
-        const _: fn(Cure) = |cure| match cure { $($cures => {})* };
+    ($($remedies:pat => $situation:expr,)*) => {
+        const SITUATIONS: &[(&str, fn())] = &[$((stringify!($remedies), $situation)),*];
+        const _: fn(Remedy) = |remedy| match remedy { $($remedies => {})* };
     };
 }
 
 situations! {
-    Cure::Plain(_) => plain_cures_have_no_command,
-    Cure::Start(..) | Cure::Continue(..) => dead_and_frozen_processes,
-    Cure::StartOneOrAll(_) => a_stopped_cluster,
-    Cure::NameSegment(..) => a_removed_segment,
-    Cure::RestoreOrAcceptLoss(_) => lost_memory,
-    Cure::Restore => lost_replicas,
-    Cure::RecoverMetadata => lost_metadata,
-    Cure::FreeMemory => a_full_cluster,
-    Cure::RenewCertificate(..) => || harms_nothing(|cluster| Cure::RenewCertificate(Supervision::None, cluster.server_pid(0))),
-    Cure::SpreadZones(_) => || harms_nothing(|_| Cure::SpreadZones(String::new())),
-    Cure::Doctor => || harms_nothing(|_| Cure::Doctor),
-    Cure::CheckCredentials => || harms_nothing(|_| Cure::CheckCredentials),
-    Cure::AwaitCopies => || harms_nothing(|_| Cure::AwaitCopies),
-    Cure::SkipUnavailable(_) => || harms_nothing(|_| Cure::SkipUnavailable("wait")),
-    Cure::RestorePredecessor => || harms_nothing(|_| Cure::RestorePredecessor),
-    Cure::Health => || harms_nothing(|_| Cure::Health),
-    Cure::RepeatRestore => || harms_nothing(|_| Cure::RepeatRestore),
-    Cure::AcceptLostBlocks => || harms_nothing(|_| Cure::AcceptLostBlocks),
-    Cure::ExpelPagers => || harms_nothing(|_| Cure::ExpelPagers),
-    Cure::ListMappings => || harms_nothing(|_| Cure::ListMappings),
-    Cure::CreateSnapshot => || harms_nothing(|_| Cure::CreateSnapshot),
-    Cure::ReplacePoisonedSnapshot => || harms_nothing(|_| Cure::ReplacePoisonedSnapshot),
+    Remedy::Plain(_) => plain_remedies_have_no_command,
+    Remedy::Start(..) | Remedy::Continue(..) => dead_and_frozen_processes,
+    Remedy::StartOneOrAll(_) => a_stopped_cluster,
+    Remedy::NameSegment(..) => a_removed_segment,
+    Remedy::RestoreOrAcceptLoss(_) => lost_memory,
+    Remedy::Restore => lost_replicas,
+    Remedy::RecoverMetadata => lost_metadata,
+    Remedy::FreeMemory => a_full_cluster,
+    Remedy::RenewCertificate(..) => || harms_nothing(|cluster| Remedy::RenewCertificate(Supervision::None, cluster.server_pid(0))),
+    Remedy::SpreadZones(_) => || harms_nothing(|_| Remedy::SpreadZones(String::new())),
+    Remedy::Doctor => || harms_nothing(|_| Remedy::Doctor),
+    Remedy::CheckCredentials => || harms_nothing(|_| Remedy::CheckCredentials),
+    Remedy::AwaitCopies => || harms_nothing(|_| Remedy::AwaitCopies),
+    Remedy::SkipUnavailable(_) => || harms_nothing(|_| Remedy::SkipUnavailable("wait")),
+    Remedy::RestorePredecessor => || harms_nothing(|_| Remedy::RestorePredecessor),
+    Remedy::Health => || harms_nothing(|_| Remedy::Health),
+    Remedy::RepeatRestore => || harms_nothing(|_| Remedy::RepeatRestore),
+    Remedy::AcceptLostBlocks => || harms_nothing(|_| Remedy::AcceptLostBlocks),
+    Remedy::ExpelPagers => || harms_nothing(|_| Remedy::ExpelPagers),
+    Remedy::ListMappings => || harms_nothing(|_| Remedy::ListMappings),
+    Remedy::CreateSnapshot => || harms_nothing(|_| Remedy::CreateSnapshot),
+    Remedy::ReplacePoisonedSnapshot => || harms_nothing(|_| Remedy::ReplacePoisonedSnapshot),
 }
 
 #[test]
-fn every_command_of_every_cure_runs_as_printed() {
-    for (cures, situation) in SITUATIONS {
-        eprintln!("{cures}");
+fn every_command_of_every_remedy_runs_as_printed() {
+    for (remedies, situation) in SITUATIONS {
+        eprintln!("{remedies}");
         situation();
     }
 }
@@ -66,7 +66,7 @@ fn after_a_reboot_root_starts_a_server_as_its_user() {
     cluster.kill_server(0);
     fs::remove_file(cluster.segment_path(0)).expect("a segment");
     std::os::unix::fs::chown(cluster.config().metadata_file(0), Some(54321), None).expect("a file");
-    let start = cure(&cluster, "unreachable", "mcomp server --id 0").remove(0);
+    let start = remedy(&cluster, "unreachable", "mcomp server --id 0").remove(0);
     let (as_user, _) = start.split_once("mcomp server").expect("a command");
     run(&format!("test \"$({as_user} id -u)\" = 54321"));
 }
@@ -95,33 +95,33 @@ fn odd_config(cluster: &Cluster) -> PathBuf {
     path
 }
 
-/// The commands in a cure.
-fn commands_in(cure: &str) -> Vec<String> {
-    cure.split('`').skip(1).step_by(2).map(str::to_owned).collect()
+/// The commands in a remedy.
+fn commands_in(remedy: &str) -> Vec<String> {
+    remedy.split('`').skip(1).step_by(2).map(str::to_owned).collect()
 }
 
-/// Waits until the JSON of `health` has a problem of this kind whose cure contains `part`, and returns its commands.
-fn await_cure(health: impl Fn() -> Command, kind: &str, part: &str) -> Vec<String> {
+/// Waits until the JSON of `health` has a problem of this kind whose remedy contains `part`, and returns its commands.
+fn await_remedy(health: impl Fn() -> Command, kind: &str, part: &str) -> Vec<String> {
     let mut found = None;
-    wait_until(&format!("health has a cure for {kind} with {part:?}"), || {
+    wait_until(&format!("health has a remedy for {kind} with {part:?}"), || {
         let output = health().args(["--json", "--timeout", "1s"]).output().expect("mcomp runs");
         let report: Value = serde_json::from_slice(&output.stdout).expect("JSON");
         let problems = report["problems"].as_array().expect("problems").iter();
-        let mut cures =
-            problems.filter(|problem| problem["kind"] == kind).filter_map(|problem| problem["cure"].as_str());
-        found = cures.find(|cure| cure.contains(part)).map(commands_in);
+        let mut remedies =
+            problems.filter(|problem| problem["kind"] == kind).filter_map(|problem| problem["remedy"].as_str());
+        found = remedies.find(|remedy| remedy.contains(part)).map(commands_in);
         found.is_some()
     });
     found.expect("it was waited for")
 }
 
-fn cure(cluster: &Cluster, kind: &str, part: &str) -> Vec<String> {
+fn remedy(cluster: &Cluster, kind: &str, part: &str) -> Vec<String> {
     let health = || {
         let mut command = mcomp(&["health", "--config"]);
         command.arg(odd_config(cluster));
         command
     };
-    await_cure(health, kind, part)
+    await_remedy(health, kind, part)
 }
 
 fn shell(command: &str) -> Command {
@@ -142,18 +142,18 @@ fn spawn(command: &str) -> Process {
     Process(shell(&format!("exec {command}")).stdout(Stdio::null()).spawn().expect("bash runs"))
 }
 
-/// Runs the commands of a cure whose situation other tests provoke.
-fn harms_nothing(cure: fn(&Cluster) -> Cure) {
+/// Runs the commands of a remedy whose situation other tests provoke.
+fn harms_nothing(remedy: fn(&Cluster) -> Remedy) {
     let cluster = saved(setup(1));
     let config = Config::load(&Search::of_process(Some(odd_config(&cluster)))).expect("a configuration");
-    let commands = commands_in(&Installation::new(&config, &[]).adapt(&cure(&cluster).to_string(), 0));
+    let commands = commands_in(&Installation::new(&config, &[]).adapt(&remedy(&cluster).to_string(), 0));
     assert!(!commands.is_empty());
     commands.iter().for_each(|command| run(command));
     assert_healthy_and_kept(&cluster);
 }
 
-/// A command in a plain cure would escape this test, and so would a cure that is only a text.
-fn plain_cures_have_no_command() {
+/// A command in a plain remedy would escape this test, and so would a remedy that is only a text.
+fn plain_remedies_have_no_command() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
     for file in [
         "server/src/monitoring/health.rs",
@@ -172,21 +172,21 @@ fn plain_cures_have_no_command() {
 fn dead_and_frozen_processes() {
     let mut cluster = saved(setup(1));
     cluster.freeze_server(0);
-    run(&cure(&cluster, "unreachable", "kill -CONT")[0]);
+    run(&remedy(&cluster, "unreachable", "kill -CONT")[0]);
     freeze(cluster.snapshotter_pid(0));
-    run(&cure(&cluster, "snapshots", "kill -CONT")[0]);
+    run(&remedy(&cluster, "snapshots", "kill -CONT")[0]);
     cluster.kill_server(0);
     cluster.kill_snapshotter(0);
-    let server = spawn(&cure(&cluster, "unreachable", "`mcomp server")[0]);
-    let snapshotter = spawn(&cure(&cluster, "snapshots", "`mcomp snapshotter")[0]);
+    let server = spawn(&remedy(&cluster, "unreachable", "`mcomp server")[0]);
+    let snapshotter = spawn(&remedy(&cluster, "snapshots", "`mcomp snapshotter")[0]);
     assert_healthy_and_kept(&cluster);
     drop((server, snapshotter));
 
     let _up = Up::start(&cluster);
     for (kind, process) in [("unreachable", &["0"][..]), ("snapshots", &["0", "--snapshotter"])] {
-        for (fault, remedy) in [("kill", "`mcomp start"), ("freeze", "`mcomp thaw")] {
+        for (fault, command) in [("kill", "`mcomp start"), ("freeze", "`mcomp thaw")] {
             cluster.ok(&[&[fault], process].concat());
-            run(&cure(&cluster, kind, remedy)[0]);
+            run(&remedy(&cluster, kind, command)[0]);
             assert_healthy_and_kept(&cluster);
         }
     }
@@ -195,9 +195,9 @@ fn dead_and_frozen_processes() {
 fn a_stopped_cluster() {
     let mut cluster = saved(setup(1));
     cluster.kill_server(0);
-    assert_eq!(cure(&cluster, "unreachable", "").len(), 1, "`mcomp up` is no advice while a process runs");
+    assert_eq!(remedy(&cluster, "unreachable", "").len(), 1, "`mcomp up` is no advice while a process runs");
     cluster.kill_snapshotter(0);
-    let mut up = spawn(&cure(&cluster, "unreachable", "`mcomp up")[1]);
+    let mut up = spawn(&remedy(&cluster, "unreachable", "`mcomp up")[1]);
     assert_healthy_and_kept(&cluster);
     run(&format!("kill {}", up.0.id()));
     wait_until("the cluster has stopped", || up.0.try_wait().expect("a child").is_some());
@@ -206,7 +206,7 @@ fn a_stopped_cluster() {
 fn a_removed_segment() {
     let mut cluster = saved(setup(1));
     fs::remove_file(cluster.segment_path(0)).expect("a segment");
-    run(&cure(&cluster, "segment_unlinked", "")[0]);
+    run(&remedy(&cluster, "segment_unlinked", "")[0]);
     assert_healthy_and_kept(&cluster);
     cluster.kill_server(0);
     cluster.start_server(0);
@@ -224,11 +224,11 @@ fn reboot(cluster: &mut Cluster) {
 fn lost_memory() {
     let mut cluster = saved(setup(1));
     reboot(&mut cluster);
-    let [restore, accept] = &cure(&cluster, "memory_lost", "")[..] else { panic!("two commands") };
+    let [restore, accept] = &remedy(&cluster, "memory_lost", "")[..] else { panic!("two commands") };
     run(restore);
     assert_healthy_and_kept(&cluster);
     reboot(&mut cluster);
-    cure(&cluster, "memory_lost", "");
+    remedy(&cluster, "memory_lost", "");
     run(accept);
     assert_eq!(cluster.ok(&["read", "0", "4"]), [0; 4]);
 }
@@ -239,7 +239,7 @@ fn lost_replicas() {
     let client = cluster.client();
     let is_lost = |id| client.status(id).is_ok_and(|status| status.state == mcomp_client::ServerStatus::MEMORY_LOST);
     wait_until("all servers know of the loss", || (0..3).all(is_lost));
-    run(&cure(&cluster, "memory_lost", "")[0]);
+    run(&remedy(&cluster, "memory_lost", "")[0]);
     assert_healthy_and_kept(&cluster);
 }
 
@@ -248,7 +248,7 @@ fn lost_metadata() {
     cluster.kill_server(0);
     fs::remove_dir_all(cluster.metadata_dir()).expect("a folder");
     cluster.start_server(0);
-    cure(&cluster, "log_failed", "").iter().for_each(|command| run(command));
+    remedy(&cluster, "log_failed", "").iter().for_each(|command| run(command));
     assert_healthy_and_kept(&cluster);
 }
 
@@ -257,7 +257,7 @@ fn a_full_cluster() {
     cluster.ok(&["alloc", "56KiB", "--name", "most"]);
     cluster.ok(&["health"]);
     cluster.ok(&["alloc", "4KiB", "--name", "more"]);
-    cure(&cluster, "nearly_full", "").iter().for_each(|command| run(command));
+    remedy(&cluster, "nearly_full", "").iter().for_each(|command| run(command));
     cluster.ok(&["free", "more"]);
     wait_until("the cluster is healthy", || cluster.run(&["health"]).status.success());
 }

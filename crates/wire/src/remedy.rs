@@ -1,15 +1,15 @@
-//! The cures of all problems: the next step of an operator, as data.
+//! The remedies of all problems: the next step of an operator, as data.
 //!
 //! Promises
-//! - Each command stands in backquotes and has no placeholder. The program that prints a cure adds the flags and the `sudo`
-//!   of its installation (`mcomp_monitor::Installation`). `tests/e2e/cures.rs` executes all commands.
+//! - Each command stands in backquotes and has no placeholder. The program that prints a remedy adds the flags and the `sudo`
+//!   of its installation (`mcomp_monitor::Installation`). `tests/e2e/remedies.rs` executes all commands.
 //! - A command that discards data appears only if data are known to be lost, and the text says what it discards.
 
 use std::fmt;
 
 /// The next step after a problem: a command, or an event to wait for.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Cure {
+pub enum Remedy {
     /// A step without a command.
     Plain(&'static str),
     /// Starts a process that does not run.
@@ -130,61 +130,61 @@ impl Supervision {
     }
 }
 
-impl fmt::Display for Cure {
+impl fmt::Display for Remedy {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         const RESTORE: &str = "run `mcomp restore latest`, which takes all servers back to the newest snapshot";
         match self {
-            Cure::Plain(text) => f.write_str(text),
-            Cure::Start(process, by) => write!(f, "start it with `{}`", by.start_command(*process)),
-            Cure::StartOneOrAll(process) => {
-                write!(f, "{}, or all processes with `mcomp up`", Cure::Start(*process, Supervision::None))
+            Remedy::Plain(text) => f.write_str(text),
+            Remedy::Start(process, by) => write!(f, "start it with `{}`", by.start_command(*process)),
+            Remedy::StartOneOrAll(process) => {
+                write!(f, "{}, or all processes with `mcomp up`", Remedy::Start(*process, Supervision::None))
             }
-            Cure::Continue(process, by, pid) => {
+            Remedy::Continue(process, by, pid) => {
                 write!(f, "a signal has stopped process {pid}: continue it with `{}`", by.continue_command(*process, *pid))
             }
-            Cure::NameSegment(by, pid) => {
+            Remedy::NameSegment(by, pid) => {
                 write!(f, "run `{}` on its machine, which keeps the memory; do not kill it", by.reload_command(*pid))
             }
-            Cure::RenewCertificate(by, pid) => {
+            Remedy::RenewCertificate(by, pid) => {
                 write!(f, "install a new one of the same authority, and run `{}` on its machine", by.reload_command(*pid))
             }
-            Cure::Doctor => f.write_str("check its machine and the network, and run `mcomp doctor` there"),
-            Cure::CheckCredentials => f.write_str("it may be healthy: check the credentials here with `mcomp doctor`"),
-            Cure::Health => f.write_str("wait, or run `mcomp health` for the reason"),
-            Cure::RestoreOrAcceptLoss(id) => {
+            Remedy::Doctor => f.write_str("check its machine and the network, and run `mcomp doctor` there"),
+            Remedy::CheckCredentials => f.write_str("it may be healthy: check the credentials here with `mcomp doctor`"),
+            Remedy::Health => f.write_str("wait, or run `mcomp health` for the reason"),
+            Remedy::RestoreOrAcceptLoss(id) => {
                 write!(f, "{RESTORE}; or accept the empty memory with `mcomp member accept-loss {id}`")
             }
-            Cure::Restore => write!(f, "start all servers, and {RESTORE}"),
-            Cure::SkipUnavailable(first) => write!(
+            Remedy::Restore => write!(f, "start all servers, and {RESTORE}"),
+            Remedy::SkipUnavailable(first) => write!(
                 f,
                 "{first}, or restore without the snapshots that are missing, which may be newer: \
                  `mcomp restore latest --skip-unavailable`"
             ),
-            Cure::RestorePredecessor => f.write_str("run `mcomp restore latest` to restore the memory of that cluster"),
-            Cure::RepeatRestore => write!(f, "repeat that restore, or {RESTORE}"),
-            Cure::RecoverMetadata => f.write_str(
+            Remedy::RestorePredecessor => f.write_str("run `mcomp restore latest` to restore the memory of that cluster"),
+            Remedy::RepeatRestore => write!(f, "repeat that restore, or {RESTORE}"),
+            Remedy::RecoverMetadata => f.write_str(
                 "put the files of metadata.dir back; or run `mcomp member recover`, which continues with the best log that \
                  is left, and gives up the entries that no server has",
             ),
-            Cure::AcceptLostBlocks => f.write_str(
+            Remedy::AcceptLostBlocks => f.write_str(
                 "write each of them as a whole; `mcomp map accept-loss` accepts the older bytes of lost ones",
             ),
-            Cure::ExpelPagers => f.write_str(
+            Remedy::ExpelPagers => f.write_str(
                 "wait for that machine, or run `mcomp map accept-loss`, which gives up the last stores of all silent \
                  pagers, and ends their programs",
             ),
-            Cure::ListMappings => f.write_str("continue or end the programs: `mcomp map ls` lists them"),
-            Cure::CreateSnapshot => f.write_str("run `mcomp snapshot create`, and see the log of the snapshot master"),
-            Cure::ReplacePoisonedSnapshot => f.write_str(
+            Remedy::ListMappings => f.write_str("continue or end the programs: `mcomp map ls` lists them"),
+            Remedy::CreateSnapshot => f.write_str("run `mcomp snapshot create`, and see the log of the snapshot master"),
+            Remedy::ReplacePoisonedSnapshot => f.write_str(
                 "run `mcomp snapshot create` when all blocks can be read; `mcomp snapshot ls` shows older ones without marks",
             ),
-            Cure::AwaitCopies => f.write_str(
+            Remedy::AwaitCopies => f.write_str(
                 "wait, because the snapshot process repeats its copies; on its machine, `mcomp doctor` tries the backup",
             ),
-            Cure::FreeMemory => f.write_str(
+            Remedy::FreeMemory => f.write_str(
                 "free allocations, or add a server: `mcomp ls` lists them, and `mcomp gc --dry-run` those without an owner",
             ),
-            Cure::SpreadZones(remedy) => write!(f, "{remedy}; `mcomp member --help` shows how servers are moved and added"),
+            Remedy::SpreadZones(remedy) => write!(f, "{remedy}; `mcomp member --help` shows how servers are moved and added"),
         }
     }
 }

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use super::{await_cure, setup};
+use super::{await_remedy, setup};
 use crate::harness::{Cluster, MCOMP, Process, is_root_or_skip, skip, wait_until};
 
 const SYSTEMD: &str = "/lib/systemd/systemd";
@@ -98,7 +98,7 @@ fn write_units(cluster: &Cluster) {
 }
 
 #[test]
-fn under_systemd_the_cures_name_the_units() {
+fn under_systemd_the_remedies_name_the_units() {
     if !is_root_or_skip("only root can run systemd") {
         return;
     }
@@ -107,7 +107,7 @@ fn under_systemd_the_cures_name_the_units() {
     let config = cluster.config_path().to_str().expect("a plain path");
     let health = || machine.command(&[MCOMP, "health", "--config", config]);
     let run = |line: &str| assert!(machine.succeeds(line), "{line}");
-    let apply = |kind: &str, expected: &str| await_cure(health, kind, expected).iter().for_each(|line| run(line));
+    let apply = |kind: &str, expected: &str| await_remedy(health, kind, expected).iter().for_each(|line| run(line));
 
     apply("unreachable", "`systemctl start mcomp-server@0`");
     apply("snapshots", "`systemctl start mcomp-snapshotter`");

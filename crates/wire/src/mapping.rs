@@ -310,7 +310,7 @@ mod tests {
     #[test]
     fn golden_map() {
         let spec = MappingSpec { bytes: 3..4, fence: None, is_allocation: true, tag: 300 };
-        let map = ToHome::Map(7, MappingInfo { pid: 9, userfault: UserfaultLevel::Full, spec });
+        let map = ToHome::Map(7, MappingInfo { pid: 9, userfault_level: UserfaultLevel::Full, spec });
         assert_eq!(encode(&map), [3, 7, 9, 0, 3, 4, 0, 1, 0xac, 2]);
     }
 

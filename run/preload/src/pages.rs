@@ -83,7 +83,7 @@ pub(crate) struct Target {
 impl Target {
     /// Checks the target, and returns its number of bytes.
     pub(crate) fn measure(&self, link: &Link) -> Result<usize, KeeperError> {
-        Ok(self.sources(link)?.iter().map(|source| (source.claim.bytes.end - source.claim.bytes.start) as usize).sum())
+        Ok(self.sources(link)?.iter().map(|source| (source.spec.bytes.end - source.spec.bytes.start) as usize).sum())
     }
 
     /// Maps the target for loads and stores. It waits through an outage.
@@ -111,7 +111,7 @@ impl Target {
 
     fn sources(&self, link: &Link) -> Result<Vec<Source>, KeeperError> {
         let mut sources: Vec<Source> = link.call(Request::Map(self.id, self.bytes.clone()))?;
-        sources.iter_mut().for_each(|source| source.claim.tag = self.tag);
+        sources.iter_mut().for_each(|source| source.spec.tag = self.tag);
         Ok(sources)
     }
 }

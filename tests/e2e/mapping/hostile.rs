@@ -14,7 +14,7 @@ fn attach(cluster: &Cluster, token: u64) -> Result<DedicatedConnection, Error> {
 
 fn map(bytes: std::ops::Range<u64>) -> ToHome {
     let spec = MappingSpec { bytes, fence: None, is_allocation: false, tag: 0 };
-    ToHome::Map(1, MappingInfo { pid: 1, userfault: UserfaultLevel::Full, spec })
+    ToHome::Map(1, MappingInfo { pid: 1, userfault_level: UserfaultLevel::Full, spec })
 }
 
 #[test]

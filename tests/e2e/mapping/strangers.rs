@@ -115,7 +115,7 @@ fn many_threads_find_a_substitute_without_errors() {
     let names = server_names(&cluster);
     cluster.stop_server(0);
     names.iter().for_each(|name| await_free(name));
-    let _held: Vec<_> = names.iter().map(|name| hold_name(name, Grip::Expired)).collect();
+    let _held: Vec<_> = names.iter().map(|name| hold_name(name, Grip::Silent)).collect();
     cluster.start_server(0);
     cluster.wait_until_serving();
     let connect = |id: usize| {

@@ -43,7 +43,7 @@ pub fn pager_exchange_seeds() -> Vec<Seed> {
     let spec = MappingSpec { bytes: 0..BLOCKS * BLOCK_SIZE, fence: None, is_allocation: true, tag: 300 };
     let transfer = |mode| Transfer { blocks: OWN..OWN + 1, mode, has_bytes: true };
     let of_pager = vec![
-        ToHome::Map(1, MappingInfo { pid: 300, userfault: UserfaultLevel::Full, spec }),
+        ToHome::Map(1, MappingInfo { pid: 300, userfault_level: UserfaultLevel::Full, spec }),
         ToHome::Fetch(fetch(2..7)),
         ToHome::Return(transfer(Mode::Write)),
         ToHome::Fetch(Fetch { needed: None, ..fetch(0..2) }),

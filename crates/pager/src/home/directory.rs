@@ -445,7 +445,7 @@ impl Directory {
     pub(crate) fn report(&self, first_addr: u64) -> MappingsReport {
         let report = |machine: &str, MappingInfo { pid, userfault_level, spec }: MappingInfo, is_in_place, faults| {
             let (addr, len) = (first_addr + spec.bytes.start, spec.bytes.end - spec.bytes.start);
-            MappingReport { machine: machine.to_owned(), pid, userfault_level, is_in_place, addr, len, faults }
+            MappingReport { machine: machine.to_owned(), pid, userfault: userfault_level, is_in_place, addr, len, faults }
         };
         let in_place = self.programs.mappings(|mapping| mapping.is_admitted.load(Relaxed)).into_iter();
         let mut mappings: Vec<_> =
